@@ -241,6 +241,17 @@ def test_one_byte_per_second_holds_up_nobody_and_takes_no_memory(ours, token):
         peer.close()
 
 
+def test_a_large_packet_that_comes_byte_by_byte_is_cut(ours, token):
+    with socket.create_connection(ours.address("mqtt"), PATIENCE) as peer:
+        peer.sendall(mqtt.connect_packet(4, token, keepalive=1))
+        assert peer.recv(4) == b"\x20\x02\0\0"
+        peer.sendall(mqtt.packet(0x30, mqtt.text(token) + bytes(100_000))[:5_000])
+        with pytest.raises(ConnectionError):
+            for _ in range(300):
+                peer.sendall(b"\0")
+                time.sleep(0.1)
+
+
 def test_a_thousand_connections_that_say_nothing_are_let_go(ours, token):
     idle = []
     with Undisturbed(ours, token):

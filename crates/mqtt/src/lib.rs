@@ -3,6 +3,7 @@
 //! ```text
 //! session        the life of a connection: CONNECT, claim, open, end
 //! open           a connection that stands: which packet goes where
+//!   keep_alive   when a client that is silent, or too slow, counts as gone
 //!   inbound      PUBLISH from the client: PUBACK and PUBREC in order, topic aliases
 //!     qos2       the receiver's half of QoS 2
 //!   outbound     PUBLISH to the client: window, packet identifiers, the sender's half of QoS 1 and 2
@@ -27,6 +28,7 @@ mod client;
 mod fields;
 mod inbound;
 mod joined;
+mod keep_alive;
 mod open;
 mod outbound;
 mod proving;

@@ -1,6 +1,6 @@
 //! A connection that stands: which packet goes where, and what is left when it ends.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use model::limits::Limits;
 use mqtt_codec::{Disconnect, Packet, PacketId, Publish, ReasonCode, Subscription};
@@ -11,6 +11,7 @@ use protocol::{
 
 use crate::aliases::Aliases;
 use crate::inbound::Inbound;
+use crate::keep_alive::KeepAlive;
 use crate::outbound::{self, Outbound};
 use crate::proving::Proving;
 use crate::replay::{self, REPLAYS_MAX, Replay, Replays, WAITING_MAX};
@@ -26,9 +27,7 @@ const NOT_REMEMBERED: &str = "storage takes no writes";
 #[derive(Debug)]
 pub(crate) struct Open {
     link: Link,
-    keep_alive_secs: u16,
-    /// When the last packet came in, or more of a large one.
-    heard: Instant,
+    pub(crate) keep_alive: KeepAlive,
     expiry: Expiry,
     will: Option<Box<Will>>,
     subscriptions: Subscriptions,
@@ -69,8 +68,7 @@ impl Open {
             .map(|aliases| Box::new(Outbound::new(window, durable, Some(aliases))));
         Self {
             link,
-            keep_alive_secs,
-            heard: now,
+            keep_alive: KeepAlive::new(keep_alive_secs, now),
             expiry,
             will,
             subscriptions: Subscriptions::default(),
@@ -196,7 +194,6 @@ impl Open {
         limits: &Limits,
         turn: &mut Turn<'_>,
     ) -> Result<(), Ending> {
-        self.heard = turn.now.instant;
         let link = self.link;
         match packet {
             Packet::Publish(publish) => return self.publish(publish, limits, turn),
@@ -453,11 +450,6 @@ impl Open {
         }
     }
 
-    /// A part of a packet has come, or may have and was not read: the client does not count as silent.
-    pub(crate) fn heard(&mut self, now: Instant) {
-        self.heard = now;
-    }
-
     /// What waits for the client and is not within its scope any more is not sent.
     pub(crate) fn narrow(&mut self, scope: &protocol::Scope, turn: &mut Turn<'_>) {
         if let Some(outbound) = &mut self.outbound {
@@ -465,24 +457,17 @@ impl Open {
         }
     }
 
-    /// When the client counts as gone: one and a half keep-alive intervals of silence
-    /// [MQTT-3.1.2-22].
-    pub(crate) fn deadline(&self) -> Option<Instant> {
-        let patience = Duration::from_secs(u64::from(self.keep_alive_secs)) * 3 / 2;
-        (!patience.is_zero()).then(|| self.heard + patience)
-    }
-
     /// The deadline has passed, perhaps.
     pub(crate) fn timeout(&mut self, turn: &mut Turn<'_>) -> Result<(), Ending> {
-        if self.deadline().is_none_or(|deadline| turn.now.instant < deadline) {
+        if self.keep_alive.deadline().is_none_or(|deadline| turn.now.instant < deadline) {
             return Ok(());
         }
         if self.inbound.as_ref().is_some_and(|inbound| inbound.is_owing()) {
             // The client waits for us; its socket may not have been read meanwhile.
-            self.heard = turn.now.instant;
+            self.keep_alive.renew(turn.now.instant);
             return Ok(());
         }
-        self.link.goodbye(ReasonCode::KeepAliveTimeout, "nothing heard", turn);
+        self.link.goodbye(ReasonCode::KeepAliveTimeout, "no whole packet in time", turn);
         Err(Ending::Close(Close::Timeout))
     }
 

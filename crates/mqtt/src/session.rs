@@ -38,9 +38,6 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
 /// What a packet may be longer than the largest payload: topic and properties.
 const HEAD_BYTES_MAX: usize = 64 * 1024 + 4096;
 
-/// From so many bytes on, a packet that still comes in shows that its client is there.
-const LARGE_PART: usize = 1024;
-
 /// One MQTT connection, from its first byte to its last.
 #[derive(Debug)]
 pub struct Session {
@@ -188,6 +185,7 @@ impl Session {
         }
         if let State::Open(open) = &mut self.state {
             let version = open.link().version;
+            let mut packets = 0;
             while let Some(mut packet) = decode(buffer, version, &wire)? {
                 if let Some(client) = &self.client {
                     client.translate(&mut packet);
@@ -198,11 +196,9 @@ impl Session {
                     }
                 }
                 open.packet(packet, &self.node.limits, turn)?;
+                packets += 1;
             }
-            // DEVIATES from [MQTT-3.1.2-22], as Mosquitto does: over a slow link it would never arrive.
-            if buffer.len() >= LARGE_PART {
-                open.heard(turn.now.instant);
-            }
+            open.keep_alive.received(packets, buffer.len(), turn.now.instant);
         }
         Ok(())
     }
@@ -593,14 +589,14 @@ impl protocol::Session for Session {
         match &self.state {
             State::Fresh(fresh) => Some(fresh.deadline),
             State::Claiming(claiming) => Some(claiming.deadline),
-            State::Open(open) => open.deadline(),
+            State::Open(open) => open.keep_alive.deadline(),
             State::Ended => None,
         }
     }
 
     fn unread(&mut self, now: Now) {
         if let State::Open(open) = &mut self.state {
-            open.heard(now.instant);
+            open.keep_alive.renew(now.instant);
         }
     }
 }

@@ -316,25 +316,53 @@ fn a_client_that_was_not_read_is_not_silent() {
     assert_eq!(script.wait(1), "close timeout");
 }
 
+/// The first bytes of a PUBLISH with 3,997 more.
+const LARGE_HEAD: &[u8] = b"\x30\xa0\x1f\0\x01a";
+
+fn open_with_keep_alive(secs: u16) -> Script {
+    let mut script = Script::new(V311);
+    let mut packet = plain_connect(V311);
+    packet.keep_alive_secs = secs;
+    script.say(Packet::Connect(Box::new(packet)));
+    script.answer(claimed());
+    script
+}
+
 #[test]
-fn a_client_in_the_middle_of_a_large_packet_is_not_silent() {
+fn a_client_whose_large_packet_gets_on_is_not_silent() {
     let mut script = Script::open(V311);
-    assert_eq!(script.send(b"\x30\xd0\x0f\0\x01a"), "");
-    for part in [1100, 300, 300] {
-        assert_eq!(script.send(&vec![0; part]), "");
+    assert_eq!(script.send(LARGE_HEAD), "");
+    for _ in 0..3 {
+        assert_eq!(script.send(&[0; 1024]), "");
         assert_eq!(script.wait(14), "");
     }
-    assert_eq!(script.send(&[0; 297]), "publish a AtMostOnce");
+    assert_eq!(script.send(&[0; 925]), "publish a AtMostOnce");
     assert_eq!(script.wait(15), "close timeout");
 }
 
 #[test]
-fn keep_alive_zero_is_forever() {
-    let mut script = Script::new(V311);
-    let mut packet = plain_connect(V311);
-    packet.keep_alive_secs = 0;
-    script.say(Packet::Connect(Box::new(packet)));
-    script.answer(claimed());
+fn a_packet_that_comes_byte_by_byte_is_cut_whatever_the_keep_alive() {
+    for (keep_alive_secs, cut_after_secs) in [(10, 15), (0, 300), (u16::MAX, 300)] {
+        for at_once in [1, 1100] {
+            let mut script = open_with_keep_alive(keep_alive_secs);
+            script.send(LARGE_HEAD);
+            script.send(&vec![0; at_once]);
+            for _ in 1..cut_after_secs {
+                assert_eq!(script.wait(1), "");
+                assert_eq!(script.send(&[0]), "");
+            }
+            assert_eq!(script.wait(1), "close timeout", "{keep_alive_secs} s, {at_once} bytes");
+        }
+    }
+}
+
+#[test]
+fn keep_alive_zero_is_forever_between_packets() {
+    let mut script = open_with_keep_alive(0);
+    assert_eq!(script.wait(1_000_000), "");
+    assert_eq!(script.send(b"\xc0"), "");
+    assert_eq!(script.wait(299), "", "the time of a packet begins with its first byte");
+    assert_eq!(script.send(b"\0"), "PINGRESP");
     assert_eq!(script.wait(1_000_000), "");
 }
 
