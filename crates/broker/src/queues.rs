@@ -74,6 +74,14 @@ pub(crate) fn is_durable(queue: u64) -> bool {
     queue & TRANSIENT == 0
 }
 
+/// The operation that settles a delivery of a queue that lasts, for a write that is not to go
+/// without it. The next flush settles it once more, which changes nothing.
+///
+/// A queue that was removed needs it too: the write may overtake the one that removes the queue.
+pub(crate) fn settles(tag: Tag) -> Option<Op> {
+    is_durable(tag.source).then(|| Op::Settle { queue: LogId(tag.source), places: vec![tag.place] })
+}
+
 fn push_settles(queue: u64, mut places: Vec<u64>, ops: &mut Vec<Op>) {
     while places.len() > PLACES_MAX {
         let rest = places.split_off(PLACES_MAX);
@@ -303,13 +311,6 @@ impl Queues {
             }
         }
         ops
-    }
-
-    /// The operation that settles a delivery of a queue that lasts, for a write that is not to go
-    /// without it. The next flush settles it once more, which changes nothing.
-    pub(crate) fn settles(&self, tag: Tag) -> Option<Op> {
-        let lasts = is_durable(tag.source) && self.map.contains_key(&tag.source);
-        lasts.then(|| Op::Settle { queue: LogId(tag.source), places: vec![tag.place] })
     }
 
     /// Changes that storage did not take are to be taken again, unless there are newer ones.

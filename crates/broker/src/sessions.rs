@@ -38,6 +38,7 @@ use crate::cursors;
 use crate::deadlines::{Deadline, Kind};
 use crate::later::Later;
 use crate::publish::memory_key;
+use crate::queues::settles;
 use crate::router::matched;
 use crate::shares::known_as;
 use crate::sparse::Sparse;
@@ -533,7 +534,9 @@ impl Core {
         if remember.rows.iter().any(|(_, value)| value.is_none()) {
             self.sessions.take_cursors_of(id, &self.processed, &mut ops);
         }
-        ops.extend(remember.settled.iter().filter_map(|tag| self.queues.settles(*tag)));
+        let cursors = self.sessions.map.get(&id).map(|session| &session.cursors);
+        let of_queue = |tag: &Tag| cursors.and_then(|all| all.get(&LogId(tag.source))).is_none();
+        ops.extend(remember.settled.iter().copied().filter(of_queue).filter_map(settles));
         ops.extend(remember.rows.iter().map(|(key, value)| {
             let key = memory_key(id, key);
             match value {

@@ -19,6 +19,7 @@ use crate::conns::Held;
 use crate::deadlines::Deadline;
 use crate::objects::subscription_gone;
 use crate::publish::memory_key;
+use crate::queues::settles;
 use crate::revocation::may_consume;
 use crate::router::Target;
 use crate::state::{Core, table};
@@ -329,7 +330,7 @@ impl Core {
         // In the write by which it ends: a crash in between would give them to others.
         for (tag, one) in self.sessions.held.remove(&id).unwrap_or_default() {
             self.settle_one(turn, one, Settlement::Ack);
-            ops.extend(self.queues.settles(tag));
+            ops.extend(settles(tag));
         }
         let mut session = self.sessions.remove(id)?;
         self.sessions.take_from(session.user.take());

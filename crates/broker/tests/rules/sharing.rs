@@ -11,6 +11,7 @@ use protocol::{
     Claim, ConnId, Destroy, Expiry, Group, Remember, Reply, Request, Settle, Settlement, Subscribe,
 };
 
+use crate::choked::Choked;
 use crate::world::{Setting, World, conn, memory, payload, subscription};
 
 fn world(shares: Shares) -> World {
@@ -183,6 +184,30 @@ fn what_a_session_is_done_with_does_not_come_again_after_a_crash() {
             assert!(world.take(conn(number)).is_empty(), "{name}, {unsubscribes}");
         }
     }
+}
+
+#[test]
+fn what_the_last_member_is_done_with_does_not_come_again_if_a_crash_undoes_its_leaving() {
+    let engine = Arc::new(Choked::new());
+    let mut world = World::on(engine.clone());
+    world.claim(conn(1), "last", true, 10);
+    let subscribe = Subscribe { group: Some(share()), ..subscription(1, "jobs/#", true) };
+    world.ask(conn(1), Request::Subscribe(subscribe));
+    world.publish(conn(9), "jobs/x", "done", AtLeastOnce);
+    world.publish(conn(9), "jobs/x", "open", AtLeastOnce);
+    let tags = vec![world.take_deliveries(conn(1))[0].tag.unwrap()];
+
+    // These writes are overtaken, and never reach the disk.
+    engine.set_slow(true);
+    world.tell(conn(1), Request::Unsubscribe(1));
+    engine.set_slow(false);
+    world.tell(conn(1), Request::Settle(Settle { tags: tags.clone(), how: Settlement::Ack }));
+    let rows = vec![(Bytes::from_static(b"out/1"), None)];
+    world.tell(conn(1), Request::Remember(Remember { rows, settled: tags }));
+
+    let mut world = world.restarted();
+    world.claim(conn(2), "last", false, 10);
+    assert_eq!(world.take(conn(2)), ["open"]);
 }
 
 // covers: [MQTT-3.8.4-4]
