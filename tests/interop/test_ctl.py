@@ -415,6 +415,8 @@ def test_the_configuration_is_changed_and_taken_back(admin):
     admin.run("config", "unset", "node.log")
     assert log() == "info"
     assert [change["number"] for change in admin.json("config", "history")] == [1, 2, 3, 4]
+    assert [change["number"] for change in admin.json("config", "history", "--match", "node.*", "--after", "2")] == [3, 4]
+    assert admin.json("config", "history", "--match", "mqtt.*") == []
     lines = admin.run("config", "history").splitlines()
     assert lines[1].endswith("node.log=debug") and lines[4].endswith(" node.log")
     assert "form KEY=VALUE" in admin.run("config", "set", "node.log", code=2)

@@ -11,7 +11,10 @@ import confluent_kafka
 import pytest
 
 from harness import crowd
+from harness.api import Api
+from harness.certificates import Authority
 from harness.config import render
+from harness.ctl import Ctl
 from harness.server import Server, binary, plain_environment, run_cli
 from harness.waiting import wait_until
 from test_metrics import families
@@ -166,5 +169,28 @@ def test_an_alarm_is_raised_shown_everywhere_and_told_by_the_api(tmp_path):
         wait_until(lambda: raised not in server.http("/metrics")[1], "it is cleared when nothing is written", 30)
         status, body = server.http("/api/v1/alarms")
         assert json.loads(body)["items"][0]["cleared_ms"] > alarm["raised_ms"]
+    finally:
+        server.close()
+
+
+def test_alarms_come_in_pages_and_by_filters(tmp_path):
+    certificate, key = Authority(tmp_path).sign("server", "localhost")
+    tls = f'[tls]\ncertificates = ["{certificate}"]\nkeys = ["{key}"]\n'
+    server = Server(tmp_path, 1, tls + '[alarms]\nslow_sync = "0ms"\ncertificate = "400d"\n', tls=True)
+    api = Api(server)
+
+    def kinds(query):
+        return {alarm["kind"] for alarm in api.all(f"alarms?{query}", limit=1)}
+
+    try:
+        crowd.publish(server.address("mqtt"), 50)
+        wait_until(lambda: kinds("raised=false"), "one is cleared", 60)
+        assert kinds("raised=true&match=cert*") == {"certificate"}
+        assert kinds("raised=false") == kinds("match=slow*") == {"slow_syncs"}
+        assert kinds("raised=false&match=cert*") == set()
+        numbers = [alarm["number"] for alarm in api.all("alarms", limit=1)]
+        assert len(numbers) >= 2 and numbers == list(range(len(numbers), 0, -1))
+        assert {alarm["kind"] for alarm in Ctl(tmp_path, server).json("alarms", "--raised", "false")} == {"slow_syncs"}
+        assert api.ask("GET", "alarms?after=x")[0] == 400
     finally:
         server.close()

@@ -1,7 +1,7 @@
 //! Alarms.
 
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
+use utoipa::{IntoParams, ToSchema};
 
 /// Something that someone should look at, or should have.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -17,4 +17,14 @@ pub struct Alarm {
     pub raised_ms: i64,
     /// When it was cleared; `null` while it is raised.
     pub cleared_ms: Option<i64>,
+}
+
+/// Which alarms are wanted.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+#[serde(deny_unknown_fields)]
+pub struct AlarmFilter {
+    /// Only those that are still raised, or only those that were cleared.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub raised: Option<bool>,
 }

@@ -45,7 +45,7 @@ pub use access::{
     Answer, Ban, GivenToken, NewBan, NewPassword, NewToken, Question, Role, RoleChange, Tenant,
     Token, User, UserChange, UserFilter, Verdict,
 };
-pub use alarm::Alarm;
+pub use alarm::{Alarm, AlarmFilter};
 pub use audit::{AuditEvent, AuditFilter};
 pub use config::{ConfigChange, ConfigKey, ConfigReload, ConfigRollback, ConfigValues};
 pub use connection::{

@@ -119,9 +119,9 @@ enum Asking {
     Doctor,
     /// Print the server's metrics.
     Metrics(server::Metrics),
-    /// Show what someone should look at: what is raised, then what was.
+    /// Show what someone should look at, or should have: the latest first.
     #[command(alias = "alarm")]
-    Alarms,
+    Alarms(server::Alarms),
     /// The configuration of the running server.
     #[command(subcommand)]
     Config(config::Verb),
@@ -245,7 +245,7 @@ impl Asking {
             Self::Top => top::run(call),
             Self::Doctor => doctor::run(call),
             Self::Metrics(metrics) => metrics.run(call),
-            Self::Alarms => server::alarms(call),
+            Self::Alarms(alarms) => alarms.run(call),
             Self::Config(verb) => verb.run(call),
             Self::Storage => call.show(&Resource::new(["storage"])),
             Self::Stream(verb) => verb.run(call),

@@ -39,11 +39,6 @@ pub(super) struct Part {
     limit: usize,
 }
 
-impl Part {
-    /// The whole list.
-    pub(super) const WHOLE: Self = Self { pattern: None, after: None, limit: usize::MAX };
-}
-
 /// Most items that one request asks for.
 const PAGE: usize = 1000;
 

@@ -12,6 +12,16 @@ use super::table::{Column, text, time};
 const ALARMS: &[Column] =
     &[text("number").wide(), text("kind"), time("raised_ms"), time("cleared_ms"), text("message")];
 
+/// Which alarms are shown.
+#[derive(Clone, Debug, Args)]
+pub(super) struct Alarms {
+    /// Only those that are still raised, or only those that were cleared.
+    #[arg(long, value_name = "BOOL")]
+    raised: Option<bool>,
+    #[command(flatten)]
+    part: Part,
+}
+
 /// Which metrics are printed.
 #[derive(Clone, Debug, Args)]
 pub(super) struct Metrics {
@@ -58,9 +68,11 @@ pub(super) fn status(call: &Call) -> Result<(), Failure> {
     Err(Failure::new(Kind::Problems, format!("the server is not ready: {reason}")))
 }
 
-/// `robust-ctl alarms`.
-pub(super) fn alarms(call: &Call) -> Result<(), Failure> {
-    call.list(&Resource::new(["alarms"]), &Part::WHOLE, ALARMS)
+impl Alarms {
+    /// Shows them.
+    pub(super) fn run(&self, call: &Call) -> Result<(), Failure> {
+        call.list(&Resource::new(["alarms"]).with("raised", self.raised), &self.part, ALARMS)
+    }
 }
 
 impl Metrics {

@@ -4,6 +4,7 @@
 //! once the reading was clearly below it several times in a row, so that what sways around its
 //! limit is one alarm and not a hundred.
 
+use std::cmp::Reverse;
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -111,11 +112,13 @@ impl Alarms {
         self.lock().raised[kind as usize].is_some()
     }
 
-    /// The raised ones, then the last ones that were cleared, the latest first.
+    /// The raised ones and the last ones that were cleared, the latest first.
     pub fn all(&self) -> Vec<Alarm> {
         let state = self.lock();
         let raised = state.raised.iter().flatten().map(|raised| &raised.alarm);
-        raised.chain(state.history.iter().rev()).cloned().collect()
+        let mut all: Vec<Alarm> = raised.chain(&state.history).cloned().collect();
+        all.sort_unstable_by_key(|alarm| Reverse(alarm.number));
+        all
     }
 }
 

@@ -1,29 +1,40 @@
 //! Alarms.
 
-use admin_api::{Alarm, Page};
+use admin_api::{Alarm, AlarmFilter, Page, PageQuery};
 use axum::Json;
 
+use super::body::Asked;
+use super::list::Window;
 use super::{Answer, Caller, Routes, routes};
 
 pub(super) fn routes() -> Routes {
     Routes::new().routes(routes!(list))
 }
 
-/// The alarms that are raised, then the last 256 that were cleared, the latest first.
+/// The alarms that are raised and the last 256 that were cleared, the latest first; `match` is about
+/// their kind.
 #[utoipa::path(
     get,
     path = "/alarms",
     tag = "node",
+    params(PageQuery, AlarmFilter),
     responses((status = 200, body = Page<Alarm>))
 )]
-async fn list(caller: Caller) -> Answer<Json<Page<Alarm>>> {
+async fn list(caller: Caller, asked: Asked<AlarmFilter>) -> Answer<Json<Page<Alarm>>> {
     let alarms = caller.may_look("alarms")?.watch.alarms.all();
-    let items = alarms.into_iter().map(|alarm| Alarm {
+    let window = Window::of(asked.page)?;
+    let after = window.number_after()?;
+    let wanted = alarms.into_iter().filter(|alarm| {
+        (after == 0 || alarm.number < after)
+            && asked.filter.raised.is_none_or(|raised| raised == alarm.cleared_ms.is_none())
+            && window.matches(alarm.kind.name())
+    });
+    let items = wanted.map(|alarm| Alarm {
         number: alarm.number,
         kind: alarm.kind.name().to_owned(),
         message: alarm.message,
         raised_ms: alarm.raised_ms,
         cleared_ms: alarm.cleared_ms,
     });
-    Ok(Json(Page { items: items.collect(), next: None }))
+    Ok(Json(window.first(items, |alarm| alarm.number.to_string())))
 }

@@ -120,7 +120,7 @@ async fn reload(caller: Caller) -> Answer<Json<ConfigReload>> {
     Ok(Json(ConfigReload { changed, waiting }))
 }
 
-/// Changes made here, the oldest first; the last 1,000 are kept.
+/// Changes made here, the oldest first; the last 1,000 are kept. `match` is about the keys that changed.
 #[utoipa::path(
     get,
     path = "/config/history",
@@ -133,11 +133,8 @@ async fn history(caller: Caller, asked: Asked<NoFilter>) -> Answer<Json<Page<Con
     let window = Window::of(asked.page)?;
     let after = window.number_after()?;
     let later = live.history().into_iter().filter(|change| change.number > after);
-    let items: Vec<ConfigChange> = later.map(view).take(window.limit + 1).collect();
-    if items.len() <= window.limit {
-        return Ok(Json(Page { items, next: None }));
-    }
-    Ok(Json(window.cut(items, |change| change.number.to_string())))
+    let wanted = later.filter(|change| change.steps.keys().any(|key| window.matches(key)));
+    Ok(Json(window.first(wanted.map(view), |change| change.number.to_string())))
 }
 
 /// Takes changes back, as a change of its own. Answers with the last change.

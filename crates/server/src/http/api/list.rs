@@ -65,13 +65,19 @@ impl Window {
         items: impl Iterator<Item = T>,
         key: impl Fn(&T) -> &str,
     ) -> Page<T> {
-        let mut items =
+        let wanted =
             items.filter(|item| key(item) > self.after.as_str() && self.matches(key(item)));
-        let page: Vec<T> = items.by_ref().take(self.limit).collect();
-        let next = match (page.last(), items.next()) {
-            (Some(last), Some(_)) => Some(key(last).to_owned()),
-            _ => None,
-        };
+        self.first(wanted, |item| key(item).to_owned())
+    }
+
+    /// The page that the wanted items begin with.
+    pub(super) fn first<T>(
+        &self,
+        mut wanted: impl Iterator<Item = T>,
+        key: impl Fn(&T) -> String,
+    ) -> Page<T> {
+        let page: Vec<T> = wanted.by_ref().take(self.limit).collect();
+        let next = wanted.next().and(page.last()).map(key);
         Page { items: page, next }
     }
 }
