@@ -1,12 +1,12 @@
 #!/usr/bin/env python3
-"""What rights cost: instructions per QoS 0 message of a client with narrow rights, against one that may do all.
+"""What logins and rights cost: instructions per QoS 0 message of users, against a server that has none.
 
     make clients
     ~/.cache/robustmq/venv/bin/python bench/guard/cost.py BINARY [MESSAGES]
 
 BINARY is a release build. Callgrind counts only while messages are on their way, in one server for each case.
 The counts differ by less than 0.5 % from run to run. The result goes to docs/benchmarks.md. Ends with 1 if
-narrow rights cost more than 5 %.
+a user costs more than 5 %.
 """
 
 import os
@@ -31,7 +31,8 @@ GRANTS = [
     "deny publish subject plant/*/*/stop",
 ]
 ABOUT = f"""Written by `bench/guard/cost.py`. Instructions of the server for each QoS 0 message between two clients, counted
-by Callgrind: of a user who may do all, and of one with {len(GRANTS)} grants."""
+by Callgrind: on a server without users, of a user who may do all, and of one with {len(GRANTS)} grants."""
+CASES = {"no login": None, "may do all": {"roles": ["admin"]}, "narrow rights": {"grants": GRANTS}}
 WARM_UP = 2_000
 MOST_PERCENT = 5
 
@@ -61,8 +62,8 @@ def control(server, *what):
     subprocess.run(["callgrind_control", *what, str(server.process.pid)], check=True, capture_output=True)
 
 
-def count(folder, binary, messages, narrow):
-    """Instructions per message."""
+def count(folder, binary, messages, rights):
+    """Instructions per message of a user with these rights, or without users."""
     wrapper = folder / "robust-server"
     out = folder / "callgrind.out"
     wrapper.write_text(
@@ -70,17 +71,17 @@ def count(folder, binary, messages, narrow):
     )
     wrapper.chmod(0o755)
     os.environ["ROBUST_SERVER_BIN"] = str(binary)
-    password = first_user(folder)
+    password = rights and first_user(folder)
     os.environ["ROBUST_SERVER_BIN"] = str(wrapper)
     server = Slow(folder)
     try:
-        admin = Api(server, "admin", password)
-        wanted = {"grants": GRANTS} if narrow else {"roles": ["admin"]}
-        status, answer = admin.ask("PUT", "users/ada", wanted)
-        assert status < 300, answer
-        set_password(server, password, "ada", "bench-only")
-        sender = Mqtt(server.address("mqtt"), "ada", "bench-only", "sender")
-        receiver = Mqtt(server.address("mqtt"), "ada", "bench-only", "receiver")
+        if rights:
+            status, answer = Api(server, "admin", password).ask("PUT", "users/ada", rights)
+            assert status < 300, answer
+            set_password(server, password, "ada", "bench-only")
+        user = "ada" if rights else None
+        sender = Mqtt(server.address("mqtt"), user, "bench-only", "sender")
+        receiver = Mqtt(server.address("mqtt"), user, "bench-only", "receiver")
         assert receiver.subscribe(TOPIC.decode(), keep=True)
         pump(sender, receiver, WARM_UP)
         control(server, "-i", "on")
@@ -98,16 +99,16 @@ def main():
     binary = Path(sys.argv[1]).resolve()
     messages = int(sys.argv[2]) if len(sys.argv) > 2 else 20_000
     found = {}
-    for name, narrow in (("may do all", False), ("narrow rights", True)):
+    for name, rights in CASES.items():
         with tempfile.TemporaryDirectory() as folder:
-            found[name] = count(Path(folder), binary, messages, narrow)
+            found[name] = count(Path(folder), binary, messages, rights)
         print(f"{name}: {found[name]:.0f} instructions per message", flush=True)
-    more = 100 * (found["narrow rights"] / found["may do all"] - 1)
-    print(f"narrow rights cost {more:.1f} % more")
-    lines = [f"| {name} | {instructions:,.0f} |" for name, instructions in found.items()]
-    table = ["| client | instructions |", "|---|---|", *lines, "", f"Narrow rights cost {more:.1f} % more."]
-    put_measured("What rights cost", ABOUT, "\n".join(table))
-    return int(more > MOST_PERCENT)
+    more = {name: 100 * (found[name] / found["no login"] - 1) for name in found}
+    lines = [f"| {name} | {found[name]:,.0f} | {more[name]:+.1f} % |" for name in found]
+    table = "\n".join([f"| client | instructions | against no login (at most {MOST_PERCENT} %) |", "|---|---|---|", *lines])
+    print(table)
+    put_measured("What rights cost", ABOUT, table)
+    return int(max(more.values()) > MOST_PERCENT)
 
 
 if __name__ == "__main__":

@@ -58,12 +58,12 @@ class Wire:
 
 
 class Mqtt:
-    """MQTT 5: every answer has a reason code."""
+    """MQTT 5: every answer has a reason code. With None as its user it does not log in."""
 
     def __init__(self, address, user, password, client="rights"):
         self.wire = Wire(address)
-        words = b"".join(text(word.encode()) for word in (client, user, password))
-        self.packet(0x10, text(b"MQTT") + b"\x05\xc2\x00\x00\x00" + words)
+        flags, words = (0x02, [client]) if user is None else (0xC2, [client, user, password])
+        self.packet(0x10, text(b"MQTT") + bytes([5, flags, 0, 0, 0]) + b"".join(text(word.encode()) for word in words))
         kind, body = self.answer()
         assert kind == 0x20 and body[1] == 0, f"CONNACK {body}"
 
