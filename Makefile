@@ -12,7 +12,7 @@ RUN_ARGS ?= start
 PYTEST_ARGS ?=
 PROTOCOLS := mqtt mqtt_clients nats kafka amqp amqp_queues across
 
-.PHONY: help run test build fmt lint unit interop users kills site packages edge fuzz bench toolchain clients
+.PHONY: help run test build fmt lint unit interop users kills site packages edge rehearsal fuzz bench toolchain clients
 
 help: ## what can be made
 	@grep -hE '^[a-z]+:.*##' $(MAKEFILE_LIST) | sed -E 's/^([a-z]+):[^#]*## /\1\t/' | expand -t 12
@@ -24,8 +24,7 @@ run: build ## build and start the server (RUN_ARGS="start --config my.toml")
 test: lint unit fuzz interop users kills site packages edge ## everything that CI runs
 
 build: toolchain ## the release binaries
-	. scripts/release-flags.sh && ROBUST_COMMIT=$$(git rev-parse --short=12 HEAD) \
-		cargo build --release --locked -p server -p cli
+	. scripts/release-flags.sh && cargo build --release --locked -p server -p cli
 	@echo "built $(SERVER)"
 
 fmt: toolchain ## format all sources
@@ -66,6 +65,11 @@ packages: build clients ## licences, sources and list of dependencies, Debian pa
 
 edge: toolchain clients ## build for small devices (MACHINE=aarch64), measure it, pass a message on
 	ROBUST_EDGE_BIN=$$(scripts/edge.sh $(MACHINE)) $(PYTEST) -s tests/packages/test_edge.py
+
+rehearsal: clients ## before a release: one for both machines, and all that the pages build and install
+	scripts/release.sh --snapshot
+	scripts/test-release.sh
+	$(PYTEST) tests/release/test_building.py
 
 fuzz: toolchain ## every fuzz target for FUZZ_SECONDS (60)
 	scripts/fuzz.sh $(FUZZ_SECONDS)

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Tools that make and check packages, each from its own registry, in $ROBUSTMQ_CACHE.
 #
-#   install-packers.sh deb | deny | sbom | static | helm ...
+#   install-packers.sh deb | deny | sbom | static | helm | kubernetes ...
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . scripts/packages.sh
@@ -42,6 +42,16 @@ for tool in "$@"; do
             say "building helm"
             packages_for go:golang-go
             GOBIN="$CACHE/bin" go install helm.sh/helm/v3/cmd/helm@v3.22.1 </dev/null
+        fi
+        ;;
+    kubernetes)
+        if [ ! -x "$CACHE/kubernetes/bin/kube-apiserver" ]; then
+            command -v micromamba >/dev/null 2>&1 || {
+                say "Kubernetes' API server comes from conda-forge: install micromamba, then run this again"
+                exit 1
+            }
+            say "installing Kubernetes' API server"
+            micromamba create -q -y -p "$CACHE/kubernetes" -c conda-forge kubernetes-server=1.34 etcd </dev/null
         fi
         ;;
     *)

@@ -12,14 +12,13 @@ export PATH=$cache/static/bin:$cache/bin:$HOME/.cargo/bin:$PATH
 scripts/install-toolchain.sh
 scripts/install-packers.sh static deb
 
-. scripts/release-flags.sh
 dist=$CARGO_TARGET_DIR/dist
 [ $# -gt 0 ] || set -- x86_64 aarch64
 
 for machine in "$@"; do
     target=$machine-unknown-linux-musl
     built=$CARGO_TARGET_DIR/$target/release
-    cargo zigbuild --release --locked --target "$target" -p server -p cli
+    (. scripts/release-flags.sh && cargo zigbuild --release --locked --target "$target" -p server -p cli)
     scripts/stage.sh "$built"
     manual=$built/package/manual
     install -D -t "$dist/$machine" "$built"/package/bin/*

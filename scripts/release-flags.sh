@@ -9,3 +9,4 @@ known=${ROBUSTMQ_CACHE:-$HOME/.cache/robustmq}/profiles/$(sha256sum <$loads | cu
 export RUSTC_WRAPPER="$PWD/scripts/rustc-stable-names.sh"
 export RUSTFLAGS="${RUSTFLAGS:-} -C force-frame-pointers=yes -C profile-use=$known"
 RUSTFLAGS="$RUSTFLAGS -C llvm-args=-no-pgo-warn-mismatch"
+export ROBUST_COMMIT=$(git rev-parse --short=12 HEAD)

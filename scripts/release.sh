@@ -2,6 +2,7 @@
 # Makes a release: packages, checksums and the list of what is in them, in $CARGO_TARGET_DIR/dist.
 #
 #   scripts/release.sh            all of it; the newest entry of CHANGELOG.md must have a date
+#   scripts/release.sh --snapshot the same of the source as it is, for a try
 #   scripts/release.sh --check    only whether all places name the same version
 #
 # With ROBUST_SIGNING_KEY=FILE, an OpenSSH key, the checksums are signed.
@@ -28,8 +29,10 @@ done
 echo "version $version"
 [ "${1:-}" != --check ] || exit 0
 
-[[ $newest =~ \([0-9]{4}-[0-9]{2}-[0-9]{2}\) ]] || fail "CHANGELOG.md: $version has no date yet"
-[ -z "$(git status --porcelain)" ] || fail "there are changes that are not committed"
+if [ "${1:-}" != --snapshot ]; then
+    [[ $newest =~ \([0-9]{4}-[0-9]{2}-[0-9]{2}\) ]] || fail "CHANGELOG.md: $version has no date yet"
+    [ -z "$(git status --porcelain)" ] || fail "there are changes that are not committed"
+fi
 
 rm -rf "$dist"
 scripts/package.sh x86_64 aarch64

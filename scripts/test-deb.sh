@@ -55,24 +55,15 @@ within() {
     chroot "$root" env DEBIAN_FRONTEND=noninteractive PATH=/usr/sbin:/usr/bin:/sbin:/bin "$@"
 }
 
-# boot: systemd starts what is enabled, and a probe looks at the service. Nothing of it stays.
-boot() {
+# boot_with: systemd starts what is enabled, and the commands on the input succeed. Nothing of it stays.
+boot_with() {
     local shared=$scratch/shared
     rm -rf "$shared"
     mkdir "$shared"
+    cat >"$shared/commands"
     cat >"$shared/probe" <<'PROBE'
-#!/bin/sh
 {
-    systemctl is-active robustmq &&
-        [ "$(stat -c %U "/proc/$(systemctl show -P MainPID robustmq)")" = robust ] &&
-        robust-server healthcheck --ready --config /etc/robust/robust.toml &&
-        robust-ctl metrics | grep -q '^robust_process_start_time_seconds [1-9]' &&
-        systemctl reload robustmq &&
-        timeout 10 sh -c 'until journalctl -u robustmq | grep "was loaded again"; do sleep 0.1; done' &&
-        systemctl restart robustmq &&
-        systemctl stop robustmq &&
-        [ "$(systemctl show -P Result robustmq)" = success ] &&
-        touch /shared/good
+    sh -ex /shared/commands && touch /shared/good
     journalctl --no-pager -u robustmq
 } >/shared/log 2>&1
 PROBE
@@ -93,6 +84,30 @@ UNIT
     [ -f "$shared/good" ]
 }
 
+boot() {
+    boot_with <<'COMMANDS'
+systemctl is-active robustmq
+[ "$(stat -c %U "/proc/$(systemctl show -P MainPID robustmq)")" = robust ]
+robust-server healthcheck --ready --config /etc/robust/robust.toml
+robust-ctl metrics | grep -q '^robust_process_start_time_seconds [1-9]'
+systemctl reload robustmq
+timeout 10 sh -c 'until journalctl -u robustmq | grep "was loaded again"; do sleep 0.1; done'
+systemctl restart robustmq
+systemctl stop robustmq
+[ "$(systemctl show -P Result robustmq)" = success ]
+COMMANDS
+}
+
+# The commands of the documentation, beside the package under the name that it has in a release.
+as_shown() {
+    boot_with <<COMMANDS
+cp /robustmq.deb $(dpkg-deb --show --showformat='${Package}_${Version}_amd64.deb' "$deb")
+$(sed -n '/^## Debian/,/^## /{/^```sh/,/^```$/{/^```/!p}}' docs/operations/install.md)
+test -s /var/lib/robust/initial-admin
+robust-server healthcheck --ready --config /etc/robust/robust.toml
+COMMANDS
+}
+
 # Every file but what dpkg and the list of users may remember.
 files() {
     (cd "$root" && find . -path ./var/lib/dpkg -prune -o -path ./var/log -prune -o \
@@ -100,8 +115,9 @@ files() {
 }
 files >"$scratch/before"
 
-cp "$deb" "$root/tmp/robustmq.deb"
-check "it installs" within dpkg -i /tmp/robustmq.deb
+cp "$deb" "$root/robustmq.deb"
+check "the commands of the documentation install it and make its first user" as_shown
+check "it installs" within dpkg -i /robustmq.deb
 check "its user cannot log in" within sh -c 'getent passwd robust | grep -q nologin'
 check "the data folder is its user's alone" \
     within sh -c '[ "$(stat -c "%U %a" /var/lib/robust)" = "robust 750" ]'
@@ -134,7 +150,7 @@ check "it is removed" within dpkg -r robustmq
 check "configuration and data stay" \
     test -f "$root/etc/robust/robust.toml" -a -d "$root/var/lib/robust"
 check "it is purged" within dpkg -P robustmq
-rm "$root/tmp/robustmq.deb" "$root/tmp/next.deb"
+rm "$root/robustmq.deb" "$root/tmp/next.deb"
 files >"$scratch/after"
 check "a purge leaves nothing" diff "$scratch/before" "$scratch/after"
 

@@ -2,8 +2,9 @@
 
 A `console` block is a session at a terminal: lines after `$ ` are commands (`> ` goes on with one),
 the others are what they print. `...` stands for anything: alone on a line for any lines, within one
-for any text. A `toml` block is a configuration of the server. A block in another language than
-these is included from docs/examples, where it is run as a program, or it is only shown: `text`, and
+for any text. A `toml` block is a configuration of the server. A `sh` block builds or installs:
+tests/release runs it. A block in another language than these
+is included from docs/examples, where it is run as a program, or it is only shown: `text`, and
 `json` and `yaml` of other programs.
 """
 
@@ -12,6 +13,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 DOCS = Path(__file__).parents[2] / "docs"
+INSTALLING = "operations/install.md"
 SHOWN = ("text", "json", "yaml")
 FENCE = re.compile(r"^```([^\n`]*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 INCLUDE = re.compile(r"\{\{#include ([^}]+)\}\}")
@@ -19,11 +21,12 @@ INCLUDE = re.compile(r"\{\{#include ([^}]+)\}\}")
 
 @dataclass
 class Block:
-    """A fenced block: its language, its text, and the line that it begins on."""
+    """A fenced block: its language, its text, the line that it begins on, and the heading above it."""
 
     language: str
     text: str
     line: int
+    section: str
 
 
 @dataclass
@@ -42,7 +45,12 @@ def pages():
 
 def blocks(page):
     text = (DOCS / page).read_text()
-    return [Block(found[1], found[2], text[: found.start()].count("\n") + 2) for found in FENCE.finditer(text)]
+    found = []
+    for fence in FENCE.finditer(text):
+        above = text[: fence.start()]
+        headings = re.findall(r"^## (.+)", above, re.MULTILINE)
+        found.append(Block(fence[1], fence[2], above.count("\n") + 2, headings[-1] if headings else ""))
+    return found
 
 
 def steps(block):

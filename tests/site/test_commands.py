@@ -60,6 +60,6 @@ def test_the_configurations_of_a_page_are_valid(page, tmp_path):
 def test_nothing_on_a_page_is_left_untested(page):
     for block in blocks(page):
         included = block.text.startswith("{{#include ../examples/")
-        assert block.language in ("console", "toml", *SHOWN) or included, (
+        assert block.language in ("console", "sh", "toml", *SHOWN) or included, (
             f"docs/{page}:{block.line}: a block of {block.language or 'no language'} that no test runs"
         )
