@@ -11,7 +11,8 @@ from pages import DOCS, INSTALLING, blocks, pages
 ROOT = DOCS.parent
 INSTEAD = {
     r"git clone \S+": f'cd "$SCRATCH" && git clone {ROOT} robustmq',
-    r"(SEEDS=|--rounds |fuzz\.sh )\d+": r"\g<1>3",
+    r"SEEDS=\d+": "SEEDS=40",
+    r"(--rounds |fuzz\.sh )\d+": r"\g<1>3",
     r"scripts/mutations": "scripts/mutations --seeds 3 row-without-its-settle",
 }
 SHORT = {"FUZZ_SECONDS": "3", "KILL_ROUNDS": "3"}
