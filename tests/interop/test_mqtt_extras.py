@@ -25,6 +25,16 @@ filters = ["orders/#"]
 name = "wide"
 filters = ["wide/#"]
 partitions = 3
+
+[[stream]]
+name = "latest"
+filters = ["latest/#"]
+max_per_subject = 1
+
+[[stream]]
+name = "compacted"
+filters = ["compacted/#"]
+compact = true
 """
 
 
@@ -108,6 +118,22 @@ def test_all_partitions_are_replayed(broker, token):
         assert sorted(int(m.payload) for m in client.take(300)) == list(range(300))
 
 
+@pytest.mark.parametrize("stream", ["latest", "compacted"])
+def test_a_stream_that_keeps_the_last_of_each_topic_replays_that(broker, stream):
+    address = broker.address("mqtt")
+    with Client(address) as publisher:
+        # Compaction leaves the newest record alone.
+        for topic, payload in [("a", b"old"), ("b", b"only"), ("a", b"new"), ("c", b"newest")]:
+            publisher.publish(f"{stream}/{topic}", payload, 1)
+
+    def replayed():
+        with Client(address) as reader:
+            reader.subscribe(f"$stream/{stream}", 1, properties=start("first"))
+            return [message.payload for message in reader.take(2)]
+
+    wait_until(lambda: replayed() == [b"only", b"new"], "what was replaced is out of sight", 30)
+
+
 @pytest.mark.parametrize("killed", [False, True])
 def test_a_durable_session_goes_on_where_its_client_was(tmp_path, killed):
     server = Server(tmp_path, more=STREAMS)
@@ -157,6 +183,14 @@ def test_topics_are_written_anew(broker, token):
         publisher.publish(f"new/{token}/a", b"4", 1)
         let_time_pass(0.2, "nothing more is to come")
         assert subscriber.messages.empty()
+
+
+@pytest.mark.parametrize("head", ["$share/g/", "$queue/", "$exclusive/"])
+def test_topics_are_written_anew_behind_what_says_more(broker, token, head):
+    with Client(broker.address("mqtt")) as client:
+        client.subscribe(f"{head}old/{token}", 1)
+        client.publish(f"$delayed/1/old/{token}", b"x", 1)
+        assert client.next().topic == f"new/{token}"
 
 
 @pytest.mark.parametrize(

@@ -197,6 +197,16 @@ def test_retained_messages_have_limits_and_come_as_fast_as_the_client_takes_them
     server.close()
 
 
+def test_large_retained_messages_all_come_though_little_may_wait(tmp_path):
+    server = Server(tmp_path, more='[limits]\noutbound_bytes = "1MiB"\n')
+    with Client(server.address("mqtt")) as client:
+        for number in range(256):
+            client.publish(f"large/{number}", bytes(100_000), 1, True)
+        client.subscribe("large/+", 1)
+        assert len({message.topic for message in client.take(256)}) == 256
+    server.close()
+
+
 def test_retained_messages_go_when_their_time_is_over(tmp_path):
     server = Server(tmp_path, sections={"mqtt": ["retained_messages = 1", 'retained_expiry = "1s"']})
     with Client(server.address("mqtt")) as publisher, Client(server.address("mqtt")) as subscriber:

@@ -305,14 +305,15 @@ impl LastValues {
         self.values.read().expect("no panic under this lock").sequence
     }
 
-    /// Up to `limit` values that match, up to the mark, behind `after`; fewer if that takes long.
+    /// Values that match, up to the mark, behind `after`, until they are `count` or have `bytes`; fewer if
+    /// that takes long.
     pub(crate) fn page(
         &self,
         space: &Space,
         filter: &Filter,
         mark: u64,
         after: Option<&Subject>,
-        limit: usize,
+        (count, mut bytes): (usize, usize),
     ) -> Page {
         let values = self.values.read().expect("no panic under this lock");
         let mut page = Page::default();
@@ -320,7 +321,13 @@ impl LastValues {
         let mut matching = tree.matching(filter, after).within(LOOKS_MAX);
         let old = matching.by_ref().filter(|(_, value)| value.sequence <= mark);
         let old = old.filter_map(|(_, value)| Some((value.message.clone()?, value.by.clone())));
-        page.messages.extend(old.take(limit));
+        for (message, by) in old.take(count) {
+            bytes = bytes.saturating_sub(message.record.size());
+            page.messages.push((message, by));
+            if bytes == 0 {
+                break;
+            }
+        }
         page.more_after = matching.reached().cloned();
         page
     }

@@ -13,7 +13,7 @@ use crate::deadlines::{Deadline, Kind};
 use crate::desk::Desk;
 use crate::publish::memory_key;
 use crate::sessions::after;
-use crate::sessions::wills::Will;
+use crate::sessions::wills::{self, DueWill, Will};
 use crate::state::{Core, table};
 use crate::turn::{Turn, refusal_of};
 
@@ -51,7 +51,7 @@ impl Desk {
         publish: Publish,
     ) {
         let mut core = self.broker.lock();
-        match core.keep_for_later(turn, conn, publish) {
+        match core.take_for_later(turn, conn, publish) {
             Err(refusal) => turn.refuse(conn, token, refusal),
             Ok((ops, at_ms)) => {
                 turn.shared.submit(ops, Mode::Durable, self.worker, move |result| match result {
@@ -64,23 +64,55 @@ impl Desk {
             }
         }
     }
+
+    /// A will is due that is to be published later still: from now on it waits for its time alone.
+    pub(crate) fn postpone_will(&self, turn: &mut Turn<'_>, due: DueWill) {
+        let DueWill { publish, by, session } = due;
+        let at_ms = after(turn.shared.engine.clock_ms(), publish.delay_ms);
+        let will = Will { publish, by, at_ms };
+        let mut core = self.broker.lock();
+        match core.keep_for_later(turn, &will) {
+            Ok((row, deadline)) => {
+                let rows = session.map(wills::remove).into_iter().chain([row]).collect();
+                core.keep_deadlines(turn, rows, vec![deadline]);
+            }
+            Err(refusal) => {
+                drop(core);
+                let Will { publish, by, .. } = will;
+                self.refuse_will(turn, DueWill { publish, by, session }, &refusal);
+            }
+        }
+    }
 }
 
 impl Core {
-    fn keep_for_later(
+    /// What keeps a message of a client, with its receipt, and when it is due.
+    fn take_for_later(
         &mut self,
         turn: &Turn<'_>,
         conn: ConnId,
         mut publish: Publish,
     ) -> Result<(Vec<Op>, i64), Refusal> {
-        if let Some(refusal) = turn.shared.pressure.refuses_storing() {
-            return Err(refusal);
-        }
         self.check_quotas(turn, &publish.to)?;
         let at_ms = after(turn.shared.engine.clock_ms(), publish.delay_ms);
         let receipt = publish.remember.take();
-        let id = self.sessions.take_number();
         let will = Will { publish, by: turn.shared.guard.author(conn), at_ms };
+        let (row, deadline) = self.keep_for_later(turn, &will)?;
+        let mut ops = vec![row, deadline.put()];
+        if let Some((key, value)) = receipt {
+            let session = self.session_of(conn).ok_or(Refusal::NotFound)?;
+            let (table, key) = (table::MEMORY, memory_key(session, &key));
+            ops.push(Op::Put { table, key, value });
+        }
+        Ok((ops, at_ms))
+    }
+
+    /// The row of one more of them and its deadline, if there is room.
+    fn keep_for_later(&mut self, turn: &Turn<'_>, will: &Will) -> Result<(Op, Deadline), Refusal> {
+        if let Some(refusal) = turn.shared.pressure.refuses_storing() {
+            return Err(refusal);
+        }
+        let id = self.sessions.take_number();
         let row = will.row(id, true, &turn.shared.guard).ok_or(Refusal::InvalidName)?;
         let Op::Put { value, .. } = &row else { return Err(Refusal::InvalidName) };
         let most = turn.shared.pressure.budget.share(SHARE, BYTES_MAX);
@@ -88,13 +120,7 @@ impl Core {
             return Err(Refusal::Limit("bytes of messages that are published later"));
         }
         self.sessions.later.bytes += value.len();
-        let mut ops = vec![row, Deadline { at_ms, kind: Kind::Will, object: id }.put()];
-        if let Some((key, value)) = receipt {
-            let session = self.session_of(conn).ok_or(Refusal::NotFound)?;
-            let (table, key) = (table::MEMORY, memory_key(session, &key));
-            ops.push(Op::Put { table, key, value });
-        }
-        Ok((ops, at_ms))
+        Ok((row, Deadline { at_ms: will.at_ms, kind: Kind::Will, object: id }))
     }
 
     /// Whether quotas leave room for what is to be published there later. They are asked when that is

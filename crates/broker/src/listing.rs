@@ -230,7 +230,8 @@ impl Desk {
     ) -> Part<Arc<Message>, Subject> {
         let shared = &self.broker.shared;
         let mark = shared.last_values.mark();
-        let page = shared.last_values.page(&Space::SHARED, filter, mark, after, looks);
+        let page =
+            shared.last_values.page(&Space::SHARED, filter, mark, after, (looks, usize::MAX));
         let mut upheld = Upheld::default();
         let may = |(message, by): &(Arc<Message>, _)| {
             upheld.is_by(&shared.guard, by, &message.address)

@@ -3,11 +3,18 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use model::record::{Address, Properties, Record};
+use model::record::{Address, Properties, Record, Space};
 use model::subject::Subject;
 use protocol::Message;
 use storage::StoredBatch;
 use storage::batch;
+
+/// Where subscriptions match a stored message: in the shared space, by whatever way it came there, or in
+/// that of the protocol whose own subject it has.
+pub(crate) fn matched_in(message: &Message) -> Option<(Space, &Subject)> {
+    let Address::Subject(space, subject) = &message.address else { return None };
+    Some((if subject.is_private() { space.clone() } else { Space::SHARED }, subject))
+}
 
 /// A copy of a message that holds no part of a read buffer.
 pub(crate) fn detached(message: &Message) -> Arc<Message> {

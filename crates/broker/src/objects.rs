@@ -149,7 +149,8 @@ impl Core {
         let durable = owned.map_or(0, |id| self.sessions.subscriptions(id));
         let number = subscribe.number;
         let kept = owned.filter(|id| self.sessions.has_subscription(*id, number));
-        let is_new = kept.is_none() && !self.stands((Holder::Connection(conn), number));
+        let is_new =
+            kept.is_none() && !self.conns.get(conn).is_some_and(|c| c.has_subscription(number));
         if is_new && held + durable >= limit {
             return turn.refuse(conn, token, Refusal::Limit("subscriptions of a connection"));
         }
@@ -255,7 +256,7 @@ impl Core {
         replaced: Replaced,
         ops: &mut Vec<Op>,
     ) -> u64 {
-        let Subscribe { number, space, group, memo, skip_own, .. } = subscribe;
+        let Subscribe { number, space, group, memo, skip_own, exclusive, .. } = subscribe;
         let stands =
             |old: &Durable| old.group == group && old.space == space && old.filter == *filter;
         let old = replaced.durable.filter(stands);
@@ -264,7 +265,7 @@ impl Core {
         let since = match old {
             // The flow of messages goes on, with those that it has yet to get [MQTT-3.8.4-4].
             Some(old) => old.since,
-            None if group.is_none() && space.is_shared() => self.ends_of(turn, filter),
+            None if group.is_none() => self.ends_of(turn, filter),
             None => Vec::new(),
         };
         let subscription = Durable {
@@ -273,6 +274,7 @@ impl Core {
             group,
             memo: Bytes::copy_from_slice(&memo),
             skip_own,
+            exclusive,
             since: since.clone(),
         };
         let (key, value) = subscription_row(id, number, &subscription);
@@ -365,6 +367,9 @@ impl Core {
         let mut ops = Vec::new();
         let followed = self.followers.end(turn, (conn, number), Reply::Done);
         let gone = self.take_out(turn, conn, number);
+        if let Some(rare) = self.conns.rare_of(conn) {
+            rare.replays.forget(number);
+        }
         if let Some(gone) = &gone {
             self.unroute(turn, &gone.routes);
             let session = self.session_of(conn).filter(|_| gone.durable.is_some());
@@ -656,7 +661,7 @@ fn subscription_row(id: u64, number: u32, subscription: &Durable) -> (Bytes, Byt
     let mut row = meta::row::Writer::default()
         .bytes(subscription.space.name().unwrap_or_default().as_bytes())
         .bytes(&subscription.filter.to_bytes())
-        .flags(&[subscription.group.is_some(), subscription.skip_own])
+        .flags(&[subscription.group.is_some(), subscription.skip_own, subscription.exclusive])
         .bytes(name)
         .bytes(&subscription.memo);
     for (log, since) in &subscription.since {
@@ -686,7 +691,7 @@ pub(crate) fn read_subscription(
         name => Space::named(name),
     };
     let filter = Filter::from_bytes(&row.bytes()?).map_err(|_| Unreadable)?;
-    let [has_group, skip_own] = row.flags()?;
+    let [has_group, skip_own, exclusive] = row.flags()?;
     let group = row.bytes()?;
     let group = match has_group {
         true if group.is_empty() => Some(Group::Queue),
@@ -698,5 +703,5 @@ pub(crate) fn read_subscription(
     while !row.is_done() {
         since.push((LogId(row.number()?), row.number()?));
     }
-    Ok((id, number, Durable { space, filter, group, memo, skip_own, since }))
+    Ok((id, number, Durable { space, filter, group, memo, skip_own, exclusive, since }))
 }

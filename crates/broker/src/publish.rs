@@ -29,6 +29,7 @@ use crate::burial::Buried;
 use crate::completion::{Completion, Step};
 use crate::desk::Desk;
 use crate::guard::{is_inbox, named};
+use crate::home::{hash_of, log_of, spool};
 use crate::last_values::key_of;
 use crate::message::{detach, detached};
 use crate::queues::{Aim, Aims, Item, Pushed, begin_lifetime, is_durable};
@@ -49,6 +50,8 @@ const LINE_MAX: usize = 256;
 #[derive(Debug)]
 pub(crate) struct PublishDone {
     conn: Option<ConnId>,
+    /// The session of that connection, if the message is for sessions.
+    session: Option<u64>,
     token: Option<Token>,
     pub(crate) message: Arc<Message>,
     route: Arc<Route>,
@@ -162,6 +165,9 @@ impl Desk {
 
     /// A will: what its author publishes now.
     pub(crate) fn publish_will(&mut self, turn: &mut Turn<'_>, will: DueWill) {
+        if will.publish.delay_ms > 0 {
+            return self.postpone_will(turn, will);
+        }
         let DueWill { mut publish, by, session } = will;
         let admitted = match turn.shared.guard.may_publish(&by, &publish.to) {
             true => admit(turn, &mut publish),
@@ -186,7 +192,7 @@ impl Desk {
 
     /// A will was refused, and there is nobody to tell. Where only room is missing it is tried again
     /// later; one that will never be taken is given up with its row.
-    fn refuse_will(&self, turn: &mut Turn<'_>, will: DueWill, refusal: &Refusal) {
+    pub(crate) fn refuse_will(&self, turn: &mut Turn<'_>, will: DueWill, refusal: &Refusal) {
         add(&turn.shared.counters.refused, 1);
         let Some(session) = will.session else { return };
         if *refusal == Refusal::NoRoom {
@@ -375,7 +381,7 @@ impl Desk {
         let Plan { conn, mut token, message, route, aims, behind, buried } = plan;
         let persistent = message.record.assurance > Assurance::AtMostOnce;
         let shared = through_shared(&route, &behind);
-        let (log, mut mode) = home_of(turn, &message, shared, conn);
+        let (log, mut mode) = log_of(turn, &message, shared, || Some(self.publisher_hash(conn?)));
         let captured = shared.home.is_some() && log.is_some();
         let lasts = |aim: &Aim| is_durable(aim.queue) && (persistent || captured);
         let mut durable = aims.taken;
@@ -394,8 +400,7 @@ impl Desk {
         }
         if let Some((key, value)) = remember {
             // It waited for room longer than its session was claimed: the client sends it again.
-            let session = conn.and_then(|conn| self.broker.lock().session_of(conn));
-            let Some(session) = session else {
+            let Some(session) = self.session_of(conn) else {
                 return refuse(turn, conn, token, Refusal::NotFound);
             };
             ops.push(Op::Put { table: table::MEMORY, key: memory_key(session, &key), value });
@@ -426,6 +431,7 @@ impl Desk {
         let early = if wait == Wait::Routed && !is_held { token.take() } else { None };
         let mut done = Box::new(PublishDone {
             conn,
+            session: self.session_of(conn.filter(|_| !route.sessions.is_empty())),
             token,
             message,
             route,
@@ -461,6 +467,16 @@ impl Desk {
             done.result = result;
             Step::Published(done)
         });
+    }
+
+    /// The session that a publisher owns.
+    fn session_of(&self, conn: Option<ConnId>) -> Option<u64> {
+        conn.and_then(|conn| self.broker.lock().session_of(conn))
+    }
+
+    /// A number for each publisher; a client with a session has the same one when it comes again.
+    fn publisher_hash(&self, conn: ConnId) -> u64 {
+        self.broker.lock().client_hash(conn).unwrap_or_else(|| hash_of(conn))
     }
 
     /// Where a message sets a last value, if it does. Without room for that it is refused, or delivered and
@@ -610,7 +626,7 @@ impl Desk {
         let stored = done.appended().map(|appended| (done.log, appended.base));
         let mut core = self.broker.lock();
         for route in std::iter::once(&route).chain(&done.behind) {
-            core.deliver_to_sessions(turn, message, route, stored);
+            core.deliver_to_sessions(turn, message, route, (stored, done.session));
         }
         core
     }
@@ -658,7 +674,7 @@ impl Desk {
     ) -> u32 {
         let mut matched = self.deliver_plain(turn, message, route);
         if !route.sessions.is_empty() {
-            matched += self.broker.lock().deliver_to_sessions(turn, message, route, stored);
+            matched += self.broker.lock().deliver_to_sessions(turn, message, route, (stored, None));
         }
         matched
     }
@@ -817,40 +833,6 @@ pub(crate) fn resolve<'a>(
 fn through_shared<'a>(route: &'a Route, behind: &'a [Arc<Route>]) -> &'a Route {
     let onward = || behind.iter().map(|route| &**route).find(|route| route.shared);
     if route.shared { route } else { onward().unwrap_or(route) }
-}
-
-/// The log that a message lives in, and how its write is acknowledged.
-fn home_of(
-    turn: &Turn<'_>,
-    message: &Message,
-    route: &Route,
-    conn: Option<ConnId>,
-) -> (Option<LogId>, Mode) {
-    let Address::Subject(_, subject) = &message.address else { return (None, Mode::Durable) };
-    if !route.shared || subject.is_private() || subject.is_inbox() || subject.is_none() {
-        return (None, Mode::Durable);
-    }
-    let key = message.record.key.as_ref();
-    if let Some(home) = &route.home {
-        return (Some(home.log(subject, key, conn)), AS_THE_LOG);
-    }
-    let default = turn.shared.default_home.log(subject, key, conn);
-    if message.record.assurance > Assurance::AtMostOnce {
-        return (Some(default), AS_THE_LOG);
-    }
-    let leased =
-        route.lease.as_ref().is_some_and(|lease| lease.load(Ordering::Relaxed) > turn.now.unix_ms);
-    (leased.then_some(default), Mode::Async)
-}
-
-fn spool(turn: &Turn<'_>, message: &Message) -> LogId {
-    let spools = &turn.shared.spools;
-    let seed = match &message.address {
-        Address::Subject(_, subject) => crate::home::hash(subject.as_bytes()),
-        Address::Queue(name) => crate::home::hash(name),
-    };
-    #[expect(clippy::cast_possible_truncation, reason = "the remainder is below the count")]
-    spools[(seed % spools.len() as u64) as usize]
 }
 
 fn append_op(log: LogId, message: &Message, queues: &[Aim]) -> Op {

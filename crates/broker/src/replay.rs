@@ -2,7 +2,7 @@
 //! of one subscription after the other, so that what waits for a connection is little however much
 //! matches.
 
-use std::collections::VecDeque;
+use std::collections::BTreeMap;
 
 use model::filter::Filter;
 use model::record::Space;
@@ -14,8 +14,8 @@ use crate::guard::Upheld;
 use crate::state::Core;
 use crate::turn::Turn;
 
-/// Last values that a subscription gets in one turn.
-const PAGE: usize = 256;
+/// Last values that a subscription gets in one turn, and the bytes after which it gets no more of them.
+const PAGE: (usize, usize) = (256, 256 << 10);
 
 /// The last values that one subscription is still to get.
 #[derive(Debug)]
@@ -29,16 +29,24 @@ pub(crate) struct Replay {
     pub(crate) after: Option<Subject>,
 }
 
-/// What the subscriptions of one connection are still to get, in their order.
+/// What the subscriptions of one connection are still to get.
 #[derive(Debug, Default)]
 pub(crate) struct Replays {
-    waiting: VecDeque<Replay>,
+    /// By the subscription's number: one that is made again begins again [MQTT-3.8.4-4].
+    waiting: BTreeMap<u32, Replay>,
     /// The next page will be asked for.
     posted: bool,
 }
 
+impl Replays {
+    /// A subscription has ended.
+    pub(crate) fn forget(&mut self, number: u32) {
+        self.waiting.remove(&number);
+    }
+}
+
 impl Core {
-    /// A subscription gets last values, behind those that wait for its connection.
+    /// A subscription gets last values, in turn with others that wait for its connection.
     pub(crate) fn replay(&mut self, turn: &mut Turn<'_>, replay: Replay) {
         let conn = replay.conn;
         let first = self.conns.rare_of(conn).is_none_or(|rare| rare.replays.waiting.is_empty());
@@ -48,7 +56,7 @@ impl Core {
             false => Some(replay).filter(|replay| self.wants(replay)),
         };
         if let Some(rest) = rest {
-            self.conns.rare(conn).replays.waiting.push_back(rest);
+            self.conns.rare(conn).replays.waiting.insert(rest.number, rest);
             self.replay_soon(turn, conn);
         }
     }
@@ -64,9 +72,9 @@ impl Core {
             return self.postponed.push(conn);
         }
         let Some(rare) = self.conns.rare_of(conn) else { return };
-        let Some(replay) = rare.replays.waiting.pop_front() else { return };
+        let Some((_, replay)) = rare.replays.waiting.pop_first() else { return };
         if let Some(rest) = self.replay_page(turn, replay) {
-            self.conns.rare(conn).replays.waiting.push_front(rest);
+            self.conns.rare(conn).replays.waiting.insert(rest.number, rest);
         }
         self.replay_soon(turn, conn);
     }
@@ -83,7 +91,7 @@ impl Core {
     /// Whether the subscription is still there.
     fn wants(&self, replay: &Replay) -> bool {
         let Some(conn) = self.conns.get(replay.conn) else { return false };
-        conn.subscriptions.iter().any(|held| held.number == replay.number)
+        conn.has_subscription(replay.number)
             || conn.session().is_some_and(|id| self.sessions.has_subscription(id, replay.number))
     }
 

@@ -198,26 +198,33 @@ impl Router {
         route
     }
 
-    /// The subscriptions of a durable session that match in the shared space.
-    pub(crate) fn subscriptions_of(&self, session: u64, subject: &Subject) -> Vec<u32> {
+    /// The subscriptions of a durable session that match.
+    pub(crate) fn subscriptions_of(
+        &self,
+        session: u64,
+        space: &Space,
+        subject: &Subject,
+    ) -> Vec<u32> {
         let mut numbers = Vec::new();
-        self.each_durable(subject, |of, number| numbers.extend((of == session).then_some(number)));
+        self.each_durable(space, subject, |of, number| {
+            numbers.extend((of == session).then_some(number));
+        });
         numbers.sort_unstable();
         numbers
     }
 
-    /// The durable sessions with a subscription that matches in the shared space.
-    pub(crate) fn sessions_of(&self, subject: &Subject) -> Vec<u64> {
+    /// The durable sessions with a subscription that matches.
+    pub(crate) fn sessions_of(&self, space: &Space, subject: &Subject) -> Vec<u64> {
         let mut sessions = Vec::new();
-        self.each_durable(subject, |session, _| sessions.push(session));
+        self.each_durable(space, subject, |session, _| sessions.push(session));
         sessions.sort_unstable();
         sessions.dedup();
         sessions
     }
 
-    /// Names the sessions' subscriptions that match in the shared space: session and number.
-    fn each_durable(&self, subject: &Subject, mut take: impl FnMut(u64, u32)) {
-        let Some(index) = self.spaces.get(&Space::SHARED) else { return };
+    /// Names the sessions' subscriptions that match: session and number.
+    fn each_durable(&self, space: &Space, subject: &Subject, mut take: impl FnMut(u64, u32)) {
+        let Some(index) = self.spaces.get(space) else { return };
         index.matches(subject, |target| {
             if let Target::Durable { session, number } = target {
                 take(*session, *number);

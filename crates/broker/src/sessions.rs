@@ -29,7 +29,7 @@ use hashbrown::{DefaultHashBuilder, HashMap, HashSet, HashTable};
 use model::filter::Filter;
 use model::record::Space;
 use protocol::{
-    Claim, ConnId, Expiry, Group, Handover, Matched, Message, Refusal, Remember, Reply, Tag, Token,
+    Claim, ConnId, Expiry, Group, Handover, Matched, Refusal, Remember, Reply, Tag, Token,
 };
 use storage::{LogId, Op, SubmitError};
 
@@ -103,6 +103,8 @@ pub(crate) struct Durable {
     pub(crate) memo: Bytes,
     /// Messages of the session's own connection are not for it, while they are handed over live.
     pub(crate) skip_own: bool,
+    /// Nobody else has its filter who asks for it alone.
+    pub(crate) exclusive: bool,
     /// It counts for records from these offsets on.
     pub(crate) since: Vec<(LogId, u64)>,
 }
@@ -430,9 +432,13 @@ impl Session {
         session_row(id, self, self.ends_ms())
     }
 
-    /// Of the subscriptions that match, those that want this message from whom it comes.
-    fn others(&self, numbers: &Matched, message: &Message) -> Option<Matched> {
-        if message.publisher.is_none() || message.publisher != self.owner {
+    fn is_owned_by(&self, conn: Option<ConnId>) -> bool {
+        conn.is_some() && conn == self.owner
+    }
+
+    /// Of the subscriptions that match, those that want a message, which may be the session's own.
+    fn others(&self, numbers: &Matched, is_own: bool) -> Option<Matched> {
+        if !is_own {
             return Some(numbers.clone());
         }
         let wants = |n: &&u32| self.subscriptions.get(*n).is_none_or(|s| !s.skip_own);

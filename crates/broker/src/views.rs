@@ -27,9 +27,9 @@ pub(crate) fn ends(engine: &dyn Engine, log: LogId, subject: &Subject) -> Option
 }
 
 /// Whether a record of the subject is visible. A log that cannot be read counts as one that has it:
-/// what is there must not be made anew.
+/// what is there must not be made anew. Subjects of a protocol's own have no views.
 pub(crate) fn holds(engine: &dyn Engine, log: LogId, subject: &Subject) -> bool {
-    engine.subject(log, subject).map_or(true, |span| span.is_some())
+    !subject.is_private() && engine.subject(log, subject).map_or(true, |span| span.is_some())
 }
 
 /// Batches with the first records of `subject` in a range, at most about `max_bytes`.

@@ -345,7 +345,10 @@ fn fate(settlement: Settlement) -> Fate {
     match settlement {
         // Whoever asks for more time is neither done nor gives it back, and soon settles it again.
         Settlement::Ack | Settlement::Extend(_) => Fate::Acknowledged,
-        Settlement::Requeue | Settlement::RequeueAfter(_) | Settlement::Unseen => Fate::Returned,
+        Settlement::Requeue
+        | Settlement::RequeueAfter(_)
+        | Settlement::Unseen
+        | Settlement::Unsubscribed => Fate::Returned,
         Settlement::Reject => Fate::Rejected,
     }
 }

@@ -26,8 +26,13 @@ pub(crate) const EVENTS: [&str; 4] = ["connected", "disconnected", "subscribed",
 /// In place of a topic that cannot be named: neither a topic name nor a topic filter.
 const NOWHERE: &str = "##";
 
-/// What stands before the filter in a topic filter that says more than that.
-const PREFIXES: [&str; 2] = ["$share/", "$exclusive/"];
+/// How a topic filter or name begins that says more than that, and how many levels do.
+const HEADS: [(Use, &str, usize); 4] = [
+    (Use::Subscribe, "$share/", 2),
+    (Use::Subscribe, "$queue/", 1),
+    (Use::Subscribe, "$exclusive/", 1),
+    (Use::Publish, "$delayed/", 2),
+];
 
 /// One client.
 #[derive(Debug)]
@@ -85,13 +90,9 @@ impl Client {
             return;
         }
         let text = topic.as_str();
-        let head =
-            PREFIXES.iter().find(|prefix| what == Use::Subscribe && text.starts_with(**prefix));
-        let head = head.map_or(0, |prefix| match *prefix == "$share/" {
-            true => text[prefix.len()..].find('/').map_or(text.len(), |at| prefix.len() + at + 1),
-            false => prefix.len(),
-        });
-        let (head, rest) = text.split_at(head);
+        let head = HEADS.iter().find(|(of, prefix, _)| *of == what && text.starts_with(prefix));
+        let levels = text.split_inclusive('/').take(head.map_or(0, |(.., levels)| *levels));
+        let (head, rest) = text.split_at(levels.map(str::len).sum());
         let names = Names { client: &self.name, user: self.user.as_deref().unwrap_or_default() };
         let other = match self.rules.rewrite(what, rest, names) {
             Ok(None) => return,

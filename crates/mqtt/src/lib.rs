@@ -123,7 +123,7 @@ impl Protocol for Mqtt {
 
     fn half_sent(&self, key: &[u8], value: &[u8]) -> Option<Tag> {
         let Row::Outbound { tag, .. } = Row::read(key, value)? else { return None };
-        Some(tag)
+        tag
     }
 }
 
@@ -147,7 +147,7 @@ mod tests {
     #[test]
     fn the_row_of_a_message_that_was_sent_tells_its_delivery() {
         let (id, tag) = (PacketId::new(7).unwrap(), Tag { source: 1, place: 2 });
-        let (key, value) = resume::outbound_row(id, tag, false);
+        let (key, value) = resume::outbound_row(id, Some(tag), false);
         assert_eq!(Mqtt::default().half_sent(&key, &value.unwrap()), Some(tag));
         let (key, value) = resume::inbound_row(id, 0);
         assert_eq!(Mqtt::default().half_sent(&key, &value), None);

@@ -478,7 +478,7 @@ impl Open {
         if let Some(will) = self.will.take() {
             let delay_ms = will.delay_ms();
             if delay_ms == 0 || !self.durable() {
-                turn.out.tell(Request::Publish(will.publish_now(unix_ms)));
+                turn.out.tell(Request::Publish(will.publish(0, unix_ms)));
             } else {
                 // The session may end before the delay does [MQTT-3.1.2-8].
                 let delay_ms = match self.expiry {

@@ -7,9 +7,10 @@
 //! resumed          Expected --delivered again--> Waiting --room--> Published
 //! ```
 //!
-//! Rows are written for stored messages of durable sessions only: after a crash they say which
-//! packet identifier a message was sent under, and whether the client has it. Everything else goes
-//! through the states without waiting.
+//! Rows are written for durable sessions only: after a crash they say which packet identifier a message
+//! was sent under, and whether the client has it. What does not come again, such as a retained message,
+//! counts as received from the start: else the client would take the next message under its identifier
+//! for a repeat. Everything else goes through the states without waiting.
 
 mod waiting;
 
@@ -273,7 +274,7 @@ impl Outbound {
             return self.pump(link, turn);
         }
         let Some(shape) = shape else {
-            return tag.into_iter().for_each(|tag| turn.settle(tag));
+            return tag.into_iter().for_each(|tag| turn.give_back(tag));
         };
         if shape.is_unacknowledged() {
             return send_once(delivery, &shape, self.aliases.as_deref_mut(), link, turn);
@@ -361,7 +362,8 @@ impl Outbound {
                 && let Some(place) =
                     self.in_flight.iter().position(|sent| sent.step == Step::Waiting)
             {
-                self.send_again(place, link, turn);
+                self.open += 1;
+                self.publish(place, true, link, turn); // [MQTT-3.3.1-1]
                 continue;
             }
             let Some(outgoing) = self.pending.pop() else { break };
@@ -418,9 +420,8 @@ impl Outbound {
     fn start(&mut self, outgoing: Outgoing, link: Link, turn: &mut Turn<'_>) {
         let (id, tag) = (self.free_id(turn), outgoing.tag);
         let Shape { qos, shared, .. } = outgoing.shape;
-        let row = tag.filter(|_| qos == Qos::ExactlyOnce && self.durable);
-        let step = if let Some(tag) = row {
-            let rows = vec![resume::outbound_row(id, tag, false)];
+        let step = if qos == Qos::ExactlyOnce && self.durable {
+            let rows = vec![resume::outbound_row(id, tag, tag.is_none())];
             let token = Asked::Sending.token(u64::from(id.get()));
             turn.out.ask(token, Request::Remember(Remember::new(rows)));
             Step::Storing
@@ -453,15 +454,14 @@ impl Outbound {
         self.open += 1;
     }
 
-    fn send_again(&mut self, place: usize, link: Link, turn: &mut Turn<'_>) {
+    /// Sends a message that has its packet identifier and its place in the window.
+    fn publish(&mut self, place: usize, dup: bool, link: Link, turn: &mut Turn<'_>) {
         let Some(sent) = self.in_flight.get_mut(place) else { return };
         sent.step = Step::Published;
-        self.open += 1;
         let assurance = Self::assurance(sent.id, sent.qos);
-        // [MQTT-3.3.1-1]
         let done = match &sent.outgoing {
             Some(outgoing) => {
-                write(outgoing, assurance, true, self.aliases.as_deref_mut(), link, turn)
+                write(outgoing, assurance, dup, self.aliases.as_deref_mut(), link, turn)
             }
             None => false,
         };
@@ -476,20 +476,8 @@ impl Outbound {
     /// The row of a message is written: it can be sent.
     pub(crate) fn stored(&mut self, id: PacketId, link: Link, turn: &mut Turn<'_>) {
         let Some(place) = self.find(id) else { return };
-        let Some(sent) = self.in_flight.get_mut(place) else { return };
-        if sent.step != Step::Storing {
-            return;
-        }
-        sent.step = Step::Published;
-        let done = match sent.outgoing.take() {
-            Some(outgoing) => {
-                let aliases = self.aliases.as_deref_mut();
-                write(&outgoing, Assurance::ExactlyOnce(id), false, aliases, link, turn)
-            }
-            None => false,
-        };
-        if !done {
-            self.finish(place, turn);
+        if self.in_flight.get(place).is_some_and(|sent| sent.step == Step::Storing) {
+            self.publish(place, false, link, turn);
             self.pump(link, turn);
         }
     }
@@ -523,7 +511,7 @@ impl Outbound {
                 sent.step = Step::Releasing;
                 match sent.tag.filter(|_| self.durable) {
                     Some(tag) => {
-                        let rows = vec![resume::outbound_row(id, tag, true)];
+                        let rows = vec![resume::outbound_row(id, Some(tag), true)];
                         let token = Asked::Received.token(u64::from(id.get()));
                         turn.out.ask(token, Request::Remember(Remember::new(rows)));
                     }
@@ -581,9 +569,9 @@ impl Outbound {
         self.passed.extend(sent.tag.filter(|_| !sent.met));
         if let Some(tag) = sent.tag {
             turn.settle(tag);
-            if self.durable && sent.qos == Qos::ExactlyOnce {
-                turn.forget(resume::outbound_key(sent.id));
-            }
+        }
+        if self.durable && sent.qos == Qos::ExactlyOnce {
+            turn.forget(resume::outbound_key(sent.id));
         }
         if self.in_flight.is_empty() && self.in_flight.capacity() > PLACES_KEPT {
             self.in_flight.shrink_to(PLACES_KEPT);
@@ -601,7 +589,8 @@ impl Outbound {
 
     /// Has the rows of messages removed that were not sent after all, before anyone else may get them.
     pub(crate) fn forget_unsent(&self, turn: &mut Turn<'_>) {
-        let unsent = self.in_flight.iter().filter(|sent| sent.step == Step::Storing);
+        let unsent =
+            self.in_flight.iter().filter(|sent| sent.step == Step::Storing && sent.tag.is_some());
         let rows: Vec<_> = unsent.map(|sent| (resume::outbound_key(sent.id), None)).collect();
         if !rows.is_empty() {
             turn.out.tell(Request::Remember(Remember::new(rows)));
@@ -621,7 +610,7 @@ impl Outbound {
     pub(crate) fn resume(
         &mut self,
         parting: Parting,
-        mut rows: Vec<(PacketId, Tag, bool)>,
+        mut rows: Vec<(PacketId, Option<Tag>, bool)>,
         link: Link,
         turn: &mut Turn<'_>,
     ) {
@@ -629,7 +618,7 @@ impl Outbound {
         self.in_flight = parting.in_flight.into();
         self.pending = parting.pending;
         // Identifiers begin again after a crash, so their order says nothing: places do.
-        rows.sort_unstable_by_key(|(_, tag, _)| (tag.source, tag.place));
+        rows.sort_unstable_by_key(|(id, tag, _)| (*tag, *id));
         if self.last_id == 0 {
             // After a crash. An identifier that is still in use and ahead would be given again as soon
             // as it is free, and the row of the new message would go with that of the old one.
@@ -638,7 +627,7 @@ impl Outbound {
         for (id, tag, released) in rows {
             if self.find(id).is_none() {
                 let step = if released { Step::Released } else { Step::Expected };
-                let (tag, qos) = (Some(tag), Qos::ExactlyOnce);
+                let qos = Qos::ExactlyOnce;
                 let (inherited, met, shared) = (true, false, false);
                 let sent = InFlight { id, step, qos, tag, inherited, met, shared, outgoing: None };
                 self.in_flight.push_back(sent);
@@ -664,7 +653,7 @@ impl InFlight {
     fn part(mut self) -> Option<Self> {
         self.step = match self.step {
             // See `forget_unsent`.
-            Step::Storing => return None,
+            Step::Storing if self.tag.is_some() => return None,
             Step::Releasing | Step::Released => Step::Released,
             Step::Expected | Step::Waiting | Step::Published if self.tag.is_some() => {
                 if self.shared && self.qos == Qos::AtLeastOnce {
@@ -673,7 +662,7 @@ impl InFlight {
                 self.outgoing = None;
                 Step::Expected
             }
-            Step::Expected | Step::Waiting | Step::Published => Step::Waiting,
+            Step::Storing | Step::Expected | Step::Waiting | Step::Published => Step::Waiting,
         };
         (self.inherited, self.met) = (true, false);
         Some(self)

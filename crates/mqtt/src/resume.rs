@@ -5,7 +5,7 @@
 //!
 //! ```text
 //! i [packet identifier: u16 BE] -> [content: u32 BE]   inbound QoS 2, owned and not released
-//! o [packet identifier: u16 BE] -> [tag: u64 BE, u64 BE][released: u8]     outbound QoS 2
+//! o [packet identifier: u16 BE] -> [tag, if any: u64 BE, u64 BE][released: u8]     outbound QoS 2
 //! s [number: u32 BE]            -> [grant][topic filter]      a QoS 0 subscription, or of a stream
 //! p [number: u32 BE]            -> see `replay`               where its client is in a stream
 //! ```
@@ -45,7 +45,7 @@ pub(crate) enum Row {
     /// An inbound QoS 2 message that the client has not released.
     Inbound { id: PacketId, content: u32 },
     /// An outbound QoS 2 message that the client may have got; `released`: has got.
-    Outbound { id: PacketId, tag: Tag, released: bool },
+    Outbound { id: PacketId, tag: Option<Tag>, released: bool },
     /// A QoS 0 subscription.
     Subscription { number: u32, grant: Grant, text: Box<[u8]> },
     /// Where the client is in the stream that this subscription follows.
@@ -73,10 +73,16 @@ pub(crate) fn outbound_key(id: PacketId) -> Bytes {
 }
 
 /// The row of an outbound QoS 2 message.
-pub(crate) fn outbound_row(id: PacketId, tag: Tag, released: bool) -> (Bytes, Option<Bytes>) {
+pub(crate) fn outbound_row(
+    id: PacketId,
+    tag: Option<Tag>,
+    released: bool,
+) -> (Bytes, Option<Bytes>) {
     let mut value = BytesMut::with_capacity(17);
-    value.put_u64(tag.source);
-    value.put_u64(tag.place);
+    if let Some(Tag { source, place }) = tag {
+        value.put_u64(source);
+        value.put_u64(place);
+    }
     value.put_u8(u8::from(released));
     (outbound_key(id), Some(value.freeze()))
 }
@@ -113,11 +119,16 @@ impl Row {
                 content: u32::from_be_bytes(value.try_into().ok()?),
             }),
             b'o' => {
-                let (source, rest) = value.split_first_chunk::<8>()?;
-                let (place, rest) = rest.split_first_chunk::<8>()?;
-                let (source, place) = (u64::from_be_bytes(*source), u64::from_be_bytes(*place));
-                let released = *rest.first()? != 0;
-                Some(Self::Outbound { id: id()?, tag: Tag { source, place }, released })
+                let (released, tag) = value.split_last()?;
+                let tag = match tag.as_chunks() {
+                    ([], []) => None,
+                    (&[source, place], []) => Some(Tag {
+                        source: u64::from_be_bytes(source),
+                        place: u64::from_be_bytes(place),
+                    }),
+                    _ => return None,
+                };
+                Some(Self::Outbound { id: id()?, tag, released: *released != 0 })
             }
             b's' => {
                 let number = u32::from_be_bytes(key.try_into().ok()?);
@@ -145,7 +156,7 @@ mod tests {
         let tag = Tag { source: 1, place: u64::MAX };
         let (key, value) = inbound_row(id, 7);
         assert_eq!(Row::read(&key, &value), Some(Row::Inbound { id, content: 7 }));
-        for released in [false, true] {
+        for (tag, released) in [(Some(tag), false), (Some(tag), true), (None, true)] {
             let (key, value) = outbound_row(id, tag, released);
             let row = Row::read(&key, &value.unwrap());
             assert_eq!(row, Some(Row::Outbound { id, tag, released }));

@@ -311,7 +311,8 @@ fn request(
         id: own.and_then(|own| own.subscription_id),
     };
     let (number, new) = table.insert(text, grant);
-    let durable = scope.durable && grant.qos != Qos::AtMostOnce;
+    // The broker keeps what has to hold while the client is away.
+    let durable = scope.durable && (grant.qos != Qos::AtMostOnce || grant.exclusive);
     let has_row = scope.durable && !durable;
     if has_row {
         rows.push(resume::subscription_row(number, grant, text));

@@ -184,18 +184,24 @@ pub(crate) struct Turn<'a> {
     /// Subscriptions that stand since now, for whoever wants to know.
     pub(crate) subscribed: Option<Vec<u32>>,
     settled: Vec<Tag>,
+    unsubscribed: Vec<Tag>,
     forgotten: Vec<(Bytes, Option<Bytes>)>,
 }
 
 impl<'a> Turn<'a> {
     pub(crate) fn new(now: Now, out: &'a mut Outbox) -> Self {
-        let (settled, forgotten) = (Vec::new(), Vec::new());
-        Self { now, out, is_stuck: false, subscribed: None, settled, forgotten }
+        let (settled, unsubscribed, forgotten) = (Vec::new(), Vec::new(), Vec::new());
+        Self { now, out, is_stuck: false, subscribed: None, settled, unsubscribed, forgotten }
     }
 
     /// The delivery is done with.
     pub(crate) fn settle(&mut self, tag: Tag) {
         self.settled.push(tag);
+    }
+
+    /// The delivery was on its way when its subscription ended.
+    pub(crate) fn give_back(&mut self, tag: Tag) {
+        self.unsubscribed.push(tag);
     }
 
     /// A row of the session's memory is done with: it goes with what was settled.
@@ -206,10 +212,13 @@ impl<'a> Turn<'a> {
     /// Asks what was collected. A row that vouches for a delivery goes in the write that settles it:
     /// a crash between the two would send the message again.
     pub(crate) fn finish(self) {
-        let Self { out, settled, forgotten, .. } = self;
+        let Self { out, settled, unsubscribed, forgotten, .. } = self;
         let vouched = if forgotten.is_empty() { Vec::new() } else { settled.clone() };
         if !settled.is_empty() {
             out.tell(Request::Settle(Settle { tags: settled, how: Settlement::Ack }));
+        }
+        if !unsubscribed.is_empty() {
+            out.tell(Request::Settle(Settle { tags: unsubscribed, how: Settlement::Unsubscribed }));
         }
         if !forgotten.is_empty() {
             out.tell(Request::Remember(Remember { rows: forgotten, settled: vouched }));

@@ -54,25 +54,17 @@ impl Will {
 
     /// How long its session waits for the client before it is published, in milliseconds.
     pub(crate) fn delay_ms(&self) -> u64 {
-        match u64::from(self.delay_secs) * 1000 {
-            0 => 0,
-            // It is kept in one place, for the sum of both.
-            own => own + self.postponed_ms,
-        }
+        u64::from(self.delay_secs) * 1000
     }
 
-    /// The message, published now as any other of the client.
-    pub(crate) fn publish_now(self, unix_ms: i64) -> Publish {
+    /// The message, as if the client published it `after_ms` after `unix_ms`. Its lifetime starts when its
+    /// topic wants it.
+    pub(crate) fn publish(self, after_ms: u64, unix_ms: i64) -> Publish {
         let delay_ms = self.postponed_ms;
-        Publish { delay_ms, ..self.publish(delay_ms, unix_ms) }
-    }
-
-    /// The message, published `delay_ms` after `unix_ms`: its lifetime starts then.
-    pub(crate) fn publish(self, delay_ms: u64, unix_ms: i64) -> Publish {
-        let at = unix_ms.saturating_add(i64::try_from(delay_ms).unwrap_or(i64::MAX));
+        let at = unix_ms.saturating_add_unsigned(after_ms + delay_ms);
         let properties = self.properties.as_deref();
         let record = fields::record(self.payload, self.qos, self.retain, properties, at);
-        Publish::new(self.to, record)
+        Publish { delay_ms, ..Publish::new(self.to, record) }
     }
 }
 

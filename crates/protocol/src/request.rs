@@ -306,7 +306,7 @@ pub struct Release {
 pub struct Will {
     /// How long to wait, in milliseconds; the session's own end comes first if it is sooner.
     pub delay_ms: u64,
-    /// The message.
+    /// The message; its own delay begins when that wait is over.
     pub publish: Publish,
 }
 
@@ -338,6 +338,9 @@ pub enum Settlement {
     RequeueAfter(u64),
     /// The receiver never saw it: back to where it was, and not counted as a delivery.
     Unseen,
+    /// The subscription that it was for has ended: [`Self::Unseen`] where others may want it, and
+    /// [`Self::Ack`] for a session's own.
+    Unsubscribed,
     /// Not wanted: given up ([`QueueOptions::dead_letter`], [`CursorPolicy::dead_letter`]).
     Reject,
     /// Still being worked on: of a group cursor's record the deadline is so many milliseconds from

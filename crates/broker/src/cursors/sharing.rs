@@ -243,7 +243,7 @@ impl Core {
                 Settlement::RequeueAfter(ms) => {
                     group.window.release(tag.place, after(clock, ms));
                 }
-                Settlement::Unseen => {
+                Settlement::Unseen | Settlement::Unsubscribed => {
                     group.window.unseen(tag.place);
                     group.window.release(tag.place, clock);
                 }

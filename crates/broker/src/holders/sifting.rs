@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hashbrown::HashMap;
-use model::record::Assurance;
+use model::record::{Assurance, Space};
 use model::subject::Subject;
 use protocol::Message;
 use storage::{LogId, Mode, Op, ReadLimits, StoredBatch, SubmitError, ranges};
@@ -26,7 +26,7 @@ use storage::{LogId, Mode, Op, ReadLimits, StoredBatch, SubmitError, ranges};
 use super::Quota;
 use crate::completion::Step;
 use crate::desk::Desk;
-use crate::message::of_batch;
+use crate::message::{matched_in, of_batch};
 use crate::sessions::Cursor;
 use crate::state::Core;
 use crate::timers::Due;
@@ -164,7 +164,7 @@ struct Pass {
     behind: HashMap<u64, Behind>,
     /// Records that these were given and have not settled, each with its session.
     open: BTreeSet<(u64, u64)>,
-    audiences: HashMap<Subject, Audience>,
+    audiences: HashMap<(Space, Subject), Audience>,
     /// Audiences, and sessions in them.
     remembered: usize,
     /// Sessions that this step has looked at.
@@ -281,28 +281,33 @@ impl Pass {
             Assurance::AtLeastOnce => record.is_expired(self.began_ms),
             Assurance::ExactlyOnce => false,
         };
-        if !is_passed && let Some(subject) = message.subject() {
-            if !self.audiences.contains_key(subject) {
-                self.remember(turn, subject);
+        if !is_passed && let Some((space, subject)) = matched_in(message) {
+            let place = (space, subject.clone());
+            if !self.audiences.contains_key(&place) {
+                self.remember(turn, &place);
             }
-            let audience = self.audiences.get_mut(subject);
+            let audience = self.audiences.get_mut(&place);
             is_awaited |= audience.is_some_and(|audience| audience.take(offset, bytes));
         }
         self.awaited_bytes += if is_awaited { bytes } else { 0 };
         is_awaited
     }
 
-    fn remember(&mut self, turn: &Turn<'_>, subject: &Subject) {
+    fn remember(&mut self, turn: &Turn<'_>, (space, subject): &(Space, Subject)) {
         if self.remembered > REMEMBERED_MAX {
             self.add_up();
         }
-        let sessions =
-            turn.shared.router.read().expect("no panic under this lock").sessions_of(subject);
+        let sessions = turn
+            .shared
+            .router
+            .read()
+            .expect("no panic under this lock")
+            .sessions_of(space, subject);
         self.looked_at += sessions.len();
         let ahead = |session: u64| Some((session, self.behind.get(&session)?.ahead));
         let audience = Audience::new(sessions.into_iter().filter_map(ahead));
         self.remembered += 1 + audience.sessions.len();
-        self.audiences.insert(subject.detached(), audience);
+        self.audiences.insert((space.clone(), subject.detached()), audience);
     }
 
     /// Adds up what sessions await of the subjects so far, and forgets these.

@@ -93,7 +93,7 @@ impl Core {
                 return self.flush_soon(turn);
             }
             Settlement::Reject => return self.give_up(turn, id, item, Cause::Rejected),
-            Settlement::Unseen => {
+            Settlement::Unseen | Settlement::Unsubscribed => {
                 item.deliveries = item.deliveries.saturating_sub(1);
                 self.queues.note(id, &item, 0);
                 0
@@ -112,7 +112,8 @@ impl Core {
             return self.queues.done(id, &item);
         };
         let limit = queue.declaration.options().delivery_limit;
-        if how != Settlement::Unseen && limit.is_some_and(|limit| item.deliveries > limit) {
+        let was_seen = !matches!(how, Settlement::Unseen | Settlement::Unsubscribed);
+        if was_seen && limit.is_some_and(|limit| item.deliveries > limit) {
             return self.give_up(turn, id, item, Cause::DeliveryLimit);
         }
         if after_ms == 0 {

@@ -23,6 +23,7 @@ use super::delivering::hand_over;
 use super::{Durable, Session};
 use crate::completion::{Completion, Step};
 use crate::desk::Desk;
+use crate::message::matched_in;
 use crate::router::matched;
 use crate::state::Core;
 use crate::turn::Turn;
@@ -136,7 +137,7 @@ impl Session {
         if self.subscriptions.len() > FEW {
             return None;
         }
-        let own = self.subscriptions.values().filter(|s| s.group.is_none() && s.space.is_shared());
+        let own = self.subscriptions.values().filter(|s| s.group.is_none());
         own.map(|s| is_narrow(&s.filter).then(|| s.filter.clone())).collect()
     }
 }
@@ -254,12 +255,12 @@ fn wanted(
     look: &Look,
     (offset, message): (u64, &Message),
 ) -> Option<Matched> {
-    let subject = message.subject()?;
-    let wants = |s: &Durable| s.space.is_shared() && s.wants(look.log, offset);
+    let (space, subject) = matched_in(message)?;
+    let wants = |s: &Durable| s.space == space && s.wants(look.log, offset);
     let subscriptions = &session.subscriptions;
     if subscriptions.len() > MATCHED_SINGLY {
         let router = turn.shared.router.read().expect("no panic under this lock");
-        let mut numbers = router.subscriptions_of(look.session, subject);
+        let mut numbers = router.subscriptions_of(look.session, &space, subject);
         numbers.retain(|number| subscriptions.get(number).is_some_and(wants));
         return matched(numbers);
     }

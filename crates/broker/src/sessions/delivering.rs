@@ -20,13 +20,14 @@ const PENDING_BYTES: usize = 256 * 1024;
 
 impl Core {
     /// Gives a message to the durable sessions of its route: `stored` ones once, by their cursor;
-    /// others live, to owners that are there. The number of sessions.
+    /// others live, to owners that are there. `from` is the session that has published it, whose owner
+    /// may have gone since. The number of sessions.
     pub(crate) fn deliver_to_sessions(
         &mut self,
         turn: &mut Turn<'_>,
         message: &Arc<Message>,
         route: &Route,
-        stored: Option<(LogId, u64)>,
+        (stored, from): (Option<(LogId, u64)>, Option<u64>),
     ) -> u32 {
         if route.sessions.is_empty() {
             return 0;
@@ -36,12 +37,13 @@ impl Core {
         let Sessions { map, dirty, away, .. } = &mut self.sessions;
         let away = away.of(stored.map(|(log, _)| log));
         for (id, numbers) in &route.sessions {
-            if away.contains(*id) {
+            if away.contains(*id) && from != Some(*id) {
                 continue;
             }
             let Some(session) = map.get_mut(id) else { continue };
             let mut pass_by_from_now_on = || session.owner.is_none() && away.insert(*id);
-            let numbers = session.others(numbers, message);
+            let is_own = from == Some(*id) || session.is_owned_by(message.publisher);
+            let numbers = session.others(numbers, is_own);
             let owner = session.owner.filter(|_| session.granted);
             let Some((log, offset)) = stored else {
                 if let (Some(owner), Some(numbers)) = (owner, numbers) {
@@ -54,6 +56,7 @@ impl Core {
             if numbers.is_none() {
                 // Its owner's own. The log does not tell, when it is read again.
                 cursor.settle(offset);
+                dirty.insert(*id);
             }
             if !cursor.following {
                 pass_by_from_now_on();
@@ -122,12 +125,23 @@ impl Core {
             session.outstanding = session.outstanding.saturating_sub(u32::from(open));
             match how {
                 // What an earlier owner was given can be settled before it is its turn again.
-                Settlement::Ack if !open && cursor.is_ahead(tag.place) => {
+                Settlement::Ack | Settlement::Unsubscribed
+                    if !open && cursor.is_ahead(tag.place) =>
+                {
                     cursor.returned.remove(&tag.place);
                     cursor.settle(tag.place);
                 }
-                Settlement::Ack | Settlement::Reject | Settlement::Requeue if !open => all = false,
-                Settlement::Ack | Settlement::Reject => cursor.settle(tag.place),
+                Settlement::Ack
+                | Settlement::Unsubscribed
+                | Settlement::Reject
+                | Settlement::Requeue
+                    if !open =>
+                {
+                    all = false
+                }
+                Settlement::Ack | Settlement::Unsubscribed | Settlement::Reject => {
+                    cursor.settle(tag.place)
+                }
                 Settlement::Requeue | Settlement::RequeueAfter(_) | Settlement::Unseen => {
                     cursor.returned.insert(tag.place);
                     cursor.go_back(processed(tag.source));

@@ -130,14 +130,9 @@ impl Core {
                 memo: s.memo.clone(),
             })
             .collect();
-        // What waited for the last owner is not asked for again: it counts as long as the policy.
-        let epoch = turn.shared.guard.epoch();
-        let handover = session
-            .handover
-            .take()
-            .filter(|left| left.0 == epoch || !turn.shared.guard.is_restricted(conn));
-        let (present, handover) = (resumed.is_some(), handover.map(|left| left.1));
-        let claimed = Box::new(Claimed { present, subscriptions, memory: Vec::new(), handover });
+        let present = resumed.is_some();
+        let claimed =
+            Box::new(Claimed { present, subscriptions, memory: Vec::new(), handover: None });
         if turn.shared.guard.owns(id, conn) {
             turn.shared.outdate_routes();
         }
@@ -173,10 +168,15 @@ impl Core {
         mut claimed: Box<Claimed>,
     ) {
         let Some(session) = self.sessions.map.get_mut(&id) else { return };
-        if session.owner != Some(conn) {
-            return; // It has gone meanwhile.
+        if session.owner != Some(conn) || session.waiting.is_some() {
+            return; // It has gone meanwhile, or is told to: what was left is for the next one.
         }
         session.granted = true;
+        // What waited for the last owner is not asked for again: it counts as long as the policy.
+        let guard = &turn.shared.guard;
+        let left = session.handover.take();
+        let left = left.filter(|left| left.0 == guard.epoch() || !guard.is_restricted(conn));
+        claimed.handover = left.map(|left| left.1);
         if claimed.present {
             claimed.memory = memory_of(turn, id);
         }
@@ -238,8 +238,10 @@ impl Core {
         }
         session.owner = None;
         session.outstanding = 0;
-        let epoch = turn.shared.guard.epoch();
-        session.handover = release.handover.map(|handover| Box::new((epoch, handover)));
+        if session.granted {
+            let epoch = turn.shared.guard.epoch();
+            session.handover = release.handover.map(|handover| Box::new((epoch, handover)));
+        }
         if let Some(expiry) = release.expiry {
             session.expiry = expiry;
         }

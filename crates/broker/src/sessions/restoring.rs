@@ -9,6 +9,7 @@ use storage::{Engine, LogId, Op};
 
 use super::{Cursor, cursor_name};
 use crate::deadlines::{Deadline, Kind};
+use crate::exclusive::Holder;
 use crate::objects::read_subscription;
 use crate::open::{OpenError, PAGE, each_row};
 use crate::router::{Router, Target};
@@ -78,7 +79,7 @@ impl Core {
         router: &mut Router,
         left: &mut Vec<Op>,
     ) -> Result<(), OpenError> {
-        let sessions = &mut self.sessions;
+        let Self { sessions, exclusive, .. } = self;
         let mut shares = Vec::new();
         each_row(engine, table::SUBSCRIPTIONS, |key, value| {
             let Ok((id, number, durable)) = read_subscription(&key, value) else { return false };
@@ -92,6 +93,9 @@ impl Core {
             } else {
                 let target = Target::Durable { session: id, number };
                 router.insert(&durable.space, &durable.filter, target);
+            }
+            if durable.exclusive {
+                exclusive.restore(&durable.space, &durable.filter, (Holder::Session(id), number));
             }
             session.subscriptions.insert(number, durable);
             true

@@ -4,6 +4,7 @@
 //! key = [session: u64 BE]
 //! row = [time: number, ms of the engine's clock][retain, is no session's: flags][space][subject]
 //!       [timestamp: number, ms since 1970][record as it is stored][whose it is]
+//!       [how much later than its time it is published: number, ms; if at all]
 //! ```
 //!
 //! A row is written with the session's own, and goes in the write that stores the message, so that
@@ -50,16 +51,19 @@ impl Will {
         let Self { publish: will, by, at_ms } = self;
         // Only subjects outlive the server's run as addresses.
         let Address::Subject(space, subject) = &will.to else { return None };
-        let value = meta::row::Writer::default()
+        let mut row = meta::row::Writer::default()
             .number(at_ms.cast_unsigned())
             .flags(&[will.record.retain, later])
             .bytes(space.name().unwrap_or_default().as_bytes())
             .bytes(subject.as_bytes())
             .number(will.record.timestamp_ms.cast_unsigned())
             .bytes(&storage::record::encode(&will.to, &will.record))
-            .bytes(&guard.row_of(by))
-            .finish();
-        Some(Op::Put { table: table::WILLS, key: cursor_name(id), value })
+            .bytes(&guard.row_of(by));
+        // The time of one that belongs to no session has its delay in it.
+        if !later && will.delay_ms > 0 {
+            row = row.number(will.delay_ms);
+        }
+        Some(Op::Put { table: table::WILLS, key: cursor_name(id), value: row.finish() })
     }
 
     /// The row of this number.
@@ -86,7 +90,9 @@ impl Will {
             true => None,
             false => Some(Arc::new(Author::decode(author)?)),
         };
-        let publish = Publish::new(Address::Subject(space, subject), record);
+        let delay_ms = if row.is_done() { 0 } else { row.number().ok()? };
+        let publish =
+            Publish { delay_ms, ..Publish::new(Address::Subject(space, subject), record) };
         Some((Self { publish, by, at_ms }, later))
     }
 }

@@ -1,15 +1,20 @@
 //! What sessions and queues may hold of what went out of sight.
 
+use std::sync::Arc;
+use std::time::Duration;
+
+use broker::DefaultStream;
 use bytes::Bytes;
 use model::filter::Filter;
-use model::record::{Assurance, Space};
+use model::record::{Address, Assurance, Space};
 use protocol::{
-    BindTarget, Binding, Declare, Pull, QueueDeclaration, Reply, Request, Retention, Settle,
-    Settlement,
+    BindTarget, Binding, Declare, Pull, QueueDeclaration, Refusal, Reply, Request, Retention,
+    Settle, Settlement, Subscribe,
 };
 
+use crate::publish::{describe, name};
 use crate::retention::{declare, pass, shown, world};
-use crate::world::{World, conn};
+use crate::world::{Setting, World, conn, memory, message, subscription};
 
 /// A stream that shows two records.
 fn short() -> Retention {
@@ -101,6 +106,34 @@ fn what_came_for_others_costs_a_session_nothing() {
     assert_eq!((losses[0].holder.as_str(), losses[0].records), ("session s4", 299));
     assert_eq!(got_by(&mut world, 3), ["for 3"]);
     assert_eq!(got_by(&mut world, 4), ["m98", "m99"]);
+}
+
+#[test]
+fn a_subject_of_a_protocols_own_waits_for_its_sessions_and_has_no_view() {
+    let default_stream = DefaultStream {
+        partitions: 1,
+        max_bytes: Some(10_000),
+        ..Setting::default().default_stream
+    };
+    let mut world =
+        World::with(Arc::new(memory()), Setting { default_stream, ..Setting::default() });
+    world.claim(conn(3), "s3", false, 10);
+    let own = Subscribe { space: Space::named("one"), ..subscription(1, "$a/#", true) };
+    world.ask(conn(3), Request::Subscribe(own));
+    world.gone(conn(3));
+    for space in ["other", "one"] {
+        let mut publish = message("$a/b", space, Assurance::AtLeastOnce);
+        let Address::Subject(of, _) = &mut publish.to else { panic!() };
+        *of = Space::named(space);
+        world.ask(conn(1), Request::Publish(publish));
+    }
+    assert_eq!(describe(&mut world, name("_x24a.b"), false).refused, Some(Refusal::NotFound));
+    publish(&mut world, 0, 1_000);
+    for _ in 0..22 {
+        world.pass(Duration::from_secs(1));
+    }
+    assert!((1..200).contains(&held_bytes(&world)), "{} for one message", held_bytes(&world));
+    assert_eq!(got_by(&mut world, 3), ["one"]);
 }
 
 #[test]

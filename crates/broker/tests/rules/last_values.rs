@@ -126,6 +126,19 @@ fn last_values_come_a_page_at_a_time_as_fast_as_their_receiver_takes_them() {
 }
 
 #[test]
+fn last_values_wait_once_for_a_subscription_however_often_it_is_made() {
+    let mut world = World::new();
+    world.ask(conn(1), retained("a", "x", AtMostOnce));
+    world.subscribe(conn(2), 9, "other", false);
+    world.flow(conn(2), true);
+    for _ in 0..100 {
+        world.subscribe(conn(2), 1, "a", false);
+    }
+    world.flow(conn(2), false);
+    assert_eq!(world.take(conn(2)), ["x"]);
+}
+
+#[test]
 fn a_few_last_values_among_many_others_are_looked_for_in_several_turns() {
     let mut world = World::new();
     for n in 0..5_000 {

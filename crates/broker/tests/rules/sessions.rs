@@ -268,6 +268,26 @@ fn a_claim_displaces_the_owner_and_gets_what_it_leaves() {
 }
 
 #[test]
+fn what_an_owner_leaves_outlasts_a_claim_that_is_displaced_before_its_answer() {
+    let mut world = World::new();
+    world.claim(conn(1), "s", true, 10);
+    let handover = Some(Handover(Box::new(42_u8)));
+    world.ask(conn(1), Request::Release(Release { handover, ..Release::default() }));
+    let claim = || Claim {
+        name: Bytes::from_static(b"s"),
+        clean: false,
+        expiry: Expiry::Never,
+        window: 10,
+    };
+    world.start(conn(2), Request::Claim(claim()));
+    let token = world.start(conn(3), Request::Claim(claim()));
+    world.settle_down();
+    world.gone(conn(2));
+    let Some(Reply::Claimed(claimed)) = world.got.replies.remove(&token) else { panic!() };
+    assert_eq!(*claimed.handover.unwrap().0.downcast::<u8>().unwrap(), 42);
+}
+
+#[test]
 fn the_new_owners_worker_answers_its_claim_as_its_messages_come_through_that_one() {
     for expiry in [Expiry::Never, Expiry::After(0)] {
         let mut world = World::new();

@@ -252,8 +252,13 @@ fn releases_go_out_in_the_order_of_the_receipts() {
     script.subscribed("a", ExactlyOnce);
     script.deliver(&[stored("a", ExactlyOnce, 1), live("a", ExactlyOnce)]);
     script.answer(Reply::Done);
+    script.answer(Reply::Done);
     assert_eq!(script.say(Packet::PubRec(ack(1))), "remember +o1:released");
-    assert_eq!(script.say(Packet::PubRec(ack(2))), "", "it has no row, and waits for its turn");
+    assert_eq!(
+        script.say(Packet::PubRec(ack(2))),
+        "",
+        "its row stays as it is, and it waits for its turn"
+    );
     assert_eq!(script.answer(Reply::Done), "PUBREL #1; PUBREL #2");
 }
 
@@ -291,9 +296,12 @@ fn a_stored_qos_1_message_is_settled_by_its_acknowledgement() {
 }
 
 #[test]
-fn a_delivery_for_a_subscription_that_is_gone_is_settled_and_not_sent() {
+fn a_delivery_for_a_subscription_that_is_gone_is_given_back_and_not_sent() {
     let (mut script, _) = Script::durable(V311, present());
-    assert_eq!(script.deliver(&[stored("a", AtLeastOnce, 5), live("a", AtMostOnce)]), "settle 5");
+    assert_eq!(
+        script.deliver(&[stored("a", AtLeastOnce, 5), live("a", AtMostOnce)]),
+        "give back 5"
+    );
 }
 
 #[test]

@@ -49,7 +49,8 @@ fn subscriptions_go_on_under_their_numbers() {
     let claimed = Claimed { memory, subscriptions: vec![subscription(), shared], ..present() };
     let (mut script, said) = Script::durable(V5, claimed);
     assert_eq!(said, "CONNACK present; subscribe 3 old/+ Now", "live ones are made again");
-    assert_eq!(script.deliver(&[live("a", ExactlyOnce)]), "PUBLISH a q2 #1");
+    script.deliver(&[live("a", ExactlyOnce)]);
+    assert_eq!(script.answer(Reply::Done), "PUBLISH a q2 #1");
     let said = script.say(unsubscribe(1, &["old/+", "$share/g/s/#", "#"]));
     assert_eq!(said, "unsubscribe 3; unsubscribe 1; unsubscribe 0; remember -s3");
 }
@@ -173,7 +174,7 @@ fn a_message_that_was_begun_is_sent_again_without_its_subscription() {
         nobody(again(stored("a", AtLeastOnce, 2))),
         nobody(stored("a", AtLeastOnce, 3)),
     ]);
-    assert_eq!(said, "PUBLISH a q2 #1 dup; PUBLISH a q1 #2 dup; settle 3");
+    assert_eq!(said, "PUBLISH a q2 #1 dup; PUBLISH a q1 #2 dup; give back 3");
     assert_eq!(script.say(Packet::PubAck(ack(2))), "settle 2");
 }
 
@@ -182,6 +183,7 @@ fn a_message_that_was_begun_is_sent_again_without_its_subscription() {
 fn a_released_message_is_released_again_and_not_sent() {
     let (mut script, _) = Script::durable(V311, with(None));
     script.deliver(&[stored("a", ExactlyOnce, 1), live("b", ExactlyOnce)]);
+    script.answer(Reply::Done);
     script.answer(Reply::Done);
     assert_eq!(script.say(Packet::PubRec(ack(2))), "PUBREL #2");
     assert_eq!(script.say(Packet::PubRec(ack(1))), "remember +o1:released");
@@ -192,6 +194,21 @@ fn a_released_message_is_released_again_and_not_sent() {
     assert_eq!(said, "CONNACK present; PUBREL #1; PUBREL #2");
     assert_eq!(script.deliver(&[again(stored("a", ExactlyOnce, 1))]), "");
     assert_eq!(script.say(Packet::PubComp(ack(1))), "settle 1; remember -o1");
+}
+
+#[test]
+fn qos_2_that_is_not_stored_holds_its_identifier_by_a_row() {
+    let (mut script, _) = Script::durable(V311, with(None));
+    assert_eq!(script.deliver(&[live("a", ExactlyOnce)]), "remember +o1:released");
+    assert_eq!(script.notice(Notice::Displaced), "release never; close displaced");
+    let memory = || vec![row(b"o\0\x01", b"\x01")];
+
+    let handed = Claimed { memory: memory(), ..with(script.handover) };
+    assert_eq!(Script::durable(V311, handed).1, "CONNACK present; PUBLISH a q2 #1 dup");
+
+    let (mut script, said) = Script::durable(V311, Claimed { memory: memory(), ..with(None) });
+    assert_eq!(said, "CONNACK present; PUBREL #1", "after a crash");
+    assert_eq!(script.say(Packet::PubComp(ack(1))), "remember -o1");
 }
 
 // covers: [MQTT-4.4.0-1]

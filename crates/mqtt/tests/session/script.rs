@@ -555,7 +555,8 @@ fn show_request(request: &Request) -> String {
         }
         Request::Settle(settle) => {
             let places: Vec<_> = settle.tags.iter().map(|tag| tag.place.to_string()).collect();
-            format!("settle {}", places.join(" "))
+            let how = if settle.how == protocol::Settlement::Ack { "settle" } else { "give back" };
+            format!("{how} {}", places.join(" "))
         }
         other => panic!("MQTT does not ask {other:?}"),
     }

@@ -104,7 +104,7 @@ fn its_topic_can_postpone_it_as_that_of_any_message() {
     let said = "publish a/b AtLeastOnce retain in 5000 ms; release 0s";
     assert_eq!(open(V311, postponed.clone(), None).end(), said);
     let own = Will { delay_secs: 30, ..postponed };
-    let said = "release 60s will=a/b AtLeastOnce retain after 35s";
+    let said = "release 60s will=a/b AtLeastOnce retain in 5000 ms after 30s";
     assert_eq!(open(V5, own, Some(60)).end(), said);
 }
 

@@ -1,0 +1,145 @@
+"""What a durable MQTT session keeps while its client is away and the server is killed, in the less usual cases."""
+
+import time
+from contextlib import ExitStack
+
+import pytest
+
+from harness import wire
+from harness.mqtt import Bare, Client
+from harness.server import Server
+from harness.waiting import let_time_pass, wait_until
+
+STREAMS = '[[stream]]\nname = "spread"\npartitions = 4\n'
+LASTING = {"client_id": "s", "clean": False, "expiry": 3600}
+NO_LOCAL = 4
+make = wire.Maker(5, "")
+
+
+@pytest.fixture
+def broker(tmp_path):
+    server = Server(tmp_path, more=STREAMS)
+    yield server
+    server.close()
+
+
+def owner(broker, expiry=3600, will=None):
+    """A bare client that has the session `s`."""
+    client = Bare(broker.address("mqtt"))
+    client.send(make.connect("s", clean=False, will=will, own=[("session-expiry", expiry)]).data)
+    assert client.packet()[0] == wire.CONNACK << 4
+    return client
+
+
+def heard(client):
+    return wire.show(*client.packet(), 5, "~")
+
+
+def publish(broker, topic, payload, qos=1, retain=False):
+    with Client(broker.address("mqtt")) as publisher:
+        assert not publisher.publish(topic, payload, qos, retain).is_failure
+
+
+@pytest.mark.parametrize("qos", [1, 2])
+def test_messages_of_topics_with_a_dollar_wait_as_others_do(broker, qos):
+    with Client(broker.address("mqtt"), **LASTING) as device:
+        device.subscribe("$aws/things/+/jobs", qos)
+        device.subscribe("#", qos)
+    publish(broker, "$aws/other", b"for nobody", qos)
+    publish(broker, "$aws/things/1/jobs", b"first", qos)
+    broker.kill_and_restart()
+    publish(broker, "$aws/things/1/jobs", b"second", qos)
+    with Client(broker.address("mqtt"), **LASTING) as device:
+        assert [message.payload for message in device.take(2)] == [b"first", b"second"]
+        let_time_pass(0.3, "nothing more is to come")
+        assert device.messages.empty()
+
+
+def test_the_identifier_of_a_retained_qos_2_message_is_released_after_kill_9(broker):
+    publish(broker, "kept", b"x", 2, retain=True)
+    with owner(broker) as client:
+        client.send(make.subscribe(("kept", 2)).data)
+        assert heard(client) == "SUBACK 1 0x02"
+        _, body = client.packet()
+        identifier = body[len(wire.text("kept")) :][:2]
+        broker.kill_and_restart()
+    with owner(broker) as client:
+        # Without it the client would take the next message under this identifier for a repeat.
+        assert client.packet() == (wire.PUBREL << 4 | 2, identifier)
+
+
+def test_a_publisher_that_comes_again_goes_on_in_its_order(broker):
+    address = broker.address("mqtt")
+    with Client(address, **LASTING) as reader:
+        reader.subscribe("spread", 1)
+    with ExitStack() as others:
+        for number in range(20):
+            others.enter_context(Bare(address)).connect()  # So that each connection has another place.
+            with Client(address, client_id="p") as publisher:
+                publisher.publish("spread", b"%d" % number, 1)
+    with Client(address, **LASTING) as reader:
+        assert [int(message.payload) for message in reader.take(20)] == list(range(20))
+
+
+def test_no_local_holds_for_a_client_that_is_gone_before_its_messages_are_stored(broker):
+    with owner(broker) as client:
+        client.send(make.subscribe(("t", 1 | NO_LOCAL)).data).packet()
+        own = [make.publish("t", "own", 1, number=number) for number in (1, 2, 3)]
+        client.send(b"".join(one.data for one in [*own, make.disconnect()]))
+        wait_until(lambda: client.packet() is None, "the server closes")
+    publish(broker, "t", b"another's")
+    with owner(broker) as client:
+        assert heard(client) == "PUBLISH t qos=1 \"another's\""
+
+
+def test_what_comes_for_a_member_that_has_just_unsubscribed_stays_in_the_queue(broker):
+    address = broker.address("mqtt")
+    with Client(address) as first:
+        first.subscribe("$queue/jobs", 1)
+    for number in range(10):
+        publish(broker, "jobs", b"%d" % number)
+    with Bare(address) as fickle, Client(address) as worker:
+        fickle.connect().send(make.subscribe(("$queue/jobs", 1)).data + make.unsubscribe("$queue/jobs").data)
+        wait_until(lambda: heard(fickle).startswith("UNSUBACK"), "it has left")
+        fickle.close()
+        worker.subscribe("$queue/jobs", 1)
+        assert [int(message.payload) for message in worker.take(10)] == list(range(10))
+
+
+@pytest.mark.parametrize("then", ["the session ends", "the client is back", "the server is killed"])
+def test_a_will_that_is_due_waits_as_long_as_its_topic_says(broker, then):
+    with Client(broker.address("mqtt"), client_id="heir", clean=False, expiry=3600) as heir:
+        heir.subscribe("w", 1)
+    will = ("$delayed/4/w", "gone", 1, False, [("delay", 1)])
+    began = time.monotonic()
+    owner(broker, 1 if then == "the session ends" else 3600, will).close()
+    let_time_pass(3, "the delay of the will is over")
+    if then == "the client is back":
+        owner(broker).close()
+    elif then == "the server is killed":
+        broker.kill_and_restart()
+    with Client(broker.address("mqtt"), client_id="heir", clean=False, expiry=3600) as heir:
+        assert heir.next().payload == b"gone"
+        assert time.monotonic() - began > 4.9
+
+
+@pytest.mark.parametrize("qos", [0, 1])
+def test_an_exclusive_subscription_lasts_as_long_as_its_session_has_it(broker, qos):
+    def is_free():
+        with Client(broker.address("mqtt")) as other:
+            return not other.subscribe("$exclusive/x", 1).is_failure
+
+    with Client(broker.address("mqtt"), **LASTING) as holder:
+        assert holder.subscribe("$exclusive/x", 1 - qos).value == 1 - qos
+        assert holder.subscribe("$exclusive/x", qos).value == qos, "it is its own"
+    assert not is_free()
+    broker.kill_and_restart()
+    assert not is_free()
+    with Client(broker.address("mqtt"), **LASTING) as holder:
+        publish(broker, "x", b"still")
+        message = holder.next()
+        assert (message.payload, message.qos) == (b"still", qos)
+        holder.unsubscribe("$exclusive/x")
+    with Client(broker.address("mqtt"), **LASTING) as holder:
+        holder.subscribe("x", 1)
+        assert is_free(), "another subscription in its place holds nothing"
