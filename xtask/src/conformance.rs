@@ -10,7 +10,7 @@ use std::path::Path;
 use crate::proof::function;
 use crate::tidy;
 
-/// The statements: `id, whom it binds, text, why it has no test`, with tabs between them.
+/// The statements: `id, whom it binds, text, why it has no test or where it DEVIATES`, with tabs between them.
 const STATEMENTS: &str = "docs/conformance/mqtt-statements.tsv";
 /// The page.
 const PAGE: &str = "docs/conformance/mqtt.md";
@@ -41,7 +41,7 @@ struct Statement<'a> {
     id: &'a str,
     binds_server: bool,
     text: &'a str,
-    /// Why there is no test.
+    /// Why there is no test, or where the server deviates from what its tests show.
     instead: Option<&'a str>,
 }
 
@@ -95,7 +95,7 @@ pub(crate) fn findings(files: &[(String, String)]) -> Vec<String> {
             None if !has_test => {
                 found.push(format!("{STATEMENTS}: {}: neither a test nor a reason", one.id));
             }
-            Some(_) if has_test => {
+            Some(why) if has_test && !why.starts_with("DEVIATES") => {
                 found.push(format!("{STATEMENTS}: {}: it has a test and needs no reason", one.id));
             }
             None | Some(_) => {}
@@ -200,7 +200,8 @@ fn page(statements: &[Statement<'_>], tests: &[Test<'_>], results: &Results) -> 
             let names: Vec<_> = shown.iter().map(|test| format!("`{}`", test.name)).collect();
             let (by, result) = match one.instead {
                 Some(why) if shown.is_empty() => (why.to_owned(), ""),
-                Some(_) | None => (names.join(" "), result(&shown)),
+                Some(but) => (format!("{} {but}", names.join(" ")), result(&shown)),
+                None => (names.join(" "), result(&shown)),
             };
             let _ = writeln!(out, "| {} | {} | {by} | {result} |", one.id, one.text);
         }
@@ -247,6 +248,10 @@ mod tests {
         assert_eq!(findings(&repository(&unknown, TABLE, "test it_is_so ... ok\n")).len(), 1);
         let reason = source.replace("MQTT-1-2", "MQTT311-1-1");
         assert_eq!(findings(&repository(&reason, TABLE, "test it_is_so ... ok\n")).len(), 1);
+        let deviates = TABLE.replace("not here", "DEVIATES: at night");
+        let files = repository(&reason, &deviates, "test it_is_so ... ok\n");
+        assert_eq!(findings(&files), [""; 0]);
+        assert!(text_of(&files, PAGE).contains("| `it_is_so` DEVIATES: at night | passed |"));
     }
 
     #[test]
