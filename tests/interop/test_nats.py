@@ -9,7 +9,7 @@ import nats.errors
 import pytest
 
 from harness.kafka import cache
-from harness.nats import Bare, with_nats
+from harness.nats import Bare, is_through, with_nats
 from harness.waiting import PATIENCE
 
 PROTOCOL = "nats"
@@ -50,7 +50,7 @@ def test_a_request_is_answered(address, token):
             await message.respond(b"re: " + message.data)
 
         await service.subscribe(token, cb=answer)
-        await service.flush()
+        await is_through(service)
         got = await client.request(token, b"question", timeout=PATIENCE)
         assert got.data == b"re: question"
 
@@ -70,10 +70,10 @@ def test_each_message_goes_to_one_member_of_a_queue_group(address, token):
         members = [await client.subscribe(f"{token}.*", "workers") for client in (one, two, three)]
         everyone = await one.subscribe(f"{token}.>")
         for client in (one, two, three):
-            await client.flush()
+            await is_through(client)
         for number in range(300):
             await publisher.publish(f"{token}.x", b"%d" % number)
-        await publisher.flush()
+        await is_through(publisher)
         for client in (one, two, three):
             await client.flush()
         all_messages = [(await everyone.next_msg(PATIENCE)).data for _ in range(300)]

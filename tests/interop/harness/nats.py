@@ -86,6 +86,15 @@ class Bare:
         self.close()
 
 
+async def is_through(client):
+    """Waits until the server has taken in all that a nats-py client was given.
+
+    The PING of one `flush` overtakes what the client has not written yet; that of a second one cannot.
+    """
+    await client.flush()
+    await client.flush()
+
+
 def with_nats(address, scenario):
     """Runs an async function with a nats-py connection for each of its parameters."""
 
