@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::path::Path;
 
-use crate::proof::function;
+use crate::storage_proof::function;
 use crate::tidy;
 
 /// The statements: `id, whom it binds, text, why it has no test or where it DEVIATES`, with tabs between them.
@@ -21,28 +21,29 @@ const VERSIONS: [(&str, &str); 3] = [
     ("MQTT311-", "MQTT 3.1.1"),
     (
         "MQTT31-",
-        "MQTT 3.1\n\nThis version does not number its rules; these are named by their section.",
+        "MQTT 3.1\n\nThis version does not number its rules; they are identified by section.",
     ),
 ];
 
 const HEAD: &str = "\
-# Conformance of MQTT
+# MQTT conformance
 
-Every normative statement that binds a server, in short; the words of the specification count. A test
-names what it shows in a `covers:` mark; the [last table](#tests) says where it is. `MQTT311-3.1.2-24` is
-what MQTT 3.1.1 calls `MQTT-3.1.2-24`.
+This page summarizes every normative statement that applies to a server; the wording of the
+specification is authoritative. A test lists the statements that it verifies in a `covers:` comment,
+and the [last table](#tests) gives its file. `MQTT311-3.1.2-24` is the statement `MQTT-3.1.2-24` of
+MQTT 3.1.1.
 
-Written by `cargo xtask conformance FILE..` from the marks and from the output of the tests
-(`cargo test`, and `pytest -rA` for the whole server); `cargo xtask ci-static` checks it.
+`cargo xtask conformance FILE..` generates this page from those comments and from the output of
+`cargo test` and `pytest -rA`. `cargo xtask ci-static` checks that it is up to date.
 ";
 
 #[derive(Debug)]
 struct Statement<'a> {
     id: &'a str,
-    binds_server: bool,
+    applies_to_server: bool,
     text: &'a str,
     /// Why there is no test, or where the server deviates from what its tests show.
-    instead: Option<&'a str>,
+    note: Option<&'a str>,
 }
 
 #[derive(Debug)]
@@ -89,9 +90,9 @@ pub(crate) fn findings(files: &[(String, String)]) -> Vec<String> {
         let unknown = test.covers.iter().filter(|id| !statements.iter().any(|one| one.id == **id));
         found.extend(unknown.map(|id| format!("{}: {}: no statement {id}", test.file, test.name)));
     }
-    for one in statements.iter().filter(|one| one.binds_server) {
+    for one in statements.iter().filter(|one| one.applies_to_server) {
         let has_test = tests.iter().any(|test| test.covers.contains(&one.id));
-        match one.instead {
+        match one.note {
             None if !has_test => {
                 found.push(format!("{STATEMENTS}: {}: neither a test nor a reason", one.id));
             }
@@ -119,7 +120,7 @@ fn statements(table: &str) -> Vec<Statement<'_>> {
     let read = |line| {
         let mut fields = str::split(line, '\t');
         let (id, binds, text) = (fields.next()?, fields.next()?, fields.next()?);
-        Some(Statement { id, binds_server: binds != "client", text, instead: fields.next() })
+        Some(Statement { id, applies_to_server: binds != "client", text, note: fields.next() })
     };
     table.lines().skip(1).filter_map(read).collect()
 }
@@ -194,11 +195,11 @@ fn page(statements: &[Statement<'_>], tests: &[Test<'_>], results: &Results) -> 
     let mut out = HEAD.to_owned();
     for (prefix, title) in VERSIONS {
         let _ =
-            write!(out, "\n## {title}\n\n| statement | | shown by | result |\n|---|---|---|---|\n");
-        for one in statements.iter().filter(|one| one.binds_server && one.id.starts_with(prefix)) {
+            write!(out, "\n## {title}\n\n| Statement | Summary | Verified by | Result |\n|---|---|---|---|\n");
+        for one in statements.iter().filter(|one| one.applies_to_server && one.id.starts_with(prefix)) {
             let shown: Vec<_> = tests.iter().filter(|test| test.covers.contains(&one.id)).collect();
             let names: Vec<_> = shown.iter().map(|test| format!("`{}`", test.name)).collect();
-            let (by, result) = match one.instead {
+            let (by, result) = match one.note {
                 Some(why) if shown.is_empty() => (why.to_owned(), ""),
                 Some(but) => (format!("{} {but}", names.join(" ")), result(&shown)),
                 None => (names.join(" "), result(&shown)),
@@ -206,7 +207,7 @@ fn page(statements: &[Statement<'_>], tests: &[Test<'_>], results: &Results) -> 
             let _ = writeln!(out, "| {} | {} | {by} | {result} |", one.id, one.text);
         }
     }
-    out.push_str("\n## Tests\n\n| test | file | result |\n|---|---|---|\n");
+    out.push_str("\n## Tests\n\n| Test | File | Result |\n|---|---|---|\n");
     for test in tests {
         let _ = writeln!(out, "| `{}` | {} | {} |", test.name, test.file, result(&[test]));
     }

@@ -30,23 +30,23 @@ pub(crate) fn findings(root: &Path) -> Vec<String> {
     let Ok(entries) = std::fs::read_dir(root.join("crates")) else {
         return vec!["crates/ cannot be read".to_owned()];
     };
-    let mut folders: Vec<_> = entries.flatten().map(|entry| entry.path()).collect();
-    folders.sort();
-    for folder in folders.into_iter().filter(|folder| folder.is_dir()) {
-        let folder_name = folder.file_name().unwrap_or_default().to_string_lossy().into_owned();
-        match std::fs::read_to_string(folder.join("Cargo.toml")) {
-            Ok(manifest) => found.extend(manifest_findings(&folder_name, &manifest)),
-            Err(error) => found.push(format!("crates/{folder_name}/Cargo.toml: {error}")),
+    let mut directories: Vec<_> = entries.flatten().map(|entry| entry.path()).collect();
+    directories.sort();
+    for directory in directories.into_iter().filter(|directory| directory.is_dir()) {
+        let directory_name = directory.file_name().unwrap_or_default().to_string_lossy().into_owned();
+        match std::fs::read_to_string(directory.join("Cargo.toml")) {
+            Ok(manifest) => found.extend(manifest_findings(&directory_name, &manifest)),
+            Err(error) => found.push(format!("crates/{directory_name}/Cargo.toml: {error}")),
         }
     }
     found
 }
 
-/// Checks one manifest: its name is its folder's, and each of its arrows points down.
-fn manifest_findings(folder_name: &str, manifest: &str) -> Vec<String> {
+/// Checks one manifest: its name is its directory's, and each of its arrows points down.
+fn manifest_findings(directory_name: &str, manifest: &str) -> Vec<String> {
     let table: Table = match manifest.parse() {
         Ok(table) => table,
-        Err(error) => return vec![format!("crates/{folder_name}/Cargo.toml: {error}")],
+        Err(error) => return vec![format!("crates/{directory_name}/Cargo.toml: {error}")],
     };
     let name = table
         .get("package")
@@ -54,8 +54,8 @@ fn manifest_findings(folder_name: &str, manifest: &str) -> Vec<String> {
         .and_then(Value::as_str)
         .unwrap_or_default();
     let mut found = Vec::new();
-    if name != folder_name {
-        found.push(format!("crates/{folder_name}: the package must be named like its folder"));
+    if name != directory_name {
+        found.push(format!("crates/{directory_name}: the package must be named like its directory"));
     }
     let Some(own_layer) = layer(name) else {
         found.push(format!("{name} has no layer: give it a place in LAYERS (xtask/src/layers.rs)"));
@@ -150,8 +150,8 @@ mod tests {
     }
 
     #[test]
-    fn a_package_is_named_like_its_folder() {
+    fn a_package_is_named_like_its_directory() {
         let found = manifest_findings("meta", "[package]\nname = \"model\"");
-        assert_eq!(found, ["crates/meta: the package must be named like its folder"]);
+        assert_eq!(found, ["crates/meta: the package must be named like its directory"]);
     }
 }

@@ -5,13 +5,16 @@
 #![expect(clippy::print_stdout, clippy::print_stderr, reason = "a command line tool talks")]
 
 mod conformance;
+mod forbidden_text;
 mod kafka_messages;
 mod layers;
-mod proof;
+mod module_layers;
+mod paths;
+mod purity;
 mod scan;
 mod sources;
+mod storage_proof;
 mod tidy;
-mod words;
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -19,10 +22,10 @@ use std::process::ExitCode;
 const USAGE: &str = "\
 usage: cargo xtask <command>
 
-  ci-static       tidy: arrows between crates, module docs, file sizes, names, words, what the
-                  page about the proof of the storage engine names, and MQTT's statements
-  conformance     write the page about MQTT's statements, with the results in files of test output
-  kafka-messages  write the messages of kafka-codec from Kafka's definitions
+  ci-static       check crate and module layers, purity, module comments, file sizes and names,
+                  and the tests that the storage and MQTT conformance pages name
+  conformance     write the MQTT conformance page from the given files of test output
+  kafka-messages  generate the messages of kafka-codec from Kafka's definitions
 ";
 
 fn main() -> ExitCode {
@@ -72,10 +75,10 @@ fn report(findings: &[String]) -> ExitCode {
         println!("{finding}");
     }
     if findings.is_empty() {
-        println!("tidy: nothing found");
+        println!("ci-static: no problems");
         ExitCode::SUCCESS
     } else {
-        println!("tidy: {} found", findings.len());
+        println!("ci-static: {} problems", findings.len());
         ExitCode::FAILURE
     }
 }

@@ -39,8 +39,10 @@ pub(crate) fn code_only(source: &str, keep_strings: bool) -> String {
 
 /// The part of a source before its test module, if it has one.
 pub(crate) fn before_tests(source: &str) -> &str {
-    let end = source.find("#[cfg(test)]\nmod ").unwrap_or(source.len());
-    &source[..end]
+    // A declaration such as `mod tests;` can be followed by more code, so only a block counts.
+    let is_block = |start: usize| source[start..].lines().nth(1).is_some_and(|line| line.contains('{'));
+    let mut starts = source.match_indices("#[cfg(test)]\nmod ").map(|(start, _)| start);
+    &source[..starts.find(|start| is_block(*start)).unwrap_or(source.len())]
 }
 
 /// The words of an identifier: `NatsServerInfo` and `nats_server_info` are nats, server, info.
@@ -179,6 +181,7 @@ mod tests {
     #[test]
     fn the_test_module_is_cut_off() {
         assert_eq!(before_tests("a\n#[cfg(test)]\nmod tests {}"), "a\n");
-        assert_eq!(before_tests("a\n"), "a\n");
+        let declaration = "#[cfg(test)]\nmod tests;\nfn a() {}";
+        assert_eq!(before_tests(declaration), declaration);
     }
 }

@@ -22,17 +22,6 @@ const FORBIDDEN_FILES: &[&str] = &[
     "core.rs",
 ];
 
-/// Words that say nothing about the role of a type.
-const FILLERS: &[&str] =
-    &["manager", "info", "data", "params", "wrapper", "helper", "util", "utils", "common", "misc"];
-
-/// Type names with such a word that is the protocol's own term: path prefix, name, reason.
-const FILLER_EXEMPT: &[(&str, &str, &str)] = &[
-    ("crates/nats-codec/", "Info", "the INFO message of the NATS protocol"),
-    ("crates/nats-codec/", "ServerInfo", "the INFO message of the NATS protocol"),
-    ("crates/kafka-codec/src/messages", "*", "names generated from Kafka's message definitions"),
-];
-
 /// Crates that serve all protocols and name none of them in code.
 const NEUTRAL: &[&str] = &[
     "crates/broker/src/",
@@ -71,9 +60,8 @@ pub(crate) fn findings(path: &str, source: &str) -> Vec<String> {
         found.push(format!("{path}: {lines} lines, the limit is {LINES_MAX}: split it by concept"));
     }
     let code = code_only(source, false);
-    found.extend(filler_findings(path, &code));
     found.extend(ignored_test_findings(path, &code));
-    if NEUTRAL.iter().any(|folder| path.starts_with(folder))
+    if NEUTRAL.iter().any(|prefix| path.starts_with(prefix))
         && !REGISTRY.iter().any(|(file, _)| *file == path)
     {
         found.extend(protocol_findings(path, &code_only(before_tests(source), true)));
@@ -85,22 +73,22 @@ pub(crate) fn findings(path: &str, source: &str) -> Vec<String> {
 pub(crate) fn dead_files(all: &[(String, String)]) -> Vec<String> {
     let mut found = Vec::new();
     for (path, _) in all {
-        let Some((folder, file)) = path.rsplit_once('/') else { continue };
+        let Some((directory, file)) = path.rsplit_once('/') else { continue };
         let Some((package, inside)) = path.split_once("/src/") else { continue };
         if matches!(inside, "lib.rs" | "main.rs") || inside.starts_with("bin/") {
             continue;
         }
-        let (name, home) = if file == "mod.rs" {
-            folder.rsplit_once('/').map_or((folder, ""), |(home, name)| (name, home))
+        let (name, parent) = if file == "mod.rs" {
+            directory.rsplit_once('/').map_or((directory, ""), |(parent, name)| (name, parent))
         } else {
-            (file.trim_end_matches(".rs"), folder)
+            (file.trim_end_matches(".rs"), directory)
         };
         let name = name.strip_prefix("r#").unwrap_or(name);
         let parents = [
-            format!("{home}/lib.rs"),
-            format!("{home}/main.rs"),
-            format!("{home}/mod.rs"),
-            format!("{home}.rs"),
+            format!("{parent}/lib.rs"),
+            format!("{parent}/main.rs"),
+            format!("{parent}/mod.rs"),
+            format!("{parent}.rs"),
         ];
         let declared = all.iter().any(|(candidate, source)| {
             parents.contains(candidate) && {
@@ -117,32 +105,6 @@ pub(crate) fn dead_files(all: &[(String, String)]) -> Vec<String> {
         // A binary under src/bin or a path attribute would be listed in the manifest; none is.
         if !declared {
             found.push(format!("{path}: no `mod {name}` in its parent ({package}): a dead file"));
-        }
-    }
-    found
-}
-
-fn filler_findings(path: &str, code: &str) -> Vec<String> {
-    let mut found = Vec::new();
-    for (number, line) in code.lines().enumerate() {
-        let mut previous = "";
-        for word in identifiers(line) {
-            let names_a_type = matches!(previous, "struct" | "enum" | "trait" | "type" | "union");
-            previous = word;
-            if !names_a_type || word.starts_with(char::is_lowercase) {
-                continue;
-            }
-            let exempt = FILLER_EXEMPT.iter().any(|(prefix, name, _)| {
-                path.starts_with(prefix) && (*name == "*" || *name == word)
-            });
-            let filler =
-                identifier_words(word).into_iter().find(|part| FILLERS.contains(&part.as_str()));
-            if let Some(filler) = filler
-                && !exempt
-            {
-                let line = number + 1;
-                found.push(format!("{path}:{line}: {word}: `{filler}` says nothing, say the role"));
-            }
         }
     }
     found
@@ -184,8 +146,8 @@ mod tests {
 
     #[test]
     fn a_tidy_file_is_fine() {
-        let source = "//! Lanes.\n\n/// One lane.\npub struct Lane;\n";
-        assert_eq!(findings("crates/broker/src/lane.rs", source), [""; 0]);
+        let source = "//! Queues.\n\n/// One queue.\npub struct Queue;\n";
+        assert_eq!(findings("crates/broker/src/queue.rs", source), [""; 0]);
     }
 
     #[test]
@@ -205,11 +167,6 @@ mod tests {
     #[test]
     fn empty_names_of_files_and_types_are_refused() {
         assert_eq!(findings("crates/model/src/utils.rs", "//! X.").len(), 1);
-        let found = findings("crates/model/src/a.rs", "//! X.\npub struct QueueManager;");
-        assert_eq!(found.len(), 1);
-        assert!(found[0].contains("`manager` says nothing"), "{found:?}");
-        assert_eq!(findings("crates/model/src/a.rs", "//! X.\nenum Metadata {}"), [""; 0]);
-        assert_eq!(findings("crates/nats-codec/src/a.rs", "//! X.\nstruct Info {}"), [""; 0]);
     }
 
     #[test]

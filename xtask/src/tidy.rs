@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::process::Command;
 
-use crate::{conformance, layers, proof, sources, words};
+use crate::{conformance, forbidden_text, layers, module_layers, purity, sources, storage_proof};
 
 /// Everything that is not as it should be, one line each.
 pub(crate) fn findings(root: &Path) -> Vec<String> {
@@ -14,14 +14,16 @@ pub(crate) fn findings(root: &Path) -> Vec<String> {
     let mut found = layers::findings(root);
     let mut rust_files = Vec::new();
     for (path, text) in &files {
-        found.extend(words::findings(path, text));
+        found.extend(forbidden_text::findings(path, text));
+        found.extend(purity::findings(path, text));
         if path.ends_with(".rs") {
             found.extend(sources::findings(path, text));
             rust_files.push((path.clone(), text.clone()));
         }
     }
     found.extend(sources::dead_files(&rust_files));
-    found.extend(proof::findings(&files));
+    found.extend(module_layers::findings(&files));
+    found.extend(storage_proof::findings(&files));
     found.extend(conformance::findings(&files));
     found
 }

@@ -22,18 +22,18 @@ const REGISTRY_HOSTS: &[&str] = &[
 ];
 
 /// Files that a tool writes and that may name hosts by its own rules.
-const WRITTEN_BY_TOOLS: &[&str] = &["Cargo.lock", "go.sum", "LICENSE"];
+const EXEMPT_FILES: &[&str] = &["Cargo.lock", "go.sum", "LICENSE"];
 
 /// Checks one text file; `path` is relative to the repository.
 pub(crate) fn findings(path: &str, text: &str) -> Vec<String> {
     let name = path.rsplit('/').next().unwrap_or(path);
-    if WRITTEN_BY_TOOLS.contains(&name) {
+    if EXEMPT_FILES.contains(&name) {
         return Vec::new();
     }
     let mut found = Vec::new();
     for (number, line) in text.lines().enumerate() {
         let number = number + 1;
-        for word in MACHINE_PATHS.iter().filter(|word| stands_at_the_start_of_a_path(line, word)) {
+        for word in MACHINE_PATHS.iter().filter(|word| starts_a_path(line, word)) {
             found.push(format!("{path}:{number}: {word}: a path of one machine"));
         }
         for word in REGISTRY_HOSTS.iter().filter(|word| line.contains(*word)) {
@@ -43,8 +43,8 @@ pub(crate) fn findings(path: &str, text: &str) -> Vec<String> {
     found
 }
 
-fn stands_at_the_start_of_a_path(line: &str, folder: &str) -> bool {
-    line.match_indices(folder).any(|(at, _)| {
+fn starts_a_path(line: &str, directory: &str) -> bool {
+    line.match_indices(directory).any(|(at, _)| {
         let before = line[..at].chars().next_back();
         !before.is_some_and(|c| c.is_alphanumeric() || matches!(c, '.' | '_' | '-' | '}' | '*'))
     })
