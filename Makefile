@@ -1,81 +1,118 @@
-# Every target installs what it needs and is missing; a second run finds it there.
+# Every target installs the tools that it needs. Downloads and build output go to ROBUSTMQ_CACHE.
 
 CACHE := $(or $(ROBUSTMQ_CACHE),$(HOME)/.cache/robustmq)
 export ROBUSTMQ_CACHE := $(CACHE)
 export CARGO_TARGET_DIR ?= $(CACHE)/target
 export PATH := $(HOME)/.cargo/bin:$(PATH)
 
-SERVER := $(CARGO_TARGET_DIR)/release/robust-server
+PROGRAMS := robust-server robust-ctl robust-bench
 PYTEST := $(CACHE)/venv/bin/pytest
-FUZZ_SECONDS ?= 60
+# `cargo test` builds these binaries together with the unit tests.
+WITH_TEST_BUILD := ROBUST_SERVER_BIN=$(CARGO_TARGET_DIR)/debug/robust-server
+WITH_RELEASE_BUILD := ROBUST_SERVER_BIN=$(CARGO_TARGET_DIR)/release/robust-server
+PROTOCOL_TESTS := mqtt mqtt_clients nats kafka amqp amqp_queues cross_protocol
+
 RUN_ARGS ?= start
 PYTEST_ARGS ?=
-PROTOCOLS := mqtt mqtt_clients nats kafka amqp amqp_queues across
+# Most interoperability tests wait for clients or timers, so there are more workers than cores.
+PYTEST_WORKERS ?= 4
+PARALLEL = -n $(PYTEST_WORKERS) --dist loadfile
+FUZZ_SECONDS ?= 60
 
-.PHONY: help run test build fmt lint unit interop users kills site packages edge rehearsal fuzz bench toolchain clients
+TEST_STEPS := test-build lint unit interop crash-smoke
+FULL_STEPS := lint-full interop-auth build interop-release crash-test site fuzz packages edge
 
-help: ## what can be made
-	@grep -hE '^[a-z]+:.*##' $(MAKEFILE_LIST) | sed -E 's/^([a-z]+):[^#]*## /\1\t/' | expand -t 12
+.PHONY: help run test test-full fmt release-check bench toolchain clients $(TEST_STEPS) $(FULL_STEPS)
+
+help: ## list the targets
+	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):[^#]*## /\1\t/' | expand -t 18
 
 run: build ## build and start the server (RUN_ARGS="start --config my.toml")
 	@scripts/install-clients.sh try
-	@exec $(SERVER) $(RUN_ARGS)
+	@printf '%s\n' '' 'Starting the server; Ctrl-C stops it. Try these in another terminal:' '' \
+		'  bin/robust-ctl status' \
+		'  mosquitto_pub -q 1 -t factory/line1/temp -m 21.5' \
+		"  bin/robust-ctl tail 'factory/#'" \
+		'  .venv/bin/python scripts/listen.py factory.line1.temp   # NATS, AMQP and Kafka' \
+		'' 'docs/start.md continues from there.' ''
+	@exec bin/robust-server $(RUN_ARGS)
 
-test: lint unit fuzz interop users kills site packages edge ## everything that CI runs
-
-build: toolchain ## the release binaries
+build: toolchain ## build the release binaries into ./bin
 	. scripts/release-flags.sh && cargo build --release --locked -p server -p cli
-	@echo "built $(SERVER)"
+	@install -D -t bin $(addprefix $(CARGO_TARGET_DIR)/release/,$(PROGRAMS))
+	@echo "built $(addprefix bin/,$(PROGRAMS))"
 
-fmt: toolchain ## format all sources
+test: ## the everyday run, also in CI: lint, unit, interoperability and short crash tests
+	@scripts/timed-steps.sh $(TEST_STEPS)
+
+test-full: ## `make test` and the slow groups: release build, documentation, fuzzing, packages
+	@scripts/timed-steps.sh $(TEST_STEPS) $(FULL_STEPS)
+
+fmt: toolchain clients ## format the Rust and Python sources
 	cargo fmt --all
+	$(CACHE)/venv/bin/ruff format -q
 
-lint: toolchain ## formatting, tidy, clippy, documentation
+test-build: toolchain
+	cargo test -q --workspace --locked --no-run
+
+lint: toolchain clients ## formatting, layers, clippy, and the Python and shell linters
 	cargo fmt --all --check
 	cargo xtask ci-static
 	cargo metadata -q --locked --format-version 1 --manifest-path fuzz/Cargo.toml >/dev/null
 	cargo clippy -q --workspace --all-targets --locked -- -D warnings
+	$(CACHE)/venv/bin/ruff format -q --check
+	$(CACHE)/venv/bin/ruff check -q
+	shellcheck -x .ci/run scripts/*.sh tests/interop/*.sh packaging/deb/post*
+
+lint-full: toolchain ## clippy for the edge feature set, and rustdoc
 	cargo clippy -q -p server --no-default-features --features mqtt,nats,ring --locked -- -D warnings
 	RUSTDOCFLAGS="-D warnings" cargo doc -q --workspace --no-deps --locked
 
-unit: toolchain ## tests of all crates
-	cargo test -q --workspace --locked
+unit: toolchain ## the tests of all crates
+	cargo test -q --workspace --locked --no-fail-fast
 
-interop: build clients ## tests that drive the binary with real clients (PYTEST_ARGS="-k mqtt")
-	ROBUST_SERVER_BIN=$(SERVER) $(PYTEST) tests/interop $(PYTEST_ARGS)
+interop: test-build clients ## test the server with real clients (PYTEST_ARGS="-k mqtt")
+	$(WITH_TEST_BUILD) $(PYTEST) tests/interop $(PARALLEL) -m "not performance" $(PYTEST_ARGS)
 
-users: build clients ## the tests of the protocols again, with clients that are logged in
-	INTEROP_LOGIN=1 ROBUST_SERVER_BIN=$(SERVER) $(PYTEST) $(addprefix tests/interop/test_,$(PROTOCOLS:=.py)) $(PYTEST_ARGS)
+interop-auth: test-build clients ## the protocol tests with authenticated clients
+	INTEROP_LOGIN=1 $(WITH_TEST_BUILD) $(PYTEST) $(PROTOCOL_TESTS:%=tests/interop/test_%.py) \
+		$(PARALLEL) -m "not performance" $(PYTEST_ARGS)
 
-kills: build clients ## kill -9 under load, KILL_ROUNDS (20) of each kind, and what was promised is judged
-	ROBUST_SERVER_BIN=$(SERVER) $(PYTEST) tests/kills
+interop-release: build clients ## the tests that measure time or memory, one at a time
+	$(WITH_RELEASE_BUILD) $(PYTEST) tests/interop -m performance $(PYTEST_ARGS)
 
-site: build clients ## build the documentation site into target/book and run all that its pages show
+crash-smoke: test-build clients
+	$(WITH_TEST_BUILD) $(PYTEST) tests/crash --rounds 5
+
+crash-test: build clients ## kill -9 under load, KILL_ROUNDS (20) times per workload
+	$(WITH_RELEASE_BUILD) $(PYTEST) tests/crash
+
+site: build ## build the documentation into target/book and run its commands
+	@scripts/install-clients.sh docs
 	$(CACHE)/book/bin/mdbook build docs
-	ROBUST_SERVER_BIN=$(SERVER) $(PYTEST) tests/site
+	$(WITH_RELEASE_BUILD) $(PYTEST) tests/site $(PYTEST_ARGS)
 
-packages: build clients ## licences, sources and list of dependencies, Debian package, chart, install script
+packages: build clients ## licenses, SBOM, Debian package, Helm chart and install script (needs root)
 	scripts/release.sh --check
 	scripts/install-packers.sh deny helm
 	$(CACHE)/bin/cargo-deny --locked check --hide-inclusion-graph bans licenses sources
 	scripts/sbom.sh $(CARGO_TARGET_DIR)/sbom
 	scripts/test-deb.sh
-	ROBUST_SERVER_BIN=$(SERVER) $(PYTEST) tests/packages/test_chart.py tests/packages/test_install.py \
-		tests/packages/test_profile.py
+	$(WITH_RELEASE_BUILD) $(PYTEST) tests/packages/test_chart.py tests/packages/test_install.py
 
-edge: toolchain clients ## build for small devices (MACHINE=aarch64), measure it, pass a message on
+edge: toolchain clients ## build, measure and test the edge binary (MACHINE=aarch64)
 	ROBUST_EDGE_BIN=$$(scripts/edge.sh $(MACHINE)) $(PYTEST) -s tests/packages/test_edge.py
 
-rehearsal: clients ## before a release: one for both machines, and all that the pages build and install
-	scripts/release.sh --snapshot
-	scripts/test-release.sh
-	$(PYTEST) tests/release/test_building.py
-
-fuzz: toolchain ## every fuzz target for FUZZ_SECONDS (60)
+fuzz: toolchain ## run every fuzz target for FUZZ_SECONDS (60)
 	scripts/fuzz.sh $(FUZZ_SECONDS)
 
+release-check: clients ## before a release: build all packages and install them as documented
+	scripts/release.sh --snapshot
+	scripts/test-release.sh
+	$(PYTEST) tests/release/test_pgo.py tests/release/test_building.py
+
 bench: build ## compare with other servers (installs them)
-	bench/compare
+	bench/compare.py
 
 toolchain:
 	@scripts/install-toolchain.sh

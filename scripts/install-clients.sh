@@ -1,30 +1,30 @@
 #!/usr/bin/env bash
-# The clients that tests drive, each from its own registry, and what builds the documentation site, in
-# $ROBUSTMQ_CACHE.
+# Installs client libraries and tools into $ROBUSTMQ_CACHE.
 #
-#   install-clients.sh        all of them
-#   install-clients.sh try    mosquitto's and the Python ones: what README's first lines use
+#   install-clients.sh try     the mosquitto and Python clients that the README uses
+#   install-clients.sh         also the clients and linters of `make test`
+#   install-clients.sh docs    also mdBook and the dependencies of the documentation's examples
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . scripts/packages.sh
 CACHE=${ROBUSTMQ_CACHE:-$HOME/.cache/robustmq}
 export ROBUSTMQ_CACHE=$CACHE
 mkdir -p "$CACHE"
-# One at a time, when several clones share the cache.
+# Several clones can share the cache.
 exec 9>"$CACHE/clients.lock"
 flock 9
 
-only=${1:-all}
+only=${1:-test}
 packages_for python3:python3 mosquitto_pub:mosquitto-clients
 [ "$only" = try ] || packages_for kcat:kcat curl:curl javac:default-jdk-headless mvn:maven \
     node:nodejs npm:npm go:golang-go promtool:prometheus openssl:openssl \
-    /usr/sbin/slapd:slapd
+    /usr/sbin/slapd:slapd shellcheck:shellcheck
 if [ "$only" != try ] && [ ! -x /usr/sbin/mosquitto ] && ! command -v mosquitto >/dev/null 2>&1; then
     install_packages mosquitto
     # Tests start it themselves; as a service it would take the port of `make run`.
     [ ! -d /run/systemd/system ] || as_root systemctl disable --quiet --now mosquitto
 fi
-# A Python of the distribution comes without ensurepip.
+# Debian's Python comes without ensurepip.
 python3 -c 'import ensurepip' 2>/dev/null || install_packages python3-venv
 
 clients=tests/interop/clients
@@ -57,26 +57,7 @@ if ! stamped maven "$clients/java/pom.xml"; then
     stamp maven "$clients/java/pom.xml"
 fi
 
-if ! stamped book docs/requirements.txt; then
-    say "installing mdBook"
-    rm -rf "$CACHE/book"
-    "$CACHE/venv/bin/pip" install -q --no-deps --require-hashes --target "$CACHE/book" \
-        -r docs/requirements.txt </dev/null
-    stamp book docs/requirements.txt
-fi
-
-if ! stamped examples "$examples"/{package.json,package-lock.json,pom.xml}; then
-    say "installing the clients of the documentation's examples"
-    rm -rf "$CACHE/examples"
-    mkdir -p "$CACHE/examples"
-    cp "$examples"/{package.json,package-lock.json} "$CACHE/examples/"
-    (cd "$CACHE/examples" && npm ci --silent --no-audit --no-fund </dev/null)
-    mvn -B -q -Dstyle.color=never -f "$examples/pom.xml" dependency:copy-dependencies \
-        -DincludeScope=runtime -DoutputDirectory="$CACHE/examples/jars" </dev/null
-    stamp examples "$examples"/{package.json,package-lock.json,pom.xml}
-fi
-
-# A Go of 1.21 or later fetches the release that go.mod asks for by itself.
+# Go 1.21 and later download the toolchain that go.mod requires.
 go=go
 if [ "$(go env GOVERSION | sed -E 's/^go1\.([0-9]+).*/\1/')" -lt 21 ]; then
     release=go$(sed -n 's/^go //p' "$clients/go/go.mod")
@@ -103,6 +84,27 @@ if ! stamped rust "$clients"/rust/Cargo.* "$clients"/rust/src/*; then
     mkdir -p "$CACHE/bin"
     cp "$CACHE/rust-client/debug/mqtt-rust-client" "$CACHE/bin/"
     stamp rust "$clients"/rust/Cargo.* "$clients"/rust/src/*
+fi
+
+[ "$only" = docs ] || exit 0
+
+if ! stamped book docs/requirements.txt; then
+    say "installing mdBook"
+    rm -rf "$CACHE/book"
+    "$CACHE/venv/bin/pip" install -q --no-deps --require-hashes --target "$CACHE/book" \
+        -r docs/requirements.txt </dev/null
+    stamp book docs/requirements.txt
+fi
+
+if ! stamped examples "$examples"/{package.json,package-lock.json,pom.xml}; then
+    say "installing the clients of the documentation's examples"
+    rm -rf "$CACHE/examples"
+    mkdir -p "$CACHE/examples"
+    cp "$examples"/{package.json,package-lock.json} "$CACHE/examples/"
+    (cd "$CACHE/examples" && npm ci --silent --no-audit --no-fund </dev/null)
+    mvn -B -q -Dstyle.color=never -f "$examples/pom.xml" dependency:copy-dependencies \
+        -DincludeScope=runtime -DoutputDirectory="$CACHE/examples/jars" </dev/null
+    stamp examples "$examples"/{package.json,package-lock.json,pom.xml}
 fi
 
 if ! stamped go-examples "$examples"/go.mod "$examples"/go.sum; then

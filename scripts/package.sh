@@ -1,9 +1,10 @@
 #!/usr/bin/env bash
-# Builds static binaries and packs them: an archive and a Debian package for each machine.
+# Builds static binaries, and an archive and a Debian package for each architecture.
 #
 #   scripts/package.sh [x86_64 | aarch64]...
 #
-# They land in $CARGO_TARGET_DIR/dist, the binaries alone in dist/MACHINE.
+# The packages go to $CARGO_TARGET_DIR/dist and the binaries to dist/MACHINE. The build for the
+# architecture of this machine uses profile-guided optimization (ADR 33).
 set -euo pipefail
 cd "$(dirname "$0")/.."
 cache=${ROBUSTMQ_CACHE:-$HOME/.cache/robustmq}
@@ -15,28 +16,49 @@ scripts/install-packers.sh static deb
 dist=$CARGO_TARGET_DIR/dist
 [ $# -gt 0 ] || set -- x86_64 aarch64
 
+# build TARGET RUSTFLAGS
+build() (
+    . scripts/release-flags.sh
+    RUSTFLAGS="$RUSTFLAGS $2" cargo zigbuild --release --locked --target "$1" -p server -p cli
+)
+
+# train TARGET PROFILE: builds instrumented binaries and records PROFILE under load.
+# A profile identifies functions by symbol name, and the names depend on the target and on the
+# enabled features. Both builds therefore use the same command.
+train() {
+    local instrumented=$CARGO_TARGET_DIR/$1/release
+    build "$1" "-C profile-generate"
+    bench/pgo.py --server "$instrumented/robust-server" --bench "$instrumented/robust-bench" --output "$2"
+}
+
 for machine in "$@"; do
     target=$machine-unknown-linux-musl
     built=$CARGO_TARGET_DIR/$target/release
-    (. scripts/release-flags.sh && cargo zigbuild --release --locked --target "$target" -p server -p cli)
+    if [ "$machine" = "$(uname -m)" ]; then
+        profile=$CARGO_TARGET_DIR/$target/server.profdata
+        train "$target" "$profile"
+        build "$target" "-C profile-use=$profile"
+    else
+        build "$target" ""
+    fi
     scripts/stage.sh "$built"
     manual=$built/package/manual
     install -D -t "$dist/$machine" "$built"/package/bin/*
 
     name=robustmq-$machine-linux
-    folder=$(mktemp -d)
-    install -D -t "$folder/$name/bin" "$dist/$machine"/robust-*
-    install -D -m 644 -t "$folder/$name/share/man/man1" "$manual"/*.1
-    install -D -m 644 -t "$folder/$name/share/bash-completion/completions" "$manual"/*.bash
-    install -D -m 644 -t "$folder/$name/share/zsh/site-functions" "$manual"/_*
-    install -D -m 644 -t "$folder/$name/share/fish/vendor_completions.d" "$manual"/*.fish
-    install -D -m 644 -t "$folder/$name/share/doc/robustmq" LICENSE README.md CHANGELOG.md
-    # The same input gives the same bytes.
+    staging=$(mktemp -d)
+    install -D -t "$staging/$name/bin" "$dist/$machine"/robust-*
+    install -D -m 644 -t "$staging/$name/share/man/man1" "$manual"/*.1
+    install -D -m 644 -t "$staging/$name/share/bash-completion/completions" "$manual"/*.bash
+    install -D -m 644 -t "$staging/$name/share/zsh/site-functions" "$manual"/_*
+    install -D -m 644 -t "$staging/$name/share/fish/vendor_completions.d" "$manual"/*.fish
+    install -D -m 644 -t "$staging/$name/share/doc/robustmq" LICENSE README.md CHANGELOG.md
+    # Fixed order, owner and time make the archive reproducible.
     tar --sort=name --owner=0 --group=0 --numeric-owner --mtime="@$(git log -1 --format=%ct)" \
-        -C "$folder" -cf - "$name" | gzip -9n >"$dist/$name.tar.gz"
-    rm -rf "$folder"
+        -C "$staging" -cf - "$name" | gzip -9n >"$dist/$name.tar.gz"
+    rm -rf "$staging"
 
-    # They are stripped, and this machine's tools may not know the other's programs.
+    # The binaries are already stripped, and the host's strip may not support the target.
     cargo deb -q --no-build --no-strip --locked --target "$target" -p server -o "$dist/"
 done
 ls -l "$dist"

@@ -1,12 +1,8 @@
-# Sourced from the project's folder: what release builds are compiled with.
-#
-# Profiles follow the frames. And the compiler knows what the server does under load (ADR 33): from a copy
-# whose name tells what is in it, as cargo does not look there. Functions that have changed since are no news.
+# shellcheck shell=bash
+# Sets the environment of release builds. Source this file from the repository root.
 
-loads=crates/server/server.profdata
-known=${ROBUSTMQ_CACHE:-$HOME/.cache/robustmq}/profiles/$(sha256sum <$loads | cut -c 1-16).profdata
-[ -e "$known" ] || install -D -m 644 $loads "$known"
-export RUSTC_WRAPPER="$PWD/scripts/rustc-stable-names.sh"
-export RUSTFLAGS="${RUSTFLAGS:-} -C force-frame-pointers=yes -C profile-use=$known"
-RUSTFLAGS="$RUSTFLAGS -C llvm-args=-no-pgo-warn-mismatch"
-export ROBUST_COMMIT=$(git rev-parse --short=12 HEAD)
+# The built-in CPU profiler walks frame pointers.
+export RUSTFLAGS="${RUSTFLAGS:-} -C force-frame-pointers=yes"
+# robust-bench records the commit in its reports. A source archive has none.
+ROBUST_COMMIT=$(git rev-parse --short=12 HEAD 2>/dev/null || true)
+export ROBUST_COMMIT

@@ -1,7 +1,7 @@
-//! The page that says which test shows that the server keeps to each statement of MQTT.
+//! Generates and checks the page that maps each MQTT statement to the tests that verify it.
 //!
-//! The statements stand in a table of their own, tests name them in `covers:` marks, and results come
-//! from the output of a test run. Everything but the results is checked without one.
+//! The statements are in a table, tests list them in `covers:` comments, and the results come from
+//! the output of a test run. Everything except the results is checked without a run.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -10,12 +10,12 @@ use std::path::Path;
 use crate::storage_proof::function;
 use crate::tidy;
 
-/// The statements: `id, whom it binds, text, why it has no test or where it DEVIATES`, with tabs between them.
+/// The statement table. Its tab-separated columns are: id, role (client, server or both), text, and
+/// an optional note that says why there is no test or where the server DEVIATES.
 const STATEMENTS: &str = "docs/conformance/mqtt-statements.tsv";
-/// The page.
 const PAGE: &str = "docs/conformance/mqtt.md";
 
-/// How the statements of a version begin, and what the page says of it.
+/// The id prefix and the page heading of each protocol version.
 const VERSIONS: [(&str, &str); 3] = [
     ("MQTT-", "MQTT 5.0"),
     ("MQTT311-", "MQTT 3.1.1"),
@@ -42,7 +42,7 @@ struct Statement<'a> {
     id: &'a str,
     applies_to_server: bool,
     text: &'a str,
-    /// Why there is no test, or where the server deviates from what its tests show.
+    /// The reason for having no test, or a description of the server's deviation.
     note: Option<&'a str>,
 }
 
@@ -67,7 +67,7 @@ pub(crate) fn write(root: &Path, outputs: &[String]) -> Result<(), String> {
     for output in outputs {
         let text = std::fs::read_to_string(output).map_err(|error| format!("{output}: {error}"))?;
         for (name, passed) in text.lines().filter_map(outcome) {
-            // One that runs several times must pass each time.
+            // A parameterized test passes only if every instance passes.
             *run.entry(name.to_owned()).or_insert(true) &= passed;
         }
     }
@@ -76,13 +76,14 @@ pub(crate) fn write(root: &Path, outputs: &[String]) -> Result<(), String> {
     let without: Vec<_> =
         tests.iter().map(|test| test.name).filter(|name| !results.contains_key(*name)).collect();
     if !without.is_empty() {
-        return Err(format!("no result of {}", without.join(", ")));
+        return Err(format!("the test output has no result for {}", without.join(", ")));
     }
     let page = page(&statements(text_of(&files, STATEMENTS)), &tests, &results);
     std::fs::write(root.join(PAGE), page).map_err(|error| format!("{PAGE}: {error}"))
 }
 
-/// Checks statements, marks and page; `files` are all text files, as path and text.
+/// Checks the statements, the `covers:` comments and the page. `files` holds the path and text of
+/// every file in the repository.
 pub(crate) fn findings(files: &[(String, String)]) -> Vec<String> {
     let statements = statements(text_of(files, STATEMENTS));
     let (tests, mut found) = tests(files);
@@ -125,7 +126,7 @@ fn statements(table: &str) -> Vec<Statement<'_>> {
     table.lines().skip(1).filter_map(read).collect()
 }
 
-/// The tests with marks, and what is wrong with marks.
+/// Returns the tests that have `covers:` comments, and the problems with those comments.
 fn tests(files: &[(String, String)]) -> (Vec<Test<'_>>, Vec<String>) {
     let (mut tests, mut found) = (Vec::<Test<'_>>::new(), Vec::new());
     for (file, text) in
@@ -149,7 +150,7 @@ fn tests(files: &[(String, String)]) -> (Vec<Test<'_>>, Vec<String>) {
     (tests, found)
 }
 
-/// The statements of MQTT in a comment such as `covers: [MQTT-3.1.0-1] [MQTT-3.1.0-2]`.
+/// Returns the statement ids in a comment such as `covers: [MQTT-3.1.0-1] [MQTT-3.1.0-2]`.
 fn marks(line: &str) -> Option<impl Iterator<Item = &str>> {
     let comment = line.trim_start().trim_start_matches(['/', '#']).trim_start();
     let marks = comment.strip_prefix("covers:").filter(|_| comment.len() < line.len())?;
@@ -157,7 +158,7 @@ fn marks(line: &str) -> Option<impl Iterator<Item = &str>> {
     Some(ids.filter(|id| id.starts_with("MQTT")))
 }
 
-/// Name and success of a test, in a line of the output of `cargo test` or `pytest -rA`.
+/// Parses the test name and result from a line of `cargo test` or `pytest -rA` output.
 fn outcome(line: &str) -> Option<(&str, bool)> {
     let (test, passed) = if let Some(rest) = line.strip_prefix("test ") {
         let (test, outcome) = rest.rsplit_once(" ... ")?;
@@ -174,7 +175,7 @@ fn outcome(line: &str) -> Option<(&str, bool)> {
     Some((test.rsplit("::").next()?, passed))
 }
 
-/// The results that the page holds.
+/// Returns the results recorded on the page.
 fn results_on(page: &str) -> Results {
     let read = |line: &str| {
         let mut cells = line.strip_prefix("| `")?.split(" | ");
@@ -232,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn a_statement_that_binds_a_server_has_a_test_that_passed_or_a_reason() {
+    fn server_statement_needs_a_passing_test_or_a_note() {
         let source = "// covers: [MQTT-1-1]\n// covers: [MQTT-1-2]\n#[test]\nfn it_is_so() {\n";
         let files = repository(source, TABLE, "test t::it_is_so ... ok\n");
         assert_eq!(findings(&files), [""; 0]);
@@ -256,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn a_page_that_does_not_name_a_test_is_out_of_date() {
+    fn page_is_out_of_date_when_a_test_is_renamed() {
         let source = "# covers: [MQTT-1-1]\ndef test_it(a):\n";
         let mut files = repository(source, TABLE, "PASSED t.py::test_it[5] - x\n");
         assert_eq!(findings(&files), [""; 0]);
@@ -265,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn marks_are_comments_and_belong_to_a_test() {
+    fn covers_comment_must_precede_a_test() {
         let files = repository("// covers: [MQTT-1-1]\n", TABLE, "");
         assert!(findings(&files)[0].contains("no test follows"));
         assert!(marks("let covers: [MQTT; 1] = x;").is_none());

@@ -1,12 +1,12 @@
-//! Words that no text file of the repository may hold: paths of one machine, hosts of registries.
+//! Rejects machine-specific paths and package registry host names in any text file.
 //!
-//! The words are spelled in two halves here, so that this file passes its own check.
+//! Each string is written in two halves, so that this file passes its own check.
 
-/// Folders of one machine, at the beginning of a path.
+/// Machine-specific directories, matched at the start of a path.
 const MACHINE_PATHS: &[&str] =
     &[concat!("/wo", "rk/"), concat!("/ro", "ot/"), concat!("/ho", "me/"), concat!("/Us", "ers/")];
 
-/// Hosts of registries: a user may have others, and every tool knows its own.
+/// Registry hosts. Users may have mirrors, and each package manager has its own default.
 const REGISTRY_HOSTS: &[&str] = &[
     concat!("registry.npm", "js.org"),
     concat!("registry.yarn", "pkg.com"),
@@ -21,7 +21,7 @@ const REGISTRY_HOSTS: &[&str] = &[
     concat!("static.rust-", "lang.org"),
 ];
 
-/// Files that a tool writes and that may name hosts by its own rules.
+/// Generated files and the license, which may name hosts.
 const EXEMPT_FILES: &[&str] = &["Cargo.lock", "go.sum", "LICENSE"];
 
 /// Checks one text file; `path` is relative to the repository.
@@ -37,7 +37,7 @@ pub(crate) fn findings(path: &str, text: &str) -> Vec<String> {
             found.push(format!("{path}:{number}: {word}: a path of one machine"));
         }
         for word in REGISTRY_HOSTS.iter().filter(|word| line.contains(*word)) {
-            found.push(format!("{path}:{number}: {word}: every tool knows its own registry"));
+            found.push(format!("{path}:{number}: {word}: do not hard-code a registry host"));
         }
     }
     found
@@ -55,20 +55,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_path_of_one_machine_is_named() {
+    fn machine_path_is_reported() {
         let line = format!("cd {}clone\n", MACHINE_PATHS[0]);
         let expected = format!("a.sh:1: {}: a path of one machine", MACHINE_PATHS[0]);
         assert_eq!(findings("a.sh", &line), [expected]);
     }
 
     #[test]
-    fn the_same_letters_inside_another_path_are_fine() {
+    fn machine_directory_inside_another_path_is_accepted() {
         let line = format!("docs{}flow and $HOME{}x", MACHINE_PATHS[0], MACHINE_PATHS[0]);
         assert_eq!(findings("a.md", &line), [""; 0]);
     }
 
     #[test]
-    fn a_registry_host_is_named_except_where_a_tool_wrote_it() {
+    fn registry_host_is_reported_except_in_lock_files() {
         let line = format!("curl https://{}/x", REGISTRY_HOSTS[0]);
         assert_eq!(findings("a.sh", &line).len(), 1);
         assert_eq!(findings("Cargo.lock", &line), [""; 0]);

@@ -14,9 +14,9 @@ use std::process::{Command, Stdio};
 
 use definition::{Definition, Entry, Kind, Struct, Versions};
 
-/// Where the definitions lie and where the generated files go, relative to the repository.
+/// The directories of the definitions and of the generated files, relative to the repository.
 pub(crate) const SCHEMA: &str = "crates/kafka-codec/schema";
-/// The folder of the generated files.
+/// The directory of the generated files.
 pub(crate) const TARGET: &str = "crates/kafka-codec/src";
 
 /// The generated files, as path below [`TARGET`] and text, formatted.
@@ -248,7 +248,8 @@ fn written(body: &Struct, scope: Versions, flexible: Option<i16>) -> Result<Stri
     Ok(out)
 }
 
-/// A random value that survives a round trip in `version`: what the version cannot hold stays away.
+/// Generates the `Sample` implementation: a random value with only the fields of `version`, so that
+/// it survives a round trip.
 fn sample(body: &Struct, scope: Versions) -> String {
     let mut out = format!(
         "#[cfg(any(test, feature = \"sample\"))]\nimpl Sample for {} {{\n\
@@ -274,7 +275,7 @@ fn sample(body: &Struct, scope: Versions) -> String {
     out
 }
 
-/// Statements, each run in some versions only; neighbours with the same test share it.
+/// Statements that apply to some versions only. Adjacent statements share an equal condition.
 #[derive(Default)]
 struct Steps(Vec<(Option<String>, String)>);
 
@@ -295,7 +296,7 @@ impl Steps {
     }
 }
 
-/// The test that says whether a version of `scope` is one of `wanted`; none if all are.
+/// Returns the condition that a version of `scope` is in `wanted`, or `None` if all are.
 fn condition(scope: Versions, wanted: Versions, of: &str) -> Option<String> {
     let inside = scope.and(wanted);
     if inside == scope {
@@ -393,7 +394,7 @@ fn format(source: &str) -> Result<String, String> {
     let output = child.wait_with_output().map_err(failed)?;
     feeder.join().expect("the feeder does not panic").map_err(failed)?;
     if !output.status.success() {
-        return Err(format!("rustfmt refuses:\n{source}"));
+        return Err(format!("rustfmt rejected the generated code:\n{source}"));
     }
     String::from_utf8(output.stdout).map_err(|_| "rustfmt gave no UTF-8".to_owned())
 }
@@ -403,7 +404,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_checked_in_messages_are_what_the_schema_gives() {
+    fn generated_messages_are_up_to_date() {
         let root = crate::root();
         let files = generate(&root.join(SCHEMA)).expect("the schema is sound");
         let names: Vec<&str> = files.iter().map(|(name, _)| name.as_str()).collect();
@@ -426,7 +427,7 @@ mod tests {
     }
 
     #[test]
-    fn a_test_is_made_only_where_versions_differ() {
+    fn condition_is_generated_only_where_versions_differ() {
         let scope = Versions { first: 3, last: 13 };
         assert_eq!(condition(scope, Versions { first: 0, last: i16::MAX }, "r"), None);
         let from = condition(scope, Versions { first: 9, last: i16::MAX }, "r");

@@ -1,7 +1,7 @@
-//! The arrows between crates: a crate uses strictly lower layers only.
+//! Checks that each crate depends only on crates of lower layers.
 //!
-//! Crates of one layer do not know each other. The table is the design of ARCHITECTURE.md; a new
-//! crate takes its place here before anything may depend on it.
+//! Crates of the same layer are independent of each other. The table matches ARCHITECTURE.md, and a
+//! new crate must be added to both.
 
 use std::path::Path;
 
@@ -18,7 +18,7 @@ pub(crate) const LAYERS: &[&[&str]] = &[
     &["server", "cli"],
 ];
 
-/// Codecs stand alone: a brain speaks one protocol and links one codec.
+/// A codec may be used only by the crate of its own protocol, and by [`CLIENTS`].
 const CODEC_SUFFIX: &str = "-codec";
 
 /// Crates that are clients of every protocol.
@@ -42,7 +42,7 @@ pub(crate) fn findings(root: &Path) -> Vec<String> {
     found
 }
 
-/// Checks one manifest: its name is its directory's, and each of its arrows points down.
+/// Checks that a package is named after its directory and depends only on lower layers.
 fn manifest_findings(directory_name: &str, manifest: &str) -> Vec<String> {
     let table: Table = match manifest.parse() {
         Ok(table) => table,
@@ -58,7 +58,7 @@ fn manifest_findings(directory_name: &str, manifest: &str) -> Vec<String> {
         found.push(format!("crates/{directory_name}: the package must be named like its directory"));
     }
     let Some(own_layer) = layer(name) else {
-        found.push(format!("{name} has no layer: give it a place in LAYERS (xtask/src/layers.rs)"));
+        found.push(format!("{name} has no layer: add it to LAYERS in xtask/src/layers.rs"));
         return found;
     };
     let mut used = Vec::new();
@@ -107,19 +107,19 @@ mod tests {
     }
 
     #[test]
-    fn an_arrow_that_points_down_is_fine() {
+    fn downward_dependency_is_accepted() {
         assert_eq!(check("protocol", "[dependencies]\nmodel.workspace = true"), [""; 0]);
         assert_eq!(check("mqtt", "[dependencies]\nmqtt-codec.workspace = true"), [""; 0]);
     }
 
     #[test]
-    fn an_arrow_that_points_up_is_named() {
+    fn upward_dependency_is_reported() {
         let found = check("model", "[dependencies]\nprotocol.workspace = true");
         assert_eq!(found, ["model must not depend on protocol"]);
     }
 
     #[test]
-    fn crates_of_one_layer_do_not_know_each_other() {
+    fn dependency_within_a_layer_is_reported() {
         let found = check("mqtt", "[dependencies]\nnats.workspace = true");
         assert_eq!(found, ["mqtt must not depend on nats"]);
     }
@@ -136,21 +136,21 @@ mod tests {
     }
 
     #[test]
-    fn a_codec_is_used_by_its_own_protocol_only() {
+    fn codec_of_another_protocol_is_reported() {
         let found = check("broker", "[dependencies]\nkafka-codec.workspace = true");
         assert_eq!(found, ["broker must not depend on kafka-codec: only kafka does"]);
         assert_eq!(check("cli", "[dependencies]\nkafka-codec.workspace = true"), [""; 0]);
     }
 
     #[test]
-    fn a_crate_without_a_layer_is_refused() {
+    fn crate_without_a_layer_is_reported() {
         let found = check("stomp", "[dependencies]");
         assert_eq!(found.len(), 1);
         assert!(found[0].starts_with("stomp has no layer"), "{found:?}");
     }
 
     #[test]
-    fn a_package_is_named_like_its_directory() {
+    fn package_name_must_match_its_directory() {
         let found = manifest_findings("meta", "[package]\nname = \"model\"");
         assert_eq!(found, ["crates/meta: the package must be named like its directory"]);
     }

@@ -1,8 +1,6 @@
-//! Checks and generators of the repository, run as `cargo xtask <command>`.
-//!
-//! Rules that stand only in a document decay; the ones that matter run here and in CI.
+//! Repository checks and code generators, run as `cargo xtask <command>`.
 
-#![expect(clippy::print_stdout, clippy::print_stderr, reason = "a command line tool talks")]
+#![expect(clippy::print_stdout, clippy::print_stderr, reason = "this is a command-line tool")]
 
 mod conformance;
 mod forbidden_text;
@@ -48,7 +46,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// Says how many files a generator has written, or why it has not.
+/// Prints the number of files that a generator wrote, or its error.
 fn written(files: Result<usize, String>) -> ExitCode {
     match files {
         Ok(count) => {
@@ -62,11 +60,11 @@ fn written(files: Result<usize, String>) -> ExitCode {
     }
 }
 
-/// The repository: the folder above this package.
+/// Returns the root directory of the repository.
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
         .parent()
-        .expect("the package lies in a folder of the repository")
+        .expect("xtask is a directory of the repository")
         .to_path_buf()
 }
 

@@ -1,6 +1,6 @@
-//! Reads Rust source as far as the checks need: which bytes are code and which are comments.
+//! Separates code from comments and string literals in Rust source.
 //!
-//! Not a parser. It knows comments, string and character literals, and where test modules begin.
+//! This is not a parser. It recognizes only comments, literals and the start of a test module.
 
 /// The source with comments blanked out; lines keep their numbers.
 ///
@@ -148,13 +148,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn comments_go_and_lines_stay() {
+    fn comments_are_blanked_and_lines_kept() {
         let source = "a // kafka\nb /* nats\n /* x */ */ c\n";
         assert_eq!(code_only(source, true), "a         \nb        \n            c\n");
     }
 
     #[test]
-    fn a_comment_mark_inside_a_string_is_no_comment() {
+    fn comment_marker_inside_a_string_is_kept() {
         assert_eq!(code_only("f(\"//x\") // y", true), "f(\"//x\")     ");
         assert_eq!(code_only("f(r#\"a\"//\"#) //", true), "f(r#\"a\"//\"#)   ");
         assert_eq!(code_only("f('\"') // y", true), "f('\"')     ");
@@ -166,12 +166,12 @@ mod tests {
     }
 
     #[test]
-    fn lifetimes_are_no_characters() {
+    fn lifetime_is_not_a_character_literal() {
         assert_eq!(code_only("fn f<'a>(x: &'a str) // z", true), "fn f<'a>(x: &'a str)     ");
     }
 
     #[test]
-    fn words_of_identifiers_are_told_apart() {
+    fn identifier_is_split_into_words() {
         assert_eq!(identifier_words("NatsServerInfo"), ["nats", "server", "info"]);
         assert_eq!(identifier_words("mqtt_port"), ["mqtt", "port"]);
         assert_eq!(identifier_words("Metadata"), ["metadata"]);

@@ -1,4 +1,5 @@
-//! Checks on each Rust file: module docs, size, names, protocol names in neutral crates.
+//! Checks each Rust file: its module comment, length and name, and the absence of protocol names in
+//! protocol-neutral crates.
 
 use crate::scan::{before_tests, code_only, identifier_words, identifiers};
 
@@ -8,7 +9,7 @@ const LINES_MAX: usize = 1_000;
 const LONG_FILES: &[(&str, &str)] =
     &[("crates/kafka-codec/src/messages.rs", "generated from Kafka's message definitions")];
 
-/// Names that say nothing about what a file holds.
+/// File names that do not describe the content.
 const FORBIDDEN_FILES: &[&str] = &[
     "common.rs",
     "util.rs",
@@ -32,7 +33,7 @@ const NEUTRAL: &[&str] = &[
     "crates/protocol/src/",
 ];
 
-/// Where protocols are named: the registry.
+/// The files of neutral crates that may name protocols, with the reason.
 const REGISTRY: &[(&str, &str)] = &[
     ("crates/server/src/protocols.rs", "the registry: one line per protocol"),
     ("crates/server/src/http/compat.rs", "names of metrics of other systems"),
@@ -40,8 +41,8 @@ const REGISTRY: &[(&str, &str)] = &[
 
 const PROTOCOLS: &[&str] = &["mqtt", "kafka", "nats", "amqp"];
 
-/// Words of the model that write a subject or filter in one of its forms; naming a form in which
-/// something is kept is no choice between protocols.
+/// Paths in `model` that convert subjects and filters. Naming a text format there does not branch
+/// on a protocol.
 const FORMS: &[&str] = &["render::", "Filter::"];
 
 /// Checks one file; `path` is relative to the repository, with `/`.
@@ -52,7 +53,7 @@ pub(crate) fn findings(path: &str, source: &str) -> Vec<String> {
         found.push(format!("{path}: name the file after the concept it holds"));
     }
     if !source.starts_with("//!") {
-        found.push(format!("{path}: must open with `//!`: what it is for, what it does not do"));
+        found.push(format!("{path}: must open with `//!` and the purpose of the module"));
     }
     let lines = source.lines().count();
     let listed = LONG_FILES.iter().any(|(long, _)| *long == path);
@@ -69,7 +70,7 @@ pub(crate) fn findings(path: &str, source: &str) -> Vec<String> {
     found
 }
 
-/// Finds files that no `mod` line of their parent names; `all` holds every path with its source.
+/// Reports files that no `mod` line declares. `all` holds the path and source of every Rust file.
 pub(crate) fn dead_files(all: &[(String, String)]) -> Vec<String> {
     let mut found = Vec::new();
     for (path, _) in all {
@@ -104,7 +105,7 @@ pub(crate) fn dead_files(all: &[(String, String)]) -> Vec<String> {
         });
         // A binary under src/bin or a path attribute would be listed in the manifest; none is.
         if !declared {
-            found.push(format!("{path}: no `mod {name}` in its parent ({package}): a dead file"));
+            found.push(format!("{path}: unused file: its parent in {package} has no `mod {name}`"));
         }
     }
     found
@@ -114,7 +115,7 @@ fn ignored_test_findings(path: &str, code: &str) -> Vec<String> {
     code.lines()
         .enumerate()
         .filter(|(_, line)| line.trim_start().starts_with("#[ignore"))
-        .map(|(number, _)| format!("{path}:{}: a test is run or deleted", number + 1))
+        .map(|(number, _)| format!("{path}:{}: ignored test: run it or delete it", number + 1))
         .collect()
 }
 
@@ -145,32 +146,32 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_tidy_file_is_fine() {
+    fn conforming_file_is_accepted() {
         let source = "//! Queues.\n\n/// One queue.\npub struct Queue;\n";
         assert_eq!(findings("crates/broker/src/queue.rs", source), [""; 0]);
     }
 
     #[test]
-    fn a_file_without_module_docs_is_named() {
+    fn missing_module_comment_is_reported() {
         let found = findings("crates/model/src/subject.rs", "struct Subject;");
         assert_eq!(found.len(), 1, "{found:?}");
         assert!(found[0].contains("must open with `//!`"));
     }
 
     #[test]
-    fn a_long_file_is_named_and_a_listed_one_is_not() {
+    fn long_file_is_reported_unless_listed() {
         let long = format!("//! Long.\n{}", "\n".repeat(LINES_MAX));
         assert_eq!(findings("crates/model/src/subject.rs", &long).len(), 1);
         assert_eq!(findings("crates/kafka-codec/src/messages.rs", &long), [""; 0]);
     }
 
     #[test]
-    fn empty_names_of_files_and_types_are_refused() {
+    fn vague_file_name_is_reported() {
         assert_eq!(findings("crates/model/src/utils.rs", "//! X.").len(), 1);
     }
 
     #[test]
-    fn a_neutral_crate_names_no_protocol() {
+    fn protocol_name_in_a_neutral_crate_is_reported() {
         let source = "//! Mqtt in docs is fine.\nfn f() { if name == \"mqtt\" {} }\n";
         let found = findings("crates/broker/src/route.rs", source);
         let expected =
@@ -181,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn a_neutral_crate_may_name_the_form_in_which_it_keeps_a_subject() {
+    fn subject_format_in_a_neutral_crate_is_accepted() {
         let source = "//! X.\nlet s = render::kafka::parse(name);\nlet f = Filter::mqtt(text);\n";
         assert_eq!(findings("crates/broker/src/a.rs", source), [""; 0]);
         let found = findings("crates/broker/src/a.rs", "//! X.\nuse kafka::render;\n");
@@ -195,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_no_module_names_is_dead() {
+    fn undeclared_file_is_reported() {
         let file = |path: &str, source: &str| (path.to_owned(), source.to_owned());
         let all = [
             file("crates/a/src/lib.rs", "//! A.\npub mod used;\n// mod dead;\n"),
@@ -209,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn an_ignored_test_is_named() {
+    fn ignored_test_is_reported() {
         let found = findings("crates/a/tests/t.rs", "//! T.\n#[ignore = \"slow\"]\nfn t() {}");
         assert_eq!(found.len(), 1, "{found:?}");
     }

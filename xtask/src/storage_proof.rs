@@ -1,13 +1,12 @@
-//! The page that says which test shows what: what it names must exist.
+//! Checks that the tests and mutations named on the storage verification page exist.
 //!
-//! A test is an identifier in back quotes with at least three underscores, a mutation one with a
-//! hyphen. Every mutation must be named.
+//! An identifier in backticks is a test name if it has at least three underscores, and a mutation
+//! name if it has a hyphen. Every mutation must appear on the page.
 
 use std::collections::BTreeSet;
 
-/// The page.
 pub(crate) const PAGE: &str = "docs/reference/storage-proof.md";
-/// Where mutations are listed.
+/// The directory that lists the mutations.
 const MUTATIONS: &str = "scripts/mutations.d/";
 
 /// Checks the page against all text files, given as path and text.
@@ -36,7 +35,7 @@ pub(crate) fn findings(files: &[(String, String)]) -> Vec<String> {
     found
 }
 
-/// What stands in back quotes and looks like the name of a test or of a mutation.
+/// Returns the words in backticks that have the form of a test or mutation name.
 fn names(page: &str) -> BTreeSet<&str> {
     let quoted = page.lines().flat_map(|line| line.split('`').skip(1).step_by(2));
     let letters = |name: &str| {
@@ -51,7 +50,7 @@ fn mutation(line: &str) -> Option<&str> {
     line.strip_prefix("name = \"")?.strip_suffix('"')
 }
 
-/// The name of a function that a line begins.
+/// Returns the name of the Rust or Python function that is defined on a line.
 pub(crate) fn function(line: &str) -> Option<&str> {
     let line = line.trim_start();
     let rest = line.strip_prefix("fn ").or_else(|| line.strip_prefix("def "))?;
@@ -69,7 +68,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_page_names_must_exist_and_every_mutation_is_named() {
+    fn page_must_name_existing_tests_and_every_mutation() {
         let (source, list) = ("    fn it_is_as_said() {\n", "name = \"no-sync\"\n");
         assert_eq!(checked("| `it_is_as_said`, `no-sync` |", source, list), [""; 0]);
         assert_eq!(checked("`it_is_as_said`", source, list).len(), 1, "a mutation is not named");

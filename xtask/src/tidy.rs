@@ -1,11 +1,11 @@
-//! Walks the files that git knows and gathers what every check finds.
+//! Runs every static check on the files of the repository.
 
 use std::path::Path;
 use std::process::Command;
 
 use crate::{conformance, forbidden_text, layers, module_layers, purity, sources, storage_proof};
 
-/// Everything that is not as it should be, one line each.
+/// Returns one line per problem.
 pub(crate) fn findings(root: &Path) -> Vec<String> {
     let files = match text_files(root) {
         Ok(files) => files,
@@ -28,8 +28,8 @@ pub(crate) fn findings(root: &Path) -> Vec<String> {
     found
 }
 
-/// The tracked files and the new ones that are not ignored, as path in the repository and text. What
-/// is not text has no words, and a listed file may be gone from the work tree.
+/// Returns the path and text of every tracked or new file. Ignored, binary and deleted files are
+/// skipped.
 pub(crate) fn text_files(root: &Path) -> std::io::Result<Vec<(String, String)>> {
     let output = Command::new("git")
         .args(["ls-files", "-z", "--cached", "--others", "--exclude-standard"])
@@ -48,9 +48,9 @@ pub(crate) fn text_files(root: &Path) -> std::io::Result<Vec<(String, String)>> 
 mod tests {
     use super::*;
 
-    /// The repository itself is tidy: `cargo test` alone shows a broken rule.
+    /// Makes `cargo test` alone report a broken rule.
     #[test]
-    fn the_repository_is_tidy() {
+    fn repository_passes_static_checks() {
         let found = findings(&crate::root());
         assert!(found.is_empty(), "\n{}", found.join("\n"));
     }

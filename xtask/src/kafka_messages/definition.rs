@@ -100,7 +100,7 @@ pub(crate) struct Entry {
     pub(crate) inner: Option<Struct>,
 }
 
-/// What a field is on the wire.
+/// The wire type of a field.
 #[derive(Debug)]
 pub(crate) enum Kind {
     /// Rust type and bytes.
@@ -271,7 +271,7 @@ fn entry(json: &Value, valid: Versions) -> Result<Entry, String> {
         },
         Kind::Fixed(..) | Kind::Text | Kind::Bytes | Kind::Records => None,
     };
-    // A default is a string mostly, and a number now and then.
+    // A default is usually a string and sometimes a number.
     let default = json.get("default");
     let default = default.map(|it| it.as_str().map_or_else(|| it.to_string(), str::to_owned));
     Ok(Entry {

@@ -1,11 +1,10 @@
 #!/usr/bin/env python3
-"""Renews crates/server/server.profdata: what the server does under load, for the compiler (ADR 33).
+"""Trains the profile for profile-guided optimization (PGO) of a release (ADR 33).
 
-    bench/profile [--seconds 3] [--server BINARY] [--bench BINARY]
+    bench/pgo.py --server BINARY --bench BINARY --output FILE [--seconds 3]
 
-Builds a server that counts how often it comes where, drives it through all protocols with robust-bench, and
-keeps the counts. To be run after larger changes of what is done for each message: what has changed since is
-compiled as if nothing was known of it.
+The server must be built with `-C profile-generate`. This program drives it through all protocols with
+robust-bench and merges the recorded counts into one profile. scripts/package.sh calls it.
 """
 
 import argparse
@@ -21,12 +20,11 @@ import tempfile
 import time
 
 sys.dont_write_bytecode = True
-from section import ROOT, load
+from section import load
 
 compare = load("compare")
 mqtt = load("mqtt")
 
-PROFILE = ROOT / "crates" / "server" / "server.profdata"
 ASYNC = {"ROBUST_SERVER_DEFAULT_STREAM_DURABILITY": "async"}
 KEY = "what the loads' token is signed with"
 USERS = {"ROBUST_SERVER_JWT_SECRET": KEY}
@@ -79,21 +77,6 @@ def start_with_much(counting, scratch, settings):
     server.stop()
 
 
-def build_counting():
-    """A server that writes its counts when it ends; else it is built as users get it."""
-    folder = compare.release().parent / "counting"
-    environment = {
-        "CARGO_TARGET_DIR": folder,
-        "RUSTC_WRAPPER": ROOT / "scripts" / "rustc-stable-names.sh",
-        "RUSTFLAGS": "-C profile-generate",
-        # Programs that are part of the build count too, and would leave it here.
-        "LLVM_PROFILE_FILE": os.devnull,
-    }
-    environment = dict(os.environ, **{name: str(value) for name, value in environment.items()})
-    compare.run("cargo", "build", "--release", "--locked", "-p", "server", cwd=ROOT, env=environment)
-    return folder / "release" / "robust-server"
-
-
 def llvm_profdata():
     """LLVM's tool of the version that rustc has inside."""
     version = re.search(r"LLVM version: (\d+)", compare.output_of("rustc", "-vV")).group(1)
@@ -104,13 +87,15 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--seconds", type=float, default=3, help="of each load")
     parser.add_argument("--threads", type=int, default=1, help="of the load generator")
-    parser.add_argument("--server", help="a server that counts, instead of building one")
-    parser.add_argument("--bench", help="a robust-bench binary, instead of building one")
+    parser.add_argument("--server", required=True, help="an instrumented robust-server binary")
+    parser.add_argument("--bench", required=True, help="a robust-bench binary")
+    parser.add_argument("--output", required=True, type=pathlib.Path, help="the profile to write")
     options = parser.parse_args()
     tool = llvm_profdata()
-    options.server = options.server or build_counting()
     compare.build(options)
     os.environ["ROBUST_PASSWORD"] = token()
+    # The load generator may be instrumented too. Its counts must not enter the profile.
+    os.environ["LLVM_PROFILE_FILE"] = os.devnull
     with tempfile.TemporaryDirectory(prefix="profile-") as folder:
         scratch = pathlib.Path(folder)
         for protocol, arguments, settings in LOADS:
@@ -123,8 +108,8 @@ def main():
                 raise SystemExit(result["error"])
         compare.say("starts with much to load")
         start_with_much(options.server, scratch, {"LLVM_PROFILE_FILE": scratch / "%p.profraw"})
-        compare.run(tool, "merge", "--sparse", "-o", PROFILE, *scratch.glob("*.profraw"))
-    compare.say(f"wrote {PROFILE.relative_to(ROOT)}: {PROFILE.stat().st_size / 1e6:.1f} MB")
+        compare.run(tool, "merge", "--sparse", "-o", options.output, *scratch.glob("*.profraw"))
+    compare.say(f"wrote {options.output}: {options.output.stat().st_size / 1e6:.1f} MB")
 
 
 if __name__ == "__main__":
