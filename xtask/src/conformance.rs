@@ -195,9 +195,13 @@ fn page(statements: &[Statement<'_>], tests: &[Test<'_>], results: &Results) -> 
     };
     let mut out = HEAD.to_owned();
     for (prefix, title) in VERSIONS {
-        let _ =
-            write!(out, "\n## {title}\n\n| Statement | Summary | Verified by | Result |\n|---|---|---|---|\n");
-        for one in statements.iter().filter(|one| one.applies_to_server && one.id.starts_with(prefix)) {
+        let _ = write!(
+            out,
+            "\n## {title}\n\n| Statement | Summary | Verified by | Result |\n|---|---|---|---|\n"
+        );
+        for one in
+            statements.iter().filter(|one| one.applies_to_server && one.id.starts_with(prefix))
+        {
             let shown: Vec<_> = tests.iter().filter(|test| test.covers.contains(&one.id)).collect();
             let names: Vec<_> = shown.iter().map(|test| format!("`{}`", test.name)).collect();
             let (by, result) = match one.note {

@@ -33,7 +33,8 @@ pub(crate) fn findings(root: &Path) -> Vec<String> {
     let mut directories: Vec<_> = entries.flatten().map(|entry| entry.path()).collect();
     directories.sort();
     for directory in directories.into_iter().filter(|directory| directory.is_dir()) {
-        let directory_name = directory.file_name().unwrap_or_default().to_string_lossy().into_owned();
+        let directory_name =
+            directory.file_name().unwrap_or_default().to_string_lossy().into_owned();
         match std::fs::read_to_string(directory.join("Cargo.toml")) {
             Ok(manifest) => found.extend(manifest_findings(&directory_name, &manifest)),
             Err(error) => found.push(format!("crates/{directory_name}/Cargo.toml: {error}")),
@@ -55,7 +56,8 @@ fn manifest_findings(directory_name: &str, manifest: &str) -> Vec<String> {
         .unwrap_or_default();
     let mut found = Vec::new();
     if name != directory_name {
-        found.push(format!("crates/{directory_name}: the package must be named like its directory"));
+        found
+            .push(format!("crates/{directory_name}: the package must be named like its directory"));
     }
     let Some(own_layer) = layer(name) else {
         found.push(format!("{name} has no layer: add it to LAYERS in xtask/src/layers.rs"));

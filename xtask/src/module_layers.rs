@@ -21,7 +21,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::paths::{Token, is_test_file, paths, tokens};
 
 /// Crates that must have a `layers.txt`.
-const LAYERED_CRATES: &[&str] = &["broker", "driver", "storage", "storage-journal", "server", "cli"];
+const LAYERED_CRATES: &[&str] =
+    &["broker", "driver", "storage", "storage-journal", "server", "cli"];
 
 /// The layer number of each module, by the path of its parent. The root's path is empty.
 type Layers<'a> = BTreeMap<&'a str, BTreeMap<&'a str, usize>>;
@@ -49,7 +50,9 @@ fn crate_findings(name: &str, files: &[(String, String)]) -> Vec<String> {
         let depth = parent.split_terminator("::").count();
         let children: BTreeSet<_> = modules
             .iter()
-            .filter(|module| module.path.len() > depth && module.path[..depth].join("::") == *parent)
+            .filter(|module| {
+                module.path.len() > depth && module.path[..depth].join("::") == *parent
+            })
             .map(|module| module.path[depth])
             .collect();
         for child in children.iter().filter(|child| !declared.contains_key(*child)) {
@@ -106,7 +109,8 @@ fn import_findings(module: &Module<'_>, layers: &Layers<'_>) -> Vec<String> {
         let location = format!("{}:{}", module.file, path.line);
         match (siblings.get(from), siblings.get(to)) {
             (Some(own), Some(used)) if used >= own => {
-                found.push(format!("{location}: {from} must not use {to}: it is not a lower layer"));
+                found
+                    .push(format!("{location}: {from} must not use {to}: it is not a lower layer"));
             }
             (_, None) if depth == 0 => found.push(format!(
                 "{location}: {to} comes from the crate root: import it from a lower module"
@@ -205,7 +209,10 @@ mod tests {
     #[test]
     fn upward_import_is_reported() {
         let found = check("left/x.rs", "\nuse crate::{low::A, top::B};");
-        assert_eq!(found, ["crates/a/src/left/x.rs:2: left must not use top: it is not a lower layer"]);
+        assert_eq!(
+            found,
+            ["crates/a/src/left/x.rs:2: left must not use top: it is not a lower layer"]
+        );
         assert_eq!(check("top/first/x.rs", "fn f() { crate::top::second::g() }").len(), 1);
     }
 

@@ -67,8 +67,9 @@ fn source_findings(path: &str, source: &str) -> Vec<String> {
     let mut found = Vec::new();
     for used in paths(&tokens(source)) {
         for forbidden in FORBIDDEN_PATHS {
-            let is_exempt =
-                EXCEPTIONS.iter().any(|(prefix, item, _)| path.starts_with(prefix) && item == forbidden);
+            let is_exempt = EXCEPTIONS
+                .iter()
+                .any(|(prefix, item, _)| path.starts_with(prefix) && item == forbidden);
             if !is_exempt && used.segments.windows(2).any(|pair| pair == forbidden) {
                 found.push(format!(
                     "{path}:{}: a pure crate must not use {}: pass the value in from the I/O layer",

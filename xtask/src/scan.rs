@@ -40,7 +40,8 @@ pub(crate) fn code_only(source: &str, keep_strings: bool) -> String {
 /// The part of a source before its test module, if it has one.
 pub(crate) fn before_tests(source: &str) -> &str {
     // A declaration such as `mod tests;` can be followed by more code, so only a block counts.
-    let is_block = |start: usize| source[start..].lines().nth(1).is_some_and(|line| line.contains('{'));
+    let is_block =
+        |start: usize| source[start..].lines().nth(1).is_some_and(|line| line.contains('{'));
     let mut starts = source.match_indices("#[cfg(test)]\nmod ").map(|(start, _)| start);
     &source[..starts.find(|start| is_block(*start)).unwrap_or(source.len())]
 }

@@ -27,13 +27,13 @@ pub struct User {
 /// What a user is to be. Passwords and tokens stay as they are.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub struct UserChange {
+pub struct UserSpec {
     /// The tenant whose data the user works on; empty = the first one. Unless said, a user stays where
     /// it is, and a new one is of the first.
     #[serde(default)]
     pub tenant: Option<String>,
     /// Whether the user may log in.
-    #[serde(default = "yes")]
+    #[serde(default = "default_true")]
     #[schema(default = true)]
     pub enabled: bool,
     /// The names of the roles.
@@ -47,7 +47,7 @@ pub struct UserChange {
     pub nkeys: Option<Vec<String>>,
 }
 
-fn yes() -> bool {
+fn default_true() -> bool {
     true
 }
 
@@ -83,14 +83,14 @@ pub struct NewToken {
 
 /// A new token. It is shown this once.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct GivenToken {
+pub struct CreatedToken {
     /// Its id.
     pub id: String,
     /// The token, for `Authorization: Bearer` and as a password in all protocols.
     pub token: String,
 }
 
-impl fmt::Debug for GivenToken {
+impl fmt::Debug for CreatedToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("GivenToken").field("id", &self.id).finish_non_exhaustive()
     }
@@ -140,7 +140,7 @@ pub struct Role {
 /// What a role is to be.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub struct RoleChange {
+pub struct RoleSpec {
     /// What it gives and takes away.
     pub grants: Vec<String>,
 }
@@ -171,7 +171,7 @@ pub struct NewBan {
 /// May this user do that?
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub struct Question {
+pub struct AccessCheck {
     /// The user; empty for a client that does not log in.
     #[serde(default)]
     pub user: String,
@@ -188,11 +188,11 @@ pub struct Question {
 
 /// Whether it may, and why.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct Answer {
+pub struct AccessCheckResult {
     /// The answer.
     pub verdict: Verdict,
     /// The grant that decided and where it comes from, or that there is none.
-    pub because: String,
+    pub reason: String,
 }
 
 /// What the grants say.

@@ -21,7 +21,7 @@ pub struct AuditEvent {
     /// Where it was asked from.
     pub address: Option<String>,
     /// What was done or tried, as in `publish subject a/b`.
-    pub what: String,
+    pub action: String,
     /// What came of it: `done` or `denied`.
     pub result: String,
 }

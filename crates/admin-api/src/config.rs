@@ -14,11 +14,11 @@ pub struct ConfigKey {
     pub value: String,
     /// Where it is from: a line of the file, a variable, a flag, or a change over this API; `null` = it
     /// is the default.
-    pub from: Option<String>,
+    pub source: Option<String>,
     /// Whether it takes effect at once. Only such keys can be changed here.
-    pub live: bool,
+    pub dynamic: bool,
     /// The value that was loaded meanwhile and counts from the next start on; `null` = the same one.
-    pub next: Option<String>,
+    pub pending_value: Option<String>,
 }
 
 /// What came of loading the configuration again.
@@ -27,7 +27,7 @@ pub struct ConfigReload {
     /// Keys whose new values are in effect.
     pub changed: Vec<String>,
     /// Keys, and streams as `[[stream]] NAME`, whose new values wait for the next start.
-    pub waiting: Vec<String>,
+    pub requires_restart: Vec<String>,
 }
 
 /// Values to set, by key; `null` = as the file has it.

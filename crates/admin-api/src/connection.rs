@@ -21,13 +21,13 @@ pub struct Connection {
     /// Whether it is encrypted.
     pub encrypted: bool,
     /// When it began, in milliseconds since 1970 (UTC).
-    pub since_ms: i64,
+    pub connected_at_ms: i64,
     /// Bytes read from it.
     pub received_bytes: u64,
     /// Bytes written to it.
     pub sent_bytes: u64,
     /// Bytes that wait until the client reads or acknowledges them.
-    pub unsent_bytes: u64,
+    pub pending_bytes: u64,
 }
 
 /// Which connections are wanted.
@@ -46,7 +46,7 @@ pub struct ConnectionFilter {
     pub address: Option<String>,
     /// Only those for which at least so many bytes wait until their clients read or acknowledge them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub unsent: Option<u64>,
+    pub min_pending_bytes: Option<u64>,
 }
 
 /// What outlives a client's connection.
@@ -65,11 +65,11 @@ pub struct Session {
     /// Its subscriptions that outlive the connection.
     pub subscriptions: u64,
     /// Messages that were sent to its owner and not acknowledged.
-    pub unsettled: u64,
+    pub unacked: u64,
     /// How far it is behind: records from the first that it has not acknowledged, or not come to, to the
     /// end of the logs that it reads. At most so many messages wait for it, as those for others in the
     /// same logs count as well.
-    pub behind: u64,
+    pub lag: u64,
 }
 
 /// Which sessions are wanted.
@@ -100,7 +100,7 @@ pub struct Subscription {
     /// What it matches, as an MQTT topic filter.
     pub filter: String,
     /// The private space that it looks into; `null`: all subjects.
-    pub space: Option<String>,
+    pub exchange: Option<String>,
     /// The group that it shares with.
     pub group: Option<String>,
 }

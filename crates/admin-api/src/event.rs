@@ -48,7 +48,7 @@ pub enum Event {
         size: u64,
     },
     /// So many messages were left out here: more than were asked for, or than could be read.
-    Missed {
+    Dropped {
         /// How many.
         messages: u64,
     },

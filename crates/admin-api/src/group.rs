@@ -16,12 +16,12 @@ pub struct Group {
     pub lag: u64,
     /// Where it stands; only where one group is asked for.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub positions: Vec<Position>,
+    pub offsets: Vec<GroupOffset>,
 }
 
 /// Where a group stands in a partition.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct Position {
+pub struct GroupOffset {
     /// The stream.
     pub stream: String,
     /// The partition.
@@ -29,7 +29,7 @@ pub struct Position {
     /// The offset of the next record for the group.
     pub offset: u64,
     /// The offset that the next record of the partition gets; `null` if it is gone.
-    pub end: Option<u64>,
+    pub end_offset: Option<u64>,
     /// Records between the two.
     pub lag: u64,
 }
@@ -37,9 +37,9 @@ pub struct Position {
 /// Where to move a group that nobody consumes with at the moment.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub struct Rewind {
+pub struct ResetOffsets {
     /// To what.
-    pub to: Place,
+    pub to: OffsetSpec,
     /// Only in this stream.
     #[serde(default)]
     pub stream: Option<String>,
@@ -54,7 +54,7 @@ pub struct Rewind {
 /// A place in each partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
-pub enum Place {
+pub enum OffsetSpec {
     /// The first record.
     Earliest,
     /// Behind the last one.
@@ -69,16 +69,16 @@ pub enum Place {
 
 /// What a rewind changes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct Rewound {
+pub struct ResetOffsetsResult {
     /// Whether it was done.
     pub done: bool,
     /// Each position.
-    pub items: Vec<Move>,
+    pub items: Vec<OffsetChange>,
 }
 
 /// A position that changes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct Move {
+pub struct OffsetChange {
     /// The stream.
     pub stream: String,
     /// The partition.

@@ -28,12 +28,12 @@ mod alarm;
 mod audit;
 mod config;
 mod connection;
+mod error;
 mod event;
 mod group;
 mod message;
 mod node;
 mod page;
-mod problem;
 mod profile;
 mod queue;
 mod quota;
@@ -42,8 +42,8 @@ mod stream;
 mod trace;
 
 pub use access::{
-    Answer, Ban, GivenToken, NewBan, NewPassword, NewToken, Question, Role, RoleChange, Tenant,
-    Token, User, UserChange, UserFilter, Verdict,
+    AccessCheck, AccessCheckResult, Ban, CreatedToken, NewBan, NewPassword, NewToken, Role,
+    RoleSpec, Tenant, Token, User, UserFilter, UserSpec, Verdict,
 };
 pub use alarm::{Alarm, AlarmFilter};
 pub use audit::{AuditEvent, AuditFilter};
@@ -51,21 +51,21 @@ pub use config::{ConfigChange, ConfigKey, ConfigReload, ConfigRollback, ConfigVa
 pub use connection::{
     Connection, ConnectionFilter, Session, SessionFilter, Subscription, SubscriptionFilter,
 };
+pub use error::{ApiError, Code, ErrorResponse};
 pub use event::{Event, EventQuery, RATE, RATE_MAX};
-pub use group::{Group, Move, Place, Position, Rewind, Rewound};
-pub use message::{Content, Listen, Message, Publish, Published, Subject, SubjectFilter};
+pub use group::{Group, GroupOffset, OffsetChange, OffsetSpec, ResetOffsets, ResetOffsetsResult};
+pub use message::{Content, Message, Publish, Published, Subject, SubjectFilter, SubscribeQuery};
 pub use node::{Version, WhoAmI};
 pub use page::{LIMIT, LIMIT_MAX, Page, PageQuery};
-pub use problem::{Code, Fault, Problem};
 pub use profile::{PROFILE_SECONDS, PROFILE_SECONDS_MAX, Profile, ProfileQuery, Stack};
 pub use queue::{
-    Binding, BindingChange, BindingFilter, Queue, QueueChange, QueueLook, QueueMessage,
-    QueueMessages, QueueRemoval, Space,
+    Binding, BindingFilter, BindingSpec, DeleteQueueQuery, Exchange, PeekQuery, Queue,
+    QueueMessage, QueueMessages, QueueSpec,
 };
 pub use quota::{Quota, QuotaLimits};
 pub use storage::Storage;
 pub use stream::{
     Cleanup, Durability, Header, Partition, Purged, Record, RecordQuery, Records, Retention,
-    Stream, StreamChange, StreamPurge,
+    Stream, StreamPurge, StreamSpec,
 };
-pub use trace::{Step, TRACE_SECONDS, TRACE_SECONDS_MAX, TraceQuery};
+pub use trace::{TRACE_SECONDS, TRACE_SECONDS_MAX, TraceEvent, TraceQuery};

@@ -35,7 +35,7 @@ pub struct Publish {
     /// is none from now on.
     pub retain: bool,
     /// Only who listens now gets it: nothing is stored for its own sake.
-    pub live: bool,
+    pub transient: bool,
 }
 
 /// Who gets a published message.
@@ -51,12 +51,12 @@ pub struct Published {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 #[serde(deny_unknown_fields)]
-pub struct Listen {
+pub struct SubscribeQuery {
     /// An MQTT topic filter.
     pub filter: String,
     /// Begin with the last values of its subjects.
     #[serde(default)]
-    pub last_values: bool,
+    pub retained: bool,
 }
 
 /// A message on its way.
@@ -73,15 +73,15 @@ pub struct Message {
     /// Headers, in their order.
     pub headers: Vec<Header>,
     /// It is the last value of its subject, not published just now.
-    pub last_value: bool,
+    pub retained: bool,
     /// So many messages before it were left out, because whoever listens was too slow.
     #[serde(default, skip_serializing_if = "is_none")]
-    pub missed: u64,
+    pub dropped: u64,
 }
 
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde asks for a reference")]
-fn is_none(missed: &u64) -> bool {
-    *missed == 0
+fn is_none(count: &u64) -> bool {
+    *count == 0
 }
 
 /// Filters of lists of subjects.

@@ -27,7 +27,7 @@ pub struct Queue {
     /// Most bytes of ready messages.
     pub max_bytes: Option<u64>,
     /// What is beyond `max_messages` or `max_bytes` is refused; otherwise the oldest messages go.
-    pub refuse_when_full: bool,
+    pub discard: bool,
     /// Messages leave it after so long.
     pub message_ttl_ms: Option<u64>,
 }
@@ -35,7 +35,7 @@ pub struct Queue {
 /// A queue to make. An AMQP client that declares it with the same limits finds it as it wants it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default, deny_unknown_fields)]
-pub struct QueueChange {
+pub struct QueueSpec {
     /// Survives a restart.
     pub durable: bool,
     /// Goes with its last consumer.
@@ -47,20 +47,20 @@ pub struct QueueChange {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_bytes: Option<u64>,
     /// Refuses what is beyond `max_messages` or `max_bytes`; otherwise the oldest messages go.
-    pub refuse_when_full: bool,
+    pub discard: bool,
     /// Messages leave it after so long.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub message_ttl_ms: Option<u64>,
 }
 
-impl Default for QueueChange {
+impl Default for QueueSpec {
     fn default() -> Self {
         Self {
             durable: true,
             auto_delete: false,
             max_messages: None,
             max_bytes: None,
-            refuse_when_full: false,
+            discard: false,
             message_ttl_ms: None,
         }
     }
@@ -70,7 +70,7 @@ impl Default for QueueChange {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 #[serde(default, deny_unknown_fields)]
-pub struct QueueRemoval {
+pub struct DeleteQueueQuery {
     /// Only if nobody consumes it.
     pub if_unused: bool,
     /// Only if no message waits in it.
@@ -81,7 +81,7 @@ pub struct QueueRemoval {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 #[serde(default, deny_unknown_fields)]
-pub struct QueueLook {
+pub struct PeekQuery {
     /// At most so many; 10 unless said. Fewer come where they are large.
     #[param(minimum = 1, maximum = 1_000)]
     pub limit: Option<u32>,
@@ -114,7 +114,7 @@ pub struct QueueMessage {
 
 /// A space: a set of subjects with bindings of its own (an AMQP exchange).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct Space {
+pub struct Exchange {
     /// The name.
     pub name: String,
     /// Its kind, as its protocol calls it.
@@ -139,7 +139,7 @@ pub struct Binding {
     /// The queue that they go to.
     pub queue: Option<String>,
     /// The space that they go to.
-    pub space: Option<String>,
+    pub exchange: Option<String>,
     /// Which subjects.
     pub filter: String,
     /// Whether headers decide, too.
@@ -151,7 +151,7 @@ pub struct Binding {
 /// Leads messages of all protocols to a queue.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub struct BindingChange {
+pub struct BindingSpec {
     /// The queue.
     pub queue: String,
     /// Which subjects, as an MQTT topic filter.

@@ -27,10 +27,10 @@ pub struct Stream {
     /// Bytes in sight; `null` for a view.
     pub bytes: Option<u64>,
     /// Bytes out of sight that sessions and queues still await; `null` for a view.
-    pub held_bytes: Option<u64>,
+    pub pinned_bytes: Option<u64>,
     /// Its partitions in their order; only where one stream is asked for.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub logs: Vec<Partition>,
+    pub partition_details: Vec<Partition>,
 }
 
 /// A partition.
@@ -39,15 +39,15 @@ pub struct Partition {
     /// Its number.
     pub partition: u32,
     /// The first offset in sight.
-    pub first: u64,
+    pub start_offset: u64,
     /// The offset that the next record gets.
-    pub end: u64,
+    pub end_offset: u64,
     /// Records in sight.
     pub records: u64,
     /// Bytes in sight.
     pub bytes: u64,
     /// Bytes out of sight that sessions and queues still await.
-    pub held_bytes: u64,
+    pub pinned_bytes: u64,
 }
 
 /// When a stream acknowledges.
@@ -89,29 +89,29 @@ pub struct Retention {
     /// Records of one subject above which its oldest go; 1 to 64.
     pub max_per_subject: Option<u32>,
     /// What is beyond `max_bytes` or `max_records` is refused instead.
-    pub refuse_when_full: bool,
+    pub discard: bool,
     /// Records go once every reader is done with them.
-    pub until_consumed: bool,
+    pub retention_policy: bool,
     /// What makes records go.
     pub cleanup: Cleanup,
     /// How long a record without a value stays after older ones of its key were removed.
-    pub tombstones_for_ms: Option<u64>,
+    pub delete_retention_ms: Option<u64>,
     /// Records younger than this keep their older namesakes.
-    pub compact_after_ms: Option<u64>,
+    pub min_compaction_lag_ms: Option<u64>,
     /// The part of a partition that must be new before keys are looked at again, in percent.
-    pub compact_dirty_percent: Option<u8>,
+    pub min_dirty_percent: Option<u8>,
     /// The largest message that is taken.
     pub max_message_bytes: Option<u32>,
     /// Bytes out of sight that one session or queue may go on awaiting.
-    pub held_bytes: Option<u64>,
+    pub max_pinned_bytes: Option<u64>,
     /// How long one may go on awaiting what is out of sight.
-    pub held_age_ms: Option<u64>,
+    pub max_pinned_age_ms: Option<u64>,
 }
 
 /// A stream to make.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default, deny_unknown_fields)]
-pub struct StreamChange {
+pub struct StreamSpec {
     /// What it captures, as MQTT topic filters; nothing: the one subject of its name.
     pub filters: Vec<String>,
     /// How many partitions; 0 = as is usual for the server.
@@ -172,9 +172,9 @@ pub struct Records {
     /// The offset to go on from.
     pub next: u64,
     /// The first offset in sight.
-    pub first: u64,
+    pub start_offset: u64,
     /// The offset that the next record gets.
-    pub end: u64,
+    pub end_offset: u64,
 }
 
 /// One record.

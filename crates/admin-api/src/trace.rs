@@ -29,14 +29,14 @@ pub struct TraceQuery {
 
 /// One thing that a client did, or that happened to it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct Step {
+pub struct TraceEvent {
     /// When, in milliseconds since 1970 (UTC).
     pub time_ms: i64,
     /// The connection's id.
     pub connection: String,
     /// What, in words: `publish a/b, 21 bytes`.
-    pub what: String,
+    pub description: String,
     /// So many steps before it were left out, because whoever looks was too slow.
     #[serde(default)]
-    pub missed: u64,
+    pub dropped: u64,
 }

@@ -9,7 +9,7 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use crate::malformed::Fault;
+use crate::error::FieldError;
 use crate::table::{self, TableRef};
 use crate::wire::wire_len;
 
@@ -94,10 +94,10 @@ impl Properties {
     /// # Errors
     ///
     /// The [`Fault`] that makes it no property block.
-    pub fn checked(bytes: Bytes) -> Result<Self, Fault> {
+    pub fn checked(bytes: Bytes) -> Result<Self, FieldError> {
         let (view, rest) = take_view(&bytes)?;
         if !rest.is_empty() {
-            return Err(Fault::Trailing);
+            return Err(FieldError::Trailing);
         }
         if let Some(headers) = view.headers {
             table::check_table(headers.as_bytes(), 0)?;
@@ -174,24 +174,24 @@ pub(crate) const HEADER_FIXED: usize = 12;
 
 /// Why the payload of a header frame is no content header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum HeaderFault {
+pub(crate) enum HeaderError {
     Short,
     /// Content of a class that has none.
     Class(u16),
-    Property(Fault),
+    Property(FieldError),
 }
 
 impl ContentHeader {
-    pub(crate) fn take(payload: &Bytes) -> Result<Self, HeaderFault> {
+    pub(crate) fn take(payload: &Bytes) -> Result<Self, HeaderError> {
         let Some(&[c0, c1, _, _, size @ ..]) = payload.first_chunk::<HEADER_FIXED>() else {
-            return Err(HeaderFault::Short);
+            return Err(HeaderError::Short);
         };
         let class_id = u16::from_be_bytes([c0, c1]);
         if class_id != crate::basic::CLASS_ID {
-            return Err(HeaderFault::Class(class_id));
+            return Err(HeaderError::Class(class_id));
         }
         let properties =
-            Properties::checked(payload.slice(HEADER_FIXED..)).map_err(HeaderFault::Property)?;
+            Properties::checked(payload.slice(HEADER_FIXED..)).map_err(HeaderError::Property)?;
         Ok(Self { body_size: u64::from_be_bytes(size), properties })
     }
 
@@ -216,35 +216,35 @@ pub(crate) fn put_header(out: &mut BytesMut, body_size: u64, properties: &Proper
     out.put_slice(&properties.0);
 }
 
-fn take<'a>(rest: &mut &'a [u8], len: usize) -> Result<&'a [u8], Fault> {
-    let (taken, left) = rest.split_at_checked(len).ok_or(Fault::Truncated)?;
+fn take<'a>(rest: &mut &'a [u8], len: usize) -> Result<&'a [u8], FieldError> {
+    let (taken, left) = rest.split_at_checked(len).ok_or(FieldError::Truncated)?;
     *rest = left;
     Ok(taken)
 }
 
-fn take_array<const N: usize>(rest: &mut &[u8]) -> Result<[u8; N], Fault> {
-    let (taken, left) = rest.split_first_chunk::<N>().ok_or(Fault::Truncated)?;
+fn take_array<const N: usize>(rest: &mut &[u8]) -> Result<[u8; N], FieldError> {
+    let (taken, left) = rest.split_first_chunk::<N>().ok_or(FieldError::Truncated)?;
     *rest = left;
     Ok(*taken)
 }
 
 /// Reads a block and gives what is left after it; the inside of the headers is not looked at.
-fn take_view(mut rest: &[u8]) -> Result<(PropertyView<'_>, &[u8]), Fault> {
+fn take_view(mut rest: &[u8]) -> Result<(PropertyView<'_>, &[u8]), FieldError> {
     let flags = u16::from_be_bytes(take_array(&mut rest)?);
     if flags == 0 {
         return Ok((PropertyView::default(), rest));
     }
     if flags & UNKNOWN != 0 {
-        return Err(Fault::PropertyFlag);
+        return Err(FieldError::PropertyFlag);
     }
-    fn short<'a>(rest: &mut &'a [u8], present: u16) -> Result<Option<&'a [u8]>, Fault> {
+    fn short<'a>(rest: &mut &'a [u8], present: u16) -> Result<Option<&'a [u8]>, FieldError> {
         if present == 0 {
             return Ok(None);
         }
         let [len] = take_array(rest)?;
         take(rest, usize::from(len)).map(Some)
     }
-    fn octet(rest: &mut &[u8], present: u16) -> Result<Option<u8>, Fault> {
+    fn octet(rest: &mut &[u8], present: u16) -> Result<Option<u8>, FieldError> {
         if present == 0 {
             return Ok(None);
         }

@@ -7,9 +7,9 @@
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use crate::code::ReplyCode;
-use crate::content::{ContentHeader, HeaderFault};
-use crate::malformed::Malformed;
-use crate::method::{Method, MethodFault};
+use crate::content::{ContentHeader, HeaderError};
+use crate::error::DecodeError;
+use crate::method::{Method, MethodError};
 use crate::wire::wire_len;
 
 /// Ends every frame.
@@ -73,21 +73,21 @@ impl Default for Limits {
 /// [`Malformed`] with the reply code that ends the connection: 501 for a frame that is too large,
 /// of an unknown type or without its end, 502 for a field that cannot be read, 503 for a method
 /// that does not exist, 505 for a heartbeat on a channel.
-pub fn decode(buffer: &mut BytesMut, limits: &Limits) -> Result<Option<Frame>, Malformed> {
+pub fn decode(buffer: &mut BytesMut, limits: &Limits) -> Result<Option<Frame>, DecodeError> {
     let Some(&[kind, c0, c1, s0, s1, s2, s3]) = buffer.first_chunk::<FRAME_HEAD>() else {
         return Ok(None);
     };
     let channel = u16::from_be_bytes([c0, c1]);
     let size = u32::from_be_bytes([s0, s1, s2, s3]) as usize;
     if !matches!(kind, METHOD | HEADER | BODY | HEARTBEAT) {
-        return Err(Malformed::frame(channel, "unknown type of frame"));
+        return Err(DecodeError::frame(channel, "unknown type of frame"));
     }
     if size.saturating_add(FRAME_OVERHEAD) > limits.frame_max as usize + FRAME_MAX_FUDGE {
-        return Err(Malformed::frame(channel, "frame_too_large"));
+        return Err(DecodeError::frame(channel, "frame_too_large"));
     }
     let Some(&end) = buffer.get(FRAME_HEAD + size) else { return Ok(None) };
     if end != FRAME_END {
-        return Err(Malformed::frame(channel, "invalid_frame_end_marker"));
+        return Err(DecodeError::frame(channel, "invalid_frame_end_marker"));
     }
     let mut payload = buffer.split_to(FRAME_HEAD + size + 1).freeze();
     payload.advance(FRAME_HEAD);
@@ -97,37 +97,38 @@ pub fn decode(buffer: &mut BytesMut, limits: &Limits) -> Result<Option<Frame>, M
         HEADER => Frame::Header { channel, header: take_header(channel, &payload)? },
         BODY => Frame::Body { channel, payload },
         _ if channel != 0 => {
-            let fault = Malformed::frame(channel, "heartbeat on a channel");
-            return Err(Malformed { code: ReplyCode::UnexpectedFrame, ..fault });
+            let error = DecodeError::frame(channel, "heartbeat on a channel");
+            return Err(DecodeError { code: ReplyCode::UnexpectedFrame, ..error });
         }
-        _ if size != 0 => return Err(Malformed::frame(channel, "heartbeat with a payload")),
+        _ if size != 0 => return Err(DecodeError::frame(channel, "heartbeat with a payload")),
         _ => Frame::Heartbeat,
     };
     Ok(Some(frame))
 }
 
-fn take_method(channel: u16, payload: &Bytes) -> Result<Method, Malformed> {
-    Method::take(payload).map_err(|fault| match fault {
-        MethodFault::Short => Malformed::frame(channel, "method frame without a method"),
-        MethodFault::Unknown(class_id, method_id) => {
-            let fault = Malformed::frame(channel, "unknown method").of(class_id, method_id);
-            Malformed { code: ReplyCode::CommandInvalid, ..fault }
+fn take_method(channel: u16, payload: &Bytes) -> Result<Method, DecodeError> {
+    Method::take(payload).map_err(|error| match error {
+        MethodError::Short => DecodeError::frame(channel, "method frame without a method"),
+        MethodError::Unknown(class_id, method_id) => {
+            let error =
+                DecodeError::frame(channel, "unknown method").with_method(class_id, method_id);
+            DecodeError { code: ReplyCode::CommandInvalid, ..error }
         }
-        MethodFault::Argument(class_id, method_id, fault) => {
-            Malformed::syntax(channel, fault).of(class_id, method_id)
+        MethodError::Argument(class_id, method_id, error) => {
+            DecodeError::syntax(channel, error).with_method(class_id, method_id)
         }
     })
 }
 
-fn take_header(channel: u16, payload: &Bytes) -> Result<ContentHeader, Malformed> {
-    ContentHeader::take(payload).map_err(|fault| match fault {
-        HeaderFault::Short => Malformed::frame(channel, "content header too short"),
-        HeaderFault::Class(class_id) => {
-            let fault = Malformed::frame(channel, "content of a class that has none");
-            Malformed { code: ReplyCode::UnexpectedFrame, ..fault }.of(class_id, 0)
+fn take_header(channel: u16, payload: &Bytes) -> Result<ContentHeader, DecodeError> {
+    ContentHeader::take(payload).map_err(|error| match error {
+        HeaderError::Short => DecodeError::frame(channel, "content header too short"),
+        HeaderError::Class(class_id) => {
+            let error = DecodeError::frame(channel, "content of a class that has none");
+            DecodeError { code: ReplyCode::UnexpectedFrame, ..error }.with_method(class_id, 0)
         }
-        HeaderFault::Property(fault) => {
-            Malformed::syntax(channel, fault).of(crate::basic::CLASS_ID, 0)
+        HeaderError::Property(error) => {
+            DecodeError::syntax(channel, error).with_method(crate::basic::CLASS_ID, 0)
         }
     })
 }

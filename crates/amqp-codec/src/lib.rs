@@ -33,10 +33,10 @@
 
 pub mod code;
 pub mod content;
+pub mod error;
 pub mod frame;
-pub mod hello;
-pub mod malformed;
 pub mod method;
+pub mod protocol_header;
 pub mod send;
 pub mod table;
 pub mod text;
@@ -44,11 +44,11 @@ mod wire;
 
 pub use code::ReplyCode;
 pub use content::{ContentHeader, Properties, PropertyView};
+pub use error::DecodeError;
 pub use frame::{Frame, Limits, decode};
-pub use hello::{Hello, Stranger, decode_hello};
-pub use malformed::Malformed;
 pub use method::{
     Method, access, basic, channel, confirm, connection, exchange, queue, transaction,
 };
+pub use protocol_header::{ProtocolHeader, UnsupportedProtocol, decode_protocol_header};
 pub use table::{ArrayRef, Table, TableRef, TableWriter, Value};
 pub use text::{LongStr, ShortStr};

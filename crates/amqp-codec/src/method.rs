@@ -9,20 +9,20 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use crate::malformed::Fault;
+use crate::error::FieldError;
 use crate::table::Table;
 use crate::text::{LongStr, ShortStr};
 use crate::wire::{Field, Reader, Writer};
 
 /// Why the payload of a method frame is no method.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum MethodFault {
+pub(crate) enum MethodError {
     /// Not even its identifiers are there.
     Short,
     /// No such class or method.
     Unknown(u16, u16),
     /// An argument is wrong.
-    Argument(u16, u16, Fault),
+    Argument(u16, u16, FieldError),
 }
 
 macro_rules! methods {
@@ -58,9 +58,9 @@ macro_rules! methods {
                 }
             }
 
-            pub(crate) fn take(payload: &Bytes) -> Result<Self, MethodFault> {
+            pub(crate) fn take(payload: &Bytes) -> Result<Self, MethodError> {
                 let Some(&[c0, c1, m0, m1]) = payload.first_chunk::<4>() else {
-                    return Err(MethodFault::Short);
+                    return Err(MethodError::Short);
                 };
                 let class_id = u16::from_be_bytes([c0, c1]);
                 let method_id = u16::from_be_bytes([m0, m1]);
@@ -70,11 +70,11 @@ macro_rules! methods {
                         ($class_id, $method_id) => $module::$name::take(&mut reader)
                             .map(|method| Self::$class($module::Method::$name(method))),
                     )*)*
-                    _ => return Err(MethodFault::Unknown(class_id, method_id)),
+                    _ => return Err(MethodError::Unknown(class_id, method_id)),
                 };
                 taken
                     .and_then(|method| reader.finish().map(|()| method))
-                    .map_err(|fault| MethodFault::Argument(class_id, method_id, fault))
+                    .map_err(|fault| MethodError::Argument(class_id, method_id, fault))
             }
         }
 
@@ -82,7 +82,7 @@ macro_rules! methods {
             $(#[$class_doc])*
             pub mod $module {
                 #[allow(unused_imports, reason = "not every class has fields of every type")]
-                use super::{Fault, Field, LongStr, Reader, ShortStr, Table, Writer};
+                use super::{FieldError, Field, LongStr, Reader, ShortStr, Table, Writer};
 
                 /// The number of the class.
                 pub const CLASS_ID: u16 = $class_id;
@@ -120,7 +120,7 @@ macro_rules! methods {
                         pub const METHOD_ID: u16 = $method_id;
 
                         #[allow(unused_variables, reason = "a method may have no fields")]
-                        pub(super) fn take(reader: &mut Reader<'_>) -> Result<Self, Fault> {
+                        pub(super) fn take(reader: &mut Reader<'_>) -> Result<Self, FieldError> {
                             Ok(Self { $($field: <$ty as Field>::take(reader)?,)* })
                         }
 

@@ -10,7 +10,7 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use crate::malformed::Fault;
+use crate::error::FieldError;
 use crate::wire::wire_len;
 
 /// How deep tables and arrays may be nested; `x-death` needs four.
@@ -26,7 +26,7 @@ impl Table {
     /// # Errors
     ///
     /// The [`Fault`] that makes it no table.
-    pub fn checked(bytes: Bytes) -> Result<Self, Fault> {
+    pub fn checked(bytes: Bytes) -> Result<Self, FieldError> {
         check_table(&bytes, 0)?;
         Ok(Self(bytes))
     }
@@ -220,30 +220,30 @@ impl<'a> Iterator for Items<'a> {
     }
 }
 
-fn take<'a>(rest: &mut &'a [u8], len: usize) -> Result<&'a [u8], Fault> {
-    let (taken, left) = rest.split_at_checked(len).ok_or(Fault::Truncated)?;
+fn take<'a>(rest: &mut &'a [u8], len: usize) -> Result<&'a [u8], FieldError> {
+    let (taken, left) = rest.split_at_checked(len).ok_or(FieldError::Truncated)?;
     *rest = left;
     Ok(taken)
 }
 
-fn take_array<const N: usize>(rest: &mut &[u8]) -> Result<[u8; N], Fault> {
-    let (taken, left) = rest.split_first_chunk::<N>().ok_or(Fault::Truncated)?;
+fn take_array<const N: usize>(rest: &mut &[u8]) -> Result<[u8; N], FieldError> {
+    let (taken, left) = rest.split_first_chunk::<N>().ok_or(FieldError::Truncated)?;
     *rest = left;
     Ok(*taken)
 }
 
-fn take_key<'a>(rest: &mut &'a [u8]) -> Result<&'a [u8], Fault> {
+fn take_key<'a>(rest: &mut &'a [u8]) -> Result<&'a [u8], FieldError> {
     let [len] = take_array(rest)?;
     take(rest, usize::from(len))
 }
 
-fn take_long<'a>(rest: &mut &'a [u8]) -> Result<&'a [u8], Fault> {
+fn take_long<'a>(rest: &mut &'a [u8]) -> Result<&'a [u8], FieldError> {
     let len = u32::from_be_bytes(take_array(rest)?);
     take(rest, len as usize)
 }
 
 /// Takes one value; the inside of a table or an array is not looked at.
-fn take_value<'a>(rest: &mut &'a [u8]) -> Result<Value<'a>, Fault> {
+fn take_value<'a>(rest: &mut &'a [u8]) -> Result<Value<'a>, FieldError> {
     let [letter] = take_array(rest)?;
     Ok(match letter {
         b't' => Value::Bool(take_array::<1>(rest)? != [0]),
@@ -266,13 +266,13 @@ fn take_value<'a>(rest: &mut &'a [u8]) -> Result<Value<'a>, Fault> {
         b'T' => Value::Timestamp(u64::from_be_bytes(take_array(rest)?)),
         b'F' => Value::Table(TableRef(take_long(rest)?)),
         b'V' => Value::Void,
-        _ => return Err(Fault::ValueType),
+        _ => return Err(FieldError::ValueType),
     })
 }
 
-pub(crate) fn check_table(mut rest: &[u8], depth: usize) -> Result<(), Fault> {
+pub(crate) fn check_table(mut rest: &[u8], depth: usize) -> Result<(), FieldError> {
     if depth > DEPTH_MAX {
-        return Err(Fault::Depth);
+        return Err(FieldError::Depth);
     }
     while !rest.is_empty() {
         take_key(&mut rest)?;
@@ -281,12 +281,12 @@ pub(crate) fn check_table(mut rest: &[u8], depth: usize) -> Result<(), Fault> {
     Ok(())
 }
 
-fn check_value(rest: &mut &[u8], depth: usize) -> Result<(), Fault> {
+fn check_value(rest: &mut &[u8], depth: usize) -> Result<(), FieldError> {
     match take_value(rest)? {
         Value::Table(table) => check_table(table.0, depth + 1),
         Value::Array(array) => {
             if depth >= DEPTH_MAX {
-                return Err(Fault::Depth);
+                return Err(FieldError::Depth);
             }
             let mut inside = array.0;
             while !inside.is_empty() {
@@ -442,7 +442,7 @@ mod tests {
             Table::checked(table.as_bytes().clone())
         };
         assert!(nest(DEPTH_MAX).is_ok());
-        assert_eq!(nest(DEPTH_MAX + 1), Err(Fault::Depth));
+        assert_eq!(nest(DEPTH_MAX + 1), Err(FieldError::Depth));
     }
 
     #[test]
@@ -454,17 +454,17 @@ mod tests {
             bytes = outer.freeze();
         }
         let table = TableWriter::new().with("a", Value::Array(ArrayRef(&bytes))).finish();
-        assert_eq!(Table::checked(table.as_bytes().clone()), Err(Fault::Depth));
+        assert_eq!(Table::checked(table.as_bytes().clone()), Err(FieldError::Depth));
     }
 
     #[test]
     fn lengths_that_lie_and_letters_of_nobody_are_refused() {
         let check = |bytes: &'static [u8]| Table::checked(Bytes::from_static(bytes));
-        assert_eq!(check(b"\x05ab"), Err(Fault::Truncated));
-        assert_eq!(check(b"\x01aS\xff\xff\xff\xff"), Err(Fault::Truncated));
-        assert_eq!(check(b"\x01aF\x00\x00\x00\x02\x05a"), Err(Fault::Truncated));
-        assert_eq!(check(b"\x01aU\x00\x00"), Err(Fault::ValueType));
-        assert_eq!(check(b"\x01a"), Err(Fault::Truncated));
+        assert_eq!(check(b"\x05ab"), Err(FieldError::Truncated));
+        assert_eq!(check(b"\x01aS\xff\xff\xff\xff"), Err(FieldError::Truncated));
+        assert_eq!(check(b"\x01aF\x00\x00\x00\x02\x05a"), Err(FieldError::Truncated));
+        assert_eq!(check(b"\x01aU\x00\x00"), Err(FieldError::ValueType));
+        assert_eq!(check(b"\x01a"), Err(FieldError::Truncated));
     }
 
     #[test]

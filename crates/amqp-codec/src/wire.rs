@@ -2,7 +2,7 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use crate::malformed::Fault;
+use crate::error::FieldError;
 use crate::table::{self, Table};
 use crate::text::{LongStr, ShortStr};
 
@@ -21,29 +21,29 @@ impl<'a> Reader<'a> {
         Self { bytes, at, bits: 0, bits_taken: 0 }
     }
 
-    fn range(&mut self, len: usize) -> Result<(usize, usize), Fault> {
+    fn range(&mut self, len: usize) -> Result<(usize, usize), FieldError> {
         self.bits_taken = 0;
         let start = self.at;
-        let end = start.checked_add(len).ok_or(Fault::Truncated)?;
+        let end = start.checked_add(len).ok_or(FieldError::Truncated)?;
         if end > self.bytes.len() {
-            return Err(Fault::Truncated);
+            return Err(FieldError::Truncated);
         }
         self.at = end;
         Ok((start, end))
     }
 
-    fn array<const N: usize>(&mut self) -> Result<[u8; N], Fault> {
+    fn array<const N: usize>(&mut self) -> Result<[u8; N], FieldError> {
         let (start, _) = self.range(N)?;
         let rest = self.bytes.get(start..).unwrap_or_default();
-        rest.first_chunk().copied().ok_or(Fault::Truncated)
+        rest.first_chunk().copied().ok_or(FieldError::Truncated)
     }
 
-    fn shared(&mut self, len: usize) -> Result<Bytes, Fault> {
+    fn shared(&mut self, len: usize) -> Result<Bytes, FieldError> {
         let (start, end) = self.range(len)?;
         Ok(self.bytes.slice(start..end))
     }
 
-    fn bit(&mut self) -> Result<bool, Fault> {
+    fn bit(&mut self) -> Result<bool, FieldError> {
         if self.bits_taken == 0 || self.bits_taken == 8 {
             self.bits = self.array::<1>()?[0];
             self.bits_taken = 0;
@@ -54,8 +54,8 @@ impl<'a> Reader<'a> {
     }
 
     /// Nothing may be left.
-    pub(crate) const fn finish(self) -> Result<(), Fault> {
-        if self.at == self.bytes.len() { Ok(()) } else { Err(Fault::Trailing) }
+    pub(crate) const fn finish(self) -> Result<(), FieldError> {
+        if self.at == self.bytes.len() { Ok(()) } else { Err(FieldError::Trailing) }
     }
 }
 
@@ -90,12 +90,12 @@ impl<'a> Writer<'a> {
 
 /// One type of argument.
 pub(crate) trait Field: Sized {
-    fn take(reader: &mut Reader<'_>) -> Result<Self, Fault>;
+    fn take(reader: &mut Reader<'_>) -> Result<Self, FieldError>;
     fn put(&self, writer: &mut Writer<'_>);
 }
 
 impl Field for bool {
-    fn take(reader: &mut Reader<'_>) -> Result<Self, Fault> {
+    fn take(reader: &mut Reader<'_>) -> Result<Self, FieldError> {
         reader.bit()
     }
     fn put(&self, writer: &mut Writer<'_>) {
@@ -106,7 +106,7 @@ impl Field for bool {
 macro_rules! integer {
     ($($ty:ty),*) => {$(
         impl Field for $ty {
-            fn take(reader: &mut Reader<'_>) -> Result<Self, Fault> {
+            fn take(reader: &mut Reader<'_>) -> Result<Self, FieldError> {
                 Ok(Self::from_be_bytes(reader.array()?))
             }
             fn put(&self, writer: &mut Writer<'_>) {
@@ -123,7 +123,7 @@ pub(crate) fn wire_len(len: usize) -> u32 {
 }
 
 impl Field for ShortStr {
-    fn take(reader: &mut Reader<'_>) -> Result<Self, Fault> {
+    fn take(reader: &mut Reader<'_>) -> Result<Self, FieldError> {
         let len = u8::take(reader)?;
         Ok(Self::trusted(reader.shared(usize::from(len))?))
     }
@@ -135,7 +135,7 @@ impl Field for ShortStr {
 }
 
 impl Field for LongStr {
-    fn take(reader: &mut Reader<'_>) -> Result<Self, Fault> {
+    fn take(reader: &mut Reader<'_>) -> Result<Self, FieldError> {
         let len = u32::take(reader)? as usize;
         Ok(Self(reader.shared(len)?))
     }
@@ -147,7 +147,7 @@ impl Field for LongStr {
 }
 
 impl Field for Table {
-    fn take(reader: &mut Reader<'_>) -> Result<Self, Fault> {
+    fn take(reader: &mut Reader<'_>) -> Result<Self, FieldError> {
         let len = u32::take(reader)? as usize;
         Self::checked(reader.shared(len)?)
     }

@@ -1,6 +1,6 @@
 //! Bytes that nobody should send: answered by the right code, never by a panic or an allocation.
 
-use amqp_codec::{Frame, Limits, decode, decode_hello};
+use amqp_codec::{Frame, Limits, decode, decode_protocol_header};
 use bytes::{BufMut, BytesMut};
 use proptest::prelude::*;
 
@@ -13,8 +13,8 @@ fn code(bytes: &[u8]) -> u16 {
 fn a_size_beyond_the_limit_is_refused_from_the_head_alone() {
     let mut buffer = BytesMut::from(&b"\x03\x00\x01\xff\xff\xff\xff"[..]);
     let capacity = buffer.capacity();
-    let fault = decode(&mut buffer, &Limits { frame_max: 131_072 }).expect_err("too large");
-    assert_eq!(fault.code.number(), 501);
+    let error = decode(&mut buffer, &Limits { frame_max: 131_072 }).expect_err("too large");
+    assert_eq!(error.code.number(), 501);
     assert_eq!(buffer.capacity(), capacity, "nothing is reserved for a length");
 }
 
@@ -87,7 +87,7 @@ proptest! {
     #[test]
     fn random_bytes_never_panic(bytes in proptest::collection::vec(any::<u8>(), 0..600)) {
         let mut buffer = BytesMut::from(&bytes[..]);
-        let _ = decode_hello(&mut buffer.clone());
+        let _ = decode_protocol_header(&mut buffer.clone());
         while let Ok(Some(frame)) = decode(&mut buffer, &Limits { frame_max: 4096 }) {
             let mut again = BytesMut::new();
             frame.encode(&mut again);

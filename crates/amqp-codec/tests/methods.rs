@@ -77,15 +77,15 @@ const SHAPES: &[(u16, u16, &str)] = &[
 ];
 
 /// Where the test gets its argument values from.
-struct Dice<'a>(std::iter::Cycle<std::slice::Iter<'a, u8>>);
+struct ByteSource<'a>(std::iter::Cycle<std::slice::Iter<'a, u8>>);
 
-impl Dice<'_> {
+impl ByteSource<'_> {
     fn octet(&mut self) -> u8 {
         *self.0.next().expect("never ends")
     }
 }
 
-fn arguments(shape: &str, dice: &mut Dice<'_>) -> Vec<u8> {
+fn arguments(shape: &str, source: &mut ByteSource<'_>) -> Vec<u8> {
     let mut out = Vec::new();
     let mut bits = 0;
     for letter in shape.chars() {
@@ -93,33 +93,33 @@ fn arguments(shape: &str, dice: &mut Dice<'_>) -> Vec<u8> {
             if bits % 8 == 0 {
                 out.push(0);
             }
-            *out.last_mut().expect("pushed") |= (dice.octet() & 1) << (bits % 8);
+            *out.last_mut().expect("pushed") |= (source.octet() & 1) << (bits % 8);
             bits += 1;
             continue;
         }
         bits = 0;
         match letter {
-            'o' => out.push(dice.octet()),
-            'w' => (0..2).for_each(|_| out.push(dice.octet())),
-            'l' => (0..4).for_each(|_| out.push(dice.octet())),
-            'q' => (0..8).for_each(|_| out.push(dice.octet())),
+            'o' => out.push(source.octet()),
+            'w' => (0..2).for_each(|_| out.push(source.octet())),
+            'l' => (0..4).for_each(|_| out.push(source.octet())),
+            'q' => (0..8).for_each(|_| out.push(source.octet())),
             's' => {
-                let len = dice.octet();
+                let len = source.octet();
                 out.push(len);
-                (0..len).for_each(|_| out.push(dice.octet()));
+                (0..len).for_each(|_| out.push(source.octet()));
             }
             'S' => {
-                let len = u32::from(dice.octet()) * 3;
+                let len = u32::from(source.octet()) * 3;
                 out.put_u32(len);
-                (0..len).for_each(|_| out.push(dice.octet()));
+                (0..len).for_each(|_| out.push(source.octet()));
             }
             't' => {
                 let mut inside = Vec::new();
-                for _ in 0..dice.octet() % 4 {
+                for _ in 0..source.octet() % 4 {
                     inside.push(1);
-                    inside.push(dice.octet());
+                    inside.push(source.octet());
                     inside.push(b'I');
-                    (0..4).for_each(|_| inside.push(dice.octet()));
+                    (0..4).for_each(|_| inside.push(source.octet()));
                 }
                 out.put_u32(u32::try_from(inside.len()).expect("small"));
                 out.extend_from_slice(&inside);
@@ -147,10 +147,10 @@ proptest! {
     fn every_method_survives_decode_and_encode(
         at in 0..SHAPES.len(),
         channel in any::<u16>(),
-        dice in proptest::collection::vec(any::<u8>(), 1..64),
+        source in proptest::collection::vec(any::<u8>(), 1..64),
     ) {
         let (class_id, method_id, shape) = SHAPES[at];
-        let bytes = frame(channel, class_id, method_id, &arguments(shape, &mut Dice(dice.iter().cycle())));
+        let bytes = frame(channel, class_id, method_id, &arguments(shape, &mut ByteSource(source.iter().cycle())));
         let mut buffer = bytes.clone();
         let decoded = decode(&mut buffer, &Limits::default()).expect("valid").expect("complete");
         prop_assert!(buffer.is_empty());
@@ -167,20 +167,20 @@ proptest! {
     #[test]
     fn arguments_that_are_cut_short_or_too_long_are_a_syntax_error(
         at in 0..SHAPES.len(),
-        dice in proptest::collection::vec(any::<u8>(), 1..64),
+        source in proptest::collection::vec(any::<u8>(), 1..64),
         cut in any::<prop::sample::Index>(),
     ) {
         let (class_id, method_id, shape) = SHAPES[at];
-        let mut wrong = arguments(shape, &mut Dice(dice.iter().cycle()));
+        let mut wrong = arguments(shape, &mut ByteSource(source.iter().cycle()));
         if wrong.is_empty() {
             wrong.push(0);
         } else {
             wrong.truncate(cut.index(wrong.len()));
         }
         let mut buffer = frame(1, class_id, method_id, &wrong);
-        let fault = decode(&mut buffer, &Limits::default()).expect_err("cut");
-        prop_assert_eq!(fault.code.number(), 502);
-        prop_assert_eq!((fault.class_id, fault.method_id), (class_id, method_id));
+        let error = decode(&mut buffer, &Limits::default()).expect_err("cut");
+        prop_assert_eq!(error.code.number(), 502);
+        prop_assert_eq!((error.class_id, error.method_id), (class_id, method_id));
     }
 }
 
@@ -191,7 +191,7 @@ fn the_table_has_every_method_once_and_no_others_exist() {
         for method_id in 0..150 {
             let mut buffer = frame(1, class_id, method_id, &[0; 3]);
             let outcome = decode(&mut buffer, &Limits::default());
-            let exists = outcome.map_or_else(|fault| fault.code.number() != 503, |_| true);
+            let exists = outcome.map_or_else(|error| error.code.number() != 503, |_| true);
             assert_eq!(known((class_id, method_id)), usize::from(exists), "{class_id}.{method_id}");
         }
     }

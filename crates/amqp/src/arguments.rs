@@ -9,17 +9,17 @@
 
 use amqp_codec::{Table, TableRef, TableWriter, Value};
 use bytes::Bytes;
-use protocol::{Overflow, QueueDeclaration, QueueOptions, SpaceDeclaration};
+use protocol::{ExchangeDeclaration, Overflow, QueueDeclaration, QueueOptions};
 
+use crate::error::{AmqpError, Resource, quoted};
 use crate::exchange;
-use crate::failure::{Failure, Object, quoted};
 
 /// The longest time to live: ten years, as in RabbitMQ.
 const MILLISECONDS_MAX: i64 = 315_360_000_000;
 
 /// The form of an argument's value.
 #[derive(Clone, Copy, Debug)]
-enum Form {
+enum ArgumentType {
     /// An integer from this on.
     Integer(i64),
     /// Milliseconds from this on.
@@ -31,7 +31,7 @@ enum Form {
     Exchange,
     Bool,
     /// One of these texts, and what any other is called.
-    OneOf(&'static [&'static str], &'static str),
+    Enumerated(&'static [&'static str], &'static str),
 }
 
 /// What asking for it means here.
@@ -40,38 +40,41 @@ enum Support {
     /// It is there, and queues that differ in it are different.
     Compared,
     /// It asks for what is not there.
-    Never,
+    Unsupported,
     /// It asks for nothing with this value.
     OnlyText(&'static str),
 }
 
 /// In the order in which RabbitMQ checks and compares them.
-const QUEUE_ARGUMENTS: &[(&str, Form, Support)] = &[
-    ("x-expires", Form::Milliseconds(1), Support::Compared),
-    ("x-message-ttl", Form::Milliseconds(0), Support::Compared),
-    ("x-dead-letter-exchange", Form::Exchange, Support::Compared),
-    ("x-dead-letter-routing-key", Form::Text, Support::Compared),
+const QUEUE_ARGUMENTS: &[(&str, ArgumentType, Support)] = &[
+    ("x-expires", ArgumentType::Milliseconds(1), Support::Compared),
+    ("x-message-ttl", ArgumentType::Milliseconds(0), Support::Compared),
+    ("x-dead-letter-exchange", ArgumentType::Exchange, Support::Compared),
+    ("x-dead-letter-routing-key", ArgumentType::Text, Support::Compared),
     (
         "x-dead-letter-strategy",
-        Form::OneOf(&["at-most-once", "at-least-once"], "invalid_dlx_strategy"),
+        ArgumentType::Enumerated(&["at-most-once", "at-least-once"], "invalid_dlx_strategy"),
         Support::Compared,
     ),
-    ("x-max-length", Form::Integer(0), Support::Compared),
-    ("x-max-length-bytes", Form::Integer(0), Support::Compared),
-    ("x-max-priority", Form::Priority, Support::Compared),
+    ("x-max-length", ArgumentType::Integer(0), Support::Compared),
+    ("x-max-length-bytes", ArgumentType::Integer(0), Support::Compared),
+    ("x-max-priority", ArgumentType::Priority, Support::Compared),
     (
         "x-overflow",
-        Form::OneOf(&["drop-head", "reject-publish", "reject-publish-dlx"], "invalid_overflow"),
+        ArgumentType::Enumerated(
+            &["drop-head", "reject-publish", "reject-publish-dlx"],
+            "invalid_overflow",
+        ),
         Support::Compared,
     ),
-    ("x-single-active-consumer", Form::Bool, Support::Compared),
-    ("x-delivery-limit", Form::Integer(-1), Support::Compared),
-    ("x-delayed-retry-type", Form::Text, Support::OnlyText("disabled")),
-    ("x-consumer-timeout", Form::Integer(0), Support::Never),
-    ("x-consumer-disconnected-timeout", Form::Integer(0), Support::Never),
-    ("x-max-age", Form::Text, Support::Never),
-    ("x-stream-max-segment-size-bytes", Form::Integer(0), Support::Never),
-    ("x-stream-filter-size-bytes", Form::Integer(0), Support::Never),
+    ("x-single-active-consumer", ArgumentType::Bool, Support::Compared),
+    ("x-delivery-limit", ArgumentType::Integer(-1), Support::Compared),
+    ("x-delayed-retry-type", ArgumentType::Text, Support::OnlyText("disabled")),
+    ("x-consumer-timeout", ArgumentType::Integer(0), Support::Unsupported),
+    ("x-consumer-disconnected-timeout", ArgumentType::Integer(0), Support::Unsupported),
+    ("x-max-age", ArgumentType::Text, Support::Unsupported),
+    ("x-stream-max-segment-size-bytes", ArgumentType::Integer(0), Support::Unsupported),
+    ("x-stream-filter-size-bytes", ArgumentType::Integer(0), Support::Unsupported),
 ];
 
 /// The kinds of queue that RabbitMQ has.
@@ -80,13 +83,13 @@ const CLASSIC: &[u8] = b"classic";
 const QUORUM: &[u8] = b"quorum";
 const STREAM: &[u8] = b"stream";
 
-fn check_form(
-    object: &Object<'_>,
+fn check_type(
+    object: &Resource<'_>,
     name: &str,
-    form: Form,
+    argument_type: ArgumentType,
     value: Value<'_>,
-) -> Result<(), Failure> {
-    let invalid = |why: &str| Err(object.invalid_argument(name, why));
+) -> Result<(), AmqpError> {
+    let invalid = |reason: &str| Err(object.invalid_argument(name, reason));
     let unacceptable = || invalid(&format!("{{unacceptable_type,{}}}", value.type_name()));
     let integer = |min: i64| match value.as_integer() {
         None => invalid(&format!("\"expected integer, got {}\"", value.type_name())).map(|()| 0),
@@ -95,30 +98,30 @@ fn check_form(
         }
         Some(number) => Ok(number),
     };
-    match form {
-        Form::Integer(min) => integer(min).map(|_| ()),
-        Form::Milliseconds(min) => match integer(0)? {
+    match argument_type {
+        ArgumentType::Integer(min) => integer(min).map(|_| ()),
+        ArgumentType::Milliseconds(min) => match integer(0)? {
             0 if min > 0 => invalid("{value_zero,0}"),
             number if number > MILLISECONDS_MAX => {
                 invalid(&format!("{{value_too_large,{number}}}"))
             }
             _ => Ok(()),
         },
-        Form::Priority => match integer(0)? {
+        ArgumentType::Priority => match integer(0)? {
             number if number > 255 => invalid(&format!("{{max_value_exceeded,{number}}}")),
             _ => Ok(()),
         },
-        Form::Text if text_of(value).is_some() => Ok(()),
-        Form::Text => unacceptable(),
-        Form::Exchange if text_of(value).is_some() => Ok(()),
-        Form::Exchange => Err(object.invalid_type(name, value.type_name())),
-        Form::OneOf(allowed, otherwise) => match text_of(value) {
+        ArgumentType::Text if text_of(value).is_some() => Ok(()),
+        ArgumentType::Text => unacceptable(),
+        ArgumentType::Exchange if text_of(value).is_some() => Ok(()),
+        ArgumentType::Exchange => Err(object.invalid_type(name, value.type_name())),
+        ArgumentType::Enumerated(allowed, otherwise) => match text_of(value) {
             Some(text) if allowed.iter().any(|one| one.as_bytes() == text) => Ok(()),
             Some(_) => invalid(otherwise),
             None => unacceptable(),
         },
-        Form::Bool if matches!(value, Value::Bool(_)) => Ok(()),
-        Form::Bool => unacceptable(),
+        ArgumentType::Bool if matches!(value, Value::Bool(_)) => Ok(()),
+        ArgumentType::Bool => unacceptable(),
     }
 }
 
@@ -129,7 +132,7 @@ fn text_of(value: Value<'_>) -> Option<&[u8]> {
 fn is_supported(support: Support, value: Value<'_>) -> bool {
     match support {
         Support::Compared => true,
-        Support::Never => false,
+        Support::Unsupported => false,
         Support::OnlyText(text) => value == Value::LongStr(text.as_bytes()),
     }
 }
@@ -152,11 +155,11 @@ pub(crate) fn queue(
     name: &[u8],
     durable: bool,
     exclusive: bool,
-) -> Result<QueueArguments, Failure> {
-    let object = Object::Queue(name);
-    for (argument, form, _) in QUEUE_ARGUMENTS {
+) -> Result<QueueArguments, AmqpError> {
+    let object = Resource::Queue(name);
+    for (argument, argument_type, _) in QUEUE_ARGUMENTS {
         if let Some(value) = arguments.get(argument) {
-            check_form(&object, argument, *form, value)?;
+            check_type(&object, argument, *argument_type, value)?;
         }
     }
     if arguments.get("x-dead-letter-routing-key").is_some()
@@ -208,31 +211,31 @@ pub fn queue_arguments(limits: &QueueOptions) -> Bytes {
             compared.push(name.as_bytes(), Value::I64(number));
         }
     }
-    if limits.overflow == Overflow::Refuse {
+    if limits.overflow == Overflow::RejectPublish {
         compared.push(b"x-overflow", Value::LongStr(b"reject-publish"));
     }
     compared.finish().as_bytes().clone()
 }
 
-fn is_quorum(object: &Object<'_>, arguments: TableRef<'_>) -> Result<bool, Failure> {
+fn is_quorum(object: &Resource<'_>, arguments: TableRef<'_>) -> Result<bool, AmqpError> {
     match arguments.get(QUEUE_TYPE) {
         None | Some(Value::LongStr(CLASSIC)) => Ok(false),
         Some(Value::LongStr(QUORUM)) => Ok(true),
         Some(Value::LongStr(STREAM)) => Err(object.unsupported_argument(QUEUE_TYPE)),
         Some(Value::LongStr(other)) => {
             let other = String::from_utf8_lossy(other);
-            let why = format!("\"unsupported queue type '{other}'\"");
-            Err(object.invalid_argument(QUEUE_TYPE, &why))
+            let reason = format!("\"unsupported queue type '{other}'\"");
+            Err(object.invalid_argument(QUEUE_TYPE, &reason))
         }
         Some(value) => {
-            let why = format!("{{unacceptable_type,{}}}", value.type_name());
-            Err(object.invalid_argument(QUEUE_TYPE, &why))
+            let reason = format!("{{unacceptable_type,{}}}", value.type_name());
+            Err(object.invalid_argument(QUEUE_TYPE, &reason))
         }
     }
 }
 
 /// What checked arguments ask for.
-fn options(arguments: TableRef<'_>, quorum: bool) -> Result<QueueOptions, Failure> {
+fn options(arguments: TableRef<'_>, quorum: bool) -> Result<QueueOptions, AmqpError> {
     let number = |name: &str| {
         let number = arguments.get(name).and_then(|value| value.as_integer());
         number.and_then(|number| u64::try_from(number).ok())
@@ -251,8 +254,8 @@ fn options(arguments: TableRef<'_>, quorum: bool) -> Result<QueueOptions, Failur
         max_messages: number("x-max-length"),
         max_bytes: number("x-max-length-bytes"),
         overflow: match text("x-overflow") {
-            Some(b"reject-publish") => Overflow::Refuse,
-            Some(b"reject-publish-dlx") => Overflow::RefuseAndGiveUp,
+            Some(b"reject-publish") => Overflow::RejectPublish,
+            Some(b"reject-publish-dlx") => Overflow::RejectPublishDlx,
             Some(_) | None => Overflow::DropHead,
         },
         max_priority: number("x-max-priority")
@@ -261,7 +264,7 @@ fn options(arguments: TableRef<'_>, quorum: bool) -> Result<QueueOptions, Failur
         single_active,
         no_pull: single_active && quorum,
         delivery_limit: delivery_limit.map(|limit| u32::try_from(limit).unwrap_or(u32::MAX)),
-        tells_deliveries: quorum || delivery_limit.is_some(),
+        report_delivery_count: quorum || delivery_limit.is_some(),
     })
 }
 
@@ -270,11 +273,11 @@ fn options(arguments: TableRef<'_>, quorum: bool) -> Result<QueueOptions, Failur
 /// # Errors
 ///
 /// 406 for values of the wrong form, 540 for what is not there.
-pub(crate) fn exchange(arguments: TableRef<'_>, name: &[u8]) -> Result<Bytes, Failure> {
-    let object = Object::Exchange(name);
+pub(crate) fn exchange(arguments: TableRef<'_>, name: &[u8]) -> Result<Bytes, AmqpError> {
+    let object = Resource::Exchange(name);
     let argument = "alternate-exchange";
     if let Some(value) = arguments.get(argument) {
-        check_form(&object, argument, Form::Text, value)?;
+        check_type(&object, argument, ArgumentType::Text, value)?;
         return Err(object.unsupported_argument(argument));
     }
     Ok(Bytes::new())
@@ -285,50 +288,50 @@ pub(crate) fn exchange(arguments: TableRef<'_>, name: &[u8]) -> Result<Bytes, Fa
 /// # Errors
 ///
 /// 406 for a priority that is no number, 540 for what is not there.
-pub(crate) fn consumer(arguments: TableRef<'_>, queue: &[u8]) -> Result<i32, Failure> {
-    let object = Object::Queue(queue);
+pub(crate) fn consumer(arguments: TableRef<'_>, queue: &[u8]) -> Result<i32, AmqpError> {
+    let object = Resource::Queue(queue);
     if arguments.get("x-consumer-timeout").is_some() {
         return Err(object.unsupported_argument("x-consumer-timeout"));
     }
     let Some(value) = arguments.get("x-priority") else { return Ok(0) };
-    check_form(&object, "x-priority", Form::Integer(i64::MIN), value)?;
+    check_type(&object, "x-priority", ArgumentType::Integer(i64::MIN), value)?;
     let priority = value.as_integer().unwrap_or_default();
     Ok(i32::try_from(priority).unwrap_or(if priority < 0 { i32::MIN } else { i32::MAX }))
 }
 
 /// Why a queue that stands is not the one declared, if it is not.
 pub(crate) fn queue_difference(
-    wanted: &QueueDeclaration,
+    requested: &QueueDeclaration,
     current: &QueueDeclaration,
-) -> Option<Failure> {
-    let object = Object::Queue(&wanted.name);
-    if wanted.exclusive != current.exclusive {
+) -> Option<AmqpError> {
+    let object = Resource::Queue(&requested.name);
+    if requested.exclusive != current.exclusive {
         return Some(object.locked());
     }
     let flags = [
-        ("durable", wanted.durable, current.durable),
-        ("auto_delete", wanted.auto_delete, current.auto_delete),
+        ("durable", requested.durable, current.durable),
+        ("auto_delete", requested.auto_delete, current.auto_delete),
     ];
-    for (field, received, stands) in flags {
-        if received != stands {
-            return Some(object.inequivalent(field, &quoted(received), &quoted(stands)));
+    for (field, received, existing) in flags {
+        if received != existing {
+            return Some(object.inequivalent(field, &quoted(received), &quoted(existing)));
         }
     }
-    let tables = [&wanted.arguments, &current.arguments]
+    let tables = [&requested.arguments, &current.arguments]
         .map(|arguments| Table::checked(arguments.clone()).unwrap_or_default());
     let names = QUEUE_ARGUMENTS.iter().map(|(name, ..)| *name).chain([QUEUE_TYPE]);
     for name in names {
-        let [received, stands] = [tables[0].view().get(name), tables[1].view().get(name)];
-        match (received, stands) {
+        let [received, existing] = [tables[0].view().get(name), tables[1].view().get(name)];
+        match (received, existing) {
             (None, None) => {}
-            (Some(received), Some(stands)) => {
-                if !is_same(received, stands) {
-                    let (received, stands) = (shown(received), shown(stands));
-                    return Some(object.inequivalent(name, &quoted(received), &quoted(stands)));
+            (Some(received), Some(existing)) => {
+                if !is_same(received, existing) {
+                    let (received, existing) = (display_value(received), display_value(existing));
+                    return Some(object.inequivalent(name, &quoted(received), &quoted(existing)));
                 }
             }
-            (received, stands) => {
-                return Some(object.inequivalent(name, &with_type(received), &with_type(stands)));
+            (received, existing) => {
+                return Some(object.inequivalent(name, &with_type(received), &with_type(existing)));
             }
         }
     }
@@ -343,7 +346,7 @@ fn is_same(one: Value<'_>, other: Value<'_>) -> bool {
     }
 }
 
-fn shown(value: Value<'_>) -> String {
+fn display_value(value: Value<'_>) -> String {
     if let Value::Bool(flag) = value {
         return flag.to_string();
     }
@@ -356,55 +359,57 @@ fn shown(value: Value<'_>) -> String {
 fn with_type(value: Option<Value<'_>>) -> String {
     value.map_or_else(
         || "none".to_owned(),
-        |value| format!("the value '{}' of type '{}'", shown(value), value.type_name()),
+        |value| format!("the value '{}' of type '{}'", display_value(value), value.type_name()),
     )
 }
 
 /// Why an exchange that stands is not the one declared, if it is not.
 pub(crate) fn exchange_difference(
-    wanted: &SpaceDeclaration,
-    current: &SpaceDeclaration,
-) -> Option<Failure> {
-    let object = Object::Exchange(&wanted.name);
-    if wanted.kind != current.kind {
+    requested: &ExchangeDeclaration,
+    current: &ExchangeDeclaration,
+) -> Option<AmqpError> {
+    let object = Resource::Exchange(&requested.name);
+    if requested.kind != current.kind {
         let text = |kind: &Bytes| quoted(String::from_utf8_lossy(kind));
-        return Some(object.inequivalent("type", &text(&wanted.kind), &text(&current.kind)));
+        return Some(object.inequivalent("type", &text(&requested.kind), &text(&current.kind)));
     }
     let flags = [
-        ("durable", wanted.durable, current.durable),
-        ("auto_delete", wanted.auto_delete, current.auto_delete),
-        ("internal", wanted.internal, current.internal),
+        ("durable", requested.durable, current.durable),
+        ("auto_delete", requested.auto_delete, current.auto_delete),
+        ("internal", requested.internal, current.internal),
     ];
-    flags.into_iter().find(|(_, received, stands)| received != stands).map(
-        |(field, received, stands)| object.inequivalent(field, &quoted(received), &quoted(stands)),
+    flags.into_iter().find(|(_, received, existing)| received != existing).map(
+        |(field, received, existing)| {
+            object.inequivalent(field, &quoted(received), &quoted(existing))
+        },
     )
 }
 
 #[cfg(test)]
 mod tests {
     use amqp_codec::ReplyCode;
-    use model::record::{Address, Space};
+    use model::record::{Address, Exchange};
     use model::render;
     use protocol::DeadLetter;
 
     use super::*;
 
     fn checked(table: &TableWriter) -> Result<QueueArguments, (ReplyCode, String)> {
-        queue(table.view(), b"q1", true, false).map_err(|failure| (failure.code, failure.text))
+        queue(table.view(), b"q1", true, false).map_err(|error| (error.code, error.text))
     }
 
     fn declare(name: &str, value: Value<'_>) -> Result<QueueArguments, (ReplyCode, String)> {
         checked(&TableWriter::new().with(name, value))
     }
 
-    fn asked(table: &TableWriter) -> QueueOptions {
+    fn options_of(table: &TableWriter) -> QueueOptions {
         *checked(table).expect("accepted").options.expect("options")
     }
 
     #[test]
     fn values_of_the_wrong_form_are_answered_as_rabbitmq_does() {
-        let invalid = |name: &str, value, why: &str| {
-            let text = format!("invalid arg '{name}' for queue 'q1' in vhost '/': {why}");
+        let invalid = |name: &str, value, reason: &str| {
+            let text = format!("invalid arg '{name}' for queue 'q1' in vhost '/': {reason}");
             assert_eq!(declare(name, value), Err((ReplyCode::PreconditionFailed, text)));
         };
         let text = Value::LongStr(b"zz");
@@ -476,19 +481,19 @@ mod tests {
             dead_letter: None,
             max_messages: Some(3),
             max_bytes: Some(4),
-            overflow: Overflow::RefuseAndGiveUp,
+            overflow: Overflow::RejectPublishDlx,
             max_priority: Some(10),
             single_active: true,
             no_pull: false,
             delivery_limit: Some(5),
-            tells_deliveries: true,
+            report_delivery_count: true,
         };
-        assert_eq!(asked(&table), expected);
+        assert_eq!(options_of(&table), expected);
         let quorum = TableWriter::new()
             .with("x-queue-type", Value::LongStr(b"quorum"))
             .with("x-single-active-consumer", Value::Bool(true));
-        let quorum = asked(&quorum);
-        assert!(quorum.tells_deliveries && quorum.no_pull && quorum.delivery_limit.is_none());
+        let quorum = options_of(&quorum);
+        assert!(quorum.report_delivery_count && quorum.no_pull && quorum.delivery_limit.is_none());
     }
 
     #[test]
@@ -499,15 +504,15 @@ mod tests {
             if let Some(key) = key {
                 table.push(b"x-dead-letter-routing-key", Value::LongStr(key));
             }
-            asked(&table).dead_letter.expect("a destination")
+            options_of(&table).dead_letter.expect("a destination")
         };
         let subject = render::amqp::parse(b"a.b").expect("a subject");
-        let (dlx, private) = (Space::named("exchange/dlx"), Space::named("amqp"));
-        let within = |space| DeadLetter::Within { space, private: private.clone() };
+        let (dlx, private) = (Exchange::named("exchange/dlx"), Exchange::named("amqp"));
+        let within = |exchange| DeadLetter::Within { exchange, private: private.clone() };
         assert_eq!(to(b"", None), DeadLetter::ByName);
         assert_eq!(to(b"", Some(b"q")), DeadLetter::To(Address::Queue(Bytes::from("q"))));
         assert_eq!(to(b"dlx", None), within(dlx.clone()));
-        assert_eq!(to(b"amq.topic", None), within(Space::SHARED));
+        assert_eq!(to(b"amq.topic", None), within(Exchange::SHARED));
         assert_eq!(to(b"dlx", Some(b"a.b")), DeadLetter::To(Address::Subject(dlx, subject)));
     }
 
@@ -516,7 +521,7 @@ mod tests {
         let table = TableWriter::new().with("x-queue-type", Value::LongStr(b"quorum"));
         let text = |durable, exclusive| {
             let checked = queue(table.view(), b"q", durable, exclusive);
-            checked.map_err(|failure| failure.text)
+            checked.map_err(|error| error.text)
         };
         assert!(text(true, false).is_ok());
         let invalid = |property: &str| {
@@ -540,9 +545,9 @@ mod tests {
 
     #[test]
     fn differences_are_told_in_rabbitmqs_words() {
-        let differs = |wanted: &QueueDeclaration, current: &QueueDeclaration| {
-            let failure = queue_difference(wanted, current).expect("differs");
-            let (_, text) = failure.text.split_once("'pq' in vhost '/': ").expect("its form");
+        let differs = |requested: &QueueDeclaration, current: &QueueDeclaration| {
+            let error = queue_difference(requested, current).expect("differs");
+            let (_, text) = error.text.split_once("'pq' in vhost '/': ").expect("its form");
             text.to_owned()
         };
         let plain = declaration(&TableWriter::new());

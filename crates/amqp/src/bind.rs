@@ -7,8 +7,8 @@ use amqp_codec::{ReplyCode, TableRef, Value};
 use bytes::{BufMut, Bytes, BytesMut};
 use protocol::{BindTarget, Binding, HeaderMatch, HeaderMatchMode};
 
-use crate::exchange::{self, Exchange, Kind};
-use crate::failure::Failure;
+use crate::error::AmqpError;
+use crate::exchange::{self, ExchangeInfo, ExchangeType};
 
 /// The binding that a method's key and arguments mean in this exchange.
 ///
@@ -16,15 +16,15 @@ use crate::failure::Failure;
 ///
 /// 406 for a key or a match mode that cannot be had.
 pub(crate) fn binding(
-    exchange: &Exchange,
+    exchange: &ExchangeInfo,
     target: BindTarget,
     key: &[u8],
     arguments: TableRef<'_>,
-) -> Result<Binding, Failure> {
+) -> Result<Binding, AmqpError> {
     let (source, filter) = exchange::filter(exchange, key)?;
     let headers = match exchange.kind {
-        Kind::Headers => Some(condition(arguments)?),
-        Kind::Direct | Kind::Fanout | Kind::Topic => None,
+        ExchangeType::Headers => Some(condition(arguments)?),
+        ExchangeType::Direct | ExchangeType::Fanout | ExchangeType::Topic => None,
     };
     let identity = identity(key, arguments);
     Ok(Binding { source, target, filter, headers, identity, durable: true })
@@ -40,17 +40,17 @@ fn identity(key: &[u8], arguments: TableRef<'_>) -> Bytes {
     for (name, value) in entries {
         out.put_u8(u8::try_from(name.len()).unwrap_or(u8::MAX));
         out.put_slice(name);
-        out.put_slice(&normal(value));
+        out.put_slice(&normalize(value));
     }
     out.freeze()
 }
 
-fn condition(arguments: TableRef<'_>) -> Result<HeaderMatch, Failure> {
+fn condition(arguments: TableRef<'_>) -> Result<HeaderMatch, AmqpError> {
     let invalid = |shown: String| {
         let text = format!(
             "Invalid x-match field value {shown}; expected all, any, all-with-x, or any-with-x"
         );
-        Failure::new(ReplyCode::PreconditionFailed, text)
+        AmqpError::new(ReplyCode::PreconditionFailed, text)
     };
     let (mode, with_x) = match arguments.get("x-match") {
         None | Some(Value::LongStr(b"all")) => (HeaderMatchMode::All, false),
@@ -62,40 +62,40 @@ fn condition(arguments: TableRef<'_>) -> Result<HeaderMatch, Failure> {
         }
         Some(value) => return Err(invalid(format!("of type {}", value.type_name()))),
     };
-    let wanted = arguments
+    let headers = arguments
         .iter()
         .filter(|(name, _)| *name != b"x-match" && (with_x || !name.starts_with(b"x-")))
         .map(|(name, value)| {
             let any = matches!(value, Value::Void);
-            (Bytes::copy_from_slice(name), (!any).then(|| normal(value)))
+            (Bytes::copy_from_slice(name), (!any).then(|| normalize(value)))
         })
         .collect();
-    Ok(HeaderMatch { mode, wanted })
+    Ok(HeaderMatch { mode, headers })
 }
 
 /// A message's headers in the form that conditions are compared with.
-pub(crate) fn attributes(headers: TableRef<'_>) -> Vec<(Bytes, Bytes)> {
-    headers.iter().map(|(name, value)| (Bytes::copy_from_slice(name), normal(value))).collect()
+pub(crate) fn routing_headers(headers: TableRef<'_>) -> Vec<(Bytes, Bytes)> {
+    headers.iter().map(|(name, value)| (Bytes::copy_from_slice(name), normalize(value))).collect()
 }
 
-fn normal(value: Value<'_>) -> Bytes {
+fn normalize(value: Value<'_>) -> Bytes {
     let mut out = BytesMut::with_capacity(16);
     match value {
-        Value::LongStr(bytes) => lettered(&mut out, b'S', bytes),
-        Value::Blob(bytes) => lettered(&mut out, b'x', bytes),
-        Value::Bool(flag) => lettered(&mut out, b't', &[u8::from(flag)]),
-        Value::F32(number) => lettered(&mut out, b'd', &f64::from(number).to_be_bytes()),
-        Value::F64(number) => lettered(&mut out, b'd', &number.to_be_bytes()),
-        Value::Timestamp(seconds) => lettered(&mut out, b'T', &seconds.to_be_bytes()),
+        Value::LongStr(bytes) => put_typed(&mut out, b'S', bytes),
+        Value::Blob(bytes) => put_typed(&mut out, b'x', bytes),
+        Value::Bool(flag) => put_typed(&mut out, b't', &[u8::from(flag)]),
+        Value::F32(number) => put_typed(&mut out, b'd', &f64::from(number).to_be_bytes()),
+        Value::F64(number) => put_typed(&mut out, b'd', &number.to_be_bytes()),
+        Value::Timestamp(seconds) => put_typed(&mut out, b'T', &seconds.to_be_bytes()),
         Value::Decimal { scale, value } => {
-            lettered(&mut out, b'D', &[scale]);
+            put_typed(&mut out, b'D', &[scale]);
             out.put_u32(value);
         }
-        Value::Table(table) => lettered(&mut out, b'F', table.as_bytes()),
+        Value::Table(table) => put_typed(&mut out, b'F', table.as_bytes()),
         Value::Array(array) => {
             out.put_u8(b'A');
             for item in array {
-                let item = normal(item);
+                let item = normalize(item);
                 out.put_u32(u32::try_from(item.len()).unwrap_or(u32::MAX));
                 out.put_slice(&item);
             }
@@ -109,13 +109,13 @@ fn normal(value: Value<'_>) -> Bytes {
         | Value::U32(_)
         | Value::I64(_) => {
             let number = value.as_integer().unwrap_or_default();
-            lettered(&mut out, b'i', &number.to_be_bytes());
+            put_typed(&mut out, b'i', &number.to_be_bytes());
         }
     }
     out.freeze()
 }
 
-fn lettered(out: &mut BytesMut, letter: u8, bytes: &[u8]) {
+fn put_typed(out: &mut BytesMut, letter: u8, bytes: &[u8]) {
     out.put_u8(letter);
     out.put_slice(bytes);
 }
@@ -128,9 +128,9 @@ mod tests {
 
     #[test]
     fn integers_are_equal_across_widths_and_never_equal_text() {
-        assert_eq!(normal(Value::I8(1)), normal(Value::I64(1)));
-        assert_ne!(normal(Value::I8(1)), normal(Value::LongStr(b"1")));
-        assert_eq!(normal(Value::F32(0.5)), normal(Value::F64(0.5)));
+        assert_eq!(normalize(Value::I8(1)), normalize(Value::I64(1)));
+        assert_ne!(normalize(Value::I8(1)), normalize(Value::LongStr(b"1")));
+        assert_eq!(normalize(Value::F32(0.5)), normalize(Value::F64(0.5)));
     }
 
     #[test]
@@ -144,11 +144,11 @@ mod tests {
         };
         let any = wanted("any");
         assert_eq!(any.mode, HeaderMatchMode::Any);
-        assert_eq!(any.wanted, [(Bytes::from("there"), None)]);
-        assert_eq!(wanted("all-with-x").wanted.len(), 2);
+        assert_eq!(any.headers, [(Bytes::from("there"), None)]);
+        assert_eq!(wanted("all-with-x").headers.len(), 2);
         let table = TableWriter::new().with("x-match", Value::LongStr(b"some"));
-        let failure = condition(table.view()).expect_err("no mode");
-        assert_eq!(failure.code, ReplyCode::PreconditionFailed);
+        let error = condition(table.view()).expect_err("no mode");
+        assert_eq!(error.code, ReplyCode::PreconditionFailed);
     }
 
     #[test]

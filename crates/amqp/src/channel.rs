@@ -7,12 +7,12 @@ use hashbrown::HashMap;
 use model::record::Address;
 use model::subject::Subject;
 
-use crate::failure::{Failure, unexpected_frame};
-use crate::unsettled::Unsettled;
+use crate::error::{AmqpError, unexpected_frame};
+use crate::unacked::UnackedDeliveries;
 
 /// A channel number in use.
 #[derive(Debug)]
-pub(crate) enum Slot {
+pub(crate) enum ChannelSlot {
     Open(Box<Channel>),
     /// channel.close was sent: everything but its answer is dropped.
     Closing,
@@ -23,10 +23,10 @@ pub(crate) enum Slot {
 pub(crate) struct Channel {
     /// Tells this channel from earlier ones of the same number.
     pub(crate) generation: u64,
-    pub(crate) assembly: Assembly,
+    pub(crate) assembler: ContentAssembler,
     /// The last delivery tag given out.
     pub(crate) last_delivery: u64,
-    pub(crate) unsettled: Unsettled,
+    pub(crate) unacked: UnackedDeliveries,
     /// Consumers by tag.
     pub(crate) consumers: HashMap<ShortStr, u32, RandomState>,
     /// Windows of consumers that ended while messages were unsettled.
@@ -41,14 +41,14 @@ pub(crate) struct Channel {
     pub(crate) window: Option<u32>,
     /// What an empty queue name stands for.
     pub(crate) last_queue: Option<ShortStr>,
-    pub(crate) last_route: Option<Route>,
+    pub(crate) last_route: Option<CachedRoute>,
     /// Where answers to this channel come without a queue.
     pub(crate) reply_address: Option<Subject>,
 }
 
 /// Where the last publish went; publishers repeat themselves.
 #[derive(Debug)]
-pub(crate) struct Route {
+pub(crate) struct CachedRoute {
     pub(crate) exchange: ShortStr,
     pub(crate) routing_key: ShortStr,
     pub(crate) address: Address,
@@ -58,9 +58,9 @@ impl Channel {
     pub(crate) fn new(generation: u64) -> Self {
         Self {
             generation,
-            assembly: Assembly::Idle,
+            assembler: ContentAssembler::Idle,
             last_delivery: 0,
-            unsettled: Unsettled::default(),
+            unacked: UnackedDeliveries::default(),
             consumers: HashMap::default(),
             retired: Vec::new(),
             confirms: None,
@@ -82,7 +82,7 @@ impl Channel {
 
 /// A publish whose content is still coming.
 #[derive(Debug)]
-pub(crate) struct Outgoing {
+pub(crate) struct PublishMethod {
     pub(crate) exchange: ShortStr,
     pub(crate) routing_key: ShortStr,
     pub(crate) address: Address,
@@ -91,19 +91,19 @@ pub(crate) struct Outgoing {
 
 /// Content between its method and the last byte of its body.
 #[derive(Debug, Default)]
-pub(crate) enum Assembly {
+pub(crate) enum ContentAssembler {
     #[default]
     Idle,
-    Header(Outgoing),
-    Body(Box<Body>),
+    Header(PublishMethod),
+    Body(Box<PartialBody>),
 }
 
 /// A body that is not whole.
 #[derive(Debug)]
-pub(crate) struct Body {
-    outgoing: Outgoing,
+pub(crate) struct PartialBody {
+    method: PublishMethod,
     properties: Properties,
-    left: u64,
+    remaining: u64,
     /// Grows as the bytes come, whatever size was announced.
     parts: BytesMut,
 }
@@ -111,14 +111,14 @@ pub(crate) struct Body {
 /// Content that is whole.
 #[derive(Debug)]
 pub(crate) struct Content {
-    pub(crate) outgoing: Outgoing,
+    pub(crate) method: PublishMethod,
     pub(crate) properties: Properties,
     pub(crate) body: Bytes,
 }
 
-impl Assembly {
+impl ContentAssembler {
     /// Bytes of a body that is not whole.
-    pub(crate) fn held(&self) -> usize {
+    pub(crate) fn buffered_bytes(&self) -> usize {
         match self {
             Self::Body(body) => body.parts.len(),
             Self::Idle | Self::Header(_) => 0,
@@ -126,7 +126,7 @@ impl Assembly {
     }
 
     /// Why a method cannot come now, if it cannot.
-    pub(crate) fn refuse_method(&self) -> Result<(), Failure> {
+    pub(crate) fn check_method_allowed(&self) -> Result<(), AmqpError> {
         match self {
             Self::Idle => Ok(()),
             Self::Header(_) => Err(unexpected_frame(
@@ -139,15 +139,20 @@ impl Assembly {
     }
 
     /// Takes the header; gives the content back if that was all of it.
-    pub(crate) fn header(&mut self, header: ContentHeader) -> Result<Option<Content>, Failure> {
+    pub(crate) fn header(&mut self, header: ContentHeader) -> Result<Option<Content>, AmqpError> {
         match std::mem::take(self) {
-            Self::Header(outgoing) => {
+            Self::Header(method) => {
                 let ContentHeader { body_size, properties } = header;
                 if body_size == 0 {
-                    return Ok(Some(Content { outgoing, properties, body: Bytes::new() }));
+                    return Ok(Some(Content { method, properties, body: Bytes::new() }));
                 }
                 let parts = BytesMut::new();
-                *self = Self::Body(Box::new(Body { outgoing, properties, left: body_size, parts }));
+                *self = Self::Body(Box::new(PartialBody {
+                    method,
+                    properties,
+                    remaining: body_size,
+                    parts,
+                }));
                 Ok(None)
             }
             Self::Idle => {
@@ -160,26 +165,26 @@ impl Assembly {
     }
 
     /// Takes a part of the body; a body in one frame is not copied.
-    pub(crate) fn body(&mut self, part: Bytes) -> Result<Option<Content>, Failure> {
+    pub(crate) fn body(&mut self, part: Bytes) -> Result<Option<Content>, AmqpError> {
         match std::mem::take(self) {
             Self::Body(mut body) => {
-                let Some(left) = body.left.checked_sub(part.len() as u64) else {
+                let Some(remaining) = body.remaining.checked_sub(part.len() as u64) else {
                     return Err(unexpected_frame("content body is larger than announced"));
                 };
-                body.left = left;
-                if left > 0 {
+                body.remaining = remaining;
+                if remaining > 0 {
                     body.parts.extend_from_slice(&part);
                     *self = Self::Body(body);
                     return Ok(None);
                 }
-                let Body { outgoing, properties, mut parts, .. } = *body;
+                let PartialBody { method, properties, mut parts, .. } = *body;
                 let body = if parts.is_empty() {
                     part
                 } else {
                     parts.extend_from_slice(&part);
                     parts.freeze()
                 };
-                Ok(Some(Content { outgoing, properties, body }))
+                Ok(Some(Content { method, properties, body }))
             }
             Self::Idle => {
                 Err(unexpected_frame("expected method frame, got non method frame instead"))

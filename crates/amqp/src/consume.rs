@@ -8,30 +8,30 @@
 use amqp_codec::{ReplyCode, ShortStr, basic};
 use bytes::Bytes;
 use model::filter::Filter;
-use model::record::Space;
-use protocol::{Consume, Pull, Request, Start, Subscribe};
+use model::record::Exchange;
+use protocol::{Consume, Pull, Request, SendRetained, Subscribe};
 
 use crate::arguments;
-use crate::failure::{Failure, not_implemented};
+use crate::connection::{Consumer, Continuation, OpenConnection};
+use crate::error::{AmqpError, not_implemented};
 use crate::field_map::DIRECT_REPLY_TO;
-use crate::running::{Consumer, Running, Step};
-use crate::session::Cx;
+use crate::session::Context;
 
 /// Most unsettled deliveries of a channel whose client set no limit.
-const UNSETTLED_MAX: u32 = 100_000;
+const UNACKED_MAX: u32 = 100_000;
 
 /// The size of the window that a channel's consumers share.
 pub(crate) fn channel_window(prefetch: u32) -> u32 {
-    if prefetch == 0 { UNSETTLED_MAX } else { prefetch }
+    if prefetch == 0 { UNACKED_MAX } else { prefetch }
 }
 
-impl Running {
+impl OpenConnection {
     pub(crate) fn qos(
         &mut self,
-        cx: &mut Cx<'_>,
+        cx: &mut Context<'_>,
         number: u16,
         qos: &basic::Qos,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), AmqpError> {
         if qos.prefetch_size != 0 {
             let text = format!("prefetch_size!=0 ({})", qos.prefetch_size);
             return Err(not_implemented(text));
@@ -39,9 +39,9 @@ impl Running {
         if let Some(channel) = self.channel(number) {
             if qos.global {
                 channel.prefetch_shared = qos.prefetch_count;
-                if let Some(window) = channel.window {
+                if let Some(prefetch_id) = channel.window {
                     let size = channel_window(qos.prefetch_count.into());
-                    cx.out.tell(Request::Window { window, size });
+                    cx.out.send_oneway(Request::SetPrefetch { prefetch_id, size });
                 }
             } else {
                 channel.prefetch = qos.prefetch_count;
@@ -53,10 +53,10 @@ impl Running {
 
     pub(crate) fn consume(
         &mut self,
-        cx: &mut Cx<'_>,
+        cx: &mut Context<'_>,
         number: u16,
         consume: basic::Consume,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), AmqpError> {
         let queue = self.queue_name(number, &consume.queue)?;
         let tag = if consume.consumer_tag.is_empty() {
             ShortStr::new(self.names.consumer()).unwrap_or_default()
@@ -66,22 +66,27 @@ impl Running {
         let prefetch = match self.channel(number) {
             Some(channel) if channel.consumers.contains_key(&tag) => {
                 let text = format!("attempt to reuse consumer tag '{tag}'");
-                return Err(Failure::new(ReplyCode::NotAllowed, text));
+                return Err(AmqpError::new(ReplyCode::NotAllowed, text));
             }
             Some(channel) => channel.prefetch,
             None => return Ok(()),
         };
-        if self.consumers.len() >= self.node.limits.subscriptions {
-            let text = format!("more than {} consumers", self.node.limits.subscriptions);
-            return Err(Failure::new(ReplyCode::PreconditionFailed, text));
+        if self.consumers.len() >= self.node.limits.max_subscriptions {
+            let text = format!("more than {} consumers", self.node.limits.max_subscriptions);
+            return Err(AmqpError::new(ReplyCode::PreconditionFailed, text));
         }
         if queue.as_bytes() == DIRECT_REPLY_TO {
             return self.consume_replies(cx, number, consume.no_ack, tag, consume.nowait);
         }
         let priority = arguments::consumer(consume.arguments.view(), queue.as_bytes())?;
         let window = (prefetch > 0 && !consume.no_ack).then(|| self.window(cx, prefetch.into()));
-        let consumer =
-            Consumer { channel: number, tag, no_ack: consume.no_ack, window, replies: false };
+        let consumer = Consumer {
+            channel: number,
+            tag,
+            no_ack: consume.no_ack,
+            window,
+            direct_reply_to: false,
+        };
         let next = self.next_number();
         let request = Consume {
             number: next,
@@ -89,66 +94,67 @@ impl Running {
             no_ack: consume.no_ack,
             exclusive: consume.exclusive,
             priority,
-            windows: window.into_iter().collect(),
+            prefetch_ids: window.into_iter().collect(),
         };
         let request = self.consume_request(cx, number, request);
-        let step = Step::Consume { number: next, consumer, queue, nowait: consume.nowait };
+        let step = Continuation::Consume { number: next, consumer, queue, nowait: consume.nowait };
         let id = (basic::CLASS_ID, basic::Consume::METHOD_ID);
-        self.ask(cx, number, id, step, Request::Consume(request));
+        self.submit(cx, number, id, step, Request::Consume(request));
         Ok(())
     }
 
     /// Answers without a queue: a subject of this channel's own, live only.
     fn consume_replies(
         &mut self,
-        cx: &mut Cx<'_>,
+        cx: &mut Context<'_>,
         number: u16,
         no_ack: bool,
         tag: ShortStr,
         nowait: bool,
-    ) -> Result<(), Failure> {
-        let refuse = |text: &str| Err(Failure::new(ReplyCode::PreconditionFailed, text));
+    ) -> Result<(), AmqpError> {
+        let reject = |text: &str| Err(AmqpError::new(ReplyCode::PreconditionFailed, text));
         if !no_ack {
-            return refuse("reply consumer cannot acknowledge");
+            return reject("reply consumer cannot acknowledge");
         }
         let subject = self.names.reply();
         let Some(channel) = self.channel(number) else { return Ok(()) };
         if channel.reply_address.is_some() {
-            return refuse("reply consumer already set");
+            return reject("reply consumer already set");
         }
         channel.reply_address = Some(subject.clone());
-        let consumer = Consumer { channel: number, tag, no_ack: true, window: None, replies: true };
+        let consumer =
+            Consumer { channel: number, tag, no_ack: true, window: None, direct_reply_to: true };
         let next = self.next_number();
         let request = Request::Subscribe(Subscribe {
             number: next,
-            space: Space::SHARED,
+            exchange: Exchange::SHARED,
             filter: Filter::literal(&subject),
             group: None,
-            settles: false,
+            manual_ack: false,
             durable: false,
-            skip_own: false,
+            no_local: false,
             exclusive: false,
-            start: Start::Now,
-            memo: Bytes::new(),
+            send_retained: SendRetained::Never,
+            options_blob: Bytes::new(),
         });
         let queue = ShortStr::default();
-        let step = Step::Consume { number: next, consumer, queue, nowait };
+        let step = Continuation::Consume { number: next, consumer, queue, nowait };
         let id = (basic::CLASS_ID, basic::Consume::METHOD_ID);
-        self.ask(cx, number, id, step, request);
+        self.submit(cx, number, id, step, request);
         Ok(())
     }
 
     /// The consumer runs.
-    pub(crate) fn consuming(
+    pub(crate) fn on_consumer_started(
         &mut self,
-        cx: &mut Cx<'_>,
+        cx: &mut Context<'_>,
         number: u32,
         consumer: Consumer,
         nowait: bool,
     ) {
         let Some(channel) = self.channel(consumer.channel) else {
             // The channel failed meanwhile.
-            cx.out.tell(if consumer.replies {
+            cx.out.send_oneway(if consumer.direct_reply_to {
                 Request::Unsubscribe(number)
             } else {
                 Request::Cancel(number)
@@ -163,7 +169,7 @@ impl Running {
     }
 
     /// An unknown tag is as good as cancelled.
-    pub(crate) fn cancel(&mut self, cx: &mut Cx<'_>, number: u16, cancel: basic::Cancel) {
+    pub(crate) fn cancel(&mut self, cx: &mut Context<'_>, number: u16, cancel: basic::Cancel) {
         let Some(channel) = self.channel(number) else { return };
         let Some(consumer) = channel.consumers.get(&cancel.consumer_tag).copied() else {
             if !cancel.nowait {
@@ -171,20 +177,26 @@ impl Running {
             }
             return;
         };
-        let replies = self.consumers.get(&consumer).is_some_and(|consumer| consumer.replies);
+        let replies =
+            self.consumers.get(&consumer).is_some_and(|consumer| consumer.direct_reply_to);
         let request =
             if replies { Request::Unsubscribe(consumer) } else { Request::Cancel(consumer) };
-        let step = Step::Cancel { number: consumer, nowait: cancel.nowait };
+        let step = Continuation::Cancel { number: consumer, nowait: cancel.nowait };
         let id = (basic::CLASS_ID, basic::Cancel::METHOD_ID);
-        self.ask(cx, number, id, step, request);
+        self.submit(cx, number, id, step, request);
     }
 
     /// The consumer has ended; what it has unsettled stays with its channel.
-    pub(crate) fn cancelled(&mut self, cx: &mut Cx<'_>, number: u32, nowait: bool) {
+    pub(crate) fn on_consumer_cancelled(
+        &mut self,
+        cx: &mut Context<'_>,
+        number: u32,
+        nowait: bool,
+    ) {
         let Some(consumer) = self.consumers.remove(&number) else { return };
         if let Some(channel) = self.channel(consumer.channel) {
             channel.consumers.remove(&consumer.tag);
-            if consumer.replies {
+            if consumer.direct_reply_to {
                 channel.reply_address = None;
             }
         }
@@ -198,15 +210,15 @@ impl Running {
 
     pub(crate) fn get(
         &mut self,
-        cx: &mut Cx<'_>,
+        cx: &mut Context<'_>,
         number: u16,
         get: basic::Get,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), AmqpError> {
         let queue = self.queue_name(number, &get.queue)?;
         let request = Request::Pull(Pull { queue: queue.clone().into_bytes(), no_ack: get.no_ack });
-        let step = Step::Get { queue, no_ack: get.no_ack };
+        let step = Continuation::Get { queue, no_ack: get.no_ack };
         let id = (basic::CLASS_ID, basic::Get::METHOD_ID);
-        self.ask(cx, number, id, step, request);
+        self.submit(cx, number, id, step, request);
         Ok(())
     }
 }

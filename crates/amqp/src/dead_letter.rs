@@ -13,8 +13,8 @@
 use amqp_codec::table::ArrayWriter;
 use amqp_codec::{Properties, PropertyView, Table, TableWriter, Value};
 use bytes::Bytes;
-use model::fields::Origin;
-use model::record::{Cause, Death};
+use model::fields::SourceProtocol;
+use model::record::{DeadLetterReason, Death};
 use protocol::Message;
 
 use crate::bind;
@@ -24,12 +24,12 @@ use crate::field_map;
 const DEATH: &[u8] = b"x-death";
 const DELIVERY_COUNT: &[u8] = b"x-delivery-count";
 
-fn reason(cause: Cause) -> &'static [u8] {
+fn reason(cause: DeadLetterReason) -> &'static [u8] {
     match cause {
-        Cause::Rejected => b"rejected",
-        Cause::Expired => b"expired",
-        Cause::MaxLength => b"maxlen",
-        Cause::DeliveryLimit => b"delivery_limit",
+        DeadLetterReason::Rejected => b"rejected",
+        DeadLetterReason::Expired => b"expired",
+        DeadLetterReason::MaxLength => b"maxlen",
+        DeadLetterReason::DeliveryLimit => b"delivery_limit",
     }
 }
 
@@ -38,7 +38,11 @@ fn deaths(message: &Message) -> &[Death] {
 }
 
 /// The property block with the headers that the server adds, if it does.
-pub(crate) fn marked(plain: Properties, message: &Message, deliveries: Option<u32>) -> Properties {
+pub(crate) fn with_server_headers(
+    plain: Properties,
+    message: &Message,
+    deliveries: Option<u32>,
+) -> Properties {
     let deaths = deaths(message);
     if deaths.is_empty() && deliveries.is_none() {
         return plain;
@@ -59,8 +63,8 @@ pub(crate) fn marked(plain: Properties, message: &Message, deliveries: Option<u3
     if !deaths.is_empty() {
         put_history(&mut headers, deaths);
         // The first death took it; what other protocols set anew is still to be seen.
-        let native = message.record.properties.as_ref().and_then(|p| p.native.as_ref());
-        if native.is_some_and(|native| native.protocol == Origin::Amqp) {
+        let native = message.record.properties.as_ref().and_then(|p| p.raw.as_ref());
+        if native.is_some_and(|native| native.protocol == SourceProtocol::Amqp) {
             view.expiration = None;
         }
     }
@@ -83,10 +87,10 @@ fn put_history(headers: &mut TableWriter, deaths: &[Death]) {
     for (which, death) in [("first", first), ("last", deaths.first())] {
         let Some(death) = death else { continue };
         let (exchange, _) = exchange::origin(&death.address);
-        for (what, value) in
-            [("exchange", exchange), ("queue", &death.queue[..]), ("reason", reason(death.cause))]
+        for (field, value) in
+            [("exchange", exchange), ("queue", &death.queue[..]), ("reason", reason(death.reason))]
         {
-            let name = format!("x-{which}-death-{what}");
+            let name = format!("x-{which}-death-{field}");
             headers.push(name.as_bytes(), Value::LongStr(value));
         }
     }
@@ -104,7 +108,7 @@ fn entry(death: &Death) -> Table {
         entry.push(b"original-expiration", Value::LongStr(expiration.as_bytes()));
     }
     entry.push(b"queue", Value::LongStr(&death.queue));
-    entry.push(b"reason", Value::LongStr(reason(death.cause)));
+    entry.push(b"reason", Value::LongStr(reason(death.reason)));
     entry.push(b"routing-keys", Value::Array(keys.view()));
     let seconds = u64::try_from(death.time_ms / 1000).unwrap_or(0);
     entry.push(b"time", Value::Timestamp(seconds));
@@ -112,18 +116,18 @@ fn entry(death: &Death) -> Table {
 }
 
 /// What header bindings are matched against: the headers that a receiver would see.
-pub(crate) fn attributes(message: &Message) -> Option<Vec<(Bytes, Bytes)>> {
-    let native = message.record.properties.as_ref()?.native.as_ref()?;
-    if native.protocol != Origin::Amqp {
+pub(crate) fn routing_headers(message: &Message) -> Option<Vec<(Bytes, Bytes)>> {
+    let native = message.record.properties.as_ref()?.raw.as_ref()?;
+    if native.protocol != SourceProtocol::Amqp {
         return None;
     }
-    let block = marked(field_map::properties(message, 0), message, None);
-    Some(block.view().headers.map(bind::attributes).unwrap_or_default())
+    let block = with_server_headers(field_map::properties(message, 0), message, None);
+    Some(block.view().headers.map(bind::routing_headers).unwrap_or_default())
 }
 
 #[cfg(test)]
 mod tests {
-    use model::record::{Address, Record, Space};
+    use model::record::{Address, Exchange, Record};
     use model::render;
 
     use super::*;
@@ -134,18 +138,18 @@ mod tests {
         Message::new(Address::Queue(Bytes::from("q")), record, None)
     }
 
-    fn shown(message: &Message, deliveries: Option<u32>) -> Properties {
-        marked(field_map::properties(message, 0), message, deliveries)
+    fn delivered_properties(message: &Message, deliveries: Option<u32>) -> Properties {
+        with_server_headers(field_map::properties(message, 0), message, deliveries)
     }
 
     fn rejected() -> Death {
         let subject = render::amqp::parse(b"k.1").expect("a subject");
         Death {
             queue: Bytes::from("jobs"),
-            cause: Cause::Rejected,
+            reason: DeadLetterReason::Rejected,
             count: 2,
             time_ms: 1_700_000_000_999,
-            address: Address::Subject(Space::named("exchange/work"), subject),
+            address: Address::Subject(Exchange::named("exchange/work"), subject),
             ttl_ms: Some(500),
             first: true,
         }
@@ -155,7 +159,7 @@ mod tests {
     fn the_history_has_rabbitmqs_form() {
         let later = Death {
             queue: Bytes::from("retry"),
-            cause: Cause::Expired,
+            reason: DeadLetterReason::Expired,
             count: 1,
             time_ms: 1_700_000_001_000,
             address: Address::Queue(Bytes::from("retry")),
@@ -172,7 +176,7 @@ mod tests {
             delivery_mode: Some(2),
             ..PropertyView::default()
         };
-        let block = shown(&message(&view, vec![later, rejected()]), None);
+        let block = delivered_properties(&message(&view, vec![later, rejected()]), None);
         let view = block.view();
         assert_eq!((view.expiration, view.delivery_mode), (None, Some(2)));
         let headers = view.headers.expect("headers");
@@ -209,9 +213,9 @@ mod tests {
     #[test]
     fn deliveries_are_counted_in_a_header_where_the_queue_tells() {
         let plain = message(&PropertyView::default(), Vec::new());
-        assert_eq!(shown(&plain, None).view().headers, None);
+        assert_eq!(delivered_properties(&plain, None).view().headers, None);
         for count in [0, 3] {
-            let block = shown(&plain, Some(count));
+            let block = delivered_properties(&plain, Some(count));
             let headers = block.view().headers.expect("headers");
             assert_eq!(headers.get("x-delivery-count"), Some(Value::I64(count.into())));
         }
@@ -220,11 +224,11 @@ mod tests {
     #[test]
     fn header_bindings_see_the_history_of_messages_that_came_this_way() {
         let dead = message(&PropertyView::default(), vec![rejected()]);
-        let attributes = attributes(&dead).expect("of this protocol");
+        let attributes = routing_headers(&dead).expect("of this protocol");
         let names: Vec<_> = attributes.iter().map(|(name, _)| &name[..]).collect();
         assert!(names.contains(&&b"x-first-death-reason"[..]), "{names:?}");
         let subject = render::amqp::parse(b"a").expect("a subject");
-        let stranger = Message::new(Address::shared(subject), Record::default(), None);
-        assert_eq!(super::attributes(&stranger), None);
+        let foreign = Message::new(Address::shared(subject), Record::default(), None);
+        assert_eq!(super::routing_headers(&foreign), None);
     }
 }

@@ -6,11 +6,11 @@ use amqp_codec::{Properties, ShortStr, basic};
 use bytes::{BufMut, Bytes};
 use protocol::{Delivery, Outbox, Pulled, Settlement};
 
+use crate::connection::OpenConnection;
 use crate::dead_letter;
 use crate::exchange;
 use crate::field_map;
-use crate::running::Running;
-use crate::session::Cx;
+use crate::session::Context;
 use crate::settle::settle;
 
 /// Bodies up to this size are copied behind their headers; larger ones are shared.
@@ -39,29 +39,30 @@ pub(crate) fn put_content(
 /// The property block of a delivery.
 fn properties(delivery: &Delivery, unix_ms: i64) -> Properties {
     let plain = field_map::properties(&delivery.message, unix_ms);
-    dead_letter::marked(plain, &delivery.message, delivery.deliveries)
+    dead_letter::with_server_headers(plain, &delivery.message, delivery.deliveries)
 }
 
-impl Running {
+impl OpenConnection {
     /// Messages for this connection's consumers. What comes for a consumer that has ended goes back.
-    pub(crate) fn deliveries(&mut self, cx: &mut Cx<'_>, deliveries: &[Delivery]) {
-        let mut homeless = Vec::new();
+    pub(crate) fn on_deliveries(&mut self, cx: &mut Context<'_>, deliveries: &[Delivery]) {
+        let mut undelivered = Vec::new();
         for delivery in deliveries {
-            let mut taken = false;
+            let mut delivered = false;
             for number in delivery.matched.as_slice() {
-                taken |= self.deliver(cx, *number, delivery);
+                delivered |= self.deliver(cx, *number, delivery);
             }
-            if !taken {
-                homeless.extend(delivery.tag);
+            if !delivered {
+                undelivered.extend(delivery.tag);
             }
         }
-        settle(cx, homeless, Settlement::Unseen);
+        settle(cx, undelivered, Settlement::RequeueUndelivered);
     }
 
-    fn deliver(&mut self, cx: &mut Cx<'_>, number: u32, delivery: &Delivery) -> bool {
-        let frame_max = self.tuned.frame_max;
+    fn deliver(&mut self, cx: &mut Context<'_>, number: u32, delivery: &Delivery) -> bool {
+        let frame_max = self.params.frame_max;
         let Some(consumer) = self.consumers.get(&number) else { return false };
-        let Some(crate::channel::Slot::Open(channel)) = self.channels.get_mut(&consumer.channel)
+        let Some(crate::channel::ChannelSlot::Open(channel)) =
+            self.channels.get_mut(&consumer.channel)
         else {
             return false;
         };
@@ -69,7 +70,7 @@ impl Running {
         if let Some(tag) = delivery.tag
             && !consumer.no_ack
         {
-            channel.unsettled.push(delivery_tag, tag);
+            channel.unacked.push(delivery_tag, tag);
         }
         let message = &*delivery.message;
         let (exchange, routing_key) = exchange::origin(&message.address);
@@ -93,17 +94,17 @@ impl Running {
     }
 
     /// The answer to basic.get.
-    pub(crate) fn pulled(
+    pub(crate) fn on_pulled(
         &mut self,
-        cx: &mut Cx<'_>,
+        cx: &mut Context<'_>,
         number: u16,
         no_ack: bool,
         pulled: Option<Box<Pulled>>,
     ) {
-        let frame_max = self.tuned.frame_max;
+        let frame_max = self.params.frame_max;
         let Some(channel) = self.channel(number) else {
             let tag = pulled.and_then(|pulled| pulled.delivery.tag);
-            return settle(cx, tag.into_iter().collect(), Settlement::Unseen);
+            return settle(cx, tag.into_iter().collect(), Settlement::RequeueUndelivered);
         };
         let Some(pulled) = pulled else {
             return cx.send(number, basic::GetEmpty::default());
@@ -113,7 +114,7 @@ impl Running {
         if let Some(tag) = delivery.tag
             && !no_ack
         {
-            channel.unsettled.push(delivery_tag, tag);
+            channel.unacked.push(delivery_tag, tag);
         }
         let message = &*delivery.message;
         let (exchange, routing_key) = exchange::origin(&message.address);

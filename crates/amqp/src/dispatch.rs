@@ -1,16 +1,20 @@
 //! Frames and methods to the part that answers them.
 
 use amqp_codec::{Frame, Method, ReplyCode, access, basic, channel, confirm, connection, queue};
-use protocol::{Close, Destroy, Request};
+use protocol::{Close, Delete, Request};
 
-use crate::channel::{Channel, Slot};
-use crate::failure::{Failure, not_implemented, unexpected_frame};
-use crate::running::{Running, Step, Waiting};
-use crate::session::{Cx, End};
+use crate::channel::{Channel, ChannelSlot};
+use crate::connection::{Continuation, OpenConnection, PendingMethod};
+use crate::error::{AmqpError, not_implemented, unexpected_frame};
+use crate::session::{Context, Termination};
 
-impl Running {
+impl OpenConnection {
     /// One frame.
-    pub(crate) fn frame(&mut self, cx: &mut Cx<'_>, frame: Frame) -> Result<(), End> {
+    pub(crate) fn on_frame(
+        &mut self,
+        cx: &mut Context<'_>,
+        frame: Frame,
+    ) -> Result<(), Termination> {
         let (number, frame) = match frame {
             Frame::Heartbeat => return Ok(()),
             Frame::Method { channel: 0, method } => return self.connection_method(cx, method),
@@ -22,65 +26,70 @@ impl Running {
             | Frame::Body { channel, .. } => (channel, frame),
         };
         match self.channels.get_mut(&number) {
-            None => self.unopened(cx, number, &frame),
-            Some(Slot::Closing) => {
-                self.closing(cx, number, &frame);
+            None => self.on_unopened_channel(cx, number, &frame),
+            Some(ChannelSlot::Closing) => {
+                self.on_closing_channel(cx, number, &frame);
                 Ok(())
             }
-            Some(Slot::Open(channel)) => match frame {
+            Some(ChannelSlot::Open(channel)) => match frame {
                 Frame::Heartbeat => Ok(()),
                 Frame::Method { method, .. } => {
-                    channel.assembly.refuse_method()?;
-                    self.ordered(cx, number, method)
+                    channel.assembler.check_method_allowed()?;
+                    self.execute_after_publishes(cx, number, method)
                 }
                 Frame::Header { header, .. } => {
                     let result = self.content_header(cx, number, header);
-                    self.published_or_failed(cx, number, result)
+                    self.check_publish_result(cx, number, result)
                 }
                 Frame::Body { payload, .. } => {
                     let result = self.content_body(cx, number, payload);
-                    self.published_or_failed(cx, number, result)
+                    self.check_publish_result(cx, number, result)
                 }
             },
         }
     }
 
-    fn published_or_failed(
+    fn check_publish_result(
         &mut self,
-        cx: &mut Cx<'_>,
+        cx: &mut Context<'_>,
         number: u16,
-        result: Result<(), Failure>,
-    ) -> Result<(), End> {
+        result: Result<(), AmqpError>,
+    ) -> Result<(), Termination> {
         let publish = (basic::CLASS_ID, basic::Publish::METHOD_ID);
-        result.or_else(|failure| self.failed(cx, number, publish, failure))
+        result.or_else(|error| self.on_error(cx, number, publish, error))
     }
 
     /// Any frame on a channel that is not open.
-    fn unopened(&mut self, cx: &mut Cx<'_>, number: u16, frame: &Frame) -> Result<(), End> {
+    fn on_unopened_channel(
+        &mut self,
+        cx: &mut Context<'_>,
+        number: u16,
+        frame: &Frame,
+    ) -> Result<(), Termination> {
         let Frame::Method { method, .. } = frame else {
-            return Err(Failure::new(ReplyCode::ChannelError, "expected 'channel.open'").into());
+            return Err(AmqpError::new(ReplyCode::ChannelError, "expected 'channel.open'").into());
         };
         let id = method.id();
         let Method::Channel(channel::Method::Open(_)) = method else {
-            let failure = Failure::new(ReplyCode::ChannelError, "expected 'channel.open'");
-            return Err(failure.of(id).into());
+            let error = AmqpError::new(ReplyCode::ChannelError, "expected 'channel.open'");
+            return Err(error.with_method(id).into());
         };
-        let max = self.tuned.channel_max;
+        let max = self.params.channel_max;
         if number > max {
             let text = format!(
                 "number of channels opened ({}) has reached the negotiated channel_max ({max})",
                 self.channels.len()
             );
-            return Err(Failure::new(ReplyCode::NotAllowed, text).of(id).into());
+            return Err(AmqpError::new(ReplyCode::NotAllowed, text).with_method(id).into());
         }
         let generation = self.next_generation();
-        self.channels.insert(number, Slot::Open(Box::new(Channel::new(generation))));
+        self.channels.insert(number, ChannelSlot::Open(Box::new(Channel::new(generation))));
         cx.send(number, channel::OpenOk::default());
         Ok(())
     }
 
     /// Any frame on a channel that the server has closed.
-    fn closing(&mut self, cx: &mut Cx<'_>, number: u16, frame: &Frame) {
+    fn on_closing_channel(&mut self, cx: &mut Context<'_>, number: u16, frame: &Frame) {
         let Frame::Method { method: Method::Channel(method), .. } = frame else { return };
         match method {
             channel::Method::CloseOk(_) => {
@@ -95,8 +104,13 @@ impl Running {
     }
 
     /// Methods that look at what publishes have done wait for those before them.
-    fn ordered(&mut self, cx: &mut Cx<'_>, number: u16, method: Method) -> Result<(), End> {
-        let looks = matches!(
+    fn execute_after_publishes(
+        &mut self,
+        cx: &mut Context<'_>,
+        number: u16,
+        method: Method,
+    ) -> Result<(), Termination> {
+        let depends_on_publishes = matches!(
             &method,
             Method::Channel(channel::Method::Close(_))
                 | Method::Connection(connection::Method::Close(_))
@@ -105,10 +119,10 @@ impl Running {
                     queue::Method::Declare(_) | queue::Method::Purge(_) | queue::Method::Delete(_)
                 )
         );
-        if looks && !self.flights.is_empty() {
+        if depends_on_publishes && !self.publishes.is_empty() {
             let id = method.id();
-            let step = Step::Publishes(method);
-            self.waiting = Some(Waiting { channel: number, method: id, step });
+            let step = Continuation::AfterPublishes(method);
+            self.pending_method = Some(PendingMethod { channel: number, method: id, step });
             return Ok(());
         }
         self.execute(cx, number, method)
@@ -117,21 +131,21 @@ impl Running {
     /// Carries a method out, or begins to.
     pub(crate) fn execute(
         &mut self,
-        cx: &mut Cx<'_>,
+        cx: &mut Context<'_>,
         number: u16,
         method: Method,
-    ) -> Result<(), End> {
+    ) -> Result<(), Termination> {
         if number == 0 {
-            return self.connection_now(cx, &method);
+            return self.execute_connection_method(cx, &method);
         }
         if self.channel(number).is_none() {
             // It failed while the method waited.
-            self.closing(cx, number, &Frame::Method { channel: number, method });
+            self.on_closing_channel(cx, number, &Frame::Method { channel: number, method });
             return Ok(());
         }
         let id = method.id();
         let result = match method {
-            Method::Connection(_) => Err(Failure::new(
+            Method::Connection(_) => Err(AmqpError::new(
                 ReplyCode::CommandInvalid,
                 "connection methods belong on channel 0",
             )),
@@ -156,18 +170,18 @@ impl Running {
             Method::Confirm(confirm::Method::SelectOk(_)) => Err(unimplemented_method()),
             Method::Tx(_) => Err(not_implemented("transactions")),
         };
-        result.or_else(|failure| self.failed(cx, number, id, failure))
+        result.or_else(|error| self.on_error(cx, number, id, error))
     }
 
     fn channel_method(
         &mut self,
-        cx: &mut Cx<'_>,
+        cx: &mut Context<'_>,
         number: u16,
         method: channel::Method,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), AmqpError> {
         match method {
             channel::Method::Open(_) => {
-                Err(Failure::new(ReplyCode::ChannelError, "second 'channel.open' seen"))
+                Err(AmqpError::new(ReplyCode::ChannelError, "second 'channel.open' seen"))
             }
             channel::Method::Flow(channel::Flow { active: true }) => {
                 cx.send(number, channel::FlowOk { active: true });
@@ -189,10 +203,10 @@ impl Running {
 
     fn basic_method(
         &mut self,
-        cx: &mut Cx<'_>,
+        cx: &mut Context<'_>,
         number: u16,
         method: basic::Method,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), AmqpError> {
         match method {
             basic::Method::Publish(publish) => self.publish_method(cx, number, publish),
             basic::Method::Ack(ack) => self.ack(cx, number, &ack),
@@ -223,37 +237,45 @@ impl Running {
         }
     }
 
-    fn connection_method(&mut self, cx: &mut Cx<'_>, method: Method) -> Result<(), End> {
-        self.ordered(cx, 0, method)
+    fn connection_method(
+        &mut self,
+        cx: &mut Context<'_>,
+        method: Method,
+    ) -> Result<(), Termination> {
+        self.execute_after_publishes(cx, 0, method)
     }
 
-    fn connection_now(&mut self, cx: &mut Cx<'_>, method: &Method) -> Result<(), End> {
+    fn execute_connection_method(
+        &mut self,
+        cx: &mut Context<'_>,
+        method: &Method,
+    ) -> Result<(), Termination> {
         if let Method::Connection(connection::Method::Close(_)) = method {
             return self.close(cx);
         }
         if let Method::Connection(connection::Method::UpdateSecret(update)) = method {
-            let request = Request::Authenticate(self.client.renew(&update.new_secret));
-            self.ask(cx, 0, method.id(), Step::UpdateSecret, request);
+            let request = Request::Authenticate(self.client.reauthenticate(&update.new_secret));
+            self.submit(cx, 0, method.id(), Continuation::UpdateSecret, request);
             return Ok(());
         }
         let text = "unexpected method in connection state running";
-        Err(Failure::new(ReplyCode::ChannelError, text).of(method.id()).into())
+        Err(AmqpError::new(ReplyCode::ChannelError, text).with_method(method.id()).into())
     }
 
     /// The client leaves: its exclusive queues are gone before it hears close-ok.
-    fn close(&mut self, cx: &mut Cx<'_>) -> Result<(), End> {
+    fn close(&mut self, cx: &mut Context<'_>) -> Result<(), Termination> {
         self.release(cx);
         if !self.exclusive {
             cx.send(0, connection::CloseOk {});
-            return Err(End::Close(Close::Done));
+            return Err(Termination::Close(Close::Done));
         }
         let id = (connection::CLASS_ID, connection::Close::METHOD_ID);
-        self.ask(cx, 0, id, Step::Close, Request::Destroy(Destroy::OwnQueues));
+        self.submit(cx, 0, id, Continuation::Close, Request::Delete(Delete::ExclusiveQueues));
         Ok(())
     }
 }
 
 /// A method that only a server sends.
-pub(crate) fn unimplemented_method() -> Failure {
-    Failure::new(ReplyCode::CommandInvalid, "unimplemented method")
+pub(crate) fn unimplemented_method() -> AmqpError {
+    AmqpError::new(ReplyCode::CommandInvalid, "unimplemented method")
 }

@@ -11,13 +11,13 @@ use std::time::{Duration, Instant};
 use amqp_codec::{ReplyCode, ShortStr};
 use bytes::Bytes;
 use hashbrown::HashMap;
-use model::filter::{Filter, FilterToken, Reach};
-use model::record::{Address, Space};
+use model::filter::{Filter, FilterToken, WildcardScope};
+use model::record::{Address, Exchange};
 use model::render;
 use model::subject::Subject;
-use protocol::{BindTarget, DeadLetter, Declare, SpaceDeclaration};
+use protocol::{BindTarget, DeadLetter, Declare, ExchangeDeclaration};
 
-use crate::failure::Failure;
+use crate::error::AmqpError;
 
 /// The exchange that is the space of all protocols.
 const SHARED: &[u8] = b"amq.topic";
@@ -29,14 +29,14 @@ const INBOX: &[u8] = b"_INBOX.";
 
 /// How an exchange routes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub(crate) enum ExchangeType {
     Direct,
     Fanout,
     Topic,
     Headers,
 }
 
-impl Kind {
+impl ExchangeType {
     pub(crate) const fn name(self) -> &'static str {
         match self {
             Self::Direct => "direct",
@@ -55,34 +55,34 @@ impl Kind {
 
 /// What is to be known of an exchange.
 #[derive(Clone, Debug)]
-pub(crate) struct Exchange {
-    pub(crate) space: Space,
-    pub(crate) kind: Kind,
+pub(crate) struct ExchangeInfo {
+    pub(crate) id: Exchange,
+    pub(crate) kind: ExchangeType,
     pub(crate) internal: bool,
 }
 
 /// The predeclared exchanges besides the default one; all durable.
-const PREDECLARED: &[(&str, Kind, bool)] = &[
-    ("amq.direct", Kind::Direct, false),
-    ("amq.fanout", Kind::Fanout, false),
-    ("amq.headers", Kind::Headers, false),
-    ("amq.match", Kind::Headers, false),
-    ("amq.rabbitmq.trace", Kind::Topic, true),
-    ("amq.topic", Kind::Topic, false),
+const PREDECLARED: &[(&str, ExchangeType, bool)] = &[
+    ("amq.direct", ExchangeType::Direct, false),
+    ("amq.fanout", ExchangeType::Fanout, false),
+    ("amq.headers", ExchangeType::Headers, false),
+    ("amq.match", ExchangeType::Headers, false),
+    ("amq.rabbitmq.trace", ExchangeType::Topic, true),
+    ("amq.topic", ExchangeType::Topic, false),
 ];
 
 /// The predeclared exchange of this name.
-pub(crate) fn predeclared(name: &[u8]) -> Option<Exchange> {
+pub(crate) fn predeclared(name: &[u8]) -> Option<ExchangeInfo> {
     let (name, kind, internal) =
         PREDECLARED.iter().find(|(known, ..)| known.as_bytes() == name).copied()?;
-    Some(Exchange { space: space_of(name), kind, internal })
+    Some(ExchangeInfo { id: exchange_id_of(name), kind, internal })
 }
 
 pub(crate) fn builtins() -> Vec<Declare> {
     PREDECLARED
         .iter()
         .map(|(name, kind, internal)| {
-            Declare::Space(SpaceDeclaration {
+            Declare::Exchange(ExchangeDeclaration {
                 name: Bytes::from_static(name.as_bytes()),
                 kind: Bytes::from_static(kind.name().as_bytes()),
                 durable: true,
@@ -95,47 +95,51 @@ pub(crate) fn builtins() -> Vec<Declare> {
         .collect()
 }
 
-pub(crate) fn space_of(name: &str) -> Space {
-    if name.as_bytes() == SHARED { Space::SHARED } else { Space::named(&format!("{PREFIX}{name}")) }
+pub(crate) fn exchange_id_of(name: &str) -> Exchange {
+    if name.as_bytes() == SHARED {
+        Exchange::SHARED
+    } else {
+        Exchange::named(&format!("{PREFIX}{name}"))
+    }
 }
 
 /// The exchange as the other end of a binding; the shared space is the one without a name.
 pub(crate) fn bind_target(name: &ShortStr) -> BindTarget {
     if name.as_bytes() == SHARED {
-        return BindTarget::Space(Bytes::new());
+        return BindTarget::Exchange(Bytes::new());
     }
-    BindTarget::Space(name.clone().into_bytes())
+    BindTarget::Exchange(name.clone().into_bytes())
 }
 
 /// Exchanges seen a moment ago, so that not every publish asks for its exchange.
 ///
 /// An exchange that another connection deletes is missed within [`Known::FRESH`].
 #[derive(Debug, Default)]
-pub(crate) struct Known(HashMap<ShortStr, (Exchange, Instant)>);
+pub(crate) struct ExchangeCache(HashMap<ShortStr, (ExchangeInfo, Instant)>);
 
-impl Known {
-    const FRESH: Duration = Duration::from_secs(1);
+impl ExchangeCache {
+    const TTL: Duration = Duration::from_secs(1);
     /// Most exchanges remembered for one connection.
     const MAX: usize = 256;
 
     /// The exchange, if it is predeclared or was seen lately.
-    pub(crate) fn get(&self, name: &ShortStr, now: Instant) -> Option<Exchange> {
+    pub(crate) fn get(&self, name: &ShortStr, now: Instant) -> Option<ExchangeInfo> {
         if let Some((exchange, seen)) = self.0.get(name) {
-            return (now.saturating_duration_since(*seen) < Self::FRESH).then(|| exchange.clone());
+            return (now.saturating_duration_since(*seen) < Self::TTL).then(|| exchange.clone());
         }
         predeclared(name.as_bytes())
     }
 
     /// The broker described it.
-    pub(crate) fn seen(
+    pub(crate) fn insert(
         &mut self,
         name: &[u8],
-        declaration: &SpaceDeclaration,
+        declaration: &ExchangeDeclaration,
         now: Instant,
-    ) -> Option<Exchange> {
-        let exchange = Exchange {
-            space: space_of(std::str::from_utf8(name).ok()?),
-            kind: Kind::from_name(&declaration.kind)?,
+    ) -> Option<ExchangeInfo> {
+        let exchange = ExchangeInfo {
+            id: exchange_id_of(std::str::from_utf8(name).ok()?),
+            kind: ExchangeType::from_name(&declaration.kind)?,
             internal: declaration.internal,
         };
         if self.0.len() >= Self::MAX {
@@ -147,14 +151,14 @@ impl Known {
     }
 
     /// It was deleted, or may have been.
-    pub(crate) fn forget(&mut self, name: &ShortStr) {
+    pub(crate) fn remove(&mut self, name: &ShortStr) {
         self.0.remove(name);
     }
 }
 
-fn unreadable(what: &str) -> Failure {
-    let text = format!("{what} must be UTF-8 without NUL, of at most 128 words");
-    Failure::new(ReplyCode::PreconditionFailed, text)
+fn invalid_subject(field: &str) -> AmqpError {
+    let text = format!("{field} must be UTF-8 without NUL, of at most 128 words");
+    AmqpError::new(ReplyCode::PreconditionFailed, text)
 }
 
 /// The exchange's subject for a routing key.
@@ -162,14 +166,14 @@ fn unreadable(what: &str) -> Failure {
 /// # Errors
 ///
 /// 406 for a key that is no subject.
-pub(crate) fn address(exchange: &Exchange, routing_key: &[u8]) -> Result<Address, Failure> {
-    let subject = render::amqp::parse(routing_key).map_err(|_| unreadable("a routing key"))?;
-    let space = if exchange.space.is_shared() && subject.is_private() {
-        Space::named(PRIVATE)
+pub(crate) fn address(exchange: &ExchangeInfo, routing_key: &[u8]) -> Result<Address, AmqpError> {
+    let subject = render::amqp::parse(routing_key).map_err(|_| invalid_subject("a routing key"))?;
+    let exchange_id = if exchange.id.is_shared() && subject.is_private() {
+        Exchange::named(PRIVATE)
     } else {
-        exchange.space.clone()
+        exchange.id.clone()
     };
-    Ok(Address::Subject(space, subject))
+    Ok(Address::Subject(exchange_id, subject))
 }
 
 /// What a key of the default exchange names: a queue, or a reply address.
@@ -185,16 +189,17 @@ pub(crate) fn default_address(routing_key: &[u8]) -> Address {
 /// # Errors
 ///
 /// 406 for a name or a key that no exchange can have.
-pub(crate) fn dead_letter(name: &[u8], key: Option<&[u8]>) -> Result<DeadLetter, Failure> {
+pub(crate) fn dead_letter(name: &[u8], key: Option<&[u8]>) -> Result<DeadLetter, AmqpError> {
     if name.is_empty() {
         return Ok(key.map_or(DeadLetter::ByName, |key| DeadLetter::To(default_address(key))));
     }
-    let name = std::str::from_utf8(name).map_err(|_| unreadable("the name of an exchange"))?;
+    let name = std::str::from_utf8(name).map_err(|_| invalid_subject("the name of an exchange"))?;
     // What a key means depends on the space alone.
-    let exchange = Exchange { space: space_of(name), kind: Kind::Topic, internal: false };
+    let exchange =
+        ExchangeInfo { id: exchange_id_of(name), kind: ExchangeType::Topic, internal: false };
     Ok(match key {
         Some(key) => DeadLetter::To(address(&exchange, key)?),
-        None => DeadLetter::Within { space: exchange.space, private: Space::named(PRIVATE) },
+        None => DeadLetter::Within { exchange: exchange.id, private: Exchange::named(PRIVATE) },
     })
 }
 
@@ -210,22 +215,24 @@ fn reply_subject(routing_key: &[u8]) -> Option<Subject> {
 /// # Errors
 ///
 /// 406 for a key that is no filter.
-pub(crate) fn filter(exchange: &Exchange, key: &[u8]) -> Result<(Space, Filter), Failure> {
-    let space = exchange.space.clone();
+pub(crate) fn filter(exchange: &ExchangeInfo, key: &[u8]) -> Result<(Exchange, Filter), AmqpError> {
+    let exchange_id = exchange.id.clone();
     match exchange.kind {
-        Kind::Fanout | Kind::Headers => Ok((space, Filter::everything(Reach::All))),
-        Kind::Direct => {
-            let subject = render::amqp::parse(key).map_err(|_| unreadable("a binding key"))?;
-            Ok((space, Filter::literal(&subject)))
+        ExchangeType::Fanout | ExchangeType::Headers => {
+            Ok((exchange_id, Filter::everything(WildcardScope::All)))
         }
-        Kind::Topic => {
-            let filter = Filter::amqp(key).map_err(|_| unreadable("a binding key"))?;
-            if !space.is_shared() {
-                return Ok((space, filter.with_reach(Reach::All)));
+        ExchangeType::Direct => {
+            let subject = render::amqp::parse(key).map_err(|_| invalid_subject("a binding key"))?;
+            Ok((exchange_id, Filter::literal(&subject)))
+        }
+        ExchangeType::Topic => {
+            let filter = Filter::amqp(key).map_err(|_| invalid_subject("a binding key"))?;
+            if !exchange_id.is_shared() {
+                return Ok((exchange_id, filter.with_scope(WildcardScope::All)));
             }
             let private = matches!(filter.tokens().next(),
                 Some(FilterToken::Literal(word)) if word.starts_with(b"$"));
-            Ok((if private { Space::named(PRIVATE) } else { space }, filter))
+            Ok((if private { Exchange::named(PRIVATE) } else { exchange_id }, filter))
         }
     }
 }
@@ -234,12 +241,12 @@ pub(crate) fn filter(exchange: &Exchange, key: &[u8]) -> Result<(Space, Filter),
 ///
 /// A subject whose routing key would be longer than 255 bytes has none: it shows as empty.
 pub(crate) fn origin(address: &Address) -> (&[u8], Bytes) {
-    let (space, subject) = match address {
+    let (exchange_id, subject) = match address {
         Address::Queue(name) => return (b"", name.clone()),
-        Address::Subject(space, subject) => (space, subject),
+        Address::Subject(exchange_id, subject) => (exchange_id, subject),
     };
     let key = render::amqp::to_bytes(subject).unwrap_or_default();
-    let exchange = match space.name() {
+    let exchange = match exchange_id.name() {
         None if subject.is_inbox() => b"",
         None | Some(PRIVATE) => SHARED,
         Some(name) => name.strip_prefix(PREFIX).unwrap_or_default().as_bytes(),
@@ -256,22 +263,24 @@ pub(crate) fn reply_text(subject: &Subject) -> Option<Bytes> {
 mod tests {
     use super::*;
 
-    fn named(name: &str) -> Exchange {
-        Exchange { space: space_of(name), kind: Kind::Topic, internal: false }
+    fn named(name: &str) -> ExchangeInfo {
+        ExchangeInfo { id: exchange_id_of(name), kind: ExchangeType::Topic, internal: false }
     }
 
     #[test]
     fn the_shared_exchange_keeps_dollar_words_to_itself() {
         let shared = named("amq.topic");
         let public = address(&shared, b"factory.line1").expect("a subject");
-        assert!(matches!(&public, Address::Subject(space, _) if space.is_shared()));
+        assert!(matches!(&public, Address::Subject(exchange_id, _) if exchange_id.is_shared()));
         let private = address(&shared, b"$SYS.broker").expect("a subject");
-        assert!(matches!(&private, Address::Subject(space, _) if space.name() == Some("amqp")));
+        assert!(
+            matches!(&private, Address::Subject(exchange_id, _) if exchange_id.name() == Some("amqp"))
+        );
         assert_eq!(origin(&private).0, b"amq.topic");
-        let (space, _) = filter(&shared, b"$SYS.#").expect("a filter");
-        assert_eq!(space.name(), Some("amqp"));
-        let (space, _) = filter(&shared, b"#").expect("a filter");
-        assert!(space.is_shared());
+        let (exchange_id, _) = filter(&shared, b"$SYS.#").expect("a filter");
+        assert_eq!(exchange_id.name(), Some("amqp"));
+        let (exchange_id, _) = filter(&shared, b"#").expect("a filter");
+        assert!(exchange_id.is_shared());
     }
 
     #[test]
@@ -286,21 +295,21 @@ mod tests {
     #[test]
     fn reply_addresses_go_to_the_shared_space_through_the_default_exchange() {
         let address = default_address(b"_INBOX.amqp.x");
-        assert!(matches!(&address, Address::Subject(space, subject)
-            if space.is_shared() && subject.is_inbox()));
+        assert!(matches!(&address, Address::Subject(exchange_id, subject)
+            if exchange_id.is_shared() && subject.is_inbox()));
         assert_eq!(origin(&address), (&b""[..], Bytes::from("_INBOX.amqp.x")));
         assert!(matches!(default_address(b"_INBOXES"), Address::Queue(_)));
     }
 
     #[test]
     fn what_was_seen_is_known_for_a_moment() {
-        let mut known = Known::default();
+        let mut known = ExchangeCache::default();
         let now = Instant::now();
         let name = ShortStr::from_static("logs");
-        let Declare::Space(mut declaration) = builtins().remove(0) else { panic!("a space") };
+        let Declare::Exchange(mut declaration) = builtins().remove(0) else { panic!("a space") };
         declaration.name = Bytes::from("logs");
         assert!(known.get(&name, now).is_none());
-        known.seen(b"logs", &declaration, now);
+        known.insert(b"logs", &declaration, now);
         assert!(known.get(&name, now).is_some());
         assert!(known.get(&name, now + Duration::from_secs(2)).is_none());
     }

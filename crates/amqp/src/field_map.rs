@@ -13,12 +13,12 @@
 
 use amqp_codec::{Properties, PropertyView, ReplyCode, Table, TableRef, TableWriter, Value};
 use bytes::Bytes;
-use model::fields::{Field, Origin, row};
-use model::record::{Address, Assurance, Header, Native, Record};
+use model::fields::{Field, SourceProtocol, row};
+use model::record::{Address, DeliveryGuarantee, Header, RawProperties, Record};
 use protocol::Message;
 
+use crate::error::{AmqpError, not_implemented};
 use crate::exchange;
-use crate::failure::{Failure, not_implemented};
 
 /// Delivery mode of messages that are to last.
 const PERSISTENT: u8 = 2;
@@ -41,8 +41,8 @@ pub(crate) fn is_persistent(view: &PropertyView<'_>) -> bool {
 /// # Errors
 ///
 /// 406 for an expiration, a user id or routing headers that cannot stand; 540 for routing headers.
-pub(crate) fn check(view: &PropertyView<'_>, user: &[u8]) -> Result<(), Failure> {
-    let precondition = |text: String| Err(Failure::new(ReplyCode::PreconditionFailed, text));
+pub(crate) fn check(view: &PropertyView<'_>, user: &[u8]) -> Result<(), AmqpError> {
+    let precondition = |text: String| Err(AmqpError::new(ReplyCode::PreconditionFailed, text));
     if let Some(expiration) = view.expiration
         && expiration_ms(expiration).is_none()
     {
@@ -93,7 +93,7 @@ pub(crate) fn to_record(properties: &Properties, body: Bytes, unix_ms: i64) -> R
     let shared = |part: &[u8]| block.slice_ref(part);
     let mut record = Record { value: Some(body), ..Record::default() };
     if is_persistent(&view) {
-        record.assurance = Assurance::AtLeastOnce;
+        record.guarantee = DeliveryGuarantee::AtLeastOnce;
     }
     if let Some(seconds) = view.timestamp.filter(|seconds| *seconds <= SECONDS_MAX) {
         record.timestamp_ms = i64::try_from(seconds).unwrap_or_default() * 1000;
@@ -109,7 +109,7 @@ pub(crate) fn to_record(properties: &Properties, body: Bytes, unix_ms: i64) -> R
     neutral.priority = view.priority;
     neutral.expires_at_ms =
         view.expiration.and_then(expiration_ms).map(|ms| unix_ms.saturating_add(ms));
-    neutral.native = Some(Native { protocol: Origin::Amqp, block: block.clone() });
+    neutral.raw = Some(RawProperties { protocol: SourceProtocol::Amqp, block: block.clone() });
     record
 }
 
@@ -150,15 +150,15 @@ pub(crate) fn with_reply_to(properties: &Properties, reply_to: &[u8]) -> Propert
 pub(crate) fn properties(message: &Message, unix_ms: i64) -> Properties {
     let record = &message.record;
     let neutral = record.properties.as_deref();
-    if let Some(native) = neutral.and_then(|neutral| neutral.native.as_ref())
-        && native.protocol == Origin::Amqp
+    if let Some(native) = neutral.and_then(|neutral| neutral.raw.as_ref())
+        && native.protocol == SourceProtocol::Amqp
     {
         return Properties::from_stored(native.block.clone());
     }
     let headers = headers(record);
     let mut view = PropertyView {
         headers: headers.as_ref().map(Table::view),
-        delivery_mode: (record.assurance > Assurance::AtMostOnce).then_some(PERSISTENT),
+        delivery_mode: (record.guarantee > DeliveryGuarantee::AtMostOnce).then_some(PERSISTENT),
         timestamp: u64::try_from(record.timestamp_ms / 1000).ok().filter(|seconds| *seconds > 0),
         ..PropertyView::default()
     };
@@ -261,7 +261,7 @@ mod tests {
         };
         let record = to_record(&view.encode(), Bytes::from("body"), 1_000);
         assert_eq!(record.key.as_deref(), Some(&b"k1"[..]));
-        assert_eq!(record.assurance, Assurance::AtLeastOnce);
+        assert_eq!(record.guarantee, DeliveryGuarantee::AtLeastOnce);
         assert_eq!(record.timestamp_ms, 1_700_000_000_000);
         let seen: Vec<_> =
             record.headers.iter().map(|h| (&h.name[..], h.value.as_deref())).collect();
@@ -293,7 +293,7 @@ mod tests {
                 header(&"n".repeat(256), Some("too long a name")),
             ],
             timestamp_ms: 1_700_000_000_123,
-            assurance: Assurance::ExactlyOnce,
+            guarantee: DeliveryGuarantee::ExactlyOnce,
             properties: Some(Box::new(model::record::Properties {
                 content_type: Some(Bytes::from("text/plain")),
                 correlation: Some(Bytes::from(vec![b'c'; 256])),

@@ -6,11 +6,11 @@ use amqp_codec::{
     LongStr, ReplyCode, ShortStr, Table, TableRef, TableWriter, Value, connection, send,
 };
 use bytes::Bytes;
-use protocol::{Authenticate, Close, Peer, Refusal, Reply};
+use protocol::{Authenticate, Close, Peer, Reply, RequestError};
 
-use crate::failure::{Failure, VHOST};
-use crate::login::{self, Login, LoginFault};
-use crate::session::End;
+use crate::error::{AmqpError, VHOST};
+use crate::sasl::{self, SaslError, SaslResponse};
+use crate::session::Termination;
 
 /// What the server can do, and does. `connection.blocked` joins them once the engine tells of pressure
 /// before it refuses.
@@ -27,54 +27,54 @@ const CAPABILITIES: &[&str] = &[
 
 /// The RabbitMQ whose behaviour clients find here. Some ask before they rely on it: Celery raises the
 /// prefetch of a channel that consumes with `global=true` only if it is told of RabbitMQ 3.3 or later.
-const LEVEL: &[u8] = b"3.13.0";
+const RABBITMQ_VERSION: &[u8] = b"3.13.0";
 
 /// What the client said about itself.
 #[derive(Debug)]
-pub(crate) struct Client {
+pub(crate) struct ClientInfo {
     /// Who it is.
     pub(crate) user: Vec<u8>,
     /// What it calls itself.
     name: Bytes,
     /// It wants to be told when it is not let in.
-    told: bool,
+    auth_failure_close: bool,
     mechanism: String,
     /// It wants to be told when a consumer ends.
     pub(crate) cancel_notify: bool,
     /// It wants to be told when publishing is held up.
-    pub(crate) blocked: bool,
+    pub(crate) blocked_notify: bool,
 }
 
-impl Client {
+impl ClientInfo {
     /// Proves who it is with another secret, before the one that it came with ends.
-    pub(crate) fn renew(&self, secret: &LongStr) -> Authenticate {
-        let login = Login::new(&self.user, &secret.0);
+    pub(crate) fn reauthenticate(&self, secret: &LongStr) -> Authenticate {
+        let login = SaslResponse::new(&self.user, &secret.0);
         Authenticate { credentials: login.credentials(), client: self.name.clone() }
     }
 
     /// Whether this is who it was found to be; nobody has no name.
-    pub(crate) fn is(&self, user: &[u8]) -> bool {
+    pub(crate) fn is_user(&self, user: &[u8]) -> bool {
         user.is_empty() || user == self.user
     }
 }
 
 /// The limits that hold for a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Tuned {
+pub(crate) struct TuneParams {
     pub(crate) channel_max: u16,
     pub(crate) frame_max: u32,
     /// Seconds, 0 = none.
     pub(crate) heartbeat: u16,
 }
 
-impl Default for Tuned {
+impl Default for TuneParams {
     /// What the server proposes.
     fn default() -> Self {
         Self { channel_max: 2047, frame_max: 131_072, heartbeat: 60 }
     }
 }
 
-impl Tuned {
+impl TuneParams {
     /// The heartbeat interval.
     pub(crate) fn interval(&self) -> Option<Duration> {
         (self.heartbeat > 0).then(|| Duration::from_secs(self.heartbeat.into()))
@@ -87,7 +87,7 @@ pub(crate) fn start(peer: &Peer) -> connection::Start {
         version_major: 0,
         version_minor: 9,
         server_properties: server_properties(peer),
-        mechanisms: LongStr::from_static(login::mechanisms(peer.encrypted)),
+        mechanisms: LongStr::from_static(sasl::mechanisms(peer.encrypted)),
         locales: LongStr::from_static("en_US"),
     }
 }
@@ -105,13 +105,13 @@ fn server_properties(peer: &Peer) -> Table {
         .with("platform", Value::LongStr(b"Rust"))
         .with("product", Value::LongStr(b"RabbitMQ"))
         .with("robustmq_version", Value::LongStr(peer.node.version.as_bytes()))
-        .with("version", Value::LongStr(LEVEL))
+        .with("version", Value::LongStr(RABBITMQ_VERSION))
         .finish()
 }
 
 /// Any other method than the one that is due.
-pub(crate) fn unexpected() -> Failure {
-    Failure::new(ReplyCode::ChannelError, "unexpected frame before the connection is open")
+pub(crate) fn unexpected() -> AmqpError {
+    AmqpError::new(ReplyCode::ChannelError, "unexpected frame before the connection is open")
 }
 
 /// What the client can do, and who it says it is: as clients of RabbitMQ, it calls itself by its
@@ -120,7 +120,7 @@ pub(crate) fn unexpected() -> Failure {
 /// # Errors
 ///
 /// 503 for a mechanism that was not offered, 403 for a response that is none of it.
-pub(crate) fn start_ok(ok: connection::StartOk) -> Result<(Client, Authenticate), End> {
+pub(crate) fn start_ok(ok: connection::StartOk) -> Result<(ClientInfo, Authenticate), Termination> {
     let id = (connection::CLASS_ID, connection::StartOk::METHOD_ID);
     let properties = ok.client_properties.view();
     let name = match properties.get("connection_name") {
@@ -132,51 +132,53 @@ pub(crate) fn start_ok(ok: connection::StartOk) -> Result<(Client, Authenticate)
         Some(_) | None => TableRef::default(),
     };
     let can = |name| capabilities.get(name) == Some(Value::Bool(true));
-    let client = |user| Client {
+    let client = |user| ClientInfo {
         user,
         name: name.clone(),
-        told: can("authentication_failure_close"),
+        auth_failure_close: can("authentication_failure_close"),
         mechanism: ok.mechanism.to_string(),
         cancel_notify: can("consumer_cancel_notify"),
-        blocked: can("connection.blocked"),
+        blocked_notify: can("connection.blocked"),
     };
-    match login::read(ok.mechanism.as_bytes(), &ok.response) {
+    match sasl::read(ok.mechanism.as_bytes(), &ok.response) {
         Ok(login) => {
-            let asked = Authenticate { credentials: login.credentials(), client: name.clone() };
-            Ok((client(login.user), asked))
+            let request = Authenticate { credentials: login.credentials(), client: name.clone() };
+            Ok((client(login.user), request))
         }
-        Err(LoginFault::Mechanism) => {
+        Err(SaslError::Mechanism) => {
             let text = format!("unknown authentication mechanism '{}'", ok.mechanism);
-            Err(Failure::new(ReplyCode::CommandInvalid, text).of(id).into())
+            Err(AmqpError::new(ReplyCode::CommandInvalid, text).with_method(id).into())
         }
-        Err(LoginFault::Response) => Err(refused(&client(Vec::new()))),
+        Err(SaslError::Response) => Err(login_refused(&client(Vec::new()))),
     }
 }
 
 /// Nobody is logged in: 403, but for clients without the capability to be told so, who are dropped.
-pub(crate) fn refused(client: &Client) -> End {
+pub(crate) fn login_refused(client: &ClientInfo) -> Termination {
     let text = format!(
         "Login was refused using authentication mechanism {}. For details see the broker logfile.",
         client.mechanism
     );
-    if client.told {
-        Failure::new(ReplyCode::AccessRefused, text).into()
+    if client.auth_failure_close {
+        AmqpError::new(ReplyCode::AccessRefused, text).into()
     } else {
-        End::Close(Close::Refused(text))
+        Termination::Close(Close::Rejected(text))
     }
 }
 
 /// The broker does not let the client in: 530 if there are too many already, as RabbitMQ has it.
-pub(crate) fn not_let_in(client: &Client, reply: &Reply) -> End {
-    let Reply::Refused(refusal @ Refusal::Limit(_)) = reply else { return refused(client) };
+pub(crate) fn authentication_failed(client: &ClientInfo, reply: &Reply) -> Termination {
+    let Reply::Error(rejection @ RequestError::Limit(_)) = reply else {
+        return login_refused(client);
+    };
     let user = String::from_utf8_lossy(&client.user);
-    let text = format!("connection refused for user '{user}': {refusal}");
-    Failure::new(ReplyCode::NotAllowed, text).into()
+    let text = format!("connection refused for user '{user}': {rejection}");
+    AmqpError::new(ReplyCode::NotAllowed, text).into()
 }
 
 /// The limits that the server proposes.
 pub(crate) fn tune() -> connection::Tune {
-    let Tuned { channel_max, frame_max, heartbeat } = Tuned::default();
+    let TuneParams { channel_max, frame_max, heartbeat } = TuneParams::default();
     connection::Tune { channel_max, frame_max, heartbeat }
 }
 
@@ -185,14 +187,14 @@ pub(crate) fn tune() -> connection::Tune {
 /// # Errors
 ///
 /// 530 for what lies outside of the server's.
-pub(crate) fn tune_ok(ok: &connection::TuneOk) -> Result<Tuned, Failure> {
-    let server = Tuned::default();
+pub(crate) fn tune_ok(ok: &connection::TuneOk) -> Result<TuneParams, AmqpError> {
+    let server = TuneParams::default();
     within("channel_max", ok.channel_max.into(), 1, server.channel_max.into())?;
     within("frame_max", ok.frame_max, send::FRAME_MIN, server.frame_max)?;
-    Ok(Tuned { channel_max: ok.channel_max, frame_max: ok.frame_max, heartbeat: ok.heartbeat })
+    Ok(TuneParams { channel_max: ok.channel_max, frame_max: ok.frame_max, heartbeat: ok.heartbeat })
 }
 
-fn within(field: &str, value: u32, min: u32, max: u32) -> Result<(), Failure> {
+fn within(field: &str, value: u32, min: u32, max: u32) -> Result<(), AmqpError> {
     let (relation, bound, limit) = match value {
         0 => ("higher", "maximum", max),
         _ if value > max => ("higher", "maximum", max),
@@ -203,8 +205,8 @@ fn within(field: &str, value: u32, min: u32, max: u32) -> Result<(), Failure> {
     let text = format!(
         "negotiated {field} = {value}{detail} is {relation} than the {bound} allowed value ({limit})"
     );
-    let failure = Failure::new(ReplyCode::NotAllowed, text);
-    Err(failure.of((connection::CLASS_ID, connection::Tune::METHOD_ID)))
+    let error = AmqpError::new(ReplyCode::NotAllowed, text);
+    Err(error.with_method((connection::CLASS_ID, connection::Tune::METHOD_ID)))
 }
 
 /// The tenant that a virtual host names; `/` is the client's own.
@@ -214,16 +216,16 @@ pub(crate) fn tenant(open: &connection::Open) -> Option<Bytes> {
 }
 
 /// The client does not get into its virtual host: 530, in RabbitMQ's words.
-pub(crate) fn kept_out(client: &Client, tenant: &[u8], reply: &Reply) -> Failure {
+pub(crate) fn vhost_access_refused(client: &ClientInfo, tenant: &[u8], reply: &Reply) -> AmqpError {
     let vhost = String::from_utf8_lossy(tenant);
-    let text = if let Reply::Refused(Refusal::NotFound) = reply {
+    let text = if let Reply::Error(RequestError::NotFound) = reply {
         format!("vhost {vhost} not found")
     } else {
         let user = String::from_utf8_lossy(&client.user);
         format!("access to vhost '{vhost}' refused for user '{user}'")
     };
-    Failure::new(ReplyCode::NotAllowed, text)
-        .of((connection::CLASS_ID, connection::Open::METHOD_ID))
+    AmqpError::new(ReplyCode::NotAllowed, text)
+        .with_method((connection::CLASS_ID, connection::Open::METHOD_ID))
 }
 
 /// A name without the line breaks that RabbitMQ strips; a copy, so that it holds no read buffer.
@@ -237,9 +239,9 @@ pub(crate) fn stripped(name: &ShortStr) -> ShortStr {
 mod tests {
     use super::*;
 
-    fn tuned(channel_max: u16, frame_max: u32) -> Result<Tuned, String> {
+    fn tuned(channel_max: u16, frame_max: u32) -> Result<TuneParams, String> {
         tune_ok(&connection::TuneOk { channel_max, frame_max, heartbeat: 0 })
-            .map_err(|failure| failure.reply_text().to_string())
+            .map_err(|error| error.reply_text().to_string())
     }
 
     #[test]

@@ -29,23 +29,23 @@
 mod arguments;
 mod bind;
 mod channel;
+mod connection;
 mod consume;
 mod dead_letter;
 mod deliver;
 mod dispatch;
+mod error;
 mod exchange;
-mod failure;
 mod field_map;
 mod handshake;
-mod login;
 mod names;
 mod publish;
 mod reply;
-mod running;
+mod sasl;
 mod session;
 mod settle;
 mod topology;
-mod unsettled;
+mod unacked;
 
 pub use arguments::queue_arguments;
 
@@ -75,7 +75,7 @@ impl Protocol for Amqp {
         exchange::builtins()
     }
 
-    fn attributes(&self, message: &Message) -> Option<Vec<(Bytes, Bytes)>> {
-        dead_letter::attributes(message)
+    fn routing_headers(&self, message: &Message) -> Option<Vec<(Bytes, Bytes)>> {
+        dead_letter::routing_headers(message)
     }
 }

@@ -7,9 +7,9 @@ const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwx
 
 /// A source of unpredictable names; one per connection.
 #[derive(Debug)]
-pub(crate) struct Names(u64);
+pub(crate) struct NameGenerator(u64);
 
-impl Names {
+impl NameGenerator {
     pub(crate) const fn new(seed: u64) -> Self {
         Self(seed)
     }
@@ -58,12 +58,12 @@ mod tests {
 
     #[test]
     fn names_differ_and_have_rabbitmqs_form() {
-        let mut names = Names::new(7);
+        let mut names = NameGenerator::new(7);
         let first = names.queue();
         assert!(first.starts_with(b"amq.gen-"));
         assert_eq!(first.len(), 30);
         assert_ne!(first, names.queue());
-        assert_ne!(Names::new(8).queue(), first);
+        assert_ne!(NameGenerator::new(8).queue(), first);
         let inbox = names.reply();
         assert!(inbox.is_inbox());
         let name = inbox.tokens().nth(1).expect("a name of its own");

@@ -9,17 +9,17 @@
 use amqp_codec::{ContentHeader, ReplyCode, ShortStr, basic};
 use bytes::Bytes;
 use model::record::Address;
-use protocol::{Publish, Refusal, Reply, Request, Wait};
+use protocol::{AckLevel, Publish, Reply, Request, RequestError};
 
 use crate::bind;
-use crate::channel::{Assembly, Content, Outgoing, Route, Slot};
+use crate::channel::{CachedRoute, ChannelSlot, Content, ContentAssembler, PublishMethod};
+use crate::connection::{Continuation, OpenConnection, PendingPublish, ReturnableMessage};
 use crate::deliver::put_content;
-use crate::exchange::{self, Exchange};
-use crate::failure::{Failure, Object, not_implemented, too_large};
+use crate::error::{AmqpError, Resource, not_implemented, too_large};
+use crate::exchange::{self, ExchangeInfo};
 use crate::field_map;
 use crate::handshake::stripped;
-use crate::running::{Flight, Returned, Running, Step};
-use crate::session::{Cx, End};
+use crate::session::{Context, Termination};
 
 /// Most bytes of unfinished messages on all channels of a connection.
 const ASSEMBLING_MAX: usize = 64 << 20;
@@ -27,18 +27,18 @@ const ASSEMBLING_MAX: usize = 64 << 20;
 /// Class and method of what fails here.
 const PUBLISH: (u16, u16) = (basic::CLASS_ID, basic::Publish::METHOD_ID);
 
-impl Running {
+impl OpenConnection {
     /// The method alone; its content follows.
     pub(crate) fn publish_method(
         &mut self,
-        cx: &mut Cx<'_>,
+        cx: &mut Context<'_>,
         number: u16,
         publish: basic::Publish,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), AmqpError> {
         if publish.immediate {
             return Err(not_implemented("immediate=true"));
         }
-        self.publishes(cx);
+        self.on_publish_started(cx);
         if publish.exchange.is_empty() {
             let address = match self.last_route(number, &publish) {
                 Some(address) => address,
@@ -47,12 +47,12 @@ impl Running {
             self.expect_content(number, publish, address);
             return Ok(());
         }
-        match self.known.get(&publish.exchange, cx.now.instant) {
+        match self.exchanges.get(&publish.exchange, cx.now.instant) {
             Some(exchange) => self.publish_to(number, &exchange, publish),
             None => {
                 let name = stripped(&publish.exchange).into_bytes();
-                let step = Step::PublishTo(publish);
-                self.ask(cx, number, PUBLISH, step, Request::DescribeSpace(name));
+                let step = Continuation::PublishTo(publish);
+                self.submit(cx, number, PUBLISH, step, Request::DescribeExchange(name));
                 Ok(())
             }
         }
@@ -62,9 +62,9 @@ impl Running {
     pub(crate) fn publish_to(
         &mut self,
         number: u16,
-        exchange: &Exchange,
+        exchange: &ExchangeInfo,
         publish: basic::Publish,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), AmqpError> {
         if exchange.internal {
             return Err(internal(&publish.exchange));
         }
@@ -91,24 +91,26 @@ impl Running {
                 ShortStr::new(Bytes::copy_from_slice(text.as_bytes())).unwrap_or_default()
             };
             let (exchange, routing_key) = (copy(&exchange), copy(&routing_key));
-            channel.last_route = Some(Route { exchange, routing_key, address: address.clone() });
+            channel.last_route =
+                Some(CachedRoute { exchange, routing_key, address: address.clone() });
         }
-        channel.assembly = Assembly::Header(Outgoing { exchange, routing_key, address, mandatory });
+        channel.assembler =
+            ContentAssembler::Header(PublishMethod { exchange, routing_key, address, mandatory });
     }
 
     pub(crate) fn content_header(
         &mut self,
-        cx: &mut Cx<'_>,
+        cx: &mut Context<'_>,
         number: u16,
         header: ContentHeader,
-    ) -> Result<(), Failure> {
-        let limit = self.node.limits.message_bytes;
+    ) -> Result<(), AmqpError> {
+        let limit = self.node.limits.max_message_bytes;
         let size = header.body_size;
         let user = std::mem::take(&mut self.client.user);
         let checked = field_map::check(&header.properties.view(), &user);
         self.client.user = user;
         let Some(channel) = self.channel(number) else { return Ok(()) };
-        let content = channel.assembly.header(header)?;
+        let content = channel.assembler.header(header)?;
         checked?;
         if size > limit as u64 {
             return Err(too_large(Some(size), limit));
@@ -121,18 +123,18 @@ impl Running {
 
     pub(crate) fn content_body(
         &mut self,
-        cx: &mut Cx<'_>,
+        cx: &mut Context<'_>,
         number: u16,
         payload: Bytes,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), AmqpError> {
         let Some(channel) = self.channel(number) else { return Ok(()) };
-        let before = channel.assembly.held();
-        let content = channel.assembly.body(payload)?;
-        let after = channel.assembly.held();
+        let before = channel.assembler.buffered_bytes();
+        let content = channel.assembler.body(payload)?;
+        let after = channel.assembler.buffered_bytes();
         self.assembling = (self.assembling + after).saturating_sub(before);
         if self.assembling > ASSEMBLING_MAX {
             let text = format!("more than {ASSEMBLING_MAX} bytes of unfinished messages");
-            return Err(Failure::new(ReplyCode::ResourceError, text));
+            return Err(AmqpError::new(ReplyCode::ResourceError, text));
         }
         match content {
             Some(content) => self.publish(cx, number, content),
@@ -140,86 +142,104 @@ impl Running {
         }
     }
 
-    fn publish(&mut self, cx: &mut Cx<'_>, number: u16, content: Content) -> Result<(), Failure> {
-        let Content { outgoing, mut properties, body } = content;
+    fn publish(
+        &mut self,
+        cx: &mut Context<'_>,
+        number: u16,
+        content: Content,
+    ) -> Result<(), AmqpError> {
+        let Content { method, mut properties, body } = content;
         let Some(channel) = self.channel(number) else { return Ok(()) };
         if properties.view().reply_to == Some(field_map::DIRECT_REPLY_TO) {
             let Some(address) = channel.reply_address.as_ref().and_then(exchange::reply_text)
             else {
                 let text = "fast reply consumer does not exist";
-                return Err(Failure::new(ReplyCode::PreconditionFailed, text));
+                return Err(AmqpError::new(ReplyCode::PreconditionFailed, text));
             };
             properties = field_map::with_reply_to(&properties, &address);
         }
         let view = properties.view();
         let persistent = field_map::is_persistent(&view);
-        let attributes = match view.headers {
-            Some(headers) if !outgoing.exchange.is_empty() => bind::attributes(headers),
+        let routing_headers = match view.headers {
+            Some(headers) if !method.exchange.is_empty() => bind::routing_headers(headers),
             Some(_) | None => Vec::new(),
         };
         let record = field_map::to_record(&properties, body.clone(), cx.now.unix_ms);
-        let wait = if persistent { Wait::Stored } else { Wait::Routed };
+        let ack_level = if persistent { AckLevel::Stored } else { AckLevel::Routed };
         // Without confirms nobody would hear of a refusal.
-        let parks = persistent && channel.confirms.is_none();
+        let block_when_full = persistent && channel.confirms.is_none();
         let request = Request::Publish(Publish {
-            attributes,
-            wait,
-            parks,
-            ..Publish::new(outgoing.address, record)
+            routing_headers,
+            ack_level,
+            block_when_full,
+            ..Publish::new(method.address, record)
         });
         let confirm = channel.confirms.as_mut().map(|last| {
             *last += 1;
             *last
         });
-        if confirm.is_none() && !outgoing.mandatory && !persistent {
-            cx.out.tell(request);
+        if confirm.is_none() && !method.mandatory && !persistent {
+            cx.out.send_oneway(request);
             return Ok(());
         }
         let generation = channel.generation;
-        let returned = outgoing
-            .mandatory
-            .then(|| Box::new(Returned { routing_key: outgoing.routing_key, properties, body }));
-        let exchange = outgoing.exchange;
-        let flight = Flight { channel: number, generation, confirm, parks, exchange, returned };
-        let token = self.flights.push(flight);
-        cx.out.ask(token, request);
+        let returned = method.mandatory.then(|| {
+            Box::new(ReturnableMessage { routing_key: method.routing_key, properties, body })
+        });
+        let exchange = method.exchange;
+        let pending = PendingPublish {
+            channel: number,
+            generation,
+            confirm,
+            block_when_full,
+            exchange,
+            returned,
+        };
+        let token = self.publishes.push(pending);
+        cx.out.send_request(token, request);
         Ok(())
     }
 
     /// The broker's answer to a publish.
-    pub(crate) fn published(
+    pub(crate) fn on_published(
         &mut self,
-        cx: &mut Cx<'_>,
-        flight: Flight,
+        cx: &mut Context<'_>,
+        pending: PendingPublish,
         reply: &Reply,
-    ) -> Result<(), (u16, Failure)> {
-        let number = flight.channel;
-        let frame_max = self.tuned.frame_max;
+    ) -> Result<(), (u16, AmqpError)> {
+        let number = pending.channel;
+        let frame_max = self.params.frame_max;
         match self.channel(number) {
-            Some(channel) if channel.generation == flight.generation => {}
+            Some(channel) if channel.generation == pending.generation => {}
             _ => return Ok(()),
         }
-        match outcome(reply, flight.exchange.is_empty()) {
-            Ok(taken) => {
-                if let Some(returned) = flight.returned
-                    && !taken
+        match was_routed(reply, pending.exchange.is_empty()) {
+            Ok(routed) => {
+                if let Some(returned) = pending.returned
+                    && !routed
                 {
-                    give_back(cx, number, flight.exchange, *returned, frame_max);
+                    send_return(cx, number, pending.exchange, *returned, frame_max);
                 }
-                if let Some(delivery_tag) = flight.confirm {
+                if let Some(delivery_tag) = pending.confirm {
                     cx.send(number, basic::Ack { delivery_tag, multiple: false });
                 }
                 Ok(())
             }
-            Err(refusal @ (Refusal::NotFound | Refusal::TooLarge(_) | Refusal::NotAllowed)) => {
-                self.known.forget(&flight.exchange);
-                Err((number, exchange_object(&flight.exchange).refused(refusal)))
+            Err(
+                rejection @ (RequestError::NotFound
+                | RequestError::TooLarge(_)
+                | RequestError::PermissionDenied),
+            ) => {
+                self.exchanges.remove(&pending.exchange);
+                Err((number, exchange_resource(&pending.exchange).rejected(rejection)))
             }
-            Err(refusal @ (Refusal::NoRoom | Refusal::StorageUnavailable)) if flight.parks => {
-                Err((number, exchange_object(&flight.exchange).refused(refusal)))
+            Err(
+                rejection @ (RequestError::ResourceExhausted | RequestError::StorageUnavailable),
+            ) if pending.block_when_full => {
+                Err((number, exchange_resource(&pending.exchange).rejected(rejection)))
             }
             Err(_) => {
-                if let Some(delivery_tag) = flight.confirm {
+                if let Some(delivery_tag) = pending.confirm {
                     let nack = basic::Nack { delivery_tag, ..basic::Nack::default() };
                     cx.send(number, nack);
                 }
@@ -229,15 +249,19 @@ impl Running {
     }
 
     /// A publish that asked for no answer was refused: the right is missing.
-    pub(crate) fn denied(&mut self, cx: &mut Cx<'_>, address: &Address) -> Result<(), End> {
+    pub(crate) fn on_publish_denied(
+        &mut self,
+        cx: &mut Context<'_>,
+        address: &Address,
+    ) -> Result<(), Termination> {
         let found = self.channels.iter().find_map(|(number, slot)| {
-            let Slot::Open(channel) = slot else { return None };
+            let ChannelSlot::Open(channel) = slot else { return None };
             let route = channel.last_route.as_ref().filter(|route| route.address == *address)?;
             Some((*number, route))
         });
         let Some((number, route)) = found else { return Ok(()) };
-        let failure = exchange_object(&route.exchange).refused(&Refusal::NotAllowed);
-        self.failed(cx, number, PUBLISH, failure)
+        let error = exchange_resource(&route.exchange).rejected(&RequestError::PermissionDenied);
+        self.on_error(cx, number, PUBLISH, error)
     }
 
     /// Class and method that a failed publish names.
@@ -247,28 +271,35 @@ impl Running {
 }
 
 /// Whether somebody took the message. A queue that is not there takes nothing.
-fn outcome(reply: &Reply, to_queue: bool) -> Result<bool, &Refusal> {
+fn was_routed(reply: &Reply, to_queue: bool) -> Result<bool, &RequestError> {
     if let Reply::Published(published) = reply {
         return Ok(published.matched > 0 || published.queues > 0);
     }
-    let Reply::Refused(refusal) = reply else { return Err(&Refusal::StorageUnavailable) };
-    let nobody = *refusal == Refusal::Unmatched || (to_queue && *refusal == Refusal::NotFound);
-    if nobody { Ok(false) } else { Err(refusal) }
+    let Reply::Error(rejection) = reply else { return Err(&RequestError::StorageUnavailable) };
+    let unroutable =
+        *rejection == RequestError::Unmatched || (to_queue && *rejection == RequestError::NotFound);
+    if unroutable { Ok(false) } else { Err(rejection) }
 }
 
 /// The default exchange is called so where it has to have a name.
-fn exchange_object(exchange: &ShortStr) -> Object<'_> {
-    Object::Exchange(if exchange.is_empty() { b"amq.default" } else { exchange.as_bytes() })
+fn exchange_resource(exchange: &ShortStr) -> Resource<'_> {
+    Resource::Exchange(if exchange.is_empty() { b"amq.default" } else { exchange.as_bytes() })
 }
 
-fn internal(exchange: &ShortStr) -> Failure {
+fn internal(exchange: &ShortStr) -> AmqpError {
     let text = format!("cannot publish to internal exchange '{exchange}' in vhost '/'");
-    Failure::new(ReplyCode::AccessRefused, text)
+    AmqpError::new(ReplyCode::AccessRefused, text)
 }
 
 /// basic.return, before the confirm of the same message.
-fn give_back(cx: &mut Cx<'_>, number: u16, exchange: ShortStr, returned: Returned, frame_max: u32) {
-    let Returned { routing_key, properties, body } = returned;
+fn send_return(
+    cx: &mut Context<'_>,
+    number: u16,
+    exchange: ShortStr,
+    returned: ReturnableMessage,
+    frame_max: u32,
+) {
+    let ReturnableMessage { routing_key, properties, body } = returned;
     let reply_code = ReplyCode::NoRoute.number();
     let reply_text = ShortStr::from_static("NO_ROUTE");
     cx.send(number, basic::Return { reply_code, reply_text, exchange, routing_key });

@@ -6,112 +6,132 @@
 
 use amqp_codec::{ReplyCode, ShortStr, basic, connection, exchange, queue};
 use protocol::{
-    Close, Declare, Declared, QueueDeclaration, QueueStatus, Refusal, Reply, Request,
-    SpaceDeclaration, Token,
+    Close, Declare, Declared, ExchangeDeclaration, QueueDeclaration, QueueStatus, Reply, Request,
+    RequestError, RequestId,
 };
 
 use crate::arguments;
-use crate::exchange::Exchange;
-use crate::failure::{Failure, Object, broken_contract};
-use crate::running::{Bind, Consumer, Running, Step, Target, Waiting};
-use crate::session::{Cx, End};
+use crate::connection::{
+    BindDestination, BindRequest, Consumer, Continuation, OpenConnection, PendingMethod,
+};
+use crate::error::{AmqpError, Resource, unexpected_reply};
+use crate::exchange::ExchangeInfo;
+use crate::session::{Context, Termination};
 
-type Outcome = Result<(), Failure>;
+type MethodResult = Result<(), AmqpError>;
 
-impl Running {
+impl OpenConnection {
     /// One answer.
-    pub(crate) fn reply(&mut self, cx: &mut Cx<'_>, token: Token, reply: Reply) -> Result<(), End> {
+    pub(crate) fn on_reply(
+        &mut self,
+        cx: &mut Context<'_>,
+        token: RequestId,
+        reply: Reply,
+    ) -> Result<(), Termination> {
         if !Self::is_awaited(token) {
-            return self.publish_reply(cx, token, &reply);
+            return self.on_publish_reply(cx, token, &reply);
         }
-        let Some(Waiting { channel, method, step }) = self.waiting.take() else { return Ok(()) };
+        let Some(PendingMethod { channel, method, step }) = self.pending_method.take() else {
+            return Ok(());
+        };
         let result = match step {
-            Step::Close => {
+            Continuation::Close => {
                 cx.send(0, connection::CloseOk {});
-                return Err(End::Close(Close::Done));
+                return Err(Termination::Close(Close::Done));
             }
-            Step::UpdateSecret => match reply {
-                Reply::Authenticated(is) if self.client.is(&is.user) => {
+            Continuation::UpdateSecret => match reply {
+                Reply::Authenticated(identity) if self.client.is_user(&identity.user) => {
                     cx.send(0, connection::UpdateSecretOk {});
                     Ok(())
                 }
                 _ => {
                     let text = "New secret was refused by one of the backends";
-                    Err(Failure::new(ReplyCode::NotAllowed, text))
+                    Err(AmqpError::new(ReplyCode::NotAllowed, text))
                 }
             },
             // These two leave something with the broker even if the channel failed meanwhile.
-            Step::Consume { number, consumer, queue, nowait } => {
+            Continuation::Consume { number, consumer, queue, nowait } => {
                 self.on_consume(cx, number, consumer, &queue, nowait, &reply)
             }
-            Step::Get { queue, no_ack } => match reply {
+            Continuation::Get { queue, no_ack } => match reply {
                 Reply::Pulled(pulled) => {
-                    self.pulled(cx, channel, no_ack, pulled);
+                    self.on_pulled(cx, channel, no_ack, pulled);
                     Ok(())
                 }
-                Reply::Refused(Refusal::InUse) => {
-                    Err(Object::Queue(queue.as_bytes()).not_for_get())
+                Reply::Error(RequestError::InUse) => {
+                    Err(Resource::Queue(queue.as_bytes()).get_not_supported())
                 }
-                reply => Err(not_done(&Object::Queue(queue.as_bytes()), &reply)),
+                reply => Err(reply_error(&Resource::Queue(queue.as_bytes()), &reply)),
             },
-            step if self.channel(channel).is_some() => self.step(cx, channel, step, &reply),
+            step if self.channel(channel).is_some() => self.resume(cx, channel, step, &reply),
             _ => Ok(()),
         };
-        result.or_else(|failure| self.failed(cx, channel, method, failure))
+        result.or_else(|error| self.on_error(cx, channel, method, error))
     }
 
-    fn publish_reply(&mut self, cx: &mut Cx<'_>, token: Token, reply: &Reply) -> Result<(), End> {
-        let Some(flight) = self.flights.take(token) else { return Ok(()) };
-        if let Err((channel, failure)) = self.published(cx, flight, reply) {
-            self.failed(cx, channel, Self::publish_id(), failure)?;
+    fn on_publish_reply(
+        &mut self,
+        cx: &mut Context<'_>,
+        token: RequestId,
+        reply: &Reply,
+    ) -> Result<(), Termination> {
+        let Some(pending) = self.publishes.take(token) else { return Ok(()) };
+        if let Err((channel, error)) = self.on_published(cx, pending, reply) {
+            self.on_error(cx, channel, Self::publish_id(), error)?;
         }
-        if !self.flights.is_empty() {
+        if !self.publishes.is_empty() {
             return Ok(());
         }
-        match self.waiting.take() {
-            Some(Waiting { channel, step: Step::Publishes(method), .. }) => {
+        match self.pending_method.take() {
+            Some(PendingMethod { channel, step: Continuation::AfterPublishes(method), .. }) => {
                 self.execute(cx, channel, method)
             }
             other => {
-                self.waiting = other;
+                self.pending_method = other;
                 Ok(())
             }
         }
     }
 
-    fn step(&mut self, cx: &mut Cx<'_>, number: u16, step: Step, reply: &Reply) -> Outcome {
+    fn resume(
+        &mut self,
+        cx: &mut Context<'_>,
+        number: u16,
+        step: Continuation,
+        reply: &Reply,
+    ) -> MethodResult {
         match step {
-            Step::PublishTo(publish) => self.on_publish_to(cx, number, publish, reply),
-            Step::DeclareExchange { declaration, nowait } => {
+            Continuation::PublishTo(publish) => self.on_publish_to(cx, number, publish, reply),
+            Continuation::DeclareExchange { declaration, nowait } => {
                 self.on_declare_exchange(cx, number, &declaration, nowait, reply)
             }
-            Step::CheckExchange { name, nowait } => match reply {
-                Reply::Space(_) => self.declared_exchange(cx, number, nowait),
+            Continuation::CheckExchange { name, nowait } => match reply {
+                Reply::Exchange(_) => self.send_exchange_declare_ok(cx, number, nowait),
                 reply => {
-                    self.known.forget(&name);
-                    Err(not_done(&Object::Exchange(name.as_bytes()), reply))
+                    self.exchanges.remove(&name);
+                    Err(reply_error(&Resource::Exchange(name.as_bytes()), reply))
                 }
             },
-            Step::DeleteExchange { name, nowait } => {
+            Continuation::DeleteExchange { name, nowait } => {
                 self.on_delete_exchange(cx, number, &name, nowait, reply)
             }
-            Step::BindFrom(bind) => self.on_bind_from(cx, number, bind, reply),
-            Step::Bind(bind) => self.on_bind(cx, number, &bind, reply),
-            Step::DeclareQueue { declaration, nowait } => {
+            Continuation::BindFrom(bind) => self.on_bind_from(cx, number, bind, reply),
+            Continuation::Bind(bind) => self.on_bind(cx, number, &bind, reply),
+            Continuation::DeclareQueue { declaration, nowait } => {
                 self.on_declare_queue(cx, number, &declaration, nowait, reply)
             }
-            Step::DeclareReserved { declaration, nowait } => {
+            Continuation::DeclareReserved { declaration, nowait } => {
                 self.on_declare_reserved(cx, number, declaration, nowait, reply)
             }
-            Step::CheckQueue { name, nowait } => match reply {
+            Continuation::CheckQueue { name, nowait } => match reply {
                 Reply::Queue(status) => {
                     let counts = (status.ready, status.consumers);
-                    self.declared_queue(cx, number, &name, nowait, counts);
+                    self.send_queue_declare_ok(cx, number, &name, nowait, counts);
                     Ok(())
                 }
-                reply => Err(not_done(&Object::Queue(name.as_bytes()), reply)),
+                reply => Err(reply_error(&Resource::Queue(name.as_bytes()), reply)),
             },
-            Step::Purge { name, nowait } => match reply {
+            Continuation::Purge { name, nowait } => match reply {
                 Reply::Purged(count) => {
                     if !nowait {
                         let message_count = u32::try_from(*count).unwrap_or(u32::MAX);
@@ -119,215 +139,235 @@ impl Running {
                     }
                     Ok(())
                 }
-                reply => Err(not_done(&Object::Queue(name.as_bytes()), reply)),
+                reply => Err(reply_error(&Resource::Queue(name.as_bytes()), reply)),
             },
-            Step::DeleteQueue { name, nowait } => {
+            Continuation::DeleteQueue { name, nowait } => {
                 self.on_delete_queue(cx, number, &name, nowait, reply)
             }
-            Step::Cancel { number: consumer, nowait } => {
-                self.cancelled(cx, consumer, nowait);
+            Continuation::Cancel { number: consumer, nowait } => {
+                self.on_consumer_cancelled(cx, consumer, nowait);
                 Ok(())
             }
-            Step::Publishes(_)
-            | Step::Consume { .. }
-            | Step::Get { .. }
-            | Step::UpdateSecret
-            | Step::Close => Err(broken_contract()),
+            Continuation::AfterPublishes(_)
+            | Continuation::Consume { .. }
+            | Continuation::Get { .. }
+            | Continuation::UpdateSecret
+            | Continuation::Close => Err(unexpected_reply()),
         }
     }
 
     fn on_consume(
         &mut self,
-        cx: &mut Cx<'_>,
+        cx: &mut Context<'_>,
         number: u32,
         consumer: Consumer,
         queue: &ShortStr,
         nowait: bool,
         reply: &Reply,
-    ) -> Outcome {
+    ) -> MethodResult {
         if let Reply::Subscribed = reply {
-            self.consuming(cx, number, consumer, nowait);
+            self.on_consumer_started(cx, number, consumer, nowait);
             return Ok(());
         }
         if let Some(channel) = self.channel(consumer.channel)
-            && consumer.replies
+            && consumer.direct_reply_to
         {
             channel.reply_address = None;
         }
         if let Some(window) = consumer.window {
             self.retire_window(consumer.channel, window);
         }
-        let object = Object::Queue(queue.as_bytes());
+        let object = Resource::Queue(queue.as_bytes());
         Err(match reply {
-            Reply::Refused(Refusal::InUse) => object.in_exclusive_use(),
-            reply => not_done(&object, reply),
+            Reply::Error(RequestError::InUse) => object.in_exclusive_use(),
+            reply => reply_error(&object, reply),
         })
     }
 
     /// What a description says about an exchange.
-    fn described(
+    fn cache_exchange(
         &mut self,
-        cx: &Cx<'_>,
+        cx: &Context<'_>,
         name: &ShortStr,
         reply: &Reply,
-    ) -> Result<Exchange, Failure> {
-        let object = Object::Exchange(name.as_bytes());
+    ) -> Result<ExchangeInfo, AmqpError> {
+        let object = Resource::Exchange(name.as_bytes());
         match reply {
-            Reply::Space(status) => self
-                .known
-                .seen(name.as_bytes(), &status.declaration, cx.now.instant)
-                .ok_or_else(|| object.missing()),
+            Reply::Exchange(status) => self
+                .exchanges
+                .insert(name.as_bytes(), &status.declaration, cx.now.instant)
+                .ok_or_else(|| object.not_found()),
             reply => {
-                self.known.forget(name);
-                Err(not_done(&object, reply))
+                self.exchanges.remove(name);
+                Err(reply_error(&object, reply))
             }
         }
     }
 
     fn on_publish_to(
         &mut self,
-        cx: &mut Cx<'_>,
+        cx: &mut Context<'_>,
         number: u16,
         publish: basic::Publish,
         reply: &Reply,
-    ) -> Outcome {
-        let exchange = self.described(cx, &publish.exchange, reply)?;
+    ) -> MethodResult {
+        let exchange = self.cache_exchange(cx, &publish.exchange, reply)?;
         self.publish_to(number, &exchange, publish)
     }
 
     fn on_declare_exchange(
         &mut self,
-        cx: &mut Cx<'_>,
+        cx: &mut Context<'_>,
         number: u16,
-        declaration: &SpaceDeclaration,
+        declaration: &ExchangeDeclaration,
         nowait: bool,
         reply: &Reply,
-    ) -> Outcome {
+    ) -> MethodResult {
         match reply {
             Reply::Declared(_) => {
-                self.known.seen(&declaration.name, declaration, cx.now.instant);
-                self.declared_exchange(cx, number, nowait)
+                self.exchanges.insert(&declaration.name, declaration, cx.now.instant);
+                self.send_exchange_declare_ok(cx, number, nowait)
             }
-            Reply::Refused(Refusal::DifferentSpace(stands)) => {
-                match arguments::exchange_difference(declaration, stands) {
-                    Some(failure) => Err(failure),
-                    None => self.declared_exchange(cx, number, nowait),
+            Reply::Error(RequestError::DifferentExchange(existing)) => {
+                match arguments::exchange_difference(declaration, existing) {
+                    Some(error) => Err(error),
+                    None => self.send_exchange_declare_ok(cx, number, nowait),
                 }
             }
-            reply => Err(not_done(&Object::Exchange(&declaration.name), reply)),
+            reply => Err(reply_error(&Resource::Exchange(&declaration.name), reply)),
         }
     }
 
     fn on_delete_exchange(
         &mut self,
-        cx: &mut Cx<'_>,
+        cx: &mut Context<'_>,
         number: u16,
         name: &ShortStr,
         nowait: bool,
         reply: &Reply,
-    ) -> Outcome {
+    ) -> MethodResult {
         match reply {
-            Reply::Destroyed(_) | Reply::Refused(Refusal::NotFound) => {
-                self.known.forget(name);
+            Reply::Deleted(_) | Reply::Error(RequestError::NotFound) => {
+                self.exchanges.remove(name);
                 if !nowait {
                     cx.send(number, exchange::DeleteOk {});
                 }
                 Ok(())
             }
-            reply => Err(not_done(&Object::Exchange(name.as_bytes()), reply)),
+            reply => Err(reply_error(&Resource::Exchange(name.as_bytes()), reply)),
         }
     }
 
-    fn on_bind_from(&mut self, cx: &mut Cx<'_>, number: u16, bind: Bind, reply: &Reply) -> Outcome {
-        if let Reply::Refused(Refusal::NotFound) = reply
-            && bind.undo
+    fn on_bind_from(
+        &mut self,
+        cx: &mut Context<'_>,
+        number: u16,
+        bind: BindRequest,
+        reply: &Reply,
+    ) -> MethodResult {
+        if let Reply::Error(RequestError::NotFound) = reply
+            && bind.unbind
         {
             // What is not there is not bound: unbinding it is done.
-            self.bound(cx, number, &bind);
+            self.send_bind_ok(cx, number, &bind);
             return Ok(());
         }
-        let exchange = self.described(cx, &bind.source, reply)?;
+        let exchange = self.cache_exchange(cx, &bind.source, reply)?;
         self.bind_from(cx, number, &exchange, bind)
     }
 
-    fn on_bind(&mut self, cx: &mut Cx<'_>, number: u16, bind: &Bind, reply: &Reply) -> Outcome {
+    fn on_bind(
+        &mut self,
+        cx: &mut Context<'_>,
+        number: u16,
+        bind: &BindRequest,
+        reply: &Reply,
+    ) -> MethodResult {
         match reply {
             Reply::Done => {
-                self.bound(cx, number, bind);
+                self.send_bind_ok(cx, number, bind);
                 Ok(())
             }
-            Reply::Refused(Refusal::NotFound) if bind.undo => {
-                self.bound(cx, number, bind);
+            Reply::Error(RequestError::NotFound) if bind.unbind => {
+                self.send_bind_ok(cx, number, bind);
                 Ok(())
             }
             reply => {
-                self.known.forget(&bind.source);
-                Err(not_done(&bind_object(bind), reply))
+                self.exchanges.remove(&bind.source);
+                Err(reply_error(&bind_resource(bind), reply))
             }
         }
     }
 
     fn on_declare_queue(
         &mut self,
-        cx: &mut Cx<'_>,
+        cx: &mut Context<'_>,
         number: u16,
         declaration: &QueueDeclaration,
         nowait: bool,
         reply: &Reply,
-    ) -> Outcome {
+    ) -> MethodResult {
         let name = ShortStr::new(declaration.name.clone()).unwrap_or_default();
         match reply {
             Reply::Declared(Declared::Queue(QueueStatus { ready, consumers, .. })) => {
                 self.exclusive |= declaration.exclusive;
-                self.declared_queue(cx, number, &name, nowait, (*ready, *consumers));
+                self.send_queue_declare_ok(cx, number, &name, nowait, (*ready, *consumers));
                 Ok(())
             }
-            Reply::Refused(Refusal::DifferentQueue(stands)) => {
-                if let Some(difference) = arguments::queue_difference(declaration, stands) {
+            Reply::Error(RequestError::DifferentQueue(existing)) => {
+                if let Some(difference) = arguments::queue_difference(declaration, existing) {
                     return Err(difference);
                 }
                 // The same in other words: an integer of another width.
                 let id = (queue::CLASS_ID, queue::Declare::METHOD_ID);
                 let request = Request::DescribeQueue(name.clone().into_bytes());
-                self.ask(cx, number, id, Step::CheckQueue { name, nowait }, request);
+                self.submit(cx, number, id, Continuation::CheckQueue { name, nowait }, request);
                 Ok(())
             }
-            reply => Err(not_done(&Object::Queue(&declaration.name), reply)),
+            reply => Err(reply_error(&Resource::Queue(&declaration.name), reply)),
         }
     }
 
     fn on_declare_reserved(
         &mut self,
-        cx: &mut Cx<'_>,
+        cx: &mut Context<'_>,
         number: u16,
         declaration: QueueDeclaration,
         nowait: bool,
         reply: &Reply,
-    ) -> Outcome {
+    ) -> MethodResult {
         match reply {
             Reply::Queue(_) => {
                 let id = (queue::CLASS_ID, queue::Declare::METHOD_ID);
                 let request = Request::Declare(Declare::Queue(declaration.clone()));
-                self.ask(cx, number, id, Step::DeclareQueue { declaration, nowait }, request);
+                self.submit(
+                    cx,
+                    number,
+                    id,
+                    Continuation::DeclareQueue { declaration, nowait },
+                    request,
+                );
                 Ok(())
             }
-            Reply::Refused(Refusal::NotFound) => Err(Object::Queue(&declaration.name).reserved()),
-            reply => Err(not_done(&Object::Queue(&declaration.name), reply)),
+            Reply::Error(RequestError::NotFound) => {
+                Err(Resource::Queue(&declaration.name).reserved())
+            }
+            reply => Err(reply_error(&Resource::Queue(&declaration.name), reply)),
         }
     }
 
     fn on_delete_queue(
         &mut self,
-        cx: &mut Cx<'_>,
+        cx: &mut Context<'_>,
         number: u16,
         name: &ShortStr,
         nowait: bool,
         reply: &Reply,
-    ) -> Outcome {
+    ) -> MethodResult {
         let count = match reply {
-            Reply::Destroyed(count) => *count,
-            Reply::Refused(Refusal::NotFound) => 0,
-            reply => return Err(not_done(&Object::Queue(name.as_bytes()), reply)),
+            Reply::Deleted(count) => *count,
+            Reply::Error(RequestError::NotFound) => 0,
+            reply => return Err(reply_error(&Resource::Queue(name.as_bytes()), reply)),
         };
         if !nowait {
             let message_count = u32::try_from(count).unwrap_or(u32::MAX);
@@ -338,17 +378,17 @@ impl Running {
 }
 
 /// What was missing or refused when a binding was.
-fn bind_object(bind: &Bind) -> Object<'_> {
+fn bind_resource(bind: &BindRequest) -> Resource<'_> {
     match &bind.target {
-        Target::Queue(name) => Object::Queue(name.as_bytes()),
-        Target::Exchange(name) => Object::Exchange(name.as_bytes()),
+        BindDestination::Queue(name) => Resource::Queue(name.as_bytes()),
+        BindDestination::Exchange(name) => Resource::Exchange(name.as_bytes()),
     }
 }
 
 /// The failure of an answer that is not the one hoped for.
-fn not_done(object: &Object<'_>, reply: &Reply) -> Failure {
+fn reply_error(object: &Resource<'_>, reply: &Reply) -> AmqpError {
     match reply {
-        Reply::Refused(refusal) => object.refused(refusal),
-        _ => broken_contract(),
+        Reply::Error(rejection) => object.rejected(rejection),
+        _ => unexpected_reply(),
     }
 }

@@ -13,46 +13,47 @@ use std::time::{Duration, Instant};
 
 use amqp_codec::frame::put_method;
 use amqp_codec::{
-    Frame, Limits, Method, ReplyCode, Stranger, connection, decode, decode_hello, hello,
+    Frame, Limits, Method, ReplyCode, UnsupportedProtocol, connection, decode,
+    decode_protocol_header, protocol_header,
 };
 use bytes::{BufMut, Bytes, BytesMut};
-use protocol::{Close, Input, Notice, Now, Outbox, Peer, Reply, Request, Session, Token};
+use protocol::{Close, Input, Notice, Now, Outbox, Peer, Reply, Request, RequestId, Session};
 
-use crate::failure::Failure;
-use crate::handshake::{self, Client, Tuned};
-use crate::names::Names;
-use crate::running::Running;
+use crate::connection::OpenConnection;
+use crate::error::AmqpError;
+use crate::handshake::{self, ClientInfo, TuneParams};
+use crate::names::NameGenerator;
 
 /// How long a client may take to open its connection.
-const HANDSHAKE: Duration = Duration::from_secs(10);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long close-ok is waited for.
-const CLOSING: Duration = Duration::from_secs(30);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Largest frame before the tuning.
 const FRAME_MAX_UNTUNED: u32 = 8192;
 
 /// Why a connection stops being served.
 #[derive(Debug)]
-pub(crate) enum End {
+pub(crate) enum Termination {
     /// The client is to be told so with connection.close.
-    Failure(Failure),
+    Error(AmqpError),
     /// All is said.
     Close(Close),
 }
 
-impl From<Failure> for End {
-    fn from(failure: Failure) -> Self {
-        Self::Failure(failure)
+impl From<AmqpError> for Termination {
+    fn from(error: AmqpError) -> Self {
+        Self::Error(error)
     }
 }
 
 /// What handlers work with besides their own state.
 #[derive(Debug)]
-pub(crate) struct Cx<'a> {
+pub(crate) struct Context<'a> {
     pub(crate) now: Now,
     pub(crate) out: &'a mut Outbox,
 }
 
-impl Cx<'_> {
+impl Context<'_> {
     pub(crate) fn send(&mut self, channel: u16, method: impl Into<Method>) {
         put_method(self.out.buffer(), channel, &method.into());
     }
@@ -61,18 +62,18 @@ impl Cx<'_> {
 #[derive(Debug)]
 enum Stage {
     /// Nothing but the protocol header is understood.
-    Hello,
+    AwaitingHeader,
     /// connection.start was sent.
     Starting,
     /// The client said who it is.
-    LoggingIn(Box<Client>),
+    Authenticating(Box<ClientInfo>),
     /// connection.tune was sent.
-    Tuning(Box<Client>),
+    Tuning(Box<ClientInfo>),
     /// connection.open is awaited.
-    Opening(Box<Client>, Tuned),
+    Opening(Box<ClientInfo>, TuneParams),
     /// The client wants to go to a tenant, its virtual host.
-    Entering(Box<Client>, Tuned, Bytes),
-    Running(Box<Running>),
+    SelectingVhost(Box<ClientInfo>, TuneParams, Bytes),
+    Open(Box<OpenConnection>),
     /// connection.close was sent, and close-ok is awaited; everything else is dropped.
     Closing(Close),
 }
@@ -83,11 +84,11 @@ pub(crate) struct AmqpSession {
     peer: Peer,
     stage: Stage,
     /// Publishing is held up; who is not open yet hears of it later.
-    pressed: bool,
+    blocked: bool,
     /// When the connection came, then when its closing began.
     since: Instant,
-    heard: Instant,
-    spoke: Instant,
+    last_received: Instant,
+    last_sent: Instant,
 }
 
 impl AmqpSession {
@@ -95,32 +96,32 @@ impl AmqpSession {
         let instant = now.instant;
         Self {
             peer,
-            stage: Stage::Hello,
-            pressed: false,
+            stage: Stage::AwaitingHeader,
+            blocked: false,
             since: instant,
-            heard: instant,
-            spoke: instant,
+            last_received: instant,
+            last_sent: instant,
         }
     }
 
-    fn bytes(&mut self, cx: &mut Cx<'_>, buffer: &mut BytesMut) -> Result<(), Close> {
-        if matches!(self.stage, Stage::Hello) {
-            match decode_hello(buffer) {
+    fn bytes(&mut self, cx: &mut Context<'_>, buffer: &mut BytesMut) -> Result<(), Close> {
+        if matches!(self.stage, Stage::AwaitingHeader) {
+            match decode_protocol_header(buffer) {
                 Ok(None) => return Ok(()),
                 Ok(Some(_)) => {
                     cx.send(0, handshake::start(&self.peer));
                     self.stage = Stage::Starting;
                 }
-                Err(stranger) => return Err(turn_away(cx, stranger)),
+                Err(unsupported) => return Err(reject_protocol(cx, unsupported)),
             }
         }
         while !self.is_waiting() {
             match decode(buffer, &self.limits()) {
                 Ok(None) => break,
                 Ok(Some(frame)) => self.frame(cx, frame)?,
-                Err(malformed) => {
-                    let lost = malformed.code == ReplyCode::FrameError;
-                    let close = self.fail(cx, Failure::from(malformed));
+                Err(error) => {
+                    let lost = error.code == ReplyCode::FrameError;
+                    let close = self.fail(cx, AmqpError::from(error));
                     if lost {
                         // Where the next frame begins is not known any more.
                         return Err(close);
@@ -133,21 +134,22 @@ impl AmqpSession {
 
     fn limits(&self) -> Limits {
         let frame_max = match &self.stage {
-            Stage::Hello | Stage::Starting | Stage::LoggingIn(_) | Stage::Tuning(_) => {
-                FRAME_MAX_UNTUNED
-            }
-            Stage::Opening(_, tuned) | Stage::Entering(_, tuned, _) => tuned.frame_max,
-            Stage::Running(running) => running.tuned.frame_max,
-            Stage::Closing(_) => Tuned::default().frame_max,
+            Stage::AwaitingHeader
+            | Stage::Starting
+            | Stage::Authenticating(_)
+            | Stage::Tuning(_) => FRAME_MAX_UNTUNED,
+            Stage::Opening(_, params) | Stage::SelectingVhost(_, params, _) => params.frame_max,
+            Stage::Open(open_connection) => open_connection.params.frame_max,
+            Stage::Closing(_) => TuneParams::default().frame_max,
         };
         Limits { frame_max }
     }
 
     fn is_waiting(&self) -> bool {
         match &self.stage {
-            Stage::Running(running) => running.waiting.is_some(),
-            Stage::LoggingIn(_) | Stage::Entering(..) => true,
-            Stage::Hello
+            Stage::Open(open_connection) => open_connection.pending_method.is_some(),
+            Stage::Authenticating(_) | Stage::SelectingVhost(..) => true,
+            Stage::AwaitingHeader
             | Stage::Starting
             | Stage::Tuning(_)
             | Stage::Opening(..)
@@ -155,204 +157,212 @@ impl AmqpSession {
         }
     }
 
-    fn frame(&mut self, cx: &mut Cx<'_>, frame: Frame) -> Result<(), Close> {
+    fn frame(&mut self, cx: &mut Context<'_>, frame: Frame) -> Result<(), Close> {
         let result = match &mut self.stage {
-            Stage::Running(running) => running.frame(cx, frame),
-            Stage::Closing(why) => {
+            Stage::Open(open_connection) => open_connection.on_frame(cx, frame),
+            Stage::Closing(reason) => {
                 let Frame::Method { channel: 0, method: Method::Connection(method) } = frame else {
                     return Ok(());
                 };
                 if let connection::Method::Close(_) = method {
                     cx.send(0, connection::CloseOk {});
-                    return Err(why.clone());
+                    return Err(reason.clone());
                 }
                 let ok = matches!(method, connection::Method::CloseOk(_));
-                return if ok { Err(why.clone()) } else { Ok(()) };
+                return if ok { Err(reason.clone()) } else { Ok(()) };
             }
-            Stage::Hello
+            Stage::AwaitingHeader
             | Stage::Starting
-            | Stage::LoggingIn(_)
+            | Stage::Authenticating(_)
             | Stage::Tuning(_)
             | Stage::Opening(..)
-            | Stage::Entering(..) => self.shake(cx, frame),
+            | Stage::SelectingVhost(..) => self.handshake(cx, frame),
         };
-        self.ended(cx, result)
+        self.handle_result(cx, result)
     }
 
     /// One frame of the handshake.
-    fn shake(&mut self, cx: &mut Cx<'_>, frame: Frame) -> Result<(), End> {
+    fn handshake(&mut self, cx: &mut Context<'_>, frame: Frame) -> Result<(), Termination> {
         let heartbeat = frame == Frame::Heartbeat;
         let Frame::Method { channel: 0, method: Method::Connection(method) } = frame else {
             return if heartbeat { Ok(()) } else { Err(handshake::unexpected().into()) };
         };
         if let connection::Method::Close(_) = method {
             cx.send(0, connection::CloseOk {});
-            return Err(End::Close(Close::Done));
+            return Err(Termination::Close(Close::Done));
         }
         let id = (connection::CLASS_ID, method.id());
         let stage = std::mem::replace(&mut self.stage, Stage::Starting);
         self.stage = match (stage, method) {
             (Stage::Starting, connection::Method::StartOk(ok)) => {
-                let (client, asked) = handshake::start_ok(ok)?;
-                cx.out.ask(Token(0), Request::Authenticate(asked));
-                Stage::LoggingIn(Box::new(client))
+                let (client, request) = handshake::start_ok(ok)?;
+                cx.out.send_request(RequestId(0), Request::Authenticate(request));
+                Stage::Authenticating(Box::new(client))
             }
             (Stage::Tuning(client), connection::Method::TuneOk(ok)) => {
                 Stage::Opening(client, handshake::tune_ok(&ok)?)
             }
-            (Stage::Opening(client, tuned), connection::Method::Open(open)) => {
+            (Stage::Opening(client, params), connection::Method::Open(open)) => {
                 match handshake::tenant(&open) {
-                    None => self.run(cx, *client, tuned),
+                    None => self.open(cx, *client, params),
                     Some(tenant) => {
-                        cx.out.ask(Token(0), Request::Enter(tenant.clone()));
-                        Stage::Entering(client, tuned, tenant)
+                        cx.out.send_request(RequestId(0), Request::SelectTenant(tenant.clone()));
+                        Stage::SelectingVhost(client, params, tenant)
                     }
                 }
             }
-            _ => return Err(handshake::unexpected().of(id).into()),
+            _ => return Err(handshake::unexpected().with_method(id).into()),
         };
         Ok(())
     }
 
     /// The connection is open.
-    fn run(&self, cx: &mut Cx<'_>, client: Client, tuned: Tuned) -> Stage {
+    fn open(&self, cx: &mut Context<'_>, client: ClientInfo, params: TuneParams) -> Stage {
         cx.send(0, connection::OpenOk::default());
-        let names = Names::new(self.peer.seed);
+        let names = NameGenerator::new(self.peer.seed);
         let node = self.peer.node.clone();
-        let mut running = Running::new(node, names, client, tuned);
-        running.pressure(cx, self.pressed);
-        Stage::Running(Box::new(running))
+        let mut open_connection = OpenConnection::new(node, names, client, params);
+        open_connection.set_blocked(cx, self.blocked);
+        Stage::Open(Box::new(open_connection))
     }
 
     /// It was found out whether the client may go to its virtual host.
-    fn entered(&mut self, cx: &mut Cx<'_>, reply: &Reply) -> Result<(), End> {
+    fn on_vhost_selected(
+        &mut self,
+        cx: &mut Context<'_>,
+        reply: &Reply,
+    ) -> Result<(), Termination> {
         let stage = std::mem::replace(&mut self.stage, Stage::Starting);
-        let Stage::Entering(client, tuned, tenant) = stage else { return Ok(()) };
+        let Stage::SelectingVhost(client, params, tenant) = stage else { return Ok(()) };
         if !matches!(reply, Reply::Done) {
-            return Err(handshake::kept_out(&client, &tenant, reply).into());
+            return Err(handshake::vhost_access_refused(&client, &tenant, reply).into());
         }
-        self.stage = self.run(cx, *client, tuned);
+        self.stage = self.open(cx, *client, params);
         Ok(())
     }
 
     /// The client is who it said.
-    fn let_in(&mut self, cx: &mut Cx<'_>) {
-        if let Stage::LoggingIn(client) = std::mem::replace(&mut self.stage, Stage::Starting) {
+    fn on_authenticated(&mut self, cx: &mut Context<'_>) {
+        if let Stage::Authenticating(client) = std::mem::replace(&mut self.stage, Stage::Starting) {
             cx.send(0, handshake::tune());
             self.stage = Stage::Tuning(client);
         }
     }
 
-    fn ended(&mut self, cx: &mut Cx<'_>, result: Result<(), End>) -> Result<(), Close> {
+    fn handle_result(
+        &mut self,
+        cx: &mut Context<'_>,
+        result: Result<(), Termination>,
+    ) -> Result<(), Close> {
         match result {
             Ok(()) => Ok(()),
-            Err(End::Failure(failure)) => {
-                self.fail(cx, failure);
+            Err(Termination::Error(error)) => {
+                self.fail(cx, error);
                 Ok(())
             }
-            Err(End::Close(close)) => Err(close),
+            Err(Termination::Close(close)) => Err(close),
         }
     }
 
     /// Tells the client why its connection ends; what comes now is dropped.
-    fn fail(&mut self, cx: &mut Cx<'_>, failure: Failure) -> Close {
-        let why = if failure.code == ReplyCode::AccessRefused {
-            Close::Refused(failure.text.clone())
+    fn fail(&mut self, cx: &mut Context<'_>, error: AmqpError) -> Close {
+        let reason = if error.code == ReplyCode::AccessRefused {
+            Close::Rejected(error.text.clone())
         } else {
-            Close::Violation(failure.reply_text().to_string())
+            Close::Violation(error.reply_text().to_string())
         };
-        if let Stage::Closing(why) = &self.stage {
-            return why.clone();
+        if let Stage::Closing(reason) = &self.stage {
+            return reason.clone();
         }
-        if let Stage::Running(running) = &mut self.stage {
-            running.release(cx);
+        if let Stage::Open(open_connection) = &mut self.stage {
+            open_connection.release(cx);
         }
-        cx.send(0, close_method(&failure));
+        cx.send(0, close_method(&error));
         self.since = cx.now.instant;
-        self.stage = Stage::Closing(why.clone());
-        why
+        self.stage = Stage::Closing(reason.clone());
+        reason
     }
 
-    fn notice(&mut self, cx: &mut Cx<'_>, notice: Notice) -> Result<(), Close> {
+    fn notice(&mut self, cx: &mut Context<'_>, notice: Notice) -> Result<(), Close> {
         match notice {
             Notice::Draining => {
-                if let Stage::Running(running) = &mut self.stage {
-                    running.release(cx);
+                if let Stage::Open(open_connection) = &mut self.stage {
+                    open_connection.release(cx);
                 }
-                if !matches!(self.stage, Stage::Hello | Stage::Closing(_)) {
+                if !matches!(self.stage, Stage::AwaitingHeader | Stage::Closing(_)) {
                     let text = "broker forced connection closure with reason 'shutdown'";
-                    let failure = Failure::new(ReplyCode::ConnectionForced, text);
-                    cx.send(0, close_method(&failure));
+                    let error = AmqpError::new(ReplyCode::ConnectionForced, text);
+                    cx.send(0, close_method(&error));
                 }
                 Err(Close::Draining)
             }
-            Notice::Denied(address) => {
-                let Stage::Running(running) = &mut self.stage else { return Ok(()) };
-                match running.denied(cx, &address) {
+            Notice::PublishDenied(address) => {
+                let Stage::Open(open_connection) = &mut self.stage else { return Ok(()) };
+                match open_connection.on_publish_denied(cx, &address) {
                     Ok(()) => Ok(()),
-                    Err(End::Failure(failure)) => Err(self.fail(cx, failure)),
-                    Err(End::Close(close)) => Err(close),
+                    Err(Termination::Error(error)) => Err(self.fail(cx, error)),
+                    Err(Termination::Close(close)) => Err(close),
                 }
             }
             // What a consumer gets is not held back here, and its socket tells a publisher to wait.
-            Notice::Narrowed(_) | Notice::Throttled(_) => Ok(()),
-            Notice::Displaced => Err(Close::Displaced),
-            Notice::Expelled => {
+            Notice::PermissionsReduced(_) | Notice::Throttled(_) => Ok(()),
+            Notice::SessionTakenOver => Err(Close::SessionTakenOver),
+            Notice::Kicked => {
                 let text = "Connection closed by an administrator";
-                Err(self.fail(cx, Failure::new(ReplyCode::ConnectionForced, text)))
+                Err(self.fail(cx, AmqpError::new(ReplyCode::ConnectionForced, text)))
             }
             Notice::SlowReceiver => {
                 let text = "the client does not read what it subscribed to";
-                Err(self.fail(cx, Failure::new(ReplyCode::ResourceError, text)))
+                Err(self.fail(cx, AmqpError::new(ReplyCode::ResourceError, text)))
             }
-            Notice::ConsumerGone(number) => {
-                if let Stage::Running(running) = &mut self.stage {
-                    running.consumer_gone(cx, number);
+            Notice::ConsumerCancelled(number) => {
+                if let Stage::Open(open_connection) = &mut self.stage {
+                    open_connection.on_queue_deleted(cx, number);
                 }
                 Ok(())
             }
-            Notice::Pressure(on) => {
-                self.pressed = on;
-                if let Stage::Running(running) = &mut self.stage {
-                    running.pressure(cx, on);
+            Notice::PublishingBlocked(on) => {
+                self.blocked = on;
+                if let Stage::Open(open_connection) = &mut self.stage {
+                    open_connection.set_blocked(cx, on);
                 }
                 Ok(())
             }
         }
     }
 
-    fn timeout(&mut self, cx: &mut Cx<'_>) -> Result<(), Close> {
+    fn timeout(&mut self, cx: &mut Context<'_>) -> Result<(), Close> {
         let now = cx.now.instant;
         match &self.stage {
-            Stage::Hello
+            Stage::AwaitingHeader
             | Stage::Starting
-            | Stage::LoggingIn(_)
+            | Stage::Authenticating(_)
             | Stage::Tuning(_)
             | Stage::Opening(..)
-            | Stage::Entering(..) => {
-                if now >= self.since + HANDSHAKE {
+            | Stage::SelectingVhost(..) => {
+                if now >= self.since + HANDSHAKE_TIMEOUT {
                     Err(Close::Timeout)
                 } else {
                     Ok(())
                 }
             }
-            Stage::Closing(why) => {
-                if now >= self.since + CLOSING {
-                    Err(why.clone())
+            Stage::Closing(reason) => {
+                if now >= self.since + CLOSE_TIMEOUT {
+                    Err(reason.clone())
                 } else {
                     Ok(())
                 }
             }
-            Stage::Running(running) => {
-                let Some(interval) = running.tuned.interval() else { return Ok(()) };
-                if running.waiting.is_some() {
+            Stage::Open(open_connection) => {
+                let Some(interval) = open_connection.params.interval() else { return Ok(()) };
+                if open_connection.pending_method.is_some() {
                     // Nothing is read meanwhile, so that its silence says nothing.
-                    self.heard = now;
+                    self.last_received = now;
                 }
-                if now >= self.heard + interval * 2 {
+                if now >= self.last_received + interval * 2 {
                     return Err(Close::Timeout);
                 }
-                if now >= self.spoke + interval / 2 {
+                if now >= self.last_sent + interval / 2 {
                     Frame::Heartbeat.encode(cx.out.buffer());
                 }
                 Ok(())
@@ -361,57 +371,57 @@ impl AmqpSession {
     }
 }
 
-fn close_method(failure: &Failure) -> connection::Close {
+fn close_method(error: &AmqpError) -> connection::Close {
     connection::Close {
-        reply_code: failure.code.number(),
-        reply_text: failure.reply_text(),
-        class_id: failure.method.0,
-        method_id: failure.method.1,
+        reply_code: error.code.number(),
+        reply_text: error.reply_text(),
+        class_id: error.method.0,
+        method_id: error.method.1,
     }
 }
 
 /// The answer to any other protocol is the header of this one (AMQP 0-9-1 §4.2.2).
-fn turn_away(cx: &mut Cx<'_>, stranger: Stranger) -> Close {
-    cx.out.buffer().put_slice(&hello::HEADER);
-    Close::Violation(stranger.to_string())
+fn reject_protocol(cx: &mut Context<'_>, unsupported: UnsupportedProtocol) -> Close {
+    cx.out.buffer().put_slice(&protocol_header::HEADER);
+    Close::Violation(unsupported.to_string())
 }
 
 impl Session for AmqpSession {
     fn handle(&mut self, now: Now, input: Input<'_>, out: &mut Outbox) -> Result<(), Close> {
-        let mut cx = Cx { now, out };
+        let mut cx = Context { now, out };
         let result = match input {
             Input::Opened | Input::End => Ok(()),
             Input::Bytes(buffer) => {
-                self.heard = now.instant;
+                self.last_received = now.instant;
                 self.bytes(&mut cx, buffer)
             }
             Input::Reply(token, reply) => {
                 let result = match &mut self.stage {
-                    Stage::Running(running) => running.reply(&mut cx, token, reply),
-                    Stage::LoggingIn(client) if !matches!(reply, Reply::Authenticated(_)) => {
-                        Err(handshake::not_let_in(client, &reply))
+                    Stage::Open(open_connection) => open_connection.on_reply(&mut cx, token, reply),
+                    Stage::Authenticating(client) if !matches!(reply, Reply::Authenticated(_)) => {
+                        Err(handshake::authentication_failed(client, &reply))
                     }
-                    Stage::LoggingIn(client) => {
-                        if let Reply::Authenticated(is) = reply
-                            && !is.user.is_empty()
+                    Stage::Authenticating(client) => {
+                        if let Reply::Authenticated(identity) = reply
+                            && !identity.user.is_empty()
                         {
-                            client.user = is.user.to_vec();
+                            client.user = identity.user.to_vec();
                         }
-                        self.let_in(&mut cx);
+                        self.on_authenticated(&mut cx);
                         Ok(())
                     }
-                    Stage::Entering(..) => self.entered(&mut cx, &reply),
-                    Stage::Hello
+                    Stage::SelectingVhost(..) => self.on_vhost_selected(&mut cx, &reply),
+                    Stage::AwaitingHeader
                     | Stage::Starting
                     | Stage::Tuning(_)
                     | Stage::Opening(..)
                     | Stage::Closing(_) => Ok(()),
                 };
-                self.ended(&mut cx, result)
+                self.handle_result(&mut cx, result)
             }
             Input::Deliveries(deliveries) => {
-                if let Stage::Running(running) = &mut self.stage {
-                    running.deliveries(&mut cx, deliveries);
+                if let Stage::Open(open_connection) = &mut self.stage {
+                    open_connection.on_deliveries(&mut cx, deliveries);
                 } else {
                     crate::settle::requeue_all(&mut cx, deliveries);
                 }
@@ -421,7 +431,7 @@ impl Session for AmqpSession {
             Input::Timeout => self.timeout(&mut cx),
         };
         if !out.has_no_frames() {
-            self.spoke = now.instant;
+            self.last_sent = now.instant;
         }
         if self.is_waiting() {
             out.pause();
@@ -429,22 +439,22 @@ impl Session for AmqpSession {
         result
     }
 
-    fn unread(&mut self, now: Now) {
-        self.heard = now.instant;
+    fn on_read_delayed(&mut self, now: Now) {
+        self.last_received = now.instant;
     }
 
     fn deadline(&self) -> Option<Instant> {
         match &self.stage {
-            Stage::Hello
+            Stage::AwaitingHeader
             | Stage::Starting
-            | Stage::LoggingIn(_)
+            | Stage::Authenticating(_)
             | Stage::Tuning(_)
             | Stage::Opening(..)
-            | Stage::Entering(..) => Some(self.since + HANDSHAKE),
-            Stage::Closing(_) => Some(self.since + CLOSING),
-            Stage::Running(running) => {
-                let interval = running.tuned.interval()?;
-                Some((self.spoke + interval / 2).min(self.heard + interval * 2))
+            | Stage::SelectingVhost(..) => Some(self.since + HANDSHAKE_TIMEOUT),
+            Stage::Closing(_) => Some(self.since + CLOSE_TIMEOUT),
+            Stage::Open(open_connection) => {
+                let interval = open_connection.params.interval()?;
+                Some((self.last_sent + interval / 2).min(self.last_received + interval * 2))
             }
         }
     }

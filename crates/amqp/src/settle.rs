@@ -1,39 +1,39 @@
 //! ack, nack, reject and recover, against the ledger of what a channel has unsettled.
 
 use amqp_codec::basic;
-use protocol::{Delivery, Request, Settle, Settlement, Tag};
+use protocol::{Delivery, DeliveryTag, Request, Settle, Settlement};
 
-use crate::failure::{Failure, not_implemented, unknown_delivery_tag};
-use crate::running::Running;
-use crate::session::Cx;
+use crate::connection::OpenConnection;
+use crate::error::{AmqpError, not_implemented, unknown_delivery_tag};
+use crate::session::Context;
 
 /// Settles deliveries; what is settled alike one after the other is one request.
-pub(crate) fn settle(cx: &mut Cx<'_>, mut tags: Vec<Tag>, how: Settlement) {
+pub(crate) fn settle(cx: &mut Context<'_>, mut tags: Vec<DeliveryTag>, outcome: Settlement) {
     if tags.is_empty() {
         return;
     }
     if let Some((None, Request::Settle(last))) = cx.out.requests.last_mut()
-        && last.how == how
+        && last.outcome == outcome
     {
         last.tags.append(&mut tags);
         return;
     }
-    cx.out.tell(Request::Settle(Settle { tags, how }));
+    cx.out.send_oneway(Request::Settle(Settle { tags, outcome }));
 }
 
 /// Gives back what came for nobody.
-pub(crate) fn requeue_all(cx: &mut Cx<'_>, deliveries: &[Delivery]) {
+pub(crate) fn requeue_all(cx: &mut Context<'_>, deliveries: &[Delivery]) {
     let tags = deliveries.iter().filter_map(|delivery| delivery.tag).collect();
-    settle(cx, tags, Settlement::Unseen);
+    settle(cx, tags, Settlement::RequeueUndelivered);
 }
 
-impl Running {
+impl OpenConnection {
     pub(crate) fn ack(
         &mut self,
-        cx: &mut Cx<'_>,
+        cx: &mut Context<'_>,
         number: u16,
         ack: &basic::Ack,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), AmqpError> {
         let tags = self.collect(number, ack.delivery_tag, ack.multiple)?;
         settle(cx, tags, Settlement::Ack);
         Ok(())
@@ -41,38 +41,38 @@ impl Running {
 
     pub(crate) fn nack(
         &mut self,
-        cx: &mut Cx<'_>,
+        cx: &mut Context<'_>,
         number: u16,
         nack: &basic::Nack,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), AmqpError> {
         let tags = self.collect(number, nack.delivery_tag, nack.multiple)?;
-        settle(cx, tags, refused(nack.requeue));
+        settle(cx, tags, negative_settlement(nack.requeue));
         Ok(())
     }
 
     pub(crate) fn reject(
         &mut self,
-        cx: &mut Cx<'_>,
+        cx: &mut Context<'_>,
         number: u16,
         reject: &basic::Reject,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), AmqpError> {
         let tags = self.collect(number, reject.delivery_tag, false)?;
-        settle(cx, tags, refused(reject.requeue));
+        settle(cx, tags, negative_settlement(reject.requeue));
         Ok(())
     }
 
     /// Gives back everything that is unsettled.
     pub(crate) fn recover(
         &mut self,
-        cx: &mut Cx<'_>,
+        cx: &mut Context<'_>,
         number: u16,
         requeue: bool,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), AmqpError> {
         if !requeue {
             return Err(not_implemented("requeue=false"));
         }
         let Some(channel) = self.channel(number) else { return Ok(()) };
-        let tags = channel.unsettled.take_all();
+        let tags = channel.unacked.take_all();
         settle(cx, tags, Settlement::Requeue);
         Ok(())
     }
@@ -83,9 +83,9 @@ impl Running {
         number: u16,
         delivery_tag: u64,
         multiple: bool,
-    ) -> Result<Vec<Tag>, Failure> {
+    ) -> Result<Vec<DeliveryTag>, AmqpError> {
         let Some(channel) = self.channel(number) else { return Ok(Vec::new()) };
-        let unsettled = &mut channel.unsettled;
+        let unsettled = &mut channel.unacked;
         if multiple && delivery_tag == 0 {
             return Ok(unsettled.take_all());
         }
@@ -98,6 +98,6 @@ impl Running {
     }
 }
 
-fn refused(requeue: bool) -> Settlement {
+fn negative_settlement(requeue: bool) -> Settlement {
     if requeue { Settlement::Requeue } else { Settlement::Reject }
 }

@@ -3,18 +3,18 @@
 use amqp_codec::{ReplyCode, ShortStr, exchange, queue};
 use bytes::Bytes;
 use protocol::{
-    BindTarget, Binding, Declare, Destroy, QueueDeclaration, Request, SpaceDeclaration,
+    BindTarget, Binding, Declare, Delete, ExchangeDeclaration, QueueDeclaration, Request,
 };
 
 use crate::arguments;
 use crate::bind;
+use crate::connection::{BindDestination, BindRequest, Continuation, OpenConnection};
 use crate::dispatch::unimplemented_method;
-use crate::exchange::{Exchange, Kind, bind_target, predeclared};
-use crate::failure::{Failure, Object, default_exchange};
+use crate::error::{AmqpError, Resource, default_exchange};
+use crate::exchange::{ExchangeInfo, ExchangeType, bind_target, predeclared};
 use crate::field_map::DIRECT_REPLY_TO;
 use crate::handshake::stripped;
-use crate::running::{Bind, Running, Step, Target};
-use crate::session::Cx;
+use crate::session::Context;
 
 /// Names that begin so are the server's.
 const RESERVED: &[u8] = b"amq.";
@@ -23,34 +23,34 @@ fn id(class_id: u16, method_id: u16) -> (u16, u16) {
     (class_id, method_id)
 }
 
-impl Running {
+impl OpenConnection {
     pub(crate) fn exchange_method(
         &mut self,
-        cx: &mut Cx<'_>,
+        cx: &mut Context<'_>,
         number: u16,
         method: exchange::Method,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), AmqpError> {
         match method {
             exchange::Method::Declare(declare) => self.declare_exchange(cx, number, &declare),
             exchange::Method::Delete(delete) => self.delete_exchange(cx, number, &delete),
             exchange::Method::Bind(bind) => {
-                let bind = Bind {
+                let bind = BindRequest {
                     source: stripped(&bind.source),
-                    target: Target::Exchange(stripped(&bind.destination)),
+                    target: BindDestination::Exchange(stripped(&bind.destination)),
                     key: bind.routing_key.into_bytes(),
                     arguments: bind.arguments,
-                    undo: false,
+                    unbind: false,
                     nowait: bind.nowait,
                 };
                 self.bind(cx, number, bind)
             }
             exchange::Method::Unbind(unbind) => {
-                let bind = Bind {
+                let bind = BindRequest {
                     source: stripped(&unbind.source),
-                    target: Target::Exchange(stripped(&unbind.destination)),
+                    target: BindDestination::Exchange(stripped(&unbind.destination)),
                     key: unbind.routing_key.into_bytes(),
                     arguments: unbind.arguments,
-                    undo: true,
+                    unbind: true,
                     nowait: unbind.nowait,
                 };
                 self.bind(cx, number, bind)
@@ -64,10 +64,10 @@ impl Running {
 
     pub(crate) fn queue_method(
         &mut self,
-        cx: &mut Cx<'_>,
+        cx: &mut Context<'_>,
         number: u16,
         method: queue::Method,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), AmqpError> {
         match method {
             queue::Method::Declare(declare) => self.declare_queue(cx, number, &declare),
             queue::Method::Bind(bind) => {
@@ -77,12 +77,12 @@ impl Running {
                 } else {
                     bind.routing_key
                 };
-                let bind = Bind {
+                let bind = BindRequest {
                     source: stripped(&bind.exchange),
-                    target: Target::Queue(queue),
+                    target: BindDestination::Queue(queue),
                     key: key.into_bytes(),
                     arguments: bind.arguments,
-                    undo: false,
+                    unbind: false,
                     nowait: bind.nowait,
                 };
                 self.bind(cx, number, bind)
@@ -94,34 +94,34 @@ impl Running {
                 } else {
                     unbind.routing_key
                 };
-                let bind = Bind {
+                let bind = BindRequest {
                     source: stripped(&unbind.exchange),
-                    target: Target::Queue(queue),
+                    target: BindDestination::Queue(queue),
                     key: key.into_bytes(),
                     arguments: unbind.arguments,
-                    undo: true,
+                    unbind: true,
                     nowait: false,
                 };
                 self.bind(cx, number, bind)
             }
             queue::Method::Purge(purge) => {
                 let name = self.queue_name(number, &purge.queue)?;
-                let request = Request::Purge(name.clone().into_bytes());
-                let step = Step::Purge { name, nowait: purge.nowait };
+                let request = Request::PurgeQueue(name.clone().into_bytes());
+                let step = Continuation::Purge { name, nowait: purge.nowait };
                 let id = id(queue::CLASS_ID, queue::Purge::METHOD_ID);
-                self.ask(cx, number, id, step, request);
+                self.submit(cx, number, id, step, request);
                 Ok(())
             }
             queue::Method::Delete(delete) => {
                 let name = self.queue_name(number, &delete.queue)?;
-                let request = Request::Destroy(Destroy::Queue {
+                let request = Request::Delete(Delete::Queue {
                     name: name.clone().into_bytes(),
                     if_unused: delete.if_unused,
                     if_empty: delete.if_empty,
                 });
-                let step = Step::DeleteQueue { name, nowait: delete.nowait };
+                let step = Continuation::DeleteQueue { name, nowait: delete.nowait };
                 let id = id(queue::CLASS_ID, queue::Delete::METHOD_ID);
-                self.ask(cx, number, id, step, request);
+                self.submit(cx, number, id, step, request);
                 Ok(())
             }
             queue::Method::DeclareOk(_)
@@ -133,21 +133,25 @@ impl Running {
     }
 
     /// A queue's name; the empty one stands for the queue declared last on this channel.
-    pub(crate) fn queue_name(&mut self, number: u16, name: &ShortStr) -> Result<ShortStr, Failure> {
+    pub(crate) fn queue_name(
+        &mut self,
+        number: u16,
+        name: &ShortStr,
+    ) -> Result<ShortStr, AmqpError> {
         let name = stripped(name);
         if !name.is_empty() {
             return Ok(name);
         }
         let last = self.channel(number).and_then(|channel| channel.last_queue.clone());
-        last.ok_or_else(|| Failure::new(ReplyCode::NotFound, "no previously declared queue"))
+        last.ok_or_else(|| AmqpError::new(ReplyCode::NotFound, "no previously declared queue"))
     }
 
     fn declare_exchange(
         &mut self,
-        cx: &mut Cx<'_>,
+        cx: &mut Context<'_>,
         number: u16,
         declare: &exchange::Declare,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), AmqpError> {
         let id = id(exchange::CLASS_ID, exchange::Declare::METHOD_ID);
         let name = stripped(&declare.exchange);
         let nowait = declare.nowait;
@@ -156,21 +160,21 @@ impl Running {
                 return Err(default_exchange());
             }
             if predeclared(name.as_bytes()).is_some() {
-                return self.declared_exchange(cx, number, nowait);
+                return self.send_exchange_declare_ok(cx, number, nowait);
             }
-            let request = Request::DescribeSpace(name.clone().into_bytes());
-            self.ask(cx, number, id, Step::CheckExchange { name, nowait }, request);
+            let request = Request::DescribeExchange(name.clone().into_bytes());
+            self.submit(cx, number, id, Continuation::CheckExchange { name, nowait }, request);
             return Ok(());
         }
-        let Some(kind) = Kind::from_name(declare.kind.as_bytes()) else {
+        let Some(kind) = ExchangeType::from_name(declare.kind.as_bytes()) else {
             let text = format!("unknown exchange type '{}'", declare.kind);
-            return Err(Failure::new(ReplyCode::PreconditionFailed, text));
+            return Err(AmqpError::new(ReplyCode::PreconditionFailed, text));
         };
         if name.is_empty() {
             return Err(default_exchange());
         }
-        let object = Object::Exchange(name.as_bytes());
-        let declaration = SpaceDeclaration {
+        let object = Resource::Exchange(name.as_bytes());
+        let declaration = ExchangeDeclaration {
             name: name.clone().into_bytes(),
             kind: Bytes::from_static(kind.name().as_bytes()),
             durable: declare.durable,
@@ -179,31 +183,31 @@ impl Running {
             arguments: arguments::exchange(declare.arguments.view(), name.as_bytes())?,
             builtin: false,
         };
-        if let Some(stands) = predeclared(name.as_bytes()) {
-            let stands = standing(&declaration, &stands);
-            if let Some(failure) = arguments::exchange_difference(&declaration, &stands) {
-                return Err(failure);
+        if let Some(existing) = predeclared(name.as_bytes()) {
+            let existing = predeclared_declaration(&declaration, &existing);
+            if let Some(error) = arguments::exchange_difference(&declaration, &existing) {
+                return Err(error);
             }
-            return self.declared_exchange(cx, number, nowait);
+            return self.send_exchange_declare_ok(cx, number, nowait);
         }
         if name.as_bytes().starts_with(RESERVED) {
             return Err(object.reserved());
         }
         if std::str::from_utf8(name.as_bytes()).is_err() {
             let text = "the name of an exchange must be UTF-8";
-            return Err(Failure::new(ReplyCode::PreconditionFailed, text));
+            return Err(AmqpError::new(ReplyCode::PreconditionFailed, text));
         }
-        let request = Request::Declare(Declare::Space(declaration.clone()));
-        self.ask(cx, number, id, Step::DeclareExchange { declaration, nowait }, request);
+        let request = Request::Declare(Declare::Exchange(declaration.clone()));
+        self.submit(cx, number, id, Continuation::DeclareExchange { declaration, nowait }, request);
         Ok(())
     }
 
-    pub(crate) fn declared_exchange(
+    pub(crate) fn send_exchange_declare_ok(
         &mut self,
-        cx: &mut Cx<'_>,
+        cx: &mut Context<'_>,
         number: u16,
         nowait: bool,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), AmqpError> {
         if !nowait {
             cx.send(number, exchange::DeclareOk {});
         }
@@ -212,39 +216,44 @@ impl Running {
 
     fn delete_exchange(
         &mut self,
-        cx: &mut Cx<'_>,
+        cx: &mut Context<'_>,
         number: u16,
         delete: &exchange::Delete,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), AmqpError> {
         let name = stripped(&delete.exchange);
         if name.is_empty() {
             return Err(default_exchange());
         }
         if name.as_bytes().starts_with(RESERVED) {
-            return Err(Object::Exchange(name.as_bytes()).undeletable());
+            return Err(Resource::Exchange(name.as_bytes()).undeletable());
         }
-        let request = Request::Destroy(Destroy::Space {
+        let request = Request::Delete(Delete::Exchange {
             name: name.clone().into_bytes(),
             if_unused: delete.if_unused,
         });
-        let step = Step::DeleteExchange { name, nowait: delete.nowait };
+        let step = Continuation::DeleteExchange { name, nowait: delete.nowait };
         let id = id(exchange::CLASS_ID, exchange::Delete::METHOD_ID);
-        self.ask(cx, number, id, step, request);
+        self.submit(cx, number, id, step, request);
         Ok(())
     }
 
     /// Ties or unties a queue or an exchange; what that means depends on the source's kind.
-    fn bind(&mut self, cx: &mut Cx<'_>, number: u16, bind: Bind) -> Result<(), Failure> {
-        let to_default = matches!(&bind.target, Target::Exchange(name) if name.is_empty());
+    fn bind(
+        &mut self,
+        cx: &mut Context<'_>,
+        number: u16,
+        bind: BindRequest,
+    ) -> Result<(), AmqpError> {
+        let to_default = matches!(&bind.target, BindDestination::Exchange(name) if name.is_empty());
         if bind.source.is_empty() || to_default {
             return Err(default_exchange());
         }
-        match self.known.get(&bind.source, cx.now.instant) {
+        match self.exchanges.get(&bind.source, cx.now.instant) {
             Some(source) => self.bind_from(cx, number, &source, bind),
             None => {
-                let request = Request::DescribeSpace(bind.source.clone().into_bytes());
+                let request = Request::DescribeExchange(bind.source.clone().into_bytes());
                 let id = bind_id(&bind);
-                self.ask(cx, number, id, Step::BindFrom(bind), request);
+                self.submit(cx, number, id, Continuation::BindFrom(bind), request);
                 Ok(())
             }
         }
@@ -253,52 +262,52 @@ impl Running {
     /// The same once the source is known.
     pub(crate) fn bind_from(
         &mut self,
-        cx: &mut Cx<'_>,
+        cx: &mut Context<'_>,
         number: u16,
-        source: &Exchange,
-        bind: Bind,
-    ) -> Result<(), Failure> {
+        source: &ExchangeInfo,
+        bind: BindRequest,
+    ) -> Result<(), AmqpError> {
         let target = match &bind.target {
-            Target::Queue(name) => BindTarget::Queue(name.clone().into_bytes()),
-            Target::Exchange(name) => bind_target(name),
+            BindDestination::Queue(name) => BindTarget::Queue(name.clone().into_bytes()),
+            BindDestination::Exchange(name) => bind_target(name),
         };
         let binding: Binding = bind::binding(source, target, &bind.key, bind.arguments.view())?;
-        let request = if bind.undo { Request::Unbind(binding) } else { Request::Bind(binding) };
+        let request = if bind.unbind { Request::Unbind(binding) } else { Request::Bind(binding) };
         let id = bind_id(&bind);
-        self.ask(cx, number, id, Step::Bind(bind), request);
+        self.submit(cx, number, id, Continuation::Bind(bind), request);
         Ok(())
     }
 
     /// The answer that a binding owes.
-    pub(crate) fn bound(&mut self, cx: &mut Cx<'_>, number: u16, bind: &Bind) {
+    pub(crate) fn send_bind_ok(&mut self, cx: &mut Context<'_>, number: u16, bind: &BindRequest) {
         if bind.nowait {
             return;
         }
-        match (&bind.target, bind.undo) {
-            (Target::Queue(_), false) => cx.send(number, queue::BindOk {}),
-            (Target::Queue(_), true) => cx.send(number, queue::UnbindOk {}),
-            (Target::Exchange(_), false) => cx.send(number, exchange::BindOk {}),
-            (Target::Exchange(_), true) => cx.send(number, exchange::UnbindOk {}),
+        match (&bind.target, bind.unbind) {
+            (BindDestination::Queue(_), false) => cx.send(number, queue::BindOk {}),
+            (BindDestination::Queue(_), true) => cx.send(number, queue::UnbindOk {}),
+            (BindDestination::Exchange(_), false) => cx.send(number, exchange::BindOk {}),
+            (BindDestination::Exchange(_), true) => cx.send(number, exchange::UnbindOk {}),
         }
     }
 
     fn declare_queue(
         &mut self,
-        cx: &mut Cx<'_>,
+        cx: &mut Context<'_>,
         number: u16,
         declare: &queue::Declare,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), AmqpError> {
         let id = id(queue::CLASS_ID, queue::Declare::METHOD_ID);
         let nowait = declare.nowait;
         let mut name = stripped(&declare.queue);
         if declare.passive {
             let name = self.queue_name(number, &name)?;
             if name.as_bytes() == DIRECT_REPLY_TO {
-                self.declared_queue(cx, number, &name, nowait, (0, 1));
+                self.send_queue_declare_ok(cx, number, &name, nowait, (0, 1));
                 return Ok(());
             }
             let request = Request::DescribeQueue(name.clone().into_bytes());
-            self.ask(cx, number, id, Step::CheckQueue { name, nowait }, request);
+            self.submit(cx, number, id, Continuation::CheckQueue { name, nowait }, request);
             return Ok(());
         }
         let reserved = name.as_bytes().starts_with(RESERVED);
@@ -322,18 +331,30 @@ impl Running {
         };
         if reserved {
             let request = Request::DescribeQueue(name.into_bytes());
-            self.ask(cx, number, id, Step::DeclareReserved { declaration, nowait }, request);
+            self.submit(
+                cx,
+                number,
+                id,
+                Continuation::DeclareReserved { declaration, nowait },
+                request,
+            );
         } else {
             let request = Request::Declare(Declare::Queue(declaration.clone()));
-            self.ask(cx, number, id, Step::DeclareQueue { declaration, nowait }, request);
+            self.submit(
+                cx,
+                number,
+                id,
+                Continuation::DeclareQueue { declaration, nowait },
+                request,
+            );
         }
         Ok(())
     }
 
     /// The queue stands, with so many ready messages and consumers.
-    pub(crate) fn declared_queue(
+    pub(crate) fn send_queue_declare_ok(
         &mut self,
-        cx: &mut Cx<'_>,
+        cx: &mut Context<'_>,
         number: u16,
         name: &ShortStr,
         nowait: bool,
@@ -352,18 +373,21 @@ impl Running {
     }
 }
 
-fn bind_id(bind: &Bind) -> (u16, u16) {
-    match (&bind.target, bind.undo) {
-        (Target::Queue(_), false) => id(queue::CLASS_ID, queue::Bind::METHOD_ID),
-        (Target::Queue(_), true) => id(queue::CLASS_ID, queue::Unbind::METHOD_ID),
-        (Target::Exchange(_), false) => id(exchange::CLASS_ID, exchange::Bind::METHOD_ID),
-        (Target::Exchange(_), true) => id(exchange::CLASS_ID, exchange::Unbind::METHOD_ID),
+fn bind_id(bind: &BindRequest) -> (u16, u16) {
+    match (&bind.target, bind.unbind) {
+        (BindDestination::Queue(_), false) => id(queue::CLASS_ID, queue::Bind::METHOD_ID),
+        (BindDestination::Queue(_), true) => id(queue::CLASS_ID, queue::Unbind::METHOD_ID),
+        (BindDestination::Exchange(_), false) => id(exchange::CLASS_ID, exchange::Bind::METHOD_ID),
+        (BindDestination::Exchange(_), true) => id(exchange::CLASS_ID, exchange::Unbind::METHOD_ID),
     }
 }
 
 /// A predeclared exchange as its declaration.
-fn standing(wanted: &SpaceDeclaration, exchange: &Exchange) -> SpaceDeclaration {
-    SpaceDeclaration {
+fn predeclared_declaration(
+    wanted: &ExchangeDeclaration,
+    exchange: &ExchangeInfo,
+) -> ExchangeDeclaration {
+    ExchangeDeclaration {
         kind: Bytes::from_static(exchange.kind.name().as_bytes()),
         durable: true,
         auto_delete: false,

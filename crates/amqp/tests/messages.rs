@@ -9,14 +9,14 @@ use amqp_codec::{
     confirm, queue,
 };
 use bytes::Bytes;
-use model::fields::Origin;
-use model::record::{Address, Assurance, Record, Space};
+use model::fields::SourceProtocol;
+use model::record::{Address, DeliveryGuarantee, Exchange, Record};
 use protocol::{
-    Delivery, Message, Notice, Publish, Pulled, QueueStatus, Refusal, Reply, Request, Settle,
-    Settlement, Wait,
+    AckLevel, Delivery, Message, Notice, Publish, Pulled, QueueStatus, Reply, Request,
+    RequestError, Settle, Settlement,
 };
 use rig::{
-    Rig, capable, delivery, described, exchange, message, refused, routed, subject, tag, text,
+    Harness, capable, delivery, described, exchange, message, rejected, routed, subject, tag, text,
 };
 
 const PLAIN: PropertyView<'_> = PropertyView {
@@ -53,63 +53,70 @@ fn settle(request: Request) -> Settle {
 
 #[test]
 fn a_transient_message_is_told_and_a_persistent_one_waits_for_the_disk() {
-    let mut rig = Rig::channel();
-    rig.publish(to("", "q"), &PLAIN, b"x");
-    let (token, request) = rig.request();
+    let mut harness = Harness::channel();
+    harness.publish(to("", "q"), &PLAIN, b"x");
+    let (token, request) = harness.request();
     assert_eq!(token, None);
     let transient = publish(request);
     assert_eq!(transient.to, Address::Queue(Bytes::from("q")));
-    assert_eq!(transient.record.assurance, Assurance::AtMostOnce);
-    assert_eq!(transient.wait, Wait::Routed);
-    rig.publish(to("amq.topic", "factory.line1"), &PERSISTENT, b"y");
-    let (_, request) = rig.asked();
+    assert_eq!(transient.record.guarantee, DeliveryGuarantee::AtMostOnce);
+    assert_eq!(transient.ack_level, AckLevel::Routed);
+    harness.publish(to("amq.topic", "factory.line1"), &PERSISTENT, b"y");
+    let (_, request) = harness.take_awaited();
     let persistent = publish(request);
-    assert_eq!(persistent.to, subject(Space::SHARED, "factory.line1"));
-    assert_eq!(persistent.record.assurance, Assurance::AtLeastOnce);
-    assert_eq!(persistent.wait, Wait::Stored);
+    assert_eq!(persistent.to, subject(Exchange::SHARED, "factory.line1"));
+    assert_eq!(persistent.record.guarantee, DeliveryGuarantee::AtLeastOnce);
+    assert_eq!(persistent.ack_level, AckLevel::Stored);
     assert_eq!(persistent.record.value.as_deref(), Some(&b"y"[..]));
-    let native = persistent.record.properties.expect("some").native.expect("the block");
-    assert_eq!((native.protocol, &native.block), (Origin::Amqp, PERSISTENT.encode().as_bytes()));
-    rig.nothing_sent();
+    let native = persistent.record.properties.expect("some").raw.expect("the block");
+    assert_eq!(
+        (native.protocol, &native.block),
+        (SourceProtocol::Amqp, PERSISTENT.encode().as_bytes())
+    );
+    harness.nothing_sent();
 }
 
 #[test]
 fn a_body_in_many_frames_is_one_message() {
-    let mut rig = Rig::channel();
+    let mut harness = Harness::channel();
     let body: Vec<u8> = (0..300_000_u32).map(|n| (n % 251) as u8).collect();
-    rig.publish(to("", "q"), &PLAIN, &body);
-    let request = publish(rig.told());
+    harness.publish(to("", "q"), &PLAIN, &body);
+    let request = publish(harness.take_oneway());
     assert_eq!(request.record.value.as_deref(), Some(&body[..]));
 }
 
 #[test]
 fn confirms_are_numbered_from_one_and_may_come_in_any_order() {
-    let mut rig = Rig::channel();
-    rig.send(1, confirm::Select { nowait: false });
-    rig.expect(1, confirm::SelectOk {});
+    let mut harness = Harness::channel();
+    harness.send(1, confirm::Select { nowait: false });
+    harness.expect(1, confirm::SelectOk {});
     let tokens: Vec<_> = (0..3)
         .map(|_| {
-            rig.publish(to("", "q"), &PERSISTENT, b"x");
-            rig.asked().0
+            harness.publish(to("", "q"), &PERSISTENT, b"x");
+            harness.take_awaited().0
         })
         .collect();
-    rig.reply_to(tokens[1], routed(1, 1));
-    rig.expect(1, basic::Ack { delivery_tag: 2, multiple: false });
-    rig.reply_to(tokens[0], refused(Refusal::StorageUnavailable));
-    rig.expect(1, basic::Nack { delivery_tag: 1, multiple: false, requeue: false });
-    rig.reply_to(tokens[2], routed(0, 0));
-    rig.expect(1, basic::Ack { delivery_tag: 3, multiple: false });
+    harness.reply_to(tokens[1], routed(1, 1));
+    harness.expect(1, basic::Ack { delivery_tag: 2, multiple: false });
+    harness.reply_to(tokens[0], rejected(RequestError::StorageUnavailable));
+    harness.expect(1, basic::Nack { delivery_tag: 1, multiple: false, requeue: false });
+    harness.reply_to(tokens[2], routed(0, 0));
+    harness.expect(1, basic::Ack { delivery_tag: 3, multiple: false });
 }
 
 #[test]
 fn an_unroutable_mandatory_message_comes_back_before_its_confirm() {
-    let mut rig = Rig::channel();
-    rig.send(1, confirm::Select { nowait: true });
-    rig.nothing_sent();
+    let mut harness = Harness::channel();
+    harness.send(1, confirm::Select { nowait: true });
+    harness.nothing_sent();
     let properties = PropertyView { message_id: Some(b"m"), ..PLAIN };
-    rig.publish(basic::Publish { mandatory: true, ..to("amq.direct", "k") }, &properties, b"lost");
-    rig.answer(|_| true, routed(0, 0));
-    rig.expect(
+    harness.publish(
+        basic::Publish { mandatory: true, ..to("amq.direct", "k") },
+        &properties,
+        b"lost",
+    );
+    harness.answer(|_| true, routed(0, 0));
+    harness.expect(
         1,
         basic::Return {
             reply_code: 312,
@@ -118,79 +125,92 @@ fn an_unroutable_mandatory_message_comes_back_before_its_confirm() {
             routing_key: text("k"),
         },
     );
-    assert_eq!(rig.content(), (properties.encode(), b"lost".to_vec()));
-    rig.expect(1, basic::Ack { delivery_tag: 1, multiple: false });
-    rig.publish(basic::Publish { mandatory: true, ..to("amq.direct", "k") }, &properties, b"taken");
-    rig.answer(|_| true, routed(1, 1));
-    rig.expect(1, basic::Ack { delivery_tag: 2, multiple: false });
-    rig.publish(basic::Publish { mandatory: true, ..to("", "nobody") }, &PLAIN, b"lost");
-    rig.answer(|_| true, refused(Refusal::NotFound));
-    assert!(matches!(rig.next(), Method::Basic(basic::Method::Return(_))));
+    assert_eq!(harness.content(), (properties.encode(), b"lost".to_vec()));
+    harness.expect(1, basic::Ack { delivery_tag: 1, multiple: false });
+    harness.publish(
+        basic::Publish { mandatory: true, ..to("amq.direct", "k") },
+        &properties,
+        b"taken",
+    );
+    harness.answer(|_| true, routed(1, 1));
+    harness.expect(1, basic::Ack { delivery_tag: 2, multiple: false });
+    harness.publish(basic::Publish { mandatory: true, ..to("", "nobody") }, &PLAIN, b"lost");
+    harness.answer(|_| true, rejected(RequestError::NotFound));
+    assert!(matches!(harness.next(), Method::Basic(basic::Method::Return(_))));
 }
 
 #[test]
 fn an_exchange_is_looked_up_once_in_a_while() {
-    let mut rig = Rig::channel();
-    rig.publish(to("logs", "a"), &PLAIN, b"1");
-    assert!(rig.paused);
-    rig.answer(
-        |request| matches!(request, Request::DescribeSpace(name) if name == "logs"),
+    let mut harness = Harness::channel();
+    harness.publish(to("logs", "a"), &PLAIN, b"1");
+    assert!(harness.paused);
+    harness.answer(
+        |request| matches!(request, Request::DescribeExchange(name) if name == "logs"),
         described(exchange("logs", "fanout")),
     );
-    assert_eq!(publish(rig.told()).to, subject(Space::named("exchange/logs"), "a"));
-    rig.publish(to("logs", "b"), &PLAIN, b"2");
-    assert_eq!(publish(rig.told()).to, subject(Space::named("exchange/logs"), "b"));
-    rig.pass(std::time::Duration::from_secs(2));
-    rig.publish(to("logs", "b"), &PLAIN, b"3");
-    rig.answer(|request| matches!(request, Request::DescribeSpace(_)), refused(Refusal::NotFound));
-    rig.channel_error(1, 404, "NOT_FOUND - no exchange 'logs' in vhost '/'");
-    rig.no_requests();
+    assert_eq!(publish(harness.take_oneway()).to, subject(Exchange::named("exchange/logs"), "a"));
+    harness.publish(to("logs", "b"), &PLAIN, b"2");
+    assert_eq!(publish(harness.take_oneway()).to, subject(Exchange::named("exchange/logs"), "b"));
+    harness.advance(std::time::Duration::from_secs(2));
+    harness.publish(to("logs", "b"), &PLAIN, b"3");
+    harness.answer(
+        |request| matches!(request, Request::DescribeExchange(_)),
+        rejected(RequestError::NotFound),
+    );
+    harness.channel_error(1, 404, "NOT_FOUND - no exchange 'logs' in vhost '/'");
+    harness.no_requests();
 }
 
 #[test]
 fn content_out_of_turn_ends_the_connection() {
     let header = ContentHeader { body_size: 1, properties: Properties::default() };
-    let unexpected = |act: &dyn Fn(&mut Rig), why: &str| {
-        let mut rig = Rig::channel();
-        act(&mut rig);
+    let unexpected = |act: &dyn Fn(&mut Harness), why: &str| {
+        let mut harness = Harness::channel();
+        act(&mut harness);
         let expected = format!("UNEXPECTED_FRAME - {why}");
-        rig.connection_error(505, &expected);
+        harness.connection_error(505, &expected);
     };
     let header = Frame::Header { channel: 1, header };
     let body = Frame::Body { channel: 1, payload: Bytes::from("xy") };
-    unexpected(&|rig| rig.frame(&body), "expected method frame, got non method frame instead");
-    unexpected(&|rig| rig.frame(&header), "expected method frame, got non method frame instead");
+    unexpected(
+        &|harness| harness.frame(&body),
+        "expected method frame, got non method frame instead",
+    );
+    unexpected(
+        &|harness| harness.frame(&header),
+        "expected method frame, got non method frame instead",
+    );
     let no_header = "expected content header for class 60, got non content header frame instead";
     unexpected(
-        &|rig| {
-            rig.send(1, to("", "q"));
-            rig.frame(&body);
+        &|harness| {
+            harness.send(1, to("", "q"));
+            harness.frame(&body);
         },
         no_header,
     );
     unexpected(
-        &|rig| {
-            rig.send(1, to("", "q"));
-            rig.send(1, to("", "q"));
+        &|harness| {
+            harness.send(1, to("", "q"));
+            harness.send(1, to("", "q"));
         },
         no_header,
     );
     let no_body = "expected content body, got non content body frame instead";
     for again in [header.clone(), Frame::Method { channel: 1, method: to("", "q").into() }] {
         unexpected(
-            &|rig| {
-                rig.send(1, to("", "q"));
-                rig.frame(&header);
-                rig.frame(&again);
+            &|harness| {
+                harness.send(1, to("", "q"));
+                harness.frame(&header);
+                harness.frame(&again);
             },
             no_body,
         );
     }
     unexpected(
-        &|rig| {
-            rig.send(1, to("", "q"));
-            rig.frame(&header);
-            rig.frame(&body);
+        &|harness| {
+            harness.send(1, to("", "q"));
+            harness.frame(&header);
+            harness.frame(&body);
         },
         "content body is larger than announced",
     );
@@ -199,69 +219,72 @@ fn content_out_of_turn_ends_the_connection() {
 #[test]
 fn what_cannot_be_published_is_refused_before_its_body() {
     let too_large = ContentHeader { body_size: 1 << 40, properties: Properties::default() };
-    let mut rig = Rig::channel();
-    rig.send(1, to("", "q"));
-    rig.frame(&Frame::Header { channel: 1, header: too_large });
-    rig.channel_error(
+    let mut harness = Harness::channel();
+    harness.send(1, to("", "q"));
+    harness.frame(&Frame::Header { channel: 1, header: too_large });
+    harness.channel_error(
         1,
         406,
         "PRECONDITION_FAILED - message size 1099511627776 is larger than configured max size 1048576",
     );
-    rig.open_channel(1);
+    harness.open_channel(1);
     let user = PropertyView { user_id: Some(b"other"), ..PLAIN };
-    rig.publish(to("", "q"), &user, b"x");
-    rig.channel_error(
+    harness.publish(to("", "q"), &user, b"x");
+    harness.channel_error(
         1,
         406,
         "PRECONDITION_FAILED - user_id property set to 'other' but authenticated user was 'guest'",
     );
-    rig.open_channel(1);
-    rig.send(1, to("amq.rabbitmq.trace", "q"));
-    rig.channel_error(
+    harness.open_channel(1);
+    harness.send(1, to("amq.rabbitmq.trace", "q"));
+    harness.channel_error(
         1,
         403,
         "ACCESS_REFUSED - cannot publish to internal exchange 'amq.rabbitmq.trace' in vhost '/'",
     );
-    rig.open_channel(1);
-    rig.send(1, basic::Publish { immediate: true, ..to("", "q") });
-    rig.connection_error(540, "NOT_IMPLEMENTED - immediate=true");
+    harness.open_channel(1);
+    harness.send(1, basic::Publish { immediate: true, ..to("", "q") });
+    harness.connection_error(540, "NOT_IMPLEMENTED - immediate=true");
 }
 
 #[test]
 fn header_values_go_along_for_header_bindings() {
-    let mut rig = Rig::channel();
+    let mut harness = Harness::channel();
     let headers = TableWriter::new().with("run", Value::I8(1)).finish();
     let view = PropertyView { headers: Some(headers.view()), ..PLAIN };
-    rig.publish(to("amq.headers", ""), &view, b"x");
-    assert_eq!(publish(rig.told()).attributes.len(), 1);
-    rig.publish(to("", "q"), &view, b"x");
-    assert!(publish(rig.told()).attributes.is_empty(), "the default exchange compares nothing");
+    harness.publish(to("amq.headers", ""), &view, b"x");
+    assert_eq!(publish(harness.take_oneway()).routing_headers.len(), 1);
+    harness.publish(to("", "q"), &view, b"x");
+    assert!(
+        publish(harness.take_oneway()).routing_headers.is_empty(),
+        "the default exchange compares nothing"
+    );
 }
 
 #[test]
 fn methods_that_look_at_queues_wait_for_the_publishes_before_them() {
-    let mut rig = Rig::channel();
-    rig.publish(to("", "q"), &PERSISTENT, b"x");
-    let (token, _) = rig.asked();
-    rig.send(1, basic::Get { queue: text("q"), no_ack: true, ..basic::Get::default() });
-    rig.no_requests();
-    assert!(rig.paused);
-    rig.reply_to(token, routed(1, 1));
-    rig.answer(|request| matches!(request, Request::Pull(_)), Reply::Pulled(None));
-    rig.expect(1, basic::GetEmpty::default());
-    assert!(!rig.paused);
+    let mut harness = Harness::channel();
+    harness.publish(to("", "q"), &PERSISTENT, b"x");
+    let (token, _) = harness.take_awaited();
+    harness.send(1, basic::Get { queue: text("q"), no_ack: true, ..basic::Get::default() });
+    harness.no_requests();
+    assert!(harness.paused);
+    harness.reply_to(token, routed(1, 1));
+    harness.answer(|request| matches!(request, Request::Pull(_)), Reply::Pulled(None));
+    harness.expect(1, basic::GetEmpty::default());
+    assert!(!harness.paused);
 }
 
 #[test]
 fn deliveries_are_numbered_and_acknowledged() {
-    let mut rig = Rig::channel();
-    let number = rig.consume("q", "c", false);
+    let mut harness = Harness::channel();
+    let number = harness.consume("q", "c", false);
     let first = message("q", "one");
     let second = message("q", "two");
     let mut again = delivery(number, 12, &second);
     again.redelivered = true;
-    rig.deliver(&[delivery(number, 11, &first), again]);
-    rig.expect(
+    harness.deliver(&[delivery(number, 11, &first), again]);
+    harness.expect(
         1,
         basic::Deliver {
             consumer_tag: text("c"),
@@ -271,149 +294,160 @@ fn deliveries_are_numbered_and_acknowledged() {
             routing_key: text("q"),
         },
     );
-    assert_eq!(rig.content().1, b"one");
-    let Method::Basic(basic::Method::Deliver(deliver)) = rig.next() else { panic!("a delivery") };
+    assert_eq!(harness.content().1, b"one");
+    let Method::Basic(basic::Method::Deliver(deliver)) = harness.next() else {
+        panic!("a delivery")
+    };
     assert_eq!((deliver.delivery_tag, deliver.redelivered), (2, true));
-    rig.content();
-    rig.send(1, basic::Ack { delivery_tag: 2, multiple: true });
-    let settled = settle(rig.told());
-    assert_eq!((settled.tags, settled.how), (vec![tag(11), tag(12)], Settlement::Ack));
-    rig.send(1, basic::Ack { delivery_tag: 2, multiple: false });
-    rig.channel_error(1, 406, "PRECONDITION_FAILED - unknown delivery tag 2");
+    harness.content();
+    harness.send(1, basic::Ack { delivery_tag: 2, multiple: true });
+    let settled = settle(harness.take_oneway());
+    assert_eq!((settled.tags, settled.outcome), (vec![tag(11), tag(12)], Settlement::Ack));
+    harness.send(1, basic::Ack { delivery_tag: 2, multiple: false });
+    harness.channel_error(1, 406, "PRECONDITION_FAILED - unknown delivery tag 2");
 }
 
 #[test]
 fn nack_reject_and_recover_settle_as_they_say() {
-    let mut rig = Rig::channel();
-    let number = rig.consume("q", "c", false);
+    let mut harness = Harness::channel();
+    let number = harness.consume("q", "c", false);
     let message = message("q", "x");
     let deliveries: Vec<Delivery> =
         (1..=8).map(|place| delivery(number, place, &message)).collect();
-    rig.deliver(&deliveries);
-    rig.sent.clear();
-    rig.send(1, basic::Reject { delivery_tag: 2, requeue: true });
-    let settled = settle(rig.told());
-    assert_eq!((settled.tags, settled.how), (vec![tag(2)], Settlement::Requeue));
-    rig.send(1, basic::Reject { delivery_tag: 1, requeue: false });
-    assert_eq!(settle(rig.told()).how, Settlement::Reject);
-    rig.send(1, basic::Nack { delivery_tag: 4, multiple: true, requeue: true });
-    assert_eq!(settle(rig.told()).tags, [tag(3), tag(4)]);
-    rig.send(1, basic::Recover { requeue: true });
-    let settled = settle(rig.told());
+    harness.deliver(&deliveries);
+    harness.sent.clear();
+    harness.send(1, basic::Reject { delivery_tag: 2, requeue: true });
+    let settled = settle(harness.take_oneway());
+    assert_eq!((settled.tags, settled.outcome), (vec![tag(2)], Settlement::Requeue));
+    harness.send(1, basic::Reject { delivery_tag: 1, requeue: false });
+    assert_eq!(settle(harness.take_oneway()).outcome, Settlement::Reject);
+    harness.send(1, basic::Nack { delivery_tag: 4, multiple: true, requeue: true });
+    assert_eq!(settle(harness.take_oneway()).tags, [tag(3), tag(4)]);
+    harness.send(1, basic::Recover { requeue: true });
+    let settled = settle(harness.take_oneway());
     assert_eq!(settled.tags, [tag(5), tag(6), tag(7), tag(8)]);
-    assert_eq!(settled.how, Settlement::Requeue);
-    rig.expect(1, basic::RecoverOk {});
-    rig.send(1, basic::Nack { delivery_tag: 0, multiple: true, requeue: true });
-    rig.no_requests();
-    rig.send(1, basic::Recover { requeue: false });
-    rig.connection_error(540, "NOT_IMPLEMENTED - requeue=false");
+    assert_eq!(settled.outcome, Settlement::Requeue);
+    harness.expect(1, basic::RecoverOk {});
+    harness.send(1, basic::Nack { delivery_tag: 0, multiple: true, requeue: true });
+    harness.no_requests();
+    harness.send(1, basic::Recover { requeue: false });
+    harness.connection_error(540, "NOT_IMPLEMENTED - requeue=false");
 }
 
 #[test]
 fn acknowledgements_in_one_read_are_one_request() {
-    let mut rig = Rig::channel();
-    let number = rig.consume("q", "c", false);
+    let mut harness = Harness::channel();
+    let number = harness.consume("q", "c", false);
     let message = message("q", "x");
     let deliveries: Vec<Delivery> =
         (1..=3).map(|place| delivery(number, place, &message)).collect();
-    rig.deliver(&deliveries);
-    rig.sent.clear();
+    harness.deliver(&deliveries);
+    harness.sent.clear();
     let mut bytes = bytes::BytesMut::new();
     for delivery_tag in [3, 1, 2] {
         let method = basic::Ack { delivery_tag, multiple: false }.into();
         Frame::Method { channel: 1, method }.encode(&mut bytes);
     }
-    rig.bytes(&bytes);
-    assert_eq!(settle(rig.told()).tags, [tag(3), tag(1), tag(2)]);
-    rig.no_requests();
+    harness.bytes(&bytes);
+    assert_eq!(settle(harness.take_oneway()).tags, [tag(3), tag(1), tag(2)]);
+    harness.no_requests();
 }
 
 #[test]
 fn a_closed_channel_ends_its_consumers_and_then_gives_back() {
-    let mut rig = Rig::channel();
-    let number = rig.consume("q", "c", false);
+    let mut harness = Harness::channel();
+    let number = harness.consume("q", "c", false);
     let message = message("q", "x");
-    rig.deliver(&[delivery(number, 1, &message), delivery(number, 2, &message)]);
-    rig.sent.clear();
-    rig.send(1, channel::Close::default());
-    assert!(matches!(rig.told(), Request::Cancel(cancelled) if cancelled == number));
-    let settled = settle(rig.told());
-    assert_eq!((settled.tags, settled.how), (vec![tag(1), tag(2)], Settlement::Requeue));
-    rig.expect(1, channel::CloseOk {});
-    rig.deliver(&[delivery(number, 3, &message)]);
-    assert_eq!(settle(rig.told()).tags, [tag(3)], "on its way while the channel closed");
-    rig.nothing_sent();
+    harness.deliver(&[delivery(number, 1, &message), delivery(number, 2, &message)]);
+    harness.sent.clear();
+    harness.send(1, channel::Close::default());
+    assert!(matches!(harness.take_oneway(), Request::Cancel(cancelled) if cancelled == number));
+    let settled = settle(harness.take_oneway());
+    assert_eq!((settled.tags, settled.outcome), (vec![tag(1), tag(2)], Settlement::Requeue));
+    harness.expect(1, channel::CloseOk {});
+    harness.deliver(&[delivery(number, 3, &message)]);
+    assert_eq!(settle(harness.take_oneway()).tags, [tag(3)], "on its way while the channel closed");
+    harness.nothing_sent();
 }
 
 #[test]
 fn a_cancelled_consumer_keeps_what_it_has() {
-    let mut rig = Rig::channel();
-    let number = rig.consume("q", "c", false);
-    rig.deliver(&[delivery(number, 1, &message("q", "x"))]);
-    rig.sent.clear();
-    rig.send(1, basic::Cancel { consumer_tag: text("c"), nowait: false });
-    rig.answer(|request| matches!(request, Request::Cancel(_)), Reply::Done);
-    rig.expect(1, basic::CancelOk { consumer_tag: text("c") });
-    rig.send(1, basic::Ack { delivery_tag: 1, multiple: false });
-    assert_eq!(settle(rig.told()).tags, [tag(1)]);
-    rig.send(1, basic::Cancel { consumer_tag: text("nobody"), nowait: false });
-    rig.expect(1, basic::CancelOk { consumer_tag: text("nobody") });
+    let mut harness = Harness::channel();
+    let number = harness.consume("q", "c", false);
+    harness.deliver(&[delivery(number, 1, &message("q", "x"))]);
+    harness.sent.clear();
+    harness.send(1, basic::Cancel { consumer_tag: text("c"), nowait: false });
+    harness.answer(|request| matches!(request, Request::Cancel(_)), Reply::Done);
+    harness.expect(1, basic::CancelOk { consumer_tag: text("c") });
+    harness.send(1, basic::Ack { delivery_tag: 1, multiple: false });
+    assert_eq!(settle(harness.take_oneway()).tags, [tag(1)]);
+    harness.send(1, basic::Cancel { consumer_tag: text("nobody"), nowait: false });
+    harness.expect(1, basic::CancelOk { consumer_tag: text("nobody") });
 }
 
 #[test]
 fn prefetch_is_a_window_of_the_consumer_or_of_the_channel() {
-    let mut rig = Rig::channel();
-    rig.send(1, basic::Qos { prefetch_size: 0, prefetch_count: 3, global: false });
-    rig.expect(1, basic::QosOk {});
-    rig.no_requests();
-    rig.send(1, basic::Consume { queue: text("q"), consumer_tag: text("c"), ..Default::default() });
-    let Request::Window { window: own, size: 3 } = rig.told() else { panic!("its own") };
-    let Request::Window { window: shared, size: 100_000 } = rig.told() else { panic!("shared") };
-    let (token, Request::Consume(consume)) = rig.asked() else { panic!("consume") };
-    assert_eq!(consume.windows, [shared, own]);
-    rig.reply_to(token, Reply::Subscribed);
-    rig.next();
-    rig.send(1, basic::Qos { prefetch_size: 0, prefetch_count: 7, global: true });
-    rig.expect(1, basic::QosOk {});
-    assert!(matches!(rig.told(), Request::Window { window, size: 7 } if window == shared));
+    let mut harness = Harness::channel();
+    harness.send(1, basic::Qos { prefetch_size: 0, prefetch_count: 3, global: false });
+    harness.expect(1, basic::QosOk {});
+    harness.no_requests();
+    harness.send(
+        1,
+        basic::Consume { queue: text("q"), consumer_tag: text("c"), ..Default::default() },
+    );
+    let Request::SetPrefetch { prefetch_id: own, size: 3 } = harness.take_oneway() else {
+        panic!("its own")
+    };
+    let Request::SetPrefetch { prefetch_id: shared, size: 100_000 } = harness.take_oneway() else {
+        panic!("shared")
+    };
+    let (token, Request::Consume(consume)) = harness.take_awaited() else { panic!("consume") };
+    assert_eq!(consume.prefetch_ids, [shared, own]);
+    harness.reply_to(token, Reply::Subscribed);
+    harness.next();
+    harness.send(1, basic::Qos { prefetch_size: 0, prefetch_count: 7, global: true });
+    harness.expect(1, basic::QosOk {});
+    assert!(
+        matches!(harness.take_oneway(), Request::SetPrefetch { prefetch_id, size: 7 } if prefetch_id == shared)
+    );
     let no_ack = basic::Consume {
         queue: text("q"),
         consumer_tag: text("d"),
         no_ack: true,
         ..Default::default()
     };
-    rig.send(1, no_ack);
-    let (token, Request::Consume(consume)) = rig.asked() else { panic!("consume") };
-    assert!(consume.windows.is_empty());
-    rig.reply_to(token, Reply::Subscribed);
-    rig.next();
-    rig.send(1, basic::Qos { prefetch_size: 9, ..basic::Qos::default() });
-    rig.connection_error(540, "NOT_IMPLEMENTED - prefetch_size!=0 (9)");
+    harness.send(1, no_ack);
+    let (token, Request::Consume(consume)) = harness.take_awaited() else { panic!("consume") };
+    assert!(consume.prefetch_ids.is_empty());
+    harness.reply_to(token, Reply::Subscribed);
+    harness.next();
+    harness.send(1, basic::Qos { prefetch_size: 9, ..basic::Qos::default() });
+    harness.connection_error(540, "NOT_IMPLEMENTED - prefetch_size!=0 (9)");
 }
 
 #[test]
 fn consumer_tags_are_unique_and_made_up_when_empty() {
-    let mut rig = Rig::channel();
-    rig.send(1, basic::Consume { queue: text("q"), no_ack: true, ..basic::Consume::default() });
-    rig.answer(|request| matches!(request, Request::Consume(_)), Reply::Subscribed);
-    let Method::Basic(basic::Method::ConsumeOk(ok)) = rig.next() else { panic!("consume-ok") };
+    let mut harness = Harness::channel();
+    harness.send(1, basic::Consume { queue: text("q"), no_ack: true, ..basic::Consume::default() });
+    harness.answer(|request| matches!(request, Request::Consume(_)), Reply::Subscribed);
+    let Method::Basic(basic::Method::ConsumeOk(ok)) = harness.next() else { panic!("consume-ok") };
     assert!(ok.consumer_tag.to_text().starts_with("amq.ctag-"));
     let again = basic::Consume {
         queue: text("q"),
         consumer_tag: ok.consumer_tag.clone(),
         ..basic::Consume::default()
     };
-    rig.send(1, again);
+    harness.send(1, again);
     let expected = format!("NOT_ALLOWED - attempt to reuse consumer tag '{}'", ok.consumer_tag);
-    rig.connection_error(530, &expected);
+    harness.connection_error(530, &expected);
 }
 
 #[test]
 fn get_takes_a_message_and_tells_how_many_are_left() {
-    let mut rig = Rig::channel();
-    rig.send(1, basic::Get { queue: text("q"), ..basic::Get::default() });
+    let mut harness = Harness::channel();
+    harness.send(1, basic::Get { queue: text("q"), ..basic::Get::default() });
     let pulled = Pulled { delivery: delivery(0, 5, &message("q", "x")), remaining: 4 };
-    rig.answer(
+    harness.answer(
         |request| matches!(request, Request::Pull(pull) if pull.queue == "q" && !pull.no_ack),
         Reply::Pulled(Some(Box::new(pulled))),
     );
@@ -424,41 +458,43 @@ fn get_takes_a_message_and_tells_how_many_are_left() {
         routing_key: text("q"),
         message_count: 4,
     };
-    rig.expect(1, expected);
-    assert_eq!(rig.content().1, b"x");
-    rig.send(1, basic::Nack { delivery_tag: 1, multiple: false, requeue: true });
-    assert_eq!(settle(rig.told()).tags, [tag(5)]);
+    harness.expect(1, expected);
+    assert_eq!(harness.content().1, b"x");
+    harness.send(1, basic::Nack { delivery_tag: 1, multiple: false, requeue: true });
+    assert_eq!(settle(harness.take_oneway()).tags, [tag(5)]);
 }
 
 #[test]
 fn a_large_body_is_delivered_in_frames_without_a_copy() {
-    let mut rig = Rig::channel();
-    let number = rig.consume("q", "c", true);
+    let mut harness = Harness::channel();
+    let number = harness.consume("q", "c", true);
     let body: Vec<u8> = (0..300_000_u32).map(|n| (n % 251) as u8).collect();
     let record = Record { value: Some(Bytes::from(body.clone())), ..Record::default() };
     let message = Arc::new(Message::new(Address::Queue(Bytes::from("q")), record, None));
-    rig.deliver(&[Delivery { tag: None, ..delivery(number, 1, &message) }]);
-    assert!(matches!(rig.next(), Method::Basic(basic::Method::Deliver(_))));
-    assert_eq!(rig.sent.len(), 1 + 3, "a header and three bodies");
-    assert_eq!(rig.content().1, body);
+    harness.deliver(&[Delivery { tag: None, ..delivery(number, 1, &message) }]);
+    assert!(matches!(harness.next(), Method::Basic(basic::Method::Deliver(_))));
+    assert_eq!(harness.sent.len(), 1 + 3, "a header and three bodies");
+    assert_eq!(harness.content().1, body);
 }
 
 #[test]
 fn a_message_of_another_protocol_arrives_with_the_fields_of_the_map() {
-    let mut rig = Rig::channel();
-    let number = rig.consume("q", "c", true);
+    let mut harness = Harness::channel();
+    let number = harness.consume("q", "c", true);
     let record = Record {
         value: None,
         key: Some(Bytes::from("k")),
-        assurance: Assurance::AtLeastOnce,
+        guarantee: DeliveryGuarantee::AtLeastOnce,
         ..Record::default()
     };
-    let address = subject(Space::SHARED, "factory.line1");
+    let address = subject(Exchange::SHARED, "factory.line1");
     let message = Arc::new(Message::new(address, record, None));
-    rig.deliver(&[Delivery { tag: None, ..delivery(number, 1, &message) }]);
-    let Method::Basic(basic::Method::Deliver(deliver)) = rig.next() else { panic!("a delivery") };
+    harness.deliver(&[Delivery { tag: None, ..delivery(number, 1, &message) }]);
+    let Method::Basic(basic::Method::Deliver(deliver)) = harness.next() else {
+        panic!("a delivery")
+    };
     assert_eq!((deliver.exchange, deliver.routing_key), (text("amq.topic"), text("factory.line1")));
-    let (properties, body) = rig.content();
+    let (properties, body) = harness.content();
     assert!(body.is_empty(), "null reads as empty");
     let view = properties.view();
     assert_eq!(view.delivery_mode, Some(2));
@@ -467,151 +503,175 @@ fn a_message_of_another_protocol_arrives_with_the_fields_of_the_map() {
 
 #[test]
 fn direct_reply_to_is_an_address_of_the_channels_own() {
-    let mut rig = Rig::channel();
+    let mut harness = Harness::channel();
     let view = PropertyView {
         reply_to: Some(b"amq.rabbitmq.reply-to"),
         correlation_id: Some(b"7"),
         ..PLAIN
     };
-    rig.publish(to("", "rpc"), &view, b"too early");
-    rig.channel_error(1, 406, "PRECONDITION_FAILED - fast reply consumer does not exist");
-    rig.open_channel(1);
+    harness.publish(to("", "rpc"), &view, b"too early");
+    harness.channel_error(1, 406, "PRECONDITION_FAILED - fast reply consumer does not exist");
+    harness.open_channel(1);
     let consume = basic::Consume {
         queue: text("amq.rabbitmq.reply-to"),
         consumer_tag: text("r"),
         no_ack: true,
         ..basic::Consume::default()
     };
-    rig.send(1, consume.clone());
-    let (token, request) = rig.asked();
+    harness.send(1, consume.clone());
+    let (token, request) = harness.take_awaited();
     let Request::Subscribe(subscribe) = request else { panic!("{request:?}") };
     let address = subscribe.filter.as_literal().expect("one subject");
-    assert!(address.is_inbox() && subscribe.space.is_shared() && !subscribe.durable);
-    rig.reply_to(token, Reply::Subscribed);
-    rig.expect(1, basic::ConsumeOk { consumer_tag: text("r") });
-    rig.publish(to("", "rpc"), &view, b"question");
-    let question = publish(rig.told());
+    assert!(address.is_inbox() && subscribe.exchange.is_shared() && !subscribe.durable);
+    harness.reply_to(token, Reply::Subscribed);
+    harness.expect(1, basic::ConsumeOk { consumer_tag: text("r") });
+    harness.publish(to("", "rpc"), &view, b"question");
+    let question = publish(harness.take_oneway());
     let properties = question.record.properties.expect("some");
     assert_eq!(properties.reply_to, Some(Address::shared(address.clone())));
-    let block = Properties::from_stored(properties.native.expect("the block").block);
+    let block = Properties::from_stored(properties.raw.expect("the block").block);
     let reply_to = block.view().reply_to.expect("rewritten").to_vec();
     assert_ne!(reply_to, b"amq.rabbitmq.reply-to");
     // Whoever answers publishes to the default exchange.
     let answer = to("", std::str::from_utf8(&reply_to).expect("text"));
-    rig.publish(answer, &PropertyView { correlation_id: Some(b"7"), ..PLAIN }, b"answer");
-    let answer = publish(rig.told());
+    harness.publish(answer, &PropertyView { correlation_id: Some(b"7"), ..PLAIN }, b"answer");
+    let answer = publish(harness.take_oneway());
     assert_eq!(answer.to, Address::shared(address));
     let message = Arc::new(Message::new(answer.to, answer.record, None));
-    rig.deliver(&[Delivery { tag: None, ..delivery(subscribe.number, 1, &message) }]);
-    let Method::Basic(basic::Method::Deliver(deliver)) = rig.next() else { panic!("a delivery") };
+    harness.deliver(&[Delivery { tag: None, ..delivery(subscribe.number, 1, &message) }]);
+    let Method::Basic(basic::Method::Deliver(deliver)) = harness.next() else {
+        panic!("a delivery")
+    };
     assert_eq!((deliver.consumer_tag, deliver.exchange), (text("r"), text("")));
     assert_eq!(deliver.routing_key.as_bytes(), &reply_to[..]);
-    rig.content();
-    rig.send(1, basic::Consume { consumer_tag: text("s"), ..consume });
-    rig.channel_error(1, 406, "PRECONDITION_FAILED - reply consumer already set");
-    assert!(matches!(rig.told(), Request::Unsubscribe(number) if number == subscribe.number));
+    harness.content();
+    harness.send(1, basic::Consume { consumer_tag: text("s"), ..consume });
+    harness.channel_error(1, 406, "PRECONDITION_FAILED - reply consumer already set");
+    assert!(
+        matches!(harness.take_oneway(), Request::Unsubscribe(number) if number == subscribe.number)
+    );
 }
 
 #[test]
 fn publishers_that_want_to_know_are_told_of_pressure() {
-    let mut rig = Rig::open_with(0, capable(&["connection.blocked"]));
-    rig.open_channel(1);
-    rig.notice(Notice::Pressure(true));
-    rig.nothing_sent();
-    rig.publish(to("", "q"), &PLAIN, b"x");
-    assert!(matches!(rig.next(), Method::Connection(amqp_codec::connection::Method::Blocked(_))));
-    rig.publish(to("", "q"), &PLAIN, b"x");
-    rig.nothing_sent();
-    rig.notice(Notice::Pressure(false));
-    assert!(matches!(rig.next(), Method::Connection(amqp_codec::connection::Method::Unblocked(_))));
-    let mut rig = Rig::channel();
-    rig.publish(to("", "q"), &PLAIN, b"x");
-    rig.notice(Notice::Pressure(true));
-    rig.nothing_sent();
+    let mut harness = Harness::open_with(0, capable(&["connection.blocked"]));
+    harness.open_channel(1);
+    harness.notice(Notice::PublishingBlocked(true));
+    harness.nothing_sent();
+    harness.publish(to("", "q"), &PLAIN, b"x");
+    assert!(matches!(
+        harness.next(),
+        Method::Connection(amqp_codec::connection::Method::Blocked(_))
+    ));
+    harness.publish(to("", "q"), &PLAIN, b"x");
+    harness.nothing_sent();
+    harness.notice(Notice::PublishingBlocked(false));
+    assert!(matches!(
+        harness.next(),
+        Method::Connection(amqp_codec::connection::Method::Unblocked(_))
+    ));
+    let mut harness = Harness::channel();
+    harness.publish(to("", "q"), &PLAIN, b"x");
+    harness.notice(Notice::PublishingBlocked(true));
+    harness.nothing_sent();
 }
 
 #[test]
 fn a_publisher_that_connects_under_pressure_is_told_of_it() {
-    let mut rig = Rig::fresh();
-    rig.notice(Notice::Pressure(true));
-    rig.shake_hands(0, capable(&["connection.blocked"]));
-    rig.open_channel(1);
-    rig.publish(to("", "q"), &PLAIN, b"x");
-    assert!(matches!(rig.next(), Method::Connection(amqp_codec::connection::Method::Blocked(_))));
+    let mut harness = Harness::new();
+    harness.notice(Notice::PublishingBlocked(true));
+    harness.handshake(0, capable(&["connection.blocked"]));
+    harness.open_channel(1);
+    harness.publish(to("", "q"), &PLAIN, b"x");
+    assert!(matches!(
+        harness.next(),
+        Method::Connection(amqp_codec::connection::Method::Blocked(_))
+    ));
 }
 
 #[test]
 fn a_lasting_message_without_a_confirm_is_not_lost_in_silence() {
-    let mut rig = Rig::channel();
-    rig.publish(to("", "q"), &PERSISTENT, b"x");
-    rig.answer(|request| matches!(request, Request::Publish(_)), refused(Refusal::NoRoom));
-    rig.connection_error(506, "RESOURCE_ERROR - no room is left for now");
-    let mut rig = Rig::channel();
-    rig.send(1, confirm::Select { nowait: true });
-    rig.publish(to("", "q"), &PERSISTENT, b"x");
-    rig.answer(|request| matches!(request, Request::Publish(_)), refused(Refusal::NoRoom));
-    rig.expect(1, basic::Nack { delivery_tag: 1, ..basic::Nack::default() });
+    let mut harness = Harness::channel();
+    harness.publish(to("", "q"), &PERSISTENT, b"x");
+    harness.answer(
+        |request| matches!(request, Request::Publish(_)),
+        rejected(RequestError::ResourceExhausted),
+    );
+    harness.connection_error(506, "RESOURCE_ERROR - no room is left for now");
+    let mut harness = Harness::channel();
+    harness.send(1, confirm::Select { nowait: true });
+    harness.publish(to("", "q"), &PERSISTENT, b"x");
+    harness.answer(
+        |request| matches!(request, Request::Publish(_)),
+        rejected(RequestError::ResourceExhausted),
+    );
+    harness.expect(1, basic::Nack { delivery_tag: 1, ..basic::Nack::default() });
 }
 
 #[test]
 fn a_message_without_a_confirm_is_dropped_where_a_quota_is_used_up() {
-    let mut rig = Rig::channel();
-    rig.publish(to("", "q"), &PERSISTENT, b"x");
-    rig.answer(|request| matches!(request, Request::Publish(_)), refused(Refusal::OverQuota));
-    rig.nothing_sent();
+    let mut harness = Harness::channel();
+    harness.publish(to("", "q"), &PERSISTENT, b"x");
+    harness.answer(
+        |request| matches!(request, Request::Publish(_)),
+        rejected(RequestError::OverQuota),
+    );
+    harness.nothing_sent();
 }
 
 #[test]
 fn answers_to_publishes_of_an_earlier_channel_are_not_taken_for_this_ones() {
-    let mut rig = Rig::channel();
-    rig.send(1, confirm::Select { nowait: true });
-    rig.publish(to("", "q"), &PERSISTENT, b"x");
-    let (token, _) = rig.asked();
+    let mut harness = Harness::channel();
+    harness.send(1, confirm::Select { nowait: true });
+    harness.publish(to("", "q"), &PERSISTENT, b"x");
+    let (token, _) = harness.take_awaited();
     // It fails, so that the publish is still in flight when the number is used again.
-    rig.send(1, basic::Ack { delivery_tag: 9, multiple: false });
-    rig.channel_error(1, 406, "PRECONDITION_FAILED - unknown delivery tag 9");
-    rig.open_channel(1);
-    rig.send(1, confirm::Select { nowait: true });
-    rig.reply_to(token, routed(1, 1));
-    rig.nothing_sent();
+    harness.send(1, basic::Ack { delivery_tag: 9, multiple: false });
+    harness.channel_error(1, 406, "PRECONDITION_FAILED - unknown delivery tag 9");
+    harness.open_channel(1);
+    harness.send(1, confirm::Select { nowait: true });
+    harness.reply_to(token, routed(1, 1));
+    harness.nothing_sent();
 }
 
 #[test]
 fn closing_a_channel_is_answered_though_a_publish_before_it_is_refused() {
-    let mut rig = Rig::channel();
-    rig.publish(to("", "q"), &PERSISTENT, b"x");
-    let (token, _) = rig.asked();
-    rig.send(1, channel::Close::default());
-    rig.reply_to(token, refused(Refusal::NotAllowed));
+    let mut harness = Harness::channel();
+    harness.publish(to("", "q"), &PERSISTENT, b"x");
+    let (token, _) = harness.take_awaited();
+    harness.send(1, channel::Close::default());
+    harness.reply_to(token, rejected(RequestError::PermissionDenied));
     let denied = "ACCESS_REFUSED - write access to exchange 'amq.default' in vhost '/' refused for user 'guest'";
-    rig.channel_error(1, 403, denied);
-    rig.expect(1, channel::CloseOk {});
-    rig.open_channel(1);
+    harness.channel_error(1, 403, denied);
+    harness.expect(1, channel::CloseOk {});
+    harness.open_channel(1);
 }
 
 #[test]
 fn a_consumer_granted_to_a_channel_that_failed_meanwhile_is_cancelled() {
-    let mut rig = Rig::channel();
-    rig.publish(basic::Publish { mandatory: true, ..to("amq.fanout", "") }, &PLAIN, b"x");
-    let (publish_token, _) = rig.asked();
-    rig.send(1, basic::Consume { queue: text("q"), no_ack: true, ..basic::Consume::default() });
-    let (consume_token, Request::Consume(consume)) = rig.asked() else { panic!("consume") };
-    rig.reply_to(publish_token, refused(Refusal::NotFound));
-    rig.channel_error(1, 404, "NOT_FOUND - no exchange 'amq.fanout' in vhost '/'");
-    rig.reply_to(consume_token, Reply::Subscribed);
-    assert!(matches!(rig.told(), Request::Cancel(number) if number == consume.number));
-    rig.nothing_sent();
+    let mut harness = Harness::channel();
+    harness.publish(basic::Publish { mandatory: true, ..to("amq.fanout", "") }, &PLAIN, b"x");
+    let (publish_token, _) = harness.take_awaited();
+    harness.send(1, basic::Consume { queue: text("q"), no_ack: true, ..basic::Consume::default() });
+    let (consume_token, Request::Consume(consume)) = harness.take_awaited() else {
+        panic!("consume")
+    };
+    harness.reply_to(publish_token, rejected(RequestError::NotFound));
+    harness.channel_error(1, 404, "NOT_FOUND - no exchange 'amq.fanout' in vhost '/'");
+    harness.reply_to(consume_token, Reply::Subscribed);
+    assert!(matches!(harness.take_oneway(), Request::Cancel(number) if number == consume.number));
+    harness.nothing_sent();
 }
 
 #[test]
 fn passive_declares_see_what_was_published_before() {
-    let mut rig = Rig::channel();
-    rig.publish(to("", "q"), &PERSISTENT, b"x");
-    let (token, _) = rig.asked();
+    let mut harness = Harness::channel();
+    harness.publish(to("", "q"), &PERSISTENT, b"x");
+    let (token, _) = harness.take_awaited();
     let passive = queue::Declare { queue: text("q"), passive: true, ..queue::Declare::default() };
-    rig.send(1, passive);
-    rig.no_requests();
-    rig.reply_to(token, routed(1, 1));
+    harness.send(1, passive);
+    harness.no_requests();
+    harness.reply_to(token, routed(1, 1));
     let declaration = protocol::QueueDeclaration {
         name: Bytes::from("q"),
         durable: true,
@@ -620,28 +680,31 @@ fn passive_declares_see_what_was_published_before() {
         arguments: Bytes::new(),
         options: None,
     };
-    rig.answer(
+    harness.answer(
         |request| matches!(request, Request::DescribeQueue(_)),
         Reply::Queue(QueueStatus { declaration, ready: 1, consumers: 0 }),
     );
-    rig.expect(1, queue::DeclareOk { queue: text("q"), message_count: 1, consumer_count: 0 });
+    harness.expect(1, queue::DeclareOk { queue: text("q"), message_count: 1, consumer_count: 0 });
 }
 
 #[test]
 fn a_publish_without_its_right_closes_its_channel_and_no_other() {
     let denied = "ACCESS_REFUSED - write access to exchange 'amq.topic' in vhost '/' refused for user \
                   'guest'";
-    let mut rig = Rig::channel();
-    rig.open_channel(2);
-    rig.publish(to("amq.topic", "a.b"), &PLAIN, b"x");
-    let Request::Publish(publish) = rig.told() else { panic!("a publish") };
-    rig.notice(Notice::Denied(publish.to));
-    rig.channel_error(1, 403, denied);
-    rig.open_channel(1);
-    rig.send(1, confirm::Select { nowait: true });
-    rig.publish(to("amq.topic", "a.b"), &PLAIN, b"x");
-    rig.answer(|request| matches!(request, Request::Publish(_)), refused(Refusal::NotAllowed));
-    rig.channel_error(1, 403, denied);
-    rig.send(2, channel::Flow { active: true });
-    rig.expect(2, channel::FlowOk { active: true });
+    let mut harness = Harness::channel();
+    harness.open_channel(2);
+    harness.publish(to("amq.topic", "a.b"), &PLAIN, b"x");
+    let Request::Publish(publish) = harness.take_oneway() else { panic!("a publish") };
+    harness.notice(Notice::PublishDenied(publish.to));
+    harness.channel_error(1, 403, denied);
+    harness.open_channel(1);
+    harness.send(1, confirm::Select { nowait: true });
+    harness.publish(to("amq.topic", "a.b"), &PLAIN, b"x");
+    harness.answer(
+        |request| matches!(request, Request::Publish(_)),
+        rejected(RequestError::PermissionDenied),
+    );
+    harness.channel_error(1, 403, denied);
+    harness.send(2, channel::Flow { active: true });
+    harness.expect(2, channel::FlowOk { active: true });
 }

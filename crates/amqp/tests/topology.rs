@@ -9,12 +9,12 @@ use amqp_codec::{
 };
 use bytes::Bytes;
 use model::filter::Filter;
-use model::record::Space;
+use model::record::Exchange;
 use protocol::{
-    BindTarget, Binding, Declare, Declared, Destroy, HeaderMatchMode, Notice, Protocol,
-    QueueDeclaration, QueueStatus, Refusal, Reply, Request,
+    BindTarget, Binding, Declare, Declared, Delete, HeaderMatchMode, Notice, Protocol,
+    QueueDeclaration, QueueStatus, Reply, Request, RequestError,
 };
-use rig::{Rig, declared, described, exchange as space, refused, text};
+use rig::{Harness, declared, described, exchange as space, rejected, text};
 
 fn queue_declaration(name: &str) -> QueueDeclaration {
     QueueDeclaration {
@@ -53,7 +53,7 @@ fn the_predeclared_exchanges_are_there_from_the_start() {
         .builtins()
         .into_iter()
         .map(|declare| match declare {
-            Declare::Space(space) => {
+            Declare::Exchange(space) => {
                 assert!(space.builtin && space.durable);
                 space.name
             }
@@ -63,67 +63,67 @@ fn the_predeclared_exchanges_are_there_from_the_start() {
     let wanted =
         ["amq.direct", "amq.fanout", "amq.headers", "amq.match", "amq.rabbitmq.trace", "amq.topic"];
     assert_eq!(names, wanted);
-    let mut rig = Rig::channel();
+    let mut harness = Harness::channel();
     for name in wanted {
         let passive = exchange::Declare {
             exchange: text(name),
             passive: true,
             ..exchange::Declare::default()
         };
-        rig.send(1, passive);
-        rig.expect(1, exchange::DeclareOk {});
+        harness.send(1, passive);
+        harness.expect(1, exchange::DeclareOk {});
     }
-    rig.no_requests();
+    harness.no_requests();
 }
 
 #[test]
 fn channel_numbers_have_rules() {
-    let mut rig = Rig::channel();
-    rig.send(1, channel::Open::default());
-    rig.connection_error(504, "CHANNEL_ERROR - second 'channel.open' seen");
-    let mut rig = Rig::open();
-    rig.send(7, declare("q"));
-    let close = rig.connection_error(504, "CHANNEL_ERROR - expected 'channel.open'");
+    let mut harness = Harness::channel();
+    harness.send(1, channel::Open::default());
+    harness.connection_error(504, "CHANNEL_ERROR - second 'channel.open' seen");
+    let mut harness = Harness::open();
+    harness.send(7, declare("q"));
+    let close = harness.connection_error(504, "CHANNEL_ERROR - expected 'channel.open'");
     assert_eq!((close.class_id, close.method_id), (50, 10));
-    let mut rig = Rig::open();
-    rig.send(2048, channel::Open::default());
-    rig.connection_error(
+    let mut harness = Harness::open();
+    harness.send(2048, channel::Open::default());
+    harness.connection_error(
         530,
         "NOT_ALLOWED - number of channels opened (0) has reached the negotiated channel_max (2047)",
     );
-    let mut rig = Rig::open();
-    rig.send(0, declare("q"));
-    rig.connection_error(504, "CHANNEL_ERROR - unexpected method in connection state running");
-    let mut rig = Rig::open();
-    rig.frame(&Frame::Body { channel: 0, payload: Bytes::from("x") });
-    rig.connection_error(505, "UNEXPECTED_FRAME - content on channel 0");
+    let mut harness = Harness::open();
+    harness.send(0, declare("q"));
+    harness.connection_error(504, "CHANNEL_ERROR - unexpected method in connection state running");
+    let mut harness = Harness::open();
+    harness.frame(&Frame::Body { channel: 0, payload: Bytes::from("x") });
+    harness.connection_error(505, "UNEXPECTED_FRAME - content on channel 0");
 }
 
 #[test]
 fn a_closed_channel_number_is_free_again() {
-    let mut rig = Rig::channel();
-    rig.send(1, channel::Close::default());
-    rig.expect(1, channel::CloseOk {});
-    rig.open_channel(1);
-    rig.send(1, channel::Flow { active: true });
-    rig.expect(1, channel::FlowOk { active: true });
-    rig.send(1, channel::Flow { active: false });
-    rig.connection_error(540, "NOT_IMPLEMENTED - active=false");
+    let mut harness = Harness::channel();
+    harness.send(1, channel::Close::default());
+    harness.expect(1, channel::CloseOk {});
+    harness.open_channel(1);
+    harness.send(1, channel::Flow { active: true });
+    harness.expect(1, channel::FlowOk { active: true });
+    harness.send(1, channel::Flow { active: false });
+    harness.connection_error(540, "NOT_IMPLEMENTED - active=false");
 }
 
 #[test]
 fn a_failed_channel_drops_everything_until_close_ok() {
-    let mut rig = Rig::channel();
-    rig.send(1, basic::Ack { delivery_tag: 1, multiple: false });
-    assert!(matches!(rig.next(), Method::Channel(channel::Method::Close(_))));
-    rig.send(1, declare("q"));
-    rig.send(1, channel::Open::default());
-    rig.nothing_sent();
-    rig.no_requests();
-    rig.send(1, channel::Close::default());
-    rig.expect(1, channel::CloseOk {});
-    rig.send(1, channel::CloseOk {});
-    rig.open_channel(1);
+    let mut harness = Harness::channel();
+    harness.send(1, basic::Ack { delivery_tag: 1, multiple: false });
+    assert!(matches!(harness.next(), Method::Channel(channel::Method::Close(_))));
+    harness.send(1, declare("q"));
+    harness.send(1, channel::Open::default());
+    harness.nothing_sent();
+    harness.no_requests();
+    harness.send(1, channel::Close::default());
+    harness.expect(1, channel::CloseOk {});
+    harness.send(1, channel::CloseOk {});
+    harness.open_channel(1);
 }
 
 #[test]
@@ -133,21 +133,21 @@ fn what_is_not_there_is_refused_not_ignored() {
         Method::from(transaction::Commit {}),
         Method::from(transaction::Rollback {}),
     ] {
-        let mut rig = Rig::channel();
-        rig.send(1, method);
-        rig.connection_error(540, "NOT_IMPLEMENTED - transactions");
+        let mut harness = Harness::channel();
+        harness.send(1, method);
+        harness.connection_error(540, "NOT_IMPLEMENTED - transactions");
     }
-    let mut rig = Rig::channel();
-    rig.send(1, queue::DeclareOk::default());
-    rig.connection_error(503, "COMMAND_INVALID - unimplemented method");
-    let mut rig = Rig::channel();
+    let mut harness = Harness::channel();
+    harness.send(1, queue::DeclareOk::default());
+    harness.connection_error(503, "COMMAND_INVALID - unimplemented method");
+    let mut harness = Harness::channel();
     let arguments = TableWriter::new().with("x-consumer-timeout", Value::I32(1000)).finish();
-    rig.send(1, queue::Declare { arguments, ..declare("q") });
-    rig.connection_error(
+    harness.send(1, queue::Declare { arguments, ..declare("q") });
+    harness.connection_error(
         540,
         "NOT_IMPLEMENTED - arg 'x-consumer-timeout' for queue 'q' in vhost '/' is not supported",
     );
-    let mut rig = Rig::channel();
+    let mut harness = Harness::channel();
     let arguments = TableWriter::new().with("alternate-exchange", Value::LongStr(b"ae")).finish();
     let declare = exchange::Declare {
         exchange: text("x"),
@@ -155,8 +155,8 @@ fn what_is_not_there_is_refused_not_ignored() {
         arguments,
         ..exchange::Declare::default()
     };
-    rig.send(1, declare);
-    rig.connection_error(
+    harness.send(1, declare);
+    harness.connection_error(
         540,
         "NOT_IMPLEMENTED - arg 'alternate-exchange' for exchange 'x' in vhost '/' is not supported",
     );
@@ -164,55 +164,55 @@ fn what_is_not_there_is_refused_not_ignored() {
 
 #[test]
 fn old_clients_get_their_ticket() {
-    let mut rig = Rig::channel();
-    rig.send(1, access::Request::default());
-    rig.expect(1, access::RequestOk { ticket: 1 });
+    let mut harness = Harness::channel();
+    harness.send(1, access::Request::default());
+    harness.expect(1, access::RequestOk { ticket: 1 });
 }
 
 #[test]
 fn a_queue_is_declared_and_its_counts_told() {
-    let mut rig = Rig::channel();
-    rig.send(1, queue::Declare { durable: true, ..declare("q\r\n") });
-    assert!(rig.paused, "nothing is read until the broker has answered");
-    rig.send(1, channel::Flow { active: true });
-    rig.nothing_sent();
-    let (token, request) = rig.asked();
+    let mut harness = Harness::channel();
+    harness.send(1, queue::Declare { durable: true, ..declare("q\r\n") });
+    assert!(harness.paused, "nothing is read until the broker has answered");
+    harness.send(1, channel::Flow { active: true });
+    harness.nothing_sent();
+    let (token, request) = harness.take_awaited();
     let Request::Declare(Declare::Queue(declaration)) = request else { panic!("{request:?}") };
     assert_eq!(declaration, QueueDeclaration { durable: true, ..queue_declaration("q") });
-    rig.reply_to(token, declared(declaration, 5, 2));
-    rig.expect(1, queue::DeclareOk { queue: text("q"), message_count: 5, consumer_count: 2 });
-    rig.expect(1, channel::FlowOk { active: true });
-    assert_eq!(rig.unread(), 0);
+    harness.reply_to(token, declared(declaration, 5, 2));
+    harness.expect(1, queue::DeclareOk { queue: text("q"), message_count: 5, consumer_count: 2 });
+    harness.expect(1, channel::FlowOk { active: true });
+    assert_eq!(harness.unread(), 0);
 }
 
 #[test]
 fn an_exclusive_queue_is_not_durable_and_a_nameless_one_gets_a_name() {
-    let mut rig = Rig::channel();
-    rig.send(1, queue::Declare { exclusive: true, durable: true, ..declare("") });
-    let (token, request) = rig.asked();
+    let mut harness = Harness::channel();
+    harness.send(1, queue::Declare { exclusive: true, durable: true, ..declare("") });
+    let (token, request) = harness.take_awaited();
     let Request::Declare(Declare::Queue(declaration)) = request else { panic!("{request:?}") };
     assert!(declaration.exclusive && !declaration.durable);
     assert!(declaration.name.starts_with(b"amq.gen-"));
     let name = declaration.name.clone();
-    rig.reply_to(token, declared(declaration, 0, 0));
-    let Method::Queue(queue::Method::DeclareOk(ok)) = rig.next() else { panic!("declare-ok") };
+    harness.reply_to(token, declared(declaration, 0, 0));
+    let Method::Queue(queue::Method::DeclareOk(ok)) = harness.next() else { panic!("declare-ok") };
     assert_eq!(ok.queue.as_bytes(), &name[..]);
     // The empty name stands for it now, as queue and as key.
-    rig.send(1, bind("", "amq.direct", ""));
-    let (token, request) = rig.asked();
+    harness.send(1, bind("", "amq.direct", ""));
+    let (token, request) = harness.take_awaited();
     let binding = bound(request);
     assert_eq!(binding.target, BindTarget::Queue(name.clone()));
     let key = model::render::amqp::parse(&name).expect("a key");
     assert_eq!(binding.filter, Filter::literal(&key));
-    rig.reply_to(token, Reply::Done);
-    rig.expect(1, queue::BindOk {});
+    harness.reply_to(token, Reply::Done);
+    harness.expect(1, queue::BindOk {});
 }
 
 #[test]
 fn without_a_queue_declared_the_empty_name_is_404() {
-    let mut rig = Rig::channel();
-    rig.send(1, queue::Purge::default());
-    rig.channel_error(1, 404, "NOT_FOUND - no previously declared queue");
+    let mut harness = Harness::channel();
+    harness.send(1, queue::Purge::default());
+    harness.channel_error(1, 404, "NOT_FOUND - no previously declared queue");
 }
 
 #[test]
@@ -220,67 +220,67 @@ fn refusals_become_rabbitmqs_errors() {
     let locked = "RESOURCE_LOCKED - cannot obtain exclusive access to locked queue 'q' in vhost '/'. \
                   It could be originally declared on another connection or the exclusive property \
                   value does not match that of the original declaration.";
-    let mut rig = Rig::channel();
-    let cases: Vec<(Method, Refusal, u16, &str)> = vec![
-        (declare("q").into(), Refusal::Locked, 405, locked),
+    let mut harness = Harness::channel();
+    let cases: Vec<(Method, RequestError, u16, &str)> = vec![
+        (declare("q").into(), RequestError::Locked, 405, locked),
         (
             queue::Declare { passive: true, ..declare("nope") }.into(),
-            Refusal::NotFound,
+            RequestError::NotFound,
             404,
             "NOT_FOUND - no queue 'nope' in vhost '/'",
         ),
         (
             queue::Delete { queue: text("q"), if_unused: true, ..queue::Delete::default() }.into(),
-            Refusal::InUse,
+            RequestError::InUse,
             406,
             "PRECONDITION_FAILED - queue 'q' in vhost '/' in use",
         ),
         (
             queue::Delete { queue: text("q"), if_empty: true, ..queue::Delete::default() }.into(),
-            Refusal::NotEmpty,
+            RequestError::NotEmpty,
             406,
             "PRECONDITION_FAILED - queue 'q' in vhost '/' not empty",
         ),
         (
             queue::Purge { queue: text("q"), ..queue::Purge::default() }.into(),
-            Refusal::NotFound,
+            RequestError::NotFound,
             404,
             "NOT_FOUND - no queue 'q' in vhost '/'",
         ),
         (
             basic::Consume { queue: text("pq"), no_ack: true, ..basic::Consume::default() }.into(),
-            Refusal::InUse,
+            RequestError::InUse,
             403,
             "ACCESS_REFUSED - queue 'pq' in vhost '/' in exclusive use",
         ),
         (
             declare("q").into(),
-            Refusal::NotAllowed,
+            RequestError::PermissionDenied,
             403,
             "ACCESS_REFUSED - configure access to queue 'q' in vhost '/' refused for user 'guest'",
         ),
         (
             declare("q").into(),
-            Refusal::Limit("queues per user"),
+            RequestError::Limit("queues per user"),
             406,
             "PRECONDITION_FAILED - queue 'q' in vhost '/': the limit of queues per user is \
              reached; use fewer, or have it raised",
         ),
         (
             bind("q", "amq.topic", "k").into(),
-            Refusal::NotAllowed,
+            RequestError::PermissionDenied,
             403,
             "ACCESS_REFUSED - write access to queue 'q' in vhost '/' refused for user 'guest'",
         ),
         (
             basic::Get { queue: text("q"), ..basic::Get::default() }.into(),
-            Refusal::NotAllowed,
+            RequestError::PermissionDenied,
             403,
             "ACCESS_REFUSED - read access to queue 'q' in vhost '/' refused for user 'guest'",
         ),
         (
             basic::Get { queue: text("q"), ..basic::Get::default() }.into(),
-            Refusal::NotFound,
+            RequestError::NotFound,
             404,
             "NOT_FOUND - no queue 'q' in vhost '/'",
         ),
@@ -291,72 +291,78 @@ fn refusals_become_rabbitmqs_errors() {
                 ..exchange::Delete::default()
             }
             .into(),
-            Refusal::InUse,
+            RequestError::InUse,
             406,
             "PRECONDITION_FAILED - exchange 'x' in vhost '/' in use",
         ),
         (
             bind("q", "amq.topic", "k").into(),
-            Refusal::NotFound,
+            RequestError::NotFound,
             404,
             "NOT_FOUND - no queue 'q' in vhost '/'",
         ),
     ];
     for (method, refusal, code, expected) in cases {
         let id = method.id();
-        rig.send(1, method);
-        rig.answer(|_| true, refused(refusal));
+        harness.send(1, method);
+        harness.answer(|_| true, rejected(refusal));
         let Some(Frame::Method { method: Method::Channel(channel::Method::Close(close)), .. }) =
-            rig.sent.front()
+            harness.sent.front()
         else {
-            panic!("channel.close: {:?}", rig.sent)
+            panic!("channel.close: {:?}", harness.sent)
         };
         assert_eq!((close.class_id, close.method_id), id, "{expected}");
-        rig.channel_error(1, code, expected);
-        rig.open_channel(1);
+        harness.channel_error(1, code, expected);
+        harness.open_channel(1);
     }
 }
 
 #[test]
 fn deleting_what_is_not_there_is_done() {
-    let mut rig = Rig::channel();
-    rig.send(1, queue::Delete { queue: text("q"), ..queue::Delete::default() });
-    rig.answer(|_| true, refused(Refusal::NotFound));
-    rig.expect(1, queue::DeleteOk { message_count: 0 });
-    rig.send(1, exchange::Delete { exchange: text("x"), ..exchange::Delete::default() });
-    rig.answer(
-        |request| matches!(request, Request::Destroy(Destroy::Space { name, .. }) if name == "x"),
-        refused(Refusal::NotFound),
+    let mut harness = Harness::channel();
+    harness.send(1, queue::Delete { queue: text("q"), ..queue::Delete::default() });
+    harness.answer(|_| true, rejected(RequestError::NotFound));
+    harness.expect(1, queue::DeleteOk { message_count: 0 });
+    harness.send(1, exchange::Delete { exchange: text("x"), ..exchange::Delete::default() });
+    harness.answer(
+        |request| matches!(request, Request::Delete(Delete::Exchange { name, .. }) if name == "x"),
+        rejected(RequestError::NotFound),
     );
-    rig.expect(1, exchange::DeleteOk {});
+    harness.expect(1, exchange::DeleteOk {});
     let unbind =
         queue::Unbind { queue: text("q"), exchange: text("gone"), ..queue::Unbind::default() };
-    rig.send(1, unbind);
-    rig.answer(|request| matches!(request, Request::DescribeSpace(_)), refused(Refusal::NotFound));
-    rig.expect(1, queue::UnbindOk {});
+    harness.send(1, unbind);
+    harness.answer(
+        |request| matches!(request, Request::DescribeExchange(_)),
+        rejected(RequestError::NotFound),
+    );
+    harness.expect(1, queue::UnbindOk {});
 }
 
 #[test]
 fn a_different_declaration_is_told_what_differs() {
-    let mut rig = Rig::channel();
-    rig.send(1, declare("pq"));
+    let mut harness = Harness::channel();
+    harness.send(1, declare("pq"));
     let stands = QueueDeclaration { durable: true, ..queue_declaration("pq") };
-    rig.answer(|_| true, refused(Refusal::DifferentQueue(Box::new(stands))));
-    rig.channel_error(
+    harness.answer(|_| true, rejected(RequestError::DifferentQueue(Box::new(stands))));
+    harness.channel_error(
         1,
         406,
         "PRECONDITION_FAILED - inequivalent arg 'durable' for queue 'pq' in vhost '/': received \
          'false' but current is 'true'",
     );
-    rig.open_channel(1);
+    harness.open_channel(1);
     let declare = exchange::Declare {
         exchange: text("x"),
         kind: text("topic"),
         ..exchange::Declare::default()
     };
-    rig.send(1, declare);
-    rig.answer(|_| true, refused(Refusal::DifferentSpace(Box::new(space("x", "direct")))));
-    rig.channel_error(
+    harness.send(1, declare);
+    harness.answer(
+        |_| true,
+        rejected(RequestError::DifferentExchange(Box::new(space("x", "direct")))),
+    );
+    harness.channel_error(
         1,
         406,
         "PRECONDITION_FAILED - inequivalent arg 'type' for exchange 'x' in vhost '/': received \
@@ -366,26 +372,28 @@ fn a_different_declaration_is_told_what_differs() {
 
 #[test]
 fn arguments_of_a_queue_become_its_options_and_are_compared() {
-    let mut rig = Rig::channel();
+    let mut harness = Harness::channel();
     let with = |value| {
         let arguments = TableWriter::new().with("x-message-ttl", value).finish();
         queue::Declare { arguments, ..declare("q") }
     };
-    rig.send(1, with(Value::I32(1000)));
-    let (token, Request::Declare(Declare::Queue(first))) = rig.asked() else { panic!("a queue") };
+    harness.send(1, with(Value::I32(1000)));
+    let (token, Request::Declare(Declare::Queue(first))) = harness.take_awaited() else {
+        panic!("a queue")
+    };
     assert_eq!(first.options().message_ttl_ms, Some(1000));
-    rig.reply_to(token, declared(first.clone(), 0, 0));
-    rig.expect(1, queue::DeclareOk { queue: text("q"), message_count: 0, consumer_count: 0 });
+    harness.reply_to(token, declared(first.clone(), 0, 0));
+    harness.expect(1, queue::DeclareOk { queue: text("q"), message_count: 0, consumer_count: 0 });
     // The same number in another width is the same argument.
-    rig.send(1, with(Value::I64(1000)));
-    let different = || Refusal::DifferentQueue(Box::new(first.clone()));
-    rig.answer(|request| matches!(request, Request::Declare(_)), refused(different()));
+    harness.send(1, with(Value::I64(1000)));
+    let different = || RequestError::DifferentQueue(Box::new(first.clone()));
+    harness.answer(|request| matches!(request, Request::Declare(_)), rejected(different()));
     let status = QueueStatus { declaration: first.clone(), ready: 3, consumers: 1 };
-    rig.answer(|request| matches!(request, Request::DescribeQueue(_)), Reply::Queue(status));
-    rig.expect(1, queue::DeclareOk { queue: text("q"), message_count: 3, consumer_count: 1 });
-    rig.send(1, with(Value::I32(999)));
-    rig.answer(|_| true, refused(different()));
-    rig.channel_error(
+    harness.answer(|request| matches!(request, Request::DescribeQueue(_)), Reply::Queue(status));
+    harness.expect(1, queue::DeclareOk { queue: text("q"), message_count: 3, consumer_count: 1 });
+    harness.send(1, with(Value::I32(999)));
+    harness.answer(|_| true, rejected(different()));
+    harness.channel_error(
         1,
         406,
         "PRECONDITION_FAILED - inequivalent arg 'x-message-ttl' for queue 'q' in vhost '/': \
@@ -395,22 +403,25 @@ fn arguments_of_a_queue_become_its_options_and_are_compared() {
 
 #[test]
 fn reserved_names_are_kept() {
-    let mut rig = Rig::channel();
-    rig.send(1, declare("amq.foo"));
-    rig.answer(|request| matches!(request, Request::DescribeQueue(_)), refused(Refusal::NotFound));
-    rig.channel_error(
+    let mut harness = Harness::channel();
+    harness.send(1, declare("amq.foo"));
+    harness.answer(
+        |request| matches!(request, Request::DescribeQueue(_)),
+        rejected(RequestError::NotFound),
+    );
+    harness.channel_error(
         1,
         403,
         "ACCESS_REFUSED - queue name 'amq.foo' contains reserved prefix 'amq.*'",
     );
-    rig.open_channel(1);
+    harness.open_channel(1);
     // One that is there may be declared again.
-    rig.send(1, declare("amq.gen-x"));
+    harness.send(1, declare("amq.gen-x"));
     let declaration = queue_declaration("amq.gen-x");
     let status = QueueStatus { declaration: declaration.clone(), ready: 1, consumers: 0 };
-    rig.answer(|request| matches!(request, Request::DescribeQueue(_)), Reply::Queue(status));
-    rig.answer(|request| matches!(request, Request::Declare(_)), declared(declaration, 1, 0));
-    rig.expect(
+    harness.answer(|request| matches!(request, Request::DescribeQueue(_)), Reply::Queue(status));
+    harness.answer(|request| matches!(request, Request::Declare(_)), declared(declaration, 1, 0));
+    harness.expect(
         1,
         queue::DeclareOk { queue: text("amq.gen-x"), message_count: 1, consumer_count: 0 },
     );
@@ -420,8 +431,8 @@ fn reserved_names_are_kept() {
         durable: true,
         ..exchange::Declare::default()
     };
-    rig.send(1, named("amq.direct", "direct"));
-    rig.expect(1, exchange::DeclareOk {});
+    harness.send(1, named("amq.direct", "direct"));
+    harness.expect(1, exchange::DeclareOk {});
     for (method, code, expected) in [
         (
             Method::from(named("amq.foo", "direct")),
@@ -448,101 +459,101 @@ fn reserved_names_are_kept() {
             "ACCESS_REFUSED - operation not permitted on the default exchange",
         ),
     ] {
-        rig.send(1, method);
-        rig.channel_error(1, code, expected);
-        rig.open_channel(1);
+        harness.send(1, method);
+        harness.channel_error(1, code, expected);
+        harness.open_channel(1);
     }
-    rig.no_requests();
+    harness.no_requests();
 }
 
 #[test]
 fn nowait_is_answered_by_silence_or_an_error() {
-    let mut rig = Rig::channel();
-    rig.send(1, queue::Declare { nowait: true, ..declare("q") });
-    let (token, request) = rig.asked();
+    let mut harness = Harness::channel();
+    harness.send(1, queue::Declare { nowait: true, ..declare("q") });
+    let (token, request) = harness.take_awaited();
     let Request::Declare(Declare::Queue(declaration)) = request else { panic!("{request:?}") };
-    rig.reply_to(token, declared(declaration, 0, 0));
-    rig.nothing_sent();
-    rig.send(1, queue::Purge { nowait: true, ..queue::Purge::default() });
-    rig.answer(|_| true, refused(Refusal::NotFound));
-    rig.channel_error(1, 404, "NOT_FOUND - no queue 'q' in vhost '/'");
+    harness.reply_to(token, declared(declaration, 0, 0));
+    harness.nothing_sent();
+    harness.send(1, queue::Purge { nowait: true, ..queue::Purge::default() });
+    harness.answer(|_| true, rejected(RequestError::NotFound));
+    harness.channel_error(1, 404, "NOT_FOUND - no queue 'q' in vhost '/'");
 }
 
 #[test]
 fn binding_keys_mean_what_the_exchange_makes_of_them() {
-    let mut rig = Rig::channel();
+    let mut harness = Harness::channel();
     for (kind, key, filter) in [
         ("direct", "a.*", Filter::literal(&model::render::amqp::parse(b"a.*").expect("a key"))),
-        ("fanout", "ignored", Filter::everything(model::filter::Reach::All)),
+        ("fanout", "ignored", Filter::everything(model::filter::WildcardScope::All)),
         ("topic", "a.*.#", Filter::amqp(b"a.*.#").expect("a filter")),
     ] {
-        rig.send(1, bind("q", kind, key));
-        rig.answer(
-            |request| matches!(request, Request::DescribeSpace(name) if name == kind),
+        harness.send(1, bind("q", kind, key));
+        harness.answer(
+            |request| matches!(request, Request::DescribeExchange(name) if name == kind),
             described(space(kind, kind)),
         );
-        let (token, request) = rig.asked();
+        let (token, request) = harness.take_awaited();
         let binding = bound(request);
         assert_eq!(binding.source.name(), Some(&*format!("exchange/{kind}")));
         assert_eq!(binding.filter, filter, "{kind}");
         assert_eq!(binding.headers, None);
-        rig.reply_to(token, Reply::Done);
-        rig.expect(1, queue::BindOk {});
+        harness.reply_to(token, Reply::Done);
+        harness.expect(1, queue::BindOk {});
     }
     // Known a moment ago: not asked again.
-    rig.send(1, bind("q", "topic", "x"));
-    rig.answer(|request| matches!(request, Request::Bind(_)), Reply::Done);
-    rig.expect(1, queue::BindOk {});
+    harness.send(1, bind("q", "topic", "x"));
+    harness.answer(|request| matches!(request, Request::Bind(_)), Reply::Done);
+    harness.expect(1, queue::BindOk {});
 }
 
 #[test]
 fn the_shared_space_is_amq_topic() {
-    let mut rig = Rig::channel();
-    rig.send(1, bind("q", "amq.topic", "factory.#"));
-    let (token, request) = rig.asked();
-    assert_eq!(bound(request).source, Space::SHARED);
-    rig.reply_to(token, Reply::Done);
-    rig.expect(1, queue::BindOk {});
+    let mut harness = Harness::channel();
+    harness.send(1, bind("q", "amq.topic", "factory.#"));
+    let (token, request) = harness.take_awaited();
+    assert_eq!(bound(request).source, Exchange::SHARED);
+    harness.reply_to(token, Reply::Done);
+    harness.expect(1, queue::BindOk {});
     let bind = exchange::Bind {
         destination: text("amq.topic"),
         source: text("amq.fanout"),
         ..exchange::Bind::default()
     };
-    rig.send(1, bind);
-    let (token, request) = rig.asked();
-    assert_eq!(bound(request).target, BindTarget::Space(Bytes::new()));
-    rig.reply_to(token, Reply::Done);
-    rig.expect(1, exchange::BindOk {});
+    harness.send(1, bind);
+    let (token, request) = harness.take_awaited();
+    assert_eq!(bound(request).target, BindTarget::Exchange(Bytes::new()));
+    harness.reply_to(token, Reply::Done);
+    harness.expect(1, exchange::BindOk {});
 }
 
 #[test]
 fn exchanges_are_bound_and_unbound() {
-    let mut rig = Rig::channel();
+    let mut harness = Harness::channel();
     let bind = exchange::Bind {
         destination: text("to"),
         source: text("amq.direct"),
         routing_key: text("k"),
         ..exchange::Bind::default()
     };
-    rig.send(1, bind);
-    let (token, request) = rig.asked();
+    harness.send(1, bind);
+    let (token, request) = harness.take_awaited();
     let binding = bound(request);
-    assert_eq!(binding.target, BindTarget::Space(Bytes::from("to")));
-    rig.reply_to(token, Reply::Done);
-    rig.expect(1, exchange::BindOk {});
+    assert_eq!(binding.target, BindTarget::Exchange(Bytes::from("to")));
+    harness.reply_to(token, Reply::Done);
+    harness.expect(1, exchange::BindOk {});
     let unbind = exchange::Unbind {
         destination: text("to"),
         source: text("amq.direct"),
         routing_key: text("k"),
         ..exchange::Unbind::default()
     };
-    rig.send(1, unbind);
-    let (token, request) = rig.asked();
+    harness.send(1, unbind);
+    let (token, request) = harness.take_awaited();
     assert!(matches!(&request, Request::Unbind(_)));
     assert_eq!(bound(request), binding, "the same one");
-    rig.reply_to(token, Reply::Done);
-    rig.expect(1, exchange::UnbindOk {});
-    rig.send(
+    harness.reply_to(token, Reply::Done);
+    harness.expect(1, exchange::UnbindOk {});
+    harness.send(
         1,
         exchange::Bind {
             destination: text("gone"),
@@ -550,27 +561,27 @@ fn exchanges_are_bound_and_unbound() {
             ..exchange::Bind::default()
         },
     );
-    rig.answer(|_| true, refused(Refusal::NotFound));
-    rig.channel_error(1, 404, "NOT_FOUND - no exchange 'gone' in vhost '/'");
+    harness.answer(|_| true, rejected(RequestError::NotFound));
+    harness.channel_error(1, 404, "NOT_FOUND - no exchange 'gone' in vhost '/'");
 }
 
 #[test]
 fn header_bindings_carry_their_condition() {
-    let mut rig = Rig::channel();
+    let mut harness = Harness::channel();
     let arguments = TableWriter::new()
         .with("x-match", Value::LongStr(b"any"))
         .with("run", Value::I8(1))
         .finish();
-    rig.send(1, queue::Bind { arguments, ..bind("q", "amq.headers", "") });
-    let (token, request) = rig.asked();
+    harness.send(1, queue::Bind { arguments, ..bind("q", "amq.headers", "") });
+    let (token, request) = harness.take_awaited();
     let headers = bound(request).headers.expect("a condition");
     assert_eq!(headers.mode, HeaderMatchMode::Any);
-    assert_eq!(headers.wanted.len(), 1);
-    rig.reply_to(token, Reply::Done);
-    rig.expect(1, queue::BindOk {});
+    assert_eq!(headers.headers.len(), 1);
+    harness.reply_to(token, Reply::Done);
+    harness.expect(1, queue::BindOk {});
     let arguments = TableWriter::new().with("x-match", Value::LongStr(b"zz")).finish();
-    rig.send(1, queue::Bind { arguments, ..bind("q", "amq.headers", "") });
-    rig.channel_error(
+    harness.send(1, queue::Bind { arguments, ..bind("q", "amq.headers", "") });
+    harness.channel_error(
         1,
         406,
         "PRECONDITION_FAILED - Invalid x-match field value \"zz\"; expected all, any, all-with-x, or \
@@ -580,23 +591,23 @@ fn header_bindings_carry_their_condition() {
 
 #[test]
 fn an_exchange_is_declared_with_its_kind() {
-    let mut rig = Rig::channel();
+    let mut harness = Harness::channel();
     let declare = exchange::Declare {
         exchange: text("logs"),
         kind: text("topic"),
         internal: true,
         ..exchange::Declare::default()
     };
-    rig.send(1, declare);
-    let (token, request) = rig.asked();
-    let Request::Declare(Declare::Space(declaration)) = request else { panic!("{request:?}") };
+    harness.send(1, declare);
+    let (token, request) = harness.take_awaited();
+    let Request::Declare(Declare::Exchange(declaration)) = request else { panic!("{request:?}") };
     assert_eq!((&declaration.name[..], &declaration.kind[..]), (&b"logs"[..], &b"topic"[..]));
     assert!(declaration.internal && !declaration.builtin);
-    rig.reply_to(token, Reply::Declared(Declared::Space));
-    rig.expect(1, exchange::DeclareOk {});
+    harness.reply_to(token, Reply::Declared(Declared::Exchange));
+    harness.expect(1, exchange::DeclareOk {});
     let publish = basic::Publish { exchange: text("logs"), ..basic::Publish::default() };
-    rig.send(1, publish);
-    rig.channel_error(
+    harness.send(1, publish);
+    harness.channel_error(
         1,
         403,
         "ACCESS_REFUSED - cannot publish to internal exchange 'logs' in vhost '/'",
@@ -605,41 +616,41 @@ fn an_exchange_is_declared_with_its_kind() {
 
 #[test]
 fn a_reply_for_a_channel_that_failed_meanwhile_goes_nowhere() {
-    let mut rig = Rig::channel();
-    rig.open_channel(2);
+    let mut harness = Harness::channel();
+    harness.open_channel(2);
     // Channel 1 waits while a publish of its own is refused.
     let publish = basic::Publish {
         exchange: text("amq.fanout"),
         mandatory: true,
         ..basic::Publish::default()
     };
-    rig.publish(publish, &amqp_codec::PropertyView::default(), b"x");
-    let (publish_token, _) = rig.asked();
-    rig.send(1, bind("q", "amq.topic", "k"));
-    let (bind_token, _) = rig.asked();
-    rig.reply_to(publish_token, refused(Refusal::NotFound));
-    rig.channel_error(1, 404, "NOT_FOUND - no exchange 'amq.fanout' in vhost '/'");
-    rig.reply_to(bind_token, Reply::Done);
-    rig.nothing_sent();
-    rig.send(2, channel::Flow { active: true });
-    rig.expect(2, channel::FlowOk { active: true });
+    harness.publish(publish, &amqp_codec::PropertyView::default(), b"x");
+    let (publish_token, _) = harness.take_awaited();
+    harness.send(1, bind("q", "amq.topic", "k"));
+    let (bind_token, _) = harness.take_awaited();
+    harness.reply_to(publish_token, rejected(RequestError::NotFound));
+    harness.channel_error(1, 404, "NOT_FOUND - no exchange 'amq.fanout' in vhost '/'");
+    harness.reply_to(bind_token, Reply::Done);
+    harness.nothing_sent();
+    harness.send(2, channel::Flow { active: true });
+    harness.expect(2, channel::FlowOk { active: true });
 }
 
 #[test]
 fn a_consumer_whose_queue_is_gone_is_told_to_those_who_want_to_know() {
     for able in [true, false] {
         let names: &[&str] = if able { &["consumer_cancel_notify"] } else { &[] };
-        let mut rig = Rig::open_with(0, rig::capable(names));
-        rig.open_channel(1);
-        let number = rig.consume("q", "c1", true);
-        rig.notice(Notice::ConsumerGone(number));
+        let mut harness = Harness::open_with(0, rig::capable(names));
+        harness.open_channel(1);
+        let number = harness.consume("q", "c1", true);
+        harness.notice(Notice::ConsumerCancelled(number));
         if able {
-            rig.expect(1, basic::Cancel { consumer_tag: text("c1"), nowait: true });
-            rig.send(1, basic::CancelOk { consumer_tag: text("c1") });
+            harness.expect(1, basic::Cancel { consumer_tag: text("c1"), nowait: true });
+            harness.send(1, basic::CancelOk { consumer_tag: text("c1") });
         }
-        rig.nothing_sent();
+        harness.nothing_sent();
         // The tag is free again.
-        rig.consume("q", "c1", true);
+        harness.consume("q", "c1", true);
     }
 }
 

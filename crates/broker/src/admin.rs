@@ -6,25 +6,25 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use hashbrown::HashMap;
-use protocol::{ConnId, Expiry, Now, Refusal};
-use security::{Action, Explanation, Identity, Kind, Verdict};
+use protocol::{ConnId, Expiry, Now, RequestError};
+use security::{Action, Decision, Explanation, Identity, ResourceKind};
 use storage::LogId;
 
-use crate::authorise::said;
-use crate::completion::{Completion, Step};
-use crate::conns::Held;
-use crate::desk::Desk;
-use crate::guard::USES;
+use crate::authorise::describe_permission;
+use crate::completion::{BrokerEvent, EventKind};
+use crate::conns::ActiveSubscription;
+use crate::desk::BrokerHandle;
+use crate::guard::STREAM_ACTIONS;
 use crate::open::Broker;
-use crate::port::Port;
-use crate::router::Target;
-use crate::shares::{filter_of, label_of};
-use crate::streams::written_as;
-use crate::turn::Turn;
+use crate::port::ConnectionSink;
+use crate::router::RouteTarget;
+use crate::shares::{group_label, shared_queue_filter};
+use crate::streams::subject_of_stream;
+use crate::turn::RequestContext;
 
 /// Who is at the other end of a connection.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Guest {
+pub struct ClientInfo {
     /// The user; empty for one that did not log in.
     pub user: String,
     /// What the client calls itself.
@@ -47,9 +47,9 @@ pub struct SessionStatus {
     /// Its durable subscriptions.
     pub subscriptions: usize,
     /// Messages that were sent to its owner and not settled.
-    pub unsettled: u32,
+    pub unacked: u32,
     /// Records from the first that it holds to the end of its logs, whoever they are for.
-    pub behind: u64,
+    pub lag: u64,
 }
 
 /// A subscription as it stands.
@@ -58,7 +58,7 @@ pub struct SubscriptionStatus {
     /// Its number among those of its connection or session.
     pub number: u32,
     /// The private space, if it is one.
-    pub space: Option<String>,
+    pub exchange: Option<String>,
     /// What it matches, as an MQTT topic filter.
     pub filter: String,
     /// The group that it shares with.
@@ -67,69 +67,73 @@ pub struct SubscriptionStatus {
 
 impl Broker {
     /// Who is at the other end of these connections.
-    pub fn guests(&self, conns: &[ConnId]) -> Vec<Guest> {
-        let core = self.lock();
+    pub fn client_infos(&self, conns: &[ConnId]) -> Vec<ClientInfo> {
+        let state = self.lock();
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-        let guest = |conn: &ConnId| {
-            let author = self.shared.guard.author(*conn);
-            let named = author.as_ref().map(|by| &by.client[..]).filter(|name| !name.is_empty());
-            let session = || core.sessions.name_of(core.session_of(*conn)?);
-            Guest {
-                user: author.as_ref().map(|by| by.identity.user.to_string()).unwrap_or_default(),
+        let client_info = |conn: &ConnId| {
+            let principal = self.shared.authorizer.principal(*conn);
+            let named =
+                principal.as_ref().map(|found| &found.client[..]).filter(|name| !name.is_empty());
+            let session = || state.sessions.name_of(state.session_of(*conn)?);
+            ClientInfo {
+                user: principal
+                    .as_ref()
+                    .map(|found| found.identity.user.to_string())
+                    .unwrap_or_default(),
                 client: named.or_else(session).map(text).unwrap_or_default(),
             }
         };
-        conns.iter().map(guest).collect()
+        conns.iter().map(client_info).collect()
     }
 
     /// Sends a client away, as its protocol has it.
-    pub fn expel(&self, conn: ConnId) {
-        self.shared.mail.post(conn.worker, Completion(Step::Expel(conn)));
+    pub fn kick(&self, conn: ConnId) {
+        self.shared.events.post(conn.worker, BrokerEvent(EventKind::Kick(conn)));
     }
 
     /// Sessions behind this number in the order of their numbers, as many as are looked at in one
     /// go, and the number to go on behind; `None` at the end.
     pub fn sessions(&self, after: u64) -> (Vec<SessionStatus>, Option<u64>) {
-        let core = self.lock();
+        let state = self.lock();
         let mut ends = HashMap::new();
         let mut end_of = |log: LogId| {
             let bounds = || self.shared.engine.bounds(log).map_or(0, |bounds| bounds.end);
             *ends.entry(log).or_insert_with(bounds)
         };
-        core.sessions.behind(after, &mut |log, cursor| {
-            let processed = core.processed.get(&log).copied().unwrap_or_default();
+        state.sessions.statuses_after(after, &mut |log, cursor| {
+            let processed = state.processed.get(&log).copied().unwrap_or_default();
             end_of(log).saturating_sub(cursor.floor(processed))
         })
     }
 
     /// The live subscriptions of a connection.
     pub fn live_subscriptions(&self, conn: ConnId) -> Vec<SubscriptionStatus> {
-        let core = self.lock();
-        let held = core.conns.get(conn).map_or(&[][..], |conn| &conn.subscriptions);
-        let status = |held: &Held| SubscriptionStatus {
+        let state = self.lock();
+        let held = state.connections.get(conn).map_or(&[][..], |conn| &conn.subscriptions);
+        let status = |held: &ActiveSubscription| SubscriptionStatus {
             number: held.number,
-            space: held.space.name().map(str::to_owned),
+            exchange: held.exchange.name().map(str::to_owned),
             filter: held.filter.to_string(),
             group: match &held.target {
-                Target::Member { group, .. } => Some(label_of(group)),
-                Target::Live { .. }
-                | Target::Durable { .. }
-                | Target::Queue { .. }
-                | Target::Space { .. }
-                | Target::Capture(_) => None,
+                RouteTarget::Member { group, .. } => Some(group_label(group)),
+                RouteTarget::Live { .. }
+                | RouteTarget::Durable { .. }
+                | RouteTarget::Queue { .. }
+                | RouteTarget::Exchange { .. }
+                | RouteTarget::Capture(_) => None,
             },
         };
         let mut all: Vec<_> = held.iter().map(status).collect();
         // What its session keeps is listed there.
-        let session = core.session_of(conn);
-        let rare = core.conns.get(conn).and_then(|conn| conn.rare.as_deref());
+        let session = state.session_of(conn);
+        let rare = state.connections.get(conn).and_then(|conn| conn.rare.as_deref());
         let consumers = rare.into_iter().flat_map(|rare| &rare.consumers);
         all.extend(consumers.filter_map(|(number, queue)| {
-            let queue = &core.queues.get(*queue)?.declaration.name;
-            let kept = session.is_some_and(|id| core.sessions.has_subscription(id, *number));
-            let filter = filter_of(queue).filter(|_| !kept)?.to_string();
-            let group = Some(label_of(queue));
-            Some(SubscriptionStatus { number: *number, space: None, filter, group })
+            let queue = &state.queues.get(*queue)?.declaration.name;
+            let is_durable = session.is_some_and(|id| state.sessions.has_subscription(id, *number));
+            let filter = shared_queue_filter(queue).filter(|_| !is_durable)?.to_string();
+            let group = Some(group_label(queue));
+            Some(SubscriptionStatus { number: *number, exchange: None, filter, group })
         }));
         all.sort_unstable_by_key(|one| one.number);
         all
@@ -142,9 +146,9 @@ impl Broker {
 
     /// A desk that takes no part in the workers' duties: it keeps the order of no log and no timers.
     /// `worker` comes after all workers.
-    pub fn side_desk(self: &Arc<Self>, worker: u16) -> Desk {
-        self.shared.desks.fetch_max(worker + 1, Ordering::Relaxed);
-        self.new_desk(worker)
+    pub fn admin_handle(self: &Arc<Self>, worker: u16) -> BrokerHandle {
+        self.shared.handles.fetch_max(worker + 1, Ordering::Relaxed);
+        self.new_handle(worker)
     }
 
     /// What the guard would say to this client, and which grant decides.
@@ -152,67 +156,81 @@ impl Broker {
         &self,
         identity: &Identity,
         client: &[u8],
-        (action, kind, name): (Action, Kind, &str),
+        (action, kind, name): (Action, ResourceKind, &str),
     ) -> Explanation {
-        let access = self.policy().access(identity, client);
-        let explained = access.explain(action, kind, name.as_bytes());
-        if kind != Kind::Stream || explained.verdict != Verdict::Silent {
+        let permissions = self.policy().permissions(identity, client);
+        let explained = permissions.explain(action, kind, name.as_bytes());
+        if kind != ResourceKind::Stream || explained.decision != Decision::NoMatch {
             return explained;
         }
-        let core = self.lock();
-        let may = |action| core.may_stream(&access, action, name.as_bytes());
-        if !may(action) {
+        let state = self.lock();
+        let can = |action| state.can_access_stream(&permissions, action, name.as_bytes());
+        if !can(action) {
             let more = match action == Action::Consume {
                 true => ", nor all subjects that it holds",
                 false => "",
             };
-            return Explanation { because: explained.because + more, ..explained };
+            return Explanation { reason: explained.reason + more, ..explained };
         }
-        let by = match action == Action::Describe {
-            true => USES.into_iter().find(|by| may(*by)).unwrap_or(action),
+        let found = match action == Action::Describe {
+            true => STREAM_ACTIONS.into_iter().find(|found| can(*found)).unwrap_or(action),
             false => action,
         };
-        let of_stream = access.explain(by, kind, name.as_bytes());
-        match written_as(name.as_bytes(), core.catalogue.stream(name.as_bytes())) {
+        let of_stream = permissions.explain(found, kind, name.as_bytes());
+        match subject_of_stream(name.as_bytes(), state.catalog.stream(name.as_bytes())) {
             // The grants of its subjects decide, of which this is one.
-            Some(subject) if of_stream.verdict != Verdict::Allowed => {
-                access.explain(by, Kind::Subject, subject.as_bytes())
+            Some(subject) if of_stream.decision != Decision::Allowed => {
+                permissions.explain(found, ResourceKind::Subject, subject.as_bytes())
             }
             Some(_) | None => of_stream,
         }
     }
 }
 
-impl Desk {
+impl BrokerHandle {
     /// A connection is at the other end of this identity, as the rim found out by itself. `false`:
     /// it may not be let in, any more.
-    pub fn let_in(&mut self, now: Now, conn: ConnId, identity: Identity, client: Bytes) -> bool {
-        self.seats.forget(conn);
+    pub fn set_authenticated(
+        &mut self,
+        now: Now,
+        conn: ConnId,
+        identity: Identity,
+        client: Bytes,
+    ) -> bool {
+        self.permissions.invalidate(conn);
         let shared = &self.broker.shared;
         let has_socket = conn.worker < shared.workers.load(Ordering::Relaxed);
-        shared.guard.let_in((conn, None), identity, client, now.unix_ms, has_socket).is_ok()
+        shared
+            .authorizer
+            .set_authenticated((conn, None), identity, client, now.unix_ms, has_socket)
+            .is_ok()
     }
 
     /// Ends a session before its time; an owner is sent away. `false`: there is none.
-    pub fn dismiss(&mut self, now: Now, session: u64, port: &mut dyn Port) -> bool {
+    pub fn delete_session(
+        &mut self,
+        now: Now,
+        session: u64,
+        sink: &mut dyn ConnectionSink,
+    ) -> bool {
         let broker = self.broker.clone();
-        let mut turn = Turn::new(now, port, &broker.shared, self.worker);
-        let found = broker.lock().dismiss_session(&mut turn, session);
-        self.conclude(&mut turn);
+        let mut cx = RequestContext::new(now, sink, &broker.shared, self.worker);
+        let found = broker.lock().delete_session(&mut cx, session);
+        self.run_deferred(&mut cx);
         found
     }
 
     /// Ends a subscription that outlives its connection. `false`: there is none.
-    pub fn end_subscription(
+    pub fn delete_subscription(
         &mut self,
         now: Now,
         (session, number): (u64, u32),
-        port: &mut dyn Port,
+        sink: &mut dyn ConnectionSink,
     ) -> bool {
         let broker = self.broker.clone();
-        let mut turn = Turn::new(now, port, &broker.shared, self.worker);
-        let found = broker.lock().end_subscription(&mut turn, session, number);
-        self.conclude(&mut turn);
+        let mut cx = RequestContext::new(now, sink, &broker.shared, self.worker);
+        let found = broker.lock().delete_subscription(&mut cx, session, number);
+        self.run_deferred(&mut cx);
         found
     }
 
@@ -222,24 +240,24 @@ impl Desk {
     /// # Errors
     ///
     /// [`Refusal::NotAllowed`].
-    pub fn may_administer(
+    pub fn authorize_admin(
         &mut self,
         now: Now,
         conn: ConnId,
         (action, area): (Action, &str),
-        port: &mut dyn Port,
-    ) -> Result<(), Refusal> {
-        if self.could_administer(conn, action, area) {
+        sink: &mut dyn ConnectionSink,
+    ) -> Result<(), RequestError> {
+        if self.can_administer(conn, action, area) {
             return Ok(());
         }
-        let what = said((action, Kind::Admin, area.as_bytes()));
-        Turn::new(now, port, &self.broker.shared, self.worker).deny(conn, what);
-        Err(Refusal::NotAllowed)
+        let what = describe_permission((action, ResourceKind::Admin, area.as_bytes()));
+        RequestContext::new(now, sink, &self.broker.shared, self.worker).deny(conn, what);
+        Err(RequestError::PermissionDenied)
     }
 
     /// The same as a question: nothing is written down.
-    pub fn could_administer(&mut self, conn: ConnId, action: Action, area: &str) -> bool {
-        let access = self.seats.access(&self.broker.shared.guard, conn);
-        access.may(action, Kind::Admin, area.as_bytes())
+    pub fn can_administer(&mut self, conn: ConnId, action: Action, area: &str) -> bool {
+        let permissions = self.permissions.get(&self.broker.shared.authorizer, conn);
+        permissions.allows(action, ResourceKind::Admin, area.as_bytes())
     }
 }

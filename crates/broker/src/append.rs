@@ -4,37 +4,38 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use meta::Stream;
-use model::record::Space;
+use model::record::Exchange;
 use model::subject::Subject;
 use protocol::{
-    Append, Appended, ConnId, Durability, Refusal, Reply, Retention, StreamDeclaration, Token,
+    Append, Appended, ConnId, Durability, Reply, RequestError, RequestId, Retention,
+    StreamDeclaration,
 };
-use storage::batch::{self, BatchError, CheckLimits, Checked};
+use storage::batch::{self, BatchError, CheckLimits, CheckedBatch};
 use storage::{
-    Append as AppendOp, Body, Committed, LogId, Mode, Op, StoredBatch, Subjects, SubmitError,
-    Target,
+    Append as AppendOp, Body, Committed, LogId, Op, RefTarget, StoredBatch, Subjects, SubmitError,
+    WriteMode,
 };
 
-use crate::completion::Step;
-use crate::desk::Desk;
+use crate::completion::EventKind;
+use crate::desk::BrokerHandle;
 use crate::home::hash;
-use crate::message::of_batch;
-use crate::publish::AS_THE_LOG;
-use crate::queues::{Item, is_durable};
+use crate::message::messages_of_batch;
+use crate::publish::LOG_DEFAULT_MODE;
+use crate::queues::{QueueEntry, is_durable};
 use crate::router::Route;
-use crate::state::Core;
+use crate::state::BrokerState;
 use crate::stats::add;
-use crate::streams::{Found, written_as};
-use crate::turn::{Turn, refusal_of};
+use crate::streams::{StreamOrView, subject_of_stream};
+use crate::turn::{RequestContext, write_error};
 
 /// Most references that one batch may make in queues.
 const TARGETS_MAX: usize = 200_000;
 
 /// A batch whose append is under way.
 #[derive(Debug)]
-pub(crate) struct AppendDone {
+pub(crate) struct PendingAppend {
     conn: ConnId,
-    token: Option<Token>,
+    request_id: Option<RequestId>,
     log: LogId,
     subject: Subject,
     batch: Bytes,
@@ -43,86 +44,91 @@ pub(crate) struct AppendDone {
     result: Result<Committed, SubmitError>,
 }
 
-impl Desk {
+impl BrokerHandle {
     pub(crate) fn append(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut RequestContext<'_>,
         conn: ConnId,
-        token: Option<Token>,
+        request_id: Option<RequestId>,
         append: Append,
     ) {
-        match self.plan_append(turn, conn, &append) {
-            Ok((checked, place)) => {
-                let target = Placed { conn, token, log: place.log, subject: place.subject };
-                self.append_checked(turn, target, append.batch, &checked);
+        match self.validate_append(cx, conn, &append) {
+            Ok((checked, partition)) => {
+                let target = AppendRequest {
+                    conn,
+                    request_id,
+                    log: partition.log,
+                    subject: partition.subject,
+                };
+                self.append_checked(cx, target, append.batch, &checked);
             }
-            Err(refusal) => {
-                add(&turn.shared.counters.refused, 1);
-                turn.refuse(conn, token, refusal);
+            Err(error) => {
+                add(&cx.shared.counters.publishes_rejected, 1);
+                cx.reject(conn, request_id, error);
             }
         }
     }
 
     /// Checks a batch, and finds where it goes.
-    fn plan_append(
+    fn validate_append(
         &self,
-        turn: &Turn<'_>,
+        cx: &RequestContext<'_>,
         conn: ConnId,
         append: &Append,
-    ) -> Result<(Checked, Place), Refusal> {
-        if let Some(refusal) = turn.shared.pressure.refuses_storing() {
-            return Err(refusal);
+    ) -> Result<(CheckedBatch, PartitionTarget), RequestError> {
+        if let Some(error) = cx.shared.resources.storage_error() {
+            return Err(error);
         }
-        let limits = turn.shared.node.get().limits;
+        let limits = cx.shared.node.get().limits;
         let limits = CheckLimits {
-            message_bytes: limits.message_bytes,
-            headers: limits.headers,
+            message_bytes: limits.max_message_bytes,
+            headers: limits.max_headers,
             ..CheckLimits::default()
         };
         let mut checked = batch::check(&append.batch, &limits)
-            .map_err(|error| refusal_of_batch(&error, limits.message_bytes))?;
-        let place = self.broker.lock().partition_to_write(turn, conn, append)?;
-        if let Some(most) = place.batch_bytes
-            && append.batch.len() > most
+            .map_err(|error| batch_error(&error, limits.message_bytes))?;
+        let partition = self.broker.lock().partition_to_write(cx, conn, append)?;
+        if let Some(limit) = partition.max_batch_bytes
+            && append.batch.len() > limit
         {
-            return Err(Refusal::TooLarge(most));
+            return Err(RequestError::TooLarge(limit));
         }
-        if place.keyed {
+        if partition.requires_key {
             let records = batch::records(&append.batch);
             if records.is_ok_and(|records| records.iter().any(|record| record.key.is_none())) {
-                return Err(Refusal::InvalidRecord("a record of this stream needs a key"));
+                return Err(RequestError::InvalidRecord("a record of this stream needs a key"));
             }
         }
-        if place.is_view
+        if partition.is_view
             && let Some(producer) = &mut checked.producer
         {
             // Producers count for each name, but a log has one window for each id.
-            producer.id ^= hash(place.subject.as_bytes()).cast_signed();
+            producer.id ^= hash(partition.subject.as_bytes()).cast_signed();
         }
-        Ok((checked, place))
+        Ok((checked, partition))
     }
 
     fn append_checked(
         &mut self,
-        turn: &mut Turn<'_>,
-        placed: Placed,
+        cx: &mut RequestContext<'_>,
+        placed: AppendRequest,
         batch: Bytes,
-        checked: &Checked,
+        checked: &CheckedBatch,
     ) {
-        let Placed { conn, token, log, subject } = placed;
-        let route = self.routes.get(turn, &Space::SHARED, &subject);
+        let AppendRequest { conn, request_id, log, subject } = placed;
+        let route = self.routes.get(cx, &Exchange::SHARED, &subject);
         let durable = match &route.queues[..] {
             [] => Vec::new(),
-            queues => self.broker.lock().durable_takers(queues),
+            queues => self.broker.lock().durable_targets(queues),
         };
         if durable.len() * checked.count as usize > TARGETS_MAX {
-            return turn.refuse(conn, token, Refusal::Limit("references of one batch"));
+            return cx.reject(conn, request_id, RequestError::Limit("references of one batch"));
         }
-        let mode = if durable.is_empty() { AS_THE_LOG } else { Mode::Durable };
+        let mode = if durable.is_empty() { LOG_DEFAULT_MODE } else { WriteMode::Durable };
         let targets = (0..checked.count)
             .flat_map(|record| {
                 let target =
-                    move |queue: &u64| Target { record, queue: LogId(*queue), priority: 0 };
+                    move |queue: &u64| RefTarget { record, queue: LogId(*queue), priority: 0 };
                 durable.iter().map(target)
             })
             .collect();
@@ -134,15 +140,15 @@ impl Desk {
                 producer: checked.producer,
             },
             targets,
-            once: None,
+            dedup_id: None,
         });
-        add(&turn.shared.counters.messages_in, checked.count as usize);
-        add(&turn.shared.counters.stored, checked.count as usize);
-        add(&turn.shared.counters.bytes_in, batch.len());
-        let worker = turn.shared.worker_of(log);
-        let mut done = Box::new(AppendDone {
+        add(&cx.shared.counters.messages_in, checked.count as usize);
+        add(&cx.shared.counters.stored, checked.count as usize);
+        add(&cx.shared.counters.bytes_in, batch.len());
+        let worker = cx.shared.worker_of(log);
+        let mut pending = Box::new(PendingAppend {
             conn,
-            token,
+            request_id,
             log,
             subject,
             batch,
@@ -150,26 +156,30 @@ impl Desk {
             durable,
             result: Ok(Committed::default()),
         });
-        turn.shared.submit(vec![append], mode, worker, move |result| {
-            done.result = result;
-            Step::Appended(done)
+        cx.shared.submit(vec![append], mode, worker, move |result| {
+            pending.result = result;
+            EventKind::Appended(pending)
         });
     }
 
     /// The append of a batch is done.
-    pub(crate) fn appended(&mut self, turn: &mut Turn<'_>, done: AppendDone) {
-        let committed = match &done.result {
+    pub(crate) fn on_append_committed(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        pending: PendingAppend,
+    ) {
+        let committed = match &pending.result {
             Ok(committed) => committed,
             Err(error) => {
-                add(&turn.shared.counters.refused, 1);
-                return turn.refuse(done.conn, done.token, refusal_of(error));
+                add(&cx.shared.counters.publishes_rejected, 1);
+                return cx.reject(pending.conn, pending.request_id, write_error(error));
             }
         };
         let Some(appended) = committed.appended.first() else { return };
-        let log_start = turn.shared.engine.bounds(done.log).map_or(0, |bounds| bounds.first);
-        turn.reply(
-            done.conn,
-            done.token,
+        let log_start = cx.shared.engine.bounds(pending.log).map_or(0, |bounds| bounds.first);
+        cx.reply(
+            pending.conn,
+            pending.request_id,
             Reply::Appended(Appended {
                 base_offset: appended.base,
                 log_start,
@@ -179,84 +189,90 @@ impl Desk {
         if appended.duplicate {
             return;
         }
-        self.tell_listeners(turn, &done, appended);
-        self.broker.lock().committed(turn, done.log, appended.last);
-        self.wake_reads(turn, done.log, done.batch.len());
+        self.fan_out_batch(cx, &pending, appended);
+        self.broker.lock().on_committed(cx, pending.log, appended.last);
+        self.wake_readers(cx, pending.log, pending.batch.len());
     }
 
-    fn tell_listeners(
+    fn fan_out_batch(
         &mut self,
-        turn: &mut Turn<'_>,
-        done: &AppendDone,
+        cx: &mut RequestContext<'_>,
+        pending: &PendingAppend,
         appended: &storage::Appended,
     ) {
-        let route = self.routes.get(turn, &Space::SHARED, &done.subject);
-        let nobody = route.live.is_empty()
+        let route = self.routes.get(cx, &Exchange::SHARED, &pending.subject);
+        let no_receivers = route.live.is_empty()
             && route.groups.is_empty()
             && route.sessions.is_empty()
             && route.queues.is_empty()
-            && done.durable.is_empty();
-        if nobody {
+            && pending.durable.is_empty();
+        if no_receivers {
             return;
         }
         let stored = StoredBatch {
             base: appended.base,
             last: appended.last,
             max_timestamp_ms: 0,
-            bytes: batch::patched(&done.batch, appended.base),
-            subjects: Subjects::One(done.subject.clone()),
+            bytes: batch::patched(&pending.batch, appended.base),
+            subjects: Subjects::One(pending.subject.clone()),
         };
         let transient: Vec<u64> =
-            done.route.queues.iter().copied().filter(|queue| !is_durable(*queue)).collect();
-        for (index, (offset, message)) in of_batch(&stored, 0).into_iter().enumerate() {
-            self.deliver(turn, &message, &route, Some((done.log, offset)));
-            if done.durable.is_empty() && transient.is_empty() {
+            pending.route.queues.iter().copied().filter(|queue| !is_durable(*queue)).collect();
+        for (index, (offset, message)) in messages_of_batch(&stored, 0).into_iter().enumerate() {
+            self.deliver(cx, &message, &route, Some((pending.log, offset)));
+            if pending.durable.is_empty() && transient.is_empty() {
                 continue;
             }
-            let mut core = self.broker.lock();
-            for (n, queue) in done.durable.iter().enumerate() {
-                let place = appended.places.get(index * done.durable.len() + n).copied().flatten();
-                let item = Item::stored(&message, Some((done.log, offset)), place, 0);
-                core.push(turn, *queue, item);
+            let mut state = self.broker.lock();
+            for (n, queue) in pending.durable.iter().enumerate() {
+                let partition = appended
+                    .queue_offsets
+                    .get(index * pending.durable.len() + n)
+                    .copied()
+                    .flatten();
+                let item = QueueEntry::stored(&message, Some((pending.log, offset)), partition, 0);
+                state.push(cx, *queue, item);
             }
             if !transient.is_empty() {
-                let kept = crate::message::detached(&message);
+                let copy = crate::message::detached(&message);
                 for queue in &transient {
-                    core.push(turn, *queue, Item::transient(kept.clone(), 0));
+                    state.push(cx, *queue, QueueEntry::transient(copy.clone(), 0));
                 }
             }
         }
     }
 }
 
-struct Placed {
+struct AppendRequest {
     conn: ConnId,
-    token: Option<Token>,
+    request_id: Option<RequestId>,
     log: LogId,
     subject: Subject,
 }
 
-impl Core {
+impl BrokerState {
     /// The log of a partition that is written to. Writing to a view of the default stream makes it
     /// a stream of its own, which stays whatever becomes of the batch: others are routed to it.
     fn partition_to_write(
         &mut self,
-        turn: &Turn<'_>,
+        cx: &RequestContext<'_>,
         conn: ConnId,
         append: &Append,
-    ) -> Result<Place, Refusal> {
-        let stream: Stream = match self.find(&append.stream).ok_or(Refusal::NotFound)? {
-            Found::Stream(stream) if stream.internal => return Err(Refusal::NotAllowed),
-            Found::Stream(stream) => stream,
-            Found::View(_) if append.partition != 0 => return Err(Refusal::NotFound),
-            Found::View(view) => {
-                if let Some(home) = turn.shared.home(&view.subject) {
+    ) -> Result<PartitionTarget, RequestError> {
+        let stream: Stream = match self.find_stream(&append.stream).ok_or(RequestError::NotFound)? {
+            StreamOrView::Stream(stream) if stream.internal => {
+                return Err(RequestError::PermissionDenied);
+            }
+            StreamOrView::Stream(stream) => stream,
+            StreamOrView::View(_) if append.partition != 0 => return Err(RequestError::NotFound),
+            StreamOrView::View(view) => {
+                if let Some(home) = cx.shared.target_stream(&view.subject) {
                     // The subject lives in another stream: its records go there.
                     let log = home.log(&view.subject, None, None);
-                    let stream = self.catalogue.stream(&home.name).ok_or(Refusal::NotFound)?;
-                    self.makers.check_bytes(&stream.name)?;
-                    let place = Place::new(log, view.subject, &stream.retention);
-                    return Ok(Place { is_view: true, ..place });
+                    let stream = self.catalog.stream(&home.name).ok_or(RequestError::NotFound)?;
+                    self.owners.check_bytes(&stream.name)?;
+                    let partition = PartitionTarget::new(log, view.subject, &stream.retention);
+                    return Ok(PartitionTarget { is_view: true, ..partition });
                 }
                 let declaration = StreamDeclaration {
                     name: view.name.clone(),
@@ -267,52 +283,55 @@ impl Core {
                     dry_run: false,
                 };
                 let mut ops = Vec::new();
-                let stream = self.make_stream(turn, &declaration, &mut ops)?;
-                turn.reply_after(ops, conn, None, Reply::Done);
+                let stream = self.create_stream(cx, &declaration, &mut ops)?;
+                cx.reply_after(ops, conn, None, Reply::Done);
                 stream
             }
         };
-        let log = stream.logs.get(append.partition as usize).ok_or(Refusal::NotFound)?;
-        let subject = written_as(&stream.name, Some(&stream)).ok_or(Refusal::InvalidName)?;
-        self.makers.check_bytes(&stream.name)?;
-        Ok(Place::new(LogId(*log), subject, &stream.retention))
+        let log = stream.logs.get(append.partition as usize).ok_or(RequestError::NotFound)?;
+        let subject =
+            subject_of_stream(&stream.name, Some(&stream)).ok_or(RequestError::InvalidName)?;
+        self.owners.check_bytes(&stream.name)?;
+        Ok(PartitionTarget::new(LogId(*log), subject, &stream.retention))
     }
 }
 
 /// Where a batch goes, and what holds there.
-struct Place {
+struct PartitionTarget {
     log: LogId,
     subject: Subject,
     /// Others write to the same log by other names.
     is_view: bool,
     /// The largest batch.
-    batch_bytes: Option<usize>,
+    max_batch_bytes: Option<usize>,
     /// Records without a key are refused.
-    keyed: bool,
+    requires_key: bool,
 }
 
-impl Place {
+impl PartitionTarget {
     /// A place in a log of a stream that keeps this.
     fn new(log: LogId, subject: Subject, retention: &Retention) -> Self {
         Self {
             log,
             subject,
             is_view: false,
-            batch_bytes: retention.max_message_bytes.map(|bytes| bytes as usize),
-            keyed: retention.cleanup.compacts(),
+            max_batch_bytes: retention.max_message_bytes.map(|bytes| bytes as usize),
+            requires_key: retention.cleanup.compacts(),
         }
     }
 }
 
-fn refusal_of_batch(error: &BatchError, message_bytes: usize) -> Refusal {
+fn batch_error(error: &BatchError, message_bytes: usize) -> RequestError {
     match error {
-        BatchError::Length | BatchError::Checksum => Refusal::Corrupt,
-        BatchError::Magic(_) | BatchError::Codec => Refusal::UnsupportedFormat,
-        BatchError::Attributes(_) => Refusal::InvalidRecord("attributes that a client may not set"),
-        BatchError::Count => Refusal::InvalidRecord("record counts do not match"),
-        BatchError::Record => Refusal::InvalidRecord("malformed record"),
-        BatchError::Producer => Refusal::InvalidRecord("malformed producer fields"),
-        BatchError::Compression(_) => Refusal::InvalidRecord("records cannot be decompressed"),
-        BatchError::TooLarge(_) => Refusal::TooLarge(message_bytes),
+        BatchError::Length | BatchError::Checksum => RequestError::Corrupt,
+        BatchError::Magic(_) | BatchError::Codec => RequestError::UnsupportedFormat,
+        BatchError::Attributes(_) => {
+            RequestError::InvalidRecord("attributes that a client may not set")
+        }
+        BatchError::Count => RequestError::InvalidRecord("record counts do not match"),
+        BatchError::Record => RequestError::InvalidRecord("malformed record"),
+        BatchError::Producer => RequestError::InvalidRecord("malformed producer fields"),
+        BatchError::Compression(_) => RequestError::InvalidRecord("records cannot be decompressed"),
+        BatchError::TooLarge(_) => RequestError::TooLarge(message_bytes),
     }
 }

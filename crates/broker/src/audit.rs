@@ -18,12 +18,12 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use bytes::Bytes;
 use meta::row::{Reader, Writer};
 use security::Identity;
-use storage::{Engine, Mode, Op};
+use storage::{Engine, Op, WriteMode};
 
-use crate::completion::Step;
+use crate::completion::EventKind;
 use crate::open::{OpenError, each_row};
 use crate::state::table;
-use crate::turn::Turn;
+use crate::turn::RequestContext;
 
 /// What is kept of a client's words in an event, in bytes.
 const TEXT_MAX: usize = 256;
@@ -36,20 +36,20 @@ const KINDS_MAX: usize = 32;
 /// Rows that are removed at a time.
 const PAGE: usize = 1000;
 /// What is said of refusals that are counted together.
-const MANY: &str = "many other requests";
+const AGGREGATED_ACTION: &str = "many other requests";
 
 /// How much of the audit log is kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct AuditBounds {
+pub struct AuditRetention {
     /// Events.
-    pub events: u64,
+    pub max_events: u64,
     /// Their age, in milliseconds.
-    pub age_ms: u64,
+    pub max_age_ms: u64,
 }
 
-impl Default for AuditBounds {
+impl Default for AuditRetention {
     fn default() -> Self {
-        Self { events: 100_000, age_ms: 90 * 86_400_000 }
+        Self { max_events: 100_000, max_age_ms: 90 * 86_400_000 }
     }
 }
 
@@ -71,7 +71,7 @@ pub struct AuditEvent {
     /// Where it was asked from, if that is known.
     pub address: Option<IpAddr>,
     /// What was done or tried, as in `publish subject a/b`.
-    pub what: String,
+    pub action: String,
     /// What came of it: `done` or `denied`.
     pub result: &'static str,
 }
@@ -97,8 +97,8 @@ const DENIED: &str = "denied";
 
 impl AuditEvent {
     /// An administrator did this.
-    pub(crate) fn done(by: &Actor, unix_ms: i64, what: String) -> Self {
-        Self::new(by.identity.user.to_string(), by.address, unix_ms, what, DONE)
+    pub(crate) fn done(actor: &Actor, unix_ms: i64, action: String) -> Self {
+        Self::new(actor.identity.user.to_string(), actor.address, unix_ms, action, DONE)
     }
 
     /// A client was refused this.
@@ -107,25 +107,25 @@ impl AuditEvent {
         address: Option<IpAddr>,
         client: String,
         unix_ms: i64,
-        what: String,
+        action: String,
     ) -> Self {
-        Self { client: shorten(client), ..Self::new(user, address, unix_ms, what, DENIED) }
+        Self { client: truncate(client), ..Self::new(user, address, unix_ms, action, DENIED) }
     }
 
     fn new(
         user: String,
         address: Option<IpAddr>,
         unix_ms: i64,
-        what: String,
+        action: String,
         result: &'static str,
     ) -> Self {
-        let (client, what) = (String::new(), shorten(what));
+        let (client, action) = (String::new(), truncate(action));
         let (number, until_ms, count) = (0, unix_ms, 1);
-        Self { number, unix_ms, until_ms, count, user, client, address, what, result }
+        Self { number, unix_ms, until_ms, count, user, client, address, action, result }
     }
 
     /// Whoever did not log in may call itself something else each time: it is told by its address.
-    fn is_from_same(&self, other: &Self) -> bool {
+    fn has_same_source(&self, other: &Self) -> bool {
         (&self.user, self.address) == (&other.user, other.address)
             && (self.user.is_empty() || self.client == other.client)
     }
@@ -139,10 +139,10 @@ impl AuditEvent {
             .bytes(self.user.as_bytes())
             .bytes(self.client.as_bytes())
             .bytes(address.as_bytes())
-            .bytes(self.what.as_bytes())
+            .bytes(self.action.as_bytes())
             .bytes(self.result.as_bytes())
             .finish();
-        Op::Put { table: table::AUDIT, key: key_of(self.number), value }
+        Op::Put { table: table::AUDIT, key: event_key(self.number), value }
     }
 
     fn read(key: &[u8], value: Bytes) -> Option<Self> {
@@ -159,49 +159,49 @@ impl AuditEvent {
             user: text()?,
             client: text()?,
             address: text()?.parse().ok(),
-            what: text()?,
+            action: text()?,
             result: if text()? == DONE { DONE } else { DENIED },
         })
     }
 }
 
-fn shorten(mut text: String) -> String {
+fn truncate(mut text: String) -> String {
     text.truncate(text.floor_char_boundary(TEXT_MAX));
     text
 }
 
-fn key_of(number: u64) -> Bytes {
+fn event_key(number: u64) -> Bytes {
     Bytes::copy_from_slice(&number.to_be_bytes())
 }
 
 /// The log, with what of it is not written yet.
 #[derive(Debug)]
-pub(crate) struct Audit {
-    bounds: AuditBounds,
+pub(crate) struct AuditLog {
+    retention: AuditRetention,
     /// Taken last, and not while anything waits.
-    events: Mutex<Events>,
+    events: Mutex<AuditState>,
 }
 
 #[derive(Debug, Default)]
-struct Events {
+struct AuditState {
     /// The last number given.
     last: u64,
     /// The first that may have a row.
     first: u64,
     /// Refusals.
-    recent: VecDeque<Recent>,
+    denials: VecDeque<RecentEvent>,
     /// What was done, apart from them: neither crowds the other out.
-    deeds: VecDeque<Recent>,
+    actions: VecDeque<RecentEvent>,
 }
 
 /// An event that may repeat itself, or has no row yet.
 #[derive(Debug)]
-struct Recent {
+struct RecentEvent {
     event: AuditEvent,
     changed: bool,
 }
 
-impl Recent {
+impl RecentEvent {
     fn repeat(&mut self, unix_ms: i64) {
         self.event.count += 1;
         self.event.until_ms = self.event.until_ms.max(unix_ms);
@@ -209,10 +209,10 @@ impl Recent {
     }
 }
 
-impl Audit {
+impl AuditLog {
     /// The log as an earlier run left it.
-    pub(crate) fn open(engine: &dyn Engine, bounds: AuditBounds) -> Result<Self, OpenError> {
-        let mut events = Events { first: 1, ..Events::default() };
+    pub(crate) fn open(engine: &dyn Engine, retention: AuditRetention) -> Result<Self, OpenError> {
+        let mut events = AuditState { first: 1, ..AuditState::default() };
         each_row(engine, table::AUDIT, |key, _| {
             let Ok(number) = key[..].try_into().map(u64::from_be_bytes) else { return false };
             if events.last == 0 {
@@ -221,28 +221,28 @@ impl Audit {
             events.last = number;
             true
         })?;
-        Ok(Self { bounds, events: Mutex::new(events) })
+        Ok(Self { retention, events: Mutex::new(events) })
     }
 
-    fn events(&self) -> MutexGuard<'_, Events> {
+    fn events(&self) -> MutexGuard<'_, AuditState> {
         self.events.lock().expect("no panic under this lock")
     }
 
     /// Takes an event in; what keeps it, for whoever writes it with what it is about.
     pub(crate) fn add(&self, event: AuditEvent) -> Op {
-        self.events().number(event).row()
+        self.events().assign_number(event).row()
     }
 
     /// Takes in what was done and has no write of its own. If it repeats itself, it is only counted.
-    pub(crate) fn note<E>(
+    pub(crate) fn record<E>(
         &self,
         event: AuditEvent,
         write: impl FnOnce(Op) -> Result<(), E>,
     ) -> Result<(), E> {
-        if self.events().repeats(&event) {
+        if self.events().count_repeat(&event) {
             return Ok(());
         }
-        let event = self.events().number(event);
+        let event = self.events().assign_number(event);
         write(event.row())?;
         self.events().remember(event);
         Ok(())
@@ -254,26 +254,31 @@ impl Audit {
     }
 
     /// Events behind this number, the oldest first.
-    pub(crate) fn after(&self, engine: &dyn Engine, number: u64, most: usize) -> Vec<AuditEvent> {
-        let from = key_of(number.saturating_add(1));
-        let rows = engine.scan(table::AUDIT, &from, most).into_iter();
+    pub(crate) fn events_after(
+        &self,
+        engine: &dyn Engine,
+        number: u64,
+        limit: usize,
+    ) -> Vec<AuditEvent> {
+        let from = event_key(number.saturating_add(1));
+        let rows = engine.scan(table::AUDIT, &from, limit).into_iter();
         let mut found: BTreeMap<u64, AuditEvent> = rows
             .filter_map(|(key, value)| AuditEvent::read(&key, value))
             .map(|event| (event.number, event))
             .collect();
         let events = self.events();
-        let recent = events.recent.iter().chain(&events.deeds).map(|recent| &recent.event);
+        let recent = events.denials.iter().chain(&events.actions).map(|recent| &recent.event);
         found.extend(recent.filter(|event| event.number > number).map(|e| (e.number, e.clone())));
-        found.into_values().take(most).collect()
+        found.into_values().take(limit).collect()
     }
 
     /// Writes what has changed, and removes what is too much or too old.
-    pub(crate) fn flush(&self, turn: &Turn<'_>) {
+    pub(crate) fn flush(&self, cx: &RequestContext<'_>) {
         let mut ops = Vec::new();
         let (first, last) = {
-            let Events { last, first, recent, deeds } = &mut *self.events();
-            let over = turn.now.unix_ms - REPEAT_MS;
-            for all in [recent, deeds] {
+            let AuditState { last, first, denials, actions } = &mut *self.events();
+            let over = cx.now.unix_ms - REPEAT_MS;
+            for all in [denials, actions] {
                 for recent in all.iter_mut().filter(|recent| recent.changed) {
                     recent.changed = false;
                     ops.push(recent.event.row());
@@ -282,25 +287,25 @@ impl Audit {
             }
             (*first, *last)
         };
-        let first = self.trim(turn, first, last, &mut ops);
+        let first = self.trim(cx, first, last, &mut ops);
         if ops.is_empty() {
             return;
         }
         self.events().first = first;
-        turn.shared.submit(ops, Mode::Async, turn.worker, |_| Step::Flushed);
+        cx.shared.submit(ops, WriteMode::Async, cx.worker, |_| EventKind::Noop);
     }
 
     /// Removes the oldest rows; the first number that is left.
-    fn trim(&self, turn: &Turn<'_>, first: u64, last: u64, ops: &mut Vec<Op>) -> u64 {
-        let too_many = (last + 1).saturating_sub(first).saturating_sub(self.bounds.events);
+    fn trim(&self, cx: &RequestContext<'_>, first: u64, last: u64, ops: &mut Vec<Op>) -> u64 {
+        let too_many = (last + 1).saturating_sub(first).saturating_sub(self.retention.max_events);
         let least = first + too_many;
-        let oldest = turn.now.unix_ms.saturating_sub_unsigned(self.bounds.age_ms);
+        let oldest = cx.now.unix_ms.saturating_sub_unsigned(self.retention.max_age_ms);
         let mut next = first;
         // One look at the oldest is enough while it may stay.
-        let mut most = if too_many > 0 { PAGE } else { 1 };
+        let mut limit = if too_many > 0 { PAGE } else { 1 };
         loop {
-            let rows = turn.shared.engine.scan(table::AUDIT, &key_of(next), most);
-            let full = rows.len() == most;
+            let rows = cx.shared.engine.scan(table::AUDIT, &event_key(next), limit);
+            let full = rows.len() == limit;
             for (key, value) in rows {
                 let Some(event) = AuditEvent::read(&key, value) else { return next };
                 if event.number >= least && event.until_ms >= oldest {
@@ -312,27 +317,27 @@ impl Audit {
             if !full || ops.len() >= PAGE {
                 return next;
             }
-            most = PAGE;
+            limit = PAGE;
         }
     }
 }
 
-impl Events {
+impl AuditState {
     /// Gives another event its number.
-    fn number(&mut self, mut event: AuditEvent) -> AuditEvent {
-        let AuditEvent { user, client, what, result, address, .. } = &event;
+    fn assign_number(&mut self, mut event: AuditEvent) -> AuditEvent {
+        let AuditEvent { user, client, action, result, address, .. } = &event;
         let address = address.map(tracing::field::display);
-        tracing::info!(target: "audit", user, client, address, what, result);
+        tracing::info!(target: "audit", user, client, address, action, result);
         self.last += 1;
         event.number = self.last;
         event
     }
 
     /// Counts what was done if it was done lately, too.
-    fn repeats(&mut self, event: &AuditEvent) -> bool {
+    fn count_repeat(&mut self, event: &AuditEvent) -> bool {
         let since = event.unix_ms - REPEAT_MS;
-        let known = self.deeds.iter_mut().rev().find(|Recent { event: known, .. }| {
-            known.until_ms >= since && known.what == event.what && known.is_from_same(event)
+        let known = self.actions.iter_mut().rev().find(|RecentEvent { event: known, .. }| {
+            known.until_ms >= since && known.action == event.action && known.has_same_source(event)
         });
         let Some(known) = known else { return false };
         known.repeat(event.unix_ms);
@@ -341,54 +346,55 @@ impl Events {
 
     /// What was written down may repeat itself.
     fn remember(&mut self, event: AuditEvent) {
-        if self.deeds.len() == RECENT_MAX {
+        if self.actions.len() == RECENT_MAX {
             // One that was repeated stays until the next flush has written its number.
-            let Some(oldest) = self.deeds.iter().position(|deed| !deed.changed) else { return };
-            self.deeds.remove(oldest);
+            let Some(oldest) = self.actions.iter().position(|entry| !entry.changed) else { return };
+            self.actions.remove(oldest);
         }
-        self.deeds.push_back(Recent { event, changed: false });
+        self.actions.push_back(RecentEvent { event, changed: false });
     }
 
     /// Another refusal.
-    fn begin(&mut self, event: AuditEvent) {
-        let event = self.number(event);
-        self.recent.push_back(Recent { event, changed: true });
+    fn push_denial(&mut self, event: AuditEvent) {
+        let event = self.assign_number(event);
+        self.denials.push_back(RecentEvent { event, changed: true });
     }
 
     fn deny(&mut self, mut event: AuditEvent) {
         let since = event.unix_ms - REPEAT_MS;
         let mut kinds = 0;
         let mut many = None;
-        for (at, recent) in self.recent.iter().enumerate().rev() {
+        for (at, recent) in self.denials.iter().enumerate().rev() {
             let known = &recent.event;
-            if known.until_ms < since || !known.is_from_same(&event) {
+            if known.until_ms < since || !known.has_same_source(&event) {
                 continue;
             }
-            if known.what == event.what {
-                return self.recent[at].repeat(event.unix_ms);
+            if known.action == event.action {
+                return self.denials[at].repeat(event.unix_ms);
             }
-            if known.what == MANY {
+            if known.action == AGGREGATED_ACTION {
                 many = Some(at);
             }
             kinds += 1;
         }
-        if kinds < KINDS_MAX && self.recent.len() < RECENT_MAX {
-            self.begin(event);
+        if kinds < KINDS_MAX && self.denials.len() < RECENT_MAX {
+            self.push_denial(event);
         } else if let Some(at) = many {
-            self.recent[at].repeat(event.unix_ms);
-        } else if self.recent.len() < RECENT_MAX {
-            MANY.clone_into(&mut event.what);
-            self.begin(event);
+            self.denials[at].repeat(event.unix_ms);
+        } else if self.denials.len() < RECENT_MAX {
+            AGGREGATED_ACTION.clone_into(&mut event.action);
+            self.push_denial(event);
         } else {
             // So many clients are refused that only their number is known.
             let unix_ms = event.unix_ms;
-            let of_all =
-                |recent: &Recent| recent.event.what == MANY && recent.event.user.is_empty();
-            match self.recent.iter().position(of_all) {
-                Some(at) => self.recent[at].repeat(unix_ms),
+            let of_all = |recent: &RecentEvent| {
+                recent.event.action == AGGREGATED_ACTION && recent.event.user.is_empty()
+            };
+            match self.denials.iter().position(of_all) {
+                Some(at) => self.denials[at].repeat(unix_ms),
                 None => {
-                    let what = MANY.to_owned();
-                    self.begin(AuditEvent::new(String::new(), None, unix_ms, what, DENIED));
+                    let action = AGGREGATED_ACTION.to_owned();
+                    self.push_denial(AuditEvent::new(String::new(), None, unix_ms, action, DENIED));
                 }
             }
         }

@@ -10,21 +10,21 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use meta::row::{Reader, Writer};
-use security::{Access, Identity};
+use security::{Identity, Permissions};
 
 /// A client that was let in.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Author {
+pub(crate) struct Principal {
     pub(crate) identity: Arc<Identity>,
     /// What it calls itself.
     pub(crate) client: Bytes,
 }
 
-impl Author {
+impl Principal {
     /// As kept with what it published; empty for one that did not log in. What the client calls
     /// itself is left out as long as no grant asks for it.
-    pub(crate) fn encode(&self, access: &Access) -> Bytes {
-        let client = if access.names_client() { &self.client[..] } else { b"" };
+    pub(crate) fn encode(&self, permissions: &Permissions) -> Bytes {
+        let client = if permissions.depends_on_client_id() { &self.client[..] } else { b"" };
         // What an author published is its tenant's. What was within a scope was allowed, and what proved
         // the user held; later it is the user's rights that count.
         let Identity { user, roles, grants, builtin, .. } = &*self.identity;
@@ -66,7 +66,7 @@ impl Author {
 }
 
 /// An author that many may share; `None` did not log in.
-pub(crate) type By = Option<Arc<Author>>;
+pub(crate) type By = Option<Arc<Principal>>;
 
 #[cfg(test)]
 mod tests {
@@ -74,8 +74,8 @@ mod tests {
 
     use super::*;
 
-    fn again(author: &Author, access: &Access) -> Author {
-        Author::decode(author.encode(access)).expect("it was written")
+    fn round_trip(principal: &Principal, permissions: &Permissions) -> Principal {
+        Principal::decode(principal.encode(permissions)).expect("it was written")
     }
 
     #[test]
@@ -87,20 +87,24 @@ mod tests {
             ..Identity { builtin: false, ..Identity::builtin("ada") }
         };
         for identity in [known, Identity::builtin("ada"), Identity::anonymous()] {
-            let author =
-                Author { identity: identity.into(), client: Bytes::from_static(b"pump-7") };
-            let access = policy.access(&author.identity, &author.client);
-            if !author.identity.is_anonymous() {
-                let without = Author { client: Bytes::new(), ..author.clone() };
-                assert_eq!(again(&author, &access), without, "no grant names the client");
+            let principal =
+                Principal { identity: identity.into(), client: Bytes::from_static(b"pump-7") };
+            let permissions = policy.permissions(&principal.identity, &principal.client);
+            if !principal.identity.is_anonymous() {
+                let without = Principal { client: Bytes::new(), ..principal.clone() };
+                assert_eq!(
+                    round_trip(&principal, &permissions),
+                    without,
+                    "no grant names the client"
+                );
             }
             for name in ["r", "anonymous"] {
                 let grants = vec!["allow publish subject c/${client}".parse().expect("a grant")];
                 policy.put_role(Role { name: name.to_owned(), grants }).expect("room");
             }
-            let access = policy.access(&author.identity, &author.client);
-            if access.names_client() {
-                assert_eq!(again(&author, &access), author);
+            let permissions = policy.permissions(&principal.identity, &principal.client);
+            if permissions.depends_on_client_id() {
+                assert_eq!(round_trip(&principal, &permissions), principal);
             }
         }
     }
@@ -108,8 +112,8 @@ mod tests {
     #[test]
     fn one_that_did_not_log_in_takes_no_room() {
         let identity = Identity::anonymous().into();
-        let author = Author { identity, client: Bytes::from_static(b"x") };
-        let access = Policy::default().access(&author.identity, &author.client);
-        assert!(author.encode(&access).is_empty());
+        let principal = Principal { identity, client: Bytes::from_static(b"x") };
+        let permissions = Policy::default().permissions(&principal.identity, &principal.client);
+        assert!(principal.encode(&permissions).is_empty());
     }
 }

@@ -3,174 +3,208 @@
 
 use bytes::Bytes;
 use model::filter::{Filter, FilterToken};
-use model::record::{Address, Space};
+use model::record::{Address, Exchange};
 use model::subject::{INBOX, Subject};
 use protocol::{
-    BindTarget, Binding, ConnId, DeadLetter, Declare, Destroy, Intent, QueueDeclaration, Refusal,
-    Request, StreamRef, Subscribe,
+    BindTarget, Binding, ConnId, DeadLetter, Declare, Delete, Operation, QueueDeclaration, Request,
+    RequestError, StreamRef, Subscribe,
 };
-use security::{Access, Action, Kind, Verdict};
+use security::{Action, Decision, Permissions, ResourceKind};
 
-use crate::alias::Origin;
-use crate::desk::Desk;
-use crate::guard::{EXCHANGE, Rights, is_inbox, named};
-use crate::objects::space_named;
-use crate::turn::Turn;
+use crate::alias::ReplyTarget;
+use crate::desk::BrokerHandle;
+use crate::guard::{EXCHANGE_PREFIX, PermissionChecks, is_inbox, resource_of};
+use crate::objects::exchange_named;
+use crate::turn::RequestContext;
 
 /// Shortest name of an inbox that is taken to be unknown to others; clients make 22 characters.
 const INBOX_NAME_MIN: usize = 16;
 
 /// What is done, and to what: for the decision, and for the log of what was refused.
-type Need<'a> = (Action, Kind, &'a [u8]);
+type RequiredPermission<'a> = (Action, ResourceKind, &'a [u8]);
 
-impl Desk {
+impl BrokerHandle {
     /// Refuses a request that its client may not ask.
-    pub(crate) fn authorise(
+    pub(crate) fn authorize(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut RequestContext<'_>,
         conn: ConnId,
         request: &Request,
-    ) -> Result<(), Refusal> {
-        let guard = &turn.shared.guard;
-        let access = self.seats.access(guard, conn);
+    ) -> Result<(), RequestError> {
+        let authorizer = &cx.shared.authorizer;
+        let permissions = self.permissions.get(authorizer, conn);
         let result = match request {
-            Request::Publish(publish) => self.may_publish(turn, &access, &publish.to),
-            Request::Append(append) => self.may_stream(&access, Action::Publish, &append.stream),
-            Request::Locate(stream, ..) => self.may_stream(&access, Action::Describe, stream),
-            Request::PurgeStream(purge) => self.may_stream(&access, Action::Purge, &purge.stream),
-            Request::Alter(alter) => self.may_stream(&access, Action::Alter, &alter.stream),
+            Request::Publish(publish) => self.check_publish(cx, &permissions, &publish.to),
+            Request::Append(append) => {
+                self.check_stream(&permissions, Action::Publish, &append.stream)
+            }
+            Request::ListOffset(stream, ..) => {
+                self.check_stream(&permissions, Action::Describe, stream)
+            }
+            Request::PurgeStream(purge) => {
+                self.check_stream(&permissions, Action::Purge, &purge.stream)
+            }
+            Request::Alter(alter) => self.check_stream(&permissions, Action::Alter, &alter.stream),
             Request::OpenCursor(open) => self
-                .may_stream(&access, Action::Consume, &open.stream)
-                .and_then(|()| may(&access, (Action::Consume, Kind::Group, &open.name)))
-                .and_then(|()| may_bury(&access, open.policy.dead_letter.as_ref())),
+                .check_stream(&permissions, Action::Consume, &open.stream)
+                .and_then(|()| {
+                    check_permission(
+                        &permissions,
+                        (Action::Consume, ResourceKind::Group, &open.name),
+                    )
+                })
+                .and_then(|()| check_dead_letter(&permissions, open.policy.dead_letter.as_ref())),
             Request::Subscribe(subscribe) => {
                 // Members of a group are not asked for each message: it might be lost.
                 let whole = subscribe.group.is_some();
-                may_subscribe(&access, &subscribe.space, &subscribe.filter, whole).or_else(|what| {
-                    match is_own_inbox(turn, conn, &access, subscribe) {
-                        true => Ok(()),
-                        false => Err(what),
-                    }
-                })
+                check_subscribe(&permissions, &subscribe.exchange, &subscribe.filter, whole)
+                    .or_else(|denied_action| {
+                        match is_own_inbox(cx, conn, &permissions, subscribe) {
+                            true => Ok(()),
+                            false => Err(denied_action),
+                        }
+                    })
             }
-            Request::Follow(follow) => self.may_follow(&access, &follow.stream, &follow.filter),
+            Request::Tail(tail) => self.check_tail(&permissions, &tail.stream, &tail.filter),
             // Not denied is allowed: whoever is let in has a session.
-            Request::Claim(claim) => {
-                let need = (Action::Consume, Kind::Session, &claim.name[..]);
-                let denied = access.verdict(need.0, need.1, need.2) == Verdict::Denied
-                    || guard.has_banned(|bans| bans.has_client(need.2, turn.now.unix_ms));
-                if denied || !guard.has_let_in(conn) { Err(said(need)) } else { Ok(()) }
-            }
-            Request::Declare(Declare::Stream(stream)) => {
-                may(&access, (Action::Create, Kind::Stream, &stream.name))
-                    .and_then(|()| may_capture(&access, &stream.filters))
-            }
-            Request::Declare(Declare::Space(space)) => {
-                may(&access, (Action::Create, Kind::Space, &space.name))
-            }
-            Request::Declare(Declare::Queue(queue)) => may_declare(&access, queue),
-            Request::Destroy(Destroy::Stream(stream)) => {
-                self.may_stream(&access, Action::Delete, stream)
-            }
-            Request::Destroy(Destroy::Space { name, .. }) => {
-                may(&access, (Action::Delete, Kind::Space, name))
-            }
-            Request::Destroy(Destroy::Queue { name, .. }) => {
-                may(&access, (Action::Delete, Kind::Queue, name))
-            }
-            Request::Bind(binding) | Request::Unbind(binding) => may_bind(&access, binding),
-            Request::DescribeQueue(name) => may_see(&access, Kind::Queue, name),
-            Request::DescribeSpace(name) => may_see(&access, Kind::Space, name),
-            Request::Purge(name) => may(&access, (Action::Purge, Kind::Queue, name)),
-            Request::Consume(consume) => {
-                may(&access, (Action::Consume, Kind::Queue, &consume.queue))
-            }
-            Request::Pull(pull) => may(&access, (Action::Consume, Kind::Queue, &pull.queue)),
-            Request::Propose(propose) => {
-                let may = |action| may(&access, (action, Kind::Group, &propose.key));
-                match propose.intent {
-                    Intent::Use => may(Action::Consume),
-                    Intent::Look => may_see(&access, Kind::Group, &propose.key),
-                    Intent::Remove => may(Action::Delete),
+            Request::AttachSession(attach) => {
+                let required = (Action::Consume, ResourceKind::Session, &attach.name[..]);
+                let denied = permissions.decide(required.0, required.1, required.2)
+                    == Decision::Denied
+                    || authorizer.is_banned(|bans| bans.has_client(required.2, cx.now.unix_ms));
+                if denied || !authorizer.is_authenticated(conn) {
+                    Err(describe_permission(required))
+                } else {
+                    Ok(())
                 }
             }
-            Request::DescribePolicy => may(&access, (Action::Describe, Kind::Admin, b"users")),
-            Request::ChangePolicy(_) => may(&access, (Action::Alter, Kind::Admin, b"users")),
+            Request::Declare(Declare::Stream(stream)) => {
+                check_permission(&permissions, (Action::Create, ResourceKind::Stream, &stream.name))
+                    .and_then(|()| check_capture(&permissions, &stream.filters))
+            }
+            Request::Declare(Declare::Exchange(exchange)) => check_permission(
+                &permissions,
+                (Action::Create, ResourceKind::Exchange, &exchange.name),
+            ),
+            Request::Declare(Declare::Queue(queue)) => check_declare_queue(&permissions, queue),
+            Request::Delete(Delete::Stream(stream)) => {
+                self.check_stream(&permissions, Action::Delete, stream)
+            }
+            Request::Delete(Delete::Exchange { name, .. }) => {
+                check_permission(&permissions, (Action::Delete, ResourceKind::Exchange, name))
+            }
+            Request::Delete(Delete::Queue { name, .. }) => {
+                check_permission(&permissions, (Action::Delete, ResourceKind::Queue, name))
+            }
+            Request::Bind(binding) | Request::Unbind(binding) => check_bind(&permissions, binding),
+            Request::DescribeQueue(name) => check_describe(&permissions, ResourceKind::Queue, name),
+            Request::DescribeExchange(name) => {
+                check_describe(&permissions, ResourceKind::Exchange, name)
+            }
+            Request::PurgeQueue(name) => {
+                check_permission(&permissions, (Action::Purge, ResourceKind::Queue, name))
+            }
+            Request::Consume(consume) => check_permission(
+                &permissions,
+                (Action::Consume, ResourceKind::Queue, &consume.queue),
+            ),
+            Request::Pull(pull) => {
+                check_permission(&permissions, (Action::Consume, ResourceKind::Queue, &pull.queue))
+            }
+            Request::Coordinator(command) => {
+                let allowed = |action| {
+                    check_permission(&permissions, (action, ResourceKind::Group, &command.key))
+                };
+                match command.operation {
+                    Operation::Use => allowed(Action::Consume),
+                    Operation::Describe => {
+                        check_describe(&permissions, ResourceKind::Group, &command.key)
+                    }
+                    Operation::Delete => allowed(Action::Delete),
+                }
+            }
+            Request::DescribePolicy => {
+                check_permission(&permissions, (Action::Describe, ResourceKind::Admin, b"users"))
+            }
+            Request::ChangePolicy(_) => {
+                check_permission(&permissions, (Action::Alter, ResourceKind::Admin, b"users"))
+            }
             // A read and a list are answered item by item; the others touch only what is the
             // connection's own, or are the server's.
             Request::Authenticate(_)
-            | Request::Announce(_)
-            | Request::Enter(_)
+            | Request::PublishSystem(_)
+            | Request::SelectTenant(_)
             | Request::Read(_)
             | Request::DescribeStreams { .. }
             | Request::Unsubscribe(_)
-            | Request::Release(_)
-            | Request::Remember(_)
+            | Request::DetachSession(_)
+            | Request::PutSessionState(_)
             | Request::Settle(_)
-            | Request::Destroy(Destroy::OwnQueues)
+            | Request::Delete(Delete::ExclusiveQueues)
             | Request::Cancel(_)
-            | Request::Window { .. }
+            | Request::SetPrefetch { .. }
             | Request::PullCursor(_)
             | Request::CloseCursor(_)
-            | Request::NewProducer => Ok(()),
+            | Request::InitProducerId => Ok(()),
         };
         match result {
             Ok(()) => {
-                turn.access = Some(access);
+                cx.permissions = Some(permissions);
                 Ok(())
             }
-            Err(what) => {
-                turn.deny(conn, what);
-                Err(Refusal::NotAllowed)
+            Err(denied_action) => {
+                cx.deny(conn, denied_action);
+                Err(RequestError::PermissionDenied)
             }
         }
     }
 
     /// An alias is no way around: it is asked for the address that it leads to.
-    fn may_publish(
+    fn check_publish(
         &self,
-        turn: &mut Turn<'_>,
-        access: &Access,
+        cx: &mut RequestContext<'_>,
+        permissions: &Permissions,
         address: &Address,
     ) -> Result<(), String> {
-        turn.origin = turn.shared.aliases.resolve(address);
-        let address = turn.origin.as_ref().map_or(address, |origin| &origin.address);
-        let Some((kind, name)) = named(address) else { return Ok(()) };
-        let may = match access.verdict(Action::Publish, kind, name) {
-            Verdict::Allowed => true,
-            Verdict::Denied => false,
-            Verdict::Silent => {
+        cx.reply_target = cx.shared.aliases.resolve(address);
+        let address = cx.reply_target.as_ref().map_or(address, |target| &target.address);
+        let Some((kind, name)) = resource_of(address) else { return Ok(()) };
+        let allowed = match permissions.decide(Action::Publish, kind, name) {
+            Decision::Allowed => true,
+            Decision::Denied => false,
+            Decision::NoMatch => {
                 // Whoever received a request may answer it: nobody else knows where.
                 is_inbox(address)
-                    || turn.origin.as_ref().is_some_and(|origin| {
-                        origin.access.may(Action::Publish, kind, name) || self.is_own_queue(origin)
+                    || cx.reply_target.as_ref().is_some_and(|target| {
+                        target.permissions.allows(Action::Publish, kind, name)
+                            || self.is_own_queue(target)
                     })
             }
         };
-        if may { Ok(()) } else { Err(said((Action::Publish, kind, name))) }
+        if allowed { Ok(()) } else { Err(describe_permission((Action::Publish, kind, name))) }
     }
 
     /// Whether answers are wanted in a queue that only the requester can consume.
-    fn is_own_queue(&self, origin: &Origin) -> bool {
-        let Address::Queue(name) = &origin.address else { return false };
+    fn is_own_queue(&self, target: &ReplyTarget) -> bool {
+        let Address::Queue(name) = &target.address else { return false };
         let queues = &self.broker.lock().queues;
         let owner = queues.id(name).and_then(|id| queues.get(id)?.owner);
-        owner.is_some() && owner == origin.requester
+        owner.is_some() && owner == target.requester
     }
 
-    fn may_stream(
+    fn check_stream(
         &self,
-        access: &Access,
+        permissions: &Permissions,
         action: Action,
         stream: &StreamRef,
     ) -> Result<(), String> {
-        if access.may_all(action, Kind::Stream) {
+        if permissions.allows_all(action, ResourceKind::Stream) {
             return Ok(());
         }
-        let core = self.broker.lock();
-        match core.name_of(stream) {
-            Some(name) if !core.may_stream(access, action, name) => {
-                Err(said((action, Kind::Stream, name)))
+        let state = self.broker.lock();
+        match state.stream_name(stream) {
+            Some(name) if !state.can_access_stream(permissions, action, name) => {
+                Err(describe_permission((action, ResourceKind::Stream, name)))
             }
             // One that is not there is not found, whoever asks.
             Some(_) | None => Ok(()),
@@ -179,41 +213,48 @@ impl Desk {
 
     /// A stream is followed by who may read it, and by who may subscribe to what it holds or to what
     /// is wanted of it: what could be received as it came can be received again.
-    pub(crate) fn may_follow(
+    pub(crate) fn check_tail(
         &self,
-        access: &Access,
+        permissions: &Permissions,
         stream: &StreamRef,
         filter: &Filter,
     ) -> Result<(), String> {
-        let core = self.broker.lock();
-        let Some(name) = core.name_of(stream) else { return Ok(()) };
-        let need = (Action::Consume, Kind::Stream, &name[..]);
-        let may = match access.verdict(need.0, need.1, need.2) {
-            Verdict::Allowed => true,
-            Verdict::Denied => false,
+        let state = self.broker.lock();
+        let Some(name) = state.stream_name(stream) else { return Ok(()) };
+        let required = (Action::Consume, ResourceKind::Stream, &name[..]);
+        let allowed = match permissions.decide(required.0, required.1, required.2) {
+            Decision::Allowed => true,
+            Decision::Denied => false,
             // What is denied within is left out of the answers.
-            Verdict::Silent => {
-                access.may_subscribe(&Space::SHARED, filter, false)
-                    || access.may_have_all(name, core.catalogue.stream(name), false)
+            Decision::NoMatch => {
+                permissions.can_subscribe(&Exchange::SHARED, filter, false)
+                    || permissions.can_receive_all(name, state.catalog.stream(name), false)
             }
         };
-        if may { Ok(()) } else { Err(said(need)) }
+        if allowed { Ok(()) } else { Err(describe_permission(required)) }
     }
 }
 
 /// A stream takes what it captures out of the shared space, as a binding does. Whoever may read all
 /// streams has it anyway.
-fn may_capture(access: &Access, filters: &[Filter]) -> Result<(), String> {
-    match access.may_all(Action::Consume, Kind::Stream) {
+fn check_capture(permissions: &Permissions, filters: &[Filter]) -> Result<(), String> {
+    match permissions.allows_all(Action::Consume, ResourceKind::Stream) {
         true => Ok(()),
-        false => filters.iter().try_for_each(|f| may_subscribe(access, &Space::SHARED, f, true)),
+        false => filters
+            .iter()
+            .try_for_each(|f| check_subscribe(permissions, &Exchange::SHARED, f, true)),
     }
 }
 
 /// Whether a subscription is for answers to the client's own requests: an inbox with a name that
 /// cannot be guessed, where no other user listens. So nobody who was asked can listen to what others
 /// answer.
-fn is_own_inbox(turn: &Turn<'_>, conn: ConnId, access: &Access, subscribe: &Subscribe) -> bool {
+fn is_own_inbox(
+    cx: &RequestContext<'_>,
+    conn: ConnId,
+    permissions: &Permissions,
+    subscribe: &Subscribe,
+) -> bool {
     let mut tokens = subscribe.filter.tokens();
     let named = tokens.next() == Some(FilterToken::Literal(INBOX))
         && matches!(tokens.next(), Some(FilterToken::Literal(name)) if name.len() >= INBOX_NAME_MIN);
@@ -228,93 +269,128 @@ fn is_own_inbox(turn: &Turn<'_>, conn: ConnId, access: &Access, subscribe: &Subs
     });
     let one = one.collect::<Vec<_>>().join(&b'/');
     let Ok(subject) = Subject::from_canonical(one.into()) else { return false };
-    if access.verdict(Action::Consume, Kind::Subject, subject.as_bytes()) == Verdict::Denied {
+    if permissions.decide(Action::Consume, ResourceKind::Subject, subject.as_bytes())
+        == Decision::Denied
+    {
         return false;
     }
-    let guard = &turn.shared.guard;
-    let user = |conn| guard.author(conn).map(|author| author.identity.user.clone());
+    let authorizer = &cx.shared.authorizer;
+    let user = |conn| authorizer.principal(conn).map(|principal| principal.identity.user.clone());
     let is_same = |other| other == conn || (user(other) == user(conn) && user(conn).is_some());
-    let route = turn.shared.fresh_route(&subscribe.space, &subject);
+    let route = cx.shared.fresh_route(&subscribe.exchange, &subject);
     route.live.iter().all(|target| is_same(target.conn))
         && route.groups.is_empty()
         && route.sessions.is_empty()
 }
 
 /// What was refused, in the words of grants.
-pub(crate) fn said((action, kind, name): Need<'_>) -> String {
+pub(crate) fn describe_permission((action, kind, name): RequiredPermission<'_>) -> String {
     format!("{} {} {}", action.as_str(), kind.as_str(), String::from_utf8_lossy(name))
 }
 
-fn may(access: &Access, need: Need<'_>) -> Result<(), String> {
-    let (action, kind, name) = need;
-    if access.may(action, kind, name) { Ok(()) } else { Err(said(need)) }
+fn check_permission(
+    permissions: &Permissions,
+    required: RequiredPermission<'_>,
+) -> Result<(), String> {
+    let (action, kind, name) = required;
+    if permissions.allows(action, kind, name) { Ok(()) } else { Err(describe_permission(required)) }
 }
 
 /// Whoever may do something with it may look at it, unless that is denied.
-pub(crate) fn may_see(access: &Access, kind: Kind, name: &Bytes) -> Result<(), String> {
+pub(crate) fn check_describe(
+    permissions: &Permissions,
+    kind: ResourceKind,
+    name: &Bytes,
+) -> Result<(), String> {
     let others = [Action::Consume, Action::Publish, Action::Create];
-    let may = match access.verdict(Action::Describe, kind, name) {
-        Verdict::Allowed => true,
-        Verdict::Denied => false,
-        Verdict::Silent => others.into_iter().any(|action| access.may(action, kind, name)),
+    let allowed = match permissions.decide(Action::Describe, kind, name) {
+        Decision::Allowed => true,
+        Decision::Denied => false,
+        Decision::NoMatch => {
+            others.into_iter().any(|action| permissions.allows(action, kind, name))
+        }
     };
-    if may { Ok(()) } else { Err(said((Action::Describe, kind, name))) }
+    if allowed { Ok(()) } else { Err(describe_permission((Action::Describe, kind, name))) }
 }
 
-fn may_declare(access: &Access, queue: &QueueDeclaration) -> Result<(), String> {
-    may(access, (Action::Create, Kind::Queue, &queue.name))?;
-    may_bury(access, queue.options.as_ref().and_then(|options| options.dead_letter.as_ref()))
+fn check_declare_queue(permissions: &Permissions, queue: &QueueDeclaration) -> Result<(), String> {
+    check_permission(permissions, (Action::Create, ResourceKind::Queue, &queue.name))?;
+    check_dead_letter(
+        permissions,
+        queue.options.as_ref().and_then(|options| options.dead_letter.as_ref()),
+    )
 }
 
 /// What has dead letters publishes them for its maker.
-fn may_bury(access: &Access, dead_letter: Option<&DeadLetter>) -> Result<(), String> {
+fn check_dead_letter(
+    permissions: &Permissions,
+    dead_letter: Option<&DeadLetter>,
+) -> Result<(), String> {
     match dead_letter {
         None => Ok(()),
-        Some(DeadLetter::To(address)) => match named(address) {
-            Some((kind, name)) => may(access, (Action::Publish, kind, name)),
+        Some(DeadLetter::To(address)) => match resource_of(address) {
+            Some((kind, name)) => check_permission(permissions, (Action::Publish, kind, name)),
             None => Ok(()),
         },
-        Some(DeadLetter::Within { space, .. }) => may_use(access, Action::Publish, space),
-        Some(DeadLetter::ByName) if access.may_all(Action::Publish, Kind::Queue) => Ok(()),
-        Some(DeadLetter::ByName) => Err(said((Action::Publish, Kind::Queue, b"**"))),
+        Some(DeadLetter::Within { exchange, .. }) => {
+            check_exchange(permissions, Action::Publish, exchange)
+        }
+        Some(DeadLetter::ByName)
+            if permissions.allows_all(Action::Publish, ResourceKind::Queue) =>
+        {
+            Ok(())
+        }
+        Some(DeadLetter::ByName) => {
+            Err(describe_permission((Action::Publish, ResourceKind::Queue, b"**")))
+        }
     }
 }
 
 /// A binding takes messages out of its source, as a subscription does, and puts them into its
 /// target, as a publish does.
-fn may_bind(access: &Access, binding: &Binding) -> Result<(), String> {
+fn check_bind(permissions: &Permissions, binding: &Binding) -> Result<(), String> {
     match &binding.target {
-        BindTarget::Queue(name) => may(access, (Action::Publish, Kind::Queue, name))?,
-        BindTarget::Space(name) => may_use(access, Action::Publish, &space_named(name))?,
+        BindTarget::Queue(name) => {
+            check_permission(permissions, (Action::Publish, ResourceKind::Queue, name))?
+        }
+        BindTarget::Exchange(name) => {
+            check_exchange(permissions, Action::Publish, &exchange_named(name))?
+        }
     }
     // Nobody is asked again for what the target gets.
-    may_subscribe(access, &binding.source, &binding.filter, true)
+    check_subscribe(permissions, &binding.source, &binding.filter, true)
 }
 
-fn may_subscribe(
-    access: &Access,
-    space: &Space,
+fn check_subscribe(
+    permissions: &Permissions,
+    exchange: &Exchange,
     filter: &Filter,
     whole: bool,
 ) -> Result<(), String> {
-    if access.may_subscribe(space, filter, whole) {
+    if permissions.can_subscribe(exchange, filter, whole) {
         return Ok(());
     }
     let filter = filter.to_string();
-    Err(match space.name().and_then(|name| name.strip_prefix(EXCHANGE)) {
-        Some(exchange) => said((Action::Consume, Kind::Space, exchange.as_bytes())),
-        None => said((Action::Consume, Kind::Subject, filter.as_bytes())),
+    Err(match exchange.name().and_then(|name| name.strip_prefix(EXCHANGE_PREFIX)) {
+        Some(exchange) => {
+            describe_permission((Action::Consume, ResourceKind::Exchange, exchange.as_bytes()))
+        }
+        None => describe_permission((Action::Consume, ResourceKind::Subject, filter.as_bytes())),
     })
 }
 
 /// The whole of a space: the shared one is all subjects.
-fn may_use(access: &Access, action: Action, space: &Space) -> Result<(), String> {
-    match space.name() {
+fn check_exchange(
+    permissions: &Permissions,
+    action: Action,
+    exchange: &Exchange,
+) -> Result<(), String> {
+    match exchange.name() {
         Some(name) => {
-            let name = name.strip_prefix(EXCHANGE).unwrap_or(name);
-            may(access, (action, Kind::Space, name.as_bytes()))
+            let name = name.strip_prefix(EXCHANGE_PREFIX).unwrap_or(name);
+            check_permission(permissions, (action, ResourceKind::Exchange, name.as_bytes()))
         }
-        None if access.may_all(action, Kind::Subject) => Ok(()),
-        None => Err(said((action, Kind::Subject, b"**"))),
+        None if permissions.allows_all(action, ResourceKind::Subject) => Ok(()),
+        None => Err(describe_permission((action, ResourceKind::Subject, b"**"))),
     }
 }

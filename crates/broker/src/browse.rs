@@ -5,45 +5,45 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use model::filter::Filter;
-use protocol::{Message, Position, Refusal, StreamRef};
+use protocol::{Message, Position, RequestError, StreamRef};
 use storage::batch::BatchHeader;
 use storage::{Engine, LogId, ReadLimits, StoredBatch, Subjects};
 
-use crate::desk::Desk;
+use crate::desk::BrokerHandle;
 use crate::locate::find_position;
-use crate::message::of_batch;
-use crate::read::{Source, read_on, refusal_of_read};
+use crate::message::messages_of_batch;
+use crate::read::{PartitionSource, read_available, read_error};
 
 /// Bytes that are read at a time.
 const STEP_BYTES: usize = 256 * 1024;
 /// Bytes after which a reading ends, however few records it has found.
-const LOOK_BYTES: usize = 16 << 20;
+const SCAN_BYTES_MAX: usize = 16 << 20;
 
 /// A partition of a stream, or a view, to look into.
 #[derive(Clone, Debug)]
-pub struct Shelf {
+pub struct PartitionReader {
     engine: Arc<dyn Engine>,
-    source: Source,
+    source: PartitionSource,
 }
 
 /// Records and where they stand.
-pub type Placed = Vec<(u64, Arc<Message>)>;
+pub type OffsetMessages = Vec<(u64, Arc<Message>)>;
 
-impl Desk {
+impl BrokerHandle {
     /// A partition to look into. Whether the caller may is asked before, with a
     /// [`protocol::Request::Read`].
-    pub fn shelf(&self, stream: &StreamRef, partition: u32) -> Option<Shelf> {
-        let source = self.broker.lock().source(&self.broker.shared, stream, partition)?;
-        Some(Shelf { engine: self.broker.shared.engine.clone(), source })
+    pub fn partition_reader(&self, stream: &StreamRef, partition: u32) -> Option<PartitionReader> {
+        let source = self.broker.lock().partition_source(&self.broker.shared, stream, partition)?;
+        Some(PartitionReader { engine: self.broker.shared.engine.clone(), source })
     }
 
     /// What a stream or view is called; `None`: there is nothing of this id.
-    pub fn name_of(&self, stream: &StreamRef) -> Option<Bytes> {
-        self.broker.lock().name_of(stream).cloned()
+    pub fn stream_name(&self, stream: &StreamRef) -> Option<Bytes> {
+        self.broker.lock().stream_name(stream).cloned()
     }
 }
 
-impl Shelf {
+impl PartitionReader {
     /// The first offset in sight, and the end.
     pub fn bounds(&self) -> (u64, u64) {
         self.source.bounds(&*self.engine).unwrap_or_default()
@@ -54,31 +54,31 @@ impl Shelf {
     /// # Errors
     ///
     /// The [`Refusal`] of a read.
-    pub fn read(&self, from: u64, most: usize) -> Result<(Placed, u64), Refusal> {
-        self.read_some(from, (most, LOOK_BYTES))
+    pub fn read(&self, from: u64, limit: usize) -> Result<(OffsetMessages, u64), RequestError> {
+        self.read_some(from, (limit, SCAN_BYTES_MAX))
     }
 
     fn read_some(
         &self,
         from: u64,
-        (most, bytes_max): (usize, usize),
-    ) -> Result<(Placed, u64), Refusal> {
+        (limit, bytes_max): (usize, usize),
+    ) -> Result<(OffsetMessages, u64), RequestError> {
         let (first, end) = self.bounds();
         let (mut from, mut found, mut bytes) = (from.max(first), Vec::new(), 0);
-        while from < end && found.len() < most && bytes < bytes_max {
+        while from < end && found.len() < limit && bytes < bytes_max {
             let batches = self.batches(from)?;
             let Some(last) = batches.last().map(|batch| batch.last) else {
                 return Ok((found, end));
             };
             for batch in &batches {
                 bytes += batch.bytes.len();
-                found.extend(of_batch(batch, from));
+                found.extend(messages_of_batch(batch, from));
             }
             from = last + 1;
         }
-        if found.len() > most {
-            from = found[most].0;
-            found.truncate(most);
+        if found.len() > limit {
+            from = found[limit].0;
+            found.truncate(limit);
         }
         Ok((found, from))
     }
@@ -88,14 +88,14 @@ impl Shelf {
     /// # Errors
     ///
     /// The [`Refusal`] of a read.
-    pub fn last(&self, most: usize) -> Result<(Placed, u64), Refusal> {
+    pub fn last(&self, limit: usize) -> Result<(OffsetMessages, u64), RequestError> {
         let (first, end) = self.bounds();
         let (mut newest, mut covered, mut reach) = ((Vec::new(), end), 0, 1_u64);
         loop {
             let from = end.saturating_sub(reach).max(first);
             let (found, next) = self.read(from, usize::MAX)?;
             if next >= end {
-                let is_enough = found.len() >= most || from == first;
+                let is_enough = found.len() >= limit || from == first;
                 (newest, covered) = ((found, next), reach);
                 if is_enough {
                     break;
@@ -110,7 +110,7 @@ impl Shelf {
             }
         }
         let (mut found, next) = newest;
-        found.drain(..found.len().saturating_sub(most));
+        found.drain(..found.len().saturating_sub(limit));
         Ok((found, next))
     }
 
@@ -119,47 +119,47 @@ impl Shelf {
         &self,
         filter: &Filter,
         from: u64,
-        most: (usize, usize),
-    ) -> Result<(Placed, u64), Refusal> {
+        limit: (usize, usize),
+    ) -> Result<(OffsetMessages, u64), RequestError> {
         let from = match &self.source {
-            Source::Log(log) => {
+            PartitionSource::Log(log) => {
                 let (first, end) = self.bounds();
                 let next = self.engine.next(*log, filter, from.max(first));
-                match next.map_err(|error| refusal_of_read(&error))? {
+                match next.map_err(|error| read_error(&error))? {
                     Some(next) => next,
                     None => return Ok((Vec::new(), end.max(from))),
                 }
             }
-            Source::View { .. } | Source::Promoted { .. } => from,
+            PartitionSource::View { .. } | PartitionSource::Promoted { .. } => from,
         };
-        let (mut found, next) = self.read_some(from, most)?;
+        let (mut found, next) = self.read_some(from, limit)?;
         let matches = |message: &Message| message.subject().is_some_and(|s| filter.matches(s));
         found.retain(|(_, message)| matches(message));
         Ok((found, next))
     }
 
     /// The last one that matches.
-    pub(crate) fn last_of(&self, filter: &Filter) -> Result<Option<u64>, Refusal> {
+    pub(crate) fn last_matching(&self, filter: &Filter) -> Result<Option<u64>, RequestError> {
         match &self.source {
-            Source::Log(log) => {
-                self.engine.last(*log, filter).map_err(|error| refusal_of_read(&error))
+            PartitionSource::Log(log) => {
+                self.engine.last(*log, filter).map_err(|error| read_error(&error))
             }
-            Source::View { .. } | Source::Promoted { .. } => {
+            PartitionSource::View { .. } | PartitionSource::Promoted { .. } => {
                 Ok(self.last(1)?.0.first().map(|(offset, _)| *offset))
             }
         }
     }
 
     /// The offset at a position, or the end if nothing is there.
-    pub(crate) fn find(&self, position: Position) -> Result<u64, Refusal> {
+    pub(crate) fn find(&self, position: Position) -> Result<u64, RequestError> {
         let found = find_position(&*self.engine, &self.source, position);
-        let found = found.map_err(|error| refusal_of_read(&error))?;
+        let found = found.map_err(|error| read_error(&error))?;
         Ok(found.map_or_else(|| self.bounds().1, |found| found.offset))
     }
 
     /// Whether records from this offset on went out of sight.
-    pub(crate) fn has_passed(&self, from: u64) -> bool {
-        let Source::Log(log) = &self.source else { return false };
+    pub(crate) fn is_trimmed(&self, from: u64) -> bool {
+        let PartitionSource::Log(log) = &self.source else { return false };
         self.engine.bounds(*log).is_some_and(|bounds| bounds.first > from)
     }
 
@@ -173,16 +173,18 @@ impl Shelf {
         self.source.log()
     }
 
-    fn batches(&self, from: u64) -> Result<Vec<StoredBatch>, Refusal> {
-        let refused = |error| refusal_of_read(&error);
+    fn batches(&self, from: u64) -> Result<Vec<StoredBatch>, RequestError> {
+        let to_error = |error| read_error(&error);
         let subject = match &self.source {
-            Source::Log(log) => {
-                let limits = ReadLimits { max_bytes: STEP_BYTES, held: false };
-                return read_on(&*self.engine, *log, from, limits).map_err(refused);
+            PartitionSource::Log(log) => {
+                let limits = ReadLimits { max_bytes: STEP_BYTES, include_pinned: false };
+                return read_available(&*self.engine, *log, from, limits).map_err(to_error);
             }
-            Source::View { subject, .. } | Source::Promoted { subject, .. } => subject,
+            PartitionSource::View { subject, .. } | PartitionSource::Promoted { subject, .. } => {
+                subject
+            }
         };
-        let batches = self.source.read(&*self.engine, from, STEP_BYTES).map_err(refused)?;
+        let batches = self.source.read(&*self.engine, from, STEP_BYTES).map_err(to_error)?;
         let stored = batches.into_iter().filter_map(|bytes| {
             let header = BatchHeader::decode(&bytes).ok()?;
             Some(StoredBatch {

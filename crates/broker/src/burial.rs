@@ -11,176 +11,194 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use model::record::{Address, Cause, DEATHS_MAX, Death, Record};
+use model::record::{Address, DEATHS_MAX, DeadLetterReason, Death, Record};
 use model::render;
 use protocol::{DeadLetter, Message};
 use storage::{LogId, Op, SubmitError};
 
-use crate::completion::{Completion, Step};
-use crate::cursors::{Burial, Corpse};
-use crate::desk::Desk;
+use crate::completion::{BrokerEvent, EventKind};
+use crate::cursors::{DeadLetterRecord, DeadLetterWrite};
+use crate::desk::BrokerHandle;
 use crate::message::detach;
-use crate::publish::{Asked, Plan, PublishDone, resolve};
-use crate::queues::{Dead, Loaded, begin_lifetime, load};
-use crate::state::Core;
+use crate::publish::{PendingPublish, PublishOptions, RoutedPublish, resolve_header_bindings};
+use crate::queues::{LoadResult, PendingDeadLetter, load_entry, start_queue_ttl};
+use crate::state::BrokerState;
 use crate::stats::add;
-use crate::turn::Turn;
+use crate::turn::RequestContext;
 
 /// Burials in one turn of a worker.
-const BURY_MAX: usize = 256;
+const DEAD_LETTERS_PER_ITERATION: usize = 256;
 
 /// What is being buried.
 #[derive(Debug)]
-pub(crate) enum Buried {
-    Message(Dead),
-    Record(Burial),
+pub(crate) enum DeadLetterSource {
+    Queue(PendingDeadLetter),
+    Consumer(DeadLetterWrite),
 }
 
-impl Buried {
+impl DeadLetterSource {
     /// What settles it with its burial.
-    pub(crate) fn settle(&self) -> Option<Op> {
+    pub(crate) fn settle_op(&self) -> Option<Op> {
         match self {
-            Self::Message(dead) => {
-                let places = vec![dead.item.place()?];
-                Some(Op::Settle { queue: LogId(dead.queue), places })
+            Self::Queue(dead) => {
+                let queue_offsets = vec![dead.entry.queue_offset()?];
+                Some(Op::Settle { queue: LogId(dead.queue), queue_offsets })
             }
-            Self::Record(burial) => Some(burial.settle()),
+            Self::Consumer(write) => Some(write.settle_op()),
         }
     }
 
-    fn cause(&self) -> Cause {
+    fn reason(&self) -> DeadLetterReason {
         match self {
-            Self::Message(dead) => dead.cause,
-            Self::Record(burial) => burial.cause,
+            Self::Queue(dead) => dead.reason,
+            Self::Consumer(write) => write.reason,
         }
     }
 }
 
-impl Desk {
+impl BrokerHandle {
     /// Buries what queues gave up in this turn.
-    pub(crate) fn bury(&mut self, turn: &mut Turn<'_>) {
-        if !std::mem::take(&mut turn.burials) {
+    pub(crate) fn publish_dead_letters(&mut self, cx: &mut RequestContext<'_>) {
+        if !std::mem::take(&mut cx.dead_letters_pending) {
             return;
         }
-        for _ in 0..BURY_MAX {
-            let Some(dead) = self.broker.lock().next_dead(turn) else { return };
-            self.bury_one(turn, dead);
+        for _ in 0..DEAD_LETTERS_PER_ITERATION {
+            let Some(dead) = self.broker.lock().next_dead_letter(cx) else { return };
+            self.dead_letter_queue_entry(cx, dead);
         }
-        turn.burials = false;
-        turn.shared.mail.post(turn.worker, Completion(Step::Bury));
+        cx.dead_letters_pending = false;
+        cx.shared.events.post(cx.worker, BrokerEvent(EventKind::PublishDeadLetters));
     }
 
-    fn bury_one(&mut self, turn: &mut Turn<'_>, dead: Dead) {
-        let message = match load(turn, &dead.item) {
-            Loaded::Here(message, _) => message,
-            Loaded::Lost => return self.broker.lock().buried_nowhere(turn, &dead),
-            Loaded::Unreadable => return self.broker.lock().unreadable_dead(turn, dead),
+    fn dead_letter_queue_entry(&mut self, cx: &mut RequestContext<'_>, dead: PendingDeadLetter) {
+        let message = match load_entry(cx, &dead.entry) {
+            LoadResult::Found(message, _) => message,
+            LoadResult::Missing => return self.broker.lock().discard_dead_letter(cx, &dead),
+            LoadResult::Unreadable => {
+                return self.broker.lock().on_dead_letter_unreadable(cx, dead);
+            }
         };
-        match dead_letter(turn, (&dead.to, &dead.name, dead.cause), &message) {
-            Some(copy) => self.publish_dead(turn, copy, Buried::Message(dead)),
-            None => self.broker.lock().buried_nowhere(turn, &dead),
+        match dead_letter_copy(cx, (&dead.to, &dead.name, dead.reason), &message) {
+            Some(copy) => self.publish_dead_letter(cx, copy, DeadLetterSource::Queue(dead)),
+            None => self.broker.lock().discard_dead_letter(cx, &dead),
         }
     }
 
     /// Buries the next dead record of a group cursor.
-    pub(crate) fn bury_record(&mut self, turn: &mut Turn<'_>, cursor: u64) {
-        let Some(corpse) = self.broker.lock().next_corpse(turn, cursor) else { return };
-        let Corpse { burial, message, name, to } = corpse;
-        match dead_letter(turn, (&to, &name, burial.cause), &message) {
-            Some(copy) => self.publish_dead(turn, copy, Buried::Record(burial)),
-            None => self.broker.lock().record_buried(turn, &burial, false),
+    pub(crate) fn dead_letter_record(&mut self, cx: &mut RequestContext<'_>, cursor: u64) {
+        let Some(record) = self.broker.lock().next_dead_record(cx, cursor) else { return };
+        let DeadLetterRecord { write, message, name, to } = record;
+        match dead_letter_copy(cx, (&to, &name, write.reason), &message) {
+            Some(copy) => self.publish_dead_letter(cx, copy, DeadLetterSource::Consumer(write)),
+            None => self.broker.lock().on_record_dead_lettered(cx, &write, false),
         }
     }
 
-    fn publish_dead(&mut self, turn: &mut Turn<'_>, mut copy: Message, buried: Buried) {
-        let route = self.route(turn, &copy.address);
-        let attributes = if route.conditional.is_empty() {
+    fn publish_dead_letter(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        mut copy: Message,
+        source: DeadLetterSource,
+    ) {
+        let route = self.route(cx, &copy.address);
+        let routing_headers = if route.conditional.is_empty() {
             Vec::new()
         } else {
-            let mut protocols = turn.shared.protocols.0.iter();
-            protocols.find_map(|protocol| protocol.attributes(&copy)).unwrap_or_default()
+            let mut protocols = cx.shared.protocols.0.iter();
+            protocols.find_map(|protocol| protocol.routing_headers(&copy)).unwrap_or_default()
         };
-        let (mut queues, behind) = resolve(&route, &attributes);
-        let aims = {
-            let core = self.broker.lock();
-            if buried.cause() != Cause::Rejected {
+        let (mut queues, chained_routes) = resolve_header_bindings(&route, &routing_headers);
+        let targets = {
+            let state = self.broker.lock();
+            if source.reason() != DeadLetterReason::Rejected {
                 queues.to_mut().retain(|id| {
-                    let name = core.queues.get(*id).map(|queue| &queue.declaration.name);
+                    let name = state.queues.get(*id).map(|queue| &queue.declaration.name);
                     !name.is_some_and(|name| is_automatic_cycle(deaths(&copy.record), name))
                 });
             }
-            core.aim(&queues, &copy)
+            state.select_queues(&queues, &copy)
         };
-        let Ok(aims) = aims else {
-            return self.broker.lock().not_buried_now(turn, buried, &SubmitError::Busy);
+        let Ok(targets) = targets else {
+            return self.broker.lock().retry_dead_letter(cx, source, &SubmitError::Busy);
         };
-        if aims.timed {
-            begin_lifetime(turn, &mut copy.record);
+        if targets.has_ttl {
+            start_queue_ttl(cx, &mut copy.record);
         }
         detach(&mut copy);
-        let plan = Plan {
+        let routed = RoutedPublish {
             conn: None,
-            token: None,
+            request_id: None,
             message: Arc::new(copy),
             route,
-            aims,
-            behind,
-            buried: Some(Box::new(buried)),
+            targets,
+            chained_routes,
+            dead_letter: Some(Box::new(source)),
         };
-        self.store(turn, plan, Asked::stored());
+        self.persist(cx, routed, PublishOptions::stored());
     }
 
     /// The copy of a dead letter is on its way to storage.
-    pub(crate) fn begin_burial(&mut self, done: &PublishDone) {
-        if let Some(Buried::Message(_)) = done.buried.as_deref() {
-            self.broker.lock().burial_begins(done.message.record.size());
+    pub(crate) fn on_dead_letter_submitted(&mut self, pending: &PendingPublish) {
+        if let Some(DeadLetterSource::Queue(_)) = pending.dead_letter.as_deref() {
+            self.broker.lock().begin_dead_letter_write(pending.message.record.size());
         }
     }
 
     /// It is there, or was not taken.
-    pub(crate) fn end_burial(
+    pub(crate) fn on_dead_letter_written(
         &mut self,
-        turn: &mut Turn<'_>,
-        done: &mut PublishDone,
+        cx: &mut RequestContext<'_>,
+        pending: &mut PendingPublish,
         result: Result<(), &SubmitError>,
     ) {
-        let Some(buried) = done.buried.take() else { return };
-        let mut core = self.broker.lock();
-        let dead = match *buried {
-            Buried::Message(dead) => dead,
-            Buried::Record(burial) if result.is_ok() || done.delivered => {
-                return core.record_buried(turn, &burial, true);
+        let Some(source) = pending.dead_letter.take() else { return };
+        let mut state = self.broker.lock();
+        let dead = match *source {
+            DeadLetterSource::Queue(dead) => dead,
+            DeadLetterSource::Consumer(write) if result.is_ok() || pending.delivered => {
+                return state.on_record_dead_lettered(cx, &write, true);
             }
-            Buried::Record(burial) => return core.record_not_buried(turn, &burial),
+            DeadLetterSource::Consumer(write) => return state.retry_dead_record(cx, &write),
         };
-        core.burial_ends(turn, done.message.record.size());
+        state.end_dead_letter_write(cx, pending.message.record.size());
         match result {
             Ok(()) => {
-                add(&turn.shared.counters.dead_lettered, 1);
-                core.queues.gone(dead.queue, &dead.item);
+                add(&cx.shared.counters.dead_lettered, 1);
+                state.queues.release(dead.queue, &dead.entry);
             }
-            Err(_) if done.delivered => core.buried_unstored(turn, &dead),
-            Err(error) => core.not_buried(turn, dead, error),
+            Err(_) if pending.delivered => state.on_dead_letter_delivered(cx, &dead),
+            Err(error) => state.on_dead_letter_failed(cx, dead, error),
         }
     }
 
     /// No copy of it is stored.
-    pub(crate) fn unstored_burial(&mut self, turn: &mut Turn<'_>, done: &mut PublishDone) {
-        let Some(buried) = done.buried.take() else { return };
-        let mut core = self.broker.lock();
-        match (*buried, done.is_for_nobody()) {
-            (Buried::Message(dead), true) => core.buried_nowhere(turn, &dead),
-            (Buried::Message(dead), false) => core.buried_unstored(turn, &dead),
-            (Buried::Record(burial), nobody) => core.record_buried(turn, &burial, !nobody),
+    pub(crate) fn on_dead_letter_unstored(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        pending: &mut PendingPublish,
+    ) {
+        let Some(source) = pending.dead_letter.take() else { return };
+        let mut state = self.broker.lock();
+        match (*source, pending.is_unrouted()) {
+            (DeadLetterSource::Queue(dead), true) => state.discard_dead_letter(cx, &dead),
+            (DeadLetterSource::Queue(dead), false) => state.on_dead_letter_delivered(cx, &dead),
+            (DeadLetterSource::Consumer(write), unrouted) => {
+                state.on_record_dead_lettered(cx, &write, !unrouted)
+            }
         }
     }
 }
 
-impl Core {
-    fn not_buried_now(&mut self, turn: &mut Turn<'_>, buried: Buried, error: &SubmitError) {
-        match buried {
-            Buried::Message(dead) => self.not_buried(turn, dead, error),
-            Buried::Record(burial) => self.record_not_buried(turn, &burial),
+impl BrokerState {
+    fn retry_dead_letter(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        source: DeadLetterSource,
+        error: &SubmitError,
+    ) {
+        match source {
+            DeadLetterSource::Queue(dead) => self.on_dead_letter_failed(cx, dead, error),
+            DeadLetterSource::Consumer(write) => self.retry_dead_record(cx, &write),
         }
     }
 }
@@ -192,23 +210,23 @@ fn deaths(record: &Record) -> &[Death] {
 /// Whether a message died in this queue before, and has not been rejected since.
 fn is_automatic_cycle(deaths: &[Death], queue: &Bytes) -> bool {
     let last = deaths.iter().position(|death| death.queue == *queue);
-    last.is_some_and(|last| deaths[..=last].iter().all(|d| d.cause != Cause::Rejected))
+    last.is_some_and(|last| deaths[..=last].iter().all(|d| d.reason != DeadLetterReason::Rejected))
 }
 
 /// The copy that is published, unless there is nowhere to publish it to.
-fn dead_letter(
-    turn: &Turn<'_>,
-    (to, name, cause): (&DeadLetter, &Bytes, Cause),
+fn dead_letter_copy(
+    cx: &RequestContext<'_>,
+    (to, name, reason): (&DeadLetter, &Bytes, DeadLetterReason),
     message: &Message,
 ) -> Option<Message> {
-    let address = address(to, &message.address)?;
+    let address = dead_letter_address(to, &message.address)?;
     let mut record = message.record.clone();
     record.retain = false;
     let properties = record.properties_mut();
     // The first death ends the publisher's limit on its time.
     properties.expires_at_ms = None;
-    let lifetime = properties.lifetime.take();
-    let known = properties.deaths.iter().position(|d| d.queue == *name && d.cause == cause);
+    let lifetime = properties.queue_ttl.take();
+    let known = properties.deaths.iter().position(|d| d.queue == *name && d.reason == reason);
     let death = match known {
         Some(at) => {
             let death = properties.deaths.remove(at);
@@ -216,9 +234,9 @@ fn dead_letter(
         }
         None => Death {
             queue: name.clone(),
-            cause,
+            reason,
             count: 1,
-            time_ms: turn.now.unix_ms,
+            time_ms: cx.now.unix_ms,
             address: message.address.clone(),
             ttl_ms: lifetime.and_then(|lifetime| lifetime.ttl_ms),
             first: properties.deaths.is_empty(),
@@ -229,16 +247,16 @@ fn dead_letter(
 }
 
 /// Where a message goes that was published to `original`.
-fn address(to: &DeadLetter, original: &Address) -> Option<Address> {
+fn dead_letter_address(to: &DeadLetter, original: &Address) -> Option<Address> {
     Some(match (to, original) {
         (DeadLetter::To(address), _) => address.clone(),
-        (DeadLetter::Within { space, private }, _) => {
+        (DeadLetter::Within { exchange, private }, _) => {
             let subject = match original {
                 Address::Subject(_, subject) => subject.clone(),
                 Address::Queue(name) => render::queue_name::parse(name).ok()?,
             };
-            let hidden = space.is_shared() && subject.is_private();
-            Address::Subject(if hidden { private } else { space }.clone(), subject)
+            let hidden = exchange.is_shared() && subject.is_private();
+            Address::Subject(if hidden { private } else { exchange }.clone(), subject)
         }
         (DeadLetter::ByName, Address::Queue(name)) => Address::Queue(name.clone()),
         (DeadLetter::ByName, Address::Subject(_, subject)) => {
@@ -251,10 +269,10 @@ fn address(to: &DeadLetter, original: &Address) -> Option<Address> {
 mod tests {
     use super::*;
 
-    fn death(queue: &'static str, cause: Cause) -> Death {
+    fn death(queue: &'static str, reason: DeadLetterReason) -> Death {
         Death {
             queue: Bytes::from(queue),
-            cause,
+            reason,
             count: 1,
             time_ms: 0,
             address: Address::Queue(Bytes::from(queue)),
@@ -266,27 +284,40 @@ mod tests {
     #[test]
     fn a_cycle_is_automatic_unless_a_receiver_rejected_on_the_way() {
         let q = Bytes::from("q");
-        let expired = death("q", Cause::Expired);
+        let expired = death("q", DeadLetterReason::Expired);
         assert!(!is_automatic_cycle(&[], &q));
-        assert!(!is_automatic_cycle(&[death("other", Cause::Expired)], &q));
-        assert!(is_automatic_cycle(&[death("r", Cause::MaxLength), expired.clone()], &q));
-        assert!(!is_automatic_cycle(&[death("r", Cause::Rejected), expired.clone()], &q));
-        assert!(!is_automatic_cycle(&[death("q", Cause::Rejected)], &q));
-        assert!(is_automatic_cycle(&[expired, death("r", Cause::Rejected)], &q), "before that");
+        assert!(!is_automatic_cycle(&[death("other", DeadLetterReason::Expired)], &q));
+        assert!(is_automatic_cycle(
+            &[death("r", DeadLetterReason::MaxLength), expired.clone()],
+            &q
+        ));
+        assert!(!is_automatic_cycle(
+            &[death("r", DeadLetterReason::Rejected), expired.clone()],
+            &q
+        ));
+        assert!(!is_automatic_cycle(&[death("q", DeadLetterReason::Rejected)], &q));
+        assert!(
+            is_automatic_cycle(&[expired, death("r", DeadLetterReason::Rejected)], &q),
+            "before that"
+        );
     }
 
     #[test]
     fn addresses_keep_the_subject_or_lose_it() {
         let name = |name: &'static str| Address::Queue(Bytes::from(name));
-        let by_name = |original| address(&DeadLetter::ByName, &original);
+        let by_name = |original| dead_letter_address(&DeadLetter::ByName, &original);
         assert_eq!(by_name(name("q")), Some(name("q")));
         let subject = render::queue_name::parse(b"a.b").expect("a subject");
         let shared = Address::shared(subject);
         assert_eq!(by_name(shared.clone()), Some(name("a.b")));
-        let (space, private) = (model::record::Space::SHARED, model::record::Space::named("p"));
-        let within = DeadLetter::Within { space, private: private.clone() };
-        assert_eq!(address(&within, &name("a.b")), Some(shared));
+        let (exchange, private) =
+            (model::record::Exchange::SHARED, model::record::Exchange::named("p"));
+        let within = DeadLetter::Within { exchange, private: private.clone() };
+        assert_eq!(dead_letter_address(&within, &name("a.b")), Some(shared));
         let hidden = render::queue_name::parse(b"$a").expect("a subject");
-        assert_eq!(address(&within, &name("$a")), Some(Address::Subject(private, hidden)));
+        assert_eq!(
+            dead_letter_address(&within, &name("$a")),
+            Some(Address::Subject(private, hidden))
+        );
     }
 }

@@ -27,20 +27,20 @@ use meta::Stream;
 use model::render;
 use model::subject::Subject;
 use protocol::{Compaction, DELETE_RETENTION_MS, MIN_DIRTY_PERCENT};
-use storage::{Engine, LogId, Mode, Op, ReadLimits, batch, ranges};
+use storage::{Engine, LogId, Op, ReadLimits, WriteMode, batch, ranges};
 
-use crate::completion::Step;
-use crate::desk::Desk;
-use crate::state::{Core, table};
+use crate::completion::EventKind;
+use crate::desk::BrokerHandle;
+use crate::state::{BrokerState, table};
 use crate::stats::add;
-use crate::timers::Due;
-use crate::turn::Turn;
+use crate::timers::TimerEvent;
+use crate::turn::RequestContext;
 use crate::views;
 
 /// Bytes of a log that one step reads.
 const STEP_BYTES: usize = 256 << 10;
 /// What lies between two steps.
-const REST: Duration = Duration::from_millis(5);
+const STEP_INTERVAL: Duration = Duration::from_millis(5);
 /// Bytes of keys in one pass, and their part of the budget in percent.
 const KEYS_BYTES_MAX: usize = 64 << 20;
 const KEYS_SHARE: u64 = 2;
@@ -53,7 +53,7 @@ const MARKS_MAX: u64 = 16;
 
 /// How far a log was cleaned, kept in a row but for `keyless`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct Progress {
+struct CleanerCheckpoint {
     /// Below, each key is there once.
     cleaned: u64,
     /// Tombstones below the offset were cleaned past at this time of the engine's clock.
@@ -63,7 +63,7 @@ struct Progress {
     keyless: u64,
 }
 
-impl Progress {
+impl CleanerCheckpoint {
     fn read(row: Bytes) -> Option<Self> {
         let mut row = meta::row::Reader::new(row).ok()?;
         let cleaned = row.number().ok()?;
@@ -79,12 +79,12 @@ impl Progress {
         let row = self.marks.iter().fold(row, |row, (offset, clock_ms)| {
             row.number(*offset).number(clock_ms.cast_unsigned())
         });
-        Op::Put { table: table::COMPACTION, key: row_key(log), value: row.finish() }
+        Op::Put { table: table::COMPACTION, key: checkpoint_key(log), value: row.finish() }
     }
 
     /// The log was cleaned up to here, and a tombstone stayed. Marks that lie close together in
     /// time become the later one: never early.
-    fn mark(&mut self, upper: u64, now_ms: i64, retention_ms: u64) {
+    fn add_mark(&mut self, upper: u64, now_ms: i64, retention_ms: u64) {
         let close = retention_ms / MARKS_MAX;
         if let [.., (_, before), (_, last)] = self.marks[..]
             && last.abs_diff(before) < close
@@ -103,41 +103,41 @@ impl Progress {
     }
 }
 
-fn row_key(log: LogId) -> Bytes {
+fn checkpoint_key(log: LogId) -> Bytes {
     Bytes::copy_from_slice(&log.0.to_be_bytes())
 }
 
 /// What is forgotten with a log.
-pub(crate) fn forget(log: LogId) -> Op {
-    Op::Remove { table: table::COMPACTION, key: row_key(log) }
+pub(crate) fn remove_checkpoint_op(log: LogId) -> Op {
+    Op::Remove { table: table::COMPACTION, key: checkpoint_key(log) }
 }
 
 /// The passes of all logs, one at a time.
 #[derive(Debug, Default)]
-pub(crate) struct Compactions {
+pub(crate) struct Compactor {
     /// With the end of the log when there was nothing to do.
-    progress: BTreeMap<LogId, (Progress, u64)>,
+    checkpoints: BTreeMap<LogId, (CleanerCheckpoint, u64)>,
     /// The stream up to which logs were looked at in this round.
-    upto: Option<Bytes>,
+    last_stream: Option<Bytes>,
     /// A pass is under way; its state, unless a step has it.
     running: bool,
-    pass: Option<Box<Pass>>,
+    run: Option<Box<CompactionRun>>,
 }
 
 /// A pass over one log.
 #[derive(Debug)]
-pub(crate) struct Pass {
+pub(crate) struct CompactionRun {
     log: LogId,
     compaction: Compaction,
-    progress: Progress,
-    keys: Keys,
+    checkpoint: CleanerCheckpoint,
+    keys: OffsetMap,
     /// Where the pass ends.
     upper: u64,
     /// Tombstones below it go.
     tombstones_upto: u64,
     /// Where the stream has older records: the log, the offset that they end below, their subject.
     older: Option<(LogId, u64, Subject)>,
-    stage: Stage,
+    stage: CompactionStage,
     /// The next record to look at.
     at: u64,
     /// A tombstone stays.
@@ -146,21 +146,21 @@ pub(crate) struct Pass {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Stage {
-    Gather,
-    SiftOlder,
-    Sift,
+enum CompactionStage {
+    BuildOffsetMap,
+    CleanOlder,
+    Clean,
 }
 
 /// The newest offset of each key of a pass.
 #[derive(Debug)]
-struct Keys {
+struct OffsetMap {
     newest: HashMap<(u64, u64), u64>,
-    most: usize,
+    capacity: usize,
     secret: (u64, u64),
 }
 
-impl Keys {
+impl OffsetMap {
     /// Two hashes of a key with secrets of this pass: nobody can make keys that meet.
     fn hash(&self, key: &[u8]) -> (u64, u64) {
         let one = |secret: u64| {
@@ -175,7 +175,7 @@ impl Keys {
     /// Takes a key in; `false` if there is no room for it.
     fn put(&mut self, key: &[u8], offset: u64) -> bool {
         let key = self.hash(key);
-        if self.newest.len() >= self.most && !self.newest.contains_key(&key) {
+        if self.newest.len() >= self.capacity && !self.newest.contains_key(&key) {
             return false;
         }
         self.newest.insert(key, offset);
@@ -183,59 +183,63 @@ impl Keys {
     }
 
     /// Whether a newer record has this key.
-    fn supersede(&self, key: &[u8], offset: u64) -> bool {
+    fn is_superseded(&self, key: &[u8], offset: u64) -> bool {
         !self.newest.is_empty()
             && self.newest.get(&self.hash(key)).is_some_and(|newest| *newest > offset)
     }
 }
 
-impl Core {
+impl BrokerState {
     /// Looks for a log that needs a pass, unless one is under way.
-    pub(crate) fn compact(&mut self, turn: &Turn<'_>) {
-        if self.compactions.running {
+    pub(crate) fn start_compaction(&mut self, cx: &RequestContext<'_>) {
+        if self.compactor.running {
             return;
         }
-        let from = self.compactions.upto.take();
+        let from = self.compactor.last_stream.take();
         let mut looked_at = 0;
         let mut upto = from.clone();
         let (mut found, mut older) = (None, None);
-        for stream in self.catalogue.streams_after(from.as_deref()) {
+        for stream in self.catalog.streams_after(from.as_deref()) {
             looked_at += 1;
             if looked_at > LOGS_PER_TICK {
                 break;
             }
             if stream.retention.cleanup.compacts() {
                 looked_at += stream.logs.len();
-                found = self.compactions.due(&*turn.shared.engine, stream);
+                found = self.compactor.next_due(&*cx.shared.engine, stream);
                 if found.is_some() {
                     // The same stream comes again in the next round: it may have other logs.
-                    older = stream.promoted.zip(stream.single_subject());
+                    older = stream.predecessor.zip(stream.single_subject());
                     break;
                 }
             }
             upto = Some(stream.name.clone());
         }
         let all = looked_at <= LOGS_PER_TICK && found.is_none();
-        self.compactions.upto = upto.filter(|_| !all);
+        self.compactor.last_stream = upto.filter(|_| !all);
         let Some(due) = found else { return };
         let secret = (self.random(), self.random());
-        let most = turn.shared.pressure.budget.share(KEYS_SHARE, KEYS_BYTES_MAX) / KEY_BYTES;
-        let keys = Keys { newest: HashMap::new(), most: most.max(1), secret };
-        self.compactions.running = true;
-        self.compactions.pass = Some(Box::new(Pass {
+        let limit = cx.shared.resources.budget.share(KEYS_SHARE, KEYS_BYTES_MAX) / KEY_BYTES;
+        let keys = OffsetMap { newest: HashMap::new(), capacity: limit.max(1), secret };
+        self.compactor.running = true;
+        self.compactor.run = Some(Box::new(CompactionRun {
             log: due.log,
             compaction: due.compaction,
-            at: if due.dirty { due.progress.cleaned } else { due.progress.keyless },
-            stage: if due.dirty { Stage::Gather } else { Stage::SiftOlder },
-            progress: due.progress,
+            at: if due.dirty { due.checkpoint.cleaned } else { due.checkpoint.keyless },
+            stage: if due.dirty {
+                CompactionStage::BuildOffsetMap
+            } else {
+                CompactionStage::CleanOlder
+            },
+            checkpoint: due.checkpoint,
             keys,
             upper: due.upper,
             tombstones_upto: due.tombstones_upto,
-            older: older.map(|(older, subject)| (LogId(older.log), older.until, subject)),
+            older: older.map(|(older, subject)| (LogId(older.log), older.end_offset, subject)),
             has_tombstones: false,
             done: false,
         }));
-        self.timer(turn, turn.now.instant, Due::Compact);
+        self.timer(cx, cx.now.instant, TimerEvent::Compact);
     }
 }
 
@@ -243,32 +247,32 @@ impl Core {
 struct DueLog {
     log: LogId,
     compaction: Compaction,
-    progress: Progress,
+    checkpoint: CleanerCheckpoint,
     upper: u64,
     tombstones_upto: u64,
     /// There is enough that is new; else only tombstones are due.
     dirty: bool,
 }
 
-impl Compactions {
+impl Compactor {
     /// The first log of a stream that needs a pass.
-    fn due(&mut self, engine: &dyn Engine, stream: &Stream) -> Option<DueLog> {
+    fn next_due(&mut self, engine: &dyn Engine, stream: &Stream) -> Option<DueLog> {
         let compaction = stream.retention.compaction;
         let now_ms = engine.clock_ms();
         for log in stream.logs.iter().map(|log| LogId(*log)) {
             let Some(bounds) = engine.bounds(log) else { continue };
-            let (progress, idle_at) = self.progress.entry(log).or_insert_with(|| {
+            let (checkpoint, idle_at) = self.checkpoints.entry(log).or_insert_with(|| {
                 let row = engine.get(table::COMPACTION, &log.0.to_be_bytes());
-                (row.and_then(Progress::read).unwrap_or_default(), 0)
+                (row.and_then(CleanerCheckpoint::read).unwrap_or_default(), 0)
             });
-            let cleaned = progress.cleaned.max(bounds.first);
+            let cleaned = checkpoint.cleaned.max(bounds.first);
             let tombstones_upto =
-                progress.tombstones_upto(now_ms, retention_ms(compaction)).min(cleaned);
+                checkpoint.tombstones_upto(now_ms, retention_ms(compaction)).min(cleaned);
             let tombstones = DueLog {
                 log,
                 compaction,
-                progress: progress.clone(),
-                upper: progress.cleaned,
+                checkpoint: checkpoint.clone(),
+                upper: checkpoint.cleaned,
                 tombstones_upto,
                 dirty: false,
             };
@@ -282,11 +286,11 @@ impl Compactions {
             let same = *idle_at == bounds.end && compaction.min_lag_ms.is_none();
             if !same
                 && enough(bounds.end)
-                && let Some(upper) = upper(engine, log, bounds.end, compaction)
+                && let Some(upper) = cleanable_end(engine, log, bounds.end, compaction)
                 && enough(upper)
             {
-                let progress = Progress { cleaned, ..progress.clone() };
-                return Some(DueLog { progress, upper, dirty: true, ..tombstones });
+                let checkpoint = CleanerCheckpoint { cleaned, ..checkpoint.clone() };
+                return Some(DueLog { checkpoint, upper, dirty: true, ..tombstones });
             }
             *idle_at = bounds.end;
             if tombstones_upto > bounds.first {
@@ -302,8 +306,8 @@ fn retention_ms(compaction: Compaction) -> u64 {
 }
 
 /// Where a pass over a log would end: before the newest batch, and before what is too young.
-fn upper(engine: &dyn Engine, log: LogId, end: u64, compaction: Compaction) -> Option<u64> {
-    let limits = ReadLimits { max_bytes: 1, held: false };
+fn cleanable_end(engine: &dyn Engine, log: LogId, end: u64, compaction: Compaction) -> Option<u64> {
+    let limits = ReadLimits { max_bytes: 1, include_pinned: false };
     let newest = engine.read(log, end.checked_sub(1)?, limits).ok()?;
     let newest = newest.first()?.base;
     match compaction.min_lag_ms.filter(|lag| *lag > 0) {
@@ -315,110 +319,111 @@ fn upper(engine: &dyn Engine, log: LogId, end: u64, compaction: Compaction) -> O
     }
 }
 
-impl Desk {
+impl BrokerHandle {
     /// One step of the pass that is under way.
-    pub(crate) fn compact_step(&mut self, turn: &Turn<'_>) {
-        let Some(mut pass) = self.broker.lock().compactions.pass.take() else { return };
-        let log = pass.log;
-        let outcome = pass.step(turn);
-        let mut core = self.broker.lock();
-        let Some(Stepped { log: of, deleted, done }) = outcome else {
+    pub(crate) fn compaction_step(&mut self, cx: &RequestContext<'_>) {
+        let Some(mut run) = self.broker.lock().compactor.run.take() else { return };
+        let log = run.log;
+        let outcome = run.step(cx);
+        let mut state = self.broker.lock();
+        let Some(StepResult { log: of, deleted, done }) = outcome else {
             // The log is gone, or cannot be read: the next tick looks again.
-            core.compactions.end(log, None);
+            state.compactor.end_run(log, None);
             return;
         };
         let mut ops = Vec::new();
         if !deleted.is_empty() {
-            add(&turn.shared.counters.compacted, deleted.len());
+            add(&cx.shared.counters.compacted, deleted.len());
             ops.push(Op::Delete { log: of, ranges: ranges::of(deleted) });
         }
-        pass.done = done;
-        core.compactions.pass = Some(pass);
+        run.done = done;
+        state.compactor.run = Some(run);
         if ops.is_empty() {
-            return core.compact_on(turn);
+            return state.continue_compaction(cx);
         }
-        drop(core);
-        turn.shared.submit(ops, Mode::Async, turn.worker, move |result| Step::Compacted {
+        drop(state);
+        cx.shared.submit(ops, WriteMode::Async, cx.worker, move |result| EventKind::Compacted {
             log,
-            taken: result.is_ok(),
+            written: result.is_ok(),
         });
     }
 
     /// What a step has found was written, or not.
-    pub(crate) fn compacted(&self, turn: &Turn<'_>, log: LogId, taken: bool) {
-        let mut core = self.broker.lock();
-        if taken {
-            core.compact_on(turn);
+    pub(crate) fn on_compaction_written(&self, cx: &RequestContext<'_>, log: LogId, written: bool) {
+        let mut state = self.broker.lock();
+        if written {
+            state.continue_compaction(cx);
         } else {
-            core.compactions.end(log, None);
+            state.compactor.end_run(log, None);
         }
     }
 }
 
-impl Core {
+impl BrokerState {
     /// The pass that is under way goes on after a rest, or is over.
-    fn compact_on(&mut self, turn: &Turn<'_>) {
-        match &self.compactions.pass {
-            Some(pass) if pass.done => {
-                let (log, progress) = (pass.log, pass.finished(turn.shared.engine.clock_ms()));
+    fn continue_compaction(&mut self, cx: &RequestContext<'_>) {
+        match &self.compactor.run {
+            Some(run) if run.done => {
+                let (log, checkpoint) =
+                    (run.log, run.final_checkpoint(cx.shared.engine.clock_ms()));
                 // Without the row the next run of the server looks at the log once more.
-                let ops = vec![progress.op(log)];
-                turn.shared.submit(ops, Mode::Async, turn.worker, |_| Step::Flushed);
-                self.compactions.end(log, Some(progress));
+                let ops = vec![checkpoint.op(log)];
+                cx.shared.submit(ops, WriteMode::Async, cx.worker, |_| EventKind::Noop);
+                self.compactor.end_run(log, Some(checkpoint));
             }
             Some(_) => {
-                self.timer(turn, turn.now.instant + REST, Due::Compact);
+                self.timer(cx, cx.now.instant + STEP_INTERVAL, TimerEvent::Compact);
             }
             None => {}
         }
     }
 }
 
-impl Compactions {
+impl Compactor {
     /// The pass over a log is over; what it has reached, if that was kept.
-    fn end(&mut self, log: LogId, progress: Option<Progress>) {
+    fn end_run(&mut self, log: LogId, checkpoint: Option<CleanerCheckpoint>) {
         self.running = false;
-        self.pass = None;
-        match progress {
-            Some(progress) => {
-                self.progress.insert(log, (progress, 0));
+        self.run = None;
+        match checkpoint {
+            Some(checkpoint) => {
+                self.checkpoints.insert(log, (checkpoint, 0));
             }
             // As the row has it.
             None => {
-                self.progress.remove(&log);
+                self.checkpoints.remove(&log);
             }
         }
     }
 
     /// A log is gone.
-    pub(crate) fn forget(&mut self, log: LogId) {
-        self.progress.remove(&log);
+    pub(crate) fn forget_log(&mut self, log: LogId) {
+        self.checkpoints.remove(&log);
     }
 }
 
 /// What a step has found.
-struct Stepped {
+struct StepResult {
     /// The log that it has looked at.
     log: LogId,
     deleted: Vec<u64>,
     done: bool,
 }
 
-impl Pass {
+impl CompactionRun {
     /// Reads on; `None` when the log cannot be read.
-    fn step(&mut self, turn: &Turn<'_>) -> Option<Stepped> {
-        let engine = &*turn.shared.engine;
+    fn step(&mut self, cx: &RequestContext<'_>) -> Option<StepResult> {
+        let engine = &*cx.shared.engine;
         let bounds = engine.bounds(self.log)?;
-        if self.stage == Stage::SiftOlder {
-            if let Some(stepped) = self.sift_older(engine) {
-                return Some(stepped);
+        if self.stage == CompactionStage::CleanOlder {
+            if let Some(result) = self.clean_older(engine) {
+                return Some(result);
             }
-            (self.stage, self.at) = (Stage::Sift, 0);
+            (self.stage, self.at) = (CompactionStage::Clean, 0);
         }
         self.at = self.at.max(bounds.first);
         let mut deleted = Vec::new();
         if self.at < self.upper {
-            let limits = ReadLimits { max_bytes: STEP_BYTES, held: false };
+            let limits = ReadLimits { max_bytes: STEP_BYTES, include_pinned: false };
             let batches = engine.read(self.log, self.at, limits).ok()?;
             let mut full = false;
             for stored in &batches {
@@ -426,8 +431,8 @@ impl Pass {
                     break;
                 }
                 match batch::records(&stored.bytes) {
-                    Ok(records) => full = self.look_at(&records, &mut deleted),
-                    Err(_) => add(&turn.shared.counters.undecodable, 1),
+                    Ok(records) => full = self.process_batch(&records, &mut deleted),
+                    Err(_) => add(&cx.shared.counters.undecodable, 1),
                 }
                 if !full {
                     self.at = self.at.max(stored.last.saturating_add(1));
@@ -442,18 +447,18 @@ impl Pass {
             }
         }
         let is_through = self.at >= self.upper;
-        let done = is_through && self.stage == Stage::Sift;
+        let done = is_through && self.stage == CompactionStage::Clean;
         if is_through && !done {
             let of_all = self.older.as_ref().map(|(.., subject)| render::dotted::to_bytes(subject));
-            let any_goes = of_all.is_some_and(|key| self.keys.supersede(&key, 0));
+            let any_goes = of_all.is_some_and(|key| self.keys.is_superseded(&key, 0));
             (self.stage, self.at) =
-                (Stage::SiftOlder, if any_goes { 0 } else { self.progress.keyless });
+                (CompactionStage::CleanOlder, if any_goes { 0 } else { self.checkpoint.keyless });
         }
-        Some(Stepped { log: self.log, deleted, done })
+        Some(StepResult { log: self.log, deleted, done })
     }
 
     /// Sifts the next of the older records; `None` if there are no more, or they cannot be read.
-    fn sift_older(&mut self, engine: &dyn Engine) -> Option<Stepped> {
+    fn clean_older(&mut self, engine: &dyn Engine) -> Option<StepResult> {
         let (log, until, subject) = self.older.as_ref()?;
         let log = *log;
         let (batches, next) = views::step(engine, log, subject, self.at..*until).ok()??;
@@ -464,33 +469,33 @@ impl Pass {
             keyless &= records.iter().all(|record| {
                 record.value.is_some() && record.key.as_ref().is_none_or(|key| *key == of_all)
             });
-            self.look_at(&records, &mut deleted);
+            self.process_batch(&records, &mut deleted);
         }
         // Other passes begin behind them, unless they have that key.
-        if keyless && self.progress.keyless == self.at {
-            self.progress.keyless = next;
+        if keyless && self.checkpoint.keyless == self.at {
+            self.checkpoint.keyless = next;
         }
         self.at = next;
-        Some(Stepped { log, deleted, done: false })
+        Some(StepResult { log, deleted, done: false })
     }
 
     /// Looks at the records of a batch; whether the keys have no room for the one at `at`.
-    fn look_at(&mut self, records: &[batch::RecordView], deleted: &mut Vec<u64>) -> bool {
+    fn process_batch(&mut self, records: &[batch::RecordView], deleted: &mut Vec<u64>) -> bool {
         for record in records {
             if record.offset < self.at || record.offset >= self.upper {
                 continue;
             }
             let Some(key) = &record.key else { continue };
             match self.stage {
-                Stage::Gather => {
+                CompactionStage::BuildOffsetMap => {
                     if !self.keys.put(key, record.offset) {
                         self.at = record.offset;
                         return true;
                     }
                 }
-                Stage::SiftOlder | Stage::Sift => {
+                CompactionStage::CleanOlder | CompactionStage::Clean => {
                     let tombstone = record.value.is_none();
-                    if self.keys.supersede(key, record.offset)
+                    if self.keys.is_superseded(key, record.offset)
                         || (tombstone && record.offset < self.tombstones_upto)
                     {
                         deleted.push(record.offset);
@@ -504,16 +509,16 @@ impl Pass {
     }
 
     /// What the pass has reached.
-    fn finished(&self, now_ms: i64) -> Progress {
-        let mut progress = self.progress.clone();
-        progress.cleaned = progress.cleaned.max(self.upper);
-        progress.marks.retain(|(offset, _)| *offset > self.tombstones_upto);
+    fn final_checkpoint(&self, now_ms: i64) -> CleanerCheckpoint {
+        let mut checkpoint = self.checkpoint.clone();
+        checkpoint.cleaned = checkpoint.cleaned.max(self.upper);
+        checkpoint.marks.retain(|(offset, _)| *offset > self.tombstones_upto);
         if !self.has_tombstones {
-            progress.marks.clear();
-        } else if progress.marks.last().is_none_or(|(offset, _)| *offset < self.upper) {
-            progress.mark(self.upper, now_ms, retention_ms(self.compaction));
+            checkpoint.marks.clear();
+        } else if checkpoint.marks.last().is_none_or(|(offset, _)| *offset < self.upper) {
+            checkpoint.add_mark(self.upper, now_ms, retention_ms(self.compaction));
         }
-        progress
+        checkpoint
     }
 }
 
@@ -524,15 +529,15 @@ mod tests {
     #[test]
     fn a_tombstone_is_never_due_early_however_often_the_log_is_cleaned() {
         const RETENTION: u64 = 1_600;
-        let mut progress = Progress::default();
+        let mut checkpoint = CleanerCheckpoint::default();
         for now_ms in 0..10_000_i64 {
-            progress.mark(now_ms.unsigned_abs() + 1, now_ms, RETENTION);
-            assert!(progress.marks.len() < 3_000, "bounded");
-            let upto = progress.tombstones_upto(now_ms, RETENTION);
+            checkpoint.add_mark(now_ms.unsigned_abs() + 1, now_ms, RETENTION);
+            assert!(checkpoint.marks.len() < 3_000, "bounded");
+            let upto = checkpoint.tombstones_upto(now_ms, RETENTION);
             // The offset before `n + 1` was cleaned past at `n`.
             assert!(upto <= (now_ms.unsigned_abs() + 1).saturating_sub(RETENTION), "at {now_ms}");
-            progress.marks.retain(|(offset, _)| *offset > upto);
-            assert!(progress.marks.len() as u64 <= MARKS_MAX + 3, "{}", progress.marks.len());
+            checkpoint.marks.retain(|(offset, _)| *offset > upto);
+            assert!(checkpoint.marks.len() as u64 <= MARKS_MAX + 3, "{}", checkpoint.marks.len());
             if now_ms > 5_000 {
                 let late = now_ms.unsigned_abs() + 1 - upto;
                 assert!(upto == 0 || late <= 2 * RETENTION + 300, "{late} at {now_ms}");
@@ -542,17 +547,21 @@ mod tests {
 
     #[test]
     fn a_row_is_read_back() {
-        let progress = Progress { cleaned: 7, marks: vec![(3, -1), (7, 5)], keyless: 0 };
-        let Op::Put { value, .. } = progress.op(LogId(1)) else { panic!("a row") };
-        assert_eq!(Progress::read(value), Some(progress));
-        assert_eq!(Progress::read(Bytes::from_static(&[1, 8, 0])), None);
+        let checkpoint = CleanerCheckpoint { cleaned: 7, marks: vec![(3, -1), (7, 5)], keyless: 0 };
+        let Op::Put { value, .. } = checkpoint.op(LogId(1)) else { panic!("a row") };
+        assert_eq!(CleanerCheckpoint::read(value), Some(checkpoint));
+        assert_eq!(CleanerCheckpoint::read(Bytes::from_static(&[1, 8, 0])), None);
     }
 
     #[test]
     fn keys_beyond_their_room_end_the_gathering() {
-        let mut keys = Keys { newest: HashMap::new(), most: 2, secret: (1, 2) };
+        let mut keys = OffsetMap { newest: HashMap::new(), capacity: 2, secret: (1, 2) };
         assert!(keys.put(b"a", 1) && keys.put(b"b", 2) && keys.put(b"a", 3));
         assert!(!keys.put(b"c", 4), "there is room for two");
-        assert!(keys.supersede(b"a", 1) && !keys.supersede(b"a", 3) && !keys.supersede(b"c", 0));
+        assert!(
+            keys.is_superseded(b"a", 1)
+                && !keys.is_superseded(b"a", 3)
+                && !keys.is_superseded(b"c", 0)
+        );
     }
 }

@@ -3,143 +3,143 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use protocol::{Claimed, ConnId, Proposer, Refusal, Reply, Token};
-use security::Banned;
+use protocol::{ConnId, Reply, RequestError, RequestId, Requester, SessionAttached};
+use security::BanTarget;
 use storage::{LogId, SubmitError};
 
-use crate::append::AppendDone;
+use crate::append::PendingAppend;
 use crate::deadlines::Deadline;
-use crate::follow::Key;
-use crate::guard::Concerned;
-use crate::login::Login;
-use crate::publish::PublishDone;
-use crate::purge::Purging;
-use crate::queues::PutOff;
-use crate::replay::Replay;
-use crate::sessions::Flushed;
-use crate::unmaking::Making;
+use crate::follow::TailKey;
+use crate::guard::AffectedConnections;
+use crate::login::AuthCompletion;
+use crate::publish::PendingPublish;
+use crate::purge::PendingPurge;
+use crate::queues::PageOutWrite;
+use crate::replay::RetainedDelivery;
+use crate::sessions::PendingFlush;
+use crate::unmaking::PendingCreate;
 
 /// One thing that a worker goes on with: a write is done, or something is due. Opaque to the driver.
 #[derive(Debug)]
-pub struct Completion(pub(crate) Step);
+pub struct BrokerEvent(pub(crate) EventKind);
 
 #[derive(Debug)]
-pub(crate) enum Step {
-    Published(Box<PublishDone>),
-    Appended(Box<AppendDone>),
+pub(crate) enum EventKind {
+    Published(Box<PendingPublish>),
+    Appended(Box<PendingAppend>),
     /// Who a client is was found out, or not.
-    Login(Box<Login>),
+    Authenticated(Box<AuthCompletion>),
     /// The policy changed: what was allowed to these connections of this worker is asked again.
-    Recheck(Arc<Concerned>),
+    Reauthorize(Arc<AffectedConnections>),
     /// Whoever this is of is sent away.
-    Banned(Arc<Banned>),
+    Banned(Arc<BanTarget>),
     /// A connection's user is gone.
-    Expel(ConnId),
+    Kick(ConnId),
     /// Rows are durable: the answer may go.
     Reply {
         conn: ConnId,
-        token: Option<Token>,
+        request_id: Option<RequestId>,
         reply: Reply,
     },
     /// A member left its live group: its answer may go once all workers have passed this on twice.
-    Left {
+    LeaveBarrier {
         conn: ConnId,
-        token: Token,
+        request_id: RequestId,
         hops: u16,
     },
     /// They were refused, with what was to be made.
-    Refused(Box<Making>, Refusal),
+    CreateFailed(Box<PendingCreate>, RequestError),
     /// The same, and all that was written before is there.
-    Unmade(Box<Making>, Refusal),
+    RollbackCreate(Box<PendingCreate>, RequestError),
     /// A message is kept until its time: the answer may go.
-    KeptForLater {
+    DelayedStored {
         conn: ConnId,
-        token: Option<Token>,
+        request_id: Option<RequestId>,
         at_ms: i64,
     },
     /// A session is owned durably: the answer may go, then what waits for it.
-    Claimed {
+    SessionAttached {
         conn: ConnId,
-        token: Option<Token>,
-        claimed: Box<Claimed>,
+        request_id: Option<RequestId>,
+        attached: Box<SessionAttached>,
         session: u64,
     },
     /// A life of a session has ended, and nothing more is written for it.
-    Ended(u64),
+    GenerationEnded(u64),
     /// A durable subscription stands: the answer may go, then last values.
     Subscribed {
         conn: ConnId,
-        token: Option<Token>,
-        replay: Option<Box<Replay>>,
+        request_id: Option<RequestId>,
+        retained: Option<Box<RetainedDelivery>>,
     },
     /// Last values go on for a connection.
-    Replay(ConnId),
+    DeliverRetained(ConnId),
     /// A queue goes on handing out.
     Dispatch(u64),
     /// A message came to an empty queue, for a consumer of this worker.
-    Fresh(u64),
+    DispatchNew(u64),
     /// A queue goes on looking for what has expired.
-    Queue(u64),
+    ExpireQueue(u64),
     /// This worker goes on burying what queues gave up.
-    Bury,
+    PublishDeadLetters,
     /// A group cursor goes on handing out.
-    Records(u64),
+    DispatchRecords(u64),
     /// This worker buries a record of a group cursor.
-    BuryRecord(u64),
+    DeadLetterRecord(u64),
     /// A stream of this name was made of subjects that were read elsewhere.
-    TakenOver(Bytes),
+    StreamPromoted(Bytes),
     /// Whether there is something for a follower.
-    Follow(Key),
+    PollTailReader(TailKey),
     /// Rows of a module are durable: its answers may go.
-    Answers(Vec<(Proposer, Bytes)>),
+    CoordinatorReplies(Vec<(Requester, Bytes)>),
     /// They could not be made durable: whoever waits is refused.
-    Unkept(Vec<Proposer>),
+    CoordinatorWriteFailed(Vec<Requester>),
     /// Another block of producer ids is durable, or not.
-    Producers {
+    ProducerIdsReserved {
         upto: i64,
-        refused: bool,
+        failed: bool,
     },
     /// Deadlines have their rows, or storage did not take them.
-    Deadlines {
-        kept: Vec<Deadline>,
-        lost: Vec<Deadline>,
+    DeadlinesWritten {
+        stored: Vec<Deadline>,
+        failed: Vec<Deadline>,
     },
     /// References of messages that are put off for long were written, or not.
-    PutOff(Box<PutOff>),
+    PagedOut(Box<PageOutWrite>),
     /// A queue goes on looking for messages whose time comes: which look this is.
-    Recall(u64, u64),
+    PageIn(u64, u64),
     /// The rows of deadlines that were met are gone, or storage did not take that.
-    DeadlinesMet {
+    DeadlinesRemoved {
         removed: bool,
     },
     /// Background rows were written, or not.
-    Flushed,
+    Noop,
     /// Cursors and settles were written, or were refused.
-    Kept(Box<Flushed>, Option<SubmitError>),
+    CursorsPersisted(Box<PendingFlush>, Option<SubmitError>),
     /// A session goes on reading its logs.
-    Scan(u64),
+    ResumeSession(u64),
     /// The deadline moved, or a tenant was removed: the worker looks again.
     Tick,
     /// Publishing is refused for want of room, or possible again: the worker tells its clients.
-    Pressure,
+    PublishingBlocked,
     /// The engine refused a write for want of room: the first worker looks at what is the matter.
-    Watch,
+    CheckStorageHealth,
     /// What a step of a compaction has found was written, or not.
     Compacted {
         log: LogId,
-        taken: bool,
+        written: bool,
     },
     /// What a step of a pass over a log found to be awaited by nobody was let go of, or not.
-    Waived {
+    Unpinned {
         log: LogId,
-        goes_on: bool,
+        resume: bool,
     },
     /// A search for a position goes on.
-    Locate(u64),
+    ResumeOffsetLookup(u64),
     /// A page of a purge is done.
-    Purge(Box<Purging>),
+    Purge(Box<PendingPurge>),
     /// More messages of a publisher are ready for their queues.
-    Line(ConnId),
+    ResumeOrdered(ConnId),
     /// There is room again for publishes that wait.
-    Unpark,
+    RetryBlocked,
 }

@@ -6,20 +6,20 @@ use bytes::Bytes;
 use hashbrown::HashMap;
 
 /// The time in which connects are counted.
-const SPAN: Duration = Duration::from_secs(60);
+const WINDOW: Duration = Duration::from_secs(60);
 /// Clients that are remembered; beyond that those who come are not counted.
 const CLIENTS_MAX: usize = 16_384;
 
 /// Until when the connects of each client reach, if each of them takes its part of the span.
 #[derive(Debug, Default)]
-pub(crate) struct Connects(HashMap<Bytes, Instant>);
+pub(crate) struct ConnectRateLimiter(HashMap<Bytes, Instant>);
 
-impl Connects {
+impl ConnectRateLimiter {
     /// Counts a connect; `false`: there were `most` in the span already, and this one does not count.
-    pub(crate) fn count(&mut self, client: &Bytes, most: u64, now: Instant) -> bool {
-        let each = SPAN / u32::try_from(most.max(1)).unwrap_or(u32::MAX);
+    pub(crate) fn try_connect(&mut self, client: &Bytes, limit: u64, now: Instant) -> bool {
+        let each = WINDOW / u32::try_from(limit.max(1)).unwrap_or(u32::MAX);
         let until = self.0.get(client).map_or(now, |until| now.max(*until)) + each;
-        if until > now + SPAN {
+        if until > now + WINDOW {
             return false;
         }
         if self.0.len() >= CLIENTS_MAX {
@@ -38,24 +38,24 @@ mod tests {
 
     #[test]
     fn so_many_at_once_then_one_in_its_part_of_the_span() {
-        let (mut connects, now) = (Connects::default(), Instant::now());
+        let (mut limiter, now) = (ConnectRateLimiter::default(), Instant::now());
         let [a, b] = [Bytes::from_static(b"a"), Bytes::from_static(b"b")];
-        let taken = (0..10).filter(|_| connects.count(&a, 3, now)).count();
+        let taken = (0..10).filter(|_| limiter.try_connect(&a, 3, now)).count();
         assert_eq!(taken, 3);
-        assert!(connects.count(&b, 3, now), "another client");
-        assert!(!connects.count(&a, 3, now + SPAN / 4));
-        assert!(connects.count(&a, 3, now + SPAN / 3));
-        assert!(!connects.count(&a, 3, now + SPAN / 3));
+        assert!(limiter.try_connect(&b, 3, now), "another client");
+        assert!(!limiter.try_connect(&a, 3, now + WINDOW / 4));
+        assert!(limiter.try_connect(&a, 3, now + WINDOW / 3));
+        assert!(!limiter.try_connect(&a, 3, now + WINDOW / 3));
     }
 
     #[test]
     fn what_is_remembered_is_bounded() {
-        let (mut connects, now) = (Connects::default(), Instant::now());
+        let (mut limiter, now) = (ConnectRateLimiter::default(), Instant::now());
         for client in 0..2 * CLIENTS_MAX {
-            assert!(connects.count(&Bytes::from(client.to_string()), 1, now));
+            assert!(limiter.try_connect(&Bytes::from(client.to_string()), 1, now));
         }
-        assert_eq!(connects.0.len(), CLIENTS_MAX);
-        assert!(connects.count(&Bytes::from_static(b"later"), 1, now + SPAN));
-        assert_eq!(connects.0.len(), 1);
+        assert_eq!(limiter.0.len(), CLIENTS_MAX);
+        assert!(limiter.try_connect(&Bytes::from_static(b"later"), 1, now + WINDOW));
+        assert_eq!(limiter.0.len(), 1);
     }
 }

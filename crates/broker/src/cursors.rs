@@ -30,29 +30,29 @@ use bytes::{BufMut, Bytes, BytesMut};
 use hashbrown::HashMap;
 use meta::row::{Reader, Writer};
 use model::filter::Filter;
-use model::record::Cause;
+use model::record::DeadLetterReason;
 use protocol::{ConnId, CursorPolicy, Message};
 use storage::{LogId, Op};
 
-use crate::conns::Conns;
+use crate::conns::ConnectionStates;
 use crate::state::table;
 use crate::timers::TimerId;
-pub(crate) use burying::{Burial, Corpse};
-use window::Window;
+pub(crate) use burying::{DeadLetterRecord, DeadLetterWrite};
+use window::PendingAcks;
 
 /// Most group cursors of a node.
-const CURSORS_MAX: usize = 1_000_000;
+const SHARED_CONSUMERS_MAX: usize = 1_000_000;
 /// Most members of one.
 const MEMBERS_MAX: usize = 10_000;
 /// Most records that are handed out and not settled, in one cursor. What is done between them are
 /// at most as many ranges and one more, which is what the engine keeps (4,096).
 pub(crate) const PENDING_MAX: usize = 4_095;
 /// Messages that were read ahead are kept up to this size.
-const AHEAD_BYTES: usize = 256 * 1024;
+const READ_AHEAD_BYTES: usize = 256 * 1024;
 
 /// One of those who share a cursor.
 #[derive(Debug)]
-struct Member {
+struct ConsumerMember {
     conn: ConnId,
     number: u32,
     /// Records that it still takes.
@@ -61,53 +61,53 @@ struct Member {
 
 /// One cursor.
 #[derive(Debug)]
-struct Group {
+struct SharedConsumer {
     name: Bytes,
     log: LogId,
     policy: CursorPolicy,
-    window: Window,
-    members: Vec<Member>,
+    acks: PendingAcks,
+    members: Vec<ConsumerMember>,
     /// Whose turn it is.
-    turn: usize,
+    round_robin: usize,
     /// Read and not handed out yet.
-    ahead: VecDeque<(u64, Arc<Message>)>,
-    ahead_bytes: usize,
+    read_ahead: VecDeque<(u64, Arc<Message>)>,
+    read_ahead_bytes: usize,
     /// Everything below was looked at.
     read_to: u64,
     /// What came next when the state was last handed to storage.
-    kept: u64,
+    persisted_next: u64,
     timer: Option<TimerId>,
     /// Given up, and to be buried.
-    dead: VecDeque<(u64, Cause)>,
+    dead_letters: VecDeque<(u64, DeadLetterReason)>,
     /// One is being buried: until storage has answered, no other image of the cursor is written.
-    burying: bool,
+    dead_letter_in_flight: bool,
 }
 
-impl Group {
-    fn new(name: Bytes, log: LogId, policy: CursorPolicy, window: Window) -> Self {
+impl SharedConsumer {
+    fn new(name: Bytes, log: LogId, policy: CursorPolicy, acks: PendingAcks) -> Self {
         Self {
-            read_to: window.next(),
-            kept: window.next(),
+            read_to: acks.next(),
+            persisted_next: acks.next(),
             name,
             log,
             policy,
-            window,
+            acks,
             members: Vec::new(),
-            turn: 0,
-            ahead: VecDeque::new(),
-            ahead_bytes: 0,
+            round_robin: 0,
+            read_ahead: VecDeque::new(),
+            read_ahead_bytes: 0,
             timer: None,
-            dead: VecDeque::new(),
-            burying: false,
+            dead_letters: VecDeque::new(),
+            dead_letter_in_flight: false,
         }
     }
 
     /// The next member that takes a record.
-    fn next_member(&self, conns: &Conns) -> Option<usize> {
+    fn next_member(&self, connections: &ConnectionStates) -> Option<usize> {
         let count = self.members.len();
-        (0..count).map(|i| (self.turn + i) % count).find(|&at| {
+        (0..count).map(|i| (self.round_robin + i) % count).find(|&at| {
             let member = &self.members[at];
-            member.credit > 0 && conns.is_open(member.conn)
+            member.credit > 0 && connections.is_ready(member.conn)
         })
     }
 
@@ -116,15 +116,15 @@ impl Group {
         self.policy.ack_wait_ms.map_or(0, |ms| after(clock_ms, ms))
     }
 
-    fn forget_ahead(&mut self) {
-        self.ahead.clear();
-        self.ahead_bytes = 0;
-        self.read_to = self.window.next();
+    fn clear_read_ahead(&mut self) {
+        self.read_ahead.clear();
+        self.read_ahead_bytes = 0;
+        self.read_to = self.acks.next();
     }
 
-    fn image(&self, number: u64, without: Option<u64>) -> Op {
-        let state = Some(self.window.state(without));
-        Op::Cursor { name: cursor_name(number), log: self.log, state }
+    fn state_op(&self, number: u64, without: Option<u64>) -> Op {
+        let state = Some(self.acks.state(without));
+        Op::Cursor { name: consumer_cursor_name(number), log: self.log, state }
     }
 
     fn row(&self, number: u64) -> Op {
@@ -133,8 +133,8 @@ impl Group {
         let row = Writer::default()
             .number(number)
             .number(self.log.0)
-            .maybe(policy.ack_wait_ms)
-            .maybe(policy.max_deliveries.map(u64::from))
+            .optional_number(policy.ack_wait_ms)
+            .optional_number(policy.max_deliveries.map(u64::from))
             .number(u64::from(policy.max_pending))
             .bytes(&filter);
         let value = meta::write_destination(row, policy.dead_letter.as_ref()).finish();
@@ -145,8 +145,8 @@ impl Group {
         let mut row = Reader::new(value).ok()?;
         let number = row.number().ok()?;
         let log = LogId(row.number().ok()?);
-        let ack_wait_ms = row.maybe().ok()?;
-        let max_deliveries = row.maybe().ok()?.map(u32::try_from).transpose().ok()?;
+        let ack_wait_ms = row.optional_number().ok()?;
+        let max_deliveries = row.optional_number().ok()?.map(u32::try_from).transpose().ok()?;
         let max_pending = row.number().ok()?.try_into().ok()?;
         let filter = row.bytes().ok()?;
         let filter = match filter.is_empty() {
@@ -155,107 +155,108 @@ impl Group {
         };
         let dead_letter = meta::read_destination(&mut row).ok()?;
         let policy = CursorPolicy { ack_wait_ms, max_deliveries, max_pending, filter, dead_letter };
-        Some((number, Self::new(name, log, policy, Window::default())))
+        Some((number, Self::new(name, log, policy, PendingAcks::default())))
     }
 }
 
 /// All of them.
 #[derive(Debug, Default)]
-pub(crate) struct Cursors {
+pub(crate) struct SharedConsumers {
     by_name: HashMap<Bytes, u64>,
-    map: HashMap<u64, Group>,
+    map: HashMap<u64, SharedConsumer>,
     by_log: HashMap<LogId, Vec<u64>>,
     dirty: BTreeSet<u64>,
 }
 
-impl Cursors {
+impl SharedConsumers {
     /// Whether deliveries with this source are of a group cursor.
-    pub(crate) fn has(&self, number: u64) -> bool {
+    pub(crate) fn contains(&self, number: u64) -> bool {
         self.map.contains_key(&number)
     }
 
     /// Name, log and filter of one.
     pub(crate) fn describe(&self, number: u64) -> Option<(&Bytes, LogId, Option<&Filter>)> {
-        let group = self.map.get(&number)?;
-        Some((&group.name, group.log, group.policy.filter.as_ref()))
+        let consumer = self.map.get(&number)?;
+        Some((&consumer.name, consumer.log, consumer.policy.filter.as_ref()))
     }
 
     /// What they take in memory, about.
     pub(crate) fn memory(&self) -> usize {
         /// What a pending record, a member and a cursor take.
         const PENDING: usize = 120;
-        let of = |group: &Group| {
-            size_of::<Group>()
-                + group.name.len()
-                + group.members.len() * size_of::<Member>()
-                + group.window.pending() * PENDING
-                + group.ahead_bytes
+        let of = |consumer: &SharedConsumer| {
+            size_of::<SharedConsumer>()
+                + consumer.name.len()
+                + consumer.members.len() * size_of::<ConsumerMember>()
+                + consumer.acks.pending() * PENDING
+                + consumer.read_ahead_bytes
         };
         self.map.values().map(of).sum()
     }
 
-    fn insert(&mut self, number: u64, group: Group) {
-        self.by_name.insert(group.name.clone(), number);
-        self.by_log.entry(group.log).or_default().push(number);
-        self.map.insert(number, group);
+    fn insert(&mut self, number: u64, consumer: SharedConsumer) {
+        self.by_name.insert(consumer.name.clone(), number);
+        self.by_log.entry(consumer.log).or_default().push(number);
+        self.map.insert(number, consumer);
     }
 
-    fn remove(&mut self, number: u64) -> Option<Group> {
-        let group = self.map.remove(&number)?;
-        self.by_name.remove(&group.name);
+    fn remove(&mut self, number: u64) -> Option<SharedConsumer> {
+        let consumer = self.map.remove(&number)?;
+        self.by_name.remove(&consumer.name);
         self.dirty.remove(&number);
-        if let Some(numbers) = self.by_log.get_mut(&group.log) {
+        if let Some(numbers) = self.by_log.get_mut(&consumer.log) {
             numbers.retain(|other| *other != number);
             if numbers.is_empty() {
-                self.by_log.remove(&group.log);
+                self.by_log.remove(&consumer.log);
             }
         }
-        Some(group)
+        Some(consumer)
     }
 
     /// Takes back one that was kept; `false` when its row cannot be read.
     pub(crate) fn restore(&mut self, name: Bytes, value: Bytes) -> bool {
-        let read = Group::read(name, value);
-        read.map(|(number, group)| self.insert(number, group)).is_some()
+        let read = SharedConsumer::read(name, value);
+        read.map(|(number, consumer)| self.insert(number, consumer)).is_some()
     }
 
     /// The same for its place, if the engine's cursor is of a group.
     pub(crate) fn restore_state(&mut self, name: &[u8], state: &storage::CursorState) {
-        let Some(number) = number_of(name) else { return };
-        if let Some(group) = self.map.get_mut(&number) {
-            group.window = Window::restored(state);
-            (group.read_to, group.kept) = (group.window.next(), group.window.next());
+        let Some(number) = consumer_id_of(name) else { return };
+        if let Some(consumer) = self.map.get_mut(&number) {
+            consumer.acks = PendingAcks::restored(state);
+            (consumer.read_to, consumer.persisted_next) =
+                (consumer.acks.next(), consumer.acks.next());
         }
     }
 
     /// Cursors that changed, as operations.
     pub(crate) fn take_changes(&mut self, ops: &mut Vec<Op>) {
         for number in std::mem::take(&mut self.dirty) {
-            let Some(group) = self.map.get_mut(&number) else { continue };
-            if group.burying {
+            let Some(consumer) = self.map.get_mut(&number) else { continue };
+            if consumer.dead_letter_in_flight {
                 self.dirty.insert(number);
             } else {
-                group.kept = group.window.next();
-                ops.push(group.image(number, None));
+                consumer.persisted_next = consumer.acks.next();
+                ops.push(consumer.state_op(number, None));
             }
         }
     }
 
     /// Changes that storage did not take are to be taken again.
-    pub(crate) fn not_kept(&mut self, numbers: Vec<u64>) {
+    pub(crate) fn mark_dirty(&mut self, numbers: Vec<u64>) {
         self.dirty.extend(numbers);
     }
 }
 
 /// How the engine names the cursor of a group: unlike those of sessions, which have eight bytes.
-fn cursor_name(number: u64) -> Bytes {
+fn consumer_cursor_name(number: u64) -> Bytes {
     let mut name = BytesMut::with_capacity(9);
     name.put_u8(b'g');
     name.put_u64(number);
     name.freeze()
 }
 
-pub(crate) fn number_of(name: &[u8]) -> Option<u64> {
+pub(crate) fn consumer_id_of(name: &[u8]) -> Option<u64> {
     Some(u64::from_be_bytes(name.strip_prefix(b"g")?.try_into().ok()?))
 }
 

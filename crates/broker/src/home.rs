@@ -3,38 +3,38 @@
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use meta::catalogue::Promoted;
+use meta::catalog::PredecessorLog;
 use model::filter::Filter;
-use model::record::{Address, Assurance};
+use model::record::{Address, DeliveryGuarantee};
 use model::subject::Subject;
 use protocol::{ConnId, Message};
-use security::Kind;
-use storage::{LogId, Mode};
+use security::ResourceKind;
+use storage::{LogId, WriteMode};
 
-use crate::guard::named;
-use crate::publish::AS_THE_LOG;
+use crate::guard::resource_of;
+use crate::publish::LOG_DEFAULT_MODE;
 use crate::router::Route;
-use crate::turn::Turn;
+use crate::turn::RequestContext;
 
 /// A stream as the publish path sees it.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Home {
+pub(crate) struct TargetStream {
     pub(crate) name: Bytes,
     pub(crate) filters: Vec<Filter>,
     pub(crate) logs: Vec<LogId>,
     /// It holds one subject only, so that its partitions are told apart by key or publisher;
     /// otherwise by subject, so that a view of a subject is one log.
-    pub(crate) single: bool,
+    pub(crate) single_subject: bool,
     /// The largest message that it takes, if it says so.
-    pub(crate) message_bytes: Option<usize>,
+    pub(crate) max_message_bytes: Option<usize>,
     /// Some of its subjects were read elsewhere before it was made.
-    pub(crate) promoted: Option<Promoted>,
+    pub(crate) promoted: Option<PredecessorLog>,
 }
 
-impl Home {
+impl TargetStream {
     /// Whether messages with this key are spread by who publishes them.
-    fn goes_by_publisher(&self, key: Option<&Bytes>) -> bool {
-        self.single && key.is_none() && self.logs.len() > 1
+    fn partitions_by_publisher(&self, key: Option<&Bytes>) -> bool {
+        self.single_subject && key.is_none() && self.logs.len() > 1
     }
 
     /// The log for a message: each publisher's messages of one subject keep their order. `publisher` is a
@@ -49,7 +49,7 @@ impl Home {
         if count == 1 {
             return self.logs[0];
         }
-        let hash = match (self.single, key, publisher) {
+        let hash = match (self.single_subject, key, publisher) {
             (false, ..) => hash(subject.as_bytes()),
             (true, Some(key), _) => hash(key),
             (true, None, publisher) => publisher.unwrap_or(0),
@@ -60,38 +60,43 @@ impl Home {
 }
 
 /// The log that a message lives in, and how its write is acknowledged.
-pub(crate) fn log_of(
-    turn: &Turn<'_>,
+pub(crate) fn target_log(
+    cx: &RequestContext<'_>,
     message: &Message,
     route: &Route,
     publisher: impl FnOnce() -> Option<u64>,
-) -> (Option<LogId>, Mode) {
-    let Address::Subject(_, subject) = &message.address else { return (None, Mode::Durable) };
-    let may_have_one = match subject.is_private() {
+) -> (Option<LogId>, WriteMode) {
+    let Address::Subject(_, subject) = &message.address else { return (None, WriteMode::Durable) };
+    let can_be_stored = match subject.is_private() {
         // No stream captures the subjects of a protocol's own space, but what must last there does.
-        true => !route.shared && matches!(named(&message.address), Some((Kind::Subject, _))),
+        true => {
+            !route.shared
+                && matches!(resource_of(&message.address), Some((ResourceKind::Subject, _)))
+        }
         false => route.shared && !subject.is_inbox() && !subject.is_none(),
     };
-    if !may_have_one {
-        return (None, Mode::Durable);
+    if !can_be_stored {
+        return (None, WriteMode::Durable);
     }
     let key = message.record.key.as_ref();
-    if let Some(home) = &route.home {
-        let publisher = home.goes_by_publisher(key).then(publisher).flatten();
-        return (Some(home.log(subject, key, publisher)), AS_THE_LOG);
+    if let Some(target) = &route.stream {
+        let publisher = target.partitions_by_publisher(key).then(publisher).flatten();
+        return (Some(target.log(subject, key, publisher)), LOG_DEFAULT_MODE);
     }
-    let default = turn.shared.default_home.log(subject, None, None);
-    if message.record.assurance > Assurance::AtMostOnce {
-        return (Some(default), AS_THE_LOG);
+    let default = cx.shared.default_stream.log(subject, None, None);
+    if message.record.guarantee > DeliveryGuarantee::AtMostOnce {
+        return (Some(default), LOG_DEFAULT_MODE);
     }
-    let leased =
-        route.lease.as_ref().is_some_and(|lease| lease.load(Ordering::Relaxed) > turn.now.unix_ms);
-    (leased.then_some(default), Mode::Async)
+    let leased = route
+        .capture_lease
+        .as_ref()
+        .is_some_and(|lease| lease.load(Ordering::Relaxed) > cx.now.unix_ms);
+    (leased.then_some(default), WriteMode::Async)
 }
 
 /// The log for a message that only queues refer to.
-pub(crate) fn spool(turn: &Turn<'_>, message: &Message) -> LogId {
-    let spools = &turn.shared.spools;
+pub(crate) fn spool_log(cx: &RequestContext<'_>, message: &Message) -> LogId {
+    let spools = &cx.shared.spools;
     let seed = match &message.address {
         Address::Subject(_, subject) => hash(subject.as_bytes()),
         Address::Queue(name) => hash(name),
@@ -101,7 +106,7 @@ pub(crate) fn spool(turn: &Turn<'_>, message: &Message) -> LogId {
 }
 
 /// A number for each connection.
-pub(crate) fn hash_of(conn: ConnId) -> u64 {
+pub(crate) fn connection_hash(conn: ConnId) -> u64 {
     u64::from(conn.slot) ^ (u64::from(conn.worker) << 20) ^ (u64::from(conn.generation) << 32)
 }
 

@@ -95,22 +95,25 @@ mod turns;
 mod unmaking;
 mod views;
 
-pub use admin::{Guest, SessionStatus, SubscriptionStatus};
-pub use audit::{Actor, AuditBounds, AuditEvent};
-pub use browse::{Placed, Shelf};
-pub use completion::Completion;
-pub use depths::{Depths, Ends, Lag, Lags};
-pub use desk::Desk;
-pub use holders::Loss;
-pub use last_values::LastValueBounds;
-pub use listing::{Holders, Part, Shown, ShownQueue, name_of_space};
+pub use admin::{ClientInfo, SessionStatus, SubscriptionStatus};
+pub use audit::{Actor, AuditEvent, AuditRetention};
+pub use browse::{OffsetMessages, PartitionReader};
+pub use completion::BrokerEvent;
+pub use depths::{ConsumerLag, ConsumerLags, LogBounds, QueueDepths};
+pub use desk::BrokerHandle;
+pub use holders::DroppedRecords;
+pub use last_values::RetainedLimits;
+pub use listing::{Page, PartitionLogs, QueueSummary, StreamSummary, exchange_name};
 pub use login::{node_secret, put_first_user};
-pub use names::{CATALOGUE, LogOwner, log_owners};
-pub use open::{Broker, DefaultStream, OpenError, Options, Protocols, cluster_id};
-pub use overview::{Of, Overview};
-pub use port::{Attempt, Authenticator, Mail, Outcome, Port};
-pub use security::{Ban, Banned, Change, ChangeError, Quota};
-pub use shares::Shares;
-pub use stats::{BrokerStats, Entry};
-pub use tenants::{Desks, MakeOptions, TenantError, TenantId, TenantMail, TenantPorts, Tenants};
-pub use turns::Turns;
+pub use names::{CATALOG_TABLE, LogOwner, log_owners};
+pub use open::{Broker, BrokerOptions, DefaultStream, OpenError, Protocols, cluster_id};
+pub use overview::{PerTenant, TenantStats};
+pub use port::{AuthRequest, AuthResult, Authenticator, ConnectionSink, EventSender};
+pub use security::{Ban, BanTarget, Change, ChangeError, Quota};
+pub use shares::SharedSubscriptionConfig;
+pub use stats::{BrokerStats, StatEntry};
+pub use tenants::{
+    OptionsFactory, TenantDispatcher, TenantError, TenantEventSender, TenantId, TenantPorts,
+    Tenants,
+};
+pub use turns::BalanceStrategy;

@@ -6,31 +6,31 @@
 use std::ops::ControlFlow::{self, Break, Continue};
 
 use bytes::Bytes;
-use protocol::{ConnId, Located, Position, Refusal, Reply, StreamRef, Token};
+use protocol::{ConnId, Located, Position, Reply, RequestError, RequestId, StreamRef};
 use storage::batch;
 use storage::{Engine, LogId, ReadError};
 
-use crate::completion::{Completion, Step};
-use crate::desk::Desk;
-use crate::read::{Source, refusal_of_read};
-use crate::turn::Turn;
+use crate::completion::{BrokerEvent, EventKind};
+use crate::desk::BrokerHandle;
+use crate::read::{PartitionSource, read_error};
+use crate::turn::RequestContext;
 use crate::views;
 
 /// What a step has found, if the search is over.
-type Found = ControlFlow<Option<Located>>;
+type SearchStep = ControlFlow<Option<Located>>;
 
 /// A search on its way, for a client that waits.
 #[derive(Debug)]
-pub(crate) struct Locating {
+pub(crate) struct OffsetLookup {
     pub(crate) conn: ConnId,
-    token: Option<Token>,
-    search: Search,
+    request_id: Option<RequestId>,
+    search: OffsetSearch,
 }
 
 /// A search, one step after the other.
 #[derive(Debug)]
-struct Search {
-    source: Source,
+struct OffsetSearch {
+    source: PartitionSource,
     position: Position,
     /// Records of a view below were looked at, or are too old.
     from: u64,
@@ -39,42 +39,42 @@ struct Search {
     before_ms: i64,
 }
 
-impl Desk {
-    pub(crate) fn locate(
+impl BrokerHandle {
+    pub(crate) fn list_offset(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut RequestContext<'_>,
         conn: ConnId,
-        token: Option<Token>,
+        request_id: Option<RequestId>,
         stream: &StreamRef,
         partition: u32,
         position: Position,
     ) {
-        let Some(source) = self.broker.lock().source(turn.shared, stream, partition) else {
-            return turn.refuse(conn, token, Refusal::NotFound);
+        let Some(source) = self.broker.lock().partition_source(cx.shared, stream, partition) else {
+            return cx.reject(conn, request_id, RequestError::NotFound);
         };
-        match Search::new(&*turn.shared.engine, source, position) {
-            Ok(search) => self.go_on_locating(turn, Locating { conn, token, search }),
-            Err(error) => turn.refuse(conn, token, refusal_of_read(&error)),
+        match OffsetSearch::new(&*cx.shared.engine, source, position) {
+            Ok(search) => self.step_offset_lookup(cx, OffsetLookup { conn, request_id, search }),
+            Err(error) => cx.reject(conn, request_id, read_error(&error)),
         }
     }
 
     /// The next step, or the answer.
-    fn go_on_locating(&self, turn: &mut Turn<'_>, mut job: Locating) {
-        match job.search.step(&*turn.shared.engine) {
-            Ok(Break(located)) => turn.reply(job.conn, job.token, Reply::Located(located)),
+    fn step_offset_lookup(&self, cx: &mut RequestContext<'_>, mut lookup: OffsetLookup) {
+        match lookup.search.step(&*cx.shared.engine) {
+            Ok(Break(located)) => cx.reply(lookup.conn, lookup.request_id, Reply::Located(located)),
             Ok(Continue(())) => {
-                let id = self.broker.lock().waiters.put_off(job);
-                turn.shared.mail.post(turn.worker, Completion(Step::Locate(id)));
+                let id = self.broker.lock().fetches.suspend_lookup(lookup);
+                cx.shared.events.post(cx.worker, BrokerEvent(EventKind::ResumeOffsetLookup(id)));
             }
-            Err(error) => turn.refuse(job.conn, job.token, refusal_of_read(&error)),
+            Err(error) => cx.reject(lookup.conn, lookup.request_id, read_error(&error)),
         }
     }
 
     /// The turn of a search has come, unless its client has gone.
-    pub(crate) fn locate_next(&self, turn: &mut Turn<'_>, id: u64) {
-        let job = self.broker.lock().waiters.take_up(id);
-        if let Some(job) = job {
-            self.go_on_locating(turn, job);
+    pub(crate) fn resume_offset_lookup(&self, cx: &mut RequestContext<'_>, id: u64) {
+        let lookup = self.broker.lock().fetches.take_lookup(id);
+        if let Some(lookup) = lookup {
+            self.step_offset_lookup(cx, lookup);
         }
     }
 }
@@ -82,10 +82,10 @@ impl Desk {
 /// The same at once, for whoever may wait for it.
 pub(crate) fn find_position(
     engine: &dyn Engine,
-    source: &Source,
+    source: &PartitionSource,
     position: Position,
 ) -> Result<Option<Located>, ReadError> {
-    let mut search = Search::new(engine, source.clone(), position)?;
+    let mut search = OffsetSearch::new(engine, source.clone(), position)?;
     loop {
         if let Break(located) = search.step(engine)? {
             return Ok(located);
@@ -93,26 +93,33 @@ pub(crate) fn find_position(
     }
 }
 
-impl Search {
-    fn new(engine: &dyn Engine, source: Source, position: Position) -> Result<Self, ReadError> {
+impl OffsetSearch {
+    fn new(
+        engine: &dyn Engine,
+        source: PartitionSource,
+        position: Position,
+    ) -> Result<Self, ReadError> {
         let from = match (position, &source) {
-            (Position::Time(time_ms), Source::View { log, .. } | Source::Promoted { log, .. }) => {
+            (
+                Position::Time(time_ms),
+                PartitionSource::View { log, .. } | PartitionSource::Promoted { log, .. },
+            ) => {
                 // Before the first such record of the whole log there is none of one subject.
                 let log = source.older().map_or(*log, |(old, ..)| old);
                 seek(engine, log, time_ms)?.map_or(u64::MAX, |found| found.offset)
             }
-            (Position::Time(_), Source::Log(_))
+            (Position::Time(_), PartitionSource::Log(_))
             | (Position::Earliest | Position::Latest | Position::MaxTimestamp, _) => 0,
         };
         Ok(Self { source, position, from, best: None, before_ms: i64::MAX })
     }
 
-    fn step(&mut self, engine: &dyn Engine) -> Result<Found, ReadError> {
+    fn step(&mut self, engine: &dyn Engine) -> Result<SearchStep, ReadError> {
         if let (Position::Time(_) | Position::MaxTimestamp, Some((old, until, subject))) =
             (self.position, self.source.older())
         {
             if let Some(page) = views::step(engine, old, subject, self.from..until)? {
-                return Ok(self.look_at(page));
+                return Ok(self.scan_records(page));
             }
             self.from = until;
             self.source = self.source.clone().newer();
@@ -125,21 +132,26 @@ impl Search {
         match (self.position, &self.source) {
             (Position::Earliest, _) => end(|(start, _)| start),
             (Position::Latest, _) => end(|(_, end)| end),
-            (Position::Time(time_ms), Source::Log(log) | Source::Promoted { log, .. }) => {
-                Ok(Break(seek(engine, *log, time_ms)?))
-            }
-            (Position::MaxTimestamp, Source::Log(log) | Source::Promoted { log, .. }) => {
-                self.halve(engine, *log)
-            }
-            (Position::Time(_) | Position::MaxTimestamp, Source::View { log, subject, .. }) => {
+            (
+                Position::Time(time_ms),
+                PartitionSource::Log(log) | PartitionSource::Promoted { log, .. },
+            ) => Ok(Break(seek(engine, *log, time_ms)?)),
+            (
+                Position::MaxTimestamp,
+                PartitionSource::Log(log) | PartitionSource::Promoted { log, .. },
+            ) => self.bisect(engine, *log),
+            (
+                Position::Time(_) | Position::MaxTimestamp,
+                PartitionSource::View { log, subject, .. },
+            ) => {
                 let page = views::step(engine, *log, subject, self.from..u64::MAX)?;
-                Ok(page.map_or(Break(self.best), |page| self.look_at(page)))
+                Ok(page.map_or(Break(self.best), |page| self.scan_records(page)))
             }
         }
     }
 
     /// Looks at records of a view.
-    fn look_at(&mut self, (batches, next): (Vec<Bytes>, u64)) -> Found {
+    fn scan_records(&mut self, (batches, next): (Vec<Bytes>, u64)) -> SearchStep {
         self.from = next;
         for record in batches.iter().flat_map(|batch| batch::records(batch).unwrap_or_default()) {
             let found = Located { offset: record.offset, timestamp_ms: record.timestamp_ms };
@@ -155,7 +167,7 @@ impl Search {
     }
 
     /// Looks for the latest time of a log between the latest that is known and one that is too late.
-    fn halve(&mut self, engine: &dyn Engine, log: LogId) -> Result<Found, ReadError> {
+    fn bisect(&mut self, engine: &dyn Engine, log: LogId) -> Result<SearchStep, ReadError> {
         let time_ms = match self.best {
             None => i64::MIN,
             Some(best) if best.timestamp_ms.saturating_add(1) >= self.before_ms => {

@@ -5,31 +5,31 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use protocol::{Authenticate, Authenticated, ConnId, Credentials, Refusal, Reply, Token};
-use security::{Change, ChangeError, Holder, Identity, Policy, Quota, Role, User};
+use protocol::{Authenticate, Authenticated, ConnId, Credentials, Reply, RequestError, RequestId};
+use security::{Change, ChangeError, Grantee, Identity, Policy, Quota, Role, User};
 use storage::{Engine, Op};
 
 use crate::audit::{Actor, AuditEvent};
-use crate::author::Author;
-use crate::completion::{Completion, Step};
-use crate::desk::Desk;
-use crate::guard::authenticated;
-use crate::open::{Broker, OpenError, each_row, write};
-use crate::port::{Attempt, Authenticator, Outcome};
+use crate::author::Principal;
+use crate::completion::{BrokerEvent, EventKind};
+use crate::desk::BrokerHandle;
+use crate::guard::authenticated_reply;
+use crate::open::{Broker, OpenError, each_row, write_blocking};
+use crate::port::{AuthRequest, AuthResult, Authenticator};
 use crate::state::table;
-use crate::turn::Turn;
+use crate::turn::RequestContext;
 
 /// A client that said who it is, and what came of it.
 #[derive(Debug)]
-pub(crate) struct Login {
+pub(crate) struct AuthCompletion {
     conn: ConnId,
-    token: Option<Token>,
+    request_id: Option<RequestId>,
     client: Bytes,
-    outcome: Outcome,
+    result: AuthResult,
 }
 
 /// The row of a user or role: key and, if it is to be there, value.
-fn row(kind: u8, name: &str, value: Option<Vec<u8>>) -> Op {
+fn policy_row(kind: u8, name: &str, value: Option<Vec<u8>>) -> Op {
     let mut key = vec![kind];
     key.extend_from_slice(name.as_bytes());
     let (table, key) = (table::SECURITY, key.into());
@@ -40,22 +40,22 @@ fn row(kind: u8, name: &str, value: Option<Vec<u8>>) -> Op {
 }
 
 /// What keeps a user or role as it is now, and its quota.
-fn rows_of(policy: &Policy, holder: &Holder) -> Vec<Op> {
-    let quota = policy.quota_of(holder);
+fn grantee_rows(policy: &Policy, grantee: &Grantee) -> Vec<Op> {
+    let quota = policy.quota_of(grantee);
     let quota = (!quota.is_empty()).then(|| quota.encode());
-    match holder {
-        Holder::User(name) => {
+    match grantee {
+        Grantee::User(name) => {
             vec![
-                row(USER, name, policy.user(name).map(|user| user.encode())),
-                row(QUOTA, name, quota),
+                policy_row(USER, name, policy.user(name).map(|user| user.encode())),
+                policy_row(QUOTA, name, quota),
             ]
         }
         // A built-in one that was never changed has no row.
-        Holder::Role(name) => vec![
-            row(ROLE, name, policy.changed_role(name).map(|role| role.encode())),
-            row(ROLE_QUOTA, name, quota),
+        Grantee::Role(name) => vec![
+            policy_row(ROLE, name, policy.stored_role(name).map(|role| role.encode())),
+            policy_row(ROLE_QUOTA, name, quota),
         ],
-        Holder::Tenant(name) => vec![row(TENANT_QUOTA, name, quota)],
+        Grantee::Tenant(name) => vec![policy_row(TENANT_QUOTA, name, quota)],
     }
 }
 
@@ -67,20 +67,20 @@ const ROLE_QUOTA: u8 = b's';
 const TENANT_QUOTA: u8 = b't';
 
 /// The users and roles that an earlier run kept.
-pub(crate) fn restore(engine: &dyn Engine) -> Result<Policy, OpenError> {
+pub(crate) fn restore_policy(engine: &dyn Engine) -> Result<Policy, OpenError> {
     let mut policy = Policy::default();
     each_row(engine, table::SECURITY, |key, value| match key.first() {
         Some(&USER) => User::decode(&value).is_ok_and(|user| policy.put_user(user).is_ok()),
         Some(&ROLE) => Role::decode(&value).is_ok_and(|role| policy.put_role(role).is_ok()),
         Some(kind @ (&QUOTA | &ROLE_QUOTA | &TENANT_QUOTA)) => {
             let name = String::from_utf8_lossy(&key[1..]).into_owned();
-            let holder = match *kind {
-                QUOTA => Holder::User(name),
-                ROLE_QUOTA => Holder::Role(name),
-                _ => Holder::Tenant(name),
+            let grantee = match *kind {
+                QUOTA => Grantee::User(name),
+                ROLE_QUOTA => Grantee::Role(name),
+                _ => Grantee::Tenant(name),
             };
             let quota = Quota::decode(&value);
-            quota.map(|quota| policy.put_quota(holder, quota)).is_some()
+            quota.map(|quota| policy.put_quota(grantee, quota)).is_some()
         }
         _ => false,
     })?;
@@ -93,10 +93,10 @@ pub(crate) fn restore(engine: &dyn Engine) -> Result<Policy, OpenError> {
 ///
 /// [`OpenError`].
 pub fn put_first_user(engine: &dyn Engine, user: &User) -> Result<bool, OpenError> {
-    if restore(engine)?.has_users() {
+    if restore_policy(engine)?.has_users() {
         return Ok(false);
     }
-    write(engine, vec![row(USER, &user.name, Some(user.encode()))])?;
+    write_blocking(engine, vec![policy_row(USER, &user.name, Some(user.encode()))])?;
     Ok(true)
 }
 
@@ -112,14 +112,14 @@ pub fn node_secret(engine: &dyn Engine, fresh: [u8; 32]) -> Result<Bytes, OpenEr
         return Ok(secret);
     }
     let value = Bytes::copy_from_slice(&fresh);
-    write(engine, vec![Op::Put { table: table::NODE, key: KEY, value: value.clone() }])?;
+    write_blocking(engine, vec![Op::Put { table: table::NODE, key: KEY, value: value.clone() }])?;
     Ok(value)
 }
 
 impl Broker {
     /// The users and roles at this moment.
     pub fn policy(&self) -> Policy {
-        self.shared.guard.policy()
+        self.shared.authorizer.policy()
     }
 
     /// Changes users and roles: durable, then in effect for everyone who is connected. Blocks for
@@ -136,10 +136,10 @@ impl Broker {
     pub fn change_policy(
         &self,
         change: Change,
-        by: impl Into<Actor>,
+        actor: impl Into<Actor>,
         unix_ms: i64,
     ) -> Result<(), ChangeError> {
-        self.change_policies(vec![change], &by.into(), unix_ms).pop().unwrap_or(Ok(()))
+        self.change_policies(vec![change], &actor.into(), unix_ms).pop().unwrap_or(Ok(()))
     }
 
     /// The same with several changes in one write; what became of each. It counts what they amount
@@ -147,10 +147,10 @@ impl Broker {
     pub(crate) fn change_policies(
         &self,
         changes: Vec<Change>,
-        by: &Actor,
+        actor: &Actor,
         unix_ms: i64,
     ) -> Vec<Result<(), ChangeError>> {
-        let _one_at_a_time = self.changing.lock().expect("no panic under this lock");
+        let _change_lock = self.change_lock.lock().expect("no panic under this lock");
         let shared = &self.shared;
         let before = self.policy();
         let mut policy = before.clone();
@@ -158,36 +158,38 @@ impl Broker {
         let mut done = Vec::new();
         let mut results = Vec::with_capacity(changes.len());
         for change in changes {
-            let what = change.to_string();
+            let action = change.to_string();
             let changed = policy.change(change);
-            if let Ok(holder) = &changed {
-                ops.extend(rows_of(&policy, holder));
-                done.push(what);
+            if let Ok(grantee) = &changed {
+                ops.extend(grantee_rows(&policy, grantee));
+                done.push(action);
             }
             results.push(changed.map(|_| ()));
         }
         if ops.is_empty() {
             return results;
         }
-        let allowed = policy.check_own_right(&by.identity, &before).map_err(ChangeError::from);
-        let kept = allowed.and_then(|()| {
-            let event = |what| shared.audit.add(AuditEvent::done(by, unix_ms, what));
+        let allowed =
+            policy.check_self_lockout(&actor.identity, &before).map_err(ChangeError::from);
+        let stored = allowed.and_then(|()| {
+            let event = |action| shared.audit.add(AuditEvent::done(actor, unix_ms, action));
             ops.extend(done.into_iter().map(event));
-            write(&*shared.engine, ops).map_err(|error| ChangeError::Storage(error.to_string()))
+            write_blocking(&*shared.engine, ops)
+                .map_err(|error| ChangeError::Storage(error.to_string()))
         });
-        if let Err(failed) = kept {
+        if let Err(failed) = stored {
             return results.into_iter().map(|result| result.and(Err(failed.clone()))).collect();
         }
-        self.for_all_tenants(|broker| broker.adopt(policy.clone()));
+        self.for_all_tenants(|broker| broker.apply_policy(policy.clone()));
         results
     }
 
     /// Does something at this broker and at those that go by its users and roles.
     pub(crate) fn for_all_tenants(&self, act: impl Fn(&Self)) {
         act(self);
-        self.followers.lock().expect("no panic under this lock").retain(|follower| {
-            let follower = follower.upgrade();
-            follower.inspect(|broker| act(broker)).is_some()
+        self.tenant_brokers.lock().expect("no panic under this lock").retain(|tenant| {
+            let tenant = tenant.upgrade();
+            tenant.inspect(|broker| act(broker)).is_some()
         });
     }
 
@@ -197,37 +199,37 @@ impl Broker {
     ///
     /// When another change has panicked.
     pub fn set_quota(&self, quota: Quota) {
-        let _one_at_a_time = self.changing.lock().expect("no panic under this lock");
-        if self.shared.guard.everyone() == quota {
+        let _change_lock = self.change_lock.lock().expect("no panic under this lock");
+        if self.shared.authorizer.default_quota() == quota {
             return;
         }
         let policy = self.policy();
         self.for_all_tenants(|broker| {
-            broker.shared.guard.set_everyone(quota);
-            broker.adopt(policy.clone());
+            broker.shared.authorizer.set_default_quota(quota);
+            broker.apply_policy(policy.clone());
         });
     }
 
     /// Has a tenant's broker go by the users, roles and bans of this one, now and after each change.
-    pub(crate) fn is_followed_by(&self, broker: &Arc<Self>) {
-        let _one_at_a_time = self.changing.lock().expect("no panic under this lock");
-        broker.shared.guard.set_everyone(self.shared.guard.everyone());
-        broker.adopt(self.policy());
-        broker.shared.guard.set_bans(self.bans());
-        let mut followers = self.followers.lock().expect("no panic under this lock");
-        followers.push(Arc::downgrade(broker));
+    pub(crate) fn share_policy_with(&self, broker: &Arc<Self>) {
+        let _change_lock = self.change_lock.lock().expect("no panic under this lock");
+        broker.shared.authorizer.set_default_quota(self.shared.authorizer.default_quota());
+        broker.apply_policy(self.policy());
+        broker.shared.authorizer.set_bans(self.bans());
+        let mut tenants = self.tenant_brokers.lock().expect("no panic under this lock");
+        tenants.push(Arc::downgrade(broker));
     }
 
     /// Goes by these users and roles from now on.
-    fn adopt(&self, policy: Policy) {
+    fn apply_policy(&self, policy: Policy) {
         let shared = &self.shared;
-        let concerned = Arc::new(shared.guard.set_policy(policy));
-        shared.outdate_routes();
-        for conn in &concerned.gone {
-            shared.mail.post(conn.worker, Completion(Step::Expel(*conn)));
+        let affected = Arc::new(shared.authorizer.set_policy(policy));
+        shared.invalidate_routes();
+        for conn in &affected.to_kick {
+            shared.events.post(conn.worker, BrokerEvent(EventKind::Kick(*conn)));
         }
-        for worker in 0..shared.desks.load(std::sync::atomic::Ordering::Relaxed) {
-            shared.mail.post(worker, Completion(Step::Recheck(concerned.clone())));
+        for worker in 0..shared.handles.load(std::sync::atomic::Ordering::Relaxed) {
+            shared.events.post(worker, BrokerEvent(EventKind::Reauthorize(affected.clone())));
         }
     }
 
@@ -237,110 +239,117 @@ impl Broker {
     /// # Errors
     ///
     /// [`ChangeError::Storage`].
-    pub fn note(&self, by: impl Into<Actor>, unix_ms: i64, what: &str) -> Result<(), ChangeError> {
-        let event = AuditEvent::done(&by.into(), unix_ms, what.to_owned());
-        let noted = self.shared.audit.note(event, |row| write(&*self.shared.engine, vec![row]));
+    pub fn record_audit(
+        &self,
+        actor: impl Into<Actor>,
+        unix_ms: i64,
+        action: &str,
+    ) -> Result<(), ChangeError> {
+        let event = AuditEvent::done(&actor.into(), unix_ms, action.to_owned());
+        let noted =
+            self.shared.audit.record(event, |row| write_blocking(&*self.shared.engine, vec![row]));
         noted.map_err(|error| ChangeError::Storage(error.to_string()))
     }
 
     /// Writes down that someone was not let in who came without a connection to the broker.
     pub fn deny_login(&self, user: Option<&str>, address: IpAddr, unix_ms: i64) {
-        let (nobody, client) = (String::new(), String::new());
-        let event = AuditEvent::denied(nobody, Some(address), client, unix_ms, tried(user));
+        let (anonymous, client) = (String::new(), String::new());
+        let event =
+            AuditEvent::denied(anonymous, Some(address), client, unix_ms, login_action(user));
         self.shared.audit.deny(event);
     }
 
     /// What was refused and what administrators did, behind this number, the oldest first.
-    pub fn audit(&self, after: u64, most: usize) -> Vec<AuditEvent> {
-        self.shared.audit.after(&*self.shared.engine, after, most)
+    pub fn audit(&self, after: u64, limit: usize) -> Vec<AuditEvent> {
+        self.shared.audit.events_after(&*self.shared.engine, after, limit)
     }
 }
 
-impl Completion {
+impl BrokerEvent {
     /// The connection whose client was found to be someone.
-    pub(crate) fn let_in(&self) -> Option<(ConnId, &Identity)> {
-        let Step::Login(login) = &self.0 else { return None };
-        match &login.outcome {
-            Outcome::In(identity, _) => Some((login.conn, identity)),
-            Outcome::Challenge(_) | Outcome::Refused(_) | Outcome::Unavailable => None,
+    pub(crate) fn authenticated_identity(&self) -> Option<(ConnId, &Identity)> {
+        let EventKind::Authenticated(completion) = &self.0 else { return None };
+        match &completion.result {
+            AuthResult::Success(identity, _) => Some((completion.conn, identity)),
+            AuthResult::Challenge(_) | AuthResult::Failure(_) | AuthResult::Unavailable => None,
         }
     }
 
     /// A login as if it had been refused.
-    pub(crate) fn refused(mut self) -> Self {
-        if let Step::Login(login) = &mut self.0
-            && let Outcome::In(identity, _) = &login.outcome
+    pub(crate) fn into_auth_failure(mut self) -> Self {
+        if let EventKind::Authenticated(completion) = &mut self.0
+            && let AuthResult::Success(identity, _) = &completion.result
         {
-            login.outcome = Outcome::Refused(Some(identity.user.to_string()));
+            completion.result = AuthResult::Failure(Some(identity.user.to_string()));
         }
         self
     }
 }
 
-impl Desk {
+impl BrokerHandle {
     /// What a connection may take that nobody has logged in on.
     pub fn quota(&self, conn: ConnId) -> Quota {
-        self.broker.shared.guard.quota(conn)
+        self.broker.shared.authorizer.quota(conn)
     }
 
     /// Changes users and roles for a client that may. Waits for the write: an administrator is rare,
     /// and each change is made of what the one before has left.
     pub(crate) fn change_policy(
         &self,
-        turn: &mut Turn<'_>,
+        cx: &mut RequestContext<'_>,
         conn: ConnId,
-        token: Option<Token>,
+        request_id: Option<RequestId>,
         changes: Vec<Change>,
     ) {
-        let by = turn.actor(conn);
-        let results = self.broker.change_policies(changes, &by, turn.now.unix_ms);
-        turn.reply(conn, token, Reply::PolicyChanged(results));
+        let actor = cx.actor(conn);
+        let results = self.broker.change_policies(changes, &actor, cx.now.unix_ms);
+        cx.reply(conn, request_id, Reply::PolicyChanged(results));
     }
 
     /// Whether a user has been let in on a connection.
-    pub(crate) fn serves(&self, conn: ConnId, user: &str) -> bool {
-        let author = self.broker.shared.guard.author(conn);
-        !user.is_empty() && author.is_some_and(|author| *author.identity.user == *user)
+    pub(crate) fn is_authenticated_as(&self, conn: ConnId, user: &str) -> bool {
+        let principal = self.broker.shared.authorizer.principal(conn);
+        !user.is_empty() && principal.is_some_and(|principal| *principal.identity.user == *user)
     }
 
     /// Whether it is being found out who the client of a connection is.
-    pub(crate) fn is_logging_in(&self, conn: ConnId) -> bool {
-        self.logins.contains(&conn)
+    pub(crate) fn is_authenticating(&self, conn: ConnId) -> bool {
+        self.authenticating.contains(&conn)
     }
 
     /// It is being found out who the client of a connection is that stood elsewhere when it asked.
-    pub(crate) fn logs_in(&mut self, conn: ConnId) {
-        self.logins.insert(conn);
+    pub(crate) fn mark_authenticating(&mut self, conn: ConnId) {
+        self.authenticating.insert(conn);
     }
 
     /// A connection came to a listener where nobody is served without having been let in.
-    pub fn awaits_login(&mut self, conn: ConnId) {
-        self.seats.forget(conn);
-        self.broker.shared.guard.awaits_login(conn, Quota::default());
+    pub fn require_authentication(&mut self, conn: ConnId) {
+        self.permissions.invalidate(conn);
+        self.broker.shared.authorizer.require_authentication(conn, Quota::default());
     }
 
     /// A connection is one too many where it came in: nobody is let in on it, whoever it is.
-    pub fn turns_away(&mut self, conn: ConnId) {
-        self.seats.forget(conn);
+    pub fn mark_over_limit(&mut self, conn: ConnId) {
+        self.permissions.invalidate(conn);
         let none = Quota { connections: Some(0), ..Quota::default() };
-        self.broker.shared.guard.awaits_login(conn, none);
+        self.broker.shared.authorizer.require_authentication(conn, none);
     }
 
     /// Has found out who a client is; a connection asks once at a time.
     pub(crate) fn authenticate(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut RequestContext<'_>,
         conn: ConnId,
-        token: Option<Token>,
-        asked: Authenticate,
+        request_id: Option<RequestId>,
+        request: Authenticate,
     ) {
-        if turn.shared.guard.turns_away(conn) {
-            return turn.refuse(conn, token, Refusal::Limit("connections of this port"));
+        if cx.shared.authorizer.is_over_limit(conn) {
+            return cx.reject(conn, request_id, RequestError::Limit("connections of this port"));
         }
-        let policy = turn.shared.guard.policy();
-        let known = |authenticator: &&Arc<dyn Authenticator>| authenticator.knows_anyone(&policy);
-        let authenticator = turn.shared.authenticator.as_ref().filter(known);
-        let says = match &asked.credentials {
+        let policy = cx.shared.authorizer.policy();
+        let known = |authenticator: &&Arc<dyn Authenticator>| authenticator.has_users(&policy);
+        let authenticator = cx.shared.authenticator.as_ref().filter(known);
+        let claimed_user = match &request.credentials {
             Credentials::None => Some(Bytes::new()),
             Credentials::Password { user, .. } if authenticator.is_none() => Some(user.clone()),
             Credentials::Token(_) | Credentials::Nkey { .. } if authenticator.is_none() => {
@@ -352,84 +361,90 @@ impl Desk {
             | Credentials::Nkey { .. }
             | Credentials::Sasl { .. } => None,
         };
-        if let Some(user) = says
-            && turn.shared.guard.has_let_in(conn)
+        if let Some(user) = claimed_user
+            && cx.shared.authorizer.is_authenticated(conn)
         {
-            let is = Authenticated { user, ..Authenticated::default() };
-            return turn.reply(conn, token, Reply::Authenticated(is));
+            let authenticated = Authenticated { user, ..Authenticated::default() };
+            return cx.reply(conn, request_id, Reply::Authenticated(authenticated));
         }
         let Some(authenticator) = authenticator else {
-            return turn.refuse(conn, token, Refusal::NotAllowed);
+            return cx.reject(conn, request_id, RequestError::PermissionDenied);
         };
-        self.logins.insert(conn);
-        let (mail, worker) = (turn.shared.mail.clone(), turn.worker);
-        let client = Bytes::copy_from_slice(&asked.client);
-        let origin = turn.port.origin(conn);
-        let attempt = Attempt { conn, origin, asked, policy };
+        self.authenticating.insert(conn);
+        let (events, worker) = (cx.shared.events.clone(), cx.worker);
+        let client = Bytes::copy_from_slice(&request.client);
+        let peer = cx.sink.peer_info(conn);
+        let auth_request = AuthRequest { conn, peer, request, policy };
         authenticator.authenticate(
-            attempt,
-            Box::new(move |outcome| {
-                let login = Login { conn, token, client, outcome };
-                mail.post(worker, Completion(Step::Login(Box::new(login))));
+            auth_request,
+            Box::new(move |result| {
+                let completion = AuthCompletion { conn, request_id, client, result };
+                events.post(worker, BrokerEvent(EventKind::Authenticated(Box::new(completion))));
             }),
         );
     }
 
     /// Who a client is was found out, or not.
-    pub(crate) fn logged_in(&mut self, turn: &mut Turn<'_>, login: Login) {
-        let Login { conn, token, client, outcome } = login;
-        if !self.logins.remove(&conn) {
+    pub(crate) fn on_auth_result(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        completion: AuthCompletion,
+    ) {
+        let AuthCompletion { conn, request_id, client, result } = completion;
+        if !self.authenticating.remove(&conn) {
             return; // It has gone meanwhile, and nobody would forget it again.
         }
-        match outcome {
-            Outcome::In(identity, last) => {
-                let is = authenticated(&identity, last, turn.now.unix_ms);
-                self.seats.forget(conn);
-                let (guard, user) = (&turn.shared.guard, identity.user.clone());
+        match result {
+            AuthResult::Success(identity, last) => {
+                let authenticated = authenticated_reply(&identity, last, cx.now.unix_ms);
+                self.permissions.invalidate(conn);
+                let (authorizer, user) = (&cx.shared.authorizer, identity.user.clone());
                 // A client that comes back claims its session from a connection that may be dead.
                 let former = self.broker.lock().sessions.owner_of(&client);
-                let (conns, now) = ((conn, former), turn.now.unix_ms);
-                match guard.let_in(conns, identity, client.clone(), now, true) {
+                let (conns, now) = ((conn, former), cx.now.unix_ms);
+                match authorizer.set_authenticated(conns, identity, client.clone(), now, true) {
                     Ok(quota) => {
-                        turn.port.limit(conn, &quota);
-                        turn.reply(conn, token, Reply::Authenticated(is));
+                        cx.sink.set_rate_limit(conn, &quota);
+                        cx.reply(conn, request_id, Reply::Authenticated(authenticated));
                     }
-                    Err(refusal) => {
-                        deny_login(turn, conn, client, Some(&user));
-                        turn.refuse(conn, token, refusal);
+                    Err(error) => {
+                        deny_login(cx, conn, client, Some(&user));
+                        cx.reject(conn, request_id, error);
                     }
                 }
             }
-            Outcome::Challenge(bytes) => turn.reply(conn, token, Reply::Challenge(bytes)),
-            Outcome::Refused(user) => {
-                deny_login(turn, conn, client, user.as_deref());
-                turn.refuse(conn, token, Refusal::NotAllowed);
+            AuthResult::Challenge(bytes) => cx.reply(conn, request_id, Reply::Challenge(bytes)),
+            AuthResult::Failure(user) => {
+                deny_login(cx, conn, client, user.as_deref());
+                cx.reject(conn, request_id, RequestError::PermissionDenied);
             }
-            Outcome::Unavailable => turn.refuse(conn, token, Refusal::StorageUnavailable),
+            AuthResult::Unavailable => {
+                cx.reject(conn, request_id, RequestError::StorageUnavailable)
+            }
         }
     }
 
     /// A connection is gone.
-    pub(crate) fn leaves(&mut self, conn: ConnId) {
-        self.seats.forget(conn);
-        self.logins.remove(&conn);
+    pub(crate) fn clear_auth(&mut self, conn: ConnId) {
+        self.permissions.invalidate(conn);
+        self.authenticating.remove(&conn);
         let shared = &self.broker.shared;
-        shared.guard.gone(conn);
+        shared.authorizer.on_disconnect(conn);
         if let Some(authenticator) = &shared.authenticator {
-            authenticator.gone(conn);
+            authenticator.on_disconnect(conn);
         }
     }
 }
 
 /// Writes down that a client was not let in, under the name that it gives itself.
-fn deny_login(turn: &mut Turn<'_>, conn: ConnId, client: Bytes, user: Option<&str>) {
-    let nobody = || Arc::new(Author { identity: Arc::new(Identity::anonymous()), client });
-    let by = Some(turn.shared.guard.author(conn).unwrap_or_else(nobody));
-    let address = turn.port.origin(conn).remote.map(|remote| remote.ip());
-    turn.deny_author(&by, address, tried(user));
+fn deny_login(cx: &mut RequestContext<'_>, conn: ConnId, client: Bytes, user: Option<&str>) {
+    let anonymous = || Arc::new(Principal { identity: Arc::new(Identity::anonymous()), client });
+    let actor = Some(cx.shared.authorizer.principal(conn).unwrap_or_else(anonymous));
+    let address = cx.sink.peer_info(conn).remote.map(|remote| remote.ip());
+    cx.deny_principal(&actor, address, login_action(user));
 }
 
 /// A login, for the audit log.
-fn tried(user: Option<&str>) -> String {
+fn login_action(user: Option<&str>) -> String {
     user.map_or_else(|| "log in".to_owned(), |name| format!("log in as {name}"))
 }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use model::record::{Address, Properties, Record, Space};
+use model::record::{Address, Exchange, Properties, Record};
 use model::subject::Subject;
 use protocol::Message;
 use storage::StoredBatch;
@@ -11,9 +11,9 @@ use storage::batch;
 
 /// Where subscriptions match a stored message: in the shared space, by whatever way it came there, or in
 /// that of the protocol whose own subject it has.
-pub(crate) fn matched_in(message: &Message) -> Option<(Space, &Subject)> {
-    let Address::Subject(space, subject) = &message.address else { return None };
-    Some((if subject.is_private() { space.clone() } else { Space::SHARED }, subject))
+pub(crate) fn matched_in(message: &Message) -> Option<(Exchange, &Subject)> {
+    let Address::Subject(exchange, subject) = &message.address else { return None };
+    Some((if subject.is_private() { exchange.clone() } else { Exchange::SHARED }, subject))
 }
 
 /// A copy of a message that holds no part of a read buffer.
@@ -61,11 +61,11 @@ fn detach_record(record: &mut Record) {
         header.value.iter_mut().for_each(detach_bytes);
     }
     let Some(properties) = &mut record.properties else { return };
-    let Properties { content_type, reply_to, correlation, message_id, native, deaths, .. } =
+    let Properties { content_type, reply_to, correlation, message_id, raw, deaths, .. } =
         &mut **properties;
     [content_type, correlation, message_id].into_iter().flatten().for_each(detach_bytes);
     reply_to.iter_mut().for_each(detach_address);
-    native.iter_mut().for_each(|native| detach_bytes(&mut native.block));
+    raw.iter_mut().for_each(|native| detach_bytes(&mut native.block));
     for death in deaths {
         detach_bytes(&mut death.queue);
         detach_address(&mut death.address);
@@ -74,8 +74,8 @@ fn detach_record(record: &mut Record) {
 
 /// The messages of a stored batch with offsets from `from` on; a batch that cannot be read gives
 /// none.
-pub(crate) fn of_batch(stored: &StoredBatch, from: u64) -> Vec<(u64, Arc<Message>)> {
-    let trusted = batch::is_gathered(&stored.bytes);
+pub(crate) fn messages_of_batch(stored: &StoredBatch, from: u64) -> Vec<(u64, Arc<Message>)> {
+    let trusted = batch::is_broker_built(&stored.bytes);
     let Ok(records) = batch::records(&stored.bytes) else { return Vec::new() };
     records
         .iter()

@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use meta::Catalogue;
+use meta::Catalog;
 use storage::{Engine, LogId, Table};
 
 use crate::open::{OpenError, each_row};
 use crate::state::table;
 
 /// The table of the engine that [`log_owners`] reads.
-pub const CATALOGUE: Table = table::CATALOGUE;
+pub const CATALOG_TABLE: Table = table::CATALOG;
 
 /// Whose a log is.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -23,23 +23,23 @@ pub enum LogOwner {
 
 /// A number that no log of this engine has, nor any above it.
 pub(crate) fn next_log(engine: &dyn Engine) -> Result<u64, OpenError> {
-    let mut catalogue = Catalogue::new();
-    each_row(engine, table::CATALOGUE, |key, value| catalogue.restore(&key, value).is_ok())?;
-    Ok(catalogue.take_log().0)
+    let mut catalog = Catalog::new();
+    each_row(engine, table::CATALOG, |key, value| catalog.restore(&key, value).is_ok())?;
+    Ok(catalog.allocate_log_id().0)
 }
 
 /// The logs of the streams and queues in a catalogue, from the rows of its table; a row that this
 /// version does not know names nothing.
 pub fn log_owners(rows: impl IntoIterator<Item = (Bytes, Bytes)>) -> BTreeMap<LogId, LogOwner> {
-    let mut catalogue = Catalogue::new();
+    let mut catalog = Catalog::new();
     for (key, value) in rows {
-        let _ = catalogue.restore(&key, value);
+        let _ = catalog.restore(&key, value);
     }
-    let streams = catalogue.streams().flat_map(|stream| {
+    let streams = catalog.streams().flat_map(|stream| {
         let logs = stream.logs.iter().enumerate();
         logs.map(|(index, log)| (LogId(*log), LogOwner::Stream(stream.name.clone(), index)))
     });
-    let queues = catalogue.queues().map(|queue| {
+    let queues = catalog.queues().map(|queue| {
         let name = queue.declaration.name.clone();
         (LogId(queue.log), LogOwner::Queue(name))
     });

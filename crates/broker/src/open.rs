@@ -6,37 +6,37 @@ use std::sync::{Arc, Mutex, MutexGuard, RwLock, Weak};
 
 use bytes::Bytes;
 use hashbrown::HashSet;
-use meta::{Catalogue, Stream};
-use model::budget::{Account, Budget};
+use meta::{Catalog, Stream};
+use model::budget::{MemoryAccount, MemoryBudget};
 use protocol::{
-    CurrentNode, Declare, Durability, Module, Now, Protocol, Retention, SpaceDeclaration,
+    Coordinator, CurrentNode, Declare, Durability, ExchangeDeclaration, Now, Protocol, Retention,
     StreamDeclaration,
 };
 use security::Quota;
-use storage::{Engine, LogId, Mode, Op, Write};
+use storage::{Engine, LogId, Op, WriteBatch, WriteMode};
 use thiserror::Error;
 
-use crate::alias::Aliases;
-use crate::audit::{Audit, AuditBounds};
-use crate::conns::Slow;
-use crate::desk::{Desk, Routes};
-use crate::guard::{Guard, Seats};
-use crate::holders::Loss;
-use crate::home::Home;
-use crate::last_values::{LastValueBounds, LastValues};
-use crate::makers::Makers;
-use crate::modules::Modules;
-use crate::port::{Authenticator, Mail, Port};
-use crate::pressure::Pressure;
+use crate::alias::ReplyAliases;
+use crate::audit::{AuditLog, AuditRetention};
+use crate::conns::PausedConnections;
+use crate::desk::{BrokerHandle, RouteCache};
+use crate::guard::{Authorizer, PermissionCache};
+use crate::holders::DroppedRecords;
+use crate::home::TargetStream;
+use crate::last_values::{RetainedLimits, RetainedStore};
+use crate::makers::ResourceOwners;
+use crate::modules::Coordinators;
+use crate::port::{Authenticator, ConnectionSink, EventSender};
+use crate::pressure::ResourceMonitor;
 use crate::queues::Queues;
-use crate::retention::{SWEEP_EVERY, policy_of};
+use crate::retention::{SWEEP_INTERVAL, log_policy};
 use crate::router::Router;
-use crate::shares::{Shares, goes_with_members};
-use crate::state::{Core, rows, table};
+use crate::shares::{SharedSubscriptionConfig, is_deleted_when_unused};
+use crate::state::{BrokerState, catalog_ops, table};
 use crate::stats::{BrokerStats, Counters, set};
-use crate::streams::{PRODUCER_KEY, Producers, home_of, mode_of};
-use crate::timers::Due;
-use crate::turn::{Opaque, Shared, Turn};
+use crate::streams::{PRODUCER_KEY, ProducerIds, durability_of, target_stream_of};
+use crate::timers::TimerEvent;
+use crate::turn::{Opaque, RequestContext, SharedState};
 
 /// The stream of what must last and has no other home.
 pub(crate) const DEFAULT_STREAM: &[u8] = b"_default";
@@ -44,7 +44,7 @@ pub(crate) const DEFAULT_STREAM: &[u8] = b"_default";
 pub(crate) const SPOOL: &[u8] = b"_spool";
 const SPOOL_LOGS: u32 = 4;
 /// Rows that the start reads at a time.
-pub(crate) const PAGE: usize = 10_000;
+pub(crate) const SCAN_PAGE_ROWS: usize = 10_000;
 
 /// How the default stream is made.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -78,7 +78,7 @@ impl fmt::Debug for Protocols {
 }
 
 /// What the broker is started with.
-pub struct Options {
+pub struct BrokerOptions {
     /// The server.
     pub node: CurrentNode,
     /// Randomness.
@@ -92,7 +92,7 @@ pub struct Options {
     /// The protocols: what they know of messages that queues give up, and of rows of sessions.
     pub protocols: Protocols,
     /// Protocols' shared state machines.
-    pub modules: Vec<Box<dyn Module>>,
+    pub coordinators: Vec<Box<dyn Coordinator>>,
     /// Who knows who clients are; `None`: whoever comes is let in as who it says, with the rights
     /// of those who did not log in.
     pub authenticator: Option<Arc<dyn Authenticator>>,
@@ -101,18 +101,18 @@ pub struct Options {
     /// The tenant's name; empty = the first one.
     pub tenant: Arc<str>,
     /// How much of the audit log is kept.
-    pub audit: AuditBounds,
+    pub audit: AuditRetention,
     /// What last values may take.
-    pub last_values: LastValueBounds,
+    pub retained: RetainedLimits,
     /// What holds for shared subscriptions.
-    pub shares: Shares,
+    pub shared_subscriptions: SharedSubscriptionConfig,
     /// What memory is accounted into.
-    pub budget: Arc<Budget>,
+    pub budget: Arc<MemoryBudget>,
     /// The time of the start.
     pub now: Now,
 }
 
-impl fmt::Debug for Options {
+impl fmt::Debug for BrokerOptions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Options")
             .field("default_stream", &self.default_stream)
@@ -130,23 +130,23 @@ pub enum OpenError {
     #[error("a row of table {0} cannot be read; was the data written by a newer version?")]
     Row(&'static str),
     /// A declared stream cannot be.
-    #[error("stream {name:?} of the configuration: {why}")]
+    #[error("stream {name:?} of the configuration: {reason}")]
     Stream {
         /// Its name.
         name: String,
         /// What is wrong.
-        why: String,
+        reason: String,
     },
 }
 
 /// The broker, shared by all workers.
 pub struct Broker {
-    pub(crate) shared: Arc<Shared>,
-    core: Mutex<Core>,
+    pub(crate) shared: Arc<SharedState>,
+    state: Mutex<BrokerState>,
     /// Held while users and roles change.
-    pub(crate) changing: Mutex<()>,
+    pub(crate) change_lock: Mutex<()>,
     /// Brokers of other tenants, which go by the same users and roles.
-    pub(crate) followers: Mutex<Vec<Weak<Self>>>,
+    pub(crate) tenant_brokers: Mutex<Vec<Weak<Self>>>,
 }
 
 impl fmt::Debug for Broker {
@@ -163,20 +163,20 @@ impl Broker {
     /// [`OpenError`].
     pub fn open(
         engine: Arc<dyn Engine>,
-        mail: Arc<dyn Mail>,
-        options: Options,
+        events: Arc<dyn EventSender>,
+        options: BrokerOptions,
     ) -> Result<Arc<Self>, OpenError> {
-        let mut catalogue = Catalogue::new();
-        each_row(&*engine, table::CATALOGUE, |key, value| catalogue.restore(&key, value).is_ok())?;
-        let policy = crate::login::restore(&*engine)?;
-        let bans = crate::bans::restore(&*engine)?;
-        let audit = Audit::open(&*engine, options.audit)?;
+        let mut catalog = Catalog::new();
+        each_row(&*engine, table::CATALOG, |key, value| catalog.restore(&key, value).is_ok())?;
+        let policy = crate::login::restore_policy(&*engine)?;
+        let bans = crate::bans::restore_bans(&*engine)?;
+        let audit = AuditLog::open(&*engine, options.audit)?;
         let mut random = options.seed;
-        let budget = Arc::new(Account::new(options.budget));
+        let budget = Arc::new(MemoryAccount::new(options.budget));
         let default = options.default_stream;
         let default_row = system_stream(
             &engine,
-            &mut catalogue,
+            &mut catalog,
             &mut random,
             SystemStream {
                 name: DEFAULT_STREAM,
@@ -187,7 +187,7 @@ impl Broker {
         )?;
         let spool_row = system_stream(
             &engine,
-            &mut catalogue,
+            &mut catalog,
             &mut random,
             SystemStream {
                 name: SPOOL,
@@ -196,77 +196,85 @@ impl Broker {
                 durability: Durability::Durable,
             },
         )?;
-        let default_home = Arc::new(Home { single: false, ..home_of(&default_row) });
-        let shared = Arc::new(Shared {
-            mail: Arc::new(Opaque(mail)),
+        let default_stream =
+            Arc::new(TargetStream { single_subject: false, ..target_stream_of(&default_row) });
+        let shared = Arc::new(SharedState {
+            events: Arc::new(Opaque(events)),
             node: options.node,
             router: RwLock::new(Router::default()),
             epoch: AtomicU64::new(1),
-            last_values: LastValues::new(budget.clone(), options.last_values),
-            aliases: Aliases::new(crate::state::next_random(&mut random)),
+            retained: RetainedStore::new(budget.clone(), options.retained),
+            aliases: ReplyAliases::new(crate::state::next_random(&mut random)),
             counters: Counters::default(),
-            pressure: Arc::new(Pressure::new(budget.clone())),
+            resources: Arc::new(ResourceMonitor::new(budget.clone())),
             workers: AtomicU16::new(1),
-            desks: AtomicU16::new(1),
+            handles: AtomicU16::new(1),
             routes: AtomicU64::new(0),
-            default_home,
+            default_stream,
             protocols: options.protocols,
-            shares: options.shares,
-            slow: Slow::default(),
+            shared_subscriptions: options.shared_subscriptions,
+            paused: PausedConnections::default(),
             spools: spool_row.logs.iter().map(|log| LogId(*log)).collect(),
-            guard: Guard::new(policy, bans, options.quota, &options.tenant),
+            authorizer: Authorizer::new(policy, bans, options.quota, &options.tenant),
             tenant: options.tenant,
             audit,
             authenticator: options.authenticator,
             engine,
         });
-        let makers = Makers::restore(&*shared.engine)?;
-        let modules = Modules::new(options.modules);
-        let mut core = Core::new(catalogue, Queues::new(budget), modules, makers, random);
-        core.restore(&shared, options.builtins, options.now)?;
-        let mut nobody = Nobody;
-        let turn = Turn::new(options.now, &mut nobody, &shared, 0);
+        let owners = ResourceOwners::restore(&*shared.engine)?;
+        let coordinators = Coordinators::new(options.coordinators);
+        let mut state =
+            BrokerState::new(catalog, Queues::new(budget), coordinators, owners, random);
+        state.restore(&shared, options.builtins, options.now)?;
+        let mut sink = NullSink;
+        let cx = RequestContext::new(options.now, &mut sink, &shared, 0);
         for declaration in &options.streams {
-            core.configure(&turn, declaration)?;
+            state.configure_stream(&cx, declaration)?;
         }
         let mut ops = Vec::new();
-        for stream in core.catalogue.streams() {
-            align(&*shared.engine, stream, &mut ops);
+        for stream in state.catalog.streams() {
+            reconcile_log_policies(&*shared.engine, stream, &mut ops);
         }
-        for ops in ops.chunks(PAGE) {
-            write(&*shared.engine, ops.to_vec())?;
+        for ops in ops.chunks(SCAN_PAGE_ROWS) {
+            write_blocking(&*shared.engine, ops.to_vec())?;
         }
         Ok(Arc::new(Self {
             shared,
-            core: Mutex::new(core),
-            changing: Mutex::default(),
-            followers: Mutex::default(),
+            state: Mutex::new(state),
+            change_lock: Mutex::default(),
+            tenant_brokers: Mutex::default(),
         }))
     }
 
     /// Says how many workers there will be, before any of them has a desk.
-    pub(crate) fn serve(&self, workers: u16) {
+    pub(crate) fn set_workers(&self, workers: u16) {
         self.shared.workers.fetch_max(workers, Ordering::Relaxed);
     }
 
     /// The desk of one worker.
-    pub fn desk(self: &Arc<Self>, worker: u16) -> Desk {
+    pub fn handle(self: &Arc<Self>, worker: u16) -> BrokerHandle {
         self.shared.workers.fetch_max(worker + 1, Ordering::Relaxed);
-        self.shared.desks.fetch_max(worker + 1, Ordering::Relaxed);
-        self.new_desk(worker)
+        self.shared.handles.fetch_max(worker + 1, Ordering::Relaxed);
+        self.new_handle(worker)
     }
 
-    pub(crate) fn new_desk(self: &Arc<Self>, worker: u16) -> Desk {
-        let (routes, seats) = (Routes::default(), Seats::default());
-        Desk { broker: self.clone(), worker, routes, seats, logins: HashSet::new() }
+    pub(crate) fn new_handle(self: &Arc<Self>, worker: u16) -> BrokerHandle {
+        let (routes, permissions) = (RouteCache::default(), PermissionCache::default());
+        BrokerHandle {
+            broker: self.clone(),
+            worker,
+            routes,
+            permissions,
+            authenticating: HashSet::new(),
+        }
     }
 
     /// Writes at once what waits to be written with more: cursors, settles and the audit log.
     pub(crate) fn flush(&self, now: Now) {
-        let mut nobody = Nobody;
-        let turn = Turn::new(now, &mut nobody, &self.shared, 0);
-        self.lock().flush(&turn);
-        self.shared.audit.flush(&turn);
+        let mut sink = NullSink;
+        let cx = RequestContext::new(now, &mut sink, &self.shared, 0);
+        self.lock().flush(&cx);
+        self.shared.audit.flush(&cx);
     }
 
     /// The name of the tenant whose it is; empty = the first one.
@@ -277,40 +285,40 @@ impl Broker {
     /// Counters and sizes.
     pub fn stats(&self) -> BrokerStats {
         let counters = &self.shared.counters;
-        set(&counters.last_values, self.shared.last_values.len());
+        set(&counters.retained_messages, self.shared.retained.len());
         set(&counters.subscriptions, self.shared.subscriptions());
-        let core = self.lock();
-        set(&counters.streams, core.catalogue.stream_count());
-        set(&counters.queues, core.queues.len());
-        set(&counters.sessions, core.sessions.len());
-        set(&counters.timers, core.timers.len());
-        set(&counters.waiting_reads, core.waiters.len());
+        let state = self.lock();
+        set(&counters.streams, state.catalog.stream_count());
+        set(&counters.queues, state.queues.len());
+        set(&counters.sessions, state.sessions.len());
+        set(&counters.timers, state.timers.len());
+        set(&counters.delayed_fetches, state.fetches.len());
         counters.read()
     }
 
     /// What sessions and queues lost because they held too much, the most first.
-    pub fn losses(&self, most: usize) -> Vec<Loss> {
-        self.lock().losses(most)
+    pub fn dropped_records(&self, limit: usize) -> Vec<DroppedRecords> {
+        self.lock().dropped_records(limit)
     }
 
     /// Why publishing is refused at present, in words.
-    pub fn refuses_because(&self) -> Option<&'static str> {
-        self.shared.pressure.reason()
+    pub fn blocked_reason(&self) -> Option<&'static str> {
+        self.shared.resources.blocked_reason()
     }
 
-    pub(crate) fn lock(&self) -> MutexGuard<'_, Core> {
-        self.core.lock().expect("a panic under the broker's lock ends the server")
+    pub(crate) fn lock(&self) -> MutexGuard<'_, BrokerState> {
+        self.state.lock().expect("a panic under the broker's lock ends the server")
     }
 }
 
 /// Sets the policies of a stream's logs that are not what it wants: they are new, or of a version
 /// that had none.
-fn align(engine: &dyn Engine, stream: &Stream, ops: &mut Vec<Op>) {
-    let policy = policy_of(stream);
+fn reconcile_log_policies(engine: &dyn Engine, stream: &Stream, ops: &mut Vec<Op>) {
+    let policy = log_policy(stream);
     for log in stream.logs.iter().map(|log| LogId(*log)) {
-        let present = engine.policy(log).unwrap_or_default();
+        let present = engine.retention(log).unwrap_or_default();
         if present != policy {
-            ops.push(Op::Policy { log, policy: policy.clone() });
+            ops.push(Op::SetRetention { log, policy: policy.clone() });
         }
     }
 }
@@ -332,15 +340,15 @@ pub fn cluster_id(engine: &dyn Engine, fresh: [u8; 16]) -> Result<String, OpenEr
         .collect();
     let key = Bytes::from_static(KEY);
     let op = Op::Put { table: table::NODE, key, value: Bytes::from(id.clone()) };
-    write(engine, vec![op])?;
+    write_blocking(engine, vec![op])?;
     Ok(id)
 }
 
 /// Writes and waits.
-pub(crate) fn write(engine: &dyn Engine, ops: Vec<Op>) -> Result<(), OpenError> {
+pub(crate) fn write_blocking(engine: &dyn Engine, ops: Vec<Op>) -> Result<(), OpenError> {
     let (sender, receiver) = std::sync::mpsc::channel();
     engine.submit(
-        Write { ops, mode: Mode::Durable },
+        WriteBatch { ops, mode: WriteMode::Durable },
         Box::new(move |result| {
             // The receiver waits below until this has been sent.
             let _ = sender.send(result);
@@ -351,23 +359,23 @@ pub(crate) fn write(engine: &dyn Engine, ops: Vec<Op>) -> Result<(), OpenError> 
 }
 
 /// The rows of a table, page by page.
-pub(crate) struct Pages<'a> {
+pub(crate) struct TableScanner<'a> {
     engine: &'a dyn Engine,
     table: storage::Table,
     from: Vec<u8>,
 }
 
-impl<'a> Pages<'a> {
+impl<'a> TableScanner<'a> {
     pub(crate) fn new(engine: &'a dyn Engine, table: storage::Table) -> Self {
         Self { engine, table, from: Vec::new() }
     }
 }
 
-impl Iterator for Pages<'_> {
+impl Iterator for TableScanner<'_> {
     type Item = Vec<(Bytes, Bytes)>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        let page = self.engine.scan(self.table, &self.from, PAGE);
+        let page = self.engine.scan(self.table, &self.from, SCAN_PAGE_ROWS);
         let (last, _) = page.last()?;
         self.from = last.to_vec();
         self.from.push(0);
@@ -380,7 +388,7 @@ pub(crate) fn each_row(
     table: storage::Table,
     mut take: impl FnMut(Bytes, Bytes) -> bool,
 ) -> Result<(), OpenError> {
-    let mut rows = Pages::new(engine, table).flatten();
+    let mut rows = TableScanner::new(engine, table).flatten();
     if rows.all(|(key, value)| take(key, value)) { Ok(()) } else { Err(OpenError::Row(table)) }
 }
 
@@ -391,7 +399,7 @@ fn check_durability(stream: &Stream, wanted: Durability) -> Result<(), OpenError
     }
     Err(OpenError::Stream {
         name: String::from_utf8_lossy(&stream.name).into_owned(),
-        why: format!(
+        reason: format!(
             "it exists with durability {:?}, which cannot be changed to {:?}",
             stream.durability.as_str(),
             wanted.as_str()
@@ -409,19 +417,19 @@ struct SystemStream {
 /// A stream that the system itself keeps: as it is, or made.
 fn system_stream(
     engine: &Arc<dyn Engine>,
-    catalogue: &mut Catalogue,
+    catalog: &mut Catalog,
     random: &mut u64,
     wanted: SystemStream,
 ) -> Result<Stream, OpenError> {
     let mut ops = Vec::new();
     let mut changes = Vec::new();
-    let known = catalogue.stream(wanted.name).cloned();
+    let known = catalog.stream(wanted.name).cloned();
     let mut stream = known.clone().unwrap_or_else(|| {
         let logs = (0..wanted.partitions)
             .map(|_| {
-                let (log, change) = catalogue.take_log();
+                let (log, change) = catalog.allocate_log_id();
                 changes.push(change);
-                let mode = mode_of(wanted.durability);
+                let mode = durability_of(wanted.durability);
                 ops.push(Op::CreateLog { log: LogId(log), mode, first: 0 });
                 log
             })
@@ -437,148 +445,151 @@ fn system_stream(
             internal: true,
             retention: Retention::default(),
             durability: wanted.durability,
-            promoted: None,
+            predecessor: None,
         }
     });
     check_durability(&stream, wanted.durability)?;
     stream.retention = wanted.retention;
     if known.as_ref() != Some(&stream) {
-        catalogue.add_stream(stream.clone(), &mut changes);
-        ops.extend(rows(changes));
+        catalog.add_stream(stream.clone(), &mut changes);
+        ops.extend(catalog_ops(changes));
     }
-    align(&**engine, &stream, &mut ops);
+    reconcile_log_policies(&**engine, &stream, &mut ops);
     if !ops.is_empty() {
-        write(&**engine, ops)?;
+        write_blocking(&**engine, ops)?;
     }
     Ok(stream)
 }
 
-impl Core {
+impl BrokerState {
     fn restore(
         &mut self,
-        shared: &Arc<Shared>,
+        shared: &Arc<SharedState>,
         builtins: Vec<Declare>,
         now: Now,
     ) -> Result<(), OpenError> {
         let engine = &shared.engine;
         for builtin in builtins {
-            if let Declare::Space(space) = builtin {
-                self.catalogue
-                    .add_space(SpaceDeclaration { builtin: true, ..space }, &mut Vec::new());
+            if let Declare::Exchange(exchange) = builtin {
+                self.catalog.add_exchange(
+                    ExchangeDeclaration { builtin: true, ..exchange },
+                    &mut Vec::new(),
+                );
             }
         }
         let queues: Vec<_> =
-            self.catalogue.queues().map(|q| (q.log, q.declaration.clone())).collect();
+            self.catalog.queues().map(|q| (q.log, q.declaration.clone())).collect();
         for (log, declaration) in queues {
             self.restore_queue(shared, now.instant, (log, declaration));
         }
         let mut router = shared.router.write().expect("no panic under this lock");
-        for stream in self.catalogue.streams().filter(|s| !s.internal) {
-            router.set_home(stream.logs[0], Arc::new(home_of(stream)));
+        for stream in self.catalog.streams().filter(|s| !s.internal) {
+            router.set_capture(stream.logs[0], Arc::new(target_stream_of(stream)));
         }
-        let bindings: Vec<_> = self.catalogue.bindings().cloned().collect();
+        let bindings: Vec<_> = self.catalog.bindings().cloned().collect();
         for binding in bindings {
             self.route_binding(&mut router, &binding);
         }
-        let mut left = Vec::new();
-        self.restore_sessions(shared, &mut router, &mut left)?;
+        let mut orphans = Vec::new();
+        self.restore_sessions(shared, &mut router, &mut orphans)?;
         drop(router);
-        for ops in left.chunks(PAGE) {
-            write(&**engine, ops.to_vec())?;
+        for ops in orphans.chunks(SCAN_PAGE_ROWS) {
+            write_blocking(&**engine, ops.to_vec())?;
         }
-        self.drop_deserted_shares(shared, now);
-        self.begin_deadlines(&Turn::new(now, &mut Nobody, shared, 0));
-        crate::last_values::restoring::restore(shared)?;
-        self.restore_modules(&**engine);
+        self.delete_unused_shared_queues(shared, now);
+        self.restore_deadlines(&RequestContext::new(now, &mut NullSink, shared, 0));
+        crate::last_values::restoring::restore_retained(shared)?;
+        self.restore_coordinators(&**engine);
         if let Some(next) = engine.get(table::NODE, PRODUCER_KEY) {
             let next = next[..].try_into().map_err(|_| OpenError::Row(table::NODE))?;
-            self.producers = Producers::from(i64::from_be_bytes(next));
+            self.producers = ProducerIds::from(i64::from_be_bytes(next));
         }
-        self.timers.add(now.instant + SWEEP_EVERY, Due::Sweep);
+        self.timers.add(now.instant + SWEEP_INTERVAL, TimerEvent::Sweep);
         Ok(())
     }
 
     /// Shares whose last members were live went with the run.
-    fn drop_deserted_shares(&mut self, shared: &Arc<Shared>, now: Now) {
-        let deserted: Vec<Bytes> = self
-            .catalogue
+    fn delete_unused_shared_queues(&mut self, shared: &Arc<SharedState>, now: Now) {
+        let unused: Vec<Bytes> = self
+            .catalog
             .queues()
             .map(|queue| queue.declaration.name.clone())
-            .filter(|name| goes_with_members(name) && !self.sessions.is_shared(name))
+            .filter(|name| is_deleted_when_unused(name) && !self.sessions.is_shared(name))
             .collect();
-        let mut nobody = Nobody;
-        let mut turn = Turn::new(now, &mut nobody, shared, 0);
-        for name in deserted {
-            self.remove_queue(&mut turn, &name);
+        let mut sink = NullSink;
+        let mut cx = RequestContext::new(now, &mut sink, shared, 0);
+        for name in unused {
+            self.remove_queue(&mut cx, &name);
         }
     }
 
     /// Sessions whose owners were there when the server stopped are without one from now on.
-    fn begin_deadlines(&mut self, turn: &Turn<'_>) {
-        let clock = turn.shared.engine.clock_ms();
+    fn restore_deadlines(&mut self, cx: &RequestContext<'_>) {
+        let clock = cx.shared.engine.clock_ms();
         let mut rows = Vec::new();
         let mut deadlines = self.deadlines.take_missing();
-        for (id, session) in self.sessions.iter_mut().filter(|(_, s)| s.lacks_end()) {
-            session.begin_leave(clock);
+        for (id, session) in self.sessions.iter_mut().filter(|(_, s)| s.needs_expiry()) {
+            session.start_expiry(clock);
             rows.push(session.row(id));
             deadlines.extend(session.deadlines(id));
         }
         while !rows.is_empty() || !deadlines.is_empty() {
-            let rest = rows.split_off(rows.len().min(PAGE));
+            let rest = rows.split_off(rows.len().min(SCAN_PAGE_ROWS));
             let page = std::mem::replace(&mut rows, rest);
-            let rest = deadlines.split_off(deadlines.len().min(PAGE));
+            let rest = deadlines.split_off(deadlines.len().min(SCAN_PAGE_ROWS));
             let due = std::mem::replace(&mut deadlines, rest);
-            self.keep_deadlines(turn, page, due);
+            self.store_deadlines(cx, page, due);
         }
-        self.await_deadline(turn, clock);
-        self.await_records(turn);
+        self.arm_deadline_timer(cx, clock);
+        self.arm_cursor_timers(cx);
     }
 
     /// A stream of the configuration: made, or its retention brought up to date.
-    fn configure(
+    fn configure_stream(
         &mut self,
-        turn: &Turn<'_>,
+        cx: &RequestContext<'_>,
         declaration: &StreamDeclaration,
     ) -> Result<(), OpenError> {
-        let fail = |why: String| OpenError::Stream {
+        let fail = |reason: String| OpenError::Stream {
             name: String::from_utf8_lossy(&declaration.name).into_owned(),
-            why,
+            reason,
         };
         let mut ops = Vec::new();
-        if let Some(mut stream) = self.catalogue.stream(&declaration.name).cloned() {
+        if let Some(mut stream) = self.catalog.stream(&declaration.name).cloned() {
             if !declaration.filters.is_empty() && stream.filters != declaration.filters {
                 return Err(fail(
                     "it exists with other filters, which cannot be changed".to_owned(),
                 ));
             }
-            if !declaration.retention.is_possible() {
+            if !declaration.retention.is_valid() {
                 return Err(fail("its limits are out of range".to_owned()));
             }
             check_durability(&stream, declaration.durability)?;
             if stream.retention != declaration.retention {
                 stream.retention = declaration.retention.clone();
-                self.keep_stream(&stream, &mut ops);
-                Self::route_home(turn, &stream);
+                self.store_stream(&stream, &mut ops);
+                Self::register_capture(cx, &stream);
             }
         } else {
-            self.make_stream(turn, declaration, &mut ops).map_err(|why| fail(why.to_string()))?;
+            self.create_stream(cx, declaration, &mut ops)
+                .map_err(|reason| fail(reason.to_string()))?;
         }
-        if ops.is_empty() { Ok(()) } else { write(&*turn.shared.engine, ops) }
+        if ops.is_empty() { Ok(()) } else { write_blocking(&*cx.shared.engine, ops) }
     }
 }
 
 /// Nobody is connected yet, or any more.
-struct Nobody;
+struct NullSink;
 
-impl Port for Nobody {
+impl ConnectionSink for NullSink {
     fn deliver(&mut self, _: protocol::ConnId, _: protocol::Delivery) {}
-    fn reply(&mut self, _: protocol::ConnId, _: protocol::Token, _: protocol::Reply) {}
+    fn reply(&mut self, _: protocol::ConnId, _: protocol::RequestId, _: protocol::Reply) {}
     fn notice(&mut self, _: protocol::ConnId, _: protocol::Notice) {}
-    fn origin(&mut self, _: protocol::ConnId) -> protocol::Origin {
-        protocol::Origin::default()
+    fn peer_info(&mut self, _: protocol::ConnId) -> protocol::PeerInfo {
+        protocol::PeerInfo::default()
     }
-    fn limit(&mut self, _: protocol::ConnId, _: &Quota) {}
-    fn from(&mut self, _: &dyn Fn(std::net::IpAddr) -> bool) -> Vec<protocol::ConnId> {
+    fn set_rate_limit(&mut self, _: protocol::ConnId, _: &Quota) {}
+    fn connections_from(&mut self, _: &dyn Fn(std::net::IpAddr) -> bool) -> Vec<protocol::ConnId> {
         Vec::new()
     }
 }

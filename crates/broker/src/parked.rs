@@ -5,13 +5,13 @@
 
 use std::collections::BTreeMap;
 
-use protocol::{ConnId, Publish, Token};
+use protocol::{ConnId, Publish, RequestId};
 
-use crate::completion::{Completion, Step};
-use crate::desk::Desk;
-use crate::state::Core;
+use crate::completion::{BrokerEvent, EventKind};
+use crate::desk::BrokerHandle;
+use crate::state::BrokerState;
 use crate::stats::{add, set};
-use crate::turn::Turn;
+use crate::turn::RequestContext;
 
 /// Bytes that may wait of one connection.
 const CONN_BYTES_MAX: usize = 64 << 10;
@@ -27,22 +27,22 @@ const BURST: usize = 256;
 
 /// A publish that waits.
 #[derive(Debug)]
-struct Waiting {
-    token: Option<Token>,
+struct BlockedPublish {
+    request_id: Option<RequestId>,
     publish: Publish,
     bytes: usize,
 }
 
 /// All that wait.
 #[derive(Debug, Default)]
-pub(crate) struct Parked {
+pub(crate) struct BlockedPublishes {
     /// By connection, in the order in which they came.
-    map: BTreeMap<ConnId, BTreeMap<u64, Waiting>>,
+    map: BTreeMap<ConnId, BTreeMap<u64, BlockedPublish>>,
     bytes: usize,
     count: usize,
 }
 
-impl Parked {
+impl BlockedPublishes {
     pub(crate) fn is_empty(&self) -> bool {
         self.count == 0
     }
@@ -56,49 +56,52 @@ impl Parked {
     }
 
     /// Whether publishes of this connection wait, so that later ones wait behind them.
-    pub(crate) fn has(&self, conn: ConnId) -> bool {
+    pub(crate) fn contains(&self, conn: ConnId) -> bool {
         self.map.contains_key(&conn)
     }
 
     /// Parks a publish that holds no part of a read buffer, at its place among all; `false` if
     /// there is no room for it.
-    fn park(
+    fn push(
         &mut self,
         conn: ConnId,
-        (place, token): (u64, Option<Token>),
+        (sequence, request_id): (u64, Option<RequestId>),
         publish: Publish,
-        most: usize,
+        limit: usize,
     ) -> bool {
         let bytes = publish.record.size() + OVERHEAD;
-        let his = self.map.get(&conn).map_or(0, |all| all.values().map(|w| w.bytes).sum());
-        if his + bytes > CONN_BYTES_MAX || self.bytes + bytes > most {
+        let conn_bytes = self.map.get(&conn).map_or(0, |all| all.values().map(|w| w.bytes).sum());
+        if conn_bytes + bytes > CONN_BYTES_MAX || self.bytes + bytes > limit {
             return false;
         }
         self.bytes += bytes;
         self.count += 1;
-        self.map.entry(conn).or_default().insert(place, Waiting { token, publish, bytes });
+        self.map
+            .entry(conn)
+            .or_default()
+            .insert(sequence, BlockedPublish { request_id, publish, bytes });
         true
     }
 
     /// Takes out the one that came first of a connection of this worker.
-    fn take(&mut self, worker: u16) -> Option<(ConnId, u64, Waiting)> {
+    fn take(&mut self, worker: u16) -> Option<(ConnId, u64, BlockedPublish)> {
         let first = ConnId { worker, slot: 0, generation: 0 };
         let conn = *self.map.range(first..).next()?.0;
         if conn.worker != worker {
             return None;
         }
         let all = self.map.get_mut(&conn)?;
-        let (place, waiting) = all.pop_first()?;
+        let (sequence, waiting) = all.pop_first()?;
         if all.is_empty() {
             self.map.remove(&conn);
         }
         self.bytes -= waiting.bytes;
         self.count -= 1;
-        Some((conn, place, waiting))
+        Some((conn, sequence, waiting))
     }
 
     /// A connection is gone, and what it was not told of was not taken; how many.
-    pub(crate) fn forget(&mut self, conn: ConnId) -> usize {
+    pub(crate) fn remove_connection(&mut self, conn: ConnId) -> usize {
         let Some(all) = self.map.remove(&conn) else { return 0 };
         self.bytes -= all.values().map(|waiting| waiting.bytes).sum::<usize>();
         self.count -= all.len();
@@ -106,51 +109,51 @@ impl Parked {
     }
 }
 
-impl Core {
+impl BrokerState {
     /// A connection is gone: its publisher sends again what it was not told of, or was promised
     /// nothing.
-    pub(crate) fn forget_parked(&mut self, turn: &Turn<'_>, conn: ConnId) {
-        let gone = self.parked.forget(conn);
-        if gone > 0 {
-            add(&turn.shared.counters.refused, gone);
-            set(&turn.shared.counters.parked, self.parked.len());
+    pub(crate) fn drop_blocked(&mut self, cx: &RequestContext<'_>, conn: ConnId) {
+        let dropped = self.blocked.remove_connection(conn);
+        if dropped > 0 {
+            add(&cx.shared.counters.publishes_rejected, dropped);
+            set(&cx.shared.counters.publishes_blocked, self.blocked.len());
         }
     }
 }
 
-impl Desk {
+impl BrokerHandle {
     /// Parks a publish; `false` if it cannot wait.
-    pub(crate) fn park(
+    pub(crate) fn block_publish(
         &self,
-        turn: &Turn<'_>,
+        cx: &RequestContext<'_>,
         conn: Option<ConnId>,
-        (place, token): (u64, Option<Token>),
+        (sequence, request_id): (u64, Option<RequestId>),
         publish: Publish,
     ) -> bool {
-        let Some(conn) = conn.filter(|_| publish.parks) else { return false };
-        let most = turn.shared.pressure.budget.share(SHARE, BYTES_MAX);
-        let parked = &mut self.broker.lock().parked;
-        let waits = parked.park(conn, (place, token), publish, most);
-        set(&turn.shared.counters.parked, parked.len());
+        let Some(conn) = conn.filter(|_| publish.block_when_full) else { return false };
+        let limit = cx.shared.resources.budget.share(SHARE, BYTES_MAX);
+        let blocked = &mut self.broker.lock().blocked;
+        let waits = blocked.push(conn, (sequence, request_id), publish, limit);
+        set(&cx.shared.counters.publishes_blocked, blocked.len());
         waits
     }
 
     /// Tries what waits again, as long as there is room.
-    pub(crate) fn unpark(&mut self, turn: &mut Turn<'_>) {
+    pub(crate) fn retry_blocked(&mut self, cx: &mut RequestContext<'_>) {
         for _ in 0..BURST {
-            if turn.shared.pressure.refuses_storing().is_some() {
+            if cx.shared.resources.storage_error().is_some() {
                 return;
             }
             let taken = {
-                let parked = &mut self.broker.lock().parked;
-                let taken = parked.take(self.worker);
-                set(&turn.shared.counters.parked, parked.len());
+                let blocked = &mut self.broker.lock().blocked;
+                let taken = blocked.take(self.worker);
+                set(&cx.shared.counters.publishes_blocked, blocked.len());
                 taken
             };
-            let Some((conn, place, waiting)) = taken else { return };
-            self.publish_parked(turn, conn, (place, waiting.token), waiting.publish);
+            let Some((conn, sequence, waiting)) = taken else { return };
+            self.publish_blocked(cx, conn, (sequence, waiting.request_id), waiting.publish);
         }
-        turn.shared.mail.post(turn.worker, Completion(Step::Unpark));
+        cx.shared.events.post(cx.worker, BrokerEvent(EventKind::RetryBlocked));
     }
 }
 
@@ -171,24 +174,24 @@ mod tests {
 
     #[test]
     fn each_connection_has_its_part_and_keeps_its_order() {
-        let mut parked = Parked::default();
-        for place in 1..=3 {
-            let waits = parked.park(conn(1), (place, None), publish(20_000), usize::MAX);
+        let mut blocked = BlockedPublishes::default();
+        for sequence in 1..=3 {
+            let waits = blocked.push(conn(1), (sequence, None), publish(20_000), usize::MAX);
             assert!(waits);
         }
-        assert!(!parked.park(conn(1), (4, None), publish(20_000), usize::MAX));
-        assert!(parked.park(conn(2), (5, None), publish(20_000), usize::MAX));
-        assert!(!parked.park(conn(3), (6, None), publish(1), parked.bytes()));
-        assert_eq!(parked.forget(conn(2)), 1);
-        let (_, first, waiting) = parked.take(0).expect("three wait");
-        let (_, second, other) = parked.take(0).expect("two wait");
+        assert!(!blocked.push(conn(1), (4, None), publish(20_000), usize::MAX));
+        assert!(blocked.push(conn(2), (5, None), publish(20_000), usize::MAX));
+        assert!(!blocked.push(conn(3), (6, None), publish(1), blocked.bytes()));
+        assert_eq!(blocked.remove_connection(conn(2)), 1);
+        let (_, first, waiting) = blocked.take(0).expect("three wait");
+        let (_, second, other) = blocked.take(0).expect("two wait");
         // Refused again, in the other order.
-        for (place, publish) in [(second, other.publish), (first, waiting.publish)] {
-            assert!(parked.park(conn(1), (place, None), publish, usize::MAX));
+        for (sequence, publish) in [(second, other.publish), (first, waiting.publish)] {
+            assert!(blocked.push(conn(1), (sequence, None), publish, usize::MAX));
         }
-        let places: Vec<u64> =
-            std::iter::from_fn(|| parked.take(0)).map(|(_, place, _)| place).collect();
-        assert!(places.is_sorted(), "{places:?}");
-        assert_eq!((parked.bytes(), parked.len()), (0, 0));
+        let sequences: Vec<u64> =
+            std::iter::from_fn(|| blocked.take(0)).map(|(_, sequence, _)| sequence).collect();
+        assert!(sequences.is_sorted(), "{sequences:?}");
+        assert_eq!((blocked.bytes(), blocked.len()), (0, 0));
     }
 }

@@ -40,34 +40,36 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use hashbrown::{HashMap, HashSet};
-use model::budget::{Account, Class};
-use protocol::{ConnId, Overflow, QueueDeclaration, QueueStatus, Tag};
-use storage::{LogId, Op, Reference, Released};
+use model::budget::{MemoryAccount, MemoryClass};
+use protocol::{ConnId, DeliveryTag, Overflow, QueueDeclaration, QueueStatus};
+use storage::{LogId, Op, RefState, Reference};
 
-use crate::conns::Unsettled;
-use crate::shares::{SHARE_WINDOW, Shares, is_shared};
+use crate::conns::UnackedDelivery;
+use crate::shares::{SHARE_WINDOW, SharedSubscriptionConfig, is_shared_queue};
 use crate::timers::TimerId;
-use crate::turns::Turns;
-pub(crate) use aside::PutOff;
-use aside::{Aside, Leaving};
+use crate::turns::BalanceStrategy;
+pub(crate) use aside::PageOutWrite;
+use aside::{PageOutBatch, PagedDelays};
 use backlog::Backlog;
-use consumers::Consumers;
-pub(crate) use graves::Dead;
-use graves::Graveyard;
-pub(crate) use handing::{Aim, Aims, Loaded, Pushed, begin_lifetime, load, load_at};
-pub(crate) use item::Item;
-use lines::Lines;
+use consumers::QueueConsumers;
+use graves::DeadLetterBuffer;
+pub(crate) use graves::PendingDeadLetter;
+pub(crate) use handing::{
+    LoadResult, PushResult, QueueTarget, QueueTargets, load_at, load_entry, start_queue_ttl,
+};
+pub(crate) use item::QueueEntry;
+use lines::ReorderBuffers;
 
 /// Queues that live in memory alone have this bit in their number; no log does.
 const TRANSIENT: u64 = 1 << 63;
 /// Most messages in all queues of a node.
-const HELD_MAX: usize = 100_000_000;
+const ENTRIES_MAX: usize = 100_000_000;
 /// Memory of messages that live in queues alone, over all queues; beyond it they are refused.
 const TRANSIENT_BYTES_MAX: usize = 1 << 30;
 /// The part of the memory budget that they may take, in percent.
 const TRANSIENT_SHARE: u64 = 50;
 /// Most places that one operation settles or releases.
-const PLACES_MAX: usize = 65_536;
+const OFFSETS_PER_OP: usize = 65_536;
 
 /// Whether a queue of this number survives a restart.
 pub(crate) fn is_durable(queue: u64) -> bool {
@@ -78,17 +80,18 @@ pub(crate) fn is_durable(queue: u64) -> bool {
 /// without it. The next flush settles it once more, which changes nothing.
 ///
 /// A queue that was removed needs it too: the write may overtake the one that removes the queue.
-pub(crate) fn settles(tag: Tag) -> Option<Op> {
-    is_durable(tag.source).then(|| Op::Settle { queue: LogId(tag.source), places: vec![tag.place] })
+pub(crate) fn settle_op(tag: DeliveryTag) -> Option<Op> {
+    is_durable(tag.source)
+        .then(|| Op::Settle { queue: LogId(tag.source), queue_offsets: vec![tag.offset] })
 }
 
-fn push_settles(queue: u64, mut places: Vec<u64>, ops: &mut Vec<Op>) {
-    while places.len() > PLACES_MAX {
-        let rest = places.split_off(PLACES_MAX);
-        ops.push(Op::Settle { queue: LogId(queue), places });
-        places = rest;
+fn push_settles(queue: u64, mut offsets: Vec<u64>, ops: &mut Vec<Op>) {
+    while offsets.len() > OFFSETS_PER_OP {
+        let rest = offsets.split_off(OFFSETS_PER_OP);
+        ops.push(Op::Settle { queue: LogId(queue), queue_offsets: offsets });
+        offsets = rest;
     }
-    ops.push(Op::Settle { queue: LogId(queue), places });
+    ops.push(Op::Settle { queue: LogId(queue), queue_offsets: offsets });
 }
 
 /// One queue.
@@ -97,10 +100,10 @@ pub(crate) struct Queue {
     pub(crate) declaration: QueueDeclaration,
     pub(crate) owner: Option<ConnId>,
     backlog: Backlog,
-    aside: Aside,
-    consumers: Consumers,
+    paged: PagedDelays,
+    consumers: QueueConsumers,
     /// Whose turn it is among its consumers.
-    turns: Turns,
+    strategy: BalanceStrategy,
     /// Memory of its messages that live in queues alone.
     transient_bytes: usize,
     /// A message that expires was in it.
@@ -116,20 +119,20 @@ impl Queue {
         mut declaration: QueueDeclaration,
         owner: Option<ConnId>,
         clock_ms: i64,
-        shares: &Shares,
+        config: &SharedSubscriptionConfig,
     ) -> Self {
-        let is_shared = is_shared(&declaration.name);
+        let is_shared = is_shared_queue(&declaration.name);
         if is_shared {
-            declaration.options = Some(Box::new(shares.options(&declaration.name)));
+            declaration.options = Some(Box::new(config.options(&declaration.name)));
         }
         Self {
-            turns: if is_shared { shares.turns } else { Turns::RoundRobin },
+            strategy: if is_shared { config.strategy } else { BalanceStrategy::RoundRobin },
             timed: declaration.options().message_ttl_ms.is_some(),
             declaration,
             owner,
             backlog: Backlog::default(),
-            aside: Aside::default(),
-            consumers: Consumers::default(),
+            paged: PagedDelays::default(),
+            consumers: QueueConsumers::default(),
             transient_bytes: 0,
             used_ms: clock_ms,
             timer: None,
@@ -142,7 +145,7 @@ impl Queue {
 
     /// Whether no message is in it, delayed ones included.
     pub(crate) fn is_empty(&self) -> bool {
-        self.backlog.is_empty() && self.aside.is_empty()
+        self.backlog.is_empty() && self.paged.is_empty()
     }
 
     pub(crate) fn consumers(&self) -> usize {
@@ -163,19 +166,19 @@ impl Queue {
     }
 
     /// The lane of a message of this priority.
-    pub(crate) fn lane(&self, priority: Option<u8>) -> u8 {
+    pub(crate) fn priority_level(&self, priority: Option<u8>) -> u8 {
         let max = self.declaration.options().max_priority.unwrap_or(0);
         priority.unwrap_or(0).min(max)
     }
 
     /// Whether another message of this size is not taken.
-    pub(crate) fn refuses(&self, bytes: u64) -> bool {
+    pub(crate) fn would_reject(&self, bytes: u64) -> bool {
         self.declaration.options().overflow != Overflow::DropHead
             && self.is_over(self.backlog.ready() as u64 + 1, self.backlog.bytes() + bytes)
     }
 
     /// Whether it holds more than it may and drops what is next.
-    fn drops(&self) -> bool {
+    fn must_drop_head(&self) -> bool {
         self.declaration.options().overflow == Overflow::DropHead
             && self.is_over(self.backlog.ready() as u64, self.backlog.bytes())
     }
@@ -196,23 +199,23 @@ pub(crate) struct Queues {
     /// References that were settled and not yet written so.
     settled: HashMap<u64, Vec<u64>>,
     /// References that were handed out or delayed, and not yet written so, by their places.
-    released: HashMap<u64, HashMap<u64, Released>>,
+    released: HashMap<u64, HashMap<u64, RefState>>,
     /// Messages that are to be put aside.
-    leaving: Leaving,
+    page_out: PageOutBatch,
     next_transient: u64,
     transient_bytes: usize,
     /// Messages in all queues, delivered ones included.
-    held: usize,
+    entries: usize,
     /// Bytes of messages that durable queues keep besides, when that was last added up.
     resident: usize,
-    budget: Arc<Account>,
-    graves: Graveyard,
-    pub(crate) lines: Lines,
+    budget: Arc<MemoryAccount>,
+    dead_letters: DeadLetterBuffer,
+    pub(crate) lines: ReorderBuffers,
 }
 
 impl Queues {
     /// No queues yet; what their messages take is accounted for here.
-    pub(crate) fn new(budget: Arc<Account>) -> Self {
+    pub(crate) fn new(budget: Arc<MemoryAccount>) -> Self {
         Self { budget, ..Self::default() }
     }
 
@@ -222,7 +225,7 @@ impl Queues {
     }
 
     /// Adds up what durable queues keep in memory.
-    pub(crate) fn add_up(&mut self) {
+    pub(crate) fn measure_memory(&mut self) {
         let durable = self.map.iter().filter(|(id, _)| is_durable(**id));
         self.resident = durable.map(|(_, queue)| queue.backlog.resident()).sum();
         self.account();
@@ -230,18 +233,18 @@ impl Queues {
 
     /// Tells the budget what messages take at present.
     fn account(&self) {
-        self.budget.hold(Class::Queues, self.memory() as u64);
+        self.budget.set_usage(MemoryClass::Queues, self.memory() as u64);
     }
 
     /// Whether queues take more messages.
-    pub(crate) fn have_room(&self) -> bool {
-        self.held < HELD_MAX && self.transient_bytes < self.transient_max()
+    pub(crate) fn has_capacity(&self) -> bool {
+        self.entries < ENTRIES_MAX && self.transient_bytes < self.transient_max()
     }
 
     /// Bytes that messages in queues take in memory, about.
     pub(crate) fn memory(&self) -> usize {
         let kept = self.transient_bytes + self.resident + self.lines.bytes();
-        kept + self.held * size_of::<Item>()
+        kept + self.entries * size_of::<QueueEntry>()
     }
 
     pub(crate) fn id(&self, name: &Bytes) -> Option<u64> {
@@ -271,8 +274,8 @@ impl Queues {
     }
 
     /// Messages in all of them, delivered ones included.
-    pub(crate) fn held(&self) -> usize {
-        self.held
+    pub(crate) fn entries(&self) -> usize {
+        self.entries
     }
 
     fn insert(&mut self, id: u64, queue: Queue) {
@@ -285,9 +288,9 @@ impl Queues {
         self.by_name.remove(&queue.declaration.name);
         self.settled.remove(&id);
         self.released.remove(&id);
-        self.leaving.remove(&id);
-        for item in queue.backlog.take_all() {
-            self.gone(id, &item);
+        self.page_out.remove(&id);
+        for entry in queue.backlog.take_all() {
+            self.release(id, &entry);
         }
         Some(queue)
     }
@@ -301,31 +304,31 @@ impl Queues {
     /// What was settled and handed out since the last time, as operations.
     pub(crate) fn take_changes(&mut self) -> Vec<Op> {
         let mut ops = Vec::new();
-        for (queue, places) in self.settled.drain() {
-            push_settles(queue, places, &mut ops);
+        for (queue, offsets) in self.settled.drain() {
+            push_settles(queue, offsets, &mut ops);
         }
         for (queue, states) in self.released.drain() {
-            let states: Vec<Released> = states.into_values().collect();
-            for states in states.chunks(PLACES_MAX) {
-                ops.push(Op::Release { queue: LogId(queue), states: states.to_vec() });
+            let states: Vec<RefState> = states.into_values().collect();
+            for states in states.chunks(OFFSETS_PER_OP) {
+                ops.push(Op::UpdateRefs { queue: LogId(queue), states: states.to_vec() });
             }
         }
         ops
     }
 
     /// Changes that storage did not take are to be taken again, unless there are newer ones.
-    pub(crate) fn not_kept(&mut self, ops: Vec<Op>) {
+    pub(crate) fn restore_changes(&mut self, ops: Vec<Op>) {
         for op in ops {
-            if let Op::Settle { queue: LogId(id), places } = op {
+            if let Op::Settle { queue: LogId(id), queue_offsets: offsets } = op {
                 if self.map.contains_key(&id) {
-                    self.settled.entry(id).or_default().extend(places);
+                    self.settled.entry(id).or_default().extend(offsets);
                 }
-            } else if let Op::Release { queue: LogId(id), states } = op
+            } else if let Op::UpdateRefs { queue: LogId(id), states } = op
                 && self.map.contains_key(&id)
             {
                 let newer = self.released.entry(id).or_default();
                 for state in states {
-                    newer.entry(state.place).or_insert(state);
+                    newer.entry(state.queue_offset).or_insert(state);
                 }
             }
         }
@@ -333,34 +336,39 @@ impl Queues {
 
     /// Drops the messages that wait in a queue and whose record is lost to it; how many there were. Of
     /// those that these references are for the engine knows.
-    pub(crate) fn lose(
+    pub(crate) fn drop_unpinned(
         &mut self,
         id: u64,
         is_lost: &dyn Fn(LogId, u64) -> bool,
         refs: &[Reference],
     ) -> usize {
         let Some(queue) = self.map.get_mut(&id) else { return 0 };
-        let near = (queue.aside.near_ms(), 0);
-        let is_gone = |item: &Item| item.stored_at().is_some_and(|(log, at)| is_lost(log, at));
-        let here = queue.backlog.delayed().range(near..).filter(|(_, item)| is_gone(item)).count();
+        let near = (queue.paged.near_ms(), 0);
+        let is_gone =
+            |entry: &QueueEntry| entry.stored_at().is_some_and(|(log, at)| is_lost(log, at));
+        let here =
+            queue.backlog.delayed().range(near..).filter(|(_, entry)| is_gone(entry)).count();
         let lost = refs.iter().filter(|r| is_lost(r.log, r.offset)).map(|r| r.not_before_ms);
-        queue.lose_aside(lost, here as u64);
-        let gone = queue.backlog.take_if(&is_gone);
-        gone.iter().for_each(|item| self.done(id, item));
-        gone.len()
+        queue.drop_paged(lost, here as u64);
+        let removed = queue.backlog.take_if(&is_gone);
+        removed.iter().for_each(|entry| self.acknowledge(id, entry));
+        removed.len()
     }
 
     /// Takes messages out of queues that were just restored: clients may have got them before the
     /// start, as these deliveries.
-    pub(crate) fn take_restored(&mut self, sent: &HashMap<Tag, u64>) -> Vec<(Tag, Unsettled)> {
+    pub(crate) fn take_restored(
+        &mut self,
+        sent: &HashMap<DeliveryTag, u64>,
+    ) -> Vec<(DeliveryTag, UnackedDelivery)> {
         let mut taken = Vec::new();
         let sources: HashSet<u64> = sent.keys().map(|tag| tag.source).collect();
         for id in sources {
             let Some(queue) = self.map.get_mut(&id) else { continue };
             // All of them at once: it may be long.
-            for item in queue.backlog.take_if(&|item| sent.contains_key(&item.tag(id))) {
+            for entry in queue.backlog.take_if(&|entry| sent.contains_key(&entry.tag(id))) {
                 let windows = vec![SHARE_WINDOW];
-                taken.push((item.tag(id), Unsettled { queue: id, item, windows }));
+                taken.push((entry.tag(id), UnackedDelivery { queue: id, entry, windows }));
             }
         }
         taken
@@ -370,29 +378,29 @@ impl Queues {
     ///
     /// A queue takes no more than what is left for all others: one that nobody reads leaves half of
     /// the memory free, two of them a third.
-    fn hold(&mut self, id: u64, item: &Item) -> bool {
-        if item.place().is_none() {
+    fn reserve(&mut self, id: u64, entry: &QueueEntry) -> bool {
+        if entry.queue_offset().is_none() {
             let free = self.transient_max().saturating_sub(self.transient_bytes);
             let Some(queue) = self.map.get_mut(&id) else { return false };
-            if queue.transient_bytes + item.cost() > free {
+            if queue.transient_bytes + entry.cost() > free {
                 return false;
             }
-            queue.transient_bytes += item.cost();
-            self.transient_bytes += item.cost();
+            queue.transient_bytes += entry.cost();
+            self.transient_bytes += entry.cost();
         }
-        self.held += 1;
+        self.entries += 1;
         self.account();
         true
     }
 
     /// A message has left its queue, and the engine knows.
-    pub(crate) fn gone(&mut self, queue: u64, item: &Item) {
-        self.held = self.held.saturating_sub(1);
-        match item.place() {
+    pub(crate) fn release(&mut self, queue: u64, entry: &QueueEntry) {
+        self.entries = self.entries.saturating_sub(1);
+        match entry.queue_offset() {
             None => {
-                self.transient_bytes = self.transient_bytes.saturating_sub(item.cost());
+                self.transient_bytes = self.transient_bytes.saturating_sub(entry.cost());
                 if let Some(queue) = self.map.get_mut(&queue) {
-                    queue.transient_bytes = queue.transient_bytes.saturating_sub(item.cost());
+                    queue.transient_bytes = queue.transient_bytes.saturating_sub(entry.cost());
                 }
             }
             Some(place) => {
@@ -405,18 +413,21 @@ impl Queues {
     }
 
     /// A message has left its queue, and the engine is to be told soon.
-    pub(crate) fn done(&mut self, queue: u64, item: &Item) {
-        self.gone(queue, item);
+    pub(crate) fn acknowledge(&mut self, queue: u64, entry: &QueueEntry) {
+        self.release(queue, entry);
         // The references of a queue that was removed went with it.
-        if let Some(place) = item.place().filter(|_| self.map.contains_key(&queue)) {
+        if let Some(place) = entry.queue_offset().filter(|_| self.map.contains_key(&queue)) {
             self.settled.entry(queue).or_default().push(place);
         }
     }
 
     /// A message was handed out, or comes back later: the engine is to be told soon.
-    fn note(&mut self, queue: u64, item: &Item, not_before_ms: i64) {
-        let Some(place) = item.place().filter(|_| self.map.contains_key(&queue)) else { return };
-        let state = Released { place, deliveries: item.deliveries, not_before_ms };
-        self.released.entry(queue).or_default().insert(place, state);
+    fn record_state(&mut self, queue: u64, entry: &QueueEntry, not_before_ms: i64) {
+        let Some(queue_offset) = entry.queue_offset().filter(|_| self.map.contains_key(&queue))
+        else {
+            return;
+        };
+        let state = RefState { queue_offset, deliveries: entry.deliveries, not_before_ms };
+        self.released.entry(queue).or_default().insert(queue_offset, state);
     }
 }

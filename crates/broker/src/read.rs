@@ -5,24 +5,26 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hashbrown::HashMap;
-use meta::catalogue::Promoted;
+use meta::catalog::PredecessorLog;
 use meta::{Stream, View};
 use model::filter::Filter;
 use model::subject::Subject;
-use protocol::{ConnId, Durability, Read, ReadItem, ReadOutcome, Refusal, Reply, StreamRef, Token};
-use security::{Action, Kind};
+use protocol::{
+    ConnId, Durability, Read, ReadItem, ReadOutcome, Reply, RequestError, RequestId, StreamRef,
+};
+use security::{Action, ResourceKind};
 use storage::batch::{self, BatchHeader};
 use storage::{Engine, LogId, ReadError, ReadLimits, StoredBatch};
 
-use crate::authorise::said;
-use crate::desk::Desk;
-use crate::locate::Locating;
+use crate::authorise::describe_permission;
+use crate::desk::BrokerHandle;
+use crate::locate::OffsetLookup;
 use crate::open::Broker;
-use crate::retention::age_of;
-use crate::state::Core;
-use crate::streams::{Found, lease};
-use crate::timers::{Due, TimerId, Timers};
-use crate::turn::{Shared, Turn};
+use crate::retention::max_age;
+use crate::state::BrokerState;
+use crate::streams::{StreamOrView, renew_capture_lease};
+use crate::timers::{TimerEvent, TimerId, Timers};
+use crate::turn::{RequestContext, SharedState};
 use crate::views;
 
 /// Most partitions in one read.
@@ -35,13 +37,13 @@ const RECORD_BYTES: usize = 100;
 
 /// Where a partition's records are.
 #[derive(Clone, Debug)]
-pub(crate) enum Source {
+pub(crate) enum PartitionSource {
     Log(LogId),
     View {
         log: LogId,
         subject: Subject,
         /// Where it was read before a stream captured its subject.
-        older: Option<Promoted>,
+        older: Option<PredecessorLog>,
     },
     /// A stream that was a view: below `until` it is read there.
     Promoted {
@@ -52,16 +54,16 @@ pub(crate) enum Source {
     },
 }
 
-impl Source {
+impl PartitionSource {
     /// A view is read where its subject is stored now, behind what was stored before that.
-    pub(crate) fn of_view(shared: &Shared, view: View) -> Self {
+    pub(crate) fn of_view(shared: &SharedState, view: View) -> Self {
         let View { subject, log: named, .. } = view;
-        let Some(home) = shared.home(&subject) else {
+        let Some(target) = shared.target_stream(&subject) else {
             return Self::View { log: LogId(named), subject, older: None };
         };
-        let log = home.log(&subject, None, None);
-        let older = home.promoted.filter(|_| log.0 != named);
-        let older = older.map(|promoted| Promoted { log: named, ..promoted });
+        let log = target.log(&subject, None, None);
+        let older = target.promoted.filter(|_| log.0 != named);
+        let older = older.map(|promoted| PredecessorLog { log: named, ..promoted });
         Self::View { log, subject, older }
     }
 
@@ -70,7 +72,7 @@ impl Source {
         match self {
             Self::Log(_) => None,
             Self::View { subject, older, .. } => {
-                older.map(|older| (LogId(older.log), older.until, subject))
+                older.map(|older| (LogId(older.log), older.end_offset, subject))
             }
             Self::Promoted { old, until, subject, .. } => Some((*old, *until, subject)),
         }
@@ -103,14 +105,14 @@ impl Source {
             // Nobody is led behind the older records before there is a newer one: until then another
             // may be on its way to where they are.
             Self::View { log, subject, older: Some(older) } => {
-                let now = views::ends(engine, *log, subject);
-                let before = views::ends(engine, LogId(older.log), subject);
-                let end = now.or(before).map_or(older.until, |(_, end)| end);
+                let now = views::record_bounds(engine, *log, subject);
+                let before = views::record_bounds(engine, LogId(older.log), subject);
+                let end = now.or(before).map_or(older.end_offset, |(_, end)| end);
                 Some((before.or(now).map_or(end, |(first, _)| first), end))
             }
             Self::Promoted { log, old, until, subject } => {
                 let own = engine.bounds(*log)?;
-                let before = views::ends(engine, *old, subject);
+                let before = views::record_bounds(engine, *old, subject);
                 let Some((first, end)) = before else { return Some((own.first, own.end)) };
                 Some((first.min(*until), if own.end > *until { own.end } else { end }))
             }
@@ -129,7 +131,7 @@ impl Source {
 
     /// The furthest offset to which batches can lead a reader: a view's last batch may end with
     /// records of other subjects.
-    fn led_to(&self, engine: &dyn Engine) -> u64 {
+    fn max_read_offset(&self, engine: &dyn Engine) -> u64 {
         engine.bounds(self.log()).map_or(0, |bounds| bounds.end)
     }
 
@@ -139,7 +141,7 @@ impl Source {
         mut from: u64,
         max_bytes: usize,
     ) -> Result<Vec<Bytes>, ReadError> {
-        let limits = ReadLimits { max_bytes, held: false };
+        let limits = ReadLimits { max_bytes, include_pinned: false };
         let plain = |batches: Vec<StoredBatch>| batches.into_iter().map(|b| b.bytes).collect();
         if let Some((old, until, subject)) = self.older()
             && from < until
@@ -153,7 +155,7 @@ impl Source {
         match self {
             Self::Log(log) => engine.read(*log, from, limits).map(plain),
             // Its first records may have gone while older ones are there.
-            Self::Promoted { log, .. } => read_on(engine, *log, from, limits).map(plain),
+            Self::Promoted { log, .. } => read_available(engine, *log, from, limits).map(plain),
             Self::View { log, subject, .. } => {
                 views::read(engine, *log, subject, from..u64::MAX, max_bytes)
             }
@@ -163,10 +165,10 @@ impl Source {
 
 /// A read that waits.
 #[derive(Debug)]
-struct Waiter {
+struct DelayedFetch {
     conn: ConnId,
-    token: Token,
-    items: Vec<(ReadItem, Result<Source, Refusal>)>,
+    request_id: RequestId,
+    items: Vec<(ReadItem, Result<PartitionSource, RequestError>)>,
     min_bytes: usize,
     /// What is still to come before it is worth a look: of views, also what others write.
     missing: usize,
@@ -174,11 +176,11 @@ struct Waiter {
     timer: TimerId,
 }
 
-impl Waiter {
+impl DelayedFetch {
     /// The logs that may wake it, each once, however many of its subjects it waits for.
     fn logs(&self) -> BTreeSet<LogId> {
         let sources = self.items.iter().filter_map(|(_, source)| source.as_ref().ok());
-        sources.map(Source::log).collect()
+        sources.map(PartitionSource::log).collect()
     }
 
     fn is_due_after(&mut self, bytes: usize) -> bool {
@@ -189,25 +191,25 @@ impl Waiter {
 
 /// Reads that wait, by the logs that may wake them, and searches that go on in a later turn.
 #[derive(Debug, Default)]
-pub(crate) struct Waiters {
+pub(crate) struct DelayedFetches {
     next: u64,
-    map: HashMap<u64, Waiter>,
+    map: HashMap<u64, DelayedFetch>,
     by_log: HashMap<LogId, Vec<u64>>,
-    searches: HashMap<u64, Locating>,
+    lookups: HashMap<u64, OffsetLookup>,
 }
 
-impl Waiters {
-    fn insert(&mut self, id: u64, waiter: Waiter) {
-        for log in waiter.logs() {
+impl DelayedFetches {
+    fn insert(&mut self, id: u64, fetch: DelayedFetch) {
+        for log in fetch.logs() {
             self.by_log.entry(log).or_default().push(id);
         }
-        self.map.insert(id, waiter);
+        self.map.insert(id, fetch);
     }
 
-    fn take(&mut self, id: u64, timers: &mut Timers) -> Option<Waiter> {
-        let waiter = self.map.remove(&id)?;
-        timers.cancel(waiter.timer);
-        for log in waiter.logs() {
+    fn take(&mut self, id: u64, timers: &mut Timers) -> Option<DelayedFetch> {
+        let fetch = self.map.remove(&id)?;
+        timers.cancel(fetch.timer);
+        for log in fetch.logs() {
             if let Some(ids) = self.by_log.get_mut(&log) {
                 ids.retain(|other| *other != id);
                 if ids.is_empty() {
@@ -215,27 +217,27 @@ impl Waiters {
                 }
             }
         }
-        Some(waiter)
+        Some(fetch)
     }
 
     /// So many bytes more are in a log; the reads that may have enough now.
-    fn grown(&mut self, log: LogId, bytes: usize) -> Vec<u64> {
+    fn on_log_grown(&mut self, log: LogId, bytes: usize) -> Vec<u64> {
         let Self { map, by_log, .. } = self;
         let mut due = by_log.get(&log).cloned().unwrap_or_default();
-        due.retain(|id| map.get_mut(id).is_some_and(|waiter| waiter.is_due_after(bytes)));
+        due.retain(|id| map.get_mut(id).is_some_and(|fetch| fetch.is_due_after(bytes)));
         due
     }
 
     /// A search waits for its next turn.
-    pub(crate) fn put_off(&mut self, search: Locating) -> u64 {
+    pub(crate) fn suspend_lookup(&mut self, search: OffsetLookup) -> u64 {
         self.next += 1;
-        self.searches.insert(self.next, search);
+        self.lookups.insert(self.next, search);
         self.next
     }
 
     /// Its turn has come.
-    pub(crate) fn take_up(&mut self, search: u64) -> Option<Locating> {
-        self.searches.remove(&search)
+    pub(crate) fn take_lookup(&mut self, search: u64) -> Option<OffsetLookup> {
+        self.lookups.remove(&search)
     }
 
     /// How many wait.
@@ -244,8 +246,8 @@ impl Waiters {
     }
 
     /// A connection is gone: nobody waits any more.
-    pub(crate) fn forget(&mut self, conn: ConnId, timers: &mut Timers) {
-        self.searches.retain(|_, search| search.conn != conn);
+    pub(crate) fn remove_connection(&mut self, conn: ConnId, timers: &mut Timers) {
+        self.lookups.retain(|_, search| search.conn != conn);
         let ids: Vec<u64> =
             self.map.iter().filter(|(_, w)| w.conn == conn).map(|(id, _)| *id).collect();
         for id in ids {
@@ -254,131 +256,139 @@ impl Waiters {
     }
 }
 
-impl Desk {
+impl BrokerHandle {
     pub(crate) fn read(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut RequestContext<'_>,
         conn: ConnId,
-        token: Option<Token>,
+        request_id: Option<RequestId>,
         read: Read,
     ) {
-        let Some(token) = token else { return };
+        let Some(request_id) = request_id else { return };
         if read.items.len() > ITEMS_MAX {
-            return turn.refuse(conn, Some(token), Refusal::Limit("partitions in one read"));
+            return cx.reject(
+                conn,
+                Some(request_id),
+                RequestError::Limit("partitions in one read"),
+            );
         }
-        let items = self.sources(turn, conn, read.items);
+        let items = self.sources(cx, conn, read.items);
         for (_, source) in &items {
-            if let Ok(Source::View { subject, .. }) = source {
-                lease(turn, subject);
+            if let Ok(PartitionSource::View { subject, .. }) = source {
+                renew_capture_lease(cx, subject);
             }
         }
         let max_bytes = read.max_bytes.min(READ_BYTES_MAX);
-        let first = gather(&self.broker, &items, max_bytes);
+        let first = read_partitions(&self.broker, &items, max_bytes);
         if read.wait_ms == 0 || first.is_enough(read.min_bytes) {
-            return turn.port.reply(conn, token, Reply::Read(first.outcomes));
+            return cx.sink.reply(conn, request_id, Reply::Read(first.outcomes));
         }
         let id = {
-            let mut core = self.broker.lock();
-            let at = turn.now.instant + Duration::from_millis(read.wait_ms.min(3_600_000));
-            let id = core.waiters.next;
-            core.waiters.next += 1;
-            let timer = core.timer(turn, at, Due::Read(id));
+            let mut state = self.broker.lock();
+            let at = cx.now.instant + Duration::from_millis(read.wait_ms.min(3_600_000));
+            let id = state.fetches.next;
+            state.fetches.next += 1;
+            let timer = state.timer(cx, at, TimerEvent::Fetch(id));
             let min_bytes = read.min_bytes.max(1);
             let missing = min_bytes;
-            let waiter = Waiter { conn, token, items, min_bytes, missing, max_bytes, timer };
-            core.waiters.insert(id, waiter);
+            let fetch =
+                DelayedFetch { conn, request_id, items, min_bytes, missing, max_bytes, timer };
+            state.fetches.insert(id, fetch);
             id
         };
         // What was committed between the reading and the waiting has woken nobody.
-        self.try_waiter(turn, id);
+        self.try_complete_fetch(cx, id);
     }
 
     /// A commit of a log was handled, with so many bytes of records: reads that wait for it are looked
     /// at again.
-    pub(crate) fn wake_reads(&mut self, turn: &mut Turn<'_>, log: LogId, bytes: usize) {
-        let (followers, waiters) = {
-            let mut core = self.broker.lock();
-            core.wake_cursors(turn, log);
-            (core.followers.on(log), core.waiters.grown(log, bytes + RECORD_BYTES))
+    pub(crate) fn wake_readers(&mut self, cx: &mut RequestContext<'_>, log: LogId, bytes: usize) {
+        let (tail_readers, fetches) = {
+            let mut state = self.broker.lock();
+            state.on_log_grown(cx, log);
+            (state.tail_readers.on_log(log), state.fetches.on_log_grown(log, bytes + RECORD_BYTES))
         };
-        for key in followers {
-            self.look_for(turn, key);
+        for key in tail_readers {
+            self.poll_tail_reader(cx, key);
         }
-        for id in waiters {
-            self.try_waiter(turn, id);
+        for id in fetches {
+            self.try_complete_fetch(cx, id);
         }
     }
 
-    fn try_waiter(&mut self, turn: &mut Turn<'_>, id: u64) {
+    fn try_complete_fetch(&mut self, cx: &mut RequestContext<'_>, id: u64) {
         loop {
             let (items, min_bytes, max_bytes) = {
-                let mut core = self.broker.lock();
-                let Some(waiter) = core.waiters.map.get_mut(&id) else { return };
-                waiter.missing = waiter.min_bytes;
-                (waiter.items.clone(), waiter.min_bytes, waiter.max_bytes)
+                let mut state = self.broker.lock();
+                let Some(fetch) = state.fetches.map.get_mut(&id) else { return };
+                fetch.missing = fetch.min_bytes;
+                (fetch.items.clone(), fetch.min_bytes, fetch.max_bytes)
             };
-            let gathered = gather(&self.broker, &items, max_bytes);
-            if gathered.is_enough(min_bytes) {
-                return self.finish(turn, id, gathered);
+            let result = read_partitions(&self.broker, &items, max_bytes);
+            if result.is_enough(min_bytes) {
+                return self.complete_fetch(cx, id, result);
             }
             // What other workers committed meanwhile may not have been seen.
-            let mut core = self.broker.lock();
-            let waiter = core.waiters.map.get_mut(&id);
-            if !waiter.is_some_and(|waiter| waiter.is_due_after(gathered.bytes)) {
+            let mut state = self.broker.lock();
+            let fetch = state.fetches.map.get_mut(&id);
+            if !fetch.is_some_and(|fetch| fetch.is_due_after(result.bytes)) {
                 return;
             }
         }
     }
 
     /// Reads that wait are answered if something of what they ask for may not be read any more.
-    pub(crate) fn recheck_reads(
+    pub(crate) fn reauthorize_fetches(
         &mut self,
-        turn: &mut Turn<'_>,
-        is_concerned: impl Fn(ConnId) -> bool,
+        cx: &mut RequestContext<'_>,
+        is_affected: impl Fn(ConnId) -> bool,
     ) {
         let broker = self.broker.clone();
         let waiting: Vec<(u64, ConnId)> = {
-            let core = broker.lock();
-            let all = core.waiters.map.iter().map(|(id, waiter)| (*id, waiter.conn));
-            all.filter(|(_, conn)| is_concerned(*conn)).collect()
+            let state = broker.lock();
+            let all = state.fetches.map.iter().map(|(id, fetch)| (*id, fetch.conn));
+            all.filter(|(_, conn)| is_affected(*conn)).collect()
         };
         for (id, conn) in waiting {
-            turn.access = Some(self.seats.access(&turn.shared.guard, conn));
-            let mut core = broker.lock();
-            let Some(waiter) = core.waiters.map.get(&id) else { continue };
-            let may = |item: &ReadItem| core.may_read(turn, item);
-            if waiter.items.iter().all(|(item, _)| may(item)) {
+            cx.permissions = Some(self.permissions.get(&cx.shared.authorizer, conn));
+            let mut state = broker.lock();
+            let Some(fetch) = state.fetches.map.get(&id) else { continue };
+            let allowed = |item: &ReadItem| state.can_read(cx, item);
+            if fetch.items.iter().all(|(item, _)| allowed(item)) {
                 continue;
             }
-            let Core { waiters, timers, .. } = &mut *core;
-            let Some(waiter) = waiters.take(id, timers) else { continue };
-            drop(core);
-            let items = waiter.items.into_iter().map(|(item, _)| item).collect();
-            let items = self.sources(turn, conn, items);
-            let gathered = gather(&broker, &items, waiter.max_bytes);
-            turn.port.reply(conn, waiter.token, Reply::Read(gathered.outcomes));
+            let BrokerState { fetches, timers, .. } = &mut *state;
+            let Some(fetch) = fetches.take(id, timers) else { continue };
+            drop(state);
+            let items = fetch.items.into_iter().map(|(item, _)| item).collect();
+            let items = self.sources(cx, conn, items);
+            let result = read_partitions(&broker, &items, fetch.max_bytes);
+            cx.sink.reply(conn, fetch.request_id, Reply::Read(result.outcomes));
         }
-        turn.access = None;
+        cx.permissions = None;
     }
 
     /// What items are read from; what may not be read is in the audit log.
     fn sources(
         &self,
-        turn: &mut Turn<'_>,
+        cx: &mut RequestContext<'_>,
         conn: ConnId,
         items: Vec<ReadItem>,
-    ) -> Vec<(ReadItem, Result<Source, Refusal>)> {
-        let core = self.broker.lock();
+    ) -> Vec<(ReadItem, Result<PartitionSource, RequestError>)> {
+        let state = self.broker.lock();
         let mut sources = Vec::with_capacity(items.len());
         for item in items {
-            let source = match core.may_read(turn, &item) {
-                true => {
-                    core.source(turn.shared, &item.stream, item.partition).ok_or(Refusal::NotFound)
-                }
+            let source = match state.can_read(cx, &item) {
+                true => state
+                    .partition_source(cx.shared, &item.stream, item.partition)
+                    .ok_or(RequestError::NotFound),
                 false => {
-                    let name = core.name_of(&item.stream).map_or(&b""[..], |name| name);
-                    turn.deny(conn, said((Action::Consume, Kind::Stream, name)));
-                    Err(Refusal::NotAllowed)
+                    let name = state.stream_name(&item.stream).map_or(&b""[..], |name| name);
+                    cx.deny(
+                        conn,
+                        describe_permission((Action::Consume, ResourceKind::Stream, name)),
+                    );
+                    Err(RequestError::PermissionDenied)
                 }
             };
             sources.push((item, source));
@@ -387,61 +397,67 @@ impl Desk {
     }
 
     /// The longest wait is over.
-    pub(crate) fn read_timeout(&mut self, turn: &mut Turn<'_>, id: u64) {
+    pub(crate) fn on_fetch_timeout(&mut self, cx: &mut RequestContext<'_>, id: u64) {
         let Some((items, max_bytes)) =
-            self.broker.lock().waiters.map.get(&id).map(|w| (w.items.clone(), w.max_bytes))
+            self.broker.lock().fetches.map.get(&id).map(|w| (w.items.clone(), w.max_bytes))
         else {
             return;
         };
-        let gathered = gather(&self.broker, &items, max_bytes);
-        self.finish(turn, id, gathered);
+        let result = read_partitions(&self.broker, &items, max_bytes);
+        self.complete_fetch(cx, id, result);
     }
 
-    fn finish(&mut self, turn: &mut Turn<'_>, id: u64, gathered: Gathered) {
-        let waiter = {
-            let mut core = self.broker.lock();
-            let Core { waiters, timers, .. } = &mut *core;
-            waiters.take(id, timers)
+    fn complete_fetch(&mut self, cx: &mut RequestContext<'_>, id: u64, result: FetchResult) {
+        let fetch = {
+            let mut state = self.broker.lock();
+            let BrokerState { fetches, timers, .. } = &mut *state;
+            fetches.take(id, timers)
         };
-        if let Some(waiter) = waiter {
-            turn.port.reply(waiter.conn, waiter.token, Reply::Read(gathered.outcomes));
+        if let Some(fetch) = fetch {
+            cx.sink.reply(fetch.conn, fetch.request_id, Reply::Read(result.outcomes));
         }
     }
 }
 
-impl Core {
+impl BrokerState {
     /// Whether whoever asks may read an item; one that is not there is not found.
-    fn may_read(&self, turn: &Turn<'_>, item: &ReadItem) -> bool {
-        let name = self.name_of(&item.stream);
-        name.is_none_or(|name| turn.may_stream(self, Action::Consume, name))
+    fn can_read(&self, cx: &RequestContext<'_>, item: &ReadItem) -> bool {
+        let name = self.stream_name(&item.stream);
+        name.is_none_or(|name| cx.can_access_stream(self, Action::Consume, name))
     }
 
     /// Whether newer records of a stream take the place of older ones, so that nobody misses those
     /// before its start. What expired there as well cannot be told apart.
-    fn supersedes(&self, stream: &StreamRef) -> bool {
-        let stream = self.name_of(stream).and_then(|name| self.catalogue.stream(name));
+    fn is_compacted(&self, stream: &StreamRef) -> bool {
+        let stream = self.stream_name(stream).and_then(|name| self.catalog.stream(name));
         stream.is_some_and(|stream| {
             stream.retention.max_per_subject.is_some() || stream.retention.cleanup.compacts()
         })
     }
 
-    pub(crate) fn source(
+    pub(crate) fn partition_source(
         &self,
-        shared: &Shared,
+        shared: &SharedState,
         stream: &StreamRef,
         partition: u32,
-    ) -> Option<Source> {
-        Some(match self.find(stream)? {
-            Found::View(view) if partition == 0 => Source::of_view(shared, view),
-            Found::View(_) => return None,
-            Found::Stream(stream) => {
+    ) -> Option<PartitionSource> {
+        Some(match self.find_stream(stream)? {
+            StreamOrView::View(view) if partition == 0 => PartitionSource::of_view(shared, view),
+            StreamOrView::View(_) => return None,
+            StreamOrView::Stream(stream) => {
                 let log = LogId(*stream.logs.get(partition as usize)?);
-                let older = stream.promoted.filter(|_| partition == 0).zip(stream.single_subject());
-                match older.filter(|older| !has_outlived(&*shared.engine, &stream, log, older)) {
-                    Some((older, subject)) => {
-                        Source::Promoted { log, old: LogId(older.log), until: older.until, subject }
-                    }
-                    None => Source::Log(log),
+                let older =
+                    stream.predecessor.filter(|_| partition == 0).zip(stream.single_subject());
+                match older
+                    .filter(|older| !predecessor_expired(&*shared.engine, &stream, log, older))
+                {
+                    Some((older, subject)) => PartitionSource::Promoted {
+                        log,
+                        old: LogId(older.log),
+                        until: older.end_offset,
+                        subject,
+                    },
+                    None => PartitionSource::Log(log),
                 }
             }
         })
@@ -451,53 +467,53 @@ impl Core {
 /// Whether limits took what a promoted stream held before it was one. They take that before the first
 /// record of its own log. But what compaction or a restart took there need not be the oldest: then age
 /// alone tells.
-fn has_outlived(
+fn predecessor_expired(
     engine: &dyn Engine,
     stream: &Stream,
     log: LogId,
-    (older, subject): &(Promoted, Subject),
+    (older, subject): &(PredecessorLog, Subject),
 ) -> bool {
     if !stream.retention.cleanup.compacts() && stream.durability != Durability::Memory {
-        return engine.bounds(log).is_some_and(|own| own.first > older.until);
+        return engine.bounds(log).is_some_and(|own| own.first > older.end_offset);
     }
-    let Some(age) = age_of(&stream.retention) else { return false };
+    let Some(age) = max_age(&stream.retention) else { return false };
     let oldest = engine.clock_ms().saturating_sub_unsigned(age);
     let old = LogId(older.log);
-    let Some((_, end)) = views::ends(engine, old, subject) else { return false };
+    let Some((_, end)) = views::record_bounds(engine, old, subject) else { return false };
     engine.appended_since(old, oldest).is_ok_and(|young| end <= young)
 }
 
-struct Gathered {
+struct FetchResult {
     outcomes: Vec<ReadOutcome>,
     bytes: usize,
     /// An item was refused, or has more than one answer may hold: waiting adds nothing.
     is_final: bool,
 }
 
-impl Gathered {
+impl FetchResult {
     fn is_enough(&self, min_bytes: usize) -> bool {
         self.is_final || self.bytes >= min_bytes.max(1)
     }
 }
 
-fn gather(
+fn read_partitions(
     broker: &Broker,
-    items: &[(ReadItem, Result<Source, Refusal>)],
+    items: &[(ReadItem, Result<PartitionSource, RequestError>)],
     max_bytes: usize,
-) -> Gathered {
-    let mut gathered = Gathered { outcomes: Vec::new(), bytes: 0, is_final: false };
+) -> FetchResult {
+    let mut result = FetchResult { outcomes: Vec::new(), bytes: 0, is_final: false };
     for (item, source) in items {
-        let room = if gathered.bytes == 0 {
+        let max_len = if result.bytes == 0 {
             max_bytes.min(item.max_bytes).max(1)
         } else {
-            max_bytes.saturating_sub(gathered.bytes).min(item.max_bytes)
+            max_bytes.saturating_sub(result.bytes).min(item.max_bytes)
         };
-        let outcome = read_item(broker, item, source, room, gathered.bytes == 0);
-        gathered.is_final |= outcome.refused.is_some() || has_more(item.offset, &outcome);
-        gathered.bytes += outcome.batches.iter().map(Bytes::len).sum::<usize>();
-        gathered.outcomes.push(outcome);
+        let outcome = read_item(broker, item, source, max_len, result.bytes == 0);
+        result.is_final |= outcome.error.is_some() || has_more(item.offset, &outcome);
+        result.bytes += outcome.batches.iter().map(Bytes::len).sum::<usize>();
+        result.outcomes.push(outcome);
     }
-    gathered
+    result
 }
 
 /// Whether a partition goes on behind what was read of it.
@@ -509,45 +525,45 @@ fn has_more(from: u64, outcome: &ReadOutcome) -> bool {
 fn read_item(
     broker: &Broker,
     item: &ReadItem,
-    source: &Result<Source, Refusal>,
-    room: usize,
+    source: &Result<PartitionSource, RequestError>,
+    max_len: usize,
     first: bool,
 ) -> ReadOutcome {
     let engine = &*broker.shared.engine;
     let mut outcome = ReadOutcome {
         stream: item.stream.clone(),
         partition: item.partition,
-        refused: None,
+        error: None,
         end: 0,
         start: 0,
         batches: Vec::new(),
     };
     let source = match source {
         Ok(source) => source,
-        Err(refusal) => {
-            outcome.refused = Some(refusal.clone());
+        Err(rejection) => {
+            outcome.error = Some(rejection.clone());
             return outcome;
         }
     };
     let Some((start, end)) = source.bounds(engine) else {
-        outcome.refused = Some(Refusal::NotFound);
+        outcome.error = Some(RequestError::NotFound);
         return outcome;
     };
     // A reader that was led past the end of a view stands at its end.
-    let end = end.max(item.offset.min(source.led_to(engine)));
+    let end = end.max(item.offset.min(source.max_read_offset(engine)));
     let in_gap = item.offset < start
-        && (source.begins_in_gap(start) || broker.lock().supersedes(&item.stream));
+        && (source.begins_in_gap(start) || broker.lock().is_compacted(&item.stream));
     let from = if in_gap { start } else { item.offset };
     outcome.start = start;
     outcome.end = end;
     if from < start || item.offset > end {
-        outcome.refused = Some(Refusal::OutOfRange);
+        outcome.error = Some(RequestError::OutOfRange);
         return outcome;
     }
-    if from == end || room == 0 {
+    if from == end || max_len == 0 {
         return outcome;
     }
-    match source.read(engine, from, room) {
+    match source.read(engine, from, max_len) {
         // All from here to the end was deleted: the reader is told where to go on.
         Ok(batches) if batches.is_empty() => {
             outcome.batches.push(batch::control_filler(from..=end - 1));
@@ -555,23 +571,23 @@ fn read_item(
         Ok(batches) => {
             let mut bytes = 0;
             for batch in batches {
-                if (bytes > 0 || !first) && bytes + batch.len() > room {
+                if (bytes > 0 || !first) && bytes + batch.len() > max_len {
                     break;
                 }
-                let batch = if in_gap { begun_at(batch, start) } else { batch };
+                let batch = if in_gap { trim_batch_start(batch, start) } else { batch };
                 bytes += batch.len();
                 outcome.batches.push(batch);
             }
         }
         // It went after the start was looked up: whoever asks again learns whether it is missed.
         Err(ReadError::OutOfRange { first, .. }) if first > from => {}
-        Err(error) => outcome.refused = Some(refusal_of_read(&error)),
+        Err(error) => outcome.error = Some(read_error(&error)),
     }
     outcome
 }
 
 /// The batch for somebody who asked for what is below the start, and would take what was removed there.
-fn begun_at(batch: Bytes, start: u64) -> Bytes {
+fn trim_batch_start(batch: Bytes, start: u64) -> Bytes {
     if BatchHeader::decode(&batch).is_ok_and(|header| header.base >= start) {
         return batch;
     }
@@ -580,7 +596,7 @@ fn begun_at(batch: Bytes, start: u64) -> Bytes {
 }
 
 /// As [`Engine::read`]; where records have gone since `from` was found, from the first one that is left.
-pub(crate) fn read_on(
+pub(crate) fn read_available(
     engine: &dyn Engine,
     log: LogId,
     from: u64,
@@ -592,11 +608,11 @@ pub(crate) fn read_on(
     }
 }
 
-pub(crate) fn refusal_of_read(error: &ReadError) -> Refusal {
+pub(crate) fn read_error(error: &ReadError) -> RequestError {
     match error {
-        ReadError::NoLog => Refusal::NotFound,
-        ReadError::OutOfRange { .. } => Refusal::OutOfRange,
-        ReadError::Unreadable(_) => Refusal::StorageUnavailable,
+        ReadError::NoLog => RequestError::NotFound,
+        ReadError::OutOfRange { .. } => RequestError::OutOfRange,
+        ReadError::Unreadable(_) => RequestError::StorageUnavailable,
     }
 }
 
@@ -611,18 +627,18 @@ mod tests {
         let log = LogId(1);
         let stream = StreamRef::Id([0; 16]);
         let item = ReadItem { stream, partition: 0, offset: 0, max_bytes: 1 };
-        let waiter = Waiter {
+        let fetch = DelayedFetch {
             conn: ConnId { worker: 0, slot: 0, generation: 0 },
-            token: Token(0),
-            items: vec![(item, Ok(Source::Log(log))); 3],
+            request_id: RequestId(0),
+            items: vec![(item, Ok(PartitionSource::Log(log))); 3],
             min_bytes: 5,
             missing: 5,
             max_bytes: 5,
             timer: (Instant::now(), 0),
         };
-        let mut waiters = Waiters::default();
-        waiters.insert(7, waiter);
-        assert!(waiters.grown(log, 4).is_empty(), "each byte counts once");
-        assert_eq!(waiters.grown(log, 4), [7]);
+        let mut fetches = DelayedFetches::default();
+        fetches.insert(7, fetch);
+        assert!(fetches.on_log_grown(log, 4).is_empty(), "each byte counts once");
+        assert_eq!(fetches.on_log_grown(log, 4), [7]);
     }
 }

@@ -5,24 +5,24 @@
 use std::collections::BTreeMap;
 
 use model::filter::Filter;
-use model::record::Space;
+use model::record::Exchange;
 use model::subject::Subject;
 use protocol::{ConnId, Delivery, Matched};
 
-use crate::completion::{Completion, Step};
-use crate::guard::Upheld;
-use crate::state::Core;
-use crate::turn::Turn;
+use crate::completion::{BrokerEvent, EventKind};
+use crate::guard::PublisherAuthCache;
+use crate::state::BrokerState;
+use crate::turn::RequestContext;
 
 /// Last values that a subscription gets in one turn, and the bytes after which it gets no more of them.
 const PAGE: (usize, usize) = (256, 256 << 10);
 
 /// The last values that one subscription is still to get.
 #[derive(Debug)]
-pub(crate) struct Replay {
+pub(crate) struct RetainedDelivery {
     pub(crate) conn: ConnId,
     pub(crate) number: u32,
-    pub(crate) space: Space,
+    pub(crate) exchange: Exchange,
     pub(crate) filter: Filter,
     /// Later ones come live.
     pub(crate) mark: u64,
@@ -31,102 +31,114 @@ pub(crate) struct Replay {
 
 /// What the subscriptions of one connection are still to get.
 #[derive(Debug, Default)]
-pub(crate) struct Replays {
+pub(crate) struct RetainedDeliveries {
     /// By the subscription's number: one that is made again begins again [MQTT-3.8.4-4].
-    waiting: BTreeMap<u32, Replay>,
+    waiting: BTreeMap<u32, RetainedDelivery>,
     /// The next page will be asked for.
     posted: bool,
 }
 
-impl Replays {
+impl RetainedDeliveries {
     /// A subscription has ended.
     pub(crate) fn forget(&mut self, number: u32) {
         self.waiting.remove(&number);
     }
 }
 
-impl Core {
+impl BrokerState {
     /// A subscription gets last values, in turn with others that wait for its connection.
-    pub(crate) fn replay(&mut self, turn: &mut Turn<'_>, replay: Replay) {
-        let conn = replay.conn;
-        let first = self.conns.rare_of(conn).is_none_or(|rare| rare.replays.waiting.is_empty());
-        let goes_on = self.conns.is_open(conn) && !turn.shared.pressure.postpones_values();
-        let rest = match first && goes_on {
-            true => self.replay_page(turn, replay),
-            false => Some(replay).filter(|replay| self.wants(replay)),
+    pub(crate) fn deliver_retained(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        retained: RetainedDelivery,
+    ) {
+        let conn = retained.conn;
+        let first =
+            self.connections.rare_of(conn).is_none_or(|rare| rare.replays.waiting.is_empty());
+        let is_ready =
+            self.connections.is_ready(conn) && !cx.shared.resources.should_postpone_retained();
+        let rest = match first && is_ready {
+            true => self.deliver_retained_page(cx, retained),
+            false => Some(retained).filter(|retained| self.is_still_subscribed(retained)),
         };
         if let Some(rest) = rest {
-            self.conns.rare(conn).replays.waiting.insert(rest.number, rest);
-            self.replay_soon(turn, conn);
+            self.connections.rare(conn).replays.waiting.insert(rest.number, rest);
+            self.schedule_retained(cx, conn);
         }
     }
 
     /// The next page for a connection.
-    pub(crate) fn replay_next(&mut self, turn: &mut Turn<'_>, conn: ConnId) {
-        let Some(rare) = self.conns.rare_of(conn) else { return };
+    pub(crate) fn resume_retained(&mut self, cx: &mut RequestContext<'_>, conn: ConnId) {
+        let Some(rare) = self.connections.rare_of(conn) else { return };
         rare.replays.posted = false;
-        if !self.conns.is_open(conn) {
+        if !self.connections.is_ready(conn) {
             return; // It goes on when the connection does.
         }
-        if turn.shared.pressure.postpones_values() {
+        if cx.shared.resources.should_postpone_retained() {
             return self.postponed.push(conn);
         }
-        let Some(rare) = self.conns.rare_of(conn) else { return };
-        let Some((_, replay)) = rare.replays.waiting.pop_first() else { return };
-        if let Some(rest) = self.replay_page(turn, replay) {
-            self.conns.rare(conn).replays.waiting.insert(rest.number, rest);
+        let Some(rare) = self.connections.rare_of(conn) else { return };
+        let Some((_, retained)) = rare.replays.waiting.pop_first() else { return };
+        if let Some(rest) = self.deliver_retained_page(cx, retained) {
+            self.connections.rare(conn).replays.waiting.insert(rest.number, rest);
         }
-        self.replay_soon(turn, conn);
+        self.schedule_retained(cx, conn);
     }
 
     /// Has the next page asked for, once the connection has told whether it keeps up.
-    pub(crate) fn replay_soon(&mut self, turn: &Turn<'_>, conn: ConnId) {
-        let Some(rare) = self.conns.rare_of(conn) else { return };
+    pub(crate) fn schedule_retained(&mut self, cx: &RequestContext<'_>, conn: ConnId) {
+        let Some(rare) = self.connections.rare_of(conn) else { return };
         if !rare.replays.waiting.is_empty() && !rare.replays.posted {
             rare.replays.posted = true;
-            turn.shared.mail.post(conn.worker, Completion(Step::Replay(conn)));
+            cx.shared.events.post(conn.worker, BrokerEvent(EventKind::DeliverRetained(conn)));
         }
     }
 
     /// Whether the subscription is still there.
-    fn wants(&self, replay: &Replay) -> bool {
-        let Some(conn) = self.conns.get(replay.conn) else { return false };
-        conn.has_subscription(replay.number)
-            || conn.session().is_some_and(|id| self.sessions.has_subscription(id, replay.number))
+    fn is_still_subscribed(&self, retained: &RetainedDelivery) -> bool {
+        let Some(conn) = self.connections.get(retained.conn) else { return false };
+        conn.has_subscription(retained.number)
+            || conn.session().is_some_and(|id| self.sessions.has_subscription(id, retained.number))
     }
 
     /// Delivers a page; what is left.
-    fn replay_page(&mut self, turn: &mut Turn<'_>, mut replay: Replay) -> Option<Replay> {
-        if !self.wants(&replay) {
+    fn deliver_retained_page(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        mut retained: RetainedDelivery,
+    ) -> Option<RetainedDelivery> {
+        if !self.is_still_subscribed(&retained) {
             return None;
         }
-        let page = turn.shared.last_values.page(
-            &replay.space,
-            &replay.filter,
-            replay.mark,
-            replay.after.as_ref(),
+        let page = cx.shared.retained.page(
+            &retained.exchange,
+            &retained.filter,
+            retained.mark,
+            retained.after.as_ref(),
             PAGE,
         );
-        let mut upheld = Upheld::default();
-        for (message, by) in page.messages {
-            let guard = &turn.shared.guard;
-            let may = upheld.is_by(guard, &by, &message.address)
-                && message.subject().is_none_or(|subject| guard.may_receive(replay.conn, subject));
-            if !may || message.record.is_expired(turn.now.unix_ms) {
+        let mut publishers = PublisherAuthCache::default();
+        for (message, principal) in page.messages {
+            let authorizer = &cx.shared.authorizer;
+            let allowed = publishers.can_publish(authorizer, &principal, &message.address)
+                && message
+                    .subject()
+                    .is_none_or(|subject| authorizer.can_receive(retained.conn, subject));
+            if !allowed || message.record.is_expired(cx.now.unix_ms) {
                 continue;
             }
             let delivery = Delivery {
                 message,
-                matched: Matched::One(replay.number),
+                matched: Matched::One(retained.number),
                 tag: None,
                 redelivered: false,
                 deliveries: None,
-                last_value: true,
+                retained: true,
                 settled: false,
             };
-            turn.port.deliver(replay.conn, delivery);
+            cx.sink.deliver(retained.conn, delivery);
         }
-        replay.after = Some(page.more_after?);
-        Some(replay)
+        retained.after = Some(page.more_after?);
+        Some(retained)
     }
 }

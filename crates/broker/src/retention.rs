@@ -6,98 +6,98 @@
 use std::time::Duration;
 
 use meta::Stream;
-use protocol::{Alter, ConnId, Declared, Refusal, Reply, Retention, StreamRef, Token};
-use storage::{LogId, Mode, Op, Policy, WhenFull};
+use protocol::{Alter, ConnId, Declared, Reply, RequestError, RequestId, Retention, StreamRef};
+use storage::{DiscardPolicy, LogId, Op, RetentionPolicy, WriteMode};
 
-use crate::completion::{Completion, Step};
+use crate::completion::{BrokerEvent, EventKind};
 use crate::open::SPOOL;
-use crate::state::{Core, rows, table};
-use crate::streams::{Found, home_of};
-use crate::timers::Due;
-use crate::turn::Turn;
+use crate::state::{BrokerState, catalog_ops, table};
+use crate::streams::{StreamOrView, target_stream_of};
+use crate::timers::TimerEvent;
+use crate::turn::RequestContext;
 
 /// How often something is swept.
-pub(crate) const SWEEP_EVERY: Duration = Duration::from_secs(1);
+pub(crate) const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 /// Ticks between two sweeps of what need not be looked at more often.
-const SELDOM: u64 = 10;
+const SLOW_SWEEP_TICKS: u64 = 10;
 /// Logs whose age is looked at in one tick.
 const LOGS_PER_TICK: usize = 2_000;
 
 /// The policy of a stream's logs.
-pub(crate) fn policy_of(stream: &Stream) -> Policy {
+pub(crate) fn log_policy(stream: &Stream) -> RetentionPolicy {
     if stream.name == SPOOL {
         // It holds what queues refer to, and shows nothing.
-        return Policy { max_records: Some(0), ..Policy::default() };
+        return RetentionPolicy { max_records: Some(0), ..RetentionPolicy::default() };
     }
     let retention = &stream.retention;
     let expires = retention.cleanup.expires();
-    Policy {
+    RetentionPolicy {
         max_records: retention.max_records.filter(|_| expires),
         max_bytes: retention.max_bytes.filter(|_| expires),
         max_per_subject: retention.max_per_subject,
-        when_full: match retention.refuse_when_full {
-            true => WhenFull::Refuse,
-            false => WhenFull::DropOldest,
+        discard: match retention.discard_new {
+            true => DiscardPolicy::New,
+            false => DiscardPolicy::Old,
         },
-        until_consumed: retention.until_consumed,
-        once_ms: 0,
+        interest_based: retention.interest_based,
+        dedup_window_ms: 0,
     }
 }
 
 /// The age at which records of a stream go out of sight.
-pub(crate) fn age_of(retention: &Retention) -> Option<u64> {
+pub(crate) fn max_age(retention: &Retention) -> Option<u64> {
     retention.max_age_ms.filter(|_| retention.cleanup.expires())
 }
 
-impl Core {
+impl BrokerState {
     /// One tick.
-    pub(crate) fn sweep(&mut self, turn: &mut Turn<'_>) {
-        self.timer(turn, turn.now.instant + SWEEP_EVERY, Due::Sweep);
-        self.watch(turn);
-        turn.shared.audit.flush(turn);
-        for conn in turn.shared.guard.ended(turn.now.unix_ms) {
-            turn.shared.mail.post(conn.worker, Completion(Step::Expel(conn)));
+    pub(crate) fn sweep(&mut self, cx: &mut RequestContext<'_>) {
+        self.timer(cx, cx.now.instant + SWEEP_INTERVAL, TimerEvent::Sweep);
+        self.check_resources(cx);
+        cx.shared.audit.flush(cx);
+        for conn in cx.shared.authorizer.take_expired(cx.now.unix_ms) {
+            cx.shared.events.post(conn.worker, BrokerEvent(EventKind::Kick(conn)));
         }
-        self.expire(turn);
-        turn.shared.last_values.expire(turn.now.unix_ms, |keys| {
-            let remove = |key| Op::Remove { table: table::LAST, key };
+        self.expire_by_age(cx);
+        cx.shared.retained.expire(cx.now.unix_ms, |keys| {
+            let remove = |key| Op::Remove { table: table::RETAINED, key };
             let ops = keys.into_iter().map(remove).collect();
-            turn.shared.submit(ops, Mode::Async, turn.worker, |_| Step::Flushed);
+            cx.shared.submit(ops, WriteMode::Async, cx.worker, |_| EventKind::Noop);
         });
-        self.compact(turn);
-        if turn.shared.pressure.refuses_storing().is_none() {
+        self.start_compaction(cx);
+        if cx.shared.resources.storage_error().is_none() {
             self.sessions.retry_wills();
         }
         self.ticks += 1;
-        if !self.ticks.is_multiple_of(SELDOM) {
+        if !self.ticks.is_multiple_of(SLOW_SWEEP_TICKS) {
             return;
         }
-        let router = &turn.shared.router;
+        let router = &cx.shared.router;
         let ended =
-            router.read().expect("no panic under this lock").has_ended_leases(turn.now.unix_ms);
+            router.read().expect("no panic under this lock").has_expired_leases(cx.now.unix_ms);
         if ended {
-            turn.shared.reroute(|router| router.sweep_leases(turn.now.unix_ms));
+            cx.shared.reroute(|router| router.sweep_leases(cx.now.unix_ms));
         }
-        turn.shared.last_values.sweep();
-        self.hold_to_quotas(turn);
-        self.add_up();
-        self.trim_cursors(turn);
-        self.sessions.mark_followers();
-        self.flush(turn);
+        cx.shared.retained.sweep();
+        self.enforce_pin_limits(cx);
+        self.measure_memory();
+        self.trim_cursors(cx);
+        self.sessions.mark_connected_dirty();
+        self.flush(cx);
     }
 
     /// Puts out of sight what is too old, in the next logs.
-    fn expire(&mut self, turn: &Turn<'_>) {
-        let engine = &turn.shared.engine;
+    fn expire_by_age(&mut self, cx: &RequestContext<'_>) {
+        let engine = &cx.shared.engine;
         let now = engine.clock_ms();
         let mut ops = Vec::new();
         let mut looked_at = 0;
         let from = self.expired_upto.take();
-        for stream in self.catalogue.streams_after(from.as_deref()) {
+        for stream in self.catalog.streams_after(from.as_deref()) {
             if looked_at >= LOGS_PER_TICK {
                 break;
             }
-            let age = age_of(&stream.retention);
+            let age = max_age(&stream.retention);
             self.expired_upto = Some(stream.name.clone());
             looked_at += 1;
             let Some(age) = age else { continue };
@@ -116,70 +116,76 @@ impl Core {
             self.expired_upto = None;
         }
         if !ops.is_empty() {
-            turn.shared.submit(ops, Mode::Async, turn.worker, |_| Step::Flushed);
+            cx.shared.submit(ops, WriteMode::Async, cx.worker, |_| EventKind::Noop);
         }
     }
 
     /// Changes what a stream keeps in sight.
     pub(crate) fn alter_stream(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut RequestContext<'_>,
         conn: ConnId,
-        token: Option<Token>,
+        request_id: Option<RequestId>,
         alter: Alter,
     ) {
-        let mut stream = match self.find(&alter.stream) {
-            None => return turn.refuse(conn, token, Refusal::NotFound),
-            Some(Found::View(_)) => return turn.refuse(conn, token, Refusal::Reserved),
-            Some(Found::Stream(s)) if s.internal => {
-                return turn.refuse(conn, token, Refusal::Reserved);
+        let mut stream = match self.find_stream(&alter.stream) {
+            None => return cx.reject(conn, request_id, RequestError::NotFound),
+            Some(StreamOrView::View(_)) => {
+                return cx.reject(conn, request_id, RequestError::Reserved);
             }
-            Some(Found::Stream(stream)) => stream,
+            Some(StreamOrView::Stream(s)) if s.internal => {
+                return cx.reject(conn, request_id, RequestError::Reserved);
+            }
+            Some(StreamOrView::Stream(stream)) => stream,
         };
-        if !alter.retention.is_possible() {
-            return turn.refuse(conn, token, Refusal::InvalidNumber);
+        if !alter.retention.is_valid() {
+            return cx.reject(conn, request_id, RequestError::InvalidNumber);
         }
         // Nothing must be said to hold that the engine did not take.
-        let refusal = turn.shared.pressure.refuses_storing();
-        if let Some(refusal) = refusal.filter(|_| !alter.dry_run) {
-            return turn.refuse(conn, token, refusal);
+        let error = cx.shared.resources.storage_error();
+        if let Some(error) = error.filter(|_| !alter.dry_run) {
+            return cx.reject(conn, request_id, error);
         }
         stream.retention = alter.retention;
         let mut ops = Vec::new();
         if !alter.dry_run {
-            self.keep_stream(&stream, &mut ops);
-            Self::route_home(turn, &stream);
+            self.store_stream(&stream, &mut ops);
+            Self::register_capture(cx, &stream);
         }
-        let asked = StreamRef::Name(stream.name.clone());
-        let reply =
-            Reply::Declared(Declared::Stream(Box::new(Found::Stream(stream).status(asked))));
+        let requested = StreamRef::Name(stream.name.clone());
+        let reply = Reply::Declared(Declared::Stream(Box::new(
+            StreamOrView::Stream(stream).status(requested),
+        )));
         if ops.is_empty() {
-            turn.reply(conn, token, reply);
+            cx.reply(conn, request_id, reply);
         } else {
-            turn.reply_after(ops, conn, token, reply);
+            cx.reply_after(ops, conn, request_id, reply);
         }
     }
 
     /// Puts the changed row of a stream and the policies that follow from it.
-    pub(crate) fn keep_stream(&mut self, stream: &Stream, ops: &mut Vec<Op>) {
+    pub(crate) fn store_stream(&mut self, stream: &Stream, ops: &mut Vec<Op>) {
         let mut changes = Vec::new();
-        self.catalogue.add_stream(stream.clone(), &mut changes);
-        ops.extend(rows(changes));
-        let policy = policy_of(stream);
+        self.catalog.add_stream(stream.clone(), &mut changes);
+        ops.extend(catalog_ops(changes));
+        let policy = log_policy(stream);
         ops.extend(
-            stream.logs.iter().map(|log| Op::Policy { log: LogId(*log), policy: policy.clone() }),
+            stream
+                .logs
+                .iter()
+                .map(|log| Op::SetRetention { log: LogId(*log), policy: policy.clone() }),
         );
     }
 
     /// Has the subjects of a stream published to it, as it stands now.
-    pub(crate) fn route_home(turn: &Turn<'_>, stream: &Stream) {
+    pub(crate) fn register_capture(cx: &RequestContext<'_>, stream: &Stream) {
         if !stream.internal
             && let Some(first) = stream.logs.first()
         {
-            let home = std::sync::Arc::new(home_of(stream));
-            turn.shared.reroute(|router| {
-                router.clear_home(*first);
-                router.set_home(*first, home);
+            let target = std::sync::Arc::new(target_stream_of(stream));
+            cx.shared.reroute(|router| {
+                router.clear_capture(*first);
+                router.set_capture(*first, target);
             });
         }
     }

@@ -12,85 +12,99 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use model::record::Space;
+use model::record::Exchange;
 use protocol::{CloseCursor, ConnId, Notice, Scope};
-use security::{Access, Action, Kind};
+use security::{Action, Permissions, ResourceKind};
 
-use crate::authorise::said;
-use crate::desk::Desk;
-use crate::guard::{Concerned, Rights, may_have};
-use crate::shares::filter_of;
-use crate::state::Core;
-use crate::turn::Turn;
+use crate::authorise::describe_permission;
+use crate::desk::BrokerHandle;
+use crate::guard::{AffectedConnections, PermissionChecks, can_receive};
+use crate::shares::shared_queue_filter;
+use crate::state::BrokerState;
+use crate::turn::RequestContext;
 
-impl Desk {
+impl BrokerHandle {
     /// The policy changed for these.
-    pub(crate) fn recheck(&mut self, turn: &mut Turn<'_>, concerned: &Concerned) {
+    pub(crate) fn reauthorize(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        affected: &AffectedConnections,
+    ) {
         let broker = self.broker.clone();
-        let shared = turn.shared;
-        let worker = turn.worker;
-        let is_concerned =
-            |conn: ConnId| conn.worker == worker && shared.guard.is_concerned(concerned, conn);
-        let consumers = broker.lock().consumers_of(is_concerned);
+        let shared = cx.shared;
+        let worker = cx.worker;
+        let is_affected =
+            |conn: ConnId| conn.worker == worker && shared.authorizer.is_affected(affected, conn);
+        let consumers = broker.lock().consumers_of(is_affected);
         for (conn, number, queue) in consumers {
-            if !may_consume(&self.seats.access(&shared.guard, conn), &queue) {
-                broker.lock().cancel(turn, conn, number);
-                turn.port.notice(conn, Notice::ConsumerGone(number));
-                turn.deny(conn, said((Action::Consume, Kind::Queue, &queue)));
+            if !can_consume(&self.permissions.get(&shared.authorizer, conn), &queue) {
+                broker.lock().cancel(cx, conn, number);
+                cx.sink.notice(conn, Notice::ConsumerCancelled(number));
+                cx.deny(conn, describe_permission((Action::Consume, ResourceKind::Queue, &queue)));
             }
         }
         let members: Vec<(ConnId, u32)> =
-            broker.lock().conns.members().filter(|(conn, _)| is_concerned(*conn)).collect();
+            broker.lock().connections.members().filter(|(conn, _)| is_affected(*conn)).collect();
         for (conn, number) in members {
-            let access = self.seats.access(&shared.guard, conn);
-            let denied = broker.lock().denied_member(&access, conn, number);
-            if let Some(what) = denied {
-                let close = CloseCursor { number, forget: false };
-                broker.lock().close_cursor(turn, conn, None, close);
-                turn.port.notice(conn, Notice::ConsumerGone(number));
-                turn.deny(conn, what);
+            let permissions = self.permissions.get(&shared.authorizer, conn);
+            let denied = broker.lock().denied_member(&permissions, conn, number);
+            if let Some(denied_action) = denied {
+                let close = CloseCursor { number, delete: false };
+                broker.lock().close_cursor(cx, conn, None, close);
+                cx.sink.notice(conn, Notice::ConsumerCancelled(number));
+                cx.deny(conn, denied_action);
             }
         }
-        self.recheck_reads(turn, is_concerned);
-        self.recheck_followers(turn, is_concerned);
-        let holding = broker.lock().conns.holding(is_concerned);
-        for (conn, session) in holding {
-            turn.port.limit(conn, &shared.guard.quota(conn));
+        self.reauthorize_fetches(cx, is_affected);
+        self.reauthorize_tail_readers(cx, is_affected);
+        let connections = broker.lock().connections.with_sessions(is_affected);
+        for (conn, session) in connections {
+            cx.sink.set_rate_limit(conn, &shared.authorizer.quota(conn));
             if let Some(session) = session {
-                broker.lock().look_again(turn, session);
+                broker.lock().reread_pending(cx, session);
             }
-            let access = self.seats.access(&shared.guard, conn);
-            if !access.may_all(Action::Consume, Kind::Subject) {
-                let scope = Scope(Arc::new(move |subject| may_have(&access, subject)));
-                turn.port.notice(conn, Notice::Narrowed(scope));
+            let permissions = self.permissions.get(&shared.authorizer, conn);
+            if !permissions.allows_all(Action::Consume, ResourceKind::Subject) {
+                let scope = Scope(Arc::new(move |subject| can_receive(&permissions, subject)));
+                cx.sink.notice(conn, Notice::PermissionsReduced(scope));
             }
         }
     }
 }
 
-impl Core {
+impl BrokerState {
     /// What a member of a cursor may not do any more.
-    fn denied_member(&self, access: &Access, conn: ConnId, number: u32) -> Option<String> {
-        let cursor = self.conns.get(conn)?.rare.as_ref()?.cursors.get(&number)?;
-        let (name, log, filter) = self.cursors.describe(*cursor)?;
-        let need = (Action::Consume, Kind::Group, &name[..]);
-        if !access.may(need.0, need.1, need.2) {
-            return Some(said(need));
+    fn denied_member(
+        &self,
+        permissions: &Permissions,
+        conn: ConnId,
+        number: u32,
+    ) -> Option<String> {
+        let cursor = self.connections.get(conn)?.rare.as_ref()?.cursors.get(&number)?;
+        let (name, log, filter) = self.consumers.describe(*cursor)?;
+        let required = (Action::Consume, ResourceKind::Group, &name[..]);
+        if !permissions.allows(required.0, required.1, required.2) {
+            return Some(describe_permission(required));
         }
-        let stream = self.catalogue.streams().find(|stream| stream.logs.contains(&log.0))?;
-        let may = match filter {
+        let stream = self.catalog.streams().find(|stream| stream.logs.contains(&log.0))?;
+        let allowed = match filter {
             // A view of a subject is a part of a stream that nobody reads as a whole.
-            Some(filter) if stream.internal => access.may_subscribe(&Space::SHARED, filter, true),
-            Some(_) | None => access.may_stream(Action::Consume, &stream.name, Some(stream)),
+            Some(filter) if stream.internal => {
+                permissions.can_subscribe(&Exchange::SHARED, filter, true)
+            }
+            Some(_) | None => {
+                permissions.can_access_stream(Action::Consume, &stream.name, Some(stream))
+            }
         };
-        (!may).then(|| said((Action::Consume, Kind::Stream, &stream.name)))
+        (!allowed)
+            .then(|| describe_permission((Action::Consume, ResourceKind::Stream, &stream.name)))
     }
 }
 
 /// Whether a queue may be consumed; one behind a shared subscription also by who may have its
 /// subjects.
-pub(crate) fn may_consume(access: &Access, queue: &Bytes) -> bool {
-    access.may(Action::Consume, Kind::Queue, queue)
-        || filter_of(queue)
-            .is_some_and(|filter| access.may_subscribe(&Space::SHARED, &filter, true))
+pub(crate) fn can_consume(permissions: &Permissions, queue: &Bytes) -> bool {
+    permissions.allows(Action::Consume, ResourceKind::Queue, queue)
+        || shared_queue_filter(queue)
+            .is_some_and(|filter| permissions.can_subscribe(&Exchange::SHARED, &filter, true))
 }

@@ -7,13 +7,13 @@ use std::sync::atomic::{AtomicI64, AtomicU64, AtomicUsize, Ordering};
 use bytes::Bytes;
 use hashbrown::{HashMap, HashSet};
 use model::filter::Filter;
-use model::index::Index;
-use model::record::Space;
+use model::index::FilterIndex;
+use model::record::Exchange;
 use model::subject::Subject;
 use protocol::{ConnId, HeaderMatch, HeaderMatchMode, Matched};
 
-use crate::home::Home;
-use crate::shares::goes_with_members;
+use crate::home::TargetStream;
+use crate::shares::is_deleted_when_unused;
 use crate::state::next_random;
 
 /// Most subjects that are kept for readers who named them; readers of others see what lasts.
@@ -21,29 +21,29 @@ const LEASES_MAX: usize = 100_000;
 
 /// What stands under a filter.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(crate) enum Target {
+pub(crate) enum RouteTarget {
     /// A live subscription.
-    Live { conn: ConnId, number: u32, skip_own: bool },
+    Live { conn: ConnId, number: u32, no_local: bool },
     /// A member of the live group that is known as this: one of them gets it.
-    Member { group: Box<Bytes>, member: Member },
+    Member { group: Box<Bytes>, member: GroupMember },
     /// A durable session's subscription.
     Durable { session: u64, number: u32 },
     /// A queue, through the binding of this number.
     Queue { queue: u64, binding: u64 },
     /// Another space, through the binding of this number.
-    Space { space: Space, binding: u64 },
+    Exchange { exchange: Exchange, binding: u64 },
     /// A stream that captures the subject.
     Capture(u64),
 }
 
 /// A member of a live group, in the order in which they came.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) struct Member {
+pub(crate) struct GroupMember {
     /// Raised with each that comes.
-    pub(crate) place: u32,
+    pub(crate) sequence: u32,
     pub(crate) conn: ConnId,
     pub(crate) number: u32,
-    pub(crate) skip_own: bool,
+    pub(crate) no_local: bool,
 }
 
 /// Where messages of one subject go. Computed once, then shared until the router changes.
@@ -54,14 +54,14 @@ pub(crate) struct Route {
     pub(crate) sessions: Vec<(u64, Matched)>,
     pub(crate) queues: Vec<u64>,
     /// What depends on the message's headers as well.
-    pub(crate) conditional: Vec<(Arc<HeaderMatch>, Onward)>,
+    pub(crate) conditional: Vec<(Arc<HeaderMatch>, BindingDestination)>,
     /// The spaces that headers may lead to, each routed by itself: only a message tells its way.
-    pub(crate) onward: HashMap<Space, Arc<Self>>,
+    pub(crate) chained: HashMap<Exchange, Arc<Self>>,
     /// It passes through the shared space, where streams capture.
     pub(crate) shared: bool,
-    pub(crate) home: Option<Arc<Home>>,
+    pub(crate) stream: Option<Arc<TargetStream>>,
     /// Until when (ms since 1970) a view of the subject is being read.
-    pub(crate) lease: Option<Arc<AtomicI64>>,
+    pub(crate) capture_lease: Option<Arc<AtomicI64>>,
     /// Of which epoch it is.
     pub(crate) epoch: u64,
 }
@@ -80,45 +80,55 @@ pub(crate) struct LiveTarget {
 pub(crate) struct GroupTarget {
     /// It is a shared subscription, whose turns are configured.
     pub(crate) is_share: bool,
-    pub(crate) members: Vec<Member>,
-    pub(crate) turn: AtomicUsize,
+    pub(crate) members: Vec<GroupMember>,
+    pub(crate) round_robin: AtomicUsize,
 }
 
 /// Where a conditional binding leads.
 #[derive(Debug)]
-pub(crate) enum Onward {
+pub(crate) enum BindingDestination {
     Queue(u64),
-    Space(Space),
+    Exchange(Exchange),
 }
 
 /// All spaces. Lives behind one lock; `epoch` is raised with each change.
 #[derive(Debug, Default)]
 pub(crate) struct Router {
-    spaces: HashMap<Space, Index<Target>>,
+    exchanges: HashMap<Exchange, FilterIndex<RouteTarget>>,
     conditions: HashMap<u64, Arc<HeaderMatch>>,
-    homes: HashMap<u64, Arc<Home>>,
+    streams: HashMap<u64, Arc<TargetStream>>,
     leases: HashMap<Subject, Arc<AtomicI64>>,
     /// Where the turns of groups begin: anywhere, as many a route is of one message only.
     random: AtomicU64,
 }
 
 impl Router {
-    pub(crate) fn insert(&mut self, space: &Space, filter: &Filter, target: Target) -> bool {
-        self.spaces.entry_ref(space).or_default().insert(filter, target)
+    pub(crate) fn insert(
+        &mut self,
+        exchange: &Exchange,
+        filter: &Filter,
+        target: RouteTarget,
+    ) -> bool {
+        self.exchanges.entry_ref(exchange).or_default().insert(filter, target)
     }
 
-    pub(crate) fn remove(&mut self, space: &Space, filter: &Filter, target: &Target) -> bool {
-        let Some(index) = self.spaces.get_mut(space) else { return false };
+    pub(crate) fn remove(
+        &mut self,
+        exchange: &Exchange,
+        filter: &Filter,
+        target: &RouteTarget,
+    ) -> bool {
+        let Some(index) = self.exchanges.get_mut(exchange) else { return false };
         let removed = index.remove(filter, target);
         if index.is_empty() {
-            self.spaces.remove(space);
+            self.exchanges.remove(exchange);
         }
         removed
     }
 
     /// Subscriptions and bindings, over all spaces.
     pub(crate) fn len(&self) -> usize {
-        self.spaces.values().map(Index::len).sum()
+        self.exchanges.values().map(FilterIndex::len).sum()
     }
 
     pub(crate) fn set_condition(&mut self, binding: u64, condition: HeaderMatch) {
@@ -129,17 +139,17 @@ impl Router {
         self.conditions.remove(&binding);
     }
 
-    pub(crate) fn set_home(&mut self, id: u64, home: Arc<Home>) {
-        for filter in &home.filters {
-            self.insert(&Space::SHARED, filter, Target::Capture(id));
+    pub(crate) fn set_capture(&mut self, id: u64, stream: Arc<TargetStream>) {
+        for filter in &stream.filters {
+            self.insert(&Exchange::SHARED, filter, RouteTarget::Capture(id));
         }
-        self.homes.insert(id, home);
+        self.streams.insert(id, stream);
     }
 
-    pub(crate) fn clear_home(&mut self, id: u64) {
-        if let Some(home) = self.homes.remove(&id) {
-            for filter in &home.filters {
-                self.remove(&Space::SHARED, filter, &Target::Capture(id));
+    pub(crate) fn clear_capture(&mut self, id: u64) {
+        if let Some(stream) = self.streams.remove(&id) {
+            for filter in &stream.filters {
+                self.remove(&Exchange::SHARED, filter, &RouteTarget::Capture(id));
             }
         }
     }
@@ -161,7 +171,7 @@ impl Router {
         self.leases.get(subject).cloned()
     }
 
-    pub(crate) fn has_ended_leases(&self, unix_ms: i64) -> bool {
+    pub(crate) fn has_expired_leases(&self, unix_ms: i64) -> bool {
         self.leases.values().any(|until| until.load(Ordering::Relaxed) <= unix_ms)
     }
 
@@ -172,27 +182,27 @@ impl Router {
         before != self.leases.len()
     }
 
-    pub(crate) fn route(&self, space: &Space, subject: &Subject) -> Route {
-        let mut found = Found::default();
+    pub(crate) fn route(&self, exchange: &Exchange, subject: &Subject) -> Route {
+        let mut builder = RouteBuilder::default();
         let mut visited = HashSet::new();
-        let mut next = vec![space.clone()];
-        while let Some(space) = next.pop() {
-            if !visited.contains(&space) {
-                next.extend(self.look(&space, subject, &mut found));
-                visited.insert(space);
+        let mut next = vec![exchange.clone()];
+        while let Some(exchange) = next.pop() {
+            if !visited.contains(&exchange) {
+                next.extend(self.collect(&exchange, subject, &mut builder));
+                visited.insert(exchange);
             }
         }
-        let mut route = found.into_route(&self.random);
-        if visited.contains(&Space::SHARED) {
+        let mut route = builder.into_route(&self.random);
+        if visited.contains(&Exchange::SHARED) {
             self.capture(subject, &mut route);
         }
-        next.extend(route.spaces_by_headers());
-        while let Some(space) = next.pop() {
-            if !visited.contains(&space) {
-                let onward = self.route_apart(&space, subject);
-                next.extend(onward.spaces_by_headers());
-                route.onward.insert(space.clone(), Arc::new(onward));
-                visited.insert(space);
+        next.extend(route.exchanges_by_headers());
+        while let Some(exchange) = next.pop() {
+            if !visited.contains(&exchange) {
+                let next_hop = self.route_single(&exchange, subject);
+                next.extend(next_hop.exchanges_by_headers());
+                route.chained.insert(exchange.clone(), Arc::new(next_hop));
+                visited.insert(exchange);
             }
         }
         route
@@ -202,11 +212,11 @@ impl Router {
     pub(crate) fn subscriptions_of(
         &self,
         session: u64,
-        space: &Space,
+        exchange: &Exchange,
         subject: &Subject,
     ) -> Vec<u32> {
         let mut numbers = Vec::new();
-        self.each_durable(space, subject, |of, number| {
+        self.each_durable(exchange, subject, |of, number| {
             numbers.extend((of == session).then_some(number));
         });
         numbers.sort_unstable();
@@ -214,19 +224,19 @@ impl Router {
     }
 
     /// The durable sessions with a subscription that matches.
-    pub(crate) fn sessions_of(&self, space: &Space, subject: &Subject) -> Vec<u64> {
+    pub(crate) fn sessions_of(&self, exchange: &Exchange, subject: &Subject) -> Vec<u64> {
         let mut sessions = Vec::new();
-        self.each_durable(space, subject, |session, _| sessions.push(session));
+        self.each_durable(exchange, subject, |session, _| sessions.push(session));
         sessions.sort_unstable();
         sessions.dedup();
         sessions
     }
 
     /// Names the sessions' subscriptions that match: session and number.
-    fn each_durable(&self, space: &Space, subject: &Subject, mut take: impl FnMut(u64, u32)) {
-        let Some(index) = self.spaces.get(space) else { return };
+    fn each_durable(&self, exchange: &Exchange, subject: &Subject, mut take: impl FnMut(u64, u32)) {
+        let Some(index) = self.exchanges.get(exchange) else { return };
         index.matches(subject, |target| {
-            if let Target::Durable { session, number } = target {
+            if let RouteTarget::Durable { session, number } = target {
                 take(*session, *number);
             }
         });
@@ -234,94 +244,111 @@ impl Router {
 
     /// The route of one space alone; where all its messages go on to, they do so by headers that
     /// each has.
-    fn route_apart(&self, space: &Space, subject: &Subject) -> Route {
-        let mut found = Found::default();
-        let onward = self.look(space, subject, &mut found);
-        let always = Arc::new(HeaderMatch { mode: HeaderMatchMode::All, wanted: Vec::new() });
-        let onward = onward.into_iter().map(|space| (always.clone(), Onward::Space(space)));
-        found.conditional.extend(onward);
-        let mut route = found.into_route(&self.random);
-        if space.is_shared() {
+    fn route_single(&self, exchange: &Exchange, subject: &Subject) -> Route {
+        let mut builder = RouteBuilder::default();
+        let next_hop = self.collect(exchange, subject, &mut builder);
+        let always = Arc::new(HeaderMatch { mode: HeaderMatchMode::All, headers: Vec::new() });
+        let next_hop = next_hop
+            .into_iter()
+            .map(|exchange| (always.clone(), BindingDestination::Exchange(exchange)));
+        builder.conditional.extend(next_hop);
+        let mut route = builder.into_route(&self.random);
+        if exchange.is_shared() {
             self.capture(subject, &mut route);
         }
         route
     }
 
     /// Takes in what stands in one space; the spaces that all its messages go on to.
-    fn look(&self, space: &Space, subject: &Subject, found: &mut Found) -> Vec<Space> {
-        let mut onward = Vec::new();
-        let Some(index) = self.spaces.get(space) else { return onward };
+    fn collect(
+        &self,
+        exchange: &Exchange,
+        subject: &Subject,
+        builder: &mut RouteBuilder,
+    ) -> Vec<Exchange> {
+        let mut next_hop = Vec::new();
+        let Some(index) = self.exchanges.get(exchange) else { return next_hop };
         index.matches(subject, |target| match target {
-            Target::Live { conn, number, skip_own } => found.live.push((*conn, *number, *skip_own)),
-            Target::Member { group, member } => {
-                found.members.entry_ref(&**group).or_default().push(*member);
+            RouteTarget::Live { conn, number, no_local } => {
+                builder.live.push((*conn, *number, *no_local))
             }
-            Target::Durable { session, number } => found.sessions.push((*session, *number)),
-            Target::Queue { queue, binding } => match self.conditions.get(binding) {
-                None => found.queues.push(*queue),
+            RouteTarget::Member { group, member } => {
+                builder.members.entry_ref(&**group).or_default().push(*member);
+            }
+            RouteTarget::Durable { session, number } => builder.sessions.push((*session, *number)),
+            RouteTarget::Queue { queue, binding } => match self.conditions.get(binding) {
+                None => builder.queues.push(*queue),
                 Some(condition) => {
-                    found.conditional.push((condition.clone(), Onward::Queue(*queue)));
+                    builder
+                        .conditional
+                        .push((condition.clone(), BindingDestination::Queue(*queue)));
                 }
             },
-            Target::Space { space, binding } => match self.conditions.get(binding) {
-                None => onward.push(space.clone()),
+            RouteTarget::Exchange { exchange, binding } => match self.conditions.get(binding) {
+                None => next_hop.push(exchange.clone()),
                 Some(condition) => {
-                    found.conditional.push((condition.clone(), Onward::Space(space.clone())));
+                    builder
+                        .conditional
+                        .push((condition.clone(), BindingDestination::Exchange(exchange.clone())));
                 }
             },
-            Target::Capture(_) => {}
+            RouteTarget::Capture(_) => {}
         });
-        onward
+        next_hop
     }
 
     /// The route leads through the shared space: streams may want its messages.
     fn capture(&self, subject: &Subject, route: &mut Route) {
         route.shared = true;
-        route.home = self.home(&Space::SHARED, subject);
-        route.lease = self.leases.get(subject).cloned();
+        route.stream = self.target_stream(&Exchange::SHARED, subject);
+        route.capture_lease = self.leases.get(subject).cloned();
     }
 
-    pub(crate) fn home(&self, space: &Space, subject: &Subject) -> Option<Arc<Home>> {
-        let mut home = None;
-        self.spaces.get(space)?.matches(subject, |target| {
-            if let Target::Capture(id) = target {
-                home = self.homes.get(id).cloned();
+    pub(crate) fn target_stream(
+        &self,
+        exchange: &Exchange,
+        subject: &Subject,
+    ) -> Option<Arc<TargetStream>> {
+        let mut stream = None;
+        self.exchanges.get(exchange)?.matches(subject, |target| {
+            if let RouteTarget::Capture(id) = target {
+                stream = self.streams.get(id).cloned();
             }
         });
-        home
+        stream
     }
 }
 
 impl Route {
-    fn spaces_by_headers(&self) -> impl Iterator<Item = Space> {
-        self.conditional.iter().filter_map(|(_, onward)| match onward {
-            Onward::Space(space) => Some(space.clone()),
-            Onward::Queue(_) => None,
+    fn exchanges_by_headers(&self) -> impl Iterator<Item = Exchange> {
+        self.conditional.iter().filter_map(|(_, next_hop)| match next_hop {
+            BindingDestination::Exchange(exchange) => Some(exchange.clone()),
+            BindingDestination::Queue(_) => None,
         })
     }
 }
 
 /// Whether the attributes of a message meet a condition.
-pub(crate) fn meets(condition: &HeaderMatch, attributes: &[(Bytes, Bytes)]) -> bool {
+pub(crate) fn headers_match(condition: &HeaderMatch, headers: &[(Bytes, Bytes)]) -> bool {
     let has = |(name, value): &(Bytes, Option<Bytes>)| {
-        attributes.iter().any(|(n, v)| n == name && value.as_ref().is_none_or(|want| want == v))
+        headers.iter().any(|(n, v)| n == name && value.as_ref().is_none_or(|want| want == v))
     };
     match condition.mode {
-        HeaderMatchMode::All => condition.wanted.iter().all(has),
-        HeaderMatchMode::Any => condition.wanted.iter().any(has),
+        HeaderMatchMode::All => condition.headers.iter().all(has),
+        HeaderMatchMode::Any => condition.headers.iter().any(has),
     }
 }
 
 #[derive(Default)]
-struct Found {
+struct RouteBuilder {
     live: Vec<(ConnId, u32, bool)>,
-    members: HashMap<Bytes, Vec<Member>>,
+    members: HashMap<Bytes, Vec<GroupMember>>,
     sessions: Vec<(u64, u32)>,
     queues: Vec<u64>,
-    conditional: Vec<(Arc<HeaderMatch>, Onward)>,
+    conditional: Vec<(Arc<HeaderMatch>, BindingDestination)>,
 }
 
-impl Found {
+impl RouteBuilder {
     fn into_route(mut self, random: &AtomicU64) -> Route {
         self.live.sort_unstable();
         self.sessions.sort_unstable();
@@ -350,10 +377,10 @@ impl Found {
             .into_iter()
             .map(|(group, mut members)| {
                 members.sort_unstable();
-                let is_share = goes_with_members(&group);
+                let is_share = is_deleted_when_unused(&group);
                 let random = next_random(&mut random.fetch_add(1, Ordering::Relaxed));
-                let turn = AtomicUsize::new(usize::from((random >> 48) as u16));
-                GroupTarget { is_share, members, turn }
+                let round_robin = AtomicUsize::new(usize::from((random >> 48) as u16));
+                GroupTarget { is_share, members, round_robin }
             })
             .collect();
         let Self { queues, conditional, .. } = self;
@@ -376,7 +403,7 @@ mod tests {
 
     #[test]
     fn what_stands_under_a_filter_is_small() {
-        let size = size_of::<Target>();
+        let size = size_of::<RouteTarget>();
         assert!(size <= 32, "{size} bytes, twice for each subscription");
     }
 }

@@ -27,23 +27,24 @@ use std::sync::Arc;
 use bytes::Bytes;
 use hashbrown::{DefaultHashBuilder, HashMap, HashSet, HashTable};
 use model::filter::Filter;
-use model::record::Space;
+use model::record::Exchange;
 use protocol::{
-    Claim, ConnId, Expiry, Group, Handover, Matched, Refusal, Remember, Reply, Tag, Token,
+    AttachSession, ConnId, DeliveryTag, Expiry, Handover, Matched, PutSessionState, Reply,
+    RequestError, RequestId, SubscriptionGroup,
 };
 use storage::{LogId, Op, SubmitError};
 
-use crate::conns::Unsettled;
+use crate::conns::UnackedDelivery;
 use crate::cursors;
-use crate::deadlines::{Deadline, Kind};
-use crate::later::Later;
-use crate::publish::memory_key;
-use crate::queues::settles;
+use crate::deadlines::{Deadline, DeadlineKind};
+use crate::later::DelayedMessages;
+use crate::publish::session_key;
+use crate::queues::settle_op;
 use crate::router::matched;
-use crate::shares::known_as;
-use crate::sparse::Sparse;
-use crate::state::{Core, table};
-use crate::turn::Turn;
+use crate::shares::group_key;
+use crate::sparse::LazyMap;
+use crate::state::{BrokerState, table};
+use crate::turn::RequestContext;
 
 mod away;
 mod catching_up;
@@ -54,12 +55,12 @@ mod listing;
 mod restoring;
 pub(crate) mod wills;
 
-pub(crate) use cursor::Cursor;
+pub(crate) use cursor::SessionCursor;
 
-use away::Away;
-pub(crate) use life::after;
+use away::OfflineSessions;
+pub(crate) use life::add_ms;
 use life::session_row;
-use restoring::KeptSession;
+use restoring::StoredSession;
 use wills::{DueWill, Will};
 
 /// Most sessions of a node.
@@ -73,46 +74,46 @@ pub(crate) struct Session {
     pub(crate) expiry: Expiry,
     pub(crate) owner: Option<ConnId>,
     /// The owner has been told: nothing is handed over before.
-    granted: bool,
-    waiting: Option<Box<(ConnId, Option<Token>, Claim)>>,
+    attached: bool,
+    waiting: Option<Box<(ConnId, Option<RequestId>, AttachSession)>>,
     window: u32,
     outstanding: u32,
-    pub(crate) subscriptions: Sparse<u32, Durable>,
-    pub(crate) cursors: Sparse<LogId, Cursor>,
+    pub(crate) subscriptions: LazyMap<u32, StoredSubscription>,
+    pub(crate) cursors: LazyMap<LogId, SessionCursor>,
     /// Which of its logs it reads next, by their order.
-    turn: u32,
+    round_robin: u32,
     /// What the last owner left, and how often the policy had changed then.
     handover: Option<Box<(u64, Handover)>>,
     /// When it ends unless it is claimed before, on the engine's clock.
-    ends_ms: Option<NonZero<i64>>,
+    expires_ms: Option<NonZero<i64>>,
     /// What is published unless it is claimed before, and when.
     will: Option<Box<Will>>,
     /// It has been durable, so that rows of it may be there.
-    kept: bool,
+    persisted: bool,
     /// An administrator ended it: it goes with its owner, whatever that one wants.
-    dismissed: bool,
+    deleted: bool,
 }
 
 /// A durable subscription.
 #[derive(Debug)]
-pub(crate) struct Durable {
-    pub(crate) space: Space,
+pub(crate) struct StoredSubscription {
+    pub(crate) exchange: Exchange,
     pub(crate) filter: Filter,
     /// A shared one is a consumer of the share's queue.
-    pub(crate) group: Option<Group>,
-    pub(crate) memo: Bytes,
+    pub(crate) group: Option<SubscriptionGroup>,
+    pub(crate) options_blob: Bytes,
     /// Messages of the session's own connection are not for it, while they are handed over live.
-    pub(crate) skip_own: bool,
+    pub(crate) no_local: bool,
     /// Nobody else has its filter who asks for it alone.
     pub(crate) exclusive: bool,
     /// It counts for records from these offsets on.
     pub(crate) since: Vec<(LogId, u64)>,
 }
 
-impl Durable {
+impl StoredSubscription {
     /// The queue that it consumes, if it is a shared one.
     pub(crate) fn queue(&self) -> Option<Bytes> {
-        Some(known_as(self.group.as_ref()?, &self.filter))
+        Some(group_key(self.group.as_ref()?, &self.filter))
     }
 
     fn wants(&self, log: LogId, offset: u64) -> bool {
@@ -130,20 +131,20 @@ pub(crate) struct Sessions {
     map: HashMap<u64, Box<Session>>,
     next: u64,
     dirty: HashSet<u64>,
-    away: Away,
+    offline: OfflineSessions,
     /// Writes of cursors so far.
     flushes: u64,
     wills: Vec<DueWill>,
     /// Messages that are published later.
-    pub(crate) later: Later,
+    pub(crate) later: DelayedMessages,
     /// Wills for which there was no room.
-    refused_wills: Vec<DueWill>,
+    blocked_wills: Vec<DueWill>,
     /// How many each user owns.
     users: HashMap<Arc<str>, u64>,
     /// Durable subscriptions of each share, by the name of its queue.
     shares: HashMap<Bytes, usize>,
     /// Deliveries of queues that wait for the session's next owner.
-    held: HashMap<u64, Vec<(Tag, Unsettled)>>,
+    held: HashMap<u64, Vec<(DeliveryTag, UnackedDelivery)>>,
     /// Members of live groups, by what these are known as.
     pub(crate) live_members: HashMap<Bytes, BTreeSet<(ConnId, u32)>>,
     /// How many there have been.
@@ -162,10 +163,10 @@ impl Sessions {
 
     /// Who owns a session now.
     pub(crate) fn owner_of(&self, name: &[u8]) -> Option<ConnId> {
-        self.map.get(&self.number_of(name)?)?.owner
+        self.map.get(&self.id_of(name)?)?.owner
     }
 
-    pub(crate) fn any_cursor(&self) -> bool {
+    pub(crate) fn has_dirty_cursors(&self) -> bool {
         !self.dirty.is_empty()
     }
 
@@ -193,7 +194,7 @@ impl Sessions {
                 session.outstanding = session.outstanding.saturating_sub(with_owner);
             }
         }
-        self.away.forget_log(log);
+        self.offline.forget_log(log);
     }
 
     pub(crate) fn mark_dirty(&mut self, id: u64) {
@@ -236,7 +237,7 @@ impl Sessions {
     }
 
     /// Marks the sessions whose owner is there, so that their cursors do not hold the past.
-    pub(crate) fn mark_followers(&mut self) {
+    pub(crate) fn mark_connected_dirty(&mut self) {
         let owned = self.map.iter().filter(|(_, s)| s.owner.is_some() && !s.cursors.is_empty());
         self.dirty.extend(owned.map(|(id, _)| *id));
     }
@@ -249,10 +250,14 @@ impl Sessions {
             let Some(session) = self.map.get_mut(&id) else { continue };
             for (log, cursor) in session.cursors.iter_mut() {
                 let state = cursor.state(processed.get(log).copied().unwrap_or_default());
-                if cursor.kept.as_ref() != Some(&state) {
-                    cursor.kept = Some(state.clone());
+                if cursor.persisted.as_ref() != Some(&state) {
+                    cursor.persisted = Some(state.clone());
                     cursor.flush = flush;
-                    ops.push(Op::Cursor { name: cursor_name(id), log: *log, state: Some(state) });
+                    ops.push(Op::Cursor {
+                        name: session_cursor_name(id),
+                        log: *log,
+                        state: Some(state),
+                    });
                 }
             }
         }
@@ -263,21 +268,25 @@ impl Sessions {
         let Some(session) = self.map.get_mut(&id) else { return };
         for (log, cursor) in session.cursors.iter_mut() {
             let state = cursor.state(processed.get(log).copied().unwrap_or_default());
-            if cursor.flush != 0 || cursor.kept.as_ref() != Some(&state) {
-                ops.push(Op::Cursor { name: cursor_name(id), log: *log, state: Some(state) });
+            if cursor.flush != 0 || cursor.persisted.as_ref() != Some(&state) {
+                ops.push(Op::Cursor {
+                    name: session_cursor_name(id),
+                    log: *log,
+                    state: Some(state),
+                });
             }
         }
     }
 
     /// The last flush, with what became of its cursors of these sessions.
-    fn flushed(&mut self, flush: u64, ids: &[u64], taken: bool) {
+    fn on_flushed(&mut self, flush: u64, ids: &[u64], written: bool) {
         for id in ids {
             let Some(session) = self.map.get_mut(id) else { continue };
             let cursors = session.cursors.iter_mut().map(|(_, cursor)| cursor);
             for cursor in cursors.filter(|cursor| cursor.flush == flush) {
                 cursor.flush = 0;
-                if !taken {
-                    cursor.kept = None;
+                if !written {
+                    cursor.persisted = None;
                     self.dirty.insert(*id);
                 }
             }
@@ -286,24 +295,24 @@ impl Sessions {
 
     /// Takes back a session that was kept; the life of the same name that it follows, if the end of
     /// that one was not kept.
-    fn restore(&mut self, id: u64, kept: KeptSession) -> Option<u64> {
-        self.see(id);
-        let name: Box<[u8]> = Box::from(&kept.name[..]);
-        let before = self.number_of(&name);
+    fn restore(&mut self, id: u64, stored: StoredSession) -> Option<u64> {
+        self.reserve_id(id);
+        let name: Box<[u8]> = Box::from(&stored.name[..]);
+        let before = self.id_of(&name);
         if let Some(before) = before {
-            let gone = self.remove(before);
-            self.take_from(gone.and_then(|gone| gone.user));
+            let removed = self.remove(before);
+            self.uncount_user(removed.and_then(|removed| removed.user));
         }
-        let KeptSession { expiry, ends_ms, user, .. } = kept;
-        let ends_ms = ends_ms.and_then(NonZero::new);
-        let session = Session { ends_ms, ..Session::new(name, expiry) };
+        let StoredSession { expiry, expires_ms, user, .. } = stored;
+        let expires_ms = expires_ms.and_then(NonZero::new);
+        let session = Session { expires_ms, ..Session::new(name, expiry) };
         self.insert(id, session);
-        self.give(id, user);
+        self.set_user(id, user);
         before
     }
 
     /// The number of the session with this name.
-    fn number_of(&self, name: &[u8]) -> Option<u64> {
+    fn id_of(&self, name: &[u8]) -> Option<u64> {
         let is = |id: &u64| self.map.get(id).is_some_and(|session| *session.name == *name);
         self.by_name.find(self.hasher.hash_one(name), is).copied()
     }
@@ -318,7 +327,7 @@ impl Sessions {
 
     fn remove(&mut self, id: u64) -> Option<Box<Session>> {
         let session = self.map.remove(&id)?;
-        self.away.forget(id, session.cursors.iter().map(|(log, _)| log));
+        self.offline.remove(id, session.cursors.iter().map(|(log, _)| log));
         let hash = self.hasher.hash_one(&*session.name);
         if let Ok(entry) = self.by_name.find_entry(hash, |other| *other == id) {
             entry.remove();
@@ -327,20 +336,20 @@ impl Sessions {
     }
 
     /// A session is for this user from now on.
-    fn give(&mut self, id: u64, user: Option<Arc<str>>) {
+    fn set_user(&mut self, id: u64, user: Option<Arc<str>>) {
         let Some(session) = self.map.get_mut(&id) else { return };
         if session.user == user {
             return;
         }
         let before = std::mem::replace(&mut session.user, user.clone());
-        self.take_from(before);
+        self.uncount_user(before);
         if let Some(user) = user {
             *self.users.entry(user).or_default() += 1;
         }
     }
 
     /// A user has one session less.
-    fn take_from(&mut self, user: Option<Arc<str>>) {
+    fn uncount_user(&mut self, user: Option<Arc<str>>) {
         let Some(user) = user else { return };
         if let Some(count) = self.users.get_mut(&user) {
             *count -= 1;
@@ -351,18 +360,18 @@ impl Sessions {
     }
 
     /// Something is kept under this number: it is not given again.
-    fn see(&mut self, id: u64) {
+    fn reserve_id(&mut self, id: u64) {
         self.next = self.next.max(id);
     }
 
     /// A number for what is kept as if it were a session's.
-    pub(crate) fn take_number(&mut self) -> u64 {
+    pub(crate) fn allocate_id(&mut self) -> u64 {
         self.next += 1;
         self.next
     }
 
     /// A new life under this name.
-    fn begin(&mut self, name: &Bytes, expiry: Expiry) -> u64 {
+    fn begin_generation(&mut self, name: &Bytes, expiry: Expiry) -> u64 {
         self.next += 1;
         self.insert(self.next, Session::new(Box::from(&name[..]), expiry));
         self.next
@@ -376,18 +385,18 @@ impl Session {
             user: None,
             expiry,
             owner: None,
-            granted: false,
+            attached: false,
             waiting: None,
             window: 0,
             outstanding: 0,
-            subscriptions: Sparse::default(),
-            cursors: Sparse::default(),
-            turn: 0,
+            subscriptions: LazyMap::default(),
+            cursors: LazyMap::default(),
+            round_robin: 0,
             handover: None,
-            ends_ms: None,
+            expires_ms: None,
             will: None,
-            kept: expiry.is_durable(),
-            dismissed: false,
+            persisted: expiry.is_durable(),
+            deleted: false,
         }
     }
 
@@ -396,40 +405,40 @@ impl Session {
     }
 
     /// The owner leaves: from when on it counts when the session ends.
-    pub(crate) fn begin_leave(&mut self, clock_ms: i64) {
-        self.ends_ms = match self.expiry {
-            Expiry::After(ms) => NonZero::new(after(clock_ms, ms)),
+    pub(crate) fn start_expiry(&mut self, clock_ms: i64) {
+        self.expires_ms = match self.expiry {
+            Expiry::After(ms) => NonZero::new(add_ms(clock_ms, ms)),
             Expiry::Never => None,
         };
     }
 
-    fn ends_ms(&self) -> Option<i64> {
-        self.ends_ms.map(NonZero::get)
+    fn expires_ms(&self) -> Option<i64> {
+        self.expires_ms.map(NonZero::get)
     }
 
     /// Whether it must end some time and nothing says when: its owner was there when the server
     /// stopped.
-    pub(crate) fn lacks_end(&self) -> bool {
-        self.ends_ms.is_none() && self.expiry != Expiry::Never
+    pub(crate) fn needs_expiry(&self) -> bool {
+        self.expires_ms.is_none() && self.expiry != Expiry::Never
     }
 
     /// What is due while nobody claims it.
     pub(crate) fn deadlines(&self, id: u64) -> impl Iterator<Item = Deadline> {
         let of = move |kind| move |at_ms| Deadline { at_ms, kind, object: id };
-        let end = self.ends_ms().map(of(Kind::SessionEnd));
-        let will = self.will.as_ref().map(|will| will.at_ms).map(of(Kind::Will));
+        let end = self.expires_ms().map(of(DeadlineKind::SessionEnd));
+        let will = self.will.as_ref().map(|will| will.at_ms).map(of(DeadlineKind::Will));
         end.into_iter().chain(will)
     }
 
     /// Nothing of that is due any more.
     fn take_deadlines(&mut self, id: u64, ops: &mut Vec<Op>) {
         ops.extend(self.deadlines(id).map(Deadline::remove));
-        self.ends_ms = None;
+        self.expires_ms = None;
     }
 
     /// What keeps it.
     pub(crate) fn row(&self, id: u64) -> Op {
-        session_row(id, self, self.ends_ms())
+        session_row(id, self, self.expires_ms())
     }
 
     fn is_owned_by(&self, conn: Option<ConnId>) -> bool {
@@ -437,18 +446,18 @@ impl Session {
     }
 
     /// Of the subscriptions that match, those that want a message, which may be the session's own.
-    fn others(&self, numbers: &Matched, is_own: bool) -> Option<Matched> {
+    fn without_no_local(&self, numbers: &Matched, is_own: bool) -> Option<Matched> {
         if !is_own {
             return Some(numbers.clone());
         }
-        let wants = |n: &&u32| self.subscriptions.get(*n).is_none_or(|s| !s.skip_own);
+        let wants = |n: &&u32| self.subscriptions.get(*n).is_none_or(|s| !s.no_local);
         matched(numbers.as_slice().iter().filter(wants).copied().collect())
     }
 
     /// Lets go of what it awaits of a log below an offset; how many records that were.
-    pub(crate) fn lose(&mut self, log: LogId, to: u64, processed: u64) -> u64 {
+    pub(crate) fn drop_pinned(&mut self, log: LogId, to: u64, processed: u64) -> u64 {
         let Some(cursor) = self.cursors.get_mut(&log) else { return 0 };
-        let (lost, with_owner) = cursor.lose(to, processed);
+        let (lost, with_owner) = cursor.drop_below(to, processed);
         self.outstanding = self.outstanding.saturating_sub(with_owner);
         lost
     }
@@ -457,103 +466,104 @@ impl Session {
     pub(crate) fn memory(&self) -> usize {
         /// Its place by name and by number; a subscription here and in the router; an offset in a set.
         const SESSION: usize = size_of::<Session>() + 120;
-        const SUBSCRIPTION: usize = size_of::<Durable>() + 400;
+        const SUBSCRIPTION: usize = size_of::<StoredSubscription>() + 400;
         const OFFSET: usize = 16;
-        let of = |cursor: &Cursor| {
+        let of = |cursor: &SessionCursor| {
             let offsets = cursor.inflight.len() + cursor.done.len() + cursor.returned.len();
-            let ranges = cursor.kept.as_ref().map_or(0, |kept| kept.done.len() * 16);
-            size_of::<Cursor>() + offsets * OFFSET + ranges + cursor.pending_bytes
+            let ranges = cursor.persisted.as_ref().map_or(0, |stored| stored.acked.len() * 16);
+            size_of::<SessionCursor>() + offsets * OFFSET + ranges + cursor.pending_bytes
         };
         let cursors: usize = self.cursors.values().map(of).sum();
         SESSION + 2 * self.name.len() + self.subscriptions.len() * SUBSCRIPTION + cursors
     }
 
-    fn has_room(&self) -> bool {
+    fn has_credit(&self) -> bool {
         self.outstanding < self.window
     }
 }
 
 /// A write of cursors and settles that is under way.
 #[derive(Debug)]
-pub(crate) struct Flushed {
+pub(crate) struct PendingFlush {
     flush: u64,
     sessions: Vec<u64>,
     /// Group cursors.
-    groups: Vec<u64>,
+    consumers: Vec<u64>,
     /// What became of references of queues.
     queues: Vec<Op>,
 }
 
-pub(crate) fn cursor_name(session: u64) -> Bytes {
+pub(crate) fn session_cursor_name(session: u64) -> Bytes {
     Bytes::copy_from_slice(&session.to_be_bytes())
 }
 
-impl Core {
+impl BrokerState {
     /// What a flush has put, for when it is known what became of it.
-    pub(crate) fn flushing(&self, ops: &[Op]) -> Flushed {
-        let (mut sessions, mut groups, mut queues) = (Vec::new(), Vec::new(), Vec::new());
+    pub(crate) fn pending_flush(&self, ops: &[Op]) -> PendingFlush {
+        let (mut sessions, mut consumers, mut queues) = (Vec::new(), Vec::new(), Vec::new());
         for op in ops {
             if let Op::Cursor { name, .. } = op {
                 match name[..].try_into() {
                     Ok(id) => sessions.push(u64::from_be_bytes(id)),
-                    Err(_) => groups.extend(cursors::number_of(name)),
+                    Err(_) => consumers.extend(cursors::consumer_id_of(name)),
                 }
             } else {
                 queues.push(op.clone());
             }
         }
         sessions.dedup();
-        Flushed { flush: self.sessions.flushes, sessions, groups, queues }
+        PendingFlush { flush: self.sessions.flushes, sessions, consumers, queues }
     }
 
     /// Cursors and settles are kept, or are not: then they are part of a later flush.
-    pub(crate) fn flushed(
+    pub(crate) fn on_flushed(
         &mut self,
-        turn: &Turn<'_>,
-        flushed: Flushed,
-        refused: Option<&SubmitError>,
+        cx: &RequestContext<'_>,
+        flush: PendingFlush,
+        error: Option<&SubmitError>,
     ) {
-        self.sessions.flushed(flushed.flush, &flushed.sessions, refused.is_none());
-        let Some(refused) = refused else { return };
-        self.cursors.not_kept(flushed.groups);
-        self.queues.not_kept(flushed.queues);
+        self.sessions.on_flushed(flush.flush, &flush.sessions, error.is_none());
+        let Some(error) = error else { return };
+        self.consumers.mark_dirty(flush.consumers);
+        self.queues.restore_changes(flush.queues);
         // The sweep flushes, too, so that nothing is tried in vain all the time.
-        if *refused == SubmitError::Busy {
-            self.flush_soon(turn);
+        if *error == SubmitError::Busy {
+            self.flush_soon(cx);
         }
     }
 
-    pub(crate) fn remember(
+    pub(crate) fn put_session_state(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut RequestContext<'_>,
         conn: ConnId,
-        token: Option<Token>,
-        remember: &Remember,
+        request_id: Option<RequestId>,
+        put: &PutSessionState,
     ) {
         let Some(id) = self.session_of(conn) else {
-            return turn.refuse(conn, token, Refusal::NotFound);
+            return cx.reject(conn, request_id, RequestError::NotFound);
         };
         let mut ops = Vec::new();
         // A row that vouches for a delivery goes in a write that settles the delivery, though another
         // one that does may be under way: a crash between two writes would send the message again
         // as a new one.
-        if remember.rows.iter().any(|(_, value)| value.is_none()) {
+        if put.rows.iter().any(|(_, value)| value.is_none()) {
             self.sessions.take_cursors_of(id, &self.processed, &mut ops);
         }
         let cursors = self.sessions.map.get(&id).map(|session| &session.cursors);
-        let of_queue = |tag: &Tag| cursors.and_then(|all| all.get(&LogId(tag.source))).is_none();
-        ops.extend(remember.settled.iter().copied().filter(of_queue).filter_map(settles));
-        ops.extend(remember.rows.iter().map(|(key, value)| {
-            let key = memory_key(id, key);
+        let of_queue =
+            |tag: &DeliveryTag| cursors.and_then(|all| all.get(&LogId(tag.source))).is_none();
+        ops.extend(put.settled.iter().copied().filter(of_queue).filter_map(settle_op));
+        ops.extend(put.rows.iter().map(|(key, value)| {
+            let key = session_key(id, key);
             match value {
                 Some(value) => {
                     let value = Bytes::copy_from_slice(value);
-                    Op::Put { table: table::MEMORY, key, value }
+                    Op::Put { table: table::SESSION_STATE, key, value }
                 }
-                None => Op::Remove { table: table::MEMORY, key },
+                None => Op::Remove { table: table::SESSION_STATE, key },
             }
         }));
-        turn.reply_after(ops, conn, token, Reply::Done);
+        cx.reply_after(ops, conn, request_id, Reply::Done);
     }
 }
 

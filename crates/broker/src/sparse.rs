@@ -8,15 +8,15 @@ use std::collections::BTreeMap;
 /// Values stand in blocks of their own: the map makes room for eleven entries at once.
 #[derive(Debug)]
 #[expect(clippy::box_collection, reason = "a map takes three words also when it is empty")]
-pub(crate) struct Sparse<K, V>(Option<Box<BTreeMap<K, Box<V>>>>);
+pub(crate) struct LazyMap<K, V>(Option<Box<BTreeMap<K, Box<V>>>>);
 
-impl<K, V> Default for Sparse<K, V> {
+impl<K, V> Default for LazyMap<K, V> {
     fn default() -> Self {
         Self(None)
     }
 }
 
-impl<K, V> Sparse<K, V> {
+impl<K, V> LazyMap<K, V> {
     pub(crate) fn len(&self) -> usize {
         self.0.as_ref().map_or(0, |map| map.len())
     }
@@ -40,15 +40,15 @@ impl<K, V> Sparse<K, V> {
     }
 }
 
-impl<K: Ord, V> Sparse<K, V> {
+impl<K: Ord, V> LazyMap<K, V> {
     pub(crate) fn insert(&mut self, key: K, value: V) -> Option<V> {
         let old = self.0.get_or_insert_default().insert(key, Box::new(value));
         old.map(|old| *old)
     }
 
     /// The value of a key, which `make` gives if there is none.
-    pub(crate) fn get_or_insert_with(&mut self, key: K, make: impl FnOnce() -> V) -> &mut V {
-        self.0.get_or_insert_default().entry(key).or_insert_with(|| Box::new(make()))
+    pub(crate) fn get_or_insert_with(&mut self, key: K, create: impl FnOnce() -> V) -> &mut V {
+        self.0.get_or_insert_default().entry(key).or_insert_with(|| Box::new(create()))
     }
 
     pub(crate) fn get_mut(&mut self, key: &K) -> Option<&mut V> {
@@ -74,13 +74,13 @@ mod tests {
 
     #[test]
     fn only_what_is_put_in_makes_the_map() {
-        let mut sparse = Sparse::default();
-        assert_eq!(sparse.remove(&1), None);
-        assert_eq!(sparse.get_mut(&1), None);
-        assert_eq!(sparse.iter_mut().count(), 0);
-        assert!(sparse.0.is_none() && sparse.is_empty());
-        sparse.get_or_insert_with(1, || 'a');
-        assert_eq!((sparse.insert(1, 'b'), sparse.get(&1)), (Some('a'), Some(&'b')));
-        assert_eq!(sparse.remove(&1), Some('b'));
+        let mut map = LazyMap::default();
+        assert_eq!(map.remove(&1), None);
+        assert_eq!(map.get_mut(&1), None);
+        assert_eq!(map.iter_mut().count(), 0);
+        assert!(map.0.is_none() && map.is_empty());
+        map.get_or_insert_with(1, || 'a');
+        assert_eq!((map.insert(1, 'b'), map.get(&1)), (Some('a'), Some(&'b')));
+        assert_eq!(map.remove(&1), Some('b'));
     }
 }

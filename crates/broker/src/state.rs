@@ -1,29 +1,29 @@
 //! The state behind the broker's one lock.
 
 use hashbrown::HashMap;
-use meta::{Catalogue, Change};
+use meta::{Catalog, RowChange};
 use protocol::ConnId;
-use storage::{LogId, Mode, Op};
+use storage::{LogId, Op, WriteMode};
 
-use crate::compaction::Compactions;
-use crate::completion::{Completion, Step};
-use crate::connects::Connects;
-use crate::conns::Conns;
-use crate::cursors::Cursors;
-use crate::deadlines::Deadlines;
-use crate::exclusive::Exclusive;
-use crate::follow::Followers;
-use crate::holders::Holders;
-use crate::makers::Makers;
-use crate::modules::Modules;
-use crate::parked::Parked;
-use crate::pressure::Resident;
+use crate::compaction::Compactor;
+use crate::completion::{BrokerEvent, EventKind};
+use crate::connects::ConnectRateLimiter;
+use crate::conns::ConnectionStates;
+use crate::cursors::SharedConsumers;
+use crate::deadlines::DurableTimers;
+use crate::exclusive::ExclusiveFilters;
+use crate::follow::TailReaders;
+use crate::holders::PinLimiter;
+use crate::makers::ResourceOwners;
+use crate::modules::Coordinators;
+use crate::parked::BlockedPublishes;
+use crate::pressure::MemoryUsage;
 use crate::queues::Queues;
-use crate::read::Waiters;
+use crate::read::DelayedFetches;
 use crate::sessions::Sessions;
-use crate::streams::Producers;
-use crate::timers::{Due, TimerId, Timers};
-use crate::turn::Turn;
+use crate::streams::ProducerIds;
+use crate::timers::{TimerEvent, TimerId, Timers};
+use crate::turn::RequestContext;
 
 /// Bytes of one background write.
 const FLUSH_BYTES: usize = 1 << 20;
@@ -33,15 +33,15 @@ pub(crate) mod table {
     use storage::Table;
 
     /// Objects of the catalogue.
-    pub(crate) const CATALOGUE: Table = "catalogue";
+    pub(crate) const CATALOG: Table = "catalogue";
     /// Last values: key = space, 0, subject.
-    pub(crate) const LAST: Table = "last";
+    pub(crate) const RETAINED: Table = "last";
     /// Durable sessions: key = id.
     pub(crate) const SESSIONS: Table = "sessions";
     /// Their subscriptions: key = session id, number.
     pub(crate) const SUBSCRIPTIONS: Table = "subscriptions";
     /// Their memory: key = session id, the session's own key.
-    pub(crate) const MEMORY: Table = "memory";
+    pub(crate) const SESSION_STATE: Table = "memory";
     /// What is due, by its time: key = time, kind, object.
     pub(crate) const DEADLINES: Table = "deadlines";
     /// Wills that wait: key = session id.
@@ -53,7 +53,7 @@ pub(crate) mod table {
     /// Users and roles: key = kind, name.
     pub(crate) const SECURITY: Table = "security";
     /// Who has made what: key = kind, name.
-    pub(crate) const MAKERS: Table = "makers";
+    pub(crate) const OWNERS: Table = "makers";
     /// Bans: key = who.
     pub(crate) const BANS: Table = "bans";
     /// The audit log: key = number.
@@ -65,21 +65,21 @@ pub(crate) mod table {
 }
 
 /// Everything that changes under one lock.
-pub(crate) struct Core {
-    pub(crate) catalogue: Catalogue,
-    pub(crate) conns: Conns,
+pub(crate) struct BrokerState {
+    pub(crate) catalog: Catalog,
+    pub(crate) connections: ConnectionStates,
     pub(crate) sessions: Sessions,
-    pub(crate) exclusive: Exclusive,
-    pub(crate) connects: Connects,
+    pub(crate) exclusive: ExclusiveFilters,
+    pub(crate) connect_rate: ConnectRateLimiter,
     pub(crate) queues: Queues,
-    pub(crate) cursors: Cursors,
-    pub(crate) waiters: Waiters,
-    pub(crate) followers: Followers,
+    pub(crate) consumers: SharedConsumers,
+    pub(crate) fetches: DelayedFetches,
+    pub(crate) tail_readers: TailReaders,
     pub(crate) timers: Timers,
-    pub(crate) deadlines: Deadlines,
-    pub(crate) modules: Modules,
-    pub(crate) producers: Producers,
-    pub(crate) makers: Makers,
+    pub(crate) deadlines: DurableTimers,
+    pub(crate) coordinators: Coordinators,
+    pub(crate) producers: ProducerIds,
+    pub(crate) owners: ResourceOwners,
     /// Commits of a log were handled up to here.
     pub(crate) processed: HashMap<LogId, u64>,
     pub(crate) random: u64,
@@ -87,48 +87,48 @@ pub(crate) struct Core {
     pub(crate) next_binding: u64,
     /// Binding numbers by what makes a binding the same one.
     pub(crate) binding_numbers:
-        HashMap<(model::record::Space, protocol::BindTarget, bytes::Bytes), u64>,
+        HashMap<(model::record::Exchange, protocol::BindTarget, bytes::Bytes), u64>,
     pub(crate) flush_due: bool,
     /// Ticks of the sweep.
     pub(crate) ticks: u64,
     /// The stream up to which age was applied in this round.
     pub(crate) expired_upto: Option<bytes::Bytes>,
-    pub(crate) compactions: Compactions,
-    pub(crate) holders: Holders,
+    pub(crate) compactor: Compactor,
+    pub(crate) pins: PinLimiter,
     /// Connections whose last values wait until there is less to do.
     pub(crate) postponed: Vec<ConnId>,
     /// Publishes that wait for room.
-    pub(crate) parked: Parked,
+    pub(crate) blocked: BlockedPublishes,
     /// What sessions and connections hold.
-    pub(crate) resident: Resident,
+    pub(crate) memory_usage: MemoryUsage,
     /// Why publishing was refused when that was last looked at.
-    pub(crate) reason: Option<&'static str>,
+    pub(crate) blocked_reason: Option<&'static str>,
 }
 
-impl Core {
+impl BrokerState {
     /// With nothing but what is given.
     pub(crate) fn new(
-        catalogue: Catalogue,
+        catalog: Catalog,
         queues: Queues,
-        modules: Modules,
-        makers: Makers,
+        coordinators: Coordinators,
+        owners: ResourceOwners,
         random: u64,
     ) -> Self {
         Self {
-            catalogue,
-            conns: Conns::default(),
+            catalog,
+            connections: ConnectionStates::default(),
             sessions: Sessions::default(),
-            exclusive: Exclusive::default(),
-            connects: Connects::default(),
+            exclusive: ExclusiveFilters::default(),
+            connect_rate: ConnectRateLimiter::default(),
             queues,
-            cursors: Cursors::default(),
-            waiters: Waiters::default(),
-            followers: Followers::default(),
+            consumers: SharedConsumers::default(),
+            fetches: DelayedFetches::default(),
+            tail_readers: TailReaders::default(),
             timers: Timers::default(),
-            deadlines: Deadlines::default(),
-            modules,
-            producers: Producers::default(),
-            makers,
+            deadlines: DurableTimers::default(),
+            coordinators,
+            producers: ProducerIds::default(),
+            owners,
             processed: HashMap::new(),
             random,
             next_binding: 0,
@@ -136,30 +136,39 @@ impl Core {
             flush_due: false,
             ticks: 0,
             expired_upto: None,
-            compactions: Compactions::default(),
-            holders: Holders::default(),
+            compactor: Compactor::default(),
+            pins: PinLimiter::default(),
             postponed: Vec::new(),
-            parked: Parked::default(),
-            resident: Resident::default(),
-            reason: None,
+            blocked: BlockedPublishes::default(),
+            memory_usage: MemoryUsage::default(),
+            blocked_reason: None,
         }
     }
 
     /// Adds a timer and wakes the worker that keeps them if it comes first.
-    pub(crate) fn timer(&mut self, turn: &Turn<'_>, at: std::time::Instant, due: Due) -> TimerId {
+    pub(crate) fn timer(
+        &mut self,
+        cx: &RequestContext<'_>,
+        at: std::time::Instant,
+        due: TimerEvent,
+    ) -> TimerId {
         let first = self.timers.deadline().is_none_or(|deadline| at < deadline);
         let timer = self.timers.add(at, due);
-        if first && turn.worker != 0 {
-            turn.shared.mail.post(0, Completion(Step::Tick));
+        if first && cx.worker != 0 {
+            cx.shared.events.post(0, BrokerEvent(EventKind::Tick));
         }
         timer
     }
 
     /// Has cursors and settles written soon.
-    pub(crate) fn flush_soon(&mut self, turn: &Turn<'_>) {
+    pub(crate) fn flush_soon(&mut self, cx: &RequestContext<'_>) {
         if !self.flush_due {
             self.flush_due = true;
-            self.timer(turn, turn.now.instant + std::time::Duration::from_millis(20), Due::Flush);
+            self.timer(
+                cx,
+                cx.now.instant + std::time::Duration::from_millis(20),
+                TimerEvent::Flush,
+            );
         }
     }
 
@@ -177,59 +186,60 @@ impl Core {
     }
 
     /// A number for a new log, with the row that keeps it from being given again.
-    pub(crate) fn take_log(&mut self, ops: &mut Vec<Op>) -> LogId {
-        let (log, change) = self.catalogue.take_log();
-        ops.extend(rows([change]));
+    pub(crate) fn allocate_log(&mut self, ops: &mut Vec<Op>) -> LogId {
+        let (log, change) = self.catalog.allocate_log_id();
+        ops.extend(catalog_ops([change]));
         LogId(log)
     }
 
     /// Writes what piled up: cursors and settles. Lost on a crash, it is only delivered again.
-    pub(crate) fn flush(&mut self, turn: &Turn<'_>) {
+    pub(crate) fn flush(&mut self, cx: &RequestContext<'_>) {
         self.flush_due = false;
         let mut ops = self.queues.take_changes();
         self.sessions.take_cursors(&self.processed, &mut ops);
-        self.cursors.take_changes(&mut ops);
-        self.write_put_off(turn);
+        self.consumers.take_changes(&mut ops);
+        self.write_page_outs(cx);
         // None of them needs another, so that many are several writes.
-        let mut weight = 0;
+        let mut bytes = 0;
         let mut write = Vec::new();
         for op in ops {
-            weight += weight_of(&op);
+            bytes += estimated_size(&op);
             write.push(op);
-            if weight > FLUSH_BYTES {
-                weight = 0;
-                self.write_flush(turn, std::mem::take(&mut write));
+            if bytes > FLUSH_BYTES {
+                bytes = 0;
+                self.write_flush(cx, std::mem::take(&mut write));
             }
         }
         if !write.is_empty() {
-            self.write_flush(turn, write);
+            self.write_flush(cx, write);
         }
     }
 
-    fn write_flush(&self, turn: &Turn<'_>, ops: Vec<Op>) {
-        let flushed = Box::new(self.flushing(&ops));
-        turn.shared
-            .submit(ops, Mode::Async, turn.worker, move |result| Step::Kept(flushed, result.err()));
+    fn write_flush(&self, cx: &RequestContext<'_>, ops: Vec<Op>) {
+        let flushed = Box::new(self.pending_flush(&ops));
+        cx.shared.submit(ops, WriteMode::Async, cx.worker, move |result| {
+            EventKind::CursorsPersisted(flushed, result.err())
+        });
     }
 
     /// Whether a connection claimed this session.
     pub(crate) fn session_of(&self, conn: ConnId) -> Option<u64> {
-        self.conns.get(conn)?.session()
+        self.connections.get(conn)?.session()
     }
 }
 
 /// About how many bytes a background operation takes.
-fn weight_of(op: &Op) -> usize {
+fn estimated_size(op: &Op) -> usize {
     match op {
-        Op::Settle { places, .. } => 64 + 8 * places.len(),
-        Op::Waive { ranges, .. } => 64 + 16 * ranges.len(),
-        Op::Release { states, .. } => 64 + 24 * states.len(),
+        Op::Settle { queue_offsets, .. } => 64 + 8 * queue_offsets.len(),
+        Op::Unpin { ranges, .. } => 64 + 16 * ranges.len(),
+        Op::UpdateRefs { states, .. } => 64 + 24 * states.len(),
         Op::Cursor { state: Some(state), .. } => {
-            128 + 16 * state.done.len() + 24 * state.pending.len()
+            128 + 16 * state.acked.len() + 24 * state.pending.len()
         }
         Op::Cursor { state: None, .. }
         | Op::CreateLog { .. }
-        | Op::Policy { .. }
+        | Op::SetRetention { .. }
         | Op::DropLog(_)
         | Op::Append(_)
         | Op::Trim { .. }
@@ -240,12 +250,12 @@ fn weight_of(op: &Op) -> usize {
 }
 
 /// Catalogue changes as operations.
-pub(crate) fn rows(changes: impl IntoIterator<Item = Change>) -> Vec<Op> {
+pub(crate) fn catalog_ops(changes: impl IntoIterator<Item = RowChange>) -> Vec<Op> {
     changes
         .into_iter()
         .map(|(key, value)| match value {
-            Some(value) => Op::Put { table: table::CATALOGUE, key, value },
-            None => Op::Remove { table: table::CATALOGUE, key },
+            Some(value) => Op::Put { table: table::CATALOG, key, value },
+            None => Op::Remove { table: table::CATALOG, key },
         })
         .collect()
 }

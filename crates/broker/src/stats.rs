@@ -29,8 +29,8 @@ macro_rules! counters {
             }
 
             /// Names, what they are, and values, for the metrics page.
-            pub fn entries(&self) -> Vec<Entry> {
-                vec![$(Entry::new(stringify!($name), concat!($($help),+), self.$name),)*]
+            pub fn entries(&self) -> Vec<StatEntry> {
+                vec![$(StatEntry::new(stringify!($name), concat!($($help),+), self.$name),)*]
             }
         }
     };
@@ -38,25 +38,25 @@ macro_rules! counters {
 
 /// One number for the metrics page.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Entry {
+pub struct StatEntry {
     /// Its name.
     pub name: &'static str,
     /// A sentence about it.
-    pub about: String,
+    pub help: String,
     /// It goes up and down.
     pub is_gauge: bool,
     /// The number.
     pub value: u64,
 }
 
-impl Entry {
+impl StatEntry {
     fn new(name: &'static str, help: &str, value: u64) -> Self {
         let help = help.trim().trim_end_matches('.');
-        let (about, is_gauge) = match help.strip_suffix(", gauge") {
-            Some(about) => (about, true),
+        let (description, is_gauge) = match help.strip_suffix(", gauge") {
+            Some(description) => (description, true),
             None => (help, false),
         };
-        Self { name, about: format!("{about}."), is_gauge, value }
+        Self { name, help: format!("{description}."), is_gauge, value }
     }
 }
 
@@ -70,9 +70,9 @@ counters! {
     /// Messages stored.
     stored,
     /// Publishes refused.
-    refused,
+    publishes_rejected,
     /// Messages that were not kept as last values for want of room.
-    last_values_refused,
+    retained_messages_rejected,
     /// Deliveries dropped because their receiver had no room.
     dropped,
     /// Records removed by request.
@@ -80,15 +80,15 @@ counters! {
     /// Records removed because a newer one has their key.
     compacted,
     /// Records that sessions and queues lost because they held too much for too long.
-    lost,
+    pinned_records_dropped,
     /// Times that records went out of sight before whoever follows their stream came to them.
-    outrun,
+    tail_reader_resets,
     /// Batches that no other protocol can read.
     undecodable,
     /// Queues made.
-    queues_made,
+    queues_created,
     /// Queues removed.
-    queues_removed,
+    queues_deleted,
     /// Messages that expired in queues.
     queue_expired,
     /// Messages that queues dropped or refused for their length.
@@ -110,13 +110,13 @@ counters! {
     /// Subscriptions and bindings, gauge.
     subscriptions,
     /// Last values, gauge.
-    last_values,
+    retained_messages,
     /// Timers, gauge.
     timers,
     /// Reads that wait, gauge.
-    waiting_reads,
+    delayed_fetches,
     /// Publishes that wait for room, gauge.
-    parked,
+    publishes_blocked,
 }
 
 pub(crate) fn add(counter: &AtomicU64, n: usize) {

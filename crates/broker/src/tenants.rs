@@ -17,15 +17,15 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use hashbrown::HashMap;
-use protocol::{ConnId, Notice, Now, Refusal, Reply, Request, StreamRef, Token};
+use protocol::{ConnId, Notice, Now, Reply, Request, RequestError, RequestId, StreamRef};
 use security::{Action, Identity, Quota};
-use storage::{Engine, Op, Part, SubmitError};
+use storage::{Engine, Op, SubmitError, TenantEngine};
 use thiserror::Error;
 
-use crate::completion::{Completion, Step};
-use crate::desk::Desk;
-use crate::open::{Broker, OpenError, Options, each_row, write};
-use crate::port::{Mail, Port};
+use crate::completion::{BrokerEvent, EventKind};
+use crate::desk::BrokerHandle;
+use crate::open::{Broker, BrokerOptions, OpenError, each_row, write_blocking};
+use crate::port::{ConnectionSink, EventSender};
 use crate::state::table;
 
 /// The number of a tenant's part; 0 = the first tenant.
@@ -34,29 +34,29 @@ pub type TenantId = u32;
 /// Most tenants besides the first.
 const TENANTS_MAX: usize = 10_000;
 /// Rows and logs of a removed tenant that go in one write.
-const CLEAR: usize = 4_096;
+const CLEAR_BATCH: usize = 4_096;
 /// The key that holds the next number; no tenant has an empty name.
 const NEXT: &[u8] = b"";
 /// Set in the number of a tenant that is being removed.
-const LEAVING: u32 = 1 << 31;
+const DELETING: u32 = 1 << 31;
 
 /// Carries completions to the desk of their tenant, as [`Mail`] does to one.
-pub trait TenantMail: Send + Sync {
+pub trait TenantEventSender: Send + Sync {
     /// Posts a completion to a worker and wakes it. Must not block.
-    fn post(&self, worker: u16, tenant: TenantId, completion: Completion);
+    fn post(&self, worker: u16, tenant: TenantId, event: BrokerEvent);
 }
 
 /// The mail of one tenant's broker.
-struct Post(Arc<dyn TenantMail>, TenantId);
+struct TenantSender(Arc<dyn TenantEventSender>, TenantId);
 
-impl Mail for Post {
-    fn post(&self, worker: u16, completion: Completion) {
-        self.0.post(worker, self.1, completion);
+impl EventSender for TenantSender {
+    fn post(&self, worker: u16, event: BrokerEvent) {
+        self.0.post(worker, self.1, event);
     }
 }
 
 /// What a broker is started with, for each tenant anew.
-pub type MakeOptions = Box<dyn Fn() -> Options + Send + Sync>;
+pub type OptionsFactory = Box<dyn Fn() -> BrokerOptions + Send + Sync>;
 
 /// Ports whose clients are of a tenant, unless their user or certificate is of another.
 pub type TenantPorts = Vec<(u16, String)>;
@@ -94,24 +94,24 @@ impl From<SubmitError> for TenantError {
 pub struct Tenants {
     first: Arc<Broker>,
     engine: Arc<dyn Engine>,
-    mail: Arc<dyn TenantMail>,
-    options: MakeOptions,
+    events: Arc<dyn TenantEventSender>,
+    options: OptionsFactory,
     workers: u16,
     ports: TenantPorts,
-    others: RwLock<Others>,
-    changing: Mutex<()>,
+    others: RwLock<OtherTenants>,
+    change_lock: Mutex<()>,
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Others {
+pub(crate) struct OtherTenants {
     names: BTreeMap<Arc<str>, TenantId>,
     pub(crate) brokers: HashMap<TenantId, Arc<Broker>>,
     /// Removed, but their data is still there.
-    removed: Vec<Removed>,
+    removed: Vec<RemovedTenant>,
 }
 
 #[derive(Debug)]
-struct Removed {
+struct RemovedTenant {
     name: Arc<str>,
     number: TenantId,
     /// Desks hold it until their last connection has gone.
@@ -124,7 +124,7 @@ impl fmt::Debug for Tenants {
     }
 }
 
-fn row(name: &[u8], number: Option<u32>) -> Op {
+fn tenant_row(name: &[u8], number: Option<u32>) -> Op {
     let (table, key) = (table::TENANTS, Bytes::copy_from_slice(name));
     match number {
         Some(number) => {
@@ -149,13 +149,14 @@ impl Tenants {
     /// [`OpenError`].
     pub fn open(
         engine: Arc<dyn Engine>,
-        mail: Arc<dyn TenantMail>,
+        events: Arc<dyn TenantEventSender>,
         workers: u16,
         ports: TenantPorts,
-        options: MakeOptions,
+        options: OptionsFactory,
     ) -> Result<Arc<Self>, OpenError> {
-        let first = Broker::open(engine.clone(), Arc::new(Post(mail.clone(), 0)), options())?;
-        first.serve(workers);
+        let first =
+            Broker::open(engine.clone(), Arc::new(TenantSender(events.clone(), 0)), options())?;
+        first.set_workers(workers);
         let mut known = Vec::new();
         each_row(&*engine, table::TENANTS, |name, number| {
             let number = number[..].try_into().map(u32::from_be_bytes);
@@ -166,13 +167,14 @@ impl Tenants {
             }
             true
         })?;
-        let (others, changing) = (RwLock::default(), Mutex::default());
-        let tenants = Self { first, engine, mail, options, workers, ports, others, changing };
+        let (others, change_lock) = (RwLock::default(), Mutex::default());
+        let tenants = Self { first, engine, events, options, workers, ports, others, change_lock };
         for (name, number) in known {
-            if number & LEAVING == 0 {
-                tenants.begin(name, number)?;
+            if number & DELETING == 0 {
+                tenants.open_tenant(name, number)?;
             } else {
-                let removed = Removed { name, number: number & !LEAVING, broker: Weak::new() };
+                let removed =
+                    RemovedTenant { name, number: number & !DELETING, broker: Weak::new() };
                 tenants.write_others().removed.push(removed);
             }
         }
@@ -180,11 +182,11 @@ impl Tenants {
         Ok(Arc::new(tenants))
     }
 
-    pub(crate) fn read_others(&self) -> RwLockReadGuard<'_, Others> {
+    pub(crate) fn read_others(&self) -> RwLockReadGuard<'_, OtherTenants> {
         self.others.read().expect("no panic under this lock")
     }
 
-    fn write_others(&self) -> RwLockWriteGuard<'_, Others> {
+    fn write_others(&self) -> RwLockWriteGuard<'_, OtherTenants> {
         self.others.write().expect("no panic under this lock")
     }
 
@@ -203,11 +205,11 @@ impl Tenants {
     }
 
     /// The names behind this one, in order, at most so many; the first tenant has none.
-    pub fn names(&self, after: &str, most: usize) -> Vec<Arc<str>> {
+    pub fn names(&self, after: &str, limit: usize) -> Vec<Arc<str>> {
         use std::ops::Bound::{Excluded, Unbounded};
         let others = self.read_others();
         let behind = others.names.range::<str, _>((Excluded(after), Unbounded));
-        behind.take(most).map(|(name, _)| name.clone()).collect()
+        behind.take(limit).map(|(name, _)| name.clone()).collect()
     }
 
     /// The tenant of an identity; `None`: there is no such tenant.
@@ -229,7 +231,7 @@ impl Tenants {
     /// When another change has panicked.
     pub fn create(&self, name: &str) -> Result<(), TenantError> {
         check_name(name)?;
-        let _one_at_a_time = self.changing.lock().expect("no panic under this lock");
+        let _change_lock = self.change_lock.lock().expect("no panic under this lock");
         {
             let others = self.read_others();
             // One that is being removed keeps its name until it is.
@@ -242,31 +244,32 @@ impl Tenants {
         }
         let next = self.engine.get(table::TENANTS, NEXT);
         let number = next.and_then(|next| next[..].try_into().ok()).map_or(1, u32::from_be_bytes);
-        if number > Part::MAX {
+        if number > TenantEngine::MAX {
             return Err(TenantError::TooMany);
         }
-        write(
+        write_blocking(
             &*self.engine,
-            vec![row(NEXT, Some(number + 1)), row(name.as_bytes(), Some(number))],
+            vec![tenant_row(NEXT, Some(number + 1)), tenant_row(name.as_bytes(), Some(number))],
         )?;
-        Ok(self.begin(name.into(), number)?)
+        Ok(self.open_tenant(name.into(), number)?)
     }
 
     /// Opens a tenant's broker.
-    fn begin(&self, name: Arc<str>, number: TenantId) -> Result<(), OpenError> {
-        let part = Arc::new(Part::new(self.engine.clone(), number));
-        let mail = Arc::new(Post(self.mail.clone(), number));
+    fn open_tenant(&self, name: Arc<str>, number: TenantId) -> Result<(), OpenError> {
+        let engine = Arc::new(TenantEngine::new(self.engine.clone(), number));
+        let events = Arc::new(TenantSender(self.events.clone(), number));
         // What the configuration declares is the first tenant's.
-        let options = Options { streams: Vec::new(), tenant: name.clone(), ..(self.options)() };
-        let broker = Broker::open(part, mail, options)?;
-        broker.serve(self.workers);
-        self.first.is_followed_by(&broker);
+        let options =
+            BrokerOptions { streams: Vec::new(), tenant: name.clone(), ..(self.options)() };
+        let broker = Broker::open(engine, events, options)?;
+        broker.set_workers(self.workers);
+        self.first.share_policy_with(&broker);
         let mut others = self.write_others();
         others.names.insert(name, number);
         others.brokers.insert(number, broker);
         drop(others);
         // Its timers are kept by the first worker, which does not know it yet.
-        self.mail.post(0, number, Completion(Step::Tick));
+        self.events.post(0, number, BrokerEvent(EventKind::Tick));
         Ok(())
     }
 
@@ -281,7 +284,7 @@ impl Tenants {
     ///
     /// When another change has panicked.
     pub fn remove(&self, name: &str) -> Result<(), TenantError> {
-        let _one_at_a_time = self.changing.lock().expect("no panic under this lock");
+        let _change_lock = self.change_lock.lock().expect("no panic under this lock");
         if let Some(user) = self.first.policy().user_of_tenant(name) {
             return Err(TenantError::HasUsers(name.to_owned(), user.name.clone()));
         }
@@ -289,16 +292,16 @@ impl Tenants {
         let Some((name, number)) = known else {
             return Err(TenantError::NotFound(name.to_owned()));
         };
-        write(&*self.engine, vec![row(name.as_bytes(), Some(number | LEAVING))])?;
+        write_blocking(&*self.engine, vec![tenant_row(name.as_bytes(), Some(number | DELETING))])?;
         let mut others = self.write_others();
         others.names.remove(&name);
         if let Some(broker) = others.brokers.remove(&number) {
-            others.removed.push(Removed { name, number, broker: Arc::downgrade(&broker) });
+            others.removed.push(RemovedTenant { name, number, broker: Arc::downgrade(&broker) });
         }
         drop(others);
         // Behind the workers' desks is that of callers without a socket.
         for worker in 0..=self.workers {
-            self.mail.post(worker, number, Completion(Step::Tick));
+            self.events.post(worker, number, BrokerEvent(EventKind::Tick));
         }
         Ok(())
     }
@@ -311,12 +314,12 @@ impl Tenants {
     /// [`OpenError`].
     pub fn clear_removed(&self) -> Result<bool, OpenError> {
         loop {
-            let deserted = |removed: &Removed| removed.broker.strong_count() == 0;
+            let unused = |removed: &RemovedTenant| removed.broker.strong_count() == 0;
             let mut others = self.write_others();
-            let Some(index) = others.removed.iter().position(deserted) else {
+            let Some(index) = others.removed.iter().position(unused) else {
                 return Ok(others.removed.is_empty());
             };
-            let Removed { name, number, .. } = others.removed.swap_remove(index);
+            let RemovedTenant { name, number, .. } = others.removed.swap_remove(index);
             drop(others);
             self.clear(&name, number)?;
         }
@@ -324,15 +327,16 @@ impl Tenants {
 
     /// Removes all data of a tenant, then its name.
     fn clear(&self, name: &str, number: TenantId) -> Result<(), OpenError> {
-        let part = Part::new(self.engine.clone(), number);
-        let logs = crate::names::next_log(&part)?;
+        let engine = TenantEngine::new(self.engine.clone(), number);
+        let logs = crate::names::next_log(&engine)?;
         loop {
             let (sender, receiver) = std::sync::mpsc::channel();
             // The receiver waits below until this has been sent.
-            let whole = part.clear(logs, CLEAR, Box::new(move |result| drop(sender.send(result))));
+            let whole =
+                engine.clear(logs, CLEAR_BATCH, Box::new(move |result| drop(sender.send(result))));
             receiver.recv().expect("an engine completes each write")?;
             if whole {
-                return write(&*self.engine, vec![row(name.as_bytes(), None)]);
+                return write_blocking(&*self.engine, vec![tenant_row(name.as_bytes(), None)]);
             }
         }
     }
@@ -347,89 +351,93 @@ impl Tenants {
     }
 
     /// What a worker asks.
-    pub fn desks(self: &Arc<Self>, worker: u16) -> Desks {
-        self.new_desks(worker, Broker::desk)
+    pub fn dispatcher(self: &Arc<Self>, worker: u16) -> TenantDispatcher {
+        self.new_dispatcher(worker, Broker::handle)
     }
 
     /// The same for callers without a socket; see [`Broker::side_desk`].
-    pub fn side_desks(self: &Arc<Self>, worker: u16) -> Desks {
-        self.new_desks(worker, Broker::side_desk)
+    pub fn admin_dispatcher(self: &Arc<Self>, worker: u16) -> TenantDispatcher {
+        self.new_dispatcher(worker, Broker::admin_handle)
     }
 
-    fn new_desks(self: &Arc<Self>, worker: u16, open: OpenDesk) -> Desks {
-        Desks {
+    fn new_dispatcher(self: &Arc<Self>, worker: u16, open: HandleFactory) -> TenantDispatcher {
+        TenantDispatcher {
             first: open(&self.first, worker),
             tenants: self.clone(),
             worker,
             open,
             others: HashMap::new(),
-            places: HashMap::new(),
+            tenant_by_conn: HashMap::new(),
             due: BTreeSet::new(),
         }
     }
 }
 
-type OpenDesk = fn(&Arc<Broker>, u16) -> Desk;
+type HandleFactory = fn(&Arc<Broker>, u16) -> BrokerHandle;
 
 /// All tenants as one worker sees them.
 #[derive(Debug)]
-pub struct Desks {
+pub struct TenantDispatcher {
     tenants: Arc<Tenants>,
     worker: u16,
-    open: OpenDesk,
-    first: Desk,
-    others: HashMap<TenantId, Other>,
+    open: HandleFactory,
+    first: BrokerHandle,
+    others: HashMap<TenantId, TenantHandle>,
     /// The connections that stand at another desk than the first.
-    places: HashMap<ConnId, TenantId>,
+    tenant_by_conn: HashMap<ConnId, TenantId>,
     /// When the others' timers are due.
     due: BTreeSet<(Instant, TenantId)>,
 }
 
 #[derive(Debug)]
-struct Other {
-    desk: Desk,
+struct TenantHandle {
+    handle: BrokerHandle,
     connections: usize,
     /// Its entry in `due`.
     due: Option<Instant>,
 }
 
-impl Desks {
+impl TenantDispatcher {
     /// Has the desk of a connection's tenant do something.
-    fn at<R>(&mut self, conn: ConnId, act: impl FnOnce(&mut Desk) -> R) -> R {
-        match self.places.get(&conn) {
+    fn with_connection<R>(&mut self, conn: ConnId, act: impl FnOnce(&mut BrokerHandle) -> R) -> R {
+        match self.tenant_by_conn.get(&conn) {
             // What stands somewhere has a desk there.
             Some(&tenant) if self.others.contains_key(&tenant) => {
-                self.of(tenant, act).expect("a desk that is there")
+                self.with_tenant(tenant, act).expect("a desk that is there")
             }
             Some(_) | None => act(&mut self.first),
         }
     }
 
     /// The desk of a connection's tenant.
-    fn desk(&self, conn: ConnId) -> &Desk {
-        let tenant = self.places.get(&conn).and_then(|tenant| self.others.get(tenant));
-        tenant.map_or(&self.first, |other| &other.desk)
+    fn handle(&self, conn: ConnId) -> &BrokerHandle {
+        let tenant = self.tenant_by_conn.get(&conn).and_then(|tenant| self.others.get(tenant));
+        tenant.map_or(&self.first, |other| &other.handle)
     }
 
     /// The connections of this worker that stand at the desk of a tenant.
-    fn clients(&self, tenant: TenantId, port: &mut dyn Port) -> Vec<ConnId> {
+    fn clients(&self, tenant: TenantId, sink: &mut dyn ConnectionSink) -> Vec<ConnId> {
         if tenant == 0 {
-            let all = port.from(&|_| true).into_iter();
-            return all.filter(|conn| !self.places.contains_key(conn)).collect();
+            let all = sink.connections_from(&|_| true).into_iter();
+            return all.filter(|conn| !self.tenant_by_conn.contains_key(conn)).collect();
         }
-        self.places.iter().filter(|(_, of)| **of == tenant).map(|(conn, _)| *conn).collect()
+        self.tenant_by_conn.iter().filter(|(_, of)| **of == tenant).map(|(conn, _)| *conn).collect()
     }
 
     /// Has the desk of another tenant than the first do something; `None`: there is no such tenant.
-    fn of<R>(&mut self, tenant: TenantId, act: impl FnOnce(&mut Desk) -> R) -> Option<R> {
+    fn with_tenant<R>(
+        &mut self,
+        tenant: TenantId,
+        act: impl FnOnce(&mut BrokerHandle) -> R,
+    ) -> Option<R> {
         if !self.others.contains_key(&tenant) {
             let others = self.tenants.read_others();
-            let desk = (self.open)(others.brokers.get(&tenant)?, self.worker);
-            self.others.insert(tenant, Other { desk, connections: 0, due: None });
+            let handle = (self.open)(others.brokers.get(&tenant)?, self.worker);
+            self.others.insert(tenant, TenantHandle { handle, connections: 0, due: None });
         }
         let other = self.others.get_mut(&tenant)?;
-        let result = act(&mut other.desk);
-        let due = other.desk.deadline();
+        let result = act(&mut other.handle);
+        let due = other.handle.deadline();
         if due != other.due {
             self.due.extend(due.map(|due| (due, tenant)));
             if let Some(before) = std::mem::replace(&mut other.due, due) {
@@ -444,138 +452,156 @@ impl Desks {
         &mut self,
         now: Now,
         conn: ConnId,
-        token: Option<Token>,
+        request_id: Option<RequestId>,
         request: Request,
-        port: &mut dyn Port,
+        sink: &mut dyn ConnectionSink,
     ) {
-        if let Request::Enter(name) = &request {
-            let reply = match self.enter(now, conn, name, port) {
+        if let Request::SelectTenant(name) = &request {
+            let reply = match self.select_tenant(now, conn, name, sink) {
                 Ok(()) => Reply::Done,
-                Err(refusal) => Reply::Refused(refusal),
+                Err(error) => Reply::Error(error),
             };
-            if let Some(token) = token {
-                port.reply(conn, token, reply);
+            if let Some(request_id) = request_id {
+                sink.reply(conn, request_id, reply);
             }
             return;
         }
-        if self.places.is_empty() {
-            return self.first.request(now, conn, token, request, port);
+        if self.tenant_by_conn.is_empty() {
+            return self.first.request(now, conn, request_id, request, sink);
         }
         let administers = matches!(request, Request::DescribePolicy | Request::ChangePolicy(_));
-        if administers && self.places.contains_key(&conn) {
-            if let Some(token) = token {
-                port.reply(conn, token, Reply::Refused(Refusal::NotAllowed));
+        if administers && self.tenant_by_conn.contains_key(&conn) {
+            if let Some(request_id) = request_id {
+                sink.reply(conn, request_id, Reply::Error(RequestError::PermissionDenied));
             }
             return;
         }
-        self.at(conn, |desk| desk.request(now, conn, token, request, port));
+        self.with_connection(conn, |handle| handle.request(now, conn, request_id, request, sink));
     }
 
     /// A client chooses its tenant: its own, or if it is the first one's user and may look at
     /// `admin tenants.NAME`, that one.
-    fn enter(
+    fn select_tenant(
         &mut self,
         now: Now,
         conn: ConnId,
         name: &[u8],
-        port: &mut dyn Port,
-    ) -> Result<(), Refusal> {
-        let name = std::str::from_utf8(name).map_err(|_| Refusal::NotFound)?;
+        sink: &mut dyn ConnectionSink,
+    ) -> Result<(), RequestError> {
+        let name = std::str::from_utf8(name).map_err(|_| RequestError::NotFound)?;
         let there = self.tenants.read_others().names.get(name).copied();
-        let tenant = there.ok_or(Refusal::NotFound)?;
-        match self.places.get(&conn) {
+        let tenant = there.ok_or(RequestError::NotFound)?;
+        match self.tenant_by_conn.get(&conn) {
             Some(own) if *own == tenant => return Ok(()),
-            Some(_) => return Err(Refusal::NotAllowed),
+            Some(_) => return Err(RequestError::PermissionDenied),
             None => {}
         }
         let area = format!("tenants.{name}");
-        self.first.may_administer(now, conn, (Action::Describe, &area), port)?;
-        let author = self.tenants.first.shared.guard.author(conn).ok_or(Refusal::NotAllowed)?;
-        self.gone(now, conn, port);
-        let (identity, client) = (Identity::clone(&author.identity), author.client.clone());
-        let entered = self.place(conn, tenant, |desk| desk.let_in(now, conn, identity, client));
-        self.tell_pressure(conn, port);
-        if entered == Some(true) { Ok(()) } else { Err(Refusal::NotAllowed) }
+        self.first.authorize_admin(now, conn, (Action::Describe, &area), sink)?;
+        let principal = self
+            .tenants
+            .first
+            .shared
+            .authorizer
+            .principal(conn)
+            .ok_or(RequestError::PermissionDenied)?;
+        self.on_disconnect(now, conn, sink);
+        let (identity, client) = (Identity::clone(&principal.identity), principal.client.clone());
+        let entered = self
+            .assign(conn, tenant, |handle| handle.set_authenticated(now, conn, identity, client));
+        self.notify_publishing_blocked(conn, sink);
+        if entered == Some(true) { Ok(()) } else { Err(RequestError::PermissionDenied) }
     }
 
     /// See [`Desk::complete`].
-    pub fn complete(
+    pub fn on_event(
         &mut self,
         now: Now,
-        (tenant, completion): (TenantId, Completion),
-        port: &mut dyn Port,
+        (tenant, event): (TenantId, BrokerEvent),
+        sink: &mut dyn ConnectionSink,
     ) {
-        if let Some((conn, identity)) = completion.let_in() {
+        if let Some((conn, identity)) = event.authenticated_identity() {
             let own = self.tenants.tenant_of(identity);
             // Who is known elsewhere, and to no tenant, is of the port it came to.
-            let goes_to = if own == Some(0) && !identity.builtin { Some(tenant) } else { own };
+            let destination = if own == Some(0) && !identity.builtin { Some(tenant) } else { own };
             // Who has entered another tenant and proves again who they are stays there.
-            if goes_to != Some(tenant) && !self.at(conn, |desk| desk.serves(conn, &identity.user)) {
-                return self.move_over(now, (conn, tenant, goes_to), completion, port);
+            if destination != Some(tenant)
+                && !self.with_connection(conn, |handle| {
+                    handle.is_authenticated_as(conn, &identity.user)
+                })
+            {
+                return self.switch_tenant(now, (conn, tenant, destination), event, sink);
             }
         }
-        if matches!(completion.0, Step::Pressure) {
-            for conn in self.clients(tenant, port) {
-                self.tell_pressure(conn, port);
+        if matches!(event.0, EventKind::PublishingBlocked) {
+            for conn in self.clients(tenant, sink) {
+                self.notify_publishing_blocked(conn, sink);
             }
             return;
         }
         if tenant == 0 {
-            return self.first.complete(now, completion, port);
+            return self.first.on_event(now, event, sink);
         }
-        let ticks = matches!(completion.0, Step::Tick);
-        self.of(tenant, |desk| desk.complete(now, completion, port));
+        let ticks = matches!(event.0, EventKind::Tick);
+        self.with_tenant(tenant, |handle| handle.on_event(now, event, sink));
         if ticks {
-            self.leave(tenant, port);
+            self.kick_removed_tenant(tenant, sink);
         }
     }
 
     /// A client turned out to belong to another tenant than the one whose desk it stands at.
-    fn move_over(
+    fn switch_tenant(
         &mut self,
         now: Now,
         (conn, from, to): (ConnId, TenantId, Option<TenantId>),
-        login: Completion,
-        port: &mut dyn Port,
+        login: BrokerEvent,
+        sink: &mut dyn ConnectionSink,
     ) {
         // It may have gone meanwhile.
-        if !self.at(conn, |desk| desk.is_logging_in(conn)) {
+        if !self.with_connection(conn, |handle| handle.is_authenticating(conn)) {
             return;
         }
         let Some(to) = to else {
-            let refused = login.refused();
-            return self.complete(now, (from, refused), port);
+            let failure = login.into_auth_failure();
+            return self.on_event(now, (from, failure), sink);
         };
-        self.gone(now, conn, port);
-        self.place(conn, to, |desk| {
-            desk.logs_in(conn);
-            desk.complete(now, login, port);
+        self.on_disconnect(now, conn, sink);
+        self.assign(conn, to, |handle| {
+            handle.mark_authenticating(conn);
+            handle.on_event(now, login, sink);
         });
-        self.tell_pressure(conn, port);
+        self.notify_publishing_blocked(conn, sink);
     }
 
     /// Puts a connection that stands nowhere at the desk of a tenant; `None`: there is none.
-    fn place<R>(
+    fn assign<R>(
         &mut self,
         conn: ConnId,
         tenant: TenantId,
-        enter: impl FnOnce(&mut Desk) -> R,
+        enter: impl FnOnce(&mut BrokerHandle) -> R,
     ) -> Option<R> {
         if tenant == 0 {
             return Some(enter(&mut self.first));
         }
-        let entered = self.of(tenant, enter)?;
+        let entered = self.with_tenant(tenant, enter)?;
         self.others.get_mut(&tenant)?.connections += 1;
-        self.places.insert(conn, tenant);
+        self.tenant_by_conn.insert(conn, tenant);
         Some(entered)
     }
 
     /// See [`Desk::let_in`]; the connection is a new one.
-    pub fn let_in(&mut self, now: Now, conn: ConnId, identity: Identity, client: Bytes) -> bool {
+    pub fn set_authenticated(
+        &mut self,
+        now: Now,
+        conn: ConnId,
+        identity: Identity,
+        client: Bytes,
+    ) -> bool {
         let Some(tenant) = self.tenants.tenant_of(&identity) else { return false };
-        let entered = self.place(conn, tenant, |desk| desk.let_in(now, conn, identity, client));
+        let entered = self
+            .assign(conn, tenant, |handle| handle.set_authenticated(now, conn, identity, client));
         if entered != Some(true) {
-            self.vacate(conn);
+            self.remove_connection(conn);
         }
         entered == Some(true)
     }
@@ -585,129 +611,145 @@ impl Desks {
     /// # Errors
     ///
     /// [`Refusal::NotAllowed`].
-    pub fn may_administer(
+    pub fn authorize_admin(
         &mut self,
         now: Now,
         conn: ConnId,
-        need: (Action, &str),
-        port: &mut dyn Port,
-    ) -> Result<(), Refusal> {
-        if self.places.contains_key(&conn) {
-            return Err(Refusal::NotAllowed);
+        required: (Action, &str),
+        sink: &mut dyn ConnectionSink,
+    ) -> Result<(), RequestError> {
+        if self.tenant_by_conn.contains_key(&conn) {
+            return Err(RequestError::PermissionDenied);
         }
-        self.first.may_administer(now, conn, need, port)
+        self.first.authorize_admin(now, conn, required, sink)
     }
 
     /// Sends the clients of a tenant away that was removed, and forgets it after the last one.
-    fn leave(&mut self, tenant: TenantId, port: &mut dyn Port) {
+    fn kick_removed_tenant(&mut self, tenant: TenantId, sink: &mut dyn ConnectionSink) {
         let there = self.tenants.read_others();
         if there.brokers.contains_key(&tenant) {
             return;
         }
         drop(there);
-        for conn in self.clients(tenant, port) {
-            port.notice(conn, Notice::Expelled);
+        for conn in self.clients(tenant, sink) {
+            sink.notice(conn, Notice::Kicked);
         }
-        self.forget(tenant);
+        self.drop_removed_tenant(tenant);
     }
 
     /// Forgets a tenant that was removed once nobody stands at its desk.
-    fn forget(&mut self, tenant: TenantId) {
+    fn drop_removed_tenant(&mut self, tenant: TenantId) {
         let there = self.tenants.read_others();
-        let deserted = self.others.get(&tenant).is_some_and(|other| other.connections == 0);
-        if deserted
+        let unused = self.others.get(&tenant).is_some_and(|other| other.connections == 0);
+        if unused
             && !there.brokers.contains_key(&tenant)
-            && let Some(Other { due: Some(due), .. }) = self.others.remove(&tenant)
+            && let Some(TenantHandle { due: Some(due), .. }) = self.others.remove(&tenant)
         {
             self.due.remove(&(due, tenant));
         }
     }
 
     /// See [`Desk::gone`].
-    pub fn gone(&mut self, now: Now, conn: ConnId, port: &mut dyn Port) {
-        self.at(conn, |desk| desk.gone(now, conn, port));
-        self.vacate(conn);
+    pub fn on_disconnect(&mut self, now: Now, conn: ConnId, sink: &mut dyn ConnectionSink) {
+        self.with_connection(conn, |handle| handle.on_disconnect(now, conn, sink));
+        self.remove_connection(conn);
     }
 
     /// A connection stands nowhere any more.
-    fn vacate(&mut self, conn: ConnId) {
-        if let Some(tenant) = self.places.remove(&conn) {
+    fn remove_connection(&mut self, conn: ConnId) {
+        if let Some(tenant) = self.tenant_by_conn.remove(&conn) {
             if let Some(other) = self.others.get_mut(&tenant) {
                 other.connections -= 1;
             }
-            self.forget(tenant);
+            self.drop_removed_tenant(tenant);
         }
     }
 
     /// See [`Desk::flow`].
-    pub fn flow(&mut self, now: Now, conn: ConnId, stopped: bool, port: &mut dyn Port) {
-        self.at(conn, |desk| desk.flow(now, conn, stopped, port));
+    pub fn set_paused(
+        &mut self,
+        now: Now,
+        conn: ConnId,
+        paused: bool,
+        sink: &mut dyn ConnectionSink,
+    ) {
+        self.with_connection(conn, |handle| handle.set_paused(now, conn, paused, sink));
     }
 
     /// A new connection came to this port of ours, where nobody is served without having been let in
     /// if it is to `login`. `false`: the tenant of the port is not there.
-    pub fn arrives(&mut self, conn: ConnId, port: u16, login: bool) -> bool {
-        let tenant = match self.tenants.ports.iter().find(|(own, _)| *own == port) {
+    pub fn on_connect(&mut self, conn: ConnId, sink: u16, login: bool) -> bool {
+        let tenant = match self.tenants.ports.iter().find(|(own, _)| *own == sink) {
             None => Some(0),
             Some((_, name)) => self.tenants.read_others().names.get(&**name).copied(),
         };
-        let stand = |desk: &mut Desk| {
+        let register = |handle: &mut BrokerHandle| {
             if login {
-                desk.awaits_login(conn);
+                handle.require_authentication(conn);
             }
         };
-        tenant.and_then(|tenant| self.place(conn, tenant, stand)).is_some()
+        tenant.and_then(|tenant| self.assign(conn, tenant, register)).is_some()
     }
 
     /// See [`Desk::turns_away`].
-    pub fn turns_away(&mut self, conn: ConnId) {
-        self.at(conn, |desk| desk.turns_away(conn));
+    pub fn mark_over_limit(&mut self, conn: ConnId) {
+        self.with_connection(conn, |handle| handle.mark_over_limit(conn));
     }
 
     /// Looks at what there is, at the desk where a connection stands.
-    pub fn look<R>(&mut self, conn: ConnId, look: impl FnOnce(&mut Desk) -> R) -> R {
-        self.at(conn, look)
+    pub fn with_handle<R>(
+        &mut self,
+        conn: ConnId,
+        query: impl FnOnce(&mut BrokerHandle) -> R,
+    ) -> R {
+        self.with_connection(conn, query)
     }
 
     /// See [`Desk::could_administer`].
-    pub fn could_administer(&mut self, conn: ConnId, action: Action, area: &str) -> bool {
-        !self.places.contains_key(&conn) && self.first.could_administer(conn, action, area)
+    pub fn can_administer(&mut self, conn: ConnId, action: Action, area: &str) -> bool {
+        !self.tenant_by_conn.contains_key(&conn) && self.first.can_administer(conn, action, area)
     }
 
     /// See [`Desk::dismiss`]; a session of the tenant at whose desk `conn` stands.
-    pub fn dismiss(&mut self, now: Now, conn: ConnId, session: u64, port: &mut dyn Port) -> bool {
-        self.at(conn, |desk| desk.dismiss(now, session, port))
-    }
-
-    /// See [`Desk::end_subscription`]; one of the tenant at whose desk `conn` stands.
-    pub fn end_subscription(
+    pub fn delete_session(
         &mut self,
         now: Now,
         conn: ConnId,
-        which: (u64, u32),
-        port: &mut dyn Port,
+        session: u64,
+        sink: &mut dyn ConnectionSink,
     ) -> bool {
-        self.at(conn, |desk| desk.end_subscription(now, which, port))
+        self.with_connection(conn, |handle| handle.delete_session(now, session, sink))
+    }
+
+    /// See [`Desk::end_subscription`]; one of the tenant at whose desk `conn` stands.
+    pub fn delete_subscription(
+        &mut self,
+        now: Now,
+        conn: ConnId,
+        subscription: (u64, u32),
+        sink: &mut dyn ConnectionSink,
+    ) -> bool {
+        self.with_connection(conn, |handle| handle.delete_subscription(now, subscription, sink))
     }
 
     /// At whose desk a connection stands.
     pub fn tenant_of(&self, conn: ConnId) -> TenantId {
-        self.places.get(&conn).copied().unwrap_or_default()
+        self.tenant_by_conn.get(&conn).copied().unwrap_or_default()
     }
 
     /// See [`Desk::name_of`]; a stream of the tenant at whose desk `conn` stands.
-    pub fn name_of(&self, conn: ConnId, stream: &StreamRef) -> Option<Bytes> {
-        self.desk(conn).name_of(stream)
+    pub fn stream_name(&self, conn: ConnId, stream: &StreamRef) -> Option<Bytes> {
+        self.handle(conn).stream_name(stream)
     }
 
     /// See [`Desk::admits`]; bans hold for all tenants.
-    pub fn admits(&self, address: IpAddr, unix_ms: i64) -> bool {
-        self.first.admits(address, unix_ms)
+    pub fn is_address_allowed(&self, address: IpAddr, unix_ms: i64) -> bool {
+        self.first.is_address_allowed(address, unix_ms)
     }
 
     /// See [`Desk::quota`].
     pub fn quota(&self, conn: ConnId) -> Quota {
-        self.desk(conn).quota(conn)
+        self.handle(conn).quota(conn)
     }
 
     /// See [`Desk::is_congested`]; there is one engine.
@@ -716,19 +758,19 @@ impl Desks {
     }
 
     /// See [`Desk::falls_behind`].
-    pub fn falls_behind(&self, behind: bool) {
-        self.first.falls_behind(behind);
-        self.others.values().for_each(|other| other.desk.falls_behind(behind));
+    pub fn set_overloaded(&self, behind: bool) {
+        self.first.set_overloaded(behind);
+        self.others.values().for_each(|other| other.handle.set_overloaded(behind));
     }
 
     /// See [`Desk::is_pressed`].
-    pub fn is_pressed(&self, conn: ConnId) -> bool {
-        self.desk(conn).is_pressed()
+    pub fn is_publishing_blocked(&self, conn: ConnId) -> bool {
+        self.handle(conn).is_publishing_blocked()
     }
 
     /// Tells a client whether publishing is refused for want of room where it stands.
-    fn tell_pressure(&self, conn: ConnId, port: &mut dyn Port) {
-        port.notice(conn, Notice::Pressure(self.is_pressed(conn)));
+    fn notify_publishing_blocked(&self, conn: ConnId, sink: &mut dyn ConnectionSink) {
+        sink.notice(conn, Notice::PublishingBlocked(self.is_publishing_blocked(conn)));
     }
 
     /// See [`Desk::deadline`].
@@ -738,12 +780,12 @@ impl Desks {
     }
 
     /// See [`Desk::timeout`].
-    pub fn timeout(&mut self, now: Now, port: &mut dyn Port) {
-        self.first.timeout(now, port);
+    pub fn on_timeout(&mut self, now: Now, sink: &mut dyn ConnectionSink) {
+        self.first.on_timeout(now, sink);
         while let Some((due, tenant)) = self.due.first().copied()
             && due <= now.instant
         {
-            self.of(tenant, |desk| desk.timeout(now, port));
+            self.with_tenant(tenant, |handle| handle.on_timeout(now, sink));
         }
     }
 }

@@ -7,21 +7,21 @@ use std::time::Instant;
 use crate::deadlines::Deadline;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Due {
+pub(crate) enum TimerEvent {
     /// A waiting read answers with what there is.
-    Read(u64),
+    Fetch(u64),
     /// The first of the rows of deadlines.
     Deadlines,
     /// A deadline that has no row.
-    Lost(Deadline),
+    UnstoredDeadline(Deadline),
     /// Something of a queue: a message expires or comes back, or nobody used it.
     Queue(u64),
     /// Something of a group cursor: a record comes back, or storage is asked again.
-    Records(u64),
+    Consumer(u64),
     /// Storage is asked again to take dead letters.
-    Burials,
+    RetryDeadLetters,
     /// A module asked for it.
-    Module(usize),
+    Coordinator(usize),
     /// Cursors and settles are written.
     Flush,
     /// Retention is applied, leases and aliases are swept.
@@ -29,7 +29,7 @@ pub(crate) enum Due {
     /// The compaction that is under way goes on.
     Compact,
     /// The same for what is held out of sight.
-    Sift,
+    UnpinScan,
 }
 
 /// A timer, to cancel it by.
@@ -38,11 +38,11 @@ pub(crate) type TimerId = (Instant, u64);
 #[derive(Debug, Default)]
 pub(crate) struct Timers {
     next: u64,
-    due: BTreeMap<TimerId, Due>,
+    due: BTreeMap<TimerId, TimerEvent>,
 }
 
 impl Timers {
-    pub(crate) fn add(&mut self, at: Instant, due: Due) -> TimerId {
+    pub(crate) fn add(&mut self, at: Instant, due: TimerEvent) -> TimerId {
         self.next += 1;
         self.due.insert((at, self.next), due);
         (at, self.next)
@@ -61,7 +61,7 @@ impl Timers {
     }
 
     /// Takes the next that is due at `now`.
-    pub(crate) fn take(&mut self, now: Instant) -> Option<Due> {
+    pub(crate) fn take(&mut self, now: Instant) -> Option<TimerEvent> {
         let entry = self.due.first_entry()?;
         (entry.key().0 <= now).then(|| entry.remove())
     }

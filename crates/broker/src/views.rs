@@ -6,7 +6,7 @@ use model::subject::Subject;
 use storage::batch;
 use storage::{Engine, LogId, ReadError, ReadLimits, StoredBatch, Subjects};
 
-use crate::read::read_on;
+use crate::read::read_available;
 
 /// Bytes of the log that one step of a reading looks at.
 const STEP_BYTES: usize = 256 * 1024;
@@ -15,20 +15,24 @@ const STEPS_MAX: usize = 16;
 
 /// The ends of a view: first offset, and the offset after the last record.
 pub(crate) fn bounds(engine: &dyn Engine, log: LogId, subject: &Subject) -> (u64, u64) {
-    ends(engine, log, subject).unwrap_or_else(|| {
+    record_bounds(engine, log, subject).unwrap_or_else(|| {
         let end = engine.bounds(log).map_or(0, |bounds| bounds.end);
         (end, end)
     })
 }
 
 /// The same of a view with a record.
-pub(crate) fn ends(engine: &dyn Engine, log: LogId, subject: &Subject) -> Option<(u64, u64)> {
+pub(crate) fn record_bounds(
+    engine: &dyn Engine,
+    log: LogId,
+    subject: &Subject,
+) -> Option<(u64, u64)> {
     engine.subject(log, subject).ok().flatten().map(|span| (span.first, span.last + 1))
 }
 
 /// Whether a record of the subject is visible. A log that cannot be read counts as one that has it:
 /// what is there must not be made anew. Subjects of a protocol's own have no views.
-pub(crate) fn holds(engine: &dyn Engine, log: LogId, subject: &Subject) -> bool {
+pub(crate) fn has_records(engine: &dyn Engine, log: LogId, subject: &Subject) -> bool {
     !subject.is_private() && engine.subject(log, subject).map_or(true, |span| span.is_some())
 }
 
@@ -66,8 +70,8 @@ pub(crate) fn step(
 ) -> Result<Option<(Vec<Bytes>, u64)>, ReadError> {
     let next = engine.next(log, &Filter::literal(subject), range.start)?;
     let Some(next) = next.filter(|next| *next < range.end) else { return Ok(None) };
-    let limits = ReadLimits { max_bytes: STEP_BYTES, held: false };
-    let batches = read_on(engine, log, next, limits)?;
+    let limits = ReadLimits { max_bytes: STEP_BYTES, include_pinned: false };
+    let batches = read_available(engine, log, next, limits)?;
     let Some(last) = batches.last() else { return Ok(None) };
     let parts = batches.iter().filter_map(|stored| only(stored, subject, range.end));
     Ok(Some((parts.collect(), last.last + 1)))

@@ -45,18 +45,18 @@ use std::path::Path;
 pub use judge::Threshold;
 pub use machine::Machine;
 pub use options::{
-    Cli, Command, Comparison, MqttVersion, Options, Protocol, Scenario, ScenarioFile, Shape,
+    Cli, Command, Comparison, MqttVersion, Options, Protocol, Scenario, ScenarioFile, Workload,
 };
-pub use report::{Connections, Latency, Report, ServerUse, Traffic};
+pub use report::{Connections, Latency, Report, ServerUsage, Traffic};
 pub use run::run;
 
 /// What a command has to say.
 #[derive(Clone, Debug, Default)]
-pub struct Answer {
+pub struct CommandOutput {
     /// The result, for standard output.
     pub text: String,
     /// The conditions that hold.
-    pub findings: Vec<String>,
+    pub violations: Vec<String>,
 }
 
 /// Carries out a command.
@@ -64,7 +64,7 @@ pub struct Answer {
 /// # Errors
 ///
 /// [`Failure`]: as [`run`], or a file cannot be read or understood.
-pub fn carry_out(command: Command) -> Result<Answer, Failure> {
+pub fn execute(command: Command) -> Result<CommandOutput, BenchError> {
     let options = match command {
         Command::Load(shape) => shape.options(),
         Command::Run(file) => scenario::read(&file)?,
@@ -72,35 +72,35 @@ pub fn carry_out(command: Command) -> Result<Answer, Failure> {
     };
     let report = run(&options)?;
     let json = serde_json::to_value(&report)
-        .map_err(|error| Failure::io("cannot write the result")(error.into()))?;
-    let findings = judge::findings(&options.fail_if, None, &json);
+        .map_err(|error| BenchError::io("cannot write the result")(error.into()))?;
+    let violations = judge::violations(&options.fail_if, None, &json);
     let text = if options.json { json.to_string() } else { report.to_text() };
-    Ok(Answer { text, findings })
+    Ok(CommandOutput { text, violations })
 }
 
-fn compare(comparison: &Comparison) -> Result<Answer, Failure> {
+fn compare(comparison: &Comparison) -> Result<CommandOutput, BenchError> {
     let read = |path: &Path| {
         let name = path.display();
-        let text = std::fs::read(path).map_err(Failure::io(format!("cannot read {name}")))?;
+        let text = std::fs::read(path).map_err(BenchError::io(format!("cannot read {name}")))?;
         serde_json::from_slice(&text)
-            .map_err(|error| Failure::Options(format!("{name} is no result: {error}")))
+            .map_err(|error| BenchError::Options(format!("{name} is no result: {error}")))
     };
     let (before, after) = (read(&comparison.before)?, read(&comparison.after)?);
-    let findings = judge::findings(&comparison.fail_if, Some(&before), &after);
-    Ok(Answer { text: judge::table(&before, &after), findings })
+    let violations = judge::violations(&comparison.fail_if, Some(&before), &after);
+    Ok(CommandOutput { text: judge::table(&before, &after), violations })
 }
 
 /// Why a run could not be completed, in one line for the user.
 #[derive(Debug, thiserror::Error)]
-pub enum Failure {
+pub enum BenchError {
     /// The server said or did something that ends the run.
     #[error("{0}")]
     Peer(String),
     /// A socket, a thread or a limit of this machine.
-    #[error("{what}: {source}")]
+    #[error("{context}: {source}")]
     Io {
         /// What was being done.
-        what: String,
+        context: String,
         /// The system's answer.
         #[source]
         source: std::io::Error,
@@ -113,13 +113,13 @@ pub enum Failure {
     Panicked,
 }
 
-impl Failure {
-    fn io(what: impl Into<String>) -> impl FnOnce(std::io::Error) -> Self {
-        let what = what.into();
-        move |source| Self::Io { what, source }
+impl BenchError {
+    fn io(context: impl Into<String>) -> impl FnOnce(std::io::Error) -> Self {
+        let context = context.into();
+        move |source| Self::Io { context, source }
     }
 
-    fn peer(what: impl Into<String>) -> Self {
-        Self::Peer(what.into())
+    fn peer(context: impl Into<String>) -> Self {
+        Self::Peer(context.into())
     }
 }

@@ -15,27 +15,27 @@ use rcgen::{
 };
 
 /// How long the certificates are good.
-const VALID: Duration = Duration::from_secs(365 * 86_400);
+const VALIDITY: Duration = Duration::from_secs(365 * 86_400);
 
 /// Clocks of other machines may be behind by so much.
-const BEHIND: Duration = Duration::from_secs(3_600);
+const CLOCK_SKEW: Duration = Duration::from_secs(3_600);
 
 /// Names by which a machine calls itself.
-const OWN_NAMES: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
+const LOOPBACK_NAMES: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 
 /// What is done with certificates.
 #[derive(Debug, Subcommand)]
-pub enum Verb {
+pub enum CertCommand {
     /// Make an authority for development, with certificates for a server and a client.
     ///
     /// A folder that has an authority keeps it, and gets new certificates: clients that trust it go
     /// on, and a running server takes them by itself.
-    Dev(Dev),
+    Dev(DevArgs),
 }
 
 /// For whom certificates are made, and where they go.
 #[derive(Debug, Args)]
-pub struct Dev {
+pub struct DevArgs {
     /// Names and addresses of the server, besides localhost.
     #[arg(long, value_name = "NAME", value_delimiter = ',')]
     names: Vec<String>,
@@ -49,7 +49,7 @@ pub struct Dev {
 
 /// Why there are no certificates: one line.
 #[derive(Debug, thiserror::Error)]
-pub enum Unmade {
+pub enum CertError {
     /// A file or folder.
     #[error("{path}: {error}")]
     File {
@@ -60,22 +60,22 @@ pub enum Unmade {
         error: io::Error,
     },
     /// A name, or an authority that is there already.
-    #[error("{what}: {error}")]
-    Unfit {
+    #[error("{item}: {error}")]
+    Invalid {
         /// Which one.
-        what: String,
+        item: String,
         /// What is wrong with it.
         #[source]
         error: rcgen::Error,
     },
 }
 
-fn unfit(what: impl Into<String>) -> impl FnOnce(rcgen::Error) -> Unmade {
-    move |error| Unmade::Unfit { what: what.into(), error }
+fn invalid(item: impl Into<String>) -> impl FnOnce(rcgen::Error) -> CertError {
+    move |error| CertError::Invalid { item: item.into(), error }
 }
 
-fn file(path: &Path) -> impl FnOnce(io::Error) -> Unmade {
-    move |error| Unmade::File { path: path.to_owned(), error }
+fn file(path: &Path) -> impl FnOnce(io::Error) -> CertError {
+    move |error| CertError::File { path: path.to_owned(), error }
 }
 
 /// Does what is asked; returns what the user is told.
@@ -83,26 +83,26 @@ fn file(path: &Path) -> impl FnOnce(io::Error) -> Unmade {
 /// # Errors
 ///
 /// [`Unmade`].
-pub fn run(verb: &Verb) -> Result<String, Unmade> {
-    let Verb::Dev(Dev { names, client, out }) = verb;
+pub fn run(verb: &CertCommand) -> Result<String, CertError> {
+    let CertCommand::Dev(DevArgs { names, client, out }) = verb;
     fs::create_dir_all(out).map_err(file(out))?;
     let folder = fs::canonicalize(out).map_err(file(out))?;
-    let (authority, found) = authority(&folder)?;
+    let (authority, ca_existed) = load_or_create_ca(&folder)?;
 
     let names: Vec<String> =
-        OWN_NAMES.iter().map(|name| (*name).to_owned()).chain(names.iter().cloned()).collect();
+        LOOPBACK_NAMES.iter().map(|name| (*name).to_owned()).chain(names.iter().cloned()).collect();
     let purpose = ExtendedKeyUsagePurpose::ServerAuth;
     sign(&folder, "server", parameters(&names, &names[0])?, purpose, &authority)?;
     let purpose = ExtendedKeyUsagePurpose::ClientAuth;
     sign(&folder, "client", parameters(&[], client)?, purpose, &authority)?;
-    Ok(report(&folder, found))
+    Ok(report(&folder, ca_existed))
 }
 
 /// The authority of a folder, made if there is none; whether there was one.
-fn authority(folder: &Path) -> Result<(Issuer<'static, KeyPair>, bool), Unmade> {
+fn load_or_create_ca(folder: &Path) -> Result<(Issuer<'static, KeyPair>, bool), CertError> {
     let (certificate, key) = (folder.join("ca.pem"), folder.join("ca.key"));
     if certificate.exists() && key.exists() {
-        let damaged = || unfit(format!("the authority in {}", folder.display()));
+        let damaged = || invalid(format!("the authority in {}", folder.display()));
         let pair = fs::read_to_string(&key).map_err(file(&key))?;
         let pair = KeyPair::from_pem(&pair).map_err(damaged())?;
         let text = fs::read_to_string(&certificate).map_err(file(&certificate))?;
@@ -111,19 +111,19 @@ fn authority(folder: &Path) -> Result<(Issuer<'static, KeyPair>, bool), Unmade> 
     let mut params = parameters(&[], "RobustMQ development authority")?;
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-    let pair = KeyPair::generate().map_err(unfit("a key"))?;
-    let signed = params.self_signed(&pair).map_err(unfit("the authority"))?;
+    let pair = KeyPair::generate().map_err(invalid("a key"))?;
+    let signed = params.self_signed(&pair).map_err(invalid("the authority"))?;
     write(&key, &pair.serialize_pem(), 0o600)?;
     write(&certificate, &signed.pem(), 0o644)?;
     Ok((Issuer::new(params, pair), false))
 }
 
-fn parameters(names: &[String], common: &str) -> Result<CertificateParams, Unmade> {
-    let mut params = CertificateParams::new(names).map_err(unfit(names.join(", ")))?;
+fn parameters(names: &[String], common: &str) -> Result<CertificateParams, CertError> {
+    let mut params = CertificateParams::new(names).map_err(invalid(names.join(", ")))?;
     params.distinguished_name.push(DnType::CommonName, common);
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    params.not_before = date_time_ymd(1970, 1, 1) + now.saturating_sub(BEHIND);
-    params.not_after = date_time_ymd(1970, 1, 1) + now + VALID;
+    params.not_before = date_time_ymd(1970, 1, 1) + now.saturating_sub(CLOCK_SKEW);
+    params.not_after = date_time_ymd(1970, 1, 1) + now + VALIDITY;
     Ok(params)
 }
 
@@ -134,18 +134,18 @@ fn sign(
     mut params: CertificateParams,
     purpose: ExtendedKeyUsagePurpose,
     authority: &Issuer<'_, KeyPair>,
-) -> Result<(), Unmade> {
+) -> Result<(), CertError> {
     params.use_authority_key_identifier_extension = true;
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = vec![purpose];
-    let pair = KeyPair::generate().map_err(unfit("a key"))?;
-    let signed = params.signed_by(&pair, authority).map_err(unfit(name))?;
+    let pair = KeyPair::generate().map_err(invalid("a key"))?;
+    let signed = params.signed_by(&pair, authority).map_err(invalid(name))?;
     write(&folder.join(format!("{name}.key")), &pair.serialize_pem(), 0o600)?;
     write(&folder.join(format!("{name}.pem")), &signed.pem(), 0o644)
 }
 
 /// Puts a whole file in the place of an older one.
-fn write(path: &Path, text: &str, mode: u32) -> Result<(), Unmade> {
+fn write(path: &Path, text: &str, mode: u32) -> Result<(), CertError> {
     let mut unfinished = path.as_os_str().to_owned();
     unfinished.push(".new");
     let unfinished = PathBuf::from(unfinished);
@@ -163,11 +163,11 @@ fn write(path: &Path, text: &str, mode: u32) -> Result<(), Unmade> {
     written().map_err(file(path))
 }
 
-fn report(folder: &Path, found: bool) -> String {
+fn report(folder: &Path, ca_existed: bool) -> String {
     let path = |name: &str| folder.join(name).display().to_string();
     let (certificate, key, ca) = (path("server.pem"), path("server.key"), path("ca.pem"));
     let (client, client_key) = (path("client.pem"), path("client.key"));
-    let authority = if found { "the authority that was there" } else { "a new authority" };
+    let authority = if ca_existed { "the authority that was there" } else { "a new authority" };
     format!(
         "\
 # Signed by {authority}, for development only. In the configuration of the server:
@@ -202,7 +202,7 @@ mod tests {
         let read = |name: &str| fs::read_to_string(out.join(name)).unwrap();
         let make = |names: &[&str]| {
             let names = names.iter().map(|name| (*name).to_owned()).collect();
-            run(&Verb::Dev(Dev { names, client: "me".to_owned(), out: out.clone() }))
+            run(&CertCommand::Dev(DevArgs { names, client: "me".to_owned(), out: out.clone() }))
         };
         let first = make(&["broker.example", "10.0.0.7"]).unwrap();
         assert!(first.contains("a new authority"), "{first}");

@@ -57,9 +57,9 @@ use std::process::ExitCode;
 
 use clap::{CommandFactory, Parser, Subcommand};
 
-use call::Call;
+use call::CommandContext;
 use client::Resource;
-use failure::Failure;
+use failure::CliError;
 use options::Options;
 use printer::Printer;
 
@@ -67,38 +67,38 @@ use printer::Printer;
 #[derive(Debug, Parser)]
 #[command(name = "robust-ctl", version, arg_required_else_help = true)]
 #[command(after_help = failure::EXIT_CODES)]
-struct Command {
+struct Cli {
     #[command(flatten)]
     options: Options,
     #[command(subcommand)]
-    noun: Noun,
+    command: Command,
 }
 
 #[derive(Debug, Subcommand)]
-enum Noun {
+enum Command {
     #[command(flatten)]
-    Alone(Alone),
+    Local(LocalCommand),
     #[command(flatten)]
-    Asking(Asking),
+    Remote(RemoteCommand),
 }
 
 /// What is done without a look at the server, or once.
 #[derive(Debug, Subcommand)]
-enum Alone {
+enum LocalCommand {
     /// Log in to a server and keep a token for the calls that follow.
-    Login(login::Login),
+    Login(login::LoginArgs),
     /// Forget the login that is kept for a server; its token ends.
-    Logout(login::Logout),
+    Logout(login::LogoutArgs),
     /// Servers and logins that are kept between calls.
     #[command(subcommand)]
-    Context(context::Verb),
+    Context(context::ContextCommand),
     /// Certificates.
     #[command(subcommand)]
-    Cert(crate::cert::Verb),
+    Cert(crate::cert::CertCommand),
     /// Print the completions of a shell.
-    Completion(pages::Completion),
+    Completion(pages::CompletionArgs),
     /// Print the manual page, or write one page for each command to a folder.
-    Man(pages::Man),
+    Man(pages::ManArgs),
     /// Print the reference page.
     #[command(hide = true)]
     Reference,
@@ -106,7 +106,7 @@ enum Alone {
 
 /// What asks the server; with `--watch` again and again.
 #[derive(Debug, Subcommand)]
-enum Asking {
+enum RemoteCommand {
     /// Print the versions of this program and of the server.
     Version,
     /// Show whether the server serves its clients, and how busy it is.
@@ -118,116 +118,119 @@ enum Asking {
     /// Look for what makes a server fail later.
     Doctor,
     /// Print the server's metrics.
-    Metrics(server::Metrics),
+    Metrics(server::MetricsArgs),
     /// Show what someone should look at, or should have: the latest first.
     #[command(alias = "alarm")]
-    Alarms(server::Alarms),
+    Alarms(server::AlarmsArgs),
     /// The configuration of the running server.
     #[command(subcommand)]
-    Config(config::Verb),
+    Config(config::ConfigCommand),
     /// Show the storage engine and the memory in figures.
     Storage,
     /// Streams.
     #[command(subcommand, visible_alias = "streams")]
-    Stream(stream::Verb),
+    Stream(stream::StreamCommand),
     /// Show records of a stream.
     #[command(alias = "record")]
-    Records(record::Records),
+    Records(record::RecordsArgs),
     /// Subjects that have records.
     #[command(subcommand, visible_alias = "subjects")]
-    Subject(subject::Verb),
+    Subject(subject::SubjectCommand),
     /// Last values of subjects (MQTT retained messages).
     #[command(subcommand, visible_alias = "last-values")]
-    LastValue(subject::LastValues),
+    Retained(subject::RetainedCommand),
     /// Publish a message.
-    Publish(message::Publish),
+    Publish(message::PublishArgs),
     /// Show messages as they are published.
-    Tail(message::Tail),
+    Tail(message::TailArgs),
     /// Queues.
     #[command(subcommand, visible_alias = "queues")]
-    Queue(queue::Verb),
+    Queue(queue::QueueCommand),
     /// Spaces: AMQP's exchanges.
     #[command(subcommand, visible_alias = "spaces")]
-    Space(queue::Spaces),
+    Exchange(queue::ExchangeCommand),
     /// Bindings: what leads messages to queues.
     #[command(subcommand, visible_alias = "bindings")]
-    Binding(queue::Bindings),
+    Binding(queue::BindingCommand),
     /// Consumer groups: how far they are, and moved to another place.
     #[command(subcommand, visible_alias = "groups")]
-    Group(group::Verb),
+    Group(group::GroupCommand),
     /// Users.
     #[command(subcommand, visible_alias = "users")]
-    User(access::Users),
+    User(access::UserCommand),
     /// Roles: named lists of grants.
     #[command(subcommand, visible_alias = "roles")]
-    Role(access::Roles),
+    Role(access::RoleCommand),
     /// May this user do that, and why?
-    Check(access::Check),
+    CanI(access::CanIArgs),
     /// Tokens: they log in instead of a password.
     #[command(subcommand, visible_alias = "tokens")]
-    Token(access::Tokens),
+    Token(access::TokenCommand),
     /// Bans: who is kept out, whatever the grants say.
     #[command(subcommand, visible_alias = "bans")]
-    Ban(ban::Verb),
+    Ban(ban::BanCommand),
     /// Quotas: what a user, a role or a tenant may take at most.
     #[command(subcommand, visible_alias = "quotas")]
-    Quota(quota::Verb),
+    Quota(quota::QuotaCommand),
     /// Tenants: the data of each is apart from all others.
     #[command(subcommand, visible_alias = "tenants")]
-    Tenant(tenant::Verb),
+    Tenant(tenant::TenantCommand),
     /// Connections of clients.
     #[command(subcommand, visible_alias = "connections")]
-    Connection(connection::Verb),
+    Connection(connection::ConnectionCommand),
     /// Sessions: what outlives connections.
     #[command(subcommand, visible_alias = "sessions")]
-    Session(connection::Sessions),
+    Session(connection::SessionCommand),
     /// Subscriptions.
     #[command(subcommand, visible_alias = "subscriptions")]
-    Subscription(connection::Subscriptions),
+    Subscription(connection::SubscriptionCommand),
     /// Show what a client does, step by step, or what happens at some subjects.
-    Trace(connection::Trace),
+    Trace(connection::TraceArgs),
     /// Show what was denied, and what administrators did.
-    Audit(connection::Audit),
+    Audit(connection::AuditArgs),
     /// For those who are to help.
     #[command(subcommand)]
-    Debug(debug::Verb),
+    Debug(debug::DebugCommand),
 }
 
 /// All that the command line takes, for its man pages and completions.
 pub fn command() -> clap::Command {
-    Command::command()
+    Cli::command()
 }
 
 /// Runs the program with the arguments of the process.
 pub fn main() -> ExitCode {
-    let Command { options, noun } = Command::parse();
-    let outcome = match noun {
-        Noun::Alone(alone) => alone.run(&options),
+    let Cli { options, command } = Cli::parse();
+    let outcome = match command {
+        Command::Local(local) => local.run(&options),
         // It looks again by itself, until a key ends it.
-        Noun::Asking(top @ Asking::Top) => Call::new(&options).and_then(|call| top.run(&call)),
-        Noun::Asking(asking) => {
-            Call::new(&options).and_then(|call| call.repeat(|call| asking.run(call)))
+        Command::Remote(top @ RemoteCommand::Top) => {
+            CommandContext::new(&options).and_then(|cx| top.run(&cx))
+        }
+        Command::Remote(remote) => {
+            CommandContext::new(&options).and_then(|cx| cx.repeat(|cx| remote.run(cx)))
         }
     };
-    let Err(failure) = outcome else { return ExitCode::SUCCESS };
-    let text = if options.prints_json() { failure.to_json() } else { failure.to_text() };
+    let Err(error) = outcome else { return ExitCode::SUCCESS };
+    let text = if options.prints_json() { error.to_json() } else { error.to_text() };
     if !text.is_empty() {
         // Nobody is left to be told when standard error is gone.
         let _ = writeln!(anstream::stderr(), "{text}");
     }
-    failure.exit_code()
+    error.exit_code()
 }
 
-impl Alone {
-    fn run(self, options: &Options) -> Result<(), Failure> {
+impl LocalCommand {
+    fn run(self, options: &Options) -> Result<(), CliError> {
         match self {
             Self::Login(login) => login.run(options),
             Self::Logout(logout) => logout.run(options),
-            Self::Context(verb) => context::run(verb, options),
-            Self::Cert(verb) => {
-                let made = crate::cert::run(&verb);
-                let told = made.map_err(|error| Failure::here("no certificates", error))?;
-                Printer::new(options.output, false).text(&format!("{}\n", told.trim_end()))
+            Self::Context(command) => context::run(command, options),
+            Self::Cert(command) => {
+                let result = crate::cert::run(&command);
+                let instructions =
+                    result.map_err(|error| CliError::local("no certificates", error))?;
+                Printer::new(options.output, false).text(&format!("{}\n", instructions.trim_end()))
             }
             Self::Completion(completion) => completion.run(),
             Self::Man(man) => man.run(),
@@ -236,41 +239,41 @@ impl Alone {
     }
 }
 
-impl Asking {
-    fn run(&self, call: &Call) -> Result<(), Failure> {
+impl RemoteCommand {
+    fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
         match self {
-            Self::Version => server::version(call),
-            Self::Status => server::status(call),
-            Self::Whoami => call.show(&Resource::new(["whoami"])),
-            Self::Top => top::run(call),
-            Self::Doctor => doctor::run(call),
-            Self::Metrics(metrics) => metrics.run(call),
-            Self::Alarms(alarms) => alarms.run(call),
-            Self::Config(verb) => verb.run(call),
-            Self::Storage => call.show(&Resource::new(["storage"])),
-            Self::Stream(verb) => verb.run(call),
-            Self::Records(records) => records.run(call),
-            Self::Subject(verb) => verb.run(call),
-            Self::LastValue(verb) => verb.run(call),
-            Self::Publish(publish) => publish.run(call),
-            Self::Tail(tail) => tail.run(call),
-            Self::Queue(verb) => verb.run(call),
-            Self::Space(verb) => verb.run(call),
-            Self::Binding(verb) => verb.run(call),
-            Self::Group(verb) => verb.run(call),
-            Self::User(verb) => verb.run(call),
-            Self::Role(verb) => verb.run(call),
-            Self::Check(check) => check.run(call),
-            Self::Token(verb) => verb.run(call),
-            Self::Ban(verb) => verb.run(call),
-            Self::Quota(verb) => verb.run(call),
-            Self::Tenant(verb) => verb.run(call),
-            Self::Connection(verb) => verb.run(call),
-            Self::Session(verb) => verb.run(call),
-            Self::Subscription(verb) => verb.run(call),
-            Self::Trace(trace) => trace.run(call),
-            Self::Audit(audit) => audit.run(call),
-            Self::Debug(verb) => verb.run(call),
+            Self::Version => server::version(cx),
+            Self::Status => server::status(cx),
+            Self::Whoami => cx.show(&Resource::new(["whoami"])),
+            Self::Top => top::run(cx),
+            Self::Doctor => doctor::run(cx),
+            Self::Metrics(metrics) => metrics.run(cx),
+            Self::Alarms(alarms) => alarms.run(cx),
+            Self::Config(command) => command.run(cx),
+            Self::Storage => cx.show(&Resource::new(["storage"])),
+            Self::Stream(command) => command.run(cx),
+            Self::Records(records) => records.run(cx),
+            Self::Subject(command) => command.run(cx),
+            Self::Retained(command) => command.run(cx),
+            Self::Publish(publish) => publish.run(cx),
+            Self::Tail(tail) => tail.run(cx),
+            Self::Queue(command) => command.run(cx),
+            Self::Exchange(command) => command.run(cx),
+            Self::Binding(command) => command.run(cx),
+            Self::Group(command) => command.run(cx),
+            Self::User(command) => command.run(cx),
+            Self::Role(command) => command.run(cx),
+            Self::CanI(check) => check.run(cx),
+            Self::Token(command) => command.run(cx),
+            Self::Ban(command) => command.run(cx),
+            Self::Quota(command) => command.run(cx),
+            Self::Tenant(command) => command.run(cx),
+            Self::Connection(command) => command.run(cx),
+            Self::Session(command) => command.run(cx),
+            Self::Subscription(command) => command.run(cx),
+            Self::Trace(trace) => trace.run(cx),
+            Self::Audit(audit) => audit.run(cx),
+            Self::Debug(command) => command.run(cx),
         }
     }
 }

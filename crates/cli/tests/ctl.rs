@@ -14,9 +14,10 @@ struct Home(PathBuf);
 
 impl Home {
     fn new(name: &str) -> Self {
-        let folder = std::env::temp_dir().join(format!("robust-ctl-{}-{name}", std::process::id()));
-        std::fs::create_dir_all(&folder).unwrap();
-        Self(folder)
+        let directory =
+            std::env::temp_dir().join(format!("robust-ctl-{}-{name}", std::process::id()));
+        std::fs::create_dir_all(&directory).unwrap();
+        Self(directory)
     }
 
     fn run(&self, arguments: &[&str]) -> Output {
@@ -47,12 +48,12 @@ impl Drop for Home {
 }
 
 /// A server that gives these answers, one for each connection, and tells what it was sent.
-fn server(answers: Vec<(u16, &'static str)>) -> (String, Receiver<String>) {
+fn server(responses: Vec<(u16, &'static str)>) -> (String, Receiver<String>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     let (sender, receiver) = channel();
     std::thread::spawn(move || {
-        for (status, body) in answers {
+        for (status, body) in responses {
             let (mut stream, _) = listener.accept().unwrap();
             let mut reader = BufReader::new(stream.try_clone().unwrap());
             let mut request = String::new();
@@ -81,12 +82,12 @@ fn text(bytes: &[u8]) -> String {
 }
 
 fn assert_fails(output: &Output, code: i32, words: &[&str]) {
-    let said = text(&output.stderr);
-    assert_eq!(output.status.code(), Some(code), "{said}");
+    let stderr = text(&output.stderr);
+    assert_eq!(output.status.code(), Some(code), "{stderr}");
     for word in words {
-        assert!(said.contains(word), "{word} is not in: {said}");
+        assert!(stderr.contains(word), "{word} is not in: {stderr}");
     }
-    assert!(!said.contains("panicked"), "{said}");
+    assert!(!stderr.contains("panicked"), "{stderr}");
 }
 
 const VERSION: &str = r#"{"name":"robust-server","version":"9.9.9","cluster_id":"c"}"#;
@@ -136,8 +137,8 @@ fn something_else_that_speaks_http_is_not_taken_for_the_server() {
 fn the_version_is_told_for_people_and_for_programs() {
     let home = Home::new("version");
     let (url, _) = server(vec![(200, VERSION), (200, VERSION), (200, VERSION)]);
-    let told = home.run(&["version", "--url", &url]);
-    assert!(text(&told.stdout).ends_with("\nrobust-server 9.9.9\n"), "{told:?}");
+    let output = home.run(&["version", "--url", &url]);
+    assert!(text(&output.stdout).ends_with("\nrobust-server 9.9.9\n"), "{output:?}");
     let json = home.run(&["version", "--url", &url, "-o", "json"]);
     let json: serde_json::Value = serde_json::from_slice(&json.stdout).unwrap();
     assert_eq!(json["server"]["version"], "9.9.9");
@@ -152,9 +153,9 @@ fn a_login_is_kept_and_goes_to_its_own_server_only() {
     let login =
         home.run_with(&["login", "admin", "--url", &url, "--password-stdin"], "pass word\n");
     assert_eq!(login.status.code(), Some(0), "{login:?}");
-    let asked = requests.recv().unwrap();
-    assert!(asked.starts_with("POST /api/v1/tokens "), "{asked}");
-    assert!(asked.contains(": Basic YWRtaW46cGFzcyB3b3Jk\r\n"), "{asked}");
+    let request = requests.recv().unwrap();
+    assert!(request.starts_with("POST /api/v1/tokens "), "{request}");
+    assert!(request.contains(": Basic YWRtaW46cGFzcyB3b3Jk\r\n"), "{request}");
 
     let file = home.0.join(".config/robust/config.toml");
     let kept = std::fs::read_to_string(&file).unwrap();
@@ -187,12 +188,12 @@ fn what_is_not_named_of_a_user_stays_as_it_is() {
     const ADA: (u16, &str) =
         (200, r#"{"name":"ada","enabled":false,"roles":["admin"],"grants":["g"],"nkeys":[]}"#);
     let home = Home::new("user");
-    for (there, options, sent) in [
+    for (existing, options, sent) in [
         (ADA, "--nkey U", r#"{"enabled":false,"roles":["admin"],"grants":["g"],"nkeys":["U"]}"#),
         (ADA, "--enabled --role=", r#"{"enabled":true,"roles":[],"grants":["g"]}"#),
         ((404, "{}"), "--disabled --tenant t", r#"{"enabled":false,"tenant":"t"}"#),
     ] {
-        let (url, requests) = server(vec![there, ADA]);
+        let (url, requests) = server(vec![existing, ADA]);
         let arguments = format!("user set ada --url {url} {options}");
         let output = home.run(&arguments.split(' ').collect::<Vec<_>>());
         assert_eq!(output.status.code(), Some(0), "{output:?}");
@@ -239,10 +240,10 @@ fn completions_load_in_bash() {
 #[test]
 fn there_is_a_manual_page_for_each_command() {
     let home = Home::new("man");
-    let folder = home.0.join("man1");
-    assert_eq!(home.run(&["man", folder.to_str().unwrap()]).status.code(), Some(0));
+    let directory = home.0.join("man1");
+    assert_eq!(home.run(&["man", directory.to_str().unwrap()]).status.code(), Some(0));
     for page in ["robust-ctl.1", "robust-ctl-login.1", "robust-ctl-context-list.1"] {
-        let text = std::fs::read_to_string(folder.join(page)).unwrap();
+        let text = std::fs::read_to_string(directory.join(page)).unwrap();
         assert!(text.contains(".TH ") && text.contains(".SH SYNOPSIS"), "{text}");
     }
     assert!(text(&home.run(&["man"]).stdout).contains(".TH robust-ctl 1"));

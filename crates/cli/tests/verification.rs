@@ -106,8 +106,8 @@ fn traffic(messages: u64, fault: fn(u64) -> Fault) -> Traffic {
     let (address, messages) = (relay(fault), messages.to_string());
     let words = ["robust-bench", "pairs", "--protocol", "nats", "--json", "--address", &address];
     let cli = Cli::parse_from([&words[..], &["--messages", &messages]].concat());
-    let Command::Load(shape) = cli.command else { panic!("a load was asked for") };
-    run(&shape.options()).expect("the relay serves").traffic.expect("there were messages")
+    let Command::Load(workload) = cli.command else { panic!("a load was asked for") };
+    run(&workload.options()).expect("the relay serves").traffic.expect("there were messages")
 }
 
 #[test]

@@ -18,14 +18,14 @@ const FIRST_TOKEN: usize = usize::MAX / 2;
 const BURST: usize = 256;
 
 /// How long to wait when the process has no file descriptor left.
-const REST: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// A dead peer is noticed by the system after this long, whatever its protocol says.
 const KEEPALIVE: Duration = Duration::from_secs(300);
 
 /// What is known of a connection by the listener that took it.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Entrance {
+pub struct ListenerInfo {
     /// The protocol's place in [`super::Settings::protocols`].
     pub protocol: usize,
     /// Whether the workers speak TLS, for which there must be a [`super::Settings::tls`].
@@ -35,7 +35,7 @@ pub struct Entrance {
     /// Whether connections of [`super::Settings::proxies`] begin with a header of the PROXY protocol.
     pub proxied: bool,
     /// Whether nobody is served without having been let in.
-    pub login: bool,
+    pub requires_auth: bool,
     /// How its connections count.
     pub admission: Admission,
 }
@@ -43,23 +43,23 @@ pub struct Entrance {
 /// The listening sockets.
 #[derive(Debug)]
 pub(super) struct Acceptor {
-    listeners: Vec<(Socket, Entrance)>,
+    listeners: Vec<(Socket, ListenerInfo)>,
     /// Listeners that may have connections waiting.
     ready: Vec<usize>,
     /// No file descriptor was left: not before then.
-    resting: Option<Instant>,
+    paused_until: Option<Instant>,
     workers: usize,
     next: usize,
 }
 
 impl Acceptor {
     pub(super) fn new(listeners: Vec<Listener>, workers: usize) -> io::Result<Self> {
-        let mut ours = Vec::new();
-        for Listener { socket, entrance } in listeners {
+        let mut sockets = Vec::new();
+        for Listener { socket, info } in listeners {
             socket.set_nonblocking(true)?;
-            ours.push((socket, entrance));
+            sockets.push((socket, info));
         }
-        Ok(Self { listeners: ours, ready: Vec::new(), resting: None, workers, next: 0 })
+        Ok(Self { listeners: sockets, ready: Vec::new(), paused_until: None, workers, next: 0 })
     }
 
     pub(super) fn register(&mut self, registry: &Registry) -> io::Result<()> {
@@ -71,7 +71,7 @@ impl Acceptor {
     }
 
     /// Notes an event; `false` if the token is no listener's.
-    pub(super) fn note(&mut self, token: Token) -> bool {
+    pub(super) fn on_event(&mut self, token: Token) -> bool {
         let Some(index) = token.0.checked_sub(FIRST_TOKEN) else { return false };
         if index < self.listeners.len() && !self.ready.contains(&index) {
             self.ready.push(index);
@@ -80,28 +80,28 @@ impl Acceptor {
     }
 
     /// When [`Acceptor::accept`] has something to do, if not at once.
-    pub(super) fn waits_until(&self) -> Option<Instant> {
-        if self.ready.is_empty() { None } else { self.resting }
+    pub(super) fn retry_at(&self) -> Option<Instant> {
+        if self.ready.is_empty() { None } else { self.paused_until }
     }
 
     /// Whether [`Acceptor::accept`] has something to do at once.
     pub(super) fn is_ready(&self) -> bool {
-        !self.ready.is_empty() && self.resting.is_none()
+        !self.ready.is_empty() && self.paused_until.is_none()
     }
 
     /// Takes waiting connections: each with its entrance and the worker that is to own it.
     pub(super) fn accept(
         &mut self,
         now: Instant,
-        mut take: impl FnMut(TcpStream, Entrance, usize),
+        mut take: impl FnMut(TcpStream, ListenerInfo, usize),
     ) {
-        if self.resting.is_some_and(|until| until > now) {
+        if self.paused_until.is_some_and(|until| until > now) {
             return;
         }
-        self.resting = None;
+        self.paused_until = None;
         let mut left = BURST;
         while let Some(&index) = self.ready.last() {
-            let Some((listener, entrance)) = self.listeners.get(index) else { return };
+            let Some((listener, info)) = self.listeners.get(index) else { return };
             if left == 0 {
                 // The other listeners have their turn next.
                 self.ready.rotate_right(1);
@@ -111,23 +111,23 @@ impl Acceptor {
             match listener.accept() {
                 Ok((socket, peer)) => {
                     if !peer.is_unix() {
-                        prepare(&socket);
+                        set_socket_options(&socket);
                     }
                     if let Err(error) = socket.set_nonblocking(true) {
                         tracing::warn!(%error, "a connection cannot be used");
                         continue;
                     }
                     // Streams of all families are read and written alike.
-                    take(TcpStream::from_std(socket.into()), *entrance, self.next);
+                    take(TcpStream::from_std(socket.into()), *info, self.next);
                     self.next = (self.next + 1) % self.workers;
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                     self.ready.pop();
                 }
-                Err(error) if is_about_one_connection(&error) => {}
+                Err(error) if is_connection_error(&error) => {}
                 Err(error) => {
                     tracing::warn!(%error, "cannot take connections for now");
-                    self.resting = Some(now + REST);
+                    self.paused_until = Some(now + RETRY_DELAY);
                     return;
                 }
             }
@@ -136,12 +136,12 @@ impl Acceptor {
 }
 
 /// The connection was gone before it was taken: the next one may be fine.
-fn is_about_one_connection(error: &io::Error) -> bool {
+fn is_connection_error(error: &io::Error) -> bool {
     use io::ErrorKind::{ConnectionAborted, ConnectionReset, Interrupted};
     matches!(error.kind(), ConnectionAborted | ConnectionReset | Interrupted)
 }
 
-fn prepare(socket: &Socket) {
+fn set_socket_options(socket: &Socket) {
     let keepalive = TcpKeepalive::new().with_time(KEEPALIVE);
     let prepared = socket.set_tcp_nodelay(true);
     if let Err(error) = prepared.and_then(|()| socket.set_tcp_keepalive(&keepalive)) {

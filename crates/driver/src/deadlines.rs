@@ -13,12 +13,12 @@ pub(super) struct Tick(NonZeroU64);
 
 /// The deadlines of one worker.
 #[derive(Debug)]
-pub(super) struct Deadlines {
+pub(super) struct ConnectionTimers {
     start: Instant,
     entries: BTreeSet<(Tick, u32)>,
 }
 
-impl Deadlines {
+impl ConnectionTimers {
     /// No deadlines; `start` is before any that will be given.
     pub(super) fn new(start: Instant) -> Self {
         Self { start, entries: BTreeSet::new() }
@@ -35,7 +35,7 @@ impl Deadlines {
     }
 
     /// The next connection whose entry is due; the entry is gone then.
-    pub(super) fn take(&mut self, now: Instant) -> Option<u32> {
+    pub(super) fn pop_due(&mut self, now: Instant) -> Option<u32> {
         let &(tick, slot) = self.entries.first()?;
         if self.instant(tick) > now {
             return None;
@@ -68,17 +68,17 @@ mod tests {
     fn entries_fire_in_order_and_only_once_due() {
         let start = Instant::now();
         let at = |ms| start + Duration::from_millis(ms);
-        let mut deadlines = Deadlines::new(start);
-        let tick = |ms| Some(Deadlines::new(start).tick(at(ms)));
-        deadlines.set(1, None, tick(50));
-        deadlines.set(2, None, tick(20));
-        deadlines.set(3, None, tick(20));
-        deadlines.set(1, tick(50), tick(10));
-        assert_eq!(deadlines.take(at(9)), None);
-        assert_eq!(deadlines.take(at(11)), Some(1));
-        assert_eq!(deadlines.take(at(11)), None);
-        deadlines.set(2, tick(20), None);
-        assert_eq!(deadlines.take(at(30)), Some(3));
-        assert_eq!(deadlines.next(), None);
+        let mut timers = ConnectionTimers::new(start);
+        let tick = |ms| Some(ConnectionTimers::new(start).tick(at(ms)));
+        timers.set(1, None, tick(50));
+        timers.set(2, None, tick(20));
+        timers.set(3, None, tick(20));
+        timers.set(1, tick(50), tick(10));
+        assert_eq!(timers.pop_due(at(9)), None);
+        assert_eq!(timers.pop_due(at(11)), Some(1));
+        assert_eq!(timers.pop_due(at(11)), None);
+        timers.set(2, tick(20), None);
+        assert_eq!(timers.pop_due(at(30)), Some(3));
+        assert_eq!(timers.next(), None);
     }
 }

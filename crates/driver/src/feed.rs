@@ -8,34 +8,34 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use model::budget::Class;
+use model::budget::MemoryClass;
 use protocol::{Close, ConnId, Delivery, Input, Notice, Outbox, Reply};
 
-use super::connection::{Event, Inbox};
-use super::counters::{Ending, add, messages_of};
-use super::load::Load;
-use super::requests::Requests;
-use super::scratch::FRONT;
-use super::unsent::{Unsent, is_flushed};
+use super::connection::{Inbox, InboxEvent};
+use super::counters::{CloseLabel, add, published_count};
+use super::load::OverloadLevel;
+use super::requests::BrokerApi;
+use super::scratch::MAX_PREFIX_BYTES;
+use super::unsent::{WriteBuffer, is_flushed};
 use super::worker::Worker;
 
 /// Unsent bytes above which the broker holds back.
-const HIGH: usize = 256 * 1024;
+const HIGH_WATER_BYTES: usize = 256 * 1024;
 
 /// Unsent bytes below which that ends.
-const LOW: usize = 64 * 1024;
+const LOW_WATER_BYTES: usize = 64 * 1024;
 
 /// Bytes read of one connection before the others have their turn.
-const SHARE: usize = 128 * 1024;
+const READ_BUDGET: usize = 128 * 1024;
 
 /// The same under the highest load: a piece at a time.
-const SHARE_OVERLOADED: usize = 1;
+const READ_BUDGET_OVERLOADED: usize = 1;
 
 /// Frames collected before they are written.
-const FLUSH: usize = 64 * 1024;
+const FLUSH_BYTES: usize = 64 * 1024;
 
 /// Deliveries given to a session at a time.
-const SLICE: usize = 256;
+const DELIVERY_BATCH: usize = 256;
 
 /// An outbox keeps at most this much memory for the next connection.
 const OUTBOX_BYTES: usize = 256 * 1024;
@@ -45,52 +45,55 @@ const LINGER: Duration = Duration::from_secs(2);
 
 /// Why a connection's part in the driver is over.
 #[derive(Debug)]
-pub(super) enum Ended {
+pub(super) enum CloseReason {
     Closed(Close),
     PeerClosed,
     Reset(io::Error),
     Slow,
     Panicked,
     /// No encryption came about, or it was broken: why.
-    Insecure(String),
+    Tls(String),
     /// There is no such connection any more.
     Gone,
 }
 
-impl Ended {
-    fn ending(&self) -> Ending {
+impl CloseReason {
+    fn label(&self) -> CloseLabel {
         match self {
-            Self::Closed(Close::Done) => Ending::Done,
-            Self::Closed(Close::Violation(_)) => Ending::Violation,
-            Self::Closed(Close::Timeout) => Ending::Timeout,
-            Self::Closed(Close::Displaced) => Ending::Displaced,
-            Self::Closed(Close::Refused(_)) => Ending::Refused,
-            Self::Closed(Close::Draining) => Ending::Draining,
-            Self::PeerClosed => Ending::PeerClosed,
-            Self::Reset(_) | Self::Gone => Ending::Reset,
-            Self::Slow => Ending::Slow,
-            Self::Panicked => Ending::Panicked,
-            Self::Insecure(_) => Ending::Insecure,
+            Self::Closed(Close::Done) => CloseLabel::Done,
+            Self::Closed(Close::Violation(_)) => CloseLabel::Violation,
+            Self::Closed(Close::Timeout) => CloseLabel::Timeout,
+            Self::Closed(Close::SessionTakenOver) => CloseLabel::SessionTakenOver,
+            Self::Closed(Close::Rejected(_)) => CloseLabel::Rejected,
+            Self::Closed(Close::Draining) => CloseLabel::Draining,
+            Self::PeerClosed => CloseLabel::PeerClosed,
+            Self::Reset(_) | Self::Gone => CloseLabel::Reset,
+            Self::Slow => CloseLabel::Slow,
+            Self::Panicked => CloseLabel::Panicked,
+            Self::Tls(_) => CloseLabel::Tls,
         }
     }
 }
 
-impl<R: Requests> Worker<R> {
+impl<R: BrokerApi> Worker<R> {
     /// Does what there is to do for a connection; `reads` = its socket may be read.
     pub(super) fn process(&mut self, slot: u32, reads: bool) {
-        match self.floor.slab.get(slot) {
+        match self.table.slab.get(slot) {
             None => return,
-            Some(connection) if connection.session.is_none() && connection.awaited().is_none() => {
+            Some(connection)
+                if connection.session.is_none() && connection.handshake_stage().is_none() =>
+            {
                 return self.linger(slot);
             }
             Some(_) => {}
         }
         let mut out = self.outboxes.pop().unwrap_or_default();
         self.depth += 1;
-        let outcome = self.inputs(slot, reads, &mut out).and_then(|()| self.flush(slot, &mut out));
+        let outcome =
+            self.feed_inputs(slot, reads, &mut out).and_then(|()| self.flush(slot, &mut out));
         match outcome {
-            Ok(()) => self.rest(slot),
-            Err(ended) => self.end(slot, ended, &mut out),
+            Ok(()) => self.finish_connection(slot),
+            Err(reason) => self.close(slot, reason, &mut out),
         }
         self.depth -= 1;
         trim(&mut out);
@@ -98,69 +101,73 @@ impl<R: Requests> Worker<R> {
     }
 
     /// Feeds the session until there is nothing more for it, or its share is used up.
-    fn inputs(&mut self, slot: u32, reads: bool, out: &mut Outbox) -> Result<(), Ended> {
-        let requests = self.floor.shared.settings.bounds.requests.load(Ordering::Relaxed);
-        let most = if self.load == Load::Reading { SHARE_OVERLOADED } else { SHARE };
-        let mut share = if reads { most } else { 0 };
+    fn feed_inputs(&mut self, slot: u32, reads: bool, out: &mut Outbox) -> Result<(), CloseReason> {
+        let requests =
+            self.table.shared.settings.limits.max_inflight_requests.load(Ordering::Relaxed);
+        let limit =
+            if self.load == OverloadLevel::Reading { READ_BUDGET_OVERLOADED } else { READ_BUDGET };
+        let mut budget = if reads { limit } else { 0 };
         loop {
-            let connection = self.floor.slab.get(slot).ok_or(Ended::Gone)?;
-            let takes_bytes = connection.takes_bytes(requests);
-            if connection.fresh {
+            let connection = self.table.slab.get(slot).ok_or(CloseReason::Gone)?;
+            let accepts_input = connection.accepts_input(requests);
+            if connection.opening {
                 if !self.open(slot, out)? {
                     return Ok(());
                 }
-            } else if std::mem::take(&mut connection.due) {
-                self.time_out(slot, out)?;
+            } else if std::mem::take(&mut connection.timer_due) {
+                self.on_timeout(slot, out)?;
             } else if connection.inbox.is_some() {
-                if let Some(mut inbox) = self.floor.take_inbox(slot) {
+                if let Some(mut inbox) = self.table.take_inbox(slot) {
                     let outcome = self.feed_inbox(slot, &mut inbox, out);
-                    self.floor.give_back(inbox);
+                    self.table.recycle_inbox(inbox);
                     outcome?;
                 }
-            } else if connection.stale && takes_bytes {
-                let held = connection.held.take().unwrap_or_default();
-                self.feed_held(slot, *held, out)?;
-            } else if connection.readable && takes_bytes && share > 0 {
-                share = share.saturating_sub(self.read(slot, out)?);
-            } else if connection.broken && !takes_bytes {
-                return Err(Ended::PeerClosed);
+            } else if connection.has_unparsed && accepts_input {
+                let buffered = connection.buffered.take().unwrap_or_default();
+                self.feed_buffered(slot, *buffered, out)?;
+            } else if connection.readable && accepts_input && budget > 0 {
+                budget = budget.saturating_sub(self.read(slot, out)?);
+            } else if connection.broken && !accepts_input {
+                return Err(CloseReason::PeerClosed);
             } else {
                 return Ok(());
             }
-            if out.outbound_bytes() >= FLUSH {
+            if out.outbound_bytes() >= FLUSH_BYTES {
                 self.flush(slot, out)?;
             }
         }
     }
 
     /// A deadline has passed: the session's, or that of a peer which takes nothing.
-    fn time_out(&mut self, slot: u32, out: &mut Outbox) -> Result<(), Ended> {
-        let (now, most) = (self.now.instant, self.floor.shared.settings.stalled_max);
-        let is_due = |unsent: &Unsent| unsent.since.is_some_and(|since| since + most <= now);
-        let is_held_back = self.floor.meters.holds_back(slot);
-        let connection = self.floor.slab.get(slot).ok_or(Ended::Gone)?;
-        if let Some(unsent) = connection.unsent.as_deref_mut().filter(|unsent| is_due(unsent)) {
-            if is_held_back || !connection.blocked {
+    fn on_timeout(&mut self, slot: u32, out: &mut Outbox) -> Result<(), CloseReason> {
+        let (now, limit) = (self.now.instant, self.table.shared.settings.stalled_max);
+        let is_due =
+            |output: &WriteBuffer| output.stalled_since.is_some_and(|since| since + limit <= now);
+        let is_throttled = self.table.rate_limiters.is_write_throttled(slot);
+        let connection = self.table.slab.get(slot).ok_or(CloseReason::Gone)?;
+        if let Some(output) = connection.write_buffer.as_deref_mut().filter(|output| is_due(output))
+        {
+            if is_throttled || !connection.blocked {
                 // It is not given what it could take.
-                unsent.since = Some(now);
+                output.stalled_since = Some(now);
             } else {
                 // A socket is said to take more only when much of it is free: a slow reader may have
                 // made some room.
                 connection.blocked = false;
                 self.flush(slot, out)?;
-                let connection = self.floor.slab.get(slot).ok_or(Ended::Gone)?;
-                if connection.unsent.as_deref().is_some_and(is_due) {
-                    return Err(Ended::Slow);
+                let connection = self.table.slab.get(slot).ok_or(CloseReason::Gone)?;
+                if connection.write_buffer.as_deref().is_some_and(is_due) {
+                    return Err(CloseReason::Slow);
                 }
             }
         }
-        let connection = self.floor.slab.get(slot).ok_or(Ended::Gone)?;
+        let connection = self.table.slab.get(slot).ok_or(CloseReason::Gone)?;
         let Some(session) = &mut connection.session else { return Ok(()) };
         if session.deadline().is_none_or(|deadline| deadline > now) {
             return Ok(());
         }
         if connection.readable {
-            session.unread(self.now);
+            session.on_read_delayed(self.now);
         }
         self.feed(slot, Input::Timeout, out)
     }
@@ -171,128 +178,135 @@ impl<R: Requests> Worker<R> {
         slot: u32,
         input: Input<'_>,
         out: &mut Outbox,
-    ) -> Result<(), Ended> {
-        let connection = self.floor.slab.get(slot).ok_or(Ended::Gone)?;
-        let session = connection.session.as_mut().ok_or(Ended::Gone)?;
+    ) -> Result<(), CloseReason> {
+        let connection = self.table.slab.get(slot).ok_or(CloseReason::Gone)?;
+        let session = connection.session.as_mut().ok_or(CloseReason::Gone)?;
         let now = self.now;
         // A session that panics is never used again, and no other one shares its state.
         let outcome = catch_unwind(AssertUnwindSafe(|| session.handle(now, input, out)));
         connection.paused = out.take_pause();
-        connection.sated = out.take_sated();
-        connection.waiting = u32::try_from(out.take_waiting()).unwrap_or(u32::MAX);
+        connection.near_capacity = out.take_deliveries_paused();
+        connection.session_bytes = u32::try_from(out.take_queued_bytes()).unwrap_or(u32::MAX);
         for message in out.dropped.drain(..) {
-            self.floor.shared.counters.count_dropped(connection.protocol, &message);
+            self.table.shared.counters.count_dropped(connection.protocol, &message);
         }
         match outcome {
             Ok(result) => {
-                self.hand_on(slot, out);
-                result.map_err(Ended::Closed)
+                self.dispatch_requests(slot, out);
+                result.map_err(CloseReason::Closed)
             }
             Err(_) => {
                 out.requests.clear();
-                Err(Ended::Panicked)
+                Err(CloseReason::Panicked)
             }
         }
     }
 
     /// Gives a session's requests to the broker, in order.
-    fn hand_on(&mut self, slot: u32, out: &mut Outbox) {
+    fn dispatch_requests(&mut self, slot: u32, out: &mut Outbox) {
         if out.requests.is_empty() {
             return;
         }
         let conn = self.id(slot);
         let mut requests = std::mem::take(&mut out.requests);
-        let logs_in = self.totals(slot).is_some_and(|totals| totals.asked(&requests));
-        if let Some(connection) = self.floor.slab.get(slot) {
-            let asked = requests.iter().filter(|(token, _)| token.is_some()).count();
-            connection.in_flight += u32::try_from(asked).unwrap_or(u32::MAX / 2);
-            connection.logs_in |= logs_in;
+        let authenticating =
+            self.totals(slot).is_some_and(|totals| totals.count_requests(&requests));
+        if let Some(connection) = self.table.slab.get(slot) {
+            let awaiting_reply = requests.iter().filter(|(token, _)| token.is_some()).count();
+            connection.in_flight += u32::try_from(awaiting_reply).unwrap_or(u32::MAX / 2);
+            connection.authenticating |= authenticating;
         }
-        if !self.floor.meters.is_empty() {
-            let messages = requests.iter().map(|(_, request)| messages_of(request)).sum();
+        if !self.table.rate_limiters.is_empty() {
+            let messages = requests.iter().map(|(_, request)| published_count(request)).sum();
             let now = self.now.instant;
-            self.floor.count(slot, |meter| meter.received(now, messages, 0));
+            self.table.charge(slot, |limiter| limiter.received(now, messages, 0));
         }
         if self.tracing.is_some() {
-            self.trace_requests(slot, &mut requests);
+            self.otel_requests(slot, &mut requests);
         }
-        if self.floor.is_tapped() {
-            self.tap_requests(slot, &requests);
+        if self.table.is_traced() {
+            self.trace_client_requests(slot, &requests);
         }
         for (token, request) in requests.drain(..) {
-            self.floor.shared.counters.count_published(&request);
-            self.desk.request(self.now, conn, token, request, &mut self.floor);
-            if self.depth == 1 && self.floor.is_pressed() {
-                self.relieve(Some(slot));
+            self.table.shared.counters.count_published(&request);
+            self.broker.request(self.now, conn, token, request, &mut self.table);
+            if self.depth == 1 && self.table.should_drain() {
+                self.drain_inboxes(Some(slot));
             }
         }
         out.requests = requests;
     }
 
     /// Feeds inboxes before more is read: of all connections but `except`, which is being fed.
-    pub(super) fn relieve(&mut self, except: Option<u32>) {
-        self.floor.send_away();
-        for slot in self.floor.take_touched() {
+    pub(super) fn drain_inboxes(&mut self, except: Option<u32>) {
+        self.table.flush_to_mailboxes();
+        for slot in self.table.take_ready() {
             if except == Some(slot) {
-                self.floor.touched.push(slot);
+                self.table.with_inbox.push(slot);
             } else {
                 self.process(slot, false);
             }
         }
     }
 
-    fn feed_inbox(&mut self, slot: u32, inbox: &mut Inbox, out: &mut Outbox) -> Result<(), Ended> {
+    fn feed_inbox(
+        &mut self,
+        slot: u32,
+        inbox: &mut Inbox,
+        out: &mut Outbox,
+    ) -> Result<(), CloseReason> {
         if self.tracing.is_some() {
-            self.trace_inbox(slot, inbox);
+            self.otel_inbox(slot, inbox);
         }
-        if self.floor.is_tapped() {
-            self.tap_inbox(slot, inbox);
+        if self.table.is_traced() {
+            self.trace_client_inbox(slot, inbox);
         }
         if let Some(totals) = self.totals(slot) {
-            totals.delivered(&inbox.deliveries);
+            totals.count_deliveries(&inbox.deliveries);
         }
-        self.floor.shared.counters.count_delivered(&inbox.deliveries);
+        self.table.shared.counters.count_delivered(&inbox.deliveries);
         let mut rest = inbox.deliveries.as_slice();
         let mut before = 0;
-        for mark in inbox.marks.drain(..) {
-            let (first, others) = rest.split_at(mark.after - before);
-            (rest, before) = (others, mark.after);
+        for entry in inbox.events.drain(..) {
+            let (first, others) = rest.split_at(entry.after - before);
+            (rest, before) = (others, entry.after);
             self.feed_deliveries(slot, first, out)?;
-            match mark.event {
-                Event::Reply(token, reply) => {
-                    self.count_answer(slot, &reply);
-                    self.floor.shared.counters.count_followed(&reply);
+            match entry.event {
+                InboxEvent::Reply(token, reply) => {
+                    self.count_reply(slot, &reply);
+                    self.table.shared.counters.count_tailed(&reply);
                     self.feed(slot, Input::Reply(token, reply), out)?;
                 }
-                Event::Notice(notice) => {
-                    let ended = match notice {
-                        Notice::SlowReceiver => Err(Ended::Slow),
-                        Notice::Expelled => {
-                            Err(Ended::Closed(Close::Refused("sent away".to_owned())))
+                InboxEvent::Notice(notice) => {
+                    let reason = match notice {
+                        Notice::SlowReceiver => Err(CloseReason::Slow),
+                        Notice::Kicked => {
+                            Err(CloseReason::Closed(Close::Rejected("sent away".to_owned())))
                         }
-                        Notice::Displaced
-                        | Notice::ConsumerGone(_)
+                        Notice::SessionTakenOver
+                        | Notice::ConsumerCancelled(_)
                         | Notice::Draining
-                        | Notice::Narrowed(_)
-                        | Notice::Denied(_)
-                        | Notice::Pressure(_)
+                        | Notice::PermissionsReduced(_)
+                        | Notice::PublishDenied(_)
+                        | Notice::PublishingBlocked(_)
                         | Notice::Throttled(_) => Ok(()),
                     };
                     self.feed(slot, Input::Notice(notice), out)?;
-                    ended?;
+                    reason?;
                 }
             }
         }
         self.feed_deliveries(slot, rest, out)
     }
 
-    fn count_answer(&mut self, slot: u32, reply: &Reply) {
-        let Some(connection) = self.floor.slab.get(slot) else { return };
+    fn count_reply(&mut self, slot: u32, reply: &Reply) {
+        let Some(connection) = self.table.slab.get(slot) else { return };
         connection.in_flight = connection.in_flight.saturating_sub(1);
-        let logs_in = connection.logs_in;
-        let still = self.totals(slot).is_some_and(|totals| totals.answered(reply, logs_in));
-        if let Some(connection) = self.floor.slab.get(slot) {
-            connection.logs_in = still;
+        let authenticating = connection.authenticating;
+        let still =
+            self.totals(slot).is_some_and(|totals| totals.count_reply(reply, authenticating));
+        if let Some(connection) = self.table.slab.get(slot) {
+            connection.authenticating = still;
         }
     }
 
@@ -301,14 +315,14 @@ impl<R: Requests> Worker<R> {
         slot: u32,
         deliveries: &[Delivery],
         out: &mut Outbox,
-    ) -> Result<(), Ended> {
-        for slice in deliveries.chunks(SLICE) {
+    ) -> Result<(), CloseReason> {
+        for slice in deliveries.chunks(DELIVERY_BATCH) {
             self.feed(slot, Input::Deliveries(slice), out)?;
-            if !self.floor.meters.is_empty() {
+            if !self.table.rate_limiters.is_empty() {
                 let now = self.now.instant;
-                self.floor.count(slot, |meter| meter.sent(now, slice.len(), 0));
+                self.table.charge(slot, |limiter| limiter.sent(now, slice.len(), 0));
             }
-            if out.outbound_bytes() >= FLUSH {
+            if out.outbound_bytes() >= FLUSH_BYTES {
                 self.flush(slot, out)?;
             }
         }
@@ -316,84 +330,89 @@ impl<R: Requests> Worker<R> {
     }
 
     /// Reads once and feeds what came. Returns how much that was.
-    fn read(&mut self, slot: u32, out: &mut Outbox) -> Result<usize, Ended> {
-        let connection = self.floor.slab.get(slot).ok_or(Ended::Gone)?;
-        let held = connection.held.as_ref().map_or::<&[u8], _>(&[], |held| held);
-        let short = held.len() <= FRONT;
-        let front = if short { held.len() } else { 0 };
-        let place = self.scratch.place(&held[..front]);
-        let Some(came) = connection.read(&mut self.buffers, &mut place[front..])? else {
+    fn read(&mut self, slot: u32, out: &mut Outbox) -> Result<usize, CloseReason> {
+        let connection = self.table.slab.get(slot).ok_or(CloseReason::Gone)?;
+        let buffered = connection.buffered.as_ref().map_or::<&[u8], _>(&[], |buffered| buffered);
+        let short = buffered.len() <= MAX_PREFIX_BYTES;
+        let front = if short { buffered.len() } else { 0 };
+        let buffer = self.read_buffer.prepare(&buffered[..front]);
+        let Some(read) = connection.read(&mut self.tls_buffers, &mut buffer[front..])? else {
             return Ok(0);
         };
-        let count = came.bytes;
+        let count = read.bytes;
         // Nothing came but a part of a record: what is held stays.
-        let held = if count == 0 { None } else { connection.held.take() };
-        connection.received += came.wire as u64;
+        let buffered = if count == 0 { None } else { connection.buffered.take() };
+        connection.received += read.wire as u64;
         if let Some(totals) = self.totals(slot) {
-            add(&totals.received_bytes, came.wire);
+            add(&totals.received_bytes, read.wire);
         }
         if count == 0 {
-            return Ok(came.wire);
+            return Ok(read.wire);
         }
-        if !self.floor.meters.is_empty() {
+        if !self.table.rate_limiters.is_empty() {
             let now = self.now.instant;
-            self.floor.count(slot, |meter| meter.received(now, 0, count));
+            self.table.charge(slot, |limiter| limiter.received(now, 0, count));
         }
         if short {
-            let mut input = self.scratch.take(front + count);
-            drop(held);
+            let mut input = self.read_buffer.take(front + count);
+            drop(buffered);
             self.feed(slot, Input::Bytes(&mut input), out)?;
-            self.hold(slot, BytesMut::from(input.as_ref()));
+            self.keep_unparsed(slot, BytesMut::from(input.as_ref()));
         } else {
-            let mut held = held.unwrap_or_default();
-            held.extend_from_slice(self.scratch.peek(count));
-            self.feed_held(slot, *held, out)?;
+            let mut buffered = buffered.unwrap_or_default();
+            buffered.extend_from_slice(self.read_buffer.peek(count));
+            self.feed_buffered(slot, *buffered, out)?;
         }
         Ok(count)
     }
 
     /// Feeds bytes that are in a buffer of their own.
-    fn feed_held(&mut self, slot: u32, mut held: BytesMut, out: &mut Outbox) -> Result<(), Ended> {
-        let before = held.len();
-        self.feed(slot, Input::Bytes(&mut held), out)?;
-        let paused = self.floor.slab.get(slot).is_some_and(|connection| connection.paused);
-        if !paused && held.len() < before {
+    fn feed_buffered(
+        &mut self,
+        slot: u32,
+        mut buffered: BytesMut,
+        out: &mut Outbox,
+    ) -> Result<(), CloseReason> {
+        let before = buffered.len();
+        self.feed(slot, Input::Bytes(&mut buffered), out)?;
+        let paused = self.table.slab.get(slot).is_some_and(|connection| connection.paused);
+        if !paused && buffered.len() < before {
             // The buffer was made for a packet that is gone from it.
-            held = BytesMut::from(held.as_ref());
+            buffered = BytesMut::from(buffered.as_ref());
         }
-        self.hold(slot, held);
+        self.keep_unparsed(slot, buffered);
         Ok(())
     }
 
     /// Keeps what the session left of its bytes.
-    fn hold(&mut self, slot: u32, held: BytesMut) {
-        if let Some(connection) = self.floor.slab.get(slot) {
-            connection.stale = connection.paused && !held.is_empty();
-            connection.held = if held.is_empty() { None } else { Some(Box::new(held)) };
+    fn keep_unparsed(&mut self, slot: u32, buffered: BytesMut) {
+        if let Some(connection) = self.table.slab.get(slot) {
+            connection.has_unparsed = connection.paused && !buffered.is_empty();
+            connection.buffered = if buffered.is_empty() { None } else { Some(Box::new(buffered)) };
         }
     }
 
     /// Writes frames; what the socket does not take is kept.
-    fn flush(&mut self, slot: u32, out: &mut Outbox) -> Result<(), Ended> {
-        let connection = self.floor.slab.get(slot).ok_or(Ended::Gone)?;
+    fn flush(&mut self, slot: u32, out: &mut Outbox) -> Result<(), CloseReason> {
+        let connection = self.table.slab.get(slot).ok_or(CloseReason::Gone)?;
         connection.frame(out);
-        if out.has_no_frames() && (connection.blocked || connection.unsent.is_none()) {
+        if out.has_no_frames() && (connection.blocked || connection.write_buffer.is_none()) {
             return Ok(());
         }
-        let before = connection.unsent_bytes() + out.outbound_bytes();
+        let before = connection.pending_bytes() + out.outbound_bytes();
         let mut ready = std::mem::take(out.ready());
         let buffer = out.buffer();
-        let mut unsent = connection.unsent.take();
+        let mut output = connection.write_buffer.take();
         if connection.blocked {
             // Also of one that waits for its rate.
-            unsent.get_or_insert_default();
+            output.get_or_insert_default();
         }
         let (socket, blocked) = (&mut connection.socket, connection.blocked);
         let outcome = match &mut connection.tls {
-            None => write(socket, blocked, &mut ready, buffer, &mut unsent),
+            None => write(socket, blocked, &mut ready, buffer, &mut output),
             Some(tls) => {
-                let socket = &mut tls.over(socket, &mut self.buffers);
-                match write(socket, blocked, &mut ready, buffer, &mut unsent) {
+                let socket = &mut tls.over(socket, &mut self.tls_buffers);
+                match write(socket, blocked, &mut ready, buffer, &mut output) {
                     Ok(true) => is_flushed(socket),
                     other => other,
                 }
@@ -401,144 +420,157 @@ impl<R: Requests> Worker<R> {
         };
         buffer.clear();
         *out.ready() = ready;
-        let empty = outcome.map_err(Ended::Reset)?;
+        let empty = outcome.map_err(CloseReason::Reset)?;
         connection.blocked = !empty;
-        connection.unsent = if empty { None } else { Some(unsent.unwrap_or_default()) };
+        connection.write_buffer = if empty { None } else { Some(output.unwrap_or_default()) };
         let written = match connection.tls {
-            None => before - connection.unsent_bytes(),
-            Some(_) => self.buffers.take_written(),
+            None => before - connection.pending_bytes(),
+            Some(_) => self.tls_buffers.take_written(),
         };
         connection.sent += written as u64;
-        if let Some(unsent) = &mut connection.unsent
-            && (written > 0 || unsent.since.is_none())
+        if let Some(output) = &mut connection.write_buffer
+            && (written > 0 || output.stalled_since.is_none())
         {
-            unsent.since = Some(self.now.instant);
+            output.stalled_since = Some(self.now.instant);
         }
         if let Some(totals) = self.totals(slot) {
             add(&totals.sent_bytes, written);
         }
-        if !self.floor.meters.is_empty() {
+        if !self.table.rate_limiters.is_empty() {
             let now = self.now.instant;
-            self.floor.count(slot, |meter| meter.sent(now, 0, written));
+            self.table.charge(slot, |limiter| limiter.sent(now, 0, written));
         }
         Ok(())
     }
 
     /// A connection is through for now: water marks, deadline, and whether it goes on next turn.
-    fn rest(&mut self, slot: u32) {
+    fn finish_connection(&mut self, slot: u32) {
         let conn = self.id(slot);
-        let bounds = &self.floor.shared.settings.bounds;
-        let requests = bounds.requests.load(Ordering::Relaxed);
-        let live = bounds.outbound_bytes.load(Ordering::Relaxed);
+        let limits = &self.table.shared.settings.limits;
+        let requests = limits.max_inflight_requests.load(Ordering::Relaxed);
+        let max_pending = limits.max_pending_bytes.load(Ordering::Relaxed);
         let soonest = self.now.instant + Duration::from_millis(1);
-        self.floor.account(slot);
-        let Some(connection) = self.floor.slab.get(slot) else { return };
-        let unsent = connection.unsent_bytes();
-        let turned = if connection.stopped { unsent < LOW } else { unsent > HIGH };
-        connection.stopped ^= turned;
+        self.table.account(slot);
+        let Some(connection) = self.table.slab.get(slot) else { return };
+        let output = connection.pending_bytes();
+        let crossed = if connection.above_high_water {
+            output < LOW_WATER_BYTES
+        } else {
+            output > HIGH_WATER_BYTES
+        };
+        connection.above_high_water ^= crossed;
         // Some peers take nothing while they write: they are read, whatever live messages wait.
-        connection.full = unsent > live.max(HIGH);
-        let held_off = connection.stopped || connection.sated;
-        if connection.held_off != held_off {
-            connection.held_off = held_off;
-            self.desk.flow(self.now, conn, held_off, &mut self.floor);
+        connection.output_full = output > max_pending.max(HIGH_WATER_BYTES);
+        let flow_paused = connection.above_high_water || connection.near_capacity;
+        if connection.flow_paused != flow_paused {
+            connection.flow_paused = flow_paused;
+            self.broker.set_paused(self.now, conn, flow_paused, &mut self.table);
         }
-        let Some(connection) = self.floor.slab.get(slot) else { return };
-        let deadline = connection.deadline(self.floor.shared.settings.stalled_max);
+        let Some(connection) = self.table.slab.get(slot) else { return };
+        let deadline = connection.deadline(self.table.shared.settings.stalled_max);
         // One that is past already must not take every turn.
         let deadline = deadline.map(|deadline| deadline.max(soonest));
-        let more = (connection.readable || connection.stale) && connection.takes_bytes(requests);
+        let more =
+            (connection.readable || connection.has_unparsed) && connection.accepts_input(requests);
         if more {
-            self.floor.queue(slot);
+            self.table.queue(slot);
         }
-        self.floor.arm(slot, deadline);
+        self.table.arm(slot, deadline);
     }
 
     /// Ends the session; the socket lives on until the peer has read the last frames.
-    pub(super) fn end(&mut self, slot: u32, ended: Ended, out: &mut Outbox) {
-        let usable = match &ended {
-            Ended::Gone => return,
-            Ended::Closed(_)
-            | Ended::PeerClosed
-            | Ended::Slow
-            | Ended::Panicked
-            | Ended::Insecure(_) => true,
-            Ended::Reset(_) => false,
+    pub(super) fn close(&mut self, slot: u32, reason: CloseReason, out: &mut Outbox) {
+        let usable = match &reason {
+            CloseReason::Gone => return,
+            CloseReason::Closed(_)
+            | CloseReason::PeerClosed
+            | CloseReason::Slow
+            | CloseReason::Panicked
+            | CloseReason::Tls(_) => true,
+            CloseReason::Reset(_) => false,
         };
         let usable = usable && self.flush(slot, out).is_ok();
         out.buffer().clear();
         out.ready().clear();
         let conn = self.id(slot);
-        let Some(connection) = self.floor.slab.get(slot) else { return };
+        let Some(connection) = self.table.slab.get(slot) else { return };
         let session = connection.session.take();
-        (connection.held, connection.waiting) = (None, 0);
-        if let Some(passage) = &mut connection.passage {
-            passage.awaited = None;
+        (connection.buffered, connection.session_bytes) = (None, 0);
+        if let Some(transport) = &mut connection.transport {
+            transport.stage = None;
         }
-        connection.close_websocket(&ended);
+        connection.close_websocket(&reason);
         if let Some(totals) = self.totals(slot) {
-            totals.end(ended.ending());
+            totals.count_close(reason.label());
         }
-        self.tell(slot, &ended);
+        self.log_close(slot, &reason);
         if let Some(mut session) = session {
             let now = self.now;
-            let panicked = matches!(ended, Ended::Panicked)
+            let panicked = matches!(reason, CloseReason::Panicked)
                 || catch_unwind(AssertUnwindSafe(|| session.handle(now, Input::End, out))).is_err();
             if panicked {
                 out.requests.clear();
             }
-            self.hand_on(slot, out);
+            self.dispatch_requests(slot, out);
             // Whatever its drop does, the worker goes on.
             if catch_unwind(AssertUnwindSafe(|| drop(session))).is_err() {
                 tracing::error!("a session panicked while it was dropped");
             }
         }
         out.take_pause();
-        out.take_sated();
-        out.take_waiting();
+        out.take_deliveries_paused();
+        out.take_queued_bytes();
         out.dropped.clear();
         out.buffer().clear();
         out.ready().clear();
-        self.desk.gone(self.now, conn, &mut self.floor);
+        self.broker.on_disconnect(self.now, conn, &mut self.table);
         if let Some(tracing) = &mut self.tracing {
-            tracing.gone(conn);
+            tracing.on_disconnect(conn);
         }
-        if self.floor.is_tapped() {
-            self.tap_end(conn, &ended);
+        if self.table.is_traced() {
+            self.trace_client_close(conn, &reason);
         }
-        self.floor.forget(slot);
-        let Some(connection) = self.floor.slab.get(slot) else { return };
-        let nothing_left = matches!(ended, Ended::PeerClosed)
-            && connection.unsent.is_none()
+        self.table.clear_state(slot);
+        let Some(connection) = self.table.slab.get(slot) else { return };
+        let nothing_left = matches!(reason, CloseReason::PeerClosed)
+            && connection.write_buffer.is_none()
             && connection.tls.is_none();
         if !usable || nothing_left {
             self.remove(slot);
         } else {
-            self.floor.arm(slot, Some(self.now.instant + LINGER));
+            self.table.arm(slot, Some(self.now.instant + LINGER));
             self.linger(slot);
         }
     }
 
-    fn tell(&mut self, slot: u32, ended: &Ended) {
-        let Some(connection) = self.floor.slab.get(slot) else { return };
+    fn log_close(&mut self, slot: u32, reason: &CloseReason) {
+        let Some(connection) = self.table.slab.get(slot) else { return };
         let name = self
-            .floor
+            .table
             .shared
             .settings
             .protocols
             .get(usize::from(connection.protocol))
             .map_or("", |protocol| protocol.name());
         let peer = connection.remote().map_or_else(|| "?".into(), |a| a.to_string());
-        match ended {
-            Ended::Closed(close) => tracing::debug!(%peer, ?close, "{name} connection closed"),
-            Ended::PeerClosed => tracing::debug!(%peer, "{name} connection closed by the peer"),
-            Ended::Reset(error) => tracing::debug!(%peer, %error, "{name} connection broken"),
-            Ended::Slow => tracing::info!(%peer, "{name} connection closed: it reads too slowly"),
-            Ended::Panicked => {
+        match reason {
+            CloseReason::Closed(close) => {
+                tracing::debug!(%peer, ?close, "{name} connection closed")
+            }
+            CloseReason::PeerClosed => {
+                tracing::debug!(%peer, "{name} connection closed by the peer")
+            }
+            CloseReason::Reset(error) => tracing::debug!(%peer, %error, "{name} connection broken"),
+            CloseReason::Slow => {
+                tracing::info!(%peer, "{name} connection closed: it reads too slowly")
+            }
+            CloseReason::Panicked => {
                 tracing::error!(%peer, "{name} session panicked; its connection is closed");
             }
-            Ended::Insecure(why) => tracing::debug!(%peer, %why, "{name} connection not secure"),
-            Ended::Gone => {}
+            CloseReason::Tls(message) => {
+                tracing::debug!(%peer, %message, "{name} connection not secure")
+            }
+            CloseReason::Gone => {}
         }
     }
 
@@ -546,29 +578,29 @@ impl<R: Requests> Worker<R> {
     /// the peer closes or its time is over. To close at once would reset the connection, and the
     /// peer might lose the frames.
     fn linger(&mut self, slot: u32) {
-        let Some(connection) = self.floor.slab.get(slot) else { return };
-        if std::mem::take(&mut connection.due) {
+        let Some(connection) = self.table.slab.get(slot) else { return };
+        if std::mem::take(&mut connection.timer_due) {
             return self.remove(slot);
         }
-        if !connection.blocked && !connection.shut {
-            match connection.finish(&mut self.buffers) {
-                Ok(true) => connection.unsent = None,
+        if !connection.blocked && !connection.write_closed {
+            match connection.finish(&mut self.tls_buffers) {
+                Ok(true) => connection.write_buffer = None,
                 Ok(false) => connection.blocked = true,
                 Err(_) => return self.remove(slot),
             }
         }
-        if connection.unsent.is_none() && !connection.shut {
-            connection.shut = true;
+        if connection.write_buffer.is_none() && !connection.write_closed {
+            connection.write_closed = true;
             if connection.socket.shutdown(Shutdown::Write).is_err() {
                 return self.remove(slot);
             }
         }
-        let mut share = SHARE;
-        while connection.readable && share > 0 {
-            match connection.socket.read(self.scratch.place(&[])) {
-                Ok(0) if connection.unsent.is_none() => return self.remove(slot),
+        let mut budget = READ_BUDGET;
+        while connection.readable && budget > 0 {
+            match connection.socket.read(self.read_buffer.prepare(&[])) {
+                Ok(0) if connection.write_buffer.is_none() => return self.remove(slot),
                 Ok(0) => connection.readable = false,
-                Ok(count) => share = share.saturating_sub(count),
+                Ok(count) => budget = budget.saturating_sub(count),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                     connection.readable = false;
                 }
@@ -576,23 +608,27 @@ impl<R: Requests> Worker<R> {
             }
         }
         if connection.readable {
-            self.floor.queue(slot);
+            self.table.queue(slot);
         }
     }
 
     /// Closes the socket and frees the place.
     pub(super) fn remove(&mut self, slot: u32) {
-        self.floor.forget(slot);
+        self.table.clear_state(slot);
         let conn = self.id(slot);
-        if let Some(connection) = self.floor.slab.remove(slot) {
-            self.floor.shared.settings.budget.take(Class::Connections, connection.counted as usize);
-            self.floor.tell_gone(conn);
-            self.left(connection.admission);
+        if let Some(connection) = self.table.slab.remove(slot) {
+            self.table
+                .shared
+                .settings
+                .budget
+                .release(MemoryClass::Connections, connection.accounted_bytes as usize);
+            self.table.notify_disconnected(conn);
+            self.release_slot(connection.admission);
         }
     }
 
     pub(super) fn id(&self, slot: u32) -> ConnId {
-        self.floor.id(slot)
+        self.table.id(slot)
     }
 }
 
@@ -603,17 +639,17 @@ fn write(
     blocked: bool,
     ready: &mut Vec<Bytes>,
     buffer: &BytesMut,
-    unsent: &mut Option<Box<Unsent>>,
+    output: &mut Option<Box<WriteBuffer>>,
 ) -> io::Result<bool> {
-    if unsent.is_some() {
-        keep(ready, buffer, 0, unsent);
+    if output.is_some() {
+        keep_unwritten(ready, buffer, 0, output);
     } else if ready.is_empty() {
-        write_buffer(socket, buffer, unsent)?;
+        write_buffer(socket, buffer, output)?;
     } else {
-        write_frames(socket, ready, buffer, unsent)?;
+        write_frames(socket, ready, buffer, output)?;
     }
-    match unsent {
-        Some(unsent) if !blocked => unsent.write_to(socket),
+    match output {
+        Some(output) if !blocked => output.write_to(socket),
         Some(_) => Ok(false),
         None => Ok(true),
     }
@@ -623,16 +659,16 @@ fn write(
 fn write_buffer(
     socket: &mut impl Write,
     buffer: &BytesMut,
-    unsent: &mut Option<Box<Unsent>>,
+    output: &mut Option<Box<WriteBuffer>>,
 ) -> io::Result<()> {
     match socket.write(buffer) {
         Ok(written) if written == buffer.len() => Ok(()),
         Ok(written) => {
-            unsent.get_or_insert_default().push_copy(&buffer[written..]);
+            output.get_or_insert_default().push_copy(&buffer[written..]);
             Ok(())
         }
-        Err(error) if is_for_later(&error) => {
-            unsent.get_or_insert_default().push_copy(buffer);
+        Err(error) if is_retryable(&error) => {
+            output.get_or_insert_default().push_copy(buffer);
             Ok(())
         }
         Err(error) => Err(error),
@@ -644,7 +680,7 @@ fn write_frames(
     socket: &mut impl Write,
     ready: &mut Vec<Bytes>,
     buffer: &BytesMut,
-    unsent: &mut Option<Box<Unsent>>,
+    output: &mut Option<Box<WriteBuffer>>,
 ) -> io::Result<()> {
     const SLICES: usize = 32;
     let mut slices = [IoSlice::new(&[]); SLICES];
@@ -656,34 +692,34 @@ fn write_frames(
     }
     let written = match socket.write_vectored(&slices[..count]) {
         Ok(written) => written,
-        Err(error) if is_for_later(&error) => 0,
+        Err(error) if is_retryable(&error) => 0,
         Err(error) => return Err(error),
     };
-    keep(ready, buffer, written, unsent);
+    keep_unwritten(ready, buffer, written, output);
     Ok(())
 }
 
 /// Keeps all frames and the buffer but for the first `written` bytes.
-fn keep(
+fn keep_unwritten(
     ready: &mut Vec<Bytes>,
     buffer: &BytesMut,
     mut written: usize,
-    unsent: &mut Option<Box<Unsent>>,
+    output: &mut Option<Box<WriteBuffer>>,
 ) {
     for frame in ready.drain(..) {
         if written >= frame.len() {
             written -= frame.len();
         } else {
-            unsent.get_or_insert_default().push(frame.slice(written..));
+            output.get_or_insert_default().push(frame.slice(written..));
             written = 0;
         }
     }
     if written < buffer.len() {
-        unsent.get_or_insert_default().push_copy(&buffer[written..]);
+        output.get_or_insert_default().push_copy(&buffer[written..]);
     }
 }
 
-pub(super) fn is_for_later(error: &io::Error) -> bool {
+pub(super) fn is_retryable(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted)
 }
 

@@ -44,6 +44,7 @@ mod look;
 mod mailbox;
 mod meter;
 mod opening;
+pub mod otel;
 mod passage;
 mod proxy;
 mod requests;
@@ -53,7 +54,6 @@ mod slab;
 mod tap;
 mod tls;
 mod topics;
-pub mod trace;
 mod traced;
 mod unsent;
 mod worker;
@@ -66,35 +66,35 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use broker::{Completion, Desks, TenantId};
+use broker::{BrokerEvent, TenantDispatcher, TenantId};
 use mio::net::TcpStream;
-use model::budget::Budget;
+use model::budget::MemoryBudget;
 use model::filter::Filter;
 use protocol::{CurrentNode, Protocol};
 use rustls::ServerConfig;
-use security::Network;
+use security::IpNet;
 use socket2::Socket;
-use websocket::Rules;
+use websocket::HandshakeConfig;
 
-pub use acceptor::Entrance;
-pub use callers::{Caller, Callers, Event, Unanswered};
+pub use acceptor::ListenerInfo;
+pub use callers::{CallError, LocalClient, LocalClients, LocalEvent};
 pub use counters::{
-    Counters, Ending, Fate, Ground, LABELLED_COUNTERS, Login, PROTOCOL_COUNTERS, Promise,
-    ProtocolTotals,
+    CloseLabel, Counters, GuaranteeLabel, LABELED_COUNTERS, LoginLabel, OutcomeLabel,
+    PROTOCOL_COUNTERS, ProtocolTotals, ReasonLabel,
 };
-use load::{Load, Loads};
-pub use look::{LOOK, Seen};
+use load::{OverloadLevel, WorkerLoads};
+pub use look::{ConnectionSnapshot, QUERY_PAGE_SIZE};
+use mailbox::{MESSAGE_OVERHEAD, WorkerMessage};
 pub use mailbox::{Mailboxes, Polls, mailboxes};
-use mailbox::{PARCEL_BYTES, Parcel};
-pub use passage::Carried;
-pub use requests::Requests;
-use room::Room;
-pub use room::{Admission, Bounds, PortLimit};
-pub use tap::{Step, Tap};
-pub use topics::{TOPICS_MAX, Topic, Way};
+pub use passage::BridgedPeer;
+pub use requests::BrokerApi;
+use room::ConnectionLimiter;
+pub use room::{Admission, ConnectionLimits, PortLimit};
+pub use tap::{TraceEvent, TraceFilter};
+pub use topics::{Direction, TOPICS_MAX, TopicCounters};
 pub use worker::read_clocks;
 
-use trace::Tracer;
+use otel::Tracer;
 
 /// [`Settings::stalled_max`] of a server.
 pub const STALLED_MAX: Duration = Duration::from_secs(300);
@@ -107,9 +107,9 @@ pub struct Settings {
     /// What every session knows about the server; of a change those know that begin after it.
     pub node: CurrentNode,
     /// What memory is accounted into.
-    pub budget: Arc<Budget>,
+    pub budget: Arc<MemoryBudget>,
     /// How much there may be.
-    pub bounds: Arc<Bounds>,
+    pub limits: Arc<ConnectionLimits>,
     /// Ports that take fewer.
     pub port_connections: Arc<[PortLimit]>,
     /// What a new connection that speaks TLS is served with; needed by listeners that do.
@@ -117,27 +117,27 @@ pub struct Settings {
     /// Who traces messages, if anybody does.
     pub tracer: Option<Arc<Tracer>>,
     /// Proxies that are believed when they say where a client is.
-    pub proxies: Arc<[Network]>,
+    pub trusted_proxies: Arc<[IpNet]>,
     /// How long a peer may take nothing of what waits for it before it is disconnected.
     pub stalled_max: Duration,
     /// Whether a client of another machine must log in wherever it comes in.
     pub remote_login: bool,
     /// What a request for a WebSocket must be, for each protocol.
-    pub websocket: Arc<[Rules]>,
+    pub websocket: Arc<[HandshakeConfig]>,
     /// Topics whose messages are counted.
     pub topics: Vec<Filter>,
 }
 
 impl Settings {
     /// Whether who comes from there is believed when it says where a client is.
-    fn believes(&self, address: IpAddr) -> bool {
-        self.proxies.iter().any(|network| network.has(address))
+    fn is_trusted_proxy(&self, address: IpAddr) -> bool {
+        self.trusted_proxies.iter().any(|network| network.contains(address))
     }
 }
 
 impl std::fmt::Debug for Settings {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Settings").field("bounds", &self.bounds).finish_non_exhaustive()
+        f.debug_struct("Settings").field("bounds", &self.limits).finish_non_exhaustive()
     }
 }
 
@@ -147,83 +147,85 @@ pub struct Listener {
     /// The socket; made non-blocking here.
     pub socket: Socket,
     /// What is known.
-    pub entrance: Entrance,
+    pub info: ListenerInfo,
 }
 
 /// What all workers share.
 #[derive(Debug)]
 struct Shared {
     settings: Settings,
-    room: Room,
+    limiter: ConnectionLimiter,
     draining: AtomicBool,
     counters: Arc<Counters>,
-    loads: Loads,
+    loads: WorkerLoads,
 }
 
 impl Shared {
     fn new(settings: Settings, workers: usize) -> Arc<Self> {
         let counters = Counters::new(settings.protocols.len(), workers, &settings.topics);
-        let room = Room::new(settings.bounds.clone(), &settings.port_connections);
+        let limiter = ConnectionLimiter::new(settings.limits.clone(), &settings.port_connections);
         Arc::new(Self {
             settings,
-            room,
+            limiter,
             draining: AtomicBool::new(false),
             counters: Arc::new(counters),
-            loads: Loads::new(workers),
+            loads: WorkerLoads::new(workers),
         })
     }
 
     /// Whether those are refused that are let go at this load.
-    fn is_crowded(&self, most: Load) -> bool {
-        self.loads.highest().max(Load::at_the_door(&self.settings.budget)) >= most
+    fn should_shed(&self, threshold: OverloadLevel) -> bool {
+        self.loads.highest().max(OverloadLevel::for_new_connection(&self.settings.budget))
+            >= threshold
     }
 
     /// Counts another connection that comes in there; how, or `None` if there is no room for it. One that
     /// begins with a handshake is refused first.
-    fn admit(&self, entrance: Entrance) -> Option<Entrance> {
-        let most = if entrance.encrypted { Load::Handshakes } else { Load::Connections };
-        let crowded = self.is_crowded(most);
-        let admission = if crowded { None } else { self.room.enter(entrance.admission.port) };
-        if admission.is_none_or(|admission| admission.beyond) {
-            self.counters.refused.fetch_add(1, Ordering::Relaxed);
+    fn admit(&self, info: ListenerInfo) -> Option<ListenerInfo> {
+        let threshold =
+            if info.encrypted { OverloadLevel::Handshakes } else { OverloadLevel::Connections };
+        let shed = self.should_shed(threshold);
+        let admission = if shed { None } else { self.limiter.acquire(info.admission.port) };
+        if admission.is_none_or(|admission| admission.over_limit) {
+            self.counters.rejected.fetch_add(1, Ordering::Relaxed);
         }
-        admission.map(|admission| Entrance { admission, ..entrance })
+        admission.map(|admission| ListenerInfo { admission, ..info })
     }
 }
 
 /// Takes connections whose bytes somebody else carries.
-pub trait HandOver: Send + Sync {
+pub trait InjectConnection: Send + Sync {
     /// Gives a worker one end of a pair of sockets, which does not block, at whose other end a client's
     /// bytes come and go; `false` if there are too many connections.
-    fn hand_over(&self, socket: OwnedFd, entrance: Entrance, client: Carried) -> bool;
+    fn inject(&self, socket: OwnedFd, info: ListenerInfo, client: BridgedPeer) -> bool;
 
     /// Whether a client may begin with a handshake now; one that may not counts as refused.
-    fn greets(&self) -> bool;
+    fn accepts_handshake(&self) -> bool;
 }
 
-struct Door<C> {
+struct ConnectionInjector<C> {
     mailboxes: Arc<Mailboxes<C>>,
     shared: Arc<Shared>,
     /// The next worker's number.
     next: AtomicUsize,
 }
 
-impl<C: Send> HandOver for Door<C> {
-    fn hand_over(&self, socket: OwnedFd, entrance: Entrance, client: Carried) -> bool {
-        let Some(entrance) = self.shared.admit(entrance) else { return false };
-        let worker = self.next.fetch_add(1, Ordering::Relaxed) % self.mailboxes.callers();
+impl<C: Send> InjectConnection for ConnectionInjector<C> {
+    fn inject(&self, socket: OwnedFd, info: ListenerInfo, client: BridgedPeer) -> bool {
+        let Some(info) = self.shared.admit(info) else { return false };
+        let worker = self.next.fetch_add(1, Ordering::Relaxed) % self.mailboxes.local_index();
         let stream = TcpStream::from_std(socket.into());
-        let parcel = Parcel::Adopt(stream, entrance, Some(Box::new(client)));
-        self.mailboxes.send(worker, &mut vec![parcel], PARCEL_BYTES);
+        let message = WorkerMessage::Adopt(stream, info, Some(Box::new(client)));
+        self.mailboxes.send(worker, &mut vec![message], MESSAGE_OVERHEAD);
         true
     }
 
-    fn greets(&self) -> bool {
-        let crowded = self.shared.is_crowded(Load::Handshakes);
-        if crowded {
-            self.shared.counters.refused.fetch_add(1, Ordering::Relaxed);
+    fn accepts_handshake(&self) -> bool {
+        let shed = self.shared.should_shed(OverloadLevel::Handshakes);
+        if shed {
+            self.shared.counters.rejected.fetch_add(1, Ordering::Relaxed);
         }
-        !crowded
+        !shed
     }
 }
 
@@ -236,9 +238,9 @@ pub struct Driver<C: Send + 'static> {
 }
 
 /// What the engine hands back to the broker of a tenant.
-type Done = (TenantId, Completion);
+type TenantEvent = (TenantId, BrokerEvent);
 
-impl Driver<Done> {
+impl Driver<TenantEvent> {
     /// Starts workers that serve the broker. They are compiled with this crate, for speed; a server may
     /// be compiled for size.
     ///
@@ -247,11 +249,11 @@ impl Driver<Done> {
     /// See [`Driver::start`].
     pub fn serve(
         settings: Settings,
-        mail: (Polls, Arc<Mailboxes<Done>>),
-        desks: Vec<Desks>,
+        mailboxes: (Polls, Arc<Mailboxes<TenantEvent>>),
+        brokers: Vec<TenantDispatcher>,
         listeners: Vec<Listener>,
     ) -> io::Result<Self> {
-        Self::start(settings, mail, desks, listeners)
+        Self::start(settings, mailboxes, brokers, listeners)
     }
 }
 
@@ -261,27 +263,27 @@ impl<C: Send + 'static> Driver<C> {
     /// # Errors
     ///
     /// What the operating system says to a listener or a thread.
-    pub fn start<R: Requests<Completion = C>>(
+    pub fn start<R: BrokerApi<Completion = C>>(
         settings: Settings,
         (polls, mailboxes): (Polls, Arc<Mailboxes<C>>),
-        desks: Vec<R>,
+        brokers: Vec<R>,
         listeners: Vec<Listener>,
     ) -> io::Result<Self> {
-        let shared = Shared::new(settings, desks.len());
-        let mut acceptor = Some(acceptor::Acceptor::new(listeners, mailboxes.callers())?);
+        let shared = Shared::new(settings, brokers.len());
+        let mut acceptor = Some(acceptor::Acceptor::new(listeners, mailboxes.local_index())?);
         let mut threads = Vec::new();
-        for ((number, poll), desk) in (0_u16..).zip(polls.0).zip(desks) {
+        for ((number, poll), broker) in (0_u16..).zip(polls.0).zip(brokers) {
             let worker = worker::Worker::new(
                 number,
                 poll,
-                desk,
+                broker,
                 mailboxes.clone(),
                 shared.clone(),
                 acceptor.take(),
             )?;
             let thread = std::thread::Builder::new()
                 .name(format!("worker-{number}"))
-                .spawn(move || worker.live())?;
+                .spawn(move || worker.run())?;
             threads.push(thread);
         }
         Ok(Self { threads, mailboxes, shared })
@@ -293,9 +295,9 @@ impl<C: Send + 'static> Driver<C> {
     }
 
     /// The way to the workers for connections that somebody else accepts.
-    pub fn door(&self) -> Arc<dyn HandOver> {
+    pub fn injector(&self) -> Arc<dyn InjectConnection> {
         let (mailboxes, shared) = (self.mailboxes.clone(), self.shared.clone());
-        Arc::new(Door { mailboxes, shared, next: AtomicUsize::new(0) })
+        Arc::new(ConnectionInjector { mailboxes, shared, next: AtomicUsize::new(0) })
     }
 
     /// Stops accepting, says goodbye to every client and waits until the workers are through: two

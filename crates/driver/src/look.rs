@@ -7,24 +7,24 @@ use protocol::ConnId;
 use tokio::sync::oneshot;
 
 use super::connection::Connection;
-use super::floor::Floor;
-use super::mailbox::Parcel;
+use super::floor::ConnectionTable;
+use super::mailbox::WorkerMessage;
 
 /// Places that a worker looks at in one go.
-pub const LOOK: usize = 256;
+pub const QUERY_PAGE_SIZE: usize = 256;
 
 /// What a worker is asked.
 #[derive(Debug)]
-pub(super) struct Look {
+pub(super) struct ConnectionQuery {
     /// The first place.
     pub(super) from: u32,
     /// What was seen, and the place to go on at.
-    pub(super) answer: oneshot::Sender<(Vec<Seen>, Option<u32>)>,
+    pub(super) reply: oneshot::Sender<(Vec<ConnectionSnapshot>, Option<u32>)>,
 }
 
 /// A connection as its worker sees it.
 #[derive(Clone, Debug)]
-pub struct Seen {
+pub struct ConnectionSnapshot {
     /// Its id.
     pub conn: ConnId,
     /// At whose desk it stands.
@@ -36,16 +36,16 @@ pub struct Seen {
     /// Whether it is encrypted.
     pub encrypted: bool,
     /// When it began, in milliseconds since 1970 (UTC).
-    pub since_ms: i64,
+    pub connected_at_ms: i64,
     /// Bytes read.
     pub received: u64,
     /// Bytes written.
     pub sent: u64,
     /// Bytes that the socket has not taken.
-    pub unsent: usize,
+    pub pending_bytes: usize,
 }
 
-impl Seen {
+impl ConnectionSnapshot {
     fn new(conn: ConnId, tenant: TenantId, connection: &Connection) -> Self {
         Self {
             conn,
@@ -53,43 +53,48 @@ impl Seen {
             protocol: connection.protocol,
             remote: connection.remote(),
             encrypted: connection.is_encrypted(),
-            since_ms: i64::from(connection.since) * 1000,
+            connected_at_ms: i64::from(connection.connected_at_secs) * 1000,
             received: connection.received,
             sent: connection.sent,
-            unsent: connection.backlog(),
+            pending_bytes: connection.backlog(),
         }
     }
 }
 
-impl<C> Floor<C> {
+impl<C> ConnectionTable<C> {
     /// Looks at a few places and answers.
-    pub(super) fn look(&self, Look { from, answer }: Look, tenant: impl Fn(ConnId) -> TenantId) {
+    pub(super) fn answer_query(
+        &self,
+        ConnectionQuery { from, reply }: ConnectionQuery,
+        tenant: impl Fn(ConnId) -> TenantId,
+    ) {
         let worker = self.worker;
-        let seen =
-            self.slab.onward(from).take(LOOK).filter_map(|(slot, generation, connection)| {
+        let snapshot = self.slab.iter_from(from).take(QUERY_PAGE_SIZE).filter_map(
+            |(slot, generation, connection)| {
                 let conn = ConnId { worker, slot, generation };
-                Some(Seen::new(conn, tenant(conn), connection?))
-            });
-        let seen = seen.collect();
-        let next = self.slab.onward(from).nth(LOOK).map(|(slot, ..)| slot);
+                Some(ConnectionSnapshot::new(conn, tenant(conn), connection?))
+            },
+        );
+        let snapshot = snapshot.collect();
+        let next = self.slab.iter_from(from).nth(QUERY_PAGE_SIZE).map(|(slot, ..)| slot);
         // Whoever asked may be gone.
-        let _ = answer.send((seen, next));
+        let _ = reply.send((snapshot, next));
     }
 
     /// Tells callers that watch of a connection that was taken in.
-    pub(super) fn tell_of(&mut self, conn: ConnId, tenant: TenantId) {
+    pub(super) fn notify_connected(&mut self, conn: ConnId, tenant: TenantId) {
         if self.is_watched()
             && let Some(connection) = self.slab.find(conn)
         {
-            let seen = Box::new(Seen::new(conn, tenant, connection));
-            self.post_to_callers(Parcel::Came(seen));
+            let snapshot = Box::new(ConnectionSnapshot::new(conn, tenant, connection));
+            self.post_to_local_clients(WorkerMessage::Connected(snapshot));
         }
     }
 
     /// Tells them of one that has ended.
-    pub(super) fn tell_gone(&mut self, conn: ConnId) {
+    pub(super) fn notify_disconnected(&mut self, conn: ConnId) {
         if self.is_watched() {
-            self.post_to_callers(Parcel::Left(conn));
+            self.post_to_local_clients(WorkerMessage::Disconnected(conn));
         }
     }
 }

@@ -5,46 +5,46 @@ use std::io;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 
-use broker::{Completion, TenantId, TenantMail};
+use broker::{BrokerEvent, TenantEventSender, TenantId};
 use mio::net::TcpStream;
 use mio::{Poll, Token, Waker};
 use protocol::{ConnId, Delivery, Notice, Reply};
 use tokio::sync::Notify;
 
-use super::acceptor::Entrance;
-use super::look::{Look, Seen};
-use super::passage::Carried;
-use super::tap::{Step, Taps};
+use super::acceptor::ListenerInfo;
+use super::look::{ConnectionQuery, ConnectionSnapshot};
+use super::passage::BridgedPeer;
+use super::tap::{ClientTraces, TraceEvent};
 
 /// The token of wake-ups.
 pub(super) const WAKE: Token = Token(usize::MAX);
 
 /// A mailbox with more bytes than this is behind: who fills it reads no sockets meanwhile.
-const BEHIND_BYTES: usize = 16 * 1024 * 1024;
+const CONGESTED_BYTES: usize = 16 * 1024 * 1024;
 
 /// Bytes in the callers' mailbox above which they get no live messages.
-const CALLERS_BYTES: usize = 1024 * 1024;
+const MAX_LOCAL_BYTES: usize = 1024 * 1024;
 
 /// What a parcel counts besides the record in it.
-pub(super) const PARCEL_BYTES: usize = 128;
+pub(super) const MESSAGE_OVERHEAD: usize = 128;
 
 /// One thing for a worker.
 #[derive(Debug)]
-pub(super) enum Parcel<C> {
+pub(super) enum WorkerMessage<C> {
     /// Someone wants to know about connections.
-    Look(Look),
+    Query(ConnectionQuery),
     /// A connection was taken in: for callers that watch.
-    Came(Box<Seen>),
+    Connected(Box<ConnectionSnapshot>),
     /// A connection has ended.
-    Left(ConnId),
+    Disconnected(ConnId),
     /// Something happened that a caller wants to see.
-    Step(ConnId, Box<Step>),
+    Trace(ConnId, Box<TraceEvent>),
     Deliver(ConnId, Delivery),
-    Reply(ConnId, protocol::Token, Box<Reply>),
+    Reply(ConnId, protocol::RequestId, Box<Reply>),
     Notice(ConnId, Notice),
     Completion(C),
     /// A connection to take over, where it came in, and who is there if its socket does not know.
-    Adopt(TcpStream, Entrance, Option<Box<Carried>>),
+    Adopt(TcpStream, ListenerInfo, Option<Box<BridgedPeer>>),
 }
 
 /// One poll for each worker, to be given to the driver.
@@ -58,31 +58,31 @@ pub struct Mailboxes<C> {
     /// Someone wants to know of connections that come and go.
     watched: AtomicBool,
     /// What callers want to see of connections.
-    taps: RwLock<Taps>,
+    traces: RwLock<ClientTraces>,
     /// Whether there is any, for a look without the lock.
-    tapped: AtomicBool,
+    traced: AtomicBool,
     /// Messages that callers did not get because their mailbox was full.
-    missed: Mutex<HashMap<ConnId, u64>>,
+    dropped: Mutex<HashMap<ConnId, u64>>,
 }
 
 /// What wakes whoever empties a mailbox.
 #[derive(Debug)]
-enum Bell {
+enum MailboxWaker {
     Worker(Waker),
-    Callers(Notify),
+    LocalClients(Notify),
 }
 
 #[derive(Debug)]
 struct Mailbox<C> {
-    parcels: Mutex<Vec<Parcel<C>>>,
+    messages: Mutex<Vec<WorkerMessage<C>>>,
     /// Bytes of the parcels, about.
     bytes: AtomicUsize,
-    bell: Bell,
+    waker: MailboxWaker,
 }
 
 impl<C> Mailbox<C> {
-    fn new(bell: Bell) -> Self {
-        Self { parcels: Mutex::new(Vec::new()), bytes: AtomicUsize::new(0), bell }
+    fn new(waker: MailboxWaker) -> Self {
+        Self { messages: Mutex::new(Vec::new()), bytes: AtomicUsize::new(0), waker }
     }
 }
 
@@ -97,13 +97,13 @@ pub fn mailboxes<C>(workers: u16) -> io::Result<(Polls, Arc<Mailboxes<C>>)> {
     for _ in 0..workers {
         let poll = Poll::new()?;
         let waker = Waker::new(poll.registry(), WAKE)?;
-        boxes.push(Mailbox::new(Bell::Worker(waker)));
+        boxes.push(Mailbox::new(MailboxWaker::Worker(waker)));
         polls.push(poll);
     }
-    boxes.push(Mailbox::new(Bell::Callers(Notify::new())));
-    let (watched, tapped) = (AtomicBool::new(false), AtomicBool::new(false));
-    let (taps, missed) = (RwLock::new(Arc::default()), Mutex::default());
-    Ok((Polls(polls), Arc::new(Mailboxes { boxes, watched, taps, tapped, missed })))
+    boxes.push(Mailbox::new(MailboxWaker::LocalClients(Notify::new())));
+    let (watched, traced) = (AtomicBool::new(false), AtomicBool::new(false));
+    let (traces, dropped) = (RwLock::new(Arc::default()), Mutex::default());
+    Ok((Polls(polls), Arc::new(Mailboxes { boxes, watched, traces, traced, dropped })))
 }
 
 impl<C> Mailboxes<C> {
@@ -113,7 +113,7 @@ impl<C> Mailboxes<C> {
     }
 
     /// The number of the callers' mailbox.
-    pub(super) fn callers(&self) -> usize {
+    pub(super) fn local_index(&self) -> usize {
         self.boxes.len() - 1
     }
 
@@ -128,88 +128,96 @@ impl<C> Mailboxes<C> {
     }
 
     /// What workers are to tell of connections from now on.
-    pub(super) fn tap(&self, taps: Taps) {
-        self.tapped.store(!taps.is_empty(), Ordering::Relaxed);
-        *self.taps.write().unwrap_or_else(PoisonError::into_inner) = taps;
+    pub(super) fn set_traces(&self, traces: ClientTraces) {
+        self.traced.store(!traces.is_empty(), Ordering::Relaxed);
+        *self.traces.write().unwrap_or_else(PoisonError::into_inner) = traces;
     }
 
     /// Whether there is anything to tell.
-    pub(super) fn is_tapped(&self) -> bool {
-        self.tapped.load(Ordering::Relaxed)
+    pub(super) fn is_traced(&self) -> bool {
+        self.traced.load(Ordering::Relaxed)
     }
 
-    pub(super) fn taps(&self) -> Taps {
-        self.taps.read().unwrap_or_else(PoisonError::into_inner).clone()
+    pub(super) fn traces(&self) -> ClientTraces {
+        self.traces.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// What callers did not get since this was last asked.
-    pub(super) fn take_missed(&self) -> HashMap<ConnId, u64> {
-        std::mem::take(&mut *self.missed.lock().unwrap_or_else(PoisonError::into_inner))
+    pub(super) fn take_dropped(&self) -> HashMap<ConnId, u64> {
+        std::mem::take(&mut *self.dropped.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
     /// Leaves messages out that a full mailbox of callers has no room for. They are live ones:
     /// nobody waits for an answer to them.
-    fn leave_out(&self, parcels: &mut Vec<Parcel<C>>) {
-        let mut missed = self.missed.lock().unwrap_or_else(PoisonError::into_inner);
-        parcels.retain(|parcel| {
-            let (Parcel::Deliver(conn, _) | Parcel::Step(conn, _)) = parcel else { return true };
-            let is_due = matches!(parcel, Parcel::Deliver(_, delivery) if !delivery.is_live());
-            if !is_due {
-                *missed.entry(*conn).or_default() += 1;
+    fn drop_transient(&self, messages: &mut Vec<WorkerMessage<C>>) {
+        let mut dropped = self.dropped.lock().unwrap_or_else(PoisonError::into_inner);
+        messages.retain(|message| {
+            let (WorkerMessage::Deliver(conn, _) | WorkerMessage::Trace(conn, _)) = message else {
+                return true;
+            };
+            let must_keep =
+                matches!(message, WorkerMessage::Deliver(_, delivery) if !delivery.is_live());
+            if !must_keep {
+                *dropped.entry(*conn).or_default() += 1;
             }
-            is_due
+            must_keep
         });
     }
 
     /// Waits until something comes to the callers' mailbox.
-    pub(super) async fn rung(&self) {
-        if let Some(Mailbox { bell: Bell::Callers(notify), .. }) = self.boxes.last() {
+    pub(super) async fn notified(&self) {
+        if let Some(Mailbox { waker: MailboxWaker::LocalClients(notify), .. }) = self.boxes.last() {
             notify.notified().await;
         }
     }
 
     /// Hands a worker all that is in `parcels`, and takes their memory back empty.
-    pub(super) fn send(&self, worker: usize, parcels: &mut Vec<Parcel<C>>, mut bytes: usize) {
+    pub(super) fn send(
+        &self,
+        worker: usize,
+        messages: &mut Vec<WorkerMessage<C>>,
+        mut bytes: usize,
+    ) {
         let Some(mailbox) = self.boxes.get(worker) else {
-            parcels.clear();
+            messages.clear();
             return;
         };
-        let is_full = || mailbox.bytes.load(Ordering::Relaxed) > CALLERS_BYTES;
-        if worker == self.callers() && is_full() {
-            self.leave_out(parcels);
-            if parcels.is_empty() {
+        let is_full = || mailbox.bytes.load(Ordering::Relaxed) > MAX_LOCAL_BYTES;
+        if worker == self.local_index() && is_full() {
+            self.drop_transient(messages);
+            if messages.is_empty() {
                 // Callers are to know what they missed, also when nothing follows.
                 return mailbox.wake();
             }
-            bytes = parcels.len() * PARCEL_BYTES;
+            bytes = messages.len() * MESSAGE_OVERHEAD;
         }
-        let mut there = mailbox.lock();
+        let mut queue = mailbox.lock();
         mailbox.bytes.fetch_add(bytes, Ordering::Relaxed);
-        let first = there.is_empty();
+        let first = queue.is_empty();
         if first {
-            std::mem::swap(&mut *there, parcels);
+            std::mem::swap(&mut *queue, messages);
         } else {
-            there.append(parcels);
+            queue.append(messages);
         }
-        drop(there);
+        drop(queue);
         if first {
             mailbox.wake();
         }
     }
 
     /// Takes everything out of a worker's own mailbox; `into` is empty.
-    pub(super) fn receive(&self, worker: usize, into: &mut Vec<Parcel<C>>) {
+    pub(super) fn receive(&self, worker: usize, into: &mut Vec<WorkerMessage<C>>) {
         if let Some(mailbox) = self.boxes.get(worker) {
-            let mut there = mailbox.lock();
-            std::mem::swap(&mut *there, into);
+            let mut queue = mailbox.lock();
+            std::mem::swap(&mut *queue, into);
             mailbox.bytes.store(0, Ordering::Relaxed);
         }
     }
 
     /// Whether another worker than this one is behind.
-    pub(super) fn others_behind(&self, worker: usize) -> bool {
-        self.boxes[..self.callers()].iter().enumerate().any(|(number, mailbox)| {
-            number != worker && mailbox.bytes.load(Ordering::Relaxed) > BEHIND_BYTES
+    pub(super) fn others_congested(&self, worker: usize) -> bool {
+        self.boxes[..self.local_index()].iter().enumerate().any(|(number, mailbox)| {
+            number != worker && mailbox.bytes.load(Ordering::Relaxed) > CONGESTED_BYTES
         })
     }
 
@@ -223,10 +231,10 @@ impl<C> Mailboxes<C> {
     /// Hands a worker what the engine finished, from any thread.
     pub fn complete(&self, worker: u16, completion: C) {
         if let Some(mailbox) = self.boxes.get(usize::from(worker)) {
-            let mut there = mailbox.lock();
-            let first = there.is_empty();
-            there.push(Parcel::Completion(completion));
-            drop(there);
+            let mut queue = mailbox.lock();
+            let first = queue.is_empty();
+            queue.push(WorkerMessage::Completion(completion));
+            drop(queue);
             if first {
                 mailbox.wake();
             }
@@ -234,25 +242,25 @@ impl<C> Mailboxes<C> {
     }
 }
 
-impl TenantMail for Mailboxes<(TenantId, Completion)> {
-    fn post(&self, worker: u16, tenant: TenantId, completion: Completion) {
+impl TenantEventSender for Mailboxes<(TenantId, BrokerEvent)> {
+    fn post(&self, worker: u16, tenant: TenantId, completion: BrokerEvent) {
         self.complete(worker, (tenant, completion));
     }
 }
 
 impl<C> Mailbox<C> {
-    fn lock(&self) -> MutexGuard<'_, Vec<Parcel<C>>> {
-        self.parcels.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, Vec<WorkerMessage<C>>> {
+        self.messages.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn wake(&self) {
-        match &self.bell {
-            Bell::Worker(waker) => {
+        match &self.waker {
+            MailboxWaker::Worker(waker) => {
                 if let Err(error) = waker.wake() {
                     tracing::error!(%error, "a worker could not be woken");
                 }
             }
-            Bell::Callers(notify) => notify.notify_one(),
+            MailboxWaker::LocalClients(notify) => notify.notify_one(),
         }
     }
 }

@@ -10,26 +10,26 @@ use broker::Quota;
 
 /// What may be done in a second, and how much of that is left.
 #[derive(Debug)]
-struct Bucket {
+struct TokenBucket {
     per_second: u64,
     /// Below zero once more was done than there was.
-    left: f64,
-    at: Instant,
+    tokens: f64,
+    updated_at: Instant,
 }
 
-impl Bucket {
+impl TokenBucket {
     fn new(per_second: Option<u64>, now: Instant) -> Option<Self> {
         let per_second = per_second?.max(1);
-        Some(Self { per_second, left: as_f64(per_second), at: now })
+        Some(Self { per_second, tokens: as_f64(per_second), updated_at: now })
     }
 
     /// So much is done; how long the next must wait.
     fn take(&mut self, now: Instant, amount: usize) -> Duration {
         let rate = as_f64(self.per_second);
-        let since = now.saturating_duration_since(self.at).as_secs_f64();
-        self.left = (self.left + since * rate).min(rate) - as_f64(amount as u64);
-        self.at = now;
-        Duration::try_from_secs_f64((-self.left / rate).max(0.0)).unwrap_or_default()
+        let since = now.saturating_duration_since(self.updated_at).as_secs_f64();
+        self.tokens = (self.tokens + since * rate).min(rate) - as_f64(amount as u64);
+        self.updated_at = now;
+        Duration::try_from_secs_f64((-self.tokens / rate).max(0.0)).unwrap_or_default()
     }
 }
 
@@ -40,44 +40,44 @@ fn as_f64(number: u64) -> f64 {
 
 /// One direction.
 #[derive(Debug)]
-struct Flow {
-    messages: Option<Bucket>,
-    bytes: Option<Bucket>,
+struct DirectionLimit {
+    messages: Option<TokenBucket>,
+    bytes: Option<TokenBucket>,
     /// Until when it waits.
-    waits: Option<Instant>,
+    blocked_until: Option<Instant>,
 }
 
-impl Flow {
+impl DirectionLimit {
     fn take(&mut self, now: Instant, messages: usize, bytes: usize) {
-        let of = |bucket: &mut Option<Bucket>, amount| {
+        let of = |bucket: &mut Option<TokenBucket>, amount| {
             bucket.as_mut().map_or(Duration::ZERO, |bucket| bucket.take(now, amount))
         };
         let wait = of(&mut self.messages, messages).max(of(&mut self.bytes, bytes));
         if !wait.is_zero() {
-            self.waits = Some(now + wait);
+            self.blocked_until = Some(now + wait);
         }
     }
 
-    fn end(&mut self, now: Instant) {
-        self.waits = self.waits.filter(|until| *until > now);
+    fn expire(&mut self, now: Instant) {
+        self.blocked_until = self.blocked_until.filter(|until| *until > now);
     }
 }
 
 /// The rates of a connection that has some.
 #[derive(Debug)]
-pub(super) struct Meter {
+pub(super) struct RateLimiter {
     quota: Quota,
-    inbound: Flow,
-    outbound: Flow,
+    inbound: DirectionLimit,
+    outbound: DirectionLimit,
 }
 
-impl Meter {
+impl RateLimiter {
     /// `None` without a rate.
     fn new(quota: &Quota, now: Instant) -> Option<Box<Self>> {
-        let flow = |messages, bytes| Flow {
-            messages: Bucket::new(messages, now),
-            bytes: Bucket::new(bytes, now),
-            waits: None,
+        let flow = |messages, bytes| DirectionLimit {
+            messages: TokenBucket::new(messages, now),
+            bytes: TokenBucket::new(bytes, now),
+            blocked_until: None,
         };
         let inbound = flow(quota.messages_in, quota.bytes_in);
         let outbound = flow(quota.messages_out, quota.bytes_out);
@@ -97,36 +97,36 @@ impl Meter {
     }
 
     /// Whether its socket may be read.
-    fn reads(&self) -> bool {
-        self.inbound.waits.is_none()
+    fn can_read(&self) -> bool {
+        self.inbound.blocked_until.is_none()
     }
 
     /// Whether its socket may be written to.
-    fn writes(&self) -> bool {
-        self.outbound.waits.is_none()
+    fn can_write(&self) -> bool {
+        self.outbound.blocked_until.is_none()
     }
 
     /// When something goes on.
     fn next(&self) -> Option<Instant> {
-        [self.inbound.waits, self.outbound.waits].into_iter().flatten().min()
+        [self.inbound.blocked_until, self.outbound.blocked_until].into_iter().flatten().min()
     }
 
     /// Time has passed.
-    fn pass(&mut self, now: Instant) {
-        self.inbound.end(now);
-        self.outbound.end(now);
+    fn advance(&mut self, now: Instant) {
+        self.inbound.expire(now);
+        self.outbound.expire(now);
     }
 }
 
 /// The meters of a worker's connections, as far as they have one.
 #[derive(Debug, Default)]
-pub(super) struct Meters {
-    by_slot: HashMap<u32, Box<Meter>>,
+pub(super) struct RateLimiters {
+    by_slot: HashMap<u32, Box<RateLimiter>>,
     /// Connections that wait, by when that ends.
-    waiting: BTreeSet<(Instant, u32)>,
+    throttled: BTreeSet<(Instant, u32)>,
 }
 
-impl Meters {
+impl RateLimiters {
     /// Whether no connection has a rate: then there is nothing to count.
     pub(super) fn is_empty(&self) -> bool {
         self.by_slot.is_empty()
@@ -134,61 +134,61 @@ impl Meters {
 
     /// A connection has these rates from now on.
     pub(super) fn set(&mut self, slot: u32, quota: &Quota, now: Instant) {
-        if self.by_slot.get(&slot).is_some_and(|meter| meter.quota == *quota) {
+        if self.by_slot.get(&slot).is_some_and(|limiter| limiter.quota == *quota) {
             return;
         }
-        self.forget(slot);
-        if let Some(meter) = Meter::new(quota, now) {
-            self.by_slot.insert(slot, meter);
+        self.remove(slot);
+        if let Some(limiter) = RateLimiter::new(quota, now) {
+            self.by_slot.insert(slot, limiter);
         }
     }
 
-    pub(super) fn forget(&mut self, slot: u32) {
-        let waits = self.by_slot.remove(&slot).and_then(|meter| meter.next());
-        if let Some(until) = waits {
-            self.waiting.remove(&(until, slot));
+    pub(super) fn remove(&mut self, slot: u32) {
+        let resumes_at = self.by_slot.remove(&slot).and_then(|limiter| limiter.next());
+        if let Some(until) = resumes_at {
+            self.throttled.remove(&(until, slot));
         }
     }
 
     /// Counts what a connection does; whether it may be read and written to, unless it has no rate.
-    pub(super) fn count(
+    pub(super) fn charge(
         &mut self,
         slot: u32,
-        count: impl FnOnce(&mut Meter),
+        count: impl FnOnce(&mut RateLimiter),
     ) -> Option<(bool, bool)> {
-        let meter = self.by_slot.get_mut(&slot)?;
-        let before = meter.next();
-        count(meter);
-        let after = meter.next();
+        let limiter = self.by_slot.get_mut(&slot)?;
+        let before = limiter.next();
+        count(limiter);
+        let after = limiter.next();
         if before != after {
-            self.waiting.extend(after.map(|until| (until, slot)));
+            self.throttled.extend(after.map(|until| (until, slot)));
             if let Some(until) = before {
-                self.waiting.remove(&(until, slot));
+                self.throttled.remove(&(until, slot));
             }
         }
-        Some((meter.reads(), meter.writes()))
+        Some((limiter.can_read(), limiter.can_write()))
     }
 
     /// Whether a connection is not written to because of its rate.
-    pub(super) fn holds_back(&self, slot: u32) -> bool {
-        self.by_slot.get(&slot).is_some_and(|meter| !meter.writes())
+    pub(super) fn is_write_throttled(&self, slot: u32) -> bool {
+        self.by_slot.get(&slot).is_some_and(|limiter| !limiter.can_write())
     }
 
     /// From when on a connection is read again.
-    pub(super) fn reads_at(&self, slot: u32) -> Option<Instant> {
-        self.by_slot.get(&slot)?.inbound.waits
+    pub(super) fn read_resumes_at(&self, slot: u32) -> Option<Instant> {
+        self.by_slot.get(&slot)?.inbound.blocked_until
     }
 
     /// When the next connection goes on.
     pub(super) fn next(&self) -> Option<Instant> {
-        self.waiting.first().map(|(until, _)| *until)
+        self.throttled.first().map(|(until, _)| *until)
     }
 
     /// The next connection that has waited long enough, and whether it may be read and written to.
-    pub(super) fn take(&mut self, now: Instant) -> Option<(u32, (bool, bool))> {
-        let (_, slot) = *self.waiting.first().filter(|(until, _)| *until <= now)?;
-        let may = self.count(slot, |meter| meter.pass(now))?;
-        Some((slot, may))
+    pub(super) fn pop_due(&mut self, now: Instant) -> Option<(u32, (bool, bool))> {
+        let (_, slot) = *self.throttled.first().filter(|(until, _)| *until <= now)?;
+        let allowed = self.charge(slot, |limiter| limiter.advance(now))?;
+        Some((slot, allowed))
     }
 }
 
@@ -201,41 +201,41 @@ mod tests {
         let start = Instant::now();
         let at = |ms| start + Duration::from_millis(ms);
         let quota = Quota { messages_in: Some(10), ..Quota::default() };
-        let mut meter = Meter::new(&quota, start).expect("it has a rate");
-        meter.received(start, 10, 1_000_000);
-        assert!(meter.reads() && meter.writes());
-        meter.received(start, 5, 0);
-        assert!(!meter.reads() && meter.writes());
-        assert_eq!(meter.next(), Some(at(500)));
-        meter.pass(at(499));
-        assert!(!meter.reads());
-        meter.pass(at(500));
-        assert!(meter.reads());
-        meter.received(at(500), 1, 0);
-        assert_eq!(meter.next(), Some(at(600)));
+        let mut limiter = RateLimiter::new(&quota, start).expect("it has a rate");
+        limiter.received(start, 10, 1_000_000);
+        assert!(limiter.can_read() && limiter.can_write());
+        limiter.received(start, 5, 0);
+        assert!(!limiter.can_read() && limiter.can_write());
+        assert_eq!(limiter.next(), Some(at(500)));
+        limiter.advance(at(499));
+        assert!(!limiter.can_read());
+        limiter.advance(at(500));
+        assert!(limiter.can_read());
+        limiter.received(at(500), 1, 0);
+        assert_eq!(limiter.next(), Some(at(600)));
     }
 
     #[test]
     fn what_has_no_rate_has_no_meter() {
         let quota = Quota { connections: Some(1), ..Quota::default() };
-        assert!(Meter::new(&quota, Instant::now()).is_none());
+        assert!(RateLimiter::new(&quota, Instant::now()).is_none());
     }
 
     #[test]
     fn connections_go_on_in_the_order_of_their_time() {
         let start = Instant::now();
         let at = |ms| start + Duration::from_millis(ms);
-        let mut meters = Meters::default();
+        let mut limiters = RateLimiters::default();
         for (slot, rate) in [(1, 10), (2, 20)] {
-            meters.set(slot, &Quota { bytes_out: Some(rate), ..Quota::default() }, start);
-            let may = meters.count(slot, |meter| meter.sent(start, 1, 30));
-            assert_eq!(may, Some((true, false)));
+            limiters.set(slot, &Quota { bytes_out: Some(rate), ..Quota::default() }, start);
+            let allowed = limiters.charge(slot, |limiter| limiter.sent(start, 1, 30));
+            assert_eq!(allowed, Some((true, false)));
         }
-        assert_eq!(meters.count(3, |_| {}), None);
-        assert_eq!(meters.next(), Some(at(500)));
-        assert_eq!(meters.take(at(499)), None);
-        assert_eq!(meters.take(at(2000)), Some((2, (true, true))));
-        meters.forget(1);
-        assert_eq!((meters.take(at(2000)), meters.next()), (None, None));
+        assert_eq!(limiters.charge(3, |_| {}), None);
+        assert_eq!(limiters.next(), Some(at(500)));
+        assert_eq!(limiters.pop_due(at(499)), None);
+        assert_eq!(limiters.pop_due(at(2000)), Some((2, (true, true))));
+        limiters.remove(1);
+        assert_eq!((limiters.pop_due(at(2000)), limiters.next()), (None, None));
     }
 }

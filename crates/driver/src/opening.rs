@@ -8,55 +8,58 @@ use std::io::{self, Read};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use broker::Port;
+use broker::ConnectionSink;
 use bytes::Bytes;
 use protocol::{Close, ConnId, Input, Notice, Outbox, Peer, Session};
 
-use super::acceptor::Entrance;
-use super::feed::Ended;
-use super::passage::{Ends, forwarded};
-use super::proxy::{self, Header};
-use super::requests::Requests;
-use super::tls::Progress;
+use super::acceptor::ListenerInfo;
+use super::feed::CloseReason;
+use super::passage::{SocketAddrs, forwarded_client};
+use super::proxy::{self, ProxyHeader};
+use super::requests::BrokerApi;
+use super::tls::HandshakeProgress;
 use super::worker::Worker;
 
 /// Steps of handshakes in one turn: each may take a millisecond, and others wait for it.
-const HANDSHAKES: u8 = 8;
+const MAX_HANDSHAKE_STEPS: u8 = 8;
 
-impl<R: Requests> Worker<R> {
+impl<R: BrokerApi> Worker<R> {
     /// Tells the session that its connection stands; `false` while a handshake lasts.
-    pub(super) fn open(&mut self, slot: u32, out: &mut Outbox) -> Result<bool, Ended> {
-        let connection = self.floor.slab.get(slot).ok_or(Ended::Gone)?;
-        if let Some(awaited) = connection.awaited() {
-            connection.due = false;
-            if self.now.instant >= awaited.until {
-                return Err(Ended::Closed(Close::Timeout));
+    pub(super) fn open(&mut self, slot: u32, out: &mut Outbox) -> Result<bool, CloseReason> {
+        let connection = self.table.slab.get(slot).ok_or(CloseReason::Gone)?;
+        if let Some(stage) = connection.handshake_stage() {
+            connection.timer_due = false;
+            if self.now.instant >= stage.deadline {
+                return Err(CloseReason::Closed(Close::Timeout));
             }
-            if awaited.header && !self.hear_proxy(slot)? {
+            if stage.expects_proxy_header && !self.read_proxy_header(slot)? {
                 return Ok(false);
             }
         }
-        match self.shake_hands(slot)? {
-            Progress::Waits => Ok(false),
-            Progress::Late => Err(Ended::Insecure("the handshake takes too long".to_owned())),
-            Progress::Greets => {
+        match self.tls_handshake(slot)? {
+            HandshakeProgress::Pending => Ok(false),
+            HandshakeProgress::TimedOut => {
+                Err(CloseReason::Tls("the handshake takes too long".to_owned()))
+            }
+            HandshakeProgress::SendGreeting => {
                 self.feed(slot, Input::Opened, out)?;
                 let greeting = out.take_bytes();
-                let connection = self.floor.slab.get(slot).ok_or(Ended::Gone)?;
+                let connection = self.table.slab.get(slot).ok_or(CloseReason::Gone)?;
                 if let Some(tls) = &mut connection.tls {
                     tls.send_plain(&greeting);
-                    connection.unsent.get_or_insert_default();
+                    connection.write_buffer.get_or_insert_default();
                 }
                 Ok(false)
             }
-            Progress::Done { greeted } => {
-                let asks = self.floor.slab.get(slot).is_some_and(|c| c.awaited().is_some());
-                if asks && !self.upgrade(slot)? {
+            HandshakeProgress::Done { greeted } => {
+                let is_websocket =
+                    self.table.slab.get(slot).is_some_and(|c| c.handshake_stage().is_some());
+                if is_websocket && !self.upgrade_websocket(slot)? {
                     return Ok(false);
                 }
-                let connection = self.floor.slab.get(slot).ok_or(Ended::Gone)?;
-                connection.fresh = false;
-                if !greeted || asks {
+                let connection = self.table.slab.get(slot).ok_or(CloseReason::Gone)?;
+                connection.opening = false;
+                if !greeted || is_websocket {
                     self.feed(slot, Input::Opened, out)?;
                 }
                 Ok(true)
@@ -65,190 +68,196 @@ impl<R: Requests> Worker<R> {
     }
 
     /// Goes on with the handshake, if there is one.
-    fn shake_hands(&mut self, slot: u32) -> Result<Progress, Ended> {
+    fn tls_handshake(&mut self, slot: u32) -> Result<HandshakeProgress, CloseReason> {
         let draining = self.is_draining();
-        let connection = self.floor.slab.get(slot).ok_or(Ended::Gone)?;
+        let connection = self.table.slab.get(slot).ok_or(CloseReason::Gone)?;
         while connection.tls.as_ref().is_some_and(|tls| tls.is_handshaking()) {
             if draining {
-                return Err(Ended::Closed(Close::Draining));
+                return Err(CloseReason::Closed(Close::Draining));
             }
-            if !connection.readable || self.handshakes >= HANDSHAKES {
+            if !connection.readable || self.handshakes >= MAX_HANDSHAKE_STEPS {
                 break;
             }
             self.handshakes += 1;
-            let place = self.scratch.place(&[]);
-            if let Some(came) = connection.read(&mut self.buffers, place)?
-                && came.bytes > 0
+            let buffer = self.read_buffer.prepare(&[]);
+            if let Some(outcome) = connection.read(&mut self.tls_buffers, buffer)?
+                && outcome.bytes > 0
             {
                 // The first bytes for the session came with the last ones of the handshake.
-                connection.held.get_or_insert_default().extend_from_slice(&place[..came.bytes]);
-                connection.stale = true;
+                connection
+                    .buffered
+                    .get_or_insert_default()
+                    .extend_from_slice(&buffer[..outcome.bytes]);
+                connection.has_unparsed = true;
             }
         }
         let now = self.now.instant;
         Ok(match &mut connection.tls {
-            None => Progress::Done { greeted: false },
+            None => HandshakeProgress::Done { greeted: false },
             Some(tls) => {
-                connection.due = false;
+                connection.timer_due = false;
                 tls.progress(now)
             }
         })
     }
 
     /// Reads the header that a proxy begins with; `false` while it has not wholly come.
-    fn hear_proxy(&mut self, slot: u32) -> Result<bool, Ended> {
-        let connection = self.floor.slab.get(slot).ok_or(Ended::Gone)?;
+    fn read_proxy_header(&mut self, slot: u32) -> Result<bool, CloseReason> {
+        let connection = self.table.slab.get(slot).ok_or(CloseReason::Gone)?;
         if !connection.readable {
             return Ok(false);
         }
-        let place = self.scratch.place(&[]);
+        let buffer = self.read_buffer.prepare(&[]);
         // What follows is for others, so that it stays where it is.
-        let count = match connection.socket.peek(place) {
-            Ok(0) => return Err(Ended::PeerClosed),
+        let count = match connection.socket.peek(buffer) {
+            Ok(0) => return Err(CloseReason::PeerClosed),
             Ok(count) => count,
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => 0,
-            Err(error) => return Err(Ended::Reset(error)),
+            Err(error) => return Err(CloseReason::Reset(error)),
         };
-        match proxy::read(&place[..count]) {
-            Header::Partial if connection.hangup => Err(Ended::PeerClosed),
-            Header::Partial => {
+        match proxy::read(&buffer[..count]) {
+            ProxyHeader::Partial if connection.hangup => Err(CloseReason::PeerClosed),
+            ProxyHeader::Partial => {
                 connection.readable = false;
                 Ok(false)
             }
-            Header::Missing => {
-                let what = "a proxy does not say for whom it comes".to_owned();
-                Err(Ended::Closed(Close::Violation(what)))
+            ProxyHeader::Missing => {
+                let message = "a proxy does not say for whom it comes".to_owned();
+                Err(CloseReason::Closed(Close::Violation(message)))
             }
-            Header::Whole(length, ends) => {
-                connection.socket.read_exact(&mut place[..length]).map_err(Ended::Reset)?;
-                if let Some(passage) = &mut connection.passage {
-                    passage.ends = ends.unwrap_or(passage.ends);
-                    if let Some(awaited) = &mut passage.awaited {
-                        awaited.header = false;
+            ProxyHeader::Complete(length, addrs) => {
+                connection.socket.read_exact(&mut buffer[..length]).map_err(CloseReason::Reset)?;
+                if let Some(transport) = &mut connection.transport {
+                    transport.addrs = addrs.unwrap_or(transport.addrs);
+                    if let Some(stage) = &mut transport.stage {
+                        stage.expects_proxy_header = false;
                     }
                 }
-                self.begin(slot)?;
+                self.start_session(slot)?;
                 Ok(true)
             }
         }
     }
 
     /// Answers the request for a WebSocket; `false` while it has not wholly come.
-    fn upgrade(&mut self, slot: u32) -> Result<bool, Ended> {
-        let shared = self.floor.shared.clone();
-        let connection = self.floor.slab.get(slot).ok_or(Ended::Gone)?;
-        let rules = shared.settings.websocket.get(usize::from(connection.protocol));
-        let rules = rules.ok_or(Ended::Gone)?;
-        let answer = loop {
-            let held = connection.held.get_or_insert_default();
-            if let Some(answer) = websocket::answer(held, rules) {
-                break answer;
+    fn upgrade_websocket(&mut self, slot: u32) -> Result<bool, CloseReason> {
+        let shared = self.table.shared.clone();
+        let connection = self.table.slab.get(slot).ok_or(CloseReason::Gone)?;
+        let config = shared.settings.websocket.get(usize::from(connection.protocol));
+        let config = config.ok_or(CloseReason::Gone)?;
+        let response = loop {
+            let buffered = connection.buffered.get_or_insert_default();
+            if let Some(response) = websocket::respond(buffered, config) {
+                break response;
             }
             if !connection.readable {
                 return Ok(false);
             }
-            let place = self.scratch.place(&[]);
-            if let Some(came) = connection.read(&mut self.buffers, place)? {
-                let held = connection.held.get_or_insert_default();
-                held.extend_from_slice(&place[..came.bytes]);
+            let buffer = self.read_buffer.prepare(&[]);
+            if let Some(outcome) = connection.read(&mut self.tls_buffers, buffer)? {
+                let buffered = connection.buffered.get_or_insert_default();
+                buffered.extend_from_slice(&buffer[..outcome.bytes]);
             }
         };
-        connection.held = None;
-        connection.stale = false;
-        connection.unsent.get_or_insert_default().push_copy(&answer.bytes);
-        if let Some(why) = answer.refused {
-            return Err(Ended::Closed(Close::Refused(why.to_owned())));
+        connection.buffered = None;
+        connection.has_unparsed = false;
+        connection.write_buffer.get_or_insert_default().push_copy(&response.bytes);
+        if let Some(message) = response.error {
+            return Err(CloseReason::Closed(Close::Rejected(message.to_owned())));
         }
-        let believed = |address| shared.settings.believes(address);
-        if let Some(passage) = &mut connection.passage {
-            passage.upgrade();
-            if believed(passage.ends.remote.ip())
-                && let Some(remote) = forwarded(&answer.forwarded_for, believed)
+        let trusted = |address| shared.settings.is_trusted_proxy(address);
+        if let Some(transport) = &mut connection.transport {
+            transport.upgrade();
+            if trusted(transport.addrs.remote.ip())
+                && let Some(remote) = forwarded_client(&response.forwarded_for, trusted)
             {
-                passage.ends.remote = remote;
-            } else if answer.proxied
-                && let Some(awaited) = &mut passage.awaited
+                transport.addrs.remote = remote;
+            } else if response.proxied
+                && let Some(stage) = &mut transport.stage
             {
                 // Nobody who is believed says for whom: the client may be on any machine.
-                awaited.entrance.login |= shared.settings.remote_login;
+                stage.listener.requires_auth |= shared.settings.remote_login;
             }
         }
-        self.begin(slot)?;
+        self.start_session(slot)?;
         Ok(true)
     }
 
     /// Begins the session of a connection if nothing else is awaited.
-    fn begin(&mut self, slot: u32) -> Result<(), Ended> {
+    fn start_session(&mut self, slot: u32) -> Result<(), CloseReason> {
         let conn = self.id(slot);
-        let connection = self.floor.slab.get(slot).ok_or(Ended::Gone)?;
-        let Some(passage) = &mut connection.passage else { return Ok(()) };
-        let Some(awaited) = passage.awaited else { return Ok(()) };
-        if awaited.entrance.websocket && !passage.is_framed() {
+        let connection = self.table.slab.get(slot).ok_or(CloseReason::Gone)?;
+        let Some(transport) = &mut connection.transport else { return Ok(()) };
+        let Some(stage) = transport.stage else { return Ok(()) };
+        if stage.listener.websocket && !transport.is_framed() {
             return Ok(());
         }
-        let ends = passage.ends;
+        let addrs = transport.addrs;
         let port = connection.socket.local_addr().map_or(0, |address| address.port());
-        let admitted = self.admits(ends);
-        let session = admitted.then(|| self.session(conn, awaited.entrance, ends, (port, None)));
+        let admitted = self.is_address_allowed(addrs);
+        let session = admitted.then(|| self.new_session(conn, stage.listener, addrs, (port, None)));
         let Some(session) = session.flatten() else {
-            return Err(Ended::Closed(Close::Refused("nobody from there is served".to_owned())));
+            return Err(CloseReason::Closed(Close::Rejected(
+                "nobody from there is served".to_owned(),
+            )));
         };
-        let connection = self.floor.slab.get(slot).ok_or(Ended::Gone)?;
+        let connection = self.table.slab.get(slot).ok_or(CloseReason::Gone)?;
         connection.session = Some(session);
-        if let Some(passage) = &mut connection.passage {
-            passage.awaited = None;
+        if let Some(transport) = &mut connection.transport {
+            transport.stage = None;
         }
-        self.welcome(conn);
+        self.on_session_start(conn);
         Ok(())
     }
 
     /// Whether a client there is not banned.
-    pub(super) fn admits(&self, ends: Ends) -> bool {
-        let admitted = self.desk.admits(ends.remote.ip(), self.now.unix_ms);
+    pub(super) fn is_address_allowed(&self, addrs: SocketAddrs) -> bool {
+        let admitted = self.broker.is_address_allowed(addrs.remote.ip(), self.now.unix_ms);
         if !admitted {
-            self.floor.shared.counters.refused.fetch_add(1, Ordering::Relaxed);
+            self.table.shared.counters.rejected.fetch_add(1, Ordering::Relaxed);
         }
         admitted
     }
 
     /// A session for a client there that came to this port, maybe with a further stream of a connection
     /// that began so; `None` if none is for it.
-    pub(super) fn session(
+    pub(super) fn new_session(
         &mut self,
         conn: ConnId,
-        entrance: Entrance,
-        Ends { remote, local }: Ends,
+        info: ListenerInfo,
+        SocketAddrs { remote, local }: SocketAddrs,
         (port, first): (u16, Option<Bytes>),
     ) -> Option<Box<dyn Session>> {
-        let shared = self.floor.shared.clone();
+        let shared = self.table.shared.clone();
         let settings = &shared.settings;
-        let spoken = settings.protocols.get(entrance.protocol)?;
+        let handler = settings.protocols.get(info.protocol)?;
         let seed = getrandom::u64().ok()?;
-        let foreign = !remote.ip().to_canonical().is_loopback();
-        let beyond = entrance.admission.beyond;
-        let login = entrance.login || beyond || (foreign && settings.remote_login);
-        if !self.desk.arrives(conn, port, login) {
-            shared.counters.refused.fetch_add(1, Ordering::Relaxed);
+        let is_remote = !remote.ip().to_canonical().is_loopback();
+        let over_limit = info.admission.over_limit;
+        let auth_required =
+            info.requires_auth || over_limit || (is_remote && settings.remote_login);
+        if !self.broker.on_connect(conn, port, auth_required) {
+            shared.counters.rejected.fetch_add(1, Ordering::Relaxed);
             return None;
         }
-        if beyond {
-            self.desk.turns_away(conn);
+        if over_limit {
+            self.broker.mark_over_limit(conn);
         }
-        let (encrypted, node) = (entrance.encrypted, Arc::clone(&settings.node.get()));
-        let peer = Peer { remote, local, seed, conn, login, encrypted, node };
+        let (encrypted, node) = (info.encrypted, Arc::clone(&settings.node.get()));
+        let peer = Peer { remote, local, seed, conn, auth_required, encrypted, node };
         Some(match first {
-            Some(first) => spoken.join(self.now, peer, first),
-            None => spoken.open(self.now, peer),
+            Some(first) => handler.open_stream(self.now, peer, first),
+            None => handler.open(self.now, peer),
         })
     }
 
     /// A session has begun: what holds for it.
-    pub(super) fn welcome(&mut self, conn: ConnId) {
-        self.floor.tell_of(conn, self.desk.tenant(conn));
-        let quota = self.desk.quota(conn);
-        self.floor.limit(conn, &quota);
-        if self.desk.is_pressed(conn) {
-            self.floor.notice(conn, Notice::Pressure(true));
+    pub(super) fn on_session_start(&mut self, conn: ConnId) {
+        self.table.notify_connected(conn, self.broker.tenant(conn));
+        let quota = self.broker.quota(conn);
+        self.table.set_rate_limit(conn, &quota);
+        if self.broker.is_publishing_blocked(conn) {
+            self.table.notice(conn, Notice::PublishingBlocked(true));
         }
     }
 }

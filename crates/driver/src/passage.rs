@@ -7,46 +7,46 @@ use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
 use protocol::{Certificate, Close, Outbox};
-use websocket::{Broken, Frames};
+use websocket::{FrameDecoder, ProtocolError};
 
-use super::acceptor::Entrance;
+use super::acceptor::ListenerInfo;
 use super::connection::Connection;
-use super::feed::Ended;
+use super::feed::CloseReason;
 
 /// How long it may take until the session begins.
-const PATIENCE: Duration = Duration::from_secs(10);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Kept of connections whose socket does not say everything, and of those over WebSocket.
 #[derive(Debug)]
-pub(super) struct Passage {
+pub(super) struct TransportState {
     /// Where the client is.
-    pub(super) ends: Ends,
+    pub(super) addrs: SocketAddrs,
     /// Who carries its bytes here, if somebody does, says this of the client.
-    carried: Option<Box<Carried>>,
+    bridged: Option<Box<BridgedPeer>>,
     /// What the session waits for, until it begins.
-    pub(super) awaited: Option<Awaited>,
+    pub(super) stage: Option<HandshakeStage>,
     /// Its WebSocket, once it stands.
-    frames: Option<Frames>,
+    decoder: Option<FrameDecoder>,
     /// The WebSocket is over: the status code that says so is owed.
-    closing: Option<u16>,
+    close_code: Option<u16>,
 }
 
 /// The two ends of a connection as the client sees them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Ends {
+pub(super) struct SocketAddrs {
     /// The client.
     pub(super) remote: SocketAddr,
     /// What it connected to.
     pub(super) local: SocketAddr,
 }
 
-impl Ends {
+impl SocketAddrs {
     /// Those of a socket; in the file system all clients are on this machine.
     pub(super) fn of(
         socket: &mio::net::TcpStream,
-        carried: Option<&Carried>,
+        bridged: Option<&BridgedPeer>,
     ) -> std::io::Result<Self> {
-        if let Some(Carried { remote, local, .. }) = carried {
+        if let Some(BridgedPeer { remote, local, .. }) = bridged {
             return Ok(Self { remote: *remote, local: *local });
         }
         match (socket.peer_addr(), socket.local_addr()) {
@@ -62,7 +62,7 @@ impl Ends {
 
 /// What is known of a client that came over an encrypted connection of somebody else's.
 #[derive(Clone, Debug)]
-pub struct Carried {
+pub struct BridgedPeer {
     /// Where the client is.
     pub remote: SocketAddr,
     /// What it connected to.
@@ -70,107 +70,113 @@ pub struct Carried {
     /// The names in the certificate that it proved to own.
     pub certificate: Option<Arc<Certificate>>,
     /// What the first stream of its connection began with, if this is a further one.
-    pub first: Option<Bytes>,
+    pub first_stream_prefix: Option<Bytes>,
 }
 
 /// What must come before a session begins.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Awaited {
+pub(super) struct HandshakeStage {
     /// Where the connection came in.
-    pub(super) entrance: Entrance,
+    pub(super) listener: ListenerInfo,
     /// A header of the PROXY protocol comes first.
-    pub(super) header: bool,
+    pub(super) expects_proxy_header: bool,
     /// When it is too late.
-    pub(super) until: Instant,
+    pub(super) deadline: Instant,
 }
 
-impl Passage {
+impl TransportState {
     /// For a connection that came in there, from a proxy that is believed or not; `None` if its session
     /// begins at once and its socket says where it is.
     pub(super) fn new(
-        entrance: Entrance,
-        ends: Ends,
-        carried: Option<Box<Carried>>,
-        believed: bool,
+        listener: ListenerInfo,
+        addrs: SocketAddrs,
+        bridged: Option<Box<BridgedPeer>>,
+        trusted: bool,
         now: Instant,
     ) -> Option<Box<Self>> {
-        let header = entrance.proxied && believed;
-        let awaits = header || entrance.websocket;
-        let awaited = awaits.then(|| Awaited { entrance, header, until: now + PATIENCE });
+        let expects_proxy_header = listener.proxied && trusted;
+        let has_handshake = expects_proxy_header || listener.websocket;
+        let stage = has_handshake.then(|| HandshakeStage {
+            listener,
+            expects_proxy_header,
+            deadline: now + HANDSHAKE_TIMEOUT,
+        });
         // Only one in the file system has no port.
-        (awaits || carried.is_some() || ends.local.port() == 0)
-            .then(|| Box::new(Self { ends, carried, awaited, frames: None, closing: None }))
+        (has_handshake || bridged.is_some() || addrs.local.port() == 0)
+            .then(|| Box::new(Self { addrs, bridged, stage, decoder: None, close_code: None }))
     }
 
     /// The WebSocket stands.
     pub(super) fn upgrade(&mut self) {
-        self.frames = Some(Frames::default());
+        self.decoder = Some(FrameDecoder::default());
     }
 
     /// Whether bytes go in frames.
     pub(super) fn is_framed(&self) -> bool {
-        self.frames.is_some()
+        self.decoder.is_some()
     }
 }
 
 impl Connection {
     /// Whether its session has not begun.
-    pub(super) fn awaited(&self) -> Option<Awaited> {
-        self.passage.as_ref()?.awaited
+    pub(super) fn handshake_stage(&self) -> Option<HandshakeStage> {
+        self.transport.as_ref()?.stage
     }
 
     /// Where the client is.
     pub(super) fn remote(&self) -> Option<SocketAddr> {
-        match &self.passage {
-            Some(passage) => Some(passage.ends.remote),
+        match &self.transport {
+            Some(transport) => Some(transport.addrs.remote),
             None => self.socket.peer_addr().ok(),
         }
     }
 
     /// Whether nobody on the way can read what is sent.
     pub(super) fn is_encrypted(&self) -> bool {
-        self.tls.is_some() || self.carried().is_some()
+        self.tls.is_some() || self.bridged().is_some()
     }
 
     /// The names in the certificate that the client proved to own.
     pub(super) fn certificate(&self) -> Option<Arc<Certificate>> {
         match &self.tls {
             Some(tls) => tls.certificate().map(Arc::new),
-            None => self.carried()?.certificate.clone(),
+            None => self.bridged()?.certificate.clone(),
         }
     }
 
     /// What the first stream of its connection began with, if it is a further one.
-    pub(super) fn first(&self) -> Option<Bytes> {
-        self.carried()?.first.clone()
+    pub(super) fn first_stream_prefix(&self) -> Option<Bytes> {
+        self.bridged()?.first_stream_prefix.clone()
     }
 
-    fn carried(&self) -> Option<&Carried> {
-        self.passage.as_ref()?.carried.as_deref()
+    fn bridged(&self) -> Option<&BridgedPeer> {
+        self.transport.as_ref()?.bridged.as_deref()
     }
 
     /// Takes what came out of its frames, if it is in any; how much it is.
-    pub(super) fn unframe(&mut self, came: &mut [u8]) -> Result<usize, Ended> {
-        let Some(passage) = &mut self.passage else { return Ok(came.len()) };
-        let Some(frames) = &mut passage.frames else { return Ok(came.len()) };
-        let mut answers = BytesMut::new();
-        let read = frames.read(came, &mut answers);
-        passage.closing = read.map_or_else(|broken| Some(broken.code), |read| read.closed);
-        if !answers.is_empty() {
-            self.unsent.get_or_insert_default().push_copy(&answers);
+    pub(super) fn unframe(&mut self, bytes: &mut [u8]) -> Result<usize, CloseReason> {
+        let Some(transport) = &mut self.transport else { return Ok(bytes.len()) };
+        let Some(decoder) = &mut transport.decoder else { return Ok(bytes.len()) };
+        let mut pongs = BytesMut::new();
+        let read = decoder.read(bytes, &mut pongs);
+        transport.close_code = read.map_or_else(|error| Some(error.code), |read| read.closed);
+        if !pongs.is_empty() {
+            self.write_buffer.get_or_insert_default().push_copy(&pongs);
         }
-        let broken = |broken: Broken| Ended::Closed(Close::Violation(broken.why.to_owned()));
-        read.map(|read| read.payload).map_err(broken)
+        let error =
+            |error: ProtocolError| CloseReason::Closed(Close::Violation(error.reason.to_owned()));
+        read.map(|read| read.payload).map_err(error)
     }
 
     /// Whether the client closed its WebSocket: nothing more comes.
     pub(super) fn is_closed(&self) -> bool {
-        self.passage.as_ref().is_some_and(|passage| passage.closing.is_some())
+        self.transport.as_ref().is_some_and(|transport| transport.close_code.is_some())
     }
 
     /// Puts what is to be sent into a frame, if it goes in frames: as one message.
     pub(super) fn frame(&self, out: &mut Outbox) {
-        if !out.has_no_frames() && self.passage.as_ref().is_some_and(|passage| passage.is_framed())
+        if !out.has_no_frames()
+            && self.transport.as_ref().is_some_and(|transport| transport.is_framed())
         {
             let mut head = BytesMut::new();
             websocket::put_head(out.outbound_bytes(), &mut head);
@@ -179,31 +185,38 @@ impl Connection {
     }
 
     /// Closes its WebSocket, if there is one, behind all that was written.
-    pub(super) fn close_websocket(&mut self, ended: &Ended) {
-        let Some(passage) = self.passage.as_ref().filter(|passage| passage.is_framed()) else {
+    pub(super) fn close_websocket(&mut self, reason: &CloseReason) {
+        let Some(transport) = self.transport.as_ref().filter(|transport| transport.is_framed())
+        else {
             return;
         };
-        if let Some(code) = passage.closing.or_else(|| code(ended)) {
-            self.unsent.get_or_insert_default().push_copy(&websocket::close(code));
+        if let Some(code) = transport.close_code.or_else(|| close_code(reason)) {
+            self.write_buffer.get_or_insert_default().push_copy(&websocket::close(code));
         }
     }
 }
 
 /// The status code that says why a WebSocket is closed, unless nobody is there to hear it.
-fn code(ended: &Ended) -> Option<u16> {
-    Some(match ended {
-        Ended::Closed(Close::Done | Close::Displaced) => 1000,
-        Ended::Closed(Close::Draining) => 1001,
-        Ended::Closed(Close::Violation(_)) => 1002,
-        Ended::Closed(Close::Timeout | Close::Refused(_)) | Ended::Slow => 1008,
-        Ended::Panicked => 1011,
-        Ended::PeerClosed | Ended::Reset(_) | Ended::Insecure(_) | Ended::Gone => return None,
+fn close_code(reason: &CloseReason) -> Option<u16> {
+    Some(match reason {
+        CloseReason::Closed(Close::Done | Close::SessionTakenOver) => 1000,
+        CloseReason::Closed(Close::Draining) => 1001,
+        CloseReason::Closed(Close::Violation(_)) => 1002,
+        CloseReason::Closed(Close::Timeout | Close::Rejected(_)) | CloseReason::Slow => 1008,
+        CloseReason::Panicked => 1011,
+        CloseReason::PeerClosed
+        | CloseReason::Reset(_)
+        | CloseReason::Tls(_)
+        | CloseReason::Gone => return None,
     })
 }
 
 /// The client for whom proxies say that they ask, the nearest one last: the first from the end that is
 /// no proxy that is believed. What stands before it, anybody may have written.
-pub(super) fn forwarded(names: &[String], believed: impl Fn(IpAddr) -> bool) -> Option<SocketAddr> {
+pub(super) fn forwarded_client(
+    names: &[String],
+    trusted: impl Fn(IpAddr) -> bool,
+) -> Option<SocketAddr> {
     let mut found = None;
     for name in names.iter().rev() {
         let address = name.parse().or_else(|_| {
@@ -212,7 +225,7 @@ pub(super) fn forwarded(names: &[String], believed: impl Fn(IpAddr) -> bool) -> 
         });
         let Ok(address) = address else { break };
         found = Some(address);
-        if !believed(address.ip()) {
+        if !trusted(address.ip()) {
             break;
         }
     }
@@ -227,7 +240,7 @@ mod tests {
     fn a_proxy_is_believed_and_nobody_before_it() {
         let behind = |names: &[&str]| {
             let names: Vec<_> = names.iter().map(|name| (*name).to_owned()).collect();
-            let found = forwarded(&names, |address| address.to_string().starts_with("10."));
+            let found = forwarded_client(&names, |address| address.to_string().starts_with("10."));
             found.map(|address| address.to_string())
         };
         assert_eq!(behind(&["1.1.1.1", "203.0.113.7", "10.0.0.1"]).unwrap(), "203.0.113.7:0");

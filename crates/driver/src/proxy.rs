@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use bytes::Buf;
 
-use super::passage::Ends;
+use super::passage::SocketAddrs;
 
 /// `PROXY TCP4 203.0.113.7 10.0.0.1 40000 1883\r\n`
 const TEXT: &[u8] = b"PROXY ";
@@ -25,83 +25,83 @@ const BINARY_MAX: usize = 4096;
 
 /// What a connection began with.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Header {
+pub(super) enum ProxyHeader {
     /// Not all of it has come.
     Partial,
     /// A header of so many bytes; without ends if the proxy speaks for itself.
-    Whole(usize, Option<Ends>),
+    Complete(usize, Option<SocketAddrs>),
     /// There is no header.
     Missing,
 }
 
 /// Reads the header at the front of the bytes.
-pub(super) fn read(bytes: &[u8]) -> Header {
+pub(super) fn read(bytes: &[u8]) -> ProxyHeader {
     let begins = |with: &[u8]| bytes.iter().zip(with).all(|(byte, expected)| byte == expected);
     if begins(BINARY) {
         read_binary(bytes)
     } else if begins(TEXT) {
         read_text(bytes)
     } else {
-        Header::Missing
+        ProxyHeader::Missing
     }
 }
 
-fn read_text(bytes: &[u8]) -> Header {
+fn read_text(bytes: &[u8]) -> ProxyHeader {
     let line = &bytes[..bytes.len().min(TEXT_MAX)];
     let Some(end) = line.windows(2).position(|two| two == b"\r\n") else {
-        return if line.len() < TEXT_MAX { Header::Partial } else { Header::Missing };
+        return if line.len() < TEXT_MAX { ProxyHeader::Partial } else { ProxyHeader::Missing };
     };
     let words: Vec<_> = line[..end].split(|byte| *byte == b' ').map(str::from_utf8).collect();
-    let ends = match words[..] {
+    let addrs = match words[..] {
         [_, Ok("UNKNOWN"), ..] => Some(None),
         [_, Ok("TCP4" | "TCP6"), Ok(from), Ok(to), Ok(from_port), Ok(to_port)] => {
             let address =
                 |ip: &str, port: &str| Some(SocketAddr::new(ip.parse().ok()?, port.parse().ok()?));
             let (remote, local) = (address(from, from_port), address(to, to_port));
-            remote.zip(local).map(|(remote, local)| Some(Ends { remote, local }))
+            remote.zip(local).map(|(remote, local)| Some(SocketAddrs { remote, local }))
         }
         _ => None,
     };
-    ends.map_or(Header::Missing, |ends| Header::Whole(end + 2, ends))
+    addrs.map_or(ProxyHeader::Missing, |addrs| ProxyHeader::Complete(end + 2, addrs))
 }
 
-fn read_binary(bytes: &[u8]) -> Header {
-    let Some(mut head) = bytes.get(BINARY.len()..BINARY_HEAD) else { return Header::Partial };
+fn read_binary(bytes: &[u8]) -> ProxyHeader {
+    let Some(mut head) = bytes.get(BINARY.len()..BINARY_HEAD) else { return ProxyHeader::Partial };
     let (command, family) = (head.get_u8(), head.get_u8());
-    let whole = BINARY_HEAD + usize::from(head.get_u16());
-    if whole > BINARY_MAX || !matches!(command, 0x20 | 0x21) {
-        return Header::Missing;
+    let total = BINARY_HEAD + usize::from(head.get_u16());
+    if total > BINARY_MAX || !matches!(command, 0x20 | 0x21) {
+        return ProxyHeader::Missing;
     }
-    let Some(mut rest) = bytes.get(BINARY_HEAD..whole) else { return Header::Partial };
-    let mut ends = |address: fn(&mut &[u8]) -> IpAddr| {
+    let Some(mut rest) = bytes.get(BINARY_HEAD..total) else { return ProxyHeader::Partial };
+    let mut addrs = |address: fn(&mut &[u8]) -> IpAddr| {
         let (from, to) = (address(&mut rest), address(&mut rest));
         let remote = SocketAddr::new(from, rest.get_u16());
-        Some(Ends { remote, local: SocketAddr::new(to, rest.get_u16()) })
+        Some(SocketAddrs { remote, local: SocketAddr::new(to, rest.get_u16()) })
     };
-    let room = whole - BINARY_HEAD;
-    let ends = match (command, family) {
-        (0x21, 0x11) if room >= 12 => ends(|rest| Ipv4Addr::from_bits(rest.get_u32()).into()),
-        (0x21, 0x21) if room >= 36 => ends(|rest| Ipv6Addr::from_bits(rest.get_u128()).into()),
-        (0x21, 0x11 | 0x21) => return Header::Missing,
+    let body_len = total - BINARY_HEAD;
+    let addrs = match (command, family) {
+        (0x21, 0x11) if body_len >= 12 => addrs(|rest| Ipv4Addr::from_bits(rest.get_u32()).into()),
+        (0x21, 0x21) if body_len >= 36 => addrs(|rest| Ipv6Addr::from_bits(rest.get_u128()).into()),
+        (0x21, 0x11 | 0x21) => return ProxyHeader::Missing,
         _ => None,
     };
-    Header::Whole(whole, ends)
+    ProxyHeader::Complete(total, addrs)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn ends(remote: &str, local: &str) -> Option<Ends> {
-        Some(Ends { remote: remote.parse().unwrap(), local: local.parse().unwrap() })
+    fn ends(remote: &str, local: &str) -> Option<SocketAddrs> {
+        Some(SocketAddrs { remote: remote.parse().unwrap(), local: local.parse().unwrap() })
     }
 
     /// Reads it with something behind it, and all its beginnings.
-    fn whole(header: &[u8], expected: Option<Ends>) {
+    fn whole(header: &[u8], expected: Option<SocketAddrs>) {
         let followed = [header, b"\x10\x0c"].concat();
-        assert_eq!(read(&followed), Header::Whole(header.len(), expected));
+        assert_eq!(read(&followed), ProxyHeader::Complete(header.len(), expected));
         for end in 0..header.len() {
-            assert_eq!(read(&header[..end]), Header::Partial, "{end} bytes");
+            assert_eq!(read(&header[..end]), ProxyHeader::Partial, "{end} bytes");
         }
     }
 
@@ -143,7 +143,7 @@ mod tests {
             &binary(0x21, 0x11, &[0; 5000]),
         ];
         for bytes in cases {
-            assert_eq!(read(bytes), Header::Missing, "{bytes:?}");
+            assert_eq!(read(bytes), ProxyHeader::Missing, "{bytes:?}");
         }
     }
 }

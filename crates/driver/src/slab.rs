@@ -7,12 +7,12 @@ use super::connection::Connection;
 /// Places for connections; a place that was used before has a higher generation.
 #[derive(Debug, Default)]
 pub(super) struct Slab {
-    places: Vec<Place>,
+    entries: Vec<SlabEntry>,
     free: Vec<u32>,
 }
 
 #[derive(Debug, Default)]
-struct Place {
+struct SlabEntry {
     generation: u32,
     connection: Option<Connection>,
 }
@@ -22,63 +22,63 @@ impl Slab {
     pub(super) fn vacant(&mut self) -> (u32, u32) {
         match self.free.last() {
             Some(&slot) => (slot, self.generation(slot)),
-            None => (u32::try_from(self.places.len()).expect("fewer places than sockets"), 0),
+            None => (u32::try_from(self.entries.len()).expect("fewer places than sockets"), 0),
         }
     }
 
     /// Puts a connection in the vacant place.
     pub(super) fn insert(&mut self, connection: Connection) {
         match self.free.pop() {
-            Some(slot) => self.places[slot as usize].connection = Some(connection),
-            None => self.places.push(Place { generation: 0, connection: Some(connection) }),
+            Some(slot) => self.entries[slot as usize].connection = Some(connection),
+            None => self.entries.push(SlabEntry { generation: 0, connection: Some(connection) }),
         }
     }
 
     /// Empties a place.
     pub(super) fn remove(&mut self, slot: u32) -> Option<Connection> {
-        let place = self.places.get_mut(slot as usize)?;
-        let connection = place.connection.take()?;
-        place.generation = place.generation.wrapping_add(1);
+        let entry = self.entries.get_mut(slot as usize)?;
+        let connection = entry.connection.take()?;
+        entry.generation = entry.generation.wrapping_add(1);
         self.free.push(slot);
         Some(connection)
     }
 
     /// The connection in a place.
     pub(super) fn get(&mut self, slot: u32) -> Option<&mut Connection> {
-        self.places.get_mut(slot as usize)?.connection.as_mut()
+        self.entries.get_mut(slot as usize)?.connection.as_mut()
     }
 
     /// The connection of this id, unless it is gone.
     pub(super) fn find(&mut self, id: ConnId) -> Option<&mut Connection> {
-        let place = self.places.get_mut(id.slot as usize)?;
-        if place.generation == id.generation { place.connection.as_mut() } else { None }
+        let entry = self.entries.get_mut(id.slot as usize)?;
+        if entry.generation == id.generation { entry.connection.as_mut() } else { None }
     }
 
     /// The generation of a place.
     pub(super) fn generation(&self, slot: u32) -> u32 {
-        self.places.get(slot as usize).map_or(0, |place| place.generation)
+        self.entries.get(slot as usize).map_or(0, |entry| entry.generation)
     }
 
     /// The places in use.
     pub(super) fn slots(&self) -> Vec<u32> {
         (0..)
-            .zip(&self.places)
-            .filter(|(_, place)| place.connection.is_some())
+            .zip(&self.entries)
+            .filter(|(_, entry)| entry.connection.is_some())
             .map(|(slot, _)| slot)
             .collect()
     }
 
     /// Places from this one on, with their generation and who is there.
-    pub(super) fn onward(
+    pub(super) fn iter_from(
         &self,
         slot: u32,
     ) -> impl Iterator<Item = (u32, u32, Option<&Connection>)> {
-        let places = self.places.get(slot as usize..).unwrap_or_default();
-        (slot..).zip(places).map(|(at, place)| (at, place.generation, place.connection.as_ref()))
+        let entries = self.entries.get(slot as usize..).unwrap_or_default();
+        (slot..).zip(entries).map(|(at, entry)| (at, entry.generation, entry.connection.as_ref()))
     }
 
     /// All connections.
     pub(super) fn iter(&self) -> impl Iterator<Item = &Connection> {
-        self.places.iter().filter_map(|place| place.connection.as_ref())
+        self.entries.iter().filter_map(|entry| entry.connection.as_ref())
     }
 }

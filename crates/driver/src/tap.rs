@@ -15,23 +15,23 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use bytes::Bytes;
 use model::filter::Filter;
 use model::subject::Subject;
-use protocol::{ConnId, Credentials, Request, Token};
+use protocol::{ConnId, Credentials, Request, RequestId};
 
-use super::connection::{Event, Inbox};
-use super::feed::Ended;
-use super::mailbox::{PARCEL_BYTES, Parcel};
-use super::requests::Requests;
+use super::connection::{Inbox, InboxEvent};
+use super::feed::CloseReason;
+use super::mailbox::{MESSAGE_OVERHEAD, WorkerMessage};
+use super::requests::BrokerApi;
 use super::worker::Worker;
 
 /// What is wanted: all of a client, all at the subjects of a filter, or what a client does there.
 #[derive(Debug)]
-pub struct Tap {
-    client: Option<Client>,
+pub struct TraceFilter {
+    client: Option<TracedClient>,
     filter: Option<Filter>,
 }
 
 #[derive(Debug)]
-struct Client {
+struct TracedClient {
     /// What it calls itself, or its user's name.
     name: Bytes,
     /// Its connections.
@@ -40,32 +40,32 @@ struct Client {
 
 /// Something that happened.
 #[derive(Debug)]
-pub struct Step {
+pub struct TraceEvent {
     /// When, in milliseconds since 1970 (UTC).
     pub time_ms: i64,
     /// On which connection.
     pub conn: ConnId,
     /// What, in words.
-    pub what: String,
+    pub description: String,
 }
 
-impl Step {
+impl TraceEvent {
     /// Bytes that it takes where it waits, about.
     pub(super) fn size(&self) -> usize {
-        PARCEL_BYTES + self.what.len()
+        MESSAGE_OVERHEAD + self.description.len()
     }
 }
 
-impl Client {
+impl TracedClient {
     fn conns(&self) -> MutexGuard<'_, HashSet<ConnId>> {
         self.conns.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Tap {
+impl TraceFilter {
     /// All of these that are said.
     pub fn new(client: Option<&str>, filter: Option<Filter>) -> Self {
-        let client = client.map(|name| Client {
+        let client = client.map(|name| TracedClient {
             name: Bytes::copy_from_slice(name.as_bytes()),
             conns: Mutex::default(),
         });
@@ -80,81 +80,85 @@ impl Tap {
     }
 
     /// Notices who a connection says it is.
-    fn meet(&self, conn: ConnId, request: &Request) {
+    fn identify(&self, conn: ConnId, request: &Request) {
         let Some(client) = &self.client else { return };
         let is = |name: &Bytes| *name == client.name;
-        let says_so = if let Request::Authenticate(asked) = request {
-            is(&asked.client)
-                || matches!(&asked.credentials, Credentials::Password { user, .. } if is(user))
+        let is_client = if let Request::Authenticate(auth) = request {
+            is(&auth.client)
+                || matches!(&auth.credentials, Credentials::Password { user, .. } if is(user))
         } else {
-            matches!(request, Request::Claim(claim) if is(&claim.name))
+            matches!(request, Request::AttachSession(claim) if is(&claim.name))
         };
-        if says_so {
+        if is_client {
             client.conns().insert(conn);
         }
     }
 
-    fn is_gone(&self, conn: ConnId) -> bool {
+    fn remove(&self, conn: ConnId) -> bool {
         self.client.as_ref().is_some_and(|client| client.conns().remove(&conn))
     }
 
     /// Whether something on this connection, at this subject if it is at one, is wanted.
-    fn wants(&self, conn: ConnId, subject: Option<&Subject>) -> bool {
+    fn matches(&self, conn: ConnId, subject: Option<&Subject>) -> bool {
         let of_client = self.client.as_ref().is_none_or(|client| client.conns().contains(&conn));
         let matches = |filter: &Filter| subject.is_some_and(|subject| filter.matches(subject));
         of_client && self.filter.as_ref().is_none_or(matches)
     }
 }
 
-impl<R: Requests> Worker<R> {
-    pub(super) fn tap_requests(&mut self, slot: u32, requests: &[(Option<Token>, Request)]) {
+impl<R: BrokerApi> Worker<R> {
+    pub(super) fn trace_client_requests(
+        &mut self,
+        slot: u32,
+        requests: &[(Option<RequestId>, Request)],
+    ) {
         let conn = self.id(slot);
-        for (caller, tap) in self.floor.taps().iter() {
+        for (tracer, trace) in self.table.traces().iter() {
             for (_, request) in requests {
-                tap.meet(conn, request);
-                if tap.wants(conn, words::subject(request)) {
-                    self.step(*caller, conn, words::request(request));
+                trace.identify(conn, request);
+                if trace.matches(conn, words::subject(request)) {
+                    self.emit_trace_event(*tracer, conn, words::request(request));
                 }
             }
         }
     }
 
-    pub(super) fn tap_inbox(&mut self, slot: u32, inbox: &Inbox) {
+    pub(super) fn trace_client_inbox(&mut self, slot: u32, inbox: &Inbox) {
         let conn = self.id(slot);
-        for (caller, tap) in self.floor.taps().iter() {
-            for mark in &inbox.marks {
-                if let Event::Reply(_, reply) = &mark.event
-                    && let Some(what) = words::reply(reply)
-                    && tap.wants(conn, None)
+        for (tracer, trace) in self.table.traces().iter() {
+            for entry in &inbox.events {
+                if let InboxEvent::Reply(_, reply) = &entry.event
+                    && let Some(description) = words::reply(reply)
+                    && trace.matches(conn, None)
                 {
-                    self.step(*caller, conn, what);
+                    self.emit_trace_event(*tracer, conn, description);
                 }
             }
             for delivery in inbox.messages() {
-                if tap.wants(conn, delivery.message.subject()) {
-                    self.step(*caller, conn, words::delivery(delivery));
+                if trace.matches(conn, delivery.message.subject()) {
+                    self.emit_trace_event(*tracer, conn, words::delivery(delivery));
                 }
             }
         }
     }
 
-    pub(super) fn tap_end(&mut self, conn: ConnId, ended: &Ended) {
-        for (caller, tap) in self.floor.taps().iter() {
-            if tap.is_gone(conn) {
-                self.step(*caller, conn, words::end(ended));
+    pub(super) fn trace_client_close(&mut self, conn: ConnId, reason: &CloseReason) {
+        for (tracer, trace) in self.table.traces().iter() {
+            if trace.remove(conn) {
+                self.emit_trace_event(*tracer, conn, words::close(reason));
             }
         }
     }
 
-    fn step(&mut self, caller: ConnId, conn: ConnId, what: String) {
-        let step = Box::new(Step { time_ms: self.now.unix_ms, conn, what });
-        let bytes = step.size();
-        self.floor.post(usize::from(caller.worker), Parcel::Step(caller, step), bytes);
+    fn emit_trace_event(&mut self, tracer: ConnId, conn: ConnId, description: String) {
+        let event = Box::new(TraceEvent { time_ms: self.now.unix_ms, conn, description });
+        let bytes = event.size();
+        self.table.post(usize::from(tracer.worker), WorkerMessage::Trace(tracer, event), bytes);
     }
 }
 
 /// Taps with those who asked for them.
-pub(super) type Taps = Arc<[(ConnId, Arc<Tap>)]>;
+pub(super) type ClientTraces = Arc<[(ConnId, Arc<TraceFilter>)]>;
 
 #[cfg(test)]
 mod tests {
@@ -165,18 +169,18 @@ mod tests {
     #[test]
     fn a_client_is_known_by_what_it_calls_itself_or_by_its_user() {
         let conn = |slot| ConnId { worker: 0, slot, generation: 1 };
-        let tap = Tap::new(Some("ada"), None);
+        let trace = TraceFilter::new(Some("ada"), None);
         let login = |user: &'static str, client: &'static str| {
             let credentials =
                 Credentials::Password { user: user.into(), password: Secret("x".into()) };
             Request::Authenticate(Authenticate { credentials, client: client.into() })
         };
-        tap.add(conn(1));
-        tap.meet(conn(2), &login("ada", "x"));
-        tap.meet(conn(3), &login("bob", "ada"));
-        tap.meet(conn(4), &login("bob", "x"));
-        let wanted: Vec<_> = (1..5).filter(|slot| tap.wants(conn(*slot), None)).collect();
+        trace.add(conn(1));
+        trace.identify(conn(2), &login("ada", "x"));
+        trace.identify(conn(3), &login("bob", "ada"));
+        trace.identify(conn(4), &login("bob", "x"));
+        let wanted: Vec<_> = (1..5).filter(|slot| trace.matches(conn(*slot), None)).collect();
         assert_eq!(wanted, [1, 2, 3]);
-        assert!(tap.is_gone(conn(2)) && !tap.is_gone(conn(2)) && !tap.wants(conn(2), None));
+        assert!(trace.remove(conn(2)) && !trace.remove(conn(2)) && !trace.matches(conn(2), None));
     }
 }

@@ -21,38 +21,38 @@ use rustls::unbuffered::{
 };
 use rustls::{Error, ServerConfig};
 
-use super::feed::is_for_later;
+use super::feed::is_retryable;
 use crate::certificate;
 
 /// How long a handshake may take.
-const HANDSHAKE_TIME: Duration = Duration::from_secs(10);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Bytes that a client may send before the handshake is done; a chain of certificates fits.
 const HANDSHAKE_BYTES: usize = 64 * 1024;
 
 /// Bytes encrypted at a time: whole records, and what a session writes between two flushes.
-const RUN: usize = 5 * 16 * 1024;
+const CHUNK_BYTES: usize = 5 * 16 * 1024;
 
 /// Room for what encryption adds to a run.
-const RUN_OVERHEAD: usize = 4 * 1024;
+const CHUNK_OVERHEAD: usize = 4 * 1024;
 
 /// What the keys and states of an idle connection take, about.
 const MEMORY: usize = 4 * 1024;
 
 /// The buffers of a worker that its encrypted connections use in turn.
 #[derive(Debug, Default)]
-pub(super) struct Buffers {
+pub(super) struct TlsBuffers {
     /// Encrypted bytes from a socket.
     incoming: Vec<u8>,
     /// Frames gathered for a run.
-    run: Vec<u8>,
+    chunk: Vec<u8>,
     /// The run, encrypted.
     outgoing: Vec<u8>,
     /// Bytes that sockets took since this was last asked.
     written: usize,
 }
 
-impl Buffers {
+impl TlsBuffers {
     /// Bytes that sockets took since the last call.
     pub(super) fn take_written(&mut self) -> usize {
         std::mem::take(&mut self.written)
@@ -61,7 +61,7 @@ impl Buffers {
 
 /// What a read gave.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Came {
+pub(super) struct ReadOutcome {
     /// Bytes for the session.
     pub(super) bytes: usize,
     /// Bytes that the socket gave for them; 0 = the peer has closed its side.
@@ -72,7 +72,7 @@ pub(super) struct Came {
 
 /// Why a read gave nothing.
 #[derive(Debug)]
-pub(super) enum Trouble {
+pub(super) enum TlsReadError {
     /// The socket.
     Socket(io::Error),
     /// What came through it.
@@ -81,13 +81,13 @@ pub(super) enum Trouble {
     Panicked,
 }
 
-impl From<io::Error> for Trouble {
+impl From<io::Error> for TlsReadError {
     fn from(error: io::Error) -> Self {
         Self::Socket(error)
     }
 }
 
-impl From<Error> for Trouble {
+impl From<Error> for TlsReadError {
     fn from(error: Error) -> Self {
         Self::Peer(error)
     }
@@ -99,11 +99,11 @@ pub(super) struct Tls {
     /// The beginning of a record that has not wholly come.
     partial: Vec<u8>,
     /// Records that the socket has not taken.
-    sealed: BytesMut,
+    ciphertext: BytesMut,
     /// What matters until the handshake is done.
     handshake: Option<Box<Handshake>>,
     /// The peer sends nothing any more.
-    closed: bool,
+    peer_closed: bool,
     /// The peer was told that nothing more comes: what is written is thrown away.
     over: bool,
 }
@@ -112,24 +112,24 @@ pub(super) struct Tls {
 #[derive(Clone, Copy, Debug)]
 struct Handshake {
     /// When it must be.
-    until: Instant,
+    deadline: Instant,
     /// When the client is greeted in plain text unless it has begun by itself.
     greeting: Option<Instant>,
     /// The client was greeted.
     greeted: bool,
     /// Bytes that came.
-    came: usize,
+    received: usize,
 }
 
 /// What a handshake has come to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Progress {
+pub(super) enum HandshakeProgress {
     /// It waits for the client.
-    Waits,
+    Pending,
     /// The client is to be greeted in plain text, now.
-    Greets,
+    SendGreeting,
     /// It takes too long.
-    Late,
+    TimedOut,
     /// It is done.
     Done {
         /// The client was greeted before it.
@@ -143,27 +143,27 @@ impl Tls {
     pub(super) fn new(
         config: Arc<ServerConfig>,
         now: Instant,
-        patience: Option<Duration>,
+        tls_first_timeout: Option<Duration>,
     ) -> Result<Self, Error> {
         let handshake = Handshake {
-            until: now + HANDSHAKE_TIME,
-            greeting: patience.map(|patience| now + patience),
+            deadline: now + HANDSHAKE_TIMEOUT,
+            greeting: tls_first_timeout.map(|tls_first_timeout| now + tls_first_timeout),
             greeted: false,
-            came: 0,
+            received: 0,
         };
         Ok(Self {
             rustls: UnbufferedServerConnection::new(config)?,
             partial: Vec::new(),
-            sealed: BytesMut::new(),
+            ciphertext: BytesMut::new(),
             handshake: Some(Box::new(handshake)),
-            closed: false,
+            peer_closed: false,
             over: false,
         })
     }
 
     /// Until when something must have happened, while the handshake lasts.
     pub(super) fn deadline(&self) -> Option<Instant> {
-        self.handshake.as_ref().map(|handshake| handshake.greeting.unwrap_or(handshake.until))
+        self.handshake.as_ref().map(|handshake| handshake.greeting.unwrap_or(handshake.deadline))
     }
 
     /// Whether nothing but the handshake can be read yet.
@@ -172,32 +172,34 @@ impl Tls {
     }
 
     /// What there is to do for the handshake.
-    pub(super) fn progress(&mut self, now: Instant) -> Progress {
+    pub(super) fn progress(&mut self, now: Instant) -> HandshakeProgress {
         let done = !self.rustls.is_handshaking();
-        let Some(handshake) = &mut self.handshake else { return Progress::Done { greeted: true } };
+        let Some(handshake) = &mut self.handshake else {
+            return HandshakeProgress::Done { greeted: true };
+        };
         if done {
             let greeted = handshake.greeted;
             self.handshake = None;
-            Progress::Done { greeted }
-        } else if now >= handshake.until {
-            Progress::Late
+            HandshakeProgress::Done { greeted }
+        } else if now >= handshake.deadline {
+            HandshakeProgress::TimedOut
         } else if handshake.greeting.is_some_and(|at| now >= at) {
             handshake.greeting = None;
             handshake.greeted = true;
-            Progress::Greets
+            HandshakeProgress::SendGreeting
         } else {
-            Progress::Waits
+            HandshakeProgress::Pending
         }
     }
 
     /// Sends bytes as they are, before anything that is encrypted.
     pub(super) fn send_plain(&mut self, bytes: &[u8]) {
-        self.sealed.extend_from_slice(bytes);
+        self.ciphertext.extend_from_slice(bytes);
     }
 
     /// Encrypted bytes that the socket has not taken.
-    pub(super) fn sealed_bytes(&self) -> usize {
-        self.sealed.len()
+    pub(super) fn pending_bytes(&self) -> usize {
+        self.ciphertext.len()
     }
 
     /// What it takes in memory, about, besides what is unsent.
@@ -214,82 +216,88 @@ impl Tls {
     pub(super) fn read(
         &mut self,
         socket: &mut impl Read,
-        buffers: &mut Buffers,
-        place: &mut [u8],
-    ) -> Result<Came, Trouble> {
+        buffers: &mut TlsBuffers,
+        plaintext: &mut [u8],
+    ) -> Result<ReadOutcome, TlsReadError> {
         // Whoever sends what makes the library panic ends one connection.
-        let read = || self.read_records(socket, buffers, place);
+        let read = || self.read_records(socket, buffers, plaintext);
         catch_unwind(AssertUnwindSafe(read)).unwrap_or_else(|_| {
             self.over = true;
-            Err(Trouble::Panicked)
+            Err(TlsReadError::Panicked)
         })
     }
 
     fn read_records(
         &mut self,
         socket: &mut impl Read,
-        buffers: &mut Buffers,
-        place: &mut [u8],
-    ) -> Result<Came, Trouble> {
-        if self.closed {
-            return Ok(Came { bytes: 0, wire: 0, drained: false });
+        buffers: &mut TlsBuffers,
+        plaintext: &mut [u8],
+    ) -> Result<ReadOutcome, TlsReadError> {
+        if self.peer_closed {
+            return Ok(ReadOutcome { bytes: 0, wire: 0, drained: false });
         }
-        buffers.incoming.resize(place.len(), 0);
+        buffers.incoming.resize(plaintext.len(), 0);
         let kept = self.partial.len();
-        if kept >= place.len() {
+        if kept >= plaintext.len() {
             return Err(Error::General("a message of the handshake is too long".to_owned()).into());
         }
         buffers.incoming[..kept].copy_from_slice(&self.partial);
         let wire = socket.read(&mut buffers.incoming[kept..])?;
         if wire == 0 {
-            return Ok(Came { bytes: 0, wire: 0, drained: false });
+            return Ok(ReadOutcome { bytes: 0, wire: 0, drained: false });
         }
-        let drained = kept + wire < place.len();
-        let (bytes, used) = self.open(&mut buffers.incoming[..kept + wire], place)?;
+        let drained = kept + wire < plaintext.len();
+        let (bytes, used) = self.decrypt(&mut buffers.incoming[..kept + wire], plaintext)?;
         self.partial.clear();
         self.partial.extend_from_slice(&buffers.incoming[used..kept + wire]);
-        if self.partial.is_empty() || self.closed {
+        if self.partial.is_empty() || self.peer_closed {
             self.partial = Vec::new();
         }
         if let Some(handshake) = &mut self.handshake {
             handshake.greeting = None;
-            handshake.came += wire;
-            if self.rustls.is_handshaking() && handshake.came > HANDSHAKE_BYTES {
+            handshake.received += wire;
+            if self.rustls.is_handshaking() && handshake.received > HANDSHAKE_BYTES {
                 return Err(Error::General("the handshake is too long".to_owned()).into());
             }
         }
         // The next read tells of the end.
-        Ok(Came { bytes, wire, drained: drained && !self.closed })
+        Ok(ReadOutcome { bytes, wire, drained: drained && !self.peer_closed })
     }
 
     /// Takes all whole records: how much they held, and how much they were.
-    fn open(&mut self, incoming: &mut [u8], place: &mut [u8]) -> Result<(usize, usize), Error> {
+    fn decrypt(
+        &mut self,
+        incoming: &mut [u8],
+        plaintext: &mut [u8],
+    ) -> Result<(usize, usize), Error> {
         let (mut filled, mut used) = (0, 0);
         loop {
             let UnbufferedStatus { mut discard, state } =
                 self.rustls.process_tls_records(&mut incoming[used..]);
-            let mut goes_on = true;
+            let mut more = true;
             match state {
                 Ok(ConnectionState::ReadTraffic(mut traffic)) => {
                     while let Some(record) = traffic.next_record() {
                         let record = record?;
                         let end = filled + record.payload.len();
-                        place[filled..end].copy_from_slice(record.payload);
+                        plaintext[filled..end].copy_from_slice(record.payload);
                         filled = end;
                         discard += record.discard;
                     }
                 }
-                Ok(ConnectionState::EncodeTlsData(message)) => encode(message, &mut self.sealed),
+                Ok(ConnectionState::EncodeTlsData(message)) => {
+                    encode(message, &mut self.ciphertext)
+                }
                 Ok(ConnectionState::TransmitTlsData(sent)) => sent.done(),
-                Ok(ConnectionState::PeerClosed) => self.closed = true,
+                Ok(ConnectionState::PeerClosed) => self.peer_closed = true,
                 Err(error) => {
                     self.fail(&mut incoming[used + discard..]);
                     return Err(error);
                 }
-                Ok(_) => goes_on = false,
+                Ok(_) => more = false,
             }
             used += discard;
-            if !goes_on {
+            if !more {
                 return Ok((filled, used));
             }
         }
@@ -303,13 +311,13 @@ impl Tls {
             && let Ok(ConnectionState::EncodeTlsData(message)) =
                 self.rustls.process_tls_records(rest).state
         {
-            encode(message, &mut self.sealed);
+            encode(message, &mut self.ciphertext);
         }
     }
 
     /// Encrypts into `outgoing`, or says the last word if there is nothing to encrypt; how much it
     /// became.
-    fn seal(&mut self, plain: &[u8], outgoing: &mut [u8]) -> io::Result<usize> {
+    fn encrypt(&mut self, plain: &[u8], outgoing: &mut [u8]) -> io::Result<usize> {
         loop {
             // Never more than the beginning of a record; it stays.
             match self.rustls.process_tls_records(&mut self.partial).state {
@@ -321,7 +329,9 @@ impl Tls {
                     };
                     return written.map_err(|error: EncryptError| io::Error::other(error));
                 }
-                Ok(ConnectionState::EncodeTlsData(message)) => encode(message, &mut self.sealed),
+                Ok(ConnectionState::EncodeTlsData(message)) => {
+                    encode(message, &mut self.ciphertext)
+                }
                 Ok(ConnectionState::TransmitTlsData(sent)) => sent.done(),
                 Ok(_) => return Err(io::ErrorKind::BrokenPipe.into()),
                 Err(error) => return Err(io::Error::other(error)),
@@ -336,8 +346,8 @@ impl Tls {
         }
         let mut last = [0; 256];
         // Who cannot be told sees the end of the connection.
-        if let Ok(count) = self.seal(&[], &mut last) {
-            self.sealed.extend_from_slice(&last[..count]);
+        if let Ok(count) = self.encrypt(&[], &mut last) {
+            self.ciphertext.extend_from_slice(&last[..count]);
         }
     }
 
@@ -345,9 +355,9 @@ impl Tls {
     pub(super) fn over<'a, S>(
         &'a mut self,
         socket: &'a mut S,
-        buffers: &'a mut Buffers,
-    ) -> Sealing<'a, S> {
-        Sealing { tls: self, socket, buffers }
+        buffers: &'a mut TlsBuffers,
+    ) -> TlsWriter<'a, S> {
+        TlsWriter { tls: self, socket, buffers }
     }
 }
 
@@ -362,66 +372,66 @@ fn encode<D>(mut message: EncodeTlsData<'_, D>, to: &mut BytesMut) {
 
 /// A socket that encrypts what is written to it, for as long as a connection is flushed.
 #[derive(Debug)]
-pub(super) struct Sealing<'a, S> {
+pub(super) struct TlsWriter<'a, S> {
     tls: &'a mut Tls,
     socket: &'a mut S,
-    buffers: &'a mut Buffers,
+    buffers: &'a mut TlsBuffers,
 }
 
-impl<S: Write> Write for Sealing<'_, S> {
+impl<S: Write> Write for TlsWriter<'_, S> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.flush()?;
         if self.tls.over || bytes.is_empty() {
             return Ok(bytes.len());
         }
-        let run = &bytes[..bytes.len().min(RUN)];
-        self.buffers.outgoing.resize(RUN + RUN_OVERHEAD, 0);
-        let count = self.tls.seal(run, &mut self.buffers.outgoing)?;
+        let chunk = &bytes[..bytes.len().min(CHUNK_BYTES)];
+        self.buffers.outgoing.resize(CHUNK_BYTES + CHUNK_OVERHEAD, 0);
+        let count = self.tls.encrypt(chunk, &mut self.buffers.outgoing)?;
         let outgoing = &self.buffers.outgoing[..count];
-        let written = if self.tls.sealed.is_empty() {
+        let written = if self.tls.ciphertext.is_empty() {
             match self.socket.write(outgoing) {
                 Ok(written) => written,
-                Err(error) if is_for_later(&error) => 0,
+                Err(error) if is_retryable(&error) => 0,
                 Err(error) => return Err(error),
             }
         } else {
             0
         };
         self.buffers.written += written;
-        self.tls.sealed.extend_from_slice(&outgoing[written..]);
-        Ok(run.len())
+        self.tls.ciphertext.extend_from_slice(&outgoing[written..]);
+        Ok(chunk.len())
     }
 
     fn write_vectored(&mut self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
         if let [one] = slices {
             return self.write(one);
         }
-        let mut run = std::mem::take(&mut self.buffers.run);
-        run.clear();
+        let mut chunk = std::mem::take(&mut self.buffers.chunk);
+        chunk.clear();
         for slice in slices {
-            let room = RUN - run.len();
-            run.extend_from_slice(&slice[..slice.len().min(room)]);
+            let available = CHUNK_BYTES - chunk.len();
+            chunk.extend_from_slice(&slice[..slice.len().min(available)]);
         }
-        let outcome = self.write(&run);
-        self.buffers.run = run;
+        let outcome = self.write(&chunk);
+        self.buffers.chunk = chunk;
         outcome
     }
 
     /// Fails with `WouldBlock` as long as the socket has not taken all.
     fn flush(&mut self) -> io::Result<()> {
-        while !self.tls.sealed.is_empty() {
-            match self.socket.write(&self.tls.sealed) {
+        while !self.tls.ciphertext.is_empty() {
+            match self.socket.write(&self.tls.ciphertext) {
                 Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
                 Ok(written) => {
                     self.buffers.written += written;
-                    self.tls.sealed.advance(written);
+                    self.tls.ciphertext.advance(written);
                 }
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) => return Err(error),
             }
         }
         // An idle connection holds no memory for it.
-        self.tls.sealed = BytesMut::new();
+        self.tls.ciphertext = BytesMut::new();
         Ok(())
     }
 }

@@ -4,7 +4,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use model::filter::Filter;
-use model::record::{Address, Assurance, Record};
+use model::record::{Address, DeliveryGuarantee, Record};
 use protocol::{Delivery, Message, Reply, Request};
 
 use super::counters::{Counters, add};
@@ -14,7 +14,7 @@ pub const TOPICS_MAX: usize = 64;
 
 /// What became of a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Way {
+pub enum Direction {
     /// A client published it.
     In,
     /// It was given to a client.
@@ -25,34 +25,34 @@ pub enum Way {
 
 /// The counters of one filter.
 #[derive(Debug)]
-pub struct Topic {
+pub struct TopicCounters {
     /// Which messages.
     pub filter: Filter,
     /// By way, then by how hard their publisher had it tried: the QoS.
     counts: [[AtomicU64; 3]; 3],
 }
 
-impl Topic {
+impl TopicCounters {
     pub(super) fn new(filter: &Filter) -> Self {
         Self { filter: filter.clone(), counts: Default::default() }
     }
 
     /// How many went this way, by QoS.
-    pub fn counts(&self, way: Way) -> [u64; 3] {
-        self.counts[way as usize].each_ref().map(|count| count.load(Ordering::Relaxed))
+    pub fn counts(&self, direction: Direction) -> [u64; 3] {
+        self.counts[direction as usize].each_ref().map(|count| count.load(Ordering::Relaxed))
     }
 }
 
 impl Counters {
-    pub(super) fn count_topic(&self, way: Way, address: &Address, record: &Record) {
+    pub(super) fn count_topic(&self, direction: Direction, address: &Address, record: &Record) {
         let Address::Subject(_, subject) = address else { return };
-        let qos = match record.assurance {
-            Assurance::AtMostOnce => 0,
-            Assurance::AtLeastOnce => 1,
-            Assurance::ExactlyOnce => 2,
+        let qos = match record.guarantee {
+            DeliveryGuarantee::AtMostOnce => 0,
+            DeliveryGuarantee::AtLeastOnce => 1,
+            DeliveryGuarantee::ExactlyOnce => 2,
         };
         for topic in self.topics.iter().filter(|topic| topic.filter.matches(subject)) {
-            topic.counts[way as usize][qos].fetch_add(1, Ordering::Relaxed);
+            topic.counts[direction as usize][qos].fetch_add(1, Ordering::Relaxed);
         }
     }
 
@@ -61,7 +61,7 @@ impl Counters {
         if let Request::Publish(publish) = request
             && !self.topics.is_empty()
         {
-            self.count_topic(Way::In, &publish.to, &publish.record);
+            self.count_topic(Direction::In, &publish.to, &publish.record);
         }
     }
 
@@ -70,24 +70,24 @@ impl Counters {
         if let Some(totals) = self.protocols.get(usize::from(protocol)) {
             add(&totals.dropped_deliveries, 1);
         }
-        self.count_topic(Way::Dropped, &message.address, &message.record);
+        self.count_topic(Direction::Dropped, &message.address, &message.record);
     }
 
     /// Counts what they are given.
     pub(super) fn count_delivered(&self, deliveries: &[Delivery]) {
         if !self.topics.is_empty() {
             let messages = deliveries.iter().map(|delivery| &delivery.message);
-            messages.for_each(|one| self.count_topic(Way::Out, &one.address, &one.record));
+            messages.for_each(|one| self.count_topic(Direction::Out, &one.address, &one.record));
         }
     }
 
     /// The same of those in an answer.
-    pub(super) fn count_followed(&self, reply: &Reply) {
-        if let Reply::Followed(followed) = reply
+    pub(super) fn count_tailed(&self, reply: &Reply) {
+        if let Reply::TailBatch(batch) = reply
             && !self.topics.is_empty()
         {
-            let messages = followed.messages.iter().map(|(_, message)| message);
-            messages.for_each(|one| self.count_topic(Way::Out, &one.address, &one.record));
+            let messages = batch.messages.iter().map(|(_, message)| message);
+            messages.for_each(|one| self.count_topic(Direction::Out, &one.address, &one.record));
         }
     }
 }
@@ -104,12 +104,13 @@ mod tests {
         let counters = Counters::new(0, 1, &[filter("a/#"), filter("a/b"), filter("c")]);
         let subject = model::render::mqtt::parse(&Bytes::from_static(b"a/b")).unwrap();
         let to = Address::shared(subject);
-        let record = Record { assurance: Assurance::AtLeastOnce, ..Record::default() };
-        counters.count_topic(Way::Out, &to, &record);
-        counters.count_topic(Way::Dropped, &to, &Record::default());
-        let counts = |way| counters.topics.iter().map(|one| one.counts(way)).collect::<Vec<_>>();
-        assert_eq!(counts(Way::Out), [[0, 1, 0], [0, 1, 0], [0; 3]]);
-        assert_eq!(counts(Way::Dropped), [[1, 0, 0], [1, 0, 0], [0; 3]]);
-        assert_eq!(counts(Way::In), [[0; 3]; 3]);
+        let record = Record { guarantee: DeliveryGuarantee::AtLeastOnce, ..Record::default() };
+        counters.count_topic(Direction::Out, &to, &record);
+        counters.count_topic(Direction::Dropped, &to, &Record::default());
+        let counts =
+            |direction| counters.topics.iter().map(|one| one.counts(direction)).collect::<Vec<_>>();
+        assert_eq!(counts(Direction::Out), [[0, 1, 0], [0, 1, 0], [0; 3]]);
+        assert_eq!(counts(Direction::Dropped), [[1, 0, 0], [1, 0, 0], [0; 3]]);
+        assert_eq!(counts(Direction::In), [[0; 3]; 3]);
     }
 }

@@ -1,13 +1,17 @@
 //! What traces see of a connection: its requests on their way to the broker, and what comes back.
 
-use protocol::{Reply, Request, Token};
+use protocol::{Reply, Request, RequestId};
 
-use super::connection::{Event, Inbox};
-use super::requests::Requests;
+use super::connection::{Inbox, InboxEvent};
+use super::requests::BrokerApi;
 use super::worker::Worker;
 
-impl<R: Requests> Worker<R> {
-    pub(super) fn trace_requests(&mut self, slot: u32, requests: &mut [(Option<Token>, Request)]) {
+impl<R: BrokerApi> Worker<R> {
+    pub(super) fn otel_requests(
+        &mut self,
+        slot: u32,
+        requests: &mut [(Option<RequestId>, Request)],
+    ) {
         let (conn, protocol) = (self.id(slot), self.protocol_of(slot));
         let Some(tracing) = &mut self.tracing else { return };
         for (token, request) in requests {
@@ -15,14 +19,15 @@ impl<R: Requests> Worker<R> {
         }
     }
 
-    pub(super) fn trace_inbox(&mut self, slot: u32, inbox: &Inbox) {
+    pub(super) fn otel_inbox(&mut self, slot: u32, inbox: &Inbox) {
         let (conn, protocol) = (self.id(slot), self.protocol_of(slot));
         let Some(tracing) = &mut self.tracing else { return };
-        for mark in &inbox.marks {
-            if let Event::Reply(token, reply) = &mark.event {
+        for entry in &inbox.events {
+            if let InboxEvent::Reply(token, reply) = &entry.event {
                 tracing.reply(conn, *token, reply);
                 if let Reply::Read(outcomes) = reply {
-                    tracing.read(protocol, outcomes, |stream| self.desk.name_of(conn, stream));
+                    tracing
+                        .read(protocol, outcomes, |stream| self.broker.stream_name(conn, stream));
                 }
             }
         }
@@ -30,8 +35,8 @@ impl<R: Requests> Worker<R> {
     }
 
     fn protocol_of(&mut self, slot: u32) -> &'static str {
-        let place = self.floor.slab.get(slot).map(|connection| usize::from(connection.protocol));
-        let protocols = &self.floor.shared.settings.protocols;
-        place.and_then(|place| protocols.get(place)).map_or("", |protocol| protocol.name())
+        let index = self.table.slab.get(slot).map(|connection| usize::from(connection.protocol));
+        let protocols = &self.table.shared.settings.protocols;
+        index.and_then(|index| protocols.get(index)).map_or("", |protocol| protocol.name())
     }
 }

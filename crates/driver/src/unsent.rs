@@ -7,22 +7,22 @@ use std::time::Instant;
 use bytes::{Buf, Bytes, BytesMut};
 
 /// Small pieces are gathered up to this size.
-const GATHER_MAX: usize = 64 * 1024;
+const MAX_COALESCE_BYTES: usize = 64 * 1024;
 
 /// Pieces given to one write.
 const PIECES: usize = 32;
 
 /// A queue of bytes in order. Large frames stay shared with other receivers.
 #[derive(Debug, Default)]
-pub(super) struct Unsent {
+pub(super) struct WriteBuffer {
     pieces: VecDeque<Bytes>,
     tail: BytesMut,
     bytes: usize,
     /// When the socket last took some of it, or since when it waits.
-    pub(super) since: Option<Instant>,
+    pub(super) stalled_since: Option<Instant>,
 }
 
-impl Unsent {
+impl WriteBuffer {
     /// Bytes in the queue.
     pub(super) fn len(&self) -> usize {
         self.bytes
@@ -31,7 +31,7 @@ impl Unsent {
     /// Appends a copy.
     pub(super) fn push_copy(&mut self, bytes: &[u8]) {
         self.bytes += bytes.len();
-        if self.tail.len() + bytes.len() > GATHER_MAX {
+        if self.tail.len() + bytes.len() > MAX_COALESCE_BYTES {
             self.close_tail();
         }
         self.tail.extend_from_slice(bytes);
@@ -109,18 +109,18 @@ mod tests {
     use super::*;
 
     /// Takes `room` bytes, then would block.
-    struct Narrow {
-        room: usize,
+    struct SlowSocket {
+        capacity: usize,
         got: Vec<u8>,
     }
 
-    impl Write for Narrow {
+    impl Write for SlowSocket {
         fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-            if self.room == 0 {
+            if self.capacity == 0 {
                 return Err(io::ErrorKind::WouldBlock.into());
             }
-            let count = bytes.len().min(self.room).min(7);
-            self.room -= count;
+            let count = bytes.len().min(self.capacity).min(7);
+            self.capacity -= count;
             self.got.extend_from_slice(&bytes[..count]);
             Ok(count)
         }
@@ -132,26 +132,26 @@ mod tests {
 
     #[test]
     fn bytes_leave_in_order_however_little_the_socket_takes() {
-        let mut unsent = Unsent::default();
+        let mut buffer = WriteBuffer::default();
         let mut expected = Vec::new();
         for round in 0..50_u8 {
             let small = vec![round; 5];
-            unsent.push_copy(&small);
+            buffer.push_copy(&small);
             expected.extend_from_slice(&small);
             let large = Bytes::from(vec![round ^ 0xff; 3000]);
-            unsent.push(large.clone());
+            buffer.push(large.clone());
             expected.extend_from_slice(&large);
         }
-        assert_eq!(unsent.len(), expected.len());
-        let mut socket = Narrow { room: 0, got: Vec::new() };
+        assert_eq!(buffer.len(), expected.len());
+        let mut socket = SlowSocket { capacity: 0, got: Vec::new() };
         for _ in 0..1000 {
-            socket.room = 301;
-            if unsent.write_to(&mut socket).unwrap() {
+            socket.capacity = 301;
+            if buffer.write_to(&mut socket).unwrap() {
                 break;
             }
-            assert_eq!(unsent.len(), expected.len() - socket.got.len());
+            assert_eq!(buffer.len(), expected.len() - socket.got.len());
         }
-        assert_eq!(unsent.len(), 0);
+        assert_eq!(buffer.len(), 0);
         assert_eq!(socket.got, expected);
     }
 }

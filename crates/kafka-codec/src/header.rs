@@ -31,7 +31,7 @@ pub struct RequestHeader {
 
 /// A request cut at the end of its header.
 #[derive(Debug)]
-pub struct Split {
+pub struct SplitRequest {
     /// The header.
     pub header: RequestHeader,
     /// The API and the bytes of the body; none if the API or the version is not spoken, as then
@@ -45,21 +45,21 @@ impl RequestHeader {
     /// # Errors
     /// [`DecodeError`] when not even the fixed part is there, or the header of a known API and
     /// version is damaged.
-    pub fn split(frame: Bytes) -> Result<Split, DecodeError> {
+    pub fn split(frame: Bytes) -> Result<SplitRequest, DecodeError> {
         // The header's own strings are bounded by the frame, and it holds no arrays.
         let mut reader = Reader::new(frame, 0, false, &Limits::default());
         let (key, version, correlation_id) = (reader.read()?, reader.read()?, reader.read()?);
-        let spoken = ApiKey::from_number(key).filter(|api| api.speaks(version));
-        let Some(api) = spoken else {
+        let supported = ApiKey::from_number(key).filter(|api| api.supports(version));
+        let Some(api) = supported else {
             let header = Self { key, version, correlation_id, client_id: None };
-            return Ok(Split { header, body: None });
+            return Ok(SplitRequest { header, body: None });
         };
         let client_id = reader.read_nullable::<Text>()?;
         let mut rest =
             Reader::new(reader.into_rest(), version, api.is_flexible(version), &Limits::default());
         rest.skip_tagged()?;
         let header = Self { key, version, correlation_id, client_id };
-        Ok(Split { header, body: Some((api, rest.into_rest())) })
+        Ok(SplitRequest { header, body: Some((api, rest.into_rest())) })
     }
 
     /// Writes the header for a request of `api`, whose encoding `writer` then has for the body.
@@ -81,7 +81,7 @@ pub fn response_header_is_flexible(api: ApiKey, version: i16) -> bool {
 
 impl ApiKey {
     /// Whether the version is understood.
-    pub fn speaks(self, version: i16) -> bool {
+    pub fn supports(self, version: i16) -> bool {
         let (first, last) = self.versions();
         (first..=last).contains(&version)
     }

@@ -19,7 +19,7 @@ pub trait Message: Field + Default {
     /// # Errors
     /// [`DecodeError`] when the bytes are no such body, or the version is not spoken.
     fn decode(body: Bytes, version: i16, limits: &Limits) -> Result<Self, DecodeError> {
-        if !Self::KEY.speaks(version) {
+        if !Self::KEY.supports(version) {
             return Err(DecodeError::UnsupportedVersion { key: Self::KEY.number(), version });
         }
         Self::read(&mut Reader::new(body, version, Self::KEY.is_flexible(version), limits))

@@ -18,12 +18,12 @@ use kafka_codec::messages::{
     DescribeAclsRequest, DescribeAclsResponse,
 };
 use kafka_codec::{ErrorCode, Text};
-use protocol::{Refusal, Reply, Request};
+use protocol::{Reply, Request, RequestError};
 use security::{
-    Action, Actions, Change, ChangeError, Effect, Grant, Holder, Kind, Pattern, Policy,
+    Action, Actions, Change, ChangeError, Effect, Grant, Grantee, Pattern, Policy, ResourceKind,
 };
 
-use crate::call::{Begun, Call, Desk, Step};
+use crate::handler::{HandlerResult, PendingRequest, RequestContext, RequestStatus};
 
 /// What stands for anything in a filter: a resource, a form of names, an operation, an effect.
 const ANY: i8 = 1;
@@ -37,9 +37,10 @@ const DENY: i8 = 2;
 const ALLOW: i8 = 3;
 /// The only name of the cluster.
 const CLUSTER: &str = "kafka-cluster";
-const EVERYTHING: &str = "*";
+const WILDCARD: &str = "*";
 
-const RESOURCES: [(i8, Kind); 3] = [(2, Kind::Stream), (3, Kind::Group), (4, Kind::Admin)];
+const RESOURCES: [(i8, ResourceKind); 3] =
+    [(2, ResourceKind::Stream), (3, ResourceKind::Group), (4, ResourceKind::Admin)];
 
 /// The first of several that mean the same is the one that is shown.
 const OPERATIONS: [(i8, &[Action]); 8] = [
@@ -56,10 +57,10 @@ const OPERATIONS: [(i8, &[Action]); 8] = [
 /// One line of Kafka's lists.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Acl {
-    holder: Holder,
+    grantee: Grantee,
     resource: i8,
     name: String,
-    form: i8,
+    pattern_type: i8,
     operation: i8,
     effect: i8,
     /// The grant that it is a part of.
@@ -68,34 +69,34 @@ struct Acl {
 
 impl Acl {
     fn principal(&self) -> Text {
-        match &self.holder {
-            Holder::User(name) => format!("User:{name}").into(),
-            Holder::Role(name) => format!("Role:{name}").into(),
-            Holder::Tenant(name) => format!("Tenant:{name}").into(),
+        match &self.grantee {
+            Grantee::User(name) => format!("User:{name}").into(),
+            Grantee::Role(name) => format!("Role:{name}").into(),
+            Grantee::Tenant(name) => format!("Tenant:{name}").into(),
         }
     }
 }
 
-fn holder(principal: &str) -> Option<Holder> {
+fn parse_principal(principal: &str) -> Option<Grantee> {
     match principal.split_once(':')? {
-        ("User", name) if !name.is_empty() && name != EVERYTHING => {
-            Some(Holder::User(name.to_owned()))
+        ("User", name) if !name.is_empty() && name != WILDCARD => {
+            Some(Grantee::User(name.to_owned()))
         }
-        ("Role", name) if !name.is_empty() => Some(Holder::Role(name.to_owned())),
+        ("Role", name) if !name.is_empty() => Some(Grantee::Role(name.to_owned())),
         _ => None,
     }
 }
 
 /// What one grant is to Kafka.
-fn lines(holder: &Holder, grant: &Grant) -> Vec<Acl> {
+fn grant_to_acls(grantee: &Grantee, grant: &Grant) -> Vec<Acl> {
     let Some((resource, kind)) = RESOURCES.into_iter().find(|(_, kind)| *kind == grant.kind) else {
         return Vec::new();
     };
     let Some((text, open)) = grant.pattern.as_prefix() else { return Vec::new() };
-    let (name, form) = match (kind, text.is_empty(), open) {
-        (Kind::Admin, true, true) => (CLUSTER.to_owned(), LITERAL),
-        (Kind::Admin, ..) => return Vec::new(),
-        (_, true, _) => (EVERYTHING.to_owned(), LITERAL),
+    let (name, pattern_type) = match (kind, text.is_empty(), open) {
+        (ResourceKind::Admin, true, true) => (CLUSTER.to_owned(), LITERAL),
+        (ResourceKind::Admin, ..) => return Vec::new(),
+        (_, true, _) => (WILDCARD.to_owned(), LITERAL),
         (_, false, true) => (text, PREFIXED),
         (_, false, false) => (text, LITERAL),
     };
@@ -103,133 +104,143 @@ fn lines(holder: &Holder, grant: &Grant) -> Vec<Acl> {
         Effect::Allow => ALLOW,
         Effect::Deny => DENY,
     };
-    let line = |operation| Acl {
-        holder: holder.clone(),
+    let to_acl = |operation| Acl {
+        grantee: grantee.clone(),
         resource,
         name: name.clone(),
-        form,
+        pattern_type,
         operation,
         effect,
         grant: grant.clone(),
     };
     if grant.actions == kind.actions() {
-        return vec![line(ALL)];
+        return vec![to_acl(ALL)];
     }
-    let mut shown = Actions::default();
-    let mut lines = Vec::new();
+    let mut covered = Actions::default();
+    let mut acls = Vec::new();
     for (operation, actions) in OPERATIONS {
-        let new = actions.iter().any(|action| grant.actions.has(*action) && !shown.has(*action));
+        let new = actions.iter().any(|action| grant.actions.has(*action) && !covered.has(*action));
         if new {
-            shown = shown.with(actions.iter().copied());
-            lines.push(line(operation));
+            covered = covered.with(actions.iter().copied());
+            acls.push(to_acl(operation));
         }
     }
-    lines
+    acls
 }
 
-fn all(policy: &Policy) -> Vec<Acl> {
+fn all_acls(policy: &Policy) -> Vec<Acl> {
     let mut found = Vec::new();
     for user in policy.users_after("") {
-        let holder = Holder::User(user.name.clone());
-        found.extend(user.grants.iter().flat_map(|grant| lines(&holder, grant)));
+        let grantee = Grantee::User(user.name.clone());
+        found.extend(user.grants.iter().flat_map(|grant| grant_to_acls(&grantee, grant)));
     }
     for role in policy.roles() {
-        let holder = Holder::Role(role.name.clone());
-        found.extend(role.grants.iter().flat_map(|grant| lines(&holder, grant)));
+        let grantee = Grantee::Role(role.name.clone());
+        found.extend(role.grants.iter().flat_map(|grant| grant_to_acls(&grantee, grant)));
     }
     found
 }
 
 /// Which lines are meant.
-struct Wanted<'a> {
+struct AclFilter<'a> {
     resource: i8,
     name: Option<&'a str>,
-    form: i8,
+    pattern_type: i8,
     principal: Option<&'a str>,
     host: Option<&'a str>,
     operation: i8,
     effect: i8,
 }
 
-impl Wanted<'_> {
-    fn has(&self, acl: &Acl) -> bool {
-        let named = |name: &str| match self.form {
+impl AclFilter<'_> {
+    fn matches(&self, acl: &Acl) -> bool {
+        let name_matches = |name: &str| match self.pattern_type {
             ANY => acl.name == name,
-            MATCH => match acl.form {
+            MATCH => match acl.pattern_type {
                 PREFIXED => name.starts_with(&acl.name),
-                _ => acl.name == name || acl.name == EVERYTHING,
+                _ => acl.name == name || acl.name == WILDCARD,
             },
-            form => acl.form == form && acl.name == name,
+            pattern_type => acl.pattern_type == pattern_type && acl.name == name,
         };
-        let formed = matches!(self.form, ANY | MATCH) || self.form == acl.form;
+        let type_matches =
+            matches!(self.pattern_type, ANY | MATCH) || self.pattern_type == acl.pattern_type;
         (self.resource == ANY || self.resource == acl.resource)
-            && self.name.map_or(formed, named)
+            && self.name.map_or(type_matches, name_matches)
             && self.principal.is_none_or(|principal| acl.principal() == principal)
-            && self.host.is_none_or(|host| host == EVERYTHING)
+            && self.host.is_none_or(|host| host == WILDCARD)
             && (self.operation == ANY || self.operation == acl.operation)
             && (self.effect == ANY || self.effect == acl.effect)
     }
 }
 
-pub(crate) fn describe(request: DescribeAclsRequest, desk: &mut Desk<'_>) -> Begun {
-    desk.ask(0, Request::DescribePolicy);
-    Begun::waiting(Describing(request))
+pub(crate) fn describe(request: DescribeAclsRequest, cx: &mut RequestContext<'_>) -> HandlerResult {
+    cx.submit(0, Request::DescribePolicy);
+    HandlerResult::pending(PendingDescribeAcls(request))
 }
 
 #[derive(Debug)]
-struct Describing(DescribeAclsRequest);
+struct PendingDescribeAcls(DescribeAclsRequest);
 
-impl Call for Describing {
-    fn reply(&mut self, _index: u32, reply: Reply, _desk: &mut Desk<'_>) -> Step {
+impl PendingRequest for PendingDescribeAcls {
+    fn on_reply(
+        &mut self,
+        _index: u32,
+        reply: Reply,
+        _cx: &mut RequestContext<'_>,
+    ) -> RequestStatus {
         let Reply::Policy(policy) = reply else {
-            let (error_code, error_message) = refused(reply);
-            return Step::answer(DescribeAclsResponse {
+            let (error_code, error_message) = policy_request_error(reply);
+            return RequestStatus::respond(DescribeAclsResponse {
                 error_code,
                 error_message,
                 ..Default::default()
             });
         };
         let Self(request) = self;
-        let wanted = Wanted {
+        let acl_filter = AclFilter {
             resource: request.resource_type_filter,
             name: request.resource_name_filter.as_deref(),
-            form: request.pattern_type_filter,
+            pattern_type: request.pattern_type_filter,
             principal: request.principal_filter.as_deref(),
             host: request.host_filter.as_deref(),
             operation: request.operation,
             effect: request.permission_type,
         };
-        let mut found: Vec<Acl> = all(&policy).into_iter().filter(|acl| wanted.has(acl)).collect();
-        found.sort_by(|a, b| (a.resource, &a.name, a.form).cmp(&(b.resource, &b.name, b.form)));
-        let same =
-            |a: &Acl, b: &Acl| (a.resource, &a.name, a.form) == (b.resource, &b.name, b.form);
+        let mut found: Vec<Acl> =
+            all_acls(&policy).into_iter().filter(|acl| acl_filter.matches(acl)).collect();
+        found.sort_by(|a, b| {
+            (a.resource, &a.name, a.pattern_type).cmp(&(b.resource, &b.name, b.pattern_type))
+        });
+        let same = |a: &Acl, b: &Acl| {
+            (a.resource, &a.name, a.pattern_type) == (b.resource, &b.name, b.pattern_type)
+        };
         let resources = found
             .chunk_by(same)
             .filter_map(|acls| {
                 let first = acls.first()?;
                 let acls = acls.iter().map(|acl| AclDescription {
                     principal: acl.principal(),
-                    host: EVERYTHING.into(),
+                    host: WILDCARD.into(),
                     operation: acl.operation,
                     permission_type: acl.effect,
                 });
                 Some(DescribeAclsResource {
                     resource_type: first.resource,
                     resource_name: first.name.as_str().into(),
-                    pattern_type: first.form,
+                    pattern_type: first.pattern_type,
                     acls: acls.collect(),
                 })
             })
             .collect();
-        Step::answer(DescribeAclsResponse { resources, ..Default::default() })
+        RequestStatus::respond(DescribeAclsResponse { resources, ..Default::default() })
     }
 }
 
 /// The grant that is asked for, or why there can be none.
-fn creation(acl: &AclCreation) -> Result<(Holder, Grant), &'static str> {
-    let holder =
-        holder(&acl.principal).ok_or("a principal is User:NAME or Role:NAME; none is everyone")?;
-    if &*acl.host != EVERYTHING {
+fn acl_to_grant(acl: &AclCreation) -> Result<(Grantee, Grant), &'static str> {
+    let grantee = parse_principal(&acl.principal)
+        .ok_or("a principal is User:NAME or Role:NAME; none is everyone")?;
+    if &*acl.host != WILDCARD {
         return Err("the only host is *: who comes from elsewhere is kept out by a ban");
     }
     let (_, kind) = RESOURCES
@@ -256,122 +267,133 @@ fn creation(acl: &AclCreation) -> Result<(Holder, Grant), &'static str> {
     };
     let name = &*acl.resource_name;
     let pattern = match (kind, acl.resource_pattern_type) {
-        (Kind::Admin, LITERAL) if name == CLUSTER => Ok(Pattern::everything()),
-        (Kind::Admin, _) => return Err("the cluster is called kafka-cluster"),
-        (_, LITERAL) if name == EVERYTHING => Ok(Pattern::everything()),
+        (ResourceKind::Admin, LITERAL) if name == CLUSTER => Ok(Pattern::everything()),
+        (ResourceKind::Admin, _) => return Err("the cluster is called kafka-cluster"),
+        (_, LITERAL) if name == WILDCARD => Ok(Pattern::everything()),
         (_, LITERAL) => Pattern::literal(name),
         (_, PREFIXED) => Pattern::prefixed(name),
         _ => return Err("a pattern is literal or prefixed"),
     };
     let pattern = pattern.map_err(|_| "a name has 1 to 1024 bytes")?;
-    Ok((holder, Grant { effect, actions, kind, pattern }))
+    Ok((grantee, Grant { effect, actions, kind, pattern }))
 }
 
-pub(crate) fn create(request: &CreateAclsRequest, desk: &mut Desk<'_>) -> Begun {
+pub(crate) fn create(request: &CreateAclsRequest, cx: &mut RequestContext<'_>) -> HandlerResult {
     let mut results = Vec::with_capacity(request.creations.len());
-    let (mut changes, mut places) = (Vec::new(), Vec::new());
+    let (mut changes, mut result_indexes) = (Vec::new(), Vec::new());
     for acl in &request.creations {
-        match creation(acl) {
-            Ok((holder, grant)) => {
-                places.push(results.len());
-                changes.push(Change::Grant(holder, grant));
+        match acl_to_grant(acl) {
+            Ok((grantee, grant)) => {
+                result_indexes.push(results.len());
+                changes.push(Change::Grant(grantee, grant));
                 results.push(AclCreationResult::default());
             }
-            Err(why) => results.push(AclCreationResult {
+            Err(reason) => results.push(AclCreationResult {
                 error_code: ErrorCode::InvalidRequest.into(),
-                error_message: Some(why.into()),
+                error_message: Some(reason.into()),
             }),
         }
     }
     if changes.is_empty() {
-        return Begun::answer(CreateAclsResponse { results, ..Default::default() });
+        return HandlerResult::respond(CreateAclsResponse { results, ..Default::default() });
     }
-    desk.ask(0, Request::ChangePolicy(changes));
-    Begun::waiting(Creating { results, places })
+    cx.submit(0, Request::ChangePolicy(changes));
+    HandlerResult::pending(PendingCreateAcls { results, result_indexes })
 }
 
 #[derive(Debug)]
-struct Creating {
+struct PendingCreateAcls {
     results: Vec<AclCreationResult>,
     /// Where the result of each change stands.
-    places: Vec<usize>,
+    result_indexes: Vec<usize>,
 }
 
-impl Call for Creating {
-    fn reply(&mut self, _index: u32, reply: Reply, _desk: &mut Desk<'_>) -> Step {
-        let outcomes = outcomes(reply, self.places.len());
-        for (place, (error_code, error_message)) in self.places.iter().zip(outcomes) {
-            if let Some(result) = self.results.get_mut(*place) {
+impl PendingRequest for PendingCreateAcls {
+    fn on_reply(
+        &mut self,
+        _index: u32,
+        reply: Reply,
+        _cx: &mut RequestContext<'_>,
+    ) -> RequestStatus {
+        let outcomes = change_results(reply, self.result_indexes.len());
+        for (result_index, (error_code, error_message)) in self.result_indexes.iter().zip(outcomes)
+        {
+            if let Some(result) = self.results.get_mut(*result_index) {
                 (result.error_code, result.error_message) = (error_code, error_message);
             }
         }
         let results = std::mem::take(&mut self.results);
-        Step::answer(CreateAclsResponse { results, ..Default::default() })
+        RequestStatus::respond(CreateAclsResponse { results, ..Default::default() })
     }
 }
 
-pub(crate) fn delete(request: DeleteAclsRequest, desk: &mut Desk<'_>) -> Begun {
-    desk.ask(0, Request::DescribePolicy);
-    Begun::waiting(Deleting { filters: request.filters, results: Vec::new() })
+pub(crate) fn delete(request: DeleteAclsRequest, cx: &mut RequestContext<'_>) -> HandlerResult {
+    cx.submit(0, Request::DescribePolicy);
+    HandlerResult::pending(PendingDeleteAcls { filters: request.filters, results: Vec::new() })
 }
 
 #[derive(Debug)]
-struct Deleting {
+struct PendingDeleteAcls {
     filters: Vec<DeleteAclsFilter>,
     /// What is being deleted, once that is known.
     results: Vec<DeleteAclsFilterResult>,
 }
 
-impl Deleting {
-    fn answer(&mut self) -> Step {
+impl PendingDeleteAcls {
+    fn respond(&mut self) -> RequestStatus {
         let filter_results = std::mem::take(&mut self.results);
-        Step::answer(DeleteAclsResponse { filter_results, ..Default::default() })
+        RequestStatus::respond(DeleteAclsResponse { filter_results, ..Default::default() })
     }
 }
 
 /// What is left of a grant without an operation of it.
-fn without(grant: &Grant, operation: i8) -> Option<Grant> {
+fn remove_operation(grant: &Grant, operation: i8) -> Option<Grant> {
     let (_, taken) = OPERATIONS.into_iter().find(|(known, _)| *known == operation)?;
-    let left = grant.actions.without(taken.iter().copied());
-    (left != Actions::default()).then(|| Grant { actions: left, ..grant.clone() })
+    let remaining = grant.actions.without(taken.iter().copied());
+    (remaining != Actions::default()).then(|| Grant { actions: remaining, ..grant.clone() })
 }
 
-impl Call for Deleting {
-    fn reply(&mut self, _index: u32, reply: Reply, desk: &mut Desk<'_>) -> Step {
+impl PendingRequest for PendingDeleteAcls {
+    fn on_reply(
+        &mut self,
+        _index: u32,
+        reply: Reply,
+        cx: &mut RequestContext<'_>,
+    ) -> RequestStatus {
         let Reply::Policy(policy) = reply else {
             if self.results.is_empty() {
-                let (error_code, error_message) = refused(reply);
+                let (error_code, error_message) = policy_request_error(reply);
                 let failed =
                     DeleteAclsFilterResult { error_code, error_message, ..Default::default() };
                 self.results = vec![failed; self.filters.len()];
             } else if let Some((error_code, error_message)) =
-                outcomes(reply, 1).into_iter().find(|(code, _)| *code != 0)
+                change_results(reply, 1).into_iter().find(|(code, _)| *code != 0)
             {
                 for result in &mut self.results {
                     (result.error_code, result.error_message) = (error_code, error_message.clone());
                 }
             }
-            return self.answer();
+            return self.respond();
         };
-        let mut left = all(&policy);
-        let mut doomed: Vec<(Acl, Option<Grant>)> = Vec::new();
+        let mut remaining = all_acls(&policy);
+        let mut removals: Vec<(Acl, Option<Grant>)> = Vec::new();
         for filter in &self.filters {
-            let wanted = Wanted {
+            let acl_filter = AclFilter {
                 resource: filter.resource_type_filter,
                 name: filter.resource_name_filter.as_deref(),
-                form: filter.pattern_type_filter,
+                pattern_type: filter.pattern_type_filter,
                 principal: filter.principal_filter.as_deref(),
                 host: filter.host_filter.as_deref(),
                 operation: filter.operation,
                 effect: filter.permission_type,
             };
-            let found: Vec<Acl> = left.extract_if(.., |acl| wanted.has(acl)).collect();
+            let found: Vec<Acl> = remaining.extract_if(.., |acl| acl_filter.matches(acl)).collect();
             let matching_acls = found.iter().map(|acl| DeleteAclsMatchingAcl {
                 resource_type: acl.resource,
                 resource_name: acl.name.as_str().into(),
-                pattern_type: acl.form,
+                pattern_type: acl.pattern_type,
                 principal: acl.principal(),
-                host: EVERYTHING.into(),
+                host: WILDCARD.into(),
                 operation: acl.operation,
                 permission_type: acl.effect,
                 ..Default::default()
@@ -381,52 +403,52 @@ impl Call for Deleting {
             for acl in found {
                 // Several lines may be parts of one grant.
                 let same = |(other, _): &&mut (Acl, Option<Grant>)| {
-                    other.holder == acl.holder && other.grant == acl.grant
+                    other.grantee == acl.grantee && other.grant == acl.grant
                 };
-                match doomed.iter_mut().find(same) {
+                match removals.iter_mut().find(same) {
                     Some((_, rest)) => {
-                        *rest = rest.as_ref().and_then(|g| without(g, acl.operation))
+                        *rest = rest.as_ref().and_then(|g| remove_operation(g, acl.operation))
                     }
                     None => {
-                        let rest = without(&acl.grant, acl.operation);
-                        doomed.push((acl, rest));
+                        let rest = remove_operation(&acl.grant, acl.operation);
+                        removals.push((acl, rest));
                     }
                 }
             }
         }
-        let changes: Vec<Change> = doomed
+        let changes: Vec<Change> = removals
             .into_iter()
             .flat_map(|(acl, rest)| {
-                let rest = rest.map(|grant| Change::Grant(acl.holder.clone(), grant));
-                [Some(Change::Revoke(acl.holder, acl.grant)), rest]
+                let rest = rest.map(|grant| Change::Grant(acl.grantee.clone(), grant));
+                [Some(Change::Revoke(acl.grantee, acl.grant)), rest]
             })
             .flatten()
             .collect();
         if changes.is_empty() {
-            return self.answer();
+            return self.respond();
         }
-        desk.ask(1, Request::ChangePolicy(changes));
-        Step::Wait
+        cx.submit(1, Request::ChangePolicy(changes));
+        RequestStatus::Pending
     }
 }
 
 /// What became of each change, in Kafka's words.
-pub(crate) fn outcomes(reply: Reply, count: usize) -> Vec<(i16, Option<Text>)> {
+pub(crate) fn change_results(reply: Reply, count: usize) -> Vec<(i16, Option<Text>)> {
     if let Reply::PolicyChanged(results) = reply {
-        let said = results.into_iter().map(|result| match result {
+        let codes = results.into_iter().map(|result| match result {
             Ok(()) => (ErrorCode::None.into(), None),
             Err(error) => {
-                let (code, why) = failed(&error);
-                (code.into(), Some(why.into()))
+                let (code, reason) = change_error(&error);
+                (code.into(), Some(reason.into()))
             }
         });
-        return said.collect();
+        return codes.collect();
     }
-    vec![refused(reply); count]
+    vec![policy_request_error(reply); count]
 }
 
 /// Why a change was refused.
-pub(crate) fn failed(error: &ChangeError) -> (ErrorCode, String) {
+pub(crate) fn change_error(error: &ChangeError) -> (ErrorCode, String) {
     let code = match error {
         ChangeError::NotFound(_) => ErrorCode::ResourceNotFound,
         ChangeError::Invalid(_) | ChangeError::Ban(_) => ErrorCode::InvalidRequest,
@@ -437,8 +459,8 @@ pub(crate) fn failed(error: &ChangeError) -> (ErrorCode, String) {
 }
 
 /// Nothing was done, and why.
-pub(crate) fn refused(reply: Reply) -> (i16, Option<Text>) {
-    let (code, text) = if crate::refusal::of(reply) == Refusal::NotAllowed {
+pub(crate) fn policy_request_error(reply: Reply) -> (i16, Option<Text>) {
+    let (code, text) = if crate::error::from_reply(reply) == RequestError::PermissionDenied {
         (ErrorCode::ClusterAuthorizationFailed, "the right to administer users is missing")
     } else {
         (ErrorCode::KafkaStorageError, "users cannot be changed at present")
@@ -452,36 +474,39 @@ mod tests {
 
     use super::*;
 
-    fn shown(grant: &str) -> Vec<(i8, String, i8, i8, i8)> {
-        let holder = Holder::User("ada".to_owned());
-        let lines = lines(&holder, &grant.parse().expect(grant));
-        let of = |acl: Acl| (acl.resource, acl.name, acl.form, acl.operation, acl.effect);
-        lines.into_iter().map(of).collect()
+    fn acls_of(grant: &str) -> Vec<(i8, String, i8, i8, i8)> {
+        let grantee = Grantee::User("ada".to_owned());
+        let acls = grant_to_acls(&grantee, &grant.parse().expect(grant));
+        let of = |acl: Acl| (acl.resource, acl.name, acl.pattern_type, acl.operation, acl.effect);
+        acls.into_iter().map(of).collect()
     }
 
     #[test]
     fn grants_are_shown_as_kafka_has_them() {
-        let one = |resource, name: &str, form, operation, effect| {
-            vec![(resource, name.to_owned(), form, operation, effect)]
+        let one = |resource, name: &str, pattern_type, operation, effect| {
+            vec![(resource, name.to_owned(), pattern_type, operation, effect)]
         };
-        assert_eq!(shown("allow consume stream orders"), one(2, "orders", LITERAL, 3, ALLOW));
-        assert_eq!(shown("allow publish stream orders.**"), one(2, "orders.", PREFIXED, 4, ALLOW));
-        assert_eq!(shown("deny all group **"), one(3, "*", LITERAL, ALL, DENY));
-        assert_eq!(shown("allow all admin **"), one(4, CLUSTER, LITERAL, ALL, ALLOW));
-        assert_eq!(shown("allow delete,purge stream a"), one(2, "a", LITERAL, 6, ALLOW));
-        let several = shown("allow publish,consume,alter,describe stream a");
+        assert_eq!(acls_of("allow consume stream orders"), one(2, "orders", LITERAL, 3, ALLOW));
+        assert_eq!(
+            acls_of("allow publish stream orders.**"),
+            one(2, "orders.", PREFIXED, 4, ALLOW)
+        );
+        assert_eq!(acls_of("deny all group **"), one(3, "*", LITERAL, ALL, DENY));
+        assert_eq!(acls_of("allow all admin **"), one(4, CLUSTER, LITERAL, ALL, ALLOW));
+        assert_eq!(acls_of("allow delete,purge stream a"), one(2, "a", LITERAL, 6, ALLOW));
+        let several = acls_of("allow publish,consume,alter,describe stream a");
         let operations: Vec<i8> = several.iter().map(|acl| acl.3).collect();
         assert_eq!(operations, [3, 4, 7, 8]);
         for hidden in
             ["allow publish subject a", "allow consume stream a.*.b", "allow all admin users"]
         {
-            assert!(shown(hidden).is_empty(), "{hidden}");
+            assert!(acls_of(hidden).is_empty(), "{hidden}");
         }
     }
 
     #[test]
     fn what_is_created_is_shown_again() {
-        for (resource, name, form, operation) in [
+        for (resource, name, pattern_type, operation) in [
             (2, "orders", LITERAL, 3),
             (2, "orders.", PREFIXED, 4),
             (2, "a*b", LITERAL, 6),
@@ -492,17 +517,20 @@ mod tests {
             let acl = AclCreation {
                 resource_type: resource,
                 resource_name: name.into(),
-                resource_pattern_type: form,
+                resource_pattern_type: pattern_type,
                 principal: "User:ada".into(),
                 host: "*".into(),
                 operation,
                 permission_type: ALLOW,
             };
-            let (holder, grant) = creation(&acl).expect(name);
-            let lines = lines(&holder, &grant);
-            let back = lines.first().expect("one line");
-            assert_eq!(lines.len(), 1);
-            assert_eq!((back.resource, &*back.name, back.form), (resource, name, form));
+            let (grantee, grant) = acl_to_grant(&acl).expect(name);
+            let acls = grant_to_acls(&grantee, &grant);
+            let back = acls.first().expect("one line");
+            assert_eq!(acls.len(), 1);
+            assert_eq!(
+                (back.resource, &*back.name, back.pattern_type),
+                (resource, name, pattern_type)
+            );
             assert_eq!((back.operation, back.principal()), (operation, "User:ada".into()));
         }
     }
@@ -514,17 +542,17 @@ mod tests {
             ["allow consume stream orders", "allow consume stream ord**", "deny all stream **"];
         let grants = grants.iter().map(|grant| grant.parse().expect(grant)).collect();
         policy.put_user(User { grants, ..User::new("ada") }).expect("room");
-        let count = |name, form| {
-            let wanted = Wanted {
+        let count = |name, pattern_type| {
+            let acl_filter = AclFilter {
                 resource: 2,
                 name,
-                form,
+                pattern_type,
                 principal: Some("User:ada"),
                 host: None,
                 operation: ANY,
                 effect: ANY,
             };
-            all(&policy).iter().filter(|acl| wanted.has(acl)).count()
+            all_acls(&policy).iter().filter(|acl| acl_filter.matches(acl)).count()
         };
         assert_eq!(count(Some("orders"), MATCH), 3);
         assert_eq!(count(Some("orders"), LITERAL), 1);
@@ -535,8 +563,8 @@ mod tests {
     #[test]
     fn a_grant_gives_one_operation_back() {
         let grant: Grant = "allow publish,consume stream a".parse().expect("a grant");
-        assert_eq!(without(&grant, 3), "allow publish stream a".parse().ok());
-        assert_eq!(without(&"allow consume stream a".parse().expect("a grant"), 3), None);
-        assert_eq!(without(&grant, ALL), None);
+        assert_eq!(remove_operation(&grant, 3), "allow publish stream a".parse().ok());
+        assert_eq!(remove_operation(&"allow consume stream a".parse().expect("a grant"), 3), None);
+        assert_eq!(remove_operation(&grant, ALL), None);
     }
 }

@@ -12,37 +12,37 @@ use kafka_codec::messages::{
 use kafka_codec::{ErrorCode, Text};
 use protocol::{Alter, Declared, Node, Reply, Request, Retention, StreamRef, StreamStatus};
 
-use crate::call::{Begun, Call, Desk, Step};
+use crate::error;
+use crate::handler::{HandlerResult, PendingRequest, RequestContext, RequestStatus};
 use crate::metadata::is_topic_name;
-use crate::refusal;
-use crate::settings::{TOPIC, amend, reset, reset_all, set};
+use crate::topic_config::{TOPIC, reset, reset_all, set, update_list};
 
-type Refused = (ErrorCode, String);
+type ConfigError = (ErrorCode, String);
 
 /// One change of a setting.
 #[derive(Debug)]
-struct Change {
+struct ConfigChange {
     name: Text,
-    how: How,
+    operation: ConfigOperation,
     value: Option<Text>,
 }
 
 #[derive(Clone, Copy, Debug)]
-enum How {
+enum ConfigOperation {
     Set,
-    Reset,
-    Add,
-    Remove,
+    Delete,
+    Append,
+    Subtract,
     Unknown(i8),
 }
 
-impl How {
-    const fn of(operation: i8) -> Self {
-        match operation {
+impl ConfigOperation {
+    const fn from_wire(code: i8) -> Self {
+        match code {
             0 => Self::Set,
-            1 => Self::Reset,
-            2 => Self::Add,
-            3 => Self::Remove,
+            1 => Self::Delete,
+            2 => Self::Append,
+            3 => Self::Subtract,
             other => Self::Unknown(other),
         }
     }
@@ -53,59 +53,67 @@ impl How {
 struct Resource {
     kind: i8,
     name: Text,
-    changes: Vec<Change>,
+    changes: Vec<ConfigChange>,
     /// What was wrong with it.
-    refused: Option<Refused>,
+    error: Option<ConfigError>,
 }
 
 #[derive(Debug)]
-struct Altering {
+struct PendingAlterConfigs {
     resources: Vec<Resource>,
     /// The resource that each look-up is of.
-    places: Vec<usize>,
+    lookup_indexes: Vec<usize>,
     /// What is not named goes back to its default.
-    whole: bool,
+    replace_all: bool,
     dry_run: bool,
-    left: usize,
+    remaining: usize,
 }
 
 /// The index of the look-up; the ones before are of the resources.
-const LOOK_UP: u32 = (1 << 24) - 1;
+const LOOKUP_INDEX: u32 = (1 << 24) - 1;
 
-pub(crate) fn whole(request: AlterConfigsRequest, desk: &mut Desk<'_>) -> Begun {
+pub(crate) fn alter(request: AlterConfigsRequest, cx: &mut RequestContext<'_>) -> HandlerResult {
     let resources = request.resources.into_iter().map(|resource| {
         let changes = resource.configs.into_iter();
-        let change = |one: kafka_codec::messages::alter_configs_request::AlterableConfig| Change {
-            name: one.name,
-            how: if one.value.is_some() { How::Set } else { How::Reset },
-            value: one.value,
-        };
+        let change =
+            |one: kafka_codec::messages::alter_configs_request::AlterableConfig| ConfigChange {
+                name: one.name,
+                operation: if one.value.is_some() {
+                    ConfigOperation::Set
+                } else {
+                    ConfigOperation::Delete
+                },
+                value: one.value,
+            };
         (resource.resource_type, resource.resource_name, changes.map(change).collect())
     });
-    begin(resources.collect(), true, request.validate_only, desk)
+    begin(resources.collect(), true, request.validate_only, cx)
 }
 
-pub(crate) fn incremental(request: IncrementalAlterConfigsRequest, desk: &mut Desk<'_>) -> Begun {
+pub(crate) fn alter_incrementally(
+    request: IncrementalAlterConfigsRequest,
+    cx: &mut RequestContext<'_>,
+) -> HandlerResult {
     let resources = request.resources.into_iter().map(|resource| {
-        let changes = resource.configs.into_iter().map(|one| Change {
+        let changes = resource.configs.into_iter().map(|one| ConfigChange {
             name: one.name,
-            how: How::of(one.config_operation),
+            operation: ConfigOperation::from_wire(one.config_operation),
             value: one.value,
         });
         (resource.resource_type, resource.resource_name, changes.collect())
     });
-    begin(resources.collect(), false, request.validate_only, desk)
+    begin(resources.collect(), false, request.validate_only, cx)
 }
 
 fn begin(
-    named: Vec<(i8, Text, Vec<Change>)>,
-    whole: bool,
+    named: Vec<(i8, Text, Vec<ConfigChange>)>,
+    replace_all: bool,
     dry_run: bool,
-    desk: &mut Desk<'_>,
-) -> Begun {
+    cx: &mut RequestContext<'_>,
+) -> HandlerResult {
     let mut resources: Vec<Resource> = Vec::with_capacity(named.len());
     for (kind, name, changes) in named {
-        let refused = if kind != TOPIC {
+        let error = if kind != TOPIC {
             let text = "only topics can be changed; the broker has a configuration file";
             Some((ErrorCode::InvalidRequest, text.to_owned()))
         } else if !is_topic_name(name.as_bytes()) {
@@ -114,94 +122,103 @@ fn begin(
         } else {
             None
         };
-        resources.push(Resource { kind, name, changes, refused });
+        resources.push(Resource { kind, name, changes, error });
     }
     let mut names: Vec<(&Text, usize)> =
         resources.iter().enumerate().map(|(at, resource)| (&resource.name, at)).collect();
     names.sort_unstable();
-    let twice: Vec<usize> = names
+    let duplicates: Vec<usize> = names
         .windows(2)
         .filter_map(|pair| match pair {
             [(first, _), (second, at)] if first == second => Some(*at),
             _ => None,
         })
         .collect();
-    for at in twice {
+    for at in duplicates {
         if let Some(resource) = resources.get_mut(at) {
             let text = "the request names this resource twice".to_owned();
-            resource.refused = Some((ErrorCode::InvalidRequest, text));
+            resource.error = Some((ErrorCode::InvalidRequest, text));
         }
     }
-    let places: Vec<usize> = (0..resources.len())
-        .filter(|at| resources.get(*at).is_some_and(|resource| resource.refused.is_none()))
+    let lookup_indexes: Vec<usize> = (0..resources.len())
+        .filter(|at| resources.get(*at).is_some_and(|resource| resource.error.is_none()))
         .collect();
-    let streams: Vec<StreamRef> = places
+    let streams: Vec<StreamRef> = lookup_indexes
         .iter()
         .filter_map(|at| resources.get(*at))
         .map(|resource| StreamRef::Name(resource.name.bytes().clone()))
         .collect();
-    let mut altering = Altering { resources, places, whole, dry_run, left: 0 };
+    let mut pending =
+        PendingAlterConfigs { resources, lookup_indexes, replace_all, dry_run, remaining: 0 };
     if streams.is_empty() {
-        return Begun::Ended(altering.answer());
+        return HandlerResult::Complete(pending.respond());
     }
-    desk.ask(LOOK_UP, Request::DescribeStreams { streams: Some(streams), create: false });
-    Begun::waiting(altering)
+    cx.submit(LOOKUP_INDEX, Request::DescribeStreams { streams: Some(streams), create: false });
+    HandlerResult::pending(pending)
 }
 
-impl Call for Altering {
-    fn reply(&mut self, index: u32, reply: Reply, desk: &mut Desk<'_>) -> Step {
-        if index == LOOK_UP {
+impl PendingRequest for PendingAlterConfigs {
+    fn on_reply(&mut self, index: u32, reply: Reply, cx: &mut RequestContext<'_>) -> RequestStatus {
+        if index == LOOKUP_INDEX {
             let streams = if let Reply::Streams(streams) = reply { streams } else { Vec::new() };
-            return self.found(streams, desk);
+            return self.on_streams_described(streams, cx);
         }
-        let Some(resource) = self.resources.get_mut(index as usize) else { return Step::Wait };
+        let Some(resource) = self.resources.get_mut(index as usize) else {
+            return RequestStatus::Pending;
+        };
         if !matches!(reply, Reply::Declared(Declared::Stream(_))) {
-            let refused = refusal::of(reply);
+            let error = error::from_reply(reply);
             let stream = StreamRef::Name(resource.name.bytes().clone());
-            let text = refusal::message(&refused).unwrap_or_else(|| refused.to_string());
-            resource.refused = Some((refusal::config_code(&refused, &stream), text));
+            let text = error::message(&error).unwrap_or_else(|| error.to_string());
+            resource.error = Some((error::config_code(&error, &stream), text));
         }
-        self.left -= 1;
-        if self.left == 0 { self.answer() } else { Step::Wait }
+        self.remaining -= 1;
+        if self.remaining == 0 { self.respond() } else { RequestStatus::Pending }
     }
 }
 
-impl Altering {
-    fn found(&mut self, streams: Vec<StreamStatus>, desk: &mut Desk<'_>) -> Step {
+impl PendingAlterConfigs {
+    fn on_streams_described(
+        &mut self,
+        streams: Vec<StreamStatus>,
+        cx: &mut RequestContext<'_>,
+    ) -> RequestStatus {
         let mut streams = streams.into_iter();
-        for at in std::mem::take(&mut self.places) {
+        for at in std::mem::take(&mut self.lookup_indexes) {
             let Some(resource) = self.resources.get_mut(at) else { continue };
             let name = StreamRef::Name(resource.name.bytes().clone());
             let changed = match streams.next() {
-                Some(StreamStatus { refused: Some(refused), .. }) => {
-                    Err((refusal::code(&refused, &name), "no such topic".to_owned()))
+                Some(StreamStatus { error: Some(error), .. }) => {
+                    Err((error::code(&error, &name), "no such topic".to_owned()))
                 }
-                Some(status) => change(status.retention, resource, self.whole, desk.node()),
+                Some(status) => {
+                    apply_changes(status.retention, resource, self.replace_all, cx.node())
+                }
                 None => Err((ErrorCode::KafkaStorageError, "the topic cannot be read".to_owned())),
             };
             match changed {
                 Ok(retention) => {
                     let index = u32::try_from(at).unwrap_or(u32::MAX);
                     let alter = Alter { stream: name, retention, dry_run: self.dry_run };
-                    desk.ask(index, Request::Alter(alter));
-                    self.left += 1;
+                    cx.submit(index, Request::Alter(alter));
+                    self.remaining += 1;
                 }
-                Err(refused) => resource.refused = Some(refused),
+                Err(error) => resource.error = Some(error),
             }
         }
-        if self.left == 0 { self.answer() } else { Step::Wait }
+        if self.remaining == 0 { self.respond() } else { RequestStatus::Pending }
     }
 
-    fn answer(&mut self) -> Step {
+    fn respond(&mut self) -> RequestStatus {
         let resources = std::mem::take(&mut self.resources);
         let parts = resources.into_iter().map(|resource| {
-            let (code, text) = match resource.refused {
+            let (code, text) = match resource.error {
                 Some((code, text)) => (code.into(), Some(Text::from(text))),
                 None => (0, None),
             };
             (code, text, resource.kind, resource.name)
         });
-        if self.whole {
+        if self.replace_all {
             let responses =
                 parts.map(|(error_code, error_message, resource_type, resource_name)| {
                     AlterConfigsResourceResponse {
@@ -212,39 +229,48 @@ impl Altering {
                     }
                 });
             let responses = responses.collect();
-            return Step::answer(AlterConfigsResponse { responses, ..Default::default() });
+            return RequestStatus::respond(AlterConfigsResponse {
+                responses,
+                ..Default::default()
+            });
         }
         let responses = parts.map(|(error_code, error_message, resource_type, resource_name)| {
             Amended { error_code, error_message, resource_type, resource_name }
         });
         let responses = responses.collect();
-        Step::answer(IncrementalAlterConfigsResponse { responses, ..Default::default() })
+        RequestStatus::respond(IncrementalAlterConfigsResponse { responses, ..Default::default() })
     }
 }
 
 /// What a topic keeps after the changes.
-fn change(
-    mut keep: Retention,
+fn apply_changes(
+    mut retention: Retention,
     resource: &Resource,
-    whole: bool,
+    replace_all: bool,
     node: &Node,
-) -> Result<Retention, Refused> {
-    if whole {
-        reset_all(&mut keep);
+) -> Result<Retention, ConfigError> {
+    if replace_all {
+        reset_all(&mut retention);
     }
-    for Change { name, how, value } in &resource.changes {
-        let changed = match (how, value) {
-            (How::Set, Some(value)) => set(name, value, node, &mut keep),
-            (How::Reset, _) => reset(name, node, &mut keep),
-            (How::Add, Some(value)) => amend(name, value, true, &mut keep),
-            (How::Remove, Some(value)) => amend(name, value, false, &mut keep),
-            (How::Set | How::Add | How::Remove, None) => Err(format!("{name} needs a value")),
-            (How::Unknown(operation), _) => {
-                let text = format!("there is no operation {operation}");
+    for ConfigChange { name, operation, value } in &resource.changes {
+        let changed = match (operation, value) {
+            (ConfigOperation::Set, Some(value)) => set(name, value, node, &mut retention),
+            (ConfigOperation::Delete, _) => reset(name, node, &mut retention),
+            (ConfigOperation::Append, Some(value)) => {
+                update_list(name, value, true, &mut retention)
+            }
+            (ConfigOperation::Subtract, Some(value)) => {
+                update_list(name, value, false, &mut retention)
+            }
+            (ConfigOperation::Set | ConfigOperation::Append | ConfigOperation::Subtract, None) => {
+                Err(format!("{name} needs a value"))
+            }
+            (ConfigOperation::Unknown(code), _) => {
+                let text = format!("there is no operation {code}");
                 return Err((ErrorCode::InvalidRequest, text));
             }
         };
         changed.map_err(|text| (ErrorCode::InvalidConfig, text))?;
     }
-    Ok(keep)
+    Ok(retention)
 }

@@ -17,16 +17,16 @@ use kafka_codec::messages::{
 };
 use kafka_codec::{ErrorCode, Text};
 use protocol::{Reply, Request};
-use security::{Change, Holder, Policy, Quota};
+use security::{Change, Grantee, Policy, Quota};
 
-use crate::acls::{failed, refused};
-use crate::call::{Begun, Call, Desk, Step};
+use crate::acls::{change_error, policy_request_error};
+use crate::handler::{HandlerResult, PendingRequest, RequestContext, RequestStatus};
 
 const USER: &str = "user";
 
 /// How a filter names entities.
-const EXACTLY: i8 = 0;
-const DEFAULT: i8 = 1;
+const MATCH_EXACT: i8 = 0;
+const MATCH_DEFAULT: i8 = 1;
 
 /// A rate's name in Kafka, and its place in a quota.
 type Rate = (&'static str, fn(&mut Quota) -> &mut Option<u64>);
@@ -36,120 +36,143 @@ const RATES: [Rate; 2] = [
     ("consumer_byte_rate", |quota| &mut quota.bytes_out),
 ];
 
-pub(crate) fn describe(request: DescribeClientQuotasRequest, desk: &mut Desk<'_>) -> Begun {
-    desk.ask(0, Request::DescribePolicy);
-    Begun::waiting(Describing(request))
+pub(crate) fn describe(
+    request: DescribeClientQuotasRequest,
+    cx: &mut RequestContext<'_>,
+) -> HandlerResult {
+    cx.submit(0, Request::DescribePolicy);
+    HandlerResult::pending(PendingDescribeClientQuotas(request))
 }
 
 #[derive(Debug)]
-struct Describing(DescribeClientQuotasRequest);
+struct PendingDescribeClientQuotas(DescribeClientQuotasRequest);
 
-impl Call for Describing {
-    fn reply(&mut self, _index: u32, reply: Reply, _desk: &mut Desk<'_>) -> Step {
+impl PendingRequest for PendingDescribeClientQuotas {
+    fn on_reply(
+        &mut self,
+        _index: u32,
+        reply: Reply,
+        _cx: &mut RequestContext<'_>,
+    ) -> RequestStatus {
         let mut response = DescribeClientQuotasResponse::default();
         if let Reply::Policy(policy) = reply {
             response.entries = Some(entries(&self.0, &policy));
         } else {
-            (response.error_code, response.error_message) = refused(reply);
+            (response.error_code, response.error_message) = policy_request_error(reply);
         }
-        Step::answer(response)
+        RequestStatus::respond(response)
     }
 }
 
-fn entries(asked: &DescribeClientQuotasRequest, policy: &Policy) -> Vec<described::EntryData> {
+fn entries(request: &DescribeClientQuotasRequest, policy: &Policy) -> Vec<described::EntryData> {
     // A strict filter wants entities of the named types alone.
-    if asked.strict && asked.components.is_empty() {
+    if request.strict && request.components.is_empty() {
         return Vec::new();
     }
-    let users = policy.quotas().filter_map(|(holder, quota)| match holder {
-        Holder::User(name) => Some((name, *quota)),
-        Holder::Role(_) | Holder::Tenant(_) => None,
+    let users = policy.quotas().filter_map(|(grantee, quota)| match grantee {
+        Grantee::User(name) => Some((name, *quota)),
+        Grantee::Role(_) | Grantee::Tenant(_) => None,
     });
-    let wanted = users.filter(|(name, _)| asked.components.iter().all(|one| names(one, name)));
+    let matching =
+        users.filter(|(name, _)| request.components.iter().all(|one| matches_user(one, name)));
     let entry = |(name, mut quota): (&String, Quota)| {
         let values: Vec<_> = RATES.iter().filter_map(|rate| value(*rate, &mut quota)).collect();
         let entity_name = Some(name.as_str().into());
         let entity = vec![described::EntityData { entity_type: USER.into(), entity_name }];
         (!values.is_empty()).then_some(described::EntryData { entity, values })
     };
-    wanted.filter_map(entry).collect()
+    matching.filter_map(entry).collect()
 }
 
 /// Whether a part of a filter names this user.
-fn names(component: &ComponentData, user: &str) -> bool {
+fn matches_user(component: &ComponentData, user: &str) -> bool {
     &*component.entity_type == USER
         && match component.match_type {
-            EXACTLY => component.r#match.as_deref() == Some(user),
-            DEFAULT => false,
+            MATCH_EXACT => component.r#match.as_deref() == Some(user),
+            MATCH_DEFAULT => false,
             _ => true,
         }
 }
 
-fn value((key, place): Rate, quota: &mut Quota) -> Option<described::ValueData> {
+fn value((key, field): Rate, quota: &mut Quota) -> Option<described::ValueData> {
     #[expect(clippy::cast_precision_loss, reason = "Kafka has no other numbers here")]
-    let value = (*place(quota))? as f64;
+    let value = (*field(quota))? as f64;
     Some(described::ValueData { key: key.into(), value: value.into() })
 }
 
-pub(crate) fn alter(request: AlterClientQuotasRequest, desk: &mut Desk<'_>) -> Begun {
-    desk.ask(0, Request::DescribePolicy);
-    Begun::waiting(Altering { request, outcomes: Vec::new(), asked: Vec::new() })
+pub(crate) fn alter(
+    request: AlterClientQuotasRequest,
+    cx: &mut RequestContext<'_>,
+) -> HandlerResult {
+    cx.submit(0, Request::DescribePolicy);
+    HandlerResult::pending(PendingAlterClientQuotas {
+        request,
+        outcomes: Vec::new(),
+        submitted: Vec::new(),
+    })
 }
 
 /// What became of an entry.
 type Outcome = Result<(), (ErrorCode, String)>;
 
 #[derive(Debug)]
-struct Altering {
+struct PendingAlterClientQuotas {
     request: AlterClientQuotasRequest,
     outcomes: Vec<Outcome>,
     /// The entries that changes were asked for, in their order.
-    asked: Vec<usize>,
+    submitted: Vec<usize>,
 }
 
-impl Call for Altering {
-    fn reply(&mut self, _index: u32, reply: Reply, desk: &mut Desk<'_>) -> Step {
+impl PendingRequest for PendingAlterClientQuotas {
+    fn on_reply(
+        &mut self,
+        _index: u32,
+        reply: Reply,
+        cx: &mut RequestContext<'_>,
+    ) -> RequestStatus {
         if let Reply::Policy(mut policy) = reply {
             let mut changes = Vec::new();
             for (index, entry) in self.request.entries.iter().enumerate() {
-                let changed = change(entry, &policy).and_then(|change| {
+                let changed = entry_to_change(entry, &policy).and_then(|change| {
                     // What comes later in the request is made of this.
-                    policy.change(change.clone()).map_err(|error| failed(&error))?;
+                    policy.change(change.clone()).map_err(|error| change_error(&error))?;
                     changes.push(change);
-                    self.asked.push(index);
+                    self.submitted.push(index);
                     Ok(())
                 });
                 self.outcomes.push(changed);
             }
             if changes.is_empty() || self.request.validate_only {
-                return self.answer();
+                return self.respond();
             }
-            desk.ask(1, Request::ChangePolicy(changes));
-            return Step::Wait;
+            cx.submit(1, Request::ChangePolicy(changes));
+            return RequestStatus::Pending;
         }
         if let Reply::PolicyChanged(results) = reply {
-            for (index, result) in self.asked.iter().zip(results) {
-                self.outcomes[*index] = result.map_err(|error| failed(&error));
+            for (index, result) in self.submitted.iter().zip(results) {
+                self.outcomes[*index] = result.map_err(|error| change_error(&error));
             }
-            return self.answer();
+            return self.respond();
         }
-        let (error_code, error_message) = refused(reply);
+        let (error_code, error_message) = policy_request_error(reply);
         let entries = self.request.entries.iter();
-        answer(entries.map(|entry| (entry, error_code, error_message.clone())))
+        build_response(entries.map(|entry| (entry, error_code, error_message.clone())))
     }
 }
 
-impl Altering {
-    fn answer(&self) -> Step {
+impl PendingAlterClientQuotas {
+    fn respond(&self) -> RequestStatus {
         let entries = self.request.entries.iter().zip(&self.outcomes);
-        answer(entries.map(|(entry, outcome)| match outcome {
+        build_response(entries.map(|(entry, outcome)| match outcome {
             Ok(()) => (entry, ErrorCode::None.into(), None),
-            Err((code, why)) => (entry, (*code).into(), Some(why.as_str().into())),
+            Err((code, reason)) => (entry, (*code).into(), Some(reason.as_str().into())),
         }))
     }
 }
 
-fn answer<'a>(entries: impl Iterator<Item = (&'a EntryData, i16, Option<Text>)>) -> Step {
+fn build_response<'a>(
+    entries: impl Iterator<Item = (&'a EntryData, i16, Option<Text>)>,
+) -> RequestStatus {
     let entity = |one: &Altered| altered::EntityData {
         entity_type: one.entity_type.clone(),
         entity_name: one.entity_name.clone(),
@@ -159,30 +182,33 @@ fn answer<'a>(entries: impl Iterator<Item = (&'a EntryData, i16, Option<Text>)>)
         error_message,
         entity: entry.entity.iter().map(entity).collect(),
     });
-    Step::answer(AlterClientQuotasResponse { entries: entries.collect(), ..Default::default() })
+    RequestStatus::respond(AlterClientQuotasResponse {
+        entries: entries.collect(),
+        ..Default::default()
+    })
 }
 
 /// What an entry makes of the quota that its user has.
-fn change(entry: &EntryData, policy: &Policy) -> Result<Change, (ErrorCode, String)> {
-    let invalid = |why: &str| (ErrorCode::InvalidRequest, why.to_owned());
+fn entry_to_change(entry: &EntryData, policy: &Policy) -> Result<Change, (ErrorCode, String)> {
+    let invalid = |reason: &str| (ErrorCode::InvalidRequest, reason.to_owned());
     let [Altered { entity_type, entity_name: Some(name) }] = &entry.entity[..] else {
         return Err(invalid("a quota is of one user that is named"));
     };
     if &**entity_type != USER {
         return Err(invalid("only users have quotas"));
     }
-    let holder = Holder::User(name.to_string());
-    let mut quota = policy.quota_of(&holder);
+    let grantee = Grantee::User(name.to_string());
+    let mut quota = policy.quota_of(&grantee);
     for OpData { key, value, remove } in &entry.ops {
         let known = RATES.iter().find(|(name, _)| *name == &**key);
-        let (_, place) = known.ok_or_else(|| invalid(&format!("{key} is not kept here")))?;
-        *place(&mut quota) = if *remove {
+        let (_, field) = known.ok_or_else(|| invalid(&format!("{key} is not kept here")))?;
+        *field(&mut quota) = if *remove {
             None
         } else {
             Some(rate((*value).into()).ok_or_else(|| invalid("a rate is at least 1"))?)
         };
     }
-    Ok(Change::PutQuota(holder, quota))
+    Ok(Change::PutQuota(grantee, quota))
 }
 
 /// Whole bytes in a second.

@@ -4,7 +4,7 @@ use kafka_codec::messages::describe_cluster_response::DescribeClusterBroker;
 use kafka_codec::messages::{DescribeClusterRequest, DescribeClusterResponse};
 use kafka_codec::{ErrorCode, Text};
 
-use crate::call::{Begun, Desk};
+use crate::handler::{HandlerResult, RequestContext};
 
 /// What anyone may do to the cluster, as a set of bits by operation number: there are no users yet.
 const CLUSTER_OPERATIONS: i32 = 1 << 5 // create
@@ -15,10 +15,13 @@ const CLUSTER_OPERATIONS: i32 = 1 << 5 // create
 const BROKERS: i8 = 1;
 const CONTROLLERS: i8 = 2;
 
-pub(crate) fn describe(request: &DescribeClusterRequest, desk: &mut Desk<'_>) -> Begun {
+pub(crate) fn describe(
+    request: &DescribeClusterRequest,
+    cx: &mut RequestContext<'_>,
+) -> HandlerResult {
     let mut response = DescribeClusterResponse {
         endpoint_type: request.endpoint_type,
-        cluster_id: Text::from(desk.node().cluster_id.as_str()),
+        cluster_id: Text::from(cx.node().cluster_id.as_str()),
         ..Default::default()
     };
     if request.endpoint_type != BROKERS {
@@ -29,12 +32,12 @@ pub(crate) fn describe(request: &DescribeClusterRequest, desk: &mut Desk<'_>) ->
         };
         response.error_code = code.into();
         response.error_message = Some(text.into());
-        return Begun::answer(response);
+        return HandlerResult::respond(response);
     }
-    let (host, port) = desk.advertised();
-    response.controller_id = desk.node().id;
+    let (host, port) = cx.advertised_address();
+    response.controller_id = cx.node().id;
     response.brokers = vec![DescribeClusterBroker {
-        broker_id: desk.node().id,
+        broker_id: cx.node().id,
         host: host.into(),
         port,
         ..Default::default()
@@ -42,10 +45,10 @@ pub(crate) fn describe(request: &DescribeClusterRequest, desk: &mut Desk<'_>) ->
     if request.include_cluster_authorized_operations {
         response.cluster_authorized_operations = CLUSTER_OPERATIONS;
     }
-    Begun::answer(response)
+    HandlerResult::respond(response)
 }
 
 /// The bits for Metadata up to version 10, which carried them before DescribeCluster did.
-pub(crate) fn operations(asked: bool) -> i32 {
-    if asked { CLUSTER_OPERATIONS } else { i32::MIN }
+pub(crate) fn operations(requested: bool) -> i32 {
+    if requested { CLUSTER_OPERATIONS } else { i32::MIN }
 }

@@ -5,27 +5,28 @@ use kafka_codec::messages::delete_records_response::{
     DeleteRecordsPartitionResult, DeleteRecordsTopicResult,
 };
 use kafka_codec::messages::{DeleteRecordsRequest, DeleteRecordsResponse};
-use protocol::{PurgeStream, Reply, Request, StreamRef, Which};
+use protocol::{PurgeSelector, PurgeStream, Reply, Request, StreamRef};
 
-use crate::call::{Begun, Call, Desk, Step};
+use crate::error;
+use crate::handler::{HandlerResult, PendingRequest, RequestContext, RequestStatus};
 use crate::produce::signed;
-use crate::refusal;
 
 #[derive(Debug)]
-struct Waiting {
+struct PendingDeleteRecords {
     topics: Vec<DeleteRecordsTopicResult>,
     /// Topic and partition in `topics` for each purge.
-    places: Vec<(usize, usize)>,
-    left: usize,
+    positions: Vec<(usize, usize)>,
+    remaining: usize,
 }
 
-pub(crate) fn begin(request: DeleteRecordsRequest, desk: &mut Desk<'_>) -> Begun {
-    let mut waiting = Waiting { topics: Vec::new(), places: Vec::new(), left: 0 };
+pub(crate) fn begin(request: DeleteRecordsRequest, cx: &mut RequestContext<'_>) -> HandlerResult {
+    let mut pending =
+        PendingDeleteRecords { topics: Vec::new(), positions: Vec::new(), remaining: 0 };
     for topic in request.topics {
         let stream = StreamRef::Name(topic.name.bytes().clone());
-        let mut answers = Vec::with_capacity(topic.partitions.len());
+        let mut results = Vec::with_capacity(topic.partitions.len());
         for partition in topic.partitions {
-            let mut answer = DeleteRecordsPartitionResult {
+            let mut result = DeleteRecordsPartitionResult {
                 partition_index: partition.partition_index,
                 low_watermark: -1,
                 ..Default::default()
@@ -35,47 +36,60 @@ pub(crate) fn begin(request: DeleteRecordsRequest, desk: &mut Desk<'_>) -> Begun
                 offset => u64::try_from(offset).map(Some).map_err(|_| ErrorCode::OffsetOutOfRange),
             };
             let number =
-                u32::try_from(partition.partition_index).map_err(|_| refusal::unknown(&stream));
+                u32::try_from(partition.partition_index).map_err(|_| error::unknown_topic(&stream));
             match number.and_then(|number| Ok((number, below?))) {
                 Ok((number, below)) => {
-                    let index = u32::try_from(waiting.places.len()).unwrap_or(u32::MAX);
-                    waiting.places.push((waiting.topics.len(), answers.len()));
-                    let which = Which::Below(below);
-                    let purge = PurgeStream { stream: stream.clone(), partition: number, which };
-                    desk.ask(index, Request::PurgeStream(purge));
+                    let index = u32::try_from(pending.positions.len()).unwrap_or(u32::MAX);
+                    pending.positions.push((pending.topics.len(), results.len()));
+                    let selector = PurgeSelector::Below(below);
+                    let purge = PurgeStream { stream: stream.clone(), partition: number, selector };
+                    cx.submit(index, Request::PurgeStream(purge));
                 }
-                Err(code) => answer.error_code = code.into(),
+                Err(code) => result.error_code = code.into(),
             }
-            answers.push(answer);
+            results.push(result);
         }
-        waiting.topics.push(DeleteRecordsTopicResult { name: topic.name, partitions: answers });
+        pending.topics.push(DeleteRecordsTopicResult { name: topic.name, partitions: results });
     }
-    waiting.left = waiting.places.len();
-    if waiting.left == 0 {
-        return Begun::answer(waiting.answer());
+    pending.remaining = pending.positions.len();
+    if pending.remaining == 0 {
+        return HandlerResult::respond(pending.build_response());
     }
-    Begun::waiting(waiting)
+    HandlerResult::pending(pending)
 }
 
-impl Call for Waiting {
-    fn reply(&mut self, index: u32, reply: Reply, _desk: &mut Desk<'_>) -> Step {
-        let place = self.places.get(index as usize).copied();
-        let topic = place.and_then(|(topic, _)| self.topics.get_mut(topic));
-        let (Some((_, partition)), Some(topic)) = (place, topic) else { return Step::Wait };
+impl PendingRequest for PendingDeleteRecords {
+    fn on_reply(
+        &mut self,
+        index: u32,
+        reply: Reply,
+        _cx: &mut RequestContext<'_>,
+    ) -> RequestStatus {
+        let position = self.positions.get(index as usize).copied();
+        let topic = position.and_then(|(topic, _)| self.topics.get_mut(topic));
+        let (Some((_, partition)), Some(topic)) = (position, topic) else {
+            return RequestStatus::Pending;
+        };
         let stream = StreamRef::Name(topic.name.bytes().clone());
-        let Some(answer) = topic.partitions.get_mut(partition) else { return Step::Wait };
+        let Some(result) = topic.partitions.get_mut(partition) else {
+            return RequestStatus::Pending;
+        };
         if let Reply::StreamPurged(purged) = reply {
-            answer.low_watermark = signed(purged.first);
+            result.low_watermark = signed(purged.first);
         } else {
-            answer.error_code = refusal::code(&refusal::of(reply), &stream).into();
+            result.error_code = error::code(&error::from_reply(reply), &stream).into();
         }
-        self.left -= 1;
-        if self.left == 0 { Step::answer(self.answer()) } else { Step::Wait }
+        self.remaining -= 1;
+        if self.remaining == 0 {
+            RequestStatus::respond(self.build_response())
+        } else {
+            RequestStatus::Pending
+        }
     }
 }
 
-impl Waiting {
-    fn answer(&mut self) -> DeleteRecordsResponse {
+impl PendingDeleteRecords {
+    fn build_response(&mut self) -> DeleteRecordsResponse {
         DeleteRecordsResponse { topics: std::mem::take(&mut self.topics), ..Default::default() }
     }
 }

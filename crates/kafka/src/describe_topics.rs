@@ -8,15 +8,15 @@ use kafka_codec::messages::{DescribeTopicPartitionsRequest, DescribeTopicPartiti
 use kafka_codec::{ErrorCode, Uuid};
 use protocol::{Reply, Request, StreamRef, StreamStatus};
 
-use crate::call::{Begun, Call, Desk, Step};
+use crate::error;
+use crate::handler::{HandlerResult, PendingRequest, RequestContext, RequestStatus};
 use crate::metadata::{LEADER_EPOCH, is_topic_name, text, topic_operations};
-use crate::refusal;
 
 /// Most partitions of one page, whatever the client asks for.
 const PAGE_MAX: u32 = 2000;
 
 #[derive(Debug)]
-struct Waiting {
+struct PendingDescribeTopicPartitions {
     /// Names that no topic can have.
     invalid: Vec<Bytes>,
     /// The first name and partition of this page.
@@ -24,40 +24,49 @@ struct Waiting {
     page: u32,
 }
 
-pub(crate) fn begin(request: DescribeTopicPartitionsRequest, desk: &mut Desk<'_>) -> Begun {
+pub(crate) fn begin(
+    request: DescribeTopicPartitionsRequest,
+    cx: &mut RequestContext<'_>,
+) -> HandlerResult {
     let from = request.cursor.map_or((Bytes::new(), 0), |cursor| {
         let partition = u32::try_from(cursor.partition_index).unwrap_or_default();
         (cursor.topic_name.into_bytes(), partition)
     });
     let page = u32::try_from(request.response_partition_limit).unwrap_or_default();
-    let mut waiting = Waiting { invalid: Vec::new(), from, page: page.clamp(1, PAGE_MAX) };
+    let mut pending =
+        PendingDescribeTopicPartitions { invalid: Vec::new(), from, page: page.clamp(1, PAGE_MAX) };
     let mut streams = None;
     if !request.topics.is_empty() {
         let mut names: Vec<Bytes> =
             request.topics.into_iter().map(|topic| topic.name.into_bytes()).collect();
         names.sort();
         names.dedup();
-        names.retain(|name| *name >= waiting.from.0);
+        names.retain(|name| *name >= pending.from.0);
         let (valid, invalid) = names.into_iter().partition(|name| is_topic_name(name));
-        waiting.invalid = invalid;
+        pending.invalid = invalid;
         streams = Some(Vec::from_iter(Vec::into_iter(valid).map(StreamRef::Name)));
     }
     if streams.as_ref().is_some_and(Vec::is_empty) {
-        return Begun::answer(waiting.answer(Vec::new(), desk.node().id));
+        return HandlerResult::respond(pending.build_response(Vec::new(), cx.node().id));
     }
-    desk.ask(0, Request::DescribeStreams { streams, create: false });
-    Begun::waiting(waiting)
+    cx.submit(0, Request::DescribeStreams { streams, create: false });
+    HandlerResult::pending(pending)
 }
 
-impl Call for Waiting {
-    fn reply(&mut self, _index: u32, reply: Reply, desk: &mut Desk<'_>) -> Step {
+impl PendingRequest for PendingDescribeTopicPartitions {
+    fn on_reply(
+        &mut self,
+        _index: u32,
+        reply: Reply,
+        cx: &mut RequestContext<'_>,
+    ) -> RequestStatus {
         let streams = if let Reply::Streams(streams) = reply { streams } else { Vec::new() };
-        Step::answer(self.answer(streams, desk.node().id))
+        RequestStatus::respond(self.build_response(streams, cx.node().id))
     }
 }
 
-impl Waiting {
-    fn answer(
+impl PendingDescribeTopicPartitions {
+    fn build_response(
         &mut self,
         mut streams: Vec<StreamStatus>,
         node: i32,
@@ -71,17 +80,17 @@ impl Waiting {
                 ..Default::default()
             });
         }
-        let mut left = self.page;
-        for stream in streams.iter().filter(|stream| named(stream) >= &self.from.0) {
-            let name = named(stream);
+        let mut remaining = self.page;
+        for stream in streams.iter().filter(|stream| requested_name(stream) >= &self.from.0) {
+            let name = requested_name(stream);
             let first = if *name == self.from.0 { self.from.1 } else { 0 };
-            if left == 0 {
+            if remaining == 0 {
                 response.next_cursor =
                     Some(Cursor { topic_name: text(name), partition_index: index(first) });
                 break;
             }
-            let last = stream.partitions.min(first.saturating_add(left));
-            left -= last.saturating_sub(first);
+            let last = stream.partitions.min(first.saturating_add(remaining));
+            remaining -= last.saturating_sub(first);
             response.topics.push(topic(stream, first..last, node));
             if last < stream.partitions {
                 response.next_cursor =
@@ -94,8 +103,8 @@ impl Waiting {
 }
 
 /// The name of a stream, known or not.
-fn named(stream: &StreamStatus) -> &Bytes {
-    match &stream.asked {
+fn requested_name(stream: &StreamStatus) -> &Bytes {
+    match &stream.requested {
         StreamRef::Name(name) => name,
         StreamRef::Id(_) => &stream.name,
     }
@@ -107,12 +116,12 @@ fn topic(
     node: i32,
 ) -> DescribeTopicPartitionsResponseTopic {
     let mut topic = DescribeTopicPartitionsResponseTopic {
-        name: Some(text(named(stream))),
+        name: Some(text(requested_name(stream))),
         topic_authorized_operations: topic_operations(true),
         ..Default::default()
     };
-    if let Some(refused) = &stream.refused {
-        topic.error_code = refusal::code(refused, &stream.asked).into();
+    if let Some(error) = &stream.error {
+        topic.error_code = error::code(error, &stream.requested).into();
         return topic;
     }
     topic.topic_id = Uuid(stream.id);

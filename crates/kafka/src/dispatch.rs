@@ -3,15 +3,15 @@
 use bytes::Bytes;
 use kafka_codec::{AnyRequest, ApiKey, DecodeError, Limits};
 
-use crate::call::{Begun, Desk};
+use crate::handler::{HandlerResult, RequestContext};
 use crate::{
-    acls, alter_configs, client_quotas, cluster, configs, coordinator, delete_records,
-    describe_topics, fetch, forward, list_offsets, metadata, produce, sasl, scram_users, topics,
-    versions,
+    acls, alter_configs, client_quotas, cluster, delete_records, describe_configs, describe_topics,
+    fetch, find_coordinator, group_requests, list_offsets, metadata, produce, sasl, scram_users,
+    topics, versions,
 };
 
 /// Most things that one request may name where the answer to each is much longer than its name.
-const NAMED_MAX: usize = 10_000;
+const RESOURCES_MAX: usize = 10_000;
 
 /// Reads a request and begins its work.
 ///
@@ -21,38 +21,40 @@ pub(crate) fn begin(
     api: ApiKey,
     body: Bytes,
     limits: &Limits,
-    desk: &mut Desk<'_>,
-) -> Result<Begun, DecodeError> {
-    let version = desk.version();
+    cx: &mut RequestContext<'_>,
+) -> Result<HandlerResult, DecodeError> {
+    let version = cx.version();
     let request = AnyRequest::decode(api, version, body.clone(), limits)?;
-    if named(&request) > NAMED_MAX {
+    if resource_count(&request) > RESOURCES_MAX {
         return Err(DecodeError::TooManyElements);
     }
     Ok(match request {
-        AnyRequest::Produce(request) => produce::begin(&request, desk),
-        AnyRequest::Fetch(request) => fetch::begin(request, desk),
-        AnyRequest::ListOffsets(request) => list_offsets::begin(request, desk),
-        AnyRequest::Metadata(request) => metadata::begin(request, desk),
-        AnyRequest::FindCoordinator(request) => coordinator::find(request, desk),
-        AnyRequest::ApiVersions(_) => Begun::answer(versions::answer()),
-        AnyRequest::CreateTopics(request) => topics::create(request, desk),
-        AnyRequest::DeleteTopics(request) => topics::delete(request, desk),
-        AnyRequest::InitProducerId(request) => coordinator::init_producer(&request, desk),
-        AnyRequest::DescribeConfigs(request) => configs::describe(request, desk),
-        AnyRequest::AlterConfigs(request) => alter_configs::whole(request, desk),
-        AnyRequest::IncrementalAlterConfigs(request) => alter_configs::incremental(request, desk),
-        AnyRequest::DeleteRecords(request) => delete_records::begin(request, desk),
-        AnyRequest::DescribeCluster(request) => cluster::describe(&request, desk),
-        AnyRequest::DescribeTopicPartitions(request) => describe_topics::begin(request, desk),
-        AnyRequest::SaslHandshake(request) => sasl::handshake(&request, desk),
-        AnyRequest::SaslAuthenticate(request) => sasl::authenticate(&request, desk),
-        AnyRequest::DescribeAcls(request) => acls::describe(request, desk),
-        AnyRequest::CreateAcls(request) => acls::create(&request, desk),
-        AnyRequest::DeleteAcls(request) => acls::delete(request, desk),
-        AnyRequest::DescribeUserScramCredentials(request) => scram_users::describe(request, desk),
-        AnyRequest::AlterUserScramCredentials(request) => scram_users::alter(&request, desk),
-        AnyRequest::DescribeClientQuotas(request) => client_quotas::describe(request, desk),
-        AnyRequest::AlterClientQuotas(request) => client_quotas::alter(request, desk),
+        AnyRequest::Produce(request) => produce::begin(&request, cx),
+        AnyRequest::Fetch(request) => fetch::begin(request, cx),
+        AnyRequest::ListOffsets(request) => list_offsets::begin(request, cx),
+        AnyRequest::Metadata(request) => metadata::begin(request, cx),
+        AnyRequest::FindCoordinator(request) => find_coordinator::find(request, cx),
+        AnyRequest::ApiVersions(_) => HandlerResult::respond(versions::response()),
+        AnyRequest::CreateTopics(request) => topics::create(request, cx),
+        AnyRequest::DeleteTopics(request) => topics::delete(request, cx),
+        AnyRequest::InitProducerId(request) => find_coordinator::init_producer(&request, cx),
+        AnyRequest::DescribeConfigs(request) => describe_configs::describe(request, cx),
+        AnyRequest::AlterConfigs(request) => alter_configs::alter(request, cx),
+        AnyRequest::IncrementalAlterConfigs(request) => {
+            alter_configs::alter_incrementally(request, cx)
+        }
+        AnyRequest::DeleteRecords(request) => delete_records::begin(request, cx),
+        AnyRequest::DescribeCluster(request) => cluster::describe(&request, cx),
+        AnyRequest::DescribeTopicPartitions(request) => describe_topics::begin(request, cx),
+        AnyRequest::SaslHandshake(request) => sasl::handshake(&request, cx),
+        AnyRequest::SaslAuthenticate(request) => sasl::authenticate(&request, cx),
+        AnyRequest::DescribeAcls(request) => acls::describe(request, cx),
+        AnyRequest::CreateAcls(request) => acls::create(&request, cx),
+        AnyRequest::DeleteAcls(request) => acls::delete(request, cx),
+        AnyRequest::DescribeUserScramCredentials(request) => scram_users::describe(request, cx),
+        AnyRequest::AlterUserScramCredentials(request) => scram_users::alter(&request, cx),
+        AnyRequest::DescribeClientQuotas(request) => client_quotas::describe(request, cx),
+        AnyRequest::AlterClientQuotas(request) => client_quotas::alter(request, cx),
         group_request @ (AnyRequest::OffsetCommit(_)
         | AnyRequest::OffsetFetch(_)
         | AnyRequest::JoinGroup(_)
@@ -61,12 +63,12 @@ pub(crate) fn begin(
         | AnyRequest::SyncGroup(_)
         | AnyRequest::DescribeGroups(_)
         | AnyRequest::ListGroups(_)
-        | AnyRequest::DeleteGroups(_)) => forward::begin(group_request, &body, desk),
+        | AnyRequest::DeleteGroups(_)) => group_requests::begin(group_request, &body, cx),
     })
 }
 
 /// How many things a request names of which a few bytes lead to a long answer.
-fn named(request: &AnyRequest) -> usize {
+fn resource_count(request: &AnyRequest) -> usize {
     match request {
         AnyRequest::FindCoordinator(request) => request.coordinator_keys.len(),
         AnyRequest::CreateTopics(request) => request.topics.len(),

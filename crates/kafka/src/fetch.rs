@@ -9,13 +9,13 @@ use kafka_codec::messages::{FetchRequest, FetchResponse};
 use kafka_codec::{ErrorCode, Records, Text, Uuid};
 use protocol::{Read, ReadItem, ReadOutcome, Reply, Request, StreamRef};
 
-use crate::call::{Begun, Call, Desk, Step};
+use crate::error;
+use crate::handler::{HandlerResult, PendingRequest, RequestContext, RequestStatus};
 use crate::metadata::LEADER_EPOCH;
 use crate::produce::signed;
-use crate::refusal;
 
 /// Most bytes of one answer, whatever the client asks for (Kafka's `fetch.max.bytes`).
-const ANSWER_BYTES_MAX: usize = 57_671_680;
+const RESPONSE_BYTES_MAX: usize = 57_671_680;
 /// The first version in which topics are named by id.
 const FIRST_BY_ID: i16 = 13;
 /// The first version that may carry zstd.
@@ -25,35 +25,36 @@ const READ_COMMITTED: i8 = 1;
 const FINAL_EPOCH: i32 = -1;
 
 #[derive(Debug)]
-struct Waiting {
+struct PendingFetch {
     topics: Vec<FetchableTopicResponse>,
     /// Topic and partition in `topics` for each item read.
-    places: Vec<(usize, usize)>,
-    committed: bool,
+    positions: Vec<(usize, usize)>,
+    read_committed: bool,
 }
 
-pub(crate) fn begin(request: FetchRequest, desk: &mut Desk<'_>) -> Begun {
-    let version = desk.version();
+pub(crate) fn begin(request: FetchRequest, cx: &mut RequestContext<'_>) -> HandlerResult {
+    let version = cx.version();
     if request.session_id != 0 && request.session_epoch != FINAL_EPOCH {
         // No session was ever granted.
         let error_code = ErrorCode::FetchSessionIdNotFound.into();
-        return Begun::answer(FetchResponse { error_code, ..Default::default() });
+        return HandlerResult::respond(FetchResponse { error_code, ..Default::default() });
     }
-    let committed = request.isolation_level == READ_COMMITTED;
-    let mut waiting = Waiting { topics: Vec::new(), places: Vec::new(), committed };
+    let read_committed = request.isolation_level == READ_COMMITTED;
+    let mut pending = PendingFetch { topics: Vec::new(), positions: Vec::new(), read_committed };
     let mut items = Vec::new();
     for topic in request.topics {
         let stream = stream_of(&topic.topic, topic.topic_id, version >= FIRST_BY_ID);
-        let mut answers = Vec::with_capacity(topic.partitions.len());
+        let mut results = Vec::with_capacity(topic.partitions.len());
         for partition in topic.partitions {
-            let mut answer = unread(partition.partition);
-            let number = u32::try_from(partition.partition).map_err(|_| refusal::unknown(&stream));
+            let mut result = empty_partition(partition.partition);
+            let number =
+                u32::try_from(partition.partition).map_err(|_| error::unknown_topic(&stream));
             let offset =
                 u64::try_from(partition.fetch_offset).map_err(|_| ErrorCode::OffsetOutOfRange);
             let epoch = check_epoch(partition.current_leader_epoch);
             match epoch.and(number).and_then(|number| offset.map(|offset| (number, offset))) {
                 Ok((number, offset)) => {
-                    waiting.places.push((waiting.topics.len(), answers.len()));
+                    pending.positions.push((pending.topics.len(), results.len()));
                     items.push(ReadItem {
                         stream: stream.clone(),
                         partition: number,
@@ -61,33 +62,33 @@ pub(crate) fn begin(request: FetchRequest, desk: &mut Desk<'_>) -> Begun {
                         max_bytes: size(partition.partition_max_bytes),
                     });
                 }
-                Err(code) => answer.error_code = code.into(),
+                Err(code) => result.error_code = code.into(),
             }
-            answers.push(answer);
+            results.push(result);
         }
-        waiting.topics.push(FetchableTopicResponse {
+        pending.topics.push(FetchableTopicResponse {
             topic: topic.topic,
             topic_id: topic.topic_id,
-            partitions: answers,
+            partitions: results,
         });
     }
     // Nothing to read, or news already: nothing to wait for.
-    let refused = waiting
+    let rejected = pending
         .topics
         .iter()
         .any(|topic| topic.partitions.iter().any(|partition| partition.error_code != 0));
     if items.is_empty() {
-        return Begun::answer(waiting.answer(Vec::new(), version));
+        return HandlerResult::respond(pending.build_response(Vec::new(), version));
     }
-    let max_bytes = size(request.max_bytes).min(ANSWER_BYTES_MAX);
+    let max_bytes = size(request.max_bytes).min(RESPONSE_BYTES_MAX);
     let read = Read {
         items,
         min_bytes: size(request.min_bytes).min(max_bytes),
         max_bytes,
-        wait_ms: if refused { 0 } else { u64::try_from(request.max_wait_ms).unwrap_or_default() },
+        wait_ms: if rejected { 0 } else { u64::try_from(request.max_wait_ms).unwrap_or_default() },
     };
-    desk.ask(0, Request::Read(read));
-    Begun::waiting(waiting)
+    cx.submit(0, Request::Read(read));
+    HandlerResult::pending(pending)
 }
 
 /// What a client believes of the leader's epoch, if it says so.
@@ -99,7 +100,7 @@ fn size(bytes: i32) -> usize {
     usize::try_from(bytes).unwrap_or_default()
 }
 
-fn unread(partition: i32) -> PartitionData {
+fn empty_partition(partition: i32) -> PartitionData {
     PartitionData {
         partition_index: partition,
         high_watermark: -1,
@@ -108,48 +109,53 @@ fn unread(partition: i32) -> PartitionData {
     }
 }
 
-impl Call for Waiting {
-    fn reply(&mut self, _index: u32, reply: Reply, desk: &mut Desk<'_>) -> Step {
+impl PendingRequest for PendingFetch {
+    fn on_reply(
+        &mut self,
+        _index: u32,
+        reply: Reply,
+        cx: &mut RequestContext<'_>,
+    ) -> RequestStatus {
         let outcomes = if let Reply::Read(outcomes) = reply { outcomes } else { Vec::new() };
-        Step::answer(self.answer(outcomes, desk.version()))
+        RequestStatus::respond(self.build_response(outcomes, cx.version()))
     }
 }
 
-impl Waiting {
-    fn answer(&mut self, outcomes: Vec<ReadOutcome>, version: i16) -> FetchResponse {
+impl PendingFetch {
+    fn build_response(&mut self, outcomes: Vec<ReadOutcome>, version: i16) -> FetchResponse {
         let mut outcomes = outcomes.into_iter();
-        for (topic, partition) in &self.places {
+        for (topic, partition) in &self.positions {
             let topic = self.topics.get_mut(*topic);
-            let answer = topic.and_then(|topic| topic.partitions.get_mut(*partition));
-            let Some(answer) = answer else { continue };
+            let result = topic.and_then(|topic| topic.partitions.get_mut(*partition));
+            let Some(result) = result else { continue };
             match outcomes.next() {
-                Some(outcome) => fill(answer, outcome, version, self.committed),
-                None => answer.error_code = ErrorCode::KafkaStorageError.into(),
+                Some(outcome) => fill(result, outcome, version, self.read_committed),
+                None => result.error_code = ErrorCode::KafkaStorageError.into(),
             }
         }
         FetchResponse { responses: std::mem::take(&mut self.topics), ..Default::default() }
     }
 }
 
-fn fill(answer: &mut PartitionData, outcome: ReadOutcome, version: i16, committed: bool) {
-    if let Some(refused) = outcome.refused {
-        answer.error_code = refusal::code(&refused, &outcome.stream).into();
+fn fill(result: &mut PartitionData, outcome: ReadOutcome, version: i16, read_committed: bool) {
+    if let Some(rejected) = outcome.error {
+        result.error_code = error::code(&rejected, &outcome.stream).into();
         return;
     }
-    if version < FIRST_WITH_ZSTD && outcome.batches.iter().any(holds_zstd) {
-        answer.error_code = ErrorCode::UnsupportedCompressionType.into();
+    if version < FIRST_WITH_ZSTD && outcome.batches.iter().any(contains_zstd) {
+        result.error_code = ErrorCode::UnsupportedCompressionType.into();
         return;
     }
-    answer.high_watermark = signed(outcome.end);
-    answer.last_stable_offset = signed(outcome.end);
-    answer.log_start_offset = signed(outcome.start);
+    result.high_watermark = signed(outcome.end);
+    result.last_stable_offset = signed(outcome.end);
+    result.log_start_offset = signed(outcome.start);
     // Null unless asked for: franz-go complains otherwise.
-    answer.aborted_transactions = committed.then(Vec::new);
-    answer.records = Some(Records::new(outcome.batches));
+    result.aborted_transactions = read_committed.then(Vec::new);
+    result.records = Some(Records::new(outcome.batches));
 }
 
 /// Whether one of the batches in this piece is compressed with zstd.
-fn holds_zstd(piece: &Bytes) -> bool {
+fn contains_zstd(piece: &Bytes) -> bool {
     let mut rest = &piece[..];
     while let (Some(length), Some(attributes)) =
         (rest.get(8..).and_then(|from| from.first_chunk().copied()), rest.get(22))

@@ -18,19 +18,19 @@
 //!
 //! Absent: the consumer protocol of KIP-848, share groups, transactions.
 
-pub mod bounds;
+pub mod limits;
 
 mod command;
+mod context;
 mod describe;
 mod join;
 mod member;
+mod membership;
+mod offset_requests;
 mod offsets;
-mod positions;
-mod presence;
 mod rebalance;
 mod state;
 mod timers;
-mod turn;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
@@ -48,17 +48,17 @@ use kafka_codec::messages::{
     OffsetCommitResponse, OffsetFetchRequest, OffsetFetchResponse,
 };
 use kafka_codec::{AnyRequest, ErrorCode, Message, Text};
-use protocol::{ConnId, Effects, Module, Now, Progress, Proposer};
+use protocol::{ConnId, Coordinator, Effects, GroupOffset, Now, Requester};
 
 use crate::GROUP_MODULE;
 use crate::metadata::text;
-use bounds::{GROUP_ID_BYTES_MAX, GROUPS_MAX, NODE_BYTES_MAX, RINGS_PER_CALL};
-use command::{Client, Command};
-use member::Join;
-use offsets::Committed;
-use state::{Group, State};
+use command::{ClientIdentity, Command};
+use context::{Context, ParkedByConnection, Random, ReplyTo};
+use limits::{GROUP_ID_BYTES_MAX, GROUPS_MAX, NODE_BYTES_MAX, TIMERS_PER_CALL};
+use member::JoinCommand;
+use offsets::CommittedOffset;
+use state::{Group, GroupState};
 use timers::Timers;
-use turn::{ByConnection, Random, Turn, Waiter};
 
 /// The first OffsetFetch about several groups.
 const FIRST_FETCH_OF_GROUPS: i16 = 8;
@@ -67,62 +67,63 @@ const FIRST_COMMIT_WITH_NOT_FOUND: i16 = 9;
 
 /// All consumer groups of a node.
 #[derive(Debug)]
-pub struct Groups {
+pub struct GroupCoordinator {
     groups: BTreeMap<Text, Group>,
     timers: Timers,
     /// Who waits for an answer, by connection.
-    parked: ByConnection,
+    parked: ParkedByConnection,
     random: Random,
     /// Bytes that the groups hold, about.
-    held_bytes: usize,
+    memory_bytes: usize,
     /// Groups of an earlier run that no clock was set for yet.
     restored: bool,
 }
 
-impl Groups {
+impl GroupCoordinator {
     /// No groups; member ids are made from `seed`, which must be unpredictable.
     pub const fn new(seed: u64) -> Self {
         Self {
             groups: BTreeMap::new(),
             timers: Timers::new(),
-            parked: ByConnection::new(),
+            parked: ParkedByConnection::new(),
             random: Random::new(seed),
-            held_bytes: 0,
+            memory_bytes: 0,
             restored: false,
         }
     }
 
     /// Restored groups count as empty from the first call on: when their members left is unknown.
-    fn wake(&mut self, now: Now, out: &mut Effects) {
+    fn start_restored_timers(&mut self, now: Now, out: &mut Effects) {
         if !std::mem::take(&mut self.restored) {
             return;
         }
         for id in self.groups.keys().cloned().collect::<Vec<_>>() {
-            self.with(&id, now, out, |group, _| group.empty_since_ms = now.unix_ms);
+            self.with_group(&id, now, out, |group, _| group.empty_since_ms = now.unix_ms);
         }
     }
 
     /// Lets a group work, then sets its sweep, its weight, and drops it if nothing is left of it.
-    fn with<R>(
+    fn with_group<R>(
         &mut self,
         id: &Text,
         now: Now,
         out: &mut Effects,
-        work: impl FnOnce(&mut Group, &mut Turn<'_>) -> R,
+        work: impl FnOnce(&mut Group, &mut Context<'_>) -> R,
     ) -> Option<R> {
         let group = self.groups.get_mut(id)?;
-        let room = NODE_BYTES_MAX.saturating_sub(self.held_bytes);
+        let available_bytes = NODE_BYTES_MAX.saturating_sub(self.memory_bytes);
         let (timers, parked, random) = (&mut self.timers, &mut self.parked, &mut self.random);
-        let mut turn = Turn { now, timers, parked, random, out, room };
-        let result = work(group, &mut turn);
-        let kept = group.settle(&mut turn);
-        if !kept {
-            group.close(&mut turn);
+        let mut cx = Context { now, timers, parked, random, out, available_bytes };
+        let result = work(group, &mut cx);
+        let is_needed = group.schedule_sweep(&mut cx);
+        if !is_needed {
+            group.close(&mut cx);
         }
-        let weight = if kept { group.weight() } else { 0 };
-        self.held_bytes = (self.held_bytes + weight).saturating_sub(group.counted);
-        group.counted = weight;
-        if !kept {
+        let memory_bytes = if is_needed { group.memory_bytes() } else { 0 };
+        self.memory_bytes =
+            (self.memory_bytes + memory_bytes).saturating_sub(group.accounted_bytes);
+        group.accounted_bytes = memory_bytes;
+        if !is_needed {
             self.groups.remove(id);
         }
         Some(result)
@@ -141,10 +142,10 @@ impl Groups {
         true
     }
 
-    fn join(&mut self, join: &Join, now: Now, out: &mut Effects) {
+    fn join(&mut self, join: &JoinCommand, now: Now, out: &mut Effects) {
         let request = &join.request;
         let id = &request.group_id;
-        let refused = if let Err(code) = check_group(id) {
+        let error = if let Err(code) = check_group(id) {
             Some(code)
         } else if let Err(code) = join::check(request) {
             Some(code)
@@ -155,30 +156,30 @@ impl Groups {
         } else {
             None
         };
-        if let Some(code) = refused {
-            let response = join::refusal(code, request.member_id.clone());
-            out.answers.push((join.waiter.from, response.encode(join.waiter.version)));
+        if let Some(code) = error {
+            let response = join::error_response(code, request.member_id.clone());
+            out.replies.push((join.waiter.from, response.encode(join.waiter.version)));
             return;
         }
-        self.with(id, now, out, |group, turn| group.join(join, turn));
+        self.with_group(id, now, out, |group, cx| group.join(join, cx));
     }
 
     fn leave(
         &mut self,
-        waiter: Waiter,
+        waiter: ReplyTo,
         request: &LeaveGroupRequest,
         now: Now,
         out: &mut Effects,
     ) -> Bytes {
         let version = waiter.version;
-        let refused = |code| presence::left(version, request, |_, _| Err(code));
+        let error = |code| membership::leave_response(version, request, |_, _| Err(code));
         let response = match check_group(&request.group_id) {
-            Err(code) => refused(code),
+            Err(code) => error(code),
             Ok(()) => self
-                .with(&request.group_id, now, out, |group, turn| {
-                    group.leave(version, request, turn)
+                .with_group(&request.group_id, now, out, |group, cx| {
+                    group.leave(version, request, cx)
                 })
-                .unwrap_or_else(|| refused(ErrorCode::UnknownMemberId)),
+                .unwrap_or_else(|| error(ErrorCode::UnknownMemberId)),
         };
         response.encode(version)
     }
@@ -191,27 +192,27 @@ impl Groups {
         out: &mut Effects,
     ) -> OffsetCommitResponse {
         let id = &request.group_id;
-        let refused = |code| positions::committed(request, |_, _| code);
-        if version >= positions::FIRST_BY_ID {
-            return refused(ErrorCode::UnknownTopicId);
+        let error = |code| offset_requests::commit_response(request, |_, _| code);
+        if version >= offset_requests::FIRST_BY_ID {
+            return error(ErrorCode::UnknownTopicId);
         }
         if id.len() > GROUP_ID_BYTES_MAX {
-            return refused(ErrorCode::InvalidGroupId);
+            return error(ErrorCode::InvalidGroupId);
         }
         if !self.groups.contains_key(id) {
             if request.generation_id_or_member_epoch >= 0 {
-                return refused(if version >= FIRST_COMMIT_WITH_NOT_FOUND {
+                return error(if version >= FIRST_COMMIT_WITH_NOT_FOUND {
                     ErrorCode::GroupIdNotFound
                 } else {
                     ErrorCode::IllegalGeneration
                 });
             }
             if !self.create(id, now) {
-                return refused(ErrorCode::InvalidCommitOffsetSize);
+                return error(ErrorCode::InvalidCommitOffsetSize);
             }
         }
-        self.with(id, now, out, |group, turn| group.commit(request, turn))
-            .unwrap_or_else(|| refused(ErrorCode::CoordinatorNotAvailable))
+        self.with_group(id, now, out, |group, cx| group.commit(request, cx))
+            .unwrap_or_else(|| error(ErrorCode::CoordinatorNotAvailable))
     }
 
     fn fetch(&self, version: i16, request: OffsetFetchRequest) -> OffsetFetchResponse {
@@ -226,18 +227,21 @@ impl Groups {
             });
             let group_id = request.group_id;
             let one = OffsetFetchRequestGroup { group_id, topics, ..Default::default() };
-            let fetched = positions::fetched(self.groups.get(&one.group_id), &one);
-            return OffsetFetchResponse { topics: positions::plain(fetched), ..Default::default() };
+            let fetched = offset_requests::fetch_response(self.groups.get(&one.group_id), &one);
+            return OffsetFetchResponse {
+                topics: offset_requests::to_legacy_topics(fetched),
+                ..Default::default()
+            };
         }
         let mut seen = BTreeSet::new();
         let groups = request.groups.into_iter().map(|one| {
             let code = if !seen.insert(one.group_id.clone()) {
                 // The same answer again and again would be more than the request pays for.
                 ErrorCode::InvalidRequest
-            } else if version >= positions::FIRST_BY_ID {
+            } else if version >= offset_requests::FIRST_BY_ID {
                 ErrorCode::UnknownTopicId
             } else {
-                return positions::fetched(self.groups.get(&one.group_id), &one);
+                return offset_requests::fetch_response(self.groups.get(&one.group_id), &one);
             };
             let (group_id, error_code) = (one.group_id, code.number());
             OffsetFetchResponseGroup { group_id, error_code, ..Default::default() }
@@ -246,8 +250,8 @@ impl Groups {
     }
 
     fn list(&self, request: &ListGroupsRequest) -> ListGroupsResponse {
-        let groups = self.groups.values().filter(|group| group.passes(request));
-        ListGroupsResponse { groups: groups.map(Group::listed).collect(), ..Default::default() }
+        let groups = self.groups.values().filter(|group| group.matches_filters(request));
+        ListGroupsResponse { groups: groups.map(Group::to_listed).collect(), ..Default::default() }
     }
 
     fn describe(&self, version: i16, request: DescribeGroupsRequest) -> DescribeGroupsResponse {
@@ -258,8 +262,8 @@ impl Groups {
                 return DescribedGroup { group_id: id, error_code, ..Default::default() };
             }
             match self.groups.get(&id) {
-                Some(group) => group.described(),
-                None => describe::unknown(id, version),
+                Some(group) => group.to_described(),
+                None => describe::unknown_group(id, version),
             }
         });
         DescribeGroupsResponse { groups: groups.collect(), ..Default::default() }
@@ -275,13 +279,13 @@ impl Groups {
         for id in request.groups_names {
             let code = match self.groups.get(&id).map(|group| group.state) {
                 None => ErrorCode::GroupIdNotFound,
-                Some(State::Preparing | State::Completing | State::Stable) => {
+                Some(GroupState::Preparing | GroupState::Completing | GroupState::Stable) => {
                     ErrorCode::NonEmptyGroup
                 }
-                Some(State::Empty) => {
-                    self.with(&id, now, out, |group, turn| {
-                        group.forget_all(turn);
-                        group.close(turn);
+                Some(GroupState::Empty) => {
+                    self.with_group(&id, now, out, |group, cx| {
+                        group.remove_all_offsets(cx);
+                        group.close(cx);
                         // Nothing is left of it, and nobody saw its generations.
                         group.generation = 0;
                     });
@@ -293,38 +297,38 @@ impl Groups {
         DeleteGroupsResponse { results, ..Default::default() }
     }
 
-    fn carry_out(
+    fn execute(
         &mut self,
-        waiter: Waiter,
-        client: Client,
+        waiter: ReplyTo,
+        client: ClientIdentity,
         request: AnyRequest,
         now: Now,
         out: &mut Effects,
     ) {
         let version = waiter.version;
-        let answer = match request {
+        let body = match request {
             AnyRequest::JoinGroup(request) => {
-                return self.join(&Join { waiter, client, request }, now, out);
+                return self.join(&JoinCommand { waiter, client, request }, now, out);
             }
             AnyRequest::SyncGroup(request) => {
                 let id = &request.group_id;
                 let checked = check_group(id);
-                let sync = |group: &mut Group, turn: &mut Turn<'_>| {
-                    group.sync(waiter, &request, turn);
+                let sync = |group: &mut Group, cx: &mut Context<'_>| {
+                    group.sync(waiter, &request, cx);
                 };
-                if checked.is_ok() && self.with(id, now, out, sync).is_some() {
+                if checked.is_ok() && self.with_group(id, now, out, sync).is_some() {
                     return;
                 }
-                presence::unsynced(checked.err().unwrap_or(ErrorCode::UnknownMemberId))
+                membership::sync_error_response(checked.err().unwrap_or(ErrorCode::UnknownMemberId))
                     .encode(version)
             }
             AnyRequest::Heartbeat(request) => {
                 let id = &request.group_id;
                 let result = check_group(id).and_then(|()| {
-                    self.with(id, now, out, |group, turn| group.heartbeat(&request, turn))
+                    self.with_group(id, now, out, |group, cx| group.heartbeat(&request, cx))
                         .unwrap_or(Err(ErrorCode::UnknownMemberId))
                 });
-                presence::heard(result).encode(version)
+                membership::heartbeat_response(result).encode(version)
             }
             AnyRequest::LeaveGroup(request) => self.leave(waiter, &request, now, out),
             AnyRequest::OffsetCommit(request) => {
@@ -359,7 +363,7 @@ impl Groups {
             | AnyRequest::AlterClientQuotas(_)
             | AnyRequest::SaslAuthenticate(_) => return,
         };
-        out.answers.push((waiter.from, answer));
+        out.replies.push((waiter.from, body));
     }
 }
 
@@ -371,7 +375,7 @@ fn check_group(id: &Text) -> Result<(), ErrorCode> {
     Ok(())
 }
 
-impl Module for Groups {
+impl Coordinator for GroupCoordinator {
     fn name(&self) -> &'static str {
         GROUP_MODULE
     }
@@ -379,56 +383,58 @@ impl Module for Groups {
     /// A row of a format that is not known is left alone.
     fn restore(&mut self, key: &[u8], value: &[u8]) {
         let Some((group, topic, partition)) = offsets::parse_row_key(key) else { return };
-        let Some(committed) = Committed::from_row(value) else { return };
+        let Some(committed) = CommittedOffset::from_row(value) else { return };
         let group = self.groups.entry(group).or_insert_with_key(|id| Group::new(id, 0));
         group.offsets.put(&topic, partition, committed);
-        let weight = group.weight();
-        self.held_bytes = (self.held_bytes + weight).saturating_sub(group.counted);
-        group.counted = weight;
+        let memory_bytes = group.memory_bytes();
+        self.memory_bytes =
+            (self.memory_bytes + memory_bytes).saturating_sub(group.accounted_bytes);
+        group.accounted_bytes = memory_bytes;
         self.restored = true;
     }
 
     /// The key is not looked at: commands name their groups.
-    fn propose(
+    fn on_command(
         &mut self,
         now: Now,
-        from: Proposer,
+        from: Requester,
         _key: Bytes,
         command: Bytes,
         out: &mut Effects,
     ) {
-        self.wake(now, out);
+        self.start_restored_timers(now, out);
         match Command::parse(command) {
-            Command::Whole { version, client, request } => {
-                self.carry_out(Waiter { from, version }, client, *request, now, out);
+            Command::Valid { version, client, request } => {
+                self.execute(ReplyTo { from, version }, client, *request, now, out);
             }
-            Command::Broken { api, version } => {
-                out.answers.extend(command::broken(api, version).map(|answer| (from, answer)));
+            Command::Malformed { api, version } => {
+                out.replies
+                    .extend(command::malformed_response(api, version).map(|body| (from, body)));
             }
             Command::Unknown => {}
         }
     }
 
-    fn gone(&mut self, now: Now, conn: ConnId, out: &mut Effects) {
-        self.wake(now, out);
+    fn on_disconnect(&mut self, now: Now, conn: ConnId, out: &mut Effects) {
+        self.start_restored_timers(now, out);
         let first = (conn, Text::default(), Text::default());
         let waiting: Vec<_> =
             self.parked.range(first..).take_while(|(of, _, _)| *of == conn).cloned().collect();
         for (_, group, member) in &waiting {
-            self.with(group, now, out, |group, turn| group.disconnect(member, conn, turn));
+            self.with_group(group, now, out, |group, cx| group.disconnect(member, conn, cx));
         }
         // Only now, or members of the lost connection would still count as joined.
         for (_, group, _) in &waiting {
-            self.with(group, now, out, Group::try_complete);
+            self.with_group(group, now, out, Group::try_complete);
         }
     }
 
-    fn destroyed(&mut self, now: Now, streams: &[Bytes], out: &mut Effects) {
-        self.wake(now, out);
+    fn on_streams_deleted(&mut self, now: Now, streams: &[Bytes], out: &mut Effects) {
+        self.start_restored_timers(now, out);
         for topic in streams.iter().map(text) {
-            let readers = self.groups.values().filter(|group| group.offsets.has(&topic));
+            let readers = self.groups.values().filter(|group| group.offsets.contains_topic(&topic));
             for id in readers.map(|group| group.id.clone()).collect::<Vec<_>>() {
-                self.with(&id, now, out, |group, turn| group.forget_topic(&topic, turn));
+                self.with_group(&id, now, out, |group, cx| group.remove_topic_offsets(&topic, cx));
             }
         }
     }
@@ -437,22 +443,22 @@ impl Module for Groups {
         self.timers.next()
     }
 
-    fn timeout(&mut self, now: Now, out: &mut Effects) {
-        self.wake(now, out);
-        for _ in 0..RINGS_PER_CALL {
+    fn on_timeout(&mut self, now: Now, out: &mut Effects) {
+        self.start_restored_timers(now, out);
+        for _ in 0..TIMERS_PER_CALL {
             let Some((group, due)) = self.timers.pop(now.instant) else { break };
-            self.with(&group, now, out, |group, turn| group.ring(&due, turn));
+            self.with_group(&group, now, out, |group, cx| group.on_timer(&due, cx));
         }
     }
 
-    fn progress(&self) -> Box<dyn Iterator<Item = Progress<'_>> + '_> {
+    fn group_offsets(&self) -> Box<dyn Iterator<Item = GroupOffset<'_>> + '_> {
         Box::new(self.groups.values().flat_map(|group| {
             group.offsets.topics().flat_map(|(topic, partitions)| {
-                partitions.iter().map(|(partition, committed)| Progress {
+                partitions.iter().map(|(partition, committed)| GroupOffset {
                     group: group.id.as_bytes(),
                     stream: topic.as_bytes(),
                     partition: u32::try_from(*partition).unwrap_or(u32::MAX),
-                    position: u64::try_from(committed.offset).unwrap_or(0),
+                    offset: u64::try_from(committed.offset).unwrap_or(0),
                 })
             })
         }))

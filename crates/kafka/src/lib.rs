@@ -20,35 +20,35 @@
 
 mod acls;
 mod alter_configs;
-mod call;
 mod client_quotas;
 mod cluster;
-mod commit;
-mod configs;
-mod coordinator;
 mod delete_records;
+mod describe_configs;
 mod describe_topics;
 mod dispatch;
+mod error;
 mod fetch;
-mod forward;
+mod find_coordinator;
 pub mod group;
+mod group_admin;
+mod group_requests;
+mod handler;
 mod list_offsets;
 mod metadata;
-mod offsets_by_id;
-mod oversight;
+mod offset_commit;
+mod offset_fetch;
 mod produce;
-mod refusal;
 mod sasl;
 mod scram_users;
 mod session;
-mod settings;
+mod topic_config;
 mod topics;
 mod versions;
 
 pub use session::KafkaSession;
 pub use versions::advertised;
 
-use protocol::{Module, Now, Peer, Protocol, Session};
+use protocol::{Coordinator, Now, Peer, Protocol, Session};
 
 /// The name of the module that coordinates groups.
 pub const GROUP_MODULE: &str = "kafka-groups";
@@ -70,11 +70,11 @@ impl Protocol for Kafka {
         Box::new(KafkaSession::new(now, peer))
     }
 
-    fn groups(&self) -> Option<Box<dyn protocol::Groups>> {
-        Some(Box::new(oversight::Oversight))
+    fn group_admin(&self) -> Option<Box<dyn protocol::GroupAdmin>> {
+        Some(Box::new(group_admin::KafkaGroupAdmin))
     }
 
-    fn modules(&self, seed: u64) -> Vec<Box<dyn Module>> {
-        vec![Box::new(group::Groups::new(seed))]
+    fn coordinators(&self, seed: u64) -> Vec<Box<dyn Coordinator>> {
+        vec![Box::new(group::GroupCoordinator::new(seed))]
     }
 }

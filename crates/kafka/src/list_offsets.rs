@@ -7,48 +7,49 @@ use kafka_codec::messages::{ListOffsetsRequest, ListOffsetsResponse};
 use kafka_codec::{ErrorCode, Text};
 use protocol::{Position, Reply, Request, StreamRef};
 
-use crate::call::{Begun, Call, Desk, Step};
+use crate::error;
 use crate::fetch::check_epoch;
+use crate::handler::{HandlerResult, PendingRequest, RequestContext, RequestStatus};
 use crate::metadata::LEADER_EPOCH;
 use crate::produce::signed;
-use crate::refusal;
 
 #[derive(Debug)]
-struct Waiting {
+struct PendingListOffsets {
     topics: Vec<ListOffsetsTopicResponse>,
     /// Topic and partition in `topics` for each place asked for.
-    places: Vec<(usize, usize)>,
-    left: usize,
+    positions: Vec<(usize, usize)>,
+    remaining: usize,
 }
 
 /// What a timestamp of the request means.
-enum Wanted {
+enum OffsetQuery {
     Position(Position),
     /// Something that only tiered storage has.
-    Nothing,
+    TieredStorage,
     Unknown,
 }
 
-fn wanted(timestamp: i64) -> Wanted {
+fn parse_timestamp(timestamp: i64) -> OffsetQuery {
     match timestamp {
-        -1 => Wanted::Position(Position::Latest),
+        -1 => OffsetQuery::Position(Position::Latest),
         // The earliest local one is the earliest: everything is local.
-        -2 | -4 => Wanted::Position(Position::Earliest),
-        -3 => Wanted::Position(Position::MaxTimestamp),
+        -2 | -4 => OffsetQuery::Position(Position::Earliest),
+        -3 => OffsetQuery::Position(Position::MaxTimestamp),
         // The last tiered one, and the first that awaits it.
-        -5 | -6 => Wanted::Nothing,
-        0.. => Wanted::Position(Position::Time(timestamp)),
-        _ => Wanted::Unknown,
+        -5 | -6 => OffsetQuery::TieredStorage,
+        0.. => OffsetQuery::Position(Position::Time(timestamp)),
+        _ => OffsetQuery::Unknown,
     }
 }
 
-pub(crate) fn begin(request: ListOffsetsRequest, desk: &mut Desk<'_>) -> Begun {
-    let mut waiting = Waiting { topics: Vec::new(), places: Vec::new(), left: 0 };
+pub(crate) fn begin(request: ListOffsetsRequest, cx: &mut RequestContext<'_>) -> HandlerResult {
+    let mut pending =
+        PendingListOffsets { topics: Vec::new(), positions: Vec::new(), remaining: 0 };
     for topic in request.topics {
         let stream = StreamRef::Name(topic.name.bytes().clone());
-        let mut answers = Vec::with_capacity(topic.partitions.len());
+        let mut results = Vec::with_capacity(topic.partitions.len());
         for partition in topic.partitions {
-            let mut answer = ListOffsetsPartitionResponse {
+            let mut result = ListOffsetsPartitionResponse {
                 partition_index: partition.partition_index,
                 timestamp: -1,
                 offset: -1,
@@ -56,56 +57,69 @@ pub(crate) fn begin(request: ListOffsetsRequest, desk: &mut Desk<'_>) -> Begun {
                 ..Default::default()
             };
             let number =
-                u32::try_from(partition.partition_index).map_err(|_| refusal::unknown(&stream));
+                u32::try_from(partition.partition_index).map_err(|_| error::unknown_topic(&stream));
             match check_epoch(partition.current_leader_epoch).and(number) {
-                Err(code) => answer.error_code = code.into(),
-                Ok(number) => match wanted(partition.timestamp) {
-                    Wanted::Nothing => {}
-                    Wanted::Unknown => {
-                        answer.error_code = ErrorCode::UnsupportedVersion.into();
+                Err(code) => result.error_code = code.into(),
+                Ok(number) => match parse_timestamp(partition.timestamp) {
+                    OffsetQuery::TieredStorage => {}
+                    OffsetQuery::Unknown => {
+                        result.error_code = ErrorCode::UnsupportedVersion.into();
                     }
-                    Wanted::Position(position) => {
-                        let index = u32::try_from(waiting.places.len()).unwrap_or(u32::MAX);
-                        waiting.places.push((waiting.topics.len(), answers.len()));
-                        desk.ask(index, Request::Locate(stream.clone(), number, position));
+                    OffsetQuery::Position(position) => {
+                        let index = u32::try_from(pending.positions.len()).unwrap_or(u32::MAX);
+                        pending.positions.push((pending.topics.len(), results.len()));
+                        cx.submit(index, Request::ListOffset(stream.clone(), number, position));
                     }
                 },
             }
-            answers.push(answer);
+            results.push(result);
         }
-        waiting.topics.push(ListOffsetsTopicResponse { name: topic.name, partitions: answers });
+        pending.topics.push(ListOffsetsTopicResponse { name: topic.name, partitions: results });
     }
-    waiting.left = waiting.places.len();
-    if waiting.left == 0 {
-        return Begun::answer(waiting.answer());
+    pending.remaining = pending.positions.len();
+    if pending.remaining == 0 {
+        return HandlerResult::respond(pending.build_response());
     }
-    Begun::waiting(waiting)
+    HandlerResult::pending(pending)
 }
 
-impl Call for Waiting {
-    fn reply(&mut self, index: u32, reply: Reply, _desk: &mut Desk<'_>) -> Step {
-        let place = self.places.get(index as usize).copied();
-        let topic = place.and_then(|(topic, _)| self.topics.get_mut(topic));
-        let (Some((_, partition)), Some(topic)) = (place, topic) else { return Step::Wait };
+impl PendingRequest for PendingListOffsets {
+    fn on_reply(
+        &mut self,
+        index: u32,
+        reply: Reply,
+        _cx: &mut RequestContext<'_>,
+    ) -> RequestStatus {
+        let position = self.positions.get(index as usize).copied();
+        let topic = position.and_then(|(topic, _)| self.topics.get_mut(topic));
+        let (Some((_, partition)), Some(topic)) = (position, topic) else {
+            return RequestStatus::Pending;
+        };
         let stream = |name: &Text| StreamRef::Name(name.bytes().clone());
         let name = topic.name.clone();
-        let Some(answer) = topic.partitions.get_mut(partition) else { return Step::Wait };
+        let Some(result) = topic.partitions.get_mut(partition) else {
+            return RequestStatus::Pending;
+        };
         if let Reply::Located(located) = reply {
             if let Some(located) = located {
-                answer.offset = signed(located.offset);
-                answer.timestamp = located.timestamp_ms;
-                answer.leader_epoch = LEADER_EPOCH;
+                result.offset = signed(located.offset);
+                result.timestamp = located.timestamp_ms;
+                result.leader_epoch = LEADER_EPOCH;
             }
         } else {
-            answer.error_code = refusal::code(&refusal::of(reply), &stream(&name)).into();
+            result.error_code = error::code(&error::from_reply(reply), &stream(&name)).into();
         }
-        self.left -= 1;
-        if self.left == 0 { Step::answer(self.answer()) } else { Step::Wait }
+        self.remaining -= 1;
+        if self.remaining == 0 {
+            RequestStatus::respond(self.build_response())
+        } else {
+            RequestStatus::Pending
+        }
     }
 }
 
-impl Waiting {
-    fn answer(&mut self) -> ListOffsetsResponse {
+impl PendingListOffsets {
+    fn build_response(&mut self) -> ListOffsetsResponse {
         ListOffsetsResponse { topics: std::mem::take(&mut self.topics), ..Default::default() }
     }
 }

@@ -10,8 +10,8 @@ use kafka_codec::messages::{MetadataRequest, MetadataResponse};
 use kafka_codec::{ErrorCode, Text, Uuid};
 use protocol::{Reply, Request, StreamRef, StreamStatus};
 
-use crate::call::{Begun, Call, Desk, Step};
-use crate::{cluster, refusal};
+use crate::handler::{HandlerResult, PendingRequest, RequestContext, RequestStatus};
+use crate::{cluster, error};
 
 /// What anyone may do to a topic, as a set of bits by operation number: there are no users yet.
 const TOPIC_OPERATIONS: i32 = 1 << 3 // read
@@ -29,38 +29,38 @@ pub(crate) const LEADER_EPOCH: i32 = 0;
 const NAME_BYTES_MAX: usize = 249;
 
 #[derive(Debug)]
-struct Waiting {
+struct PendingMetadata {
     /// Names that no topic can have, with their answers.
     invalid: Vec<MetadataResponseTopic>,
     cluster_operations: bool,
     topic_operations: bool,
 }
 
-pub(crate) fn begin(request: MetadataRequest, desk: &mut Desk<'_>) -> Begun {
-    let mut waiting = Waiting {
+pub(crate) fn begin(request: MetadataRequest, cx: &mut RequestContext<'_>) -> HandlerResult {
+    let mut pending = PendingMetadata {
         invalid: Vec::new(),
         cluster_operations: request.include_cluster_authorized_operations,
         topic_operations: request.include_topic_authorized_operations,
     };
     // Up to version 3 the field is absent, and topics are made as the node is configured.
-    let allowed = desk.version() < 4 || request.allow_auto_topic_creation;
-    let create = allowed && desk.node().auto_create_streams;
-    let asked = match request.topics {
+    let allowed = cx.version() < 4 || request.allow_auto_topic_creation;
+    let create = allowed && cx.node().auto_create_streams;
+    let requested = match request.topics {
         None => None,
         // In version 0 there is no null: an empty list means all.
-        Some(topics) if topics.is_empty() && desk.version() == 0 => None,
-        Some(topics) => Some(wanted(topics, &mut waiting.invalid)),
+        Some(topics) if topics.is_empty() && cx.version() == 0 => None,
+        Some(topics) => Some(requested_streams(topics, &mut pending.invalid)),
     };
-    if asked.as_ref().is_some_and(Vec::is_empty) {
-        return Begun::answer(waiting.answer(Vec::new(), desk));
+    if requested.as_ref().is_some_and(Vec::is_empty) {
+        return HandlerResult::respond(pending.build_response(Vec::new(), cx));
     }
-    let create = create && asked.is_some();
-    desk.ask(0, Request::DescribeStreams { streams: asked, create });
-    Begun::waiting(waiting)
+    let create = create && requested.is_some();
+    cx.submit(0, Request::DescribeStreams { streams: requested, create });
+    HandlerResult::pending(pending)
 }
 
 /// Each topic once; names that no topic can have are answered here.
-fn wanted(
+fn requested_streams(
     topics: Vec<MetadataRequestTopic>,
     invalid: &mut Vec<MetadataResponseTopic>,
 ) -> Vec<StreamRef> {
@@ -88,17 +88,26 @@ fn wanted(
     refs
 }
 
-impl Call for Waiting {
-    fn reply(&mut self, _index: u32, reply: Reply, desk: &mut Desk<'_>) -> Step {
+impl PendingRequest for PendingMetadata {
+    fn on_reply(
+        &mut self,
+        _index: u32,
+        reply: Reply,
+        cx: &mut RequestContext<'_>,
+    ) -> RequestStatus {
         let streams = if let Reply::Streams(streams) = reply { streams } else { Vec::new() };
-        Step::answer(self.answer(streams, desk))
+        RequestStatus::respond(self.build_response(streams, cx))
     }
 }
 
-impl Waiting {
-    fn answer(&mut self, streams: Vec<StreamStatus>, desk: &Desk<'_>) -> MetadataResponse {
-        let (host, port) = desk.advertised();
-        let node = desk.node();
+impl PendingMetadata {
+    fn build_response(
+        &mut self,
+        streams: Vec<StreamStatus>,
+        cx: &RequestContext<'_>,
+    ) -> MetadataResponse {
+        let (host, port) = cx.advertised_address();
+        let node = cx.node();
         let mut topics: Vec<_> =
             streams.iter().map(|stream| topic(stream, node.id, self.topic_operations)).collect();
         topics.append(&mut self.invalid);
@@ -119,22 +128,22 @@ impl Waiting {
 }
 
 fn topic(stream: &StreamStatus, node: i32, operations: bool) -> MetadataResponseTopic {
-    let asked_name = match &stream.asked {
+    let requested_name = match &stream.requested {
         StreamRef::Name(name) => Some(text(name)),
         StreamRef::Id(_) => None,
     };
-    let asked_id = match stream.asked {
+    let requested_id = match stream.requested {
         StreamRef::Name(_) => Uuid::ZERO,
         StreamRef::Id(id) => Uuid(id),
     };
     let mut topic = MetadataResponseTopic {
-        name: asked_name,
-        topic_id: asked_id,
+        name: requested_name,
+        topic_id: requested_id,
         topic_authorized_operations: topic_operations(operations),
         ..Default::default()
     };
-    match &stream.refused {
-        Some(refused) => topic.error_code = refusal::code(refused, &stream.asked).into(),
+    match &stream.error {
+        Some(error) => topic.error_code = error::code(error, &stream.requested).into(),
         None => {
             topic.name = Some(text(&stream.name));
             topic.topic_id = Uuid(stream.id);
@@ -155,8 +164,8 @@ fn topic(stream: &StreamStatus, node: i32, operations: bool) -> MetadataResponse
 }
 
 /// The bits of what may be done to a topic, or the value for "not asked".
-pub(crate) fn topic_operations(asked: bool) -> i32 {
-    if asked { TOPIC_OPERATIONS } else { i32::MIN }
+pub(crate) fn topic_operations(requested: bool) -> i32 {
+    if requested { TOPIC_OPERATIONS } else { i32::MIN }
 }
 
 /// Whether a topic can have this name: `[a-zA-Z0-9._-]{1,249}`, neither `.` nor `..`.

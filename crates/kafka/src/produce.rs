@@ -11,83 +11,84 @@ use kafka_codec::messages::produce_response::{
 };
 use kafka_codec::messages::{ProduceRequest, ProduceResponse};
 use kafka_codec::{ErrorCode, Records, Text};
-use protocol::{Append, Close, Reply, Request, Wait};
+use protocol::{AckLevel, Append, Close, Reply, Request};
 
-use crate::call::{Begun, Call, Desk, Step};
-use crate::coordinator::{TRANSACTION_CODE, TRANSACTION_TEXT};
+use crate::error;
 use crate::fetch::stream_of;
-use crate::refusal;
+use crate::find_coordinator::{TRANSACTION_CODE, TRANSACTION_TEXT};
+use crate::handler::{HandlerResult, PendingRequest, RequestContext, RequestStatus};
 
 /// Below, a request is of message sets, which Kafka 4 does not take either.
-const FIRST_OF_BATCHES: i16 = 3;
+const FIRST_WITH_BATCHES: i16 = 3;
 /// The first version that may carry zstd.
 const FIRST_WITH_ZSTD: i16 = 7;
 /// The first version in which topics are named by id.
 const FIRST_BY_ID: i16 = 13;
 
 #[derive(Debug)]
-struct Waiting {
+struct PendingProduce {
     /// The response, filled in as appends end.
     topics: Vec<TopicProduceResponse>,
     /// Topic and partition in `topics` for each append.
-    places: Vec<(u32, u32)>,
-    left: usize,
-    silent: bool,
+    positions: Vec<(u32, u32)>,
+    remaining: usize,
+    no_response: bool,
 }
 
-pub(crate) fn begin(request: &ProduceRequest, desk: &mut Desk<'_>) -> Begun {
-    let silent = request.acks == 0;
-    let whole = whole_refusal(request, desk.version());
-    let mut waiting = Waiting { topics: Vec::new(), places: Vec::new(), left: 0, silent };
-    let mut refused = false;
+pub(crate) fn begin(request: &ProduceRequest, cx: &mut RequestContext<'_>) -> HandlerResult {
+    let no_response = request.acks == 0;
+    let request_error = check_request(request, cx.version());
+    let mut pending =
+        PendingProduce { topics: Vec::new(), positions: Vec::new(), remaining: 0, no_response };
+    let mut rejected = false;
     for topic in &request.topic_data {
-        let mut answers = Vec::with_capacity(topic.partition_data.len());
+        let mut results = Vec::with_capacity(topic.partition_data.len());
         for partition in &topic.partition_data {
-            let mut answer = PartitionProduceResponse {
+            let mut result = PartitionProduceResponse {
                 index: partition.index,
                 base_offset: -1,
                 ..Default::default()
             };
-            let checked = match &whole {
-                Some(refusal) => Err(refusal.clone()),
-                None => append(topic, partition, silent, desk.version()),
+            let checked = match &request_error {
+                Some(error) => Err(error.clone()),
+                None => append(topic, partition, no_response, cx.version()),
             };
             match checked {
                 Ok(append) => {
-                    let place = (waiting.topics.len(), answers.len());
-                    let place = (u32::try_from(place.0), u32::try_from(place.1));
-                    let (Ok(topic), Ok(partition)) = place else { continue };
-                    let index = u32::try_from(waiting.places.len()).unwrap_or(u32::MAX);
-                    waiting.places.push((topic, partition));
-                    desk.ask(index, Request::Append(append));
+                    let position = (pending.topics.len(), results.len());
+                    let position = (u32::try_from(position.0), u32::try_from(position.1));
+                    let (Ok(topic), Ok(partition)) = position else { continue };
+                    let index = u32::try_from(pending.positions.len()).unwrap_or(u32::MAX);
+                    pending.positions.push((topic, partition));
+                    cx.submit(index, Request::Append(append));
                 }
                 Err((code, text)) => {
-                    refused = true;
-                    answer.error_code = code.into();
-                    answer.error_message = Some(text);
+                    rejected = true;
+                    result.error_code = code.into();
+                    result.error_message = Some(text);
                 }
             }
-            answers.push(answer);
+            results.push(result);
         }
-        waiting.topics.push(TopicProduceResponse {
+        pending.topics.push(TopicProduceResponse {
             name: topic.name.clone(),
             topic_id: topic.topic_id,
-            partition_responses: answers,
+            partition_responses: results,
         });
     }
-    if silent && refused {
-        return Begun::Ended(unheard());
+    if no_response && rejected {
+        return HandlerResult::Complete(close_after_rejection());
     }
-    waiting.left = waiting.places.len();
-    if waiting.left == 0 {
-        return Begun::Ended(waiting.end());
+    pending.remaining = pending.positions.len();
+    if pending.remaining == 0 {
+        return HandlerResult::Complete(pending.finish());
     }
-    Begun::waiting(waiting)
+    HandlerResult::pending(pending)
 }
 
 /// What is wrong with the request whatever its batches are.
-fn whole_refusal(request: &ProduceRequest, version: i16) -> Option<(ErrorCode, Text)> {
-    if version < FIRST_OF_BATCHES {
+fn check_request(request: &ProduceRequest, version: i16) -> Option<(ErrorCode, Text)> {
+    if version < FIRST_WITH_BATCHES {
         Some((ErrorCode::UnsupportedVersion, Text::from_static("needs record batches")))
     } else if !matches!(request.acks, -1..=1) {
         Some((ErrorCode::InvalidRequiredAcks, Text::from_static("acks is -1, 0 or 1")))
@@ -101,17 +102,17 @@ fn whole_refusal(request: &ProduceRequest, version: i16) -> Option<(ErrorCode, T
 fn append(
     topic: &TopicProduceData,
     partition: &PartitionProduceData,
-    silent: bool,
+    no_response: bool,
     version: i16,
 ) -> Result<Append, (ErrorCode, Text)> {
     let stream = stream_of(&topic.name, topic.topic_id, version >= FIRST_BY_ID);
     let Ok(number) = u32::try_from(partition.index) else {
-        return Err((refusal::unknown(&stream), Text::from_static("no such partition")));
+        return Err((error::unknown_topic(&stream), Text::from_static("no such partition")));
     };
     let batch = partition.records.clone().map(Records::into_bytes).unwrap_or_default();
     check_framing(&batch, version)?;
-    let wait = if silent { Wait::Routed } else { Wait::Stored };
-    Ok(Append { stream, partition: number, batch, wait })
+    let ack_level = if no_response { AckLevel::Routed } else { AckLevel::Stored };
+    Ok(Append { stream, partition: number, batch, ack_level })
 }
 
 /// Offsets in a record batch v2: `[base offset: i64][length: i32][leader epoch: i32][magic: i8]`
@@ -125,29 +126,29 @@ const ZSTD: u8 = 4;
 const TRANSACTIONAL: u8 = 0x10;
 
 fn check_framing(batch: &Bytes, version: i16) -> Result<(), (ErrorCode, Text)> {
-    let refuse = |code, text| Err((code, Text::from_static(text)));
+    let reject = |code, text| Err((code, Text::from_static(text)));
     let magic = batch.get(MAGIC_AT).copied();
     if batch.is_empty() || magic.is_some_and(|magic| magic != 2) {
-        return refuse(ErrorCode::InvalidRecord, "a partition takes one batch of format 2");
+        return reject(ErrorCode::InvalidRecord, "a partition takes one batch of format 2");
     }
     let length = batch.get(LENGTH_AT..).and_then(|from| from.first_chunk().copied());
     let length = length.map(i32::from_be_bytes).and_then(|length| usize::try_from(length).ok());
     let (Some(length), true) = (length, batch.len() >= HEADER_BYTES) else {
-        return refuse(ErrorCode::CorruptMessage, "the batch is cut");
+        return reject(ErrorCode::CorruptMessage, "the batch is cut");
     };
     match batch.len().cmp(&LENGTH_FROM.saturating_add(length)) {
         std::cmp::Ordering::Less => {
-            return refuse(ErrorCode::CorruptMessage, "the batch is longer than its bytes");
+            return reject(ErrorCode::CorruptMessage, "the batch is longer than its bytes");
         }
         std::cmp::Ordering::Greater => {
-            return refuse(ErrorCode::InvalidRecord, "a partition takes one batch");
+            return reject(ErrorCode::InvalidRecord, "a partition takes one batch");
         }
         std::cmp::Ordering::Equal => {}
     }
     let attributes = batch.get(ATTRIBUTES_AT + 1).copied().unwrap_or_default();
     let codec = attributes & 0x07;
     if codec > ZSTD || (codec == ZSTD && version < FIRST_WITH_ZSTD) {
-        return refuse(ErrorCode::UnsupportedCompressionType, "this codec is not for this version");
+        return reject(ErrorCode::UnsupportedCompressionType, "this codec is not for this version");
     }
     if attributes & TRANSACTIONAL != 0 {
         return Err((TRANSACTION_CODE, TRANSACTION_TEXT));
@@ -155,52 +156,56 @@ fn check_framing(batch: &Bytes, version: i16) -> Result<(), (ErrorCode, Text)> {
     Ok(())
 }
 
-impl Call for Waiting {
-    fn reply(&mut self, index: u32, reply: Reply, desk: &mut Desk<'_>) -> Step {
-        let Some((topic, partition)) = self.places.get(index as usize).copied() else {
-            return Step::Wait;
+impl PendingRequest for PendingProduce {
+    fn on_reply(&mut self, index: u32, reply: Reply, cx: &mut RequestContext<'_>) -> RequestStatus {
+        let Some((topic, partition)) = self.positions.get(index as usize).copied() else {
+            return RequestStatus::Pending;
         };
-        let Some(topic) = self.topics.get_mut(topic as usize) else { return Step::Wait };
-        let stream = stream_of(&topic.name, topic.topic_id, desk.version() >= FIRST_BY_ID);
-        let Some(answer) = topic.partition_responses.get_mut(partition as usize) else {
-            return Step::Wait;
+        let Some(topic) = self.topics.get_mut(topic as usize) else {
+            return RequestStatus::Pending;
+        };
+        let stream = stream_of(&topic.name, topic.topic_id, cx.version() >= FIRST_BY_ID);
+        let Some(result) = topic.partition_responses.get_mut(partition as usize) else {
+            return RequestStatus::Pending;
         };
         if let Reply::Appended(appended) = reply {
-            answer.base_offset = signed(appended.base_offset);
-            answer.log_start_offset = signed(appended.log_start);
+            result.base_offset = signed(appended.base_offset);
+            result.log_start_offset = signed(appended.log_start);
         } else {
-            let refused = refusal::of(reply);
-            if self.silent {
-                return unheard();
+            let rejected = error::from_reply(reply);
+            if self.no_response {
+                return close_after_rejection();
             }
-            let code = refusal::code(&refused, &stream);
-            answer.error_code = code.into();
-            answer.error_message = refusal::message(&refused).map(Text::from);
+            let code = error::code(&rejected, &stream);
+            result.error_code = code.into();
+            result.error_message = error::message(&rejected).map(Text::from);
             if code == ErrorCode::InvalidRecord {
-                answer.record_errors = vec![BatchIndexAndErrorMessage {
+                result.record_errors = vec![BatchIndexAndErrorMessage {
                     batch_index: 0,
-                    batch_index_error_message: answer.error_message.clone(),
+                    batch_index_error_message: result.error_message.clone(),
                 }];
             }
         }
-        self.left -= 1;
-        if self.left == 0 { self.end() } else { Step::Wait }
+        self.remaining -= 1;
+        if self.remaining == 0 { self.finish() } else { RequestStatus::Pending }
     }
 }
 
-impl Waiting {
-    fn end(&mut self) -> Step {
-        if self.silent {
-            return Step::Silent;
+impl PendingProduce {
+    fn finish(&mut self) -> RequestStatus {
+        if self.no_response {
+            return RequestStatus::NoResponse;
         }
         let responses = std::mem::take(&mut self.topics);
-        Step::answer(ProduceResponse { responses, ..Default::default() })
+        RequestStatus::respond(ProduceResponse { responses, ..Default::default() })
     }
 }
 
 /// A refused produce with acks=0: closing makes the client look for what is wrong.
-fn unheard() -> Step {
-    Step::Close(Close::Refused("a produce that asked for no answer was refused".to_owned()))
+fn close_after_rejection() -> RequestStatus {
+    RequestStatus::Close(Close::Rejected(
+        "a produce that asked for no answer was refused".to_owned(),
+    ))
 }
 
 /// Offsets on the wire are signed.

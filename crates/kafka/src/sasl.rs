@@ -6,72 +6,78 @@ use kafka_codec::messages::{
     SaslAuthenticateRequest, SaslAuthenticateResponse, SaslHandshakeRequest, SaslHandshakeResponse,
 };
 use kafka_codec::{ApiKey, ErrorCode, Text};
-use protocol::{Authenticate, Credentials, Refusal, Reply, Request, Secret};
+use protocol::{Authenticate, Credentials, Reply, Request, RequestError, Secret};
 
-use crate::call::{Begun, Call, Desk, Step};
-use crate::refusal;
+use crate::error;
+use crate::handler::{HandlerResult, PendingRequest, RequestContext, RequestStatus};
 
 const PLAIN: &str = "PLAIN";
 const OAUTHBEARER: &str = "OAUTHBEARER";
 
 /// How far the client of a connection has come.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Login {
+pub(crate) enum SaslState {
     /// It has not said who it is.
     #[default]
-    Fresh,
+    Initial,
     /// It will say so by this mechanism.
-    Chosen(&'static str),
+    MechanismSelected(&'static str),
     /// Its message is being looked at; nothing else is done meanwhile.
-    Asked(&'static str),
+    Verifying(&'static str),
     /// It was let in.
-    In,
+    Authenticated,
     /// It was refused: the connection ends when it has been told.
-    Refused,
+    Failed,
 }
 
-impl Login {
+impl SaslState {
     /// Whether this may be done already, where nobody is served without having been let in.
-    pub(crate) fn admits(self, api: ApiKey) -> bool {
+    pub(crate) fn allows(self, api: ApiKey) -> bool {
         let before = [ApiKey::ApiVersions, ApiKey::SaslHandshake, ApiKey::SaslAuthenticate];
-        self == Self::In || before.contains(&api)
+        self == Self::Authenticated || before.contains(&api)
     }
 }
 
 /// What is offered, the best first.
 const MECHANISMS: [&str; 4] = ["SCRAM-SHA-512", "SCRAM-SHA-256", OAUTHBEARER, PLAIN];
 
-pub(crate) fn handshake(request: &SaslHandshakeRequest, desk: &mut Desk<'_>) -> Begun {
+pub(crate) fn handshake(
+    request: &SaslHandshakeRequest,
+    cx: &mut RequestContext<'_>,
+) -> HandlerResult {
     let chosen =
         MECHANISMS.into_iter().find(|name| name.as_bytes() == request.mechanism.as_bytes());
     let error = match chosen {
         // In version 0 the mechanism's messages follow without Kafka's headers.
-        _ if desk.version() == 0 => ErrorCode::UnsupportedVersion,
+        _ if cx.version() == 0 => ErrorCode::UnsupportedVersion,
         Some(name) => {
-            *desk.login = Login::Chosen(name);
+            *cx.sasl = SaslState::MechanismSelected(name);
             ErrorCode::None
         }
         None => ErrorCode::UnsupportedSaslMechanism,
     };
     let mechanisms = MECHANISMS.into_iter().map(Text::from).collect();
-    Begun::answer(SaslHandshakeResponse { error_code: error.into(), mechanisms })
+    HandlerResult::respond(SaslHandshakeResponse { error_code: error.into(), mechanisms })
 }
 
-pub(crate) fn authenticate(request: &SaslAuthenticateRequest, desk: &mut Desk<'_>) -> Begun {
-    let Login::Chosen(mechanism) = *desk.login else {
+pub(crate) fn authenticate(
+    request: &SaslAuthenticateRequest,
+    cx: &mut RequestContext<'_>,
+) -> HandlerResult {
+    let SaslState::MechanismSelected(mechanism) = *cx.sasl else {
         let text = "SaslHandshake comes first";
-        return Begun::answer(refused(ErrorCode::IllegalSaslState, text));
+        return HandlerResult::respond(error_response(ErrorCode::IllegalSaslState, text));
     };
     let Some(credentials) = credentials(mechanism, &request.auth_bytes) else {
-        *desk.login = Login::Refused;
+        *cx.sasl = SaslState::Failed;
         let text = format!("not a message of {mechanism}");
-        return Begun::answer(refused(ErrorCode::SaslAuthenticationFailed, &text));
+        return HandlerResult::respond(error_response(ErrorCode::SaslAuthenticationFailed, &text));
     };
-    *desk.login = Login::Asked(mechanism);
-    let client = desk.header.client_id.as_ref().map(|id| Bytes::copy_from_slice(id.as_bytes()));
+    *cx.sasl = SaslState::Verifying(mechanism);
+    let client = cx.header.client_id.as_ref().map(|id| Bytes::copy_from_slice(id.as_bytes()));
     let client = client.unwrap_or_default();
-    desk.ask(0, Request::Authenticate(Authenticate { credentials, client }));
-    Begun::waiting(Waiting)
+    cx.submit(0, Request::Authenticate(Authenticate { credentials, client }));
+    HandlerResult::pending(PendingSaslAuthenticate)
 }
 
 /// What the client says; `None` if it is not what the mechanism has.
@@ -80,8 +86,8 @@ fn credentials(mechanism: &'static str, message: &Bytes) -> Option<Credentials> 
         PLAIN => {
             // RFC 4616: `[authorization] NUL name NUL password`.
             let mut parts = message.split(|byte| *byte == 0);
-            let (of, user, password) = (parts.next()?, parts.next()?, parts.next()?);
-            if parts.next().is_some() || !(of.is_empty() || of == user) {
+            let (authzid, user, password) = (parts.next()?, parts.next()?, parts.next()?);
+            if parts.next().is_some() || !(authzid.is_empty() || authzid == user) {
                 return None;
             }
             Some(Credentials::Password {
@@ -100,7 +106,7 @@ fn credentials(mechanism: &'static str, message: &Bytes) -> Option<Credentials> 
     }
 }
 
-fn refused(code: ErrorCode, text: &str) -> SaslAuthenticateResponse {
+fn error_response(code: ErrorCode, text: &str) -> SaslAuthenticateResponse {
     SaslAuthenticateResponse {
         error_code: code.into(),
         error_message: Some(text.into()),
@@ -110,36 +116,47 @@ fn refused(code: ErrorCode, text: &str) -> SaslAuthenticateResponse {
 
 /// A message of the mechanism is being looked at.
 #[derive(Debug)]
-struct Waiting;
+struct PendingSaslAuthenticate;
 
-impl Call for Waiting {
-    fn reply(&mut self, _index: u32, reply: Reply, desk: &mut Desk<'_>) -> Step {
-        let Login::Asked(mechanism) = *desk.login else { return Step::Silent };
-        let said = |auth_bytes| SaslAuthenticateResponse { auth_bytes, ..Default::default() };
-        let (login, response) = if let Reply::Authenticated(is) = reply {
-            let session_lifetime_ms = is.lifetime_ms;
-            (Login::In, SaslAuthenticateResponse { session_lifetime_ms, ..said(is.last) })
+impl PendingRequest for PendingSaslAuthenticate {
+    fn on_reply(
+        &mut self,
+        _index: u32,
+        reply: Reply,
+        cx: &mut RequestContext<'_>,
+    ) -> RequestStatus {
+        let SaslState::Verifying(mechanism) = *cx.sasl else { return RequestStatus::NoResponse };
+        let with_bytes = |auth_bytes| SaslAuthenticateResponse { auth_bytes, ..Default::default() };
+        let (state, response) = if let Reply::Authenticated(identity) = reply {
+            let session_lifetime_ms = identity.lifetime_ms;
+            (
+                SaslState::Authenticated,
+                SaslAuthenticateResponse {
+                    session_lifetime_ms,
+                    ..with_bytes(identity.final_message)
+                },
+            )
         } else if let Reply::Challenge(challenge) = reply {
-            (Login::Chosen(mechanism), said(challenge))
+            (SaslState::MechanismSelected(mechanism), with_bytes(challenge))
         } else {
-            let text = why(mechanism, &refusal::of(reply));
-            (Login::Refused, refused(ErrorCode::SaslAuthenticationFailed, &text))
+            let text = failure_message(mechanism, &error::from_reply(reply));
+            (SaslState::Failed, error_response(ErrorCode::SaslAuthenticationFailed, &text))
         };
-        *desk.login = login;
-        Step::answer(response)
+        *cx.sasl = state;
+        RequestStatus::respond(response)
     }
 }
 
 /// Why nobody is let in, as far as the client may know.
-fn why(mechanism: &str, refusal: &Refusal) -> String {
-    if *refusal == Refusal::NotAllowed {
+fn failure_message(mechanism: &str, error: &RequestError) -> String {
+    if *error == RequestError::PermissionDenied {
         let wrong = match mechanism {
             OAUTHBEARER => "the token has expired, or is not for this server",
             _ => "the name or what proves it is wrong",
         };
         return wrong.to_owned();
     }
-    refusal::message(refusal).unwrap_or_else(|| "nobody can be let in at present".to_owned())
+    error::message(error).unwrap_or_else(|| "nobody can be let in at present".to_owned())
 }
 
 #[cfg(test)]

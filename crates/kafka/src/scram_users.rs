@@ -15,8 +15,8 @@ use kafka_codec::{ErrorCode, Text};
 use protocol::{Reply, Request};
 use security::{Change, Credential, Mechanism, User};
 
-use crate::acls::{failed, refused};
-use crate::call::{Begun, Call, Desk, Step};
+use crate::acls::{change_error, policy_request_error};
+use crate::handler::{HandlerResult, PendingRequest, RequestContext, RequestStatus};
 
 const MECHANISMS: [(i8, Mechanism); 2] = [(1, Mechanism::Sha256), (2, Mechanism::Sha512)];
 
@@ -24,48 +24,57 @@ fn mechanism(number: i8) -> Option<Mechanism> {
     MECHANISMS.into_iter().find(|(known, _)| *known == number).map(|(_, mechanism)| mechanism)
 }
 
-pub(crate) fn describe(request: DescribeUserScramCredentialsRequest, desk: &mut Desk<'_>) -> Begun {
-    desk.ask(0, Request::DescribePolicy);
+pub(crate) fn describe(
+    request: DescribeUserScramCredentialsRequest,
+    cx: &mut RequestContext<'_>,
+) -> HandlerResult {
+    cx.submit(0, Request::DescribePolicy);
     let names = request.users.unwrap_or_default().into_iter().map(|user| user.name);
-    Begun::waiting(Describing(names.collect()))
+    HandlerResult::pending(PendingDescribeScramUsers(names.collect()))
 }
 
 /// The users that are asked for; none: all.
 #[derive(Debug)]
-struct Describing(Vec<Text>);
+struct PendingDescribeScramUsers(Vec<Text>);
 
-impl Call for Describing {
-    fn reply(&mut self, _index: u32, reply: Reply, _desk: &mut Desk<'_>) -> Step {
+impl PendingRequest for PendingDescribeScramUsers {
+    fn on_reply(
+        &mut self,
+        _index: u32,
+        reply: Reply,
+        _cx: &mut RequestContext<'_>,
+    ) -> RequestStatus {
         let mut response = DescribeUserScramCredentialsResponse::default();
         let Reply::Policy(policy) = reply else {
-            (response.error_code, response.error_message) = refused(reply);
-            return Step::answer(response);
+            (response.error_code, response.error_message) = policy_request_error(reply);
+            return RequestStatus::respond(response);
         };
         if self.0.is_empty() {
-            let described = policy.users_after("").map(|user| described(user));
+            let described = policy.users_after("").map(|user| describe_user(user));
             response.results = described.filter(|user| !user.credential_infos.is_empty()).collect();
-            return Step::answer(response);
+            return RequestStatus::respond(response);
         }
         for (index, name) in self.0.iter().enumerate() {
-            let known = policy.user(name).map(|user| described(user));
-            let twice = self.0.iter().enumerate().any(|(at, other)| at != index && other == name);
-            let fail = |code: ErrorCode, why: &str| DescribeUserScramCredentialsResult {
+            let known = policy.user(name).map(|user| describe_user(user));
+            let is_duplicate =
+                self.0.iter().enumerate().any(|(at, other)| at != index && other == name);
+            let fail = |code: ErrorCode, reason: &str| DescribeUserScramCredentialsResult {
                 user: name.clone(),
                 error_code: code.into(),
-                error_message: Some(why.into()),
+                error_message: Some(reason.into()),
                 ..Default::default()
             };
             response.results.push(match known.filter(|user| !user.credential_infos.is_empty()) {
-                _ if twice => fail(ErrorCode::DuplicateResource, "the user is named twice"),
+                _ if is_duplicate => fail(ErrorCode::DuplicateResource, "the user is named twice"),
                 Some(user) => user,
                 None => fail(ErrorCode::ResourceNotFound, "the user has no SCRAM credentials"),
             });
         }
-        Step::answer(response)
+        RequestStatus::respond(response)
     }
 }
 
-fn described(user: &User) -> DescribeUserScramCredentialsResult {
+fn describe_user(user: &User) -> DescribeUserScramCredentialsResult {
     let infos = user.credentials.iter().filter_map(|credential| {
         let Credential::Scram { mechanism, iterations, .. } = credential else { return None };
         let (number, _) = MECHANISMS.into_iter().find(|(_, known)| known == mechanism)?;
@@ -82,11 +91,14 @@ fn described(user: &User) -> DescribeUserScramCredentialsResult {
 /// The outcome for a user: only the first thing that is wrong is told.
 type Outcomes = BTreeMap<String, Option<(ErrorCode, String)>>;
 
-pub(crate) fn alter(request: &AlterUserScramCredentialsRequest, desk: &mut Desk<'_>) -> Begun {
+pub(crate) fn alter(
+    request: &AlterUserScramCredentialsRequest,
+    cx: &mut RequestContext<'_>,
+) -> HandlerResult {
     let mut outcomes = Outcomes::new();
     let mut changes = Vec::new();
-    let fail = |outcomes: &mut Outcomes, name: &str, code, why: &str| {
-        outcomes.entry(name.to_owned()).or_default().get_or_insert((code, why.to_owned()));
+    let fail = |outcomes: &mut Outcomes, name: &str, code, reason: &str| {
+        outcomes.entry(name.to_owned()).or_default().get_or_insert((code, reason.to_owned()));
     };
     for deletion in &request.deletions {
         match mechanism(deletion.mechanism) {
@@ -121,57 +133,66 @@ pub(crate) fn alter(request: &AlterUserScramCredentialsRequest, desk: &mut Desk<
             }
         }
     }
-    let set = |(name, forms): (String, _)| (name.clone(), Change::PutScram(name, forms));
+    let set =
+        |(name, credentials): (String, _)| (name.clone(), Change::PutScram(name, credentials));
     changes.extend(passwords.into_iter().map(set));
     // All that is asked for a user is done, or nothing.
     changes.retain(|(name, _)| outcomes.get(name).is_some_and(Option::is_none));
     if changes.is_empty() {
-        return Begun::answer(answer(outcomes));
+        return HandlerResult::respond(build_response(outcomes));
     }
     let (users, changes) = changes.into_iter().unzip();
-    desk.ask(0, Request::ChangePolicy(changes));
-    Begun::waiting(Altering { outcomes, users })
+    cx.submit(0, Request::ChangePolicy(changes));
+    HandlerResult::pending(PendingAlterScramUsers { outcomes, users })
 }
 
 #[derive(Debug)]
-struct Altering {
+struct PendingAlterScramUsers {
     outcomes: Outcomes,
     /// Whom each change is about.
     users: Vec<String>,
 }
 
-impl Call for Altering {
-    fn reply(&mut self, _index: u32, reply: Reply, _desk: &mut Desk<'_>) -> Step {
+impl PendingRequest for PendingAlterScramUsers {
+    fn on_reply(
+        &mut self,
+        _index: u32,
+        reply: Reply,
+        _cx: &mut RequestContext<'_>,
+    ) -> RequestStatus {
         let mut outcomes = std::mem::take(&mut self.outcomes);
         if let Reply::PolicyChanged(results) = reply {
             for (user, result) in self.users.iter().zip(results) {
                 let Err(error) = result else { continue };
-                let (code, why) = match failed(&error) {
-                    (ErrorCode::InvalidRequest, why) => (ErrorCode::UnacceptableCredential, why),
+                let (code, reason) = match change_error(&error) {
+                    (ErrorCode::InvalidRequest, reason) => {
+                        (ErrorCode::UnacceptableCredential, reason)
+                    }
                     other => other,
                 };
-                outcomes.entry(user.clone()).or_default().get_or_insert((code, why));
+                outcomes.entry(user.clone()).or_default().get_or_insert((code, reason));
             }
-            return Step::answer(answer(outcomes));
+            return RequestStatus::respond(build_response(outcomes));
         }
-        let (error_code, error_message) = refused(reply);
+        let (error_code, error_message) = policy_request_error(reply);
         let results = outcomes.into_keys().map(|user| AlterUserScramCredentialsResult {
             user: user.into(),
             error_code,
             error_message: error_message.clone(),
         });
         let results = results.collect();
-        Step::answer(AlterUserScramCredentialsResponse { results, ..Default::default() })
+        RequestStatus::respond(AlterUserScramCredentialsResponse { results, ..Default::default() })
     }
 }
 
-fn answer(outcomes: Outcomes) -> AlterUserScramCredentialsResponse {
+fn build_response(outcomes: Outcomes) -> AlterUserScramCredentialsResponse {
     let results = outcomes.into_iter().map(|(user, failed)| {
-        let (code, why) = failed.map_or((ErrorCode::None, None), |(code, why)| (code, Some(why)));
+        let (code, reason) =
+            failed.map_or((ErrorCode::None, None), |(code, reason)| (code, Some(reason)));
         AlterUserScramCredentialsResult {
             user: user.into(),
             error_code: code.into(),
-            error_message: why.map(Text::from),
+            error_message: reason.map(Text::from),
         }
     });
     AlterUserScramCredentialsResponse { results: results.collect(), ..Default::default() }

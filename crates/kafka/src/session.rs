@@ -19,22 +19,22 @@ use kafka_codec::messages::ApiVersionsResponse;
 use kafka_codec::{
     AnyResponse, ApiKey, Limits, RequestHeader, frame, header, response_frame, response_frame_of,
 };
-use protocol::{Close, Input, Notice, Now, Outbox, Peer, Reply, Session, Token};
+use protocol::{Close, Input, Notice, Now, Outbox, Peer, Reply, RequestId, Session};
 
-use crate::call::{self, Begun, Call, Desk, Step};
-use crate::sasl::Login;
+use crate::handler::{self, HandlerResult, PendingRequest, RequestContext, RequestStatus};
+use crate::sasl::SaslState;
 use crate::{dispatch, versions};
 
 /// Most requests of one connection that are not answered yet; reading waits beyond.
 const PENDING_MAX: usize = 256;
 /// Most bytes of responses that wait behind an earlier request; reading waits beyond.
-const HELD_BYTES_MAX: usize = 16 * 1024 * 1024;
+const BUFFERED_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Most bytes of requests that are not answered yet; reading waits beyond.
 const PENDING_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// Most memory that the array elements of one request may take.
 const ELEMENT_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// A new connection must have sent a whole request by then.
-const FIRST_REQUEST_WITHIN: Duration = Duration::from_secs(30);
+const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// A connection without requests is closed after this time (Kafka's `connections.max.idle.ms`).
 const IDLE_MAX: Duration = Duration::from_secs(600);
 /// Bodies up to this length are copied out of the read buffer, so that a request that waits long
@@ -46,38 +46,38 @@ const DETACHED_MAX: usize = 64 * 1024;
 pub struct KafkaSession {
     peer: Peer,
     limits: Limits,
-    pending: VecDeque<Pending>,
+    pending: VecDeque<InflightRequest>,
     /// The number of the first of `pending`; it only grows.
-    first_number: u64,
-    held_bytes: usize,
+    first_sequence: u64,
+    buffered_bytes: usize,
     pending_bytes: usize,
     /// When the last whole request came or the last response left.
     active_at: Instant,
-    greeted: bool,
+    received_request: bool,
     draining: bool,
-    login: Login,
+    sasl: SaslState,
     /// Nothing is read before this: the client is too fast.
     throttled_until: Option<Instant>,
 }
 
 #[derive(Debug)]
-struct Pending {
+struct InflightRequest {
     header: RequestHeader,
     api: ApiKey,
     /// Length of the request.
     bytes: usize,
-    state: State,
+    state: ResponseState,
 }
 
-impl Pending {
-    fn goes_first(&self) -> bool {
-        matches!(&self.state, State::Waiting(call) if call.goes_first())
+impl InflightRequest {
+    fn blocks_later_requests(&self) -> bool {
+        matches!(&self.state, ResponseState::Pending(handler) if handler.blocks_later_requests())
     }
 }
 
 #[derive(Debug)]
-enum State {
-    Waiting(Box<dyn Call>),
+enum ResponseState {
+    Pending(Box<dyn PendingRequest>),
     /// Encoded; no chunks if no answer is owed.
     Ready(Vec<Bytes>),
 }
@@ -89,22 +89,22 @@ impl KafkaSession {
             peer,
             limits: Limits { element_bytes: ELEMENT_BYTES_MAX, ..Limits::default() },
             pending: VecDeque::new(),
-            first_number: 0,
-            held_bytes: 0,
+            first_sequence: 0,
+            buffered_bytes: 0,
             pending_bytes: 0,
             active_at: now.instant,
-            greeted: false,
+            received_request: false,
             draining: false,
-            login: Login::default(),
+            sasl: SaslState::default(),
             throttled_until: None,
         }
     }
 
     fn is_full(&self) -> bool {
-        matches!(self.login, Login::Asked(_) | Login::Refused)
-            || self.pending.back().is_some_and(Pending::goes_first)
+        matches!(self.sasl, SaslState::Verifying(_) | SaslState::Failed)
+            || self.pending.back().is_some_and(InflightRequest::blocks_later_requests)
             || self.pending.len() >= PENDING_MAX
-            || self.held_bytes >= HELD_BYTES_MAX
+            || self.buffered_bytes >= BUFFERED_BYTES_MAX
             || self.pending_bytes >= PENDING_BYTES_MAX
     }
 
@@ -118,10 +118,11 @@ impl KafkaSession {
     fn request(&mut self, now: Now, frame: Bytes, out: &mut Outbox) -> Result<(), Close> {
         let violation = |error: kafka_codec::DecodeError| Close::Violation(error.to_string());
         let bytes = frame.len();
-        let header::Split { header, body } = RequestHeader::split(frame).map_err(violation)?;
+        let header::SplitRequest { header, body } =
+            RequestHeader::split(frame).map_err(violation)?;
         let Some((api, body)) = body else {
             if header.key == ApiKey::ApiVersions.number() {
-                self.answer_in_version_zero(header, &versions::unsupported());
+                self.respond_in_version_zero(header, &versions::unsupported());
                 return Ok(());
             }
             // Nobody knows the form of an answer; Kafka closes here, too.
@@ -129,35 +130,37 @@ impl KafkaSession {
             let unknown = format!("API key {key} version {version} is not advertised");
             return Err(Close::Violation(unknown));
         };
-        if self.peer.login && !self.login.admits(api) {
-            let why = format!("{api:?} before the login that is required here");
-            return Err(Close::Refused(why));
+        if self.peer.auth_required && !self.sasl.allows(api) {
+            let reason = format!("{api:?} before the login that is required here");
+            return Err(Close::Rejected(reason));
         }
         let body = if api != ApiKey::Produce && body.len() <= DETACHED_MAX {
             Bytes::copy_from_slice(&body)
         } else {
             body
         };
-        let number = self.first_number + self.pending.len() as u64;
-        let login = &mut self.login;
-        let mut desk = Desk { peer: &self.peer, header: &header, login, number, out };
-        let begun = dispatch::begin(api, body, &self.limits, &mut desk).map_err(violation)?;
-        let state = match begun {
-            Begun::Waiting(call) => State::Waiting(call),
-            Begun::Ended(step) => encoded(&header, api, step, self.throttle_ms(now))?,
+        let sequence = self.first_sequence + self.pending.len() as u64;
+        let sasl = &mut self.sasl;
+        let mut cx = RequestContext { peer: &self.peer, header: &header, sasl, sequence, out };
+        let started = dispatch::begin(api, body, &self.limits, &mut cx).map_err(violation)?;
+        let state = match started {
+            HandlerResult::Pending(handler) => ResponseState::Pending(handler),
+            HandlerResult::Complete(status) => {
+                encode_response(&header, api, status, self.throttle_ms(now))?
+            }
         };
-        self.push(Pending { header, api, bytes, state });
+        self.push(InflightRequest { header, api, bytes, state });
         Ok(())
     }
 
-    fn answer_in_version_zero(&mut self, header: RequestHeader, response: &ApiVersionsResponse) {
+    fn respond_in_version_zero(&mut self, header: RequestHeader, response: &ApiVersionsResponse) {
         let chunks = response_frame(header.correlation_id, 0, &response.clone().into());
-        let state = State::Ready(chunks);
-        self.push(Pending { header, api: ApiKey::ApiVersions, bytes: 0, state });
+        let state = ResponseState::Ready(chunks);
+        self.push(InflightRequest { header, api: ApiKey::ApiVersions, bytes: 0, state });
     }
 
-    fn push(&mut self, pending: Pending) {
-        self.held_bytes += pending.state.bytes();
+    fn push(&mut self, pending: InflightRequest) {
+        self.buffered_bytes += pending.state.bytes();
         self.pending_bytes += pending.bytes;
         self.pending.push_back(pending);
     }
@@ -165,34 +168,38 @@ impl KafkaSession {
     fn reply(
         &mut self,
         now: Now,
-        (token, reply): (Token, Reply),
+        (token, reply): (RequestId, Reply),
         out: &mut Outbox,
     ) -> Result<(), Close> {
         let throttle_ms = self.throttle_ms(now);
-        let (number, index) = call::of_token(token);
-        let place = number.checked_sub(self.first_number).and_then(|at| usize::try_from(at).ok());
-        let Some(pending) = place.and_then(|at| self.pending.get_mut(at)) else { return Ok(()) };
-        let State::Waiting(call) = &mut pending.state else { return Ok(()) };
-        let login = &mut self.login;
-        let mut desk = Desk { peer: &self.peer, header: &pending.header, login, number, out };
-        let step = call.reply(index, reply, &mut desk);
-        if !matches!(step, Step::Wait) {
-            pending.state = encoded(&pending.header, pending.api, step, throttle_ms)?;
-            self.held_bytes += pending.state.bytes();
+        let (sequence, index) = handler::split_request_id(token);
+        let position =
+            sequence.checked_sub(self.first_sequence).and_then(|at| usize::try_from(at).ok());
+        let Some(pending) = position.and_then(|at| self.pending.get_mut(at)) else { return Ok(()) };
+        let ResponseState::Pending(handler) = &mut pending.state else { return Ok(()) };
+        let sasl = &mut self.sasl;
+        let mut cx =
+            RequestContext { peer: &self.peer, header: &pending.header, sasl, sequence, out };
+        let status = handler.on_reply(index, reply, &mut cx);
+        if !matches!(status, RequestStatus::Pending) {
+            pending.state = encode_response(&pending.header, pending.api, status, throttle_ms)?;
+            self.buffered_bytes += pending.state.bytes();
         }
         Ok(())
     }
 
     /// Sends what is ready at the front.
     fn flush(&mut self, out: &mut Outbox) {
-        while let Some(Pending { state: State::Ready(chunks), bytes, .. }) = self.pending.front() {
+        while let Some(InflightRequest { state: ResponseState::Ready(chunks), bytes, .. }) =
+            self.pending.front()
+        {
             self.pending_bytes -= bytes;
             for chunk in chunks {
-                self.held_bytes -= chunk.len();
+                self.buffered_bytes -= chunk.len();
                 out.frame(chunk);
             }
             self.pending.pop_front();
-            self.first_number += 1;
+            self.first_sequence += 1;
         }
         if self.pending.is_empty() && self.pending.capacity() > 16 {
             self.pending = VecDeque::new();
@@ -211,19 +218,19 @@ impl KafkaSession {
                 return Ok(());
             };
             self.active_at = now.instant;
-            self.greeted = true;
-            let taken = self.request(now, frame, out);
+            self.received_request = true;
+            let result = self.request(now, frame, out);
             self.flush(out);
-            taken?;
+            result?;
         }
         Ok(())
     }
 }
 
-impl State {
+impl ResponseState {
     fn bytes(&self) -> usize {
         match self {
-            Self::Waiting(_) => 0,
+            Self::Pending(_) => 0,
             Self::Ready(chunks) => chunks.iter().map(Bytes::len).sum(),
         }
     }
@@ -231,26 +238,28 @@ impl State {
 
 /// The outcome of a call as bytes; it says for how long the client had better send nothing, where
 /// records are moved (KIP-219).
-fn encoded(
+fn encode_response(
     header: &RequestHeader,
     api: ApiKey,
-    step: Step,
+    status: RequestStatus,
     throttle_ms: i32,
-) -> Result<State, Close> {
+) -> Result<ResponseState, Close> {
     let RequestHeader { version, correlation_id, .. } = *header;
-    Ok(State::Ready(match step {
-        Step::Answer(mut response) => {
-            if let AnyResponse::Produce(answer) = &mut *response {
-                answer.throttle_time_ms = throttle_ms;
-            } else if let AnyResponse::Fetch(answer) = &mut *response {
-                answer.throttle_time_ms = throttle_ms;
+    Ok(ResponseState::Ready(match status {
+        RequestStatus::Response(mut response) => {
+            if let AnyResponse::Produce(body) = &mut *response {
+                body.throttle_time_ms = throttle_ms;
+            } else if let AnyResponse::Fetch(body) = &mut *response {
+                body.throttle_time_ms = throttle_ms;
             }
             response_frame(correlation_id, version, &response)
         }
-        Step::Body(body) => response_frame_of(correlation_id, api, version, body),
-        Step::Silent => Vec::new(),
-        Step::Close(close) => return Err(close),
-        Step::Wait => {
+        RequestStatus::EncodedResponse(body) => {
+            response_frame_of(correlation_id, api, version, body)
+        }
+        RequestStatus::NoResponse => Vec::new(),
+        RequestStatus::Close(close) => return Err(close),
+        RequestStatus::Pending => {
             debug_assert!(false, "a call that has begun waits as itself");
             Vec::new()
         }
@@ -263,9 +272,9 @@ impl Session for KafkaSession {
             Input::Bytes(buffer) => self.read(now, buffer, out)?,
             Input::Reply(token, reply) => {
                 self.active_at = now.instant;
-                let taken = self.reply(now, (token, reply), out);
+                let result = self.reply(now, (token, reply), out);
                 self.flush(out);
-                taken?;
+                result?;
             }
             Input::Notice(Notice::Draining) => self.draining = true,
             Input::Notice(Notice::Throttled(time)) => {
@@ -276,23 +285,23 @@ impl Session for KafkaSession {
                     return Err(Close::Timeout);
                 }
             }
-            Input::Notice(Notice::Expelled) => {
-                return Err(Close::Refused("sent away".to_owned()));
+            Input::Notice(Notice::Kicked) => {
+                return Err(Close::Rejected("sent away".to_owned()));
             }
             Input::Notice(
-                Notice::Displaced
-                | Notice::ConsumerGone(_)
-                | Notice::Pressure(_)
-                | Notice::Narrowed(_)
-                | Notice::Denied(_)
+                Notice::SessionTakenOver
+                | Notice::ConsumerCancelled(_)
+                | Notice::PublishingBlocked(_)
+                | Notice::PermissionsReduced(_)
+                | Notice::PublishDenied(_)
                 | Notice::SlowReceiver,
             )
             | Input::Opened
             | Input::Deliveries(_)
             | Input::End => {}
         }
-        if self.login == Login::Refused && self.pending.is_empty() {
-            return Err(Close::Refused("nobody was let in".to_owned()));
+        if self.sasl == SaslState::Failed && self.pending.is_empty() {
+            return Err(Close::Rejected("nobody was let in".to_owned()));
         }
         if self.draining && self.pending.is_empty() {
             return Err(Close::Draining);
@@ -304,7 +313,7 @@ impl Session for KafkaSession {
     }
 
     fn deadline(&self) -> Option<Instant> {
-        let patience = if self.greeted { IDLE_MAX } else { FIRST_REQUEST_WITHIN };
-        self.pending.is_empty().then(|| self.active_at + patience)
+        let timeout = if self.received_request { IDLE_MAX } else { FIRST_REQUEST_TIMEOUT };
+        self.pending.is_empty().then(|| self.active_at + timeout)
     }
 }

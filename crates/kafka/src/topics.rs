@@ -14,75 +14,76 @@ use kafka_codec::messages::{
 };
 use kafka_codec::{ErrorCode, Text, Uuid};
 use protocol::{
-    Declare, Declared, Destroy, Durability, Reply, Request, Retention, StreamDeclaration,
-    StreamRef, StreamStatus,
+    Declare, Declared, Delete, Durability, Reply, Request, Retention, StreamDeclaration, StreamRef,
+    StreamStatus,
 };
 
-use crate::call::{Begun, Call, Desk, Step};
+use crate::handler::{HandlerResult, PendingRequest, RequestContext, RequestStatus};
 use crate::metadata::{is_topic_name, text};
-use crate::{refusal, settings};
+use crate::{error, topic_config};
 
 /// Most partitions of one topic.
 const PARTITIONS_MAX: i32 = 10_000;
 
-type Refused = (ErrorCode, String);
+type TopicError = (ErrorCode, String);
 
 #[derive(Debug)]
-struct Creating {
+struct PendingCreateTopics {
     results: Vec<CreatableTopicResult>,
     /// The result that each ask is for.
-    places: Vec<usize>,
-    left: usize,
+    result_indexes: Vec<usize>,
+    remaining: usize,
 }
 
-pub(crate) fn create(request: CreateTopicsRequest, desk: &mut Desk<'_>) -> Begun {
+pub(crate) fn create(request: CreateTopicsRequest, cx: &mut RequestContext<'_>) -> HandlerResult {
     let mut named: BTreeMap<Text, u32> = BTreeMap::new();
     for topic in &request.topics {
         *named.entry(topic.name.clone()).or_default() += 1;
     }
-    let mut creating = Creating { results: Vec::new(), places: Vec::new(), left: 0 };
+    let mut pending =
+        PendingCreateTopics { results: Vec::new(), result_indexes: Vec::new(), remaining: 0 };
     for topic in request.topics {
         let mut result = CreatableTopicResult { name: topic.name.clone(), ..Default::default() };
         let checked = if named.get(&topic.name).is_some_and(|times| *times > 1) {
             Err((ErrorCode::InvalidRequest, "the request names this topic twice".to_owned()))
         } else {
-            declaration(&topic, request.validate_only, desk)
+            declaration(&topic, request.validate_only, cx)
         };
         match checked {
             Ok(declaration) => {
-                let index = u32::try_from(creating.places.len()).unwrap_or(u32::MAX);
-                creating.places.push(creating.results.len());
-                desk.ask(index, Request::Declare(Declare::Stream(declaration)));
+                let index = u32::try_from(pending.result_indexes.len()).unwrap_or(u32::MAX);
+                pending.result_indexes.push(pending.results.len());
+                cx.submit(index, Request::Declare(Declare::Stream(declaration)));
             }
             Err((code, text)) => {
                 result.error_code = code.into();
                 result.error_message = Some(text.into());
             }
         }
-        creating.results.push(result);
+        pending.results.push(result);
     }
-    creating.left = creating.places.len();
-    if creating.left == 0 {
-        return Begun::answer(creating.answer());
+    pending.remaining = pending.result_indexes.len();
+    if pending.remaining == 0 {
+        return HandlerResult::respond(pending.build_response());
     }
-    Begun::waiting(creating)
+    HandlerResult::pending(pending)
 }
 
 fn declaration(
     topic: &CreatableTopic,
     dry_run: bool,
-    desk: &Desk<'_>,
-) -> Result<StreamDeclaration, Refused> {
-    let refuse = |code, text: &str| Err((code, text.to_owned()));
+    cx: &RequestContext<'_>,
+) -> Result<StreamDeclaration, TopicError> {
+    let reject = |code, text: &str| Err((code, text.to_owned()));
     if !is_topic_name(topic.name.as_bytes()) {
-        return refuse(
+        return reject(
             ErrorCode::InvalidTopicException,
             "a name has 1 to 249 characters of a-z, A-Z, 0-9, '.', '_' and '-'",
         );
     }
-    let partitions = partitions(topic, desk.node().id)?;
+    let partitions = partitions(topic, cx.node().id)?;
     if topic.replication_factor < -1 || topic.replication_factor == 0 {
-        return refuse(ErrorCode::InvalidReplicationFactor, "the replication factor is too low");
+        return reject(ErrorCode::InvalidReplicationFactor, "the replication factor is too low");
     }
     let mut declaration = StreamDeclaration {
         name: topic.name.bytes().clone(),
@@ -94,25 +95,25 @@ fn declaration(
     };
     for config in &topic.configs {
         let Some(value) = &config.value else { continue };
-        settings::set(&config.name, value, desk.node(), &mut declaration.retention)
+        topic_config::set(&config.name, value, cx.node(), &mut declaration.retention)
             .map_err(|text| (ErrorCode::InvalidConfig, text))?;
     }
     Ok(declaration)
 }
 
 /// The number of partitions asked for, 0 for the node's default.
-fn partitions(topic: &CreatableTopic, node: i32) -> Result<u32, Refused> {
-    let refuse = |code, text: &str| Err((code, text.to_owned()));
+fn partitions(topic: &CreatableTopic, node: i32) -> Result<u32, TopicError> {
+    let reject = |code, text: &str| Err((code, text.to_owned()));
     if topic.assignments.is_empty() {
         return match topic.num_partitions {
             -1 => Ok(0),
             1..=PARTITIONS_MAX => Ok(u32::try_from(topic.num_partitions).unwrap_or_default()),
-            _ => refuse(ErrorCode::InvalidPartitions, "a topic has 1 to 10000 partitions"),
+            _ => reject(ErrorCode::InvalidPartitions, "a topic has 1 to 10000 partitions"),
         };
     }
     if topic.num_partitions != -1 || topic.replication_factor != -1 {
         let text = "a manual assignment leaves both numbers at -1";
-        return refuse(ErrorCode::InvalidRequest, text);
+        return reject(ErrorCode::InvalidRequest, text);
     }
     let mut indexes: Vec<i32> =
         topic.assignments.iter().map(|assignment| assignment.partition_index).collect();
@@ -120,120 +121,133 @@ fn partitions(topic: &CreatableTopic, node: i32) -> Result<u32, Refused> {
     let dense = indexes.iter().zip(0..PARTITIONS_MAX).filter(|(found, at)| *found == at).count();
     if dense != indexes.len() {
         let text = "a manual assignment numbers partitions from 0 without gaps";
-        return refuse(ErrorCode::InvalidReplicaAssignment, text);
+        return reject(ErrorCode::InvalidReplicaAssignment, text);
     }
     if topic.assignments.iter().any(|assignment| assignment.broker_ids != [node]) {
         let text = "every partition is on this one node";
-        return refuse(ErrorCode::InvalidReplicaAssignment, text);
+        return reject(ErrorCode::InvalidReplicaAssignment, text);
     }
     Ok(u32::try_from(dense).unwrap_or_default())
 }
 
-impl Call for Creating {
-    fn reply(&mut self, index: u32, reply: Reply, desk: &mut Desk<'_>) -> Step {
-        let place = self.places.get(index as usize).copied();
-        let Some(result) = place.and_then(|place| self.results.get_mut(place)) else {
-            return Step::Wait;
+impl PendingRequest for PendingCreateTopics {
+    fn on_reply(&mut self, index: u32, reply: Reply, cx: &mut RequestContext<'_>) -> RequestStatus {
+        let result_index = self.result_indexes.get(index as usize).copied();
+        let Some(result) = result_index.and_then(|result_index| self.results.get_mut(result_index))
+        else {
+            return RequestStatus::Pending;
         };
         if let Reply::Declared(Declared::Stream(status)) = reply {
             result.topic_id = Uuid(status.id);
             result.num_partitions = i32::try_from(status.partitions).unwrap_or(i32::MAX);
             result.replication_factor = 1;
-            result.configs = Some(settings::of_created(&status, desk.node()));
+            result.configs = Some(topic_config::created_topic_configs(&status, cx.node()));
         } else {
-            let refused = refusal::of(reply);
+            let error = error::from_reply(reply);
             let stream = StreamRef::Name(result.name.bytes().clone());
-            result.error_code = refusal::declare_code(&refused, &stream).into();
-            result.error_message = refusal::message(&refused).map(Text::from);
+            result.error_code = error::declare_code(&error, &stream).into();
+            result.error_message = error::message(&error).map(Text::from);
         }
-        self.left -= 1;
-        if self.left == 0 { Step::answer(self.answer()) } else { Step::Wait }
+        self.remaining -= 1;
+        if self.remaining == 0 {
+            RequestStatus::respond(self.build_response())
+        } else {
+            RequestStatus::Pending
+        }
     }
 }
 
-impl Creating {
-    fn answer(&mut self) -> CreateTopicsResponse {
+impl PendingCreateTopics {
+    fn build_response(&mut self) -> CreateTopicsResponse {
         CreateTopicsResponse { topics: std::mem::take(&mut self.results), ..Default::default() }
     }
 }
 
 /// First all topics are looked up, because an answer tells name and id; then they are destroyed.
 #[derive(Debug)]
-struct Deleting {
+struct PendingDeleteTopics {
     responses: Vec<DeletableTopicResult>,
-    asked: Vec<StreamRef>,
-    left: usize,
+    requested: Vec<StreamRef>,
+    remaining: usize,
 }
 
 /// The index of the look-up; the ones before are of the topics.
-const LOOK_UP: u32 = (1 << 24) - 1;
+const LOOKUP_INDEX: u32 = (1 << 24) - 1;
 
-pub(crate) fn delete(request: DeleteTopicsRequest, desk: &mut Desk<'_>) -> Begun {
-    let mut asked: Vec<StreamRef> =
+pub(crate) fn delete(request: DeleteTopicsRequest, cx: &mut RequestContext<'_>) -> HandlerResult {
+    let mut requested: Vec<StreamRef> =
         request.topic_names.into_iter().map(|name| StreamRef::Name(name.into_bytes())).collect();
-    asked.extend(request.topics.into_iter().map(|topic| match topic.name {
+    requested.extend(request.topics.into_iter().map(|topic| match topic.name {
         Some(name) => StreamRef::Name(name.into_bytes()),
         None => StreamRef::Id(topic.topic_id.0),
     }));
-    if asked.is_empty() {
-        return Begun::answer(DeleteTopicsResponse::default());
+    if requested.is_empty() {
+        return HandlerResult::respond(DeleteTopicsResponse::default());
     }
-    desk.ask(LOOK_UP, Request::DescribeStreams { streams: Some(asked.clone()), create: false });
-    Begun::waiting(Deleting { responses: Vec::new(), asked, left: 0 })
+    cx.submit(
+        LOOKUP_INDEX,
+        Request::DescribeStreams { streams: Some(requested.clone()), create: false },
+    );
+    HandlerResult::pending(PendingDeleteTopics { responses: Vec::new(), requested, remaining: 0 })
 }
 
-impl Call for Deleting {
-    fn reply(&mut self, index: u32, reply: Reply, desk: &mut Desk<'_>) -> Step {
-        if index == LOOK_UP {
+impl PendingRequest for PendingDeleteTopics {
+    fn on_reply(&mut self, index: u32, reply: Reply, cx: &mut RequestContext<'_>) -> RequestStatus {
+        if index == LOOKUP_INDEX {
             let streams = if let Reply::Streams(streams) = reply { streams } else { Vec::new() };
-            return self.found(&streams, desk);
+            return self.on_streams_described(&streams, cx);
         }
-        let asked = self.asked.get(index as usize);
-        let (Some(response), Some(asked)) = (self.responses.get_mut(index as usize), asked) else {
-            return Step::Wait;
+        let requested = self.requested.get(index as usize);
+        let (Some(response), Some(requested)) = (self.responses.get_mut(index as usize), requested)
+        else {
+            return RequestStatus::Pending;
         };
-        if !matches!(reply, Reply::Destroyed(_) | Reply::Done) {
-            response.error_code = refusal::code(&refusal::of(reply), asked).into();
+        if !matches!(reply, Reply::Deleted(_) | Reply::Done) {
+            response.error_code = error::code(&error::from_reply(reply), requested).into();
         }
-        self.left -= 1;
-        self.step()
+        self.remaining -= 1;
+        self.status()
     }
 }
 
-impl Deleting {
-    fn found(&mut self, streams: &[StreamStatus], desk: &mut Desk<'_>) -> Step {
-        for (at, asked) in self.asked.iter().enumerate() {
-            let mut response = match asked {
+impl PendingDeleteTopics {
+    fn on_streams_described(
+        &mut self,
+        streams: &[StreamStatus],
+        cx: &mut RequestContext<'_>,
+    ) -> RequestStatus {
+        for (at, requested) in self.requested.iter().enumerate() {
+            let mut response = match requested {
                 StreamRef::Name(name) => named(name),
                 StreamRef::Id(id) => {
                     DeletableTopicResult { name: None, topic_id: Uuid(*id), ..Default::default() }
                 }
             };
             match streams.get(at) {
-                None => response.error_code = refusal::unknown(asked).into(),
-                Some(StreamStatus { refused: Some(refused), .. }) => {
-                    response.error_code = refusal::code(refused, asked).into();
+                None => response.error_code = error::unknown_topic(requested).into(),
+                Some(StreamStatus { error: Some(error), .. }) => {
+                    response.error_code = error::code(error, requested).into();
                 }
                 Some(status) => {
                     response.name = Some(text(&status.name));
                     response.topic_id = Uuid(status.id);
                     let index = u32::try_from(at).unwrap_or(u32::MAX);
                     let stream = StreamRef::Id(status.id);
-                    desk.ask(index, Request::Destroy(Destroy::Stream(stream)));
-                    self.left += 1;
+                    cx.submit(index, Request::Delete(Delete::Stream(stream)));
+                    self.remaining += 1;
                 }
             }
             self.responses.push(response);
         }
-        self.step()
+        self.status()
     }
 
-    fn step(&mut self) -> Step {
-        if self.left > 0 {
-            return Step::Wait;
+    fn status(&mut self) -> RequestStatus {
+        if self.remaining > 0 {
+            return RequestStatus::Pending;
         }
         let responses = std::mem::take(&mut self.responses);
-        Step::answer(DeleteTopicsResponse { responses, ..Default::default() })
+        RequestStatus::respond(DeleteTopicsResponse { responses, ..Default::default() })
     }
 }
 

@@ -16,7 +16,7 @@ pub fn advertised() -> impl Iterator<Item = (ApiKey, i16, i16)> {
 }
 
 /// The answer to a request of any known version. Features are none: transactions are not spoken.
-pub(crate) fn answer() -> ApiVersionsResponse {
+pub(crate) fn response() -> ApiVersionsResponse {
     ApiVersionsResponse { api_keys: advertised().map(entry).collect(), ..Default::default() }
 }
 

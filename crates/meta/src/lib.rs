@@ -10,9 +10,9 @@
 //! and times ride in the command), and tells which rows changed. The same code serves one node and
 //! many. Absent: clocks, randomness, I/O, routing.
 
-pub mod catalogue;
+pub mod catalog;
 mod queue;
 pub mod row;
 
-pub use catalogue::{Catalogue, Change, Stream, View};
+pub use catalog::{Catalog, RowChange, Stream, View};
 pub use queue::{Queue, read_destination, write_destination};

@@ -3,11 +3,11 @@
 //! A row without options is of an earlier version: it has none.
 
 use bytes::Bytes;
-use model::record::{Address, Space};
+use model::record::{Address, Exchange};
 use model::subject::Subject;
 use protocol::{DeadLetter, Overflow, QueueDeclaration, QueueOptions};
 
-use crate::row::{Reader, Unreadable, Writer};
+use crate::row::{DecodeError, Reader, Writer};
 
 /// A queue and its log of references.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -20,7 +20,7 @@ pub struct Queue {
 
 /// Where dead letters go, as a field.
 mod destination {
-    pub(super) const NOWHERE: &[u8] = b"";
+    pub(super) const NONE: &[u8] = b"";
     pub(super) const SUBJECT: &[u8] = b"s";
     pub(super) const QUEUE: &[u8] = b"q";
     pub(super) const WITHIN: &[u8] = b"w";
@@ -40,7 +40,7 @@ pub(crate) fn write_queue(queue: &Queue) -> Bytes {
     }
 }
 
-pub(crate) fn read_queue(row: &mut Reader) -> Result<Queue, Unreadable> {
+pub(crate) fn read_queue(row: &mut Reader) -> Result<Queue, DecodeError> {
     let name = row.bytes()?;
     let [auto_delete] = row.flags()?;
     let arguments = row.bytes()?;
@@ -54,50 +54,54 @@ pub(crate) fn read_queue(row: &mut Reader) -> Result<Queue, Unreadable> {
 fn write_options(row: Writer, options: &QueueOptions) -> Writer {
     let overflow = match options.overflow {
         Overflow::DropHead => 0,
-        Overflow::Refuse => 1,
-        Overflow::RefuseAndGiveUp => 2,
+        Overflow::RejectPublish => 1,
+        Overflow::RejectPublishDlx => 2,
     };
     let row = row
-        .maybe(options.message_ttl_ms)
-        .maybe(options.unused_ms)
-        .maybe(options.max_messages)
-        .maybe(options.max_bytes)
-        .maybe(options.max_priority.map(u64::from))
-        .maybe(options.delivery_limit.map(u64::from))
+        .optional_number(options.message_ttl_ms)
+        .optional_number(options.unused_ms)
+        .optional_number(options.max_messages)
+        .optional_number(options.max_bytes)
+        .optional_number(options.max_priority.map(u64::from))
+        .optional_number(options.delivery_limit.map(u64::from))
         .number(overflow)
-        .flags(&[options.single_active, options.no_pull, options.tells_deliveries]);
+        .flags(&[options.single_active, options.no_pull, options.report_delivery_count]);
     write_destination(row, options.dead_letter.as_ref())
 }
 
 /// Appends where dead letters go, one to three fields.
 #[must_use]
 pub fn write_destination(row: Writer, to: Option<&DeadLetter>) -> Writer {
-    let name = |space: &Space| Bytes::copy_from_slice(space.name().unwrap_or_default().as_bytes());
+    let name = |exchange: &Exchange| {
+        Bytes::copy_from_slice(exchange.name().unwrap_or_default().as_bytes())
+    };
     match to {
-        None => row.bytes(destination::NOWHERE),
-        Some(DeadLetter::To(Address::Subject(space, subject))) => {
-            row.bytes(destination::SUBJECT).bytes(&name(space)).bytes(subject.as_bytes())
+        None => row.bytes(destination::NONE),
+        Some(DeadLetter::To(Address::Subject(exchange, subject))) => {
+            row.bytes(destination::SUBJECT).bytes(&name(exchange)).bytes(subject.as_bytes())
         }
         Some(DeadLetter::To(Address::Queue(queue))) => row.bytes(destination::QUEUE).bytes(queue),
-        Some(DeadLetter::Within { space, private }) => {
-            row.bytes(destination::WITHIN).bytes(&name(space)).bytes(&name(private))
+        Some(DeadLetter::Within { exchange, private }) => {
+            row.bytes(destination::WITHIN).bytes(&name(exchange)).bytes(&name(private))
         }
         Some(DeadLetter::ByName) => row.bytes(destination::BY_NAME),
     }
 }
 
-fn read_options(row: &mut Reader) -> Result<QueueOptions, Unreadable> {
-    let (message_ttl_ms, unused_ms) = (row.maybe()?, row.maybe()?);
-    let (max_messages, max_bytes) = (row.maybe()?, row.maybe()?);
-    let max_priority = row.maybe()?.map(u8::try_from).transpose().map_err(|_| Unreadable)?;
-    let delivery_limit = row.maybe()?.map(u32::try_from).transpose().map_err(|_| Unreadable)?;
+fn read_options(row: &mut Reader) -> Result<QueueOptions, DecodeError> {
+    let (message_ttl_ms, unused_ms) = (row.optional_number()?, row.optional_number()?);
+    let (max_messages, max_bytes) = (row.optional_number()?, row.optional_number()?);
+    let max_priority =
+        row.optional_number()?.map(u8::try_from).transpose().map_err(|_| DecodeError)?;
+    let delivery_limit =
+        row.optional_number()?.map(u32::try_from).transpose().map_err(|_| DecodeError)?;
     let overflow = match row.number()? {
         0 => Overflow::DropHead,
-        1 => Overflow::Refuse,
-        2 => Overflow::RefuseAndGiveUp,
-        _ => return Err(Unreadable),
+        1 => Overflow::RejectPublish,
+        2 => Overflow::RejectPublishDlx,
+        _ => return Err(DecodeError),
     };
-    let [single_active, no_pull, tells_deliveries] = row.flags()?;
+    let [single_active, no_pull, report_delivery_count] = row.flags()?;
     let dead_letter = read_destination(row)?;
     Ok(QueueOptions {
         message_ttl_ms,
@@ -110,7 +114,7 @@ fn read_options(row: &mut Reader) -> Result<QueueOptions, Unreadable> {
         single_active,
         no_pull,
         delivery_limit,
-        tells_deliveries,
+        report_delivery_count,
     })
 }
 
@@ -119,27 +123,27 @@ fn read_options(row: &mut Reader) -> Result<QueueOptions, Unreadable> {
 /// # Errors
 ///
 /// [`Unreadable`].
-pub fn read_destination(row: &mut Reader) -> Result<Option<DeadLetter>, Unreadable> {
+pub fn read_destination(row: &mut Reader) -> Result<Option<DeadLetter>, DecodeError> {
     Ok(match &row.bytes()?[..] {
-        destination::NOWHERE => None,
+        destination::NONE => None,
         destination::SUBJECT => {
-            let space = read_space(row)?;
-            let subject = Subject::from_canonical(row.bytes()?).map_err(|_| Unreadable)?;
-            Some(DeadLetter::To(Address::Subject(space, subject)))
+            let exchange = read_exchange(row)?;
+            let subject = Subject::from_canonical(row.bytes()?).map_err(|_| DecodeError)?;
+            Some(DeadLetter::To(Address::Subject(exchange, subject)))
         }
         destination::QUEUE => Some(DeadLetter::To(Address::Queue(row.bytes()?))),
         destination::WITHIN => {
-            Some(DeadLetter::Within { space: read_space(row)?, private: read_space(row)? })
+            Some(DeadLetter::Within { exchange: read_exchange(row)?, private: read_exchange(row)? })
         }
         destination::BY_NAME => Some(DeadLetter::ByName),
-        _ => return Err(Unreadable),
+        _ => return Err(DecodeError),
     })
 }
 
-fn read_space(row: &mut Reader) -> Result<Space, Unreadable> {
-    Ok(match std::str::from_utf8(&row.bytes()?).map_err(|_| Unreadable)? {
-        "" => Space::SHARED,
-        name => Space::named(name),
+fn read_exchange(row: &mut Reader) -> Result<Exchange, DecodeError> {
+    Ok(match std::str::from_utf8(&row.bytes()?).map_err(|_| DecodeError)? {
+        "" => Exchange::SHARED,
+        name => Exchange::named(name),
     })
 }
 
@@ -147,19 +151,19 @@ fn read_space(row: &mut Reader) -> Result<Space, Unreadable> {
 mod tests {
     use super::*;
 
-    fn back(queue: &Queue) -> Queue {
+    fn round_trip(queue: &Queue) -> Queue {
         read_queue(&mut Reader::new(write_queue(queue)).expect("same version")).expect("readable")
     }
 
     #[test]
     fn a_queue_is_read_back_with_its_options() {
         let subject = Subject::from_tokens(["dead", "letters"]).expect("a subject");
-        let named = Space::named("exchange/dead");
+        let named = Exchange::named("exchange/dead");
         let destinations = [
             None,
             Some(DeadLetter::To(Address::Subject(named.clone(), subject))),
             Some(DeadLetter::To(Address::Queue(Bytes::from("graves")))),
-            Some(DeadLetter::Within { space: Space::SHARED, private: named }),
+            Some(DeadLetter::Within { exchange: Exchange::SHARED, private: named }),
             Some(DeadLetter::ByName),
         ];
         for dead_letter in destinations {
@@ -169,12 +173,12 @@ mod tests {
                 dead_letter,
                 max_messages: Some(5),
                 max_bytes: None,
-                overflow: Overflow::RefuseAndGiveUp,
+                overflow: Overflow::RejectPublishDlx,
                 max_priority: Some(255),
                 single_active: true,
                 no_pull: false,
                 delivery_limit: Some(20),
-                tells_deliveries: true,
+                report_delivery_count: true,
             };
             let declaration = QueueDeclaration {
                 name: Bytes::from("q"),
@@ -185,7 +189,7 @@ mod tests {
                 options: Some(Box::new(options)),
             };
             let queue = Queue { declaration, log: 7 };
-            assert_eq!(back(&queue), queue);
+            assert_eq!(round_trip(&queue), queue);
         }
     }
 
@@ -199,7 +203,12 @@ mod tests {
 
     #[test]
     fn a_row_that_ends_within_its_options_is_unreadable() {
-        let row = Writer::default().bytes(b"q").flags(&[false]).bytes(b"").number(3).maybe(None);
-        assert_eq!(read_queue(&mut Reader::new(row.finish()).expect("version")), Err(Unreadable));
+        let row = Writer::default()
+            .bytes(b"q")
+            .flags(&[false])
+            .bytes(b"")
+            .number(3)
+            .optional_number(None);
+        assert_eq!(read_queue(&mut Reader::new(row.finish()).expect("version")), Err(DecodeError));
     }
 }

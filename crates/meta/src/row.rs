@@ -13,7 +13,7 @@ const VERSION: u8 = 1;
 /// A row that this version cannot read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 #[error("unreadable catalogue row")]
-pub struct Unreadable;
+pub struct DecodeError;
 
 /// Writes one row.
 #[derive(Debug)]
@@ -48,7 +48,7 @@ impl Writer {
 
     /// Appends a number that may be missing.
     #[must_use]
-    pub fn maybe(self, number: Option<u64>) -> Self {
+    pub fn optional_number(self, number: Option<u64>) -> Self {
         match number {
             Some(number) => self.number(number),
             None => self.bytes(&[]),
@@ -79,9 +79,9 @@ impl Reader {
     /// # Errors
     ///
     /// [`Unreadable`] for another version.
-    pub fn new(mut row: Bytes) -> Result<Self, Unreadable> {
+    pub fn new(mut row: Bytes) -> Result<Self, DecodeError> {
         if row.is_empty() || row.get_u8() != VERSION {
-            return Err(Unreadable);
+            return Err(DecodeError);
         }
         Ok(Self(row))
     }
@@ -96,13 +96,13 @@ impl Reader {
     /// # Errors
     ///
     /// [`Unreadable`] when the row ends before it does.
-    pub fn bytes(&mut self) -> Result<Bytes, Unreadable> {
+    pub fn bytes(&mut self) -> Result<Bytes, DecodeError> {
         if self.0.len() < 4 {
-            return Err(Unreadable);
+            return Err(DecodeError);
         }
         let length = self.0.get_u32_le() as usize;
         if self.0.len() < length {
-            return Err(Unreadable);
+            return Err(DecodeError);
         }
         Ok(self.0.split_to(length))
     }
@@ -112,8 +112,8 @@ impl Reader {
     /// # Errors
     ///
     /// [`Unreadable`].
-    pub fn number(&mut self) -> Result<u64, Unreadable> {
-        self.maybe()?.ok_or(Unreadable)
+    pub fn number(&mut self) -> Result<u64, DecodeError> {
+        self.optional_number()?.ok_or(DecodeError)
     }
 
     /// The next number, which may be missing.
@@ -121,12 +121,12 @@ impl Reader {
     /// # Errors
     ///
     /// [`Unreadable`].
-    pub fn maybe(&mut self) -> Result<Option<u64>, Unreadable> {
+    pub fn optional_number(&mut self) -> Result<Option<u64>, DecodeError> {
         let field = self.bytes()?;
         if field.is_empty() {
             return Ok(None);
         }
-        let bytes: [u8; 8] = field[..].try_into().map_err(|_| Unreadable)?;
+        let bytes: [u8; 8] = field[..].try_into().map_err(|_| DecodeError)?;
         Ok(Some(u64::from_le_bytes(bytes)))
     }
 
@@ -135,9 +135,9 @@ impl Reader {
     /// # Errors
     ///
     /// [`Unreadable`].
-    pub fn flags<const N: usize>(&mut self) -> Result<[bool; N], Unreadable> {
+    pub fn flags<const N: usize>(&mut self) -> Result<[bool; N], DecodeError> {
         let field = self.bytes()?;
-        let byte = *field.first().ok_or(Unreadable)?;
+        let byte = *field.first().ok_or(DecodeError)?;
         Ok(std::array::from_fn(|bit| byte & (1 << bit) != 0))
     }
 }
@@ -151,23 +151,23 @@ mod tests {
         let row = Writer::default()
             .bytes(b"name")
             .number(7)
-            .maybe(None)
+            .optional_number(None)
             .flags(&[true, false, true])
             .finish();
         let mut reader = Reader::new(row).expect("same version");
         assert_eq!(reader.bytes().expect("there"), "name");
         assert_eq!(reader.number(), Ok(7));
-        assert_eq!(reader.maybe(), Ok(None));
+        assert_eq!(reader.optional_number(), Ok(None));
         assert_eq!(reader.flags::<3>(), Ok([true, false, true]));
         assert!(reader.is_done());
-        assert_eq!(reader.bytes(), Err(Unreadable));
+        assert_eq!(reader.bytes(), Err(DecodeError));
     }
 
     #[test]
     fn a_length_beyond_the_row_is_unreadable() {
         let mut reader =
             Reader::new(Bytes::from_static(&[1, 255, 255, 255, 255, 0])).expect("version");
-        assert_eq!(reader.bytes(), Err(Unreadable));
+        assert_eq!(reader.bytes(), Err(DecodeError));
         assert!(Reader::new(Bytes::from_static(&[9])).is_err());
     }
 }

@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 use model::filter::Filter;
-use model::index::Index;
+use model::index::FilterIndex;
 use model::subject::Subject;
 
 /// A prime: strides of it go through all filters in no order.
@@ -15,7 +15,7 @@ fn main() {
     let mut numbers = std::env::args().skip(1).map(|number| number.parse::<u64>());
     let mut number = || numbers.next().and_then(Result::ok).expect("two numbers");
     let (filters, matches) = (number(), number());
-    let mut index = Index::default();
+    let mut index = FilterIndex::default();
     for number in 0..filters {
         let last = if number % 10 == 0 { "+" } else { "state" };
         let text = format!("site/{}/device/{}/{last}", number / 1000, number % 1000);

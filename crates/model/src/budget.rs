@@ -15,19 +15,19 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 /// What memory is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub enum Class {
+pub enum MemoryClass {
     /// Connections: their sessions, what was read of them and what they have not been sent yet.
     Connections,
     /// Publishes that wait for room.
     Inbound,
     /// Writes on their way to the disk.
-    Lane,
+    WriteQueue,
     /// The newest records, as the storage engine keeps them.
     TailCache,
     /// Blocks and indexes of files.
     IndexCache,
     /// Streams, subjects, subscriptions and routes.
-    Names,
+    Routing,
     /// Sessions with what waits for them, group cursors, timers and waiting reads.
     Cursors,
     /// Messages that queues keep in memory.
@@ -35,72 +35,72 @@ pub enum Class {
     /// What the storage engine knows of logs, subjects, rows, cursors, references and producers.
     State,
     /// Last values.
-    LastValues,
+    Retained,
 }
 
-impl Class {
+impl MemoryClass {
     /// All classes with their names.
     pub const ALL: [(Self, &'static str); 10] = [
         (Self::Connections, "connections"),
         (Self::Inbound, "inbound"),
-        (Self::Lane, "lane"),
+        (Self::WriteQueue, "lane"),
         (Self::TailCache, "tail_cache"),
         (Self::IndexCache, "index_cache"),
-        (Self::Names, "names"),
+        (Self::Routing, "names"),
         (Self::Cursors, "cursors"),
         (Self::Queues, "queues"),
         (Self::State, "state"),
-        (Self::LastValues, "last_values"),
+        (Self::Retained, "last_values"),
     ];
 }
 
 /// How full the budget is.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Level {
+pub enum PressureLevel {
     /// There is room.
     #[default]
-    Calm,
+    Normal,
     /// From 70 %: caches shrink.
-    Shrink,
+    ShrinkCaches,
     /// From 80 %: what nobody was promised is not kept.
-    Hold,
+    DropTransient,
     /// From 90 %: publishing is refused.
-    Refuse,
+    RejectPublishes,
     /// From 95 %: new connections are refused, and those that read slowest are closed.
-    Shed,
+    ShedConnections,
 }
 
-impl Level {
+impl PressureLevel {
     /// Name, for the log and the metrics.
     pub const fn name(self) -> &'static str {
         match self {
-            Self::Calm => "calm",
-            Self::Shrink => "shrink",
-            Self::Hold => "hold",
-            Self::Refuse => "refuse",
-            Self::Shed => "shed",
+            Self::Normal => "calm",
+            Self::ShrinkCaches => "shrink",
+            Self::DropTransient => "hold",
+            Self::RejectPublishes => "refuse",
+            Self::ShedConnections => "shed",
         }
     }
 }
 
 /// The counters and their limit.
 #[derive(Debug)]
-pub struct Budget {
+pub struct MemoryBudget {
     limit: u64,
-    used: [AtomicU64; Class::ALL.len()],
+    used: [AtomicU64; MemoryClass::ALL.len()],
 }
 
-impl Default for Budget {
+impl Default for MemoryBudget {
     /// A budget without a limit.
     fn default() -> Self {
         Self::new(u64::MAX)
     }
 }
 
-impl Budget {
+impl MemoryBudget {
     /// A budget of so many bytes, with nothing used.
     pub fn new(limit: u64) -> Self {
-        Self { limit: limit.max(1), used: [const { AtomicU64::new(0) }; Class::ALL.len()] }
+        Self { limit: limit.max(1), used: [const { AtomicU64::new(0) }; MemoryClass::ALL.len()] }
     }
 
     /// Bytes that may be used.
@@ -109,32 +109,32 @@ impl Budget {
     }
 
     /// A share of the limit, in percent, but never more than `most`: for a limit of its own.
-    pub fn share(&self, percent: u64, most: usize) -> usize {
+    pub fn share(&self, percent: u64, max: usize) -> usize {
         let share = u128::from(self.limit) * u128::from(percent) / 100;
-        usize::try_from(share).unwrap_or(usize::MAX).min(most)
+        usize::try_from(share).unwrap_or(usize::MAX).min(max)
     }
 
     /// More bytes are held.
-    pub fn add(&self, class: Class, bytes: usize) {
-        self.of(class).fetch_add(bytes as u64, Ordering::Relaxed);
+    pub fn add(&self, class: MemoryClass, bytes: usize) {
+        self.counter(class).fetch_add(bytes as u64, Ordering::Relaxed);
     }
 
     /// Fewer bytes are held.
-    pub fn take(&self, class: Class, bytes: usize) {
-        let counter = self.of(class);
+    pub fn release(&self, class: MemoryClass, bytes: usize) {
+        let counter = self.counter(class);
         let less = |used: u64| Some(used.saturating_sub(bytes as u64));
         // The closure always gives a value.
         let _ = counter.fetch_update(Ordering::Relaxed, Ordering::Relaxed, less);
     }
 
     /// What a class that is measured as a whole holds now.
-    pub fn set(&self, class: Class, bytes: u64) {
-        self.of(class).store(bytes, Ordering::Relaxed);
+    pub fn set(&self, class: MemoryClass, bytes: u64) {
+        self.counter(class).store(bytes, Ordering::Relaxed);
     }
 
     /// Bytes of one class.
-    pub fn used_by(&self, class: Class) -> u64 {
-        self.of(class).load(Ordering::Relaxed)
+    pub fn used_by(&self, class: MemoryClass) -> u64 {
+        self.counter(class).load(Ordering::Relaxed)
     }
 
     /// Bytes of all classes.
@@ -143,18 +143,18 @@ impl Budget {
     }
 
     /// How full it is.
-    pub fn level(&self) -> Level {
+    pub fn level(&self) -> PressureLevel {
         let percent = u128::from(self.used()) * 100 / u128::from(self.limit);
         match percent {
-            0..70 => Level::Calm,
-            70..80 => Level::Shrink,
-            80..90 => Level::Hold,
-            90..95 => Level::Refuse,
-            95.. => Level::Shed,
+            0..70 => PressureLevel::Normal,
+            70..80 => PressureLevel::ShrinkCaches,
+            80..90 => PressureLevel::DropTransient,
+            90..95 => PressureLevel::RejectPublishes,
+            95.. => PressureLevel::ShedConnections,
         }
     }
 
-    fn of(&self, class: Class) -> &AtomicU64 {
+    fn counter(&self, class: MemoryClass) -> &AtomicU64 {
         // The array has a place for each class.
         &self.used[class as usize]
     }
@@ -163,37 +163,37 @@ impl Budget {
 /// What one of several parts holds of classes that all of them measure, as tenants do. It is taken back
 /// when the account is dropped.
 #[derive(Debug, Default)]
-pub struct Account {
-    budget: Arc<Budget>,
-    held: [AtomicU64; Class::ALL.len()],
+pub struct MemoryAccount {
+    budget: Arc<MemoryBudget>,
+    usage: [AtomicU64; MemoryClass::ALL.len()],
 }
 
-impl Account {
+impl MemoryAccount {
     /// An account into this budget, with nothing held.
-    pub fn new(budget: Arc<Budget>) -> Self {
-        Self { budget, held: [const { AtomicU64::new(0) }; Class::ALL.len()] }
+    pub fn new(budget: Arc<MemoryBudget>) -> Self {
+        Self { budget, usage: [const { AtomicU64::new(0) }; MemoryClass::ALL.len()] }
     }
 
     /// What the part holds of a class now.
-    pub fn hold(&self, class: Class, bytes: u64) {
-        let before = self.held[class as usize].swap(bytes, Ordering::Relaxed);
+    pub fn set_usage(&self, class: MemoryClass, bytes: u64) {
+        let before = self.usage[class as usize].swap(bytes, Ordering::Relaxed);
         // Wraps around where it is less than before, so that the sum is right in the end.
-        self.budget.of(class).fetch_add(bytes.wrapping_sub(before), Ordering::Relaxed);
+        self.budget.counter(class).fetch_add(bytes.wrapping_sub(before), Ordering::Relaxed);
     }
 }
 
-impl Deref for Account {
-    type Target = Budget;
+impl Deref for MemoryAccount {
+    type Target = MemoryBudget;
 
-    fn deref(&self) -> &Budget {
+    fn deref(&self) -> &MemoryBudget {
         &self.budget
     }
 }
 
-impl Drop for Account {
+impl Drop for MemoryAccount {
     fn drop(&mut self) {
-        for (class, _) in Class::ALL {
-            self.hold(class, 0);
+        for (class, _) in MemoryClass::ALL {
+            self.set_usage(class, 0);
         }
     }
 }
@@ -204,45 +204,50 @@ mod tests {
 
     #[test]
     fn each_class_has_the_place_of_its_name() {
-        for (place, (class, name)) in Class::ALL.into_iter().enumerate() {
-            assert_eq!(class as usize, place, "{name}");
+        for (index, (class, name)) in MemoryClass::ALL.into_iter().enumerate() {
+            assert_eq!(class as usize, index, "{name}");
         }
     }
 
     #[test]
     fn the_level_follows_what_all_classes_hold() {
-        let budget = Budget::new(1000);
-        budget.set(Class::State, 600);
-        assert_eq!(budget.level(), Level::Calm);
-        budget.add(Class::Queues, 100);
-        assert_eq!(budget.level(), Level::Shrink);
-        budget.add(Class::Connections, 150);
-        assert_eq!(budget.level(), Level::Hold);
-        budget.add(Class::Connections, 60);
-        assert_eq!(budget.level(), Level::Refuse);
-        budget.add(Class::Lane, 5000);
-        assert_eq!(budget.level(), Level::Shed);
-        budget.take(Class::Lane, 6000);
-        budget.take(Class::Connections, 210);
-        assert_eq!((budget.used(), budget.level()), (700, Level::Shrink), "never below zero");
-        assert_eq!(Budget::default().level(), Level::Calm);
+        let budget = MemoryBudget::new(1000);
+        budget.set(MemoryClass::State, 600);
+        assert_eq!(budget.level(), PressureLevel::Normal);
+        budget.add(MemoryClass::Queues, 100);
+        assert_eq!(budget.level(), PressureLevel::ShrinkCaches);
+        budget.add(MemoryClass::Connections, 150);
+        assert_eq!(budget.level(), PressureLevel::DropTransient);
+        budget.add(MemoryClass::Connections, 60);
+        assert_eq!(budget.level(), PressureLevel::RejectPublishes);
+        budget.add(MemoryClass::WriteQueue, 5000);
+        assert_eq!(budget.level(), PressureLevel::ShedConnections);
+        budget.release(MemoryClass::WriteQueue, 6000);
+        budget.release(MemoryClass::Connections, 210);
+        assert_eq!(
+            (budget.used(), budget.level()),
+            (700, PressureLevel::ShrinkCaches),
+            "never below zero"
+        );
+        assert_eq!(MemoryBudget::default().level(), PressureLevel::Normal);
     }
 
     #[test]
     fn what_several_parts_hold_adds_up_and_goes_with_them() {
-        let budget = Arc::new(Budget::default());
-        let (large, small) = (Account::new(budget.clone()), Account::new(budget.clone()));
-        large.hold(Class::Queues, 5000);
-        small.hold(Class::Queues, 30);
-        small.hold(Class::Queues, 10);
-        assert_eq!(budget.used_by(Class::Queues), 5010);
+        let budget = Arc::new(MemoryBudget::default());
+        let (large, small) =
+            (MemoryAccount::new(budget.clone()), MemoryAccount::new(budget.clone()));
+        large.set_usage(MemoryClass::Queues, 5000);
+        small.set_usage(MemoryClass::Queues, 30);
+        small.set_usage(MemoryClass::Queues, 10);
+        assert_eq!(budget.used_by(MemoryClass::Queues), 5010);
         drop(large);
-        assert_eq!(budget.used_by(Class::Queues), 10);
+        assert_eq!(budget.used_by(MemoryClass::Queues), 10);
     }
 
     #[test]
     fn a_share_has_a_ceiling() {
-        assert_eq!(Budget::new(1 << 20).share(25, usize::MAX), 1 << 18);
-        assert_eq!(Budget::default().share(25, 77), 77);
+        assert_eq!(MemoryBudget::new(1 << 20).share(25, usize::MAX), 1 << 18);
+        assert_eq!(MemoryBudget::default().share(25, 77), 77);
     }
 }

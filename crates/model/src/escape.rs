@@ -30,7 +30,7 @@ pub(crate) struct Escape {
 }
 
 /// A mark found at the start of a text.
-struct Mark {
+struct EscapeSequence {
     /// How often the stuffing occurs in it.
     stuffed: usize,
     /// The byte that its last two digits name.
@@ -110,22 +110,22 @@ impl Escape {
 
     /// Reads a token that is a mark as a whole: the byte it stands for, or the literal text with
     /// the stuffing removed. `None` if it is not a mark.
-    pub(crate) fn decode_whole(&self, text: &[u8]) -> Option<Whole> {
+    pub(crate) fn decode_whole(&self, text: &[u8]) -> Option<WholeToken> {
         let mark = self.whole(text)?;
         Some(if mark.stuffed == 0 {
-            Whole::Byte(mark.byte)
+            WholeToken::Byte(mark.byte)
         } else {
             let mut raw = Vec::with_capacity(text.len());
             self.push_unstuffed(text, &mut raw);
-            Whole::Text(raw)
+            WholeToken::Text(raw)
         })
     }
 
-    fn whole(&self, text: &[u8]) -> Option<Mark> {
+    fn whole(&self, text: &[u8]) -> Option<EscapeSequence> {
         self.mark(text).filter(|mark| mark.len == text.len())
     }
 
-    fn mark(&self, text: &[u8]) -> Option<Mark> {
+    fn mark(&self, text: &[u8]) -> Option<EscapeSequence> {
         let mut digits = text.strip_prefix(self.intro)?;
         let mut stuffed = 0;
         while let Some(after) = digits.strip_prefix(self.stuffing.as_slice()) {
@@ -134,7 +134,11 @@ impl Escape {
         }
         let (&[high, low], after) = digits.split_first_chunk::<2>()?;
         let byte = nibble(high)? << 4 | nibble(low)?;
-        (self.escapes)(byte).then(|| Mark { stuffed, byte, len: text.len() - after.len() })
+        (self.escapes)(byte).then(|| EscapeSequence {
+            stuffed,
+            byte,
+            len: text.len() - after.len(),
+        })
     }
 
     fn push_mark(&self, byte: u8, out: &mut BytesMut) {
@@ -160,7 +164,7 @@ impl Escape {
 
 /// What a token that is a mark as a whole stands for.
 #[derive(Debug)]
-pub(crate) enum Whole {
+pub(crate) enum WholeToken {
     /// The byte that the mark names.
     Byte(u8),
     /// A literal text that looks like a mark.

@@ -7,7 +7,7 @@
 /// The protocol (and encoding) that a native property block came from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 #[repr(u8)]
-pub enum Origin {
+pub enum SourceProtocol {
     /// MQTT 5.0 PUBLISH properties.
     Mqtt = 1,
     /// A Kafka record.
@@ -18,7 +18,7 @@ pub enum Origin {
     Amqp = 4,
 }
 
-impl Origin {
+impl SourceProtocol {
     /// The origin written as `byte`, if it is one.
     pub fn from_byte(byte: u8) -> Option<Self> {
         [Self::Mqtt, Self::Kafka, Self::Nats, Self::Amqp].into_iter().find(|o| *o as u8 == byte)
@@ -61,7 +61,7 @@ pub struct Carrier {
     /// Whether `name` is a header name among the free headers (else it is a part of the packet).
     pub header: bool,
     /// Whether a message from this protocol can set the field.
-    pub reads: bool,
+    pub writable: bool,
     /// Unit, encoding and what is dropped.
     pub rule: &'static str,
 }
@@ -81,99 +81,111 @@ pub struct Row {
     pub amqp: Carrier,
 }
 
-const fn part(name: &'static str, rule: &'static str) -> Carrier {
-    Carrier { name, header: false, reads: true, rule }
+const fn packet_field(name: &'static str, rule: &'static str) -> Carrier {
+    Carrier { name, header: false, writable: true, rule }
 }
 
 const fn header(name: &'static str, rule: &'static str) -> Carrier {
-    Carrier { name, header: true, reads: true, rule }
+    Carrier { name, header: true, writable: true, rule }
 }
 
-const fn shown(name: &'static str, rule: &'static str) -> Carrier {
-    Carrier { name, header: true, reads: false, rule }
+const fn read_only_header(name: &'static str, rule: &'static str) -> Carrier {
+    Carrier { name, header: true, writable: false, rule }
 }
 
 /// The field map (sources: MQTT 5.0 §3.3.2.3, Kafka record v2, NATS ADR-4, AMQP 0-9-1 §4.2.6.1).
 pub const FIELD_MAP: &[Row] = &[
     Row {
         field: Field::Payload,
-        mqtt: part("payload", "bytes; null reads as empty"),
-        kafka: part("value", "bytes; null is kept"),
-        nats: part("payload", "bytes; null reads as empty"),
-        amqp: part("body", "bytes; null reads as empty"),
+        mqtt: packet_field("payload", "bytes; null reads as empty"),
+        kafka: packet_field("value", "bytes; null is kept"),
+        nats: packet_field("payload", "bytes; null reads as empty"),
+        amqp: packet_field("body", "bytes; null reads as empty"),
     },
     Row {
         field: Field::Subject,
-        mqtt: part("topic name", "tokens joined by /"),
-        kafka: part("topic", "tokens joined by ."),
-        nats: part("subject", "tokens joined by ."),
-        amqp: part("routing key", "words joined by . on amq.topic"),
+        mqtt: packet_field("topic name", "tokens joined by /"),
+        kafka: packet_field("topic", "tokens joined by ."),
+        nats: packet_field("subject", "tokens joined by ."),
+        amqp: packet_field("routing key", "words joined by . on amq.topic"),
     },
     Row {
         field: Field::Key,
         mqtt: header("kafka-key", "user property; a key that is not UTF-8 is dropped"),
-        kafka: part("key", "bytes; messages of other protocols without a key show their subject"),
+        kafka: packet_field(
+            "key",
+            "bytes; messages of other protocols without a key show their subject",
+        ),
         nats: header("Kafka-Key", "header; a key with CR or LF is dropped"),
         amqp: header("x-kafka-key", "long string in headers"),
     },
     Row {
         field: Field::Headers,
-        mqtt: part("user property", "UTF-8 text, repeats kept; other values are dropped"),
-        kafka: part("header", "bytes, null and repeats kept"),
-        nats: part("header", "text without CR and LF, repeats kept; other values are dropped"),
-        amqp: part("headers", "long strings; of a repeated name the last one is kept"),
+        mqtt: packet_field("user property", "UTF-8 text, repeats kept; other values are dropped"),
+        kafka: packet_field("header", "bytes, null and repeats kept"),
+        nats: packet_field(
+            "header",
+            "text without CR and LF, repeats kept; other values are dropped",
+        ),
+        amqp: packet_field("headers", "long strings; of a repeated name the last one is kept"),
     },
     Row {
         field: Field::ContentType,
-        mqtt: part("content type", "UTF-8 text"),
+        mqtt: packet_field("content type", "UTF-8 text"),
         kafka: header("content-type", "others' messages show it as robust.content-type"),
         nats: header("Content-Type", ""),
-        amqp: part("content-type", "short string"),
+        amqp: packet_field("content-type", "short string"),
     },
     Row {
         field: Field::ReplyTo,
-        mqtt: part("response topic", "the subject as a topic name"),
-        kafka: shown("robust.reply-to", "the subject in dotted form"),
-        nats: part("reply", "the subject; an alias when a correlation must be restored"),
-        amqp: part("reply-to", "a queue name, or an address that the default exchange resolves"),
+        mqtt: packet_field("response topic", "the subject as a topic name"),
+        kafka: read_only_header("robust.reply-to", "the subject in dotted form"),
+        nats: packet_field("reply", "the subject; an alias when a correlation must be restored"),
+        amqp: packet_field(
+            "reply-to",
+            "a queue name, or an address that the default exchange resolves",
+        ),
     },
     Row {
         field: Field::Correlation,
-        mqtt: part("correlation data", "bytes"),
+        mqtt: packet_field("correlation data", "bytes"),
         kafka: header("correlation-id", "others' messages show it as robust.correlation"),
         nats: header(
             "Correlation-Id",
             "text without CR and LF; the reply alias restores any bytes",
         ),
-        amqp: part("correlation-id", "short string of at most 255 bytes"),
+        amqp: packet_field("correlation-id", "short string of at most 255 bytes"),
     },
     Row {
         field: Field::Expiry,
-        mqtt: part("message expiry interval", "seconds left, rounded up"),
-        kafka: shown("robust.expires-at-ms", "milliseconds since 1970; not enforced by clients"),
+        mqtt: packet_field("message expiry interval", "seconds left, rounded up"),
+        kafka: read_only_header(
+            "robust.expires-at-ms",
+            "milliseconds since 1970; not enforced by clients",
+        ),
         nats: header("Nats-TTL", "seconds left, rounded up"),
-        amqp: part("expiration", "milliseconds left, as text"),
+        amqp: packet_field("expiration", "milliseconds left, as text"),
     },
     Row {
         field: Field::Timestamp,
-        mqtt: Carrier { name: "", header: false, reads: false, rule: "arrival time is stored" },
-        kafka: part("timestamp", "milliseconds since 1970"),
-        nats: Carrier { name: "", header: false, reads: false, rule: "arrival time is stored" },
-        amqp: part("timestamp", "seconds since 1970; shown only when the publisher set it"),
+        mqtt: Carrier { name: "", header: false, writable: false, rule: "arrival time is stored" },
+        kafka: packet_field("timestamp", "milliseconds since 1970"),
+        nats: Carrier { name: "", header: false, writable: false, rule: "arrival time is stored" },
+        amqp: packet_field("timestamp", "seconds since 1970; shown only when the publisher set it"),
     },
     Row {
         field: Field::MessageId,
         mqtt: header("message-id", "user property"),
-        kafka: shown("robust.message-id", ""),
+        kafka: read_only_header("robust.message-id", ""),
         nats: header("Nats-Msg-Id", ""),
-        amqp: part("message-id", "short string"),
+        amqp: packet_field("message-id", "short string"),
     },
     Row {
         field: Field::Priority,
         mqtt: header("priority", "user property, decimal"),
-        kafka: shown("robust.priority", "decimal"),
+        kafka: read_only_header("robust.priority", "decimal"),
         nats: header("Priority", "decimal"),
-        amqp: part("priority", "octet"),
+        amqp: packet_field("priority", "octet"),
     },
 ];
 
@@ -206,13 +218,13 @@ pub fn markdown() -> String {
 }
 
 fn cell(carrier: Carrier) -> String {
-    let Carrier { name, header, reads, rule } = carrier;
+    let Carrier { name, header, writable, rule } = carrier;
     let name = match (name, header) {
         ("", _) => "not carried".to_owned(),
         (name, true) => format!("header `{name}`"),
         (name, false) => name.to_owned(),
     };
-    let only = if reads || name == "not carried" { "" } else { " (shown only)" };
+    let only = if writable || name == "not carried" { "" } else { " (shown only)" };
     let rule = if rule.is_empty() { String::new() } else { format!(": {rule}") };
     format!("{name}{only}{rule}")
 }

@@ -17,8 +17,8 @@ use std::fmt;
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use crate::render::{self, Unrenderable};
-use crate::subject::{INBOX, Invalid, Subject, Tokens, check_length, check_text, check_utf8};
+use crate::render::{self, RenderError};
+use crate::subject::{INBOX, Subject, SubjectError, Tokens, check_length, check_text, check_utf8};
 
 /// How far a wildcard in the first position reaches among first tokens of subjects.
 ///
@@ -26,7 +26,7 @@ use crate::subject::{INBOX, Invalid, Subject, Tokens, check_length, check_text, 
 /// [`All`](Reach::All) there.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
-pub enum Reach {
+pub enum WildcardScope {
     /// Nothing is skipped: AMQP inside an exchange of its own, a purge, a stream of everything.
     All = 0,
     /// Neither `$...` nor `_INBOX`: MQTT [MQTT-4.7.2-1], and AMQP in the shared space.
@@ -41,7 +41,7 @@ pub struct Filter {
     /// Invariant: passes `check_text`; every level is `+`, `#`, or contains neither character.
     text: Bytes,
     /// Invariant: `All` unless the first level is a wildcard, so that equal means equal.
-    reach: Reach,
+    scope: WildcardScope,
 }
 
 /// One token of a filter.
@@ -85,10 +85,10 @@ impl<'a> Iterator for Levels<'a> {
 
 /// What the tokens of a subject that two filters may share are, as far as they are chosen.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Sofar {
-    Nothing,
-    OneEmpty,
-    More,
+enum OverlapState {
+    NoTokens,
+    OneEmptyToken,
+    ValidSubject,
 }
 
 impl Filter {
@@ -99,15 +99,15 @@ impl Filter {
     ///
     /// [`Invalid`] if it is empty, a wildcard is not a level of its own, `#` is not the last
     /// level [MQTT-4.7.1-1] [MQTT-4.7.1-2], or the text is no text of a subject.
-    pub fn mqtt(filter: &Bytes) -> Result<Self, Invalid> {
+    pub fn mqtt(filter: &Bytes) -> Result<Self, SubjectError> {
         if filter.is_empty() {
-            return Err(Invalid::Empty);
+            return Err(SubjectError::Empty);
         }
         let inner = filter.strip_suffix(b"#").unwrap_or(filter);
         if inner.contains(&b'#') {
-            return Err(Invalid::Wildcard);
+            return Err(SubjectError::Wildcard);
         }
-        Self::checked(filter.clone(), Reach::Public)
+        Self::checked(filter.clone(), WildcardScope::Public)
     }
 
     /// Reads a NATS subscription subject: `*` for one token, `>` for the rest.
@@ -115,9 +115,9 @@ impl Filter {
     /// # Errors
     ///
     /// [`Invalid`] if `>` is not the last token or another token is not legal in NATS.
-    pub fn nats(subject: &[u8]) -> Result<Self, Invalid> {
+    pub fn nats(subject: &[u8]) -> Result<Self, SubjectError> {
         if subject.is_empty() {
-            return Err(Invalid::Empty);
+            return Err(SubjectError::Empty);
         }
         check_utf8(subject)?;
         let mut text = BytesMut::with_capacity(subject.len() + 2);
@@ -128,13 +128,13 @@ impl Filter {
             }
             match token {
                 b"*" => text.put_u8(b'+'),
-                b">" if tokens.peek().is_some() => return Err(Invalid::Wildcard),
+                b">" if tokens.peek().is_some() => return Err(SubjectError::Wildcard),
                 b">" => text.put_slice(b"+/#"),
                 literal => render::nats::read_token(literal, &mut text)?,
             }
             check_length(&text)?;
         }
-        Self::checked(text.freeze(), Reach::Inboxes)
+        Self::checked(text.freeze(), WildcardScope::Inboxes)
     }
 
     /// Reads an AMQP binding key of a topic exchange: `*` for one word, `#` for zero or more.
@@ -144,7 +144,7 @@ impl Filter {
     /// # Errors
     ///
     /// [`Invalid`] if it is not UTF-8, contains NUL or exceeds the limits.
-    pub fn amqp(key: &[u8]) -> Result<Self, Invalid> {
+    pub fn amqp(key: &[u8]) -> Result<Self, SubjectError> {
         check_utf8(key)?;
         let mut text = BytesMut::with_capacity(key.len());
         for (at, word) in key.split(|&byte| byte == b'.').enumerate() {
@@ -158,42 +158,46 @@ impl Filter {
             }
             check_length(&text)?;
         }
-        Self::checked(text.freeze(), Reach::Public)
+        Self::checked(text.freeze(), WildcardScope::Public)
     }
 
     /// The filter that matches this subject only: a Kafka name, a direct exchange's binding.
     #[must_use]
     pub fn literal(subject: &Subject) -> Self {
-        Self { text: subject.bytes().clone(), reach: Reach::All }
+        Self { text: subject.bytes().clone(), scope: WildcardScope::All }
     }
 
     /// The filter that matches every subject that its first wildcard may reach.
     #[must_use]
-    pub fn everything(reach: Reach) -> Self {
-        Self { text: Bytes::from_static(b"#"), reach }
+    pub fn everything(scope: WildcardScope) -> Self {
+        Self { text: Bytes::from_static(b"#"), scope }
     }
 
     /// The same filter with another reach; no change if it begins with a literal token.
     #[must_use]
-    pub fn with_reach(self, reach: Reach) -> Self {
-        Self::normal(self.text, reach)
+    pub fn with_scope(self, scope: WildcardScope) -> Self {
+        Self::normalized(self.text, scope)
     }
 
-    fn checked(text: Bytes, reach: Reach) -> Result<Self, Invalid> {
+    fn checked(text: Bytes, scope: WildcardScope) -> Result<Self, SubjectError> {
         check_text(&text)?;
         let wild = |byte: &u8| matches!(byte, b'+' | b'#');
         if Tokens::of(&text).any(|token| token.len() > 1 && token.iter().any(wild)) {
-            return Err(Invalid::Wildcard);
+            return Err(SubjectError::Wildcard);
         }
-        Ok(Self::normal(text, reach))
+        Ok(Self::normalized(text, scope))
     }
 
-    fn normal(text: Bytes, reach: Reach) -> Self {
-        let filter = Self { text, reach };
-        if filter.begins_wild() { filter } else { Self { reach: Reach::All, ..filter } }
+    fn normalized(text: Bytes, scope: WildcardScope) -> Self {
+        let filter = Self { text, scope };
+        if filter.starts_with_wildcard() {
+            filter
+        } else {
+            Self { scope: WildcardScope::All, ..filter }
+        }
     }
 
-    fn begins_wild(&self) -> bool {
+    fn starts_with_wildcard(&self) -> bool {
         matches!(self.text.first(), Some(b'+' | b'#'))
     }
 
@@ -221,14 +225,14 @@ impl Filter {
 
     /// How far a wildcard in the first position reaches.
     #[must_use]
-    pub fn reach(&self) -> Reach {
-        self.reach
+    pub fn scope(&self) -> WildcardScope {
+        self.scope
     }
 
     /// Whether it begins with a wildcard that matches neither `$...` nor `_INBOX`.
     #[must_use]
     pub fn skips_private(&self) -> bool {
-        self.reach == Reach::Public
+        self.scope == WildcardScope::Public
     }
 
     /// Whether no token is a wildcard.
@@ -244,18 +248,18 @@ impl Filter {
     }
 
     /// Whether the subject's first token is within reach of a wildcard in the first position.
-    fn reaches(&self, subject: &Subject) -> bool {
-        match self.reach {
-            Reach::All => true,
-            Reach::Public => !subject.is_private() && !subject.is_inbox(),
-            Reach::Inboxes => !subject.is_private(),
+    fn is_in_scope(&self, subject: &Subject) -> bool {
+        match self.scope {
+            WildcardScope::All => true,
+            WildcardScope::Public => !subject.is_private() && !subject.is_inbox(),
+            WildcardScope::Inboxes => !subject.is_private(),
         }
     }
 
     /// Whether it matches the subject. Time is at most levels times tokens.
     #[must_use]
     pub fn matches(&self, subject: &Subject) -> bool {
-        if !self.reaches(subject) {
+        if !self.is_in_scope(subject) {
             return false;
         }
         let mut levels = self.levels();
@@ -276,12 +280,12 @@ impl Filter {
                 None => false,
             };
             if !fits {
-                let Some((after, unswallowed)) = &mut retry else { return false };
-                if unswallowed.next().is_none() {
+                let Some((after, unconsumed)) = &mut retry else { return false };
+                if unconsumed.next().is_none() {
                     return false;
                 }
                 levels = after.clone();
-                tokens = unswallowed.clone();
+                tokens = unconsumed.clone();
             }
         }
     }
@@ -294,23 +298,23 @@ impl Filter {
         let width = theirs.len() + 1;
         let mut seen = vec![false; (ours.len() + 1) * width * 3];
         // What is left of both filters, and what the tokens so far are.
-        let mut open = vec![(0, 0, Sofar::Nothing)];
-        while let Some((i, j, sofar)) = open.pop() {
-            let slot = (i * width + j) * 3 + sofar as usize;
+        let mut open = vec![(0, 0, OverlapState::NoTokens)];
+        while let Some((i, j, state)) = open.pop() {
+            let slot = (i * width + j) * 3 + state as usize;
             if seen.get_mut(slot).is_none_or(|seen| std::mem::replace(seen, true)) {
                 continue;
             }
             let (our, their) = match (ours.get(i), theirs.get(j)) {
                 // One empty token is no subject.
-                (None, None) if sofar == Sofar::OneEmpty => continue,
+                (None, None) if state == OverlapState::OneEmptyToken => continue,
                 (None, None) => return true,
                 pair => pair,
             };
             if our == Some(&Level::Any) {
-                open.push((i + 1, j, sofar));
+                open.push((i + 1, j, state));
             }
             if their == Some(&Level::Any) {
-                open.push((i, j + 1, sofar));
+                open.push((i, j + 1, state));
             }
             let (Some(our), Some(their)) = (our, their) else { continue };
             let token = match (our, their) {
@@ -318,30 +322,30 @@ impl Filter {
                 (Level::Literal(token), _) | (_, Level::Literal(token)) => Some(*token),
                 (Level::One | Level::Any, Level::One | Level::Any) => None,
             };
-            let mut then = Sofar::More;
-            if let (Sofar::Nothing, Some(token)) = (sofar, token) {
-                if !self.both_reach(other, token) {
+            let mut next_state = OverlapState::ValidSubject;
+            if let (OverlapState::NoTokens, Some(token)) = (state, token) {
+                if !self.is_in_both_scopes(other, token) {
                     continue;
                 }
                 if token.is_empty() {
-                    then = Sofar::OneEmpty;
+                    next_state = OverlapState::OneEmptyToken;
                 }
             }
             let step = |level: &Level<'_>| usize::from(*level != Level::Any);
-            open.push((i + step(our), j + step(their), then));
+            open.push((i + step(our), j + step(their), next_state));
         }
         false
     }
 
-    fn both_reach(&self, other: &Self, token: &[u8]) -> bool {
+    fn is_in_both_scopes(&self, other: &Self, token: &[u8]) -> bool {
         let inbox = token == INBOX;
         let private = token.first() == Some(&b'$');
-        let reaches = |filter: &Self| match filter.reach {
-            Reach::All => true,
-            Reach::Public => !private && !inbox,
-            Reach::Inboxes => !private,
+        let in_scope = |filter: &Self| match filter.scope {
+            WildcardScope::All => true,
+            WildcardScope::Public => !private && !inbox,
+            WildcardScope::Inboxes => !private,
         };
-        reaches(self) && reaches(other)
+        in_scope(self) && in_scope(other)
     }
 
     /// The MQTT topic filter, without a copy.
@@ -349,12 +353,12 @@ impl Filter {
     /// # Errors
     ///
     /// [`Unrenderable`] for a `#` before the end, and for the filter of no tokens.
-    pub fn to_mqtt(&self) -> Result<Bytes, Unrenderable> {
+    pub fn to_mqtt(&self) -> Result<Bytes, RenderError> {
         if self.text.is_empty() {
-            return Err(Unrenderable::NoTokens);
+            return Err(RenderError::NoTokens);
         }
         if self.text.strip_suffix(b"#").unwrap_or(&self.text).contains(&b'#') {
-            return Err(Unrenderable::Wildcard);
+            return Err(RenderError::Wildcard);
         }
         Ok(self.text.clone())
     }
@@ -364,7 +368,7 @@ impl Filter {
     /// # Errors
     ///
     /// [`Unrenderable::Wildcard`] for zero or more tokens, which NATS cannot ask for.
-    pub fn to_nats(&self) -> Result<Bytes, Unrenderable> {
+    pub fn to_nats(&self) -> Result<Bytes, RenderError> {
         if let Some(subject) = self.as_literal() {
             return Ok(render::nats::to_bytes(&subject));
         }
@@ -377,7 +381,7 @@ impl Filter {
                 FilterToken::Literal(literal) => render::nats::write_token(literal, &mut out),
                 FilterToken::One => out.put_u8(b'*'),
                 FilterToken::TailOne => out.put_u8(b'>'),
-                FilterToken::TailZero | FilterToken::AnyZero => return Err(Unrenderable::Wildcard),
+                FilterToken::TailZero | FilterToken::AnyZero => return Err(RenderError::Wildcard),
             }
         }
         Ok(out.freeze())
@@ -389,7 +393,7 @@ impl Filter {
     ///
     /// [`Unrenderable`] if a literal word is `*` or `#`, or beyond
     /// [`ROUTING_KEY_BYTES_MAX`](render::amqp::ROUTING_KEY_BYTES_MAX).
-    pub fn to_amqp(&self) -> Result<Bytes, Unrenderable> {
+    pub fn to_amqp(&self) -> Result<Bytes, RenderError> {
         let mut out = BytesMut::with_capacity(self.text.len());
         for (at, level) in self.levels().enumerate() {
             if at > 0 {
@@ -397,14 +401,14 @@ impl Filter {
             }
             match level {
                 // A literal `#` is escaped in the canonical form.
-                Level::Literal(b"*" | b"%23") => return Err(Unrenderable::LooksWild),
+                Level::Literal(b"*" | b"%23") => return Err(RenderError::AmbiguousToken),
                 Level::Literal(literal) => render::amqp::write_token(literal, &mut out),
                 Level::One => out.put_u8(b'*'),
                 Level::Any => out.put_u8(b'#'),
             }
         }
         if out.len() > render::amqp::ROUTING_KEY_BYTES_MAX {
-            return Err(Unrenderable::TooLong(render::amqp::ROUTING_KEY_BYTES_MAX));
+            return Err(RenderError::TooLong(render::amqp::ROUTING_KEY_BYTES_MAX));
         }
         Ok(out.freeze())
     }
@@ -414,15 +418,15 @@ impl Filter {
     /// # Errors
     ///
     /// [`Unrenderable`] if it has a wildcard or the subject has no Kafka name.
-    pub fn to_kafka(&self) -> Result<Bytes, Unrenderable> {
-        render::kafka::to_bytes(&self.as_literal().ok_or(Unrenderable::Wildcard)?)
+    pub fn to_kafka(&self) -> Result<Bytes, RenderError> {
+        render::kafka::to_bytes(&self.as_literal().ok_or(RenderError::Wildcard)?)
     }
 
     /// The stored form: `[reach: u8][text]`.
     #[must_use]
     pub fn to_bytes(&self) -> Bytes {
         let mut out = BytesMut::with_capacity(1 + self.text.len());
-        out.put_u8(self.reach as u8);
+        out.put_u8(self.scope as u8);
         out.put_slice(&self.text);
         out.freeze()
     }
@@ -432,23 +436,23 @@ impl Filter {
     /// # Errors
     ///
     /// [`Invalid`] if [`Filter::to_bytes`] did not write it.
-    pub fn from_bytes(bytes: &Bytes) -> Result<Self, Invalid> {
-        let reach = match bytes.first() {
-            None => return Err(Invalid::Empty),
-            Some(0) => Reach::All,
-            Some(1) => Reach::Public,
-            Some(2) => Reach::Inboxes,
-            Some(_) => return Err(Invalid::NotCanonical),
+    pub fn from_bytes(bytes: &Bytes) -> Result<Self, SubjectError> {
+        let scope = match bytes.first() {
+            None => return Err(SubjectError::Empty),
+            Some(0) => WildcardScope::All,
+            Some(1) => WildcardScope::Public,
+            Some(2) => WildcardScope::Inboxes,
+            Some(_) => return Err(SubjectError::NotCanonical),
         };
-        let filter = Self::checked(bytes.slice(1..), reach)?;
-        if filter.reach == reach { Ok(filter) } else { Err(Invalid::NotCanonical) }
+        let filter = Self::checked(bytes.slice(1..), scope)?;
+        if filter.scope == scope { Ok(filter) } else { Err(SubjectError::NotCanonical) }
     }
 
     /// A copy with bytes of its own, for keeping: a filter from the wire holds on to the whole
     /// buffer that it was read from.
     #[must_use]
     pub fn detached(&self) -> Self {
-        Self { text: Bytes::copy_from_slice(&self.text), reach: self.reach }
+        Self { text: Bytes::copy_from_slice(&self.text), scope: self.scope }
     }
 
     /// The text, whose form is told at the top of this module.
@@ -466,6 +470,6 @@ impl fmt::Display for Filter {
 
 impl fmt::Debug for Filter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Filter({:?}, {:?})", String::from_utf8_lossy(&self.text), self.reach)
+        write!(f, "Filter({:?}, {:?})", String::from_utf8_lossy(&self.text), self.scope)
     }
 }

@@ -20,20 +20,20 @@ use std::hash::Hash;
 use foldhash::fast::FixedState;
 use hashbrown::{HashMap, HashSet};
 
-use crate::filter::{Filter, Level, Levels, Reach};
-use crate::members::Members;
+use crate::filter::{Filter, Level, Levels, WildcardScope};
+use crate::small_set::SmallSet;
 use crate::subject::{Subject, Tokens};
 
 /// Up to this many literal children a node keeps in a row.
-const ROW: usize = 8;
+const LINEAR_CHILDREN_MAX: usize = 8;
 
 /// A set of pairs of a filter and an item, asked by subject.
 ///
 /// The order of items in an answer is not defined, but a function of the seed and of what was
 /// inserted and removed before.
 #[derive(Debug)]
-pub struct Index<T> {
-    literals: HashMap<Box<[u8]>, Members<T>, FixedState>,
+pub struct FilterIndex<T> {
+    literals: HashMap<Box<[u8]>, SmallSet<T>, FixedState>,
     /// Filters that begin with a literal token and have a wildcard later, and those of
     /// [`Reach::All`].
     all: Node<T>,
@@ -43,13 +43,13 @@ pub struct Index<T> {
     hasher: FixedState,
 }
 
-impl<T> Default for Index<T> {
+impl<T> Default for FilterIndex<T> {
     fn default() -> Self {
         Self::seeded(0)
     }
 }
 
-impl<T> Index<T> {
+impl<T> FilterIndex<T> {
     /// An empty index whose hashing starts from `seed`, which strangers should not know.
     #[must_use]
     pub fn seeded(seed: u64) -> Self {
@@ -92,23 +92,23 @@ impl<T> Index<T> {
         }
     }
 
-    fn root_mut(&mut self, reach: Reach) -> &mut Node<T> {
-        match reach {
-            Reach::All => &mut self.all,
-            Reach::Inboxes => &mut self.inboxes,
-            Reach::Public => &mut self.public,
+    fn root_mut(&mut self, scope: WildcardScope) -> &mut Node<T> {
+        match scope {
+            WildcardScope::All => &mut self.all,
+            WildcardScope::Inboxes => &mut self.inboxes,
+            WildcardScope::Public => &mut self.public,
         }
     }
 }
 
-impl<T: Eq + Hash> Index<T> {
+impl<T: Eq + Hash> FilterIndex<T> {
     /// Adds a pair; `false` if it is there already.
     pub fn insert(&mut self, filter: &Filter, item: T) -> bool {
         let hasher = self.hasher.clone();
         let members = if filter.is_literal() {
-            self.literals.entry(filter.text().into()).or_insert(Members::None)
+            self.literals.entry(filter.text().into()).or_insert(SmallSet::None)
         } else {
-            let mut node = self.root_mut(filter.reach());
+            let mut node = self.root_mut(filter.scope());
             for level in filter.levels() {
                 node = match level {
                     Level::Literal(token) => node.children.get_or_insert(token, &hasher),
@@ -116,7 +116,7 @@ impl<T: Eq + Hash> Index<T> {
                     Level::Any => node.any.get_or_insert_default(),
                 };
             }
-            &mut node.here
+            &mut node.items
         };
         let added = members.insert(item, &hasher);
         self.len += usize::from(added);
@@ -129,7 +129,7 @@ impl<T: Eq + Hash> Index<T> {
         let removed = if filter.is_literal() {
             self.remove_literal(filter.text(), item)
         } else {
-            remove(self.root_mut(filter.reach()), filter.levels(), item, &hasher)
+            remove(self.root_mut(filter.scope()), filter.levels(), item, &hasher)
         };
         self.len -= usize::from(removed);
         removed
@@ -153,18 +153,18 @@ struct Node<T> {
     one: Option<Box<Self>>,
     any: Option<Box<Self>>,
     /// The items under the filter that ends here.
-    here: Members<T>,
+    items: SmallSet<T>,
 }
 
 impl<T> Default for Node<T> {
     fn default() -> Self {
-        Self { children: Children::Row(Vec::new()), one: None, any: None, here: Members::None }
+        Self { children: Children::List(Vec::new()), one: None, any: None, items: SmallSet::None }
     }
 }
 
 impl<T> Node<T> {
     fn is_empty(&self) -> bool {
-        self.here.is_empty() && self.is_leaf()
+        self.items.is_empty() && self.is_leaf()
     }
 
     fn is_leaf(&self) -> bool {
@@ -175,51 +175,53 @@ impl<T> Node<T> {
 /// The children of a node by literal token.
 #[derive(Debug)]
 enum Children<T> {
-    Row(Vec<(Box<[u8]>, Node<T>)>),
+    List(Vec<(Box<[u8]>, Node<T>)>),
     Table(Box<HashMap<Box<[u8]>, Node<T>, FixedState>>),
 }
 
 impl<T> Children<T> {
     fn is_empty(&self) -> bool {
         match self {
-            Self::Row(row) => row.is_empty(),
+            Self::List(list) => list.is_empty(),
             Self::Table(table) => table.is_empty(),
         }
     }
 
     fn get(&self, token: &[u8]) -> Option<&Node<T>> {
         match self {
-            Self::Row(row) => row.iter().find(|(key, _)| **key == *token).map(|(_, node)| node),
+            Self::List(list) => list.iter().find(|(key, _)| **key == *token).map(|(_, node)| node),
             Self::Table(table) => table.get(token),
         }
     }
 
     fn get_mut(&mut self, token: &[u8]) -> Option<&mut Node<T>> {
         match self {
-            Self::Row(row) => row.iter_mut().find(|(key, _)| **key == *token).map(|(_, node)| node),
+            Self::List(list) => {
+                list.iter_mut().find(|(key, _)| **key == *token).map(|(_, node)| node)
+            }
             Self::Table(table) => table.get_mut(token),
         }
     }
 
     fn get_or_insert(&mut self, token: &[u8], hasher: &FixedState) -> &mut Node<T> {
-        if let Self::Row(row) = self
-            && row.len() >= ROW
-            && !row.iter().any(|(key, _)| **key == *token)
+        if let Self::List(list) = self
+            && list.len() >= LINEAR_CHILDREN_MAX
+            && !list.iter().any(|(key, _)| **key == *token)
         {
             let mut table = HashMap::with_hasher(hasher.clone());
-            table.extend(std::mem::take(row));
+            table.extend(std::mem::take(list));
             *self = Self::Table(Box::new(table));
         }
         match self {
-            Self::Row(row) => {
-                let at = match row.iter().position(|(key, _)| **key == *token) {
+            Self::List(list) => {
+                let at = match list.iter().position(|(key, _)| **key == *token) {
                     Some(at) => at,
                     None => {
-                        row.push((token.into(), Node::default()));
-                        row.len() - 1
+                        list.push((token.into(), Node::default()));
+                        list.len() - 1
                     }
                 };
-                &mut row[at].1
+                &mut list[at].1
             }
             Self::Table(table) => table.entry(token.into()).or_insert_with(Node::default),
         }
@@ -227,16 +229,16 @@ impl<T> Children<T> {
 
     fn remove(&mut self, token: &[u8]) {
         match self {
-            Self::Row(row) => {
-                row.retain(|(key, _)| **key != *token);
-                if row.is_empty() {
-                    *row = Vec::new();
+            Self::List(list) => {
+                list.retain(|(key, _)| **key != *token);
+                if list.is_empty() {
+                    *list = Vec::new();
                 }
             }
             Self::Table(table) => {
                 table.remove(token);
                 if table.is_empty() {
-                    *self = Self::Row(Vec::new());
+                    *self = Self::List(Vec::new());
                 } else {
                     shrink(table);
                 }
@@ -260,7 +262,7 @@ fn remove<T: Eq + Hash>(
     hasher: &FixedState,
 ) -> bool {
     match levels.next() {
-        None => node.here.remove(item, hasher),
+        None => node.items.remove(item, hasher),
         Some(Level::Literal(token)) => {
             let Some(child) = node.children.get_mut(token) else { return false };
             let removed = remove(child, levels, item, hasher);
@@ -297,13 +299,13 @@ fn walk<'a, T, F: FnMut(&'a T)>(
 ) {
     if let Some(any) = &node.any {
         if any.is_leaf() {
-            any.here.as_slice().iter().for_each(&mut *report);
+            any.items.as_slice().iter().for_each(&mut *report);
         } else {
-            roam(any, tokens.clone(), hasher, report);
+            walk_multi_level(any, tokens.clone(), hasher, report);
         }
     }
     let Some(token) = tokens.next() else {
-        return node.here.as_slice().iter().for_each(report);
+        return node.items.as_slice().iter().for_each(report);
     };
     if let Some(child) = node.children.get(token) {
         walk(child, tokens.clone(), hasher, report);
@@ -317,13 +319,14 @@ fn walk<'a, T, F: FnMut(&'a T)>(
 ///
 /// All live nodes take each token together. A node of a `#`, once live, stays so to the end, so
 /// it needs to be entered only once; any other is entered by its one parent at most once a token.
-fn roam<'a, T, F: FnMut(&'a T)>(
+fn walk_multi_level<'a, T, F: FnMut(&'a T)>(
     start: &'a Node<T>,
     tokens: Tokens<'_>,
     hasher: &FixedState,
     report: &mut F,
 ) {
-    let mut loops = Loops { nodes: Vec::new(), seen: HashSet::with_hasher(hasher.clone()) };
+    let mut loops =
+        MultiLevelNodes { nodes: Vec::new(), seen: HashSet::with_hasher(hasher.clone()) };
     loops.enter(start);
     let mut live: Vec<&Node<T>> = Vec::new();
     let mut next: Vec<&Node<T>> = Vec::new();
@@ -341,18 +344,18 @@ fn roam<'a, T, F: FnMut(&'a T)>(
         std::mem::swap(&mut live, &mut next);
     }
     for node in live.iter().chain(&loops.nodes) {
-        node.here.as_slice().iter().for_each(&mut *report);
+        node.items.as_slice().iter().for_each(&mut *report);
     }
 }
 
 /// The nodes of `#` that are live.
-struct Loops<'a, T> {
+struct MultiLevelNodes<'a, T> {
     nodes: Vec<&'a Node<T>>,
     /// Their addresses.
     seen: HashSet<usize, FixedState>,
 }
 
-impl<'a, T> Loops<'a, T> {
+impl<'a, T> MultiLevelNodes<'a, T> {
     /// Adds a node, and the nodes of further `#` directly behind it.
     fn enter(&mut self, node: &'a Node<T>) {
         let mut at = Some(node);

@@ -14,9 +14,9 @@ use crate::subject::Subject;
 ///
 /// A named space is private: it is reached by its name alone.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct Space(Option<Arc<str>>);
+pub struct Exchange(Option<Arc<str>>);
 
-impl Space {
+impl Exchange {
     /// The space that all protocols share.
     pub const SHARED: Self = Self(None);
 
@@ -40,7 +40,7 @@ impl Space {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Address {
     /// A subject in a space: whoever listens there gets it.
-    Subject(Space, Subject),
+    Subject(Exchange, Subject),
     /// One queue, named directly.
     Queue(Bytes),
 }
@@ -48,13 +48,13 @@ pub enum Address {
 impl Address {
     /// A subject of the shared space.
     pub fn shared(subject: Subject) -> Self {
-        Self::Subject(Space::SHARED, subject)
+        Self::Subject(Exchange::SHARED, subject)
     }
 }
 
 /// How hard the publisher asked the system to try; a delivery never promises more than this.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub enum Assurance {
+pub enum DeliveryGuarantee {
     /// Live only, lost when nobody listens (MQTT QoS 0, core NATS, AMQP transient).
     #[default]
     AtMostOnce,
@@ -85,7 +85,7 @@ pub struct Record {
     /// When it was published, in milliseconds since 1970 (UTC).
     pub timestamp_ms: i64,
     /// How hard the publisher asked to try.
-    pub assurance: Assurance,
+    pub guarantee: DeliveryGuarantee,
     /// Published as the last value of its subject (MQTT RETAIN).
     pub retain: bool,
     /// What most messages do not carry.
@@ -142,9 +142,9 @@ pub struct Properties {
     /// The publisher promised that the payload is UTF-8 text.
     pub text: bool,
     /// The original properties in their protocol's own encoding.
-    pub native: Option<Native>,
+    pub raw: Option<RawProperties>,
     /// Its time in queues, for messages whose time is limited.
-    pub lifetime: Option<Lifetime>,
+    pub queue_ttl: Option<QueueTtl>,
     /// The queues that gave it up before, the latest first; at most [`DEATHS_MAX`].
     pub deaths: Vec<Death>,
 }
@@ -155,7 +155,7 @@ pub const DEATHS_MAX: usize = 256;
 /// How long queues keep a message, on the engine's clock: unlike
 /// [`Properties::expires_at_ms`] it does not jump with the wall clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Lifetime {
+pub struct QueueTtl {
     /// When it was taken in, in milliseconds.
     pub since_ms: i64,
     /// The publisher's own limit.
@@ -165,7 +165,7 @@ pub struct Lifetime {
 /// Why a queue gave a message up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u8)]
-pub enum Cause {
+pub enum DeadLetterReason {
     /// A receiver did not want it.
     Rejected = 1,
     /// Its time was over.
@@ -176,12 +176,12 @@ pub enum Cause {
     DeliveryLimit = 4,
 }
 
-impl Cause {
+impl DeadLetterReason {
     /// The cause written as `byte`, if it is one.
     pub fn from_byte(byte: u8) -> Option<Self> {
         [Self::Rejected, Self::Expired, Self::MaxLength, Self::DeliveryLimit]
             .into_iter()
-            .find(|cause| *cause as u8 == byte)
+            .find(|reason| *reason as u8 == byte)
     }
 }
 
@@ -191,7 +191,7 @@ pub struct Death {
     /// The queue.
     pub queue: Bytes,
     /// Why.
-    pub cause: Cause,
+    pub reason: DeadLetterReason,
     /// How often.
     pub count: u64,
     /// The first time, in milliseconds since 1970.
@@ -206,9 +206,9 @@ pub struct Death {
 
 /// Properties in the bytes of the protocol that the message came through.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Native {
+pub struct RawProperties {
     /// Which protocol and version wrote the block: the column of [`crate::fields`].
-    pub protocol: crate::fields::Origin,
+    pub protocol: crate::fields::SourceProtocol,
     /// The block, opaque to all others.
     pub block: Bytes,
 }

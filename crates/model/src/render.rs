@@ -20,7 +20,7 @@
 use bytes::{BufMut, BytesMut};
 use thiserror::Error;
 
-use crate::subject::{Invalid, Subject, check_length, check_levels};
+use crate::subject::{Subject, SubjectError, check_length, check_levels};
 
 pub mod amqp;
 pub mod kafka;
@@ -36,7 +36,7 @@ pub use self::nats as dotted;
 
 /// Why a protocol has no name for a subject, or no text for a filter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-pub enum Unrenderable {
+pub enum RenderError {
     /// The name would be longer than the protocol allows.
     #[error("longer than {0} bytes")]
     TooLong(usize),
@@ -48,7 +48,7 @@ pub enum Unrenderable {
     Wildcard,
     /// A literal token of the filter would be read as a wildcard.
     #[error("has a token that would be read as a wildcard")]
-    LooksWild,
+    AmbiguousToken,
 }
 
 /// Appends `text` with each `from` replaced by `to`.
@@ -63,7 +63,7 @@ fn extend_replaced(out: &mut BytesMut, text: &[u8], from: u8, to: u8) {
 }
 
 /// The subject of a canonical text that is UTF-8 without NUL, `+` and `#` by construction.
-fn finish(canonical: BytesMut) -> Result<Subject, Invalid> {
+fn finish(canonical: BytesMut) -> Result<Subject, SubjectError> {
     check_length(&canonical)?;
     check_levels(&canonical)?;
     Ok(Subject::from_checked(canonical.freeze()))
@@ -72,8 +72,8 @@ fn finish(canonical: BytesMut) -> Result<Subject, Invalid> {
 /// Reads a dotted name token by token into the canonical form.
 fn read_dotted(
     name: &[u8],
-    read_token: fn(&[u8], &mut BytesMut) -> Result<(), Invalid>,
-) -> Result<Subject, Invalid> {
+    read_token: fn(&[u8], &mut BytesMut) -> Result<(), SubjectError>,
+) -> Result<Subject, SubjectError> {
     let mut canonical = BytesMut::with_capacity(name.len() + 8);
     for (at, token) in name.split(|&byte| byte == b'.').enumerate() {
         if at > 0 {

@@ -37,7 +37,7 @@ pub(crate) const CANONICAL: Escape =
 
 /// Why a text is no subject or filter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-pub enum Invalid {
+pub enum SubjectError {
     /// It has no bytes where the protocol asks for some.
     #[error("empty")]
     Empty,
@@ -82,10 +82,10 @@ impl Subject {
     /// # Errors
     ///
     /// [`Invalid`] if it is not UTF-8, contains NUL, a bare `+` or `#`, or exceeds the limits.
-    pub fn from_canonical(bytes: Bytes) -> Result<Self, Invalid> {
+    pub fn from_canonical(bytes: Bytes) -> Result<Self, SubjectError> {
         check_text(&bytes)?;
         if bytes.iter().any(|byte| matches!(byte, b'+' | b'#')) {
-            return Err(Invalid::Wildcard);
+            return Err(SubjectError::Wildcard);
         }
         Ok(Self(bytes))
     }
@@ -95,7 +95,9 @@ impl Subject {
     /// # Errors
     ///
     /// [`Invalid`] if a token contains NUL, if the only token is empty, or beyond the limits.
-    pub fn from_tokens<'a>(tokens: impl IntoIterator<Item = &'a str>) -> Result<Self, Invalid> {
+    pub fn from_tokens<'a>(
+        tokens: impl IntoIterator<Item = &'a str>,
+    ) -> Result<Self, SubjectError> {
         let mut out = BytesMut::new();
         let mut count = 0_usize;
         for token in tokens {
@@ -107,7 +109,7 @@ impl Subject {
             check_length(&out)?;
         }
         if count == 1 && out.is_empty() {
-            return Err(Invalid::EmptyToken);
+            return Err(SubjectError::EmptyToken);
         }
         Self::from_canonical(out.freeze())
     }
@@ -119,7 +121,7 @@ impl Subject {
     }
 
     /// A place in the order of subjects, which need not be a subject itself.
-    pub(crate) fn from_place(bytes: Bytes) -> Self {
+    pub(crate) fn from_seek_key(bytes: Bytes) -> Self {
         Self(bytes)
     }
 
@@ -229,27 +231,31 @@ impl<'a> Iterator for Tokens<'a> {
 impl std::iter::FusedIterator for Tokens<'_> {}
 
 /// Checks what subjects and filters have in common: length, UTF-8, NUL and levels.
-pub(crate) fn check_text(text: &[u8]) -> Result<(), Invalid> {
+pub(crate) fn check_text(text: &[u8]) -> Result<(), SubjectError> {
     check_length(text)?;
     check_utf8(text)?;
     check_levels(text)
 }
 
 /// Checks that `text` is UTF-8 without NUL.
-pub(crate) fn check_utf8(text: &[u8]) -> Result<(), Invalid> {
-    std::str::from_utf8(text).map_err(|_| Invalid::NotUtf8)?;
-    if text.contains(&0) { Err(Invalid::Nul) } else { Ok(()) }
+pub(crate) fn check_utf8(text: &[u8]) -> Result<(), SubjectError> {
+    std::str::from_utf8(text).map_err(|_| SubjectError::NotUtf8)?;
+    if text.contains(&0) { Err(SubjectError::Nul) } else { Ok(()) }
 }
 
 /// Checks the length of a canonical form.
-pub(crate) fn check_length(text: &[u8]) -> Result<(), Invalid> {
-    if text.len() > SUBJECT_BYTES_MAX { Err(Invalid::TooLong(SUBJECT_BYTES_MAX)) } else { Ok(()) }
+pub(crate) fn check_length(text: &[u8]) -> Result<(), SubjectError> {
+    if text.len() > SUBJECT_BYTES_MAX {
+        Err(SubjectError::TooLong(SUBJECT_BYTES_MAX))
+    } else {
+        Ok(())
+    }
 }
 
 /// Checks the number of levels of a canonical form.
-pub(crate) fn check_levels(text: &[u8]) -> Result<(), Invalid> {
+pub(crate) fn check_levels(text: &[u8]) -> Result<(), SubjectError> {
     let separators = text.iter().filter(|&&byte| byte == b'/').count();
-    if separators < SUBJECT_LEVELS_MAX { Ok(()) } else { Err(Invalid::TooManyLevels) }
+    if separators < SUBJECT_LEVELS_MAX { Ok(()) } else { Err(SubjectError::TooManyLevels) }
 }
 
 #[cfg(test)]
@@ -269,9 +275,9 @@ mod tests {
 
     #[test]
     fn plain_tokens_are_unescaped() {
-        let made = Subject::from_tokens(["a/b", "+", "50%2F"]).unwrap();
-        assert_eq!(made.as_bytes(), b"a%2Fb/%2B/50%252F");
-        let plain: Vec<_> = made.plain_tokens().collect();
+        let built = Subject::from_tokens(["a/b", "+", "50%2F"]).unwrap();
+        assert_eq!(built.as_bytes(), b"a%2Fb/%2B/50%252F");
+        let plain: Vec<_> = built.plain_tokens().collect();
         assert_eq!(plain, [&b"a/b"[..], b"+", b"50%2F"]);
     }
 
@@ -287,13 +293,13 @@ mod tests {
 
     #[test]
     fn what_is_not_canonical_is_refused() {
-        let refused = |bytes: &[u8]| Subject::from_canonical(Bytes::copy_from_slice(bytes));
-        assert_eq!(refused(b"a/+"), Err(Invalid::Wildcard));
-        assert_eq!(refused(b"a\0"), Err(Invalid::Nul));
-        assert_eq!(refused(b"\xff"), Err(Invalid::NotUtf8));
-        assert_eq!(refused(&[b'a'; SUBJECT_BYTES_MAX + 1]), Err(Invalid::TooLong(65_535)));
-        assert_eq!(refused(&[b'/'; SUBJECT_LEVELS_MAX]), Err(Invalid::TooManyLevels));
-        assert!(refused(&[b'/'; SUBJECT_LEVELS_MAX - 1]).is_ok());
-        assert_eq!(Subject::from_tokens([""]), Err(Invalid::EmptyToken));
+        let parse = |bytes: &[u8]| Subject::from_canonical(Bytes::copy_from_slice(bytes));
+        assert_eq!(parse(b"a/+"), Err(SubjectError::Wildcard));
+        assert_eq!(parse(b"a\0"), Err(SubjectError::Nul));
+        assert_eq!(parse(b"\xff"), Err(SubjectError::NotUtf8));
+        assert_eq!(parse(&[b'a'; SUBJECT_BYTES_MAX + 1]), Err(SubjectError::TooLong(65_535)));
+        assert_eq!(parse(&[b'/'; SUBJECT_LEVELS_MAX]), Err(SubjectError::TooManyLevels));
+        assert!(parse(&[b'/'; SUBJECT_LEVELS_MAX - 1]).is_ok());
+        assert_eq!(Subject::from_tokens([""]), Err(SubjectError::EmptyToken));
     }
 }

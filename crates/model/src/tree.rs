@@ -17,13 +17,13 @@ use std::ops::Bound;
 
 use bytes::{BufMut, BytesMut};
 
-use crate::filter::{Filter, Level, Reach};
+use crate::filter::{Filter, Level, WildcardScope};
 use crate::subject::{INBOX, Subject};
 
 /// A map from [`Subject`] to `V`, in the order of tokens.
 #[derive(Clone, Debug)]
 pub struct SubjectTree<V> {
-    map: BTreeMap<InOrder, V>,
+    map: BTreeMap<OrderedSubject, V>,
 }
 
 impl<V> Default for SubjectTree<V> {
@@ -36,7 +36,7 @@ impl<V> Default for SubjectTree<V> {
 /// subject the last one stays.
 impl<V> FromIterator<(Subject, V)> for SubjectTree<V> {
     fn from_iter<I: IntoIterator<Item = (Subject, V)>>(pairs: I) -> Self {
-        let pairs = pairs.into_iter().map(|(subject, value)| (InOrder(subject), value));
+        let pairs = pairs.into_iter().map(|(subject, value)| (OrderedSubject(subject), value));
         Self { map: pairs.collect() }
     }
 }
@@ -62,26 +62,26 @@ impl<V> SubjectTree<V> {
 
     /// Sets the value of a subject and returns the one before. The subject is copied.
     pub fn insert(&mut self, subject: &Subject, value: V) -> Option<V> {
-        if let Some(held) = self.get_mut(subject) {
-            return Some(std::mem::replace(held, value));
+        if let Some(existing) = self.get_mut(subject) {
+            return Some(std::mem::replace(existing, value));
         }
-        self.map.insert(InOrder(subject.detached()), value)
+        self.map.insert(OrderedSubject(subject.detached()), value)
     }
 
     /// Takes a subject out and returns its value.
     pub fn remove(&mut self, subject: &Subject) -> Option<V> {
-        self.map.remove(subject as &dyn Place)
+        self.map.remove(subject as &dyn LookupKey)
     }
 
     /// The value of a subject.
     #[must_use]
     pub fn get(&self, subject: &Subject) -> Option<&V> {
-        self.map.get(subject as &dyn Place)
+        self.map.get(subject as &dyn LookupKey)
     }
 
     /// The value of a subject, to change it.
     pub fn get_mut(&mut self, subject: &Subject) -> Option<&mut V> {
-        self.map.get_mut(subject as &dyn Place)
+        self.map.get_mut(subject as &dyn LookupKey)
     }
 
     /// All subjects and values, in order.
@@ -96,26 +96,26 @@ impl<V> SubjectTree<V> {
     /// are at most as many as prefixes that the filter reaches. Behind a `#` that is not at the
     /// end every subject is looked at.
     pub fn matching(&self, filter: &Filter, after: Option<&Subject>) -> Matching<'_, V> {
-        let start = InOrder(first_reachable(filter));
-        let range = match after.map(|after| InOrder(after.clone())) {
+        let start = OrderedSubject(first_reachable(filter));
+        let range = match after.map(|after| OrderedSubject(after.clone())) {
             Some(after) if after >= start => {
                 self.map.range((Bound::Excluded(after), Bound::Unbounded))
             }
             Some(_) | None => self.map.range(start..),
         };
         let filter = filter.clone();
-        Matching { map: &self.map, range, filter, looks: usize::MAX, last: None, done: false }
+        Matching { map: &self.map, range, filter, remaining: usize::MAX, last: None, done: false }
     }
 }
 
 /// What [`SubjectTree::matching`] finds.
 #[derive(Debug)]
 pub struct Matching<'a, V> {
-    map: &'a BTreeMap<InOrder, V>,
-    range: Range<'a, InOrder, V>,
+    map: &'a BTreeMap<OrderedSubject, V>,
+    range: Range<'a, OrderedSubject, V>,
     filter: Filter,
     /// How many subjects may still be looked at.
-    looks: usize,
+    remaining: usize,
     /// The last one that was.
     last: Option<&'a Subject>,
     done: bool,
@@ -125,9 +125,9 @@ impl<'a, V> Iterator for Matching<'a, V> {
     type Item = (&'a Subject, &'a V);
 
     fn next(&mut self) -> Option<Self::Item> {
-        while !self.done && self.looks > 0 {
-            self.looks -= 1;
-            if let Some(found) = self.look() {
+        while !self.done && self.remaining > 0 {
+            self.remaining -= 1;
+            if let Some(found) = self.step() {
                 return Some(found);
             }
         }
@@ -138,33 +138,33 @@ impl<'a, V> Iterator for Matching<'a, V> {
 impl<'a, V> Matching<'a, V> {
     /// Ends after this many subjects were looked at, however few of them match.
     #[must_use]
-    pub fn within(self, looks: usize) -> Self {
-        Self { looks, ..self }
+    pub fn scan_limit(self, count: usize) -> Self {
+        Self { remaining: count, ..self }
     }
 
     /// The subject behind which the next page goes on; `None` if nothing is left.
     #[must_use]
-    pub fn reached(&self) -> Option<&'a Subject> {
+    pub fn resume_after(&self) -> Option<&'a Subject> {
         self.last.filter(|_| !self.done)
     }
 
     /// Looks at one more subject, and returns it if it matches.
-    fn look(&mut self) -> Option<(&'a Subject, &'a V)> {
+    fn step(&mut self) -> Option<(&'a Subject, &'a V)> {
         let Some((key, value)) = self.range.next() else {
             self.done = true;
             return None;
         };
         self.last = Some(&key.0);
-        match judge(&self.filter, &key.0) {
-            Step::Match => return Some((&key.0, value)),
-            Step::Next => {}
-            Step::Leap(to) => {
-                let to = InOrder(to);
+        match scan_action(&self.filter, &key.0) {
+            ScanAction::Match => return Some((&key.0, value)),
+            ScanAction::Next => {}
+            ScanAction::Seek(to) => {
+                let to = OrderedSubject(to);
                 if to > *key {
                     self.range = self.map.range(to..);
                 }
             }
-            Step::End => self.done = true,
+            ScanAction::End => self.done = true,
         }
         None
     }
@@ -173,25 +173,25 @@ impl<'a, V> Matching<'a, V> {
 impl<V> std::iter::FusedIterator for Matching<'_, V> {}
 
 /// What a subject tells about itself and what follows it.
-enum Step {
+enum ScanAction {
     /// It matches.
     Match,
     /// It does not; the one after it may.
     Next,
     /// Nothing before this place matches.
-    Leap(Subject),
+    Seek(Subject),
     /// Nothing after it matches.
     End,
 }
 
-fn judge(filter: &Filter, subject: &Subject) -> Step {
-    let reach = filter.reach();
-    if reach != Reach::All && subject.is_private() {
+fn scan_action(filter: &Filter, subject: &Subject) -> ScanAction {
+    let scope = filter.scope();
+    if scope != WildcardScope::All && subject.is_private() {
         // Behind everything that begins with `$`.
-        return Step::Leap(place(b"%", b""));
+        return ScanAction::Seek(seek_key(b"%", b""));
     }
-    if reach == Reach::Public && subject.is_inbox() {
-        return behind(INBOX);
+    if scope == WildcardScope::Public && subject.is_inbox() {
+        return skip_subtree(INBOX);
     }
     let text = subject.as_bytes();
     let mut levels = filter.levels();
@@ -204,16 +204,16 @@ fn judge(filter: &Filter, subject: &Subject) -> Step {
         let level = levels.next();
         if level == Some(Level::Any) {
             return match levels.next() {
-                None => Step::Match,
-                Some(_) if filter.matches(subject) => Step::Match,
-                Some(_) => Step::Next,
+                None => ScanAction::Match,
+                Some(_) if filter.matches(subject) => ScanAction::Match,
+                Some(_) => ScanAction::Next,
             };
         }
         let Some(token) = tokens.next() else {
             return match level {
-                None => Step::Match,
-                Some(Level::Literal(literal)) => Step::Leap(child(taken, literal)),
-                Some(Level::One | Level::Any) => Step::Next,
+                None => ScanAction::Match,
+                Some(Level::Literal(literal)) => ScanAction::Seek(child(taken, literal)),
+                Some(Level::One | Level::Any) => ScanAction::Next,
             };
         };
         let prefix = match tokens.rest() {
@@ -221,11 +221,11 @@ fn judge(filter: &Filter, subject: &Subject) -> Step {
             None => text,
         };
         match level {
-            None => return sibling.map_or(Step::End, behind),
+            None => return sibling.map_or(ScanAction::End, skip_subtree),
             Some(Level::Literal(literal)) => match token.cmp(literal) {
                 Ordering::Equal => {}
-                Ordering::Less => return Step::Leap(child(taken, literal)),
-                Ordering::Greater => return sibling.map_or(Step::End, behind),
+                Ordering::Less => return ScanAction::Seek(child(taken, literal)),
+                Ordering::Greater => return sibling.map_or(ScanAction::End, skip_subtree),
             },
             Some(Level::One | Level::Any) => sibling = Some(prefix),
         }
@@ -250,89 +250,89 @@ fn first_reachable(filter: &Filter) -> Subject {
 /// The place of a token under a prefix.
 fn child(prefix: Option<&[u8]>, token: &[u8]) -> Subject {
     match prefix {
-        None => place(token, b""),
+        None => seek_key(token, b""),
         Some(prefix) => {
             let mut under = BytesMut::with_capacity(prefix.len() + 1 + token.len());
             under.put_slice(prefix);
             under.put_u8(b'/');
-            place_of(under, token)
+            seek_key_from(under, token)
         }
     }
 }
 
 /// The place behind a subject and everything under it. No token contains NUL, so what follows is
 /// at least this.
-fn behind(prefix: &[u8]) -> Step {
-    Step::Leap(place(prefix, b"\x01"))
+fn skip_subtree(prefix: &[u8]) -> ScanAction {
+    ScanAction::Seek(seek_key(prefix, b"\x01"))
 }
 
-fn place(start: &[u8], end: &[u8]) -> Subject {
-    place_of(BytesMut::from(start), end)
+fn seek_key(start: &[u8], end: &[u8]) -> Subject {
+    seek_key_from(BytesMut::from(start), end)
 }
 
-fn place_of(mut start: BytesMut, end: &[u8]) -> Subject {
+fn seek_key_from(mut start: BytesMut, end: &[u8]) -> Subject {
     start.put_slice(end);
-    Subject::from_place(start.freeze())
+    Subject::from_seek_key(start.freeze())
 }
 
 /// A subject, ordered by its tokens: as its bytes would be if `/` came before all others.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct InOrder(Subject);
+struct OrderedSubject(Subject);
 
-impl Ord for InOrder {
+impl Ord for OrderedSubject {
     fn cmp(&self, other: &Self) -> Ordering {
         compare(self.0.as_bytes(), other.0.as_bytes())
     }
 }
 
-impl PartialOrd for InOrder {
+impl PartialOrd for OrderedSubject {
     fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
         Some(self.cmp(other))
     }
 }
 
 /// What is looked up: a key, or a subject without a clone of it.
-trait Place {
+trait LookupKey {
     fn bytes(&self) -> &[u8];
 }
 
-impl Place for InOrder {
+impl LookupKey for OrderedSubject {
     fn bytes(&self) -> &[u8] {
         self.0.as_bytes()
     }
 }
 
-impl Place for Subject {
+impl LookupKey for Subject {
     fn bytes(&self) -> &[u8] {
         self.as_bytes()
     }
 }
 
-impl<'a> Borrow<dyn Place + 'a> for InOrder {
-    fn borrow(&self) -> &(dyn Place + 'a) {
+impl<'a> Borrow<dyn LookupKey + 'a> for OrderedSubject {
+    fn borrow(&self) -> &(dyn LookupKey + 'a) {
         self
     }
 }
 
-impl Ord for dyn Place + '_ {
+impl Ord for dyn LookupKey + '_ {
     fn cmp(&self, other: &Self) -> Ordering {
         compare(self.bytes(), other.bytes())
     }
 }
 
-impl PartialOrd for dyn Place + '_ {
+impl PartialOrd for dyn LookupKey + '_ {
     fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl PartialEq for dyn Place + '_ {
+impl PartialEq for dyn LookupKey + '_ {
     fn eq(&self, other: &Self) -> bool {
         self.bytes() == other.bytes()
     }
 }
 
-impl Eq for dyn Place + '_ {}
+impl Eq for dyn LookupKey + '_ {}
 
 fn compare(ours: &[u8], theirs: &[u8]) -> Ordering {
     // Neighbours begin alike: what is the same is passed by in long steps.
@@ -356,7 +356,7 @@ mod tests {
     use super::*;
 
     /// How many of `x/0/y .. x/999/y` and their siblings `x/0/z` are looked at.
-    fn looks(filter: &'static str) -> usize {
+    fn visited_subjects(filter: &'static str) -> usize {
         let mut tree = SubjectTree::new();
         for n in 0..1_000 {
             for leaf in ["y", "z/1", "z/2", "z/3", "z/4", "z/5"] {
@@ -366,21 +366,21 @@ mod tests {
         }
         let filter = Filter::mqtt(&Bytes::from_static(filter.as_bytes())).unwrap();
         let mut matching = tree.matching(&filter, None);
-        let mut looks = 0;
+        let mut count = 0;
         while !matching.done {
-            matching.look();
-            looks += 1;
+            matching.step();
+            count += 1;
         }
-        looks
+        count
     }
 
     #[test]
     fn what_a_filter_cannot_reach_is_leapt_over() {
-        assert_eq!(looks("x/777/y"), 2, "the subject, and the one that ends it");
-        assert_eq!(looks("x/777/#"), 7);
-        assert_eq!(looks("y/#"), 1);
-        assert_eq!(looks("x/+/y"), 2_001, "one and its sibling under each prefix");
-        assert_eq!(looks("x/+/z/5"), 3_001, "one leap for each literal token");
-        assert_eq!(looks("+"), 2);
+        assert_eq!(visited_subjects("x/777/y"), 2, "the subject, and the one that ends it");
+        assert_eq!(visited_subjects("x/777/#"), 7);
+        assert_eq!(visited_subjects("y/#"), 1);
+        assert_eq!(visited_subjects("x/+/y"), 2_001, "one and its sibling under each prefix");
+        assert_eq!(visited_subjects("x/+/z/5"), 3_001, "one leap for each literal token");
+        assert_eq!(visited_subjects("+"), 2);
     }
 }

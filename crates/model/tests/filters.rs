@@ -5,13 +5,13 @@
 mod matching;
 
 use bytes::Bytes;
-use matching::{filter, plainly_matches, subject};
-use model::filter::{Filter, FilterToken, Reach};
-use model::render::{Unrenderable, mqtt, nats};
-use model::subject::{Invalid, Subject};
+use matching::{filter, reference_matches, subject};
+use model::filter::{Filter, FilterToken, WildcardScope};
+use model::render::{RenderError, mqtt, nats};
+use model::subject::{Subject, SubjectError};
 use proptest::prelude::*;
 
-fn mqtt_filter(text: &'static str) -> Result<Filter, Invalid> {
+fn mqtt_filter(text: &'static str) -> Result<Filter, SubjectError> {
     Filter::mqtt(&Bytes::from_static(text.as_bytes()))
 }
 
@@ -24,7 +24,7 @@ proptest! {
 
     #[test]
     fn a_filter_matches_what_the_plain_matcher_says(filter in filter(), subject in subject()) {
-        prop_assert_eq!(filter.matches(&subject), plainly_matches(&filter, &subject));
+        prop_assert_eq!(filter.matches(&subject), reference_matches(&filter, &subject));
     }
 
     #[test]
@@ -43,7 +43,7 @@ proptest! {
 
     #[test]
     fn a_rendered_filter_means_the_same_when_read_again(filter in filter()) {
-        let public = filter.clone().with_reach(Reach::Public);
+        let public = filter.clone().with_scope(WildcardScope::Public);
         if let Ok(text) = filter.to_mqtt() {
             prop_assert_eq!(Filter::mqtt(&text), Ok(public.clone()));
         }
@@ -51,7 +51,7 @@ proptest! {
             prop_assert_eq!(Filter::amqp(&key), Ok(public.clone()));
         }
         if let Ok(text) = filter.to_nats() {
-            prop_assert_eq!(Filter::nats(&text), Ok(filter.with_reach(Reach::Inboxes)));
+            prop_assert_eq!(Filter::nats(&text), Ok(filter.with_scope(WildcardScope::Inboxes)));
         }
     }
 
@@ -130,9 +130,9 @@ fn mqtt_wildcards_stand_alone_and_the_hash_last() {
         assert!(mqtt_filter(good).is_ok(), "{good}");
     }
     for bad in ["a#", "a/b#", "#/a", "a+", "+a/b", "##", "a/#/b", "a/+b"] {
-        assert_eq!(mqtt_filter(bad), Err(Invalid::Wildcard), "{bad}");
+        assert_eq!(mqtt_filter(bad), Err(SubjectError::Wildcard), "{bad}");
     }
-    assert_eq!(mqtt_filter(""), Err(Invalid::Empty));
+    assert_eq!(mqtt_filter(""), Err(SubjectError::Empty));
 }
 
 // covers: [MQTT-3.3.2-3] [MQTT-4.7.2-1] [MQTT-4.7.3-4] [MQTT311-3.3.2-3] [MQTT311-4.7.2-1]
@@ -172,9 +172,9 @@ fn nats_wildcards_are_whole_tokens_and_reach_inboxes() {
     assert!(matches(">", "_INBOX.x.y"));
     assert!(!matches(">", "$JS.API.INFO"));
     assert!(matches("$JS.>", "$JS.API.INFO"));
-    assert_eq!(Filter::nats(b"a.>.b"), Err(Invalid::Wildcard));
-    assert_eq!(Filter::nats(b"a..b"), Err(Invalid::EmptyToken));
-    assert_eq!(Filter::nats(b""), Err(Invalid::Empty));
+    assert_eq!(Filter::nats(b"a.>.b"), Err(SubjectError::Wildcard));
+    assert_eq!(Filter::nats(b"a..b"), Err(SubjectError::EmptyToken));
+    assert_eq!(Filter::nats(b""), Err(SubjectError::Empty));
 }
 
 #[test]
@@ -202,7 +202,7 @@ fn a_filter_is_told_in_each_protocol_that_can_say_it() {
             .map(|text| text.map(|text| String::from_utf8(text.to_vec()).unwrap()))
     };
     let ok = |text: &str| Ok(text.to_owned());
-    let lacks = || Err(Unrenderable::Wildcard);
+    let lacks = || Err(RenderError::Wildcard);
     assert_eq!(
         shown(&Filter::nats(b"a.>").unwrap()),
         [ok("a/+/#"), ok("a.>"), ok("a.*.#"), lacks()]
@@ -215,7 +215,7 @@ fn a_filter_is_told_in_each_protocol_that_can_say_it() {
     );
     assert_eq!(
         shown(&mqtt_filter("*/%23").unwrap()),
-        [ok("*/%23"), ok("%2A.#"), Err(Unrenderable::LooksWild), ok("_x2A._x23")]
+        [ok("*/%23"), ok("%2A.#"), Err(RenderError::AmbiguousToken), ok("_x2A._x23")]
     );
 }
 
@@ -242,5 +242,5 @@ fn filters_whose_only_shared_list_is_one_empty_token_do_not_overlap() {
     assert!(filter("#.").overlaps(&filter("#")), "two empty tokens are a subject");
     assert!(filter("#.a").overlaps(&filter("*")));
     assert!(!filter("#").overlaps(&mqtt_filter("$SYS/#").unwrap()), "it is private");
-    assert!(Filter::everything(Reach::All).overlaps(&mqtt_filter("$SYS/#").unwrap()));
+    assert!(Filter::everything(WildcardScope::All).overlaps(&mqtt_filter("$SYS/#").unwrap()));
 }

@@ -7,9 +7,9 @@ mod matching;
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use matching::{filter, plainly_matches, subject};
-use model::filter::{Filter, Reach};
-use model::index::Index;
+use matching::{filter, reference_matches, subject};
+use model::filter::{Filter, WildcardScope};
+use model::index::FilterIndex;
 use model::render::{amqp, mqtt};
 use model::subject::Subject;
 use proptest::prelude::*;
@@ -18,14 +18,14 @@ use proptest::prelude::*;
 enum Step {
     Insert(usize, u8),
     Remove(usize, u8),
-    Ask(Subject),
+    Match(Subject),
 }
 
 fn steps(filters: usize) -> impl Strategy<Value = Vec<Step>> {
     let step = prop_oneof![
         3 => (0..filters, 0_u8..3).prop_map(|(filter, item)| Step::Insert(filter, item)),
         2 => (0..filters, 0_u8..3).prop_map(|(filter, item)| Step::Remove(filter, item)),
-        4 => subject().prop_map(Step::Ask),
+        4 => subject().prop_map(Step::Match),
     ];
     prop::collection::vec(step, 1..120)
 }
@@ -38,7 +38,7 @@ proptest! {
         filters in prop::collection::vec(filter(), 30),
         steps in steps(30),
     ) {
-        let mut index = Index::seeded(3);
+        let mut index = FilterIndex::seeded(3);
         let mut model: BTreeSet<(Filter, u8)> = BTreeSet::new();
         for step in steps {
             match step {
@@ -50,13 +50,13 @@ proptest! {
                     let pair = (filters[at].clone(), item);
                     prop_assert_eq!(index.remove(&filters[at], &pair), model.remove(&pair));
                 }
-                Step::Ask(subject) => {
+                Step::Match(subject) => {
                     let mut found = Vec::new();
                     index.matches(&subject, |pair| found.push(pair.clone()));
                     found.sort();
                     let expected: Vec<_> = model
                         .iter()
-                        .filter(|(filter, _)| plainly_matches(filter, &subject))
+                        .filter(|(filter, _)| reference_matches(filter, &subject))
                         .cloned()
                         .collect();
                     prop_assert_eq!(found, expected);
@@ -73,8 +73,8 @@ proptest! {
 }
 
 /// An index that had an entry of every sort.
-fn emptied() -> Index<(Filter, u8)> {
-    let mut index = Index::seeded(3);
+fn emptied() -> FilterIndex<(Filter, u8)> {
+    let mut index = FilterIndex::seeded(3);
     for text in ["a", "a/+", "a/#"] {
         let filter = Filter::mqtt(&Bytes::from_static(text.as_bytes())).unwrap();
         index.insert(&filter, (filter.clone(), 0));
@@ -83,7 +83,7 @@ fn emptied() -> Index<(Filter, u8)> {
     index
 }
 
-fn found(index: &Index<u32>, subject: &Subject) -> Vec<u32> {
+fn found(index: &FilterIndex<u32>, subject: &Subject) -> Vec<u32> {
     let mut found = Vec::new();
     index.matches(subject, |item| found.push(*item));
     found.sort_unstable();
@@ -92,7 +92,7 @@ fn found(index: &Index<u32>, subject: &Subject) -> Vec<u32> {
 
 #[test]
 fn a_filter_that_matches_in_many_ways_reports_once() {
-    let mut index = Index::default();
+    let mut index = FilterIndex::default();
     index.insert(&Filter::amqp(b"#.a.#.a.#").unwrap(), 1);
     index.insert(&Filter::amqp(b"#.#.#").unwrap(), 2);
     index.insert(&Filter::amqp(b"#.a").unwrap(), 3);
@@ -102,7 +102,7 @@ fn a_filter_that_matches_in_many_ways_reports_once() {
 
 #[test]
 fn hashes_in_every_place_do_not_blow_up() {
-    let mut index = Index::default();
+    let mut index = FilterIndex::default();
     for length in 1..63 {
         let key = format!("{}b", "#.a.*.".repeat(length.min(42)));
         index.insert(&Filter::amqp(key.as_bytes()).unwrap(), length as u32);
@@ -114,7 +114,7 @@ fn hashes_in_every_place_do_not_blow_up() {
 
 #[test]
 fn many_children_and_many_items_are_all_found_and_all_removed() {
-    let mut index = Index::default();
+    let mut index = FilterIndex::default();
     let filter = |n: u32| Filter::mqtt(&Bytes::from(format!("device/{n}/+"))).unwrap();
     for n in 0..5_000 {
         assert!(index.insert(&filter(n), n));
@@ -134,10 +134,10 @@ fn many_children_and_many_items_are_all_found_and_all_removed() {
 
 #[test]
 fn the_deepest_filters_and_subjects_fit() {
-    let mut index = Index::default();
+    let mut index = FilterIndex::default();
     let filters = [
         Filter::mqtt(&Bytes::from("+/".repeat(127) + "#")).unwrap(),
-        Filter::everything(Reach::All),
+        Filter::everything(WildcardScope::All),
     ];
     for (filter, item) in filters.iter().zip(1..) {
         index.insert(filter, item);

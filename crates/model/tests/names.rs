@@ -3,8 +3,8 @@
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use bytes::Bytes;
-use model::render::{Unrenderable, amqp, kafka, mqtt, nats};
-use model::subject::{Invalid, SUBJECT_LEVELS_MAX, Subject};
+use model::render::{RenderError, amqp, kafka, mqtt, nats};
+use model::subject::{SUBJECT_LEVELS_MAX, Subject, SubjectError};
 use proptest::prelude::*;
 
 /// Texts made of what escapes are made of, so that near misses are common.
@@ -58,16 +58,16 @@ proptest! {
         let subject = subject(&tokens);
         match mqtt::to_bytes(&subject) {
             Ok(name) => prop_assert_eq!(mqtt::parse(&name), Ok(subject.clone())),
-            Err(error) => prop_assert!(error == Unrenderable::NoTokens && subject.is_none()),
+            Err(error) => prop_assert!(error == RenderError::NoTokens && subject.is_none()),
         }
         prop_assert_eq!(nats::parse(&nats::to_bytes(&subject)), Ok(subject.clone()));
         match amqp::to_bytes(&subject) {
             Ok(name) => prop_assert_eq!(amqp::parse(&name), Ok(subject.clone())),
-            Err(error) => prop_assert_eq!(error, Unrenderable::TooLong(255)),
+            Err(error) => prop_assert_eq!(error, RenderError::TooLong(255)),
         }
         match kafka::to_bytes(&subject) {
             Ok(name) => prop_assert_eq!(kafka::parse(&name), Ok(subject.clone())),
-            Err(error) => prop_assert_eq!(error, Unrenderable::TooLong(249)),
+            Err(error) => prop_assert_eq!(error, RenderError::TooLong(249)),
         }
     }
 
@@ -145,7 +145,7 @@ fn is_legal_kafka(name: &str) -> bool {
 #[track_caller]
 fn check(tokens: &[&str], names: [&str; 4]) {
     let subject = Subject::from_tokens(tokens.iter().copied()).unwrap();
-    let shown = |name: Result<Bytes, Unrenderable>| {
+    let shown = |name: Result<Bytes, RenderError>| {
         name.map_or("-".to_owned(), |name| String::from_utf8(name.to_vec()).unwrap())
     };
     assert_eq!(
@@ -193,19 +193,22 @@ fn a_dot_in_an_mqtt_level_is_no_separator_elsewhere() {
 
 #[test]
 fn names_that_mean_no_subject_are_refused_with_the_reason() {
-    assert_eq!(mqtt::parse(&Bytes::from_static(b"")), Err(Invalid::Empty));
-    assert_eq!(mqtt::parse(&Bytes::from_static(b"a/#")), Err(Invalid::Wildcard));
-    assert_eq!(nats::parse(b"a.>"), Err(Invalid::Wildcard));
-    assert_eq!(nats::parse(b"a..b"), Err(Invalid::EmptyToken));
-    assert_eq!(nats::parse(b"a b"), Err(Invalid::Byte(b' ')));
-    assert_eq!(amqp::parse(b"\xFF"), Err(Invalid::NotUtf8));
-    assert_eq!(kafka::parse(b".."), Err(Invalid::Empty));
-    assert_eq!(kafka::parse(b"a b"), Err(Invalid::Byte(b' ')));
-    assert_eq!(kafka::parse(b"a._x00"), Err(Invalid::NotCanonical));
-    assert_eq!(kafka::parse(b"_xC3"), Err(Invalid::NotUtf8));
-    assert_eq!(kafka::parse(&[b'a'; 250]), Err(Invalid::TooLong(249)));
+    assert_eq!(mqtt::parse(&Bytes::from_static(b"")), Err(SubjectError::Empty));
+    assert_eq!(mqtt::parse(&Bytes::from_static(b"a/#")), Err(SubjectError::Wildcard));
+    assert_eq!(nats::parse(b"a.>"), Err(SubjectError::Wildcard));
+    assert_eq!(nats::parse(b"a..b"), Err(SubjectError::EmptyToken));
+    assert_eq!(nats::parse(b"a b"), Err(SubjectError::Byte(b' ')));
+    assert_eq!(amqp::parse(b"\xFF"), Err(SubjectError::NotUtf8));
+    assert_eq!(kafka::parse(b".."), Err(SubjectError::Empty));
+    assert_eq!(kafka::parse(b"a b"), Err(SubjectError::Byte(b' ')));
+    assert_eq!(kafka::parse(b"a._x00"), Err(SubjectError::NotCanonical));
+    assert_eq!(kafka::parse(b"_xC3"), Err(SubjectError::NotUtf8));
+    assert_eq!(kafka::parse(&[b'a'; 250]), Err(SubjectError::TooLong(249)));
     assert_eq!(nats::parse(&b"a.".repeat(SUBJECT_LEVELS_MAX)[..255]), Ok(nats_of_levels(128)));
-    assert_eq!(nats::parse(&[&b"a.".repeat(128)[..], b"a"].concat()), Err(Invalid::TooManyLevels));
+    assert_eq!(
+        nats::parse(&[&b"a.".repeat(128)[..], b"a"].concat()),
+        Err(SubjectError::TooManyLevels)
+    );
 }
 
 fn nats_of_levels(levels: usize) -> Subject {
@@ -223,7 +226,7 @@ fn an_mqtt_topic_becomes_a_subject_and_back_without_a_copy() {
 fn a_name_too_long_for_its_protocol_leaves_the_output_alone() {
     let long = nats::parse(&[b'a'; 256]).unwrap();
     let mut out = bytes::BytesMut::from("before");
-    assert_eq!(amqp::write(&long, &mut out), Err(Unrenderable::TooLong(255)));
-    assert_eq!(kafka::write(&long, &mut out), Err(Unrenderable::TooLong(249)));
+    assert_eq!(amqp::write(&long, &mut out), Err(RenderError::TooLong(255)));
+    assert_eq!(kafka::write(&long, &mut out), Err(RenderError::TooLong(249)));
     assert_eq!(out, "before");
 }

@@ -8,7 +8,7 @@ use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use matching::{filter, plainly_matches, subject};
+use matching::{filter, reference_matches, subject};
 use model::filter::Filter;
 use model::render::mqtt;
 use model::subject::Subject;
@@ -42,7 +42,7 @@ proptest! {
         prop_assert_eq!(tree.get(&after), model.get(&after));
         for filter in filters {
             let mut expected: Vec<_> =
-                model.iter().filter(|(subject, _)| plainly_matches(&filter, subject)).collect();
+                model.iter().filter(|(subject, _)| reference_matches(&filter, subject)).collect();
             expected.sort_by(|(one, _), (other, _)| by_tokens(one, other));
 
             prop_assert_eq!(&tree.matching(&filter, None).collect::<Vec<_>>(), &expected);
@@ -60,9 +60,9 @@ proptest! {
 
             let (mut paged, mut reached) = (Vec::new(), None);
             loop {
-                let mut matching = tree.matching(&filter, reached).within(page);
+                let mut matching = tree.matching(&filter, reached).scan_limit(page);
                 paged.extend(matching.by_ref());
-                reached = matching.reached();
+                reached = matching.resume_after();
                 if reached.is_none() {
                     break;
                 }

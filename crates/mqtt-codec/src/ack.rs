@@ -11,7 +11,7 @@ use crate::property;
 use crate::reader::Reader;
 use crate::sink::{self, Body, Sink};
 use crate::{
-    EncodeError, Limits, Malformed, PacketId, PacketType, Properties, ReasonCode, Version,
+    DecodeError, EncodeError, Limits, PacketId, PacketType, Properties, ReasonCode, Version,
 };
 
 /// A step of the exchange that follows a PUBLISH.
@@ -36,7 +36,7 @@ impl Ack {
         body: &mut Reader,
         version: Version,
         limits: &Limits,
-    ) -> Result<Self, Malformed> {
+    ) -> Result<Self, DecodeError> {
         let packet_id = body.packet_id()?;
         let mut ack = Self::new(packet_id, ReasonCode::Success);
         if version.is_v5() {
@@ -81,7 +81,7 @@ pub(crate) fn decode_outcome(
     packet: PacketType,
     body: &mut Reader,
     limits: &Limits,
-) -> Result<(ReasonCode, Option<Box<Properties>>), Malformed> {
+) -> Result<(ReasonCode, Option<Box<Properties>>), DecodeError> {
     if body.is_empty() {
         return Ok((ReasonCode::Success, None));
     }
@@ -93,10 +93,13 @@ pub(crate) fn decode_outcome(
 }
 
 /// Reads a reason code that the packet may carry.
-pub(crate) fn decode_code(packet: PacketType, body: &mut Reader) -> Result<ReasonCode, Malformed> {
+pub(crate) fn decode_code(
+    packet: PacketType,
+    body: &mut Reader,
+) -> Result<ReasonCode, DecodeError> {
     ReasonCode::from_u8(body.u8()?)
         .filter(|code| code.is_valid_in(packet))
-        .ok_or(Malformed::Packet("a reason code is not one of this packet's"))
+        .ok_or(DecodeError::Packet("a reason code is not one of this packet's"))
 }
 
 /// Writes reason code and properties in their shortest form.

@@ -14,8 +14,8 @@ use crate::publish::is_as_indicated;
 use crate::reader::Reader;
 use crate::sink::{self, Body, Sink};
 use crate::{
-    Binary, EncodeError, Limits, Malformed, MessageProperties, PacketType, Properties, Qos,
-    ReasonCode, Text, Version,
+    Binary, DecodeError, EncodeError, Limits, MessageProperties, MqttString, PacketType,
+    Properties, Qos, ReasonCode, Version,
 };
 
 const USER_NAME: u8 = 0b1000_0000;
@@ -42,11 +42,11 @@ pub struct Connect {
     /// Seconds; zero switches keep alive off.
     pub keep_alive_secs: u16,
     /// May be empty: the server then assigns one, where the version lets it.
-    pub client_id: Text,
+    pub client_id: MqttString,
     /// To be published when the client goes without saying goodbye.
     pub will: Option<Box<Will>>,
     /// User name.
-    pub user_name: Option<Text>,
+    pub user_name: Option<MqttString>,
     /// Password.
     pub password: Option<Binary>,
     /// Properties, MQTT 5.
@@ -67,7 +67,7 @@ pub fn level_of(buffer: &[u8]) -> Option<u8> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Will {
     /// Topic name, without wildcards and not empty.
-    pub topic: Text,
+    pub topic: MqttString,
     /// Payload; its length field makes it 65,535 bytes at most.
     pub payload: Binary,
     /// QoS to publish it with.
@@ -82,7 +82,7 @@ pub struct Will {
 
 impl Connect {
     /// A CONNECT with a clean start and nothing else.
-    pub const fn new(version: Version, client_id: Text, keep_alive_secs: u16) -> Self {
+    pub const fn new(version: Version, client_id: MqttString, keep_alive_secs: u16) -> Self {
         Self {
             version,
             is_bridge: false,
@@ -96,12 +96,12 @@ impl Connect {
         }
     }
 
-    pub(crate) fn decode(body: &mut Reader, limits: &Limits) -> Result<Self, Malformed> {
+    pub(crate) fn decode(body: &mut Reader, limits: &Limits) -> Result<Self, DecodeError> {
         let (version, is_bridge) = Self::decode_version(body)?;
         let flags = body.u8()?;
         // The bit was unused in MQTT 3.1; it is checked since [MQTT-3.1.2-3].
         if flags & RESERVED != 0 && version != Version::V31 {
-            return Err(Malformed::Packet("a reserved CONNECT flag is set"));
+            return Err(DecodeError::Packet("a reserved CONNECT flag is set"));
         }
         let keep_alive_secs = body.u16()?;
         let properties = if version.is_v5() {
@@ -112,7 +112,7 @@ impl Connect {
         let client_id = body.text()?;
         let will = Will::decode(flags, body, version, limits)?;
         if flags & PASSWORD != 0 && flags & USER_NAME == 0 && !version.is_v5() {
-            return Err(Malformed::Packet("a password without a user name")); // [MQTT311-3.1.2-22]
+            return Err(DecodeError::Packet("a password without a user name")); // [MQTT311-3.1.2-22]
         }
         // In MQTT 3.1 the flags may promise what the packet has not (§3.1).
         let present = |flag, body: &Reader| {
@@ -136,7 +136,7 @@ impl Connect {
 
     /// Reads name and level before anything whose form depends on them: the version, and whether the client
     /// is a bridge.
-    fn decode_version(body: &mut Reader) -> Result<(Version, bool), Malformed> {
+    fn decode_version(body: &mut Reader) -> Result<(Version, bool), DecodeError> {
         const BRIDGE_V311: u8 = BRIDGE | Version::V311.level();
         const BRIDGE_V31: u8 = BRIDGE | Version::V31.level();
         let name = body.text()?;
@@ -145,8 +145,8 @@ impl Connect {
             (b"MQTT", 5) => Ok((Version::V5, false)),
             (b"MQTT", 4 | BRIDGE_V311) => Ok((Version::V311, level == BRIDGE_V311)),
             (b"MQIsdp", 3 | BRIDGE_V31) => Ok((Version::V31, level == BRIDGE_V31)),
-            (b"MQTT" | b"MQIsdp", level) => Err(Malformed::UnsupportedVersion { level }),
-            _ => Err(Malformed::Packet("unknown protocol name")),
+            (b"MQTT" | b"MQIsdp", level) => Err(DecodeError::UnsupportedVersion { level }),
+            _ => Err(DecodeError::Packet("unknown protocol name")),
         }
     }
 
@@ -207,13 +207,13 @@ impl Will {
         body: &mut Reader,
         version: Version,
         limits: &Limits,
-    ) -> Result<Option<Box<Self>>, Malformed> {
-        let qos = Qos::from_u8(flags >> 3 & 0b11).ok_or(Malformed::Packet("will QoS 3"))?;
+    ) -> Result<Option<Box<Self>>, DecodeError> {
+        let qos = Qos::from_u8(flags >> 3 & 0b11).ok_or(DecodeError::Packet("will QoS 3"))?;
         let retain = flags & WILL_RETAIN != 0;
         if flags & WILL == 0 {
             // [MQTT-3.1.2-11] [MQTT-3.1.2-13]
             if version != Version::V31 && (qos != Qos::AtMostOnce || retain) {
-                return Err(Malformed::Packet("will QoS or retain without a will"));
+                return Err(DecodeError::Packet("will QoS or retain without a will"));
             }
             return Ok(None);
         }
@@ -224,10 +224,10 @@ impl Will {
         };
         let topic = body.text()?;
         if topic.is_empty() {
-            return Err(Malformed::Protocol("an empty will topic"));
+            return Err(DecodeError::Protocol("an empty will topic"));
         }
         if topic.has_wildcard() {
-            return Err(Malformed::TopicName);
+            return Err(DecodeError::TopicName);
         }
         Ok(Some(Box::new(Self {
             topic,
@@ -266,7 +266,7 @@ impl ConnAck {
         body: &mut Reader,
         version: Version,
         limits: &Limits,
-    ) -> Result<Self, Malformed> {
+    ) -> Result<Self, DecodeError> {
         let flags = body.u8()?;
         let code = body.u8()?;
         let (session_present, code, properties) = match version {
@@ -281,19 +281,19 @@ impl ConnAck {
                 (Self::decode_flags(flags)?, code, properties)
             }
         };
-        let code = code.ok_or(Malformed::Packet("unknown CONNACK code"))?;
+        let code = code.ok_or(DecodeError::Packet("unknown CONNACK code"))?;
         if session_present && code.is_failure() {
-            return Err(Malformed::Protocol("session present in a refusal")); // [MQTT-3.2.2-6]
+            return Err(DecodeError::Protocol("session present in a refusal")); // [MQTT-3.2.2-6]
         }
         body.finish()?;
         Ok(Self { session_present, code, properties })
     }
 
-    fn decode_flags(flags: u8) -> Result<bool, Malformed> {
+    fn decode_flags(flags: u8) -> Result<bool, DecodeError> {
         match flags {
             0 => Ok(false),
             1 => Ok(true),
-            _ => Err(Malformed::Packet("a reserved CONNACK flag is set")), // [MQTT-3.2.2-1]
+            _ => Err(DecodeError::Packet("a reserved CONNACK flag is set")), // [MQTT-3.2.2-1]
         }
     }
 

@@ -5,7 +5,7 @@ use bytes::BytesMut;
 use crate::ack::{decode_outcome, write_outcome};
 use crate::reader::Reader;
 use crate::sink::{self, Body, Sink};
-use crate::{EncodeError, Limits, Malformed, PacketType, Properties, ReasonCode, Version};
+use crate::{DecodeError, EncodeError, Limits, PacketType, Properties, ReasonCode, Version};
 
 /// The last packet of a connection; before MQTT 5 only a client sends it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -35,7 +35,7 @@ impl Disconnect {
         body: &mut Reader,
         version: Version,
         limits: &Limits,
-    ) -> Result<Self, Malformed> {
+    ) -> Result<Self, DecodeError> {
         let mut disconnect = Self::new(ReasonCode::Success);
         if version.is_v5() {
             (disconnect.code, disconnect.properties) =
@@ -61,9 +61,9 @@ impl Auth {
         body: &mut Reader,
         version: Version,
         limits: &Limits,
-    ) -> Result<Self, Malformed> {
+    ) -> Result<Self, DecodeError> {
         if !version.is_v5() {
-            return Err(Malformed::Packet("packet type 15 before MQTT 5"));
+            return Err(DecodeError::Packet("packet type 15 before MQTT 5"));
         }
         let (code, properties) = decode_outcome(PacketType::Auth, body, limits)?;
         body.finish()?;

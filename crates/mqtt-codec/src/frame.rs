@@ -6,7 +6,7 @@
 
 use bytes::{Bytes, BytesMut};
 
-use crate::{Malformed, Version};
+use crate::{DecodeError, Version};
 
 /// The kind of a packet: the upper half of its first byte (MQTT 5.0 §2.1.2).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -116,7 +116,7 @@ struct Header {
 
 /// Reads the remaining length; `None` when more bytes are needed.
 #[inline]
-fn header(buffer: &[u8]) -> Result<Option<Header>, Malformed> {
+fn header(buffer: &[u8]) -> Result<Option<Header>, DecodeError> {
     let mut remaining = 0usize;
     for position in 0..4usize {
         let Some(&byte) = buffer.get(1 + position) else { return Ok(None) };
@@ -126,7 +126,7 @@ fn header(buffer: &[u8]) -> Result<Option<Header>, Malformed> {
             return Ok(Some(Header { bytes: 2 + position, remaining, shortest }));
         }
     }
-    Err(Malformed::Packet("the remaining length is longer than four bytes"))
+    Err(DecodeError::Packet("the remaining length is longer than four bytes"))
 }
 
 /// Takes one packet off the buffer, `None` when it is not all there yet.
@@ -136,13 +136,13 @@ fn header(buffer: &[u8]) -> Result<Option<Header>, Malformed> {
 pub(crate) fn take(
     buffer: &mut BytesMut,
     packet_bytes_max: u32,
-) -> Result<Option<Frame>, Malformed> {
+) -> Result<Option<Frame>, DecodeError> {
     let Some(&first) = buffer.first() else { return Ok(None) };
-    let packet = PacketType::from_first_byte(first).ok_or(Malformed::Packet("packet type 0"))?;
+    let packet = PacketType::from_first_byte(first).ok_or(DecodeError::Packet("packet type 0"))?;
     let Some(header) = header(buffer)? else { return Ok(None) };
     let size = header.bytes + header.remaining;
     if size as u64 > u64::from(packet_bytes_max) {
-        return Err(Malformed::TooLarge { size: size as u64, max: packet_bytes_max });
+        return Err(DecodeError::TooLarge { size: size as u64, max: packet_bytes_max });
     }
     if buffer.len() < size {
         return Ok(None);
@@ -155,15 +155,15 @@ pub(crate) fn take(
 impl Frame {
     /// Passes the frame on if its fixed header is right beyond type and size.
     #[inline]
-    pub(crate) fn checked(self, version: Version) -> Result<Self, Malformed> {
+    pub(crate) fn checked(self, version: Version) -> Result<Self, DecodeError> {
         if version.is_v5() && !self.shortest {
-            return Err(Malformed::Packet("an integer is longer than it needs to be"));
+            return Err(DecodeError::Packet("an integer is longer than it needs to be"));
         }
         // MQTT 3.1 leaves unused flags unspecified, and has DUP in some of these (§2.1).
         let fixed = self.packet != PacketType::Publish && version != Version::V31;
         // [MQTT-2.1.3-1] [MQTT-3.6.1-1] [MQTT-3.8.1-1] [MQTT-3.10.1-1]
         if fixed && self.flags != self.packet.first_byte() & 0x0F {
-            return Err(Malformed::Packet("reserved flags are not as set"));
+            return Err(DecodeError::Packet("reserved flags are not as set"));
         }
         Ok(self)
     }

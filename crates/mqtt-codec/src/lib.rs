@@ -30,8 +30,8 @@
 pub mod ack;
 pub mod connect;
 pub mod disconnect;
+pub mod error;
 pub mod frame;
-pub mod malformed;
 pub mod packet;
 pub mod property;
 pub mod publish;
@@ -45,8 +45,8 @@ pub mod version;
 pub use ack::Ack;
 pub use connect::{ConnAck, Connect, Will};
 pub use disconnect::{Auth, Disconnect};
+pub use error::{DecodeError, EncodeError};
 pub use frame::{Limits, PacketType};
-pub use malformed::{EncodeError, Malformed};
 pub use packet::{Packet, PacketId, Qos, decode, decode_connect};
 pub use property::{MessageProperties, Properties, SubscriptionId};
 pub use publish::{Publish, PublishParts, SharedPublish};
@@ -54,5 +54,5 @@ pub use reason::ReasonCode;
 pub use subscribe::{
     RetainHandling, SubAck, Subscribe, Subscription, SubscriptionOptions, UnsubAck, Unsubscribe,
 };
-pub use text::{Binary, Text};
+pub use text::{Binary, MqttString};
 pub use version::Version;

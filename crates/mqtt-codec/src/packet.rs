@@ -8,7 +8,7 @@ use crate::frame::{self, Frame};
 use crate::reader::Reader;
 use crate::sink;
 use crate::{
-    Ack, Auth, ConnAck, Connect, Disconnect, EncodeError, Limits, Malformed, PacketType, Publish,
+    Ack, Auth, ConnAck, Connect, DecodeError, Disconnect, EncodeError, Limits, PacketType, Publish,
     SubAck, Subscribe, UnsubAck, Unsubscribe, Version,
 };
 
@@ -93,7 +93,7 @@ pub fn decode(
     buffer: &mut BytesMut,
     version: Version,
     limits: &Limits,
-) -> Result<Option<Packet>, Malformed> {
+) -> Result<Option<Packet>, DecodeError> {
     let Some(frame) = frame::take(buffer, limits.packet_bytes_max)? else { return Ok(None) };
     let Frame { packet, flags, body, .. } = frame.checked(version)?;
     let body = &mut Reader::new(body);
@@ -129,21 +129,21 @@ pub fn decode(
 pub fn decode_connect(
     buffer: &mut BytesMut,
     limits: &Limits,
-) -> Result<Option<Connect>, Malformed> {
+) -> Result<Option<Connect>, DecodeError> {
     match buffer.first() {
         None => return Ok(None),
         Some(first) if first >> 4 == PacketType::Connect as u8 => {}
-        Some(_) => return Err(Malformed::Protocol("the first packet is not a CONNECT")),
+        Some(_) => return Err(DecodeError::Protocol("the first packet is not a CONNECT")),
     }
     let max = limits.connect_bytes_max.min(limits.packet_bytes_max);
     let Some(frame) = frame::take(buffer, max)? else { return Ok(None) };
     let (flags, shortest) = (frame.flags, frame.shortest);
     let connect = Connect::decode(&mut Reader::new(frame.body), limits)?;
     if flags != 0 && connect.version != Version::V31 {
-        return Err(Malformed::Packet("reserved flags are not as set"));
+        return Err(DecodeError::Packet("reserved flags are not as set"));
     }
     if connect.version.is_v5() && !shortest {
-        return Err(Malformed::Packet("an integer is longer than it needs to be"));
+        return Err(DecodeError::Packet("an integer is longer than it needs to be"));
     }
     Ok(Some(connect))
 }

@@ -10,7 +10,7 @@ use bytes::{Bytes, BytesMut};
 
 use crate::reader::Reader;
 use crate::sink::{Body, Sink};
-use crate::{Binary, Limits, Malformed, PacketType, Qos, Text};
+use crate::{Binary, DecodeError, Limits, MqttString, PacketType, Qos};
 
 /// Property identifiers (MQTT 5.0 §2.2.2.2, table 2-4).
 mod id {
@@ -63,7 +63,7 @@ impl SubscriptionId {
 }
 
 /// Name and value pairs in the order of the wire; names may repeat [MQTT-3.3.2-18].
-pub type UserProperties = Vec<(Text, Text)>;
+pub type UserProperties = Vec<(MqttString, MqttString)>;
 
 /// The properties that belong to a message and are forwarded with it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -73,9 +73,9 @@ pub struct MessageProperties {
     /// Lifetime of the message in seconds, as received: what has passed is not taken off.
     pub message_expiry_secs: Option<u32>,
     /// What the payload is; not interpreted.
-    pub content_type: Option<Text>,
+    pub content_type: Option<MqttString>,
     /// Topic name for the answer; has no wildcard in it [MQTT-3.3.2-14].
-    pub response_topic: Option<Text>,
+    pub response_topic: Option<MqttString>,
     /// What the requester knows the answer by.
     pub correlation_data: Option<Binary>,
     /// The publisher's own pairs, in order.
@@ -96,15 +96,15 @@ pub(crate) struct MessageSection {
 #[expect(missing_docs, reason = "the specification's own names, MQTT 5.0 §2.2.2.2")]
 pub struct Properties {
     pub session_expiry_secs: Option<u32>,
-    pub assigned_client_id: Option<Text>,
+    pub assigned_client_id: Option<MqttString>,
     pub server_keep_alive_secs: Option<u16>,
-    pub authentication_method: Option<Text>,
+    pub authentication_method: Option<MqttString>,
     pub authentication_data: Option<Binary>,
     pub request_problem_information: Option<bool>,
     pub request_response_information: Option<bool>,
-    pub response_information: Option<Text>,
-    pub server_reference: Option<Text>,
-    pub reason_string: Option<Text>,
+    pub response_information: Option<MqttString>,
+    pub server_reference: Option<MqttString>,
+    pub reason_string: Option<MqttString>,
     pub receive_maximum: Option<NonZeroU16>,
     pub topic_alias_maximum: Option<u16>,
     /// At most once or at least once: a maximum of 2 is said by leaving it out.
@@ -195,27 +195,31 @@ const fn allowed(packet: PacketType) -> u64 {
     }
 }
 
-const NOT_ALLOWED: Malformed = Malformed::Packet("a property is not allowed in this packet");
+const NOT_ALLOWED: DecodeError = DecodeError::Packet("a property is not allowed in this packet");
 
 /// Takes a value that may stand only once in a packet.
-fn once<T>(slot: &mut Option<T>, value: T) -> Result<(), Malformed> {
+fn once<T>(slot: &mut Option<T>, value: T) -> Result<(), DecodeError> {
     match slot.replace(value) {
         None => Ok(()),
-        Some(_) => Err(Malformed::Protocol("a property is given twice")),
+        Some(_) => Err(DecodeError::Protocol("a property is given twice")),
     }
 }
 
-fn pair(reader: &mut Reader, pairs: &mut UserProperties, limits: &Limits) -> Result<(), Malformed> {
+fn pair(
+    reader: &mut Reader,
+    pairs: &mut UserProperties,
+    limits: &Limits,
+) -> Result<(), DecodeError> {
     if pairs.len() >= usize::from(limits.user_properties_max) {
-        return Err(Malformed::TooMany("user properties"));
+        return Err(DecodeError::TooMany("user properties"));
     }
     pairs.push((reader.text()?, reader.text()?));
     Ok(())
 }
 
-fn subscription_id(reader: &mut Reader) -> Result<SubscriptionId, Malformed> {
+fn subscription_id(reader: &mut Reader) -> Result<SubscriptionId, DecodeError> {
     SubscriptionId::new(reader.var_int()?)
-        .ok_or(Malformed::Protocol("subscription identifier zero"))
+        .ok_or(DecodeError::Protocol("subscription identifier zero"))
 }
 
 impl MessageSection {
@@ -224,18 +228,18 @@ impl MessageSection {
         reader: &mut Reader,
         will: bool,
         limits: &Limits,
-    ) -> Result<Self, Malformed> {
+    ) -> Result<Self, DecodeError> {
         let mut section = Self::default();
         let mut rest = reader.properties()?;
         while !rest.is_empty() {
             match rest.u8()? {
                 id::TOPIC_ALIAS if !will => {
-                    let alias = NonZeroU16::new(rest.u16()?).ok_or(Malformed::TopicAlias)?;
+                    let alias = NonZeroU16::new(rest.u16()?).ok_or(DecodeError::TopicAlias)?;
                     once(&mut section.topic_alias, alias)?;
                 }
                 id::SUBSCRIPTION_ID if !will => {
                     if section.subscription_ids.len() >= usize::from(limits.filters_max) {
-                        return Err(Malformed::TooMany("subscription identifiers"));
+                        return Err(DecodeError::TooMany("subscription identifiers"));
                     }
                     section.subscription_ids.push(subscription_id(&mut rest)?);
                 }
@@ -256,7 +260,7 @@ impl MessageProperties {
     /// A copy with bytes of its own, for keeping.
     #[must_use]
     pub fn detached(&self) -> Self {
-        let text = |text: &Option<Text>| text.as_ref().map(Text::detached);
+        let text = |text: &Option<MqttString>| text.as_ref().map(MqttString::detached);
         Self {
             payload_is_utf8: self.payload_is_utf8,
             message_expiry_secs: self.message_expiry_secs,
@@ -281,7 +285,7 @@ impl MessageProperties {
     /// # Errors
     ///
     /// [`Malformed`] when that is not a run of message properties.
-    pub fn decode(bytes: Bytes, limits: &Limits) -> Result<Self, Malformed> {
+    pub fn decode(bytes: Bytes, limits: &Limits) -> Result<Self, DecodeError> {
         let mut properties = Self::default();
         let mut rest = Reader::new(bytes);
         while !rest.is_empty() {
@@ -291,7 +295,7 @@ impl MessageProperties {
         Ok(properties)
     }
 
-    fn take(&mut self, id: u8, rest: &mut Reader, limits: &Limits) -> Result<(), Malformed> {
+    fn take(&mut self, id: u8, rest: &mut Reader, limits: &Limits) -> Result<(), DecodeError> {
         match id {
             id::PAYLOAD_FORMAT => once(&mut self.payload_is_utf8, rest.flag()?),
             id::MESSAGE_EXPIRY => once(&mut self.message_expiry_secs, rest.u32()?),
@@ -299,7 +303,7 @@ impl MessageProperties {
             id::RESPONSE_TOPIC => {
                 let topic = rest.text()?;
                 if topic.is_empty() || topic.has_wildcard() {
-                    return Err(Malformed::Protocol("the response topic is not a topic name"));
+                    return Err(DecodeError::Protocol("the response topic is not a topic name"));
                 }
                 once(&mut self.response_topic, topic)
             }
@@ -316,7 +320,7 @@ impl Properties {
         packet: PacketType,
         reader: &mut Reader,
         limits: &Limits,
-    ) -> Result<Option<Box<Self>>, Malformed> {
+    ) -> Result<Option<Box<Self>>, DecodeError> {
         let allowed = allowed(packet);
         let mut rest = reader.properties()?;
         if rest.is_empty() {
@@ -332,12 +336,12 @@ impl Properties {
         }
         // MQTT 5.0 §3.1.2.11.10.
         if properties.authentication_data.is_some() && properties.authentication_method.is_none() {
-            return Err(Malformed::Protocol("authentication data without a method"));
+            return Err(DecodeError::Protocol("authentication data without a method"));
         }
         Ok(Some(properties))
     }
 
-    fn take(&mut self, id: u8, rest: &mut Reader, limits: &Limits) -> Result<(), Malformed> {
+    fn take(&mut self, id: u8, rest: &mut Reader, limits: &Limits) -> Result<(), DecodeError> {
         match id {
             id::SESSION_EXPIRY => once(&mut self.session_expiry_secs, rest.u32()?),
             id::ASSIGNED_CLIENT_ID => once(&mut self.assigned_client_id, rest.text()?),
@@ -355,7 +359,7 @@ impl Properties {
             id::REASON_STRING => once(&mut self.reason_string, rest.text()?),
             id::RECEIVE_MAXIMUM => {
                 let value = NonZeroU16::new(rest.u16()?)
-                    .ok_or(Malformed::Protocol("receive maximum zero"))?;
+                    .ok_or(DecodeError::Protocol("receive maximum zero"))?;
                 once(&mut self.receive_maximum, value)
             }
             id::TOPIC_ALIAS_MAXIMUM => once(&mut self.topic_alias_maximum, rest.u16()?),
@@ -366,7 +370,7 @@ impl Properties {
             id::RETAIN_AVAILABLE => once(&mut self.retain_available, rest.flag()?),
             id::MAXIMUM_PACKET_SIZE => {
                 let value = NonZeroU32::new(rest.u32()?)
-                    .ok_or(Malformed::Protocol("maximum packet size zero"))?;
+                    .ok_or(DecodeError::Protocol("maximum packet size zero"))?;
                 once(&mut self.maximum_packet_size, value)
             }
             id::WILDCARD_AVAILABLE => {
@@ -405,7 +409,7 @@ trait PropertySink: Sink {
         }
     }
 
-    fn text_property(&mut self, id: u8, value: Option<&Text>) {
+    fn text_property(&mut self, id: u8, value: Option<&MqttString>) {
         if let Some(value) = value {
             self.u8(id);
             self.text(value);

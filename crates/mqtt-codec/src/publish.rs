@@ -13,12 +13,13 @@ use crate::property::{MessageSection, PublishSection};
 use crate::reader::Reader;
 use crate::sink::{self, Body, Sink};
 use crate::{
-    EncodeError, Limits, Malformed, MessageProperties, PacketId, Qos, SubscriptionId, Text, Version,
+    DecodeError, EncodeError, Limits, MessageProperties, MqttString, PacketId, Qos, SubscriptionId,
+    Version,
 };
 
 /// QoS of a PUBLISH, with the packet identifier that the higher two have [MQTT-2.2.1-2].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Assurance {
+pub enum PublishQos {
     /// QoS 0.
     AtMostOnce,
     /// QoS 1: answered with PUBACK.
@@ -27,9 +28,9 @@ pub enum Assurance {
     ExactlyOnce(PacketId),
 }
 
-impl Assurance {
+impl PublishQos {
     /// The QoS alone.
-    pub const fn qos(self) -> Qos {
+    pub const fn level(self) -> Qos {
         match self {
             Self::AtMostOnce => Qos::AtMostOnce,
             Self::AtLeastOnce(_) => Qos::AtLeastOnce,
@@ -52,11 +53,11 @@ pub struct Publish {
     /// Sent before, perhaps.
     pub dup: bool,
     /// QoS and packet identifier.
-    pub assurance: Assurance,
+    pub qos: PublishQos,
     /// To the server: store it as the topic's last value. From the server: it is one.
     pub retain: bool,
     /// Topic name without wildcards; empty only beside a topic alias.
-    pub topic: Text,
+    pub topic: MqttString,
     /// Stands for the topic name from now on, or is used in its place.
     pub topic_alias: Option<NonZeroU16>,
     /// Which subscriptions it is for; only a server may send them [MQTT-3.3.4-6].
@@ -74,20 +75,20 @@ impl Publish {
         body: &mut Reader,
         version: Version,
         limits: &Limits,
-    ) -> Result<Self, Malformed> {
+    ) -> Result<Self, DecodeError> {
         let dup = flags & 0b1000 != 0;
-        let qos = Qos::from_u8(flags >> 1 & 0b11).ok_or(Malformed::Packet("QoS 3"))?;
+        let qos = Qos::from_u8(flags >> 1 & 0b11).ok_or(DecodeError::Packet("QoS 3"))?;
         if dup && qos == Qos::AtMostOnce && version != Version::V31 {
-            return Err(Malformed::Packet("DUP at QoS 0")); // [MQTT-3.3.1-2]
+            return Err(DecodeError::Packet("DUP at QoS 0")); // [MQTT-3.3.1-2]
         }
         let topic = body.text()?;
         if topic.has_wildcard() {
-            return Err(Malformed::TopicName); // [MQTT-3.3.2-2]
+            return Err(DecodeError::TopicName); // [MQTT-3.3.2-2]
         }
-        let assurance = match qos {
-            Qos::AtMostOnce => Assurance::AtMostOnce,
-            Qos::AtLeastOnce => Assurance::AtLeastOnce(body.packet_id()?),
-            Qos::ExactlyOnce => Assurance::ExactlyOnce(body.packet_id()?),
+        let publish_qos = match qos {
+            Qos::AtMostOnce => PublishQos::AtMostOnce,
+            Qos::AtLeastOnce => PublishQos::AtLeastOnce(body.packet_id()?),
+            Qos::ExactlyOnce => PublishQos::ExactlyOnce(body.packet_id()?),
         };
         let section = if version.is_v5() {
             MessageSection::decode(body, false, limits)?
@@ -95,11 +96,11 @@ impl Publish {
             MessageSection::default()
         };
         if topic.is_empty() && section.topic_alias.is_none() {
-            return Err(Malformed::Protocol("neither topic name nor topic alias"));
+            return Err(DecodeError::Protocol("neither topic name nor topic alias"));
         }
         Ok(Self {
             dup,
-            assurance,
+            qos: publish_qos,
             retain: flags & 1 != 0,
             topic,
             topic_alias: section.topic_alias,
@@ -113,7 +114,7 @@ impl Publish {
     pub fn parts(&self) -> PublishParts<'_> {
         PublishParts {
             dup: self.dup,
-            assurance: self.assurance,
+            qos: self.qos,
             retain: self.retain,
             topic: self.topic.as_bytes(),
             topic_alias: self.topic_alias,
@@ -151,7 +152,7 @@ pub struct PublishParts<'a> {
     /// Sent before, perhaps.
     pub dup: bool,
     /// QoS and packet identifier.
-    pub assurance: Assurance,
+    pub qos: PublishQos,
     /// It is the topic's last value.
     pub retain: bool,
     /// Topic name: valid UTF-8 of at most 65,535 bytes.
@@ -173,7 +174,7 @@ impl<'a> PublishParts<'a> {
     pub const fn new(topic: &'a [u8], payload_len: usize) -> Self {
         Self {
             dup: false,
-            assurance: Assurance::AtMostOnce,
+            qos: PublishQos::AtMostOnce,
             retain: false,
             topic,
             topic_alias: None,
@@ -185,7 +186,7 @@ impl<'a> PublishParts<'a> {
     }
 
     const fn first_byte(&self) -> u8 {
-        0x30 | (self.dup as u8) << 3 | self.assurance.qos().as_u8() << 1 | self.retain as u8
+        0x30 | (self.dup as u8) << 3 | self.qos.level().as_u8() << 1 | self.retain as u8
     }
 
     fn section(&self) -> PublishSection<'a> {
@@ -207,7 +208,7 @@ impl<'a> PublishParts<'a> {
 
     /// Remaining length, payload included, given the size of the property section.
     fn remaining(&self, version: Version, section: usize) -> usize {
-        let id = if self.assurance.packet_id().is_some() { 2 } else { 0 };
+        let id = if self.qos.packet_id().is_some() { 2 } else { 0 };
         let properties = if version.is_v5() { var_int_size(section) + section } else { 0 };
         2 + self.topic.len() + id + properties + self.payload_len
     }
@@ -225,15 +226,15 @@ impl<'a> PublishParts<'a> {
     fn encode_head(
         &self,
         version: Version,
-        room: usize,
+        reserve: usize,
         out: &mut BytesMut,
     ) -> Result<Option<usize>, EncodeError> {
         let section = if version.is_v5() { self.section_size() } else { 0 };
         let remaining = self.remaining(version, section);
         let head = remaining - self.payload_len;
-        sink::write_header(self.first_byte(), remaining, head + room, out)?;
+        sink::write_header(self.first_byte(), remaining, head + reserve, out)?;
         out.field(self.topic);
-        let at = self.assurance.packet_id().map(|id| {
+        let at = self.qos.packet_id().map(|id| {
             out.put_u16(id.get());
             out.len() - 2
         });

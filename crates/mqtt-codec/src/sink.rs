@@ -5,7 +5,7 @@
 
 use bytes::{BufMut, BytesMut};
 
-use crate::{Binary, EncodeError, PacketId, Text};
+use crate::{Binary, EncodeError, MqttString, PacketId};
 
 /// The largest value of a Variable Byte Integer.
 pub(crate) const VAR_INT_MAX: usize = 268_435_455;
@@ -29,7 +29,7 @@ pub(crate) trait Sink {
         self.u16(id.get());
     }
 
-    fn text(&mut self, text: &Text) {
+    fn text(&mut self, text: &MqttString) {
         self.field(text.as_bytes());
     }
 
@@ -61,9 +61,9 @@ pub(crate) trait Sink {
 
 /// Counts what would be written.
 #[derive(Debug, Default)]
-pub(crate) struct Count(pub(crate) usize);
+pub(crate) struct SizeCounter(pub(crate) usize);
 
-impl Sink for Count {
+impl Sink for SizeCounter {
     fn put(&mut self, bytes: &[u8]) {
         self.0 += bytes.len();
     }
@@ -80,7 +80,7 @@ pub(crate) trait Body {
     fn write<S: Sink>(&self, sink: &mut S);
 
     fn size(&self) -> usize {
-        let mut count = Count::default();
+        let mut count = SizeCounter::default();
         self.write(&mut count);
         count.0
     }
@@ -102,13 +102,13 @@ pub(crate) fn write_packet(
 pub(crate) fn write_header(
     first: u8,
     remaining: usize,
-    room: usize,
+    reserve: usize,
     out: &mut BytesMut,
 ) -> Result<(), EncodeError> {
     if remaining > VAR_INT_MAX {
         return Err(EncodeError::TooLarge(remaining));
     }
-    out.reserve(room.saturating_add(5));
+    out.reserve(reserve.saturating_add(5));
     out.put_u8(first);
     out.var_int(remaining);
     Ok(())

@@ -17,8 +17,8 @@ use crate::property;
 use crate::reader::Reader;
 use crate::sink::{self, Body, Sink};
 use crate::{
-    EncodeError, Limits, Malformed, PacketId, PacketType, Properties, Qos, ReasonCode, Text,
-    Version,
+    DecodeError, EncodeError, Limits, MqttString, PacketId, PacketType, Properties, Qos,
+    ReasonCode, Version,
 };
 
 /// What is sent of the retained messages when a subscription is made (MQTT 5.0 §3.8.3.1).
@@ -50,7 +50,7 @@ pub struct SubscriptionOptions {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Subscription {
     /// Topic filter, not empty, otherwise unchecked.
-    pub filter: Text,
+    pub filter: MqttString,
     /// Its options.
     pub options: SubscriptionOptions,
 }
@@ -83,7 +83,7 @@ pub struct Unsubscribe {
     /// Repeated in UNSUBACK.
     pub packet_id: PacketId,
     /// One or more filters, not empty, otherwise unchecked.
-    pub filters: Vec<Text>,
+    pub filters: Vec<MqttString>,
     /// User properties, MQTT 5.
     pub properties: Option<Box<Properties>>,
 }
@@ -100,16 +100,16 @@ pub struct UnsubAck {
 }
 
 impl SubscriptionOptions {
-    fn decode(byte: u8, version: Version) -> Result<Self, Malformed> {
+    fn decode(byte: u8, version: Version) -> Result<Self, DecodeError> {
         let reserved = match version {
             Version::V31 => 0,
             Version::V311 => 0b1111_1100, // [MQTT311-3.8.3-4]
             Version::V5 => 0b1100_0000,   // [MQTT-3.8.3-5]
         };
         if byte & reserved != 0 {
-            return Err(Malformed::Packet("a reserved subscription option is set"));
+            return Err(DecodeError::Packet("a reserved subscription option is set"));
         }
-        let qos = Qos::from_u8(byte & 0b11).ok_or(Malformed::Protocol("maximum QoS 3"))?;
+        let qos = Qos::from_u8(byte & 0b11).ok_or(DecodeError::Protocol("maximum QoS 3"))?;
         if !version.is_v5() {
             return Ok(Self { qos, ..Self::default() });
         }
@@ -117,7 +117,7 @@ impl SubscriptionOptions {
             0 => RetainHandling::Send,
             1 => RetainHandling::SendIfNew,
             2 => RetainHandling::DoNotSend,
-            _ => return Err(Malformed::Protocol("retain handling 3")),
+            _ => return Err(DecodeError::Protocol("retain handling 3")),
         };
         Ok(Self {
             qos,
@@ -149,7 +149,7 @@ fn decode_head(
     body: &mut Reader,
     version: Version,
     limits: &Limits,
-) -> Result<(PacketId, Option<Box<Properties>>), Malformed> {
+) -> Result<(PacketId, Option<Box<Properties>>), DecodeError> {
     let packet_id = body.packet_id()?;
     let properties = if version.is_v5() { Properties::decode(packet, body, limits)? } else { None };
     Ok((packet_id, properties))
@@ -159,12 +159,12 @@ fn decode_head(
 fn decode_list<T>(
     body: &mut Reader,
     limits: &Limits,
-    mut item: impl FnMut(&mut Reader) -> Result<T, Malformed>,
-) -> Result<Vec<T>, Malformed> {
+    mut item: impl FnMut(&mut Reader) -> Result<T, DecodeError>,
+) -> Result<Vec<T>, DecodeError> {
     let mut list = Vec::new();
     while !body.is_empty() {
         if list.len() >= usize::from(limits.filters_max) {
-            return Err(Malformed::TooMany("filters"));
+            return Err(DecodeError::TooMany("filters"));
         }
         list.push(item(body)?);
     }
@@ -172,9 +172,9 @@ fn decode_list<T>(
 }
 
 /// Reads one filter, which has at least one character [MQTT-4.7.3-1].
-fn decode_filter(body: &mut Reader) -> Result<Text, Malformed> {
+fn decode_filter(body: &mut Reader) -> Result<MqttString, DecodeError> {
     let filter = body.text()?;
-    if filter.is_empty() { Err(Malformed::Protocol("an empty filter")) } else { Ok(filter) }
+    if filter.is_empty() { Err(DecodeError::Protocol("an empty filter")) } else { Ok(filter) }
 }
 
 fn write_head<S: Sink>(
@@ -194,7 +194,7 @@ impl Subscribe {
         body: &mut Reader,
         version: Version,
         limits: &Limits,
-    ) -> Result<Self, Malformed> {
+    ) -> Result<Self, DecodeError> {
         let (packet_id, properties) = decode_head(PacketType::Subscribe, body, version, limits)?;
         let subscriptions = decode_list(body, limits, |body| {
             let filter = decode_filter(body)?;
@@ -202,7 +202,7 @@ impl Subscribe {
             Ok(Subscription { filter, options })
         })?;
         if subscriptions.is_empty() {
-            return Err(Malformed::Protocol("SUBSCRIBE without a filter")); // [MQTT-3.8.3-2]
+            return Err(DecodeError::Protocol("SUBSCRIBE without a filter")); // [MQTT-3.8.3-2]
         }
         Ok(Self { packet_id, subscriptions, properties })
     }
@@ -213,7 +213,7 @@ impl Subscribe {
     ///
     /// [`EncodeError::TooLarge`]; nothing is written then.
     pub fn encode(&self, version: Version, out: &mut BytesMut) -> Result<(), EncodeError> {
-        sink::write_packet(PacketType::Subscribe.first_byte(), &In(self, version), out)
+        sink::write_packet(PacketType::Subscribe.first_byte(), &Versioned(self, version), out)
     }
 }
 
@@ -222,7 +222,7 @@ impl SubAck {
         body: &mut Reader,
         version: Version,
         limits: &Limits,
-    ) -> Result<Self, Malformed> {
+    ) -> Result<Self, DecodeError> {
         let (packet_id, properties) = decode_head(PacketType::SubAck, body, version, limits)?;
         let codes = decode_list(body, limits, |body| {
             if version.is_v5() {
@@ -233,7 +233,7 @@ impl SubAck {
                 1 => Ok(ReasonCode::GrantedQos1),
                 2 => Ok(ReasonCode::GrantedQos2),
                 0x80 => Ok(ReasonCode::UnspecifiedError),
-                _ => Err(Malformed::Packet("unknown SUBACK code")), // [MQTT311-3.9.3-2]
+                _ => Err(DecodeError::Packet("unknown SUBACK code")), // [MQTT311-3.9.3-2]
             }
         })?;
         Ok(Self { packet_id, codes, properties })
@@ -245,7 +245,7 @@ impl SubAck {
     ///
     /// [`EncodeError::TooLarge`]; nothing is written then.
     pub fn encode(&self, version: Version, out: &mut BytesMut) -> Result<(), EncodeError> {
-        sink::write_packet(PacketType::SubAck.first_byte(), &In(self, version), out)
+        sink::write_packet(PacketType::SubAck.first_byte(), &Versioned(self, version), out)
     }
 }
 
@@ -254,11 +254,11 @@ impl Unsubscribe {
         body: &mut Reader,
         version: Version,
         limits: &Limits,
-    ) -> Result<Self, Malformed> {
+    ) -> Result<Self, DecodeError> {
         let (packet_id, properties) = decode_head(PacketType::Unsubscribe, body, version, limits)?;
         let filters = decode_list(body, limits, decode_filter)?;
         if filters.is_empty() {
-            return Err(Malformed::Protocol("UNSUBSCRIBE without a filter")); // [MQTT-3.10.3-2]
+            return Err(DecodeError::Protocol("UNSUBSCRIBE without a filter")); // [MQTT-3.10.3-2]
         }
         Ok(Self { packet_id, filters, properties })
     }
@@ -269,7 +269,7 @@ impl Unsubscribe {
     ///
     /// [`EncodeError::TooLarge`]; nothing is written then.
     pub fn encode(&self, version: Version, out: &mut BytesMut) -> Result<(), EncodeError> {
-        sink::write_packet(PacketType::Unsubscribe.first_byte(), &In(self, version), out)
+        sink::write_packet(PacketType::Unsubscribe.first_byte(), &Versioned(self, version), out)
     }
 }
 
@@ -278,7 +278,7 @@ impl UnsubAck {
         body: &mut Reader,
         version: Version,
         limits: &Limits,
-    ) -> Result<Self, Malformed> {
+    ) -> Result<Self, DecodeError> {
         let (packet_id, properties) = decode_head(PacketType::UnsubAck, body, version, limits)?;
         if !version.is_v5() {
             body.finish()?;
@@ -293,14 +293,14 @@ impl UnsubAck {
     ///
     /// [`EncodeError::TooLarge`]; nothing is written then.
     pub fn encode(&self, version: Version, out: &mut BytesMut) -> Result<(), EncodeError> {
-        sink::write_packet(PacketType::UnsubAck.first_byte(), &In(self, version), out)
+        sink::write_packet(PacketType::UnsubAck.first_byte(), &Versioned(self, version), out)
     }
 }
 
 /// A packet in the version it is written in.
-struct In<'a, T>(&'a T, Version);
+struct Versioned<'a, T>(&'a T, Version);
 
-impl Body for In<'_, Subscribe> {
+impl Body for Versioned<'_, Subscribe> {
     fn write<S: Sink>(&self, sink: &mut S) {
         let Self(subscribe, version) = *self;
         write_head(subscribe.packet_id, subscribe.properties.as_deref(), version, sink);
@@ -311,7 +311,7 @@ impl Body for In<'_, Subscribe> {
     }
 }
 
-impl Body for In<'_, SubAck> {
+impl Body for Versioned<'_, SubAck> {
     fn write<S: Sink>(&self, sink: &mut S) {
         let Self(suback, version) = *self;
         write_head(suback.packet_id, suback.properties.as_deref(), version, sink);
@@ -322,7 +322,7 @@ impl Body for In<'_, SubAck> {
     }
 }
 
-impl Body for In<'_, Unsubscribe> {
+impl Body for Versioned<'_, Unsubscribe> {
     fn write<S: Sink>(&self, sink: &mut S) {
         let Self(unsubscribe, version) = *self;
         write_head(unsubscribe.packet_id, unsubscribe.properties.as_deref(), version, sink);
@@ -332,7 +332,7 @@ impl Body for In<'_, Unsubscribe> {
     }
 }
 
-impl Body for In<'_, UnsubAck> {
+impl Body for Versioned<'_, UnsubAck> {
     fn write<S: Sink>(&self, sink: &mut S) {
         let Self(unsuback, version) = *self;
         write_head(unsuback.packet_id, unsuback.properties.as_deref(), version, sink);

@@ -12,7 +12,7 @@ pub const FIELD_BYTES_MAX: usize = u16::MAX as usize;
 
 /// A UTF-8 Encoded String (MQTT 5.0 §1.5.4).
 #[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Text(Bytes);
+pub struct MqttString(Bytes);
 
 /// Binary Data (MQTT 5.0 §1.5.6).
 #[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -29,7 +29,7 @@ pub enum InvalidField {
     NotUtf8,
 }
 
-impl Text {
+impl MqttString {
     /// Takes over bytes that are a valid string.
     ///
     /// # Errors
@@ -150,13 +150,13 @@ impl Binary {
     }
 }
 
-impl fmt::Debug for Text {
+impl fmt::Debug for MqttString {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Debug::fmt(self.as_str(), f)
     }
 }
 
-impl fmt::Display for Text {
+impl fmt::Display for MqttString {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.as_str())
     }
@@ -168,7 +168,7 @@ impl fmt::Debug for Binary {
     }
 }
 
-impl TryFrom<&str> for Text {
+impl TryFrom<&str> for MqttString {
     type Error = InvalidField;
 
     fn try_from(text: &str) -> Result<Self, InvalidField> {
@@ -176,13 +176,13 @@ impl TryFrom<&str> for Text {
     }
 }
 
-impl PartialEq<str> for Text {
+impl PartialEq<str> for MqttString {
     fn eq(&self, other: &str) -> bool {
         self.as_bytes() == other.as_bytes()
     }
 }
 
-impl PartialEq<&str> for Text {
+impl PartialEq<&str> for MqttString {
     fn eq(&self, other: &&str) -> bool {
         self.as_bytes() == other.as_bytes()
     }

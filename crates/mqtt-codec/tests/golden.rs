@@ -4,16 +4,16 @@
 use std::num::{NonZeroU16, NonZeroU32};
 
 use bytes::{Bytes, BytesMut};
-use mqtt_codec::publish::Assurance;
+use mqtt_codec::publish::PublishQos;
 use mqtt_codec::{
-    Ack, Auth, Binary, ConnAck, Connect, Disconnect, Limits, MessageProperties, Packet, PacketId,
-    Properties, Publish, PublishParts, Qos, ReasonCode, RetainHandling, SubAck, Subscribe,
-    Subscription, SubscriptionId, SubscriptionOptions, Text, UnsubAck, Unsubscribe, Version, Will,
-    decode, decode_connect,
+    Ack, Auth, Binary, ConnAck, Connect, Disconnect, Limits, MessageProperties, MqttString, Packet,
+    PacketId, Properties, Publish, PublishParts, Qos, ReasonCode, RetainHandling, SubAck,
+    Subscribe, Subscription, SubscriptionId, SubscriptionOptions, UnsubAck, Unsubscribe, Version,
+    Will, decode, decode_connect,
 };
 
-fn text(text: &'static str) -> Text {
-    Text::from_static(text)
+fn text(text: &'static str) -> MqttString {
+    MqttString::from_static(text)
 }
 
 fn id(id: u16) -> PacketId {
@@ -34,7 +34,7 @@ fn check(version: Version, bytes: &[u8], packet: &Packet) {
 fn publish(topic: &'static str, payload: &'static [u8]) -> Publish {
     Publish {
         dup: false,
-        assurance: Assurance::AtMostOnce,
+        qos: PublishQos::AtMostOnce,
         retain: false,
         topic: text(topic),
         topic_alias: None,
@@ -160,11 +160,11 @@ fn publish_of_qos_0_in_each_version() {
 fn publish_of_qos_1_and_2_has_a_packet_identifier() {
     let mut one = publish("a", b"");
     one.dup = true;
-    one.assurance = Assurance::AtLeastOnce(id(10));
+    one.qos = PublishQos::AtLeastOnce(id(10));
     check(Version::V311, b"\x3A\x05\0\x01a\0\x0A", &Packet::Publish(one));
     let mut two = publish("a", b"x");
     two.retain = true;
-    two.assurance = Assurance::ExactlyOnce(id(0x1234));
+    two.qos = PublishQos::ExactlyOnce(id(0x1234));
     check(Version::V5, b"\x35\x07\0\x01a\x12\x34\0x", &Packet::Publish(two));
 }
 
@@ -305,7 +305,7 @@ fn a_shared_publish_is_the_same_bytes_with_another_identifier() {
     let mut parts = PublishParts::new(b"a/b", 0);
     let shared = parts.encode_shared(Version::V5, b"hi").unwrap();
     assert_eq!(&shared.frame()[..], b"\x30\x08\0\x03a/b\0hi");
-    parts.assurance = Assurance::AtLeastOnce(id(1));
+    parts.qos = PublishQos::AtLeastOnce(id(1));
     let shared = parts.encode_shared(Version::V5, b"hi").unwrap();
     let mut out = BytesMut::from(&b"before"[..]);
     shared.write_with_id(id(0x0203), &mut out);

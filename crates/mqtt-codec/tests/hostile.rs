@@ -1,18 +1,18 @@
 //! What is not MQTT, answered with the reason code that says so.
 
 use bytes::BytesMut;
-use mqtt_codec::{Limits, Malformed, ReasonCode, Version, decode, decode_connect};
+use mqtt_codec::{DecodeError, Limits, ReasonCode, Version, decode, decode_connect};
 
 fn reason(version: Version, bytes: &[u8]) -> ReasonCode {
     match decode(&mut BytesMut::from(bytes), version, &Limits::default()) {
-        Err(malformed) => malformed.reason(),
+        Err(error) => error.reason(),
         Ok(packet) => panic!("{bytes:x?} was taken as {packet:?}"),
     }
 }
 
-fn connect_error(bytes: &[u8]) -> Malformed {
+fn connect_error(bytes: &[u8]) -> DecodeError {
     match decode_connect(&mut BytesMut::from(bytes), &Limits::default()) {
-        Err(malformed) => malformed,
+        Err(error) => error,
         Ok(packet) => panic!("{bytes:x?} was taken as {packet:?}"),
     }
 }
@@ -34,7 +34,7 @@ fn anything_but_a_connect_is_refused_at_its_first_byte() {
 fn a_connect_above_its_limit_is_refused_before_its_body_is_there() {
     assert_eq!(
         connect_error(b"\x10\xFF\xFF\xFF\x7F"),
-        Malformed::TooLarge { size: 268_435_460, max: 65_536 }
+        DecodeError::TooLarge { size: 268_435_460, max: 65_536 }
     );
     let just_fits = b"\x10\xFC\xFF\x03";
     assert_eq!(decode_connect(&mut BytesMut::from(&just_fits[..]), &Limits::default()), Ok(None));
@@ -45,7 +45,7 @@ fn a_packet_above_the_limit_is_refused_before_its_body_is_there() {
     let limits = Limits { packet_bytes_max: 100, ..Limits::default() };
     let mut buffer = BytesMut::from(&b"\x30\x63"[..]);
     let error = decode(&mut buffer, V5, &limits).unwrap_err();
-    assert_eq!(error, Malformed::TooLarge { size: 101, max: 100 });
+    assert_eq!(error, DecodeError::TooLarge { size: 101, max: 100 });
     assert_eq!(error.reason(), PacketTooLarge);
     let mut buffer = BytesMut::from(&b"\x30\x62"[..]);
     assert_eq!(decode(&mut buffer, V5, &limits), Ok(None));
@@ -150,9 +150,9 @@ fn every_string_of_a_packet_is_checked() {
 // covers: [MQTT-4.7.3-3] [MQTT311-4.7.3-3]
 #[test]
 fn no_field_is_longer_than_its_length_can_say() {
-    use mqtt_codec::Text;
-    assert!(Text::new(vec![b'a'; 65_535]).is_ok());
-    assert!(Text::new(vec![b'a'; 65_536]).is_err());
+    use mqtt_codec::MqttString;
+    assert!(MqttString::new(vec![b'a'; 65_535]).is_ok());
+    assert!(MqttString::new(vec![b'a'; 65_536]).is_err());
 }
 
 // covers: [MQTT-1.5.4-3] [MQTT311-1.5.3-3]
@@ -235,9 +235,9 @@ fn a_bad_connect_is_refused() {
         bytes.extend_from_slice(rest);
         connect_error(&bytes)
     };
-    assert_eq!(connect(6, 2, b"\0\0"), Malformed::UnsupportedVersion { level: 6 });
-    assert_eq!(connect(0x83, 2, b"\0\0"), Malformed::UnsupportedVersion { level: 0x83 });
-    assert_eq!(connect(0x85, 2, b"\0\0"), Malformed::UnsupportedVersion { level: 0x85 });
+    assert_eq!(connect(6, 2, b"\0\0"), DecodeError::UnsupportedVersion { level: 6 });
+    assert_eq!(connect(0x83, 2, b"\0\0"), DecodeError::UnsupportedVersion { level: 0x83 });
+    assert_eq!(connect(0x85, 2, b"\0\0"), DecodeError::UnsupportedVersion { level: 0x85 });
     assert_eq!(connect(4, 3, b"\0\0").reason(), MalformedPacket, "reserved flag");
     assert_eq!(connect(4, 0x1E, b"\0\0\0\x01w\0\0").reason(), MalformedPacket, "will QoS 3");
     assert_eq!(connect(4, 0x0A, b"\0\0").reason(), MalformedPacket, "will QoS without will");

@@ -5,23 +5,23 @@
 use std::num::{NonZeroU16, NonZeroU32};
 
 use bytes::{Bytes, BytesMut};
-use mqtt_codec::publish::Assurance;
+use mqtt_codec::publish::PublishQos;
 use mqtt_codec::{
-    Ack, Auth, Binary, ConnAck, Connect, Disconnect, Limits, MessageProperties, Packet, PacketId,
-    PacketType, Properties, Publish, Qos, ReasonCode, RetainHandling, SubAck, Subscribe,
-    Subscription, SubscriptionId, SubscriptionOptions, Text, UnsubAck, Unsubscribe, Version, Will,
+    Ack, Auth, Binary, ConnAck, Connect, Disconnect, Limits, MessageProperties, MqttString, Packet,
+    PacketId, PacketType, Properties, Publish, Qos, ReasonCode, RetainHandling, SubAck, Subscribe,
+    Subscription, SubscriptionId, SubscriptionOptions, UnsubAck, Unsubscribe, Version, Will,
     decode, decode_connect,
 };
 use proptest::collection::vec;
 use proptest::option::of;
 use proptest::prelude::*;
 
-fn text() -> impl Strategy<Value = Text> {
-    "[a-z/$é日 ]{0,12}".prop_map(|text| Text::try_from(text.as_str()).unwrap())
+fn text() -> impl Strategy<Value = MqttString> {
+    "[a-z/$é日 ]{0,12}".prop_map(|text| MqttString::try_from(text.as_str()).unwrap())
 }
 
-fn topic() -> impl Strategy<Value = Text> {
-    "[a-z/$é ]{1,12}".prop_map(|text| Text::try_from(text.as_str()).unwrap())
+fn topic() -> impl Strategy<Value = MqttString> {
+    "[a-z/$é ]{1,12}".prop_map(|text| MqttString::try_from(text.as_str()).unwrap())
 }
 
 fn binary() -> impl Strategy<Value = Binary> {
@@ -36,7 +36,7 @@ fn qos() -> impl Strategy<Value = Qos> {
     prop_oneof![Just(Qos::AtMostOnce), Just(Qos::AtLeastOnce), Just(Qos::ExactlyOnce)]
 }
 
-fn pairs() -> impl Strategy<Value = Vec<(Text, Text)>> {
+fn pairs() -> impl Strategy<Value = Vec<(MqttString, MqttString)>> {
     vec((text(), text()), 0..4)
 }
 
@@ -189,15 +189,15 @@ fn publish() -> impl Strategy<Value = Packet> {
     let alias = of((1..=u16::MAX).prop_map(|v| NonZeroU16::new(v).unwrap()));
     (flags, qos(), packet_id(), topic(), alias, own, payload).prop_map(
         |((dup, retain), qos, id, topic, topic_alias, own, payload)| {
-            let (assurance, dup) = match qos {
-                Qos::AtMostOnce => (Assurance::AtMostOnce, false),
-                Qos::AtLeastOnce => (Assurance::AtLeastOnce(id), dup),
-                Qos::ExactlyOnce => (Assurance::ExactlyOnce(id), dup),
+            let (publish_qos, dup) = match qos {
+                Qos::AtMostOnce => (PublishQos::AtMostOnce, false),
+                Qos::AtLeastOnce => (PublishQos::AtLeastOnce(id), dup),
+                Qos::ExactlyOnce => (PublishQos::ExactlyOnce(id), dup),
             };
             let (subscription_ids, properties) = own;
             let publish = Publish {
                 dup,
-                assurance,
+                qos: publish_qos,
                 retain,
                 topic,
                 topic_alias,

@@ -9,12 +9,12 @@ use std::time::Instant;
 use bytes::{Bytes, BytesMut};
 use model::record::{Address, Record};
 use mqtt_codec::{
-    Connect, Packet, PacketId, PublishParts, Subscribe, Subscription, SubscriptionOptions, Text,
-    Version,
+    Connect, MqttString, Packet, PacketId, PublishParts, Subscribe, Subscription,
+    SubscriptionOptions, Version,
 };
 use protocol::{
-    Claimed, ConnId, Delivery, Input, Matched, Message, Node, Now, Outbox, Peer, Protocol, Reply,
-    Session,
+    ConnId, Delivery, Input, Matched, Message, Node, Now, Outbox, Peer, Protocol, Reply, Session,
+    SessionAttached,
 };
 
 const MESSAGES: usize = 1_000;
@@ -39,17 +39,17 @@ fn open(version: Version, out: &mut Outbox) -> Box<dyn Session> {
         local: address,
         seed: 1,
         conn,
-        login: false,
+        auth_required: false,
         encrypted: false,
         node: Arc::new(node),
     };
     let mut session = mqtt::Mqtt::default().open(now(), peer);
-    let connect = Connect::new(version, Text::from_static("bench"), 0);
+    let connect = Connect::new(version, MqttString::from_static("bench"), 0);
     feed(&mut *session, &Packet::Connect(Box::new(connect)), version, out);
-    let claimed = Reply::Claimed(Box::<Claimed>::default());
+    let claimed = Reply::SessionAttached(Box::<SessionAttached>::default());
     let token = out.requests.pop().and_then(|(token, _)| token).expect("the claim");
     session.handle(now(), Input::Reply(token, claimed), out).expect("accepted");
-    let filter = Text::from_static("factory/+/temp");
+    let filter = MqttString::from_static("factory/+/temp");
     let options = SubscriptionOptions::default();
     let subscriptions = vec![Subscription { filter, options }];
     let subscribe = Subscribe { packet_id: PacketId::MIN, subscriptions, properties: None };
@@ -94,7 +94,7 @@ fn main() {
             tag: None,
             redelivered: false,
             deliveries: None,
-            last_value: false,
+            retained: false,
             settled: false,
         };
         let deliveries = vec![delivery; MESSAGES];

@@ -14,7 +14,7 @@ const TOPIC_BYTES_MIN: usize = 8;
 /// The aliases of one connection. Each topic name has one place; the one that was sent last stands
 /// there.
 #[derive(Debug)]
-pub(crate) struct Aliases {
+pub(crate) struct OutboundAliases {
     maximum: u16,
     /// The topic names that the client knows; empty before the first.
     known: Box<[Box<[u8]>]>,
@@ -28,7 +28,7 @@ pub(crate) struct Alias {
     pub(crate) is_known: bool,
 }
 
-impl Aliases {
+impl OutboundAliases {
     /// For a client with this Topic Alias Maximum; `None` if it takes none [MQTT-3.1.2-27].
     pub(crate) fn new(maximum: u16) -> Option<Box<Self>> {
         let aliases = Self { maximum: maximum.min(ALIASES_MAX), known: Box::default() };
@@ -36,24 +36,24 @@ impl Aliases {
     }
 
     /// The alias of a topic name, if it is worth one.
-    pub(crate) fn of(&self, topic: &[u8]) -> Option<Alias> {
+    pub(crate) fn lookup(&self, topic: &[u8]) -> Option<Alias> {
         if topic.len() < TOPIC_BYTES_MIN {
             return None;
         }
-        let place = (hash(topic) % u64::from(self.maximum)) as u16;
-        let known = self.known.get(usize::from(place));
+        let slot = (hash(topic) % u64::from(self.maximum)) as u16;
+        let known = self.known.get(usize::from(slot));
         // At most the maximum [MQTT-3.1.2-26] [MQTT-3.3.2-11].
-        let number = NonZeroU16::new(place + 1)?;
+        let number = NonZeroU16::new(slot + 1)?;
         Some(Alias { number, is_known: known.is_some_and(|known| **known == *topic) })
     }
 
     /// The client was sent a topic name with its alias.
-    pub(crate) fn told(&mut self, alias: Alias, topic: &[u8]) {
+    pub(crate) fn record(&mut self, alias: Alias, topic: &[u8]) {
         if self.known.is_empty() {
             self.known = vec![Box::default(); usize::from(self.maximum)].into();
         }
-        if let Some(place) = self.known.get_mut(usize::from(alias.number.get()) - 1) {
-            *place = topic.into();
+        if let Some(slot) = self.known.get_mut(usize::from(alias.number.get()) - 1) {
+            *slot = topic.into();
         }
     }
 }

@@ -7,27 +7,29 @@
 use std::sync::LazyLock;
 
 use bytes::{Bytes, BytesMut};
-use model::fields::{self, Field, Origin};
-use model::record::{Address, Assurance, Header, Native, Properties, Record, Space};
+use model::fields::{self, Field, SourceProtocol};
+use model::record::{
+    Address, DeliveryGuarantee, Exchange, Header, Properties, RawProperties, Record,
+};
 use model::render;
-use model::subject::Invalid;
-use mqtt_codec::{Binary, Limits, MessageProperties, Qos, Text};
+use model::subject::SubjectError;
+use mqtt_codec::{Binary, Limits, MessageProperties, MqttString, Qos};
 use protocol::Message;
 
 /// Where subjects live whose first token begins with `$`.
-pub(crate) static PRIVATE: LazyLock<Space> = LazyLock::new(|| Space::named("mqtt"));
+pub(crate) static PRIVATE: LazyLock<Exchange> = LazyLock::new(|| Exchange::named("mqtt"));
 
 /// The address that a topic name means.
-pub(crate) fn address(topic: &Bytes) -> Result<Address, Invalid> {
+pub(crate) fn address(topic: &Bytes) -> Result<Address, SubjectError> {
     let subject = render::mqtt::parse(topic)?;
-    let space = if subject.is_private() { PRIVATE.clone() } else { Space::SHARED };
-    Ok(Address::Subject(space, subject))
+    let exchange = if subject.is_private() { PRIVATE.clone() } else { Exchange::SHARED };
+    Ok(Address::Subject(exchange, subject))
 }
 
 /// The topic name of an address, if MQTT can say it.
 fn topic_of(address: &Address) -> Option<&Bytes> {
     match address {
-        Address::Subject(space, subject) if space.is_shared() || *space == *PRIVATE => {
+        Address::Subject(exchange, subject) if exchange.is_shared() || *exchange == *PRIVATE => {
             (!subject.is_none()).then(|| subject.bytes())
         }
         Address::Subject(..) | Address::Queue(_) => None,
@@ -35,20 +37,20 @@ fn topic_of(address: &Address) -> Option<&Bytes> {
 }
 
 /// How hard to try, for a QoS.
-pub(crate) const fn assurance(qos: Qos) -> Assurance {
+pub(crate) const fn guarantee(qos: Qos) -> DeliveryGuarantee {
     match qos {
-        Qos::AtMostOnce => Assurance::AtMostOnce,
-        Qos::AtLeastOnce => Assurance::AtLeastOnce,
-        Qos::ExactlyOnce => Assurance::ExactlyOnce,
+        Qos::AtMostOnce => DeliveryGuarantee::AtMostOnce,
+        Qos::AtLeastOnce => DeliveryGuarantee::AtLeastOnce,
+        Qos::ExactlyOnce => DeliveryGuarantee::ExactlyOnce,
     }
 }
 
 /// The QoS that says how hard to try.
-pub(crate) const fn qos(assurance: Assurance) -> Qos {
-    match assurance {
-        Assurance::AtMostOnce => Qos::AtMostOnce,
-        Assurance::AtLeastOnce => Qos::AtLeastOnce,
-        Assurance::ExactlyOnce => Qos::ExactlyOnce,
+pub(crate) const fn qos(guarantee: DeliveryGuarantee) -> Qos {
+    match guarantee {
+        DeliveryGuarantee::AtMostOnce => Qos::AtMostOnce,
+        DeliveryGuarantee::AtLeastOnce => Qos::AtLeastOnce,
+        DeliveryGuarantee::ExactlyOnce => Qos::ExactlyOnce,
     }
 }
 
@@ -65,7 +67,7 @@ pub(crate) fn record(
     unix_ms: i64,
 ) -> Record {
     let mut record =
-        Record { value: Some(payload), assurance: assurance(qos), retain, ..Record::default() };
+        Record { value: Some(payload), guarantee: guarantee(qos), retain, ..Record::default() };
     if let Some(properties) = properties {
         read(properties, unix_ms, &mut record);
     }
@@ -74,8 +76,8 @@ pub(crate) fn record(
 
 /// Sets the neutral fields from message properties.
 fn read(from: &MessageProperties, unix_ms: i64, record: &mut Record) {
-    let mut own = Properties {
-        content_type: from.content_type.clone().map(Text::into_bytes),
+    let mut neutral = Properties {
+        content_type: from.content_type.clone().map(MqttString::into_bytes),
         correlation: from.correlation_data.clone().map(Binary::into_bytes),
         expires_at_ms: from
             .message_expiry_secs
@@ -85,12 +87,12 @@ fn read(from: &MessageProperties, unix_ms: i64, record: &mut Record) {
     };
     let mut lossy = from.payload_is_utf8 == Some(false);
     if let Some(topic) = from.response_topic.clone() {
-        own.reply_to = address(&topic.into_bytes()).ok();
-        lossy |= own.reply_to.is_none();
+        neutral.reply_to = address(&topic.into_bytes()).ok();
+        lossy |= neutral.reply_to.is_none();
     }
     record.headers.reserve_exact(from.user_properties.len());
     for (name, value) in &from.user_properties {
-        if is_field(name, value, &mut own, record) {
+        if take_field(name, value, &mut neutral, record) {
             lossy = true;
         } else {
             let (name, value) = (name.clone().into_bytes(), value.clone().into_bytes());
@@ -100,23 +102,28 @@ fn read(from: &MessageProperties, unix_ms: i64, record: &mut Record) {
     if lossy {
         let mut block = BytesMut::new();
         MessageProperties { message_expiry_secs: None, ..from.clone() }.encode(&mut block);
-        own.native = Some(Native { protocol: Origin::Mqtt, block: block.freeze() });
+        neutral.raw = Some(RawProperties { protocol: SourceProtocol::Mqtt, block: block.freeze() });
     }
-    if own != Properties::default() {
-        record.properties = Some(Box::new(own));
+    if neutral != Properties::default() {
+        record.properties = Some(Box::new(neutral));
     }
 }
 
 /// Takes a user property that carries a field of its own; the first of a name counts.
-fn is_field(name: &Text, value: &Text, own: &mut Properties, record: &mut Record) -> bool {
+fn take_field(
+    name: &MqttString,
+    value: &MqttString,
+    neutral: &mut Properties,
+    record: &mut Record,
+) -> bool {
     let bytes = || value.clone().into_bytes();
     if *name == name_of(Field::Key) && record.key.is_none() {
         record.key = Some(bytes());
-    } else if *name == name_of(Field::MessageId) && own.message_id.is_none() {
-        own.message_id = Some(bytes());
-    } else if *name == name_of(Field::Priority) && own.priority.is_none() {
-        own.priority = value.as_str().parse().ok();
-        return own.priority.is_some();
+    } else if *name == name_of(Field::MessageId) && neutral.message_id.is_none() {
+        neutral.message_id = Some(bytes());
+    } else if *name == name_of(Field::Priority) && neutral.priority.is_none() {
+        neutral.priority = value.as_str().parse().ok();
+        return neutral.priority.is_some();
     } else {
         return false;
     }
@@ -130,60 +137,64 @@ pub(crate) fn properties(message: &Message, unix_ms: i64) -> Option<Box<MessageP
         return None;
     }
     let mut to = Box::<MessageProperties>::default();
-    let own = record.properties.as_deref();
-    let native = own.and_then(|own| own.native.as_ref()).and_then(read_native);
-    if let Some(own) = own {
-        to.content_type = own.content_type.clone().and_then(text);
-        to.response_topic = reply_topic(message, own);
-        to.correlation_data = own.correlation.clone().and_then(|bytes| Binary::new(bytes).ok());
-        to.message_expiry_secs = own.expires_at_ms.map(|at| seconds_left(at, unix_ms));
-        to.payload_is_utf8 = own.text.then_some(true);
+    let neutral = record.properties.as_deref();
+    let raw = neutral.and_then(|neutral| neutral.raw.as_ref()).and_then(decode_raw);
+    if let Some(neutral) = neutral {
+        to.content_type = neutral.content_type.clone().and_then(text);
+        to.response_topic = reply_topic(message, neutral);
+        to.correlation_data = neutral.correlation.clone().and_then(|bytes| Binary::new(bytes).ok());
+        to.message_expiry_secs = neutral.expires_at_ms.map(|at| seconds_left(at, unix_ms));
+        to.payload_is_utf8 = neutral.text.then_some(true);
     }
-    if let Some(native) = native {
-        to.payload_is_utf8 = native.payload_is_utf8;
-        to.user_properties = native.user_properties;
-        if own.is_some_and(|own| own.reply_to.is_none()) {
-            to.response_topic = native.response_topic;
+    if let Some(raw) = raw {
+        to.payload_is_utf8 = raw.payload_is_utf8;
+        to.user_properties = raw.user_properties;
+        if neutral.is_some_and(|neutral| neutral.reply_to.is_none()) {
+            to.response_topic = raw.response_topic;
         }
     } else {
         for header in &record.headers {
-            pair(&mut to, &header.name, header.value.as_ref());
+            push_user_property(&mut to, &header.name, header.value.as_ref());
         }
-        pair(&mut to, &Bytes::from_static(name_of(Field::Key).as_bytes()), record.key.as_ref());
-        if let Some(own) = own {
+        push_user_property(
+            &mut to,
+            &Bytes::from_static(name_of(Field::Key).as_bytes()),
+            record.key.as_ref(),
+        );
+        if let Some(neutral) = neutral {
             let name = Bytes::from_static(name_of(Field::MessageId).as_bytes());
-            pair(&mut to, &name, own.message_id.as_ref());
+            push_user_property(&mut to, &name, neutral.message_id.as_ref());
             let name = Bytes::from_static(name_of(Field::Priority).as_bytes());
-            let priority = own.priority.map(|priority| Bytes::from(priority.to_string()));
-            pair(&mut to, &name, priority.as_ref());
+            let priority = neutral.priority.map(|priority| Bytes::from(priority.to_string()));
+            push_user_property(&mut to, &name, priority.as_ref());
         }
     }
     (!to.is_empty()).then_some(to)
 }
 
-fn text(bytes: Bytes) -> Option<Text> {
-    Text::new(bytes).ok()
+fn text(bytes: Bytes) -> Option<MqttString> {
+    MqttString::new(bytes).ok()
 }
 
 /// A user property, if both sides are text; null has no form.
-fn pair(to: &mut MessageProperties, name: &Bytes, value: Option<&Bytes>) {
+fn push_user_property(to: &mut MessageProperties, name: &Bytes, value: Option<&Bytes>) {
     let Some(value) = value else { return };
     if let (Some(name), Some(value)) = (text(name.clone()), text(value.clone())) {
         to.user_properties.push((name, value));
     }
 }
 
-fn read_native(native: &Native) -> Option<MessageProperties> {
+fn decode_raw(raw: &RawProperties) -> Option<MessageProperties> {
     let limits = Limits { user_properties_max: u16::MAX, ..Limits::default() };
-    match native.protocol {
-        Origin::Mqtt => MessageProperties::decode(native.block.clone(), &limits).ok(),
-        Origin::Kafka | Origin::Nats | Origin::Amqp => None,
+    match raw.protocol {
+        SourceProtocol::Mqtt => MessageProperties::decode(raw.block.clone(), &limits).ok(),
+        SourceProtocol::Kafka | SourceProtocol::Nats | SourceProtocol::Amqp => None,
     }
 }
 
 /// The response topic: the address itself where MQTT can say it, else the alias that stands for it.
-fn reply_topic(message: &Message, own: &Properties) -> Option<Text> {
-    let topic = match topic_of(own.reply_to.as_ref()?) {
+fn reply_topic(message: &Message, neutral: &Properties) -> Option<MqttString> {
+    let topic = match topic_of(neutral.reply_to.as_ref()?) {
         Some(topic) => topic.clone(),
         None => message.reply_alias.get()?.bytes().clone(),
     };
@@ -200,11 +211,11 @@ fn seconds_left(at: i64, unix_ms: i64) -> u32 {
 mod tests {
     use super::*;
 
-    fn text(value: &'static str) -> Text {
-        Text::from_static(value)
+    fn text(value: &'static str) -> MqttString {
+        MqttString::from_static(value)
     }
 
-    fn back(record: Record, unix_ms: i64) -> Option<Box<MessageProperties>> {
+    fn round_trip(record: Record, unix_ms: i64) -> Option<Box<MessageProperties>> {
         let to = address(&Bytes::from_static(b"t")).unwrap();
         properties(&Message::new(to, record, None), unix_ms)
     }
@@ -230,7 +241,7 @@ mod tests {
                 sent.user_properties.insert(1, (text(name), text("7")));
             }
             let record = record(Bytes::new(), Qos::AtMostOnce, false, Some(&sent), 5_000);
-            let got = back(record, 15_001).unwrap();
+            let got = round_trip(record, 15_001).unwrap();
             let left = MessageProperties { message_expiry_secs: Some(50), ..sent.clone() };
             assert_eq!(*got, left);
         }
@@ -250,11 +261,11 @@ mod tests {
         };
         let record = record(Bytes::new(), Qos::AtMostOnce, false, Some(&sent), 0);
         assert_eq!(record.key.as_deref(), Some(&b"k"[..]));
-        let own = record.properties.as_ref().unwrap();
-        assert_eq!(own.message_id.as_deref(), Some(&b"m"[..]));
-        assert_eq!(own.priority, Some(9));
+        let neutral = record.properties.as_ref().unwrap();
+        assert_eq!(neutral.message_id.as_deref(), Some(&b"m"[..]));
+        assert_eq!(neutral.priority, Some(9));
         assert_eq!(record.headers.len(), 1, "what is not a priority stays a header");
-        assert_eq!(*back(record, 0).unwrap(), sent);
+        assert_eq!(*round_trip(record, 0).unwrap(), sent);
     }
 
     #[test]
@@ -288,16 +299,20 @@ mod tests {
         assert_eq!(got.correlation_data.as_ref().map(Binary::as_bytes), Some(&b"\xFF"[..]));
         let pairs = [("h", "v"), ("kafka-key", "k"), ("message-id", "m"), ("priority", "3")];
         assert_eq!(got.user_properties, pairs.map(|(name, value)| (text(name), text(value))));
-        assert_eq!(back(record, 0).unwrap().response_topic, None, "no alias, no way to say it");
+        assert_eq!(
+            round_trip(record, 0).unwrap().response_topic,
+            None,
+            "no alias, no way to say it"
+        );
     }
 
     #[test]
     fn a_dollar_topic_is_private() {
         let private = address(&Bytes::from_static(b"$x/y")).unwrap();
-        let Address::Subject(space, _) = &private else { panic!("a subject") };
-        assert_eq!(space.name(), Some("mqtt"));
+        let Address::Subject(exchange, _) = &private else { panic!("a subject") };
+        assert_eq!(exchange.name(), Some("mqtt"));
         assert_eq!(topic_of(&private).map(|topic| &topic[..]), Some(&b"$x/y"[..]));
-        let other = Space::named("exchange/x");
+        let other = Exchange::named("exchange/x");
         let subject = render::mqtt::parse(&Bytes::from_static(b"a")).unwrap();
         assert_eq!(topic_of(&Address::Subject(other, subject)), None);
     }

@@ -10,16 +10,16 @@ use std::num::NonZeroU16;
 use bytes::Bytes;
 use model::limits::Limits;
 use model::record::Address;
-use model::subject::Invalid;
-use mqtt_codec::publish::Assurance;
+use model::subject::SubjectError;
+use mqtt_codec::publish::PublishQos;
 use mqtt_codec::{Ack, Packet, PacketId, Publish, Qos, ReasonCode, Version};
-use protocol::{Published, Refusal, Remember, Reply, Request, Wait};
+use protocol::{AckLevel, Published, PutSessionState, Reply, Request, RequestError};
 
+use crate::context::{Context, DisconnectCause, PacketWriter, RequestKind};
+use crate::error::ErrorClass;
 use crate::fields;
-use crate::qos2::{InboundQos2, Receipt, ReceiveMaximumExceeded};
-use crate::refusal::Cause;
+use crate::qos2::{InboundQos2, PublishAction, ReceiveMaximumExceeded};
 use crate::resume;
-use crate::turn::{Asked, Ending, Link, Turn};
 use crate::will;
 
 /// QoS 1 and 2 messages that a client may have in flight towards us, as MQTT 5 clients are told.
@@ -32,41 +32,41 @@ pub(crate) const TOPIC_ALIAS_MAXIMUM: u16 = 64;
 const DELAY_SECS_MAX: u64 = 4_294_967;
 
 /// Acknowledgements to this number keep their place in memory while none is owed.
-const OWED_KEPT: usize = 4;
+const MIN_ACK_CAPACITY: usize = 4;
 
 /// An acknowledgement in its place in the order.
 #[derive(Debug)]
-struct Owed {
+struct PendingAck {
     id: PacketId,
     qos: Qos,
     /// `None` while the request is in flight.
     code: Option<ReasonCode>,
     /// Why the broker refused it.
-    why: Option<Box<Refusal>>,
+    error: Option<Box<RequestError>>,
 }
 
 /// The receiving half of a connection.
 #[derive(Debug)]
 pub(crate) struct Inbound {
-    owed: VecDeque<Owed>,
+    pending: VecDeque<PendingAck>,
     /// Number of the first in `owed`.
     first: u64,
     /// QoS 1 messages among them.
     at_least_once: usize,
     pub(crate) qos2: InboundQos2,
-    aliases: Option<Box<Aliases>>,
+    aliases: Option<Box<InboundAliases>>,
 }
 
 /// Topics by alias; they live as long as the connection [MQTT-3.3.2-7].
-type Aliases = [Option<Address>; TOPIC_ALIAS_MAXIMUM as usize];
+type InboundAliases = [Option<Address>; TOPIC_ALIAS_MAXIMUM as usize];
 
 /// What becomes of a message that the broker did not take.
-enum Answer {
-    Code(ReasonCode),
-    End(Ending),
+enum ReplyAction {
+    Ack(ReasonCode),
+    Disconnect(DisconnectCause),
 }
 
-fn alias_slot(aliases: &mut Aliases, alias: NonZeroU16) -> Option<&mut Option<Address>> {
+fn alias_slot(aliases: &mut InboundAliases, alias: NonZeroU16) -> Option<&mut Option<Address>> {
     aliases.get_mut(usize::from(alias.get()) - 1)
 }
 
@@ -74,7 +74,7 @@ impl Inbound {
     pub(crate) fn new(version: Version) -> Self {
         let receive_maximum = if version.is_v5() { RECEIVE_MAXIMUM } else { u16::MAX };
         Self {
-            owed: VecDeque::new(),
+            pending: VecDeque::new(),
             first: 0,
             at_least_once: 0,
             qos2: InboundQos2::new(receive_maximum),
@@ -83,76 +83,77 @@ impl Inbound {
     }
 
     /// Whether the client waits for an acknowledgement.
-    pub(crate) fn is_owing(&self) -> bool {
-        !self.owed.is_empty()
+    pub(crate) fn has_pending_acks(&self) -> bool {
+        !self.pending.is_empty()
     }
 
     /// Takes in a PUBLISH.
     pub(crate) fn publish(
         &mut self,
         publish: Publish,
-        link: Link,
+        writer: PacketWriter,
         durable: bool,
         limits: &Limits,
-        turn: &mut Turn<'_>,
-    ) -> Result<(), Ending> {
+        cx: &mut Context<'_>,
+    ) -> Result<(), DisconnectCause> {
         if !publish.subscription_ids.is_empty() {
-            let why = "a client sent a subscription identifier"; // [MQTT-3.3.4-6]
-            return Err(Ending::fault(ReasonCode::ProtocolError, why));
+            let reason = "a client sent a subscription identifier"; // [MQTT-3.3.4-6]
+            return Err(DisconnectCause::violation(ReasonCode::ProtocolError, reason));
         }
-        if publish.payload.len() > limits.message_bytes {
-            let why = format!("payload above {} bytes", limits.message_bytes);
-            return Err(Ending::Fault(ReasonCode::PacketTooLarge, why));
+        if publish.payload.len() > limits.max_message_bytes {
+            let reason = format!("payload above {} bytes", limits.max_message_bytes);
+            return Err(DisconnectCause::Violation(ReasonCode::PacketTooLarge, reason));
         }
         let well_formed = publish.payload_is_as_indicated();
-        let Publish { assurance, retain, topic, topic_alias, properties, payload, .. } = publish;
+        let Publish { qos: publish_qos, retain, topic, topic_alias, properties, payload, .. } =
+            publish;
         let Ok(to) = self.address(topic.into_bytes(), topic_alias)? else {
-            return self.refuse(assurance, ReasonCode::TopicNameInvalid, link, turn);
+            return self.reject(publish_qos, ReasonCode::TopicNameInvalid, writer, cx);
         };
         if !well_formed {
-            return self.refuse(assurance, ReasonCode::PayloadFormatInvalid, link, turn);
+            return self.reject(publish_qos, ReasonCode::PayloadFormatInvalid, writer, cx);
         }
         let Some((to, delay_ms)) = delayed(to) else {
-            return self.refuse(assurance, ReasonCode::TopicNameInvalid, link, turn);
+            return self.reject(publish_qos, ReasonCode::TopicNameInvalid, writer, cx);
         };
         if will::is_reserved(&to) {
-            return self.forbid(assurance, link, turn);
+            return self.deny(publish_qos, writer, cx);
         }
-        let at_ms = turn.now.unix_ms.saturating_add_unsigned(delay_ms);
-        let qos = assurance.qos();
+        let at_ms = cx.now.unix_ms.saturating_add_unsigned(delay_ms);
+        let qos = publish_qos.level();
         let record = fields::record(payload, qos, retain, properties.as_deref(), at_ms);
         let mut request = protocol::Publish { delay_ms, ..protocol::Publish::new(to, record) };
-        let id = match assurance {
-            Assurance::AtMostOnce => {
-                turn.out.tell(Request::Publish(request));
+        let id = match publish_qos {
+            PublishQos::AtMostOnce => {
+                cx.out.send_oneway(Request::Publish(request));
                 return Ok(());
             }
-            Assurance::AtLeastOnce(id) => {
-                if !self.qos2.has_room(self.at_least_once) {
+            PublishQos::AtLeastOnce(id) => {
+                if !self.qos2.has_capacity(self.at_least_once) {
                     return Err(exceeded(ReceiveMaximumExceeded));
                 }
                 id
             }
-            Assurance::ExactlyOnce(id) => {
-                let content = content_of(&request);
+            PublishQos::ExactlyOnce(id) => {
+                let content = content_hash(&request);
                 match self.qos2.publish(id, content, self.at_least_once).map_err(exceeded)? {
-                    Receipt::Append => {}
-                    Receipt::Wait => return Ok(()),
-                    Receipt::Repeat => {
-                        self.owe(id, qos, Some(ReasonCode::Success));
-                        self.acknowledge(link, turn);
+                    PublishAction::Append => {}
+                    PublishAction::Wait => return Ok(()),
+                    PublishAction::Duplicate => {
+                        self.queue_ack(id, qos, Some(ReasonCode::Success));
+                        self.send_ready_acks(writer, cx);
                         return Ok(());
                     }
                 }
-                request.remember = durable.then(|| resume::inbound_row(id, content));
+                request.session_state = durable.then(|| resume::inbound_row(id, content));
                 id
             }
         };
-        request.wait = Wait::Stored;
+        request.ack_level = AckLevel::Stored;
         // A version that cannot say no must not lie either: its acknowledgement waits for room.
-        request.parks = !link.version.is_v5();
-        let number = self.owe(id, qos, None);
-        turn.out.ask(Asked::Publish.token(number), Request::Publish(request));
+        request.block_when_full = !writer.version.is_v5();
+        let number = self.queue_ack(id, qos, None);
+        cx.out.send_request(RequestKind::Publish.request_id(number), Request::Publish(request));
         Ok(())
     }
 
@@ -162,19 +163,22 @@ impl Inbound {
         &mut self,
         topic: Bytes,
         alias: Option<NonZeroU16>,
-    ) -> Result<Result<Address, Invalid>, Ending> {
+    ) -> Result<Result<Address, SubjectError>, DisconnectCause> {
         let Some(alias) = alias else { return Ok(fields::address(&topic)) };
         let aliases = self
             .aliases
             .get_or_insert_with(|| Box::new([const { None }; TOPIC_ALIAS_MAXIMUM as usize]));
         let Some(slot) = alias_slot(aliases, alias) else {
-            let why = format!("topic alias above {TOPIC_ALIAS_MAXIMUM}"); // [MQTT-3.3.2-9]
-            return Err(Ending::Fault(ReasonCode::TopicAliasInvalid, why));
+            let reason = format!("topic alias above {TOPIC_ALIAS_MAXIMUM}"); // [MQTT-3.3.2-9]
+            return Err(DisconnectCause::Violation(ReasonCode::TopicAliasInvalid, reason));
         };
         if topic.is_empty() {
             return match slot {
                 Some(address) => Ok(Ok(address.clone())),
-                None => Err(Ending::fault(ReasonCode::ProtocolError, "unknown topic alias")),
+                None => Err(DisconnectCause::violation(
+                    ReasonCode::ProtocolError,
+                    "unknown topic alias",
+                )),
             };
         }
         let address = fields::address(&Bytes::copy_from_slice(&topic));
@@ -183,91 +187,93 @@ impl Inbound {
     }
 
     /// Answers a message that cannot be taken as it is.
-    fn refuse(
+    fn reject(
         &mut self,
-        assurance: Assurance,
+        publish_qos: PublishQos,
         code: ReasonCode,
-        link: Link,
-        turn: &mut Turn<'_>,
-    ) -> Result<(), Ending> {
-        match assurance.packet_id() {
-            Some(id) if link.version.is_v5() => {
-                self.owe(id, assurance.qos(), Some(code));
-                self.acknowledge(link, turn);
+        writer: PacketWriter,
+        cx: &mut Context<'_>,
+    ) -> Result<(), DisconnectCause> {
+        match publish_qos.packet_id() {
+            Some(id) if writer.version.is_v5() => {
+                self.queue_ack(id, publish_qos.level(), Some(code));
+                self.send_ready_acks(writer, cx);
                 Ok(())
             }
-            Some(_) | None => Err(Ending::Fault(code, format!("PUBLISH refused: {code:?}"))),
+            Some(_) | None => {
+                Err(DisconnectCause::Violation(code, format!("PUBLISH refused: {code:?}")))
+            }
         }
     }
 
     /// Answers a message that the client may not publish: where its version has no word for that,
     /// as if it had been published [MQTT311-3.3.5-2].
-    fn forbid(
+    fn deny(
         &mut self,
-        assurance: Assurance,
-        link: Link,
-        turn: &mut Turn<'_>,
-    ) -> Result<(), Ending> {
-        if let Some(id) = assurance.packet_id() {
-            if assurance.qos() == Qos::ExactlyOnce && !link.version.is_v5() {
+        publish_qos: PublishQos,
+        writer: PacketWriter,
+        cx: &mut Context<'_>,
+    ) -> Result<(), DisconnectCause> {
+        if let Some(id) = publish_qos.packet_id() {
+            if publish_qos.level() == Qos::ExactlyOnce && !writer.version.is_v5() {
                 match self.qos2.publish(id, 0, self.at_least_once).map_err(exceeded)? {
-                    Receipt::Append => self.qos2.confirm(id),
-                    Receipt::Wait => return Ok(()),
-                    Receipt::Repeat => {}
+                    PublishAction::Append => self.qos2.confirm(id),
+                    PublishAction::Wait => return Ok(()),
+                    PublishAction::Duplicate => {}
                 }
             }
-            self.owe(id, assurance.qos(), Some(ReasonCode::NotAuthorized));
-            self.acknowledge(link, turn);
+            self.queue_ack(id, publish_qos.level(), Some(ReasonCode::NotAuthorized));
+            self.send_ready_acks(writer, cx);
         }
         Ok(())
     }
 
-    fn owe(&mut self, id: PacketId, qos: Qos, code: Option<ReasonCode>) -> u64 {
-        let number = self.first + self.owed.len() as u64;
-        self.owed.push_back(Owed { id, qos, code, why: None });
+    fn queue_ack(&mut self, id: PacketId, qos: Qos, code: Option<ReasonCode>) -> u64 {
+        let number = self.first + self.pending.len() as u64;
+        self.pending.push_back(PendingAck { id, qos, code, error: None });
         self.at_least_once += usize::from(qos == Qos::AtLeastOnce);
         number
     }
 
     /// The broker has answered for the message of this number.
-    pub(crate) fn answered(
+    pub(crate) fn on_reply(
         &mut self,
         number: u64,
         reply: &Reply,
-        link: Link,
-        turn: &mut Turn<'_>,
-    ) -> Result<(), Ending> {
-        let place = usize::try_from(number.wrapping_sub(self.first)).ok();
-        let Some(owed) = place.and_then(|place| self.owed.get_mut(place)) else {
+        writer: PacketWriter,
+        cx: &mut Context<'_>,
+    ) -> Result<(), DisconnectCause> {
+        let index = usize::try_from(number.wrapping_sub(self.first)).ok();
+        let Some(pending) = index.and_then(|index| self.pending.get_mut(index)) else {
             debug_assert!(false, "an answer to nothing: {reply:?}");
             return Ok(());
         };
-        let code = match answer(reply, link.version) {
-            Answer::Code(code) => code,
-            Answer::End(ending) => return Err(ending),
+        let code = match reply_action(reply, writer.version) {
+            ReplyAction::Ack(code) => code,
+            ReplyAction::Disconnect(disconnect) => return Err(disconnect),
         };
-        owed.code = Some(code);
-        if let Reply::Refused(refusal) = reply
-            && link.wants_reasons
+        pending.code = Some(code);
+        if let Reply::Error(rejection) = reply
+            && writer.wants_reasons
         {
-            owed.why = Some(Box::new(refusal.clone()));
+            pending.error = Some(Box::new(rejection.clone()));
         }
-        let id = owed.id;
-        if owed.qos == Qos::ExactlyOnce {
-            if code.is_failure() && link.version.is_v5() {
-                self.qos2.refuse(id);
+        let id = pending.id;
+        if pending.qos == Qos::ExactlyOnce {
+            if code.is_failure() && writer.version.is_v5() {
+                self.qos2.reject(id);
             } else {
                 self.qos2.confirm(id);
             }
         }
-        self.acknowledge(link, turn);
+        self.send_ready_acks(writer, cx);
         Ok(())
     }
 
     /// Sends what is owed, as far as it is known without a gap.
-    fn acknowledge(&mut self, link: Link, turn: &mut Turn<'_>) {
-        while let Some(Owed { id, qos, code: Some(code), why }) =
-            self.owed.pop_front_if(|owed| owed.code.is_some())
+    fn send_ready_acks(&mut self, writer: PacketWriter, cx: &mut Context<'_>) {
+        while let Some(PendingAck { id, qos, code: Some(code), error: reason }) =
+            self.pending.pop_front_if(|pending| pending.code.is_some())
         {
             self.first += 1;
             self.at_least_once -= usize::from(qos == Qos::AtLeastOnce);
@@ -275,35 +281,41 @@ impl Inbound {
                 let ack = Ack { packet_id: id, code, properties };
                 if qos == Qos::AtLeastOnce { Packet::PubAck(ack) } else { Packet::PubRec(ack) }
             };
-            match why {
-                Some(why) => link.explain(&why.to_string(), packet, turn),
-                None => link.send(&packet(None), turn),
+            match reason {
+                Some(reason) => writer.send_with_reason(&reason.to_string(), packet, cx),
+                None => writer.send(&packet(None), cx),
             }
         }
-        if self.owed.is_empty() && self.owed.capacity() > OWED_KEPT {
-            self.owed.shrink_to(OWED_KEPT);
+        if self.pending.is_empty() && self.pending.capacity() > MIN_ACK_CAPACITY {
+            self.pending.shrink_to(MIN_ACK_CAPACITY);
         }
     }
 
     /// Takes in a PUBREL. Of a durable session's message the receipt goes first: PUBCOMP lets the
     /// client use the identifier for another message.
-    pub(crate) fn release(&mut self, id: PacketId, link: Link, durable: bool, turn: &mut Turn<'_>) {
+    pub(crate) fn release(
+        &mut self,
+        id: PacketId,
+        writer: PacketWriter,
+        durable: bool,
+        cx: &mut Context<'_>,
+    ) {
         if !self.qos2.release(id) {
             let unknown = Ack::new(id, ReasonCode::PacketIdentifierNotFound);
-            return link.send(&Packet::PubComp(unknown), turn);
+            return writer.send(&Packet::PubComp(unknown), cx);
         }
         if durable {
             let rows = vec![(resume::inbound_key(id), None)];
-            let token = Asked::Released.token(u64::from(id.get()));
-            turn.out.ask(token, Request::Remember(Remember::new(rows)));
+            let token = RequestKind::Released.request_id(u64::from(id.get()));
+            cx.out.send_request(token, Request::PutSessionState(PutSessionState::new(rows)));
         } else {
-            self.released(id, link, turn);
+            self.released(id, writer, cx);
         }
     }
 
     /// Nothing is left of a released message.
-    pub(crate) fn released(&mut self, id: PacketId, link: Link, turn: &mut Turn<'_>) {
-        link.send(&Packet::PubComp(Ack::new(id, ReasonCode::Success)), turn);
+    pub(crate) fn released(&mut self, id: PacketId, writer: PacketWriter, cx: &mut Context<'_>) {
+        writer.send(&Packet::PubComp(Ack::new(id, ReasonCode::Success)), cx);
     }
 }
 
@@ -322,7 +334,7 @@ pub(crate) fn delayed(to: Address) -> Option<(Address, u64)> {
 }
 
 /// What a repeat has in common with the message that it repeats.
-fn content_of(publish: &protocol::Publish) -> u32 {
+fn content_hash(publish: &protocol::Publish) -> u32 {
     let to = match &publish.to {
         Address::Subject(_, subject) => subject.as_bytes(),
         Address::Queue(name) => name,
@@ -331,30 +343,37 @@ fn content_of(publish: &protocol::Publish) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(to), payload)
 }
 
-fn exceeded(ReceiveMaximumExceeded: ReceiveMaximumExceeded) -> Ending {
-    Ending::fault(ReasonCode::ReceiveMaximumExceeded, "more in flight than the receive maximum")
+fn exceeded(ReceiveMaximumExceeded: ReceiveMaximumExceeded) -> DisconnectCause {
+    DisconnectCause::violation(
+        ReasonCode::ReceiveMaximumExceeded,
+        "more in flight than the receive maximum",
+    )
 }
 
 /// The acknowledgement for what the broker says.
-fn answer(reply: &Reply, version: Version) -> Answer {
+fn reply_action(reply: &Reply, version: Version) -> ReplyAction {
     if let Reply::Published(Published { matched, .. }) = reply {
-        let nobody = ReasonCode::NoMatchingSubscribers;
-        return Answer::Code(if *matched == 0 { nobody } else { ReasonCode::Success });
+        let unmatched = ReasonCode::NoMatchingSubscribers;
+        return ReplyAction::Ack(if *matched == 0 { unmatched } else { ReasonCode::Success });
     }
-    let cause = if let Reply::Refused(refusal) = reply { Cause::of(refusal) } else { Cause::Other };
-    let (code, why) = match cause {
-        Cause::Right => return Answer::Code(ReasonCode::NotAuthorized),
-        Cause::Nobody => return Answer::Code(ReasonCode::NoMatchingSubscribers),
-        Cause::Limit => (ReasonCode::QuotaExceeded, "over a limit"),
-        Cause::Storage => (ReasonCode::UnspecifiedError, "storage takes no writes"),
-        Cause::Name => (ReasonCode::TopicNameInvalid, "the topic is not accepted"),
-        Cause::Other => (ReasonCode::ImplementationSpecific, "refused"),
+    let cause = if let Reply::Error(rejection) = reply {
+        ErrorClass::of(rejection)
+    } else {
+        ErrorClass::Other
+    };
+    let (code, reason) = match cause {
+        ErrorClass::Permission => return ReplyAction::Ack(ReasonCode::NotAuthorized),
+        ErrorClass::Unmatched => return ReplyAction::Ack(ReasonCode::NoMatchingSubscribers),
+        ErrorClass::Limit => (ReasonCode::QuotaExceeded, "over a limit"),
+        ErrorClass::Storage => (ReasonCode::UnspecifiedError, "storage takes no writes"),
+        ErrorClass::Name => (ReasonCode::TopicNameInvalid, "the topic is not accepted"),
+        ErrorClass::Other => (ReasonCode::ImplementationSpecific, "refused"),
     };
     // A quota may stay used up: whoever cannot be told would send the message again for ever.
-    if version.is_v5() || matches!(reply, Reply::Refused(Refusal::OverQuota)) {
-        Answer::Code(code)
+    if version.is_v5() || matches!(reply, Reply::Error(RequestError::OverQuota)) {
+        ReplyAction::Ack(code)
     } else {
         // Older versions cannot say no: a PUBACK would be a lie [MQTT311-3.3.5-2].
-        Answer::End(Ending::Refused(code, why))
+        ReplyAction::Disconnect(DisconnectCause::Rejected(code, reason))
     }
 }

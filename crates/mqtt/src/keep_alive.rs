@@ -39,9 +39,9 @@ impl KeepAlive {
     /// Bytes have come: they ended so many `packets`, and `left` bytes of the next one are there.
     pub(crate) fn received(&mut self, packets: usize, left: usize, now: Instant) {
         let steps = u32::try_from(left.div_ceil(STEP_BYTES)).unwrap_or(u32::MAX);
-        let got_on = packets > 0 || steps > self.steps.max(1);
+        let progressed = packets > 0 || steps > self.steps.max(1);
         self.steps = steps;
-        if got_on {
+        if progressed {
             self.renew(now);
         } else {
             self.bound_step(now);
@@ -50,8 +50,8 @@ impl KeepAlive {
 
     /// The client's time begins anew.
     pub(crate) fn renew(&mut self, now: Instant) {
-        let patience = Duration::from_millis(u64::from(self.secs) * 1500);
-        self.deadline = (self.secs > 0).then(|| now + patience);
+        let timeout = Duration::from_millis(u64::from(self.secs) * 1500);
+        self.deadline = (self.secs > 0).then(|| now + timeout);
         self.bound_step(now);
     }
 

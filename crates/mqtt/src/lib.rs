@@ -24,50 +24,50 @@
 //! session expires is the broker's to know; this crate says it in MQTT.
 
 mod aliases;
-mod client;
+mod client_events;
+mod connected;
+mod context;
+mod enhanced_auth;
+mod error;
 mod fields;
 mod inbound;
-mod joined;
 mod keep_alive;
-mod open;
 mod outbound;
-mod proving;
 mod qos2;
-mod refusal;
-mod replay;
+mod quic_stream;
 mod resume;
 mod rewrite;
 mod session;
-mod subscribing;
+mod stream_subscription;
+mod subscribe;
 mod subscriptions;
-mod turn;
 mod will;
 
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
-use protocol::{ClientRules, Node, Now, Peer, Protocol, Tag};
+use protocol::{ClientRules, DeliveryTag, Node, Now, Peer, Protocol};
 
-use resume::Row;
-use rewrite::Rules;
+use resume::StateRow;
+use rewrite::RewriteRules;
 pub use session::Session;
 
 /// MQTT as the server's registry knows it.
 #[derive(Debug, Default)]
 pub struct Mqtt {
     /// As the last connection found them, and what they were read from: that may change.
-    rules: ArcSwap<(Vec<String>, Rules)>,
+    rules: ArcSwap<(Vec<String>, RewriteRules)>,
 }
 
 impl Mqtt {
-    fn rules(&self, node: &Node) -> Rules {
+    fn rules(&self, node: &Node) -> RewriteRules {
         let texts = &node.clients.rewrites;
         let known = self.rules.load();
         if known.0 == *texts {
             return known.1.clone();
         }
-        let rules = Rules::of(node);
+        let rules = RewriteRules::of(node);
         self.rules.store(Arc::new((texts.clone(), rules.clone())));
         rules
     }
@@ -78,18 +78,22 @@ impl Mqtt {
 /// # Errors
 ///
 /// Which of the two lists cannot be used, and why, as one sentence.
-pub fn check(rules: &ClientRules) -> Result<(), (Unusable, String)> {
-    let strange = rules.events.iter().find(|event| !client::EVENTS.contains(&event.as_str()));
-    if let Some(event) = strange {
-        let what = format!("expected some of {}, found {event:?}", client::EVENTS.join(", "));
-        return Err((Unusable::Events, what));
+pub fn check(rules: &ClientRules) -> Result<(), (RulesError, String)> {
+    let unknown =
+        rules.events.iter().find(|event| !client_events::EVENTS.contains(&event.as_str()));
+    if let Some(event) = unknown {
+        let message =
+            format!("expected some of {}, found {event:?}", client_events::EVENTS.join(", "));
+        return Err((RulesError::Events, message));
     }
-    Rules::read(&rules.rewrites).map(|_| ()).map_err(|what| (Unusable::Rewrites, what))
+    RewriteRules::read(&rules.rewrites)
+        .map(|_| ())
+        .map_err(|message| (RulesError::Rewrites, message))
 }
 
 /// What [`check`] found fault with.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Unusable {
+pub enum RulesError {
     /// [`ClientRules::rewrites`].
     Rewrites,
     /// [`ClientRules::events`].
@@ -114,15 +118,15 @@ impl Protocol for Mqtt {
     }
 
     fn open(&self, now: Now, peer: Peer) -> Box<dyn protocol::Session> {
-        Box::new(Session::under(self.rules(&peer.node), now, &peer))
+        Box::new(Session::with_rules(self.rules(&peer.node), now, &peer))
     }
 
-    fn join(&self, now: Now, peer: Peer, first: Bytes) -> Box<dyn protocol::Session> {
-        Box::new(joined::Joined::new(self.rules(&peer.node), now, peer, first))
+    fn open_stream(&self, now: Now, peer: Peer, first: Bytes) -> Box<dyn protocol::Session> {
+        Box::new(quic_stream::DataStreamSession::new(self.rules(&peer.node), now, peer, first))
     }
 
-    fn half_sent(&self, key: &[u8], value: &[u8]) -> Option<Tag> {
-        let Row::Outbound { tag, .. } = Row::read(key, value)? else { return None };
+    fn inflight_delivery(&self, key: &[u8], value: &[u8]) -> Option<DeliveryTag> {
+        let StateRow::Outbound { tag, .. } = StateRow::read(key, value)? else { return None };
         tag
     }
 }
@@ -146,10 +150,10 @@ mod tests {
 
     #[test]
     fn the_row_of_a_message_that_was_sent_tells_its_delivery() {
-        let (id, tag) = (PacketId::new(7).unwrap(), Tag { source: 1, place: 2 });
+        let (id, tag) = (PacketId::new(7).unwrap(), DeliveryTag { source: 1, offset: 2 });
         let (key, value) = resume::outbound_row(id, Some(tag), false);
-        assert_eq!(Mqtt::default().half_sent(&key, &value.unwrap()), Some(tag));
+        assert_eq!(Mqtt::default().inflight_delivery(&key, &value.unwrap()), Some(tag));
         let (key, value) = resume::inbound_row(id, 0);
-        assert_eq!(Mqtt::default().half_sent(&key, &value), None);
+        assert_eq!(Mqtt::default().inflight_delivery(&key, &value), None);
     }
 }

@@ -12,25 +12,25 @@
 //! counts as received from the start: else the client would take the next message under its identifier
 //! for a repeat. Everything else goes through the states without waiting.
 
-mod waiting;
+mod send_queue;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use model::fields::Origin;
+use model::fields::SourceProtocol;
 use model::limits::Limits;
-use mqtt_codec::publish::Assurance;
+use mqtt_codec::publish::PublishQos;
 use mqtt_codec::{Ack, Packet, PacketId, PublishParts, Qos, ReasonCode};
-use protocol::{Delivery, Message, Place, Remember, Request, Scope, Tag};
+use protocol::{Delivery, DeliveryTag, Message, PartitionOffset, PutSessionState, Request, Scope};
 
-use crate::aliases::Aliases;
+use crate::aliases::OutboundAliases;
+use crate::context::{Context, PacketWriter, RequestKind};
 use crate::fields;
-use crate::replay;
-use crate::resume::{self, Parting};
-use crate::subscriptions::Shape;
-use crate::turn::{Asked, Link, Turn};
-pub(crate) use waiting::Waiting;
+use crate::resume::{self, TakeoverState};
+use crate::stream_subscription;
+use crate::subscriptions::DeliveryOptions;
+pub(crate) use send_queue::SendQueue;
 
 /// Most QoS 1 and 2 messages in flight to a client, whatever it would take.
 pub(crate) const WINDOW_MAX: u16 = 256;
@@ -39,21 +39,21 @@ pub(crate) const WINDOW_MAX: u16 = 256;
 const IN_FLIGHT_MAX: usize = 4 * WINDOW_MAX as usize;
 
 /// Places to this number are kept while nothing is in flight.
-const PLACES_KEPT: usize = 4;
+const MIN_CAPACITY: usize = 4;
 
 /// Payloads to this length are encoded with their packet for all receivers; longer ones are shared
 /// by themselves anyway.
 const SHARED_MAX: usize = 1024;
 
 /// The form of an MQTT 5 packet without anything of its receiver's in it; the lowest bit is RETAIN.
-const FORM: u32 = (Origin::Mqtt as u32) << 24 | 5 << 8;
+const FORM: u32 = (SourceProtocol::Mqtt as u32) << 24 | 5 << 8;
 
 /// One message on its way out.
 #[derive(Debug)]
 pub(crate) struct Outgoing {
     message: Arc<Message>,
-    tag: Option<Tag>,
-    shape: Shape,
+    tag: Option<DeliveryTag>,
+    options: DeliveryOptions,
     dup: bool,
     /// What it holds in memory while it waits.
     memory: u32,
@@ -63,13 +63,13 @@ pub(crate) struct Outgoing {
 #[derive(Debug)]
 pub(crate) struct InFlight {
     id: PacketId,
-    step: Step,
+    state: SendState,
     qos: Qos,
-    tag: Option<Tag>,
+    tag: Option<DeliveryTag>,
     /// It comes from an earlier connection.
     inherited: bool,
     /// Its delivery has come to this one.
-    met: bool,
+    delivery_seen: bool,
     /// See [`Shape::shared`].
     shared: bool,
     /// The message, while it may have to be sent again and nobody else has it.
@@ -77,11 +77,11 @@ pub(crate) struct InFlight {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Step {
+enum SendState {
     /// Sent by an earlier connection; the broker has yet to deliver it again.
     Expected,
     /// To be sent again under its old identifier.
-    Waiting,
+    Resend,
     /// Its row is being written.
     Storing,
     /// Sent.
@@ -92,12 +92,12 @@ enum Step {
     Released,
 }
 
-impl Step {
+impl SendState {
     /// Whether it takes a place in the client's window.
-    const fn is_open(self) -> bool {
+    const fn occupies_window(self) -> bool {
         match self {
             Self::Storing | Self::Published | Self::Releasing | Self::Released => true,
-            Self::Expected | Self::Waiting => false,
+            Self::Expected | Self::Resend => false,
         }
     }
 }
@@ -109,7 +109,7 @@ pub(crate) struct Outbound {
     window: u16,
     last_id: u16,
     /// Of those in flight, how many take a place in the window.
-    open: u16,
+    window_used: u16,
     /// Of those in flight, how many come from an earlier connection.
     inherited: usize,
     /// Rows are written.
@@ -117,26 +117,26 @@ pub(crate) struct Outbound {
     /// In the order of their first sending.
     in_flight: VecDeque<InFlight>,
     /// Done with before their delivery came, which may still be on its way.
-    passed: Vec<Tag>,
+    completed_early: Vec<DeliveryTag>,
     /// Waiting for room.
-    pending: Waiting,
+    pending: SendQueue,
     /// For a client that takes topic aliases.
-    aliases: Option<Box<Aliases>>,
+    aliases: Option<Box<OutboundAliases>>,
 }
 
 /// Writes one PUBLISH; `false` if the client takes no such packet.
 fn write(
     outgoing: &Outgoing,
-    assurance: Assurance,
+    publish_qos: PublishQos,
     dup: bool,
-    aliases: Option<&mut Aliases>,
-    link: Link,
-    turn: &mut Turn<'_>,
+    aliases: Option<&mut OutboundAliases>,
+    writer: PacketWriter,
+    cx: &mut Context<'_>,
 ) -> bool {
-    let Outgoing { message, shape, .. } = outgoing;
-    let sent = send(message, shape, assurance, dup, aliases, link, turn);
+    let Outgoing { message, options, .. } = outgoing;
+    let sent = send(message, options, publish_qos, dup, aliases, writer, cx);
     if !sent {
-        turn.out.dropped.push(Arc::clone(message));
+        cx.out.dropped.push(Arc::clone(message));
     }
     sent
 }
@@ -144,112 +144,121 @@ fn write(
 /// Writes a message as a PUBLISH; `false` if MQTT or the client takes no such packet.
 fn send(
     message: &Message,
-    shape: &Shape,
-    assurance: Assurance,
+    options: &DeliveryOptions,
+    publish_qos: PublishQos,
     dup: bool,
-    aliases: Option<&mut Aliases>,
-    link: Link,
-    turn: &mut Turn<'_>,
+    aliases: Option<&mut OutboundAliases>,
+    writer: PacketWriter,
+    cx: &mut Context<'_>,
 ) -> bool {
     let Some(subject) = message.subject().filter(|subject| !subject.is_none()) else {
         return false;
     };
     let payload = message.record.value.as_ref();
-    if aliases.is_none() && is_shared(message, shape, assurance, link) {
-        let form = FORM | u32::from(shape.retain);
+    if aliases.is_none() && is_shared(message, options, publish_qos, writer) {
+        let form = FORM | u32::from(options.retain);
         let frame = message.frames.get(form, || {
-            let properties = fields::properties(message, turn.now.unix_ms);
+            let properties = fields::properties(message, cx.now.unix_ms);
             let parts = PublishParts {
-                retain: shape.retain,
+                retain: options.retain,
                 properties: properties.as_deref(),
                 ..PublishParts::new(subject.as_bytes(), 0)
             };
-            let shared = parts.encode_shared(link.version, payload.map_or(&[], |own| &own[..]));
+            let shared =
+                parts.encode_shared(writer.version, payload.map_or(&[], |inner| &inner[..]));
             shared.map_or_else(|_| Bytes::new(), |shared| shared.frame().clone())
         });
-        return !frame.is_empty() && link.publish_shared(&frame, turn);
+        return !frame.is_empty() && writer.publish_shared(&frame, cx);
     }
-    let mut properties = match link.version.is_v5() {
-        true => fields::properties(message, turn.now.unix_ms),
+    let mut properties = match writer.version.is_v5() {
+        true => fields::properties(message, cx.now.unix_ms),
         false => None,
     };
-    if let Some((_, place)) = shape.found
-        && link.version.is_v5()
+    if let Some((_, index)) = options.stream_offset
+        && writer.version.is_v5()
     {
-        properties.get_or_insert_default().user_properties.extend(replay::found_at(place));
+        properties
+            .get_or_insert_default()
+            .user_properties
+            .extend(stream_subscription::offset_property(index));
     }
     let plain = PublishParts {
         dup,
-        assurance,
-        retain: shape.retain,
-        subscription_ids: &shape.ids,
+        qos: publish_qos,
+        retain: options.retain,
+        subscription_ids: &options.ids,
         properties: properties.as_deref(),
         ..PublishParts::new(subject.as_bytes(), payload.map_or(0, Bytes::len))
     };
     if let Some(aliases) = aliases
-        && let Some(alias) = aliases.of(plain.topic)
+        && let Some(alias) = aliases.lookup(plain.topic)
     {
         let topic = if alias.is_known { &[] } else { plain.topic };
         let parts = PublishParts { topic, topic_alias: Some(alias.number), ..plain };
-        if link.publish(&parts, payload, turn) {
+        if writer.publish(&parts, payload, cx) {
             if !alias.is_known {
-                aliases.told(alias, plain.topic);
+                aliases.record(alias, plain.topic);
             }
             return true;
         }
     }
-    link.publish(&plain, payload, turn)
+    writer.publish(&plain, payload, cx)
 }
 
 /// Sends a delivery that is not acknowledged, unless its time is over.
 pub(crate) fn send_once(
     delivery: &Delivery,
-    shape: &Shape,
-    aliases: Option<&mut Aliases>,
-    link: Link,
-    turn: &mut Turn<'_>,
+    options: &DeliveryOptions,
+    aliases: Option<&mut OutboundAliases>,
+    writer: PacketWriter,
+    cx: &mut Context<'_>,
 ) {
     let Delivery { message, tag, .. } = delivery;
-    if !message.record.is_expired(turn.now.unix_ms)
-        && !send(message, shape, Assurance::AtMostOnce, false, aliases, link, turn)
+    if !message.record.is_expired(cx.now.unix_ms)
+        && !send(message, options, PublishQos::AtMostOnce, false, aliases, writer, cx)
     {
-        turn.out.dropped.push(Arc::clone(message));
+        cx.out.dropped.push(Arc::clone(message));
     }
-    tag.iter().for_each(|tag| turn.settle(*tag));
+    tag.iter().for_each(|tag| cx.settle(*tag));
 }
 
 /// Whether all MQTT 5 receivers of a message get the same bytes, and making them is worth keeping:
 /// translating properties costs more than everything else about a small packet.
-fn is_shared(message: &Message, shape: &Shape, assurance: Assurance, link: Link) -> bool {
+fn is_shared(
+    message: &Message,
+    options: &DeliveryOptions,
+    publish_qos: PublishQos,
+    writer: PacketWriter,
+) -> bool {
     let record = &message.record;
-    let (own, payload) = (record.properties.as_deref(), record.value.as_ref());
-    link.version.is_v5()
-        && assurance == Assurance::AtMostOnce
-        && shape.ids.is_empty()
-        && shape.found.is_none()
-        && (own.is_some() || !record.headers.is_empty() || record.key.is_some())
-        && own.is_none_or(|own| own.expires_at_ms.is_none() && own.reply_to.is_none())
+    let (inner, payload) = (record.properties.as_deref(), record.value.as_ref());
+    writer.version.is_v5()
+        && publish_qos == PublishQos::AtMostOnce
+        && options.ids.is_empty()
+        && options.stream_offset.is_none()
+        && (inner.is_some() || !record.headers.is_empty() || record.key.is_some())
+        && inner.is_none_or(|inner| inner.expires_at_ms.is_none() && inner.reply_to.is_none())
         && payload.is_none_or(|payload| payload.len() <= SHARED_MAX)
 }
 
 impl Outgoing {
     /// Nobody else has it, and nobody waited to give it.
     fn is_live(&self) -> bool {
-        self.tag.is_none() && self.shape.found.is_none()
+        self.tag.is_none() && self.options.stream_offset.is_none()
     }
 }
 
 impl Outbound {
-    pub(crate) fn new(window: u16, durable: bool, aliases: Option<Box<Aliases>>) -> Self {
+    pub(crate) fn new(window: u16, durable: bool, aliases: Option<Box<OutboundAliases>>) -> Self {
         Self {
             window,
             last_id: 0,
-            open: 0,
+            window_used: 0,
             inherited: 0,
             durable,
             in_flight: VecDeque::new(),
-            passed: Vec::new(),
-            pending: Waiting::default(),
+            completed_early: Vec::new(),
+            pending: SendQueue::default(),
             aliases,
         }
     }
@@ -259,55 +268,62 @@ impl Outbound {
     pub(crate) fn deliver(
         &mut self,
         delivery: &Delivery,
-        shape: Option<Shape>,
+        options: Option<DeliveryOptions>,
         limits: &Limits,
-        link: Link,
-        turn: &mut Turn<'_>,
+        writer: PacketWriter,
+        cx: &mut Context<'_>,
     ) {
         let (message, tag) = (&delivery.message, delivery.tag);
-        if self.has_passed(tag) {
+        if self.take_completed_early(tag) {
             // After a restart its queue did not know of the delivery when it was settled.
-            tag.into_iter().for_each(|tag| turn.settle(tag));
-            return self.pump(link, turn);
+            tag.into_iter().for_each(|tag| cx.settle(tag));
+            return self.pump(writer, cx);
         }
-        if self.has_begun(delivery, shape.as_ref()) {
-            return self.pump(link, turn);
+        if self.match_inherited(delivery, options.as_ref()) {
+            return self.pump(writer, cx);
         }
-        let Some(shape) = shape else {
-            return tag.into_iter().for_each(|tag| turn.give_back(tag));
+        let Some(options) = options else {
+            return tag.into_iter().for_each(|tag| cx.return_delivery(tag));
         };
-        if shape.is_unacknowledged() {
-            return send_once(delivery, &shape, self.aliases.as_deref_mut(), link, turn);
+        if options.is_unacknowledged() {
+            return send_once(delivery, &options, self.aliases.as_deref_mut(), writer, cx);
         }
-        let dup = delivery.redelivered && shape.qos == Qos::AtLeastOnce;
-        let outgoing = Outgoing { message: Arc::clone(message), tag, shape, dup, memory: 0 };
+        let dup = delivery.redelivered && options.qos == Qos::AtLeastOnce;
+        let outgoing = Outgoing { message: Arc::clone(message), tag, options, dup, memory: 0 };
         // Last values come no faster than the client takes them.
-        if outgoing.is_live() && !delivery.last_value && !self.pending.has_room(&outgoing, limits) {
-            turn.out.dropped.push(outgoing.message);
+        if outgoing.is_live() && !delivery.retained && !self.pending.has_capacity(&outgoing, limits)
+        {
+            cx.out.dropped.push(outgoing.message);
             return;
         }
         self.pending.push(outgoing);
-        self.pump(link, turn);
+        self.pump(writer, cx);
     }
 
     /// Whether an earlier connection has begun to send this: then it goes on as it began, whatever
     /// became of the subscription and of the message's time [MQTT-3.10.4-3] [MQTT-4.3.3-7].
-    fn has_begun(&mut self, delivery: &Delivery, shape: Option<&Shape>) -> bool {
+    fn match_inherited(&mut self, delivery: &Delivery, options: Option<&DeliveryOptions>) -> bool {
         // Asked of the tags themselves: after a crash nobody knows what was delivered before.
         if delivery.tag.is_none() || self.inherited == 0 {
             return false;
         }
         let known = self.in_flight.iter_mut().find(|known| known.tag == delivery.tag);
         let Some(known) = known else { return false };
-        known.met = true;
-        if known.step == Step::Expected {
-            known.step = Step::Waiting;
+        known.delivery_seen = true;
+        if known.state == SendState::Expected {
+            known.state = SendState::Resend;
             let (qos, shared) = (known.qos, known.shared);
-            let none = || Shape { qos, retain: false, ids: Vec::new(), found: None, shared };
+            let none = || DeliveryOptions {
+                qos,
+                retain: false,
+                ids: Vec::new(),
+                stream_offset: None,
+                shared,
+            };
             known.outgoing = Some(Outgoing {
                 message: Arc::clone(&delivery.message),
                 tag: delivery.tag,
-                shape: shape.cloned().unwrap_or_else(none),
+                options: options.cloned().unwrap_or_else(none),
                 dup: true,
                 memory: 0,
             });
@@ -316,70 +332,80 @@ impl Outbound {
     }
 
     /// What waits for room.
-    pub(crate) fn waiting(&self) -> &Waiting {
+    pub(crate) fn queue(&self) -> &SendQueue {
         &self.pending
     }
 
     /// Where a client is in a stream of which it was given all below these places: at the first
     /// message that it has not acknowledged.
-    pub(crate) fn reached(&self, number: u32, mut places: Vec<Place>) -> Vec<Place> {
+    pub(crate) fn acked_offsets(
+        &self,
+        number: u32,
+        mut offsets: Vec<PartitionOffset>,
+    ) -> Vec<PartitionOffset> {
         let sent = self.in_flight.iter().filter_map(|sent| sent.outgoing.as_ref());
         for outgoing in sent.chain(self.pending.iter()) {
-            let Some((of, found)) = outgoing.shape.found else { continue };
-            let mut his = places.iter_mut().filter(|place| place.partition == found.partition);
-            if let Some(place) = his.next().filter(|_| of == number) {
-                place.offset = place.offset.min(found.offset);
+            let Some((of, found)) = outgoing.options.stream_offset else { continue };
+            let mut in_partition =
+                offsets.iter_mut().filter(|index| index.partition == found.partition);
+            if let Some(index) = in_partition.next().filter(|_| of == number) {
+                index.offset = index.offset.min(found.offset);
             }
         }
-        places
+        offsets
     }
 
     /// Drops what has not been sent and is not within the client's scope any more.
-    pub(crate) fn narrow(&mut self, scope: &Scope, link: Link, turn: &mut Turn<'_>) {
+    pub(crate) fn retain_permitted(
+        &mut self,
+        scope: &Scope,
+        writer: PacketWriter,
+        cx: &mut Context<'_>,
+    ) {
         let out = |message: &Message| !message.subject().is_none_or(|subject| (scope.0)(subject));
         self.pending.retain(|waiting| {
             let drops = out(&waiting.message);
             if drops {
-                waiting.tag.into_iter().for_each(|tag| turn.settle(tag));
+                waiting.tag.into_iter().for_each(|tag| cx.settle(tag));
             }
             !drops
         });
         // One that is sent again was the client's already, but one that waits for its row was not.
         let storing = |sent: &InFlight| {
             let message = sent.outgoing.as_ref().map(|outgoing| &outgoing.message);
-            sent.step == Step::Storing && message.is_some_and(|message| out(message))
+            sent.state == SendState::Storing && message.is_some_and(|message| out(message))
         };
-        while let Some(place) = self.in_flight.iter().position(storing) {
-            self.finish(place, turn);
+        while let Some(index) = self.in_flight.iter().position(storing) {
+            self.finish(index, cx);
         }
-        self.pump(link, turn);
+        self.pump(writer, cx);
     }
 
     /// Sends what there is room for.
-    fn pump(&mut self, link: Link, turn: &mut Turn<'_>) {
-        while self.open < self.window {
-            if self.in_flight.len() > usize::from(self.open)
-                && let Some(place) =
-                    self.in_flight.iter().position(|sent| sent.step == Step::Waiting)
+    fn pump(&mut self, writer: PacketWriter, cx: &mut Context<'_>) {
+        while self.window_used < self.window {
+            if self.in_flight.len() > usize::from(self.window_used)
+                && let Some(index) =
+                    self.in_flight.iter().position(|sent| sent.state == SendState::Resend)
             {
-                self.open += 1;
-                self.publish(place, true, link, turn); // [MQTT-3.3.1-1]
+                self.window_used += 1;
+                self.publish(index, true, writer, cx); // [MQTT-3.3.1-1]
                 continue;
             }
             let Some(outgoing) = self.pending.pop() else { break };
-            if outgoing.message.record.is_expired(turn.now.unix_ms) && !outgoing.dup {
+            if outgoing.message.record.is_expired(cx.now.unix_ms) && !outgoing.dup {
                 // It may have waited long [MQTT-3.3.2-5].
-                outgoing.tag.into_iter().for_each(|tag| turn.settle(tag));
+                outgoing.tag.into_iter().for_each(|tag| cx.settle(tag));
                 continue;
             }
-            self.start(outgoing, link, turn);
+            self.start(outgoing, writer, cx);
         }
     }
 
     /// A packet identifier that is not in use [MQTT-2.2.1-4].
-    fn free_id(&mut self, turn: &mut Turn<'_>) -> PacketId {
+    fn free_id(&mut self, cx: &mut Context<'_>) -> PacketId {
         if self.in_flight.len() >= IN_FLIGHT_MAX {
-            self.forget_expected(turn);
+            self.forget_expected(cx);
         }
         loop {
             self.last_id = self.last_id.wrapping_add(1);
@@ -393,14 +419,14 @@ impl Outbound {
 
     /// Gives up the oldest message that has not come again: its log may have let go of it. If it does
     /// come, it is sent as a new one.
-    fn forget_expected(&mut self, turn: &mut Turn<'_>) {
-        let place = self.in_flight.iter().position(|sent| sent.step == Step::Expected);
-        if let Some(lost) = place.and_then(|place| self.in_flight.remove(place)) {
+    fn forget_expected(&mut self, cx: &mut Context<'_>) {
+        let index = self.in_flight.iter().position(|sent| sent.state == SendState::Expected);
+        if let Some(lost) = index.and_then(|index| self.in_flight.remove(index)) {
             self.inherited -= 1;
             if lost.qos == Qos::ExactlyOnce {
                 // At once: the next message may get this identifier, and a row under it.
                 let rows = vec![(resume::outbound_key(lost.id), None)];
-                turn.out.tell(Request::Remember(Remember::new(rows)));
+                cx.out.send_oneway(Request::PutSessionState(PutSessionState::new(rows)));
             }
         }
     }
@@ -409,59 +435,59 @@ impl Outbound {
         self.in_flight.iter().position(|sent| sent.id == id)
     }
 
-    fn assurance(id: PacketId, qos: Qos) -> Assurance {
+    fn publish_qos(id: PacketId, qos: Qos) -> PublishQos {
         match qos {
-            Qos::AtMostOnce => Assurance::AtMostOnce,
-            Qos::AtLeastOnce => Assurance::AtLeastOnce(id),
-            Qos::ExactlyOnce => Assurance::ExactlyOnce(id),
+            Qos::AtMostOnce => PublishQos::AtMostOnce,
+            Qos::AtLeastOnce => PublishQos::AtLeastOnce(id),
+            Qos::ExactlyOnce => PublishQos::ExactlyOnce(id),
         }
     }
 
-    fn start(&mut self, outgoing: Outgoing, link: Link, turn: &mut Turn<'_>) {
-        let (id, tag) = (self.free_id(turn), outgoing.tag);
-        let Shape { qos, shared, .. } = outgoing.shape;
-        let step = if qos == Qos::ExactlyOnce && self.durable {
+    fn start(&mut self, outgoing: Outgoing, writer: PacketWriter, cx: &mut Context<'_>) {
+        let (id, tag) = (self.free_id(cx), outgoing.tag);
+        let DeliveryOptions { qos, shared, .. } = outgoing.options;
+        let state = if qos == Qos::ExactlyOnce && self.durable {
             let rows = vec![resume::outbound_row(id, tag, tag.is_none())];
-            let token = Asked::Sending.token(u64::from(id.get()));
-            turn.out.ask(token, Request::Remember(Remember::new(rows)));
-            Step::Storing
+            let token = RequestKind::Sending.request_id(u64::from(id.get()));
+            cx.out.send_request(token, Request::PutSessionState(PutSessionState::new(rows)));
+            SendState::Storing
         } else if write(
             &outgoing,
-            Self::assurance(id, qos),
+            Self::publish_qos(id, qos),
             outgoing.dup,
             self.aliases.as_deref_mut(),
-            link,
-            turn,
+            writer,
+            cx,
         ) {
-            Step::Published
+            SendState::Published
         } else {
             // As if it had been delivered [MQTT-3.1.2-25].
-            tag.into_iter().for_each(|tag| turn.settle(tag));
+            tag.into_iter().for_each(|tag| cx.settle(tag));
             return;
         };
-        let kept = step == Step::Storing || (self.durable && tag.is_none());
+        let kept = state == SendState::Storing || (self.durable && tag.is_none());
         let outgoing = kept.then_some(outgoing);
         self.in_flight.push_back(InFlight {
             id,
-            step,
+            state,
             qos,
             tag,
             inherited: false,
-            met: true,
+            delivery_seen: true,
             shared,
             outgoing,
         });
-        self.open += 1;
+        self.window_used += 1;
     }
 
     /// Sends a message that has its packet identifier and its place in the window.
-    fn publish(&mut self, place: usize, dup: bool, link: Link, turn: &mut Turn<'_>) {
-        let Some(sent) = self.in_flight.get_mut(place) else { return };
-        sent.step = Step::Published;
-        let assurance = Self::assurance(sent.id, sent.qos);
+    fn publish(&mut self, index: usize, dup: bool, writer: PacketWriter, cx: &mut Context<'_>) {
+        let Some(sent) = self.in_flight.get_mut(index) else { return };
+        sent.state = SendState::Published;
+        let publish_qos = Self::publish_qos(sent.id, sent.qos);
         let done = match &sent.outgoing {
             Some(outgoing) => {
-                write(outgoing, assurance, dup, self.aliases.as_deref_mut(), link, turn)
+                write(outgoing, publish_qos, dup, self.aliases.as_deref_mut(), writer, cx)
             }
             None => false,
         };
@@ -469,112 +495,119 @@ impl Outbound {
             sent.outgoing = None;
         }
         if !done {
-            self.finish(place, turn);
+            self.finish(index, cx);
         }
     }
 
     /// The row of a message is written: it can be sent.
-    pub(crate) fn stored(&mut self, id: PacketId, link: Link, turn: &mut Turn<'_>) {
-        let Some(place) = self.find(id) else { return };
-        if self.in_flight.get(place).is_some_and(|sent| sent.step == Step::Storing) {
-            self.publish(place, false, link, turn);
-            self.pump(link, turn);
+    pub(crate) fn stored(&mut self, id: PacketId, writer: PacketWriter, cx: &mut Context<'_>) {
+        let Some(index) = self.find(id) else { return };
+        if self.in_flight.get(index).is_some_and(|sent| sent.state == SendState::Storing) {
+            self.publish(index, false, writer, cx);
+            self.pump(writer, cx);
         }
     }
 
     /// Takes in a PUBACK.
-    pub(crate) fn acknowledged(&mut self, id: PacketId, link: Link, turn: &mut Turn<'_>) {
-        let Some(place) = self.find(id) else { return };
-        if self.in_flight.get(place).is_some_and(|sent| sent.qos == Qos::AtLeastOnce) {
-            self.finish(place, turn);
-            self.pump(link, turn);
+    pub(crate) fn on_puback(&mut self, id: PacketId, writer: PacketWriter, cx: &mut Context<'_>) {
+        let Some(index) = self.find(id) else { return };
+        if self.in_flight.get(index).is_some_and(|sent| sent.qos == Qos::AtLeastOnce) {
+            self.finish(index, cx);
+            self.pump(writer, cx);
         }
     }
 
     /// Takes in a PUBREC.
-    pub(crate) fn received(&mut self, ack: &Ack, link: Link, turn: &mut Turn<'_>) {
+    pub(crate) fn on_pubrec(&mut self, ack: &Ack, writer: PacketWriter, cx: &mut Context<'_>) {
         let id = ack.packet_id;
-        let place = self.find(id);
-        let sent = place.and_then(|place| self.in_flight.get_mut(place));
-        let Some((place, sent)) = place.zip(sent).filter(|(_, sent)| sent.is_received()) else {
+        let index = self.find(id);
+        let sent = index.and_then(|index| self.in_flight.get_mut(index));
+        let Some((index, sent)) = index.zip(sent).filter(|(_, sent)| sent.expects_pubrec()) else {
             let unknown = Ack::new(id, ReasonCode::PacketIdentifierNotFound);
-            return link.send(&Packet::PubRel(unknown), turn);
+            return writer.send(&Packet::PubRel(unknown), cx);
         };
-        match sent.step {
-            Step::Published | Step::Expected | Step::Waiting if ack.code.is_failure() => {
-                self.finish(place, turn); // [MQTT-4.3.3-4]
-                self.pump(link, turn);
+        match sent.state {
+            SendState::Published | SendState::Expected | SendState::Resend
+                if ack.code.is_failure() =>
+            {
+                self.finish(index, cx); // [MQTT-4.3.3-4]
+                self.pump(writer, cx);
             }
-            Step::Published | Step::Expected | Step::Waiting => {
-                self.open += u16::from(!sent.step.is_open());
+            SendState::Published | SendState::Expected | SendState::Resend => {
+                self.window_used += u16::from(!sent.state.occupies_window());
                 sent.outgoing = None;
-                sent.step = Step::Releasing;
+                sent.state = SendState::Releasing;
                 match sent.tag.filter(|_| self.durable) {
                     Some(tag) => {
                         let rows = vec![resume::outbound_row(id, Some(tag), true)];
-                        let token = Asked::Received.token(u64::from(id.get()));
-                        turn.out.ask(token, Request::Remember(Remember::new(rows)));
+                        let token = RequestKind::Received.request_id(u64::from(id.get()));
+                        cx.out.send_request(
+                            token,
+                            Request::PutSessionState(PutSessionState::new(rows)),
+                        );
                     }
-                    None if self.is_first_releasing(id) => self.release(id, link, turn),
+                    None if self.is_first_releasing(id) => self.release(id, writer, cx),
                     None => {} // It follows the one before it.
                 }
             }
-            Step::Released => link.send(&Packet::PubRel(Ack::new(id, ReasonCode::Success)), turn),
-            Step::Storing | Step::Releasing => {} // PUBREL follows.
+            SendState::Released => {
+                writer.send(&Packet::PubRel(Ack::new(id, ReasonCode::Success)), cx)
+            }
+            SendState::Storing | SendState::Releasing => {} // PUBREL follows.
         }
     }
 
     fn is_first_releasing(&self, id: PacketId) -> bool {
-        let mut releasing = self.in_flight.iter().filter(|sent| sent.step == Step::Releasing);
+        let mut releasing = self.in_flight.iter().filter(|sent| sent.state == SendState::Releasing);
         releasing.next().is_some_and(|first| first.id == id)
     }
 
     /// The row says that the client has the message: let go of it, and of those that were received
     /// after it and have no row to wait for [MQTT-4.6.0-4].
-    pub(crate) fn release(&mut self, id: PacketId, link: Link, turn: &mut Turn<'_>) {
-        let Some(place) = self.find(id) else { return };
+    pub(crate) fn release(&mut self, id: PacketId, writer: PacketWriter, cx: &mut Context<'_>) {
+        let Some(index) = self.find(id) else { return };
         let durable = self.durable;
-        for sent in self.in_flight.iter_mut().skip(place) {
-            if sent.step != Step::Releasing {
+        for sent in self.in_flight.iter_mut().skip(index) {
+            if sent.state != SendState::Releasing {
                 continue;
             }
             if sent.id != id && durable && sent.tag.is_some() {
                 break;
             }
-            sent.step = Step::Released;
-            link.send(&Packet::PubRel(Ack::new(sent.id, ReasonCode::Success)), turn);
+            sent.state = SendState::Released;
+            writer.send(&Packet::PubRel(Ack::new(sent.id, ReasonCode::Success)), cx);
         }
     }
 
     /// Takes in a PUBCOMP.
-    pub(crate) fn completed(&mut self, id: PacketId, link: Link, turn: &mut Turn<'_>) {
-        let Some(place) = self.find(id) else { return };
-        if self.in_flight.get(place).is_some_and(|sent| sent.step == Step::Released) {
-            self.finish(place, turn);
-            self.pump(link, turn);
+    pub(crate) fn on_pubcomp(&mut self, id: PacketId, writer: PacketWriter, cx: &mut Context<'_>) {
+        let Some(index) = self.find(id) else { return };
+        if self.in_flight.get(index).is_some_and(|sent| sent.state == SendState::Released) {
+            self.finish(index, cx);
+            self.pump(writer, cx);
         }
     }
 
     /// Whether this delivery is of a message that is done with.
-    fn has_passed(&mut self, tag: Option<Tag>) -> bool {
-        let place = self.passed.iter().position(|passed| Some(*passed) == tag);
-        place.map(|place| self.passed.swap_remove(place)).is_some()
+    fn take_completed_early(&mut self, tag: Option<DeliveryTag>) -> bool {
+        let index = self.completed_early.iter().position(|passed| Some(*passed) == tag);
+        index.map(|index| self.completed_early.swap_remove(index)).is_some()
     }
 
     /// Frees a packet identifier; the message is done with.
-    fn finish(&mut self, place: usize, turn: &mut Turn<'_>) {
-        let Some(sent) = self.in_flight.remove(place) else { return };
-        self.open -= u16::from(sent.step.is_open());
+    fn finish(&mut self, index: usize, cx: &mut Context<'_>) {
+        let Some(sent) = self.in_flight.remove(index) else { return };
+        self.window_used -= u16::from(sent.state.occupies_window());
         self.inherited -= usize::from(sent.inherited);
-        self.passed.extend(sent.tag.filter(|_| !sent.met));
+        self.completed_early.extend(sent.tag.filter(|_| !sent.delivery_seen));
         if let Some(tag) = sent.tag {
-            turn.settle(tag);
+            cx.settle(tag);
         }
         if self.durable && sent.qos == Qos::ExactlyOnce {
-            turn.forget(resume::outbound_key(sent.id));
+            cx.delete_row(resume::outbound_key(sent.id));
         }
-        if self.in_flight.is_empty() && self.in_flight.capacity() > PLACES_KEPT {
-            self.in_flight.shrink_to(PLACES_KEPT);
+        if self.in_flight.is_empty() && self.in_flight.capacity() > MIN_CAPACITY {
+            self.in_flight.shrink_to(MIN_CAPACITY);
         }
     }
 
@@ -582,41 +615,43 @@ impl Outbound {
     /// [MQTT-4.8.2-4] [MQTT-4.8.2-5].
     ///
     /// DEVIATES from the latter where a crash ends a session that does not last: it has no rows.
-    pub(crate) fn half_sent(&self) -> Vec<Tag> {
-        let sent = self.in_flight.iter().filter(|sent| sent.step != Step::Storing);
+    pub(crate) fn inflight_tags(&self) -> Vec<DeliveryTag> {
+        let sent = self.in_flight.iter().filter(|sent| sent.state != SendState::Storing);
         sent.filter(|sent| sent.qos == Qos::ExactlyOnce).filter_map(|sent| sent.tag).collect()
     }
 
     /// Has the rows of messages removed that were not sent after all, before anyone else may get them.
-    pub(crate) fn forget_unsent(&self, turn: &mut Turn<'_>) {
-        let unsent =
-            self.in_flight.iter().filter(|sent| sent.step == Step::Storing && sent.tag.is_some());
+    pub(crate) fn forget_unsent(&self, cx: &mut Context<'_>) {
+        let unsent = self
+            .in_flight
+            .iter()
+            .filter(|sent| sent.state == SendState::Storing && sent.tag.is_some());
         let rows: Vec<_> = unsent.map(|sent| (resume::outbound_key(sent.id), None)).collect();
         if !rows.is_empty() {
-            turn.out.tell(Request::Remember(Remember::new(rows)));
+            cx.out.send_oneway(Request::PutSessionState(PutSessionState::new(rows)));
         }
     }
 
     /// What the next connection of the session needs of this one.
-    pub(crate) fn part(&mut self) -> Parting {
-        let in_flight = self.in_flight.drain(..).filter_map(InFlight::part).collect();
+    pub(crate) fn take_state(&mut self) -> TakeoverState {
+        let in_flight = self.in_flight.drain(..).filter_map(InFlight::into_inherited).collect();
         let mut pending = std::mem::take(&mut self.pending);
         pending.retain(|pending| pending.tag.is_none());
-        (self.open, self.inherited) = (0, 0);
-        Parting { in_flight, pending, last_id: self.last_id, replays: Vec::new() }
+        (self.window_used, self.inherited) = (0, 0);
+        TakeoverState { in_flight, pending, last_id: self.last_id, streams: Vec::new() }
     }
 
     /// Takes over from an earlier connection, and from the rows where they know more.
     pub(crate) fn resume(
         &mut self,
-        parting: Parting,
-        mut rows: Vec<(PacketId, Option<Tag>, bool)>,
-        link: Link,
-        turn: &mut Turn<'_>,
+        takeover: TakeoverState,
+        mut rows: Vec<(PacketId, Option<DeliveryTag>, bool)>,
+        writer: PacketWriter,
+        cx: &mut Context<'_>,
     ) {
-        self.last_id = parting.last_id;
-        self.in_flight = parting.in_flight.into();
-        self.pending = parting.pending;
+        self.last_id = takeover.last_id;
+        self.in_flight = takeover.in_flight.into();
+        self.pending = takeover.pending;
         // Identifiers begin again after a crash, so their order says nothing: places do.
         rows.sort_unstable_by_key(|(id, tag, _)| (*tag, *id));
         if self.last_id == 0 {
@@ -626,45 +661,58 @@ impl Outbound {
         }
         for (id, tag, released) in rows {
             if self.find(id).is_none() {
-                let step = if released { Step::Released } else { Step::Expected };
+                let state = if released { SendState::Released } else { SendState::Expected };
                 let qos = Qos::ExactlyOnce;
-                let (inherited, met, shared) = (true, false, false);
-                let sent = InFlight { id, step, qos, tag, inherited, met, shared, outgoing: None };
+                let (inherited, delivery_seen, shared) = (true, false, false);
+                let sent = InFlight {
+                    id,
+                    state,
+                    qos,
+                    tag,
+                    inherited,
+                    delivery_seen,
+                    shared,
+                    outgoing: None,
+                };
                 self.in_flight.push_back(sent);
             }
         }
         self.inherited = self.in_flight.len();
         // [MQTT-4.4.0-1]
-        for sent in self.in_flight.iter().filter(|sent| sent.step == Step::Released) {
-            self.open += 1;
-            link.send(&Packet::PubRel(Ack::new(sent.id, ReasonCode::Success)), turn);
+        for sent in self.in_flight.iter().filter(|sent| sent.state == SendState::Released) {
+            self.window_used += 1;
+            writer.send(&Packet::PubRel(Ack::new(sent.id, ReasonCode::Success)), cx);
         }
-        self.pump(link, turn);
+        self.pump(writer, cx);
     }
 }
 
 impl InFlight {
     /// Whether a PUBREC can be for it.
-    fn is_received(&self) -> bool {
+    fn expects_pubrec(&self) -> bool {
         self.qos == Qos::ExactlyOnce
     }
 
     /// The state that the next connection begins with.
-    fn part(mut self) -> Option<Self> {
-        self.step = match self.step {
+    fn into_inherited(mut self) -> Option<Self> {
+        self.state = match self.state {
             // See `forget_unsent`.
-            Step::Storing if self.tag.is_some() => return None,
-            Step::Releasing | Step::Released => Step::Released,
-            Step::Expected | Step::Waiting | Step::Published if self.tag.is_some() => {
+            SendState::Storing if self.tag.is_some() => return None,
+            SendState::Releasing | SendState::Released => SendState::Released,
+            SendState::Expected | SendState::Resend | SendState::Published
+                if self.tag.is_some() =>
+            {
                 if self.shared && self.qos == Qos::AtLeastOnce {
                     return None; // Any member may get it now; if it is this one, then as a new message.
                 }
                 self.outgoing = None;
-                Step::Expected
+                SendState::Expected
             }
-            Step::Storing | Step::Expected | Step::Waiting | Step::Published => Step::Waiting,
+            SendState::Storing | SendState::Expected | SendState::Resend | SendState::Published => {
+                SendState::Resend
+            }
         };
-        (self.inherited, self.met) = (true, false);
+        (self.inherited, self.delivery_seen) = (true, false);
         Some(self)
     }
 }

@@ -11,27 +11,27 @@ use mqtt_codec::PacketId;
 #[derive(Debug)]
 pub(crate) struct InboundQos2 {
     /// Invariant: at most `receive_maximum` entries, but for those restored.
-    held: BTreeMap<PacketId, Held>,
+    entries: BTreeMap<PacketId, Qos2Entry>,
     receive_maximum: u16,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Held {
+struct Qos2Entry {
     /// The hash of what it says, and where to.
     content: u32,
     /// The log holds it; else it is on its way there.
-    owned: bool,
+    stored: bool,
 }
 
 /// What the session owes a QoS 2 PUBLISH.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Receipt {
+pub(crate) enum PublishAction {
     /// First sight: append it, and answer once the log has.
     Append,
     /// Its append is still in flight: say nothing yet.
     Wait,
     /// Already owned: PUBREC again, deliver nothing [MQTT-4.3.3-10].
-    Repeat,
+    Duplicate,
 }
 
 /// More messages in flight than CONNACK allowed: DISCONNECT with reason 0x93.
@@ -41,12 +41,12 @@ pub(crate) struct ReceiveMaximumExceeded;
 impl InboundQos2 {
     /// An empty window of `receive_maximum` messages, as announced in CONNACK.
     pub(crate) const fn new(receive_maximum: u16) -> Self {
-        Self { held: BTreeMap::new(), receive_maximum }
+        Self { entries: BTreeMap::new(), receive_maximum }
     }
 
     /// Puts back a message that an earlier connection of the session owned.
     pub(crate) fn restore(&mut self, id: PacketId, content: u32) {
-        self.held.insert(id, Held { content, owned: true });
+        self.entries.insert(id, Qos2Entry { content, stored: true });
     }
 
     /// Takes in a PUBLISH while `others` of QoS 1 take a part of the window. DUP is no proof of a
@@ -61,51 +61,51 @@ impl InboundQos2 {
         id: PacketId,
         content: u32,
         others: usize,
-    ) -> Result<Receipt, ReceiveMaximumExceeded> {
-        match self.held.get(&id) {
-            Some(held) if !held.owned => Ok(Receipt::Wait),
-            Some(held) if held.content == content => Ok(Receipt::Repeat),
-            None if !self.has_room(others) => Err(ReceiveMaximumExceeded),
+    ) -> Result<PublishAction, ReceiveMaximumExceeded> {
+        match self.entries.get(&id) {
+            Some(entry) if !entry.stored => Ok(PublishAction::Wait),
+            Some(entry) if entry.content == content => Ok(PublishAction::Duplicate),
+            None if !self.has_capacity(others) => Err(ReceiveMaximumExceeded),
             Some(_) | None => {
-                self.held.insert(id, Held { content, owned: false });
-                Ok(Receipt::Append)
+                self.entries.insert(id, Qos2Entry { content, stored: false });
+                Ok(PublishAction::Append)
             }
         }
     }
 
     /// Whether one more message fits beside `others`.
-    pub(crate) fn has_room(&self, others: usize) -> bool {
-        self.held.len() + others < usize::from(self.receive_maximum)
+    pub(crate) fn has_capacity(&self, others: usize) -> bool {
+        self.entries.len() + others < usize::from(self.receive_maximum)
     }
 
     /// The log holds the message: PUBREC is owed [MQTT-4.3.3-8].
     pub(crate) fn confirm(&mut self, id: PacketId) {
-        let held = self.held.get_mut(&id).filter(|held| !held.owned);
-        debug_assert!(held.is_some(), "confirm follows one Append");
-        if let Some(held) = held {
-            held.owned = true;
+        let entry = self.entries.get_mut(&id).filter(|entry| !entry.stored);
+        debug_assert!(entry.is_some(), "confirm follows one Append");
+        if let Some(entry) = entry {
+            entry.stored = true;
         }
     }
 
     /// The log refused it: PUBREC carries an error and the identifier is free [MQTT-4.3.3-9].
-    pub(crate) fn refuse(&mut self, id: PacketId) {
+    pub(crate) fn reject(&mut self, id: PacketId) {
         let before = self.remove(id);
-        debug_assert!(before.is_some_and(|held| !held.owned), "refuse follows one Append");
+        debug_assert!(before.is_some_and(|entry| !entry.stored), "refuse follows one Append");
     }
 
     /// Takes in a PUBREL; PUBCOMP is owed either way [MQTT-4.3.3-11], with 0x92 on `false`.
     pub(crate) fn release(&mut self, id: PacketId) -> bool {
-        let owned = self.held.get(&id).is_some_and(|held| held.owned);
-        if owned {
+        let stored = self.entries.get(&id).is_some_and(|entry| entry.stored);
+        if stored {
             self.remove(id);
         }
-        owned
+        stored
     }
 
-    fn remove(&mut self, id: PacketId) -> Option<Held> {
-        let before = self.held.remove(&id);
-        if self.held.is_empty() {
-            self.held = BTreeMap::new(); // An empty map would keep a node.
+    fn remove(&mut self, id: PacketId) -> Option<Qos2Entry> {
+        let before = self.entries.remove(&id);
+        if self.entries.is_empty() {
+            self.entries = BTreeMap::new(); // An empty map would keep a node.
         }
         before
     }
@@ -123,22 +123,26 @@ mod tests {
     #[test]
     fn a_repeat_is_delivered_only_after_its_release() {
         let mut inbound = InboundQos2::new(1);
-        assert_eq!(inbound.publish(id(7), 1, 0), Ok(Receipt::Append));
-        assert_eq!(inbound.publish(id(7), 1, 0), Ok(Receipt::Wait), "no PUBREC before durability");
+        assert_eq!(inbound.publish(id(7), 1, 0), Ok(PublishAction::Append));
+        assert_eq!(
+            inbound.publish(id(7), 1, 0),
+            Ok(PublishAction::Wait),
+            "no PUBREC before durability"
+        );
         inbound.confirm(id(7));
-        assert_eq!(inbound.publish(id(7), 1, 0), Ok(Receipt::Repeat));
+        assert_eq!(inbound.publish(id(7), 1, 0), Ok(PublishAction::Duplicate));
         assert!(inbound.release(id(7)));
         assert!(!inbound.release(id(7)), "nothing left to release: 0x92");
-        assert_eq!(inbound.publish(id(7), 1, 0), Ok(Receipt::Append));
+        assert_eq!(inbound.publish(id(7), 1, 0), Ok(PublishAction::Append));
     }
 
     #[test]
     fn another_message_under_an_identifier_that_was_not_released_is_no_repeat() {
         let mut inbound = InboundQos2::new(1);
         inbound.restore(id(1), 1);
-        assert_eq!(inbound.publish(id(1), 2, 0), Ok(Receipt::Append));
+        assert_eq!(inbound.publish(id(1), 2, 0), Ok(PublishAction::Append));
         inbound.confirm(id(1));
-        assert_eq!(inbound.publish(id(1), 2, 0), Ok(Receipt::Repeat));
+        assert_eq!(inbound.publish(id(1), 2, 0), Ok(PublishAction::Duplicate));
         assert!(inbound.release(id(1)));
     }
 
@@ -146,10 +150,10 @@ mod tests {
     #[test]
     fn the_window_is_shared_with_qos_1_and_a_refused_message_leaves_it() {
         let mut inbound = InboundQos2::new(2);
-        assert_eq!(inbound.publish(id(1), 1, 1), Ok(Receipt::Append));
+        assert_eq!(inbound.publish(id(1), 1, 1), Ok(PublishAction::Append));
         assert_eq!(inbound.publish(id(2), 1, 1), Err(ReceiveMaximumExceeded));
-        inbound.refuse(id(1));
-        assert_eq!(inbound.publish(id(2), 1, 1), Ok(Receipt::Append));
+        inbound.reject(id(1));
+        assert_eq!(inbound.publish(id(2), 1, 1), Ok(PublishAction::Append));
         assert!(!inbound.release(id(2)), "not owned yet");
     }
 }

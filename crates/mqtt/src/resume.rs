@@ -15,24 +15,24 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 use mqtt_codec::PacketId;
-use protocol::{Place, Tag};
+use protocol::{DeliveryTag, PartitionOffset};
 
-use crate::outbound::{InFlight, Waiting};
-use crate::replay;
-use crate::subscriptions::Grant;
+use crate::outbound::{InFlight, SendQueue};
+use crate::stream_subscription;
+use crate::subscriptions::GrantedOptions;
 
 /// What one connection leaves to the next owner of its session.
 #[derive(Debug, Default)]
-pub(crate) struct Parting {
+pub(crate) struct TakeoverState {
     pub(crate) in_flight: Vec<InFlight>,
     /// Live messages that found no room.
-    pub(crate) pending: Waiting,
+    pub(crate) pending: SendQueue,
     pub(crate) last_id: u16,
     /// Subscriptions to streams, and where they go on.
-    pub(crate) replays: Vec<(u32, Vec<Place>)>,
+    pub(crate) streams: Vec<(u32, Vec<PartitionOffset>)>,
 }
 
-impl Parting {
+impl TakeoverState {
     /// Whether nothing was ever sent that the client acknowledges.
     pub(crate) fn is_empty(&self) -> bool {
         self.last_id == 0 && self.in_flight.is_empty() && self.pending.is_empty()
@@ -41,15 +41,15 @@ impl Parting {
 
 /// One row, read back.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Row {
+pub(crate) enum StateRow {
     /// An inbound QoS 2 message that the client has not released.
     Inbound { id: PacketId, content: u32 },
     /// An outbound QoS 2 message that the client may have got; `released`: has got.
-    Outbound { id: PacketId, tag: Option<Tag>, released: bool },
+    Outbound { id: PacketId, tag: Option<DeliveryTag>, released: bool },
     /// A QoS 0 subscription.
-    Subscription { number: u32, grant: Grant, text: Box<[u8]> },
+    Subscription { number: u32, grant: GrantedOptions, text: Box<[u8]> },
     /// Where the client is in the stream that this subscription follows.
-    Places { number: u32, places: Vec<Place> },
+    Offsets { number: u32, offsets: Vec<PartitionOffset> },
 }
 
 fn id_key(kind: u8, id: PacketId) -> Bytes {
@@ -75,13 +75,13 @@ pub(crate) fn outbound_key(id: PacketId) -> Bytes {
 /// The row of an outbound QoS 2 message.
 pub(crate) fn outbound_row(
     id: PacketId,
-    tag: Option<Tag>,
+    tag: Option<DeliveryTag>,
     released: bool,
 ) -> (Bytes, Option<Bytes>) {
     let mut value = BytesMut::with_capacity(17);
-    if let Some(Tag { source, place }) = tag {
+    if let Some(DeliveryTag { source, offset }) = tag {
         value.put_u64(source);
-        value.put_u64(place);
+        value.put_u64(offset);
     }
     value.put_u8(u8::from(released));
     (outbound_key(id), Some(value.freeze()))
@@ -101,14 +101,18 @@ pub(crate) fn subscription_key(number: u32) -> Bytes {
 }
 
 /// The row of a QoS 0 subscription.
-pub(crate) fn subscription_row(number: u32, grant: Grant, text: &[u8]) -> (Bytes, Option<Bytes>) {
+pub(crate) fn subscription_row(
+    number: u32,
+    grant: GrantedOptions,
+    text: &[u8],
+) -> (Bytes, Option<Bytes>) {
     let mut value = BytesMut::with_capacity(5 + text.len());
     grant.write(&mut value);
     value.put_slice(text);
     (subscription_key(number), Some(value.freeze()))
 }
 
-impl Row {
+impl StateRow {
     /// Reads a row back; `None` for one that no version of this crate wrote.
     pub(crate) fn read(key: &[u8], value: &[u8]) -> Option<Self> {
         let (kind, key) = key.split_first()?;
@@ -122,9 +126,9 @@ impl Row {
                 let (released, tag) = value.split_last()?;
                 let tag = match tag.as_chunks() {
                     ([], []) => None,
-                    (&[source, place], []) => Some(Tag {
+                    (&[source, place], []) => Some(DeliveryTag {
                         source: u64::from_be_bytes(source),
-                        place: u64::from_be_bytes(place),
+                        offset: u64::from_be_bytes(place),
                     }),
                     _ => return None,
                 };
@@ -132,12 +136,12 @@ impl Row {
             }
             b's' => {
                 let number = u32::from_be_bytes(key.try_into().ok()?);
-                let (grant, text) = Grant::read(value)?;
+                let (grant, text) = GrantedOptions::read(value)?;
                 Some(Self::Subscription { number, grant, text: text.into() })
             }
             b'p' => {
                 let number = u32::from_be_bytes(key.try_into().ok()?);
-                Some(Self::Places { number, places: replay::read_places(value)? })
+                Some(Self::Offsets { number, offsets: stream_subscription::read_offsets(value)? })
             }
             _ => None,
         }
@@ -153,15 +157,15 @@ mod tests {
     #[test]
     fn rows_come_back_from_their_bytes() {
         let id = PacketId::new(0x1234).unwrap();
-        let tag = Tag { source: 1, place: u64::MAX };
+        let tag = DeliveryTag { source: 1, offset: u64::MAX };
         let (key, value) = inbound_row(id, 7);
-        assert_eq!(Row::read(&key, &value), Some(Row::Inbound { id, content: 7 }));
+        assert_eq!(StateRow::read(&key, &value), Some(StateRow::Inbound { id, content: 7 }));
         for (tag, released) in [(Some(tag), false), (Some(tag), true), (None, true)] {
             let (key, value) = outbound_row(id, tag, released);
-            let row = Row::read(&key, &value.unwrap());
-            assert_eq!(row, Some(Row::Outbound { id, tag, released }));
+            let row = StateRow::read(&key, &value.unwrap());
+            assert_eq!(row, Some(StateRow::Outbound { id, tag, released }));
         }
-        let grant = Grant {
+        let grant = GrantedOptions {
             qos: Qos::AtMostOnce,
             retain_as_published: true,
             no_local: true,
@@ -169,12 +173,12 @@ mod tests {
             id: None,
         };
         let (key, value) = subscription_row(9, grant, b"a/#");
-        let row = Row::Subscription { number: 9, grant, text: b"a/#".as_slice().into() };
-        assert_eq!(Row::read(&key, &value.unwrap()), Some(row));
+        let row = StateRow::Subscription { number: 9, grant, text: b"a/#".as_slice().into() };
+        assert_eq!(StateRow::read(&key, &value.unwrap()), Some(row));
         for (key, value) in
             [(&b""[..], &b""[..]), (b"i\0\0", b""), (b"o\0\x01", b"short"), (b"x", b"")]
         {
-            assert_eq!(Row::read(key, value), None);
+            assert_eq!(StateRow::read(key, value), None);
         }
     }
 }

@@ -21,7 +21,7 @@ const REGEX_BYTES: usize = 64 * 1024;
 
 /// What a client does with a topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Use {
+pub(crate) enum TopicAction {
     /// It publishes there.
     Publish,
     /// It subscribes to it, or ends that.
@@ -30,7 +30,7 @@ pub(crate) enum Use {
 
 /// Whose topic it is.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Names<'a> {
+pub(crate) struct ClientNames<'a> {
     /// The client's name.
     pub(crate) client: &'a str,
     /// The user's.
@@ -39,24 +39,24 @@ pub(crate) struct Names<'a> {
 
 /// A rule names the client or its user, and that name would mean other topics than its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Unnameable;
+pub(crate) struct RewriteError;
 
 /// All rules, in order.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Rules(Arc<[Rule]>);
+pub(crate) struct RewriteRules(Arc<[Rule]>);
 
 #[derive(Debug)]
 struct Rule {
     /// `None`: both.
-    only: Option<Use>,
+    only: Option<TopicAction>,
     source: String,
     regex: Regex,
-    destination: Vec<Part>,
+    destination: Vec<TemplatePart>,
 }
 
 /// A piece of a destination.
 #[derive(Debug, PartialEq, Eq)]
-enum Part {
+enum TemplatePart {
     Text(String),
     /// What a group of the expression matched; 0 = all of it.
     Group(usize),
@@ -64,7 +64,7 @@ enum Part {
     User,
 }
 
-impl Rules {
+impl RewriteRules {
     /// Reads rules.
     ///
     /// # Errors
@@ -95,13 +95,13 @@ impl Rules {
     /// [`Unnameable`].
     pub(crate) fn rewrite(
         &self,
-        what: Use,
+        what: TopicAction,
         topic: &str,
-        names: Names<'_>,
-    ) -> Result<Option<String>, Unnameable> {
-        let is_its =
+        names: ClientNames<'_>,
+    ) -> Result<Option<String>, RewriteError> {
+        let applies =
             |rule: &&Rule| rule.only.is_none_or(|only| only == what) && covers(&rule.source, topic);
-        let Some(rule) = self.0.iter().find(is_its) else { return Ok(None) };
+        let Some(rule) = self.0.iter().find(applies) else { return Ok(None) };
         let Some(found) = rule.regex.captures(topic) else { return Ok(None) };
         rule.fill(&found, names).map(Some)
     }
@@ -114,8 +114,8 @@ impl Rule {
             return Err("expected four words: ACTION SOURCE REGEX DESTINATION".to_owned());
         };
         let only = match action {
-            "publish" => Some(Use::Publish),
-            "subscribe" => Some(Use::Subscribe),
+            "publish" => Some(TopicAction::Publish),
+            "subscribe" => Some(TopicAction::Subscribe),
             "all" => None,
             _ => return Err(format!("expected publish, subscribe or all, found {action:?}")),
         };
@@ -127,47 +127,52 @@ impl Rule {
         let destination = parts(destination);
         for part in &destination {
             match part {
-                Part::Group(group) if *group >= groups => {
+                TemplatePart::Group(group) if *group >= groups => {
                     return Err(format!("${group} is not there: the expression has no such group"));
                 }
-                Part::Text(text) if only != Some(Use::Subscribe) && text.contains(['+', '#']) => {
+                TemplatePart::Text(text)
+                    if only != Some(TopicAction::Subscribe) && text.contains(['+', '#']) =>
+                {
                     return Err("nobody can publish to a destination with wildcards".to_owned());
                 }
-                Part::Text(_) | Part::Group(_) | Part::Client | Part::User => {}
+                TemplatePart::Text(_)
+                | TemplatePart::Group(_)
+                | TemplatePart::Client
+                | TemplatePart::User => {}
             }
         }
         Ok(Self { only, source: source.to_owned(), regex, destination })
     }
 
-    fn fill(&self, found: &Captures<'_>, names: Names<'_>) -> Result<String, Unnameable> {
-        let own = |name: &'_ str| {
-            let stands_alone = !name.is_empty() && !name.contains(['/', '+', '#']);
-            if stands_alone { Ok(name.to_owned()) } else { Err(Unnameable) }
+    fn fill(&self, found: &Captures<'_>, names: ClientNames<'_>) -> Result<String, RewriteError> {
+        let level = |name: &'_ str| {
+            let is_one_level = !name.is_empty() && !name.contains(['/', '+', '#']);
+            if is_one_level { Ok(name.to_owned()) } else { Err(RewriteError) }
         };
-        let text = |part: &Part| match part {
-            Part::Text(text) => Ok(text.clone()),
-            Part::Group(group) => {
+        let text = |part: &TemplatePart| match part {
+            TemplatePart::Text(text) => Ok(text.clone()),
+            TemplatePart::Group(group) => {
                 Ok(found.get(*group).map_or_else(String::new, |group| group.as_str().to_owned()))
             }
-            Part::Client => own(names.client),
-            Part::User => own(names.user),
+            TemplatePart::Client => level(names.client),
+            TemplatePart::User => level(names.user),
         };
         self.destination.iter().map(text).collect()
     }
 }
 
 /// Takes a destination apart: `$1`, `%c` and `%u` stand for something.
-fn parts(text: &str) -> Vec<Part> {
+fn parts(text: &str) -> Vec<TemplatePart> {
     let (mut parts, mut plain, mut rest) = (Vec::new(), String::new(), text);
     while let Some(first) = rest.chars().next() {
         let digits = rest
             .strip_prefix('$')
             .map_or(0, |after| after.bytes().take_while(u8::is_ascii_digit).count());
         let (part, length) = match rest {
-            _ if rest.starts_with("%c") => (Part::Client, 2),
-            _ if rest.starts_with("%u") => (Part::User, 2),
+            _ if rest.starts_with("%c") => (TemplatePart::Client, 2),
+            _ if rest.starts_with("%u") => (TemplatePart::User, 2),
             _ if digits > 0 => {
-                (Part::Group(rest[1..=digits].parse().unwrap_or(usize::MAX)), 1 + digits)
+                (TemplatePart::Group(rest[1..=digits].parse().unwrap_or(usize::MAX)), 1 + digits)
             }
             _ => {
                 plain.push(first);
@@ -176,13 +181,13 @@ fn parts(text: &str) -> Vec<Part> {
             }
         };
         if !plain.is_empty() {
-            parts.push(Part::Text(std::mem::take(&mut plain)));
+            parts.push(TemplatePart::Text(std::mem::take(&mut plain)));
         }
         parts.push(part);
         rest = &rest[length..];
     }
     if !plain.is_empty() {
-        parts.push(Part::Text(plain));
+        parts.push(TemplatePart::Text(plain));
     }
     parts
 }
@@ -207,14 +212,15 @@ fn covers(filter: &str, topic: &str) -> bool {
 mod tests {
     use super::*;
 
-    const NAMES: Names<'_> = Names { client: "pump-7", user: "ada" };
+    const NAMES: ClientNames<'_> = ClientNames { client: "pump-7", user: "ada" };
 
-    fn rules(texts: &[&str]) -> Result<Rules, String> {
-        Rules::read(&texts.iter().map(|text| (*text).to_owned()).collect::<Vec<_>>())
+    fn rules(texts: &[&str]) -> Result<RewriteRules, String> {
+        RewriteRules::read(&texts.iter().map(|text| (*text).to_owned()).collect::<Vec<_>>())
     }
 
-    fn both(rules: &Rules, topic: &str) -> [Option<String>; 2] {
-        [Use::Publish, Use::Subscribe].map(|what| rules.rewrite(what, topic, NAMES).unwrap())
+    fn both(rules: &RewriteRules, topic: &str) -> [Option<String>; 2] {
+        [TopicAction::Publish, TopicAction::Subscribe]
+            .map(|what| rules.rewrite(what, topic, NAMES).unwrap())
     }
 
     #[test]
@@ -242,7 +248,7 @@ mod tests {
         let rules = rules(&["publish a ^a$ p", "subscribe a/# ^a(/.*)?$ s/+/$0"]).unwrap();
         assert_eq!(both(&rules, "a"), [Some("p".to_owned()), Some("s/+/a".to_owned())]);
         assert_eq!(both(&rules, "a/#"), [None, Some("s/+/a/#".to_owned())]);
-        assert!(!rules.is_empty() && Rules::default().is_empty());
+        assert!(!rules.is_empty() && RewriteRules::default().is_empty());
     }
 
     #[test]
@@ -250,8 +256,8 @@ mod tests {
         let rules = rules(&["all # ^(.*)$ %c/%u/$1/%d$"]).unwrap();
         assert_eq!(both(&rules, "t")[0].as_deref(), Some("pump-7/ada/t/%d$"));
         for (client, user) in [("a/b", "u"), ("#", "u"), ("c", "+"), ("c", "")] {
-            let got = rules.rewrite(Use::Subscribe, "t", Names { client, user });
-            assert_eq!(got, Err(Unnameable), "{client} {user}");
+            let got = rules.rewrite(TopicAction::Subscribe, "t", ClientNames { client, user });
+            assert_eq!(got, Err(RewriteError), "{client} {user}");
         }
     }
 

@@ -13,23 +13,23 @@ use std::time::{Duration, Instant};
 use bytes::{Bytes, BytesMut};
 use mqtt_codec::connect::level_of;
 use mqtt_codec::{
-    ConnAck, Connect, Limits, Malformed, Packet, PacketType, Properties, ReasonCode, Text, Version,
-    decode, decode_connect,
+    ConnAck, Connect, DecodeError, Limits, MqttString, Packet, PacketType, Properties, ReasonCode,
+    Version, decode, decode_connect,
 };
 use protocol::{
-    Authenticate, Claim, Close, Credentials, Expiry, Input, Node, Notice, Now, Outbox, Peer, Reply,
-    Request, Secret,
+    AttachSession, Authenticate, Close, Credentials, Expiry, Input, Node, Notice, Now, Outbox,
+    Peer, Reply, Request, Secret,
 };
 
-use crate::client::Client;
+use crate::client_events::ClientHooks;
+use crate::connected::{Connected, Negotiated, expiry_of};
+use crate::context::{Context, DisconnectCause, PacketWriter, RequestKind};
+use crate::enhanced_auth::EnhancedAuth;
+use crate::error::{ErrorClass, auth_failure};
 use crate::inbound::{RECEIVE_MAXIMUM, TOPIC_ALIAS_MAXIMUM};
-use crate::open::{Open, Terms, expiry_of};
 use crate::outbound::WINDOW_MAX;
-use crate::proving::Proving;
-use crate::refusal::{Cause, not_let_in};
-use crate::rewrite::Rules;
-use crate::subscribing;
-use crate::turn::{Asked, Ending, Link, Turn};
+use crate::rewrite::RewriteRules;
+use crate::subscribe;
 use crate::will::Will;
 
 /// How long a client may take from its first byte, or from none, to a session.
@@ -43,23 +43,23 @@ const HEAD_BYTES_MAX: usize = 64 * 1024 + 4096;
 pub struct Session {
     node: Arc<Node>,
     /// Where something is done for clients unasked.
-    client: Option<Box<Client>>,
+    hooks: Option<Box<ClientHooks>>,
     state: State,
 }
 
 #[derive(Debug)]
 enum State {
     /// Nothing but a CONNECT is accepted, and that soon.
-    Fresh(Box<Fresh>),
+    AwaitingConnect(Box<AwaitingConnect>),
     /// The session is asked for; an earlier owner may have to let go first.
-    Claiming(Box<Claiming>),
-    Open(Box<Open>),
+    Attaching(Box<Attaching>),
+    Connected(Box<Connected>),
     Ended,
 }
 
 /// What is known before a client says anything.
 #[derive(Clone, Copy, Debug)]
-struct Fresh {
+struct AwaitingConnect {
     deadline: Instant,
     /// What names are made of that nobody else has.
     seed: u64,
@@ -68,137 +68,141 @@ struct Fresh {
 }
 
 #[derive(Debug)]
-struct Claiming {
+struct Attaching {
     deadline: Instant,
-    terms: Terms,
+    negotiated: Negotiated,
     clean: bool,
     /// The session's name: the client identifier.
     name: Bytes,
     /// Who was let in.
     user: Bytes,
     /// What an MQTT 5 client is told in CONNACK.
-    announced: Option<Box<Properties>>,
+    connack_properties: Option<Box<Properties>>,
     /// What is left to do.
-    step: Step,
+    step: HandshakeStep,
 }
 
 #[derive(Debug)]
-enum Step {
+enum HandshakeStep {
     /// To be let in, and then to claim the session.
     Login {
         password: bool,
     },
     /// The same by a method that takes several messages.
-    Prove,
-    Claim,
+    EnhancedAuth,
+    Attach,
 }
 
 /// A name that nobody else has [MQTT-3.1.3-6].
-fn assigned_id(seed: u64) -> Text {
-    Text::new(Bytes::from(format!("auto-{seed:016x}")))
+fn assigned_id(seed: u64) -> MqttString {
+    MqttString::new(Bytes::from(format!("auto-{seed:016x}")))
         .expect("a short ASCII text is a valid field")
 }
 
 /// Where a client can have answers sent that asks for it: a subject of its own, which it may
 /// subscribe to without a right and which others answer to [MQTT-3.1.2-28].
-fn response_information(own: &Properties, seed: u64) -> Option<Text> {
-    own.request_response_information.filter(|wants| *wants)?;
-    Text::new(Bytes::from(format!("_INBOX/{seed:016x}"))).ok()
+fn response_information(props: &Properties, seed: u64) -> Option<MqttString> {
+    props.request_response_information.filter(|wants| *wants)?;
+    MqttString::new(Bytes::from(format!("_INBOX/{seed:016x}"))).ok()
 }
 
 impl Session {
     /// A connection that has said nothing yet.
     pub fn new(now: Now, peer: &Peer) -> Self {
-        Self::under(Rules::of(&peer.node), now, peer)
+        Self::with_rules(RewriteRules::of(&peer.node), now, peer)
     }
 
     /// The same at a server whose rules were read already.
-    pub(crate) fn under(rules: Rules, now: Now, peer: &Peer) -> Self {
+    pub(crate) fn with_rules(rules: RewriteRules, now: Now, peer: &Peer) -> Self {
         let deadline = now.instant + CONNECT_TIMEOUT;
-        let fresh = Fresh { deadline, seed: peer.seed, login: peer.login };
+        let awaiting = AwaitingConnect { deadline, seed: peer.seed, login: peer.auth_required };
         Self {
             node: Arc::clone(&peer.node),
-            client: Client::new(peer, rules),
-            state: State::Fresh(Box::new(fresh)),
+            hooks: ClientHooks::new(peer, rules),
+            state: State::AwaitingConnect(Box::new(awaiting)),
         }
     }
 
     /// The largest packet that is accepted, as MQTT 5 clients are told.
     fn packet_bytes_max(&self) -> u32 {
-        let bytes = self.node.limits.message_bytes.saturating_add(HEAD_BYTES_MAX);
+        let bytes = self.node.limits.max_message_bytes.saturating_add(HEAD_BYTES_MAX);
         u32::try_from(bytes).unwrap_or(u32::MAX)
     }
 
     fn wire_limits(&self) -> Limits {
         Limits {
             packet_bytes_max: self.packet_bytes_max(),
-            user_properties_max: u16::try_from(self.node.limits.headers).unwrap_or(u16::MAX),
+            user_properties_max: u16::try_from(self.node.limits.max_headers).unwrap_or(u16::MAX),
             ..Limits::default()
         }
     }
 
-    fn input(&mut self, input: Input<'_>, turn: &mut Turn<'_>) -> Result<(), Ending> {
+    fn input(&mut self, input: Input<'_>, cx: &mut Context<'_>) -> Result<(), DisconnectCause> {
         match input {
             Input::Opened => Ok(()),
-            Input::Bytes(buffer) => self.bytes(buffer, turn),
+            Input::Bytes(buffer) => self.bytes(buffer, cx),
             Input::Reply(token, reply) => match &mut self.state {
-                State::Claiming(_) => self.progressed(reply, turn),
-                State::Open(open) => open.reply(token, reply, &self.node.limits, turn),
-                State::Fresh(_) | State::Ended => Ok(()),
+                State::Attaching(_) => self.on_handshake_reply(reply, cx),
+                State::Connected(connected) => connected.reply(token, reply, &self.node.limits, cx),
+                State::AwaitingConnect(_) | State::Ended => Ok(()),
             },
             Input::Deliveries(deliveries) => {
-                if let State::Open(open) = &mut self.state {
-                    open.deliver(deliveries, &self.node.limits, turn);
+                if let State::Connected(connected) = &mut self.state {
+                    connected.deliver(deliveries, &self.node.limits, cx);
                 }
                 Ok(())
             }
-            Input::Notice(notice) => self.notice(&notice, turn),
-            Input::Timeout => self.timeout(turn),
+            Input::Notice(notice) => self.notice(&notice, cx),
+            Input::Timeout => self.timeout(cx),
             Input::End => {
-                self.end(turn);
-                if let Some(client) = &mut self.client {
-                    client.disconnected(turn);
+                self.end(cx);
+                if let Some(hooks) = &mut self.hooks {
+                    hooks.disconnected(cx);
                 }
                 Ok(())
             }
         }
     }
 
-    fn bytes(&mut self, buffer: &mut BytesMut, turn: &mut Turn<'_>) -> Result<(), Ending> {
+    fn bytes(
+        &mut self,
+        buffer: &mut BytesMut,
+        cx: &mut Context<'_>,
+    ) -> Result<(), DisconnectCause> {
         let wire = self.wire_limits();
-        if let State::Fresh(fresh) = &self.state {
-            let fresh = **fresh;
+        if let State::AwaitingConnect(awaiting) = &self.state {
+            let awaiting = **awaiting;
             let level = level_of(buffer);
             match decode_connect(buffer, &wire) {
                 Ok(None) => return Ok(()),
                 Ok(Some(mut connect)) => {
-                    if let Some(client) = &mut self.client {
-                        client.connects(&mut connect);
+                    if let Some(hooks) = &mut self.hooks {
+                        hooks.on_connect(&mut connect);
                     }
-                    self.connect(&connect, fresh, turn)?;
+                    self.connect(&connect, awaiting, cx)?;
                 }
-                Err(malformed) => return Err(refuse_malformed(malformed, level, turn)),
+                Err(error) => return Err(reject_malformed(error, level, cx)),
             }
         }
-        if let State::Claiming(claiming) = &mut self.state {
-            return claiming.bytes(buffer, &wire, turn);
+        if let State::Attaching(attaching) = &mut self.state {
+            return attaching.bytes(buffer, &wire, cx);
         }
-        if let State::Open(open) = &mut self.state {
-            let version = open.link().version;
+        if let State::Connected(connected) = &mut self.state {
+            let version = connected.writer().version;
             let mut packets = 0;
             while let Some(mut packet) = decode(buffer, version, &wire)? {
-                if let Some(client) = &self.client {
-                    client.translate(&mut packet);
+                if let Some(hooks) = &self.hooks {
+                    hooks.rewrite_packet(&mut packet);
                     if let Packet::Unsubscribe(unsubscribe) = &packet {
-                        let filters = unsubscribe.filters.iter().map(Text::as_bytes);
-                        let there = filters.filter(|filter| open.is_subscribed(filter));
-                        there.for_each(|filter| client.unsubscribed(filter, turn));
+                        let filters = unsubscribe.filters.iter().map(MqttString::as_bytes);
+                        let subscribed = filters.filter(|filter| connected.is_subscribed(filter));
+                        subscribed.for_each(|filter| hooks.unsubscribed(filter, cx));
                     }
                 }
-                open.packet(packet, &self.node.limits, turn)?;
+                connected.packet(packet, &self.node.limits, cx)?;
                 packets += 1;
             }
-            open.keep_alive.received(packets, buffer.len(), turn.now.instant);
+            connected.keep_alive.received(packets, buffer.len(), cx.now.instant);
         }
         Ok(())
     }
@@ -207,157 +211,167 @@ impl Session {
     fn connect(
         &mut self,
         connect: &Connect,
-        Fresh { deadline, seed, login }: Fresh,
-        turn: &mut Turn<'_>,
-    ) -> Result<(), Ending> {
+        AwaitingConnect { deadline, seed, login }: AwaitingConnect,
+        cx: &mut Context<'_>,
+    ) -> Result<(), DisconnectCause> {
         let none = Properties::default();
-        let own = connect.properties.as_deref().unwrap_or(&none);
+        let props = connect.properties.as_deref().unwrap_or(&none);
         let version = connect.version;
-        let mut link = Link::new(version, own);
-        link.is_bridge = connect.is_bridge;
-        if let Some(other) = &self.node.redirect {
-            return Err(redirect(link, other, turn));
+        let mut writer = PacketWriter::new(version, props);
+        writer.is_bridge = connect.is_bridge;
+        if let Some(other) = &self.node.server_reference {
+            return Err(redirect(writer, other, cx));
         }
-        let must_name = match version {
+        let requires_id = match version {
             Version::V31 => true,
             Version::V311 => !connect.clean_start, // [MQTT311-3.1.3-8]
             Version::V5 => false,
         };
-        if connect.client_id.is_empty() && must_name {
-            let why = "no client identifier";
-            return Err(refuse(link, ReasonCode::ClientIdentifierNotValid, why, turn));
+        if connect.client_id.is_empty() && requires_id {
+            let reason = "no client identifier";
+            return Err(reject(writer, ReasonCode::ClientIdentifierNotValid, reason, cx));
         }
         let will = match connect.will.as_deref().map(Will::new).transpose() {
             Ok(will) => will.flatten().map(Box::new),
-            Err((code, why)) => return Err(refuse(link, code, why, turn)),
+            Err((code, reason)) => return Err(reject(writer, code, reason, cx)),
         };
         let assigned = connect.client_id.is_empty().then(|| assigned_id(seed));
         let name = assigned.clone().unwrap_or_else(|| connect.client_id.detached()).into_bytes();
-        let proving = match &own.authentication_method {
+        let enhanced_auth = match &props.authentication_method {
             None => None,
-            Some(method) => match Proving::by(method, name.clone()) {
-                Some(proving) => Some(Box::new(proving)),
+            Some(method) => match EnhancedAuth::new(method, name.clone()) {
+                Some(enhanced_auth) => Some(Box::new(enhanced_auth)),
                 None => {
-                    let why = "the authentication method is not supported"; // [MQTT-4.12.0-1]
-                    return Err(refuse(link, ReasonCode::BadAuthenticationMethod, why, turn));
+                    let reason = "the authentication method is not supported"; // [MQTT-4.12.0-1]
+                    return Err(reject(writer, ReasonCode::BadAuthenticationMethod, reason, cx));
                 }
             },
         };
         let keep_alive_secs = self.keep_alive_secs(connect);
-        let announced = version.is_v5().then(|| {
+        let connack_properties = version.is_v5().then(|| {
             let server_keep_alive_secs =
                 (keep_alive_secs != connect.keep_alive_secs).then_some(keep_alive_secs);
-            let own = Properties {
+            let props = Properties {
                 assigned_client_id: assigned,
                 server_keep_alive_secs,
-                response_information: response_information(own, seed),
-                ..self.announce()
+                response_information: response_information(props, seed),
+                ..self.connack_properties()
             };
-            Box::new(own)
+            Box::new(props)
         });
-        let terms = Terms {
-            link,
+        let negotiated = Negotiated {
+            writer,
             keep_alive_secs,
-            expiry: expiry_at(connect, own),
+            expiry: expiry_at(connect, props),
             will,
-            window: own.receive_maximum.map_or(WINDOW_MAX, |max| max.get().min(WINDOW_MAX)),
-            topic_alias_maximum: own.topic_alias_maximum.unwrap_or(0),
-            proving,
+            window: props.receive_maximum.map_or(WINDOW_MAX, |max| max.get().min(WINDOW_MAX)),
+            topic_alias_maximum: props.topic_alias_maximum.unwrap_or(0),
+            enhanced_auth,
         };
         let clean = connect.clean_start;
-        let mut claiming = Box::new(Claiming {
+        let mut attaching = Box::new(Attaching {
             deadline,
-            terms,
+            negotiated,
             clean,
             name,
             user: Bytes::new(),
-            announced,
-            step: Step::Claim,
+            connack_properties,
+            step: HandshakeStep::Attach,
         });
-        claiming.begin(credentials_of(connect), own, login, turn);
-        self.state = State::Claiming(claiming);
+        attaching.begin(credentials_of(connect), props, login, cx);
+        self.state = State::Attaching(attaching);
         Ok(())
     }
 
     /// The keep alive that holds: MQTT 5 clients can be told to be heard from more often.
     fn keep_alive_secs(&self, connect: &Connect) -> u16 {
-        let asked = connect.keep_alive_secs;
-        match self.node.limits.keep_alive_secs.filter(|_| connect.version.is_v5()) {
-            Some(most) if asked == 0 || asked > most => most,
-            Some(_) | None => asked,
+        let requested = connect.keep_alive_secs;
+        match self.node.limits.max_keep_alive_secs.filter(|_| connect.version.is_v5()) {
+            Some(max) if requested == 0 || requested > max => max,
+            Some(_) | None => requested,
         }
     }
 
     /// An answer on the way to the session.
-    fn progressed(&mut self, reply: Reply, turn: &mut Turn<'_>) -> Result<(), Ending> {
-        let State::Claiming(claiming) = &mut self.state else { return Ok(()) };
-        let link = claiming.terms.link;
-        if let Reply::Authenticated(is) = &reply {
-            claiming.user = is.user.clone();
+    fn on_handshake_reply(
+        &mut self,
+        reply: Reply,
+        cx: &mut Context<'_>,
+    ) -> Result<(), DisconnectCause> {
+        let State::Attaching(attaching) = &mut self.state else { return Ok(()) };
+        let writer = attaching.negotiated.writer;
+        if let Reply::Authenticated(identity) = &reply {
+            attaching.user = identity.user.clone();
         }
-        let (code, why) = match claiming.step {
-            Step::Claim => return self.claimed(reply, turn),
-            Step::Prove => match claiming.proven(reply, turn) {
+        let (code, reason) = match attaching.step {
+            HandshakeStep::Attach => return self.on_attached(reply, cx),
+            HandshakeStep::EnhancedAuth => match attaching.on_auth_reply(reply, cx) {
                 Ok(()) => return Ok(()),
-                Err(no) => no,
+                Err(error) => error,
             },
-            Step::Login { .. } if matches!(reply, Reply::Authenticated(_)) => {
-                claiming.claim(turn);
+            HandshakeStep::Login { .. } if matches!(reply, Reply::Authenticated(_)) => {
+                attaching.attach(cx);
                 return Ok(());
             }
-            Step::Login { password: true } => {
-                let why = "the name or the password is wrong";
-                not_let_in(&reply, (ReasonCode::BadUserNameOrPassword, why))
+            HandshakeStep::Login { password: true } => {
+                let reason = "the name or the password is wrong";
+                auth_failure(&reply, (ReasonCode::BadUserNameOrPassword, reason))
             }
-            Step::Login { password: false } => {
-                let why = "nobody is let in without a name and a password";
-                not_let_in(&reply, (ReasonCode::NotAuthorized, why))
+            HandshakeStep::Login { password: false } => {
+                let reason = "nobody is let in without a name and a password";
+                auth_failure(&reply, (ReasonCode::NotAuthorized, reason))
             }
         };
-        Err(refuse(link, code, why, turn))
+        Err(reject(writer, code, reason, cx))
     }
 
     /// The session is ours, or is not to be had.
-    fn claimed(&mut self, reply: Reply, turn: &mut Turn<'_>) -> Result<(), Ending> {
-        let State::Claiming(claiming) = std::mem::replace(&mut self.state, State::Ended) else {
+    fn on_attached(&mut self, reply: Reply, cx: &mut Context<'_>) -> Result<(), DisconnectCause> {
+        let State::Attaching(attaching) = std::mem::replace(&mut self.state, State::Ended) else {
             return Ok(());
         };
-        let Claiming { terms, clean, name, user, announced, .. } = *claiming;
-        let link = terms.link;
-        let Reply::Claimed(claimed) = reply else {
-            let cause = if let Reply::Refused(no) = &reply { Cause::of(no) } else { Cause::Other };
-            let code = match cause {
-                Cause::Right => ReasonCode::NotAuthorized,
-                Cause::Limit => ReasonCode::QuotaExceeded,
-                Cause::Name => ReasonCode::ClientIdentifierNotValid,
-                Cause::Storage | Cause::Nobody | Cause::Other => ReasonCode::ServerUnavailable,
+        let Attaching { negotiated, clean, name, user, connack_properties, .. } = *attaching;
+        let writer = negotiated.writer;
+        let Reply::SessionAttached(attached) = reply else {
+            let cause = if let Reply::Error(error) = &reply {
+                ErrorClass::of(error)
+            } else {
+                ErrorClass::Other
             };
-            return Err(refuse(link, code, "the session is not to be had", turn));
+            let code = match cause {
+                ErrorClass::Permission => ReasonCode::NotAuthorized,
+                ErrorClass::Limit => ReasonCode::QuotaExceeded,
+                ErrorClass::Name => ReasonCode::ClientIdentifierNotValid,
+                ErrorClass::Storage | ErrorClass::Unmatched | ErrorClass::Other => {
+                    ReasonCode::ServerUnavailable
+                }
+            };
+            return Err(reject(writer, code, "the session is not to be had", cx));
         };
-        let present = claimed.present && !clean;
-        let expiry_secs = match terms.expiry {
+        let present = attached.present && !clean;
+        let expiry_secs = match negotiated.expiry {
             Expiry::After(ms) => ms / 1000,
             Expiry::Never => u32::MAX.into(),
         };
-        let said = (clean, terms.keep_alive_secs, expiry_secs);
+        let details = (clean, negotiated.keep_alive_secs, expiry_secs);
         let code = ReasonCode::Success;
-        let connack = ConnAck { session_present: present, code, properties: announced };
-        link.send(&Packet::ConnAck(connack), turn);
-        if let Some(client) = &mut self.client {
-            client.connected(&name, said, turn);
+        let connack = ConnAck { session_present: present, code, properties: connack_properties };
+        writer.send(&Packet::ConnAck(connack), cx);
+        if let Some(hooks) = &mut self.hooks {
+            hooks.connected(&name, details, cx);
         }
-        let mut open = Box::new(Open::new(terms, turn.now.instant));
+        let mut connected = Box::new(Connected::new(negotiated, cx.now.instant));
         if present {
-            open.resume(*claimed, &self.node.limits, turn);
+            connected.resume(*attached, &self.node.limits, cx);
         }
-        let given = subscribing::given(&self.node.subscriptions, &name, &user);
-        open.give(&given, &self.node.limits, turn);
-        self.state = State::Open(open);
+        let automatic = subscribe::auto_subscriptions(&self.node.auto_subscribe, &name, &user);
+        connected.auto_subscribe(&automatic, &self.node.limits, cx);
+        self.state = State::Connected(connected);
         Ok(())
     }
 
     /// What all MQTT 5 clients are told in CONNACK, where it is not the default.
-    fn announce(&self) -> Properties {
+    fn connack_properties(&self) -> Properties {
         Properties {
             receive_maximum: RECEIVE_MAXIMUM.try_into().ok(),
             topic_alias_maximum: Some(TOPIC_ALIAS_MAXIMUM),
@@ -366,117 +380,128 @@ impl Session {
         }
     }
 
-    fn notice(&mut self, notice: &Notice, turn: &mut Turn<'_>) -> Result<(), Ending> {
-        let (code, why, close) = match notice {
-            Notice::Displaced => {
-                (ReasonCode::SessionTakenOver, "another connection took over", Close::Displaced)
-            }
+    fn notice(&mut self, notice: &Notice, cx: &mut Context<'_>) -> Result<(), DisconnectCause> {
+        let (code, reason, close) = match notice {
+            Notice::SessionTakenOver => (
+                ReasonCode::SessionTakenOver,
+                "another connection took over",
+                Close::SessionTakenOver,
+            ),
             Notice::Draining => {
                 (ReasonCode::ServerShuttingDown, "the server is going down", Close::Draining)
             }
-            Notice::Expelled => {
-                let why = "an administrator ended the connection";
-                (ReasonCode::AdministrativeAction, why, Close::Refused(why.to_owned()))
+            Notice::Kicked => {
+                let reason = "an administrator ended the connection";
+                (ReasonCode::AdministrativeAction, reason, Close::Rejected(reason.to_owned()))
             }
             Notice::SlowReceiver => {
-                let why = "too much waits to be read";
-                (ReasonCode::QuotaExceeded, why, Close::Refused(why.to_owned()))
+                let reason = "too much waits to be read";
+                (ReasonCode::QuotaExceeded, reason, Close::Rejected(reason.to_owned()))
             }
-            Notice::Narrowed(scope) => {
-                if let State::Open(open) = &mut self.state {
-                    open.narrow(scope, turn);
+            Notice::PermissionsReduced(scope) => {
+                if let State::Connected(connected) = &mut self.state {
+                    connected.retain_permitted(scope, cx);
                 }
                 return Ok(());
             }
             // A QoS 0 publish has no answer.
-            Notice::ConsumerGone(_)
-            | Notice::Pressure(_)
+            Notice::ConsumerCancelled(_)
+            | Notice::PublishingBlocked(_)
             | Notice::Throttled(_)
-            | Notice::Denied(_) => return Ok(()),
+            | Notice::PublishDenied(_) => return Ok(()),
         };
         match &self.state {
-            State::Open(open) => open.link().goodbye(code, why, turn),
-            State::Claiming(claiming) => {
-                refuse(claiming.terms.link, ReasonCode::ServerUnavailable, why, turn);
+            State::Connected(connected) => connected.writer().send_disconnect(code, reason, cx),
+            State::Attaching(attaching) => {
+                reject(attaching.negotiated.writer, ReasonCode::ServerUnavailable, reason, cx);
             }
-            State::Fresh(_) | State::Ended => {}
+            State::AwaitingConnect(_) | State::Ended => {}
         }
-        self.end(turn);
-        Err(Ending::Close(close))
+        self.end(cx);
+        Err(DisconnectCause::Close(close))
     }
 
-    fn timeout(&mut self, turn: &mut Turn<'_>) -> Result<(), Ending> {
-        let now = turn.now.instant;
+    fn timeout(&mut self, cx: &mut Context<'_>) -> Result<(), DisconnectCause> {
+        let now = cx.now.instant;
         match &mut self.state {
-            State::Fresh(fresh) if now >= fresh.deadline => Err(Ending::Close(Close::Timeout)),
-            State::Claiming(claiming) if now >= claiming.deadline => {
-                let link = claiming.terms.link;
-                let why = "the session's former owner does not let go";
-                Err(refuse(link, ReasonCode::ServerUnavailable, why, turn))
+            State::AwaitingConnect(awaiting) if now >= awaiting.deadline => {
+                Err(DisconnectCause::Close(Close::Timeout))
             }
-            State::Open(open) => open.timeout(turn),
-            State::Fresh(_) | State::Claiming(_) | State::Ended => Ok(()),
+            State::Attaching(attaching) if now >= attaching.deadline => {
+                let writer = attaching.negotiated.writer;
+                let reason = "the session's former owner does not let go";
+                Err(reject(writer, ReasonCode::ServerUnavailable, reason, cx))
+            }
+            State::Connected(connected) => connected.timeout(cx),
+            State::AwaitingConnect(_) | State::Attaching(_) | State::Ended => Ok(()),
         }
     }
 
     /// Lets go of the session, once.
-    fn end(&mut self, turn: &mut Turn<'_>) {
-        if let State::Open(mut open) = std::mem::replace(&mut self.state, State::Ended) {
-            open.end(turn);
+    fn end(&mut self, cx: &mut Context<'_>) {
+        if let State::Connected(mut connected) = std::mem::replace(&mut self.state, State::Ended) {
+            connected.end(cx);
         }
     }
 
     /// Says what is left to say.
-    fn close(&self, ending: Ending, turn: &mut Turn<'_>) -> Close {
-        let mut goodbye = |code: ReasonCode, why: &str| match &self.state {
-            State::Open(open) => open.link().goodbye(code, why, turn),
+    fn close(&self, cause: DisconnectCause, cx: &mut Context<'_>) -> Close {
+        let mut notify = |code: ReasonCode, reason: &str| match &self.state {
+            State::Connected(connected) => connected.writer().send_disconnect(code, reason, cx),
             // No DISCONNECT comes before a CONNACK [MQTT-3.14.0-1].
-            State::Claiming(claiming) => {
+            State::Attaching(attaching) => {
                 let is_valid = code.is_valid_in(PacketType::ConnAck);
                 let code = if is_valid { code } else { ReasonCode::ProtocolError };
-                refuse(claiming.terms.link, code, why, turn);
+                reject(attaching.negotiated.writer, code, reason, cx);
             }
-            State::Fresh(_) | State::Ended => {}
+            State::AwaitingConnect(_) | State::Ended => {}
         };
-        match ending {
-            Ending::Close(close) => close,
-            Ending::Fault(code, why) => {
-                goodbye(code, &why);
-                Close::Violation(why)
+        match cause {
+            DisconnectCause::Close(close) => close,
+            DisconnectCause::Violation(code, reason) => {
+                notify(code, &reason);
+                Close::Violation(reason)
             }
-            Ending::Refused(code, why) => {
-                goodbye(code, why);
-                Close::Refused(why.to_owned())
+            DisconnectCause::Rejected(code, reason) => {
+                notify(code, reason);
+                Close::Rejected(reason.to_owned())
             }
         }
     }
 }
 
-impl Claiming {
+impl Attaching {
     /// Asks for the client to be let in, where that has to be, or for its session.
     fn begin(
         &mut self,
         credentials: Credentials,
-        own: &Properties,
+        props: &Properties,
         login: bool,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
     ) {
         let password = !credentials.is_none();
-        if let Some(proving) = &mut self.terms.proving {
-            self.step = Step::Prove;
-            proving.ask(own.authentication_data.as_ref(), self.terms.link, turn);
+        if let Some(enhanced_auth) = &mut self.negotiated.enhanced_auth {
+            self.step = HandshakeStep::EnhancedAuth;
+            enhanced_auth.authenticate(
+                props.authentication_data.as_ref(),
+                self.negotiated.writer,
+                cx,
+            );
         } else if password || login {
-            self.step = Step::Login { password };
+            self.step = HandshakeStep::Login { password };
             let request = Authenticate { credentials, client: self.name.clone() };
-            turn.out.ask(Asked::Claim.token(0), Request::Authenticate(request));
+            cx.out.send_request(RequestKind::Attach.request_id(0), Request::Authenticate(request));
         } else {
-            self.claim(turn);
+            self.attach(cx);
         }
     }
 
     /// Whether the client has to say something before it goes on.
     fn waits_for_client(&self) -> bool {
-        self.terms.proving.as_ref().is_some_and(|proving| proving.is_challenged())
+        self.negotiated
+            .enhanced_auth
+            .as_ref()
+            .is_some_and(|enhanced_auth| enhanced_auth.is_challenged())
     }
 
     /// Takes in the AUTH that answers a challenge; the client has nothing else to say
@@ -485,50 +510,54 @@ impl Claiming {
         &mut self,
         buffer: &mut BytesMut,
         wire: &Limits,
-        turn: &mut Turn<'_>,
-    ) -> Result<(), Ending> {
-        let link = self.terms.link;
-        let Some(proving) = self.terms.proving.as_mut().filter(|one| one.is_challenged()) else {
+        cx: &mut Context<'_>,
+    ) -> Result<(), DisconnectCause> {
+        let writer = self.negotiated.writer;
+        let Some(enhanced_auth) =
+            self.negotiated.enhanced_auth.as_mut().filter(|one| one.is_challenged())
+        else {
             return Ok(());
         };
-        let Some(packet) = decode(buffer, link.version, wire)? else { return Ok(()) };
+        let Some(packet) = decode(buffer, writer.version, wire)? else { return Ok(()) };
         if let Packet::Auth(auth) = packet {
-            proving.packet(&auth, link, turn)
+            enhanced_auth.packet(&auth, writer, cx)
         } else if let Packet::Disconnect(_) = packet {
-            Err(Ending::Close(Close::Done))
+            Err(DisconnectCause::Close(Close::Done))
         } else {
-            Err(Ending::fault(ReasonCode::ProtocolError, "AUTH was to come"))
+            Err(DisconnectCause::violation(ReasonCode::ProtocolError, "AUTH was to come"))
         }
     }
 
     /// The client has proven itself, or not, or has to say more.
-    fn proven(
+    fn on_auth_reply(
         &mut self,
         reply: Reply,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
     ) -> Result<(), (ReasonCode, &'static str)> {
-        let Some(proving) = &mut self.terms.proving else { return Ok(()) };
-        let Some(last) = proving.answered(reply, self.terms.link, turn)? else { return Ok(()) };
-        if let Some(announced) = &mut self.announced {
-            proving.sign(last, announced);
+        let Some(enhanced_auth) = &mut self.negotiated.enhanced_auth else { return Ok(()) };
+        let Some(last) = enhanced_auth.on_reply(reply, self.negotiated.writer, cx)? else {
+            return Ok(());
+        };
+        if let Some(connack_properties) = &mut self.connack_properties {
+            enhanced_auth.set_properties(last, connack_properties);
         }
-        self.claim(turn);
+        self.attach(cx);
         Ok(())
     }
 
-    fn claim(&mut self, turn: &mut Turn<'_>) {
-        self.step = Step::Claim;
-        let Terms { expiry, window, .. } = self.terms;
+    fn attach(&mut self, cx: &mut Context<'_>) {
+        self.step = HandshakeStep::Attach;
+        let Negotiated { expiry, window, .. } = self.negotiated;
         let name = self.name.clone();
-        let claim = Claim { name, clean: self.clean, expiry, window: u32::from(window) };
-        turn.out.ask(Asked::Claim.token(0), Request::Claim(claim));
+        let attach = AttachSession { name, clean: self.clean, expiry, window: u32::from(window) };
+        cx.out.send_request(RequestKind::Attach.request_id(0), Request::AttachSession(attach));
     }
 }
 
 /// How long the session is to last after the connection.
-fn expiry_at(connect: &Connect, own: &Properties) -> Expiry {
+fn expiry_at(connect: &Connect, props: &Properties) -> Expiry {
     match connect.version {
-        Version::V5 => expiry_of(own.session_expiry_secs.unwrap_or(0)),
+        Version::V5 => expiry_of(props.session_expiry_secs.unwrap_or(0)),
         // [MQTT311-3.1.2-4] [MQTT311-3.1.2-6]
         Version::V31 | Version::V311 if connect.clean_start => Expiry::After(0),
         Version::V31 | Version::V311 => Expiry::Never,
@@ -553,90 +582,100 @@ fn credentials_of(connect: &Connect) -> Credentials {
 
 impl protocol::Session for Session {
     fn handle(&mut self, now: Now, input: Input<'_>, out: &mut Outbox) -> Result<(), Close> {
-        let mut turn = Turn::new(now, out);
-        let tells = self.client.as_ref().is_some_and(|client| client.tells("subscribed"));
-        turn.subscribed = tells.then(Vec::new);
-        let result = self.input(input, &mut turn);
-        let mut result = result.map_err(|ending| self.close(ending, &mut turn));
-        if turn.is_stuck && result.is_ok() {
-            let why = "an answer is above the client's maximum packet size";
-            result = Err(Close::Refused(why.to_owned()));
+        let mut cx = Context::new(now, out);
+        let reports_subscribes =
+            self.hooks.as_ref().is_some_and(|hooks| hooks.is_enabled("subscribed"));
+        cx.subscribed = reports_subscribes.then(Vec::new);
+        let result = self.input(input, &mut cx);
+        let mut result = result.map_err(|cause| self.close(cause, &mut cx));
+        if cx.send_failed && result.is_ok() {
+            let reason = "an answer is above the client's maximum packet size";
+            result = Err(Close::Rejected(reason.to_owned()));
         }
-        if let State::Open(open) = &mut self.state {
-            open.go_on(&mut turn);
-            for number in turn.subscribed.take().unwrap_or_default() {
-                if let (Some(client), Some((filter, grant))) =
-                    (&self.client, open.subscription(number))
+        if let State::Connected(connected) = &mut self.state {
+            connected.poll_streams(&mut cx);
+            for number in cx.subscribed.take().unwrap_or_default() {
+                if let (Some(hooks), Some((filter, grant))) =
+                    (&self.hooks, connected.subscription(number))
                 {
-                    client.subscribed(filter, grant, &mut turn);
+                    hooks.subscribed(filter, grant, &mut cx);
                 }
             }
         }
-        if let (Err(close), Some(client)) = (&result, &mut self.client) {
-            client.leaves(close);
+        if let (Err(close), Some(hooks)) = (&result, &mut self.hooks) {
+            hooks.set_close_reason(close);
         }
-        turn.finish();
-        if matches!(&self.state, State::Claiming(claiming) if !claiming.waits_for_client()) {
+        cx.finish();
+        if matches!(&self.state, State::Attaching(attaching) if !attaching.waits_for_client()) {
             out.pause();
         }
-        if let State::Open(open) = &self.state {
-            open.tell_waiting(&self.node.limits, out);
+        if let State::Connected(connected) = &self.state {
+            connected.report_backlog(&self.node.limits, out);
         }
         result
     }
 
     fn deadline(&self) -> Option<Instant> {
         match &self.state {
-            State::Fresh(fresh) => Some(fresh.deadline),
-            State::Claiming(claiming) => Some(claiming.deadline),
-            State::Open(open) => open.keep_alive.deadline(),
+            State::AwaitingConnect(awaiting) => Some(awaiting.deadline),
+            State::Attaching(attaching) => Some(attaching.deadline),
+            State::Connected(connected) => connected.keep_alive.deadline(),
             State::Ended => None,
         }
     }
 
-    fn unread(&mut self, now: Now) {
-        if let State::Open(open) = &mut self.state {
-            open.keep_alive.renew(now.instant);
+    fn on_read_delayed(&mut self, now: Now) {
+        if let State::Connected(connected) = &mut self.state {
+            connected.keep_alive.renew(now.instant);
         }
     }
 }
 
 /// Sends the CONNACK that says no; no packet follows it [MQTT-3.1.4-6].
-fn refuse(link: Link, code: ReasonCode, why: &str, turn: &mut Turn<'_>) -> Ending {
+fn reject(
+    writer: PacketWriter,
+    code: ReasonCode,
+    reason: &str,
+    cx: &mut Context<'_>,
+) -> DisconnectCause {
     let packet = |properties| {
         Packet::ConnAck(ConnAck { session_present: false, code, properties }) // [MQTT-3.2.2-6]
     };
-    link.explain(why, packet, turn);
-    Ending::Close(Close::Refused(why.to_owned()))
+    writer.send_with_reason(reason, packet, cx);
+    DisconnectCause::Close(Close::Rejected(reason.to_owned()))
 }
 
 /// Sends the client to another server (MQTT 5.0 §4.11).
-fn redirect(link: Link, other: &str, turn: &mut Turn<'_>) -> Ending {
-    let server_reference = Text::try_from(other).ok().filter(|_| link.version.is_v5());
+fn redirect(writer: PacketWriter, other: &str, cx: &mut Context<'_>) -> DisconnectCause {
+    let server_reference = MqttString::try_from(other).ok().filter(|_| writer.version.is_v5());
     let properties = Some(Box::new(Properties { server_reference, ..Properties::default() }));
     let code = ReasonCode::UseAnotherServer;
-    link.send(&Packet::ConnAck(ConnAck { session_present: false, code, properties }), turn);
-    Ending::Close(Close::Refused(format!("sent to {other}")))
+    writer.send(&Packet::ConnAck(ConnAck { session_present: false, code, properties }), cx);
+    DisconnectCause::Close(Close::Rejected(format!("sent to {other}")))
 }
 
 /// Answers a CONNECT that could not be read: in MQTT 5 and after an unknown version by CONNACK,
 /// otherwise by closing the connection [MQTT-3.1.4-1] [MQTT311-3.1.4-1].
-fn refuse_malformed(malformed: Malformed, level: Option<u8>, turn: &mut Turn<'_>) -> Ending {
-    let code = malformed.reason();
-    let version = match malformed {
+fn reject_malformed(
+    error: DecodeError,
+    level: Option<u8>,
+    cx: &mut Context<'_>,
+) -> DisconnectCause {
+    let code = error.reason();
+    let version = match error {
         // A level with the upper bit is a bridge's; none speaks MQTT 5.
-        Malformed::UnsupportedVersion { level: 6..0x80 } => Some(Version::V5),
-        Malformed::UnsupportedVersion { .. } => Some(Version::V311),
-        Malformed::Packet(_)
-        | Malformed::Protocol(_)
-        | Malformed::TooLarge { .. }
-        | Malformed::TopicName
-        | Malformed::TopicAlias
-        | Malformed::TooMany(_) => (level == Some(5)).then_some(Version::V5),
+        DecodeError::UnsupportedVersion { level: 6..0x80 } => Some(Version::V5),
+        DecodeError::UnsupportedVersion { .. } => Some(Version::V311),
+        DecodeError::Packet(_)
+        | DecodeError::Protocol(_)
+        | DecodeError::TooLarge { .. }
+        | DecodeError::TopicName
+        | DecodeError::TopicAlias
+        | DecodeError::TooMany(_) => (level == Some(5)).then_some(Version::V5),
     };
     if let Some(version) = version.filter(|_| code.is_valid_in(PacketType::ConnAck)) {
-        let link = Link::new(version, &Properties::default());
-        refuse(link, code, &malformed.to_string(), turn);
+        let writer = PacketWriter::new(version, &Properties::default());
+        reject(writer, code, &error.to_string(), cx);
     }
-    Ending::Close(Close::Violation(malformed.to_string()))
+    DisconnectCause::Close(Close::Violation(error.to_string()))
 }

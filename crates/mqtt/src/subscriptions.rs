@@ -9,22 +9,22 @@ use std::ops::{Deref, DerefMut};
 use bytes::{BufMut, Bytes, BytesMut};
 use hashbrown::HashTable;
 use model::filter::Filter;
-use model::record::{Record, Space};
+use model::record::{Exchange, Record};
 use mqtt_codec::{Qos, SubscriptionId};
-use protocol::{Delivery, Group};
+use protocol::{Delivery, SubscriptionGroup};
 
 use crate::fields;
-use crate::replay;
+use crate::stream_subscription;
 
-const PLACE_BITS: u32 = 20;
-const PLACE_MASK: u32 = (1 << PLACE_BITS) - 1;
+const SLOT_BITS: u32 = 20;
+const SLOT_MASK: u32 = (1 << SLOT_BITS) - 1;
 
 /// Up to this many places a filter is looked for one by one.
 const SCAN_MAX: usize = 16;
 
 /// How one subscription is delivered to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Grant {
+pub(crate) struct GrantedOptions {
     pub(crate) qos: Qos,
     /// Forward RETAIN as it was published.
     pub(crate) retain_as_published: bool,
@@ -39,7 +39,7 @@ const RETAIN_AS_PUBLISHED: u8 = 0b0100;
 const NO_LOCAL: u8 = 0b1000;
 const EXCLUSIVE: u8 = 0b1_0000;
 
-impl Grant {
+impl GrantedOptions {
     /// `[qos and flags: u8][subscription identifier: u32 BE, 0 = none]`
     pub(crate) fn write(self, out: &mut BytesMut) {
         let bit = |set: bool, bit: u8| if set { bit } else { 0 };
@@ -67,11 +67,11 @@ impl Grant {
 
 /// A topic filter, taken apart.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Wanted {
-    pub(crate) space: Space,
+pub(crate) struct ParsedFilter {
+    pub(crate) exchange: Exchange,
     pub(crate) filter: Filter,
     /// What it shares with, for `$share/name/filter` and `$queue/filter`.
-    pub(crate) group: Option<Group>,
+    pub(crate) group: Option<SubscriptionGroup>,
     /// It began with `$exclusive/`.
     pub(crate) exclusive: bool,
 }
@@ -80,19 +80,19 @@ const SHARE: &[u8] = b"$share/";
 /// What a filter begins with that has a queue of its own.
 const QUEUE: &[u8] = b"$queue/";
 /// What a filter begins with that one client alone may have at a time, as in EMQX.
-const ALONE: &[u8] = b"$exclusive/";
+const EXCLUSIVE_PREFIX: &[u8] = b"$exclusive/";
 
 /// Whether the text asks for a shared subscription, well formed or not.
 pub(crate) fn is_shared(text: &[u8]) -> bool {
     text.starts_with(SHARE) || text.starts_with(QUEUE) || text == b"$share"
 }
 
-impl Wanted {
+impl ParsedFilter {
     /// Reads a topic filter with bytes of its own; `None` when it is not well formed
     /// [MQTT-4.7.1-1] [MQTT-4.8.2-1] [MQTT-4.8.2-2].
     pub(crate) fn read(text: &[u8]) -> Option<Self> {
         let (group, filter) = if let Some(filter) = text.strip_prefix(QUEUE) {
-            (Some(Group::Queue), filter)
+            (Some(SubscriptionGroup::Queue), filter)
         } else if is_shared(text) {
             let rest = text.strip_prefix(SHARE)?;
             let slash = rest.iter().position(|&byte| byte == b'/')?;
@@ -100,33 +100,33 @@ impl Wanted {
             if name.is_empty() || name.iter().any(|byte| matches!(byte, b'+' | b'#')) {
                 return None;
             }
-            (Some(Group::Share(Bytes::copy_from_slice(name))), filter.get(1..)?)
+            (Some(SubscriptionGroup::Share(Bytes::copy_from_slice(name))), filter.get(1..)?)
         } else {
             (None, text)
         };
-        let alone = filter.strip_prefix(ALONE).filter(|_| group.is_none());
-        let (exclusive, filter) = (alone.is_some(), alone.unwrap_or(filter));
-        if replay::is_stream(filter) {
+        let stripped = filter.strip_prefix(EXCLUSIVE_PREFIX).filter(|_| group.is_none());
+        let (exclusive, filter) = (stripped.is_some(), stripped.unwrap_or(filter));
+        if stream_subscription::is_stream(filter) {
             return None; // Whoever follows a stream has it alone, and keeps nobody from it.
         }
         let private = filter.first() == Some(&b'$');
-        let space = if private { fields::PRIVATE.clone() } else { Space::SHARED };
+        let exchange = if private { fields::PRIVATE.clone() } else { Exchange::SHARED };
         let filter = Filter::mqtt(&Bytes::copy_from_slice(filter)).ok()?;
-        Some(Self { space, filter, group, exclusive })
+        Some(Self { exchange, filter, group, exclusive })
     }
 
     /// The text that [`Self::read`] takes apart like this.
     pub(crate) fn text(
         filter: &Filter,
-        group: Option<&Group>,
+        group: Option<&SubscriptionGroup>,
         exclusive: bool,
     ) -> Option<Box<[u8]>> {
         let filter = filter.to_mqtt().ok()?;
         Some(match group {
-            None if exclusive => [ALONE, &filter].concat().into(),
+            None if exclusive => [EXCLUSIVE_PREFIX, &filter].concat().into(),
             None => filter.as_ref().into(),
-            Some(Group::Queue) => [QUEUE, &filter].concat().into(),
-            Some(Group::Named(name) | Group::Share(name)) => {
+            Some(SubscriptionGroup::Queue) => [QUEUE, &filter].concat().into(),
+            Some(SubscriptionGroup::Named(name) | SubscriptionGroup::Share(name)) => {
                 [SHARE, name, b"/", &filter].concat().into()
             }
         })
@@ -136,65 +136,65 @@ impl Wanted {
 #[derive(Debug)]
 struct Subscription {
     number: u32,
-    grant: Grant,
+    grant: GrantedOptions,
     text: Box<[u8]>,
 }
 
 #[derive(Debug)]
-enum Place {
+enum Slot {
     Taken(Subscription),
     Free { generation: u32 },
 }
 
 /// Places side by side. Most clients need one, which stands here instead of in a block of its own.
 #[derive(Debug)]
-enum Places {
-    One(Place),
-    More(Vec<Place>),
+enum Slots {
+    One(Slot),
+    More(Vec<Slot>),
 }
 
-impl Default for Places {
+impl Default for Slots {
     fn default() -> Self {
-        Self::One(Place::Free { generation: 0 })
+        Self::One(Slot::Free { generation: 0 })
     }
 }
 
-impl Deref for Places {
-    type Target = [Place];
+impl Deref for Slots {
+    type Target = [Slot];
 
-    fn deref(&self) -> &[Place] {
+    fn deref(&self) -> &[Slot] {
         match self {
-            Self::One(place) => std::slice::from_ref(place),
-            Self::More(places) => places,
+            Self::One(slot) => std::slice::from_ref(slot),
+            Self::More(slots) => slots,
         }
     }
 }
 
-impl DerefMut for Places {
-    fn deref_mut(&mut self) -> &mut [Place] {
+impl DerefMut for Slots {
+    fn deref_mut(&mut self) -> &mut [Slot] {
         match self {
-            Self::One(place) => std::slice::from_mut(place),
-            Self::More(places) => places,
+            Self::One(slot) => std::slice::from_mut(slot),
+            Self::More(slots) => slots,
         }
     }
 }
 
-impl Places {
+impl Slots {
     /// Adds a free one.
     fn grow(&mut self) {
-        let mut places = match std::mem::take(self) {
-            Self::One(place) => vec![place],
-            Self::More(places) => places,
+        let mut slots = match std::mem::take(self) {
+            Self::One(slot) => vec![slot],
+            Self::More(slots) => slots,
         };
-        places.push(Place::Free { generation: 0 });
-        *self = Self::More(places);
+        slots.push(Slot::Free { generation: 0 });
+        *self = Self::More(slots);
     }
 }
 
 /// All subscriptions of one client.
 #[derive(Debug, Default)]
 pub(crate) struct Subscriptions {
-    places: Places,
+    slots: Slots,
     /// Once there are too many places to look through.
     index: Option<Box<Index>>,
 }
@@ -209,17 +209,17 @@ struct Index {
 
 /// How a delivery is to be sent.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Shape {
+pub(crate) struct DeliveryOptions {
     pub(crate) qos: Qos,
     pub(crate) retain: bool,
     pub(crate) ids: Vec<SubscriptionId>,
     /// The subscription that follows a stream, and where in it this was found.
-    pub(crate) found: Option<(u32, protocol::Place)>,
+    pub(crate) stream_offset: Option<(u32, protocol::PartitionOffset)>,
     /// It comes from the queue of a share, whose other members get it if this client goes.
     pub(crate) shared: bool,
 }
 
-impl Shape {
+impl DeliveryOptions {
     /// It is sent once, and nothing is kept of it.
     pub(crate) fn is_unacknowledged(&self) -> bool {
         self.qos == Qos::AtMostOnce
@@ -240,19 +240,19 @@ impl Subscriptions {
     pub(crate) fn len(&self) -> usize {
         match &self.index {
             Some(index) => index.by_filter.len(),
-            None => self.places.iter().filter(|place| matches!(place, Place::Taken(_))).count(),
+            None => self.slots.iter().filter(|slot| matches!(slot, Slot::Taken(_))).count(),
         }
     }
 
-    fn at(&self, place: u32) -> Option<&Subscription> {
-        match self.places.get(place as usize)? {
-            Place::Taken(subscription) => Some(subscription),
-            Place::Free { .. } => None,
+    fn at(&self, slot: u32) -> Option<&Subscription> {
+        match self.slots.get(slot as usize)? {
+            Slot::Taken(subscription) => Some(subscription),
+            Slot::Free { .. } => None,
         }
     }
 
     fn get(&self, number: u32) -> Option<&Subscription> {
-        self.at(number & PLACE_MASK).filter(|subscription| subscription.number == number)
+        self.at(number & SLOT_MASK).filter(|subscription| subscription.number == number)
     }
 
     /// Whether there is one with this filter.
@@ -261,82 +261,82 @@ impl Subscriptions {
     }
 
     fn find(&self, text: &[u8]) -> Option<u32> {
-        let is = |place: u32| self.at(place).is_some_and(|found| *found.text == *text);
+        let is = |slot: u32| self.at(slot).is_some_and(|found| *found.text == *text);
         match &self.index {
-            Some(index) => index.by_filter.find(hash(text), |&place| is(place)).copied(),
-            None => (0..self.places.len() as u32).find(|&place| is(place)),
+            Some(index) => index.by_filter.find(hash(text), |&slot| is(slot)).copied(),
+            None => (0..self.slots.len() as u32).find(|&slot| is(slot)),
         }
     }
 
     /// Makes a subscription, or changes the one with this filter; its number, and whether it is new.
-    pub(crate) fn insert(&mut self, text: &[u8], grant: Grant) -> (u32, bool) {
-        if let Some(place) = self.find(text)
-            && let Some(Place::Taken(found)) = self.places.get_mut(place as usize)
+    pub(crate) fn insert(&mut self, text: &[u8], grant: GrantedOptions) -> (u32, bool) {
+        if let Some(slot) = self.find(text)
+            && let Some(Slot::Taken(found)) = self.slots.get_mut(slot as usize)
         {
             found.grant = grant;
             return (found.number, false);
         }
-        let (place, generation) = self.free_place();
-        let number = generation << PLACE_BITS | place;
-        self.put(place, Subscription { number, grant, text: text.into() });
+        let (slot, generation) = self.free_slot();
+        let number = generation << SLOT_BITS | slot;
+        self.put(slot, Subscription { number, grant, text: text.into() });
         (number, true)
     }
 
     /// Puts back a subscription under the number that it had; `false` when there is no such place.
-    pub(crate) fn restore(&mut self, number: u32, text: Box<[u8]>, grant: Grant) -> bool {
-        let place = number & PLACE_MASK;
-        if self.at(place).is_some() || self.find(&text).is_some() {
+    pub(crate) fn restore(&mut self, number: u32, text: Box<[u8]>, grant: GrantedOptions) -> bool {
+        let slot = number & SLOT_MASK;
+        if self.at(slot).is_some() || self.find(&text).is_some() {
             return false;
         }
-        while self.places.len() <= place as usize {
+        while self.slots.len() <= slot as usize {
             if let Some(index) = &mut self.index {
-                index.free.push(self.places.len() as u32);
+                index.free.push(self.slots.len() as u32);
             }
-            self.places.grow();
+            self.slots.grow();
         }
-        self.put(place, Subscription { number, grant, text });
+        self.put(slot, Subscription { number, grant, text });
         true
     }
 
-    fn free_place(&mut self) -> (u32, u32) {
-        let free = |place: u32| match self.places.get(place as usize)? {
-            Place::Free { generation } => Some((place, *generation)),
-            Place::Taken(_) => None,
+    fn free_slot(&mut self) -> (u32, u32) {
+        let free = |slot: u32| match self.slots.get(slot as usize)? {
+            Slot::Free { generation } => Some((slot, *generation)),
+            Slot::Taken(_) => None,
         };
         let found = match &mut self.index {
             Some(index) => std::iter::from_fn(|| index.free.pop()).find_map(free),
-            None => (0..self.places.len() as u32).find_map(free),
+            None => (0..self.slots.len() as u32).find_map(free),
         };
         if let Some(found) = found {
             return found;
         }
-        self.places.grow();
-        (self.places.len() as u32 - 1, 0)
+        self.slots.grow();
+        (self.slots.len() as u32 - 1, 0)
     }
 
-    fn put(&mut self, place: u32, subscription: Subscription) {
+    fn put(&mut self, slot: u32, subscription: Subscription) {
         let hashed = hash(&subscription.text);
-        if let Some(slot) = self.places.get_mut(place as usize) {
-            *slot = Place::Taken(subscription);
+        if let Some(target) = self.slots.get_mut(slot as usize) {
+            *target = Slot::Taken(subscription);
         }
-        let places = &self.places;
-        let rehash = |&place: &u32| match places.get(place as usize) {
-            Some(Place::Taken(found)) => hash(&found.text),
-            Some(Place::Free { .. }) | None => 0,
+        let slots = &self.slots;
+        let rehash = |&slot: &u32| match slots.get(slot as usize) {
+            Some(Slot::Taken(found)) => hash(&found.text),
+            Some(Slot::Free { .. }) | None => 0,
         };
         match &mut self.index {
             Some(index) => {
-                index.by_filter.insert_unique(hashed, place, rehash);
+                index.by_filter.insert_unique(hashed, slot, rehash);
             }
-            None if places.len() > SCAN_MAX => {
-                let mut by_filter = HashTable::with_capacity(places.len());
+            None if slots.len() > SCAN_MAX => {
+                let mut by_filter = HashTable::with_capacity(slots.len());
                 let mut free = Vec::new();
-                for (number, place) in (0..).zip(places.iter()) {
-                    match place {
-                        Place::Taken(_) => {
+                for (number, slot) in (0..).zip(slots.iter()) {
+                    match slot {
+                        Slot::Taken(_) => {
                             by_filter.insert_unique(rehash(&number), number, rehash);
                         }
-                        Place::Free { .. } => free.push(number),
+                        Slot::Free { .. } => free.push(number),
                     }
                 }
                 self.index = Some(Box::new(Index { by_filter, free }));
@@ -346,30 +346,30 @@ impl Subscriptions {
     }
 
     /// Removes the subscription with this filter; its number, and how it was delivered to.
-    pub(crate) fn remove(&mut self, text: &[u8]) -> Option<(u32, Grant)> {
-        let place = self.find(text)?;
-        self.take(place)
+    pub(crate) fn remove(&mut self, text: &[u8]) -> Option<(u32, GrantedOptions)> {
+        let slot = self.find(text)?;
+        self.take(slot)
     }
 
     /// Removes the subscription of this number.
     pub(crate) fn remove_number(&mut self, number: u32) {
         if self.get(number).is_some() {
-            self.take(number & PLACE_MASK);
+            self.take(number & SLOT_MASK);
         }
     }
 
-    fn take(&mut self, place: u32) -> Option<(u32, Grant)> {
-        let found = self.at(place)?;
+    fn take(&mut self, slot: u32) -> Option<(u32, GrantedOptions)> {
+        let found = self.at(slot)?;
         let (number, grant, hashed) = (found.number, found.grant, hash(&found.text));
         if let Some(index) = &mut self.index {
-            if let Ok(entry) = index.by_filter.find_entry(hashed, |&other| other == place) {
+            if let Ok(entry) = index.by_filter.find_entry(hashed, |&other| other == slot) {
                 entry.remove();
             }
-            index.free.push(place);
+            index.free.push(slot);
         }
-        let generation = (number >> PLACE_BITS).wrapping_add(1) & (u32::MAX >> PLACE_BITS);
-        if let Some(slot) = self.places.get_mut(place as usize) {
-            *slot = Place::Free { generation };
+        let generation = (number >> SLOT_BITS).wrapping_add(1) & (u32::MAX >> SLOT_BITS);
+        if let Some(target) = self.slots.get_mut(slot as usize) {
+            *target = Slot::Free { generation };
         }
         Some((number, grant))
     }
@@ -380,17 +380,17 @@ impl Subscriptions {
     }
 
     /// How the client is granted what this number stands for.
-    pub(crate) fn grant(&self, number: u32) -> Option<Grant> {
+    pub(crate) fn grant(&self, number: u32) -> Option<GrantedOptions> {
         self.get(number).map(|found| found.grant)
     }
 
     /// How a delivery is to be sent; `None` when all the subscriptions that it is for are gone.
     ///
     /// One packet goes out for all of them [MQTT-3.3.4-2] [MQTT-3.3.4-4].
-    pub(crate) fn shape(&self, delivery: &Delivery) -> Option<Shape> {
+    pub(crate) fn delivery_options(&self, delivery: &Delivery) -> Option<DeliveryOptions> {
         let record: &Record = &delivery.message.record;
         let mut granted = None;
-        let mut retain = delivery.last_value;
+        let mut retain = delivery.retained;
         let (mut ids, mut shared) = (Vec::new(), false);
         for &number in delivery.matched.as_slice() {
             let Some(Subscription { grant, text, .. }) = self.get(number) else { continue };
@@ -399,8 +399,8 @@ impl Subscriptions {
             retain |= grant.retain_as_published && record.retain;
             ids.extend(grant.id);
         }
-        let qos = granted?.min(fields::qos(record.assurance));
-        Some(Shape { qos, retain, ids, found: None, shared })
+        let qos = granted?.min(fields::qos(record.guarantee));
+        Some(DeliveryOptions { qos, retain, ids, stream_offset: None, shared })
     }
 }
 
@@ -408,7 +408,7 @@ impl Subscriptions {
 mod tests {
     use super::*;
 
-    const GRANT: Grant = Grant {
+    const GRANT: GrantedOptions = GrantedOptions {
         qos: Qos::AtLeastOnce,
         retain_as_published: true,
         no_local: false,
@@ -426,7 +426,7 @@ mod tests {
         assert_eq!(table.remove(b"a"), None);
         let (second, _) = table.insert(b"b", GRANT);
         assert_ne!(first, second);
-        assert_eq!(first & PLACE_MASK, second & PLACE_MASK);
+        assert_eq!(first & SLOT_MASK, second & SLOT_MASK);
         assert!(table.grant(first).is_none());
         table.remove_number(first);
         assert_eq!(table.len(), 1, "a stale number removes nobody");
@@ -435,7 +435,7 @@ mod tests {
     #[test]
     fn many_filters_are_found_by_an_index_and_old_numbers_are_kept() {
         let mut table = Subscriptions::default();
-        assert!(table.restore(7 << PLACE_BITS | 3, b"old".as_slice().into(), GRANT));
+        assert!(table.restore(7 << SLOT_BITS | 3, b"old".as_slice().into(), GRANT));
         assert!(!table.restore(3, b"other".as_slice().into(), GRANT), "the place is taken");
         let numbers: Vec<_> =
             (0..100u32).map(|i| table.insert(&i.to_be_bytes(), GRANT).0).collect();
@@ -446,7 +446,7 @@ mod tests {
         for (i, number) in (0..100u32).zip(&numbers) {
             assert_eq!(table.remove(&i.to_be_bytes()), Some((*number, GRANT)));
         }
-        assert_eq!(table.remove(b"old"), Some((7 << PLACE_BITS | 3, GRANT)));
+        assert_eq!(table.remove(b"old"), Some((7 << SLOT_BITS | 3, GRANT)));
         assert_eq!(table.len(), 0);
     }
 
@@ -464,12 +464,12 @@ mod tests {
             "/",
             "$exclusive/a/+",
         ] {
-            let wanted = Wanted::read(text.as_bytes()).unwrap();
-            let again = Wanted::text(&wanted.filter, wanted.group.as_ref(), wanted.exclusive);
+            let parsed = ParsedFilter::read(text.as_bytes()).unwrap();
+            let again = ParsedFilter::text(&parsed.filter, parsed.group.as_ref(), parsed.exclusive);
             let again = again.unwrap();
             assert_eq!(&*again, text.as_bytes());
-            assert_eq!(wanted.space.is_shared(), text != "$SYS/#", "{text}");
-            assert_eq!(wanted.group.is_some(), is_shared(text.as_bytes()), "{text}");
+            assert_eq!(parsed.exchange.is_shared(), text != "$SYS/#", "{text}");
+            assert_eq!(parsed.group.is_some(), is_shared(text.as_bytes()), "{text}");
         }
         for text in [
             "a#",
@@ -486,19 +486,20 @@ mod tests {
             "$share/g/$stream/s",
             "$exclusive/$stream/s",
         ] {
-            assert_eq!(Wanted::read(text.as_bytes()), None, "{text}");
+            assert_eq!(ParsedFilter::read(text.as_bytes()), None, "{text}");
         }
     }
 
     #[test]
     fn a_grant_comes_back_from_its_bytes() {
         let id = SubscriptionId::new(268_435_455);
-        for grant in [GRANT, Grant { qos: Qos::ExactlyOnce, no_local: true, id, ..GRANT }] {
+        for grant in [GRANT, GrantedOptions { qos: Qos::ExactlyOnce, no_local: true, id, ..GRANT }]
+        {
             let mut bytes = BytesMut::new();
             grant.write(&mut bytes);
             bytes.put_u8(9);
-            assert_eq!(Grant::read(&bytes), Some((grant, &[9u8][..])));
+            assert_eq!(GrantedOptions::read(&bytes), Some((grant, &[9u8][..])));
         }
-        assert_eq!(Grant::read(&[0, 0, 0, 0]), None);
+        assert_eq!(GrantedOptions::read(&[0, 0, 0, 0]), None);
     }
 }

@@ -35,8 +35,8 @@ impl Will {
             .and_then(delayed)
             .ok_or((ReasonCode::TopicNameInvalid, "the will's topic is not accepted"))?;
         if !will.payload_is_as_indicated() {
-            let why = "the will's payload is not what its format indicator says";
-            return Err((ReasonCode::PayloadFormatInvalid, why));
+            let reason = "the will's payload is not what its format indicator says";
+            return Err((ReasonCode::PayloadFormatInvalid, reason));
         }
         if is_reserved(&to) {
             return Ok(None);
@@ -48,7 +48,7 @@ impl Will {
             retain: will.retain,
             delay_secs: will.delay_secs,
             postponed_ms,
-            properties: will.properties.as_ref().map(|own| Box::new(own.detached())),
+            properties: will.properties.as_ref().map(|properties| Box::new(properties.detached())),
         }))
     }
 

@@ -10,7 +10,7 @@ use bytes::{Buf, Bytes, BytesMut};
 use crate::frame::{Line, Lines, Sizes, Tokens, may_start, number, split_verb};
 use crate::handshake::{Connect, Info};
 use crate::op::{ClientOp, Message, Publish, ServerOp, Subscribe, Unsubscribe};
-use crate::{Limits, Malformed};
+use crate::{DecodeError, Limits};
 
 const CLIENT_VERBS: &[&str] =
     &["CONNECT ", "PUB ", "HPUB ", "SUB ", "UNSUB ", "PING", "PONG", "+OK", "-ERR "];
@@ -39,7 +39,7 @@ impl ClientDecoder {
         &mut self,
         buffer: &mut BytesMut,
         limits: &Limits,
-    ) -> Result<Option<ClientOp>, Malformed> {
+    ) -> Result<Option<ClientOp>, DecodeError> {
         if let Some((head, sizes)) = self.pending.take() {
             return self.body(head, sizes, buffer);
         }
@@ -55,7 +55,7 @@ impl ClientDecoder {
                 let reply = match tokens.count() {
                     2 => false,
                     3 => true,
-                    _ => return Err(Malformed::BadArguments),
+                    _ => return Err(DecodeError::BadArguments),
                 };
                 let total = tokens.get(text, tokens.count() - 1);
                 let sizes = Sizes::parse(None, total, limits)?;
@@ -66,7 +66,7 @@ impl ClientDecoder {
                 let reply = match tokens.count() {
                     3 => false,
                     4 => true,
-                    _ => return Err(Malformed::BadArguments),
+                    _ => return Err(DecodeError::BadArguments),
                 };
                 let headers = tokens.get(text, tokens.count() - 2);
                 let total = tokens.get(text, tokens.count() - 1);
@@ -78,13 +78,13 @@ impl ClientDecoder {
                 let queue = match tokens.count() {
                     2 => false,
                     3 => true,
-                    _ => return Err(Malformed::BadArguments),
+                    _ => return Err(DecodeError::BadArguments),
                 };
-                let mut taker = tokens.take(buffer);
-                let subject = taker.token();
-                let queue = queue.then(|| taker.token());
-                let sid = taker.token();
-                taker.finish(line);
+                let mut args = tokens.take(buffer);
+                let subject = args.token();
+                let queue = queue.then(|| args.token());
+                let sid = args.token();
+                args.finish(line);
                 Ok(Some(ClientOp::Subscribe(Subscribe { subject, queue, sid })))
             }
             Verb::Unsub => {
@@ -93,11 +93,11 @@ impl ClientDecoder {
                 let max = match tokens.count() {
                     1 => None,
                     2 => number(tokens.get(text, 1)),
-                    _ => return Err(Malformed::BadArguments),
+                    _ => return Err(DecodeError::BadArguments),
                 };
-                let mut taker = tokens.take(buffer);
-                let sid = taker.token();
-                taker.finish(line);
+                let mut args = tokens.take(buffer);
+                let sid = args.token();
+                args.finish(line);
                 Ok(Some(ClientOp::Unsubscribe(Unsubscribe { sid, max })))
             }
             Verb::Connect => {
@@ -109,7 +109,7 @@ impl ClientDecoder {
             Verb::Pong => bare(buffer, line, start, ClientOp::Pong).map(Some),
             Verb::Ok => bare(buffer, line, start, ClientOp::Ok).map(Some),
             Verb::Err => Ok(Some(ClientOp::Err(error_text(buffer, line, start)))),
-            Verb::Info | Verb::Msg | Verb::Hmsg => Err(Malformed::UnknownOperation),
+            Verb::Info | Verb::Msg | Verb::Hmsg => Err(DecodeError::UnknownOperation),
         }
     }
 
@@ -126,17 +126,17 @@ impl ClientDecoder {
         reply: bool,
         sizes: Sizes,
         buffer: &mut BytesMut,
-    ) -> Result<Option<ClientOp>, Malformed> {
-        if let Some(whole) = sizes.take_whole(line, buffer)? {
-            let subject = whole.token(tokens, 0);
-            let reply = reply.then(|| whole.token(tokens, 1));
-            let (headers, payload) = whole.into_body();
+    ) -> Result<Option<ClientOp>, DecodeError> {
+        if let Some(raw) = sizes.take_message(line, buffer)? {
+            let subject = raw.token(tokens, 0);
+            let reply = reply.then(|| raw.token(tokens, 1));
+            let (headers, payload) = raw.into_body();
             return Ok(Some(ClientOp::Publish(Publish { subject, reply, headers, payload })));
         }
-        let mut taker = tokens.take(buffer);
-        let subject = taker.token();
-        let reply = reply.then(|| taker.token());
-        taker.finish(line);
+        let mut args = tokens.take(buffer);
+        let subject = args.token();
+        let reply = reply.then(|| args.token());
+        args.finish(line);
         self.body(PublishHead { subject, reply }, sizes, buffer)
     }
 
@@ -145,7 +145,7 @@ impl ClientDecoder {
         head: PublishHead,
         sizes: Sizes,
         buffer: &mut BytesMut,
-    ) -> Result<Option<ClientOp>, Malformed> {
+    ) -> Result<Option<ClientOp>, DecodeError> {
         let Some((headers, payload)) = sizes.take(buffer)? else {
             self.pending = Some((head, sizes));
             return Ok(None);
@@ -179,7 +179,7 @@ impl ServerDecoder {
         &mut self,
         buffer: &mut BytesMut,
         limits: &Limits,
-    ) -> Result<Option<ServerOp>, Malformed> {
+    ) -> Result<Option<ServerOp>, DecodeError> {
         if let Some((head, sizes)) = self.pending.take() {
             return self.body(head, sizes, buffer);
         }
@@ -195,7 +195,7 @@ impl ServerDecoder {
                 let reply = match tokens.count() {
                     3 => false,
                     4 => true,
-                    _ => return Err(Malformed::BadArguments),
+                    _ => return Err(DecodeError::BadArguments),
                 };
                 let total = tokens.get(text, tokens.count() - 1);
                 let sizes = Sizes::parse(None, total, limits)?;
@@ -206,7 +206,7 @@ impl ServerDecoder {
                 let reply = match tokens.count() {
                     4 => false,
                     5 => true,
-                    _ => return Err(Malformed::BadArguments),
+                    _ => return Err(DecodeError::BadArguments),
                 };
                 let headers = tokens.get(text, tokens.count() - 2);
                 let total = tokens.get(text, tokens.count() - 1);
@@ -223,7 +223,7 @@ impl ServerDecoder {
             Verb::Ok => bare(buffer, line, start, ServerOp::Ok).map(Some),
             Verb::Err => Ok(Some(ServerOp::Err(error_text(buffer, line, start)))),
             Verb::Connect | Verb::Pub | Verb::Hpub | Verb::Sub | Verb::Unsub => {
-                Err(Malformed::UnknownOperation)
+                Err(DecodeError::UnknownOperation)
             }
         }
     }
@@ -235,19 +235,19 @@ impl ServerDecoder {
         reply: bool,
         sizes: Sizes,
         buffer: &mut BytesMut,
-    ) -> Result<Option<ServerOp>, Malformed> {
-        if let Some(whole) = sizes.take_whole(line, buffer)? {
-            let (subject, sid) = (whole.token(tokens, 0), whole.token(tokens, 1));
-            let reply = reply.then(|| whole.token(tokens, 2));
-            let (headers, payload) = whole.into_body();
+    ) -> Result<Option<ServerOp>, DecodeError> {
+        if let Some(raw) = sizes.take_message(line, buffer)? {
+            let (subject, sid) = (raw.token(tokens, 0), raw.token(tokens, 1));
+            let reply = reply.then(|| raw.token(tokens, 2));
+            let (headers, payload) = raw.into_body();
             let message = Message { subject, sid, reply, headers, payload };
             return Ok(Some(ServerOp::Message(message)));
         }
-        let mut taker = tokens.take(buffer);
-        let subject = taker.token();
-        let sid = taker.token();
-        let reply = reply.then(|| taker.token());
-        taker.finish(line);
+        let mut args = tokens.take(buffer);
+        let subject = args.token();
+        let sid = args.token();
+        let reply = reply.then(|| args.token());
+        args.finish(line);
         self.body(MessageHead { subject, sid, reply }, sizes, buffer)
     }
 
@@ -256,7 +256,7 @@ impl ServerDecoder {
         head: MessageHead,
         sizes: Sizes,
         buffer: &mut BytesMut,
-    ) -> Result<Option<ServerOp>, Malformed> {
+    ) -> Result<Option<ServerOp>, DecodeError> {
         let Some((headers, payload)) = sizes.take(buffer)? else {
             self.pending = Some((head, sizes));
             return Ok(None);
@@ -282,7 +282,7 @@ enum Verb {
     Hmsg,
 }
 
-fn verb_of(verb: &[u8]) -> Result<Verb, Malformed> {
+fn verb_of(verb: &[u8]) -> Result<Verb, DecodeError> {
     // The case-sensitive arms first: they are what every client sends.
     let known = match verb {
         b"PUB" => Some(Verb::Pub),
@@ -291,7 +291,7 @@ fn verb_of(verb: &[u8]) -> Result<Verb, Malformed> {
         b"HMSG" => Some(Verb::Hmsg),
         _ => VERBS.iter().find(|(name, _)| name.eq_ignore_ascii_case(verb)).map(|(_, verb)| *verb),
     };
-    known.ok_or(Malformed::UnknownOperation)
+    known.ok_or(DecodeError::UnknownOperation)
 }
 
 const VERBS: &[(&[u8], Verb)] = &[
@@ -310,24 +310,24 @@ const VERBS: &[(&[u8], Verb)] = &[
 ];
 
 /// An unfinished line is fine as long as it may still become a known verb.
-fn unfinished(buffer: &[u8], verbs: &[&str]) -> Result<(), Malformed> {
+fn unfinished(buffer: &[u8], verbs: &[&str]) -> Result<(), DecodeError> {
     // A tab separates as a space does; only the verb itself is compared then.
     let tab = buffer.iter().take(8).position(|byte| *byte == b'\t');
     let start = buffer.get(..tab.unwrap_or(buffer.len()).min(8)).unwrap_or_default();
-    if may_start(start, verbs) { Ok(()) } else { Err(Malformed::UnknownOperation) }
+    if may_start(start, verbs) { Ok(()) } else { Err(DecodeError::UnknownOperation) }
 }
 
-fn check_length(line: Line, start: usize, limits: &Limits) -> Result<(), Malformed> {
+fn check_length(line: Line, start: usize, limits: &Limits) -> Result<(), DecodeError> {
     if line.end.saturating_sub(start) > limits.control_line_max {
-        return Err(Malformed::ControlLineTooLong);
+        return Err(DecodeError::ControlLineTooLong);
     }
     Ok(())
 }
 
 /// An operation without arguments.
-fn bare<T>(buffer: &mut BytesMut, line: Line, start: usize, op: T) -> Result<T, Malformed> {
+fn bare<T>(buffer: &mut BytesMut, line: Line, start: usize, op: T) -> Result<T, DecodeError> {
     if start != line.end {
-        return Err(Malformed::BadArguments);
+        return Err(DecodeError::BadArguments);
     }
     buffer.advance(line.next);
     Ok(op)
@@ -335,12 +335,12 @@ fn bare<T>(buffer: &mut BytesMut, line: Line, start: usize, op: T) -> Result<T, 
 
 /// The text of `-ERR 'text'`, without its quotes if it has them.
 fn error_text(buffer: &mut BytesMut, line: Line, start: usize) -> Bytes {
-    let mut whole = buffer.split_to(line.next).freeze();
-    whole.truncate(line.end);
-    whole.advance(start);
-    if whole.len() >= 2 && whole.first() == Some(&b'\'') && whole.last() == Some(&b'\'') {
-        whole.truncate(whole.len() - 1);
-        whole.advance(1);
+    let mut raw = buffer.split_to(line.next).freeze();
+    raw.truncate(line.end);
+    raw.advance(start);
+    if raw.len() >= 2 && raw.first() == Some(&b'\'') && raw.last() == Some(&b'\'') {
+        raw.truncate(raw.len() - 1);
+        raw.advance(1);
     }
-    whole
+    raw
 }

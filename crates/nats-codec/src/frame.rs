@@ -5,7 +5,7 @@
 
 use bytes::{Buf, Bytes, BytesMut};
 
-use crate::{Limits, Malformed};
+use crate::{DecodeError, Limits};
 
 /// Verbs are at most this long; no limit is told to the peer for them.
 const VERB_MAX: usize = 8;
@@ -34,12 +34,12 @@ impl Lines {
         &mut self,
         buffer: &[u8],
         limits: &Limits,
-    ) -> Result<Option<Line>, Malformed> {
+    ) -> Result<Option<Line>, DecodeError> {
         let fresh = buffer.get(self.scanned..).unwrap_or_default();
         let Some(offset) = find_newline(fresh) else {
             self.scanned = buffer.len();
             if buffer.len() > limits.control_line_max.saturating_add(VERB_MAX) {
-                return Err(Malformed::ControlLineTooLong);
+                return Err(DecodeError::ControlLineTooLong);
             }
             return Ok(None);
         };
@@ -84,7 +84,7 @@ pub(crate) struct Tokens {
 
 impl Tokens {
     /// Splits `line` from `start` on at blanks; `Err` when there are more than any verb takes.
-    pub(crate) fn split(line: &[u8], start: usize) -> Result<Self, Malformed> {
+    pub(crate) fn split(line: &[u8], start: usize) -> Result<Self, DecodeError> {
         let mut tokens = Self { spans: [(0, 0); TOKENS_MAX], count: 0 };
         let mut at = start;
         while let Some(rest) = line.get(at..).filter(|rest| !rest.is_empty()) {
@@ -97,8 +97,8 @@ impl Tokens {
         Ok(tokens)
     }
 
-    fn push(&mut self, from: usize, to: usize) -> Result<(), Malformed> {
-        let slot = self.spans.get_mut(self.count).ok_or(Malformed::BadArguments)?;
+    fn push(&mut self, from: usize, to: usize) -> Result<(), DecodeError> {
+        let slot = self.spans.get_mut(self.count).ok_or(DecodeError::BadArguments)?;
         *slot = (from, to);
         self.count += 1;
         Ok(())
@@ -117,21 +117,21 @@ impl Tokens {
     }
 
     /// Starts to take arguments out of the buffer that holds the line.
-    pub(crate) fn take<'a>(&'a self, buffer: &'a mut BytesMut) -> Taker<'a> {
-        Taker { tokens: self, buffer, consumed: 0, index: 0 }
+    pub(crate) fn take<'a>(&'a self, buffer: &'a mut BytesMut) -> ArgReader<'a> {
+        ArgReader { tokens: self, buffer, consumed: 0, index: 0 }
     }
 }
 
 /// Takes the arguments of a line out of the buffer, in order and without a copy.
 #[derive(Debug)]
-pub(crate) struct Taker<'a> {
+pub(crate) struct ArgReader<'a> {
     tokens: &'a Tokens,
     buffer: &'a mut BytesMut,
     consumed: usize,
     index: usize,
 }
 
-impl Taker<'_> {
+impl ArgReader<'_> {
     /// The next argument; empty when all are taken.
     pub(crate) fn token(&mut self) -> Bytes {
         let Some(&(from, to)) = self.tokens.spans.get(self.index) else { return Bytes::new() };
@@ -172,17 +172,17 @@ impl Sizes {
         headers: Option<&[u8]>,
         total: &[u8],
         limits: &Limits,
-    ) -> Result<Self, Malformed> {
+    ) -> Result<Self, DecodeError> {
         let size = |digits| {
-            number(digits).and_then(|n| usize::try_from(n).ok()).ok_or(Malformed::BadArguments)
+            number(digits).and_then(|n| usize::try_from(n).ok()).ok_or(DecodeError::BadArguments)
         };
         let headers = headers.map(size).transpose()?;
         let total = size(total)?;
         if headers.is_some_and(|headers| headers > total) {
-            return Err(Malformed::BadArguments);
+            return Err(DecodeError::BadArguments);
         }
         if total > limits.payload_max {
-            return Err(Malformed::PayloadTooLarge);
+            return Err(DecodeError::PayloadTooLarge);
         }
         Ok(Self { headers, total })
     }
@@ -190,32 +190,32 @@ impl Sizes {
     /// Takes a whole message, control line included, in one piece; `None` if it is not all there.
     ///
     /// The common case: one cut of the buffer instead of one for each part.
-    pub(crate) fn take_whole(
+    pub(crate) fn take_message(
         self,
         line: Line,
         buffer: &mut BytesMut,
-    ) -> Result<Option<Whole>, Malformed> {
+    ) -> Result<Option<RawMessage>, DecodeError> {
         let end = line.next + self.total;
         match buffer.get(end..end + 2) {
             Some(b"\r\n") => {}
-            Some(_) => return Err(Malformed::UnterminatedPayload),
+            Some(_) => return Err(DecodeError::UnterminatedPayload),
             None => return Ok(None),
         }
         let frame = buffer.split_to(end + 2).freeze();
-        Ok(Some(Whole { frame, body: line.next, sizes: self }))
+        Ok(Some(RawMessage { frame, body: line.next, sizes: self }))
     }
 
     /// Takes header block and payload from the buffer; `None` until all of it is there.
     pub(crate) fn take(
         self,
         buffer: &mut BytesMut,
-    ) -> Result<Option<(Option<Bytes>, Bytes)>, Malformed> {
+    ) -> Result<Option<(Option<Bytes>, Bytes)>, DecodeError> {
         match buffer.get(self.total..self.total + 2) {
             Some(b"\r\n") => {}
-            Some(_) => return Err(Malformed::UnterminatedPayload),
+            Some(_) => return Err(DecodeError::UnterminatedPayload),
             None => {
                 let wrong = buffer.get(self.total).is_some_and(|byte| *byte != b'\r');
-                return if wrong { Err(Malformed::UnterminatedPayload) } else { Ok(None) };
+                return if wrong { Err(DecodeError::UnterminatedPayload) } else { Ok(None) };
             }
         }
         let headers = self.headers.map(|length| take(buffer, length));
@@ -227,13 +227,13 @@ impl Sizes {
 
 /// A whole message: its control line, header block, payload and the CRLF behind it.
 #[derive(Debug)]
-pub(crate) struct Whole {
+pub(crate) struct RawMessage {
     frame: Bytes,
     body: usize,
     sizes: Sizes,
 }
 
-impl Whole {
+impl RawMessage {
     /// Argument `index` of the control line; empty when there is none.
     pub(crate) fn token(&self, tokens: &Tokens, index: usize) -> Bytes {
         match tokens.spans.get(index) {

@@ -5,7 +5,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::Malformed;
+use crate::DecodeError;
 
 /// What a client says about itself.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -135,9 +135,9 @@ impl Connect {
         }
     }
 
-    pub(crate) fn parse(json: &[u8]) -> Result<Self, Malformed> {
+    pub(crate) fn parse(json: &[u8]) -> Result<Self, DecodeError> {
         object(json)?;
-        let json: ConnectJson = serde_json::from_slice(json).map_err(|_| Malformed::BadJson)?;
+        let json: ConnectJson = serde_json::from_slice(json).map_err(|_| DecodeError::BadJson)?;
         Ok(json.into())
     }
 
@@ -236,9 +236,9 @@ pub struct Info {
 }
 
 impl Info {
-    pub(crate) fn parse(json: &[u8]) -> Result<Self, Malformed> {
+    pub(crate) fn parse(json: &[u8]) -> Result<Self, DecodeError> {
         object(json)?;
-        serde_json::from_slice(json).map_err(|_| Malformed::BadJson)
+        serde_json::from_slice(json).map_err(|_| DecodeError::BadJson)
     }
 
     pub(crate) fn to_json(&self) -> Vec<u8> {
@@ -247,8 +247,8 @@ impl Info {
 }
 
 /// Refuses an array, which serde would take for a struct by position.
-fn object(json: &[u8]) -> Result<(), Malformed> {
-    if json.trim_ascii_start().first() == Some(&b'{') { Ok(()) } else { Err(Malformed::BadJson) }
+fn object(json: &[u8]) -> Result<(), DecodeError> {
+    if json.trim_ascii_start().first() == Some(&b'{') { Ok(()) } else { Err(DecodeError::BadJson) }
 }
 
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes the field by reference")]

@@ -22,7 +22,7 @@ pub struct MalformedHeaders;
 /// end, or its value holds a line end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("field cannot be expressed in a header block")]
-pub struct Inexpressible;
+pub struct InvalidHeader;
 
 /// A parsed header block.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -153,13 +153,13 @@ impl HeaderBuilder {
     /// # Errors
     ///
     /// [`Inexpressible`], and the block is as before.
-    pub fn field(&mut self, key: &[u8], value: &[u8]) -> Result<(), Inexpressible> {
+    pub fn field(&mut self, key: &[u8], value: &[u8]) -> Result<(), InvalidHeader> {
         let bad_key = |byte: &u8| *byte == b':' || byte.is_ascii_whitespace() || *byte == 0;
         if key.is_empty() || key.iter().any(bad_key) {
-            return Err(Inexpressible);
+            return Err(InvalidHeader);
         }
         if value.iter().any(|byte| matches!(byte, b'\r' | b'\n')) {
-            return Err(Inexpressible);
+            return Err(InvalidHeader);
         }
         self.block.reserve(key.len() + value.len() + 4);
         self.block.put_slice(key);

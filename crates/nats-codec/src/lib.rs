@@ -30,14 +30,14 @@ pub mod headers;
 pub mod subject;
 
 mod decode;
+mod error;
 mod frame;
 mod handshake;
-mod malformed;
 mod op;
 
 pub use decode::{ClientDecoder, ServerDecoder};
+pub use error::DecodeError;
 pub use handshake::{Connect, ConnectText, Info};
-pub use malformed::Malformed;
 pub use op::{ClientOp, Message, Publish, ServerOp, Subscribe, Unsubscribe};
 
 /// Bounds that a decoder holds its peer to.

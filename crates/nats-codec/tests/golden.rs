@@ -1,7 +1,7 @@
 //! Bytes of real peers, and the bytes that ours must equal.
 
 use bytes::{Bytes, BytesMut};
-use nats_codec::headers::{HeaderBuilder, Headers, Inexpressible, no_responders};
+use nats_codec::headers::{HeaderBuilder, Headers, InvalidHeader, no_responders};
 use nats_codec::{
     ClientDecoder, ClientOp, Connect, Limits, ServerDecoder, ServerOp, Subscribe, Unsubscribe,
     encode,
@@ -138,7 +138,7 @@ fn a_field_that_would_break_the_block_is_refused() {
     let mut builder = HeaderBuilder::new();
     assert!(builder.is_empty());
     for (key, value) in [("", "v"), ("a b", "v"), ("a:b", "v"), ("a", "x\r\ny: z"), ("a\n", "v")] {
-        assert_eq!(builder.field(key.as_bytes(), value.as_bytes()), Err(Inexpressible));
+        assert_eq!(builder.field(key.as_bytes(), value.as_bytes()), Err(InvalidHeader));
     }
     builder.field(b"a", b"1").expect("well formed");
     assert_eq!(&builder.finish()[..], b"NATS/1.0\r\na: 1\r\n\r\n");

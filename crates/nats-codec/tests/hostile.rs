@@ -2,9 +2,9 @@
 
 use bytes::{Bytes, BytesMut};
 use nats_codec::headers::Headers;
-use nats_codec::{ClientDecoder, ClientOp, Limits, Malformed, ServerDecoder};
+use nats_codec::{ClientDecoder, ClientOp, DecodeError, Limits, ServerDecoder};
 
-fn decode(bytes: &[u8]) -> Result<Option<ClientOp>, Malformed> {
+fn decode(bytes: &[u8]) -> Result<Option<ClientOp>, DecodeError> {
     ClientDecoder::default().decode(&mut BytesMut::from(bytes), &Limits::default())
 }
 
@@ -19,7 +19,7 @@ fn the_greeting_of_another_protocol_is_refused_at_once() {
         b"\r\n",
     ];
     for greeting in greetings {
-        assert_eq!(decode(greeting), Err(Malformed::UnknownOperation), "{greeting:?}");
+        assert_eq!(decode(greeting), Err(DecodeError::UnknownOperation), "{greeting:?}");
     }
 }
 
@@ -29,19 +29,19 @@ fn an_unfinished_verb_is_waited_for_and_a_wrong_one_is_not() {
         assert_eq!(decode(start.as_bytes()), Ok(None), "{start:?}");
     }
     for start in ["X", "PX", "PUBX", "PUBLISH", "SUBS", "INFO {", "MSG a", "HM"] {
-        assert_eq!(decode(start.as_bytes()), Err(Malformed::UnknownOperation), "{start:?}");
+        assert_eq!(decode(start.as_bytes()), Err(DecodeError::UnknownOperation), "{start:?}");
     }
 }
 
 #[test]
 fn operations_of_the_other_side_are_unknown() {
     for line in ["INFO {}\r\n", "MSG a 1 0\r\n\r\n", "HMSG a 1 0 0\r\n\r\n"] {
-        assert_eq!(decode(line.as_bytes()), Err(Malformed::UnknownOperation), "{line:?}");
+        assert_eq!(decode(line.as_bytes()), Err(DecodeError::UnknownOperation), "{line:?}");
     }
     for line in ["CONNECT {}\r\n", "PUB a 0\r\n\r\n", "SUB a 1\r\n", "UNSUB 1\r\n"] {
         let got = ServerDecoder::default()
             .decode(&mut BytesMut::from(line.as_bytes()), &Limits::default());
-        assert_eq!(got, Err(Malformed::UnknownOperation), "{line:?}");
+        assert_eq!(got, Err(DecodeError::UnknownOperation), "{line:?}");
     }
 }
 
@@ -68,17 +68,17 @@ fn arguments_are_counted_and_numbers_are_numbers() {
         "SUB\r\n",
     ];
     for line in lines {
-        assert_eq!(decode(line.as_bytes()), Err(Malformed::BadArguments), "{line:?}");
+        assert_eq!(decode(line.as_bytes()), Err(DecodeError::BadArguments), "{line:?}");
     }
     for line in ["CONNECT\r\n", "CONNECT x\r\n", "CONNECT []\r\n", "CONNECT {\"verbose\":1}\r\n"] {
-        assert_eq!(decode(line.as_bytes()), Err(Malformed::BadJson), "{line:?}");
+        assert_eq!(decode(line.as_bytes()), Err(DecodeError::BadJson), "{line:?}");
     }
 }
 
 #[test]
 fn json_nested_without_end_is_refused_and_does_not_exhaust_the_stack() {
     let line = format!("CONNECT {{\"a\":{}\r\n", "[".repeat(4000));
-    assert_eq!(decode(line.as_bytes()), Err(Malformed::BadJson));
+    assert_eq!(decode(line.as_bytes()), Err(DecodeError::BadJson));
 }
 
 #[test]
@@ -86,7 +86,7 @@ fn a_payload_above_the_limit_is_refused_before_a_byte_of_it_arrives() {
     let limits = Limits { payload_max: 10, ..Limits::default() };
     for line in ["PUB a 11\r\n", "HPUB a 5 11\r\n", "PUB a 999999999999999999\r\n"] {
         let got = ClientDecoder::default().decode(&mut BytesMut::from(line.as_bytes()), &limits);
-        assert_eq!(got, Err(Malformed::PayloadTooLarge), "{line:?}");
+        assert_eq!(got, Err(DecodeError::PayloadTooLarge), "{line:?}");
     }
     let mut exact = BytesMut::from("PUB a 10\r\n0123456789\r\n");
     assert!(matches!(ClientDecoder::default().decode(&mut exact, &limits), Ok(Some(_))));
@@ -97,17 +97,17 @@ fn a_control_line_is_bounded_with_and_without_its_end() {
     let exact = format!("SUB {} 1\r\n", "a".repeat(4094));
     assert!(matches!(decode(exact.as_bytes()), Ok(Some(ClientOp::Subscribe(_)))));
     let long = format!("SUB {} 1\r\n", "a".repeat(4095));
-    assert_eq!(decode(long.as_bytes()), Err(Malformed::ControlLineTooLong));
+    assert_eq!(decode(long.as_bytes()), Err(DecodeError::ControlLineTooLong));
     let endless = format!("SUB {}", "a".repeat(4200));
-    assert_eq!(decode(endless.as_bytes()), Err(Malformed::ControlLineTooLong));
+    assert_eq!(decode(endless.as_bytes()), Err(DecodeError::ControlLineTooLong));
     let blanks = format!("PUB {}", " ".repeat(4200));
-    assert_eq!(decode(blanks.as_bytes()), Err(Malformed::ControlLineTooLong));
+    assert_eq!(decode(blanks.as_bytes()), Err(DecodeError::ControlLineTooLong));
 }
 
 #[test]
 fn a_payload_must_end_where_it_said() {
     for bytes in ["PUB a 2\r\nhello\r\n", "PUB a 2\r\nhi\n", "PUB a 2\r\nhi\rX", "PUB a 0\r\nP"] {
-        assert_eq!(decode(bytes.as_bytes()), Err(Malformed::UnterminatedPayload), "{bytes:?}");
+        assert_eq!(decode(bytes.as_bytes()), Err(DecodeError::UnterminatedPayload), "{bytes:?}");
     }
     assert_eq!(decode(b"PUB a 2\r\nhi\r"), Ok(None));
 }

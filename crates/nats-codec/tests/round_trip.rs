@@ -3,7 +3,7 @@
 use bytes::{Bytes, BytesMut};
 use nats_codec::headers::{HeaderBuilder, Headers};
 use nats_codec::{
-    ClientDecoder, ClientOp, Limits, Malformed, Message, Publish, ServerDecoder, ServerOp,
+    ClientDecoder, ClientOp, DecodeError, Limits, Message, Publish, ServerDecoder, ServerOp,
     Subscribe, Unsubscribe, encode,
 };
 use proptest::collection::vec;
@@ -98,8 +98,8 @@ fn write_server(out: &mut BytesMut, op: &ServerOp) {
 fn feed<T>(
     wire: &[u8],
     cuts: &[usize],
-    mut decode: impl FnMut(&mut BytesMut) -> Result<Option<T>, Malformed>,
-) -> Result<Vec<T>, Malformed> {
+    mut decode: impl FnMut(&mut BytesMut) -> Result<Option<T>, DecodeError>,
+) -> Result<Vec<T>, DecodeError> {
     let mut cuts: Vec<usize> = cuts.iter().map(|cut| cut % (wire.len() + 1)).collect();
     cuts.push(wire.len());
     cuts.sort_unstable();

@@ -4,13 +4,13 @@
 //! of a message is built once for all its receivers.
 
 use bytes::{BufMut, Bytes, BytesMut};
-use model::record::{Address, Space};
+use model::record::{Address, Exchange};
 use model::render;
 use nats_codec::encode;
 use protocol::{Delivery, Message, Now, Outbox, Request};
 
 use crate::field_map;
-use crate::subscriptions::{Numbers, Subscriptions};
+use crate::subscriptions::{SubscriptionIds, Subscriptions};
 
 /// Payloads above this are shared with the outbox instead of copied.
 const COPY_MAX: usize = 2048;
@@ -19,7 +19,7 @@ const COPY_MAX: usize = 2048;
 #[derive(Debug)]
 pub(crate) struct Receiver<'a> {
     /// The space of `$...` subjects.
-    pub(crate) private: &'a Space,
+    pub(crate) private: &'a Exchange,
     /// It understands HMSG; others get the payload alone.
     pub(crate) headers: bool,
 }
@@ -33,7 +33,7 @@ impl Receiver<'_> {
         subscriptions: &mut Subscriptions,
         out: &mut Outbox,
     ) {
-        let mut last = Rendered::default();
+        let mut last = SubjectCache::default();
         for delivery in deliveries {
             let message = &*delivery.message;
             if message.record.properties.is_some() && message.record.is_expired(now.unix_ms) {
@@ -46,8 +46,8 @@ impl Receiver<'_> {
                 let Some(subscription) = subscriptions.get_mut(*number) else { continue };
                 let is_last = subscription.count();
                 self.write(message, name, subscription.sid(), &block, out);
-                if is_last && let Some(numbers) = subscriptions.remove(*number) {
-                    unsubscribe(numbers, out);
+                if is_last && let Some(ids) = subscriptions.remove(*number) {
+                    unsubscribe(ids, out);
                 }
             }
         }
@@ -96,8 +96,8 @@ impl Receiver<'_> {
     fn reply<'m>(&self, message: &'m Message) -> Option<&'m model::subject::Subject> {
         let properties = message.record.properties.as_deref()?;
         match properties.reply_to.as_ref()? {
-            Address::Subject(space, subject) if space == self.private => Some(subject),
-            Address::Subject(space, subject) if space.is_shared() => {
+            Address::Subject(exchange, subject) if exchange == self.private => Some(subject),
+            Address::Subject(exchange, subject) if exchange.is_shared() => {
                 let plain = properties.correlation.is_none();
                 if plain || field_map::is_from_nats(&message.record) {
                     Some(subject)
@@ -112,19 +112,19 @@ impl Receiver<'_> {
 
 /// The name of the last message's subject: those of one batch are often alike.
 #[derive(Debug, Default)]
-struct Rendered {
-    of: Option<Address>,
+struct SubjectCache {
+    address: Option<Address>,
     name: BytesMut,
 }
 
-impl Rendered {
+impl SubjectCache {
     /// The name of the message's subject; `None` if it is not worth remembering.
     fn name(&mut self, message: &Message, remember: bool) -> Option<&[u8]> {
         if !remember {
             return None;
         }
-        if self.of.as_ref() != Some(&message.address) {
-            self.of = Some(message.address.clone());
+        if self.address.as_ref() != Some(&message.address) {
+            self.address = Some(message.address.clone());
             self.name.clear();
             write_subject(message, &mut self.name);
         }
@@ -144,8 +144,8 @@ fn write_subject(message: &Message, out: &mut BytesMut) {
 }
 
 /// Ends a subscription at the broker.
-pub(crate) fn unsubscribe(numbers: Numbers, out: &mut Outbox) {
-    for number in numbers.each() {
-        out.tell(Request::Unsubscribe(number));
+pub(crate) fn unsubscribe(ids: SubscriptionIds, out: &mut Outbox) {
+    for number in ids.iter() {
+        out.send_oneway(Request::Unsubscribe(number));
     }
 }

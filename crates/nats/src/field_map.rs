@@ -5,12 +5,12 @@
 //! receivers only.
 
 use bytes::Bytes;
-use model::fields::{Field, Origin, row};
-use model::record::{Header, Native, Record};
+use model::fields::{Field, SourceProtocol, row};
+use model::record::{Header, RawProperties, Record};
 use nats_codec::headers::{HeaderBuilder, Headers};
 
 /// The form under which the block is shared by all receivers of one message.
-const FORM: u32 = (Origin::Nats as u32) << 24 | 1;
+const FORM: u32 = (SourceProtocol::Nats as u32) << 24 | 1;
 
 fn name(field: Field) -> &'static [u8] {
     row(field).nats.name.as_bytes()
@@ -25,8 +25,8 @@ pub(crate) fn read(record: &mut Record, block: &Bytes, headers_max: usize, unix_
             }
         }
     }
-    let native = Native { protocol: Origin::Nats, block: block.clone() };
-    record.properties_mut().native = Some(native);
+    let native = RawProperties { protocol: SourceProtocol::Nats, block: block.clone() };
+    record.properties_mut().raw = Some(native);
 }
 
 /// Whether the header is the carrier of a field that the record has not got yet.
@@ -110,8 +110,8 @@ pub(crate) fn block(message: &protocol::Message, unix_ms: i64) -> Bytes {
 
 /// The block of a message that came through NATS.
 fn native(record: &Record) -> Option<&Bytes> {
-    let native = record.properties.as_ref()?.native.as_ref()?;
-    (native.protocol == Origin::Nats).then_some(&native.block)
+    let native = record.properties.as_ref()?.raw.as_ref()?;
+    (native.protocol == SourceProtocol::Nats).then_some(&native.block)
 }
 
 /// Whether the message came through NATS with a header block.

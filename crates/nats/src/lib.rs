@@ -13,17 +13,17 @@
 //! sockets, clocks, routing, who gets a message (the broker), and any storage: core NATS messages
 //! are live only, and what a stream captures of them is the broker's affair.
 
+mod auth;
 mod deliver;
 mod field_map;
-mod greeting;
-mod login;
+mod info;
 mod publish;
 mod session;
 mod subscriptions;
 
 use std::time::Duration;
 
-use model::record::Space;
+use model::record::Exchange;
 use protocol::{Now, Peer, Protocol, Session, SlowReceiver};
 
 use crate::session::NatsSession;
@@ -35,12 +35,12 @@ const TLS_FIRST: Duration = Duration::from_millis(50);
 #[derive(Debug)]
 pub struct Nats {
     /// Where `$...` subjects of NATS clients live, unreachable from other protocols.
-    private: Space,
+    private: Exchange,
 }
 
 impl Default for Nats {
     fn default() -> Self {
-        Self { private: Space::named("nats") }
+        Self { private: Exchange::named("nats") }
     }
 }
 
@@ -62,7 +62,7 @@ impl Protocol for Nats {
     }
 
     /// As nats-server does with `handshake_first: auto`.
-    fn greets_after(&self) -> Option<Duration> {
+    fn tls_first_timeout(&self) -> Option<Duration> {
         Some(TLS_FIRST)
     }
 

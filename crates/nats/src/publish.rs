@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use model::limits::Limits;
-use model::record::{Address, Record, Space};
+use model::record::{Address, Exchange, Record};
 use model::render;
 use model::subject::Subject;
 use protocol::Now;
@@ -35,14 +35,14 @@ impl SubjectReader {
 }
 
 /// Which space a subject of a NATS client means.
-pub(crate) fn space_of(subject: &Subject, private: &Space) -> Space {
-    if subject.is_private() { private.clone() } else { Space::SHARED }
+pub(crate) fn exchange_of(subject: &Subject, private: &Exchange) -> Exchange {
+    if subject.is_private() { private.clone() } else { Exchange::SHARED }
 }
 
 /// The address that a reply subject stands for.
-pub(crate) fn reply_address(name: &[u8], private: &Space) -> Option<Address> {
+pub(crate) fn reply_address(name: &[u8], private: &Exchange) -> Option<Address> {
     let subject = render::nats::parse(name).ok()?;
-    Some(Address::Subject(space_of(&subject, private), subject))
+    Some(Address::Subject(exchange_of(&subject, private), subject))
 }
 
 /// The record of a published message.
@@ -56,7 +56,7 @@ pub(crate) fn record(
     let mut record =
         Record { value: Some(payload), timestamp_ms: now.unix_ms, ..Record::default() };
     if let Some(block) = headers.filter(|block| !block.is_empty()) {
-        field_map::read(&mut record, block, limits.headers, now.unix_ms);
+        field_map::read(&mut record, block, limits.max_headers, now.unix_ms);
     }
     if let Some(reply) = reply {
         record.properties_mut().reply_to = Some(reply);

@@ -13,24 +13,24 @@ use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
-use model::filter::{Filter, Reach};
-use model::record::{Address, Space};
+use model::filter::{Filter, WildcardScope};
+use model::record::{Address, Exchange};
 use model::render;
-use nats_codec::{ClientDecoder, ClientOp, Connect, Limits, Malformed, encode, headers};
+use nats_codec::{ClientDecoder, ClientOp, Connect, DecodeError, Limits, encode, headers};
 use protocol::{
-    Authenticate, Close, Group, Input, Notice, Now, Outbox, Peer, Publish, Refusal, Reply, Request,
-    Session, Start, Subscribe, Token,
+    Authenticate, Close, Input, Notice, Now, Outbox, Peer, Publish, Reply, Request, RequestError,
+    RequestId, SendRetained, Session, Subscribe, SubscriptionGroup,
 };
 
+use crate::auth;
 use crate::deliver::{Receiver, unsubscribe};
-use crate::greeting;
-use crate::login;
+use crate::info;
 use crate::publish::{self, SubjectReader};
-use crate::subscriptions::{Numbers, Subscriptions};
+use crate::subscriptions::{SubscriptionIds, Subscriptions};
 
 /// How long a connection may take to its first operation. nats-server waits only where login is
 /// demanded; a peer that never speaks must not stay either way.
-const GREETING: Duration = Duration::from_secs(10);
+const FIRST_OPERATION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long a silent connection stays unasked.
 const PING_INTERVAL: Duration = Duration::from_secs(120);
@@ -43,19 +43,19 @@ const PINGS_OUT_MAX: u8 = 2;
 pub(crate) struct NatsSession {
     peer: Peer,
     /// The space of `$...` subjects.
-    private: Space,
+    private: Exchange,
     decoder: ClientDecoder,
     options: Options,
     stage: Stage,
     subjects: SubjectReader,
     subscriptions: Subscriptions,
     /// Requests in flight whose answers matter, in the order in which they were asked.
-    pending: VecDeque<(Token, Pending)>,
+    pending: VecDeque<(RequestId, PendingReply)>,
     next_token: u64,
     /// A PING waits for `pending` to empty.
     pong_due: bool,
     /// CONNECT named somebody, and nothing is done before the answer.
-    logging_in: bool,
+    authenticating: bool,
     deadline: Instant,
     /// An operation came since the last PING interval began.
     active: bool,
@@ -90,21 +90,21 @@ impl From<&Connect> for Options {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
     /// Nothing was heard yet.
-    Greeting,
+    Initial,
     /// Operations came, but no CONNECT.
     Anonymous,
     /// CONNECT came.
     Connected,
     /// The second INFO was sent.
-    Told,
+    InfoSent,
 }
 
 #[derive(Debug)]
-enum Pending {
+enum PendingReply {
     /// Only a PONG waits for it; a publish to this subject may be refused.
     Barrier(Option<Bytes>),
     /// CONNECT named somebody.
-    Login,
+    Authenticate,
     /// A request of the client: it wants to know if nobody serves it.
     Request { subject: Bytes, reply: Bytes },
     /// A subscription: it may be refused.
@@ -114,20 +114,20 @@ enum Pending {
 }
 
 impl NatsSession {
-    pub(crate) fn new(now: Now, peer: Peer, private: Space) -> Self {
+    pub(crate) fn new(now: Now, peer: Peer, private: Exchange) -> Self {
         Self {
             peer,
             private,
             decoder: ClientDecoder::default(),
             options: Options::from(&Connect::default()),
-            stage: Stage::Greeting,
+            stage: Stage::Initial,
             subjects: SubjectReader::default(),
             subscriptions: Subscriptions::default(),
             pending: VecDeque::new(),
             next_token: 0,
             pong_due: false,
-            logging_in: false,
-            deadline: now.instant + GREETING,
+            authenticating: false,
+            deadline: now.instant + FIRST_OPERATION_TIMEOUT,
             active: false,
             pings_out: 0,
         }
@@ -135,12 +135,12 @@ impl NatsSession {
 
     fn bytes(&mut self, now: Now, buffer: &mut BytesMut, out: &mut Outbox) -> Result<(), Close> {
         let limits =
-            Limits { payload_max: self.peer.node.limits.message_bytes, ..Limits::default() };
-        while !self.is_held_up() {
+            Limits { payload_max: self.peer.node.limits.max_message_bytes, ..Limits::default() };
+        while !self.is_blocked() {
             match self.decoder.decode(buffer, &limits) {
                 Ok(Some(op)) => self.operation(now, op, out)?,
                 Ok(None) => break,
-                Err(malformed) => return Err(malformed_close(malformed, out)),
+                Err(error) => return Err(close_on_decode_error(error, out)),
             }
         }
         Ok(())
@@ -148,14 +148,14 @@ impl NatsSession {
 
     fn operation(&mut self, now: Now, op: ClientOp, out: &mut Outbox) -> Result<(), Close> {
         self.active = true;
-        if self.peer.login
-            && !matches!(self.stage, Stage::Connected | Stage::Told)
+        if self.peer.auth_required
+            && !matches!(self.stage, Stage::Connected | Stage::InfoSent)
             && !matches!(op, ClientOp::Connect(_))
         {
-            return Err(refuse("Authorization Violation", out));
+            return Err(close_with_error("Authorization Violation", out));
         }
         // Where a login is demanded, the time for it goes on.
-        if self.stage == Stage::Greeting && !self.peer.login {
+        if self.stage == Stage::Initial && !self.peer.auth_required {
             self.stage = Stage::Anonymous;
             self.deadline = now.instant + PING_INTERVAL;
         }
@@ -163,8 +163,8 @@ impl NatsSession {
             ClientOp::Publish(op) => self.publish(now, op, out),
             ClientOp::Subscribe(op) => self.subscribe(&op, out),
             ClientOp::Unsubscribe(op) => {
-                if let Some(numbers) = self.subscriptions.end(&op.sid, op.max.unwrap_or(0)) {
-                    self.unsubscribe(numbers, out);
+                if let Some(ids) = self.subscriptions.end(&op.sid, op.max.unwrap_or(0)) {
+                    self.unsubscribe(ids, out);
                 }
                 self.ok(out);
                 Ok(())
@@ -189,23 +189,23 @@ impl NatsSession {
 
     fn connect(&mut self, connect: &Connect, out: &mut Outbox) -> Result<(), Close> {
         if !(0..=1).contains(&connect.protocol) {
-            return Err(refuse("invalid client protocol", out));
+            return Err(close_with_error("invalid client protocol", out));
         }
         if connect.no_responders && !connect.headers {
-            return Err(refuse("no responders requires headers support", out));
+            return Err(close_with_error("no responders requires headers support", out));
         }
         // A second CONNECT starts anew.
-        for numbers in self.subscriptions.clear() {
-            unsubscribe(numbers, out);
+        for ids in self.subscriptions.clear() {
+            unsubscribe(ids, out);
         }
         self.options = Options::from(connect);
-        let credentials = login::credentials(&connect.text, &self.peer)
-            .ok_or_else(|| refuse("Authorization Violation", out))?;
-        if !credentials.is_none() || self.peer.login {
+        let credentials = auth::credentials(&connect.text, &self.peer)
+            .ok_or_else(|| close_with_error("Authorization Violation", out))?;
+        if !credentials.is_none() || self.peer.auth_required {
             let client = connect.text.name.clone().unwrap_or_default().into();
-            self.logging_in = true;
+            self.authenticating = true;
             let request = Request::Authenticate(Authenticate { credentials, client });
-            self.ask(Pending::Login, request, out);
+            self.submit(PendingReply::Authenticate, request, out);
             return Ok(());
         }
         self.connected(out);
@@ -213,15 +213,15 @@ impl NatsSession {
     }
 
     fn connected(&mut self, out: &mut Outbox) {
-        if self.stage != Stage::Told {
+        if self.stage != Stage::InfoSent {
             self.stage = Stage::Connected;
         }
         self.ok(out);
     }
 
     /// Whether what comes waits for answers.
-    fn is_held_up(&self) -> bool {
-        self.pong_due || self.logging_in
+    fn is_blocked(&self) -> bool {
+        self.pong_due || self.authenticating
     }
 
     fn publish(
@@ -231,7 +231,7 @@ impl NatsSession {
         out: &mut Outbox,
     ) -> Result<(), Close> {
         if op.headers.is_some() && !self.options.headers {
-            return Err(refuse("message headers not supported", out));
+            return Err(close_with_error("message headers not supported", out));
         }
         let Some(subject) = self.subjects.read(&op.subject) else {
             // DEVIATES: nats-server goes on to deliver what a lenient client publishes to a
@@ -248,13 +248,13 @@ impl NatsSession {
         let reply = op.reply.as_ref().and_then(|name| publish::reply_address(name, &self.private));
         let limits = &self.peer.node.limits;
         let record = publish::record(op.headers.as_ref(), op.payload, reply, limits, now);
-        let space = publish::space_of(&subject, &self.private);
-        let request = Request::Publish(Publish::new(Address::Subject(space, subject), record));
+        let exchange = publish::exchange_of(&subject, &self.private);
+        let request = Request::Publish(Publish::new(Address::Subject(exchange, subject), record));
         match op.reply {
             Some(reply) if self.options.no_responders => {
-                self.ask(Pending::Request { subject: op.subject, reply }, request, out);
+                self.submit(PendingReply::Request { subject: op.subject, reply }, request, out);
             }
-            Some(_) | None => out.tell(request),
+            Some(_) | None => out.send_oneway(request),
         }
         Ok(())
     }
@@ -264,61 +264,65 @@ impl NatsSession {
             encode::err(out.buffer(), "Invalid Subject");
             return Ok(());
         };
-        if self.subscriptions.len() >= self.peer.node.limits.subscriptions {
+        if self.subscriptions.len() >= self.peer.node.limits.max_subscriptions {
             encode::err(out.buffer(), "maximum subscriptions exceeded");
             return Ok(());
         }
         let is_private = op.subject.first() == Some(&b'$');
         // A leading wildcard reaches the private subjects too, which live in a space of their own.
-        let both = filter.reach() != Reach::All;
-        let Some(numbers) =
-            self.subscriptions.add(&op.sid, filter.clone(), op.queue.is_some(), both)
+        let both = filter.scope() != WildcardScope::All;
+        let Some(ids) = self.subscriptions.add(&op.sid, filter.clone(), op.queue.is_some(), both)
         else {
             self.ok(out);
             return Ok(());
         };
-        let group = op.queue.as_ref().map(|name| Group::Named(Bytes::copy_from_slice(name)));
-        let space = if is_private { self.private.clone() } else { Space::SHARED };
-        let make = |number, space, filter| {
+        let group =
+            op.queue.as_ref().map(|name| SubscriptionGroup::Named(Bytes::copy_from_slice(name)));
+        let exchange = if is_private { self.private.clone() } else { Exchange::SHARED };
+        let make = |number, exchange, filter| {
             Request::Subscribe(Subscribe {
                 number,
-                space,
+                exchange,
                 filter,
                 group: group.clone(),
-                settles: false,
+                manual_ack: false,
                 durable: false,
-                skip_own: !self.options.echo,
+                no_local: !self.options.echo,
                 exclusive: false,
-                start: Start::Now,
-                memo: Bytes::new(),
+                send_retained: SendRetained::Never,
+                options_blob: Bytes::new(),
             })
         };
-        let first = make(numbers.first(), space, filter.clone());
-        let second = numbers
-            .second()
-            .map(|number| make(number, self.private.clone(), filter.with_reach(Reach::All)));
-        let (number, subject) = (numbers.first(), op.subject.clone());
-        self.ask(Pending::Subscribe { number, subject, queue: op.queue.clone() }, first, out);
+        let first = make(ids.first(), exchange, filter.clone());
+        let second = ids.second().map(|number| {
+            make(number, self.private.clone(), filter.with_scope(WildcardScope::All))
+        });
+        let (number, subject) = (ids.first(), op.subject.clone());
+        self.submit(
+            PendingReply::Subscribe { number, subject, queue: op.queue.clone() },
+            first,
+            out,
+        );
         if let Some(second) = second {
-            out.tell(second);
+            out.send_oneway(second);
         }
         self.ok(out);
         Ok(())
     }
 
     /// Ends a subscription once the broker has; what it had matched before is still delivered.
-    fn unsubscribe(&mut self, numbers: Numbers, out: &mut Outbox) {
-        if let Some(second) = numbers.second() {
-            out.tell(Request::Unsubscribe(second));
+    fn unsubscribe(&mut self, ids: SubscriptionIds, out: &mut Outbox) {
+        if let Some(second) = ids.second() {
+            out.send_oneway(Request::Unsubscribe(second));
         }
-        let number = numbers.first();
-        self.ask(Pending::Unsubscribe { number }, Request::Unsubscribe(number), out);
+        let number = ids.first();
+        self.submit(PendingReply::Unsubscribe { number }, Request::Unsubscribe(number), out);
     }
 
     /// Owes a PONG, now or when everything before it was answered.
     fn ping(&mut self, out: &mut Outbox) {
         if let Some((token @ None, request)) = out.requests.last_mut() {
-            let barrier = Token(self.next_token);
+            let barrier = RequestId(self.next_token);
             self.next_token += 1;
             *token = Some(barrier);
             let subject = if let Request::Publish(publish) = request
@@ -328,7 +332,7 @@ impl NatsSession {
             } else {
                 None
             };
-            self.pending.push_back((barrier, Pending::Barrier(subject)));
+            self.pending.push_back((barrier, PendingReply::Barrier(subject)));
         }
         if self.pending.is_empty() {
             self.pong(out);
@@ -341,24 +345,24 @@ impl NatsSession {
         self.pong_due = false;
         encode::pong(out.buffer());
         if self.stage == Stage::Connected {
-            self.stage = Stage::Told;
+            self.stage = Stage::InfoSent;
             if self.options.async_info {
-                encode::info(out.buffer(), &greeting::connect_info(&self.peer));
+                encode::info(out.buffer(), &info::connect_info(&self.peer));
             }
         }
     }
 
-    fn ask(&mut self, pending: Pending, request: Request, out: &mut Outbox) {
-        let token = Token(self.next_token);
+    fn submit(&mut self, pending: PendingReply, request: Request, out: &mut Outbox) {
+        let token = RequestId(self.next_token);
         self.next_token += 1;
         self.pending.push_back((token, pending));
-        out.ask(token, request);
+        out.send_request(token, request);
     }
 
     fn reply(
         &mut self,
         now: Now,
-        token: Token,
+        token: RequestId,
         reply: &Reply,
         out: &mut Outbox,
     ) -> Result<(), Close> {
@@ -369,34 +373,34 @@ impl NatsSession {
             return Ok(());
         };
         match pending {
-            Pending::Barrier(Some(subject)) if is_denied(reply) => {
+            PendingReply::Barrier(Some(subject)) if is_denied(reply) => {
                 publish_violation(&subject, out);
             }
-            Pending::Barrier(_) => {}
-            Pending::Login => {
+            PendingReply::Barrier(_) => {}
+            PendingReply::Authenticate => {
                 if !matches!(reply, Reply::Authenticated(_)) {
-                    let full = matches!(reply, Reply::Refused(Refusal::Limit(_)));
+                    let full = matches!(reply, Reply::Error(RequestError::Limit(_)));
                     let text = if full {
                         "maximum connections exceeded"
                     } else {
                         "Authorization Violation"
                     };
                     encode::err(out.buffer(), text);
-                    return Err(Close::Refused("nobody was let in".to_owned()));
+                    return Err(Close::Rejected("nobody was let in".to_owned()));
                 }
-                self.logging_in = false;
+                self.authenticating = false;
                 self.deadline = now.instant + PING_INTERVAL;
                 self.connected(out);
             }
-            Pending::Request { subject, reply: to } => {
-                self.requested(&subject, &to, reply, out);
+            PendingReply::Request { subject, reply: to } => {
+                self.on_request_routed(&subject, &to, reply, out);
             }
-            Pending::Unsubscribe { number } => {
+            PendingReply::Unsubscribe { number } => {
                 self.subscriptions.remove(number);
             }
-            Pending::Subscribe { number, subject, queue } => {
-                if let Reply::Refused(refusal) = reply {
-                    self.subscribe_refused(number, &subject, queue.as_ref(), refusal, out);
+            PendingReply::Subscribe { number, subject, queue } => {
+                if let Reply::Error(error) = reply {
+                    self.on_subscribe_rejected(number, &subject, queue.as_ref(), error, out);
                 }
             }
         }
@@ -411,7 +415,7 @@ impl NatsSession {
     }
 
     /// A request of the client was routed or refused.
-    fn requested(&self, subject: &Bytes, to: &Bytes, reply: &Reply, out: &mut Outbox) {
+    fn on_request_routed(&self, subject: &Bytes, to: &Bytes, reply: &Reply, out: &mut Outbox) {
         if is_denied(reply) {
             return publish_violation(subject, out);
         }
@@ -421,18 +425,18 @@ impl NatsSession {
         }
     }
 
-    fn subscribe_refused(
+    fn on_subscribe_rejected(
         &mut self,
         number: u32,
         subject: &Bytes,
         queue: Option<&Bytes>,
-        refusal: &Refusal,
+        error: &RequestError,
         out: &mut Outbox,
     ) {
-        if let Some(second) = self.subscriptions.remove(number).and_then(Numbers::second) {
-            out.tell(Request::Unsubscribe(second));
+        if let Some(second) = self.subscriptions.remove(number).and_then(SubscriptionIds::second) {
+            out.send_oneway(Request::Unsubscribe(second));
         }
-        if let Refusal::NotAllowed = refusal {
+        if let RequestError::PermissionDenied = error {
             let queue = queue.map_or(String::new(), |queue| {
                 format!(" using queue \"{}\"", String::from_utf8_lossy(queue))
             });
@@ -464,8 +468,9 @@ impl NatsSession {
         if now.instant < self.deadline {
             return Ok(());
         }
-        let waits = self.peer.login && !matches!(self.stage, Stage::Connected | Stage::Told);
-        if waits || self.stage == Stage::Greeting {
+        let waits =
+            self.peer.auth_required && !matches!(self.stage, Stage::Connected | Stage::InfoSent);
+        if waits || self.stage == Stage::Initial {
             encode::err(out.buffer(), "Authentication Timeout");
             return Err(Close::Timeout);
         }
@@ -485,29 +490,31 @@ impl NatsSession {
     fn notice(&self, notice: &Notice, out: &mut Outbox) -> Result<(), Close> {
         match notice {
             Notice::Draining => {
-                if self.options.async_info && matches!(self.stage, Stage::Connected | Stage::Told) {
-                    encode::info(out.buffer(), &greeting::lame_duck(&self.peer));
+                if self.options.async_info
+                    && matches!(self.stage, Stage::Connected | Stage::InfoSent)
+                {
+                    encode::info(out.buffer(), &info::lame_duck(&self.peer));
                 }
                 Err(Close::Draining)
             }
-            Notice::Expelled => {
+            Notice::Kicked => {
                 encode::err(out.buffer(), "User Authentication Revoked");
-                Err(Close::Refused("sent away".to_owned()))
+                Err(Close::Rejected("sent away".to_owned()))
             }
             // As nats-server does: without a word, behind which clients would not reconnect.
-            Notice::SlowReceiver => Err(Close::Refused("slow consumer".to_owned())),
-            Notice::Denied(address) => {
+            Notice::SlowReceiver => Err(Close::Rejected("slow consumer".to_owned())),
+            Notice::PublishDenied(address) => {
                 if let Address::Subject(_, subject) = address {
                     publish_violation(&render::nats::to_bytes(subject), out);
                 }
                 Ok(())
             }
             // It claims no session, consumes no queue, and its messages are live only.
-            Notice::Displaced
-            | Notice::ConsumerGone(_)
-            | Notice::Pressure(_)
+            Notice::SessionTakenOver
+            | Notice::ConsumerCancelled(_)
+            | Notice::PublishingBlocked(_)
             | Notice::Throttled(_)
-            | Notice::Narrowed(_) => Ok(()),
+            | Notice::PermissionsReduced(_) => Ok(()),
         }
     }
 }
@@ -515,7 +522,7 @@ impl NatsSession {
 impl Session for NatsSession {
     fn handle(&mut self, now: Now, input: Input<'_>, out: &mut Outbox) -> Result<(), Close> {
         match input {
-            Input::Opened => encode::info(out.buffer(), &greeting::info(&self.peer)),
+            Input::Opened => encode::info(out.buffer(), &info::initial(&self.peer)),
             Input::Bytes(buffer) => self.bytes(now, buffer, out)?,
             Input::Reply(token, reply) => self.reply(now, token, &reply, out)?,
             Input::Deliveries(deliveries) => {
@@ -526,7 +533,7 @@ impl Session for NatsSession {
             Input::Timeout => self.timeout(now, out)?,
             Input::End => {}
         }
-        if self.is_held_up() {
+        if self.is_blocked() {
             out.pause();
         }
         Ok(())
@@ -537,13 +544,13 @@ impl Session for NatsSession {
     }
 }
 
-fn refuse(text: &str, out: &mut Outbox) -> Close {
+fn close_with_error(text: &str, out: &mut Outbox) -> Close {
     encode::err(out.buffer(), text);
     Close::Violation(text.to_owned())
 }
 
 fn is_denied(reply: &Reply) -> bool {
-    matches!(reply, Reply::Refused(Refusal::NotAllowed))
+    matches!(reply, Reply::Error(RequestError::PermissionDenied))
 }
 
 /// As nats-server words it.
@@ -552,7 +559,7 @@ fn publish_violation(subject: &[u8], out: &mut Outbox) {
     encode::err(out.buffer(), &format!("Permissions Violation for Publish to \"{subject}\""));
 }
 
-fn malformed_close(malformed: Malformed, out: &mut Outbox) -> Close {
-    encode::err(out.buffer(), malformed.text());
-    Close::Violation(malformed.to_string())
+fn close_on_decode_error(error: DecodeError, out: &mut Outbox) -> Close {
+    encode::err(out.buffer(), error.text());
+    Close::Violation(error.to_string())
 }

@@ -5,8 +5,8 @@ use std::hash::BuildHasher;
 use bytes::Bytes;
 use foldhash::fast::RandomState;
 use hashbrown::HashMap;
-use model::filter::{Filter, Reach};
-use model::index::Index;
+use model::filter::{Filter, WildcardScope};
+use model::index::FilterIndex;
 use model::subject::Subject;
 
 /// The subscriptions of one connection.
@@ -19,7 +19,7 @@ pub(crate) struct Subscriptions {
     by_number: HashMap<u32, Subscription, RandomState>,
     by_sid: HashMap<Bytes, u32, RandomState>,
     /// Those without a queue group, by all that they match.
-    by_filter: Index<u32>,
+    by_filter: FilterIndex<u32>,
     next: u32,
 }
 
@@ -28,7 +28,7 @@ impl Default for Subscriptions {
         Self {
             by_number: HashMap::default(),
             by_sid: HashMap::default(),
-            by_filter: Index::seeded(RandomState::default().hash_one(0)),
+            by_filter: FilterIndex::seeded(RandomState::default().hash_one(0)),
             next: 0,
         }
     }
@@ -50,7 +50,7 @@ pub(crate) struct Subscription {
 
 /// The numbers of one subscription.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Numbers {
+pub(crate) struct SubscriptionIds {
     base: u32,
     both: bool,
 }
@@ -68,9 +68,9 @@ impl Subscription {
     }
 }
 
-impl Numbers {
+impl SubscriptionIds {
     /// The numbers in effect.
-    pub(crate) fn each(self) -> impl Iterator<Item = u32> {
+    pub(crate) fn iter(self) -> impl Iterator<Item = u32> {
         std::iter::once(self.base).chain(self.both.then_some(self.base + 1))
     }
 
@@ -98,7 +98,7 @@ impl Subscriptions {
         filter: Filter,
         grouped: bool,
         both: bool,
-    ) -> Option<Numbers> {
+    ) -> Option<SubscriptionIds> {
         if self.by_sid.contains_key(sid) {
             return None;
         }
@@ -107,20 +107,21 @@ impl Subscriptions {
         // A copy of its own: the sid from the wire holds on to the whole read buffer.
         let sid = Bytes::copy_from_slice(sid);
         self.by_sid.insert(sid.clone(), base);
-        let filter = (!grouped).then(|| if both { filter.with_reach(Reach::All) } else { filter });
+        let filter =
+            (!grouped).then(|| if both { filter.with_scope(WildcardScope::All) } else { filter });
         if let Some(filter) = &filter {
             self.by_filter.insert(filter, base);
         }
         let subscription = Subscription { sid, filter, both, delivered: 0, max: 0 };
         self.by_number.insert(base, subscription);
-        Some(Numbers { base, both })
+        Some(SubscriptionIds { base, both })
     }
 
     /// Ends the subscription of this sid now, or after `max` messages counted from its start.
     ///
     /// Gives the numbers to end if that is now. Its sid is free again, but it takes messages
     /// until [`Subscriptions::remove`]: what was routed before the end is still due.
-    pub(crate) fn end(&mut self, sid: &Bytes, max: u64) -> Option<Numbers> {
+    pub(crate) fn end(&mut self, sid: &Bytes, max: u64) -> Option<SubscriptionIds> {
         let base = *self.by_sid.get(sid)?;
         let subscription = self.by_number.get_mut(&base)?;
         if max > subscription.delivered {
@@ -129,11 +130,11 @@ impl Subscriptions {
         }
         let both = subscription.both;
         self.by_sid.remove(sid);
-        Some(Numbers { base, both })
+        Some(SubscriptionIds { base, both })
     }
 
     /// Forgets the subscription with this number.
-    pub(crate) fn remove(&mut self, number: u32) -> Option<Numbers> {
+    pub(crate) fn remove(&mut self, number: u32) -> Option<SubscriptionIds> {
         let base = number & !1;
         let subscription = self.by_number.remove(&base)?;
         if self.by_sid.get(&subscription.sid) == Some(&base) {
@@ -142,15 +143,15 @@ impl Subscriptions {
         if let Some(filter) = &subscription.filter {
             self.by_filter.remove(filter, &base);
         }
-        Some(Numbers { base, both: subscription.both })
+        Some(SubscriptionIds { base, both: subscription.both })
     }
 
     /// Forgets all, and gives their numbers in the order in which they were made.
-    pub(crate) fn clear(&mut self) -> Vec<Numbers> {
+    pub(crate) fn clear(&mut self) -> Vec<SubscriptionIds> {
         let old = std::mem::take(self);
         self.next = old.next;
-        let numbers = |(base, old): (u32, Subscription)| Numbers { base, both: old.both };
-        let mut all: Vec<Numbers> = old.by_number.into_iter().map(numbers).collect();
+        let numbers = |(base, old): (u32, Subscription)| SubscriptionIds { base, both: old.both };
+        let mut all: Vec<SubscriptionIds> = old.by_number.into_iter().map(numbers).collect();
         all.sort_unstable_by_key(|numbers| numbers.base);
         all
     }

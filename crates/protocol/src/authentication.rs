@@ -66,7 +66,7 @@ impl Credentials {
 
 /// Where a connection is from, as the driver knows it; no session can make it up.
 #[derive(Clone, Debug, Default)]
-pub struct Origin {
+pub struct PeerInfo {
     /// The peer's address; `None` for a connection that is gone.
     pub remote: Option<SocketAddr>,
     /// Whether nobody on the way can read what is sent.
@@ -92,7 +92,7 @@ pub struct Authenticated {
     /// The user's name.
     pub user: Bytes,
     /// The mechanism's last word to the client, where it has one.
-    pub last: Bytes,
+    pub final_message: Bytes,
     /// How long it is let in, in milliseconds; 0 = as long as it likes. It may log in again before.
     pub lifetime_ms: i64,
 }

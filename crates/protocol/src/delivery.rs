@@ -55,32 +55,32 @@ pub struct FrameCache {
 
 impl FrameCache {
     /// The frame of this form, encoded by `make` if nobody has done so yet.
-    pub fn get(&self, form: u32, make: impl FnOnce() -> Bytes) -> Bytes {
+    pub fn get(&self, encoding: u32, encode: impl FnOnce() -> Bytes) -> Bytes {
         for slot in &self.slots {
             match slot.get() {
-                Some((of, frame)) if *of == form => return frame.clone(),
+                Some((of, frame)) if *of == encoding => return frame.clone(),
                 Some(_) => {}
                 None => {
-                    let frame = make();
-                    return match slot.set((form, frame.clone())) {
+                    let frame = encode();
+                    return match slot.set((encoding, frame.clone())) {
                         Ok(()) => frame,
                         Err((_, frame)) => frame,
                     };
                 }
             }
         }
-        make()
+        encode()
     }
 }
 
 /// A delivery's name when it is settled; opaque to sessions, stable across restarts for durable
 /// sessions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct Tag {
+pub struct DeliveryTag {
     /// The log or queue.
     pub source: u64,
     /// The place in it.
-    pub place: u64,
+    pub offset: u64,
 }
 
 /// Which of the receiver's subscriptions or consumers a delivery is for: the numbers it gave.
@@ -110,13 +110,13 @@ pub struct Delivery {
     /// For which of the receiver's subscriptions or consumers.
     pub matched: Matched,
     /// `Some` if it must be settled: it comes from a durable session's log or from a queue.
-    pub tag: Option<Tag>,
+    pub tag: Option<DeliveryTag>,
     /// It was delivered before and not settled.
     pub redelivered: bool,
     /// How often it was handed out before, if its queue tells.
     pub deliveries: Option<u32>,
     /// It is a last value sent because of a new subscription, not a message published just now.
-    pub last_value: bool,
+    pub retained: bool,
     /// It left its queue when it was handed out: nobody else has it.
     pub settled: bool,
 }

@@ -10,32 +10,32 @@
 //! Absent: sockets, files, threads, clocks, packets of any protocol.
 
 mod authentication;
+mod coordinator;
 mod delivery;
-mod follow;
-mod groups;
-mod module;
+mod group_admin;
 mod outbox;
 mod reply;
 mod request;
 mod retention;
 mod session;
+mod tail;
 
-pub use authentication::{Authenticate, Authenticated, Certificate, Credentials, Origin, Secret};
-pub use delivery::{Delivery, FrameCache, Matched, Message, Tag};
-pub use follow::{Follow, Followed, Place, Whence};
-pub use groups::{GroupPosition, GroupStatus, Groups};
-pub use module::{Effects, Module, Progress, Proposer};
+pub use authentication::{Authenticate, Authenticated, Certificate, Credentials, PeerInfo, Secret};
+pub use coordinator::{Coordinator, Effects, GroupOffset, Requester};
+pub use delivery::{Delivery, DeliveryTag, FrameCache, Matched, Message};
+pub use group_admin::{GroupAdmin, GroupPosition, GroupStatus};
 pub use outbox::Outbox;
 pub use reply::{
-    Appended, Claimed, Declared, DurableSubscription, Located, Published, Pulled, QueueStatus,
-    ReadOutcome, Refusal, Reply, SpaceStatus, StreamPurged, StreamStatus,
+    Appended, Declared, DurableSubscription, ExchangeStatus, Located, Published, Pulled,
+    QueueStatus, ReadOutcome, Reply, RequestError, SessionAttached, StreamPurged, StreamStatus,
 };
 pub use request::{
-    Alter, Append, BindTarget, Binding, Claim, CloseCursor, Consume, CursorPolicy, DeadLetter,
-    Declare, Destroy, Expiry, Group, HeaderMatch, HeaderMatchMode, Intent, OFFSETS_MAX, OpenCursor,
-    Overflow, Position, Propose, Publish, Pull, PullCursor, PurgeStream, QueueDeclaration,
-    QueueOptions, Read, ReadItem, Release, Remember, Request, Settle, Settlement, SpaceDeclaration,
-    Start, StreamDeclaration, StreamRef, Subscribe, Wait, Which, Will,
+    AckLevel, Alter, Append, AttachSession, BindTarget, Binding, CloseCursor, Consume,
+    CoordinatorCommand, CursorPolicy, DeadLetter, Declare, Delete, DetachSession,
+    ExchangeDeclaration, Expiry, HeaderMatch, HeaderMatchMode, OFFSETS_MAX, OpenCursor, Operation,
+    Overflow, Position, Publish, Pull, PullCursor, PurgeSelector, PurgeStream, PutSessionState,
+    QueueDeclaration, QueueOptions, Read, ReadItem, Request, SendRetained, Settle, Settlement,
+    StreamDeclaration, StreamRef, Subscribe, SubscriptionGroup, Will,
 };
 pub use retention::{
     Cleanup, Compaction, DELETE_RETENTION_MS, Durability, MIN_DIRTY_PERCENT, PER_SUBJECT_MAX,
@@ -43,5 +43,6 @@ pub use retention::{
 };
 pub use session::{
     ClientRules, Close, ConnId, CurrentNode, Handover, Input, Node, Notice, Now, Peer, Protocol,
-    Scope, Session, SlowReceiver, Token,
+    RequestId, Scope, Session, SlowReceiver,
 };
+pub use tail::{PartitionOffset, StartPosition, Tail, TailBatch};

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 
-use crate::{Message, Request, Token};
+use crate::{Message, Request, RequestId};
 
 /// Frames up to this size are copied behind each other; larger ones are shared.
 const COPY_MAX: usize = 2048;
@@ -15,13 +15,13 @@ pub struct Outbox {
     ready: Vec<Bytes>,
     buffer: BytesMut,
     paused: bool,
-    sated: bool,
-    waiting: usize,
+    deliveries_paused: bool,
+    queued_bytes: usize,
     /// Messages that the session did not send and will not: its peer is too slow for them, or takes none
     /// so large. For the driver to count.
     pub dropped: Vec<Arc<Message>>,
     /// Requests in order; those with a token are answered.
-    pub requests: Vec<(Option<Token>, Request)>,
+    pub requests: Vec<(Option<RequestId>, Request)>,
 }
 
 impl Outbox {
@@ -48,12 +48,12 @@ impl Outbox {
     }
 
     /// A request whose answer comes as [`crate::Input::Reply`] with this token.
-    pub fn ask(&mut self, token: Token, request: Request) {
-        self.requests.push((Some(token), request));
+    pub fn send_request(&mut self, id: RequestId, request: Request) {
+        self.requests.push((Some(id), request));
     }
 
     /// A request without an answer.
-    pub fn tell(&mut self, request: Request) {
+    pub fn send_oneway(&mut self, request: Request) {
         self.requests.push((None, request));
     }
 
@@ -70,24 +70,24 @@ impl Outbox {
 
     /// Says that what waits for the peer is enough: what can wait elsewhere is not to be delivered,
     /// until the session has seen another input and did not say so again.
-    pub fn sate(&mut self) {
-        self.sated = true;
+    pub fn pause_deliveries(&mut self) {
+        self.deliveries_paused = true;
     }
 
     /// Whether the last input did; cleared by reading it. For the driver.
-    pub fn take_sated(&mut self) -> bool {
-        std::mem::take(&mut self.sated)
+    pub fn take_deliveries_paused(&mut self) -> bool {
+        std::mem::take(&mut self.deliveries_paused)
     }
 
     /// Says how much memory is held by what waits in the session for its peer, until the session has seen
     /// another input.
-    pub fn keep_waiting(&mut self, bytes: usize) {
-        self.waiting = bytes;
+    pub fn set_queued_bytes(&mut self, bytes: usize) {
+        self.queued_bytes = bytes;
     }
 
     /// What the last input said of that; cleared by reading it. For the driver.
-    pub fn take_waiting(&mut self) -> usize {
-        std::mem::take(&mut self.waiting)
+    pub fn take_queued_bytes(&mut self) -> usize {
+        std::mem::take(&mut self.queued_bytes)
     }
 
     /// Bytes waiting to be sent.

@@ -8,8 +8,8 @@ use model::filter::Filter;
 use security::{ChangeError, Policy};
 
 use crate::{
-    Authenticated, Delivery, Followed, Group, Handover, QueueDeclaration, Retention,
-    SpaceDeclaration, StreamRef,
+    Authenticated, Delivery, ExchangeDeclaration, Handover, QueueDeclaration, Retention, StreamRef,
+    SubscriptionGroup, TailBatch,
 };
 
 /// The answer to a request.
@@ -18,7 +18,7 @@ pub enum Reply {
     /// It was done.
     Done,
     /// It was not, and why.
-    Refused(Refusal),
+    Error(RequestError),
     /// To `Authenticate`.
     Authenticated(Authenticated),
     /// To `Authenticate`: the mechanism's next message to the client.
@@ -34,19 +34,19 @@ pub enum Reply {
     /// To `Subscribe` and `Consume`.
     Subscribed,
     /// To `Follow`.
-    Followed(Followed),
+    TailBatch(TailBatch),
     /// To `Claim`.
-    Claimed(Box<Claimed>),
+    SessionAttached(Box<SessionAttached>),
     /// To `Declare`.
     Declared(Declared),
     /// To `Destroy`: messages that went with a queue.
-    Destroyed(u64),
+    Deleted(u64),
     /// To `DescribeStreams`, in the order asked.
     Streams(Vec<StreamStatus>),
     /// To `DescribeQueue`.
     Queue(QueueStatus),
     /// To `DescribeSpace`.
-    Space(SpaceStatus),
+    Exchange(ExchangeStatus),
     /// To `Purge`: how many messages.
     Purged(u64),
     /// To `PurgeStream`.
@@ -54,7 +54,7 @@ pub enum Reply {
     /// To `Pull`; `None`: the queue is empty.
     Pulled(Option<Box<Pulled>>),
     /// To `Propose`: the module's answer.
-    Proposed(Bytes),
+    Coordinator(Bytes),
     /// To `NewProducer`.
     ProducerId(i64),
     /// To `DescribePolicy`.
@@ -65,7 +65,7 @@ pub enum Reply {
 
 /// Why a request was refused. A normal answer, never an error of the system.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Refusal {
+pub enum RequestError {
     /// There is no such object.
     NotFound,
     /// It exists already.
@@ -73,7 +73,7 @@ pub enum Refusal {
     /// It exists and is different: the one that stands.
     DifferentQueue(Box<QueueDeclaration>),
     /// It exists and is different: the one that stands.
-    DifferentSpace(Box<SpaceDeclaration>),
+    DifferentExchange(Box<ExchangeDeclaration>),
     /// The name cannot be used.
     InvalidName,
     /// Another stream captures these subjects: its name.
@@ -105,23 +105,23 @@ pub enum Refusal {
     /// The number of partitions, or another number, cannot be had.
     InvalidNumber,
     /// No room is left on the disk or in memory for now: later it may be taken.
-    NoRoom,
+    ResourceExhausted,
     /// The streams of whoever makes or made it hold as many bytes as they may. That may last.
     OverQuota,
     /// Storage takes no writes until the server is started again: a sync has failed.
     StorageUnavailable,
     /// The right is missing.
-    NotAllowed,
+    PermissionDenied,
     /// Nothing matched, and the publish was conditional on that.
     Unmatched,
 }
 
-impl fmt::Display for Refusal {
+impl fmt::Display for RequestError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let text = match self {
             Self::NotFound => "there is no such object",
             Self::Exists => "it exists already",
-            Self::DifferentQueue(_) | Self::DifferentSpace(_) => "it exists and is different",
+            Self::DifferentQueue(_) | Self::DifferentExchange(_) => "it exists and is different",
             Self::InvalidName => {
                 "the name may hold letters, digits, '.', '_' and '-', at most 249 of them"
             }
@@ -144,12 +144,12 @@ impl fmt::Display for Refusal {
             Self::OutOfOrder => "the producer's sequence has a gap",
             Self::Fenced => "a newer epoch of the producer exists",
             Self::InvalidNumber => "the number cannot be had",
-            Self::NoRoom => "no room is left for now",
+            Self::ResourceExhausted => "no room is left for now",
             Self::OverQuota => {
                 "the streams of one user hold as many bytes as its quota allows; let them keep less"
             }
             Self::StorageUnavailable => "storage takes no writes now",
-            Self::NotAllowed => "the right is missing",
+            Self::PermissionDenied => "the right is missing",
             Self::Unmatched => "nobody was matched",
         };
         f.write_str(text)
@@ -184,7 +184,7 @@ pub struct ReadOutcome {
     /// The partition.
     pub partition: u32,
     /// Why it could not.
-    pub refused: Option<Refusal>,
+    pub error: Option<RequestError>,
     /// The offset after the last one that is visible.
     pub end: u64,
     /// The first offset.
@@ -204,13 +204,13 @@ pub struct Located {
 
 /// A session is owned.
 #[derive(Debug, Default)]
-pub struct Claimed {
+pub struct SessionAttached {
     /// It was there before.
     pub present: bool,
     /// Its durable subscriptions, already in effect again.
     pub subscriptions: Vec<DurableSubscription>,
     /// Its memory.
-    pub memory: Vec<(Bytes, Bytes)>,
+    pub state: Vec<(Bytes, Bytes)>,
     /// What the former owner left, within this run of the server.
     pub handover: Option<Handover>,
 }
@@ -223,9 +223,9 @@ pub struct DurableSubscription {
     /// What it matches.
     pub filter: Filter,
     /// The group that it shares with.
-    pub group: Option<Group>,
+    pub group: Option<SubscriptionGroup>,
     /// What the owner asked to keep with it.
-    pub memo: Bytes,
+    pub options_blob: Bytes,
 }
 
 /// An object exists.
@@ -234,7 +234,7 @@ pub enum Declared {
     /// A stream, just made or changed.
     Stream(Box<StreamStatus>),
     /// A space.
-    Space,
+    Exchange,
     /// A queue as it stands.
     Queue(QueueStatus),
 }
@@ -243,7 +243,7 @@ pub enum Declared {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StreamStatus {
     /// As it was asked for, or its name in a list of all.
-    pub asked: StreamRef,
+    pub requested: StreamRef,
     /// The name.
     pub name: Bytes,
     /// The random id; zero when refused.
@@ -255,7 +255,7 @@ pub struct StreamStatus {
     /// What it keeps in sight.
     pub retention: Retention,
     /// Why it cannot be had.
-    pub refused: Option<Refusal>,
+    pub error: Option<RequestError>,
 }
 
 /// Records of a partition were removed.
@@ -280,9 +280,9 @@ pub struct QueueStatus {
 
 /// A space as it stands.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SpaceStatus {
+pub struct ExchangeStatus {
     /// The declaration.
-    pub declaration: SpaceDeclaration,
+    pub declaration: ExchangeDeclaration,
 }
 
 /// One message, pulled from a queue.

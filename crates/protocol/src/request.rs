@@ -2,11 +2,11 @@
 
 use bytes::Bytes;
 use model::filter::Filter;
-use model::record::{Address, Record, Space};
+use model::record::{Address, Exchange, Record};
 
 use security::Change;
 
-use crate::{Authenticate, Durability, Follow, Handover, Retention, Tag};
+use crate::{Authenticate, DeliveryTag, Durability, Handover, Retention, Tail};
 
 /// One request. Each is answered by one [`crate::Reply`] if it carries a token.
 #[derive(Debug)]
@@ -14,17 +14,17 @@ pub enum Request {
     /// Asks to be let in. Answer: `Authenticated`, `Challenge` (another one follows) or `Refused`.
     Authenticate(Authenticate),
     /// Goes to the tenant of this name, before anything else is asked. Answer: `Done` or `Refused`.
-    Enter(Bytes),
+    SelectTenant(Bytes),
     /// One message. Answer: `Published` or `Refused`.
     Publish(Publish),
     /// The same from the server itself, about the connection: its client needs no right to it.
-    Announce(Publish),
+    PublishSystem(Publish),
     /// A batch of records into one partition. Answer: `Appended` or `Refused`.
     Append(Append),
     /// Batches from partitions, waiting for them if asked. Answer: `Read`.
     Read(Read),
     /// An offset by position or time. Answer: `Located` or `Refused`.
-    Locate(StreamRef, u32, Position),
+    ListOffset(StreamRef, u32, Position),
     /// Live deliveries, and for a claimed durable session what was stored for it. Answer:
     /// `Subscribed` or `Refused`; last values follow the answer, as deliveries.
     Subscribe(Subscribe),
@@ -32,13 +32,13 @@ pub enum Request {
     Unsubscribe(u32),
     /// Messages of a stream from a place on. Answer: `Followed`, `Refused`, or `Done` if it ended
     /// meanwhile.
-    Follow(Follow),
+    Tail(Tail),
     /// Takes the ownership of a named session. Answer: `Claimed`, once its former owner let go.
-    Claim(Claim),
+    AttachSession(AttachSession),
     /// Lets the claimed session go. Answer: `Done`.
-    Release(Release),
+    DetachSession(DetachSession),
     /// Rows of the claimed session's own memory, durable before the answer. Answer: `Done`.
-    Remember(Remember),
+    PutSessionState(PutSessionState),
     /// Settles deliveries. Answer: `Done`, or `Refused(NotFound)` if a tag is not outstanding.
     Settle(Settle),
     /// Makes a stream, a space or a queue. Answer: `Declared` or `Refused`.
@@ -46,7 +46,7 @@ pub enum Request {
     /// Changes what a stream keeps in sight. Answer: `Declared` or `Refused`.
     Alter(Alter),
     /// Removes one. Answer: `Destroyed` or `Refused`.
-    Destroy(Destroy),
+    Delete(Delete),
     /// Ties a queue or a space to a space. Answer: `Done` (also if it was there) or `Refused`.
     Bind(Binding),
     /// Unties it. Answer: `Done` (also if it was not there).
@@ -62,9 +62,9 @@ pub enum Request {
     /// One queue as it stands. Answer: `Queue` or `Refused`.
     DescribeQueue(Bytes),
     /// One space as it stands. Answer: `Space` or `Refused`.
-    DescribeSpace(Bytes),
+    DescribeExchange(Bytes),
     /// Removes the ready messages of a queue. Answer: `Purged` or `Refused`.
-    Purge(Bytes),
+    PurgeQueue(Bytes),
     /// Removes records of a partition for good. Answer: `StreamPurged` or `Refused`.
     PurgeStream(PurgeStream),
     /// Consumes a queue. Answer: `Subscribed` or `Refused`; deliveries follow.
@@ -72,9 +72,9 @@ pub enum Request {
     /// Ends a consumer; what it has unsettled stays with the connection. Answer: `Done`.
     Cancel(u32),
     /// Sets the size of a window of unsettled deliveries (0 = no limit), making it if unknown.
-    Window {
+    SetPrefetch {
         /// The number that [`Consume::windows`] names.
-        window: u32,
+        prefetch_id: u32,
         /// Most unsettled deliveries.
         size: u32,
     },
@@ -90,9 +90,9 @@ pub enum Request {
     /// `Refused`.
     CloseCursor(CloseCursor),
     /// A command for a protocol's shared state machine. Answer: `Proposed`.
-    Propose(Propose),
+    Coordinator(CoordinatorCommand),
     /// A fresh producer id. Answer: `ProducerId`.
-    NewProducer,
+    InitProducerId,
     /// The users and roles as they stand. Answer: `Policy` or `Refused`.
     DescribePolicy,
     /// Changes users and roles, in this order. Answer: `PolicyChanged` or `Refused`.
@@ -101,7 +101,7 @@ pub enum Request {
 
 /// What an answer to a publish waits for; it never lowers the mode of the stream.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Wait {
+pub enum AckLevel {
     /// For nothing: the answer tells who was matched.
     #[default]
     Routed,
@@ -118,19 +118,19 @@ pub struct Publish {
     pub record: Record,
     /// What header bindings are matched against: names and values in a normal form of the
     /// publishing protocol.
-    pub attributes: Vec<(Bytes, Bytes)>,
+    pub routing_headers: Vec<(Bytes, Bytes)>,
     /// What the answer waits for.
-    pub wait: Wait,
+    pub ack_level: AckLevel,
     /// A row of the claimed session's memory, key and value, that becomes durable with the message (a
     /// receipt).
-    pub remember: Option<(Bytes, Bytes)>,
+    pub session_state: Option<(Bytes, Bytes)>,
     /// It is published so many milliseconds from now, over restarts; then nobody is told of a refusal.
     pub delay_ms: u64,
     /// Store nothing and publish nothing unless someone is matched.
-    pub only_if_matched: bool,
+    pub mandatory: bool,
     /// The publisher cannot be told of a refusal: while there is no room it waits, as far as the
     /// connection's part of parked messages goes, and its answer with it.
-    pub parks: bool,
+    pub block_when_full: bool,
 }
 
 impl Publish {
@@ -139,12 +139,12 @@ impl Publish {
         Self {
             to,
             record,
-            attributes: Vec::new(),
-            wait: Wait::Routed,
-            remember: None,
+            routing_headers: Vec::new(),
+            ack_level: AckLevel::Routed,
+            session_state: None,
             delay_ms: 0,
-            only_if_matched: false,
-            parks: false,
+            mandatory: false,
+            block_when_full: false,
         }
     }
 }
@@ -168,7 +168,7 @@ pub struct Append {
     /// The batch, opaque.
     pub batch: Bytes,
     /// What the answer waits for.
-    pub wait: Wait,
+    pub ack_level: AckLevel,
 }
 
 /// A read over several partitions.
@@ -216,28 +216,28 @@ pub struct Subscribe {
     /// The receiver's number for it; an old one of the same number is replaced.
     pub number: u32,
     /// The space.
-    pub space: Space,
+    pub exchange: Exchange,
     /// What it matches.
     pub filter: Filter,
     /// Members of a group share: each message goes to one of them.
-    pub group: Option<Group>,
+    pub group: Option<SubscriptionGroup>,
     /// Its receiver settles what is delivered, if it can be settled.
-    pub settles: bool,
+    pub manual_ack: bool,
     /// Part of the claimed session: stored messages are kept for it while its owner is away.
     pub durable: bool,
     /// Messages published by this connection are not for it.
-    pub skip_own: bool,
+    pub no_local: bool,
     /// Refused with `InUse` while somebody else has an exclusive subscription to this filter.
     pub exclusive: bool,
     /// What to begin with.
-    pub start: Start,
+    pub send_retained: SendRetained,
     /// Kept with a durable subscription and given back at the next claim; opaque.
-    pub memo: Bytes,
+    pub options_blob: Bytes,
 }
 
 /// Subscriptions among which each message goes to one.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Group {
+pub enum SubscriptionGroup {
     /// Those that give this name, whatever their filters are. Nothing is kept for them.
     Named(Bytes),
     /// Those that give this name and the same filter. What one that settles has not settled when it
@@ -249,13 +249,13 @@ pub enum Group {
 
 /// What a subscription begins with.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Start {
+pub enum SendRetained {
     /// What is published from now on.
-    Now,
+    Never,
     /// The last values that match, then what is published from now on.
-    LastValues,
+    Always,
     /// As `LastValues`, but only if the connection had no subscription of this number.
-    LastValuesIfNew,
+    IfNew,
 }
 
 /// When an unowned session ends.
@@ -276,7 +276,7 @@ impl Expiry {
 
 /// Takes the ownership of a session; the former owner gets `Notice::Displaced`.
 #[derive(Debug)]
-pub struct Claim {
+pub struct AttachSession {
     /// The session's name (a client id), with a prefix of the protocol if it has several kinds.
     pub name: Bytes,
     /// Forget what an earlier owner left.
@@ -289,7 +289,7 @@ pub struct Claim {
 
 /// Lets the session go.
 #[derive(Debug, Default)]
-pub struct Release {
+pub struct DetachSession {
     /// A new expiry, if it changed.
     pub expiry: Option<Expiry>,
     /// To be published if nobody claims the session in time.
@@ -298,7 +298,7 @@ pub struct Release {
     pub handover: Option<Handover>,
     /// Deliveries of queues that the client may have got and that nobody else is to get: the next
     /// owner does, and they go with the session.
-    pub keep: Vec<Tag>,
+    pub keep: Vec<DeliveryTag>,
 }
 
 /// A message to be published later unless the session is claimed again.
@@ -312,15 +312,15 @@ pub struct Will {
 
 /// Rows of a session's memory: `None` removes.
 #[derive(Debug)]
-pub struct Remember {
+pub struct PutSessionState {
     /// Keys and values.
     pub rows: Vec<(Bytes, Option<Bytes>)>,
     /// Deliveries settled in the same turn, which this write settles as well: a crash undoes that and
     /// the removal of their rows, or neither.
-    pub settled: Vec<Tag>,
+    pub settled: Vec<DeliveryTag>,
 }
 
-impl Remember {
+impl PutSessionState {
     /// Rows alone.
     pub fn new(rows: Vec<(Bytes, Option<Bytes>)>) -> Self {
         Self { rows, settled: Vec::new() }
@@ -337,7 +337,7 @@ pub enum Settlement {
     /// The same after so many milliseconds; a session's come back at once.
     RequeueAfter(u64),
     /// The receiver never saw it: back to where it was, and not counted as a delivery.
-    Unseen,
+    RequeueUndelivered,
     /// The subscription that it was for has ended: [`Self::Unseen`] where others may want it, and
     /// [`Self::Ack`] for a session's own.
     Unsubscribed,
@@ -352,9 +352,9 @@ pub enum Settlement {
 #[derive(Debug)]
 pub struct Settle {
     /// Which.
-    pub tags: Vec<Tag>,
+    pub tags: Vec<DeliveryTag>,
     /// How.
-    pub how: Settlement,
+    pub outcome: Settlement,
 }
 
 /// An object to make.
@@ -363,7 +363,7 @@ pub enum Declare {
     /// A stream.
     Stream(StreamDeclaration),
     /// A space.
-    Space(SpaceDeclaration),
+    Exchange(ExchangeDeclaration),
     /// A queue.
     Queue(QueueDeclaration),
 }
@@ -398,7 +398,7 @@ pub struct Alter {
 
 /// A set of subjects with bindings of its own.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SpaceDeclaration {
+pub struct ExchangeDeclaration {
     /// The name.
     pub name: Bytes,
     /// The kind, as its protocol calls it; only compared.
@@ -446,7 +446,7 @@ impl QueueDeclaration {
             single_active: false,
             no_pull: false,
             delivery_limit: None,
-            tells_deliveries: false,
+            report_delivery_count: false,
         };
         self.options.as_deref().unwrap_or(&PLAIN)
     }
@@ -477,7 +477,7 @@ pub struct QueueOptions {
     /// A message that was handed out more often than that and comes back is given up.
     pub delivery_limit: Option<u32>,
     /// Deliveries tell how often their message was handed out before.
-    pub tells_deliveries: bool,
+    pub report_delivery_count: bool,
 }
 
 /// What happens at a queue's limit.
@@ -487,9 +487,9 @@ pub enum Overflow {
     #[default]
     DropHead,
     /// The publish is refused with [`crate::Refusal::Limit`]; other queues get it.
-    Refuse,
+    RejectPublish,
     /// The same, and the message is given up.
-    RefuseAndGiveUp,
+    RejectPublishDlx,
 }
 
 /// Where a queue sends what it gives up.
@@ -500,9 +500,9 @@ pub enum DeadLetter {
     /// To the subject that each was published to, in this space.
     Within {
         /// The space.
-        space: Space,
+        exchange: Exchange,
         /// The space of private subjects.
-        private: Space,
+        private: Exchange,
     },
     /// To the queue that is called as the subject it was published to.
     ByName,
@@ -516,12 +516,12 @@ pub struct PurgeStream {
     /// Its partition.
     pub partition: u32,
     /// Which.
-    pub which: Which,
+    pub selector: PurgeSelector,
 }
 
 /// Which records of a partition are meant.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Which {
+pub enum PurgeSelector {
     /// All below this offset; `None` = all that there are now.
     Below(Option<u64>),
     /// Those that match.
@@ -542,11 +542,11 @@ pub const OFFSETS_MAX: usize = 10_000;
 
 /// An object to remove.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Destroy {
+pub enum Delete {
     /// A stream and its records.
     Stream(StreamRef),
     /// A space and its bindings.
-    Space {
+    Exchange {
         /// The name.
         name: Bytes,
         /// Refuse with `InUse` if something is bound to it.
@@ -562,7 +562,7 @@ pub enum Destroy {
         if_empty: bool,
     },
     /// All queues that would go with the connection.
-    OwnQueues,
+    ExclusiveQueues,
 }
 
 /// What a binding leads to.
@@ -571,14 +571,14 @@ pub enum BindTarget {
     /// A queue.
     Queue(Bytes),
     /// Another space.
-    Space(Bytes),
+    Exchange(Bytes),
 }
 
 /// A tie from a space to a queue or to another space.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Binding {
     /// Where messages come from.
-    pub source: Space,
+    pub source: Exchange,
     /// Where they go.
     pub target: BindTarget,
     /// Which subjects.
@@ -597,7 +597,7 @@ pub struct HeaderMatch {
     /// All or any.
     pub mode: HeaderMatchMode,
     /// Names, with the value wanted (`None`: any).
-    pub wanted: Vec<(Bytes, Option<Bytes>)>,
+    pub headers: Vec<(Bytes, Option<Bytes>)>,
 }
 
 /// How many of the wanted headers must be there.
@@ -623,7 +623,7 @@ pub struct Consume {
     /// Higher first.
     pub priority: i32,
     /// Windows of this connection that each delivery takes a place in.
-    pub windows: Vec<u32>,
+    pub prefetch_ids: Vec<u32>,
 }
 
 /// One message of a queue.
@@ -685,29 +685,29 @@ pub struct CloseCursor {
     /// The member's number.
     pub number: u32,
     /// The cursor goes, for all its members.
-    pub forget: bool,
+    pub delete: bool,
 }
 
 /// A command for a protocol's shared state machine.
 #[derive(Debug)]
-pub struct Propose {
+pub struct CoordinatorCommand {
     /// The module's name.
-    pub module: &'static str,
+    pub coordinator: &'static str,
     /// The object.
     pub key: Bytes,
     /// What the command does to it, for whoever decides whether it may.
-    pub intent: Intent,
+    pub operation: Operation,
     /// The command, opaque.
     pub command: Bytes,
 }
 
 /// What a command does to its object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Intent {
+pub enum Operation {
     /// Takes part.
     Use,
     /// Looks at it; with an empty key at all of them.
-    Look,
+    Describe,
     /// Removes it.
-    Remove,
+    Delete,
 }

@@ -19,9 +19,9 @@ pub struct Retention {
     /// Records of one subject above which its oldest go out of sight; 1 to [`PER_SUBJECT_MAX`].
     pub max_per_subject: Option<u32>,
     /// What is beyond `max_bytes` or `max_records` is refused, instead of the oldest being dropped.
-    pub refuse_when_full: bool,
+    pub discard_new: bool,
     /// Records go out of sight once every cursor is done with them.
-    pub until_consumed: bool,
+    pub interest_based: bool,
     /// Whether records go by age and size, by their key, or by both.
     pub cleanup: Cleanup,
     /// How keys are compacted.
@@ -29,9 +29,9 @@ pub struct Retention {
     /// The largest message, and the largest batch of a client; `None` = what the node takes.
     pub max_message_bytes: Option<u32>,
     /// Bytes out of sight that one holder may hold; `None` = by the node's rule.
-    pub held_bytes: Option<u64>,
+    pub max_pinned_bytes: Option<u64>,
     /// How long one holder may hold what went out of sight; `None` = by the node's rule.
-    pub held_age_ms: Option<u64>,
+    pub max_pinned_age_ms: Option<u64>,
 }
 
 /// When what a stream takes is acknowledged, and what of it a crash may take.
@@ -94,11 +94,11 @@ pub struct Compaction {
 
 impl Retention {
     /// Whether all numbers are in their ranges.
-    pub fn is_possible(&self) -> bool {
+    pub fn is_valid(&self) -> bool {
         let per_subject =
             self.max_per_subject.is_none_or(|max| (1..=PER_SUBJECT_MAX).contains(&max));
         let dirty = self.compaction.min_dirty_percent.is_none_or(|percent| percent <= 100);
         let bounded = self.max_bytes.is_some() || self.max_records.is_some();
-        per_subject && dirty && (bounded || !self.refuse_when_full)
+        per_subject && dirty && (bounded || !self.discard_new)
     }
 }

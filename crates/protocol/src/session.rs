@@ -13,7 +13,7 @@ use model::limits::Limits;
 use model::record::Address;
 use model::subject::Subject;
 
-use crate::{Declare, Delivery, Message, Module, Outbox, Reply, Tag};
+use crate::{Coordinator, Declare, Delivery, DeliveryTag, Message, Outbox, Reply};
 
 /// One client connection as a state machine: no sockets, no clock, no tasks.
 pub trait Session: Send {
@@ -30,7 +30,7 @@ pub trait Session: Send {
 
     /// The deadline has passed, and the peer may have sent what was not read: there was no time for it, or
     /// it is over its rate. It is not silent then. [`Input::Timeout`] follows.
-    fn unread(&mut self, _: Now) {}
+    fn on_read_delayed(&mut self, _: Now) {}
 }
 
 /// What a session is fed with.
@@ -42,7 +42,7 @@ pub enum Input<'a> {
     /// is fed the same buffer again when more has come, or after [`Outbox::pause`] was lifted.
     Bytes(&'a mut BytesMut),
     /// The answer to the request that carried this token.
-    Reply(Token, Reply),
+    Reply(RequestId, Reply),
     /// Messages for this connection, in order.
     Deliveries(&'a [Delivery]),
     /// What nobody asked for.
@@ -58,24 +58,24 @@ pub enum Input<'a> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Notice {
     /// Another connection claimed this session's name: hand over with a release, then close.
-    Displaced,
+    SessionTakenOver,
     /// A consumer's queue or a member's cursor is gone: the number given at `Consume` or
     /// `OpenCursor`.
-    ConsumerGone(u32),
+    ConsumerCancelled(u32),
     /// The server is going down: say goodbye as the protocol has it.
     Draining,
     /// Publishing is refused for want of room on the disk or in memory (`true`), or possible again
     /// (`false`). Reading and acknowledging go on meanwhile.
-    Pressure(bool),
+    PublishingBlocked(bool),
     /// The peer has sent more than its rates allow: nothing more is read for so long.
     Throttled(Duration),
     /// The right to publish there is missing, and the publish asked for no answer.
-    Denied(Address),
+    PublishDenied(Address),
     /// The client may receive less than before: what waits for it and is not within this is dropped.
-    Narrowed(Scope),
+    PermissionsReduced(Scope),
     /// The client is not let in any more, or an administrator sends it away: say so as the protocol
     /// has it. The connection ends after this input, whatever the session answers.
-    Expelled,
+    Kicked,
     /// More live messages wait for the peer than it may have waiting, and its protocol closes such
     /// a receiver ([`SlowReceiver::Close`]): say so as the protocol has it. The connection ends
     /// after this input, whatever the session answers.
@@ -112,7 +112,7 @@ pub enum SlowReceiver {
 
 /// A request's number, chosen by the session, unique among its requests in flight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct Token(pub u64);
+pub struct RequestId(pub u64);
 
 /// One connection of this run of the server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -145,9 +145,9 @@ pub enum Close {
     /// The peer was silent for too long.
     Timeout,
     /// Another connection took the session over.
-    Displaced,
+    SessionTakenOver,
     /// The peer was refused: why.
-    Refused(String),
+    Rejected(String),
     /// The server is going down.
     Draining,
 }
@@ -178,14 +178,14 @@ pub struct Node {
     pub auto_create_streams: bool,
     /// `host:port` that clients are told to connect to, where the protocol tells; `None` = the
     /// address that the client used.
-    pub advertise: Option<(String, u16)>,
+    pub advertised_address: Option<(String, u16)>,
     /// The same for clients that came over TLS.
-    pub tls_advertise: Option<(String, u16)>,
+    pub tls_advertised_address: Option<(String, u16)>,
     /// `host:port` that clients are sent to instead of being served, where the protocol can say so.
-    pub redirect: Option<String>,
+    pub server_reference: Option<String>,
     /// Filters that clients are subscribed to without asking, where the protocol knows clients by name:
     /// `${client}` is the client's, `${user}` the user's.
-    pub subscriptions: Vec<String>,
+    pub auto_subscribe: Vec<String>,
     /// What else is done for such clients.
     pub clients: ClientRules,
 }
@@ -199,10 +199,10 @@ impl Default for Node {
             limits: Limits::default(),
             default_partitions: 1,
             auto_create_streams: true,
-            advertise: None,
-            tls_advertise: None,
-            redirect: None,
-            subscriptions: Vec::new(),
+            advertised_address: None,
+            tls_advertised_address: None,
+            server_reference: None,
+            auto_subscribe: Vec::new(),
             clients: ClientRules::default(),
         }
     }
@@ -251,7 +251,7 @@ pub struct Peer {
     /// The connection's id.
     pub conn: ConnId,
     /// Nobody is served here without having been let in.
-    pub login: bool,
+    pub auth_required: bool,
     /// The connection is encrypted, or will be as soon as the client was greeted.
     pub encrypted: bool,
     /// The server.
@@ -271,7 +271,7 @@ pub trait Protocol: Send + Sync {
 
     /// A session for a further stream of a connection, as QUIC has them, whose first stream began with
     /// these bytes and was answered.
-    fn join(&self, now: Now, peer: Peer, _first: Bytes) -> Box<dyn Session> {
+    fn open_stream(&self, now: Now, peer: Peer, _first: Bytes) -> Box<dyn Session> {
         self.open(now, peer)
     }
 
@@ -282,7 +282,7 @@ pub trait Protocol: Send + Sync {
 
     /// In protocols whose server speaks first, and in plain text also where the connection is
     /// encrypted then: how long a client has to begin with TLS itself before it is greeted.
-    fn greets_after(&self) -> Option<Duration> {
+    fn tls_first_timeout(&self) -> Option<Duration> {
         None
     }
 
@@ -303,24 +303,24 @@ pub trait Protocol: Send + Sync {
 
     /// [`crate::Publish::attributes`] of a message that was published through this protocol, for a
     /// queue that gives it up; `None` for messages of others.
-    fn attributes(&self, _message: &Message) -> Option<Vec<(Bytes, Bytes)>> {
+    fn routing_headers(&self, _message: &Message) -> Option<Vec<(Bytes, Bytes)>> {
         None
     }
 
     /// The delivery that a row of a session's memory ([`crate::Remember`]) is about, if the client may
     /// have got it. After a restart the session holds it as one of [`crate::Release::keep`]; so the row
     /// goes before the delivery may go to anyone else.
-    fn half_sent(&self, _key: &[u8], _value: &[u8]) -> Option<Tag> {
+    fn inflight_delivery(&self, _key: &[u8], _value: &[u8]) -> Option<DeliveryTag> {
         None
     }
 
     /// Its consumer groups, for whoever looks after them.
-    fn groups(&self) -> Option<Box<dyn crate::Groups>> {
+    fn group_admin(&self) -> Option<Box<dyn crate::GroupAdmin>> {
         None
     }
 
     /// Replicated state machines of this protocol; what they make up comes from the seed.
-    fn modules(&self, _seed: u64) -> Vec<Box<dyn Module>> {
+    fn coordinators(&self, _seed: u64) -> Vec<Box<dyn Coordinator>> {
         Vec::new()
     }
 }

@@ -16,15 +16,15 @@ const TEXT_MAX: usize = 1024;
 
 /// Addresses that begin alike: `10.1.0.0/16`. One address by itself has all bits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Network {
+pub struct IpNet {
     first: IpAddr,
-    bits: u8,
+    prefix_len: u8,
 }
 
-impl Network {
+impl IpNet {
     /// The network of an address with so many leading bits.
     pub fn of(address: IpAddr, bits: u8) -> Self {
-        let cut = |whole: u32| u32::from(bits).min(whole);
+        let cut = |width: u32| u32::from(bits).min(width);
         let first = match address.to_canonical() {
             IpAddr::V4(v4) => {
                 let mask = u32::MAX.checked_shl(32 - cut(32)).unwrap_or(0);
@@ -35,32 +35,32 @@ impl Network {
                 IpAddr::V6(Ipv6Addr::from_bits(v6.to_bits() & mask))
             }
         };
-        Self { first, bits: bits.min(whole(first)) }
+        Self { first, prefix_len: bits.min(address_bits(first)) }
     }
 
     /// Whether an address is in it.
-    pub fn has(&self, address: IpAddr) -> bool {
+    pub fn contains(&self, address: IpAddr) -> bool {
         address.to_canonical().is_ipv4() == self.first.is_ipv4()
-            && Self::of(address, self.bits) == *self
+            && Self::of(address, self.prefix_len) == *self
     }
 }
 
 /// Bits of an address.
-fn whole(address: IpAddr) -> u8 {
+fn address_bits(address: IpAddr) -> u8 {
     if address.is_ipv4() { 32 } else { 128 }
 }
 
-impl fmt::Display for Network {
+impl fmt::Display for IpNet {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.bits == whole(self.first) {
+        if self.prefix_len == address_bits(self.first) {
             self.first.fmt(f)
         } else {
-            write!(f, "{}/{}", self.first, self.bits)
+            write!(f, "{}/{}", self.first, self.prefix_len)
         }
     }
 }
 
-impl FromStr for Network {
+impl FromStr for IpNet {
     type Err = BanError;
 
     fn from_str(text: &str) -> Result<Self, BanError> {
@@ -68,9 +68,13 @@ impl FromStr for Network {
         let address: IpAddr = address.parse().map_err(|_| BanError::Address)?;
         let bits = match bits {
             Some(bits) => bits.parse().map_err(|_| BanError::Address)?,
-            None => whole(address),
+            None => address_bits(address),
         };
-        if bits > whole(address) { Err(BanError::Address) } else { Ok(Self::of(address, bits)) }
+        if bits > address_bits(address) {
+            Err(BanError::Address)
+        } else {
+            Ok(Self::of(address, bits))
+        }
     }
 }
 
@@ -78,16 +82,16 @@ impl FromStr for Network {
 /// `address:10.1.0.0/16`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
-pub enum Banned {
+pub enum BanTarget {
     /// A user.
     User(String),
     /// Whoever calls itself so.
     Client(String),
     /// Whoever comes from there.
-    Address(Network),
+    Address(IpNet),
 }
 
-impl fmt::Display for Banned {
+impl fmt::Display for BanTarget {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::User(name) => write!(f, "user:{name}"),
@@ -97,7 +101,7 @@ impl fmt::Display for Banned {
     }
 }
 
-impl FromStr for Banned {
+impl FromStr for BanTarget {
     type Err = BanError;
 
     fn from_str(text: &str) -> Result<Self, BanError> {
@@ -114,7 +118,7 @@ impl FromStr for Banned {
     }
 }
 
-impl TryFrom<String> for Banned {
+impl TryFrom<String> for BanTarget {
     type Error = BanError;
 
     fn try_from(text: String) -> Result<Self, BanError> {
@@ -122,8 +126,8 @@ impl TryFrom<String> for Banned {
     }
 }
 
-impl From<Banned> for String {
-    fn from(banned: Banned) -> Self {
+impl From<BanTarget> for String {
+    fn from(banned: BanTarget) -> Self {
         banned.to_string()
     }
 }
@@ -133,7 +137,7 @@ impl From<Banned> for String {
 #[serde(deny_unknown_fields)]
 pub struct Ban {
     /// Who.
-    pub who: Banned,
+    pub who: BanTarget,
     /// When it ends, in milliseconds since 1970 (UTC); `None`: never.
     #[serde(default)]
     pub until_ms: Option<i64>,
@@ -178,7 +182,7 @@ impl Ban {
     }
 
     /// Whether it holds at this time.
-    pub fn holds(&self, unix_ms: i64) -> bool {
+    pub fn is_active(&self, unix_ms: i64) -> bool {
         self.until_ms.is_none_or(|until| unix_ms < until)
     }
 }
@@ -186,9 +190,9 @@ impl Ban {
 /// All bans. A clone is cheap.
 #[derive(Clone, Debug, Default)]
 pub struct Bans {
-    all: Arc<BTreeMap<Banned, Ban>>,
+    all: Arc<BTreeMap<BanTarget, Ban>>,
     /// The lengths of the networks among them.
-    bits: Arc<[u8]>,
+    prefix_lens: Arc<[u8]>,
 }
 
 impl Bans {
@@ -215,59 +219,59 @@ impl Bans {
             return Err(BanError::TooMany);
         }
         Arc::make_mut(&mut self.all).insert(ban.who.clone(), ban);
-        self.measure();
+        self.update_prefix_lens();
         Ok(())
     }
 
     /// Removes a ban; whether there was one.
-    pub fn remove(&mut self, who: &Banned) -> bool {
+    pub fn remove(&mut self, who: &BanTarget) -> bool {
         let found = Arc::make_mut(&mut self.all).remove(who).is_some();
-        self.measure();
+        self.update_prefix_lens();
         found
     }
 
     /// Removes bans that have ended, at most so many; whose they were.
-    pub fn remove_ended(&mut self, unix_ms: i64, most: usize) -> Vec<Banned> {
-        let ended = self.all.values().filter(|ban| !ban.holds(unix_ms)).take(most);
-        let ended: Vec<Banned> = ended.map(|ban| ban.who.clone()).collect();
-        if !ended.is_empty() {
+    pub fn remove_expired(&mut self, unix_ms: i64, max: usize) -> Vec<BanTarget> {
+        let expired = self.all.values().filter(|ban| !ban.is_active(unix_ms)).take(max);
+        let expired: Vec<BanTarget> = expired.map(|ban| ban.who.clone()).collect();
+        if !expired.is_empty() {
             let all = Arc::make_mut(&mut self.all);
-            ended.iter().for_each(|who| drop(all.remove(who)));
-            self.measure();
+            expired.iter().for_each(|who| drop(all.remove(who)));
+            self.update_prefix_lens();
         }
-        ended
+        expired
     }
 
-    fn measure(&mut self) {
+    fn update_prefix_lens(&mut self) {
         let bits = self.all.keys().filter_map(|who| match who {
-            Banned::Address(network) => Some(network.bits),
-            Banned::User(_) | Banned::Client(_) => None,
+            BanTarget::Address(network) => Some(network.prefix_len),
+            BanTarget::User(_) | BanTarget::Client(_) => None,
         });
         let mut bits: Vec<u8> = bits.collect();
         bits.sort_unstable();
         bits.dedup();
-        self.bits = bits.into();
+        self.prefix_lens = bits.into();
     }
 
-    fn has(&self, who: &Banned, unix_ms: i64) -> bool {
-        self.all.get(who).is_some_and(|ban| ban.holds(unix_ms))
+    fn has(&self, who: &BanTarget, unix_ms: i64) -> bool {
+        self.all.get(who).is_some_and(|ban| ban.is_active(unix_ms))
     }
 
     /// Whether a user is banned at this time.
     pub fn has_user(&self, user: &str, unix_ms: i64) -> bool {
-        !self.is_empty() && self.has(&Banned::User(user.to_owned()), unix_ms)
+        !self.is_empty() && self.has(&BanTarget::User(user.to_owned()), unix_ms)
     }
 
     /// Whether what calls itself so is banned at this time.
     pub fn has_client(&self, client: &[u8], unix_ms: i64) -> bool {
         let client = std::str::from_utf8(client).ok().filter(|_| !self.is_empty());
-        client.is_some_and(|client| self.has(&Banned::Client(client.to_owned()), unix_ms))
+        client.is_some_and(|client| self.has(&BanTarget::Client(client.to_owned()), unix_ms))
     }
 
     /// Whether an address is banned at this time.
     pub fn has_address(&self, address: IpAddr, unix_ms: i64) -> bool {
-        let network = |bits: &u8| Banned::Address(Network::of(address, *bits));
-        self.bits.iter().any(|bits| self.has(&network(bits), unix_ms))
+        let network = |bits: &u8| BanTarget::Address(IpNet::of(address, *bits));
+        self.prefix_lens.iter().any(|bits| self.has(&network(bits), unix_ms))
     }
 }
 
@@ -301,21 +305,21 @@ mod tests {
         }
         assert!(!bans.has_address("10.1.2.3".parse().expect("one"), 10), "it has ended");
         assert!(
-            Network::of("1.2.3.4".parse().expect("one"), 0).has("9.9.9.9".parse().expect("one"))
+            IpNet::of("1.2.3.4".parse().expect("one"), 0).contains("9.9.9.9".parse().expect("one"))
         );
     }
 
     #[test]
     fn a_ban_is_called_what_it_is_of() {
         for name in ["user:ada", "client:a:b/c", "address:10.1.0.0/16", "address:::1"] {
-            assert_eq!(name.parse::<Banned>().expect(name).to_string(), name);
+            assert_eq!(name.parse::<BanTarget>().expect(name).to_string(), name);
         }
         assert_eq!(
-            "address:10.1.2.3/16".parse::<Banned>().expect("one").to_string(),
+            "address:10.1.2.3/16".parse::<BanTarget>().expect("one").to_string(),
             "address:10.1.0.0/16"
         );
         for wrong in ["ada", "user:", "role:x", "address:10.0.0.0/33", "address:here"] {
-            assert!(wrong.parse::<Banned>().is_err(), "{wrong}");
+            assert!(wrong.parse::<BanTarget>().is_err(), "{wrong}");
         }
         let one = Ban { who: "user:ada".parse().expect("one"), until_ms: None, reason: "x".into() };
         assert_eq!(Ban::decode(&one.encode()), Ok(one));
@@ -326,6 +330,6 @@ mod tests {
         let mut bans = bans(&["user:ada", "client:pump"]);
         assert!(bans.has_user("ada", 0) && !bans.has_user("pump", 0));
         assert!(bans.has_client(b"pump", 0) && !bans.has_client(b"ada", 0));
-        assert!(bans.remove(&Banned::User("ada".to_owned())) && !bans.has_user("ada", 0));
+        assert!(bans.remove(&BanTarget::User("ada".to_owned())) && !bans.has_user("ada", 0));
     }
 }

@@ -5,13 +5,13 @@ use std::fmt;
 use thiserror::Error;
 
 use crate::{
-    Action, BanError, Credential, Edit, Grant, Identity, Kind, Mechanism, Policy, PolicyError,
-    Quota, Role, User, UserError,
+    Action, BanError, Credential, Edit, Grant, Identity, Mechanism, Policy, PolicyError, Quota,
+    ResourceKind, Role, User, UserError,
 };
 
 /// Whose grants, or whose quota.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Holder {
+pub enum Grantee {
     /// A role's.
     Role(String),
     /// A tenant's, which has a quota and no grants.
@@ -20,17 +20,17 @@ pub enum Holder {
     User(String),
 }
 
-impl Holder {
+impl Grantee {
     /// From `user:NAME`, `role:NAME` or `tenant:NAME`.
-    pub fn read(id: &str) -> Option<Self> {
+    pub fn parse(id: &str) -> Option<Self> {
         let (kind, name) = id.split_once(':').filter(|(_, name)| !name.is_empty())?;
-        let make = match kind {
+        let variant = match kind {
             "role" => Self::Role,
             "tenant" => Self::Tenant,
             "user" => Self::User,
             _ => return None,
         };
-        Some(make(name.to_owned()))
+        Some(variant(name.to_owned()))
     }
 
     /// As [`Holder::read`] takes it. Holders are in the order of their ids.
@@ -39,7 +39,7 @@ impl Holder {
     }
 }
 
-impl fmt::Display for Holder {
+impl fmt::Display for Grantee {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::User(name) => write!(f, "user {name}"),
@@ -63,11 +63,11 @@ pub enum Change {
     /// Removes a role that no user has; a changed built-in one is as it was.
     RemoveRole(String),
     /// One more grant, unless it is there; whose it is is made if need be.
-    Grant(Holder, Grant),
+    Grant(Grantee, Grant),
     /// One grant less.
-    Revoke(Holder, Grant),
+    Revoke(Grantee, Grant),
     /// What a user, each user with a role, or a tenant may take at most; nothing: as everyone.
-    PutQuota(Holder, Quota),
+    PutQuota(Grantee, Quota),
     /// Another password, as SCRAM keeps it, for all protocols; the user is made if need be.
     PutScram(String, Vec<Credential>),
     /// The user does not log in by this mechanism any more, nor by what only the server knows of the
@@ -104,11 +104,11 @@ impl fmt::Display for Change {
             Self::RemoveUser(name) => write!(f, "remove user {name}"),
             Self::PutRole(role) => write!(f, "put role {}", role.name),
             Self::RemoveRole(name) => write!(f, "remove role {name}"),
-            Self::Grant(holder, grant) => write!(f, "give {holder}: {grant}"),
-            Self::Revoke(holder, grant) => write!(f, "take from {holder}: {grant}"),
-            Self::PutQuota(holder, quota) => {
+            Self::Grant(grantee, grant) => write!(f, "give {grantee}: {grant}"),
+            Self::Revoke(grantee, grant) => write!(f, "take from {grantee}: {grant}"),
+            Self::PutQuota(grantee, quota) => {
                 let quota = String::from_utf8_lossy(&quota.encode()).into_owned();
-                write!(f, "put quota of {holder}: {quota}")
+                write!(f, "put quota of {grantee}: {quota}")
             }
             Self::PutScram(name, _) => write!(f, "set the password of user {name}"),
             Self::RemoveScram(name, mechanism) => {
@@ -124,7 +124,7 @@ impl Policy {
     /// # Errors
     ///
     /// [`ChangeError`]; nothing has changed.
-    pub fn change(&mut self, change: Change) -> Result<Holder, ChangeError> {
+    pub fn change(&mut self, change: Change) -> Result<Grantee, ChangeError> {
         match change {
             Change::PutUser(user) => self.put_checked(user),
             Change::Edit(name, edit) => {
@@ -133,37 +133,37 @@ impl Policy {
                 self.put_checked(user.ok_or_else(missing)?)
             }
             Change::RemoveUser(name) => match self.remove_user(&name) {
-                true => Ok(Holder::User(name)),
-                false => Err(ChangeError::NotFound(Holder::User(name).to_string())),
+                true => Ok(Grantee::User(name)),
+                false => Err(ChangeError::NotFound(Grantee::User(name).to_string())),
             },
             Change::PutRole(role) => self.put_checked_role(role),
             Change::RemoveRole(name) => match self.remove_role(&name)? {
-                true => Ok(Holder::Role(name)),
-                false => Err(ChangeError::NotFound(Holder::Role(name).to_string())),
+                true => Ok(Grantee::Role(name)),
+                false => Err(ChangeError::NotFound(Grantee::Role(name).to_string())),
             },
-            Change::Grant(holder, grant) => self.edit(holder, |grants| {
+            Change::Grant(grantee, grant) => self.edit(grantee, |grants| {
                 if !grants.contains(&grant) {
                     grants.push(grant.clone());
                 }
                 true
             }),
-            Change::Revoke(holder, grant) => self.edit(holder, |grants| {
+            Change::Revoke(grantee, grant) => self.edit(grantee, |grants| {
                 let before = grants.len();
-                grants.retain(|there| *there != grant);
+                grants.retain(|existing| *existing != grant);
                 grants.len() < before
             }),
-            Change::PutQuota(holder, quota) => {
-                let is_there = match &holder {
-                    Holder::User(name) => self.user(name).is_some(),
-                    Holder::Role(name) => self.role(name).is_some(),
+            Change::PutQuota(grantee, quota) => {
+                let exists = match &grantee {
+                    Grantee::User(name) => self.user(name).is_some(),
+                    Grantee::Role(name) => self.role(name).is_some(),
                     // Whoever asks knows.
-                    Holder::Tenant(_) => true,
+                    Grantee::Tenant(_) => true,
                 };
-                if !is_there {
-                    return Err(ChangeError::NotFound(holder.to_string()));
+                if !exists {
+                    return Err(ChangeError::NotFound(grantee.to_string()));
                 }
-                self.put_quota(holder.clone(), quota);
-                Ok(holder)
+                self.put_quota(grantee.clone(), quota);
+                Ok(grantee)
             }
             Change::PutScram(name, credentials) => {
                 let mut user = self.user(&name).map_or_else(|| User::new(&name), |u| (**u).clone());
@@ -173,12 +173,12 @@ impl Policy {
             Change::RemoveScram(name, mechanism) => {
                 let missing = || ChangeError::NotFound(format!("{} of {name}", mechanism.as_str()));
                 let mut user = (**self.user(&name).ok_or_else(missing)?).clone();
-                if !user.credentials.iter().any(|there| there.name() == mechanism.as_str()) {
+                if !user.credentials.iter().any(|existing| existing.name() == mechanism.as_str()) {
                     return Err(missing());
                 }
-                user.credentials.retain(|there| {
-                    let is_hash = matches!(there, Credential::Password { .. });
-                    !is_hash && there.name() != mechanism.as_str()
+                user.credentials.retain(|existing| {
+                    let is_hash = matches!(existing, Credential::Password { .. });
+                    !is_hash && existing.name() != mechanism.as_str()
                 });
                 self.put_checked(user)
             }
@@ -191,65 +191,65 @@ impl Policy {
     /// # Errors
     ///
     /// [`PolicyError::OwnRight`].
-    pub fn check_own_right(&self, by: &Identity, before: &Self) -> Result<(), PolicyError> {
+    pub fn check_self_lockout(&self, by: &Identity, before: &Self) -> Result<(), PolicyError> {
         // The user counts, and not the token that it came with, which it may delete.
-        let by = Identity { scope: None, proof: None, ..by.clone() };
-        let is_proved =
-            |policy: &Self| policy.user(&by.user).is_some_and(|user| user.is_proved_here());
+        let by = Identity { scope: None, credential_digest: None, ..by.clone() };
+        let is_local =
+            |policy: &Self| policy.user(&by.user).is_some_and(|user| user.has_local_credential());
         // Whom another place has proved is known by a first password here alone, without its roles.
-        let is_here_now = is_proved(self) && !is_proved(before);
-        let after = if is_here_now { Identity::builtin(&by.user) } else { by.clone() };
-        let is_lost = before.may_change_users(&by)
-            && (!self.may_change_users(&after) || (is_proved(before) && !is_proved(self)));
-        if is_lost { Err(PolicyError::OwnRight) } else { Ok(()) }
+        let became_local = is_local(self) && !is_local(before);
+        let after = if became_local { Identity::builtin(&by.user) } else { by.clone() };
+        let is_lost = before.can_change_users(&by)
+            && (!self.can_change_users(&after) || (is_local(before) && !is_local(self)));
+        if is_lost { Err(PolicyError::SelfLockout) } else { Ok(()) }
     }
 
     /// Whether this identity may change users. Those of other tenants than the first one administer
     /// nothing.
-    fn may_change_users(&self, identity: &Identity) -> bool {
+    fn can_change_users(&self, identity: &Identity) -> bool {
         self.tenant(identity).is_empty()
-            && self.access(identity, b"").may(Action::Alter, Kind::Admin, b"users")
+            && self.permissions(identity, b"").allows(Action::Alter, ResourceKind::Admin, b"users")
     }
 
     /// Changes grants; `false` of the change: there was nothing to change.
     fn edit(
         &mut self,
-        holder: Holder,
+        grantee: Grantee,
         change: impl FnOnce(&mut Vec<Grant>) -> bool,
-    ) -> Result<Holder, ChangeError> {
-        match &holder {
-            Holder::User(name) => {
+    ) -> Result<Grantee, ChangeError> {
+        match &grantee {
+            Grantee::User(name) => {
                 let mut user = self.user(name).map_or_else(|| User::new(name), |u| (**u).clone());
                 if !change(&mut user.grants) {
-                    return Err(ChangeError::NotFound(format!("such grant of {holder}")));
+                    return Err(ChangeError::NotFound(format!("such grant of {grantee}")));
                 }
                 self.put_checked(user)
             }
-            Holder::Role(name) => {
+            Grantee::Role(name) => {
                 let role = self.role(name).map(|role| (*role).clone());
                 let mut role =
                     role.unwrap_or_else(|| Role { name: name.clone(), ..Role::default() });
                 if !change(&mut role.grants) {
-                    return Err(ChangeError::NotFound(format!("such grant of {holder}")));
+                    return Err(ChangeError::NotFound(format!("such grant of {grantee}")));
                 }
                 self.put_checked_role(role)
             }
-            Holder::Tenant(_) => Err(ChangeError::NotFound(format!("grant of {holder}"))),
+            Grantee::Tenant(_) => Err(ChangeError::NotFound(format!("grant of {grantee}"))),
         }
     }
 
-    fn put_checked(&mut self, user: User) -> Result<Holder, ChangeError> {
+    fn put_checked(&mut self, user: User) -> Result<Grantee, ChangeError> {
         user.check()?;
-        let holder = Holder::User(user.name.clone());
+        let grantee = Grantee::User(user.name.clone());
         self.put_user(user)?;
-        Ok(holder)
+        Ok(grantee)
     }
 
-    fn put_checked_role(&mut self, role: Role) -> Result<Holder, ChangeError> {
+    fn put_checked_role(&mut self, role: Role) -> Result<Grantee, ChangeError> {
         role.check()?;
-        let holder = Holder::Role(role.name.clone());
+        let grantee = Grantee::Role(role.name.clone());
         self.put_role(role)?;
-        Ok(holder)
+        Ok(grantee)
     }
 }
 
@@ -264,22 +264,22 @@ mod tests {
     #[test]
     fn grants_come_and_go_one_by_one() {
         let mut policy = Policy::default();
-        for holder in [Holder::User("ada".to_owned()), Holder::Role("r".to_owned())] {
+        for grantee in [Grantee::User("ada".to_owned()), Grantee::Role("r".to_owned())] {
             let one = grant("allow publish subject a");
             for _ in 0..2 {
-                policy.change(Change::Grant(holder.clone(), one.clone())).expect("given");
+                policy.change(Change::Grant(grantee.clone(), one.clone())).expect("given");
             }
             policy
-                .change(Change::Grant(holder.clone(), grant("deny publish subject b")))
+                .change(Change::Grant(grantee.clone(), grant("deny publish subject b")))
                 .expect("given");
-            let count = match &holder {
-                Holder::User(name) => policy.user(name).expect("made").grants.len(),
-                Holder::Role(name) => policy.role(name).expect("made").grants.len(),
-                Holder::Tenant(_) => unreachable!("not among them"),
+            let count = match &grantee {
+                Grantee::User(name) => policy.user(name).expect("made").grants.len(),
+                Grantee::Role(name) => policy.role(name).expect("made").grants.len(),
+                Grantee::Tenant(_) => unreachable!("not among them"),
             };
             assert_eq!(count, 2, "the same one only once");
-            let revoke = Change::Revoke(holder.clone(), one);
-            assert_eq!(policy.change(revoke.clone()), Ok(holder));
+            let revoke = Change::Revoke(grantee.clone(), one);
+            assert_eq!(policy.change(revoke.clone()), Ok(grantee));
             assert!(matches!(policy.change(revoke), Err(ChangeError::NotFound(_))));
         }
     }
@@ -304,10 +304,13 @@ mod tests {
 
     #[test]
     fn nobody_takes_the_right_to_change_users_from_itself() {
-        let (right, token) = (grant("allow alter admin users"), Credential::token("", b"t", None));
+        let (alter_users, token) =
+            (grant("allow alter admin users"), Credential::token("", b"t", None));
         let password = Credential::scram(Mechanism::Sha256, "secret", b"a salt of 8", 4096);
         let mut policy = Policy::default();
-        policy.change(Change::Grant(Holder::Role("chief".to_owned()), right.clone())).expect("put");
+        policy
+            .change(Change::Grant(Grantee::Role("chief".to_owned()), alter_users.clone()))
+            .expect("put");
         let ada = User {
             roles: vec!["chief".to_owned()],
             credentials: vec![token.clone(), password.expect("within the limits")],
@@ -315,25 +318,26 @@ mod tests {
         };
         policy.change(Change::PutUser(ada.clone())).expect("put");
         let digest = token.digest().expect("a token has one");
-        let by = Identity { proof: Some(digest.clone().into()), ..Identity::builtin("ada") };
+        let by =
+            Identity { credential_digest: Some(digest.clone().into()), ..Identity::builtin("ada") };
         let check = |change: &Change| {
             let mut after = policy.clone();
             after.change(change.clone()).expect("it can be made");
-            after.check_own_right(&by, &policy)
+            after.check_self_lockout(&by, &policy)
         };
         for change in [
             Change::RemoveUser("ada".to_owned()),
             Change::PutUser(User::new("ada")),
             Change::PutUser(User { enabled: false, ..ada.clone() }),
             Change::PutUser(User { tenant: "acme".to_owned(), ..ada.clone() }),
-            Change::Grant(Holder::User("ada".to_owned()), grant("deny alter admin **")),
-            Change::Revoke(Holder::Role("chief".to_owned()), right.clone()),
+            Change::Grant(Grantee::User("ada".to_owned()), grant("deny alter admin **")),
+            Change::Revoke(Grantee::Role("chief".to_owned()), alter_users.clone()),
             Change::RemoveScram("ada".to_owned(), Mechanism::Sha256),
         ] {
-            assert_eq!(check(&change), Err(PolicyError::OwnRight), "{change}");
+            assert_eq!(check(&change), Err(PolicyError::SelfLockout), "{change}");
         }
         for change in [
-            Change::PutUser(User { roles: Vec::new(), grants: vec![right], ..ada }),
+            Change::PutUser(User { roles: Vec::new(), grants: vec![alter_users], ..ada }),
             Change::Edit("ada".to_owned(), Edit::RemoveToken(digest)),
         ] {
             assert_eq!(check(&change), Ok(()), "{change}");
@@ -343,17 +347,17 @@ mod tests {
     #[test]
     fn who_is_proved_elsewhere_keeps_the_right_only_without_a_password_here() {
         let mut before = Policy::default();
-        let role = Holder::Role("chief".to_owned());
+        let role = Grantee::Role("chief".to_owned());
         before.change(Change::Grant(role, grant("allow alter admin users"))).expect("put");
         let roles = std::iter::once("chief".to_owned()).collect();
         let by = Identity { roles, builtin: false, ..Identity::builtin("ada") };
         let password = Credential::scram(Mechanism::Sha256, "secret", b"a salt of 8", 4096);
         let password = password.expect("within the limits");
-        for (name, wanted) in [("ada", Err(PolicyError::OwnRight)), ("ben", Ok(()))] {
+        for (name, wanted) in [("ada", Err(PolicyError::SelfLockout)), ("ben", Ok(()))] {
             let mut after = before.clone();
             let change = Change::PutScram(name.to_owned(), vec![password.clone()]);
             after.change(change).expect("it can be made");
-            assert_eq!(after.check_own_right(&by, &before), wanted, "{name}");
+            assert_eq!(after.check_self_lockout(&by, &before), wanted, "{name}");
         }
     }
 
@@ -361,7 +365,7 @@ mod tests {
     fn a_quota_is_of_a_user_or_of_a_role_and_goes_with_it() {
         let mut policy = Policy::default();
         let of = |connections| Quota { connections: Some(connections), ..Quota::default() };
-        let ada = Holder::User("ada".to_owned());
+        let ada = Grantee::User("ada".to_owned());
         let put = Change::PutQuota(ada.clone(), of(1));
         assert!(matches!(policy.change(put.clone()), Err(ChangeError::NotFound(_))));
         let user = User { roles: vec!["r".to_owned()], ..User::new("ada") };
@@ -369,7 +373,7 @@ mod tests {
         policy.change(Change::PutRole(Role { name: "r".into(), ..Role::default() })).expect("put");
         let is = |policy: &Policy| policy.quota(&Identity::builtin("ada"));
         assert_eq!(is(&policy), Quota::default());
-        policy.change(Change::PutQuota(Holder::Role("r".to_owned()), of(5))).expect("put");
+        policy.change(Change::PutQuota(Grantee::Role("r".to_owned()), of(5))).expect("put");
         assert_eq!(is(&policy), of(5));
         policy.change(put).expect("put");
         assert_eq!(is(&policy), of(1), "the user's own holds");
@@ -386,7 +390,7 @@ mod tests {
         let both = |password| {
             [Mechanism::Sha256, Mechanism::Sha512].map(|one| scram(one, password)).to_vec()
         };
-        let is_let_in = |policy: &Policy, password: &[u8]| {
+        let authenticates = |policy: &Policy, password: &[u8]| {
             policy
                 .user("ada")
                 .expect("there")
@@ -401,7 +405,7 @@ mod tests {
 
         let put = |credentials| Change::PutScram("ada".to_owned(), credentials);
         policy.change(put(vec![scram(Mechanism::Sha256, "new")])).expect("set");
-        assert!(is_let_in(&policy, b"new") && !is_let_in(&policy, b"old"));
+        assert!(authenticates(&policy, b"new") && !authenticates(&policy, b"old"));
         assert_eq!(policy.user("ada").expect("there").credentials.len(), 2, "the token stays");
         let twice = vec![scram(Mechanism::Sha256, "a"), scram(Mechanism::Sha256, "b")];
         assert!(matches!(policy.change(put(twice)), Err(ChangeError::Invalid(_))));
@@ -415,6 +419,6 @@ mod tests {
         assert_eq!(left, &[scram(Mechanism::Sha256, "new")], "what Kafka still lists");
         assert!(matches!(policy.change(remove(Mechanism::Sha512)), Err(ChangeError::NotFound(_))));
         policy.change(remove(Mechanism::Sha256)).expect("it was there");
-        assert!(!is_let_in(&policy, b"new"));
+        assert!(!authenticates(&policy, b"new"));
     }
 }

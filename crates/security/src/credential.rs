@@ -201,7 +201,7 @@ impl Credential {
         if prepared.is_empty() || prepared.len() > PASSWORD_MAX {
             return Err(CredentialError::Password);
         }
-        check_rounds(salt, iterations)?;
+        check_scram_params(salt, iterations)?;
         let salted = mechanism.derive(prepared.as_bytes(), salt, iterations);
         Self::scram_salted(mechanism, &salted, salt, iterations)
     }
@@ -217,7 +217,7 @@ impl Credential {
         salt: &[u8],
         iterations: u32,
     ) -> Result<Self, CredentialError> {
-        check_rounds(salt, iterations)?;
+        check_scram_params(salt, iterations)?;
         if salted.len() != mechanism.hash(b"").len() {
             return Err(CredentialError::Salt);
         }
@@ -292,8 +292,8 @@ impl Credential {
     pub fn is_token(&self, token: &[u8], unix_ms: i64) -> bool {
         match self {
             Self::Token { sha256, expires_ms, .. } => {
-                let right: bool = token_digest(token).ct_eq(sha256).into();
-                right && expires_ms.is_none_or(|end| unix_ms < end)
+                let matches: bool = token_digest(token).ct_eq(sha256).into();
+                matches && expires_ms.is_none_or(|end| unix_ms < end)
             }
             Self::Password { .. } | Self::Scram { .. } | Self::Nkey { .. } => false,
         }
@@ -323,7 +323,7 @@ pub(crate) fn token_digest(token: &[u8]) -> Vec<u8> {
     Sha256::digest(token).to_vec()
 }
 
-fn check_rounds(salt: &[u8], iterations: u32) -> Result<(), CredentialError> {
+fn check_scram_params(salt: &[u8], iterations: u32) -> Result<(), CredentialError> {
     if !ITERATIONS.contains(&iterations) {
         return Err(CredentialError::Iterations);
     }

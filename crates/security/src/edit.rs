@@ -9,7 +9,7 @@ use crate::{Credential, Grant, User};
 #[derive(Clone, Debug)]
 pub enum Edit {
     /// What the user may do; one that is not there is made. Passwords and tokens stay.
-    Rights {
+    Permissions {
         /// Whether the user may log in.
         enabled: bool,
         /// The tenant; empty for the first one.
@@ -34,7 +34,7 @@ impl fmt::Display for Edit {
     /// As in the audit log: without a secret.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Rights { .. } => "put",
+            Self::Permissions { .. } => "put",
             Self::Password(_) => "set the password of",
             Self::AddToken(..) => "add a token of",
             Self::RemoveToken(_) => "remove a token of",
@@ -47,11 +47,11 @@ impl Edit {
     pub fn apply(self, name: &str, user: Option<&User>) -> Option<User> {
         let mut user = match (user, &self) {
             (Some(user), _) => user.clone(),
-            (None, Self::Rights { .. }) => User::new(name),
+            (None, Self::Permissions { .. }) => User::new(name),
             (None, Self::Password(_) | Self::AddToken(..) | Self::RemoveToken(_)) => return None,
         };
         match self {
-            Self::Rights { enabled, tenant, roles, grants, nkeys } => {
+            Self::Permissions { enabled, tenant, roles, grants, nkeys } => {
                 (user.enabled, user.tenant) = (enabled, tenant);
                 (user.roles, user.grants) = (roles, grants);
                 if let Some(nkeys) = nkeys {
@@ -61,12 +61,12 @@ impl Edit {
             }
             Self::Password(credentials) => user.set_password(credentials),
             Self::AddToken(token, now) => {
-                let ended = |one: &Credential| matches!(one, Credential::Token { expires_ms: Some(end), .. } if *end <= now);
-                user.credentials.retain(|one| !ended(one));
+                let expired = |one: &Credential| matches!(one, Credential::Token { expires_ms: Some(end), .. } if *end <= now);
+                user.credentials.retain(|one| !expired(one));
                 if user.credentials.len() >= CREDENTIALS_MAX
-                    && let Some(place) = first_to_end(&user.credentials, &token)
+                    && let Some(index) = first_to_expire(&user.credentials, &token)
                 {
-                    user.credentials.remove(place);
+                    user.credentials.remove(index);
                 }
                 user.credentials.push(token);
             }
@@ -85,13 +85,13 @@ impl Edit {
 }
 
 /// Where the token stands that ends first, of those with the name of this one.
-fn first_to_end(credentials: &[Credential], token: &Credential) -> Option<usize> {
+fn first_to_expire(credentials: &[Credential], token: &Credential) -> Option<usize> {
     let Credential::Token { name: wanted, .. } = token else { return None };
-    let end = |(place, one): (usize, &Credential)| {
+    let end = |(index, one): (usize, &Credential)| {
         let Credential::Token { name, expires_ms: Some(end), .. } = one else { return None };
-        (name == wanted).then_some((*end, place))
+        (name == wanted).then_some((*end, index))
     };
-    credentials.iter().enumerate().filter_map(end).min().map(|(_, place)| place)
+    credentials.iter().enumerate().filter_map(end).min().map(|(_, index)| index)
 }
 
 #[cfg(test)]
@@ -100,7 +100,7 @@ mod tests {
 
     #[test]
     fn each_part_changes_by_itself() {
-        let rights = |enabled| Edit::Rights {
+        let permissions = |enabled| Edit::Permissions {
             enabled,
             tenant: String::new(),
             roles: Vec::new(),
@@ -111,14 +111,14 @@ mod tests {
             Edit::Password(vec![Credential::password(text, &[1; 16]).expect("a password")])
         };
         assert!(password(b"x").apply("ada", None).is_none());
-        let ada = rights(true).apply("ada", None).expect("made");
+        let ada = permissions(true).apply("ada", None).expect("made");
         let ada = password(b"one").apply("ada", Some(&ada)).expect("there");
         let brief = Credential::token("brief", b"brief", Some(10));
         let ada = Edit::AddToken(brief, 0).apply("ada", Some(&ada)).expect("there");
-        let lasting = Credential::token("lasting", b"lasting", None);
-        let ada = Edit::AddToken(lasting, 10).apply("ada", Some(&ada)).expect("there");
+        let permanent = Credential::token("lasting", b"lasting", None);
+        let ada = Edit::AddToken(permanent, 10).apply("ada", Some(&ada)).expect("there");
         let ada = password(b"two").apply("ada", Some(&ada)).expect("there");
-        let ada = rights(false).apply("ada", Some(&ada)).expect("there");
+        let ada = permissions(false).apply("ada", Some(&ada)).expect("there");
         assert_eq!(ada.credentials.len(), 2, "the token that ended has made room");
         assert!(!ada.enabled && ada.credentials.iter().any(|one| one.is_password(b"two")));
         let digest = ada.credentials.iter().find_map(Credential::digest);

@@ -110,7 +110,7 @@ impl Actions {
 /// What it is done to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 #[repr(u8)]
-pub enum Kind {
+pub enum ResourceKind {
     /// A subject, in MQTT's form.
     Subject,
     /// A stream (a Kafka topic).
@@ -118,7 +118,7 @@ pub enum Kind {
     /// A queue.
     Queue,
     /// A private space (an AMQP exchange).
-    Space,
+    Exchange,
     /// A consumer group, a share or a group cursor.
     Group,
     /// A session (an MQTT client id). Not denied is allowed.
@@ -127,13 +127,13 @@ pub enum Kind {
     Admin,
 }
 
-impl Kind {
+impl ResourceKind {
     /// Every kind.
     pub const ALL: [Self; 7] = [
         Self::Subject,
         Self::Stream,
         Self::Queue,
-        Self::Space,
+        Self::Exchange,
         Self::Group,
         Self::Session,
         Self::Admin,
@@ -145,7 +145,7 @@ impl Kind {
             Self::Subject => "subject",
             Self::Stream => "stream",
             Self::Queue => "queue",
-            Self::Space => "space",
+            Self::Exchange => "space",
             Self::Group => "group",
             Self::Session => "session",
             Self::Admin => "admin",
@@ -156,7 +156,7 @@ impl Kind {
     pub const fn separator(self) -> u8 {
         match self {
             Self::Subject | Self::Session => b'/',
-            Self::Stream | Self::Queue | Self::Space | Self::Group | Self::Admin => b'.',
+            Self::Stream | Self::Queue | Self::Exchange | Self::Group | Self::Admin => b'.',
         }
     }
 
@@ -166,7 +166,7 @@ impl Kind {
         match self {
             Self::Subject => Actions::of([Publish, Consume]),
             Self::Stream | Self::Queue => Actions::of(Action::ALL),
-            Self::Space => Actions::of([Publish, Consume, Create, Delete, Alter, Describe]),
+            Self::Exchange => Actions::of([Publish, Consume, Create, Delete, Alter, Describe]),
             Self::Group => Actions::of([Consume, Delete, Describe]),
             Self::Session => Actions::of([Consume]),
             Self::Admin => Actions::of([Describe, Alter]),
@@ -174,7 +174,7 @@ impl Kind {
     }
 }
 
-impl FromStr for Kind {
+impl FromStr for ResourceKind {
     type Err = GrantError;
 
     fn from_str(text: &str) -> Result<Self, GrantError> {
@@ -192,7 +192,7 @@ pub struct Grant {
     /// What is done.
     pub actions: Actions,
     /// What it is done to.
-    pub kind: Kind,
+    pub kind: ResourceKind,
     /// Which of them.
     pub pattern: Pattern,
 }
@@ -213,7 +213,7 @@ pub enum GrantError {
     Kind(String),
     /// The kind has no such action.
     #[error("a {} cannot be told to {}", .0.as_str(), .1.as_str())]
-    Impossible(Kind, Action),
+    UnsupportedAction(ResourceKind, Action),
     /// The pattern.
     #[error(transparent)]
     Pattern(#[from] PatternError),
@@ -235,7 +235,7 @@ impl FromStr for Grant {
             "deny" => Effect::Deny,
             _ => return Err(GrantError::Form),
         };
-        let kind: Kind = kind.parse()?;
+        let kind: ResourceKind = kind.parse()?;
         let possible = kind.actions();
         let actions = if actions == "all" {
             possible
@@ -244,7 +244,7 @@ impl FromStr for Grant {
             Actions::of(named?)
         };
         if let Some(action) = actions.iter().find(|action| !possible.has(*action)) {
-            return Err(GrantError::Impossible(kind, action));
+            return Err(GrantError::UnsupportedAction(kind, action));
         }
         Ok(Self { effect, actions, kind, pattern: pattern.parse()? })
     }

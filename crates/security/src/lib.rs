@@ -16,28 +16,28 @@
 //!
 //! Absent: I/O, clocks, randomness, protocols.
 
-mod access;
 mod ban;
 mod change;
 mod credential;
-mod crypt;
 mod edit;
 mod grant;
+mod password_hash;
 mod pattern;
+mod permissions;
 mod policy;
 mod quota;
 mod scram;
 mod user;
 
-pub use access::{Access, Cover, Explanation, Verdict};
-pub use ban::{Ban, BanError, Banned, Bans, Network};
-pub use change::{Change, ChangeError, Holder};
+pub use ban::{Ban, BanError, BanTarget, Bans, IpNet};
+pub use change::{Change, ChangeError, Grantee};
 pub use credential::{Credential, CredentialError, Mechanism, SALT_BYTES, SCRAM_ITERATIONS};
-pub use crypt::Crypt;
 pub use edit::Edit;
-pub use grant::{Action, Actions, Effect, Grant, GrantError, Kind};
+pub use grant::{Action, Actions, Effect, Grant, GrantError, ResourceKind};
+pub use password_hash::PasswordHash;
 pub use pattern::{Pattern, PatternError, Symbol};
+pub use permissions::{Decision, Explanation, FilterCoverage, Permissions};
 pub use policy::{ADMIN, ANONYMOUS, Identity, Policy, PolicyError};
 pub use quota::Quota;
-pub use scram::{Exchange, Refused};
+pub use scram::{ScramError, ScramServer};
 pub use user::{Role, User, UserError, check_name};

@@ -55,7 +55,7 @@ pub enum PatternError {
     TooLong,
     /// A wildcard of a protocol.
     #[error("{0:?} is written as * (one level) or ** (all levels); as itself it is \\{0}")]
-    Foreign(char),
+    ProtocolWildcard(char),
     /// `${..}` that is not known.
     #[error("a variable is ${{user}} or ${{client}}; a $ before {{ as itself is \\$")]
     Variable,
@@ -112,7 +112,7 @@ impl FromStr for Pattern {
                 pieces.extend(rest[1..=meant.len_utf8()].bytes().map(Piece::Plain));
                 (None, 1 + meant.len_utf8())
             } else if matches!(first, '+' | '#' | '>') {
-                return Err(PatternError::Foreign(first));
+                return Err(PatternError::ProtocolWildcard(first));
             } else {
                 pieces.extend(rest[..first.len_utf8()].bytes().map(Piece::Byte));
                 (None, first.len_utf8())
@@ -196,7 +196,7 @@ impl Pattern {
     }
 
     /// Whether what it matches depends on what the client calls itself.
-    pub(crate) fn names_client(&self) -> bool {
+    pub(crate) fn depends_on_client_id(&self) -> bool {
         self.pieces.contains(&Piece::Client)
     }
 
@@ -228,7 +228,7 @@ impl Pattern {
                     continue;
                 }
             };
-            if !may_stand(id) {
+            if !is_valid_substitution(id) {
                 return None;
             }
             atoms.extend(id.iter().map(|byte| Atom::Byte(*byte)));
@@ -238,7 +238,7 @@ impl Pattern {
 }
 
 /// Whether an id may take the place of a variable: one token, in every protocol.
-fn may_stand(id: &[u8]) -> bool {
+fn is_valid_substitution(id: &[u8]) -> bool {
     let foreign = |byte: &u8| byte.is_ascii_control() || b"/.+#*>".contains(byte);
     !id.is_empty() && !id.iter().any(foreign)
 }
@@ -290,7 +290,7 @@ impl Glob {
             [Atom::All] => true,
             [Atom::Below, Atom::All] => rest.first().is_none_or(|byte| *byte == self.separator),
             [.., Atom::Byte(last)] if rest.last() != Some(&last) => false,
-            _ if rest.len() <= SHORT => self.walk(rest),
+            _ if rest.len() <= SHORT => self.matches_short(rest),
             _ => self.run(rest.iter().map(|byte| Symbol::Byte(*byte))),
         }
     }
@@ -299,7 +299,7 @@ impl Glob {
     /// takes one more. Wildcards before that need not be tried again: a `**` can take what they could,
     /// and no `*` goes beyond its token.
     #[inline(never)]
-    fn walk(&self, name: &[u8]) -> bool {
+    fn matches_short(&self, name: &[u8]) -> bool {
         let (mut at, mut atom) = (0, 0);
         // Which atom follows the wildcard, and where in the name it was last tried.
         let mut run: Option<(usize, usize)> = None;
@@ -378,10 +378,10 @@ impl Glob {
         let prefix = self.prefix.iter().map(|byte| Atom::Byte(*byte));
         let atoms: Box<[Atom]> = prefix.chain(self.atoms.iter().copied()).collect();
         let whole = Self { prefix: Box::default(), atoms, separator: self.separator };
-        whole.meets(filter)
+        whole.intersects(filter)
     }
 
-    fn meets(&self, filter: &[Symbol]) -> bool {
+    fn intersects(&self, filter: &[Symbol]) -> bool {
         let end = self.atoms.len();
         let mut states = States::at_start(end);
         self.skip_empty(&mut states);

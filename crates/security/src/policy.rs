@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use thiserror::Error;
 
-use crate::access::{Access, Rules};
 use crate::credential::token_digest;
-use crate::{Credential, Grant, Holder, Kind, Quota, Role, User};
+use crate::permissions::{Permissions, PermissionsBuilder};
+use crate::{Credential, Grant, Grantee, Quota, ResourceKind, Role, User};
 
 /// The role that may do everything; it cannot be changed.
 pub const ADMIN: &str = "admin";
@@ -36,7 +36,7 @@ pub struct Identity {
     /// When what proved it ends, in milliseconds since 1970 (UTC); its connection ends then.
     pub expires_ms: Option<i64>,
     /// The digest of the token or nkey that proved it; when its user has it no more, the connection ends.
-    pub proof: Option<Arc<[u8]>>,
+    pub credential_digest: Option<Arc<[u8]>>,
 }
 
 impl Identity {
@@ -56,7 +56,7 @@ impl Identity {
             builtin: true,
             scope: None,
             expires_ms: None,
-            proof: None,
+            credential_digest: None,
         }
     }
 
@@ -71,13 +71,13 @@ impl Identity {
 pub enum PolicyError {
     /// The role of that name is fixed.
     #[error("the role admin is fixed")]
-    Fixed,
+    ImmutableRole,
     /// Users have the role.
     #[error("users have the role {0:?}, such as {1:?}; take it from them first")]
     HasUsers(String, String),
     /// Whoever asks could not take it back.
     #[error("you could not change users any more; ask as another administrator")]
-    OwnRight,
+    SelfLockout,
     /// There are too many.
     #[error("at most {OBJECTS_MAX} users and as many roles")]
     TooMany,
@@ -88,9 +88,9 @@ pub enum PolicyError {
 pub struct Policy {
     users: Arc<BTreeMap<String, Arc<User>>>,
     roles: Arc<BTreeMap<String, Arc<Role>>>,
-    quotas: Arc<BTreeMap<Holder, Quota>>,
+    quotas: Arc<BTreeMap<Grantee, Quota>>,
     /// The digests of all tokens and nkeys, with the names of their users.
-    found_by: Arc<BTreeSet<(Vec<u8>, String)>>,
+    digest_index: Arc<BTreeSet<(Vec<u8>, String)>>,
 }
 
 impl Policy {
@@ -109,7 +109,7 @@ impl Policy {
     }
 
     /// The role of this name, unless it is a built-in one as it was.
-    pub fn changed_role(&self, name: &str) -> Option<&Arc<Role>> {
+    pub fn stored_role(&self, name: &str) -> Option<&Arc<Role>> {
         self.roles.get(name)
     }
 
@@ -153,13 +153,14 @@ impl Policy {
     fn user_with(
         &self,
         text: &[u8],
-        holds: impl Fn(&Credential) -> bool,
+        verify: impl Fn(&Credential) -> bool,
     ) -> Option<(&User, &Credential)> {
         let digest = token_digest(text);
         let from = (digest.clone(), String::new());
-        let (_, name) = self.found_by.range(from..).next().filter(|(found, _)| *found == digest)?;
+        let (_, name) =
+            self.digest_index.range(from..).next().filter(|(found, _)| *found == digest)?;
         let user = self.user(name)?;
-        let own = |one: &&Credential| one.digest().as_ref() == Some(&digest) && holds(one);
+        let own = |one: &&Credential| one.digest().as_ref() == Some(&digest) && verify(one);
         Some((user, user.credentials.iter().find(own)?))
     }
 
@@ -177,10 +178,10 @@ impl Policy {
         if self.users.len() >= OBJECTS_MAX && !self.users.contains_key(&user.name) {
             return Err(PolicyError::TooMany);
         }
-        self.forget_digests(&user.name);
+        self.remove_digests(&user.name);
         let digests: Vec<_> = digests_of(&user).collect();
         if !digests.is_empty() {
-            Arc::make_mut(&mut self.found_by).extend(digests);
+            Arc::make_mut(&mut self.digest_index).extend(digests);
         }
         Arc::make_mut(&mut self.users).insert(user.name.clone(), Arc::new(user));
         Ok(())
@@ -188,15 +189,15 @@ impl Policy {
 
     /// Removes a user; whether there was one.
     pub fn remove_user(&mut self, name: &str) -> bool {
-        self.put_quota(Holder::User(name.to_owned()), Quota::default());
-        self.forget_digests(name);
+        self.put_quota(Grantee::User(name.to_owned()), Quota::default());
+        self.remove_digests(name);
         self.users.contains_key(name) && Arc::make_mut(&mut self.users).remove(name).is_some()
     }
 
-    fn forget_digests(&mut self, name: &str) {
+    fn remove_digests(&mut self, name: &str) {
         let Some(user) = self.users.get(name) else { return };
         for token in digests_of(user) {
-            Arc::make_mut(&mut self.found_by).remove(&token);
+            Arc::make_mut(&mut self.digest_index).remove(&token);
         }
     }
 
@@ -207,7 +208,7 @@ impl Policy {
     /// [`PolicyError`].
     pub fn put_role(&mut self, role: Role) -> Result<(), PolicyError> {
         if role.name == ADMIN {
-            return Err(PolicyError::Fixed);
+            return Err(PolicyError::ImmutableRole);
         }
         if self.roles.len() >= OBJECTS_MAX && !self.roles.contains_key(&role.name) {
             return Err(PolicyError::TooMany);
@@ -231,29 +232,29 @@ impl Policy {
         {
             return Err(PolicyError::HasUsers(name.to_owned(), user.name.clone()));
         }
-        self.put_quota(Holder::Role(name.to_owned()), Quota::default());
+        self.put_quota(Grantee::Role(name.to_owned()), Quota::default());
         Arc::make_mut(&mut self.roles).remove(name);
         Ok(true)
     }
 
     /// What is said of this user, role or tenant alone.
-    pub fn quota_of(&self, holder: &Holder) -> Quota {
-        self.quotas.get(holder).copied().unwrap_or_default()
+    pub fn quota_of(&self, grantee: &Grantee) -> Quota {
+        self.quotas.get(grantee).copied().unwrap_or_default()
     }
 
     /// All that say something, in the order of their ids.
-    pub fn quotas(&self) -> impl Iterator<Item = (&Holder, &Quota)> {
+    pub fn quotas(&self) -> impl Iterator<Item = (&Grantee, &Quota)> {
         self.quotas.iter()
     }
 
     /// Says what a user, role or tenant may take; an empty quota says nothing.
-    pub fn put_quota(&mut self, holder: Holder, quota: Quota) {
+    pub fn put_quota(&mut self, grantee: Grantee, quota: Quota) {
         if quota.is_empty() {
-            if self.quotas.contains_key(&holder) {
-                Arc::make_mut(&mut self.quotas).remove(&holder);
+            if self.quotas.contains_key(&grantee) {
+                Arc::make_mut(&mut self.quotas).remove(&grantee);
             }
         } else {
-            Arc::make_mut(&mut self.quotas).insert(holder, quota);
+            Arc::make_mut(&mut self.quotas).insert(grantee, quota);
         }
     }
 
@@ -266,28 +267,34 @@ impl Policy {
         let own = user.map_or(&[][..], |user| &user.roles);
         let roles = identity.roles.iter().chain(own);
         let of_roles = roles.fold(Quota::default(), |all, role| {
-            all.or_more(self.quota_of(&Holder::Role(role.clone())))
+            all.or_max(self.quota_of(&Grantee::Role(role.clone())))
         });
         match user {
-            Some(user) => self.quota_of(&Holder::User(user.name.clone())).or(of_roles),
+            Some(user) => self.quota_of(&Grantee::User(user.name.clone())).or(of_roles),
             None => of_roles,
         }
     }
 
     /// Whether this identity is let in at all.
-    pub fn admits(&self, identity: &Identity) -> bool {
-        let has = |user: &Arc<User>, proof| {
-            user.credentials.iter().any(|credential| credential.digest().as_deref() == Some(proof))
+    pub fn is_active(&self, identity: &Identity) -> bool {
+        let has = |user: &Arc<User>, digest_bytes| {
+            user.credentials
+                .iter()
+                .any(|credential| credential.digest().as_deref() == Some(digest_bytes))
         };
         let is_known = |user: &Arc<User>| {
-            user.enabled && identity.proof.as_deref().is_none_or(|proof| has(user, proof))
+            user.enabled
+                && identity
+                    .credential_digest
+                    .as_deref()
+                    .is_none_or(|digest_bytes| has(user, digest_bytes))
         };
         !identity.builtin || self.users.get(&*identity.user).is_some_and(is_known)
     }
 
     /// Whether this policy says the same of this identity as one from which it was made: its user and
     /// roles are the same, and so are all quotas.
-    pub fn agrees_on(&self, identity: &Identity, before: &Self) -> bool {
+    pub fn is_unchanged_for(&self, identity: &Identity, before: &Self) -> bool {
         let user = self.users.get(&*identity.user);
         let own = user.map_or(&[][..], |user| &user.roles);
         let is_same = |role| is_shared(self.roles.get(role), before.roles.get(role));
@@ -305,20 +312,21 @@ impl Policy {
     }
 
     /// What this identity may do as a client that calls itself so.
-    pub fn access(&self, identity: &Identity, client: &[u8]) -> Access {
-        let mut rules = Rules::new(identity.user.as_bytes(), client);
-        if !self.admits(identity) {
+    pub fn permissions(&self, identity: &Identity, client: &[u8]) -> Permissions {
+        let mut rules = PermissionsBuilder::new(identity.user.as_bytes(), client);
+        if !self.is_active(identity) {
             return rules.finish();
         }
         let builtin = self.users.get(&*identity.user).filter(|_| identity.builtin);
         let own = builtin.map_or(&[][..], |user| &user.roles);
         for name in identity.roles.iter().chain(own) {
             if let Some(role) = self.role(name) {
-                rules.allows = identity.scope.as_ref().is_none_or(|scope| scope.contains(name));
+                rules.include_allow_rules =
+                    identity.scope.as_ref().is_none_or(|scope| scope.contains(name));
                 rules.add(&format!("role {name}"), &role.grants);
             }
         }
-        rules.allows = identity.scope.is_none();
+        rules.include_allow_rules = identity.scope.is_none();
         rules.add("the credentials", &identity.grants);
         if let Some(user) = builtin {
             rules.add(&format!("user {}", user.name), &user.grants);
@@ -340,9 +348,9 @@ fn digests_of(user: &User) -> impl Iterator<Item = (Vec<u8>, String)> {
 
 /// A role as it is before it is changed.
 fn builtin(name: &str) -> Role {
-    let grants = Kind::ALL
+    let grants = ResourceKind::ALL
         .into_iter()
-        .filter(|kind| name == ADMIN || *kind != Kind::Admin)
+        .filter(|kind| name == ADMIN || *kind != ResourceKind::Admin)
         .map(|kind| format!("allow all {} **", kind.as_str()).parse().expect("a valid grant"))
         .collect();
     Role { name: name.to_owned(), grants }
@@ -353,7 +361,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::{Action, Verdict};
+    use crate::{Action, Decision};
 
     fn user(name: &str, grants: &[&str]) -> User {
         let grants = grants.iter().map(|text| text.parse().expect(text)).collect();
@@ -364,10 +372,10 @@ mod tests {
     fn nothing_is_allowed_that_no_grant_allows() {
         let mut policy = Policy::default();
         policy.put_user(user("ada", &[])).expect("room");
-        let access = policy.access(&Identity::builtin("ada"), b"");
-        for kind in Kind::ALL {
+        let permissions = policy.permissions(&Identity::builtin("ada"), b"");
+        for kind in ResourceKind::ALL {
             for action in [Action::Publish, Action::Consume, Action::Describe] {
-                assert_eq!(access.verdict(action, kind, b"x"), Verdict::Silent);
+                assert_eq!(permissions.decide(action, kind, b"x"), Decision::NoMatch);
             }
         }
     }
@@ -378,9 +386,9 @@ mod tests {
         let ada = User { enabled: false, ..user("ada", &["allow all subject **"]) };
         policy.put_user(ada).expect("room");
         for name in ["ada", "bob"] {
-            assert!(!policy.admits(&Identity::builtin(name)));
-            let access = policy.access(&Identity::builtin(name), b"");
-            assert!(!access.may(Action::Publish, Kind::Subject, b"x"));
+            assert!(!policy.is_active(&Identity::builtin(name)));
+            let permissions = policy.permissions(&Identity::builtin(name), b"");
+            assert!(!permissions.allows(Action::Publish, ResourceKind::Subject, b"x"));
         }
     }
 
@@ -398,12 +406,13 @@ mod tests {
         assert_eq!(name(&policy, b"one", 0).as_deref(), Some("ada"));
         assert_eq!(name(&policy, b"one", 1000), None);
         assert_eq!(name(&policy, b"two", 0), None);
-        let proof = policy.user_with_token(b"one", 0).and_then(|(_, one)| one.digest());
-        let came = Identity { proof: proof.map(Arc::from), ..Identity::builtin("ada") };
-        assert!(policy.admits(&came));
+        let digest_bytes = policy.user_with_token(b"one", 0).and_then(|(_, one)| one.digest());
+        let identity =
+            Identity { credential_digest: digest_bytes.map(Arc::from), ..Identity::builtin("ada") };
+        assert!(policy.is_active(&identity));
         policy.put_user(with(b"two")).expect("room");
         assert_eq!(name(&policy, b"one", 0), None, "it was replaced");
-        assert!(policy.admits(&Identity::builtin("ada")) && !policy.admits(&came));
+        assert!(policy.is_active(&Identity::builtin("ada")) && !policy.is_active(&identity));
         assert!(policy.remove_user("ada") && name(&policy, b"two", 0).is_none());
     }
 
@@ -421,12 +430,21 @@ mod tests {
         let grants = ["deny consume subject secret", "allow create queue **"];
         policy.put_user(User { roles, ..user("ada", &grants) }).expect("room");
         let scope = Some(vec!["read".to_owned(), "other".to_owned()].into());
-        let access = policy.access(&Identity { scope, ..Identity::builtin("ada") }, b"");
-        assert!(access.may(Action::Consume, Kind::Subject, b"a"));
-        assert!(!access.may(Action::Consume, Kind::Subject, b"secret"), "denied outside of it");
-        assert!(!access.may(Action::Publish, Kind::Subject, b"a"), "not in it");
-        assert!(!access.may(Action::Create, Kind::Queue, b"a"), "a grant of the user's own");
-        assert!(!access.may(Action::Purge, Kind::Queue, b"a"), "not a role of the user");
+        let permissions = policy.permissions(&Identity { scope, ..Identity::builtin("ada") }, b"");
+        assert!(permissions.allows(Action::Consume, ResourceKind::Subject, b"a"));
+        assert!(
+            !permissions.allows(Action::Consume, ResourceKind::Subject, b"secret"),
+            "denied outside of it"
+        );
+        assert!(!permissions.allows(Action::Publish, ResourceKind::Subject, b"a"), "not in it");
+        assert!(
+            !permissions.allows(Action::Create, ResourceKind::Queue, b"a"),
+            "a grant of the user's own"
+        );
+        assert!(
+            !permissions.allows(Action::Purge, ResourceKind::Queue, b"a"),
+            "not a role of the user"
+        );
     }
 
     #[test]
@@ -438,38 +456,38 @@ mod tests {
             .put_user(User { roles: vec!["reader".to_owned()], ..user("ada", &[]) })
             .expect("room");
         policy.put_user(user("bob", &[])).expect("room");
-        let concerned = |change: &dyn Fn(&mut Policy)| {
+        let affected = |change: &dyn Fn(&mut Policy)| {
             let mut changed = policy.clone();
             change(&mut changed);
-            ["ada", "bob"].map(|name| !changed.agrees_on(&Identity::builtin(name), &policy))
+            ["ada", "bob"].map(|name| !changed.is_unchanged_for(&Identity::builtin(name), &policy))
         };
         assert_eq!(
-            concerned(&|policy| policy.put_user(user("eve", &[])).expect("room")),
+            affected(&|policy| policy.put_user(user("eve", &[])).expect("room")),
             [false; 2]
         );
-        assert_eq!(concerned(&|policy| assert!(policy.remove_user("bob"))), [false, true]);
-        assert_eq!(concerned(&|policy| policy.put_role(reader()).expect("room")), [true, false]);
+        assert_eq!(affected(&|policy| assert!(policy.remove_user("bob"))), [false, true]);
+        assert_eq!(affected(&|policy| policy.put_role(reader()).expect("room")), [true, false]);
         let quota = Quota { connections: Some(1), ..Quota::default() };
-        let limit = |policy: &mut Policy| policy.put_quota(Holder::User("ada".to_owned()), quota);
-        assert_eq!(concerned(&limit), [true; 2], "quotas are one object");
+        let limit = |policy: &mut Policy| policy.put_quota(Grantee::User("ada".to_owned()), quota);
+        assert_eq!(affected(&limit), [true; 2], "quotas are one object");
     }
 
     #[test]
     fn the_built_in_roles_are_there() {
         let mut policy = Policy::default();
-        let anonymous = policy.access(&Identity::anonymous(), b"");
-        assert!(anonymous.may(Action::Publish, Kind::Subject, b"x"));
-        assert!(!anonymous.may(Action::Alter, Kind::Admin, b"users"));
+        let anonymous = policy.permissions(&Identity::anonymous(), b"");
+        assert!(anonymous.allows(Action::Publish, ResourceKind::Subject, b"x"));
+        assert!(!anonymous.allows(Action::Alter, ResourceKind::Admin, b"users"));
         let mut root = user("root", &[]);
         root.roles.push(ADMIN.to_owned());
         policy.put_user(root).expect("room");
-        let root = policy.access(&Identity::builtin("root"), b"");
-        assert!(root.may(Action::Alter, Kind::Admin, b"users"));
+        let root = policy.permissions(&Identity::builtin("root"), b"");
+        assert!(root.allows(Action::Alter, ResourceKind::Admin, b"users"));
         let none = Role { name: ADMIN.to_owned(), grants: Vec::new() };
-        assert_eq!(policy.put_role(none), Err(PolicyError::Fixed));
+        assert_eq!(policy.put_role(none), Err(PolicyError::ImmutableRole));
         policy.put_role(Role { name: ANONYMOUS.to_owned(), grants: Vec::new() }).expect("changed");
-        let anonymous = policy.access(&Identity::anonymous(), b"");
-        assert!(!anonymous.may(Action::Publish, Kind::Subject, b"x"));
+        let anonymous = policy.permissions(&Identity::anonymous(), b"");
+        assert!(!anonymous.allows(Action::Publish, ResourceKind::Subject, b"x"));
     }
 
     #[test]
@@ -477,12 +495,12 @@ mod tests {
         let mut policy = Policy::default();
         let grants = ["allow publish subject a/**", "deny publish subject a/secret"];
         policy.put_user(user("ada", &grants)).expect("room");
-        let access = policy.access(&Identity::builtin("ada"), b"");
-        let why = access.explain(Action::Publish, Kind::Subject, b"a/secret");
-        assert_eq!(why.verdict, Verdict::Denied);
-        assert_eq!(why.because, "deny publish subject a/secret (user ada)");
-        let why = access.explain(Action::Publish, Kind::Subject, b"b");
-        assert_eq!(why.because, "no grant allows publish subject b");
+        let permissions = policy.permissions(&Identity::builtin("ada"), b"");
+        let why = permissions.explain(Action::Publish, ResourceKind::Subject, b"a/secret");
+        assert_eq!(why.decision, Decision::Denied);
+        assert_eq!(why.reason, "deny publish subject a/secret (user ada)");
+        let why = permissions.explain(Action::Publish, ResourceKind::Subject, b"b");
+        assert_eq!(why.reason, "no grant allows publish subject b");
     }
 
     #[test]
@@ -490,11 +508,11 @@ mod tests {
         let mut policy = Policy::default();
         let grants = ["allow publish subject **", "deny publish subject c/${client}/**"];
         policy.put_user(user("ada", &grants)).expect("room");
-        let access = policy.access(&Identity::builtin("ada"), b"#");
-        assert!(!access.may(Action::Publish, Kind::Subject, b"c/x"));
-        let access = policy.access(&Identity::builtin("ada"), b"x");
-        assert!(access.may(Action::Publish, Kind::Subject, b"c/y"));
-        assert!(!access.may(Action::Publish, Kind::Subject, b"c/x/1"));
+        let permissions = policy.permissions(&Identity::builtin("ada"), b"#");
+        assert!(!permissions.allows(Action::Publish, ResourceKind::Subject, b"c/x"));
+        let permissions = policy.permissions(&Identity::builtin("ada"), b"x");
+        assert!(permissions.allows(Action::Publish, ResourceKind::Subject, b"c/y"));
+        assert!(!permissions.allows(Action::Publish, ResourceKind::Subject, b"c/x/1"));
     }
 
     proptest! {
@@ -502,7 +520,7 @@ mod tests {
         fn deny_beats_allow_in_every_order(
             patterns in proptest::collection::vec(("[ab/*]{1,5}", proptest::bool::ANY), 1..6),
             name in "[ab/]{0,5}",
-            turned in 0_usize..6,
+            rotation in 0_usize..6,
         ) {
             prop_assume!(patterns.iter().all(|(pattern, _)| !pattern.contains("***")));
             let one = |pattern: &str, deny: &bool| {
@@ -510,26 +528,26 @@ mod tests {
                 format!("{effect} publish subject {pattern}")
             };
             let mut grants: Vec<String> = patterns.iter().map(|(p, d)| one(p, d)).collect();
-            let verdict = |grants: &[String]| {
+            let decision = |grants: &[String]| {
                 let mut policy = Policy::default();
                 let texts: Vec<&str> = grants.iter().map(String::as_str).collect();
                 policy.put_user(user("ada", &texts)).expect("room");
-                let access = policy.access(&Identity::builtin("ada"), b"");
-                access.verdict(Action::Publish, Kind::Subject, name.as_bytes())
+                let permissions = policy.permissions(&Identity::builtin("ada"), b"");
+                permissions.decide(Action::Publish, ResourceKind::Subject, name.as_bytes())
             };
-            let first = verdict(&grants);
-            let alone: Vec<Verdict> = grants.iter().map(|g| verdict(std::slice::from_ref(g))).collect();
-            let expected = if alone.contains(&Verdict::Denied) {
-                Verdict::Denied
-            } else if alone.contains(&Verdict::Allowed) {
-                Verdict::Allowed
+            let first = decision(&grants);
+            let alone: Vec<Decision> = grants.iter().map(|g| decision(std::slice::from_ref(g))).collect();
+            let expected = if alone.contains(&Decision::Denied) {
+                Decision::Denied
+            } else if alone.contains(&Decision::Allowed) {
+                Decision::Allowed
             } else {
-                Verdict::Silent
+                Decision::NoMatch
             };
             prop_assert_eq!(first, expected);
-            let by = turned % grants.len();
+            let by = rotation % grants.len();
             grants.rotate_left(by);
-            prop_assert_eq!(verdict(&grants), expected);
+            prop_assert_eq!(decision(&grants), expected);
         }
     }
 }

@@ -46,7 +46,7 @@ pub struct Quota {
 impl Quota {
     /// What holds for each connection alone.
     #[must_use]
-    pub fn of_connection(self) -> Self {
+    pub fn per_connection(self) -> Self {
         Self {
             connections: None,
             sessions: None,
@@ -97,7 +97,7 @@ impl Quota {
 
     /// The larger of what two roles say.
     #[must_use]
-    pub fn or_more(self, other: Self) -> Self {
+    pub fn or_max(self, other: Self) -> Self {
         self.with(other, Option::max)
     }
 
@@ -116,8 +116,8 @@ mod tests {
     fn what_is_nearer_holds_and_of_two_roles_the_larger() {
         let of = |connections, queues| Quota { connections, queues, ..Quota::default() };
         let (user, one, other) = (of(None, Some(1)), of(Some(5), Some(9)), of(Some(7), None));
-        assert_eq!(user.or(one.or_more(other)).or(of(Some(1), Some(2))), of(Some(7), Some(1)));
-        assert_eq!(one.or_more(other), of(Some(7), Some(9)));
+        assert_eq!(user.or(one.or_max(other)).or(of(Some(1), Some(2))), of(Some(7), Some(1)));
+        assert_eq!(one.or_max(other), of(Some(7), Some(9)));
         assert_eq!(one.and(other), of(Some(5), Some(9)));
     }
 }

@@ -19,57 +19,61 @@ const MESSAGE_MAX: usize = 4096;
 
 /// The client is not let in, or its message is none.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Refused;
+pub struct ScramError;
 
 /// An exchange after the client's first message.
 #[derive(Debug)]
-pub struct Exchange {
+pub struct ScramServer {
     mechanism: Mechanism,
     /// The user that the client names.
     pub user: String,
     client_first_bare: String,
     nonce: String,
-    sent: Option<Sent>,
+    sent: Option<ServerFirst>,
 }
 
 #[derive(Debug)]
-struct Sent {
+struct ServerFirst {
     server_first: String,
     stored_key: Vec<u8>,
     server_key: Vec<u8>,
     /// The user is there.
-    real: bool,
+    user_exists: bool,
 }
 
-impl Exchange {
+impl ScramServer {
     /// Takes in the client's first message. `random` is ours, 18 bytes that nobody can guess.
     ///
     /// # Errors
     ///
     /// [`Refused`] for a message of another form, one that wants channel binding, or one that acts
     /// for another user.
-    pub fn begin(mechanism: Mechanism, message: &[u8], random: &[u8; 18]) -> Result<Self, Refused> {
+    pub fn begin(
+        mechanism: Mechanism,
+        message: &[u8],
+        random: &[u8; 18],
+    ) -> Result<Self, ScramError> {
         let text = text_of(message)?;
         let mut parts = text.splitn(3, ',');
-        let (Some(flag), Some(acts_for), Some(bare)) = (parts.next(), parts.next(), parts.next())
+        let (Some(flag), Some(authzid), Some(bare)) = (parts.next(), parts.next(), parts.next())
         else {
-            return Err(Refused);
+            return Err(ScramError);
         };
         // `y`: the client could bind channels and thinks that we cannot, which is so.
         if !matches!(flag, "n" | "y") || bare.starts_with("m=") {
-            return Err(Refused);
+            return Err(ScramError);
         }
         let mut fields = bare.split(',');
-        let user = fields.next().and_then(|field| field.strip_prefix("n=")).ok_or(Refused)?;
-        let nonce = fields.next().and_then(|field| field.strip_prefix("r=")).ok_or(Refused)?;
+        let user = fields.next().and_then(|field| field.strip_prefix("n=")).ok_or(ScramError)?;
+        let nonce = fields.next().and_then(|field| field.strip_prefix("r=")).ok_or(ScramError)?;
         if nonce.is_empty() || !nonce.bytes().all(|byte| byte.is_ascii_graphic()) {
-            return Err(Refused);
+            return Err(ScramError);
         }
         let user = unescaped(user)?;
-        let user = stringprep::saslprep(&user).map_err(|_| Refused)?.into_owned();
-        let acts_for = acts_for.strip_prefix("a=").map(unescaped).transpose()?;
-        if user.is_empty() || acts_for.is_some_and(|other| !other.is_empty() && other != user) {
-            return Err(Refused);
+        let user = stringprep::saslprep(&user).map_err(|_| ScramError)?.into_owned();
+        let authzid = authzid.strip_prefix("a=").map(unescaped).transpose()?;
+        if user.is_empty() || authzid.is_some_and(|other| !other.is_empty() && other != user) {
+            return Err(ScramError);
         }
         Ok(Self {
             mechanism,
@@ -94,14 +98,19 @@ impl Exchange {
             | Credential::Token { .. }
             | Credential::Nkey { .. } => None,
         });
-        let real = own.is_some();
+        let user_exists = own.is_some();
         let (salt, iterations, stored_key, server_key) = own.unwrap_or_else(|| {
             let salt = self.mechanism.hmac(secret, self.user.as_bytes());
             let key = self.mechanism.hmac(secret, &salt);
             (salt[..SALT_BYTES].to_vec(), SCRAM_ITERATIONS, key.clone(), key)
         });
         let server_first = format!("r={},s={},i={iterations}", self.nonce, STANDARD.encode(salt));
-        self.sent = Some(Sent { server_first: server_first.clone(), stored_key, server_key, real });
+        self.sent = Some(ServerFirst {
+            server_first: server_first.clone(),
+            stored_key,
+            server_key,
+            user_exists,
+        });
         server_first
     }
 
@@ -110,36 +119,36 @@ impl Exchange {
     /// # Errors
     ///
     /// [`Refused`] when the proof is not that of the user's password, or the nonce another one.
-    pub fn finish(mut self, message: &[u8]) -> Result<String, Refused> {
-        let Some(sent) = self.sent.take() else { return Err(Refused) };
+    pub fn finish(mut self, message: &[u8]) -> Result<String, ScramError> {
+        let Some(sent) = self.sent.take() else { return Err(ScramError) };
         let text = text_of(message)?;
-        let (without_proof, proof) = text.rsplit_once(",p=").ok_or(Refused)?;
+        let (without_proof, proof) = text.rsplit_once(",p=").ok_or(ScramError)?;
         let mut fields = without_proof.split(',');
-        let binding = fields.next().and_then(|field| field.strip_prefix("c=")).ok_or(Refused)?;
-        let nonce = fields.next().and_then(|field| field.strip_prefix("r=")).ok_or(Refused)?;
-        let header = STANDARD.decode(binding).map_err(|_| Refused)?;
+        let binding = fields.next().and_then(|field| field.strip_prefix("c=")).ok_or(ScramError)?;
+        let nonce = fields.next().and_then(|field| field.strip_prefix("r=")).ok_or(ScramError)?;
+        let header = STANDARD.decode(binding).map_err(|_| ScramError)?;
         if !(header.starts_with(b"n,") || header.starts_with(b"y,")) || !self.is_nonce(nonce) {
-            return Err(Refused);
+            return Err(ScramError);
         }
-        let mut proof = STANDARD.decode(proof).map_err(|_| Refused)?;
+        let mut proof = STANDARD.decode(proof).map_err(|_| ScramError)?;
         let auth = format!("{},{},{without_proof}", self.client_first_bare, sent.server_first);
         let signature = self.mechanism.hmac(&sent.stored_key, auth.as_bytes());
         if proof.len() != signature.len() {
-            return Err(Refused);
+            return Err(ScramError);
         }
         for (byte, other) in proof.iter_mut().zip(signature) {
             *byte ^= other;
         }
-        let right: bool = self.mechanism.hash(&proof).ct_eq(&sent.stored_key).into();
-        if !right || !sent.real {
-            return Err(Refused);
+        let verified: bool = self.mechanism.hash(&proof).ct_eq(&sent.stored_key).into();
+        if !verified || !sent.user_exists {
+            return Err(ScramError);
         }
         let signature = self.mechanism.hmac(&sent.server_key, auth.as_bytes());
         Ok(format!("v={}", STANDARD.encode(signature)))
     }
 }
 
-impl Exchange {
+impl ScramServer {
     /// Whether this is the nonce of the exchange. librdkafka before 2.6.1 puts its own part before it
     /// a second time; our part, which is what proves that the message is new, is there all the same.
     fn is_nonce(&self, nonce: &str) -> bool {
@@ -148,22 +157,22 @@ impl Exchange {
     }
 }
 
-fn text_of(message: &[u8]) -> Result<&str, Refused> {
+fn text_of(message: &[u8]) -> Result<&str, ScramError> {
     if message.len() > MESSAGE_MAX {
-        return Err(Refused);
+        return Err(ScramError);
     }
-    std::str::from_utf8(message).map_err(|_| Refused)
+    std::str::from_utf8(message).map_err(|_| ScramError)
 }
 
 /// A name in which `,` and `=` stand as `=2C` and `=3D`.
-fn unescaped(name: &str) -> Result<String, Refused> {
+fn unescaped(name: &str) -> Result<String, ScramError> {
     let mut parts = name.split('=');
     let mut whole = parts.next().unwrap_or_default().to_owned();
     for part in parts {
         let (letter, rest) = match part.get(..2) {
             Some("2C") => (',', &part[2..]),
             Some("3D") => ('=', &part[2..]),
-            _ => return Err(Refused),
+            _ => return Err(ScramError),
         };
         whole.push(letter);
         whole.push_str(rest);
@@ -178,9 +187,9 @@ mod tests {
     const FIRST: &[u8] = b"n,,n=user,r=rOprNGfwEbeRWgbNEkqO";
 
     /// The exchange of RFC 7677, section 3, whose server part of the nonce is no base64.
-    fn rfc7677() -> Exchange {
+    fn rfc7677() -> ScramServer {
         let mut exchange =
-            Exchange::begin(Mechanism::Sha256, FIRST, &[0; 18]).expect("well-formed");
+            ScramServer::begin(Mechanism::Sha256, FIRST, &[0; 18]).expect("well-formed");
         exchange.nonce = "rOprNGfwEbeRWgbNEkqO%hvYDpWUa2RaTCAfuxFIlj)hNlF$k0".to_owned();
         exchange
     }
@@ -227,7 +236,7 @@ mod tests {
         ] {
             let mut exchange = rfc7677();
             exchange.challenge(&[pencil()], b"server");
-            assert_eq!(exchange.finish(wrong.as_bytes()), Err(Refused), "{wrong}");
+            assert_eq!(exchange.finish(wrong.as_bytes()), Err(ScramError), "{wrong}");
         }
     }
 
@@ -239,7 +248,7 @@ mod tests {
             (challenge, exchange.finish(FINAL.as_bytes()))
         };
         assert_eq!(ask(), ask());
-        assert_eq!(ask().1, Err(Refused));
+        assert_eq!(ask().1, Err(ScramError));
     }
 
     #[test]
@@ -254,10 +263,10 @@ mod tests {
             b"n,,n=user,r=",
             b"\xff",
         ] {
-            let begun = Exchange::begin(Mechanism::Sha512, wrong, &[0; 18]);
-            assert_eq!(begun.err(), Some(Refused), "{}", String::from_utf8_lossy(wrong));
+            let result = ScramServer::begin(Mechanism::Sha512, wrong, &[0; 18]);
+            assert_eq!(result.err(), Some(ScramError), "{}", String::from_utf8_lossy(wrong));
         }
-        let escaped = Exchange::begin(Mechanism::Sha512, b"n,,n=a=2Cb=3D,r=x", &[0; 18]);
+        let escaped = ScramServer::begin(Mechanism::Sha512, b"n,,n=a=2Cb=3D,r=x", &[0; 18]);
         assert_eq!(escaped.expect("well-formed").user, "a,b=");
     }
 }

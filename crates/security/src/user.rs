@@ -44,11 +44,11 @@ pub struct User {
     #[serde(default)]
     pub credentials: Vec<Credential>,
     /// Whether the user may log in.
-    #[serde(default = "yes")]
+    #[serde(default = "default_enabled")]
     pub enabled: bool,
 }
 
-fn yes() -> bool {
+fn default_enabled() -> bool {
     true
 }
 
@@ -63,7 +63,7 @@ pub enum UserError {
     TooMany(&'static str, usize),
     /// Two that would have to be tried one after the other, or twice the same.
     #[error("a user has one {0}")]
-    Twice(&'static str),
+    Duplicate(&'static str),
     /// The row is none.
     #[error("damaged: {0}")]
     Row(String),
@@ -79,12 +79,12 @@ pub(crate) fn row(value: &impl Serialize) -> Vec<u8> {
 ///
 /// [`UserError::Name`].
 pub fn check_name(name: &str) -> Result<(), UserError> {
-    let possible = (1..=NAME_MAX).contains(&name.len()) && !name.chars().any(char::is_control);
-    if possible { Ok(()) } else { Err(UserError::Name) }
+    let valid = (1..=NAME_MAX).contains(&name.len()) && !name.chars().any(char::is_control);
+    if valid { Ok(()) } else { Err(UserError::Name) }
 }
 
-fn bounded(what: &'static str, count: usize, most: usize) -> Result<(), UserError> {
-    if count <= most { Ok(()) } else { Err(UserError::TooMany(what, most)) }
+fn bounded(what: &'static str, count: usize, max: usize) -> Result<(), UserError> {
+    if count <= max { Ok(()) } else { Err(UserError::TooMany(what, max)) }
 }
 
 impl Role {
@@ -128,7 +128,7 @@ impl User {
 
     /// Whether it is proved here and nowhere else: by a password or an nkey. A token is made by who has
     /// logged in already, wherever that was looked up, and says nothing of it.
-    pub fn is_proved_here(&self) -> bool {
+    pub fn has_local_credential(&self) -> bool {
         self.credentials.iter().any(|one| !matches!(one, Credential::Token { .. }))
     }
 
@@ -161,7 +161,7 @@ impl User {
                 }
             };
             if self.credentials[..index].iter().any(same) {
-                return Err(UserError::Twice(credential.name()));
+                return Err(UserError::Duplicate(credential.name()));
             }
         }
         Ok(())
@@ -208,6 +208,6 @@ mod tests {
             vec![Credential::token("a", b"1", None), Credential::token("b", b"2", None)];
         assert_eq!(user.check(), Ok(()));
         user.credentials.extend([password.clone(), password]);
-        assert_eq!(user.check(), Err(UserError::Twice("password")));
+        assert_eq!(user.check(), Err(UserError::Duplicate("password")));
     }
 }

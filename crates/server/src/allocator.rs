@@ -18,7 +18,7 @@ const PURGE_DELAY: c_int = 15;
 
 /// `MI_MAX_ALIGN_SIZE`: how blocks of this size and above are aligned. Smaller ones are aligned to their
 /// size, rounded down to a power of two.
-const GIVEN: usize = 16;
+const NATURAL_ALIGN: usize = 16;
 
 /// The allocator of the program (ADR 7).
 #[derive(Clone, Copy, Debug)]
@@ -28,7 +28,7 @@ pub struct Allocator;
 ///
 /// What is freed later than that is only looked at when more is allocated: an idle server would keep
 /// what its start needed.
-pub(crate) fn return_freed_after(ms: c_long) -> c_long {
+pub(crate) fn set_purge_delay(ms: c_long) -> c_long {
     // SAFETY: the number is that of an option, and any thread may change it.
     unsafe {
         let before = mi_option_get(PURGE_DELAY);
@@ -38,8 +38,8 @@ pub(crate) fn return_freed_after(ms: c_long) -> c_long {
 }
 
 /// Whether a block of `size` bytes is aligned as asked without asking.
-const fn is_given(size: usize, align: usize) -> bool {
-    align <= GIVEN && align <= size
+const fn is_naturally_aligned(size: usize, align: usize) -> bool {
+    align <= NATURAL_ALIGN && align <= size
 }
 
 // SAFETY: mimalloc's functions hold to the contract of `malloc`, and `is_given` to what it says of
@@ -49,7 +49,11 @@ unsafe impl GlobalAlloc for Allocator {
         let (size, align) = (layout.size(), layout.align());
         // SAFETY: any size may be asked for, and the alignment of a layout is a power of two.
         let block = unsafe {
-            if is_given(size, align) { mi_malloc(size) } else { mi_malloc_aligned(size, align) }
+            if is_naturally_aligned(size, align) {
+                mi_malloc(size)
+            } else {
+                mi_malloc_aligned(size, align)
+            }
         };
         block.cast()
     }
@@ -58,7 +62,11 @@ unsafe impl GlobalAlloc for Allocator {
         let (size, align) = (layout.size(), layout.align());
         // SAFETY: as in `alloc`.
         let block = unsafe {
-            if is_given(size, align) { mi_zalloc(size) } else { mi_zalloc_aligned(size, align) }
+            if is_naturally_aligned(size, align) {
+                mi_zalloc(size)
+            } else {
+                mi_zalloc_aligned(size, align)
+            }
         };
         block.cast()
     }
@@ -72,7 +80,7 @@ unsafe impl GlobalAlloc for Allocator {
         let align = layout.align();
         // SAFETY: the caller has it from here, with this alignment.
         let block = unsafe {
-            if is_given(size, align) {
+            if is_naturally_aligned(size, align) {
                 mi_realloc(block.cast(), size)
             } else {
                 mi_realloc_aligned(block.cast(), size, align)
@@ -88,8 +96,8 @@ mod tests {
 
     #[test]
     fn the_option_is_the_delay() {
-        let one_second = return_freed_after(0);
-        assert_eq!((one_second, return_freed_after(one_second)), (1000, 0));
+        let one_second = set_purge_delay(0);
+        assert_eq!((one_second, set_purge_delay(one_second)), (1000, 0));
     }
 
     #[test]

@@ -20,7 +20,9 @@ use clap::{Args, CommandFactory, Parser, Subcommand};
 use model::fields::FIELD_MAP;
 use serde_json::{Value, json};
 
-use crate::config::{self, Checked, Invalid, Loaded, Section, Sources};
+use crate::config::{
+    self, ConfigError, ConfigSources, LoadedConfig, ProtocolSection, ValidatedConfig,
+};
 use crate::log;
 use crate::protocols;
 use crate::start::{self, VERSION};
@@ -28,32 +30,32 @@ use crate::start::{self, VERSION};
 /// The message engine: one stored copy, read and written through any of its protocols.
 #[derive(Debug, Parser)]
 #[command(name = "robust-server", version = VERSION, arg_required_else_help = true)]
-struct Command {
+struct Cli {
     #[command(subcommand)]
-    verb: Verb,
+    command: Command,
 }
 
 #[derive(Debug, Subcommand)]
-enum Verb {
+enum Command {
     /// Start the server.
-    Start(Given),
+    Start(ConfigArgs),
     /// Ask the server on this machine how it is: it gets on if this succeeds.
     Healthcheck {
         /// Ask whether clients are served instead.
         #[arg(long)]
         ready: bool,
         #[command(flatten)]
-        given: Given,
+        given: ConfigArgs,
     },
     /// Make the first user, `admin`, who may do everything; while no server uses the data folder.
-    Init(init::Asked),
+    Init(init::InitArgs),
     /// Check or show the configuration.
     #[command(subcommand)]
-    Config(ConfigVerb),
+    Config(ConfigCommand),
     /// Look at a data folder while no server uses it; nothing in it is changed.
     #[cfg(feature = "inspect")]
     #[command(subcommand)]
-    Storage(storage::Verb),
+    Storage(storage::StorageCommand),
     /// Print how the parts of a message are called in each protocol.
     FieldMap {
         /// As JSON.
@@ -65,18 +67,18 @@ enum Verb {
 }
 
 #[derive(Debug, Subcommand)]
-enum ConfigVerb {
+enum ConfigCommand {
     /// Say what is wrong with the configuration, if anything.
-    Check(Given),
+    Check(ConfigArgs),
     /// Print the effective configuration and where its values are from.
-    Show(Given),
+    Show(ConfigArgs),
     /// Print the reference page.
     #[command(hide = true)]
     Reference,
 }
 
 #[derive(Debug, Args)]
-struct Given {
+struct ConfigArgs {
     /// Defaults for a kind of machine.
     #[arg(long, value_name = "NAME", value_parser = PossibleValuesParser::new(profiles()))]
     profile: Option<String>,
@@ -85,32 +87,38 @@ struct Given {
     config: Option<PathBuf>,
     /// The data folder.
     #[arg(long, value_name = "DIR")]
-    data: Option<String>,
+    data_dir: Option<String>,
     /// One value, over file and environment: --set mqtt.listen=127.0.0.1:1884
     #[arg(long, value_name = "SECTION.KEY=VALUE")]
     set: Vec<String>,
 }
 
-impl Given {
-    fn sources(self) -> Sources {
+impl ConfigArgs {
+    fn sources(self) -> ConfigSources {
         let environment = std::env::vars_os()
             .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
             .collect();
-        Sources {
+        ConfigSources {
             profile: self.profile,
             file: self.config,
-            data: self.data,
+            data_dir: self.data_dir,
             set: self.set,
             environment,
         }
     }
 
-    fn load(self, sections: &[Section]) -> Result<(Loaded, Checked), Invalid> {
+    fn load(
+        self,
+        sections: &[ProtocolSection],
+    ) -> Result<(LoadedConfig, ValidatedConfig), ConfigError> {
         load(&self.sources(), sections)
     }
 }
 
-fn load(sources: &Sources, sections: &[Section]) -> Result<(Loaded, Checked), Invalid> {
+fn load(
+    sources: &ConfigSources,
+    sections: &[ProtocolSection],
+) -> Result<(LoadedConfig, ValidatedConfig), ConfigError> {
     let loaded = config::load(sources, sections)?;
     let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     let checked = loaded.check(sections, cores)?;
@@ -123,56 +131,60 @@ fn profiles() -> impl Iterator<Item = &'static str> {
 
 /// All that the command line takes, for its man pages and completions.
 pub fn command() -> clap::Command {
-    Command::command()
+    Cli::command()
 }
 
 /// Runs the program with the arguments of the process.
 pub fn run() -> ExitCode {
     let began = Instant::now();
     let sections = protocols::sections(&protocols::all());
-    let outcome = match Command::parse().verb {
+    let outcome = match Cli::parse().command {
         #[cfg(feature = "inspect")]
-        Verb::Storage(verb) => return storage::run(verb, &sections),
-        Verb::Start(given) => started(given, &sections, began),
-        Verb::Healthcheck { ready, given } => given
+        Command::Storage(verb) => return storage::run(verb, &sections),
+        Command::Start(given) => start_server(given, &sections, began),
+        Command::Healthcheck { ready, given } => given
             .load(&sections)
             .map_err(one_line)
-            .and_then(|(loaded, _)| healthcheck::ask(&loaded, ready)),
-        Verb::Init(asked) => init::run(asked, &sections),
-        Verb::Config(ConfigVerb::Check(given)) => checked(given, &sections),
-        Verb::Config(ConfigVerb::Show(given)) => {
+            .and_then(|(loaded, _)| healthcheck::run(&loaded, ready)),
+        Command::Init(asked) => init::run(asked, &sections),
+        Command::Config(ConfigCommand::Check(given)) => check_config(given, &sections),
+        Command::Config(ConfigCommand::Show(given)) => {
             given.load(&sections).map_err(one_line).and_then(|(loaded, _)| {
                 for warning in &loaded.warnings {
-                    complain(warning);
+                    print_error(warning);
                 }
                 print(config::show(&loaded, &sections).trim_start())
             })
         }
-        Verb::Config(ConfigVerb::Reference) => print(&config::reference(&sections)),
-        Verb::FieldMap { json: true } => print(&field_map_json()),
-        Verb::FieldMap { json: false } => print(&field_map_text()),
-        Verb::Version => print(&format!("robust-server {VERSION}\n")),
+        Command::Config(ConfigCommand::Reference) => print(&config::reference(&sections)),
+        Command::FieldMap { json: true } => print(&field_map_json()),
+        Command::FieldMap { json: false } => print(&field_map_text()),
+        Command::Version => print(&format!("robust-server {VERSION}\n")),
     };
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
         Err(line) => {
-            complain(&line);
+            print_error(&line);
             ExitCode::FAILURE
         }
     }
 }
 
-fn started(given: Given, sections: &[Section], began: Instant) -> Result<(), String> {
+fn start_server(
+    given: ConfigArgs,
+    sections: &[ProtocolSection],
+    began: Instant,
+) -> Result<(), String> {
     let sources = given.sources();
     let (loaded, checked) = load(&sources, sections).map_err(one_line)?;
     log::start(loaded.config.node.log_format, checked.log.clone());
     start::run((&sources, &loaded), checked, began).map_err(one_line)
 }
 
-fn checked(given: Given, sections: &[Section]) -> Result<(), String> {
+fn check_config(given: ConfigArgs, sections: &[ProtocolSection]) -> Result<(), String> {
     let (loaded, _) = given.load(sections).map_err(one_line)?;
     for warning in &loaded.warnings {
-        complain(warning);
+        print_error(warning);
     }
     print("the configuration is good\n")
 }
@@ -181,7 +193,7 @@ fn one_line(error: impl std::fmt::Display) -> String {
     error.to_string().replace('\n', " ")
 }
 
-fn complain(line: &str) {
+fn print_error(line: &str) {
     // Nobody is left to be told when standard error is gone.
     let _ = writeln!(io::stderr(), "robust-server: {line}");
 }
@@ -201,7 +213,7 @@ fn field_map_json() -> String {
             let value = json!({
                 "name": carrier.name,
                 "header": carrier.header,
-                "reads": carrier.reads,
+                "reads": carrier.writable,
                 "rule": carrier.rule,
             });
             object.insert(protocol.to_owned(), value);

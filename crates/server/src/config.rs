@@ -39,30 +39,32 @@ use std::time::Duration;
 
 use protocol::Durability;
 
-use crate::log::Format;
+use crate::log::LogFormat;
 
-pub use alarms::AlarmKeys;
-pub use changes::{Change, Changes, Step};
-pub use check::Checked;
-pub use effect::Effect;
+pub use alarms::AlarmsConfig;
+pub use changes::{ConfigHistory, HistoryEntry, ValueChange};
+pub use check::ValidatedConfig;
+pub use effect::ReloadMode;
 pub(crate) use keys::key;
 pub use keys::{KEYS, Key};
-pub use listen::{Doors, Endpoint, Endpoints, Networks, PortLimits, Ports, Way, WayKeys};
-pub use load::{Loaded, Origin, Sources, load, load_again};
-pub use login::{CallbackKeys, JwtKeys, LdapKeys, LoginKeys, PasswordFileKeys};
+pub use listen::{
+    Endpoint, Endpoints, Listeners, Networks, PortLimits, Ports, Transport, TransportConfig,
+};
+pub use load::{ConfigSources, LoadedConfig, ValueSources, load, reload};
+pub use login::{AuthConfig, HttpAuthConfig, JwtConfig, LdapConfig, PasswordFileConfig};
 pub use profile::PROFILES;
-pub use quota::{AuditKeys, PortRates, QuotaKeys};
+pub use quota::{AuditConfig, PortRates, QuotaConfig};
 pub use secret::Secret;
-pub use security::{Anonymous, CertificateUser, PortTenants, SecurityKeys};
-pub use setting::{Addresses, Bounded, ByteSize, Engine, Setting, Span};
-pub use shares::{LastValueKeys, ShareKeys};
+pub use security::{Anonymous, CertificateUser, PortTenants, SecurityConfig};
+pub use setting::{Addresses, ByteSize, ConfigDuration, ConfigValue, EngineKind, OptionalLimit};
+pub use shares::{RetainedConfig, SharedQueueConfig};
 pub use show::{differences, is_key, reference, show, values};
-pub use tls::{ClientCertificates, TlsKeys, Version};
-pub use traces::TraceKeys;
+pub use tls::{ClientCertificates, TlsConfig, TlsVersion};
+pub use traces::TracingConfig;
 
 /// A protocol of the registry, as far as the configuration knows it.
 #[derive(Clone, Copy, Debug)]
-pub struct Section {
+pub struct ProtocolSection {
     /// Its name.
     pub name: &'static str,
     /// The usual port.
@@ -77,119 +79,119 @@ pub struct Section {
 #[derive(Clone, Debug)]
 pub struct Config {
     /// The data folder.
-    pub data: PathBuf,
+    pub data_dir: PathBuf,
     /// `[node]`.
-    pub node: NodeKeys,
+    pub node: NodeConfig,
     /// `[limits]`.
-    pub limits: LimitKeys,
+    pub limits: LimitsConfig,
     /// `[storage]`.
-    pub storage: StorageKeys,
+    pub storage: StorageConfig,
     /// `http.listen`.
     pub http: Addresses,
     /// Where each protocol is spoken, in the order of the registry.
-    pub listen: Vec<Doors>,
+    pub listen: Vec<Listeners>,
     /// `http.tls_listen`.
     pub http_tls: Addresses,
     /// What holds for clients that come through something else.
-    pub ways: WayKeys,
+    pub transport: TransportConfig,
     /// `[tls]`.
-    pub tls: TlsKeys,
+    pub tls: TlsConfig,
     /// What clients are told about streams and where to find them.
-    pub catalogue: CatalogueKeys,
+    pub catalog: CatalogConfig,
     /// `[default_stream]`.
-    pub default_stream: DefaultStreamKeys,
+    pub default_stream: DefaultStreamConfig,
     /// `[memory]`.
-    pub memory: MemoryKeys,
+    pub memory: MemoryConfig,
     /// `[security]`.
-    pub security: SecurityKeys,
+    pub security: SecurityConfig,
     /// Where users are known besides.
-    pub login: LoginKeys,
+    pub auth: AuthConfig,
     /// `[alarms]`.
-    pub alarms: AlarmKeys,
+    pub alarms: AlarmsConfig,
     /// `[quota]`.
-    pub quota: QuotaKeys,
+    pub quota: QuotaConfig,
     /// `[audit]`.
-    pub audit: AuditKeys,
+    pub audit: AuditConfig,
     /// `[traces]`.
-    pub traces: TraceKeys,
+    pub tracing: TracingConfig,
     /// What clients are told, where their protocol can say so.
-    pub clients: ClientKeys,
+    pub clients: ClientConfig,
     /// What holds for subscriptions that share.
-    pub shares: ShareKeys,
+    pub shared_subscriptions: SharedQueueConfig,
     /// What last values may take.
-    pub last_values: LastValueKeys,
+    pub retained: RetainedConfig,
     /// `[[stream]]`.
-    pub streams: Vec<Stream>,
+    pub streams: Vec<StreamConfig>,
 }
 
 /// `[node]`.
 #[derive(Clone, Debug)]
-pub struct NodeKeys {
+pub struct NodeConfig {
     /// I/O threads, 0 = by cores.
     pub workers: u32,
     /// Log filter.
-    pub log: String,
+    pub log_level: String,
     /// How log lines look.
-    pub log_format: Format,
+    pub log_format: LogFormat,
 }
 
 /// `[limits]`.
 #[derive(Clone, Debug)]
-pub struct LimitKeys {
+pub struct LimitsConfig {
     /// Largest payload.
-    pub message_bytes: ByteSize,
+    pub max_message_bytes: ByteSize,
     /// Most headers.
-    pub headers: u32,
+    pub max_headers: u32,
     /// Most connections.
-    pub connections: u32,
+    pub max_connections: u32,
     /// Most connections to certain ports.
-    pub port_connections: PortLimits,
+    pub max_connections_per_port: PortLimits,
     /// Rates of connections to certain ports.
-    pub port_rates: PortRates,
+    pub rate_limits_per_port: PortRates,
     /// Requests in flight.
-    pub requests: u32,
+    pub max_inflight_requests: u32,
     /// Live bytes waiting.
-    pub outbound_bytes: ByteSize,
+    pub max_pending_bytes: ByteSize,
     /// Messages waiting in a session.
-    pub session_messages: u32,
+    pub max_queued_messages: u32,
     /// Subscriptions of one connection.
-    pub subscriptions: u32,
+    pub max_subscriptions: u32,
 }
 
 /// What clients are told, where their protocol can say so.
 #[derive(Clone, Debug)]
-pub struct ClientKeys {
+pub struct ClientConfig {
     /// The longest keep alive.
-    pub keep_alive: Bounded<Span>,
+    pub max_keep_alive: OptionalLimit<ConfigDuration>,
     /// The server that they are to use instead.
-    pub redirect: String,
+    pub server_reference: String,
     /// What they are subscribed to without asking.
-    pub subscribe: Vec<String>,
+    pub auto_subscribe: Vec<String>,
     /// How often they are told how the server is.
-    pub sys_interval: Bounded<Span>,
+    pub sys_interval: OptionalLimit<ConfigDuration>,
     /// Rules by which their topics become other ones.
-    pub rewrite: Vec<String>,
+    pub topic_rewrite: Vec<String>,
     /// What of them others are told.
     pub events: Vec<String>,
     /// Topic filters whose messages are counted.
     pub topic_metrics: Vec<String>,
 }
 
-impl ClientKeys {
+impl ClientConfig {
     /// The same as a duration.
     pub fn sys_interval(&self) -> Option<Duration> {
         self.sys_interval.0.map(|span| Duration::from_millis(span.0))
     }
 }
 
-impl Default for ClientKeys {
+impl Default for ClientConfig {
     fn default() -> Self {
         Self {
-            keep_alive: Bounded(None),
-            redirect: String::new(),
-            subscribe: Vec::new(),
-            sys_interval: Bounded(Some(Span(10_000))),
-            rewrite: Vec::new(),
+            max_keep_alive: OptionalLimit(None),
+            server_reference: String::new(),
+            auto_subscribe: Vec::new(),
+            sys_interval: OptionalLimit(Some(ConfigDuration(10_000))),
+            topic_rewrite: Vec::new(),
             events: Vec::new(),
             topic_metrics: Vec::new(),
         }
@@ -198,91 +200,91 @@ impl Default for ClientKeys {
 
 /// `[storage]`.
 #[derive(Clone, Debug)]
-pub struct StorageKeys {
+pub struct StorageConfig {
     /// Which engine.
-    pub engine: Engine,
+    pub engine: EngineKind,
     /// Size of a segment file.
     pub segment_bytes: ByteSize,
     /// Free segments kept ready.
-    pub spare_segments: u32,
+    pub preallocated_segments: u32,
     /// Bytes waiting to be written.
-    pub pending_bytes: ByteSize,
+    pub max_pending_bytes: ByteSize,
     /// Newest batches in memory.
-    pub cache_bytes: ByteSize,
+    pub tail_cache_bytes: ByteSize,
     /// Indexes in memory.
     pub index_cache_bytes: ByteSize,
     /// Full segments that may wait.
-    pub drain_segments: u32,
+    pub flush_threshold_segments: u32,
     /// Bytes copied in a second.
-    pub drain_rate: Bounded<ByteSize>,
+    pub flush_bytes_per_second: OptionalLimit<ByteSize>,
     /// What is worth a file of its own.
-    pub hot_bytes: ByteSize,
+    pub dedicated_file_min_bytes: ByteSize,
     /// Rows that are worth a checkpoint.
     pub checkpoint_rows: u32,
     /// When asynchronous appends are synced.
-    pub sync_interval: Span,
+    pub sync_interval: ConfigDuration,
     /// When lazy writes are written.
-    pub lazy_interval: Span,
+    pub ack_write_interval: ConfigDuration,
     /// When they are synced.
-    pub lazy_sync_interval: Span,
+    pub ack_sync_interval: ConfigDuration,
 }
 
-impl Default for StorageKeys {
+impl Default for StorageConfig {
     fn default() -> Self {
         Self {
-            engine: Engine::Journal,
+            engine: EngineKind::Journal,
             segment_bytes: ByteSize(64 << 20),
-            spare_segments: 3,
-            pending_bytes: ByteSize(64 << 20),
-            cache_bytes: ByteSize(16 << 20),
+            preallocated_segments: 3,
+            max_pending_bytes: ByteSize(64 << 20),
+            tail_cache_bytes: ByteSize(16 << 20),
             index_cache_bytes: ByteSize(16 << 20),
-            drain_segments: 4,
-            drain_rate: Bounded(Some(ByteSize(256 << 20))),
-            hot_bytes: ByteSize(4 << 20),
+            flush_threshold_segments: 4,
+            flush_bytes_per_second: OptionalLimit(Some(ByteSize(256 << 20))),
+            dedicated_file_min_bytes: ByteSize(4 << 20),
             checkpoint_rows: 100_000,
-            sync_interval: Span(50),
-            lazy_interval: Span(50),
-            lazy_sync_interval: Span(1_000),
+            sync_interval: ConfigDuration(50),
+            ack_write_interval: ConfigDuration(50),
+            ack_sync_interval: ConfigDuration(1_000),
         }
     }
 }
 
 /// What clients are told about streams and where to find them.
 #[derive(Clone, Debug)]
-pub struct CatalogueKeys {
+pub struct CatalogConfig {
     /// `host:port`, or empty.
-    pub advertise: String,
+    pub advertised_address: String,
     /// The same over TLS.
-    pub tls_advertise: String,
+    pub tls_advertised_address: String,
     /// Partitions by default.
     pub default_partitions: u32,
     /// Whether naming makes.
-    pub auto_create: bool,
+    pub auto_create_topics: bool,
 }
 
 /// `[default_stream]`.
 #[derive(Clone, Debug)]
-pub struct DefaultStreamKeys {
+pub struct DefaultStreamConfig {
     /// Partitions.
     pub partitions: u32,
     /// Age bound.
-    pub max_age: Bounded<Span>,
+    pub max_age: OptionalLimit<ConfigDuration>,
     /// Size bound.
-    pub max_bytes: Bounded<ByteSize>,
+    pub max_bytes: OptionalLimit<ByteSize>,
     /// When it acknowledges.
     pub durability: Durability,
 }
 
 /// `[memory]`.
 #[derive(Clone, Debug)]
-pub struct MemoryKeys {
+pub struct MemoryConfig {
     /// Bytes that the server may use, none = half of what there is.
-    pub budget: Bounded<ByteSize>,
+    pub budget: OptionalLimit<ByteSize>,
 }
 
 /// One `[[stream]]`.
 #[derive(Clone, Debug)]
-pub struct Stream {
+pub struct StreamConfig {
     /// Its name.
     pub name: String,
     /// What it captures, as MQTT topic filters.
@@ -290,123 +292,127 @@ pub struct Stream {
     /// Partitions, 0 = by default.
     pub partitions: u32,
     /// Age bound.
-    pub max_age: Bounded<Span>,
+    pub max_age: OptionalLimit<ConfigDuration>,
     /// Size bound of a partition.
-    pub max_bytes: Bounded<ByteSize>,
+    pub max_bytes: OptionalLimit<ByteSize>,
     /// Bound of records of a partition.
-    pub max_records: Bounded<u32>,
+    pub max_records: OptionalLimit<u32>,
     /// Bound of records of one subject.
-    pub max_per_subject: Bounded<u32>,
+    pub max_per_subject: OptionalLimit<u32>,
     /// Whether what is beyond the bounds is refused.
-    pub refuse_when_full: bool,
+    pub discard: bool,
     /// Whether records go once all cursors are done with them.
-    pub until_consumed: bool,
+    pub retention_policy: bool,
     /// Whether keys are compacted.
     pub compact: bool,
     /// How long tombstones stay.
-    pub tombstones_for: Bounded<Span>,
+    pub delete_retention: OptionalLimit<ConfigDuration>,
     /// The largest message.
-    pub max_message_bytes: Bounded<ByteSize>,
+    pub max_message_bytes: OptionalLimit<ByteSize>,
     /// Bytes that a holder may hold.
-    pub held_bytes: Bounded<ByteSize>,
+    pub max_pinned_bytes: OptionalLimit<ByteSize>,
     /// How long it may.
-    pub held_age: Bounded<Span>,
+    pub max_pinned_age: OptionalLimit<ConfigDuration>,
     /// When it acknowledges.
     pub durability: Durability,
     /// Where it is declared.
-    pub place: Place,
+    pub source: ValueSource,
     /// Where each of its keys stands.
-    pub places: Vec<(&'static str, Place)>,
+    pub key_sources: Vec<(&'static str, ValueSource)>,
 }
 
 impl Config {
     /// What holds when nothing is configured.
-    pub fn defaults(sections: &[Section]) -> Self {
+    pub fn defaults(sections: &[ProtocolSection]) -> Self {
         Self {
-            data: PathBuf::from("./data"),
-            node: NodeKeys { workers: 0, log: "info".to_owned(), log_format: Format::Text },
-            limits: LimitKeys {
-                message_bytes: ByteSize(1 << 20),
-                headers: 1024,
-                connections: 65_536,
-                port_connections: PortLimits::default(),
-                port_rates: PortRates::default(),
-                requests: 1_000,
-                outbound_bytes: ByteSize(8 << 20),
-                session_messages: 1_000,
-                subscriptions: 100_000,
+            data_dir: PathBuf::from("./data"),
+            node: NodeConfig {
+                workers: 0,
+                log_level: "info".to_owned(),
+                log_format: LogFormat::Text,
             },
-            storage: StorageKeys::default(),
-            http: on_this_machine(8088),
-            listen: sections.iter().map(|section| on_its_port(section.port)).collect(),
+            limits: LimitsConfig {
+                max_message_bytes: ByteSize(1 << 20),
+                max_headers: 1024,
+                max_connections: 65_536,
+                max_connections_per_port: PortLimits::default(),
+                rate_limits_per_port: PortRates::default(),
+                max_inflight_requests: 1_000,
+                max_pending_bytes: ByteSize(8 << 20),
+                max_queued_messages: 1_000,
+                max_subscriptions: 100_000,
+            },
+            storage: StorageConfig::default(),
+            http: loopback_addresses(8088),
+            listen: sections.iter().map(|section| default_listeners(section.port)).collect(),
             http_tls: Addresses::default(),
-            ways: WayKeys::default(),
-            tls: TlsKeys::default(),
-            catalogue: CatalogueKeys {
-                advertise: String::new(),
-                tls_advertise: String::new(),
+            transport: TransportConfig::default(),
+            tls: TlsConfig::default(),
+            catalog: CatalogConfig {
+                advertised_address: String::new(),
+                tls_advertised_address: String::new(),
                 default_partitions: 1,
-                auto_create: true,
+                auto_create_topics: true,
             },
-            default_stream: DefaultStreamKeys {
+            default_stream: DefaultStreamConfig {
                 partitions: 8,
-                max_age: Bounded(Some(Span(7 * 86_400_000))),
-                max_bytes: Bounded(Some(ByteSize(10 << 30))),
+                max_age: OptionalLimit(Some(ConfigDuration(7 * 86_400_000))),
+                max_bytes: OptionalLimit(Some(ByteSize(10 << 30))),
                 durability: Durability::Durable,
             },
-            memory: MemoryKeys { budget: Bounded(None) },
-            security: SecurityKeys::default(),
-            login: LoginKeys::default(),
-            alarms: AlarmKeys::default(),
-            quota: QuotaKeys::default(),
-            audit: AuditKeys::default(),
-            traces: TraceKeys::default(),
-            clients: ClientKeys::default(),
-            shares: ShareKeys::default(),
-            last_values: LastValueKeys::default(),
+            memory: MemoryConfig { budget: OptionalLimit(None) },
+            security: SecurityConfig::default(),
+            auth: AuthConfig::default(),
+            alarms: AlarmsConfig::default(),
+            quota: QuotaConfig::default(),
+            audit: AuditConfig::default(),
+            tracing: TracingConfig::default(),
+            clients: ClientConfig::default(),
+            shared_subscriptions: SharedQueueConfig::default(),
+            retained: RetainedConfig::default(),
             streams: Vec::new(),
         }
     }
 }
 
-impl Stream {
-    fn new(place: Place) -> Self {
+impl StreamConfig {
+    fn new(source: ValueSource) -> Self {
         Self {
             name: String::new(),
             filters: Vec::new(),
             partitions: 0,
-            max_age: Bounded(None),
-            max_bytes: Bounded(None),
-            max_records: Bounded(None),
-            max_per_subject: Bounded(None),
-            refuse_when_full: false,
-            until_consumed: false,
+            max_age: OptionalLimit(None),
+            max_bytes: OptionalLimit(None),
+            max_records: OptionalLimit(None),
+            max_per_subject: OptionalLimit(None),
+            discard: false,
+            retention_policy: false,
             compact: false,
-            tombstones_for: Bounded(Some(Span(protocol::DELETE_RETENTION_MS))),
-            max_message_bytes: Bounded(None),
-            held_bytes: Bounded(None),
-            held_age: Bounded(None),
+            delete_retention: OptionalLimit(Some(ConfigDuration(protocol::DELETE_RETENTION_MS))),
+            max_message_bytes: OptionalLimit(None),
+            max_pinned_bytes: OptionalLimit(None),
+            max_pinned_age: OptionalLimit(None),
             durability: Durability::Durable,
-            place,
-            places: Vec::new(),
+            source,
+            key_sources: Vec::new(),
         }
     }
 }
 
-fn on_this_machine(port: u16) -> Addresses {
+fn loopback_addresses(port: u16) -> Addresses {
     let hosts = [IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6Addr::LOCALHOST)];
     Addresses(hosts.into_iter().map(|host| SocketAddr::new(host, port)).collect())
 }
 
-fn on_its_port(port: u16) -> Doors {
-    let mut doors = Doors::default();
-    doors[Way::Plain] = on_this_machine(port).into();
-    doors
+fn default_listeners(port: u16) -> Listeners {
+    let mut listeners = Listeners::default();
+    listeners[Transport::Plain] = loopback_addresses(port).into();
+    listeners
 }
 
 /// Where a value or an error stands.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Place {
+pub enum ValueSource {
     /// In a file, at a line.
     File(String, usize),
     /// In an environment variable.
@@ -414,18 +420,18 @@ pub enum Place {
     /// In a flag, as written.
     Flag(String),
     /// Changed while the server ran.
-    Changed,
+    AdminApi,
     /// Nowhere: it is the default.
     Default,
 }
 
-impl fmt::Display for Place {
+impl fmt::Display for ValueSource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::File(name, line) => write!(f, "{name}:{line}"),
             Self::Environment(name) => write!(f, "environment {name}"),
             Self::Flag(flag) => f.write_str(flag),
-            Self::Changed => f.write_str("changed over the HTTP API"),
+            Self::AdminApi => f.write_str("changed over the HTTP API"),
             Self::Default => f.write_str("default"),
         }
     }
@@ -433,10 +439,10 @@ impl fmt::Display for Place {
 
 /// What is wrong with the configuration: one line.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{place}: {what}")]
-pub struct Invalid {
+#[error("{origin}: {message}")]
+pub struct ConfigError {
     /// Where.
-    pub place: Place,
+    pub origin: ValueSource,
     /// What, with the key and what to write instead.
-    pub what: String,
+    pub message: String,
 }

@@ -4,18 +4,18 @@ use std::path::Path;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use storage::memory::Memory;
+use storage::memory::MemoryEngine;
 use storage_journal::vfs::RealFs;
-use storage_journal::{Journal, Options};
+use storage_journal::{JournalEngine, Options};
 
-use crate::config::{Config, Engine, Span, StorageKeys};
+use crate::config::{Config, ConfigDuration, EngineKind, StorageConfig};
 
 /// Why the engine does not open: one line that names the data folder.
 #[derive(Debug, thiserror::Error)]
-#[error("data folder {folder}: {why}")]
-pub struct Unusable {
-    folder: String,
-    why: String,
+#[error("data folder {data_dir}: {reason}")]
+pub struct EngineOpenError {
+    data_dir: String,
+    reason: String,
 }
 
 /// Opens the engine that the configuration names.
@@ -23,10 +23,10 @@ pub struct Unusable {
 /// # Errors
 ///
 /// [`Unusable`].
-pub fn open(config: &Config) -> Result<Arc<dyn storage::Engine>, Unusable> {
+pub fn open(config: &Config) -> Result<Arc<dyn storage::Engine>, EngineOpenError> {
     match config.storage.engine {
-        Engine::Journal => Ok(Arc::new(journal(&config.data, &config.storage)?)),
-        Engine::Memory => Ok(Arc::new(Memory::with_clock(clock_ms))),
+        EngineKind::Journal => Ok(Arc::new(journal(&config.data_dir, &config.storage)?)),
+        EngineKind::Memory => Ok(Arc::new(MemoryEngine::with_clock(clock_ms))),
     }
 }
 
@@ -43,34 +43,36 @@ fn wall_ms() -> i64 {
     i64::try_from(unix.as_millis()).unwrap_or(i64::MAX)
 }
 
-fn journal(folder: &Path, keys: &StorageKeys) -> Result<Journal, Unusable> {
-    let unusable = |why: String| Unusable { folder: folder.display().to_string(), why };
-    let files = RealFs::open(folder).map_err(|error| {
-        unusable(format!("it cannot be made: {error}; set data to a folder that can be written"))
+fn journal(data_dir: &Path, config: &StorageConfig) -> Result<JournalEngine, EngineOpenError> {
+    let open_error =
+        |reason: String| EngineOpenError { data_dir: data_dir.display().to_string(), reason };
+    let files = RealFs::open(data_dir).map_err(|error| {
+        open_error(format!("it cannot be made: {error}; set data to a folder that can be written"))
     })?;
     let mut seed = [0; 16];
-    getrandom::fill(&mut seed).map_err(|error| unusable(format!("no randomness: {error}")))?;
-    let options = Options { seed: u128::from_be_bytes(seed), wall_clock: wall_ms, ..options(keys) };
-    Journal::open(Arc::new(files), options).map_err(|error| unusable(error.to_string()))
+    getrandom::fill(&mut seed).map_err(|error| open_error(format!("no randomness: {error}")))?;
+    let options =
+        Options { seed: u128::from_be_bytes(seed), wall_clock: wall_ms, ..options(config) };
+    JournalEngine::open(Arc::new(files), options).map_err(|error| open_error(error.to_string()))
 }
 
 /// The journal's options, as far as they are configured.
-fn options(keys: &StorageKeys) -> Options {
-    let small = |bytes: u64| usize::try_from(bytes).unwrap_or(usize::MAX);
-    let time = |span: Span| Duration::from_millis(span.0);
+fn options(config: &StorageConfig) -> Options {
+    let to_usize = |bytes: u64| usize::try_from(bytes).unwrap_or(usize::MAX);
+    let time = |span: ConfigDuration| Duration::from_millis(span.0);
     Options {
-        segment_bytes: keys.segment_bytes.0,
-        spare_segments: small(keys.spare_segments.into()),
-        pending_bytes: small(keys.pending_bytes.0),
-        cache_bytes: small(keys.cache_bytes.0),
-        index_bytes: small(keys.index_cache_bytes.0),
-        drain_segments: small(keys.drain_segments.into()),
-        drain_bytes_per_second: keys.drain_rate.0.map_or(0, |size| size.0),
-        hot_bytes: keys.hot_bytes.0,
-        checkpoint_rows: small(keys.checkpoint_rows.into()),
-        sync_interval: time(keys.sync_interval),
-        lazy_interval: time(keys.lazy_interval),
-        lazy_sync_interval: time(keys.lazy_sync_interval),
+        segment_bytes: config.segment_bytes.0,
+        preallocated_segments: to_usize(config.preallocated_segments.into()),
+        max_pending_bytes: to_usize(config.max_pending_bytes.0),
+        tail_cache_bytes: to_usize(config.tail_cache_bytes.0),
+        index_bytes: to_usize(config.index_cache_bytes.0),
+        flush_threshold_segments: to_usize(config.flush_threshold_segments.into()),
+        flush_bytes_per_second: config.flush_bytes_per_second.0.map_or(0, |size| size.0),
+        dedicated_file_min_bytes: config.dedicated_file_min_bytes.0,
+        checkpoint_rows: to_usize(config.checkpoint_rows.into()),
+        sync_interval: time(config.sync_interval),
+        ack_write_interval: time(config.ack_write_interval),
+        ack_sync_interval: time(config.ack_sync_interval),
         ..Options::default()
     }
 }
@@ -81,7 +83,7 @@ mod tests {
 
     #[test]
     fn what_is_not_configured_is_as_the_journal_has_it() {
-        let (configured, own) = (options(&StorageKeys::default()), Options::default());
+        let (configured, own) = (options(&StorageConfig::default()), Options::default());
         assert_eq!(format!("{configured:?}"), format!("{own:?}"));
     }
 }

@@ -31,19 +31,19 @@ use axum::http::header;
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use broker::{Broker, Tenants};
-use driver::trace::Tracer;
-use driver::{Callers, Counters};
-use model::budget::Budget;
+use driver::otel::Tracer;
+use driver::{Counters, LocalClients};
+use model::budget::MemoryBudget;
 use storage::Engine;
 use tokio::sync::Notify;
 
-use crate::live::Live;
-use crate::login::Login;
-use crate::tls::Keyring;
-use crate::watch::Watch;
+use crate::live::ConfigManager;
+use crate::login::AuthService;
+use crate::tls::CertificateStore;
+use crate::watch::HealthMonitor;
 #[cfg(feature = "openapi")]
 pub use api::openapi;
-use guarded::{Guarded, Peer};
+use guarded::{LimitedListener, Peer};
 
 /// Where the server is in its life.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,35 +59,35 @@ pub enum Stage {
 
 /// What the pages tell of.
 #[derive(Debug)]
-pub struct Sources {
+pub struct Services {
     /// The brokers of all tenants.
     pub tenants: Arc<Tenants>,
     /// The first tenant's.
     pub broker: Arc<Broker>,
     /// Who finds out who asks.
-    pub login: Arc<Login>,
+    pub auth: Arc<AuthService>,
     /// The storage engine.
     pub engine: Arc<dyn Engine>,
     /// The driver's counters.
     pub counters: Arc<Counters>,
     /// The way of requests to the broker.
-    pub callers: Arc<Callers>,
+    pub local_clients: Arc<LocalClients>,
     /// Nobody is served without having logged in, not even on this machine.
-    pub logins_only: bool,
+    pub local_auth_required: bool,
     /// The same for whoever is on another machine.
-    pub remote_logins_only: bool,
+    pub remote_auth_required: bool,
     /// The memory budget.
-    pub budget: Arc<Budget>,
+    pub budget: Arc<MemoryBudget>,
     /// The protocols' names, in the order of the counters.
     pub protocols: Vec<&'static str>,
     /// The cluster's id.
     pub cluster_id: String,
     /// Alarms, and whether everything gets on.
-    pub watch: Arc<Watch>,
+    pub monitor: Arc<HealthMonitor>,
     /// Certificates and keys, if there are any.
-    pub keyring: Option<Arc<Keyring>>,
+    pub certificates: Option<Arc<CertificateStore>>,
     /// The configuration.
-    pub live: Arc<Live>,
+    pub config: Arc<ConfigManager>,
     /// How often the `$SYS` topics are published; `None` = never.
     pub sys_interval: Option<Duration>,
     /// Who traces messages, if anybody does.
@@ -96,35 +96,35 @@ pub struct Sources {
 
 /// The server's state as HTTP shows it.
 #[derive(Debug)]
-pub struct Status {
+pub struct ServerStatus {
     version: &'static str,
     stage: AtomicU8,
-    sources: OnceLock<Sources>,
-    filled: Notify,
+    services: OnceLock<Services>,
+    started: Notify,
 }
 
-impl Status {
+impl ServerStatus {
     /// A server that is starting.
     pub fn new(version: &'static str) -> Arc<Self> {
         let stage = AtomicU8::new(Stage::Starting as u8);
-        let (sources, filled) = (OnceLock::new(), Notify::new());
-        Arc::new(Self { version, stage, sources, filled })
+        let (services, started) = (OnceLock::new(), Notify::new());
+        Arc::new(Self { version, stage, services, started })
     }
 
     /// Says what the pages tell of; once.
-    pub fn fill(&self, sources: Sources) {
+    pub fn set_services(&self, services: Services) {
         // A second filling would be a second start; there is none.
-        let _ = self.sources.set(sources);
-        self.filled.notify_one();
+        let _ = self.services.set(services);
+        self.started.notify_one();
     }
 
     /// Goes to another stage.
-    pub fn enter(&self, stage: Stage) {
+    pub fn set_stage(&self, stage: Stage) {
         self.stage.store(stage as u8, Ordering::Release);
     }
 
     /// Whether clients are served, if only to read and to acknowledge.
-    fn is_served(&self) -> bool {
+    fn is_serving(&self) -> bool {
         self.stage.load(Ordering::Acquire) == Stage::Ready as u8
     }
 
@@ -135,8 +135,8 @@ impl Status {
             stage if stage == Stage::Draining as u8 => return Err("draining"),
             _ => return Err("starting"),
         }
-        match self.sources.get() {
-            Some(sources) => sources.broker.refuses_because().map_or(Ok(()), Err),
+        match self.services.get() {
+            Some(services) => services.broker.blocked_reason().map_or(Ok(()), Err),
             None => Err("starting"),
         }
     }
@@ -149,33 +149,36 @@ impl Status {
 ///
 /// What the operating system says.
 pub fn serve(
-    status: Arc<Status>,
-    sockets: Vec<(TcpListener, Option<Arc<Keyring>>)>,
+    status: Arc<ServerStatus>,
+    sockets: Vec<(TcpListener, Option<Arc<CertificateStore>>)>,
 ) -> io::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let mut listeners = Vec::new();
     {
         let _entered = runtime.enter();
-        for (socket, keyring) in sockets {
+        for (socket, certificates) in sockets {
             socket.set_nonblocking(true)?;
-            listeners.push(Guarded::new(tokio::net::TcpListener::from_std(socket)?, keyring));
+            listeners.push(LimitedListener::new(
+                tokio::net::TcpListener::from_std(socket)?,
+                certificates,
+            ));
         }
     }
     std::thread::Builder::new().name("http".to_owned()).spawn(move || {
         runtime.block_on(async move {
             let mut tasks = tokio::task::JoinSet::new();
             for listener in listeners {
-                let pages = pages(status.clone()).into_make_service_with_connect_info::<Peer>();
-                tasks.spawn(async move { axum::serve(listener, pages).await });
+                let service = router(status.clone()).into_make_service_with_connect_info::<Peer>();
+                tasks.spawn(async move { axum::serve(listener, service).await });
             }
-            status.filled.notified().await;
-            if let Some(sources) = status.sources.get() {
-                let callers = sources.callers.clone();
+            status.started.notified().await;
+            if let Some(services) = status.services.get() {
+                let local_clients = services.local_clients.clone();
                 tasks.spawn(async move {
-                    callers.live().await;
+                    local_clients.run().await;
                     Ok(())
                 });
-                if let Some(every) = sources.sys_interval {
+                if let Some(every) = services.sys_interval {
                     let status = status.clone();
                     tasks.spawn(async move {
                         sys::publish(status, every).await;
@@ -191,7 +194,7 @@ pub fn serve(
     Ok(())
 }
 
-fn pages(status: Arc<Status>) -> Router {
+fn router(status: Arc<ServerStatus>) -> Router {
     Router::new()
         .route("/health/live", get(health::live))
         .route("/health/ready", get(health::ready))
@@ -199,15 +202,15 @@ fn pages(status: Arc<Status>) -> Router {
         .route("/metrics", get(metrics_page))
         .merge(api::router())
         .fallback(api::not_found)
-        .method_not_allowed_fallback(api::no_such_method)
+        .method_not_allowed_fallback(api::method_not_allowed)
         .with_state(status)
 }
 
 /// `?compat=SYSTEM` asks for the names of another system.
-async fn metrics_page(State(status): State<Arc<Status>>, request: Request) -> Response {
+async fn metrics_page(State(status): State<Arc<ServerStatus>>, request: Request) -> Response {
     let (mut parts, _) = request.into_parts();
-    if let Err(refused) = api::may_see_metrics(&mut parts, &status).await {
-        return refused.into_response();
+    if let Err(error) = api::authorize_metrics(&mut parts, &status).await {
+        return error.into_response();
     }
     let query = parts.uri.query().unwrap_or_default();
     let page = match query.split('&').find_map(|part| part.strip_prefix("compat=")) {

@@ -8,7 +8,7 @@ use std::path::Path;
 
 use socket2::{Domain, SockAddr, Socket, Type};
 
-use crate::config::{Endpoint, Way};
+use crate::config::{Endpoint, Transport};
 
 /// Connections that may wait to be taken.
 const BACKLOG: i32 = 1024;
@@ -18,30 +18,30 @@ const UNIX_MODE: u32 = 0o666;
 
 /// A bound socket.
 #[derive(Debug)]
-pub struct Bound {
+pub struct BoundSocket {
     socket: Socket,
-    what: String,
-    way: Way,
+    section: String,
+    transport: Transport,
     endpoint: Endpoint,
 }
 
 /// A place to listen on cannot be had: one line with what to do.
 #[derive(Debug, thiserror::Error)]
-#[error("{what}: cannot listen on {endpoint}: {why}")]
-pub struct Unavailable {
-    what: String,
+#[error("{section}: cannot listen on {endpoint}: {reason}")]
+pub struct BindError {
+    section: String,
     endpoint: Endpoint,
-    why: String,
+    reason: String,
     /// What the system said.
     #[source]
     error: io::Error,
 }
 
-impl Unavailable {
-    fn new(what: &str, way: Way, endpoint: Endpoint, error: io::Error) -> Self {
-        let key = format!("{what}.{}", way.key());
+impl BindError {
+    fn new(section: &str, transport: Transport, endpoint: Endpoint, error: io::Error) -> Self {
+        let key = format!("{section}.{}", transport.key());
         let kind = error.kind();
-        let why = match &endpoint {
+        let reason = match &endpoint {
             Endpoint::Unix(_) if kind == io::ErrorKind::AddrInUse => {
                 format!("another program listens there; stop that one, or correct {key}")
             }
@@ -58,11 +58,11 @@ impl Unavailable {
             }
             Endpoint::Ip(_) | Endpoint::Unix(_) => format!("{error}; see {key}"),
         };
-        Self { what: what.to_owned(), endpoint, why, error }
+        Self { section: section.to_owned(), endpoint, reason, error }
     }
 
     /// Whether the machine does not have this address at all.
-    pub fn is_no_address(&self) -> bool {
+    pub fn is_address_unavailable(&self) -> bool {
         // A machine without IPv6 says either.
         self.error.kind() == io::ErrorKind::AddrNotAvailable
             || self.error.kind() == io::ErrorKind::Unsupported
@@ -75,26 +75,35 @@ impl Unavailable {
 /// # Errors
 ///
 /// [`Unavailable`].
-pub fn bind(what: &str, way: Way, endpoint: &Endpoint) -> Result<Bound, Unavailable> {
+pub fn bind(
+    section: &str,
+    transport: Transport,
+    endpoint: &Endpoint,
+) -> Result<BoundSocket, BindError> {
     let bound = match endpoint {
-        Endpoint::Ip(address) => bind_ip(way, *address),
-        Endpoint::Unix(_) if way.is_quic() => Err(io::ErrorKind::InvalidInput.into()),
+        Endpoint::Ip(address) => bind_ip(transport, *address),
+        Endpoint::Unix(_) if transport.is_quic() => Err(io::ErrorKind::InvalidInput.into()),
         Endpoint::Unix(path) => bind_unix(path),
     };
     match bound {
-        Ok(socket) => Ok(Bound { socket, what: what.to_owned(), way, endpoint: endpoint.clone() }),
-        Err(error) => Err(Unavailable::new(what, way, endpoint.clone(), error)),
+        Ok(socket) => Ok(BoundSocket {
+            socket,
+            section: section.to_owned(),
+            transport,
+            endpoint: endpoint.clone(),
+        }),
+        Err(error) => Err(BindError::new(section, transport, endpoint.clone(), error)),
     }
 }
 
-fn bind_ip(way: Way, address: SocketAddr) -> io::Result<Socket> {
-    let kind = if way.is_quic() { Type::DGRAM } else { Type::STREAM };
+fn bind_ip(transport: Transport, address: SocketAddr) -> io::Result<Socket> {
+    let kind = if transport.is_quic() { Type::DGRAM } else { Type::STREAM };
     let socket = Socket::new(Domain::for_address(address), kind.nonblocking(), None)?;
     if address.is_ipv6() {
         socket.set_only_v6(true)?;
     }
     // Two could have the same port of UDP.
-    socket.set_reuse_address(!way.is_quic())?;
+    socket.set_reuse_address(!transport.is_quic())?;
     socket.bind(&address.into())?;
     Ok(socket)
 }
@@ -114,15 +123,15 @@ fn bind_unix(path: &Path) -> io::Result<Socket> {
     Ok(socket)
 }
 
-impl Bound {
+impl BoundSocket {
     /// Whether only this machine reaches it.
     pub fn is_local(&self) -> bool {
         self.endpoint.is_local()
     }
 
     /// What is spoken below the protocol.
-    pub fn way(&self) -> Way {
-        self.way
+    pub fn transport(&self) -> Transport {
+        self.transport
     }
 
     /// Its port, if it has one.
@@ -135,17 +144,17 @@ impl Bound {
     /// # Errors
     ///
     /// [`Unavailable`].
-    pub fn listen(self) -> Result<Socket, Unavailable> {
-        let Self { socket, what, way, endpoint } = self;
+    pub fn listen(self) -> Result<Socket, BindError> {
+        let Self { socket, section, transport, endpoint } = self;
         let address = socket.local_addr().ok().and_then(|address| address.as_socket());
         let endpoint = address.map_or(endpoint, Endpoint::Ip);
-        let listens = if way.is_quic() { Ok(()) } else { socket.listen(BACKLOG) };
+        let listens = if transport.is_quic() { Ok(()) } else { socket.listen(BACKLOG) };
         match listens {
             Ok(()) => {
-                tracing::info!("listening {what} {endpoint}{way}");
+                tracing::info!("listening {section} {endpoint}{transport}");
                 Ok(socket)
             }
-            Err(error) => Err(Unavailable::new(&what, way, endpoint, error)),
+            Err(error) => Err(BindError::new(&section, transport, endpoint, error)),
         }
     }
 }
@@ -154,8 +163,8 @@ impl Bound {
 mod tests {
     use super::*;
 
-    fn refused(endpoint: &Endpoint) -> String {
-        match bind("mqtt", Way::Plain, endpoint) {
+    fn bind_error(endpoint: &Endpoint) -> String {
+        match bind("mqtt", Transport::Plain, endpoint) {
             Ok(bound) => bound.listen().unwrap_err().to_string(),
             Err(error) => error.to_string(),
         }
@@ -164,31 +173,31 @@ mod tests {
     #[test]
     fn a_busy_port_is_named_with_the_key_that_changes_it() {
         let any = Endpoint::Ip("127.0.0.1:0".parse().unwrap());
-        let first = bind("mqtt", Way::Plain, &any).unwrap().listen().unwrap();
+        let first = bind("mqtt", Transport::Plain, &any).unwrap().listen().unwrap();
         let address = first.local_addr().unwrap().as_socket().unwrap();
         let port = address.port();
         let expected = format!(
             "mqtt: cannot listen on {address}: port {port} is in use by another program; stop that \
              one, or set mqtt.listen to another port"
         );
-        assert_eq!(refused(&Endpoint::Ip(address)), expected);
+        assert_eq!(bind_error(&Endpoint::Ip(address)), expected);
     }
 
     #[test]
     fn a_socket_in_the_file_system_is_taken_over_only_from_the_dead() {
         let path = std::env::temp_dir().join(format!("robust-listen-{}.sock", std::process::id()));
         let endpoint = Endpoint::Unix(path.clone());
-        let first = bind("mqtt", Way::Plain, &endpoint).unwrap().listen().unwrap();
+        let first = bind("mqtt", Transport::Plain, &endpoint).unwrap().listen().unwrap();
         let expected = format!(
             "mqtt: cannot listen on {endpoint}: another program listens there; stop that one, or \
              correct mqtt.listen"
         );
-        assert_eq!(refused(&endpoint), expected);
+        assert_eq!(bind_error(&endpoint), expected);
         drop(first);
-        drop(bind("mqtt", Way::Plain, &endpoint).unwrap().listen().unwrap());
+        drop(bind("mqtt", Transport::Plain, &endpoint).unwrap().listen().unwrap());
         fs::remove_file(&path).unwrap();
         fs::write(&path, "a file").unwrap();
-        assert_eq!(refused(&endpoint), expected, "what is no socket stays");
+        assert_eq!(bind_error(&endpoint), expected, "what is no socket stays");
         fs::remove_file(&path).unwrap();
     }
 }

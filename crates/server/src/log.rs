@@ -14,7 +14,7 @@ use tracing_subscriber::util::SubscriberInitExt;
 
 /// How events are written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Format {
+pub enum LogFormat {
     /// For people.
     Text,
     /// An object a line: `timestamp`, `level`, `target`, `message`, and what else the event has.
@@ -25,21 +25,21 @@ pub enum Format {
 static FILTER: OnceLock<Handle<Targets, Registry>> = OnceLock::new();
 
 /// Begins to log; once in the life of a process.
-pub fn start(format: Format, filter: Targets) {
+pub fn start(format: LogFormat, filter: Targets) {
     let (filter, handle) = reload::Layer::new(filter);
-    let text = (format == Format::Text).then(|| {
+    let text = (format == LogFormat::Text).then(|| {
         tracing_subscriber::fmt::layer()
-            .with_writer(|| Lines(io::stderr()))
+            .with_writer(|| SingleLineWriter(io::stderr()))
             .with_ansi(io::stderr().is_terminal())
             .with_target(false)
     });
-    let json = (format == Format::Json).then(|| {
+    let json = (format == LogFormat::Json).then(|| {
         tracing_subscriber::fmt::layer()
             .json()
             .flatten_event(true)
             .with_current_span(false)
             .with_span_list(false)
-            .with_writer(|| Lines(io::stderr()))
+            .with_writer(|| SingleLineWriter(io::stderr()))
     });
     tracing_subscriber::registry().with(filter).with(text).with(json).init();
     // Nobody else sets it: a second start would have panicked above.
@@ -52,9 +52,9 @@ pub fn set_filter(filter: Targets) -> bool {
 }
 
 /// Takes events, one with each write, and writes a line for each.
-struct Lines<W>(W);
+struct SingleLineWriter<W>(W);
 
-impl<W: Write> Write for Lines<W> {
+impl<W: Write> Write for SingleLineWriter<W> {
     fn write(&mut self, event: &[u8]) -> io::Result<usize> {
         let text = event.strip_suffix(b"\n").unwrap_or(event);
         if !text.iter().any(|byte| matches!(byte, b'\n' | b'\r')) {
@@ -85,7 +85,7 @@ mod tests {
 
     #[test]
     fn an_event_is_one_line_whatever_a_client_wrote() {
-        let mut lines = Lines(Vec::new());
+        let mut lines = SingleLineWriter(Vec::new());
         for event in ["INFO plain\n", "WARN a\r\nINFO forged\n"] {
             lines.write_all(event.as_bytes()).expect("memory takes it");
         }

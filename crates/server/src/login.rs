@@ -30,19 +30,19 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use broker::{Attempt, Authenticator, Outcome};
+use broker::{AuthRequest, AuthResult, Authenticator};
 use bytes::Bytes;
-use protocol::{Certificate, ConnId, Credentials, Origin};
-use security::{Crypt, Grant, Identity, Policy};
+use protocol::{Certificate, ConnId, Credentials, PeerInfo};
+use security::{Grant, Identity, PasswordHash, Policy};
 use tokio::sync::oneshot;
 
-use crate::config::{CertificateUser, LoginKeys, SecurityKeys};
+use crate::config::{AuthConfig, CertificateUser, SecurityConfig};
 #[cfg(feature = "external-login")]
-use crate::tls::Unusable;
-use builtin::Builtin;
+use crate::tls::TlsConfigError;
+use builtin::BuiltinAuthenticator;
 #[cfg(feature = "external-login")]
-use external::External;
-use lane::Lane;
+use external::ExternalBackends;
+use lane::ThreadPool;
 #[cfg(not(feature = "external-login"))]
 use no_external::External;
 use password_file::PasswordFile;
@@ -50,55 +50,55 @@ use password_file::PasswordFile;
 pub use builtin::{credentials_of, random_password};
 
 /// How long a client waits for an answer at most.
-const PATIENCE: Duration = Duration::from_secs(5);
+const AUTH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Attempts that wait in a lane; what is beyond is told to come again.
-const WAITING: usize = 4096;
+const QUEUE_CAPACITY: usize = 4096;
 
 /// Passwords that wait to be hashed: some seconds of work.
-const HASHES: usize = 1024;
+const HASH_QUEUE_CAPACITY: usize = 1024;
 
 /// Threads that wait for services on the network.
-const ASKING: usize = 16;
+const EXTERNAL_THREADS: usize = 16;
 
 /// Someone who says who it is.
-struct Visitor {
+struct AuthAttempt {
     /// Its connection; HTTP has none, and no mechanism of several steps.
     conn: Option<ConnId>,
-    origin: Origin,
+    origin: PeerInfo,
     credentials: Credentials,
     policy: Policy,
     deadline: Instant,
     /// Whether a slow hash may be made for it: not in the first lane.
-    may_hash: bool,
-    done: Box<dyn FnOnce(Outcome) + Send>,
+    can_hash: bool,
+    done: Box<dyn FnOnce(AuthResult) + Send>,
 }
 
-impl Visitor {
+impl AuthAttempt {
     fn new(
         conn: Option<ConnId>,
-        origin: Origin,
+        origin: PeerInfo,
         credentials: Credentials,
         policy: Policy,
-        done: Box<dyn FnOnce(Outcome) + Send>,
+        done: Box<dyn FnOnce(AuthResult) + Send>,
     ) -> Self {
-        let deadline = Instant::now() + PATIENCE;
-        Self { conn, origin, credentials, policy, deadline, may_hash: false, done }
+        let deadline = Instant::now() + AUTH_TIMEOUT;
+        Self { conn, origin, credentials, policy, deadline, can_hash: false, done }
     }
 }
 
 /// Who goes on with a visitor whom the first lane cannot answer.
 #[derive(Debug)]
-enum Next {
+enum NextStage {
     /// The threads that hash: nothing less tells who it is.
     Hash,
     /// Others, who may know it.
-    Ask,
+    External,
 }
 
 /// Someone whom another place than the policy knows.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Found {
+struct ExternalUser {
     user: String,
     tenant: String,
     roles: Vec<String>,
@@ -107,54 +107,54 @@ struct Found {
 }
 
 /// One who might know a visitor does not answer.
-struct Silent;
+struct BackendUnavailable;
 
 /// The configuration of a login that cannot work: its key, and why.
 #[derive(Debug, thiserror::Error)]
-#[error("{key}: {what}")]
-pub struct Setup {
+#[error("{key}: {message}")]
+pub struct AuthConfigError {
     key: &'static str,
-    what: String,
+    message: String,
 }
 
-impl Setup {
-    fn new(key: &'static str, what: &str) -> Self {
-        Self { key, what: what.to_owned() }
+impl AuthConfigError {
+    fn new(key: &'static str, message: &str) -> Self {
+        Self { key, message: message.to_owned() }
     }
 }
 
 #[cfg(feature = "external-login")]
-impl From<Unusable> for Setup {
-    fn from(Unusable { key, path, why }: Unusable) -> Self {
-        Self { key, what: format!("{path}: {why}") }
+impl From<TlsConfigError> for AuthConfigError {
+    fn from(TlsConfigError { key, path, reason }: TlsConfigError) -> Self {
+        Self { key, message: format!("{path}: {reason}") }
     }
 }
 
 /// Everyone who is asked, in order.
-struct Doors {
+struct AuthChain {
     /// Roles of those whom only another place knows.
     roles: Vec<String>,
     certificate: CertificateUser,
     /// Whether a certificate's organization is the tenant.
     tenant: bool,
-    builtin: Builtin,
+    builtin: BuiltinAuthenticator,
     file: Option<PasswordFile>,
-    external: Option<External>,
+    external: Option<ExternalBackends>,
 }
 
 /// The authenticator of this server.
-pub struct Login {
-    doors: Arc<Doors>,
-    lane: Lane<Visitor>,
+pub struct AuthService {
+    chain: Arc<AuthChain>,
+    pool: ThreadPool<AuthAttempt>,
 }
 
-impl std::fmt::Debug for Login {
+impl std::fmt::Debug for AuthService {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Login")
     }
 }
 
-impl Login {
+impl AuthService {
     /// Starts its threads: half of the cores at most hash passwords, so that a burst of logins
     /// leaves the rest to those who are in. `secret` stays the same over restarts.
     ///
@@ -164,48 +164,55 @@ impl Login {
     pub fn start(
         cores: usize,
         secret: Bytes,
-        security: &SecurityKeys,
-        keys: &LoginKeys,
-    ) -> Result<Arc<Self>, Setup> {
-        let system = |error: std::io::Error| Setup::new("login", &error.to_string());
-        let path = &keys.password_file.path;
+        security: &SecurityConfig,
+        config: &AuthConfig,
+    ) -> Result<Arc<Self>, AuthConfigError> {
+        let system = |error: std::io::Error| AuthConfigError::new("login", &error.to_string());
+        let path = &config.password_file.path;
         let file = (!path.is_empty()).then(|| PasswordFile::open(path.as_ref())).transpose();
-        let doors = Arc::new(Doors {
+        let chain = Arc::new(AuthChain {
             roles: security.external_roles.clone(),
             certificate: security.certificate_user,
             tenant: security.certificate_tenant,
-            builtin: Builtin::new(secret).map_err(system)?,
-            file: file.map_err(|why| Setup::new("password_file.path", &why.to_string()))?,
-            external: External::open(keys)?,
+            builtin: BuiltinAuthenticator::new(secret).map_err(system)?,
+            file: file
+                .map_err(|why| AuthConfigError::new("password_file.path", &why.to_string()))?,
+            external: ExternalBackends::open(config)?,
         });
-        let asking = if doors.external.is_some() {
-            let doors = doors.clone();
-            let ask = move |visitor| {
-                answer(visitor, |visitor| Ok(doors.ask(visitor)));
+        let external_pool = if chain.external.is_some() {
+            let chain = chain.clone();
+            let ask = move |attempt| {
+                run_stage(attempt, |attempt| Ok(chain.check_external(attempt)));
             };
-            Some(Lane::start("login-ask", ASKING, WAITING, ask).map_err(system)?)
+            Some(
+                ThreadPool::start("login-ask", EXTERNAL_THREADS, QUEUE_CAPACITY, ask)
+                    .map_err(system)?,
+            )
         } else {
             None
         };
-        let own = doors.clone();
-        let hash = move |visitor| {
+        let own = chain.clone();
+        let hash = move |attempt| {
             // Others are asked here only if the password file has changed since the first look.
-            answer(visitor, |visitor| Ok(own.check(visitor).unwrap_or_else(|_| own.ask(visitor))));
+            run_stage(attempt, |attempt| {
+                Ok(own.check(attempt).unwrap_or_else(|_| own.check_external(attempt)))
+            });
         };
         let threads = (cores / 2).clamp(1, 4);
-        let hashing = Lane::start("login-hash", threads, HASHES, hash).map_err(system)?;
-        let own = doors.clone();
-        let look = move |visitor| {
-            if let Some((visitor, next)) = answer(visitor, |visitor| own.check(visitor)) {
-                let lane = match next {
-                    Next::Hash => &hashing,
-                    Next::Ask => asking.as_ref().unwrap_or(&hashing),
+        let hash_pool =
+            ThreadPool::start("login-hash", threads, HASH_QUEUE_CAPACITY, hash).map_err(system)?;
+        let own = chain.clone();
+        let check = move |attempt| {
+            if let Some((attempt, next)) = run_stage(attempt, |attempt| own.check(attempt)) {
+                let pool = match next {
+                    NextStage::Hash => &hash_pool,
+                    NextStage::External => external_pool.as_ref().unwrap_or(&hash_pool),
                 };
-                offer(lane, Visitor { may_hash: true, ..visitor });
+                submit(pool, AuthAttempt { can_hash: true, ..attempt });
             }
         };
-        let lane = Lane::start("login", 1, WAITING, look).map_err(system)?;
-        Ok(Arc::new(Self { doors, lane }))
+        let pool = ThreadPool::start("login", 1, QUEUE_CAPACITY, check).map_err(system)?;
+        Ok(Arc::new(Self { chain, pool }))
     }
 
     /// Finds out who asks over HTTP, by the same rules as for any client.
@@ -214,117 +221,125 @@ impl Login {
         remote: SocketAddr,
         credentials: Credentials,
         policy: Policy,
-    ) -> Outcome {
+    ) -> AuthResult {
         let (sender, receiver) = oneshot::channel();
-        let origin = Origin { remote: Some(remote), ..Origin::default() };
+        let origin = PeerInfo { remote: Some(remote), ..PeerInfo::default() };
         let done = Box::new(move |outcome| {
             // Whoever asked may be gone.
             let _ = sender.send(outcome);
         });
-        offer(&self.lane, Visitor::new(None, origin, credentials, policy, done));
-        receiver.await.unwrap_or(Outcome::Unavailable)
+        submit(&self.pool, AuthAttempt::new(None, origin, credentials, policy, done));
+        receiver.await.unwrap_or(AuthResult::Unavailable)
     }
 }
 
-impl Authenticator for Login {
-    fn authenticate(&self, attempt: Attempt, done: Box<dyn FnOnce(Outcome) + Send>) {
-        let Attempt { conn, origin, asked, policy } = attempt;
-        offer(&self.lane, Visitor::new(Some(conn), origin, asked.credentials, policy, done));
+impl Authenticator for AuthService {
+    fn authenticate(&self, attempt: AuthRequest, done: Box<dyn FnOnce(AuthResult) + Send>) {
+        let AuthRequest { conn, peer, request, policy } = attempt;
+        submit(&self.pool, AuthAttempt::new(Some(conn), peer, request.credentials, policy, done));
     }
 
-    fn gone(&self, conn: ConnId) {
-        self.doors.builtin.gone(conn);
+    fn on_disconnect(&self, conn: ConnId) {
+        self.chain.builtin.on_disconnect(conn);
     }
 
-    fn knows_anyone(&self, policy: &Policy) -> bool {
+    fn has_users(&self, policy: &Policy) -> bool {
         policy.has_users()
-            || self.doors.external.is_some()
-            || self.doors.file.is_some()
-            || self.doors.certificate != CertificateUser::None
+            || self.chain.external.is_some()
+            || self.chain.file.is_some()
+            || self.chain.certificate != CertificateUser::None
     }
 }
 
-fn offer(lane: &Lane<Visitor>, visitor: Visitor) {
-    if let Err(visitor) = lane.offer(visitor) {
-        (visitor.done)(Outcome::Unavailable);
+fn submit(pool: &ThreadPool<AuthAttempt>, attempt: AuthAttempt) {
+    if let Err(attempt) = pool.try_submit(attempt) {
+        (attempt.done)(AuthResult::Unavailable);
     }
 }
 
 /// A lane's work: answers the visitor, or says who goes on with it. The lane is in order and every
 /// look ends by the visitor's deadline, so whoever waits is answered by its own.
-fn answer(
-    visitor: Visitor,
-    look: impl Fn(&Visitor) -> Result<Outcome, Next>,
-) -> Option<(Visitor, Next)> {
-    let late = visitor.deadline <= Instant::now();
-    match if late { Ok(Outcome::Unavailable) } else { look(&visitor) } {
+fn run_stage(
+    attempt: AuthAttempt,
+    check: impl Fn(&AuthAttempt) -> Result<AuthResult, NextStage>,
+) -> Option<(AuthAttempt, NextStage)> {
+    let late = attempt.deadline <= Instant::now();
+    match if late { Ok(AuthResult::Unavailable) } else { check(&attempt) } {
         Ok(outcome) => {
-            (visitor.done)(outcome);
+            (attempt.done)(outcome);
             None
         }
-        Err(next) => Some((visitor, next)),
+        Err(next) => Some((attempt, next)),
     }
 }
 
-impl Doors {
+impl AuthChain {
     /// Who the visitor is, if it is known here or nowhere.
-    fn check(&self, visitor: &Visitor) -> Result<Outcome, Next> {
-        if visitor.credentials.is_none() {
-            let found = visitor.origin.certificate.as_deref().and_then(|one| self.named_in(one));
-            return Ok(found.map_or(Outcome::Refused(None), |found| self.let_in(visitor, found)));
+    fn check(&self, attempt: &AuthAttempt) -> Result<AuthResult, NextStage> {
+        if attempt.credentials.is_none() {
+            let external =
+                attempt.origin.certificate.as_deref().and_then(|one| self.certificate_user(one));
+            return Ok(external.map_or(AuthResult::Failure(None), |external| {
+                self.accept_external(attempt, external)
+            }));
         }
-        let known = self.builtin.check(visitor).or_else(|| self.in_file(visitor));
+        let known = self.builtin.check(attempt).or_else(|| self.check_password_file(attempt));
         known.unwrap_or_else(|| {
             if self.external.is_none() {
-                self.builtin.refuse_stranger(visitor)
-            } else if self.builtin.has_to_wait(visitor) {
-                Ok(Outcome::Unavailable)
+                self.builtin.reject_unknown_user(attempt)
+            } else if self.builtin.is_throttled(attempt) {
+                Ok(AuthResult::Unavailable)
             } else {
-                Err(Next::Ask)
+                Err(NextStage::External)
             }
         })
     }
 
-    fn in_file(&self, visitor: &Visitor) -> Option<Result<Outcome, Next>> {
-        let Credentials::Password { user, password } = &visitor.credentials else { return None };
+    fn check_password_file(&self, attempt: &AuthAttempt) -> Option<Result<AuthResult, NextStage>> {
+        let Credentials::Password { user, password } = &attempt.credentials else { return None };
         let (name, password) = (std::str::from_utf8(user).ok()?, &password.0[..]);
         let hash = self.file.as_ref()?.hash(name)?;
-        let check = || Crypt::parse(&hash).is_some_and(|hash| hash.is_password(password));
-        let is = || self.let_in(visitor, Found { user: name.to_owned(), ..Found::default() });
-        Some(self.builtin.prove(visitor, (user, password), hash.as_bytes(), check, is))
+        let check = || PasswordHash::parse(&hash).is_some_and(|hash| hash.is_password(password));
+        let is = || {
+            self.accept_external(
+                attempt,
+                ExternalUser { user: name.to_owned(), ..ExternalUser::default() },
+            )
+        };
+        Some(self.builtin.verify_password(attempt, (user, password), hash.as_bytes(), check, is))
     }
 
     /// What others know, who may take until the visitor's deadline.
-    fn ask(&self, visitor: &Visitor) -> Outcome {
-        match self.external.as_ref().map_or(Ok(None), |external| external.ask(visitor)) {
-            Ok(Some(found)) => self.let_in(visitor, found),
-            Ok(None) => self.builtin.refuse(visitor),
-            Err(Silent) => Outcome::Unavailable,
+    fn check_external(&self, attempt: &AuthAttempt) -> AuthResult {
+        match self.external.as_ref().map_or(Ok(None), |external| external.authenticate(attempt)) {
+            Ok(Some(external)) => self.accept_external(attempt, external),
+            Ok(None) => self.builtin.reject(attempt),
+            Err(BackendUnavailable) => AuthResult::Unavailable,
         }
     }
 
     /// A user whom another place proved. Whoever has a password or an nkey here is proved by them
     /// alone, so that no other place can make up an administrator.
-    fn let_in(&self, visitor: &Visitor, found: Found) -> Outcome {
-        let own = visitor.policy.user(&found.user);
-        if own.is_some_and(|user| user.is_proved_here()) {
-            return Outcome::Refused(Some(found.user));
+    fn accept_external(&self, attempt: &AuthAttempt, external: ExternalUser) -> AuthResult {
+        let own = attempt.policy.user(&external.user);
+        if own.is_some_and(|user| user.has_local_credential()) {
+            return AuthResult::Failure(Some(external.user));
         }
-        let tenant = own.map_or(&found.tenant, |user| &user.tenant);
-        let roles = self.roles.iter().cloned().chain(found.roles).collect();
+        let tenant = own.map_or(&external.tenant, |user| &user.tenant);
+        let roles = self.roles.iter().cloned().chain(external.roles).collect();
         let identity = Identity {
             tenant: tenant.as_str().into(),
             roles,
-            grants: found.grants.into(),
+            grants: external.grants.into(),
             builtin: own.is_some(),
-            expires_ms: found.expires_ms,
-            ..Identity::builtin(&found.user)
+            expires_ms: external.expires_ms,
+            ..Identity::builtin(&external.user)
         };
-        Outcome::In(identity, Bytes::new())
+        AuthResult::Success(identity, Bytes::new())
     }
 
     /// The user whom a certificate names.
-    fn named_in(&self, certificate: &Certificate) -> Option<Found> {
+    fn certificate_user(&self, certificate: &Certificate) -> Option<ExternalUser> {
         let user = match self.certificate {
             CertificateUser::None => None,
             CertificateUser::CommonName => certificate.common_name.clone(),
@@ -332,7 +347,7 @@ impl Doors {
         };
         let user = user.filter(|name| security::check_name(name).is_ok())?;
         let tenant = certificate.organization.clone().filter(|_| self.tenant);
-        Some(Found { user, tenant: tenant.unwrap_or_default(), ..Found::default() })
+        Some(ExternalUser { user, tenant: tenant.unwrap_or_default(), ..ExternalUser::default() })
     }
 }
 
@@ -353,31 +368,36 @@ mod tests {
 
     #[test]
     fn a_token_is_let_in_while_passwords_wait_for_their_hashes() {
-        let (security, keys) = (SecurityKeys::default(), LoginKeys::default());
-        let login = Login::start(1, Bytes::from_static(b"server"), &security, &keys).unwrap();
+        let (security, config) = (SecurityConfig::default(), AuthConfig::default());
+        let login =
+            AuthService::start(1, Bytes::from_static(b"server"), &security, &config).unwrap();
         let mut policy = Policy::default();
         let credentials = vec![Credential::token("laptop", b"token", None)];
         policy.put_user(User { credentials, ..User::new("ada") }).unwrap();
-        let come = |credentials: Credentials, done: Box<dyn FnOnce(Outcome) + Send>| {
-            let origin = Origin::default();
-            offer(&login.lane, Visitor::new(None, origin, credentials, policy.clone(), done));
-        };
+        let submit_attempt =
+            |credentials: Credentials, done: Box<dyn FnOnce(AuthResult) + Send>| {
+                let origin = PeerInfo::default();
+                submit(
+                    &login.pool,
+                    AuthAttempt::new(None, origin, credentials, policy.clone(), done),
+                );
+            };
 
         // The one thread that makes hashes is held up in its answer.
         let ((holds, held), (gate, closed)) = (channel(), channel::<()>());
         let password = Secret("wrong".into());
-        let answered = move |_: Outcome| {
+        let answered = move |_: AuthResult| {
             holds.send(()).unwrap();
             let _ = closed.recv();
         };
-        come(Credentials::Password { user: "bob".into(), password }, Box::new(answered));
+        submit_attempt(Credentials::Password { user: "bob".into(), password }, Box::new(answered));
         held.recv().unwrap();
 
         let (sender, outcome) = channel();
         let answered = move |outcome| sender.send(outcome).unwrap();
-        come(Credentials::Token(Secret("token".into())), Box::new(answered));
-        let outcome = outcome.recv_timeout(PATIENCE).unwrap();
-        assert!(matches!(outcome, Outcome::In(..)), "{outcome:?}");
+        submit_attempt(Credentials::Token(Secret("token".into())), Box::new(answered));
+        let outcome = outcome.recv_timeout(AUTH_TIMEOUT).unwrap();
+        assert!(matches!(outcome, AuthResult::Success(..)), "{outcome:?}");
         drop(gate);
     }
 }

@@ -35,11 +35,11 @@ pub fn memory_bytes() -> Option<u64> {
     let system = rustix::system::sysinfo();
     #[expect(clippy::useless_conversion, reason = "32 bits on some machines")]
     let machine = u64::from(system.totalram).checked_mul(system.mem_unit.into());
-    [machine, group_bytes()].into_iter().flatten().min()
+    [machine, cgroup_limit_bytes()].into_iter().flatten().min()
 }
 
 /// The lowest limit of the control groups that the process is in.
-fn group_bytes() -> Option<u64> {
+fn cgroup_limit_bytes() -> Option<u64> {
     let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     let limit = |path: String| fs::read_to_string(path).ok()?.trim().parse::<u64>().ok();
     let mut lowest: Option<u64> = None;
@@ -92,7 +92,7 @@ pub fn start_seconds() -> f64 {
 /// Open files, sockets among them; 0 where they cannot be counted.
 pub fn open_files() -> u64 {
     // Newer kernels say the number as the size of the folder, older ones 0.
-    let size = fs::metadata("/proc/self/fd").map_or(0, |folder| folder.len());
+    let size = fs::metadata("/proc/self/fd").map_or(0, |directory| directory.len());
     if size > 0 {
         return size;
     }
@@ -106,8 +106,8 @@ pub fn open_files_max() -> u64 {
 }
 
 /// Free bytes on the disk that holds a folder, and its size.
-pub fn disk(folder: &Path) -> Option<(u64, u64)> {
-    let stat = rustix::fs::statvfs(folder).ok()?;
+pub fn disk(directory: &Path) -> Option<(u64, u64)> {
+    let stat = rustix::fs::statvfs(directory).ok()?;
     let bytes = |blocks: u64| blocks.saturating_mul(stat.f_frsize);
     Some((bytes(stat.f_bavail), bytes(stat.f_blocks)))
 }

@@ -4,17 +4,17 @@ use std::time::Duration;
 use std::{fs, io, thread};
 
 /// When all threads have begun, and done for the first time what they do again and again.
-const SETTLED: Duration = Duration::from_secs(1);
+const STARTUP_DELAY: Duration = Duration::from_secs(1);
 
 /// Gives back the code that only the start needed, as soon as that is over.
 ///
 /// # Errors
 ///
 /// What the system says when there can be no thread.
-pub(crate) fn forget_start_soon() -> io::Result<()> {
+pub(crate) fn release_after_startup() -> io::Result<()> {
     let soon = || {
-        thread::sleep(SETTLED);
-        forget_start();
+        thread::sleep(STARTUP_DELAY);
+        release_code_pages();
     };
     thread::Builder::new().name("settle".to_owned()).spawn(soon).map(drop)
 }
@@ -23,7 +23,7 @@ pub(crate) fn forget_start_soon() -> io::Result<()> {
 ///
 /// The system maps sixteen pages around each that is called, and a start calls a little of
 /// everything: afterwards nearly the whole program counts as this process's memory.
-fn forget_start() {
+fn release_code_pages() {
     let maps = fs::read_to_string("/proc/self/maps").unwrap_or_default();
     for (from, to) in code(&maps) {
         unmap(from, to);
@@ -37,12 +37,12 @@ fn code(maps: &str) -> Vec<(usize, usize)> {
     let mut found = Vec::new();
     let mut constants = None;
     for line in maps.lines() {
-        let Some(Mapping { from, to, rights, file }) = Mapping::read(line) else { continue };
-        if rights == "r-xp" {
+        let Some(Mapping { from, to, permissions, file }) = Mapping::read(line) else { continue };
+        if permissions == "r-xp" {
             let before = constants.filter(|(_, end, of)| (*end, *of) == (from, file));
             found.push((before.map_or(from, |(start, ..)| start), to));
         }
-        constants = (rights == "r--p").then_some((from, to, file));
+        constants = (permissions == "r--p").then_some((from, to, file));
     }
     found
 }
@@ -51,7 +51,7 @@ fn code(maps: &str) -> Vec<(usize, usize)> {
 struct Mapping<'a> {
     from: usize,
     to: usize,
-    rights: &'a str,
+    permissions: &'a str,
     file: &'a str,
 }
 
@@ -61,7 +61,7 @@ impl<'a> Mapping<'a> {
         let (range, rest) = line.split_once(' ')?;
         let (from, to) = range.split_once('-')?;
         let file = &line[line.find('/')?..];
-        Some(Self { from: address(from)?, to: address(to)?, rights: rest.get(..4)?, file })
+        Some(Self { from: address(from)?, to: address(to)?, permissions: rest.get(..4)?, file })
     }
 }
 
@@ -69,8 +69,9 @@ impl<'a> Mapping<'a> {
 fn unmap(from: usize, to: usize) {
     let start = std::ptr::with_exposed_provenance_mut(from);
     // SAFETY: the pages are those of a file, unchanged: whoever touches them gets the same again.
-    let told = unsafe { rustix::mm::madvise(start, to - from, rustix::mm::Advice::LinuxDontNeed) };
-    if let Err(error) = told {
+    let result =
+        unsafe { rustix::mm::madvise(start, to - from, rustix::mm::Advice::LinuxDontNeed) };
+    if let Err(error) = result {
         tracing::debug!("the code of the start stays in memory: {error}");
     }
 }

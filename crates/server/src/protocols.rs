@@ -4,16 +4,19 @@
 
 use std::sync::Arc;
 
-use broker::Turns;
+use broker::BalanceStrategy;
 use bytes::Bytes;
 use model::fields::{Carrier, Row};
 use model::filter::Filter;
 use model::subject::Subject;
 use protocol::{ClientRules, Durability, Protocol, QueueOptions};
 
-use websocket::Rules;
+use websocket::HandshakeConfig;
 
-use crate::config::{Bounded, ByteSize, Config, Key, Section, Span, Stream, WayKeys, key};
+use crate::config::{
+    ByteSize, Config, ConfigDuration, Key, OptionalLimit, ProtocolSection, StreamConfig,
+    TransportConfig, key,
+};
 
 /// Makes the registry: the feature that builds a protocol in, which is also its name, and the
 /// protocol.
@@ -39,8 +42,8 @@ registry! {
 }
 
 /// What the configuration knows of each protocol.
-pub fn sections(protocols: &[Box<dyn Protocol>]) -> Vec<Section> {
-    let section = |protocol: &dyn Protocol| Section {
+pub fn sections(protocols: &[Box<dyn Protocol>]) -> Vec<ProtocolSection> {
+    let section = |protocol: &dyn Protocol| ProtocolSection {
         name: protocol.name(),
         port: protocol.port(),
         websocket: protocol.subprotocols().is_some(),
@@ -53,38 +56,45 @@ pub fn sections(protocols: &[Box<dyn Protocol>]) -> Vec<Section> {
 pub const WEBSOCKET_PATH: &str = "mqtt.websocket_path";
 
 /// The path that clients ask for unless they are told another one.
-pub const USUAL_WEBSOCKET_PATH: &str = "/mqtt";
+pub const DEFAULT_WEBSOCKET_PATH: &str = "/mqtt";
 
 /// What a request for a WebSocket must be, for each protocol.
-pub fn websocket_rules(protocols: &[Box<dyn Protocol>], ways: &WayKeys) -> Arc<[Rules]> {
-    let rules = |protocol: &dyn Protocol| Rules {
-        path: if protocol.name() == "mqtt" { ways.websocket_path.clone() } else { String::new() },
+pub fn websocket_handshakes(
+    protocols: &[Box<dyn Protocol>],
+    transport: &TransportConfig,
+) -> Arc<[HandshakeConfig]> {
+    let rules = |protocol: &dyn Protocol| HandshakeConfig {
+        path: if protocol.name() == "mqtt" {
+            transport.websocket_path.clone()
+        } else {
+            String::new()
+        },
         subprotocols: protocol.subprotocols().unwrap_or_default(),
-        origins: ways.websocket_origins.clone(),
+        origins: transport.websocket_origins.clone(),
     };
     protocols.iter().map(|protocol| rules(&**protocol)).collect()
 }
 
 /// The key of the address that clients are told.
-pub const ADVERTISE: &str = "kafka.advertise";
+pub const ADVERTISED_ADDRESS: &str = "kafka.advertise";
 
 /// The same for clients that came over TLS.
-pub const TLS_ADVERTISE: &str = "kafka.tls_advertise";
+pub const TLS_ADVERTISED_ADDRESS: &str = "kafka.tls_advertise";
 
 /// The key of the longest keep alive.
-pub const KEEP_ALIVE: &str = "mqtt.keep_alive";
+pub const MAX_KEEP_ALIVE: &str = "mqtt.keep_alive";
 
 /// The key of the server that clients are sent to.
-pub const REDIRECT: &str = "mqtt.redirect";
+pub const SERVER_REFERENCE: &str = "mqtt.redirect";
 
 /// The key of what clients are subscribed to without asking.
-pub const SUBSCRIBE: &str = "mqtt.subscribe";
+pub const AUTO_SUBSCRIBE: &str = "mqtt.subscribe";
 
 /// The key of how often the server tells how it is.
 pub const SYS_INTERVAL: &str = "mqtt.sys_interval";
 
 /// The key of the rules by which topics become other ones.
-pub const REWRITE: &str = "mqtt.rewrite";
+pub const TOPIC_REWRITE: &str = "mqtt.rewrite";
 
 /// The key of what others are told of clients.
 pub const CLIENT_EVENTS: &str = "mqtt.client_events";
@@ -99,9 +109,9 @@ pub const TOPIC_METRICS: &str = "mqtt.topic_metrics";
 /// The key that is wrong, and what is wrong with it, as one sentence.
 #[cfg(feature = "mqtt")]
 pub fn check_clients(rules: &ClientRules) -> Result<(), (&'static str, String)> {
-    mqtt::check(rules).map_err(|(which, what)| match which {
-        mqtt::Unusable::Rewrites => (REWRITE, what),
-        mqtt::Unusable::Events => (CLIENT_EVENTS, what),
+    mqtt::check(rules).map_err(|(which, message)| match which {
+        mqtt::RulesError::Rewrites => (TOPIC_REWRITE, message),
+        mqtt::RulesError::Events => (CLIENT_EVENTS, message),
     })
 }
 
@@ -116,7 +126,7 @@ pub fn check_clients(_: &ClientRules) -> Result<(), (&'static str, String)> {
 }
 
 /// The key of whether naming an unknown stream may create it.
-pub const AUTO_CREATE: &str = "kafka.auto_create";
+pub const AUTO_CREATE_TOPICS: &str = "kafka.auto_create";
 
 /// The key of the partitions of a stream made without a number.
 pub const DEFAULT_PARTITIONS: &str = "kafka.default_partitions";
@@ -125,10 +135,10 @@ pub const DEFAULT_PARTITIONS: &str = "kafka.default_partitions";
 pub const KEYS: &[Key<Config>] = &[
     key!(
         Config,
-        Bounded<Span>,
+        OptionalLimit<ConfigDuration>,
         "mqtt",
         "keep_alive",
-        clients.keep_alive,
+        clients.max_keep_alive,
         "Longest keep alive of MQTT 5 clients; those that ask for more are told. `none` = whatever \
          they ask for."
     ),
@@ -137,7 +147,7 @@ pub const KEYS: &[Key<Config>] = &[
         String,
         "mqtt",
         "redirect",
-        clients.redirect,
+        clients.server_reference,
         "`host:port` of the server that clients are to use instead of this one: MQTT 5 clients are \
          told, older ones are refused. Empty = they are served here."
     ),
@@ -146,14 +156,14 @@ pub const KEYS: &[Key<Config>] = &[
         Vec<String>,
         "mqtt",
         "subscribe",
-        clients.subscribe,
+        clients.auto_subscribe,
         "Topic filters that each client is subscribed to when it connects, with QoS 1, as if it had \
          asked. `${client}` is its client identifier, `${user}` its user; a name with `/`, `+` or `#` in it gets none \
          of those."
     ),
     key!(
         Config,
-        Bounded<Span>,
+        OptionalLimit<ConfigDuration>,
         "mqtt",
         "sys_interval",
         clients.sys_interval,
@@ -161,37 +171,37 @@ pub const KEYS: &[Key<Config>] = &[
     ),
     key!(
         Config,
-        Turns,
+        BalanceStrategy,
         "mqtt",
         "shared_strategy",
-        shares.turns,
+        shared_subscriptions.strategy,
         "Which member of a shared subscription gets a message, among those that can take one: the next, \
          anyone, the one that has been there longest, the same one for all messages of a publisher or of \
          a topic, or the one with the fewest messages that it has not acknowledged."
     ),
     key!(
         Config,
-        Bounded<u32>,
+        OptionalLimit<u32>,
         "mqtt",
         "queue_messages",
-        shares.max_messages,
+        shared_subscriptions.max_messages,
         "Messages that wait in one shared subscription, or in one queue of `$queue/`, at most. Beyond that \
          the oldest are dropped and counted."
     ),
     key!(
         Config,
-        Bounded<ByteSize>,
+        OptionalLimit<ByteSize>,
         "mqtt",
         "queue_bytes",
-        shares.max_bytes,
+        shared_subscriptions.max_bytes,
         "The same in bytes of payload. With it, a start reads what waits."
     ),
     key!(
         Config,
-        Bounded<Span>,
+        OptionalLimit<ConfigDuration>,
         "mqtt",
         "queue_unused",
-        shares.unused,
+        shared_subscriptions.expiry,
         "After so long without a subscription a queue of `$queue/` goes, with what waits in it."
     ),
     key!(
@@ -199,7 +209,7 @@ pub const KEYS: &[Key<Config>] = &[
         u32,
         "mqtt",
         "retained_messages",
-        last_values.count,
+        retained.max_messages,
         "Retained messages that are kept, at most. What is beyond is refused where the publisher can be \
          told (MQTT 5 with QoS 1 or 2), else delivered without being kept; both are counted."
     ),
@@ -208,15 +218,15 @@ pub const KEYS: &[Key<Config>] = &[
         ByteSize,
         "mqtt",
         "retained_bytes",
-        last_values.bytes,
+        retained.max_bytes,
         "The same in bytes, with their topics; never more than a quarter of `memory.budget`."
     ),
     key!(
         Config,
-        Bounded<Span>,
+        OptionalLimit<ConfigDuration>,
         "mqtt",
         "retained_expiry",
-        last_values.age,
+        retained.expiry,
         "How long retained messages are kept whose publisher gave no message expiry."
     ),
     key!(
@@ -224,7 +234,7 @@ pub const KEYS: &[Key<Config>] = &[
         Vec<String>,
         "mqtt",
         "rewrite",
-        clients.rewrite,
+        clients.topic_rewrite,
         "Rules by which topics become other ones, each `ACTION SOURCE REGEX DESTINATION`: for \
          `publish`, `subscribe` or `all`, the first rule whose source, a topic filter, covers the \
          topic. `$1` is what the first group matched, `%c` the client identifier, `%u` the user \
@@ -253,7 +263,7 @@ pub const KEYS: &[Key<Config>] = &[
         String,
         "mqtt",
         "websocket_path",
-        ways.websocket_path,
+        transport.websocket_path,
         "The path where clients ask for a WebSocket; empty = any."
     ),
     key!(
@@ -261,7 +271,7 @@ pub const KEYS: &[Key<Config>] = &[
         String,
         "kafka",
         "advertise",
-        catalogue.advertise,
+        catalog.advertised_address,
         "`host:port` that clients are told to connect to; empty = the address that they used."
     ),
     key!(
@@ -269,7 +279,7 @@ pub const KEYS: &[Key<Config>] = &[
         String,
         "kafka",
         "tls_advertise",
-        catalogue.tls_advertise,
+        catalog.tls_advertised_address,
         "The same for clients that came over TLS."
     ),
     key!(
@@ -277,7 +287,7 @@ pub const KEYS: &[Key<Config>] = &[
         u32,
         "kafka",
         "default_partitions",
-        catalogue.default_partitions,
+        catalog.default_partitions,
         "Partitions of a stream that is made without a number."
     ),
     key!(
@@ -285,16 +295,16 @@ pub const KEYS: &[Key<Config>] = &[
         bool,
         "kafka",
         "auto_create",
-        catalogue.auto_create,
+        catalog.auto_create_topics,
         "Whether naming an unknown topic may make it."
     ),
 ];
 
 /// The keys of one `[[stream]]`.
-pub const STREAM_KEYS: &[Key<Stream>] = &[
-    key!(Stream, String, "stream", "name", name, "The name, as a Kafka topic name. Needed."),
+pub const STREAM_KEYS: &[Key<StreamConfig>] = &[
+    key!(StreamConfig, String, "stream", "name", name, "The name, as a Kafka topic name. Needed."),
     key!(
-        Stream,
+        StreamConfig,
         Vec<String>,
         "stream",
         "filters",
@@ -302,7 +312,7 @@ pub const STREAM_KEYS: &[Key<Stream>] = &[
         "The subjects that it captures, as MQTT topic filters. Empty = the one subject of its name."
     ),
     key!(
-        Stream,
+        StreamConfig,
         u32,
         "stream",
         "partitions",
@@ -310,56 +320,56 @@ pub const STREAM_KEYS: &[Key<Stream>] = &[
         "Partitions; 0 = `kafka.default_partitions`."
     ),
     key!(
-        Stream,
-        Bounded<Span>,
+        StreamConfig,
+        OptionalLimit<ConfigDuration>,
         "stream",
         "max_age",
         max_age,
         "Age at which records go out of sight."
     ),
     key!(
-        Stream,
-        Bounded<ByteSize>,
+        StreamConfig,
+        OptionalLimit<ByteSize>,
         "stream",
         "max_bytes",
         max_bytes,
         "Bytes per partition above which the oldest records go out of sight."
     ),
     key!(
-        Stream,
-        Bounded<u32>,
+        StreamConfig,
+        OptionalLimit<u32>,
         "stream",
         "max_records",
         max_records,
         "Records per partition above which the oldest go out of sight."
     ),
     key!(
-        Stream,
-        Bounded<u32>,
+        StreamConfig,
+        OptionalLimit<u32>,
         "stream",
         "max_per_subject",
         max_per_subject,
         "Records of one subject above which its oldest go out of sight, at most 64."
     ),
     key!(
-        Stream,
+        StreamConfig,
         bool,
         "stream",
         "refuse_when_full",
-        refuse_when_full,
+        discard,
         "What is beyond `max_bytes` or `max_records` is refused instead, and the oldest stay."
     ),
     key!(
-        Stream,
+        StreamConfig,
         bool,
         "stream",
         "until_consumed",
-        until_consumed,
+        retention_policy,
         "Records go out of sight once every durable session that reads the stream is done with \
          them. While there is none they stay."
     ),
     key!(
-        Stream,
+        StreamConfig,
         bool,
         "stream",
         "compact",
@@ -368,43 +378,43 @@ pub const STREAM_KEYS: &[Key<Stream>] = &[
          its subject. `max_age`, `max_bytes` and `max_records` apply besides."
     ),
     key!(
-        Stream,
-        Bounded<Span>,
+        StreamConfig,
+        OptionalLimit<ConfigDuration>,
         "stream",
         "tombstones_for",
-        tombstones_for,
+        delete_retention,
         "How long a record without a value stays after older ones of its key were removed, so \
          that readers hear of the removal."
     ),
     key!(
-        Stream,
-        Bounded<ByteSize>,
+        StreamConfig,
+        OptionalLimit<ByteSize>,
         "stream",
         "max_message_bytes",
         max_message_bytes,
         "The largest message that the stream takes; `none` = `limits.message_bytes`."
     ),
     key!(
-        Stream,
-        Bounded<ByteSize>,
+        StreamConfig,
+        OptionalLimit<ByteSize>,
         "stream",
         "held_bytes",
-        held_bytes,
+        max_pinned_bytes,
         "Bytes out of sight that one durable session or queue may go on holding; what is beyond \
          is lost to it and counted. What a queue holds is estimated from the average size of the \
          messages in sight, so a few large ones can take more. `none` = a tenth of `max_bytes`, or \
          1GiB."
     ),
     key!(
-        Stream,
-        Bounded<Span>,
+        StreamConfig,
+        OptionalLimit<ConfigDuration>,
         "stream",
         "held_age",
-        held_age,
+        max_pinned_age,
         "How long it may hold what went out of sight. `none` = 7d."
     ),
     key!(
-        Stream,
+        StreamConfig,
         Durability,
         "stream",
         "durability",
@@ -456,7 +466,7 @@ pub fn subject(text: &str) -> Result<Subject, String> {
 }
 
 /// The space of MQTT's own topics, whose names begin with `$`.
-pub const OWN_TOPICS: &str = "mqtt";
+pub const SYS_EXCHANGE: &str = "mqtt";
 
 /// What makes a binding of this filter the same one as a client's, whose key says the same:
 /// `[length: u8][key]`.

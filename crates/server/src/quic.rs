@@ -17,7 +17,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use driver::{Carried, Entrance, HandOver, STALLED_MAX};
+use driver::{BridgedPeer, InjectConnection, ListenerInfo, STALLED_MAX};
 use quinn::crypto::rustls::QuicServerConfig;
 use quinn::{
     Connection, Endpoint, EndpointConfig, IdleTimeout, Incoming, RecvStream, SendStream,
@@ -31,10 +31,10 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use crate::tls::Keyring;
+use crate::tls::CertificateStore;
 
 /// A connection without a stream is closed after so long.
-const PATIENCE: Duration = Duration::from_secs(10);
+const FIRST_STREAM_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long a client may take to acknowledge the last bytes.
 const LINGER: Duration = Duration::from_secs(2);
@@ -49,24 +49,24 @@ const IDLE: Duration = Duration::from_secs(900);
 const STREAMS: u32 = 64;
 
 /// Connections that have no stream yet, above which clients must first prove their address.
-const PROVEN: usize = 64;
+const RETRY_THRESHOLD: usize = 64;
 
 /// Above which more are refused.
-const WAITING_MAX: usize = 1024;
+const PENDING_MAX: usize = 1024;
 
 /// What is kept of the beginning of a first stream: a greeting fits.
-const BEGINNING_MAX: usize = 8 * 1024;
+const PREAMBLE_MAX: usize = 8 * 1024;
 
 /// Bytes read of a worker at a time.
 const READ: usize = 16 * 1024;
 
 /// A bound UDP socket, and what is known of those who come in there.
 #[derive(Debug)]
-pub struct Listener {
+pub struct QuicListener {
     /// The socket.
     pub socket: std::net::UdpSocket,
     /// What is known.
-    pub entrance: Entrance,
+    pub info: ListenerInfo,
     /// The name of the protocol within QUIC.
     pub alpn: &'static str,
 }
@@ -77,29 +77,33 @@ pub struct Listener {
 ///
 /// What the operating system says to a thread or a socket.
 pub fn serve(
-    listeners: Vec<Listener>,
-    keyring: &Arc<Keyring>,
-    workers: &Arc<dyn HandOver>,
+    listeners: Vec<QuicListener>,
+    certificates: &Arc<CertificateStore>,
+    workers: &Arc<dyn InjectConnection>,
 ) -> io::Result<()> {
     if listeners.is_empty() {
         return Ok(());
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let entered = runtime.enter();
-    let mut doors = Vec::new();
-    for Listener { socket, entrance, alpn } in listeners {
+    let mut endpoints = Vec::new();
+    for QuicListener { socket, info, alpn } in listeners {
         let local = socket.local_addr()?;
-        let (keyring, workers) = (keyring.clone(), workers.clone());
-        let door = Door { keyring, workers, entrance, alpn, local, waiting: Arc::default() };
+        let (certificates, workers) = (certificates.clone(), workers.clone());
+        let listener =
+            QuicEndpoint { certificates, workers, info, alpn, local, pending: Arc::default() };
         let (own, runtime) = (EndpointConfig::default(), Arc::new(TokioRuntime));
-        doors.push((Endpoint::new(own, Some((*door.config()?).clone()), socket, runtime)?, door));
+        endpoints.push((
+            Endpoint::new(own, Some((*listener.config()?).clone()), socket, runtime)?,
+            listener,
+        ));
     }
     drop(entered);
     std::thread::Builder::new().name("quic".to_owned()).spawn(move || {
         runtime.block_on(async {
             let mut all = JoinSet::new();
-            for (endpoint, door) in doors {
-                all.spawn(door.accept(endpoint));
+            for (endpoint, listener) in endpoints {
+                all.spawn(listener.accept(endpoint));
             }
             all.join_all().await
         })
@@ -109,33 +113,34 @@ pub fn serve(
 
 /// Where clients come in.
 #[derive(Clone)]
-struct Door {
-    keyring: Arc<Keyring>,
-    workers: Arc<dyn HandOver>,
-    entrance: Entrance,
+struct QuicEndpoint {
+    certificates: Arc<CertificateStore>,
+    workers: Arc<dyn InjectConnection>,
+    info: ListenerInfo,
     alpn: &'static str,
     local: SocketAddr,
     /// Connections that have no stream yet.
-    waiting: Arc<AtomicUsize>,
+    pending: Arc<AtomicUsize>,
 }
 
-impl Door {
+impl QuicEndpoint {
     async fn accept(self, endpoint: Endpoint) {
         while let Some(incoming) = endpoint.accept().await {
-            let waiting = self.waiting.load(Ordering::Relaxed);
-            if waiting >= WAITING_MAX || !self.workers.greets() {
+            let waiting = self.pending.load(Ordering::Relaxed);
+            if waiting >= PENDING_MAX || !self.workers.accepts_handshake() {
                 incoming.refuse();
-            } else if waiting >= PROVEN && incoming.may_retry() {
+            } else if waiting >= RETRY_THRESHOLD && incoming.may_retry() {
                 // It can be told where it is: who forged its address never hears of it.
                 let _ = incoming.retry();
             } else {
-                self.waiting.fetch_add(1, Ordering::Relaxed);
-                let door = self.clone();
+                self.pending.fetch_add(1, Ordering::Relaxed);
+                let listener = self.clone();
                 tokio::spawn(async move {
-                    let first = timeout(PATIENCE, door.first_stream(incoming)).await;
-                    door.waiting.fetch_sub(1, Ordering::Relaxed);
+                    let first =
+                        timeout(FIRST_STREAM_TIMEOUT, listener.first_stream(incoming)).await;
+                    listener.pending.fetch_sub(1, Ordering::Relaxed);
                     match first {
-                        Ok(Ok((connection, stream))) => door.serve(&connection, stream).await,
+                        Ok(Ok((connection, stream))) => listener.serve(&connection, stream).await,
                         Ok(Err(error)) => tracing::debug!(%error, "no connection over QUIC"),
                         Err(_) => tracing::debug!("a connection over QUIC had no stream in time"),
                     }
@@ -156,7 +161,7 @@ impl Door {
 
     /// What a new connection is served with.
     fn config(&self) -> io::Result<Arc<ServerConfig>> {
-        let mut tls = (*self.keyring.server()).clone();
+        let mut tls = (*self.certificates.server()).clone();
         tls.alpn_protocols = vec![self.alpn.into()];
         let tls = QuicServerConfig::try_from(tls).map_err(io::Error::other)?;
         let mut config = ServerConfig::with_crypto(Arc::new(tls));
@@ -176,30 +181,30 @@ impl Door {
         let chain = chain.and_then(|chain| chain.downcast::<Vec<CertificateDer<'static>>>().ok());
         let certificate =
             chain.and_then(|chain| driver::certificate::names(chain.first()?)).map(Arc::new);
-        let client = Carried {
+        let client = BridgedPeer {
             remote: connection.remote_address(),
             local: self.local,
             certificate,
-            first: None,
+            first_stream_prefix: None,
         };
-        let (answered, beginning) = watch::channel(None);
+        let (answered, preamble) = watch::channel(None);
         let carried = async {
             let (send, mut receive) = first;
-            let mut worker = self.hand_over(client.clone())?;
-            answered.send_replace(Some(begin(&mut worker, &mut receive).await?));
-            carry(worker, send, receive).await
+            let mut worker = self.inject(client.clone())?;
+            answered.send_replace(Some(relay_preamble(&mut worker, &mut receive).await?));
+            relay(worker, send, receive).await
         };
         let others = async {
             let mut streams = JoinSet::new();
             while let Ok((send, receive)) = connection.accept_bi().await {
                 while streams.try_join_next().is_some() {}
-                let (door, client, mut beginning) =
-                    (self.clone(), client.clone(), beginning.clone());
+                let (listener, client, mut preamble) =
+                    (self.clone(), client.clone(), preamble.clone());
                 streams.spawn(async move {
-                    let first = beginning.wait_for(Option::is_some).await;
-                    let first = first.map_err(io::Error::other)?.clone();
-                    let worker = door.hand_over(Carried { first, ..client })?;
-                    carry(worker, send, receive).await
+                    let first = preamble.wait_for(Option::is_some).await;
+                    let first_stream_prefix = first.map_err(io::Error::other)?.clone();
+                    let worker = listener.inject(BridgedPeer { first_stream_prefix, ..client })?;
+                    relay(worker, send, receive).await
                 });
             }
             // The first one ends by itself.
@@ -217,11 +222,11 @@ impl Door {
     }
 
     /// Gives a worker the other end of what is returned.
-    fn hand_over(&self, client: Carried) -> io::Result<UnixStream> {
+    fn inject(&self, client: BridgedPeer) -> io::Result<UnixStream> {
         let (ours, theirs) = std::os::unix::net::UnixStream::pair()?;
         ours.set_nonblocking(true)?;
         theirs.set_nonblocking(true)?;
-        if self.workers.hand_over(OwnedFd::from(theirs), self.entrance, client) {
+        if self.workers.inject(OwnedFd::from(theirs), self.info, client) {
             UnixStream::from_std(ours)
         } else {
             Err(io::Error::other("there are too many connections"))
@@ -230,7 +235,7 @@ impl Door {
 }
 
 /// Carries what comes first to the worker until it answers; what that was.
-async fn begin(worker: &mut UnixStream, receive: &mut RecvStream) -> io::Result<Bytes> {
+async fn relay_preamble(worker: &mut UnixStream, receive: &mut RecvStream) -> io::Result<Bytes> {
     let mut first = BytesMut::new();
     loop {
         let chunk = tokio::select! {
@@ -238,7 +243,7 @@ async fn begin(worker: &mut UnixStream, receive: &mut RecvStream) -> io::Result<
             chunk = receive.read_chunk(READ, true) => chunk?,
         };
         let Some(chunk) = chunk else { return Ok(first.freeze()) };
-        if first.len() < BEGINNING_MAX {
+        if first.len() < PREAMBLE_MAX {
             first.extend_from_slice(&chunk.bytes);
         }
         worker.write_all(&chunk.bytes).await?;
@@ -246,9 +251,9 @@ async fn begin(worker: &mut UnixStream, receive: &mut RecvStream) -> io::Result<
 }
 
 /// Carries bytes both ways until the worker is through.
-async fn carry(worker: UnixStream, send: SendStream, receive: RecvStream) -> io::Result<()> {
+async fn relay(worker: UnixStream, send: SendStream, receive: RecvStream) -> io::Result<()> {
     let (from, to) = worker.into_split();
-    let (inwards, outwards) = (inwards(receive, to), outwards(from, send));
+    let (inwards, outwards) = (relay_inbound(receive, to), relay_outbound(from, send));
     tokio::pin!(inwards, outwards);
     // Whoever breaks off is known by the end of the other way.
     tokio::select! {
@@ -257,14 +262,14 @@ async fn carry(worker: UnixStream, send: SendStream, receive: RecvStream) -> io:
     }
 }
 
-async fn inwards(mut receive: RecvStream, mut to: OwnedWriteHalf) -> io::Result<()> {
+async fn relay_inbound(mut receive: RecvStream, mut to: OwnedWriteHalf) -> io::Result<()> {
     while let Some(chunk) = receive.read_chunk(READ, true).await? {
         to.write_all(&chunk.bytes).await?;
     }
     to.shutdown().await
 }
 
-async fn outwards(from: OwnedReadHalf, mut send: SendStream) -> io::Result<()> {
+async fn relay_outbound(from: OwnedReadHalf, mut send: SendStream) -> io::Result<()> {
     loop {
         from.readable().await?;
         let mut buffer = BytesMut::with_capacity(READ);

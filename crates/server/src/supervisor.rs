@@ -7,12 +7,12 @@ use sd_notify::NotifyState;
 
 /// Tells that clients are served.
 pub fn ready() {
-    tell(NotifyState::Ready);
+    notify(NotifyState::Ready);
 }
 
 /// Tells that the server goes down.
 pub fn stopping() {
-    tell(NotifyState::Stopping);
+    notify(NotifyState::Stopping);
 }
 
 /// Tells that the server is alive, as often as was asked for, while there is nothing that `hangs`.
@@ -20,12 +20,14 @@ pub fn stopping() {
 /// # Errors
 ///
 /// What the operating system says to a thread.
-pub fn watch(hangs: impl Fn() -> Option<String> + Send + 'static) -> std::io::Result<()> {
+pub fn start_watchdog(
+    stall_reason: impl Fn() -> Option<String> + Send + 'static,
+) -> std::io::Result<()> {
     let Some(limit) = sd_notify::watchdog_enabled() else { return Ok(()) };
     std::thread::Builder::new().name("watchdog".to_owned()).spawn(move || {
         loop {
-            match hangs() {
-                None => tell(NotifyState::Watchdog),
+            match stall_reason() {
+                None => notify(NotifyState::Watchdog),
                 Some(why) => tracing::error!("{why}"),
             }
             std::thread::sleep(limit / 3);
@@ -34,7 +36,7 @@ pub fn watch(hangs: impl Fn() -> Option<String> + Send + 'static) -> std::io::Re
     Ok(())
 }
 
-fn tell(state: NotifyState<'_>) {
+fn notify(state: NotifyState<'_>) {
     if let Err(error) = sd_notify::notify(&[state]) {
         tracing::warn!(%error, "the service manager could not be told");
     }

@@ -18,12 +18,12 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use rustls::ServerConfig;
 
-use crate::config::TlsKeys;
-use files::Files;
+use crate::config::TlsConfig;
+use files::PemFiles;
 
-pub use files::Unusable;
+pub use files::TlsConfigError;
 #[cfg(feature = "external-login")]
-pub(crate) use files::authorities;
+pub(crate) use files::load_ca_file;
 
 /// How often the files are looked at.
 const INTERVAL: Duration = Duration::from_secs(5);
@@ -33,17 +33,17 @@ const SOON_SECONDS: i64 = 14 * 86_400;
 
 /// What listeners need to speak TLS.
 #[derive(Debug)]
-pub struct Keyring {
-    keys: TlsKeys,
-    present: Mutex<Present>,
+pub struct CertificateStore {
+    config: TlsConfig,
+    current: Mutex<LoadedCertificates>,
 }
 
 #[derive(Debug)]
-struct Present {
+struct LoadedCertificates {
     server: Arc<ServerConfig>,
     expiries: Vec<Expiry>,
     /// What the files held when they were last looked at, usable or not.
-    seen: u64,
+    fingerprint: u64,
 }
 
 /// Until when a file with certificates is good.
@@ -55,56 +55,56 @@ pub struct Expiry {
     pub expires_at: i64,
 }
 
-impl Keyring {
+impl CertificateStore {
     /// Reads the files that the configuration names.
     ///
     /// # Errors
     ///
     /// [`Unusable`] at the first thing that is wrong.
-    pub fn open(keys: &TlsKeys) -> Result<Arc<Self>, Unusable> {
-        let files = Files::read(keys)?;
-        let seen = files.fingerprint();
-        let (server, expiries) = files.check(keys)?;
-        tell(&expiries);
-        let present = Mutex::new(Present { server, expiries, seen });
-        Ok(Arc::new(Self { keys: keys.clone(), present }))
+    pub fn open(config: &TlsConfig) -> Result<Arc<Self>, TlsConfigError> {
+        let files = PemFiles::read(config)?;
+        let fingerprint = files.fingerprint();
+        let (server, expiries) = files.check(config)?;
+        log_expiries(&expiries);
+        let current = Mutex::new(LoadedCertificates { server, expiries, fingerprint });
+        Ok(Arc::new(Self { config: config.clone(), current }))
     }
 
     /// What a new connection is served with.
     pub fn server(&self) -> Arc<ServerConfig> {
-        self.present().server.clone()
+        self.current().server.clone()
     }
 
     /// Until when each file with certificates is good.
     pub fn expiries(&self) -> Vec<Expiry> {
-        self.present().expiries.clone()
+        self.current().expiries.clone()
     }
 
     /// Looks whether the files have changed. What is not usable is logged, and what was good before
     /// stays.
-    pub fn renew(&self) {
-        let files = match Files::read(&self.keys) {
+    pub fn reload(&self) {
+        let files = match PemFiles::read(&self.config) {
             Ok(files) => files,
-            Err(error) => return self.keep(0, &error),
+            Err(error) => return self.log_reload_error(0, &error),
         };
-        let seen = files.fingerprint();
-        if self.present().seen == seen {
+        let fingerprint = files.fingerprint();
+        if self.current().fingerprint == fingerprint {
             return;
         }
-        match files.check(&self.keys) {
+        match files.check(&self.config) {
             Ok((server, expiries)) => {
                 tracing::info!("new certificates are in use; open connections keep theirs");
-                tell(&expiries);
-                *self.present() = Present { server, expiries, seen };
+                log_expiries(&expiries);
+                *self.current() = LoadedCertificates { server, expiries, fingerprint };
             }
-            Err(error) => self.keep(seen, &error),
+            Err(error) => self.log_reload_error(fingerprint, &error),
         }
     }
 
     /// Says once what is wrong with the new files.
-    fn keep(&self, seen: u64, error: &Unusable) {
-        let mut present = self.present();
-        if std::mem::replace(&mut present.seen, seen) != seen {
+    fn log_reload_error(&self, fingerprint: u64, error: &TlsConfigError) {
+        let mut current = self.current();
+        if std::mem::replace(&mut current.fingerprint, fingerprint) != fingerprint {
             tracing::error!("{error}; the certificates from before stay in use");
         }
     }
@@ -115,24 +115,24 @@ impl Keyring {
     ///
     /// What the operating system says.
     pub fn watch(self: &Arc<Self>) -> io::Result<()> {
-        let keyring = self.clone();
+        let store = self.clone();
         std::thread::Builder::new().name("certificates".to_owned()).spawn(move || {
             loop {
                 std::thread::sleep(INTERVAL);
-                keyring.renew();
+                store.reload();
             }
         })?;
         Ok(())
     }
 
-    fn present(&self) -> MutexGuard<'_, Present> {
+    fn current(&self) -> MutexGuard<'_, LoadedCertificates> {
         // Each change is one assignment.
-        self.present.lock().unwrap_or_else(PoisonError::into_inner)
+        self.current.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// Says until when certificates are good, and warns of those that are not for long.
-fn tell(expiries: &[Expiry]) {
+fn log_expiries(expiries: &[Expiry]) {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
     let now = i64::try_from(now).unwrap_or(i64::MAX);
     for Expiry { name, expires_at } in expiries {

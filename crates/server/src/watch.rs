@@ -9,16 +9,16 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use model::budget::Budget;
+use model::budget::MemoryBudget;
 use storage::{Engine, EngineStats, Health};
 
 use crate::process;
-use crate::tls::{Expiry, Keyring};
+use crate::tls::{CertificateStore, Expiry};
 
-pub use alarms::{Alarm, Alarms, Kind, Reading};
+pub use alarms::{Alarm, AlarmKind, AlarmSample, Alarms};
 
 /// How often it looks.
-const EVERY: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// The part of the budget from which publishing is refused.
 const MEMORY: f64 = 0.9;
 /// The part of the files that may be open.
@@ -39,22 +39,22 @@ pub struct Thresholds {
 
 /// What is looked at.
 #[derive(Debug)]
-pub struct Watched {
+pub struct MonitorSources {
     /// The storage engine.
     pub engine: Arc<dyn Engine>,
     /// The memory budget.
-    pub budget: Arc<Budget>,
+    pub budget: Arc<MemoryBudget>,
     /// The data folder; `None` when nothing is kept on a disk.
-    pub data: Option<PathBuf>,
+    pub data_dir: Option<PathBuf>,
     /// Certificates and keys, if there are any.
-    pub keyring: Option<Arc<Keyring>>,
+    pub certificates: Option<Arc<CertificateStore>>,
     /// From when on it is alarming, until that is changed.
     pub thresholds: Thresholds,
 }
 
 /// What was seen last.
 #[derive(Debug)]
-pub struct Watch {
+pub struct HealthMonitor {
     began: Instant,
     /// The alarms.
     pub alarms: Alarms,
@@ -65,7 +65,7 @@ pub struct Watch {
     stalled: AtomicU64,
 }
 
-impl Default for Watch {
+impl Default for HealthMonitor {
     fn default() -> Self {
         Self {
             began: Instant::now(),
@@ -78,7 +78,7 @@ impl Default for Watch {
     }
 }
 
-impl Watch {
+impl HealthMonitor {
     /// From when on something is alarming from now on.
     pub(crate) fn set_thresholds(&self, thresholds: Thresholds) {
         *self.thresholds.lock().expect("no panic under this lock") = thresholds;
@@ -105,89 +105,91 @@ impl Watch {
 /// # Errors
 ///
 /// What the operating system says.
-pub fn start(watched: Watched) -> io::Result<Arc<Watch>> {
-    let watch = Arc::new(Watch::default());
-    watch.set_thresholds(watched.thresholds);
-    let seen = watch.clone();
+pub fn start(sources: MonitorSources) -> io::Result<Arc<HealthMonitor>> {
+    let monitor = Arc::new(HealthMonitor::default());
+    monitor.set_thresholds(sources.thresholds);
+    let seen = monitor.clone();
     std::thread::Builder::new().name("watch".to_owned()).spawn(move || {
-        let mut lane = Lane::new(Instant::now(), &watched.engine.stats());
+        let mut progress = WriterProgress::new(Instant::now(), &sources.engine.stats());
         loop {
-            look(&watched, &mut lane, &seen);
-            std::thread::sleep(EVERY);
+            poll(&sources, &mut progress, &seen);
+            std::thread::sleep(POLL_INTERVAL);
         }
     })?;
-    Ok(watch)
+    Ok(monitor)
 }
 
-fn look(watched: &Watched, lane: &mut Lane, watch: &Watch) {
+fn poll(sources: &MonitorSources, progress: &mut WriterProgress, monitor: &HealthMonitor) {
     let Thresholds { disk_free, sync, certificate } =
-        *watch.thresholds.lock().expect("no panic under this lock");
-    let stats = watched.engine.stats();
-    let mut readings = Vec::new();
-    if let Some((free, size)) = watched.data.as_deref().and_then(process::disk) {
-        watch.disk_free.store(free, Ordering::Relaxed);
-        watch.disk_size.store(size, Ordering::Relaxed);
-        readings.push(of_disk(free, size, disk_free, stats.health));
+        *monitor.thresholds.lock().expect("no panic under this lock");
+    let stats = sources.engine.stats();
+    let mut samples = Vec::new();
+    if let Some((free, size)) = sources.data_dir.as_deref().and_then(process::disk) {
+        monitor.disk_free.store(free, Ordering::Relaxed);
+        monitor.disk_size.store(size, Ordering::Relaxed);
+        samples.push(disk_sample(free, size, disk_free, stats.health));
     }
-    readings.push(of_memory(&watched.budget));
-    let (took, stalled) = lane.look(Instant::now(), &stats);
-    watch.stalled.store(u64::try_from(stalled.as_millis()).unwrap_or(u64::MAX), Ordering::Relaxed);
-    readings.push(Reading {
-        kind: Kind::SlowSyncs,
+    samples.push(memory_sample(&sources.budget));
+    let (took, stalled) = progress.update(Instant::now(), &stats);
+    monitor
+        .stalled
+        .store(u64::try_from(stalled.as_millis()).unwrap_or(u64::MAX), Ordering::Relaxed);
+    samples.push(AlarmSample {
+        kind: AlarmKind::SlowSyncs,
         load: took.as_secs_f64() / sync.as_secs_f64().max(1e-9),
         message: format!("writes reach the disk in {} ms", took.as_millis()),
     });
-    readings.push(Reading {
-        kind: Kind::StoragePoisoned,
+    samples.push(AlarmSample {
+        kind: AlarmKind::StoragePoisoned,
         load: if stats.is_poisoned() { 2.0 } else { 0.0 },
         message: "a sync has failed; nothing is stored until the server is started again"
             .to_owned(),
     });
-    readings.push(of_files(process::open_files(), process::open_files_max()));
+    samples.push(open_files_sample(process::open_files(), process::open_files_max()));
     let unix = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    let expiries = watched.keyring.iter().flat_map(|keyring| keyring.expiries());
+    let expiries = sources.certificates.iter().flat_map(|store| store.expiries());
     if let Some(first) = expiries.min_by_key(|expiry| expiry.expires_at) {
-        readings.push(of_certificate(unix, &first, certificate));
+        samples.push(certificate_sample(unix, &first, certificate));
     }
-    watch.alarms.look(i64::try_from(unix.as_millis()).unwrap_or(i64::MAX), readings);
+    monitor.alarms.update(i64::try_from(unix.as_millis()).unwrap_or(i64::MAX), samples);
 }
 
 #[expect(clippy::cast_precision_loss, reason = "how near a limit is does not need all digits")]
-fn of_disk(free: u64, size: u64, wanted: u64, health: Health) -> Reading {
-    let wanted = (wanted as f64).min(size as f64 * DISK);
-    let load = if health == Health::Full { 2.0 } else { wanted / (free as f64).max(1.0) };
+fn disk_sample(free: u64, size: u64, threshold: u64, health: Health) -> AlarmSample {
+    let threshold = (threshold as f64).min(size as f64 * DISK);
+    let load = if health == Health::Full { 2.0 } else { threshold / (free as f64).max(1.0) };
     let message = format!("{} MiB of {} MiB are free on the disk", free >> 20, size >> 20);
-    Reading { kind: Kind::DiskSpace, load, message }
+    AlarmSample { kind: AlarmKind::DiskSpace, load, message }
 }
 
 #[expect(clippy::cast_precision_loss, reason = "how near a limit is does not need all digits")]
-fn of_memory(budget: &Budget) -> Reading {
+fn memory_sample(budget: &MemoryBudget) -> AlarmSample {
     let (used, limit) = (budget.used(), budget.limit());
     let load = used as f64 / (limit as f64 * MEMORY);
     let message = format!("{} MiB of the budget of {} MiB are used", used >> 20, limit >> 20);
-    Reading { kind: Kind::Memory, load, message }
+    AlarmSample { kind: AlarmKind::Memory, load, message }
 }
 
-fn of_certificate(now: Duration, first: &Expiry, wanted: Duration) -> Reading {
+fn certificate_sample(now: Duration, first: &Expiry, threshold: Duration) -> AlarmSample {
     let end = Duration::from_secs(u64::try_from(first.expires_at).unwrap_or(0));
     let left = end.saturating_sub(now);
-    let load = wanted.as_secs_f64() / left.as_secs_f64().max(1.0);
+    let load = threshold.as_secs_f64() / left.as_secs_f64().max(1.0);
     // One that has expired is alarming whatever is asked for.
     let load = if left.is_zero() { load.max(2.0) } else { load };
     let message = format!("{} is good for {} more days", first.name, left.as_secs() / 86_400);
-    Reading { kind: Kind::Certificate, load, message }
+    AlarmSample { kind: AlarmKind::Certificate, load, message }
 }
 
 #[expect(clippy::cast_precision_loss, reason = "how near a limit is does not need all digits")]
-fn of_files(open: u64, most: u64) -> Reading {
-    let load = open as f64 / (most as f64 * FILES).max(1.0);
-    let message = format!("{open} of {most} files are open");
-    Reading { kind: Kind::OpenFiles, load, message }
+fn open_files_sample(open: u64, limit: u64) -> AlarmSample {
+    let load = open as f64 / (limit as f64 * FILES).max(1.0);
+    let message = format!("{open} of {limit} files are open");
+    AlarmSample { kind: AlarmKind::OpenFiles, load, message }
 }
 
 /// How the lane gets on between two looks.
 #[derive(Debug)]
-struct Lane {
+struct WriterProgress {
     commits: u64,
     /// Syncs, and the seconds that they took.
     syncs: (u64, f64),
@@ -195,13 +197,13 @@ struct Lane {
     since: Instant,
 }
 
-impl Lane {
+impl WriterProgress {
     fn new(now: Instant, stats: &EngineStats) -> Self {
         Self { commits: stats.commits, syncs: syncs(stats), since: now }
     }
 
     /// How long a sync took on average since the last look, and for how long nothing was finished.
-    fn look(&mut self, now: Instant, stats: &EngineStats) -> (Duration, Duration) {
+    fn update(&mut self, now: Instant, stats: &EngineStats) -> (Duration, Duration) {
         if stats.commits != self.commits || stats.pending_bytes == 0 {
             (self.commits, self.since) = (stats.commits, now);
         }
@@ -214,26 +216,21 @@ impl Lane {
 }
 
 fn syncs(stats: &EngineStats) -> (u64, f64) {
-    let measured = stats.distributions.iter().find(|one| one.name == "sync_seconds");
+    let measured = stats.histograms.iter().find(|one| one.name == "sync_seconds");
     measured.map_or((0, 0.0), |one| (one.count, one.sum))
 }
 
 #[cfg(test)]
 mod tests {
-    use storage::Distribution;
+    use storage::HistogramSnapshot;
 
     use super::*;
 
     fn stats(commits: u64, pending_bytes: u64, syncs: (u64, f64)) -> EngineStats {
         let (count, sum) = syncs;
         let measured =
-            Distribution { name: "sync_seconds", about: "", buckets: Vec::new(), count, sum };
-        EngineStats {
-            commits,
-            pending_bytes,
-            distributions: vec![measured],
-            ..EngineStats::default()
-        }
+            HistogramSnapshot { name: "sync_seconds", help: "", buckets: Vec::new(), count, sum };
+        EngineStats { commits, pending_bytes, histograms: vec![measured], ..EngineStats::default() }
     }
 
     #[test]
@@ -241,27 +238,40 @@ mod tests {
         let begin = Instant::now();
         let at = |seconds| begin + Duration::from_secs(seconds);
         let seconds = Duration::from_secs;
-        let mut lane = Lane::new(begin, &stats(1, 0, (0, 0.0)));
-        assert_eq!(lane.look(at(9), &stats(1, 0, (0, 0.0))), (seconds(0), seconds(0)), "idle");
-        assert_eq!(lane.look(at(10), &stats(5, 9, (4, 8.0))), (seconds(2), seconds(0)), "slow");
-        assert_eq!(lane.look(at(14), &stats(5, 9, (4, 8.0))), (seconds(4), seconds(4)), "stuck");
-        assert_eq!(lane.look(at(15), &stats(6, 9, (5, 13.0))).1, seconds(0), "it goes on");
+        let mut progress = WriterProgress::new(begin, &stats(1, 0, (0, 0.0)));
+        assert_eq!(
+            progress.update(at(9), &stats(1, 0, (0, 0.0))),
+            (seconds(0), seconds(0)),
+            "idle"
+        );
+        assert_eq!(
+            progress.update(at(10), &stats(5, 9, (4, 8.0))),
+            (seconds(2), seconds(0)),
+            "slow"
+        );
+        assert_eq!(
+            progress.update(at(14), &stats(5, 9, (4, 8.0))),
+            (seconds(4), seconds(4)),
+            "stuck"
+        );
+        assert_eq!(progress.update(at(15), &stats(6, 9, (5, 13.0))).1, seconds(0), "it goes on");
     }
 
     #[test]
     fn a_certificate_is_alarming_some_time_before_its_end_and_after_it() {
         let day = Duration::from_secs(86_400);
         let first = Expiry { name: "a.pem".to_owned(), expires_at: 100 * 86_400 };
-        let load = |days: u32, wanted| of_certificate(day * days, &first, wanted).load;
+        let load = |days: u32, threshold| certificate_sample(day * days, &first, threshold).load;
         assert!(load(50, day * 21) < 0.9 && load(79, day * 21) >= 1.0);
         assert!(load(99, Duration::ZERO) < 0.9 && load(100, Duration::ZERO) >= 1.0);
     }
 
     #[test]
     fn a_small_disk_is_alarming_only_when_a_tenth_of_it_is_left() {
-        let of = |free: u64, size: u64| of_disk(free << 20, size << 20, 1 << 30, Health::Good).load;
+        let of =
+            |free: u64, size: u64| disk_sample(free << 20, size << 20, 1 << 30, Health::Good).load;
         assert!(of(200, 1_000) < 0.9 && of(100, 1_000) >= 1.0);
         assert!(of(1_200, 100_000) < 0.9 && of(1_024, 100_000) >= 1.0);
-        assert!(of_disk(1 << 40, 1 << 41, 1 << 30, Health::Full).load >= 1.0);
+        assert!(disk_sample(1 << 40, 1 << 41, 1 << 30, Health::Full).load >= 1.0);
     }
 }

@@ -4,33 +4,32 @@
 
 use std::path::PathBuf;
 
-use server::config::{self, Loaded, Sources};
+use server::config::{self, ConfigSources, LoadedConfig};
 use server::protocols;
 
-fn sections() -> Vec<config::Section> {
+fn sections() -> Vec<config::ProtocolSection> {
     protocols::sections(&protocols::all())
 }
 
 /// Loads and checks a file of this text.
-fn load(text: &str) -> Result<Loaded, String> {
-    load_with(text, Sources::default())
+fn load(text: &str) -> Result<LoadedConfig, String> {
+    load_with(text, ConfigSources::default())
 }
 
-fn load_with(text: &str, sources: Sources) -> Result<Loaded, String> {
+fn load_with(text: &str, sources: ConfigSources) -> Result<LoadedConfig, String> {
     use std::sync::atomic::{AtomicU32, Ordering};
     static NUMBER: AtomicU32 = AtomicU32::new(0);
     let number = NUMBER.fetch_add(1, Ordering::Relaxed);
-    let folder =
-        std::env::temp_dir().join(format!("robust-config-{}-{number}", std::process::id()));
-    std::fs::create_dir_all(&folder).unwrap();
-    let path = folder.join("robust.toml");
+    let dir = std::env::temp_dir().join(format!("robust-config-{}-{number}", std::process::id()));
+    std::fs::create_dir_all(&dir).unwrap();
+    let path = dir.join("robust.toml");
     std::fs::write(&path, text).unwrap();
-    let sources = Sources { file: Some(path), ..sources };
+    let sources = ConfigSources { file: Some(path), ..sources };
     let loaded = config::load(&sources, &sections())
         .and_then(|loaded| loaded.check(&sections(), 2).map(|_| loaded));
     let outcome =
-        loaded.map_err(|error| error.to_string().replace(&format!("{}/", folder.display()), ""));
-    std::fs::remove_dir_all(&folder).unwrap();
+        loaded.map_err(|error| error.to_string().replace(&format!("{}/", dir.display()), ""));
+    std::fs::remove_dir_all(&dir).unwrap();
     outcome
 }
 
@@ -43,7 +42,7 @@ fn check_line(text: &str, line: &str) {
 fn an_empty_file_is_a_whole_configuration() {
     let loaded = load("").unwrap();
     assert!(loaded.origins.is_empty());
-    assert_eq!(loaded.config.data, PathBuf::from("./data"));
+    assert_eq!(loaded.config.data_dir, PathBuf::from("./data"));
     assert_eq!(loaded.config.listen.len(), protocols::all().len());
 }
 
@@ -119,18 +118,18 @@ fn addresses_of_other_machines_are_told_apart() {
     let checked = loaded.check(&sections(), 2).unwrap();
     assert_eq!(checked.remote, [("nats 0.0.0.0:4222".to_owned(), false)]);
     let security = &loaded.config.security;
-    assert!(security.wants_login(false) && !security.wants_login(true));
+    assert!(security.requires_authentication(false) && !security.requires_authentication(true));
     let allowed = "[security]\nallow_remote_without_authentication = true\n";
-    assert!(!load(allowed).unwrap().config.security.wants_login(false));
+    assert!(!load(allowed).unwrap().config.security.requires_authentication(false));
     let never = format!("{allowed}anonymous = \"never\"\n");
-    assert!(load(&never).unwrap().config.security.wants_login(true));
+    assert!(load(&never).unwrap().config.security.requires_authentication(true));
 }
 
 #[test]
 fn flags_go_over_the_environment_and_that_over_the_file() {
     let variable = |name: &str, value: &str| (name.to_owned(), value.to_owned());
-    let sources = Sources {
-        data: Some("flag".to_owned()),
+    let sources = ConfigSources {
+        data_dir: Some("flag".to_owned()),
         set: vec!["node.workers=3".to_owned()],
         environment: vec![
             variable("ROBUST_SERVER_DATA", "environment"),
@@ -139,14 +138,14 @@ fn flags_go_over_the_environment_and_that_over_the_file() {
             variable("ROBUST_SERVER_MQTT_LISTEN", "127.0.0.1:7,[::1]:8"),
             variable("ROBUST_SERVER_PORT", "tcp://10.0.0.1:80"),
         ],
-        ..Sources::default()
+        ..ConfigSources::default()
     };
     let text =
         "data = \"file\"\n[node]\nworkers = 1\nlog = \"warn\"\n[default_stream]\npartitions = 3\n";
     let loaded = load_with(text, sources).unwrap();
-    assert_eq!(loaded.config.data, PathBuf::from("flag"));
+    assert_eq!(loaded.config.data_dir, PathBuf::from("flag"));
     assert_eq!(loaded.config.node.workers, 3);
-    assert_eq!(loaded.config.node.log, "warn");
+    assert_eq!(loaded.config.node.log_level, "warn");
     assert_eq!(loaded.config.default_stream.partitions, 3);
     let shown = config::show(&loaded, &sections());
     for line in [
@@ -164,7 +163,7 @@ fn flags_go_over_the_environment_and_that_over_the_file() {
 #[test]
 fn a_bad_flag_or_variable_is_one_line_too() {
     let set = |text: &str| {
-        let sources = Sources { set: vec![text.to_owned()], ..Sources::default() };
+        let sources = ConfigSources { set: vec![text.to_owned()], ..ConfigSources::default() };
         load_with("", sources).unwrap_err()
     };
     assert_eq!(
@@ -177,7 +176,7 @@ fn a_bad_flag_or_variable_is_one_line_too() {
     );
     assert_eq!(set("nothing"), "--set nothing: expected section.key=value");
     let environment = vec![("ROBUST_SERVER_NODE_WORKERS".to_owned(), "x".to_owned())];
-    let sources = Sources { environment, ..Sources::default() };
+    let sources = ConfigSources { environment, ..ConfigSources::default() };
     assert_eq!(
         load_with("", sources).unwrap_err(),
         "environment ROBUST_SERVER_NODE_WORKERS: node.workers: expected a whole number, found \"x\""
@@ -191,7 +190,7 @@ fn what_is_shown_can_be_read_back() {
     let first = load(text).unwrap();
     let shown = config::show(&first, &sections());
     let second = load(&shown).unwrap();
-    let values = |loaded: &Loaded| {
+    let values = |loaded: &LoadedConfig| {
         let shown = config::show(loaded, &sections());
         shown.lines().map(|l| l.split("  # ").next().unwrap().to_owned()).collect::<Vec<_>>()
     };
@@ -213,22 +212,22 @@ fn the_reference_page_is_up_to_date() {
 
 #[test]
 fn a_profile_is_a_set_of_defaults_that_everything_goes_over() {
-    let sources = || Sources { profile: Some("edge".to_owned()), ..Sources::default() };
+    let sources = || ConfigSources { profile: Some("edge".to_owned()), ..ConfigSources::default() };
     let loaded = load_with("[node]\nworkers = 3\n", sources()).unwrap();
     let shown = config::show(&loaded, &sections());
-    let edge = |path| loaded.place(path).to_string();
+    let edge = |path| loaded.source(path).to_string();
     assert!(edge("storage.segment_bytes").starts_with("profile edge:"), "{shown}");
     assert!(shown.contains("segment_bytes = 8388608  # profile edge:"), "{shown}");
-    assert!(loaded.place("node.workers").to_string().ends_with("/robust.toml:2"), "{shown}");
+    assert!(loaded.source("node.workers").to_string().ends_with("/robust.toml:2"), "{shown}");
     let environment = vec![("ROBUST_SERVER_PROFILE".to_owned(), "edge".to_owned())];
-    let named = load_with("", Sources { environment, ..Sources::default() }).unwrap();
+    let named = load_with("", ConfigSources { environment, ..ConfigSources::default() }).unwrap();
     assert_eq!(named.config.node.workers, 1);
     assert_eq!(named.warnings, [""; 0]);
 }
 
 #[test]
 fn an_unknown_profile_is_refused_with_the_known_ones() {
-    let sources = Sources { profile: Some("egde".to_owned()), ..Sources::default() };
+    let sources = ConfigSources { profile: Some("egde".to_owned()), ..ConfigSources::default() };
     let line = load_with("", sources).unwrap_err();
     assert_eq!(line, "profile egde: there is no such profile; there is edge");
 }

@@ -9,11 +9,11 @@ use std::net::TcpStream;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use driver::Ending;
-use model::budget::Class;
-use toy::{Server, Slow, Toy, frame};
+use driver::CloseLabel;
+use model::budget::MemoryClass;
+use toy::{FakeProtocol, Server, Slow, frame};
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 struct Client {
     socket: TcpStream,
@@ -22,7 +22,7 @@ struct Client {
 impl Client {
     fn connect(server: &Server) -> Self {
         let socket = TcpStream::connect(server.address).unwrap();
-        socket.set_read_timeout(Some(PATIENCE)).unwrap();
+        socket.set_read_timeout(Some(TIMEOUT)).unwrap();
         socket.set_nodelay(true).unwrap();
         Self { socket }
     }
@@ -51,7 +51,7 @@ impl Client {
 }
 
 fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
-    let end = Instant::now() + PATIENCE;
+    let end = Instant::now() + TIMEOUT;
     while !condition() {
         assert!(Instant::now() < end, "{what} did not come true");
         std::thread::sleep(Duration::from_millis(1));
@@ -69,7 +69,7 @@ fn scrambled(seed: u64) -> u64 {
 #[test]
 fn frames_of_any_size_come_back_in_order() {
     for workers in [1, 2] {
-        let server = Server::start(workers, Toy::default());
+        let server = Server::start(workers, FakeProtocol::default());
         let client = Client::connect(&server);
         let mut writer = client.socket.try_clone().unwrap();
         let sizes: Vec<usize> = (0..400)
@@ -110,7 +110,7 @@ fn frames_of_any_size_come_back_in_order() {
 
 #[test]
 fn a_frame_sent_byte_by_byte_is_one_frame() {
-    let server = Server::start(1, Toy::default());
+    let server = Server::start(1, FakeProtocol::default());
     let mut client = Client::connect(&server);
     for byte in frame(b'E', b"slow") {
         client.socket.write_all(&[byte]).unwrap();
@@ -122,7 +122,7 @@ fn a_frame_sent_byte_by_byte_is_one_frame() {
 
 #[test]
 fn every_subscriber_gets_every_message_in_order_on_both_workers() {
-    let server = Server::start(2, Toy::default());
+    let server = Server::start(2, FakeProtocol::default());
     let mut subscribers: Vec<Client> = (0..10).map(|_| Client::connect(&server)).collect();
     let mut workers = [0; 2];
     for subscriber in &mut subscribers {
@@ -169,19 +169,19 @@ fn every_subscriber_gets_every_message_in_order_on_both_workers() {
 
 #[test]
 fn a_session_that_panics_ends_its_connection_alone() {
-    let server = Server::start(1, Toy::default());
+    let server = Server::start(1, FakeProtocol::default());
     let mut bystander = Client::connect(&server);
     let mut victim = Client::connect(&server);
     victim.send(b'X', b"");
     assert!(victim.ends());
     assert_eq!(bystander.send(b'E', b"still here").receive(), (b'E', b"still here".to_vec()));
-    assert_eq!(server.totals().ended(Ending::Panicked), 1);
+    assert_eq!(server.totals().closed(CloseLabel::Panicked), 1);
     server.stop();
 }
 
 #[test]
 fn bytes_behind_a_pause_are_given_again_after_the_answer() {
-    let server = Server::start(1, Toy::default());
+    let server = Server::start(1, FakeProtocol::default());
     let mut client = Client::connect(&server);
     let mut bytes = Vec::new();
     for index in 0..200_u8 {
@@ -198,8 +198,8 @@ fn bytes_behind_a_pause_are_given_again_after_the_answer() {
 
 #[test]
 fn a_connection_with_too_many_open_requests_is_not_read() {
-    let server = Server::start(1, Toy::default());
-    server.hold_answers(true);
+    let server = Server::start(1, FakeProtocol::default());
+    server.hold_replies(true);
     let mut client = Client::connect(&server);
     let mut writer = client.socket.try_clone().unwrap();
     const COUNT: u32 = 300_000;
@@ -215,7 +215,7 @@ fn a_connection_with_too_many_open_requests_is_not_read() {
     assert!(server.requests() < 1000 + 65_536 / 9, "{} requests taken", server.requests());
     let other = Client::connect(&server).send(b'E', b"others go on").receive();
     assert_eq!(other, (b'E', b"others go on".to_vec()));
-    server.hold_answers(false);
+    server.hold_replies(false);
     for number in 0..COUNT {
         assert_eq!(client.receive(), (b'A', number.to_be_bytes().to_vec()));
     }
@@ -225,7 +225,7 @@ fn a_connection_with_too_many_open_requests_is_not_read() {
 
 #[test]
 fn a_peer_that_does_not_read_is_not_read_and_loses_nothing() {
-    let server = Server::start(1, Toy::default());
+    let server = Server::start(1, FakeProtocol::default());
     let mut client = Client::connect(&server);
     let mut writer = client.socket.try_clone().unwrap();
     const COUNT: u32 = 3_000;
@@ -251,7 +251,7 @@ fn a_peer_that_does_not_read_is_not_read_and_loses_nothing() {
 
 #[test]
 fn a_peer_that_takes_nothing_while_it_writes_is_read() {
-    let server = Server::start(1, Toy::default());
+    let server = Server::start(1, FakeProtocol::default());
     let mut peer = Client::connect(&server);
     peer.send(b'S', b"").receive();
     flood(&mut Client::connect(&server), 2_000);
@@ -271,7 +271,7 @@ fn flood(publisher: &mut Client, count: u32) {
 
 #[test]
 fn a_slow_receiver_loses_live_messages_and_stays() {
-    let server = Server::start(1, Toy::default());
+    let server = Server::start(1, FakeProtocol::default());
     let mut slow = Client::connect(&server);
     slow.send(b'S', b"").receive();
     let mut quick = Client::connect(&server);
@@ -295,18 +295,18 @@ fn a_slow_receiver_loses_live_messages_and_stays() {
 
 #[test]
 fn a_slow_receiver_is_closed_where_the_protocol_wants_that() {
-    let server = Server::start(1, Toy { slow: Slow::Close, ..Toy::default() });
+    let server = Server::start(1, FakeProtocol { slow: Slow::Close, ..FakeProtocol::default() });
     let mut slow = Client::connect(&server);
     slow.send(b'S', b"").receive();
     flood(&mut Client::connect(&server), 2_000);
-    wait_until("the connection is closed", || server.totals().ended(Ending::Slow) == 1);
+    wait_until("the connection is closed", || server.totals().closed(CloseLabel::Slow) == 1);
     server.stop();
 }
 
 #[test]
 fn a_peer_that_takes_nothing_for_long_is_disconnected_and_one_that_reads_slowly_is_not() {
     let stalled_max = Some(Duration::from_secs(2));
-    let server = Server::start(1, Toy { stalled_max, ..Toy::default() });
+    let server = Server::start(1, FakeProtocol { stalled_max, ..FakeProtocol::default() });
     let mut clients = [Client::connect(&server), Client::connect(&server)];
     for client in &mut clients {
         client.send(b'S', b"").receive();
@@ -319,7 +319,7 @@ fn a_peer_that_takes_nothing_for_long_is_disconnected_and_one_that_reads_slowly_
         flood(&mut publisher, 15);
         slow.socket.read_exact(&mut [0; 200_000]).unwrap();
         std::thread::sleep(Duration::from_millis(50));
-        server.totals().ended(Ending::Slow)
+        server.totals().closed(CloseLabel::Slow)
     };
     wait_until("one of them is gone", || read_some() == 1);
     assert!((0..60).all(|_| read_some() == 1), "the other one stays");
@@ -328,7 +328,7 @@ fn a_peer_that_takes_nothing_for_long_is_disconnected_and_one_that_reads_slowly_
 
 #[test]
 fn deadlines_fire_in_time_and_not_before() {
-    let server = Server::start(2, Toy::default());
+    let server = Server::start(2, FakeProtocol::default());
     let mut client = Client::connect(&server);
     let times = (0..3).map(|_| {
         let begin = Instant::now();
@@ -352,27 +352,27 @@ fn deadlines_fire_in_time_and_not_before() {
 
 #[test]
 fn a_session_is_told_that_its_peer_was_not_read_before_its_deadline_passes() {
-    let server = Server::start(1, Toy::default());
-    server.hold_answers(true);
+    let server = Server::start(1, FakeProtocol::default());
+    server.hold_replies(true);
     let mut client = Client::connect(&server);
     let mut bytes = frame(b'T', &200_u32.to_be_bytes());
     // Far more than a connection may have waiting for answers, and than one read takes.
     bytes.extend(frame(b'A', b"").repeat(20_000));
     client.socket.write_all(&bytes).unwrap();
     assert_eq!(client.receive(), (b'T', vec![1]));
-    server.hold_answers(false);
+    server.hold_replies(false);
     server.stop();
 }
 
 #[test]
 fn under_overload_live_messages_are_let_go_while_everyone_is_answered() {
-    let server = Server::start(1, Toy::default());
-    let waiting = || server.budget.used_by(Class::Connections);
+    let server = Server::start(1, FakeProtocol::default());
+    let waiting = || server.budget.used_by(MemoryClass::Connections);
     let mut slow = Client::connect(&server);
     slow.send(b'S', b"").receive();
     let mut client = Client::connect(&server);
     client.send(b'E', b"in").receive();
-    server.budget.set(Class::State, toy::BUDGET / 100 * 92);
+    server.budget.set(MemoryClass::State, toy::BUDGET / 100 * 92);
     // After each flood an echo comes at once, as a PINGRESP does; so does the answer to a request.
     for _ in 0..10 {
         flood(&mut client, 100);
@@ -380,7 +380,7 @@ fn under_overload_live_messages_are_let_go_while_everyone_is_answered() {
     }
     assert!(server.totals().dropped_deliveries.load(Ordering::Relaxed) > 0);
     assert!(waiting() < 200_000, "an eighth of the limit may wait: {}", waiting());
-    server.budget.set(Class::State, 0);
+    server.budget.set(MemoryClass::State, 0);
     flood(&mut client, 1000);
     wait_until("the whole limit is there again", || waiting() > 500_000);
     server.stop();
@@ -388,7 +388,7 @@ fn under_overload_live_messages_are_let_go_while_everyone_is_answered() {
 
 #[test]
 fn the_last_words_arrive_though_the_peer_still_sends() {
-    let server = Server::start(1, Toy::default());
+    let server = Server::start(1, FakeProtocol::default());
     for _ in 0..50 {
         let mut client = Client::connect(&server);
         let mut bytes = frame(b'B', b"goodbye");
@@ -403,7 +403,7 @@ fn the_last_words_arrive_though_the_peer_still_sends() {
 
 #[test]
 fn connections_above_the_limit_are_refused_and_places_become_free() {
-    let server = Server::start(2, Toy::default());
+    let server = Server::start(2, FakeProtocol::default());
     let mut clients: Vec<Client> =
         (0..toy::CONNECTIONS).map(|_| Client::connect(&server)).collect();
     for client in &mut clients {
@@ -422,22 +422,22 @@ fn connections_above_the_limit_are_refused_and_places_become_free() {
 
 #[test]
 fn whoever_connects_while_publishing_is_refused_is_told() {
-    let server = Server::start(2, Toy::default());
-    for pressed in [true, false] {
-        server.press(pressed);
+    let server = Server::start(2, FakeProtocol::default());
+    for blocked in [true, false] {
+        server.set_publishing_blocked(blocked);
         let mut newcomer = Client::connect(&server);
         newcomer.send(b'E', b"x");
         let first = newcomer.receive();
-        let told = first.0 == b'N' || (pressed && newcomer.receive().0 == b'N');
-        assert_eq!(told, pressed);
+        let told = first.0 == b'N' || (blocked && newcomer.receive().0 == b'N');
+        assert_eq!(told, blocked);
     }
     server.stop();
 }
 
 #[test]
 fn connections_count_for_the_budget_until_they_are_gone() {
-    let server = Server::start(1, Toy::default());
-    let connections = || server.budget.used_by(Class::Connections);
+    let server = Server::start(1, FakeProtocol::default());
+    let connections = || server.budget.used_by(MemoryClass::Connections);
     let mut slow = Client::connect(&server);
     slow.send(b'S', b"").receive();
     assert!((500..10_000).contains(&connections()), "{}", connections());
@@ -450,44 +450,44 @@ fn connections_count_for_the_budget_until_they_are_gone() {
 
 #[test]
 fn consumers_come_back_though_others_have_filled_the_memory() {
-    let server = Server::start(1, Toy::default());
-    server.budget.set(Class::Queues, toy::BUDGET / 100 * 92);
-    assert!(server.greets());
+    let server = Server::start(1, FakeProtocol::default());
+    server.budget.set(MemoryClass::Queues, toy::BUDGET / 100 * 92);
+    assert!(server.accepts_handshakes());
     assert_eq!(Client::connect(&server).send(b'E', b"in").receive().0, b'E');
-    server.budget.set(Class::Queues, toy::BUDGET / 100 * 97);
-    assert!(!server.greets());
+    server.budget.set(MemoryClass::Queues, toy::BUDGET / 100 * 97);
+    assert!(!server.accepts_handshakes());
     assert!(Client::connect(&server).ends(), "the last of it is for those who are there");
     server.stop();
 }
 
 #[test]
 fn connections_that_fill_the_memory_keep_others_out_and_who_reads_slowest_is_closed() {
-    let server = Server::start(1, Toy::default());
-    let connections = || server.budget.used_by(Class::Connections);
+    let server = Server::start(1, FakeProtocol::default());
+    let connections = || server.budget.used_by(MemoryClass::Connections);
     // As much as many more of them would take.
     let many = toy::BUDGET / 4;
-    server.budget.add(Class::Connections, many as usize);
+    server.budget.add(MemoryClass::Connections, many as usize);
     let mut fair = Client::connect(&server);
     fair.send(b'E', b"in").receive();
     let mut slow = Client::connect(&server);
     slow.send(b'S', b"").receive();
     flood(&mut Client::connect(&server), 500);
     wait_until("it is far behind", || connections() > many + 500_000);
-    assert!(server.greets());
-    server.budget.set(Class::State, toy::BUDGET / 100 * 57);
+    assert!(server.accepts_handshakes());
+    server.budget.set(MemoryClass::State, toy::BUDGET / 100 * 57);
     let mut last = Client::connect(&server);
     assert_eq!(last.send(b'E', b"in").receive().0, b'E', "handshakes are refused before others");
-    assert!(!server.greets());
+    assert!(!server.accepts_handshakes());
     drop(last);
-    server.budget.set(Class::State, toy::BUDGET / 100 * 67);
+    server.budget.set(MemoryClass::State, toy::BUDGET / 100 * 67);
     assert!(Client::connect(&server).ends(), "there is no memory for another one");
     assert_eq!(fair.send(b'E', b"x").receive().0, b'E');
-    assert_eq!(server.totals().ended(Ending::Slow), 0);
+    assert_eq!(server.totals().closed(CloseLabel::Slow), 0);
     // So full that what the slow one has not read makes the difference.
-    server.budget.set(Class::State, toy::BUDGET / 100 * 95 + 1_000_000 - connections());
+    server.budget.set(MemoryClass::State, toy::BUDGET / 100 * 95 + 1_000_000 - connections());
     wait_until("the slow one is closed", || {
         fair.send(b'E', b"x").receive();
-        server.totals().ended(Ending::Slow) == 1
+        server.totals().closed(CloseLabel::Slow) == 1
     });
     wait_until("its bytes are free", || connections() < many + 10_000);
     assert_eq!(fair.send(b'E', b"x").receive().0, b'E', "the others go on");
@@ -496,7 +496,7 @@ fn connections_that_fill_the_memory_keep_others_out_and_who_reads_slowest_is_clo
 
 #[test]
 fn going_down_says_goodbye_and_ends_every_session() {
-    let server = Server::start(2, Toy::default());
+    let server = Server::start(2, FakeProtocol::default());
     let mut clients: Vec<Client> = (0..6).map(|_| Client::connect(&server)).collect();
     for client in &mut clients {
         client.send(b'E', b"in").receive();
@@ -513,7 +513,7 @@ fn going_down_says_goodbye_and_ends_every_session() {
 
 #[test]
 fn garbage_is_answered_and_closed_and_others_go_on() {
-    let server = Server::start(1, Toy::default());
+    let server = Server::start(1, FakeProtocol::default());
     let mut good = Client::connect(&server);
     for seed in 0..100 {
         let mut client = Client::connect(&server);
@@ -524,6 +524,6 @@ fn garbage_is_answered_and_closed_and_others_go_on() {
         assert!(client.ends());
         assert_eq!(good.send(b'E', b"fine").receive(), (b'E', b"fine".to_vec()));
     }
-    assert_eq!(server.totals().ended(Ending::Violation), 100);
+    assert_eq!(server.totals().closed(CloseLabel::Violation), 100);
     server.stop();
 }

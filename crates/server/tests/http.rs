@@ -7,12 +7,12 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::Arc;
 use std::time::Duration;
 
-use server::http::{self, Stage, Status};
+use server::http::{self, ServerStatus, Stage};
 
-fn serve() -> (SocketAddr, Arc<Status>) {
+fn serve() -> (SocketAddr, Arc<ServerStatus>) {
     let socket = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = socket.local_addr().unwrap();
-    let status = Status::new("1.2.3");
+    let status = ServerStatus::new("1.2.3");
     http::serve(status.clone(), vec![(socket, None)]).unwrap();
     (address, status)
 }
@@ -24,7 +24,7 @@ fn connect(address: SocketAddr) -> TcpStream {
 }
 
 /// Everything that the server says until it closes.
-fn heard(socket: &mut TcpStream) -> String {
+fn read_to_end(socket: &mut TcpStream) -> String {
     let mut bytes = Vec::new();
     let mut piece = [0; 4096];
     loop {
@@ -38,10 +38,10 @@ fn heard(socket: &mut TcpStream) -> String {
     String::from_utf8(bytes).unwrap()
 }
 
-fn ask(address: SocketAddr, method: &str, path: &str) -> (u16, String) {
+fn request(address: SocketAddr, method: &str, path: &str) -> (u16, String) {
     let mut socket = connect(address);
     write!(socket, "{method} {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n").unwrap();
-    let answer = heard(&mut socket);
+    let answer = read_to_end(&mut socket);
     let status = answer.split(' ').nth(1).unwrap().parse().unwrap();
     (status, answer.split_once("\r\n\r\n").unwrap().1.to_owned())
 }
@@ -49,12 +49,12 @@ fn ask(address: SocketAddr, method: &str, path: &str) -> (u16, String) {
 #[test]
 fn a_server_that_starts_is_live_and_not_ready() {
     let (address, status) = serve();
-    assert_eq!(ask(address, "GET", "/health/live"), (200, r#"{"status":"live"}"#.to_owned()));
+    assert_eq!(request(address, "GET", "/health/live"), (200, r#"{"status":"live"}"#.to_owned()));
     let not_ready = |reason| (503, format!(r#"{{"reason":"{reason}","status":"not ready"}}"#));
-    assert_eq!(ask(address, "GET", "/health/ready"), not_ready("starting"));
-    status.enter(Stage::Draining);
-    assert_eq!(ask(address, "GET", "/health/ready"), not_ready("draining"));
-    let (code, page) = ask(address, "GET", "/metrics");
+    assert_eq!(request(address, "GET", "/health/ready"), not_ready("starting"));
+    status.set_stage(Stage::Draining);
+    assert_eq!(request(address, "GET", "/health/ready"), not_ready("draining"));
+    let (code, page) = request(address, "GET", "/metrics");
     assert_eq!(code, 200);
     assert!(page.contains("robust_ready 0\n"), "{page}");
     assert!(page.contains("robust_build_info{version=\"1.2.3\"} 1\n"), "{page}");
@@ -63,10 +63,10 @@ fn a_server_that_starts_is_live_and_not_ready() {
 #[test]
 fn what_is_not_served_is_said_in_json() {
     let (address, _) = serve();
-    let (code, body) = ask(address, "GET", "/nowhere");
+    let (code, body) = request(address, "GET", "/nowhere");
     assert_eq!(code, 404);
     assert_eq!(body, r#"{"error":{"code":"not_found","message":"there is nothing at /nowhere"}}"#);
-    let (code, body) = ask(address, "POST", "/metrics");
+    let (code, body) = request(address, "POST", "/metrics");
     assert_eq!(code, 405);
     assert!(
         body.starts_with(r#"{"error":{"code":"no_such_method","message":"/metrics "#),
@@ -88,7 +88,7 @@ fn endless_headers_and_bodies_end_the_connection() {
             sent += line.len();
         }
         assert!(sent < 64 << 20, "sixty-four megabytes were taken after {beginning:?}");
-        assert_eq!(ask(address, "GET", "/health/live").0, 200);
+        assert_eq!(request(address, "GET", "/health/live").0, 200);
     }
 }
 
@@ -100,7 +100,7 @@ fn silent_connections_make_room_for_whoever_asks() {
     for _ in 0..2 {
         write!(answered, "GET /health/live HTTP/1.1\r\nHost: x\r\n\r\n").unwrap();
         assert!(answered.read(&mut [0; 1024]).unwrap() > 0, "it was answered, and is not ended");
-        assert_eq!(ask(address, "GET", "/health/live").0, 200);
+        assert_eq!(request(address, "GET", "/health/live").0, 200);
     }
-    assert_eq!(heard(&mut silent[0]), "", "it was silent for longest");
+    assert_eq!(read_to_end(&mut silent[0]), "", "it was silent for longest");
 }

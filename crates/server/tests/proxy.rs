@@ -9,11 +9,16 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
-use driver::{Ending, Entrance};
-use toy::{Server, Toy, frame};
+use driver::{CloseLabel, ListenerInfo};
+use toy::{FakeProtocol, Server, frame};
 
 fn serve(proxied: bool) -> Server {
-    Server::start_at(Entrance { proxied, ..Entrance::default() }, 1, Toy::default(), None)
+    Server::start_at(
+        ListenerInfo { proxied, ..ListenerInfo::default() },
+        1,
+        FakeProtocol::default(),
+        None,
+    )
 }
 
 /// Sends the bytes in these pieces; what the driver says of the client, nothing if it is not served.
@@ -53,7 +58,7 @@ fn the_header_says_where_a_client_is() {
 fn a_proxy_must_begin_with_it() {
     let server = serve(true);
     assert_eq!(ask(&server, &[&frame(b'C', b"")]), "");
-    assert_eq!(server.totals().ended(Ending::Violation), 1);
+    assert_eq!(server.totals().closed(CloseLabel::Violation), 1);
     assert_eq!(server.requests(), 0);
     server.stop();
 }
@@ -63,6 +68,6 @@ fn elsewhere_it_means_nothing() {
     let server = serve(false);
     // The toy takes it for the length of a frame.
     assert_eq!(ask(&server, &[b"PROXY TCP4 203.0.113.7 192.0.2.1 400 1883\r\n"]), "");
-    assert_eq!(server.totals().ended(Ending::Violation), 1);
+    assert_eq!(server.totals().closed(CloseLabel::Violation), 1);
     server.stop();
 }

@@ -11,13 +11,13 @@ use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
-use certificates::{Authority, Folder};
+use certificates::{Authority, TempDir};
 use quinn::crypto::rustls::QuicClientConfig;
 use quinn::{ClientConfig, Connection, ConnectionError, Endpoint, RecvStream, SendStream};
 use rustls::version::TLS13;
 use tokio::time::timeout;
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 const CONNACK: &[u8] = &[0x20, 2, 0, 0];
 
@@ -26,14 +26,14 @@ struct Server {
     process: Child,
     address: SocketAddr,
     authority: Authority,
-    folder: Folder,
+    dir: TempDir,
 }
 
 impl Server {
     fn start() -> Self {
-        let (authority, folder) = (Authority::new(), Folder::new());
-        let keys = folder.keys(&authority, &["localhost"]);
-        let clients = folder.write("clients.pem", &authority.pem());
+        let (authority, dir) = (Authority::new(), TempDir::new());
+        let keys = dir.tls_config(&authority, &["localhost"]);
+        let clients = dir.write("clients.pem", &authority.pem());
         let mut settings = vec![
             "storage.engine=memory".to_owned(),
             "http.listen=127.0.0.1:0".to_owned(),
@@ -56,7 +56,7 @@ impl Server {
         assert!(line.ends_with(" over QUIC"), "{line}");
         // Whatever else it says must not stop it.
         std::thread::spawn(move || lines.for_each(drop));
-        Self { process, address, authority, folder }
+        Self { process, address, authority, dir }
     }
 
     async fn connect(&self) -> Connection {
@@ -79,7 +79,7 @@ impl Server {
 impl Drop for Server {
     fn drop(&mut self) {
         let _ = self.process.kill().and_then(|()| self.process.wait());
-        let _ = &self.folder;
+        let _ = &self.dir;
     }
 }
 
@@ -108,7 +108,7 @@ impl Stream {
 
     async fn expect(&mut self, bytes: &[u8]) {
         let mut found = vec![0; bytes.len()];
-        timeout(PATIENCE, self.1.read_exact(&mut found)).await.expect("in time").unwrap();
+        timeout(TIMEOUT, self.1.read_exact(&mut found)).await.expect("in time").unwrap();
         assert_eq!(found, bytes);
     }
 }
@@ -146,10 +146,10 @@ async fn streams_are_connections_of_their_own() {
     }
     // One of them says goodbye and the first one goes on; the connection ends with that.
     publisher.send(b"\xe0\0").await;
-    assert_eq!(timeout(PATIENCE, publisher.1.read(&mut [0])).await.unwrap().unwrap(), None);
+    assert_eq!(timeout(TIMEOUT, publisher.1.read(&mut [0])).await.unwrap().unwrap(), None);
     subscriber.send(b"\xc0\0").await.expect(b"\xd0\0").await;
     subscriber.send(b"\xe0\0").await;
-    let ended = timeout(PATIENCE, connection.closed()).await.unwrap();
+    let ended = timeout(TIMEOUT, connection.closed()).await.unwrap();
     assert!(matches!(ended, ConnectionError::ApplicationClosed(_)), "{ended}");
 }
 
@@ -169,7 +169,7 @@ async fn a_stream_without_a_connect_is_of_the_client_of_the_first_one() {
     // The first one is alive, and takes all others with it.
     first.send(b"\xc0\0").await.expect(b"\xd0\0").await;
     first.send(b"\xe0\0").await;
-    timeout(PATIENCE, connection.closed()).await.unwrap();
+    timeout(TIMEOUT, connection.closed()).await.unwrap();
 }
 
 #[tokio::test]
@@ -180,7 +180,7 @@ async fn who_speaks_another_protocol_or_is_unknown_does_not_come_in() {
     // A client learns only afterwards that its certificate was missed.
     let unknown = server.connect_with(b"mqtt", false).await;
     if let Ok(connection) = unknown {
-        let ended = timeout(PATIENCE, connection.closed()).await.unwrap().to_string();
+        let ended = timeout(TIMEOUT, connection.closed()).await.unwrap().to_string();
         assert!(ended.contains("certificate"), "{ended}");
     }
 }

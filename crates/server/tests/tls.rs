@@ -12,17 +12,17 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use certificates::{Authority, Folder};
-use driver::Ending;
-use model::budget::Class;
+use certificates::{Authority, TempDir};
+use driver::CloseLabel;
+use model::budget::MemoryClass;
 use rustls::pki_types::ServerName;
 use rustls::version::{TLS12, TLS13};
 use rustls::{ClientConfig, ClientConnection, StreamOwned, SupportedProtocolVersion};
-use server::config::{ClientCertificates, TlsKeys, Version};
-use server::tls::Keyring;
-use toy::{Server, Toy, frame};
+use server::config::{ClientCertificates, TlsConfig, TlsVersion};
+use server::tls::CertificateStore;
+use toy::{FakeProtocol, Server, frame};
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A socket that gives and takes bytes in pieces that have nothing to do with records.
 struct Pieces {
@@ -92,13 +92,13 @@ impl Client {
 
 fn socket(server: &Server) -> TcpStream {
     let socket = TcpStream::connect(server.address).unwrap();
-    socket.set_read_timeout(Some(PATIENCE)).unwrap();
+    socket.set_read_timeout(Some(TIMEOUT)).unwrap();
     socket.set_nodelay(true).unwrap();
     socket
 }
 
 fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
-    let end = Instant::now() + PATIENCE;
+    let end = Instant::now() + TIMEOUT;
     while !condition() {
         assert!(Instant::now() < end, "{what} did not come true");
         std::thread::sleep(Duration::from_millis(1));
@@ -106,18 +106,18 @@ fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
 }
 
 /// A server with a certificate for `localhost`, and who signed it.
-fn serve(toy: Toy) -> (Server, Authority, Folder) {
-    let (authority, folder) = (Authority::new(), Folder::new());
-    let keys = folder.keys(&authority, &["localhost"]);
-    let server = Server::start_with(2, toy, Some(Keyring::open(&keys).unwrap()));
-    (server, authority, folder)
+fn serve(toy: FakeProtocol) -> (Server, Authority, TempDir) {
+    let (authority, dir) = (Authority::new(), TempDir::new());
+    let keys = dir.tls_config(&authority, &["localhost"]);
+    let server = Server::start_with(2, toy, Some(CertificateStore::open(&keys).unwrap()));
+    (server, authority, dir)
 }
 
 const VERSIONS: [&SupportedProtocolVersion; 2] = [&TLS12, &TLS13];
 
 #[test]
 fn frames_of_any_size_come_back_in_both_versions() {
-    let (server, authority, _folder) = serve(Toy::default());
+    let (server, authority, _dir) = serve(FakeProtocol::default());
     for version in VERSIONS {
         for largest in [100, 3_000, 1_000_000] {
             let config = authority.trusted(version);
@@ -142,7 +142,7 @@ fn frames_of_any_size_come_back_in_both_versions() {
 
 #[test]
 fn a_handshake_and_a_record_that_come_byte_by_byte_are_taken() {
-    let (server, authority, _folder) = serve(Toy::default());
+    let (server, authority, _dir) = serve(FakeProtocol::default());
     let config = authority.trusted(&TLS13);
     let mut client = Client::connect_to(socket(&server), "localhost", config, 1);
     assert_eq!(client.send(b'E', b"slow").receive(), (b'E', b"slow".to_vec()));
@@ -151,7 +151,7 @@ fn a_handshake_and_a_record_that_come_byte_by_byte_are_taken() {
 
 #[test]
 fn a_slow_receiver_gets_what_was_kept_for_it_whole() {
-    let (server, authority, _folder) = serve(Toy::default());
+    let (server, authority, _dir) = serve(FakeProtocol::default());
     let mut slow = Client::connect(&server, authority.trusted(&TLS13));
     slow.send(b'S', b"").receive();
     let mut publisher = Client::connect(&server, authority.trusted(&TLS13));
@@ -175,7 +175,7 @@ fn a_slow_receiver_gets_what_was_kept_for_it_whole() {
 
 #[test]
 fn each_side_says_that_it_ends() {
-    let (server, authority, _folder) = serve(Toy::default());
+    let (server, authority, _dir) = serve(FakeProtocol::default());
     for version in VERSIONS {
         let mut client = Client::connect(&server, authority.trusted(version));
         assert_eq!(client.send(b'B', b"bye").receive(), (b'B', b"bye".to_vec()));
@@ -194,7 +194,7 @@ fn each_side_says_that_it_ends() {
 
 #[test]
 fn connections_that_break_off_leave_nothing() {
-    let (server, authority, _folder) = serve(Toy::default());
+    let (server, authority, _dir) = serve(FakeProtocol::default());
     for _ in 0..20 {
         let mut client = Client::connect(&server, authority.trusted(&TLS13));
         client.send(b'E', b"in").receive();
@@ -209,7 +209,7 @@ fn connections_that_break_off_leave_nothing() {
 
 #[test]
 fn what_is_no_handshake_is_refused_and_others_go_on() {
-    let (server, authority, _folder) = serve(Toy::default());
+    let (server, authority, _dir) = serve(FakeProtocol::default());
     let mut good = Client::connect(&server, authority.trusted(&TLS13));
     let garbage: [&[u8]; 4] = [
         b"GET / HTTP/1.1\r\n\r\n",
@@ -221,11 +221,11 @@ fn what_is_no_handshake_is_refused_and_others_go_on() {
     for (count, bytes) in (1..).zip(garbage) {
         let mut client = socket(&server);
         client.write_all(bytes).unwrap();
-        let mut heard = Vec::new();
-        let ended = client.read_to_end(&mut heard);
+        let mut received = Vec::new();
+        let ended = client.read_to_end(&mut received);
         assert!(!matches!(ended, Err(error) if error.kind() == ErrorKind::WouldBlock));
-        assert_eq!(heard.first(), Some(&21), "an alert says why");
-        wait_until("it is counted", || server.totals().ended(Ending::Insecure) == count);
+        assert_eq!(received.first(), Some(&21), "an alert says why");
+        wait_until("it is counted", || server.totals().closed(CloseLabel::Tls) == count);
         assert_eq!(good.send(b'E', b"fine").receive(), (b'E', b"fine".to_vec()));
     }
     // After the handshake, what nobody encrypted ends the connection.
@@ -238,15 +238,15 @@ fn what_is_no_handshake_is_refused_and_others_go_on() {
 
 #[test]
 fn new_handshakes_are_the_first_to_be_refused_and_who_is_there_is_answered() {
-    let (server, authority, _folder) = serve(Toy::default());
+    let (server, authority, _dir) = serve(FakeProtocol::default());
     let mut good = Client::connect(&server, authority.trusted(&TLS13));
     good.send(b'E', b"in").receive();
     // As much as many more connections would take.
     let many = toy::BUDGET as usize / 100 * 82;
-    server.budget.add(Class::Connections, many);
+    server.budget.add(MemoryClass::Connections, many);
     let ended = Client::connect(&server, authority.trusted(&TLS13)).fails();
     assert_eq!(good.send(b'E', b"x").receive().0, b'E', "{ended}");
-    server.budget.take(Class::Connections, many);
+    server.budget.release(MemoryClass::Connections, many);
     let mut next = Client::connect(&server, authority.trusted(&TLS13));
     assert_eq!(next.send(b'E', b"in").receive().0, b'E', "it is over by itself");
     server.stop();
@@ -254,7 +254,7 @@ fn new_handshakes_are_the_first_to_be_refused_and_who_is_there_is_answered() {
 
 #[test]
 fn a_handshake_has_a_limit_of_time_and_bytes() {
-    let (server, _, _folder) = serve(Toy::default());
+    let (server, _, _dir) = serve(FakeProtocol::default());
     let begin = Instant::now();
     let mut silent = socket(&server);
     // A message of the greatest length, in records that never complete it.
@@ -267,19 +267,22 @@ fn a_handshake_has_a_limit_of_time_and_bytes() {
         }
         bytes[5..9].fill(0);
     }
-    wait_until("the endless one", || server.totals().ended(Ending::Insecure) == 1);
+    wait_until("the endless one", || server.totals().closed(CloseLabel::Tls) == 1);
     assert!(begin.elapsed() < Duration::from_secs(8), "its bytes were too many, not its time");
     assert_eq!(silent.read(&mut [0]).unwrap(), 0);
     let elapsed = begin.elapsed();
     assert!(elapsed > Duration::from_secs(9), "{elapsed:?}");
-    assert_eq!(server.totals().ended(Ending::Insecure), 2);
+    assert_eq!(server.totals().closed(CloseLabel::Tls), 2);
     server.stop();
 }
 
 #[test]
 fn a_protocol_that_greets_does_so_before_or_behind_the_handshake() {
-    let toy = Toy { greets_after: Some(Duration::from_millis(50)), ..Toy::default() };
-    let (server, authority, _folder) = serve(toy);
+    let toy = FakeProtocol {
+        tls_first_timeout: Some(Duration::from_millis(50)),
+        ..FakeProtocol::default()
+    };
+    let (server, authority, _dir) = serve(toy);
     // Waits for the greeting, as most clients do.
     let mut plain = socket(&server);
     let mut greeting = [0; 5];
@@ -298,7 +301,7 @@ fn a_protocol_that_greets_does_so_before_or_behind_the_handshake() {
 
 #[test]
 fn going_down_waits_for_no_handshake() {
-    let (server, authority, _folder) = serve(Toy::default());
+    let (server, authority, _dir) = serve(FakeProtocol::default());
     let mut client = Client::connect(&server, authority.trusted(&TLS13));
     client.send(b'E', b"in").receive();
     let _silent = socket(&server);
@@ -311,9 +314,14 @@ fn going_down_waits_for_no_handshake() {
 
 #[test]
 fn the_oldest_version_is_configured() {
-    let (authority, folder) = (Authority::new(), Folder::new());
-    let keys = TlsKeys { min_version: Version::Tls13, ..folder.keys(&authority, &["localhost"]) };
-    let server = Server::start_with(1, Toy::default(), Some(Keyring::open(&keys).unwrap()));
+    let (authority, dir) = (Authority::new(), TempDir::new());
+    let keys =
+        TlsConfig { min_version: TlsVersion::Tls13, ..dir.tls_config(&authority, &["localhost"]) };
+    let server = Server::start_with(
+        1,
+        FakeProtocol::default(),
+        Some(CertificateStore::open(&keys).unwrap()),
+    );
     let error = Client::connect(&server, authority.trusted(&TLS12)).fails();
     assert!(error.contains("ProtocolVersion"), "{error}");
     Client::connect(&server, authority.trusted(&TLS13)).send(b'E', b"").receive();
@@ -322,36 +330,40 @@ fn the_oldest_version_is_configured() {
 
 #[test]
 fn a_client_proves_who_it_is() {
-    let (authority, stranger, folder) = (Authority::new(), Authority::new(), Folder::new());
-    let keys = folder.keys(&authority, &["localhost"]);
-    let client_authority = folder.write("clients.pem", &authority.pem());
+    let (authority, stranger, dir) = (Authority::new(), Authority::new(), TempDir::new());
+    let keys = dir.tls_config(&authority, &["localhost"]);
+    let client_authority = dir.write("clients.pem", &authority.pem());
     for asked in [ClientCertificates::Optional, ClientCertificates::Required] {
-        let keys = TlsKeys {
-            client_authority: client_authority.clone(),
+        let keys = TlsConfig {
+            client_ca_file: client_authority.clone(),
             client_certificates: asked,
             ..keys.clone()
         };
-        let server = Server::start_with(1, Toy::default(), Some(Keyring::open(&keys).unwrap()));
+        let server = Server::start_with(
+            1,
+            FakeProtocol::default(),
+            Some(CertificateStore::open(&keys).unwrap()),
+        );
         for version in VERSIONS {
             let known = authority.trusted_with(version, &authority.client("device-7"));
             let mut client = Client::connect(&server, known);
-            let said = String::from_utf8(client.send(b'C', b"").receive().1).unwrap();
-            assert!(said.starts_with("true Some(Certificate"), "{said}");
-            assert!(said.contains("Some(\"device-7\")"), "{said}");
-            assert!(said.contains("[\"device-7.example\"]"), "{said}");
+            let reply = String::from_utf8(client.send(b'C', b"").receive().1).unwrap();
+            assert!(reply.starts_with("true Some(Certificate"), "{reply}");
+            assert!(reply.contains("Some(\"device-7\")"), "{reply}");
+            assert!(reply.contains("[\"device-7.example\"]"), "{reply}");
 
             let unknown = authority.trusted_with(version, &stranger.client("device-7"));
             let error = Client::connect(&server, unknown).fails();
             assert!(error.contains("UnknownCA") || error.contains("DecryptError"), "{error}");
 
-            let mut nobody = Client::connect(&server, authority.trusted(version));
+            let mut anonymous = Client::connect(&server, authority.trusted(version));
             if asked == ClientCertificates::Required {
-                let error = nobody.fails();
+                let error = anonymous.fails();
                 let missing = ["CertificateRequired", "HandshakeFailure", "AccessDenied"];
                 assert!(missing.iter().any(|word| error.contains(word)), "{error}");
             } else {
-                let said = nobody.send(b'C', b"").receive().1;
-                assert!(said.starts_with(b"true None Some(127.0.0.1:"));
+                let reply = anonymous.send(b'C', b"").receive().1;
+                assert!(reply.starts_with(b"true None Some(127.0.0.1:"));
             }
         }
         server.stop();
@@ -360,15 +372,19 @@ fn a_client_proves_who_it_is() {
 
 #[test]
 fn the_name_that_a_client_asks_for_chooses_the_certificate() {
-    let (authority, folder) = (Authority::new(), Folder::new());
+    let (authority, dir) = (Authority::new(), TempDir::new());
     let names: [&[&str]; 3] = [&["first.example"], &["second.example"], &["*.third.example"]];
-    let mut keys = TlsKeys::default();
+    let mut keys = TlsConfig::default();
     for names in names {
-        let one = folder.keys(&authority, names);
+        let one = dir.tls_config(&authority, names);
         keys.certificates.extend(one.certificates);
         keys.keys.extend(one.keys);
     }
-    let server = Server::start_with(1, Toy::default(), Some(Keyring::open(&keys).unwrap()));
+    let server = Server::start_with(
+        1,
+        FakeProtocol::default(),
+        Some(CertificateStore::open(&keys).unwrap()),
+    );
     for (name, fits) in [
         ("second.example", true),
         ("first.example", true),
@@ -389,10 +405,10 @@ fn the_name_that_a_client_asks_for_chooses_the_certificate() {
 
 #[test]
 fn new_files_are_taken_and_bad_ones_are_not() {
-    let (authority, folder) = (Authority::new(), Folder::new());
-    let keys = folder.keys(&authority, &["old.example"]);
-    let keyring = Keyring::open(&keys).unwrap();
-    let server = Server::start_with(1, Toy::default(), Some(keyring.clone()));
+    let (authority, dir) = (Authority::new(), TempDir::new());
+    let keys = dir.tls_config(&authority, &["old.example"]);
+    let certificates = CertificateStore::open(&keys).unwrap();
+    let server = Server::start_with(1, FakeProtocol::default(), Some(certificates.clone()));
     let reaches = |name: &str| {
         let config = authority.trusted(&TLS13);
         let mut client = Client::connect_to(socket(&server), name, config, 1_000_000);
@@ -404,49 +420,49 @@ fn new_files_are_taken_and_bad_ones_are_not() {
 
     let new = authority.server(&["new.example"]);
     std::fs::write(&keys.certificates[0], &new.0).unwrap();
-    keyring.renew();
+    certificates.reload();
     assert!(reaches("old.example"), "a certificate without its key is not taken");
     std::fs::write(&keys.keys[0], &new.1).unwrap();
-    keyring.renew();
+    certificates.reload();
     assert!(reaches("new.example"));
     assert!(!reaches("old.example"));
     std::fs::remove_file(&keys.keys[0]).unwrap();
-    keyring.renew();
+    certificates.reload();
     assert!(reaches("new.example"), "what is gone is not missed");
     assert_eq!(open.send(b'E', b"still").receive(), (b'E', b"still".to_vec()));
 
-    let expiry = &keyring.expiries()[0];
+    let expiry = &certificates.expiries()[0];
     assert_eq!((expiry.name.as_str(), expiry.expires_at), (&*keys.certificates[0], 4_070_908_800));
     server.stop();
 }
 
 #[test]
 fn what_is_wrong_with_a_file_is_one_line_that_names_it() {
-    let (authority, folder) = (Authority::new(), Folder::new());
-    let keys = folder.keys(&authority, &["localhost"]);
-    let other = folder.keys(&authority, &["localhost"]);
-    let check = |keys: TlsKeys, expected: String| {
-        assert_eq!(Keyring::open(&keys).unwrap_err().to_string(), expected);
+    let (authority, dir) = (Authority::new(), TempDir::new());
+    let keys = dir.tls_config(&authority, &["localhost"]);
+    let other = dir.tls_config(&authority, &["localhost"]);
+    let check = |keys: TlsConfig, expected: String| {
+        assert_eq!(CertificateStore::open(&keys).unwrap_err().to_string(), expected);
     };
     let (certificate, key) = (keys.certificates[0].clone(), keys.keys[0].clone());
     check(
-        TlsKeys { certificates: vec!["/nowhere/a.pem".to_owned()], ..keys.clone() },
+        TlsConfig { certificates: vec!["/nowhere/a.pem".to_owned()], ..keys.clone() },
         "tls.certificates: /nowhere/a.pem: cannot be read: No such file or directory (os error 2)"
             .to_owned(),
     );
     check(
-        TlsKeys { keys: other.keys, ..keys.clone() },
+        TlsConfig { keys: other.keys, ..keys.clone() },
         format!(
             "tls.keys: {}: this key does not belong to the certificate in {certificate}",
-            folder.path("2.key")
+            dir.path("2.key")
         ),
     );
     check(
-        TlsKeys { certificates: vec![key.clone()], ..keys.clone() },
+        TlsConfig { certificates: vec![key.clone()], ..keys.clone() },
         format!("tls.certificates: {key}: no \"BEGIN CERTIFICATE\" in it; it must be a PEM file"),
     );
     check(
-        TlsKeys { keys: vec![certificate.clone()], ..keys },
+        TlsConfig { keys: vec![certificate.clone()], ..keys },
         format!(
             "tls.keys: {certificate}: no private key in it; it must be a PEM file with \"BEGIN \
              PRIVATE KEY\", without a password"

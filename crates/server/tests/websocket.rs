@@ -14,38 +14,38 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use certificates::{Authority, Folder};
-use driver::{Admission, Ending, Entrance};
+use certificates::{Authority, TempDir};
+use driver::{Admission, CloseLabel, ListenerInfo};
 use rustls::pki_types::ServerName;
 use rustls::version::TLS13;
 use rustls::{ClientConnection, StreamOwned};
-use server::tls::Keyring;
+use server::tls::CertificateStore;
 use socket2::{Domain, Socket, Type};
-use toy::{Server, Toy, frame};
+use toy::{FakeProtocol, Server, frame};
 use tungstenite::client::IntoClientRequest;
 use tungstenite::protocol::CloseFrame;
 use tungstenite::protocol::frame::Frame;
 use tungstenite::protocol::frame::coding::{CloseCode, Data, OpCode};
 use tungstenite::{Bytes, Message, WebSocket};
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
-const ENTRANCE: Entrance = Entrance {
+const LISTENER: ListenerInfo = ListenerInfo {
     protocol: 0,
     encrypted: false,
     websocket: true,
     proxied: false,
-    login: false,
-    admission: Admission { port: 0, beyond: false },
+    requires_auth: false,
+    admission: Admission { port: 0, over_limit: false },
 };
 
-fn serve(toy: Toy) -> Server {
-    Server::start_at(ENTRANCE, 2, toy, None)
+fn serve(toy: FakeProtocol) -> Server {
+    Server::start_at(LISTENER, 2, toy, None)
 }
 
 fn socket(server: &Server) -> TcpStream {
     let socket = TcpStream::connect(server.address).unwrap();
-    socket.set_read_timeout(Some(PATIENCE)).unwrap();
+    socket.set_read_timeout(Some(TIMEOUT)).unwrap();
     socket.set_nodelay(true).unwrap();
     socket
 }
@@ -102,7 +102,7 @@ impl<S: Read + Write> Client<S> {
 }
 
 fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
-    let end = Instant::now() + PATIENCE;
+    let end = Instant::now() + TIMEOUT;
     while !condition() {
         assert!(Instant::now() < end, "{what} did not come true");
         std::thread::sleep(Duration::from_millis(1));
@@ -111,7 +111,8 @@ fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
 
 #[test]
 fn frames_of_any_size_come_back() {
-    let server = serve(Toy { greets_after: Some(Duration::ZERO), ..Toy::default() });
+    let server =
+        serve(FakeProtocol { tls_first_timeout: Some(Duration::ZERO), ..FakeProtocol::default() });
     let mut client = Client::new(socket(&server));
     assert_eq!(client.receive(), (b'H', vec![]), "a server that speaks first does so in a frame");
     for size in [0, 1, 120, 126, 2_100, 65_530, 65_536, 700_000, 3] {
@@ -140,9 +141,9 @@ fn frames_of_any_size_come_back() {
 
 #[test]
 fn the_same_over_tls() {
-    let (authority, folder) = (Authority::new(), Folder::new());
-    let keyring = Keyring::open(&folder.keys(&authority, &["localhost"])).unwrap();
-    let server = Server::start_at(ENTRANCE, 1, Toy::default(), Some(keyring));
+    let (authority, dir) = (Authority::new(), TempDir::new());
+    let certificates = CertificateStore::open(&dir.tls_config(&authority, &["localhost"])).unwrap();
+    let server = Server::start_at(LISTENER, 1, FakeProtocol::default(), Some(certificates));
     let name = ServerName::try_from("localhost").unwrap();
     let tls = ClientConnection::new(Arc::new(authority.trusted(&TLS13)), name).unwrap();
     let mut client = Client::new(StreamOwned::new(tls, socket(&server)));
@@ -150,8 +151,8 @@ fn the_same_over_tls() {
         client.send(b'E', &vec![7; size]);
         assert_eq!(client.receive(), (b'E', vec![7; size]));
     }
-    let said = String::from_utf8(client.send(b'C', b"").receive().1).unwrap();
-    assert!(said.starts_with("true None Some(127.0.0.1:"), "{said}");
+    let reply = String::from_utf8(client.send(b'C', b"").receive().1).unwrap();
+    assert!(reply.starts_with("true None Some(127.0.0.1:"), "{reply}");
     client.socket.close(None).unwrap();
     assert!(matches!(client.socket.read(), Ok(Message::Close(_))));
     server.stop();
@@ -159,7 +160,7 @@ fn the_same_over_tls() {
 
 #[test]
 fn each_side_closes_with_a_word() {
-    let server = serve(Toy::default());
+    let server = serve(FakeProtocol::default());
     let mut client = Client::new(socket(&server));
     assert_eq!(client.send(b'B', b"bye").receive(), (b'B', b"bye".to_vec()));
     let closed = |client: &mut Client<TcpStream>| match client.socket.read().unwrap() {
@@ -182,14 +183,17 @@ fn each_side_closes_with_a_word() {
     client.send(b'E', b"in").receive();
     let totals = server.totals();
     wait_until("the others are gone", || totals.open() == 1);
-    let ended = |ending| totals.ended(ending);
-    assert_eq!([Ending::Done, Ending::PeerClosed, Ending::Violation].map(ended), [1, 1, 1]);
+    let ended = |ending| totals.closed(ending);
+    assert_eq!(
+        [CloseLabel::Done, CloseLabel::PeerClosed, CloseLabel::Violation].map(ended),
+        [1, 1, 1]
+    );
     assert_eq!(server.stop(), 4);
 }
 
 #[test]
 fn who_asks_for_something_else_is_told_and_never_meets_the_session() {
-    let server = serve(Toy::default());
+    let server = serve(FakeProtocol::default());
     let good = "GET /toy HTTP/1.1\r\nHost: x\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\
         Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n\r\n";
     let endless = format!("GET /toy HTTP/1.1\r\nX: {}", "x".repeat(100_000));
@@ -203,37 +207,37 @@ fn who_asks_for_something_else_is_told_and_never_meets_the_session() {
     for (request, answer) in &cases {
         let mut client = socket(&server);
         client.write_all(request.as_bytes()).unwrap();
-        let mut heard = Vec::new();
-        client.read_to_end(&mut heard).unwrap();
-        let heard = String::from_utf8(heard).unwrap();
-        assert!(heard.starts_with(answer), "{heard}");
+        let mut received = Vec::new();
+        client.read_to_end(&mut received).unwrap();
+        let received = String::from_utf8(received).unwrap();
+        assert!(received.starts_with(answer), "{received}");
     }
     // Byte by byte it is a request all the same.
     let mut slow = socket(&server);
     for byte in good.bytes() {
         slow.write_all(&[byte]).unwrap();
     }
-    let mut heard = [0; 12];
-    slow.read_exact(&mut heard).unwrap();
-    assert_eq!(&heard, b"HTTP/1.1 101");
-    assert_eq!(server.totals().ended(Ending::Refused), cases.len() as u64);
+    let mut received = [0; 12];
+    slow.read_exact(&mut received).unwrap();
+    assert_eq!(&received, b"HTTP/1.1 101");
+    assert_eq!(server.totals().closed(CloseLabel::Rejected), cases.len() as u64);
     server.stop();
 }
 
 #[test]
 fn who_never_asks_is_not_waited_for() {
-    let server = serve(Toy::default());
+    let server = serve(FakeProtocol::default());
     let begin = Instant::now();
     let mut silent = socket(&server);
     assert_eq!(silent.read(&mut [0]).unwrap(), 0);
     assert!((9..15).contains(&begin.elapsed().as_secs()), "{:?}", begin.elapsed());
-    assert_eq!(server.totals().ended(Ending::Timeout), 1);
+    assert_eq!(server.totals().closed(CloseLabel::Timeout), 1);
     server.stop();
 }
 
 #[test]
 fn a_slow_receiver_gets_what_was_kept_for_it_whole() {
-    let server = serve(Toy::default());
+    let server = serve(FakeProtocol::default());
     let mut slow = Client::new(socket(&server));
     slow.send(b'S', b"").receive();
     let mut publisher = Client::new(socket(&server));
@@ -255,17 +259,17 @@ fn a_slow_receiver_gets_what_was_kept_for_it_whole() {
 
 #[test]
 fn a_proxy_that_is_believed_says_where_a_client_is() {
-    let server = serve(Toy::default());
+    let server = serve(FakeProtocol::default());
     let headers = [("X-Forwarded-For", "192.0.2.1, 203.0.113.7")];
     let mut client = Client::with(socket(&server), &headers);
-    let said = String::from_utf8(client.send(b'C', b"").receive().1).unwrap();
-    assert_eq!(said, "false None Some(203.0.113.7:0)");
+    let reply = String::from_utf8(client.send(b'C', b"").receive().1).unwrap();
+    assert_eq!(reply, "false None Some(203.0.113.7:0)");
     server.stop();
 }
 
 #[test]
 fn whoever_may_be_on_another_machine_must_log_in() {
-    let server = serve(Toy::default());
+    let server = serve(FakeProtocol::default());
     let must_log_in = |socket: TcpStream, headers: &[(&'static str, &str)]| {
         Client::with(socket, headers).send(b'L', b"").receive() == (b'L', vec![1])
     };
@@ -274,7 +278,7 @@ fn whoever_may_be_on_another_machine_must_log_in() {
     assert!(must_log_in(socket(&server), &[("X-Forwarded-For", "203.0.113.7")]));
     assert!(must_log_in(socket(&server), &[("Via", "1.1 proxy")]), "nobody says for whom");
     let proxy = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
-    proxy.set_read_timeout(Some(PATIENCE)).unwrap();
+    proxy.set_read_timeout(Some(TIMEOUT)).unwrap();
     proxy.bind(&SocketAddr::from(([127, 0, 0, 2], 0)).into()).unwrap();
     proxy.connect(&server.address.into()).unwrap();
     let headers = [("X-Forwarded-For", "127.0.0.1")];

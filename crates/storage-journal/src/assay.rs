@@ -6,11 +6,11 @@
 //! two things with one hash cost an overtaking, nothing else.
 
 use bytes::Bytes;
-use storage::{Body, LogId, Mode, Op, Write};
+use storage::{Body, LogId, Op, WriteBatch, WriteMode};
 
 /// A write as the queue sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Assay {
+pub(crate) struct WriteClass {
     /// Bytes that it takes while it waits, about.
     pub(crate) bytes: usize,
     /// It only frees.
@@ -19,11 +19,11 @@ pub(crate) struct Assay {
     pub(crate) lazy: bool,
 }
 
-impl Assay {
-    pub(crate) fn of(write: &Write) -> Self {
-        let lazy = write.mode != Mode::Durable;
+impl WriteClass {
+    pub(crate) fn of(write: &WriteBatch) -> Self {
+        let lazy = write.mode != WriteMode::Durable;
         // A write without operations only waits for what is before it.
-        let mut assay = Self { bytes: 256, control: true, lazy };
+        let mut class = Self { bytes: 256, control: true, lazy };
         for op in &write.ops {
             let (bytes, control, lazy) = match op {
                 Op::Append(append) => {
@@ -34,24 +34,24 @@ impl Assay {
                     (body + 24 * append.targets.len(), false, false)
                 }
                 Op::CreateLog { .. } => (0, false, false),
-                Op::Policy { .. } => (0, false, true),
+                Op::SetRetention { .. } => (0, false, true),
                 Op::Put { key, value, .. } => (key.len() + value.len(), false, true),
                 Op::Remove { key, .. } => (key.len(), true, true),
-                Op::Delete { ranges, .. } | Op::Waive { ranges, .. } => {
+                Op::Delete { ranges, .. } | Op::Unpin { ranges, .. } => {
                     (16 * ranges.len(), true, true)
                 }
-                Op::Settle { places, .. } => (8 * places.len(), true, true),
-                Op::Release { states, .. } => (24 * states.len(), true, true),
+                Op::Settle { queue_offsets, .. } => (8 * queue_offsets.len(), true, true),
+                Op::UpdateRefs { states, .. } => (24 * states.len(), true, true),
                 Op::Cursor { state, .. } => {
-                    (state.as_ref().map_or(0, |state| 16 * state.done.len()), true, true)
+                    (state.as_ref().map_or(0, |state| 16 * state.acked.len()), true, true)
                 }
                 Op::DropLog(_) | Op::Trim { .. } => (0, true, true),
             };
-            assay.bytes += 128 + bytes;
-            assay.control &= control;
-            assay.lazy &= lazy;
+            class.bytes += 128 + bytes;
+            class.control &= control;
+            class.lazy &= lazy;
         }
-        assay
+        class
     }
 }
 
@@ -59,11 +59,11 @@ const SLOTS: usize = 2048;
 
 /// What writes that wait touch, as counts by hash.
 #[derive(Debug)]
-pub(crate) struct Touched {
+pub(crate) struct ConflictSet {
     counts: Box<[u32; SLOTS]>,
 }
 
-impl Default for Touched {
+impl Default for ConflictSet {
     fn default() -> Self {
         Self { counts: Box::new([0; SLOTS]) }
     }
@@ -71,7 +71,7 @@ impl Default for Touched {
 
 /// Something that the order of two writes matters for.
 #[derive(Clone, Copy, Debug)]
-enum Thing<'a> {
+enum ConflictKey<'a> {
     /// Anything about a log.
     Log(LogId),
     /// Whether a log exists and what of it is in sight.
@@ -84,7 +84,7 @@ enum Thing<'a> {
     Row(&'a str, &'a Bytes),
 }
 
-impl Thing<'_> {
+impl ConflictKey<'_> {
     fn slot(self) -> usize {
         let (salt, number) = match self {
             Self::Log(log) => (1, log.0),
@@ -101,20 +101,20 @@ impl Thing<'_> {
     }
 }
 
-impl Touched {
+impl ConflictSet {
     /// Takes note of a write that waits.
-    pub(crate) fn add(&mut self, write: &Write) {
-        touches(write, |thing| {
-            if let Some(count) = self.counts.get_mut(thing.slot()) {
+    pub(crate) fn add(&mut self, write: &WriteBatch) {
+        for_each_conflict_key(write, |conflict_key| {
+            if let Some(count) = self.counts.get_mut(conflict_key.slot()) {
                 *count += 1;
             }
         });
     }
 
     /// The write does not wait any more.
-    pub(crate) fn take(&mut self, write: &Write) {
-        touches(write, |thing| {
-            if let Some(count) = self.counts.get_mut(thing.slot()) {
+    pub(crate) fn remove(&mut self, write: &WriteBatch) {
+        for_each_conflict_key(write, |conflict_key| {
+            if let Some(count) = self.counts.get_mut(conflict_key.slot()) {
                 *count = count.saturating_sub(1);
             }
         });
@@ -126,57 +126,62 @@ impl Touched {
     }
 
     /// Whether a write that only frees must stay behind what waits.
-    pub(crate) fn holds_back(&self, write: &Write) -> bool {
-        let is_touched =
-            |thing: Thing<'_>| self.counts.get(thing.slot()).is_none_or(|count| *count > 0);
+    pub(crate) fn conflicts_with(&self, write: &WriteBatch) -> bool {
+        let is_touched = |conflict_key: ConflictKey<'_>| {
+            self.counts.get(conflict_key.slot()).is_none_or(|count| *count > 0)
+        };
         // One without operations waits for what is before it, and for nothing else.
         write.ops.is_empty()
             || write.ops.iter().any(|op| match op {
                 // What is appended before must be appended before.
                 Op::DropLog(log) | Op::Trim { log, .. } | Op::Delete { log, .. } => {
-                    is_touched(Thing::Log(*log))
+                    is_touched(ConflictKey::Log(*log))
                 }
-                Op::Settle { queue: log, .. } | Op::Waive { log, .. } => {
-                    is_touched(Thing::Extent(*log))
+                Op::Settle { queue: log, .. } | Op::Unpin { log, .. } => {
+                    is_touched(ConflictKey::Extent(*log))
                 }
-                Op::Release { queue, .. } => {
-                    is_touched(Thing::Extent(*queue)) || is_touched(Thing::References(*queue))
+                Op::UpdateRefs { queue, .. } => {
+                    is_touched(ConflictKey::Extent(*queue))
+                        || is_touched(ConflictKey::References(*queue))
                 }
                 Op::Cursor { name, log, .. } => {
-                    is_touched(Thing::Extent(*log)) || is_touched(Thing::Cursor(name, *log))
+                    is_touched(ConflictKey::Extent(*log))
+                        || is_touched(ConflictKey::Cursor(name, *log))
                 }
-                Op::Remove { table, key } => is_touched(Thing::Row(table, key)),
-                Op::CreateLog { .. } | Op::Policy { .. } | Op::Append(_) | Op::Put { .. } => true,
+                Op::Remove { table, key } => is_touched(ConflictKey::Row(table, key)),
+                Op::CreateLog { .. } | Op::SetRetention { .. } | Op::Append(_) | Op::Put { .. } => {
+                    true
+                }
             })
     }
 }
 
-fn touches(write: &Write, mut touch: impl FnMut(Thing<'_>)) {
+fn for_each_conflict_key(write: &WriteBatch, mut touch: impl FnMut(ConflictKey<'_>)) {
     for op in &write.ops {
         match op {
             Op::Append(append) => {
-                touch(Thing::Log(append.log));
-                append.targets.iter().for_each(|target| touch(Thing::Log(target.queue)));
+                touch(ConflictKey::Log(append.log));
+                append.targets.iter().for_each(|target| touch(ConflictKey::Log(target.queue)));
             }
             Op::CreateLog { log, .. }
-            | Op::Policy { log, .. }
+            | Op::SetRetention { log, .. }
             | Op::DropLog(log)
             | Op::Trim { log, .. }
             | Op::Delete { log, .. } => {
-                touch(Thing::Log(*log));
-                touch(Thing::Extent(*log));
+                touch(ConflictKey::Log(*log));
+                touch(ConflictKey::Extent(*log));
             }
-            Op::Settle { queue: log, .. } | Op::Waive { log, .. } => touch(Thing::Log(*log)),
-            Op::Release { queue, .. } => {
-                touch(Thing::Log(*queue));
-                touch(Thing::References(*queue));
+            Op::Settle { queue: log, .. } | Op::Unpin { log, .. } => touch(ConflictKey::Log(*log)),
+            Op::UpdateRefs { queue, .. } => {
+                touch(ConflictKey::Log(*queue));
+                touch(ConflictKey::References(*queue));
             }
             Op::Cursor { name, log, .. } => {
-                touch(Thing::Log(*log));
-                touch(Thing::Cursor(name, *log));
+                touch(ConflictKey::Log(*log));
+                touch(ConflictKey::Cursor(name, *log));
             }
             Op::Put { table, key, .. } | Op::Remove { table, key } => {
-                touch(Thing::Row(table, key));
+                touch(ConflictKey::Row(table, key));
             }
         }
     }
@@ -188,8 +193,8 @@ mod tests {
 
     use super::*;
 
-    fn write(ops: Vec<Op>) -> Write {
-        Write { ops, mode: Mode::Async }
+    fn write(ops: Vec<Op>) -> WriteBatch {
+        WriteBatch { ops, mode: WriteMode::Async }
     }
 
     fn put(key: &'static [u8]) -> Op {
@@ -206,29 +211,31 @@ mod tests {
     }
 
     fn settle(queue: u64) -> Op {
-        Op::Settle { queue: LogId(queue), places: vec![1] }
+        Op::Settle { queue: LogId(queue), queue_offsets: vec![1] }
     }
 
     #[test]
     fn only_writes_that_free_are_control() {
-        assert!(Assay::of(&write(vec![remove(b"a"), cursor(1), settle(2)])).control);
-        assert!(!Assay::of(&write(vec![remove(b"a"), put(b"b")])).control);
-        assert!(Assay::of(&write(vec![put(b"a")])).lazy);
-        assert!(!Assay::of(&Write { ops: vec![put(b"a")], mode: Mode::Durable }).lazy);
+        assert!(WriteClass::of(&write(vec![remove(b"a"), cursor(1), settle(2)])).control);
+        assert!(!WriteClass::of(&write(vec![remove(b"a"), put(b"b")])).control);
+        assert!(WriteClass::of(&write(vec![put(b"a")])).lazy);
+        assert!(
+            !WriteClass::of(&WriteBatch { ops: vec![put(b"a")], mode: WriteMode::Durable }).lazy
+        );
     }
 
     #[test]
     fn nothing_overtakes_what_touches_the_same_thing() {
-        let mut touched = Touched::default();
+        let mut conflicts = ConflictSet::default();
         let first = write(vec![put(b"a"), cursor(1), Op::DropLog(LogId(7))]);
-        touched.add(&first);
+        conflicts.add(&first);
         for op in [remove(b"a"), cursor(2), settle(7)] {
-            assert!(touched.holds_back(&write(vec![op.clone()])), "{op:?}");
+            assert!(conflicts.conflicts_with(&write(vec![op.clone()])), "{op:?}");
         }
         for op in [remove(b"b"), settle(8)] {
-            assert!(!touched.holds_back(&write(vec![op.clone()])), "{op:?}");
+            assert!(!conflicts.conflicts_with(&write(vec![op.clone()])), "{op:?}");
         }
-        touched.take(&first);
-        assert!(!touched.holds_back(&write(vec![remove(b"a"), cursor(2), settle(7)])));
+        conflicts.remove(&first);
+        assert!(!conflicts.conflicts_with(&write(vec![remove(b"a"), cursor(2), settle(7)])));
     }
 }

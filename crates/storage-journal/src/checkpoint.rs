@@ -12,10 +12,10 @@ use storage::memory::state::{RowKey, RowValue, State};
 
 use crate::manifest::StateFile;
 use crate::rest::FileId;
-use crate::rest::table::{self, Table};
+use crate::rest::state_table::{self, Table};
 use crate::rows;
 use crate::vfs::Vfs;
-use crate::view::Spot;
+use crate::view::BatchLocation;
 
 /// Deltas beside a base, at most.
 const DELTAS_MAX: usize = 4;
@@ -31,7 +31,7 @@ pub(crate) struct Checkpoint {
 pub enum LoadError {
     /// A table cannot be read.
     #[error("{0}")]
-    Table(#[from] table::ReadError),
+    Table(#[from] state_table::ReadError),
     /// A row is of a newer version.
     #[error("{0}")]
     Row(String),
@@ -45,12 +45,12 @@ impl Checkpoint {
     pub(crate) fn load(
         vfs: &dyn Vfs,
         files: &[StateFile],
-        state: &mut State<Spot>,
+        state: &mut State<BatchLocation>,
     ) -> Result<Self, LoadError> {
         let tables = files.iter().map(|file| Table::open(vfs, file.id).map(Arc::new));
         let tables = tables.collect::<Result<Vec<_>, _>>()?;
         let newest_first: Vec<_> = tables.iter().rev().map(Arc::as_ref).collect();
-        for entry in table::merged(&newest_first, true) {
+        for entry in state_table::merged(&newest_first, true) {
             let (key, value) = entry?;
             if let Some(value) = value {
                 let (key, value) =
@@ -86,16 +86,16 @@ impl Checkpoint {
             (rows::put_key(key), value)
         });
         let delta = next_id();
-        table::write(vfs, delta, entries)?;
+        state_table::write(vfs, delta, entries)?;
         let mut tables = self.tables.clone();
         let opened = Table::open(vfs, delta).map_err(io::Error::other)?;
         tables.push(Arc::new(opened));
-        if !is_crowded(&tables) {
+        if !should_merge(&tables) {
             return Ok((Self { tables }, Vec::new()));
         }
         let base = next_id();
         let newest_first: Vec<_> = tables.iter().rev().map(Arc::as_ref).collect();
-        if let Err(error) = table::merge(vfs, &newest_first, true, base) {
+        if let Err(error) = state_table::merge(vfs, &newest_first, true, base) {
             // The delta alone does as well; the next one tries again.
             tracing::warn!(%error, "the state tables could not be merged");
             return Ok((Self { tables }, Vec::new()));
@@ -107,7 +107,7 @@ impl Checkpoint {
 }
 
 /// Whether a base should take its deltas in.
-fn is_crowded(tables: &[Arc<Table>]) -> bool {
+fn should_merge(tables: &[Arc<Table>]) -> bool {
     let Some((base, deltas)) = tables.split_first() else { return false };
     let bytes: u64 = deltas.iter().map(|table| table.bytes()).sum();
     deltas.len() > DELTAS_MAX || (bytes > base.bytes() && deltas.len() > 1)

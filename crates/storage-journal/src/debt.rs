@@ -18,7 +18,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// How many segments may wait, and what happens beyond.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Allowance {
+pub(crate) struct WriteThrottle {
     /// Full segments that may wait.
     pub(crate) segments: u64,
     /// Length of one.
@@ -27,25 +27,26 @@ pub(crate) struct Allowance {
     pub(crate) bytes_per_second: u64,
 }
 
-impl Allowance {
+impl WriteThrottle {
     /// Any number may wait: nothing is written.
-    pub(crate) const ANY: Self = Self { segments: u64::MAX, segment_bytes: 0, bytes_per_second: 0 };
+    pub(crate) const UNLIMITED: Self =
+        Self { segments: u64::MAX, segment_bytes: 0, bytes_per_second: 0 };
 
     /// Twice what starts a drain: a drain that keeps up never lets so many wait.
-    pub(crate) fn of(drain_segments: usize, segment_bytes: u64, drain_rate: u64) -> Self {
-        let drain_rate = if drain_rate == 0 { RATE } else { drain_rate };
-        let bytes_per_second = drain_rate.saturating_mul(HEADROOM);
-        Self { segments: 2 * drain_segments as u64, segment_bytes, bytes_per_second }
+    pub(crate) fn of(flush_threshold: usize, segment_bytes: u64, flush_rate: u64) -> Self {
+        let flush_rate = if flush_rate == 0 { RATE } else { flush_rate };
+        let bytes_per_second = flush_rate.saturating_mul(HEADROOM);
+        Self { segments: 2 * flush_threshold as u64, segment_bytes, bytes_per_second }
     }
 
     /// Segments too many, when so many wait.
-    pub(crate) fn debt(&self, waiting: u64) -> u64 {
+    pub(crate) fn backlog(&self, waiting: u64) -> u64 {
         waiting.saturating_sub(self.segments)
     }
 
     /// How long data waits after a group with so many bytes of it.
     pub(crate) fn pause(&self, waiting: u64, bytes: usize) -> Duration {
-        let Some(halvings) = self.debt(waiting).checked_sub(1) else { return Duration::ZERO };
+        let Some(halvings) = self.backlog(waiting).checked_sub(1) else { return Duration::ZERO };
         let halvings = u32::try_from(halvings).unwrap_or(u32::MAX);
         let rate = self.bytes_per_second.checked_shr(halvings).unwrap_or_default();
         let seconds = bytes as f64 / rate.max(1) as f64;
@@ -59,13 +60,13 @@ mod tests {
 
     #[test]
     fn each_segment_too_many_halves_the_rate_and_nothing_stops_it() {
-        let allowance = Allowance::of(4, 64 << 20, 256 << 10);
-        assert_eq!(allowance.pause(8, 1 << 20), Duration::ZERO);
-        assert_eq!(allowance.pause(9, 100 << 10), Duration::from_secs_f64(100.0 / 1024.0));
-        assert_eq!(allowance.pause(10, 100 << 10), Duration::from_secs_f64(200.0 / 1024.0));
+        let throttle = WriteThrottle::of(4, 64 << 20, 256 << 10);
+        assert_eq!(throttle.pause(8, 1 << 20), Duration::ZERO);
+        assert_eq!(throttle.pause(9, 100 << 10), Duration::from_secs_f64(100.0 / 1024.0));
+        assert_eq!(throttle.pause(10, 100 << 10), Duration::from_secs_f64(200.0 / 1024.0));
         for waiting in [20, 40, 100, u64::MAX] {
-            assert_eq!(allowance.pause(waiting, 1 << 20), PAUSE_MAX);
+            assert_eq!(throttle.pause(waiting, 1 << 20), PAUSE_MAX);
         }
-        assert_eq!((allowance.debt(7), allowance.debt(11)), (0, 3));
+        assert_eq!((throttle.backlog(7), throttle.backlog(11)), (0, 3));
     }
 }

@@ -17,24 +17,31 @@ use std::ops::Range;
 
 use bytes::{Buf, BufMut, Bytes};
 use model::subject::Subject;
-use storage::memory::image::{BatchImage, Image, LogRow, Target, Window, WindowBatch};
+use storage::memory::mutation::{
+    BatchMeta, BatchRef, LogRow, Mutation, ProducerBatch, ProducerState,
+};
 use storage::{
-    CursorState, LogId, Mode, Offset, Pending, Policy, Producer, Released, Subjects, WhenFull,
+    CursorState, DiscardPolicy, LogId, Offset, PendingRecord, Producer, RefState, RetentionPolicy,
+    Subjects, WriteMode,
 };
 
-use crate::fields::{BadEntry, Fields, put_bytes, put_length, put_numbers};
+use crate::fields::{EntryError, FieldReader, put_bytes, put_length, put_numbers};
 use crate::frame::Frame;
 
 const DATA_HEADER_BYTES: usize = 34;
 
 /// Appends the body of a DATA frame; `payload` appends the batch.
-pub(crate) fn put_batch(out: &mut Vec<u8>, image: &BatchImage, payload: impl FnOnce(&mut Vec<u8>)) {
+pub(crate) fn put_batch(
+    out: &mut Vec<u8>,
+    mutation: &BatchMeta,
+    payload: impl FnOnce(&mut Vec<u8>),
+) {
     let start = out.len();
-    out.put_u64_le(image.log.0);
-    out.put_u64_le(image.base);
-    put_length(out, image.count());
+    out.put_u64_le(mutation.log.0);
+    out.put_u64_le(mutation.base);
+    put_length(out, mutation.count());
     out.put_u8(0);
-    out.put_i64_le(image.max_timestamp_ms);
+    out.put_i64_le(mutation.max_timestamp_ms);
     out.put_u8(0);
     out.put_u32_le(0);
     payload(out);
@@ -43,15 +50,15 @@ pub(crate) fn put_batch(out: &mut Vec<u8>, image: &BatchImage, payload: impl FnO
     let codec = out.get(start + DATA_HEADER_BYTES + 22).copied().unwrap_or_default() & 7;
     crate::frame::put(out, start + 20, &[codec]);
     crate::frame::put(out, start + 30, &length.to_le_bytes());
-    put_subjects(out, &image.subjects, image.count());
-    put_length(out, image.targets.len());
-    for target in &image.targets {
+    put_subjects(out, &mutation.subjects, mutation.count());
+    put_length(out, mutation.targets.len());
+    for target in &mutation.targets {
         out.put_u32_le(target.index);
         out.put_u64_le(target.queue.0);
-        out.put_u64_le(target.place);
+        out.put_u64_le(target.queue_offset);
         out.put_u8(target.priority);
     }
-    match &image.producer {
+    match &mutation.producer {
         None => out.put_u8(0),
         Some(producer) => {
             out.put_u8(1);
@@ -61,8 +68,8 @@ pub(crate) fn put_batch(out: &mut Vec<u8>, image: &BatchImage, payload: impl FnO
             out.put_i32_le(producer.count);
         }
     }
-    put_length(out, image.once.len());
-    for (index, id) in &image.once {
+    put_length(out, mutation.dedup_ids.len());
+    for (index, id) in &mutation.dedup_ids {
         out.put_u32_le(*index);
         out.put_u128_le(*id);
     }
@@ -95,8 +102,8 @@ fn put_subjects(out: &mut Vec<u8>, subjects: &Subjects, count: usize) {
 /// # Errors
 ///
 /// [`BadEntry`] when the frame is not a DATA frame of this version.
-pub(crate) fn payload(frame: &Frame) -> Result<Bytes, BadEntry> {
-    let bad = BadEntry("payload");
+pub(crate) fn payload(frame: &Frame) -> Result<Bytes, EntryError> {
+    let bad = EntryError("payload");
     let mut header = frame.body.get(30..DATA_HEADER_BYTES).ok_or(bad)?;
     let length = usize::try_from(header.get_u32_le()).map_err(|_| bad)?;
     let end = DATA_HEADER_BYTES.checked_add(length).filter(|end| *end <= frame.body.len());
@@ -115,25 +122,25 @@ pub(crate) fn payload_of(frame: &[u8]) -> Option<&[u8]> {
 /// # Errors
 ///
 /// [`BadEntry`] when the frame is not a DATA frame of this version.
-pub(crate) fn batch(frame: &Frame, appended_ms: i64) -> Result<BatchImage, BadEntry> {
+pub(crate) fn batch(frame: &Frame, appended_ms: i64) -> Result<BatchMeta, EntryError> {
     let payload = payload(frame)?;
-    let mut head = Fields { rest: frame.body.clone(), what: "header" };
+    let mut head = FieldReader { rest: frame.body.clone(), field: "header" };
     let log = LogId(head.u64()?);
     let base = head.u64()?;
     let count = head.u32()?;
     head.take(1)?;
     let max_timestamp_ms = head.u64()?.cast_signed();
     let last = base.checked_add(u64::from(count)).and_then(|end| end.checked_sub(1));
-    let last = last.filter(|last| *last >= base).ok_or(BadEntry("count"))?;
-    let mut fields = Fields { rest: frame.body.clone(), what: "subjects" };
+    let last = last.filter(|last| *last >= base).ok_or(EntryError("count"))?;
+    let mut fields = FieldReader { rest: frame.body.clone(), field: "subjects" };
     fields.take(DATA_HEADER_BYTES + payload.len())?;
     let subjects = subjects(&mut fields, count)?;
-    fields.what = "targets";
+    fields.field = "targets";
     let targets = fields.list(21, |fields| {
         let (index, queue) = (fields.u32()?, LogId(fields.u64()?));
-        Ok(Target { index, queue, place: fields.u64()?, priority: fields.u8()? })
+        Ok(BatchRef { index, queue, queue_offset: fields.u64()?, priority: fields.u8()? })
     })?;
-    fields.what = "producer";
+    fields.field = "producer";
     let producer = match fields.u8()? {
         0 => None,
         _ => Some(Producer {
@@ -143,9 +150,9 @@ pub(crate) fn batch(frame: &Frame, appended_ms: i64) -> Result<BatchImage, BadEn
             count: fields.u32()?.cast_signed(),
         }),
     };
-    fields.what = "ids of messages";
-    let once = fields.list(20, |fields| Ok((fields.u32()?, fields.u128()?)))?;
-    Ok(BatchImage {
+    fields.field = "ids of messages";
+    let dedup_ids = fields.list(20, |fields| Ok((fields.u32()?, fields.u128()?)))?;
+    Ok(BatchMeta {
         log,
         base,
         last,
@@ -154,12 +161,12 @@ pub(crate) fn batch(frame: &Frame, appended_ms: i64) -> Result<BatchImage, BadEn
         subjects,
         targets,
         producer,
-        once,
+        dedup_ids,
     })
 }
 
-fn subjects(fields: &mut Fields, count: u32) -> Result<Subjects, BadEntry> {
-    let bad = BadEntry("subjects");
+fn subjects(fields: &mut FieldReader, count: u32) -> Result<Subjects, EntryError> {
+    let bad = EntryError("subjects");
     let runs = fields.list(8, |fields| {
         let records = usize::try_from(fields.u32()?).map_err(|_| bad)?;
         let name = fields.bytes()?;
@@ -192,43 +199,43 @@ mod tag {
 }
 
 /// Appends one image of a META frame; a batch is none.
-pub(crate) fn put_image(out: &mut Vec<u8>, image: &Image) {
-    match image {
-        Image::Batch(_) => debug_assert!(false, "a batch has a frame of its own"),
-        Image::Log(row) => {
+pub(crate) fn put_mutation(out: &mut Vec<u8>, mutation: &Mutation) {
+    match mutation {
+        Mutation::Batch(_) => debug_assert!(false, "a batch has a frame of its own"),
+        Mutation::Log(row) => {
             out.put_u8(tag::LOG);
             put_log(out, row);
         }
-        Image::Policy { log, policy } => {
+        Mutation::SetRetention { log, policy } => {
             out.put_u8(tag::POLICY);
             out.put_u64_le(log.0);
             put_policy(out, policy);
         }
-        Image::Delete { log, ranges } => {
+        Mutation::Delete { log, ranges } => {
             out.put_u8(tag::DELETE);
             out.put_u64_le(log.0);
             put_ranges(out, ranges);
         }
-        Image::Waive { log, ranges } => {
+        Mutation::Unpin { log, ranges } => {
             out.put_u8(tag::WAIVE);
             out.put_u64_le(log.0);
             put_ranges(out, ranges);
         }
-        Image::Release { queue, states } => {
+        Mutation::UpdateRefs { queue, states } => {
             out.put_u8(tag::RELEASE);
             out.put_u64_le(queue.0);
             put_length(out, states.len());
             for state in states {
-                out.put_u64_le(state.place);
+                out.put_u64_le(state.queue_offset);
                 out.put_u32_le(state.deliveries);
                 out.put_i64_le(state.not_before_ms);
             }
         }
-        Image::Settle { queue, places } => {
+        Mutation::Settle { queue, queue_offsets } => {
             out.put_u8(tag::SETTLE);
-            put_numbers(out, *queue, places);
+            put_numbers(out, *queue, queue_offsets);
         }
-        Image::Cursor { name, log, state } => {
+        Mutation::Cursor { name, log, state } => {
             out.put_u8(tag::CURSOR);
             put_bytes(out, name);
             out.put_u64_le(log.0);
@@ -237,7 +244,7 @@ pub(crate) fn put_image(out: &mut Vec<u8>, image: &Image) {
                 put_cursor(out, state);
             }
         }
-        Image::Row { table, key, value } => {
+        Mutation::Row { table, key, value } => {
             out.put_u8(tag::ROW);
             put_bytes(out, table.as_bytes());
             put_bytes(out, key);
@@ -246,11 +253,11 @@ pub(crate) fn put_image(out: &mut Vec<u8>, image: &Image) {
                 put_bytes(out, value);
             }
         }
-        Image::Producer { log, id, window } => {
+        Mutation::Producer { log, id, window } => {
             out.put_u8(tag::PRODUCER);
             out.put_u64_le(log.0);
             out.put_i64_le(*id);
-            put_window(out, window);
+            put_producer_state(out, window);
         }
     }
 }
@@ -266,7 +273,7 @@ pub(crate) fn put_log(out: &mut Vec<u8>, row: &LogRow) {
     out.put_u32_le(0);
 }
 
-pub(crate) fn log(fields: &mut Fields) -> Result<LogRow, BadEntry> {
+pub(crate) fn log(fields: &mut FieldReader) -> Result<LogRow, EntryError> {
     let row = LogRow {
         log: LogId(fields.u64()?),
         mode: mode(fields.u8()?)?,
@@ -279,33 +286,33 @@ pub(crate) fn log(fields: &mut Fields) -> Result<LogRow, BadEntry> {
     Ok(row)
 }
 
-pub(crate) fn put_policy(out: &mut Vec<u8>, policy: &Policy) {
+pub(crate) fn put_policy(out: &mut Vec<u8>, policy: &RetentionPolicy) {
     out.put_u64_le(policy.max_records.unwrap_or(u64::MAX));
     out.put_u64_le(policy.max_bytes.unwrap_or(u64::MAX));
     out.put_u32_le(policy.max_per_subject.unwrap_or(0));
-    out.put_u8(u8::from(policy.when_full == WhenFull::Refuse));
-    out.put_u8(u8::from(policy.until_consumed));
-    out.put_u64_le(policy.once_ms);
+    out.put_u8(u8::from(policy.discard == DiscardPolicy::New));
+    out.put_u8(u8::from(policy.interest_based));
+    out.put_u64_le(policy.dedup_window_ms);
 }
 
-pub(crate) fn policy(fields: &mut Fields) -> Result<Policy, BadEntry> {
+pub(crate) fn policy(fields: &mut FieldReader) -> Result<RetentionPolicy, EntryError> {
     let some = |limit: u64| (limit != u64::MAX).then_some(limit);
-    Ok(Policy {
+    Ok(RetentionPolicy {
         max_records: some(fields.u64()?),
         max_bytes: some(fields.u64()?),
         max_per_subject: Some(fields.u32()?).filter(|limit| *limit > 0),
-        when_full: match fields.u8()? {
-            0 => WhenFull::DropOldest,
-            _ => WhenFull::Refuse,
+        discard: match fields.u8()? {
+            0 => DiscardPolicy::Old,
+            _ => DiscardPolicy::New,
         },
-        until_consumed: fields.u8()? != 0,
-        once_ms: fields.u64()?,
+        interest_based: fields.u8()? != 0,
+        dedup_window_ms: fields.u64()?,
     })
 }
 
 pub(crate) fn put_cursor(out: &mut Vec<u8>, state: &CursorState) {
     out.put_u64_le(state.floor);
-    put_ranges(out, &state.done);
+    put_ranges(out, &state.acked);
     put_length(out, state.pending.len());
     for pending in &state.pending {
         out.put_u64_le(pending.offset);
@@ -314,13 +321,13 @@ pub(crate) fn put_cursor(out: &mut Vec<u8>, state: &CursorState) {
     }
 }
 
-pub(crate) fn cursor(fields: &mut Fields) -> Result<CursorState, BadEntry> {
+pub(crate) fn cursor(fields: &mut FieldReader) -> Result<CursorState, EntryError> {
     Ok(CursorState {
         floor: fields.u64()?,
-        done: ranges(fields)?,
+        acked: ranges(fields)?,
         pending: fields.list(20, |fields| {
             let (offset, deliveries) = (fields.u64()?, fields.u32()?);
-            Ok(Pending { offset, deliveries, deadline_ms: fields.i64()? })
+            Ok(PendingRecord { offset, deliveries, deadline_ms: fields.i64()? })
         })?,
     })
 }
@@ -333,11 +340,11 @@ fn put_ranges(out: &mut Vec<u8>, ranges: &[Range<Offset>]) {
     }
 }
 
-fn ranges(fields: &mut Fields) -> Result<Vec<Range<Offset>>, BadEntry> {
+fn ranges(fields: &mut FieldReader) -> Result<Vec<Range<Offset>>, EntryError> {
     fields.list(16, |fields| Ok(fields.u64()?..fields.u64()?))
 }
 
-pub(crate) fn put_window(out: &mut Vec<u8>, window: &Window) {
+pub(crate) fn put_producer_state(out: &mut Vec<u8>, window: &ProducerState) {
     out.put_i16_le(window.epoch);
     put_length(out, window.batches.len());
     for batch in &window.batches {
@@ -348,17 +355,17 @@ pub(crate) fn put_window(out: &mut Vec<u8>, window: &Window) {
     }
 }
 
-pub(crate) fn window(fields: &mut Fields) -> Result<Window, BadEntry> {
+pub(crate) fn producer_state(fields: &mut FieldReader) -> Result<ProducerState, EntryError> {
     let epoch = fields.u16()?.cast_signed();
     let batches = fields.list(24, |fields| {
-        Ok(WindowBatch {
+        Ok(ProducerBatch {
             first_sequence: fields.u32()?.cast_signed(),
             last_sequence: fields.u32()?.cast_signed(),
             base: fields.u64()?,
             last: fields.u64()?,
         })
     })?;
-    Ok(Window { epoch, batches: batches.into() })
+    Ok(ProducerState { epoch, batches: batches.into() })
 }
 
 /// The images in a META frame, in order.
@@ -366,53 +373,57 @@ pub(crate) fn window(fields: &mut Fields) -> Result<Window, BadEntry> {
 /// # Errors
 ///
 /// [`BadEntry`] when one of them is of a newer version.
-pub(crate) fn images(frame: &Frame) -> Result<Vec<Image>, BadEntry> {
-    let mut fields = Fields { rest: frame.body.clone(), what: "image" };
-    let mut images = Vec::new();
+pub(crate) fn mutations(frame: &Frame) -> Result<Vec<Mutation>, EntryError> {
+    let mut fields = FieldReader { rest: frame.body.clone(), field: "image" };
+    let mut mutations = Vec::new();
     while !fields.rest.is_empty() {
-        images.push(image(&mut fields)?);
+        mutations.push(mutation(&mut fields)?);
     }
-    Ok(images)
+    Ok(mutations)
 }
 
-fn image(fields: &mut Fields) -> Result<Image, BadEntry> {
+fn mutation(fields: &mut FieldReader) -> Result<Mutation, EntryError> {
     Ok(match fields.u8()? {
-        tag::LOG => Image::Log(log(fields)?),
-        tag::POLICY => Image::Policy { log: LogId(fields.u64()?), policy: policy(fields)? },
-        tag::DELETE => Image::Delete { log: LogId(fields.u64()?), ranges: ranges(fields)? },
-        tag::WAIVE => Image::Waive { log: LogId(fields.u64()?), ranges: ranges(fields)? },
-        tag::SETTLE => Image::Settle { queue: LogId(fields.u64()?), places: fields.numbers()? },
-        tag::RELEASE => Image::Release {
+        tag::LOG => Mutation::Log(log(fields)?),
+        tag::POLICY => {
+            Mutation::SetRetention { log: LogId(fields.u64()?), policy: policy(fields)? }
+        }
+        tag::DELETE => Mutation::Delete { log: LogId(fields.u64()?), ranges: ranges(fields)? },
+        tag::WAIVE => Mutation::Unpin { log: LogId(fields.u64()?), ranges: ranges(fields)? },
+        tag::SETTLE => {
+            Mutation::Settle { queue: LogId(fields.u64()?), queue_offsets: fields.numbers()? }
+        }
+        tag::RELEASE => Mutation::UpdateRefs {
             queue: LogId(fields.u64()?),
             states: fields.list(20, |fields| {
-                let (place, deliveries) = (fields.u64()?, fields.u32()?);
-                Ok(Released { place, deliveries, not_before_ms: fields.i64()? })
+                let (queue_offset, deliveries) = (fields.u64()?, fields.u32()?);
+                Ok(RefState { queue_offset, deliveries, not_before_ms: fields.i64()? })
             })?,
         },
         tag::CURSOR => {
             let name = fields.bytes()?;
             let log = LogId(fields.u64()?);
             let state = if fields.u8()? == 0 { None } else { Some(cursor(fields)?) };
-            Image::Cursor { name, log, state }
+            Mutation::Cursor { name, log, state }
         }
         tag::ROW => {
             let table = String::from_utf8(fields.bytes()?.to_vec());
-            let table = Cow::Owned(table.map_err(|_| BadEntry("table"))?);
+            let table = Cow::Owned(table.map_err(|_| EntryError("table"))?);
             let key = fields.bytes()?;
             let value = if fields.u8()? == 0 { None } else { Some(fields.bytes()?) };
-            Image::Row { table, key, value }
+            Mutation::Row { table, key, value }
         }
         tag::PRODUCER => {
             let (log, id) = (LogId(fields.u64()?), fields.i64()?);
-            Image::Producer { log, id, window: window(fields)? }
+            Mutation::Producer { log, id, window: producer_state(fields)? }
         }
-        _ => return Err(BadEntry("kind")),
+        _ => return Err(EntryError("kind")),
     })
 }
 
-fn mode(byte: u8) -> Result<Mode, BadEntry> {
-    let known = [Mode::Memory, Mode::Async, Mode::Durable];
-    known.into_iter().find(|mode| *mode as u8 == byte).ok_or(BadEntry("mode"))
+fn mode(byte: u8) -> Result<WriteMode, EntryError> {
+    let known = [WriteMode::Memory, WriteMode::Async, WriteMode::Durable];
+    known.into_iter().find(|mode| *mode as u8 == byte).ok_or(EntryError("mode"))
 }
 
 #[cfg(test)]
@@ -433,82 +444,92 @@ mod tests {
         Subject::from_canonical(Bytes::from_static(text.as_bytes())).expect("canonical")
     }
 
-    fn image() -> BatchImage {
+    fn mutation() -> BatchMeta {
         let (a, b) = (subject("a/b"), subject("c"));
-        BatchImage {
+        BatchMeta {
             log: LogId(3),
             base: 10,
             last: 12,
             max_timestamp_ms: -5,
             subjects: Subjects::Each([a.clone(), a, b].into()),
-            targets: vec![Target { index: 2, queue: LogId(9), place: 77, priority: 3 }],
+            targets: vec![BatchRef { index: 2, queue: LogId(9), queue_offset: 77, priority: 3 }],
             appended_ms: 6,
-            once: vec![(1, u128::MAX - 5)],
+            dedup_ids: vec![(1, u128::MAX - 5)],
             producer: Some(Producer { id: 4, epoch: 2, first_sequence: 8, count: 3 }),
         }
     }
 
     #[test]
     fn a_batch_and_its_columns_read_back() {
-        let written = image();
+        let written = mutation();
         let frame = frame(FrameKind::Data, 0, |out| {
             put_batch(out, &written, |out| out.extend_from_slice(&[7; 70]));
         });
         assert_eq!(payload(&frame).as_deref(), Ok(&[7; 70][..]));
-        assert_eq!(format!("{:?}", batch(&frame, 6)), format!("{:?}", Ok::<_, BadEntry>(written)));
+        assert_eq!(
+            format!("{:?}", batch(&frame, 6)),
+            format!("{:?}", Ok::<_, EntryError>(written))
+        );
     }
 
     #[test]
     fn every_image_reads_back() {
-        let window = Window {
+        let window = ProducerState {
             epoch: -1,
-            batches: [WindowBatch { first_sequence: 1, last_sequence: 2, base: 3, last: 4 }].into(),
+            batches: [ProducerBatch { first_sequence: 1, last_sequence: 2, base: 3, last: 4 }]
+                .into(),
         };
-        let row =
-            LogRow { log: LogId(1), mode: Mode::Async, first: 2, next: 3, lease: 4, dropped: true };
+        let row = LogRow {
+            log: LogId(1),
+            mode: WriteMode::Async,
+            first: 2,
+            next: 3,
+            lease: 4,
+            dropped: true,
+        };
         let key = Bytes::from("k");
-        let done = std::iter::once(2..3).collect();
-        let pending = vec![Pending { offset: 1, deliveries: 7, deadline_ms: -1 }];
-        let policy = Policy {
+        let acked = std::iter::once(2..3).collect();
+        let pending = vec![PendingRecord { offset: 1, deliveries: 7, deadline_ms: -1 }];
+        let policy = RetentionPolicy {
             max_records: Some(3),
             max_bytes: None,
             max_per_subject: Some(1),
-            when_full: WhenFull::Refuse,
-            until_consumed: true,
-            once_ms: 9,
+            discard: DiscardPolicy::New,
+            interest_based: true,
+            dedup_window_ms: 9,
         };
-        let released = Released { place: 4, deliveries: 2, not_before_ms: 8 };
+        let released = RefState { queue_offset: 4, deliveries: 2, not_before_ms: 8 };
         let written = [
-            Image::Log(row),
-            Image::Delete { log: LogId(1), ranges: vec![1..3, 9..u64::MAX] },
-            Image::Waive { log: LogId(1), ranges: vec![4..6, 7..8] },
-            Image::Policy { log: LogId(1), policy },
-            Image::Policy { log: LogId(1), policy: Policy::default() },
-            Image::Release { queue: LogId(2), states: vec![released] },
-            Image::Settle { queue: LogId(2), places: vec![] },
-            Image::Cursor { name: key.clone(), log: LogId(1), state: None },
-            Image::Cursor {
+            Mutation::Log(row),
+            Mutation::Delete { log: LogId(1), ranges: vec![1..3, 9..u64::MAX] },
+            Mutation::Unpin { log: LogId(1), ranges: vec![4..6, 7..8] },
+            Mutation::SetRetention { log: LogId(1), policy },
+            Mutation::SetRetention { log: LogId(1), policy: RetentionPolicy::default() },
+            Mutation::UpdateRefs { queue: LogId(2), states: vec![released] },
+            Mutation::Settle { queue: LogId(2), queue_offsets: vec![] },
+            Mutation::Cursor { name: key.clone(), log: LogId(1), state: None },
+            Mutation::Cursor {
                 name: key.clone(),
                 log: LogId(1),
-                state: Some(CursorState { floor: 1, done, pending }),
+                state: Some(CursorState { floor: 1, acked, pending }),
             },
-            Image::Row { table: "t".into(), key: key.clone(), value: Some(Bytes::new()) },
-            Image::Row { table: "t".into(), key, value: None },
-            Image::Producer { log: LogId(1), id: -7, window },
+            Mutation::Row { table: "t".into(), key: key.clone(), value: Some(Bytes::new()) },
+            Mutation::Row { table: "t".into(), key, value: None },
+            Mutation::Producer { log: LogId(1), id: -7, window },
         ];
         let frame = frame(FrameKind::Meta, 0, |out| {
-            for image in &written {
-                put_image(out, image);
+            for mutation in &written {
+                put_mutation(out, mutation);
             }
         });
-        let read = images(&frame).expect("valid");
+        let read = mutations(&frame).expect("valid");
         assert_eq!(format!("{read:?}"), format!("{written:?}"));
     }
 
     #[test]
     fn bodies_that_are_cut_or_foreign_are_refused_without_a_panic() {
         let mut body = Vec::new();
-        put_batch(&mut body, &image(), |out| out.extend_from_slice(&[7; 70]));
+        put_batch(&mut body, &mutation(), |out| out.extend_from_slice(&[7; 70]));
         for cut in 0..body.len() {
             let frame = frame(FrameKind::Data, 0, |out| out.extend_from_slice(&body[..cut]));
             assert!(batch(&frame, 0).is_err(), "{cut}");
@@ -517,7 +538,7 @@ mod tests {
             let mut bad = body.clone();
             bad[at] = 0xff;
             let _ = batch(&frame(FrameKind::Data, 0, |out| out.extend_from_slice(&bad)), 0);
-            let _ = images(&frame(FrameKind::Meta, 0, |out| out.extend_from_slice(&bad)));
+            let _ = mutations(&frame(FrameKind::Meta, 0, |out| out.extend_from_slice(&bad)));
         }
     }
 }

@@ -6,53 +6,53 @@ use storage::LogId;
 /// What is wrong with bytes whose checksum is right: a newer version wrote them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the {0} of an entry cannot be read")]
-pub(crate) struct BadEntry(pub(crate) &'static str);
+pub(crate) struct EntryError(pub(crate) &'static str);
 
 /// Reads fields off the front, with bounds.
-pub(crate) struct Fields {
+pub(crate) struct FieldReader {
     pub(crate) rest: Bytes,
     /// What is being read, for the error.
-    pub(crate) what: &'static str,
+    pub(crate) field: &'static str,
 }
 
-impl Fields {
-    pub(crate) fn take(&mut self, length: usize) -> Result<Bytes, BadEntry> {
+impl FieldReader {
+    pub(crate) fn take(&mut self, length: usize) -> Result<Bytes, EntryError> {
         if length > self.rest.len() {
-            return Err(BadEntry(self.what));
+            return Err(EntryError(self.field));
         }
         Ok(self.rest.split_to(length))
     }
 
-    pub(crate) fn u8(&mut self) -> Result<u8, BadEntry> {
+    pub(crate) fn u8(&mut self) -> Result<u8, EntryError> {
         Ok(self.take(1)?.get_u8())
     }
 
-    pub(crate) fn u16(&mut self) -> Result<u16, BadEntry> {
+    pub(crate) fn u16(&mut self) -> Result<u16, EntryError> {
         Ok(self.take(2)?.get_u16_le())
     }
 
-    pub(crate) fn u32(&mut self) -> Result<u32, BadEntry> {
+    pub(crate) fn u32(&mut self) -> Result<u32, EntryError> {
         Ok(self.take(4)?.get_u32_le())
     }
 
-    pub(crate) fn i64(&mut self) -> Result<i64, BadEntry> {
+    pub(crate) fn i64(&mut self) -> Result<i64, EntryError> {
         Ok(self.u64()?.cast_signed())
     }
 
-    pub(crate) fn u64(&mut self) -> Result<u64, BadEntry> {
+    pub(crate) fn u64(&mut self) -> Result<u64, EntryError> {
         Ok(self.take(8)?.get_u64_le())
     }
 
-    pub(crate) fn u128(&mut self) -> Result<u128, BadEntry> {
+    pub(crate) fn u128(&mut self) -> Result<u128, EntryError> {
         Ok(self.take(16)?.get_u128_le())
     }
 
-    pub(crate) fn bytes(&mut self) -> Result<Bytes, BadEntry> {
-        let length = usize::try_from(self.u32()?).map_err(|_| BadEntry(self.what))?;
+    pub(crate) fn bytes(&mut self) -> Result<Bytes, EntryError> {
+        let length = usize::try_from(self.u32()?).map_err(|_| EntryError(self.field))?;
         self.take(length)
     }
 
-    pub(crate) fn numbers(&mut self) -> Result<Vec<u64>, BadEntry> {
+    pub(crate) fn numbers(&mut self) -> Result<Vec<u64>, EntryError> {
         self.list(8, Self::u64)
     }
 
@@ -60,11 +60,11 @@ impl Fields {
     pub(crate) fn list<T>(
         &mut self,
         item_bytes: usize,
-        mut item: impl FnMut(&mut Self) -> Result<T, BadEntry>,
-    ) -> Result<Vec<T>, BadEntry> {
-        let count = usize::try_from(self.u32()?).map_err(|_| BadEntry(self.what))?;
+        mut item: impl FnMut(&mut Self) -> Result<T, EntryError>,
+    ) -> Result<Vec<T>, EntryError> {
+        let count = usize::try_from(self.u32()?).map_err(|_| EntryError(self.field))?;
         if count > self.rest.len() / item_bytes {
-            return Err(BadEntry(self.what));
+            return Err(EntryError(self.field));
         }
         (0..count).map(|_| item(self)).collect()
     }

@@ -2,18 +2,18 @@
 
 use std::time::Instant;
 
-use storage::memory::plan::Drafts;
-use storage::{Committed, Done, SubmitError, Write};
+use storage::memory::planner::PendingState;
+use storage::{CommitCallback, Committed, SubmitError, WriteBatch};
 
-use crate::assay::Assay;
-use crate::framing::Framed;
+use crate::assay::WriteClass;
+use crate::framing::EncodedStep;
 use crate::group::GroupBuilder;
-use crate::wal::Placed;
+use crate::wal::GroupPosition;
 
 /// Writes that become one group.
 #[derive(Default)]
-pub(crate) struct Batch {
-    pub(crate) writes: Vec<(Write, Done)>,
+pub(crate) struct WriteGroup {
+    pub(crate) writes: Vec<(WriteBatch, CommitCallback)>,
     /// So many of the first only free.
     pub(crate) controls: usize,
     /// Their bytes in the queue's terms.
@@ -28,16 +28,16 @@ pub(crate) struct Batch {
     pub(crate) more: bool,
 }
 
-impl Batch {
-    pub(crate) fn push(&mut self, write: (Write, Done), assay: Assay) {
-        if assay.control && self.controls == self.writes.len() {
+impl WriteGroup {
+    pub(crate) fn push(&mut self, write: (WriteBatch, CommitCallback), class: WriteClass) {
+        if class.control && self.controls == self.writes.len() {
             self.controls += 1;
         }
-        match assay.control {
-            true => self.control_bytes += assay.bytes,
-            false => self.data_bytes += assay.bytes,
+        match class.control {
+            true => self.control_bytes += class.bytes,
+            false => self.data_bytes += class.bytes,
         }
-        self.urgent |= !assay.lazy;
+        self.urgent |= !class.lazy;
         self.writes.push(write);
     }
 
@@ -45,7 +45,7 @@ impl Batch {
         self.controls < self.writes.len()
     }
 
-    pub(crate) fn refuse(self, error: &SubmitError) {
+    pub(crate) fn reject(self, error: &SubmitError) {
         for (_, done) in self.writes {
             done(Err(error.clone()));
         }
@@ -54,31 +54,31 @@ impl Batch {
 
 /// What has ended since somebody asked.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Ended {
+pub(crate) struct FinishedWrites {
     /// Bytes of writes with data, in the queue's terms.
     pub(crate) data_bytes: usize,
     /// Bytes of those that only free.
     pub(crate) control_bytes: usize,
     /// Writes whose writers were told: they are likely to come back with the next.
-    pub(crate) told: usize,
+    pub(crate) completed: usize,
     /// Writes that waited already when the first of those was told.
     pub(crate) waiting: usize,
 }
 
 /// What a write has done.
-pub(crate) type Outcome = Result<Committed, SubmitError>;
+pub(crate) type WriteResult = Result<Committed, SubmitError>;
 
 /// A group on its way: planned, and soon written.
 #[derive(Default)]
-pub(crate) struct Flight {
-    pub(crate) results: Vec<(Outcome, Done)>,
+pub(crate) struct InFlightGroup {
+    pub(crate) results: Vec<(WriteResult, CommitCallback)>,
     /// So many of the first only free.
     pub(crate) controls: usize,
     pub(crate) group: GroupBuilder,
-    pub(crate) framed: Vec<Framed>,
-    pub(crate) placed: Option<Placed>,
+    pub(crate) framed: Vec<EncodedStep>,
+    pub(crate) placed: Option<GroupPosition>,
     /// What the next group must know; `None` when that can only be told once this one is applied.
-    pub(crate) drafts: Option<Drafts>,
+    pub(crate) pending_state: Option<PendingState>,
     /// Somebody waits for the disk.
     pub(crate) sync: bool,
     /// Lets a sync that nobody waits for follow soon.
@@ -87,7 +87,7 @@ pub(crate) struct Flight {
     pub(crate) bytes: (usize, usize),
 }
 
-impl std::fmt::Debug for Flight {
+impl std::fmt::Debug for InFlightGroup {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let mut debug = f.debug_struct("Flight");
         debug.field("writes", &self.results.len()).field("placed", &self.placed);

@@ -67,7 +67,7 @@ pub struct Frame {
 
 /// Why bytes are not a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum BadFrame {
+pub enum FrameError {
     /// Fewer bytes than the header claims, or a length that no frame has.
     #[error("frame length out of bounds")]
     Length,
@@ -104,7 +104,7 @@ pub(crate) fn encode(
     (kind, flags, entries): (FrameKind, u8, u32),
     ext: impl FnOnce(&mut Vec<u8>),
     body: impl FnOnce(&mut Vec<u8>),
-) -> Result<usize, BadFrame> {
+) -> Result<usize, FrameError> {
     let start = out.len();
     out.extend_from_slice(&[0; HEADER_BYTES]);
     ext(out);
@@ -113,7 +113,7 @@ pub(crate) fn encode(
     let length = out.len() - start;
     let (Ok(ext_length), true) = (ext_length, length <= FRAME_BYTES_MAX) else {
         out.truncate(start);
-        return Err(BadFrame::Length);
+        return Err(FrameError::Length);
     };
     let length_wire = u32::try_from(length).expect("checked against FRAME_BYTES_MAX");
     put(out, start, &length_wire.to_le_bytes());
@@ -137,34 +137,34 @@ pub(crate) fn seal(group: &mut [u8], start: usize, seed: u32) -> Option<&[u8]> {
 /// # Errors
 ///
 /// [`BadFrame`] says what is wrong; nothing is believed before its bounds are checked.
-pub fn decode(bytes: &Bytes, at: usize, seed: u32) -> Result<Frame, BadFrame> {
+pub fn decode(bytes: &Bytes, at: usize, seed: u32) -> Result<Frame, FrameError> {
     let length = u32_at(bytes, at).and_then(|length| usize::try_from(length).ok());
-    let length = length.ok_or(BadFrame::Length)?;
+    let length = length.ok_or(FrameError::Length)?;
     if !(HEADER_BYTES..=FRAME_BYTES_MAX).contains(&length) {
-        return Err(BadFrame::Length);
+        return Err(FrameError::Length);
     }
-    let all = bytes.get(at..at + length).ok_or(BadFrame::Length)?;
+    let all = bytes.get(at..at + length).ok_or(FrameError::Length)?;
     let (head, _) = all.split_at(HEADER_BYTES);
     let &[_, _, _, _, c0, c1, c2, c3, kind, flags, e0, e1, ..] = head else {
-        return Err(BadFrame::Length);
+        return Err(FrameError::Length);
     };
-    let checked = all.get(8..).ok_or(BadFrame::Length)?;
+    let checked = all.get(8..).ok_or(FrameError::Length)?;
     if crc32c::crc32c_append(seed, checked) != u32::from_le_bytes([c0, c1, c2, c3]) {
-        return Err(BadFrame::Checksum);
+        return Err(FrameError::Checksum);
     }
-    let kind = FrameKind::from_wire(kind).ok_or(BadFrame::Kind(kind))?;
+    let kind = FrameKind::from_wire(kind).ok_or(FrameError::Kind(kind))?;
     let ext_end = HEADER_BYTES + usize::from(u16::from_le_bytes([e0, e1]));
     if ext_end > length {
-        return Err(BadFrame::Length);
+        return Err(FrameError::Length);
     }
     let padding = bytes.get(at + length..at + padded(length)).unwrap_or_default();
     if padding.iter().any(|byte| *byte != 0) {
-        return Err(BadFrame::Padding);
+        return Err(FrameError::Padding);
     }
     Ok(Frame {
         kind,
         flags,
-        entries: u32_at(head, 28).ok_or(BadFrame::Length)?,
+        entries: u32_at(head, 28).ok_or(FrameError::Length)?,
         ext: bytes.slice(at + HEADER_BYTES..at + ext_end),
         body: bytes.slice(at + ext_end..at + length),
         at,

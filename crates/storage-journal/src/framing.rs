@@ -1,9 +1,9 @@
 //! From the steps of a plan to the frames of a group.
 
-use storage::memory::plan::Step;
+use storage::memory::planner::PlanStep;
 
 use crate::entry;
-use crate::frame::{BadFrame, FrameKind};
+use crate::frame::{FrameError, FrameKind};
 use crate::group::GroupBuilder;
 
 /// A META frame is closed at this size.
@@ -11,8 +11,8 @@ const META_BYTES: usize = 1 << 20;
 
 /// A step with its place in the group: where its frame starts, and how long it is.
 #[derive(Debug)]
-pub(crate) struct Framed {
-    pub(crate) step: Step,
+pub(crate) struct EncodedStep {
+    pub(crate) step: PlanStep,
     pub(crate) start: usize,
     pub(crate) length: usize,
 }
@@ -22,56 +22,56 @@ pub(crate) struct Framed {
 /// # Errors
 ///
 /// [`BadFrame`] when a frame is too long.
-pub(crate) fn frame(
+pub(crate) fn encode_steps(
     group: &mut GroupBuilder,
-    steps: Vec<Step>,
-    framed: &mut Vec<Framed>,
-) -> Result<(), BadFrame> {
+    steps: Vec<PlanStep>,
+    framed: &mut Vec<EncodedStep>,
+) -> Result<(), FrameError> {
     framed.reserve(steps.len());
     let mut steps = steps.into_iter().peekable();
-    let mut images = Vec::new();
+    let mut mutations = Vec::new();
     while let Some(step) = steps.next() {
         let start = group.length();
         match &step {
-            Step::Batch { volatile: true, .. } => {}
-            Step::Batch { image, payload, .. } => {
+            PlanStep::Batch { volatile: true, .. } => {}
+            PlanStep::Batch { meta: mutation, payload, .. } => {
                 group.push(
                     (FrameKind::Data, 0, 1),
                     |_| {},
                     |out| {
-                        entry::put_batch(out, image, |out| payload.write(out, image.base));
+                        entry::put_batch(out, mutation, |out| payload.write(out, mutation.base));
                     },
                 )?;
             }
-            Step::Image(image) => {
-                images.clear();
-                entry::put_image(&mut images, image);
+            PlanStep::Mutation(mutation) => {
+                mutations.clear();
+                entry::put_mutation(&mut mutations, mutation);
                 let mut entries = 1;
                 let mut after = Vec::new();
-                while images.len() < META_BYTES
-                    && let Some(step) = steps.next_if(is_image)
+                while mutations.len() < META_BYTES
+                    && let Some(step) = steps.next_if(is_mutation)
                 {
-                    if let Step::Image(image) = &step {
-                        entry::put_image(&mut images, image);
+                    if let PlanStep::Mutation(mutation) = &step {
+                        entry::put_mutation(&mut mutations, mutation);
                     }
                     entries += 1;
-                    after.push(Framed { step, start, length: 0 });
+                    after.push(EncodedStep { step, start, length: 0 });
                 }
                 let head = (FrameKind::Meta, 0, entries);
-                group.push(head, |_| {}, |out| out.extend_from_slice(&images))?;
-                framed.push(Framed { step, start, length: group.length() - start });
+                group.push(head, |_| {}, |out| out.extend_from_slice(&mutations))?;
+                framed.push(EncodedStep { step, start, length: group.length() - start });
                 framed.append(&mut after);
                 continue;
             }
         }
-        framed.push(Framed { step, start, length: group.length() - start });
+        framed.push(EncodedStep { step, start, length: group.length() - start });
     }
     Ok(())
 }
 
-fn is_image(step: &Step) -> bool {
+fn is_mutation(step: &PlanStep) -> bool {
     match step {
-        Step::Image(_) => true,
-        Step::Batch { .. } => false,
+        PlanStep::Mutation(_) => true,
+        PlanStep::Batch { .. } => false,
     }
 }

@@ -16,7 +16,7 @@
 
 use bytes::Bytes;
 
-use crate::frame::{self, BadFrame, Frame, FrameKind, put, u32_at, u64_at};
+use crate::frame::{self, Frame, FrameError, FrameKind, put, u32_at, u64_at};
 use crate::random::Uuid;
 
 /// Bytes before the first frame.
@@ -76,13 +76,13 @@ impl GroupHeader {
 
 /// Why the bytes behind a valid header are not its group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum BadGroup {
+pub enum GroupError {
     /// The file ends inside the group.
     #[error("group is cut short")]
     Short,
     /// A frame in it is bad.
     #[error("{0}")]
-    Frame(#[from] BadFrame),
+    Frame(#[from] FrameError),
     /// The frame headers do not match the group's checksum, or their number is wrong.
     #[error("frame headers do not match the group")]
     Frames,
@@ -100,30 +100,30 @@ pub fn decode_frames(
     bytes: &Bytes,
     header: &GroupHeader,
     uuid: &Uuid,
-) -> Result<Vec<Frame>, BadGroup> {
+) -> Result<Vec<Frame>, GroupError> {
     let seed = frame::seed(uuid);
     let body = bytes.get(..header.length).map(|_| bytes.slice(..header.length));
-    let body = body.ok_or(BadGroup::Short)?;
+    let body = body.ok_or(GroupError::Short)?;
     let mut frames = Vec::new();
     let mut crc = seed;
     let mut at = HEADER_BYTES;
     while at < body.len() {
         let frame = frame::decode(&body, at, seed)?;
-        let head = body.get(at..at + frame::HEADER_BYTES).ok_or(BadGroup::Short)?;
+        let head = body.get(at..at + frame::HEADER_BYTES).ok_or(GroupError::Short)?;
         crc = crc32c::crc32c_append(crc, head);
         at += frame::padded(frame.length);
         frames.push(frame);
     }
     if at != header.length || frames.len() as u64 != u64::from(header.frames) {
-        return Err(BadGroup::Frames);
+        return Err(GroupError::Frames);
     }
     if crc != header.frames_crc {
-        return Err(BadGroup::Frames);
+        return Err(GroupError::Frames);
     }
-    let end = usize::try_from(header.padded()).map_err(|_| BadGroup::Short)?;
-    let padding = bytes.get(header.length..end).ok_or(BadGroup::Short)?;
+    let end = usize::try_from(header.padded()).map_err(|_| GroupError::Short)?;
+    let padding = bytes.get(header.length..end).ok_or(GroupError::Short)?;
     if padding.iter().any(|byte| *byte != 0) {
-        return Err(BadGroup::Padding);
+        return Err(GroupError::Padding);
     }
     Ok(frames)
 }
@@ -157,7 +157,7 @@ impl GroupBuilder {
         head: (FrameKind, u8, u32),
         ext: impl FnOnce(&mut Vec<u8>),
         body: impl FnOnce(&mut Vec<u8>),
-    ) -> Result<usize, BadFrame> {
+    ) -> Result<usize, FrameError> {
         let start = frame::encode(&mut self.bytes, head, ext, body)?;
         self.frames.push(start);
         Ok(start)
@@ -331,7 +331,7 @@ mod tests {
         let long = vec![0; frame::FRAME_BYTES_MAX];
         let pushed =
             group.push((FrameKind::Data, 0, 1), |_| {}, |out| out.extend_from_slice(&long));
-        assert_eq!(pushed, Err(BadFrame::Length));
+        assert_eq!(pushed, Err(FrameError::Length));
         assert_eq!(group.mark(), (HEADER_BYTES, 0));
     }
 }

@@ -12,80 +12,80 @@ use model::filter::Filter;
 use model::subject::Subject;
 use storage::memory::query::Search;
 use storage::{
-    Bounds, CursorState, Done, Engine, EngineStats, Health, LogId, Offset, Policy, ReadError,
-    ReadLimits, Reference, StoredBatch, SubjectSpan, Table, Write,
+    Bounds, CommitCallback, CursorState, Engine, EngineStats, Health, LogId, Offset, ReadError,
+    ReadLimits, Reference, RetentionPolicy, StoredBatch, SubjectSpan, Table, WriteBatch,
 };
 
-use crate::assay::Assay;
-use crate::feed::Feed;
+use crate::assay::WriteClass;
+use crate::feed::WriteQueue;
 use crate::figures;
-use crate::flight::{Batch, Outcome};
-use crate::keeper::Keeper;
-use crate::lane::{Lane, Options, Signals};
+use crate::flight::{WriteGroup, WriteResult};
+use crate::keeper::SegmentPreallocator;
+use crate::lane::{Options, WalWriter, WriterStatus};
 use crate::maintenance::Maintenance;
-use crate::meters::{Queued, Readings};
+use crate::meters::{MetricsSnapshot, QueueStats};
 pub use crate::open::{LOCK_FILE, OpenError};
-use crate::open::{Opened, open};
-use crate::pool::Pool;
+use crate::open::{OpenedDir, open};
+use crate::pool::SegmentPool;
 use crate::syncer::Syncer;
 use crate::vfs::{Lock, Vfs};
-use crate::view::View;
+use crate::view::ReadState;
 
 /// Maintenance looks around at least so often.
-const MAINTENANCE_EVERY: Duration = Duration::from_secs(1);
+const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The storage engine on segment files.
 #[derive(Debug)]
-pub struct Journal {
-    view: Arc<View>,
-    signals: Arc<Signals>,
-    pool: Arc<Pool>,
-    writer: Writer,
+pub struct JournalEngine {
+    read_state: Arc<ReadState>,
+    signals: Arc<WriterStatus>,
+    pool: Arc<SegmentPool>,
+    writer: WriterMode,
     _lock: Box<dyn Lock>,
 }
 
 #[derive(Debug)]
-enum Writer {
+enum WriterMode {
     /// Threads of its own commit what comes in, and maintain what is there.
-    Thread { feed: Arc<Feed>, threads: Mutex<Option<Threads>> },
+    Thread { queue: Arc<WriteQueue>, threads: Mutex<Option<Threads>> },
     /// Each call commits on the caller's thread: what a deterministic test needs.
-    Inline(Mutex<Lane>, Mutex<Maintenance>),
+    Inline(Mutex<WalWriter>, Mutex<Maintenance>),
 }
 
 #[derive(Debug)]
 struct Threads {
-    lane: thread::JoinHandle<()>,
+    writer: thread::JoinHandle<()>,
     maintenance: thread::JoinHandle<()>,
-    keeper: Keeper,
+    preallocator: SegmentPreallocator,
 }
 
-impl Journal {
+impl JournalEngine {
     /// Opens the journal in a folder, exclusively, and starts its threads.
     ///
     /// # Errors
     ///
     /// [`OpenError`]; its text is one line for the operator.
     pub fn open(vfs: Arc<dyn Vfs>, options: Options) -> Result<Self, OpenError> {
-        let Opened { mut lane, view, mut maintenance, lock } = open(vfs, &options)?;
-        let (signals, pool) = (lane.signals(), lane.pool());
-        let feed = Arc::new(Feed::new(options, signals.clone(), view.clone()));
-        let landing = Arc::downgrade(&feed);
-        lane.set_syncer(Syncer::threaded(Arc::new(move || {
-            if let Some(feed) = landing.upgrade() {
-                feed.landed();
+        let OpenedDir { mut writer, read_state, mut maintenance, lock } = open(vfs, &options)?;
+        let (signals, pool) = (writer.status(), writer.pool());
+        let queue = Arc::new(WriteQueue::new(options, signals.clone(), read_state.clone()));
+        let weak_queue = Arc::downgrade(&queue);
+        writer.set_syncer(Syncer::threaded(Arc::new(move || {
+            if let Some(queue) = weak_queue.upgrade() {
+                queue.on_sync_complete();
             }
         })));
-        let keeper = Keeper::start(pool.clone()).map_err(OpenError::Thread)?;
-        let theirs = feed.clone();
+        let preallocator = SegmentPreallocator::start(pool.clone()).map_err(OpenError::Thread)?;
+        let thread_queue = queue.clone();
         let thread = thread::Builder::new().name("lane".into());
-        let lane = thread.spawn(move || theirs.run(lane)).map_err(OpenError::Thread)?;
-        let (theirs, their_view) = (feed.clone(), view.clone());
+        let writer = thread.spawn(move || thread_queue.run(writer)).map_err(OpenError::Thread)?;
+        let (thread_queue, thread_state) = (queue.clone(), read_state.clone());
         let thread = thread::Builder::new().name("maintenance".into());
-        let maintain = move || maintain(&mut maintenance, &theirs, &their_view);
+        let maintain = move || maintain(&mut maintenance, &thread_queue, &thread_state);
         let maintenance = thread.spawn(maintain).map_err(OpenError::Thread)?;
-        let threads = Mutex::new(Some(Threads { lane, maintenance, keeper }));
-        let writer = Writer::Thread { feed, threads };
-        Ok(Self { view, signals, pool, writer, _lock: lock })
+        let threads = Mutex::new(Some(Threads { writer, maintenance, preallocator }));
+        let writer = WriterMode::Thread { queue, threads };
+        Ok(Self { read_state, signals, pool, writer, _lock: lock })
     }
 
     /// As [`Self::open`], without threads: every write is committed by the call that submits it.
@@ -95,16 +95,16 @@ impl Journal {
     /// [`OpenError`].
     pub fn open_inline(vfs: Arc<dyn Vfs>, options: Options) -> Result<Self, OpenError> {
         let options = Options { full_retry_interval: Duration::ZERO, ..options };
-        let Opened { lane, view, maintenance, lock } = open(vfs, &options)?;
-        let (signals, pool) = (lane.signals(), lane.pool());
-        let writer = Writer::Inline(Mutex::new(lane), Mutex::new(maintenance));
-        Ok(Self { view, signals, pool, writer, _lock: lock })
+        let OpenedDir { writer: lane, read_state, maintenance, lock } = open(vfs, &options)?;
+        let (signals, pool) = (lane.status(), lane.pool());
+        let writer = WriterMode::Inline(Mutex::new(lane), Mutex::new(maintenance));
+        Ok(Self { read_state, signals, pool, writer, _lock: lock })
     }
 
     /// Commits several writes as one group; only without threads.
     ///
     /// Returns what became of each, or nothing when the journal has threads.
-    pub fn commit_together(&self, writes: Vec<Write>) -> Vec<Outcome> {
+    pub fn commit_together(&self, writes: Vec<WriteBatch>) -> Vec<WriteResult> {
         self.commit_overlapped(vec![writes]).into_iter().flatten().collect()
     }
 
@@ -112,106 +112,106 @@ impl Journal {
     /// before it has returned; only without threads.
     ///
     /// Returns what became of each write of each group, or nothing when the journal has threads.
-    pub fn commit_overlapped(&self, groups: Vec<Vec<Write>>) -> Vec<Vec<Outcome>> {
-        let Writer::Inline(lane, _) = &self.writer else { return Vec::new() };
+    pub fn commit_overlapped(&self, groups: Vec<Vec<WriteBatch>>) -> Vec<Vec<WriteResult>> {
+        let WriterMode::Inline(writer, _) = &self.writer else { return Vec::new() };
         let results = Arc::new(Mutex::new(BTreeMap::new()));
-        let mut lane = guard(lane);
+        let mut writer = lock_mutex(writer);
         let lengths: Vec<_> = groups.iter().map(Vec::len).collect();
         for (group, writes) in groups.into_iter().enumerate() {
-            let mut batch = Batch { more: group + 1 < lengths.len(), ..Batch::default() };
+            let mut batch = WriteGroup { more: group + 1 < lengths.len(), ..WriteGroup::default() };
             for (index, write) in writes.into_iter().enumerate() {
-                let (assay, results) = (Assay::of(&write), results.clone());
-                let told: Done = Box::new(move |result| {
-                    guard(&results).insert((group, index), result);
+                let (class, results) = (WriteClass::of(&write), results.clone());
+                let callback: CommitCallback = Box::new(move |result| {
+                    lock_mutex(&results).insert((group, index), result);
                 });
-                batch.push((write, told), assay);
+                batch.push((write, callback), class);
             }
-            lane.commit(batch);
+            writer.commit(batch);
         }
-        lane.land();
-        lane.keep();
-        drop(lane);
-        let mut results = std::mem::take(&mut *guard(&results)).into_values();
+        writer.await_sync();
+        writer.maintain_pool();
+        drop(writer);
+        let mut results = std::mem::take(&mut *lock_mutex(&results)).into_values();
         lengths.into_iter().map(|length| results.by_ref().take(length).collect()).collect()
     }
 
     /// Does one step of maintenance, and says whether there was something to do; only without
     /// threads.
     pub fn maintain(&self) -> bool {
-        let Writer::Inline(lane, maintenance) = &self.writer else { return false };
-        let settle = || {
-            let mut lane = guard(lane);
-            lane.flush();
-            !lane.is_poisoned()
+        let WriterMode::Inline(writer, maintenance) = &self.writer else { return false };
+        let sync_barrier = || {
+            let mut writer = lock_mutex(writer);
+            writer.sync();
+            !writer.is_poisoned()
         };
-        let worked = guard(maintenance).step(&settle);
-        let mut lane = guard(lane);
-        lane.release();
-        lane.keep();
+        let worked = lock_mutex(maintenance).step(&sync_barrier);
+        let mut writer = lock_mutex(writer);
+        writer.release_segments();
+        writer.maintain_pool();
         worked
     }
 
     /// Does what the threads would do after a while without writes; only without threads.
     pub fn idle(&self) {
-        if let Writer::Inline(lane, _) = &self.writer {
-            let mut lane = guard(lane);
-            lane.tick_all();
-            lane.keep();
+        if let WriterMode::Inline(writer, _) = &self.writer {
+            let mut writer = lock_mutex(writer);
+            writer.tick_all();
+            writer.maintain_pool();
         }
     }
 
     /// Whether writes are taken, and the wall clock (milliseconds since 1970) at the last change
     /// of that; 0 when it never changed.
     pub fn health(&self) -> (Health, i64) {
-        (self.signals.pressure.health(), self.signals.pressure.since_ms())
+        (self.signals.health_state.health(), self.signals.health_state.since_ms())
     }
 
     /// What was measured since the start.
-    pub fn readings(&self) -> Readings {
+    pub fn metrics(&self) -> MetricsSnapshot {
         let queued = match &self.writer {
-            Writer::Thread { feed, .. } => feed.queued(),
-            Writer::Inline(..) => Queued::default(),
+            WriterMode::Thread { queue, .. } => queue.queued(),
+            WriterMode::Inline(..) => QueueStats::default(),
         };
-        Readings {
-            padding_bytes: self.view.counters.padding_bytes.load(Ordering::Relaxed),
+        MetricsSnapshot {
+            padding_bytes: self.read_state.counters.padding_bytes.load(Ordering::Relaxed),
             pool_segments: self.pool.len(),
             pool_bytes: self.pool.bytes(),
             queued,
-            ..self.signals.meters.read()
+            ..self.signals.metrics.read()
         }
     }
 }
 
-fn guard<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+fn lock_mutex<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// The thread of maintenance.
-fn maintain(maintenance: &mut Maintenance, feed: &Feed, view: &View) {
-    let settle = || {
+fn maintain(maintenance: &mut Maintenance, queue: &WriteQueue, read_state: &ReadState) {
+    let sync_barrier = || {
         let (sender, receiver) = mpsc::channel();
-        feed.settle(Box::new(move |result| {
+        queue.sync_barrier(Box::new(move |result| {
             let _ = sender.send(result.is_ok());
         }));
         receiver.recv().unwrap_or(false)
     };
-    while view.wake.wait(MAINTENANCE_EVERY) {
-        while maintenance.step(&settle) && !view.wake.is_ended() {}
+    while read_state.maintenance_signal.wait(MAINTENANCE_INTERVAL) {
+        while maintenance.step(&sync_barrier) && !read_state.maintenance_signal.is_stopped() {}
     }
 }
 
-impl Engine for Journal {
-    fn submit(&self, write: Write, done: Done) {
+impl Engine for JournalEngine {
+    fn submit(&self, write: WriteBatch, done: CommitCallback) {
         match &self.writer {
-            Writer::Thread { feed, .. } => feed.submit(write, done),
-            Writer::Inline(lane, _) => {
-                let mut batch = Batch::default();
-                let assay = Assay::of(&write);
-                batch.push((write, done), assay);
-                let mut lane = guard(lane);
-                lane.commit(batch);
-                lane.land();
-                lane.keep();
+            WriterMode::Thread { queue, .. } => queue.submit(write, done),
+            WriterMode::Inline(writer, _) => {
+                let mut batch = WriteGroup::default();
+                let class = WriteClass::of(&write);
+                batch.push((write, done), class);
+                let mut writer = lock_mutex(writer);
+                writer.commit(batch);
+                writer.await_sync();
+                writer.maintain_pool();
             }
         }
     }
@@ -222,27 +222,27 @@ impl Engine for Journal {
         from: Offset,
         limits: ReadLimits,
     ) -> Result<Vec<StoredBatch>, ReadError> {
-        self.view.query().read(log, from, limits)
+        self.read_state.query().read(log, from, limits)
     }
 
     fn bounds(&self, log: LogId) -> Option<Bounds> {
-        self.view.state().bounds(log)
+        self.read_state.state().bounds(log)
     }
 
     fn seek(&self, log: LogId, timestamp_ms: i64) -> Result<Option<(Offset, i64)>, ReadError> {
-        self.view.query().seek(log, timestamp_ms)
+        self.read_state.query().seek(log, timestamp_ms)
     }
 
     fn last(&self, log: LogId, filter: &Filter) -> Result<Option<Offset>, ReadError> {
-        self.view.query().last(log, filter)
+        self.read_state.query().last(log, filter)
     }
 
     fn next(&self, log: LogId, filter: &Filter, from: Offset) -> Result<Option<Offset>, ReadError> {
-        self.view.query().next(log, filter, from)
+        self.read_state.query().next(log, filter, from)
     }
 
     fn count(&self, log: LogId, filter: &Filter, range: Range<Offset>) -> Result<u64, ReadError> {
-        self.view.query().count(log, &Search { filter, range, limit: usize::MAX })
+        self.read_state.query().count(log, &Search { filter, range, limit: usize::MAX })
     }
 
     fn offsets(
@@ -252,11 +252,11 @@ impl Engine for Journal {
         range: Range<Offset>,
         limit: usize,
     ) -> Result<Vec<Offset>, ReadError> {
-        self.view.query().offsets(log, &Search { filter, range, limit })
+        self.read_state.query().offsets(log, &Search { filter, range, limit })
     }
 
     fn subject(&self, log: LogId, subject: &Subject) -> Result<Option<SubjectSpan>, ReadError> {
-        self.view.query().subject(log, subject)
+        self.read_state.query().subject(log, subject)
     }
 
     fn subjects(
@@ -266,81 +266,81 @@ impl Engine for Journal {
         after: Option<&Subject>,
         limit: usize,
     ) -> Result<Vec<(Subject, SubjectSpan)>, ReadError> {
-        self.view.query().subjects(log, filter, after, limit)
+        self.read_state.query().subjects(log, filter, after, limit)
     }
 
     fn appended_since(&self, log: LogId, clock_ms: i64) -> Result<Offset, ReadError> {
-        self.view.query().appended_since(log, clock_ms)
+        self.read_state.query().appended_since(log, clock_ms)
     }
 
     fn clock_ms(&self) -> i64 {
-        self.view.clocks().engine_ms
+        self.read_state.clocks().engine_ms
     }
 
-    fn policy(&self, log: LogId) -> Option<Policy> {
-        self.view.state().policy(log)
+    fn retention(&self, log: LogId) -> Option<RetentionPolicy> {
+        self.read_state.state().retention(log)
     }
 
     fn get(&self, table: Table, key: &[u8]) -> Option<Bytes> {
-        self.view.state().get(table, key)
+        self.read_state.state().get(table, key)
     }
 
     fn scan(&self, table: Table, from: &[u8], limit: usize) -> Vec<(Bytes, Bytes)> {
-        self.view.state().scan(table, from, limit)
+        self.read_state.state().scan(table, from, limit)
     }
 
     fn cursors(&self, from: &[u8], limit: usize) -> Vec<(Bytes, LogId, CursorState)> {
-        self.view.state().cursors(from, limit)
+        self.read_state.state().cursors(from, limit)
     }
 
     fn refs(&self, queue: LogId, from: u64, limit: usize) -> Vec<Reference> {
-        self.view.state().refs(queue, from, limit)
+        self.read_state.state().refs(queue, from, limit)
     }
 
     fn pending_bytes(&self) -> u64 {
-        self.view.counters.pending_bytes.load(Ordering::Relaxed)
+        self.read_state.counters.pending_bytes.load(Ordering::Relaxed)
     }
 
     fn stats(&self) -> EngineStats {
         let queued = match &self.writer {
-            Writer::Thread { feed, .. } => feed.queued(),
-            Writer::Inline(..) => Queued::default(),
+            WriterMode::Thread { queue, .. } => queue.queued(),
+            WriterMode::Inline(..) => QueueStats::default(),
         };
-        let meters = &self.signals.meters;
-        let mut all = self.view.figures();
-        all.extend(figures::of_lane(meters, &queued, self.pool.len()));
+        let metrics = &self.signals.metrics;
+        let mut all = self.read_state.metrics();
+        all.extend(figures::writer_metrics(metrics, &queued, self.pool.len()));
         EngineStats {
             pending_bytes: (queued.data_bytes + queued.control_bytes) as u64,
-            health: self.signals.pressure.health(),
-            figures: all,
-            distributions: figures::distributions(meters),
-            ..self.view.counters.stats()
+            health: self.signals.health_state.health(),
+            metrics: all,
+            histograms: figures::histograms(metrics),
+            ..self.read_state.counters.stats()
         }
     }
 
     fn close(&self) {
         match &self.writer {
-            Writer::Thread { feed, threads } => {
-                self.view.wake.end();
-                if let Some(mut threads) = guard(threads).take() {
+            WriterMode::Thread { queue, threads } => {
+                self.read_state.maintenance_signal.stop();
+                if let Some(mut threads) = lock_mutex(threads).take() {
                     if threads.maintenance.join().is_err() {
                         tracing::error!("the maintenance thread has panicked");
                     }
-                    feed.close();
-                    if threads.lane.join().is_err() {
+                    queue.close();
+                    if threads.writer.join().is_err() {
                         tracing::error!("the lane's thread has panicked");
                     }
-                    threads.keeper.stop();
+                    threads.preallocator.stop();
                 }
             }
-            Writer::Inline(lane, _) => guard(lane).close(),
+            WriterMode::Inline(writer, _) => lock_mutex(writer).close(),
         }
     }
 }
 
-impl Drop for Journal {
+impl Drop for JournalEngine {
     fn drop(&mut self) {
-        if let Writer::Thread { .. } = &self.writer {
+        if let WriterMode::Thread { .. } = &self.writer {
             self.close();
         }
     }

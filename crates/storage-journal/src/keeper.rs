@@ -9,28 +9,29 @@ use std::sync::atomic::Ordering;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::pool::{Pool, Step};
+use crate::pool::{PoolStep, SegmentPool};
 
 /// Zeros written in a second while nothing is committed.
 const RATE: u64 = 128 << 20;
 /// Zeros written in a second while groups are committed.
-const RATE_BESIDE_COMMITS: u64 = 32 << 20;
+const RATE_DURING_COMMITS: u64 = 32 << 20;
 /// While groups are committed a pause is at least so many times as long as the write before it.
-const PAUSES_BESIDE_COMMITS: u32 = 7;
+const PAUSE_FACTOR_DURING_COMMITS: u32 = 7;
 /// How much less of the processor it gets than the others.
 const NICE: i32 = 10;
 
 /// The running thread.
 #[derive(Debug)]
-pub(crate) struct Keeper {
-    pool: Arc<Pool>,
+pub(crate) struct SegmentPreallocator {
+    pool: Arc<SegmentPool>,
     thread: Option<thread::JoinHandle<()>>,
 }
 
-impl Keeper {
-    pub(crate) fn start(pool: Arc<Pool>) -> io::Result<Self> {
-        let theirs = pool.clone();
-        let thread = thread::Builder::new().name("keeper".into()).spawn(move || run(&theirs))?;
+impl SegmentPreallocator {
+    pub(crate) fn start(pool: Arc<SegmentPool>) -> io::Result<Self> {
+        let thread_pool = pool.clone();
+        let thread =
+            thread::Builder::new().name("keeper".into()).spawn(move || run(&thread_pool))?;
         Ok(Self { pool, thread: Some(thread) })
     }
 
@@ -45,7 +46,7 @@ impl Keeper {
     }
 }
 
-fn run(pool: &Pool) {
+fn run(pool: &SegmentPool) {
     // On Linux this is for the calling thread only.
     if let Err(error) = rustix::process::nice(NICE) {
         tracing::debug!(%error, "the keeper runs with full priority");
@@ -54,9 +55,9 @@ fn run(pool: &Pool) {
     loop {
         let started = Instant::now();
         let proceed = match pool.step() {
-            Step::Done => pool.wait(Some(Instant::now())),
-            Step::Nothing(until) => pool.wait(until),
-            Step::Zeroed(bytes) => {
+            PoolStep::Done => pool.wait(Some(Instant::now())),
+            PoolStep::Idle(until) => pool.wait(until),
+            PoolStep::Zeroed(bytes) => {
                 let now = pool.groups.load(Ordering::Relaxed);
                 let busy = now != std::mem::replace(&mut groups, now);
                 pool.wait(Some(Instant::now() + pause(bytes, started.elapsed(), busy)))
@@ -73,11 +74,11 @@ fn pause(bytes: u64, took: Duration, busy: bool) -> Duration {
     let at_rate = |rate: u64| Duration::from_secs_f64(bytes as f64 / rate as f64);
     match busy {
         false => at_rate(RATE),
-        true => at_rate(RATE_BESIDE_COMMITS).max(took * PAUSES_BESIDE_COMMITS),
+        true => at_rate(RATE_DURING_COMMITS).max(took * PAUSE_FACTOR_DURING_COMMITS),
     }
 }
 
-impl Drop for Keeper {
+impl Drop for SegmentPreallocator {
     fn drop(&mut self) {
         self.stop();
     }

@@ -26,29 +26,31 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use storage::memory::plan::{Planner, Step};
+use storage::memory::planner::{PlanStep, Planner};
 use storage::memory::state::State;
-use storage::{Health, Mode, Op, SubmitError};
+use storage::{Health, Op, SubmitError, WriteMode};
 
-use crate::debt::Allowance;
+use crate::debt::WriteThrottle;
 use crate::entry;
 use crate::feed::OVERLAP_BYTES;
-use crate::flight::{Batch, Ended, Flight};
-use crate::framing::{self, Framed};
+use crate::flight::{FinishedWrites, InFlightGroup, WriteGroup};
+use crate::framing::{self, EncodedStep};
 use crate::group::{ALIGN, GroupBuilder};
-use crate::meters::Meters;
+use crate::meters::Metrics;
 pub(crate) use crate::options::Options;
-use crate::pace::Pace;
-use crate::pool::Pool;
-use crate::pressure::Pressure;
+use crate::pace::SyncLatency;
+use crate::pool::SegmentPool;
+use crate::pressure::HealthState;
 use crate::random::Random;
-use crate::recovery::{self, OpenError, Start};
+use crate::recovery::{self, OpenError, RecoveryOptions};
 use crate::replay::replay;
-use crate::syncer::{self, Synced, Syncer};
-use crate::units::Units;
+use crate::syncer::{self, SyncResult, Syncer};
+use crate::units::DataFileCache;
 use crate::vfs::Vfs;
-use crate::view::{Counters, Spot, View};
-use crate::wal::{Claim, Clocks, Placed, Segments, SyncJob, Wal, WalOptions, WriteError};
+use crate::view::{BatchLocation, Counters, ReadState};
+use crate::wal::{
+    AllocPriority, Clocks, GroupPosition, Segments, SyncJob, Wal, WalOptions, WriteError,
+};
 
 /// How many offsets a lease holds ahead (storage rule 6).
 const LEASE: u64 = 1 << 20;
@@ -58,91 +60,92 @@ const BUFFER_BYTES: usize = 2 << 20;
 /// group's buffer.
 const SHARED_BYTES: usize = 64 << 10;
 /// How often it is looked whether the wall clock was set while nothing is written.
-const CLOCK_EVERY: Duration = Duration::from_secs(60);
+const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// Room that the disk must show before a full lane takes data again.
-const REGAIN_BYTES: usize = 1 << 20;
+const RESUME_BYTES: usize = 1 << 20;
 
 /// What the lane tells those outside of its thread.
 #[derive(Debug, Default)]
-pub(crate) struct Signals {
-    pub(crate) pressure: Pressure,
-    pub(crate) meters: Meters,
+pub(crate) struct WriterStatus {
+    pub(crate) health_state: HealthState,
+    pub(crate) metrics: Metrics,
     /// Writes that wait before the lane.
     pub(crate) waiting: AtomicUsize,
 }
 
 /// See the module's text.
 #[derive(Debug)]
-pub(crate) struct Lane {
+pub(crate) struct WalWriter {
     wal: Wal,
-    view: Arc<View>,
-    signals: Arc<Signals>,
+    read_state: Arc<ReadState>,
+    status: Arc<WriterStatus>,
     options: Options,
     /// Written, and not yet durable: its sync was handed over.
-    flight: Option<(Flight, SyncJob)>,
+    in_flight: Option<(InFlightGroup, SyncJob)>,
     syncer: Syncer,
-    pace: Pace,
+    sync_latency: SyncLatency,
     /// Buffers between commits.
     spare: Vec<GroupBuilder>,
     /// When what was written without a sync is to be synced.
     sync_at: Option<Instant>,
     /// When the last group is to be witnessed.
-    witness_at: Option<Instant>,
+    commit_marker_at: Option<Instant>,
     /// When a full disk is tried again.
     retry_at: Option<Instant>,
     /// Length of the current file when the bytes on the disk were counted last.
     noted_length: u64,
-    ended: Ended,
+    finished: FinishedWrites,
     closed: bool,
 }
 
-impl Lane {
+impl WalWriter {
     /// Opens the journal in a folder and reads its whole history.
     pub(crate) fn open(
         vfs: Arc<dyn Vfs>,
         options: &Options,
-        (mut state, units): (State<Spot>, Units),
-        (oldest, proven): (u64, u64),
-    ) -> Result<(Self, Arc<View>), OpenError> {
-        let start = Start {
+        (mut state, data_files): (State<BatchLocation>, DataFileCache),
+        (oldest, checkpoint_lsn): (u64, u64),
+    ) -> Result<(Self, Arc<ReadState>), OpenError> {
+        let start = RecoveryOptions {
             options: WalOptions {
                 segment_bytes: options.segment_bytes.min(1 << 30),
-                spare_segments: options.spare_segments,
+                preallocated_segments: options.preallocated_segments,
             },
             uuids: Random::new(options.seed),
             wall_ms: (options.wall_clock)(),
             oldest,
-            proven,
+            checkpoint_lsn,
         };
         let (wal, clocks) = recovery::open(vfs, start, &mut |group| replay(&mut state, &group))?;
         state.finish_replay();
-        let allowance = Allowance::of(
+        let throttle = WriteThrottle::of(
             options.maintenance().segments,
             wal.options().segment_bytes,
-            options.drain_bytes_per_second,
+            options.flush_bytes_per_second,
         );
-        let limits = (options.cache_bytes, allowance);
+        let limits = (options.tail_cache_bytes, throttle);
         let clocks = (clocks.engine_ms, options.wall_clock);
-        let view = Arc::new(View::new(state, (wal.segments(), units), limits, clocks));
-        view.needed_from.store(oldest, Ordering::Relaxed);
-        let lane = Self {
+        let read_state =
+            Arc::new(ReadState::new(state, (wal.segments(), data_files), limits, clocks));
+        read_state.needed_from.store(oldest, Ordering::Relaxed);
+        let writer = Self {
             wal,
-            view: view.clone(),
-            signals: Arc::default(),
+            read_state: read_state.clone(),
+            status: Arc::default(),
             options: *options,
-            flight: None,
+            in_flight: None,
             syncer: Syncer::inline(),
-            pace: Pace::default(),
+            sync_latency: SyncLatency::default(),
             spare: Vec::new(),
             sync_at: None,
-            witness_at: None,
+            commit_marker_at: None,
             retry_at: None,
             noted_length: 0,
-            ended: Ended::default(),
+            finished: FinishedWrites::default(),
             closed: false,
         };
-        lane.note_disk_bytes();
-        Ok((lane, view))
+        writer.update_disk_bytes();
+        Ok((writer, read_state))
     }
 
     /// Hands syncs over to this from now on.
@@ -150,19 +153,19 @@ impl Lane {
         self.syncer = syncer;
     }
 
-    pub(crate) fn signals(&self) -> Arc<Signals> {
-        self.signals.clone()
+    pub(crate) fn status(&self) -> Arc<WriterStatus> {
+        self.status.clone()
     }
 
     /// What the keeper fills and recycles.
-    pub(crate) fn pool(&self) -> Arc<Pool> {
+    pub(crate) fn pool(&self) -> Arc<SegmentPool> {
         self.wal.pool.clone()
     }
 
     /// Does what the keeper does, where there is none.
-    pub(crate) fn keep(&self) {
-        self.wal.keep();
-        self.note_disk_bytes();
+    pub(crate) fn maintain_pool(&self) {
+        self.wal.maintain_pool();
+        self.update_disk_bytes();
     }
 
     /// The segments, for readers.
@@ -175,203 +178,219 @@ impl Lane {
         self.wal.poisoned()
     }
 
-    fn note_disk_bytes(&self) {
+    fn update_disk_bytes(&self) {
         let pool = self.wal.pool.bytes();
         let segments = self.wal.disk_bytes().saturating_sub(pool);
-        self.view.counters.disk_bytes.store(segments, Ordering::Relaxed);
-        self.view.counters.pool_bytes.store(pool, Ordering::Relaxed);
+        self.read_state.counters.disk_bytes.store(segments, Ordering::Relaxed);
+        self.read_state.counters.pool_bytes.store(pool, Ordering::Relaxed);
     }
 
     fn clocks(&self) -> Clocks {
-        self.view.clocks()
+        self.read_state.clocks()
     }
 
     /// Commits writes as one group and tells each what became of it, in order: at once, or, when
     /// more waits, once its sync has returned.
-    pub(crate) fn commit(&mut self, batch: Batch) {
-        self.release();
-        if self.flight.as_ref().is_some_and(|(before, _)| before.drafts.is_none()) {
-            self.land();
+    pub(crate) fn commit(&mut self, batch: WriteGroup) {
+        self.release_segments();
+        if self.in_flight.as_ref().is_some_and(|(before, _)| before.pending_state.is_none()) {
+            self.await_sync();
         }
         if self.closed || self.wal.poisoned() {
-            self.land();
-            self.ended.data_bytes += batch.data_bytes;
-            self.ended.control_bytes += batch.control_bytes;
-            return batch.refuse(&SubmitError::Poisoned);
+            self.await_sync();
+            self.finished.data_bytes += batch.data_bytes;
+            self.finished.control_bytes += batch.control_bytes;
+            return batch.reject(&SubmitError::Poisoned);
         }
         let batch = self.admit(batch);
         if batch.writes.is_empty() {
-            self.ended.control_bytes += batch.control_bytes;
+            self.finished.control_bytes += batch.control_bytes;
             return;
         }
         let more = batch.more;
-        let (mut flight, steps) = self.plan(batch);
-        if let Err(error) = self.put(&mut flight, steps) {
-            self.land();
+        let (mut in_flight, steps) = self.plan(batch);
+        if let Err(error) = self.write_group(&mut in_flight, steps) {
+            self.await_sync();
             // What it would say was seen on top of the group in front of it.
             let lost = self.wal.poisoned();
-            return self.refuse(flight, if lost { &SubmitError::Poisoned } else { &error });
+            return self.reject(in_flight, if lost { &SubmitError::Poisoned } else { &error });
         }
-        self.launch(flight, more);
+        self.start_sync(in_flight, more);
     }
 
     /// Lets what needs space wait outside while there is none.
-    fn admit(&mut self, mut batch: Batch) -> Batch {
-        let is_given_up = self.wal.pool.reserve.is_given_up();
-        let good = self.signals.pressure.health() == Health::Good && !is_given_up;
+    fn admit(&mut self, mut batch: WriteGroup) -> WriteGroup {
+        let reserve_released = self.wal.pool.reserve.is_released();
+        let good = self.status.health_state.health() == Health::Good && !reserve_released;
         if good || !batch.has_data() {
             return batch;
         }
         let now = Instant::now();
-        if self.retry_at.is_none_or(|at| at <= now) && self.regain() {
+        if self.retry_at.is_none_or(|at| at <= now) && self.retry_after_disk_full() {
             return batch;
         }
         let data = batch.writes.split_off(batch.controls);
-        self.ended.data_bytes += std::mem::take(&mut batch.data_bytes);
+        self.finished.data_bytes += std::mem::take(&mut batch.data_bytes);
         for (_, done) in data {
-            Meters::count(&self.signals.meters.refused_full);
+            Metrics::count(&self.status.metrics.rejected_full);
             done(Err(SubmitError::Full));
         }
         batch
     }
 
     /// Plans a group on top of the one in flight.
-    fn plan(&mut self, batch: Batch) -> (Flight, Vec<Vec<Step>>) {
+    fn plan(&mut self, batch: WriteGroup) -> (InFlightGroup, Vec<Vec<PlanStep>>) {
         let mut group = self.spare.pop().unwrap_or_default();
         group.reserve(batch.data_bytes + batch.control_bytes);
-        let mut flight = Flight {
+        let mut in_flight = InFlightGroup {
             results: Vec::with_capacity(batch.writes.len()),
             controls: batch.controls,
             group,
             urgent: batch.urgent,
             since: batch.since,
             bytes: (batch.data_bytes, batch.control_bytes),
-            ..Flight::default()
+            ..InFlightGroup::default()
         };
-        let before = self.flight.as_ref().and_then(|(before, _)| before.drafts.as_ref());
+        let before = self.in_flight.as_ref().and_then(|(before, _)| before.pending_state.as_ref());
         if before.is_some() {
-            Meters::count(&self.signals.meters.overlapped);
+            Metrics::count(&self.status.metrics.overlapped);
         }
         let clock_ms = self.clocks().engine_ms;
-        let state = self.view.state();
+        let state = self.read_state.state();
         let mut planner = Planner::after(&state, LEASE, clock_ms, before);
         planner.expect(batch.writes.iter().map(|(write, _)| write));
-        let mut freeing = 0;
-        let mut refused = false;
+        let mut control_steps = 0;
+        let mut rejected = false;
         for (index, (write, done)) in batch.writes.into_iter().enumerate() {
-            let waits = write.mode == Mode::Durable || write.ops.iter().any(is_append);
+            let waits = write.mode == WriteMode::Durable || write.ops.iter().any(is_append);
             let planned = planner.submit(write);
-            refused |= waits && planned.is_err();
-            flight.results.push((planned, done));
+            rejected |= waits && planned.is_err();
+            in_flight.results.push((planned, done));
             if index + 1 == batch.controls {
-                freeing = planner.steps();
+                control_steps = planner.steps();
             }
         }
-        let (plan, drafts) = planner.finish_with_drafts();
+        let (plan, pending_state) = planner.finish_with_pending();
         // A refusal tells what was seen, so that must be durable as well (storage rule 3).
-        flight.sync = plan.sync || refused;
-        flight.drafts = Some(drafts);
+        in_flight.sync = plan.sync || rejected;
+        in_flight.pending_state = Some(pending_state);
         let mut steps = plan.steps;
-        let data = steps.split_off(freeing.min(steps.len()));
-        (flight, vec![steps, data])
+        let data = steps.split_off(control_steps.min(steps.len()));
+        (in_flight, vec![steps, data])
     }
 
     /// Writes a group: all of it, or, where only that finds space, the part that frees.
-    fn put(&mut self, flight: &mut Flight, parts: Vec<Vec<Step>>) -> Result<(), SubmitError> {
+    fn write_group(
+        &mut self,
+        in_flight: &mut InFlightGroup,
+        parts: Vec<Vec<PlanStep>>,
+    ) -> Result<(), SubmitError> {
         let mut marks = Vec::with_capacity(parts.len());
         for steps in parts {
-            framing::frame(&mut flight.group, steps, &mut flight.framed)
+            framing::encode_steps(&mut in_flight.group, steps, &mut in_flight.framed)
                 .map_err(|_| SubmitError::Bound("a frame is too long"))?;
-            marks.push((flight.group.mark(), flight.framed.len()));
+            marks.push((in_flight.group.mark(), in_flight.framed.len()));
         }
-        let has_data = flight.controls < flight.results.len();
-        let claim = if has_data { Claim::Data } else { Claim::Control };
-        let error = match self.write(&mut flight.group, claim) {
+        let has_data = in_flight.controls < in_flight.results.len();
+        let priority = if has_data { AllocPriority::Data } else { AllocPriority::Control };
+        let error = match self.write(&mut in_flight.group, priority) {
             Ok(placed) => {
-                flight.placed = Some(placed);
-                if has_data && !self.wal.pool.reserve.is_given_up() {
-                    self.signals.pressure.relieve(self.clocks().wall_ms);
+                in_flight.placed = Some(placed);
+                if has_data && !self.wal.pool.reserve.is_released() {
+                    self.status.health_state.clear_full(self.clocks().wall_ms);
                 }
                 return Ok(());
             }
-            Err(error) if has_data => self.refused(&error),
-            Err(error) => return Err(self.refused_all(&error)),
+            Err(error) if has_data => self.on_write_error(&error),
+            Err(error) => return Err(self.on_control_write_error(&error)),
         };
         let Some((mark, framed)) = marks.first().copied() else { return Err(error) };
-        if error != SubmitError::Full || flight.controls == 0 {
+        if error != SubmitError::Full || in_flight.controls == 0 {
             return Err(error);
         }
-        flight.group.rewind(mark);
-        flight.framed.truncate(framed);
+        in_flight.group.rewind(mark);
+        in_flight.framed.truncate(framed);
         // What the others would have done must not be built upon.
-        flight.drafts = None;
-        for (result, _) in flight.results.iter_mut().skip(flight.controls) {
+        in_flight.pending_state = None;
+        for (result, _) in in_flight.results.iter_mut().skip(in_flight.controls) {
             if result.is_ok() {
                 *result = Err(SubmitError::Full);
             }
         }
-        match self.write(&mut flight.group, Claim::Control) {
+        match self.write(&mut in_flight.group, AllocPriority::Control) {
             Ok(placed) => {
-                flight.placed = Some(placed);
+                in_flight.placed = Some(placed);
                 Ok(())
             }
-            Err(error) => Err(self.refused_all(&error)),
+            Err(error) => Err(self.on_control_write_error(&error)),
         }
     }
 
     /// Writes the group, if there is anything in it.
-    fn write(&mut self, group: &mut GroupBuilder, claim: Claim) -> Result<Placed, WriteError> {
+    fn write(
+        &mut self,
+        group: &mut GroupBuilder,
+        priority: AllocPriority,
+    ) -> Result<GroupPosition, WriteError> {
         if group.frames() == 0 {
             let segment = self.wal.segment();
-            return Ok(Placed { segment, position: 0, lsn: self.wal.written_lsn() });
+            return Ok(GroupPosition { segment, position: 0, lsn: self.wal.written_lsn() });
         }
-        let placed = match self.write_here(group, claim) {
+        let placed = match self.write_to_current_segment(group, priority) {
             // A segment of the reserve may have what this one has not.
-            Err(WriteError::Refused(error)) if claim == Claim::Control => {
+            Err(WriteError::NotWritten(error)) if priority == AllocPriority::Control => {
                 tracing::debug!(%error, "on to the reserve");
-                self.roll(claim)?;
-                self.write_here(group, claim)?
+                self.roll(priority)?;
+                self.write_to_current_segment(group, priority)?
             }
             written => written?,
         };
         let length = group.length() as u64;
         let padded = length.next_multiple_of(ALIGN);
-        let counters = &self.view.counters;
+        let counters = &self.read_state.counters;
         Counters::add(&counters.commits, 1);
         Counters::add(&counters.written_bytes, padded);
         Counters::add(&counters.padding_bytes, padded - length);
         if self.noted_length != self.wal.file_length() {
             self.noted_length = self.wal.file_length();
-            self.note_disk_bytes();
+            self.update_disk_bytes();
         }
-        self.signals.meters.note_group(padded);
-        self.witness_at = Some(Instant::now() + self.options.witness_interval);
+        self.status.metrics.record_group(padded);
+        self.commit_marker_at = Some(Instant::now() + self.options.commit_marker_interval);
         Ok(placed)
     }
 
-    fn write_here(&mut self, group: &mut GroupBuilder, claim: Claim) -> Result<Placed, WriteError> {
+    fn write_to_current_segment(
+        &mut self,
+        group: &mut GroupBuilder,
+        priority: AllocPriority,
+    ) -> Result<GroupPosition, WriteError> {
         self.wal.fits(group)?;
         if self.wal.wants_roll(group.length()) {
-            self.roll(claim)?;
+            self.roll(priority)?;
         }
-        self.follow_wall_clock()?;
-        self.wal.grow(group.length(), claim)?;
+        self.roll_if_clock_stepped()?;
+        self.wal.grow(group.length(), priority)?;
         let clocks = self.clocks();
         self.wal.write(group, clocks).map_err(|torn| {
-            self.land();
-            if self.wal.poisoned() { WriteError::Poisoned } else { self.wal.withdraw(torn) }
+            self.await_sync();
+            if self.wal.poisoned() {
+                WriteError::Poisoned
+            } else {
+                self.wal.erase_partial_write(torn)
+            }
         })
     }
 
     /// Starts the next segment if the wall clock was set: a start takes for downtime what its own clock
     /// is ahead of the last segment's. On a full disk the room that is left is worth more.
-    fn follow_wall_clock(&mut self) -> Result<(), WriteError> {
-        let good = self.signals.pressure.health() == Health::Good;
-        if !good || !self.wal.is_out_of_time(self.clocks()) {
+    fn roll_if_clock_stepped(&mut self) -> Result<(), WriteError> {
+        let good = self.status.health_state.health() == Health::Good;
+        if !good || !self.wal.has_clock_stepped(self.clocks()) {
             return Ok(());
         }
-        match self.roll(Claim::Data) {
-            Err(WriteError::Refused(error)) => {
+        match self.roll(AllocPriority::Data) {
+            Err(WriteError::NotWritten(error)) => {
                 tracing::debug!(%error, "no segment that tells the new time");
                 Ok(())
             }
@@ -380,73 +399,73 @@ impl Lane {
     }
 
     /// The same where no group is about to be written.
-    fn watch_wall_clock(&mut self) {
-        if !self.wal.poisoned() && self.follow_wall_clock().is_err() {
+    fn check_wall_clock(&mut self) {
+        if !self.wal.poisoned() && self.roll_if_clock_stepped().is_err() {
             self.poison();
         }
     }
 
     /// Starts the next segment; what is in flight lands before.
-    fn roll(&mut self, claim: Claim) -> Result<(), WriteError> {
-        self.land();
+    fn roll(&mut self, priority: AllocPriority) -> Result<(), WriteError> {
+        self.await_sync();
         let clocks = self.clocks();
-        let oldest = self.view.needed_from.load(Ordering::Relaxed);
-        self.wal.roll(oldest, clocks, claim)?;
-        self.view.wake.call();
+        let oldest = self.read_state.needed_from.load(Ordering::Relaxed);
+        self.wal.roll(oldest, clocks, priority)?;
+        self.read_state.maintenance_signal.notify();
         self.sync_at = None;
-        Counters::add(&self.view.counters.syncs, 2);
-        self.note_disk_bytes();
+        Counters::add(&self.read_state.counters.syncs, 2);
+        self.update_disk_bytes();
         Ok(())
     }
 
     /// Sees a written group to its end: lands the one before it, and syncs it, if it waits for
     /// that, or lets it be synced while the next one is made.
-    fn launch(&mut self, flight: Flight, more: bool) {
+    fn start_sync(&mut self, in_flight: InFlightGroup, more: bool) {
         let mut before = None;
-        if let Some((landing, job)) = self.flight.take() {
+        if let Some((previous, job)) = self.in_flight.take() {
             let synced = self.syncer.wait();
-            if self.synced(&job, synced).is_err() {
-                self.refuse(landing, &SubmitError::Poisoned);
-                return self.refuse(flight, &SubmitError::Poisoned);
+            if self.on_synced(&job, synced).is_err() {
+                self.reject(previous, &SubmitError::Poisoned);
+                return self.reject(in_flight, &SubmitError::Poisoned);
             }
-            before = Some(landing);
+            before = Some(previous);
         }
-        let wanted = flight.sync && self.wal.is_unsynced();
+        let wanted = in_flight.sync && self.wal.is_unsynced();
         let job = self.wal.sync_job();
-        let long = flight.group.length() >= OVERLAP_BYTES;
+        let long = in_flight.group.length() >= OVERLAP_BYTES;
         if wanted && (more || long || before.is_some()) {
             // The disk works while the lane tells, and while it writes the next one.
             self.syncer.start(job.file.clone());
-            self.flight = Some((flight, job));
-            if let Some(landed) = before {
-                self.finish(landed);
+            self.in_flight = Some((in_flight, job));
+            if let Some(durable) = before {
+                self.finish(durable);
             }
             return;
         }
-        if let Some(landed) = before {
-            self.finish(landed);
+        if let Some(durable) = before {
+            self.finish(durable);
         }
         if wanted {
             let synced = syncer::sync(job.file.as_ref());
-            if self.synced(&job, synced).is_err() {
-                return self.refuse(flight, &SubmitError::Poisoned);
+            if self.on_synced(&job, synced).is_err() {
+                return self.reject(in_flight, &SubmitError::Poisoned);
             }
         } else if self.wal.is_unsynced() {
-            let patience = match flight.urgent {
+            let timeout = match in_flight.urgent {
                 true => self.options.sync_interval,
-                false => self.options.lazy_sync_interval,
+                false => self.options.ack_sync_interval,
             };
-            let at = Instant::now() + patience;
+            let at = Instant::now() + timeout;
             self.sync_at = Some(self.sync_at.map_or(at, |sooner| sooner.min(at)));
         }
-        self.finish(flight);
+        self.finish(in_flight);
     }
 
     /// Takes note of a sync.
-    fn synced(&mut self, job: &SyncJob, (result, time): Synced) -> Result<(), ()> {
-        Counters::add(&self.view.counters.syncs, 1);
+    fn on_synced(&mut self, job: &SyncJob, (result, time): SyncResult) -> Result<(), ()> {
+        Counters::add(&self.read_state.counters.syncs, 1);
         let zeroing = self.wal.pool.zeroing.load(Ordering::Relaxed);
-        self.pace.note(time, &self.signals.meters, zeroing);
+        self.sync_latency.record(time, &self.status.metrics, zeroing);
         if self.wal.synced(job.lsn, result).is_err() {
             self.poison();
             return Err(());
@@ -458,38 +477,38 @@ impl Lane {
     }
 
     /// Waits until the group in flight, if there is one, is durable, and sees it to its end.
-    pub(crate) fn land(&mut self) {
-        if let Some((flight, job)) = self.flight.take() {
+    pub(crate) fn await_sync(&mut self) {
+        if let Some((in_flight, job)) = self.in_flight.take() {
             let synced = self.syncer.wait();
-            match self.synced(&job, synced) {
-                Ok(()) => self.finish(flight),
-                Err(()) => self.refuse(flight, &SubmitError::Poisoned),
+            match self.on_synced(&job, synced) {
+                Ok(()) => self.finish(in_flight),
+                Err(()) => self.reject(in_flight, &SubmitError::Poisoned),
             }
         }
     }
 
     /// Applies a group that is as durable as it must be, and tells what it has done.
-    fn finish(&mut self, mut flight: Flight) {
-        let framed = std::mem::take(&mut flight.framed);
-        if let Some(placed) = flight.placed {
-            self.apply(&framed, placed, &mut flight.group);
+    fn finish(&mut self, mut in_flight: InFlightGroup) {
+        let framed = std::mem::take(&mut in_flight.framed);
+        if let Some(placed) = in_flight.placed {
+            self.apply(&framed, placed, &mut in_flight.group);
         }
-        self.end(flight, &Ok(()));
+        self.complete(in_flight, &Ok(()));
     }
 
     /// Tells that a group was not done.
-    fn refuse(&mut self, flight: Flight, error: &SubmitError) {
-        self.end(flight, &Err(error.clone()));
+    fn reject(&mut self, in_flight: InFlightGroup, error: &SubmitError) {
+        self.complete(in_flight, &Err(error.clone()));
     }
 
-    fn end(&mut self, flight: Flight, outcome: &Result<(), SubmitError>) {
-        let Flight { results, mut group, since, bytes, .. } = flight;
-        let meters = &self.signals.meters;
+    fn complete(&mut self, in_flight: InFlightGroup, outcome: &Result<(), SubmitError>) {
+        let InFlightGroup { results, mut group, since, bytes, .. } = in_flight;
+        let metrics = &self.status.metrics;
         let writes = results.len();
-        meters.group_writes.record(writes as u64);
-        if self.ended.told == 0 {
+        metrics.group_writes.record(writes as u64);
+        if self.finished.completed == 0 {
             // Whoever is told may be back before the last of them is.
-            self.ended.waiting = self.signals.waiting.load(Ordering::Relaxed);
+            self.finished.waiting = self.status.waiting.load(Ordering::Relaxed);
         }
         for (planned, done) in results {
             done(match outcome {
@@ -503,11 +522,11 @@ impl Lane {
             });
         }
         if let Some(since) = since {
-            meters.commits.record_time(since.elapsed());
+            metrics.commits.record_time(since.elapsed());
         }
-        self.ended.data_bytes += bytes.0;
-        self.ended.control_bytes += bytes.1;
-        self.ended.told += writes;
+        self.finished.data_bytes += bytes.0;
+        self.finished.control_bytes += bytes.1;
+        self.finished.completed += writes;
         group.clear(BUFFER_BYTES);
         if self.spare.len() < 2 {
             self.spare.push(group);
@@ -515,46 +534,46 @@ impl Lane {
     }
 
     /// Applies what was committed, batches with the places where they now are.
-    fn apply(&self, framed: &[Framed], placed: Placed, group: &mut GroupBuilder) {
-        let home = u32::try_from(placed.segment).expect("fewer segments than 2^32");
+    fn apply(&self, framed: &[EncodedStep], placed: GroupPosition, group: &mut GroupBuilder) {
+        let segment_id = u32::try_from(placed.segment).expect("fewer segments than 2^32");
         let most = SHARED_BYTES.max(group.length() / 2);
         let shared = framed.iter().any(|one| one.length >= most).then(|| group.take_bytes());
         let bytes = |start: usize| match &shared {
             Some(shared) => shared.get(start..),
             None => group.frame(start),
         };
-        let mut fresh = Vec::new();
+        let mut cached = Vec::new();
         let mut batches = Vec::with_capacity(framed.len());
-        for Framed { step, start, length } in framed {
-            let Step::Batch { image, payload, volatile } = step else { continue };
+        for EncodedStep { step, start, length } in framed {
+            let PlanStep::Batch { meta: mutation, payload, volatile } = step else { continue };
             if *volatile {
-                let bytes = payload.to_bytes(image.base);
-                batches.push(Spot::Memory(Arc::new(bytes)));
+                let bytes = payload.to_bytes(mutation.base);
+                batches.push(BatchLocation::Memory(Arc::new(bytes)));
                 continue;
             }
             let position = u32::try_from(placed.position + *start as u64);
             let position = position.expect("a segment is shorter than 4 GiB");
             let length = u32::try_from(*length).expect("a frame is at most 16 MiB");
-            batches.push(Spot::Disk { segment: home, position, length });
+            batches.push(BatchLocation::Disk { segment: segment_id, position, length });
             if let Some(payload) = bytes(*start).and_then(entry::payload_of) {
                 let own = match &shared {
                     Some(shared) if payload.len() >= most => shared.slice_ref(payload),
                     Some(_) | None => Bytes::copy_from_slice(payload),
                 };
-                fresh.push((image.log, image.base, own));
+                cached.push((mutation.log, mutation.base, own));
             }
         }
         // Readers find a batch in the cache from the moment at which they find it in the index.
-        self.view.remember(fresh);
-        let mut state = self.view.state_mut();
+        self.read_state.cache_batches(cached);
+        let mut state = self.read_state.state_mut();
         state.begin(placed.lsn);
-        let mut spots = batches.into_iter();
-        for Framed { step, .. } in framed {
+        let mut locations = batches.into_iter();
+        for EncodedStep { step, .. } in framed {
             match step {
-                Step::Image(image) => state.apply(image),
-                Step::Batch { image, .. } => {
-                    if let Some(spot) = spots.next() {
-                        state.apply_batch(image, spot);
+                PlanStep::Mutation(mutation) => state.apply(mutation),
+                PlanStep::Batch { meta: mutation, .. } => {
+                    if let Some(location) = locations.next() {
+                        state.apply_batch(mutation, location);
                     }
                 }
             }
@@ -562,12 +581,12 @@ impl Lane {
     }
 
     /// What a failed write means for those who wait for it.
-    fn refused(&mut self, error: &WriteError) -> SubmitError {
+    fn on_write_error(&mut self, error: &WriteError) -> SubmitError {
         let wall_ms = self.clocks().wall_ms;
         match error {
             WriteError::TooLong(_) => SubmitError::Bound("a group is too long"),
-            WriteError::Refused(error) => {
-                self.signals.pressure.fill(error, wall_ms);
+            WriteError::NotWritten(error) => {
+                self.status.health_state.set_full(error, wall_ms);
                 self.retry_at = Some(Instant::now() + self.options.full_retry_interval);
                 SubmitError::Full
             }
@@ -579,34 +598,34 @@ impl Lane {
     }
 
     /// The same where not even writes that free were done.
-    fn refused_all(&mut self, error: &WriteError) -> SubmitError {
-        let refused = self.refused(error);
-        if let WriteError::Refused(error) = error {
-            self.signals.pressure.exhaust(error);
+    fn on_control_write_error(&mut self, error: &WriteError) -> SubmitError {
+        let rejected = self.on_write_error(error);
+        if let WriteError::NotWritten(error) = error {
+            self.status.health_state.set_exhausted(error);
         }
-        refused
+        rejected
     }
 
     fn poison(&mut self) {
         self.wal.poison();
-        self.signals.pressure.poison(self.clocks().wall_ms);
-        self.view.counters.poisoned.store(true, Ordering::Relaxed);
+        self.status.health_state.poison(self.clocks().wall_ms);
+        self.read_state.counters.poisoned.store(true, Ordering::Relaxed);
     }
 
     /// Tries whether there is space again: for what frees first, then for data.
-    fn regain(&mut self) -> bool {
+    fn retry_after_disk_full(&mut self) -> bool {
         self.retry_at = Some(Instant::now() + self.options.full_retry_interval);
-        self.land();
+        self.await_sync();
         // What maintenance needs to free space is not for data.
-        if self.wal.poisoned() || self.wal.pool.reserve.is_given_up() {
+        if self.wal.poisoned() || self.wal.pool.reserve.is_released() {
             return false;
         }
-        let found = self.wal.pool.restore_reserve().map_err(WriteError::Refused);
+        let found = self.wal.pool.restore_reserve().map_err(WriteError::NotWritten);
         let found = found.and_then(|()| {
-            if self.wal.wants_roll(REGAIN_BYTES.min(self.wal.half_segment())) {
-                self.roll(Claim::Data)?;
+            if self.wal.wants_roll(RESUME_BYTES.min(self.wal.half_segment())) {
+                self.roll(AllocPriority::Data)?;
             }
-            self.wal.grow(REGAIN_BYTES.min(self.wal.half_segment()), Claim::Data)
+            self.wal.grow(RESUME_BYTES.min(self.wal.half_segment()), AllocPriority::Data)
         });
         match found {
             Ok(()) => true,
@@ -621,89 +640,89 @@ impl Lane {
     }
 
     /// Lets segments go that nobody needs any more.
-    pub(crate) fn release(&mut self) {
-        let needed_from = self.view.needed_from.load(Ordering::Acquire);
+    pub(crate) fn release_segments(&mut self) {
+        let needed_from = self.read_state.needed_from.load(Ordering::Acquire);
         if self.wal.release(needed_from) {
             self.retry_at = None;
-            self.note_disk_bytes();
+            self.update_disk_bytes();
         }
     }
 
     /// Whether a sync is under way.
     pub(crate) fn is_in_flight(&self) -> bool {
-        self.flight.is_some()
+        self.in_flight.is_some()
     }
 
     /// How long it pays to wait for writes that are expected.
-    pub(crate) fn patience_for_company(&self) -> Option<Duration> {
-        self.pace.patience().filter(|_| self.flight.is_none())
+    pub(crate) fn commit_delay(&self) -> Option<Duration> {
+        self.sync_latency.commit_delay().filter(|_| self.in_flight.is_none())
     }
 
     /// What has ended since the last call.
-    pub(crate) fn take_ended(&mut self) -> Ended {
-        std::mem::take(&mut self.ended)
+    pub(crate) fn take_finished(&mut self) -> FinishedWrites {
+        std::mem::take(&mut self.finished)
     }
 
     /// How long the lane may sleep if nothing comes.
-    pub(crate) fn patience(&self, now: Instant) -> Option<Duration> {
-        let full = self.signals.pressure.health() == Health::Full;
+    pub(crate) fn next_timeout(&self, now: Instant) -> Option<Duration> {
+        let full = self.status.health_state.health() == Health::Full;
         let retry = full.then(|| self.retry_at.unwrap_or(now));
-        let next = [self.sync_at, self.witness_at, retry].into_iter().flatten().min();
-        let next = next.map_or(CLOCK_EVERY, |at| at.saturating_duration_since(now));
+        let next = [self.sync_at, self.commit_marker_at, retry].into_iter().flatten().min();
+        let next = next.map_or(CLOCK_CHECK_INTERVAL, |at| at.saturating_duration_since(now));
         (!self.wal.poisoned()).then_some(next)
     }
 
     /// Does what is due.
     pub(crate) fn tick(&mut self, now: Instant) {
-        self.release();
+        self.release_segments();
         let due = |at: Option<Instant>| at.is_some_and(|at| at <= now);
         if due(self.sync_at) {
-            self.flush();
+            self.sync();
         }
-        if due(self.witness_at) {
-            self.witness();
+        if due(self.commit_marker_at) {
+            self.write_commit_marker();
         }
-        if self.signals.pressure.health() == Health::Full
+        if self.status.health_state.health() == Health::Full
             && self.retry_at.is_none_or(|at| at <= now)
-            && self.regain()
+            && self.retry_after_disk_full()
         {
-            self.signals.pressure.relieve(self.clocks().wall_ms);
+            self.status.health_state.clear_full(self.clocks().wall_ms);
         }
-        self.watch_wall_clock();
+        self.check_wall_clock();
     }
 
     /// Does what would be due after a while.
     pub(crate) fn tick_all(&mut self) {
-        self.land();
-        self.flush();
-        self.witness();
-        self.watch_wall_clock();
+        self.await_sync();
+        self.sync();
+        self.write_commit_marker();
+        self.check_wall_clock();
     }
 
     /// Syncs what was written without a sync.
-    pub(crate) fn flush(&mut self) {
-        self.land();
+    pub(crate) fn sync(&mut self) {
+        self.await_sync();
         self.sync_at = None;
         if !self.wal.poisoned() && self.wal.is_unsynced() {
             let job = self.wal.sync_job();
             let synced = syncer::sync(job.file.as_ref());
-            let _ = self.synced(&job, synced);
+            let _ = self.on_synced(&job, synced);
         }
     }
 
     /// Writes an empty group: it proves that the one before it was durable (storage rule 1).
     ///
     /// Without space there is no witness.
-    fn witness(&mut self) {
-        let wanted = self.witness_at.take().is_some() && !self.closed;
-        self.flush();
+    fn write_commit_marker(&mut self) {
+        let wanted = self.commit_marker_at.take().is_some() && !self.closed;
+        self.sync();
         let mut group = self.spare.pop().unwrap_or_default();
-        let good = !self.wal.poisoned() && self.signals.pressure.health() == Health::Good;
+        let good = !self.wal.poisoned() && self.status.health_state.health() == Health::Good;
         if wanted && good && !self.wal.wants_roll(group.length()) {
             let clocks = self.clocks();
             let written = self.wal.append(&mut group, clocks);
             match written {
-                Ok(_) => self.note_disk_bytes(),
+                Ok(_) => self.update_disk_bytes(),
                 Err(WriteError::Poisoned) => self.poison(),
                 Err(error) => tracing::debug!(%error, "the last group has no witness"),
             }
@@ -713,22 +732,22 @@ impl Lane {
 
     /// Ends all leases and makes everything durable; nothing is taken after that.
     pub(crate) fn close(&mut self) {
-        self.land();
+        self.await_sync();
         if self.closed {
             return;
         }
-        self.watch_wall_clock();
-        let images = self.view.state().end_leases();
-        let steps: Vec<_> = images.into_iter().map(Step::Image).collect();
+        self.check_wall_clock();
+        let mutations = self.read_state.state().end_leases();
+        let steps: Vec<_> = mutations.into_iter().map(PlanStep::Mutation).collect();
         if !self.wal.poisoned() {
-            let mut flight = Flight { sync: true, ..Flight::default() };
-            match self.put(&mut flight, vec![steps]) {
-                Ok(()) => self.launch(flight, false),
+            let mut in_flight = InFlightGroup { sync: true, ..InFlightGroup::default() };
+            match self.write_group(&mut in_flight, vec![steps]) {
+                Ok(()) => self.start_sync(in_flight, false),
                 Err(error) => {
                     tracing::warn!(%error, "the journal was not closed cleanly");
                 }
             }
-            self.witness();
+            self.write_commit_marker();
         }
         self.closed = true;
     }

@@ -29,18 +29,18 @@
 //! simulated disk of [`sim`].
 
 mod assay;
-pub mod audit;
 mod checkpoint;
 mod debt;
-mod drain;
 mod entry;
 mod feed;
 mod fields;
 mod figures;
 mod flight;
+mod flush;
 pub mod frame;
 mod framing;
 pub mod group;
+pub mod inspect;
 pub mod journal;
 mod keeper;
 mod lane;
@@ -69,7 +69,7 @@ mod view;
 pub mod wal;
 mod warm;
 
-pub use journal::Journal;
-pub use meters::{Queued, Readings, Spread};
+pub use journal::JournalEngine;
+pub use meters::{HistogramSummary, MetricsSnapshot, QueueStats};
 pub use open::{LoadError, OpenError};
 pub use options::Options;

@@ -24,27 +24,27 @@ use hashbrown::{HashMap, HashSet};
 use storage::{Health, LogId};
 
 use crate::checkpoint::Checkpoint;
-use crate::drain::{self, Written};
-use crate::lane::Signals;
-use crate::manifest::{ApplyError, Content, Edit, Manifest, UnitFile, UnitKind};
-use crate::merge::{self, Present};
-use crate::pool::Pool;
-use crate::reserve::Need;
-use crate::rest::unit::Kind;
-use crate::rest::{FileId, table, unit};
-use crate::throttle::Throttle;
+use crate::flush::{self, WrittenFile};
+use crate::lane::WriterStatus;
+use crate::manifest::{ApplyError, DataFileMeta, Edit, Manifest, ManifestFileKind, ManifestState};
+use crate::merge::{self, FileInfo};
+use crate::pool::SegmentPool;
+use crate::reserve::ReserveDemand;
+use crate::rest::data_file::DataFileKind;
+use crate::rest::{FileId, data_file, state_table};
+use crate::throttle::CopyThrottle;
 use crate::vfs::{self, Vfs};
-use crate::view::{Counters, View};
+use crate::view::{Counters, ReadState};
 use crate::wal::Segments;
-use crate::warm::Warm;
+use crate::warm::PageCacheWindow;
 
 /// How maintenance works.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Policy {
+pub(crate) struct MaintenanceOptions {
     /// Sealed segments beyond which the oldest are drained, down to half of that.
     pub(crate) segments: usize,
     /// A run of this length has a unit of its own.
-    pub(crate) hot_bytes: u64,
+    pub(crate) dedicated_min_bytes: u64,
     /// Bytes that are copied in a second at most; 0 for as fast as it goes.
     pub(crate) bytes_per_second: u64,
     /// Changed rows that are worth a checkpoint of their own.
@@ -54,44 +54,44 @@ pub(crate) struct Policy {
 }
 
 /// Units of their own that one drain makes, at most.
-const HOT_MAX: usize = 64;
+const DEDICATED_FILES_MAX: usize = 64;
 /// Files are made fewer again this long after there was no space for that.
 const TIERS_RETRY: Duration = Duration::from_secs(60);
 /// A unit of which less than this is needed is written anew.
 const NEEDED_PERCENT_MIN: u64 = 50;
 
 /// Waits until all that is applied is durable; false when that cannot be.
-pub(crate) type Settle<'a> = &'a dyn Fn() -> bool;
+pub(crate) type SyncBarrier<'a> = &'a dyn Fn() -> bool;
 
 /// See the module's text.
 #[derive(Debug)]
 pub(crate) struct Maintenance {
     vfs: Arc<dyn Vfs>,
-    view: Arc<View>,
+    read_state: Arc<ReadState>,
     segments: Segments,
-    pool: Arc<Pool>,
-    signals: Arc<Signals>,
-    policy: Policy,
+    pool: Arc<SegmentPool>,
+    status: Arc<WriterStatus>,
+    options: MaintenanceOptions,
     /// Made once the log is in real use.
     manifest: Option<Manifest>,
-    folder: [u8; 16],
+    dir_id: [u8; 16],
     checkpoint: Checkpoint,
     /// Numbers of this boot; 0 until the boot is in the manifest.
     boot: u32,
     sequence: u32,
     /// In the index, and not in the manifest yet.
-    unlisted: BTreeMap<FileId, UnitFile>,
+    unlisted: BTreeMap<FileId, DataFileMeta>,
     /// Not in the index, and to be taken out of the manifest.
     dead: HashSet<FileId>,
     /// Records that were needed when a merge wrote a unit: it may hold fewer than it has offsets.
-    held: HashMap<FileId, u64>,
+    live_records_after_merge: HashMap<FileId, u64>,
     /// Packs that merging with others does not make fewer.
-    apart: HashSet<FileId>,
+    unmergeable: HashSet<FileId>,
     /// The logs of files that hold one.
     logs: HashMap<FileId, LogId>,
     /// Of these something may have died.
     touched: HashSet<FileId>,
-    warm: Warm,
+    page_cache: PageCacheWindow,
     /// Nothing more is done until the next start.
     failed: bool,
     /// Not before this, after something has failed.
@@ -101,12 +101,12 @@ pub(crate) struct Maintenance {
     /// What is done now only makes files fewer: it is not worth the reserve.
     optional: bool,
     /// It was told that steps fail.
-    told: bool,
+    failure_logged: bool,
 }
 
 /// Why a step was not done.
 #[derive(Debug, thiserror::Error)]
-enum Failed {
+enum MaintenanceError {
     /// The disk; the step may be tried again.
     #[error("{0}")]
     Disk(#[from] io::Error),
@@ -115,10 +115,10 @@ enum Failed {
     Manifest(#[from] ApplyError),
     /// The log cannot be synced.
     #[error("the log takes no more syncs")]
-    Lane,
+    WalSync,
 }
 
-impl Failed {
+impl MaintenanceError {
     /// There was no space, and nothing of it was done.
     fn is_full(&self) -> bool {
         match self {
@@ -126,16 +126,16 @@ impl Failed {
                 vfs::is_full(error)
             }
             Self::Manifest(
-                ApplyError::Refused(_) | ApplyError::SyncFailed(_) | ApplyError::Poisoned,
+                ApplyError::Invalid(_) | ApplyError::SyncFailed(_) | ApplyError::Poisoned,
             )
-            | Self::Lane => false,
+            | Self::WalSync => false,
         }
     }
 }
 
 /// What the manifest and its files say at a start.
 #[derive(Debug)]
-pub(crate) struct Rested {
+pub(crate) struct RecoveredFiles {
     pub(crate) manifest: Option<Manifest>,
     pub(crate) checkpoint: Checkpoint,
 }
@@ -143,137 +143,139 @@ pub(crate) struct Rested {
 impl Maintenance {
     pub(crate) fn new(
         vfs: Arc<dyn Vfs>,
-        view: Arc<View>,
-        (segments, pool, signals): (Segments, Arc<Pool>, Arc<Signals>),
-        policy: Policy,
-        (rested, folder): (Rested, [u8; 16]),
+        read_state: Arc<ReadState>,
+        (segments, pool, status): (Segments, Arc<SegmentPool>, Arc<WriterStatus>),
+        options: MaintenanceOptions,
+        (recovered, dir_id): (RecoveredFiles, [u8; 16]),
     ) -> Self {
-        if let Some(manifest) = &rested.manifest {
-            note_bytes(manifest.content(), &view.counters);
+        if let Some(manifest) = &recovered.manifest {
+            update_file_metrics(manifest.content(), &read_state.counters);
         }
         let maintenance = Self {
             vfs,
-            view,
+            read_state,
             segments,
             pool,
-            signals,
-            policy,
-            manifest: rested.manifest,
-            folder,
-            checkpoint: rested.checkpoint,
+            status,
+            options,
+            manifest: recovered.manifest,
+            dir_id,
+            checkpoint: recovered.checkpoint,
             boot: 0,
             sequence: 0,
             unlisted: BTreeMap::new(),
             dead: HashSet::new(),
-            held: HashMap::new(),
-            apart: HashSet::new(),
+            live_records_after_merge: HashMap::new(),
+            unmergeable: HashSet::new(),
             logs: HashMap::new(),
             touched: HashSet::new(),
-            warm: Warm::default(),
+            page_cache: PageCacheWindow::default(),
             failed: false,
             not_before: None,
             no_tiers_before: None,
             optional: false,
-            told: false,
+            failure_logged: false,
         };
-        maintenance.note_reserve();
+        maintenance.update_reserve_metric();
         maintenance
     }
 
     /// Does the most urgent thing, if there is one; says whether it did something.
-    pub(crate) fn step(&mut self, settle: Settle<'_>) -> bool {
+    pub(crate) fn step(&mut self, sync_barrier: SyncBarrier<'_>) -> bool {
         if self.failed || self.not_before.is_some_and(|time| Instant::now() < time) {
             return false;
         }
         self.not_before = None;
-        let mut done = self.next_step(settle);
+        let mut done = self.next_step(sync_barrier);
         if let Err(error) = &done
             && error.is_full()
-            && self.takes_reserve(error)
+            && self.try_release_reserve(error)
         {
-            done = self.next_step(settle);
+            done = self.next_step(sync_barrier);
         }
         if let Ok(false) = done {
-            done = self.prepare().map(|()| false);
+            done = self.maintain_reserve().map(|()| false);
         }
-        self.told &= done.is_err();
+        self.failure_logged &= done.is_err();
         done.unwrap_or_else(|error| {
-            self.give_up_or_wait(&error);
+            self.on_step_failed(&error);
             false
         })
     }
 
     /// Whether there is a reserve to go on with.
-    fn takes_reserve(&mut self, error: &Failed) -> bool {
+    fn try_release_reserve(&mut self, error: &MaintenanceError) -> bool {
         if self.optional {
             self.no_tiers_before = Some(Instant::now() + TIERS_RETRY);
             return false;
         }
-        let given = self.pool.give_way();
-        if given {
+        let released = self.pool.release_reserve();
+        if released {
             tracing::info!(%error, "the reserve is used to free space");
-            let wall_ms = self.view.clocks().wall_ms;
-            self.signals.pressure.fill(&io::ErrorKind::StorageFull.into(), wall_ms);
-            self.note_reserve();
+            let wall_ms = self.read_state.clocks().wall_ms;
+            self.status.health_state.set_full(&io::ErrorKind::StorageFull.into(), wall_ms);
+            self.update_reserve_metric();
         }
-        given
+        released
     }
 
     /// Nothing is to be done now: gets ready for when there is no space.
-    fn prepare(&mut self) -> Result<(), Failed> {
-        if !self.pool.is_wanted() {
+    fn maintain_reserve(&mut self) -> Result<(), MaintenanceError> {
+        if !self.pool.is_active() {
             return Ok(());
         }
-        if self.pool.reserve.is_given_up() {
+        if self.pool.reserve.is_released() {
             if let Err(error) = self.pool.reserve.restore() {
                 tracing::debug!(%error, "no space yet for the reserve");
             }
-            self.note_reserve();
+            self.update_reserve_metric();
             return Ok(());
         }
         if self.manifest.is_none() {
             self.start_boot()?;
         }
-        let units = self.manifest.as_ref().map(|manifest| &manifest.content().units);
-        let largest = units.into_iter().flatten().map(|(_, unit)| unit.bytes).max();
-        let need = Need {
-            drain: self.policy.segments as u64 * self.view.segment_bytes(),
-            unit: largest.unwrap_or_default(),
-            state: self.view.counters.state_bytes.load(Ordering::Relaxed),
+        let data_files = self.manifest.as_ref().map(|manifest| &manifest.content().data_files);
+        let largest = data_files.into_iter().flatten().map(|(_, data_file)| data_file.bytes).max();
+        let need = ReserveDemand {
+            flush: self.options.segments as u64 * self.read_state.segment_bytes(),
+            data_file: largest.unwrap_or_default(),
+            state: self.read_state.counters.state_bytes.load(Ordering::Relaxed),
         };
-        if let Err(error) = self.pool.reserve.suit(need) {
+        if let Err(error) = self.pool.reserve.grow_for(need) {
             tracing::debug!(%error, "no space for a reserve");
         }
-        self.note_reserve();
+        self.update_reserve_metric();
         Ok(())
     }
 
-    fn note_reserve(&self) {
+    fn update_reserve_metric(&self) {
         let bytes = self.pool.reserve.bytes();
-        self.view.counters.reserve_bytes.store(bytes, Ordering::Relaxed);
+        self.read_state.counters.reserve_bytes.store(bytes, Ordering::Relaxed);
     }
 
-    fn next_step(&mut self, settle: Settle<'_>) -> Result<bool, Failed> {
+    fn next_step(&mut self, sync_barrier: SyncBarrier<'_>) -> Result<bool, MaintenanceError> {
         self.optional = false;
-        if let Some(last) = self.drainable() {
-            self.drain(last, settle)?;
+        if let Some(last) = self.last_segment_to_flush() {
+            self.flush(last, sync_barrier)?;
             return Ok(true);
         }
         {
-            let mut state = self.view.state_mut();
+            let mut state = self.read_state.state_mut();
             self.dead.extend(state.take_dead_files().into_iter().map(FileId));
             self.touched.extend(state.take_touched_files().into_iter().map(FileId));
         }
-        if !self.dead.is_empty() || self.view.state().changed_rows() > self.policy.changed_rows {
-            self.save(None, settle)?;
+        if !self.dead.is_empty()
+            || self.read_state.state().changed_rows() > self.options.changed_rows
+        {
+            self.save(None, sync_barrier)?;
             return Ok(true);
         }
-        let Some(units) = self.mergeable()? else { return Ok(false) };
-        self.merge(&units, settle)?;
+        let Some(data_files) = self.merge_candidates()? else { return Ok(false) };
+        self.merge(&data_files, sync_barrier)?;
         Ok(true)
     }
 
-    fn give_up_or_wait(&mut self, error: &Failed) {
+    fn on_step_failed(&mut self, error: &MaintenanceError) {
         let poisoned = self.manifest.as_ref().is_some_and(Manifest::is_poisoned);
         if poisoned {
             self.failed = true;
@@ -283,24 +285,24 @@ impl Maintenance {
                  again"
             );
         } else {
-            if !std::mem::replace(&mut self.told, true) {
+            if !std::mem::replace(&mut self.failure_logged, true) {
                 tracing::warn!(%error, "resting files could not be written; tried again and again");
             }
-            self.not_before = Some(Instant::now() + self.policy.retry);
+            self.not_before = Some(Instant::now() + self.options.retry);
         }
     }
 
     /// The last of the segments that should be drained now.
-    fn drainable(&self) -> Option<u64> {
+    fn last_segment_to_flush(&self) -> Option<u64> {
         let (_, current) = self.segments.range()?;
-        let sealed = self.view.waiting_segments();
-        let allowed = self.policy.segments as u64;
+        let sealed = self.read_state.waiting_segments();
+        let allowed = self.options.segments as u64;
         // Without space every segment may be worth something.
-        let full = self.signals.pressure.health() == Health::Full;
+        let full = self.status.health_state.health() == Health::Full;
         if sealed <= allowed && !(full && sealed > 0) {
             return None;
         }
-        let applied = self.view.state().applied();
+        let applied = self.read_state.state().applied();
         // What waits is let go of part by part, so that a drain that lags behind frees soon.
         let kept = if full { 0 } else { allowed / 2 };
         let count = (sealed - kept).min(allowed);
@@ -310,20 +312,24 @@ impl Maintenance {
         (next.header.first_lsn <= applied + 1).then_some(last)
     }
 
-    fn drain(&mut self, last: u64, settle: Settle<'_>) -> Result<(), Failed> {
-        let home = u32::try_from(last).unwrap_or(u32::MAX);
-        let stretches = drain::stretches(&self.view, home);
-        let units = drain::divide(stretches, (self.policy.hot_bytes, HOT_MAX), drain::measure);
+    fn flush(&mut self, last: u64, sync_barrier: SyncBarrier<'_>) -> Result<(), MaintenanceError> {
+        let segment_id = u32::try_from(last).unwrap_or(u32::MAX);
+        let ranges = flush::flush_ranges(&self.read_state, segment_id);
+        let data_files = flush::assign_files(
+            ranges,
+            (self.options.dedicated_min_bytes, DEDICATED_FILES_MAX),
+            flush::measure,
+        );
         let mut written = Vec::new();
-        let mut pace = Throttle::new(self.policy.bytes_per_second, &self.view);
-        for (kind, stretches) in units {
+        let mut limiter = CopyThrottle::new(self.options.bytes_per_second, &self.read_state);
+        for (kind, ranges) in data_files {
             let id = self.next_id()?;
-            let both = (&self.vfs, self.view.as_ref());
-            let from = (stretches.as_slice(), home);
-            match drain::write(both, (id, kind), from, &mut |bytes| pace.take(bytes)) {
-                Ok(unit) => {
-                    self.warm.add(self.vfs.as_ref(), &unit);
-                    written.push(unit);
+            let both = (&self.vfs, self.read_state.as_ref());
+            let from = (ranges.as_slice(), segment_id);
+            match flush::write(both, (id, kind), from, &mut |bytes| limiter.take(bytes)) {
+                Ok(data_file) => {
+                    self.page_cache.add(self.vfs.as_ref(), &data_file);
+                    written.push(data_file);
                 }
                 Err(error) => {
                     self.discard(&written);
@@ -332,13 +338,13 @@ impl Maintenance {
             }
         }
         self.install(written)?;
-        self.save(Some(last + 1), settle)?;
-        Counters::add(&self.view.counters.drains, 1);
+        self.save(Some(last + 1), sync_barrier)?;
+        Counters::add(&self.read_state.counters.flushes, 1);
         Ok(())
     }
 
     /// Takes written units into the index.
-    fn install(&mut self, written: Vec<Written>) -> Result<(), Failed> {
+    fn install(&mut self, written: Vec<WrittenFile>) -> Result<(), MaintenanceError> {
         if written.is_empty() {
             return Ok(());
         }
@@ -346,47 +352,51 @@ impl Maintenance {
             self.discard(&written);
             return Err(error.into());
         }
-        let mut runs = Vec::new();
-        for unit in &written {
-            self.view.units.add(unit.id, unit.kind);
-            self.unlisted.insert(unit.id, unit.unit_file());
-            Counters::add(&self.view.counters.rested_bytes, unit.bytes);
-            let of_unit = |holding| (unit.id, holding);
-            runs.extend(unit.runs.iter().map(of_unit));
+        let mut extents = Vec::new();
+        for data_file in &written {
+            self.read_state.data_files.add(data_file.id, data_file.kind);
+            self.unlisted.insert(data_file.id, data_file.manifest_entry());
+            Counters::add(&self.read_state.counters.flushed_bytes, data_file.bytes);
+            let with_file_id = |meta| (data_file.id, meta);
+            extents.extend(data_file.extents.iter().map(with_file_id));
         }
         // In the order of offsets, those of one log at once: readers look for what rests first.
-        runs.sort_unstable_by_key(|(_, holding)| (holding.log, holding.base));
-        let by_log = runs.chunk_by(|(_, one), (_, other)| one.log == other.log);
+        extents.sort_unstable_by_key(|(_, meta)| (meta.log, meta.base));
+        let by_log = extents.chunk_by(|(_, one), (_, other)| one.log == other.log);
         for of_log in by_log {
-            let mut state = self.view.state_mut();
-            for (file, holding) in of_log {
-                state.rest(holding.log, drain::run_of(*file, holding));
+            let mut state = self.read_state.state_mut();
+            for (file, meta) in of_log {
+                state.add_extent(meta.log, flush::extent_of(*file, meta));
             }
         }
-        let state = self.view.state();
-        let unused = written.iter().filter(|unit| !state.uses_file(unit.id.0));
-        self.dead.extend(unused.map(|unit| unit.id));
+        let state = self.read_state.state();
+        let unused = written.iter().filter(|data_file| !state.uses_file(data_file.id.0));
+        self.dead.extend(unused.map(|data_file| data_file.id));
         Ok(())
     }
 
-    fn discard(&self, written: &[Written]) {
-        for unit in written {
-            drain::remove(self.vfs.as_ref(), unit.id, unit.kind);
+    fn discard(&self, written: &[WrittenFile]) {
+        for data_file in written {
+            flush::remove(self.vfs.as_ref(), data_file.id, data_file.kind);
         }
     }
 
     /// Makes a checkpoint and one edit of the manifest with all that has changed; with
     /// `wal_oldest` the segments below it are let go of.
-    fn save(&mut self, wal_oldest: Option<u64>, settle: Settle<'_>) -> Result<(), Failed> {
+    fn save(
+        &mut self,
+        wal_oldest: Option<u64>,
+        sync_barrier: SyncBarrier<'_>,
+    ) -> Result<(), MaintenanceError> {
         let (rows, lsn) = {
-            let mut state = self.view.state_mut();
+            let mut state = self.read_state.state_mut();
             self.dead.extend(state.take_dead_files().into_iter().map(FileId));
             (state.take_rows(), state.applied())
         };
-        let done = self.save_rows(&rows, (lsn, wal_oldest), settle);
+        let done = self.save_rows(&rows, (lsn, wal_oldest), sync_barrier);
         if done.is_err() {
             let keys = rows.into_iter().map(|(key, _)| key);
-            self.view.state_mut().give_rows_back(keys);
+            self.read_state.state_mut().mark_dirty(keys);
         }
         done
     }
@@ -395,11 +405,11 @@ impl Maintenance {
         &mut self,
         rows: &crate::checkpoint::Rows,
         (lsn, wal_oldest): (u64, Option<u64>),
-        settle: Settle<'_>,
-    ) -> Result<(), Failed> {
+        sync_barrier: SyncBarrier<'_>,
+    ) -> Result<(), MaintenanceError> {
         // What the tables say must not be ahead of what a crash leaves of the log.
-        if !settle() {
-            return Err(Failed::Lane);
+        if !sync_barrier() {
+            return Err(MaintenanceError::WalSync);
         }
         self.start_boot()?;
         let (boot, sequence) = (self.boot, &mut self.sequence);
@@ -418,65 +428,65 @@ impl Maintenance {
             return Err(error.into());
         }
         let gone: Vec<FileId> = old.into_iter().chain(spent).filter(|id| !kept(id)).collect();
-        let manifest = self.manifest.as_mut().ok_or(Failed::Lane)?;
-        let listed = &manifest.content().units;
+        let manifest = self.manifest.as_mut().ok_or(MaintenanceError::WalSync)?;
+        let listed = &manifest.content().data_files;
         let (dead, never): (Vec<FileId>, Vec<FileId>) =
             self.dead.iter().partition(|id| listed.contains_key(id));
-        let mut add_units = self.unlisted.clone();
-        add_units.retain(|id, _| !never.contains(id));
+        let mut add_files = self.unlisted.clone();
+        add_files.retain(|id, _| !never.contains(id));
         let kinds: Vec<_> = dead
             .iter()
             .chain(&never)
             .filter_map(|id| Some((*id, listed.get(id).or_else(|| self.unlisted.get(id))?)))
-            .map(|(id, unit)| (id, drain::kind_of(unit)))
+            .map(|(id, data_file)| (id, flush::kind_of(data_file)))
             .collect();
         let edit = Edit {
-            add_units,
-            remove_units: dead,
+            add_files,
+            remove_files: dead,
             state: Some(files.clone()),
             lsn: Some(lsn),
             wal_oldest,
             boot: None,
         };
         if let Err(error) = manifest.apply(&edit) {
-            if matches!(error, ApplyError::Refused(_) | ApplyError::NotWritten(_)) {
+            if matches!(error, ApplyError::Invalid(_) | ApplyError::NotWritten(_)) {
                 self.remove_tables(&new);
             }
             return Err(error.into());
         }
         self.checkpoint = checkpoint;
-        self.saved(&kinds, &gone);
+        self.after_save(&kinds, &gone);
         if let Some(oldest) = wal_oldest {
-            self.view.needed_from.store(oldest, Ordering::Release);
-            let home = u32::try_from(oldest - 1).unwrap_or(u32::MAX);
-            self.view.state_mut().forget_homes(home);
+            self.read_state.needed_from.store(oldest, Ordering::Release);
+            let segment_id = u32::try_from(oldest - 1).unwrap_or(u32::MAX);
+            self.read_state.state_mut().forget_segments(segment_id);
         }
         Ok(())
     }
 
     /// The manifest has taken an edit: what it does not name any more goes.
-    fn saved(&mut self, units: &[(FileId, Kind)], tables: &[FileId]) {
+    fn after_save(&mut self, data_files: &[(FileId, DataFileKind)], tables: &[FileId]) {
         if let Some(manifest) = &self.manifest {
-            note_bytes(manifest.content(), &self.view.counters);
+            update_file_metrics(manifest.content(), &self.read_state.counters);
         }
         let files = self.checkpoint.files();
         if let Some(newest) = files.last() {
-            Counters::add(&self.view.counters.rested_bytes, newest.bytes);
+            Counters::add(&self.read_state.counters.flushed_bytes, newest.bytes);
         }
-        Counters::add(&self.view.counters.checkpoints, 1);
+        Counters::add(&self.read_state.counters.checkpoints, 1);
         self.unlisted.clear();
         self.dead.clear();
-        for (id, kind) in units {
+        for (id, kind) in data_files {
             self.logs.remove(id);
-            self.view.units.remove(*id);
-            drain::remove(self.vfs.as_ref(), *id, *kind);
+            self.read_state.data_files.remove(*id);
+            flush::remove(self.vfs.as_ref(), *id, *kind);
         }
         self.remove_tables(tables);
     }
 
     fn remove_tables(&self, ids: &[FileId]) {
         for id in ids {
-            match self.vfs.remove(&table::name(*id)) {
+            match self.vfs.remove(&state_table::name(*id)) {
                 // It went before a crash that forgot so.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 Err(error) => tracing::warn!(%error, %id, "a state table could not be removed"),
@@ -486,22 +496,28 @@ impl Maintenance {
     }
 
     /// Units that are worth a merge.
-    fn mergeable(&mut self) -> Result<Option<Vec<Present>>, Failed> {
+    fn merge_candidates(&mut self) -> Result<Option<Vec<FileInfo>>, MaintenanceError> {
         let Some(manifest) = &self.manifest else { return Ok(None) };
-        let units: Vec<_> = manifest
+        let data_files: Vec<_> = manifest
             .content()
-            .units
+            .data_files
             .iter()
-            .map(|(id, unit)| Present { id: *id, kind: drain::kind_of(unit), bytes: unit.bytes })
+            .map(|(id, data_file)| FileInfo {
+                id: *id,
+                kind: flush::kind_of(data_file),
+                bytes: data_file.bytes,
+            })
             .collect();
         while let Some(id) = self.touched.iter().next().copied() {
             self.touched.remove(&id);
-            let Some(unit) = units.iter().find(|unit| unit.id == id) else { continue };
-            match merge::needed_records(&self.view, unit) {
+            let Some(data_file) = data_files.iter().find(|data_file| data_file.id == id) else {
+                continue;
+            };
+            match merge::needed_records(&self.read_state, data_file) {
                 Ok((needed, all)) => {
-                    let held = self.held.get(&id).copied().unwrap_or(all);
+                    let held = self.live_records_after_merge.get(&id).copied().unwrap_or(all);
                     if needed * 100 < held * NEEDED_PERCENT_MIN {
-                        return Ok(Some(vec![*unit]));
+                        return Ok(Some(vec![*data_file]));
                     }
                 }
                 Err(error) => {
@@ -509,51 +525,62 @@ impl Maintenance {
                 }
             }
         }
-        let full = self.pool.reserve.is_given_up();
+        let full = self.pool.reserve.is_released();
         if full || self.no_tiers_before.is_some_and(|time| Instant::now() < time) {
             return Ok(None);
         }
-        let mut units = units;
-        units.retain(|unit| !self.apart.contains(&unit.id));
+        let mut data_files = data_files;
+        data_files.retain(|data_file| !self.unmergeable.contains(&data_file.id));
         self.optional = true;
-        Ok(merge::tier(&units).or_else(|| self.hot_tier(&units)))
+        Ok(merge::pack_tier(&data_files).or_else(|| self.dedicated_tier(&data_files)))
     }
 
     /// Files of one log that should become one.
-    fn hot_tier(&mut self, units: &[Present]) -> Option<Vec<Present>> {
+    fn dedicated_tier(&mut self, data_files: &[FileInfo]) -> Option<Vec<FileInfo>> {
         let mut files = Vec::new();
-        for unit in units.iter().filter(|unit| merge::grows(unit)) {
-            let known = self.logs.get(&unit.id).copied();
-            let log = known.or_else(|| merge::log_of(&self.view, unit));
-            if let (Some(log), Kind::Hot { base }) = (log, unit.kind) {
-                self.logs.insert(unit.id, log);
-                files.push((log, base, *unit));
+        for data_file in data_files.iter().filter(|data_file| merge::is_small_dedicated(data_file))
+        {
+            let known = self.logs.get(&data_file.id).copied();
+            let log = known.or_else(|| merge::log_of(&self.read_state, data_file));
+            if let (Some(log), DataFileKind::Dedicated { base }) = (log, data_file.kind) {
+                self.logs.insert(data_file.id, log);
+                files.push((log, base, *data_file));
             }
         }
-        merge::hot_tier(files)
+        merge::dedicated_tier(files)
     }
 
-    fn merge(&mut self, units: &[Present], settle: Settle<'_>) -> Result<(), Failed> {
-        let Ok(sources) = merge::sources(&self.view, units) else { return Ok(()) };
+    fn merge(
+        &mut self,
+        data_files: &[FileInfo],
+        sync_barrier: SyncBarrier<'_>,
+    ) -> Result<(), MaintenanceError> {
+        let Ok(sources) = merge::sources(&self.read_state, data_files) else { return Ok(()) };
         let replaced: Vec<_> = sources
             .iter()
-            .flat_map(|source| source.runs.iter().map(|run| (source.log, *run)))
+            .flat_map(|source| source.extents.iter().map(|extent| (source.log, *extent)))
             .collect();
-        let parts = drain::divide(sources, (self.policy.hot_bytes, HOT_MAX), merge::measure);
-        if units.len() > 1 && parts.len() * 2 > units.len() {
+        let parts = flush::assign_files(
+            sources,
+            (self.options.dedicated_min_bytes, DEDICATED_FILES_MAX),
+            merge::measure,
+        );
+        if data_files.len() > 1 && parts.len() * 2 > data_files.len() {
             // What is between their runs keeps them apart: they would be as many as before.
-            self.apart.extend(units.iter().map(|unit| unit.id));
+            self.unmergeable.extend(data_files.iter().map(|data_file| data_file.id));
             return Ok(());
         }
         let mut written = Vec::new();
-        let mut pace = Throttle::new(self.policy.bytes_per_second, &self.view);
+        let mut limiter = CopyThrottle::new(self.options.bytes_per_second, &self.read_state);
         for (kind, sources) in parts {
             let id = self.next_id()?;
-            let both = (&self.vfs, self.view.as_ref());
-            match merge::write(both, (id, kind), &sources, &mut |bytes| pace.take(bytes)) {
-                Ok(unit) => {
-                    unit.iter().for_each(|unit| self.warm.add(self.vfs.as_ref(), unit));
-                    written.extend(unit);
+            let both = (&self.vfs, self.read_state.as_ref());
+            match merge::write(both, (id, kind), &sources, &mut |bytes| limiter.take(bytes)) {
+                Ok(data_file) => {
+                    data_file
+                        .iter()
+                        .for_each(|data_file| self.page_cache.add(self.vfs.as_ref(), data_file));
+                    written.extend(data_file);
                 }
                 Err(error) => {
                     self.discard(&written);
@@ -567,64 +594,68 @@ impl Maintenance {
         }
         let new: Vec<_> = written
             .iter()
-            .map(|unit| Present { id: unit.id, kind: unit.kind, bytes: unit.bytes })
+            .map(|data_file| FileInfo {
+                id: data_file.id,
+                kind: data_file.kind,
+                bytes: data_file.bytes,
+            })
             .collect();
         self.replace(&replaced, written);
-        for unit in new {
-            if let Ok((needed, _)) = merge::needed_records(&self.view, &unit) {
-                self.held.insert(unit.id, needed);
+        for data_file in new {
+            if let Ok((needed, _)) = merge::needed_records(&self.read_state, &data_file) {
+                self.live_records_after_merge.insert(data_file.id, needed);
             }
         }
-        for unit in units {
-            self.held.remove(&unit.id);
-            self.apart.remove(&unit.id);
+        for data_file in data_files {
+            self.live_records_after_merge.remove(&data_file.id);
+            self.unmergeable.remove(&data_file.id);
         }
-        self.save(None, settle)?;
-        Counters::add(&self.view.counters.merges, 1);
+        self.save(None, sync_barrier)?;
+        Counters::add(&self.read_state.counters.merges, 1);
         Ok(())
     }
 
     /// Puts the runs of new units in the place of those that they were made of.
     fn replace(
         &mut self,
-        replaced: &[(LogId, storage::memory::state::Run)],
-        written: Vec<Written>,
+        replaced: &[(LogId, storage::memory::state::Extent)],
+        written: Vec<WrittenFile>,
     ) {
-        let mut state = self.view.state_mut();
-        for unit in &written {
-            self.view.units.add(unit.id, unit.kind);
-            self.unlisted.insert(unit.id, unit.unit_file());
-            Counters::add(&self.view.counters.rested_bytes, unit.bytes);
+        let mut state = self.read_state.state_mut();
+        for data_file in &written {
+            self.read_state.data_files.add(data_file.id, data_file.kind);
+            self.unlisted.insert(data_file.id, data_file.manifest_entry());
+            Counters::add(&self.read_state.counters.flushed_bytes, data_file.bytes);
         }
-        for (log, run) in replaced {
-            state.unrest(*log, run);
+        for (log, extent) in replaced {
+            state.remove_extent(*log, extent);
         }
-        for unit in &written {
-            for holding in &unit.runs {
-                state.rest(holding.log, drain::run_of(unit.id, holding));
+        for data_file in &written {
+            for meta in &data_file.extents {
+                state.add_extent(meta.log, flush::extent_of(data_file.id, meta));
             }
-            if !state.uses_file(unit.id.0) {
-                self.dead.insert(unit.id);
+            if !state.uses_file(data_file.id.0) {
+                self.dead.insert(data_file.id);
             }
         }
     }
 
     /// An id for a file.
-    fn next_id(&mut self) -> Result<FileId, Failed> {
+    fn next_id(&mut self) -> Result<FileId, MaintenanceError> {
         self.start_boot()?;
         self.sequence += 1;
         Ok(FileId::new(self.boot, self.sequence))
     }
 
     /// Makes sure that ids of this boot were never given before (storage rule 26).
-    fn start_boot(&mut self) -> Result<(), Failed> {
+    fn start_boot(&mut self) -> Result<(), MaintenanceError> {
         if self.boot > 0 {
             return Ok(());
         }
         let manifest = match &mut self.manifest {
             Some(manifest) => manifest,
             None => {
-                let content = Content::new(self.folder);
+                let content = ManifestState::new(self.dir_id);
                 let (manifest, _) = Manifest::create(self.vfs.clone(), content)?;
                 self.manifest.insert(manifest)
             }
@@ -638,17 +669,19 @@ impl Maintenance {
 
 /// Removes resting files that the manifest does not name; all are of earlier boots (storage
 /// rule 26).
-pub(crate) fn remove_orphans(vfs: &dyn Vfs, content: Option<&Content>) {
+pub(crate) fn remove_orphans(vfs: &dyn Vfs, content: Option<&ManifestState>) {
     let Ok(names) = vfs.list("") else { return };
     for name in names {
-        let unit = unit::parse_name(&name).map(|(id, _)| id);
+        let data_file = data_file::parse_name(&name).map(|(id, _)| id);
         let is_table = name.ends_with(".state");
-        let named = match (unit, content) {
-            (Some(id), Some(content)) => content.units.contains_key(&id),
-            (None, Some(content)) => content.state.iter().any(|file| table::name(file.id) == name),
+        let named = match (data_file, content) {
+            (Some(id), Some(content)) => content.data_files.contains_key(&id),
+            (None, Some(content)) => {
+                content.state.iter().any(|file| state_table::name(file.id) == name)
+            }
             (_, None) => false,
         };
-        if (unit.is_some() || is_table)
+        if (data_file.is_some() || is_table)
             && !named
             && let Err(error) = vfs.remove(&name)
         {
@@ -658,20 +691,28 @@ pub(crate) fn remove_orphans(vfs: &dyn Vfs, content: Option<&Content>) {
 }
 
 /// The first file that the manifest names and that is not there.
-pub(crate) fn missing(vfs: &dyn Vfs, content: &Content) -> io::Result<Option<String>> {
+pub(crate) fn first_missing_file(
+    vfs: &dyn Vfs,
+    content: &ManifestState,
+) -> io::Result<Option<String>> {
     let names: HashSet<String> = vfs.list("")?.into_iter().collect();
-    let units = content.units.iter();
-    let units = units.flat_map(|(id, unit)| unit::names(*id, drain::kind_of(unit)));
-    let tables = content.state.iter().map(|file| table::name(file.id));
-    Ok(units.chain(tables).find(|name| !names.contains(name)))
+    let data_files = content.data_files.iter();
+    let data_files =
+        data_files.flat_map(|(id, data_file)| data_file::names(*id, flush::kind_of(data_file)));
+    let tables = content.state.iter().map(|file| state_table::name(file.id));
+    Ok(data_files.chain(tables).find(|name| !names.contains(name)))
 }
 
 /// Counts the bytes of the files that a manifest names.
-fn note_bytes(content: &Content, counters: &Counters) {
-    let units = content.units.values();
-    let hot = units.clone().filter(|unit| unit.kind != UnitKind::Pack);
+fn update_file_metrics(content: &ManifestState, counters: &Counters) {
+    let data_files = content.data_files.values();
+    let dedicated = data_files.clone().filter(|data_file| data_file.kind != ManifestFileKind::Pack);
     let state = content.state.iter().map(|file| file.bytes).sum();
-    counters.unit_bytes.store(units.map(|unit| unit.bytes).sum(), Ordering::Relaxed);
-    counters.hot_unit_bytes.store(hot.map(|unit| unit.bytes).sum(), Ordering::Relaxed);
+    counters
+        .data_file_bytes
+        .store(data_files.map(|data_file| data_file.bytes).sum(), Ordering::Relaxed);
+    counters
+        .dedicated_file_bytes
+        .store(dedicated.map(|data_file| data_file.bytes).sum(), Ordering::Relaxed);
     counters.state_bytes.store(state, Ordering::Relaxed);
 }

@@ -57,17 +57,17 @@ mod layout;
 mod reading;
 mod replace;
 
-pub use content::{BadEdit, Content, Edit, StateFile, UnitFile, UnitKind};
+pub use content::{DataFileMeta, Edit, EditError, ManifestFileKind, ManifestState, StateFile};
 pub(crate) use layout::name as file_name;
-pub(crate) use reading::loose_ends;
-pub use reading::{BadManifest, OpenError, read};
+pub(crate) use reading::benign_corruptions;
+pub use reading::{ManifestCorruption, OpenError, read};
 
 use std::io;
 use std::sync::Arc;
 
-use layout::{EDITS_AT, Header, Kind};
-use reading::{Found, Log};
-use replace::{Failed, Fresh};
+use layout::{EDITS_AT, EditKind, Header};
+use reading::{FoundManifest, ManifestLog};
+use replace::{NewManifest, ReplaceError};
 
 use crate::vfs::{self, Vfs, VfsFile};
 
@@ -80,7 +80,7 @@ pub struct Manifest {
     vfs: Arc<dyn Vfs>,
     file: Arc<dyn VfsFile>,
     header: Header,
-    content: Content,
+    content: ManifestState,
     /// Number of the next edit.
     next: u64,
     /// Checksum of the last edit.
@@ -94,7 +94,7 @@ pub struct Manifest {
     /// The witness that is written next.
     slot: usize,
     /// A witness was written that is not synced.
-    unsynced_witness: bool,
+    unsynced_marker: bool,
     /// Number of the next manifest file.
     next_file: u64,
     poisoned: bool,
@@ -103,28 +103,28 @@ pub struct Manifest {
 /// A manifest that was read. What it says holds, and nothing may be built on it before the folder
 /// is synced: until then a loss of power may bring an older one back.
 #[derive(Debug)]
-pub(crate) struct Opening {
+pub(crate) struct PendingOpen {
     manifest: Manifest,
     /// A witness tells of its last edit.
-    witnessed: bool,
+    has_marker: bool,
     /// The process that wrote it had synced the folder.
     proven: bool,
 }
 
-impl Opening {
+impl PendingOpen {
     /// What it says.
-    pub(crate) fn content(&self) -> &Content {
+    pub(crate) fn content(&self) -> &ManifestState {
         &self.manifest.content
     }
 
     /// The folder is synced: removes manifests that are not valid any more.
     pub(crate) fn finish(self) -> Result<Manifest, OpenError> {
-        let Self { mut manifest, witnessed, .. } = self;
+        let Self { mut manifest, has_marker, .. } = self;
         let number = manifest.header.number;
         let next = reading::remove_others(manifest.vfs.as_ref(), Some(number));
         manifest.next_file = next.map_err(failed(""))?;
-        if !witnessed {
-            manifest.note_acknowledged();
+        if !has_marker {
+            manifest.write_commit_marker();
         }
         Ok(manifest)
     }
@@ -140,7 +140,7 @@ fn failed(name: &str) -> impl FnOnce(io::Error) -> OpenError {
 pub enum ApplyError {
     /// It does not fit the content: a mistake of the caller. Nothing was written.
     #[error("the edit does not fit the manifest: {0}")]
-    Refused(BadEdit),
+    Invalid(EditError),
     /// The disk did not take it, mostly because it is full. Nothing has changed and no later start
     /// will find the edit; it may be tried again.
     #[error("the manifest cannot be written")]
@@ -164,7 +164,7 @@ impl Manifest {
     /// # Errors
     ///
     /// [`OpenError`] when something is missing, damaged or too new: never a fresh start.
-    pub fn open(vfs: Arc<dyn Vfs>) -> Result<Option<(Self, Content)>, OpenError> {
+    pub fn open(vfs: Arc<dyn Vfs>) -> Result<Option<(Self, ManifestState)>, OpenError> {
         let Some(opening) = Self::begin(vfs.clone())? else { return Ok(None) };
         if !opening.proven {
             vfs.fsync_dir("").map_err(failed(""))?;
@@ -176,27 +176,27 @@ impl Manifest {
 
     /// The first half of [`Self::open`], for a start that syncs the folder anyway: at most one
     /// sync.
-    pub(crate) fn begin(vfs: Arc<dyn Vfs>) -> Result<Option<Opening>, OpenError> {
+    pub(crate) fn begin(vfs: Arc<dyn Vfs>) -> Result<Option<PendingOpen>, OpenError> {
         let log = match reading::find(vfs.as_ref())? {
-            Found::Nothing => return Ok(None),
-            Found::Unnamed(log) if log.content == Content::new(log.header.folder) => {
+            FoundManifest::Absent => return Ok(None),
+            FoundManifest::Unnamed(log) if log.content == ManifestState::new(log.header.dir_id) => {
                 reading::remove_others(vfs.as_ref(), None).map_err(failed(""))?;
                 return Ok(None);
             }
-            Found::Unnamed(log) => {
+            FoundManifest::Unnamed(log) => {
                 let name = layout::name(log.header.number);
-                log.prove().and_then(|_| vfs.fsync_dir("")).map_err(failed(&name))?;
+                log.make_durable().and_then(|_| vfs.fsync_dir("")).map_err(failed(&name))?;
                 replace::point_to(vfs.as_ref(), &log.header)
                     .map_err(|error| failed(layout::CURRENT)(error.into()))?;
                 log
             }
-            Found::Named(log) => log,
+            FoundManifest::Named(log) => log,
         };
         let name = layout::name(log.header.number);
-        let proven = log.prove().map_err(failed(&name))?;
+        let proven = log.make_durable().map_err(failed(&name))?;
         let length = log.file.length().map_err(failed(&name))?;
-        let witnessed = log.witness + 1 == log.next;
-        Ok(Some(Opening { manifest: Self::of_log(vfs, log, length), witnessed, proven }))
+        let has_marker = log.last_acknowledged + 1 == log.next;
+        Ok(Some(PendingOpen { manifest: Self::from_log(vfs, log, length), has_marker, proven }))
     }
 
     /// Makes the first manifest of a folder.
@@ -208,7 +208,7 @@ impl Manifest {
     /// # Errors
     ///
     /// `AlreadyExists` in a folder that has one; else what the disk says.
-    pub fn create(vfs: Arc<dyn Vfs>, content: Content) -> io::Result<(Self, Content)> {
+    pub fn create(vfs: Arc<dyn Vfs>, content: ManifestState) -> io::Result<(Self, ManifestState)> {
         Self::create_sized(vfs, content, LOG_BYTES)
     }
 
@@ -219,21 +219,21 @@ impl Manifest {
     /// As [`Self::create`].
     pub fn create_sized(
         vfs: Arc<dyn Vfs>,
-        content: Content,
+        content: ManifestState,
         log_bytes: u32,
-    ) -> io::Result<(Self, Content)> {
+    ) -> io::Result<(Self, ManifestState)> {
         if reading::exists(vfs.as_ref())? {
             return Err(io::ErrorKind::AlreadyExists.into());
         }
-        let log_bytes = layout::log_bytes_sound(log_bytes);
-        let header = Header { folder: content.folder, number: 1, first: 1, log_bytes };
+        let log_bytes = layout::clamp_log_bytes(log_bytes);
+        let header = Header { dir_id: content.dir_id, number: 1, first: 1, log_bytes };
         let fresh = replace::replace(vfs.as_ref(), header, &content)?;
-        let mut manifest = Self::of_fresh(vfs, fresh, content.clone());
-        manifest.note_acknowledged();
+        let mut manifest = Self::from_new(vfs, fresh, content.clone());
+        manifest.write_commit_marker();
         Ok((manifest, content))
     }
 
-    fn of_log(vfs: Arc<dyn Vfs>, log: Log, length: u64) -> Self {
+    fn from_log(vfs: Arc<dyn Vfs>, log: ManifestLog, length: u64) -> Self {
         Self {
             vfs,
             file: log.file,
@@ -246,12 +246,12 @@ impl Manifest {
             end: log.end as u64,
             length,
             slot: log.slot,
-            unsynced_witness: false,
+            unsynced_marker: false,
             poisoned: false,
         }
     }
 
-    fn of_fresh(vfs: Arc<dyn Vfs>, fresh: Fresh, content: Content) -> Self {
+    fn from_new(vfs: Arc<dyn Vfs>, fresh: NewManifest, content: ManifestState) -> Self {
         Self {
             vfs,
             file: fresh.file,
@@ -264,13 +264,13 @@ impl Manifest {
             end: fresh.end,
             length: fresh.length,
             slot: 0,
-            unsynced_witness: false,
+            unsynced_marker: false,
             poisoned: false,
         }
     }
 
     /// What is true now: all acknowledged edits.
-    pub fn content(&self) -> &Content {
+    pub fn content(&self) -> &ManifestState {
         &self.content
     }
 
@@ -289,36 +289,38 @@ impl Manifest {
         if self.poisoned {
             return Err(ApplyError::Poisoned);
         }
-        let content = self.content.after(edit).map_err(ApplyError::Refused)?;
+        let content = self.content.after(edit).map_err(ApplyError::Invalid)?;
         let seed = self.header.seed();
         let (record, crc) =
-            layout::record(seed, (self.next, self.previous, Kind::Edit), &edit.encode());
+            layout::record(seed, (self.next, self.previous, EditKind::Edit), &edit.encode());
         let end = self.end + record.len() as u64;
         let fits = end <= self.length;
         if !fits || self.end - self.log_start >= u64::from(self.header.log_bytes) / 2 {
             match self.replace(&content) {
                 Ok(()) => return Ok(()),
-                Err(Failed::Sync(source)) => return Err(self.poison(source)),
-                Err(Failed::Write(source)) if !fits => return Err(ApplyError::NotWritten(source)),
-                Err(Failed::Write(error)) => {
+                Err(ReplaceError::Sync(source)) => return Err(self.poison(source)),
+                Err(ReplaceError::Write(source)) if !fits => {
+                    return Err(ApplyError::NotWritten(source));
+                }
+                Err(ReplaceError::Write(error)) => {
                     tracing::warn!(%error, "no new manifest yet; the old one has space left");
                 }
             }
         }
         if let Err(error) = vfs::write_all(self.file.as_ref(), &record, self.end) {
-            return Err(self.withdraw(error));
+            return Err(self.erase_partial_edit(error));
         }
         self.file.fdatasync().map_err(|source| self.poison(source))?;
         self.content = content;
         self.previous = crc;
         self.next += 1;
         self.end = end;
-        self.note_acknowledged();
+        self.write_commit_marker();
         Ok(())
     }
 
     /// An edit of which a part was written, perhaps all that matters, must never be found.
-    fn withdraw(&mut self, error: io::Error) -> ApplyError {
+    fn erase_partial_edit(&mut self, error: io::Error) -> ApplyError {
         let file = self.file.as_ref();
         let zeros = [0; 64];
         match vfs::write_all(file, &zeros, self.end).and_then(|()| file.fdatasync()) {
@@ -333,13 +335,13 @@ impl Manifest {
     /// # Errors
     ///
     /// [`ApplyError::SyncFailed`] and [`ApplyError::Poisoned`].
-    pub fn witness(&mut self) -> Result<(), ApplyError> {
+    pub fn sync_commit_marker(&mut self) -> Result<(), ApplyError> {
         if self.poisoned {
             return Err(ApplyError::Poisoned);
         }
-        if self.unsynced_witness {
+        if self.unsynced_marker {
             self.file.fdatasync().map_err(|source| self.poison(source))?;
-            self.unsynced_witness = false;
+            self.unsynced_marker = false;
         }
         Ok(())
     }
@@ -355,15 +357,15 @@ impl Manifest {
     }
 
     /// Goes on in a fresh file that starts with `content`.
-    fn replace(&mut self, content: &Content) -> Result<(), Failed> {
+    fn replace(&mut self, content: &ManifestState) -> Result<(), ReplaceError> {
         let old = self.header.number;
         let header = Header { number: self.next_file, first: self.next, ..self.header };
         self.next_file += 1;
         let fresh = replace::replace(self.vfs.as_ref(), header, content)?;
         let next_file = self.next_file;
-        *self = Self::of_fresh(self.vfs.clone(), fresh, content.clone());
+        *self = Self::from_new(self.vfs.clone(), fresh, content.clone());
         self.next_file = next_file;
-        self.note_acknowledged();
+        self.write_commit_marker();
         if let Err(error) = self.vfs.remove(&layout::name(old)) {
             tracing::warn!(number = old, %error, "an old manifest stays until the next start");
         }
@@ -372,12 +374,12 @@ impl Manifest {
 
     /// Writes the witness of the last edit. When the disk does not take it, an older one stays:
     /// that costs the proof, not the edit.
-    fn note_acknowledged(&mut self) {
-        let witness = layout::witness(self.header.seed(), self.next - 1);
-        match vfs::write_all(self.file.as_ref(), &witness, layout::witness_at(self.slot)) {
+    fn write_commit_marker(&mut self) {
+        let marker = layout::commit_marker(self.header.seed(), self.next - 1);
+        match vfs::write_all(self.file.as_ref(), &marker, layout::marker_position(self.slot)) {
             Ok(()) => {
                 self.slot = 1 - self.slot;
-                self.unsynced_witness = true;
+                self.unsynced_marker = true;
             }
             Err(error) => tracing::warn!(%error, "the manifest's witness was not written"),
         }

@@ -10,15 +10,15 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use storage::memory::query::Miss;
-use storage::memory::state::Run;
+use storage::memory::query::FetchError;
+use storage::memory::state::Extent;
 use storage::{LogId, Offset, batch};
 
-use crate::drain::{self, Written};
+use crate::flush::{self, WrittenFile};
 use crate::rest::FileId;
-use crate::rest::unit::{Entry, Kind, Rested};
+use crate::rest::data_file::{DataFileKind, Entry, FlushedBatch};
 use crate::vfs::Vfs;
-use crate::view::View;
+use crate::view::ReadState;
 
 /// Bytes that are read at once.
 const READ_BYTES: usize = 1 << 20;
@@ -30,24 +30,26 @@ const RATIO: u64 = 8;
 const PACK_BYTES_MAX: u64 = 2 << 30;
 
 /// A file of one log beyond this is not merged for its size: of eight one run must come.
-const HOT_BYTES_MAX: u64 = (1 << 30) / TIER as u64 - (1 << 20);
+const DEDICATED_BYTES_MAX: u64 = (1 << 30) / TIER as u64 - (1 << 20);
 
 /// A unit that is there.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Present {
+pub(crate) struct FileInfo {
     pub(crate) id: FileId,
-    pub(crate) kind: Kind,
+    pub(crate) kind: DataFileKind,
     pub(crate) bytes: u64,
 }
 
 /// Packs that should become one.
-pub(crate) fn tier(units: &[Present]) -> Option<Vec<Present>> {
-    let mut packs: Vec<_> = units
+pub(crate) fn pack_tier(data_files: &[FileInfo]) -> Option<Vec<FileInfo>> {
+    let mut packs: Vec<_> = data_files
         .iter()
-        .filter(|unit| unit.kind == Kind::Pack && unit.bytes < PACK_BYTES_MAX)
+        .filter(|data_file| {
+            data_file.kind == DataFileKind::Pack && data_file.bytes < PACK_BYTES_MAX
+        })
         .copied()
         .collect();
-    packs.sort_unstable_by_key(|unit| (unit.bytes, unit.id));
+    packs.sort_unstable_by_key(|data_file| (data_file.bytes, data_file.id));
     let alike = packs.windows(TIER).find(|window| {
         let (Some(least), Some(most)) = (window.first(), window.last()) else { return false };
         most.bytes / RATIO <= least.bytes
@@ -56,42 +58,46 @@ pub(crate) fn tier(units: &[Present]) -> Option<Vec<Present>> {
 }
 
 /// Whether a file of one log may become part of a longer one.
-pub(crate) fn grows(unit: &Present) -> bool {
-    matches!(unit.kind, Kind::Hot { .. }) && unit.bytes < HOT_BYTES_MAX
+pub(crate) fn is_small_dedicated(data_file: &FileInfo) -> bool {
+    matches!(data_file.kind, DataFileKind::Dedicated { .. })
+        && data_file.bytes < DEDICATED_BYTES_MAX
 }
 
 /// Files of one log, one behind the other, that should become one: as with packs, so that their
 /// number grows with the logarithm of what a log holds.
-pub(crate) fn hot_tier(mut files: Vec<(LogId, Offset, Present)>) -> Option<Vec<Present>> {
-    files.sort_unstable_by_key(|(log, base, unit)| (*log, *base, unit.id));
+pub(crate) fn dedicated_tier(mut files: Vec<(LogId, Offset, FileInfo)>) -> Option<Vec<FileInfo>> {
+    files.sort_unstable_by_key(|(log, base, data_file)| (*log, *base, data_file.id));
     let alike = files.windows(TIER).find(|window| {
-        let sizes = window.iter().map(|(.., unit)| unit.bytes);
+        let sizes = window.iter().map(|(.., data_file)| data_file.bytes);
         let (least, most) = (sizes.clone().min(), sizes.max());
         let (Some((first, ..)), Some((last, ..))) = (window.first(), window.last()) else {
             return false;
         };
         first == last && most.unwrap_or_default() / RATIO < least.unwrap_or_default()
     })?;
-    Some(alike.iter().map(|(.., unit)| *unit).collect())
+    Some(alike.iter().map(|(.., data_file)| *data_file).collect())
 }
 
 /// The log of a file that holds one; none if that cannot be read now.
-pub(crate) fn log_of(view: &View, unit: &Present) -> Option<LogId> {
-    let open = view.units.unit(unit.id).ok()?;
-    open.directory().ok()?.first().map(|holding| holding.log)
+pub(crate) fn log_of(read_state: &ReadState, data_file: &FileInfo) -> Option<LogId> {
+    let open = read_state.data_files.get(data_file.id).ok()?;
+    open.directory().ok()?.first().map(|meta| meta.log)
 }
 
 /// How many records of a unit somebody needs, and how many it may hold.
-pub(crate) fn needed_records(view: &View, unit: &Present) -> Result<(u64, u64), Miss> {
-    let open = view.units.unit(unit.id)?;
-    let directory = open.directory().map_err(|error| Miss::Failed(unreadable(error)))?;
+pub(crate) fn needed_records(
+    read_state: &ReadState,
+    data_file: &FileInfo,
+) -> Result<(u64, u64), FetchError> {
+    let open = read_state.data_files.get(data_file.id)?;
+    let directory = open.directory().map_err(|error| FetchError::Failed(unreadable(error)))?;
     let (mut needed, mut all) = (0, 0);
-    for holding in directory {
-        all += holding.records;
-        let state = view.state();
-        if state.run_in(holding.log, unit.id.0, holding.base).is_some() {
-            let records = state.needed_in(holding.log, holding.base, holding.last);
-            needed += records.min(holding.records);
+    for meta in directory {
+        all += meta.records;
+        let state = read_state.state();
+        if state.extent_in(meta.log, data_file.id.0, meta.base).is_some() {
+            let records = state.needed_in(meta.log, meta.base, meta.last);
+            needed += records.min(meta.records);
         }
     }
     Ok((needed, all))
@@ -103,51 +109,56 @@ fn unreadable(error: impl std::fmt::Display) -> storage::ReadError {
 
 /// A run that goes into a new unit, perhaps together with those behind it.
 #[derive(Debug)]
-pub(crate) struct Source {
+pub(crate) struct MergeSource {
     pub(crate) log: LogId,
     /// In order, nothing visible between them.
-    pub(crate) runs: Vec<Run>,
+    pub(crate) extents: Vec<Extent>,
     bytes: u64,
 }
 
 /// What a source is, for [`drain::divide`].
-pub(crate) fn measure(source: &Source) -> (LogId, Offset, u64) {
-    (source.log, source.runs.first().map_or(0, |run| run.base), source.bytes)
+pub(crate) fn measure(source: &MergeSource) -> (LogId, Offset, u64) {
+    (source.log, source.extents.first().map_or(0, |extent| extent.base), source.bytes)
 }
 
 /// The runs of some units that are still in the index, joined where nothing lies between them.
-pub(crate) fn sources(view: &View, units: &[Present]) -> Result<Vec<Source>, Miss> {
-    let mut all: Vec<(LogId, Run)> = Vec::new();
-    for unit in units {
-        let open = view.units.unit(unit.id)?;
-        let directory = open.directory().map_err(|error| Miss::Failed(unreadable(error)))?;
-        let state = view.state();
-        let runs = directory.iter().filter_map(|holding| {
-            let run = state.run_in(holding.log, unit.id.0, holding.base)?;
-            Some((holding.log, run))
+pub(crate) fn sources(
+    read_state: &ReadState,
+    data_files: &[FileInfo],
+) -> Result<Vec<MergeSource>, FetchError> {
+    let mut all: Vec<(LogId, Extent)> = Vec::new();
+    for data_file in data_files {
+        let open = read_state.data_files.get(data_file.id)?;
+        let directory = open.directory().map_err(|error| FetchError::Failed(unreadable(error)))?;
+        let state = read_state.state();
+        let extents = directory.iter().filter_map(|meta| {
+            let extent = state.extent_in(meta.log, data_file.id.0, meta.base)?;
+            Some((meta.log, extent))
         });
-        all.extend(runs);
+        all.extend(extents);
     }
-    all.sort_unstable_by_key(|(log, run)| (*log, run.base));
-    let mut sources: Vec<Source> = Vec::new();
-    for (log, run) in all {
-        let state = view.state();
+    all.sort_unstable_by_key(|(log, extent)| (*log, extent.base));
+    let mut sources: Vec<MergeSource> = Vec::new();
+    for (log, extent) in all {
+        let state = read_state.state();
         let joins = sources.last().is_some_and(|source| {
-            let last = source.runs.last().map_or(0, |run| run.last);
-            let gap = last + 1..run.base;
-            let others = state.runs(log);
+            let last = source.extents.last().map_or(0, |extent| extent.last);
+            let gap = last + 1..extent.base;
+            let others = state.extents(log);
             source.log == log
-                && source.bytes + u64::from(run.bytes) < 1 << 30
+                && source.bytes + u64::from(extent.bytes) < 1 << 30
                 && (gap.is_empty()
                     || (state.is_gap_hidden(log, gap.clone())
                         && !others.iter().any(|other| gap.contains(&other.base))))
         });
         match sources.last_mut().filter(|_| joins) {
             Some(source) => {
-                source.bytes += u64::from(run.bytes);
-                source.runs.push(run);
+                source.bytes += u64::from(extent.bytes);
+                source.extents.push(extent);
             }
-            None => sources.push(Source { log, runs: vec![run], bytes: run.bytes.into() }),
+            None => {
+                sources.push(MergeSource { log, extents: vec![extent], bytes: extent.bytes.into() })
+            }
         }
     }
     Ok(sources)
@@ -155,17 +166,17 @@ pub(crate) fn sources(view: &View, units: &[Present]) -> Result<Vec<Source>, Mis
 
 /// Writes what is needed of some sources into a unit.
 pub(crate) fn write(
-    (vfs, view): (&Arc<dyn Vfs>, &View),
-    (id, kind): (FileId, Kind),
-    sources: &[Source],
-    pace: &mut dyn FnMut(usize),
-) -> io::Result<Option<Written>> {
-    let mut writer = drain::create(vfs, (id, kind))?;
+    (vfs, read_state): (&Arc<dyn Vfs>, &ReadState),
+    (id, kind): (FileId, DataFileKind),
+    sources: &[MergeSource],
+    on_progress: &mut dyn FnMut(usize),
+) -> io::Result<Option<WrittenFile>> {
+    let mut writer = flush::create(vfs, (id, kind))?;
     let mut pushed = false;
     let result = sources.iter().try_for_each(|source| {
-        source.runs.iter().try_for_each(|run| {
-            copy(view, (source.log, run), &mut |batch, bytes| {
-                pace(bytes.len());
+        source.extents.iter().try_for_each(|extent| {
+            copy(read_state, (source.log, extent), &mut |batch, bytes| {
+                on_progress(bytes.len());
                 pushed = true;
                 writer.push(Entry {
                     log: source.log,
@@ -181,29 +192,29 @@ pub(crate) fn write(
     });
     if result.is_ok() && !pushed {
         drop(writer);
-        drain::remove(vfs.as_ref(), id, kind);
+        flush::remove(vfs.as_ref(), id, kind);
         return Ok(None);
     }
-    drain::finish(vfs.as_ref(), (id, kind), result.map(|()| writer)).map(Some)
+    flush::finish(vfs.as_ref(), (id, kind), result.map(|()| writer)).map(Some)
 }
 
 /// Hands the batches of a run on that somebody needs, as they are to be kept.
 fn copy(
-    view: &View,
-    (log, run): (LogId, &Run),
-    take: &mut dyn FnMut(&Rested, &Bytes) -> io::Result<()>,
+    read_state: &ReadState,
+    (log, extent): (LogId, &Extent),
+    take: &mut dyn FnMut(&FlushedBatch, &Bytes) -> io::Result<()>,
 ) -> io::Result<()> {
-    let mut from = run.base;
+    let mut from = extent.base;
     loop {
-        let batches = match view.units.rested(run, from, READ_BYTES) {
+        let batches = match read_state.data_files.read_batches(extent, from, READ_BYTES) {
             Ok(batches) => batches,
-            Err(Miss::Failed(error)) => return Err(io::Error::other(error)),
-            Err(Miss::Moved) => return Err(io::Error::other("the unit has gone")),
+            Err(FetchError::Failed(error)) => return Err(io::Error::other(error)),
+            Err(FetchError::Moved) => return Err(io::Error::other("the unit has gone")),
         };
         let Some(last) = batches.last() else { return Ok(()) };
         from = last.last + 1;
         for batch in &batches {
-            let needed = needed(view, log, batch);
+            let needed = needed(read_state, log, batch);
             let count = needed.iter().filter(|needed| **needed).count();
             if count == 0 {
                 continue;
@@ -220,15 +231,15 @@ fn copy(
             };
             take(batch, thinned.as_ref().unwrap_or(&batch.bytes))?;
         }
-        if from > run.last {
+        if from > extent.last {
             return Ok(());
         }
     }
 }
 
 /// For each offset of a batch, whether somebody needs its record.
-fn needed(view: &View, log: LogId, batch: &Rested) -> Vec<bool> {
-    let state = view.state();
+fn needed(read_state: &ReadState, log: LogId, batch: &FlushedBatch) -> Vec<bool> {
+    let state = read_state.state();
     (batch.base..=batch.last).map(|offset| state.is_needed(log, offset)).collect()
 }
 
@@ -236,42 +247,45 @@ fn needed(view: &View, log: LogId, batch: &Rested) -> Vec<bool> {
 mod tests {
     use super::*;
 
-    fn hot(log: u64, base: Offset, bytes: u64) -> (LogId, Offset, Present) {
+    fn dedicated(log: u64, base: Offset, bytes: u64) -> (LogId, Offset, FileInfo) {
         let id = FileId::new(1, u32::try_from(log * 1_000 + base).expect("few"));
-        (LogId(log), base, Present { id, kind: Kind::Hot { base }, bytes })
+        (LogId(log), base, FileInfo { id, kind: DataFileKind::Dedicated { base }, bytes })
     }
 
     #[test]
     fn eight_neighbours_of_about_one_size_become_one_file() {
-        let mut files: Vec<_> = (0..7).map(|n| hot(1, n, 100 + n)).collect();
-        files.extend((0..7).map(|n| hot(2, n, 100)));
-        assert!(hot_tier(files.clone()).is_none(), "seven of each log");
-        files.push(hot(1, 7, 100 * RATIO));
-        assert!(hot_tier(files.clone()).is_none(), "one of them is of the next tier");
-        files.insert(0, hot(2, 7, 110));
-        let found = hot_tier(files).expect("eight are alike");
-        let bases = found.iter().map(|unit| unit.kind);
+        let mut files: Vec<_> = (0..7).map(|n| dedicated(1, n, 100 + n)).collect();
+        files.extend((0..7).map(|n| dedicated(2, n, 100)));
+        assert!(dedicated_tier(files.clone()).is_none(), "seven of each log");
+        files.push(dedicated(1, 7, 100 * RATIO));
+        assert!(dedicated_tier(files.clone()).is_none(), "one of them is of the next tier");
+        files.insert(0, dedicated(2, 7, 110));
+        let found = dedicated_tier(files).expect("eight are alike");
+        let bases = found.iter().map(|data_file| data_file.kind);
         assert_eq!(
             bases.collect::<Vec<_>>(),
-            (0..8).map(|n| hot(2, n, 0).2.kind).collect::<Vec<_>>()
+            (0..8).map(|n| dedicated(2, n, 0).2.kind).collect::<Vec<_>>()
         );
-        assert!(grows(&hot(1, 0, 1 << 20).2) && !grows(&hot(1, 0, 128 << 20).2));
-        assert!(!grows(&pack(1, 100)));
+        assert!(
+            is_small_dedicated(&dedicated(1, 0, 1 << 20).2)
+                && !is_small_dedicated(&dedicated(1, 0, 128 << 20).2)
+        );
+        assert!(!is_small_dedicated(&pack(1, 100)));
     }
 
-    fn pack(sequence: u32, bytes: u64) -> Present {
-        Present { id: FileId::new(1, sequence), kind: Kind::Pack, bytes }
+    fn pack(sequence: u32, bytes: u64) -> FileInfo {
+        FileInfo { id: FileId::new(1, sequence), kind: DataFileKind::Pack, bytes }
     }
 
     #[test]
     fn packs_of_about_one_size_are_merged_when_there_are_eight() {
         let mut packs: Vec<_> = (0..7).map(|n| pack(n, 1_000 + u64::from(n))).collect();
-        assert!(tier(&packs).is_none());
+        assert!(pack_tier(&packs).is_none());
         packs.push(pack(8, 100_000));
-        assert!(tier(&packs).is_none(), "one of them is much larger");
+        assert!(pack_tier(&packs).is_none(), "one of them is much larger");
         packs.push(pack(9, 4_000));
-        let found = tier(&packs).expect("eight are alike");
+        let found = pack_tier(&packs).expect("eight are alike");
         assert_eq!(found.len(), TIER);
-        assert!(found.iter().all(|unit| unit.bytes < 100_000));
+        assert!(found.iter().all(|data_file| data_file.bytes < 100_000));
     }
 }

@@ -33,7 +33,7 @@ impl Default for Histogram {
 
 /// A histogram as it was read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Spread {
+pub struct HistogramSummary {
     /// How many values.
     pub count: u64,
     /// Their sum.
@@ -61,7 +61,7 @@ impl Histogram {
         self.record(u64::try_from(time.as_nanos()).unwrap_or(u64::MAX));
     }
 
-    pub(crate) fn read(&self) -> Spread {
+    pub(crate) fn read(&self) -> HistogramSummary {
         let counts: Vec<u64> =
             self.buckets.iter().map(|bucket| bucket.load(Ordering::Relaxed)).collect();
         let count: u64 = counts.iter().sum();
@@ -76,7 +76,7 @@ impl Histogram {
             found.map_or(0, |bucket| end_of(bucket).min(max))
         };
         let sum = self.sum.load(Ordering::Relaxed);
-        Spread { count, sum, p50: quantile(1, 2), p99: quantile(99, 100), max }
+        HistogramSummary { count, sum, p50: quantile(1, 2), p99: quantile(99, 100), max }
     }
 }
 
@@ -117,7 +117,7 @@ fn end_of(bucket: usize) -> u64 {
 
 /// See the module's text.
 #[derive(Debug, Default)]
-pub(crate) struct Meters {
+pub(crate) struct Metrics {
     /// Bytes of each group, padding included.
     pub(crate) group_bytes: Histogram,
     last_group_bytes: AtomicU64,
@@ -136,16 +136,16 @@ pub(crate) struct Meters {
     /// Syncs that took unusually long.
     pub(crate) slow_syncs: AtomicU64,
     /// Writes refused because the disk is full.
-    pub(crate) refused_full: AtomicU64,
+    pub(crate) rejected_full: AtomicU64,
     /// Writes refused because too much waits.
-    pub(crate) refused_busy: AtomicU64,
+    pub(crate) rejected_busy: AtomicU64,
     /// Something else writes much to the same disk now: named when a sync is slow.
-    pub(crate) draining: AtomicBool,
+    pub(crate) flushing: AtomicBool,
 }
 
 /// What waits before the lane.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Queued {
+pub struct QueueStats {
     /// Writes with data, and those that must not overtake them.
     pub data_writes: usize,
     /// Their bytes, with those being committed.
@@ -158,15 +158,15 @@ pub struct Queued {
 
 /// All that the lane has measured since the start.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Readings {
+pub struct MetricsSnapshot {
     /// Bytes of each group, padding included.
-    pub group_bytes: Spread,
+    pub group_bytes: HistogramSummary,
     /// Writes of each group.
-    pub group_writes: Spread,
+    pub group_writes: HistogramSummary,
     /// From the arrival of a group's first write to its completion, in nanoseconds.
-    pub commit_ns: Spread,
+    pub commit_ns: HistogramSummary,
     /// Syncs of groups, in nanoseconds.
-    pub sync_ns: Spread,
+    pub sync_ns: HistogramSummary,
     /// Padding bytes written.
     pub padding_bytes: u64,
     /// Groups that were planned and written while the one before was synced.
@@ -178,18 +178,18 @@ pub struct Readings {
     /// Syncs that took unusually long.
     pub slow_syncs: u64,
     /// Writes refused because the disk is full.
-    pub refused_full: u64,
+    pub rejected_full: u64,
     /// Writes refused because too much waits.
-    pub refused_busy: u64,
+    pub rejected_busy: u64,
     /// Free segments in the pool.
     pub pool_segments: usize,
     /// Bytes of the pool.
     pub pool_bytes: u64,
     /// What waits now.
-    pub queued: Queued,
+    pub queued: QueueStats,
 }
 
-impl Meters {
+impl Metrics {
     pub(crate) fn count(counter: &AtomicU64) {
         counter.fetch_add(1, Ordering::Relaxed);
     }
@@ -199,14 +199,14 @@ impl Meters {
     }
 
     /// A group was written.
-    pub(crate) fn note_group(&self, bytes: u64) {
+    pub(crate) fn record_group(&self, bytes: u64) {
         self.group_bytes.record(bytes);
         self.last_group_bytes.store(bytes, Ordering::Relaxed);
     }
 
-    pub(crate) fn read(&self) -> Readings {
+    pub(crate) fn read(&self) -> MetricsSnapshot {
         let count = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-        Readings {
+        MetricsSnapshot {
             group_bytes: self.group_bytes.read(),
             group_writes: self.group_writes.read(),
             commit_ns: self.commits.read(),
@@ -215,9 +215,9 @@ impl Meters {
             lingered_groups: count(&self.lingered),
             paused_groups: count(&self.paused),
             slow_syncs: count(&self.slow_syncs),
-            refused_full: count(&self.refused_full),
-            refused_busy: count(&self.refused_busy),
-            ..Readings::default()
+            rejected_full: count(&self.rejected_full),
+            rejected_busy: count(&self.rejected_busy),
+            ..MetricsSnapshot::default()
         }
     }
 }
@@ -244,14 +244,14 @@ mod tests {
     #[test]
     fn quantiles_are_those_of_the_values() {
         let histogram = Histogram::default();
-        assert_eq!(histogram.read(), Spread::default());
+        assert_eq!(histogram.read(), HistogramSummary::default());
         for value in 1..=1_000 {
             histogram.record(value);
         }
-        let spread = histogram.read();
-        assert_eq!((spread.count, spread.sum, spread.max), (1_000, 500_500, 1_000));
-        assert!((500..=563).contains(&spread.p50), "{}", spread.p50);
-        assert!((990..=1_000).contains(&spread.p99), "{}", spread.p99);
+        let summary = histogram.read();
+        assert_eq!((summary.count, summary.sum, summary.max), (1_000, 500_500, 1_000));
+        assert!((500..=563).contains(&summary.p50), "{}", summary.p50);
+        assert!((990..=1_000).contains(&summary.p99), "{}", summary.p99);
     }
 
     #[test]

@@ -11,15 +11,15 @@ use storage::memory::state::State;
 
 use crate::checkpoint::Checkpoint;
 pub use crate::checkpoint::LoadError;
-use crate::lane::{Lane, Options};
-use crate::maintenance::{self, Maintenance, Rested};
+use crate::lane::{Options, WalWriter};
+use crate::maintenance::{self, Maintenance, RecoveredFiles};
 use crate::manifest::{self, Manifest};
 use crate::random::Random;
-use crate::rest::table;
-use crate::units::Units;
+use crate::rest::state_table;
+use crate::units::DataFileCache;
 use crate::vfs::{self, Lock, Vfs};
-use crate::view::View;
-use crate::{drain, recovery};
+use crate::view::ReadState;
+use crate::{flush, recovery};
 
 /// The name of the file whose lock says that a server uses the folder.
 pub const LOCK_FILE: &str = "lock";
@@ -69,15 +69,17 @@ fn describe_manifest(error: &manifest::OpenError) -> String {
 
 fn describe_state(error: &LoadError) -> String {
     match error {
-        LoadError::Table(table::ReadError::Io { source, .. }) => format!("{error}: {source}"),
-        LoadError::Table(table::ReadError::Damaged { .. } | table::ReadError::TooNew { .. })
+        LoadError::Table(state_table::ReadError::Io { source, .. }) => format!("{error}: {source}"),
+        LoadError::Table(
+            state_table::ReadError::Corrupt { .. } | state_table::ReadError::TooNew { .. },
+        )
         | LoadError::Row(_) => format!("the state is damaged: {error}"),
     }
 }
 
 impl OpenError {
     /// What was durable is not as it was written; a later start will not find it better.
-    pub fn is_damage(&self) -> bool {
+    pub fn is_corruption(&self) -> bool {
         match self {
             Self::Recovery(error) => match error {
                 recovery::OpenError::Corrupt { .. }
@@ -90,13 +92,13 @@ impl OpenError {
                 manifest::OpenError::CurrentMissing { .. }
                 | manifest::OpenError::ManifestMissing { .. }
                 | manifest::OpenError::CurrentOld { .. }
-                | manifest::OpenError::Damaged { .. }
+                | manifest::OpenError::Corrupt { .. }
                 | manifest::OpenError::TooNew { .. } => true,
             },
             Self::State(error) => match error {
-                LoadError::Table(table::ReadError::Io { .. }) => false,
+                LoadError::Table(state_table::ReadError::Io { .. }) => false,
                 LoadError::Table(
-                    table::ReadError::Damaged { .. } | table::ReadError::TooNew { .. },
+                    state_table::ReadError::Corrupt { .. } | state_table::ReadError::TooNew { .. },
                 )
                 | LoadError::Row(_) => true,
             },
@@ -107,14 +109,14 @@ impl OpenError {
 }
 
 /// An open data folder.
-pub(crate) struct Opened {
-    pub(crate) lane: Lane,
-    pub(crate) view: Arc<View>,
+pub(crate) struct OpenedDir {
+    pub(crate) writer: WalWriter,
+    pub(crate) read_state: Arc<ReadState>,
     pub(crate) maintenance: Maintenance,
     pub(crate) lock: Box<dyn Lock>,
 }
 
-pub(crate) fn open(vfs: Arc<dyn Vfs>, options: &Options) -> Result<Opened, OpenError> {
+pub(crate) fn open(vfs: Arc<dyn Vfs>, options: &Options) -> Result<OpenedDir, OpenError> {
     let lock = vfs.lock(LOCK_FILE).map_err(|error| {
         if error.kind() == io::ErrorKind::WouldBlock {
             OpenError::InUse
@@ -126,35 +128,37 @@ pub(crate) fn open(vfs: Arc<dyn Vfs>, options: &Options) -> Result<Opened, OpenE
     let content = opening.as_ref().map(|opening| opening.content().clone());
     let mut state = State::new();
     let mut checkpoint = Checkpoint::default();
-    let units = Units::new(vfs.clone(), options.index_bytes);
+    let data_files = DataFileCache::new(vfs.clone(), options.index_bytes);
     if let Some(content) = &content {
-        let missing = maintenance::missing(vfs.as_ref(), content);
+        let missing = maintenance::first_missing_file(vfs.as_ref(), content);
         if let Some(name) = missing.map_err(OpenError::NotWritable)? {
             return Err(OpenError::Missing(name));
         }
         checkpoint =
             Checkpoint::load(vfs.as_ref(), &content.state, &mut state).map_err(OpenError::State)?;
         state.loaded(content.lsn);
-        for (id, unit) in &content.units {
-            units.add(*id, drain::kind_of(unit));
+        for (id, data_file) in &content.data_files {
+            data_files.add(*id, flush::kind_of(data_file));
         }
     }
     let known = content.as_ref().map_or((0, 0), |content| (content.wal_oldest, content.lsn));
-    let (lane, view) = Lane::open(vfs.clone(), options, (state, units), known).map_err(refused)?;
+    let (writer, read_state) = WalWriter::open(vfs.clone(), options, (state, data_files), known)
+        .map_err(from_recovery_error)?;
     // The folder is synced now: older manifests and what no manifest names can go.
-    let manifest = opening.map(manifest::Opening::finish).transpose();
+    let manifest = opening.map(manifest::PendingOpen::finish).transpose();
     let manifest = manifest.map_err(OpenError::Manifest)?;
     maintenance::remove_orphans(vfs.as_ref(), content.as_ref());
     let mut uuids = Random::new(options.seed ^ 1 << 77);
-    let folder = content.as_ref().map_or_else(|| uuids.uuid(), |content| content.folder);
-    let rested = Rested { manifest, checkpoint };
-    let lane_side = (lane.segments(), lane.pool(), lane.signals());
+    let dir_id = content.as_ref().map_or_else(|| uuids.uuid(), |content| content.dir_id);
+    let recovered = RecoveredFiles { manifest, checkpoint };
+    let shared = (writer.segments(), writer.pool(), writer.status());
     let policy = options.maintenance();
-    let maintenance = Maintenance::new(vfs, view.clone(), lane_side, policy, (rested, folder));
-    Ok(Opened { lane, view, maintenance, lock })
+    let maintenance =
+        Maintenance::new(vfs, read_state.clone(), shared, policy, (recovered, dir_id));
+    Ok(OpenedDir { writer, read_state, maintenance, lock })
 }
 
-fn refused(error: recovery::OpenError) -> OpenError {
+fn from_recovery_error(error: recovery::OpenError) -> OpenError {
     match error {
         recovery::OpenError::Io { source, .. } if vfs::is_forbidden(&source) => {
             OpenError::NotWritable(source)

@@ -30,7 +30,7 @@ const RETRY: Duration = Duration::from_secs(1);
 
 /// Who takes a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Claim {
+pub enum AllocPriority {
     /// A group with data: the reserve is not for it.
     Data,
     /// A group that only frees: it may take the last file.
@@ -39,7 +39,7 @@ pub enum Claim {
 
 /// Sizes of the pool.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Sizes {
+pub(crate) struct PoolOptions {
     /// Length of its files.
     pub(crate) file_bytes: u64,
     /// Files beside the reserve.
@@ -50,7 +50,7 @@ pub(crate) struct Sizes {
 
 /// A free file.
 #[derive(Debug)]
-pub(crate) struct Free {
+pub(crate) struct FreeSegment {
     pub(crate) name: String,
     pub(crate) file: Arc<dyn VfsFile>,
     pub(crate) length: u64,
@@ -60,21 +60,21 @@ pub(crate) struct Free {
 
 /// What a step has done.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Step {
+pub(crate) enum PoolStep {
     /// So many zeros were written.
     Zeroed(u64),
     /// A file was recycled, removed or made.
     Done,
     /// There is nothing to do; or not before that time.
-    Nothing(Option<Instant>),
+    Idle(Option<Instant>),
 }
 
 /// See the module's text.
 #[derive(Debug)]
-pub(crate) struct Pool {
+pub(crate) struct SegmentPool {
     vfs: Arc<dyn Vfs>,
-    sizes: Sizes,
-    shelf: Mutex<Shelf>,
+    options: PoolOptions,
+    state: Mutex<PoolState>,
     wake: Condvar,
     /// Space for maintenance.
     pub(crate) reserve: Reserve,
@@ -85,46 +85,52 @@ pub(crate) struct Pool {
 }
 
 #[derive(Debug, Default)]
-struct Shelf {
-    free: Vec<Free>,
+struct PoolState {
+    free: Vec<FreeSegment>,
     released: Vec<Arc<Segment>>,
     /// The log has seen real use: files may be made.
-    wanted: bool,
+    active: bool,
     /// Segments are released: from now on only the reserve is made anew, the rest is used again.
     recycling: bool,
     next_number: u64,
     /// No new file is tried before this.
     not_before: Option<Instant>,
     /// Something has changed since the last look.
-    news: bool,
+    changed: bool,
     closed: bool,
 }
 
-impl Pool {
+impl SegmentPool {
     /// A pool that begins with the free files of these names; returns the names of those that are
     /// of no use.
-    pub(crate) fn open(vfs: Arc<dyn Vfs>, sizes: Sizes, names: Vec<String>) -> (Self, Vec<String>) {
-        let mut shelf = Shelf::default();
+    pub(crate) fn open(
+        vfs: Arc<dyn Vfs>,
+        options: PoolOptions,
+        names: Vec<String>,
+    ) -> (Self, Vec<String>) {
+        let mut state = PoolState::default();
         let mut useless = Vec::new();
         for name in names {
             let number = name.split('.').next().and_then(|number| number.parse::<u64>().ok());
-            shelf.next_number = shelf.next_number.max(number.unwrap_or_default() + 1);
+            state.next_number = state.next_number.max(number.unwrap_or_default() + 1);
             let opened = vfs.open(&name).and_then(|file| Ok((file.length()?, file)));
             match opened {
-                Ok((length, file)) if sizes.fits(length) && shelf.free.len() < sizes.most() => {
+                Ok((length, file))
+                    if options.fits(length) && state.free.len() < options.capacity() =>
+                {
                     // What a crash has left may have holes: that costs time, nothing else.
                     let filled = length;
-                    shelf.free.push(Free { name, file, length, filled });
+                    state.free.push(FreeSegment { name, file, length, filled });
                 }
                 Ok(_) | Err(_) => useless.push(name),
             }
         }
-        shelf.wanted = !shelf.free.is_empty();
+        state.active = !state.free.is_empty();
         let pool = Self {
             reserve: Reserve::open(vfs.clone()),
             vfs,
-            sizes,
-            shelf: Mutex::new(shelf),
+            options,
+            state: Mutex::new(state),
             wake: Condvar::new(),
             groups: AtomicU64::new(0),
             zeroing: AtomicBool::new(false),
@@ -132,100 +138,108 @@ impl Pool {
         (pool, useless)
     }
 
-    fn shelf(&self) -> MutexGuard<'_, Shelf> {
-        self.shelf.lock().unwrap_or_else(PoisonError::into_inner)
+    fn state(&self) -> MutexGuard<'_, PoolState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// A file for the next segment, if one is ready; with `hard` also one that is not filled yet.
-    pub(crate) fn take(&self, claim: Claim, hard: bool) -> Option<Free> {
-        let mut shelf = self.shelf();
-        let kept = match claim {
-            Claim::Data => RESERVE,
-            Claim::Control => 0,
+    pub(crate) fn take(
+        &self,
+        priority: AllocPriority,
+        allow_unfilled: bool,
+    ) -> Option<FreeSegment> {
+        let mut state = self.state();
+        let kept = match priority {
+            AllocPriority::Data => RESERVE,
+            AllocPriority::Control => 0,
         };
-        if shelf.free.len() <= kept {
+        if state.free.len() <= kept {
             return None;
         }
-        let best = shelf.free.iter().enumerate().max_by_key(|(_, free)| free.filled);
+        let best = state.free.iter().enumerate().max_by_key(|(_, free)| free.filled);
         let (index, free) = best?;
-        if !hard && claim == Claim::Data && self.sizes.rewrites && !self.sizes.is_filled(free) {
+        if !allow_unfilled
+            && priority == AllocPriority::Data
+            && self.options.rewrites
+            && !self.options.is_filled(free)
+        {
             return None;
         }
-        let taken = shelf.free.swap_remove(index);
-        self.tell(&mut shelf);
+        let taken = state.free.swap_remove(index);
+        self.notify(&mut state);
         Some(taken)
     }
 
     /// Whether files gain from being written before they are used.
     pub(crate) fn rewrites(&self) -> bool {
-        self.sizes.rewrites
+        self.options.rewrites
     }
 
     /// Takes a file back that was not used after all.
-    pub(crate) fn give_back(&self, free: Free) {
-        self.shelf().free.push(free);
+    pub(crate) fn give_back(&self, free: FreeSegment) {
+        self.state().free.push(free);
     }
 
     /// A file that could not be used: it goes.
-    pub(crate) fn discard(&self, free: Free) {
+    pub(crate) fn discard(&self, free: FreeSegment) {
         remove(self.vfs.as_ref(), &free.name);
     }
 
     /// Segments that no header needs any more; they must be out of the readers' sight.
     pub(crate) fn release(&self, segments: Vec<Arc<Segment>>) {
         if !segments.is_empty() {
-            let mut shelf = self.shelf();
-            shelf.released.extend(segments);
-            shelf.recycling = true;
-            shelf.not_before = None;
-            self.tell(&mut shelf);
+            let mut state = self.state();
+            state.released.extend(segments);
+            state.recycling = true;
+            state.not_before = None;
+            self.notify(&mut state);
         }
     }
 
     /// The log is in real use: from now on files are made ahead.
-    pub(crate) fn want(&self) {
-        let mut shelf = self.shelf();
-        if !shelf.wanted {
-            shelf.wanted = true;
-            self.tell(&mut shelf);
+    pub(crate) fn activate(&self) {
+        let mut state = self.state();
+        if !state.active {
+            state.active = true;
+            self.notify(&mut state);
         }
     }
 
     /// Whether the log has seen real use.
-    pub(crate) fn is_wanted(&self) -> bool {
-        self.shelf().wanted
+    pub(crate) fn is_active(&self) -> bool {
+        self.state().active
     }
 
     /// Gives the reserve up, and the files that are not for groups which free; false when there is
     /// no reserve.
-    pub(crate) fn give_way(&self) -> bool {
-        let given = self.reserve.give_up();
-        if given {
-            self.tell(&mut self.shelf());
+    pub(crate) fn release_reserve(&self) -> bool {
+        let released = self.reserve.release();
+        if released {
+            self.notify(&mut self.state());
         }
-        given
+        released
     }
 
     /// Files that may be in it now.
-    fn most(&self) -> usize {
-        if self.reserve.is_given_up() { RESERVE } else { self.sizes.most() }
+    fn capacity(&self) -> usize {
+        if self.reserve.is_released() { RESERVE } else { self.options.capacity() }
     }
 
-    fn tell(&self, shelf: &mut Shelf) {
-        shelf.news = true;
+    fn notify(&self, state: &mut PoolState) {
+        state.changed = true;
         self.wake.notify_one();
     }
 
     /// Bytes of the files in it, and of segments that wait to be recycled or removed.
     pub(crate) fn bytes(&self) -> u64 {
-        let shelf = self.shelf();
-        shelf.free.iter().map(|free| free.length).sum::<u64>()
-            + shelf.released.iter().map(|segment| segment.length()).sum::<u64>()
+        let state = self.state();
+        state.free.iter().map(|free| free.length).sum::<u64>()
+            + state.released.iter().map(|segment| segment.length()).sum::<u64>()
     }
 
     /// Number of files in it.
     pub(crate) fn len(&self) -> usize {
-        self.shelf().free.len()
+        self.state().free.len()
     }
 
     /// Whether the reserve is there, as far as it is wanted; tries to make it if it is not.
@@ -234,94 +248,94 @@ impl Pool {
     ///
     /// What the disk says.
     pub(crate) fn restore_reserve(&self) -> io::Result<()> {
-        while self.shelf().wanted && self.len() < RESERVE {
-            self.make()?;
+        while self.state().active && self.len() < RESERVE {
+            self.allocate_file()?;
         }
         Ok(())
     }
 
     /// Does one piece of work.
-    pub(crate) fn step(&self) -> Step {
-        let released = self.shelf().released.pop();
+    pub(crate) fn step(&self) -> PoolStep {
+        let released = self.state().released.pop();
         if let Some(segment) = released {
             self.recycle(segment);
-            return Step::Done;
+            return PoolStep::Done;
         }
         let surplus = {
-            let most = self.most();
-            let mut shelf = self.shelf();
-            if shelf.free.len() > most { shelf.free.pop() } else { None }
+            let most = self.capacity();
+            let mut state = self.state();
+            if state.free.len() > most { state.free.pop() } else { None }
         };
         if let Some(free) = surplus {
             self.discard(free);
-            return Step::Done;
+            return PoolStep::Done;
         }
         let now = Instant::now();
-        let most = self.most();
+        let most = self.capacity();
         let (missing, unfilled) = {
-            let mut shelf = self.shelf();
-            if !shelf.wanted || shelf.closed {
-                return Step::Nothing(None);
+            let mut state = self.state();
+            if !state.active || state.closed {
+                return PoolStep::Idle(None);
             }
-            if let Some(time) = shelf.not_before.filter(|time| *time > now) {
-                return Step::Nothing(Some(time));
+            if let Some(time) = state.not_before.filter(|time| *time > now) {
+                return PoolStep::Idle(Some(time));
             }
-            let filled = shelf.free.iter().filter(|free| self.sizes.is_filled(free)).count();
+            let filled = state.free.iter().filter(|free| self.options.is_filled(free)).count();
             // The reserve needs space, but no zeros.
-            let wanted = self.sizes.rewrites && filled < self.sizes.spare;
-            let unfilled = shelf.free.iter().position(|free| !self.sizes.is_filled(free));
-            let unfilled = unfilled.filter(|_| wanted && shelf.free.len() > RESERVE);
-            let more = shelf.free.len() < most && !shelf.recycling;
-            let missing = shelf.free.len() < RESERVE || unfilled.is_none() && more;
-            (missing, unfilled.filter(|_| !missing).map(|index| shelf.free.swap_remove(index)))
+            let wanted = self.options.rewrites && filled < self.options.spare;
+            let unfilled = state.free.iter().position(|free| !self.options.is_filled(free));
+            let unfilled = unfilled.filter(|_| wanted && state.free.len() > RESERVE);
+            let more = state.free.len() < most && !state.recycling;
+            let missing = state.free.len() < RESERVE || unfilled.is_none() && more;
+            (missing, unfilled.filter(|_| !missing).map(|index| state.free.swap_remove(index)))
         };
         if let Some(free) = unfilled {
             return self.fill(free);
         }
-        if !missing || self.len() >= RESERVE && !self.has_plenty() {
-            return Step::Nothing(missing.then(|| now + RETRY));
+        if !missing || self.len() >= RESERVE && !self.has_spare_disk_space() {
+            return PoolStep::Idle(missing.then(|| now + RETRY));
         }
-        match self.make() {
-            Ok(()) => Step::Done,
+        match self.allocate_file() {
+            Ok(()) => PoolStep::Done,
             Err(error) => {
                 tracing::debug!(%error, "no free segment can be made");
-                self.shelf().not_before = Some(now + RETRY);
-                Step::Nothing(Some(now + RETRY))
+                self.state().not_before = Some(now + RETRY);
+                PoolStep::Idle(Some(now + RETRY))
             }
         }
     }
 
     /// Files beyond the reserve are made only where they do not take the last space.
-    fn has_plenty(&self) -> bool {
-        let enough = |space: vfs::Space| {
-            space.available > (space.total / 20).saturating_add(self.sizes.file_bytes)
+    fn has_spare_disk_space(&self) -> bool {
+        let enough = |space: vfs::DiskSpace| {
+            space.available > (space.total / 20).saturating_add(self.options.file_bytes)
         };
         self.vfs.space().is_none_or(enough)
     }
 
     /// Makes a file with its space reserved, and nothing written.
-    fn make(&self) -> io::Result<()> {
+    fn allocate_file(&self) -> io::Result<()> {
         let name = self.next_name();
         let file = self.vfs.create(&name)?;
-        let length = self.sizes.file_bytes;
+        let length = self.options.file_bytes;
         if let Err(error) = file.allocate(length) {
             remove(self.vfs.as_ref(), &name);
             return Err(error);
         }
-        self.shelf().free.push(Free { name, file, length, filled: 0 });
+        self.state().free.push(FreeSegment { name, file, length, filled: 0 });
         Ok(())
     }
 
     fn next_name(&self) -> String {
-        let mut shelf = self.shelf();
-        let number = shelf.next_number;
-        shelf.next_number += 1;
+        let mut state = self.state();
+        let number = state.next_number;
+        state.next_number += 1;
         format!("{number:020}.free")
     }
 
     /// Writes some zeros behind what was written; the file is back in the pool afterwards.
-    fn fill(&self, mut free: Free) -> Step {
-        let end = (free.filled + CHUNK_BYTES).min(self.sizes.file_bytes);
+    fn fill(&self, mut free: FreeSegment) -> PoolStep {
+        let end = (free.filled + CHUNK_BYTES).min(self.options.file_bytes);
         let zeros = vec![0; usize::try_from(end - free.filled).unwrap_or_default()];
         self.zeroing.store(true, Ordering::Relaxed);
         // A commit on the same disk waits for what is dirty: never leave much of it.
@@ -332,15 +346,15 @@ impl Pool {
             Ok(()) => {
                 free.filled = end;
                 free.length = free.length.max(end);
-                self.shelf().free.push(free);
-                Step::Zeroed(zeros.len() as u64)
+                self.state().free.push(free);
+                PoolStep::Zeroed(zeros.len() as u64)
             }
             Err(error) => {
                 tracing::warn!(%error, name = free.name, "a free segment could not be filled");
                 self.discard(free);
                 let later = Instant::now() + RETRY;
-                self.shelf().not_before = Some(later);
-                Step::Nothing(Some(later))
+                self.state().not_before = Some(later);
+                PoolStep::Idle(Some(later))
             }
         }
     }
@@ -349,11 +363,11 @@ impl Pool {
     fn recycle(&self, segment: Arc<Segment>) {
         let name = segment::name(segment.header.sequence);
         let (length, filled) = (segment.length(), segment.filled());
-        let room = self.len() < self.most();
-        let useful = self.sizes.rewrites && self.sizes.fits(length);
+        let has_capacity = self.len() < self.capacity();
+        let useful = self.options.rewrites && self.options.fits(length);
         // Whoever still reads the segment keeps its file; the new header must not reach them.
-        let alone = Arc::into_inner(segment);
-        let Some(segment) = alone.filter(|_| room && useful) else {
+        let unshared = Arc::into_inner(segment);
+        let Some(segment) = unshared.filter(|_| has_capacity && useful) else {
             return remove(self.vfs.as_ref(), &name);
         };
         let free = self.next_name();
@@ -363,7 +377,7 @@ impl Pool {
         match renamed {
             Ok(()) => {
                 let file = segment.share_file();
-                self.shelf().free.push(Free { name: free, file, length, filled });
+                self.state().free.push(FreeSegment { name: free, file, length, filled });
             }
             Err(error) => tracing::warn!(%error, name, "a segment could not be recycled"),
         }
@@ -371,29 +385,29 @@ impl Pool {
 
     /// Waits until there may be something to do; false once the pool is closed.
     pub(crate) fn wait(&self, until: Option<Instant>) -> bool {
-        let shelf = self.shelf();
-        let idle = |shelf: &mut Shelf| !shelf.news && !shelf.closed;
-        let mut shelf = match until {
-            None => self.wake.wait_while(shelf, idle).unwrap_or_else(PoisonError::into_inner),
+        let state = self.state();
+        let idle = |state: &mut PoolState| !state.changed && !state.closed;
+        let mut state = match until {
+            None => self.wake.wait_while(state, idle).unwrap_or_else(PoisonError::into_inner),
             Some(until) => {
                 let left = until.saturating_duration_since(Instant::now());
-                let waited = self.wake.wait_timeout_while(shelf, left, idle);
+                let waited = self.wake.wait_timeout_while(state, left, idle);
                 waited.unwrap_or_else(PoisonError::into_inner).0
             }
         };
-        shelf.news = false;
-        !shelf.closed
+        state.changed = false;
+        !state.closed
     }
 
     /// Ends the work of whoever waits.
     pub(crate) fn close(&self) {
-        self.shelf().closed = true;
+        self.state().closed = true;
         self.wake.notify_all();
     }
 }
 
-impl Sizes {
-    fn most(&self) -> usize {
+impl PoolOptions {
+    fn capacity(&self) -> usize {
         self.spare + RESERVE
     }
 
@@ -402,7 +416,7 @@ impl Sizes {
         (self.file_bytes / 2..=self.file_bytes + self.file_bytes / 4).contains(&length)
     }
 
-    fn is_filled(&self, free: &Free) -> bool {
+    fn is_filled(&self, free: &FreeSegment) -> bool {
         free.filled >= self.file_bytes
     }
 }

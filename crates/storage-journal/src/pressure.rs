@@ -11,14 +11,14 @@ use crate::vfs;
 
 /// See the module's text.
 #[derive(Debug, Default)]
-pub(crate) struct Pressure {
+pub(crate) struct HealthState {
     health: AtomicU8,
     since_ms: AtomicI64,
     /// Not even writes that free space find any.
     exhausted: AtomicBool,
 }
 
-impl Pressure {
+impl HealthState {
     pub(crate) fn health(&self) -> Health {
         match self.health.load(Ordering::Acquire) {
             0 => Health::Good,
@@ -41,7 +41,7 @@ impl Pressure {
     }
 
     /// The disk has refused a write.
-    pub(crate) fn fill(&self, error: &io::Error, wall_ms: i64) {
+    pub(crate) fn set_full(&self, error: &io::Error, wall_ms: i64) {
         if !self.change(1, wall_ms) {
             return;
         }
@@ -61,14 +61,14 @@ impl Pressure {
     }
 
     /// Nor is there any for a write that frees.
-    pub(crate) fn exhaust(&self, error: &io::Error) {
+    pub(crate) fn set_exhausted(&self, error: &io::Error) {
         if !self.exhausted.swap(true, Ordering::Relaxed) {
             tracing::error!(%error, "not even acknowledgements find space in the data folder");
         }
     }
 
     /// Space has returned.
-    pub(crate) fn relieve(&self, wall_ms: i64) {
+    pub(crate) fn clear_full(&self, wall_ms: i64) {
         let full = self.health.compare_exchange(1, 0, Ordering::AcqRel, Ordering::Acquire);
         if full.is_ok() {
             self.since_ms.store(wall_ms, Ordering::Relaxed);
@@ -94,18 +94,18 @@ mod tests {
 
     #[test]
     fn full_comes_and_goes_and_poisoned_stays() {
-        let pressure = Pressure::default();
+        let state = HealthState::default();
         let full = io::ErrorKind::StorageFull.into();
-        assert_eq!((pressure.health(), pressure.since_ms()), (Health::Good, 0));
-        pressure.fill(&full, 1);
-        pressure.fill(&full, 2);
-        assert_eq!((pressure.health(), pressure.since_ms()), (Health::Full, 1));
-        pressure.relieve(3);
-        assert_eq!((pressure.health(), pressure.since_ms()), (Health::Good, 3));
-        pressure.fill(&full, 4);
-        pressure.poison(5);
-        pressure.relieve(6);
-        pressure.fill(&full, 7);
-        assert_eq!((pressure.health(), pressure.since_ms()), (Health::Poisoned, 5));
+        assert_eq!((state.health(), state.since_ms()), (Health::Good, 0));
+        state.set_full(&full, 1);
+        state.set_full(&full, 2);
+        assert_eq!((state.health(), state.since_ms()), (Health::Full, 1));
+        state.clear_full(3);
+        assert_eq!((state.health(), state.since_ms()), (Health::Good, 3));
+        state.set_full(&full, 4);
+        state.poison(5);
+        state.clear_full(6);
+        state.set_full(&full, 7);
+        assert_eq!((state.health(), state.since_ms()), (Health::Poisoned, 5));
     }
 }

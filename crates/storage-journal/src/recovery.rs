@@ -22,10 +22,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::frame::Frame;
-use crate::group::{self, ALIGN, BadGroup, GROUP_BYTES_MAX, GroupHeader};
-use crate::pool::{Claim, Pool, Sizes};
+use crate::group::{self, ALIGN, GROUP_BYTES_MAX, GroupError, GroupHeader};
+use crate::pool::{AllocPriority, PoolOptions, SegmentPool};
 use crate::random::Random;
-use crate::segment::{self, BadHeader, FIRST_GROUP, Segment, SegmentHeader};
+use crate::segment::{self, FIRST_GROUP, HeaderError, Segment, SegmentHeader};
 use crate::vfs::{self, Vfs};
 use crate::wal::{self, Clocks, Segments, Wal, WalOptions};
 
@@ -71,7 +71,7 @@ pub enum OpenError {
         /// Name of the file.
         file: String,
         /// What is wrong.
-        reason: BadHeader,
+        reason: HeaderError,
     },
     /// The contents make no sense to the visitor.
     #[error("the journal cannot be replayed: group {lsn}: {reason}")]
@@ -88,7 +88,7 @@ pub type Visit<'a> = &'a mut dyn FnMut(RecoveredGroup) -> Result<(), String>;
 
 /// The parts that a start needs beside the disk.
 #[derive(Clone, Debug)]
-pub struct Start {
+pub struct RecoveryOptions {
     /// Sizes; a small disk makes them smaller.
     pub options: WalOptions,
     /// Source of segment identities; never the same one in two starts.
@@ -99,7 +99,7 @@ pub struct Start {
     /// know.
     pub oldest: u64,
     /// The last group that a checkpoint holds, and so proves durable; 0 without one.
-    pub proven: u64,
+    pub checkpoint_lsn: u64,
 }
 
 /// How much of a segment is looked at in one go.
@@ -114,17 +114,21 @@ const DOWNTIME_MS_MAX: i64 = 30 * 24 * 3600 * 1000;
 /// # Errors
 ///
 /// [`OpenError`]; the existing segments are unchanged then.
-pub fn open(vfs: Arc<dyn Vfs>, start: Start, visit: Visit<'_>) -> Result<(Wal, Clocks), OpenError> {
-    let Start { options, mut uuids, wall_ms, oldest, proven } = start;
+pub fn open(
+    vfs: Arc<dyn Vfs>,
+    start: RecoveryOptions,
+    visit: Visit<'_>,
+) -> Result<(Wal, Clocks), OpenError> {
+    let RecoveryOptions { options, mut uuids, wall_ms, oldest, checkpoint_lsn } = start;
     let space = vfs.space();
     let options = space.map_or(options, |space| options.on_disk_of(space.total));
-    let mut chain = Chain::find(vfs.as_ref(), (oldest, proven))?;
-    let sizes = Sizes {
+    let mut chain = Chain::find(vfs.as_ref(), (oldest, checkpoint_lsn))?;
+    let sizes = PoolOptions {
         file_bytes: options.segment_bytes,
-        spare: options.spare_segments,
+        spare: options.preallocated_segments,
         rewrites: space.is_none_or(|space| space.rewrites),
     };
-    let (pool, useless) = Pool::open(vfs.clone(), sizes, std::mem::take(&mut chain.free));
+    let (pool, useless) = SegmentPool::open(vfs.clone(), sizes, std::mem::take(&mut chain.free));
     let pool = Arc::new(pool);
     chain.leftovers.extend(useless);
     let Some(newest) = chain.segments.last().cloned() else {
@@ -160,7 +164,7 @@ pub fn open(vfs: Arc<dyn Vfs>, start: Start, visit: Visit<'_>) -> Result<(Wal, C
         wall_ms,
         oldest: newest.header.oldest.max(oldest),
     };
-    let copied = Copied::build(&tail, &header)?;
+    let copied = CopiedGroups::build(&tail, &header)?;
     // The process that has ended may have created the newest segment without living to sync the
     // folder: its name must last before the name of its successor can.
     vfs.fsync_dir("")
@@ -177,19 +181,19 @@ pub fn open(vfs: Arc<dyn Vfs>, start: Start, visit: Visit<'_>) -> Result<(Wal, C
             tracing::warn!(%error, name, "an unneeded file could not be removed");
         }
     }
-    cut(&chain.segments, &current);
+    truncate_closed(&chain.segments, &current);
     let end = FIRST_GROUP + copied.bytes.len() as u64;
     let parts = (vfs, pool, options, uuids);
     Ok((wal(parts, &chain.segments, current, (end, last_lsn)), clocks))
 }
 
 /// Gives the space behind the ends of closed segments back: what stands there does not exist.
-fn cut(closed: &[Arc<Segment>], current: &Arc<Segment>) {
+fn truncate_closed(closed: &[Arc<Segment>], current: &Arc<Segment>) {
     let next = closed.iter().skip(1).chain([current]);
     for (segment, next) in closed.iter().zip(next) {
         let end = next.header.previous_end;
         if segment.length() > end
-            && let Err(error) = segment.cut(end)
+            && let Err(error) = segment.truncate(end)
         {
             tracing::debug!(%error, "the space behind a segment's end could not be freed");
         }
@@ -211,17 +215,17 @@ fn first_header(uuid: [u8; 16], clocks: Clocks) -> SegmentHeader {
 }
 
 fn create(
-    (vfs, pool): (&dyn Vfs, &Pool),
+    (vfs, pool): (&dyn Vfs, &SegmentPool),
     header: SegmentHeader,
     groups: &[u8],
 ) -> Result<Arc<Segment>, OpenError> {
     // A start on a full disk takes the reserve: without a start nothing is ever freed.
-    wal::next_segment(vfs, pool, (header, groups), Claim::Control)
+    wal::next_segment(vfs, pool, (header, groups), AllocPriority::Control)
         .map_err(|source| OpenError::Io { what: "creating a segment".into(), source })
 }
 
 fn wal(
-    (vfs, pool, options, uuids): (Arc<dyn Vfs>, Arc<Pool>, WalOptions, Random),
+    (vfs, pool, options, uuids): (Arc<dyn Vfs>, Arc<SegmentPool>, WalOptions, Random),
     older: &[Arc<Segment>],
     current: Arc<Segment>,
     (position, lsn): (u64, u64),
@@ -269,7 +273,7 @@ impl Chain {
                 // Let go of durably, and perhaps on its way back to the pool: what stands in it
                 // means nothing.
                 Err(OpenError::Header { .. })
-                    if segment::named(name).is_some_and(|sequence| sequence < needed) =>
+                    if segment::parse_name(name).is_some_and(|sequence| sequence < needed) =>
                 {
                     leftovers.push(name.clone());
                 }
@@ -326,18 +330,22 @@ fn read_header(vfs: &dyn Vfs, name: &str) -> Result<Arc<Segment>, OpenError> {
 }
 
 /// What stands at a position of a segment.
-pub(crate) enum At {
+pub(crate) enum GroupRead {
     Group(GroupHeader, Vec<Frame>, Bytes),
     Invalid(String),
 }
 
 /// The group that should stand at a position.
-pub(crate) fn read_group(segment: &Segment, position: u64, lsn: u64) -> Result<At, OpenError> {
+pub(crate) fn read_group(
+    segment: &Segment,
+    position: u64,
+    lsn: u64,
+) -> Result<GroupRead, OpenError> {
     let Some(header) = probe(segment, position)? else {
-        return Ok(At::Invalid("no valid group header".into()));
+        return Ok(GroupRead::Invalid("no valid group header".into()));
     };
     if header.lsn != lsn {
-        return Ok(At::Invalid(format!("group {} stands where {lsn} belongs", header.lsn)));
+        return Ok(GroupRead::Invalid(format!("group {} stands where {lsn} belongs", header.lsn)));
     }
     let length = usize::try_from(header.padded()).unwrap_or(GROUP_BYTES_MAX);
     let mut bytes = vec![0; length];
@@ -345,8 +353,8 @@ pub(crate) fn read_group(segment: &Segment, position: u64, lsn: u64) -> Result<A
     bytes.truncate(read);
     let bytes = Bytes::from(bytes);
     match group::decode_frames(&bytes, &header, &segment.header.uuid) {
-        Ok(frames) => Ok(At::Group(header, frames, bytes)),
-        Err(reason) => Ok(At::Invalid(reason.to_string())),
+        Ok(frames) => Ok(GroupRead::Group(header, frames, bytes)),
+        Err(reason) => Ok(GroupRead::Invalid(reason.to_string())),
     }
 }
 
@@ -375,7 +383,7 @@ fn replay_closed(
     let mut lsn = segment.header.first_lsn;
     let mut clock_ms = i64::MIN;
     while position < next.previous_end {
-        position = show(segment, position, lsn, &mut clock_ms, visit)?;
+        position = replay_group(segment, position, lsn, &mut clock_ms, visit)?;
         lsn += 1;
     }
     if position != next.previous_end.max(FIRST_GROUP) || lsn != next.first_lsn {
@@ -393,14 +401,14 @@ fn replay_proven(
     let mut position = FIRST_GROUP;
     let mut lsn = segment.header.first_lsn;
     while position < end {
-        position = show(segment, position, lsn, clock_ms, visit)?;
+        position = replay_group(segment, position, lsn, clock_ms, visit)?;
         lsn += 1;
     }
     Ok(())
 }
 
 /// Shows the one group at a position and returns where the next one starts.
-fn show(
+fn replay_group(
     segment: &Segment,
     position: u64,
     lsn: u64,
@@ -408,8 +416,8 @@ fn show(
     visit: Visit<'_>,
 ) -> Result<u64, OpenError> {
     match read_group(segment, position, lsn)? {
-        At::Invalid(reason) => Err(corrupt(segment, position, reason)),
-        At::Group(header, frames, _) => {
+        GroupRead::Invalid(reason) => Err(corrupt(segment, position, reason)),
+        GroupRead::Group(header, frames, _) => {
             *clock_ms = header.clock_ms.max(*clock_ms);
             visit(RecoveredGroup {
                 lsn,
@@ -441,8 +449,8 @@ impl Tail {
         let mut starts = Vec::new();
         let reason = loop {
             match read_group(segment, position, lsn)? {
-                At::Invalid(reason) => break reason,
-                At::Group(header, ..) => {
+                GroupRead::Invalid(reason) => break reason,
+                GroupRead::Group(header, ..) => {
                     durable_lsn = durable_lsn.max(header.durable_lsn);
                     starts.push(position);
                     position += header.padded();
@@ -461,8 +469,8 @@ impl Tail {
         let mut unproven = Vec::new();
         for (start, lsn) in starts.iter().skip(proven).zip(first + proven as u64..) {
             match read_group(segment, *start, lsn)? {
-                At::Group(header, _, bytes) => unproven.push((header, bytes)),
-                At::Invalid(reason) => return Err(corrupt(segment, *start, reason)),
+                GroupRead::Group(header, _, bytes) => unproven.push((header, bytes)),
+                GroupRead::Invalid(reason) => return Err(corrupt(segment, *start, reason)),
             }
         }
         Ok(Self { proven_end, proven_lsn: first - 1 + proven as u64, unproven, durable_lsn })
@@ -489,24 +497,24 @@ fn durable_beyond(segment: &Segment, mut position: u64) -> Result<u64, OpenError
 }
 
 /// The unproven groups, as the fresh segment holds them.
-struct Copied {
+struct CopiedGroups {
     bytes: Vec<u8>,
     groups: Vec<RecoveredGroup>,
 }
 
-impl Copied {
+impl CopiedGroups {
     fn build(tail: &Tail, fresh: &SegmentHeader) -> Result<Self, OpenError> {
         let mut copied = Self { bytes: Vec::new(), groups: Vec::new() };
         for (header, bytes) in &tail.unproven {
             let mut moved = bytes.to_vec();
             let sealed = group::reseal(&mut moved, header, &fresh.uuid, tail.durable_lsn);
             let sealed = sealed.map(|()| Bytes::from(moved));
-            let replay = |reason: BadGroup| OpenError::Replay {
+            let replay = |reason: GroupError| OpenError::Replay {
                 lsn: header.lsn,
                 reason: reason.to_string(),
             };
-            let sealed = sealed.ok_or(BadGroup::Short).map_err(replay)?;
-            let again = GroupHeader::decode(&sealed, &fresh.uuid).ok_or(BadGroup::Frames);
+            let sealed = sealed.ok_or(GroupError::Short).map_err(replay)?;
+            let again = GroupHeader::decode(&sealed, &fresh.uuid).ok_or(GroupError::Frames);
             let frames =
                 again.and_then(|header| group::decode_frames(&sealed, &header, &fresh.uuid));
             copied.groups.push(RecoveredGroup {

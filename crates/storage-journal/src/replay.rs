@@ -1,38 +1,42 @@
 //! From a recovered group to the state.
 
-use storage::memory::image::{BatchImage, Image};
+use storage::memory::mutation::{BatchMeta, Mutation};
 use storage::memory::state::State;
 
 use crate::entry;
 use crate::frame::{FrameKind, padded};
 use crate::recovery::RecoveredGroup;
-use crate::view::Spot;
+use crate::view::BatchLocation;
 
 /// Applies one recovered group.
-pub(crate) fn replay(state: &mut State<Spot>, group: &RecoveredGroup) -> Result<(), String> {
+pub(crate) fn replay(
+    state: &mut State<BatchLocation>,
+    group: &RecoveredGroup,
+) -> Result<(), String> {
     let segment = u32::try_from(group.segment).map_err(|error| error.to_string())?;
-    let known = state.knows(group.lsn);
+    let known = state.is_checkpointed(group.lsn);
     state.begin(group.lsn);
     for frame in &group.frames {
         match frame.kind {
             FrameKind::Data => {
-                let image: BatchImage =
+                let mutation: BatchMeta =
                     entry::batch(frame, group.clock_ms).map_err(|e| e.to_string())?;
                 let position = u32::try_from(group.position + frame.at as u64);
                 let position = position.map_err(|error| error.to_string())?;
                 // With the padding, as it was counted when it was written.
                 let length = u32::try_from(padded(frame.length));
                 let length = length.map_err(|error| error.to_string())?;
-                let spot = Spot::Disk { segment, position, length };
+                let location = BatchLocation::Disk { segment, position, length };
                 match known {
-                    true => state.place_known(&image, spot),
-                    false => state.apply_batch(&image, spot),
+                    true => state.restore_batch_location(&mutation, location),
+                    false => state.apply_batch(&mutation, location),
                 }
             }
             FrameKind::Meta if known => {}
             FrameKind::Meta => {
-                let images: Vec<Image> = entry::images(frame).map_err(|error| error.to_string())?;
-                images.iter().for_each(|image| state.apply(image));
+                let mutations: Vec<Mutation> =
+                    entry::mutations(frame).map_err(|error| error.to_string())?;
+                mutations.iter().for_each(|mutation| state.apply(mutation));
             }
             FrameKind::Raft | FrameKind::Checkpoint | FrameKind::Seal => {
                 return Err(format!("frames of the kind {:?} need a newer version", frame.kind));

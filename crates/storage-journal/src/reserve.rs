@@ -13,7 +13,7 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::vfs::{self, Space, Vfs};
+use crate::vfs::{self, DiskSpace, Vfs};
 
 /// Its name.
 pub(crate) const NAME: &str = "maintenance.reserve";
@@ -29,25 +29,25 @@ pub(crate) struct Reserve {
     /// Length of the file; 0 while there is none.
     bytes: AtomicU64,
     /// Length that it had when it was given up; 0 unless it was.
-    owed: AtomicU64,
+    released_bytes: AtomicU64,
 }
 
 /// What the largest step of maintenance may write.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Need {
+pub(crate) struct ReserveDemand {
     /// Segments that are drained at once, in bytes.
-    pub(crate) drain: u64,
+    pub(crate) flush: u64,
     /// The largest resting file.
-    pub(crate) unit: u64,
+    pub(crate) data_file: u64,
     /// The state tables.
     pub(crate) state: u64,
 }
 
-impl Need {
+impl ReserveDemand {
     /// The reserve for it, on this disk.
-    fn bytes(&self, space: Option<Space>) -> u64 {
+    fn bytes(&self, space: Option<DiskSpace>) -> u64 {
         // A file is written anew when less than half of it is needed, tables also as a whole.
-        let needed = self.drain.max(self.unit / 2) + 2 * self.state + MARGIN;
+        let needed = self.flush.max(self.data_file / 2) + 2 * self.state + MARGIN;
         let most =
             space.map_or(u64::MAX, |space| (space.total / 20).max(BYTES_MAX).min(space.total / 16));
         needed.min(most) & !4095
@@ -58,7 +58,7 @@ impl Reserve {
     /// The reserve of a folder, as it was left.
     pub(crate) fn open(vfs: Arc<dyn Vfs>) -> Self {
         let length = vfs.open(NAME).and_then(|file| file.length()).unwrap_or_default();
-        Self { vfs, bytes: AtomicU64::new(length), owed: AtomicU64::new(0) }
+        Self { vfs, bytes: AtomicU64::new(length), released_bytes: AtomicU64::new(0) }
     }
 
     /// Bytes that it takes now.
@@ -67,18 +67,18 @@ impl Reserve {
     }
 
     /// Whether its space is in use, or not back yet.
-    pub(crate) fn is_given_up(&self) -> bool {
-        self.owed.load(Ordering::Acquire) > 0
+    pub(crate) fn is_released(&self) -> bool {
+        self.released_bytes.load(Ordering::Acquire) > 0
     }
 
     /// Gives the space up; false when there is none to give.
-    pub(crate) fn give_up(&self) -> bool {
+    pub(crate) fn release(&self) -> bool {
         let bytes = self.bytes();
         if bytes == 0 {
             return false;
         }
         // First of all nobody else may take it.
-        self.owed.store(bytes, Ordering::Release);
+        self.released_bytes.store(bytes, Ordering::Release);
         self.bytes.store(0, Ordering::Release);
         if let Err(error) = self.vfs.remove(NAME) {
             tracing::warn!(%error, "the reserve could not be given up");
@@ -92,10 +92,10 @@ impl Reserve {
     ///
     /// What the disk says; it is then owed still.
     pub(crate) fn restore(&self) -> io::Result<()> {
-        let owed = self.owed.load(Ordering::Acquire);
-        if owed > 0 {
-            self.make(owed)?;
-            self.owed.store(0, Ordering::Release);
+        let released = self.released_bytes.load(Ordering::Acquire);
+        if released > 0 {
+            self.allocate(released)?;
+            self.released_bytes.store(0, Ordering::Release);
         }
         Ok(())
     }
@@ -105,18 +105,18 @@ impl Reserve {
     /// # Errors
     ///
     /// What the disk says; it is then as it was.
-    pub(crate) fn suit(&self, need: Need) -> io::Result<()> {
+    pub(crate) fn grow_for(&self, need: ReserveDemand) -> io::Result<()> {
         let space = self.vfs.space();
         let (wanted, bytes) = (need.bytes(space), self.bytes());
         let more = wanted.saturating_sub(bytes);
         let fits = space.is_none_or(|space| space.available / 4 >= more);
-        if self.is_given_up() || !fits || more <= bytes / 4 {
+        if self.is_released() || !fits || more <= bytes / 4 {
             return Ok(());
         }
-        self.make(wanted)
+        self.allocate(wanted)
     }
 
-    fn make(&self, length: u64) -> io::Result<()> {
+    fn allocate(&self, length: u64) -> io::Result<()> {
         let (file, is_new) = match self.vfs.open(NAME) {
             Ok(file) => (file, false),
             Err(error) if error.kind() == io::ErrorKind::NotFound => (self.vfs.create(NAME)?, true),
@@ -138,32 +138,32 @@ mod tests {
     use super::*;
     use crate::sim::SimFs;
 
-    const NEED: Need = Need { drain: 100 << 10, unit: 0, state: 0 };
+    const NEED: ReserveDemand = ReserveDemand { flush: 100 << 10, data_file: 0, state: 0 };
 
     #[test]
     fn what_is_given_up_is_owed_until_there_is_space_again() {
         let sim = SimFs::new(1);
         let reserve = Reserve::open(Arc::new(sim.clone()));
-        assert!(!reserve.give_up() && !reserve.is_given_up(), "there was none");
-        reserve.suit(NEED).expect("space");
+        assert!(!reserve.release() && !reserve.is_released(), "there was none");
+        reserve.grow_for(NEED).expect("space");
         let bytes = reserve.bytes();
-        assert_eq!((bytes, sim.taken_bytes() as u64), (164 << 10, 164 << 10));
+        assert_eq!((bytes, sim.used_bytes() as u64), (164 << 10, 164 << 10));
         assert_eq!(Reserve::open(Arc::new(sim.clone())).bytes(), bytes, "found again");
-        assert!(reserve.give_up() && reserve.is_given_up());
-        assert_eq!((reserve.bytes(), sim.taken_bytes()), (0, 0));
+        assert!(reserve.release() && reserve.is_released());
+        assert_eq!((reserve.bytes(), sim.used_bytes()), (0, 0));
         sim.set_capacity(Some(100 << 10));
         reserve.restore().expect_err("no space");
-        reserve.suit(NEED).expect("that waits");
-        assert!(reserve.is_given_up() && sim.taken_bytes() == 0);
+        reserve.grow_for(NEED).expect("that waits");
+        assert!(reserve.is_released() && sim.used_bytes() == 0);
         sim.set_capacity(None);
         reserve.restore().expect("space");
-        assert_eq!((reserve.is_given_up(), reserve.bytes()), (false, bytes));
+        assert_eq!((reserve.is_released(), reserve.bytes()), (false, bytes));
     }
 
     #[test]
     fn it_suits_the_need_and_the_disk() {
-        let on = |total| Some(Space { total, available: total, rewrites: true });
-        let need = Need { drain: 256 << 20, unit: 4 << 30, state: 10 << 20 };
+        let on = |total| Some(DiskSpace { total, available: total, rewrites: true });
+        let need = ReserveDemand { flush: 256 << 20, data_file: 4 << 30, state: 10 << 20 };
         let exact = (2 << 30) + (20 << 20) + MARGIN;
         assert_eq!(need.bytes(None), exact);
         assert_eq!(need.bytes(on(1 << 40)), exact);

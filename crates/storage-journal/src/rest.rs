@@ -9,8 +9,8 @@
 //! Which of the files exist is not decided by their names but by the [`manifest`](crate::manifest).
 //! All of them stand in the data folder itself, beside the segments of the shared log.
 
+pub mod data_file;
 mod file;
-pub mod table;
-pub mod unit;
+pub mod state_table;
 
 pub use file::FileId;

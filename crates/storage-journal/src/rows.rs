@@ -27,12 +27,12 @@ use std::sync::Arc;
 
 use bytes::{Buf, BufMut, Bytes};
 use model::subject::Subject;
-use storage::memory::rows::{LogValue, RowKey, RowValue};
-use storage::memory::state::{Ref, Run};
-use storage::{LogId, Offset, Policy, ranges};
+use storage::memory::checkpoint_rows::{LogValue, RowKey, RowValue};
+use storage::memory::state::{Extent, StoredRef};
+use storage::{LogId, Offset, RetentionPolicy, ranges};
 
 use crate::entry;
-use crate::fields::{BadEntry, Fields, put_length};
+use crate::fields::{EntryError, FieldReader, put_length};
 
 /// Stands before ranges of records: no list of single ones is so long.
 const IN_RANGES: [u8; 4] = [0xff; 4];
@@ -72,11 +72,11 @@ pub(crate) fn put_key(key: &RowKey) -> Vec<u8> {
             of_log(&mut out, 7, log);
             out.put_u64(*block);
         }
-        RowKey::Once(log, id) => {
+        RowKey::DedupId(log, id) => {
             of_log(&mut out, 8, log);
             out.put_u128(*id);
         }
-        RowKey::Waived(log, block) => {
+        RowKey::Unpinned(log, block) => {
             of_log(&mut out, 9, log);
             out.put_u64(*block);
         }
@@ -107,7 +107,7 @@ pub(crate) fn put_value(value: &RowValue) -> Vec<u8> {
     match value {
         RowValue::Log(value) => put_log(&mut out, value),
         RowValue::Cursor(state) => entry::put_cursor(&mut out, state),
-        RowValue::Producer(window) => entry::put_window(&mut out, window),
+        RowValue::Producer(window) => entry::put_producer_state(&mut out, window),
         RowValue::Row(value) => out.put_slice(value),
         RowValue::Subject { first, last, newest } => {
             out.put_u64_le(*first);
@@ -117,13 +117,13 @@ pub(crate) fn put_value(value: &RowValue) -> Vec<u8> {
         }
         RowValue::Refs(refs) => {
             put_length(&mut out, refs.len());
-            for (place, held) in refs {
+            for (place, reference) in refs {
                 out.put_u64_le(*place);
-                out.put_u64_le(held.log.0);
-                out.put_u64_le(held.offset);
-                out.put_u8(held.priority);
-                out.put_u32_le(held.deliveries);
-                out.put_i64_le(held.not_before_ms);
+                out.put_u64_le(reference.log.0);
+                out.put_u64_le(reference.offset);
+                out.put_u8(reference.priority);
+                out.put_u32_le(reference.deliveries);
+                out.put_i64_le(reference.not_before_ms);
             }
         }
         RowValue::Records(ranges) => {
@@ -134,7 +134,7 @@ pub(crate) fn put_value(value: &RowValue) -> Vec<u8> {
                 out.put_u16_le((range.end - 1) as u16);
             }
         }
-        RowValue::Once(offset, at_ms) => {
+        RowValue::DedupId(offset, at_ms) => {
             out.put_u64_le(*offset);
             out.put_i64_le(*at_ms);
         }
@@ -144,21 +144,21 @@ pub(crate) fn put_value(value: &RowValue) -> Vec<u8> {
 
 fn put_log(out: &mut Vec<u8>, value: &LogValue) {
     entry::put_log(out, &value.row);
-    entry::put_policy(out, value.policy.as_deref().unwrap_or(&Policy::default()));
+    entry::put_policy(out, value.policy.as_deref().unwrap_or(&RetentionPolicy::default()));
     out.put_u64_le(value.counted_from);
     out.put_u64_le(value.visible);
     out.put_u64_le(value.visible_bytes);
     out.put_u64_le(value.bytes);
-    put_length(out, value.runs.len());
-    for run in &value.runs {
-        out.put_u64_le(run.base);
-        out.put_u64_le(run.last);
-        out.put_u64_le(run.file);
-        out.put_u64_le(run.section.0);
-        out.put_u32_le(run.section.1);
-        out.put_u32_le(run.bytes);
-        out.put_i64_le(run.max_timestamp_ms);
-        out.put_i64_le(run.appended_ms);
+    put_length(out, value.extents.len());
+    for extent in &value.extents {
+        out.put_u64_le(extent.base);
+        out.put_u64_le(extent.last);
+        out.put_u64_le(extent.file);
+        out.put_u64_le(extent.section.0);
+        out.put_u32_le(extent.section.1);
+        out.put_u32_le(extent.bytes);
+        out.put_i64_le(extent.max_timestamp_ms);
+        out.put_i64_le(extent.appended_ms);
     }
 }
 
@@ -167,8 +167,8 @@ fn put_log(out: &mut Vec<u8>, value: &LogValue) {
 /// # Errors
 ///
 /// [`BadEntry`] when it is of a newer version.
-pub(crate) fn row(key: &Bytes, value: Bytes) -> Result<(RowKey, RowValue), BadEntry> {
-    let bad = BadEntry("key of a row");
+pub(crate) fn row(key: &Bytes, value: Bytes) -> Result<(RowKey, RowValue), EntryError> {
+    let bad = EntryError("key of a row");
     let mut rest = key.clone();
     let tag = rest.try_get_u8().map_err(|_| bad)?;
     if tag == 4 {
@@ -179,18 +179,18 @@ pub(crate) fn row(key: &Bytes, value: Bytes) -> Result<(RowKey, RowValue), BadEn
         return Ok((RowKey::Row(table, rest), RowValue::Row(value)));
     }
     let log = LogId(rest.try_get_u64().map_err(|_| bad)?);
-    let mut fields = Fields { rest: value, what: "value of a row" };
+    let mut fields = FieldReader { rest: value, field: "value of a row" };
     Ok(match tag {
         1 => (RowKey::Log(log), RowValue::Log(log_value(&mut fields)?)),
         2 => (RowKey::Cursor(rest, log), RowValue::Cursor(entry::cursor(&mut fields)?)),
         3 => {
             let id = rest.try_get_i64().map_err(|_| bad)?;
-            (RowKey::Producer(log, id), RowValue::Producer(entry::window(&mut fields)?))
+            (RowKey::Producer(log, id), RowValue::Producer(entry::producer_state(&mut fields)?))
         }
         5 => {
             let subject = Subject::from_canonical(rest).map_err(|_| bad)?;
             let (first, last) = (fields.u64()?, fields.u64()?);
-            let newest = fields.list(8, Fields::u64)?;
+            let newest = fields.list(8, FieldReader::u64)?;
             (RowKey::Subject(log, subject), RowValue::Subject { first, last, newest })
         }
         6 => {
@@ -200,42 +200,44 @@ pub(crate) fn row(key: &Bytes, value: Bytes) -> Result<(RowKey, RowValue), BadEn
                 let (log, offset) = (LogId(fields.u64()?), fields.u64()?);
                 let (priority, deliveries) = (fields.u8()?, fields.u32()?);
                 let not_before_ms = fields.i64()?;
-                Ok((place, Ref { log, offset, priority, deliveries, not_before_ms }))
+                Ok((place, StoredRef { log, offset, priority, deliveries, not_before_ms }))
             })?;
             (RowKey::Refs(log, block), RowValue::Refs(refs))
         }
         7 | 9 => {
             let block = rest.try_get_u64().map_err(|_| bad)?;
-            let key = if tag == 7 { RowKey::Deleted } else { RowKey::Waived };
+            let key = if tag == 7 { RowKey::Deleted } else { RowKey::Unpinned };
             (key(log, block), RowValue::Records(records(block, &mut fields)?))
         }
         8 => {
             let id = rest.try_get_u128().map_err(|_| bad)?;
-            (RowKey::Once(log, id), RowValue::Once(fields.u64()?, fields.i64()?))
+            (RowKey::DedupId(log, id), RowValue::DedupId(fields.u64()?, fields.i64()?))
         }
-        _ => return Err(BadEntry("kind of a row")),
+        _ => return Err(EntryError("kind of a row")),
     })
 }
 
-fn records(block: u64, fields: &mut Fields) -> Result<Vec<Range<Offset>>, BadEntry> {
+fn records(block: u64, fields: &mut FieldReader) -> Result<Vec<Range<Offset>>, EntryError> {
     let offset = |low: u16| block << 16 | u64::from(low);
     if !fields.rest.starts_with(&IN_RANGES) {
-        return Ok(ranges::of(fields.list(2, Fields::u16)?.into_iter().map(offset)));
+        return Ok(ranges::of(fields.list(2, FieldReader::u16)?.into_iter().map(offset)));
     }
     fields.take(IN_RANGES.len())?;
     fields.list(4, |fields| Ok(offset(fields.u16()?)..offset(fields.u16()?).saturating_add(1)))
 }
 
-fn log_value(fields: &mut Fields) -> Result<LogValue, BadEntry> {
+fn log_value(fields: &mut FieldReader) -> Result<LogValue, EntryError> {
     Ok(LogValue {
         row: entry::log(fields)?,
-        policy: Some(entry::policy(fields)?).filter(|p| *p != Policy::default()).map(Box::new),
+        policy: Some(entry::policy(fields)?)
+            .filter(|p| *p != RetentionPolicy::default())
+            .map(Box::new),
         counted_from: fields.u64()?,
         visible: fields.u64()?,
         visible_bytes: fields.u64()?,
         bytes: fields.u64()?,
-        runs: fields.list(56, |fields| {
-            Ok(Run {
+        extents: fields.list(56, |fields| {
+            Ok(Extent {
                 base: fields.u64()?,
                 last: fields.u64()?,
                 file: fields.u64()?,
@@ -250,15 +252,16 @@ fn log_value(fields: &mut Fields) -> Result<LogValue, BadEntry> {
 
 #[cfg(test)]
 mod tests {
-    use storage::memory::image::{LogRow, Window, WindowBatch};
-    use storage::{CursorState, Mode, Pending};
+    use storage::memory::mutation::{LogRow, ProducerBatch, ProducerState};
+    use storage::{CursorState, PendingRecord, WriteMode};
 
     use super::*;
 
     fn rows() -> Vec<(RowKey, RowValue)> {
         let log = LogId(7);
-        let row = LogRow { log, mode: Mode::Async, first: 2, next: 9, lease: 4, dropped: false };
-        let run = Run {
+        let row =
+            LogRow { log, mode: WriteMode::Async, first: 2, next: 9, lease: 4, dropped: false };
+        let extent = Extent {
             base: 1,
             last: 8,
             file: 3 << 32 | 4,
@@ -269,24 +272,28 @@ mod tests {
         };
         let value = LogValue {
             row,
-            policy: Some(Box::new(Policy { max_records: Some(5), ..Policy::default() })),
+            policy: Some(Box::new(RetentionPolicy {
+                max_records: Some(5),
+                ..RetentionPolicy::default()
+            })),
             counted_from: 3,
             visible: 4,
             visible_bytes: 5,
             bytes: 6,
-            runs: vec![run],
+            extents: vec![extent],
         };
-        let pending = vec![Pending { offset: 3, deliveries: 1, deadline_ms: 9 }];
-        let done = [4..5, 7..9].to_vec();
-        let batch = WindowBatch { first_sequence: 1, last_sequence: 2, base: 3, last: 4 };
-        let window = Window { epoch: 1, batches: [batch].into() };
-        let held = Ref { log: LogId(2), offset: 8, priority: 1, deliveries: 3, not_before_ms: -4 };
+        let pending = vec![PendingRecord { offset: 3, deliveries: 1, deadline_ms: 9 }];
+        let acked = [4..5, 7..9].to_vec();
+        let batch = ProducerBatch { first_sequence: 1, last_sequence: 2, base: 3, last: 4 };
+        let window = ProducerState { epoch: 1, batches: [batch].into() };
+        let reference =
+            StoredRef { log: LogId(2), offset: 8, priority: 1, deliveries: 3, not_before_ms: -4 };
         let subject = Subject::from_canonical(Bytes::from_static(b"a/b")).expect("canonical");
         vec![
             (RowKey::Log(log), RowValue::Log(value)),
             (
                 RowKey::Cursor(Bytes::from("name"), log),
-                RowValue::Cursor(CursorState { floor: 3, done, pending }),
+                RowValue::Cursor(CursorState { floor: 3, acked, pending }),
             ),
             (RowKey::Producer(log, -5), RowValue::Producer(window)),
             (RowKey::Row("table".into(), Bytes::from("k")), RowValue::Row(Bytes::from("v"))),
@@ -294,11 +301,11 @@ mod tests {
                 RowKey::Subject(log, subject),
                 RowValue::Subject { first: 1, last: 6, newest: vec![5, 6] },
             ),
-            (RowKey::Refs(log, 2), RowValue::Refs(vec![(513, held)])),
+            (RowKey::Refs(log, 2), RowValue::Refs(vec![(513, reference)])),
             (RowKey::Deleted(log, 0), RowValue::Records(vec![0..10, 0xffff..0x1_0000])),
-            (RowKey::Once(log, u128::MAX), RowValue::Once(4, 5)),
+            (RowKey::DedupId(log, u128::MAX), RowValue::DedupId(4, 5)),
             (
-                RowKey::Waived(log, 1),
+                RowKey::Unpinned(log, 1),
                 RowValue::Records(vec![0x1_0002..0x1_0007, 0x1_0009..0x1_000a]),
             ),
         ]
@@ -340,7 +347,7 @@ mod tests {
             }
             keys.extend([-1, 0, 1].map(|id| RowKey::Producer(log, id)));
             keys.extend([RowKey::Log(log), RowKey::Refs(log, n), RowKey::Deleted(log, n)]);
-            keys.extend([RowKey::Once(log, n.into()), RowKey::Waived(log, n)]);
+            keys.extend([RowKey::DedupId(log, n.into()), RowKey::Unpinned(log, n)]);
         }
         for one in &keys {
             for other in &keys {
@@ -358,8 +365,8 @@ mod tests {
                 let _ = row(&Bytes::copy_from_slice(&key_bytes[..cut]), value_bytes.clone().into());
             }
             for cut in 0..value_bytes.len() {
-                let told = row(&key_bytes.clone().into(), value_bytes[..cut].to_vec().into());
-                assert!(told.is_err() || matches!(value, RowValue::Row(_)), "{key:?} {cut}");
+                let result = row(&key_bytes.clone().into(), value_bytes[..cut].to_vec().into());
+                assert!(result.is_err() || matches!(value, RowValue::Row(_)), "{key:?} {cut}");
             }
         }
     }

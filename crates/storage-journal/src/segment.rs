@@ -24,7 +24,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 
-use crate::frame::{self, BadFrame, Frame, put, u32_at, u64_at};
+use crate::frame::{self, Frame, FrameError, put, u32_at, u64_at};
 use crate::random::Uuid;
 use crate::vfs::{self, Vfs, VfsFile};
 
@@ -64,7 +64,7 @@ pub struct SegmentHeader {
 
 /// Why bytes are not a segment header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum BadHeader {
+pub enum HeaderError {
     /// Neither copy is valid.
     #[error("no valid segment header")]
     Invalid,
@@ -106,13 +106,13 @@ impl SegmentHeader {
     /// # Errors
     ///
     /// [`BadHeader`] when there is no header to believe, or one that is too new.
-    pub fn decode(bytes: &[u8]) -> Result<Self, BadHeader> {
+    pub fn decode(bytes: &[u8]) -> Result<Self, HeaderError> {
         let first = Self::decode_copy(bytes.get(..COPY_BYTES));
         let second = Self::decode_copy(bytes.get(COPY_BYTES..2 * COPY_BYTES));
         match (first, second) {
-            (Err(BadHeader::Invalid), other) | (other, Err(BadHeader::Invalid)) => other,
+            (Err(HeaderError::Invalid), other) | (other, Err(HeaderError::Invalid)) => other,
             (first, second) if first == second => first,
-            (_, _) => Err(BadHeader::Ambiguous),
+            (_, _) => Err(HeaderError::Ambiguous),
         }
     }
 
@@ -120,22 +120,22 @@ impl SegmentHeader {
     pub(crate) fn bad_copies(bytes: &[u8]) -> impl Iterator<Item = u64> {
         let copies = [0, COPY_BYTES];
         let bad = move |at: &usize| {
-            Self::decode_copy(bytes.get(*at..at + COPY_BYTES)) == Err(BadHeader::Invalid)
+            Self::decode_copy(bytes.get(*at..at + COPY_BYTES)) == Err(HeaderError::Invalid)
         };
         copies.into_iter().filter(bad).map(|at| at as u64)
     }
 
-    fn decode_copy(bytes: Option<&[u8]>) -> Result<Self, BadHeader> {
-        let copy = bytes.ok_or(BadHeader::Invalid)?;
+    fn decode_copy(bytes: Option<&[u8]>) -> Result<Self, HeaderError> {
+        let copy = bytes.ok_or(HeaderError::Invalid)?;
         let crc = crc32c::crc32c(copy.get(..COPY_BYTES - 4).unwrap_or_default());
         if copy.get(..8) != Some(MAGIC) || u32_at(copy, COPY_BYTES - 4) != Some(crc) {
-            return Err(BadHeader::Invalid);
+            return Err(HeaderError::Invalid);
         }
         let features = u32_at(copy, 20).unwrap_or_default() & !INCOMPAT_KNOWN
             | u32_at(copy, 16).unwrap_or_default() & !RO_COMPAT_KNOWN;
         let format = u32_at(copy, 8).unwrap_or_default() as u16;
         if format != FORMAT || features != 0 {
-            return Err(BadHeader::TooNew { format, features });
+            return Err(HeaderError::TooNew { format, features });
         }
         let number = |at| u64_at(copy, at).unwrap_or_default();
         let uuid = |at: usize| -> Uuid {
@@ -180,13 +180,13 @@ pub enum ReadError {
     },
     /// The bytes are not the frame that was written there.
     #[error("segment {sequence} is damaged at {position}: {reason}")]
-    Damaged {
+    Corrupt {
         /// Which segment.
         sequence: u64,
         /// Where in it.
         position: u64,
         /// What is wrong.
-        reason: BadFrame,
+        reason: FrameError,
     },
 }
 
@@ -218,13 +218,13 @@ impl Segment {
     }
 
     /// The file has space up to `length`, and was written up to `filled`.
-    pub(crate) fn grown(&self, length: u64, filled: u64) {
+    pub(crate) fn record_growth(&self, length: u64, filled: u64) {
         self.filled.fetch_max(filled, Ordering::Relaxed);
         self.length.fetch_max(length.max(filled), Ordering::Relaxed);
     }
 
     /// Gives the space behind the end of a closed segment back.
-    pub(crate) fn cut(&self, end: u64) -> io::Result<()> {
+    pub(crate) fn truncate(&self, end: u64) -> io::Result<()> {
         self.file.truncate(end)?;
         let length = self.file.length()?;
         self.length.store(length, Ordering::Relaxed);
@@ -244,7 +244,7 @@ impl Segment {
             .map_err(|source| ReadError::Io { sequence, source })?;
         bytes.truncate(read);
         frame::decode(&Bytes::from(bytes), 0, frame::seed(&self.header.uuid))
-            .map_err(|reason| ReadError::Damaged { sequence, position, reason })
+            .map_err(|reason| ReadError::Corrupt { sequence, position, reason })
     }
 }
 
@@ -254,7 +254,7 @@ pub(crate) fn name(sequence: u64) -> String {
 }
 
 /// The sequence that the name of a finished segment tells.
-pub(crate) fn named(name: &str) -> Option<u64> {
+pub(crate) fn parse_name(name: &str) -> Option<u64> {
     name.strip_suffix(".seg")?.parse().ok()
 }
 
@@ -327,7 +327,7 @@ mod tests {
             bytes[broken + 50] ^= 1;
             assert_eq!(SegmentHeader::decode(&bytes), Ok(header()));
             bytes[(broken + COPY_BYTES) % (2 * COPY_BYTES)] ^= 1;
-            assert_eq!(SegmentHeader::decode(&bytes), Err(BadHeader::Invalid));
+            assert_eq!(SegmentHeader::decode(&bytes), Err(HeaderError::Invalid));
         }
     }
 
@@ -338,7 +338,7 @@ mod tests {
         put(&mut copy, 20, &1_u32.to_le_bytes());
         let crc = crc32c::crc32c(&copy[..COPY_BYTES - 4]);
         put(&mut copy, COPY_BYTES - 4, &crc.to_le_bytes());
-        let refused = Err(BadHeader::TooNew { format: 1, features: 1 });
+        let refused = Err(HeaderError::TooNew { format: 1, features: 1 });
         assert_eq!(SegmentHeader::decode(&copy.repeat(2)), refused);
     }
 }

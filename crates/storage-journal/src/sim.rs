@@ -65,7 +65,7 @@ pub struct Counts {
     /// Calls of `fdatasync`.
     pub syncs: u64,
     /// Calls of `fsync_dir`.
-    pub folder_syncs: u64,
+    pub dir_syncs: u64,
     /// Files created.
     pub creates: u64,
     /// Files renamed.
@@ -83,7 +83,7 @@ pub struct Counts {
 impl Counts {
     /// Syncs of files and folders.
     pub fn all_syncs(&self) -> u64 {
-        self.syncs + self.folder_syncs
+        self.syncs + self.dir_syncs
     }
 }
 
@@ -97,7 +97,7 @@ impl Sub for Counts {
             reads: self.reads - before.reads,
             bytes_read: self.bytes_read - before.bytes_read,
             syncs: self.syncs - before.syncs,
-            folder_syncs: self.folder_syncs - before.folder_syncs,
+            dir_syncs: self.dir_syncs - before.dir_syncs,
             creates: self.creates - before.creates,
             renames: self.renames - before.renames,
             removes: self.removes - before.removes,
@@ -176,7 +176,7 @@ impl SimFs {
     }
 
     /// Forgets the faults that have not struck yet.
-    pub fn disarm(&self) {
+    pub fn clear_faults(&self) {
         self.disk().faults.clear();
     }
 
@@ -193,14 +193,14 @@ impl SimFs {
     }
 
     /// Bytes that are taken, in whole blocks, by files that have a name or are open.
-    pub fn taken_bytes(&self) -> usize {
-        self.disk().taken_bytes()
+    pub fn used_bytes(&self) -> usize {
+        self.disk().used_bytes()
     }
 
     /// Removes all files and folders for good, as somebody who cleans up too much.
     ///
     /// Files that are open stay readable and writable and vanish with the process.
-    pub fn empty_folder(&self) {
+    pub fn clear_dir(&self) {
         let mut disk = self.disk();
         disk.names = disk::Names::default();
         disk.durable_names = disk::Names::default();
@@ -208,13 +208,13 @@ impl SimFs {
     }
 
     /// As [`Self::empty_folder`], and the folder is gone until the next process makes it again.
-    pub fn remove_folder(&self) {
-        self.empty_folder();
+    pub fn remove_dir(&self) {
+        self.clear_dir();
         self.disk().gone = true;
     }
 
     /// Lets reads of these bytes of a file fail; false when there is no such file.
-    pub fn spoil(&self, name: &str, from: usize, to: usize) -> bool {
+    pub fn mark_unreadable(&self, name: &str, from: usize, to: usize) -> bool {
         let mut disk = self.disk();
         let Ok(inode) = disk.named(name) else { return false };
         disk.file_mut(inode).map(|file| file.bad.push((from, to))).is_ok()
@@ -230,7 +230,7 @@ impl SimFs {
     /// Puts bytes into a file, on the disk and in the cache, as no process has written them.
     ///
     /// Returns false when there is no such file.
-    pub fn plant(&self, name: &str, position: usize, bytes: &[u8]) -> bool {
+    pub fn overwrite(&self, name: &str, position: usize, bytes: &[u8]) -> bool {
         self.tamper(name, |file| {
             file.write(position, bytes);
             true
@@ -255,19 +255,19 @@ impl SimFs {
     /// They are filled with garbage, now and whenever a file comes to such a name; what
     /// `allocate` adds to them is garbage too. Garbage is random bytes and blocks that were valid
     /// once. For names of files in a pool, or of files that are recycled but not yet written.
-    pub fn poison_free(&self, names: &[&str]) {
+    pub fn fill_free_with_garbage(&self, names: &[&str]) {
         let mut disk = self.disk();
         disk.free_names = names.iter().map(|name| (*name).to_owned()).collect();
         let files: Vec<_> = disk.names.files.iter().map(|(name, id)| (name.clone(), *id)).collect();
         for (name, inode) in files {
-            disk.poison_if_free(&name, inode);
+            disk.fill_if_free(&name, inode);
         }
     }
 
     /// Lets a loss of power leave garbage, and not zeros, in space that was new since the last
     /// sync and whose writes are lost.
-    pub fn poison_tails(&self, poisoned: bool) {
-        self.disk().poisoned_tails = poisoned;
+    pub fn set_garbage_tails(&self, poisoned: bool) {
+        self.disk().garbage_tails = poisoned;
     }
 }
 

@@ -12,14 +12,14 @@ use std::time::{Duration, Instant};
 use crate::vfs::VfsFile;
 
 /// What a sync has returned, and how long it took.
-pub(crate) type Synced = (io::Result<()>, Duration);
+pub(crate) type SyncResult = (io::Result<()>, Duration);
 
 /// Called on the syncing thread after each sync.
 pub(crate) type OnDone = Arc<dyn Fn() + Send + Sync>;
 
 /// See the module's text.
 pub(crate) struct Syncer {
-    desk: Arc<Desk>,
+    slot: Arc<SyncSlot>,
     /// None: syncs are done by whoever waits for them.
     on_done: Option<OnDone>,
     thread: Option<thread::JoinHandle<()>>,
@@ -27,36 +27,36 @@ pub(crate) struct Syncer {
 
 impl std::fmt::Debug for Syncer {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Syncer").field("desk", &self.desk).finish_non_exhaustive()
+        f.debug_struct("Syncer").field("desk", &self.slot).finish_non_exhaustive()
     }
 }
 
 #[derive(Debug, Default)]
-struct Desk {
-    order: Mutex<Order>,
-    ordered: Condvar,
+struct SyncSlot {
+    state: Mutex<SlotState>,
+    requested: Condvar,
     done: Condvar,
 }
 
 #[derive(Debug, Default)]
-enum Order {
+enum SlotState {
     #[default]
     None,
-    Wanted(Arc<dyn VfsFile>),
+    Requested(Arc<dyn VfsFile>),
     Running,
-    Done(Synced),
+    Done(SyncResult),
     Closed,
 }
 
 impl Syncer {
     /// Syncs are done by whoever waits for them.
     pub(crate) fn inline() -> Self {
-        Self { desk: Arc::default(), on_done: None, thread: None }
+        Self { slot: Arc::default(), on_done: None, thread: None }
     }
 
     /// Syncs are done by a thread.
     pub(crate) fn threaded(on_done: OnDone) -> Self {
-        Self { desk: Arc::default(), on_done: Some(on_done), thread: None }
+        Self { slot: Arc::default(), on_done: Some(on_done), thread: None }
     }
 
     /// Starts a sync; the one before it must have been waited for.
@@ -64,10 +64,10 @@ impl Syncer {
         if self.thread.is_none()
             && let Some(on_done) = &self.on_done
         {
-            let (desk, on_done) = (self.desk.clone(), on_done.clone());
+            let (slot, on_done) = (self.slot.clone(), on_done.clone());
             let spawned = thread::Builder::new()
                 .name("syncer".into())
-                .spawn(move || desk.run(on_done.as_ref()));
+                .spawn(move || slot.run(on_done.as_ref()));
             match spawned {
                 Ok(thread) => self.thread = Some(thread),
                 Err(error) => {
@@ -77,66 +77,66 @@ impl Syncer {
                 }
             }
         }
-        *self.desk.order() = Order::Wanted(file);
-        self.desk.ordered.notify_one();
+        *self.slot.state() = SlotState::Requested(file);
+        self.slot.requested.notify_one();
     }
 
     /// The result of the sync that was started; waits for it.
-    pub(crate) fn wait(&mut self) -> Synced {
+    pub(crate) fn wait(&mut self) -> SyncResult {
         let threaded = self.thread.is_some();
-        let mut order = self.desk.order();
+        let mut state = self.slot.state();
         loop {
-            match std::mem::take(&mut *order) {
-                Order::Done(synced) => return synced,
-                Order::Wanted(file) if !threaded => {
-                    drop(order);
+            match std::mem::take(&mut *state) {
+                SlotState::Done(synced) => return synced,
+                SlotState::Requested(file) if !threaded => {
+                    drop(state);
                     return sync(file.as_ref());
                 }
-                Order::None | Order::Closed => {
+                SlotState::None | SlotState::Closed => {
                     return (Err(io::Error::other("the sync was lost")), Duration::ZERO);
                 }
-                waiting @ (Order::Wanted(_) | Order::Running) => *order = waiting,
+                waiting @ (SlotState::Requested(_) | SlotState::Running) => *state = waiting,
             }
-            order = self.desk.done.wait(order).unwrap_or_else(PoisonError::into_inner);
+            state = self.slot.done.wait(state).unwrap_or_else(PoisonError::into_inner);
         }
     }
 }
 
 /// Syncs a file here and now.
-pub(crate) fn sync(file: &dyn VfsFile) -> Synced {
+pub(crate) fn sync(file: &dyn VfsFile) -> SyncResult {
     let started = Instant::now();
     let result = file.fdatasync();
     (result, started.elapsed())
 }
 
-impl Desk {
-    fn order(&self) -> MutexGuard<'_, Order> {
-        self.order.lock().unwrap_or_else(PoisonError::into_inner)
+impl SyncSlot {
+    fn state(&self) -> MutexGuard<'_, SlotState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn run(&self, on_done: &(dyn Fn() + Send + Sync)) {
-        let mut order = self.order();
+        let mut state = self.state();
         loop {
-            match std::mem::take(&mut *order) {
-                Order::Closed => return,
-                Order::Wanted(file) => {
-                    *order = Order::Running;
-                    drop(order);
+            match std::mem::take(&mut *state) {
+                SlotState::Closed => return,
+                SlotState::Requested(file) => {
+                    *state = SlotState::Running;
+                    drop(state);
                     let synced = sync(file.as_ref());
                     drop(file);
-                    order = self.order();
-                    if matches!(*order, Order::Closed) {
+                    state = self.state();
+                    if matches!(*state, SlotState::Closed) {
                         return;
                     }
-                    *order = Order::Done(synced);
+                    *state = SlotState::Done(synced);
                     self.done.notify_one();
-                    drop(order);
+                    drop(state);
                     on_done();
-                    order = self.order();
+                    state = self.state();
                 }
-                other @ (Order::None | Order::Running | Order::Done(_)) => {
-                    *order = other;
-                    order = self.ordered.wait(order).unwrap_or_else(PoisonError::into_inner);
+                other @ (SlotState::None | SlotState::Running | SlotState::Done(_)) => {
+                    *state = other;
+                    state = self.requested.wait(state).unwrap_or_else(PoisonError::into_inner);
                 }
             }
         }
@@ -145,8 +145,8 @@ impl Desk {
 
 impl Drop for Syncer {
     fn drop(&mut self) {
-        *self.desk.order() = Order::Closed;
-        self.desk.ordered.notify_one();
+        *self.slot.state() = SlotState::Closed;
+        self.slot.requested.notify_one();
         if let Some(thread) = self.thread.take()
             && thread.join().is_err()
         {

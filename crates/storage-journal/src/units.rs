@@ -10,12 +10,14 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 
 use hashbrown::HashMap;
 use model::filter::Filter;
-use storage::memory::query::{Miss, Search};
-use storage::memory::state::{Hidden, Run};
+use storage::memory::query::{FetchError, Search};
+use storage::memory::state::{DeletedOffsets, Extent};
 use storage::{Offset, ReadError, StoredBatch};
 
 use crate::rest::FileId;
-use crate::rest::unit::{self, Kind, RestError, Rested, RunIndex, Unit, Wanted};
+use crate::rest::data_file::{
+    self, DataFile, DataFileError, DataFileKind, ExtentIndex, FlushedBatch, RecordFilter,
+};
 use crate::vfs::Vfs;
 
 /// Files that are kept open.
@@ -23,34 +25,34 @@ const OPEN_MAX: usize = 256;
 
 /// See the module's text.
 #[derive(Debug)]
-pub(crate) struct Units {
+pub(crate) struct DataFileCache {
     vfs: Arc<dyn Vfs>,
-    kinds: RwLock<HashMap<FileId, Kind>>,
-    open: Mutex<Kept<FileId, Arc<Unit>>>,
-    indexes: Mutex<Kept<(FileId, u64), Arc<RunIndex>>>,
+    kinds: RwLock<HashMap<FileId, DataFileKind>>,
+    open: Mutex<BoundedCache<FileId, Arc<DataFile>>>,
+    indexes: Mutex<BoundedCache<(FileId, u64), Arc<ExtentIndex>>>,
 }
 
 /// How often something was found open.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Hits {
-    pub(crate) found: u64,
-    pub(crate) missed: u64,
+pub(crate) struct CacheStats {
+    pub(crate) hits: u64,
+    pub(crate) misses: u64,
     pub(crate) bytes: u64,
 }
 
-impl Units {
+impl DataFileCache {
     /// No file is known yet; indexes may take `index_bytes`.
     pub(crate) fn new(vfs: Arc<dyn Vfs>, index_bytes: usize) -> Self {
         Self {
             vfs,
             kinds: RwLock::default(),
-            open: Mutex::new(Kept::new(OPEN_MAX)),
-            indexes: Mutex::new(Kept::new(index_bytes)),
+            open: Mutex::new(BoundedCache::new(OPEN_MAX)),
+            indexes: Mutex::new(BoundedCache::new(index_bytes)),
         }
     }
 
     /// A file may be read from now on.
-    pub(crate) fn add(&self, id: FileId, kind: Kind) {
+    pub(crate) fn add(&self, id: FileId, kind: DataFileKind) {
         self.kinds.write().unwrap_or_else(PoisonError::into_inner).insert(id, kind);
     }
 
@@ -61,32 +63,32 @@ impl Units {
     }
 
     /// The open file.
-    pub(crate) fn unit(&self, id: FileId) -> Result<Arc<Unit>, Miss> {
-        if let Some(unit) = lock(&self.open).get(&id) {
-            return Ok(unit);
+    pub(crate) fn get(&self, id: FileId) -> Result<Arc<DataFile>, FetchError> {
+        if let Some(data_file) = lock(&self.open).get(&id) {
+            return Ok(data_file);
         }
         let kind = self.kinds.read().unwrap_or_else(PoisonError::into_inner).get(&id).copied();
-        let kind = kind.ok_or(Miss::Moved)?;
-        let unit = match Unit::open(&self.vfs, id, kind) {
-            Ok(unit) => Arc::new(unit),
+        let kind = kind.ok_or(FetchError::Moved)?;
+        let data_file = match DataFile::open(&self.vfs, id, kind) {
+            Ok(data_file) => Arc::new(data_file),
             // It may have gone between the two looks.
-            Err(_) if !self.knows(id) => return Err(Miss::Moved),
+            Err(_) if !self.knows(id) => return Err(FetchError::Moved),
             Err(error) => return Err(unreadable(&error)),
         };
-        lock(&self.open).insert(id, unit.clone(), unit::names(id, kind).count());
-        Ok(unit)
+        lock(&self.open).insert(id, data_file.clone(), data_file::names(id, kind).count());
+        Ok(data_file)
     }
 
     fn knows(&self, id: FileId) -> bool {
         self.kinds.read().unwrap_or_else(PoisonError::into_inner).contains_key(&id)
     }
 
-    fn index(&self, unit: &Unit, run: &Run) -> Result<Arc<RunIndex>, Miss> {
-        let key = (unit.id(), run.section.0);
+    fn index(&self, data_file: &DataFile, extent: &Extent) -> Result<Arc<ExtentIndex>, FetchError> {
+        let key = (data_file.id(), extent.section.0);
         if let Some(index) = lock(&self.indexes).get(&key) {
             return Ok(index);
         }
-        let index = unit.index(run.section).map_err(|error| unreadable(&error))?;
+        let index = data_file.index(extent.section).map_err(|error| unreadable(&error))?;
         let index = Arc::new(index);
         lock(&self.indexes).insert(key, index.clone(), index.memory_bytes());
         Ok(index)
@@ -95,119 +97,123 @@ impl Units {
     /// Does something with an open run.
     fn with<T>(
         &self,
-        run: &Run,
-        look: impl FnOnce(&unit::Run<'_>) -> Result<T, RestError>,
-    ) -> Result<T, Miss> {
-        let unit = self.unit(FileId(run.file))?;
-        let index = self.index(&unit, run)?;
-        look(&unit.run(&index)).map_err(|error| unreadable(&error))
+        extent: &Extent,
+        query: impl FnOnce(&data_file::ExtentReader<'_>) -> Result<T, DataFileError>,
+    ) -> Result<T, FetchError> {
+        let data_file = self.get(FileId(extent.file))?;
+        let index = self.index(&data_file, extent)?;
+        query(&data_file.reader(&index)).map_err(|error| unreadable(&error))
     }
 
     pub(crate) fn read(
         &self,
-        run: &Run,
+        extent: &Extent,
         from: Offset,
         max_bytes: usize,
-    ) -> Result<Vec<StoredBatch>, Miss> {
-        let batches = self.rested(run, from, max_bytes)?;
+    ) -> Result<Vec<StoredBatch>, FetchError> {
+        let batches = self.read_batches(extent, from, max_bytes)?;
         Ok(batches.into_iter().map(stored).collect())
     }
 
     /// Batches with all that is known of them.
-    pub(crate) fn rested(
+    pub(crate) fn read_batches(
         &self,
-        run: &Run,
+        extent: &Extent,
         from: Offset,
         max_bytes: usize,
-    ) -> Result<Vec<Rested>, Miss> {
-        self.with(run, |open| open.read(from, max_bytes))
+    ) -> Result<Vec<FlushedBatch>, FetchError> {
+        self.with(extent, |open| open.read(from, max_bytes))
     }
 
     pub(crate) fn next(
         &self,
-        run: &Run,
+        extent: &Extent,
         filter: &Filter,
         from: Offset,
-        hidden: &Hidden,
-    ) -> Result<Option<Offset>, Miss> {
+        hidden: &DeletedOffsets,
+    ) -> Result<Option<Offset>, FetchError> {
         let hides = |offset| hidden.hides(offset);
-        let wanted = wanted(filter, run, hidden, &hides);
-        self.with(run, |open| open.next(from.max(hidden.first), &wanted))
+        let records = record_filter(filter, extent, hidden, &hides);
+        self.with(extent, |open| open.next(from.max(hidden.first), &records))
     }
 
     pub(crate) fn last(
         &self,
-        run: &Run,
+        extent: &Extent,
         filter: &Filter,
         before: Offset,
-        hidden: &Hidden,
-    ) -> Result<Option<Offset>, Miss> {
+        hidden: &DeletedOffsets,
+    ) -> Result<Option<Offset>, FetchError> {
         let hides = |offset| hidden.hides(offset);
-        let wanted = wanted(filter, run, hidden, &hides);
-        self.with(run, |open| open.last_before(before, &wanted))
+        let records = record_filter(filter, extent, hidden, &hides);
+        self.with(extent, |open| open.last_before(before, &records))
     }
 
     pub(crate) fn offsets(
         &self,
-        run: &Run,
+        extent: &Extent,
         search: &Search<'_>,
-        hidden: &Hidden,
-    ) -> Result<Vec<Offset>, Miss> {
+        hidden: &DeletedOffsets,
+    ) -> Result<Vec<Offset>, FetchError> {
         let hides = |offset| hidden.hides(offset);
-        let wanted = wanted(search.filter, run, hidden, &hides);
+        let records = record_filter(search.filter, extent, hidden, &hides);
         let mut found = Vec::new();
-        self.with(run, |open| {
-            open.offsets(part(run, &search.range), &wanted, search.limit, &mut found)
+        self.with(extent, |open| {
+            open.offsets(part(extent, &search.range), &records, search.limit, &mut found)
         })?;
         Ok(found)
     }
 
     pub(crate) fn count(
         &self,
-        run: &Run,
+        extent: &Extent,
         search: &Search<'_>,
-        hidden: &Hidden,
-    ) -> Result<u64, Miss> {
+        hidden: &DeletedOffsets,
+    ) -> Result<u64, FetchError> {
         let hides = |offset| hidden.hides(offset);
-        let wanted = wanted(search.filter, run, hidden, &hides);
-        self.with(run, |open| open.count(part(run, &search.range), &wanted))
+        let records = record_filter(search.filter, extent, hidden, &hides);
+        self.with(extent, |open| open.count(part(extent, &search.range), &records))
     }
 
     pub(crate) fn at_or_after(
         &self,
-        run: &Run,
+        extent: &Extent,
         from: Offset,
         timestamp_ms: i64,
-    ) -> Result<Option<StoredBatch>, Miss> {
-        Ok(self.with(run, |open| open.at_or_after(from, timestamp_ms))?.map(stored))
+    ) -> Result<Option<StoredBatch>, FetchError> {
+        Ok(self.with(extent, |open| open.at_or_after(from, timestamp_ms))?.map(stored))
     }
 
-    pub(crate) fn appended_since(&self, run: &Run, clock_ms: i64) -> Result<Offset, Miss> {
-        self.with(run, |open| Ok(open.younger_than(clock_ms).unwrap_or(run.last + 1)))
+    pub(crate) fn appended_since(
+        &self,
+        extent: &Extent,
+        clock_ms: i64,
+    ) -> Result<Offset, FetchError> {
+        self.with(extent, |open| Ok(open.first_appended_since(clock_ms).unwrap_or(extent.last + 1)))
     }
 
     /// How often indexes were found, and what they take.
-    pub(crate) fn hits(&self) -> Hits {
-        lock(&self.indexes).hits
+    pub(crate) fn stats(&self) -> CacheStats {
+        lock(&self.indexes).stats
     }
 }
 
 /// What of a range a query looks for in this run, which may be only a part of it.
-fn part(run: &Run, range: &std::ops::Range<Offset>) -> std::ops::Range<Offset> {
-    range.start.max(run.base)..range.end
+fn part(extent: &Extent, range: &std::ops::Range<Offset>) -> std::ops::Range<Offset> {
+    range.start.max(extent.base)..range.end
 }
 
-fn wanted<'a>(
+fn record_filter<'a>(
     filter: &'a Filter,
-    run: &Run,
-    hidden: &Hidden,
+    extent: &Extent,
+    hidden: &DeletedOffsets,
     hides: &'a dyn Fn(Offset) -> bool,
-) -> Wanted<'a> {
-    let any = hidden.first > run.base || hidden.any_deleted(run.base, run.last);
-    Wanted { filter, hidden: any.then_some(hides) }
+) -> RecordFilter<'a> {
+    let any = hidden.first > extent.base || hidden.any_deleted(extent.base, extent.last);
+    RecordFilter { filter, hidden: any.then_some(hides) }
 }
 
-fn stored(batch: Rested) -> StoredBatch {
+fn stored(batch: FlushedBatch) -> StoredBatch {
     StoredBatch {
         base: batch.base,
         last: batch.last,
@@ -217,12 +223,12 @@ fn stored(batch: Rested) -> StoredBatch {
     }
 }
 
-fn unreadable(error: &RestError) -> Miss {
-    let told = match error {
-        RestError::Io { source, .. } => format!("{error}: {source}"),
-        RestError::Damaged(_) | RestError::TooNew { .. } => error.to_string(),
+fn unreadable(error: &DataFileError) -> FetchError {
+    let message = match error {
+        DataFileError::Io { source, .. } => format!("{error}: {source}"),
+        DataFileError::Corrupt(_) | DataFileError::TooNew { .. } => error.to_string(),
     };
-    Miss::Failed(ReadError::Unreadable(told))
+    FetchError::Failed(ReadError::Unreadable(message))
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -231,13 +237,13 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 /// Things that are kept up to a limit; those that nobody asked for go first.
 #[derive(Debug)]
-struct Kept<K, V> {
+struct BoundedCache<K, V> {
     limit: usize,
     weight: usize,
     map: HashMap<K, Entry<V>>,
     /// In the order of the last look at them.
     order: VecDeque<K>,
-    hits: Hits,
+    stats: CacheStats,
 }
 
 #[derive(Debug)]
@@ -247,21 +253,21 @@ struct Entry<V> {
     used: bool,
 }
 
-impl<K: Copy + Eq + Hash, V: Clone> Kept<K, V> {
+impl<K: Copy + Eq + Hash, V: Clone> BoundedCache<K, V> {
     fn new(limit: usize) -> Self {
         let (map, order) = (HashMap::new(), VecDeque::new());
-        Self { limit, weight: 0, map, order, hits: Hits::default() }
+        Self { limit, weight: 0, map, order, stats: CacheStats::default() }
     }
 
     fn get(&mut self, key: &K) -> Option<V> {
         match self.map.get_mut(key) {
             Some(entry) => {
                 entry.used = true;
-                self.hits.found += 1;
+                self.stats.hits += 1;
                 Some(entry.value.clone())
             }
             None => {
-                self.hits.missed += 1;
+                self.stats.misses += 1;
                 None
             }
         }
@@ -286,13 +292,13 @@ impl<K: Copy + Eq + Hash, V: Clone> Kept<K, V> {
             self.order.push_back(key);
         }
         self.weight += weight;
-        self.hits.bytes = self.weight as u64;
+        self.stats.bytes = self.weight as u64;
     }
 
     fn remove(&mut self, key: &K) {
         if let Some(entry) = self.map.remove(key) {
             self.weight -= entry.weight;
-            self.hits.bytes = self.weight as u64;
+            self.stats.bytes = self.weight as u64;
         }
     }
 }
@@ -303,16 +309,16 @@ mod tests {
 
     #[test]
     fn what_is_in_use_stays_and_the_rest_goes_in_order() {
-        let mut kept = Kept::new(3);
+        let mut cache = BoundedCache::new(3);
         for key in 0..3 {
-            kept.insert(key, key, 1);
+            cache.insert(key, key, 1);
         }
-        assert_eq!(kept.get(&0), Some(0));
-        kept.insert(3, 3, 1);
-        assert_eq!((kept.get(&0), kept.get(&1)), (Some(0), None));
-        assert_eq!(kept.weight, 3);
-        kept.remove(&0);
-        kept.insert(2, 7, 2);
-        assert_eq!((kept.get(&2), kept.weight), (Some(7), 3));
+        assert_eq!(cache.get(&0), Some(0));
+        cache.insert(3, 3, 1);
+        assert_eq!((cache.get(&0), cache.get(&1)), (Some(0), None));
+        assert_eq!(cache.weight, 3);
+        cache.remove(&0);
+        cache.insert(2, 7, 2);
+        assert_eq!((cache.get(&2), cache.weight), (Some(7), 3));
     }
 }

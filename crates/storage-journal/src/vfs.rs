@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 /// What is known of the disk under a data folder.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Space {
+pub struct DiskSpace {
     /// Bytes in all.
     pub total: u64,
     /// Bytes that this process may still take.
@@ -95,7 +95,7 @@ pub trait Vfs: Debug + Send + Sync {
     fn lock(&self, name: &str) -> io::Result<Box<dyn Lock>>;
 
     /// The space under the folder, where it can be told.
-    fn space(&self) -> Option<Space> {
+    fn space(&self) -> Option<DiskSpace> {
         None
     }
 }
@@ -149,7 +149,7 @@ pub trait VfsFile: Debug + Send + Sync {
 
     /// Tells that what is durable of the file will hardly be read soon: memory that caches it is
     /// free for something else.
-    fn forget(&self) {}
+    fn evict_from_cache(&self) {}
 }
 
 /// A lock that is held as long as the value lives.
@@ -224,10 +224,10 @@ pub fn read_full(file: &dyn VfsFile, buffer: &mut [u8], position: u64) -> io::Re
 
 /// Messages, password hashes and keys lie in the folder: what is made there is its user's alone.
 const FILE_MODE: u32 = 0o600;
-const FOLDER_MODE: u32 = 0o700;
+const DIR_MODE: u32 = 0o700;
 
-fn make_folder(path: &Path) -> io::Result<()> {
-    fs::DirBuilder::new().recursive(true).mode(FOLDER_MODE).create(path)
+fn create_private_dir(path: &Path) -> io::Result<()> {
+    fs::DirBuilder::new().recursive(true).mode(DIR_MODE).create(path)
 }
 
 /// A folder of the operating system's file system.
@@ -235,7 +235,7 @@ fn make_folder(path: &Path) -> io::Result<()> {
 pub struct RealFs {
     root: PathBuf,
     /// The folder itself: its entries must last although no other file can be opened.
-    folder: fs::File,
+    dir: fs::File,
     writable: bool,
 }
 
@@ -247,9 +247,9 @@ impl RealFs {
     /// When the folder cannot be created, or is not a folder.
     pub fn open(root: impl Into<PathBuf>) -> io::Result<Self> {
         let root = root.into();
-        make_folder(&root)?;
-        let folder = fs::File::open(&root)?;
-        Ok(Self { root, folder, writable: true })
+        create_private_dir(&root)?;
+        let dir = fs::File::open(&root)?;
+        Ok(Self { root, dir, writable: true })
     }
 
     /// The folder at `root` as it is: nothing in it is ever changed or made.
@@ -259,14 +259,14 @@ impl RealFs {
     /// `NotFound`, or `NotADirectory`.
     pub fn read_only(root: impl Into<PathBuf>) -> io::Result<Self> {
         let root = root.into();
-        let folder = fs::File::open(&root)?;
-        if !folder.metadata()?.is_dir() {
+        let dir = fs::File::open(&root)?;
+        if !dir.metadata()?.is_dir() {
             return Err(io::ErrorKind::NotADirectory.into());
         }
-        Ok(Self { root, folder, writable: false })
+        Ok(Self { root, dir, writable: false })
     }
 
-    fn to_write(&self) -> io::Result<()> {
+    fn check_writable(&self) -> io::Result<()> {
         if self.writable { Ok(()) } else { Err(io::ErrorKind::ReadOnlyFilesystem.into()) }
     }
 
@@ -278,7 +278,7 @@ impl RealFs {
 
 impl Vfs for RealFs {
     fn create(&self, name: &str) -> io::Result<Arc<dyn VfsFile>> {
-        self.to_write()?;
+        self.check_writable()?;
         let file = fs::OpenOptions::new()
             .read(true)
             .write(true)
@@ -299,12 +299,12 @@ impl Vfs for RealFs {
     }
 
     fn create_dir(&self, name: &str) -> io::Result<()> {
-        self.to_write()?;
-        make_folder(&self.root.join(name))
+        self.check_writable()?;
+        create_private_dir(&self.root.join(name))
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        self.to_write()?;
+        self.check_writable()?;
         if Path::new(from).parent() != Path::new(to).parent() {
             return Err(io::ErrorKind::InvalidInput.into());
         }
@@ -312,7 +312,7 @@ impl Vfs for RealFs {
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
-        self.to_write()?;
+        self.check_writable()?;
         fs::remove_file(self.root.join(name))
     }
 
@@ -331,9 +331,9 @@ impl Vfs for RealFs {
     }
 
     fn fsync_dir(&self, dir: &str) -> io::Result<()> {
-        self.to_write()?;
+        self.check_writable()?;
         match dir {
-            "" => self.folder.sync_all(),
+            "" => self.dir.sync_all(),
             _ => fs::File::open(self.root.join(dir))?.sync_all(),
         }
     }
@@ -353,14 +353,14 @@ impl Vfs for RealFs {
         }
     }
 
-    fn space(&self) -> Option<Space> {
+    fn space(&self) -> Option<DiskSpace> {
         // btrfs, zfs, bcachefs; tmpfs and ramfs.
         const NEW_BLOCKS: [u64; 5] =
             [0x9123_683e, 0x2fc1_2fc1, 0xca45_1a4e, 0x0102_1994, 0x8584_58f6];
         let found = rustix::fs::statfs(&self.root).ok()?;
         let block = u64::try_from(found.f_bsize).ok()?;
         let kind = u64::try_from(found.f_type).ok()?;
-        Some(Space {
+        Some(DiskSpace {
             total: found.f_blocks.saturating_mul(block),
             available: found.f_bavail.saturating_mul(block),
             rewrites: !NEW_BLOCKS.contains(&kind),
@@ -407,7 +407,7 @@ impl VfsFile for RealFile {
         self.file.set_len(length)
     }
 
-    fn forget(&self) {
+    fn evict_from_cache(&self) {
         use rustix::fs::{Advice, fadvise};
         // Where that is not known nothing is lost.
         let _ = fadvise(&self.file, 0, None, Advice::DontNeed);

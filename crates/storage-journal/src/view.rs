@@ -10,19 +10,19 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use hashbrown::HashMap;
 use model::filter::Filter;
-use storage::memory::query::{Miss, Query, Search, Source};
-use storage::memory::state::{Found, Hidden, Place, Run, State};
+use storage::memory::query::{BatchSource, FetchError, Query, Search};
+use storage::memory::state::{DeletedOffsets, Extent, LocatedBatch, Location, State};
 use storage::memory::state_memory;
-use storage::{EngineStats, Figure, Health, LogId, Offset, ReadError, StoredBatch};
+use storage::{EngineStats, Health, LogId, Metric, Offset, ReadError, StoredBatch};
 
-use crate::debt::Allowance;
+use crate::debt::WriteThrottle;
 use crate::entry;
-use crate::units::{Hits, Units};
+use crate::units::{CacheStats, DataFileCache};
 use crate::wal::{Clocks, Segments};
 
 /// Where the bytes of a batch are.
 #[derive(Clone, Debug)]
-pub(crate) enum Spot {
+pub(crate) enum BatchLocation {
     /// Nowhere else: the log is one of memory.
     Memory(Arc<Bytes>),
     /// In a frame.
@@ -36,8 +36,8 @@ pub(crate) enum Spot {
     },
 }
 
-impl Place for Spot {
-    fn home(&self) -> u32 {
+impl Location for BatchLocation {
+    fn segment_id(&self) -> u32 {
         match self {
             Self::Memory(_) => 0,
             Self::Disk { segment, .. } => *segment,
@@ -53,18 +53,18 @@ impl Place for Spot {
 }
 
 #[derive(Debug)]
-pub(crate) struct View {
-    state: RwLock<State<Spot>>,
+pub(crate) struct ReadState {
+    state: RwLock<State<BatchLocation>>,
     segments: Segments,
-    cache: Mutex<Cache>,
-    pub(crate) units: Units,
+    cache: Mutex<TailCache>,
+    pub(crate) data_files: DataFileCache,
     pub(crate) counters: Counters,
     /// Segments below this sequence are not needed.
     pub(crate) needed_from: AtomicU64,
     /// How many segments may wait for a drain.
-    allowance: Allowance,
+    throttle: WriteThrottle,
     /// Wakes the thread of maintenance.
-    pub(crate) wake: Wake,
+    pub(crate) maintenance_signal: Signal,
     /// The engine clock when it was opened.
     started: (Instant, i64),
     wall_clock: fn() -> i64,
@@ -72,40 +72,40 @@ pub(crate) struct View {
 
 /// Wakes a thread, and ends it.
 #[derive(Debug, Default)]
-pub(crate) struct Wake {
-    called: Mutex<(bool, bool)>,
-    bell: Condvar,
+pub(crate) struct Signal {
+    flags: Mutex<(bool, bool)>,
+    condvar: Condvar,
 }
 
-impl Wake {
-    fn called(&self) -> MutexGuard<'_, (bool, bool)> {
-        self.called.lock().unwrap_or_else(PoisonError::into_inner)
+impl Signal {
+    fn flags(&self) -> MutexGuard<'_, (bool, bool)> {
+        self.flags.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// There is something to do.
-    pub(crate) fn call(&self) {
-        self.called().0 = true;
-        self.bell.notify_one();
+    pub(crate) fn notify(&self) {
+        self.flags().0 = true;
+        self.condvar.notify_one();
     }
 
     /// There is nothing to do any more.
-    pub(crate) fn end(&self) {
-        self.called().1 = true;
-        self.bell.notify_one();
+    pub(crate) fn stop(&self) {
+        self.flags().1 = true;
+        self.condvar.notify_one();
     }
 
-    pub(crate) fn is_ended(&self) -> bool {
-        self.called().1
+    pub(crate) fn is_stopped(&self) -> bool {
+        self.flags().1
     }
 
     /// Waits for a call or that long; false at the end.
-    pub(crate) fn wait(&self, patience: Duration) -> bool {
-        let called = self.called();
-        let idle = |called: &mut (bool, bool)| !called.0 && !called.1;
-        let waited = self.bell.wait_timeout_while(called, patience, idle);
-        let (mut called, _) = waited.unwrap_or_else(PoisonError::into_inner);
-        called.0 = false;
-        !called.1
+    pub(crate) fn wait(&self, timeout: Duration) -> bool {
+        let flags = self.flags();
+        let idle = |flags: &mut (bool, bool)| !flags.0 && !flags.1;
+        let waited = self.condvar.wait_timeout_while(flags, timeout, idle);
+        let (mut flags, _) = waited.unwrap_or_else(PoisonError::into_inner);
+        flags.0 = false;
+        !flags.1
     }
 }
 
@@ -121,16 +121,16 @@ pub(crate) struct Counters {
     /// Of its free segments.
     pub(crate) pool_bytes: AtomicU64,
     /// Of the units in the manifest.
-    pub(crate) unit_bytes: AtomicU64,
+    pub(crate) data_file_bytes: AtomicU64,
     /// Of them, those of hot units.
-    pub(crate) hot_unit_bytes: AtomicU64,
+    pub(crate) dedicated_file_bytes: AtomicU64,
     /// Of the state tables.
     pub(crate) state_bytes: AtomicU64,
     /// Written to units and state tables.
-    pub(crate) rested_bytes: AtomicU64,
+    pub(crate) flushed_bytes: AtomicU64,
     /// Kept for maintenance.
     pub(crate) reserve_bytes: AtomicU64,
-    pub(crate) drains: AtomicU64,
+    pub(crate) flushes: AtomicU64,
     pub(crate) merges: AtomicU64,
     pub(crate) checkpoints: AtomicU64,
     pub(crate) pending_bytes: AtomicU64,
@@ -149,11 +149,11 @@ impl Counters {
             syncs: read(&self.syncs),
             written_bytes: read(&self.written_bytes),
             padding_bytes: read(&self.padding_bytes),
-            rested_bytes: read(&self.rested_bytes),
+            flushed_bytes: read(&self.flushed_bytes),
             disk_bytes: [
                 &self.disk_bytes,
                 &self.pool_bytes,
-                &self.unit_bytes,
+                &self.data_file_bytes,
                 &self.state_bytes,
                 &self.reserve_bytes,
             ]
@@ -170,32 +170,32 @@ impl Counters {
     }
 }
 
-impl View {
+impl ReadState {
     pub(crate) fn new(
-        state: State<Spot>,
-        (segments, units): (Segments, Units),
-        (cache_bytes, allowance): (usize, Allowance),
+        state: State<BatchLocation>,
+        (segments, data_files): (Segments, DataFileCache),
+        (cache_bytes, throttle): (usize, WriteThrottle),
         (engine_ms, wall_clock): (i64, fn() -> i64),
     ) -> Self {
         Self {
             state: RwLock::new(state),
             segments,
-            units,
-            cache: Mutex::new(Cache::new(cache_bytes)),
+            data_files,
+            cache: Mutex::new(TailCache::new(cache_bytes)),
             counters: Counters::default(),
             needed_from: AtomicU64::new(0),
-            allowance,
-            wake: Wake::default(),
+            throttle,
+            maintenance_signal: Signal::default(),
             started: (Instant::now(), engine_ms),
             wall_clock,
         }
     }
 
-    pub(crate) fn state(&self) -> RwLockReadGuard<'_, State<Spot>> {
+    pub(crate) fn state(&self) -> RwLockReadGuard<'_, State<BatchLocation>> {
         self.state.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) fn state_mut(&self) -> RwLockWriteGuard<'_, State<Spot>> {
+    pub(crate) fn state_mut(&self) -> RwLockWriteGuard<'_, State<BatchLocation>> {
         self.state.write().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -207,77 +207,81 @@ impl View {
 
     /// Length of a segment.
     pub(crate) fn segment_bytes(&self) -> u64 {
-        self.allowance.segment_bytes
+        self.throttle.segment_bytes
     }
 
     /// Segments that wait beyond those that may.
-    pub(crate) fn drain_debt(&self) -> u64 {
-        self.allowance.debt(self.waiting_segments())
+    pub(crate) fn flush_backlog(&self) -> u64 {
+        self.throttle.backlog(self.waiting_segments())
     }
 
     /// How long data waits after a group with so many bytes of it.
     pub(crate) fn pause(&self, bytes: usize) -> Duration {
-        self.allowance.pause(self.waiting_segments(), bytes)
+        self.throttle.pause(self.waiting_segments(), bytes)
     }
 
     /// Keeps the bytes of a new batch for the readers at the end of its log.
-    pub(crate) fn remember(&self, batches: impl IntoIterator<Item = (LogId, Offset, Bytes)>) {
+    pub(crate) fn cache_batches(&self, batches: impl IntoIterator<Item = (LogId, Offset, Bytes)>) {
         let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
         for (log, base, bytes) in batches {
             cache.insert((log, base), bytes);
         }
     }
 
-    pub(crate) fn query(&self) -> Query<'_, Spot, Self> {
+    pub(crate) fn query(&self) -> Query<'_, BatchLocation, Self> {
         Query { state: &self.state, source: self }
     }
 
     /// Figures of the engine's own.
-    pub(crate) fn figures(&self) -> Vec<Figure> {
-        let hits = self.units.hits();
-        let tail = self.cache.lock().unwrap_or_else(PoisonError::into_inner).hits;
+    pub(crate) fn metrics(&self) -> Vec<Metric> {
+        let hits = self.data_files.stats();
+        let tail = self.cache.lock().unwrap_or_else(PoisonError::into_inner).stats;
         let counter = |counter: &AtomicU64| counter.load(Ordering::Relaxed) as f64;
         let (rows, files, memory) = {
             let state = self.state();
             (state.changed_rows(), state.file_count(), state.memory_bytes())
         };
         let cached = self.cache.lock().unwrap_or_else(PoisonError::into_inner).bytes;
-        let debt = self.drain_debt();
-        let debt_bytes = debt * self.allowance.segment_bytes;
-        let figure = |name, about, value| Figure { name, about, value };
+        let backlog = self.flush_backlog();
+        let backlog_bytes = backlog * self.throttle.segment_bytes;
+        let metric = |name, help, value| Metric { name, help, value };
         vec![
-            figure("wal_bytes", "Bytes of the log's segments.", counter(&self.counters.disk_bytes)),
-            figure(
+            metric("wal_bytes", "Bytes of the log's segments.", counter(&self.counters.disk_bytes)),
+            metric(
                 "drain_debt_bytes",
                 "Bytes of segments beyond those that may wait for a drain: data is slowed down.",
-                debt_bytes as f64,
+                backlog_bytes as f64,
             ),
-            figure("drain_debt_segments", "The same in segments.", debt as f64),
-            figure(
+            metric("drain_debt_segments", "The same in segments.", backlog as f64),
+            metric(
                 "reserve_bytes",
                 "Bytes kept for draining, merging and checkpoints on a full disk.",
                 counter(&self.counters.reserve_bytes),
             ),
-            figure("unit_bytes", "Bytes of resting files.", counter(&self.counters.unit_bytes)),
-            figure("state_bytes", "Bytes of state tables.", counter(&self.counters.state_bytes)),
+            metric(
+                "unit_bytes",
+                "Bytes of resting files.",
+                counter(&self.counters.data_file_bytes),
+            ),
+            metric("state_bytes", "Bytes of state tables.", counter(&self.counters.state_bytes)),
             state_memory(memory),
-            figure("tail_cache_bytes", "The newest records in memory.", cached as f64),
-            figure("units", "Resting files in use.", files as f64),
-            figure("drains_total", "Drains of segments.", counter(&self.counters.drains)),
-            figure("merges_total", "Merges of resting files.", counter(&self.counters.merges)),
-            figure("checkpoints_total", "Checkpoints.", counter(&self.counters.checkpoints)),
-            figure("changed_rows", "Rows that the next checkpoint writes.", rows as f64),
-            figure("tail_cache_hits_total", "Batches found in memory.", tail.found as f64),
-            figure("tail_cache_misses_total", "Batches read from segments.", tail.missed as f64),
-            figure(
+            metric("tail_cache_bytes", "The newest records in memory.", cached as f64),
+            metric("units", "Resting files in use.", files as f64),
+            metric("drains_total", "Drains of segments.", counter(&self.counters.flushes)),
+            metric("merges_total", "Merges of resting files.", counter(&self.counters.merges)),
+            metric("checkpoints_total", "Checkpoints.", counter(&self.counters.checkpoints)),
+            metric("changed_rows", "Rows that the next checkpoint writes.", rows as f64),
+            metric("tail_cache_hits_total", "Batches found in memory.", tail.hits as f64),
+            metric("tail_cache_misses_total", "Batches read from segments.", tail.misses as f64),
+            metric(
                 "hot_unit_bytes",
                 "Bytes of segment files of busy logs, among those of resting files.",
-                counter(&self.counters.hot_unit_bytes),
+                counter(&self.counters.dedicated_file_bytes),
             ),
-            figure("pool_bytes", "Bytes of free segments.", counter(&self.counters.pool_bytes)),
-            figure("index_cache_bytes", "Indexes of runs in memory.", hits.bytes as f64),
-            figure("index_cache_hits_total", "Indexes found in memory.", hits.found as f64),
-            figure("index_cache_misses_total", "Indexes read from disk.", hits.missed as f64),
+            metric("pool_bytes", "Bytes of free segments.", counter(&self.counters.pool_bytes)),
+            metric("index_cache_bytes", "Indexes of runs in memory.", hits.bytes as f64),
+            metric("index_cache_hits_total", "Indexes found in memory.", hits.hits as f64),
+            metric("index_cache_misses_total", "Indexes read from disk.", hits.misses as f64),
         ]
     }
 
@@ -289,106 +293,116 @@ impl View {
     }
 }
 
-impl View {
+impl ReadState {
     /// The bytes of a batch in the write-ahead log or in memory.
-    pub(crate) fn fetch_spot(&self, spot: &Spot) -> Result<Bytes, Miss> {
-        let (segment, position, length) = match spot {
-            Spot::Memory(bytes) => return Ok(Bytes::clone(bytes)),
-            Spot::Disk { segment, position, length } => (*segment, *position, *length),
+    pub(crate) fn fetch_at(&self, location: &BatchLocation) -> Result<Bytes, FetchError> {
+        let (segment, position, length) = match location {
+            BatchLocation::Memory(bytes) => return Ok(Bytes::clone(bytes)),
+            BatchLocation::Disk { segment, position, length } => (*segment, *position, *length),
         };
-        let segment = self.segments.get(segment.into()).ok_or(Miss::Moved)?;
-        let unreadable = |error: String| Miss::Failed(ReadError::Unreadable(error));
+        let segment = self.segments.get(segment.into()).ok_or(FetchError::Moved)?;
+        let unreadable = |error: String| FetchError::Failed(ReadError::Unreadable(error));
         let frame = segment.read_frame(position.into(), length as usize);
         let frame = frame.map_err(|error| unreadable(error.to_string()))?;
         entry::payload(&frame).map_err(|error| unreadable(error.to_string()))
     }
 }
 
-impl Source<Spot> for View {
-    fn fetch(&self, log: LogId, found: &Found<Spot>) -> Result<Bytes, Miss> {
+impl BatchSource<BatchLocation> for ReadState {
+    fn fetch(&self, log: LogId, found: &LocatedBatch<BatchLocation>) -> Result<Bytes, FetchError> {
         let mut cached = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(bytes) = cached.get((log, found.base)) {
             return Ok(bytes);
         }
         drop(cached);
-        self.fetch_spot(&found.place)
+        self.fetch_at(&found.location)
     }
 
-    fn read(&self, run: &Run, from: Offset, max_bytes: usize) -> Result<Vec<StoredBatch>, Miss> {
-        self.units.read(run, from, max_bytes)
+    fn read(
+        &self,
+        extent: &Extent,
+        from: Offset,
+        max_bytes: usize,
+    ) -> Result<Vec<StoredBatch>, FetchError> {
+        self.data_files.read(extent, from, max_bytes)
     }
 
     fn next(
         &self,
-        run: &Run,
+        extent: &Extent,
         filter: &Filter,
         from: Offset,
-        hidden: &Hidden,
-    ) -> Result<Option<Offset>, Miss> {
-        self.units.next(run, filter, from, hidden)
+        hidden: &DeletedOffsets,
+    ) -> Result<Option<Offset>, FetchError> {
+        self.data_files.next(extent, filter, from, hidden)
     }
 
     fn last(
         &self,
-        run: &Run,
+        extent: &Extent,
         filter: &Filter,
         before: Offset,
-        hidden: &Hidden,
-    ) -> Result<Option<Offset>, Miss> {
-        self.units.last(run, filter, before, hidden)
+        hidden: &DeletedOffsets,
+    ) -> Result<Option<Offset>, FetchError> {
+        self.data_files.last(extent, filter, before, hidden)
     }
 
     fn offsets(
         &self,
-        run: &Run,
+        extent: &Extent,
         search: &Search<'_>,
-        hidden: &Hidden,
-    ) -> Result<Vec<Offset>, Miss> {
-        self.units.offsets(run, search, hidden)
+        hidden: &DeletedOffsets,
+    ) -> Result<Vec<Offset>, FetchError> {
+        self.data_files.offsets(extent, search, hidden)
     }
 
-    fn count(&self, run: &Run, search: &Search<'_>, hidden: &Hidden) -> Result<u64, Miss> {
-        self.units.count(run, search, hidden)
+    fn count(
+        &self,
+        extent: &Extent,
+        search: &Search<'_>,
+        hidden: &DeletedOffsets,
+    ) -> Result<u64, FetchError> {
+        self.data_files.count(extent, search, hidden)
     }
 
     fn at_or_after(
         &self,
-        run: &Run,
+        extent: &Extent,
         from: Offset,
         timestamp_ms: i64,
-    ) -> Result<Option<StoredBatch>, Miss> {
-        self.units.at_or_after(run, from, timestamp_ms)
+    ) -> Result<Option<StoredBatch>, FetchError> {
+        self.data_files.at_or_after(extent, from, timestamp_ms)
     }
 
-    fn appended_since(&self, run: &Run, clock_ms: i64) -> Result<Offset, Miss> {
-        self.units.appended_since(run, clock_ms)
+    fn appended_since(&self, extent: &Extent, clock_ms: i64) -> Result<Offset, FetchError> {
+        self.data_files.appended_since(extent, clock_ms)
     }
 }
 
 /// The newest batches, first in first out.
 #[derive(Debug)]
-struct Cache {
+struct TailCache {
     limit: usize,
     bytes: usize,
     batches: HashMap<(LogId, Offset), Bytes>,
     order: VecDeque<(LogId, Offset)>,
-    hits: Hits,
+    stats: CacheStats,
 }
 
 /// What an entry costs beside its bytes.
 const ENTRY_BYTES: usize = 128;
 
-impl Cache {
+impl TailCache {
     fn new(limit: usize) -> Self {
-        let (batches, order, hits) = (HashMap::new(), VecDeque::new(), Hits::default());
-        Self { limit, bytes: 0, batches, order, hits }
+        let (batches, order, stats) = (HashMap::new(), VecDeque::new(), CacheStats::default());
+        Self { limit, bytes: 0, batches, order, stats }
     }
 
     fn get(&mut self, key: (LogId, Offset)) -> Option<Bytes> {
         let found = self.batches.get(&key).cloned();
         match found {
-            Some(_) => self.hits.found += 1,
-            None => self.hits.missed += 1,
+            Some(_) => self.stats.hits += 1,
+            None => self.stats.misses += 1,
         }
         found
     }
@@ -417,7 +431,7 @@ mod tests {
 
     #[test]
     fn the_cache_keeps_to_its_budget_and_forgets_the_oldest_first() {
-        let mut cache = Cache::new(10 * (100 + ENTRY_BYTES));
+        let mut cache = TailCache::new(10 * (100 + ENTRY_BYTES));
         for base in 0..50 {
             cache.insert((LogId(1), base), Bytes::from(vec![0; 100]));
             assert!(cache.bytes <= cache.limit);

@@ -14,8 +14,8 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, PoisonError, RwLock};
 
 use crate::group::{ALIGN, GROUP_BYTES_MAX, GroupBuilder};
-pub use crate::pool::Claim;
-use crate::pool::{Free, Pool};
+pub use crate::pool::AllocPriority;
+use crate::pool::{FreeSegment, SegmentPool};
 use crate::random::Random;
 use crate::segment::{self, FIRST_GROUP, Segment, SegmentHeader};
 use crate::vfs::{self, Vfs, VfsFile};
@@ -26,9 +26,9 @@ const SMALL_BYTES: u64 = 64 << 10;
 /// How far zeros are written ahead.
 const ZEROS_BYTES: u64 = 1 << 20;
 /// Clocks that differ by no more than this go the same way.
-const SET_MS: i64 = 60_000;
+const CLOCK_STEP_MS: i64 = 60_000;
 /// How far space is reserved ahead of long groups.
-const ROOM_BYTES: u64 = 4 << 20;
+const ALLOCATE_AHEAD_BYTES: u64 = 4 << 20;
 /// Space at the end of a growing segment that is left to groups without data, at most.
 const HEADROOM_BYTES: u64 = 256 << 10;
 
@@ -47,12 +47,12 @@ pub struct WalOptions {
     /// A segment that has reached this length is followed by a new one.
     pub segment_bytes: u64,
     /// Free segments that are kept ready, beside two that are for groups without data.
-    pub spare_segments: usize,
+    pub preallocated_segments: usize,
 }
 
 impl Default for WalOptions {
     fn default() -> Self {
-        Self { segment_bytes: 64 << 20, spare_segments: 3 }
+        Self { segment_bytes: 64 << 20, preallocated_segments: 3 }
     }
 }
 
@@ -67,18 +67,20 @@ impl WalOptions {
     pub fn on_disk_of(self, total: u64) -> Self {
         let reserve = crate::pool::RESERVE as u64;
         let share = total / POOL_SHARE;
-        let fitting = (share / (reserve + self.spare_segments as u64)).max(SEGMENT_BYTES_MIN);
+        let fitting =
+            (share / (reserve + self.preallocated_segments as u64)).max(SEGMENT_BYTES_MIN);
         let segment_bytes = self.segment_bytes.min(fitting) & !(ALIGN - 1);
         let segment_bytes = segment_bytes.max(self.segment_bytes.min(SEGMENT_BYTES_MIN));
         let most = (share / segment_bytes.max(1)).saturating_sub(reserve);
-        let spare_segments = self.spare_segments.min(usize::try_from(most).unwrap_or(usize::MAX));
-        Self { segment_bytes, spare_segments }
+        let preallocated_segments =
+            self.preallocated_segments.min(usize::try_from(most).unwrap_or(usize::MAX));
+        Self { segment_bytes, preallocated_segments }
     }
 }
 
 /// Where a group went.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Placed {
+pub struct GroupPosition {
     /// Sequence of the segment.
     pub segment: u64,
     /// Where the group starts in it.
@@ -92,7 +94,7 @@ pub struct Placed {
 pub enum WriteError {
     /// The disk did not take it; the log is as before and later groups may fit.
     #[error("the journal could not be written")]
-    Refused(#[source] io::Error),
+    NotWritten(#[source] io::Error),
     /// The group is longer than any group may be.
     #[error("a group of {0} bytes is too long")]
     TooLong(usize),
@@ -145,7 +147,7 @@ pub struct Wal {
     pub(crate) options: WalOptions,
     pub(crate) uuids: Random,
     pub(crate) segments: Segments,
-    pub(crate) pool: Arc<Pool>,
+    pub(crate) pool: Arc<SegmentPool>,
     pub(crate) current: Arc<Segment>,
     /// Segments below this were let go.
     pub(crate) oldest: u64,
@@ -160,7 +162,7 @@ pub struct Wal {
 
 /// A group that was not written as a whole.
 #[derive(Debug)]
-pub(crate) struct Torn {
+pub(crate) struct PartialWrite {
     error: io::Error,
     /// Certainly no byte of it was written.
     untouched: bool,
@@ -227,16 +229,17 @@ impl Wal {
     }
 
     /// Whether the wall clock was set since the segment began: both clocks went different ways.
-    pub(crate) fn is_out_of_time(&self, clocks: Clocks) -> bool {
+    pub(crate) fn has_clock_stepped(&self, clocks: Clocks) -> bool {
         let began = self.current.header;
         let wall_ms = clocks.wall_ms.saturating_sub(began.wall_ms);
-        wall_ms.saturating_sub(clocks.engine_ms.saturating_sub(began.clock_ms)).abs() > SET_MS
+        wall_ms.saturating_sub(clocks.engine_ms.saturating_sub(began.clock_ms)).abs()
+            > CLOCK_STEP_MS
     }
 
     /// Recycles released segments and makes free ones until there is nothing left to do: what a
     /// thread beside the log does otherwise.
-    pub fn keep(&self) {
-        while !matches!(self.pool.step(), crate::pool::Step::Nothing(_)) {}
+    pub fn maintain_pool(&self) {
+        while !matches!(self.pool.step(), crate::pool::PoolStep::Idle(_)) {}
     }
 
     /// Whether a group can be written at all.
@@ -270,27 +273,27 @@ impl Wal {
     /// # Errors
     ///
     /// [`WriteError::Refused`]; the log is then as before.
-    pub fn grow(&mut self, length: usize, claim: Claim) -> Result<(), WriteError> {
+    pub fn grow(&mut self, length: usize, priority: AllocPriority) -> Result<(), WriteError> {
         let length = (length as u64).next_multiple_of(ALIGN);
         let end = self.position + length;
         let limit = self.options.segment_bytes.max(end);
         let headroom = HEADROOM_BYTES.min(self.options.segment_bytes / 16) & !(ALIGN - 1);
-        let needed = match claim {
-            Claim::Data => (end + headroom).min(limit),
-            Claim::Control => end,
+        let needed = match priority {
+            AllocPriority::Data => (end + headroom).min(limit),
+            AllocPriority::Control => end,
         };
-        let (room, filled) = (self.current.length(), self.current.filled());
+        let (allocated, filled) = (self.current.length(), self.current.filled());
         let small = length <= SMALL_BYTES && self.pool.rewrites();
-        if small && (end > filled || needed > room) {
+        if small && (end > filled || needed > allocated) {
             let to = needed.max((end + ZEROS_BYTES).min(limit));
             return self.fill(self.position.max(filled), to, needed);
         }
-        if needed > room {
-            let to = needed.max((end + ROOM_BYTES).min(limit));
+        if needed > allocated {
+            let to = needed.max((end + ALLOCATE_AHEAD_BYTES).min(limit));
             let file = self.current.file();
             let enough = file.allocate(to).map(|()| to);
             let enough = enough.or_else(|_| file.allocate(needed).map(|()| needed));
-            self.current.grown(enough.map_err(WriteError::Refused)?, filled);
+            self.current.record_growth(enough.map_err(WriteError::NotWritten)?, filled);
         }
         Ok(())
     }
@@ -299,13 +302,13 @@ impl Wal {
     fn fill(&self, from: u64, to: u64, needed: u64) -> Result<(), WriteError> {
         let zeros = vec![0; usize::try_from(to - from).unwrap_or_default()];
         match vfs::write_counted(self.current.file(), &zeros, from) {
-            Ok(()) => self.current.grown(to, to),
+            Ok(()) => self.current.record_growth(to, to),
             Err((taken, error)) => {
                 // On a disk that is nearly full this has taken what was left.
                 let filled = from + taken as u64;
-                self.current.grown(filled, filled);
+                self.current.record_growth(filled, filled);
                 if filled < needed {
-                    return Err(WriteError::Refused(error));
+                    return Err(WriteError::NotWritten(error));
                 }
             }
         }
@@ -325,10 +328,10 @@ impl Wal {
         &mut self,
         group: &mut GroupBuilder,
         clocks: Clocks,
-    ) -> Result<Placed, WriteError> {
+    ) -> Result<GroupPosition, WriteError> {
         self.fits(group)?;
-        self.grow(group.length(), Claim::Data)?;
-        self.write(group, clocks).map_err(|torn| self.withdraw(torn))
+        self.grow(group.length(), AllocPriority::Data)?;
+        self.write(group, clocks).map_err(|torn| self.erase_partial_write(torn))
     }
 
     /// Writes a group for which there is room. After a failure the next step is
@@ -337,7 +340,7 @@ impl Wal {
         &mut self,
         group: &mut GroupBuilder,
         clocks: Clocks,
-    ) -> Result<Placed, Torn> {
+    ) -> Result<GroupPosition, PartialWrite> {
         let lsn = self.written_lsn + 1;
         let uuid = self.current.header.uuid;
         let length = group.length();
@@ -348,32 +351,32 @@ impl Wal {
         group.unseal(length);
         if let Err((taken, error)) = written {
             let untouched = taken == 0 && vfs::is_forbidden(&error);
-            return Err(Torn { error, untouched });
+            return Err(PartialWrite { error, untouched });
         }
-        self.current.grown(end, end);
+        self.current.record_growth(end, end);
         self.position = end;
         self.written_lsn = lsn;
         self.pool.groups.fetch_add(1, Ordering::Relaxed);
         if end > self.options.segment_bytes / 2 {
-            self.pool.want();
+            self.pool.activate();
         }
-        Ok(Placed { segment: self.current.header.sequence, position, lsn })
+        Ok(GroupPosition { segment: self.current.header.sequence, position, lsn })
     }
 
     /// Makes sure that a group of which only a part was written can never pass for a whole one,
     /// whatever stood there before and whatever is written there next: its header goes, durably,
     /// since a loss of power may bring an older version of a sector back.
-    pub(crate) fn withdraw(&mut self, torn: Torn) -> WriteError {
-        let Torn { error, untouched } = torn;
+    pub(crate) fn erase_partial_write(&mut self, torn: PartialWrite) -> WriteError {
+        let PartialWrite { error, untouched } = torn;
         let (file, position) = (self.current.file(), self.position);
         if untouched || file.length().is_ok_and(|length| length <= position) {
-            return WriteError::Refused(error);
+            return WriteError::NotWritten(error);
         }
         let zeros = [0; crate::group::HEADER_BYTES];
         match vfs::write_all(file, &zeros, position).and_then(|()| file.fdatasync()) {
             Ok(()) => {
                 self.durable_lsn = self.written_lsn;
-                WriteError::Refused(error)
+                WriteError::NotWritten(error)
             }
             Err(error) => {
                 self.poisoned = true;
@@ -422,7 +425,12 @@ impl Wal {
     /// # Errors
     ///
     /// [`WriteError`]; unless poisoned, the current segment goes on.
-    pub fn roll(&mut self, oldest: u64, clocks: Clocks, claim: Claim) -> Result<(), WriteError> {
+    pub fn roll(
+        &mut self,
+        oldest: u64,
+        clocks: Clocks,
+        priority: AllocPriority,
+    ) -> Result<(), WriteError> {
         self.sync()?;
         let previous = self.current.header;
         let oldest = oldest.clamp(previous.oldest, previous.sequence + 1);
@@ -437,7 +445,7 @@ impl Wal {
             wall_ms: clocks.wall_ms,
             oldest,
         };
-        match next_segment(self.vfs.as_ref(), &self.pool, (header, &[]), claim) {
+        match next_segment(self.vfs.as_ref(), &self.pool, (header, &[]), priority) {
             Ok(segment) => self.switch_to(segment),
             Err(error) => return Err(self.failed_roll(&header, error)),
         }
@@ -452,7 +460,7 @@ impl Wal {
         // Without its folder the log can only lose what it is given.
         let gone = error.kind() == io::ErrorKind::NotFound;
         if absent && !gone {
-            return WriteError::Refused(error);
+            return WriteError::NotWritten(error);
         }
         self.poisoned = true;
         tracing::error!(%error, gone, "a segment could not be finished");
@@ -490,11 +498,11 @@ impl Wal {
 /// not filled yet to the others.
 pub(crate) fn next_segment(
     vfs: &dyn Vfs,
-    pool: &Pool,
+    pool: &SegmentPool,
     (header, groups): (SegmentHeader, &[u8]),
-    claim: Claim,
+    priority: AllocPriority,
 ) -> io::Result<Arc<Segment>> {
-    if let Some(free) = pool.take(Claim::Data, false) {
+    if let Some(free) = pool.take(AllocPriority::Data, false) {
         match adopt(vfs, pool, free, (header, groups)) {
             // Somebody has removed it.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
@@ -506,7 +514,7 @@ pub(crate) fn next_segment(
         Err(error) => error,
     };
     if matches!(vfs.exists(&segment::name(header.sequence)), Ok(false))
-        && let Some(free) = pool.take(claim, true)
+        && let Some(free) = pool.take(priority, true)
     {
         return adopt(vfs, pool, free, (header, groups));
     }
@@ -515,8 +523,8 @@ pub(crate) fn next_segment(
 
 fn adopt(
     vfs: &dyn Vfs,
-    pool: &Pool,
-    free: Free,
+    pool: &SegmentPool,
+    free: FreeSegment,
     (header, groups): (SegmentHeader, &[u8]),
 ) -> io::Result<Arc<Segment>> {
     let end = FIRST_GROUP + groups.len() as u64;

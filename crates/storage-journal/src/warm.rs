@@ -6,33 +6,37 @@
 
 use std::collections::VecDeque;
 
-use crate::drain::Written;
-use crate::rest::unit;
+use crate::flush::WrittenFile;
+use crate::rest::data_file;
 use crate::vfs::Vfs;
 
 /// Bytes of written units that stay cached.
-const WARM_BYTES: u64 = 256 << 20;
+const WINDOW_BYTES: u64 = 256 << 20;
 
 /// The newest units.
 #[derive(Debug, Default)]
-pub(crate) struct Warm {
+pub(crate) struct PageCacheWindow {
     /// Names of the files with the data, and their lengths.
     files: VecDeque<(String, u64)>,
     bytes: u64,
 }
 
-impl Warm {
+impl PageCacheWindow {
     /// A unit was written: lets the oldest go.
-    pub(crate) fn add(&mut self, vfs: &dyn Vfs, unit: &Written) {
-        self.files.extend(unit::names(unit.id, unit.kind).take(1).map(|name| (name, unit.bytes)));
-        self.bytes += unit.bytes;
-        while self.bytes > WARM_BYTES
+    pub(crate) fn add(&mut self, vfs: &dyn Vfs, data_file: &WrittenFile) {
+        self.files.extend(
+            data_file::names(data_file.id, data_file.kind)
+                .take(1)
+                .map(|name| (name, data_file.bytes)),
+        );
+        self.bytes += data_file.bytes;
+        while self.bytes > WINDOW_BYTES
             && let Some((name, bytes)) = self.files.pop_front()
         {
             self.bytes -= bytes;
             // It may be gone: merged into another.
             if let Ok(file) = vfs.open(&name) {
-                file.forget();
+                file.evict_from_cache();
             }
         }
     }

@@ -12,8 +12,6 @@
 
 #[path = "crashes/answers.rs"]
 mod answers;
-#[path = "crashes/audit.rs"]
-mod audit;
 #[path = "crashes/chain.rs"]
 mod chain;
 #[path = "crashes/costs.rs"]
@@ -22,6 +20,8 @@ mod costs;
 mod damage;
 #[path = "crashes/history.rs"]
 mod history;
+#[path = "crashes/audit.rs"]
+mod inspect;
 #[path = "crashes/nosync.rs"]
 mod nosync;
 #[path = "crashes/oracle.rs"]
@@ -53,7 +53,7 @@ fn an_engine_that_does_not_sync_is_found_out() {
 }
 
 /// What a process does between its start and its end.
-const LIVES: &[&[Action]] = &[
+const LIFETIMES: &[&[Action]] = &[
     &[Action::Write, Action::Write, Action::Idle],
     &[Action::Maintain, Action::Maintain, Action::Maintain, Action::Maintain, Action::Write],
     &[Action::Idle, Action::Close],
@@ -75,22 +75,22 @@ fn every_action_may_end_at_every_operation_of_the_disk() {
         }
         before.end(CrashModel::Kill);
         let deaths = before.sim.counts().deaths;
-        for (index, life) in LIVES.iter().enumerate() {
+        for (index, life) in LIFETIMES.iter().enumerate() {
             for step in 0.. {
                 let mut history = before.fork(index as u64 * 1_000 + step);
                 history.sim.die_after(step);
-                let told = life.iter().try_for_each(|action| history.act(*action));
-                let told = told.and_then(|()| history.finish());
-                assert_eq!(told, Ok(()), "seed {seed} {life:?} ended at {step}");
+                let result = life.iter().try_for_each(|action| history.act(*action));
+                let result = result.and_then(|()| history.finish());
+                assert_eq!(result, Ok(()), "seed {seed} {life:?} ended at {step}");
                 if history.sim.counts().deaths == deaths {
-                    background.drains += history.background.drains - before.background.drains;
+                    background.flushes += history.background.flushes - before.background.flushes;
                     background.merges += history.background.merges - before.background.merges;
                     break;
                 }
             }
         }
     }
-    assert!(background.drains >= 2 && background.merges >= 1, "too little: {background:?}");
+    assert!(background.flushes >= 2 && background.merges >= 1, "too little: {background:?}");
 }
 
 #[test]
@@ -102,7 +102,7 @@ fn histories_drain_merge_and_make_checkpoints() {
         history.end(CrashModel::Kill);
         all = all.and(history.background);
     }
-    assert!(all.drains > 80 && all.merges > 20 && all.checkpoints > 150, "too little: {all:?}");
+    assert!(all.flushes > 80 && all.merges > 20 && all.checkpoints > 150, "too little: {all:?}");
 }
 
 #[test]
@@ -121,11 +121,11 @@ fn starts_may_end_anywhere_again_and_again_before_the_power_goes() {
                 twice.end(CrashModel::Kill);
             }
             // What the loss of power takes is a matter of luck: try it several times.
-            for luck in 0..16 {
-                let mut history = twice.fork(at as u64 * 1_000 + luck);
+            for attempt in 0..16 {
+                let mut history = twice.fork(at as u64 * 1_000 + attempt);
                 history.end(CrashModel::Power);
-                let told = history.finish();
-                assert_eq!(told, Ok(()), "seed {seed}, ended at {steps:?}, luck {luck}");
+                let result = history.finish();
+                assert_eq!(result, Ok(()), "seed {seed}, ended at {steps:?}, luck {attempt}");
             }
         }
     }

@@ -6,16 +6,18 @@ use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
 use model::subject::Subject;
-use storage::{Append, Body, Engine, LogId, Mode, Op, StoredRecord, SubmitError, Write, suite};
+use storage::{
+    Append, Body, Engine, LogId, Op, StoredRecord, SubmitError, WriteBatch, WriteMode, suite,
+};
 use storage_journal::sim::{CrashModel, SimFs};
-use storage_journal::{Journal, Options};
+use storage_journal::{JournalEngine, Options};
 
 const LOG: LogId = LogId(1);
 const QUEUE: LogId = LogId(2);
 const SEGMENT: u64 = 256 << 10;
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
-fn record(bytes: usize) -> Write {
+fn record(bytes: usize) -> WriteBatch {
     let mut tail = BytesMut::new();
     storage::batch::put_varint(&mut tail, -1);
     storage::batch::put_varint(&mut tail, i32::try_from(bytes).expect("short"));
@@ -23,34 +25,34 @@ fn record(bytes: usize) -> Write {
     storage::batch::put_varint(&mut tail, 0);
     let subject = Subject::from_canonical(bytes::Bytes::from_static(b"a")).expect("valid");
     let body = Body::Record(StoredRecord { subject, timestamp_ms: 1, tail: tail.freeze() });
-    let append = Append { log: LOG, body, targets: Vec::new(), once: None };
-    Write { ops: vec![Op::Append(append)], mode: Mode::Durable }
+    let append = Append { log: LOG, body, targets: Vec::new(), dedup_id: None };
+    WriteBatch { ops: vec![Op::Append(append)], mode: WriteMode::Durable }
 }
 
-fn open(sim: &SimFs, drain_bytes_per_second: u64, pending_bytes: usize) -> Journal {
+fn open(sim: &SimFs, flush_bytes_per_second: u64, max_pending_bytes: usize) -> JournalEngine {
     let options = Options {
         seed: u128::from(sim.operations()),
         segment_bytes: SEGMENT,
-        spare_segments: 1,
-        pending_bytes,
-        drain_segments: 2,
-        drain_bytes_per_second,
+        preallocated_segments: 1,
+        max_pending_bytes,
+        flush_threshold_segments: 2,
+        flush_bytes_per_second,
         ..Options::default()
     };
-    let journal = Journal::open(Arc::new(sim.clone()), options).expect("a good disk");
-    let create = |log| Op::CreateLog { log, mode: Mode::Durable, first: 0 };
+    let journal = JournalEngine::open(Arc::new(sim.clone()), options).expect("a good disk");
+    let create = |log| Op::CreateLog { log, mode: WriteMode::Durable, first: 0 };
     let ops = vec![create(LOG), create(QUEUE)];
-    suite::commit(&journal, Write { ops, mode: Mode::Durable }).expect("space");
+    suite::commit(&journal, WriteBatch { ops, mode: WriteMode::Durable }).expect("space");
     journal
 }
 
-fn figure(journal: &Journal, name: &str) -> u64 {
-    let figures = journal.stats().figures;
-    figures.iter().find(|figure| figure.name == name).expect("the engine has it").value as u64
+fn metric(journal: &JournalEngine, name: &str) -> u64 {
+    let metrics = journal.stats().metrics;
+    metrics.iter().find(|metric| metric.name == name).expect("the engine has it").value as u64
 }
 
 fn until(what: &str, condition: impl Fn() -> bool) {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     while !condition() {
         assert!(Instant::now() < deadline, "not in time: {what}");
         std::thread::sleep(Duration::from_millis(1));
@@ -61,11 +63,11 @@ fn until(what: &str, condition: impl Fn() -> bool) {
 fn the_log_stays_short_under_a_writer_that_is_faster_than_the_drain() {
     let sim = SimFs::new(1);
     let journal = open(&sim, 16 << 20, 64 << 10);
-    let (told, answers) = mpsc::channel();
+    let (tx, answers) = mpsc::channel();
     let started = Instant::now();
-    let (mut taken, mut most, mut owed) = (0, 0, 0);
+    let (mut taken, mut most, mut backlog) = (0, 0, 0);
     while taken < 2_000 {
-        let sender = told.clone();
+        let sender = tx.clone();
         journal.submit(record(16 << 10), Box::new(move |result| drop(sender.send(result))));
         match answers.try_recv() {
             Ok(Ok(_)) | Err(_) => {}
@@ -76,17 +78,17 @@ fn the_log_stays_short_under_a_writer_that_is_faster_than_the_drain() {
             Ok(Err(error)) => panic!("{error:?}"),
         }
         taken += 1;
-        most = most.max(figure(&journal, "wal_bytes"));
-        owed = owed.max(figure(&journal, "drain_debt_segments"));
-        assert!(started.elapsed() < PATIENCE, "data is never stopped: {taken}");
+        most = most.max(metric(&journal, "wal_bytes"));
+        backlog = backlog.max(metric(&journal, "drain_debt_segments"));
+        assert!(started.elapsed() < TIMEOUT, "data is never stopped: {taken}");
     }
-    assert!(owed > 0, "the drain has lagged behind");
-    assert!(journal.readings().paused_groups > 0, "and writers have felt it");
+    assert!(backlog > 0, "the drain has lagged behind");
+    assert!(journal.metrics().paused_groups > 0, "and writers have felt it");
     // Some 32 MiB went through it; free segments are among the bytes that are left.
     assert!(most <= 18 * SEGMENT, "{most} bytes in a log of segments of {SEGMENT}");
-    until("the drain has caught up", || figure(&journal, "drain_debt_bytes") == 0);
-    assert!(figure(&journal, "drains_total") > 4);
-    until("all is told", || journal.readings().queued.data_bytes == 0);
+    until("the drain has caught up", || metric(&journal, "drain_debt_bytes") == 0);
+    assert!(metric(&journal, "drains_total") > 4);
+    until("all is told", || journal.metrics().queued.data_bytes == 0);
     let end = journal.bounds(LOG).expect("exists").end;
     assert_eq!(end, taken, "what was taken is there");
     drop(journal);
@@ -100,30 +102,31 @@ fn what_frees_is_not_slowed_down_while_data_waits_for_the_drain() {
     let journal = open(&sim, 32 << 10, 1 << 20);
     until("there is a debt, and a pause", || {
         suite::commit(&journal, record(200 << 10)).expect("space");
-        journal.readings().paused_groups > 0
+        journal.metrics().paused_groups > 0
     });
-    let (told, answers) = mpsc::channel();
+    let (tx, answers) = mpsc::channel();
     let submit = |name: &'static str, write| {
-        let told = told.clone();
-        let told = move |result: Result<_, _>| {
-            let _ = told.send((name, result.is_ok()));
+        let tx = tx.clone();
+        let tx = move |result: Result<_, _>| {
+            let _ = tx.send((name, result.is_ok()));
         };
-        journal.submit(write, Box::new(told));
+        journal.submit(write, Box::new(tx));
     };
     let started = Instant::now();
     submit("data", record(10));
     for place in 0..5 {
-        let ops = vec![Op::Settle { queue: QUEUE, places: vec![place] }];
-        submit("settle", Write { ops, mode: Mode::Durable });
+        let ops = vec![Op::Settle { queue: QUEUE, queue_offsets: vec![place] }];
+        submit("settle", WriteBatch { ops, mode: WriteMode::Durable });
     }
     let mut order = Vec::new();
     for _ in 0..6 {
-        order.push(answers.recv_timeout(PATIENCE).expect("each is told"));
+        order.push(answers.recv_timeout(TIMEOUT).expect("each is told"));
     }
     assert_eq!(order.pop(), Some(("data", true)), "in a second at most");
     assert_eq!(order, [("settle", true); 5]);
     assert!(started.elapsed() >= Duration::from_millis(500), "it had to wait");
     // What only waits for what is before it does not overtake that.
-    suite::commit(&journal, Write { ops: Vec::new(), mode: Mode::Durable }).expect("good");
-    assert_eq!(journal.readings().queued.data_writes, 0);
+    suite::commit(&journal, WriteBatch { ops: Vec::new(), mode: WriteMode::Durable })
+        .expect("good");
+    assert_eq!(journal.metrics().queued.data_writes, 0);
 }

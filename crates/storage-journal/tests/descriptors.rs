@@ -4,21 +4,21 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use storage::{Mode, Op, SubmitError, Write, suite};
+use storage::{Op, SubmitError, WriteBatch, WriteMode, suite};
 use storage_journal::vfs::RealFs;
-use storage_journal::{Journal, Options};
+use storage_journal::{JournalEngine, Options};
 
-fn put() -> Write {
+fn put() -> WriteBatch {
     let (key, value) = (Bytes::from_static(b"k"), Bytes::from(vec![7; 3_000]));
-    Write { ops: vec![Op::Put { table: "one", key, value }], mode: Mode::Durable }
+    WriteBatch { ops: vec![Op::Put { table: "one", key, value }], mode: WriteMode::Durable }
 }
 
 #[test]
 fn a_log_that_may_open_no_file_refuses_writes_until_it_may() {
-    let folder = std::env::temp_dir().join(format!("descriptors-{}", std::process::id()));
-    let files = Arc::new(RealFs::open(&folder).expect("a folder"));
+    let dir = std::env::temp_dir().join(format!("descriptors-{}", std::process::id()));
+    let files = Arc::new(RealFs::open(&dir).expect("a folder"));
     let options = Options { seed: 1, segment_bytes: 64 << 10, ..Options::default() };
-    let journal = Journal::open_inline(files, options).expect("opens");
+    let journal = JournalEngine::open_inline(files, options).expect("opens");
     let limit = getrlimit(Resource::Nofile);
     let allow = |current| {
         let changed = Rlimit { current, maximum: limit.maximum };
@@ -29,10 +29,10 @@ fn a_log_that_may_open_no_file_refuses_writes_until_it_may() {
         suite::commit(&journal, put()).expect("space");
     }
     allow(Some(0));
-    let refused = (0..1_000).find_map(|_| suite::commit(&journal, put()).err());
+    let rejected = (0..1_000).find_map(|_| suite::commit(&journal, put()).err());
     allow(limit.current);
-    assert_eq!(refused, Some(SubmitError::Full), "once they are used up");
+    assert_eq!(rejected, Some(SubmitError::Full), "once they are used up");
     suite::commit(&journal, put()).expect("files can be opened again");
     drop(journal);
-    let _ = std::fs::remove_dir_all(&folder);
+    let _ = std::fs::remove_dir_all(&dir);
 }

@@ -5,12 +5,12 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use model::subject::Subject;
 use storage::{
-    Append, Body, CursorState, Engine, LogId, Mode, Op, ReadLimits, StoredRecord, Write, batch,
-    suite,
+    Append, Body, CursorState, Engine, LogId, Op, ReadLimits, StoredRecord, WriteBatch, WriteMode,
+    batch, suite,
 };
 use storage_journal::sim::{CrashModel, SimFs};
 use storage_journal::vfs::Vfs;
-use storage_journal::{Journal, Options};
+use storage_journal::{JournalEngine, Options};
 
 const LOG: LogId = LogId(1);
 const OTHER: LogId = LogId(2);
@@ -27,23 +27,23 @@ fn record(log: LogId, number: u64) -> Op {
     batch::put_varint(&mut tail, 0);
     let subject = Subject::from_canonical(Bytes::from_static(b"a")).expect("valid");
     let body = Body::Record(StoredRecord { subject, timestamp_ms: 1, tail: tail.freeze() });
-    Op::Append(Append { log, body, targets: Vec::new(), once: None })
+    Op::Append(Append { log, body, targets: Vec::new(), dedup_id: None })
 }
 
-fn open(sim: &SimFs, seed: u128) -> Journal {
+fn open(sim: &SimFs, seed: u128) -> JournalEngine {
     let options = Options {
         seed,
         segment_bytes: SEGMENT,
-        drain_segments: 2,
-        hot_bytes: 16 << 10,
-        drain_bytes_per_second: 0,
+        flush_threshold_segments: 2,
+        dedicated_file_min_bytes: 16 << 10,
+        flush_bytes_per_second: 0,
         ..Options::default()
     };
-    Journal::open_inline(Arc::new(sim.clone()), options).expect("a good disk")
+    JournalEngine::open_inline(Arc::new(sim.clone()), options).expect("a good disk")
 }
 
-fn commit(journal: &Journal, ops: Vec<Op>) {
-    suite::commit(journal, Write { ops, mode: Mode::Async }).expect("space");
+fn commit(journal: &JournalEngine, ops: Vec<Op>) {
+    suite::commit(journal, WriteBatch { ops, mode: WriteMode::Async }).expect("space");
 }
 
 /// The first offset and the offsets of a file, which is batches and nothing else.
@@ -70,7 +70,7 @@ fn files(sim: &SimFs) -> Vec<String> {
 fn the_files_of_a_busy_log_grow_in_tiers_and_stay_plain_runs_of_batches() {
     let sim = SimFs::new(1);
     let journal = open(&sim, 1);
-    let create = |log| Op::CreateLog { log, mode: Mode::Durable, first: 0 };
+    let create = |log| Op::CreateLog { log, mode: WriteMode::Durable, first: 0 };
     commit(&journal, vec![create(LOG), create(OTHER)]);
     let mut most = 0;
     for number in 0..RECORDS / 10 {
@@ -82,12 +82,12 @@ fn the_files_of_a_busy_log_grow_in_tiers_and_stay_plain_runs_of_batches() {
         most = most.max(files(&sim).len());
     }
     let stats = journal.stats();
-    let figure = |name| stats.figures.iter().find(|figure| figure.name == name).map(|f| f.value);
-    let drains = figure("drains_total").expect("counted") as usize;
-    assert!(drains > 64, "{drains} drains, each with a file of it");
-    assert!(most <= 24, "{most} files at once after {drains} drains");
+    let metric = |name| stats.metrics.iter().find(|metric| metric.name == name).map(|f| f.value);
+    let flushes = metric("drains_total").expect("counted") as usize;
+    assert!(flushes > 64, "{flushes} drains, each with a file of it");
+    assert!(most <= 24, "{most} files at once after {flushes} drains");
     let named = files(&sim);
-    let mut runs: Vec<_> = named
+    let mut ranges: Vec<_> = named
         .iter()
         .map(|name| {
             let (base, end) = offsets(&sim.contents(name).expect("there"));
@@ -95,12 +95,15 @@ fn the_files_of_a_busy_log_grow_in_tiers_and_stay_plain_runs_of_batches() {
             (base, end)
         })
         .collect();
-    runs.sort_unstable();
-    assert!(runs.windows(2).all(|pair| pair[0].1 == pair[1].0), "one behind the other: {runs:?}");
-    let longest = runs.iter().map(|(base, end)| end - base).max().expect("some");
-    assert!(longest > RECORDS / 2, "two tiers: {runs:?}");
+    ranges.sort_unstable();
+    assert!(
+        ranges.windows(2).all(|pair| pair[0].1 == pair[1].0),
+        "one behind the other: {ranges:?}"
+    );
+    let longest = ranges.iter().map(|(base, end)| end - base).max().expect("some");
+    assert!(longest > RECORDS / 2, "two tiers: {ranges:?}");
     // Each record is written to the log, by a drain, and once in each tier.
-    let amplification = (stats.written_bytes + stats.rested_bytes) as f64
+    let amplification = (stats.written_bytes + stats.flushed_bytes) as f64
         / (stats.written_bytes - stats.padding_bytes) as f64;
     assert!(amplification < 5.0, "{amplification}");
 
@@ -108,7 +111,7 @@ fn the_files_of_a_busy_log_grow_in_tiers_and_stay_plain_runs_of_batches() {
     let journal = open(&sim.crash(CrashModel::Kill), 2);
     let mut next = 0;
     while next < RECORDS {
-        let limits = ReadLimits { max_bytes: 1 << 20, held: false };
+        let limits = ReadLimits { max_bytes: 1 << 20, include_pinned: false };
         let batches = journal.read(LOG, next, limits).expect("readable");
         for found in batches {
             assert_eq!(found.base, next);
@@ -126,7 +129,7 @@ fn the_files_of_a_busy_log_grow_in_tiers_and_stay_plain_runs_of_batches() {
 fn a_file_whose_front_was_trimmed_is_written_anew_without_it() {
     let sim = SimFs::new(1);
     let journal = open(&sim, 1);
-    commit(&journal, vec![Op::CreateLog { log: LOG, mode: Mode::Durable, first: 0 }]);
+    commit(&journal, vec![Op::CreateLog { log: LOG, mode: WriteMode::Durable, first: 0 }]);
     while files(&sim).is_empty() {
         commit(&journal, (0..10).map(|number| record(LOG, number)).collect());
         while journal.maintain() {}
@@ -145,7 +148,7 @@ fn of_what_a_cursor_holds_only_the_awaited_takes_room() {
     let journal = open(&sim, 1);
     let state = Some(CursorState::default());
     let cursor = Op::Cursor { name: Bytes::from_static(b"c"), log: LOG, state };
-    commit(&journal, vec![Op::CreateLog { log: LOG, mode: Mode::Durable, first: 0 }, cursor]);
+    commit(&journal, vec![Op::CreateLog { log: LOG, mode: WriteMode::Durable, first: 0 }, cursor]);
     let mut next = 0;
     while files(&sim).is_empty() {
         commit(&journal, (next..next + 10).map(|number| record(LOG, number)).collect());
@@ -154,16 +157,16 @@ fn of_what_a_cursor_holds_only_the_awaited_takes_room() {
     }
     commit(&journal, vec![Op::Trim { log: LOG, first: next }]);
     while journal.maintain() {}
-    let held = |journal: &Journal| {
-        let limits = ReadLimits { max_bytes: 1 << 20, held: true };
+    let held = |journal: &JournalEngine| {
+        let limits = ReadLimits { max_bytes: 1 << 20, include_pinned: true };
         let batches = journal.read(LOG, 0, limits).expect("readable");
         let records = batches.iter().flat_map(|found| batch::records(&found.bytes).expect("valid"));
         let offsets: Vec<_> = records.map(|record| record.offset).collect();
-        (offsets, journal.bounds(LOG).expect("there").held_bytes)
+        (offsets, journal.bounds(LOG).expect("there").pinned_bytes)
     };
     let (offsets, bytes) = held(&journal);
     assert!(offsets.into_iter().eq(0..next) && bytes > next * 1_000);
-    commit(&journal, vec![Op::Waive { log: LOG, ranges: vec![0..17, 18..next] }]);
+    commit(&journal, vec![Op::Unpin { log: LOG, ranges: vec![0..17, 18..next] }]);
     while journal.maintain() {}
     let (offsets, bytes) = held(&journal);
     assert_eq!(offsets, [17]);

@@ -4,35 +4,36 @@ use std::io;
 use std::sync::Arc;
 
 use storage_journal::manifest::{
-    self, ApplyError, BadEdit, Content, Edit, Manifest, OpenError, StateFile, UnitFile, UnitKind,
+    self, ApplyError, DataFileMeta, Edit, EditError, Manifest, ManifestFileKind, ManifestState,
+    OpenError, StateFile,
 };
 use storage_journal::random::Random;
 use storage_journal::rest::FileId;
 use storage_journal::sim::{CrashModel, Fault, SimFs};
 use storage_journal::vfs::{Lock, Vfs, VfsFile, write_all};
 
-const FOLDER: [u8; 16] = *b"folder identity!";
+const DIR_ID: [u8; 16] = *b"folder identity!";
 const LOG_BYTES: u32 = 16 << 10;
 
 /// A disk that leaves something out.
 #[derive(Debug, Default)]
-struct Lax {
+struct NoSyncFs {
     inner: Option<Arc<dyn Vfs>>,
     no_file_sync: bool,
-    no_folder_sync: bool,
+    no_dir_sync: bool,
 }
 
-impl Lax {
+impl NoSyncFs {
     fn inner(&self) -> &Arc<dyn Vfs> {
         self.inner.as_ref().expect("set by all")
     }
 
     fn file(&self, file: Arc<dyn VfsFile>) -> Arc<dyn VfsFile> {
-        Arc::new(LaxFile { file, no_sync: self.no_file_sync })
+        Arc::new(NoSyncFile { file, no_sync: self.no_file_sync })
     }
 }
 
-impl Vfs for Lax {
+impl Vfs for NoSyncFs {
     fn create(&self, name: &str) -> io::Result<Arc<dyn VfsFile>> {
         Ok(self.file(self.inner().create(name)?))
     }
@@ -52,7 +53,7 @@ impl Vfs for Lax {
         self.inner().list(dir)
     }
     fn fsync_dir(&self, dir: &str) -> io::Result<()> {
-        if self.no_folder_sync { Ok(()) } else { self.inner().fsync_dir(dir) }
+        if self.no_dir_sync { Ok(()) } else { self.inner().fsync_dir(dir) }
     }
     fn lock(&self, name: &str) -> io::Result<Box<dyn Lock>> {
         self.inner().lock(name)
@@ -60,12 +61,12 @@ impl Vfs for Lax {
 }
 
 #[derive(Debug)]
-struct LaxFile {
+struct NoSyncFile {
     file: Arc<dyn VfsFile>,
     no_sync: bool,
 }
 
-impl VfsFile for LaxFile {
+impl VfsFile for NoSyncFile {
     fn pread(&self, buffer: &mut [u8], position: u64) -> io::Result<usize> {
         self.file.pread(buffer, position)
     }
@@ -88,20 +89,20 @@ fn shared(sim: &SimFs) -> Arc<dyn Vfs> {
 }
 
 fn create(sim: &SimFs) -> Manifest {
-    let (manifest, _) =
-        Manifest::create_sized(shared(sim), Content::new(FOLDER), LOG_BYTES).expect("creates");
+    let (manifest, _) = Manifest::create_sized(shared(sim), ManifestState::new(DIR_ID), LOG_BYTES)
+        .expect("creates");
     manifest
 }
 
-fn open(sim: &SimFs) -> Result<(Manifest, Content), OpenError> {
+fn open(sim: &SimFs) -> Result<(Manifest, ManifestState), OpenError> {
     Manifest::open(shared(sim)).map(|found| found.expect("there is a manifest"))
 }
 
 /// What a content is after an edit, told by the test itself.
-fn after(content: &Content, edit: &Edit) -> Content {
+fn after(content: &ManifestState, edit: &Edit) -> ManifestState {
     let mut next = content.clone();
-    next.units.extend(edit.add_units.clone());
-    next.units.retain(|id, _| !edit.remove_units.contains(id));
+    next.data_files.extend(edit.add_files.clone());
+    next.data_files.retain(|id, _| !edit.remove_files.contains(id));
     next.state = edit.state.clone().unwrap_or(next.state);
     next.lsn = edit.lsn.unwrap_or(next.lsn);
     next.wal_oldest = edit.wal_oldest.unwrap_or(next.wal_oldest);
@@ -110,7 +111,7 @@ fn after(content: &Content, edit: &Edit) -> Content {
 }
 
 /// Some edit that fits.
-fn edit(random: &mut Random, content: &Content, ids: &mut u32) -> Edit {
+fn edit(random: &mut Random, content: &ManifestState, ids: &mut u32) -> Edit {
     let mut edit = Edit::default();
     let mut fresh = || {
         *ids += 1;
@@ -119,11 +120,16 @@ fn edit(random: &mut Random, content: &Content, ids: &mut u32) -> Edit {
     let added = if random.chance(5) { 500 } else { random.below(4) };
     for _ in 0..added {
         let base = random.below(1000);
-        let kind = if random.chance(50) { UnitKind::Pack } else { UnitKind::Hot { base } };
-        edit.add_units.insert(fresh(), UnitFile { kind, bytes: random.below(1 << 40) });
+        let kind = if random.chance(50) {
+            ManifestFileKind::Pack
+        } else {
+            ManifestFileKind::Dedicated { base }
+        };
+        edit.add_files.insert(fresh(), DataFileMeta { kind, bytes: random.below(1 << 40) });
     }
     let some = random.below(90);
-    edit.remove_units = content.units.keys().filter(|_| random.chance(some)).copied().collect();
+    edit.remove_files =
+        content.data_files.keys().filter(|_| random.chance(some)).copied().collect();
     if random.chance(40) {
         let mut state = content.state.clone();
         if random.chance(30) {
@@ -139,26 +145,26 @@ fn edit(random: &mut Random, content: &Content, ids: &mut u32) -> Edit {
 }
 
 /// An empty answer, or what is wrong.
-type Told = Result<(), String>;
+type CheckResult = Result<(), String>;
 
 /// A folder over many crashes.
 struct History {
     sim: SimFs,
     random: Random,
-    lax: fn(Arc<dyn Vfs>) -> Arc<dyn Vfs>,
+    wrap_vfs: fn(Arc<dyn Vfs>) -> Arc<dyn Vfs>,
     ids: u32,
     /// What may be true after a start.
-    allowed: Vec<Option<Content>>,
+    allowed: Vec<Option<ManifestState>>,
 }
 
 impl History {
-    fn new(seed: u64, lax: fn(Arc<dyn Vfs>) -> Arc<dyn Vfs>) -> Self {
+    fn new(seed: u64, wrap_vfs: fn(Arc<dyn Vfs>) -> Arc<dyn Vfs>) -> Self {
         let random = Random::new(u128::from(seed) << 64);
-        Self { sim: SimFs::new(seed), random, lax, ids: 0, allowed: vec![None] }
+        Self { sim: SimFs::new(seed), random, wrap_vfs, ids: 0, allowed: vec![None] }
     }
 
     fn start(&mut self) -> Result<Option<Manifest>, String> {
-        let vfs = (self.lax)(shared(&self.sim));
+        let vfs = (self.wrap_vfs)(shared(&self.sim));
         match Manifest::open(vfs.clone()) {
             Ok(Some((manifest, content))) => {
                 if !self.allowed.contains(&Some(content.clone())) {
@@ -169,7 +175,7 @@ impl History {
             }
             Ok(None) if !self.allowed.contains(&None) => Err("the manifest is gone".into()),
             Ok(None) => {
-                let initial = Content::new(FOLDER);
+                let initial = ManifestState::new(DIR_ID);
                 let created = Manifest::create_sized(vfs, initial.clone(), 8 << 10);
                 self.allowed = vec![Some(initial)];
                 if created.is_err() {
@@ -182,7 +188,7 @@ impl History {
         }
     }
 
-    fn round(&mut self) -> Told {
+    fn round(&mut self) -> CheckResult {
         if self.random.chance(50) {
             self.sim.die_after(self.random.below(60));
         }
@@ -207,7 +213,7 @@ impl History {
         Ok(())
     }
 
-    fn work(&mut self, manifest: &mut Manifest) -> Told {
+    fn work(&mut self, manifest: &mut Manifest) -> CheckResult {
         for _ in 0..self.random.below(15) {
             let before = manifest.content().clone();
             let edit = edit(&mut self.random, &before, &mut self.ids);
@@ -230,9 +236,9 @@ impl History {
                 Err(error) => return Err(format!("refused: {error}")),
             }
             if self.random.chance(10) {
-                let witnessed = manifest.witness();
+                let synced = manifest.sync_commit_marker();
                 if manifest.is_poisoned() {
-                    return if witnessed.is_err() { Ok(()) } else { Err("poisoned".into()) };
+                    return if synced.is_err() { Ok(()) } else { Err("poisoned".into()) };
                 }
             }
         }
@@ -240,12 +246,12 @@ impl History {
     }
 }
 
-fn live_through(seed: u64, lax: fn(Arc<dyn Vfs>) -> Arc<dyn Vfs>) -> Told {
-    let mut history = History::new(seed, lax);
+fn run_history(seed: u64, wrap_vfs: fn(Arc<dyn Vfs>) -> Arc<dyn Vfs>) -> CheckResult {
+    let mut history = History::new(seed, wrap_vfs);
     for round in 0..10 {
-        history.round().map_err(|told| format!("seed {seed} round {round}: {told}"))?;
+        history.round().map_err(|message| format!("seed {seed} round {round}: {message}"))?;
     }
-    history.start().map_err(|told| format!("seed {seed} at the end: {told}"))?;
+    history.start().map_err(|message| format!("seed {seed} at the end: {message}"))?;
     Ok(())
 }
 
@@ -253,26 +259,26 @@ fn live_through(seed: u64, lax: fn(Arc<dyn Vfs>) -> Arc<dyn Vfs>) -> Told {
 fn what_was_acknowledged_survives_every_crash_and_what_was_refused_never_appears() {
     let seeds = std::env::var("CRASH_SEEDS").ok().and_then(|seeds| seeds.parse().ok());
     for seed in 0..seeds.unwrap_or(300) {
-        live_through(seed, |vfs| vfs).unwrap_or_else(|told| panic!("{told}"));
+        run_history(seed, |vfs| vfs).unwrap_or_else(|message| panic!("{message}"));
     }
 }
 
 #[test]
 fn a_manifest_that_forgets_a_sync_is_found_out() {
     let no_file_sync: fn(Arc<dyn Vfs>) -> Arc<dyn Vfs> =
-        |vfs| Arc::new(Lax { inner: Some(vfs), no_file_sync: true, ..Lax::default() });
-    let no_folder_sync: fn(Arc<dyn Vfs>) -> Arc<dyn Vfs> =
-        |vfs| Arc::new(Lax { inner: Some(vfs), no_folder_sync: true, ..Lax::default() });
-    for lax in [no_file_sync, no_folder_sync] {
-        let caught = (0..20).filter(|seed| live_through(*seed, lax).is_err()).count();
+        |vfs| Arc::new(NoSyncFs { inner: Some(vfs), no_file_sync: true, ..NoSyncFs::default() });
+    let no_dir_sync: fn(Arc<dyn Vfs>) -> Arc<dyn Vfs> =
+        |vfs| Arc::new(NoSyncFs { inner: Some(vfs), no_dir_sync: true, ..NoSyncFs::default() });
+    for wrap_vfs in [no_file_sync, no_dir_sync] {
+        let caught = (0..20).filter(|seed| run_history(*seed, wrap_vfs).is_err()).count();
         assert!(caught > 15, "{caught} of 20 histories without a sync were found out");
     }
 }
 
 /// Ten edits, with two fresh files on the way.
-fn script() -> Vec<(Edit, Content)> {
+fn script() -> Vec<(Edit, ManifestState)> {
     let (mut random, mut ids) = (Random::new(5), 0);
-    let mut content = Content::new(FOLDER);
+    let mut content = ManifestState::new(DIR_ID);
     let mut script = Vec::new();
     for _ in 0..10 {
         let edit = edit(&mut random, &content, &mut ids);
@@ -291,7 +297,7 @@ fn a_crash_in_any_operation_leaves_the_content_before_or_after() {
             for seed in 0..4 {
                 let sim = SimFs::new(seed * 1000 + operation);
                 sim.die_after(operation);
-                let initial = Content::new(FOLDER);
+                let initial = ManifestState::new(DIR_ID);
                 let created = Manifest::create_sized(shared(&sim), initial.clone(), LOG_BYTES);
                 let mut allowed = vec![Some(initial)];
                 finished = created.is_ok();
@@ -335,17 +341,17 @@ fn any_failure_of_any_operation_refuses_an_edit_for_good_or_poisons() {
         (Fault::ShortWrite, false, false),
         (Fault::SyncFails, false, true),
     ] {
-        let (mut refused, mut poisoned) = (0, 0);
+        let (mut rejected, mut poisoned) = (0, 0);
         for after in 0..60 {
             let sim = SimFs::new(after);
             let mut manifest = create(&sim);
             sim.inject(fault, after);
-            let mut before = Content::new(FOLDER);
+            let mut before = ManifestState::new(DIR_ID);
             for (edit, content) in &script {
                 match manifest.apply(edit) {
                     Ok(()) => {}
                     Err(ApplyError::NotWritten(_)) => {
-                        refused += 1;
+                        rejected += 1;
                         assert_eq!(manifest.content(), &before);
                         // Killed now, it finds what was before.
                         assert_eq!(manifest::read(&sim).expect("sound"), Some(before.clone()));
@@ -355,7 +361,7 @@ fn any_failure_of_any_operation_refuses_an_edit_for_good_or_poisons() {
                         poisoned += 1;
                         assert!(manifest.is_poisoned() && manifest.content() == &before);
                         assert!(matches!(manifest.apply(edit), Err(ApplyError::Poisoned)));
-                        assert!(matches!(manifest.witness(), Err(ApplyError::Poisoned)));
+                        assert!(matches!(manifest.sync_commit_marker(), Err(ApplyError::Poisoned)));
                         let sim = sim.crash(CrashModel::Kill);
                         if after % 2 == 0 {
                             sim.evict();
@@ -372,8 +378,8 @@ fn any_failure_of_any_operation_refuses_an_edit_for_good_or_poisons() {
                 before = content.clone();
             }
         }
-        assert_eq!((refused > 5, poisoned > 15), (refuses, poisons), "{refused} {poisoned}");
-        assert!((refused == 0) != refuses && (poisoned == 0) != poisons);
+        assert_eq!((rejected > 5, poisoned > 15), (refuses, poisons), "{rejected} {poisoned}");
+        assert!((rejected == 0) != refuses && (poisoned == 0) != poisons);
     }
 }
 
@@ -387,16 +393,16 @@ fn file(sim: &SimFs) -> String {
 }
 
 /// A folder with a snapshot and two edits, all acknowledged, its content, and that before the last.
-fn two_edits() -> (SimFs, Manifest, Content, Content) {
+fn two_edits() -> (SimFs, Manifest, ManifestState, ManifestState) {
     let sim = SimFs::new(1);
     let mut manifest = create(&sim);
     let mut before = manifest.content().clone();
     for lsn in [10, 20] {
         before = manifest.content().clone();
         let ids = [FileId::new(1, lsn), FileId::new(1, lsn + 1)];
-        let unit = UnitFile { kind: UnitKind::Hot { base: 7 }, bytes: 8 };
+        let data_file = DataFileMeta { kind: ManifestFileKind::Dedicated { base: 7 }, bytes: 8 };
         let edit = Edit {
-            add_units: ids.into_iter().map(|id| (id, unit)).collect(),
+            add_files: ids.into_iter().map(|id| (id, data_file)).collect(),
             lsn: Some(lsn.into()),
             ..Edit::default()
         };
@@ -413,7 +419,7 @@ const END: usize = EDITS_AT + 3 * 4096;
 #[test]
 fn every_flipped_bit_of_what_was_acknowledged_is_found() {
     let (sim, mut manifest, content, _) = two_edits();
-    manifest.witness().expect("syncs");
+    manifest.sync_commit_marker().expect("syncs");
     let name = file(&sim);
     let length = sim.contents(&name).expect("there").len();
     assert_eq!(length, EDITS_AT + 4096 + LOG_BYTES as usize);
@@ -426,7 +432,7 @@ fn every_flipped_bit_of_what_was_acknowledged_is_found() {
             let found = manifest::read(&sim);
             let acknowledged = byte < 4096 || (EDITS_AT..END).contains(&byte);
             match found {
-                Err(OpenError::Damaged { .. }) => assert!(acknowledged, "byte {byte} bit {bit}"),
+                Err(OpenError::Corrupt { .. }) => assert!(acknowledged, "byte {byte} bit {bit}"),
                 Ok(Some(found)) => {
                     // A witness stands twice, and behind the log there is nothing to find.
                     assert!(!acknowledged, "byte {byte} bit {bit} goes unseen");
@@ -441,7 +447,7 @@ fn every_flipped_bit_of_what_was_acknowledged_is_found() {
         for bit in 0..8 {
             sim.flip_bit("CURRENT", byte, bit);
             let found = open(&sim);
-            assert!(matches!(found, Err(OpenError::Damaged { .. })), "byte {byte} bit {bit}");
+            assert!(matches!(found, Err(OpenError::Corrupt { .. })), "byte {byte} bit {bit}");
             sim.flip_bit("CURRENT", byte, bit);
         }
     }
@@ -454,22 +460,22 @@ fn damage_in_the_last_edit_is_found_after_a_kill_and_after_a_power_cut_once_it_i
     let name = file(&sim);
     let killed = sim.crash(CrashModel::Kill);
     killed.flip_bit(&name, END - 4096 + 40, 1);
-    assert!(matches!(open(&killed), Err(OpenError::Damaged { .. })), "the witness was written");
+    assert!(matches!(open(&killed), Err(OpenError::Corrupt { .. })), "the witness was written");
 
     for seed in 0..20 {
         let sim = SimFs::new(seed);
         let mut manifest = create(&sim);
         manifest.apply(&Edit { boot: Some(1), ..Edit::default() }).expect("applies");
-        manifest.witness().expect("syncs");
+        manifest.sync_commit_marker().expect("syncs");
         let cut = sim.crash(CrashModel::Power);
         cut.flip_bit(&file(&cut), EDITS_AT + 4096 + 40, 1);
-        assert!(matches!(open(&cut), Err(OpenError::Damaged { .. })), "the witness was synced");
+        assert!(matches!(open(&cut), Err(OpenError::Corrupt { .. })), "the witness was synced");
     }
 }
 
 #[test]
 fn damage_in_the_very_last_edit_before_its_witness_is_on_disk_looks_like_a_torn_tail() {
-    let (mut found_out, mut dropped) = (0, 0);
+    let (mut detected, mut dropped) = (0, 0);
     for seed in 0..40 {
         let sim = SimFs::new(seed);
         let mut manifest = create(&sim);
@@ -477,30 +483,31 @@ fn damage_in_the_very_last_edit_before_its_witness_is_on_disk_looks_like_a_torn_
         let cut = sim.crash(CrashModel::Power);
         cut.flip_bit(&file(&cut), EDITS_AT + 4096 + 40, 1);
         match open(&cut) {
-            Err(OpenError::Damaged { .. }) => found_out += 1,
+            Err(OpenError::Corrupt { .. }) => detected += 1,
             Ok((_, content)) => {
-                assert_eq!(content, Content::new(FOLDER));
+                assert_eq!(content, ManifestState::new(DIR_ID));
                 dropped += 1;
             }
             Err(error) => panic!("{error}"),
         }
     }
-    assert!(found_out > 0 && dropped > 0, "{found_out} {dropped}");
+    assert!(detected > 0 && dropped > 0, "{detected} {dropped}");
 }
 
 #[test]
 fn a_full_disk_takes_edits_until_the_reserved_space_is_used_up_and_goes_on_later() {
     let sim = SimFs::new(1);
     let (mut manifest, _) =
-        Manifest::create_sized(shared(&sim), Content::new(FOLDER), 64 << 10).expect("creates");
-    sim.set_capacity(Some(sim.taken_bytes()));
+        Manifest::create_sized(shared(&sim), ManifestState::new(DIR_ID), 64 << 10)
+            .expect("creates");
+    sim.set_capacity(Some(sim.used_bytes()));
     let edit = |lsn| Edit { lsn: Some(lsn), ..Edit::default() };
     for lsn in 1..=16 {
         manifest.apply(&edit(lsn)).expect("there is space for 16");
     }
     for _ in 0..3 {
-        let refused = manifest.apply(&edit(17));
-        assert!(matches!(refused, Err(ApplyError::NotWritten(_))), "{refused:?}");
+        let rejected = manifest.apply(&edit(17));
+        assert!(matches!(rejected, Err(ApplyError::NotWritten(_))), "{rejected:?}");
         assert_eq!(manifest.content().lsn, 16);
     }
     assert_eq!(sim.list("").expect("alive").len(), 2, "nothing is left of the attempts");
@@ -522,7 +529,7 @@ fn a_start_on_a_full_disk_proves_the_tail_in_its_place() {
         let edit = Edit { boot: Some(1), ..Edit::default() };
         assert!(matches!(manifest.apply(&edit), Err(ApplyError::SyncFailed(_))));
         let sim = sim.crash(if seed % 2 == 0 { CrashModel::Kill } else { CrashModel::Power });
-        sim.set_capacity(Some(sim.taken_bytes()));
+        sim.set_capacity(Some(sim.used_bytes()));
         let opened = open(&sim).expect("opens");
         let sim = sim.crash(CrashModel::Power);
         assert_eq!(open(&sim).expect("opens").1, opened.1);
@@ -530,7 +537,7 @@ fn a_start_on_a_full_disk_proves_the_tail_in_its_place() {
 }
 
 /// A folder with these files.
-fn folder(files: &[(&str, &[u8])]) -> SimFs {
+fn dir_with(files: &[(&str, &[u8])]) -> SimFs {
     let sim = SimFs::new(1);
     for (name, bytes) in files {
         write_all(sim.create(name).expect("new").as_ref(), bytes, 0).expect("writes");
@@ -549,7 +556,7 @@ fn a_dropped_tail_never_returns() {
         let name = file(&sim);
         sim.flip_bit(&name, EDITS_AT + 4096 + 40, 1);
         if let Ok((_, content)) = open(&sim) {
-            assert_eq!(content, Content::new(FOLDER));
+            assert_eq!(content, ManifestState::new(DIR_ID));
             let sim = sim.crash(CrashModel::Power);
             sim.flip_bit(&name, EDITS_AT + 4096 + 40, 1);
             assert_eq!(open(&sim).expect("opens").1, content, "seed {seed}");
@@ -571,9 +578,9 @@ fn without_its_witnesses_an_edit_is_still_proven_by_the_edit_that_follows() {
     for (edit, followed) in [(0, true), (1, true), (2, false)] {
         let mut bytes = bytes.clone();
         bytes[EDITS_AT + edit * 4096 + 40] ^= 1;
-        match open(&folder(&[(&name, &bytes), ("CURRENT", &current)])) {
+        match open(&dir_with(&[(&name, &bytes), ("CURRENT", &current)])) {
             Ok((_, content)) => assert!(!followed && content == before),
-            Err(OpenError::Damaged { .. }) => assert!(followed),
+            Err(OpenError::Corrupt { .. }) => assert!(followed),
             Err(error) => panic!("{error}"),
         }
     }
@@ -596,8 +603,8 @@ fn a_witness_that_was_written_in_part_leaves_the_one_before_it() {
         assert_eq!(found.boot, 2);
         let mut bytes = sim.contents(&name).expect("there");
         bytes[EDITS_AT + 4096..].fill(0);
-        let lost = open(&folder(&[(&name, &bytes), ("CURRENT", &current)]));
-        assert!(matches!(lost, Err(OpenError::Damaged { .. })), "the first edit was witnessed");
+        let lost = open(&dir_with(&[(&name, &bytes), ("CURRENT", &current)]));
+        assert!(matches!(lost, Err(OpenError::Corrupt { .. })), "the first edit was witnessed");
     }
 }
 
@@ -607,28 +614,32 @@ fn a_missing_or_exchanged_file_is_refused_and_never_a_fresh_start() {
     let name = file(&sim);
     let bytes = sim.contents(&name).expect("there");
     let current = sim.contents("CURRENT").expect("there");
-    let refused = |files: &[(&str, &[u8])]| open(&folder(files)).map(|_| ()).expect_err("refused");
+    let rejected =
+        |files: &[(&str, &[u8])]| open(&dir_with(files)).map(|_| ()).expect_err("refused");
 
     let both = [(name.as_str(), bytes.as_slice()), ("CURRENT", &current)];
-    assert_eq!(open(&folder(&both)).expect("opens").1, content);
-    assert!(matches!(refused(&both[..1]), OpenError::CurrentMissing { newest: 1 }));
-    assert!(matches!(refused(&both[1..]), OpenError::ManifestMissing { number: 1 }));
+    assert_eq!(open(&dir_with(&both)).expect("opens").1, content);
+    assert!(matches!(rejected(&both[..1]), OpenError::CurrentMissing { newest: 1 }));
+    assert!(matches!(rejected(&both[1..]), OpenError::ManifestMissing { number: 1 }));
     for length in [0, 10, 63] {
         assert!(matches!(
-            refused(&[both[0], ("CURRENT", &current[..length])]),
-            OpenError::Damaged { .. }
+            rejected(&[both[0], ("CURRENT", &current[..length])]),
+            OpenError::Corrupt { .. }
         ));
     }
     for length in [0, 100, 4096, 12_288, 12_290, 16_384, 20_480] {
-        let error = refused(&[(&name, &bytes[..length]), both[1]]);
-        assert!(matches!(error, OpenError::Damaged { .. }), "{length}: {error}");
+        let error = rejected(&[(&name, &bytes[..length]), both[1]]);
+        assert!(matches!(error, OpenError::Corrupt { .. }), "{length}: {error}");
     }
 
     // The same file of another folder.
     let other = SimFs::new(1);
-    drop(Manifest::create_sized(shared(&other), Content::new([1; 16]), LOG_BYTES).expect("new"));
+    drop(
+        Manifest::create_sized(shared(&other), ManifestState::new([1; 16]), LOG_BYTES)
+            .expect("new"),
+    );
     let foreign = other.contents(&name).expect("there");
-    assert!(matches!(refused(&[(&name, &foreign), both[1]]), OpenError::Damaged { .. }));
+    assert!(matches!(rejected(&[(&name, &foreign), both[1]]), OpenError::Corrupt { .. }));
 
     // CURRENT from before a newer manifest took over.
     let mut manifest = open(&sim).expect("opens").0;
@@ -637,7 +648,7 @@ fn a_missing_or_exchanged_file_is_refused_and_never_a_fresh_start() {
         manifest.apply(&Edit { boot: Some(boot), ..Edit::default() }).expect("applies");
     }
     let (newer, newer_bytes) = (file(&sim), sim.contents(&file(&sim)).expect("there"));
-    let error = refused(&[both[0], both[1], (&newer, &newer_bytes)]);
+    let error = rejected(&[both[0], both[1], (&newer, &newer_bytes)]);
     assert!(matches!(error, OpenError::CurrentOld { current: 1, newer: 2 }), "{error}");
 }
 
@@ -658,7 +669,7 @@ fn only_a_folder_without_any_of_it_has_no_manifest_and_one_with_it_is_not_made_a
     assert!(Manifest::open(shared(&sim)).expect("nothing there").is_none());
     assert_eq!(manifest::read(&sim).expect("nothing there"), None);
     drop(create(&sim));
-    let again = Manifest::create(shared(&sim), Content::new(FOLDER));
+    let again = Manifest::create(shared(&sim), ManifestState::new(DIR_ID));
     assert_eq!(again.expect_err("there is one").kind(), io::ErrorKind::AlreadyExists);
 }
 
@@ -666,9 +677,9 @@ fn only_a_folder_without_any_of_it_has_no_manifest_and_one_with_it_is_not_made_a
 fn edits_that_do_not_fit_are_refused_and_write_nothing() {
     let (sim, mut manifest, content, _) = two_edits();
     let operations = sim.operations();
-    let unknown = Edit { remove_units: vec![FileId(99)], ..Edit::default() };
-    let refused = manifest.apply(&unknown);
-    assert!(matches!(refused, Err(ApplyError::Refused(BadEdit::Unknown(FileId(99))))));
+    let unknown = Edit { remove_files: vec![FileId(99)], ..Edit::default() };
+    let rejected = manifest.apply(&unknown);
+    assert!(matches!(rejected, Err(ApplyError::Invalid(EditError::Unknown(FileId(99))))));
     assert_eq!((manifest.content(), sim.operations()), (&content, operations));
 }
 

@@ -6,20 +6,20 @@ use std::sync::Arc;
 use storage_journal::frame::FrameKind;
 use storage_journal::group::GroupBuilder;
 use storage_journal::random::Random;
-use storage_journal::recovery::{self, OpenError, Start};
+use storage_journal::recovery::{self, OpenError, RecoveryOptions};
 use storage_journal::sim::{CrashModel, Fault, SimFs};
 use storage_journal::vfs::Vfs;
-use storage_journal::wal::{Claim, Clocks, Wal, WalOptions};
+use storage_journal::wal::{AllocPriority, Clocks, Wal, WalOptions};
 
 const SEGMENT: u64 = 64 << 10;
 
 fn open(sim: &SimFs, seed: u128) -> Result<(Wal, Vec<Vec<u8>>), OpenError> {
-    let start = Start {
-        options: WalOptions { segment_bytes: SEGMENT, spare_segments: 3 },
+    let start = RecoveryOptions {
+        options: WalOptions { segment_bytes: SEGMENT, preallocated_segments: 3 },
         uuids: Random::new(seed),
         wall_ms: 1_000,
         oldest: 0,
-        proven: 0,
+        checkpoint_lsn: 0,
     };
     let mut bodies = Vec::new();
     let (wal, _) = recovery::open(Arc::new(sim.clone()), start, &mut |group| {
@@ -47,10 +47,10 @@ fn an_idle_folder_stays_small_and_a_busy_one_gets_free_segments() {
     let sim = SimFs::new(1);
     let (mut wal, _) = open(&sim, 1).expect("empty");
     write(&mut wal, 1, 10_000);
-    wal.keep();
+    wal.maintain_pool();
     assert_eq!(free(&sim).len(), 0, "no real use yet");
     write(&mut wal, 2, 30_000);
-    wal.keep();
+    wal.maintain_pool();
     assert_eq!(free(&sim).len(), 5, "three, and two for groups without data");
     for name in free(&sim) {
         assert_eq!(sim.contents(&name), Some(vec![0; SEGMENT as usize]));
@@ -63,20 +63,20 @@ fn the_log_takes_free_segments_but_for_the_last_two() {
     let sim = SimFs::new(1);
     let (mut wal, _) = open(&sim, 1).expect("empty");
     write(&mut wal, 1, 40_000);
-    wal.keep();
+    wal.maintain_pool();
     let left: Vec<_> = (0..4)
         .map(|_| {
-            wal.roll(0, Clocks::default(), Claim::Data).expect("space");
+            wal.roll(0, Clocks::default(), AllocPriority::Data).expect("space");
             free(&sim).len()
         })
         .collect();
     assert_eq!(left, [4, 3, 2, 2]);
-    wal.roll(0, Clocks::default(), Claim::Control).expect("space");
+    wal.roll(0, Clocks::default(), AllocPriority::Control).expect("space");
     assert_eq!(free(&sim).len(), 2, "there is space on the disk, so the reserve stays");
     sim.inject(Fault::NoSpace, 0);
-    wal.roll(0, Clocks::default(), Claim::Data).expect_err("only the reserve is left");
+    wal.roll(0, Clocks::default(), AllocPriority::Data).expect_err("only the reserve is left");
     sim.inject(Fault::NoSpace, 0);
-    wal.roll(0, Clocks::default(), Claim::Control).expect("the reserve");
+    wal.roll(0, Clocks::default(), AllocPriority::Control).expect("the reserve");
     assert_eq!(free(&sim).len(), 1);
 }
 
@@ -90,8 +90,8 @@ fn what_a_recycled_segment_held_is_never_seen_again() {
             for _ in 0..6 {
                 write(&mut wal, byte, 8_000);
             }
-            wal.roll(wal.segment() + 1, Clocks::default(), Claim::Data).expect("space");
-            wal.keep();
+            wal.roll(wal.segment() + 1, Clocks::default(), AllocPriority::Data).expect("space");
+            wal.maintain_pool();
         }
         let names = sim.list("").expect("alive");
         assert_eq!(names.len(), 4, "one segment, the reserve, a released one: {names:?}");
@@ -110,9 +110,9 @@ fn a_segment_that_somebody_reads_is_removed_and_not_written_again() {
     let (mut wal, _) = open(&sim, 1).expect("empty");
     write(&mut wal, 7, 50_000);
     let reader = wal.segments().get(1).expect("exists");
-    wal.roll(2, Clocks::default(), Claim::Data).expect("space");
+    wal.roll(2, Clocks::default(), AllocPriority::Data).expect("space");
     let before = free(&sim);
-    wal.keep();
+    wal.maintain_pool();
     assert!(sim.contents("00000000000000000001.seg").is_none());
     // A frame behind the group's header, as it was written.
     let frame = reader.read_frame(8192 + 64, 50_032).expect("still there");
@@ -128,9 +128,9 @@ fn a_start_on_a_full_disk_takes_the_reserve() {
     let sim = SimFs::new(1);
     let (mut wal, _) = open(&sim, 1).expect("empty");
     write(&mut wal, 1, 40_000);
-    wal.keep();
+    wal.maintain_pool();
     for _ in 0..3 {
-        wal.roll(0, Clocks::default(), Claim::Data).expect("space");
+        wal.roll(0, Clocks::default(), AllocPriority::Data).expect("space");
     }
     write(&mut wal, 2, 1_000);
     let sim = sim.crash(CrashModel::Kill);
@@ -139,7 +139,7 @@ fn a_start_on_a_full_disk_takes_the_reserve() {
     let (mut wal, bodies) = open(&sim, 2).expect("the reserve has space");
     assert_eq!(bodies.len(), 2);
     assert_eq!(free(&sim).len(), 1);
-    wal.keep();
+    wal.maintain_pool();
     assert_eq!(free(&sim).len(), 5, "made again");
     write(&mut wal, 3, 1_000);
 }
@@ -163,17 +163,17 @@ fn a_start_that_is_told_where_the_log_begins_looks_at_nothing_before() {
     let (mut wal, _) = open(&sim, 1).expect("empty");
     for byte in 1..4 {
         write(&mut wal, byte, 1_000);
-        wal.roll(0, Clocks::default(), Claim::Data).expect("space");
+        wal.roll(0, Clocks::default(), AllocPriority::Data).expect("space");
     }
     wal.release(3);
-    wal.keep();
+    wal.maintain_pool();
     let begin_at = |oldest: u64, sim: &SimFs| {
-        let start = Start {
-            options: WalOptions { segment_bytes: SEGMENT, spare_segments: 3 },
+        let start = RecoveryOptions {
+            options: WalOptions { segment_bytes: SEGMENT, preallocated_segments: 3 },
             uuids: Random::new(oldest.into()),
             wall_ms: 1_000,
             oldest,
-            proven: 0,
+            checkpoint_lsn: 0,
         };
         recovery::open(Arc::new(sim.clone()), start, &mut |_| Ok(())).map(|(wal, _)| wal)
     };
@@ -187,7 +187,7 @@ fn a_start_that_is_told_where_the_log_begins_looks_at_nothing_before() {
 #[test]
 fn small_disks_get_short_segments_and_fewer_free_ones() {
     let on = |total| WalOptions::default().on_disk_of(total);
-    let sizes = |total| (on(total).segment_bytes, on(total).spare_segments);
+    let sizes = |total| (on(total).segment_bytes, on(total).preallocated_segments);
     assert_eq!(sizes(1 << 40), (64 << 20, 3));
     let (bytes, spare) = sizes(8 << 30);
     assert!(bytes < 64 << 20 && bytes * (spare as u64 + 2) <= (8 << 30) / 50, "{bytes} {spare}");

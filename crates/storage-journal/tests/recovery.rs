@@ -6,20 +6,20 @@ use std::sync::Arc;
 use storage_journal::frame::FrameKind;
 use storage_journal::group::GroupBuilder;
 use storage_journal::random::Random;
-use storage_journal::recovery::{self, OpenError, Start};
+use storage_journal::recovery::{self, OpenError, RecoveryOptions};
 use storage_journal::sim::{CrashModel, Fault, SimFs};
-use storage_journal::wal::{Claim, Clocks, Wal, WalOptions, WriteError};
+use storage_journal::wal::{AllocPriority, Clocks, Wal, WalOptions, WriteError};
 
 /// Groups by number, each the list of its bodies.
 type Groups = BTreeMap<u64, Vec<Vec<u8>>>;
 
 fn open(sim: &SimFs, random: &mut Random) -> Result<(Wal, Groups), OpenError> {
-    let start = Start {
+    let start = RecoveryOptions {
         options: WalOptions { segment_bytes: 64 << 10, ..WalOptions::default() },
         uuids: Random::new(u128::from(random.next_u64())),
         wall_ms: 1_000,
         oldest: 0,
-        proven: 0,
+        checkpoint_lsn: 0,
     };
     let mut groups = Groups::new();
     let (wal, _) = recovery::open(Arc::new(sim.clone()), start, &mut |group| {
@@ -79,9 +79,9 @@ fn write_some(wal: &mut Wal, random: &mut Random, oracle: &mut Oracle) -> bool {
     for _ in 0..random.below(20) {
         let (mut group, bodies) = random_group(random);
         if wal.wants_roll(group.length()) {
-            match wal.roll(0, Clocks::default(), Claim::Data) {
+            match wal.roll(0, Clocks::default(), AllocPriority::Data) {
                 Ok(()) => oracle.fixed.append(&mut unsynced),
-                Err(WriteError::Refused(_)) => continue,
+                Err(WriteError::NotWritten(_)) => continue,
                 Err(_) => return false,
             }
         }
@@ -92,7 +92,7 @@ fn write_some(wal: &mut Wal, random: &mut Random, oracle: &mut Oracle) -> bool {
                 assert_eq!(placed.lsn, lsn, "numbers are dense");
                 unsynced.insert(lsn, bodies);
             }
-            Err(WriteError::Refused(_)) => continue,
+            Err(WriteError::NotWritten(_)) => continue,
             Err(_) => return false,
         }
         if random.chance(60) {
@@ -239,18 +239,18 @@ fn removed_segments_stay_away_whatever_the_crash_does_to_their_names() {
             oracle.check(shown, oldest_lsn);
             assert!(write_some(&mut wal, &mut random, &mut oracle));
             if random.chance(60) {
-                wal.keep();
+                wal.maintain_pool();
             }
             if random.chance(50) {
                 let next = wal.segment() + 1;
-                wal.roll(next, Clocks::default(), Claim::Data).expect("space");
+                wal.roll(next, Clocks::default(), AllocPriority::Data).expect("space");
                 assert_eq!(wal.segments().range(), Some((next, next)));
                 oldest_lsn = wal.written_lsn() + 1;
                 oracle.fixed.clear();
                 oracle.written.clear();
                 if random.chance(50) {
                     sim.die_after(random.below(12));
-                    wal.keep();
+                    wal.maintain_pool();
                 }
             }
             sim = sim.crash(crash_model(&mut random));
@@ -261,12 +261,12 @@ fn removed_segments_stay_away_whatever_the_crash_does_to_their_names() {
 #[test]
 fn the_engine_clock_counts_downtime_up_to_thirty_days_and_never_goes_back() {
     let sim = SimFs::new(1);
-    let at = |wall_ms| Start {
+    let at = |wall_ms| RecoveryOptions {
         options: WalOptions::default(),
         uuids: Random::new(7),
         wall_ms,
         oldest: 0,
-        proven: 0,
+        checkpoint_lsn: 0,
     };
     let day = 24 * 3600 * 1000;
     let run = |wall_ms: i64, uuid| {

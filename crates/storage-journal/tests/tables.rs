@@ -7,7 +7,7 @@ use bytes::Bytes;
 use proptest::prelude::*;
 use storage_journal::random::Random;
 use storage_journal::rest::FileId;
-use storage_journal::rest::table::{
+use storage_journal::rest::state_table::{
     self, Entry, KEY_BYTES_MAX, ReadError, Table, VALUE_BYTES_MAX, merge, merged, name,
 };
 use storage_journal::sim::{CrashModel, Fault, SimFs};
@@ -19,7 +19,7 @@ const ID: FileId = FileId(1 << 32 | 7);
 
 fn write(sim: &SimFs, id: FileId, model: &Model) -> Table {
     let entries = model.iter().map(|(key, value)| (key, value.clone()));
-    let written = table::write(sim, id, entries).expect("writes");
+    let written = state_table::write(sim, id, entries).expect("writes");
     let table = Table::open(sim, id).expect("opens");
     assert_eq!((written.bytes, written.entries), (table.bytes(), table.len()));
     assert_eq!(written.entries, model.len() as u64);
@@ -156,7 +156,7 @@ proptest! {
     ) {
         let sim = SimFs::new(1);
         plant(&sim, ID, &bytes);
-        prop_assert!(!table::verify(&sim, ID).is_empty());
+        prop_assert!(!state_table::verify(&sim, ID).is_empty());
     }
 }
 
@@ -180,7 +180,7 @@ fn every_flipped_bit_is_found_and_no_wrong_entry_is_read() {
         for bit in 0..8 {
             assert!(sim.flip_bit(&name(ID), byte, bit));
             assert_eq!(table.verify().len(), 1, "byte {byte} bit {bit}, table open");
-            assert!(!table::verify(&sim, ID).is_empty(), "byte {byte} bit {bit}");
+            assert!(!state_table::verify(&sim, ID).is_empty(), "byte {byte} bit {bit}");
             for (key, value) in table.entries().map_while(Result::ok) {
                 assert_eq!(model.get(key.as_ref()), Some(&value), "byte {byte} bit {bit}");
             }
@@ -202,7 +202,7 @@ fn two_damaged_blocks_are_both_told_and_the_rest_is_still_read() {
     sim.flip_bit(&name(ID), 64 + 3 * 60_025 + 100, 0);
     let positions = |found: Vec<ReadError>| -> Vec<u64> {
         let position = |error| match error {
-            ReadError::Damaged { position, .. } => position,
+            ReadError::Corrupt { position, .. } => position,
             ReadError::Io { .. } | ReadError::TooNew { .. } => panic!("{error}"),
         };
         found.into_iter().map(position).collect()
@@ -251,8 +251,8 @@ fn the_longest_keys_and_values_fit_and_longer_ones_are_refused() {
     assert!(table.verify().is_empty());
     for (key, value) in [(KEY_BYTES_MAX + 1, 0), (0, VALUE_BYTES_MAX + 1)] {
         let entry = (vec![0; key], Some(Bytes::from(vec![0; value])));
-        let refused = table::write(&sim, FileId(1), std::iter::once(entry));
-        assert_eq!(refused.expect_err("too long").kind(), io::ErrorKind::InvalidInput);
+        let rejected = state_table::write(&sim, FileId(1), std::iter::once(entry));
+        assert_eq!(rejected.expect_err("too long").kind(), io::ErrorKind::InvalidInput);
     }
 }
 
@@ -261,8 +261,8 @@ fn keys_that_do_not_ascend_are_refused_and_leave_no_file() {
     let sim = SimFs::new(1);
     for keys in [["b", "a"], ["a", "a"]] {
         let entries = keys.into_iter().map(|key| (key, Some(Bytes::new())));
-        let refused = table::write(&sim, ID, entries).expect_err("out of order");
-        assert_eq!(refused.kind(), io::ErrorKind::InvalidInput);
+        let rejected = state_table::write(&sim, ID, entries).expect_err("out of order");
+        assert_eq!(rejected.kind(), io::ErrorKind::InvalidInput);
         assert!(sim.list("").expect("alive").is_empty());
     }
 }
@@ -273,8 +273,9 @@ fn a_full_disk_or_a_failed_sync_leaves_no_file_and_short_writes_no_trace() {
     for key in 0..60_u8 {
         model.insert(vec![key], Some(Bytes::from(vec![key; 50_000])));
     }
-    let attempt =
-        |sim: &SimFs| table::write(sim, ID, model.iter().map(|(key, value)| (key, value.clone())));
+    let attempt = |sim: &SimFs| {
+        state_table::write(sim, ID, model.iter().map(|(key, value)| (key, value.clone())))
+    };
     for (fault, times) in [(Fault::NoSpace, 4), (Fault::SyncFails, 1)] {
         for after in 0..times {
             let sim = SimFs::new(after);
@@ -315,7 +316,7 @@ fn a_table_whose_name_was_synced_survives_every_crash() {
 
 #[test]
 fn a_crash_while_a_table_is_written_leaves_nothing_that_reads_wrongly() {
-    let (mut whole, mut refused) = (0, 0);
+    let (mut whole, mut rejected) = (0, 0);
     for seed in 0..200 {
         let sim = SimFs::new(seed);
         sim.die_after(Random::new(seed.into()).below(5));
@@ -324,7 +325,7 @@ fn a_crash_while_a_table_is_written_leaves_nothing_that_reads_wrongly() {
             model.insert(vec![key], Some(Bytes::from(vec![key; 40_000])));
         }
         let entries = model.iter().map(|(key, value)| (key, value.clone()));
-        let written = table::write(&sim, ID, entries);
+        let written = state_table::write(&sim, ID, entries);
         let sim = sim.crash(if seed % 2 == 0 { CrashModel::Power } else { CrashModel::Kill });
         let named = sim.contents(&name(ID)).is_some();
         match Table::open(&sim, ID) {
@@ -335,11 +336,11 @@ fn a_crash_while_a_table_is_written_leaves_nothing_that_reads_wrongly() {
             // The file was synced, so it is whole, or its name was lost.
             Ok(_) | Err(_) => {
                 assert!(written.is_err() || !named, "seed {seed}");
-                refused += 1;
+                rejected += 1;
             }
         }
     }
-    assert!(whole > 10 && refused > 10, "{whole} whole, {refused} refused");
+    assert!(whole > 10 && rejected > 10, "{whole} whole, {rejected} refused");
 }
 
 #[test]
@@ -348,7 +349,7 @@ fn features_of_a_newer_version_are_refused_and_compatible_ones_are_not() {
     let table = write(&sim, ID, &Model::new());
     assert!(table.is_empty() && table.get(b"x").expect("sound").is_none());
     let whole = sim.contents(&name(ID)).expect("there");
-    for (at, refused) in [(8, true), (12, false), (20, true)] {
+    for (at, rejected) in [(8, true), (12, false), (20, true)] {
         let mut bytes = whole.clone();
         bytes[at] ^= 2;
         let seed = crc32c::crc32c(&bytes[..60]);
@@ -360,8 +361,8 @@ fn features_of_a_newer_version_are_refused_and_compatible_ones_are_not() {
         let other = SimFs::new(1);
         plant(&other, ID, &bytes);
         let opened = Table::open(&other, ID);
-        assert_eq!(matches!(opened, Err(ReadError::TooNew { .. })), refused, "{opened:?}");
-        assert_eq!(opened.is_ok(), !refused);
+        assert_eq!(matches!(opened, Err(ReadError::TooNew { .. })), rejected, "{opened:?}");
+        assert_eq!(opened.is_ok(), !rejected);
     }
 }
 

@@ -5,14 +5,15 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::{BufMut, Bytes};
-use model::filter::{Filter, Reach};
+use model::filter::{Filter, WildcardScope};
 use model::subject::Subject;
 use proptest::prelude::*;
 use storage::{LogId, Offset, Subjects, batch};
 use storage_journal::random::Random;
 use storage_journal::rest::FileId;
-use storage_journal::rest::unit::{
-    self, Entry, Holding, Kind, RestError, Rested, Run, Unit, UnitWriter, Wanted,
+use storage_journal::rest::data_file::{
+    self, DataFile, DataFileError, DataFileKind, DataFileWriter, Entry, ExtentMeta, ExtentReader,
+    FlushedBatch, RecordFilter,
 };
 use storage_journal::sim::{CrashModel, Fault, SimFs};
 use storage_journal::vfs::Vfs;
@@ -76,9 +77,9 @@ fn make(base: Offset, names: &[&str], value_bytes: usize) -> Batch {
 }
 
 /// Writes a unit and makes its names durable.
-fn write(sim: &SimFs, id: FileId, kind: Kind, logs: &Logs) -> Vec<Holding> {
+fn write(sim: &SimFs, id: FileId, kind: DataFileKind, logs: &Logs) -> Vec<ExtentMeta> {
     let vfs: Arc<dyn Vfs> = Arc::new(sim.clone());
-    let mut writer = UnitWriter::create(&vfs, id, kind).expect("new");
+    let mut writer = DataFileWriter::create(&vfs, id, kind).expect("new");
     let mut bytes = 0;
     for (log, batches) in logs {
         for batch in batches {
@@ -87,19 +88,19 @@ fn write(sim: &SimFs, id: FileId, kind: Kind, logs: &Logs) -> Vec<Holding> {
             assert_eq!(writer.bytes(), bytes);
         }
     }
-    let runs = writer.finish().expect("the disk is sound");
+    let extents = writer.finish().expect("the disk is sound");
     vfs.fsync_dir("").expect("the disk is sound");
-    runs
+    extents
 }
 
-fn open(sim: &SimFs, id: FileId, kind: Kind) -> Result<Unit, RestError> {
+fn open(sim: &SimFs, id: FileId, kind: DataFileKind) -> Result<DataFile, DataFileError> {
     let vfs: Arc<dyn Vfs> = Arc::new(sim.clone());
-    Unit::open(&vfs, id, kind)
+    DataFile::open(&vfs, id, kind)
 }
 
-fn verify(sim: &SimFs, id: FileId, kind: Kind) -> Vec<unit::Damage> {
+fn verify(sim: &SimFs, id: FileId, kind: DataFileKind) -> Vec<data_file::Corruption> {
     let vfs: Arc<dyn Vfs> = Arc::new(sim.clone());
-    unit::verify(&vfs, id, kind)
+    data_file::verify(&vfs, id, kind)
 }
 
 /// How the batches of a random log are.
@@ -178,7 +179,7 @@ fn logs(count: Range<usize>) -> impl Strategy<Value = Logs> {
 }
 
 fn filters() -> Vec<Filter> {
-    let mut filters = vec![Filter::everything(Reach::All)];
+    let mut filters = vec![Filter::everything(WildcardScope::All)];
     for text in ["#", "a", "a/#", "+", "a/+", "+/b/#", "zzz", "$x/#"] {
         filters.push(Filter::mqtt(&Bytes::from_static(text.as_bytes())).expect("valid"));
     }
@@ -195,31 +196,31 @@ fn corners(batches: &[Batch], random: &mut Random) -> Vec<Offset> {
     all
 }
 
-fn assert_same(rested: &Rested, batch: &Batch) {
-    assert_eq!((rested.base, rested.last), (batch.base, batch.last));
-    assert_eq!(rested.bytes, batch.bytes);
-    assert_eq!(rested.max_timestamp_ms, batch.max_timestamp_ms);
-    assert_eq!(rested.appended_ms, batch.appended_ms);
+fn assert_same(flushed: &FlushedBatch, batch: &Batch) {
+    assert_eq!((flushed.base, flushed.last), (batch.base, batch.last));
+    assert_eq!(flushed.bytes, batch.bytes);
+    assert_eq!(flushed.max_timestamp_ms, batch.max_timestamp_ms);
+    assert_eq!(flushed.appended_ms, batch.appended_ms);
     for offset in batch.base..=batch.last {
-        let shown = rested.subjects.of((offset - batch.base) as usize);
+        let shown = flushed.subjects.of((offset - batch.base) as usize);
         assert_eq!(shown, Some(batch.subject(offset)));
     }
 }
 
-fn check_batches(run: &Run<'_>, batches: &[Batch], random: &mut Random) {
+fn check_batches(reader: &ExtentReader<'_>, batches: &[Batch], random: &mut Random) {
     for from in corners(batches, random) {
         let at = batches.partition_point(|batch| batch.last < from);
         let max_bytes = [0, 100, 70_000, 400_000][random.below(4) as usize];
-        let read = run.read(from, max_bytes).expect("sound");
+        let read = reader.read(from, max_bytes).expect("sound");
         assert_eq!(read.is_empty(), at == batches.len());
-        for (rested, batch) in read.iter().zip(&batches[at..]) {
-            assert_same(rested, batch);
+        for (flushed, batch) in read.iter().zip(&batches[at..]) {
+            assert_same(flushed, batch);
         }
-        let bytes: usize = read.iter().map(|rested| rested.bytes.len()).sum();
+        let bytes: usize = read.iter().map(|flushed| flushed.bytes.len()).sum();
         assert!(read.len() <= 1 || bytes <= max_bytes);
 
         let timestamp_ms = random.below(120) as i64 - 60;
-        let found = run.at_or_after(from, timestamp_ms).expect("sound");
+        let found = reader.at_or_after(from, timestamp_ms).expect("sound");
         let wanted = batches[at..].iter().find(|batch| batch.max_timestamp_ms >= timestamp_ms);
         match (found, wanted) {
             (None, None) => {}
@@ -229,23 +230,23 @@ fn check_batches(run: &Run<'_>, batches: &[Batch], random: &mut Random) {
     }
     let mut from = 0;
     let mut all = Vec::new();
-    while let Some(last) = all.last().map_or(Some(0), |_: &Rested| Some(from)) {
-        let read = run.read(last, 100_000).expect("sound");
+    while let Some(last) = all.last().map_or(Some(0), |_: &FlushedBatch| Some(from)) {
+        let read = reader.read(last, 100_000).expect("sound");
         let Some(end) = read.last() else { break };
         from = end.last + 1;
         all.extend(read);
     }
     assert_eq!(all.len(), batches.len());
-    all.iter().zip(batches).for_each(|(rested, batch)| assert_same(rested, batch));
+    all.iter().zip(batches).for_each(|(flushed, batch)| assert_same(flushed, batch));
     for clock_ms in [-1, 10, 25, 40, 1000] {
         let young = batches.iter().find(|batch| batch.appended_ms >= clock_ms);
-        let start = run.younger_than(clock_ms);
+        let start = reader.first_appended_since(clock_ms);
         assert_eq!(start.is_some(), young.is_some());
         assert!(start.zip(young).is_none_or(|(start, young)| start <= young.base));
     }
 }
 
-fn check_search(run: &Run<'_>, batches: &[Batch], random: &mut Random) {
+fn check_search(reader: &ExtentReader<'_>, batches: &[Batch], random: &mut Random) {
     let records: Vec<(Offset, &Subject)> = batches
         .iter()
         .flat_map(|batch| (batch.base..=batch.last).map(|at| (at, batch.subject(at))))
@@ -256,33 +257,33 @@ fn check_search(run: &Run<'_>, batches: &[Batch], random: &mut Random) {
         if random.chance(50) { None } else { Some(&is_hidden) };
     let shown = |at: &Offset| hidden.is_none_or(|hidden| !hidden(*at));
     for filter in filters() {
-        let wanted = Wanted { filter: &filter, hidden };
+        let wanted = RecordFilter { filter: &filter, hidden };
         let hits: Vec<Offset> = records
             .iter()
             .filter(|(at, name)| shown(at) && filter.matches(name))
             .map(|(at, _)| *at)
             .collect();
         for from in corners(batches, random) {
-            let next = run.next(from, &wanted).expect("sound");
+            let next = reader.next(from, &wanted).expect("sound");
             assert_eq!(next, hits.iter().copied().find(|at| *at >= from), "{filter:?} {from}");
-            let last = run.last_before(from, &wanted).expect("sound");
+            let last = reader.last_before(from, &wanted).expect("sound");
             assert_eq!(last, hits.iter().copied().rfind(|at| *at < from), "{filter:?} {from}");
             let end = from.saturating_add(random.below(3000));
             let within: Vec<_> =
                 hits.iter().copied().filter(|at| (from..end).contains(at)).collect();
-            assert_eq!(run.count(from..end, &wanted).expect("sound"), within.len() as u64);
+            assert_eq!(reader.count(from..end, &wanted).expect("sound"), within.len() as u64);
             let limit = random.below(20) as usize;
             let mut found = vec![77];
-            run.offsets(from..end, &wanted, limit, &mut found).expect("sound");
+            reader.offsets(from..end, &wanted, limit, &mut found).expect("sound");
             assert_eq!(found[1..], within[..limit.min(within.len())]);
         }
-        assert_eq!(run.count(0..Offset::MAX, &wanted).expect("sound"), hits.len() as u64);
+        assert_eq!(reader.count(0..Offset::MAX, &wanted).expect("sound"), hits.len() as u64);
     }
     let mut names: Vec<_> =
         records.iter().filter(|(at, _)| shown(at)).map(|(_, name)| *name).collect();
     names.sort();
     names.dedup();
-    let lasts = run.last_per_subject(hidden).expect("sound");
+    let lasts = reader.last_per_subject(hidden).expect("sound");
     assert_eq!(lasts.iter().map(|(name, _)| name).collect::<Vec<_>>(), names);
     for (name, last) in &lasts {
         let own: Vec<_> =
@@ -291,15 +292,15 @@ fn check_search(run: &Run<'_>, batches: &[Batch], random: &mut Random) {
     }
 }
 
-fn check_unit(sim: &SimFs, kind: Kind, logs: &Logs, seed: u64) {
-    let runs = write(sim, ID, kind, logs);
+fn check_data_file(sim: &SimFs, kind: DataFileKind, logs: &Logs, seed: u64) {
+    let extents = write(sim, ID, kind, logs);
     assert_eq!(verify(sim, ID, kind), []);
-    let unit = open(sim, ID, kind).expect("sound");
-    assert_eq!(unit.disk_bytes(), sim.bytes() as u64);
-    assert_eq!(unit.directory().expect("sound"), runs);
-    assert_eq!(runs.len(), logs.len());
+    let data_file = open(sim, ID, kind).expect("sound");
+    assert_eq!(data_file.disk_bytes(), sim.bytes() as u64);
+    assert_eq!(data_file.directory().expect("sound"), extents);
+    assert_eq!(extents.len(), logs.len());
     let mut random = Random::new(seed.into());
-    for (info, (log, batches)) in runs.iter().zip(logs) {
+    for (info, (log, batches)) in extents.iter().zip(logs) {
         let records: u64 = batches.iter().map(|batch| batch.last - batch.base + 1).sum();
         let bytes: u64 = batches.iter().map(|batch| batch.bytes.len() as u64).sum();
         let (first, last) = (&batches[0], &batches[batches.len() - 1]);
@@ -315,11 +316,11 @@ fn check_unit(sim: &SimFs, kind: Kind, logs: &Logs, seed: u64) {
             .flat_map(|batch| (batch.base..=batch.last).map(|at| batch.subject(at)))
             .all(|name| name == first.subject(first.base));
         assert_eq!(info.one_subject.as_ref(), same.then(|| first.subject(first.base)));
-        let index = unit.index(info.section).expect("sound");
+        let index = data_file.index(info.section).expect("sound");
         assert_eq!(index.log(), *log);
-        let run = unit.run(&index);
-        check_batches(&run, batches, &mut random);
-        check_search(&run, batches, &mut random);
+        let reader = data_file.reader(&index);
+        check_batches(&reader, batches, &mut random);
+        check_search(&reader, batches, &mut random);
     }
 }
 
@@ -328,7 +329,7 @@ proptest! {
 
     #[test]
     fn a_pack_behaves_like_lists_of_batches(logs in logs(0..5), seed in any::<u64>()) {
-        check_unit(&SimFs::new(seed), Kind::Pack, &logs, seed);
+        check_data_file(&SimFs::new(seed), DataFileKind::Pack, &logs, seed);
     }
 
     #[test]
@@ -337,9 +338,9 @@ proptest! {
         seed in any::<u64>(),
     ) {
         let sim = SimFs::new(seed);
-        let kind = Kind::Hot { base: logs[0].1[0].base };
-        check_unit(&sim, kind, &logs, seed);
-        let data = unit::names(ID, kind).next().expect("has one");
+        let kind = DataFileKind::Dedicated { base: logs[0].1[0].base };
+        check_data_file(&sim, kind, &logs, seed);
+        let data = data_file::names(ID, kind).next().expect("has one");
         let all = logs[0].1.iter().map(|batch| &batch.bytes[..]).collect::<Vec<_>>().concat();
         prop_assert_eq!(sim.contents(&data), Some(all));
     }
@@ -371,15 +372,15 @@ fn long_log() -> Vec<Batch> {
 #[test]
 fn scans_of_long_columns_find_what_is_rare_in_both_directions() {
     let (sim, batches) = (SimFs::new(1), long_log());
-    let kind = Kind::Hot { base: batches[0].base };
-    let runs = write(&sim, ID, kind, &vec![(LogId(1), batches.clone())]);
+    let kind = DataFileKind::Dedicated { base: batches[0].base };
+    let extents = write(&sim, ID, kind, &vec![(LogId(1), batches.clone())]);
     assert_eq!(verify(&sim, ID, kind), []);
-    let unit = open(&sim, ID, kind).expect("sound");
-    let index = unit.index(runs[0].section).expect("sound");
+    let data_file = open(&sim, ID, kind).expect("sound");
+    let index = data_file.index(extents[0].section).expect("sound");
     assert!(index.subject_count() > 290 && index.memory_bytes() < 10_000);
-    let run = unit.run(&index);
+    let reader = data_file.reader(&index);
     let filter = Filter::literal(&subject("rare/one"));
-    let wanted = Wanted::matching(&filter);
+    let wanted = RecordFilter::matching(&filter);
     let mut rare: Vec<Offset> = Vec::new();
     for batch in &batches {
         rare.extend(
@@ -389,20 +390,20 @@ fn scans_of_long_columns_find_what_is_rare_in_both_directions() {
     assert!(rare.len() > 2, "{rare:?}");
     let (mut ahead, mut back) = (Vec::new(), Vec::new());
     let mut from = 0;
-    while let Some(found) = run.next(from, &wanted).expect("sound") {
+    while let Some(found) = reader.next(from, &wanted).expect("sound") {
         ahead.push(found);
         from = found + 1;
     }
     let mut before = Offset::MAX;
-    while let Some(found) = run.last_before(before, &wanted).expect("sound") {
+    while let Some(found) = reader.last_before(before, &wanted).expect("sound") {
         back.insert(0, found);
         before = found;
     }
     assert_eq!(ahead, rare);
     assert_eq!(back, rare);
     let mut random = Random::new(1);
-    check_search(&run, &batches, &mut random);
-    check_batches(&run, &batches, &mut random);
+    check_search(&reader, &batches, &mut random);
+    check_batches(&reader, &batches, &mut random);
 }
 
 #[test]
@@ -413,31 +414,35 @@ fn a_writer_refuses_what_is_out_of_order_or_not_as_it_says() {
     let twice = [&good.bytes[..], &good.bytes[..]].concat();
     let entry = good.entry(LogId(2));
     let after = make(11, &["a"], 3);
-    type Case<'a> = (&'static str, Kind, Entry<'a>);
-    let hot = Kind::Hot { base: 10 };
+    type Case<'a> = (&'static str, DataFileKind, Entry<'a>);
+    let dedicated = DataFileKind::Dedicated { base: 10 };
     let cases: [Case<'_>; 8] = [
-        ("an earlier log", Kind::Pack, Entry { log: LogId(1), ..entry }),
-        ("the same offsets", Kind::Pack, entry),
-        ("an overlap", Kind::Pack, after.entry(LogId(2))),
-        ("another base", Kind::Pack, Entry { base: 9, log: LogId(3), ..entry }),
-        ("another last", Kind::Pack, Entry { last: 12, log: LogId(3), ..entry }),
-        ("too few subjects", Kind::Pack, Entry { subjects: &each, log: LogId(3), ..entry }),
-        ("two batches", Kind::Pack, Entry { bytes: &twice, log: LogId(3), ..entry }),
-        ("another log", hot, Entry { log: LogId(3), ..entry }),
+        ("an earlier log", DataFileKind::Pack, Entry { log: LogId(1), ..entry }),
+        ("the same offsets", DataFileKind::Pack, entry),
+        ("an overlap", DataFileKind::Pack, after.entry(LogId(2))),
+        ("another base", DataFileKind::Pack, Entry { base: 9, log: LogId(3), ..entry }),
+        ("another last", DataFileKind::Pack, Entry { last: 12, log: LogId(3), ..entry }),
+        ("too few subjects", DataFileKind::Pack, Entry { subjects: &each, log: LogId(3), ..entry }),
+        ("two batches", DataFileKind::Pack, Entry { bytes: &twice, log: LogId(3), ..entry }),
+        ("another log", dedicated, Entry { log: LogId(3), ..entry }),
     ];
     for (sequence, (case, kind, bad)) in (0..).zip(cases) {
         let id = FileId::new(1, sequence);
-        let mut writer = UnitWriter::create(&vfs, id, kind).expect("new");
+        let mut writer = DataFileWriter::create(&vfs, id, kind).expect("new");
         writer.push(entry).expect("good");
-        let refused = writer.push(bad).expect_err(case);
-        assert_eq!(refused.kind(), std::io::ErrorKind::InvalidInput, "{case}");
+        let rejected = writer.push(bad).expect_err(case);
+        assert_eq!(rejected.kind(), std::io::ErrorKind::InvalidInput, "{case}");
         assert!(writer.push(make(90, &["a"], 3).entry(LogId(9))).is_err(), "after an error");
         assert!(writer.finish().is_err(), "after an error");
     }
     let id = FileId::new(2, 1);
-    let mut writer = UnitWriter::create(&vfs, id, Kind::Hot { base: 11 }).expect("new");
+    let mut writer =
+        DataFileWriter::create(&vfs, id, DataFileKind::Dedicated { base: 11 }).expect("new");
     assert!(writer.push(entry).is_err(), "below the base that the name says");
-    assert!(UnitWriter::create(&vfs, id, Kind::Hot { base: 11 }).is_err(), "exists");
+    assert!(
+        DataFileWriter::create(&vfs, id, DataFileKind::Dedicated { base: 11 }).is_err(),
+        "exists"
+    );
 }
 
 /// A pack with runs of one subject and of several, and a gap.
@@ -455,14 +460,14 @@ fn small() -> Logs {
 #[test]
 fn verify_finds_every_flipped_bit_of_a_pack() {
     let sim = SimFs::new(1);
-    write(&sim, ID, Kind::Pack, &small());
-    every_flip_is_found(&sim, Kind::Pack, |_, _| true);
+    write(&sim, ID, DataFileKind::Pack, &small());
+    every_flip_is_found(&sim, DataFileKind::Pack, |_, _| true);
 }
 
 #[test]
 fn verify_finds_every_flipped_bit_of_a_hot_unit() {
     let sim = SimFs::new(1);
-    let kind = Kind::Hot { base: 0 };
+    let kind = DataFileKind::Dedicated { base: 0 };
     write(&sim, ID, kind, &vec![small().remove(1)]);
     every_flip_is_found(&sim, kind, |_, _| true);
 }
@@ -472,14 +477,14 @@ fn verify_finds_flips_in_long_columns_and_in_all_blocks() {
     let sim = SimFs::new(1);
     let mut batches = long_log();
     batches.truncate(1200);
-    write(&sim, ID, Kind::Pack, &vec![(LogId(1), batches)]);
+    write(&sim, ID, DataFileKind::Pack, &vec![(LogId(1), batches)]);
     let mut random = Random::new(9);
-    every_flip_is_found(&sim, Kind::Pack, |_, bit| bit == 3 && random.below(120) == 0);
+    every_flip_is_found(&sim, DataFileKind::Pack, |_, bit| bit == 3 && random.below(120) == 0);
 }
 
-fn every_flip_is_found(sim: &SimFs, kind: Kind, mut picked: impl FnMut(usize, u8) -> bool) {
+fn every_flip_is_found(sim: &SimFs, kind: DataFileKind, mut picked: impl FnMut(usize, u8) -> bool) {
     assert_eq!(verify(sim, ID, kind), []);
-    for name in unit::names(ID, kind) {
+    for name in data_file::names(ID, kind) {
         let length = sim.contents(&name).expect("exists").len();
         let mut flips = 0;
         for (byte, bit) in (0..length).flat_map(|byte| (0..8).map(move |bit| (byte, bit))) {
@@ -490,7 +495,7 @@ fn every_flip_is_found(sim: &SimFs, kind: Kind, mut picked: impl FnMut(usize, u8
             assert!(sim.flip_bit(&name, byte, bit));
             let found = verify(sim, ID, kind);
             assert!(
-                found.iter().any(|damage| damage.file == name),
+                found.iter().any(|corruption| corruption.file == name),
                 "{name} {byte} {bit}: {found:?}"
             );
             assert!(sim.flip_bit(&name, byte, bit));
@@ -502,15 +507,15 @@ fn every_flip_is_found(sim: &SimFs, kind: Kind, mut picked: impl FnMut(usize, u8
 
 #[test]
 fn files_that_were_cut_or_have_grown_are_found_out() {
-    for kind in [Kind::Pack, Kind::Hot { base: 0 }] {
+    for kind in [DataFileKind::Pack, DataFileKind::Dedicated { base: 0 }] {
         let sim = SimFs::new(1);
-        let logs = if kind == Kind::Pack { small() } else { vec![small().remove(1)] };
+        let logs = if kind == DataFileKind::Pack { small() } else { vec![small().remove(1)] };
         write(&sim, ID, kind, &logs);
-        for changed in unit::names(ID, kind) {
+        for changed in data_file::names(ID, kind) {
             let length = sim.contents(&changed).expect("exists").len();
             for wanted in (0..length).chain([length + 1, length + 4096]) {
                 let other = SimFs::new(2);
-                for name in unit::names(ID, kind) {
+                for name in data_file::names(ID, kind) {
                     let mut bytes = sim.contents(&name).expect("exists");
                     if name == changed {
                         bytes.resize(wanted, 0);
@@ -527,53 +532,54 @@ fn files_that_were_cut_or_have_grown_are_found_out() {
 #[test]
 fn a_unit_under_the_name_of_another_is_refused() {
     let sim = SimFs::new(1);
-    let (kind, other) = (Kind::Hot { base: 0 }, FileId(8));
+    let (kind, other) = (DataFileKind::Dedicated { base: 0 }, FileId(8));
     write(&sim, ID, kind, &vec![small().remove(1)]);
     write(&sim, other, kind, &vec![small().remove(1)]);
-    for (to, from) in unit::names(ID, kind).zip(unit::names(other, kind)) {
+    for (to, from) in data_file::names(ID, kind).zip(data_file::names(other, kind)) {
         sim.rename(&from, &to).expect("exists");
     }
-    assert!(matches!(open(&sim, ID, kind), Err(RestError::Damaged(_))));
-    write(&sim, other, Kind::Pack, &small());
-    let moved = unit::names(ID, Kind::Pack).next().expect("has one");
-    sim.rename(&unit::names(other, Kind::Pack).next().expect("has one"), &moved).expect("exists");
-    assert!(matches!(open(&sim, ID, Kind::Pack), Err(RestError::Damaged(_))));
+    assert!(matches!(open(&sim, ID, kind), Err(DataFileError::Corrupt(_))));
+    write(&sim, other, DataFileKind::Pack, &small());
+    let moved = data_file::names(ID, DataFileKind::Pack).next().expect("has one");
+    sim.rename(&data_file::names(other, DataFileKind::Pack).next().expect("has one"), &moved)
+        .expect("exists");
+    assert!(matches!(open(&sim, ID, DataFileKind::Pack), Err(DataFileError::Corrupt(_))));
 }
 
 #[test]
 fn a_damaged_block_fails_alone() {
     let sim = SimFs::new(1);
     let batches: Vec<_> = (0..4).map(|at| make(at, &["a"], 70_000)).collect();
-    let kind = Kind::Hot { base: 0 };
-    let runs = write(&sim, ID, kind, &vec![(LogId(1), batches.clone())]);
-    let data = unit::names(ID, kind).next().expect("has one");
+    let kind = DataFileKind::Dedicated { base: 0 };
+    let extents = write(&sim, ID, kind, &vec![(LogId(1), batches.clone())]);
+    let data = data_file::names(ID, kind).next().expect("has one");
     let position = 2 * batches[0].bytes.len();
     assert!(sim.flip_bit(&data, position + 100, 0));
-    let unit = open(&sim, ID, kind).expect("header and footer are sound");
-    let index = unit.index(runs[0].section).expect("sound");
-    let run = unit.run(&index);
+    let data_file = open(&sim, ID, kind).expect("header and footer are sound");
+    let index = data_file.index(extents[0].section).expect("sound");
+    let reader = data_file.reader(&index);
     let bases = |from| -> Result<Vec<_>, _> {
-        run.read(from, usize::MAX).map(|all| all.iter().map(|one| one.base).collect())
+        reader.read(from, usize::MAX).map(|all| all.iter().map(|one| one.base).collect())
     };
     assert_eq!(bases(0).expect("as far as it is sound"), [0, 1]);
     assert_eq!(bases(3).expect("behind it"), [3]);
     match bases(2) {
-        Err(RestError::Damaged(damage)) => {
-            assert_eq!((damage.file, damage.position), (data, position as u64));
+        Err(DataFileError::Corrupt(corruption)) => {
+            assert_eq!((corruption.file, corruption.position), (data, position as u64));
         }
         other => panic!("{other:?}"),
     }
-    let filter = Filter::everything(Reach::All);
-    let next = run.next(2, &Wanted::matching(&filter)).expect("the columns are sound");
+    let filter = Filter::everything(WildcardScope::All);
+    let next = reader.next(2, &RecordFilter::matching(&filter)).expect("the columns are sound");
     assert_eq!(next, Some(2));
 }
 
 #[test]
 fn sections_that_cannot_be_are_refused() {
     let sim = SimFs::new(1);
-    let runs = write(&sim, ID, Kind::Pack, &small());
-    let unit = open(&sim, ID, Kind::Pack).expect("sound");
-    let (position, length) = runs[0].section;
+    let extents = write(&sim, ID, DataFileKind::Pack, &small());
+    let data_file = open(&sim, ID, DataFileKind::Pack).expect("sound");
+    let (position, length) = extents[0].section;
     for section in [
         (0, length),
         (position, 0),
@@ -582,9 +588,9 @@ fn sections_that_cannot_be_are_refused() {
         (position, u32::MAX),
         (u64::MAX, length),
         (u64::MAX - 10, u32::MAX),
-        (runs[2].section.0, length + 500),
+        (extents[2].section.0, length + 500),
     ] {
-        assert!(matches!(unit.index(section), Err(RestError::Damaged(_))), "{section:?}");
+        assert!(matches!(data_file.index(section), Err(DataFileError::Corrupt(_))), "{section:?}");
     }
 }
 
@@ -594,10 +600,11 @@ fn a_finished_unit_survives_a_loss_of_power_and_an_unfinished_one_harms_nobody()
     for seed in 0..120 {
         let sim = SimFs::new(seed);
         let vfs: Arc<dyn Vfs> = Arc::new(sim.clone());
-        let kind = if seed % 2 == 0 { Kind::Pack } else { Kind::Hot { base: 0 } };
+        let kind =
+            if seed % 2 == 0 { DataFileKind::Pack } else { DataFileKind::Dedicated { base: 0 } };
         sim.die_after(seed / 2 % 12);
         let done = (|| {
-            let mut writer = UnitWriter::create(&vfs, ID, kind)?;
+            let mut writer = DataFileWriter::create(&vfs, ID, kind)?;
             for base in 0..3 {
                 writer.push(make(base, &["a"], 900_000).entry(LogId(1)))?;
             }
@@ -610,7 +617,7 @@ fn a_finished_unit_survives_a_loss_of_power_and_an_unfinished_one_harms_nobody()
             finished += 1;
             assert_eq!(found, [], "seed {seed}");
         }
-        for name in unit::names(ID, kind) {
+        for name in data_file::names(ID, kind) {
             if let Err(error) = sim.remove(&name) {
                 assert_eq!(error.kind(), std::io::ErrorKind::NotFound);
             }
@@ -626,10 +633,10 @@ fn a_full_disk_or_a_failed_sync_fails_the_unit_and_short_writes_do_not() {
     let write = |fault, after| {
         let sim = SimFs::new(after);
         let vfs: Arc<dyn Vfs> = Arc::new(sim.clone());
-        let mut writer = UnitWriter::create(&vfs, ID, Kind::Pack).expect("new");
+        let mut writer = DataFileWriter::create(&vfs, ID, DataFileKind::Pack).expect("new");
         sim.inject(fault, after);
         let pushed = logs[0].1.iter().try_for_each(|batch| writer.push(batch.entry(LogId(1))));
-        pushed.and_then(|()| writer.finish()).map(|_| verify(&sim, ID, Kind::Pack))
+        pushed.and_then(|()| writer.finish()).map(|_| verify(&sim, ID, DataFileKind::Pack))
     };
     assert!(write(Fault::NoSpace, 0).is_err() && write(Fault::NoSpace, 3).is_err());
     assert!(write(Fault::SyncFails, 0).is_err());
@@ -678,8 +685,8 @@ const GOLDEN: [&str; 33] = [
 #[test]
 fn the_format_is_as_it_was() {
     let sim = SimFs::new(1);
-    let runs = write(&sim, ID, Kind::Pack, &small());
-    let name = unit::names(ID, Kind::Pack).next().expect("has one");
+    let extents = write(&sim, ID, DataFileKind::Pack, &small());
+    let name = data_file::names(ID, DataFileKind::Pack).next().expect("has one");
     let written = sim.contents(&name).expect("exists");
     let hex = |line: &[u8]| line.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
     assert_eq!(written.chunks(32).map(hex).collect::<Vec<_>>(), GOLDEN);
@@ -689,11 +696,11 @@ fn the_format_is_as_it_was() {
     let byte = |at| u8::from_str_radix(&digits[at..at + 2], 16).expect("digits");
     let bytes: Vec<u8> = (0..digits.len()).step_by(2).map(byte).collect();
     old.create(&name).expect("new").pwrite(&bytes, 0).expect("writes");
-    assert_eq!(verify(&old, ID, Kind::Pack), []);
-    let unit = open(&old, ID, Kind::Pack).expect("sound");
-    assert_eq!(unit.directory().expect("sound"), runs);
-    for (info, (_, batches)) in runs.iter().zip(small()) {
-        let index = unit.index(info.section).expect("sound");
-        check_batches(&unit.run(&index), &batches, &mut Random::new(1));
+    assert_eq!(verify(&old, ID, DataFileKind::Pack), []);
+    let data_file = open(&old, ID, DataFileKind::Pack).expect("sound");
+    assert_eq!(data_file.directory().expect("sound"), extents);
+    for (info, (_, batches)) in extents.iter().zip(small()) {
+        let index = data_file.index(info.section).expect("sound");
+        check_batches(&data_file.reader(&index), &batches, &mut Random::new(1));
     }
 }

@@ -20,19 +20,19 @@ use std::ops::RangeInclusive;
 use bytes::{Bytes, BytesMut};
 
 use crate::Producer;
-use crate::compression::{Caps, Codec, DecodeError};
+use crate::compression::{Codec, DecodeError, DecodeLimits};
 
 mod build;
-mod walk;
+mod iter;
 
 pub use build::{build, build_into, without};
-pub(crate) use walk::varint_length;
-pub use walk::{RecordView, put_varint, put_varlong, record, records, records_within};
+pub(crate) use iter::varint_length;
+pub use iter::{RecordView, put_varint, put_varlong, record, records, records_within};
 
 /// Bytes before the records.
 pub const HEADER_BYTES: usize = 61;
 /// The attribute bit of batches that were gathered here.
-pub const GATHERED: i16 = 0x80;
+pub const BROKER_BUILT: i16 = 0x80;
 
 const CODEC_BITS: i16 = 0x07;
 const LOG_APPEND_TIME: i16 = 0x08;
@@ -114,20 +114,20 @@ pub struct CheckLimits {
     /// Headers of one record.
     pub headers: usize,
     /// Decompression.
-    pub caps: Caps,
+    pub decode: DecodeLimits,
 }
 
 impl Default for CheckLimits {
     fn default() -> Self {
         let message_bytes = 1 << 20;
         // Key, headers and framing come on top of the payload that the limit is about.
-        Self { batch_bytes: 8 << 20, message_bytes, headers: 1024, caps: Caps::default() }
+        Self { batch_bytes: 8 << 20, message_bytes, headers: 1024, decode: DecodeLimits::default() }
     }
 }
 
 /// What a check has found out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Checked {
+pub struct CheckedBatch {
     /// Number of records.
     pub count: u32,
     /// The lowest timestamp of its records.
@@ -229,7 +229,7 @@ pub fn length(bytes: &[u8]) -> Option<usize> {
 /// # Errors
 ///
 /// [`BatchError`] says what is wrong.
-pub fn check(bytes: &Bytes, limits: &CheckLimits) -> Result<Checked, BatchError> {
+pub fn check(bytes: &Bytes, limits: &CheckLimits) -> Result<CheckedBatch, BatchError> {
     if bytes.len() > limits.batch_bytes {
         return Err(BatchError::TooLarge(limits.batch_bytes));
     }
@@ -248,10 +248,10 @@ pub fn check(bytes: &Bytes, limits: &CheckLimits) -> Result<Checked, BatchError>
         return Err(BatchError::Count);
     }
     let producer = header.producer()?;
-    let mut walk = walk::Walk::open(bytes, limits.caps)?;
+    let mut iter = iter::RecordIter::open(bytes, limits.decode)?;
     let (mut min_timestamp_ms, mut max_timestamp_ms) = (i64::MAX, i64::MIN);
     let mut expected = header.base;
-    for record in &mut walk {
+    for record in &mut iter {
         let record = record?;
         if record.offset != expected {
             return Err(BatchError::Record);
@@ -264,12 +264,12 @@ pub fn check(bytes: &Bytes, limits: &CheckLimits) -> Result<Checked, BatchError>
         max_timestamp_ms = max_timestamp_ms.max(record.timestamp_ms);
         expected = expected.wrapping_add(1);
     }
-    Ok(Checked { count: header.count, min_timestamp_ms, max_timestamp_ms, producer, codec })
+    Ok(CheckedBatch { count: header.count, min_timestamp_ms, max_timestamp_ms, producer, codec })
 }
 
 /// Whether the batch was gathered here, so that its `robust.` headers are to be believed.
-pub fn is_gathered(bytes: &[u8]) -> bool {
-    BatchHeader::decode(bytes).is_ok_and(|header| header.attributes & GATHERED != 0)
+pub fn is_broker_built(bytes: &[u8]) -> bool {
+    BatchHeader::decode(bytes).is_ok_and(|header| header.attributes & BROKER_BUILT != 0)
 }
 
 /// The leader epoch of every batch. An offset is never given twice, not even after a crash, so there is
@@ -280,11 +280,11 @@ const LEADER_EPOCH: i32 = 0;
 ///
 /// Bytes that are too short to be a batch are left as they are.
 pub fn patch(bytes: &mut [u8], base: u64) {
-    if let Some(place) = bytes.get_mut(..8) {
-        place.copy_from_slice(&base.to_be_bytes());
+    if let Some(field) = bytes.get_mut(..8) {
+        field.copy_from_slice(&base.to_be_bytes());
     }
-    if let Some(place) = bytes.get_mut(12..16) {
-        place.copy_from_slice(&LEADER_EPOCH.to_be_bytes());
+    if let Some(field) = bytes.get_mut(12..16) {
+        field.copy_from_slice(&LEADER_EPOCH.to_be_bytes());
     }
 }
 
@@ -293,9 +293,9 @@ pub fn patch(bytes: &mut [u8], base: u64) {
 /// Bytes that are too short to be a batch are left as they are.
 pub fn reseal(bytes: &mut [u8]) {
     if let Some(crc) = crc(bytes)
-        && let Some(place) = bytes.get_mut(17..CRC_FROM)
+        && let Some(field) = bytes.get_mut(17..CRC_FROM)
     {
-        place.copy_from_slice(&crc.to_be_bytes());
+        field.copy_from_slice(&crc.to_be_bytes());
     }
 }
 

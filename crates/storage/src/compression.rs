@@ -37,20 +37,20 @@ impl Codec {
 
 /// How far compressed bytes may expand.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Caps {
+pub struct DecodeLimits {
     /// Never more than this many bytes.
     pub bytes: usize,
     /// Never more than this many times the input; the first mebibyte is free.
     pub ratio: usize,
 }
 
-impl Default for Caps {
+impl Default for DecodeLimits {
     fn default() -> Self {
         Self { bytes: 64 << 20, ratio: 1024 }
     }
 }
 
-impl Caps {
+impl DecodeLimits {
     fn for_input(&self, input: usize) -> usize {
         self.bytes.min(input.saturating_mul(self.ratio).max(1 << 20))
     }
@@ -64,10 +64,10 @@ pub enum DecodeError {
     Invalid,
     /// They expand beyond the caps.
     #[error("compressed records expand beyond {0} bytes")]
-    Expands(usize),
+    TooLarge(usize),
     /// This build leaves the codecs out.
     #[error("this build reads no compressed records")]
-    LeftOut,
+    Unsupported,
 }
 
 /// Decodes `input`.
@@ -75,14 +75,14 @@ pub enum DecodeError {
 /// # Errors
 ///
 /// [`DecodeError`]; memory stays within the caps, whatever the input.
-pub fn decode(codec: Codec, input: &[u8], caps: Caps) -> Result<Vec<u8>, DecodeError> {
-    let cap = caps.for_input(input.len());
+pub fn decode(codec: Codec, input: &[u8], limits: DecodeLimits) -> Result<Vec<u8>, DecodeError> {
+    let cap = limits.for_input(input.len());
     match codec {
         Codec::None if input.len() <= cap => Ok(input.to_vec()),
-        Codec::None => Err(DecodeError::Expands(cap)),
+        Codec::None => Err(DecodeError::TooLarge(cap)),
         #[cfg(feature = "compression")]
         Codec::Gzip | Codec::Snappy | Codec::Lz4 | Codec::Zstd => codecs::decode(codec, input, cap),
         #[cfg(not(feature = "compression"))]
-        Codec::Gzip | Codec::Snappy | Codec::Lz4 | Codec::Zstd => Err(DecodeError::LeftOut),
+        Codec::Gzip | Codec::Snappy | Codec::Lz4 | Codec::Zstd => Err(DecodeError::Unsupported),
     }
 }

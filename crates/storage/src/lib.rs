@@ -14,12 +14,12 @@
 
 pub mod batch;
 pub mod compression;
-pub mod contract;
+pub mod engine;
 pub mod memory;
-mod part;
 pub mod ranges;
 pub mod record;
 pub mod suite;
+mod tenant;
 
-pub use contract::*;
-pub use part::Part;
+pub use engine::*;
+pub use tenant::TenantEngine;

@@ -23,33 +23,34 @@ use model::filter::Filter;
 use model::subject::Subject;
 
 use crate::{
-    Bounds, CursorState, Done, Engine, EngineStats, Figure, LogId, Offset, Policy, ReadError,
-    ReadLimits, Reference, StoredBatch, SubjectSpan, SubmitError, Table, Write,
+    Bounds, CommitCallback, CursorState, Engine, EngineStats, LogId, Metric, Offset, ReadError,
+    ReadLimits, Reference, RetentionPolicy, StoredBatch, SubjectSpan, SubmitError, Table,
+    WriteBatch,
 };
 
-mod fresh;
-mod held;
-pub mod image;
-mod limits;
+mod batch_index;
+pub mod checkpoint_rows;
+mod inline;
 mod log;
-mod logs;
-mod marked;
-pub mod plan;
+mod log_table;
+mod map;
+mod memory_usage;
+pub mod mutation;
+mod offset_set;
+pub mod planner;
 pub mod query;
-pub mod rows;
-mod several;
-mod sole;
+mod retention;
 pub mod state;
 mod subjects;
-mod weight;
+mod wal_batches;
 
-use plan::{Planner, Step};
-use query::{Miss, Query, Search, Source};
-use state::{Found, Hidden, Run, State};
+use planner::{PlanStep, Planner};
+use query::{BatchSource, FetchError, Query, Search};
+use state::{DeletedOffsets, Extent, LocatedBatch, State};
 
 /// An engine without a disk: gone with the process.
 #[derive(Debug)]
-pub struct Memory {
+pub struct MemoryEngine {
     state: RwLock<State<Bytes>>,
     /// Held over a whole commit, so that completions come in the order of offsets.
     committer: Mutex<Committer>,
@@ -62,13 +63,13 @@ struct Committer {
     commits: u64,
 }
 
-impl Default for Memory {
+impl Default for MemoryEngine {
     fn default() -> Self {
         Self::new()
     }
 }
 
-impl Memory {
+impl MemoryEngine {
     /// An empty engine whose clock stands still.
     pub fn new() -> Self {
         Self::with_clock(|| 0)
@@ -83,16 +84,16 @@ impl Memory {
         self.state.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn query(&self) -> Query<'_, Bytes, NothingRests> {
-        Query { state: &self.state, source: &NothingRests }
+    fn query(&self) -> Query<'_, Bytes, NoDataFiles> {
+        Query { state: &self.state, source: &NoDataFiles }
     }
 }
 
-impl Engine for Memory {
-    fn submit(&self, write: Write, done: Done) {
+impl Engine for MemoryEngine {
+    fn submit(&self, write: WriteBatch, callback: CommitCallback) {
         let mut committer = self.committer.lock().unwrap_or_else(PoisonError::into_inner);
         if committer.closed {
-            return done(Err(SubmitError::Poisoned));
+            return callback(Err(SubmitError::Poisoned));
         }
         let (committed, plan) = {
             let state = self.state();
@@ -106,16 +107,16 @@ impl Engine for Memory {
             state.begin(committer.commits);
             for step in &plan.steps {
                 match step {
-                    Step::Image(image) => state.apply(image),
-                    Step::Batch { image, payload, .. } => {
-                        state.apply_batch(image, payload.to_bytes(image.base));
+                    PlanStep::Mutation(image) => state.apply(image),
+                    PlanStep::Batch { meta, payload, .. } => {
+                        state.apply_batch(meta, payload.to_bytes(meta.base));
                     }
                 }
             }
             // Nothing is kept, so nobody asks what has changed.
-            state.forget_changes();
+            state.clear_dirty();
         }
-        done(committed);
+        callback(committed);
     }
 
     fn read(
@@ -179,8 +180,8 @@ impl Engine for Memory {
         (self.clock)()
     }
 
-    fn policy(&self, log: LogId) -> Option<Policy> {
-        self.state().policy(log)
+    fn retention(&self, log: LogId) -> Option<RetentionPolicy> {
+        self.state().retention(log)
     }
 
     fn get(&self, table: Table, key: &[u8]) -> Option<Bytes> {
@@ -206,7 +207,7 @@ impl Engine for Memory {
     fn stats(&self) -> EngineStats {
         let commits = self.committer.lock().unwrap_or_else(PoisonError::into_inner).commits;
         let bytes = self.state().memory_bytes();
-        EngineStats { commits, figures: vec![state_memory(bytes)], ..EngineStats::default() }
+        EngineStats { commits, metrics: vec![state_memory(bytes)], ..EngineStats::default() }
     }
 
     fn close(&self) {
@@ -215,54 +216,76 @@ impl Engine for Memory {
 }
 
 /// The figure of what a state takes in memory.
-pub fn state_memory(bytes: u64) -> Figure {
+pub fn state_memory(bytes: u64) -> Metric {
     #[expect(clippy::cast_precision_loss, reason = "a figure")]
     let value = bytes as f64;
-    Figure {
+    Metric {
         name: "state_memory_bytes",
-        about: "Memory of logs, rows, cursors and references.",
+        help: "Memory of logs, rows, cursors and references.",
         value,
     }
 }
 
 /// All batches are in the index.
-struct NothingRests;
+struct NoDataFiles;
 
 /// What somebody gets who asks for a run of memory.
-fn no_run<T>() -> Result<T, Miss> {
-    Err(Miss::Failed(ReadError::Unreadable("nothing of memory rests in files".into())))
+fn no_extent<T>() -> Result<T, FetchError> {
+    Err(FetchError::Failed(ReadError::Unreadable("nothing of memory rests in files".into())))
 }
 
-impl Source<Bytes> for NothingRests {
-    fn fetch(&self, _: LogId, found: &Found<Bytes>) -> Result<Bytes, Miss> {
-        Ok(found.place.clone())
+impl BatchSource<Bytes> for NoDataFiles {
+    fn fetch(&self, _: LogId, found: &LocatedBatch<Bytes>) -> Result<Bytes, FetchError> {
+        Ok(found.location.clone())
     }
 
-    fn read(&self, _: &Run, _: Offset, _: usize) -> Result<Vec<StoredBatch>, Miss> {
-        no_run()
+    fn read(&self, _: &Extent, _: Offset, _: usize) -> Result<Vec<StoredBatch>, FetchError> {
+        no_extent()
     }
 
-    fn next(&self, _: &Run, _: &Filter, _: Offset, _: &Hidden) -> Result<Option<Offset>, Miss> {
-        no_run()
+    fn next(
+        &self,
+        _: &Extent,
+        _: &Filter,
+        _: Offset,
+        _: &DeletedOffsets,
+    ) -> Result<Option<Offset>, FetchError> {
+        no_extent()
     }
 
-    fn last(&self, _: &Run, _: &Filter, _: Offset, _: &Hidden) -> Result<Option<Offset>, Miss> {
-        no_run()
+    fn last(
+        &self,
+        _: &Extent,
+        _: &Filter,
+        _: Offset,
+        _: &DeletedOffsets,
+    ) -> Result<Option<Offset>, FetchError> {
+        no_extent()
     }
 
-    fn offsets(&self, _: &Run, _: &Search<'_>, _: &Hidden) -> Result<Vec<Offset>, Miss> {
-        no_run()
+    fn offsets(
+        &self,
+        _: &Extent,
+        _: &Search<'_>,
+        _: &DeletedOffsets,
+    ) -> Result<Vec<Offset>, FetchError> {
+        no_extent()
     }
 
-    fn count(&self, _: &Run, _: &Search<'_>, _: &Hidden) -> Result<u64, Miss> {
-        no_run()
+    fn count(&self, _: &Extent, _: &Search<'_>, _: &DeletedOffsets) -> Result<u64, FetchError> {
+        no_extent()
     }
 
-    fn at_or_after(&self, _: &Run, _: Offset, _: i64) -> Result<Option<StoredBatch>, Miss> {
-        no_run()
+    fn at_or_after(
+        &self,
+        _: &Extent,
+        _: Offset,
+        _: i64,
+    ) -> Result<Option<StoredBatch>, FetchError> {
+        no_extent()
     }
 
-    fn appended_since(&self, _: &Run, _: i64) -> Result<Offset, Miss> {
-        no_run()
+    fn appended_since(&self, _: &Extent, _: i64) -> Result<Offset, FetchError> {
+        no_extent()
     }
 }

@@ -9,10 +9,10 @@
 //! ```
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use model::fields::Origin;
+use model::fields::SourceProtocol;
 use model::record::{
-    Address, Assurance, Cause, DEATHS_MAX, Death, Header, Lifetime, Native, Properties, Record,
-    Space,
+    Address, DEATHS_MAX, DeadLetterReason, Death, DeliveryGuarantee, Exchange, Header, Properties,
+    QueueTtl, RawProperties, Record,
 };
 use model::render;
 use model::subject::Subject;
@@ -24,22 +24,22 @@ mod name {
     pub(super) const PREFIX: &[u8] = b"robust.";
     pub(super) const CONTENT_TYPE: &[u8] = b"robust.content-type";
     pub(super) const REPLY_TO: &[u8] = b"robust.reply-to";
-    pub(super) const REPLY_SPACE: &[u8] = b"robust.reply-space";
+    pub(super) const REPLY_EXCHANGE: &[u8] = b"robust.reply-space";
     pub(super) const REPLY_QUEUE: &[u8] = b"robust.reply-queue";
     pub(super) const CORRELATION: &[u8] = b"robust.correlation";
     pub(super) const EXPIRES: &[u8] = b"robust.expires-at-ms";
     pub(super) const MESSAGE_ID: &[u8] = b"robust.message-id";
     pub(super) const PRIORITY: &[u8] = b"robust.priority";
     pub(super) const TEXT: &[u8] = b"robust.text";
-    pub(super) const NATIVE: &[u8] = b"robust.native";
+    pub(super) const RAW_PROPERTIES: &[u8] = b"robust.native";
     /// Its time in queues: when it was taken in on the engine's clock, and its own limit.
-    pub(super) const LIFETIME: &[u8] = b"robust.lifetime-ms";
+    pub(super) const QUEUE_TTL: &[u8] = b"robust.lifetime-ms";
     /// A queue that gave it up, one header for each.
     pub(super) const DEATH: &[u8] = b"robust.death";
     /// Assurance, retain, own key, null value: what has no other place.
     pub(super) const FLAGS: &[u8] = b"robust.flags";
     /// The space, if it is not the shared one.
-    pub(super) const SPACE: &[u8] = b"robust.space";
+    pub(super) const EXCHANGE: &[u8] = b"robust.space";
     /// The queue, if it was published to by its name.
     pub(super) const QUEUE: &[u8] = b"robust.queue";
 }
@@ -116,17 +116,17 @@ fn each_reserved(address: &Address, record: &Record, mut each: impl FnMut(&[u8],
         each_property(properties, &mut each);
     }
     match address {
-        Address::Subject(space, _) => {
-            if let Some(space) = space.name() {
-                each(name::SPACE, [space.as_bytes(), b""]);
+        Address::Subject(exchange, _) => {
+            if let Some(exchange) = exchange.name() {
+                each(name::EXCHANGE, [exchange.as_bytes(), b""]);
             }
         }
         Address::Queue(queue) => each(name::QUEUE, [queue, b""]),
     }
-    let flags = match record.assurance {
-        Assurance::AtMostOnce => FLAG_AT_MOST_ONCE,
-        Assurance::AtLeastOnce => 0,
-        Assurance::ExactlyOnce => FLAG_EXACTLY_ONCE,
+    let flags = match record.guarantee {
+        DeliveryGuarantee::AtMostOnce => FLAG_AT_MOST_ONCE,
+        DeliveryGuarantee::AtLeastOnce => 0,
+        DeliveryGuarantee::ExactlyOnce => FLAG_EXACTLY_ONCE,
     } | if record.retain { FLAG_RETAIN } else { 0 }
         | if record.key.is_some() { FLAG_OWN_KEY } else { 0 };
     if flags != 0 {
@@ -143,7 +143,7 @@ pub fn decode(subject: &Subject, view: &RecordView, trusted: bool) -> (Address, 
         value: view.value.clone(),
         headers: Vec::new(),
         timestamp_ms: view.timestamp_ms,
-        assurance: Assurance::AtLeastOnce,
+        guarantee: DeliveryGuarantee::AtLeastOnce,
         retain: false,
         properties: None,
     };
@@ -163,7 +163,7 @@ pub fn decode(subject: &Subject, view: &RecordView, trusted: bool) -> (Address, 
         }
         return (Address::shared(subject.clone()), record);
     }
-    let mut reader = Trusted::default();
+    let mut reader = ReservedHeaders::default();
     for (name, value) in &view.headers {
         match value {
             Some(value) if name.starts_with(name::PREFIX) => reader.take(name, value),
@@ -175,39 +175,39 @@ pub fn decode(subject: &Subject, view: &RecordView, trusted: bool) -> (Address, 
         record.key = None;
     }
     record.retain = reader.flags & FLAG_RETAIN != 0;
-    record.assurance = if reader.flags & FLAG_EXACTLY_ONCE != 0 {
-        Assurance::ExactlyOnce
+    record.guarantee = if reader.flags & FLAG_EXACTLY_ONCE != 0 {
+        DeliveryGuarantee::ExactlyOnce
     } else if reader.flags & FLAG_AT_MOST_ONCE != 0 {
-        Assurance::AtMostOnce
+        DeliveryGuarantee::AtMostOnce
     } else {
-        Assurance::AtLeastOnce
+        DeliveryGuarantee::AtLeastOnce
     };
     let address = match reader.queue {
         Some(queue) => Address::Queue(queue),
-        None => Address::Subject(reader.space, subject.clone()),
+        None => Address::Subject(reader.exchange, subject.clone()),
     };
     (address, record)
 }
 
 /// What the reserved headers of a gathered record say.
 #[derive(Default)]
-struct Trusted {
+struct ReservedHeaders {
     properties: Option<Box<Properties>>,
     flags: u8,
-    space: Space,
+    exchange: Exchange,
     queue: Option<Bytes>,
-    reply_space: Space,
+    reply_exchange: Exchange,
 }
 
-impl Trusted {
+impl ReservedHeaders {
     fn take(&mut self, name: &Bytes, value: &Bytes) {
         let number = || std::str::from_utf8(value).ok().and_then(|text| text.parse::<i64>().ok());
         let text = || std::str::from_utf8(value).unwrap_or_default();
         match &name[..] {
             name::FLAGS => self.flags = value.first().copied().unwrap_or_default(),
-            name::SPACE => self.space = Space::named(text()),
+            name::EXCHANGE => self.exchange = Exchange::named(text()),
             name::QUEUE => self.queue = Some(value.clone()),
-            name::REPLY_SPACE => self.reply_space = Space::named(text()),
+            name::REPLY_EXCHANGE => self.reply_exchange = Exchange::named(text()),
             name::CONTENT_TYPE => self.properties().content_type = Some(value.clone()),
             name::CORRELATION => self.properties().correlation = Some(value.clone()),
             name::MESSAGE_ID => self.properties().message_id = Some(value.clone()),
@@ -218,17 +218,20 @@ impl Trusted {
             name::TEXT => self.properties().text = true,
             name::REPLY_QUEUE => self.properties().reply_to = Some(Address::Queue(value.clone())),
             name::REPLY_TO => {
-                let space = std::mem::take(&mut self.reply_space);
+                let exchange = std::mem::take(&mut self.reply_exchange);
                 self.properties().reply_to =
-                    render::dotted::parse(value).ok().map(|s| Address::Subject(space, s));
+                    render::dotted::parse(value).ok().map(|s| Address::Subject(exchange, s));
             }
-            name::NATIVE => {
-                let native = value.split_first().and_then(|(&origin, _)| {
-                    Some(Native { protocol: Origin::from_byte(origin)?, block: value.slice(1..) })
+            name::RAW_PROPERTIES => {
+                let raw = value.split_first().and_then(|(&origin, _)| {
+                    Some(RawProperties {
+                        protocol: SourceProtocol::from_byte(origin)?,
+                        block: value.slice(1..),
+                    })
                 });
-                self.properties().native = native;
+                self.properties().raw = raw;
             }
-            name::LIFETIME => self.properties().lifetime = read_lifetime(text()),
+            name::QUEUE_TTL => self.properties().queue_ttl = read_queue_ttl(text()),
             name::DEATH => {
                 let deaths = &mut self.properties().deaths;
                 if deaths.len() < DEATHS_MAX {
@@ -252,8 +255,8 @@ fn each_property(properties: &Properties, each: &mut impl FnMut(&[u8], [&[u8]; 2
     };
     put(name::CONTENT_TYPE, properties.content_type.as_deref());
     match &properties.reply_to {
-        Some(Address::Subject(space, subject)) => {
-            put(name::REPLY_SPACE, space.name().map(str::as_bytes));
+        Some(Address::Subject(exchange, subject)) => {
+            put(name::REPLY_EXCHANGE, exchange.name().map(str::as_bytes));
             put(name::REPLY_TO, Some(&render::dotted::to_bytes(subject)));
         }
         Some(Address::Queue(queue)) => put(name::REPLY_QUEUE, Some(queue)),
@@ -268,11 +271,11 @@ fn each_property(properties: &Properties, each: &mut impl FnMut(&[u8], [&[u8]; 2
         put(name::PRIORITY, Some(priority.to_string().as_bytes()));
     }
     put(name::TEXT, properties.text.then_some(b"1"));
-    if let Some(native) = &properties.native {
-        each(name::NATIVE, [&[native.protocol as u8], &native.block]);
+    if let Some(raw) = &properties.raw {
+        each(name::RAW_PROPERTIES, [&[raw.protocol as u8], &raw.block]);
     }
-    if let Some(lifetime) = &properties.lifetime {
-        each(name::LIFETIME, [write_lifetime(lifetime).as_bytes(), b""]);
+    if let Some(queue_ttl) = &properties.queue_ttl {
+        each(name::QUEUE_TTL, [write_queue_ttl(queue_ttl).as_bytes(), b""]);
     }
     for death in &properties.deaths {
         each(name::DEATH, [&death::write(death), b""]);
@@ -280,19 +283,19 @@ fn each_property(properties: &Properties, each: &mut impl FnMut(&[u8], [&[u8]; 2
 }
 
 /// `since`, or `since ttl`.
-fn write_lifetime(lifetime: &Lifetime) -> String {
-    match lifetime.ttl_ms {
-        Some(ttl) => format!("{} {ttl}", lifetime.since_ms),
-        None => lifetime.since_ms.to_string(),
+fn write_queue_ttl(queue_ttl: &QueueTtl) -> String {
+    match queue_ttl.ttl_ms {
+        Some(ttl) => format!("{} {ttl}", queue_ttl.since_ms),
+        None => queue_ttl.since_ms.to_string(),
     }
 }
 
-fn read_lifetime(text: &str) -> Option<Lifetime> {
+fn read_queue_ttl(text: &str) -> Option<QueueTtl> {
     let (since, ttl) = match text.split_once(' ') {
         Some((since, ttl)) => (since, Some(ttl.parse().ok()?)),
         None => (text, None),
     };
-    Some(Lifetime { since_ms: since.parse().ok()?, ttl_ms: ttl })
+    Some(QueueTtl { since_ms: since.parse().ok()?, ttl_ms: ttl })
 }
 
 /// One entry of a message's history in queues.
@@ -303,7 +306,9 @@ fn read_lifetime(text: &str) -> Option<Lifetime> {
 ///     fields: the queue; space and canonical subject, or nothing and the queue published to
 /// ```
 mod death {
-    use super::{Address, Buf, BufMut, Bytes, BytesMut, Cause, Death, Space, Subject};
+    use super::{
+        Address, Buf, BufMut, Bytes, BytesMut, DeadLetterReason, Death, Exchange, Subject,
+    };
 
     const FIRST: u8 = 1;
     const TTL: u8 = 2;
@@ -311,21 +316,21 @@ mod death {
     const FIXED: usize = 26;
 
     pub(super) fn write(death: &Death) -> Bytes {
-        let (space, name, kind) = match &death.address {
-            Address::Subject(space, subject) => {
-                (space.name().unwrap_or_default().as_bytes(), subject.as_bytes(), 0)
+        let (exchange, name, kind) = match &death.address {
+            Address::Subject(exchange, subject) => {
+                (exchange.name().unwrap_or_default().as_bytes(), subject.as_bytes(), 0)
             }
             Address::Queue(queue) => (&b""[..], &queue[..], TO_QUEUE),
         };
-        let mut out = BytesMut::with_capacity(64 + death.queue.len() + space.len() + name.len());
-        out.put_u8(death.cause as u8);
+        let mut out = BytesMut::with_capacity(64 + death.queue.len() + exchange.len() + name.len());
+        out.put_u8(death.reason as u8);
         let first = if death.first { FIRST } else { 0 };
         let ttl = if death.ttl_ms.is_some() { TTL } else { 0 };
         out.put_u8(kind | first | ttl);
         out.put_u64_le(death.count);
         out.put_i64_le(death.time_ms);
         out.put_u64_le(death.ttl_ms.unwrap_or_default());
-        for field in [&death.queue[..], space, name] {
+        for field in [&death.queue[..], exchange, name] {
             out.put_u32_le(u32::try_from(field.len()).expect("names are bounded far below"));
             out.put_slice(field);
         }
@@ -337,25 +342,25 @@ mod death {
         if rest.len() < FIXED {
             return None;
         }
-        let cause = Cause::from_byte(rest.get_u8())?;
+        let reason = DeadLetterReason::from_byte(rest.get_u8())?;
         let flags = rest.get_u8();
         let (count, time_ms, ttl) = (rest.get_u64_le(), rest.get_i64_le(), rest.get_u64_le());
         let mut field = || {
             let length = if rest.len() < 4 { return None } else { rest.get_u32_le() as usize };
             (length <= rest.len()).then(|| rest.split_to(length))
         };
-        let (queue, space, name) = (field()?, field()?, field()?);
+        let (queue, exchange, name) = (field()?, field()?, field()?);
         let address = if flags & TO_QUEUE != 0 {
             Address::Queue(name)
         } else {
-            let space = match std::str::from_utf8(&space).ok()? {
-                "" => Space::SHARED,
-                named => Space::named(named),
+            let exchange = match std::str::from_utf8(&exchange).ok()? {
+                "" => Exchange::SHARED,
+                named => Exchange::named(named),
             };
-            Address::Subject(space, Subject::from_canonical(name).ok()?)
+            Address::Subject(exchange, Subject::from_canonical(name).ok()?)
         };
         let ttl_ms = (flags & TTL != 0).then_some(ttl);
-        Some(Death { queue, cause, count, time_ms, address, ttl_ms, first: flags & FIRST != 0 })
+        Some(Death { queue, reason, count, time_ms, address, ttl_ms, first: flags & FIRST != 0 })
     }
 }
 

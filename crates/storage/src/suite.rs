@@ -11,7 +11,7 @@
 use std::sync::Arc;
 use std::sync::mpsc;
 
-use crate::{Committed, Engine, SubmitError, Write};
+use crate::{Committed, Engine, SubmitError, WriteBatch};
 
 mod cases;
 mod generate;
@@ -37,8 +37,8 @@ pub fn run(open: impl Fn() -> Arc<dyn Engine>) {
         random_writes(engine.as_ref(), &mut Model::default(), seed, 120);
         engine.close();
     }
-    cases::completions_come_in_order_from_many_threads(&open());
-    cases::a_closed_engine_reads_and_takes_nothing(&open());
+    cases::callbacks_are_ordered_across_threads(&open());
+    cases::closed_engine_is_read_only(&open());
 }
 
 /// Runs what a restart must not change; `open(n)` opens the storage number `n`, again and again.
@@ -68,7 +68,7 @@ pub fn restart(open: impl Fn(u64) -> Arc<dyn Engine>) {
 /// # Panics
 ///
 /// When the engine drops the completion without calling it.
-pub fn commit(engine: &dyn Engine, write: Write) -> Result<Committed, SubmitError> {
+pub fn commit(engine: &dyn Engine, write: WriteBatch) -> Result<Committed, SubmitError> {
     let (sender, receiver) = mpsc::channel();
     engine.submit(write, Box::new(move |result| drop(sender.send(result))));
     receiver.recv().expect("a completion is called exactly once")
@@ -78,11 +78,11 @@ fn random_writes(engine: &dyn Engine, model: &mut Model, seed: u64, count: u32) 
     let mut generator = Generator::new(seed);
     for step in 0..count {
         let write = generator.write(model);
-        let told = format!("seed {seed} step {step}: {write:?}");
+        let context = format!("seed {seed} step {step}: {write:?}");
         let expected = model.apply(&write);
-        assert_eq!(commit(engine, write), expected, "{told}");
+        assert_eq!(commit(engine, write), expected, "{context}");
         if step % 7 == 0 || step + 1 == count {
-            assert_eq!(model.difference(engine), None, "{told}");
+            assert_eq!(model.difference(engine), None, "{context}");
         }
     }
 }
@@ -90,10 +90,10 @@ fn random_writes(engine: &dyn Engine, model: &mut Model, seed: u64, count: u32) 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::memory::Memory;
+    use crate::memory::MemoryEngine;
 
     #[test]
     fn the_memory_engine_passes() {
-        run(|| Arc::new(Memory::new()));
+        run(|| Arc::new(MemoryEngine::new()));
     }
 }

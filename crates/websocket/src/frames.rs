@@ -24,21 +24,21 @@ const CONTROL_MAX: u64 = 125;
 
 /// The peer does not follow RFC 6455, or sends what is not taken.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{why}")]
-pub struct Broken {
+#[error("{reason}")]
+pub struct ProtocolError {
     /// The status code of the close frame that tells it.
     pub code: u16,
     /// What it did.
-    pub why: &'static str,
+    pub reason: &'static str,
 }
 
-const fn broken(why: &'static str) -> Broken {
-    Broken { code: 1002, why }
+const fn protocol_error(reason: &'static str) -> ProtocolError {
+    ProtocolError { code: 1002, reason }
 }
 
 /// What was in the bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Read {
+pub struct Decoded {
     /// Bytes of payload; they lie at the front now.
     pub payload: usize,
     /// The peer closed the WebSocket: nothing more comes. It is to be answered with this code, see
@@ -49,77 +49,81 @@ pub struct Read {
 /// Takes payloads out of the frames of a client. It keeps what is left of a head, a mask and a control
 /// frame, nothing of the data.
 #[derive(Debug, Default)]
-pub struct Frames {
+pub struct FrameDecoder {
     /// The head of the present frame, as far as it has come.
     head: [u8; HEAD_MAX],
     head_len: u8,
     /// The present frame is not over: its head has come.
-    inside: bool,
+    in_frame: bool,
     /// A message is not over: its last frame has not begun.
-    unfinished: bool,
+    fragmented: bool,
     /// The peer's last word.
     closed: Option<u16>,
     /// The mask, turned so that its first byte is for the next one of the payload.
     mask: [u8; 4],
     /// Bytes of payload that have not come.
-    left: u64,
+    remaining: u64,
     /// The payload of a control frame.
     control: Vec<u8>,
 }
 
-impl Frames {
+impl FrameDecoder {
     /// Takes all bytes, and moves what is payload to their front. Answers to pings are appended to
     /// `answers`: never more bytes than came.
     ///
     /// # Errors
     ///
     /// [`Broken`]: nothing of these bytes counts, and nothing more is to be read.
-    pub fn read(&mut self, bytes: &mut [u8], answers: &mut BytesMut) -> Result<Read, Broken> {
+    pub fn read(
+        &mut self,
+        bytes: &mut [u8],
+        pongs: &mut BytesMut,
+    ) -> Result<Decoded, ProtocolError> {
         let (mut at, mut payload) = (0, 0);
         while at < bytes.len() && self.closed.is_none() {
-            if !self.inside {
+            if !self.in_frame {
                 at += self.read_head(&bytes[at..])?;
             }
             // A frame without payload is over at once.
-            if self.inside {
+            if self.in_frame {
                 let rest = bytes.len() - at;
-                let count = usize::try_from(self.left).map_or(rest, |left| left.min(rest));
+                let count = usize::try_from(self.remaining).map_or(rest, |left| left.min(rest));
                 self.unmask(&mut bytes[at..at + count]);
-                self.left -= count as u64;
-                if self.kind() < CLOSE {
+                self.remaining -= count as u64;
+                if self.opcode() < CLOSE {
                     bytes.copy_within(at..at + count, payload);
                     payload += count;
                 } else {
                     self.control.extend_from_slice(&bytes[at..at + count]);
                 }
                 at += count;
-                if self.left == 0 {
-                    self.end_frame(answers)?;
+                if self.remaining == 0 {
+                    self.end_frame(pongs)?;
                 }
             }
         }
-        Ok(Read { payload, closed: self.closed })
+        Ok(Decoded { payload, closed: self.closed })
     }
 
-    fn kind(&self) -> u8 {
+    fn opcode(&self) -> u8 {
         self.head[0] & 0x0f
     }
 
     /// Takes bytes of a head; how many. The frame begins once it is whole.
-    fn read_head(&mut self, bytes: &[u8]) -> Result<usize, Broken> {
+    fn read_head(&mut self, bytes: &[u8]) -> Result<usize, ProtocolError> {
         let mut taken = 0;
         loop {
             let have = usize::from(self.head_len);
-            let whole = if have < 2 { 2 } else { head_bytes(self.head[1]) };
-            let count = (whole - have).min(bytes.len() - taken);
+            let total = if have < 2 { 2 } else { head_bytes(self.head[1]) };
+            let count = (total - have).min(bytes.len() - taken);
             self.head[have..have + count].copy_from_slice(&bytes[taken..taken + count]);
             self.head_len += u8::try_from(count).unwrap_or(0);
             taken += count;
-            if have + count < whole {
+            if have + count < total {
                 return Ok(taken);
             }
-            if whole > 2 {
-                self.begin_frame(whole)?;
+            if total > 2 {
+                self.begin_frame(total)?;
                 return Ok(taken);
             }
             self.check_head()?;
@@ -127,41 +131,44 @@ impl Frames {
     }
 
     /// Looks at the first two bytes, before any other is waited for.
-    fn check_head(&self) -> Result<(), Broken> {
+    fn check_head(&self) -> Result<(), ProtocolError> {
         let [first, second] = [self.head[0], self.head[1]];
         if first & 0x70 != 0 {
-            return Err(broken("a frame uses an extension that was not agreed on"));
+            return Err(protocol_error("a frame uses an extension that was not agreed on"));
         }
         if second & MASKED == 0 {
-            return Err(broken("a frame of a client is not masked"));
+            return Err(protocol_error("a frame of a client is not masked"));
         }
-        match self.kind() {
-            BINARY if self.unfinished => Err(broken("a message begins within another one")),
-            CONTINUATION if !self.unfinished => Err(broken("a frame continues no message")),
+        match self.opcode() {
+            BINARY if self.fragmented => Err(protocol_error("a message begins within another one")),
+            CONTINUATION if !self.fragmented => Err(protocol_error("a frame continues no message")),
             BINARY | CONTINUATION => Ok(()),
-            TEXT => {
-                Err(Broken { code: 1003, why: "a message of text; only binary ones are taken" })
+            TEXT => Err(ProtocolError {
+                code: 1003,
+                reason: "a message of text; only binary ones are taken",
+            }),
+            CLOSE | PING | PONG if first & FIN == 0 => {
+                Err(protocol_error("a control frame in pieces"))
             }
-            CLOSE | PING | PONG if first & FIN == 0 => Err(broken("a control frame in pieces")),
             CLOSE | PING | PONG if u64::from(second & 0x7f) > CONTROL_MAX => {
-                Err(broken("a control frame is too long"))
+                Err(protocol_error("a control frame is too long"))
             }
             CLOSE | PING | PONG => Ok(()),
-            _ => Err(broken("a frame of an unknown kind")),
+            _ => Err(protocol_error("a frame of an unknown kind")),
         }
     }
 
-    fn begin_frame(&mut self, whole: usize) -> Result<(), Broken> {
-        let (length, mask) = self.head[2..whole].split_at(whole - 6);
+    fn begin_frame(&mut self, total: usize) -> Result<(), ProtocolError> {
+        let (length, mask) = self.head[2..total].split_at(total - 6);
         self.mask.copy_from_slice(mask);
-        self.left = match length {
+        self.remaining = match length {
             [] => u64::from(self.head[1] & 0x7f),
             longer => longer.iter().fold(0, |all, byte| all << 8 | u64::from(*byte)),
         };
-        if self.left > u64::MAX / 2 {
-            return Err(broken("a frame is longer than any may be"));
+        if self.remaining > u64::MAX / 2 {
+            return Err(protocol_error("a frame is longer than any may be"));
         }
-        self.inside = true;
+        self.in_frame = true;
         Ok(())
     }
 
@@ -172,15 +179,15 @@ impl Frames {
         self.mask.rotate_left(bytes.len() % 4);
     }
 
-    fn end_frame(&mut self, answers: &mut BytesMut) -> Result<(), Broken> {
-        self.inside = false;
+    fn end_frame(&mut self, pongs: &mut BytesMut) -> Result<(), ProtocolError> {
+        self.in_frame = false;
         self.head_len = 0;
         let control = std::mem::take(&mut self.control);
-        match self.kind() {
-            PING => put(PONG, &control, answers),
+        match self.opcode() {
+            PING => put(PONG, &control, pongs),
             PONG => {}
             CLOSE => self.closed = Some(closing_code(&control)?),
-            _ => self.unfinished = self.head[0] & FIN == 0,
+            _ => self.fragmented = self.head[0] & FIN == 0,
         }
         Ok(())
     }
@@ -196,15 +203,15 @@ fn head_bytes(second: u8) -> usize {
 }
 
 /// The status code in a close frame with this payload.
-fn closing_code(payload: &[u8]) -> Result<u16, Broken> {
+fn closing_code(payload: &[u8]) -> Result<u16, ProtocolError> {
     match payload {
         [] => Ok(1000),
-        [high, low, why @ ..] => {
+        [high, low, reason @ ..] => {
             let code = u16::from_be_bytes([*high, *low]);
-            let valid = is_code(code) && std::str::from_utf8(why).is_ok();
-            valid.then_some(code).ok_or(broken("a close frame that says nothing valid"))
+            let valid = is_code(code) && std::str::from_utf8(reason).is_ok();
+            valid.then_some(code).ok_or(protocol_error("a close frame that says nothing valid"))
         }
-        [_] => Err(broken("a close frame with half a code")),
+        [_] => Err(protocol_error("a close frame with half a code")),
     }
 }
 
@@ -213,9 +220,9 @@ fn is_code(code: u16) -> bool {
     matches!(code, 1000..=1003 | 1007..=1014 | 3000..=4999)
 }
 
-fn put(kind: u8, payload: &[u8], to: &mut BytesMut) {
+fn put(opcode: u8, payload: &[u8], to: &mut BytesMut) {
     debug_assert!(payload.len() as u64 <= CONTROL_MAX, "of control frames only");
-    to.put_slice(&[FIN | kind, u8::try_from(payload.len()).unwrap_or(0)]);
+    to.put_slice(&[FIN | opcode, u8::try_from(payload.len()).unwrap_or(0)]);
     to.put_slice(payload);
 }
 

@@ -19,7 +19,7 @@ const MAGIC: &[u8] = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
 
 /// What a request must be.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Rules {
+pub struct HandshakeConfig {
     /// The path that is asked for; empty = any.
     pub path: String,
     /// The subprotocols that are spoken. Where there are some, a client that names others only is
@@ -32,11 +32,11 @@ pub struct Rules {
 
 /// What to say to a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Answer {
+pub struct HandshakeResponse {
     /// The bytes of it.
     pub bytes: Vec<u8>,
     /// Why it is a refusal, if it is: the connection is over then.
-    pub refused: Option<&'static str>,
+    pub error: Option<&'static str>,
     /// For whom proxies on the way say that they ask, the nearest one last.
     pub forwarded_for: Vec<String>,
     /// Whether the request has any of [`PROXY_HEADERS`].
@@ -44,7 +44,7 @@ pub struct Answer {
 }
 
 /// Reads a request; `None` = it has not wholly come.
-pub fn answer(request: &[u8], rules: &Rules) -> Option<Answer> {
+pub fn respond(request: &[u8], config: &HandshakeConfig) -> Option<HandshakeResponse> {
     let mut headers = [EMPTY_HEADER; HEADERS_MAX];
     let mut parsed = Request::new(&mut headers);
     let outcome = match parsed.parse(request) {
@@ -53,70 +53,77 @@ pub fn answer(request: &[u8], rules: &Rules) -> Option<Answer> {
         Ok(Status::Complete(length)) if length < request.len() => {
             Err((BAD, "more than a request came"))
         }
-        Ok(Status::Complete(_)) => accept(&parsed, rules),
+        Ok(Status::Complete(_)) => accept(&parsed, config),
         Ok(Status::Partial) if request.len() > REQUEST_BYTES_MAX => Err(TOO_LONG),
         Ok(Status::Partial) => return None,
         Err(httparse::Error::TooManyHeaders) => Err(TOO_LONG),
         Err(_) => Err((BAD, "this is no HTTP request")),
     };
-    let forwarded_for = all(parsed.headers, "x-forwarded-for").map(str::to_owned).collect();
-    let tells = |header: &Header<'_>| {
+    let forwarded_for =
+        header_values(parsed.headers, "x-forwarded-for").map(str::to_owned).collect();
+    let is_proxy_header = |header: &Header<'_>| {
         PROXY_HEADERS.iter().any(|name| name.eq_ignore_ascii_case(header.name))
     };
-    let proxied = parsed.headers.iter().any(tells);
+    let proxied = parsed.headers.iter().any(is_proxy_header);
     Some(match outcome {
-        Ok(bytes) => Answer { bytes, refused: None, forwarded_for, proxied },
-        Err((status, why)) => {
-            let length = why.len() + 1;
+        Ok(bytes) => HandshakeResponse { bytes, error: None, forwarded_for, proxied },
+        Err((status, reason)) => {
+            let length = reason.len() + 1;
             let text = format!(
                 "HTTP/1.1 {status}\r\nConnection: close\r\nContent-Type: text/plain\r\n\
-                 Content-Length: {length}\r\n\r\n{why}\n"
+                 Content-Length: {length}\r\n\r\n{reason}\n"
             );
-            Answer { bytes: text.into_bytes(), refused: Some(why), forwarded_for, proxied }
+            HandshakeResponse {
+                bytes: text.into_bytes(),
+                error: Some(reason),
+                forwarded_for,
+                proxied,
+            }
         }
     })
 }
 
 /// Status line, with headers of its own if it has any, and the reason.
-type Refusal = (&'static str, &'static str);
+type Rejection = (&'static str, &'static str);
 
 const BAD: &str = "400 Bad Request";
 const UPGRADE: &str = "426 Upgrade Required\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13";
-const TOO_LONG: Refusal = ("431 Request Header Fields Too Large", "the request is too long");
+const TOO_LONG: Rejection = ("431 Request Header Fields Too Large", "the request is too long");
 
-fn accept(request: &Request<'_, '_>, rules: &Rules) -> Result<Vec<u8>, Refusal> {
+fn accept(request: &Request<'_, '_>, config: &HandshakeConfig) -> Result<Vec<u8>, Rejection> {
     let headers = &*request.headers;
-    let asked = request.path.unwrap_or_default();
-    let path = asked.split_once('?').map_or(asked, |(path, _)| path);
-    if !rules.path.is_empty() && path != rules.path {
+    let target = request.path.unwrap_or_default();
+    let path = target.split_once('?').map_or(target, |(path, _)| path);
+    if !config.path.is_empty() && path != config.path {
         return Err(("404 Not Found", "there is nothing at this path"));
     }
     if request.method != Some("GET") || request.version != Some(1) {
         return Err(("405 Method Not Allowed\r\nAllow: GET", "a WebSocket is asked for with GET"));
     }
-    let has = |name, word: &str| all(headers, name).any(|item| item.eq_ignore_ascii_case(word));
+    let has =
+        |name, word: &str| header_values(headers, name).any(|item| item.eq_ignore_ascii_case(word));
     if !has("upgrade", "websocket") || !has("connection", "upgrade") {
         return Err((UPGRADE, "only a WebSocket is served here"));
     }
     if !has("sec-websocket-version", "13") {
         return Err((UPGRADE, "only version 13 of WebSocket is spoken"));
     }
-    let key = all(headers, "sec-websocket-key").next().unwrap_or_default();
+    let key = header_values(headers, "sec-websocket-key").next().unwrap_or_default();
     if STANDARD.decode(key).map_or(0, |key| key.len()) != 16 {
         return Err((BAD, "Sec-WebSocket-Key must be 16 bytes in Base64"));
     }
     let mut origins = headers.iter().filter(|header| header.name.eq_ignore_ascii_case("origin"));
-    let may = |origin: &Header<'_>| {
-        rules.origins.iter().any(|may| may.as_bytes().eq_ignore_ascii_case(origin.value))
+    let allowed = |origin: &Header<'_>| {
+        config.origins.iter().any(|allowed| allowed.as_bytes().eq_ignore_ascii_case(origin.value))
     };
-    if !rules.origins.is_empty() && !origins.all(may) {
+    if !config.origins.is_empty() && !origins.all(allowed) {
         return Err(("403 Forbidden", "pages of this origin may not connect"));
     }
-    let subprotocol = subprotocol(headers, rules.subprotocols)?;
-    let proof = STANDARD.encode(Sha1::new().chain_update(key).chain_update(MAGIC).finalize());
+    let subprotocol = subprotocol(headers, config.subprotocols)?;
+    let accept_key = STANDARD.encode(Sha1::new().chain_update(key).chain_update(MAGIC).finalize());
     let mut text = format!(
         "HTTP/1.1 101 Switching Protocols\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\
-         Sec-WebSocket-Accept: {proof}\r\n"
+         Sec-WebSocket-Accept: {accept_key}\r\n"
     );
     if let Some(name) = subprotocol {
         text += &format!("Sec-WebSocket-Protocol: {name}\r\n");
@@ -128,18 +135,21 @@ fn accept(request: &Request<'_, '_>, rules: &Rules) -> Result<Vec<u8>, Refusal> 
 /// The first of the client's subprotocols that is spoken here.
 fn subprotocol(
     headers: &[Header<'_>],
-    spoken: &'static [&'static str],
-) -> Result<Option<&'static str>, Refusal> {
-    let mut named = all(headers, "sec-websocket-protocol").peekable();
-    if spoken.is_empty() || named.peek().is_none() {
+    supported: &'static [&'static str],
+) -> Result<Option<&'static str>, Rejection> {
+    let mut named = header_values(headers, "sec-websocket-protocol").peekable();
+    if supported.is_empty() || named.peek().is_none() {
         return Ok(None);
     }
-    let found = named.find_map(|name| spoken.iter().find(|spoken| **spoken == name));
+    let found = named.find_map(|name| supported.iter().find(|supported| **supported == name));
     found.map(|name| Some(*name)).ok_or((BAD, "none of these subprotocols is spoken here"))
 }
 
 /// The items of all headers of this name.
-fn all<'a>(headers: &'a [Header<'_>], name: &'static str) -> impl Iterator<Item = &'a str> {
+fn header_values<'a>(
+    headers: &'a [Header<'_>],
+    name: &'static str,
+) -> impl Iterator<Item = &'a str> {
     let named = headers.iter().filter(move |header| header.name.eq_ignore_ascii_case(name));
     let texts = named.filter_map(|header| std::str::from_utf8(header.value).ok());
     texts.flat_map(|text| text.split(',')).map(str::trim).filter(|item| !item.is_empty())

@@ -13,5 +13,7 @@
 mod frames;
 mod handshake;
 
-pub use frames::{Broken, Frames, Read, close, put_head};
-pub use handshake::{Answer, PROXY_HEADERS, REQUEST_BYTES_MAX, Rules, answer};
+pub use frames::{Decoded, FrameDecoder, ProtocolError, close, put_head};
+pub use handshake::{
+    HandshakeConfig, HandshakeResponse, PROXY_HEADERS, REQUEST_BYTES_MAX, respond,
+};

@@ -4,7 +4,7 @@
 
 use bytes::{BufMut, BytesMut};
 use proptest::prelude::*;
-use websocket::{Frames, Read, put_head};
+use websocket::{Decoded, FrameDecoder, put_head};
 
 /// A frame as a client sends it.
 fn frame(first: u8, payload: &[u8], mask: [u8; 4]) -> Vec<u8> {
@@ -18,21 +18,21 @@ fn frame(first: u8, payload: &[u8], mask: [u8; 4]) -> Vec<u8> {
 }
 
 /// Payload, answers, and the code if it was closed.
-type Heard = (Vec<u8>, Vec<u8>, Option<u16>);
+type DecodeResult = (Vec<u8>, Vec<u8>, Option<u16>);
 
 /// Reads the bytes in pieces of these sizes.
-fn read(bytes: &[u8], sizes: &[usize]) -> Result<Heard, u16> {
-    let (mut frames, mut answers, mut all) = (Frames::default(), BytesMut::new(), Vec::new());
+fn read(bytes: &[u8], sizes: &[usize]) -> Result<DecodeResult, u16> {
+    let (mut decoder, mut pongs, mut all) = (FrameDecoder::default(), BytesMut::new(), Vec::new());
     let (mut rest, mut sizes) = (bytes.to_vec(), sizes.iter().cycle());
     let mut closed = None;
     while !rest.is_empty() {
         let size = rest.len().min(*sizes.next().unwrap());
         let mut piece: Vec<u8> = rest.drain(..size).collect();
-        let read = frames.read(&mut piece, &mut answers).map_err(|broken| broken.code)?;
+        let read = decoder.read(&mut piece, &mut pongs).map_err(|error| error.code)?;
         all.extend_from_slice(&piece[..read.payload]);
         closed = read.closed;
     }
-    Ok((all, answers.to_vec(), closed))
+    Ok((all, pongs.to_vec(), closed))
 }
 
 const MASK: [u8; 4] = [0x37, 0xfa, 0x21, 0x3d];
@@ -63,8 +63,8 @@ proptest! {
 
     #[test]
     fn whatever_comes_is_answered_without_a_panic(bytes: Vec<u8>, sizes in prop::collection::vec(1..9_usize, 1..5)) {
-        if let Ok((payload, answers, _)) = read(&bytes, &sizes) {
-            prop_assert!(payload.len() + answers.len() <= bytes.len());
+        if let Ok((payload, pongs, _)) = read(&bytes, &sizes) {
+            prop_assert!(payload.len() + pongs.len() <= bytes.len());
         }
     }
 }
@@ -119,10 +119,10 @@ fn what_a_client_must_not_send_is_named_by_its_code() {
 
 #[test]
 fn a_frame_of_any_length_is_passed_on_as_it_comes() {
-    let mut frames = Frames::default();
+    let mut decoder = FrameDecoder::default();
     let mut head = vec![0x82, 0xff, 0x7f, 255, 255, 255, 255, 255, 255, 255, 0, 0, 0, 0, b'x'];
-    let read = frames.read(&mut head, &mut BytesMut::new());
-    assert_eq!(read, Ok(Read { payload: 1, closed: None }));
+    let read = decoder.read(&mut head, &mut BytesMut::new());
+    assert_eq!(read, Ok(Decoded { payload: 1, closed: None }));
     assert_eq!(head[0], b'x');
-    assert!(size_of::<Frames>() <= 64, "it is kept for each connection");
+    assert!(size_of::<FrameDecoder>() <= 64, "it is kept for each connection");
 }

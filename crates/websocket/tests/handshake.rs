@@ -2,7 +2,7 @@
 
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
-use websocket::{Answer, REQUEST_BYTES_MAX, Rules, answer};
+use websocket::{HandshakeConfig, HandshakeResponse, REQUEST_BYTES_MAX, respond};
 
 /// The example of RFC 6455 §1.3.
 const REQUEST: &str = "GET /mqtt HTTP/1.1\r\nHost: server.example.com\r\nUpgrade: websocket\r\n\
@@ -10,21 +10,25 @@ const REQUEST: &str = "GET /mqtt HTTP/1.1\r\nHost: server.example.com\r\nUpgrade
     Origin: http://example.com\r\nSec-WebSocket-Protocol: chat, mqtt\r\n\
     Sec-WebSocket-Version: 13\r\n\r\n";
 
-fn rules() -> Rules {
-    Rules { path: "/mqtt".to_owned(), subprotocols: &["mqtt", "mqttv3.1"], origins: Vec::new() }
+fn config() -> HandshakeConfig {
+    HandshakeConfig {
+        path: "/mqtt".to_owned(),
+        subprotocols: &["mqtt", "mqttv3.1"],
+        origins: Vec::new(),
+    }
 }
 
-fn text(answer: &Answer) -> &str {
-    std::str::from_utf8(&answer.bytes).unwrap()
+fn text(response: &HandshakeResponse) -> &str {
+    std::str::from_utf8(&response.bytes).unwrap()
 }
 
 // covers: [MQTT-6.0.0-4] [MQTT311-6.0.0-4]
 #[test]
 fn the_example_of_the_rfc_is_answered() {
-    let answer = answer(REQUEST.as_bytes(), &rules()).unwrap();
-    assert!(answer.refused.is_none() && !answer.proxied);
+    let response = respond(REQUEST.as_bytes(), &config()).unwrap();
+    assert!(response.error.is_none() && !response.proxied);
     assert_eq!(
-        text(&answer),
+        text(&response),
         "HTTP/1.1 101 Switching Protocols\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\
          Sec-WebSocket-Accept: s3pPLMBiTxaQ9kYGzzhZRbK+xOo=\r\nSec-WebSocket-Protocol: mqtt\r\n\r\n"
     );
@@ -33,12 +37,12 @@ fn the_example_of_the_rfc_is_answered() {
 #[test]
 fn a_request_is_waited_for_until_it_is_whole_or_too_long() {
     for end in 0..REQUEST.len() {
-        assert_eq!(answer(&REQUEST.as_bytes()[..end], &rules()), None);
+        assert_eq!(respond(&REQUEST.as_bytes()[..end], &config()), None);
     }
     let endless = format!("GET /mqtt HTTP/1.1\r\nX: {}", "x".repeat(REQUEST_BYTES_MAX));
-    assert!(text(&answer(endless.as_bytes(), &rules()).unwrap()).starts_with("HTTP/1.1 431 "));
+    assert!(text(&respond(endless.as_bytes(), &config()).unwrap()).starts_with("HTTP/1.1 431 "));
     let many = format!("GET /mqtt HTTP/1.1\r\n{}\r\n", "X: y\r\n".repeat(65));
-    assert!(text(&answer(many.as_bytes(), &rules()).unwrap()).starts_with("HTTP/1.1 431 "));
+    assert!(text(&respond(many.as_bytes(), &config()).unwrap()).starts_with("HTTP/1.1 431 "));
 }
 
 #[test]
@@ -58,9 +62,9 @@ fn what_is_wrong_has_its_status() {
     ];
     for (from, to, status) in cases {
         let request = REQUEST.replace(from, to);
-        let answer = answer(request.as_bytes(), &rules()).unwrap();
-        assert!(answer.refused.is_some(), "{to}");
-        let text = text(&answer);
+        let response = respond(request.as_bytes(), &config()).unwrap();
+        assert!(response.error.is_some(), "{to}");
+        let text = text(&response);
         assert!(text.starts_with(&format!("HTTP/1.1 {status}")), "{to}: {text}");
         let (head, body) = text.split_once("\r\n\r\n").unwrap();
         assert!(head.ends_with(&format!("Content-Length: {}", body.len())), "{text}");
@@ -70,30 +74,30 @@ fn what_is_wrong_has_its_status() {
 #[test]
 fn a_client_may_name_no_subprotocol_and_where_none_is_spoken_any() {
     let silent = REQUEST.replace("Sec-WebSocket-Protocol: chat, mqtt\r\n", "");
-    let answered = answer(silent.as_bytes(), &rules()).unwrap();
-    assert!(answered.refused.is_none() && !text(&answered).contains("Sec-WebSocket-Protocol"));
-    let answered = answer(REQUEST.as_bytes(), &Rules::default()).unwrap();
-    assert!(answered.refused.is_none() && !text(&answered).contains("Sec-WebSocket-Protocol"));
+    let response = respond(silent.as_bytes(), &config()).unwrap();
+    assert!(response.error.is_none() && !text(&response).contains("Sec-WebSocket-Protocol"));
+    let response = respond(REQUEST.as_bytes(), &HandshakeConfig::default()).unwrap();
+    assert!(response.error.is_none() && !text(&response).contains("Sec-WebSocket-Protocol"));
 }
 
 #[test]
 fn origins_are_those_that_are_allowed() {
     let with = |origins: &[&str]| {
         let origins = origins.iter().map(|origin| (*origin).to_owned()).collect();
-        answer(REQUEST.as_bytes(), &Rules { origins, ..rules() }).unwrap().refused
+        respond(REQUEST.as_bytes(), &HandshakeConfig { origins, ..config() }).unwrap().error
     };
     assert_eq!(with(&["https://a.example", "http://example.com"]), None);
     assert!(with(&["https://example.com"]).is_some());
     let silent = REQUEST.replace("Origin: http://example.com\r\n", "");
-    let only = Rules { origins: vec!["https://a.example".to_owned()], ..rules() };
-    assert_eq!(answer(silent.as_bytes(), &only).unwrap().refused, None, "no browser");
+    let only = HandshakeConfig { origins: vec!["https://a.example".to_owned()], ..config() };
+    assert_eq!(respond(silent.as_bytes(), &only).unwrap().error, None, "no browser");
 }
 
 #[test]
 fn who_is_behind_proxies_is_told_in_order() {
     let more = "X-Forwarded-For: 203.0.113.7, 10.0.0.1\r\nx-forwarded-for: 10.0.0.2\r\nUpgrade:";
     let request = REQUEST.replacen("Upgrade:", more, 1);
-    let answer = answer(request.as_bytes(), &rules()).unwrap();
-    assert_eq!(answer.forwarded_for, ["203.0.113.7", "10.0.0.1", "10.0.0.2"]);
-    assert!(answer.proxied);
+    let response = respond(request.as_bytes(), &config()).unwrap();
+    assert_eq!(response.forwarded_for, ["203.0.113.7", "10.0.0.1", "10.0.0.2"]);
+    assert!(response.proxied);
 }

@@ -13,12 +13,13 @@ use amqp_codec::{
     basic, channel, connection, decode, queue,
 };
 use bytes::{Bytes, BytesMut};
-use model::record::{Address, Record, Space};
+use model::record::{Address, Exchange, Record};
 use model::render;
 use protocol::{
-    Authenticate, Authenticated, Close, ConnId, Declared, Delivery, Input, Matched, Message, Node,
-    Notice, Now, Outbox, Peer, Protocol, Published, QueueDeclaration, QueueStatus, Refusal, Reply,
-    Request, Session, SpaceDeclaration, SpaceStatus, Tag, Token,
+    Authenticate, Authenticated, Close, ConnId, Declared, Delivery, DeliveryTag,
+    ExchangeDeclaration, ExchangeStatus, Input, Matched, Message, Node, Notice, Now, Outbox, Peer,
+    Protocol, Published, QueueDeclaration, QueueStatus, Reply, Request, RequestError, RequestId,
+    Session,
 };
 
 pub(crate) fn text(text: &str) -> ShortStr {
@@ -26,7 +27,7 @@ pub(crate) fn text(text: &str) -> ShortStr {
 }
 
 /// A client at one end, a broker at the other.
-pub(crate) struct Rig {
+pub(crate) struct Harness {
     session: Box<dyn Session>,
     out: Outbox,
     pub(crate) now: Now,
@@ -35,13 +36,13 @@ pub(crate) struct Rig {
     /// Frames that the session sent and the test has not looked at.
     pub(crate) sent: VecDeque<Frame>,
     raw: BytesMut,
-    requests: VecDeque<(Option<Token>, Request)>,
+    requests: VecDeque<(Option<RequestId>, Request)>,
     pub(crate) paused: bool,
     pub(crate) closed: Option<Close>,
 }
 
-impl Rig {
-    pub(crate) fn fresh() -> Self {
+impl Harness {
+    pub(crate) fn new() -> Self {
         let now = Now { instant: Instant::now(), unix_ms: 1_700_000_000_000 };
         let node = Node {
             cluster_id: "test-cluster-id-000000".to_owned(),
@@ -53,11 +54,11 @@ impl Rig {
             local: ([127, 0, 0, 1], 5672).into(),
             seed: 42,
             conn: ConnId { worker: 0, slot: 0, generation: 0 },
-            login: false,
+            auth_required: false,
             encrypted: false,
             node: Arc::new(node),
         };
-        let mut rig = Self {
+        let mut harness = Self {
             session: Amqp.open(now, peer),
             out: Outbox::new(),
             now,
@@ -68,8 +69,8 @@ impl Rig {
             paused: false,
             closed: None,
         };
-        rig.feed(|session, now, out| session.handle(now, Input::Opened, out));
-        rig
+        harness.feed(|session, now, out| session.handle(now, Input::Opened, out));
+        harness
     }
 
     /// After connection.open.
@@ -78,17 +79,17 @@ impl Rig {
     }
 
     pub(crate) fn open_with(heartbeat: u16, client_properties: Table) -> Self {
-        let mut rig = Self::fresh();
-        rig.shake_hands(heartbeat, client_properties);
-        rig
+        let mut harness = Self::new();
+        harness.handshake(heartbeat, client_properties);
+        harness
     }
 
     /// From the protocol header to connection.open-ok.
-    pub(crate) fn shake_hands(&mut self, heartbeat: u16, client_properties: Table) {
+    pub(crate) fn handshake(&mut self, heartbeat: u16, client_properties: Table) {
         self.bytes(b"AMQP\x00\x00\x09\x01");
         assert!(matches!(self.next(), Method::Connection(connection::Method::Start(_))));
         self.send(0, start_ok(client_properties));
-        self.let_in();
+        self.accept_login();
         let Method::Connection(connection::Method::Tune(tune)) = self.next() else {
             panic!("connection.tune")
         };
@@ -99,7 +100,7 @@ impl Rig {
     }
 
     /// Who the client says it is.
-    pub(crate) fn login(&mut self) -> (Token, Authenticate) {
+    pub(crate) fn take_authenticate(&mut self) -> (RequestId, Authenticate) {
         let Some((Some(token), Request::Authenticate(asked))) = self.requests.pop_front() else {
             panic!("start-ok asks for the client to be let in");
         };
@@ -107,8 +108,8 @@ impl Rig {
     }
 
     /// The client's virtual host is asked for.
-    pub(crate) fn asks_to_enter(&mut self, tenant: &str) -> Token {
-        let Some((Some(token), Request::Enter(asked))) = self.requests.pop_front() else {
+    pub(crate) fn take_select_tenant(&mut self, tenant: &str) -> RequestId {
+        let Some((Some(token), Request::SelectTenant(asked))) = self.requests.pop_front() else {
             panic!("open asks for the tenant");
         };
         assert_eq!(asked, tenant);
@@ -116,16 +117,16 @@ impl Rig {
     }
 
     /// The client is who it said.
-    pub(crate) fn let_in(&mut self) {
-        let (token, _) = self.login();
+    pub(crate) fn accept_login(&mut self) {
+        let (token, _) = self.take_authenticate();
         self.reply_to(token, Reply::Authenticated(Authenticated::default()));
     }
 
     /// With channel 1 open.
     pub(crate) fn channel() -> Self {
-        let mut rig = Self::open();
-        rig.open_channel(1);
-        rig
+        let mut harness = Self::open();
+        harness.open_channel(1);
+        harness
     }
 
     pub(crate) fn open_channel(&mut self, number: u16) {
@@ -206,7 +207,7 @@ impl Rig {
         self.bytes(&bytes);
     }
 
-    pub(crate) fn reply_to(&mut self, token: Token, reply: Reply) {
+    pub(crate) fn reply_to(&mut self, token: RequestId, reply: Reply) {
         self.feed(|session, now, out| session.handle(now, Input::Reply(token, reply), out));
         self.pump();
     }
@@ -222,7 +223,7 @@ impl Rig {
     }
 
     /// Time passes; the deadline is fed when it is due.
-    pub(crate) fn pass(&mut self, time: Duration) {
+    pub(crate) fn advance(&mut self, time: Duration) {
         let end = self.now.instant + time;
         while let Some(deadline) = self.session.deadline().filter(|deadline| *deadline <= end) {
             self.now.instant = deadline.max(self.now.instant);
@@ -263,23 +264,23 @@ impl Rig {
     }
 
     /// The next request and its token, if an answer is wanted.
-    pub(crate) fn request(&mut self) -> (Option<Token>, Request) {
+    pub(crate) fn request(&mut self) -> (Option<RequestId>, Request) {
         self.requests.pop_front().expect("a request")
     }
 
-    pub(crate) fn take_request(&mut self) -> Option<(Option<Token>, Request)> {
+    pub(crate) fn take_request(&mut self) -> Option<(Option<RequestId>, Request)> {
         self.requests.pop_front()
     }
 
     /// The next request, told without an answer.
-    pub(crate) fn told(&mut self) -> Request {
+    pub(crate) fn take_oneway(&mut self) -> Request {
         let (token, request) = self.request();
         assert_eq!(token, None, "{request:?}");
         request
     }
 
     /// The next request, asked.
-    pub(crate) fn asked(&mut self) -> (Token, Request) {
+    pub(crate) fn take_awaited(&mut self) -> (RequestId, Request) {
         let (token, request) = self.request();
         (token.unwrap_or_else(|| panic!("{request:?} is asked")), request)
     }
@@ -290,7 +291,7 @@ impl Rig {
 
     /// The next request is asked, looks like this, and is answered.
     pub(crate) fn answer(&mut self, looks: impl FnOnce(&Request) -> bool, reply: Reply) {
-        let (token, request) = self.asked();
+        let (token, request) = self.take_awaited();
         assert!(looks(&request), "{request:?}");
         self.reply_to(token, reply);
     }
@@ -327,7 +328,7 @@ impl Rig {
     /// Declares a queue on channel 1 and answers that it stands.
     pub(crate) fn declare(&mut self, name: &str) {
         self.send(1, queue::Declare { queue: text(name), ..queue::Declare::default() });
-        let (token, request) = self.asked();
+        let (token, request) = self.take_awaited();
         let Request::Declare(protocol::Declare::Queue(declaration)) = request else {
             panic!("a queue: {request:?}")
         };
@@ -346,7 +347,7 @@ impl Rig {
         self.send(1, consume);
         let number = loop {
             match self.request() {
-                (None, Request::Window { .. }) => {}
+                (None, Request::SetPrefetch { .. }) => {}
                 (Some(token), Request::Consume(consume)) => {
                     self.reply_to(token, Reply::Subscribed);
                     break consume.number;
@@ -381,8 +382,8 @@ pub(crate) fn declared(declaration: QueueDeclaration, ready: u64, consumers: u32
     Reply::Declared(Declared::Queue(QueueStatus { declaration, ready, consumers }))
 }
 
-pub(crate) fn exchange(name: &str, kind: &'static str) -> SpaceDeclaration {
-    SpaceDeclaration {
+pub(crate) fn exchange(name: &str, kind: &'static str) -> ExchangeDeclaration {
+    ExchangeDeclaration {
         name: Bytes::copy_from_slice(name.as_bytes()),
         kind: Bytes::from_static(kind.as_bytes()),
         durable: false,
@@ -393,16 +394,16 @@ pub(crate) fn exchange(name: &str, kind: &'static str) -> SpaceDeclaration {
     }
 }
 
-pub(crate) fn described(declaration: SpaceDeclaration) -> Reply {
-    Reply::Space(SpaceStatus { declaration })
+pub(crate) fn described(declaration: ExchangeDeclaration) -> Reply {
+    Reply::Exchange(ExchangeStatus { declaration })
 }
 
 pub(crate) fn routed(matched: u32, queues: u32) -> Reply {
     Reply::Published(Published { matched, queues })
 }
 
-pub(crate) fn refused(refusal: Refusal) -> Reply {
-    Reply::Refused(refusal)
+pub(crate) fn rejected(error: RequestError) -> Reply {
+    Reply::Error(error)
 }
 
 /// An AMQP message to a queue by its name.
@@ -419,16 +420,16 @@ pub(crate) fn delivery(number: u32, place: u64, message: &Arc<Message>) -> Deliv
         tag: Some(tag(place)),
         redelivered: false,
         deliveries: None,
-        last_value: false,
+        retained: false,
         settled: false,
     }
 }
 
-pub(crate) fn tag(place: u64) -> Tag {
-    Tag { source: 9, place }
+pub(crate) fn tag(offset: u64) -> DeliveryTag {
+    DeliveryTag { source: 9, offset }
 }
 
 /// A subject of the exchange's space.
-pub(crate) fn subject(space: Space, key: &str) -> Address {
+pub(crate) fn subject(space: Exchange, key: &str) -> Address {
     Address::Subject(space, render::amqp::parse(key.as_bytes()).expect("a key"))
 }

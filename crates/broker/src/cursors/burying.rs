@@ -5,110 +5,125 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use model::record::Cause;
+use model::record::DeadLetterReason;
 use protocol::{DeadLetter, Message};
 use storage::Op;
 
-use crate::completion::{Completion, Step};
-use crate::queues::{Loaded, load_at};
-use crate::state::Core;
+use crate::completion::{BrokerEvent, EventKind};
+use crate::queues::{LoadResult, load_at};
+use crate::state::BrokerState;
 use crate::stats::add;
-use crate::timers::Due;
-use crate::turn::Turn;
+use crate::timers::TimerEvent;
+use crate::turn::RequestContext;
 
 /// When storage is asked again.
-const AGAIN: Duration = Duration::from_millis(100);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A record on its way to where dead letters go.
 #[derive(Debug)]
-pub(crate) struct Burial {
+pub(crate) struct DeadLetterWrite {
     /// The cursor.
     pub(crate) number: u64,
     pub(crate) offset: u64,
-    pub(crate) cause: Cause,
+    pub(crate) reason: DeadLetterReason,
     /// The cursor without the record.
-    image: Op,
+    state_op: Op,
 }
 
-impl Burial {
+impl DeadLetterWrite {
     /// What settles the record with its burial.
-    pub(crate) fn settle(&self) -> Op {
-        self.image.clone()
+    pub(crate) fn settle_op(&self) -> Op {
+        self.state_op.clone()
     }
 }
 
 /// What is to be buried, and where.
-pub(crate) struct Corpse {
-    pub(crate) burial: Burial,
+pub(crate) struct DeadLetterRecord {
+    pub(crate) write: DeadLetterWrite,
     pub(crate) message: Arc<Message>,
     pub(crate) name: Bytes,
     pub(crate) to: DeadLetter,
 }
 
-impl Core {
+impl BrokerState {
     /// Has the dead of a cursor buried, after this turn.
-    pub(super) fn bury_soon(&mut self, turn: &Turn<'_>, number: u64) {
-        let waits = |group: &super::Group| !group.dead.is_empty() && !group.burying;
-        if self.cursors.map.get(&number).is_some_and(waits) {
-            turn.shared.mail.post(turn.worker, Completion(Step::BuryRecord(number)));
+    pub(super) fn schedule_dead_letter(&mut self, cx: &RequestContext<'_>, number: u64) {
+        let waits = |consumer: &super::SharedConsumer| {
+            !consumer.dead_letters.is_empty() && !consumer.dead_letter_in_flight
+        };
+        if self.consumers.map.get(&number).is_some_and(waits) {
+            cx.shared.events.post(cx.worker, BrokerEvent(EventKind::DeadLetterRecord(number)));
         }
     }
 
     /// The next dead record of a cursor.
-    pub(crate) fn next_corpse(&mut self, turn: &Turn<'_>, number: u64) -> Option<Corpse> {
+    pub(crate) fn next_dead_record(
+        &mut self,
+        cx: &RequestContext<'_>,
+        number: u64,
+    ) -> Option<DeadLetterRecord> {
         loop {
-            let group = self.cursors.map.get_mut(&number).filter(|group| !group.burying)?;
-            let (offset, cause) = group.dead.pop_front()?;
-            let to = group.policy.dead_letter.clone()?;
-            let message = match load_at(turn, group.log, offset, false) {
-                Loaded::Here(message, _) => message,
-                Loaded::Unreadable => {
-                    group.dead.push_front((offset, cause));
-                    self.timer(turn, turn.now.instant + AGAIN, Due::Records(number));
+            let consumer = self
+                .consumers
+                .map
+                .get_mut(&number)
+                .filter(|consumer| !consumer.dead_letter_in_flight)?;
+            let (offset, reason) = consumer.dead_letters.pop_front()?;
+            let to = consumer.policy.dead_letter.clone()?;
+            let message = match load_at(cx, consumer.log, offset, false) {
+                LoadResult::Found(message, _) => message,
+                LoadResult::Unreadable => {
+                    consumer.dead_letters.push_front((offset, reason));
+                    self.timer(cx, cx.now.instant + RETRY_INTERVAL, TimerEvent::Consumer(number));
                     return None;
                 }
-                Loaded::Lost => {
-                    group.window.done(offset);
-                    self.changed(turn, number);
+                LoadResult::Missing => {
+                    consumer.acks.complete(offset);
+                    self.mark_changed(cx, number);
                     continue;
                 }
             };
-            let name = group.name.clone();
-            if self.leads_somewhere(&to) {
-                let group = self.cursors.map.get_mut(&number)?;
-                group.burying = true;
-                let image = group.image(number, Some(offset));
-                let burial = Burial { number, offset, cause, image };
-                return Some(Corpse { burial, message, name, to });
+            let name = consumer.name.clone();
+            if self.destination_exists(&to) {
+                let consumer = self.consumers.map.get_mut(&number)?;
+                consumer.dead_letter_in_flight = true;
+                let state_op = consumer.state_op(number, Some(offset));
+                let write = DeadLetterWrite { number, offset, reason, state_op };
+                return Some(DeadLetterRecord { write, message, name, to });
             }
-            add(&turn.shared.counters.dead_letters_lost, 1);
-            if let Some(group) = self.cursors.map.get_mut(&number) {
-                group.window.done(offset);
+            add(&cx.shared.counters.dead_letters_lost, 1);
+            if let Some(consumer) = self.consumers.map.get_mut(&number) {
+                consumer.acks.complete(offset);
             }
-            self.changed(turn, number);
+            self.mark_changed(cx, number);
         }
     }
 
     /// A record is buried, with its copy or without.
-    pub(crate) fn record_buried(&mut self, turn: &Turn<'_>, burial: &Burial, copied: bool) {
-        let counters = &turn.shared.counters;
+    pub(crate) fn on_record_dead_lettered(
+        &mut self,
+        cx: &RequestContext<'_>,
+        write: &DeadLetterWrite,
+        copied: bool,
+    ) {
+        let counters = &cx.shared.counters;
         add(if copied { &counters.dead_lettered } else { &counters.dead_letters_lost }, 1);
-        if let Some(group) = self.cursors.map.get_mut(&burial.number) {
-            group.burying = false;
-            group.window.done(burial.offset);
+        if let Some(consumer) = self.consumers.map.get_mut(&write.number) {
+            consumer.dead_letter_in_flight = false;
+            consumer.acks.complete(write.offset);
         }
-        self.changed(turn, burial.number);
-        self.bury_soon(turn, burial.number);
+        self.mark_changed(cx, write.number);
+        self.schedule_dead_letter(cx, write.number);
         // There is a place for another record.
-        turn.shared.mail.post(turn.worker, Completion(Step::Records(burial.number)));
+        cx.shared.events.post(cx.worker, BrokerEvent(EventKind::DispatchRecords(write.number)));
     }
 
     /// Storage took neither its copy nor that it is done with: once more, later.
-    pub(crate) fn record_not_buried(&mut self, turn: &Turn<'_>, burial: &Burial) {
-        if let Some(group) = self.cursors.map.get_mut(&burial.number) {
-            group.burying = false;
-            group.dead.push_front((burial.offset, burial.cause));
+    pub(crate) fn retry_dead_record(&mut self, cx: &RequestContext<'_>, write: &DeadLetterWrite) {
+        if let Some(consumer) = self.consumers.map.get_mut(&write.number) {
+            consumer.dead_letter_in_flight = false;
+            consumer.dead_letters.push_front((write.offset, write.reason));
         }
-        self.timer(turn, turn.now.instant + AGAIN, Due::Records(burial.number));
+        self.timer(cx, cx.now.instant + RETRY_INTERVAL, TimerEvent::Consumer(write.number));
     }
 }

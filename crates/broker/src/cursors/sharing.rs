@@ -3,97 +3,98 @@
 use std::time::Duration;
 
 use protocol::{
-    CloseCursor, ConnId, Delivery, Matched, Notice, OpenCursor, PullCursor, Refusal, Reply,
-    Settlement, Tag, Token,
+    CloseCursor, ConnId, Delivery, DeliveryTag, Matched, Notice, OpenCursor, PullCursor, Reply,
+    RequestError, RequestId, Settlement,
 };
 use storage::{LogId, Op, ReadError, ReadLimits};
 
-use super::window::Window;
+use super::window::PendingAcks;
 use super::{
-    AHEAD_BYTES, CURSORS_MAX, Group, MEMBERS_MAX, Member, PENDING_MAX, after, cursor_name,
+    ConsumerMember, MEMBERS_MAX, PENDING_MAX, READ_AHEAD_BYTES, SHARED_CONSUMERS_MAX,
+    SharedConsumer, after, consumer_cursor_name,
 };
-use crate::completion::{Completion, Step};
+use crate::completion::{BrokerEvent, EventKind};
 use crate::locate::find_position;
-use crate::queues::{Loaded, load_at};
-use crate::read::{Source, refusal_of_read};
-use crate::state::{Core, table};
+use crate::queues::{LoadResult, load_at};
+use crate::read::{PartitionSource, read_error};
+use crate::state::{BrokerState, table};
 use crate::stats::add;
-use crate::timers::Due;
-use crate::turn::Turn;
+use crate::timers::TimerEvent;
+use crate::turn::RequestContext;
 
 /// Records of one cursor that are handed out in one turn.
-const HAND_MAX: usize = 256;
+const DISPATCH_MAX: usize = 256;
 /// Bytes that are read of its log at a time, and how often in one turn.
 const READ_BYTES: usize = 256 * 1024;
 const READS_MAX: usize = 8;
 /// When a log is read again that could not be read.
-const UNREADABLE: Duration = Duration::from_secs(1);
+const READ_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The longest wait of one timer.
 const WAIT_MAX_MS: i64 = 3_600_000;
 
 /// What there is for a member.
-enum Found {
+enum NextRecord {
     Record(u64, std::sync::Arc<protocol::Message>),
     /// Nothing, until the log or the cursor changes.
     Nothing,
     /// There may be something: so much was looked at in vain that others come first.
-    Later,
+    Yield,
     /// Storage cannot say now.
     Unreadable,
 }
 
-impl Core {
+impl BrokerState {
     /// Joins a cursor, made if there is none.
     pub(crate) fn open_cursor(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut RequestContext<'_>,
         conn: ConnId,
-        token: Option<Token>,
+        request_id: Option<RequestId>,
         mut open: OpenCursor,
     ) {
         open.policy.max_pending =
             open.policy.max_pending.clamp(1, u32::try_from(PENDING_MAX).unwrap_or(u32::MAX));
-        let rare = self.conns.rare(conn);
+        let rare = self.connections.rare(conn);
         if rare.cursors.contains_key(&open.number) || rare.consumers.contains_key(&open.number) {
-            return turn.refuse(conn, token, Refusal::InUse);
+            return cx.reject(conn, request_id, RequestError::InUse);
         }
         let mut ops = Vec::new();
-        let number = match self.cursors.by_name.get(&open.name) {
+        let number = match self.consumers.by_name.get(&open.name) {
             Some(number) => *number,
-            None => match self.make_cursor(turn, &open, &mut ops) {
+            None => match self.create_cursor(cx, &open, &mut ops) {
                 Ok(number) => number,
-                Err(refusal) => return turn.refuse(conn, token, refusal),
+                Err(error) => return cx.reject(conn, request_id, error),
             },
         };
-        let group = self.cursors.map.get_mut(&number).expect("an id of the index");
-        if group.members.len() >= MEMBERS_MAX {
-            return turn.refuse(conn, token, Refusal::Limit("members of a cursor"));
+        let consumer = self.consumers.map.get_mut(&number).expect("an id of the index");
+        if consumer.members.len() >= MEMBERS_MAX {
+            return cx.reject(conn, request_id, RequestError::Limit("members of a cursor"));
         }
-        self.conns.rare(conn).cursors.insert(open.number, number);
-        group.members.push(Member { conn, number: open.number, credit: 0 });
-        self.answer_rows(turn, conn, token, ops, Reply::Subscribed);
+        self.connections.rare(conn).cursors.insert(open.number, number);
+        consumer.members.push(ConsumerMember { conn, number: open.number, credit: 0 });
+        self.reply_when_stored(cx, conn, request_id, ops, Reply::Subscribed);
     }
 
-    fn make_cursor(
+    fn create_cursor(
         &mut self,
-        turn: &Turn<'_>,
+        cx: &RequestContext<'_>,
         open: &OpenCursor,
         ops: &mut Vec<Op>,
-    ) -> Result<u64, Refusal> {
-        if self.cursors.map.len() >= CURSORS_MAX {
-            return Err(Refusal::Limit("cursors"));
+    ) -> Result<u64, RequestError> {
+        if self.consumers.map.len() >= SHARED_CONSUMERS_MAX {
+            return Err(RequestError::Limit("cursors"));
         }
-        if let Some(refusal) = turn.shared.pressure.refuses_storing() {
-            return Err(refusal);
+        if let Some(error) = cx.shared.resources.storage_error() {
+            return Err(error);
         }
-        let source = self.source(turn.shared, &open.stream, open.partition);
-        let source = source.ok_or(Refusal::NotFound)?;
-        let engine = &*turn.shared.engine;
-        let start = find_position(engine, &source, open.start).map_err(|e| refusal_of_read(&e))?;
+        let source = self.partition_source(cx.shared, &open.stream, open.partition);
+        let source = source.ok_or(RequestError::NotFound)?;
+        let engine = &*cx.shared.engine;
+        let start = find_position(engine, &source, open.start).map_err(|e| read_error(&e))?;
         let mut policy = open.policy.clone();
         let log = match source {
-            Source::Log(log) | Source::Promoted { log, .. } => log,
-            Source::View { log, subject, .. } => {
+            PartitionSource::Log(log) | PartitionSource::Promoted { log, .. } => log,
+            PartitionSource::View { log, subject, .. } => {
                 policy.filter = Some(model::filter::Filter::literal(&subject));
                 log
             }
@@ -102,332 +103,342 @@ impl Core {
             Some(found) => found.offset,
             None => engine.bounds(log).map_or(0, |bounds| bounds.end),
         };
-        let number = self.take_log(ops).0;
+        let number = self.allocate_log(ops).0;
         let name = bytes::Bytes::copy_from_slice(&open.name);
-        let group = Group::new(name, log, policy, Window::at(next));
-        ops.push(group.row(number));
-        ops.push(group.image(number, None));
-        self.cursors.insert(number, group);
+        let consumer = SharedConsumer::new(name, log, policy, PendingAcks::at(next));
+        ops.push(consumer.row(number));
+        ops.push(consumer.state_op(number, None));
+        self.consumers.insert(number, consumer);
         Ok(number)
     }
 
     /// More records for a member, or none any more.
     pub(crate) fn pull_cursor(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut RequestContext<'_>,
         conn: ConnId,
-        token: Option<Token>,
+        request_id: Option<RequestId>,
         pull: PullCursor,
     ) {
-        let number = self.conns.rare_of(conn).and_then(|r| r.cursors.get(&pull.number).copied());
-        let group = number.and_then(|number| self.cursors.map.get_mut(&number));
-        let member = group.and_then(|group| {
-            let his = |member: &&mut Member| (member.conn, member.number) == (conn, pull.number);
-            group.members.iter_mut().find(his)
+        let number =
+            self.connections.rare_of(conn).and_then(|r| r.cursors.get(&pull.number).copied());
+        let consumer = number.and_then(|number| self.consumers.map.get_mut(&number));
+        let member = consumer.and_then(|consumer| {
+            let own =
+                |member: &&mut ConsumerMember| (member.conn, member.number) == (conn, pull.number);
+            consumer.members.iter_mut().find(own)
         });
         let (Some(number), Some(member)) = (number, member) else {
-            return turn.refuse(conn, token, Refusal::NotFound);
+            return cx.reject(conn, request_id, RequestError::NotFound);
         };
         member.credit = match pull.records {
             0 => 0,
             more => member.credit.saturating_add(more),
         };
-        self.hand_out_records(turn, number);
-        turn.reply(conn, token, Reply::Done);
+        self.dispatch_records(cx, number);
+        cx.reply(conn, request_id, Reply::Done);
     }
 
     /// Leaves a cursor, or removes it for all.
     pub(crate) fn close_cursor(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut RequestContext<'_>,
         conn: ConnId,
-        token: Option<Token>,
+        request_id: Option<RequestId>,
         close: CloseCursor,
     ) {
         let Some(number) =
-            self.conns.rare_of(conn).and_then(|rare| rare.cursors.remove(&close.number))
+            self.connections.rare_of(conn).and_then(|rare| rare.cursors.remove(&close.number))
         else {
-            return turn.refuse(conn, token, Refusal::NotFound);
+            return cx.reject(conn, request_id, RequestError::NotFound);
         };
-        self.leave_cursor(turn, number, |member| member == (conn, close.number));
+        self.leave_cursor(cx, number, |member| member == (conn, close.number));
         let mut ops = Vec::new();
-        if close.forget {
-            self.forget_cursor(turn, number, &mut ops);
+        if close.delete {
+            self.delete_cursor(cx, number, &mut ops);
         }
-        self.answer_rows(turn, conn, token, ops, Reply::Done);
+        self.reply_when_stored(cx, conn, request_id, ops, Reply::Done);
     }
 
     /// A cursor goes with all that it knows; the log stays.
-    fn forget_cursor(&mut self, turn: &mut Turn<'_>, number: u64, ops: &mut Vec<Op>) {
-        let Some(group) = self.cursors.remove(number) else { return };
-        ops.push(Op::Remove { table: table::CURSORS, key: group.name.clone() });
-        ops.push(Op::Cursor { name: cursor_name(number), log: group.log, state: None });
-        if let Some(timer) = group.timer {
+    fn delete_cursor(&mut self, cx: &mut RequestContext<'_>, number: u64, ops: &mut Vec<Op>) {
+        let Some(consumer) = self.consumers.remove(number) else { return };
+        ops.push(Op::Remove { table: table::CURSORS, key: consumer.name.clone() });
+        ops.push(Op::Cursor { name: consumer_cursor_name(number), log: consumer.log, state: None });
+        if let Some(timer) = consumer.timer {
             self.timers.cancel(timer);
         }
-        for member in &group.members {
-            if let Some(rare) = self.conns.rare_of(member.conn) {
+        for member in &consumer.members {
+            if let Some(rare) = self.connections.rare_of(member.conn) {
                 rare.cursors.remove(&member.number);
             }
-            turn.port.notice(member.conn, Notice::ConsumerGone(member.number));
+            cx.sink.notice(member.conn, Notice::ConsumerCancelled(member.number));
         }
     }
 
     /// The logs of a stream are dropped: so are the cursors on them.
-    pub(crate) fn forget_cursors_on(
+    pub(crate) fn delete_cursors_on(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut RequestContext<'_>,
         logs: &[u64],
         ops: &mut Vec<Op>,
     ) {
         for log in logs {
-            for number in self.cursors.by_log.get(&LogId(*log)).cloned().unwrap_or_default() {
-                self.forget_cursor(turn, number, ops);
+            for number in self.consumers.by_log.get(&LogId(*log)).cloned().unwrap_or_default() {
+                self.delete_cursor(cx, number, ops);
             }
         }
     }
 
     /// A connection is gone: what it had of cursors comes back at once.
-    pub(crate) fn forget_members(&mut self, turn: &mut Turn<'_>, conn: ConnId) {
-        let Some(rare) = self.conns.rare_of(conn) else { return };
+    pub(crate) fn remove_members(&mut self, cx: &mut RequestContext<'_>, conn: ConnId) {
+        let Some(rare) = self.connections.rare_of(conn) else { return };
         let mut numbers: Vec<u64> = rare.cursors.drain().map(|(_, number)| number).collect();
         numbers.sort_unstable();
         numbers.dedup();
         for number in numbers {
-            self.leave_cursor(turn, number, |(his, _)| his == conn);
+            self.leave_cursor(cx, number, |(own, _)| own == conn);
         }
     }
 
     fn leave_cursor(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut RequestContext<'_>,
         number: u64,
-        gone: impl Fn((ConnId, u32)) -> bool,
+        is_leaving: impl Fn((ConnId, u32)) -> bool,
     ) {
-        let clock = turn.shared.engine.clock_ms().max(1);
-        let Some(group) = self.cursors.map.get_mut(&number) else { return };
-        group.members.retain(|member| !gone((member.conn, member.number)));
-        group.turn = 0;
-        for offset in group.window.held_by(&gone) {
-            group.window.release(offset, clock);
+        let clock = cx.shared.engine.clock_ms().max(1);
+        let Some(consumer) = self.consumers.map.get_mut(&number) else { return };
+        consumer.members.retain(|member| !is_leaving((member.conn, member.number)));
+        consumer.round_robin = 0;
+        for offset in consumer.acks.assigned_to(&is_leaving) {
+            consumer.acks.release(offset, clock);
         }
-        if group.members.is_empty() {
-            group.forget_ahead();
+        if consumer.members.is_empty() {
+            consumer.clear_read_ahead();
         }
-        self.changed(turn, number);
-        self.cursor_due(turn, number);
+        self.mark_changed(cx, number);
+        self.redeliver_due(cx, number);
     }
 
     /// What becomes of records that a connection has; whether it had them all.
     pub(crate) fn settle_records(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut RequestContext<'_>,
         conn: ConnId,
-        tags: &[Tag],
+        tags: &[DeliveryTag],
         how: Settlement,
     ) -> bool {
-        let clock = turn.shared.engine.clock_ms().max(1);
+        let clock = cx.shared.engine.clock_ms().max(1);
         let mut all = true;
         let mut touched: Vec<u64> = tags.iter().map(|tag| tag.source).collect();
         touched.dedup();
         for tag in tags {
-            let Some(group) = self.cursors.map.get_mut(&tag.source) else { continue };
-            if !group.window.may_settle(tag.place, conn, how == Settlement::Ack) {
+            let Some(consumer) = self.consumers.map.get_mut(&tag.source) else { continue };
+            if !consumer.acks.can_settle(tag.offset, conn, how == Settlement::Ack) {
                 all = false;
                 continue;
             }
             match how {
-                Settlement::Ack => group.window.done(tag.place),
-                Settlement::Reject => group.give_up(tag.place, model::record::Cause::Rejected),
-                Settlement::Requeue => group.window.release(tag.place, clock),
+                Settlement::Ack => consumer.acks.complete(tag.offset),
+                Settlement::Reject => {
+                    consumer.dead_letter(tag.offset, model::record::DeadLetterReason::Rejected)
+                }
+                Settlement::Requeue => consumer.acks.release(tag.offset, clock),
                 Settlement::RequeueAfter(ms) => {
-                    group.window.release(tag.place, after(clock, ms));
+                    consumer.acks.release(tag.offset, after(clock, ms));
                 }
-                Settlement::Unseen | Settlement::Unsubscribed => {
-                    group.window.unseen(tag.place);
-                    group.window.release(tag.place, clock);
+                Settlement::RequeueUndelivered | Settlement::Unsubscribed => {
+                    consumer.acks.uncount_delivery(tag.offset);
+                    consumer.acks.release(tag.offset, clock);
                 }
-                Settlement::Extend(ms) => group.window.extend(tag.place, after(clock, ms)),
+                Settlement::Extend(ms) => consumer.acks.extend(tag.offset, after(clock, ms)),
             }
         }
         for number in touched {
-            self.changed(turn, number);
-            self.cursor_due(turn, number);
+            self.mark_changed(cx, number);
+            self.redeliver_due(cx, number);
         }
         all
     }
 
     /// Records come back whose time has come, and are handed out.
-    pub(crate) fn cursor_due(&mut self, turn: &mut Turn<'_>, number: u64) {
-        let clock = turn.shared.engine.clock_ms();
-        let Some(group) = self.cursors.map.get_mut(&number) else { return };
-        if group.timer.is_some_and(|(at, _)| at <= turn.now.instant) {
-            group.timer = None;
+    pub(crate) fn redeliver_due(&mut self, cx: &mut RequestContext<'_>, number: u64) {
+        let clock = cx.shared.engine.clock_ms();
+        let Some(consumer) = self.consumers.map.get_mut(&number) else { return };
+        if consumer.timer.is_some_and(|(at, _)| at <= cx.now.instant) {
+            consumer.timer = None;
         }
         let mut any = false;
-        while let Some(offset) = group.window.take_due(clock) {
+        while let Some(offset) = consumer.acks.take_due(clock) {
             any = true;
-            let limit = group.policy.max_deliveries;
-            if limit.is_some_and(|limit| group.window.deliveries(offset) >= limit) {
-                group.give_up(offset, model::record::Cause::DeliveryLimit);
-                add(&turn.shared.counters.queue_delivery_limited, 1);
+            let limit = consumer.policy.max_deliveries;
+            if limit.is_some_and(|limit| consumer.acks.deliveries(offset) >= limit) {
+                consumer.dead_letter(offset, model::record::DeadLetterReason::DeliveryLimit);
+                add(&cx.shared.counters.queue_delivery_limited, 1);
             } else {
-                group.window.bring_back(offset);
+                consumer.acks.mark_redeliverable(offset);
             }
         }
         if any {
-            self.changed(turn, number);
+            self.mark_changed(cx, number);
         }
-        self.bury_soon(turn, number);
-        self.hand_out_records(turn, number);
+        self.schedule_dead_letter(cx, number);
+        self.dispatch_records(cx, number);
     }
 
     /// A log has new records.
-    pub(crate) fn wake_cursors(&mut self, turn: &mut Turn<'_>, log: LogId) {
-        let Some(numbers) = self.cursors.by_log.get(&log) else { return };
+    pub(crate) fn on_log_grown(&mut self, cx: &mut RequestContext<'_>, log: LogId) {
+        let Some(numbers) = self.consumers.by_log.get(&log) else { return };
         for number in numbers.clone() {
-            self.hand_out_records(turn, number);
+            self.dispatch_records(cx, number);
         }
     }
 
     /// A connection takes deliveries again.
-    pub(crate) fn open_members(&mut self, turn: &mut Turn<'_>, conn: ConnId) {
-        let Some(rare) = self.conns.rare_of(conn) else { return };
+    pub(crate) fn resume_members(&mut self, cx: &mut RequestContext<'_>, conn: ConnId) {
+        let Some(rare) = self.connections.rare_of(conn) else { return };
         for number in rare.cursors.values().copied().collect::<Vec<_>>() {
-            self.hand_out_records(turn, number);
+            self.dispatch_records(cx, number);
         }
     }
 
     /// Hands records to members that have credit, in order.
-    pub(crate) fn hand_out_records(&mut self, turn: &mut Turn<'_>, number: u64) {
-        for _ in 0..HAND_MAX {
-            let Some(group) = self.cursors.map.get_mut(&number) else { return };
-            let Some(at) = group.next_member(&self.conns) else { return self.rest(turn, number) };
-            let Member { conn, number: his, .. } = group.members[at];
-            if conn.worker != turn.worker {
+    pub(crate) fn dispatch_records(&mut self, cx: &mut RequestContext<'_>, number: u64) {
+        for _ in 0..DISPATCH_MAX {
+            let Some(consumer) = self.consumers.map.get_mut(&number) else { return };
+            let Some(at) = consumer.next_member(&self.connections) else {
+                return self.arm_cursor_timer(cx, number);
+            };
+            let ConsumerMember { conn, number: own, .. } = consumer.members[at];
+            if conn.worker != cx.worker {
                 // Two ways to one connection would overtake each other.
-                turn.shared.mail.post(conn.worker, Completion(Step::Records(number)));
-                return self.rest(turn, number);
+                cx.shared.events.post(conn.worker, BrokerEvent(EventKind::DispatchRecords(number)));
+                return self.arm_cursor_timer(cx, number);
             }
-            let (offset, message) = match group.find(turn) {
-                Found::Record(offset, message) => (offset, message),
-                Found::Nothing => return self.rest(turn, number),
-                Found::Later => break,
-                Found::Unreadable => {
-                    self.timer(turn, turn.now.instant + UNREADABLE, Due::Records(number));
-                    return self.rest(turn, number);
+            let (offset, message) = match consumer.next_record(cx) {
+                NextRecord::Record(offset, message) => (offset, message),
+                NextRecord::Nothing => return self.arm_cursor_timer(cx, number),
+                NextRecord::Yield => break,
+                NextRecord::Unreadable => {
+                    self.timer(
+                        cx,
+                        cx.now.instant + READ_RETRY_INTERVAL,
+                        TimerEvent::Consumer(number),
+                    );
+                    return self.arm_cursor_timer(cx, number);
                 }
             };
-            let until = group.deadline(turn.shared.engine.clock_ms());
-            let before = group.window.give(offset, (conn, his), until);
-            group.members[at].credit -= 1;
-            group.turn = at + 1;
-            turn.port.deliver(
+            let until = consumer.deadline(cx.shared.engine.clock_ms());
+            let before = consumer.acks.assign(offset, (conn, own), until);
+            consumer.members[at].credit -= 1;
+            consumer.round_robin = at + 1;
+            cx.sink.deliver(
                 conn,
                 Delivery {
                     message,
-                    matched: Matched::One(his),
-                    tag: Some(Tag { source: number, place: offset }),
+                    matched: Matched::One(own),
+                    tag: Some(DeliveryTag { source: number, offset: offset }),
                     redelivered: before > 0,
                     deliveries: Some(before),
-                    last_value: false,
+                    retained: false,
                     settled: false,
                 },
             );
-            add(&turn.shared.counters.deliveries, 1);
-            self.changed(turn, number);
+            add(&cx.shared.counters.deliveries, 1);
+            self.mark_changed(cx, number);
         }
-        turn.shared.mail.post(turn.worker, Completion(Step::Records(number)));
-        self.rest(turn, number);
+        cx.shared.events.post(cx.worker, BrokerEvent(EventKind::DispatchRecords(number)));
+        self.arm_cursor_timer(cx, number);
     }
 
     /// Nothing more is handed out in this turn: sets the timer for what comes back first.
-    fn rest(&mut self, turn: &Turn<'_>, number: u64) {
-        let Some(group) = self.cursors.map.get_mut(&number) else { return };
-        if group.ahead_bytes > AHEAD_BYTES {
-            group.forget_ahead();
+    fn arm_cursor_timer(&mut self, cx: &RequestContext<'_>, number: u64) {
+        let Some(consumer) = self.consumers.map.get_mut(&number) else { return };
+        if consumer.read_ahead_bytes > READ_AHEAD_BYTES {
+            consumer.clear_read_ahead();
         }
-        let Some(due) = group.window.next_due() else { return };
-        let wait = due.saturating_sub(turn.shared.engine.clock_ms()).clamp(0, WAIT_MAX_MS);
-        let at = turn.now.instant + Duration::from_millis(wait.unsigned_abs());
-        let armed = group.timer;
+        let Some(due) = consumer.acks.next_due() else { return };
+        let wait = due.saturating_sub(cx.shared.engine.clock_ms()).clamp(0, WAIT_MAX_MS);
+        let at = cx.now.instant + Duration::from_millis(wait.unsigned_abs());
+        let armed = consumer.timer;
         if armed.is_some_and(|(armed, _)| armed <= at) {
             return;
         }
         if let Some(armed) = armed {
             self.timers.cancel(armed);
         }
-        let timer = self.timer(turn, at, Due::Records(number));
-        if let Some(group) = self.cursors.map.get_mut(&number) {
-            group.timer = Some(timer);
+        let timer = self.timer(cx, at, TimerEvent::Consumer(number));
+        if let Some(consumer) = self.consumers.map.get_mut(&number) {
+            consumer.timer = Some(timer);
         }
     }
 
     /// After a start, what was in the hands of members comes back.
-    pub(crate) fn await_records(&mut self, turn: &Turn<'_>) {
-        for number in self.cursors.map.keys().copied().collect::<Vec<_>>() {
-            self.rest(turn, number);
+    pub(crate) fn arm_cursor_timers(&mut self, cx: &RequestContext<'_>) {
+        for number in self.consumers.map.keys().copied().collect::<Vec<_>>() {
+            self.arm_cursor_timer(cx, number);
         }
     }
 
     /// Cursors do not wait for what went out of sight.
-    pub(crate) fn trim_cursors(&mut self, turn: &Turn<'_>) {
-        for (number, group) in &mut self.cursors.map {
-            let first = turn.shared.engine.bounds(group.log).map_or(0, |bounds| bounds.first);
-            if group.window.trim(first) || group.kept != group.window.next() {
-                self.cursors.dirty.insert(*number);
+    pub(crate) fn trim_cursors(&mut self, cx: &RequestContext<'_>) {
+        for (number, consumer) in &mut self.consumers.map {
+            let first = cx.shared.engine.bounds(consumer.log).map_or(0, |bounds| bounds.first);
+            if consumer.acks.trim(first) || consumer.persisted_next != consumer.acks.next() {
+                self.consumers.dirty.insert(*number);
             }
         }
     }
 
     /// The state of a cursor is to be written soon.
-    pub(super) fn changed(&mut self, turn: &Turn<'_>, number: u64) {
-        if self.cursors.has(number) {
-            self.cursors.dirty.insert(number);
-            self.flush_soon(turn);
+    pub(super) fn mark_changed(&mut self, cx: &RequestContext<'_>, number: u64) {
+        if self.consumers.contains(number) {
+            self.consumers.dirty.insert(number);
+            self.flush_soon(cx);
         }
     }
 }
 
-impl Group {
+impl SharedConsumer {
     /// The next record: one that came back, else a new one.
-    fn find(&mut self, turn: &Turn<'_>) -> Found {
-        while let Some(offset) = self.window.returned() {
-            match load_at(turn, self.log, offset, false) {
-                Loaded::Here(message, _) => return Found::Record(offset, message),
-                Loaded::Lost => self.window.done(offset),
-                Loaded::Unreadable => return Found::Unreadable,
+    fn next_record(&mut self, cx: &RequestContext<'_>) -> NextRecord {
+        while let Some(offset) = self.acks.next_redeliverable() {
+            match load_at(cx, self.log, offset, false) {
+                LoadResult::Found(message, _) => return NextRecord::Record(offset, message),
+                LoadResult::Missing => self.acks.complete(offset),
+                LoadResult::Unreadable => return NextRecord::Unreadable,
             }
         }
-        if self.window.pending() >= self.policy.max_pending as usize {
-            return Found::Nothing;
+        if self.acks.pending() >= self.policy.max_pending as usize {
+            return NextRecord::Nothing;
         }
         for _ in 0..READS_MAX {
-            while let Some((offset, message)) = self.ahead.pop_front() {
-                self.ahead_bytes = self.ahead_bytes.saturating_sub(message.record.size());
-                if offset >= self.window.next() {
-                    return Found::Record(offset, message);
+            while let Some((offset, message)) = self.read_ahead.pop_front() {
+                self.read_ahead_bytes = self.read_ahead_bytes.saturating_sub(message.record.size());
+                if offset >= self.acks.next() {
+                    return NextRecord::Record(offset, message);
                 }
             }
             // Whatever else was read is not wanted.
-            self.window.skip(self.read_to);
-            match self.read_ahead(turn) {
+            self.acks.skip(self.read_to);
+            match self.fill_read_ahead(cx) {
                 Ok(true) => {}
-                Ok(false) => return Found::Nothing,
-                Err(()) => return Found::Unreadable,
+                Ok(false) => return NextRecord::Nothing,
+                Err(()) => return NextRecord::Unreadable,
             }
         }
-        Found::Later
+        NextRecord::Yield
     }
 
     /// Reads on in the log; whether there was something.
-    fn read_ahead(&mut self, turn: &Turn<'_>) -> Result<bool, ()> {
-        let from = self.window.next();
-        let limits = ReadLimits { max_bytes: READ_BYTES, held: false };
-        let batches = match turn.shared.engine.read(self.log, from, limits) {
+    fn fill_read_ahead(&mut self, cx: &RequestContext<'_>) -> Result<bool, ()> {
+        let from = self.acks.next();
+        let limits = ReadLimits { max_bytes: READ_BYTES, include_pinned: false };
+        let batches = match cx.shared.engine.read(self.log, from, limits) {
             Ok(batches) => batches,
             Err(ReadError::OutOfRange { first, .. }) if first > from => {
-                self.window.trim(first);
+                self.acks.trim(first);
                 self.read_to = first;
                 return Ok(true);
             }
@@ -435,15 +446,15 @@ impl Group {
             Err(ReadError::Unreadable(_)) => return Err(()),
         };
         for batch in &batches {
-            for (offset, message) in crate::message::of_batch(batch, from) {
+            for (offset, message) in crate::message::messages_of_batch(batch, from) {
                 let wanted = match (&self.policy.filter, message.subject()) {
                     (None, _) => true,
                     (Some(filter), Some(subject)) => filter.matches(subject),
                     (Some(_), None) => false,
                 };
-                if wanted && !message.record.is_expired(turn.now.unix_ms) {
-                    self.ahead_bytes += message.record.size();
-                    self.ahead.push_back((offset, message));
+                if wanted && !message.record.is_expired(cx.now.unix_ms) {
+                    self.read_ahead_bytes += message.record.size();
+                    self.read_ahead.push_back((offset, message));
                 }
             }
             self.read_to = self.read_to.max(batch.last + 1);
@@ -452,11 +463,11 @@ impl Group {
     }
 
     /// A record is not handed out any more: it is buried, or done with where that leads nowhere.
-    fn give_up(&mut self, offset: u64, cause: model::record::Cause) {
+    fn dead_letter(&mut self, offset: u64, cause: model::record::DeadLetterReason) {
         if self.policy.dead_letter.is_none() {
-            return self.window.done(offset);
+            return self.acks.complete(offset);
         }
-        self.window.lay_out(offset);
-        self.dead.push_back((offset, cause));
+        self.acks.suspend(offset);
+        self.dead_letters.push_back((offset, cause));
     }
 }

@@ -7,32 +7,32 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use protocol::ConnId;
-use storage::{CursorState, Pending};
+use storage::{CursorState, PendingRecord};
 
 /// A member of a group: its connection, and the number that the connection gave.
-pub(super) type Holder = (ConnId, u32);
+pub(super) type MemberId = (ConnId, u32);
 
 /// A record that was handed out and not settled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Held {
+struct UnackedRecord {
     deliveries: u32,
     /// When it comes back by itself, on the engine's clock; 0 = it does not.
     until_ms: i64,
-    holder: Option<Holder>,
+    member: Option<MemberId>,
 }
 
 /// The records of one cursor.
 #[derive(Debug, Default)]
-pub(super) struct Window {
+pub(super) struct PendingAcks {
     next: u64,
-    pending: BTreeMap<u64, Held>,
+    pending: BTreeMap<u64, UnackedRecord>,
     /// Pending ones that may be handed out.
-    back: BTreeSet<u64>,
+    redeliverable: BTreeSet<u64>,
     /// Pending ones that come back by themselves.
     due: BTreeSet<(i64, u64)>,
 }
 
-impl Window {
+impl PendingAcks {
     /// A cursor that begins at `next`.
     pub(super) fn at(next: u64) -> Self {
         Self { next, ..Self::default() }
@@ -40,35 +40,35 @@ impl Window {
 
     /// A cursor as it was kept. Its members are gone: what they had comes back at its deadline.
     pub(super) fn restored(state: &CursorState) -> Self {
-        let done = state.done.last().map_or(0, |range| range.end);
+        let done = state.acked.last().map_or(0, |range| range.end);
         let pending = state.pending.last().map_or(0, |pending| pending.offset + 1);
-        let mut window = Self::at(state.floor.max(done).max(pending));
-        for Pending { offset, deliveries, deadline_ms } in state.pending.iter().copied() {
+        let mut acks = Self::at(state.floor.max(done).max(pending));
+        for PendingRecord { offset, deliveries, deadline_ms } in state.pending.iter().copied() {
             // Without one it is due at once.
             let until_ms = deadline_ms.max(1);
-            window.pending.insert(offset, Held { deliveries, until_ms, holder: None });
-            window.due.insert((until_ms, offset));
+            acks.pending.insert(offset, UnackedRecord { deliveries, until_ms, member: None });
+            acks.due.insert((until_ms, offset));
         }
-        window
+        acks
     }
 
     /// The after-image that is kept.
     pub(super) fn state(&self, without: Option<u64>) -> CursorState {
-        let pending: Vec<Pending> = self
+        let pending: Vec<PendingRecord> = self
             .pending
             .iter()
             .filter(|(offset, _)| Some(**offset) != without)
-            .map(|(offset, held)| Pending {
+            .map(|(offset, record)| PendingRecord {
                 offset: *offset,
-                deliveries: held.deliveries,
-                deadline_ms: held.until_ms,
+                deliveries: record.deliveries,
+                deadline_ms: record.until_ms,
             })
             .collect();
         let floor = pending.first().map_or(self.next, |first| first.offset);
         let starts = pending.iter().map(|pending| pending.offset + 1);
         let ends = pending.iter().skip(1).map(|pending| pending.offset).chain([self.next]);
         let done: Vec<Range<u64>> = starts.zip(ends).map(|(a, b)| a..b).collect();
-        CursorState { floor, done: done.into_iter().filter(|r| !r.is_empty()).collect(), pending }
+        CursorState { floor, acked: done.into_iter().filter(|r| !r.is_empty()).collect(), pending }
     }
 
     /// The first record that was not handed out yet.
@@ -82,8 +82,8 @@ impl Window {
     }
 
     /// The first one that came back.
-    pub(super) fn returned(&self) -> Option<u64> {
-        self.back.first().copied()
+    pub(super) fn next_redeliverable(&self) -> Option<u64> {
+        self.redeliverable.first().copied()
     }
 
     /// When the first one comes back by itself.
@@ -97,13 +97,14 @@ impl Window {
     }
 
     /// A record is handed out, new or again; how often it was before.
-    pub(super) fn give(&mut self, offset: u64, holder: Holder, until_ms: i64) -> u32 {
+    pub(super) fn assign(&mut self, offset: u64, member: MemberId, until_ms: i64) -> u32 {
         self.skip(offset + 1);
-        self.back.remove(&offset);
-        let held = Held { deliveries: 0, until_ms, holder: Some(holder) };
-        let held = self.pending.entry(offset).or_insert(held);
-        let before = held.deliveries;
-        *held = Held { deliveries: before.saturating_add(1), until_ms, holder: Some(holder) };
+        self.redeliverable.remove(&offset);
+        let record = UnackedRecord { deliveries: 0, until_ms, member: Some(member) };
+        let record = self.pending.entry(offset).or_insert(record);
+        let before = record.deliveries;
+        *record =
+            UnackedRecord { deliveries: before.saturating_add(1), until_ms, member: Some(member) };
         if until_ms > 0 {
             self.due.insert((until_ms, offset));
         }
@@ -112,66 +113,69 @@ impl Window {
 
     /// Whether a connection may say what becomes of a record: it has it, or nobody has and it only
     /// says that it is done with.
-    pub(super) fn may_settle(&self, offset: u64, conn: ConnId, done: bool) -> bool {
-        let Some(held) = self.pending.get(&offset) else { return false };
-        let waits = || self.back.contains(&offset) || self.due.contains(&(held.until_ms, offset));
-        match held.holder {
-            Some((holder, _)) => holder == conn,
+    pub(super) fn can_settle(&self, offset: u64, conn: ConnId, done: bool) -> bool {
+        let Some(record) = self.pending.get(&offset) else { return false };
+        let waits = || {
+            self.redeliverable.contains(&offset) || self.due.contains(&(record.until_ms, offset))
+        };
+        match record.member {
+            Some((member, _)) => member == conn,
             None => done && waits(),
         }
     }
 
     /// How often a record was handed out.
     pub(super) fn deliveries(&self, offset: u64) -> u32 {
-        self.pending.get(&offset).map_or(0, |held| held.deliveries)
+        self.pending.get(&offset).map_or(0, |record| record.deliveries)
     }
 
     /// A record is done with.
-    pub(super) fn done(&mut self, offset: u64) {
-        if let Some(held) = self.pending.remove(&offset) {
-            self.due.remove(&(held.until_ms, offset));
-            self.back.remove(&offset);
+    pub(super) fn complete(&mut self, offset: u64) {
+        if let Some(record) = self.pending.remove(&offset) {
+            self.due.remove(&(record.until_ms, offset));
+            self.redeliverable.remove(&offset);
         }
     }
 
     /// One that was handed out counts as if it had not been.
-    pub(super) fn unseen(&mut self, offset: u64) {
-        if let Some(held) = self.pending.get_mut(&offset) {
-            held.deliveries = held.deliveries.saturating_sub(1);
+    pub(super) fn uncount_delivery(&mut self, offset: u64) {
+        if let Some(record) = self.pending.get_mut(&offset) {
+            record.deliveries = record.deliveries.saturating_sub(1);
         }
     }
 
     /// The holder of a record keeps it until then.
     pub(super) fn extend(&mut self, offset: u64, until_ms: i64) {
-        let Some(held) = self.pending.get_mut(&offset).filter(|held| held.holder.is_some()) else {
+        let Some(record) = self.pending.get_mut(&offset).filter(|record| record.member.is_some())
+        else {
             return;
         };
-        self.due.remove(&(held.until_ms, offset));
-        held.until_ms = until_ms;
+        self.due.remove(&(record.until_ms, offset));
+        record.until_ms = until_ms;
         self.due.insert((until_ms, offset));
     }
 
     /// Nobody has a record any more; it comes back at that time.
     pub(super) fn release(&mut self, offset: u64, until_ms: i64) {
-        let Some(held) = self.pending.get_mut(&offset) else { return };
-        self.due.remove(&(held.until_ms, offset));
-        (held.holder, held.until_ms) = (None, until_ms);
-        self.back.remove(&offset);
+        let Some(record) = self.pending.get_mut(&offset) else { return };
+        self.due.remove(&(record.until_ms, offset));
+        (record.member, record.until_ms) = (None, until_ms);
+        self.redeliverable.remove(&offset);
         self.due.insert((until_ms, offset));
     }
 
     /// A record stays pending, but nobody has it and it does not come back.
-    pub(super) fn lay_out(&mut self, offset: u64) {
-        let Some(held) = self.pending.get_mut(&offset) else { return };
-        self.due.remove(&(held.until_ms, offset));
-        held.holder = None;
-        self.back.remove(&offset);
+    pub(super) fn suspend(&mut self, offset: u64) {
+        let Some(record) = self.pending.get_mut(&offset) else { return };
+        self.due.remove(&(record.until_ms, offset));
+        record.member = None;
+        self.redeliverable.remove(&offset);
     }
 
     /// A record may be handed out again, at its place.
-    pub(super) fn bring_back(&mut self, offset: u64) {
+    pub(super) fn mark_redeliverable(&mut self, offset: u64) {
         if self.pending.contains_key(&offset) {
-            self.back.insert(offset);
+            self.redeliverable.insert(offset);
         }
     }
 
@@ -179,16 +183,16 @@ impl Window {
     pub(super) fn take_due(&mut self, clock_ms: i64) -> Option<u64> {
         let (at, offset) = self.due.first().copied().filter(|(at, _)| *at <= clock_ms)?;
         self.due.remove(&(at, offset));
-        if let Some(held) = self.pending.get_mut(&offset) {
-            held.holder = None;
+        if let Some(record) = self.pending.get_mut(&offset) {
+            record.member = None;
         }
         Some(offset)
     }
 
     /// What a member has.
-    pub(super) fn held_by(&self, gone: impl Fn(Holder) -> bool) -> Vec<u64> {
-        let his = self.pending.iter().filter(|(_, held)| held.holder.is_some_and(&gone));
-        his.map(|(offset, _)| *offset).collect()
+    pub(super) fn assigned_to(&self, gone: impl Fn(MemberId) -> bool) -> Vec<u64> {
+        let assigned = self.pending.iter().filter(|(_, record)| record.member.is_some_and(&gone));
+        assigned.map(|(offset, _)| *offset).collect()
     }
 
     /// Records below `first` are out of sight: they are not waited for. Whether any was.
@@ -196,7 +200,7 @@ impl Window {
         let gone: Vec<u64> = self.pending.range(..first).map(|(offset, _)| *offset).collect();
         let moved = !gone.is_empty() || self.next < first;
         for offset in gone {
-            self.done(offset);
+            self.complete(offset);
         }
         self.skip(first);
         moved

@@ -18,101 +18,101 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hashbrown::HashMap;
-use model::record::{Assurance, Space};
+use model::record::{DeliveryGuarantee, Exchange};
 use model::subject::Subject;
 use protocol::Message;
-use storage::{LogId, Mode, Op, ReadLimits, StoredBatch, SubmitError, ranges};
+use storage::{LogId, Op, ReadLimits, StoredBatch, SubmitError, WriteMode, ranges};
 
-use super::Quota;
-use crate::completion::Step;
-use crate::desk::Desk;
-use crate::message::{matched_in, of_batch};
-use crate::sessions::Cursor;
-use crate::state::Core;
-use crate::timers::Due;
-use crate::turn::Turn;
+use super::PinLimit;
+use crate::completion::EventKind;
+use crate::desk::BrokerHandle;
+use crate::message::{matched_in, messages_of_batch};
+use crate::sessions::SessionCursor;
+use crate::state::BrokerState;
+use crate::timers::TimerEvent;
+use crate::turn::RequestContext;
 
 /// Bytes that one step reads.
 const STEP_BYTES: usize = 256 << 10;
 /// What lies between two steps.
-const REST: Duration = Duration::from_millis(5);
+const STEP_INTERVAL: Duration = Duration::from_millis(5);
 /// The same when much more waits to be looked at than starts a pass.
-const SHORT_REST: Duration = Duration::from_millis(1);
+const SHORT_STEP_INTERVAL: Duration = Duration::from_millis(1);
 /// Subjects that a pass remembers, and sessions that await records of them.
 const REMEMBERED_MAX: usize = 1 << 20;
 /// Sessions that one step compares with what is behind.
 const STEP_SESSIONS: usize = 1 << 16;
 /// What all sessions of a log may hold together, in quotas of one.
-const TOGETHER: u64 = 10;
+const TOTAL_LIMIT_FACTOR: u64 = 10;
 
 /// The passes of all logs, one at a time.
 #[derive(Debug, Default)]
-pub(super) struct Sieve {
+pub(super) struct UnpinScanner {
     /// What the last pass over a log has found in this run of the server.
-    found: BTreeMap<LogId, Found>,
+    results: BTreeMap<LogId, ScanResult>,
     /// The log that is being sifted, and up to where.
-    under_way: Option<(LogId, u64)>,
+    running: Option<(LogId, u64)>,
     /// The pass, unless a step has it.
-    pass: Option<Box<Pass>>,
+    scan: Option<Box<UnpinScan>>,
     /// Records that owners have yet to settle whose subscriptions have ended meanwhile.
-    begun: BTreeSet<u64>,
+    in_flight: BTreeSet<u64>,
     /// The log that was sifted last.
     last: Option<LogId>,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Found {
+struct ScanResult {
     upto: u64,
-    awaited_bytes: u64,
+    needed_bytes: u64,
 }
 
-impl Found {
+impl ScanResult {
     /// Bytes that went out of sight since, and how many are worth a pass.
-    fn since(&self, quota: &Quota) -> (u64, u64) {
-        let records = quota.first.saturating_sub(self.upto);
-        let worth = quota.bytes.max(self.awaited_bytes / 2);
-        (records.saturating_mul(quota.record_bytes).min(quota.held_bytes), worth)
+    fn since(&self, limit: &PinLimit) -> (u64, u64) {
+        let records = limit.first.saturating_sub(self.upto);
+        let worth = limit.max_bytes.max(self.needed_bytes / 2);
+        (records.saturating_mul(limit.record_bytes).min(limit.pinned_bytes), worth)
     }
 }
 
-impl Sieve {
-    fn is_due(&self, log: LogId, quota: &Quota) -> bool {
-        match self.found.get(&log) {
+impl UnpinScanner {
+    fn is_due(&self, log: LogId, limit: &PinLimit) -> bool {
+        match self.results.get(&log) {
             // Nobody knows what of it is awaited.
-            None => quota.held_bytes > quota.bytes,
+            None => limit.pinned_bytes > limit.max_bytes,
             Some(found) => {
-                let (since, worth) = found.since(quota);
+                let (since, worth) = found.since(limit);
                 since > worth
             }
         }
     }
 
     /// The next log in turn that is worth a pass.
-    fn next<'a>(&self, quotas: &'a BTreeMap<LogId, Quota>) -> Option<(LogId, &'a Quota)> {
-        let due = |(log, quota): &(&LogId, &Quota)| self.is_due(**log, quota);
-        let behind = quotas.iter().filter(due).find(|(log, _)| Some(**log) > self.last);
-        let next = behind.or_else(|| quotas.iter().find(due));
-        next.map(|(log, quota)| (*log, quota))
+    fn next<'a>(&self, limits: &'a BTreeMap<LogId, PinLimit>) -> Option<(LogId, &'a PinLimit)> {
+        let due = |(log, limit): &(&LogId, &PinLimit)| self.is_due(**log, limit);
+        let behind = limits.iter().filter(due).find(|(log, _)| Some(**log) > self.last);
+        let next = behind.or_else(|| limits.iter().find(due));
+        next.map(|(log, limit)| (*log, limit))
     }
 
-    fn end(&mut self, log: LogId, found: Option<Found>) {
-        self.under_way = None;
-        self.pass = None;
-        self.begun.clear();
+    fn end(&mut self, log: LogId, found: Option<ScanResult>) {
+        self.running = None;
+        self.scan = None;
+        self.in_flight.clear();
         self.last = Some(log);
         self.forget(log);
-        self.found.extend(found.map(|found| (log, found)));
+        self.results.extend(found.map(|found| (log, found)));
     }
 
     /// Nothing of a log is held, or it is gone.
     pub(super) fn forget(&mut self, log: LogId) {
-        self.found.remove(&log);
+        self.results.remove(&log);
     }
 }
 
 /// Records, and their bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Amount {
+struct RecordTotals {
     records: u64,
     bytes: u64,
     /// The same, divided among those who await them; in parts of a byte.
@@ -122,7 +122,7 @@ struct Amount {
 /// Parts of a byte: more than sessions await one record.
 const PARTS: u64 = 1 << 20;
 
-impl Amount {
+impl RecordTotals {
     /// Another record, which so many await.
     fn add(&mut self, bytes: u64, awaiting: usize) {
         self.records += 1;
@@ -139,7 +139,7 @@ impl Amount {
     }
 
     /// So many parts of so many.
-    fn part(self, (some, all): (u64, u64)) -> Self {
+    fn scaled(self, (some, all): (u64, u64)) -> Self {
         let part = |amount: u64| {
             let part = u128::from(amount) * u128::from(some) / u128::from(all.max(1));
             u64::try_from(part).unwrap_or(u64::MAX)
@@ -150,7 +150,7 @@ impl Amount {
 
 /// A pass over what a log holds out of sight.
 #[derive(Debug)]
-struct Pass {
+struct UnpinScan {
     log: LogId,
     /// The next record to look at.
     at: u64,
@@ -158,27 +158,27 @@ struct Pass {
     /// When it began, since 1970.
     began_ms: i64,
     /// Bytes that one session may hold.
-    quota: u64,
-    rest: Duration,
+    max_bytes: u64,
+    interval: Duration,
     /// Sessions with something to do below `upper`.
-    behind: HashMap<u64, Behind>,
+    positions: HashMap<u64, SessionPosition>,
     /// Records that these were given and have not settled, each with its session.
     open: BTreeSet<(u64, u64)>,
-    audiences: HashMap<(Space, Subject), Audience>,
+    matching: HashMap<(Exchange, Subject), MatchingSessions>,
     /// Audiences, and sessions in them.
     remembered: usize,
     /// Sessions that this step has looked at.
     looked_at: usize,
-    awaited_bytes: u64,
+    needed_bytes: u64,
     /// What sessions await, as far as it was added up.
-    awaited: HashMap<u64, Amount>,
+    needed: HashMap<u64, RecordTotals>,
     /// The same in the end, if that may be too much: the largest first.
-    largest: Vec<(u64, Amount)>,
+    largest: Vec<(u64, RecordTotals)>,
 }
 
 /// Where a session stands.
 #[derive(Clone, Copy, Debug)]
-struct Behind {
+struct SessionPosition {
     floor: u64,
     /// The first record that it has yet to come to.
     ahead: u64,
@@ -186,138 +186,143 @@ struct Behind {
 
 /// Sessions with a filter that matches a subject.
 #[derive(Debug, Default)]
-struct Audience {
-    sessions: Vec<Awaiting>,
+struct MatchingSessions {
+    sessions: Vec<PinnedBySession>,
     /// How many of them await the record that is looked at: the first ones.
-    awaiting: usize,
+    active: usize,
     /// What was awaited by any of them.
-    sum: Amount,
+    sum: RecordTotals,
 }
 
 #[derive(Debug)]
-struct Awaiting {
+struct PinnedBySession {
     from: u64,
     session: u64,
     /// What others had awaited until then.
-    before: Amount,
+    before: RecordTotals,
 }
 
-impl Audience {
+impl MatchingSessions {
     fn new(sessions: impl Iterator<Item = (u64, u64)>) -> Self {
-        let awaiting = |(session, from)| Awaiting { from, session, before: Amount::default() };
+        let awaiting =
+            |(session, from)| PinnedBySession { from, session, before: RecordTotals::default() };
         let mut sessions: Vec<_> = sessions.map(awaiting).collect();
         sessions.sort_unstable_by_key(|session| session.from);
         Self { sessions, ..Self::default() }
     }
 
     /// Takes in the next record; whether anybody awaits it.
-    fn take(&mut self, offset: u64, bytes: u64) -> bool {
-        while let Some(next) = self.sessions.get_mut(self.awaiting)
+    fn add_record(&mut self, offset: u64, bytes: u64) -> bool {
+        while let Some(next) = self.sessions.get_mut(self.active)
             && next.from <= offset
         {
             next.before = self.sum;
-            self.awaiting += 1;
+            self.active += 1;
         }
-        if self.awaiting > 0 {
-            self.sum.add(bytes, self.awaiting);
+        if self.active > 0 {
+            self.sum.add(bytes, self.active);
         }
-        self.awaiting > 0
+        self.active > 0
     }
 
     /// What each session awaits of it.
-    fn shares(&self) -> impl Iterator<Item = (u64, Amount)> {
+    fn shares(&self) -> impl Iterator<Item = (u64, RecordTotals)> {
         self.sessions
             .iter()
-            .take(self.awaiting)
-            .map(|Awaiting { session, before, .. }| (*session, self.sum.since(*before)))
+            .take(self.active)
+            .map(|PinnedBySession { session, before, .. }| (*session, self.sum.since(*before)))
     }
 }
 
-impl Pass {
+impl UnpinScan {
     /// Looks at the next records; which of their offsets nobody awaits. `None` when the log cannot be
     /// read.
-    fn step(&mut self, turn: &Turn<'_>) -> Option<Vec<Range<u64>>> {
-        let limits = ReadLimits { max_bytes: STEP_BYTES, held: true };
-        let batches = turn.shared.engine.read(self.log, self.at, limits).ok()?;
+    fn step(&mut self, cx: &RequestContext<'_>) -> Option<Vec<Range<u64>>> {
+        let limits = ReadLimits { max_bytes: STEP_BYTES, include_pinned: true };
+        let batches = cx.shared.engine.read(self.log, self.at, limits).ok()?;
         let from = self.at;
         self.looked_at = 0;
         self.at = batches.last().map_or(self.upper, |batch| batch.last + 1).min(self.upper);
-        let mut awaited = Vec::new();
+        let mut needed = Vec::new();
         for (offset, message, bytes) in batches.iter().flat_map(with_bytes) {
             if offset >= self.at || self.looked_at > STEP_SESSIONS {
                 self.at = offset.min(self.at);
                 break;
             }
-            if offset >= from && self.is_awaited(turn, (offset, bytes), &message) {
-                awaited.push(offset);
+            if offset >= from && self.is_needed(cx, (offset, bytes), &message) {
+                needed.push(offset);
             }
         }
-        if self.at == self.upper && self.awaited_bytes > self.quota {
-            self.add_up();
-            self.largest = self.awaited.drain().collect();
-            self.largest.sort_unstable_by_key(|(_, awaited)| Reverse(awaited.bytes));
+        if self.at == self.upper && self.needed_bytes > self.max_bytes {
+            self.accumulate();
+            self.largest = self.needed.drain().collect();
+            self.largest.sort_unstable_by_key(|(_, needed)| Reverse(needed.bytes));
         }
-        Some(ranges::gaps(&(from..self.at), &ranges::of(awaited)))
+        Some(ranges::gaps(&(from..self.at), &ranges::of(needed)))
     }
 
-    fn is_awaited(
+    fn is_needed(
         &mut self,
-        turn: &Turn<'_>,
+        cx: &RequestContext<'_>,
         (offset, bytes): (u64, u64),
         message: &Message,
     ) -> bool {
-        let mut is_awaited = false;
-        let holders = self.open.range((offset, 0)..=(offset, u64::MAX));
-        let count = holders.clone().count();
-        for (_, session) in holders {
-            self.awaited.entry(*session).or_default().add(bytes, count);
-            is_awaited = true;
+        let mut is_needed = false;
+        let owners = self.open.range((offset, 0)..=(offset, u64::MAX));
+        let count = owners.clone().count();
+        for (_, session) in owners {
+            self.needed.entry(*session).or_default().add(bytes, count);
+            is_needed = true;
         }
         // Sessions pass by what was sent at most once, and what had expired unless it was begun: of what
         // comes exactly once only they know that.
         let record = &message.record;
-        let is_passed = match record.assurance {
-            Assurance::AtMostOnce => true,
-            Assurance::AtLeastOnce => record.is_expired(self.began_ms),
-            Assurance::ExactlyOnce => false,
+        let is_passed = match record.guarantee {
+            DeliveryGuarantee::AtMostOnce => true,
+            DeliveryGuarantee::AtLeastOnce => record.is_expired(self.began_ms),
+            DeliveryGuarantee::ExactlyOnce => false,
         };
-        if !is_passed && let Some((space, subject)) = matched_in(message) {
-            let place = (space, subject.clone());
-            if !self.audiences.contains_key(&place) {
-                self.remember(turn, &place);
+        if !is_passed && let Some((exchange, subject)) = matched_in(message) {
+            let key = (exchange, subject.clone());
+            if !self.matching.contains_key(&key) {
+                self.cache_matching_sessions(cx, &key);
             }
-            let audience = self.audiences.get_mut(&place);
-            is_awaited |= audience.is_some_and(|audience| audience.take(offset, bytes));
+            let matching = self.matching.get_mut(&key);
+            is_needed |= matching.is_some_and(|matching| matching.add_record(offset, bytes));
         }
-        self.awaited_bytes += if is_awaited { bytes } else { 0 };
-        is_awaited
+        self.needed_bytes += if is_needed { bytes } else { 0 };
+        is_needed
     }
 
-    fn remember(&mut self, turn: &Turn<'_>, (space, subject): &(Space, Subject)) {
+    fn cache_matching_sessions(
+        &mut self,
+        cx: &RequestContext<'_>,
+        (exchange, subject): &(Exchange, Subject),
+    ) {
         if self.remembered > REMEMBERED_MAX {
-            self.add_up();
+            self.accumulate();
         }
-        let sessions = turn
+        let sessions = cx
             .shared
             .router
             .read()
             .expect("no panic under this lock")
-            .sessions_of(space, subject);
+            .sessions_of(exchange, subject);
         self.looked_at += sessions.len();
-        let ahead = |session: u64| Some((session, self.behind.get(&session)?.ahead));
-        let audience = Audience::new(sessions.into_iter().filter_map(ahead));
-        self.remembered += 1 + audience.sessions.len();
-        self.audiences.insert((space.clone(), subject.detached()), audience);
+        let ahead = |session: u64| Some((session, self.positions.get(&session)?.ahead));
+        let matching = MatchingSessions::new(sessions.into_iter().filter_map(ahead));
+        self.remembered += 1 + matching.sessions.len();
+        self.matching.insert((exchange.clone(), subject.detached()), matching);
     }
 
     /// Adds up what sessions await of the subjects so far, and forgets these.
-    fn add_up(&mut self) {
-        for (_, audience) in self.audiences.drain() {
-            for (session, share) in audience.shares() {
-                let awaited = self.awaited.entry(session).or_default();
-                awaited.records += share.records;
-                awaited.bytes += share.bytes;
-                awaited.share += share.share;
+    fn accumulate(&mut self) {
+        for (_, matching) in self.matching.drain() {
+            for (session, share) in matching.shares() {
+                let needed = self.needed.entry(session).or_default();
+                needed.records += share.records;
+                needed.bytes += share.bytes;
+                needed.share += share.share;
             }
         }
         self.remembered = 0;
@@ -326,157 +331,166 @@ impl Pass {
 
 /// The messages of a batch, each with its offset and what it takes of the batch.
 fn with_bytes(stored: &StoredBatch) -> impl Iterator<Item = (u64, Arc<Message>, u64)> {
-    let messages = of_batch(stored, stored.base);
+    let messages = messages_of_batch(stored, stored.base);
     let bytes = (stored.bytes.len() / messages.len().max(1)) as u64;
     messages.into_iter().map(move |(offset, message)| (offset, message, bytes))
 }
 
-impl Core {
+impl BrokerState {
     /// Begins a pass where one is worth it, unless another is under way.
-    pub(super) fn sift(&mut self, turn: &Turn<'_>, quotas: &BTreeMap<LogId, Quota>) {
-        let sieve = &self.holders.sieve;
-        let next = sieve.under_way.is_none().then(|| sieve.next(quotas)).flatten();
-        let Some((log, quota)) = next else { return };
+    pub(super) fn start_unpin_scan(
+        &mut self,
+        cx: &RequestContext<'_>,
+        limits: &BTreeMap<LogId, PinLimit>,
+    ) {
+        let scanner = &self.pins.scanner;
+        let next = scanner.running.is_none().then(|| scanner.next(limits)).flatten();
+        let Some((log, limit)) = next else { return };
         // Who subscribes from now on awaits only what comes behind it.
-        let upper = quota.first.min(self.handled(turn, log));
+        let upper = limit.first.min(self.handled(cx, log));
         let processed = self.processed.get(&log).copied().unwrap_or_default();
-        let (mut behind, mut open) = (HashMap::new(), BTreeSet::new());
+        let (mut positions, mut open) = (HashMap::new(), BTreeSet::new());
         for (id, session) in self.sessions.iter() {
             let Some(cursor) = session.cursors.get(&log) else { continue };
             let floor = cursor.floor(processed);
             if floor < upper {
-                let (begun, ahead) = cursor.awaits(processed);
-                behind.insert(id, Behind { floor, ahead });
+                let (begun, ahead) = cursor.needed_ranges(processed);
+                positions.insert(id, SessionPosition { floor, ahead });
                 let begun = begun.into_iter().flatten().chain(cursor.open());
                 open.extend(begun.filter(|offset| *offset < upper).map(|offset| (offset, id)));
             }
         }
-        let sieve = &mut self.holders.sieve;
-        let Some(at) = behind.values().map(|behind| behind.floor).min() else {
+        let scanner = &mut self.pins.scanner;
+        let Some(at) = positions.values().map(|behind| behind.floor).min() else {
             // Only queues hold something.
-            return sieve.end(log, Some(Found { upto: upper, awaited_bytes: 0 }));
+            return scanner.end(log, Some(ScanResult { upto: upper, needed_bytes: 0 }));
         };
-        let pass = Pass {
+        let scan = UnpinScan {
             log,
             at,
             upper,
-            began_ms: turn.now.unix_ms,
-            quota: quota.bytes,
-            rest: if quota.held_bytes / 4 > quota.bytes { SHORT_REST } else { REST },
-            behind,
+            began_ms: cx.now.unix_ms,
+            max_bytes: limit.max_bytes,
+            interval: if limit.pinned_bytes / 4 > limit.max_bytes {
+                SHORT_STEP_INTERVAL
+            } else {
+                STEP_INTERVAL
+            },
+            positions,
             open,
-            audiences: HashMap::new(),
+            matching: HashMap::new(),
             remembered: 0,
             looked_at: 0,
-            awaited_bytes: 0,
-            awaited: HashMap::new(),
+            needed_bytes: 0,
+            needed: HashMap::new(),
             largest: Vec::new(),
         };
-        sieve.under_way = Some((log, upper));
-        sieve.pass = Some(Box::new(pass));
-        self.timer(turn, turn.now.instant, Due::Sift);
+        scanner.running = Some((log, upper));
+        scanner.scan = Some(Box::new(scan));
+        self.timer(cx, cx.now.instant, TimerEvent::UnpinScan);
     }
 
     /// The pass that is under way goes on after a rest, or is over.
-    fn sift_on(&mut self, turn: &Turn<'_>) {
-        let sieve = &mut self.holders.sieve;
-        match sieve.pass.take_if(|pass| pass.at >= pass.upper) {
-            Some(pass) => self.sifted(turn, &pass),
+    fn continue_unpin_scan(&mut self, cx: &RequestContext<'_>) {
+        let scanner = &mut self.pins.scanner;
+        match scanner.scan.take_if(|scan| scan.at >= scan.upper) {
+            Some(scan) => self.finish_unpin_scan(cx, &scan),
             None => {
-                let Some(rest) = sieve.pass.as_ref().map(|pass| pass.rest) else { return };
-                self.timer(turn, turn.now.instant + rest, Due::Sift);
+                let Some(rest) = scanner.scan.as_ref().map(|scan| scan.interval) else { return };
+                self.timer(cx, cx.now.instant + rest, TimerEvent::UnpinScan);
             }
         }
     }
 
-    fn sifted(&mut self, turn: &Turn<'_>, pass: &Pass) {
-        let (log, upper, quota) = (pass.log, pass.upper, pass.quota);
-        let most = quota.saturating_mul(TOGETHER);
-        let is_too_much = pass.awaited_bytes > most;
-        let over = |(_, awaited): &&(u64, Amount)| is_too_much || awaited.bytes > quota;
+    fn finish_unpin_scan(&mut self, cx: &RequestContext<'_>, scan: &UnpinScan) {
+        let (log, upper, limit) = (scan.log, scan.upper, scan.max_bytes);
+        let most = limit.saturating_mul(TOTAL_LIMIT_FACTOR);
+        let is_too_much = scan.needed_bytes > most;
+        let over = |(_, needed): &&(u64, RecordTotals)| is_too_much || needed.bytes > limit;
         let mut left = Vec::new();
-        for (session, awaited) in pass.largest.iter().take_while(over) {
+        for (session, needed) in scan.largest.iter().take_while(over) {
             // It may have read on since the pass began.
-            let Some(floor) = self.floor_of(*session, log).filter(|floor| *floor < upper) else {
+            let Some(floor) = self.session_floor(*session, log).filter(|floor| *floor < upper)
+            else {
                 continue;
             };
-            let before = pass.behind.get(session).map_or(floor, |behind| behind.floor);
-            left.push((*session, awaited.part((upper - floor, upper - before))));
+            let before = scan.positions.get(session).map_or(floor, |behind| behind.floor);
+            left.push((*session, needed.scaled((upper - floor, upper - before))));
         }
-        left.sort_unstable_by_key(|(_, awaited)| Reverse(awaited.bytes));
-        let together: u64 = left.iter().map(|(_, awaited)| awaited.share).sum();
+        left.sort_unstable_by_key(|(_, needed)| Reverse(needed.bytes));
+        let together: u64 = left.iter().map(|(_, needed)| needed.share).sum();
         let mut excess = together.saturating_sub(most.saturating_mul(PARTS));
-        let mut found = Some(Found { upto: upper, awaited_bytes: pass.awaited_bytes });
-        for (session, awaited) in left {
-            if awaited.bytes <= quota && excess == 0 {
+        let mut found = Some(ScanResult { upto: upper, needed_bytes: scan.needed_bytes });
+        for (session, needed) in left {
+            if needed.bytes <= limit && excess == 0 {
                 break;
             }
-            excess = excess.saturating_sub(awaited.share);
-            if let Some((name, lost)) = self.session_lets_go(session, log, upper) {
-                self.lost(turn, name, lost.min(awaited.records));
+            excess = excess.saturating_sub(needed.share);
+            if let Some((name, lost)) = self.unpin_for_session(session, log, upper) {
+                self.count_dropped(cx, name, lost.min(needed.records));
                 // What only this one awaited is found by another pass.
                 found = None;
             }
         }
         if found.is_none() {
-            self.flush_soon(turn);
+            self.flush_soon(cx);
         }
-        self.holders.sieve.end(log, found);
+        self.pins.scanner.end(log, found);
     }
 
     /// The first record that a session holds of a log.
-    fn floor_of(&self, session: u64, log: LogId) -> Option<u64> {
+    fn session_floor(&self, session: u64, log: LogId) -> Option<u64> {
         let processed = self.processed.get(&log).copied().unwrap_or_default();
         Some(self.sessions.get(session)?.cursors.get(&log)?.floor(processed))
     }
 
     /// A subscription of a session ends: what its owner was handed of it is completed all the same.
-    pub(crate) fn keep_begun(&mut self, session: u64) {
-        let sieve = &mut self.holders.sieve;
-        let Some((log, upper)) = sieve.under_way else { return };
+    pub(crate) fn keep_in_flight_pinned(&mut self, session: u64) {
+        let scanner = &mut self.pins.scanner;
+        let Some((log, upper)) = scanner.running else { return };
         let cursor = self.sessions.get(session).and_then(|session| session.cursors.get(&log));
-        let open = cursor.into_iter().flat_map(Cursor::open);
-        sieve.begun.extend(open.filter(|offset| *offset < upper));
+        let open = cursor.into_iter().flat_map(SessionCursor::open);
+        scanner.in_flight.extend(open.filter(|offset| *offset < upper));
     }
 }
 
-impl Desk {
+impl BrokerHandle {
     /// One step of the pass that is under way.
-    pub(crate) fn sift_step(&self, turn: &Turn<'_>) {
-        let Some(mut pass) = self.broker.lock().holders.sieve.pass.take() else { return };
-        let from = pass.at;
-        let unmatched = pass.step(turn);
-        let mut core = self.broker.lock();
-        let sieve = &mut core.holders.sieve;
+    pub(crate) fn unpin_scan_step(&self, cx: &RequestContext<'_>) {
+        let Some(mut scan) = self.broker.lock().pins.scanner.scan.take() else { return };
+        let from = scan.at;
+        let unmatched = scan.step(cx);
+        let mut state = self.broker.lock();
+        let scanner = &mut state.pins.scanner;
         let Some(unmatched) = unmatched else {
             // The log is gone, or is looked at again when as much more has gone out of sight.
-            let found = Found { upto: pass.upper, awaited_bytes: pass.awaited_bytes };
-            let is_there = turn.shared.engine.bounds(pass.log).is_some();
-            return sieve.end(pass.log, is_there.then_some(found));
+            let found = ScanResult { upto: scan.upper, needed_bytes: scan.needed_bytes };
+            let is_there = cx.shared.engine.bounds(scan.log).is_some();
+            return scanner.end(scan.log, is_there.then_some(found));
         };
-        let begun = ranges::of(sieve.begun.range(from..pass.at).copied());
-        let waived = ranges::subtract(&unmatched, &begun);
-        let log = pass.log;
-        sieve.pass = Some(pass);
-        if waived.is_empty() {
-            return core.sift_on(turn);
+        let begun = ranges::of(scanner.in_flight.range(from..scan.at).copied());
+        let unpinned = ranges::subtract(&unmatched, &begun);
+        let log = scan.log;
+        scanner.scan = Some(scan);
+        if unpinned.is_empty() {
+            return state.continue_unpin_scan(cx);
         }
-        drop(core);
-        let ops = vec![Op::Waive { log, ranges: waived }];
-        turn.shared.submit(ops, Mode::Async, turn.worker, move |result| Step::Waived {
+        drop(state);
+        let ops = vec![Op::Unpin { log, ranges: unpinned }];
+        cx.shared.submit(ops, WriteMode::Async, cx.worker, move |result| EventKind::Unpinned {
             log,
             // What there was no room for is found by the next pass.
-            goes_on: matches!(result, Ok(_) | Err(SubmitError::Busy)),
+            resume: matches!(result, Ok(_) | Err(SubmitError::Busy)),
         });
     }
 
     /// What a step has found was written, or not.
-    pub(crate) fn waived(&self, turn: &Turn<'_>, log: LogId, goes_on: bool) {
-        let mut core = self.broker.lock();
-        if goes_on {
-            core.sift_on(turn);
+    pub(crate) fn on_unpinned(&self, cx: &RequestContext<'_>, log: LogId, resume: bool) {
+        let mut state = self.broker.lock();
+        if resume {
+            state.continue_unpin_scan(cx);
         } else {
-            core.holders.sieve.end(log, None);
+            state.pins.scanner.end(log, None);
         }
     }
 }
@@ -487,32 +501,38 @@ mod tests {
 
     #[test]
     fn a_session_awaits_what_comes_from_its_floor_on() {
-        let mut audience = Audience::new([(7, 30), (8, 10), (9, 90)].into_iter());
-        let awaited: Vec<_> = (0..6).map(|n| audience.take(n * 10, 100)).collect();
-        assert_eq!(awaited, [false, true, true, true, true, true]);
-        let of = |records, share| Amount { records, bytes: records * 100, share: share * PARTS };
-        assert_eq!(audience.shares().collect::<Vec<_>>(), [(8, of(5, 350)), (7, of(3, 150))]);
+        let mut matching = MatchingSessions::new([(7, 30), (8, 10), (9, 90)].into_iter());
+        let needed: Vec<_> = (0..6).map(|n| matching.add_record(n * 10, 100)).collect();
+        assert_eq!(needed, [false, true, true, true, true, true]);
+        let of =
+            |records, share| RecordTotals { records, bytes: records * 100, share: share * PARTS };
+        assert_eq!(matching.shares().collect::<Vec<_>>(), [(8, of(5, 350)), (7, of(3, 150))]);
     }
 
     #[test]
     fn a_pass_comes_when_it_is_worth_it_and_each_log_has_its_turn() {
-        let quota =
-            Quota { first: 100, aged: 0, bytes: 1_000, held_bytes: 4_000, record_bytes: 50 };
-        let quotas = BTreeMap::from([(LogId(1), quota), (LogId(2), quota)]);
-        let mut sieve = Sieve::default();
-        let next = |sieve: &Sieve| sieve.next(&quotas).map(|(log, _)| log.0);
-        assert_eq!(next(&sieve), Some(1));
-        sieve.end(LogId(1), None);
-        assert_eq!(next(&sieve), Some(2));
-        sieve.end(LogId(2), None);
-        assert_eq!(next(&sieve), Some(1));
-        let found = Found { upto: 80, awaited_bytes: 0 };
-        sieve.end(LogId(1), Some(found));
-        sieve.end(LogId(2), Some(found));
-        assert_eq!(next(&sieve), None, "1,000 bytes more");
-        sieve.end(LogId(2), Some(Found { upto: 79, ..found }));
-        assert_eq!(next(&sieve), Some(2));
-        sieve.end(LogId(2), Some(Found { upto: 79, awaited_bytes: 3_000 }));
-        assert_eq!(next(&sieve), None, "most of what it would read is awaited");
+        let limit = PinLimit {
+            first: 100,
+            aged: 0,
+            max_bytes: 1_000,
+            pinned_bytes: 4_000,
+            record_bytes: 50,
+        };
+        let limits = BTreeMap::from([(LogId(1), limit), (LogId(2), limit)]);
+        let mut scanner = UnpinScanner::default();
+        let next = |scanner: &UnpinScanner| scanner.next(&limits).map(|(log, _)| log.0);
+        assert_eq!(next(&scanner), Some(1));
+        scanner.end(LogId(1), None);
+        assert_eq!(next(&scanner), Some(2));
+        scanner.end(LogId(2), None);
+        assert_eq!(next(&scanner), Some(1));
+        let found = ScanResult { upto: 80, needed_bytes: 0 };
+        scanner.end(LogId(1), Some(found));
+        scanner.end(LogId(2), Some(found));
+        assert_eq!(next(&scanner), None, "1,000 bytes more");
+        scanner.end(LogId(2), Some(ScanResult { upto: 79, ..found }));
+        assert_eq!(next(&scanner), Some(2));
+        scanner.end(LogId(2), Some(ScanResult { upto: 79, needed_bytes: 3_000 }));
+        assert_eq!(next(&scanner), None, "most of what it would read is awaited");
     }
 }

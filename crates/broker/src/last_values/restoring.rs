@@ -6,24 +6,24 @@ use std::thread;
 
 use bytes::{Buf, Bytes};
 use hashbrown::HashMap;
-use model::record::{Address, Space};
+use model::record::{Address, Exchange};
 use model::subject::Subject;
 use protocol::Message;
 
-use crate::author::{Author, By};
+use crate::author::{By, Principal};
 use crate::message::record_of;
-use crate::open::{OpenError, PAGE, Pages};
+use crate::open::{OpenError, SCAN_PAGE_ROWS, TableScanner};
 use crate::state::table;
-use crate::turn::Shared;
+use crate::turn::SharedState;
 
 /// A value with its place.
-type Kept = (Space, (Subject, Arc<Message>, By));
+type RestoredValue = (Exchange, (Subject, Arc<Message>, By));
 
 /// Takes back all of them.
-pub(crate) fn restore(shared: &Shared) -> Result<(), OpenError> {
-    let mut pages = Pages::new(&*shared.engine, table::LAST).enumerate().peekable();
+pub(crate) fn restore_retained(shared: &SharedState) -> Result<(), OpenError> {
+    let mut pages = TableScanner::new(&*shared.engine, table::RETAINED).enumerate().peekable();
     let cores = match pages.peek() {
-        Some((_, first)) if first.len() == PAGE => {
+        Some((_, first)) if first.len() == SCAN_PAGE_ROWS => {
             thread::available_parallelism().map_or(1, usize::from)
         }
         _ => 1,
@@ -35,14 +35,15 @@ pub(crate) fn restore(shared: &Shared) -> Result<(), OpenError> {
         let others = others.into_iter().map(|other| other.join().expect("no panic at a start"));
         others.chain([own]).collect::<Option<Vec<_>>>()
     });
-    let mut read: Vec<_> = read.ok_or(OpenError::Row(table::LAST))?.into_iter().flatten().collect();
+    let mut read: Vec<_> =
+        read.ok_or(OpenError::Row(table::RETAINED))?.into_iter().flatten().collect();
     read.sort_unstable_by_key(|(number, _)| *number);
-    let mut spaces: HashMap<Space, Vec<_>> = HashMap::new();
-    for (space, value) in read.into_iter().flat_map(|(_, page)| page) {
-        spaces.entry(space).or_default().push(value);
+    let mut exchanges: HashMap<Exchange, Vec<_>> = HashMap::new();
+    for (exchange, value) in read.into_iter().flat_map(|(_, page)| page) {
+        exchanges.entry(exchange).or_default().push(value);
     }
-    for (space, kept) in spaces {
-        shared.last_values.restore(space, kept);
+    for (exchange, restored) in exchanges {
+        shared.retained.restore(exchange, restored);
     }
     Ok(())
 }
@@ -50,24 +51,28 @@ pub(crate) fn restore(shared: &Shared) -> Result<(), OpenError> {
 /// Reads pages as long as there are any; `None` when a row cannot be read.
 fn read(
     pages: &Mutex<impl Iterator<Item = (usize, Vec<(Bytes, Bytes)>)>>,
-) -> Option<Vec<(usize, Vec<Kept>)>> {
+) -> Option<Vec<(usize, Vec<RestoredValue>)>> {
     // One author has published many.
-    let mut authors = HashMap::new();
+    let mut principals = HashMap::new();
     let mut read = Vec::new();
     loop {
         let page = pages.lock().expect("no panic under this lock").next();
         let Some((number, rows)) = page else { return Some(read) };
-        let kept = rows.into_iter().map(|(key, row)| read_row(&key, row, &mut authors));
-        read.push((number, kept.collect::<Option<_>>()?));
+        let restored = rows.into_iter().map(|(key, row)| read_row(&key, row, &mut principals));
+        read.push((number, restored.collect::<Option<_>>()?));
     }
 }
 
 /// The message is made of slices of its row, which stays in memory as long.
-fn read_row(key: &Bytes, mut row: Bytes, authors: &mut HashMap<Bytes, By>) -> Option<Kept> {
+fn read_row(
+    key: &Bytes,
+    mut row: Bytes,
+    principals: &mut HashMap<Bytes, By>,
+) -> Option<RestoredValue> {
     let end = key.iter().position(|byte| *byte == 0)?;
-    let space = match std::str::from_utf8(&key[..end]).ok()? {
-        "" => Space::SHARED,
-        name => Space::named(name),
+    let exchange = match std::str::from_utf8(&key[..end]).ok()? {
+        "" => Exchange::SHARED,
+        name => Exchange::named(name),
     };
     let subject = Subject::from_canonical(key.slice(end + 1..)).ok()?;
     let timestamp_ms = row.try_get_i64().ok()?;
@@ -75,17 +80,17 @@ fn read_row(key: &Bytes, mut row: Bytes, authors: &mut HashMap<Bytes, By>) -> Op
     if row.len() < length {
         return None;
     }
-    let author = row.split_to(length);
-    let by = match authors.get(&author) {
-        Some(by) => by.clone(),
-        None if author.is_empty() => None,
+    let encoded = row.split_to(length);
+    let principal = match principals.get(&encoded) {
+        Some(principal) => principal.clone(),
+        None if encoded.is_empty() => None,
         None => {
-            let by = Some(Arc::new(Author::decode(author.clone())?));
-            authors.insert(Bytes::copy_from_slice(&author), by.clone());
-            by
+            let principal = Some(Arc::new(Principal::decode(encoded.clone())?));
+            principals.insert(Bytes::copy_from_slice(&encoded), principal.clone());
+            principal
         }
     };
     let record = record_of(&subject, timestamp_ms, row)?;
-    let address = Address::Subject(space.clone(), subject.clone());
-    Some((space, (subject, Arc::new(Message::new(address, record, None)), by)))
+    let address = Address::Subject(exchange.clone(), subject.clone());
+    Some((exchange, (subject, Arc::new(Message::new(address, record, None)), principal)))
 }

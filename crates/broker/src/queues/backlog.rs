@@ -11,10 +11,10 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use protocol::Message;
-use storage::{LogId, Released};
+use storage::{LogId, RefState};
 
-use super::item::Item;
-use crate::turns::Key;
+use super::item::QueueEntry;
+use crate::turns::BalanceKey;
 
 /// Messages that a queue keeps in memory besides their place in the log, in bytes.
 const RESIDENT_BYTES: usize = 1 << 20;
@@ -23,36 +23,36 @@ const FILL_MAX: usize = 1024;
 
 /// The messages of one priority.
 #[derive(Debug, Default)]
-struct Lane {
-    ready: VecDeque<Item>,
+struct PriorityLevel {
+    ready: VecDeque<QueueEntry>,
     /// Before those that are ready.
-    returned: BTreeMap<u64, Item>,
+    returned: BTreeMap<u64, QueueEntry>,
 }
 
-impl Lane {
+impl PriorityLevel {
     fn is_empty(&self) -> bool {
         self.ready.is_empty() && self.returned.is_empty()
     }
 
-    fn head(&self) -> Option<&Item> {
-        self.returned.first_key_value().map(|(_, item)| item).or_else(|| self.ready.front())
+    fn head(&self) -> Option<&QueueEntry> {
+        self.returned.first_key_value().map(|(_, entry)| entry).or_else(|| self.ready.front())
     }
 
-    fn head_mut(&mut self) -> Option<&mut Item> {
+    fn head_mut(&mut self) -> Option<&mut QueueEntry> {
         match self.returned.first_entry() {
             Some(entry) => Some(entry.into_mut()),
             None => self.ready.front_mut(),
         }
     }
 
-    fn take(&mut self) -> Option<Item> {
+    fn take(&mut self) -> Option<QueueEntry> {
         match self.returned.pop_first() {
-            Some((_, item)) => Some(item),
+            Some((_, entry)) => Some(entry),
             None => self.ready.pop_front(),
         }
     }
 
-    fn upcoming(&mut self) -> impl Iterator<Item = &mut Item> {
+    fn upcoming(&mut self) -> impl Iterator<Item = &mut QueueEntry> {
         self.returned.values_mut().chain(self.ready.iter_mut())
     }
 }
@@ -61,11 +61,11 @@ impl Lane {
 #[derive(Debug, Default)]
 pub(crate) struct Backlog {
     /// Priority 0.
-    base: Lane,
+    base: PriorityLevel,
     /// Higher ones; none of these is empty.
-    raised: BTreeMap<u8, Lane>,
+    raised: BTreeMap<u8, PriorityLevel>,
     /// By time and order.
-    delayed: BTreeMap<(i64, u64), Item>,
+    delayed: BTreeMap<(i64, u64), QueueEntry>,
     next_order: u64,
     /// Ready and returned ones.
     count: usize,
@@ -96,117 +96,117 @@ impl Backlog {
     }
 
     /// A new one, at the end of its priority.
-    pub(super) fn push(&mut self, mut item: Item) {
-        item.order = self.next_order;
+    pub(super) fn push(&mut self, mut entry: QueueEntry) {
+        entry.order = self.next_order;
         self.next_order += 1;
-        self.admit(&mut item);
-        self.lane(item.priority).ready.push_back(item);
+        self.admit(&mut entry);
+        self.level(entry.priority).ready.push_back(entry);
     }
 
     /// One that was taken out, at the place that it had.
-    pub(super) fn put_back(&mut self, mut item: Item) {
-        self.admit(&mut item);
-        self.lane(item.priority).returned.insert(item.order, item);
+    pub(super) fn put_back(&mut self, mut entry: QueueEntry) {
+        self.admit(&mut entry);
+        self.level(entry.priority).returned.insert(entry.order, entry);
     }
 
     /// One that was taken out and comes back at its place after `not_before_ms`.
-    pub(super) fn delay(&mut self, mut item: Item, not_before_ms: i64) {
-        item.forget();
-        self.delayed.insert((not_before_ms, item.order), item);
+    pub(super) fn delay(&mut self, mut entry: QueueEntry, not_before_ms: i64) {
+        entry.evict();
+        self.delayed.insert((not_before_ms, entry.order), entry);
     }
 
     /// A new one that may be handed out after `not_before_ms`.
-    pub(super) fn push_delayed(&mut self, mut item: Item, not_before_ms: i64) {
-        item.order = self.next_order;
+    pub(super) fn push_delayed(&mut self, mut entry: QueueEntry, not_before_ms: i64) {
+        entry.order = self.next_order;
         self.next_order += 1;
-        self.delay(item, not_before_ms);
+        self.delay(entry, not_before_ms);
     }
 
-    fn admit(&mut self, item: &mut Item) {
-        if self.resident + item.resident() > RESIDENT_BYTES {
-            item.forget();
+    fn admit(&mut self, entry: &mut QueueEntry) {
+        if self.resident + entry.resident() > RESIDENT_BYTES {
+            entry.evict();
         }
-        self.resident += item.resident();
+        self.resident += entry.resident();
         self.count += 1;
-        self.bytes += item.bytes();
+        self.bytes += entry.bytes();
     }
 
-    fn lane(&mut self, priority: u8) -> &mut Lane {
+    fn level(&mut self, priority: u8) -> &mut PriorityLevel {
         match priority {
             0 => &mut self.base,
             raised => self.raised.entry(raised).or_default(),
         }
     }
 
-    fn lanes(&self) -> impl Iterator<Item = &Lane> {
+    fn levels(&self) -> impl Iterator<Item = &PriorityLevel> {
         self.raised.values().rev().chain(std::iter::once(&self.base))
     }
 
     /// What a consumer is chosen by for the next one, if that is about its message.
-    pub(super) fn key(&self) -> Option<Key> {
-        self.lanes().find_map(Lane::head)?.key
+    pub(super) fn key(&self) -> Option<BalanceKey> {
+        self.levels().find_map(PriorityLevel::head)?.key
     }
 
     /// The next one of the highest priority.
-    pub(super) fn take(&mut self) -> Option<Item> {
+    pub(super) fn take(&mut self) -> Option<QueueEntry> {
         let priority = self.raised.last_key_value().map_or(0, |(priority, _)| *priority);
         self.take_of(priority)
     }
 
-    fn take_of(&mut self, priority: u8) -> Option<Item> {
-        let lane = self.lane(priority);
-        let item = lane.take()?;
-        if lane.is_empty() {
+    fn take_of(&mut self, priority: u8) -> Option<QueueEntry> {
+        let level = self.level(priority);
+        let entry = level.take()?;
+        if level.is_empty() {
             self.raised.remove(&priority);
         }
-        self.taken(&item);
-        Some(item)
+        self.on_taken(&entry);
+        Some(entry)
     }
 
     /// One that was ready is so no more.
-    fn taken(&mut self, item: &Item) {
+    fn on_taken(&mut self, entry: &QueueEntry) {
         self.count -= 1;
-        self.bytes -= item.bytes();
-        self.resident = self.resident.saturating_sub(item.resident());
+        self.bytes -= entry.bytes();
+        self.resident = self.resident.saturating_sub(entry.resident());
     }
 
     /// Everything, delayed ones too.
-    pub(super) fn take_all(&mut self) -> Vec<Item> {
-        let mut all: Vec<Item> = std::iter::from_fn(|| self.take()).collect();
+    pub(super) fn take_all(&mut self) -> Vec<QueueEntry> {
+        let mut all: Vec<QueueEntry> = std::iter::from_fn(|| self.take()).collect();
         all.extend(std::mem::take(&mut self.delayed).into_values());
         all
     }
 
     /// Those that are meant, wherever they stand.
-    pub(super) fn take_if(&mut self, is_meant: &dyn Fn(&Item) -> bool) -> Vec<Item> {
-        let mut gone = Vec::new();
-        for lane in self.raised.values_mut().chain(std::iter::once(&mut self.base)) {
-            let (out, stay) = std::mem::take(&mut lane.ready).into_iter().partition(is_meant);
-            lane.ready = stay;
-            gone.extend(Vec::from(out));
+    pub(super) fn take_if(&mut self, matches: &dyn Fn(&QueueEntry) -> bool) -> Vec<QueueEntry> {
+        let mut removed = Vec::new();
+        for level in self.raised.values_mut().chain(std::iter::once(&mut self.base)) {
+            let (out, stay) = std::mem::take(&mut level.ready).into_iter().partition(matches);
+            level.ready = stay;
+            removed.extend(Vec::from(out));
             let (out, stay) =
-                std::mem::take(&mut lane.returned).into_iter().partition(|(_, i)| is_meant(i));
-            lane.returned = stay;
-            let out: BTreeMap<u64, Item> = out;
-            gone.extend(out.into_values());
+                std::mem::take(&mut level.returned).into_iter().partition(|(_, i)| matches(i));
+            level.returned = stay;
+            let out: BTreeMap<u64, QueueEntry> = out;
+            removed.extend(out.into_values());
         }
-        self.raised.retain(|_, lane| !lane.is_empty());
-        gone.iter().for_each(|item| self.taken(item));
+        self.raised.retain(|_, level| !level.is_empty());
+        removed.iter().for_each(|entry| self.on_taken(entry));
         let (out, stay) =
-            std::mem::take(&mut self.delayed).into_iter().partition(|(_, item)| is_meant(item));
+            std::mem::take(&mut self.delayed).into_iter().partition(|(_, entry)| matches(entry));
         self.delayed = stay;
-        let out: BTreeMap<(i64, u64), Item> = out;
-        gone.extend(out.into_values());
-        gone
+        let out: BTreeMap<(i64, u64), QueueEntry> = out;
+        removed.extend(out.into_values());
+        removed
     }
 
     /// One that is the next of its priority and whose time is over.
-    pub(super) fn take_expired(&mut self, clock_ms: i64) -> Option<Item> {
-        let expired = |lane: &Lane| {
-            let expires = lane.head().and_then(Item::expires_ms);
+    pub(super) fn take_expired(&mut self, clock_ms: i64) -> Option<QueueEntry> {
+        let expired = |level: &PriorityLevel| {
+            let expires = level.head().and_then(QueueEntry::expires_ms);
             expires.is_some_and(|at| at <= clock_ms)
         };
-        let raised = self.raised.iter().rev().find(|(_, lane)| expired(lane));
+        let raised = self.raised.iter().rev().find(|(_, level)| expired(level));
         let priority = match raised.map(|(priority, _)| *priority) {
             Some(priority) => priority,
             None if expired(&self.base) => 0,
@@ -217,31 +217,33 @@ impl Backlog {
 
     /// When the first of those that are next of their priority expires, as far as that is known.
     pub(super) fn next_expiry(&self) -> Option<i64> {
-        self.lanes().filter_map(|lane| lane.head()?.expires_ms()).min()
+        self.levels().filter_map(|level| level.head()?.expires_ms()).min()
     }
 
     /// Whether one that is next of its priority may expire, and when is not known.
     pub(super) fn has_unknown(&self) -> bool {
-        self.lanes().any(|lane| lane.head().is_some_and(|item| !item.is_known()))
+        self.levels().any(|level| level.head().is_some_and(|entry| !entry.is_expiry_known()))
     }
 
     /// Asks `know` about each of those.
-    pub(super) fn each_unknown(&mut self, mut know: impl FnMut(&mut Item)) {
-        let lanes = self.raised.values_mut().chain(std::iter::once(&mut self.base));
-        for item in lanes.filter_map(Lane::head_mut).filter(|item| !item.is_known()) {
-            let before = item.resident();
-            know(item);
-            self.resident = self.resident - before + item.resident();
+    pub(super) fn each_unknown(&mut self, mut resolve: impl FnMut(&mut QueueEntry)) {
+        let levels = self.raised.values_mut().chain(std::iter::once(&mut self.base));
+        for entry in
+            levels.filter_map(PriorityLevel::head_mut).filter(|entry| !entry.is_expiry_known())
+        {
+            let before = entry.resident();
+            resolve(entry);
+            self.resident = self.resident - before + entry.resident();
         }
     }
 
     /// Those that are delayed, by time and order.
-    pub(super) fn delayed(&self) -> &BTreeMap<(i64, u64), Item> {
+    pub(super) fn delayed(&self) -> &BTreeMap<(i64, u64), QueueEntry> {
         &self.delayed
     }
 
     /// Takes out one of those.
-    pub(super) fn take_put_off(&mut self, key: (i64, u64)) -> Option<Item> {
+    pub(super) fn take_delayed(&mut self, key: (i64, u64)) -> Option<QueueEntry> {
         self.delayed.remove(&key)
     }
 
@@ -252,16 +254,20 @@ impl Backlog {
 
     /// Brings delayed ones back whose time has come. The states of those that were put off until
     /// `near_ms` or later: their references are to say so.
-    pub(super) fn wake(&mut self, clock_ms: i64, near_ms: i64) -> Vec<Released> {
+    pub(super) fn wake(&mut self, clock_ms: i64, near_ms: i64) -> Vec<RefState> {
         let mut woken = Vec::new();
         while let Some(first) = self.delayed.first_entry()
             && first.key().0 <= clock_ms
         {
-            let ((not_before_ms, _), item) = first.remove_entry();
-            if let Some(place) = item.place().filter(|_| not_before_ms >= near_ms) {
-                woken.push(Released { place, deliveries: item.deliveries, not_before_ms: 0 });
+            let ((not_before_ms, _), entry) = first.remove_entry();
+            if let Some(queue_offset) = entry.queue_offset().filter(|_| not_before_ms >= near_ms) {
+                woken.push(RefState {
+                    queue_offset,
+                    deliveries: entry.deliveries,
+                    not_before_ms: 0,
+                });
             }
-            self.put_back(item);
+            self.put_back(entry);
         }
         woken
     }
@@ -270,8 +276,8 @@ impl Backlog {
     pub(super) fn fill(&mut self, priority: u8, log: LogId, batch: &[(u64, Arc<Message>)]) {
         let (Some((first, _)), Some((last, _))) = (batch.first(), batch.last()) else { return };
         let mut resident = self.resident;
-        for item in self.lane(priority).upcoming().take(FILL_MAX) {
-            let Some(offset) = item.stored_at().filter(|at| at.0 == log).map(|at| at.1) else {
+        for entry in self.level(priority).upcoming().take(FILL_MAX) {
+            let Some(offset) = entry.stored_at().filter(|at| at.0 == log).map(|at| at.1) else {
                 break;
             };
             if offset < *first || offset > *last {
@@ -280,7 +286,7 @@ impl Backlog {
             let Ok(at) = batch.binary_search_by_key(&offset, |(offset, _)| *offset) else {
                 continue;
             };
-            if item.message().is_some() {
+            if entry.message().is_some() {
                 continue;
             }
             let message = &batch[at].1;
@@ -288,11 +294,11 @@ impl Backlog {
                 break;
             }
             // A slice of the batch would keep all of it.
-            item.keep(crate::message::detached(message));
-            resident += item.resident();
+            entry.cache(crate::message::detached(message));
+            resident += entry.resident();
         }
         self.resident = resident;
-        if priority > 0 && self.lane(priority).is_empty() {
+        if priority > 0 && self.level(priority).is_empty() {
             self.raised.remove(&priority);
         }
     }

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use protocol::{Message, Tag};
+use protocol::{DeliveryTag, Message};
 use storage::{LogId, Reference};
 
-use crate::turns::Key;
+use crate::turns::BalanceKey;
 
 /// No place in a queue's log, no log.
 const NONE: u64 = u64::MAX;
@@ -18,11 +18,11 @@ const MESSAGE_OVERHEAD: usize = 512;
 
 /// One message in a queue.
 #[derive(Clone, Debug)]
-pub(crate) struct Item {
+pub(crate) struct QueueEntry {
     /// The order in the queue; kept when it is returned.
     pub(super) order: u64,
     /// The reference's place, if it is durable.
-    place: u64,
+    queue_offset: u64,
     /// Where the record is.
     log: u64,
     offset: u64,
@@ -35,17 +35,17 @@ pub(crate) struct Item {
     /// How often it was handed out.
     pub(super) deliveries: u32,
     /// What a consumer is chosen by, if that is about the message.
-    pub(super) key: Option<Key>,
+    pub(super) key: Option<BalanceKey>,
     pub(super) priority: u8,
     pub(super) redelivered: bool,
 }
 
-impl Item {
+impl QueueEntry {
     fn new(message: Arc<Message>, priority: u8) -> Self {
         let bytes = message.record.value.as_ref().map_or(0, bytes::Bytes::len);
         Self {
             order: 0,
-            place: NONE,
+            queue_offset: NONE,
             log: NONE,
             offset: 0,
             expires_ms: NEVER,
@@ -62,12 +62,12 @@ impl Item {
     pub(crate) fn stored(
         message: &Arc<Message>,
         stored: Option<(LogId, u64)>,
-        place: Option<u64>,
+        queue_offset: Option<u64>,
         priority: u8,
     ) -> Self {
         let (log, offset) = stored.map_or((NONE, 0), |(log, offset)| (log.0, offset));
-        let place = place.unwrap_or(NONE);
-        Self { place, log, offset, ..Self::new(message.clone(), priority) }
+        let queue_offset = queue_offset.unwrap_or(NONE);
+        Self { queue_offset, log, offset, ..Self::new(message.clone(), priority) }
     }
 
     /// A message that dies with the run; it must hold no part of a read buffer.
@@ -79,7 +79,7 @@ impl Item {
     pub(crate) fn restored(reference: &Reference) -> Self {
         Self {
             order: 0,
-            place: reference.place,
+            queue_offset: reference.queue_offset,
             log: reference.log.0,
             offset: reference.offset,
             expires_ms: UNKNOWN,
@@ -92,15 +92,15 @@ impl Item {
         }
     }
 
-    pub(crate) fn place(&self) -> Option<u64> {
-        (self.place != NONE).then_some(self.place)
+    pub(crate) fn queue_offset(&self) -> Option<u64> {
+        (self.queue_offset != NONE).then_some(self.queue_offset)
     }
 
     /// What a delivery of it from this queue is settled by. Sessions write it down, so after a restart
     /// it is to be the same message's: the place of its reference. What has none dies with the run, and
     /// is counted from the other end.
-    pub(super) fn tag(&self, queue: u64) -> Tag {
-        Tag { source: queue, place: self.place().unwrap_or(!self.order) }
+    pub(super) fn tag(&self, queue: u64) -> DeliveryTag {
+        DeliveryTag { source: queue, offset: self.queue_offset().unwrap_or(!self.order) }
     }
 
     pub(crate) fn stored_at(&self) -> Option<(LogId, u64)> {
@@ -130,30 +130,30 @@ impl Item {
         self.resident() + MESSAGE_OVERHEAD
     }
 
-    pub(super) fn keep(&mut self, message: Arc<Message>) {
+    pub(super) fn cache(&mut self, message: Arc<Message>) {
         self.message = Some(message);
     }
 
     /// Drops the message where the log has it.
-    pub(super) fn forget(&mut self) {
+    pub(super) fn evict(&mut self) {
         if self.log != NONE {
             self.message = None;
         }
     }
 
-    pub(super) fn is_known(&self) -> bool {
+    pub(super) fn is_expiry_known(&self) -> bool {
         self.expires_ms != UNKNOWN
     }
 
     /// When it expires, if it does and that is known.
     pub(super) fn expires_ms(&self) -> Option<i64> {
-        (self.expires_ms != NEVER && self.is_known()).then_some(self.expires_ms)
+        (self.expires_ms != NEVER && self.is_expiry_known()).then_some(self.expires_ms)
     }
 
     /// Reads from its message when it expires in a queue with this limit; the time of one that does
     /// not say when it was taken in begins at `clock_ms`.
     pub(super) fn set_expiry(&mut self, message: &Message, ttl_ms: Option<u64>, clock_ms: i64) {
-        let lifetime = message.record.properties.as_ref().and_then(|p| p.lifetime);
+        let lifetime = message.record.properties.as_ref().and_then(|p| p.queue_ttl);
         let since = lifetime.map_or(clock_ms, |lifetime| lifetime.since_ms);
         let own = lifetime.and_then(|lifetime| lifetime.ttl_ms);
         let ttl = own.into_iter().chain(ttl_ms).min();
@@ -168,6 +168,6 @@ mod tests {
 
     #[test]
     fn an_item_is_small_as_queues_are_long() {
-        assert_eq!(size_of::<Item>(), 64);
+        assert_eq!(size_of::<QueueEntry>(), 64);
     }
 }

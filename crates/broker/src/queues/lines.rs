@@ -11,10 +11,10 @@
 use std::collections::VecDeque;
 
 use hashbrown::HashMap;
-use model::budget::Budget;
+use model::budget::MemoryBudget;
 use protocol::ConnId;
 
-use crate::publish::PublishDone;
+use crate::publish::PendingPublish;
 
 /// Bytes of messages that are ready before their turn, and their part of the budget in percent.
 /// While there are more, what is not stored does not wait.
@@ -23,30 +23,30 @@ const SHARE: u64 = 5;
 
 /// The lines of all publishers who have messages on their way.
 #[derive(Debug, Default)]
-pub(crate) struct Lines {
-    map: HashMap<ConnId, Line>,
+pub(crate) struct ReorderBuffers {
+    map: HashMap<ConnId, ReorderBuffer>,
     ready_bytes: usize,
 }
 
 /// The messages of one publisher; it is never empty.
 #[derive(Debug, Default)]
-struct Line {
+struct ReorderBuffer {
     /// The place of the first one.
     first: u64,
-    spots: VecDeque<Spot>,
+    slots: VecDeque<ReorderSlot>,
 }
 
 #[derive(Debug)]
-enum Spot {
-    OnItsWay,
-    Ready(Box<PublishDone>),
+enum ReorderSlot {
+    InFlight,
+    Ready(Box<PendingPublish>),
     /// It was not stored.
-    Left,
+    Failed,
 }
 
-impl Lines {
+impl ReorderBuffers {
     /// Whether what a publisher sends now has to line up.
-    pub(crate) fn has(&self, conn: ConnId, budget: &Budget) -> bool {
+    pub(crate) fn must_wait(&self, conn: ConnId, budget: &MemoryBudget) -> bool {
         self.map.contains_key(&conn) && self.ready_bytes <= budget.share(SHARE, READY_BYTES_MAX)
     }
 
@@ -56,35 +56,41 @@ impl Lines {
     }
 
     /// A message is on its way; its place.
-    pub(crate) fn join(&mut self, conn: ConnId) -> u64 {
-        let line = self.map.entry(conn).or_default();
-        line.spots.push_back(Spot::OnItsWay);
-        line.first + line.spots.len() as u64 - 1
+    pub(crate) fn reserve(&mut self, conn: ConnId) -> u64 {
+        let buffer = self.map.entry(conn).or_default();
+        buffer.slots.push_back(ReorderSlot::InFlight);
+        buffer.first + buffer.slots.len() as u64 - 1
     }
 
     /// The message of this place is ready; `None`: it does not come.
-    pub(crate) fn arrive(&mut self, conn: ConnId, place: u64, done: Option<Box<PublishDone>>) {
-        let Some(line) = self.map.get_mut(&conn) else { return };
-        let index = usize::try_from(place - line.first).unwrap_or(usize::MAX);
-        let Some(spot) = line.spots.get_mut(index) else { return };
-        self.ready_bytes += done.as_ref().map_or(0, |done| done.size());
-        *spot = done.map_or(Spot::Left, Spot::Ready);
+    pub(crate) fn complete(
+        &mut self,
+        conn: ConnId,
+        sequence: u64,
+        pending: Option<Box<PendingPublish>>,
+    ) {
+        let Some(buffer) = self.map.get_mut(&conn) else { return };
+        let index = usize::try_from(sequence - buffer.first).unwrap_or(usize::MAX);
+        let Some(slot) = buffer.slots.get_mut(index) else { return };
+        self.ready_bytes += pending.as_ref().map_or(0, |pending| pending.size());
+        *slot = pending.map_or(ReorderSlot::Failed, ReorderSlot::Ready);
     }
 
     /// The next message of a publisher, if it is ready.
-    pub(crate) fn next(&mut self, conn: ConnId) -> Option<Box<PublishDone>> {
-        let line = self.map.get_mut(&conn)?;
+    pub(crate) fn next(&mut self, conn: ConnId) -> Option<Box<PendingPublish>> {
+        let buffer = self.map.get_mut(&conn)?;
         let mut next = None;
         while next.is_none()
-            && let Some(spot) = line.spots.pop_front_if(|spot| !matches!(spot, Spot::OnItsWay))
+            && let Some(slot) =
+                buffer.slots.pop_front_if(|slot| !matches!(slot, ReorderSlot::InFlight))
         {
-            line.first += 1;
-            if let Spot::Ready(done) = spot {
-                self.ready_bytes -= done.size();
-                next = Some(done);
+            buffer.first += 1;
+            if let ReorderSlot::Ready(pending) = slot {
+                self.ready_bytes -= pending.size();
+                next = Some(pending);
             }
         }
-        if line.spots.is_empty() {
+        if buffer.slots.is_empty() {
             self.map.remove(&conn);
         }
         next

@@ -1,66 +1,66 @@
 //! What becomes of deliveries: acknowledged, rejected, returned. And of what waits: purged.
 
-use model::record::Cause;
-use protocol::{ConnId, Refusal, Reply, Settle, Settlement, Tag, Token};
+use model::record::DeadLetterReason;
+use protocol::{ConnId, DeliveryTag, Reply, RequestError, RequestId, Settle, Settlement};
 
-use crate::conns::Unsettled;
-use crate::state::Core;
-use crate::turn::Turn;
+use crate::conns::UnackedDelivery;
+use crate::state::BrokerState;
+use crate::turn::RequestContext;
 
-impl Core {
+impl BrokerState {
     /// Settles deliveries of queues and of the claimed session.
     pub(crate) fn settle(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut RequestContext<'_>,
         conn: ConnId,
-        token: Option<Token>,
+        request_id: Option<RequestId>,
         settle: Settle,
     ) {
         let mut touched = Vec::new();
         let mut unknown = false;
         let mut session_tags = Vec::new();
-        let (records, tags): (Vec<Tag>, Vec<Tag>) =
-            settle.tags.into_iter().partition(|tag| self.cursors.has(tag.source));
+        let (records, tags): (Vec<DeliveryTag>, Vec<DeliveryTag>) =
+            settle.tags.into_iter().partition(|tag| self.consumers.contains(tag.source));
         if !records.is_empty() {
-            unknown = !self.settle_records(turn, conn, &records, settle.how);
+            unknown = !self.settle_records(cx, conn, &records, settle.outcome);
         }
-        if let Settlement::Extend(_) = settle.how {
+        if let Settlement::Extend(_) = settle.outcome {
             unknown |= !tags.is_empty();
             return match unknown {
-                true => turn.refuse(conn, token, Refusal::NotFound),
-                false => turn.reply(conn, token, Reply::Done),
+                true => cx.reject(conn, request_id, RequestError::NotFound),
+                false => cx.reply(conn, request_id, Reply::Done),
             };
         }
         for tag in tags {
-            let found = self.conns.rare_of(conn).and_then(|rare| {
-                let unsettled = rare.unsettled.remove(&tag)?;
-                for window in &unsettled.windows {
+            let found = self.connections.rare_of(conn).and_then(|rare| {
+                let unacked = rare.unsettled.remove(&tag)?;
+                for window in &unacked.windows {
                     if let Some(window) = rare.windows.get_mut(window) {
                         window.used = window.used.saturating_sub(1);
                     }
                 }
-                Some(unsettled)
+                Some(unacked)
             });
             match found {
-                Some(unsettled) => {
-                    touched.push(unsettled.queue);
-                    self.settle_one(turn, unsettled, settle.how);
+                Some(unacked) => {
+                    touched.push(unacked.queue);
+                    self.settle_one(cx, unacked, settle.outcome);
                 }
                 None => session_tags.push(tag),
             }
         }
         if !session_tags.is_empty() {
-            unknown |= !self.settle_session(turn, conn, &session_tags, settle.how);
+            unknown |= !self.settle_session(cx, conn, &session_tags, settle.outcome);
         }
-        if settle.how != Settlement::Ack {
+        if settle.outcome != Settlement::Ack {
             touched.sort_unstable();
             touched.dedup();
             for queue in std::mem::take(&mut touched) {
-                self.settled_back(turn, queue);
+                self.after_requeue(cx, queue);
             }
         }
         // A window that opened may belong to any queue that this connection consumes.
-        if let Some(rare) = self.conns.rare_of(conn) {
+        if let Some(rare) = self.connections.rare_of(conn) {
             touched.extend(rare.consumers.values());
         }
         touched.sort_unstable();
@@ -71,105 +71,108 @@ impl Core {
             touched.rotate_left(usize::try_from(first).unwrap_or(0));
         }
         for queue in touched {
-            self.dispatch(turn, queue);
+            self.dispatch(cx, queue);
         }
         if unknown {
-            turn.refuse(conn, token, Refusal::NotFound);
+            cx.reject(conn, request_id, RequestError::NotFound);
         } else {
-            turn.reply(conn, token, Reply::Done);
+            cx.reply(conn, request_id, Reply::Done);
         }
     }
 
     pub(crate) fn settle_one(
         &mut self,
-        turn: &mut Turn<'_>,
-        unsettled: Unsettled,
-        how: Settlement,
+        cx: &mut RequestContext<'_>,
+        unacked: UnackedDelivery,
+        outcome: Settlement,
     ) {
-        let Unsettled { queue: id, mut item, .. } = unsettled;
-        let after_ms = match how {
+        let UnackedDelivery { queue: id, mut entry, .. } = unacked;
+        let after_ms = match outcome {
             Settlement::Ack => {
-                self.queues.done(id, &item);
-                return self.flush_soon(turn);
+                self.queues.acknowledge(id, &entry);
+                return self.flush_soon(cx);
             }
-            Settlement::Reject => return self.give_up(turn, id, item, Cause::Rejected),
-            Settlement::Unseen | Settlement::Unsubscribed => {
-                item.deliveries = item.deliveries.saturating_sub(1);
-                self.queues.note(id, &item, 0);
+            Settlement::Reject => {
+                return self.dead_letter(cx, id, entry, DeadLetterReason::Rejected);
+            }
+            Settlement::RequeueUndelivered | Settlement::Unsubscribed => {
+                entry.deliveries = entry.deliveries.saturating_sub(1);
+                self.queues.record_state(id, &entry, 0);
                 0
             }
             Settlement::Requeue => {
-                item.redelivered = true;
+                entry.redelivered = true;
                 0
             }
             Settlement::RequeueAfter(after_ms) => {
-                item.redelivered = true;
+                entry.redelivered = true;
                 after_ms
             }
             Settlement::Extend(_) => unreachable!("what has no deadline is not extended"),
         };
         let Some(queue) = self.queues.get_mut(id) else {
-            return self.queues.done(id, &item);
+            return self.queues.acknowledge(id, &entry);
         };
         let limit = queue.declaration.options().delivery_limit;
-        let was_seen = !matches!(how, Settlement::Unseen | Settlement::Unsubscribed);
-        if was_seen && limit.is_some_and(|limit| item.deliveries > limit) {
-            return self.give_up(turn, id, item, Cause::DeliveryLimit);
+        let was_seen =
+            !matches!(outcome, Settlement::RequeueUndelivered | Settlement::Unsubscribed);
+        if was_seen && limit.is_some_and(|limit| entry.deliveries > limit) {
+            return self.dead_letter(cx, id, entry, DeadLetterReason::DeliveryLimit);
         }
         if after_ms == 0 {
-            return queue.backlog.put_back(item);
+            return queue.backlog.put_back(entry);
         }
-        let clock = turn.shared.engine.clock_ms();
+        let clock = cx.shared.engine.clock_ms();
         let not_before = clock.saturating_add(i64::try_from(after_ms).unwrap_or(i64::MAX));
-        let key = (not_before, item.order);
-        self.queues.note(id, &item, not_before);
-        self.flush_soon(turn);
+        let key = (not_before, entry.order);
+        self.queues.record_state(id, &entry, not_before);
+        self.flush_soon(cx);
         if let Some(queue) = self.queues.get_mut(id)
-            && queue.put_off(item, not_before, clock)
+            && queue.delay(entry, not_before, clock)
         {
-            self.queues.leaving.entry(id).or_default().push(key);
+            self.queues.page_out.entry(id).or_default().push(key);
         }
-        self.schedule(turn, id);
+        self.arm_queue_timer(cx, id);
     }
 
     /// Messages came back to a queue: consumers get them, and its limits hold.
-    pub(super) fn settled_back(&mut self, turn: &mut Turn<'_>, id: u64) {
-        self.dispatch(turn, id);
-        self.tend(turn, id);
+    pub(super) fn after_requeue(&mut self, cx: &mut RequestContext<'_>, id: u64) {
+        self.dispatch(cx, id);
+        self.enforce_limits(cx, id);
     }
 
     /// Removes the messages that wait, delayed ones too; how many were ready.
-    pub(crate) fn purge(&mut self, turn: &Turn<'_>, id: u64) -> u64 {
+    pub(crate) fn purge(&mut self, cx: &RequestContext<'_>, id: u64) -> u64 {
         let Some(queue) = self.queues.get_mut(id) else { return 0 };
         let count = queue.len() as u64;
-        let gone = queue.backlog.take_all();
-        for item in &gone {
-            self.queues.done(id, item);
+        let removed = queue.backlog.take_all();
+        for entry in &removed {
+            self.queues.acknowledge(id, entry);
         }
-        self.purge_aside(turn, id);
+        self.purge_paged(cx, id);
         if self.queues.settled.contains_key(&id) {
-            self.flush_soon(turn);
+            self.flush_soon(cx);
         }
         count
     }
 
-    pub(crate) fn flow(&mut self, turn: &mut Turn<'_>, conn: ConnId, stopped: bool) {
-        let Some(state) = self.conns.get_mut(conn) else { return };
-        state.stopped = stopped;
-        turn.shared.slow.set(conn, stopped);
-        if stopped {
+    pub(crate) fn set_paused(&mut self, cx: &mut RequestContext<'_>, conn: ConnId, paused: bool) {
+        let Some(state) = self.connections.get_mut(conn) else { return };
+        state.paused = paused;
+        cx.shared.paused.set(conn, paused);
+        if paused {
             return;
         }
         let session = state.session();
         let queues: Vec<u64> =
             state.rare.iter().flat_map(|rare| rare.consumers.values().copied()).collect();
         for queue in queues {
-            self.dispatch(turn, queue);
+            self.dispatch(cx, queue);
         }
-        self.open_members(turn, conn);
-        self.replay_soon(turn, conn);
+        self.resume_members(cx, conn);
+        self.schedule_retained(cx, conn);
         if let Some(session) = session {
-            self.scan(turn, session);
+            self.resume_session(cx, session);
         }
     }
 }

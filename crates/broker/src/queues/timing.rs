@@ -5,24 +5,24 @@
 
 use std::time::Duration;
 
-use model::record::Cause;
+use model::record::DeadLetterReason;
 
-use super::handing::{Loaded, load};
-use crate::completion::{Completion, Step};
-use crate::state::Core;
-use crate::timers::Due;
-use crate::turn::Turn;
+use super::handing::{LoadResult, load_entry};
+use crate::completion::{BrokerEvent, EventKind};
+use crate::state::BrokerState;
+use crate::timers::TimerEvent;
+use crate::turn::RequestContext;
 
 /// Messages of one queue that expire in one turn.
 const EXPIRE_MAX: usize = 256;
 /// When a queue goes on that waits for burials.
-const GRAVES_FULL: Duration = Duration::from_millis(5);
+const DEAD_LETTER_BACKOFF: Duration = Duration::from_millis(5);
 /// The longest wait of one timer.
 const WAIT_MAX_MS: i64 = 3_600_000;
 
 /// How far the looking for expired messages went.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Expired {
+enum ExpiryProgress {
     All,
     /// There may be more.
     Some,
@@ -30,92 +30,92 @@ enum Expired {
     Blocked,
 }
 
-impl Core {
+impl BrokerState {
     /// Drops what is over a limit, gives up what has expired, and sets the timer.
-    pub(super) fn tend(&mut self, turn: &mut Turn<'_>, id: u64) {
-        let expired = self.expire_in_queue(turn, id);
+    pub(super) fn enforce_limits(&mut self, cx: &mut RequestContext<'_>, id: u64) {
+        let expired = self.expire_in_queue(cx, id);
         while let Some(queue) = self.queues.get_mut(id)
-            && queue.drops()
-            && let Some(item) = queue.backlog.take()
+            && queue.must_drop_head()
+            && let Some(entry) = queue.backlog.take()
         {
-            self.give_up(turn, id, item, Cause::MaxLength);
+            self.dead_letter(cx, id, entry, DeadLetterReason::MaxLength);
         }
-        if expired == Expired::Some {
-            turn.shared.mail.post(turn.worker, Completion(Step::Queue(id)));
+        if expired == ExpiryProgress::Some {
+            cx.shared.events.post(cx.worker, BrokerEvent(EventKind::ExpireQueue(id)));
         } else {
-            self.schedule(turn, id);
+            self.arm_queue_timer(cx, id);
         }
     }
 
     /// Something of a queue is due.
-    pub(crate) fn queue_due(&mut self, turn: &mut Turn<'_>, id: u64) {
+    pub(crate) fn on_queue_timer(&mut self, cx: &mut RequestContext<'_>, id: u64) {
         let Some(queue) = self.queues.get_mut(id) else { return };
-        if queue.timer.is_some_and(|(at, _)| at <= turn.now.instant) {
+        if queue.timer.is_some_and(|(at, _)| at <= cx.now.instant) {
             queue.timer = None;
         }
-        let clock = turn.shared.engine.clock_ms();
-        queue.aside.advance(clock);
-        let woken = queue.backlog.wake(clock, queue.aside.near_ms());
+        let clock = cx.shared.engine.clock_ms();
+        queue.paged.advance(clock);
+        let woken = queue.backlog.wake(clock, queue.paged.near_ms());
         let unused = queue.declaration.options().unused_ms.filter(|_| queue.consumers.len() == 0);
         if unused.is_some_and(|after| deadline(queue.used_ms, after) <= clock) {
             let name = queue.declaration.name.clone();
             if !self.sessions.is_shared(&name) {
-                self.remove_queue(turn, &name);
+                self.remove_queue(cx, &name);
                 return;
             }
-            self.used(turn, id);
+            self.mark_used(cx, id);
         }
         if !woken.is_empty() {
-            let states = woken.into_iter().map(|state| (state.place, state));
+            let states = woken.into_iter().map(|state| (state.queue_offset, state));
             self.queues.released.entry(id).or_default().extend(states);
-            self.flush_soon(turn);
+            self.flush_soon(cx);
         }
-        self.dispatch(turn, id);
-        self.tend(turn, id);
+        self.dispatch(cx, id);
+        self.enforce_limits(cx, id);
     }
 
     /// Gives up messages that have expired.
-    fn expire_in_queue(&mut self, turn: &mut Turn<'_>, id: u64) -> Expired {
+    fn expire_in_queue(&mut self, cx: &mut RequestContext<'_>, id: u64) -> ExpiryProgress {
         for _ in 0..EXPIRE_MAX {
-            if self.queues.graves.is_full() {
-                return Expired::Blocked;
+            if self.queues.dead_letters.is_full() {
+                return ExpiryProgress::Blocked;
             }
             let Some(queue) = self.queues.map.get_mut(&id).filter(|q| q.timed) else {
-                return Expired::All;
+                return ExpiryProgress::All;
             };
-            let clock = turn.shared.engine.clock_ms();
+            let clock = cx.shared.engine.clock_ms();
             if queue.backlog.has_unknown() {
                 let ttl = queue.declaration.options().message_ttl_ms;
-                queue.backlog.each_unknown(|item| match load(turn, item) {
-                    Loaded::Here(message, _) => {
-                        item.set_expiry(&message, ttl, clock);
-                        item.keep(crate::message::detached(&message));
+                queue.backlog.each_unknown(|entry| match load_entry(cx, entry) {
+                    LoadResult::Found(message, _) => {
+                        entry.set_expiry(&message, ttl, clock);
+                        entry.cache(crate::message::detached(&message));
                     }
                     // Whoever takes it out sees to that.
-                    Loaded::Lost | Loaded::Unreadable => {}
+                    LoadResult::Missing | LoadResult::Unreadable => {}
                 });
             }
             match queue.backlog.take_expired(clock) {
-                Some(item) => self.give_up(turn, id, item, Cause::Expired),
-                None => return Expired::All,
+                Some(entry) => self.dead_letter(cx, id, entry, DeadLetterReason::Expired),
+                None => return ExpiryProgress::All,
             }
         }
-        Expired::Some
+        ExpiryProgress::Some
     }
 
     /// A queue was declared, pulled from, or lost its last consumer.
-    pub(crate) fn used(&mut self, turn: &Turn<'_>, id: u64) {
+    pub(crate) fn mark_used(&mut self, cx: &RequestContext<'_>, id: u64) {
         let Some(queue) = self.queues.get_mut(id) else { return };
         if queue.declaration.options().unused_ms.is_some() {
-            queue.used_ms = turn.shared.engine.clock_ms();
-            self.schedule(turn, id);
+            queue.used_ms = cx.shared.engine.clock_ms();
+            self.arm_queue_timer(cx, id);
         }
     }
 
     /// Sets the queue's timer to the first of what will be due, unless it goes off before that: then
     /// it is set again when it does.
-    pub(super) fn schedule(&mut self, turn: &Turn<'_>, id: u64) {
-        let full = self.queues.graves.is_full();
+    pub(super) fn arm_queue_timer(&mut self, cx: &RequestContext<'_>, id: u64) {
+        let full = self.queues.dead_letters.is_full();
         let Some(queue) = self.queues.map.get_mut(&id) else { return };
         let expiry = if queue.timed { queue.backlog.next_expiry() } else { None };
         let unused = queue.declaration.options().unused_ms.filter(|_| queue.consumers.len() == 0);
@@ -124,12 +124,12 @@ impl Core {
         else {
             return;
         };
-        let wait = due.saturating_sub(turn.shared.engine.clock_ms()).clamp(0, WAIT_MAX_MS);
+        let wait = due.saturating_sub(cx.shared.engine.clock_ms()).clamp(0, WAIT_MAX_MS);
         let mut wait = Duration::from_millis(u64::try_from(wait).unwrap_or(0));
         if full {
-            wait = wait.max(GRAVES_FULL);
+            wait = wait.max(DEAD_LETTER_BACKOFF);
         }
-        let at = turn.now.instant + wait;
+        let at = cx.now.instant + wait;
         let armed = queue.timer;
         if armed.is_some_and(|(armed, _)| armed <= at) {
             return;
@@ -137,7 +137,7 @@ impl Core {
         if let Some(armed) = armed {
             self.timers.cancel(armed);
         }
-        let timer = self.timer(turn, at, Due::Queue(id));
+        let timer = self.timer(cx, at, TimerEvent::Queue(id));
         if let Some(queue) = self.queues.get_mut(id) {
             queue.timer = Some(timer);
         }

@@ -6,16 +6,16 @@ use storage::LogId;
 
 /// Sessions that a message can pass by. One that is missing here is looked at, and found again.
 #[derive(Debug, Default)]
-pub(super) struct Away {
+pub(super) struct OfflineSessions {
     /// Without an owner.
     all: RoaringTreemap,
     /// Those of them that stand at an earlier record of a log: what it takes in waits there.
     waiting: HashMap<LogId, RoaringTreemap>,
 }
 
-impl Away {
+impl OfflineSessions {
     /// The sessions that a message passes by, `stored` in this log or nowhere.
-    pub(super) fn of(&mut self, stored: Option<LogId>) -> &mut RoaringTreemap {
+    pub(super) fn skip_set(&mut self, stored: Option<LogId>) -> &mut RoaringTreemap {
         match stored {
             Some(log) => self.waiting.entry(log).or_default(),
             None => &mut self.all,
@@ -23,7 +23,7 @@ impl Away {
     }
 
     /// A session has an owner, or is gone; it stood in these logs.
-    pub(super) fn forget<'a>(&mut self, id: u64, logs: impl Iterator<Item = &'a LogId>) {
+    pub(super) fn remove<'a>(&mut self, id: u64, logs: impl Iterator<Item = &'a LogId>) {
         self.all.remove(id);
         for log in logs {
             if let Some(waiting) = self.waiting.get_mut(log) {

@@ -17,15 +17,15 @@ const BEGUN_MAX: u64 = 1024;
 /// It is done with what is below `next`, but for what is in flight, pending or returned; so what it
 /// takes does not grow with what was settled behind a message that never is.
 #[derive(Debug, Default)]
-pub(crate) struct Cursor {
+pub(crate) struct SessionCursor {
     pub(super) next: u64,
-    pub(super) following: bool,
+    pub(super) caught_up: bool,
     /// Nothing was for the session where it last looked, or it has yet to look.
     pub(super) is_sparse: bool,
     pub(super) pending: VecDeque<(u64, Arc<Message>, Matched)>,
     pub(super) pending_bytes: usize,
     /// As it was last kept.
-    pub(super) kept: Option<CursorState>,
+    pub(super) persisted: Option<CursorState>,
     /// The flush that is under way with that, or 0.
     pub(super) flush: u64,
     pub(super) inflight: BTreeSet<u64>,
@@ -35,13 +35,13 @@ pub(crate) struct Cursor {
     pub(super) returned: BTreeSet<u64>,
 }
 
-impl Cursor {
+impl SessionCursor {
     pub(crate) fn at(next: u64) -> Self {
-        Self { next, following: true, ..Self::default() }
+        Self { next, caught_up: true, ..Self::default() }
     }
 
     pub(crate) fn restored(state: &CursorState) -> Self {
-        Self { next: state.floor, is_sparse: true, done: state.done.clone(), ..Self::default() }
+        Self { next: state.floor, is_sparse: true, done: state.acked.clone(), ..Self::default() }
     }
 
     /// The after-image that is kept.
@@ -49,14 +49,14 @@ impl Cursor {
         let next = self.next;
         self.done.retain(|range| range.end > next);
         let floor = self.floor(processed);
-        let mut done = self.settled(floor, processed);
-        done.truncate(DONE_RANGES_MAX);
-        CursorState { floor, done, pending: Vec::new() }
+        let mut acked = self.settled(floor, processed);
+        acked.truncate(DONE_RANGES_MAX);
+        CursorState { floor, acked, pending: Vec::new() }
     }
 
     /// The first record that it has not come to.
     fn position(&self, processed: u64) -> u64 {
-        if self.following { self.next.max(processed) } else { self.next }
+        if self.caught_up { self.next.max(processed) } else { self.next }
     }
 
     /// The first record that it holds.
@@ -65,7 +65,7 @@ impl Cursor {
     }
 
     /// What it has passed and is not done with, and the first record that it has yet to look at.
-    pub(crate) fn awaits(&self, processed: u64) -> (Vec<Range<u64>>, u64) {
+    pub(crate) fn needed_ranges(&self, processed: u64) -> (Vec<Range<u64>>, u64) {
         let next = self.position(processed);
         let done = self.done.last().map_or(next, |last| last.end);
         let passed = next..self.open().fold(done.max(next), |end, offset| end.max(offset + 1));
@@ -103,7 +103,7 @@ impl Cursor {
     }
 
     /// Reads again from the first record that nobody has and that is not settled.
-    pub(super) fn go_back(&mut self, processed: u64) {
+    pub(super) fn rewind_to_unsettled(&mut self, processed: u64) {
         let returned = self.returned.first().copied();
         let pending = self.pending.front().map(|(offset, ..)| *offset);
         let waits = returned.into_iter().chain(pending);
@@ -111,12 +111,12 @@ impl Cursor {
         self.done = self.settled(first, processed);
         self.clear_pending();
         self.next = first;
-        self.following = false;
+        self.caught_up = false;
     }
 
     /// Lets go of everything below an offset; how many records it was not done with, and how many
     /// of these were with the owner.
-    pub(super) fn lose(&mut self, to: u64, processed: u64) -> (u64, u32) {
+    pub(super) fn drop_below(&mut self, to: u64, processed: u64) -> (u64, u32) {
         let floor = self.floor(processed);
         if to <= floor {
             return (0, 0);
@@ -135,12 +135,12 @@ impl Cursor {
 
     /// Whether the session has yet to come to an offset.
     pub(super) fn is_ahead(&self, offset: u64) -> bool {
-        !self.following && self.next <= offset
+        !self.caught_up && self.next <= offset
     }
 
     /// Whether it goes on by reading its log.
     pub(super) fn is_behind(&self) -> bool {
-        !self.following && self.pending.is_empty()
+        !self.caught_up && self.pending.is_empty()
     }
 
     pub(super) fn clear_pending(&mut self) {
@@ -157,7 +157,7 @@ impl Cursor {
     /// The owner is gone: the next one begins at the oldest that is not settled.
     pub(super) fn rewind(&mut self, processed: u64) {
         self.returned.append(&mut self.inflight);
-        self.go_back(processed);
+        self.rewind_to_unsettled(processed);
         self.is_sparse = true;
     }
 }
@@ -169,8 +169,8 @@ mod tests {
     #[test]
     fn a_cursor_awaits_what_it_is_not_done_with_and_all_behind() {
         let of = |next, done: &[Range<u64>]| {
-            let cursor = Cursor { next, done: done.to_vec(), ..Cursor::default() };
-            cursor.awaits(0)
+            let cursor = SessionCursor { next, done: done.to_vec(), ..SessionCursor::default() };
+            cursor.needed_ranges(0)
         };
         assert_eq!(of(5, &[]), (vec![], 5));
         assert_eq!(of(5, &[6..8, 9..100]), (vec![5..6, 8..9], 100));

@@ -2,29 +2,29 @@
 
 use std::sync::Arc;
 
-use model::record::Assurance;
-use protocol::{ConnId, Delivery, Matched, Message, Settlement, Tag};
+use model::record::DeliveryGuarantee;
+use protocol::{ConnId, Delivery, DeliveryTag, Matched, Message, Settlement};
 use storage::LogId;
 
-use super::{Cursor, Session, Sessions};
-use crate::completion::{Completion, Step};
+use super::{Session, SessionCursor, Sessions};
+use crate::completion::{BrokerEvent, EventKind};
 use crate::router::Route;
-use crate::state::Core;
+use crate::state::BrokerState;
 use crate::stats::add;
-use crate::turn::Turn;
+use crate::turn::RequestContext;
 
 /// Messages that wait for a window beside the log; beyond them the session reads the log again.
 const PENDING_MAX: usize = 256;
 /// The same, in bytes.
 const PENDING_BYTES: usize = 256 * 1024;
 
-impl Core {
+impl BrokerState {
     /// Gives a message to the durable sessions of its route: `stored` ones once, by their cursor;
     /// others live, to owners that are there. `from` is the session that has published it, whose owner
     /// may have gone since. The number of sessions.
     pub(crate) fn deliver_to_sessions(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut RequestContext<'_>,
         message: &Arc<Message>,
         route: &Route,
         (stored, from): (Option<(LogId, u64)>, Option<u64>),
@@ -32,34 +32,34 @@ impl Core {
         if route.sessions.is_empty() {
             return 0;
         }
-        let lasting = message.record.assurance > Assurance::AtMostOnce;
-        let stored = stored.filter(|_| lasting);
-        let Sessions { map, dirty, away, .. } = &mut self.sessions;
-        let away = away.of(stored.map(|(log, _)| log));
+        let persistent = message.record.guarantee > DeliveryGuarantee::AtMostOnce;
+        let stored = stored.filter(|_| persistent);
+        let Sessions { map, dirty, offline, .. } = &mut self.sessions;
+        let offline = offline.skip_set(stored.map(|(log, _)| log));
         for (id, numbers) in &route.sessions {
-            if away.contains(*id) && from != Some(*id) {
+            if offline.contains(*id) && from != Some(*id) {
                 continue;
             }
             let Some(session) = map.get_mut(id) else { continue };
-            let mut pass_by_from_now_on = || session.owner.is_none() && away.insert(*id);
+            let mut mark_offline = || session.owner.is_none() && offline.insert(*id);
             let is_own = from == Some(*id) || session.is_owned_by(message.publisher);
-            let numbers = session.others(numbers, is_own);
-            let owner = session.owner.filter(|_| session.granted);
+            let numbers = session.without_no_local(numbers, is_own);
+            let owner = session.owner.filter(|_| session.attached);
             let Some((log, offset)) = stored else {
                 if let (Some(owner), Some(numbers)) = (owner, numbers) {
-                    turn.port.deliver(owner, delivery(message, numbers, None, false));
+                    cx.sink.deliver(owner, delivery(message, numbers, None, false));
                 }
-                pass_by_from_now_on();
+                mark_offline();
                 continue;
             };
-            let cursor = session.cursors.get_or_insert_with(log, || Cursor::at(offset));
+            let cursor = session.cursors.get_or_insert_with(log, || SessionCursor::at(offset));
             if numbers.is_none() {
                 // Its owner's own. The log does not tell, when it is read again.
                 cursor.settle(offset);
                 dirty.insert(*id);
             }
-            if !cursor.following {
-                pass_by_from_now_on();
+            if !cursor.caught_up {
+                mark_offline();
                 continue;
             }
             if offset < cursor.next {
@@ -67,9 +67,9 @@ impl Core {
             }
             dirty.insert(*id);
             let Some(owner) = owner else {
-                cursor.following = false;
+                cursor.caught_up = false;
                 cursor.next = offset;
-                pass_by_from_now_on();
+                mark_offline();
                 continue;
             };
             let Some(numbers) = numbers else {
@@ -78,28 +78,28 @@ impl Core {
             };
             // Whatever an owner gets by its cursor, it gets through its own worker: two ways to one
             // connection would overtake each other.
-            let elsewhere = owner.worker != turn.worker;
+            let elsewhere = owner.worker != cx.worker;
             if !elsewhere
                 && cursor.pending.is_empty()
                 && session.outstanding < session.window
-                && self.conns.is_open(owner)
+                && self.connections.is_ready(owner)
             {
                 cursor.next = offset + 1;
                 cursor.inflight.insert(offset);
                 session.outstanding += 1;
-                let tag = Tag { source: log.0, place: offset };
-                turn.port.deliver(owner, delivery(message, numbers, Some(tag), false));
-                add(&turn.shared.counters.deliveries, 1);
+                let tag = DeliveryTag { source: log.0, offset: offset };
+                cx.sink.deliver(owner, delivery(message, numbers, Some(tag), false));
+                add(&cx.shared.counters.deliveries, 1);
             } else if cursor.pending.len() < PENDING_MAX && cursor.pending_bytes < PENDING_BYTES {
                 cursor.next = offset + 1;
                 cursor.pending_bytes += message.record.size();
                 cursor.pending.push_back((offset, message.clone(), numbers));
             } else {
-                cursor.following = false;
+                cursor.caught_up = false;
                 cursor.next = offset;
             }
             if elsewhere {
-                turn.shared.mail.post(owner.worker, Completion(Step::Scan(*id)));
+                cx.shared.events.post(owner.worker, BrokerEvent(EventKind::ResumeSession(*id)));
             }
         }
         u32::try_from(route.sessions.len()).unwrap_or(u32::MAX)
@@ -107,10 +107,10 @@ impl Core {
 
     pub(crate) fn settle_session(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut RequestContext<'_>,
         conn: ConnId,
-        tags: &[Tag],
-        how: Settlement,
+        tags: &[DeliveryTag],
+        outcome: Settlement,
     ) -> bool {
         let Some(id) = self.session_of(conn) else { return false };
         let Some(session) = self.sessions.map.get_mut(&id) else { return false };
@@ -121,15 +121,15 @@ impl Core {
                 all = false;
                 continue;
             };
-            let open = cursor.inflight.remove(&tag.place);
+            let open = cursor.inflight.remove(&tag.offset);
             session.outstanding = session.outstanding.saturating_sub(u32::from(open));
-            match how {
+            match outcome {
                 // What an earlier owner was given can be settled before it is its turn again.
                 Settlement::Ack | Settlement::Unsubscribed
-                    if !open && cursor.is_ahead(tag.place) =>
+                    if !open && cursor.is_ahead(tag.offset) =>
                 {
-                    cursor.returned.remove(&tag.place);
-                    cursor.settle(tag.place);
+                    cursor.returned.remove(&tag.offset);
+                    cursor.settle(tag.offset);
                 }
                 Settlement::Ack
                 | Settlement::Unsubscribed
@@ -140,41 +140,43 @@ impl Core {
                     all = false
                 }
                 Settlement::Ack | Settlement::Unsubscribed | Settlement::Reject => {
-                    cursor.settle(tag.place)
+                    cursor.settle(tag.offset)
                 }
-                Settlement::Requeue | Settlement::RequeueAfter(_) | Settlement::Unseen => {
-                    cursor.returned.insert(tag.place);
-                    cursor.go_back(processed(tag.source));
+                Settlement::Requeue
+                | Settlement::RequeueAfter(_)
+                | Settlement::RequeueUndelivered => {
+                    cursor.returned.insert(tag.offset);
+                    cursor.rewind_to_unsettled(processed(tag.source));
                 }
                 Settlement::Extend(_) => unreachable!("what has no deadline is not extended"),
             }
         }
         self.sessions.dirty.insert(id);
-        self.flush_soon(turn);
-        self.scan(turn, id);
+        self.flush_soon(cx);
+        self.resume_session(cx, id);
         all
     }
 
     /// What waits for a session's window is read again from its log, where it is asked for.
-    pub(crate) fn look_again(&mut self, turn: &mut Turn<'_>, id: u64) {
+    pub(crate) fn reread_pending(&mut self, cx: &mut RequestContext<'_>, id: u64) {
         let Some(session) = self.sessions.map.get_mut(&id) else { return };
         for (log, cursor) in session.cursors.iter_mut() {
             if !cursor.pending.is_empty() {
-                cursor.go_back(self.processed.get(log).copied().unwrap_or_default());
+                cursor.rewind_to_unsettled(self.processed.get(log).copied().unwrap_or_default());
             }
         }
-        self.scan(turn, id);
+        self.resume_session(cx, id);
     }
 
     /// Goes on handing a session what waits for it, as far as its window goes; what it has to read
     /// for that is read at the end of the turn.
-    pub(crate) fn scan(&mut self, turn: &mut Turn<'_>, id: u64) {
+    pub(crate) fn resume_session(&mut self, cx: &mut RequestContext<'_>, id: u64) {
         let Some(session) = self.sessions.map.get_mut(&id) else { return };
-        let Some(owner) = session.owner.filter(|_| session.granted) else { return };
-        if owner.worker != turn.worker {
-            return turn.shared.mail.post(owner.worker, Completion(Step::Scan(id)));
+        let Some(owner) = session.owner.filter(|_| session.attached) else { return };
+        if owner.worker != cx.worker {
+            return cx.shared.events.post(owner.worker, BrokerEvent(EventKind::ResumeSession(id)));
         }
-        if !self.conns.is_open(owner) {
+        if !self.connections.is_ready(owner) {
             return;
         }
         let logs: Vec<LogId> = session
@@ -184,20 +186,20 @@ impl Core {
             .map(|(log, _)| *log)
             .collect();
         for log in logs {
-            while session.has_room() {
+            while session.has_credit() {
                 let cursor = session.cursors.get_mut(&log).expect("listed above");
                 let Some((offset, message, numbers)) = cursor.take_pending() else { break };
-                hand_over(turn, session, owner, log, (offset, message, numbers));
+                deliver_record(cx, session, owner, log, (offset, message, numbers));
             }
         }
-        if session.has_room() && session.cursors.values().any(Cursor::is_behind) {
-            turn.behind.push(id);
+        if session.has_credit() && session.cursors.values().any(SessionCursor::is_behind) {
+            cx.lagging_sessions.push(id);
         }
     }
 }
 
-pub(super) fn hand_over(
-    turn: &mut Turn<'_>,
+pub(super) fn deliver_record(
+    cx: &mut RequestContext<'_>,
     session: &mut Session,
     owner: ConnId,
     log: LogId,
@@ -207,15 +209,15 @@ pub(super) fn hand_over(
     let redelivered = cursor.returned.remove(&offset);
     cursor.inflight.insert(offset);
     session.outstanding += 1;
-    let tag = Tag { source: log.0, place: offset };
-    turn.port.deliver(owner, delivery(&message, numbers, Some(tag), redelivered));
-    add(&turn.shared.counters.deliveries, 1);
+    let tag = DeliveryTag { source: log.0, offset: offset };
+    cx.sink.deliver(owner, delivery(&message, numbers, Some(tag), redelivered));
+    add(&cx.shared.counters.deliveries, 1);
 }
 
 fn delivery(
     message: &Arc<Message>,
     matched: Matched,
-    tag: Option<Tag>,
+    tag: Option<DeliveryTag>,
     redelivered: bool,
 ) -> Delivery {
     Delivery {
@@ -224,7 +226,7 @@ fn delivery(
         tag,
         redelivered,
         deliveries: None,
-        last_value: false,
+        retained: false,
         settled: false,
     }
 }

@@ -13,15 +13,15 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use model::record::{Address, Space};
+use model::record::{Address, Exchange};
 use model::subject::Subject;
 use protocol::Publish;
 use storage::{Engine, Op};
 
-use super::{Session, Sessions, cursor_name};
-use crate::author::{Author, By};
-use crate::deadlines::{Deadlines, Kind};
-use crate::guard::Guard;
+use super::{Session, Sessions, session_cursor_name};
+use crate::author::{By, Principal};
+use crate::deadlines::{DeadlineKind, DurableTimers};
+use crate::guard::Authorizer;
 use crate::message::record_of;
 use crate::open::{OpenError, each_row};
 use crate::state::table;
@@ -31,7 +31,7 @@ use crate::state::table;
 pub(crate) struct DueWill {
     pub(crate) publish: Publish,
     /// Whose it is.
-    pub(crate) by: By,
+    pub(crate) principal: By,
     /// The session whose row of it goes with it.
     pub(crate) session: Option<u64>,
 }
@@ -40,80 +40,80 @@ pub(crate) struct DueWill {
 #[derive(Debug)]
 pub(crate) struct Will {
     pub(crate) publish: Publish,
-    pub(crate) by: By,
+    pub(crate) principal: By,
     /// When it is due.
     pub(crate) at_ms: i64,
 }
 
 impl Will {
     /// What keeps it; `later`: it belongs to no session, and waits for its time alone.
-    pub(crate) fn row(&self, id: u64, later: bool, guard: &Guard) -> Option<Op> {
-        let Self { publish: will, by, at_ms } = self;
+    pub(crate) fn row(&self, id: u64, is_delayed: bool, authorizer: &Authorizer) -> Option<Op> {
+        let Self { publish: will, principal, at_ms } = self;
         // Only subjects outlive the server's run as addresses.
-        let Address::Subject(space, subject) = &will.to else { return None };
+        let Address::Subject(exchange, subject) = &will.to else { return None };
         let mut row = meta::row::Writer::default()
             .number(at_ms.cast_unsigned())
-            .flags(&[will.record.retain, later])
-            .bytes(space.name().unwrap_or_default().as_bytes())
+            .flags(&[will.record.retain, is_delayed])
+            .bytes(exchange.name().unwrap_or_default().as_bytes())
             .bytes(subject.as_bytes())
             .number(will.record.timestamp_ms.cast_unsigned())
             .bytes(&storage::record::encode(&will.to, &will.record))
-            .bytes(&guard.row_of(by));
+            .bytes(&authorizer.encode_principal(principal));
         // The time of one that belongs to no session has its delay in it.
-        if !later && will.delay_ms > 0 {
+        if !is_delayed && will.delay_ms > 0 {
             row = row.number(will.delay_ms);
         }
-        Some(Op::Put { table: table::WILLS, key: cursor_name(id), value: row.finish() })
+        Some(Op::Put { table: table::WILLS, key: session_cursor_name(id), value: row.finish() })
     }
 
     /// The row of this number.
     pub(crate) fn find(engine: &dyn Engine, id: u64) -> Option<Bytes> {
-        engine.get(table::WILLS, &cursor_name(id))
+        engine.get(table::WILLS, &session_cursor_name(id))
     }
 
     /// From a row, and whether it belongs to no session.
     pub(crate) fn read(value: Bytes) -> Option<(Self, bool)> {
         let mut row = meta::row::Reader::new(value).ok()?;
         let at_ms = row.number().ok()?.cast_signed();
-        let [retain, later] = row.flags().ok()?;
-        let space = row.bytes().ok()?;
-        let space = match std::str::from_utf8(&space).ok()? {
-            "" => Space::SHARED,
-            name => Space::named(name),
+        let [retain, is_delayed] = row.flags().ok()?;
+        let exchange = row.bytes().ok()?;
+        let exchange = match std::str::from_utf8(&exchange).ok()? {
+            "" => Exchange::SHARED,
+            name => Exchange::named(name),
         };
         let subject = Subject::from_canonical(row.bytes().ok()?).ok()?;
         let timestamp_ms = row.number().ok()?.cast_signed();
         let mut record = record_of(&subject, timestamp_ms, row.bytes().ok()?)?;
         record.retain = retain;
-        let author = row.bytes().ok()?;
-        let by = match author.is_empty() {
+        let encoded = row.bytes().ok()?;
+        let principal = match encoded.is_empty() {
             true => None,
-            false => Some(Arc::new(Author::decode(author)?)),
+            false => Some(Arc::new(Principal::decode(encoded)?)),
         };
         let delay_ms = if row.is_done() { 0 } else { row.number().ok()? };
         let publish =
-            Publish { delay_ms, ..Publish::new(Address::Subject(space, subject), record) };
-        Some((Self { publish, by, at_ms }, later))
+            Publish { delay_ms, ..Publish::new(Address::Subject(exchange, subject), record) };
+        Some((Self { publish, principal, at_ms }, is_delayed))
     }
 }
 
 impl Session {
     /// What keeps the will, if there is one.
-    pub(super) fn will_row(&self, id: u64, guard: &Guard) -> Option<Op> {
-        self.will.as_ref()?.row(id, false, guard)
+    pub(super) fn will_row(&self, id: u64, authorizer: &Authorizer) -> Option<Op> {
+        self.will.as_ref()?.row(id, false, authorizer)
     }
 
     /// The will is not published after all.
     pub(super) fn drop_will(&mut self, id: u64, ops: &mut Vec<Op>) {
-        if self.will.take().is_some() && self.kept {
-            ops.push(remove(id));
+        if self.will.take().is_some() && self.persisted {
+            ops.push(remove_will_op(id));
         }
     }
 
     /// The will is due now.
     pub(super) fn take_will(&mut self, id: u64) -> Option<DueWill> {
-        let Will { publish, by, .. } = *self.will.take()?;
-        Some(DueWill { publish, by, session: self.kept.then_some(id) })
+        let Will { publish, principal, .. } = *self.will.take()?;
+        Some(DueWill { publish, principal, session: self.persisted.then_some(id) })
     }
 }
 
@@ -124,19 +124,19 @@ impl Sessions {
     }
 
     /// A will whose session is no more is to be published now.
-    pub(crate) fn is_due(&mut self, will: Will, id: u64) {
-        let Will { publish, by, .. } = will;
-        self.wills.push(DueWill { publish, by, session: Some(id) });
+    pub(crate) fn push_due_will(&mut self, will: Will, id: u64) {
+        let Will { publish, principal, .. } = will;
+        self.wills.push(DueWill { publish, principal, session: Some(id) });
     }
 
     /// There was no room for a will that is due.
     pub(crate) fn put_back_will(&mut self, will: DueWill) {
-        self.refused_wills.push(will);
+        self.blocked_wills.push(will);
     }
 
     /// Lets wills be tried again that were refused.
     pub(crate) fn retry_wills(&mut self) {
-        for will in std::mem::take(&mut self.refused_wills) {
+        for will in std::mem::take(&mut self.blocked_wills) {
             // Where the session has left another will since, the row is that one's.
             let session = will.session.filter(|session| {
                 self.map.get(session).is_none_or(|session| session.will.is_none())
@@ -150,22 +150,22 @@ impl Sessions {
     pub(super) fn restore_wills(
         &mut self,
         engine: &dyn Engine,
-        deadlines: &mut Deadlines,
+        deadlines: &mut DurableTimers,
     ) -> Result<(), OpenError> {
         each_row(engine, table::WILLS, |key, value| {
             let id = key[..].try_into().map(u64::from_be_bytes);
-            let (Ok(id), Some((will, later))) = (id, Will::read(value.clone())) else {
+            let (Ok(id), Some((will, is_delayed))) = (id, Will::read(value.clone())) else {
                 return false;
             };
-            self.see(id);
+            self.reserve_id(id);
             let session = self.map.get_mut(&id);
-            if session.is_some() || later {
-                deadlines.expect(engine, Kind::Will, id, [will.at_ms]);
+            if session.is_some() || is_delayed {
+                deadlines.expect(engine, DeadlineKind::Will, id, [will.at_ms]);
             }
             match session {
                 Some(session) => session.will = Some(Box::new(will)),
-                None if later => self.later.restore(&value),
-                None => self.is_due(will, id),
+                None if is_delayed => self.later.restore(&value),
+                None => self.push_due_will(will, id),
             }
             true
         })
@@ -173,6 +173,6 @@ impl Sessions {
 }
 
 /// What lets go of a will's row.
-pub(crate) fn remove(session: u64) -> Op {
-    Op::Remove { table: table::WILLS, key: cursor_name(session) }
+pub(crate) fn remove_will_op(session: u64) -> Op {
+    Op::Remove { table: table::WILLS, key: session_cursor_name(session) }
 }

@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use crate::wire::{self, Heard};
-use crate::world::World;
+use crate::wire::{self, ServerPacket};
+use crate::world::TestServer;
 
 /// Messages that the publisher has on the way at a time; their identifiers are used again at once.
 const WINDOW: u16 = 2;
@@ -20,12 +20,12 @@ pub struct Client {
     filter: Option<&'static str>,
     pub subscribed: bool,
     /// To be published.
-    pub todo: VecDeque<String>,
+    pub to_publish: VecDeque<String>,
     /// On the way; whether PUBREC has come.
-    sent: BTreeMap<u16, (String, bool)>,
+    inflight: BTreeMap<u16, (String, bool)>,
     /// Identifiers of messages that came and are not released.
-    held: BTreeSet<u16>,
-    pub got: Vec<String>,
+    unreleased: BTreeSet<u16>,
+    pub received: Vec<String>,
     pub completed: Vec<String>,
 }
 
@@ -35,94 +35,94 @@ impl Client {
     }
 
     /// A connection, where there is none.
-    pub fn connect(&mut self, world: &mut World) {
-        if self.slot != 0 && world.is_connected(self.slot) {
+    pub fn connect(&mut self, server: &mut TestServer) {
+        if self.slot != 0 && server.is_connected(self.slot) {
             return;
         }
-        self.slot = world.connect();
+        self.slot = server.connect();
         self.connected = false;
-        world.say(self.slot, &wire::connect(self.name, self.clean));
+        server.send(self.slot, &wire::connect(self.name, self.clean));
     }
 
     /// The connection breaks.
-    pub fn break_off(&self, world: &mut World) {
-        world.cut(self.slot);
+    pub fn disconnect(&self, server: &mut TestServer) {
+        server.disconnect(self.slot);
     }
 
     /// The connection breaks, and the session is not wanted any more.
-    pub fn begin_again(&mut self, world: &mut World) {
-        self.break_off(world);
+    pub fn clean_start(&mut self, server: &mut TestServer) {
+        self.disconnect(server);
         self.clean = true;
         self.subscribed = false;
-        self.sent.clear();
-        self.held.clear();
-        self.todo.clear();
+        self.inflight.clear();
+        self.unreleased.clear();
+        self.to_publish.clear();
     }
 
-    fn publish(&self, world: &mut World, id: u16, body: &str, dup: bool) {
-        world.say(self.slot, &wire::publish(id, "t", body, dup));
+    fn publish(&self, server: &mut TestServer, id: u16, body: &str, dup: bool) {
+        server.send(self.slot, &wire::publish(id, "t", body, dup));
     }
 
     /// Sends what there is room for.
-    pub fn go_on(&mut self, world: &mut World) {
+    pub fn publish_pending(&mut self, server: &mut TestServer) {
         while self.connected
-            && let Some(id) = (1..=WINDOW).find(|id| !self.sent.contains_key(id))
-            && let Some(body) = self.todo.pop_front()
+            && let Some(id) = (1..=WINDOW).find(|id| !self.inflight.contains_key(id))
+            && let Some(body) = self.to_publish.pop_front()
         {
-            self.publish(world, id, &body, false);
-            self.sent.insert(id, (body, false));
+            self.publish(server, id, &body, false);
+            self.inflight.insert(id, (body, false));
         }
     }
 
-    fn resume(&mut self, world: &mut World, present: bool) {
+    fn resume(&mut self, server: &mut TestServer, present: bool) {
         assert!(present || self.clean, "{}: a session that was promised is lost", self.name);
         assert!(!present || !self.clean, "{}: a clean start has a session", self.name);
         self.clean = false;
         self.connected = true;
         if let Some(filter) = self.filter.filter(|_| !self.subscribed) {
-            world.say(self.slot, &wire::subscribe(9, filter));
+            server.send(self.slot, &wire::subscribe(9, filter));
         }
-        let mut sent: Vec<_> = self.sent.clone().into_iter().collect();
+        let mut sent: Vec<_> = self.inflight.clone().into_iter().collect();
         sent.sort_by(|(_, one), (_, other)| one.0.cmp(&other.0)); // [MQTT-4.6.0-1]
         for (id, (body, received)) in sent {
             if received {
-                world.say(self.slot, &wire::pubrel(id));
+                server.send(self.slot, &wire::pubrel(id));
             } else {
-                self.publish(world, id, &body, true);
+                self.publish(server, id, &body, true);
             }
         }
-        self.go_on(world);
+        self.publish_pending(server);
     }
 
     /// Reads one packet and answers it; `false` if there is none.
-    pub fn read(&mut self, world: &mut World) -> bool {
-        let Some(packet) = world.hear(self.slot) else { return false };
+    pub fn read(&mut self, server: &mut TestServer) -> bool {
+        let Some(packet) = server.receive(self.slot) else { return false };
         match packet {
-            Heard::ConnAck { present, code } => {
+            ServerPacket::ConnAck { present, code } => {
                 assert_eq!(code, 0, "{}: refused", self.name);
-                self.resume(world, present);
+                self.resume(server, present);
             }
-            Heard::SubAck => self.subscribed = true,
-            Heard::Publish { id, body } => {
-                if self.held.insert(id) {
-                    self.got.push(body);
+            ServerPacket::SubAck => self.subscribed = true,
+            ServerPacket::Publish { id, body } => {
+                if self.unreleased.insert(id) {
+                    self.received.push(body);
                 }
-                world.say(self.slot, &wire::pubrec(id));
+                server.send(self.slot, &wire::pubrec(id));
             }
-            Heard::PubRel(id) => {
-                self.held.remove(&id);
-                world.say(self.slot, &wire::pubcomp(id));
+            ServerPacket::PubRel(id) => {
+                self.unreleased.remove(&id);
+                server.send(self.slot, &wire::pubcomp(id));
             }
-            Heard::PubRec(id) => {
-                if let Some((_, received)) = self.sent.get_mut(&id) {
+            ServerPacket::PubRec(id) => {
+                if let Some((_, received)) = self.inflight.get_mut(&id) {
                     *received = true;
-                    world.say(self.slot, &wire::pubrel(id));
+                    server.send(self.slot, &wire::pubrel(id));
                 }
             }
-            Heard::PubComp(id) => {
-                if let Some((body, _)) = self.sent.remove(&id) {
+            ServerPacket::PubComp(id) => {
+                if let Some((body, _)) = self.inflight.remove(&id) {
                     self.completed.push(body);
-                    self.go_on(world);
+                    self.publish_pending(server);
                 }
             }
         }

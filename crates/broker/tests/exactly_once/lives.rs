@@ -5,13 +5,13 @@ use std::time::Duration;
 use storage_journal::sim::CrashModel;
 
 use crate::clients::Client;
-use crate::world::World;
+use crate::world::TestServer;
 
 /// Orders of steps that are tried; `EXACTLY_ONCE_SEEDS` for more.
 const SEEDS: u64 = 2;
 
 struct History {
-    world: World,
+    server: TestServer,
     publisher: Client,
     subscribers: Vec<Client>,
     /// The step at which the server crashes, and how.
@@ -26,43 +26,43 @@ impl History {
         subscribers: &[&'static str],
         filter: &'static str,
     ) -> Self {
-        let world = World::new(seed);
+        let server = TestServer::new(seed);
         let publisher = Client::new("p", None);
         let subscribers = subscribers.iter().map(|&name| Client::new(name, Some(filter))).collect();
-        Self { world, publisher, subscribers, crash }
+        Self { server, publisher, subscribers, crash }
     }
 
     /// One step of anybody; `false` if nobody has anything to do.
     fn step(&mut self) -> bool {
-        self.world.steps += 1;
-        assert!(self.world.steps < 20_000, "it does not come to an end");
-        if let Some((_, model)) = self.crash.take_if(|(at, _)| *at == self.world.steps) {
-            self.world.crash(model);
+        self.server.steps += 1;
+        assert!(self.server.steps < 20_000, "it does not come to an end");
+        if let Some((_, model)) = self.crash.take_if(|(at, _)| *at == self.server.steps) {
+            self.server.crash(model);
         }
-        let Self { world, publisher, subscribers, .. } = self;
+        let Self { server, publisher, subscribers, .. } = self;
         let mut clients: Vec<&mut Client> = std::iter::once(publisher).chain(subscribers).collect();
         for client in &mut clients {
-            client.connect(world);
+            client.connect(server);
         }
-        let chosen = usize::try_from(world.choose(clients.len() as u64 + 2)).unwrap();
-        clients.get_mut(chosen).is_some_and(|client| client.read(world))
-            || world.step()
-            || clients.iter_mut().any(|client| client.read(world))
+        let chosen = usize::try_from(server.choose(clients.len() as u64 + 2)).unwrap();
+        clients.get_mut(chosen).is_some_and(|client| client.read(server))
+            || server.step()
+            || clients.iter_mut().any(|client| client.read(server))
     }
 
     /// Until nothing happens any more, also after a while.
-    fn settle(&mut self) {
+    fn run_until_idle(&mut self) {
         for _ in 0..4 {
             while self.step() {}
-            self.world.pass(Duration::from_millis(25));
+            self.server.advance(Duration::from_millis(25));
         }
-        assert_eq!(self.world.engine.waiting(), 0);
+        assert_eq!(self.server.engine.pending_writes(), 0);
     }
 
     fn subscribe(&mut self) {
         while self.subscribers.iter().any(|subscriber| !subscriber.subscribed) {
             if !self.step() {
-                self.world.pass(Duration::from_millis(25));
+                self.server.advance(Duration::from_millis(25));
             }
         }
     }
@@ -73,71 +73,71 @@ fn names(kind: &str, count: usize) -> Vec<String> {
 }
 
 /// Messages from one client to another; the number of steps.
-fn exchange(seed: u64, crash: Option<(u64, CrashModel)>) -> u64 {
+fn point_to_point(seed: u64, crash: Option<(u64, CrashModel)>) -> u64 {
     let mut history = History::new(seed, crash, &["s"], "t");
     history.subscribe();
-    let wanted = names("m", 5);
-    history.publisher.todo = wanted.clone().into();
-    history.publisher.go_on(&mut history.world);
-    history.settle();
+    let expected = names("m", 5);
+    history.publisher.to_publish = expected.clone().into();
+    history.publisher.publish_pending(&mut history.server);
+    history.run_until_idle();
     let context = format!("seed {seed}, crash {crash:?}");
-    assert_eq!(history.world.stored(), wanted, "stored, {context}");
-    assert_eq!(history.subscribers[0].got, wanted, "delivered, {context}");
-    assert_eq!(history.publisher.completed.len(), wanted.len(), "{context}");
-    history.world.steps
+    assert_eq!(history.server.stored(), expected, "stored, {context}");
+    assert_eq!(history.subscribers[0].received, expected, "delivered, {context}");
+    assert_eq!(history.publisher.completed.len(), expected.len(), "{context}");
+    history.server.steps
 }
 
 /// Messages to the members of a shared subscription, one of whom loses its connection.
 fn shared(seed: u64, crash: Option<(u64, CrashModel)>) -> u64 {
     let mut history = History::new(seed, crash, &["s1", "s2"], "$share/g/t");
     history.subscribe();
-    let wanted = names("m", 6);
-    history.publisher.todo = wanted.clone().into();
-    history.publisher.go_on(&mut history.world);
-    let steps = 2 + history.world.choose(100);
+    let expected = names("m", 6);
+    history.publisher.to_publish = expected.clone().into();
+    history.publisher.publish_pending(&mut history.server);
+    let steps = 2 + history.server.choose(100);
     for _ in 0..steps {
         history.step();
     }
-    history.subscribers[0].break_off(&mut history.world);
-    history.settle();
-    let mut got: Vec<_> = history.subscribers.iter().flat_map(|one| one.got.clone()).collect();
+    history.subscribers[0].disconnect(&mut history.server);
+    history.run_until_idle();
+    let mut got: Vec<_> = history.subscribers.iter().flat_map(|one| one.received.clone()).collect();
     got.sort();
-    assert_eq!(got, wanted, "delivered, seed {seed}, crash {crash:?}");
-    history.world.steps
+    assert_eq!(got, expected, "delivered, seed {seed}, crash {crash:?}");
+    history.server.steps
 }
 
 /// Both clients break off in the middle and begin new lives, under the same packet identifiers.
 fn clean_starts(seed: u64, crash: Option<(u64, CrashModel)>) -> u64 {
     let mut history = History::new(seed, crash, &["s"], "t");
     history.subscribe();
-    history.publisher.todo = names("a", 3).into();
-    history.publisher.go_on(&mut history.world);
-    let steps = 2 + history.world.choose(40);
+    history.publisher.to_publish = names("a", 3).into();
+    history.publisher.publish_pending(&mut history.server);
+    let steps = 2 + history.server.choose(40);
     for _ in 0..steps {
         history.step();
     }
-    history.publisher.begin_again(&mut history.world);
-    history.subscribers[0].begin_again(&mut history.world);
+    history.publisher.clean_start(&mut history.server);
+    history.subscribers[0].clean_start(&mut history.server);
     history.subscribe();
     while history.publisher.clean {
         history.step();
     }
-    let wanted = names("b", 4);
-    history.publisher.todo = wanted.clone().into();
-    history.publisher.go_on(&mut history.world);
-    history.settle();
+    let expected = names("b", 4);
+    history.publisher.to_publish = expected.clone().into();
+    history.publisher.publish_pending(&mut history.server);
+    history.run_until_idle();
     let context = format!("seed {seed}, crash {crash:?}");
     let (old, new): (Vec<_>, Vec<_>) =
-        history.world.stored().into_iter().partition(|body| body.starts_with('a'));
-    assert_eq!(new, wanted, "stored, {context}");
-    let mut different = old.clone();
-    different.sort();
-    different.dedup();
-    assert_eq!(old.len(), different.len(), "stored twice, {context}: {old:?}");
-    let got = history.subscribers[0].got.iter();
+        history.server.stored().into_iter().partition(|body| body.starts_with('a'));
+    assert_eq!(new, expected, "stored, {context}");
+    let mut unique = old.clone();
+    unique.sort();
+    unique.dedup();
+    assert_eq!(old.len(), unique.len(), "stored twice, {context}: {old:?}");
+    let got = history.subscribers[0].received.iter();
     let got: Vec<_> = got.filter(|body| body.starts_with('b')).collect();
-    assert_eq!(got, wanted.iter().collect::<Vec<_>>(), "delivered, {context}");
-    history.world.steps
+    assert_eq!(got, expected.iter().collect::<Vec<_>>(), "delivered, {context}");
+    history.server.steps
 }
 
 fn crash_at_every_step(history: fn(u64, Option<(u64, CrashModel)>) -> u64) {
@@ -154,7 +154,7 @@ fn crash_at_every_step(history: fn(u64, Option<(u64, CrashModel)>) -> u64) {
 
 #[test]
 fn a_message_comes_once_whenever_the_server_crashes() {
-    crash_at_every_step(exchange);
+    crash_at_every_step(point_to_point);
 }
 
 // covers: [MQTT-4.8.2-4]

@@ -4,7 +4,7 @@ use bytes::{Buf, Bytes, BytesMut};
 
 /// What the server says.
 #[derive(Debug)]
-pub enum Heard {
+pub enum ServerPacket {
     ConnAck { present: bool, code: u8 },
     SubAck,
     Publish { id: u16, body: String },
@@ -54,7 +54,7 @@ pub fn pubcomp(id: u16) -> Vec<u8> {
 }
 
 /// Takes the next packet off the front.
-pub fn take(bytes: &mut BytesMut) -> Option<Heard> {
+pub fn decode(bytes: &mut BytesMut) -> Option<ServerPacket> {
     let length = usize::from(*bytes.get(1)?);
     assert!(length < 0x80, "a short packet");
     if bytes.len() < 2 + length {
@@ -64,18 +64,18 @@ pub fn take(bytes: &mut BytesMut) -> Option<Heard> {
     bytes.advance(1);
     let mut body: Bytes = bytes.split_to(length).freeze();
     Some(match first >> 4 {
-        2 => Heard::ConnAck { present: body.get_u8() & 1 != 0, code: body.get_u8() },
+        2 => ServerPacket::ConnAck { present: body.get_u8() & 1 != 0, code: body.get_u8() },
         3 => {
             let topic = usize::from(body.get_u16());
             body.advance(topic);
             let id = body.get_u16();
             assert_eq!(body.get_u8(), 0, "no properties");
-            Heard::Publish { id, body: String::from_utf8(body.to_vec()).unwrap() }
+            ServerPacket::Publish { id, body: String::from_utf8(body.to_vec()).unwrap() }
         }
-        5 => Heard::PubRec(body.get_u16()),
-        6 => Heard::PubRel(body.get_u16()),
-        7 => Heard::PubComp(body.get_u16()),
-        9 => Heard::SubAck,
+        5 => ServerPacket::PubRec(body.get_u16()),
+        6 => ServerPacket::PubRel(body.get_u16()),
+        7 => ServerPacket::PubComp(body.get_u16()),
+        9 => ServerPacket::SubAck,
         other => panic!("packet of type {other}"),
     })
 }

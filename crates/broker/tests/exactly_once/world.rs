@@ -6,32 +6,35 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use broker::{Broker, Completion, DefaultStream, Desk, Mail, Options, Port, Protocols};
+use broker::{
+    Broker, BrokerEvent, BrokerHandle, BrokerOptions, ConnectionSink, DefaultStream, EventSender,
+    Protocols,
+};
 use bytes::BytesMut;
 use mqtt::Mqtt;
 use protocol::{
-    ConnId, Delivery, Input, Node, Notice, Now, Outbox, Peer, Protocol, Reply, Session, Token,
+    ConnId, Delivery, Input, Node, Notice, Now, Outbox, Peer, Protocol, Reply, RequestId, Session,
 };
 use storage::{Engine, LogId, ReadLimits};
 use storage_journal::random::Random;
 use storage_journal::sim::{CrashModel, SimFs};
-use storage_journal::{Journal, Options as JournalOptions};
+use storage_journal::{JournalEngine, Options as JournalOptions};
 
-use crate::slow::Slow;
-use crate::wire::{self, Heard};
+use crate::slow::SteppedEngine;
+use crate::wire::{self, ServerPacket};
 
 #[derive(Default)]
-struct Post(Mutex<VecDeque<(u16, Completion)>>);
+struct EventQueue(Mutex<VecDeque<(u16, BrokerEvent)>>);
 
-impl Mail for Post {
-    fn post(&self, worker: u16, completion: Completion) {
-        self.0.lock().unwrap().push_back((worker, completion));
+impl EventSender for EventQueue {
+    fn post(&self, worker: u16, event: BrokerEvent) {
+        self.0.lock().unwrap().push_back((worker, event));
     }
 }
 
 enum Event {
     Delivery(Delivery),
-    Reply(Token, Reply),
+    Reply(RequestId, Reply),
     Notice(Notice),
 }
 
@@ -39,21 +42,21 @@ enum Event {
 #[derive(Default)]
 struct Events(VecDeque<(ConnId, Event)>);
 
-impl Port for Events {
+impl ConnectionSink for Events {
     fn deliver(&mut self, conn: ConnId, delivery: Delivery) {
         self.0.push_back((conn, Event::Delivery(delivery)));
     }
-    fn reply(&mut self, conn: ConnId, token: Token, reply: Reply) {
+    fn reply(&mut self, conn: ConnId, token: RequestId, reply: Reply) {
         self.0.push_back((conn, Event::Reply(token, reply)));
     }
     fn notice(&mut self, conn: ConnId, notice: Notice) {
         self.0.push_back((conn, Event::Notice(notice)));
     }
-    fn origin(&mut self, _: ConnId) -> protocol::Origin {
-        protocol::Origin::default()
+    fn peer_info(&mut self, _: ConnId) -> protocol::PeerInfo {
+        protocol::PeerInfo::default()
     }
-    fn limit(&mut self, _: ConnId, _: &broker::Quota) {}
-    fn from(&mut self, _: &dyn Fn(std::net::IpAddr) -> bool) -> Vec<ConnId> {
+    fn set_rate_limit(&mut self, _: ConnId, _: &broker::Quota) {}
+    fn connections_from(&mut self, _: &dyn Fn(std::net::IpAddr) -> bool) -> Vec<ConnId> {
         Vec::new()
     }
 }
@@ -67,12 +70,12 @@ struct Connection {
 }
 
 /// See the module's text.
-pub struct World {
+pub struct TestServer {
     pub sim: SimFs,
-    pub engine: Arc<Slow>,
+    pub engine: Arc<SteppedEngine>,
     random: Random,
-    post: Arc<Post>,
-    desk: Desk,
+    broker_events: Arc<EventQueue>,
+    handle: BrokerHandle,
     events: Events,
     connections: BTreeMap<u32, Connection>,
     next: u32,
@@ -90,7 +93,7 @@ fn node() -> Node {
     Node { cluster_id: "test".to_owned(), ..Node::default() }
 }
 
-fn open(sim: &SimFs, now: Now) -> (Arc<Slow>, Arc<Post>, Desk) {
+fn open(sim: &SimFs, now: Now) -> (Arc<SteppedEngine>, Arc<EventQueue>, BrokerHandle) {
     UNIX_MS.set(now.unix_ms);
     let options = JournalOptions {
         segment_bytes: 1 << 20,
@@ -98,10 +101,10 @@ fn open(sim: &SimFs, now: Now) -> (Arc<Slow>, Arc<Post>, Desk) {
         seed: 1,
         ..JournalOptions::default()
     };
-    let journal = Journal::open_inline(Arc::new(sim.clone()), options).unwrap();
-    let engine = Arc::new(Slow::new(journal));
-    let post = Arc::new(Post::default());
-    let options = Options {
+    let journal = JournalEngine::open_inline(Arc::new(sim.clone()), options).unwrap();
+    let engine = Arc::new(SteppedEngine::new(journal));
+    let broker_events = Arc::new(EventQueue::default());
+    let options = BrokerOptions {
         node: node().into(),
         seed: 7,
         default_stream: DefaultStream {
@@ -113,32 +116,32 @@ fn open(sim: &SimFs, now: Now) -> (Arc<Slow>, Arc<Post>, Desk) {
         streams: Vec::new(),
         protocols: Protocols(Arc::new([Box::<Mqtt>::default() as Box<dyn Protocol>])),
         builtins: Vec::new(),
-        modules: Vec::new(),
+        coordinators: Vec::new(),
         authenticator: None,
-        audit: broker::AuditBounds::default(),
+        audit: broker::AuditRetention::default(),
         quota: broker::Quota::default(),
-        last_values: broker::LastValueBounds::default(),
-        shares: broker::Shares::default(),
+        retained: broker::RetainedLimits::default(),
+        shared_subscriptions: broker::SharedSubscriptionConfig::default(),
         tenant: Arc::default(),
         budget: Arc::default(),
         now,
     };
-    let broker = Broker::open(engine.clone(), post.clone(), options).unwrap();
-    engine.wait();
-    (engine, post, broker.desk(0))
+    let broker = Broker::open(engine.clone(), broker_events.clone(), options).unwrap();
+    engine.hold_writes();
+    (engine, broker_events, broker.handle(0))
 }
 
-impl World {
+impl TestServer {
     pub fn new(seed: u64) -> Self {
         let now = Now { instant: Instant::now(), unix_ms: 1_000_000_000 };
         let sim = SimFs::new(seed);
-        let (engine, post, desk) = open(&sim, now);
+        let (engine, broker_events, handle) = open(&sim, now);
         Self {
             sim,
             engine,
             random: Random::new(seed.into()),
-            post,
-            desk,
+            broker_events,
+            handle,
             events: Events::default(),
             connections: BTreeMap::new(),
             next: 0,
@@ -152,7 +155,7 @@ impl World {
         self.connections.clear();
         self.events.0.clear();
         self.sim = self.sim.crash(model);
-        (self.engine, self.post, self.desk) = open(&self.sim, self.now);
+        (self.engine, self.broker_events, self.handle) = open(&self.sim, self.now);
     }
 
     pub fn connect(&mut self) -> u32 {
@@ -164,7 +167,7 @@ impl World {
             local: address,
             seed: 5,
             conn: id,
-            login: false,
+            auth_required: false,
             encrypted: false,
             node: node().into(),
         };
@@ -176,7 +179,7 @@ impl World {
     }
 
     /// The client sends a packet.
-    pub fn say(&mut self, slot: u32, packet: &[u8]) {
+    pub fn send(&mut self, slot: u32, packet: &[u8]) {
         let Some(connection) = self.connections.get_mut(&slot) else { return };
         connection.buffer.extend_from_slice(packet);
         let mut buffer = std::mem::take(&mut connection.buffer);
@@ -187,15 +190,15 @@ impl World {
     }
 
     /// The connection breaks.
-    pub fn cut(&mut self, slot: u32) {
+    pub fn disconnect(&mut self, slot: u32) {
         if self.connections.contains_key(&slot) {
-            self.end(slot);
+            self.close(slot);
         }
     }
 
     /// What the client reads next.
-    pub fn hear(&mut self, slot: u32) -> Option<Heard> {
-        wire::take(&mut self.connections.get_mut(&slot)?.sent)
+    pub fn receive(&mut self, slot: u32) -> Option<ServerPacket> {
+        wire::decode(&mut self.connections.get_mut(&slot)?.sent)
     }
 
     pub fn is_connected(&self, slot: u32) -> bool {
@@ -207,27 +210,27 @@ impl World {
         let mut out = Outbox::new();
         let closed = connection.session.handle(self.now, input, &mut out).is_err();
         connection.sent.extend_from_slice(&out.take_bytes());
-        self.hand_on(slot, &mut out);
+        self.dispatch_requests(slot, &mut out);
         if closed {
-            self.end(slot);
+            self.close(slot);
         }
     }
 
-    fn hand_on(&mut self, slot: u32, out: &mut Outbox) {
+    fn dispatch_requests(&mut self, slot: u32, out: &mut Outbox) {
         let id = self.connections[&slot].id;
         for (token, request) in out.requests.drain(..) {
-            self.desk.request(self.now, id, token, request, &mut self.events);
+            self.handle.request(self.now, id, token, request, &mut self.events);
         }
     }
 
-    fn end(&mut self, slot: u32) {
+    fn close(&mut self, slot: u32) {
         let mut out = Outbox::new();
         let connection = self.connections.get_mut(&slot).unwrap();
         let _ = connection.session.handle(self.now, Input::End, &mut out);
         let id = connection.id;
-        self.hand_on(slot, &mut out);
+        self.dispatch_requests(slot, &mut out);
         self.connections.remove(&slot);
-        self.desk.gone(self.now, id, &mut self.events);
+        self.handle.on_disconnect(self.now, id, &mut self.events);
     }
 
     /// A number below `end`.
@@ -237,14 +240,15 @@ impl World {
 
     /// One step of the server; `false` if there is nothing to do.
     pub fn step(&mut self) -> bool {
-        let mail = !self.post.0.lock().unwrap().is_empty();
-        let able = [!self.events.0.is_empty(), mail, self.engine.waiting() > 0];
-        let count = able.iter().filter(|able| **able).count() as u64;
+        let has_broker_event = !self.broker_events.0.lock().unwrap().is_empty();
+        let enabled =
+            [!self.events.0.is_empty(), has_broker_event, self.engine.pending_writes() > 0];
+        let count = enabled.iter().filter(|enabled| **enabled).count() as u64;
         if count == 0 {
             return false;
         }
         let chosen = usize::try_from(self.choose(count)).unwrap();
-        let which = (0..3).filter(|at| able[*at]).nth(chosen).unwrap();
+        let which = (0..3).filter(|at| enabled[*at]).nth(chosen).unwrap();
         match which {
             0 => {
                 let (conn, event) = self.events.0.pop_front().unwrap();
@@ -257,8 +261,8 @@ impl World {
                 }
             }
             1 => {
-                let (_, completion) = self.post.0.lock().unwrap().pop_front().unwrap();
-                self.desk.complete(self.now, completion, &mut self.events);
+                let (_, event) = self.broker_events.0.lock().unwrap().pop_front().unwrap();
+                self.handle.on_event(self.now, event, &mut self.events);
             }
             _ => {
                 let overtaking = self.choose(2) == 0;
@@ -269,17 +273,17 @@ impl World {
     }
 
     /// Time passes: what piled up is written.
-    pub fn pass(&mut self, time: Duration) {
+    pub fn advance(&mut self, time: Duration) {
         self.now.instant += time;
         self.now.unix_ms += i64::try_from(time.as_millis()).unwrap();
-        self.desk.timeout(self.now, &mut self.events);
+        self.handle.on_timeout(self.now, &mut self.events);
     }
 
     /// Everything that is stored, in order.
     pub fn stored(&self) -> Vec<String> {
         let mut all = Vec::new();
         for log in 1..20 {
-            let limits = ReadLimits { max_bytes: 1 << 20, held: true };
+            let limits = ReadLimits { max_bytes: 1 << 20, include_pinned: true };
             for batch in self.engine.read(LogId(log), 0, limits).unwrap_or_default() {
                 let records = storage::batch::records(&batch.bytes).unwrap();
                 let value = |value: &bytes::Bytes| String::from_utf8(value.to_vec()).unwrap();

@@ -3,129 +3,133 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use broker::{AuditBounds, AuditEvent};
-use model::record::Assurance;
+use broker::{AuditEvent, AuditRetention};
+use model::record::DeliveryGuarantee;
 use protocol::Request;
 
-use crate::rights::{ada, is_not_allowed, log_in, name, put, world, world_on};
-use crate::world::{Setting, World, conn, memory, message};
+use crate::rights::{is_permission_denied, log_in, name, put_user, setup, setup_as_ada, setup_on};
+use crate::world::{TestBroker, TestConfig, conn, memory, message};
 
-fn denied(world: &World) -> Vec<AuditEvent> {
-    let events = world.broker.audit(0, 10_000);
+fn denied(broker: &TestBroker) -> Vec<AuditEvent> {
+    let events = broker.inner.audit(0, 10_000);
     events.into_iter().filter(|event| event.result == "denied").collect()
 }
 
-fn send(world: &mut World, subject: &str) {
-    let publish = message(subject, "1", Assurance::AtMostOnce);
-    assert!(is_not_allowed(world.ask(conn(1), Request::Publish(publish)).as_ref()));
+fn send(broker: &mut TestBroker, subject: &str) {
+    let publish = message(subject, "1", DeliveryGuarantee::AtMostOnce);
+    assert!(is_permission_denied(broker.request(conn(1), Request::Publish(publish)).as_ref()));
 }
 
 #[test]
 fn it_outlives_the_run() {
     let engine = Arc::new(memory());
-    let mut world = world_on(engine.clone());
-    put(&world, "ada", &[]);
-    log_in(&mut world, conn(1), "ada", "secret");
-    send(&mut world, "s/x");
-    world.pass(Duration::from_secs(2));
-    let before = world.broker.audit(0, 100);
-    let told: Vec<_> = before.iter().map(|event| (&event.user[..], &event.what[..])).collect();
-    assert_eq!(told, [("root", "put user ada"), ("ada", "publish subject s/x")]);
-    let world = world_on(engine);
-    assert_eq!(world.broker.audit(0, 100), before);
-    put(&world, "bob", &[]);
-    let after = world.broker.audit(2, 100);
+    let mut broker = setup_on(engine.clone());
+    put_user(&broker, "ada", &[]);
+    log_in(&mut broker, conn(1), "ada", "secret");
+    send(&mut broker, "s/x");
+    broker.advance(Duration::from_secs(2));
+    let before = broker.inner.audit(0, 100);
+    let logged: Vec<_> = before.iter().map(|event| (&event.user[..], &event.action[..])).collect();
+    assert_eq!(logged, [("root", "put user ada"), ("ada", "publish subject s/x")]);
+    let broker = setup_on(engine);
+    assert_eq!(broker.inner.audit(0, 100), before);
+    put_user(&broker, "bob", &[]);
+    let after = broker.inner.audit(2, 100);
     assert_eq!((after.len(), after[0].number), (1, 3), "numbers go on");
 }
 
 #[test]
 fn a_refusal_that_repeats_itself_is_counted() {
-    let (mut world, _) = ada(&[]);
+    let (mut broker, _) = setup_as_ada(&[]);
     for _ in 0..5 {
-        send(&mut world, "s/x");
-        world.pass(Duration::from_secs(1));
+        send(&mut broker, "s/x");
+        broker.advance(Duration::from_secs(1));
     }
-    let events = denied(&world);
+    let events = denied(&broker);
     assert_eq!(events.len(), 1);
     let AuditEvent { count, unix_ms, until_ms, .. } = &events[0];
     assert_eq!((*count, until_ms - unix_ms), (5, 4_000));
-    world.pass(Duration::from_secs(120));
-    send(&mut world, "s/x");
-    assert_eq!(denied(&world).len(), 2, "later it is another event");
+    broker.advance(Duration::from_secs(120));
+    send(&mut broker, "s/x");
+    assert_eq!(denied(&broker).len(), 2, "later it is another event");
 }
 
 #[test]
 fn a_client_cannot_fill_it() {
-    let (mut world, _) = ada(&[]);
+    let (mut broker, _) = setup_as_ada(&[]);
     for number in 0..1000 {
-        send(&mut world, &format!("s/{number}"));
+        send(&mut broker, &format!("s/{number}"));
     }
-    let events = denied(&world);
+    let events = denied(&broker);
     assert!(events.len() < 50, "{}", events.len());
     assert_eq!(events.iter().map(|event| event.count).sum::<u64>(), 1000, "each is counted");
 }
 
 #[test]
 fn a_loop_cannot_push_older_events_out() {
-    let setting =
-        Setting { audit: AuditBounds { events: 10, age_ms: 3_600_000 }, ..Setting::default() };
-    let mut world = World::with(Arc::new(memory()), setting);
-    world.broker.note("root", world.now.unix_ms, "delete queue a").unwrap();
+    let config = TestConfig {
+        audit: AuditRetention { max_events: 10, max_age_ms: 3_600_000 },
+        ..TestConfig::default()
+    };
+    let mut broker = TestBroker::with(Arc::new(memory()), config);
+    broker.inner.record_audit("root", broker.now.unix_ms, "delete queue a").unwrap();
     for _ in 0..1_000 {
-        world.broker.note("ada", world.now.unix_ms, "purge queue own").unwrap();
+        broker.inner.record_audit("ada", broker.now.unix_ms, "purge queue own").unwrap();
     }
-    world.pass(Duration::from_secs(70));
-    let events = world.broker.audit(0, 100);
-    let told: Vec<_> = events.iter().map(|event| (&*event.what, event.count)).collect();
-    assert_eq!(told, [("delete queue a", 1), ("purge queue own", 1_000)]);
+    broker.advance(Duration::from_secs(70));
+    let events = broker.inner.audit(0, 100);
+    let logged: Vec<_> = events.iter().map(|event| (&*event.action, event.count)).collect();
+    assert_eq!(logged, [("delete queue a", 1), ("purge queue own", 1_000)]);
 }
 
 #[test]
 fn what_is_done_leaves_room_for_refusals() {
-    let (mut world, _) = ada(&[]);
+    let (mut broker, _) = setup_as_ada(&[]);
     for number in 0..1_000 {
-        world.broker.note("root", world.now.unix_ms, &format!("act {number}")).unwrap();
+        broker.inner.record_audit("root", broker.now.unix_ms, &format!("act {number}")).unwrap();
     }
-    send(&mut world, "s/x");
-    assert_eq!(denied(&world)[0].what, "publish subject s/x");
+    send(&mut broker, "s/x");
+    assert_eq!(denied(&broker)[0].action, "publish subject s/x");
 }
 
 #[test]
 fn it_has_bounds() {
-    let setting =
-        Setting { audit: AuditBounds { events: 10, age_ms: 3_600_000 }, ..Setting::default() };
-    let mut world = World::with(Arc::new(memory()), setting);
+    let config = TestConfig {
+        audit: AuditRetention { max_events: 10, max_age_ms: 3_600_000 },
+        ..TestConfig::default()
+    };
+    let mut broker = TestBroker::with(Arc::new(memory()), config);
     for number in 0..30 {
-        world.broker.note("root", world.now.unix_ms, &format!("act {number}")).unwrap();
+        broker.inner.record_audit("root", broker.now.unix_ms, &format!("act {number}")).unwrap();
     }
-    world.pass(Duration::from_secs(70));
-    let kept = world.broker.audit(0, 100);
+    broker.advance(Duration::from_secs(70));
+    let kept = broker.inner.audit(0, 100);
     assert_eq!(kept.first().map(|event| event.number), Some(21));
     assert_eq!(kept.len(), 10);
-    world.pass(Duration::from_secs(3_600));
-    world.pass(Duration::from_secs(1));
-    assert!(world.broker.audit(0, 100).is_empty());
+    broker.advance(Duration::from_secs(3_600));
+    broker.advance(Duration::from_secs(1));
+    assert!(broker.inner.audit(0, 100).is_empty());
 }
 
 #[test]
 fn refused_reads_and_lists_are_in_it() {
-    let (mut world, ada) = ada(&[]);
+    let (mut broker, ada) = setup_as_ada(&[]);
     let item = protocol::ReadItem { stream: name("st.a"), partition: 0, offset: 0, max_bytes: 10 };
     let read = protocol::Read { items: vec![item], min_bytes: 0, max_bytes: 10, wait_ms: 0 };
-    world.ask(ada, Request::Read(read));
+    broker.request(ada, Request::Read(read));
     let streams = Some(vec![name("st.a")]);
-    world.ask(ada, Request::DescribeStreams { streams, create: false });
-    let what: Vec<_> = denied(&world).into_iter().map(|event| event.what).collect();
+    broker.request(ada, Request::DescribeStreams { streams, create: false });
+    let what: Vec<_> = denied(&broker).into_iter().map(|event| event.action).collect();
     assert_eq!(what, ["consume stream st.a", "describe stream st.a"]);
 }
 
 #[test]
 fn a_failed_login_is_in_it_without_what_may_be_a_password() {
-    let mut world = world();
-    put(&world, "ada", &[]);
-    log_in(&mut world, conn(1), "ada", "wrong");
-    log_in(&mut world, conn(1), "a-password", "ada");
-    let events = denied(&world);
-    let told: Vec<_> = events.iter().map(|event| (&*event.what, &*event.client)).collect();
-    assert_eq!(told, [("log in as ada", "pump-7"), ("log in", "pump-7")]);
+    let mut broker = setup();
+    put_user(&broker, "ada", &[]);
+    log_in(&mut broker, conn(1), "ada", "wrong");
+    log_in(&mut broker, conn(1), "a-password", "ada");
+    let events = denied(&broker);
+    let logged: Vec<_> = events.iter().map(|event| (&*event.action, &*event.client)).collect();
+    assert_eq!(logged, [("log in as ada", "pump-7"), ("log in", "pump-7")]);
 }

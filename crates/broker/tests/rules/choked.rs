@@ -5,48 +5,48 @@ use std::collections::VecDeque;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-use storage::memory::Memory;
+use storage::memory::MemoryEngine;
 use storage::{
-    Done, Engine, EngineStats, Health, LogId, Offset, Op, ReadError, ReadLimits, StoredBatch,
-    SubmitError, Write,
+    CommitCallback, Engine, EngineStats, Health, LogId, Offset, Op, ReadError, ReadLimits,
+    StoredBatch, SubmitError, WriteBatch,
 };
 
 use crate::world::memory;
 
 /// Memory, as long as it is not full.
 #[derive(Debug, Default)]
-pub struct Choked {
-    inner: Memory,
+pub struct FaultyEngine {
+    inner: MemoryEngine,
     full: AtomicBool,
     poisoned: AtomicBool,
     /// Whether more waits to be written than may.
     busy: AtomicBool,
     /// Whether writes wait until they are let go.
-    slow: AtomicBool,
-    waiting: Mutex<VecDeque<Waiting>>,
-    meanwhile: Mutex<Option<Meanwhile>>,
+    holds_writes: AtomicBool,
+    pending_writes: Mutex<VecDeque<PendingWrite>>,
+    read_hook: Mutex<Option<ReadHook>>,
     /// Batches that were read.
-    batches: AtomicUsize,
+    batches_read: AtomicUsize,
 }
 
 /// What happens between what a read sees and its return.
-struct Meanwhile(LogId, Box<dyn FnOnce() + Send>);
+struct ReadHook(LogId, Box<dyn FnOnce() + Send>);
 
-impl std::fmt::Debug for Meanwhile {
+impl std::fmt::Debug for ReadHook {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Meanwhile")
     }
 }
 
-struct Waiting(Write, Done);
+struct PendingWrite(WriteBatch, CommitCallback);
 
-impl std::fmt::Debug for Waiting {
+impl std::fmt::Debug for PendingWrite {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         self.0.fmt(f)
     }
 }
 
-impl Choked {
+impl FaultyEngine {
     pub fn new() -> Self {
         Self { inner: memory(), ..Self::default() }
     }
@@ -63,62 +63,62 @@ impl Choked {
         self.poisoned.store(true, Ordering::Relaxed);
     }
 
-    pub fn set_slow(&self, slow: bool) {
-        self.slow.store(slow, Ordering::Relaxed);
+    pub fn hold_writes(&self, hold: bool) {
+        self.holds_writes.store(hold, Ordering::Relaxed);
     }
 
     /// The next read of this log takes as long as that does.
-    pub fn while_reading(&self, log: LogId, meanwhile: impl FnOnce() + Send + 'static) {
-        *self.meanwhile.lock().unwrap() = Some(Meanwhile(log, Box::new(meanwhile)));
+    pub fn on_next_read(&self, log: LogId, hook: impl FnOnce() + Send + 'static) {
+        *self.read_hook.lock().unwrap() = Some(ReadHook(log, Box::new(hook)));
     }
 
     /// How many batches were read since the last time.
-    pub fn take_batches(&self) -> usize {
-        self.batches.swap(0, Ordering::Relaxed)
+    pub fn take_batches_read(&self) -> usize {
+        self.batches_read.swap(0, Ordering::Relaxed)
     }
 
     /// Writes that wait until they are let go.
-    pub fn waiting(&self) -> usize {
-        self.waiting.lock().unwrap().len()
+    pub fn pending_writes(&self) -> usize {
+        self.pending_writes.lock().unwrap().len()
     }
 
     /// Finishes the first of the writes that wait.
-    pub fn let_one_go(&self) {
-        let first = self.waiting.lock().unwrap().pop_front();
-        let Waiting(write, done) = first.expect("one waits");
+    pub fn release_one(&self) {
+        let first = self.pending_writes.lock().unwrap().pop_front();
+        let PendingWrite(write, done) = first.expect("one waits");
         self.finish(write, done);
     }
 
     /// Finishes the writes that wait.
-    pub fn let_go(&self) {
-        let waiting = std::mem::take(&mut *self.waiting.lock().unwrap());
-        for Waiting(write, done) in waiting {
+    pub fn release_all(&self) {
+        let waiting = std::mem::take(&mut *self.pending_writes.lock().unwrap());
+        for PendingWrite(write, done) in waiting {
             self.finish(write, done);
         }
     }
 
     /// Settles, cursors and the like are taken out of a reserve.
-    fn frees(op: &Op) -> bool {
+    fn only_frees(op: &Op) -> bool {
         matches!(
             op,
             Op::Trim { .. }
                 | Op::Delete { .. }
-                | Op::Waive { .. }
+                | Op::Unpin { .. }
                 | Op::Cursor { .. }
                 | Op::Remove { .. }
                 | Op::Settle { .. }
-                | Op::Release { .. }
+                | Op::UpdateRefs { .. }
                 | Op::DropLog(_)
-                | Op::Policy { .. }
+                | Op::SetRetention { .. }
         )
     }
 
-    fn finish(&self, write: Write, done: Done) {
+    fn finish(&self, write: WriteBatch, done: CommitCallback) {
         if self.poisoned.load(Ordering::Relaxed) {
             done(Err(SubmitError::Poisoned));
         } else if self.busy.load(Ordering::Relaxed) {
             done(Err(SubmitError::Busy));
-        } else if self.full.load(Ordering::Relaxed) && !write.ops.iter().all(Self::frees) {
+        } else if self.full.load(Ordering::Relaxed) && !write.ops.iter().all(Self::only_frees) {
             done(Err(SubmitError::Full));
         } else {
             self.inner.submit(write, done);
@@ -126,10 +126,10 @@ impl Choked {
     }
 }
 
-impl Engine for Choked {
-    fn submit(&self, write: Write, done: Done) {
-        if self.slow.load(Ordering::Relaxed) {
-            self.waiting.lock().unwrap().push_back(Waiting(write, done));
+impl Engine for FaultyEngine {
+    fn submit(&self, write: WriteBatch, done: CommitCallback) {
+        if self.holds_writes.load(Ordering::Relaxed) {
+            self.pending_writes.lock().unwrap().push_back(PendingWrite(write, done));
         } else {
             self.finish(write, done);
         }
@@ -142,16 +142,16 @@ impl Engine for Choked {
         limits: ReadLimits,
     ) -> Result<Vec<StoredBatch>, ReadError> {
         let read = self.inner.read(log, from, limits);
-        self.batches.fetch_add(read.as_ref().map_or(0, Vec::len), Ordering::Relaxed);
-        let is_it = |meanwhile: &mut Meanwhile| meanwhile.0 == log;
-        let meanwhile = self.meanwhile.lock().unwrap().take_if(is_it);
-        if let Some(Meanwhile(_, meanwhile)) = meanwhile {
-            meanwhile();
+        self.batches_read.fetch_add(read.as_ref().map_or(0, Vec::len), Ordering::Relaxed);
+        let is_for_log = |hook: &mut ReadHook| hook.0 == log;
+        let hook = self.read_hook.lock().unwrap().take_if(is_for_log);
+        if let Some(ReadHook(_, hook)) = hook {
+            hook();
         }
         read
     }
 
-    lookups_of_the_inner_engine!();
+    delegate_lookups!();
 
     fn stats(&self) -> EngineStats {
         let health =

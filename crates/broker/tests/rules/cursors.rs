@@ -4,15 +4,15 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::choked::Choked;
+use crate::choked::FaultyEngine;
 use crate::queueing::{declare, drain, queue};
-use crate::world::{World, conn, message, payload};
+use crate::world::{TestBroker, conn, message, payload};
 use bytes::Bytes;
-use model::record::{Address, Assurance};
+use model::record::{Address, DeliveryGuarantee};
 use protocol::{
-    CloseCursor, CursorPolicy, DeadLetter, Declare, Delivery, Destroy, Notice, OpenCursor,
-    Position, PullCursor, Refusal, Reply, Request, Retention, Settle, Settlement,
-    StreamDeclaration, StreamRef, Tag,
+    CloseCursor, CursorPolicy, DeadLetter, Declare, Delete, Delivery, DeliveryTag, Notice,
+    OpenCursor, Position, PullCursor, Reply, Request, RequestError, Retention, Settle, Settlement,
+    StreamDeclaration, StreamRef,
 };
 
 const WAIT_MS: u64 = 1_000;
@@ -31,11 +31,11 @@ fn jobs() -> StreamRef {
     StreamRef::Name(Bytes::from_static(b"jobs"))
 }
 
-fn world() -> World {
-    with_stream(World::new())
+fn setup() -> TestBroker {
+    with_stream(TestBroker::new())
 }
 
-fn with_stream(mut world: World) -> World {
+fn with_stream(mut broker: TestBroker) -> TestBroker {
     let stream = StreamDeclaration {
         name: Bytes::from_static(b"jobs"),
         filters: vec![model::filter::Filter::mqtt(&Bytes::from_static(b"jobs/#")).unwrap()],
@@ -44,18 +44,18 @@ fn with_stream(mut world: World) -> World {
         durability: protocol::Durability::Durable,
         dry_run: false,
     };
-    let reply = world.ask(conn(9), Request::Declare(Declare::Stream(stream)));
+    let reply = broker.request(conn(9), Request::Declare(Declare::Stream(stream)));
     assert!(matches!(reply, Some(Reply::Declared(_))), "{reply:?}");
-    world
+    broker
 }
 
-fn put(world: &mut World, range: std::ops::Range<u64>) {
+fn put(broker: &mut TestBroker, range: std::ops::Range<u64>) {
     for n in range {
-        world.publish(conn(9), "jobs/a", &n.to_string(), Assurance::AtLeastOnce);
+        broker.publish(conn(9), "jobs/a", &n.to_string(), DeliveryGuarantee::AtLeastOnce);
     }
 }
 
-fn open_with(world: &mut World, member: u32, policy: CursorPolicy) -> Option<Reply> {
+fn open_with(broker: &mut TestBroker, member: u32, policy: CursorPolicy) -> Option<Reply> {
     let open = OpenCursor {
         number: 5,
         name: Bytes::from_static(b"workers"),
@@ -64,26 +64,33 @@ fn open_with(world: &mut World, member: u32, policy: CursorPolicy) -> Option<Rep
         start: Position::Earliest,
         policy,
     };
-    world.ask(conn(member), Request::OpenCursor(open))
+    broker.request(conn(member), Request::OpenCursor(open))
 }
 
-fn open(world: &mut World, member: u32) {
-    let reply = open_with(world, member, policy());
+fn open(broker: &mut TestBroker, member: u32) {
+    let reply = open_with(broker, member, policy());
     assert!(matches!(reply, Some(Reply::Subscribed)), "{reply:?}");
 }
 
-fn pull(world: &mut World, member: u32, records: u32) {
-    let reply = world.ask(conn(member), Request::PullCursor(PullCursor { number: 5, records }));
+fn pull(broker: &mut TestBroker, member: u32, records: u32) {
+    let reply =
+        broker.request(conn(member), Request::PullCursor(PullCursor { number: 5, records }));
     assert!(matches!(reply, Some(Reply::Done)), "{reply:?}");
 }
 
-fn settle(world: &mut World, member: u32, deliveries: &[Delivery], how: Settlement) -> Reply {
+fn settle(
+    broker: &mut TestBroker,
+    member: u32,
+    deliveries: &[Delivery],
+    outcome: Settlement,
+) -> Reply {
     let tags = deliveries.iter().filter_map(|delivery| delivery.tag).collect();
-    world.ask(conn(member), Request::Settle(Settle { tags, how })).unwrap()
+    broker.request(conn(member), Request::Settle(Settle { tags, outcome })).unwrap()
 }
 
-fn close(world: &mut World, member: u32, forget: bool) {
-    let reply = world.ask(conn(member), Request::CloseCursor(CloseCursor { number: 5, forget }));
+fn close(broker: &mut TestBroker, member: u32, delete: bool) {
+    let reply =
+        broker.request(conn(member), Request::CloseCursor(CloseCursor { number: 5, delete }));
     assert!(matches!(reply, Some(Reply::Done)), "{reply:?}");
 }
 
@@ -97,237 +104,240 @@ fn ms(ms: u64) -> Duration {
 
 #[test]
 fn members_get_records_in_order_as_far_as_their_credit_goes_each_record_one_member() {
-    let mut world = world();
-    put(&mut world, 0..4);
-    open(&mut world, 1);
-    open(&mut world, 2);
-    assert!(world.take(conn(1)).is_empty(), "nothing without credit");
-    pull(&mut world, 1, 3);
-    assert_eq!(world.take(conn(1)), ["0", "1", "2"]);
-    pull(&mut world, 2, 2);
-    assert_eq!(world.take(conn(2)), ["3"]);
-    put(&mut world, 4..6);
-    assert_eq!((world.take(conn(1)).len(), world.take(conn(2))), (0, vec!["4".to_owned()]));
-    pull(&mut world, 1, 5);
-    assert_eq!(world.take(conn(1)), ["5"]);
-    pull(&mut world, 1, 0);
-    put(&mut world, 6..7);
-    assert!(world.take(conn(1)).is_empty(), "its credit was taken back");
+    let mut broker = setup();
+    put(&mut broker, 0..4);
+    open(&mut broker, 1);
+    open(&mut broker, 2);
+    assert!(broker.take(conn(1)).is_empty(), "nothing without credit");
+    pull(&mut broker, 1, 3);
+    assert_eq!(broker.take(conn(1)), ["0", "1", "2"]);
+    pull(&mut broker, 2, 2);
+    assert_eq!(broker.take(conn(2)), ["3"]);
+    put(&mut broker, 4..6);
+    assert_eq!((broker.take(conn(1)).len(), broker.take(conn(2))), (0, vec!["4".to_owned()]));
+    pull(&mut broker, 1, 5);
+    assert_eq!(broker.take(conn(1)), ["5"]);
+    pull(&mut broker, 1, 0);
+    put(&mut broker, 6..7);
+    assert!(broker.take(conn(1)).is_empty(), "its credit was taken back");
 }
 
 #[test]
 fn what_is_not_settled_comes_back_at_its_deadline_and_at_once_when_its_member_goes() {
-    let mut world = world();
-    put(&mut world, 0..3);
-    open(&mut world, 1);
-    pull(&mut world, 1, 3);
-    let first = world.take_deliveries(conn(1));
-    open(&mut world, 2);
-    pull(&mut world, 2, 10);
-    settle(&mut world, 1, &first[1..2], Settlement::Ack);
-    settle(&mut world, 1, &first[2..3], Settlement::Extend(5_000));
-    world.pass(ms(WAIT_MS - 1));
-    assert!(world.take(conn(2)).is_empty());
-    world.pass(ms(1));
-    let again = world.take_deliveries(conn(2));
+    let mut broker = setup();
+    put(&mut broker, 0..3);
+    open(&mut broker, 1);
+    pull(&mut broker, 1, 3);
+    let first = broker.take_deliveries(conn(1));
+    open(&mut broker, 2);
+    pull(&mut broker, 2, 10);
+    settle(&mut broker, 1, &first[1..2], Settlement::Ack);
+    settle(&mut broker, 1, &first[2..3], Settlement::Extend(5_000));
+    broker.advance(ms(WAIT_MS - 1));
+    assert!(broker.take(conn(2)).is_empty());
+    broker.advance(ms(1));
+    let again = broker.take_deliveries(conn(2));
     assert_eq!(bodies(&again), ["0"]);
     assert_eq!((again[0].redelivered, again[0].deliveries), (true, Some(1)));
-    let reply = settle(&mut world, 1, &first[..1], Settlement::Ack);
-    assert!(matches!(reply, Reply::Refused(Refusal::NotFound)), "another member has it");
-    world.gone(conn(1));
-    assert_eq!(world.take(conn(2)), ["2"], "at once");
+    let reply = settle(&mut broker, 1, &first[..1], Settlement::Ack);
+    assert!(matches!(reply, Reply::Error(RequestError::NotFound)), "another member has it");
+    broker.disconnect(conn(1));
+    assert_eq!(broker.take(conn(2)), ["2"], "at once");
 }
 
 #[test]
 fn a_record_goes_back_to_its_place_at_once_or_later() {
-    let mut world = world();
-    put(&mut world, 0..4);
-    open(&mut world, 1);
-    pull(&mut world, 1, 2);
-    let got = world.take_deliveries(conn(1));
-    settle(&mut world, 1, &got[1..], Settlement::Requeue);
-    settle(&mut world, 1, &got[..1], Settlement::RequeueAfter(300));
-    pull(&mut world, 1, 2);
-    assert_eq!(world.take(conn(1)), ["1", "2"]);
-    world.pass(ms(300));
-    pull(&mut world, 1, 2);
-    let got = world.take_deliveries(conn(1));
+    let mut broker = setup();
+    put(&mut broker, 0..4);
+    open(&mut broker, 1);
+    pull(&mut broker, 1, 2);
+    let got = broker.take_deliveries(conn(1));
+    settle(&mut broker, 1, &got[1..], Settlement::Requeue);
+    settle(&mut broker, 1, &got[..1], Settlement::RequeueAfter(300));
+    pull(&mut broker, 1, 2);
+    assert_eq!(broker.take(conn(1)), ["1", "2"]);
+    broker.advance(ms(300));
+    pull(&mut broker, 1, 2);
+    let got = broker.take_deliveries(conn(1));
     assert_eq!(bodies(&got), ["0", "3"], "before what comes after it");
-    settle(&mut world, 1, &got[..1], Settlement::Unseen);
-    pull(&mut world, 1, 1);
-    assert_eq!(world.take_deliveries(conn(1))[0].deliveries, Some(1), "not counted");
+    settle(&mut broker, 1, &got[..1], Settlement::RequeueUndelivered);
+    pull(&mut broker, 1, 1);
+    assert_eq!(broker.take_deliveries(conn(1))[0].deliveries, Some(1), "not counted");
 }
 
 #[test]
 fn the_state_outlives_a_crash_what_was_in_flight_comes_back_with_its_count() {
-    let mut world = world();
-    put(&mut world, 0..5);
-    open(&mut world, 1);
-    pull(&mut world, 1, 4);
-    let got = world.take_deliveries(conn(1));
-    settle(&mut world, 1, &got[1..2], Settlement::Ack);
-    settle(&mut world, 1, &got[3..4], Settlement::RequeueAfter(10_000));
-    world.pass(ms(50));
-    let mut world = world.restarted();
-    open(&mut world, 1);
-    pull(&mut world, 1, 10);
-    assert_eq!(world.take(conn(1)), ["4"], "what nobody had");
-    let reply = settle(&mut world, 1, &got[2..3], Settlement::Ack);
+    let mut broker = setup();
+    put(&mut broker, 0..5);
+    open(&mut broker, 1);
+    pull(&mut broker, 1, 4);
+    let got = broker.take_deliveries(conn(1));
+    settle(&mut broker, 1, &got[1..2], Settlement::Ack);
+    settle(&mut broker, 1, &got[3..4], Settlement::RequeueAfter(10_000));
+    broker.advance(ms(50));
+    let mut broker = broker.restarted();
+    open(&mut broker, 1);
+    pull(&mut broker, 1, 10);
+    assert_eq!(broker.take(conn(1)), ["4"], "what nobody had");
+    let reply = settle(&mut broker, 1, &got[2..3], Settlement::Ack);
     assert!(matches!(reply, Reply::Done), "nobody has it: who had it may say that it is done");
-    world.pass(ms(WAIT_MS - 50));
-    let again = world.take_deliveries(conn(1));
+    broker.advance(ms(WAIT_MS - 50));
+    let again = broker.take_deliveries(conn(1));
     assert_eq!((bodies(&again), again[0].deliveries), (vec!["0".to_owned()], Some(1)));
-    settle(&mut world, 1, &again, Settlement::Ack);
-    world.pass(ms(20_000));
-    assert_eq!(world.take(conn(1)), ["3", "4"]);
+    settle(&mut broker, 1, &again, Settlement::Ack);
+    broker.advance(ms(20_000));
+    assert_eq!(broker.take(conn(1)), ["3", "4"]);
 }
 
 #[test]
 fn what_is_settled_while_storage_is_busy_stays_settled_after_a_restart() {
-    let engine = Arc::new(Choked::new());
-    let mut world = with_stream(World::on(engine.clone()));
-    put(&mut world, 0..2);
-    open(&mut world, 1);
-    pull(&mut world, 1, 1);
-    let got = world.take_deliveries(conn(1));
+    let engine = Arc::new(FaultyEngine::new());
+    let mut broker = with_stream(TestBroker::on(engine.clone()));
+    put(&mut broker, 0..2);
+    open(&mut broker, 1);
+    pull(&mut broker, 1, 1);
+    let got = broker.take_deliveries(conn(1));
     engine.set_busy(true);
-    settle(&mut world, 1, &got, Settlement::Ack);
-    world.pass(ms(50));
+    settle(&mut broker, 1, &got, Settlement::Ack);
+    broker.advance(ms(50));
     engine.set_busy(false);
-    world.pass(ms(50));
-    let mut world = world.restarted();
-    open(&mut world, 1);
-    pull(&mut world, 1, 10);
-    world.pass(ms(WAIT_MS));
-    assert_eq!(world.take(conn(1)), ["1", "1"], "only what was not settled comes back");
+    broker.advance(ms(50));
+    let mut broker = broker.restarted();
+    open(&mut broker, 1);
+    pull(&mut broker, 1, 10);
+    broker.advance(ms(WAIT_MS));
+    assert_eq!(broker.take(conn(1)), ["1", "1"], "only what was not settled comes back");
 }
 
 #[test]
 fn what_is_handed_out_too_often_or_rejected_is_a_dead_letter_in_one_write() {
-    let mut world = world();
-    declare(&mut world, 9, queue("graves", true));
-    put(&mut world, 0..3);
+    let mut broker = setup();
+    declare(&mut broker, 9, queue("graves", true));
+    put(&mut broker, 0..3);
     let dead_letter = Some(DeadLetter::To(Address::Queue(Bytes::from_static(b"graves"))));
     let limited = CursorPolicy { max_deliveries: Some(2), dead_letter, ..policy() };
-    open_with(&mut world, 1, limited);
-    pull(&mut world, 1, 100);
-    let got = world.take_deliveries(conn(1));
-    settle(&mut world, 1, &got[1..2], Settlement::Reject);
-    settle(&mut world, 1, &got[2..3], Settlement::Ack);
-    world.pass(ms(WAIT_MS));
-    assert_eq!(world.take(conn(1)), ["0"], "the second time");
-    world.pass(ms(WAIT_MS));
-    assert!(world.take(conn(1)).is_empty());
-    assert_eq!(world.stats().dead_lettered, 2);
+    open_with(&mut broker, 1, limited);
+    pull(&mut broker, 1, 100);
+    let got = broker.take_deliveries(conn(1));
+    settle(&mut broker, 1, &got[1..2], Settlement::Reject);
+    settle(&mut broker, 1, &got[2..3], Settlement::Ack);
+    broker.advance(ms(WAIT_MS));
+    assert_eq!(broker.take(conn(1)), ["0"], "the second time");
+    broker.advance(ms(WAIT_MS));
+    assert!(broker.take(conn(1)).is_empty());
+    assert_eq!(broker.stats().dead_lettered, 2);
     // The write of the burial said so: nothing was flushed since.
-    let mut world = world.restarted();
-    world.pass(ms(2 * WAIT_MS));
-    open(&mut world, 1);
-    pull(&mut world, 1, 100);
-    assert!(world.take(conn(1)).is_empty());
-    assert_eq!(drain(&mut world, "graves"), ["1", "0"]);
+    let mut broker = broker.restarted();
+    broker.advance(ms(2 * WAIT_MS));
+    open(&mut broker, 1);
+    pull(&mut broker, 1, 100);
+    assert!(broker.take(conn(1)).is_empty());
+    assert_eq!(drain(&mut broker, "graves"), ["1", "0"]);
 }
 
 #[test]
 fn without_a_place_for_dead_letters_they_are_done_with() {
-    let mut world = world();
-    put(&mut world, 0..2);
-    open_with(&mut world, 1, CursorPolicy { max_deliveries: Some(1), ..policy() });
-    pull(&mut world, 1, 1);
-    world.pass(ms(WAIT_MS));
-    pull(&mut world, 1, 5);
-    let got = world.take_deliveries(conn(1));
+    let mut broker = setup();
+    put(&mut broker, 0..2);
+    open_with(&mut broker, 1, CursorPolicy { max_deliveries: Some(1), ..policy() });
+    pull(&mut broker, 1, 1);
+    broker.advance(ms(WAIT_MS));
+    pull(&mut broker, 1, 5);
+    let got = broker.take_deliveries(conn(1));
     assert_eq!(bodies(&got), ["0", "1"]);
-    settle(&mut world, 1, &got[1..], Settlement::Reject);
-    world.pass(ms(10 * WAIT_MS));
-    assert!(world.take(conn(1)).is_empty());
+    settle(&mut broker, 1, &got[1..], Settlement::Reject);
+    broker.advance(ms(10 * WAIT_MS));
+    assert!(broker.take(conn(1)).is_empty());
 }
 
 #[test]
 fn so_many_are_handed_out_at_most_and_what_comes_back_is_handed_out_all_the_same() {
-    let mut world = world();
-    put(&mut world, 0..20);
-    open_with(&mut world, 1, CursorPolicy { max_pending: 5, ..policy() });
-    pull(&mut world, 1, 100);
-    let got = world.take_deliveries(conn(1));
+    let mut broker = setup();
+    put(&mut broker, 0..20);
+    open_with(&mut broker, 1, CursorPolicy { max_pending: 5, ..policy() });
+    pull(&mut broker, 1, 100);
+    let got = broker.take_deliveries(conn(1));
     assert_eq!(got.len(), 5);
-    settle(&mut world, 1, &got[4..5], Settlement::Ack);
-    settle(&mut world, 1, &got[..2], Settlement::Requeue);
-    assert_eq!(world.take(conn(1)), ["5", "0", "1"]);
+    settle(&mut broker, 1, &got[4..5], Settlement::Ack);
+    settle(&mut broker, 1, &got[..2], Settlement::Requeue);
+    assert_eq!(broker.take(conn(1)), ["5", "0", "1"]);
 }
 
 #[test]
 fn only_records_of_its_filter_and_the_place_moves_past_the_others() {
-    let mut world = world();
+    let mut broker = setup();
     let filter = model::filter::Filter::mqtt(&Bytes::from_static(b"jobs/b")).unwrap();
-    open_with(&mut world, 1, CursorPolicy { filter: Some(filter), ..policy() });
-    pull(&mut world, 1, 100);
-    put(&mut world, 0..50);
-    world.ask(conn(9), Request::Publish(message("jobs/b", "mine", Assurance::AtLeastOnce)));
-    put(&mut world, 50..60);
-    let got = world.take_deliveries(conn(1));
+    open_with(&mut broker, 1, CursorPolicy { filter: Some(filter), ..policy() });
+    pull(&mut broker, 1, 100);
+    put(&mut broker, 0..50);
+    broker.request(
+        conn(9),
+        Request::Publish(message("jobs/b", "mine", DeliveryGuarantee::AtLeastOnce)),
+    );
+    put(&mut broker, 50..60);
+    let got = broker.take_deliveries(conn(1));
     assert_eq!(bodies(&got), ["mine"]);
-    settle(&mut world, 1, &got, Settlement::Ack);
-    world.pass(ms(20_000));
-    let cursors = world.engine.cursors(&[], 10);
+    settle(&mut broker, 1, &got, Settlement::Ack);
+    broker.advance(ms(20_000));
+    let cursors = broker.engine.cursors(&[], 10);
     assert_eq!(cursors.len(), 1);
     assert_eq!(cursors[0].2.floor, 61, "kept though nothing was settled there");
 }
 
 #[test]
 fn what_goes_out_of_sight_is_not_held() {
-    let mut world = world();
-    put(&mut world, 0..10);
-    open(&mut world, 1);
-    pull(&mut world, 1, 4);
-    assert_eq!(world.take(conn(1)).len(), 4);
-    let which = protocol::Which::Below(Some(6));
-    let purge = protocol::PurgeStream { stream: jobs(), partition: 0, which };
-    world.ask(conn(9), Request::PurgeStream(purge));
+    let mut broker = setup();
+    put(&mut broker, 0..10);
+    open(&mut broker, 1);
+    pull(&mut broker, 1, 4);
+    assert_eq!(broker.take(conn(1)).len(), 4);
+    let selector = protocol::PurgeSelector::Below(Some(6));
+    let purge = protocol::PurgeStream { stream: jobs(), partition: 0, selector };
+    broker.request(conn(9), Request::PurgeStream(purge));
     for _ in 0..12 {
-        world.pass(ms(1_000));
+        broker.advance(ms(1_000));
     }
-    let log = world.engine.cursors(&[], 10)[0].1;
-    assert_eq!(world.engine.bounds(log).unwrap().held_bytes, 0);
-    pull(&mut world, 1, 100);
-    assert_eq!(world.take(conn(1)), ["6", "7", "8", "9"]);
+    let log = broker.engine.cursors(&[], 10)[0].1;
+    assert_eq!(broker.engine.bounds(log).unwrap().pinned_bytes, 0);
+    pull(&mut broker, 1, 100);
+    assert_eq!(broker.take(conn(1)), ["6", "7", "8", "9"]);
 }
 
 #[test]
 fn a_cursor_goes_when_it_is_told_to_and_with_its_stream() {
-    let mut world = world();
-    put(&mut world, 0..2);
-    open(&mut world, 1);
-    open(&mut world, 2);
-    close(&mut world, 1, true);
-    assert_eq!(world.got.notices.pop(), Some((conn(2), Notice::ConsumerGone(5))));
-    assert!(world.engine.cursors(&[], 10).is_empty());
-    open(&mut world, 1);
-    pull(&mut world, 1, 1);
-    assert_eq!(world.take(conn(1)), ["0"], "a new one begins anew");
-    close(&mut world, 1, false);
-    open(&mut world, 2);
-    pull(&mut world, 2, 9);
-    assert_eq!(world.take(conn(2)), ["0", "1"], "one that was left goes on");
-    world.ask(conn(9), Request::Destroy(Destroy::Stream(jobs())));
-    assert_eq!(world.got.notices.pop(), Some((conn(2), Notice::ConsumerGone(5))));
-    let mut world = world.restarted();
-    let reply = open_with(&mut world, 1, policy());
-    assert!(matches!(reply, Some(Reply::Refused(Refusal::NotFound))), "{reply:?}");
-    assert!(world.engine.scan("cursors", &[], 10).is_empty());
+    let mut broker = setup();
+    put(&mut broker, 0..2);
+    open(&mut broker, 1);
+    open(&mut broker, 2);
+    close(&mut broker, 1, true);
+    assert_eq!(broker.sink.notices.pop(), Some((conn(2), Notice::ConsumerCancelled(5))));
+    assert!(broker.engine.cursors(&[], 10).is_empty());
+    open(&mut broker, 1);
+    pull(&mut broker, 1, 1);
+    assert_eq!(broker.take(conn(1)), ["0"], "a new one begins anew");
+    close(&mut broker, 1, false);
+    open(&mut broker, 2);
+    pull(&mut broker, 2, 9);
+    assert_eq!(broker.take(conn(2)), ["0", "1"], "one that was left goes on");
+    broker.request(conn(9), Request::Delete(Delete::Stream(jobs())));
+    assert_eq!(broker.sink.notices.pop(), Some((conn(2), Notice::ConsumerCancelled(5))));
+    let mut broker = broker.restarted();
+    let reply = open_with(&mut broker, 1, policy());
+    assert!(matches!(reply, Some(Reply::Error(RequestError::NotFound))), "{reply:?}");
+    assert!(broker.engine.scan("cursors", &[], 10).is_empty());
 }
 
 /// What a naive cursor knows of one record.
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Naive {
-    Fresh,
-    Held { by: u32, deliveries: u32, until: u64 },
-    Back { deliveries: u32, at: u64 },
+enum RecordState {
+    Undelivered,
+    InFlight { by: u32, deliveries: u32, until: u64 },
+    Requeued { deliveries: u32, at: u64 },
     Done,
 }
 
 struct Model {
-    records: Vec<Naive>,
+    records: Vec<RecordState>,
     clock: u64,
     credit: BTreeMap<u32, u32>,
     max_pending: usize,
@@ -336,35 +346,39 @@ struct Model {
 impl Model {
     fn available(&self) -> Option<(usize, u32)> {
         let back = self.records.iter().enumerate().find_map(|(at, record)| match record {
-            Naive::Back { deliveries, at: time } if *time <= self.clock => Some((at, *deliveries)),
+            RecordState::Requeued { deliveries, at: time } if *time <= self.clock => {
+                Some((at, *deliveries))
+            }
             _ => None,
         });
-        let pending =
-            self.records.iter().filter(|r| matches!(r, Naive::Held { .. } | Naive::Back { .. }));
+        let pending = self
+            .records
+            .iter()
+            .filter(|r| matches!(r, RecordState::InFlight { .. } | RecordState::Requeued { .. }));
         let fresh = || {
-            let at = self.records.iter().position(|record| *record == Naive::Fresh)?;
+            let at = self.records.iter().position(|record| *record == RecordState::Undelivered)?;
             (pending.count() < self.max_pending).then_some((at, 0))
         };
         back.or_else(fresh)
     }
 
-    fn pass(&mut self, ms: u64) {
+    fn advance(&mut self, ms: u64) {
         self.clock += ms;
         for record in &mut self.records {
-            if let Naive::Held { deliveries, until, .. } = *record
+            if let RecordState::InFlight { deliveries, until, .. } = *record
                 && until <= self.clock
             {
-                *record = Naive::Back { deliveries, at: until };
+                *record = RecordState::Requeued { deliveries, at: until };
             }
         }
     }
 
-    fn gone(&mut self, member: u32) {
+    fn disconnect(&mut self, member: u32) {
         for record in &mut self.records {
-            if let Naive::Held { by, deliveries, .. } = *record
+            if let RecordState::InFlight { by, deliveries, .. } = *record
                 && by == member
             {
-                *record = Naive::Back { deliveries, at: self.clock };
+                *record = RecordState::Requeued { deliveries, at: self.clock };
             }
         }
         self.credit.remove(&member);
@@ -381,7 +395,8 @@ impl Model {
             assert!(*credit > 0, "seed {seed}: member {member} has no credit");
             *credit -= 1;
             let until = self.clock + WAIT_MS;
-            self.records[at] = Naive::Held { by: *member, deliveries: deliveries + 1, until };
+            self.records[at] =
+                RecordState::InFlight { by: *member, deliveries: deliveries + 1, until };
         }
         let wants = self.credit.values().any(|credit| *credit > 0);
         assert!(!wants || self.available().is_none(), "seed {seed}: {:?}", self.available());
@@ -397,11 +412,11 @@ fn next(random: &mut u64, below: u64) -> u64 {
 
 fn run(seed: u64) {
     let mut random = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
-    let mut world = world();
+    let mut broker = setup();
     let max_pending = 1 + next(&mut random, 12);
-    let open = |world: &mut World, member: u32| {
+    let open = |broker: &mut TestBroker, member: u32| {
         let max_pending = u32::try_from(max_pending).unwrap();
-        open_with(world, member, CursorPolicy { max_pending, ..policy() });
+        open_with(broker, member, CursorPolicy { max_pending, ..policy() });
     };
     let mut model = Model {
         records: Vec::new(),
@@ -417,59 +432,59 @@ fn run(seed: u64) {
                 let from = model.records.len() as u64;
                 let more = next(&mut random, 6);
                 for n in from..from + more {
-                    model.records.push(Naive::Fresh);
-                    put(&mut world, n..n + 1);
-                    take(&mut world, &mut model, seed);
+                    model.records.push(RecordState::Undelivered);
+                    put(&mut broker, n..n + 1);
+                    take(&mut broker, &mut model, seed);
                 }
             }
             2 | 3 if joined => {
                 let records = u32::try_from(1 + next(&mut random, 5)).unwrap();
                 *model.credit.get_mut(&member).unwrap() += records;
-                pull(&mut world, member, records);
+                pull(&mut broker, member, records);
             }
             4 if joined && next(&mut random, 3) == 0 => {
-                model.gone(member);
-                world.gone(conn(member));
+                model.disconnect(member);
+                broker.disconnect(conn(member));
             }
             4 if !joined => {
-                open(&mut world, member);
+                open(&mut broker, member);
                 model.credit.insert(member, 0);
             }
             5 => {
                 let time = next(&mut random, 700);
-                model.pass(time);
-                world.pass(ms(time));
+                model.advance(time);
+                broker.advance(ms(time));
             }
             6 if next(&mut random, 4) == 0 => {
-                write_down(&mut world, &mut model, seed);
-                world = world.restarted();
+                await_persisted(&mut broker, &mut model, seed);
+                broker = broker.restarted();
                 model.credit.clear();
                 for record in &mut model.records {
-                    if let Naive::Held { deliveries, until, .. } = *record {
-                        *record = Naive::Back { deliveries, at: until };
+                    if let RecordState::InFlight { deliveries, until, .. } = *record {
+                        *record = RecordState::Requeued { deliveries, at: until };
                     }
                 }
-                world.pass(Duration::ZERO);
+                broker.advance(Duration::ZERO);
             }
-            _ => settle_one(&mut world, &mut model, &mut random, seed),
+            _ => settle_one(&mut broker, &mut model, &mut random, seed),
         }
-        take(&mut world, &mut model, seed);
+        take(&mut broker, &mut model, seed);
     }
 }
 
-fn take(world: &mut World, model: &mut Model, seed: u64) {
+fn take(broker: &mut TestBroker, model: &mut Model, seed: u64) {
     let got: Vec<(u32, Delivery)> =
-        world.got.deliveries.drain(..).map(|(conn, d)| (conn.slot, d)).collect();
+        broker.sink.deliveries.drain(..).map(|(conn, d)| (conn.slot, d)).collect();
     model.check(seed, &got);
 }
 
 /// Waits until what was done has been written: nothing is handed out meanwhile.
-fn write_down(world: &mut World, model: &mut Model, seed: u64) {
+fn await_persisted(broker: &mut TestBroker, model: &mut Model, seed: u64) {
     loop {
-        model.pass(25);
-        world.pass(ms(25));
-        let quiet = world.got.deliveries.is_empty();
-        take(world, model, seed);
+        model.advance(25);
+        broker.advance(ms(25));
+        let quiet = broker.sink.deliveries.is_empty();
+        take(broker, model, seed);
         if quiet {
             return;
         }
@@ -477,13 +492,13 @@ fn write_down(world: &mut World, model: &mut Model, seed: u64) {
 }
 
 /// Settles a record that a member has.
-fn settle_one(world: &mut World, model: &mut Model, random: &mut u64, seed: u64) {
+fn settle_one(broker: &mut TestBroker, model: &mut Model, random: &mut u64, seed: u64) {
     let held: Vec<(usize, u32, u32)> = model
         .records
         .iter()
         .enumerate()
         .filter_map(|(at, record)| match record {
-            Naive::Held { by, deliveries, .. } => Some((at, *by, *deliveries)),
+            RecordState::InFlight { by, deliveries, .. } => Some((at, *by, *deliveries)),
             _ => None,
         })
         .collect();
@@ -494,23 +509,29 @@ fn settle_one(world: &mut World, model: &mut Model, random: &mut u64, seed: u64)
     let (at, by, deliveries) = held[choice];
     let after = next(random, 500);
     let clock = model.clock;
-    let (how, then) = match next(random, 8) {
-        0..=2 => (Settlement::Ack, Naive::Done),
-        3 => (Settlement::Reject, Naive::Done),
-        4 => (Settlement::Requeue, Naive::Back { deliveries, at: clock }),
-        5 => (Settlement::RequeueAfter(after), Naive::Back { deliveries, at: clock + after }),
-        6 => (Settlement::Unseen, Naive::Back { deliveries: deliveries - 1, at: clock }),
+    let (outcome, then) = match next(random, 8) {
+        0..=2 => (Settlement::Ack, RecordState::Done),
+        3 => (Settlement::Reject, RecordState::Done),
+        4 => (Settlement::Requeue, RecordState::Requeued { deliveries, at: clock }),
+        5 => (
+            Settlement::RequeueAfter(after),
+            RecordState::Requeued { deliveries, at: clock + after },
+        ),
+        6 => (
+            Settlement::RequeueUndelivered,
+            RecordState::Requeued { deliveries: deliveries - 1, at: clock },
+        ),
         _ => {
             let until = clock + after + 1;
-            (Settlement::Extend(after + 1), Naive::Held { by, deliveries, until })
+            (Settlement::Extend(after + 1), RecordState::InFlight { by, deliveries, until })
         }
     };
     model.records[at] = then;
-    let number = world.engine.scan("cursors", &[], 1)[0].1.clone();
+    let number = broker.engine.scan("cursors", &[], 1)[0].1.clone();
     let number = u64::from_le_bytes(number[5..13].try_into().unwrap());
-    let tags = vec![Tag { source: number, place: at as u64 }];
-    let reply = world.ask(conn(by), Request::Settle(Settle { tags, how })).unwrap();
-    assert!(matches!(reply, Reply::Done), "seed {seed}: {how:?} {reply:?}");
+    let tags = vec![DeliveryTag { source: number, offset: at as u64 }];
+    let reply = broker.request(conn(by), Request::Settle(Settle { tags, outcome })).unwrap();
+    assert!(matches!(reply, Reply::Done), "seed {seed}: {outcome:?} {reply:?}");
 }
 
 #[test]

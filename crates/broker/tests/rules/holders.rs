@@ -6,106 +6,107 @@ use std::time::Duration;
 use broker::DefaultStream;
 use bytes::Bytes;
 use model::filter::Filter;
-use model::record::{Address, Assurance, Space};
+use model::record::{Address, DeliveryGuarantee, Exchange};
 use protocol::{
-    BindTarget, Binding, Declare, Pull, QueueDeclaration, Refusal, Reply, Request, Retention,
+    BindTarget, Binding, Declare, Pull, QueueDeclaration, Reply, Request, RequestError, Retention,
     Settle, Settlement, Subscribe,
 };
 
 use crate::publish::{describe, name};
-use crate::retention::{declare, pass, shown, world};
-use crate::world::{Setting, World, conn, memory, message, subscription};
+use crate::retention::{advance_secs, declare, setup, visible};
+use crate::world::{TestBroker, TestConfig, conn, memory, message, subscription};
 
 /// A stream that shows two records.
-fn short() -> Retention {
+fn two_records() -> Retention {
     Retention { max_records: Some(2), ..Retention::default() }
 }
 
-fn publish(world: &mut World, from: usize, count: usize) {
+fn publish(broker: &mut TestBroker, from: usize, count: usize) {
     for n in from..from + count {
-        let reply = world.publish(conn(1), "t/a", &format!("m{n}"), Assurance::AtLeastOnce);
+        let reply =
+            broker.publish(conn(1), "t/a", &format!("m{n}"), DeliveryGuarantee::AtLeastOnce);
         assert!(matches!(reply, Reply::Published(_)), "{reply:?}");
     }
 }
 
-fn away(world: &mut World) {
-    world.claim(conn(2), "s", false, 1_000);
-    world.subscribe(conn(2), 1, "t/#", true);
-    world.gone(conn(2));
+fn go_offline(broker: &mut TestBroker) {
+    broker.attach(conn(2), "s", false, 1_000);
+    broker.subscribe(conn(2), 1, "t/#", true);
+    broker.disconnect(conn(2));
 }
 
-fn back(world: &mut World) -> Vec<String> {
-    world.claim(conn(2), "s", false, 1_000);
-    world.take(conn(2))
+fn reconnect(broker: &mut TestBroker) -> Vec<String> {
+    broker.attach(conn(2), "s", false, 1_000);
+    broker.take(conn(2))
 }
 
-fn held_bytes(world: &World) -> u64 {
+fn pinned_bytes(broker: &TestBroker) -> u64 {
     let logs = (1..60).map(storage::LogId);
-    logs.filter_map(|log| world.engine.bounds(log)).map(|bounds| bounds.held_bytes).sum()
+    logs.filter_map(|log| broker.engine.bounds(log)).map(|bounds| bounds.pinned_bytes).sum()
 }
 
 #[test]
 fn within_its_quota_a_session_gets_what_nobody_else_sees_any_more() {
-    let mut world = world();
-    declare(&mut world, "t", "t/#", short());
-    away(&mut world);
-    publish(&mut world, 0, 50);
-    pass(&mut world, 60);
-    assert_eq!(shown(&mut world, "t"), ["m48", "m49"]);
-    assert_eq!(back(&mut world).len(), 50);
-    assert_eq!(world.broker.stats().lost, 0);
+    let mut broker = setup();
+    declare(&mut broker, "t", "t/#", two_records());
+    go_offline(&mut broker);
+    publish(&mut broker, 0, 50);
+    advance_secs(&mut broker, 60);
+    assert_eq!(visible(&mut broker, "t"), ["m48", "m49"]);
+    assert_eq!(reconnect(&mut broker).len(), 50);
+    assert_eq!(broker.inner.stats().pinned_records_dropped, 0);
 }
 
 #[test]
 fn beyond_its_bytes_it_keeps_what_is_in_sight_and_the_loss_is_counted() {
-    let mut world = world();
-    declare(&mut world, "t", "t/#", Retention { held_bytes: Some(1_000), ..short() });
-    away(&mut world);
-    publish(&mut world, 0, 100);
-    assert!(held_bytes(&world) > 1_000);
+    let mut broker = setup();
+    declare(&mut broker, "t", "t/#", Retention { max_pinned_bytes: Some(1_000), ..two_records() });
+    go_offline(&mut broker);
+    publish(&mut broker, 0, 100);
+    assert!(pinned_bytes(&broker) > 1_000);
     for _ in 0..11 {
-        pass(&mut world, 1);
+        advance_secs(&mut broker, 1);
     }
-    assert_eq!(held_bytes(&world), 0, "its room is free");
-    let losses = world.broker.losses(10);
+    assert_eq!(pinned_bytes(&broker), 0, "its room is free");
+    let losses = broker.inner.dropped_records(10);
     assert_eq!(losses.len(), 1);
-    assert_eq!((losses[0].holder.as_str(), losses[0].records), ("session s", 98));
-    assert_eq!(world.broker.stats().lost, 98);
-    assert_eq!(back(&mut world), ["m98", "m99"]);
+    assert_eq!((losses[0].consumer.as_str(), losses[0].records), ("session s", 98));
+    assert_eq!(broker.inner.stats().pinned_records_dropped, 98);
+    assert_eq!(reconnect(&mut broker), ["m98", "m99"]);
 }
 
 /// A session that is away from messages to one subject.
-fn away_from(world: &mut World, number: u32, filter: &str) {
+fn offline_session(broker: &mut TestBroker, number: u32, filter: &str) {
     let name = format!("s{number}");
-    world.claim(conn(number), &name, false, 10);
-    world.subscribe(conn(number), 1, filter, true);
-    world.gone(conn(number));
+    broker.attach(conn(number), &name, false, 10);
+    broker.subscribe(conn(number), 1, filter, true);
+    broker.disconnect(conn(number));
 }
 
-fn got_by(world: &mut World, number: u32) -> Vec<String> {
-    world.claim(conn(number), &format!("s{number}"), false, 10);
-    world.take(conn(number))
+fn reconnect_session(broker: &mut TestBroker, number: u32) -> Vec<String> {
+    broker.attach(conn(number), &format!("s{number}"), false, 10);
+    broker.take(conn(number))
 }
 
 #[test]
 fn what_came_for_others_costs_a_session_nothing() {
-    let mut world = world();
-    declare(&mut world, "t", "t/#", Retention { held_bytes: Some(1_000), ..short() });
-    away_from(&mut world, 3, "t/3");
-    away_from(&mut world, 4, "t/#");
-    world.publish(conn(1), "t/3", "for 3", Assurance::AtLeastOnce);
+    let mut broker = setup();
+    declare(&mut broker, "t", "t/#", Retention { max_pinned_bytes: Some(1_000), ..two_records() });
+    offline_session(&mut broker, 3, "t/3");
+    offline_session(&mut broker, 4, "t/#");
+    broker.publish(conn(1), "t/3", "for 3", DeliveryGuarantee::AtLeastOnce);
     for _ in 0..3 {
-        publish(&mut world, 0, 100);
+        publish(&mut broker, 0, 100);
         for _ in 0..22 {
-            pass(&mut world, 1);
+            advance_secs(&mut broker, 1);
         }
     }
-    assert!(held_bytes(&world) < 200, "{} for one message", held_bytes(&world));
-    let losses = world.broker.losses(10);
+    assert!(pinned_bytes(&broker) < 200, "{} for one message", pinned_bytes(&broker));
+    let losses = broker.inner.dropped_records(10);
     assert_eq!(losses.len(), 1, "{losses:?}");
-    assert_eq!((losses[0].holder.as_str(), losses[0].records), ("session s4", 299));
-    assert_eq!(got_by(&mut world, 3), ["for 3"]);
-    assert_eq!(got_by(&mut world, 4), ["m98", "m99"]);
+    assert_eq!((losses[0].consumer.as_str(), losses[0].records), ("session s4", 299));
+    assert_eq!(reconnect_session(&mut broker, 3), ["for 3"]);
+    assert_eq!(reconnect_session(&mut broker, 4), ["m98", "m99"]);
 }
 
 #[test]
@@ -113,113 +114,124 @@ fn a_subject_of_a_protocols_own_waits_for_its_sessions_and_has_no_view() {
     let default_stream = DefaultStream {
         partitions: 1,
         max_bytes: Some(10_000),
-        ..Setting::default().default_stream
+        ..TestConfig::default().default_stream
     };
-    let mut world =
-        World::with(Arc::new(memory()), Setting { default_stream, ..Setting::default() });
-    world.claim(conn(3), "s3", false, 10);
-    let own = Subscribe { space: Space::named("one"), ..subscription(1, "$a/#", true) };
-    world.ask(conn(3), Request::Subscribe(own));
-    world.gone(conn(3));
+    let mut broker = TestBroker::with(
+        Arc::new(memory()),
+        TestConfig { default_stream, ..TestConfig::default() },
+    );
+    broker.attach(conn(3), "s3", false, 10);
+    let own = Subscribe { exchange: Exchange::named("one"), ..subscription(1, "$a/#", true) };
+    broker.request(conn(3), Request::Subscribe(own));
+    broker.disconnect(conn(3));
     for space in ["other", "one"] {
-        let mut publish = message("$a/b", space, Assurance::AtLeastOnce);
+        let mut publish = message("$a/b", space, DeliveryGuarantee::AtLeastOnce);
         let Address::Subject(of, _) = &mut publish.to else { panic!() };
-        *of = Space::named(space);
-        world.ask(conn(1), Request::Publish(publish));
+        *of = Exchange::named(space);
+        broker.request(conn(1), Request::Publish(publish));
     }
-    assert_eq!(describe(&mut world, name("_x24a.b"), false).refused, Some(Refusal::NotFound));
-    publish(&mut world, 0, 1_000);
+    assert_eq!(describe(&mut broker, name("_x24a.b"), false).error, Some(RequestError::NotFound));
+    publish(&mut broker, 0, 1_000);
     for _ in 0..22 {
-        world.pass(Duration::from_secs(1));
+        broker.advance(Duration::from_secs(1));
     }
-    assert!((1..200).contains(&held_bytes(&world)), "{} for one message", held_bytes(&world));
-    assert_eq!(got_by(&mut world, 3), ["one"]);
+    assert!((1..200).contains(&pinned_bytes(&broker)), "{} for one message", pinned_bytes(&broker));
+    assert_eq!(reconnect_session(&mut broker, 3), ["one"]);
 }
 
 #[test]
 fn when_all_await_too_much_together_those_that_await_most_lose_it() {
-    let mut world = world();
-    declare(&mut world, "t", "t/#", Retention { held_bytes: Some(1_000), ..short() });
+    let mut broker = setup();
+    declare(&mut broker, "t", "t/#", Retention { max_pinned_bytes: Some(1_000), ..two_records() });
     for number in 3..23 {
-        away_from(&mut world, number, &format!("t/{number}"));
+        offline_session(&mut broker, number, &format!("t/{number}"));
         let body = "x".repeat(if number == 3 { 800 } else { 500 });
-        world.publish(conn(1), &format!("t/{number}"), &body, Assurance::AtLeastOnce);
+        broker.publish(conn(1), &format!("t/{number}"), &body, DeliveryGuarantee::AtLeastOnce);
     }
-    publish(&mut world, 0, 100);
+    publish(&mut broker, 0, 100);
     for _ in 0..22 {
-        pass(&mut world, 1);
+        advance_secs(&mut broker, 1);
     }
-    let losses = world.broker.losses(20);
-    assert!(losses.iter().any(|loss| loss.holder == "session s3"), "{losses:?}");
-    let left = (3..23).filter(|number| !got_by(&mut world, *number).is_empty()).count();
+    let losses = broker.inner.dropped_records(20);
+    assert!(losses.iter().any(|loss| loss.consumer == "session s3"), "{losses:?}");
+    let left = (3..23).filter(|number| !reconnect_session(&mut broker, *number).is_empty()).count();
     assert!((15..20).contains(&left), "{left} have theirs");
 }
 
 #[test]
 fn what_an_owner_was_handed_stays_without_a_subscription() {
-    let mut world = world();
-    declare(&mut world, "t", "t/#", Retention { held_bytes: Some(1_000), ..short() });
-    world.claim(conn(3), "s3", false, 10);
-    world.subscribe(conn(3), 1, "t/3", true);
-    world.publish(conn(1), "t/3", "begun", Assurance::AtLeastOnce);
-    assert_eq!(world.take(conn(3)), ["begun"]);
-    world.ask(conn(3), Request::Unsubscribe(1));
-    publish(&mut world, 0, 100);
+    let mut broker = setup();
+    declare(&mut broker, "t", "t/#", Retention { max_pinned_bytes: Some(1_000), ..two_records() });
+    broker.attach(conn(3), "s3", false, 10);
+    broker.subscribe(conn(3), 1, "t/3", true);
+    broker.publish(conn(1), "t/3", "begun", DeliveryGuarantee::AtLeastOnce);
+    assert_eq!(broker.take(conn(3)), ["begun"]);
+    broker.request(conn(3), Request::Unsubscribe(1));
+    publish(&mut broker, 0, 100);
     for _ in 0..22 {
-        pass(&mut world, 1);
+        advance_secs(&mut broker, 1);
     }
-    world.gone(conn(3));
-    assert_eq!(got_by(&mut world, 3), ["begun"]);
+    broker.disconnect(conn(3));
+    assert_eq!(reconnect_session(&mut broker, 3), ["begun"]);
 }
 
 #[test]
 fn a_session_whose_owner_settles_nothing_is_held_to_it_too() {
-    let mut world = world();
-    declare(&mut world, "t", "t/#", Retention { held_bytes: Some(1_000), ..short() });
-    world.claim(conn(2), "s", false, 10);
-    world.subscribe(conn(2), 1, "t/#", true);
-    publish(&mut world, 0, 100);
-    let got = world.take_deliveries(conn(2));
+    let mut broker = setup();
+    declare(&mut broker, "t", "t/#", Retention { max_pinned_bytes: Some(1_000), ..two_records() });
+    broker.attach(conn(2), "s", false, 10);
+    broker.subscribe(conn(2), 1, "t/#", true);
+    publish(&mut broker, 0, 100);
+    let got = broker.take_deliveries(conn(2));
     assert_eq!(got.len(), 10, "its window is full");
     for _ in 0..11 {
-        pass(&mut world, 1);
+        advance_secs(&mut broker, 1);
     }
-    assert_eq!(held_bytes(&world), 0);
-    assert!(world.broker.stats().lost > 80);
+    assert_eq!(pinned_bytes(&broker), 0);
+    assert!(broker.inner.stats().pinned_records_dropped > 80);
     let tags = got.iter().filter_map(|delivery| delivery.tag).collect();
-    world.ask(conn(2), Request::Settle(Settle { tags, how: Settlement::Ack }));
-    publish(&mut world, 100, 1);
-    let next = world.take(conn(2));
+    broker.request(conn(2), Request::Settle(Settle { tags, outcome: Settlement::Ack }));
+    publish(&mut broker, 100, 1);
+    let next = broker.take(conn(2));
     assert_eq!(next.last().map(String::as_str), Some("m100"), "{next:?}: it goes on");
 }
 
 #[test]
 fn what_was_out_of_sight_for_too_long_goes_and_nothing_younger() {
-    let mut world = world();
-    declare(&mut world, "t", "t/#", Retention { held_age_ms: Some(600_000), ..short() });
-    away(&mut world);
-    publish(&mut world, 0, 10);
+    let mut broker = setup();
+    declare(
+        &mut broker,
+        "t",
+        "t/#",
+        Retention { max_pinned_age_ms: Some(600_000), ..two_records() },
+    );
+    go_offline(&mut broker);
+    publish(&mut broker, 0, 10);
     for _ in 0..30 {
-        pass(&mut world, 10);
+        advance_secs(&mut broker, 10);
     }
-    publish(&mut world, 10, 10);
+    publish(&mut broker, 10, 10);
     for _ in 0..20 {
-        pass(&mut world, 10);
+        advance_secs(&mut broker, 10);
     }
-    assert_eq!(world.broker.stats().lost, 0, "500 s");
+    assert_eq!(broker.inner.stats().pinned_records_dropped, 0, "500 s");
     for _ in 0..20 {
-        pass(&mut world, 10);
+        advance_secs(&mut broker, 10);
     }
-    assert_eq!(world.broker.stats().lost, 8, "those that were out of sight at the start");
-    let got = back(&mut world);
+    assert_eq!(
+        broker.inner.stats().pinned_records_dropped,
+        8,
+        "those that were out of sight at the start"
+    );
+    let got = reconnect(&mut broker);
     assert_eq!(got.first().map(String::as_str), Some("m8"));
     assert_eq!(got.len(), 12);
 }
 
 #[test]
 fn a_queue_lets_go_of_references_beyond_its_quota() {
-    let mut world = world();
-    declare(&mut world, "t", "t/#", Retention { held_bytes: Some(1_000), ..short() });
+    let mut broker = setup();
+    declare(&mut broker, "t", "t/#", Retention { max_pinned_bytes: Some(1_000), ..two_records() });
     let queue = Bytes::from_static(b"q");
     let declaration = QueueDeclaration {
         name: queue.clone(),
@@ -229,26 +241,26 @@ fn a_queue_lets_go_of_references_beyond_its_quota() {
         arguments: Bytes::new(),
         options: None,
     };
-    world.ask(conn(2), Request::Declare(Declare::Queue(declaration)));
+    broker.request(conn(2), Request::Declare(Declare::Queue(declaration)));
     let binding = Binding {
-        source: Space::SHARED,
+        source: Exchange::SHARED,
         target: BindTarget::Queue(queue.clone()),
         filter: Filter::mqtt(&Bytes::from_static(b"t/#")).unwrap(),
         headers: None,
         identity: Bytes::new(),
         durable: true,
     };
-    world.ask(conn(2), Request::Bind(binding));
-    publish(&mut world, 0, 100);
-    assert!(held_bytes(&world) > 1_000);
+    broker.request(conn(2), Request::Bind(binding));
+    publish(&mut broker, 0, 100);
+    assert!(pinned_bytes(&broker) > 1_000);
     for _ in 0..11 {
-        pass(&mut world, 1);
+        advance_secs(&mut broker, 1);
     }
-    assert_eq!(held_bytes(&world), 0);
-    assert_eq!(world.broker.losses(10)[0].holder, "queue q");
+    assert_eq!(pinned_bytes(&broker), 0);
+    assert_eq!(broker.inner.dropped_records(10)[0].consumer, "queue q");
     let mut got = Vec::new();
     while let Some(Reply::Pulled(Some(pulled))) =
-        world.ask(conn(2), Request::Pull(Pull { queue: queue.clone(), no_ack: true }))
+        broker.request(conn(2), Request::Pull(Pull { queue: queue.clone(), no_ack: true }))
     {
         got.push(String::from_utf8(pulled.delivery.message.record.payload().to_vec()).unwrap());
     }

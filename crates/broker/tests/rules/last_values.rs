@@ -3,121 +3,123 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use broker::LastValueBounds;
+use broker::RetainedLimits;
 use model::limits::Limits;
-use model::record::Assurance;
-use protocol::{Message, Publish, Refusal, Reply, Request};
+use model::record::DeliveryGuarantee;
+use protocol::{Message, Publish, Reply, Request, RequestError};
 
-use Assurance::{AtLeastOnce, AtMostOnce};
+use DeliveryGuarantee::{AtLeastOnce, AtMostOnce};
 
-use crate::world::{Setting, World, conn, memory, message, subscription};
+use crate::world::{TestBroker, TestConfig, conn, memory, message, subscription};
 
-fn world(last_values: LastValueBounds) -> World {
-    World::with(Arc::new(memory()), Setting { last_values, ..Setting::default() })
+fn setup(limits: RetainedLimits) -> TestBroker {
+    TestBroker::with(Arc::new(memory()), TestConfig { retained: limits, ..TestConfig::default() })
 }
 
-fn retained(subject: &str, body: &str, assurance: Assurance) -> Request {
-    let mut publish = message(subject, body, assurance);
+fn retained(subject: &str, body: &str, guarantee: DeliveryGuarantee) -> Request {
+    let mut publish = message(subject, body, guarantee);
     publish.record.retain = true;
     Request::Publish(publish)
 }
 
-fn seen_by(world: &mut World, number: u32) -> Vec<String> {
-    world.subscribe(conn(number), 1, "#", false);
-    let got = world.take(conn(number));
-    world.gone(conn(number));
+fn seen_by(broker: &mut TestBroker, number: u32) -> Vec<String> {
+    broker.subscribe(conn(number), 1, "#", false);
+    let got = broker.take(conn(number));
+    broker.disconnect(conn(number));
     got
 }
 
 #[test]
 fn last_values_beyond_their_bounds_are_refused_or_delivered_without_being_kept() {
-    let bounds = |count, bytes| LastValueBounds { count, bytes, age_ms: None };
-    for last_values in [bounds(2, 1 << 20), bounds(100, 12)] {
-        let mut world = world(last_values);
+    let bounds =
+        |max_messages, max_bytes| RetainedLimits { max_messages, max_bytes, max_age_ms: None };
+    for limits in [bounds(2, 1 << 20), bounds(100, 12)] {
+        let mut broker = setup(limits);
         for subject in ["a", "b"] {
-            world.ask(conn(1), retained(subject, "first", AtLeastOnce));
+            broker.request(conn(1), retained(subject, "first", AtLeastOnce));
         }
-        world.subscribe(conn(2), 1, "#", false);
-        assert_eq!(world.take(conn(2)), ["first", "first"]);
-        let refused = world.ask(conn(1), retained("c", "third", AtLeastOnce));
-        assert!(matches!(refused, Some(Reply::Refused(Refusal::Limit(_)))), "{refused:?}");
-        assert!(world.take(conn(2)).is_empty());
-        world.tell(conn(1), retained("c", "third", AtMostOnce));
-        assert_eq!(world.take(conn(2)), ["third"], "its publisher cannot be told");
-        assert_eq!(world.stats().last_values_refused, 2);
-        world.ask(conn(1), retained("a", "other", AtLeastOnce));
-        assert_eq!(seen_by(&mut world, 3), ["other", "first"], "one that is there may change");
-        world.ask(conn(1), retained("a", "", AtLeastOnce));
-        world.ask(conn(1), retained("c", "third", AtLeastOnce));
-        assert_eq!(seen_by(&mut world, 4), ["first", "third"], "there is room again");
+        broker.subscribe(conn(2), 1, "#", false);
+        assert_eq!(broker.take(conn(2)), ["first", "first"]);
+        let rejected = broker.request(conn(1), retained("c", "third", AtLeastOnce));
+        assert!(matches!(rejected, Some(Reply::Error(RequestError::Limit(_)))), "{rejected:?}");
+        assert!(broker.take(conn(2)).is_empty());
+        broker.send_oneway(conn(1), retained("c", "third", AtMostOnce));
+        assert_eq!(broker.take(conn(2)), ["third"], "its publisher cannot be told");
+        assert_eq!(broker.stats().retained_messages_rejected, 2);
+        broker.request(conn(1), retained("a", "other", AtLeastOnce));
+        assert_eq!(seen_by(&mut broker, 3), ["other", "first"], "one that is there may change");
+        broker.request(conn(1), retained("a", "", AtLeastOnce));
+        broker.request(conn(1), retained("c", "third", AtLeastOnce));
+        assert_eq!(seen_by(&mut broker, 4), ["first", "third"], "there is room again");
     }
 }
 
 #[test]
 fn new_subscriptions_begin_with_what_the_server_says_though_it_is_not_stored() {
-    let mut world = world(LastValueBounds { count: 1, ..LastValueBounds::default() });
-    let desk = world.broker.desk(0);
-    let say = |body| {
+    let mut broker = setup(RetainedLimits { max_messages: 1, ..RetainedLimits::default() });
+    let handle = broker.inner.handle(0);
+    let set_volatile = |body| {
         let Publish { to, record, .. } = message("own", body, AtMostOnce);
-        desk.begin_with(conn(1), Message::new(to, record, None));
+        handle.set_volatile_retained(conn(1), Message::new(to, record, None));
     };
-    world.subscribe(conn(2), 1, "#", false);
-    say("before");
-    say("now");
-    assert!(world.take(conn(2)).is_empty(), "nobody is told");
-    world.ask(conn(1), retained("a", "stored", AtLeastOnce));
-    assert_eq!(seen_by(&mut world, 3), ["stored", "now"], "it takes nobody's room");
-    assert_eq!(world.stats().last_values, 1);
-    let mut world = world.restarted();
-    assert_eq!(seen_by(&mut world, 4), ["stored"]);
+    broker.subscribe(conn(2), 1, "#", false);
+    set_volatile("before");
+    set_volatile("now");
+    assert!(broker.take(conn(2)).is_empty(), "nobody is told");
+    broker.request(conn(1), retained("a", "stored", AtLeastOnce));
+    assert_eq!(seen_by(&mut broker, 3), ["stored", "now"], "it takes nobody's room");
+    assert_eq!(broker.stats().retained_messages, 1);
+    let mut broker = broker.restarted();
+    assert_eq!(seen_by(&mut broker, 4), ["stored"]);
 }
 
 #[test]
 fn a_last_value_may_be_as_long_as_any_message() {
-    let mut world = World::new();
-    let body = "x".repeat(Limits::default().message_bytes);
-    let reply = world.ask(conn(1), retained("a", &body, AtLeastOnce));
+    let mut broker = TestBroker::new();
+    let body = "x".repeat(Limits::default().max_message_bytes);
+    let reply = broker.request(conn(1), retained("a", &body, AtLeastOnce));
     assert!(matches!(reply, Some(Reply::Published(_))), "{reply:?}");
-    assert!(seen_by(&mut world, 2) == [body], "it is kept whole");
+    assert!(seen_by(&mut broker, 2) == [body], "it is kept whole");
 }
 
 #[test]
 fn last_values_go_when_their_time_is_over_with_their_rows() {
-    let mut world = world(LastValueBounds { age_ms: Some(60_000), ..LastValueBounds::default() });
+    let mut broker =
+        setup(RetainedLimits { max_age_ms: Some(60_000), ..RetainedLimits::default() });
     for (subject, expires_in) in [("long", Some(600_000)), ("short", Some(10_000)), ("usual", None)]
     {
         let mut publish = message(subject, subject, AtLeastOnce);
         publish.record.retain = true;
         if let Some(ms) = expires_in {
-            publish.record.properties_mut().expires_at_ms = Some(world.now.unix_ms + ms);
+            publish.record.properties_mut().expires_at_ms = Some(broker.now.unix_ms + ms);
         }
-        world.ask(conn(1), Request::Publish(publish));
+        broker.request(conn(1), Request::Publish(publish));
     }
-    assert_eq!(seen_by(&mut world, 2), ["long", "short", "usual"]);
-    world.pass(Duration::from_secs(20));
-    assert_eq!(seen_by(&mut world, 3), ["long", "usual"]);
-    world.pass(Duration::from_secs(60));
-    assert_eq!(seen_by(&mut world, 4), ["long"]);
-    assert_eq!(world.stats().last_values, 1);
-    let mut world = world.restarted();
-    assert_eq!(seen_by(&mut world, 5), ["long"]);
+    assert_eq!(seen_by(&mut broker, 2), ["long", "short", "usual"]);
+    broker.advance(Duration::from_secs(20));
+    assert_eq!(seen_by(&mut broker, 3), ["long", "usual"]);
+    broker.advance(Duration::from_secs(60));
+    assert_eq!(seen_by(&mut broker, 4), ["long"]);
+    assert_eq!(broker.stats().retained_messages, 1);
+    let mut broker = broker.restarted();
+    assert_eq!(seen_by(&mut broker, 5), ["long"]);
 }
 
 #[test]
 fn last_values_come_a_page_at_a_time_as_fast_as_their_receiver_takes_them() {
-    let mut world = World::new();
+    let mut broker = TestBroker::new();
     for n in 0..1_000 {
-        world.ask(conn(1), retained(&format!("a/{n}"), &n.to_string(), AtMostOnce));
+        broker.request(conn(1), retained(&format!("a/{n}"), &n.to_string(), AtMostOnce));
     }
     let conn = conn(2);
-    world.subscribe(conn, 9, "other", false);
-    world.flow(conn, true);
-    world.subscribe(conn, 1, "a/#", false);
-    world.subscribe(conn, 2, "#", false);
-    assert!(world.take(conn).is_empty(), "it takes nothing at present");
+    broker.subscribe(conn, 9, "other", false);
+    broker.set_paused(conn, true);
+    broker.subscribe(conn, 1, "a/#", false);
+    broker.subscribe(conn, 2, "#", false);
+    assert!(broker.take(conn).is_empty(), "it takes nothing at present");
     let mut got = Vec::new();
     while got.len() < 2_000 {
-        let page = world.take_some(conn);
+        let page = broker.take_next_page(conn);
         assert!((1..=256).contains(&page.len()), "{} at a time", page.len());
         got.extend(page.iter().map(|delivery| delivery.matched.as_slice()[0]));
     }
@@ -127,40 +129,40 @@ fn last_values_come_a_page_at_a_time_as_fast_as_their_receiver_takes_them() {
 
 #[test]
 fn last_values_wait_once_for_a_subscription_however_often_it_is_made() {
-    let mut world = World::new();
-    world.ask(conn(1), retained("a", "x", AtMostOnce));
-    world.subscribe(conn(2), 9, "other", false);
-    world.flow(conn(2), true);
+    let mut broker = TestBroker::new();
+    broker.request(conn(1), retained("a", "x", AtMostOnce));
+    broker.subscribe(conn(2), 9, "other", false);
+    broker.set_paused(conn(2), true);
     for _ in 0..100 {
-        world.subscribe(conn(2), 1, "a", false);
+        broker.subscribe(conn(2), 1, "a", false);
     }
-    world.flow(conn(2), false);
-    assert_eq!(world.take(conn(2)), ["x"]);
+    broker.set_paused(conn(2), false);
+    assert_eq!(broker.take(conn(2)), ["x"]);
 }
 
 #[test]
 fn a_few_last_values_among_many_others_are_looked_for_in_several_turns() {
-    let mut world = World::new();
+    let mut broker = TestBroker::new();
     for n in 0..5_000 {
-        world.tell(conn(1), retained(&format!("devices/{n:04}/state"), "on", AtMostOnce));
+        broker.send_oneway(conn(1), retained(&format!("devices/{n:04}/state"), "on", AtMostOnce));
     }
-    world.tell(conn(1), retained("devices/4321/alarm", "fire", AtMostOnce));
-    world.start(conn(2), Request::Subscribe(subscription(1, "devices/+/alarm", false)));
-    assert!(world.take(conn(2)).is_empty(), "others have their turn in between");
-    world.settle_down();
-    assert_eq!(world.take(conn(2)), ["fire"]);
+    broker.send_oneway(conn(1), retained("devices/4321/alarm", "fire", AtMostOnce));
+    broker.start(conn(2), Request::Subscribe(subscription(1, "devices/+/alarm", false)));
+    assert!(broker.take(conn(2)).is_empty(), "others have their turn in between");
+    broker.run_until_idle();
+    assert_eq!(broker.take(conn(2)), ["fire"]);
 }
 
 #[test]
 fn many_last_values_are_all_there_after_a_restart() {
-    let mut world = World::new();
+    let mut broker = TestBroker::new();
     for n in 0..25_001 {
-        world.ask(conn(1), retained(&format!("a/{n}"), &n.to_string(), AtMostOnce));
+        broker.request(conn(1), retained(&format!("a/{n}"), &n.to_string(), AtMostOnce));
     }
-    let mut world = world.restarted();
-    assert_eq!(world.stats().last_values, 25_001);
+    let mut broker = broker.restarted();
+    assert_eq!(broker.stats().retained_messages, 25_001);
     for n in ["0", "9999", "10000", "25000"] {
-        world.subscribe(conn(2), 1, &format!("a/{n}"), false);
-        assert_eq!(world.take(conn(2)), [n]);
+        broker.subscribe(conn(2), 1, &format!("a/{n}"), false);
+        assert_eq!(broker.take(conn(2)), [n]);
     }
 }

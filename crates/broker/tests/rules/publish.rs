@@ -2,18 +2,18 @@
 
 use std::sync::Arc;
 
-use crate::choked::Choked;
-use crate::world::{World, conn, message, payload, subscription};
+use crate::choked::FaultyEngine;
+use crate::world::{TestBroker, conn, message, payload, subscription};
 use bytes::Bytes;
-use model::record::{Address, Assurance};
+use model::record::{Address, DeliveryGuarantee};
 use model::render;
 use protocol::{
-    Append, Destroy, Group, Position, Published, Read, ReadItem, Refusal, Reply, Request,
-    Retention, StreamRef, StreamStatus, Wait,
+    AckLevel, Append, Delete, Position, Published, Read, ReadItem, Reply, Request, RequestError,
+    Retention, StreamRef, StreamStatus, SubscriptionGroup,
 };
 use storage::batch;
 
-use Assurance::{AtLeastOnce, AtMostOnce};
+use DeliveryGuarantee::{AtLeastOnce, AtMostOnce};
 
 fn matched(reply: &Reply) -> u32 {
     match reply {
@@ -26,9 +26,9 @@ pub(crate) fn name(name: &str) -> StreamRef {
     StreamRef::Name(Bytes::copy_from_slice(name.as_bytes()))
 }
 
-pub(crate) fn describe(world: &mut World, stream: StreamRef, create: bool) -> StreamStatus {
+pub(crate) fn describe(broker: &mut TestBroker, stream: StreamRef, create: bool) -> StreamStatus {
     let request = Request::DescribeStreams { streams: Some(vec![stream]), create };
-    match world.ask(conn(9), request) {
+    match broker.request(conn(9), request) {
         Some(Reply::Streams(mut statuses)) => statuses.remove(0),
         other => panic!("{other:?}"),
     }
@@ -42,7 +42,7 @@ pub(crate) fn read_from(stream: StreamRef, offset: u64, wait_ms: u64) -> Request
 /// The visible records of an answer: offset and value.
 pub(crate) fn records(reply: Option<Reply>) -> Vec<(u64, String)> {
     let Some(Reply::Read(outcomes)) = reply else { panic!("{reply:?}") };
-    assert_eq!(outcomes[0].refused, None);
+    assert_eq!(outcomes[0].error, None);
     outcomes[0]
         .batches
         .iter()
@@ -54,113 +54,117 @@ pub(crate) fn records(reply: Option<Reply>) -> Vec<(u64, String)> {
 
 #[test]
 fn a_live_message_reaches_each_connection_once_with_all_its_subscriptions() {
-    let mut world = World::new();
-    world.subscribe(conn(1), 1, "a/#", false);
-    world.subscribe(conn(1), 2, "a/+", false);
-    world.subscribe(conn(2), 1, "b", false);
-    let reply = world.publish(conn(3), "a/x", "hi", AtMostOnce);
+    let mut broker = TestBroker::new();
+    broker.subscribe(conn(1), 1, "a/#", false);
+    broker.subscribe(conn(1), 2, "a/+", false);
+    broker.subscribe(conn(2), 1, "b", false);
+    let reply = broker.publish(conn(3), "a/x", "hi", AtMostOnce);
     assert_eq!(matched(&reply), 1);
-    let got = world.take_deliveries(conn(1));
+    let got = broker.take_deliveries(conn(1));
     assert_eq!(got.len(), 1);
     assert_eq!(got[0].matched.as_slice(), [1, 2]);
     assert!(got[0].tag.is_none());
-    assert!(world.take(conn(2)).is_empty());
+    assert!(broker.take(conn(2)).is_empty());
 }
 
 #[test]
 fn a_member_of_a_group_gets_each_message_alone_and_own_messages_can_be_skipped() {
-    let mut world = World::new();
+    let mut broker = TestBroker::new();
     for n in 1..=2 {
         let mut subscribe = subscription(1, "jobs", false);
-        subscribe.group = Some(Group::Named(Bytes::from_static(b"g")));
-        world.ask(conn(n), Request::Subscribe(subscribe));
+        subscribe.group = Some(SubscriptionGroup::Named(Bytes::from_static(b"g")));
+        broker.request(conn(n), Request::Subscribe(subscribe));
     }
     let mut own = subscription(1, "jobs", false);
-    own.skip_own = true;
-    world.ask(conn(3), Request::Subscribe(own));
+    own.no_local = true;
+    broker.request(conn(3), Request::Subscribe(own));
     for _ in 0..4 {
-        assert_eq!(matched(&world.publish(conn(3), "jobs", "j", AtMostOnce)), 1, "one member");
+        assert_eq!(matched(&broker.publish(conn(3), "jobs", "j", AtMostOnce)), 1, "one member");
     }
-    assert_eq!((world.take(conn(1)).len(), world.take(conn(2)).len()), (2, 2));
-    assert!(world.take(conn(3)).is_empty());
+    assert_eq!((broker.take(conn(1)).len(), broker.take(conn(2)).len()), (2, 2));
+    assert!(broker.take(conn(3)).is_empty());
 }
 
 #[test]
 fn a_member_that_leaves_is_answered_behind_what_all_workers_have_for_it() {
-    let mut world = World::new();
+    let mut broker = TestBroker::new();
     let mut subscribe = subscription(1, "jobs", false);
-    subscribe.group = Some(Group::Named(Bytes::from_static(b"g")));
-    world.ask(conn(1), Request::Subscribe(subscribe));
-    let token = world.start(conn(1), Request::Unsubscribe(1));
-    assert!(!world.got.replies.contains_key(&token), "another worker has yet to look");
-    world.settle_down();
-    assert!(matches!(world.got.replies.remove(&token), Some(Reply::Done)));
-    assert_eq!(matched(&world.publish(conn(3), "jobs", "j", AtMostOnce)), 0);
+    subscribe.group = Some(SubscriptionGroup::Named(Bytes::from_static(b"g")));
+    broker.request(conn(1), Request::Subscribe(subscribe));
+    let token = broker.start(conn(1), Request::Unsubscribe(1));
+    assert!(!broker.sink.replies.contains_key(&token), "another worker has yet to look");
+    broker.run_until_idle();
+    assert!(matches!(broker.sink.replies.remove(&token), Some(Reply::Done)));
+    assert_eq!(matched(&broker.publish(conn(3), "jobs", "j", AtMostOnce)), 0);
 }
 
 #[test]
 fn a_connection_that_is_gone_gets_nothing_and_counts_for_nothing() {
-    let mut world = World::new();
-    world.subscribe(conn(1), 1, "a", false);
-    world.gone(conn(1));
-    assert_eq!(matched(&world.publish(conn(2), "a", "x", AtMostOnce)), 0);
+    let mut broker = TestBroker::new();
+    broker.subscribe(conn(1), 1, "a", false);
+    broker.disconnect(conn(1));
+    assert_eq!(matched(&broker.publish(conn(2), "a", "x", AtMostOnce)), 0);
 }
 
 #[test]
 fn what_must_last_is_read_back_by_name_as_a_view_with_a_lasting_id() {
-    let mut world = World::new();
-    assert_eq!(describe(&mut world, name("f.t"), false).refused, Some(Refusal::NotFound));
-    world.publish(conn(1), "f/t", "one", AtLeastOnce);
-    world.publish(conn(1), "f/other", "no", AtLeastOnce);
-    world.publish(conn(1), "f/t", "two", AtLeastOnce);
-    let view = describe(&mut world, name("f.t"), true);
-    assert_eq!((view.refused.clone(), view.partitions), (None, 1));
-    let mut world = world.restarted();
-    assert_eq!(describe(&mut world, name("f.t"), false).id, view.id);
-    let values: Vec<String> = records(world.ask(conn(9), read_from(StreamRef::Id(view.id), 0, 0)))
-        .into_iter()
-        .map(|(_, value)| value)
-        .collect();
+    let mut broker = TestBroker::new();
+    assert_eq!(describe(&mut broker, name("f.t"), false).error, Some(RequestError::NotFound));
+    broker.publish(conn(1), "f/t", "one", AtLeastOnce);
+    broker.publish(conn(1), "f/other", "no", AtLeastOnce);
+    broker.publish(conn(1), "f/t", "two", AtLeastOnce);
+    let view = describe(&mut broker, name("f.t"), true);
+    assert_eq!((view.error.clone(), view.partitions), (None, 1));
+    let mut broker = broker.restarted();
+    assert_eq!(describe(&mut broker, name("f.t"), false).id, view.id);
+    let values: Vec<String> =
+        records(broker.request(conn(9), read_from(StreamRef::Id(view.id), 0, 0)))
+            .into_iter()
+            .map(|(_, value)| value)
+            .collect();
     assert_eq!(values, ["one", "two"]);
 }
 
 #[test]
 fn an_unstored_message_is_stored_while_a_view_of_its_subject_is_read() {
-    let mut world = World::new();
-    world.publish(conn(1), "v/x", "kept", AtLeastOnce);
-    world.publish(conn(1), "v/x", "lost", AtMostOnce);
-    let view = describe(&mut world, name("v.x"), false);
-    world.publish(conn(1), "v/x", "leased", AtMostOnce);
-    let values = records(world.ask(conn(9), read_from(StreamRef::Id(view.id), 0, 0)));
+    let mut broker = TestBroker::new();
+    broker.publish(conn(1), "v/x", "kept", AtLeastOnce);
+    broker.publish(conn(1), "v/x", "lost", AtMostOnce);
+    let view = describe(&mut broker, name("v.x"), false);
+    broker.publish(conn(1), "v/x", "leased", AtMostOnce);
+    let values = records(broker.request(conn(9), read_from(StreamRef::Id(view.id), 0, 0)));
     assert_eq!(values.iter().map(|v| v.1.as_str()).collect::<Vec<_>>(), ["kept", "leased"]);
-    world.pass(std::time::Duration::from_secs(31));
-    world.publish(conn(1), "v/x", "late", AtMostOnce);
-    let values = records(world.ask(conn(9), read_from(StreamRef::Id(view.id), 0, 0)));
+    broker.advance(std::time::Duration::from_secs(31));
+    broker.publish(conn(1), "v/x", "late", AtMostOnce);
+    let values = records(broker.request(conn(9), read_from(StreamRef::Id(view.id), 0, 0)));
     assert_eq!(values.len(), 2, "the lease ended 30 s after the last reading");
 }
 
 #[test]
 fn whoever_asks_for_a_name_that_is_unknown_finds_what_came_meanwhile() {
-    let mut world = World::new();
-    assert_eq!(describe(&mut world, name("u.x"), false).refused, Some(Refusal::NotFound));
-    world.publish(conn(1), "u/x", "meanwhile", AtMostOnce);
-    assert_eq!(describe(&mut world, name("u.x"), false).refused, None);
-    let values = records(world.ask(conn(9), read_from(name("u.x"), 0, 0)));
+    let mut broker = TestBroker::new();
+    assert_eq!(describe(&mut broker, name("u.x"), false).error, Some(RequestError::NotFound));
+    broker.publish(conn(1), "u/x", "meanwhile", AtMostOnce);
+    assert_eq!(describe(&mut broker, name("u.x"), false).error, None);
+    let values = records(broker.request(conn(9), read_from(name("u.x"), 0, 0)));
     assert_eq!(values.iter().map(|v| v.1.as_str()).collect::<Vec<_>>(), ["meanwhile"]);
 }
 
 #[test]
 fn a_made_stream_captures_its_subject_whatever_the_assurance() {
-    let mut world = World::new();
-    let made = describe(&mut world, name("k.t"), true);
-    assert_eq!(made.refused, None);
-    world.subscribe(conn(1), 1, "k/t", false);
-    let token = world.start(conn(2), Request::Publish(message("k/t", "x", AtMostOnce)));
-    assert!(world.take(conn(1)).is_empty(), "nobody sees an offset before its commit");
-    world.settle_down();
-    assert!(world.got.replies.contains_key(&token));
-    assert_eq!(world.take(conn(1)), ["x"]);
-    assert_eq!(records(world.ask(conn(9), read_from(name("k.t"), 0, 0))), [(0, "x".to_owned())]);
+    let mut broker = TestBroker::new();
+    let made = describe(&mut broker, name("k.t"), true);
+    assert_eq!(made.error, None);
+    broker.subscribe(conn(1), 1, "k/t", false);
+    let token = broker.start(conn(2), Request::Publish(message("k/t", "x", AtMostOnce)));
+    assert!(broker.take(conn(1)).is_empty(), "nobody sees an offset before its commit");
+    broker.run_until_idle();
+    assert!(broker.sink.replies.contains_key(&token));
+    assert_eq!(broker.take(conn(1)), ["x"]);
+    assert_eq!(
+        records(broker.request(conn(9), read_from(name("k.t"), 0, 0))),
+        [(0, "x".to_owned())]
+    );
 }
 
 pub(crate) fn producer_batch(values: &[&str]) -> Bytes {
@@ -177,41 +181,41 @@ pub(crate) fn producer_batch(values: &[&str]) -> Bytes {
 
 pub(crate) fn append(stream: StreamRef, values: &[&str]) -> Request {
     let batch = producer_batch(values);
-    Request::Append(Append { stream, partition: 0, batch, wait: Wait::Stored })
+    Request::Append(Append { stream, partition: 0, batch, ack_level: AckLevel::Stored })
 }
 
 #[test]
 fn a_batch_is_appended_and_told_to_live_subscribers_record_by_record() {
-    let mut world = World::new();
-    describe(&mut world, name("k.b"), true);
-    world.subscribe(conn(1), 1, "k/+", false);
-    let reply = world.ask(conn(2), append(name("k.b"), &["1", "2"]));
+    let mut broker = TestBroker::new();
+    describe(&mut broker, name("k.b"), true);
+    broker.subscribe(conn(1), 1, "k/+", false);
+    let reply = broker.request(conn(2), append(name("k.b"), &["1", "2"]));
     assert!(matches!(reply, Some(Reply::Appended(a)) if a.base_offset == 0), "{reply:?}");
-    assert_eq!(world.take(conn(1)), ["1", "2"]);
+    assert_eq!(broker.take(conn(1)), ["1", "2"]);
     let damaged = Request::Append(Append {
         stream: name("k.b"),
         partition: 0,
         batch: Bytes::from_static(&[0; 70]),
-        wait: Wait::Stored,
+        ack_level: AckLevel::Stored,
     });
-    assert!(matches!(world.ask(conn(2), damaged), Some(Reply::Refused(_))));
+    assert!(matches!(broker.request(conn(2), damaged), Some(Reply::Error(_))));
 }
 
 #[test]
 fn producing_to_a_view_makes_it_a_stream_that_goes_on_where_the_view_ended() {
-    let mut world = World::new();
+    let mut broker = TestBroker::new();
     for n in 0..3 {
-        world.publish(conn(1), "p/x", &n.to_string(), AtLeastOnce);
+        broker.publish(conn(1), "p/x", &n.to_string(), AtLeastOnce);
     }
-    let view = describe(&mut world, name("p.x"), false);
-    let reply = world.ask(conn(2), append(name("p.x"), &["3", "4"]));
+    let view = describe(&mut broker, name("p.x"), false);
+    let reply = broker.request(conn(2), append(name("p.x"), &["3", "4"]));
     let Some(Reply::Appended(appended)) = reply else { panic!("{reply:?}") };
-    assert_eq!(describe(&mut world, name("p.x"), false).id, view.id, "the id stays");
-    world.publish(conn(1), "p/x", "5", AtLeastOnce);
+    assert_eq!(describe(&mut broker, name("p.x"), false).id, view.id, "the id stays");
+    broker.publish(conn(1), "p/x", "5", AtLeastOnce);
     let mut offset = 0;
     let mut values = Vec::new();
     while values.len() < 6 {
-        let read = records(world.ask(conn(9), read_from(name("p.x"), offset, 0)));
+        let read = records(broker.request(conn(9), read_from(name("p.x"), offset, 0)));
         assert!(!read.is_empty(), "stopped at {offset} after {values:?}");
         offset = read.last().unwrap().0 + 1;
         values.extend(read.into_iter().filter(|(at, _)| *at < offset).map(|(_, value)| value));
@@ -222,21 +226,21 @@ fn producing_to_a_view_makes_it_a_stream_that_goes_on_where_the_view_ended() {
 
 #[test]
 fn what_is_on_its_way_when_its_subject_becomes_a_stream_is_read_there() {
-    let engine = Arc::new(Choked::new());
-    let mut world = World::on(engine.clone());
-    world.publish(conn(1), "p/x", "0", AtLeastOnce);
-    describe(&mut world, name("p.x"), false);
-    engine.set_slow(true);
-    let device = world.start(conn(1), Request::Publish(message("p/x", "1", AtLeastOnce)));
-    let producer = world.start(conn(2), append(name("p.x"), &["2"]));
-    engine.set_slow(false);
-    engine.let_go();
-    world.settle_down();
-    assert!(matches!(world.got.replies[&device], Reply::Published(_)));
-    assert!(matches!(world.got.replies[&producer], Reply::Appended(_)));
+    let engine = Arc::new(FaultyEngine::new());
+    let mut broker = TestBroker::on(engine.clone());
+    broker.publish(conn(1), "p/x", "0", AtLeastOnce);
+    describe(&mut broker, name("p.x"), false);
+    engine.hold_writes(true);
+    let device = broker.start(conn(1), Request::Publish(message("p/x", "1", AtLeastOnce)));
+    let producer = broker.start(conn(2), append(name("p.x"), &["2"]));
+    engine.hold_writes(false);
+    engine.release_all();
+    broker.run_until_idle();
+    assert!(matches!(broker.sink.replies[&device], Reply::Published(_)));
+    assert!(matches!(broker.sink.replies[&producer], Reply::Appended(_)));
     let (mut values, mut offset) = (Vec::new(), 0);
     while values.len() < 3 {
-        let read = records(world.ask(conn(9), read_from(name("p.x"), offset, 0)));
+        let read = records(broker.request(conn(9), read_from(name("p.x"), offset, 0)));
         offset = read.last().expect("there is more").0 + 1;
         values.extend(read.into_iter().map(|(_, value)| value));
     }
@@ -245,9 +249,9 @@ fn what_is_on_its_way_when_its_subject_becomes_a_stream_is_read_there() {
 
 #[test]
 fn a_waiting_read_wakes_with_data_on_any_partition_and_answers_in_time_without() {
-    let mut world = World::new();
-    describe(&mut world, name("w.1"), true);
-    describe(&mut world, name("w.2"), true);
+    let mut broker = TestBroker::new();
+    describe(&mut broker, name("w.1"), true);
+    describe(&mut broker, name("w.2"), true);
     let items = ["w.1", "w.2"].map(|n| ReadItem {
         stream: name(n),
         partition: 0,
@@ -257,36 +261,37 @@ fn a_waiting_read_wakes_with_data_on_any_partition_and_answers_in_time_without()
     let read = || {
         Request::Read(Read { items: items.to_vec(), min_bytes: 1, max_bytes: 1000, wait_ms: 500 })
     };
-    let token = world.start(conn(9), read());
-    world.settle_down();
-    assert!(!world.got.replies.contains_key(&token), "it waits");
-    world.publish(conn(1), "w/2", "x", AtMostOnce);
-    let Some(Reply::Read(outcomes)) = world.got.replies.remove(&token) else { panic!() };
+    let token = broker.start(conn(9), read());
+    broker.run_until_idle();
+    assert!(!broker.sink.replies.contains_key(&token), "it waits");
+    broker.publish(conn(1), "w/2", "x", AtMostOnce);
+    let Some(Reply::Read(outcomes)) = broker.sink.replies.remove(&token) else { panic!() };
     assert_eq!((outcomes[0].batches.len(), outcomes[1].batches.len()), (0, 1));
     let items = vec![ReadItem { offset: 1, ..items[1].clone() }];
     let read = Read { items, min_bytes: 1, max_bytes: 1000, wait_ms: 500 };
-    let token = world.start(conn(9), Request::Read(read));
-    world.pass(std::time::Duration::from_millis(501));
-    assert!(world.got.replies.contains_key(&token), "the wait is over");
+    let token = broker.start(conn(9), Request::Read(read));
+    broker.advance(std::time::Duration::from_millis(501));
+    assert!(broker.sink.replies.contains_key(&token), "the wait is over");
 }
 
 #[test]
 fn offsets_are_found_by_position_and_time_in_streams_and_views() {
-    let mut world = World::new();
-    describe(&mut world, name("l.s"), true);
+    let mut broker = TestBroker::new();
+    describe(&mut broker, name("l.s"), true);
     for n in 0..3 {
         for subject in ["l/s", "l/v"] {
-            world.publish(conn(1), subject, &n.to_string(), AtLeastOnce);
+            broker.publish(conn(1), subject, &n.to_string(), AtLeastOnce);
         }
-        world.pass(std::time::Duration::from_millis(100));
+        broker.advance(std::time::Duration::from_millis(100));
     }
-    describe(&mut world, name("l.v"), false);
+    describe(&mut broker, name("l.v"), false);
     for stream in ["l.s", "l.v"] {
-        let mut locate =
-            |position| match world.ask(conn(9), Request::Locate(name(stream), 0, position)) {
-                Some(Reply::Located(located)) => located,
-                other => panic!("{other:?}"),
-            };
+        let mut locate = |position| match broker
+            .request(conn(9), Request::ListOffset(name(stream), 0, position))
+        {
+            Some(Reply::Located(located)) => located,
+            other => panic!("{other:?}"),
+        };
         let first = locate(Position::Earliest).unwrap().offset;
         let middle = locate(Position::Time(1_000_001)).unwrap();
         assert_eq!(middle.timestamp_ms, 1_000_100, "{stream}");
@@ -299,70 +304,70 @@ fn offsets_are_found_by_position_and_time_in_streams_and_views() {
 
 #[test]
 fn last_values_come_with_a_new_subscription_and_survive_a_restart() {
-    let mut world = World::new();
+    let mut broker = TestBroker::new();
     for (subject, body) in
         [("r/1", "old"), ("r/1", "new"), ("r/2", "x"), ("r/3", "gone"), ("r/3", "")]
     {
         let mut publish = message(subject, body, AtMostOnce);
         publish.record.retain = true;
-        world.ask(conn(1), Request::Publish(publish));
+        broker.request(conn(1), Request::Publish(publish));
     }
-    let mut world = world.restarted();
-    world.subscribe(conn(2), 1, "r/#", false);
-    let got = world.take_deliveries(conn(2));
+    let mut broker = broker.restarted();
+    broker.subscribe(conn(2), 1, "r/#", false);
+    let got = broker.take_deliveries(conn(2));
     assert_eq!(got.iter().map(payload).collect::<Vec<_>>(), ["new", "x"]);
-    assert!(got.iter().all(|d| d.last_value && d.message.record.retain));
+    assert!(got.iter().all(|d| d.retained && d.message.record.retain));
 }
 
 #[test]
 fn a_last_value_that_waits_for_the_disk_does_not_undo_a_later_one() {
-    let mut world = World::new();
+    let mut broker = TestBroker::new();
     for (subject, later) in [("o/1", "later"), ("o/2", "")] {
-        for (body, assurance) in [("earlier", AtLeastOnce), (later, AtMostOnce)] {
-            let mut publish = message(subject, body, assurance);
+        for (body, guarantee) in [("earlier", AtLeastOnce), (later, AtMostOnce)] {
+            let mut publish = message(subject, body, guarantee);
             publish.record.retain = true;
-            world.start(conn(1), Request::Publish(publish));
+            broker.start(conn(1), Request::Publish(publish));
         }
     }
-    world.settle_down();
-    world.subscribe(conn(2), 1, "o/#", false);
-    assert_eq!(world.take(conn(2)), ["later"]);
-    world.pass(std::time::Duration::from_secs(11));
-    world.pass(std::time::Duration::from_secs(11));
+    broker.run_until_idle();
+    broker.subscribe(conn(2), 1, "o/#", false);
+    assert_eq!(broker.take(conn(2)), ["later"]);
+    broker.advance(std::time::Duration::from_secs(11));
+    broker.advance(std::time::Duration::from_secs(11));
     let mut publish = message("o/2", "again", AtMostOnce);
     publish.record.retain = true;
-    world.ask(conn(1), Request::Publish(publish));
-    world.subscribe(conn(3), 1, "o/2", false);
-    assert_eq!(world.take(conn(3)), ["again"]);
+    broker.request(conn(1), Request::Publish(publish));
+    broker.subscribe(conn(3), 1, "o/2", false);
+    assert_eq!(broker.take(conn(3)), ["again"]);
 }
 
 #[test]
 fn a_last_value_does_not_overtake_an_earlier_one_that_waits_for_the_disk() {
     for full in [false, true] {
-        let engine = Arc::new(Choked::new());
-        let mut world = World::on(engine.clone());
-        world.subscribe(conn(3), 1, "o/#", false);
-        engine.set_slow(true);
+        let engine = Arc::new(FaultyEngine::new());
+        let mut broker = TestBroker::on(engine.clone());
+        broker.subscribe(conn(3), 1, "o/#", false);
+        engine.hold_writes(true);
         // In logs of both workers.
         let subjects: Vec<String> = (0..8).map(|n| format!("o/{n}")).collect();
         for subject in &subjects {
-            for (body, assurance) in [("offline", AtLeastOnce), ("online", AtMostOnce)] {
-                let mut publish = message(subject, body, assurance);
+            for (body, guarantee) in [("offline", AtLeastOnce), ("online", AtMostOnce)] {
+                let mut publish = message(subject, body, guarantee);
                 publish.record.retain = true;
-                world.start(conn(1), Request::Publish(publish));
+                broker.start(conn(1), Request::Publish(publish));
             }
         }
-        engine.set_slow(false);
+        engine.hold_writes(false);
         engine.set_full(full);
-        engine.let_go();
-        let mut first = world.beside();
-        first.settle_down();
-        world.settle_down();
-        first.got.deliveries.append(&mut world.got.deliveries);
+        engine.release_all();
+        let mut first = broker.detached_worker();
+        first.run_until_idle();
+        broker.run_until_idle();
+        first.sink.deliveries.append(&mut broker.sink.deliveries);
         let seen: &[&str] = if full { &["online"] } else { &["offline", "online"] };
         for subject in &subjects {
             let subject = message(subject, "", AtMostOnce).to;
-            let of_it = first.got.deliveries.iter().filter(|(_, d)| d.message.address == subject);
+            let of_it = first.sink.deliveries.iter().filter(|(_, d)| d.message.address == subject);
             let got: Vec<String> = of_it.map(|(_, delivery)| payload(delivery)).collect();
             assert_eq!(got, seen, "{subject:?}");
         }
@@ -371,21 +376,21 @@ fn a_last_value_does_not_overtake_an_earlier_one_that_waits_for_the_disk() {
 
 #[test]
 fn an_answer_to_an_alias_reaches_the_requester_with_its_correlation() {
-    let mut world = World::new();
-    world.subscribe(conn(1), 1, "answers", false);
-    world.subscribe(conn(2), 1, "service", false);
+    let mut broker = TestBroker::new();
+    broker.subscribe(conn(1), 1, "answers", false);
+    broker.subscribe(conn(2), 1, "service", false);
     let mut request = message("service", "?", AtMostOnce);
     let answers = render::mqtt::parse(&Bytes::from_static(b"answers")).unwrap();
     let properties = request.record.properties_mut();
     properties.reply_to = Some(Address::shared(answers));
     properties.correlation = Some(Bytes::from_static(b"\x00\xff"));
-    world.ask(conn(1), Request::Publish(request));
-    let asked = world.take_deliveries(conn(2)).remove(0);
+    broker.request(conn(1), Request::Publish(request));
+    let asked = broker.take_deliveries(conn(2)).remove(0);
     let alias = asked.message.reply_alias.get().expect("an alias").clone();
     let mut answer = message("unused", "!", AtMostOnce);
     answer.to = Address::shared(alias);
-    world.ask(conn(2), Request::Publish(answer));
-    let got = world.take_deliveries(conn(1)).remove(0);
+    broker.request(conn(2), Request::Publish(answer));
+    let got = broker.take_deliveries(conn(1)).remove(0);
     let properties = got.message.record.properties.as_ref().unwrap();
     assert_eq!(properties.correlation.as_deref(), Some(&b"\x00\xff"[..]));
     assert_eq!(got.message.subject().unwrap().as_bytes(), b"answers");
@@ -393,69 +398,69 @@ fn an_answer_to_an_alias_reaches_the_requester_with_its_correlation() {
 
 #[test]
 fn a_message_above_the_limit_is_refused() {
-    let mut world = World::new();
+    let mut broker = TestBroker::new();
     let mut publish = message("big", "", AtLeastOnce);
     publish.record.value = Some(Bytes::from(vec![0; (1 << 20) + 1]));
-    let reply = world.ask(conn(1), Request::Publish(publish));
-    assert!(matches!(reply, Some(Reply::Refused(Refusal::TooLarge(_)))), "{reply:?}");
+    let reply = broker.request(conn(1), Request::Publish(publish));
+    assert!(matches!(reply, Some(Reply::Error(RequestError::TooLarge(_)))), "{reply:?}");
 }
 
-pub(crate) fn destroy(world: &mut World, stream: &str) {
-    let reply = world.ask(conn(9), Request::Destroy(Destroy::Stream(name(stream))));
-    assert!(matches!(reply, Some(Reply::Destroyed(_))), "{reply:?}");
+pub(crate) fn destroy(broker: &mut TestBroker, stream: &str) {
+    let reply = broker.request(conn(9), Request::Delete(Delete::Stream(name(stream))));
+    assert!(matches!(reply, Some(Reply::Deleted(_))), "{reply:?}");
 }
 
 #[test]
 fn a_deleted_name_does_not_come_back_with_its_old_records() {
-    let mut world = World::new();
-    world.publish(conn(1), "d/t", "old", AtLeastOnce);
-    world.publish(conn(1), "d/other", "stays", AtLeastOnce);
-    assert_eq!(describe(&mut world, name("d.t"), false).refused, None, "a view");
-    destroy(&mut world, "d.t");
-    assert_eq!(describe(&mut world, name("d.t"), false).refused, Some(Refusal::NotFound));
-    assert_eq!(describe(&mut world, name("d.other"), false).refused, None);
+    let mut broker = TestBroker::new();
+    broker.publish(conn(1), "d/t", "old", AtLeastOnce);
+    broker.publish(conn(1), "d/other", "stays", AtLeastOnce);
+    assert_eq!(describe(&mut broker, name("d.t"), false).error, None, "a view");
+    destroy(&mut broker, "d.t");
+    assert_eq!(describe(&mut broker, name("d.t"), false).error, Some(RequestError::NotFound));
+    assert_eq!(describe(&mut broker, name("d.other"), false).error, None);
 
-    world.publish(conn(1), "d/t", "older", AtLeastOnce);
-    crate::retention::declare(&mut world, "d.t", "d/t", Retention::default());
-    world.publish(conn(1), "d/t", "newer", AtLeastOnce);
-    assert_eq!(crate::retention::shown(&mut world, "d.t"), ["older", "newer"]);
-    destroy(&mut world, "d.t");
-    assert_eq!(describe(&mut world, name("d.t"), false).refused, Some(Refusal::NotFound));
+    broker.publish(conn(1), "d/t", "older", AtLeastOnce);
+    crate::retention::declare(&mut broker, "d.t", "d/t", Retention::default());
+    broker.publish(conn(1), "d/t", "newer", AtLeastOnce);
+    assert_eq!(crate::retention::visible(&mut broker, "d.t"), ["older", "newer"]);
+    destroy(&mut broker, "d.t");
+    assert_eq!(describe(&mut broker, name("d.t"), false).error, Some(RequestError::NotFound));
 }
 
 #[test]
 fn the_views_of_a_stream_end_with_it() {
-    let mut world = World::new();
-    crate::retention::declare(&mut world, "w", "w/#", Retention::default());
-    world.publish(conn(1), "w/a", "x", AtLeastOnce);
-    assert_eq!(describe(&mut world, name("w.a"), false).refused, None);
-    destroy(&mut world, "w");
-    assert_eq!(describe(&mut world, name("w.a"), false).refused, Some(Refusal::NotFound));
+    let mut broker = TestBroker::new();
+    crate::retention::declare(&mut broker, "w", "w/#", Retention::default());
+    broker.publish(conn(1), "w/a", "x", AtLeastOnce);
+    assert_eq!(describe(&mut broker, name("w.a"), false).error, None);
+    destroy(&mut broker, "w");
+    assert_eq!(describe(&mut broker, name("w.a"), false).error, Some(RequestError::NotFound));
 }
 
 #[test]
 fn times_are_found_on_both_sides_of_a_promotion_a_page_in_each_turn() {
-    let mut world = World::new();
+    let mut broker = TestBroker::new();
     for n in 0..40 {
-        world.publish(conn(1), "p/s", &"x".repeat(30_000), AtLeastOnce);
+        broker.publish(conn(1), "p/s", &"x".repeat(30_000), AtLeastOnce);
         if n == 29 {
-            crate::retention::declare(&mut world, "p.s", "p/s", Retention::default());
+            crate::retention::declare(&mut broker, "p.s", "p/s", Retention::default());
         }
-        world.pass(std::time::Duration::from_millis(100));
+        broker.advance(std::time::Duration::from_millis(100));
     }
-    let find = |position| Request::Locate(name("p.s"), 0, position);
+    let find = |position| Request::ListOffset(name("p.s"), 0, position);
     for (position, timestamp_ms) in [
         (Position::Time(1_001_950), 1_002_000),
         (Position::Time(1_003_450), 1_003_500),
         (Position::MaxTimestamp, 1_003_900),
     ] {
-        let reply = world.ask(conn(9), find(position));
+        let reply = broker.request(conn(9), find(position));
         let Some(Reply::Located(Some(located))) = reply else { panic!("{reply:?}") };
         assert_eq!(located.timestamp_ms, timestamp_ms);
     }
-    let token = world.start(conn(9), find(Position::MaxTimestamp));
-    assert!(!world.got.replies.contains_key(&token), "others have their turn first");
-    world.gone(conn(9));
-    world.settle_down();
-    assert!(!world.got.replies.contains_key(&token), "nobody waits for it any more");
+    let token = broker.start(conn(9), find(Position::MaxTimestamp));
+    assert!(!broker.sink.replies.contains_key(&token), "others have their turn first");
+    broker.disconnect(conn(9));
+    broker.run_until_idle();
+    assert!(!broker.sink.replies.contains_key(&token), "nobody waits for it any more");
 }

@@ -3,168 +3,189 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use model::budget::Budget;
-use model::filter::{Filter, Reach};
-use model::record::{Address, Assurance, Space};
+use model::budget::MemoryBudget;
+use model::filter::{Filter, WildcardScope};
+use model::record::{Address, DeliveryGuarantee, Exchange};
 use protocol::{
-    Consume, Overflow, QueueDeclaration, QueueOptions, Refusal, Reply, Request, Settlement,
+    Consume, Overflow, QueueDeclaration, QueueOptions, Reply, Request, RequestError, Settlement,
 };
 
 use crate::queueing::{
-    binding, consume, declare, drain, make, offer, pull, queue, ready, send, settle, take, with,
+    binding, consume, create_queue, declare, drain, offer, pull, queue, ready, send, settle, take,
+    with,
 };
-use crate::world::{Setting, World, conn, memory, message, payload};
+use crate::world::{TestBroker, TestConfig, conn, memory, message, payload};
 use std::time::Duration;
 
-use Assurance::{AtLeastOnce, AtMostOnce};
+use DeliveryGuarantee::{AtLeastOnce, AtMostOnce};
 
 /// Longer than it takes until settlements and deliveries are written.
-const WRITTEN: Duration = Duration::from_millis(50);
+const WRITE_DELAY: Duration = Duration::from_millis(50);
 
 fn limited(limit: u32) -> QueueOptions {
-    QueueOptions { delivery_limit: Some(limit), tells_deliveries: true, ..QueueOptions::default() }
+    QueueOptions {
+        delivery_limit: Some(limit),
+        report_delivery_count: true,
+        ..QueueOptions::default()
+    }
 }
 
 #[test]
 fn a_message_that_comes_back_too_often_is_dropped() {
-    let mut world = World::new();
-    make(&mut world, "q", limited(2));
-    send(&mut world, "q", "x", AtLeastOnce);
-    send(&mut world, "q", "y", AtLeastOnce);
+    let mut broker = TestBroker::new();
+    create_queue(&mut broker, "q", limited(2));
+    send(&mut broker, "q", "x", AtLeastOnce);
+    send(&mut broker, "q", "y", AtLeastOnce);
     for (before, redelivered) in [(0, false), (1, true), (2, true)] {
-        let got = take(&mut world, 1, "q").unwrap();
+        let got = take(&mut broker, 1, "q").unwrap();
         assert_eq!((payload(&got).as_str(), got.deliveries), ("x", Some(before)));
         assert_eq!(got.redelivered, redelivered);
-        settle(&mut world, 1, &[got], Settlement::Requeue);
+        settle(&mut broker, 1, &[got], Settlement::Requeue);
     }
-    assert_eq!(pull(&mut world, 1, "q"), Some(("y".to_owned(), false, 0)));
-    assert_eq!(world.stats().queue_delivery_limited, 1);
-    world.pass(WRITTEN);
-    let mut world = world.restarted();
-    assert_eq!(ready(&mut world, "q"), Some(0), "it is gone for good");
+    assert_eq!(pull(&mut broker, 1, "q"), Some(("y".to_owned(), false, 0)));
+    assert_eq!(broker.stats().queue_delivery_limited, 1);
+    broker.advance(WRITE_DELAY);
+    let mut broker = broker.restarted();
+    assert_eq!(ready(&mut broker, "q"), Some(0), "it is gone for good");
 }
 
 #[test]
 fn deliveries_are_counted_across_restarts_and_what_nobody_saw_does_not_count() {
-    let mut world = World::new();
-    make(&mut world, "q", limited(2));
-    send(&mut world, "q", "x", AtLeastOnce);
-    let got = take(&mut world, 1, "q").unwrap();
-    settle(&mut world, 1, &[got], Settlement::Unseen);
-    let got = take(&mut world, 1, "q").unwrap();
+    let mut broker = TestBroker::new();
+    create_queue(&mut broker, "q", limited(2));
+    send(&mut broker, "q", "x", AtLeastOnce);
+    let got = take(&mut broker, 1, "q").unwrap();
+    settle(&mut broker, 1, &[got], Settlement::RequeueUndelivered);
+    let got = take(&mut broker, 1, "q").unwrap();
     assert_eq!((got.deliveries, got.redelivered), (Some(0), false));
-    world.pass(WRITTEN);
-    let mut world = world.restarted();
-    let got = take(&mut world, 1, "q").unwrap();
+    broker.advance(WRITE_DELAY);
+    let mut broker = broker.restarted();
+    let got = take(&mut broker, 1, "q").unwrap();
     assert_eq!((got.deliveries, got.redelivered), (Some(1), true));
     // One that the crash kept from being written counts as before.
-    let mut world = world.restarted();
-    let got = take(&mut world, 1, "q").unwrap();
+    let mut broker = broker.restarted();
+    let got = take(&mut broker, 1, "q").unwrap();
     assert_eq!((got.deliveries, got.redelivered), (Some(1), true));
-    world.pass(WRITTEN);
-    world.gone(conn(1));
-    let got = take(&mut world, 2, "q").unwrap();
+    broker.advance(WRITE_DELAY);
+    broker.disconnect(conn(1));
+    let got = take(&mut broker, 2, "q").unwrap();
     assert_eq!(got.deliveries, Some(2));
-    world.pass(WRITTEN);
-    let mut world = world.restarted();
-    assert_eq!(take(&mut world, 1, "q").map(|got| payload(&got)), None, "it was the third time");
+    broker.advance(WRITE_DELAY);
+    let mut broker = broker.restarted();
+    assert_eq!(take(&mut broker, 1, "q").map(|got| payload(&got)), None, "it was the third time");
 }
 
 #[test]
 fn queues_that_do_not_tell_keep_deliveries_to_themselves() {
-    let mut world = World::new();
-    declare(&mut world, 1, queue("q", true));
-    send(&mut world, "q", "x", AtLeastOnce);
-    assert_eq!(take(&mut world, 1, "q").unwrap().deliveries, None);
+    let mut broker = TestBroker::new();
+    declare(&mut broker, 1, queue("q", true));
+    send(&mut broker, "q", "x", AtLeastOnce);
+    assert_eq!(take(&mut broker, 1, "q").unwrap().deliveries, None);
 }
 
 #[test]
 fn a_full_queue_drops_what_is_next() {
-    let mut world = World::new();
-    make(&mut world, "n", QueueOptions { max_messages: Some(2), ..QueueOptions::default() });
-    make(&mut world, "b", QueueOptions { max_bytes: Some(5), ..QueueOptions::default() });
-    make(&mut world, "0", QueueOptions { max_messages: Some(0), ..QueueOptions::default() });
+    let mut broker = TestBroker::new();
+    create_queue(
+        &mut broker,
+        "n",
+        QueueOptions { max_messages: Some(2), ..QueueOptions::default() },
+    );
+    create_queue(&mut broker, "b", QueueOptions { max_bytes: Some(5), ..QueueOptions::default() });
+    create_queue(
+        &mut broker,
+        "0",
+        QueueOptions { max_messages: Some(0), ..QueueOptions::default() },
+    );
     for body in ["aa", "bb", "cc"] {
         for queue in ["n", "b", "0"] {
-            assert!(offer(&mut world, queue, body, AtLeastOnce));
+            assert!(offer(&mut broker, queue, body, AtLeastOnce));
         }
     }
-    assert_eq!(ready(&mut world, "n"), Some(2));
-    let mut world = world.restarted();
-    world.pass(WRITTEN);
-    assert_eq!(ready(&mut world, "n"), Some(2), "whatever of it was written before");
-    assert_eq!(drain(&mut world, "n"), ["bb", "cc"]);
-    assert_eq!(drain(&mut world, "b"), ["bb", "cc"]);
-    assert_eq!(drain(&mut world, "0"), [""; 0]);
-    assert!(offer(&mut world, "b", "longer", AtLeastOnce));
-    assert_eq!(drain(&mut world, "b"), [""; 0], "alone it is too long");
-    assert!(world.stats().queue_length_dropped >= 1);
+    assert_eq!(ready(&mut broker, "n"), Some(2));
+    let mut broker = broker.restarted();
+    broker.advance(WRITE_DELAY);
+    assert_eq!(ready(&mut broker, "n"), Some(2), "whatever of it was written before");
+    assert_eq!(drain(&mut broker, "n"), ["bb", "cc"]);
+    assert_eq!(drain(&mut broker, "b"), ["bb", "cc"]);
+    assert_eq!(drain(&mut broker, "0"), [""; 0]);
+    assert!(offer(&mut broker, "b", "longer", AtLeastOnce));
+    assert_eq!(drain(&mut broker, "b"), [""; 0], "alone it is too long");
+    assert!(broker.stats().queue_length_dropped >= 1);
 }
 
 #[test]
 fn what_comes_back_to_a_full_queue_is_the_first_to_go() {
-    let mut world = World::new();
-    make(&mut world, "q", QueueOptions { max_messages: Some(2), ..QueueOptions::default() });
+    let mut broker = TestBroker::new();
+    create_queue(
+        &mut broker,
+        "q",
+        QueueOptions { max_messages: Some(2), ..QueueOptions::default() },
+    );
     for body in ["1", "2"] {
-        send(&mut world, "q", body, AtLeastOnce);
+        send(&mut broker, "q", body, AtLeastOnce);
     }
-    let first = take(&mut world, 1, "q").unwrap();
-    send(&mut world, "q", "3", AtLeastOnce);
-    settle(&mut world, 1, &[first], Settlement::Requeue);
-    assert_eq!(drain(&mut world, "q"), ["2", "3"]);
+    let first = take(&mut broker, 1, "q").unwrap();
+    send(&mut broker, "q", "3", AtLeastOnce);
+    settle(&mut broker, 1, &[first], Settlement::Requeue);
+    assert_eq!(drain(&mut broker, "q"), ["2", "3"]);
 }
 
 #[test]
 fn a_full_queue_refuses_what_is_new_and_others_get_it() {
     for durable in [true, false] {
-        let mut world = World::new();
+        let mut broker = TestBroker::new();
         let options = QueueOptions {
             max_messages: Some(2),
-            overflow: Overflow::Refuse,
+            overflow: Overflow::RejectPublish,
             ..QueueOptions::default()
         };
-        declare(&mut world, 1, QueueDeclaration { durable, ..with("q", options) });
-        let assurance = if durable { AtLeastOnce } else { AtMostOnce };
-        let taken = ["1", "2", "3", "4"].map(|body| offer(&mut world, "q", body, assurance));
+        declare(&mut broker, 1, QueueDeclaration { durable, ..with("q", options) });
+        let guarantee = if durable { AtLeastOnce } else { AtMostOnce };
+        let taken = ["1", "2", "3", "4"].map(|body| offer(&mut broker, "q", body, guarantee));
         assert_eq!(taken, [true, true, false, false]);
-        assert_eq!(ready(&mut world, "q"), Some(2));
-        assert_eq!(pull(&mut world, 1, "q").unwrap().0, "1");
-        assert!(offer(&mut world, "q", "5", assurance));
-        assert_eq!(drain(&mut world, "q"), ["2", "5"]);
+        assert_eq!(ready(&mut broker, "q"), Some(2));
+        assert_eq!(pull(&mut broker, 1, "q").unwrap().0, "1");
+        assert!(offer(&mut broker, "q", "5", guarantee));
+        assert_eq!(drain(&mut broker, "q"), ["2", "5"]);
     }
 }
 
 #[test]
 fn publishes_in_flight_do_not_overshoot_a_queue_that_refuses() {
-    let mut world = World::new();
+    let mut broker = TestBroker::new();
     let options = QueueOptions {
         max_messages: Some(2),
-        overflow: Overflow::Refuse,
+        overflow: Overflow::RejectPublish,
         ..QueueOptions::default()
     };
-    make(&mut world, "q", options);
+    create_queue(&mut broker, "q", options);
     let publish = |body: &str| {
         let mut publish = message("unused", body, AtLeastOnce);
         publish.to = Address::Queue(Bytes::from_static(b"q"));
         Request::Publish(publish)
     };
-    let tokens = ["1", "2", "3", "4"].map(|body| world.start(conn(9), publish(body)));
-    world.settle_down();
-    let taken = tokens.map(|token| match world.got.replies.remove(&token) {
+    let tokens = ["1", "2", "3", "4"].map(|body| broker.start(conn(9), publish(body)));
+    broker.run_until_idle();
+    let taken = tokens.map(|token| match broker.sink.replies.remove(&token) {
         Some(Reply::Published(_)) => true,
-        Some(Reply::Refused(Refusal::Limit(_))) => false,
+        Some(Reply::Error(RequestError::Limit(_))) => false,
         other => panic!("{other:?}"),
     });
     assert_eq!(taken, [true, true, false, false]);
-    world.pass(WRITTEN);
-    let mut world = world.restarted();
-    assert_eq!(drain(&mut world, "q"), ["1", "2"]);
+    broker.advance(WRITE_DELAY);
+    let mut broker = broker.restarted();
+    assert_eq!(drain(&mut broker, "q"), ["1", "2"]);
 }
 
 #[test]
 fn higher_priorities_come_first_in_their_order_and_keep_it_over_a_restart() {
-    let mut world = World::new();
-    make(&mut world, "q", QueueOptions { max_priority: Some(5), ..QueueOptions::default() });
+    let mut broker = TestBroker::new();
+    create_queue(
+        &mut broker,
+        "q",
+        QueueOptions { max_priority: Some(5), ..QueueOptions::default() },
+    );
     for (body, priority) in [
         ("none", None),
         ("0", Some(0)),
@@ -176,43 +197,43 @@ fn higher_priorities_come_first_in_their_order_and_keep_it_over_a_restart() {
         let mut publish = message("unused", body, AtLeastOnce);
         publish.to = Address::Queue(Bytes::from_static(b"q"));
         publish.record.properties_mut().priority = priority;
-        world.ask(conn(9), Request::Publish(publish));
+        broker.request(conn(9), Request::Publish(publish));
     }
-    let first = take(&mut world, 1, "q").unwrap();
+    let first = take(&mut broker, 1, "q").unwrap();
     assert_eq!(payload(&first), "5");
-    settle(&mut world, 1, &[first], Settlement::Requeue);
-    assert_eq!(pull(&mut world, 1, "q").unwrap(), ("5".to_owned(), true, 5));
-    world.pass(WRITTEN);
-    let mut world = world.restarted();
-    assert_eq!(drain(&mut world, "q"), ["9", "3", "1", "none", "0"]);
+    settle(&mut broker, 1, &[first], Settlement::Requeue);
+    assert_eq!(pull(&mut broker, 1, "q").unwrap(), ("5".to_owned(), true, 5));
+    broker.advance(WRITE_DELAY);
+    let mut broker = broker.restarted();
+    assert_eq!(drain(&mut broker, "q"), ["9", "3", "1", "none", "0"]);
 }
 
 #[test]
 fn one_consumer_is_active_and_the_next_one_follows_when_it_goes() {
-    let mut world = World::new();
-    make(&mut world, "q", QueueOptions { single_active: true, ..QueueOptions::default() });
-    consume(&mut world, 2, "q", 2);
-    consume(&mut world, 3, "q", 9);
+    let mut broker = TestBroker::new();
+    create_queue(&mut broker, "q", QueueOptions { single_active: true, ..QueueOptions::default() });
+    consume(&mut broker, 2, "q", 2);
+    consume(&mut broker, 3, "q", 9);
     for body in ["1", "2", "3"] {
-        send(&mut world, "q", body, AtLeastOnce);
+        send(&mut broker, "q", body, AtLeastOnce);
     }
-    let got = world.take_deliveries(conn(2));
+    let got = broker.take_deliveries(conn(2));
     assert_eq!(got.iter().map(payload).collect::<Vec<_>>(), ["1", "2"]);
-    assert!(world.take(conn(3)).is_empty(), "it waits even while the active one is full");
+    assert!(broker.take(conn(3)).is_empty(), "it waits even while the active one is full");
     // What the active one gives back in the same turn comes before what was never handed out.
-    world.start(conn(2), Request::Cancel(1));
-    settle(&mut world, 2, &got, Settlement::Requeue);
-    assert_eq!(world.take(conn(3)), ["1", "2", "3"]);
-    world.gone(conn(3));
-    consume(&mut world, 4, "q", 9);
-    assert_eq!(world.take(conn(4)), ["1", "2", "3"]);
+    broker.start(conn(2), Request::Cancel(1));
+    settle(&mut broker, 2, &got, Settlement::Requeue);
+    assert_eq!(broker.take(conn(3)), ["1", "2", "3"]);
+    broker.disconnect(conn(3));
+    consume(&mut broker, 4, "q", 9);
+    assert_eq!(broker.take(conn(4)), ["1", "2", "3"]);
 }
 
 #[test]
 fn an_exclusive_consumer_and_a_single_active_one_do_not_go_together() {
-    let mut world = World::new();
-    make(
-        &mut world,
+    let mut broker = TestBroker::new();
+    create_queue(
+        &mut broker,
         "q",
         QueueOptions { single_active: true, no_pull: true, ..QueueOptions::default() },
     );
@@ -222,79 +243,79 @@ fn an_exclusive_consumer_and_a_single_active_one_do_not_go_together() {
         no_ack: false,
         exclusive: true,
         priority: 0,
-        windows: Vec::new(),
+        prefetch_ids: Vec::new(),
     };
-    let reply = world.ask(conn(2), Request::Consume(exclusive));
-    assert!(matches!(reply, Some(Reply::Refused(Refusal::InUse))), "{reply:?}");
+    let reply = broker.request(conn(2), Request::Consume(exclusive));
+    assert!(matches!(reply, Some(Reply::Error(RequestError::InUse))), "{reply:?}");
     let pull = protocol::Pull { queue: Bytes::from_static(b"q"), no_ack: true };
-    let reply = world.ask(conn(2), Request::Pull(pull));
-    assert!(matches!(reply, Some(Reply::Refused(Refusal::InUse))), "{reply:?}");
+    let reply = broker.request(conn(2), Request::Pull(pull));
+    assert!(matches!(reply, Some(Reply::Error(RequestError::InUse))), "{reply:?}");
 }
 
 #[test]
 fn a_backlog_that_is_only_in_the_log_is_read_batch_by_batch() {
-    let mut world = World::new();
-    declare(&mut world, 1, queue("q", true));
+    let mut broker = TestBroker::new();
+    declare(&mut broker, 1, queue("q", true));
     let body = "x".repeat(10_000);
     for n in 0..500 {
-        send(&mut world, "q", &format!("{n} {body}"), AtLeastOnce);
+        send(&mut broker, "q", &format!("{n} {body}"), AtLeastOnce);
     }
-    let mut world = world.restarted();
+    let mut broker = broker.restarted();
     let expected: Vec<String> = (0..500).map(|n| format!("{n} {body}")).collect();
-    assert_eq!(drain(&mut world, "q"), expected);
+    assert_eq!(drain(&mut broker, "q"), expected);
 }
 
 #[test]
 fn acknowledgements_for_a_removed_queue_do_not_stop_those_of_others() {
-    let mut world = World::new();
+    let mut broker = TestBroker::new();
     for name in ["gone", "stays"] {
-        declare(&mut world, 1, queue(name, true));
-        send(&mut world, name, "x", AtLeastOnce);
+        declare(&mut broker, 1, queue(name, true));
+        send(&mut broker, name, "x", AtLeastOnce);
     }
-    let gone = take(&mut world, 2, "gone").unwrap();
-    let stays = take(&mut world, 2, "stays").unwrap();
-    let destroy = protocol::Destroy::Queue {
+    let gone = take(&mut broker, 2, "gone").unwrap();
+    let stays = take(&mut broker, 2, "stays").unwrap();
+    let destroy = protocol::Delete::Queue {
         name: Bytes::from_static(b"gone"),
         if_unused: false,
         if_empty: false,
     };
-    world.ask(conn(1), Request::Destroy(destroy));
-    settle(&mut world, 2, &[gone, stays], Settlement::Ack);
-    world.pass(WRITTEN);
-    let mut world = world.restarted();
-    assert_eq!(ready(&mut world, "stays"), Some(0));
+    broker.request(conn(1), Request::Delete(destroy));
+    settle(&mut broker, 2, &[gone, stays], Settlement::Ack);
+    broker.advance(WRITE_DELAY);
+    let mut broker = broker.restarted();
+    assert_eq!(ready(&mut broker, "stays"), Some(0));
 }
 
-fn small() -> World {
-    let budget = Arc::new(Budget::new(2_000_000));
-    World::with(Arc::new(memory()), Setting { budget, ..Setting::default() })
+fn with_small_budget() -> TestBroker {
+    let budget = Arc::new(MemoryBudget::new(2_000_000));
+    TestBroker::with(Arc::new(memory()), TestConfig { budget, ..TestConfig::default() })
 }
 
 #[test]
 fn who_publishes_to_others_is_not_refused_for_a_queue_that_nobody_reads() {
-    let mut world = small();
-    declare(&mut world, 1, queue("stuck", false));
-    let all = Filter::everything(Reach::All);
-    world.ask(conn(1), Request::Bind(binding(Space::SHARED, "stuck", all)));
-    world.subscribe(conn(2), 1, "a", false);
+    let mut broker = with_small_budget();
+    declare(&mut broker, 1, queue("stuck", false));
+    let all = Filter::everything(WildcardScope::All);
+    broker.request(conn(1), Request::Bind(binding(Exchange::SHARED, "stuck", all)));
+    broker.subscribe(conn(2), 1, "a", false);
     let body = "x".repeat(10_000);
     for _ in 0..100 {
-        let reply = world.publish(conn(3), "a", &body, AtLeastOnce);
+        let reply = broker.publish(conn(3), "a", &body, AtLeastOnce);
         assert!(matches!(reply, Reply::Published(_)), "{reply:?}");
     }
-    assert_eq!(world.take(conn(2)).len(), 100);
-    assert!(ready(&mut world, "stuck").is_some_and(|ready| ready < 60));
+    assert_eq!(broker.take(conn(2)).len(), 100);
+    assert!(ready(&mut broker, "stuck").is_some_and(|ready| ready < 60));
 }
 
 #[test]
 fn a_queue_that_nobody_reads_leaves_room_for_the_others() {
-    let mut world = small();
-    declare(&mut world, 1, queue("stuck", false));
-    declare(&mut world, 1, queue("replies", false));
+    let mut broker = with_small_budget();
+    declare(&mut broker, 1, queue("stuck", false));
+    declare(&mut broker, 1, queue("replies", false));
     let body = "x".repeat(10_000);
-    let taken = (0..200).filter(|_| offer(&mut world, "stuck", &body, AtMostOnce)).count();
+    let taken = (0..200).filter(|_| offer(&mut broker, "stuck", &body, AtMostOnce)).count();
     assert!((40..=50).contains(&taken), "{taken}: half of what queues may take");
-    assert!(offer(&mut world, "replies", &body, AtMostOnce));
-    drain(&mut world, "stuck");
-    assert!(offer(&mut world, "stuck", &body, AtMostOnce), "it is read again");
+    assert!(offer(&mut broker, "replies", &body, AtMostOnce));
+    drain(&mut broker, "stuck");
+    assert!(offer(&mut broker, "stuck", &body, AtMostOnce), "it is read again");
 }

@@ -2,13 +2,13 @@
 
 use bytes::Bytes;
 use model::filter::Filter;
-use model::record::{Address, Assurance, Space};
+use model::record::{Address, DeliveryGuarantee, Exchange};
 use protocol::{
-    BindTarget, Binding, Consume, Declare, Delivery, Published, Pull, QueueDeclaration,
-    QueueOptions, Reply, Request, Settle, Settlement, SpaceDeclaration,
+    BindTarget, Binding, Consume, Declare, Delivery, ExchangeDeclaration, Published, Pull,
+    QueueDeclaration, QueueOptions, Reply, Request, Settle, Settlement,
 };
 
-use crate::world::{World, conn, message, payload};
+use crate::world::{TestBroker, conn, message, payload};
 
 pub fn queue(name: &'static str, durable: bool) -> QueueDeclaration {
     QueueDeclaration {
@@ -27,40 +27,49 @@ pub fn with(name: &'static str, options: QueueOptions) -> QueueDeclaration {
 }
 
 /// Makes a durable queue with options.
-pub fn make(world: &mut World, name: &'static str, options: QueueOptions) {
-    let reply = declare(world, 1, with(name, options));
+pub fn create_queue(broker: &mut TestBroker, name: &'static str, options: QueueOptions) {
+    let reply = declare(broker, 1, with(name, options));
     assert!(matches!(reply, Reply::Declared(_)), "{reply:?}");
 }
 
-pub fn declare(world: &mut World, number: u32, declaration: QueueDeclaration) -> Reply {
-    world.ask(conn(number), Request::Declare(Declare::Queue(declaration))).expect("answered")
+pub fn declare(broker: &mut TestBroker, number: u32, declaration: QueueDeclaration) -> Reply {
+    broker.request(conn(number), Request::Declare(Declare::Queue(declaration))).expect("answered")
 }
 
-pub fn send(world: &mut World, queue: &'static str, body: &str, assurance: Assurance) -> Published {
-    let mut publish = message("unused", body, assurance);
+pub fn send(
+    broker: &mut TestBroker,
+    queue: &'static str,
+    body: &str,
+    guarantee: DeliveryGuarantee,
+) -> Published {
+    let mut publish = message("unused", body, guarantee);
     publish.to = Address::Queue(Bytes::from_static(queue.as_bytes()));
-    match world.ask(conn(9), Request::Publish(publish)) {
+    match broker.request(conn(9), Request::Publish(publish)) {
         Some(Reply::Published(published)) => published,
         other => panic!("{other:?}"),
     }
 }
 
-pub fn consume(world: &mut World, number: u32, queue: &'static str, window: u32) -> Reply {
-    world.ask(conn(number), Request::Window { window: 1, size: window });
+pub fn consume(broker: &mut TestBroker, number: u32, queue: &'static str, window: u32) -> Reply {
+    broker.request(conn(number), Request::SetPrefetch { prefetch_id: 1, size: window });
     let consume = Consume {
         number: 1,
         queue: Bytes::from_static(queue.as_bytes()),
         no_ack: false,
         exclusive: false,
         priority: 0,
-        windows: vec![1],
+        prefetch_ids: vec![1],
     };
-    world.ask(conn(number), Request::Consume(consume)).expect("answered")
+    broker.request(conn(number), Request::Consume(consume)).expect("answered")
 }
 
-pub fn pull(world: &mut World, number: u32, queue: &'static str) -> Option<(String, bool, u64)> {
+pub fn pull(
+    broker: &mut TestBroker,
+    number: u32,
+    queue: &'static str,
+) -> Option<(String, bool, u64)> {
     let pull = Pull { queue: Bytes::from_static(queue.as_bytes()), no_ack: true };
-    match world.ask(conn(number), Request::Pull(pull)) {
+    match broker.request(conn(number), Request::Pull(pull)) {
         Some(Reply::Pulled(pulled)) => {
             pulled.map(|p| (payload(&p.delivery), p.delivery.redelivered, p.remaining))
         }
@@ -68,7 +77,7 @@ pub fn pull(world: &mut World, number: u32, queue: &'static str) -> Option<(Stri
     }
 }
 
-pub fn binding(source: Space, name: &'static str, filter: Filter) -> Binding {
+pub fn binding(source: Exchange, name: &'static str, filter: Filter) -> Binding {
     Binding {
         source,
         target: BindTarget::Queue(Bytes::from_static(name.as_bytes())),
@@ -79,8 +88,8 @@ pub fn binding(source: Space, name: &'static str, filter: Filter) -> Binding {
     }
 }
 
-pub fn space(name: &'static str) -> SpaceDeclaration {
-    SpaceDeclaration {
+pub fn exchange(name: &'static str) -> ExchangeDeclaration {
+    ExchangeDeclaration {
         name: Bytes::from_static(name.as_bytes()),
         kind: Bytes::from_static(b"kind"),
         durable: true,
@@ -92,42 +101,47 @@ pub fn space(name: &'static str) -> SpaceDeclaration {
 }
 
 /// Publishes to a queue; whether it was taken.
-pub fn offer(world: &mut World, queue: &'static str, body: &str, assurance: Assurance) -> bool {
-    let mut publish = message("unused", body, assurance);
+pub fn offer(
+    broker: &mut TestBroker,
+    queue: &'static str,
+    body: &str,
+    guarantee: DeliveryGuarantee,
+) -> bool {
+    let mut publish = message("unused", body, guarantee);
     publish.to = Address::Queue(Bytes::from_static(queue.as_bytes()));
-    match world.ask(conn(9), Request::Publish(publish)) {
+    match broker.request(conn(9), Request::Publish(publish)) {
         Some(Reply::Published(_)) => true,
-        Some(Reply::Refused(protocol::Refusal::Limit(_))) => false,
+        Some(Reply::Error(protocol::RequestError::Limit(_))) => false,
         other => panic!("{other:?}"),
     }
 }
 
 /// Pulls one message that is to be settled.
-pub fn take(world: &mut World, number: u32, queue: &'static str) -> Option<Delivery> {
+pub fn take(broker: &mut TestBroker, number: u32, queue: &'static str) -> Option<Delivery> {
     let pull = Pull { queue: Bytes::from_static(queue.as_bytes()), no_ack: false };
-    match world.ask(conn(number), Request::Pull(pull)) {
+    match broker.request(conn(number), Request::Pull(pull)) {
         Some(Reply::Pulled(pulled)) => pulled.map(|pulled| pulled.delivery),
         other => panic!("{other:?}"),
     }
 }
 
-pub fn settle(world: &mut World, number: u32, deliveries: &[Delivery], how: Settlement) {
+pub fn settle(broker: &mut TestBroker, number: u32, deliveries: &[Delivery], outcome: Settlement) {
     let tags = deliveries.iter().filter_map(|delivery| delivery.tag).collect();
-    let reply = world.ask(conn(number), Request::Settle(Settle { tags, how }));
+    let reply = broker.request(conn(number), Request::Settle(Settle { tags, outcome }));
     assert!(matches!(reply, Some(Reply::Done)), "{reply:?}");
 }
 
 /// Ready messages of a queue.
-pub fn ready(world: &mut World, queue: &'static str) -> Option<u64> {
+pub fn ready(broker: &mut TestBroker, queue: &'static str) -> Option<u64> {
     let request = Request::DescribeQueue(Bytes::from_static(queue.as_bytes()));
-    match world.ask(conn(1), request) {
+    match broker.request(conn(1), request) {
         Some(Reply::Queue(status)) => Some(status.ready),
-        Some(Reply::Refused(protocol::Refusal::NotFound)) => None,
+        Some(Reply::Error(protocol::RequestError::NotFound)) => None,
         other => panic!("{other:?}"),
     }
 }
 
 /// Payloads of all ready messages, which are gone then.
-pub fn drain(world: &mut World, queue: &'static str) -> Vec<String> {
-    std::iter::from_fn(|| pull(world, 1, queue)).map(|(body, ..)| body).collect()
+pub fn drain(broker: &mut TestBroker, queue: &'static str) -> Vec<String> {
+    std::iter::from_fn(|| pull(broker, 1, queue)).map(|(body, ..)| body).collect()
 }

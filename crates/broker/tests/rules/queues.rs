@@ -2,207 +2,212 @@
 
 use std::sync::Arc;
 
-use crate::choked::Choked;
+use crate::choked::FaultyEngine;
 use crate::queueing::{
-    binding, consume, declare, drain, make, pull, queue, ready, send, settle, space, take,
+    binding, consume, create_queue, declare, drain, exchange, pull, queue, ready, send, settle,
+    take,
 };
-use crate::world::{World, conn, message, payload};
+use crate::world::{TestBroker, conn, message, payload};
 use bytes::Bytes;
-use model::filter::{Filter, Reach};
-use model::record::{Address, Assurance, Space};
+use model::filter::{Filter, WildcardScope};
+use model::record::{Address, DeliveryGuarantee, Exchange};
 use model::subject::Subject;
 use protocol::{
-    BindTarget, Binding, Consume, Declare, Declared, Destroy, HeaderMatch, HeaderMatchMode, Notice,
-    Published, QueueDeclaration, QueueOptions, Refusal, Release, Reply, Request, Settle,
-    Settlement,
+    BindTarget, Binding, Consume, Declare, Declared, Delete, DetachSession, HeaderMatch,
+    HeaderMatchMode, Notice, Published, QueueDeclaration, QueueOptions, Reply, Request,
+    RequestError, Settle, Settlement,
 };
 
-use Assurance::{AtLeastOnce, AtMostOnce};
+use DeliveryGuarantee::{AtLeastOnce, AtMostOnce};
 
 #[test]
 fn messages_wait_in_order_and_lasting_ones_survive_a_restart() {
-    let mut world = World::new();
-    declare(&mut world, 1, queue("q", true));
-    assert_eq!(send(&mut world, "q", "1", AtLeastOnce), Published { matched: 1, queues: 1 });
-    send(&mut world, "q", "2", AtMostOnce);
-    send(&mut world, "q", "3", AtLeastOnce);
-    assert_eq!(pull(&mut world, 1, "q"), Some(("1".to_owned(), false, 2)));
-    world.pass(std::time::Duration::from_millis(50));
-    let mut world = world.restarted();
-    assert_eq!(pull(&mut world, 1, "q"), Some(("3".to_owned(), true, 0)));
-    assert_eq!(pull(&mut world, 1, "q"), None);
+    let mut broker = TestBroker::new();
+    declare(&mut broker, 1, queue("q", true));
+    assert_eq!(send(&mut broker, "q", "1", AtLeastOnce), Published { matched: 1, queues: 1 });
+    send(&mut broker, "q", "2", AtMostOnce);
+    send(&mut broker, "q", "3", AtLeastOnce);
+    assert_eq!(pull(&mut broker, 1, "q"), Some(("1".to_owned(), false, 2)));
+    broker.advance(std::time::Duration::from_millis(50));
+    let mut broker = broker.restarted();
+    assert_eq!(pull(&mut broker, 1, "q"), Some(("3".to_owned(), true, 0)));
+    assert_eq!(pull(&mut broker, 1, "q"), None);
 }
 
 #[test]
 fn a_lasting_message_is_settled_by_the_same_tag_after_a_restart() {
-    let mut world = World::new();
-    declare(&mut world, 1, queue("q", true));
+    let mut broker = TestBroker::new();
+    declare(&mut broker, 1, queue("q", true));
     for body in ["1", "2", "3"] {
-        send(&mut world, "q", body, AtLeastOnce);
+        send(&mut broker, "q", body, AtLeastOnce);
     }
-    let first = take(&mut world, 1, "q").expect("it waits");
-    settle(&mut world, 1, &[first], Settlement::Ack);
+    let first = take(&mut broker, 1, "q").expect("it waits");
+    settle(&mut broker, 1, &[first], Settlement::Ack);
     let tag_of_next =
-        |world: &mut World| take(world, 1, "q").map(|next| (payload(&next), next.tag));
-    let before = tag_of_next(&mut world);
-    world.pass(std::time::Duration::from_millis(50));
-    assert_eq!(tag_of_next(&mut world.restarted()), before);
+        |broker: &mut TestBroker| take(broker, 1, "q").map(|next| (payload(&next), next.tag));
+    let before = tag_of_next(&mut broker);
+    broker.advance(std::time::Duration::from_millis(50));
+    assert_eq!(tag_of_next(&mut broker.restarted()), before);
 }
 
 #[test]
 fn the_messages_of_a_publisher_come_in_order_whatever_they_wait_for() {
-    let engine = Arc::new(Choked::new());
-    let mut world = World::on(engine.clone());
-    declare(&mut world, 1, queue("q", true));
-    world.ask(conn(1), Request::Declare(Declare::Space(space("x"))));
-    for source in [Space::SHARED, Space::named("exchange/x")] {
-        let all = Filter::everything(Reach::All);
-        world.ask(conn(1), Request::Bind(binding(source.clone(), "q", all)));
-        engine.set_slow(true);
+    let engine = Arc::new(FaultyEngine::new());
+    let mut broker = TestBroker::on(engine.clone());
+    declare(&mut broker, 1, queue("q", true));
+    broker.request(conn(1), Request::Declare(Declare::Exchange(exchange("x"))));
+    for source in [Exchange::SHARED, Exchange::named("exchange/x")] {
+        let all = Filter::everything(WildcardScope::All);
+        broker.request(conn(1), Request::Bind(binding(source.clone(), "q", all)));
+        engine.hold_writes(true);
         for n in 0..12 {
             // Every third one does not wait for the disk.
-            let assurance = if n % 3 == 2 { AtMostOnce } else { AtLeastOnce };
-            let mut publish = message(&format!("order/{n}"), &n.to_string(), assurance);
+            let guarantee = if n % 3 == 2 { AtMostOnce } else { AtLeastOnce };
+            let mut publish = message(&format!("order/{n}"), &n.to_string(), guarantee);
             let Address::Subject(_, subject) = publish.to else { unreachable!() };
             publish.to = Address::Subject(source.clone(), subject);
-            world.start(conn(2), Request::Publish(publish));
+            broker.start(conn(2), Request::Publish(publish));
         }
-        engine.set_slow(false);
-        engine.let_go();
+        engine.hold_writes(false);
+        engine.release_all();
         // The logs of one worker are far ahead of those of the other one.
-        world.beside().settle_down();
-        world.settle_down();
+        broker.detached_worker().run_until_idle();
+        broker.run_until_idle();
         let got: Vec<String> =
-            std::iter::from_fn(|| pull(&mut world, 1, "q")).map(|pulled| pulled.0).collect();
+            std::iter::from_fn(|| pull(&mut broker, 1, "q")).map(|pulled| pulled.0).collect();
         assert_eq!(got, (0..12).map(|n| n.to_string()).collect::<Vec<_>>(), "{source:?}");
-        assert_eq!(std::mem::take(&mut world.got.replies).len(), 12, "each is answered");
+        assert_eq!(std::mem::take(&mut broker.sink.replies).len(), 12, "each is answered");
     }
 }
 
 #[test]
 fn all_that_lined_up_behind_a_slow_write_come_to_their_queue() {
-    let engine = Arc::new(Choked::new());
-    let mut world = World::on(engine.clone());
-    declare(&mut world, 1, queue("q", true));
-    engine.set_slow(true);
+    let engine = Arc::new(FaultyEngine::new());
+    let mut broker = TestBroker::on(engine.clone());
+    declare(&mut broker, 1, queue("q", true));
+    engine.hold_writes(true);
     for n in 0..1_000 {
-        let assurance = if n == 0 { AtLeastOnce } else { AtMostOnce };
-        let mut publish = message("q", &n.to_string(), assurance);
+        let guarantee = if n == 0 { AtLeastOnce } else { AtMostOnce };
+        let mut publish = message("q", &n.to_string(), guarantee);
         publish.to = Address::Queue(Bytes::from_static(b"q"));
-        world.start(conn(2), Request::Publish(publish));
+        broker.start(conn(2), Request::Publish(publish));
     }
-    assert_eq!(pull(&mut world, 1, "q"), None);
-    engine.set_slow(false);
-    engine.let_go();
-    world.settle_down();
-    assert_eq!(world.got.replies.len(), 1_000, "each is answered");
-    assert_eq!(drain(&mut world, "q"), (0..1_000).map(|n| n.to_string()).collect::<Vec<_>>());
+    assert_eq!(pull(&mut broker, 1, "q"), None);
+    engine.hold_writes(false);
+    engine.release_all();
+    broker.run_until_idle();
+    assert_eq!(broker.sink.replies.len(), 1_000, "each is answered");
+    assert_eq!(drain(&mut broker, "q"), (0..1_000).map(|n| n.to_string()).collect::<Vec<_>>());
 }
 
 #[test]
 fn what_is_settled_while_storage_is_busy_stays_settled_after_a_restart() {
-    let engine = Arc::new(Choked::new());
-    let mut world = World::on(engine.clone());
-    make(&mut world, "q", QueueOptions { tells_deliveries: true, ..QueueOptions::default() });
+    let engine = Arc::new(FaultyEngine::new());
+    let mut broker = TestBroker::on(engine.clone());
+    create_queue(
+        &mut broker,
+        "q",
+        QueueOptions { report_delivery_count: true, ..QueueOptions::default() },
+    );
     for body in ["1", "2", "3"] {
-        send(&mut world, "q", body, AtLeastOnce);
+        send(&mut broker, "q", body, AtLeastOnce);
     }
     engine.set_busy(true);
-    assert_eq!(payload(&take(&mut world, 1, "q").unwrap()), "1");
-    assert_eq!(pull(&mut world, 1, "q").unwrap().0, "2");
-    let purged = world.ask(conn(1), Request::Purge(Bytes::from_static(b"q")));
+    assert_eq!(payload(&take(&mut broker, 1, "q").unwrap()), "1");
+    assert_eq!(pull(&mut broker, 1, "q").unwrap().0, "2");
+    let purged = broker.request(conn(1), Request::PurgeQueue(Bytes::from_static(b"q")));
     assert!(matches!(purged, Some(Reply::Purged(1))), "{purged:?}");
-    world.pass(std::time::Duration::from_millis(50));
+    broker.advance(std::time::Duration::from_millis(50));
     engine.set_busy(false);
-    world.pass(std::time::Duration::from_millis(50));
-    let mut world = world.restarted();
-    let again = take(&mut world, 1, "q").unwrap();
+    broker.advance(std::time::Duration::from_millis(50));
+    let mut broker = broker.restarted();
+    let again = take(&mut broker, 1, "q").unwrap();
     assert_eq!((payload(&again), again.deliveries), ("1".to_owned(), Some(1)));
-    assert_eq!(ready(&mut world, "q"), Some(0));
+    assert_eq!(ready(&mut broker, "q"), Some(0));
 }
 
 #[test]
 fn what_waits_for_its_turn_in_a_queue_comes_to_live_subscribers_at_once() {
-    let engine = Arc::new(Choked::new());
-    let mut world = World::on(engine.clone());
-    declare(&mut world, 1, queue("q", true));
-    let all = Filter::everything(Reach::All);
-    world.ask(conn(1), Request::Bind(binding(Space::SHARED, "q", all)));
-    world.subscribe(conn(3), 1, "live", false);
-    engine.set_slow(true);
-    world.start(conn(2), Request::Publish(message("a", "1", AtLeastOnce)));
+    let engine = Arc::new(FaultyEngine::new());
+    let mut broker = TestBroker::on(engine.clone());
+    declare(&mut broker, 1, queue("q", true));
+    let all = Filter::everything(WildcardScope::All);
+    broker.request(conn(1), Request::Bind(binding(Exchange::SHARED, "q", all)));
+    broker.subscribe(conn(3), 1, "live", false);
+    engine.hold_writes(true);
+    broker.start(conn(2), Request::Publish(message("a", "1", AtLeastOnce)));
     for (body, retain) in [("2", true), ("3", false)] {
         let mut publish = message("live", body, AtMostOnce);
         publish.record.retain = retain;
-        world.start(conn(2), Request::Publish(publish));
+        broker.start(conn(2), Request::Publish(publish));
     }
-    assert_eq!(world.take(conn(3)), ["2", "3"]);
-    engine.set_slow(false);
-    engine.let_go();
-    world.settle_down();
-    assert_eq!(drain(&mut world, "q"), ["1", "2", "3"]);
-    assert_eq!(world.take(conn(3)), Vec::<String>::new(), "once");
+    assert_eq!(broker.take(conn(3)), ["2", "3"]);
+    engine.hold_writes(false);
+    engine.release_all();
+    broker.run_until_idle();
+    assert_eq!(drain(&mut broker, "q"), ["1", "2", "3"]);
+    assert_eq!(broker.take(conn(3)), Vec::<String>::new(), "once");
 }
 
 #[test]
 fn what_is_published_by_name_goes_to_the_queue_that_has_it_now() {
-    let mut world = World::new();
+    let mut broker = TestBroker::new();
     for (body, durable) in [("1", false), ("2", true), ("3", true)] {
-        assert_eq!(send(&mut world, "q", "early", AtLeastOnce).queues, 0);
-        declare(&mut world, 1, queue("q", durable));
-        assert_eq!(send(&mut world, "q", body, AtLeastOnce).queues, 1);
-        assert_eq!(pull(&mut world, 1, "q"), Some((body.to_owned(), false, 0)));
+        assert_eq!(send(&mut broker, "q", "early", AtLeastOnce).queues, 0);
+        declare(&mut broker, 1, queue("q", durable));
+        assert_eq!(send(&mut broker, "q", body, AtLeastOnce).queues, 1);
+        assert_eq!(pull(&mut broker, 1, "q"), Some((body.to_owned(), false, 0)));
         let name = Bytes::from_static(b"q");
-        let destroy = Destroy::Queue { name, if_unused: false, if_empty: false };
-        world.ask(conn(1), Request::Destroy(destroy));
-        assert_eq!(send(&mut world, "q", "late", AtLeastOnce).queues, 0);
+        let destroy = Delete::Queue { name, if_unused: false, if_empty: false };
+        broker.request(conn(1), Request::Delete(destroy));
+        assert_eq!(send(&mut broker, "q", "late", AtLeastOnce).queues, 0);
     }
 }
 
 #[test]
 fn returned_messages_go_back_to_their_place() {
-    let mut world = World::new();
-    declare(&mut world, 1, queue("q", true));
+    let mut broker = TestBroker::new();
+    declare(&mut broker, 1, queue("q", true));
     for n in 0..5 {
-        send(&mut world, "q", &n.to_string(), AtLeastOnce);
+        send(&mut broker, "q", &n.to_string(), AtLeastOnce);
     }
-    consume(&mut world, 2, "q", 3);
-    let got = world.take_deliveries(conn(2));
+    consume(&mut broker, 2, "q", 3);
+    let got = broker.take_deliveries(conn(2));
     assert_eq!(got.iter().map(payload).collect::<Vec<_>>(), ["0", "1", "2"]);
-    world.ask(conn(2), Request::Cancel(1));
+    broker.request(conn(2), Request::Cancel(1));
     let tags = vec![got[2].tag.unwrap(), got[0].tag.unwrap()];
-    world.ask(conn(2), Request::Settle(Settle { tags, how: Settlement::Requeue }));
-    assert_eq!(pull(&mut world, 1, "q"), Some(("0".to_owned(), true, 3)));
-    world.gone(conn(2));
-    let rest: Vec<_> = std::iter::from_fn(|| pull(&mut world, 1, "q")).collect();
+    broker.request(conn(2), Request::Settle(Settle { tags, outcome: Settlement::Requeue }));
+    assert_eq!(pull(&mut broker, 1, "q"), Some(("0".to_owned(), true, 3)));
+    broker.disconnect(conn(2));
+    let rest: Vec<_> = std::iter::from_fn(|| pull(&mut broker, 1, "q")).collect();
     let rest: Vec<_> = rest.iter().map(|(body, again, _)| (body.as_str(), *again)).collect();
     assert_eq!(rest, [("1", true), ("2", true), ("3", false), ("4", false)]);
 }
 
 #[test]
 fn consumers_take_turns_within_their_windows_and_stopped_ones_are_skipped() {
-    let mut world = World::new();
-    declare(&mut world, 1, queue("q", false));
-    consume(&mut world, 2, "q", 2);
-    consume(&mut world, 3, "q", 2);
-    world.flow(conn(3), true);
+    let mut broker = TestBroker::new();
+    declare(&mut broker, 1, queue("q", false));
+    consume(&mut broker, 2, "q", 2);
+    consume(&mut broker, 3, "q", 2);
+    broker.set_paused(conn(3), true);
     for n in 0..5 {
-        send(&mut world, "q", &n.to_string(), AtMostOnce);
+        send(&mut broker, "q", &n.to_string(), AtMostOnce);
     }
-    assert_eq!(world.take(conn(2)), ["0", "1"]);
-    assert!(world.take(conn(3)).is_empty());
-    world.flow(conn(3), false);
-    assert_eq!(world.take(conn(3)), ["2", "3"]);
+    assert_eq!(broker.take(conn(2)), ["0", "1"]);
+    assert!(broker.take(conn(3)).is_empty());
+    broker.set_paused(conn(3), false);
+    assert_eq!(broker.take(conn(3)), ["2", "3"]);
 }
 
 #[test]
 fn queues_that_share_a_window_are_all_served() {
-    let mut world = World::new();
-    world.ask(conn(2), Request::Window { window: 1, size: 1 });
+    let mut broker = TestBroker::new();
+    broker.request(conn(2), Request::SetPrefetch { prefetch_id: 1, size: 1 });
     for (number, name) in [(1, "one"), (2, "two")] {
-        declare(&mut world, 1, queue(name, false));
+        declare(&mut broker, 1, queue(name, false));
         for _ in 0..40 {
-            send(&mut world, name, name, AtMostOnce);
+            send(&mut broker, name, name, AtMostOnce);
         }
         let consume = Consume {
             number,
@@ -210,94 +215,94 @@ fn queues_that_share_a_window_are_all_served() {
             no_ack: false,
             exclusive: false,
             priority: 0,
-            windows: vec![1],
+            prefetch_ids: vec![1],
         };
-        world.ask(conn(2), Request::Consume(consume));
+        broker.request(conn(2), Request::Consume(consume));
     }
     for _ in 0..40 {
-        let got = world.take_deliveries(conn(2));
-        settle(&mut world, 2, &got, Settlement::Ack);
+        let got = broker.take_deliveries(conn(2));
+        settle(&mut broker, 2, &got, Settlement::Ack);
     }
     for name in ["one", "two"] {
-        let left = ready(&mut world, name).expect("the queue is there");
+        let left = ready(&mut broker, name).expect("the queue is there");
         assert!((10..=30).contains(&left), "{left} are left in {name}");
     }
 }
 
 #[test]
 fn what_was_acknowledged_just_before_a_clean_end_does_not_come_again() {
-    let mut world = World::new();
-    declare(&mut world, 1, queue("q", true));
+    let mut broker = TestBroker::new();
+    declare(&mut broker, 1, queue("q", true));
     for body in ["1", "2"] {
-        send(&mut world, "q", body, AtLeastOnce);
+        send(&mut broker, "q", body, AtLeastOnce);
     }
-    assert_eq!(pull(&mut world, 1, "q"), Some(("1".to_owned(), false, 1)));
-    world.tenants.flush(world.now);
-    let mut world = world.restarted();
-    assert_eq!(drain(&mut world, "q"), ["2"]);
+    assert_eq!(pull(&mut broker, 1, "q"), Some(("1".to_owned(), false, 1)));
+    broker.tenants.flush(broker.now);
+    let mut broker = broker.restarted();
+    assert_eq!(drain(&mut broker, "q"), ["2"]);
 }
 
 #[test]
 fn one_copy_goes_to_each_queue_however_many_bindings_match() {
-    let mut world = World::new();
+    let mut broker = TestBroker::new();
     for name in ["q1", "q2"] {
-        declare(&mut world, 1, queue(name, true));
+        declare(&mut broker, 1, queue(name, true));
         for key in ["a.#", "a.*"] {
             let filter = Filter::amqp(key.as_bytes()).unwrap();
-            world.ask(conn(1), Request::Bind(binding(Space::SHARED, name, filter)));
+            broker.request(conn(1), Request::Bind(binding(Exchange::SHARED, name, filter)));
         }
     }
-    let reply = world.publish(conn(9), "a/b", "x", AtLeastOnce);
+    let reply = broker.publish(conn(9), "a/b", "x", AtLeastOnce);
     assert!(matches!(reply, Reply::Published(Published { matched: 2, queues: 2 })), "{reply:?}");
-    let mut world = world.restarted();
+    let mut broker = broker.restarted();
     for name in ["q1", "q2"] {
-        assert_eq!(pull(&mut world, 1, name), Some(("x".to_owned(), true, 0)));
+        assert_eq!(pull(&mut broker, 1, name), Some(("x".to_owned(), true, 0)));
     }
 }
 
 #[test]
 fn spaces_lead_to_spaces_by_headers_and_in_circles_and_hit_each_queue_once() {
-    let mut world = World::new();
+    let mut broker = TestBroker::new();
     for name in ["one", "two"] {
-        world.ask(conn(1), Request::Declare(Declare::Space(space(name))));
+        broker.request(conn(1), Request::Declare(Declare::Exchange(exchange(name))));
     }
-    declare(&mut world, 1, queue("q", true));
-    let all = || Filter::everything(Reach::All);
+    declare(&mut broker, 1, queue("q", true));
+    let all = || Filter::everything(WildcardScope::All);
     let onward = |from: &str, to: &'static str| Binding {
-        target: BindTarget::Space(Bytes::from_static(to.as_bytes())),
-        ..binding(Space::named(&format!("exchange/{from}")), "unused", all())
+        target: BindTarget::Exchange(Bytes::from_static(to.as_bytes())),
+        ..binding(Exchange::named(&format!("exchange/{from}")), "unused", all())
     };
-    world.ask(conn(1), Request::Bind(onward("one", "two")));
-    world.ask(conn(1), Request::Bind(onward("two", "one")));
-    let mut conditional = binding(Space::named("exchange/two"), "q", all());
+    broker.request(conn(1), Request::Bind(onward("one", "two")));
+    broker.request(conn(1), Request::Bind(onward("two", "one")));
+    let mut conditional = binding(Exchange::named("exchange/two"), "q", all());
     conditional.headers = Some(HeaderMatch {
         mode: HeaderMatchMode::All,
-        wanted: vec![(Bytes::from_static(b"k"), Some(Bytes::from_static(b"v")))],
+        headers: vec![(Bytes::from_static(b"k"), Some(Bytes::from_static(b"v")))],
     });
-    world.ask(conn(1), Request::Bind(conditional));
+    broker.request(conn(1), Request::Bind(conditional));
     let mut publish = |attributes: Vec<(Bytes, Bytes)>| {
         let mut publish = message("x", "hit", AtLeastOnce);
-        publish.to = Address::Subject(Space::named("exchange/one"), Subject::NONE);
-        publish.attributes = attributes;
-        match world.ask(conn(9), Request::Publish(publish)) {
+        publish.to = Address::Subject(Exchange::named("exchange/one"), Subject::NONE);
+        publish.routing_headers = attributes;
+        match broker.request(conn(9), Request::Publish(publish)) {
             Some(Reply::Published(published)) => published.queues,
             other => panic!("{other:?}"),
         }
     };
     assert_eq!(publish(Vec::new()), 0);
     assert_eq!(publish(vec![(Bytes::from_static(b"k"), Bytes::from_static(b"v"))]), 1);
-    assert_eq!(pull(&mut world, 1, "q"), Some(("hit".to_owned(), false, 0)));
+    assert_eq!(pull(&mut broker, 1, "q"), Some(("hit".to_owned(), false, 0)));
 }
 
 #[test]
 fn each_condition_leads_on_by_itself_also_where_others_lead_as_well() {
-    let mut world = World::new();
+    let mut broker = TestBroker::new();
     for name in ["one", "two", "three"] {
-        world.ask(conn(1), Request::Declare(Declare::Space(space(name))));
+        broker.request(conn(1), Request::Declare(Declare::Exchange(exchange(name))));
     }
-    declare(&mut world, 1, queue("q", true));
-    let all = || Filter::everything(Reach::All);
-    world.ask(conn(1), Request::Bind(binding(Space::named("exchange/three"), "q", all())));
+    declare(&mut broker, 1, queue("q", true));
+    let all = || Filter::everything(WildcardScope::All);
+    broker.request(conn(1), Request::Bind(binding(Exchange::named("exchange/three"), "q", all())));
     let colour =
         |colour: &'static str| (Bytes::from_static(b"k"), Bytes::from_static(colour.as_bytes()));
     for (from, to, by) in [
@@ -307,14 +312,14 @@ fn each_condition_leads_on_by_itself_also_where_others_lead_as_well() {
         ("two", "three", "pink"),
     ] {
         let (name, value) = colour(by);
-        let wanted = vec![(name, Some(value))];
+        let headers = vec![(name, Some(value))];
         let onward = Binding {
-            target: BindTarget::Space(Bytes::from_static(to.as_bytes())),
+            target: BindTarget::Exchange(Bytes::from_static(to.as_bytes())),
             identity: Bytes::from_static(by.as_bytes()),
-            headers: Some(HeaderMatch { mode: HeaderMatchMode::All, wanted }),
-            ..binding(Space::named(&format!("exchange/{from}")), "unused", all())
+            headers: Some(HeaderMatch { mode: HeaderMatchMode::All, headers }),
+            ..binding(Exchange::named(&format!("exchange/{from}")), "unused", all())
         };
-        world.ask(conn(1), Request::Bind(onward));
+        broker.request(conn(1), Request::Bind(onward));
     }
     let ways: [(&[&'static str], bool); 6] = [
         (&["red"], false),
@@ -326,188 +331,194 @@ fn each_condition_leads_on_by_itself_also_where_others_lead_as_well() {
     ];
     for (colours, arrives) in ways {
         let mut publish = message("x", "hit", AtLeastOnce);
-        publish.to = Address::Subject(Space::named("exchange/one"), Subject::NONE);
-        publish.attributes = colours.iter().copied().map(colour).collect();
-        world.ask(conn(9), Request::Publish(publish));
-        assert_eq!(pull(&mut world, 1, "q").is_some(), arrives, "{colours:?}");
-        assert_eq!(pull(&mut world, 1, "q"), None, "once at most: {colours:?}");
+        publish.to = Address::Subject(Exchange::named("exchange/one"), Subject::NONE);
+        publish.routing_headers = colours.iter().copied().map(colour).collect();
+        broker.request(conn(9), Request::Publish(publish));
+        assert_eq!(pull(&mut broker, 1, "q").is_some(), arrives, "{colours:?}");
+        assert_eq!(pull(&mut broker, 1, "q"), None, "once at most: {colours:?}");
     }
 }
 
 #[test]
 fn what_headers_lead_to_the_shared_space_waits_for_sessions_there() {
-    let mut world = World::new();
-    world.ask(conn(1), Request::Declare(Declare::Space(space("private"))));
-    world.claim(conn(2), "s", false, 10);
-    world.subscribe(conn(2), 1, "a/#", true);
-    let wanted = vec![(Bytes::from_static(b"k"), None)];
+    let mut broker = TestBroker::new();
+    broker.request(conn(1), Request::Declare(Declare::Exchange(exchange("private"))));
+    broker.attach(conn(2), "s", false, 10);
+    broker.subscribe(conn(2), 1, "a/#", true);
+    let headers = vec![(Bytes::from_static(b"k"), None)];
     let onward = Binding {
-        target: BindTarget::Space(Bytes::new()),
-        headers: Some(HeaderMatch { mode: HeaderMatchMode::All, wanted }),
-        ..binding(Space::named("exchange/private"), "unused", Filter::everything(Reach::All))
+        target: BindTarget::Exchange(Bytes::new()),
+        headers: Some(HeaderMatch { mode: HeaderMatchMode::All, headers }),
+        ..binding(
+            Exchange::named("exchange/private"),
+            "unused",
+            Filter::everything(WildcardScope::All),
+        )
     };
-    world.ask(conn(1), Request::Bind(onward));
+    broker.request(conn(1), Request::Bind(onward));
     for here in [true, false] {
         let mut publish = message("a/b", "x", AtLeastOnce);
         let Address::Subject(_, subject) = publish.to else { unreachable!() };
-        publish.to = Address::Subject(Space::named("exchange/private"), subject);
-        publish.attributes = vec![(Bytes::from_static(b"k"), Bytes::from_static(b"v"))];
-        world.ask(conn(9), Request::Publish(publish));
+        publish.to = Address::Subject(Exchange::named("exchange/private"), subject);
+        publish.routing_headers = vec![(Bytes::from_static(b"k"), Bytes::from_static(b"v"))];
+        broker.request(conn(9), Request::Publish(publish));
         if here {
-            assert_eq!(world.take(conn(2)), ["x"]);
-            world.ask(conn(2), Request::Release(Release::default()));
+            assert_eq!(broker.take(conn(2)), ["x"]);
+            broker.request(conn(2), Request::DetachSession(DetachSession::default()));
         }
     }
-    world.claim(conn(2), "s", false, 10);
-    assert_eq!(world.take(conn(2)), ["x", "x"], "none was acknowledged");
+    broker.attach(conn(2), "s", false, 10);
+    assert_eq!(broker.take(conn(2)), ["x", "x"], "none was acknowledged");
 }
 
 #[test]
 fn a_space_that_leads_to_the_shared_one_is_heard_and_stored_there() {
-    let mut world = World::new();
-    world.ask(conn(1), Request::Declare(Declare::Space(space("private"))));
-    world.subscribe(conn(2), 1, "a/#", false);
+    let mut broker = TestBroker::new();
+    broker.request(conn(1), Request::Declare(Declare::Exchange(exchange("private"))));
+    broker.subscribe(conn(2), 1, "a/#", false);
     let opened = Binding {
-        target: BindTarget::Space(Bytes::new()),
-        ..binding(Space::named("exchange/private"), "unused", Filter::amqp(b"a.#").unwrap())
+        target: BindTarget::Exchange(Bytes::new()),
+        ..binding(Exchange::named("exchange/private"), "unused", Filter::amqp(b"a.#").unwrap())
     };
-    let reply = world.ask(conn(1), Request::Bind(opened));
+    let reply = broker.request(conn(1), Request::Bind(opened));
     assert!(matches!(reply, Some(Reply::Done)), "{reply:?}");
     let mut publish = message("a/b", "x", AtLeastOnce);
     let Address::Subject(_, subject) = publish.to else { panic!("a subject") };
-    publish.to = Address::Subject(Space::named("exchange/private"), subject);
-    world.ask(conn(9), Request::Publish(publish));
-    assert_eq!(world.take(conn(2)), ["x"]);
+    publish.to = Address::Subject(Exchange::named("exchange/private"), subject);
+    broker.request(conn(9), Request::Publish(publish));
+    assert_eq!(broker.take(conn(2)), ["x"]);
     let stream = protocol::StreamRef::Name(Bytes::from_static(b"a.b"));
     let request = Request::DescribeStreams { streams: Some(vec![stream]), create: false };
-    match world.ask(conn(1), request) {
-        Some(Reply::Streams(statuses)) => assert_eq!(statuses[0].refused, None),
+    match broker.request(conn(1), request) {
+        Some(Reply::Streams(statuses)) => assert_eq!(statuses[0].error, None),
         other => panic!("{other:?}"),
     }
 }
 
 #[test]
 fn declarations_are_compared_and_exclusive_queues_are_closed_to_others() {
-    let mut world = World::new();
-    declare(&mut world, 1, queue("q", true));
+    let mut broker = TestBroker::new();
+    declare(&mut broker, 1, queue("q", true));
     assert!(matches!(
-        declare(&mut world, 1, queue("q", true)),
+        declare(&mut broker, 1, queue("q", true)),
         Reply::Declared(Declared::Queue(_))
     ));
-    let different = declare(&mut world, 1, queue("q", false));
-    assert!(matches!(different, Reply::Refused(Refusal::DifferentQueue(_))));
+    let different = declare(&mut broker, 1, queue("q", false));
+    assert!(matches!(different, Reply::Error(RequestError::DifferentQueue(_))));
     let mine = QueueDeclaration { exclusive: true, ..queue("mine", false) };
-    declare(&mut world, 1, mine.clone());
-    assert!(matches!(declare(&mut world, 2, mine), Reply::Refused(Refusal::Locked)));
-    assert!(matches!(consume(&mut world, 2, "mine", 1), Reply::Refused(Refusal::Locked)));
-    world.gone(conn(1));
-    assert!(matches!(consume(&mut world, 2, "mine", 1), Reply::Refused(Refusal::NotFound)));
+    declare(&mut broker, 1, mine.clone());
+    assert!(matches!(declare(&mut broker, 2, mine), Reply::Error(RequestError::Locked)));
+    assert!(matches!(consume(&mut broker, 2, "mine", 1), Reply::Error(RequestError::Locked)));
+    broker.disconnect(conn(1));
+    assert!(matches!(consume(&mut broker, 2, "mine", 1), Reply::Error(RequestError::NotFound)));
 }
 
 #[test]
 fn a_removed_queue_tells_its_consumers_and_keeps_nothing() {
-    let mut world = World::new();
-    declare(&mut world, 1, queue("q", true));
-    consume(&mut world, 2, "q", 1);
-    world.got.notices.clear();
+    let mut broker = TestBroker::new();
+    declare(&mut broker, 1, queue("q", true));
+    consume(&mut broker, 2, "q", 1);
+    broker.sink.notices.clear();
     for _ in 0..3 {
-        send(&mut world, "q", "x", AtLeastOnce);
+        send(&mut broker, "q", "x", AtLeastOnce);
     }
     let destroy = |if_unused, if_empty| {
-        Request::Destroy(Destroy::Queue { name: Bytes::from_static(b"q"), if_unused, if_empty })
+        Request::Delete(Delete::Queue { name: Bytes::from_static(b"q"), if_unused, if_empty })
     };
-    let refused = world.ask(conn(1), destroy(true, false));
-    assert!(matches!(refused, Some(Reply::Refused(Refusal::InUse))), "{refused:?}");
-    let refused = world.ask(conn(1), destroy(false, true));
-    assert!(matches!(refused, Some(Reply::Refused(Refusal::NotEmpty))), "{refused:?}");
-    let destroyed = world.ask(conn(1), destroy(false, false));
-    assert!(matches!(destroyed, Some(Reply::Destroyed(2))), "{destroyed:?}");
-    assert_eq!(world.got.notices, [(conn(2), Notice::ConsumerGone(1))]);
-    let mut world = world.restarted();
-    assert_eq!(send(&mut world, "q", "x", AtLeastOnce).queues, 0);
+    let rejected = broker.request(conn(1), destroy(true, false));
+    assert!(matches!(rejected, Some(Reply::Error(RequestError::InUse))), "{rejected:?}");
+    let rejected = broker.request(conn(1), destroy(false, true));
+    assert!(matches!(rejected, Some(Reply::Error(RequestError::NotEmpty))), "{rejected:?}");
+    let destroyed = broker.request(conn(1), destroy(false, false));
+    assert!(matches!(destroyed, Some(Reply::Deleted(2))), "{destroyed:?}");
+    assert_eq!(broker.sink.notices, [(conn(2), Notice::ConsumerCancelled(1))]);
+    let mut broker = broker.restarted();
+    assert_eq!(send(&mut broker, "q", "x", AtLeastOnce).queues, 0);
 }
 
 #[test]
 fn a_message_on_its_way_to_a_queue_that_goes_still_comes_to_the_others() {
-    let engine = Arc::new(Choked::new());
-    let mut world = World::on(engine.clone());
+    let engine = Arc::new(FaultyEngine::new());
+    let mut broker = TestBroker::on(engine.clone());
     for name in ["gone", "stays"] {
-        declare(&mut world, 1, queue(name, true));
-        let all = Filter::everything(Reach::All);
-        world.ask(conn(1), Request::Bind(binding(Space::SHARED, name, all)));
+        declare(&mut broker, 1, queue(name, true));
+        let all = Filter::everything(WildcardScope::All);
+        broker.request(conn(1), Request::Bind(binding(Exchange::SHARED, name, all)));
     }
-    engine.set_slow(true);
-    let token = world.start(conn(2), Request::Publish(message("a", "x", AtLeastOnce)));
-    engine.set_slow(false);
+    engine.hold_writes(true);
+    let token = broker.start(conn(2), Request::Publish(message("a", "x", AtLeastOnce)));
+    engine.hold_writes(false);
     let name = Bytes::from_static(b"gone");
-    world
-        .ask(conn(1), Request::Destroy(Destroy::Queue { name, if_unused: false, if_empty: false }));
-    engine.let_go();
-    world.settle_down();
-    let reply = world.got.replies.remove(&token);
+    broker.request(
+        conn(1),
+        Request::Delete(Delete::Queue { name, if_unused: false, if_empty: false }),
+    );
+    engine.release_all();
+    broker.run_until_idle();
+    let reply = broker.sink.replies.remove(&token);
     assert!(matches!(reply, Some(Reply::Published(_))), "{reply:?}");
-    assert_eq!(pull(&mut world, 1, "stays"), Some(("x".to_owned(), false, 0)));
+    assert_eq!(pull(&mut broker, 1, "stays"), Some(("x".to_owned(), false, 0)));
 }
 
 /// A consumer of `q` that acknowledges nothing.
-fn consume_unacknowledged(world: &mut World) {
+fn consume_unacknowledged(broker: &mut TestBroker) {
     let consume = Consume {
         number: 1,
         queue: Bytes::from_static(b"q"),
         no_ack: true,
         exclusive: false,
         priority: 0,
-        windows: Vec::new(),
+        prefetch_ids: Vec::new(),
     };
-    world.ask(conn(2), Request::Consume(consume));
+    broker.request(conn(2), Request::Consume(consume));
 }
 
 #[test]
 fn a_queue_of_many_thousands_is_handed_out_completely_without_acknowledgements() {
-    let mut world = World::new();
-    declare(&mut world, 1, queue("q", true));
+    let mut broker = TestBroker::new();
+    declare(&mut broker, 1, queue("q", true));
     for n in 0..2_000 {
-        send(&mut world, "q", &n.to_string(), AtLeastOnce);
+        send(&mut broker, "q", &n.to_string(), AtLeastOnce);
     }
-    consume_unacknowledged(&mut world);
-    let got = world.take(conn(2));
+    consume_unacknowledged(&mut broker);
+    let got = broker.take(conn(2));
     assert_eq!(got, (0..2_000).map(|n| n.to_string()).collect::<Vec<_>>());
 }
 
 #[test]
 fn large_messages_stay_in_their_queue_while_a_consumer_without_acknowledgements_is_behind() {
-    let mut world = World::new();
-    declare(&mut world, 1, queue("q", true));
+    let mut broker = TestBroker::new();
+    declare(&mut broker, 1, queue("q", true));
     for _ in 0..10 {
-        send(&mut world, "q", &"x".repeat(200_000), AtLeastOnce);
+        send(&mut broker, "q", &"x".repeat(200_000), AtLeastOnce);
     }
-    world.ask(conn(2), Request::Window { window: 1, size: 0 });
-    world.flow(conn(2), true);
-    consume_unacknowledged(&mut world);
-    let got = world.take_some(conn(2));
+    broker.request(conn(2), Request::SetPrefetch { prefetch_id: 1, size: 0 });
+    broker.set_paused(conn(2), true);
+    consume_unacknowledged(&mut broker);
+    let got = broker.take_next_page(conn(2));
     assert_eq!(got.len(), 2, "then the connection had its say");
     assert!(got.iter().all(|delivery| !delivery.is_live()), "no driver may drop them");
-    assert_eq!(ready(&mut world, "q"), Some(8));
-    world.flow(conn(2), false);
-    assert_eq!(world.take_deliveries(conn(2)).len(), 8);
+    assert_eq!(ready(&mut broker, "q"), Some(8));
+    broker.set_paused(conn(2), false);
+    assert_eq!(broker.take_deliveries(conn(2)).len(), 8);
 }
 
 #[test]
 fn a_connection_takes_only_its_own_exclusive_queues_along() {
     for by_request in [false, true] {
-        let mut world = World::new();
-        declare(&mut world, 1, QueueDeclaration { exclusive: true, ..queue("jobs", false) });
-        declare(&mut world, 1, QueueDeclaration { exclusive: true, ..queue("own", false) });
+        let mut broker = TestBroker::new();
+        declare(&mut broker, 1, QueueDeclaration { exclusive: true, ..queue("jobs", false) });
+        declare(&mut broker, 1, QueueDeclaration { exclusive: true, ..queue("own", false) });
         let jobs = Bytes::from_static(b"jobs");
-        let destroy = Destroy::Queue { name: jobs, if_unused: false, if_empty: false };
-        world.ask(conn(1), Request::Destroy(destroy));
-        declare(&mut world, 2, queue("jobs", true));
-        send(&mut world, "jobs", "x", AtLeastOnce);
+        let destroy = Delete::Queue { name: jobs, if_unused: false, if_empty: false };
+        broker.request(conn(1), Request::Delete(destroy));
+        declare(&mut broker, 2, queue("jobs", true));
+        send(&mut broker, "jobs", "x", AtLeastOnce);
         if by_request {
-            world.ask(conn(1), Request::Destroy(Destroy::OwnQueues));
+            broker.request(conn(1), Request::Delete(Delete::ExclusiveQueues));
         } else {
-            world.gone(conn(1));
+            broker.disconnect(conn(1));
         }
-        assert_eq!((ready(&mut world, "jobs"), ready(&mut world, "own")), (Some(1), None));
+        assert_eq!((ready(&mut broker, "jobs"), ready(&mut broker, "own")), (Some(1), None));
     }
 }

@@ -6,17 +6,17 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use model::filter::Filter;
-use model::record::Assurance;
+use model::record::DeliveryGuarantee;
 use protocol::{
-    Alter, Declare, Declared, Durability, Published, Refusal, Reply, Request, Retention,
+    Alter, Declare, Declared, Durability, Published, Reply, Request, RequestError, Retention,
     StreamDeclaration, StreamRef,
 };
-use storage::memory::Memory;
+use storage::memory::MemoryEngine;
 
 use crate::publish::{name, read_from, records};
-use crate::world::{World, conn};
+use crate::world::{TestBroker, conn};
 
-use Assurance::AtLeastOnce;
+use DeliveryGuarantee::AtLeastOnce;
 
 thread_local! {
     /// Each test has a thread of its own, and so a clock.
@@ -24,15 +24,15 @@ thread_local! {
 }
 
 /// A world whose engine's clock goes with it.
-pub(crate) fn world() -> World {
+pub(crate) fn setup() -> TestBroker {
     CLOCK.set(1_000_000);
-    World::on(Arc::new(Memory::with_clock(|| CLOCK.get())))
+    TestBroker::on(Arc::new(MemoryEngine::with_clock(|| CLOCK.get())))
 }
 
 /// Lets so many seconds pass, on both clocks.
-pub(crate) fn pass(world: &mut World, seconds: u64) {
+pub(crate) fn advance_secs(broker: &mut TestBroker, seconds: u64) {
     CLOCK.set(CLOCK.get() + i64::try_from(seconds).unwrap() * 1_000);
-    world.pass(Duration::from_secs(seconds));
+    broker.advance(Duration::from_secs(seconds));
 }
 
 pub(crate) fn declaration(stream: &str, filter: &str, retention: Retention) -> StreamDeclaration {
@@ -46,122 +46,129 @@ pub(crate) fn declaration(stream: &str, filter: &str, retention: Retention) -> S
     }
 }
 
-pub(crate) fn declare(world: &mut World, stream: &str, filter: &str, retention: Retention) {
+pub(crate) fn declare(broker: &mut TestBroker, stream: &str, filter: &str, retention: Retention) {
     let declare = Declare::Stream(declaration(stream, filter, retention));
-    let reply = world.ask(conn(9), Request::Declare(declare));
+    let reply = broker.request(conn(9), Request::Declare(declare));
     assert!(matches!(reply, Some(Reply::Declared(Declared::Stream(_)))), "{reply:?}");
 }
 
 /// The values that a stream shows from its start.
-pub(crate) fn shown(world: &mut World, stream: &str) -> Vec<String> {
-    let first =
-        match world.ask(conn(9), Request::Locate(name(stream), 0, protocol::Position::Earliest)) {
-            Some(Reply::Located(Some(found))) => found.offset,
-            other => panic!("{other:?}"),
-        };
+pub(crate) fn visible(broker: &mut TestBroker, stream: &str) -> Vec<String> {
+    let first = match broker
+        .request(conn(9), Request::ListOffset(name(stream), 0, protocol::Position::Earliest))
+    {
+        Some(Reply::Located(Some(found))) => found.offset,
+        other => panic!("{other:?}"),
+    };
     let mut all = Vec::new();
     let mut at = first;
     loop {
-        let page = records(world.ask(conn(9), read_from(name(stream), at, 0)));
+        let page = records(broker.request(conn(9), read_from(name(stream), at, 0)));
         let Some((last, _)) = page.last() else { return all };
         at = last + 1;
         all.extend(page.into_iter().map(|(_, value)| value));
     }
 }
 
-fn publish_all(world: &mut World, subject: &str, values: &[&str]) {
+fn publish_all(broker: &mut TestBroker, subject: &str, values: &[&str]) {
     for value in values {
-        let reply = world.publish(conn(1), subject, value, AtLeastOnce);
+        let reply = broker.publish(conn(1), subject, value, AtLeastOnce);
         assert!(matches!(reply, Reply::Published(_)), "{reply:?}");
     }
 }
 
 #[test]
 fn age_counts_from_the_append_on_the_engines_clock_and_nothing_goes_early() {
-    let mut world = world();
-    declare(&mut world, "t", "t/#", Retention { max_age_ms: Some(60_000), ..Retention::default() });
-    publish_all(&mut world, "t/a", &["old"]);
-    pass(&mut world, 30);
-    publish_all(&mut world, "t/a", &["young"]);
-    pass(&mut world, 29);
-    assert_eq!(shown(&mut world, "t"), ["old", "young"]);
-    pass(&mut world, 2);
-    assert_eq!(shown(&mut world, "t"), ["young"]);
-    pass(&mut world, 60);
-    assert!(shown(&mut world, "t").is_empty());
+    let mut broker = setup();
+    declare(
+        &mut broker,
+        "t",
+        "t/#",
+        Retention { max_age_ms: Some(60_000), ..Retention::default() },
+    );
+    publish_all(&mut broker, "t/a", &["old"]);
+    advance_secs(&mut broker, 30);
+    publish_all(&mut broker, "t/a", &["young"]);
+    advance_secs(&mut broker, 29);
+    assert_eq!(visible(&mut broker, "t"), ["old", "young"]);
+    advance_secs(&mut broker, 2);
+    assert_eq!(visible(&mut broker, "t"), ["young"]);
+    advance_secs(&mut broker, 60);
+    assert!(visible(&mut broker, "t").is_empty());
 }
 
 #[test]
 fn counts_and_limits_per_subject_hold_at_the_append() {
-    let mut world = world();
-    declare(&mut world, "t", "t/#", Retention { max_records: Some(3), ..Retention::default() });
-    publish_all(&mut world, "t/a", &["1", "2", "3", "4", "5"]);
-    assert_eq!(shown(&mut world, "t"), ["3", "4", "5"]);
+    let mut broker = setup();
+    declare(&mut broker, "t", "t/#", Retention { max_records: Some(3), ..Retention::default() });
+    publish_all(&mut broker, "t/a", &["1", "2", "3", "4", "5"]);
+    assert_eq!(visible(&mut broker, "t"), ["3", "4", "5"]);
     let retention = Retention { max_per_subject: Some(2), ..Retention::default() };
-    declare(&mut world, "k", "k/#", retention);
+    declare(&mut broker, "k", "k/#", retention);
     for n in 1..=3 {
-        publish_all(&mut world, "k/a", &[&format!("a{n}")]);
-        publish_all(&mut world, "k/b", &[&format!("b{n}")]);
+        publish_all(&mut broker, "k/a", &[&format!("a{n}")]);
+        publish_all(&mut broker, "k/b", &[&format!("b{n}")]);
     }
-    assert_eq!(shown(&mut world, "k"), ["a2", "b2", "a3", "b3"]);
+    assert_eq!(visible(&mut broker, "k"), ["a2", "b2", "a3", "b3"]);
 }
 
 #[test]
 fn a_stream_that_refuses_when_full_keeps_its_oldest() {
-    let mut world = world();
-    let retention =
-        Retention { max_records: Some(2), refuse_when_full: true, ..Retention::default() };
-    declare(&mut world, "t", "t/#", retention);
-    publish_all(&mut world, "t/a", &["1", "2"]);
-    let reply = world.publish(conn(1), "t/a", "3", AtLeastOnce);
-    assert!(matches!(reply, Reply::Refused(Refusal::Limit(_))), "{reply:?}");
-    assert_eq!(shown(&mut world, "t"), ["1", "2"]);
+    let mut broker = setup();
+    let retention = Retention { max_records: Some(2), discard_new: true, ..Retention::default() };
+    declare(&mut broker, "t", "t/#", retention);
+    publish_all(&mut broker, "t/a", &["1", "2"]);
+    let reply = broker.publish(conn(1), "t/a", "3", AtLeastOnce);
+    assert!(matches!(reply, Reply::Error(RequestError::Limit(_))), "{reply:?}");
+    assert_eq!(visible(&mut broker, "t"), ["1", "2"]);
 }
 
 #[test]
 fn records_that_are_kept_until_consumed_go_when_every_session_is_done_with_them() {
-    let mut world = world();
-    declare(&mut world, "t", "t/#", Retention { until_consumed: true, ..Retention::default() });
+    let mut broker = setup();
+    declare(&mut broker, "t", "t/#", Retention { interest_based: true, ..Retention::default() });
     for n in 1..=2 {
-        world.claim(conn(n), if n == 1 { "one" } else { "two" }, false, 10);
-        world.subscribe(conn(n), 1, "t/#", true);
+        broker.attach(conn(n), if n == 1 { "one" } else { "two" }, false, 10);
+        broker.subscribe(conn(n), 1, "t/#", true);
     }
-    publish_all(&mut world, "t/a", &["x"]);
+    publish_all(&mut broker, "t/a", &["x"]);
     for n in 1..=2 {
-        assert_eq!(shown(&mut world, "t"), ["x"], "someone still awaits it");
-        let tags = world.take_deliveries(conn(n)).iter().filter_map(|d| d.tag).collect();
-        let how = protocol::Settlement::Ack;
-        world.ask(conn(n), Request::Settle(protocol::Settle { tags, how }));
-        pass(&mut world, 1);
+        assert_eq!(visible(&mut broker, "t"), ["x"], "someone still awaits it");
+        let tags = broker.take_deliveries(conn(n)).iter().filter_map(|d| d.tag).collect();
+        let outcome = protocol::Settlement::Ack;
+        broker.request(conn(n), Request::Settle(protocol::Settle { tags, outcome }));
+        advance_secs(&mut broker, 1);
     }
-    assert!(shown(&mut world, "t").is_empty());
+    assert!(visible(&mut broker, "t").is_empty());
 }
 
 #[test]
 fn an_altered_limit_holds_from_the_next_append_and_after_a_restart() {
-    let mut world = world();
-    declare(&mut world, "t", "t/#", Retention::default());
-    publish_all(&mut world, "t/a", &["1", "2", "3"]);
+    let mut broker = setup();
+    declare(&mut broker, "t", "t/#", Retention::default());
+    publish_all(&mut broker, "t/a", &["1", "2", "3"]);
     let retention = Retention { max_records: Some(1), ..Retention::default() };
     let alter = Alter { stream: name("t"), retention: retention.clone(), dry_run: false };
-    match world.ask(conn(9), Request::Alter(alter)) {
+    match broker.request(conn(9), Request::Alter(alter)) {
         Some(Reply::Declared(Declared::Stream(status))) => assert_eq!(status.retention, retention),
         other => panic!("{other:?}"),
     }
-    publish_all(&mut world, "t/a", &["4"]);
-    assert_eq!(shown(&mut world, "t"), ["4"]);
-    let mut world = world.restarted();
-    publish_all(&mut world, "t/a", &["5"]);
-    assert_eq!(shown(&mut world, "t"), ["5"]);
+    publish_all(&mut broker, "t/a", &["4"]);
+    assert_eq!(visible(&mut broker, "t"), ["4"]);
+    let mut broker = broker.restarted();
+    publish_all(&mut broker, "t/a", &["5"]);
+    assert_eq!(visible(&mut broker, "t"), ["5"]);
     let impossible = Retention { max_per_subject: Some(0), ..Retention::default() };
-    for (stream, refusal) in [("t", Refusal::InvalidNumber), ("_default", Refusal::Reserved)] {
+    for (stream, error) in
+        [("t", RequestError::InvalidNumber), ("_default", RequestError::Reserved)]
+    {
         let alter = Alter {
             stream: StreamRef::Name(Bytes::copy_from_slice(stream.as_bytes())),
             retention: impossible.clone(),
             dry_run: false,
         };
-        match world.ask(conn(9), Request::Alter(alter)) {
-            Some(Reply::Refused(refused)) => assert_eq!(refused, refusal),
+        match broker.request(conn(9), Request::Alter(alter)) {
+            Some(Reply::Error(rejected)) => assert_eq!(rejected, error),
             other => panic!("{other:?}"),
         }
     }
@@ -169,27 +176,29 @@ fn an_altered_limit_holds_from_the_next_append_and_after_a_restart() {
 
 #[test]
 fn a_stream_may_take_smaller_messages_than_the_node() {
-    let mut world = world();
+    let mut broker = setup();
     declare(
-        &mut world,
+        &mut broker,
         "t",
         "t/#",
         Retention { max_message_bytes: Some(4), ..Retention::default() },
     );
-    let reply = world.publish(conn(1), "t/a", "12345", AtLeastOnce);
-    assert!(matches!(reply, Reply::Refused(Refusal::TooLarge(4))), "{reply:?}");
+    let reply = broker.publish(conn(1), "t/a", "12345", AtLeastOnce);
+    assert!(matches!(reply, Reply::Error(RequestError::TooLarge(4))), "{reply:?}");
     assert!(matches!(
-        world.publish(conn(1), "t/a", "1234", AtLeastOnce),
+        broker.publish(conn(1), "t/a", "1234", AtLeastOnce),
         Reply::Published(Published { .. })
     ));
 }
 
 #[test]
 fn what_only_queues_held_is_gone_from_the_spool_once_they_are_done_with_it() {
-    let mut world = world();
+    let mut broker = setup();
     let spools: Vec<_> = (1..40)
         .map(storage::LogId)
-        .filter(|log| world.engine.policy(*log).is_some_and(|policy| policy.max_records == Some(0)))
+        .filter(|log| {
+            broker.engine.retention(*log).is_some_and(|policy| policy.max_records == Some(0))
+        })
         .collect();
     assert!(!spools.is_empty(), "the spool shows nothing");
     let declare = protocol::QueueDeclaration {
@@ -200,25 +209,25 @@ fn what_only_queues_held_is_gone_from_the_spool_once_they_are_done_with_it() {
         arguments: Bytes::new(),
         options: None,
     };
-    world.ask(conn(1), Request::Declare(Declare::Queue(declare)));
+    broker.request(conn(1), Request::Declare(Declare::Queue(declare)));
     let mut publish = crate::world::message("x", "held", AtLeastOnce);
     publish.to = model::record::Address::Queue(Bytes::from_static(b"q"));
-    world.ask(conn(1), Request::Publish(publish));
-    let held = |world: &World| -> u64 {
+    broker.request(conn(1), Request::Publish(publish));
+    let stored_bytes = |broker: &TestBroker| -> u64 {
         spools
             .iter()
-            .filter_map(|log| world.engine.bounds(*log))
-            .map(|b| b.held_bytes + b.bytes)
+            .filter_map(|log| broker.engine.bounds(*log))
+            .map(|b| b.pinned_bytes + b.bytes)
             .sum()
     };
-    assert!(held(&world) > 0);
+    assert!(stored_bytes(&broker) > 0);
     let pull = protocol::Pull { queue: Bytes::from_static(b"q"), no_ack: true };
-    match world.ask(conn(1), Request::Pull(pull)) {
+    match broker.request(conn(1), Request::Pull(pull)) {
         Some(Reply::Pulled(Some(pulled))) => {
             assert_eq!(pulled.delivery.message.record.payload(), "held");
         }
         other => panic!("{other:?}"),
     }
-    pass(&mut world, 1);
-    assert_eq!(held(&world), 0);
+    advance_secs(&mut broker, 1);
+    assert_eq!(stored_bytes(&broker), 0);
 }

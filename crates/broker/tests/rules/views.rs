@@ -3,16 +3,16 @@
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use model::record::Assurance::AtLeastOnce;
+use model::record::DeliveryGuarantee::AtLeastOnce;
 use protocol::{
-    Append, Appended, Cleanup, Declare, Position, Read, ReadItem, Refusal, Reply, Request,
-    Retention, StreamDeclaration, Wait,
+    AckLevel, Append, Appended, Cleanup, Declare, Position, Read, ReadItem, Reply, Request,
+    RequestError, Retention, StreamDeclaration,
 };
 use storage::batch;
 
 use crate::publish::{append, describe, destroy, name, producer_batch, read_from, records};
-use crate::retention::{declaration, declare, shown};
-use crate::world::{World, conn};
+use crate::retention::{declaration, declare, visible};
+use crate::world::{TestBroker, conn};
 
 /// Where the producer's id stands in a batch; its epoch and the first sequence number follow.
 const PRODUCER: std::ops::Range<usize> = 43..57;
@@ -24,192 +24,200 @@ fn append_once(stream: &str, sequence: i32, value: &str) -> Request {
     batch[PRODUCER].copy_from_slice(&id);
     batch::reseal(&mut batch);
     let batch = batch.freeze();
-    Request::Append(Append { stream: name(stream), partition: 0, batch, wait: Wait::Stored })
+    Request::Append(Append {
+        stream: name(stream),
+        partition: 0,
+        batch,
+        ack_level: AckLevel::Stored,
+    })
 }
 
 #[test]
 fn a_producer_counts_for_each_name_though_one_log_keeps_them_all() {
-    let mut world = World::new();
-    declare(&mut world, "orders", "orders/#", Retention::default());
+    let mut broker = TestBroker::new();
+    declare(&mut broker, "orders", "orders/#", Retention::default());
     for stream in ["orders", "orders.eu", "orders.us"] {
-        assert_eq!(describe(&mut world, name(stream), true).refused, None);
+        assert_eq!(describe(&mut broker, name(stream), true).error, None);
         for (sequence, is_repeat) in [(0, false), (0, true), (1, false)] {
             let value = format!("{stream} {sequence}");
-            let reply = world.ask(conn(1), append_once(stream, sequence, &value));
+            let reply = broker.request(conn(1), append_once(stream, sequence, &value));
             let Some(Reply::Appended(Appended { duplicate, .. })) = reply else {
                 panic!("{value}: {reply:?}")
             };
             assert_eq!(duplicate, is_repeat, "{value}");
         }
     }
-    let stored = records(world.ask(conn(9), read_from(name("orders"), 0, 0)));
+    let stored = records(broker.request(conn(9), read_from(name("orders"), 0, 0)));
     assert_eq!(stored.len(), 6, "{stored:?}");
 }
 
 #[test]
 fn a_producer_to_a_subject_is_held_to_what_its_stream_takes() {
-    let mut world = World::new();
+    let mut broker = TestBroker::new();
     let retention = Retention {
         cleanup: Cleanup::Compact,
         max_message_bytes: Some(100),
         ..Retention::default()
     };
-    declare(&mut world, "orders", "orders/#", retention);
-    describe(&mut world, name("orders.eu"), true);
+    declare(&mut broker, "orders", "orders/#", retention);
+    describe(&mut broker, name("orders.eu"), true);
     for stream in ["orders", "orders.eu"] {
-        let reply = world.ask(conn(1), append(name(stream), &["no key"]));
-        assert!(matches!(reply, Some(Reply::Refused(Refusal::InvalidRecord(_)))), "{reply:?}");
-        let reply = world.ask(conn(1), append(name(stream), &[&"x".repeat(100)]));
-        assert!(matches!(reply, Some(Reply::Refused(Refusal::TooLarge(100)))), "{reply:?}");
+        let reply = broker.request(conn(1), append(name(stream), &["no key"]));
+        assert!(matches!(reply, Some(Reply::Error(RequestError::InvalidRecord(_)))), "{reply:?}");
+        let reply = broker.request(conn(1), append(name(stream), &[&"x".repeat(100)]));
+        assert!(matches!(reply, Some(Reply::Error(RequestError::TooLarge(100)))), "{reply:?}");
     }
 }
 
 #[test]
 fn a_reader_of_a_quiet_subject_stays_where_it_is_and_misses_nothing() {
-    let mut world = World::new();
-    declare(&mut world, "orders", "orders/#", Retention::default());
-    describe(&mut world, name("orders.eu"), true);
+    let mut broker = TestBroker::new();
+    declare(&mut broker, "orders", "orders/#", Retention::default());
+    describe(&mut broker, name("orders.eu"), true);
     for n in 0..3 {
-        let found = records(world.ask(conn(9), read_from(name("orders.eu"), 0, 0)));
+        let found = records(broker.request(conn(9), read_from(name("orders.eu"), 0, 0)));
         assert!(found.is_empty(), "after {n} others");
-        world.publish(conn(1), "orders/us", "other", AtLeastOnce);
+        broker.publish(conn(1), "orders/us", "other", AtLeastOnce);
     }
-    world.publish(conn(1), "orders/eu", "mine", AtLeastOnce);
-    let found = records(world.ask(conn(9), read_from(name("orders.eu"), 0, 0)));
+    broker.publish(conn(1), "orders/eu", "mine", AtLeastOnce);
+    let found = records(broker.request(conn(9), read_from(name("orders.eu"), 0, 0)));
     assert_eq!(found, [(3, "mine".to_owned())]);
 }
 
 #[test]
 fn a_reader_whose_next_record_was_superseded_goes_on_with_what_took_its_place() {
-    let mut world = World::new();
+    let mut broker = TestBroker::new();
     let newest = Retention { max_per_subject: Some(1), ..Retention::default() };
-    declare(&mut world, "states", "states/#", newest);
+    declare(&mut broker, "states", "states/#", newest);
     for state in ["read", "superseded", "current"] {
-        world.publish(conn(1), "states/1", state, AtLeastOnce);
+        broker.publish(conn(1), "states/1", state, AtLeastOnce);
     }
-    let found = records(world.ask(conn(9), read_from(name("states"), 1, 0)));
+    let found = records(broker.request(conn(9), read_from(name("states"), 1, 0)));
     assert_eq!(found, [(2, "current".to_owned())]);
 }
 
 #[test]
 fn a_name_that_is_read_goes_on_when_a_stream_captures_its_subject() {
-    let mut world = World::new();
-    world.publish(conn(1), "plant/1", "before", AtLeastOnce);
-    let id = describe(&mut world, name("plant.1"), false).id;
-    world.publish(conn(1), "plant/1", "unread", AtLeastOnce);
-    declare(&mut world, "plant", "plant/#", Retention::default());
-    world.publish(conn(1), "plant/2", "other", AtLeastOnce);
-    world.publish(conn(1), "plant/1", "after", AtLeastOnce);
-    world.ask(conn(1), append(name("plant.1"), &["produced"]));
-    let mut world = world.restarted();
-    assert_eq!(describe(&mut world, name("plant.1"), false).id, id);
-    assert_eq!(shown(&mut world, "plant.1"), ["before", "unread", "after", "produced"]);
-    assert_eq!(shown(&mut world, "plant"), ["other", "after", "produced"]);
+    let mut broker = TestBroker::new();
+    broker.publish(conn(1), "plant/1", "before", AtLeastOnce);
+    let id = describe(&mut broker, name("plant.1"), false).id;
+    broker.publish(conn(1), "plant/1", "unread", AtLeastOnce);
+    declare(&mut broker, "plant", "plant/#", Retention::default());
+    broker.publish(conn(1), "plant/2", "other", AtLeastOnce);
+    broker.publish(conn(1), "plant/1", "after", AtLeastOnce);
+    broker.request(conn(1), append(name("plant.1"), &["produced"]));
+    let mut broker = broker.restarted();
+    assert_eq!(describe(&mut broker, name("plant.1"), false).id, id);
+    assert_eq!(visible(&mut broker, "plant.1"), ["before", "unread", "after", "produced"]);
+    assert_eq!(visible(&mut broker, "plant"), ["other", "after", "produced"]);
     for (time_ms, value) in [(0, "before"), (1_000_050, "later")] {
         if value == "later" {
-            world.pass(Duration::from_millis(100));
-            world.publish(conn(1), "plant/1", value, AtLeastOnce);
+            broker.advance(Duration::from_millis(100));
+            broker.publish(conn(1), "plant/1", value, AtLeastOnce);
         }
-        let find = Request::Locate(name("plant.1"), 0, Position::Time(time_ms));
-        let Some(Reply::Located(Some(found))) = world.ask(conn(9), find) else { panic!("{value}") };
-        let found = records(world.ask(conn(9), read_from(name("plant.1"), found.offset, 0)));
+        let find = Request::ListOffset(name("plant.1"), 0, Position::Time(time_ms));
+        let Some(Reply::Located(Some(found))) = broker.request(conn(9), find) else {
+            panic!("{value}")
+        };
+        let found = records(broker.request(conn(9), read_from(name("plant.1"), found.offset, 0)));
         assert_eq!(found[0].1, value);
     }
-    destroy(&mut world, "plant.1");
-    assert_eq!(shown(&mut world, "plant"), ["other"]);
-    describe(&mut world, name("plant.1"), true);
-    assert!(shown(&mut world, "plant.1").is_empty());
+    destroy(&mut broker, "plant.1");
+    assert_eq!(visible(&mut broker, "plant"), ["other"]);
+    describe(&mut broker, name("plant.1"), true);
+    assert!(visible(&mut broker, "plant.1").is_empty());
 }
 
 #[test]
 fn a_reader_is_not_led_behind_what_may_be_on_its_way_when_a_stream_captures_its_subject() {
     for (stream, filter) in [("p.x", "p/x"), ("p", "p/#")] {
-        let mut world = World::new();
-        world.publish(conn(1), "p/x", "before", AtLeastOnce);
-        describe(&mut world, name("p.x"), false);
-        declare(&mut world, stream, filter, Retention::default());
-        let Some(Reply::Read(outcomes)) = world.ask(conn(9), read_from(name("p.x"), 1, 0)) else {
+        let mut broker = TestBroker::new();
+        broker.publish(conn(1), "p/x", "before", AtLeastOnce);
+        describe(&mut broker, name("p.x"), false);
+        declare(&mut broker, stream, filter, Retention::default());
+        let Some(Reply::Read(outcomes)) = broker.request(conn(9), read_from(name("p.x"), 1, 0))
+        else {
             panic!("a read is answered")
         };
         assert!(outcomes[0].batches.is_empty(), "{filter}");
-        world.publish(conn(1), "p/x", "after", AtLeastOnce);
-        let found = records(world.ask(conn(9), read_from(name("p.x"), 1, 0)));
+        broker.publish(conn(1), "p/x", "after", AtLeastOnce);
+        let found = records(broker.request(conn(9), read_from(name("p.x"), 1, 0)));
         assert_eq!(found[0].1, "after", "{filter}");
     }
 }
 
 #[test]
 fn what_came_before_a_stream_goes_with_the_first_of_its_own_that_a_limit_takes() {
-    let mut world = World::new();
-    world.publish(conn(1), "p/x", "before", AtLeastOnce);
-    declare(&mut world, "p.x", "p/x", Retention { max_records: Some(2), ..Retention::default() });
+    let mut broker = TestBroker::new();
+    broker.publish(conn(1), "p/x", "before", AtLeastOnce);
+    declare(&mut broker, "p.x", "p/x", Retention { max_records: Some(2), ..Retention::default() });
     for (value, all) in
         [("1", &["before", "1"][..]), ("2", &["before", "1", "2"]), ("3", &["2", "3"])]
     {
-        world.publish(conn(1), "p/x", value, AtLeastOnce);
-        assert_eq!(shown(&mut world, "p.x"), all);
+        broker.publish(conn(1), "p/x", value, AtLeastOnce);
+        assert_eq!(visible(&mut broker, "p.x"), all);
     }
 }
 
 #[test]
 fn a_subject_that_is_spread_over_partitions_is_read_by_the_name_of_its_stream_alone() {
-    let mut world = World::new();
+    let mut broker = TestBroker::new();
     let stream = declaration("orders", "shop/orders", Retention::default());
     let stream = StreamDeclaration { partitions: 3, ..stream };
-    world.ask(conn(9), Request::Declare(Declare::Stream(stream)));
-    world.publish(conn(1), "shop/orders", "x", AtLeastOnce);
-    let overlap = Refusal::Overlap(Bytes::from_static(b"orders"));
-    for (create, refusal) in [(false, Refusal::NotFound), (true, overlap)] {
-        let status = describe(&mut world, name("shop.orders"), create);
-        assert_eq!(status.refused, Some(refusal));
+    broker.request(conn(9), Request::Declare(Declare::Stream(stream)));
+    broker.publish(conn(1), "shop/orders", "x", AtLeastOnce);
+    let overlap = RequestError::Overlap(Bytes::from_static(b"orders"));
+    for (create, error) in [(false, RequestError::NotFound), (true, overlap)] {
+        let status = describe(&mut broker, name("shop.orders"), create);
+        assert_eq!(status.error, Some(error));
     }
 }
 
 #[test]
 fn a_name_ends_with_the_stream_that_captured_its_subject() {
-    let mut world = World::new();
-    world.publish(conn(1), "plant/1", "before", AtLeastOnce);
-    let id = describe(&mut world, name("plant.1"), false).id;
-    declare(&mut world, "plant", "plant/#", Retention::default());
-    destroy(&mut world, "plant");
-    assert_ne!(describe(&mut world, name("plant.1"), false).id, id, "what was committed is gone");
-    assert_eq!(shown(&mut world, "plant.1"), ["before"], "the default stream still has it");
+    let mut broker = TestBroker::new();
+    broker.publish(conn(1), "plant/1", "before", AtLeastOnce);
+    let id = describe(&mut broker, name("plant.1"), false).id;
+    declare(&mut broker, "plant", "plant/#", Retention::default());
+    destroy(&mut broker, "plant");
+    assert_ne!(describe(&mut broker, name("plant.1"), false).id, id, "what was committed is gone");
+    assert_eq!(visible(&mut broker, "plant.1"), ["before"], "the default stream still has it");
 }
 
 #[test]
 fn a_read_waits_for_as_much_as_was_asked_but_not_for_more_than_it_may_have() {
-    let mut world = World::new();
-    describe(&mut world, name("w"), true);
+    let mut broker = TestBroker::new();
+    describe(&mut broker, name("w"), true);
     let value = "x".repeat(1_000);
     let read = |max_bytes| {
         let item = ReadItem { stream: name("w"), partition: 0, offset: 0, max_bytes };
         let (items, max_bytes) = (vec![item], 1 << 20);
         Request::Read(Read { items, min_bytes: 20_000, max_bytes, wait_ms: 10_000 })
     };
-    let token = world.start(conn(9), read(1 << 20));
+    let token = broker.start(conn(9), read(1 << 20));
     for n in 0..20 {
-        assert!(n > 15 || !world.got.replies.contains_key(&token), "after {n}");
-        world.publish(conn(1), "w", &value, AtLeastOnce);
+        assert!(n > 15 || !broker.sink.replies.contains_key(&token), "after {n}");
+        broker.publish(conn(1), "w", &value, AtLeastOnce);
     }
-    assert!(records(world.got.replies.remove(&token)).len() > 15);
-    let found = records(world.ask(conn(9), read(5_000)));
+    assert!(records(broker.sink.replies.remove(&token)).len() > 15);
+    let found = records(broker.request(conn(9), read(5_000)));
     assert!((1..6).contains(&found.len()), "there is more, but not for this one");
 }
 
 #[test]
 fn a_rare_subject_is_read_a_part_at_a_time() {
-    let mut world = World::new();
-    declare(&mut world, "s", "s/#", Retention::default());
-    describe(&mut world, name("s.rare"), true);
+    let mut broker = TestBroker::new();
+    declare(&mut broker, "s", "s/#", Retention::default());
+    describe(&mut broker, name("s.rare"), true);
     let other = "x".repeat(300_000);
     for _ in 0..20 {
-        world.publish(conn(1), "s/rare", "rare", AtLeastOnce);
-        world.publish(conn(1), "s/other", &other, AtLeastOnce);
+        broker.publish(conn(1), "s/rare", "rare", AtLeastOnce);
+        broker.publish(conn(1), "s/other", &other, AtLeastOnce);
     }
     let item = ReadItem { stream: name("s.rare"), partition: 0, offset: 0, max_bytes: 1 << 20 };
     let (items, max_bytes) = (vec![item], 1 << 20);
     let read = Read { items, min_bytes: 10_000, max_bytes, wait_ms: 10_000 };
-    let found = records(world.ask(conn(9), Request::Read(read)));
+    let found = records(broker.request(conn(9), Request::Read(read)));
     assert!((10..20).contains(&found.len()), "{}", found.len());
-    assert_eq!(shown(&mut world, "s.rare").len(), 20);
+    assert_eq!(visible(&mut broker, "s.rare").len(), 20);
 }

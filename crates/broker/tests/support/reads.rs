@@ -2,7 +2,7 @@
 
 /// The methods of `storage::Engine` that read, all of the inner engine's.
 #[allow(unused_macros, reason = "not every test that has this needs it")]
-macro_rules! reads_of_the_inner_engine {
+macro_rules! delegate_reads {
     () => {
         fn read(
             &self,
@@ -13,12 +13,12 @@ macro_rules! reads_of_the_inner_engine {
             self.inner.read(log, from, limits)
         }
 
-        lookups_of_the_inner_engine!();
+        delegate_lookups!();
     };
 }
 
 /// The same but for `read`.
-macro_rules! lookups_of_the_inner_engine {
+macro_rules! delegate_lookups {
     () => {
         fn pending_bytes(&self) -> u64 {
             self.inner.pending_bytes()
@@ -102,8 +102,8 @@ macro_rules! lookups_of_the_inner_engine {
             self.inner.clock_ms()
         }
 
-        fn policy(&self, log: storage::LogId) -> Option<storage::Policy> {
-            self.inner.policy(log)
+        fn retention(&self, log: storage::LogId) -> Option<storage::RetentionPolicy> {
+            self.inner.retention(log)
         }
 
         fn get(&self, table: storage::Table, key: &[u8]) -> Option<bytes::Bytes> {

@@ -3,7 +3,7 @@
 //! Where there are subscribers, messages go through `amq.topic` to a queue of each subscriber, or to
 //! one that they share and acknowledge. Where there are none, they go to a queue that the publisher declared and that goes with it.
 
-use amqp_codec::hello::HEADER;
+use amqp_codec::protocol_header::HEADER;
 use amqp_codec::send::put_message;
 use amqp_codec::{
     Frame, Limits, LongStr, Method, Properties, PropertyView, ShortStr, Table, TableWriter, Value,
@@ -11,9 +11,9 @@ use amqp_codec::{
 };
 use bytes::BytesMut;
 
-use super::Failure;
-use super::dialect::{Dialect, Event, Reach, Role};
-use super::login::Login;
+use super::BenchError;
+use super::dialect::{BenchClient, Event, Role, SubscriptionScope};
+use super::login::Credentials;
 
 const CHANNEL: u16 = 1;
 const FRAME_MAX: u32 = 131_072;
@@ -24,15 +24,15 @@ const PREFETCH: u16 = 1000;
 const EXPIRES_MS: i64 = 60_000;
 
 pub(super) struct Client {
-    login: Option<Login>,
+    login: Option<Credentials>,
     key: ShortStr,
     subscriber: bool,
     /// Shares a queue with others, and acknowledges.
-    shares: bool,
+    is_shared: bool,
     /// The delivery that is coming in.
     delivering: Option<u64>,
     /// The last one that came in full and is not acknowledged.
-    unsettled: Option<u64>,
+    unacked: Option<u64>,
     acknowledged: bool,
     /// Not to a queue, though nobody may listen.
     to_subject: bool,
@@ -47,13 +47,16 @@ pub(super) struct Client {
 }
 
 impl Client {
-    pub(super) fn new(login: Option<&Login>, role: &Role, persistent: bool) -> Self {
+    pub(super) fn new(login: Option<&Credentials>, role: &Role, persistent: bool) -> Self {
         let (topic, subscriber, acknowledged) = match role {
             Role::Publisher { topic, acknowledged } => (topic.clone(), false, *acknowledged),
-            Role::Subscriber { topic, reach: Reach::Below } => (format!("{topic}/#"), true, false),
-            Role::Subscriber { topic, reach: Reach::Exact | Reach::Share } => {
-                (topic.clone(), true, false)
+            Role::Subscriber { topic, reach: SubscriptionScope::Subtree } => {
+                (format!("{topic}/#"), true, false)
             }
+            Role::Subscriber {
+                topic,
+                reach: SubscriptionScope::Exact | SubscriptionScope::Shared,
+            } => (topic.clone(), true, false),
         };
         let mode = if persistent { 2 } else { 1 };
         let view = PropertyView { delivery_mode: Some(mode), ..PropertyView::default() };
@@ -61,9 +64,9 @@ impl Client {
             login: login.cloned(),
             key: ShortStr::truncated(&topic.replace('/', ".")),
             subscriber,
-            shares: matches!(role, Role::Subscriber { reach: Reach::Share, .. }),
+            is_shared: matches!(role, Role::Subscriber { reach: SubscriptionScope::Shared, .. }),
             delivering: None,
-            unsettled: None,
+            unacked: None,
             acknowledged,
             to_subject: false,
             persistent,
@@ -76,7 +79,7 @@ impl Client {
     }
 
     /// Publishes to whoever listens to the topic, and waits for the server's word all the same.
-    pub(super) fn for_listeners(self) -> Self {
+    pub(super) fn confirming_to_topic(self) -> Self {
         Self { to_subject: true, ..self }
     }
 
@@ -90,8 +93,8 @@ impl Client {
             queue,
             passive: false,
             durable: self.persistent,
-            exclusive: !self.persistent && !self.shares,
-            auto_delete: !self.persistent && self.shares,
+            exclusive: !self.persistent && !self.is_shared,
+            auto_delete: !self.persistent && self.is_shared,
             nowait: false,
             arguments: if self.persistent {
                 TableWriter::new().with("x-expires", Value::I64(EXPIRES_MS)).finish()
@@ -106,24 +109,23 @@ impl Client {
         &mut self,
         method: connection::Method,
         out: &mut BytesMut,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), BenchError> {
         if let connection::Method::Start(_) = method {
             let response = self.login.as_ref().map(|login| LongStr(login.plain().into()));
-            let answer = connection::StartOk {
+            let reply = connection::StartOk {
                 client_properties: Table::default(),
                 mechanism: ShortStr::from_static("PLAIN"),
                 response: response.unwrap_or(LongStr::from_static("\0guest\0guest")),
                 locale: ShortStr::from_static("en_US"),
             };
-            Self::send(0, answer, out);
+            Self::send(0, reply, out);
         } else if let connection::Method::Tune(tune) = method {
             if tune.frame_max > 0 {
                 self.frame_max = self.frame_max.min(tune.frame_max);
             }
             let channel_max = tune.channel_max;
-            let answer =
-                connection::TuneOk { channel_max, frame_max: self.frame_max, heartbeat: 0 };
-            Self::send(0, answer, out);
+            let reply = connection::TuneOk { channel_max, frame_max: self.frame_max, heartbeat: 0 };
+            Self::send(0, reply, out);
             let open = connection::Open {
                 virtual_host: ShortStr::from_static("/"),
                 reserved_1: ShortStr::default(),
@@ -134,7 +136,10 @@ impl Client {
             Self::send(CHANNEL, channel::Open { reserved_1: ShortStr::default() }, out);
         } else if let connection::Method::Close(close) = method {
             let text = close.reply_text.to_text();
-            return Err(Failure::peer(format!("the server closes: {} {text}", close.reply_code)));
+            return Err(BenchError::peer(format!(
+                "the server closes: {} {text}",
+                close.reply_code
+            )));
         }
         Ok(())
     }
@@ -151,7 +156,7 @@ impl Client {
                     arguments: Table::default(),
                 };
                 Self::send(CHANNEL, bind, out);
-                if self.shares {
+                if self.is_shared {
                     let qos =
                         basic::Qos { prefetch_size: 0, prefetch_count: PREFETCH, global: false };
                     Self::send(CHANNEL, qos, out);
@@ -161,7 +166,7 @@ impl Client {
                     queue: declared.queue,
                     consumer_tag: ShortStr::default(),
                     no_local: false,
-                    no_ack: !self.shares,
+                    no_ack: !self.is_shared,
                     exclusive: false,
                     nowait: false,
                     arguments: Table::default(),
@@ -178,11 +183,11 @@ impl Client {
         method: Method,
         out: &mut BytesMut,
         sink: &mut dyn FnMut(Event<'_>),
-    ) -> Result<(), Failure> {
+    ) -> Result<(), BenchError> {
         match method {
             Method::Connection(method) => self.connection(method, out)?,
             Method::Channel(channel::Method::OpenOk(_)) => {
-                if self.shares {
+                if self.is_shared {
                     self.declare(self.key.clone(), out);
                 } else if self.subscriber {
                     self.declare(ShortStr::default(), out);
@@ -196,7 +201,7 @@ impl Client {
             }
             Method::Channel(channel::Method::Close(close)) => {
                 let text = close.reply_text.to_text();
-                return Err(Failure::peer(format!(
+                return Err(BenchError::peer(format!(
                     "the server closes the channel: {} {text}",
                     close.reply_code
                 )));
@@ -211,11 +216,11 @@ impl Client {
                 self.confirmed += count;
                 sink(Event::Acked(count));
             }
-            Method::Basic(basic::Method::Deliver(delivery)) if self.shares => {
+            Method::Basic(basic::Method::Deliver(delivery)) if self.is_shared => {
                 self.delivering = Some(delivery.delivery_tag);
             }
             Method::Basic(basic::Method::Nack(_)) => {
-                return Err(Failure::peer("the server refused a message"));
+                return Err(BenchError::peer("the server refused a message"));
             }
             Method::Channel(_)
             | Method::Access(_)
@@ -228,7 +233,7 @@ impl Client {
     }
 }
 
-impl Dialect for Client {
+impl BenchClient for Client {
     fn open(&mut self, out: &mut BytesMut) {
         out.extend_from_slice(&HEADER);
     }
@@ -238,13 +243,13 @@ impl Dialect for Client {
         input: &mut BytesMut,
         out: &mut BytesMut,
         sink: &mut dyn FnMut(Event<'_>),
-    ) -> Result<(), Failure> {
+    ) -> Result<(), BenchError> {
         let limits = Limits { frame_max: self.frame_max };
         loop {
             let frame = decode(input, &limits);
-            match frame.map_err(|error| Failure::peer(format!("not AMQP: {error}")))? {
+            match frame.map_err(|error| BenchError::peer(format!("not AMQP: {error}")))? {
                 None => {
-                    if let Some(delivery_tag) = self.unsettled.take() {
+                    if let Some(delivery_tag) = self.unacked.take() {
                         Self::send(CHANNEL, basic::Ack { delivery_tag, multiple: true }, out);
                     }
                     return Ok(());
@@ -255,7 +260,7 @@ impl Dialect for Client {
                     self.body.clear();
                     self.body_left = header.body_size;
                     if header.body_size == 0 {
-                        self.unsettled = self.delivering.take();
+                        self.unacked = self.delivering.take();
                         sink(Event::Message(b""));
                     }
                 }
@@ -271,7 +276,7 @@ impl Dialect for Client {
                     }
                     self.body_left = left;
                     if left == 0 {
-                        self.unsettled = self.delivering.take();
+                        self.unacked = self.delivering.take();
                     }
                 }
             }

@@ -2,9 +2,9 @@
 
 use bytes::BytesMut;
 
-use super::login::Login;
-use super::plan::Spec;
-use super::{Failure, MqttVersion, Options, Protocol, amqp, kafka, mqtt, nats};
+use super::login::Credentials;
+use super::plan::ConnectionSpec;
+use super::{BenchError, MqttVersion, Options, Protocol, amqp, kafka, mqtt, nats};
 
 /// What a connection is for.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -21,23 +21,23 @@ pub(crate) enum Role {
         /// The topic.
         topic: String,
         /// What of it.
-        reach: Reach,
+        reach: SubscriptionScope,
     },
 }
 
 /// What a subscriber receives of a topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Reach {
+pub(crate) enum SubscriptionScope {
     /// All that is published to it.
     Exact,
     /// That, and everything below it.
-    Below,
+    Subtree,
     /// Its share, beside others that take the rest.
-    Share,
+    Shared,
 }
 
 /// The name under which subscribers share.
-pub(super) const SHARE: &str = "bench";
+pub(super) const SHARE_GROUP: &str = "bench";
 
 /// What happened on a connection.
 #[derive(Debug)]
@@ -51,7 +51,7 @@ pub(crate) enum Event<'a> {
 }
 
 /// A client connection of one protocol.
-pub(crate) trait Dialect: Send {
+pub(crate) trait BenchClient: Send {
     /// The connection stands: writes what the client says first.
     fn open(&mut self, out: &mut BytesMut);
 
@@ -61,7 +61,7 @@ pub(crate) trait Dialect: Send {
         input: &mut BytesMut,
         out: &mut BytesMut,
         sink: &mut dyn FnMut(Event<'_>),
-    ) -> Result<(), Failure>;
+    ) -> Result<(), BenchError>;
 
     /// Writes one message.
     fn publish(&mut self, payload: &[u8], out: &mut BytesMut);
@@ -71,14 +71,14 @@ pub(crate) trait Dialect: Send {
 }
 
 /// A client for one connection of the plan. `run` and `number` tell it from all others.
-pub(super) fn make(
+pub(super) fn new_client(
     options: &Options,
-    login: Option<&Login>,
-    spec: &Spec,
+    login: Option<&Credentials>,
+    spec: &ConnectionSpec,
     (run, number): (u32, usize),
-) -> Box<dyn Dialect> {
+) -> Box<dyn BenchClient> {
     let role = &spec.role;
-    match spec.end.protocol {
+    match spec.target.protocol {
         Protocol::Mqtt => {
             let version = match options.mqtt_version {
                 MqttVersion::V311 => mqtt_codec::Version::V311,
@@ -94,19 +94,21 @@ pub(super) fn make(
 }
 
 /// A client of a connection that stands for itself; a publisher waits for the server's word.
-pub(crate) fn alone(
+pub(crate) fn standalone(
     protocol: Protocol,
-    login: Option<&Login>,
+    login: Option<&Credentials>,
     role: &Role,
     number: u32,
-) -> Box<dyn Dialect> {
+) -> Box<dyn BenchClient> {
     match protocol {
         Protocol::Mqtt => {
             let id = format!("robust-ctl-{number}");
             Box::new(mqtt::Client::new(mqtt_codec::Version::V5, 1, id, login, role))
         }
         Protocol::Nats => Box::new(nats::Client::new(login, role)),
-        Protocol::Kafka => Box::new(kafka::Client::new(login, role, 1).for_listeners()),
-        Protocol::Amqp => Box::new(amqp::Client::new(login, role, true).for_listeners()),
+        Protocol::Kafka => {
+            Box::new(kafka::Client::new(login, role, 1).without_consumer_auto_create())
+        }
+        Protocol::Amqp => Box::new(amqp::Client::new(login, role, true).confirming_to_topic()),
     }
 }

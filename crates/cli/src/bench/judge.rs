@@ -7,35 +7,35 @@ use serde_json::Value;
 
 /// One number of a result that conditions can name.
 #[derive(Debug, PartialEq)]
-struct Measure {
+struct Metric {
     name: &'static str,
     /// Where it stands in the JSON result.
-    place: &'static str,
+    pointer: &'static str,
     /// Microseconds: values may be written as `5ms`.
-    time: bool,
+    is_latency: bool,
 }
 
-const fn measure(name: &'static str, place: &'static str, time: bool) -> Measure {
-    Measure { name, place, time }
+const fn metric(name: &'static str, pointer: &'static str, is_latency: bool) -> Metric {
+    Metric { name, pointer, is_latency }
 }
 
-const MEASURES: &[Measure] = &[
-    measure("rate", "/traffic/arrived_per_second", false),
-    measure("mean", "/traffic/latency/mean_us", true),
-    measure("p50", "/traffic/latency/p50_us", true),
-    measure("p90", "/traffic/latency/p90_us", true),
-    measure("p99", "/traffic/latency/p99_us", true),
-    measure("p99.9", "/traffic/latency/p999_us", true),
-    measure("p99.99", "/traffic/latency/p9999_us", true),
-    measure("max", "/traffic/latency/max_us", true),
-    measure("lost", "/traffic/lost", false),
-    measure("duplicates", "/traffic/duplicates", false),
-    measure("reordered", "/traffic/reordered", false),
-    measure("corrupt", "/traffic/corrupt", false),
-    measure("cpu", "/server/cpu_seconds_per_million", false),
-    measure("memory", "/server/rss_bytes", false),
-    measure("connects", "/connections/connects_per_second", false),
-    measure("connection-bytes", "/connections/bytes_per_connection", false),
+const METRICS: &[Metric] = &[
+    metric("rate", "/traffic/arrived_per_second", false),
+    metric("mean", "/traffic/latency/mean_us", true),
+    metric("p50", "/traffic/latency/p50_us", true),
+    metric("p90", "/traffic/latency/p90_us", true),
+    metric("p99", "/traffic/latency/p99_us", true),
+    metric("p99.9", "/traffic/latency/p999_us", true),
+    metric("p99.99", "/traffic/latency/p9999_us", true),
+    metric("max", "/traffic/latency/max_us", true),
+    metric("lost", "/traffic/lost", false),
+    metric("duplicates", "/traffic/duplicates", false),
+    metric("reordered", "/traffic/reordered", false),
+    metric("corrupt", "/traffic/corrupt", false),
+    metric("cpu", "/server/cpu_seconds_per_million", false),
+    metric("memory", "/server/rss_bytes", false),
+    metric("connects", "/connections/connects_per_second", false),
+    metric("connection-bytes", "/connections/bytes_per_connection", false),
 ];
 
 /// What a measure is held against.
@@ -50,7 +50,7 @@ enum Limit {
 #[derive(Clone, Debug, PartialEq)]
 pub struct Threshold {
     text: String,
-    measure: &'static Measure,
+    metric: &'static Metric,
     above: bool,
     limit: Limit,
 }
@@ -63,8 +63,8 @@ impl FromStr for Threshold {
         let (name, rest) = text.split_at(at);
         let (sign, value) = rest.split_at(1);
         let (name, value) = (name.trim(), value.trim());
-        let measure = MEASURES.iter().find(|one| one.name == name).ok_or_else(|| {
-            let names: Vec<&str> = MEASURES.iter().map(|one| one.name).collect();
+        let metric = METRICS.iter().find(|one| one.name == name).ok_or_else(|| {
+            let names: Vec<&str> = METRICS.iter().map(|one| one.name).collect();
             format!("nothing is called {name:?}; there are {}", names.join(", "))
         })?;
         let signed = value.starts_with(['+', '-']);
@@ -79,46 +79,46 @@ impl FromStr for Threshold {
             Limit::Percent(number(percent)?)
         } else {
             let units = [("us", 1.0), ("ms", 1e3), ("s", 1e6)];
-            let unit = units.iter().find(|(unit, _)| measure.time && value.ends_with(unit));
+            let unit = units.iter().find(|(unit, _)| metric.is_latency && value.ends_with(unit));
             let plain = unit.map_or(value, |(unit, _)| value.trim_end_matches(unit));
             let value = number(plain)? * unit.map_or(1.0, |(_, factor)| *factor);
             if signed { Limit::Change(value) } else { Limit::Value(value) }
         };
-        Ok(Self { text: text.to_owned(), measure, above: sign == ">", limit })
+        Ok(Self { text: text.to_owned(), metric, above: sign == ">", limit })
     }
 }
 
 impl Threshold {
     /// Says in words that the condition holds for `after`, if it does. A measure that a result
     /// lacks is worth a word as well: a condition that cannot be judged must not pass.
-    fn finding(&self, before: Option<&Value>, after: &Value) -> Option<String> {
-        let Self { text, measure, .. } = self;
-        let read = |result: &Value| result.pointer(measure.place).and_then(Value::as_f64);
+    fn violation(&self, before: Option<&Value>, after: &Value) -> Option<String> {
+        let Self { text, metric, .. } = self;
+        let read = |result: &Value| result.pointer(metric.pointer).and_then(Value::as_f64);
         let Some(now) = read(after) else {
-            return Some(format!("{text}: the result has no {}", measure.name));
+            return Some(format!("{text}: the result has no {}", metric.name));
         };
         let past = before.and_then(read);
         let (value, limit) = match (self.limit, past) {
             (Limit::Value(limit), _) => (now, limit),
             (Limit::Change(_) | Limit::Percent(_), None) => {
-                return Some(format!("{text}: there is no {} to compare with", measure.name));
+                return Some(format!("{text}: there is no {} to compare with", metric.name));
             }
             (Limit::Change(limit), Some(past)) => (now - past, limit),
             (Limit::Percent(limit), Some(past)) => (percent(past, now), limit),
         };
-        let holds = if self.above { value > limit } else { value < limit };
+        let is_violated = if self.above { value > limit } else { value < limit };
         let past = past.map_or_else(String::new, |past| format!(", was {past:.1}"));
-        holds.then(|| format!("{text}: {} is {now:.1}{past}", measure.name))
+        is_violated.then(|| format!("{text}: {} is {now:.1}{past}", metric.name))
     }
 }
 
 /// What each condition that holds has to say.
-pub(super) fn findings(
+pub(super) fn violations(
     conditions: &[Threshold],
     before: Option<&Value>,
     after: &Value,
 ) -> Vec<String> {
-    conditions.iter().filter_map(|one| one.finding(before, after)).collect()
+    conditions.iter().filter_map(|one| one.violation(before, after)).collect()
 }
 
 /// The change in percent. From nothing to something is without bound.
@@ -140,11 +140,11 @@ pub(super) fn table(before: &Value, after: &Value) -> String {
         }
     }
     let _ = writeln!(text, "{:<17}{:>14}{:>14}{:>10}", "", "before", "after", "change");
-    for measure in MEASURES {
-        let read = |result: &Value| result.pointer(measure.place).and_then(Value::as_f64);
+    for metric in METRICS {
+        let read = |result: &Value| result.pointer(metric.pointer).and_then(Value::as_f64);
         if let (Some(past), Some(now)) = (read(before), read(after)) {
-            let unit = if measure.time { " us" } else { "" };
-            let name = format!("{}{unit}", measure.name);
+            let unit = if metric.is_latency { " us" } else { "" };
+            let name = format!("{}{unit}", metric.name);
             let change = percent(past, now);
             let _ = writeln!(text, "{name:<17}{past:>14.1}{now:>14.1}{change:>+9.1}%");
         }
@@ -157,15 +157,15 @@ pub(super) fn table(before: &Value, after: &Value) -> String {
 mod tests {
     use serde_json::{Value, json};
 
-    use super::{Threshold, findings, table};
+    use super::{Threshold, table, violations};
 
     fn result(p99_us: f64, lost: u64) -> Value {
         json!({"scenario": "pairs", "traffic": {"lost": lost, "latency": {"p99_us": p99_us}}})
     }
 
-    fn holds(condition: &str, before: Option<&Value>, after: &Value) -> bool {
+    fn is_violated(condition: &str, before: Option<&Value>, after: &Value) -> bool {
         let condition: Threshold = condition.parse().expect(condition);
-        !findings(&[condition], before, after).is_empty()
+        !violations(&[condition], before, after).is_empty()
     }
 
     #[test]
@@ -184,16 +184,16 @@ mod tests {
             ("p99>+100us", true),
             ("lost>+5%", true),
         ] {
-            assert_eq!(holds(condition, Some(&before), &after), expected, "{condition}");
+            assert_eq!(is_violated(condition, Some(&before), &after), expected, "{condition}");
         }
-        assert!(!holds("lost>+5%", Some(&before), &before), "nothing lost, nothing changed");
+        assert!(!is_violated("lost>+5%", Some(&before), &before), "nothing lost, nothing changed");
     }
 
     #[test]
     fn what_cannot_be_judged_does_not_pass() {
         let after = result(1.0, 0);
-        assert!(holds("p99>+10%", None, &after), "nothing to compare with");
-        assert!(holds("cpu>1", None, &after), "not measured");
+        assert!(is_violated("p99>+10%", None, &after), "nothing to compare with");
+        assert!(is_violated("cpu>1", None, &after), "not measured");
     }
 
     #[test]
@@ -201,8 +201,8 @@ mod tests {
         for (condition, word) in
             [("p99", "p99>5ms"), ("p98>1", "p99.9"), ("p99>10%", "+10%"), ("lost>x", "no value")]
         {
-            let said = condition.parse::<Threshold>().expect_err(condition);
-            assert!(said.contains(word), "{said}");
+            let message = condition.parse::<Threshold>().expect_err(condition);
+            assert!(message.contains(word), "{message}");
         }
     }
 

@@ -26,13 +26,13 @@ use kafka_codec::wire::{Records, Writer};
 use kafka_codec::{ApiKey, Limits, Message, RequestHeader, Text, frame};
 
 use self::batch::Batch;
-use super::Failure;
-use super::dialect::{Dialect, Event, Role};
-use super::login::Login;
+use super::BenchError;
+use super::dialect::{BenchClient, Event, Role};
+use super::login::Credentials;
 
 /// Before flexible encoding, after record batches: spoken by every broker of today.
 const HANDSHAKE_VERSION: i16 = 1;
-const LOGIN_VERSION: i16 = 0;
+const AUTHENTICATE_VERSION: i16 = 0;
 const METADATA_VERSION: i16 = 4;
 const OFFSETS_VERSION: i16 = 1;
 const FETCH_VERSION: i16 = 4;
@@ -48,9 +48,9 @@ const FETCH_BYTES: i32 = 4 * 1024 * 1024;
 
 /// A request that has no answer yet.
 #[derive(Clone, Copy, Debug)]
-enum Asked {
+enum RequestKind {
     Handshake,
-    Login,
+    Authenticate,
     Metadata,
     Offsets,
     Fetch,
@@ -60,7 +60,7 @@ enum Asked {
 
 #[derive(Debug)]
 pub(super) struct Client {
-    login: Option<Login>,
+    login: Option<Credentials>,
     topic: Text,
     consumes: bool,
     /// The topic is made if there is none.
@@ -70,13 +70,13 @@ pub(super) struct Client {
     batch: Batch,
     batch_max: usize,
     correlation: i32,
-    in_flight: VecDeque<Asked>,
+    in_flight: VecDeque<RequestKind>,
     ready: bool,
     limits: Limits,
 }
 
 impl Client {
-    pub(super) fn new(login: Option<&Login>, role: &Role, batch_max: usize) -> Self {
+    pub(super) fn new(login: Option<&Credentials>, role: &Role, batch_max: usize) -> Self {
         let (topic, consumes) = match role {
             Role::Publisher { topic, .. } => (topic, false),
             Role::Subscriber { topic, .. } => (topic, true),
@@ -97,20 +97,20 @@ impl Client {
     }
 
     /// A consumer of what there is: it makes no topic.
-    pub(super) fn for_listeners(self) -> Self {
+    pub(super) fn without_consumer_auto_create(self) -> Self {
         Self { creates: !self.consumes, ..self }
     }
 
-    fn ask(&mut self, asked: Asked, body: &[u8], out: &mut BytesMut) {
-        let (api, version) = match asked {
-            Asked::Handshake => (ApiKey::SaslHandshake, HANDSHAKE_VERSION),
-            Asked::Login => (ApiKey::SaslAuthenticate, LOGIN_VERSION),
-            Asked::Metadata => (ApiKey::Metadata, METADATA_VERSION),
-            Asked::Offsets => (ApiKey::ListOffsets, OFFSETS_VERSION),
-            Asked::Fetch => (ApiKey::Fetch, FETCH_VERSION),
-            Asked::Produce(_) => (ApiKey::Produce, PRODUCE_VERSION),
+    fn send_request(&mut self, kind: RequestKind, body: &[u8], out: &mut BytesMut) {
+        let (api, version) = match kind {
+            RequestKind::Handshake => (ApiKey::SaslHandshake, HANDSHAKE_VERSION),
+            RequestKind::Authenticate => (ApiKey::SaslAuthenticate, AUTHENTICATE_VERSION),
+            RequestKind::Metadata => (ApiKey::Metadata, METADATA_VERSION),
+            RequestKind::Offsets => (ApiKey::ListOffsets, OFFSETS_VERSION),
+            RequestKind::Fetch => (ApiKey::Fetch, FETCH_VERSION),
+            RequestKind::Produce(_) => (ApiKey::Produce, PRODUCE_VERSION),
         };
-        self.in_flight.push_back(asked);
+        self.in_flight.push_back(kind);
         self.correlation = self.correlation.wrapping_add(1);
         let mut writer = Writer::new(version, false);
         let header = RequestHeader {
@@ -127,17 +127,17 @@ impl Client {
         out.put_slice(body);
     }
 
-    fn ask_metadata(&mut self, out: &mut BytesMut) {
+    fn request_metadata(&mut self, out: &mut BytesMut) {
         let topic = MetadataRequestTopic { name: Some(self.topic.clone()), ..Default::default() };
         let request = MetadataRequest {
             topics: Some(vec![topic]),
             allow_auto_topic_creation: self.creates,
             ..Default::default()
         };
-        self.ask(Asked::Metadata, &request.encode(METADATA_VERSION), out);
+        self.send_request(RequestKind::Metadata, &request.encode(METADATA_VERSION), out);
     }
 
-    fn ask_offsets(&mut self, out: &mut BytesMut) {
+    fn request_offsets(&mut self, out: &mut BytesMut) {
         let partitions = (0..self.offsets.len()).map(|partition| ListOffsetsPartition {
             partition_index: index(partition),
             timestamp: END,
@@ -146,10 +146,10 @@ impl Client {
         let topic = ListOffsetsTopic { name: self.topic.clone(), partitions: partitions.collect() };
         let request =
             ListOffsetsRequest { replica_id: -1, topics: vec![topic], ..Default::default() };
-        self.ask(Asked::Offsets, &request.encode(OFFSETS_VERSION), out);
+        self.send_request(RequestKind::Offsets, &request.encode(OFFSETS_VERSION), out);
     }
 
-    fn ask_records(&mut self, out: &mut BytesMut) {
+    fn request_records(&mut self, out: &mut BytesMut) {
         let partitions =
             self.offsets.iter().enumerate().map(|(partition, offset)| FetchPartition {
                 partition: index(partition),
@@ -169,65 +169,71 @@ impl Client {
             topics: vec![topic],
             ..Default::default()
         };
-        self.ask(Asked::Fetch, &request.encode(FETCH_VERSION), out);
+        self.send_request(RequestKind::Fetch, &request.encode(FETCH_VERSION), out);
     }
 
-    fn answered(
+    fn on_response(
         &mut self,
-        asked: Asked,
+        kind: RequestKind,
         body: Bytes,
         out: &mut BytesMut,
         sink: &mut dyn FnMut(Event<'_>),
-    ) -> Result<(), Failure> {
+    ) -> Result<(), BenchError> {
         let limits = self.limits;
-        match asked {
-            Asked::Handshake => {
-                let answer = decode::<SaslHandshakeResponse>(body, HANDSHAKE_VERSION, &limits)?;
-                accept("PLAIN", answer.error_code)?;
-                let plain = self.login.as_ref().map(Login::plain).unwrap_or_default();
+        match kind {
+            RequestKind::Handshake => {
+                let response = decode::<SaslHandshakeResponse>(body, HANDSHAKE_VERSION, &limits)?;
+                check_error_code("PLAIN", response.error_code)?;
+                let plain = self.login.as_ref().map(Credentials::plain).unwrap_or_default();
                 let request = SaslAuthenticateRequest { auth_bytes: Bytes::from(plain) };
-                self.ask(Asked::Login, &request.encode(LOGIN_VERSION), out);
+                self.send_request(
+                    RequestKind::Authenticate,
+                    &request.encode(AUTHENTICATE_VERSION),
+                    out,
+                );
             }
-            Asked::Login => {
-                let answer = decode::<SaslAuthenticateResponse>(body, LOGIN_VERSION, &limits)?;
-                accept("the login", answer.error_code)?;
-                self.ask_metadata(out);
+            RequestKind::Authenticate => {
+                let response =
+                    decode::<SaslAuthenticateResponse>(body, AUTHENTICATE_VERSION, &limits)?;
+                check_error_code("the login", response.error_code)?;
+                self.request_metadata(out);
             }
-            Asked::Metadata => {
-                let answer = decode::<MetadataResponse>(body, METADATA_VERSION, &limits)?;
-                match answer.topics.first().map_or(0, |topic| topic.error_code) {
+            RequestKind::Metadata => {
+                let response = decode::<MetadataResponse>(body, METADATA_VERSION, &limits)?;
+                match response.topics.first().map_or(0, |topic| topic.error_code) {
                     UNKNOWN_TOPIC if !self.creates => {
-                        return Err(Failure::peer(format!("there is no topic {}", self.topic)));
+                        return Err(BenchError::peer(format!("there is no topic {}", self.topic)));
                     }
                     // It is being made.
                     UNKNOWN_TOPIC | NO_LEADER => {}
-                    error => accept("the topic", error)?,
+                    error => check_error_code("the topic", error)?,
                 }
-                self.described(&answer, out, sink);
+                self.on_metadata(&response, out, sink);
             }
-            Asked::Offsets => {
-                let answer = decode::<ListOffsetsResponse>(body, OFFSETS_VERSION, &limits)?;
-                let partitions = || answer.topics.iter().flat_map(|topic| &topic.partitions);
+            RequestKind::Offsets => {
+                let response = decode::<ListOffsetsResponse>(body, OFFSETS_VERSION, &limits)?;
+                let partitions = || response.topics.iter().flat_map(|topic| &topic.partitions);
                 if partitions().any(|one| one.error_code == UNKNOWN_TOPIC) {
                     // Described already, but not made yet.
-                    self.ask_metadata(out);
+                    self.request_metadata(out);
                     return Ok(());
                 }
                 for one in partitions() {
-                    accept("a question for offsets", one.error_code)?;
-                    if let Some(offset) = place(&mut self.offsets, one.partition_index) {
+                    check_error_code("a question for offsets", one.error_code)?;
+                    if let Some(offset) = partition_offset(&mut self.offsets, one.partition_index) {
                         *offset = one.offset;
                     }
                 }
                 self.ready = true;
                 sink(Event::Ready);
-                self.ask_records(out);
+                self.request_records(out);
             }
-            Asked::Fetch => {
-                let answer = decode::<FetchResponse>(body, FETCH_VERSION, &limits)?;
-                for one in answer.responses.into_iter().flat_map(|topic| topic.partitions) {
-                    accept("a fetch", one.error_code)?;
-                    let Some(offset) = place(&mut self.offsets, one.partition_index) else {
+            RequestKind::Fetch => {
+                let response = decode::<FetchResponse>(body, FETCH_VERSION, &limits)?;
+                for one in response.responses.into_iter().flat_map(|topic| topic.partitions) {
+                    check_error_code("a fetch", one.error_code)?;
+                    let Some(offset) = partition_offset(&mut self.offsets, one.partition_index)
+                    else {
                         continue;
                     };
                     let records = one.records.map(Records::into_bytes).unwrap_or_default();
@@ -235,12 +241,12 @@ impl Client {
                         sink(Event::Message(value));
                     })?;
                 }
-                self.ask_records(out);
+                self.request_records(out);
             }
-            Asked::Produce(records) => {
-                let answer = decode::<ProduceResponse>(body, PRODUCE_VERSION, &limits)?;
-                for one in answer.responses.iter().flat_map(|topic| &topic.partition_responses) {
-                    accept("a batch", one.error_code)?;
+            RequestKind::Produce(records) => {
+                let response = decode::<ProduceResponse>(body, PRODUCE_VERSION, &limits)?;
+                for one in response.responses.iter().flat_map(|topic| &topic.partition_responses) {
+                    check_error_code("a batch", one.error_code)?;
                 }
                 sink(Event::Acked(records));
             }
@@ -249,22 +255,22 @@ impl Client {
     }
 
     /// The topic may be on its way: one without a leader is asked for again.
-    fn described(
+    fn on_metadata(
         &mut self,
-        answer: &MetadataResponse,
+        response: &MetadataResponse,
         out: &mut BytesMut,
         sink: &mut dyn FnMut(Event<'_>),
     ) {
-        let topic = answer.topics.first().filter(|topic| topic.error_code == 0);
+        let topic = response.topics.first().filter(|topic| topic.error_code == 0);
         let partitions = topic.map(|topic| topic.partitions.as_slice()).unwrap_or_default();
         let led = |one: i16, leader: i32| one == 0 && leader >= 0;
         if partitions.is_empty()
             || !partitions.iter().all(|part| led(part.error_code, part.leader_id))
         {
-            self.ask_metadata(out);
+            self.request_metadata(out);
         } else if self.consumes {
             self.offsets = vec![0; partitions.len()];
-            self.ask_offsets(out);
+            self.request_offsets(out);
         } else if !self.ready {
             self.ready = true;
             sink(Event::Ready);
@@ -272,13 +278,13 @@ impl Client {
     }
 }
 
-impl Dialect for Client {
+impl BenchClient for Client {
     fn open(&mut self, out: &mut BytesMut) {
         if self.login.is_some() {
             let request = SaslHandshakeRequest { mechanism: Text::from_static("PLAIN") };
-            self.ask(Asked::Handshake, &request.encode(HANDSHAKE_VERSION), out);
+            self.send_request(RequestKind::Handshake, &request.encode(HANDSHAKE_VERSION), out);
         } else {
-            self.ask_metadata(out);
+            self.request_metadata(out);
         }
     }
 
@@ -287,19 +293,19 @@ impl Dialect for Client {
         input: &mut BytesMut,
         out: &mut BytesMut,
         sink: &mut dyn FnMut(Event<'_>),
-    ) -> Result<(), Failure> {
+    ) -> Result<(), BenchError> {
         loop {
             let frame = frame::decode(input, &self.limits);
             let Some(frame) =
-                frame.map_err(|error| Failure::peer(format!("not Kafka: {error}")))?
+                frame.map_err(|error| BenchError::peer(format!("not Kafka: {error}")))?
             else {
                 return Ok(());
             };
             // The correlation id: answers come in order.
             let body = frame.slice(4.min(frame.len())..);
-            let asked = self.in_flight.pop_front();
-            let asked = asked.ok_or_else(|| Failure::peer("an answer to no request"))?;
-            self.answered(asked, body, out, sink)?;
+            let kind = self.in_flight.pop_front();
+            let kind = kind.ok_or_else(|| BenchError::peer("an answer to no request"))?;
+            self.on_response(kind, body, out, sink)?;
         }
     }
 
@@ -328,27 +334,31 @@ impl Dialect for Client {
             topic_data: vec![topic],
             ..Default::default()
         };
-        self.ask(Asked::Produce(records as u64), &request.encode(PRODUCE_VERSION), out);
+        self.send_request(
+            RequestKind::Produce(records as u64),
+            &request.encode(PRODUCE_VERSION),
+            out,
+        );
     }
 }
 
-fn decode<M: Message>(body: Bytes, version: i16, limits: &Limits) -> Result<M, Failure> {
+fn decode<M: Message>(body: Bytes, version: i16, limits: &Limits) -> Result<M, BenchError> {
     M::decode(body, version, limits)
-        .map_err(|error| Failure::peer(format!("an answer that is not Kafka's: {error}")))
+        .map_err(|error| BenchError::peer(format!("an answer that is not Kafka's: {error}")))
 }
 
 /// Kafka says what went wrong by number.
-fn accept(what: &str, error: i16) -> Result<(), Failure> {
+fn check_error_code(request: &str, error: i16) -> Result<(), BenchError> {
     if error == 0 {
         return Ok(());
     }
-    Err(Failure::peer(format!("the server refused {what}: Kafka error {error}")))
+    Err(BenchError::peer(format!("the server refused {request}: Kafka error {error}")))
 }
 
 fn index(partition: usize) -> i32 {
     i32::try_from(partition).unwrap_or(i32::MAX)
 }
 
-fn place(offsets: &mut [i64], partition: i32) -> Option<&mut i64> {
+fn partition_offset(offsets: &mut [i64], partition: i32) -> Option<&mut i64> {
     offsets.get_mut(usize::try_from(partition).ok()?)
 }

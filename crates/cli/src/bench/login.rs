@@ -5,36 +5,36 @@ use std::fs;
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 
-use super::{Failure, Options};
+use super::{BenchError, Options};
 
 /// The variable of the environment that may hold the password.
-const PASSWORD: &str = "ROBUST_PASSWORD";
+const PASSWORD_VARIABLE: &str = "ROBUST_PASSWORD";
 
 /// A user and a password.
 #[derive(Clone, PartialEq, Eq)]
-pub(crate) struct Login {
+pub(crate) struct Credentials {
     pub(crate) user: String,
     pub(crate) password: String,
 }
 
-impl std::fmt::Debug for Login {
+impl std::fmt::Debug for Credentials {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Login").field("user", &self.user).finish_non_exhaustive()
     }
 }
 
-impl Login {
+impl Credentials {
     /// Reads what the options point to; `None` without a user.
-    pub(super) fn read(options: &Options) -> Result<Option<Self>, Failure> {
+    pub(super) fn read(options: &Options) -> Result<Option<Self>, BenchError> {
         let Some(user) = options.user.clone() else { return Ok(None) };
         let password = match &options.password_file {
             Some(file) => {
                 let text = fs::read_to_string(file)
-                    .map_err(Failure::io(format!("cannot read {}", file.display())))?;
+                    .map_err(BenchError::io(format!("cannot read {}", file.display())))?;
                 text.lines().next().unwrap_or_default().to_owned()
             }
-            None => std::env::var(PASSWORD).map_err(|_| {
-                Failure::Options(format!("--user needs --password-file, or {PASSWORD}"))
+            None => std::env::var(PASSWORD_VARIABLE).map_err(|_| {
+                BenchError::Options(format!("--user needs --password-file, or {PASSWORD_VARIABLE}"))
             })?,
         };
         Ok(Some(Self { user, password }))
@@ -53,11 +53,11 @@ impl Login {
 
 #[cfg(test)]
 mod tests {
-    use super::Login;
+    use super::Credentials;
 
     #[test]
     fn the_password_is_not_shown() {
-        let login = Login { user: "ann".to_owned(), password: "secret".to_owned() };
+        let login = Credentials { user: "ann".to_owned(), password: "secret".to_owned() };
         assert!(!format!("{login:?}").contains("secret"));
         assert_eq!(login.plain(), b"\0ann\0secret");
     }

@@ -19,7 +19,7 @@ pub struct Machine {
 
 impl Machine {
     /// This machine; what the system does not tell stays empty.
-    pub(super) fn this() -> Self {
+    pub(super) fn current() -> Self {
         let field = |file: &str, key: &str| {
             let text = fs::read_to_string(file).unwrap_or_default();
             let line = text.lines().find(|line| line.starts_with(key)).unwrap_or_default();
@@ -48,7 +48,7 @@ mod tests {
 
     #[test]
     fn this_machine_has_cores_memory_and_a_kernel() {
-        let machine = Machine::this();
+        let machine = Machine::current();
         assert!(machine.cores > 0 && machine.memory_bytes > 1 << 20, "{machine:?}");
         assert!(machine.system.starts_with("Linux "), "{machine:?}");
     }

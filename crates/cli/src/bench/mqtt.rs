@@ -3,29 +3,29 @@
 use std::num::NonZeroU16;
 
 use bytes::BytesMut;
-use mqtt_codec::publish::Assurance;
+use mqtt_codec::publish::PublishQos;
 use mqtt_codec::{
-    Ack, Binary, Connect, Limits, Packet, PublishParts, Qos, ReasonCode, Subscribe, Subscription,
-    SubscriptionOptions, Text, Version, decode,
+    Ack, Binary, Connect, Limits, MqttString, Packet, PublishParts, Qos, ReasonCode, Subscribe,
+    Subscription, SubscriptionOptions, Version, decode,
 };
 
-use super::Failure;
-use super::dialect::{Dialect, Event, Reach, Role, SHARE};
-use super::login::Login;
+use super::BenchError;
+use super::dialect::{BenchClient, Event, Role, SHARE_GROUP, SubscriptionScope};
+use super::login::Credentials;
 
 #[derive(Debug)]
 pub(super) struct Client {
     version: Version,
     qos: Qos,
     id: String,
-    login: Option<Login>,
+    login: Option<Credentials>,
     topic: String,
     subscriber: bool,
     acknowledged: bool,
     limits: Limits,
     next_id: NonZeroU16,
     sent: u64,
-    asked: Option<u64>,
+    sent_before_ping: Option<u64>,
     acked: u64,
 }
 
@@ -34,16 +34,16 @@ impl Client {
         version: Version,
         qos: u8,
         id: String,
-        login: Option<&Login>,
+        login: Option<&Credentials>,
         role: &Role,
     ) -> Self {
         let (topic, subscriber, acknowledged) = match role {
             Role::Publisher { topic, acknowledged } => (topic.clone(), false, *acknowledged),
-            Role::Subscriber { topic, reach } => {
-                let filter = match reach {
-                    Reach::Exact => topic.clone(),
-                    Reach::Below => format!("{topic}/#"),
-                    Reach::Share => format!("$share/{SHARE}/{topic}"),
+            Role::Subscriber { topic, reach: scope } => {
+                let filter = match scope {
+                    SubscriptionScope::Exact => topic.clone(),
+                    SubscriptionScope::Subtree => format!("{topic}/#"),
+                    SubscriptionScope::Shared => format!("$share/{SHARE_GROUP}/{topic}"),
                 };
                 (filter, true, false)
             }
@@ -60,7 +60,7 @@ impl Client {
             limits,
             next_id: NonZeroU16::MIN,
             sent: 0,
-            asked: None,
+            sent_before_ping: None,
             acked: 0,
         }
     }
@@ -69,13 +69,13 @@ impl Client {
         packet.encode(self.version, out).expect("the client's own packets are small");
     }
 
-    fn text(text: &str) -> Text {
-        Text::new(text.to_owned()).expect("made of printable ASCII")
+    fn text(text: &str) -> MqttString {
+        MqttString::new(text.to_owned()).expect("made of printable ASCII")
     }
 
-    fn connected(&self, code: ReasonCode, out: &mut BytesMut) -> Result<bool, Failure> {
+    fn connected(&self, code: ReasonCode, out: &mut BytesMut) -> Result<bool, BenchError> {
         if code != ReasonCode::Success {
-            return Err(Failure::peer(format!("the server refused the connection: {code:?}")));
+            return Err(BenchError::peer(format!("the server refused the connection: {code:?}")));
         }
         if !self.subscriber {
             return Ok(true);
@@ -96,15 +96,15 @@ impl Client {
         packet: Packet,
         out: &mut BytesMut,
         sink: &mut dyn FnMut(Event<'_>),
-    ) -> Result<(), Failure> {
+    ) -> Result<(), BenchError> {
         let ack = |id| Ack::new(id, ReasonCode::Success);
         match packet {
             Packet::Publish(publish) => {
                 sink(Event::Message(&publish.payload));
-                match publish.assurance {
-                    Assurance::AtMostOnce => {}
-                    Assurance::AtLeastOnce(id) => self.write(&Packet::PubAck(ack(id)), out),
-                    Assurance::ExactlyOnce(id) => self.write(&Packet::PubRec(ack(id)), out),
+                match publish.qos {
+                    PublishQos::AtMostOnce => {}
+                    PublishQos::AtLeastOnce(id) => self.write(&Packet::PubAck(ack(id)), out),
+                    PublishQos::ExactlyOnce(id) => self.write(&Packet::PubRec(ack(id)), out),
                 }
             }
             Packet::PubRel(release) => self.write(&Packet::PubComp(ack(release.packet_id)), out),
@@ -120,18 +120,18 @@ impl Client {
             }
             Packet::SubAck(suback) => {
                 if suback.codes.iter().any(|code| (*code as u8) >= 0x80) {
-                    return Err(Failure::peer("the server refused the subscription"));
+                    return Err(BenchError::peer("the server refused the subscription"));
                 }
                 sink(Event::Ready);
             }
             Packet::PingResp => {
-                if let Some(asked) = self.asked.take() {
-                    sink(Event::Acked(asked - self.acked));
-                    self.acked = asked;
+                if let Some(sent) = self.sent_before_ping.take() {
+                    sink(Event::Acked(sent - self.acked));
+                    self.acked = sent;
                 }
             }
             Packet::Disconnect(disconnect) => {
-                return Err(Failure::peer(format!("the server disconnects: {disconnect:?}")));
+                return Err(BenchError::peer(format!("the server disconnects: {disconnect:?}")));
             }
             Packet::Connect(_)
             | Packet::Subscribe(_)
@@ -139,19 +139,19 @@ impl Client {
             | Packet::UnsubAck(_)
             | Packet::PingReq
             | Packet::Auth(_) => {
-                return Err(Failure::peer("the server sent a packet that only clients send"));
+                return Err(BenchError::peer("the server sent a packet that only clients send"));
             }
         }
         Ok(())
     }
 }
 
-impl Dialect for Client {
+impl BenchClient for Client {
     fn open(&mut self, out: &mut BytesMut) {
         let mut connect = Connect::new(self.version, Self::text(&self.id), 0);
         connect.clean_start = true;
         if let Some(login) = &self.login {
-            connect.user_name = Text::new(login.user.clone()).ok();
+            connect.user_name = MqttString::new(login.user.clone()).ok();
             connect.password = Binary::new(login.password.clone().into_bytes()).ok();
         }
         self.write(&Packet::Connect(Box::new(connect)), out);
@@ -162,10 +162,10 @@ impl Dialect for Client {
         input: &mut BytesMut,
         out: &mut BytesMut,
         sink: &mut dyn FnMut(Event<'_>),
-    ) -> Result<(), Failure> {
+    ) -> Result<(), BenchError> {
         loop {
             let packet = decode(input, self.version, &self.limits);
-            match packet.map_err(|error| Failure::peer(format!("not MQTT: {error}")))? {
+            match packet.map_err(|error| BenchError::peer(format!("not MQTT: {error}")))? {
                 None => return Ok(()),
                 Some(packet) => self.packet(packet, out, sink)?,
             }
@@ -174,13 +174,13 @@ impl Dialect for Client {
 
     fn publish(&mut self, payload: &[u8], out: &mut BytesMut) {
         let id = self.next_id;
-        let assurance = match self.qos {
-            Qos::AtMostOnce => Assurance::AtMostOnce,
-            Qos::AtLeastOnce => Assurance::AtLeastOnce(id),
-            Qos::ExactlyOnce => Assurance::ExactlyOnce(id),
+        let qos = match self.qos {
+            Qos::AtMostOnce => PublishQos::AtMostOnce,
+            Qos::AtLeastOnce => PublishQos::AtLeastOnce(id),
+            Qos::ExactlyOnce => PublishQos::ExactlyOnce(id),
         };
         let parts = PublishParts::new(self.topic.as_bytes(), payload.len());
-        let parts = PublishParts { assurance, ..parts };
+        let parts = PublishParts { qos, ..parts };
         parts.encode(self.version, payload, out).expect("payloads are below the packet limit");
         self.next_id = id.checked_add(1).unwrap_or(NonZeroU16::MIN);
         self.sent += 1;
@@ -188,9 +188,9 @@ impl Dialect for Client {
 
     fn flush(&mut self, out: &mut BytesMut) {
         // QoS 0 is not acknowledged, but packets are handled in order.
-        let silent = self.acknowledged && self.qos == Qos::AtMostOnce;
-        if silent && self.asked.is_none() && self.sent > self.acked {
-            self.asked = Some(self.sent);
+        let needs_ping = self.acknowledged && self.qos == Qos::AtMostOnce;
+        if needs_ping && self.sent_before_ping.is_none() && self.sent > self.acked {
+            self.sent_before_ping = Some(self.sent);
             self.write(&Packet::PingReq, out);
         }
     }

@@ -3,14 +3,14 @@
 use bytes::BytesMut;
 use nats_codec::{Connect, Limits, ServerDecoder, ServerOp, encode};
 
-use super::Failure;
-use super::dialect::{Dialect, Event, Reach, Role, SHARE};
-use super::login::Login;
+use super::BenchError;
+use super::dialect::{BenchClient, Event, Role, SHARE_GROUP, SubscriptionScope};
+use super::login::Credentials;
 
 #[derive(Debug)]
 pub(super) struct Client {
     decoder: ServerDecoder,
-    login: Option<Login>,
+    login: Option<Credentials>,
     subject: String,
     /// The queue group whose members share.
     group: Option<&'static str>,
@@ -19,36 +19,39 @@ pub(super) struct Client {
     ready: bool,
     sent: u64,
     /// Messages before the PING that is unanswered.
-    asked: Option<u64>,
+    sent_before_ping: Option<u64>,
     acked: u64,
 }
 
 impl Client {
-    pub(super) fn new(login: Option<&Login>, role: &Role) -> Self {
+    pub(super) fn new(login: Option<&Credentials>, role: &Role) -> Self {
         let (subject, subscriber, acknowledged) = match role {
             Role::Publisher { topic, acknowledged } => (topic.clone(), false, *acknowledged),
-            Role::Subscriber { topic, reach: Reach::Below } => (format!("{topic}/>"), true, false),
-            Role::Subscriber { topic, reach: Reach::Exact | Reach::Share } => {
-                (topic.clone(), true, false)
+            Role::Subscriber { topic, reach: SubscriptionScope::Subtree } => {
+                (format!("{topic}/>"), true, false)
             }
+            Role::Subscriber {
+                topic,
+                reach: SubscriptionScope::Exact | SubscriptionScope::Shared,
+            } => (topic.clone(), true, false),
         };
-        let shares = matches!(role, Role::Subscriber { reach: Reach::Share, .. });
+        let shares = matches!(role, Role::Subscriber { reach: SubscriptionScope::Shared, .. });
         Self {
             decoder: ServerDecoder::default(),
             login: login.cloned(),
-            group: shares.then_some(SHARE),
+            group: shares.then_some(SHARE_GROUP),
             subject: subject.replace('/', "."),
             subscriber,
             acknowledged,
             ready: false,
             sent: 0,
-            asked: None,
+            sent_before_ping: None,
             acked: 0,
         }
     }
 }
 
-impl Dialect for Client {
+impl BenchClient for Client {
     fn open(&mut self, out: &mut BytesMut) {
         // Nothing needs to be known from INFO.
         let mut connect = Connect::modern();
@@ -69,11 +72,11 @@ impl Dialect for Client {
         input: &mut BytesMut,
         out: &mut BytesMut,
         sink: &mut dyn FnMut(Event<'_>),
-    ) -> Result<(), Failure> {
+    ) -> Result<(), BenchError> {
         let limits = Limits::for_client();
         loop {
             let op = self.decoder.decode(input, &limits);
-            match op.map_err(|error| Failure::peer(format!("not NATS: {error}")))? {
+            match op.map_err(|error| BenchError::peer(format!("not NATS: {error}")))? {
                 None => return Ok(()),
                 Some(ServerOp::Message(message)) => sink(Event::Message(&message.payload)),
                 Some(ServerOp::Ping) => encode::pong(out),
@@ -82,14 +85,14 @@ impl Dialect for Client {
                     sink(Event::Ready);
                 }
                 Some(ServerOp::Pong) => {
-                    if let Some(asked) = self.asked.take() {
-                        sink(Event::Acked(asked - self.acked));
-                        self.acked = asked;
+                    if let Some(sent) = self.sent_before_ping.take() {
+                        sink(Event::Acked(sent - self.acked));
+                        self.acked = sent;
                     }
                 }
                 Some(ServerOp::Info(_) | ServerOp::Ok) => {}
                 Some(ServerOp::Err(text)) => {
-                    return Err(Failure::peer(format!(
+                    return Err(BenchError::peer(format!(
                         "the server says: {}",
                         String::from_utf8_lossy(&text)
                     )));
@@ -104,8 +107,8 @@ impl Dialect for Client {
     }
 
     fn flush(&mut self, out: &mut BytesMut) {
-        if self.acknowledged && self.asked.is_none() && self.sent > self.acked {
-            self.asked = Some(self.sent);
+        if self.acknowledged && self.sent_before_ping.is_none() && self.sent > self.acked {
+            self.sent_before_ping = Some(self.sent);
             encode::ping(out);
         }
     }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 
 use super::judge::Threshold;
-use super::{Failure, stamp};
+use super::{BenchError, stamp};
 
 /// Measures a message server: rates, latency, what it lost, repeated or damaged, and what it cost.
 ///
@@ -28,7 +28,7 @@ pub struct Cli {
 pub enum Command {
     /// Puts a load on the server.
     #[command(flatten)]
-    Load(Shape),
+    Load(Workload),
     /// Runs the scenario of a file.
     Run(ScenarioFile),
     /// Compares two results that `--json` has written.
@@ -37,7 +37,7 @@ pub enum Command {
 
 /// The shapes of load.
 #[derive(Clone, Debug, Subcommand)]
-pub enum Shape {
+pub enum Workload {
     /// Publishers alone, until the server has taken the messages.
     Publish(Options),
     /// Subscribers alone, of what others publish below `bench/`.
@@ -54,7 +54,7 @@ pub enum Shape {
     Connections(Options),
 }
 
-impl Shape {
+impl Workload {
     /// The options, which know their shape from then on.
     #[must_use]
     pub fn options(self) -> Options {
@@ -279,35 +279,35 @@ pub enum MqttVersion {
 
 /// Where some connections go, and what they speak.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct End {
+pub(crate) struct Target {
     pub(super) protocol: Protocol,
     pub(crate) address: SocketAddr,
     /// The host as it was given, which the server's certificate has to name.
     pub(super) host: Arc<str>,
 }
 
-impl fmt::Display for End {
+impl fmt::Display for Target {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} ({})", self.host, self.address)
     }
 }
 
-impl End {
+impl Target {
     /// Looks up `host:port`; without a port it is the usual one.
     pub(crate) fn resolve(
         protocol: Protocol,
         address: &str,
         is_encrypted: bool,
-    ) -> Result<Self, Failure> {
+    ) -> Result<Self, BenchError> {
         let given =
             address.rsplit_once(':').and_then(|(host, port)| Some((host, port.parse().ok()?)));
         let (host, port) = given.unwrap_or_else(|| (address, protocol.port(is_encrypted)));
         let host = host.trim_matches(['[', ']']);
         let found = (host, port).to_socket_addrs();
-        let found = found.map_err(Failure::io(format!("cannot resolve {address}")))?;
+        let found = found.map_err(BenchError::io(format!("cannot resolve {address}")))?;
         // Most servers listen on IPv4, some on IPv6 only.
         let first = found.min_by_key(SocketAddr::is_ipv6);
-        let no_address = || Failure::Options(format!("{address} has no address"));
+        let no_address = || BenchError::Options(format!("{address} has no address"));
         Ok(Self { protocol, address: first.ok_or_else(no_address)?, host: host.into() })
     }
 }
@@ -319,10 +319,10 @@ impl Options {
     }
 
     /// Where publishers go, and where subscribers do.
-    pub(super) fn ends(&self) -> Result<(End, End), Failure> {
+    pub(super) fn targets(&self) -> Result<(Target, Target), BenchError> {
         let resolve = |protocol, address: &Option<String>| {
             let address = address.as_deref().unwrap_or("127.0.0.1");
-            End::resolve(protocol, address, self.tls_ca.is_some())
+            Target::resolve(protocol, address, self.tls_ca.is_some())
         };
         let publish = resolve(self.protocol, &self.address)?;
         let consume = match (&self.consume_address, self.consume()) {
@@ -333,10 +333,10 @@ impl Options {
     }
 
     /// Refuses what cannot be run.
-    pub(super) fn check(&self) -> Result<(), Failure> {
-        let refuse = |text: &str| Err(Failure::Options(text.to_owned()));
-        if self.size < stamp::BYTES {
-            return refuse(
+    pub(super) fn validate(&self) -> Result<(), BenchError> {
+        let invalid = |text: &str| Err(BenchError::Options(text.to_owned()));
+        if self.size < stamp::HEADER_BYTES {
+            return invalid(
                 "--size must be at least 28: a payload carries its number, time and checksum",
             );
         }
@@ -346,20 +346,20 @@ impl Options {
             || self.window == 0
             || self.messages == Some(0)
         {
-            return refuse("counts must be at least 1");
+            return invalid("counts must be at least 1");
         }
         if self.rate.is_some_and(|rate| !(rate > 0.0 && rate.is_finite())) {
-            return refuse("--rate must be above 0");
+            return invalid("--rate must be above 0");
         }
         if ![self.duration, self.warmup, self.drain].iter().all(|s| (0.0..=86_400.0).contains(s)) {
-            return refuse("times must be between 0 seconds and a day");
+            return invalid("times must be between 0 seconds and a day");
         }
         if self.consume() == Protocol::Kafka {
             if self.scenario == Scenario::Subscribe {
-                return refuse("a Kafka client cannot subscribe to all below bench/");
+                return invalid("a Kafka client cannot subscribe to all below bench/");
             }
             if self.scenario == Scenario::Queue {
-                return refuse("Kafka has partitions instead of queues: use pairs or fan-out");
+                return invalid("Kafka has partitions instead of queues: use pairs or fan-out");
             }
         }
         Ok(())

@@ -3,17 +3,17 @@
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::stamp::Tracker;
+use super::stamp::SequenceTracker;
 
 /// What is on its way from one publisher; shared by its worker and those of its receivers.
 #[derive(Debug, Default)]
-pub(super) struct Flow {
+pub(super) struct PublisherProgress {
     /// Messages sent.
     pub(super) sent: AtomicU64,
     /// Messages received, over all receivers; or acknowledged, if there are none.
     pub(super) arrived: AtomicU64,
     /// What arrived at receivers that share the messages.
-    pub(super) shared: Mutex<Tracker>,
+    pub(super) shared: Mutex<SequenceTracker>,
 }
 
 /// How long a full window may see no progress before its messages count as lost.
@@ -21,7 +21,7 @@ const STALL_NS: u64 = 1_000_000_000;
 
 /// The pace of one publisher.
 #[derive(Clone, Debug)]
-pub(super) enum Pace {
+pub(super) enum Pacer {
     /// By the clock: message i is due at `start + i * interval`.
     Open {
         /// When the first is due.
@@ -51,20 +51,20 @@ impl Window {
     }
 
     /// How many more may be sent now.
-    fn room(&mut self, flow: &Flow, now_ns: u64) -> u64 {
-        let arrived = flow.arrived.load(Ordering::Relaxed);
+    fn available(&mut self, progress: &PublisherProgress, now_ns: u64) -> u64 {
+        let arrived = progress.arrived.load(Ordering::Relaxed);
         if arrived != self.seen {
             self.seen = arrived;
             self.seen_ns = now_ns;
         }
-        let sent = flow.sent.load(Ordering::Relaxed);
-        let away = (sent - self.written_off).saturating_sub(arrived / self.copies);
-        if away >= self.size && now_ns.saturating_sub(self.seen_ns) > STALL_NS {
+        let sent = progress.sent.load(Ordering::Relaxed);
+        let in_flight = (sent - self.written_off).saturating_sub(arrived / self.copies);
+        if in_flight >= self.size && now_ns.saturating_sub(self.seen_ns) > STALL_NS {
             self.written_off = sent.saturating_sub(arrived / self.copies);
             self.seen_ns = now_ns;
             return self.size;
         }
-        self.size.saturating_sub(away)
+        self.size.saturating_sub(in_flight)
     }
 }
 
@@ -79,12 +79,12 @@ pub(super) enum Permit {
     Blocked,
 }
 
-impl Pace {
+impl Pacer {
     /// What may be sent at `now_ns`.
-    pub(super) fn permit(&mut self, flow: &Flow, now_ns: u64) -> Permit {
+    pub(super) fn permit(&mut self, progress: &PublisherProgress, now_ns: u64) -> Permit {
         match self {
             Self::Open { start_ns, interval_ns } => {
-                let sent = flow.sent.load(Ordering::Relaxed);
+                let sent = progress.sent.load(Ordering::Relaxed);
                 let due = ((now_ns as f64 - *start_ns) / *interval_ns).floor() + 1.0;
                 let due = if due > 0.0 { due as u64 } else { 0 };
                 if due > sent {
@@ -93,9 +93,9 @@ impl Pace {
                     Permit::At((*start_ns + sent as f64 * *interval_ns) as u64)
                 }
             }
-            Self::Closed(window) => match window.room(flow, now_ns) {
+            Self::Closed(window) => match window.available(progress, now_ns) {
                 0 => Permit::Blocked,
-                room => Permit::Send(room),
+                available => Permit::Send(available),
             },
         }
     }
@@ -113,32 +113,32 @@ impl Pace {
 
 #[cfg(test)]
 mod tests {
-    use super::{Flow, Ordering, Pace, Permit, STALL_NS, Window};
+    use super::{Ordering, Pacer, Permit, PublisherProgress, STALL_NS, Window};
 
     #[test]
     fn an_open_loop_owes_what_it_is_late_with() {
-        let mut pace = Pace::Open { start_ns: 1000.0, interval_ns: 100.0 };
-        let flow = Flow::default();
-        assert_eq!(pace.permit(&flow, 500), Permit::At(1000));
-        assert_eq!(pace.permit(&flow, 1000), Permit::Send(1));
-        assert_eq!(pace.permit(&flow, 1950), Permit::Send(10));
-        flow.sent.store(10, Ordering::Relaxed);
-        assert_eq!(pace.permit(&flow, 1950), Permit::At(2000));
-        assert_eq!(pace.intended_ns(3, 99_999), 1300, "however late it is sent");
+        let mut pacer = Pacer::Open { start_ns: 1000.0, interval_ns: 100.0 };
+        let progress = PublisherProgress::default();
+        assert_eq!(pacer.permit(&progress, 500), Permit::At(1000));
+        assert_eq!(pacer.permit(&progress, 1000), Permit::Send(1));
+        assert_eq!(pacer.permit(&progress, 1950), Permit::Send(10));
+        progress.sent.store(10, Ordering::Relaxed);
+        assert_eq!(pacer.permit(&progress, 1950), Permit::At(2000));
+        assert_eq!(pacer.intended_ns(3, 99_999), 1300, "however late it is sent");
     }
 
     #[test]
     fn a_closed_loop_counts_each_copy_and_writes_off_what_stalls() {
-        let mut pace = Pace::Closed(Window::new(10, 2));
-        let flow = Flow::default();
-        assert_eq!(pace.permit(&flow, 0), Permit::Send(10));
-        flow.sent.store(10, Ordering::Relaxed);
-        assert_eq!(pace.permit(&flow, 1), Permit::Blocked);
-        flow.arrived.store(7, Ordering::Relaxed);
-        assert_eq!(pace.permit(&flow, 2), Permit::Send(3), "three arrived twice");
-        flow.sent.store(13, Ordering::Relaxed);
-        assert_eq!(pace.permit(&flow, STALL_NS), Permit::Blocked);
-        assert_eq!(pace.permit(&flow, STALL_NS + 3), Permit::Send(10));
-        assert_eq!(pace.permit(&flow, STALL_NS + 4), Permit::Send(10));
+        let mut pacer = Pacer::Closed(Window::new(10, 2));
+        let progress = PublisherProgress::default();
+        assert_eq!(pacer.permit(&progress, 0), Permit::Send(10));
+        progress.sent.store(10, Ordering::Relaxed);
+        assert_eq!(pacer.permit(&progress, 1), Permit::Blocked);
+        progress.arrived.store(7, Ordering::Relaxed);
+        assert_eq!(pacer.permit(&progress, 2), Permit::Send(3), "three arrived twice");
+        progress.sent.store(13, Ordering::Relaxed);
+        assert_eq!(pacer.permit(&progress, STALL_NS), Permit::Blocked);
+        assert_eq!(pacer.permit(&progress, STALL_NS + 3), Permit::Send(10));
+        assert_eq!(pacer.permit(&progress, STALL_NS + 4), Permit::Send(10));
     }
 }

@@ -56,7 +56,7 @@ pub struct Report {
     pub connections: Option<Connections>,
     /// What the server used, if its process is known.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub server: Option<ServerUse>,
+    pub server: Option<ServerUsage>,
     /// CPU time of the load generator itself: near the seconds times the threads, it was the limit.
     pub bench_cpu_seconds: f64,
 }
@@ -143,7 +143,7 @@ pub struct Connections {
 
 /// What the server used while it was measured.
 #[derive(Clone, Debug, Serialize)]
-pub struct ServerUse {
+pub struct ServerUsage {
     /// Its processes, if it was asked through them.
     pub pids: Vec<u32>,
     /// CPU seconds.
@@ -170,7 +170,7 @@ impl Report {
         Self {
             version: env!("CARGO_PKG_VERSION"),
             commit: option_env!("ROBUST_COMMIT").filter(|commit| !commit.is_empty()),
-            machine: Machine::this(),
+            machine: Machine::current(),
             began: now.map_or(0, |now| now.as_secs()),
             scenario: options.scenario.name(),
             protocol: options.protocol.name(),

@@ -9,41 +9,42 @@ use std::time::{Duration, Instant, SystemTime};
 use hdrhistogram::Histogram;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-use super::login::Login;
-use super::pacing::Flow;
+use super::login::Credentials;
+use super::pacing::PublisherProgress;
 use super::plan::{self, Plan};
-use super::report::{Connections, Latency, Report, ServerUse, Traffic};
+use super::report::{Connections, Latency, Report, ServerUsage, Traffic};
 use super::server::{self, Usage};
 use super::stream;
-use super::watch::watch;
+use super::watch::collect_latencies;
 use super::worker::{Counts, Phase, Shared, Worker, add, histogram};
-use super::{Failure, Options, Scenario};
+use super::{BenchError, Options, Scenario};
 
 /// Longest time for a thousand connections to be made.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Connections of the first memory measurement.
 const BASE_CONNECTIONS: usize = 1000;
-const STEP: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Runs one scenario and reports.
 ///
 /// # Errors
 ///
 /// [`Failure`]: the options make no sense, the server cannot be reached, or it ends a connection.
-pub fn run(options: &Options) -> Result<Report, Failure> {
-    options.check()?;
-    let ends = options.ends()?;
-    let login = Login::read(options)?;
+pub fn run(options: &Options) -> Result<Report, BenchError> {
+    options.validate()?;
+    let targets = options.targets()?;
+    let login = Credentials::read(options)?;
     let encryption = stream::encryption(options)?;
     server::usage(options)?;
     let log = options.hlog.as_ref().map(|path| {
-        File::create(path).map_err(Failure::io(format!("cannot write {}", path.display())))
+        File::create(path).map_err(BenchError::io(format!("cannot write {}", path.display())))
     });
     let log = log.transpose()?;
     raise_file_limit();
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     let run = (now.as_nanos() as u32) ^ std::process::id().rotate_left(16);
-    let Plan { specs, publishers, copies } = plan::make(options, ends, &format!("bench/{run:08x}"));
+    let Plan { specs, publishers, copies } =
+        plan::build(options, targets, &format!("bench/{run:08x}"));
     let subscribers = specs.len() - publishers as usize;
     let total = specs.len();
     let shared = Arc::new(Shared {
@@ -55,9 +56,9 @@ pub fn run(options: &Options) -> Result<Report, Failure> {
         phase: AtomicU8::new(Phase::Connect as u8),
         target: AtomicUsize::new(0),
         ready: AtomicUsize::new(0),
-        through: AtomicUsize::new(0),
+        finished_publishing: AtomicUsize::new(0),
         failed: AtomicBool::new(false),
-        flows: (0..publishers).map(|_| Flow::default()).collect(),
+        flows: (0..publishers).map(|_| PublisherProgress::default()).collect(),
         copies,
     });
     let mut shares = vec![Vec::new(); options.threads];
@@ -71,8 +72,8 @@ pub fn run(options: &Options) -> Result<Report, Failure> {
         let shared = Arc::clone(&shared);
         thread::Builder::new()
             .name("watch".to_owned())
-            .spawn(move || watch(&shared, total, log, &measured))
-            .map_err(Failure::io("cannot start a thread"))?
+            .spawn(move || collect_latencies(&shared, total, log, &measured))
+            .map_err(BenchError::io("cannot start a thread"))?
     };
     let workers = shares
         .into_iter()
@@ -81,34 +82,34 @@ pub fn run(options: &Options) -> Result<Report, Failure> {
             thread::Builder::new()
                 .name("bench".to_owned())
                 .spawn(move || worker.run())
-                .map_err(Failure::io("cannot start a thread"))
+                .map_err(BenchError::io("cannot start a thread"))
         })
         .collect::<Result<Vec<_>, _>>()?;
     // The watcher ends with the last worker.
     drop(latencies);
 
     let mut report = Report::new(options, publishers, subscribers);
-    let steps = Steps { shared: &shared, options };
+    let runner = Runner { shared: &shared, options };
     let outcome = match options.scenario {
-        Scenario::Connections => steps.connections(total, &mut report),
+        Scenario::Connections => runner.connections(total, &mut report),
         Scenario::Publish
         | Scenario::Subscribe
         | Scenario::FanOut
         | Scenario::FanIn
         | Scenario::Queue
-        | Scenario::Pairs => steps.traffic(total, &mut report),
+        | Scenario::Pairs => runner.traffic(total, &mut report),
     };
-    steps.enter(Phase::Stop);
+    runner.enter(Phase::Stop);
     let mut all = Vec::new();
     let mut failure = None;
     for worker in workers {
         match worker.join() {
             Ok(Ok(counts)) => all.push(counts),
             Ok(Err(error)) => failure = Some(error),
-            Err(_) => failure = Some(Failure::Panicked),
+            Err(_) => failure = Some(BenchError::Panicked),
         }
     }
-    let latency = watcher.join().unwrap_or(Err(Failure::Panicked));
+    let latency = watcher.join().unwrap_or(Err(BenchError::Panicked));
     // What a worker saw is the reason; that the run did not go on is its consequence.
     if let Some(failure) = failure {
         return Err(failure);
@@ -118,28 +119,28 @@ pub fn run(options: &Options) -> Result<Report, Failure> {
     all.iter().for_each(|counts| add(&mut connects, &counts.connects));
     report.ready = Latency::of(&connects);
     if options.scenario != Scenario::Connections {
-        sum_up(&mut report, &shared, &all, &latency?);
+        summarize(&mut report, &shared, &all, &latency?);
     }
-    report.bench_cpu_seconds = server::used(&[std::process::id()])?.cpu_seconds;
+    report.bench_cpu_seconds = server::of_processes(&[std::process::id()])?.cpu_seconds;
     Ok(report)
 }
 
-struct Steps<'a> {
+struct Runner<'a> {
     shared: &'a Shared,
     options: &'a Options,
 }
 
-impl Steps<'_> {
+impl Runner<'_> {
     fn enter(&self, phase: Phase) {
         self.shared.phase.store(phase as u8, Ordering::Release);
     }
 
     /// Sleeps, but not on after a failure.
-    fn sleep(&self, time: Duration) -> Result<(), Failure> {
+    fn sleep(&self, time: Duration) -> Result<(), BenchError> {
         let end = Instant::now() + time;
         loop {
             if self.shared.failed.load(Ordering::Acquire) {
-                return Err(Failure::peer("the run was given up"));
+                return Err(BenchError::peer("the run was given up"));
             }
             let left = end.saturating_duration_since(Instant::now());
             if left.is_zero() {
@@ -150,25 +151,25 @@ impl Steps<'_> {
     }
 
     /// Makes connections until there are `target` and all are ready.
-    fn connect(&self, target: usize) -> Result<(), Failure> {
+    fn connect(&self, target: usize) -> Result<(), BenchError> {
         self.shared.target.store(target, Ordering::Release);
         let thousands = u32::try_from(target / 1000 + 1).unwrap_or(u32::MAX);
         let end = Instant::now() + CONNECT_TIMEOUT * thousands;
         while self.shared.ready.load(Ordering::Acquire) < target {
             if Instant::now() > end {
                 let ready = self.shared.ready.load(Ordering::Acquire);
-                return Err(Failure::peer(format!("{ready} of {target} connections are ready")));
+                return Err(BenchError::peer(format!("{ready} of {target} connections are ready")));
             }
-            self.sleep(STEP)?;
+            self.sleep(POLL_INTERVAL)?;
         }
         Ok(())
     }
 
-    fn usage(&self) -> Result<Option<Usage>, Failure> {
+    fn usage(&self) -> Result<Option<Usage>, BenchError> {
         server::usage(self.options)
     }
 
-    fn traffic(&self, total: usize, report: &mut Report) -> Result<(), Failure> {
+    fn traffic(&self, total: usize, report: &mut Report) -> Result<(), BenchError> {
         self.connect(total)?;
         if self.options.messages.is_none() {
             self.enter(Phase::WarmUp);
@@ -179,34 +180,34 @@ impl Steps<'_> {
         self.enter(Phase::Measure);
         match self.options.messages {
             None => self.sleep(self.options.duration())?,
-            Some(messages) => self.arrive(messages, self.options.duration())?,
+            Some(messages) => self.await_delivery(messages, self.options.duration())?,
         }
         self.enter(Phase::Drain);
         report.seconds = start.elapsed().as_secs_f64();
         let after = self.usage()?;
         // A worker may be about to publish still, of which nobody would wait for the arrival.
-        while self.shared.through.load(Ordering::Acquire) < self.options.threads {
-            self.sleep(STEP)?;
+        while self.shared.finished_publishing.load(Ordering::Acquire) < self.options.threads {
+            self.sleep(POLL_INTERVAL)?;
         }
-        self.arrive(0, Duration::from_secs_f64(self.options.drain))?;
-        report.server = server_use(self.options, before, after);
+        self.await_delivery(0, Duration::from_secs_f64(self.options.drain))?;
+        report.server = server_usage_between(self.options, before, after);
         Ok(())
     }
 
     /// Waits until `messages` are sent and all that was sent has arrived, but not for longer than said.
-    fn arrive(&self, messages: u64, patience: Duration) -> Result<(), Failure> {
-        let end = Instant::now() + patience;
+    fn await_delivery(&self, messages: u64, timeout: Duration) -> Result<(), BenchError> {
+        let end = Instant::now() + timeout;
         loop {
             let (sent, arrived) = self.shared.progress();
             let done = sent >= messages && arrived >= sent * self.shared.copies;
             if done || Instant::now() > end {
                 return Ok(());
             }
-            self.sleep(STEP)?;
+            self.sleep(POLL_INTERVAL)?;
         }
     }
 
-    fn connections(&self, total: usize, report: &mut Report) -> Result<(), Failure> {
+    fn connections(&self, total: usize, report: &mut Report) -> Result<(), BenchError> {
         let settle = Duration::from_secs_f64(self.options.warmup.max(0.5));
         let base = BASE_CONNECTIONS.min(total);
         self.connect(base)?;
@@ -229,14 +230,18 @@ impl Steps<'_> {
             bytes_per_connection: if more > 0.0 { grown / more } else { 0.0 },
             connects_per_second: if took > 0.0 { more / took } else { 0.0 },
         });
-        report.server = server_use(self.options, before, after);
+        report.server = server_usage_between(self.options, before, after);
         Ok(())
     }
 }
 
-fn server_use(options: &Options, before: Option<Usage>, after: Option<Usage>) -> Option<ServerUse> {
+fn server_usage_between(
+    options: &Options,
+    before: Option<Usage>,
+    after: Option<Usage>,
+) -> Option<ServerUsage> {
     let (before, after) = (before?, after?);
-    Some(ServerUse {
+    Some(ServerUsage {
         pids: options.server_pid.clone(),
         cpu_seconds: after.cpu_seconds - before.cpu_seconds,
         cpu_seconds_per_million: None,
@@ -246,7 +251,7 @@ fn server_use(options: &Options, before: Option<Usage>, after: Option<Usage>) ->
     })
 }
 
-fn sum_up(report: &mut Report, shared: &Shared, all: &[Counts], latency: &Histogram<u64>) {
+fn summarize(report: &mut Report, shared: &Shared, all: &[Counts], latency: &Histogram<u64>) {
     let (sent, acknowledged) = shared.progress();
     let sum = |count: fn(&Counts) -> u64| -> u64 { all.iter().map(count).sum() };
     let (published, arrived) = (sum(|one| one.published), sum(|one| one.arrived));
@@ -256,9 +261,9 @@ fn sum_up(report: &mut Report, shared: &Shared, all: &[Counts], latency: &Histog
         lost = sent.saturating_sub(acknowledged);
     }
     if shared.options.scenario == Scenario::Queue {
-        for flow in &shared.flows {
-            let tracker = flow.shared.lock().unwrap_or_else(PoisonError::into_inner);
-            lost += tracker.lost(flow.sent.load(Ordering::Relaxed));
+        for progress in &shared.flows {
+            let tracker = progress.shared.lock().unwrap_or_else(PoisonError::into_inner);
+            lost += tracker.lost(progress.sent.load(Ordering::Relaxed));
             duplicates += tracker.duplicates;
         }
     }

@@ -13,33 +13,33 @@ use std::fs;
 use clap::Parser;
 use toml::{Table, Value};
 
-use super::Failure;
+use super::BenchError;
 use super::options::{Cli, Command, Options, ScenarioFile};
 
 /// What the file and the options after it say.
 ///
 /// # Errors
 /// [`Failure::Options`]: the file cannot be read, or is no sensible command.
-pub(super) fn read(from: &ScenarioFile) -> Result<Options, Failure> {
+pub(super) fn read(from: &ScenarioFile) -> Result<Options, BenchError> {
     let name = from.file.display();
     let text =
-        fs::read_to_string(&from.file).map_err(Failure::io(format!("cannot read {name}")))?;
+        fs::read_to_string(&from.file).map_err(BenchError::io(format!("cannot read {name}")))?;
     let table: Table = text.parse().map_err(|error: toml::de::Error| {
-        Failure::Options(format!("{name}: {}", error.message()))
+        BenchError::Options(format!("{name}: {}", error.message()))
     })?;
     let mut words =
-        arguments(&table).map_err(|error| Failure::Options(format!("{name}: {error}")))?;
+        arguments(&table).map_err(|error| BenchError::Options(format!("{name}: {error}")))?;
     words.extend(from.options.iter().map(OsString::from));
     let command = Cli::try_parse_from(words).map_err(|error| {
         // The rest is a usage text for people who type.
         let text = error.render().to_string();
         let line = text.lines().next().unwrap_or_default().trim_start_matches("error: ");
-        Failure::Options(format!("{name}: {line}"))
+        BenchError::Options(format!("{name}: {line}"))
     })?;
     match command.command {
-        Command::Load(shape) => Ok(shape.options()),
+        Command::Load(workload) => Ok(workload.options()),
         Command::Run(_) | Command::Compare(_) => {
-            Err(Failure::Options(format!("{name}: scenario must be a shape of load")))
+            Err(BenchError::Options(format!("{name}: scenario must be a shape of load")))
         }
     }
 }
@@ -68,14 +68,14 @@ fn arguments(table: &Table) -> Result<Vec<OsString>, String> {
 
 /// The folder of the scenarios that come with the source.
 #[cfg(test)]
-fn folder() -> std::path::PathBuf {
+fn bundled_scenarios_dir() -> std::path::PathBuf {
     std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../../bench/scenarios")
 }
 
 #[cfg(test)]
 mod tests {
     use super::super::Scenario;
-    use super::{Failure, ScenarioFile, folder, read};
+    use super::{BenchError, ScenarioFile, bundled_scenarios_dir, read};
 
     fn file(name: &str, text: &str) -> ScenarioFile {
         let path = std::env::temp_dir().join(format!("{}-{name}.toml", std::process::id()));
@@ -83,11 +83,11 @@ mod tests {
         ScenarioFile { file: path, options: Vec::new() }
     }
 
-    fn refused(name: &str, text: &str) -> String {
+    fn error_of(name: &str, text: &str) -> String {
         let from = file(name, text);
-        let said = read(&from).expect_err(text).to_string();
+        let message = read(&from).expect_err(text).to_string();
         std::fs::remove_file(from.file).expect("it is there");
-        said
+        message
     }
 
     #[test]
@@ -106,19 +106,21 @@ mod tests {
 
     #[test]
     fn a_mistake_names_the_file_and_the_key() {
-        assert!(refused("none", "rate = 1").contains("scenario = "));
-        let said = refused("unknown", "scenario = \"pairs\"\npublisher = 1\n");
-        assert!(said.contains("unknown.toml") && said.contains("--publisher"), "{said}");
-        assert!(refused("shape", "scenario = \"compare\"\n").contains("shape.toml"));
-        assert!(refused("kind", "scenario = \"pairs\"\n[rate]\nx = 1\n").contains("rate"));
+        assert!(error_of("none", "rate = 1").contains("scenario = "));
+        let message = error_of("unknown", "scenario = \"pairs\"\npublisher = 1\n");
+        assert!(message.contains("unknown.toml") && message.contains("--publisher"), "{message}");
+        assert!(error_of("shape", "scenario = \"compare\"\n").contains("shape.toml"));
+        assert!(error_of("kind", "scenario = \"pairs\"\n[rate]\nx = 1\n").contains("rate"));
         let missing = ScenarioFile { file: "nothing.toml".into(), options: Vec::new() };
-        assert!(matches!(read(&missing), Err(Failure::Io { .. })));
+        assert!(matches!(read(&missing), Err(BenchError::Io { .. })));
     }
 
     #[test]
     fn every_scenario_of_the_source_is_understood() {
         let mut count = 0;
-        for entry in std::fs::read_dir(folder()).expect("the folder is there").flatten() {
+        for entry in
+            std::fs::read_dir(bundled_scenarios_dir()).expect("the folder is there").flatten()
+        {
             let from = ScenarioFile { file: entry.path(), options: Vec::new() };
             read(&from).expect("a good scenario");
             count += 1;

@@ -5,13 +5,13 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
-use super::login::Login;
-use super::{Failure, Options};
+use super::login::Credentials;
+use super::{BenchError, Options};
 
 /// Clock ticks per second in `/proc/<pid>/stat`: USER_HZ, 100 on every Linux.
 const TICKS: f64 = 100.0;
 /// How long the server may take to tell its metrics.
-const PATIENCE: Duration = Duration::from_secs(5);
+const METRICS_TIMEOUT: Duration = Duration::from_secs(5);
 /// Longest page of metrics that is read.
 const PAGE_BYTES: u64 = 16 * 1024 * 1024;
 
@@ -25,23 +25,28 @@ pub(super) struct Usage {
 }
 
 /// The usage of the server that the options point to; `None` if they point to none.
-pub(super) fn usage(options: &Options) -> Result<Option<Usage>, Failure> {
+pub(super) fn usage(options: &Options) -> Result<Option<Usage>, BenchError> {
     if let Some(address) = &options.server_metrics {
-        return told(address, Login::read(options)?).map(Some);
+        return fetch_from_metrics(address, Credentials::read(options)?).map(Some);
     }
-    if options.server_pid.is_empty() { Ok(None) } else { used(&options.server_pid).map(Some) }
+    if options.server_pid.is_empty() {
+        Ok(None)
+    } else {
+        of_processes(&options.server_pid).map(Some)
+    }
 }
 
 /// Reads the usage of all `pids` together.
-pub(super) fn used(pids: &[u32]) -> Result<Usage, Failure> {
+pub(super) fn of_processes(pids: &[u32]) -> Result<Usage, BenchError> {
     let mut all = Usage { rss_peak_bytes: Some(0), ..Usage::default() };
     for pid in pids {
-        let what = || format!("no server with process id {pid}");
-        let stat = fs::read_to_string(format!("/proc/{pid}/stat")).map_err(Failure::io(what()))?;
+        let context = || format!("no server with process id {pid}");
+        let stat =
+            fs::read_to_string(format!("/proc/{pid}/stat")).map_err(BenchError::io(context()))?;
         let status =
-            fs::read_to_string(format!("/proc/{pid}/status")).map_err(Failure::io(what()))?;
+            fs::read_to_string(format!("/proc/{pid}/status")).map_err(BenchError::io(context()))?;
         all.cpu_seconds += cpu_seconds(&stat)
-            .ok_or_else(|| Failure::Options(format!("/proc/{pid}/stat cannot be understood")))?;
+            .ok_or_else(|| BenchError::Options(format!("/proc/{pid}/stat cannot be understood")))?;
         all.rss_bytes += kilobytes(&status, "VmRSS:") * 1024;
         all.rss_peak_bytes =
             all.rss_peak_bytes.map(|peak| peak + kilobytes(&status, "VmHWM:") * 1024);
@@ -64,23 +69,23 @@ fn kilobytes(status: &str, key: &str) -> u64 {
 }
 
 /// Asks the server for its metrics.
-fn told(address: &str, login: Option<Login>) -> Result<Usage, Failure> {
-    let cannot = || format!("no metrics from {address}");
-    let mut stream = TcpStream::connect(address).map_err(Failure::io(cannot()))?;
-    stream.set_read_timeout(Some(PATIENCE)).map_err(Failure::io(cannot()))?;
+fn fetch_from_metrics(address: &str, login: Option<Credentials>) -> Result<Usage, BenchError> {
+    let context = || format!("no metrics from {address}");
+    let mut stream = TcpStream::connect(address).map_err(BenchError::io(context()))?;
+    stream.set_read_timeout(Some(METRICS_TIMEOUT)).map_err(BenchError::io(context()))?;
     // HTTP/1.0: the answer comes in one piece and ends with the connection.
     let login = login.map(|login| format!("Authorization: Basic {}\r\n", login.basic()));
     let login = login.unwrap_or_default();
     write!(stream, "GET /metrics HTTP/1.0\r\nHost: {address}\r\n{login}\r\n")
-        .map_err(Failure::io(cannot()))?;
+        .map_err(BenchError::io(context()))?;
     let mut page = String::new();
-    stream.take(PAGE_BYTES).read_to_string(&mut page).map_err(Failure::io(cannot()))?;
+    stream.take(PAGE_BYTES).read_to_string(&mut page).map_err(BenchError::io(context()))?;
     let status = page.lines().next().unwrap_or_default();
     if status.split(' ').nth(1) != Some("200") {
-        return Err(Failure::peer(format!("{}: {status}", cannot())));
+        return Err(BenchError::peer(format!("{}: {status}", context())));
     }
     from_metrics(&page).ok_or_else(|| {
-        Failure::peer(format!("{}: processor time and memory are missing", cannot()))
+        BenchError::peer(format!("{}: processor time and memory are missing", context()))
     })
 }
 
@@ -100,7 +105,7 @@ fn from_metrics(page: &str) -> Option<Usage> {
 
 #[cfg(test)]
 mod tests {
-    use super::{cpu_seconds, from_metrics, kilobytes, used};
+    use super::{cpu_seconds, from_metrics, kilobytes, of_processes};
 
     #[test]
     fn the_process_name_does_not_shift_the_fields() {
@@ -111,8 +116,8 @@ mod tests {
 
     #[test]
     fn this_process_uses_memory_and_a_missing_one_is_named() {
-        assert!(used(&[std::process::id()]).expect("it runs").rss_bytes > 100_000);
-        let failure = used(&[u32::MAX]).expect_err("there is no such process");
+        assert!(of_processes(&[std::process::id()]).expect("it runs").rss_bytes > 100_000);
+        let failure = of_processes(&[u32::MAX]).expect_err("there is no such process");
         assert!(failure.to_string().contains("4294967295"), "{failure}");
     }
 

@@ -8,7 +8,7 @@
 use std::collections::BTreeSet;
 
 /// Length of a stamp, and so of the shortest payload.
-pub(super) const BYTES: usize = CRC_AT + 4;
+pub(super) const HEADER_BYTES: usize = CRC_AT + 4;
 
 const CRC_AT: usize = 24;
 
@@ -17,7 +17,7 @@ const MISSING_MAX: usize = 1 << 20;
 
 /// The stamp of one message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Stamp {
+pub(super) struct PayloadHeader {
     /// Random for each run: what an earlier run left behind is told apart.
     pub(super) run: u32,
     /// Which publisher.
@@ -30,16 +30,16 @@ pub(super) struct Stamp {
 
 /// What a payload turns out to be.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Origin {
+pub(super) enum PayloadCheck {
     /// This run published it, and it is whole.
-    Ours(Stamp),
+    Valid(PayloadHeader),
     /// This run published it, and something has changed it since.
     Corrupt,
     /// Something else published it.
     Foreign,
 }
 
-impl Stamp {
+impl PayloadHeader {
     /// Writes the stamp to the front of a payload of at least [`BYTES`].
     pub(super) fn write(self, payload: &mut [u8]) {
         let mut bytes = [0; CRC_AT];
@@ -56,28 +56,28 @@ impl Stamp {
     }
 
     /// Reads a payload of the run `run`, or of something else.
-    pub(super) fn read(payload: &[u8], run: u32) -> Origin {
+    pub(super) fn read(payload: &[u8], run: u32) -> PayloadCheck {
         let parsed = || {
             let (front, rest) = payload.split_first_chunk::<CRC_AT>()?;
             let (crc, filler) = rest.split_first_chunk()?;
-            let whole = u32::from_be_bytes(*crc) == checksum(front, filler);
+            let is_intact = u32::from_be_bytes(*crc) == checksum(front, filler);
             let (run, rest) = front.split_first_chunk()?;
             let (publisher, rest) = rest.split_first_chunk()?;
             let (number, rest) = rest.split_first_chunk()?;
-            let stamp = Self {
+            let header = Self {
                 run: u32::from_be_bytes(*run),
                 publisher: u32::from_be_bytes(*publisher),
                 number: u64::from_be_bytes(*number),
                 time_ns: u64::from_be_bytes(*rest.first_chunk()?),
             };
-            Some((stamp, whole))
+            Some((header, is_intact))
         };
         match parsed() {
-            Some((stamp, true)) if stamp.run == run => Origin::Ours(stamp),
-            Some((stamp, false)) if stamp.run == run => Origin::Corrupt,
+            Some((header, true)) if header.run == run => PayloadCheck::Valid(header),
+            Some((header, false)) if header.run == run => PayloadCheck::Corrupt,
             // Cut off behind the number of the run.
-            None if payload.starts_with(&run.to_be_bytes()) => Origin::Corrupt,
-            Some(_) | None => Origin::Foreign,
+            None if payload.starts_with(&run.to_be_bytes()) => PayloadCheck::Corrupt,
+            Some(_) | None => PayloadCheck::Foreign,
         }
     }
 }
@@ -88,19 +88,19 @@ fn checksum(front: &[u8], filler: &[u8]) -> u32 {
 
 /// What was received of one publisher.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Tracker {
+pub(super) struct SequenceTracker {
     next: u64,
     missing: BTreeSet<u64>,
-    given_up: u64,
+    untracked_lost: u64,
     /// Received again.
     pub(super) duplicates: u64,
     /// Received after a later one.
     pub(super) reordered: u64,
 }
 
-impl Tracker {
+impl SequenceTracker {
     /// Takes in a number, where all are to come.
-    pub(super) fn saw(&mut self, number: u64) {
+    pub(super) fn record(&mut self, number: u64) {
         if number == self.next {
             self.next += 1;
         } else if number > self.next {
@@ -108,7 +108,7 @@ impl Tracker {
                 if self.missing.len() < MISSING_MAX {
                     self.missing.insert(missing);
                 } else {
-                    self.given_up += 1;
+                    self.untracked_lost += 1;
                 }
             }
             self.next = number + 1;
@@ -120,7 +120,7 @@ impl Tracker {
     }
 
     /// Takes in a number, where others receive those in between: only the order can be judged.
-    pub(super) fn saw_share(&mut self, number: u64) {
+    pub(super) fn record_shared(&mut self, number: u64) {
         if number < self.next {
             self.reordered += 1;
         } else {
@@ -130,37 +130,45 @@ impl Tracker {
 
     /// How many of the first `sent` never came.
     pub(super) fn lost(&self, sent: u64) -> u64 {
-        self.missing.len() as u64 + self.given_up + sent.saturating_sub(self.next)
+        self.missing.len() as u64 + self.untracked_lost + sent.saturating_sub(self.next)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{BYTES, Origin, Stamp, Tracker};
+    use super::{HEADER_BYTES, PayloadCheck, PayloadHeader, SequenceTracker};
 
     #[test]
     fn a_stamp_is_read_back_and_any_change_shows() {
-        let stamp = Stamp { run: 0x0102_0304, publisher: 2, number: u64::MAX, time_ns: 4 };
-        let mut payload = [0xff; BYTES + 3];
-        stamp.write(&mut payload);
-        assert_eq!(Stamp::read(&payload, stamp.run), Origin::Ours(stamp));
-        assert_eq!(Stamp::read(&payload, 7), Origin::Foreign, "another run's");
-        assert_eq!(Stamp::read(b"hello", stamp.run), Origin::Foreign);
+        let header = PayloadHeader { run: 0x0102_0304, publisher: 2, number: u64::MAX, time_ns: 4 };
+        let mut payload = [0xff; HEADER_BYTES + 3];
+        header.write(&mut payload);
+        assert_eq!(PayloadHeader::read(&payload, header.run), PayloadCheck::Valid(header));
+        assert_eq!(PayloadHeader::read(&payload, 7), PayloadCheck::Foreign, "another run's");
+        assert_eq!(PayloadHeader::read(b"hello", header.run), PayloadCheck::Foreign);
         for cut in 4..payload.len() {
-            assert_eq!(Stamp::read(&payload[..cut], stamp.run), Origin::Corrupt, "{cut} bytes");
+            assert_eq!(
+                PayloadHeader::read(&payload[..cut], header.run),
+                PayloadCheck::Corrupt,
+                "{cut} bytes"
+            );
         }
         for at in 4..payload.len() {
             payload[at] ^= 1;
-            assert_eq!(Stamp::read(&payload, stamp.run), Origin::Corrupt, "byte {at}");
+            assert_eq!(
+                PayloadHeader::read(&payload, header.run),
+                PayloadCheck::Corrupt,
+                "byte {at}"
+            );
             payload[at] ^= 1;
         }
     }
 
     #[test]
     fn loss_repeats_and_disorder_are_told_apart() {
-        let mut tracker = Tracker::default();
+        let mut tracker = SequenceTracker::default();
         for number in [0, 1, 4, 2, 4, 0, 6] {
-            tracker.saw(number);
+            tracker.record(number);
         }
         assert_eq!((tracker.duplicates, tracker.reordered), (2, 1));
         assert_eq!(tracker.lost(7), 2, "3 and 5");
@@ -169,9 +177,9 @@ mod tests {
 
     #[test]
     fn of_a_share_only_the_order_is_judged() {
-        let mut tracker = Tracker::default();
+        let mut tracker = SequenceTracker::default();
         for number in [3, 8, 5, 9] {
-            tracker.saw_share(number);
+            tracker.record_shared(number);
         }
         assert_eq!((tracker.duplicates, tracker.reordered), (0, 1));
     }

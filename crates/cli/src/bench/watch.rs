@@ -14,7 +14,7 @@ use hdrhistogram::serialization::V2DeflateSerializer;
 use hdrhistogram::serialization::interval_log::IntervalLogWriterBuilder;
 use indicatif::{ProgressBar, ProgressStyle};
 
-use super::Failure;
+use super::BenchError;
 use super::worker::{Phase, Shared, add, histogram};
 
 const REDRAW: Duration = Duration::from_millis(100);
@@ -27,15 +27,15 @@ const HEIGHTS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '�
 ///
 /// # Errors
 /// [`Failure::Io`]: the log cannot be written.
-pub(super) fn watch(
+pub(super) fn collect_latencies(
     shared: &Shared,
     connections: usize,
     log: Option<File>,
     latencies: &Receiver<Histogram<u64>>,
-) -> Result<Histogram<u64>, Failure> {
+) -> Result<Histogram<u64>, BenchError> {
     let mut file = log.map(BufWriter::new);
     let mut serializer = V2DeflateSerializer::new();
-    let cannot = || Failure::io("cannot write the latency log");
+    let write_failed = || BenchError::io("cannot write the latency log");
     let mut log = match &mut file {
         None => None,
         Some(file) => {
@@ -43,10 +43,10 @@ pub(super) fn watch(
             builder.add_comment("Latency in nanoseconds, written by robust-bench");
             builder.with_start_time(SystemTime::now()).with_base_time(SystemTime::now());
             builder.with_max_value_divisor(1e6);
-            Some(builder.begin_log_with(file, &mut serializer).map_err(cannot())?)
+            Some(builder.begin_log_with(file, &mut serializer).map_err(write_failed())?)
         }
     };
-    let mut view = View::new(shared, connections);
+    let mut view = ProgressView::new(shared, connections);
     let mut total = histogram();
     let mut interval = histogram();
     let start = Instant::now();
@@ -61,12 +61,12 @@ pub(super) fn watch(
         if since.elapsed() < SECOND && !ended {
             continue;
         }
-        view.second(&interval, since.elapsed());
+        view.end_interval(&interval, since.elapsed());
         if let Some(log) = &mut log
             && !interval.is_empty()
         {
             log.write_histogram(&interval, since - start, since.elapsed(), None)
-                .map_err(|error| cannot()(std::io::Error::other(error.to_string())))?;
+                .map_err(|error| write_failed()(std::io::Error::other(error.to_string())))?;
         }
         add(&mut total, &interval);
         interval.reset();
@@ -75,16 +75,16 @@ pub(super) fn watch(
             break;
         }
     }
-    view.end();
+    view.finish();
     drop(log);
     if let Some(mut file) = file {
-        file.flush().map_err(cannot())?;
+        file.flush().map_err(write_failed())?;
     }
     Ok(total)
 }
 
 /// What is shown on standard error.
-struct View<'a> {
+struct ProgressView<'a> {
     shared: &'a Shared,
     connections: usize,
     bar: ProgressBar,
@@ -99,7 +99,7 @@ struct View<'a> {
     phase_began: Instant,
 }
 
-impl<'a> View<'a> {
+impl<'a> ProgressView<'a> {
     fn new(shared: &'a Shared, connections: usize) -> Self {
         let bar = ProgressBar::new(1000);
         let style = ProgressStyle::with_template("{prefix:>10} {bar:40} {msg}");
@@ -144,7 +144,7 @@ impl<'a> View<'a> {
     }
 
     /// Takes in what the last second brought.
-    fn second(&mut self, interval: &Histogram<u64>, took: Duration) {
+    fn end_interval(&mut self, interval: &Histogram<u64>, took: Duration) {
         let (sent, arrived) = self.shared.progress();
         let seconds = took.as_secs_f64().max(f64::MIN_POSITIVE);
         let rate = |now: u64, before: u64| (now - before) as f64 / seconds;
@@ -176,7 +176,7 @@ impl<'a> View<'a> {
         );
     }
 
-    fn end(&self) {
+    fn finish(&self) {
         self.bar.finish_and_clear();
     }
 }

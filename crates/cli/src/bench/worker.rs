@@ -14,13 +14,13 @@ use mio::net::TcpStream;
 use mio::{Events, Interest, Poll, Token};
 use socket2::{Domain, Protocol as SocketProtocol, Socket, Type};
 
-use super::dialect::{self, Dialect, Event};
-use super::login::Login;
-use super::pacing::{Flow, Pace, Permit, Window};
-use super::plan::Spec;
-use super::stamp::{BYTES, Origin, Stamp, Tracker};
+use super::dialect::{self, BenchClient, Event};
+use super::login::Credentials;
+use super::pacing::{Pacer, Permit, PublisherProgress, Window};
+use super::plan::ConnectionSpec;
+use super::stamp::{HEADER_BYTES, PayloadCheck, PayloadHeader, SequenceTracker};
 use super::stream::{Encryption, Stream};
-use super::{Failure, Options, Scenario};
+use super::{BenchError, Options, Scenario};
 
 /// Bytes read from one connection before another has its turn.
 const READ_BYTES: usize = 128 * 1024;
@@ -31,7 +31,7 @@ const PER_SOURCE: usize = 20_000;
 /// Latency in a histogram is at most this long.
 const LATENCY_MAX_NS: u64 = 3_600_000_000_000;
 /// How often the latencies are handed over.
-const HAND_OVER_NS: u64 = 1_000_000_000;
+const REPORT_INTERVAL_NS: u64 = 1_000_000_000;
 
 /// Where a run stands. Only forward.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -53,7 +53,7 @@ pub(super) enum Phase {
 #[derive(Debug)]
 pub(super) struct Shared {
     pub(super) options: Options,
-    pub(super) login: Option<Login>,
+    pub(super) login: Option<Credentials>,
     pub(super) encryption: Encryption,
     pub(super) run: u32,
     /// Times are nanoseconds since then.
@@ -64,10 +64,10 @@ pub(super) struct Shared {
     /// Connections that are ready.
     pub(super) ready: AtomicUsize,
     /// Workers that publish nothing more.
-    pub(super) through: AtomicUsize,
+    pub(super) finished_publishing: AtomicUsize,
     /// Some worker failed.
     pub(super) failed: AtomicBool,
-    pub(super) flows: Vec<Flow>,
+    pub(super) flows: Vec<PublisherProgress>,
     pub(super) copies: u64,
 }
 
@@ -86,10 +86,10 @@ impl Shared {
 
     /// Messages sent so far, and how many of their copies have arrived.
     pub(super) fn progress(&self) -> (u64, u64) {
-        let sum = |count: fn(&Flow) -> u64| self.flows.iter().map(count).sum();
+        let sum = |count: fn(&PublisherProgress) -> u64| self.flows.iter().map(count).sum();
         (
-            sum(|flow| flow.sent.load(Ordering::Relaxed)),
-            sum(|flow| flow.arrived.load(Ordering::Relaxed)),
+            sum(|progress| progress.sent.load(Ordering::Relaxed)),
+            sum(|progress| progress.arrived.load(Ordering::Relaxed)),
         )
     }
 
@@ -134,15 +134,15 @@ struct Connection {
     stream: Stream<TcpStream>,
     address: SocketAddr,
     started_ns: u64,
-    dialect: Box<dyn Dialect>,
+    client: Box<dyn BenchClient>,
     input: BytesMut,
     output: BytesMut,
     connected: bool,
     ready: bool,
     writable: bool,
     readable: bool,
-    first_heard: u32,
-    trackers: Vec<Tracker>,
+    first_source: u32,
+    trackers: Vec<SequenceTracker>,
     /// Number of the publisher, and the times of what is not acknowledged yet.
     publisher: Option<(u32, VecDeque<u64>)>,
 }
@@ -151,12 +151,12 @@ struct Connection {
 struct Publisher {
     connection: usize,
     number: u32,
-    pace: Option<Pace>,
+    pacer: Option<Pacer>,
 }
 
 pub(super) struct Worker {
     shared: Arc<Shared>,
-    specs: Vec<(usize, Spec)>,
+    specs: Vec<(usize, ConnectionSpec)>,
     poll: Poll,
     connections: Vec<Connection>,
     connecting: usize,
@@ -167,7 +167,7 @@ pub(super) struct Worker {
     /// Latencies since they were last handed over.
     latency: Histogram<u64>,
     latencies: Sender<Histogram<u64>>,
-    hand_over_ns: u64,
+    next_report_ns: u64,
     payload: Vec<u8>,
     scratch: Vec<u8>,
     buffer: BytesMut,
@@ -177,11 +177,11 @@ impl Worker {
     /// A worker for these connections; `latencies` gets what it measures, once a second.
     pub(super) fn new(
         shared: Arc<Shared>,
-        specs: Vec<(usize, Spec)>,
+        specs: Vec<(usize, ConnectionSpec)>,
         latencies: Sender<Histogram<u64>>,
-    ) -> Result<Self, Failure> {
-        let poll = Poll::new().map_err(Failure::io("cannot poll"))?;
-        let payload = vec![b'x'; shared.options.size.max(BYTES)];
+    ) -> Result<Self, BenchError> {
+        let poll = Poll::new().map_err(BenchError::io("cannot poll"))?;
+        let payload = vec![b'x'; shared.options.size.max(HEADER_BYTES)];
         Ok(Self {
             shared,
             specs,
@@ -202,7 +202,7 @@ impl Worker {
             },
             latency: histogram(),
             latencies,
-            hand_over_ns: HAND_OVER_NS,
+            next_report_ns: REPORT_INTERVAL_NS,
             payload,
             scratch: vec![0; READ_BYTES],
             buffer: BytesMut::with_capacity(2 * READ_BYTES),
@@ -210,19 +210,19 @@ impl Worker {
     }
 
     /// Runs until the end of the run, and gives what was counted.
-    pub(super) fn run(mut self) -> Result<Counts, Failure> {
+    pub(super) fn run(mut self) -> Result<Counts, BenchError> {
         let result = self.run_until_stop();
         if result.is_err() {
             self.shared.failed.store(true, Ordering::Release);
         }
         result?;
-        self.hand_over();
+        self.report_latencies();
         // What subscribers share is judged for all of them together.
         let shares = self.shared.options.scenario == Scenario::Queue;
         for connection in &self.connections {
             for (at, tracker) in connection.trackers.iter().enumerate() {
-                let flow = self.shared.flows.get(connection.first_heard as usize + at);
-                let sent = flow.map_or(0, |flow| flow.sent.load(Ordering::Relaxed));
+                let progress = self.shared.flows.get(connection.first_source as usize + at);
+                let sent = progress.map_or(0, |progress| progress.sent.load(Ordering::Relaxed));
                 self.counts.reordered += tracker.reordered;
                 if !shares {
                     self.counts.lost += tracker.lost(sent);
@@ -233,7 +233,7 @@ impl Worker {
         Ok(self.counts)
     }
 
-    fn hand_over(&mut self) {
+    fn report_latencies(&mut self) {
         if !self.latency.is_empty() {
             let latency = std::mem::replace(&mut self.latency, histogram());
             // Whoever no longer listens has given up the run.
@@ -241,14 +241,14 @@ impl Worker {
         }
     }
 
-    fn run_until_stop(&mut self) -> Result<(), Failure> {
+    fn run_until_stop(&mut self) -> Result<(), BenchError> {
         let mut events = Events::with_capacity(1024);
-        let mut through = false;
+        let mut finished_publishing = false;
         loop {
             let phase = self.shared.phase();
-            if phase >= Phase::Drain && !through {
-                through = true;
-                self.shared.through.fetch_add(1, Ordering::AcqRel);
+            if phase >= Phase::Drain && !finished_publishing {
+                finished_publishing = true;
+                self.shared.finished_publishing.fetch_add(1, Ordering::AcqRel);
             }
             if phase == Phase::Stop || self.shared.failed.load(Ordering::Acquire) {
                 return Ok(());
@@ -258,15 +258,15 @@ impl Worker {
             }
             let wake = self.publish(phase)?;
             let now_ns = self.shared.now_ns();
-            if now_ns >= self.hand_over_ns {
-                self.hand_over_ns = now_ns + HAND_OVER_NS;
-                self.hand_over();
+            if now_ns >= self.next_report_ns {
+                self.next_report_ns = now_ns + REPORT_INTERVAL_NS;
+                self.report_latencies();
             }
             let timeout = if self.readable.is_empty() { wake } else { Duration::ZERO };
             match self.poll.poll(&mut events, Some(timeout)) {
                 Ok(()) => {}
                 Err(error) if error.kind() == ErrorKind::Interrupted => continue,
-                Err(source) => return Err(Failure::io("cannot poll")(source)),
+                Err(source) => return Err(BenchError::io("cannot poll")(source)),
             }
             for event in &events {
                 let Token(at) = event.token();
@@ -295,11 +295,11 @@ impl Worker {
         }
     }
 
-    fn connected(connection: &mut Connection) -> Result<(), Failure> {
-        let cannot = || format!("cannot connect to {}", connection.address);
-        match connection.stream.socket().take_error().map_err(Failure::io(cannot()))? {
+    fn connected(connection: &mut Connection) -> Result<(), BenchError> {
+        let context = || format!("cannot connect to {}", connection.address);
+        match connection.stream.socket().take_error().map_err(BenchError::io(context()))? {
             None => {}
-            Some(error) => return Err(Failure::io(cannot())(error)),
+            Some(error) => return Err(BenchError::io(context())(error)),
         }
         connection.connected = true;
         // Small writes go out at once; without it a rate below saturation measures the timer.
@@ -307,43 +307,43 @@ impl Worker {
             .stream
             .socket()
             .set_nodelay(true)
-            .map_err(Failure::io("cannot set TCP_NODELAY"))?;
-        connection.dialect.open(&mut connection.output);
+            .map_err(BenchError::io("cannot set TCP_NODELAY"))?;
+        connection.client.open(&mut connection.output);
         Ok(())
     }
 
-    fn connect_more(&mut self) -> Result<(), Failure> {
+    fn connect_more(&mut self) -> Result<(), BenchError> {
         let target = self.shared.target.load(Ordering::Acquire);
         while self.connecting < self.shared.options.connecting
             && let Some((number, spec)) = self.specs.get(self.connections.len())
             && *number < target
         {
-            let mut socket = connect(spec.end.address, *number)?;
+            let mut socket = connect(spec.target.address, *number)?;
             let at = self.connections.len();
             let interest = Interest::READABLE | Interest::WRITABLE;
             self.poll
                 .registry()
                 .register(&mut socket, Token(at), interest)
-                .map_err(Failure::io("cannot poll"))?;
+                .map_err(BenchError::io("cannot poll"))?;
             let Shared { options, login, run, .. } = &*self.shared;
-            let dialect = dialect::make(options, login.as_ref(), spec, (*run, *number));
-            let (first_heard, heard) = spec.hears;
+            let client = dialect::new_client(options, login.as_ref(), spec, (*run, *number));
+            let (first_source, source_count) = spec.sources;
             if let Some(number) = spec.publisher {
-                self.publishers.push(Publisher { connection: at, number, pace: None });
+                self.publishers.push(Publisher { connection: at, number, pacer: None });
             }
             self.connections.push(Connection {
-                stream: Stream::new(socket, &spec.end, &self.shared.encryption)?,
-                address: spec.end.address,
+                stream: Stream::new(socket, &spec.target, &self.shared.encryption)?,
+                address: spec.target.address,
                 started_ns: self.shared.now_ns(),
-                dialect,
+                client,
                 input: BytesMut::new(),
                 output: BytesMut::new(),
                 connected: false,
                 ready: false,
                 writable: false,
                 readable: false,
-                first_heard,
-                trackers: vec![Tracker::default(); heard as usize],
+                first_source,
+                trackers: vec![SequenceTracker::default(); source_count as usize],
                 publisher: spec.publisher.map(|number| (number, VecDeque::new())),
             });
             self.connecting += 1;
@@ -352,24 +352,26 @@ impl Worker {
     }
 
     /// Publishes what is due, and tells how long nothing else will be.
-    fn publish(&mut self, phase: Phase) -> Result<Duration, Failure> {
+    fn publish(&mut self, phase: Phase) -> Result<Duration, BenchError> {
         let mut wake = Duration::from_millis(if phase == Phase::Connect { 5 } else { 50 });
         if phase < Phase::WarmUp {
             return Ok(wake);
         }
         for publisher in &mut self.publishers {
             let Some(connection) = self.connections.get_mut(publisher.connection) else { continue };
-            let Some(flow) = self.shared.flows.get(publisher.number as usize) else { continue };
+            let Some(progress) = self.shared.flows.get(publisher.number as usize) else { continue };
             if phase <= Phase::Measure {
                 let now_ns = self.shared.now_ns();
                 let shared = &self.shared;
-                let pace =
-                    publisher.pace.get_or_insert_with(|| pace(shared, publisher.number, now_ns));
-                match pace.permit(flow, now_ns) {
+                let pacer = publisher
+                    .pacer
+                    .get_or_insert_with(|| new_pacer(shared, publisher.number, now_ns));
+                match pacer.permit(progress, now_ns) {
                     Permit::Send(count) => {
-                        let sent = flow.sent.load(Ordering::Relaxed);
+                        let sent = progress.sent.load(Ordering::Relaxed);
                         let count = count.min(shared.quota(publisher.number) - sent);
-                        let sent = fill(shared, connection, flow, pace, count, &mut self.payload);
+                        let sent =
+                            fill(shared, connection, progress, pacer, count, &mut self.payload);
                         if phase == Phase::Measure {
                             self.counts.published += sent;
                         }
@@ -385,7 +387,7 @@ impl Worker {
                 }
             }
             if phase <= Phase::Drain {
-                connection.dialect.flush(&mut connection.output);
+                connection.client.flush(&mut connection.output);
             }
             if !connection.output.is_empty() {
                 write(connection)?;
@@ -394,10 +396,10 @@ impl Worker {
         Ok(wake)
     }
 
-    fn read(&mut self, at: usize, phase: Phase) -> Result<(), Failure> {
+    fn read(&mut self, at: usize, phase: Phase) -> Result<(), BenchError> {
         let Some(connection) = self.connections.get_mut(at) else { return Ok(()) };
         let length = match connection.stream.read(&mut self.scratch) {
-            Ok(0) => return Err(Failure::peer("the server closed a connection")),
+            Ok(0) => return Err(BenchError::peer("the server closed a connection")),
             Ok(length) => length,
             Err(error) if error.kind() == ErrorKind::WouldBlock => {
                 connection.readable = false;
@@ -409,7 +411,7 @@ impl Worker {
                 self.readable.push_back(at);
                 return Ok(());
             }
-            Err(error) => return Err(Failure::io("reading failed")(error)),
+            Err(error) => return Err(BenchError::io("reading failed")(error)),
         };
         if length < self.scratch.len() && !connection.stream.is_encrypted() {
             // A short read has emptied the socket; the next edge tells of more.
@@ -420,13 +422,13 @@ impl Worker {
         let fresh = self.scratch.get(..length).unwrap_or_default();
         let now_ns = self.shared.now_ns();
         let Connection {
-            dialect,
+            client,
             input,
             output,
             ready,
             trackers,
             publisher,
-            first_heard,
+            first_source,
             started_ns,
             ..
         } = connection;
@@ -435,24 +437,24 @@ impl Worker {
         self.buffer.extend_from_slice(input);
         self.buffer.extend_from_slice(fresh);
         input.clear();
-        let mut arrivals = Arrivals {
+        let mut receiver = Receiver {
             shared: &self.shared,
             counts: &mut self.counts,
             latency: &mut self.latency,
             phase,
             now_ns,
         };
-        dialect.receive(&mut self.buffer, output, &mut |event| match event {
+        client.receive(&mut self.buffer, output, &mut |event| match event {
             Event::Ready => {
                 *ready = true;
                 let took_ns = now_ns.saturating_sub(*started_ns).max(1);
-                arrivals.counts.connects.saturating_record(took_ns);
-                arrivals.shared.ready.fetch_add(1, Ordering::AcqRel);
+                receiver.counts.connects.saturating_record(took_ns);
+                receiver.shared.ready.fetch_add(1, Ordering::AcqRel);
             }
-            Event::Message(payload) => arrivals.message(payload, *first_heard, trackers),
+            Event::Message(payload) => receiver.message(payload, *first_source, trackers),
             Event::Acked(count) => {
                 if let Some((number, times)) = publisher {
-                    arrivals.acked(count, *number, times);
+                    receiver.acked(count, *number, times);
                 }
             }
         })?;
@@ -466,7 +468,7 @@ impl Worker {
 }
 
 /// Takes in what came.
-struct Arrivals<'a> {
+struct Receiver<'a> {
     shared: &'a Shared,
     counts: &'a mut Counts,
     latency: &'a mut Histogram<u64>,
@@ -474,37 +476,37 @@ struct Arrivals<'a> {
     now_ns: u64,
 }
 
-impl Arrivals<'_> {
-    fn message(&mut self, payload: &[u8], first_heard: u32, trackers: &mut [Tracker]) {
+impl Receiver<'_> {
+    fn message(&mut self, payload: &[u8], first_source: u32, trackers: &mut [SequenceTracker]) {
         if self.phase == Phase::Measure {
             self.counts.arrived += 1;
         }
-        let stamp = match Stamp::read(payload, self.shared.run) {
-            Origin::Ours(stamp) => stamp,
-            Origin::Corrupt => {
+        let header = match PayloadHeader::read(payload, self.shared.run) {
+            PayloadCheck::Valid(header) => header,
+            PayloadCheck::Corrupt => {
                 self.counts.corrupt += 1;
                 return;
             }
-            Origin::Foreign => {
+            PayloadCheck::Foreign => {
                 self.counts.foreign += 1;
                 return;
             }
         };
-        let at = stamp.publisher.checked_sub(first_heard).map(|at| at as usize);
+        let at = header.publisher.checked_sub(first_source).map(|at| at as usize);
         let tracker = at.and_then(|at| trackers.get_mut(at));
-        let flow = self.shared.flows.get(stamp.publisher as usize);
-        let (Some(tracker), Some(flow)) = (tracker, flow) else {
+        let progress = self.shared.flows.get(header.publisher as usize);
+        let (Some(tracker), Some(progress)) = (tracker, progress) else {
             self.counts.foreign += 1;
             return;
         };
         if self.shared.options.scenario == Scenario::Queue {
-            tracker.saw_share(stamp.number);
-            flow.shared.lock().unwrap_or_else(PoisonError::into_inner).saw(stamp.number);
+            tracker.record_shared(header.number);
+            progress.shared.lock().unwrap_or_else(PoisonError::into_inner).record(header.number);
         } else {
-            tracker.saw(stamp.number);
+            tracker.record(header.number);
         }
-        flow.arrived.fetch_add(1, Ordering::Relaxed);
-        self.record(stamp.time_ns);
+        progress.arrived.fetch_add(1, Ordering::Relaxed);
+        self.record(header.time_ns);
     }
 
     fn acked(&mut self, count: u64, number: u32, times: &mut VecDeque<u64>) {
@@ -512,8 +514,8 @@ impl Arrivals<'_> {
             // Acknowledged, but somebody receives: that is what counts.
             return;
         }
-        if let Some(flow) = self.shared.flows.get(number as usize) {
-            flow.arrived.fetch_add(count, Ordering::Relaxed);
+        if let Some(progress) = self.shared.flows.get(number as usize) {
+            progress.arrived.fetch_add(count, Ordering::Relaxed);
         }
         if self.phase == Phase::Measure {
             self.counts.arrived += count;
@@ -533,40 +535,40 @@ impl Arrivals<'_> {
 }
 
 /// The pace of a publisher whose load begins at `now_ns`.
-fn pace(shared: &Shared, number: u32, now_ns: u64) -> Pace {
+fn new_pacer(shared: &Shared, number: u32, now_ns: u64) -> Pacer {
     let Some(rate) = shared.options.rate else {
-        return Pace::Closed(Window::new(shared.options.window, shared.copies));
+        return Pacer::Closed(Window::new(shared.options.window, shared.copies));
     };
     // The publishers take turns instead of all sending at once.
     let interval_ns = 1e9 * shared.flows.len() as f64 / rate;
-    let turn = f64::from(number) / shared.flows.len() as f64;
-    Pace::Open { start_ns: now_ns as f64 + turn * interval_ns, interval_ns }
+    let stagger = f64::from(number) / shared.flows.len() as f64;
+    Pacer::Open { start_ns: now_ns as f64 + stagger * interval_ns, interval_ns }
 }
 
 /// Writes up to `count` messages; fewer if the connection has enough to send already.
 fn fill(
     shared: &Shared,
     connection: &mut Connection,
-    flow: &Flow,
-    pace: &Pace,
+    progress: &PublisherProgress,
+    pacer: &Pacer,
     count: u64,
     payload: &mut [u8],
 ) -> u64 {
     let Some((publisher, times)) = &mut connection.publisher else { return 0 };
     let acknowledged = shared.options.scenario == Scenario::Publish;
-    let mut number = flow.sent.load(Ordering::Relaxed);
+    let mut number = progress.sent.load(Ordering::Relaxed);
     let first = number;
     while number - first < count && connection.output.len() < OUTPUT_MAX {
-        let time_ns = pace.intended_ns(number, shared.now_ns());
-        let stamp = Stamp { run: shared.run, publisher: *publisher, number, time_ns };
-        stamp.write(payload);
-        connection.dialect.publish(payload, &mut connection.output);
+        let time_ns = pacer.intended_ns(number, shared.now_ns());
+        let header = PayloadHeader { run: shared.run, publisher: *publisher, number, time_ns };
+        header.write(payload);
+        connection.client.publish(payload, &mut connection.output);
         if acknowledged {
             times.push_back(time_ns);
         }
         number += 1;
     }
-    flow.sent.store(number, Ordering::Relaxed);
+    progress.sent.store(number, Ordering::Relaxed);
     number - first
 }
 
@@ -575,20 +577,20 @@ fn until(left_ns: u64) -> Duration {
     Duration::from_millis((left_ns / 1_000_000).saturating_sub(1))
 }
 
-fn write(connection: &mut Connection) -> Result<(), Failure> {
+fn write(connection: &mut Connection) -> Result<(), BenchError> {
     while connection.writable && connection.connected && !connection.output.is_empty() {
         match connection.stream.write(&connection.output) {
             Ok(length) => connection.output.advance(length),
             Err(error) if error.kind() == ErrorKind::WouldBlock => connection.writable = false,
             Err(error) if error.kind() == ErrorKind::Interrupted => {}
-            Err(error) => return Err(Failure::io("writing failed")(error)),
+            Err(error) => return Err(BenchError::io("writing failed")(error)),
         }
     }
     if connection.writable && connection.connected {
         match connection.stream.flush() {
             Ok(()) => {}
             Err(error) if error.kind() == ErrorKind::WouldBlock => connection.writable = false,
-            Err(error) => return Err(Failure::io("writing failed")(error)),
+            Err(error) => return Err(BenchError::io("writing failed")(error)),
         }
     }
     if connection.output.is_empty() && connection.publisher.is_none() {
@@ -599,12 +601,12 @@ fn write(connection: &mut Connection) -> Result<(), Failure> {
 
 /// Starts a connection. Beyond what one source address has ports for, another one of the loopback
 /// network is used.
-fn connect(address: SocketAddr, number: usize) -> Result<TcpStream, Failure> {
-    let cannot = || format!("cannot connect to {address}");
+fn connect(address: SocketAddr, number: usize) -> Result<TcpStream, BenchError> {
+    let context = || format!("cannot connect to {address}");
     let domain = Domain::for_address(address);
     let socket = Socket::new(domain, Type::STREAM, Some(SocketProtocol::TCP))
-        .map_err(Failure::io("cannot make a socket"))?;
-    socket.set_nonblocking(true).map_err(Failure::io("cannot make a socket"))?;
+        .map_err(BenchError::io("cannot make a socket"))?;
+    socket.set_nonblocking(true).map_err(BenchError::io("cannot make a socket"))?;
     let source = number / PER_SOURCE;
     if source > 0
         && let IpAddr::V4(ip) = address.ip()
@@ -612,14 +614,14 @@ fn connect(address: SocketAddr, number: usize) -> Result<TcpStream, Failure> {
     {
         let last = u8::try_from(source + 1).unwrap_or(u8::MAX);
         let source = SocketAddr::from((Ipv4Addr::new(127, 0, 1, last), 0));
-        socket.bind(&source.into()).map_err(Failure::io("cannot bind a source address"))?;
+        socket.bind(&source.into()).map_err(BenchError::io("cannot bind a source address"))?;
     }
     match socket.connect(&address.into()) {
         Ok(()) => {}
         // EINPROGRESS has no name in the standard library.
         Err(error)
             if error.raw_os_error() == Some(rustix::io::Errno::INPROGRESS.raw_os_error()) => {}
-        Err(error) => return Err(Failure::io(cannot())(error)),
+        Err(error) => return Err(BenchError::io(context())(error)),
     }
     Ok(TcpStream::from_std(socket.into()))
 }

@@ -4,23 +4,27 @@ use std::io::Write;
 use std::process::ExitCode;
 
 use clap::Parser;
-use cli::bench::{Cli, carry_out};
+use cli::bench::{Cli, execute};
 
 /// The command was carried out, and a condition holds that may not.
-const FOUND: u8 = 8;
+const EXIT_THRESHOLD_VIOLATED: u8 = 8;
 
 fn main() -> ExitCode {
-    match carry_out(Cli::parse().command) {
-        Ok(answer) => {
+    match execute(Cli::parse().command) {
+        Ok(output) => {
             // Nobody reads on: nothing is left to be done about it.
-            let _ = writeln!(std::io::stdout(), "{}", answer.text);
-            for finding in &answer.findings {
-                let _ = writeln!(std::io::stderr(), "robust-bench: {finding}");
+            let _ = writeln!(std::io::stdout(), "{}", output.text);
+            for violation in &output.violations {
+                let _ = writeln!(std::io::stderr(), "robust-bench: {violation}");
             }
-            if answer.findings.is_empty() { ExitCode::SUCCESS } else { ExitCode::from(FOUND) }
+            if output.violations.is_empty() {
+                ExitCode::SUCCESS
+            } else {
+                ExitCode::from(EXIT_THRESHOLD_VIOLATED)
+            }
         }
-        Err(failure) => {
-            let _ = writeln!(std::io::stderr(), "robust-bench: {failure}");
+        Err(error) => {
+            let _ = writeln!(std::io::stderr(), "robust-bench: {error}");
             ExitCode::FAILURE
         }
     }

@@ -4,17 +4,17 @@ use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 use ureq::http::Method;
 
-use super::call::{Call, Part};
+use super::call::{CommandContext, ListArgs};
 use super::client::Resource;
-use super::failure::{Failure, Kind};
+use super::failure::{CliError, ErrorClass};
 use super::secret::PasswordSource;
 use super::table::{Column, text, time};
 
 /// What can be done with users.
 #[derive(Clone, Debug, Subcommand)]
-pub(super) enum Users {
+pub(super) enum UserCommand {
     /// List the users.
-    List(Part),
+    List(ListArgs),
     /// Show a user.
     Show {
         /// The user.
@@ -25,12 +25,12 @@ pub(super) enum Users {
         /// The user.
         name: String,
         #[command(flatten)]
-        rights: Rights,
+        settings: UserSettings,
     },
     /// Give a user one more grant.
-    Grant(Grant),
+    Grant(GrantArgs),
     /// Take a grant away from a user.
-    Revoke(Grant),
+    Revoke(GrantArgs),
     /// Set a user's password, for all protocols.
     Password {
         /// The user.
@@ -47,7 +47,7 @@ pub(super) enum Users {
 
 /// What a user is to be; what is not named stays as it is.
 #[derive(Clone, Debug, Args)]
-pub(super) struct Rights {
+pub(super) struct UserSettings {
     /// The tenant whose data the user works on; '' for the first one.
     #[arg(long, value_name = "TENANT")]
     tenant: Option<String>,
@@ -72,9 +72,9 @@ pub(super) struct Rights {
 
 /// What can be done with roles.
 #[derive(Clone, Debug, Subcommand)]
-pub(super) enum Roles {
+pub(super) enum RoleCommand {
     /// List the roles.
-    List(Part),
+    List(ListArgs),
     /// Show a role.
     Show {
         /// The role.
@@ -89,9 +89,9 @@ pub(super) enum Roles {
         grants: Vec<String>,
     },
     /// Give a role one more grant.
-    Grant(Grant),
+    Grant(GrantArgs),
     /// Take a grant away from a role.
-    Revoke(Grant),
+    Revoke(GrantArgs),
     /// Delete a role.
     Delete {
         /// The role.
@@ -101,9 +101,9 @@ pub(super) enum Roles {
 
 /// What can be done with tokens. `robust-ctl login` makes one and keeps it.
 #[derive(Clone, Debug, Subcommand)]
-pub(super) enum Tokens {
+pub(super) enum TokenCommand {
     /// List the tokens.
-    List(Part),
+    List(ListArgs),
     /// Delete a token: nobody can log in with it any more.
     Delete {
         /// Its id, as the list shows it.
@@ -113,7 +113,7 @@ pub(super) enum Tokens {
 
 /// One grant of a user or a role.
 #[derive(Clone, Debug, Args)]
-pub(super) struct Grant {
+pub(super) struct GrantArgs {
     /// Whose.
     name: String,
     /// The grant: allow publish subject 'a/**'.
@@ -123,7 +123,7 @@ pub(super) struct Grant {
 
 /// May this user do that, and why?
 #[derive(Clone, Debug, Args)]
-pub(super) struct Check {
+pub(super) struct CanIArgs {
     /// The user; '' for a client that does not log in.
     user: String,
     /// What is done: publish, consume, create, delete, alter, describe or purge.
@@ -150,67 +150,67 @@ const ROLES: &[Column] = &[text("name"), text("grants")];
 const TOKENS: &[Column] =
     &[text("id"), text("name"), text("user"), time("expires_ms"), text("roles").wide()];
 
-impl Tokens {
+impl TokenCommand {
     /// Does it.
-    pub(super) fn run(&self, call: &Call) -> Result<(), Failure> {
+    pub(super) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
         match self {
-            Self::List(part) => call.list(&Resource::new(["tokens"]), part, TOKENS),
+            Self::List(part) => cx.list(&Resource::new(["tokens"]), part, TOKENS),
             Self::Delete { id } => {
-                call.delete(&Resource::new(["tokens", id]), &format!("token {id}"))
+                cx.delete(&Resource::new(["tokens", id]), &format!("token {id}"))
             }
         }
     }
 }
 
-impl Users {
+impl UserCommand {
     /// Does it.
-    pub(super) fn run(&self, call: &Call) -> Result<(), Failure> {
+    pub(super) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
         let at = |name: &str| Resource::new(["users", name]);
         match self {
-            Self::List(part) => call.list(&Resource::new(["users"]), part, USERS),
-            Self::Show { name } => call.show(&at(name)),
-            Self::Set { name, rights } => {
-                let body = rights.of_user(call.api.get(&at(name)))?;
-                call.change(Method::PUT, &at(name), Some(&body), &format!("user {name} is set"))
+            Self::List(part) => cx.list(&Resource::new(["users"]), part, USERS),
+            Self::Show { name } => cx.show(&at(name)),
+            Self::Set { name, settings } => {
+                let body = settings.apply_to(cx.api.get(&at(name)))?;
+                cx.change(Method::PUT, &at(name), Some(&body), &format!("user {name} is set"))
             }
-            Self::Grant(grant) => grant.change(call, "users", &["enabled", "roles"], true),
-            Self::Revoke(grant) => grant.change(call, "users", &["enabled", "roles"], false),
+            Self::Grant(grant) => grant.change(cx, "users", &["enabled", "roles"], true),
+            Self::Revoke(grant) => grant.change(cx, "users", &["enabled", "roles"], false),
             Self::Password { name, password } => {
-                let body = json!({ "password": password.new_one(name)?.expose() });
+                let body = json!({ "password": password.read_new(name)?.expose() });
                 let resource = Resource::new(["users", name, "password"]);
                 let done = format!("{name} has a new password");
-                call.change(Method::PUT, &resource, Some(&body), &done)
+                cx.change(Method::PUT, &resource, Some(&body), &done)
             }
-            Self::Delete { name } => call.delete(&at(name), &format!("user {name}")),
+            Self::Delete { name } => cx.delete(&at(name), &format!("user {name}")),
         }
     }
 }
 
-impl Roles {
+impl RoleCommand {
     /// Does it.
-    pub(super) fn run(&self, call: &Call) -> Result<(), Failure> {
+    pub(super) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
         let at = |name: &str| Resource::new(["roles", name]);
         match self {
-            Self::List(part) => call.list(&Resource::new(["roles"]), part, ROLES),
-            Self::Show { name } => call.show(&at(name)),
+            Self::List(part) => cx.list(&Resource::new(["roles"]), part, ROLES),
+            Self::Show { name } => cx.show(&at(name)),
             Self::Set { name, grants } => {
                 let body = json!({ "grants": grants });
-                call.change(Method::PUT, &at(name), Some(&body), &format!("role {name} is set"))
+                cx.change(Method::PUT, &at(name), Some(&body), &format!("role {name} is set"))
             }
-            Self::Grant(grant) => grant.change(call, "roles", &[], true),
-            Self::Revoke(grant) => grant.change(call, "roles", &[], false),
-            Self::Delete { name } => call.delete(&at(name), &format!("role {name}")),
+            Self::Grant(grant) => grant.change(cx, "roles", &[], true),
+            Self::Revoke(grant) => grant.change(cx, "roles", &[], false),
+            Self::Delete { name } => cx.delete(&at(name), &format!("role {name}")),
         }
     }
 }
 
-impl Rights {
+impl UserSettings {
     /// The user as it is to be; `present` is what the server says of it now.
-    fn of_user(&self, present: Result<Value, Failure>) -> Result<Value, Failure> {
-        let mut user = match present {
-            Ok(present) => fields_of(&present, &["enabled", "roles", "grants"]),
+    fn apply_to(&self, current: Result<Value, CliError>) -> Result<Value, CliError> {
+        let mut user = match current {
+            Ok(current) => fields_of(&current, &["enabled", "roles", "grants"]),
             // A new one.
-            Err(failure) if failure.kind == Kind::NotFound => json!({}),
+            Err(failure) if failure.kind == ErrorClass::NotFound => json!({}),
             Err(failure) => return Err(failure),
         };
         if let Some(tenant) = &self.tenant {
@@ -230,45 +230,57 @@ impl Rights {
 }
 
 /// These fields of what the server has, for a change that leaves them as they are.
-fn fields_of(present: &Value, names: &[&str]) -> Value {
-    names.iter().map(|name| (*name, present[name].clone())).collect()
+fn fields_of(current: &Value, names: &[&str]) -> Value {
+    names.iter().map(|name| (*name, current[name].clone())).collect()
 }
 
-impl Grant {
+impl GrantArgs {
     /// Adds or removes it; the fields in `kept` stay as they are.
-    fn change(&self, call: &Call, noun: &str, kept: &[&str], adds: bool) -> Result<(), Failure> {
+    fn change(
+        &self,
+        cx: &CommandContext,
+        collection: &str,
+        kept: &[&str],
+        adds: bool,
+    ) -> Result<(), CliError> {
         let grant = self.grant.join(" ");
-        let resource = Resource::new([noun, &self.name]);
-        let present = call.api.get(&resource)?;
+        let resource = Resource::new([collection, &self.name]);
+        let current = cx.api.get(&resource)?;
         let mut grants: Vec<Value> =
-            present.get("grants").and_then(Value::as_array).cloned().unwrap_or_default();
+            current.get("grants").and_then(Value::as_array).cloned().unwrap_or_default();
         let before = grants.len();
-        grants.retain(|present| *present != json!(grant));
+        grants.retain(|current| *current != json!(grant));
         if adds {
             grants.push(json!(grant));
         } else if grants.len() == before {
-            return Err(Failure::new(Kind::NotFound, format!("{} has no such grant", self.name))
-                .hint(format!("it has: {}", Value::Array(grants))));
+            return Err(CliError::new(
+                ErrorClass::NotFound,
+                format!("{} has no such grant", self.name),
+            )
+            .hint(format!("it has: {}", Value::Array(grants))));
         }
-        let mut body = fields_of(&present, kept);
+        let mut body = fields_of(&current, kept);
         body["grants"] = json!(grants);
         let done = if adds { "has the grant" } else { "has lost the grant" };
-        call.change(Method::PUT, &resource, Some(&body), &format!("{} {done} {grant}", self.name))
+        cx.change(Method::PUT, &resource, Some(&body), &format!("{} {done} {grant}", self.name))
     }
 }
 
-impl Check {
+impl CanIArgs {
     /// Asks; what is denied is a problem that was found.
-    pub(super) fn run(&self, call: &Call) -> Result<(), Failure> {
+    pub(super) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
         let Self { user, action, kind, name, client } = self;
         let body =
             json!({ "user": user, "client": client, "action": action, "kind": kind, "name": name });
-        let answer = call.api.send(Method::POST, &Resource::new(["check"]), Some(&body))?;
-        call.printer.one(&answer)?;
-        if answer.get("verdict") == Some(&json!("allowed")) {
+        let response = cx.api.send(Method::POST, &Resource::new(["check"]), Some(&body))?;
+        cx.printer.one(&response)?;
+        if response.get("verdict") == Some(&json!("allowed")) {
             return Ok(());
         }
-        let who = if user.is_empty() { "a client that does not log in" } else { user };
-        Err(Failure::new(Kind::Problems, format!("{who} may not {action} {kind} {name}")))
+        let principal = if user.is_empty() { "a client that does not log in" } else { user };
+        Err(CliError::new(
+            ErrorClass::CheckFailed,
+            format!("{principal} may not {action} {kind} {name}"),
+        ))
     }
 }

@@ -6,23 +6,23 @@ use clap::Subcommand;
 use serde_json::json;
 use ureq::http::Method;
 
-use super::call::{Call, Part};
+use super::call::{CommandContext, ListArgs};
 use super::client::Resource;
-use super::failure::Failure;
+use super::failure::CliError;
 use super::table::{Column, text, time};
 
 /// What can be done with bans.
 #[derive(Clone, Debug, Subcommand)]
-pub(super) enum Verb {
+pub(super) enum BanCommand {
     /// List the bans that hold.
-    List(Part),
+    List(ListArgs),
     /// Keep someone out from now on; who is connected is sent away.
     Add {
         /// Who: user:NAME, client:NAME or address:ADDRESS[/BITS].
         id: String,
         /// For so long [default: until the ban is removed].
         #[arg(long = "for", value_name = "TIME", value_parser = super::units::time)]
-        span: Option<Duration>,
+        duration: Option<Duration>,
         /// Why, for those who read the list.
         #[arg(long, value_name = "TEXT", default_value = "")]
         reason: String,
@@ -37,18 +37,17 @@ pub(super) enum Verb {
 
 const BANS: &[Column] = &[text("id"), time("until_ms"), text("reason")];
 
-impl Verb {
+impl BanCommand {
     /// Does it.
-    pub(super) fn run(&self, call: &Call) -> Result<(), Failure> {
+    pub(super) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
         let at = |id: &str| Resource::new(["bans", id]);
         match self {
-            Self::List(part) => call.list(&Resource::new(["bans"]), part, BANS),
-            Self::Add { id, span, reason } => {
-                let body =
-                    json!({ "expires_in": span.map(|span| span.as_secs()), "reason": reason });
-                call.change(Method::PUT, &at(id), Some(&body), &format!("{id} is kept out"))
+            Self::List(part) => cx.list(&Resource::new(["bans"]), part, BANS),
+            Self::Add { id, duration, reason } => {
+                let body = json!({ "expires_in": duration.map(|duration| duration.as_secs()), "reason": reason });
+                cx.change(Method::PUT, &at(id), Some(&body), &format!("{id} is kept out"))
             }
-            Self::Remove { id } => call.delete(&at(id), &format!("the ban of {id}")),
+            Self::Remove { id } => cx.delete(&at(id), &format!("the ban of {id}")),
         }
     }
 }

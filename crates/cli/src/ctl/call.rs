@@ -9,25 +9,25 @@ use serde_json::Value;
 use ureq::http::Method;
 
 use super::client::{Client, Resource};
-use super::failure::Failure;
+use super::failure::CliError;
 use super::options::Options;
 use super::printer::Printer;
 use super::table::Column;
 
 /// One call of the program that asks a server.
 #[derive(Debug)]
-pub(super) struct Call {
+pub(super) struct CommandContext {
     /// The server.
     pub(super) api: Client,
     /// Where answers go.
     pub(super) printer: Printer,
     watch: Option<Duration>,
-    is_sure: bool,
+    assume_yes: bool,
 }
 
 /// Which part of a list is shown.
 #[derive(Clone, Debug, Args)]
-pub(super) struct Part {
+pub(super) struct ListArgs {
     /// Only those whose name matches: `*` is any run of characters.
     #[arg(long = "match", value_name = "GLOB")]
     pattern: Option<String>,
@@ -40,26 +40,29 @@ pub(super) struct Part {
 }
 
 /// Most items that one request asks for.
-const PAGE: usize = 1000;
+const PAGE_SIZE: usize = 1000;
 
-impl Call {
+impl CommandContext {
     /// A call as the options say.
-    pub(super) fn new(options: &Options) -> Result<Self, Failure> {
+    pub(super) fn new(options: &Options) -> Result<Self, CliError> {
         Ok(Self {
             api: options.client()?,
             printer: Printer::new(options.output, options.watch.is_some()),
             watch: options.watch,
-            is_sure: options.yes,
+            assume_yes: options.yes,
         })
     }
 
     /// Does it once, or with `--watch` until it is stopped.
-    pub(super) fn repeat(&self, ask: impl Fn(&Self) -> Result<(), Failure>) -> Result<(), Failure> {
-        let Some(pause) = self.watch else { return ask(self) };
+    pub(super) fn repeat(
+        &self,
+        run: impl Fn(&Self) -> Result<(), CliError>,
+    ) -> Result<(), CliError> {
+        let Some(interval) = self.watch else { return run(self) };
         loop {
-            self.printer.start_over();
-            ask(self)?;
-            std::thread::sleep(pause);
+            self.printer.clear_before_next_write();
+            run(self)?;
+            std::thread::sleep(interval);
         }
     }
 
@@ -67,27 +70,27 @@ impl Call {
     pub(super) fn list(
         &self,
         resource: &Resource,
-        part: &Part,
+        part: &ListArgs,
         columns: &[Column],
-    ) -> Result<(), Failure> {
-        self.list_shown(resource, part, columns, |_| ())
+    ) -> Result<(), CliError> {
+        self.list_formatted(resource, part, columns, |_| ())
     }
 
     /// The same; `show` brings items into the form for people.
-    pub(super) fn list_shown(
+    pub(super) fn list_formatted(
         &self,
         resource: &Resource,
-        part: &Part,
+        part: &ListArgs,
         columns: &[Column],
         show: impl FnMut(&mut Value),
-    ) -> Result<(), Failure> {
+    ) -> Result<(), CliError> {
         let (mut items, next) = self.items(resource, part)?;
-        if !self.printer.is_whole() {
+        if !self.printer.is_structured() {
             items.iter_mut().for_each(show);
         }
         self.printer.list(&items, columns)?;
         match next {
-            Some(next) => self.printer.remark(&format!("there is more: --after '{next}'")),
+            Some(next) => self.printer.note(&format!("there is more: --after '{next}'")),
             None => Ok(()),
         }
     }
@@ -96,20 +99,20 @@ impl Call {
     pub(super) fn items(
         &self,
         resource: &Resource,
-        part: &Part,
-    ) -> Result<(Vec<Value>, Option<String>), Failure> {
+        part: &ListArgs,
+    ) -> Result<(Vec<Value>, Option<String>), CliError> {
         let mut items = Vec::new();
         let mut next = part.after.clone();
         loop {
-            let wanted = (part.limit - items.len()).min(PAGE);
+            let limit = (part.limit - items.len()).min(PAGE_SIZE);
             let page = resource
                 .clone()
                 .with("match", part.pattern.as_ref())
                 .with("after", next.as_ref())
-                .with("limit", Some(wanted));
+                .with("limit", Some(limit));
             let mut page = self.api.get(&page)?;
             let Some(Value::Array(more)) = page.get_mut("items").map(Value::take) else {
-                return Err(Failure::here("the answer", "it holds no list"));
+                return Err(CliError::local("the answer", "it holds no list"));
             };
             // A page may be short because of its bytes, or empty because of a filter.
             items.extend(more);
@@ -121,7 +124,7 @@ impl Call {
     }
 
     /// Asks for one thing and shows it.
-    pub(super) fn show(&self, resource: &Resource) -> Result<(), Failure> {
+    pub(super) fn show(&self, resource: &Resource) -> Result<(), CliError> {
         self.printer.one(&self.api.get(resource)?)
     }
 
@@ -131,9 +134,9 @@ impl Call {
         resource: &Resource,
         field: &str,
         columns: &[Column],
-    ) -> Result<(), Failure> {
+    ) -> Result<(), CliError> {
         let mut item = self.api.get(resource)?;
-        if !self.printer.is_for_people() {
+        if !self.printer.is_table() {
             return self.printer.one(&item);
         }
         let list = item.as_object_mut().and_then(|fields| fields.remove(field));
@@ -152,18 +155,18 @@ impl Call {
         &self,
         resource: &Resource,
         body: &Value,
-        what: &str,
-    ) -> Result<(), Failure> {
-        let answer = self.api.send(Method::POST, resource, Some(body))?;
-        if self.printer.is_whole() {
-            return self.printer.one(&answer);
+        object: &str,
+    ) -> Result<(), CliError> {
+        let response = self.api.send(Method::POST, resource, Some(body))?;
+        if self.printer.is_structured() {
+            return self.printer.one(&response);
         }
-        let removed = answer.get("removed").and_then(Value::as_u64).unwrap_or(0);
-        self.printer.done(&format!("removed {removed} {what}"))
+        let removed = response.get("removed").and_then(Value::as_u64).unwrap_or(0);
+        self.printer.done(&format!("removed {removed} {object}"))
     }
 
     /// How long to wait between two looks, if that was said.
-    pub(super) fn pause(&self) -> Option<Duration> {
+    pub(super) fn watch_interval(&self) -> Option<Duration> {
         self.watch
     }
 
@@ -174,35 +177,35 @@ impl Call {
         resource: &Resource,
         body: Option<&impl Serialize>,
         done: &str,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), CliError> {
         self.api.send(method, resource, body)?;
         self.printer.done(done)
     }
 
     /// Deletes something, once the user is sure, and says so.
-    pub(super) fn delete(&self, resource: &Resource, what: &str) -> Result<(), Failure> {
-        self.make_sure(&format!("delete {what}"))?;
-        self.change(Method::DELETE, resource, None::<&()>, &format!("deleted {what}"))
+    pub(super) fn delete(&self, resource: &Resource, object: &str) -> Result<(), CliError> {
+        self.confirm(&format!("delete {object}"))?;
+        self.change(Method::DELETE, resource, None::<&()>, &format!("deleted {object}"))
     }
 
     /// Asks on a terminal whether to go on; elsewhere `--yes` has to say it.
-    pub(super) fn make_sure(&self, what: &str) -> Result<(), Failure> {
-        if self.is_sure {
+    pub(super) fn confirm(&self, object: &str) -> Result<(), CliError> {
+        if self.assume_yes {
             return Ok(());
         }
         if !io::stdin().is_terminal() {
-            return Err(Failure::usage(format!("nobody can be asked whether to {what}"))
+            return Err(CliError::usage(format!("nobody can be asked whether to {object}"))
                 .hint("--yes says that it is meant"));
         }
-        let mut answer = String::new();
-        let question = format!("{what} on {}? [y/N] ", self.api.url());
-        let asked = io::stderr()
-            .write_all(super::table::harmless(&question).as_bytes())
-            .and_then(|()| io::stdin().read_line(&mut answer));
-        asked.map_err(|error| Failure::here("the terminal", error))?;
-        match answer.trim() {
+        let mut response = String::new();
+        let question = format!("{object} on {}? [y/N] ", self.api.url());
+        let result = io::stderr()
+            .write_all(super::table::escape(&question).as_bytes())
+            .and_then(|()| io::stdin().read_line(&mut response));
+        result.map_err(|error| CliError::local("the terminal", error))?;
+        match response.trim() {
             "y" | "Y" | "yes" => Ok(()),
-            _ => Err(Failure::here("nothing was done", "the answer was not yes")),
+            _ => Err(CliError::local("nothing was done", "the answer was not yes")),
         }
     }
 }

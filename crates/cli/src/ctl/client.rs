@@ -13,17 +13,17 @@ use serde_json::Value;
 use ureq::http::{Method, Request, Uri, header, request};
 use ureq::tls::{PemItem, RootCerts, TlsConfig};
 
-use super::failure::{Failure, Kind};
+use super::failure::{CliError, ErrorClass};
 use super::secret::Secret;
 
 /// Longest answer that is read.
-const ANSWER_BYTES: u64 = 256 << 20;
+const MAX_RESPONSE_BYTES: u64 = 256 << 20;
 
 /// The longest silence in an answer that does not end: the server sends an empty line before.
-const SILENCE: Duration = Duration::from_secs(30);
+const STREAM_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// What stands for itself in an address (RFC 3986 §2.3).
-const PLAIN: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+const UNRESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 
 /// The server to ask.
 #[derive(Clone, Debug)]
@@ -37,7 +37,7 @@ pub(super) struct Server {
     /// Whose data are meant, if not those of whoever asks.
     pub(super) tenant: Option<String>,
     /// What would change something is not sent.
-    pub(super) only_looks: bool,
+    pub(super) read_only: bool,
 }
 
 /// Who asks.
@@ -63,11 +63,11 @@ pub(super) struct Resource(String);
 
 impl Resource {
     /// A resource of the API: `["streams", name]` is `/api/v1/streams/NAME`.
-    pub(super) fn new<'a>(steps: impl IntoIterator<Item = &'a str>) -> Self {
+    pub(super) fn new<'a>(segments: impl IntoIterator<Item = &'a str>) -> Self {
         let mut path = "/api/v1".to_owned();
-        for step in steps {
+        for segment in segments {
             path.push('/');
-            path.extend(utf8_percent_encode(step, PLAIN));
+            path.extend(utf8_percent_encode(segment, UNRESERVED));
         }
         Self(path)
     }
@@ -83,7 +83,7 @@ impl Resource {
             self.0.push(if self.0.contains('?') { '&' } else { '?' });
             self.0.push_str(name);
             self.0.push('=');
-            self.0.extend(utf8_percent_encode(&value.to_string(), PLAIN));
+            self.0.extend(utf8_percent_encode(&value.to_string(), UNRESERVED));
         }
         self
     }
@@ -102,7 +102,7 @@ impl Client {
     pub(super) fn new(
         mut server: Server,
         credentials: Option<Credentials>,
-    ) -> Result<Self, Failure> {
+    ) -> Result<Self, CliError> {
         server.url.truncate(server.url.trim_end_matches('/').len());
         check_address(&server.url)?;
         let agent = ureq::Agent::config_builder()
@@ -141,21 +141,21 @@ impl Client {
     }
 
     /// The server's clock, in whole seconds; `None` if it does not tell.
-    pub(super) fn server_time(&self) -> Result<Option<SystemTime>, Failure> {
+    pub(super) fn server_time(&self) -> Result<Option<SystemTime>, CliError> {
         let request = self.request(Method::GET, &Resource::page("/health/live"));
-        let request = request.body(()).map_err(unwritten)?;
-        let answer = self.agent.run(request).map_err(|error| self.unreachable(&error))?;
-        let date = answer.headers().get(header::DATE).and_then(|date| date.to_str().ok());
+        let request = request.body(()).map_err(invalid_request)?;
+        let response = self.agent.run(request).map_err(|error| self.unreachable(&error))?;
+        let date = response.headers().get(header::DATE).and_then(|date| date.to_str().ok());
         Ok(date.and_then(|date| httpdate::parse_http_date(date).ok()))
     }
 
     /// Asks for a resource.
-    pub(super) fn get(&self, resource: &Resource) -> Result<Value, Failure> {
+    pub(super) fn get(&self, resource: &Resource) -> Result<Value, CliError> {
         self.send(Method::GET, resource, None::<&()>)
     }
 
     /// Asks for a page: its text, whatever the status.
-    pub(super) fn page(&self, resource: &Resource) -> Result<(u16, String), Failure> {
+    pub(super) fn page(&self, resource: &Resource) -> Result<(u16, String), CliError> {
         self.exchange(Method::GET, resource, Vec::new())
     }
 
@@ -165,25 +165,28 @@ impl Client {
         method: Method,
         resource: &Resource,
         body: Option<&impl Serialize>,
-    ) -> Result<Value, Failure> {
-        if self.server.only_looks && method != Method::GET {
-            return Err(Failure::usage("--watch goes with commands that change nothing"));
+    ) -> Result<Value, CliError> {
+        if self.server.read_only && method != Method::GET {
+            return Err(CliError::usage("--watch goes with commands that change nothing"));
         }
         let body = match body {
             Some(body) => serde_json::to_vec(body)
-                .map_err(|error| Failure::here("the request cannot be written", error))?,
+                .map_err(|error| CliError::local("the request cannot be written", error))?,
             None => Vec::new(),
         };
         let (status, text) = self.exchange(method, resource, body)?;
         if !(200..300).contains(&status) {
-            return Err(refusal(status, &text));
+            return Err(error_from_response(status, &text));
         }
         if text.is_empty() {
             return Ok(Value::Null);
         }
         serde_json::from_str(&text).map_err(|_| {
-            Failure::new(Kind::Failed, format!("{} answers, but not in JSON", self.server.url))
-                .hint("is that the HTTP port of robust-server?")
+            CliError::new(
+                ErrorClass::Failed,
+                format!("{} answers, but not in JSON", self.server.url),
+            )
+            .hint("is that the HTTP port of robust-server?")
         })
     }
 
@@ -191,38 +194,41 @@ impl Client {
     pub(super) fn lines(
         &self,
         resource: &Resource,
-        take: &mut dyn FnMut(Value) -> Result<bool, Failure>,
-    ) -> Result<(), Failure> {
-        let request = self.request(Method::GET, resource).body(()).map_err(unwritten)?;
+        on_line: &mut dyn FnMut(Value) -> Result<bool, CliError>,
+    ) -> Result<(), CliError> {
+        let request = self.request(Method::GET, resource).body(()).map_err(invalid_request)?;
         let request = self
             .agent
             .configure_request(request)
             .timeout_global(None)
             .timeout_connect(Some(self.server.timeout))
             .timeout_recv_response(Some(self.server.timeout))
-            .timeout_per_read(Some(SILENCE))
+            .timeout_per_read(Some(STREAM_IDLE_TIMEOUT))
             .build();
-        let answer = self.agent.run(request).map_err(|error| self.unreachable(&error))?;
-        let status = answer.status().as_u16();
-        let mut body = answer.into_body().into_with_config().limit(u64::MAX).reader();
+        let response = self.agent.run(request).map_err(|error| self.unreachable(&error))?;
+        let status = response.status().as_u16();
+        let mut body = response.into_body().into_with_config().limit(u64::MAX).reader();
         if status != 200 {
             let mut text = String::new();
             let read = body.read_to_string(&mut text);
-            read.map_err(|error| Failure::here(&self.server.url, error))?;
-            return Err(refusal(status, &text));
+            read.map_err(|error| CliError::local(&self.server.url, error))?;
+            return Err(error_from_response(status, &text));
         }
         for line in BufReader::new(body).lines() {
             let line = line.map_err(|error| self.unreachable(&error.into()))?;
             // An empty line says that the server lives.
             if !line.is_empty() {
                 let value = serde_json::from_str(&line)
-                    .map_err(|error| Failure::here("the answer is not JSON", error))?;
-                if !take(value)? {
+                    .map_err(|error| CliError::local("the answer is not JSON", error))?;
+                if !on_line(value)? {
                     return Ok(());
                 }
             }
         }
-        Err(Failure::new(Kind::Unreachable, format!("{} has ended the answer", self.server.url)))
+        Err(CliError::new(
+            ErrorClass::Unreachable,
+            format!("{} has ended the answer", self.server.url),
+        ))
     }
 
     /// A request of whoever asks.
@@ -243,27 +249,28 @@ impl Client {
         method: Method,
         resource: &Resource,
         body: Vec<u8>,
-    ) -> Result<(u16, String), Failure> {
+    ) -> Result<(u16, String), CliError> {
         let request = self.request(method, resource);
-        let answer = if body.is_empty() {
-            self.agent.run(request.body(()).map_err(unwritten)?)
+        let response = if body.is_empty() {
+            self.agent.run(request.body(()).map_err(invalid_request)?)
         } else {
             let request = request.header(header::CONTENT_TYPE, "application/json");
-            self.agent.run(request.body(body).map_err(unwritten)?)
+            self.agent.run(request.body(body).map_err(invalid_request)?)
         };
-        let mut answer = answer.map_err(|error| self.unreachable(&error))?;
-        let text = answer.body_mut().with_config().limit(ANSWER_BYTES).read_to_string();
-        Ok((answer.status().as_u16(), text.map_err(|error| self.unreachable(&error))?))
+        let mut response = response.map_err(|error| self.unreachable(&error))?;
+        let text = response.body_mut().with_config().limit(MAX_RESPONSE_BYTES).read_to_string();
+        Ok((response.status().as_u16(), text.map_err(|error| self.unreachable(&error))?))
     }
 
-    fn unreachable(&self, error: &ureq::Error) -> Failure {
+    fn unreachable(&self, error: &ureq::Error) -> CliError {
         let url = &self.server.url;
         if let ureq::Error::Timeout(_) = error {
             let timeout = humantime::format_duration(self.server.timeout);
             let text = format!("{url} has not answered for {timeout}");
-            return Failure::new(Kind::Unreachable, text).hint("--timeout gives it longer");
+            return CliError::new(ErrorClass::Unreachable, text).hint("--timeout gives it longer");
         }
-        let failure = Failure::new(Kind::Unreachable, format!("cannot talk to {url}: {error}"));
+        let failure =
+            CliError::new(ErrorClass::Unreachable, format!("cannot talk to {url}: {error}"));
         if is_untrusted(error) {
             return failure.hint("--ca names a file with the certificate to trust");
         }
@@ -276,46 +283,48 @@ impl Client {
 /// Whether the server's certificate is the reason.
 fn is_untrusted(error: &ureq::Error) -> bool {
     if let ureq::Error::Io(error) = error {
-        is_distrust(error)
+        is_certificate_error(error)
     } else {
         matches!(error, ureq::Error::Rustls(rustls::Error::InvalidCertificate(_)))
     }
 }
 
 /// The same of a connection without HTTP.
-pub(super) fn is_distrust(error: &io::Error) -> bool {
+pub(super) fn is_certificate_error(error: &io::Error) -> bool {
     let tls = error.get_ref().and_then(|inner| inner.downcast_ref());
     matches!(tls, Some(rustls::Error::InvalidCertificate(_)))
 }
 
-fn unwritten(error: ureq::http::Error) -> Failure {
-    Failure::here("the request cannot be written", error)
+fn invalid_request(error: ureq::http::Error) -> CliError {
+    CliError::local("the request cannot be written", error)
 }
 
 /// What the server refuses, in its own words where it has some.
-fn refusal(status: u16, text: &str) -> Failure {
+fn error_from_response(status: u16, text: &str) -> CliError {
     let kind = match status {
-        400 | 405 | 413 | 422 => Kind::Usage,
-        401 | 403 => Kind::NotAllowed,
-        404 => Kind::NotFound,
-        409 | 412 => Kind::Conflict,
-        408 | 503 | 504 => Kind::Unreachable,
-        _ => Kind::Failed,
+        400 | 405 | 413 | 422 => ErrorClass::Usage,
+        401 | 403 => ErrorClass::PermissionDenied,
+        404 => ErrorClass::NotFound,
+        409 | 412 => ErrorClass::Conflict,
+        408 | 503 | 504 => ErrorClass::Unreachable,
+        _ => ErrorClass::Failed,
     };
-    let answer: Value = serde_json::from_str(text).unwrap_or_default();
-    let said = |field: &str| answer.pointer(field).and_then(Value::as_str).map(str::to_owned);
-    let message = said("/error/message").unwrap_or_else(|| format!("the server says {status}"));
-    let failure = Failure::new(kind, message);
-    match said("/error/hint").filter(|_| status != 401) {
+    let response: Value = serde_json::from_str(text).unwrap_or_default();
+    let field_text =
+        |field: &str| response.pointer(field).and_then(Value::as_str).map(str::to_owned);
+    let message =
+        field_text("/error/message").unwrap_or_else(|| format!("the server says {status}"));
+    let failure = CliError::new(kind, message);
+    match field_text("/error/hint").filter(|_| status != 401) {
         Some(hint) => failure.hint(hint),
         None if status == 401 => failure.hint("`robust-ctl login` logs in"),
         None => failure,
     }
 }
 
-fn check_address(url: &str) -> Result<(), Failure> {
+fn check_address(url: &str) -> Result<(), CliError> {
     let wrong = |why: &str| {
-        Err(Failure::usage(format!("{why} in the server's address"))
+        Err(CliError::usage(format!("{why} in the server's address"))
             .hint("write it like http://127.0.0.1:8088"))
     };
     let Ok(uri) = url.parse::<Uri>() else { return wrong("there is a mistake") };
@@ -328,22 +337,22 @@ fn check_address(url: &str) -> Result<(), Failure> {
     }
 }
 
-fn tls(ca: Option<&Path>) -> Result<TlsConfig, Failure> {
+fn tls(ca: Option<&Path>) -> Result<TlsConfig, CliError> {
     let roots = match ca {
         None => RootCerts::PlatformVerifier,
         Some(path) => {
             let name = path.display();
-            let pem = std::fs::read(path).map_err(|error| Failure::here(&name, error))?;
+            let pem = std::fs::read(path).map_err(|error| CliError::local(&name, error))?;
             let mut certificates = Vec::new();
             for item in ureq::tls::parse_pem(&pem) {
                 if let PemItem::Certificate(found) =
-                    item.map_err(|error| Failure::here(&name, error))?
+                    item.map_err(|error| CliError::local(&name, error))?
                 {
                     certificates.push(found);
                 }
             }
             if certificates.is_empty() {
-                return Err(Failure::here(&name, "there is no certificate in it"));
+                return Err(CliError::local(&name, "there is no certificate in it"));
             }
             RootCerts::new_with_certs(&certificates)
         }
@@ -366,17 +375,17 @@ mod tests {
     #[test]
     fn the_servers_own_words_are_told() {
         let text = r#"{"error":{"code":"not_found","message":"no stream a","hint":"look"}}"#;
-        let told = Failure::new(Kind::NotFound, "no stream a").hint("look");
-        assert_eq!(refusal(404, text), told);
-        assert_eq!(refusal(502, "<html>").to_text(), "robust-ctl: the server says 502");
-        assert!(refusal(401, "").to_text().contains("login"));
+        let expected = CliError::new(ErrorClass::NotFound, "no stream a").hint("look");
+        assert_eq!(error_from_response(404, text), expected);
+        assert_eq!(error_from_response(502, "<html>").to_text(), "robust-ctl: the server says 502");
+        assert!(error_from_response(401, "").to_text().contains("login"));
     }
 
     #[test]
     fn an_address_without_scheme_or_with_a_password_is_refused() {
         assert_eq!(check_address("https://a:1"), Ok(()));
         for wrong in ["127.0.0.1:8088", "ftp://a", "http://u:p@a", "http://", ""] {
-            assert_eq!(check_address(wrong).unwrap_err().kind, Kind::Usage, "{wrong}");
+            assert_eq!(check_address(wrong).unwrap_err().kind, ErrorClass::Usage, "{wrong}");
         }
     }
 }

@@ -6,16 +6,16 @@ use clap::Subcommand;
 use serde_json::{Value, json};
 use ureq::http::Method;
 
-use super::call::{Call, Part};
+use super::call::{CommandContext, ListArgs};
 use super::client::Resource;
-use super::failure::Failure;
+use super::failure::CliError;
 use super::table::{Column, text, time};
 
 /// What can be done with the configuration.
 #[derive(Clone, Debug, Subcommand)]
-pub(super) enum Verb {
+pub(super) enum ConfigCommand {
     /// List the keys with their values, where these are from, and which can be changed here.
-    List(Part),
+    List(ListArgs),
     /// Set values at once. They go over the configuration file, also after a restart.
     Set {
         /// A key and its value, such as node.log=debug.
@@ -32,7 +32,7 @@ pub(super) enum Verb {
     /// changed, and what waits for the next start.
     Reload,
     /// Show the changes, the oldest first.
-    History(Part),
+    History(ListArgs),
     /// Take back all changes after one of them.
     Rollback {
         /// The number of the last change that is to hold; 0 for none.
@@ -48,21 +48,21 @@ fn assignment(text: &str) -> Result<(String, String), String> {
     Ok((key.to_owned(), value.to_owned()))
 }
 
-impl Verb {
+impl ConfigCommand {
     /// Does it.
-    pub(super) fn run(&self, call: &Call) -> Result<(), Failure> {
+    pub(super) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
         match self {
-            Self::List(part) => call.list(&Resource::new(["config"]), part, KEYS),
+            Self::List(part) => cx.list(&Resource::new(["config"]), part, KEYS),
             Self::Set { values } => {
-                change(call, values.iter().map(|(key, value)| (key, Some(value))).collect())
+                change(cx, values.iter().map(|(key, value)| (key, Some(value))).collect())
             }
-            Self::Unset { keys } => change(call, keys.iter().map(|key| (key, None)).collect()),
+            Self::Unset { keys } => change(cx, keys.iter().map(|key| (key, None)).collect()),
             Self::Reload => {
                 let resource = Resource::new(["config", "reload"]);
-                call.printer.one(&call.api.send(Method::POST, &resource, None::<&()>)?)
+                cx.printer.one(&cx.api.send(Method::POST, &resource, None::<&()>)?)
             }
             Self::History(part) => {
-                call.list_shown(&Resource::new(["config", "history"]), part, CHANGES, |change| {
+                cx.list_formatted(&Resource::new(["config", "history"]), part, CHANGES, |change| {
                     if let Some(values) = change.get_mut("values") {
                         *values = assignments(values);
                     }
@@ -71,14 +71,14 @@ impl Verb {
             Self::Rollback { to } => {
                 let done = format!("the configuration is as after change {to}");
                 let resource = Resource::new(["config", "rollback"]);
-                call.change(Method::POST, &resource, Some(&json!({ "to": to })), &done)
+                cx.change(Method::POST, &resource, Some(&json!({ "to": to })), &done)
             }
         }
     }
 }
 
-fn change(call: &Call, values: BTreeMap<&String, Option<&String>>) -> Result<(), Failure> {
-    call.change(
+fn change(cx: &CommandContext, values: BTreeMap<&String, Option<&String>>) -> Result<(), CliError> {
+    cx.change(
         Method::PATCH,
         &Resource::new(["config"]),
         Some(&values),

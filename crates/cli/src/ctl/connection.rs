@@ -4,15 +4,15 @@ use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
 
-use super::call::{Call, Part};
+use super::call::{CommandContext, ListArgs};
 use super::client::Resource;
-use super::failure::Failure;
-use super::table::{Column, bytes, count, harmless, instant, span, text, time};
+use super::failure::CliError;
+use super::table::{Column, bytes, count, escape, instant, span, text, time};
 use super::units;
 
 /// What can be done with connections.
 #[derive(Clone, Debug, Subcommand)]
-pub(super) enum Verb {
+pub(super) enum ConnectionCommand {
     /// List the connections.
     List {
         /// Only those of this protocol.
@@ -26,9 +26,9 @@ pub(super) enum Verb {
         address: Option<String>,
         /// Only slow ones: those for which at least so much waits.
         #[arg(long, value_name = "SIZE", value_parser = units::size)]
-        unsent: Option<u64>,
+        min_pending_bytes: Option<u64>,
         #[command(flatten)]
-        part: Part,
+        part: ListArgs,
     },
     /// End a connection; its client may come back.
     #[command(alias = "delete")]
@@ -40,7 +40,7 @@ pub(super) enum Verb {
 
 /// What can be done with sessions, which outlive connections.
 #[derive(Clone, Debug, Subcommand)]
-pub(super) enum Sessions {
+pub(super) enum SessionCommand {
     /// List the sessions.
     List {
         /// Only those of this user.
@@ -53,7 +53,7 @@ pub(super) enum Sessions {
         #[arg(long, conflicts_with = "after")]
         slowest: bool,
         #[command(flatten)]
-        part: Part,
+        part: ListArgs,
     },
     /// Delete a session with its subscriptions and what waits for it; its connection ends.
     #[command(alias = "kick")]
@@ -65,7 +65,7 @@ pub(super) enum Sessions {
 
 /// What can be done with subscriptions.
 #[derive(Clone, Debug, Subcommand)]
-pub(super) enum Subscriptions {
+pub(super) enum SubscriptionCommand {
     /// List the subscriptions.
     List {
         /// Only those of this connection.
@@ -75,7 +75,7 @@ pub(super) enum Subscriptions {
         #[arg(long, value_name = "ID")]
         session: Option<u64>,
         #[command(flatten)]
-        part: Part,
+        part: ListArgs,
     },
     /// Delete a subscription of a session with what waits for it; its client is not told.
     Delete {
@@ -86,7 +86,7 @@ pub(super) enum Subscriptions {
 
 /// Which events of the audit log are shown.
 #[derive(Clone, Debug, Args)]
-pub(super) struct Audit {
+pub(super) struct AuditArgs {
     /// Only those of this user.
     #[arg(long, value_name = "NAME")]
     user: Option<String>,
@@ -94,12 +94,12 @@ pub(super) struct Audit {
     #[arg(long, value_parser = ["done", "denied"])]
     result: Option<String>,
     #[command(flatten)]
-    part: Part,
+    part: ListArgs,
 }
 
 /// What a client does, step by step.
 #[derive(Clone, Debug, Args)]
-pub(super) struct Trace {
+pub(super) struct TraceArgs {
     /// Whom to look at: a client id, a user, or a connection's id.
     #[arg(required_unless_present = "filter")]
     client: Option<String>,
@@ -109,31 +109,31 @@ pub(super) struct Trace {
     filter: Option<String>,
     /// End after so long, 1h at most.
     #[arg(long = "for", value_name = "TIME", value_parser = units::time, default_value = "5m")]
-    lasts: Duration,
+    duration: Duration,
 }
 
-impl Trace {
+impl TraceArgs {
     /// Shows it until the time is over.
-    pub(super) fn run(&self, call: &Call) -> Result<(), Failure> {
+    pub(super) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
         let resource = Resource::new(["trace"])
             .with("client", self.client.as_ref())
             .with("filter", self.filter.as_ref())
-            .with("seconds", Some(self.lasts.as_secs().max(1)));
-        let end = Instant::now() + self.lasts;
-        let shown = call.api.lines(&resource, &mut |step| {
-            call.printer.event(&step, || {
-                let missed = match step["missed"].as_u64() {
+            .with("seconds", Some(self.duration.as_secs().max(1)));
+        let end = Instant::now() + self.duration;
+        let result = cx.api.lines(&resource, &mut |event| {
+            cx.printer.event(&event, || {
+                let dropped = match event["missed"].as_u64() {
                     None | Some(0) => String::new(),
-                    Some(missed) => format!("({missed} left out)\n"),
+                    Some(dropped) => format!("({dropped} left out)\n"),
                 };
-                let time = step["time_ms"].as_u64().map_or_else(|| "-".to_owned(), instant);
-                let text = |key: &str| harmless(step[key].as_str().unwrap_or("-"));
-                format!("{missed}{time}  {}  {}\n", text("connection"), text("what"))
+                let time = event["time_ms"].as_u64().map_or_else(|| "-".to_owned(), instant);
+                let text = |key: &str| escape(event[key].as_str().unwrap_or("-"));
+                format!("{dropped}{time}  {}  {}\n", text("connection"), text("what"))
             })?;
             Ok(true)
         });
         // The server ends the answer when the time is over.
-        if Instant::now() >= end { Ok(()) } else { shown }
+        if Instant::now() >= end { Ok(()) } else { result }
     }
 }
 
@@ -179,66 +179,66 @@ const EVENTS: &[Column] = &[
     text("number").wide(),
 ];
 
-impl Verb {
+impl ConnectionCommand {
     /// Does it.
-    pub(super) fn run(&self, call: &Call) -> Result<(), Failure> {
+    pub(super) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
         match self {
-            Self::List { protocol, user, address, unsent, part } => {
-                let which = Resource::new(["connections"])
+            Self::List { protocol, user, address, min_pending_bytes, part } => {
+                let resource = Resource::new(["connections"])
                     .with("protocol", protocol.as_ref())
                     .with("user", user.as_ref())
                     .with("address", address.as_ref())
-                    .with("unsent", *unsent);
-                call.list(&which, part, CONNECTIONS)
+                    .with("unsent", *min_pending_bytes);
+                cx.list(&resource, part, CONNECTIONS)
             }
             Self::Kick { id } => {
-                call.delete(&Resource::new(["connections", id]), &format!("connection {id}"))
+                cx.delete(&Resource::new(["connections", id]), &format!("connection {id}"))
             }
         }
     }
 }
 
-impl Sessions {
+impl SessionCommand {
     /// Does it.
-    pub(super) fn run(&self, call: &Call) -> Result<(), Failure> {
+    pub(super) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
         match self {
             Self::List { user, connected, slowest, part } => {
-                let which = Resource::new(["sessions"])
+                let resource = Resource::new(["sessions"])
                     .with("user", user.as_ref())
                     .with("connected", *connected)
                     .with("slowest", slowest.then_some(true));
-                call.list(&which, part, SESSIONS)
+                cx.list(&resource, part, SESSIONS)
             }
             Self::Delete { id } => {
-                call.delete(&Resource::new(["sessions", id]), &format!("session {id}"))
+                cx.delete(&Resource::new(["sessions", id]), &format!("session {id}"))
             }
         }
     }
 }
 
-impl Subscriptions {
+impl SubscriptionCommand {
     /// Does it.
-    pub(super) fn run(&self, call: &Call) -> Result<(), Failure> {
+    pub(super) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
         match self {
             Self::List { connection, session, part } => {
-                let which = Resource::new(["subscriptions"])
+                let resource = Resource::new(["subscriptions"])
                     .with("connection", connection.as_ref())
                     .with("session", *session);
-                call.list(&which, part, SUBSCRIPTIONS)
+                cx.list(&resource, part, SUBSCRIPTIONS)
             }
             Self::Delete { id } => {
-                call.delete(&Resource::new(["subscriptions", id]), &format!("subscription {id}"))
+                cx.delete(&Resource::new(["subscriptions", id]), &format!("subscription {id}"))
             }
         }
     }
 }
 
-impl Audit {
+impl AuditArgs {
     /// Shows them.
-    pub(super) fn run(&self, call: &Call) -> Result<(), Failure> {
-        let which = Resource::new(["audit"])
+    pub(super) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
+        let resource = Resource::new(["audit"])
             .with("user", self.user.as_ref())
             .with("result", self.result.as_ref());
-        call.list(&which, &self.part, EVENTS)
+        cx.list(&resource, &self.part, EVENTS)
     }
 }

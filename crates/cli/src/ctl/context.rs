@@ -3,15 +3,15 @@
 use clap::Subcommand;
 use serde_json::json;
 
-use super::contexts::{Context, Contexts, no_such};
-use super::failure::Failure;
+use super::contexts::{Context, ContextStore, context_not_found};
+use super::failure::CliError;
 use super::options::Options;
 use super::printer::Printer;
 use super::table::{Column, text};
 
 /// What can be done with contexts.
 #[derive(Clone, Debug, Subcommand)]
-pub(super) enum Verb {
+pub(super) enum ContextCommand {
     /// List the contexts.
     List,
     /// Add a context, or give one another address. `login` adds one with a login.
@@ -37,11 +37,11 @@ const COLUMNS: &[Column] =
     &[text("name"), text("url"), text("user"), text("logged_in"), text("current")];
 
 /// Runs one of them; no server is asked.
-pub(super) fn run(verb: Verb, options: &Options) -> Result<(), Failure> {
+pub(super) fn run(command: ContextCommand, options: &Options) -> Result<(), CliError> {
     let printer = Printer::new(options.output, false);
-    let mut contexts = Contexts::load()?;
-    let done = match verb {
-        Verb::List => {
+    let mut contexts = ContextStore::load()?;
+    let done = match command {
+        ContextCommand::List => {
             let current = contexts.current.as_ref();
             let items: Vec<_> = contexts
                 .by_name
@@ -58,7 +58,7 @@ pub(super) fn run(verb: Verb, options: &Options) -> Result<(), Failure> {
                 .collect();
             return printer.list(&items, COLUMNS);
         }
-        Verb::Add { name, address } => {
+        ContextCommand::Add { name, address } => {
             let ca = options.ca.clone();
             let context = Context { url: address, user: None, token: None, token_id: None, ca };
             // The address is looked at before it is kept.
@@ -68,14 +68,14 @@ pub(super) fn run(verb: Verb, options: &Options) -> Result<(), Failure> {
             contexts.current.get_or_insert(name);
             done
         }
-        Verb::Use { name } => {
-            contexts.pick(Some(&name))?;
+        ContextCommand::Use { name } => {
+            contexts.select(Some(&name))?;
             let done = format!("{name} is asked from now on");
             contexts.current = Some(name);
             done
         }
-        Verb::Delete { name } => {
-            contexts.by_name.remove(&name).ok_or_else(|| no_such(&name))?;
+        ContextCommand::Delete { name } => {
+            contexts.by_name.remove(&name).ok_or_else(|| context_not_found(&name))?;
             contexts.current.take_if(|current| *current == name);
             format!("{name} is forgotten")
         }

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use super::failure::{Failure, Kind};
+use super::failure::{CliError, ErrorClass};
 use super::secret::Secret;
 
 /// A server and how to log in to it.
@@ -36,7 +36,7 @@ pub(super) struct Context {
 /// All contexts.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Contexts {
+pub(super) struct ContextStore {
     /// The one that counts where none is named.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) current: Option<String>,
@@ -45,29 +45,29 @@ pub(super) struct Contexts {
     pub(super) by_name: BTreeMap<String, Context>,
 }
 
-impl Contexts {
+impl ContextStore {
     /// Reads the file; there may be none.
-    pub(super) fn load() -> Result<Self, Failure> {
+    pub(super) fn load() -> Result<Self, CliError> {
         match path() {
             Some(path) => Self::load_from(&path),
             None => Ok(Self::default()),
         }
     }
 
-    fn load_from(path: &Path) -> Result<Self, Failure> {
+    fn load_from(path: &Path) -> Result<Self, CliError> {
         let name = path.display();
         let mode = match fs::metadata(path) {
             Ok(metadata) => metadata.mode(),
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Self::default()),
-            Err(error) => return Err(Failure::here(&name, error)),
+            Err(error) => return Err(CliError::local(&name, error)),
         };
-        let text = fs::read_to_string(path).map_err(|error| Failure::here(&name, error))?;
+        let text = fs::read_to_string(path).map_err(|error| CliError::local(&name, error))?;
         let contexts: Self = toml::from_str(&text)
-            .map_err(|error| Failure::here(&name, error.to_string().trim_end()))?;
+            .map_err(|error| CliError::local(&name, error.to_string().trim_end()))?;
         let has_tokens = contexts.by_name.values().any(|context| context.token.is_some());
         if has_tokens && mode & 0o077 != 0 {
-            return Err(Failure::new(
-                Kind::Failed,
+            return Err(CliError::new(
+                ErrorClass::Failed,
                 format!("{name}: other users can read its tokens"),
             )
             .hint(format!("chmod 600 {name}")));
@@ -76,47 +76,48 @@ impl Contexts {
     }
 
     /// Writes the file anew.
-    pub(super) fn save(&self) -> Result<(), Failure> {
+    pub(super) fn save(&self) -> Result<(), CliError> {
         let path = path().ok_or_else(|| {
-            Failure::new(Kind::Failed, "there is no home folder to keep contexts in")
+            CliError::new(ErrorClass::Failed, "there is no home folder to keep contexts in")
                 .hint("set ROBUST_CONFIG to a file")
         })?;
-        self.save_to(&path).map_err(|error| Failure::here(path.display(), error))
+        self.save_to(&path).map_err(|error| CliError::local(path.display(), error))
     }
 
     fn save_to(&self, path: &Path) -> std::io::Result<()> {
         let text = toml::to_string(self).map_err(std::io::Error::other)?;
-        if let Some(folder) = path.parent().filter(|folder| !folder.as_os_str().is_empty()) {
-            fs::DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
+        if let Some(directory) = path.parent().filter(|directory| !directory.as_os_str().is_empty())
+        {
+            fs::DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
         }
-        let beside = path.with_extension(format!("{}.new", std::process::id()));
+        let temporary = path.with_extension(format!("{}.new", std::process::id()));
         let written = fs::OpenOptions::new()
             .write(true)
             .create_new(true)
             .mode(0o600)
-            .open(&beside)
+            .open(&temporary)
             .and_then(|mut file| file.write_all(text.as_bytes()).and_then(|()| file.sync_all()))
-            .and_then(|()| fs::rename(&beside, path));
+            .and_then(|()| fs::rename(&temporary, path));
         if written.is_err() {
             // The failure that is told is the first one.
-            let _ = fs::remove_file(&beside);
+            let _ = fs::remove_file(&temporary);
         }
         written
     }
 
     /// The context of this name, else the current one, else none.
-    pub(super) fn pick(&self, name: Option<&str>) -> Result<Option<&Context>, Failure> {
+    pub(super) fn select(&self, name: Option<&str>) -> Result<Option<&Context>, CliError> {
         let Some(name) = name.or(self.current.as_deref()) else { return Ok(None) };
         match self.by_name.get(name) {
             Some(context) => Ok(Some(context)),
-            None => Err(no_such(name)),
+            None => Err(context_not_found(name)),
         }
     }
 }
 
 /// There is no context of this name.
-pub(super) fn no_such(name: &str) -> Failure {
-    Failure::new(Kind::NotFound, format!("there is no context {name}"))
+pub(super) fn context_not_found(name: &str) -> CliError {
+    CliError::new(ErrorClass::NotFound, format!("there is no context {name}"))
         .hint("`robust-ctl context list` lists them")
 }
 
@@ -126,10 +127,10 @@ fn path() -> Option<PathBuf> {
     if let Some(path) = variable("ROBUST_CONFIG") {
         return Some(path.into());
     }
-    let folder = variable("XDG_CONFIG_HOME")
+    let directory = variable("XDG_CONFIG_HOME")
         .map(PathBuf::from)
         .or_else(|| variable("HOME").map(|home| PathBuf::from(home).join(".config")))?;
-    Some(folder.join("robust/config.toml"))
+    Some(directory.join("robust/config.toml"))
 }
 
 #[cfg(test)]
@@ -140,8 +141,9 @@ mod tests {
 
     #[test]
     fn what_is_saved_is_loaded_unless_others_can_read_its_tokens() {
-        let folder = std::env::temp_dir().join(format!("robust-contexts-{}", std::process::id()));
-        let path = folder.join("sub/config.toml");
+        let directory =
+            std::env::temp_dir().join(format!("robust-contexts-{}", std::process::id()));
+        let path = directory.join("sub/config.toml");
         let context = Context {
             url: "https://a:8088".to_owned(),
             user: Some("admin".to_owned()),
@@ -149,19 +151,23 @@ mod tests {
             token_id: Some("1".to_owned()),
             ca: None,
         };
-        let contexts = Contexts {
+        let contexts = ContextStore {
             current: Some("a".to_owned()),
             by_name: BTreeMap::from([("a".to_owned(), context)]),
         };
-        assert_eq!(Contexts::load_from(&path), Ok(Contexts::default()), "there is none yet");
+        assert_eq!(
+            ContextStore::load_from(&path),
+            Ok(ContextStore::default()),
+            "there is none yet"
+        );
         contexts.save_to(&path).unwrap();
         assert_eq!(fs::metadata(&path).unwrap().mode() & 0o777, 0o600);
-        assert_eq!(Contexts::load_from(&path).as_ref(), Ok(&contexts));
-        assert!(contexts.pick(None).unwrap().is_some());
-        assert_eq!(contexts.pick(Some("b")).unwrap_err().kind, Kind::NotFound);
+        assert_eq!(ContextStore::load_from(&path).as_ref(), Ok(&contexts));
+        assert!(contexts.select(None).unwrap().is_some());
+        assert_eq!(contexts.select(Some("b")).unwrap_err().kind, ErrorClass::NotFound);
 
         fs::set_permissions(&path, fs::Permissions::from_mode(0o644)).unwrap();
-        assert!(Contexts::load_from(&path).unwrap_err().to_text().contains("chmod 600"));
-        fs::remove_dir_all(&folder).unwrap();
+        assert!(ContextStore::load_from(&path).unwrap_err().to_text().contains("chmod 600"));
+        fs::remove_dir_all(&directory).unwrap();
     }
 }

@@ -9,14 +9,14 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 use serde_json::{Value, json};
 
-use super::call::Call;
+use super::call::CommandContext;
 use super::client::Resource;
-use super::failure::{Failure, Kind};
-use super::profile::Profile;
+use super::failure::{CliError, ErrorClass};
+use super::profile::ProfileArgs;
 
 /// What can be done for those who help.
 #[derive(Clone, Debug, Subcommand)]
-pub(super) enum Verb {
+pub(super) enum DebugCommand {
     /// Write versions, configuration, metrics and lists to a file. Look through it before you pass it
     /// on: names of streams, queues and clients are in it.
     Bundle {
@@ -28,7 +28,7 @@ pub(super) enum Verb {
         logs: Vec<PathBuf>,
     },
     /// Look where the server's processor time goes.
-    Profile(Profile),
+    Profile(ProfileArgs),
 }
 
 /// Resources that are asked for; what is refused is noted.
@@ -55,32 +55,33 @@ const LOG_BYTES: usize = 16 << 20;
 
 type Archive = tar::Builder<GzEncoder<File>>;
 
-impl Verb {
+impl DebugCommand {
     /// Does it.
-    pub(super) fn run(&self, call: &Call) -> Result<(), Failure> {
+    pub(super) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
         let (file, logs) = match self {
-            Self::Profile(profile) => return profile.run(call),
+            Self::Profile(profile) => return profile.run(cx),
             Self::Bundle { file, logs } => (file, logs),
         };
-        let failed = |error: io::Error| Failure::here(file.display(), error);
+        let failed = |error: io::Error| CliError::local(file.display(), error);
         let mut logs = logs.iter().map(|path| {
             let bytes =
-                std::fs::read(path).map_err(|error| Failure::here(path.display(), error))?;
+                std::fs::read(path).map_err(|error| CliError::local(path.display(), error))?;
             Ok((path, bytes))
         });
-        let logs = logs.by_ref().collect::<Result<Vec<_>, Failure>>()?;
+        let logs = logs.by_ref().collect::<Result<Vec<_>, CliError>>()?;
         let archive = File::create_new(file).map_err(failed)?;
         let mut archive = tar::Builder::new(GzEncoder::new(archive, Compression::default()));
-        let mut refused = 0;
-        for noun in RESOURCES {
-            let answer = call.api.get(&Resource::new([*noun]));
-            refused += usize::from(answer.is_err());
-            let answer = answer.unwrap_or_else(|failure| json!({ "refused": failure.to_text() }));
-            let text = format!("{:#}\n", without_secrets(answer));
-            put(&mut archive, &format!("{noun}.json"), text.as_bytes()).map_err(failed)?;
+        let mut missing = 0;
+        for collection in RESOURCES {
+            let response = cx.api.get(&Resource::new([*collection]));
+            missing += usize::from(response.is_err());
+            let response =
+                response.unwrap_or_else(|failure| json!({ "refused": failure.to_text() }));
+            let text = format!("{:#}\n", without_secrets(response));
+            put(&mut archive, &format!("{collection}.json"), text.as_bytes()).map_err(failed)?;
         }
         for (name, page) in [("metrics.txt", "/metrics"), ("ready.json", "/health/ready")] {
-            let (_, text) = call.api.page(&Resource::page(page))?;
+            let (_, text) = cx.api.page(&Resource::page(page))?;
             put(&mut archive, name, text.as_bytes()).map_err(failed)?;
         }
         for (path, bytes) in &logs {
@@ -91,12 +92,12 @@ impl Verb {
         }
         let finished = archive.into_inner().and_then(GzEncoder::finish);
         finished.and_then(|mut file| file.flush()).map_err(failed)?;
-        call.printer.done(&format!("wrote {}", file.display()))?;
-        if refused == 0 {
+        cx.printer.done(&format!("wrote {}", file.display()))?;
+        if missing == 0 {
             return Ok(());
         }
-        let text = format!("{refused} of {} parts are missing", RESOURCES.len());
-        Err(Failure::new(Kind::Partial, text).hint("the files in it say why"))
+        let text = format!("{missing} of {} parts are missing", RESOURCES.len());
+        Err(CliError::new(ErrorClass::Partial, text).hint("the files in it say why"))
     }
 }
 

@@ -6,9 +6,9 @@ use serde_json::json;
 
 /// Why a command did not do what was asked: one exit code each.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum ErrorClass {
     /// Whoever reads the output has gone: that is no failure.
-    ReaderGone = 0,
+    BrokenPipe = 0,
     /// Nothing of the below.
     Failed = 1,
     /// What was asked makes no sense.
@@ -16,7 +16,7 @@ pub(super) enum Kind {
     /// Some of it was done.
     Partial = 3,
     /// Not logged in, or not allowed.
-    NotAllowed = 4,
+    PermissionDenied = 4,
     /// There is no such thing.
     NotFound = 5,
     /// It exists already, or is not as expected.
@@ -24,7 +24,7 @@ pub(super) enum Kind {
     /// The server cannot be reached, or does not answer in time.
     Unreachable = 7,
     /// The check was done and found problems.
-    Problems = 8,
+    CheckFailed = 8,
 }
 
 /// The exit codes, as the help and the reference show them.
@@ -42,27 +42,27 @@ Exit codes:
 
 /// Why a command did not do what was asked.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Failure {
+pub(super) struct CliError {
     /// What kind of failure it is.
-    pub(super) kind: Kind,
+    pub(super) kind: ErrorClass,
     message: String,
     hint: Option<String>,
 }
 
-impl Failure {
+impl CliError {
     /// A failure in one line: what is wrong, and where.
-    pub(super) fn new(kind: Kind, message: impl Into<String>) -> Self {
+    pub(super) fn new(kind: ErrorClass, message: impl Into<String>) -> Self {
         Self { kind, message: message.into(), hint: None }
     }
 
     /// What was asked makes no sense.
     pub(super) fn usage(message: impl Into<String>) -> Self {
-        Self::new(Kind::Usage, message)
+        Self::new(ErrorClass::Usage, message)
     }
 
     /// Something on this machine does not work.
-    pub(super) fn here(what: impl std::fmt::Display, error: impl std::fmt::Display) -> Self {
-        Self::new(Kind::Failed, format!("{what}: {error}"))
+    pub(super) fn local(context: impl std::fmt::Display, error: impl std::fmt::Display) -> Self {
+        Self::new(ErrorClass::Failed, format!("{context}: {error}"))
     }
 
     /// Adds what to do about it.
@@ -73,7 +73,7 @@ impl Failure {
     /// For people: the message, and the hint on a line of its own. Empty when there is nobody to
     /// tell.
     pub(super) fn to_text(&self) -> String {
-        if self.kind == Kind::ReaderGone {
+        if self.kind == ErrorClass::BrokenPipe {
             return String::new();
         }
         let hint = self.hint.as_ref().map(|hint| format!("\n      hint: {hint}"));
@@ -82,7 +82,7 @@ impl Failure {
 
     /// For programs.
     pub(super) fn to_json(&self) -> String {
-        if self.kind == Kind::ReaderGone {
+        if self.kind == ErrorClass::BrokenPipe {
             return String::new();
         }
         let Self { kind, message, hint } = self;
@@ -102,7 +102,7 @@ mod tests {
 
     #[test]
     fn a_hint_stands_on_its_own_line() {
-        let failure = Failure::new(Kind::NotFound, "there is no stream x").hint("make it");
+        let failure = CliError::new(ErrorClass::NotFound, "there is no stream x").hint("make it");
         let text = "robust-ctl: there is no stream x\n      hint: make it";
         assert_eq!(failure.to_text(), text);
         let json = r#"{"error":{"exit_code":5,"hint":"make it","message":"there is no stream x"}}"#;
@@ -111,6 +111,6 @@ mod tests {
 
     #[test]
     fn nobody_is_told_that_the_reader_has_gone() {
-        assert_eq!(Failure::new(Kind::ReaderGone, "x").to_text(), "");
+        assert_eq!(CliError::new(ErrorClass::BrokenPipe, "x").to_text(), "");
     }
 }

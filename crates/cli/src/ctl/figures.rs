@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use super::call::Call;
+use super::call::CommandContext;
 use super::client::Resource;
-use super::failure::{Failure, Kind};
+use super::failure::{CliError, ErrorClass};
 
 /// A line of the page: `name{labels} value`.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -35,15 +35,15 @@ impl Sample<'_> {
 
 /// The figures of a server at one moment.
 #[derive(Clone, Debug)]
-pub(super) struct Figures(String);
+pub(super) struct MetricsSnapshot(String);
 
-impl Figures {
+impl MetricsSnapshot {
     /// Asks for them.
-    pub(super) fn now(call: &Call) -> Result<Self, Failure> {
-        let (status, page) = call.api.page(&Resource::page("/metrics"))?;
+    pub(super) fn fetch(cx: &CommandContext) -> Result<Self, CliError> {
+        let (status, page) = cx.api.page(&Resource::page("/metrics"))?;
         if status != 200 {
-            let text = format!("{}/metrics says {status}", call.api.url());
-            return Err(Failure::new(Kind::Failed, text));
+            let text = format!("{}/metrics says {status}", cx.api.url());
+            return Err(CliError::new(ErrorClass::Failed, text));
         }
         Ok(Self(page))
     }
@@ -59,7 +59,7 @@ impl Figures {
 
     /// The sum of a family; `name` goes without `robust_`.
     pub(super) fn sum(&self, name: &str) -> f64 {
-        self.of(name).map(|sample| sample.value).sum()
+        self.family(name).map(|sample| sample.value).sum()
     }
 
     /// The sum as a whole number; none is negative.
@@ -69,9 +69,9 @@ impl Figures {
     }
 
     /// The sums of a family by the value of a label.
-    pub(super) fn by(&self, name: &str, label: &str) -> BTreeMap<String, f64> {
+    pub(super) fn by_label(&self, name: &str, label: &str) -> BTreeMap<String, f64> {
         let mut sums = BTreeMap::new();
-        for sample in self.of(name) {
+        for sample in self.family(name) {
             if let Some(value) = sample.label(label) {
                 *sums.entry(value.to_owned()).or_default() += sample.value;
             }
@@ -80,17 +80,17 @@ impl Figures {
     }
 
     /// The bound below which this part of a histogram's measurements lies.
-    pub(super) fn quantile(&self, name: &str, part: f64) -> Option<f64> {
+    pub(super) fn quantile(&self, name: &str, quantile: f64) -> Option<f64> {
         let name = format!("{name}_bucket");
         let buckets = self
-            .of(&name)
+            .family(&name)
             .filter_map(|sample| Some((sample.label("le")?.parse::<f64>().ok()?, sample.value)));
         let buckets: Vec<_> = buckets.collect();
         let (_, all) = buckets.last().filter(|(_, all)| *all > 0.0)?;
-        buckets.iter().find(|(_, below)| *below >= all * part).map(|(bound, _)| *bound)
+        buckets.iter().find(|(_, below)| *below >= all * quantile).map(|(bound, _)| *bound)
     }
 
-    fn of(&self, name: &str) -> impl Iterator<Item = Sample<'_>> {
+    fn family(&self, name: &str) -> impl Iterator<Item = Sample<'_>> {
         self.samples().filter(move |sample| sample.name.strip_prefix("robust_") == Some(name))
     }
 }
@@ -112,15 +112,15 @@ robust_c_bucket{le=\"0.1\"} 90
 robust_c_bucket{le=\"1\"} 99
 robust_c_bucket{le=\"+Inf\"} 100
 ";
-        let figures = Figures(page.to_owned());
-        assert_eq!((figures.count("a"), figures.sum("b"), figures.count("d")), (7, 2.5, 0));
-        let by = figures.by("a", "protocol");
+        let metrics = MetricsSnapshot(page.to_owned());
+        assert_eq!((metrics.count("a"), metrics.sum("b"), metrics.count("d")), (7, 2.5, 0));
+        let by = metrics.by_label("a", "protocol");
         assert_eq!(
             by.into_iter().collect::<Vec<_>>(),
             [("x".to_owned(), 3.0), ("y \\\"z".to_owned(), 4.0)]
         );
-        assert_eq!(figures.quantile("c", 0.99), Some(1.0));
-        assert_eq!(figures.quantile("c", 0.5), Some(0.1));
-        assert_eq!(figures.quantile("d", 0.5), None);
+        assert_eq!(metrics.quantile("c", 0.99), Some(1.0));
+        assert_eq!(metrics.quantile("c", 0.5), Some(0.1));
+        assert_eq!(metrics.quantile("d", 0.5), None);
     }
 }

@@ -4,24 +4,24 @@ use clap::{ArgGroup, Args, Subcommand};
 use serde_json::{Value, json};
 use ureq::http::Method;
 
-use super::call::{Call, Part};
+use super::call::{CommandContext, ListArgs};
 use super::client::Resource;
-use super::failure::Failure;
+use super::failure::CliError;
 use super::table::{Column, count, text};
 use super::units;
 
 /// What can be done with groups.
 #[derive(Clone, Debug, Subcommand)]
-pub(super) enum Verb {
+pub(super) enum GroupCommand {
     /// List the groups with their lag.
-    List(Part),
+    List(ListArgs),
     /// Show where a group stands.
     Show {
         /// The group.
         name: String,
     },
     /// Have a group go on at another place. Its consumers must have stopped.
-    Rewind(Rewind),
+    ResetOffsets(ResetOffsetsArgs),
     /// Forget a group and where it stood.
     Delete {
         /// The group.
@@ -32,7 +32,7 @@ pub(super) enum Verb {
 /// Where a group goes on.
 #[derive(Clone, Debug, Args)]
 #[command(group = ArgGroup::new("place").required(true))]
-pub(super) struct Rewind {
+pub(super) struct ResetOffsetsArgs {
     /// The group.
     name: String,
     /// At the first record.
@@ -62,25 +62,25 @@ pub(super) struct Rewind {
 }
 
 const GROUPS: &[Column] = &[text("name"), text("state"), count("members"), count("lag")];
-const POSITIONS: &[Column] =
+const OFFSETS: &[Column] =
     &[text("stream"), text("partition"), count("offset"), count("end"), count("lag")];
-const MOVES: &[Column] = &[text("stream"), text("partition"), count("from"), count("to")];
+const CHANGES: &[Column] = &[text("stream"), text("partition"), count("from"), count("to")];
 
-impl Verb {
+impl GroupCommand {
     /// Does it.
-    pub(super) fn run(&self, call: &Call) -> Result<(), Failure> {
+    pub(super) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
         let at = |name: &str| Resource::new(["groups", name]);
         match self {
-            Self::List(part) => call.list(&Resource::new(["groups"]), part, GROUPS),
-            Self::Show { name } => call.show_with(&at(name), "positions", POSITIONS),
-            Self::Rewind(rewind) => rewind.run(call),
-            Self::Delete { name } => call.delete(&at(name), &format!("group {name}")),
+            Self::List(part) => cx.list(&Resource::new(["groups"]), part, GROUPS),
+            Self::Show { name } => cx.show_with(&at(name), "positions", OFFSETS),
+            Self::ResetOffsets(args) => args.run(cx),
+            Self::Delete { name } => cx.delete(&at(name), &format!("group {name}")),
         }
     }
 }
 
-impl Rewind {
-    fn place(&self) -> Value {
+impl ResetOffsetsArgs {
+    fn offset_spec(&self) -> Value {
         match (self.offset, self.time, self.by) {
             (Some(offset), ..) => json!({ "offset": offset }),
             (_, Some(time), _) => json!({ "time": time }),
@@ -90,24 +90,25 @@ impl Rewind {
         }
     }
 
-    fn run(&self, call: &Call) -> Result<(), Failure> {
+    fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
         let resource = Resource::new(["groups", &self.name, "rewind"]);
-        let ask = |dry_run| {
+        let send = |dry_run| {
             let (stream, partition) = (&self.stream, self.partition);
-            let to = self.place();
+            let to = self.offset_spec();
             let body =
                 json!({ "to": to, "stream": stream, "partition": partition, "dry_run": dry_run });
-            call.api.send(Method::POST, &resource, Some(&body))
+            cx.api.send(Method::POST, &resource, Some(&body))
         };
         if !self.dry_run {
-            call.make_sure(&format!("have group {} go on elsewhere", self.name))?;
+            cx.confirm(&format!("have group {} go on elsewhere", self.name))?;
         }
-        let answer = ask(self.dry_run)?;
-        if call.printer.is_whole() {
-            return call.printer.one(&answer);
+        let response = send(self.dry_run)?;
+        if cx.printer.is_structured() {
+            return cx.printer.one(&response);
         }
-        let moves = answer.get("items").and_then(Value::as_array).map_or(&[][..], Vec::as_slice);
-        call.printer.list(moves, MOVES)?;
-        if self.dry_run { call.printer.remark("nothing was changed") } else { Ok(()) }
+        let changes =
+            response.get("items").and_then(Value::as_array).map_or(&[][..], Vec::as_slice);
+        cx.printer.list(changes, CHANGES)?;
+        if self.dry_run { cx.printer.note("nothing was changed") } else { Ok(()) }
     }
 }

@@ -4,19 +4,19 @@ use clap::Args;
 use serde_json::{Value, json};
 use ureq::http::Method;
 
-use super::call::Call;
+use super::call::CommandContext;
 use super::client::Resource;
-use super::failure::Failure;
-use super::payload::{Look, Payload, content};
-use super::wire::{Line, Protocol};
+use super::failure::CliError;
+use super::payload::{PayloadArgs, PayloadFormat, content};
+use super::wire::{Endpoint, Protocol};
 
 /// A message to publish.
 #[derive(Clone, Debug, Args)]
-pub(super) struct Publish {
+pub(super) struct PublishArgs {
     /// The subject, in MQTT's form: factory/line1/temp. With --queue, the queue.
     to: String,
     #[command(flatten)]
-    payload: Payload,
+    payload: PayloadArgs,
     /// It goes to the queue of this name, past all bindings.
     #[arg(long)]
     queue: bool,
@@ -31,7 +31,7 @@ pub(super) struct Publish {
     retain: bool,
     /// Only for who listens now.
     #[arg(long)]
-    live: bool,
+    transient: bool,
     /// Be a client of this protocol, instead of asking the API. User and password are ROBUST_USER and
     /// ROBUST_PASSWORD.
     #[arg(long, value_enum, conflicts_with_all = ["queue", "key", "headers", "retain", "live", "null"])]
@@ -47,14 +47,14 @@ fn header(text: &str) -> Result<(String, String), String> {
     Ok((name.to_owned(), value.to_owned()))
 }
 
-impl Publish {
+impl PublishArgs {
     /// Publishes it.
-    pub(super) fn run(&self, call: &Call) -> Result<(), Failure> {
+    pub(super) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
         let payload = self.payload.read()?;
         if let Some(protocol) = self.protocol {
-            let line = Line::new(protocol, self.address.as_deref(), call)?;
-            line.publish(&self.to, &payload.unwrap_or_default())?;
-            return call.printer.done(&format!("{} took the message", line.server()));
+            let endpoint = Endpoint::new(protocol, self.address.as_deref(), cx)?;
+            endpoint.publish(&self.to, &payload.unwrap_or_default())?;
+            return cx.printer.done(&format!("{} took the message", endpoint.server()));
         }
         let headers = self
             .headers
@@ -66,31 +66,31 @@ impl Publish {
             "key": self.key.as_ref().map(|key| json!({ "text": key })),
             "headers": headers.collect::<Vec<_>>(),
             "retain": self.retain,
-            "live": self.live,
+            "live": self.transient,
         });
-        let answer = call.api.send(Method::POST, &Resource::new(["messages"]), Some(&body))?;
-        if !call.printer.is_for_people() {
-            return call.printer.one(&answer);
+        let response = cx.api.send(Method::POST, &Resource::new(["messages"]), Some(&body))?;
+        if !cx.printer.is_table() {
+            return cx.printer.one(&response);
         }
-        let matched = answer.get("matched").and_then(Value::as_u64).unwrap_or(0);
-        call.printer.done(&format!("published; it reached {matched} subscriptions and queues"))
+        let matched = response.get("matched").and_then(Value::as_u64).unwrap_or(0);
+        cx.printer.done(&format!("published; it reached {matched} subscriptions and queues"))
     }
 }
 
 /// What to listen to.
 #[derive(Clone, Debug, Args)]
-pub(super) struct Tail {
+pub(super) struct TailArgs {
     /// A topic filter in MQTT's form: factory/+/temp, or factory/#.
     filter: String,
     /// Begin with the last values.
     #[arg(long, conflicts_with = "protocol")]
-    last_values: bool,
+    retained: bool,
     /// End after so many messages.
     #[arg(long, value_name = "N")]
     count: Option<u64>,
     /// How payloads are shown.
     #[arg(long = "as", value_enum, default_value_t, value_name = "LOOK")]
-    look: Look,
+    format: PayloadFormat,
     /// Be a client of this protocol, instead of asking the API. User and password are ROBUST_USER and
     /// ROBUST_PASSWORD.
     #[arg(long, value_enum)]
@@ -101,24 +101,24 @@ pub(super) struct Tail {
     address: Option<String>,
 }
 
-impl Tail {
+impl TailArgs {
     /// Listens until it is stopped.
-    pub(super) fn run(&self, call: &Call) -> Result<(), Failure> {
+    pub(super) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
         let mut left = self.count.unwrap_or(u64::MAX);
         if let Some(protocol) = self.protocol {
-            let line = Line::new(protocol, self.address.as_deref(), call)?;
-            return line.listen(&self.filter, &mut |payload| {
+            let endpoint = Endpoint::new(protocol, self.address.as_deref(), cx)?;
+            return endpoint.subscribe(&self.filter, &mut |payload| {
                 let event = json!({ "value": content(payload.to_vec()) });
-                call.printer.event(&event, || self.look.show_bytes(payload) + "\n")?;
+                cx.printer.event(&event, || self.format.show_bytes(payload) + "\n")?;
                 left = left.saturating_sub(1);
                 Ok(left > 0)
             });
         }
         let resource = Resource::new(["messages"])
             .with("filter", Some(&self.filter))
-            .with("last_values", self.last_values.then_some(true));
-        call.api.lines(&resource, &mut |message| {
-            call.printer.event(&message, || self.look.line(&message))?;
+            .with("last_values", self.retained.then_some(true));
+        cx.api.lines(&resource, &mut |message| {
+            cx.printer.event(&message, || self.format.line(&message))?;
             left = left.saturating_sub(1);
             Ok(left > 0)
         })

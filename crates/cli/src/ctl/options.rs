@@ -6,13 +6,13 @@ use std::time::Duration;
 use clap::{Args, ValueEnum};
 
 use super::client::{Client, Credentials, Server};
-use super::contexts::{Context, Contexts};
-use super::failure::Failure;
+use super::contexts::{Context, ContextStore};
+use super::failure::CliError;
 use super::secret::Secret;
 use super::units::time;
 
 /// The server that is asked where nobody names one.
-const HERE: &str = "http://127.0.0.1:8088";
+const DEFAULT_URL: &str = "http://127.0.0.1:8088";
 
 /// What goes with every command.
 #[derive(Clone, Debug, Args)]
@@ -32,7 +32,7 @@ pub(super) struct Options {
     pub(super) tenant_in: Option<String>,
     /// How to show the answer.
     #[arg(short, long, global = true, value_enum, default_value = "table", value_name = "FORM")]
-    pub(super) output: Form,
+    pub(super) output: OutputFormat,
     /// Ask again and again, every 2 s or as often as said: --watch=500ms.
     #[arg(
         short, long, global = true, value_name = "TIME", value_parser = time,
@@ -49,7 +49,7 @@ pub(super) struct Options {
 
 /// How an answer is shown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(super) enum Form {
+pub(super) enum OutputFormat {
     /// Columns for people.
     Table,
     /// More columns.
@@ -67,19 +67,19 @@ pub(super) enum Form {
 impl Options {
     /// Whether failures are written for programs.
     pub(super) fn prints_json(&self) -> bool {
-        matches!(self.output, Form::Json)
+        matches!(self.output, OutputFormat::Json)
     }
 
     /// The server and the login that the options, the environment and the context name.
     ///
     /// A token goes to the server that gave it and to no other: of an address that is given only a
     /// context of the same address counts.
-    pub(super) fn client(&self) -> Result<Client, Failure> {
-        let contexts = Contexts::load();
+    pub(super) fn client(&self) -> Result<Client, CliError> {
+        let contexts = ContextStore::load();
         let contexts = if self.url.is_some() { contexts.unwrap_or_default() } else { contexts? };
         let context = match &self.url {
             Some(url) => contexts.by_name.values().find(|known| known.url == *url),
-            None => contexts.pick(self.context.as_deref())?,
+            None => contexts.select(self.context.as_deref())?,
         };
         let credentials = from_environment()?
             .or_else(|| context?.token.clone().map(|token| Credentials::Token { token }));
@@ -91,28 +91,28 @@ impl Options {
         &self,
         context: Option<&Context>,
         credentials: Option<Credentials>,
-    ) -> Result<Client, Failure> {
+    ) -> Result<Client, CliError> {
         let known = context.map(|context| context.url.as_str());
         let server = Server {
-            url: self.url.as_deref().or(known).unwrap_or(HERE).to_owned(),
+            url: self.url.as_deref().or(known).unwrap_or(DEFAULT_URL).to_owned(),
             ca: self.ca.clone().or_else(|| context?.ca.clone()),
             timeout: self.timeout,
             tenant: self.tenant_in.clone(),
-            only_looks: self.watch.is_some(),
+            read_only: self.watch.is_some(),
         };
         Client::new(server, credentials)
     }
 }
 
 /// ROBUST_TOKEN, or ROBUST_USER with ROBUST_PASSWORD.
-fn from_environment() -> Result<Option<Credentials>, Failure> {
+fn from_environment() -> Result<Option<Credentials>, CliError> {
     if let Some(token) = Secret::from_environment("ROBUST_TOKEN") {
         return Ok(Some(Credentials::Token { token }));
     }
     let user = std::env::var("ROBUST_USER").ok().filter(|user| !user.is_empty());
     match (user, Secret::from_environment("ROBUST_PASSWORD")) {
         (Some(user), Some(password)) => Ok(Some(Credentials::Password { user, password })),
-        (Some(_), None) => Err(Failure::usage("ROBUST_USER is set without ROBUST_PASSWORD")
+        (Some(_), None) => Err(CliError::usage("ROBUST_USER is set without ROBUST_PASSWORD")
             .hint("`robust-ctl login` asks for the password and keeps a token")),
         (None, _) => Ok(None),
     }

@@ -7,58 +7,58 @@ use clap::builder::StyledStr;
 use clap::{Arg, Args, Command, CommandFactory};
 use clap_complete::Shell;
 
-use super::failure::{EXIT_CODES, Failure};
-use super::options::Form;
+use super::failure::{CliError, EXIT_CODES};
+use super::options::OutputFormat;
 use super::printer::Printer;
 
 const PROGRAM: &str = "robust-ctl";
 
 /// Which shell is helped.
 #[derive(Clone, Debug, Args)]
-pub(super) struct Completion {
+pub(super) struct CompletionArgs {
     /// The shell.
     shell: Shell,
 }
 
 /// Where the man pages go.
 #[derive(Clone, Debug, Args)]
-pub(super) struct Man {
+pub(super) struct ManArgs {
     /// Write one page for each command to this folder.
-    folder: Option<PathBuf>,
+    directory: Option<PathBuf>,
 }
 
-impl Completion {
+impl CompletionArgs {
     /// Prints the completions.
-    pub(super) fn run(self) -> Result<(), Failure> {
+    pub(super) fn run(self) -> Result<(), CliError> {
         let mut script = Vec::new();
-        clap_complete::generate(self.shell, &mut super::Command::command(), PROGRAM, &mut script);
-        Printer::new(Form::Table, false).raw(&script)
+        clap_complete::generate(self.shell, &mut super::Cli::command(), PROGRAM, &mut script);
+        Printer::new(OutputFormat::Table, false).raw(&script)
     }
 }
 
-impl Man {
+impl ManArgs {
     /// Prints the first page, or writes them all.
-    pub(super) fn run(self) -> Result<(), Failure> {
-        let command = super::Command::command();
-        if let Some(folder) = self.folder {
-            return std::fs::create_dir_all(&folder)
-                .and_then(|()| clap_mangen::generate_to(command, &folder))
-                .map_err(|error| Failure::here(folder.display(), error));
+    pub(super) fn run(self) -> Result<(), CliError> {
+        let command = super::Cli::command();
+        if let Some(directory) = self.directory {
+            return std::fs::create_dir_all(&directory)
+                .and_then(|()| clap_mangen::generate_to(command, &directory))
+                .map_err(|error| CliError::local(directory.display(), error));
         }
         let mut page = Vec::new();
         clap_mangen::Man::new(command)
             .render(&mut page)
-            .map_err(|error| Failure::here("the page cannot be written", error))?;
-        Printer::new(Form::Table, false).raw(&page)
+            .map_err(|error| CliError::local("the page cannot be written", error))?;
+        Printer::new(OutputFormat::Table, false).raw(&page)
     }
 }
 
 /// Prints the reference page.
-pub(super) fn reference() -> Result<(), Failure> {
-    Printer::new(Form::Table, false).raw(reference_page().as_bytes())
+pub(super) fn reference() -> Result<(), CliError> {
+    Printer::new(OutputFormat::Table, false).raw(reference_page().as_bytes())
 }
 
-const OPENING: &str = "\
+const INTRODUCTION: &str = "\
 # robust-ctl
 
 The administrator's command line. It asks a running server through its HTTP API, by default the one on
@@ -84,9 +84,9 @@ for it, or reads it with `--password-stdin` or `--password-file`.
 ";
 
 fn reference_page() -> String {
-    let mut program = super::Command::command();
+    let mut program = super::Cli::command();
     program.build();
-    let mut page = OPENING.to_owned();
+    let mut page = INTRODUCTION.to_owned();
     page.push_str("```text\n");
     page.push_str(EXIT_CODES);
     page.push_str("\n```\n\n## Options of all commands\n\n");
@@ -110,7 +110,7 @@ fn section(page: &mut String, command: &Command, above: &str) {
         return;
     }
     let about = command.get_long_about().or(command.get_about()).map(StyledStr::to_string);
-    let own = || command.get_arguments().filter(|argument| !is_everywhere(argument));
+    let own = || command.get_arguments().filter(|argument| !is_global(argument));
     let mut usage = name.clone();
     for argument in own().filter(|argument| argument.is_positional()) {
         let _ = write!(usage, " {argument}");
@@ -128,7 +128,7 @@ fn section(page: &mut String, command: &Command, above: &str) {
     }
 }
 
-fn is_everywhere(argument: &Arg) -> bool {
+fn is_global(argument: &Arg) -> bool {
     argument.is_global_set() || matches!(argument.get_id().as_str(), "help" | "version")
 }
 
@@ -170,7 +170,7 @@ mod tests {
 
     #[test]
     fn the_commands_make_sense_to_clap() {
-        super::super::Command::command().debug_assert();
+        super::super::Cli::command().debug_assert();
     }
 
     #[test]

@@ -8,12 +8,12 @@ use base64::prelude::BASE64_STANDARD;
 use clap::{Args, ValueEnum};
 use serde_json::{Value, json};
 
-use super::failure::Failure;
-use super::table::{harmless, instant};
+use super::failure::CliError;
+use super::table::{escape, instant};
 
 /// How a payload is shown.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
-pub(super) enum Look {
+pub(super) enum PayloadFormat {
     /// As text; what is no text in hexadecimal, with 0x in front.
     #[default]
     Text,
@@ -25,7 +25,7 @@ pub(super) enum Look {
     Base64,
 }
 
-impl Look {
+impl PayloadFormat {
     /// The text of what the server sends as `{"text": ..}`, `{"base64": ..}` or `null`.
     pub(super) fn show(self, content: &Value) -> String {
         let Some(bytes) = bytes_of(content) else { return "-".to_owned() };
@@ -39,10 +39,10 @@ impl Look {
             (Self::Hex, _) => hex(bytes),
             (Self::Base64, _) => BASE64_STANDARD.encode(bytes),
             (Self::Json, Ok(text)) => match serde_json::from_str::<Value>(text) {
-                Ok(value) => harmless(&value.to_string()),
-                Err(_) => harmless(text),
+                Ok(value) => escape(&value.to_string()),
+                Err(_) => escape(text),
             },
-            (Self::Text, Ok(text)) => harmless(text),
+            (Self::Text, Ok(text)) => escape(text),
             (Self::Text | Self::Json, Err(_)) => format!("0x{}", hex(bytes)),
         }
     }
@@ -51,11 +51,11 @@ impl Look {
     pub(super) fn line(self, message: &Value) -> String {
         let field = |name: &str| message.get(name).unwrap_or(&Value::Null);
         let time = field("time_ms").as_u64().map_or_else(|| "-".to_owned(), instant);
-        let subject = harmless(field("subject").as_str().unwrap_or("-"));
+        let subject = escape(field("subject").as_str().unwrap_or("-"));
         let value = self.show(field("value"));
         match field("missed").as_u64() {
             None | Some(0) => format!("{time}  {subject}  {value}\n"),
-            Some(missed) => format!("({missed} left out)\n{time}  {subject}  {value}\n"),
+            Some(dropped) => format!("({dropped} left out)\n{time}  {subject}  {value}\n"),
         }
     }
 }
@@ -90,7 +90,7 @@ pub(super) fn content(bytes: Vec<u8>) -> Value {
 /// Where a payload comes from.
 #[derive(Clone, Debug, Args)]
 #[group(multiple = false)]
-pub(super) struct Payload {
+pub(super) struct PayloadArgs {
     /// The payload [default: standard input]
     payload: Option<String>,
     /// The payload is in this file.
@@ -101,9 +101,9 @@ pub(super) struct Payload {
     null: bool,
 }
 
-impl Payload {
+impl PayloadArgs {
     /// Its bytes; `None` for no payload.
-    pub(super) fn read(&self) -> Result<Option<Vec<u8>>, Failure> {
+    pub(super) fn read(&self) -> Result<Option<Vec<u8>>, CliError> {
         if self.null {
             return Ok(None);
         }
@@ -112,11 +112,11 @@ impl Payload {
         }
         if let Some(path) = &self.file {
             let bytes = std::fs::read(path);
-            return bytes.map(Some).map_err(|error| Failure::here(path.display(), error));
+            return bytes.map(Some).map_err(|error| CliError::local(path.display(), error));
         }
         let mut bytes = Vec::new();
         let read = io::stdin().lock().read_to_end(&mut bytes);
-        read.map(|_| Some(bytes)).map_err(|error| Failure::here("standard input", error))
+        read.map(|_| Some(bytes)).map_err(|error| CliError::local("standard input", error))
     }
 }
 
@@ -127,13 +127,13 @@ mod tests {
     #[test]
     fn a_payload_is_shown_as_asked() {
         let text = json!({ "text": "{ \"a\": 1 }\u{7}" });
-        assert_eq!(Look::Text.show(&text), "{ \"a\": 1 }\\u{7}");
-        assert_eq!(Look::Json.show(&json!({ "text": "{ \"a\": 1 }" })), r#"{"a":1}"#);
-        assert_eq!(Look::Hex.show(&json!({ "text": "az" })), "617a");
+        assert_eq!(PayloadFormat::Text.show(&text), "{ \"a\": 1 }\\u{7}");
+        assert_eq!(PayloadFormat::Json.show(&json!({ "text": "{ \"a\": 1 }" })), r#"{"a":1}"#);
+        assert_eq!(PayloadFormat::Hex.show(&json!({ "text": "az" })), "617a");
         let binary = content(vec![0xff, 0]);
         assert_eq!(binary, json!({ "base64": "/wA=" }));
-        assert_eq!(Look::Text.show(&binary), "0xff00");
-        assert_eq!(Look::Base64.show(&binary), "/wA=");
-        assert_eq!(Look::Text.show(&Value::Null), "-");
+        assert_eq!(PayloadFormat::Text.show(&binary), "0xff00");
+        assert_eq!(PayloadFormat::Base64.show(&binary), "/wA=");
+        assert_eq!(PayloadFormat::Text.show(&Value::Null), "-");
     }
 }

@@ -8,23 +8,23 @@ use std::time::Duration;
 use clap::Args;
 use serde_json::{Value, json};
 
-use super::call::Call;
+use super::call::CommandContext;
 use super::client::Resource;
-use super::failure::Failure;
+use super::failure::CliError;
 use super::table::{Column, text};
 use super::units;
 
 /// Functions that are listed.
-const SHOWN: usize = 25;
+const MAX_FUNCTIONS: usize = 25;
 
 const FUNCTIONS: &[Column] = &[text("itself"), text("with_calls"), text("function")];
 
 /// How to look, and where the stacks go.
 #[derive(Clone, Debug, Args)]
-pub(super) struct Profile {
+pub(super) struct ProfileArgs {
     /// Look for so long, 5m at most.
     #[arg(long = "for", value_name = "TIME", value_parser = units::time, default_value = "10s")]
-    lasts: Duration,
+    duration: Duration,
     /// Write all stacks to this file, a line for each, as speedscope.app and flamegraph.pl read them.
     #[arg(long, value_name = "FILE")]
     file: Option<PathBuf>,
@@ -33,30 +33,30 @@ pub(super) struct Profile {
 /// A stack: how often it was seen, and the thread with the functions.
 type Stack<'a> = (u64, Vec<&'a str>);
 
-impl Profile {
+impl ProfileArgs {
     /// Does it.
-    pub(super) fn run(&self, call: &Call) -> Result<(), Failure> {
-        let seconds = self.lasts.as_secs().max(1);
+    pub(super) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
+        let seconds = self.duration.as_secs().max(1);
         let resource = Resource::new(["profile"]).with("seconds", Some(seconds));
         let mut profile = Value::Null;
-        call.api.lines(&resource, &mut |line| {
+        cx.api.lines(&resource, &mut |line| {
             profile = line;
             Ok(false)
         })?;
         let stacks = read(&profile);
         if let Some(file) = &self.file {
-            let failed = |error| Failure::here(file.display(), error);
+            let failed = |error| CliError::local(file.display(), error);
             std::fs::write(file, folded(&stacks)).map_err(failed)?;
         }
-        if !call.printer.is_for_people() {
-            return call.printer.one(&profile);
+        if !cx.printer.is_table() {
+            return cx.printer.one(&profile);
         }
         let samples: u64 = stacks.iter().map(|(samples, _)| samples).sum();
-        call.printer.list(&functions(&stacks, samples), FUNCTIONS)?;
+        cx.printer.list(&functions(&stacks, samples), FUNCTIONS)?;
         // 99 looks for each second of processor time.
         #[expect(clippy::cast_precision_loss, reason = "a percentage for people")]
         let busy = samples as f64 / 0.99 / seconds as f64;
-        call.printer.remark(&format!("{samples} samples: {busy:.0} % of one processor"))
+        cx.printer.note(&format!("{samples} samples: {busy:.0} % of one processor"))
     }
 }
 
@@ -97,8 +97,8 @@ fn functions(stacks: &[Stack<'_>], samples: u64) -> Vec<Value> {
     seen.sort_by_key(|(_, counts)| std::cmp::Reverse(*counts));
     #[expect(clippy::cast_precision_loss, reason = "a percentage for people")]
     let share = |part: u64| format!("{:.1} %", part as f64 * 100.0 / samples.max(1) as f64);
-    let row = |(function, (itself, with_calls)): (&str, (u64, u64))| json!({ "itself": share(itself), "with_calls": share(with_calls), "function": function });
-    seen.into_iter().take(SHOWN).map(row).collect()
+    let row = |(function, (own, total)): (&str, (u64, u64))| json!({ "itself": share(own), "with_calls": share(total), "function": function });
+    seen.into_iter().take(MAX_FUNCTIONS).map(row).collect()
 }
 
 #[cfg(test)]

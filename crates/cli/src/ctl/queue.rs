@@ -4,18 +4,18 @@ use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 use ureq::http::Method;
 
-use super::call::{Call, Part};
+use super::call::{CommandContext, ListArgs};
 use super::client::Resource;
-use super::failure::Failure;
-use super::payload::Look;
+use super::failure::CliError;
+use super::payload::PayloadFormat;
 use super::table::{Column, bytes, count, span, text, time};
 use super::units::{size, time_limit};
 
 /// What can be done with queues.
 #[derive(Clone, Debug, Subcommand)]
-pub(super) enum Verb {
+pub(super) enum QueueCommand {
     /// List the queues.
-    List(Part),
+    List(ListArgs),
     /// Show a queue.
     Show {
         /// The queue.
@@ -32,7 +32,7 @@ pub(super) enum Verb {
         #[arg(long)]
         auto_delete: bool,
         #[command(flatten)]
-        limits: Limits,
+        limits: QueueLimits,
     },
     /// Delete a queue and what waits in it.
     Delete {
@@ -59,13 +59,13 @@ pub(super) enum Verb {
         limit: u32,
         /// How payloads are shown.
         #[arg(long = "as", value_enum, default_value_t, value_name = "LOOK")]
-        look: Look,
+        format: PayloadFormat,
     },
 }
 
 /// What a queue keeps.
 #[derive(Clone, Debug, Args)]
-pub(super) struct Limits {
+pub(super) struct QueueLimits {
     /// Drop the oldest messages beyond this number.
     #[arg(long, value_name = "N")]
     max_messages: Option<u64>,
@@ -82,9 +82,9 @@ pub(super) struct Limits {
 
 /// What can be done with spaces (AMQP exchanges).
 #[derive(Clone, Debug, Subcommand)]
-pub(super) enum Spaces {
+pub(super) enum ExchangeCommand {
     /// List the spaces.
-    List(Part),
+    List(ListArgs),
     /// Show a space.
     Show {
         /// The space.
@@ -99,14 +99,14 @@ pub(super) enum Spaces {
 
 /// What can be done with bindings.
 #[derive(Clone, Debug, Subcommand)]
-pub(super) enum Bindings {
+pub(super) enum BindingCommand {
     /// List the bindings.
     List {
         /// Only those that lead to this queue.
         #[arg(long, value_name = "QUEUE")]
         queue: Option<String>,
         #[command(flatten)]
-        part: Part,
+        part: ListArgs,
     },
     /// Lead what is published to matching subjects, through any protocol, to a queue.
     Create {
@@ -136,7 +136,7 @@ const QUEUES: &[Column] = &[
     span("message_ttl_ms").wide(),
 ];
 const MESSAGES: &[Column] = &[time("time_ms"), text("subject"), text("redelivered"), text("value")];
-const SPACES: &[Column] = &[
+const EXCHANGES: &[Column] = &[
     text("name"),
     text("kind"),
     text("durable"),
@@ -154,13 +154,13 @@ const BINDINGS: &[Column] = &[
     text("durable").wide(),
 ];
 
-impl Verb {
+impl QueueCommand {
     /// Does it.
-    pub(super) fn run(&self, call: &Call) -> Result<(), Failure> {
+    pub(super) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
         let at = |name: &str| Resource::new(["queues", name]);
         match self {
-            Self::List(part) => call.list(&Resource::new(["queues"]), part, QUEUES),
-            Self::Show { name } => call.show(&at(name)),
+            Self::List(part) => cx.list(&Resource::new(["queues"]), part, QUEUES),
+            Self::Show { name } => cx.show(&at(name)),
             Self::Create { name, transient, auto_delete, limits } => {
                 let body = json!({
                     "durable": !transient,
@@ -170,61 +170,61 @@ impl Verb {
                     "refuse_when_full": limits.refuse_when_full,
                     "message_ttl_ms": limits.max_age,
                 });
-                call.change(Method::PUT, &at(name), Some(&body), &format!("made queue {name}"))
+                cx.change(Method::PUT, &at(name), Some(&body), &format!("made queue {name}"))
             }
             Self::Delete { name, if_unused, if_empty } => {
                 let only = at(name).with("if_unused", if_unused.then_some(true));
                 let only = only.with("if_empty", if_empty.then_some(true));
-                call.delete(&only, &format!("queue {name}"))
+                cx.delete(&only, &format!("queue {name}"))
             }
             Self::Purge { name } => {
-                call.make_sure(&format!("remove all messages of queue {name}"))?;
-                call.purge(&Resource::new(["queues", name, "purge"]), &json!({}), "messages")
+                cx.confirm(&format!("remove all messages of queue {name}"))?;
+                cx.purge(&Resource::new(["queues", name, "purge"]), &json!({}), "messages")
             }
-            Self::Peek { name, limit, look } => {
+            Self::Peek { name, limit, format } => {
                 let messages = Resource::new(["queues", name, "messages"]);
-                let mut page = call.api.get(&messages.with("limit", Some(limit)))?;
+                let mut page = cx.api.get(&messages.with("limit", Some(limit)))?;
                 let Some(Value::Array(mut items)) = page.get_mut("items").map(Value::take) else {
-                    return Err(Failure::here("the answer", "it holds no list"));
+                    return Err(CliError::local("the answer", "it holds no list"));
                 };
-                if !call.printer.is_whole() {
+                if !cx.printer.is_structured() {
                     for item in &mut items {
-                        item["value"] = json!(look.show(&item["value"]));
+                        item["value"] = json!(format.show(&item["value"]));
                     }
                 }
-                call.printer.list(&items, MESSAGES)
+                cx.printer.list(&items, MESSAGES)
             }
         }
     }
 }
 
-impl Spaces {
+impl ExchangeCommand {
     /// Does it.
-    pub(super) fn run(&self, call: &Call) -> Result<(), Failure> {
+    pub(super) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
         let at = |name: &str| Resource::new(["spaces", name]);
         match self {
-            Self::List(part) => call.list(&Resource::new(["spaces"]), part, SPACES),
-            Self::Show { name } => call.show(&at(name)),
-            Self::Delete { name } => call.delete(&at(name), &format!("space {name}")),
+            Self::List(part) => cx.list(&Resource::new(["spaces"]), part, EXCHANGES),
+            Self::Show { name } => cx.show(&at(name)),
+            Self::Delete { name } => cx.delete(&at(name), &format!("space {name}")),
         }
     }
 }
 
-impl Bindings {
+impl BindingCommand {
     /// Does it.
-    pub(super) fn run(&self, call: &Call) -> Result<(), Failure> {
+    pub(super) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
         let all = Resource::new(["bindings"]);
         match self {
             Self::List { queue, part } => {
-                call.list(&all.with("queue", queue.as_ref()), part, BINDINGS)
+                cx.list(&all.with("queue", queue.as_ref()), part, BINDINGS)
             }
             Self::Create { queue, filter } => {
                 let body = json!({ "queue": queue, "filter": filter });
                 let done = format!("{filter} leads to queue {queue}");
-                call.change(Method::POST, &all, Some(&body), &done)
+                cx.change(Method::POST, &all, Some(&body), &done)
             }
             Self::Delete { id } => {
-                call.delete(&Resource::new(["bindings", id]), &format!("binding {id}"))
+                cx.delete(&Resource::new(["bindings", id]), &format!("binding {id}"))
             }
         }
     }

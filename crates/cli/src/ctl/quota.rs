@@ -4,17 +4,17 @@ use clap::{Args, Subcommand};
 use serde_json::{Map, Value};
 use ureq::http::Method;
 
-use super::call::{Call, Part};
+use super::call::{CommandContext, ListArgs};
 use super::client::Resource;
-use super::failure::Failure;
+use super::failure::CliError;
 use super::table::{Column, text};
 use super::units::{count_limit, size_limit};
 
 /// What can be done with quotas.
 #[derive(Clone, Debug, Subcommand)]
-pub(super) enum Verb {
+pub(super) enum QuotaCommand {
     /// List the quotas that differ from what holds for everyone.
-    List(Part),
+    List(ListArgs),
     /// Show one.
     Show {
         /// Whose: user:NAME, role:NAME or tenant:NAME.
@@ -25,7 +25,7 @@ pub(super) enum Verb {
         /// Whose: user:NAME, role:NAME or tenant:NAME (all its users together).
         id: String,
         #[command(flatten)]
-        limits: Limits,
+        limits: QuotaLimits,
     },
     /// Let someone take what everyone may.
     Delete {
@@ -36,7 +36,7 @@ pub(super) enum Verb {
 
 /// What may be taken. `none` takes a limit away.
 #[derive(Clone, Debug, Args)]
-pub(super) struct Limits {
+pub(super) struct QuotaLimits {
     /// Connections at a time.
     #[arg(long, value_name = "N", value_parser = count_limit)]
     connections: Option<Value>,
@@ -54,67 +54,67 @@ pub(super) struct Limits {
     stored_bytes: Option<Value>,
     /// Times that a client connects in a minute.
     #[arg(long, value_name = "N", value_parser = count_limit)]
-    connects: Option<Value>,
+    connects_per_minute: Option<Value>,
     /// Subscriptions of a connection.
     #[arg(long, value_name = "N", value_parser = count_limit)]
     subscriptions: Option<Value>,
     /// Messages that a connection publishes in a second.
     #[arg(long, value_name = "N", value_parser = count_limit)]
-    messages_in: Option<Value>,
+    messages_in_per_second: Option<Value>,
     /// Bytes that a connection sends in a second.
     #[arg(long, value_name = "SIZE", value_parser = size_limit)]
-    bytes_in: Option<Value>,
+    bytes_in_per_second: Option<Value>,
     /// Messages that a connection is sent in a second.
     #[arg(long, value_name = "N", value_parser = count_limit)]
-    messages_out: Option<Value>,
+    messages_out_per_second: Option<Value>,
     /// Bytes that a connection is sent in a second.
     #[arg(long, value_name = "SIZE", value_parser = size_limit)]
-    bytes_out: Option<Value>,
+    bytes_out_per_second: Option<Value>,
 }
 
 const QUOTAS: &[Column] = &[text("id"), text("limits")];
 
-impl Limits {
+impl QuotaLimits {
     /// What is there, but for what is named.
-    fn change(&self, present: &mut Map<String, Value>) {
+    fn apply_to(&self, current: &mut Map<String, Value>) {
         let named = [
             ("connections", &self.connections),
             ("sessions", &self.sessions),
             ("streams", &self.streams),
             ("queues", &self.queues),
             ("stored_bytes", &self.stored_bytes),
-            ("connects", &self.connects),
+            ("connects", &self.connects_per_minute),
             ("subscriptions", &self.subscriptions),
-            ("messages_in", &self.messages_in),
-            ("bytes_in", &self.bytes_in),
-            ("messages_out", &self.messages_out),
-            ("bytes_out", &self.bytes_out),
+            ("messages_in", &self.messages_in_per_second),
+            ("bytes_in", &self.bytes_in_per_second),
+            ("messages_out", &self.messages_out_per_second),
+            ("bytes_out", &self.bytes_out_per_second),
         ];
         for (name, limit) in named {
             match limit {
-                Some(Value::Null) => drop(present.remove(name)),
-                Some(limit) => drop(present.insert(name.to_owned(), limit.clone())),
+                Some(Value::Null) => drop(current.remove(name)),
+                Some(limit) => drop(current.insert(name.to_owned(), limit.clone())),
                 None => {}
             }
         }
     }
 }
 
-impl Verb {
+impl QuotaCommand {
     /// Does it.
-    pub(super) fn run(&self, call: &Call) -> Result<(), Failure> {
+    pub(super) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
         let at = |id: &str| Resource::new(["quotas", id]);
         match self {
-            Self::List(part) => call.list(&Resource::new(["quotas"]), part, QUOTAS),
-            Self::Show { id } => call.show(&at(id)),
+            Self::List(part) => cx.list(&Resource::new(["quotas"]), part, QUOTAS),
+            Self::Show { id } => cx.show(&at(id)),
             Self::Set { id, limits } => {
-                let quota = call.api.get(&at(id))?;
-                let mut present = quota["limits"].as_object().cloned().unwrap_or_default();
-                limits.change(&mut present);
+                let quota = cx.api.get(&at(id))?;
+                let mut current = quota["limits"].as_object().cloned().unwrap_or_default();
+                limits.apply_to(&mut current);
                 let done = format!("the quota of {id} is set");
-                call.change(Method::PUT, &at(id), Some(&present), &done)
+                cx.change(Method::PUT, &at(id), Some(&current), &done)
             }
-            Self::Delete { id } => call.delete(&at(id), &format!("the quota of {id}")),
+            Self::Delete { id } => cx.delete(&at(id), &format!("the quota of {id}")),
         }
     }
 }

@@ -5,16 +5,16 @@ use std::time::Duration;
 use clap::Args;
 use serde_json::{Value, json};
 
-use super::call::Call;
+use super::call::CommandContext;
 use super::client::Resource;
-use super::failure::Failure;
-use super::payload::Look;
+use super::failure::CliError;
+use super::payload::PayloadFormat;
 use super::table::{Column, text, time};
 use super::units;
 
 /// Which records are shown, and how.
 #[derive(Clone, Debug, Args)]
-pub(super) struct Records {
+pub(super) struct RecordsArgs {
     /// The stream.
     stream: String,
     /// The partition.
@@ -34,7 +34,7 @@ pub(super) struct Records {
     limit: u32,
     /// How payloads are shown.
     #[arg(long = "as", value_enum, default_value_t, value_name = "LOOK")]
-    look: Look,
+    format: PayloadFormat,
     /// Go on with what comes.
     #[arg(short, long)]
     follow: bool,
@@ -46,9 +46,9 @@ const COLUMNS: &[Column] =
 /// The longest wait for a record in one request.
 const WAIT: Duration = Duration::from_secs(15);
 
-impl Records {
+impl RecordsArgs {
     /// Shows them.
-    pub(super) fn run(&self, call: &Call) -> Result<(), Failure> {
+    pub(super) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
         let at = |offset| {
             Resource::new(["streams", &self.stream, "records"])
                 .with("partition", Some(self.partition))
@@ -56,33 +56,33 @@ impl Records {
         };
         let first = at(self.offset).with("time", self.time).with("last", self.last);
         let first = if self.last.is_none() { first.with("limit", Some(self.limit)) } else { first };
-        let mut page = call.api.get(&first)?;
+        let mut page = cx.api.get(&first)?;
         if !self.follow {
-            return self.show(call, &items(&mut page));
+            return self.show(cx, &items(&mut page));
         }
         loop {
             for record in items(&mut page) {
-                call.printer.event(&record, || self.look.line(&record))?;
+                cx.printer.event(&record, || self.format.line(&record))?;
             }
             let next = page.get("next").and_then(Value::as_u64);
             // The answer has to come before the patience ends.
-            let wait = WAIT.min(call.api.timeout() / 2).as_millis();
-            page = call.api.get(&at(next).with("wait", Some(wait)))?;
+            let wait = WAIT.min(cx.api.timeout() / 2).as_millis();
+            page = cx.api.get(&at(next).with("wait", Some(wait)))?;
         }
     }
 
-    fn show(&self, call: &Call, items: &[Value]) -> Result<(), Failure> {
-        if call.printer.is_whole() {
-            return call.printer.list(items, COLUMNS);
+    fn show(&self, cx: &CommandContext, items: &[Value]) -> Result<(), CliError> {
+        if cx.printer.is_structured() {
+            return cx.printer.list(items, COLUMNS);
         }
         let shown = items.iter().map(|record| {
             let mut shown = record.clone();
             for name in ["key", "value"] {
-                shown[name] = json!(self.look.show(&record[name]));
+                shown[name] = json!(self.format.show(&record[name]));
             }
             shown
         });
-        call.printer.list(&shown.collect::<Vec<_>>(), COLUMNS)
+        cx.printer.list(&shown.collect::<Vec<_>>(), COLUMNS)
     }
 }
 

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use clap::Args;
 use serde::{Deserialize, Serialize};
 
-use super::failure::{Failure, Kind};
+use super::failure::{CliError, ErrorClass};
 
 /// Text that is not shown.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -51,35 +51,35 @@ pub(super) struct PasswordSource {
 
 impl PasswordSource {
     /// The password for `user`: as the options say, else ROBUST_PASSWORD, else asked for.
-    pub(super) fn known(&self, user: &str) -> Result<Secret, Failure> {
-        match self.given()? {
+    pub(super) fn read_existing(&self, user: &str) -> Result<Secret, CliError> {
+        match self.read_from_options()? {
             Some(password) => Ok(password),
             None => match Secret::from_environment("ROBUST_PASSWORD") {
                 Some(password) => Ok(password),
-                None => ask(&format!("Password of {user}: ")),
+                None => prompt(&format!("Password of {user}: ")),
             },
         }
     }
 
     /// A new password for `user`: as the options say, else asked for twice.
-    pub(super) fn new_one(&self, user: &str) -> Result<Secret, Failure> {
-        if let Some(password) = self.given()? {
+    pub(super) fn read_new(&self, user: &str) -> Result<Secret, CliError> {
+        if let Some(password) = self.read_from_options()? {
             return Ok(password);
         }
-        let password = ask(&format!("New password of {user}: "))?;
-        if ask("Once more: ")? != password {
-            return Err(Failure::usage("the two passwords are not the same"));
+        let password = prompt(&format!("New password of {user}: "))?;
+        if prompt("Once more: ")? != password {
+            return Err(CliError::usage("the two passwords are not the same"));
         }
         Ok(password)
     }
 
-    fn given(&self) -> Result<Option<Secret>, Failure> {
+    fn read_from_options(&self) -> Result<Option<Secret>, CliError> {
         if self.password_stdin {
             return first_line(io::stdin().lock(), "standard input").map(Some);
         }
         let Some(path) = &self.password_file else { return Ok(None) };
         let name = path.display().to_string();
-        let file = std::fs::File::open(path).map_err(|error| Failure::here(&name, error))?;
+        let file = std::fs::File::open(path).map_err(|error| CliError::local(&name, error))?;
         first_line(io::BufReader::new(file), &name).map(Some)
     }
 }
@@ -87,27 +87,30 @@ impl PasswordSource {
 /// Longest password that is read.
 const BYTES_MAX: u64 = 4096;
 
-fn first_line(source: impl BufRead, name: &str) -> Result<Secret, Failure> {
+fn first_line(source: impl BufRead, name: &str) -> Result<Secret, CliError> {
     let mut line = String::new();
     io::Read::take(source, BYTES_MAX)
         .read_line(&mut line)
-        .map_err(|error| Failure::here(name, error))?;
+        .map_err(|error| CliError::local(name, error))?;
     let password = line.trim_end_matches(['\r', '\n']);
     if password.is_empty() {
-        return Err(Failure::usage(format!("{name} holds no password in its first line")));
+        return Err(CliError::usage(format!("{name} holds no password in its first line")));
     }
     Ok(Secret(password.to_owned()))
 }
 
-fn ask(question: &str) -> Result<Secret, Failure> {
+fn prompt(question: &str) -> Result<Secret, CliError> {
     if !io::stdin().is_terminal() {
-        return Err(Failure::new(Kind::Usage, "a password is needed, and nobody can be asked")
-            .hint("pass it with --password-stdin or --password-file"));
+        return Err(CliError::new(
+            ErrorClass::Usage,
+            "a password is needed, and nobody can be asked",
+        )
+        .hint("pass it with --password-stdin or --password-file"));
     }
     let password = rpassword::prompt_password(question)
-        .map_err(|error| Failure::here("the terminal", error))?;
+        .map_err(|error| CliError::local("the terminal", error))?;
     if password.is_empty() {
-        return Err(Failure::usage("the password is empty"));
+        return Err(CliError::usage("the password is empty"));
     }
     Ok(Secret(password))
 }
@@ -121,6 +124,6 @@ mod tests {
         let secret = first_line("se cret \r\nmore".as_bytes(), "x").unwrap();
         assert_eq!(secret.expose(), "se cret ");
         assert_eq!(format!("{secret:?}"), "(secret)");
-        assert_eq!(first_line("\n".as_bytes(), "x").unwrap_err().kind, Kind::Usage);
+        assert_eq!(first_line("\n".as_bytes(), "x").unwrap_err().kind, ErrorClass::Usage);
     }
 }

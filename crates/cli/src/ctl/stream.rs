@@ -4,17 +4,17 @@ use clap::{Args, Subcommand};
 use serde_json::{Map, Value, json};
 use ureq::http::Method;
 
-use super::call::{Call, Part};
+use super::call::{CommandContext, ListArgs};
 use super::client::Resource;
-use super::failure::Failure;
+use super::failure::CliError;
 use super::table::{Column, bytes, count, span, text};
 use super::units::{count_limit, size_limit, time_limit};
 
 /// What can be done with streams.
 #[derive(Clone, Debug, Subcommand)]
-pub(super) enum Verb {
+pub(super) enum StreamCommand {
     /// List the streams.
-    List(Part),
+    List(ListArgs),
     /// Show a stream and its partitions.
     Show {
         /// The stream.
@@ -34,14 +34,14 @@ pub(super) enum Verb {
         #[arg(long, value_parser = ["durable", "async", "memory"], default_value = "durable")]
         durability: String,
         #[command(flatten)]
-        limits: Limits,
+        limits: RetentionArgs,
     },
     /// Change what a stream keeps; what is not named stays as it is.
     Alter {
         /// The stream.
         name: String,
         #[command(flatten)]
-        limits: Limits,
+        limits: RetentionArgs,
     },
     /// Delete a stream and its records.
     Delete {
@@ -69,7 +69,7 @@ pub(super) enum Verb {
 
 /// What a stream keeps. `none` takes a limit away.
 #[derive(Clone, Debug, Args)]
-pub(super) struct Limits {
+pub(super) struct RetentionArgs {
     /// Drop records of this age: 7d.
     #[arg(long, value_name = "TIME", value_parser = time_limit)]
     max_age: Option<Value>,
@@ -96,13 +96,13 @@ pub(super) struct Limits {
     max_message_bytes: Option<Value>,
     /// Hold so much beyond the limits for a session or queue that awaits it.
     #[arg(long, value_name = "SIZE", value_parser = size_limit)]
-    held_bytes: Option<Value>,
+    max_pinned_bytes: Option<Value>,
     /// Hold it for so long.
     #[arg(long, value_name = "TIME", value_parser = time_limit)]
-    held_age: Option<Value>,
+    max_pinned_age: Option<Value>,
 }
 
-impl Limits {
+impl RetentionArgs {
     /// What was given, under the API's names.
     fn to_json(&self) -> Map<String, Value> {
         let given = [
@@ -114,8 +114,8 @@ impl Limits {
             ("until_consumed", self.until_consumed.map(Value::from)),
             ("cleanup", self.cleanup.clone().map(Value::from)),
             ("max_message_bytes", self.max_message_bytes.clone()),
-            ("held_bytes", self.held_bytes.clone()),
-            ("held_age_ms", self.held_age.clone()),
+            ("held_bytes", self.max_pinned_bytes.clone()),
+            ("held_age_ms", self.max_pinned_age.clone()),
         ];
         given.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?))).collect()
     }
@@ -134,7 +134,7 @@ const COLUMNS: &[Column] = &[
     text("view").wide(),
 ];
 
-const LOGS: &[Column] = &[
+const PARTITIONS: &[Column] = &[
     text("partition"),
     count("first"),
     count("end"),
@@ -143,13 +143,13 @@ const LOGS: &[Column] = &[
     bytes("held_bytes"),
 ];
 
-impl Verb {
+impl StreamCommand {
     /// Does it.
-    pub(super) fn run(&self, call: &Call) -> Result<(), Failure> {
+    pub(super) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
         let at = |name: &str| Resource::new(["streams", name]);
         match self {
-            Self::List(part) => call.list(&Resource::new(["streams"]), part, COLUMNS),
-            Self::Show { name } => call.show_with(&at(name), "logs", LOGS),
+            Self::List(part) => cx.list(&Resource::new(["streams"]), part, COLUMNS),
+            Self::Show { name } => cx.show_with(&at(name), "logs", PARTITIONS),
             Self::Create { name, filters, partitions, durability, limits } => {
                 let body = json!({
                     "filters": filters,
@@ -157,26 +157,26 @@ impl Verb {
                     "durability": durability,
                     "retention": limits.to_json(),
                 });
-                call.change(Method::PUT, &at(name), Some(&body), &format!("made stream {name}"))
+                cx.change(Method::PUT, &at(name), Some(&body), &format!("made stream {name}"))
             }
             Self::Alter { name, limits } => {
                 let changes = limits.to_json();
                 if changes.is_empty() {
-                    return Err(Failure::usage("nothing is to be changed")
+                    return Err(CliError::usage("nothing is to be changed")
                         .hint("name a limit, such as --max-age 7d"));
                 }
-                call.change(
+                cx.change(
                     Method::PATCH,
                     &at(name),
                     Some(&changes),
                     &format!("changed stream {name}"),
                 )
             }
-            Self::Delete { name } => call.delete(&at(name), &format!("stream {name}")),
+            Self::Delete { name } => cx.delete(&at(name), &format!("stream {name}")),
             Self::Purge { name, partition, below, filter, keep } => {
-                call.make_sure(&format!("remove records of stream {name} for good"))?;
+                cx.confirm(&format!("remove records of stream {name} for good"))?;
                 let body = json!({ "partition": partition, "below": below, "filter": filter, "keep": keep });
-                call.purge(&Resource::new(["streams", name, "purge"]), &body, "records")
+                cx.purge(&Resource::new(["streams", name, "purge"]), &body, "records")
             }
         }
     }

@@ -4,29 +4,29 @@ use clap::{Args, Subcommand};
 use serde_json::json;
 use ureq::http::Method;
 
-use super::call::{Call, Part};
+use super::call::{CommandContext, ListArgs};
 use super::client::Resource;
-use super::failure::Failure;
-use super::payload::Look;
+use super::failure::CliError;
+use super::payload::PayloadFormat;
 use super::table::{Column, count, text, time};
 
 /// What can be done with subjects.
 #[derive(Clone, Debug, Subcommand)]
-pub(super) enum Verb {
+pub(super) enum SubjectCommand {
     /// List subjects that have records, and where these are.
-    List(Which),
+    List(SubjectSelection),
 }
 
 /// What can be done with last values (MQTT retained messages).
 #[derive(Clone, Debug, Subcommand)]
-pub(super) enum LastValues {
+pub(super) enum RetainedCommand {
     /// List last values.
     List {
         #[command(flatten)]
-        which: Which,
+        selection: SubjectSelection,
         /// How payloads are shown.
         #[arg(long = "as", value_enum, default_value_t, value_name = "LOOK")]
-        look: Look,
+        format: PayloadFormat,
     },
     /// Forget the last value of a subject.
     Delete {
@@ -37,47 +37,52 @@ pub(super) enum LastValues {
 
 /// Which subjects are listed.
 #[derive(Clone, Debug, Args)]
-pub(super) struct Which {
+pub(super) struct SubjectSelection {
     /// Only those that match this topic filter in MQTT's form.
     filter: Option<String>,
     #[command(flatten)]
-    part: Part,
+    part: ListArgs,
 }
 
 const SUBJECTS: &[Column] =
     &[text("name"), text("stream"), text("partition"), count("first"), count("last")];
-const VALUES: &[Column] = &[text("subject"), time("time_ms"), text("value")];
+const RETAINED: &[Column] = &[text("subject"), time("time_ms"), text("value")];
 
-impl Which {
-    fn of(&self, noun: &str) -> Resource {
-        Resource::new([noun]).with("filter", self.filter.as_ref())
+impl SubjectSelection {
+    fn resource(&self, collection: &str) -> Resource {
+        Resource::new([collection]).with("filter", self.filter.as_ref())
     }
 }
 
-impl Verb {
+impl SubjectCommand {
     /// Does it.
-    pub(super) fn run(&self, call: &Call) -> Result<(), Failure> {
-        let Self::List(which) = self;
-        call.list(&which.of("subjects"), &which.part, SUBJECTS)
+    pub(super) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
+        let Self::List(selection) = self;
+        cx.list(&selection.resource("subjects"), &selection.part, SUBJECTS)
     }
 }
 
-impl LastValues {
+impl RetainedCommand {
     /// Does it.
-    pub(super) fn run(&self, call: &Call) -> Result<(), Failure> {
+    pub(super) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
         match self {
-            Self::List { which, look } => {
+            Self::List { selection, format } => {
                 let show = |value: &mut serde_json::Value| {
-                    value["value"] = json!(look.show(&value["value"]));
+                    value["value"] = json!(format.show(&value["value"]));
                 };
-                call.list_shown(&which.of("last-values"), &which.part, VALUES, show)
+                cx.list_formatted(
+                    &selection.resource("last-values"),
+                    &selection.part,
+                    RETAINED,
+                    show,
+                )
             }
             Self::Delete { subject } => {
-                call.make_sure(&format!("forget the last value of {subject}"))?;
+                cx.confirm(&format!("forget the last value of {subject}"))?;
                 // An empty message is how any client does it.
                 let body = json!({ "subject": subject, "value": { "text": "" }, "retain": true });
                 let done = format!("{subject} has no last value any more");
-                call.change(Method::POST, &Resource::new(["messages"]), Some(&body), &done)
+                cx.change(Method::POST, &Resource::new(["messages"]), Some(&body), &done)
             }
         }
     }

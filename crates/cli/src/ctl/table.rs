@@ -129,7 +129,7 @@ fn flatten(name: &str, value: &Value, found: &mut Vec<(String, String)>) {
     let Value::Object(fields) = value else {
         let (name, text) = match (name.rsplit_once('_'), value.as_u64()) {
             (Some((_, "bytes")), Some(bytes)) => (name, size(bytes)),
-            (Some((name, "ms")), Some(ms)) if ms > YEARS_SINCE_1970 => (name, instant(ms)),
+            (Some((name, "ms")), Some(ms)) if ms > MIN_TIMESTAMP_MS => (name, instant(ms)),
             (Some((name, "ms")), Some(ms)) => (name, duration(ms)),
             _ => (name, plain(value)),
         };
@@ -142,7 +142,7 @@ fn flatten(name: &str, value: &Value, found: &mut Vec<(String, String)>) {
 }
 
 /// From here on, milliseconds are an instant, not a span: the year 2001.
-const YEARS_SINCE_1970: u64 = 1_000_000_000_000;
+const MIN_TIMESTAMP_MS: u64 = 1_000_000_000_000;
 
 fn lines(table: &Table) -> String {
     table.lines().map(|line| line.trim_end().to_owned() + "\n").collect()
@@ -155,15 +155,15 @@ fn plain(value: &Value) -> String {
         Value::Bool(true) => "yes".to_owned(),
         Value::Bool(false) => "no".to_owned(),
         Value::Number(number) => number.to_string(),
-        Value::String(text) => harmless(text),
+        Value::String(text) => escape(text),
         Value::Array(items) if items.is_empty() => "-".to_owned(),
         Value::Array(items) => items.iter().map(plain).collect::<Vec<_>>().join(", "),
-        Value::Object(_) => harmless(&value.to_string()),
+        Value::Object(_) => escape(&value.to_string()),
     }
 }
 
 /// The text without what would steer a terminal or break a line.
-pub(super) fn harmless(text: &str) -> String {
+pub(super) fn escape(text: &str) -> String {
     let mut shown = String::with_capacity(text.len());
     for letter in text.chars() {
         // Marks of direction can make a name look like another one.

@@ -3,16 +3,16 @@
 use clap::Subcommand;
 use ureq::http::Method;
 
-use super::call::{Call, Part};
+use super::call::{CommandContext, ListArgs};
 use super::client::Resource;
-use super::failure::Failure;
+use super::failure::CliError;
 use super::table::{Column, text};
 
 /// What can be done with tenants. `robust-ctl user set --tenant` puts users into them.
 #[derive(Clone, Debug, Subcommand)]
-pub(super) enum Verb {
+pub(super) enum TenantCommand {
     /// List the tenants besides the first, which has no name.
-    List(Part),
+    List(ListArgs),
     /// Make a tenant, if it is not there.
     Create {
         /// Its name: 1 to 64 of a-z, 0-9, '-' and '_'.
@@ -27,19 +27,16 @@ pub(super) enum Verb {
 
 const TENANTS: &[Column] = &[text("name")];
 
-impl Verb {
+impl TenantCommand {
     /// Does it.
-    pub(super) fn run(&self, call: &Call) -> Result<(), Failure> {
+    pub(super) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
         let at = |name: &str| Resource::new(["tenants", name]);
         match self {
-            Self::List(part) => call.list(&Resource::new(["tenants"]), part, TENANTS),
-            Self::Create { name } => call.change(
-                Method::PUT,
-                &at(name),
-                None::<&()>,
-                &format!("there is a tenant {name}"),
-            ),
-            Self::Delete { name } => call.delete(&at(name), &format!("tenant {name}")),
+            Self::List(part) => cx.list(&Resource::new(["tenants"]), part, TENANTS),
+            Self::Create { name } => {
+                cx.change(Method::PUT, &at(name), None::<&()>, &format!("there is a tenant {name}"))
+            }
+            Self::Delete { name } => cx.delete(&at(name), &format!("tenant {name}")),
         }
     }
 }

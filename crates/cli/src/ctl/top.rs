@@ -11,13 +11,13 @@ use ratatui::style::{Color, Style, Stylize};
 use ratatui::text::Line;
 use ratatui::widgets::{Block, Cell, Paragraph, Row, Table};
 
-use super::call::Call;
-use super::failure::Failure;
-use super::figures::Figures;
-use super::table::{duration, harmless, size};
+use super::call::CommandContext;
+use super::failure::CliError;
+use super::figures::MetricsSnapshot;
+use super::table::{duration, escape, size};
 
 /// How often the figures are asked for, unless `--watch` says.
-const PAUSE: Duration = Duration::from_secs(2);
+const DEFAULT_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Rates of a protocol: title, family, and whether it counts bytes.
 const RATES: [(&str, &str, bool); 4] = [
@@ -28,41 +28,41 @@ const RATES: [(&str, &str, bool); 4] = [
 ];
 
 /// Two looks at the figures: rates are what lies between them.
-struct View {
+struct Dashboard {
     at: Instant,
-    figures: Figures,
-    before: Option<(Instant, Figures)>,
+    metrics: MetricsSnapshot,
+    before: Option<(Instant, MetricsSnapshot)>,
     /// Why the last look gave nothing.
-    failure: Option<String>,
+    error: Option<String>,
 }
 
 /// Shows it until a key ends it.
-pub(super) fn run(call: &Call) -> Result<(), Failure> {
+pub(super) fn run(cx: &CommandContext) -> Result<(), CliError> {
     if !io::stdout().is_terminal() {
-        return Err(Failure::usage("top needs a terminal")
+        return Err(CliError::usage("top needs a terminal")
             .hint("`robust-ctl status --watch` and `robust-ctl metrics` do not"));
     }
-    let pause = call.pause().unwrap_or(PAUSE);
+    let interval = cx.watch_interval().unwrap_or(DEFAULT_INTERVAL);
     // What fails at once fails before the screen is taken.
-    let figures = Figures::now(call)?;
-    let mut view = View { at: Instant::now(), figures, before: None, failure: None };
+    let metrics = MetricsSnapshot::fetch(cx)?;
+    let mut view = Dashboard { at: Instant::now(), metrics, before: None, error: None };
     let mut terminal = ratatui::init();
     let outcome = loop {
-        if let Err(error) = terminal.draw(|frame| view.draw(frame, call.api.url())) {
+        if let Err(error) = terminal.draw(|frame| view.draw(frame, cx.api.url())) {
             break Err(error);
         }
-        match is_over(view.at + pause) {
-            Ok(false) => view.look(call),
+        match wait_for_quit(view.at + interval) {
+            Ok(false) => view.refresh(cx),
             Ok(true) => break Ok(()),
             Err(error) => break Err(error),
         }
     };
     ratatui::restore();
-    outcome.map_err(|error| Failure::here("the terminal", error))
+    outcome.map_err(|error| CliError::local("the terminal", error))
 }
 
 /// Waits for the next look, or for a key that ends it all.
-fn is_over(next: Instant) -> io::Result<bool> {
+fn wait_for_quit(next: Instant) -> io::Result<bool> {
     while event::poll(next.saturating_duration_since(Instant::now()))? {
         if let Event::Key(key) = event::read()? {
             let is_interrupt =
@@ -75,25 +75,25 @@ fn is_over(next: Instant) -> io::Result<bool> {
     Ok(false)
 }
 
-impl View {
-    fn look(&mut self, call: &Call) {
+impl Dashboard {
+    fn refresh(&mut self, cx: &CommandContext) {
         let now = Instant::now();
-        match Figures::now(call) {
-            Ok(figures) => {
-                let before = std::mem::replace(&mut self.figures, figures);
+        match MetricsSnapshot::fetch(cx) {
+            Ok(metrics) => {
+                let before = std::mem::replace(&mut self.metrics, metrics);
                 self.before = Some((self.at, before));
-                self.failure = None;
+                self.error = None;
             }
-            Err(failure) => self.failure = Some(failure.to_text()),
+            Err(failure) => self.error = Some(failure.to_text()),
         }
         self.at = now;
     }
 
     /// What a family grew by in a second, by label.
     fn rates(&self, family: &str, label: &str) -> BTreeMap<String, f64> {
-        let mut rates = self.figures.by(family, label);
+        let mut rates = self.metrics.by_label(family, label);
         let Some((at, before)) = &self.before else { return BTreeMap::new() };
-        let before = before.by(family, label);
+        let before = before.by_label(family, label);
         let seconds = self.at.duration_since(*at).as_secs_f64().max(0.001);
         for (name, rate) in &mut rates {
             // A server that was started again counts from zero.
@@ -110,24 +110,24 @@ impl View {
         frame.render_widget(self.protocols(), protocols);
         let halves = [Constraint::Percentage(50), Constraint::Percentage(50)];
         let [queues, readers] = Layout::horizontal(halves).areas(lists);
-        let fullest = self.worst("fullest_queue_messages", &["queue"]);
+        let fullest = self.highest("fullest_queue_messages", &["queue"]);
         frame.render_widget(ranking("fullest queues", "MESSAGES", fullest), queues);
-        let behind = self.worst("worst_lag_records", &["group", "stream", "partition"]);
+        let behind = self.highest("worst_lag_records", &["group", "stream", "partition"]);
         frame.render_widget(ranking("furthest behind", "RECORDS", behind), readers);
     }
 
     fn head(&self, url: &str) -> Vec<Line<'static>> {
-        let figures = &self.figures;
+        let metrics = &self.metrics;
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-        let up = now.as_secs().saturating_sub(figures.count("process_start_time_seconds"));
-        let state = match (&self.failure, figures.count("ready")) {
-            (Some(failure), _) => harmless(failure).red(),
+        let up = now.as_secs().saturating_sub(metrics.count("process_start_time_seconds"));
+        let state = match (&self.error, metrics.count("ready")) {
+            (Some(failure), _) => escape(failure).red(),
             (None, 0) => "not ready".to_owned().yellow(),
             (None, _) => "ready".to_owned().green(),
         };
         let alarms: Vec<_> =
-            figures.by("alarm", "alarm").into_iter().filter(|a| a.1 > 0.0).collect();
-        let alarms = alarms.iter().map(|(name, _)| harmless(name)).collect::<Vec<_>>().join(", ");
+            metrics.by_label("alarm", "alarm").into_iter().filter(|a| a.1 > 0.0).collect();
+        let alarms = alarms.iter().map(|(name, _)| escape(name)).collect::<Vec<_>>().join(", ");
         vec![
             Line::from(vec![
                 format!("{url}  ").bold(),
@@ -136,12 +136,12 @@ impl View {
             ]),
             Line::from(format!(
                 "connections {}  sessions {}  streams {}  queues {}  memory {}  disk {}",
-                figures.count("connections"),
-                figures.count("broker_sessions"),
-                figures.count("broker_streams"),
-                figures.count("broker_queues"),
-                size(figures.count("process_resident_memory_bytes")),
-                size(figures.count("storage_disk_bytes")),
+                metrics.count("connections"),
+                metrics.count("broker_sessions"),
+                metrics.count("broker_streams"),
+                metrics.count("broker_queues"),
+                size(metrics.count("process_resident_memory_bytes")),
+                size(metrics.count("storage_disk_bytes")),
             )),
             if alarms.is_empty() {
                 "q ends it".to_owned().dim().into()
@@ -152,12 +152,12 @@ impl View {
     }
 
     fn protocols(&self) -> Table<'static> {
-        let connections = self.figures.by("connections", "protocol");
+        let connections = self.metrics.by_label("connections", "protocol");
         let rates = RATES.map(|(_, family, _)| self.rates(family, "protocol"));
         let names: BTreeSet<_> = connections.keys().cloned().collect();
         let rows = names.into_iter().map(|name| {
             let open = connections.get(&name).copied().unwrap_or(0.0);
-            let mut cells = vec![Cell::from(harmless(&name)), Cell::from(format!("{open:.0}"))];
+            let mut cells = vec![Cell::from(escape(&name)), Cell::from(format!("{open:.0}"))];
             for (rates, (_, _, is_bytes)) in rates.iter().zip(RATES) {
                 cells.push(Cell::from(match rates.get(&name) {
                     None => "-".to_owned(),
@@ -174,12 +174,12 @@ impl View {
     }
 
     /// The series of a family, the highest first, named by those of these labels that they have.
-    fn worst(&self, family: &str, labels: &[&str]) -> Vec<(String, f64)> {
+    fn highest(&self, family: &str, labels: &[&str]) -> Vec<(String, f64)> {
         let full = format!("robust_{family}");
-        let samples = self.figures.samples().filter(|sample| sample.name == full);
+        let samples = self.metrics.samples().filter(|sample| sample.name == full);
         let named = samples.map(|sample| {
             let names = labels.iter().filter_map(|label| sample.label(label));
-            (names.map(harmless).collect::<Vec<_>>().join(" "), sample.value)
+            (names.map(escape).collect::<Vec<_>>().join(" "), sample.value)
         });
         let mut all: Vec<_> = named.filter(|(_, value)| *value > 0.0).collect();
         all.sort_by(|one, other| other.1.total_cmp(&one.1));

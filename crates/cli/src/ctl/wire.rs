@@ -9,14 +9,14 @@ use bytes::BytesMut;
 use clap::ValueEnum;
 use ureq::http::Uri;
 
-use super::call::Call;
-use super::client::is_distrust;
-use super::failure::{Failure, Kind};
+use super::call::CommandContext;
+use super::client::is_certificate_error;
+use super::failure::{CliError, ErrorClass};
 use super::secret::Secret;
-use crate::bench::dialect::{Dialect, Event, Reach, Role, alone};
-use crate::bench::login::Login;
-use crate::bench::options::End;
-use crate::bench::stream::{Encryption, Stream, trusting};
+use crate::bench::dialect::{BenchClient, Event, Role, SubscriptionScope, standalone};
+use crate::bench::login::Credentials;
+use crate::bench::options::Target;
+use crate::bench::stream::{Encryption, Stream, tls_config_builder};
 
 /// What is spoken.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -33,127 +33,133 @@ pub(super) enum Protocol {
 
 /// Where and how a protocol is spoken.
 #[derive(Debug)]
-pub(super) struct Line {
+pub(super) struct Endpoint {
     protocol: Protocol,
-    end: End,
+    target: Target,
     encryption: Encryption,
-    login: Option<Login>,
+    login: Option<Credentials>,
     timeout: Duration,
 }
 
 /// A connection that stands.
-struct Wire {
+struct ProtocolClient {
     stream: Stream<TcpStream>,
-    client: Box<dyn Dialect>,
+    client: Box<dyn BenchClient>,
     input: BytesMut,
 }
 
-impl Line {
+impl Endpoint {
     /// To this address, or to the server that `call` asks; with TLS if the address says so, or as the
     /// server is asked: a password that goes there encrypted goes nowhere in the clear.
     pub(super) fn new(
         protocol: Protocol,
         address: Option<&str>,
-        call: &Call,
-    ) -> Result<Self, Failure> {
-        let server: Uri = call.api.url().parse().unwrap_or_default();
+        cx: &CommandContext,
+    ) -> Result<Self, CliError> {
+        let server: Uri = cx.api.url().parse().unwrap_or_default();
         let address = address.or(server.host()).unwrap_or("127.0.0.1");
         let (is_encrypted, address) = match address.split_once("://") {
             None => (server.scheme_str() == Some("https"), address),
             Some(("tls", address)) => (true, address),
             Some(("tcp", address)) => (false, address),
             Some(_) => {
-                return Err(Failure::usage(format!("--address {address} is not understood"))
+                return Err(CliError::usage(format!("--address {address} is not understood"))
                     .hint("write it like broker:1883, tls://broker:8883 or tcp://broker:1883"));
             }
         };
-        let end = End::resolve(protocol.into(), address, is_encrypted);
-        let end = end.map_err(|error| Failure::new(Kind::Unreachable, error.to_string()))?;
-        let config = is_encrypted.then(|| trusting(call.api.ca())).transpose();
-        let config = config.map_err(|error| Failure::new(Kind::Failed, error.to_string()))?;
+        let target = Target::resolve(protocol.into(), address, is_encrypted);
+        let target =
+            target.map_err(|error| CliError::new(ErrorClass::Unreachable, error.to_string()))?;
+        let config = is_encrypted.then(|| tls_config_builder(cx.api.ca())).transpose();
+        let config =
+            config.map_err(|error| CliError::new(ErrorClass::Failed, error.to_string()))?;
         let encryption = config.map(|config| config.with_no_client_auth().into());
         let user = std::env::var("ROBUST_USER").ok().filter(|user| !user.is_empty());
         let login = user
             .zip(Secret::from_environment("ROBUST_PASSWORD"))
-            .map(|(user, password)| Login { user, password: password.expose().to_owned() });
-        Ok(Self { protocol, end, encryption, login, timeout: call.api.timeout() })
+            .map(|(user, password)| Credentials { user, password: password.expose().to_owned() });
+        Ok(Self { protocol, target, encryption, login, timeout: cx.api.timeout() })
     }
 
     /// Who is at the other end.
-    pub(super) fn server(&self) -> &End {
-        &self.end
+    pub(super) fn server(&self) -> &Target {
+        &self.target
     }
 
     /// Publishes one message and waits until the server has taken it.
-    pub(super) fn publish(&self, topic: &str, payload: &[u8]) -> Result<(), Failure> {
+    pub(super) fn publish(&self, topic: &str, payload: &[u8]) -> Result<(), CliError> {
         let role = Role::Publisher { topic: topic.to_owned(), acknowledged: true };
-        let mut wire = self.open(&role)?;
+        let mut connection = self.open(&role)?;
         let mut out = BytesMut::new();
-        wire.client.publish(payload, &mut out);
-        wire.client.flush(&mut out);
-        wire.send(self, &out)?;
-        let mut is_taken = false;
-        while !is_taken {
-            wire.turn(self, &mut |event| is_taken |= matches!(event, Event::Acked(_)))?;
+        connection.client.publish(payload, &mut out);
+        connection.client.flush(&mut out);
+        connection.send(self, &out)?;
+        let mut is_acked = false;
+        while !is_acked {
+            connection.receive(self, &mut |event| is_acked |= matches!(event, Event::Acked(_)))?;
         }
         Ok(())
     }
 
     /// Hands each message to `take` until it has enough.
-    pub(super) fn listen(
+    pub(super) fn subscribe(
         &self,
         filter: &str,
-        take: &mut dyn FnMut(&[u8]) -> Result<bool, Failure>,
-    ) -> Result<(), Failure> {
-        let (topic, reach) = match filter.strip_suffix("/#") {
-            Some(topic) => (topic, Reach::Below),
-            None => (filter, Reach::Exact),
+        on_message: &mut dyn FnMut(&[u8]) -> Result<bool, CliError>,
+    ) -> Result<(), CliError> {
+        let (topic, scope) = match filter.strip_suffix("/#") {
+            Some(topic) => (topic, SubscriptionScope::Subtree),
+            None => (filter, SubscriptionScope::Exact),
         };
         if topic.contains(['+', '#']) {
-            return Err(Failure::usage(
+            return Err(CliError::usage(
                 "with a protocol, the filter is a topic, or a topic and /#",
             )
             .hint("without --protocol it may be any filter"));
         }
-        if (self.protocol, reach) == (Protocol::Kafka, Reach::Below) {
-            return Err(Failure::usage("a Kafka client reads one topic, and not what is below it")
-                .hint(format!("leave out /#, or --protocol: `robust-ctl tail '{filter}'`")));
+        if (self.protocol, scope) == (Protocol::Kafka, SubscriptionScope::Subtree) {
+            return Err(CliError::usage(
+                "a Kafka client reads one topic, and not what is below it",
+            )
+            .hint(format!("leave out /#, or --protocol: `robust-ctl tail '{filter}'`")));
         }
-        let mut wire = self.open(&Role::Subscriber { topic: topic.to_owned(), reach })?;
-        let timeless = wire.stream.socket().set_read_timeout(None);
+        let mut connection =
+            self.open(&Role::Subscriber { topic: topic.to_owned(), reach: scope })?;
+        let timeless = connection.stream.socket().set_read_timeout(None);
         timeless.map_err(|error| self.failed(&error))?;
         let mut outcome = Ok(true);
         while let Ok(true) = outcome {
-            wire.turn(self, &mut |event| {
+            connection.receive(self, &mut |event| {
                 if let (Event::Message(payload), Ok(true)) = (event, &outcome) {
-                    outcome = take(payload);
+                    outcome = on_message(payload);
                 }
             })?;
         }
         outcome.map(|_| ())
     }
 
-    fn open(&self, role: &Role) -> Result<Wire, Failure> {
-        let socket = TcpStream::connect_timeout(&self.end.address, self.timeout)
+    fn open(&self, role: &Role) -> Result<ProtocolClient, CliError> {
+        let socket = TcpStream::connect_timeout(&self.target.address, self.timeout)
             .map_err(|error| self.failed(&error))?;
         socket.set_read_timeout(Some(self.timeout)).map_err(|error| self.failed(&error))?;
-        let stream = Stream::new(socket, &self.end, &self.encryption)
-            .map_err(|error| Failure::new(Kind::Failed, error.to_string()))?;
-        let mut client = alone(self.protocol.into(), self.login.as_ref(), role, std::process::id());
+        let stream = Stream::new(socket, &self.target, &self.encryption)
+            .map_err(|error| CliError::new(ErrorClass::Failed, error.to_string()))?;
+        let mut client =
+            standalone(self.protocol.into(), self.login.as_ref(), role, std::process::id());
         let mut out = BytesMut::new();
         client.open(&mut out);
-        let mut wire = Wire { stream, client, input: BytesMut::new() };
-        wire.send(self, &out)?;
+        let mut connection = ProtocolClient { stream, client, input: BytesMut::new() };
+        connection.send(self, &out)?;
         let mut is_ready = false;
         while !is_ready {
-            wire.turn(self, &mut |event| is_ready |= matches!(event, Event::Ready))?;
+            connection.receive(self, &mut |event| is_ready |= matches!(event, Event::Ready))?;
         }
-        Ok(wire)
+        Ok(connection)
     }
 
-    fn failed(&self, error: &io::Error) -> Failure {
-        let text = format!("cannot talk to {}: {error}", self.end);
-        Failure::new(Kind::Unreachable, text).hint(if is_distrust(error) {
+    fn failed(&self, error: &io::Error) -> CliError {
+        let text = format!("cannot talk to {}: {error}", self.target);
+        CliError::new(ErrorClass::Unreachable, text).hint(if is_certificate_error(error) {
             "--ca names a file with the certificate to trust"
         } else {
             "--address names where the protocol is spoken: tls://HOST:PORT, or tcp:// without TLS"
@@ -161,23 +167,27 @@ impl Line {
     }
 }
 
-impl Wire {
-    fn send(&mut self, line: &Line, out: &[u8]) -> Result<(), Failure> {
-        self.stream.write_all(out).map_err(|error| line.failed(&error))
+impl ProtocolClient {
+    fn send(&mut self, endpoint: &Endpoint, out: &[u8]) -> Result<(), CliError> {
+        self.stream.write_all(out).map_err(|error| endpoint.failed(&error))
     }
 
     /// Takes what comes next, and answers.
-    fn turn(&mut self, line: &Line, sink: &mut dyn FnMut(Event<'_>)) -> Result<(), Failure> {
+    fn receive(
+        &mut self,
+        endpoint: &Endpoint,
+        sink: &mut dyn FnMut(Event<'_>),
+    ) -> Result<(), CliError> {
         let mut chunk = [0; 16 * 1024];
         match self.stream.read(&mut chunk) {
-            Ok(0) => return Err(line.failed(&io::Error::other("it has hung up"))),
+            Ok(0) => return Err(endpoint.failed(&io::Error::other("it has hung up"))),
             Ok(length) => self.input.extend_from_slice(&chunk[..length]),
-            Err(error) => return Err(line.failed(&error)),
+            Err(error) => return Err(endpoint.failed(&error)),
         }
         let mut out = BytesMut::new();
         let taken = self.client.receive(&mut self.input, &mut out, sink);
-        taken.map_err(|error| Failure::new(Kind::Failed, error.to_string()))?;
-        self.send(line, &out)
+        taken.map_err(|error| CliError::new(ErrorClass::Failed, error.to_string()))?;
+        self.send(endpoint, &out)
     }
 }
 

@@ -1,13 +1,13 @@
 //! Requests, answers and deliveries in words.
 
 use bytes::Bytes;
-use model::record::{Address, Space};
+use model::record::{Address, Exchange};
 use model::subject::Subject;
 use protocol::{
-    BindTarget, Binding, Close, Credentials, Declare, Delivery, Destroy, Reply, Request, StreamRef,
+    BindTarget, Binding, Close, Credentials, Declare, Delete, Delivery, Reply, Request, StreamRef,
 };
 
-use crate::feed::Ended;
+use crate::feed::CloseReason;
 
 /// The subject that a request is about.
 pub(super) fn subject(request: &Request) -> Option<&Subject> {
@@ -22,8 +22,8 @@ fn text(bytes: &Bytes) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
-fn in_space(space: &Space) -> String {
-    space.name().map(|name| format!(" in {name}")).unwrap_or_default()
+fn in_exchange(exchange: &Exchange) -> String {
+    exchange.name().map(|name| format!(" in {name}")).unwrap_or_default()
 }
 
 fn stream(stream: &StreamRef) -> String {
@@ -36,36 +36,36 @@ fn stream(stream: &StreamRef) -> String {
 fn binding(Binding { source, target, filter, .. }: &Binding) -> String {
     let target = match target {
         BindTarget::Queue(name) => format!("queue {}", text(name)),
-        BindTarget::Space(name) => format!("space {}", text(name)),
+        BindTarget::Exchange(name) => format!("space {}", text(name)),
     };
-    format!("{target} to {filter}{}", in_space(source))
+    format!("{target} to {filter}{}", in_exchange(source))
 }
 
 pub(super) fn request(request: &Request) -> String {
     match request {
-        Request::Authenticate(asked) => {
-            let how = match &asked.credentials {
+        Request::Authenticate(request) => {
+            let how = match &request.credentials {
                 Credentials::None => "without credentials".to_owned(),
                 Credentials::Password { user, .. } => format!("as {}", text(user)),
                 Credentials::Token(_) => "with a token".to_owned(),
                 Credentials::Nkey { key, .. } => format!("with nkey {}", text(key)),
                 Credentials::Sasl { mechanism, .. } => format!("with {mechanism}"),
             };
-            let client = text(&asked.client);
+            let client = text(&request.client);
             let named = if client.is_empty() { client } else { format!(", client {client}") };
             format!("log in {how}{named}")
         }
-        Request::Enter(name) => format!("enter tenant {}", text(name)),
+        Request::SelectTenant(name) => format!("enter tenant {}", text(name)),
         Request::Publish(publish) => {
             let bytes = publish.record.payload().len();
             match &publish.to {
-                Address::Subject(space, subject) => {
-                    format!("publish {subject}{}, {bytes} bytes", in_space(space))
+                Address::Subject(exchange, subject) => {
+                    format!("publish {subject}{}, {bytes} bytes", in_exchange(exchange))
                 }
                 Address::Queue(name) => format!("publish to queue {}, {bytes} bytes", text(name)),
             }
         }
-        Request::Announce(_) => "be told of to others".to_owned(),
+        Request::PublishSystem(_) => "be told of to others".to_owned(),
         Request::Append(append) => {
             let (to, bytes) = (stream(&append.stream), append.batch.len());
             format!("append to {to} partition {}, {bytes} bytes", append.partition)
@@ -84,33 +84,35 @@ pub(super) fn request(request: &Request) -> String {
             let rest = if more > 0 { format!(" and {more} more") } else { String::new() };
             format!("read {}{rest}", first.join(", "))
         }
-        Request::Locate(of, partition, _) => {
+        Request::ListOffset(of, partition, _) => {
             format!("locate an offset of {} partition {partition}", stream(of))
         }
-        Request::Subscribe(asked) => {
-            format!("subscribe {}{}", asked.filter, in_space(&asked.space))
+        Request::Subscribe(request) => {
+            format!("subscribe {}{}", request.filter, in_exchange(&request.exchange))
         }
         Request::Unsubscribe(number) => format!("end subscription {number}"),
-        Request::Follow(follow) => {
+        Request::Tail(follow) => {
             let (of, from) = (stream(&follow.stream), format!("{:?}", follow.from).to_lowercase());
             format!("follow {} of {of} from {from}", follow.filter)
         }
-        Request::Claim(claim) => format!("claim session {}", text(&claim.name)),
-        Request::Release(_) => "let the session go".to_owned(),
-        Request::Remember(_) => "remember something in the session".to_owned(),
+        Request::AttachSession(claim) => format!("claim session {}", text(&claim.name)),
+        Request::DetachSession(_) => "let the session go".to_owned(),
+        Request::PutSessionState(_) => "remember something in the session".to_owned(),
         Request::Settle(settle) => {
-            format!("settle {} deliveries: {:?}", settle.tags.len(), settle.how)
+            format!("settle {} deliveries: {:?}", settle.tags.len(), settle.outcome)
         }
         Request::Declare(Declare::Stream(stream)) => {
             format!("declare stream {}", text(&stream.name))
         }
-        Request::Declare(Declare::Space(space)) => format!("declare space {}", text(&space.name)),
+        Request::Declare(Declare::Exchange(exchange)) => {
+            format!("declare space {}", text(&exchange.name))
+        }
         Request::Declare(Declare::Queue(queue)) => format!("declare queue {}", text(&queue.name)),
         Request::Alter(alter) => format!("alter stream {}", stream(&alter.stream)),
-        Request::Destroy(Destroy::Stream(of)) => format!("delete stream {}", stream(of)),
-        Request::Destroy(Destroy::Space { name, .. }) => format!("delete space {}", text(name)),
-        Request::Destroy(Destroy::Queue { name, .. }) => format!("delete queue {}", text(name)),
-        Request::Destroy(Destroy::OwnQueues) => "delete its exclusive queues".to_owned(),
+        Request::Delete(Delete::Stream(of)) => format!("delete stream {}", stream(of)),
+        Request::Delete(Delete::Exchange { name, .. }) => format!("delete space {}", text(name)),
+        Request::Delete(Delete::Queue { name, .. }) => format!("delete queue {}", text(name)),
+        Request::Delete(Delete::ExclusiveQueues) => "delete its exclusive queues".to_owned(),
         Request::Bind(bound) => format!("bind {}", binding(bound)),
         Request::Unbind(bound) => format!("unbind {}", binding(bound)),
         Request::DescribeStreams { streams: None, .. } => "list streams".to_owned(),
@@ -119,22 +121,25 @@ pub(super) fn request(request: &Request) -> String {
             format!("look at streams {}", names.join(", "))
         }
         Request::DescribeQueue(name) => format!("look at queue {}", text(name)),
-        Request::DescribeSpace(name) => format!("look at space {}", text(name)),
-        Request::Purge(name) => format!("purge queue {}", text(name)),
+        Request::DescribeExchange(name) => format!("look at space {}", text(name)),
+        Request::PurgeQueue(name) => format!("purge queue {}", text(name)),
         Request::PurgeStream(purge) => format!("purge stream {}", stream(&purge.stream)),
         Request::Consume(consume) => format!("consume queue {}", text(&consume.queue)),
         Request::Cancel(number) => format!("end consumer {number}"),
-        Request::Window { window, size } => format!("take {size} deliveries at a time ({window})"),
+        Request::SetPrefetch { prefetch_id, size } => {
+            format!("take {size} deliveries at a time ({prefetch_id})")
+        }
         Request::Pull(pull) => format!("take a message of queue {}", text(&pull.queue)),
         Request::OpenCursor(open) => {
             format!("open cursor {} on {}", text(&open.name), stream(&open.stream))
         }
         Request::PullCursor(_) => "take records of a cursor".to_owned(),
         Request::CloseCursor(_) => "leave a cursor".to_owned(),
-        Request::Propose(propose) => {
-            format!("{:?} {} {}", propose.intent, propose.module, text(&propose.key)).to_lowercase()
+        Request::Coordinator(propose) => {
+            format!("{:?} {} {}", propose.operation, propose.coordinator, text(&propose.key))
+                .to_lowercase()
         }
-        Request::NewProducer => "ask for a producer id".to_owned(),
+        Request::InitProducerId => "ask for a producer id".to_owned(),
         Request::DescribePolicy => "look at the users".to_owned(),
         Request::ChangePolicy(_) => "change users".to_owned(),
     }
@@ -142,32 +147,38 @@ pub(super) fn request(request: &Request) -> String {
 
 /// An answer that says more than that something was done.
 pub(super) fn reply(reply: &Reply) -> Option<String> {
-    if let Reply::Refused(refusal) = reply {
-        return Some(format!("refused: {refusal}"));
+    if let Reply::Error(error) = reply {
+        return Some(format!("refused: {error}"));
     }
-    let Reply::Authenticated(is) = reply else { return None };
-    let user = if is.user.is_empty() { String::new() } else { format!(" as {}", text(&is.user)) };
+    let Reply::Authenticated(identity) = reply else { return None };
+    let user = if identity.user.is_empty() {
+        String::new()
+    } else {
+        format!(" as {}", text(&identity.user))
+    };
     Some(format!("let in{user}"))
 }
 
 pub(super) fn delivery(delivery: &Delivery) -> String {
     let bytes = delivery.message.record.payload().len();
     let subject = delivery.message.subject().map(|subject| format!(" {subject}"));
-    let last = if delivery.last_value { ", a last value" } else { "" };
+    let last = if delivery.retained { ", a last value" } else { "" };
     format!("receive{}, {bytes} bytes{last}", subject.unwrap_or_default())
 }
 
 /// Why a connection has ended.
-pub(super) fn end(ended: &Ended) -> String {
-    match ended {
-        Ended::Closed(Close::Done) => "closed".to_owned(),
-        Ended::Closed(Close::Violation(why) | Close::Refused(why)) => format!("closed: {why}"),
-        Ended::Closed(why) => format!("closed: {why:?}").to_lowercase(),
-        Ended::PeerClosed => "closed by the client".to_owned(),
-        Ended::Reset(error) => format!("broken: {error}"),
-        Ended::Slow => "closed: it reads too slowly".to_owned(),
-        Ended::Panicked => "closed: a fault of the server".to_owned(),
-        Ended::Insecure(why) => format!("not secure: {why}"),
-        Ended::Gone => "gone".to_owned(),
+pub(super) fn close(reason: &CloseReason) -> String {
+    match reason {
+        CloseReason::Closed(Close::Done) => "closed".to_owned(),
+        CloseReason::Closed(Close::Violation(why) | Close::Rejected(why)) => {
+            format!("closed: {why}")
+        }
+        CloseReason::Closed(why) => format!("closed: {why:?}").to_lowercase(),
+        CloseReason::PeerClosed => "closed by the client".to_owned(),
+        CloseReason::Reset(error) => format!("broken: {error}"),
+        CloseReason::Slow => "closed: it reads too slowly".to_owned(),
+        CloseReason::Panicked => "closed: a fault of the server".to_owned(),
+        CloseReason::Tls(why) => format!("not secure: {why}"),
+        CloseReason::Gone => "gone".to_owned(),
     }
 }

@@ -18,7 +18,7 @@ use kafka_codec::{AnyRequest, ApiKey, DecodeError, ErrorCode, Limits, Message, T
 
 /// Who asks.
 #[derive(Clone, Debug)]
-pub(super) struct Client {
+pub(super) struct ClientIdentity {
     pub(super) host: Text,
     pub(super) id: Text,
 }
@@ -26,8 +26,8 @@ pub(super) struct Client {
 /// A command, taken apart.
 #[derive(Debug)]
 pub(super) enum Command {
-    Whole { version: i16, client: Client, request: Box<AnyRequest> },
-    Broken { api: ApiKey, version: i16 },
+    Valid { version: i16, client: ClientIdentity, request: Box<AnyRequest> },
+    Malformed { api: ApiKey, version: i16 },
     Unknown,
 }
 
@@ -37,29 +37,29 @@ impl Command {
         let (Ok(number), Ok(version)) = (reader.read::<i16>(), reader.read::<i16>()) else {
             return Self::Unknown;
         };
-        let Some(api) = ApiKey::from_number(number).filter(|api| api.speaks(version)) else {
+        let Some(api) = ApiKey::from_number(number).filter(|api| api.supports(version)) else {
             return Self::Unknown;
         };
-        match Self::rest(api, version, reader) {
-            Ok((client, request)) => Self::Whole { version, client, request: Box::new(request) },
-            Err(_) => Self::Broken { api, version },
+        match Self::parse_body(api, version, reader) {
+            Ok((client, request)) => Self::Valid { version, client, request: Box::new(request) },
+            Err(_) => Self::Malformed { api, version },
         }
     }
 
-    fn rest(
+    fn parse_body(
         api: ApiKey,
         version: i16,
         mut reader: Reader,
-    ) -> Result<(Client, AnyRequest), DecodeError> {
+    ) -> Result<(ClientIdentity, AnyRequest), DecodeError> {
         let host = reader.read()?;
         let id = reader.read_nullable::<Text>()?.unwrap_or_default();
         let request = AnyRequest::decode(api, version, reader.into_rest(), &Limits::default())?;
-        Ok((Client { host, id }, request))
+        Ok((ClientIdentity { host, id }, request))
     }
 }
 
 /// The answer to a request that cannot be read; none if it is about no group.
-pub(super) fn broken(api: ApiKey, version: i16) -> Option<Bytes> {
+pub(super) fn malformed_response(api: ApiKey, version: i16) -> Option<Bytes> {
     let error_code = ErrorCode::InvalidRequest.number();
     Some(match api {
         ApiKey::JoinGroup => JoinGroupResponse { error_code, ..Default::default() }.encode(version),

@@ -5,7 +5,7 @@ use kafka_codec::messages::describe_groups_response::{DescribedGroup, DescribedG
 use kafka_codec::messages::list_groups_response::ListedGroup;
 use kafka_codec::{ErrorCode, Text};
 
-use super::state::{Group, State};
+use super::state::{Group, GroupState};
 
 /// The first DescribeGroups in which a group that is not there is an error (KIP-1043).
 const FIRST_WITH_NOT_FOUND: i16 = 6;
@@ -15,7 +15,7 @@ const DEAD: Text = Text::from_static("Dead");
 const CLASSIC: Text = Text::from_static("classic");
 
 /// What is told about a group that is not there.
-pub(super) fn unknown(group_id: Text, version: i16) -> DescribedGroup {
+pub(super) fn unknown_group(group_id: Text, version: i16) -> DescribedGroup {
     let dead = DescribedGroup { group_id, group_state: DEAD, ..Default::default() };
     if version < FIRST_WITH_NOT_FOUND {
         return dead;
@@ -29,7 +29,7 @@ pub(super) fn unknown(group_id: Text, version: i16) -> DescribedGroup {
 
 impl Group {
     /// Whether the filters let it through; an empty filter lets all through.
-    pub(super) fn passes(&self, request: &ListGroupsRequest) -> bool {
+    pub(super) fn matches_filters(&self, request: &ListGroupsRequest) -> bool {
         let passes = |filter: &[Text], value: &Text| {
             filter.is_empty() || filter.iter().any(|wanted| wanted.eq_ignore_ascii_case(value))
         };
@@ -37,7 +37,7 @@ impl Group {
             && passes(&request.types_filter, &CLASSIC)
     }
 
-    pub(super) fn listed(&self) -> ListedGroup {
+    pub(super) fn to_listed(&self) -> ListedGroup {
         ListedGroup {
             group_id: self.id.clone(),
             protocol_type: self.protocol_type.clone().unwrap_or_default(),
@@ -47,8 +47,8 @@ impl Group {
     }
 
     /// Metadata and assignments are told of a stable group only: before, they do not fit together.
-    pub(super) fn described(&self) -> DescribedGroup {
-        let stable = self.state == State::Stable;
+    pub(super) fn to_described(&self) -> DescribedGroup {
+        let stable = self.state == GroupState::Stable;
         let protocol = self.protocol.as_ref().filter(|_| stable);
         let members = self.members.iter().map(|(id, member)| DescribedGroupMember {
             member_id: id.clone(),

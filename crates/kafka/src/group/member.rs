@@ -7,9 +7,9 @@ use kafka_codec::Text;
 use kafka_codec::messages::JoinGroupRequest;
 use kafka_codec::messages::join_group_request::JoinGroupRequestProtocol;
 
-use super::command::Client;
+use super::command::ClientIdentity;
+use super::context::ReplyTo;
 use super::timers::Timer;
-use super::turn::Waiter;
 
 /// Bytes that a member takes beside what it brought, about.
 const OVERHEAD_BYTES: usize = 512;
@@ -18,17 +18,17 @@ const FIRST_WITH_REBALANCE_TIMEOUT: i16 = 1;
 
 /// A JoinGroup to be decided.
 #[derive(Debug)]
-pub(super) struct Join {
-    pub(super) waiter: Waiter,
-    pub(super) client: Client,
+pub(super) struct JoinCommand {
+    pub(super) waiter: ReplyTo,
+    pub(super) client: ClientIdentity,
     pub(super) request: JoinGroupRequest,
 }
 
 /// The answer that a member waits for.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Parked {
-    Join(Waiter),
-    Sync(Waiter),
+pub(super) enum ParkedRequest {
+    Join(ReplyTo),
+    Sync(ReplyTo),
 }
 
 /// One member of a group.
@@ -36,26 +36,27 @@ pub(super) enum Parked {
 pub(super) struct Member {
     /// `group.instance.id` of a static member (KIP-345).
     pub(super) instance: Option<Text>,
-    pub(super) client: Client,
+    pub(super) client: ClientIdentity,
     pub(super) session_timeout: Duration,
     pub(super) rebalance_timeout: Duration,
     /// What it speaks, the preferred one first, each name once.
     pub(super) protocols: Vec<(Text, Bytes)>,
     pub(super) assignment: Bytes,
-    pub(super) parked: Option<Parked>,
+    pub(super) parked: Option<ParkedRequest>,
     /// It has not had the answer to a join yet.
     pub(super) is_new: bool,
     /// It knows its id, so it can come back under it.
-    pub(super) told: bool,
+    pub(super) knows_id: bool,
     /// It need not sync any more in this generation.
     pub(super) synced: bool,
     pub(super) session: Timer,
 }
 
 impl Member {
-    pub(super) fn new(join: &Join) -> Self {
+    pub(super) fn new(join: &JoinCommand) -> Self {
         let request = &join.request;
-        let client = Client { host: join.client.host.detached(), id: join.client.id.detached() };
+        let client =
+            ClientIdentity { host: join.client.host.detached(), id: join.client.id.detached() };
         let mut member = Self {
             instance: request.group_instance_id.as_ref().map(Text::detached),
             client,
@@ -65,7 +66,7 @@ impl Member {
             assignment: Bytes::new(),
             parked: None,
             is_new: true,
-            told: false,
+            knows_id: false,
             synced: true,
             session: Timer::default(),
         };
@@ -74,7 +75,7 @@ impl Member {
     }
 
     /// Takes over what a later join of the same member says.
-    pub(super) fn update(&mut self, join: &Join) {
+    pub(super) fn update(&mut self, join: &JoinCommand) {
         let request = &join.request;
         self.session_timeout = milliseconds(request.session_timeout_ms).unwrap_or_default();
         self.rebalance_timeout = milliseconds(request.rebalance_timeout_ms)
@@ -104,7 +105,7 @@ impl Member {
     }
 
     /// Bytes that it takes, about.
-    pub(super) fn weight(&self) -> usize {
+    pub(super) fn memory_bytes(&self) -> usize {
         let protocols: usize =
             self.protocols.iter().map(|(name, metadata)| 64 + name.len() + metadata.len()).sum();
         OVERHEAD_BYTES

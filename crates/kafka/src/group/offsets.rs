@@ -12,10 +12,10 @@ use std::collections::BTreeMap;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use kafka_codec::Text;
 
-use super::bounds::{OFFSETS_KEPT, OFFSETS_PER_GROUP_MAX};
+use super::limits::{OFFSET_RETENTION, OFFSETS_PER_GROUP_MAX};
 
 const FORMAT: u8 = 1;
-const HAS_END: u8 = 2;
+const HAS_EXPIRY: u8 = 2;
 /// Bytes of a value without metadata.
 const FIXED_BYTES: usize = 30;
 /// Bytes of an offset in memory beside its metadata, about.
@@ -25,24 +25,24 @@ const TOPIC_BYTES: usize = 128;
 
 /// One committed offset.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Committed {
+pub(super) struct CommittedOffset {
     pub(super) offset: i64,
     pub(super) leader_epoch: i32,
     pub(super) committed_ms: i64,
     /// A time that the client chose (OffsetCommit 2 to 4).
-    pub(super) kept_until_ms: Option<i64>,
+    pub(super) expires_at_ms: Option<i64>,
     pub(super) metadata: Text,
 }
 
-impl Committed {
+impl CommittedOffset {
     pub(super) fn to_row(&self) -> Bytes {
         let mut row = BytesMut::with_capacity(FIXED_BYTES + self.metadata.len());
         row.put_u8(FORMAT);
-        row.put_u8(if self.kept_until_ms.is_some() { HAS_END } else { 0 });
+        row.put_u8(if self.expires_at_ms.is_some() { HAS_EXPIRY } else { 0 });
         row.put_i64(self.offset);
         row.put_i32(self.leader_epoch);
         row.put_i64(self.committed_ms);
-        row.put_i64(self.kept_until_ms.unwrap_or(-1));
+        row.put_i64(self.expires_at_ms.unwrap_or(-1));
         row.put_slice(self.metadata.as_bytes());
         row.freeze()
     }
@@ -61,21 +61,21 @@ impl Committed {
             offset,
             leader_epoch,
             committed_ms,
-            kept_until_ms: (flags & HAS_END != 0).then_some(end),
+            expires_at_ms: (flags & HAS_EXPIRY != 0).then_some(end),
             metadata: Text::try_from(Bytes::copy_from_slice(row)).ok()?,
         })
     }
 
     /// Whether its time is over. `empty_since_ms` is none while the group has members.
     pub(super) fn expired(&self, now_ms: i64, empty_since_ms: Option<i64>) -> bool {
-        if let Some(end) = self.kept_until_ms {
+        if let Some(end) = self.expires_at_ms {
             return now_ms >= end;
         }
         let Some(empty_since_ms) = empty_since_ms else { return false };
         // Members do not commit again what has not changed, whoever committed it.
         let since = self.committed_ms.max(empty_since_ms);
-        let kept_ms = i64::try_from(OFFSETS_KEPT.as_millis()).unwrap_or(i64::MAX);
-        now_ms.saturating_sub(since) >= kept_ms
+        let retention_ms = i64::try_from(OFFSET_RETENTION.as_millis()).unwrap_or(i64::MAX);
+        now_ms.saturating_sub(since) >= retention_ms
     }
 }
 
@@ -106,13 +106,13 @@ fn take_name(key: &mut &[u8]) -> Option<Text> {
 
 /// The committed offsets of one group.
 #[derive(Debug, Default)]
-pub(super) struct Offsets {
-    topics: BTreeMap<Text, BTreeMap<i32, Committed>>,
+pub(super) struct CommittedOffsets {
+    topics: BTreeMap<Text, BTreeMap<i32, CommittedOffset>>,
     count: usize,
     bytes: usize,
 }
 
-impl Offsets {
+impl CommittedOffsets {
     pub(super) fn is_empty(&self) -> bool {
         self.count == 0
     }
@@ -122,37 +122,37 @@ impl Offsets {
         self.bytes
     }
 
-    pub(super) fn get(&self, topic: &Text, partition: i32) -> Option<&Committed> {
+    pub(super) fn get(&self, topic: &Text, partition: i32) -> Option<&CommittedOffset> {
         self.topics.get(topic)?.get(&partition)
     }
 
     /// Whether any is of this topic.
-    pub(super) fn has(&self, topic: &Text) -> bool {
+    pub(super) fn contains_topic(&self, topic: &Text) -> bool {
         self.topics.contains_key(topic)
     }
 
     /// Every topic with its partitions, in order.
-    pub(super) fn topics(&self) -> impl Iterator<Item = (&Text, &BTreeMap<i32, Committed>)> {
+    pub(super) fn topics(&self) -> impl Iterator<Item = (&Text, &BTreeMap<i32, CommittedOffset>)> {
         self.topics.iter()
     }
 
     /// Whether an offset may be put when the group may grow by `room` bytes. One that takes the
     /// place of another and is no longer always may.
-    pub(super) fn admits(
+    pub(super) fn has_capacity(
         &self,
         topic: &Text,
         partition: i32,
         metadata: usize,
-        room: usize,
+        available_bytes: usize,
     ) -> bool {
         if let Some(old) = self.get(topic, partition) {
-            return metadata.saturating_sub(old.metadata.len()) <= room;
+            return metadata.saturating_sub(old.metadata.len()) <= available_bytes;
         }
         let named = if self.topics.contains_key(topic) { 0 } else { TOPIC_BYTES + topic.len() };
-        self.count < OFFSETS_PER_GROUP_MAX && OFFSET_BYTES + named + metadata <= room
+        self.count < OFFSETS_PER_GROUP_MAX && OFFSET_BYTES + named + metadata <= available_bytes
     }
 
-    pub(super) fn put(&mut self, topic: &Text, partition: i32, committed: Committed) {
+    pub(super) fn put(&mut self, topic: &Text, partition: i32, committed: CommittedOffset) {
         if !self.topics.contains_key(topic) {
             self.bytes += TOPIC_BYTES + topic.len();
             self.topics.insert(topic.detached(), BTreeMap::new());
@@ -176,11 +176,14 @@ impl Offsets {
     }
 
     /// Removes what `is_over` says; returns what was removed.
-    pub(super) fn remove(&mut self, is_over: impl Fn(&Committed) -> bool) -> Vec<(Text, i32)> {
+    pub(super) fn remove(
+        &mut self,
+        should_remove: impl Fn(&CommittedOffset) -> bool,
+    ) -> Vec<(Text, i32)> {
         let mut removed = Vec::new();
         self.topics.retain(|topic, partitions| {
             partitions.retain(|partition, committed| {
-                let over = is_over(committed);
+                let over = should_remove(committed);
                 if over {
                     self.bytes -= OFFSET_BYTES + committed.metadata.len();
                     self.count -= 1;
@@ -201,21 +204,21 @@ impl Offsets {
 mod tests {
     use super::*;
 
-    fn committed(metadata: &str) -> Committed {
-        Committed {
+    fn committed(metadata: &str) -> CommittedOffset {
+        CommittedOffset {
             offset: 42,
             leader_epoch: -1,
             committed_ms: 1_700_000_000_000,
-            kept_until_ms: None,
+            expires_at_ms: None,
             metadata: Text::from(metadata),
         }
     }
 
     #[test]
     fn a_row_survives_the_way_to_disk_and_back() {
-        let with_end = Committed { kept_until_ms: Some(-1), ..committed("ä") };
+        let with_end = CommittedOffset { expires_at_ms: Some(-1), ..committed("ä") };
         for offset in [committed(""), committed("meta"), with_end] {
-            assert_eq!(Committed::from_row(&offset.to_row()), Some(offset));
+            assert_eq!(CommittedOffset::from_row(&offset.to_row()), Some(offset));
         }
         let (group, topic) = (Text::from("g"), Text::from(""));
         let key = row_key(&group, &topic, -7);
@@ -239,19 +242,19 @@ mod tests {
         let row = committed("").to_row();
         let key = row_key(&Text::from("group"), &Text::from("topic"), 1);
         for end in 0..row.len() {
-            assert_eq!(Committed::from_row(&row[..end]), None);
+            assert_eq!(CommittedOffset::from_row(&row[..end]), None);
         }
         for end in 0..key.len() {
             assert_eq!(parse_row_key(&key[..end]), None);
         }
         let mut newer = row.to_vec();
         newer[0] = 2;
-        assert_eq!(Committed::from_row(&newer), None);
+        assert_eq!(CommittedOffset::from_row(&newer), None);
     }
 
     #[test]
     fn sums_are_zero_again_when_everything_is_removed() {
-        let mut offsets = Offsets::default();
+        let mut offsets = CommittedOffsets::default();
         for round in 0..3 {
             for partition in 0..10 {
                 offsets.put(&Text::from("a"), partition, committed("x"));

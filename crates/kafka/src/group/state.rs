@@ -18,11 +18,11 @@ use kafka_codec::messages::{JoinGroupResponse, SyncGroupResponse};
 use kafka_codec::{ErrorCode, Text};
 use protocol::ConnId;
 
-use super::bounds::{SWEEP_EVERY, VACANT_KEPT};
-use super::member::{Member, Parked};
-use super::offsets::Offsets;
-use super::timers::{Due, Timer};
-use super::turn::Turn;
+use super::context::Context;
+use super::limits::{SWEEP_INTERVAL, VACANT_GROUP_RETENTION};
+use super::member::{Member, ParkedRequest};
+use super::offsets::CommittedOffsets;
+use super::timers::{Timer, TimerKind};
 
 /// Bytes of a group beside its members and offsets, about.
 const OVERHEAD_BYTES: usize = 512;
@@ -31,7 +31,7 @@ pub(super) const PENDING_BYTES: usize = 512;
 
 /// Where a group is in its rebalance.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum State {
+pub(super) enum GroupState {
     /// No members; perhaps offsets.
     Empty,
     /// The members are waited for.
@@ -42,7 +42,7 @@ pub(super) enum State {
     Stable,
 }
 
-impl State {
+impl GroupState {
     pub(super) const fn name(self) -> Text {
         Text::from_static(match self {
             Self::Empty => "Empty",
@@ -55,7 +55,7 @@ impl State {
 
 /// An id that was given out and not used yet.
 #[derive(Debug)]
-pub(super) struct Pending {
+pub(super) struct PendingMember {
     conn: ConnId,
     timer: Timer,
 }
@@ -64,7 +64,7 @@ pub(super) struct Pending {
 #[derive(Debug)]
 pub(super) struct Group {
     pub(super) id: Text,
-    pub(super) state: State,
+    pub(super) state: GroupState,
     pub(super) generation: i32,
     pub(super) protocol_type: Option<Text>,
     /// The chosen protocol of this generation.
@@ -74,7 +74,7 @@ pub(super) struct Group {
     /// Member ids of the static members, by instance id.
     pub(super) statics: BTreeMap<Text, Text>,
     /// Ids that were given out and not used yet (KIP-394).
-    pub(super) pending: BTreeMap<Text, Pending>,
+    pub(super) pending: BTreeMap<Text, PendingMember>,
     /// How many members speak each protocol.
     supported: BTreeMap<Text, usize>,
     /// Members that are parked in a join.
@@ -82,7 +82,7 @@ pub(super) struct Group {
     /// Members that are not synced.
     pub(super) unsynced: usize,
     member_bytes: usize,
-    pub(super) offsets: Offsets,
+    pub(super) offsets: CommittedOffsets,
     /// When the last member left; of a restored group, when this run first looked.
     pub(super) empty_since_ms: i64,
     vacant_since: Option<Instant>,
@@ -90,7 +90,7 @@ pub(super) struct Group {
     pub(super) sync_timer: Timer,
     sweep_timer: Timer,
     /// The weight that the node's sum holds for this group.
-    pub(super) counted: usize,
+    pub(super) accounted_bytes: usize,
 }
 
 impl Group {
@@ -98,7 +98,7 @@ impl Group {
     pub(super) fn new(id: &Text, unix_ms: i64) -> Self {
         Self {
             id: id.detached(),
-            state: State::Empty,
+            state: GroupState::Empty,
             generation: 0,
             protocol_type: None,
             protocol: None,
@@ -110,18 +110,18 @@ impl Group {
             joining: 0,
             unsynced: 0,
             member_bytes: 0,
-            offsets: Offsets::default(),
+            offsets: CommittedOffsets::default(),
             empty_since_ms: unix_ms,
             vacant_since: None,
             join_timer: Timer::default(),
             sync_timer: Timer::default(),
             sweep_timer: Timer::default(),
-            counted: 0,
+            accounted_bytes: 0,
         }
     }
 
     /// Bytes that it holds, about.
-    pub(super) fn weight(&self) -> usize {
+    pub(super) fn memory_bytes(&self) -> usize {
         OVERHEAD_BYTES
             + self.member_bytes
             + self.pending.len() * PENDING_BYTES
@@ -133,72 +133,74 @@ impl Group {
     }
 
     /// The end of a turn: arms the sweep. False when the group need not exist any longer.
-    pub(super) fn settle(&mut self, turn: &mut Turn<'_>) -> bool {
-        let vacant = self.state == State::Empty
+    pub(super) fn schedule_sweep(&mut self, cx: &mut Context<'_>) -> bool {
+        let vacant = self.state == GroupState::Empty
             && self.members.is_empty()
             && self.pending.is_empty()
             && self.offsets.is_empty();
-        let now = turn.now.instant;
+        let now = cx.now.instant;
         let wait = if vacant {
             let since = *self.vacant_since.get_or_insert(now);
             // A group that never had a generation was never seen by anybody.
-            if self.generation == 0 || now.saturating_duration_since(since) >= VACANT_KEPT {
+            if self.generation == 0
+                || now.saturating_duration_since(since) >= VACANT_GROUP_RETENTION
+            {
                 return false;
             }
-            VACANT_KEPT
+            VACANT_GROUP_RETENTION
         } else {
             self.vacant_since = None;
-            SWEEP_EVERY
+            SWEEP_INTERVAL
         };
-        turn.timers.set_by(&mut self.sweep_timer, now + wait, &self.id, &Due::Sweep);
+        cx.timers.set_no_later_than(&mut self.sweep_timer, now + wait, &self.id, &TimerKind::Sweep);
         true
     }
 
     /// Takes back all deadlines and answers whoever waits: the group is about to be dropped.
-    pub(super) fn close(&mut self, turn: &mut Turn<'_>) {
+    pub(super) fn close(&mut self, cx: &mut Context<'_>) {
         while let Some((id, _)) = self.members.first_key_value() {
             let id = id.clone();
-            self.remove(&id, turn);
+            self.remove(&id, cx);
         }
         while let Some((id, _)) = self.pending.first_key_value() {
             let id = id.clone();
-            self.drop_pending(&id, turn);
+            self.drop_pending(&id, cx);
         }
-        turn.timers.clear(&mut self.join_timer, &self.id, &Due::Join);
-        turn.timers.clear(&mut self.sync_timer, &self.id, &Due::Sync);
-        turn.timers.clear(&mut self.sweep_timer, &self.id, &Due::Sweep);
+        cx.timers.clear(&mut self.join_timer, &self.id, &TimerKind::Join);
+        cx.timers.clear(&mut self.sync_timer, &self.id, &TimerKind::Sync);
+        cx.timers.clear(&mut self.sweep_timer, &self.id, &TimerKind::Sweep);
     }
 
     /// A deadline was taken out of the set.
-    pub(super) fn ring(&mut self, due: &Due, turn: &mut Turn<'_>) {
-        let now = turn.now.instant;
+    pub(super) fn on_timer(&mut self, due: &TimerKind, cx: &mut Context<'_>) {
+        let now = cx.now.instant;
         match due {
-            Due::Session(id) => {
+            TimerKind::Session(id) => {
                 let Some(member) = self.members.get_mut(id) else { return };
-                if turn.timers.ring(&mut member.session, now, &self.id, due) {
-                    self.session_expired(id, turn);
+                if cx.timers.fire(&mut member.session, now, &self.id, due) {
+                    self.session_expired(id, cx);
                 }
             }
-            Due::Pending(id) => {
+            TimerKind::Pending(id) => {
                 let Some(pending) = self.pending.get_mut(id) else { return };
-                if turn.timers.ring(&mut pending.timer, now, &self.id, due) {
-                    self.drop_pending(id, turn);
-                    self.try_complete(turn);
+                if cx.timers.fire(&mut pending.timer, now, &self.id, due) {
+                    self.drop_pending(id, cx);
+                    self.try_complete(cx);
                 }
             }
-            Due::Join => {
-                if turn.timers.ring(&mut self.join_timer, now, &self.id, due) {
-                    self.complete(turn);
+            TimerKind::Join => {
+                if cx.timers.fire(&mut self.join_timer, now, &self.id, due) {
+                    self.complete(cx);
                 }
             }
-            Due::Sync => {
-                if turn.timers.ring(&mut self.sync_timer, now, &self.id, due) {
-                    self.sync_expired(turn);
+            TimerKind::Sync => {
+                if cx.timers.fire(&mut self.sync_timer, now, &self.id, due) {
+                    self.sync_expired(cx);
                 }
             }
-            Due::Sweep => {
-                if turn.timers.ring(&mut self.sweep_timer, now, &self.id, due) {
-                    self.sweep(turn);
+            TimerKind::Sweep => {
+                if cx.timers.fire(&mut self.sweep_timer, now, &self.id, due) {
+                    self.sweep(cx);
                 }
             }
         }
@@ -217,19 +219,25 @@ impl Group {
     }
 
     /// Expects a member under an id that was just given out.
-    pub(super) fn expect(&mut self, id: &Text, conn: ConnId, wait: Duration, turn: &mut Turn<'_>) {
+    pub(super) fn add_pending(
+        &mut self,
+        id: &Text,
+        conn: ConnId,
+        wait: Duration,
+        cx: &mut Context<'_>,
+    ) {
         let mut timer = Timer::default();
-        let due = Due::Pending(id.clone());
-        turn.timers.set(&mut timer, turn.now.instant + wait, &self.id, &due);
-        turn.parked.insert((conn, self.id.clone(), id.clone()));
-        self.pending.insert(id.clone(), Pending { conn, timer });
+        let due = TimerKind::Pending(id.clone());
+        cx.timers.set(&mut timer, cx.now.instant + wait, &self.id, &due);
+        cx.parked.insert((conn, self.id.clone(), id.clone()));
+        self.pending.insert(id.clone(), PendingMember { conn, timer });
     }
 
     /// Expects it no longer; false if it was not expected.
-    pub(super) fn drop_pending(&mut self, id: &Text, turn: &mut Turn<'_>) -> bool {
+    pub(super) fn drop_pending(&mut self, id: &Text, cx: &mut Context<'_>) -> bool {
         let Some(mut pending) = self.pending.remove(id) else { return false };
-        turn.timers.clear(&mut pending.timer, &self.id, &Due::Pending(id.clone()));
-        turn.parked.remove(&(pending.conn, self.id.clone(), id.clone()));
+        cx.timers.clear(&mut pending.timer, &self.id, &TimerKind::Pending(id.clone()));
+        cx.parked.remove(&(pending.conn, self.id.clone(), id.clone()));
         true
     }
 
@@ -248,8 +256,8 @@ impl Group {
     }
 
     /// Takes a member out; what it waits for ends with UNKNOWN_MEMBER_ID, so that it joins anew.
-    pub(super) fn remove(&mut self, id: &Text, turn: &mut Turn<'_>) {
-        if let Some(member) = self.take(id, ErrorCode::UnknownMemberId, turn) {
+    pub(super) fn remove(&mut self, id: &Text, cx: &mut Context<'_>) {
+        if let Some(member) = self.take(id, ErrorCode::UnknownMemberId, cx) {
             if let Some(instance) = &member.instance
                 && self.statics.get(instance) == Some(id)
             {
@@ -266,17 +274,17 @@ impl Group {
         &mut self,
         id: &Text,
         code: ErrorCode,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
     ) -> Option<Member> {
-        self.dismiss(id, code, turn);
+        self.fail_parked(id, code, cx);
         let mut member = self.members.remove(id)?;
-        turn.timers.clear(&mut member.session, &self.id, &Due::Session(id.clone()));
+        cx.timers.clear(&mut member.session, &self.id, &TimerKind::Session(id.clone()));
         self.uncount(&member);
         Some(member)
     }
 
     fn count(&mut self, member: &Member) {
-        self.member_bytes += member.weight();
+        self.member_bytes += member.memory_bytes();
         self.unsynced += usize::from(!member.synced);
         for (protocol, _) in &member.protocols {
             *self.supported.entry(protocol.clone()).or_default() += 1;
@@ -284,7 +292,7 @@ impl Group {
     }
 
     fn uncount(&mut self, member: &Member) {
-        self.member_bytes -= member.weight();
+        self.member_bytes -= member.memory_bytes();
         self.unsynced -= usize::from(!member.synced);
         for (protocol, _) in &member.protocols {
             if let Some(count) = self.supported.get_mut(protocol) {
@@ -297,7 +305,7 @@ impl Group {
     }
 
     /// Changes a member, keeping the sums right.
-    pub(super) fn change(&mut self, id: &Text, change: impl FnOnce(&mut Member)) {
+    pub(super) fn update_member(&mut self, id: &Text, change: impl FnOnce(&mut Member)) {
         let Some((id, mut member)) = self.members.remove_entry(id) else { return };
         self.uncount(&member);
         change(&mut member);
@@ -325,58 +333,58 @@ impl Group {
     }
 
     /// Moves a member's session timeout: it was heard of.
-    pub(super) fn touch(&mut self, id: &Text, wait: Option<Duration>, turn: &mut Turn<'_>) {
+    pub(super) fn touch(&mut self, id: &Text, wait: Option<Duration>, cx: &mut Context<'_>) {
         if let Some(member) = self.members.get_mut(id) {
-            let at = turn.now.instant + wait.unwrap_or(member.session_timeout);
-            turn.timers.set(&mut member.session, at, &self.id, &Due::Session(id.clone()));
+            let at = cx.now.instant + wait.unwrap_or(member.session_timeout);
+            cx.timers.set(&mut member.session, at, &self.id, &TimerKind::Session(id.clone()));
         }
     }
 
     /// Lets a member wait. What it waited for before ends with REBALANCE_IN_PROGRESS: it has asked
     /// again since.
-    pub(super) fn park(&mut self, id: &Text, parked: Parked, turn: &mut Turn<'_>) {
-        self.dismiss(id, ErrorCode::RebalanceInProgress, turn);
+    pub(super) fn park(&mut self, id: &Text, parked: ParkedRequest, cx: &mut Context<'_>) {
+        self.fail_parked(id, ErrorCode::RebalanceInProgress, cx);
         let Some(member) = self.members.get_mut(id) else { return };
         let waiter = match parked {
-            Parked::Join(waiter) => {
+            ParkedRequest::Join(waiter) => {
                 self.joining += 1;
                 waiter
             }
-            Parked::Sync(waiter) => waiter,
+            ParkedRequest::Sync(waiter) => waiter,
         };
-        turn.parked.insert((waiter.from.conn, self.id.clone(), id.clone()));
+        cx.parked.insert((waiter.from.conn, self.id.clone(), id.clone()));
         member.parked = Some(parked);
     }
 
     /// What a member waits for, to be answered by the caller.
-    pub(super) fn unpark(&mut self, id: &Text, turn: &mut Turn<'_>) -> Option<Parked> {
+    pub(super) fn unpark(&mut self, id: &Text, cx: &mut Context<'_>) -> Option<ParkedRequest> {
         let parked = self.members.get_mut(id)?.parked.take()?;
         let waiter = match parked {
-            Parked::Join(waiter) => {
+            ParkedRequest::Join(waiter) => {
                 self.joining -= 1;
                 waiter
             }
-            Parked::Sync(waiter) => waiter,
+            ParkedRequest::Sync(waiter) => waiter,
         };
-        turn.parked.remove(&(waiter.from.conn, self.id.clone(), id.clone()));
+        cx.parked.remove(&(waiter.from.conn, self.id.clone(), id.clone()));
         Some(parked)
     }
 
     /// Ends what a member waits for with an error.
-    pub(super) fn dismiss(&mut self, id: &Text, code: ErrorCode, turn: &mut Turn<'_>) {
-        match self.unpark(id, turn) {
+    pub(super) fn fail_parked(&mut self, id: &Text, code: ErrorCode, cx: &mut Context<'_>) {
+        match self.unpark(id, cx) {
             None => {}
-            Some(Parked::Join(waiter)) => {
+            Some(ParkedRequest::Join(waiter)) => {
                 let error_code = code.number();
                 let member_id = id.clone();
-                turn.answer(
+                cx.respond(
                     waiter,
                     &JoinGroupResponse { error_code, member_id, ..Default::default() },
                 );
             }
-            Some(Parked::Sync(waiter)) => {
+            Some(ParkedRequest::Sync(waiter)) => {
                 let error_code = code.number();
-                turn.answer(waiter, &SyncGroupResponse { error_code, ..Default::default() });
+                cx.respond(waiter, &SyncGroupResponse { error_code, ..Default::default() });
             }
         }
     }
@@ -386,32 +394,32 @@ impl Group {
     /// The member stays until its session times out, but it is waited for again. One that was
     /// never told its id cannot come back, so it goes at once; an id that was not used yet goes
     /// too, or the others would wait for it. The caller then tries to complete the rebalance.
-    pub(super) fn disconnect(&mut self, id: &Text, conn: ConnId, turn: &mut Turn<'_>) {
+    pub(super) fn disconnect(&mut self, id: &Text, conn: ConnId, cx: &mut Context<'_>) {
         if self.pending.get(id).is_some_and(|pending| pending.conn == conn) {
-            self.drop_pending(id, turn);
+            self.drop_pending(id, cx);
             return;
         }
         let Some(member) = self.members.get(id) else { return };
-        let lost = !member.told && member.instance.is_none();
+        let lost = !member.knows_id && member.instance.is_none();
         let waits = member.parked.is_some_and(|parked| match parked {
-            Parked::Join(waiter) | Parked::Sync(waiter) => waiter.from.conn == conn,
+            ParkedRequest::Join(waiter) | ParkedRequest::Sync(waiter) => waiter.from.conn == conn,
         });
         if !waits {
             return;
         }
-        match self.unpark(id, turn) {
+        match self.unpark(id, cx) {
             None => {}
-            Some(Parked::Join(_)) if lost => self.remove(id, turn),
-            Some(Parked::Join(_)) => self.touch(id, None, turn),
-            Some(Parked::Sync(_)) => {
+            Some(ParkedRequest::Join(_)) if lost => self.remove(id, cx),
+            Some(ParkedRequest::Join(_)) => self.touch(id, None, cx),
+            Some(ParkedRequest::Sync(_)) => {
                 self.set_synced(id, false);
-                self.touch(id, None, turn);
+                self.touch(id, None, cx);
             }
         }
     }
 
     /// How many members speak a protocol.
-    pub(super) fn speakers(&self, protocol: &Text) -> usize {
+    pub(super) fn support_count(&self, protocol: &Text) -> usize {
         self.supported.get(protocol).copied().unwrap_or(0)
     }
 }

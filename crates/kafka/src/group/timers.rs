@@ -10,7 +10,7 @@ use kafka_codec::Text;
 
 /// What a deadline is about; within one group.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Due {
+pub(super) enum TimerKind {
     /// The member was silent for its session timeout.
     Session(Text),
     /// The member id that was given out was not used.
@@ -26,7 +26,7 @@ pub(super) enum Due {
 /// One deadline, kept by its owner.
 #[derive(Debug, Default)]
 pub(super) struct Timer {
-    wanted: Option<Instant>,
+    deadline: Option<Instant>,
     /// What stands in the set: never later than `wanted`.
     armed: Option<Instant>,
 }
@@ -34,7 +34,7 @@ pub(super) struct Timer {
 /// The deadlines of all groups.
 #[derive(Debug, Default)]
 pub(super) struct Timers {
-    set: BTreeSet<(Instant, Text, Due)>,
+    set: BTreeSet<(Instant, Text, TimerKind)>,
 }
 
 impl Timers {
@@ -49,58 +49,64 @@ impl Timers {
     }
 
     /// Sets or moves a deadline.
-    pub(super) fn set(&mut self, timer: &mut Timer, at: Instant, group: &Text, due: &Due) {
-        timer.wanted = Some(at);
+    pub(super) fn set(&mut self, timer: &mut Timer, at: Instant, group: &Text, kind: &TimerKind) {
+        timer.deadline = Some(at);
         if timer.armed.is_none_or(|armed| armed > at) {
-            self.disarm(timer, group, due);
+            self.disarm(timer, group, kind);
             timer.armed = Some(at);
-            self.set.insert((at, group.clone(), due.clone()));
+            self.set.insert((at, group.clone(), kind.clone()));
         }
     }
 
     /// Sets a deadline, or moves it if it is later than `at`.
-    pub(super) fn set_by(&mut self, timer: &mut Timer, at: Instant, group: &Text, due: &Due) {
-        if timer.wanted.is_none_or(|wanted| wanted > at) {
-            self.set(timer, at, group, due);
+    pub(super) fn set_no_later_than(
+        &mut self,
+        timer: &mut Timer,
+        at: Instant,
+        group: &Text,
+        kind: &TimerKind,
+    ) {
+        if timer.deadline.is_none_or(|deadline| deadline > at) {
+            self.set(timer, at, group, kind);
         }
     }
 
     /// Takes a deadline back.
-    pub(super) fn clear(&mut self, timer: &mut Timer, group: &Text, due: &Due) {
-        timer.wanted = None;
-        self.disarm(timer, group, due);
+    pub(super) fn clear(&mut self, timer: &mut Timer, group: &Text, kind: &TimerKind) {
+        timer.deadline = None;
+        self.disarm(timer, group, kind);
     }
 
-    fn disarm(&mut self, timer: &mut Timer, group: &Text, due: &Due) {
+    fn disarm(&mut self, timer: &mut Timer, group: &Text, kind: &TimerKind) {
         if let Some(armed) = timer.armed.take() {
-            self.set.remove(&(armed, group.clone(), due.clone()));
+            self.set.remove(&(armed, group.clone(), kind.clone()));
         }
     }
 
     /// Takes out the first deadline that has passed. Its owner must be asked with [`Timers::ring`].
-    pub(super) fn pop(&mut self, now: Instant) -> Option<(Text, Due)> {
+    pub(super) fn pop(&mut self, now: Instant) -> Option<(Text, TimerKind)> {
         if self.next()? > now {
             return None;
         }
-        self.set.pop_first().map(|(_, group, due)| (group, due))
+        self.set.pop_first().map(|(_, group, kind)| (group, kind))
     }
 
     /// Whether the deadline that was taken out has really passed; else it is armed again.
-    pub(super) fn ring(
+    pub(super) fn fire(
         &mut self,
         timer: &mut Timer,
         now: Instant,
         group: &Text,
-        due: &Due,
+        kind: &TimerKind,
     ) -> bool {
         timer.armed = None;
-        match timer.wanted {
-            Some(wanted) if wanted > now => {
-                self.set(timer, wanted, group, due);
+        match timer.deadline {
+            Some(deadline) if deadline > now => {
+                self.set(timer, deadline, group, kind);
                 false
             }
             Some(_) => {
-                timer.wanted = None;
+                timer.deadline = None;
                 true
             }
             None => false,
@@ -124,17 +130,17 @@ mod tests {
         let group = Text::from("g");
         let mut timers = Timers::default();
         let mut timer = Timer::default();
-        timers.set(&mut timer, at(start, 10), &group, &Due::Join);
+        timers.set(&mut timer, at(start, 10), &group, &TimerKind::Join);
         for second in 11..1000 {
-            timers.set(&mut timer, at(start, second), &group, &Due::Join);
+            timers.set(&mut timer, at(start, second), &group, &TimerKind::Join);
         }
         assert_eq!((timers.set.len(), timers.next()), (1, Some(at(start, 10))));
         assert_eq!(timers.pop(at(start, 9)), None);
-        assert_eq!(timers.pop(at(start, 10)), Some((group.clone(), Due::Join)));
-        assert!(!timers.ring(&mut timer, at(start, 10), &group, &Due::Join));
+        assert_eq!(timers.pop(at(start, 10)), Some((group.clone(), TimerKind::Join)));
+        assert!(!timers.fire(&mut timer, at(start, 10), &group, &TimerKind::Join));
         assert_eq!(timers.next(), Some(at(start, 999)));
         assert!(timers.pop(at(start, 999)).is_some());
-        assert!(timers.ring(&mut timer, at(start, 999), &group, &Due::Join));
+        assert!(timers.fire(&mut timer, at(start, 999), &group, &TimerKind::Join));
         assert_eq!(timers.next(), None);
     }
 
@@ -144,12 +150,12 @@ mod tests {
         let group = Text::from("g");
         let mut timers = Timers::default();
         let mut timer = Timer::default();
-        timers.set(&mut timer, at(start, 10), &group, &Due::Sync);
-        timers.set(&mut timer, at(start, 5), &group, &Due::Sync);
+        timers.set(&mut timer, at(start, 10), &group, &TimerKind::Sync);
+        timers.set(&mut timer, at(start, 5), &group, &TimerKind::Sync);
         assert_eq!((timers.set.len(), timers.next()), (1, Some(at(start, 5))));
-        timers.set_by(&mut timer, at(start, 7), &group, &Due::Sync);
+        timers.set_no_later_than(&mut timer, at(start, 7), &group, &TimerKind::Sync);
         assert_eq!(timers.next(), Some(at(start, 5)), "7 is no later than wanted");
-        timers.clear(&mut timer, &group, &Due::Sync);
+        timers.clear(&mut timer, &group, &TimerKind::Sync);
         assert_eq!(timers.next(), None);
     }
 }

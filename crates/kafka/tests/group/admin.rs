@@ -4,7 +4,7 @@ use kafka_codec::messages::offset_fetch_request::OffsetFetchRequestGroup;
 use kafka_codec::messages::{DescribeGroupsRequest, OffsetFetchRequest};
 use kafka_codec::{AnyResponse, Text};
 
-use crate::script::{Bench, check, name};
+use crate::script::{TestCoordinator, check, name};
 
 #[test]
 fn groups_are_listed_by_state_and_type() {
@@ -101,17 +101,19 @@ fn a_vacant_group_is_shown_for_ten_minutes() {
 
 #[test]
 fn a_group_named_again_in_one_request_is_not_told_again() {
-    let mut bench = Bench::new();
+    let mut harness = TestCoordinator::new();
     let groups = vec![Text::from("g"), Text::from("h"), Text::from("g")];
     let request = DescribeGroupsRequest { groups, ..Default::default() };
-    let AnyResponse::DescribeGroups(response) = bench.call(Bench::conn(0), 5, request) else {
+    let AnyResponse::DescribeGroups(response) = harness.call(TestCoordinator::conn(0), 5, request)
+    else {
         panic!("another answer")
     };
     let codes: Vec<String> = response.groups.iter().map(|it| name(it.error_code)).collect();
     assert_eq!(codes, ["None", "None", "InvalidRequest"]);
     let one = OffsetFetchRequestGroup { group_id: "g".into(), ..Default::default() };
     let request = OffsetFetchRequest { groups: vec![one.clone(), one], ..Default::default() };
-    let AnyResponse::OffsetFetch(response) = bench.call(Bench::conn(0), 8, request) else {
+    let AnyResponse::OffsetFetch(response) = harness.call(TestCoordinator::conn(0), 8, request)
+    else {
         panic!("another answer")
     };
     let codes: Vec<String> = response.groups.iter().map(|it| name(it.error_code)).collect();

@@ -6,7 +6,7 @@ use kafka_codec::messages::offset_commit_request::{
 use kafka_codec::messages::{OffsetCommitRequest, OffsetFetchRequest};
 use kafka_codec::{AnyResponse, Text};
 
-use crate::script::{Bench, START_MS, check, command, name};
+use crate::script::{START_MS, TestCoordinator, check, command, name};
 
 #[test]
 fn a_consumer_without_a_group_commits_and_fetches() {
@@ -241,25 +241,25 @@ fn offsets_of_a_group_that_was_in_use_are_kept_for_seven_days_after_a_restart() 
 
 #[test]
 fn expired_offsets_are_removed_from_disk_too() {
-    let mut bench = Bench::new();
-    let conn = Bench::conn(0);
-    bench.call(conn, 8, commit("g", "t", 0, None));
-    assert_eq!(bench.rows.len(), 1);
-    bench.pass(std::time::Duration::from_secs(u64::from(KEPT) + 3600));
-    assert!(bench.rows.is_empty());
-    bench.restart();
-    assert!(protocol::Module::deadline(&bench.groups).is_none(), "nothing is left");
+    let mut harness = TestCoordinator::new();
+    let conn = TestCoordinator::conn(0);
+    harness.call(conn, 8, commit("g", "t", 0, None));
+    assert_eq!(harness.rows.len(), 1);
+    harness.advance(std::time::Duration::from_secs(u64::from(KEPT) + 3600));
+    assert!(harness.rows.is_empty());
+    harness.restart();
+    assert!(protocol::Coordinator::deadline(&harness.groups).is_none(), "nothing is left");
 }
 
 #[test]
 fn a_client_may_choose_how_long_an_old_commit_is_kept() {
-    let mut bench = Bench::new();
-    let conn = Bench::conn(0);
+    let mut harness = TestCoordinator::new();
+    let conn = TestCoordinator::conn(0);
     let request = OffsetCommitRequest { retention_time_ms: 10_000, ..commit("g", "t", 0, None) };
-    bench.call(conn, 4, request);
-    bench.call(conn, 8, commit("g", "t", 1, None));
-    bench.pass(std::time::Duration::from_secs(3600));
-    assert_eq!(bench.rows.len(), 1);
+    harness.call(conn, 4, request);
+    harness.call(conn, 8, commit("g", "t", 1, None));
+    harness.advance(std::time::Duration::from_secs(3600));
+    assert_eq!(harness.rows.len(), 1);
 }
 
 fn commit(group: &str, topic: &str, partition: i32, metadata: Option<Text>) -> OffsetCommitRequest {
@@ -277,8 +277,14 @@ fn commit(group: &str, topic: &str, partition: i32, metadata: Option<Text>) -> O
     OffsetCommitRequest { group_id: Text::from(group), topics: vec![topic], ..Default::default() }
 }
 
-fn commit_code(bench: &mut Bench, version: i16, request: OffsetCommitRequest) -> String {
-    let AnyResponse::OffsetCommit(response) = bench.call(Bench::conn(0), version, request) else {
+fn commit_code(
+    harness: &mut TestCoordinator,
+    version: i16,
+    request: OffsetCommitRequest,
+) -> String {
+    let AnyResponse::OffsetCommit(response) =
+        harness.call(TestCoordinator::conn(0), version, request)
+    else {
         panic!("another answer")
     };
     name(response.topics[0].partitions[0].error_code)
@@ -286,13 +292,16 @@ fn commit_code(bench: &mut Bench, version: i16, request: OffsetCommitRequest) ->
 
 #[test]
 fn metadata_of_4096_bytes_fits_and_more_does_not() {
-    let mut bench = Bench::new();
+    let mut harness = TestCoordinator::new();
     let fits = Some(Text::from("x".repeat(4096)));
     let too_long = Some(Text::from("x".repeat(4097)));
-    assert_eq!(commit_code(&mut bench, 8, commit("g", "t", 0, fits.clone())), "None");
-    assert_eq!(commit_code(&mut bench, 8, commit("g", "t", 0, too_long)), "OffsetMetadataTooLarge");
+    assert_eq!(commit_code(&mut harness, 8, commit("g", "t", 0, fits.clone())), "None");
+    assert_eq!(
+        commit_code(&mut harness, 8, commit("g", "t", 0, too_long)),
+        "OffsetMetadataTooLarge"
+    );
     let all = OffsetFetchRequest { group_id: "g".into(), ..Default::default() };
-    let AnyResponse::OffsetFetch(response) = bench.call(Bench::conn(0), 7, all) else {
+    let AnyResponse::OffsetFetch(response) = harness.call(TestCoordinator::conn(0), 7, all) else {
         panic!("another answer")
     };
     assert_eq!(response.topics[0].partitions[0].metadata, fits);
@@ -300,12 +309,12 @@ fn metadata_of_4096_bytes_fits_and_more_does_not() {
 
 #[test]
 fn null_metadata_becomes_empty() {
-    let mut bench = Bench::new();
+    let mut harness = TestCoordinator::new();
     for version in [2, 8] {
-        assert_eq!(commit_code(&mut bench, version, commit("g", "t", 0, None)), "None");
+        assert_eq!(commit_code(&mut harness, version, commit("g", "t", 0, None)), "None");
     }
     let all = OffsetFetchRequest { group_id: "g".into(), ..Default::default() };
-    let AnyResponse::OffsetFetch(response) = bench.call(Bench::conn(0), 5, all) else {
+    let AnyResponse::OffsetFetch(response) = harness.call(TestCoordinator::conn(0), 5, all) else {
         panic!("another answer")
     };
     assert_eq!(response.topics[0].partitions[0].metadata, Some(Text::default()));
@@ -313,32 +322,40 @@ fn null_metadata_becomes_empty() {
 
 #[test]
 fn places_that_cannot_be_are_refused() {
-    let mut bench = Bench::new();
+    let mut harness = TestCoordinator::new();
     let long = "t".repeat(1025);
     for (topic, partition) in [("", 0), ("t", -1), (&*long, 0)] {
         let request = commit("g", topic, partition, None);
-        assert_eq!(commit_code(&mut bench, 8, request), "UnknownTopicOrPartition");
+        assert_eq!(commit_code(&mut harness, 8, request), "UnknownTopicOrPartition");
     }
     let request = commit(&"g".repeat(1025), "t", 0, None);
-    assert_eq!(commit_code(&mut bench, 8, request), "InvalidGroupId");
-    assert!(bench.rows.is_empty());
+    assert_eq!(commit_code(&mut harness, 8, request), "InvalidGroupId");
+    assert!(harness.rows.is_empty());
 }
 
 #[test]
 fn ids_of_topics_are_for_the_session_to_translate() {
-    let mut bench = Bench::new();
-    assert_eq!(commit_code(&mut bench, 10, commit("g", "t", 0, None)), "UnknownTopicId");
+    let mut harness = TestCoordinator::new();
+    assert_eq!(commit_code(&mut harness, 10, commit("g", "t", 0, None)), "UnknownTopicId");
 }
 
 #[test]
 fn an_answer_comes_with_the_rows_that_it_waits_for() {
-    let mut bench = Bench::new();
+    let mut harness = TestCoordinator::new();
     let request = commit("g", "t", 0, Some("m".into())).into();
-    let from = protocol::Proposer { conn: Bench::conn(0), token: protocol::Token(1) };
+    let from =
+        protocol::Requester { conn: TestCoordinator::conn(0), request_id: protocol::RequestId(1) };
     let mut out = protocol::Effects::default();
     let command = command(&request, 8, "c");
-    protocol::Module::propose(&mut bench.groups, bench.now, from, "g".into(), command, &mut out);
-    assert_eq!((out.answers.len(), out.rows.len()), (1, 1));
+    protocol::Coordinator::on_command(
+        &mut harness.groups,
+        harness.now,
+        from,
+        "g".into(),
+        command,
+        &mut out,
+    );
+    assert_eq!((out.replies.len(), out.rows.len()), (1, 1));
     let (key, value) = &out.rows[0];
     assert_eq!(&key[..], b"\0\x01g\0\x01t\0\0\0\0");
     let value = value.as_ref().unwrap();
@@ -349,26 +366,26 @@ fn an_answer_comes_with_the_rows_that_it_waits_for() {
 
 #[test]
 fn the_offsets_of_a_topic_end_with_it() {
-    let mut bench = Bench::new();
-    let conn = Bench::conn(0);
+    let mut harness = TestCoordinator::new();
+    let conn = TestCoordinator::conn(0);
     for (group, topic) in [("g", "t"), ("g", "u"), ("h", "t")] {
-        bench.call(conn, 8, commit(group, topic, 0, None));
+        harness.call(conn, 8, commit(group, topic, 0, None));
     }
-    bench.restart();
-    bench.destroyed("t");
-    assert_eq!(bench.rows.len(), 1, "of g and u");
+    harness.restart();
+    harness.delete_topic("t");
+    assert_eq!(harness.rows.len(), 1, "of g and u");
     let all = OffsetFetchRequest { group_id: "g".into(), ..Default::default() };
-    let AnyResponse::OffsetFetch(response) = bench.call(conn, 7, all) else { panic!() };
+    let AnyResponse::OffsetFetch(response) = harness.call(conn, 7, all) else { panic!() };
     let topics: Vec<_> = response.topics.iter().map(|topic| topic.name.to_string()).collect();
     assert_eq!(topics, ["u"]);
 }
 
 #[test]
 fn no_consumer_is_told_of_a_later_epoch_than_there_is() {
-    let mut bench = Bench::new();
-    let conn = Bench::conn(0);
-    bench.call(conn, 8, commit("g", "t", 0, None));
+    let mut harness = TestCoordinator::new();
+    let conn = TestCoordinator::conn(0);
+    harness.call(conn, 8, commit("g", "t", 0, None));
     let all = OffsetFetchRequest { group_id: "g".into(), ..Default::default() };
-    let AnyResponse::OffsetFetch(response) = bench.call(conn, 7, all) else { panic!() };
+    let AnyResponse::OffsetFetch(response) = harness.call(conn, 7, all) else { panic!() };
     assert_eq!(response.topics[0].partitions[0].committed_leader_epoch, 0);
 }

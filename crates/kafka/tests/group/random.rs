@@ -22,9 +22,9 @@ use kafka_codec::messages::{
 };
 use kafka_codec::{AnyRequest, AnyResponse, Text};
 use proptest::prelude::*;
-use protocol::{Module, Proposer};
+use protocol::{Coordinator, Requester};
 
-use crate::script::Bench;
+use crate::script::TestCoordinator;
 
 /// The members play in one group; the last two are static, and share an instance id.
 const MEMBERS: usize = 6;
@@ -35,13 +35,13 @@ enum Step {
     Join { member: usize, version: i16, protocols: u8, metadata: u8 },
     JoinAnew { member: usize, version: i16 },
     Sync { member: usize },
-    Beat { member: usize },
+    Heartbeat { member: usize },
     Leave { member: usize },
     Commit { member: usize },
     Describe,
     Delete,
-    Gone { member: usize },
-    Pass { seconds: u64 },
+    Disconnect { member: usize },
+    Advance { seconds: u64 },
 }
 
 fn step() -> impl Strategy<Value = Step> {
@@ -56,36 +56,36 @@ fn step() -> impl Strategy<Value = Step> {
             member, version
         }),
         8 => member.clone().prop_map(|member| Step::Sync { member }),
-        3 => member.clone().prop_map(|member| Step::Beat { member }),
+        3 => member.clone().prop_map(|member| Step::Heartbeat { member }),
         1 => member.clone().prop_map(|member| Step::Leave { member }),
         2 => member.clone().prop_map(|member| Step::Commit { member }),
         1 => Just(Step::Describe),
         1 => Just(Step::Delete),
-        1 => member.prop_map(|member| Step::Gone { member }),
-        2 => (1..30_u64).prop_map(|seconds| Step::Pass { seconds }),
+        1 => member.prop_map(|member| Step::Disconnect { member }),
+        2 => (1..30_u64).prop_map(|seconds| Step::Advance { seconds }),
     ]
 }
 
 #[derive(Default)]
-struct Player {
+struct SimulatedMember {
     conn: u32,
     id: Text,
     generation: i32,
     /// Whom it leads.
-    roll: Vec<Text>,
+    members: Vec<Text>,
     /// Whether its assignment may be that of an earlier self.
     replaced: bool,
 }
 
 struct Model {
-    bench: Bench,
-    players: Vec<Player>,
+    harness: TestCoordinator,
+    players: Vec<SimulatedMember>,
     next_conn: u32,
     last_generation: i32,
     /// The leader of each generation, as the answers said.
     leaders: BTreeMap<i32, Text>,
     /// What syncs are to be answered with; none for a static member in the place of an earlier self.
-    syncs: BTreeMap<Proposer, Option<Bytes>>,
+    syncs: BTreeMap<Requester, Option<Bytes>>,
     transcript: Vec<String>,
 }
 
@@ -95,10 +95,12 @@ fn instance(member: usize) -> Option<Text> {
 
 impl Model {
     fn new() -> Self {
-        let players = (0..MEMBERS)
-            .map(|member| Player { conn: u32::try_from(member).unwrap(), ..Player::default() });
+        let players = (0..MEMBERS).map(|member| SimulatedMember {
+            conn: u32::try_from(member).unwrap(),
+            ..SimulatedMember::default()
+        });
         Self {
-            bench: Bench::new(),
+            harness: TestCoordinator::new(),
             players: players.collect(),
             next_conn: 100,
             last_generation: 0,
@@ -115,10 +117,10 @@ impl Model {
         }
         // Whoever still waits is answered once all sessions are over.
         for _ in 0..4 {
-            let answers = self.bench.pass(Duration::from_secs(1200));
+            let answers = self.harness.advance(Duration::from_secs(1200));
             self.take(answers);
         }
-        assert!(self.bench.asked.is_empty(), "unanswered: {:?}", self.bench.asked);
+        assert!(self.harness.pending.is_empty(), "unanswered: {:?}", self.harness.pending);
         self.transcript
     }
 
@@ -145,7 +147,7 @@ impl Model {
             Step::Sync { member } => {
                 let player = &self.players[member];
                 let generation = player.generation;
-                let assignments = player.roll.iter().map(|id| SyncGroupRequestAssignment {
+                let assignments = player.members.iter().map(|id| SyncGroupRequestAssignment {
                     member_id: id.clone(),
                     assignment: assignment(generation, id),
                 });
@@ -160,11 +162,11 @@ impl Model {
                 let expected = assignment(generation, &player.id);
                 let expected = (!player.replaced).then_some(expected);
                 let answers = self.ask(member, 3, request);
-                let from = self.bench.last.expect("just asked");
+                let from = self.harness.last.expect("just asked");
                 self.syncs.insert(from, expected);
                 answers
             }
-            Step::Beat { member } => {
+            Step::Heartbeat { member } => {
                 let request = HeartbeatRequest {
                     group_id: "g".into(),
                     generation_id: self.players[member].generation,
@@ -205,19 +207,19 @@ impl Model {
             Step::Describe => {
                 let request =
                     DescribeGroupsRequest { groups: vec!["g".into()], ..Default::default() };
-                self.bench.ask(Bench::conn(90), 5, request)
+                self.harness.submit(TestCoordinator::conn(90), 5, request)
             }
             Step::Delete => {
                 let request = DeleteGroupsRequest { groups_names: vec!["g".into()] };
-                self.bench.ask(Bench::conn(90), 2, request)
+                self.harness.submit(TestCoordinator::conn(90), 2, request)
             }
-            Step::Gone { member } => {
-                let conn = Bench::conn(self.players[member].conn);
+            Step::Disconnect { member } => {
+                let conn = TestCoordinator::conn(self.players[member].conn);
                 self.players[member].conn = self.next_conn;
                 self.next_conn += 1;
-                self.bench.gone(conn)
+                self.harness.disconnect(conn)
             }
-            Step::Pass { seconds } => self.bench.pass(Duration::from_secs(seconds)),
+            Step::Advance { seconds } => self.harness.advance(Duration::from_secs(seconds)),
         };
         self.take(answers);
     }
@@ -243,11 +245,11 @@ impl Model {
         member: usize,
         version: i16,
         request: impl Into<AnyRequest>,
-    ) -> Vec<(Proposer, AnyResponse)> {
-        self.bench.ask(Bench::conn(self.players[member].conn), version, request)
+    ) -> Vec<(Requester, AnyResponse)> {
+        self.harness.submit(TestCoordinator::conn(self.players[member].conn), version, request)
     }
 
-    fn take(&mut self, answers: Vec<(Proposer, AnyResponse)>) {
+    fn take(&mut self, answers: Vec<(Requester, AnyResponse)>) {
         for (from, answer) in answers {
             self.transcript.push(format!("{from:?} {answer:?}"));
             let conn = from.conn.slot;
@@ -297,13 +299,13 @@ impl Model {
         player.id = answer.member_id.clone();
         player.generation = generation;
         let leads = answer.leader == answer.member_id;
-        let roll: Vec<Text> = answer.members.iter().map(|it| it.member_id.clone()).collect();
+        let members: Vec<Text> = answer.members.iter().map(|it| it.member_id.clone()).collect();
         if leads {
-            assert!(roll.contains(&answer.member_id), "the leader is on its roll");
+            assert!(members.contains(&answer.member_id), "the leader is on its roll");
         } else {
-            assert!(roll.is_empty(), "a follower is told nothing");
+            assert!(members.is_empty(), "a follower is told nothing");
         }
-        player.roll = roll;
+        player.members = members;
         assert!(generation >= self.last_generation, "generations only grow");
         self.last_generation = generation;
         if came_back {
@@ -321,7 +323,7 @@ impl Model {
     /// What the group says about itself is consistent.
     fn check_description(&mut self) {
         let request = DescribeGroupsRequest { groups: vec!["g".into()], ..Default::default() };
-        let mut answers = self.bench.ask(Bench::conn(91), 5, request);
+        let mut answers = self.harness.submit(TestCoordinator::conn(91), 5, request);
         let Some((_, AnyResponse::DescribeGroups(mut answer))) = answers.pop() else {
             panic!("one answer at once")
         };
@@ -343,7 +345,7 @@ impl Model {
             state => panic!("unknown state {state}"),
         }
         if group.group_state != "Dead" {
-            assert!(self.bench.groups.deadline().is_some(), "a group has a deadline");
+            assert!(self.harness.groups.deadline().is_some(), "a group has a deadline");
         }
     }
 }

@@ -1,15 +1,15 @@
 //! Broken commands and bounds.
 
 use bytes::Bytes;
-use kafka::group::Groups;
-use kafka::group::bounds::{MEMBER_ID_PREFIX_BYTES_MAX, MEMBERS_MAX};
+use kafka::group::GroupCoordinator;
+use kafka::group::limits::{MEMBER_ID_PREFIX_BYTES_MAX, MEMBERS_MAX};
 use kafka_codec::messages::join_group_request::JoinGroupRequestProtocol;
 use kafka_codec::messages::{JoinGroupRequest, ListGroupsRequest};
 use kafka_codec::sample::Sampler;
 use kafka_codec::{AnyRequest, AnyResponse, ApiKey, Limits, Text};
-use protocol::{Effects, Module, Proposer, Token};
+use protocol::{Coordinator, Effects, RequestId, Requester};
 
-use crate::script::{Bench, command, name};
+use crate::script::{TestCoordinator, command, name};
 
 const APIS: [ApiKey; 9] = [
     ApiKey::JoinGroup,
@@ -23,11 +23,11 @@ const APIS: [ApiKey; 9] = [
     ApiKey::DeleteGroups,
 ];
 
-fn propose(bench: &mut Bench, command: Bytes) -> Vec<(Proposer, Bytes)> {
-    let from = Proposer { conn: Bench::conn(0), token: Token(1) };
+fn propose(harness: &mut TestCoordinator, command: Bytes) -> Vec<(Requester, Bytes)> {
+    let from = Requester { conn: TestCoordinator::conn(0), request_id: RequestId(1) };
     let mut out = Effects::default();
-    bench.groups.propose(bench.now, from, Bytes::new(), command, &mut out);
-    out.answers
+    harness.groups.on_command(harness.now, from, Bytes::new(), command, &mut out);
+    out.replies
 }
 
 #[test]
@@ -38,8 +38,8 @@ fn a_command_that_is_cut_off_is_answered_in_its_version() {
             let request = AnyRequest::sample(api, &mut Sampler::new(11, version));
             let whole = command(&request, version, "c");
             for end in 0..whole.len() {
-                let mut bench = Bench::new();
-                let answers = propose(&mut bench, whole.slice(..end));
+                let mut harness = TestCoordinator::new();
+                let answers = propose(&mut harness, whole.slice(..end));
                 if end < 4 {
                     assert!(answers.is_empty());
                     continue;
@@ -58,11 +58,11 @@ fn every_request_of_every_version_gets_a_well_formed_answer() {
         let (first, last) = api.versions();
         for version in first..=last {
             for seed in 0..200 {
-                let mut bench = Bench::new();
+                let mut harness = TestCoordinator::new();
                 let request = AnyRequest::sample(api, &mut Sampler::new(seed, version));
-                bench.ask(Bench::conn(0), version, request);
-                bench.pass(std::time::Duration::from_secs(3600));
-                assert!(bench.asked.is_empty(), "{api:?} {version} {seed}");
+                harness.submit(TestCoordinator::conn(0), version, request);
+                harness.advance(std::time::Duration::from_secs(3600));
+                assert!(harness.pending.is_empty(), "{api:?} {version} {seed}");
             }
         }
     }
@@ -70,20 +70,20 @@ fn every_request_of_every_version_gets_a_well_formed_answer() {
 
 #[test]
 fn what_is_about_no_group_is_not_answered() {
-    let mut bench = Bench::new();
+    let mut harness = TestCoordinator::new();
     for api in ApiKey::ALL.iter().filter(|api| !APIS.contains(api)) {
         let version = api.versions().1;
         let request = AnyRequest::sample(*api, &mut Sampler::new(3, version));
-        assert!(propose(&mut bench, command(&request, version, "c")).is_empty());
+        assert!(propose(&mut harness, command(&request, version, "c")).is_empty());
     }
     for start in [&b"\x00\x0b\x00\x63"[..], b"\x7f\xff\x00\x00", b"\xff\xff\xff\xff"] {
-        assert!(propose(&mut bench, Bytes::copy_from_slice(start)).is_empty());
+        assert!(propose(&mut harness, Bytes::copy_from_slice(start)).is_empty());
     }
 }
 
 #[test]
 fn rows_that_cannot_be_read_are_left_alone() {
-    let mut groups = Groups::new(1);
+    let mut groups = GroupCoordinator::new(1);
     for (key, value) in
         [(&b""[..], &b""[..]), (b"\0\x01g\0\x01t\0\0\0\0", b"\x02"), (b"\xff\xff", b"")]
     {
@@ -105,8 +105,15 @@ fn join(group: &str, metadata: usize) -> JoinGroupRequest {
     }
 }
 
-fn join_code(bench: &mut Bench, conn: u32, version: i16, request: JoinGroupRequest) -> String {
-    let AnyResponse::JoinGroup(response) = bench.call(Bench::conn(conn), version, request) else {
+fn join_code(
+    harness: &mut TestCoordinator,
+    conn: u32,
+    version: i16,
+    request: JoinGroupRequest,
+) -> String {
+    let AnyResponse::JoinGroup(response) =
+        harness.call(TestCoordinator::conn(conn), version, request)
+    else {
         panic!("another answer")
     };
     name(response.error_code)
@@ -114,60 +121,60 @@ fn join_code(bench: &mut Bench, conn: u32, version: i16, request: JoinGroupReque
 
 #[test]
 fn a_group_has_a_greatest_number_of_members() {
-    let mut bench = Bench::new();
+    let mut harness = TestCoordinator::new();
     for _ in 0..MEMBERS_MAX {
-        assert_eq!(join_code(&mut bench, 0, 4, join("g", 0)), "MemberIdRequired");
+        assert_eq!(join_code(&mut harness, 0, 4, join("g", 0)), "MemberIdRequired");
     }
-    assert_eq!(join_code(&mut bench, 0, 4, join("g", 0)), "GroupMaxSizeReached");
-    assert_eq!(join_code(&mut bench, 0, 3, join("g", 0)), "GroupMaxSizeReached");
-    bench.gone(Bench::conn(0));
-    assert_eq!(join_code(&mut bench, 1, 3, join("g", 0)), "None");
+    assert_eq!(join_code(&mut harness, 0, 4, join("g", 0)), "GroupMaxSizeReached");
+    assert_eq!(join_code(&mut harness, 0, 3, join("g", 0)), "GroupMaxSizeReached");
+    harness.disconnect(TestCoordinator::conn(0));
+    assert_eq!(join_code(&mut harness, 1, 3, join("g", 0)), "None");
 }
 
 #[test]
 fn the_members_of_a_group_bring_a_limited_number_of_bytes() {
-    let mut bench = Bench::new();
+    let mut harness = TestCoordinator::new();
     let mega = 1 << 20;
-    assert_eq!(join_code(&mut bench, 0, 3, join("g", 20 * mega)), "None");
-    assert_eq!(join_code(&mut bench, 1, 3, join("g", 20 * mega)), "GroupMaxSizeReached");
-    assert_eq!(join_code(&mut bench, 1, 3, join("h", 33 * mega)), "GroupMaxSizeReached");
-    assert_eq!(join_code(&mut bench, 1, 3, join("h", 31 * mega)), "None");
+    assert_eq!(join_code(&mut harness, 0, 3, join("g", 20 * mega)), "None");
+    assert_eq!(join_code(&mut harness, 1, 3, join("g", 20 * mega)), "GroupMaxSizeReached");
+    assert_eq!(join_code(&mut harness, 1, 3, join("h", 33 * mega)), "GroupMaxSizeReached");
+    assert_eq!(join_code(&mut harness, 1, 3, join("h", 31 * mega)), "None");
 }
 
 #[test]
 fn all_groups_of_a_node_hold_a_limited_number_of_bytes() {
-    let mut bench = Bench::new();
+    let mut harness = TestCoordinator::new();
     let mega = 1 << 20;
     let mut joined = 0;
-    while join_code(&mut bench, joined, 3, join(&format!("g{joined}"), 30 * mega)) == "None" {
+    while join_code(&mut harness, joined, 3, join(&format!("g{joined}"), 30 * mega)) == "None" {
         joined += 1;
     }
     assert_eq!(joined, 512 / 30);
-    bench.pass(std::time::Duration::from_secs(10));
-    assert_eq!(join_code(&mut bench, 0, 3, join("again", 30 * mega)), "None");
+    harness.advance(std::time::Duration::from_secs(10));
+    assert_eq!(join_code(&mut harness, 0, 3, join("again", 30 * mega)), "None");
 }
 
 #[test]
 fn a_group_that_nobody_joined_leaves_nothing_behind() {
-    let mut bench = Bench::new();
+    let mut harness = TestCoordinator::new();
     let request = JoinGroupRequest { protocols: Vec::new(), ..join("g", 0) };
-    assert_eq!(join_code(&mut bench, 0, 3, request), "InconsistentGroupProtocol");
-    assert_eq!(join_code(&mut bench, 0, 4, join("h", 0)), "MemberIdRequired");
-    bench.gone(Bench::conn(0));
+    assert_eq!(join_code(&mut harness, 0, 3, request), "InconsistentGroupProtocol");
+    assert_eq!(join_code(&mut harness, 0, 4, join("h", 0)), "MemberIdRequired");
+    harness.disconnect(TestCoordinator::conn(0));
     let AnyResponse::ListGroups(response) =
-        bench.call(Bench::conn(0), 0, ListGroupsRequest::default())
+        harness.call(TestCoordinator::conn(0), 0, ListGroupsRequest::default())
     else {
         panic!("another answer")
     };
     assert!(response.groups.is_empty());
-    assert_eq!(bench.groups.deadline(), None);
+    assert_eq!(harness.groups.deadline(), None);
 }
 
 #[test]
 fn a_long_client_id_makes_a_member_id_that_every_version_can_hold() {
-    let mut bench = Bench::new();
+    let mut harness = TestCoordinator::new();
     let long = "ä".repeat(16_000);
-    let answers = propose(&mut bench, command(&join("g", 0).into(), 0, &long));
+    let answers = propose(&mut harness, command(&join("g", 0).into(), 0, &long));
     let body = answers[0].1.clone();
     let response = AnyResponse::decode(ApiKey::JoinGroup, 0, body, &Limits::default());
     let Ok(AnyResponse::JoinGroup(response)) = response else { panic!("{response:?}") };
@@ -177,7 +184,7 @@ fn a_long_client_id_makes_a_member_id_that_every_version_can_hold() {
 
 #[test]
 fn names_of_any_length_are_refused_before_they_are_kept() {
-    let mut bench = Bench::new();
+    let mut harness = TestCoordinator::new();
     let long = Text::from("x".repeat(2000));
     let mut named = join("g", 0);
     named.protocols[0].name = long.clone();
@@ -193,8 +200,8 @@ fn names_of_any_length_are_refused_before_they_are_kept() {
         ..join("g", 0)
     };
     for request in [named, typed, instance, many] {
-        assert_eq!(join_code(&mut bench, 0, 6, request), "InvalidRequest");
+        assert_eq!(join_code(&mut harness, 0, 6, request), "InvalidRequest");
     }
     let request = JoinGroupRequest { group_id: long, ..join("g", 0) };
-    assert_eq!(join_code(&mut bench, 0, 6, request), "InvalidGroupId");
+    assert_eq!(join_code(&mut harness, 0, 6, request), "InvalidGroupId");
 }

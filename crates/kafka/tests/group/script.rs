@@ -15,7 +15,7 @@ use std::fmt::Write;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use kafka::group::Groups;
+use kafka::group::GroupCoordinator;
 use kafka_codec::messages::join_group_request::JoinGroupRequestProtocol;
 use kafka_codec::messages::leave_group_request::MemberIdentity;
 use kafka_codec::messages::offset_commit_request::{
@@ -32,43 +32,43 @@ use kafka_codec::messages::{
 };
 use kafka_codec::wire::Writer;
 use kafka_codec::{AnyRequest, AnyResponse, ApiKey, ErrorCode, Limits, Text};
-use protocol::{ConnId, Effects, Module, Now, Proposer, Token};
+use protocol::{ConnId, Coordinator, Effects, Now, RequestId, Requester};
 
 /// The wall clock at the start.
 pub(crate) const START_MS: i64 = 1_700_000_000_000;
 
 /// The coordinator with a clock, and what it was asked.
-pub(crate) struct Bench {
-    pub(crate) groups: Groups,
+pub(crate) struct TestCoordinator {
+    pub(crate) groups: GroupCoordinator,
     pub(crate) now: Now,
     start: Instant,
     next_token: u64,
     /// The proposer of the last request.
-    pub(crate) last: Option<Proposer>,
+    pub(crate) last: Option<Requester>,
     /// What is not answered yet.
-    pub(crate) asked: BTreeMap<Proposer, (ApiKey, i16)>,
+    pub(crate) pending: BTreeMap<Requester, (ApiKey, i16)>,
     /// What is durable.
     pub(crate) rows: BTreeMap<Bytes, Bytes>,
 }
 
-impl Bench {
+impl TestCoordinator {
     pub(crate) fn new() -> Self {
         let start = Instant::now();
         Self {
-            groups: Groups::new(7),
+            groups: GroupCoordinator::new(7),
             now: Now { instant: start, unix_ms: START_MS },
             start,
             next_token: 0,
             last: None,
-            asked: BTreeMap::new(),
+            pending: BTreeMap::new(),
             rows: BTreeMap::new(),
         }
     }
 
     /// A new run of the server over the same rows.
     pub(crate) fn restart(&mut self) {
-        self.groups = Groups::new(8);
-        self.asked.clear();
+        self.groups = GroupCoordinator::new(8);
+        self.pending.clear();
         for (key, value) in &self.rows {
             self.groups.restore(key, value);
         }
@@ -79,20 +79,20 @@ impl Bench {
     }
 
     /// Proposes a request; the answers of all that are answered by it.
-    pub(crate) fn ask(
+    pub(crate) fn submit(
         &mut self,
         conn: ConnId,
         version: i16,
         request: impl Into<AnyRequest>,
-    ) -> Vec<(Proposer, AnyResponse)> {
+    ) -> Vec<(Requester, AnyResponse)> {
         let request = request.into();
         let command = command(&request, version, "client");
         self.next_token += 1;
-        let from = Proposer { conn, token: Token(self.next_token) };
+        let from = Requester { conn, request_id: RequestId(self.next_token) };
         self.last = Some(from);
-        self.asked.insert(from, (request.key(), version));
+        self.pending.insert(from, (request.key(), version));
         let mut out = Effects::default();
-        self.groups.propose(self.now, from, Bytes::new(), command, &mut out);
+        self.groups.on_command(self.now, from, Bytes::new(), command, &mut out);
         self.take(out)
     }
 
@@ -103,34 +103,34 @@ impl Bench {
         version: i16,
         request: impl Into<AnyRequest>,
     ) -> AnyResponse {
-        let mut answers = self.ask(conn, version, request);
+        let mut answers = self.submit(conn, version, request);
         assert_eq!(answers.len(), 1, "one answer");
         answers.remove(0).1
     }
 
     /// A topic is deleted.
-    pub(crate) fn destroyed(&mut self, topic: &str) {
+    pub(crate) fn delete_topic(&mut self, topic: &str) {
         let mut out = Effects::default();
         let topic = Bytes::copy_from_slice(topic.as_bytes());
-        self.groups.destroyed(self.now, &[topic], &mut out);
+        self.groups.on_streams_deleted(self.now, &[topic], &mut out);
         self.take(out);
     }
 
-    pub(crate) fn gone(&mut self, conn: ConnId) -> Vec<(Proposer, AnyResponse)> {
-        self.asked.retain(|from, _| from.conn != conn);
+    pub(crate) fn disconnect(&mut self, conn: ConnId) -> Vec<(Requester, AnyResponse)> {
+        self.pending.retain(|from, _| from.conn != conn);
         let mut out = Effects::default();
-        self.groups.gone(self.now, conn, &mut out);
+        self.groups.on_disconnect(self.now, conn, &mut out);
         self.take(out)
     }
 
     /// Lets time pass, with every deadline on the way.
-    pub(crate) fn pass(&mut self, time: Duration) -> Vec<(Proposer, AnyResponse)> {
+    pub(crate) fn advance(&mut self, time: Duration) -> Vec<(Requester, AnyResponse)> {
         let end = self.now.instant + time;
         let mut answers = Vec::new();
         while let Some(at) = self.groups.deadline().filter(|at| *at <= end) {
             self.set_clock(at.max(self.now.instant));
             let mut out = Effects::default();
-            self.groups.timeout(self.now, &mut out);
+            self.groups.on_timeout(self.now, &mut out);
             answers.extend(self.take(out));
         }
         self.set_clock(end);
@@ -142,15 +142,15 @@ impl Bench {
         self.now = Now { instant, unix_ms: START_MS + i64::try_from(passed).unwrap() };
     }
 
-    fn take(&mut self, out: Effects) -> Vec<(Proposer, AnyResponse)> {
+    fn take(&mut self, out: Effects) -> Vec<(Requester, AnyResponse)> {
         for (key, value) in out.rows {
             match value {
                 Some(value) => self.rows.insert(key, value),
                 None => self.rows.remove(&key),
             };
         }
-        let answers = out.answers.into_iter().map(|(from, body)| {
-            let (api, version) = self.asked.remove(&from).expect("an answer to what was asked");
+        let answers = out.replies.into_iter().map(|(from, body)| {
+            let (api, version) = self.pending.remove(&from).expect("an answer to what was asked");
             let response = AnyResponse::decode(api, version, body, &Limits::default());
             (from, response.expect("well formed"))
         });
@@ -203,8 +203,8 @@ struct Client {
     generation: i32,
 }
 
-struct Run {
-    bench: Bench,
+struct ScriptRunner {
+    harness: TestCoordinator,
     /// By connection; the first client has connection 0.
     clients: Vec<(String, Client)>,
     /// Which client a member id was given to.
@@ -213,7 +213,11 @@ struct Run {
 
 /// Runs a script and compares its answers with those that stand in it.
 pub(crate) fn check(script: &str) {
-    let mut run = Run { bench: Bench::new(), clients: Vec::new(), names: BTreeMap::new() };
+    let mut run = ScriptRunner {
+        harness: TestCoordinator::new(),
+        clients: Vec::new(),
+        names: BTreeMap::new(),
+    };
     let (mut expected, mut seen) = (String::new(), String::new());
     for line in script.lines().map(str::trim).filter(|line| !line.is_empty()) {
         writeln!(expected, "{line}").unwrap();
@@ -243,25 +247,25 @@ fn version(word: &str) -> Option<i16> {
 }
 
 /// `topic-partition` taken apart.
-fn place(word: &str) -> (Text, i32) {
+fn parse_partition(word: &str) -> (Text, i32) {
     let (topic, partition) = word.rsplit_once('-').expect("topic-partition");
     (Text::from(topic), partition.parse().unwrap())
 }
 
-impl Run {
+impl ScriptRunner {
     fn line(&mut self, line: &str) -> Vec<String> {
         let words: Vec<&str> = line.split_whitespace().collect();
         let answers = match words.as_slice() {
             [time] if time.starts_with('+') => {
                 let time: u64 = time.trim_matches(['+', 's']).parse().expect("+seconds");
-                self.bench.pass(Duration::from_secs(time))
+                self.harness.advance(Duration::from_secs(time))
             }
             ["gone", name] => {
                 let conn = self.client(name);
-                self.bench.gone(Bench::conn(conn))
+                self.harness.disconnect(TestCoordinator::conn(conn))
             }
             ["restart"] => {
-                self.bench.restart();
+                self.harness.restart();
                 Vec::new()
             }
             [name, verb, rest @ ..] => self.request(name, verb, rest),
@@ -270,11 +274,11 @@ impl Run {
         for (from, response) in &answers {
             self.learn(*from, response);
         }
-        let told = answers.into_iter().map(|(from, response)| self.tell(from, response));
-        let mut told: Vec<String> = told.collect();
+        let text = answers.into_iter().map(|(from, response)| self.format_response(from, response));
+        let mut text: Vec<String> = text.collect();
         // Members are answered in the order of their ids, which are random.
-        told.sort();
-        told
+        text.sort();
+        text
     }
 
     fn client(&mut self, name: &str) -> u32 {
@@ -287,7 +291,7 @@ impl Run {
     }
 
     #[expect(clippy::too_many_lines, reason = "one arm for each verb")]
-    fn request(&mut self, name: &str, verb: &str, words: &[&str]) -> Vec<(Proposer, AnyResponse)> {
+    fn request(&mut self, name: &str, verb: &str, words: &[&str]) -> Vec<(Requester, AnyResponse)> {
         let conn = self.client(name);
         let client = &self.clients[conn as usize].1;
         let numbered = words.iter().find_map(|word| version(word));
@@ -358,7 +362,7 @@ impl Run {
             }
             "commit" => {
                 let topics = pairs.iter().map(|(at, offset)| {
-                    let (name, partition_index) = place(at);
+                    let (name, partition_index) = parse_partition(at);
                     let (offset, metadata) = offset.split_once(':').unwrap_or((offset, ""));
                     let partition = OffsetCommitRequestPartition {
                         partition_index,
@@ -404,7 +408,7 @@ impl Run {
             }
             _ => panic!("not a request: {verb}"),
         };
-        self.bench.ask(Bench::conn(conn), version, request)
+        self.harness.submit(TestCoordinator::conn(conn), version, request)
     }
 
     fn id_of(&self, name: &str) -> Text {
@@ -417,7 +421,7 @@ impl Run {
     }
 
     /// What a client knows from now on.
-    fn learn(&mut self, from: Proposer, response: &AnyResponse) {
+    fn learn(&mut self, from: Requester, response: &AnyResponse) {
         let AnyResponse::JoinGroup(it) = response else { return };
         let (name, client) = &mut self.clients[from.conn.slot as usize];
         if matches!(it.error_code, 0 | 79) {
@@ -429,13 +433,13 @@ impl Run {
         }
     }
 
-    fn tell(&self, from: Proposer, response: AnyResponse) -> String {
+    fn format_response(&self, from: Requester, response: AnyResponse) -> String {
         let name_of_client = &self.clients[from.conn.slot as usize].0;
-        let told = match response {
+        let text = match response {
             AnyResponse::JoinGroup(it) => {
                 if it.error_code == 0 {
                     let protocol = it.protocol_name.unwrap_or_default();
-                    let mut told = format!("joined {} {protocol}", it.generation_id);
+                    let mut text = format!("joined {} {protocol}", it.generation_id);
                     if it.leader == it.member_id {
                         let mut members: Vec<String> = it
                             .members
@@ -446,11 +450,11 @@ impl Run {
                             })
                             .collect();
                         members.sort();
-                        write!(told, " leads {}", members.join(" ")).unwrap();
+                        write!(text, " leads {}", members.join(" ")).unwrap();
                     } else {
                         assert!(it.members.is_empty(), "a follower is told nothing");
                     }
-                    if it.skip_assignment { told + " skip" } else { told }
+                    if it.skip_assignment { text + " skip" } else { text }
                 } else {
                     assert_eq!(it.generation_id, -1);
                     name(it.error_code)
@@ -529,12 +533,12 @@ impl Run {
             }
             other => panic!("unexpected {other:?}"),
         };
-        format!("{name_of_client} {}", told.trim_end()).trim_end().to_owned()
+        format!("{name_of_client} {}", text.trim_end()).trim_end().to_owned()
     }
 }
 
 fn fetch_request(version: i16, group_id: Text, places: &[&str]) -> OffsetFetchRequest {
-    let places: Vec<(Text, i32)> = places.iter().map(|word| place(word)).collect();
+    let places: Vec<(Text, i32)> = places.iter().map(|word| parse_partition(word)).collect();
     if version < 8 {
         let topics = places.into_iter().map(|(name, partition)| OffsetFetchRequestTopic {
             name,

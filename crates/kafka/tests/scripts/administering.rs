@@ -11,12 +11,12 @@ use kafka_codec::messages::{
     DescribeUserScramCredentialsRequest,
 };
 use kafka_codec::{AnyResponse, ErrorCode};
-use protocol::{Refusal, Reply, Request};
+use protocol::{Reply, Request, RequestError};
 use security::{
-    Change, ChangeError, Credential, Holder, Mechanism, Policy, PolicyError, Quota, User,
+    Change, ChangeError, Credential, Grantee, Mechanism, Policy, PolicyError, Quota, User,
 };
 
-use crate::client::Client;
+use crate::client::TestClient;
 
 const ANY: i8 = 1;
 const TOPIC: i8 = 2;
@@ -50,13 +50,13 @@ fn everything() -> DescribeAclsRequest {
 #[test]
 fn grants_are_listed_as_acls() {
     let reply = Reply::Policy(policy());
-    let (_, response) = Client::new().exchange(everything(), 3, reply);
+    let (_, response) = TestClient::new().exchange(everything(), 3, reply);
     let AnyResponse::DescribeAcls(response) = response else { panic!() };
     let names: Vec<_> =
         response.resources.iter().map(|r| (&*r.resource_name, r.acls.len())).collect();
     assert_eq!(names, [("a", 2), ("b", 1)]);
-    let refused = Reply::Refused(Refusal::NotAllowed);
-    let (_, response) = Client::new().exchange(everything(), 3, refused);
+    let refused = Reply::Error(RequestError::PermissionDenied);
+    let (_, response) = TestClient::new().exchange(everything(), 3, refused);
     let AnyResponse::DescribeAcls(response) = response else { panic!() };
     assert_eq!(response.error_code, ErrorCode::ClusterAuthorizationFailed.number());
 }
@@ -73,10 +73,11 @@ fn an_acl_that_is_made_is_a_grant_and_one_that_cannot_be_says_why() {
         permission_type: ALLOW,
     };
     let request = CreateAclsRequest { creations: vec![acl("10.0.0.1"), acl("*")] };
-    let (asked, response) = Client::new().exchange(request, 3, Reply::PolicyChanged(vec![Ok(())]));
+    let (asked, response) =
+        TestClient::new().exchange(request, 3, Reply::PolicyChanged(vec![Ok(())]));
     let Request::ChangePolicy(changes) = asked else { panic!() };
     let [Change::Grant(holder, grant)] = &changes[..] else { panic!("{changes:?}") };
-    assert_eq!(*holder, Holder::User("ada".to_owned()));
+    assert_eq!(*holder, Grantee::User("ada".to_owned()));
     assert_eq!(grant.to_string(), "allow consume stream orders");
     let AnyResponse::CreateAcls(response) = response else { panic!() };
     let codes: Vec<_> = response.results.iter().map(|result| result.error_code).collect();
@@ -94,11 +95,11 @@ fn an_acl_that_is_deleted_leaves_the_rest_of_its_grant() {
         operation: READ,
         permission_type: ANY,
     };
-    let mut client = Client::new();
+    let mut client = TestClient::new();
     client.send(DeleteAclsRequest { filters: vec![filter] }, 3).unwrap();
-    let (token, _) = client.ask();
+    let (token, _) = client.take_request();
     client.reply(token, Reply::Policy(policy())).unwrap();
-    let (token, asked) = client.ask();
+    let (token, asked) = client.take_request();
     let Request::ChangePolicy(changes) = asked else { panic!() };
     let said: Vec<String> = changes.iter().map(ToString::to_string).collect();
     assert_eq!(
@@ -131,7 +132,8 @@ fn scram_credentials_come_without_a_password() {
     };
     let upsertions = vec![put, weak, other];
     let request = AlterUserScramCredentialsRequest { deletions: Vec::new(), upsertions };
-    let (asked, response) = Client::new().exchange(request, 0, Reply::PolicyChanged(vec![Ok(())]));
+    let (asked, response) =
+        TestClient::new().exchange(request, 0, Reply::PolicyChanged(vec![Ok(())]));
     let Request::ChangePolicy(changes) = asked else { panic!() };
     let [Change::PutScram(name, forms)] = &changes[..] else { panic!("{changes:?}") };
     assert_eq!((&**name, forms.len()), ("ada", 2), "one password");
@@ -141,7 +143,7 @@ fn scram_credentials_come_without_a_password() {
     assert_eq!(codes, [("ada", 0), ("bob", refused)]);
 
     let request = DescribeUserScramCredentialsRequest { users: None };
-    let (_, response) = Client::new().exchange(request, 0, Reply::Policy(policy()));
+    let (_, response) = TestClient::new().exchange(request, 0, Reply::Policy(policy()));
     let AnyResponse::DescribeUserScramCredentials(response) = response else { panic!() };
     let infos = &response.results[0].credential_infos;
     assert_eq!((infos.len(), infos[0].mechanism, infos[0].iterations), (1, 1, 4096));
@@ -149,7 +151,7 @@ fn scram_credentials_come_without_a_password() {
 
 #[test]
 fn an_administrator_is_told_what_it_cannot_take_from_itself() {
-    let lost = ChangeError::from(PolicyError::OwnRight);
+    let lost = ChangeError::from(PolicyError::SelfLockout);
     let reply = || Reply::PolicyChanged(vec![Err(lost.clone())]);
     let expected = (ErrorCode::PolicyViolation.number(), Some(lost.to_string()));
 
@@ -163,14 +165,14 @@ fn an_administrator_is_told_what_it_cannot_take_from_itself() {
         permission_type: DENY,
     };
     let request = CreateAclsRequest { creations: vec![acl] };
-    let (_, response) = Client::new().exchange(request, 3, reply());
+    let (_, response) = TestClient::new().exchange(request, 3, reply());
     let AnyResponse::CreateAcls(response) = response else { panic!() };
     let told = &response.results[0];
     assert_eq!((told.error_code, told.error_message.as_deref().map(str::to_owned)), expected);
 
     let deletions = vec![alter::ScramCredentialDeletion { name: "ada".into(), mechanism: 1 }];
     let request = AlterUserScramCredentialsRequest { deletions, upsertions: Vec::new() };
-    let (_, response) = Client::new().exchange(request, 0, reply());
+    let (_, response) = TestClient::new().exchange(request, 0, reply());
     let AnyResponse::AlterUserScramCredentials(response) = response else { panic!() };
     let told = &response.results[0];
     assert_eq!((told.error_code, told.error_message.as_deref().map(str::to_owned)), expected);
@@ -180,8 +182,8 @@ fn an_administrator_is_told_what_it_cannot_take_from_itself() {
 fn with_quota() -> Policy {
     let quota = Quota { bytes_in: Some(1000), connections: Some(3), ..Quota::default() };
     let mut policy = policy();
-    policy.put_quota(Holder::User("ada".to_owned()), quota);
-    policy.put_quota(Holder::Tenant("ada".to_owned()), quota);
+    policy.put_quota(Grantee::User("ada".to_owned()), quota);
+    policy.put_quota(Grantee::Tenant("ada".to_owned()), quota);
     policy
 }
 
@@ -194,7 +196,7 @@ fn rates_of_users_are_described_as_filters_want_them() {
     };
     let count = |components, strict| {
         let request = DescribeClientQuotasRequest { components, strict };
-        let (_, response) = Client::new().exchange(request, 1, Reply::Policy(with_quota()));
+        let (_, response) = TestClient::new().exchange(request, 1, Reply::Policy(with_quota()));
         let AnyResponse::DescribeClientQuotas(response) = response else { panic!() };
         let entries = response.entries.unwrap();
         for entry in &entries {
@@ -231,7 +233,7 @@ fn a_rate_is_changed_within_the_quota_of_its_user() {
         ],
         validate_only: false,
     };
-    let codes = |client: &mut Client| {
+    let codes = |client: &mut TestClient| {
         let AnyResponse::AlterClientQuotas(response) = client.response() else { panic!() };
         response.entries.iter().map(|entry| entry.error_code).collect::<Vec<_>>()
     };
@@ -239,14 +241,14 @@ fn a_rate_is_changed_within_the_quota_of_its_user() {
         (ErrorCode::InvalidRequest.number(), ErrorCode::ResourceNotFound.number());
     let expected = [0, 0, invalid, invalid, invalid, missing];
 
-    let mut client = Client::new();
+    let mut client = TestClient::new();
     client.send(request.clone(), 1).unwrap();
-    let (token, _) = client.ask();
+    let (token, _) = client.take_request();
     client.reply(token, Reply::Policy(with_quota())).unwrap();
-    let (token, asked) = client.ask();
+    let (token, asked) = client.take_request();
     let Request::ChangePolicy(changes) = asked else { panic!() };
     let Some(Change::PutQuota(holder, quota)) = changes.last() else { panic!("{changes:?}") };
-    assert_eq!((changes.len(), holder), (2, &Holder::User("ada".to_owned())));
+    assert_eq!((changes.len(), holder), (2, &Grantee::User("ada".to_owned())));
     let left = Quota { bytes_out: Some(5000), connections: Some(3), ..Quota::default() };
     assert_eq!(*quota, left, "the first change stays, and what Kafka does not know");
     client.reply(token, Reply::PolicyChanged(vec![Ok(()), Ok(())])).unwrap();
@@ -254,8 +256,8 @@ fn a_rate_is_changed_within_the_quota_of_its_user() {
 
     request.validate_only = true;
     client.send(request, 1).unwrap();
-    let (token, _) = client.ask();
+    let (token, _) = client.take_request();
     client.reply(token, Reply::Policy(with_quota())).unwrap();
-    assert!(client.asked.is_empty(), "nothing is changed");
+    assert!(client.requests.is_empty(), "nothing is changed");
     assert_eq!(codes(&mut client), expected);
 }

@@ -8,11 +8,11 @@ use kafka_codec::messages::{
 };
 use kafka_codec::{AnyResponse, ErrorCode};
 use protocol::{
-    Alter, Cleanup, Compaction, Declared, PurgeStream, Refusal, Reply, Request, Retention,
-    StreamPurged, StreamStatus, Which,
+    Alter, Cleanup, Compaction, Declared, PurgeSelector, PurgeStream, Reply, Request, RequestError,
+    Retention, StreamPurged, StreamStatus,
 };
 
-use crate::client::{Client, name, stream};
+use crate::client::{TestClient, name, stream};
 
 const SET: i8 = 0;
 const RESET: i8 = 1;
@@ -42,19 +42,19 @@ fn amended(
     before: Retention,
     changes: &[(&str, i8, Option<&str>)],
 ) -> Result<Retention, (i16, String)> {
-    let mut client = Client::new();
+    let mut client = TestClient::new();
     client.send(amend("t", changes), 1).unwrap();
-    let (token, _) = client.ask();
+    let (token, _) = client.take_request();
     let status = StreamStatus { retention: before, ..stream("t", 1) };
     client.reply(token, Reply::Streams(vec![status.clone()])).unwrap();
-    if client.asked.is_empty() {
+    if client.requests.is_empty() {
         let AnyResponse::IncrementalAlterConfigs(mut response) = client.response() else {
             panic!()
         };
         let answer = response.responses.remove(0);
         return Err((answer.error_code, answer.error_message.unwrap().to_string()));
     }
-    let (token, request) = client.ask();
+    let (token, request) = client.take_request();
     let Request::Alter(Alter { stream, retention, dry_run }) = request else { panic!() };
     assert_eq!((stream, dry_run), (name("t"), false));
     client.reply(token, Reply::Declared(Declared::Stream(Box::new(status)))).unwrap();
@@ -135,18 +135,18 @@ fn a_whole_set_of_configs_takes_the_others_away() {
         configs: vec![config],
     };
     let request = AlterConfigsRequest { resources: vec![resource], validate_only: true };
-    let mut client = Client::new();
+    let mut client = TestClient::new();
     client.send(request, 2).unwrap();
-    let (token, _) = client.ask();
+    let (token, _) = client.take_request();
     let retention = Retention { max_bytes: Some(5), max_records: Some(7), ..Retention::default() };
     let status = StreamStatus { retention, ..stream("t", 1) };
     client.reply(token, Reply::Streams(vec![status])).unwrap();
-    let (token, request) = client.ask();
+    let (token, request) = client.take_request();
     let Request::Alter(alter) = request else { panic!() };
     assert!(alter.dry_run);
     let expected = Retention { max_age_ms: Some(9), max_records: Some(7), ..Retention::default() };
     assert_eq!(alter.retention, expected, "what has no name here stays");
-    client.reply(token, Reply::Refused(Refusal::Reserved)).unwrap();
+    client.reply(token, Reply::Error(RequestError::Reserved)).unwrap();
     let AnyResponse::AlterConfigs(response) = client.response() else { panic!() };
     assert_eq!(response.responses[0].error_code, ErrorCode::PolicyViolation.number());
 }
@@ -165,10 +165,10 @@ fn brokers_unknown_topics_and_repeats_are_told_apart() {
         resource_name: "a/b".into(),
         ..Default::default()
     });
-    let mut client = Client::new();
+    let mut client = TestClient::new();
     client.send(request, 1).unwrap();
-    let (token, _) = client.ask();
-    let gone = StreamStatus { refused: Some(Refusal::NotFound), ..stream("t", 0) };
+    let (token, _) = client.take_request();
+    let gone = StreamStatus { error: Some(RequestError::NotFound), ..stream("t", 0) };
     client.reply(token, Reply::Streams(vec![gone])).unwrap();
     let AnyResponse::IncrementalAlterConfigs(response) = client.response() else { panic!() };
     let codes: Vec<i16> = response.responses.iter().map(|one| one.error_code).collect();
@@ -185,20 +185,20 @@ fn records_are_removed_below_an_offset_of_each_partition() {
         partitions: vec![partition(0, 5), partition(1, -1), partition(2, -2), partition(-1, 0)],
     };
     let request = DeleteRecordsRequest { topics: vec![topic], timeout_ms: 1000 };
-    let mut client = Client::new();
+    let mut client = TestClient::new();
     client.send(request, 2).unwrap();
-    let asked = std::mem::take(&mut client.asked);
+    let asked = std::mem::take(&mut client.requests);
     assert_eq!(asked.len(), 2);
     for ((number, below), (token, request)) in [(0, Some(5)), (1, None)].into_iter().zip(asked) {
         let token = token.unwrap();
-        let Request::PurgeStream(PurgeStream { stream, partition, which }) = request else {
+        let Request::PurgeStream(PurgeStream { stream, partition, selector }) = request else {
             panic!()
         };
-        assert_eq!((stream, partition, which), (name("t"), number, Which::Below(below)));
+        assert_eq!((stream, partition, selector), (name("t"), number, PurgeSelector::Below(below)));
         let reply = if number == 0 {
             Reply::StreamPurged(StreamPurged { records: 5, first: 5 })
         } else {
-            Reply::Refused(Refusal::NotFound)
+            Reply::Error(RequestError::NotFound)
         };
         client.reply(token, reply).unwrap();
     }

@@ -10,12 +10,12 @@ use kafka_codec::{
     AnyRequest, AnyResponse, ApiKey, Limits, RequestHeader, Text, response_header_is_flexible,
 };
 use protocol::{
-    Close, ConnId, Input, Node, Notice, Now, Outbox, Peer, Reply, Request, Retention, Session,
-    StreamRef, StreamStatus, Token,
+    Close, ConnId, Input, Node, Notice, Now, Outbox, Peer, Reply, Request, RequestId, Retention,
+    Session, StreamRef, StreamStatus,
 };
 
 /// One connection, seen from both sides.
-pub(crate) struct Client {
+pub(crate) struct TestClient {
     pub(crate) session: KafkaSession,
     pub(crate) now: Now,
     /// What the client sent and the session left in the buffer.
@@ -23,7 +23,7 @@ pub(crate) struct Client {
     /// What the session sent and the client did not take.
     pub(crate) received: BytesMut,
     /// What the session asked.
-    pub(crate) asked: Vec<(Option<Token>, Request)>,
+    pub(crate) requests: Vec<(Option<RequestId>, Request)>,
     pub(crate) paused: bool,
     next_correlation: i32,
     /// API and version by correlation id.
@@ -34,19 +34,19 @@ pub(crate) fn node() -> Node {
     Node { cluster_id: "AAAAAAAAAAAAAAAAAAAAAA".to_owned(), version: "0.1.0", ..Node::default() }
 }
 
-impl Client {
+impl TestClient {
     pub(crate) fn new() -> Self {
-        Self::of(node())
+        Self::with_node(node())
     }
 
-    pub(crate) fn of(node: Node) -> Self {
+    pub(crate) fn with_node(node: Node) -> Self {
         let now = Now { instant: Instant::now(), unix_ms: 1_700_000_000_000 };
         let peer = Peer {
             remote: "127.0.0.1:50000".parse().unwrap(),
             local: "127.0.0.1:9092".parse().unwrap(),
             seed: 7,
             conn: ConnId { worker: 0, slot: 0, generation: 0 },
-            login: false,
+            auth_required: false,
             encrypted: false,
             node: Arc::new(node),
         };
@@ -55,7 +55,7 @@ impl Client {
             now,
             buffer: BytesMut::new(),
             received: BytesMut::new(),
-            asked: Vec::new(),
+            requests: Vec::new(),
             paused: false,
             next_correlation: 0,
             sent: Vec::new(),
@@ -74,7 +74,7 @@ impl Client {
         };
         self.buffer = buffer;
         self.paused = out.take_pause();
-        self.asked.append(&mut out.requests);
+        self.requests.append(&mut out.requests);
         self.received.extend_from_slice(&out.take_bytes());
         taken
     }
@@ -90,7 +90,7 @@ impl Client {
         self.input(|_| None)
     }
 
-    pub(crate) fn reply(&mut self, token: Token, reply: Reply) -> Result<(), Close> {
+    pub(crate) fn reply(&mut self, token: RequestId, reply: Reply) -> Result<(), Close> {
         self.input(|_| Some(Input::Reply(token, reply)))
     }
 
@@ -159,9 +159,9 @@ impl Client {
     }
 
     /// Takes the only request that the session asked.
-    pub(crate) fn ask(&mut self) -> (Token, Request) {
-        assert_eq!(self.asked.len(), 1, "{:?}", self.asked);
-        let (token, request) = self.asked.remove(0);
+    pub(crate) fn take_request(&mut self) -> (RequestId, Request) {
+        assert_eq!(self.requests.len(), 1, "{:?}", self.requests);
+        let (token, request) = self.requests.remove(0);
         (token.expect("it wants an answer"), request)
     }
 
@@ -173,7 +173,7 @@ impl Client {
         reply: Reply,
     ) -> (Request, AnyResponse) {
         self.send(request, version).unwrap();
-        let (token, asked) = self.ask();
+        let (token, asked) = self.take_request();
         self.reply(token, reply).unwrap();
         (asked, self.response())
     }
@@ -182,13 +182,13 @@ impl Client {
 /// A stream of this name; the id is made of its first letter.
 pub(crate) fn stream(name: &str, partitions: u32) -> StreamStatus {
     StreamStatus {
-        asked: StreamRef::Name(Bytes::copy_from_slice(name.as_bytes())),
+        requested: StreamRef::Name(Bytes::copy_from_slice(name.as_bytes())),
         name: Bytes::copy_from_slice(name.as_bytes()),
         id: id(name),
         partitions,
         internal: false,
         retention: Retention::default(),
-        refused: None,
+        error: None,
     }
 }
 

@@ -7,30 +7,30 @@ use kafka_codec::sample::Sampler;
 use kafka_codec::wire::{Reader, Writer};
 use kafka_codec::{AnyRequest, AnyResponse, ApiKey, Limits, Records};
 use protocol::{
-    Appended, Authenticated, Close, Declare, Declared, Located, ReadOutcome, Refusal, Reply,
-    Request, Retention, StreamPurged, StreamRef, StreamStatus,
+    Appended, Authenticated, Close, Declare, Declared, Located, ReadOutcome, Reply, Request,
+    RequestError, Retention, StreamPurged, StreamRef, StreamStatus,
 };
 
 use security::{Policy, User};
 
-use crate::client::{Client, batch};
+use crate::client::{TestClient, batch};
 
-fn refusal(bits: u64) -> Refusal {
+fn sample_error(bits: u64) -> RequestError {
     match bits % 8 {
-        0 => Refusal::NotFound,
-        1 => Refusal::OutOfRange,
-        2 => Refusal::StorageUnavailable,
-        3 => Refusal::InvalidRecord("bad"),
-        4 => Refusal::Overlap(Bytes::from_static(b"other")),
-        5 => Refusal::TooLarge(7),
-        6 => Refusal::InvalidNumber,
-        _ => Refusal::Limit("streams"),
+        0 => RequestError::NotFound,
+        1 => RequestError::OutOfRange,
+        2 => RequestError::StorageUnavailable,
+        3 => RequestError::InvalidRecord("bad"),
+        4 => RequestError::Overlap(Bytes::from_static(b"other")),
+        5 => RequestError::TooLarge(7),
+        6 => RequestError::InvalidNumber,
+        _ => RequestError::Limit("streams"),
     }
 }
 
 fn status(stream: &StreamRef, bits: u64) -> StreamStatus {
     StreamStatus {
-        asked: stream.clone(),
+        requested: stream.clone(),
         name: match stream {
             StreamRef::Name(name) => name.clone(),
             StreamRef::Id(id) => Bytes::from(format!("of-{}", id[0])),
@@ -42,12 +42,12 @@ fn status(stream: &StreamRef, bits: u64) -> StreamStatus {
         partitions: 3,
         internal: false,
         retention: Retention { max_age_ms: Some(bits), ..Retention::default() },
-        refused: bits.is_multiple_of(3).then(|| refusal(bits / 3)),
+        error: bits.is_multiple_of(3).then(|| sample_error(bits / 3)),
     }
 }
 
 /// What a group module would say: a random response in the command's version.
-fn module_answer(command: &Bytes, seed: u64) -> Bytes {
+fn coordinator_response(command: &Bytes, seed: u64) -> Bytes {
     let mut reader = Reader::new(command.clone(), 0, false, &Limits::default());
     let api = ApiKey::from_number(reader.read().unwrap()).unwrap();
     let version: i16 = reader.read().unwrap();
@@ -61,7 +61,7 @@ fn broker(request: &Request, seed: u64) -> Reply {
     let mut sampler = Sampler::new(seed, 0);
     let bits = sampler.bits();
     if bits.is_multiple_of(5) && !matches!(request, Request::Read(_)) {
-        return Reply::Refused(refusal(bits / 5));
+        return Reply::Error(sample_error(bits / 5));
     }
     match request {
         Request::Append(_) => {
@@ -73,14 +73,14 @@ fn broker(request: &Request, seed: u64) -> Reply {
                 .map(|item| ReadOutcome {
                     stream: item.stream.clone(),
                     partition: item.partition,
-                    refused: sampler.bits().is_multiple_of(4).then(|| refusal(sampler.bits())),
+                    error: sampler.bits().is_multiple_of(4).then(|| sample_error(sampler.bits())),
                     end: sampler.bits(),
                     start: 0,
                     batches: vec![batch(4, 10), batch(0, 5000)],
                 })
                 .collect(),
         ),
-        Request::Locate(..) => Reply::Located(
+        Request::ListOffset(..) => Reply::Located(
             bits.is_multiple_of(2).then_some(Located { offset: bits, timestamp_ms: 5 }),
         ),
         Request::DescribeStreams { streams, .. } => {
@@ -90,18 +90,20 @@ fn broker(request: &Request, seed: u64) -> Reply {
         }
         Request::Declare(Declare::Stream(declaration)) => {
             Reply::Declared(Declared::Stream(Box::new(StreamStatus {
-                refused: None,
+                error: None,
                 ..status(&StreamRef::Name(declaration.name.clone()), 1)
             })))
         }
         Request::Alter(alter) => Reply::Declared(Declared::Stream(Box::new(StreamStatus {
-            refused: None,
+            error: None,
             ..status(&alter.stream, 1)
         }))),
         Request::PurgeStream(_) => Reply::StreamPurged(StreamPurged { records: 1, first: bits }),
-        Request::Destroy(_) => Reply::Destroyed(0),
-        Request::NewProducer => Reply::ProducerId(7),
-        Request::Propose(propose) => Reply::Proposed(module_answer(&propose.command, bits)),
+        Request::Delete(_) => Reply::Deleted(0),
+        Request::InitProducerId => Reply::ProducerId(7),
+        Request::Coordinator(propose) => {
+            Reply::Coordinator(coordinator_response(&propose.command, bits))
+        }
         Request::DescribePolicy => {
             let grants =
                 ["allow consume,alter stream a", "deny all group b**", "allow all admin **"];
@@ -115,26 +117,26 @@ fn broker(request: &Request, seed: u64) -> Reply {
         Request::Publish(_)
         | Request::Subscribe(_)
         | Request::Unsubscribe(_)
-        | Request::Claim(_)
-        | Request::Release(_)
-        | Request::Remember(_)
+        | Request::AttachSession(_)
+        | Request::DetachSession(_)
+        | Request::PutSessionState(_)
         | Request::Settle(_)
-        | Request::Declare(Declare::Space(_) | Declare::Queue(_))
+        | Request::Declare(Declare::Exchange(_) | Declare::Queue(_))
         | Request::Bind(_)
         | Request::Unbind(_)
         | Request::DescribeQueue(_)
-        | Request::DescribeSpace(_)
-        | Request::Purge(_)
+        | Request::DescribeExchange(_)
+        | Request::PurgeQueue(_)
         | Request::Consume(_)
         | Request::Cancel(_)
-        | Request::Window { .. }
+        | Request::SetPrefetch { .. }
         | Request::Pull(_)
         | Request::OpenCursor(_)
         | Request::PullCursor(_)
         | Request::CloseCursor(_)
-        | Request::Announce(_)
-        | Request::Follow(_)
-        | Request::Enter(_) => panic!("a session of Kafka does not ask {request:?}"),
+        | Request::PublishSystem(_)
+        | Request::Tail(_)
+        | Request::SelectTenant(_) => panic!("a session of Kafka does not ask {request:?}"),
     }
 }
 
@@ -163,19 +165,19 @@ fn every_advertised_version_gets_a_well_formed_answer() {
     for (api, first, last) in advertised() {
         for version in first..=last {
             for seed in 0..60 {
-                let mut client = Client::new();
+                let mut client = TestClient::new();
                 let request = request(api, version, seed);
                 let silent = matches!(&request, AnyRequest::Produce(produce) if produce.acks == 0);
                 let mut outcome = client.send(request, version);
-                let mut turn = seed << 8;
-                while outcome.is_ok() && !client.asked.is_empty() {
-                    let (token, asked) = client.asked.remove(0);
-                    turn += 1;
-                    outcome = client.reply(token.unwrap(), broker(&asked, turn));
+                let mut step = seed << 8;
+                while outcome.is_ok() && !client.requests.is_empty() {
+                    let (token, asked) = client.requests.remove(0);
+                    step += 1;
+                    outcome = client.reply(token.unwrap(), broker(&asked, step));
                 }
                 if silent {
                     assert!(client.received.is_empty());
-                    assert!(matches!(outcome, Ok(()) | Err(Close::Refused(_))));
+                    assert!(matches!(outcome, Ok(()) | Err(Close::Rejected(_))));
                     continue;
                 }
                 outcome.unwrap_or_else(|close| panic!("{api:?} v{version}: {close:?}"));
@@ -192,19 +194,25 @@ fn every_advertised_version_gets_a_well_formed_answer() {
 
 #[test]
 fn what_is_advertised_is_what_api_versions_tells() {
-    let mut client = Client::new();
+    let mut client = TestClient::new();
     client.send(ApiVersionsRequest::default(), 4).unwrap();
     let AnyResponse::ApiVersions(response) = client.response() else { panic!() };
-    let told: Vec<_> = response
+    let advertised_ranges: Vec<_> = response
         .api_keys
         .iter()
         .map(|one| (one.api_key, one.min_version, one.max_version))
         .collect();
     let expected: Vec<_> = advertised().map(|(api, min, max)| (api.number(), min, max)).collect();
-    assert_eq!(told, expected);
+    assert_eq!(advertised_ranges, expected);
     // Ranges that clients look for by their old ends.
-    assert!(told.contains(&(0, 0, 13)), "librdkafka compresses only if Produce begins at 0");
-    assert!(told.contains(&(11, 0, 9)), "librdkafka joins groups only if JoinGroup begins at 0");
-    assert!(told.contains(&(1, 4, 18)));
+    assert!(
+        advertised_ranges.contains(&(0, 0, 13)),
+        "librdkafka compresses only if Produce begins at 0"
+    );
+    assert!(
+        advertised_ranges.contains(&(11, 0, 9)),
+        "librdkafka joins groups only if JoinGroup begins at 0"
+    );
+    assert!(advertised_ranges.contains(&(1, 4, 18)));
     assert!(response.supported_features.is_empty(), "no transactions");
 }

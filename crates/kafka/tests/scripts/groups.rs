@@ -22,20 +22,22 @@ use kafka_codec::messages::{
     OffsetFetchRequest, OffsetFetchResponse,
 };
 use kafka_codec::{AnyResponse, ApiKey, ErrorCode, Limits, Message, Text, Uuid};
-use protocol::{Propose, Refusal, Reply, Request, StreamRef, StreamStatus, Token};
+use protocol::{
+    CoordinatorCommand, Reply, Request, RequestError, RequestId, StreamRef, StreamStatus,
+};
 
-use crate::client::{Client, id, name, stream};
+use crate::client::{TestClient, id, name, stream};
 
 const UNAVAILABLE: i16 = ErrorCode::CoordinatorNotAvailable as i16;
 
-fn proposed(client: &mut Client) -> (Token, Propose) {
-    let (token, request) = client.ask();
-    let Request::Propose(propose) = request else { panic!("{request:?}") };
+fn proposed(client: &mut TestClient) -> (RequestId, CoordinatorCommand) {
+    let (token, request) = client.take_request();
+    let Request::Coordinator(propose) = request else { panic!("{request:?}") };
     (token, propose)
 }
 
 /// The request in a command, which must say that version.
-fn in_command<T: Message>(propose: &Propose, version: i16) -> T {
+fn in_command<T: Message>(propose: &CoordinatorCommand, version: i16) -> T {
     // key, version, "/127.0.0.1", "test"
     let head = 2 + 2 + 2 + 10 + 2 + 4;
     assert_eq!(
@@ -47,7 +49,7 @@ fn in_command<T: Message>(propose: &Propose, version: i16) -> T {
 
 #[test]
 fn a_command_carries_version_client_and_the_body_as_it_came() {
-    let mut client = Client::new();
+    let mut client = TestClient::new();
     let request = HeartbeatRequest {
         group_id: "g".into(),
         generation_id: 3,
@@ -56,29 +58,29 @@ fn a_command_carries_version_client_and_the_body_as_it_came() {
     };
     client.send(request.clone(), 2).unwrap();
     let (token, propose) = proposed(&mut client);
-    assert_eq!((propose.module, &propose.key[..]), ("kafka-groups", &b"g"[..]));
+    assert_eq!((propose.coordinator, &propose.key[..]), ("kafka-groups", &b"g"[..]));
     let expected = b"\0\x0c\0\x02\0\x0a/127.0.0.1\0\x04test\0\x01g\0\0\0\x03\0\x01m";
     assert_eq!(&propose.command[..], expected);
     let answer = HeartbeatResponse { error_code: 27, ..Default::default() };
-    client.reply(token, Reply::Proposed(answer.encode(2))).unwrap();
+    client.reply(token, Reply::Coordinator(answer.encode(2))).unwrap();
     let AnyResponse::Heartbeat(response) = client.response() else { panic!() };
     assert_eq!(response.error_code, 27);
 }
 
 #[test]
 fn a_module_that_does_not_answer_makes_the_client_look_for_the_coordinator() {
-    let refused = || Reply::Refused(Refusal::NotFound);
-    let (_, response) = Client::new().exchange(HeartbeatRequest::default(), 4, refused());
+    let refused = || Reply::Error(RequestError::NotFound);
+    let (_, response) = TestClient::new().exchange(HeartbeatRequest::default(), 4, refused());
     let AnyResponse::Heartbeat(response) = response else { panic!() };
     assert_eq!(response.error_code, UNAVAILABLE);
-    let (_, response) = Client::new().exchange(commit(&["t"]), 8, refused());
+    let (_, response) = TestClient::new().exchange(commit(&["t"]), 8, refused());
     let AnyResponse::OffsetCommit(response) = response else { panic!() };
     assert_eq!(response.topics[0].partitions[0].error_code, UNAVAILABLE);
 }
 
 #[test]
 fn groups_are_coordinated_by_the_node_that_is_asked() {
-    let mut client = Client::new();
+    let mut client = TestClient::new();
     let find = FindCoordinatorRequest { key: "g".into(), ..Default::default() };
     client.send(find, 2).unwrap();
     let AnyResponse::FindCoordinator(response) = client.response() else { panic!() };
@@ -93,38 +95,38 @@ fn groups_are_coordinated_by_the_node_that_is_asked() {
 
 #[test]
 fn all_groups_are_listed_by_one_command_without_a_key() {
-    let mut client = Client::new();
+    let mut client = TestClient::new();
     client.send(ListGroupsRequest::default(), 4).unwrap();
     let (token, propose) = proposed(&mut client);
     assert!(propose.key.is_empty());
-    client.reply(token, Reply::Proposed(ListGroupsResponse::default().encode(4))).unwrap();
+    client.reply(token, Reply::Coordinator(ListGroupsResponse::default().encode(4))).unwrap();
     assert!(matches!(client.response(), AnyResponse::ListGroups(_)));
 }
 
 #[test]
 fn several_groups_are_several_commands_and_one_answer() {
-    let mut client = Client::new();
+    let mut client = TestClient::new();
     let groups: Vec<Text> = vec!["g".into(), "h".into()];
     client.send(DescribeGroupsRequest { groups: groups.clone(), ..Default::default() }, 5).unwrap();
-    assert_eq!(client.asked.len(), 2);
-    let tokens: Vec<_> = client.asked.drain(..).map(|(token, _)| token.unwrap()).collect();
+    assert_eq!(client.requests.len(), 2);
+    let tokens: Vec<_> = client.requests.drain(..).map(|(token, _)| token.unwrap()).collect();
     let group = DescribedGroup { group_id: "h".into(), ..Default::default() };
     let answer = DescribeGroupsResponse { groups: vec![group], ..Default::default() };
-    client.reply(tokens[1], Reply::Proposed(answer.encode(5))).unwrap();
-    client.reply(tokens[0], Reply::Refused(Refusal::NotFound)).unwrap();
+    client.reply(tokens[1], Reply::Coordinator(answer.encode(5))).unwrap();
+    client.reply(tokens[0], Reply::Error(RequestError::NotFound)).unwrap();
     let AnyResponse::DescribeGroups(response) = client.response() else { panic!() };
     let codes: Vec<_> =
         response.groups.iter().map(|it| (it.group_id.to_string(), it.error_code)).collect();
     assert_eq!(codes, [("g".to_owned(), UNAVAILABLE), ("h".to_owned(), 0)]);
 
     client.send(DeleteGroupsRequest { groups_names: groups }, 2).unwrap();
-    for (token, request) in std::mem::take(&mut client.asked) {
-        let Request::Propose(propose) = request else { panic!() };
+    for (token, request) in std::mem::take(&mut client.requests) {
+        let Request::Coordinator(propose) = request else { panic!() };
         let request: DeleteGroupsRequest = in_command(&propose, 2);
         let group_id = request.groups_names[0].clone();
         let result = DeletableGroupResult { group_id, error_code: 0 };
         let answer = DeleteGroupsResponse { results: vec![result], ..Default::default() };
-        client.reply(token.unwrap(), Reply::Proposed(answer.encode(2))).unwrap();
+        client.reply(token.unwrap(), Reply::Coordinator(answer.encode(2))).unwrap();
     }
     let AnyResponse::DeleteGroups(response) = client.response() else { panic!() };
     assert_eq!(response.results.len(), 2);
@@ -147,21 +149,21 @@ fn commit(topics: &[&str]) -> OffsetCommitRequest {
 }
 
 fn by_id(name: &str) -> StreamStatus {
-    StreamStatus { asked: StreamRef::Id(id(name)), ..stream(name, 1) }
+    StreamStatus { requested: StreamRef::Id(id(name)), ..stream(name, 1) }
 }
 
 fn gone(name: &str) -> StreamStatus {
-    StreamStatus { refused: Some(Refusal::NotFound), id: [0; 16], ..by_id(name) }
+    StreamStatus { error: Some(RequestError::NotFound), id: [0; 16], ..by_id(name) }
 }
 
 #[test]
 fn a_commit_for_a_topic_that_is_deleted_is_refused() {
-    let mut client = Client::new();
+    let mut client = TestClient::new();
     client.send(commit(&["a", "gone"]), 7).unwrap();
-    let (token, asked) = client.ask();
+    let (token, asked) = client.take_request();
     let Request::DescribeStreams { streams, create: false } = asked else { panic!("{asked:?}") };
     assert_eq!(streams, Some(vec![name("a"), name("gone")]));
-    let gone = StreamStatus { asked: name("gone"), ..gone("gone") };
+    let gone = StreamStatus { requested: name("gone"), ..gone("gone") };
     client.reply(token, Reply::Streams(vec![stream("a", 1), gone])).unwrap();
     let (token, propose) = proposed(&mut client);
     let request: OffsetCommitRequest = in_command(&propose, 7);
@@ -169,7 +171,7 @@ fn a_commit_for_a_topic_that_is_deleted_is_refused() {
     let partitions = vec![OffsetCommitResponsePartition::default()];
     let topic = OffsetCommitResponseTopic { name: "a".into(), partitions, ..Default::default() };
     let answer = OffsetCommitResponse { topics: vec![topic], ..Default::default() };
-    client.reply(token, Reply::Proposed(answer.encode(7))).unwrap();
+    client.reply(token, Reply::Coordinator(answer.encode(7))).unwrap();
     let AnyResponse::OffsetCommit(response) = client.response() else { panic!() };
     let codes = response.topics.iter().map(|it| (&it.name[..], it.partitions[0].error_code));
     let unknown = ErrorCode::UnknownTopicOrPartition.number();
@@ -178,19 +180,19 @@ fn a_commit_for_a_topic_that_is_deleted_is_refused() {
 
 #[test]
 fn a_member_that_commits_and_leaves_at_once_has_committed_first() {
-    let mut client = Client::new();
+    let mut client = TestClient::new();
     let frames = [
         client.frame(&commit(&["a"]).into(), 7),
         client.frame(&LeaveGroupRequest::default().into(), 3),
     ];
     client.bytes(&frames.concat()).unwrap();
-    let (token, _) = client.ask();
+    let (token, _) = client.take_request();
     assert!(client.paused, "the commit is not on its way yet");
     client.reply(token, Reply::Streams(vec![stream("a", 1)])).unwrap();
     assert!(!client.paused);
     client.feed_again().unwrap();
-    let commands = client.asked.iter().map(|(_, request)| {
-        let Request::Propose(propose) = request else { panic!("{request:?}") };
+    let commands = client.requests.iter().map(|(_, request)| {
+        let Request::Coordinator(propose) = request else { panic!("{request:?}") };
         propose.command[1]
     });
     let expected = [ApiKey::OffsetCommit, ApiKey::LeaveGroup].map(|api| api.number() as u8);
@@ -199,11 +201,11 @@ fn a_member_that_commits_and_leaves_at_once_has_committed_first() {
 
 #[test]
 fn a_commit_for_any_number_of_topics_asks_about_a_part_at_a_time() {
-    let mut client = Client::new();
+    let mut client = TestClient::new();
     let names: Vec<_> = (0..10_001).map(|number| format!("t{number}")).collect();
     client.send(commit(&names.iter().map(String::as_str).collect::<Vec<_>>()), 7).unwrap();
-    for (token, asked) in std::mem::take(&mut client.asked) {
-        assert!(client.asked.is_empty(), "not before all are known");
+    for (token, asked) in std::mem::take(&mut client.requests) {
+        assert!(client.requests.is_empty(), "not before all are known");
         let Request::DescribeStreams { streams, .. } = asked else { panic!("{asked:?}") };
         let streams = streams.unwrap().into_iter().map(|asked| {
             let StreamRef::Name(name) = asked else { panic!("{asked:?}") };
@@ -218,9 +220,9 @@ fn a_commit_for_any_number_of_topics_asks_about_a_part_at_a_time() {
 
 #[test]
 fn a_commit_by_id_reaches_the_module_by_name() {
-    let mut client = Client::new();
+    let mut client = TestClient::new();
     client.send(commit(&["a", "gone"]), 10).unwrap();
-    let (token, asked) = client.ask();
+    let (token, asked) = client.take_request();
     let Request::DescribeStreams { streams, create: false } = asked else { panic!("{asked:?}") };
     assert_eq!(streams, Some(vec![StreamRef::Id(id("a")), StreamRef::Id(id("gone"))]));
     client.reply(token, Reply::Streams(vec![by_id("a"), gone("gone")])).unwrap();
@@ -230,7 +232,7 @@ fn a_commit_by_id_reaches_the_module_by_name() {
     let partitions = vec![OffsetCommitResponsePartition::default()];
     let topic = OffsetCommitResponseTopic { name: "a".into(), partitions, ..Default::default() };
     let answer = OffsetCommitResponse { topics: vec![topic], ..Default::default() };
-    client.reply(token, Reply::Proposed(answer.encode(9))).unwrap();
+    client.reply(token, Reply::Coordinator(answer.encode(9))).unwrap();
     let AnyResponse::OffsetCommit(response) = client.response() else { panic!() };
     let codes: Vec<_> = response
         .topics
@@ -244,7 +246,7 @@ fn a_commit_by_id_reaches_the_module_by_name() {
 #[test]
 fn a_commit_of_unknown_ids_only_is_answered_without_the_module() {
     let (_, response) =
-        Client::new().exchange(commit(&["gone"]), 10, Reply::Streams(vec![gone("gone")]));
+        TestClient::new().exchange(commit(&["gone"]), 10, Reply::Streams(vec![gone("gone")]));
     let AnyResponse::OffsetCommit(response) = response else { panic!() };
     let code = response.topics[0].partitions[0].error_code;
     assert_eq!(code, ErrorCode::UnknownTopicId.number());
@@ -285,15 +287,15 @@ fn positions(topics: &[&str]) -> Bytes {
 
 #[test]
 fn positions_are_fetched_by_id_under_the_names_of_the_module() {
-    let mut client = Client::new();
+    let mut client = TestClient::new();
     client.send(asking(Some(&["a", "gone"])), 10).unwrap();
-    let (token, _) = client.ask();
+    let (token, _) = client.take_request();
     client.reply(token, Reply::Streams(vec![by_id("a"), gone("gone")])).unwrap();
     let (token, propose) = proposed(&mut client);
     let request: OffsetFetchRequest = in_command(&propose, 9);
     let topics = request.groups[0].topics.as_ref().unwrap();
     assert_eq!((topics.len(), &topics[0].name[..]), (1, "a"));
-    client.reply(token, Reply::Proposed(positions(&["a"]))).unwrap();
+    client.reply(token, Reply::Coordinator(positions(&["a"]))).unwrap();
     let AnyResponse::OffsetFetch(response) = client.response() else { panic!() };
     let topics = &response.groups[0].topics;
     let first = &topics[0].partitions[0];
@@ -306,13 +308,13 @@ fn positions_are_fetched_by_id_under_the_names_of_the_module() {
 
 #[test]
 fn all_positions_of_a_group_come_with_the_ids_of_their_topics() {
-    let mut client = Client::new();
+    let mut client = TestClient::new();
     client.send(asking(None), 10).unwrap();
     let (token, propose) = proposed(&mut client);
     let request: OffsetFetchRequest = in_command(&propose, 9);
     assert_eq!(request.groups[0].topics, None);
-    client.reply(token, Reply::Proposed(positions(&["a"]))).unwrap();
-    let (token, asked) = client.ask();
+    client.reply(token, Reply::Coordinator(positions(&["a"]))).unwrap();
+    let (token, asked) = client.take_request();
     let Request::DescribeStreams { streams, create: false } = asked else { panic!("{asked:?}") };
     assert_eq!(streams, Some(vec![name("a")]));
     client.reply(token, Reply::Streams(vec![stream("a", 1)])).unwrap();

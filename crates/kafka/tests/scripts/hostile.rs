@@ -9,7 +9,7 @@ use kafka_codec::{AnyResponse, ApiKey, Records};
 use proptest::prelude::*;
 use protocol::Close;
 
-use crate::client::{Client, batch};
+use crate::client::{TestClient, batch};
 
 #[test]
 fn the_greeting_of_another_protocol_ends_the_connection() {
@@ -22,7 +22,7 @@ fn the_greeting_of_another_protocol_ends_the_connection() {
         b"\xff\xff\xff\xff",
     ];
     for greeting in greetings {
-        let mut client = Client::new();
+        let mut client = TestClient::new();
         assert!(matches!(client.bytes(greeting), Err(Close::Violation(_))), "{greeting:?}");
         assert!(client.received.is_empty());
     }
@@ -30,7 +30,7 @@ fn the_greeting_of_another_protocol_ends_the_connection() {
 
 #[test]
 fn a_request_may_come_one_byte_at_a_time() {
-    let mut client = Client::new();
+    let mut client = TestClient::new();
     let frame = client.frame(&ApiVersionsRequest::default().into(), 3);
     for byte in &frame {
         assert!(client.received.is_empty());
@@ -41,7 +41,7 @@ fn a_request_may_come_one_byte_at_a_time() {
 
 #[test]
 fn a_count_beyond_the_frame_ends_the_connection() {
-    let mut client = Client::new();
+    let mut client = TestClient::new();
     // Metadata v1 with 2^31 - 1 topics in 4 bytes.
     let frame = b"\0\0\0\x0e\0\x03\0\x01\0\0\0\0\xff\xff\x7f\xff\xff\xff";
     assert!(matches!(client.bytes(frame), Err(Close::Violation(_))));
@@ -56,7 +56,7 @@ fn many_short_names_do_not_become_a_long_answer() {
     };
     let ask = |count: usize| {
         let resources = vec![resource.clone(); count];
-        Client::new().send(DescribeConfigsRequest { resources, ..Default::default() }, 4)
+        TestClient::new().send(DescribeConfigsRequest { resources, ..Default::default() }, 4)
     };
     assert_eq!(ask(100), Ok(()));
     assert!(matches!(ask(10_001), Err(Close::Violation(_))));
@@ -64,7 +64,7 @@ fn many_short_names_do_not_become_a_long_answer() {
 
 #[test]
 fn unanswered_requests_are_bounded_in_bytes() {
-    let mut client = Client::new();
+    let mut client = TestClient::new();
     let records = Some(Records::from(batch(0, 1 << 20)));
     let partition_data = vec![PartitionProduceData { index: 0, records }];
     let topic = TopicProduceData { partition_data, ..Default::default() };
@@ -84,7 +84,7 @@ proptest! {
         version in -1..20_i16,
         bytes in proptest::collection::vec(any::<u8>(), 0..200),
     ) {
-        let mut client = Client::new();
+        let mut client = TestClient::new();
         let mut frame = Vec::new();
         frame.extend(i32::try_from(bytes.len() + 8).unwrap().to_be_bytes());
         frame.extend(key.number().to_be_bytes());
@@ -96,7 +96,7 @@ proptest! {
 
     #[test]
     fn a_damaged_request_leaves_the_session_sound(at: prop::sample::Index, byte: u8) {
-        let mut client = Client::new();
+        let mut client = TestClient::new();
         let mut frame = client.frame(&MetadataRequest::default().into(), 12).to_vec();
         let at = at.index(frame.len() - 4) + 4;
         frame[at] = byte;

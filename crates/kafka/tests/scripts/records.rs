@@ -11,10 +11,11 @@ use kafka_codec::messages::{
 };
 use kafka_codec::{AnyResponse, ErrorCode, Records, Uuid};
 use protocol::{
-    Appended, Close, Located, Position, Read, ReadOutcome, Refusal, Reply, Request, StreamRef, Wait,
+    AckLevel, Appended, Close, Located, Position, Read, ReadOutcome, Reply, Request, RequestError,
+    StreamRef,
 };
 
-use crate::client::{Client, batch, id, name};
+use crate::client::{TestClient, batch, id, name};
 
 fn produce(acks: i16, batches: &[Bytes]) -> ProduceRequest {
     let partition_data = (0..)
@@ -41,11 +42,14 @@ fn error(response: AnyResponse) -> i16 {
 fn a_batch_is_appended_as_it_came_and_answered_with_its_offset() {
     let sent = batch(1, 5000);
     let reply = Appended { base_offset: 42, log_start: 7, duplicate: false };
-    let (asked, response) =
-        Client::new().exchange(produce(-1, std::slice::from_ref(&sent)), 9, Reply::Appended(reply));
+    let (asked, response) = TestClient::new().exchange(
+        produce(-1, std::slice::from_ref(&sent)),
+        9,
+        Reply::Appended(reply),
+    );
     let Request::Append(append) = asked else { panic!("{asked:?}") };
     assert_eq!((append.stream, append.partition), (name("t"), 0));
-    assert_eq!((append.batch, append.wait), (sent, Wait::Stored));
+    assert_eq!((append.batch, append.ack_level), (sent, AckLevel::Stored));
     let answer = &produced(response)[0];
     assert_eq!((answer.error_code, answer.base_offset), (0, 42));
     assert_eq!((answer.log_start_offset, answer.log_append_time_ms), (7, -1));
@@ -53,29 +57,29 @@ fn a_batch_is_appended_as_it_came_and_answered_with_its_offset() {
 
 #[test]
 fn one_acknowledgement_waits_for_the_streams_mode_too() {
-    let mut client = Client::new();
+    let mut client = TestClient::new();
     client.send(produce(1, &[batch(0, 10)]), 8).unwrap();
-    let (_, Request::Append(append)) = client.ask() else { panic!() };
-    assert_eq!(append.wait, Wait::Stored);
+    let (_, Request::Append(append)) = client.take_request() else { panic!() };
+    assert_eq!(append.ack_level, AckLevel::Stored);
 }
 
 #[test]
 fn a_produce_names_its_topic_by_id_from_version_thirteen() {
-    let mut client = Client::new();
+    let mut client = TestClient::new();
     client.send(produce(-1, &[batch(0, 10)]), 13).unwrap();
-    let (token, Request::Append(append)) = client.ask() else { panic!() };
+    let (token, Request::Append(append)) = client.take_request() else { panic!() };
     assert_eq!(append.stream, StreamRef::Id(id("t")));
-    client.reply(token, Reply::Refused(Refusal::NotFound)).unwrap();
+    client.reply(token, Reply::Error(RequestError::NotFound)).unwrap();
     assert_eq!(error(client.response()), ErrorCode::UnknownTopicId.number());
 }
 
 #[test]
 fn partitions_are_answered_together_in_the_order_of_the_request() {
-    let mut client = Client::new();
+    let mut client = TestClient::new();
     client.send(produce(-1, &[batch(0, 10), batch(7, 10), batch(0, 10)]), 8).unwrap();
-    assert_eq!(client.asked.len(), 2, "the codec 7 is refused here");
-    let (first, _) = client.asked.remove(0);
-    let (last, _) = client.asked.remove(0);
+    assert_eq!(client.requests.len(), 2, "the codec 7 is refused here");
+    let (first, _) = client.requests.remove(0);
+    let (last, _) = client.requests.remove(0);
     let appended =
         |base_offset| Reply::Appended(Appended { base_offset, log_start: 0, duplicate: false });
     client.reply(last.unwrap(), appended(2)).unwrap();
@@ -88,10 +92,10 @@ fn partitions_are_answered_together_in_the_order_of_the_request() {
 
 #[test]
 fn no_acknowledgement_means_no_answer() {
-    let mut client = Client::new();
+    let mut client = TestClient::new();
     client.send(produce(0, &[batch(0, 10)]), 9).unwrap();
-    let (token, Request::Append(append)) = client.ask() else { panic!() };
-    assert_eq!(append.wait, Wait::Routed);
+    let (token, Request::Append(append)) = client.take_request() else { panic!() };
+    assert_eq!(append.ack_level, AckLevel::Routed);
     let appended = Appended { base_offset: 0, log_start: 0, duplicate: false };
     client.reply(token, Reply::Appended(appended)).unwrap();
     assert!(client.received.is_empty());
@@ -99,13 +103,13 @@ fn no_acknowledgement_means_no_answer() {
 
 #[test]
 fn a_refusal_that_cannot_be_answered_closes() {
-    let mut client = Client::new();
+    let mut client = TestClient::new();
     client.send(produce(0, &[batch(0, 10)]), 9).unwrap();
-    let (token, _) = client.ask();
-    let closed = client.reply(token, Reply::Refused(Refusal::NotFound));
-    assert!(matches!(closed, Err(Close::Refused(_))));
-    let closed = Client::new().send(produce(0, &[Bytes::from_static(b"no batch")]), 9);
-    assert!(matches!(closed, Err(Close::Refused(_))));
+    let (token, _) = client.take_request();
+    let closed = client.reply(token, Reply::Error(RequestError::NotFound));
+    assert!(matches!(closed, Err(Close::Rejected(_))));
+    let closed = TestClient::new().send(produce(0, &[Bytes::from_static(b"no batch")]), 9);
+    assert!(matches!(closed, Err(Close::Rejected(_))));
 }
 
 #[test]
@@ -128,9 +132,9 @@ fn what_is_no_single_batch_is_refused_without_asking() {
         (batch(0x10, 10), 9, ErrorCode::TransactionalIdAuthorizationFailed),
     ];
     for (bytes, version, code) in cases {
-        let mut client = Client::new();
+        let mut client = TestClient::new();
         client.send(produce(-1, &[bytes]), version).unwrap();
-        assert!(client.asked.is_empty());
+        assert!(client.requests.is_empty());
         assert_eq!(error(client.response()), code.number(), "{code:?}");
     }
 }
@@ -138,7 +142,7 @@ fn what_is_no_single_batch_is_refused_without_asking() {
 #[test]
 fn message_sets_are_refused_in_their_own_form() {
     for version in 0..3 {
-        let mut client = Client::new();
+        let mut client = TestClient::new();
         client.send(produce(1, &[batch(0, 10)]), version).unwrap();
         assert_eq!(error(client.response()), ErrorCode::UnsupportedVersion.number());
     }
@@ -146,7 +150,7 @@ fn message_sets_are_refused_in_their_own_form() {
 
 #[test]
 fn acknowledgements_of_two_are_refused() {
-    let mut client = Client::new();
+    let mut client = TestClient::new();
     client.send(produce(2, &[batch(0, 10)]), 9).unwrap();
     assert_eq!(error(client.response()), ErrorCode::InvalidRequiredAcks.number());
 }
@@ -155,7 +159,7 @@ fn acknowledgements_of_two_are_refused() {
 fn a_transactional_id_is_refused_with_a_fatal_code() {
     let fatal = ErrorCode::TransactionalIdAuthorizationFailed.number();
     let transactional_id = Some("tx".into());
-    let mut client = Client::new();
+    let mut client = TestClient::new();
     let init =
         InitProducerIdRequest { transactional_id: transactional_id.clone(), ..Default::default() };
     client.send(init, 4).unwrap();
@@ -174,20 +178,19 @@ fn a_transactional_id_is_refused_with_a_fatal_code() {
 
 #[test]
 fn an_idempotent_producer_gets_an_id_and_its_sequence_errors() {
-    let mut client = Client::new();
+    let mut client = TestClient::new();
     let (asked, response) =
         client.exchange(InitProducerIdRequest::default(), 4, Reply::ProducerId(77));
-    assert!(matches!(asked, Request::NewProducer));
+    assert!(matches!(asked, Request::InitProducerId));
     let AnyResponse::InitProducerId(response) = response else { panic!() };
     assert_eq!((response.producer_id, response.producer_epoch), (77, 0));
     for (refusal, code) in [
-        (Refusal::OutOfOrder, ErrorCode::OutOfOrderSequenceNumber),
-        (Refusal::Fenced, ErrorCode::InvalidProducerEpoch),
-        (Refusal::TooLarge(1 << 20), ErrorCode::MessageTooLarge),
-        (Refusal::StorageUnavailable, ErrorCode::KafkaStorageError),
+        (RequestError::OutOfOrder, ErrorCode::OutOfOrderSequenceNumber),
+        (RequestError::Fenced, ErrorCode::InvalidProducerEpoch),
+        (RequestError::TooLarge(1 << 20), ErrorCode::MessageTooLarge),
+        (RequestError::StorageUnavailable, ErrorCode::KafkaStorageError),
     ] {
-        let (_, response) =
-            client.exchange(produce(-1, &[batch(0, 10)]), 9, Reply::Refused(refusal));
+        let (_, response) = client.exchange(produce(-1, &[batch(0, 10)]), 9, Reply::Error(refusal));
         assert_eq!(error(response), code.number());
     }
 }
@@ -212,7 +215,7 @@ fn fetch(partitions: i32) -> FetchRequest {
 }
 
 fn outcome(batches: Vec<Bytes>) -> ReadOutcome {
-    ReadOutcome { stream: name("t"), partition: 0, refused: None, end: 12, start: 3, batches }
+    ReadOutcome { stream: name("t"), partition: 0, error: None, end: 12, start: 3, batches }
 }
 
 fn fetched(response: AnyResponse) -> FetchResponse {
@@ -222,9 +225,9 @@ fn fetched(response: AnyResponse) -> FetchResponse {
 
 #[test]
 fn a_fetch_waits_in_the_broker_for_any_of_its_partitions() {
-    let mut client = Client::new();
+    let mut client = TestClient::new();
     client.send(fetch(2), 11).unwrap();
-    let (token, Request::Read(read)) = client.ask() else { panic!() };
+    let (token, Request::Read(read)) = client.take_request() else { panic!() };
     let Read { items, min_bytes, max_bytes, wait_ms } = read;
     assert_eq!((min_bytes, max_bytes, wait_ms), (1, 50 << 20, 500));
     let partitions: Vec<_> = items.iter().map(|it| (it.partition, it.offset)).collect();
@@ -243,7 +246,7 @@ fn a_fetch_waits_in_the_broker_for_any_of_its_partitions() {
 
 #[test]
 fn only_a_fetch_of_what_is_committed_is_told_of_aborted_transactions() {
-    let mut client = Client::new();
+    let mut client = TestClient::new();
     let request = FetchRequest { isolation_level: 1, ..fetch(1) };
     let (_, response) = client.exchange(request, 11, Reply::Read(vec![outcome(Vec::new())]));
     let partition = &fetched(response).responses[0].partitions[0];
@@ -252,13 +255,13 @@ fn only_a_fetch_of_what_is_committed_is_told_of_aborted_transactions() {
 
 #[test]
 fn topics_are_fetched_by_id_from_version_thirteen() {
-    let mut client = Client::new();
+    let mut client = TestClient::new();
     client.send(fetch(1), 13).unwrap();
-    let (token, Request::Read(read)) = client.ask() else { panic!() };
+    let (token, Request::Read(read)) = client.take_request() else { panic!() };
     assert_eq!(read.items[0].stream, StreamRef::Id(id("t")));
     let gone = ReadOutcome {
         stream: StreamRef::Id(id("t")),
-        refused: Some(Refusal::NotFound),
+        error: Some(RequestError::NotFound),
         ..outcome(Vec::new())
     };
     client.reply(token, Reply::Read(vec![gone])).unwrap();
@@ -270,23 +273,23 @@ fn topics_are_fetched_by_id_from_version_thirteen() {
 
 #[test]
 fn an_offset_outside_of_the_log_is_an_error_and_not_corrected() {
-    let outside = ReadOutcome { refused: Some(Refusal::OutOfRange), ..outcome(Vec::new()) };
-    let (_, response) = Client::new().exchange(fetch(1), 11, Reply::Read(vec![outside]));
+    let outside = ReadOutcome { error: Some(RequestError::OutOfRange), ..outcome(Vec::new()) };
+    let (_, response) = TestClient::new().exchange(fetch(1), 11, Reply::Read(vec![outside]));
     let partition = &fetched(response).responses[0].partitions[0];
     assert_eq!(partition.error_code, ErrorCode::OffsetOutOfRange.number());
 
     let mut negative = fetch(1);
     negative.topics[0].partitions[0].fetch_offset = -5;
-    let mut client = Client::new();
+    let mut client = TestClient::new();
     client.send(negative, 11).unwrap();
-    assert!(client.asked.is_empty());
+    assert!(client.requests.is_empty());
     let partition = &fetched(client.response()).responses[0].partitions[0];
     assert_eq!(partition.error_code, ErrorCode::OffsetOutOfRange.number());
 }
 
 #[test]
 fn a_fetch_of_a_session_that_was_never_granted_is_told_so() {
-    let mut client = Client::new();
+    let mut client = TestClient::new();
     client.send(FetchRequest { session_id: 9, session_epoch: 1, ..fetch(1) }, 12).unwrap();
     let code = fetched(client.response()).error_code;
     assert_eq!(code, ErrorCode::FetchSessionIdNotFound.number());
@@ -299,10 +302,10 @@ fn a_fetch_of_a_session_that_was_never_granted_is_told_so() {
 #[test]
 fn zstd_is_not_handed_to_a_client_that_is_too_old_for_it() {
     let reply = || Reply::Read(vec![outcome(vec![batch(0, 10), batch(4, 10)])]);
-    let (_, response) = Client::new().exchange(fetch(1), 9, reply());
+    let (_, response) = TestClient::new().exchange(fetch(1), 9, reply());
     let partition = &fetched(response).responses[0].partitions[0];
     assert_eq!(partition.error_code, ErrorCode::UnsupportedCompressionType.number());
-    let (_, response) = Client::new().exchange(fetch(1), 10, reply());
+    let (_, response) = TestClient::new().exchange(fetch(1), 10, reply());
     assert_eq!(fetched(response).responses[0].partitions[0].error_code, 0);
 }
 
@@ -310,7 +313,7 @@ fn zstd_is_not_handed_to_a_client_that_is_too_old_for_it() {
 fn a_client_from_a_later_epoch_is_told_that_it_is_unknown() {
     let mut request = fetch(1);
     request.topics[0].partitions[0].current_leader_epoch = 3;
-    let mut client = Client::new();
+    let mut client = TestClient::new();
     client.send(request, 11).unwrap();
     let code = fetched(client.response()).responses[0].partitions[0].error_code;
     assert_eq!(code, ErrorCode::UnknownLeaderEpoch.number());
@@ -334,8 +337,8 @@ fn offsets_are_found_by_position_and_time() {
     ] {
         let located = Located { offset: 9, timestamp_ms: 1500 };
         let (asked, response) =
-            Client::new().exchange(list(timestamp), 8, Reply::Located(Some(located)));
-        let Request::Locate(stream, 0, asked) = asked else { panic!("{asked:?}") };
+            TestClient::new().exchange(list(timestamp), 8, Reply::Located(Some(located)));
+        let Request::ListOffset(stream, 0, asked) = asked else { panic!("{asked:?}") };
         assert_eq!((stream, asked), (name("t"), position));
         let AnyResponse::ListOffsets(response) = response else { panic!() };
         let partition = &response.topics[0].partitions[0];
@@ -345,7 +348,7 @@ fn offsets_are_found_by_position_and_time() {
 
 #[test]
 fn a_time_after_the_last_record_has_no_offset_and_no_error() {
-    let (_, response) = Client::new().exchange(list(1234), 8, Reply::Located(None));
+    let (_, response) = TestClient::new().exchange(list(1234), 8, Reply::Located(None));
     let AnyResponse::ListOffsets(response) = response else { panic!() };
     let partition = &response.topics[0].partitions[0];
     assert_eq!((partition.error_code, partition.offset, partition.timestamp), (0, -1, -1));
@@ -353,7 +356,7 @@ fn a_time_after_the_last_record_has_no_offset_and_no_error() {
 
 #[test]
 fn what_only_tiered_storage_has_is_nowhere() {
-    let mut client = Client::new();
+    let mut client = TestClient::new();
     client.send(list(-5), 9).unwrap();
     let AnyResponse::ListOffsets(response) = client.response() else { panic!() };
     let partition = &response.topics[0].partitions[0];

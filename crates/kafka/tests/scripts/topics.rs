@@ -16,11 +16,11 @@ use kafka_codec::messages::{
 };
 use kafka_codec::{AnyResponse, ErrorCode, Uuid};
 use protocol::{
-    Cleanup, Declare, Declared, Destroy, Node, Refusal, Reply, Request, Retention,
+    Cleanup, Declare, Declared, Delete, Node, Reply, Request, RequestError, Retention,
     StreamDeclaration, StreamRef, StreamStatus,
 };
 
-use crate::client::{Client, id, name, node, stream};
+use crate::client::{TestClient, id, name, node, stream};
 
 fn of(names: &[&str]) -> MetadataRequest {
     let topic =
@@ -42,24 +42,24 @@ fn described(request: Request) -> (Option<Vec<StreamRef>>, bool) {
 fn null_means_all_topics_and_empty_means_none() {
     let all = MetadataRequest { topics: None, ..Default::default() };
     let (asked, response) =
-        Client::new().exchange(all, 9, Reply::Streams(vec![stream("a", 2), stream("b", 1)]));
+        TestClient::new().exchange(all, 9, Reply::Streams(vec![stream("a", 2), stream("b", 1)]));
     assert_eq!(described(asked), (None, false), "listing makes nothing");
     assert_eq!(metadata(response).topics.len(), 2);
 
-    let mut client = Client::new();
+    let mut client = TestClient::new();
     client.send(of(&[]), 1).unwrap();
-    assert!(client.asked.is_empty());
+    assert!(client.requests.is_empty());
     assert!(metadata(client.response()).topics.is_empty());
 
     client.send(of(&[]), 0).unwrap();
-    let (_, request) = client.ask();
+    let (_, request) = client.take_request();
     assert_eq!(described(request).0, None, "version 0 has no null: empty means all");
 }
 
 #[test]
 fn one_node_leads_every_partition_in_epoch_zero() {
     let (_, response) =
-        Client::new().exchange(of(&["a"]), 12, Reply::Streams(vec![stream("a", 3)]));
+        TestClient::new().exchange(of(&["a"]), 12, Reply::Streams(vec![stream("a", 3)]));
     let response = metadata(response);
     assert_eq!((response.controller_id, response.brokers.len()), (1, 1));
     assert_eq!(response.cluster_id.as_deref(), Some("AAAAAAAAAAAAAAAAAAAAAA"));
@@ -77,22 +77,23 @@ fn one_node_leads_every_partition_in_epoch_zero() {
 #[test]
 fn clients_are_told_the_address_that_they_used_unless_one_is_configured() {
     let address = |node: Node| {
-        let (_, response) = Client::of(node).exchange(of(&["a"]), 9, Reply::Streams(Vec::new()));
+        let (_, response) =
+            TestClient::with_node(node).exchange(of(&["a"]), 9, Reply::Streams(Vec::new()));
         let broker = metadata(response).brokers.remove(0);
         (broker.host.to_string(), broker.port)
     };
     assert_eq!(address(node()), ("127.0.0.1".to_owned(), 9092));
-    let advertise = Some(("kafka.example".to_owned(), 19092));
-    let configured = Node { advertise, ..node() };
+    let advertised_address = Some(("kafka.example".to_owned(), 19092));
+    let configured = Node { advertised_address, ..node() };
     assert_eq!(address(configured), ("kafka.example".to_owned(), 19092));
 }
 
 #[test]
 fn an_unknown_topic_is_made_only_if_client_and_node_both_allow() {
     let create = |request: MetadataRequest, version, auto_create_streams| {
-        let mut client = Client::of(Node { auto_create_streams, ..node() });
+        let mut client = TestClient::with_node(Node { auto_create_streams, ..node() });
         client.send(request, version).unwrap();
-        described(client.ask().1).1
+        described(client.take_request().1).1
     };
     let denied = || MetadataRequest { allow_auto_topic_creation: false, ..of(&["a"]) };
     let allowed = || MetadataRequest { allow_auto_topic_creation: true, ..of(&["a"]) };
@@ -104,11 +105,12 @@ fn an_unknown_topic_is_made_only_if_client_and_node_both_allow() {
 
 #[test]
 fn what_cannot_be_a_topic_is_told_apart_from_what_is_none() {
-    let unknown = StreamStatus { refused: Some(Refusal::NotFound), ..stream("gone", 0) };
-    let overlap = Refusal::Overlap(Bytes::from_static(b"other"));
-    let held = StreamStatus { refused: Some(overlap), ..stream("held", 0) };
+    let unknown = StreamStatus { error: Some(RequestError::NotFound), ..stream("gone", 0) };
+    let overlap = RequestError::Overlap(Bytes::from_static(b"other"));
+    let held = StreamStatus { error: Some(overlap), ..stream("held", 0) };
     let told = Reply::Streams(vec![unknown, held]);
-    let (asked, response) = Client::new().exchange(of(&["gone", "held", "a b", "gone"]), 9, told);
+    let (asked, response) =
+        TestClient::new().exchange(of(&["gone", "held", "a b", "gone"]), 9, told);
     assert_eq!(described(asked).0, Some(vec![name("gone"), name("held")]), "each topic once");
     let codes: Vec<_> = metadata(response)
         .topics
@@ -123,20 +125,20 @@ fn what_cannot_be_a_topic_is_told_apart_from_what_is_none() {
 fn a_topic_is_found_by_its_id() {
     let topic = MetadataRequestTopic { name: None, topic_id: Uuid(id("a")) };
     let request = MetadataRequest { topics: Some(vec![topic]), ..Default::default() };
-    let by_id = StreamStatus { asked: StreamRef::Id(id("a")), ..stream("a", 1) };
+    let by_id = StreamStatus { requested: StreamRef::Id(id("a")), ..stream("a", 1) };
     let (asked, response) =
-        Client::new().exchange(request.clone(), 12, Reply::Streams(vec![by_id.clone()]));
+        TestClient::new().exchange(request.clone(), 12, Reply::Streams(vec![by_id.clone()]));
     assert_eq!(described(asked).0, Some(vec![StreamRef::Id(id("a"))]));
     assert_eq!(metadata(response).topics[0].name.as_deref(), Some("a"));
-    let gone = StreamStatus { refused: Some(Refusal::NotFound), ..by_id };
-    let (_, response) = Client::new().exchange(request, 12, Reply::Streams(vec![gone]));
+    let gone = StreamStatus { error: Some(RequestError::NotFound), ..by_id };
+    let (_, response) = TestClient::new().exchange(request, 12, Reply::Streams(vec![gone]));
     let topic = &metadata(response).topics[0];
     assert_eq!((topic.error_code, &topic.name), (ErrorCode::UnknownTopicId.number(), &None));
 }
 
 #[test]
 fn the_cluster_is_one_broker() {
-    let mut client = Client::new();
+    let mut client = TestClient::new();
     client.send(DescribeClusterRequest { endpoint_type: 1, ..Default::default() }, 1).unwrap();
     let AnyResponse::DescribeCluster(response) = client.response() else { panic!() };
     assert_eq!((response.controller_id, response.brokers[0].broker_id), (1, 1));
@@ -165,15 +167,15 @@ fn with(configs: &[(&str, &str)]) -> CreatableTopic {
 
 /// What is declared for a topic, or the code that it is refused with.
 fn declared(topic: CreatableTopic) -> Result<StreamDeclaration, (i16, String)> {
-    let mut client = Client::new();
+    let mut client = TestClient::new();
     let request = CreateTopicsRequest { topics: vec![topic], ..Default::default() };
     client.send(request, 7).unwrap();
-    if client.asked.is_empty() {
+    if client.requests.is_empty() {
         let AnyResponse::CreateTopics(mut response) = client.response() else { panic!() };
         let CreatableTopicResult { error_code, error_message, .. } = response.topics.remove(0);
         return Err((error_code, error_message.unwrap().to_string()));
     }
-    let (_, request) = client.ask();
+    let (_, request) = client.take_request();
     let Request::Declare(Declare::Stream(declaration)) = request else { panic!("{request:?}") };
     Ok(declaration)
 }
@@ -187,7 +189,7 @@ fn a_topic_is_made_with_what_was_asked_and_one_replica() {
         ..stream("t", 3)
     };
     let (asked, response) =
-        Client::new().exchange(request, 7, Reply::Declared(Declared::Stream(Box::new(status))));
+        TestClient::new().exchange(request, 7, Reply::Declared(Declared::Stream(Box::new(status))));
     let Request::Declare(Declare::Stream(declaration)) = asked else { panic!("{asked:?}") };
     assert_eq!((&declaration.name[..], declaration.partitions), (&b"t"[..], 3));
     assert!(!declaration.dry_run);
@@ -203,8 +205,8 @@ fn a_topic_is_made_with_what_was_asked_and_one_replica() {
 #[test]
 fn whoever_has_too_many_topics_is_told_what_to_do() {
     let request = CreateTopicsRequest { topics: vec![topic("t")], ..Default::default() };
-    let refused = Reply::Refused(Refusal::Limit("streams per user"));
-    let (_, response) = Client::new().exchange(request, 7, refused);
+    let refused = Reply::Error(RequestError::Limit("streams per user"));
+    let (_, response) = TestClient::new().exchange(request, 7, refused);
     let AnyResponse::CreateTopics(response) = response else { panic!() };
     let topic = &response.topics[0];
     assert_eq!(topic.error_code, ErrorCode::PolicyViolation.number());
@@ -268,13 +270,13 @@ fn a_manual_assignment_is_to_this_node_and_without_gaps() {
 #[test]
 fn a_topic_that_is_there_or_named_twice_is_refused() {
     let request = CreateTopicsRequest { topics: vec![topic("t")], ..Default::default() };
-    for refusal in [Refusal::Exists, Refusal::Overlap(Bytes::from_static(b"other"))] {
-        let (_, response) = Client::new().exchange(request.clone(), 5, Reply::Refused(refusal));
+    for refusal in [RequestError::Exists, RequestError::Overlap(Bytes::from_static(b"other"))] {
+        let (_, response) = TestClient::new().exchange(request.clone(), 5, Reply::Error(refusal));
         let AnyResponse::CreateTopics(response) = response else { panic!() };
         let code = response.topics[0].error_code;
         assert_eq!(code, ErrorCode::TopicAlreadyExists.number());
     }
-    let mut client = Client::new();
+    let mut client = TestClient::new();
     let twice = CreateTopicsRequest { topics: vec![topic("t"), topic("t")], ..Default::default() };
     client.send(twice, 5).unwrap();
     let AnyResponse::CreateTopics(response) = client.response() else { panic!() };
@@ -287,17 +289,17 @@ fn a_topic_is_deleted_by_name_or_id_and_answered_with_both() {
     let by_id = DeleteTopicState { name: None, topic_id: Uuid(id("a")) };
     let by_name = DeleteTopicState { name: Some("gone".into()), topic_id: Uuid::ZERO };
     let request = DeleteTopicsRequest { topics: vec![by_id, by_name], ..Default::default() };
-    let mut client = Client::new();
+    let mut client = TestClient::new();
     client.send(request, 6).unwrap();
-    let (token, asked) = client.ask();
+    let (token, asked) = client.take_request();
     assert_eq!(described(asked), (Some(vec![StreamRef::Id(id("a")), name("gone")]), false));
-    let found = StreamStatus { asked: StreamRef::Id(id("a")), ..stream("a", 1) };
-    let unknown = StreamStatus { refused: Some(Refusal::NotFound), ..stream("gone", 0) };
+    let found = StreamStatus { requested: StreamRef::Id(id("a")), ..stream("a", 1) };
+    let unknown = StreamStatus { error: Some(RequestError::NotFound), ..stream("gone", 0) };
     client.reply(token, Reply::Streams(vec![found, unknown])).unwrap();
-    let (token, asked) = client.ask();
-    let Request::Destroy(Destroy::Stream(destroyed)) = asked else { panic!("{asked:?}") };
+    let (token, asked) = client.take_request();
+    let Request::Delete(Delete::Stream(destroyed)) = asked else { panic!("{asked:?}") };
     assert_eq!(destroyed, StreamRef::Id(id("a")));
-    client.reply(token, Reply::Destroyed(0)).unwrap();
+    client.reply(token, Reply::Deleted(0)).unwrap();
     let AnyResponse::DeleteTopics(response) = client.response() else { panic!() };
     let first = &response.responses[0];
     assert_eq!((first.error_code, first.name.as_deref()), (0, Some("a")));
@@ -329,7 +331,8 @@ fn configs_tell_what_holds_and_where_it_comes_from() {
         retention: Retention { max_bytes: Some(1000), ..Retention::default() },
         ..stream("t", 1)
     };
-    let (_, response) = Client::new().exchange(configs(2, "t"), 4, Reply::Streams(vec![status]));
+    let (_, response) =
+        TestClient::new().exchange(configs(2, "t"), 4, Reply::Streams(vec![status]));
     let AnyResponse::DescribeConfigs(response) = response else { panic!() };
     assert_eq!(value(&response, "cleanup.policy"), ("delete".to_owned(), 5));
     assert_eq!(value(&response, "retention.bytes"), ("1000".to_owned(), 1));
@@ -338,7 +341,7 @@ fn configs_tell_what_holds_and_where_it_comes_from() {
     let synonyms = &response.results[0].configs[0].synonyms;
     assert_eq!(synonyms[0].name, "log.cleanup.policy");
 
-    let mut client = Client::new();
+    let mut client = TestClient::new();
     client.send(configs(4, "1"), 4).unwrap();
     let AnyResponse::DescribeConfigs(response) = client.response() else { panic!() };
     assert_eq!(value(&response, "auto.create.topics.enable"), ("true".to_owned(), 4));
@@ -351,14 +354,15 @@ fn configs_tell_what_holds_and_where_it_comes_from() {
 fn only_the_configs_that_were_asked_for_are_told() {
     let mut request = configs(2, "t");
     request.resources[0].configuration_keys = Some(vec!["retention.ms".into(), "x".into()]);
-    let (_, response) = Client::new().exchange(request, 1, Reply::Streams(vec![stream("t", 1)]));
+    let (_, response) =
+        TestClient::new().exchange(request, 1, Reply::Streams(vec![stream("t", 1)]));
     let AnyResponse::DescribeConfigs(response) = response else { panic!() };
     assert_eq!(response.results[0].configs.len(), 1);
 }
 
 fn page(request: &DescribeTopicPartitionsRequest) -> DescribeTopicPartitionsResponse {
     let streams = vec![stream("b", 3), stream("a", 2), stream("c", 1)];
-    let (_, response) = Client::new().exchange(request.clone(), 0, Reply::Streams(streams));
+    let (_, response) = TestClient::new().exchange(request.clone(), 0, Reply::Streams(streams));
     let AnyResponse::DescribeTopicPartitions(response) = response else { panic!() };
     response
 }
@@ -388,8 +392,8 @@ fn topics_are_described_in_pages_that_add_up() {
 fn an_unknown_topic_has_no_partitions_but_an_answer() {
     let topics = vec![TopicRequest { name: "gone".into() }];
     let request = DescribeTopicPartitionsRequest { topics, ..Default::default() };
-    let unknown = StreamStatus { refused: Some(Refusal::NotFound), ..stream("gone", 0) };
-    let (_, response) = Client::new().exchange(request, 0, Reply::Streams(vec![unknown]));
+    let unknown = StreamStatus { error: Some(RequestError::NotFound), ..stream("gone", 0) };
+    let (_, response) = TestClient::new().exchange(request, 0, Reply::Streams(vec![unknown]));
     let AnyResponse::DescribeTopicPartitions(response) = response else { panic!() };
     assert_eq!((response.topics.len(), response.topics[0].error_code), (1, 3));
 }

@@ -4,9 +4,9 @@
 
 use bytes::{Bytes, BytesMut};
 
-use super::{Unrenderable, extend_replaced, finish, read_dotted, write_dotted};
+use super::{RenderError, extend_replaced, finish, read_dotted, write_dotted};
 use crate::escape::Escape;
-use crate::subject::{CANONICAL, Invalid, Subject, check_utf8};
+use crate::subject::{CANONICAL, Subject, SubjectError, check_utf8};
 
 /// The most bytes of a routing key, a short string (AMQP 0-9-1 §4.2.5.3).
 pub const ROUTING_KEY_BYTES_MAX: usize = 255;
@@ -18,7 +18,7 @@ const INSIDE: Escape = Escape::new(b"%", b"25", |byte| byte == b'.');
 /// # Errors
 ///
 /// [`Invalid`] if it is not UTF-8, contains NUL or exceeds the limits.
-pub fn parse(key: &[u8]) -> Result<Subject, Invalid> {
+pub fn parse(key: &[u8]) -> Result<Subject, SubjectError> {
     check_utf8(key)?;
     if key.iter().any(|byte| matches!(byte, b'%' | b'/' | b'+' | b'#')) {
         return read_dotted(key, read_token);
@@ -33,7 +33,7 @@ pub fn parse(key: &[u8]) -> Result<Subject, Invalid> {
 /// # Errors
 ///
 /// [`Unrenderable::TooLong`] beyond [`ROUTING_KEY_BYTES_MAX`].
-pub fn write(subject: &Subject, out: &mut BytesMut) -> Result<(), Unrenderable> {
+pub fn write(subject: &Subject, out: &mut BytesMut) -> Result<(), RenderError> {
     let canonical = subject.as_bytes();
     let start = out.len();
     if canonical.iter().any(|byte| matches!(byte, b'%' | b'.')) {
@@ -43,7 +43,7 @@ pub fn write(subject: &Subject, out: &mut BytesMut) -> Result<(), Unrenderable> 
     }
     if out.len() - start > ROUTING_KEY_BYTES_MAX {
         out.truncate(start);
-        return Err(Unrenderable::TooLong(ROUTING_KEY_BYTES_MAX));
+        return Err(RenderError::TooLong(ROUTING_KEY_BYTES_MAX));
     }
     Ok(())
 }
@@ -53,14 +53,14 @@ pub fn write(subject: &Subject, out: &mut BytesMut) -> Result<(), Unrenderable> 
 /// # Errors
 ///
 /// As [`write()`].
-pub fn to_bytes(subject: &Subject) -> Result<Bytes, Unrenderable> {
+pub fn to_bytes(subject: &Subject) -> Result<Bytes, RenderError> {
     let mut out = BytesMut::with_capacity(subject.as_bytes().len());
     write(subject, &mut out)?;
     Ok(out.freeze())
 }
 
 /// Reads one word of a key that is UTF-8 without NUL, and appends its canonical form.
-pub(crate) fn read_token(text: &[u8], canonical: &mut BytesMut) -> Result<(), Invalid> {
+pub(crate) fn read_token(text: &[u8], canonical: &mut BytesMut) -> Result<(), SubjectError> {
     CANONICAL.encode(&INSIDE.decode(text), canonical);
     Ok(())
 }

@@ -6,9 +6,9 @@
 
 use bytes::{Bytes, BytesMut};
 
-use super::{Unrenderable, extend_replaced, finish, read_dotted, write_dotted};
+use super::{RenderError, extend_replaced, finish, read_dotted, write_dotted};
 use crate::escape::Escape;
-use crate::subject::{CANONICAL, Invalid, Subject};
+use crate::subject::{CANONICAL, Subject, SubjectError};
 
 /// The most bytes of a topic name.
 pub const TOPIC_BYTES_MAX: usize = 249;
@@ -31,15 +31,15 @@ fn is_forbidden(name: &[u8]) -> bool {
 /// # Errors
 ///
 /// [`Invalid`] if Kafka does not allow the name, or if it names no subject.
-pub fn parse(name: &[u8]) -> Result<Subject, Invalid> {
+pub fn parse(name: &[u8]) -> Result<Subject, SubjectError> {
     if name.len() > TOPIC_BYTES_MAX {
-        return Err(Invalid::TooLong(TOPIC_BYTES_MAX));
+        return Err(SubjectError::TooLong(TOPIC_BYTES_MAX));
     }
     if is_forbidden(name) {
-        return Err(Invalid::Empty);
+        return Err(SubjectError::Empty);
     }
     if let Some(&byte) = name.iter().find(|&&byte| byte != b'.' && !is_in_alphabet(byte)) {
-        return Err(Invalid::Byte(byte));
+        return Err(SubjectError::Byte(byte));
     }
     let escaped = name.windows(2).any(|pair| pair == b"_x");
     if escaped && !name.strip_suffix(ENDING).is_some_and(is_forbidden) {
@@ -56,7 +56,7 @@ pub fn parse(name: &[u8]) -> Result<Subject, Invalid> {
 /// # Errors
 ///
 /// [`Unrenderable::TooLong`] beyond [`TOPIC_BYTES_MAX`]: such a subject has no Kafka name.
-pub fn write(subject: &Subject, out: &mut BytesMut) -> Result<(), Unrenderable> {
+pub fn write(subject: &Subject, out: &mut BytesMut) -> Result<(), RenderError> {
     let canonical = subject.as_bytes();
     let start = out.len();
     let plain = canonical.iter().all(|&byte| byte == b'/' || is_in_alphabet(byte))
@@ -71,7 +71,7 @@ pub fn write(subject: &Subject, out: &mut BytesMut) -> Result<(), Unrenderable> 
     }
     if out.len() - start > TOPIC_BYTES_MAX {
         out.truncate(start);
-        return Err(Unrenderable::TooLong(TOPIC_BYTES_MAX));
+        return Err(RenderError::TooLong(TOPIC_BYTES_MAX));
     }
     Ok(())
 }
@@ -81,17 +81,17 @@ pub fn write(subject: &Subject, out: &mut BytesMut) -> Result<(), Unrenderable> 
 /// # Errors
 ///
 /// As [`write()`].
-pub fn to_bytes(subject: &Subject) -> Result<Bytes, Unrenderable> {
+pub fn to_bytes(subject: &Subject) -> Result<Bytes, RenderError> {
     let mut out = BytesMut::with_capacity(subject.as_bytes().len());
     write(subject, &mut out)?;
     Ok(out.freeze())
 }
 
-fn read_token(text: &[u8], canonical: &mut BytesMut) -> Result<(), Invalid> {
+fn read_token(text: &[u8], canonical: &mut BytesMut) -> Result<(), SubjectError> {
     let raw = INSIDE.decode(text);
-    let raw = std::str::from_utf8(&raw).map_err(|_| Invalid::NotUtf8)?;
+    let raw = std::str::from_utf8(&raw).map_err(|_| SubjectError::NotUtf8)?;
     if raw.contains('\0') {
-        return Err(Invalid::NotCanonical);
+        return Err(SubjectError::NotCanonical);
     }
     CANONICAL.encode(raw.as_bytes(), canonical);
     Ok(())

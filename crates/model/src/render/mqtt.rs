@@ -2,8 +2,8 @@
 
 use bytes::{Bytes, BytesMut};
 
-use super::Unrenderable;
-use crate::subject::{Invalid, Subject};
+use super::RenderError;
+use crate::subject::{Subject, SubjectError};
 
 /// Reads a topic name, without a copy.
 ///
@@ -11,9 +11,9 @@ use crate::subject::{Invalid, Subject};
 ///
 /// [`Invalid`] if it is empty [MQTT-4.7.3-1], has a wildcard [MQTT-3.3.2-2], NUL, something that
 /// is not UTF-8, or exceeds the limits.
-pub fn parse(topic: &Bytes) -> Result<Subject, Invalid> {
+pub fn parse(topic: &Bytes) -> Result<Subject, SubjectError> {
     if topic.is_empty() {
-        return Err(Invalid::Empty);
+        return Err(SubjectError::Empty);
     }
     Subject::from_canonical(topic.clone())
 }
@@ -23,9 +23,9 @@ pub fn parse(topic: &Bytes) -> Result<Subject, Invalid> {
 /// # Errors
 ///
 /// [`Unrenderable::NoTokens`].
-pub fn write(subject: &Subject, out: &mut BytesMut) -> Result<(), Unrenderable> {
+pub fn write(subject: &Subject, out: &mut BytesMut) -> Result<(), RenderError> {
     if subject.is_none() {
-        return Err(Unrenderable::NoTokens);
+        return Err(RenderError::NoTokens);
     }
     out.extend_from_slice(subject.as_bytes());
     Ok(())
@@ -36,6 +36,6 @@ pub fn write(subject: &Subject, out: &mut BytesMut) -> Result<(), Unrenderable> 
 /// # Errors
 ///
 /// As [`write()`].
-pub fn to_bytes(subject: &Subject) -> Result<Bytes, Unrenderable> {
-    if subject.is_none() { Err(Unrenderable::NoTokens) } else { Ok(subject.bytes().clone()) }
+pub fn to_bytes(subject: &Subject) -> Result<Bytes, RenderError> {
+    if subject.is_none() { Err(RenderError::NoTokens) } else { Ok(subject.bytes().clone()) }
 }

@@ -7,8 +7,8 @@
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::{extend_replaced, finish, read_dotted, write_dotted};
-use crate::escape::{Escape, Whole};
-use crate::subject::{CANONICAL, Invalid, Subject, check_utf8};
+use crate::escape::{Escape, WholeToken};
+use crate::subject::{CANONICAL, Subject, SubjectError, check_utf8};
 
 /// What is escaped anywhere in a token.
 const INSIDE: Escape = Escape::new(b"%", b"25", |byte| byte == b'.' || is_blank(byte));
@@ -26,9 +26,9 @@ fn is_blank(byte: u8) -> bool {
 ///
 /// [`Invalid`] if a token is empty, a wildcard or contains white space, or if it is not UTF-8,
 /// contains NUL or exceeds the limits.
-pub fn parse(name: &[u8]) -> Result<Subject, Invalid> {
+pub fn parse(name: &[u8]) -> Result<Subject, SubjectError> {
     if name.is_empty() {
-        return Err(Invalid::Empty);
+        return Err(SubjectError::Empty);
     }
     check_utf8(name)?;
     if is_plain(name) {
@@ -93,19 +93,19 @@ fn needs_no_escape(canonical: &[u8]) -> bool {
 }
 
 /// Reads one literal token of a name that is UTF-8 without NUL, and appends its canonical form.
-pub(crate) fn read_token(text: &[u8], canonical: &mut BytesMut) -> Result<(), Invalid> {
+pub(crate) fn read_token(text: &[u8], canonical: &mut BytesMut) -> Result<(), SubjectError> {
     match text {
-        b"" => return Err(Invalid::EmptyToken),
-        b"*" | b">" => return Err(Invalid::Wildcard),
+        b"" => return Err(SubjectError::EmptyToken),
+        b"*" | b">" => return Err(SubjectError::Wildcard),
         _ => {}
     }
     if let Some(&blank) = text.iter().find(|&&byte| is_blank(byte)) {
-        return Err(Invalid::Byte(blank));
+        return Err(SubjectError::Byte(blank));
     }
     match WHOLE.decode_whole(text) {
-        Some(Whole::Byte(0)) => {}
-        Some(Whole::Byte(byte)) => CANONICAL.encode(&[byte], canonical),
-        Some(Whole::Text(raw)) => CANONICAL.encode(&raw, canonical),
+        Some(WholeToken::Byte(0)) => {}
+        Some(WholeToken::Byte(byte)) => CANONICAL.encode(&[byte], canonical),
+        Some(WholeToken::Text(raw)) => CANONICAL.encode(&raw, canonical),
         None => CANONICAL.encode(&INSIDE.decode(text), canonical),
     }
     Ok(())

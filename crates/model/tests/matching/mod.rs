@@ -1,7 +1,7 @@
 //! Subjects and filters over a small alphabet, and the plainest matcher there can be.
 
 use bytes::Bytes;
-use model::filter::{Filter, FilterToken, Reach};
+use model::filter::{Filter, FilterToken, WildcardScope};
 use model::subject::Subject;
 use proptest::prelude::*;
 
@@ -20,31 +20,35 @@ pub(crate) fn filter() -> impl Strategy<Value = Filter> {
         2 => Just("+"),
         1 => Just("#"),
     ];
-    let reach = prop::sample::select(vec![Reach::All, Reach::Public, Reach::Inboxes]);
-    (prop::collection::vec(token, 0..6), reach).prop_map(|(tokens, reach)| {
-        let mut stored = vec![reach as u8];
+    let scope = prop::sample::select(vec![
+        WildcardScope::All,
+        WildcardScope::Public,
+        WildcardScope::Inboxes,
+    ]);
+    (prop::collection::vec(token, 0..6), scope).prop_map(|(tokens, scope)| {
+        let mut stored = vec![scope as u8];
         stored.extend_from_slice(tokens.join("/").as_bytes());
         let filter = Filter::from_bytes(&Bytes::from(stored.clone())).unwrap_or_else(|_| {
             // It begins with a literal token, which has one reach only.
-            stored[0] = Reach::All as u8;
+            stored[0] = WildcardScope::All as u8;
             Filter::from_bytes(&Bytes::from(stored)).unwrap()
         });
-        filter.with_reach(reach)
+        filter.with_scope(scope)
     })
 }
 
 /// Whether the filter matches, said as plainly as possible.
-pub(crate) fn plainly_matches(filter: &Filter, subject: &Subject) -> bool {
+pub(crate) fn reference_matches(filter: &Filter, subject: &Subject) -> bool {
     let pattern: Vec<_> = filter.tokens().collect();
     let tokens: Vec<_> = subject.tokens().collect();
     let wild = !matches!(pattern.first(), None | Some(FilterToken::Literal(_)));
     if let (true, Some(first)) = (wild, tokens.first()) {
         let private = first.starts_with(b"$");
         let inbox = *first == b"_INBOX";
-        match filter.reach() {
-            Reach::Public if private || inbox => return false,
-            Reach::Inboxes if private => return false,
-            Reach::All | Reach::Public | Reach::Inboxes => {}
+        match filter.scope() {
+            WildcardScope::Public if private || inbox => return false,
+            WildcardScope::Inboxes if private => return false,
+            WildcardScope::All | WildcardScope::Public | WildcardScope::Inboxes => {}
         }
     }
     tail_matches(&pattern, &tokens)

@@ -4,12 +4,12 @@ use std::num::{NonZeroU16, NonZeroU32};
 
 use bytes::BytesMut;
 use model::limits::Limits;
-use mqtt_codec::{Disconnect, Packet, Properties, Qos, ReasonCode, Text, Version};
-use protocol::{Claimed, Node, Notice, Refusal, Reply};
+use mqtt_codec::{Disconnect, MqttString, Packet, Properties, Qos, ReasonCode, Version};
+use protocol::{Node, Notice, Reply, RequestError, SessionAttached};
 
 use crate::script::{
-    Script, claimed, connect, node, options, plain_connect, present, publish, published, subscribe,
-    text,
+    Script, attached, connect, node, options, plain_connect, present, publish, published,
+    subscribe, text,
 };
 use Version::{V5, V31, V311};
 
@@ -19,10 +19,10 @@ use Version::{V5, V31, V311};
 fn a_connection_claims_its_session_and_waits_for_it() {
     for version in Version::ALL {
         let mut script = Script::new(version);
-        assert_eq!(script.say(connect(version)), "claim c clean 0s window=256");
+        assert_eq!(script.send_packet(connect(version)), "claim c clean 0s window=256");
         assert!(script.paused, "nothing is read before the session is ours");
-        assert_eq!(script.say(Packet::PingReq), "", "the packet waits");
-        assert_eq!(script.answer(claimed()), "CONNACK");
+        assert_eq!(script.send_packet(Packet::PingReq), "", "the packet waits");
+        assert_eq!(script.reply(attached()), "CONNACK");
         assert!(!script.paused);
         assert_eq!(script.send(b""), "PINGRESP", "and is answered when the driver feeds it again");
     }
@@ -33,13 +33,13 @@ fn a_connection_claims_its_session_and_waits_for_it() {
 #[test]
 fn session_present_says_whether_state_goes_on() {
     for (version, expiry) in [(V311, "never"), (V5, "3600s")] {
-        let (mut script, said) = Script::durable(version, present());
-        assert_eq!(said, "CONNACK present");
+        let (mut script, output) = Script::durable(version, present());
+        assert_eq!(output, "CONNACK present");
         assert_eq!(script.end(), format!("release {expiry}"));
-        assert_eq!(Script::durable(version, Claimed::default()).1, "CONNACK");
+        assert_eq!(Script::durable(version, SessionAttached::default()).1, "CONNACK");
         let mut clean = Script::new(version);
-        clean.say(connect(version));
-        assert_eq!(clean.answer(Reply::Claimed(Box::new(present()))), "CONNACK");
+        clean.send_packet(connect(version));
+        assert_eq!(clean.reply(Reply::SessionAttached(Box::new(present()))), "CONNACK");
     }
 }
 
@@ -53,8 +53,8 @@ fn mqtt_5_names_expiry_and_window() {
         ..Properties::default()
     }));
     let mut script = Script::new(V5);
-    let said = script.say(Packet::Connect(Box::new(packet)));
-    assert_eq!(said, "claim c never window=7");
+    let output = script.send_packet(Packet::Connect(Box::new(packet)));
+    assert_eq!(output, "claim c never window=7");
 }
 
 // covers: [MQTT-3.1.3-6] [MQTT-3.1.3-7] [MQTT-3.2.2-16] [MQTT311-3.1.3-6] [MQTT311-3.1.3-8]
@@ -63,18 +63,18 @@ fn mqtt_5_names_expiry_and_window() {
 fn a_client_without_a_name_gets_one_where_the_version_lets_it() {
     let unnamed = |version: Version, clean: bool| {
         let mut packet = plain_connect(version);
-        packet.client_id = Text::default();
+        packet.client_id = MqttString::default();
         packet.clean_start = clean;
         let mut script = Script::new(version);
-        let said = script.say(Packet::Connect(Box::new(packet)));
-        (script, said)
+        let output = script.send_packet(Packet::Connect(Box::new(packet)));
+        (script, output)
     };
-    let (mut script, said) = unnamed(V5, false);
-    assert_eq!(said, "claim auto-000000000000abcd 0s window=256");
-    assert_eq!(script.answer(claimed()), "CONNACK id=auto-000000000000abcd");
-    let (mut script, said) = unnamed(V311, true);
-    assert_eq!(said, "claim auto-000000000000abcd clean 0s window=256");
-    assert_eq!(script.answer(claimed()), "CONNACK");
+    let (mut script, output) = unnamed(V5, false);
+    assert_eq!(output, "claim auto-000000000000abcd 0s window=256");
+    assert_eq!(script.reply(attached()), "CONNACK id=auto-000000000000abcd");
+    let (mut script, output) = unnamed(V311, true);
+    assert_eq!(output, "claim auto-000000000000abcd clean 0s window=256");
+    assert_eq!(script.reply(attached()), "CONNACK");
     assert_eq!(unnamed(V311, false).1, "CONNACK 85; close refused");
     assert_eq!(unnamed(V31, true).1, "CONNACK 85; close refused");
 }
@@ -84,8 +84,8 @@ fn a_client_without_a_name_gets_one_where_the_version_lets_it() {
 #[test]
 fn a_connect_that_cannot_be_taken_is_answered_in_its_own_version() {
     let mut script = Script::new(V5);
-    let said = script.send(b"\x10\x0D\0\x04MQTT\x06\x02\0\0\0\0\0");
-    assert_eq!(said, "CONNACK 84; close violation");
+    let output = script.send(b"\x10\x0D\0\x04MQTT\x06\x02\0\0\0\0\0");
+    assert_eq!(output, "CONNACK 84; close violation");
     for (version, hello) in [
         (V311, &b"\x10\x0C\0\x04MQTT\x03\x02\0\0\0\0"[..]),
         (V311, b"\x10\x0C\0\x04MQTT\x83\x02\0\0\0\0"),
@@ -106,8 +106,8 @@ fn names_of_letters_and_digits_are_sessions_of_their_own() {
         for name in ["0", "aZ9", "0123456789abcdefghijklm", "a name of more than 23 characters"] {
             let mut packet = plain_connect(version);
             packet.client_id = text(name);
-            let said = Script::new(version).say(Packet::Connect(Box::new(packet)));
-            assert_eq!(said, format!("claim {name} clean 0s window=256"));
+            let output = Script::new(version).send_packet(Packet::Connect(Box::new(packet)));
+            assert_eq!(output, format!("claim {name} clean 0s window=256"));
         }
     }
 }
@@ -118,7 +118,7 @@ fn nothing_is_done_for_a_client_after_it_was_refused() {
     for (version, code) in [(V311, "85"), (V5, "90")] {
         let mut packet = plain_connect(version);
         packet.clean_start = false;
-        packet.client_id = Text::default();
+        packet.client_id = MqttString::default();
         packet.will = Some(Box::new(crate::wills::will(&"a/".repeat(200))));
         let mut bytes = BytesMut::new();
         packet.encode(&mut bytes).expect("short");
@@ -133,25 +133,29 @@ fn nothing_is_done_for_a_client_after_it_was_refused() {
 #[test]
 fn a_server_may_want_to_hear_from_a_client_more_often() {
     let connected = |version, keep_alive_secs| {
-        let limits = Limits { keep_alive_secs: Some(4), ..node().limits };
+        let limits = Limits { max_keep_alive_secs: Some(4), ..node().limits };
         let mut script = Script::at(Node { limits, ..node() }, version);
         let mut packet = plain_connect(version);
         packet.keep_alive_secs = keep_alive_secs;
-        script.say(Packet::Connect(Box::new(packet)));
-        let said = script.answer(claimed());
-        (script, said)
+        script.send_packet(Packet::Connect(Box::new(packet)));
+        let output = script.reply(attached());
+        (script, output)
     };
     for asked in [0, 5] {
-        let (mut script, said) = connected(V5, asked);
-        assert_eq!(said, "CONNACK keep-alive=4");
+        let (mut script, output) = connected(V5, asked);
+        assert_eq!(output, "CONNACK keep-alive=4");
         assert_eq!(script.wait(5), "");
         assert_eq!(script.wait(1), "DISCONNECT 8d; close timeout");
     }
-    let (mut script, said) = connected(V5, 2);
-    assert_eq!((said.as_str(), script.wait(2)), ("CONNACK", String::new()));
+    let (mut script, output) = connected(V5, 2);
+    assert_eq!((output.as_str(), script.wait(2)), ("CONNACK", String::new()));
     assert_eq!(script.wait(1), "DISCONNECT 8d; close timeout", "its own holds");
-    let (mut script, said) = connected(V311, 100);
-    assert_eq!((said.as_str(), script.wait(149)), ("CONNACK", String::new()), "it cannot be told");
+    let (mut script, output) = connected(V311, 100);
+    assert_eq!(
+        (output.as_str(), script.wait(149)),
+        ("CONNACK", String::new()),
+        "it cannot be told"
+    );
 }
 
 // covers: [MQTT-3.1.2-28]
@@ -162,8 +166,8 @@ fn a_client_that_asks_for_it_is_told_where_answers_reach_it() {
         let mut packet = plain_connect(V5);
         let own = Properties { request_response_information: wants, ..Properties::default() };
         packet.properties = Some(Box::new(own));
-        script.say(Packet::Connect(Box::new(packet)));
-        script.answer(claimed())
+        script.send_packet(Packet::Connect(Box::new(packet)));
+        script.reply(attached())
     };
     assert_eq!(connected(Some(true)), "CONNACK reply=_INBOX/000000000000abcd");
     assert_eq!(connected(Some(false)), "CONNACK");
@@ -172,12 +176,13 @@ fn a_client_that_asks_for_it_is_told_where_answers_reach_it() {
 
 #[test]
 fn clients_can_be_sent_to_another_server() {
-    let said = |version| {
+    let output = |version| {
         let other = Some("other:1883".to_owned());
-        Script::at(Node { redirect: other, ..node() }, version).say(connect(version))
+        Script::at(Node { server_reference: other, ..node() }, version)
+            .send_packet(connect(version))
     };
-    assert_eq!(said(V5), "CONNACK 9c use=other:1883; close refused");
-    assert_eq!(said(V311), "CONNACK 88; close refused");
+    assert_eq!(output(V5), "CONNACK 9c use=other:1883; close refused");
+    assert_eq!(output(V311), "CONNACK 88; close refused");
 }
 
 // covers: [MQTT-3.1.2-29] [MQTT-3.2.2-19] [MQTT-3.4.2-2] [MQTT-3.5.2-2] [MQTT-3.9.2-1]
@@ -186,13 +191,13 @@ fn clients_can_be_sent_to_another_server() {
 fn reasons_are_given_where_they_are_wanted_and_have_room() {
     let refused = |own: Properties, qos| {
         let mut script = Script::with(V5, own);
-        script.say(publish("a", qos, 1));
-        script.answer(Reply::Refused(Refusal::Limit("bytes")));
+        script.send_packet(publish("a", qos, 1));
+        script.reply(Reply::Error(RequestError::Limit("bytes")));
         let published = std::mem::take(&mut script.reasons);
-        script.say(subscribe(1, "a", options(qos)));
-        script.answer(Reply::Refused(Refusal::NotAllowed));
+        script.send_packet(subscribe(1, "a", options(qos)));
+        script.reply(Reply::Error(RequestError::PermissionDenied));
         let subscribed = std::mem::take(&mut script.reasons);
-        assert_eq!(script.say(Packet::PingResp), "DISCONNECT 82; close violation");
+        assert_eq!(script.send_packet(Packet::PingResp), "DISCONNECT 82; close violation");
         [published, subscribed, script.reasons].map(|reasons| reasons.len())
     };
     let own = |most, wants| Properties {
@@ -209,9 +214,9 @@ fn reasons_are_given_where_they_are_wanted_and_have_room() {
     let mut packet = plain_connect(V5);
     packet.properties = Some(Box::new(own(20, None)));
     let mut script = Script::new(V5);
-    script.say(Packet::Connect(Box::new(packet)));
-    let said = script.answer(Reply::Refused(Refusal::NotAllowed));
-    assert_eq!((said.as_str(), script.reasons.len()), ("CONNACK 87; close refused", 0));
+    script.send_packet(Packet::Connect(Box::new(packet)));
+    let output = script.reply(Reply::Error(RequestError::PermissionDenied));
+    assert_eq!((output.as_str(), script.reasons.len()), ("CONNACK 87; close refused", 0));
 }
 
 // covers: [MQTT-3.1.2-24]
@@ -222,8 +227,8 @@ fn a_client_that_takes_no_answer_is_let_go() {
     packet.properties =
         Some(Box::new(Properties { maximum_packet_size: most, ..Properties::default() }));
     let mut script = Script::new(V5);
-    script.say(Packet::Connect(Box::new(packet)));
-    assert_eq!(script.answer(claimed()), "close refused", "CONNACK takes more");
+    script.send_packet(Packet::Connect(Box::new(packet)));
+    assert_eq!(script.reply(attached()), "close refused", "CONNACK takes more");
     assert_eq!(script.end(), "release 0s");
 }
 
@@ -231,43 +236,43 @@ fn a_client_that_takes_no_answer_is_let_go() {
 #[test]
 fn every_refusal_has_a_reason_code_of_its_packet() {
     // What is said is read with the codec, which knows the codes of each packet.
-    for refusal in [
-        Refusal::NotAllowed,
-        Refusal::TooLarge(1),
-        Refusal::Limit("x"),
-        Refusal::NoRoom,
-        Refusal::StorageUnavailable,
-        Refusal::InvalidName,
-        Refusal::Unmatched,
-        Refusal::NotFound,
+    for error in [
+        RequestError::PermissionDenied,
+        RequestError::TooLarge(1),
+        RequestError::Limit("x"),
+        RequestError::ResourceExhausted,
+        RequestError::StorageUnavailable,
+        RequestError::InvalidName,
+        RequestError::Unmatched,
+        RequestError::NotFound,
     ] {
-        let no = || Reply::Refused(refusal.clone());
+        let no = || Reply::Error(error.clone());
         let mut script = Script::new(V5);
-        script.say(connect(V5));
-        assert!(script.answer(no()).starts_with("CONNACK "));
+        script.send_packet(connect(V5));
+        assert!(script.reply(no()).starts_with("CONNACK "));
         let mut script = Script::open(V5);
         for (qos, name) in [(Qos::AtLeastOnce, "PUBACK"), (Qos::ExactlyOnce, "PUBREC")] {
-            script.say(publish("a", qos, 1));
-            assert!(script.answer(no()).starts_with(name));
+            script.send_packet(publish("a", qos, 1));
+            assert!(script.reply(no()).starts_with(name));
         }
-        script.say(subscribe(1, "a", options(Qos::AtMostOnce)));
-        assert!(script.answer(no()).starts_with("SUBACK #1 "));
+        script.send_packet(subscribe(1, "a", options(Qos::AtMostOnce)));
+        assert!(script.reply(no()).starts_with("SUBACK #1 "));
     }
 }
 
 // covers: [MQTT-3.1.3-8] [MQTT-3.1.4-2] [MQTT-3.2.2-7] [MQTT311-3.2.2-5]
 #[test]
 fn a_session_that_is_not_to_be_had_is_said_so() {
-    let refused = |version, refusal| {
+    let refused = |version, error| {
         let mut script = Script::new(version);
-        script.say(connect(version));
-        script.answer(Reply::Refused(refusal))
+        script.send_packet(connect(version));
+        script.reply(Reply::Error(error))
     };
-    assert_eq!(refused(V5, Refusal::Limit("sessions")), "CONNACK 97; close refused");
-    assert_eq!(refused(V5, Refusal::StorageUnavailable), "CONNACK 88; close refused");
-    assert_eq!(refused(V5, Refusal::InvalidName), "CONNACK 85; close refused");
-    assert_eq!(refused(V311, Refusal::NotAllowed), "CONNACK 87; close refused");
-    assert_eq!(refused(V311, Refusal::Limit("sessions")), "CONNACK 88; close refused");
+    assert_eq!(refused(V5, RequestError::Limit("sessions")), "CONNACK 97; close refused");
+    assert_eq!(refused(V5, RequestError::StorageUnavailable), "CONNACK 88; close refused");
+    assert_eq!(refused(V5, RequestError::InvalidName), "CONNACK 85; close refused");
+    assert_eq!(refused(V311, RequestError::PermissionDenied), "CONNACK 87; close refused");
+    assert_eq!(refused(V311, RequestError::Limit("sessions")), "CONNACK 88; close refused");
 }
 
 // covers: [MQTT31-3.1-2]
@@ -277,33 +282,33 @@ fn a_client_that_does_not_connect_in_time_is_closed() {
     assert_eq!(silent.wait(14), "");
     assert_eq!(silent.send(b"\x10\x20\0"), "", "a drop now and then does not help");
     assert_eq!(silent.wait(1), "close timeout");
-    let mut claiming = Script::new(V5);
-    claiming.say(connect(V5));
-    assert_eq!(claiming.wait(15), "CONNACK 88; close refused");
+    let mut attaching = Script::new(V5);
+    attaching.send_packet(connect(V5));
+    assert_eq!(attaching.wait(15), "CONNACK 88; close refused");
 }
 
 // covers: [MQTT-3.1.2-22] [MQTT-3.2.2-22] [MQTT-3.12.4-1] [MQTT311-3.1.2-24] [MQTT311-3.12.4-1]
 // covers: [MQTT31-3.1-8] [MQTT31-3.12-1]
 #[test]
 fn silence_of_one_and_a_half_keep_alives_ends_the_connection() {
-    for (version, goodbye) in
+    for (version, disconnect) in
         [(V31, "close timeout"), (V311, "close timeout"), (V5, "DISCONNECT 8d; close timeout")]
     {
         let mut script = Script::open(version);
         assert_eq!(script.wait(14), "");
-        assert_eq!(script.say(Packet::PingReq), "PINGRESP");
+        assert_eq!(script.send_packet(Packet::PingReq), "PINGRESP");
         assert_eq!(script.wait(14), "");
         assert_eq!(script.send(b"\x30"), "", "a part of a packet is none");
-        assert_eq!(script.wait(1), goodbye);
+        assert_eq!(script.wait(1), disconnect);
     }
 }
 
 #[test]
 fn a_client_that_waits_for_us_is_not_silent() {
     let mut script = Script::open(V311);
-    script.say(publish("a", Qos::AtLeastOnce, 1));
+    script.send_packet(publish("a", Qos::AtLeastOnce, 1));
     assert_eq!(script.wait(15), "");
-    assert_eq!(script.answer(published(1)), "PUBACK #1");
+    assert_eq!(script.reply(published(1)), "PUBACK #1");
     assert_eq!(script.wait(15), "close timeout");
 }
 
@@ -323,8 +328,8 @@ fn open_with_keep_alive(secs: u16) -> Script {
     let mut script = Script::new(V311);
     let mut packet = plain_connect(V311);
     packet.keep_alive_secs = secs;
-    script.say(Packet::Connect(Box::new(packet)));
-    script.answer(claimed());
+    script.send_packet(Packet::Connect(Box::new(packet)));
+    script.reply(attached());
     script
 }
 
@@ -370,11 +375,14 @@ fn keep_alive_zero_is_forever_between_packets() {
 #[test]
 fn a_displaced_connection_says_why_and_lets_go_at_once() {
     let mut script = Script::open(V5);
-    assert_eq!(script.notice(Notice::Displaced), "DISCONNECT 8e; release 0s; close displaced");
+    assert_eq!(
+        script.notice(Notice::SessionTakenOver),
+        "DISCONNECT 8e; release 0s; close displaced"
+    );
     assert_eq!(script.end(), "", "once");
     for version in [V31, V311] {
         let mut script = Script::open(version);
-        assert_eq!(script.notice(Notice::Displaced), "release 0s; close displaced");
+        assert_eq!(script.notice(Notice::SessionTakenOver), "release 0s; close displaced");
     }
 }
 
@@ -387,7 +395,7 @@ fn a_server_that_goes_down_says_so() {
 // covers: [MQTT31-3.14-1]
 #[test]
 fn disconnect_ends_the_connection_and_may_change_the_expiry() {
-    let goodbye = |secs: Option<u32>| {
+    let disconnect = |secs: Option<u32>| {
         let properties = secs.map(|secs| {
             Box::new(Properties { session_expiry_secs: Some(secs), ..Properties::default() })
         });
@@ -395,15 +403,15 @@ fn disconnect_ends_the_connection_and_may_change_the_expiry() {
     };
     for version in [V31, V311] {
         let mut script = Script::open(version);
-        assert_eq!(script.say(goodbye(None)), "close done");
+        assert_eq!(script.send_packet(disconnect(None)), "close done");
         assert_eq!(script.end(), "release 0s");
     }
     let (mut script, _) = Script::durable(V5, present());
-    assert_eq!(script.say(goodbye(Some(0))), "close done");
+    assert_eq!(script.send_packet(disconnect(Some(0))), "close done");
     assert_eq!(script.end(), "release 0s");
     let mut script = Script::open(V5);
-    let said = script.say(goodbye(Some(9)));
-    assert_eq!(said, "DISCONNECT 82; close violation", "there was no session to keep");
+    let output = script.send_packet(disconnect(Some(9)));
+    assert_eq!(output, "DISCONNECT 82; close violation", "there was no session to keep");
 }
 
 // covers: [MQTT-3.1.2-24] [MQTT-3.1.2-25]
@@ -415,10 +423,10 @@ fn a_reason_string_is_left_out_for_a_client_with_little_room() {
         ..Properties::default()
     }));
     let mut script = Script::new(V5);
-    script.say(Packet::Connect(Box::new(packet)));
-    script.answer(claimed());
-    script.say(subscribe(1, "#", options(Qos::AtMostOnce)));
-    script.answer(Reply::Subscribed);
+    script.send_packet(Packet::Connect(Box::new(packet)));
+    script.reply(attached());
+    script.send_packet(subscribe(1, "#", options(Qos::AtMostOnce)));
+    script.reply(Reply::Subscribed);
     let short = crate::script::live("a", Qos::AtMostOnce);
     let long = crate::script::live("a/very/long/topic/name", Qos::AtMostOnce);
     assert_eq!(

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use model::record::Record;
 use mqtt_codec::{Packet, Properties, Qos, Subscribe, Subscription, Version};
-use protocol::{Claimed, Followed, Place, Refusal, Reply};
+use protocol::{PartitionOffset, Reply, RequestError, SessionAttached, TailBatch};
 
 use crate::script::{
     Script, ack, id, message, options, present, record, subscribe, text, unsubscribe,
@@ -11,33 +11,33 @@ use crate::script::{
 use Qos::{AtLeastOnce, AtMostOnce, ExactlyOnce};
 use Version::{V5, V311};
 
-fn at(offset: u64) -> Place {
-    Place { partition: 0, offset }
+fn at(offset: u64) -> PartitionOffset {
+    PartitionOffset { partition: 0, offset }
 }
 
 /// An answer with the messages from `from` up to `to`.
-fn came(number: u32, from: u64, to: u64, qos: Qos) -> Reply {
+fn batch(number: u32, from: u64, to: u64, qos: Qos) -> Reply {
     let one = |offset| (at(offset), message("s/a", record(qos)));
     let messages = (from..to).map(one).collect();
-    Reply::Followed(Followed { number, messages, places: vec![at(to)] })
+    Reply::TailBatch(TailBatch { number, messages, next_offsets: vec![at(to)] })
 }
 
-fn begins(number: u32, offset: u64) -> Reply {
-    came(number, offset, offset, AtMostOnce)
+fn started_at(number: u32, offset: u64) -> Reply {
+    batch(number, offset, offset, AtMostOnce)
 }
 
 #[test]
 fn the_filter_says_what_to_follow_and_from_where() {
     let mut script = Script::open(V311);
-    let said = script.say(subscribe(1, "$stream/orders@first/eu/#", options(AtMostOnce)));
-    assert_eq!(said, "follow 0 orders eu/# First");
-    let said = script.answer(begins(0, 5));
-    assert_eq!(said, "SUBACK #1 00; follow 0 orders eu/# 0:5");
-    let said = script.answer(came(0, 5, 7, AtMostOnce));
-    assert_eq!(said, "PUBLISH s/a q0; PUBLISH s/a q0; follow 0 orders eu/# 0:7");
-    assert_eq!(script.say(unsubscribe(2, &["$stream/orders@first/eu/#"])), "unsubscribe 0");
-    assert_eq!(script.answer_nth(1, Reply::Done), "UNSUBACK #2 ");
-    assert_eq!(script.answer(came(0, 7, 8, AtMostOnce)), "", "it was on its way");
+    let output = script.send_packet(subscribe(1, "$stream/orders@first/eu/#", options(AtMostOnce)));
+    assert_eq!(output, "follow 0 orders eu/# First");
+    let output = script.reply(started_at(0, 5));
+    assert_eq!(output, "SUBACK #1 00; follow 0 orders eu/# 0:5");
+    let output = script.reply(batch(0, 5, 7, AtMostOnce));
+    assert_eq!(output, "PUBLISH s/a q0; PUBLISH s/a q0; follow 0 orders eu/# 0:7");
+    assert_eq!(script.send_packet(unsubscribe(2, &["$stream/orders@first/eu/#"])), "unsubscribe 0");
+    assert_eq!(script.reply_nth(1, Reply::Done), "UNSUBACK #2 ");
+    assert_eq!(script.reply(batch(0, 7, 8, AtMostOnce)), "", "it was on its way");
 }
 
 #[test]
@@ -47,69 +47,76 @@ fn a_user_property_says_where_to_begin_and_each_message_where_it_was() {
     let own = Properties { user_properties, ..Properties::default() };
     let subscriptions =
         vec![Subscription { filter: text("$stream/orders"), options: options(AtLeastOnce) }];
-    let said = script.say(Packet::Subscribe(Subscribe {
+    let output = script.send_packet(Packet::Subscribe(Subscribe {
         packet_id: id(1),
         subscriptions,
         properties: Some(Box::new(own)),
     }));
-    assert_eq!(said, "follow 0 orders # Offset(None, 17)");
-    script.answer(begins(0, 17));
-    let said = script.answer(came(0, 17, 18, AtLeastOnce));
-    assert!(said.contains("stream-offset=0:17"), "{said}");
+    assert_eq!(output, "follow 0 orders # Offset(None, 17)");
+    script.reply(started_at(0, 17));
+    let output = script.reply(batch(0, 17, 18, AtLeastOnce));
+    assert!(output.contains("stream-offset=0:17"), "{output}");
 }
 
 #[test]
 fn what_cannot_be_followed_is_refused_with_a_reason() {
     let mut script = Script::open(V5);
-    assert_eq!(script.say(subscribe(1, "$stream/o@soon", options(AtMostOnce))), "SUBACK #1 8f");
+    assert_eq!(
+        script.send_packet(subscribe(1, "$stream/o@soon", options(AtMostOnce))),
+        "SUBACK #1 8f"
+    );
     assert!(script.reasons[0].contains("PARTITION:OFFSET"), "{:?}", script.reasons);
-    for (refusal, code) in [
-        (Refusal::NotAllowed, "87"),
-        (Refusal::NotFound, "8f"),
-        (Refusal::OutOfRange, "83"),
-        (Refusal::InvalidNumber, "83"),
+    for (error, code) in [
+        (RequestError::PermissionDenied, "87"),
+        (RequestError::NotFound, "8f"),
+        (RequestError::OutOfRange, "83"),
+        (RequestError::InvalidNumber, "83"),
     ] {
-        script.say(subscribe(1, "$stream/o@9", options(AtMostOnce)));
-        assert_eq!(script.answer(Reply::Refused(refusal)), format!("SUBACK #1 {code}"));
+        script.send_packet(subscribe(1, "$stream/o@9", options(AtMostOnce)));
+        assert_eq!(script.reply(Reply::Error(error)), format!("SUBACK #1 {code}"));
         assert_eq!(script.reasons.len(), 1);
     }
-    assert_eq!(script.say(unsubscribe(2, &["$stream/o@9"])), "UNSUBACK #2 11", "nothing is left");
+    assert_eq!(
+        script.send_packet(unsubscribe(2, &["$stream/o@9"])),
+        "UNSUBACK #2 11",
+        "nothing is left"
+    );
     for shared in ["$share/g/$stream/o", "$exclusive/$stream/o"] {
-        assert_eq!(script.say(subscribe(1, shared, options(AtMostOnce))), "SUBACK #1 8f");
+        assert_eq!(script.send_packet(subscribe(1, shared, options(AtMostOnce))), "SUBACK #1 8f");
     }
 }
 
 #[test]
 fn no_more_is_asked_for_than_the_client_takes() {
     let mut script = Script::open(V5);
-    script.say(subscribe(1, "$stream/o@first", options(ExactlyOnce)));
-    assert_eq!(script.answer(begins(0, 0)), "SUBACK #1 01; follow 0 o # 0:0", "QoS 1 at most");
+    script.send_packet(subscribe(1, "$stream/o@first", options(ExactlyOnce)));
+    assert_eq!(script.reply(started_at(0, 0)), "SUBACK #1 01; follow 0 o # 0:0", "QoS 1 at most");
     // A window of 256, and 64 that wait.
-    let said = script.answer(came(0, 0, 320, ExactlyOnce));
-    assert_eq!((said.matches("PUBLISH").count(), said.contains("follow")), (256, false));
-    let said = script.say(Packet::PubAck(ack(1)));
-    assert!(said.ends_with("follow 0 o # 0:320"), "{said}");
-    assert_eq!(script.say(Packet::PubAck(ack(2))).matches("follow").count(), 0, "once");
+    let output = script.reply(batch(0, 0, 320, ExactlyOnce));
+    assert_eq!((output.matches("PUBLISH").count(), output.contains("follow")), (256, false));
+    let output = script.send_packet(Packet::PubAck(ack(1)));
+    assert!(output.ends_with("follow 0 o # 0:320"), "{output}");
+    assert_eq!(script.send_packet(Packet::PubAck(ack(2))).matches("follow").count(), 0, "once");
 }
 
 #[test]
 fn a_stream_that_is_gone_takes_its_subscription_along() {
     let (mut script, _) = Script::durable(V5, present());
-    script.say(subscribe(1, "$stream/o@first", options(AtLeastOnce)));
-    assert_eq!(script.answer(begins(0, 3)), "remember +s0 +p0; follow 0 o # 0:3");
-    assert_eq!(script.answer(Reply::Done), "SUBACK #1 01", "once it is known after a crash");
-    assert_eq!(script.answer(Reply::Refused(Refusal::NotFound)), "remember -s0 -p0");
-    assert_eq!(script.say(unsubscribe(2, &["$stream/o@first"])), "UNSUBACK #2 11");
+    script.send_packet(subscribe(1, "$stream/o@first", options(AtLeastOnce)));
+    assert_eq!(script.reply(started_at(0, 3)), "remember +s0 +p0; follow 0 o # 0:3");
+    assert_eq!(script.reply(Reply::Done), "SUBACK #1 01", "once it is known after a crash");
+    assert_eq!(script.reply(Reply::Error(RequestError::NotFound)), "remember -s0 -p0");
+    assert_eq!(script.send_packet(unsubscribe(2, &["$stream/o@first"])), "UNSUBACK #2 11");
 }
 
 #[test]
 fn a_durable_session_goes_on_where_its_client_was() {
     let (mut script, _) = Script::durable(V5, present());
-    script.say(subscribe(1, "$stream/o@first", options(AtLeastOnce)));
-    script.answer(begins(0, 0));
-    script.answer(Reply::Done);
-    script.answer(came(0, 0, 3, AtLeastOnce));
-    script.say(Packet::PubAck(ack(1)));
+    script.send_packet(subscribe(1, "$stream/o@first", options(AtLeastOnce)));
+    script.reply(started_at(0, 0));
+    script.reply(Reply::Done);
+    script.reply(batch(0, 0, 3, AtLeastOnce));
+    script.send_packet(Packet::PubAck(ack(1)));
     assert!(script.end().starts_with("remember +p0; release"));
 
     let row = |key: &'static [u8], value: &'static [u8]| {
@@ -121,39 +128,40 @@ fn a_durable_session_goes_on_where_its_client_was() {
             row(b"s\0\0\0\0", b"\x01\0\0\0\0$stream/o@first"),
         ]
     };
-    let same_run = Claimed { memory: memory(), handover: script.handover.take(), ..present() };
-    let said = Script::durable(V5, same_run).1;
+    let same_run =
+        SessionAttached { state: memory(), handover: script.handover.take(), ..present() };
+    let output = Script::durable(V5, same_run).1;
     let again = |id| format!("PUBLISH s/a q1 #{id} dup stream-offset=0:{}", id - 1);
-    assert_eq!(said, format!("CONNACK present; {}; {}; follow 0 o # 0:3", again(2), again(3)));
-    let after_a_crash = Claimed { memory: memory(), ..present() };
-    let said = Script::durable(V5, after_a_crash).1;
-    assert_eq!(said, "CONNACK present; follow 0 o # 0:1", "from the first unacknowledged one");
+    assert_eq!(output, format!("CONNACK present; {}; {}; follow 0 o # 0:3", again(2), again(3)));
+    let after_a_crash = SessionAttached { state: memory(), ..present() };
+    let output = Script::durable(V5, after_a_crash).1;
+    assert_eq!(output, "CONNACK present; follow 0 o # 0:1", "from the first unacknowledged one");
 }
 
 #[test]
 fn a_connection_follows_so_many_streams() {
     let mut node = crate::script::node();
-    node.limits.subscriptions = 100;
+    node.limits.max_subscriptions = 100;
     let mut script = Script::at(node, V5);
-    script.say(crate::script::connect(V5));
-    script.answer(crate::script::claimed());
+    script.send_packet(crate::script::connect(V5));
+    script.reply(crate::script::attached());
     for n in 0..17_u32 {
-        script.say(subscribe(1, &format!("$stream/o{n}"), options(AtMostOnce)));
+        script.send_packet(subscribe(1, &format!("$stream/o{n}"), options(AtMostOnce)));
         let nth = usize::try_from(n).unwrap().min(16);
-        let said = script.answer_nth(nth, begins(n, 0));
+        let output = script.reply_nth(nth, started_at(n, 0));
         let expected = if n < 16 { "SUBACK #1 00" } else { "SUBACK #1 97" };
-        assert!(said.starts_with(expected), "{n}: {said}");
+        assert!(output.starts_with(expected), "{n}: {output}");
     }
 }
 
 #[test]
 fn what_has_expired_is_not_sent() {
     let mut script = Script::open(V5);
-    script.say(subscribe(1, "$stream/o@first", options(AtLeastOnce)));
-    script.answer(begins(0, 0));
+    script.send_packet(subscribe(1, "$stream/o@first", options(AtLeastOnce)));
+    script.reply(started_at(0, 0));
     let own = model::record::Properties { expires_at_ms: Some(1), ..Default::default() };
     let old = Record { properties: Some(Box::new(own)), ..record(AtLeastOnce) };
     let messages = vec![(at(0), message("s/a", old))];
-    let answer = Reply::Followed(Followed { number: 0, messages, places: vec![at(1)] });
-    assert_eq!(script.answer(answer), "follow 0 o # 0:1");
+    let answer = Reply::TailBatch(TailBatch { number: 0, messages, next_offsets: vec![at(1)] });
+    assert_eq!(script.reply(answer), "follow 0 o # 0:1");
 }

@@ -20,10 +20,10 @@ fn packets_out_of_place_end_the_connection() {
         Packet::PingResp,
         Packet::Auth(Auth { code: ReasonCode::ReAuthenticate, properties: None }),
     ] {
-        assert_eq!(Script::open(V5).say(packet), "DISCONNECT 82; close violation");
+        assert_eq!(Script::open(V5).send_packet(packet), "DISCONNECT 82; close violation");
     }
-    assert_eq!(Script::open(V311).say(connect(V311)), "close violation");
-    assert_eq!(Script::new(V5).say(Packet::PingReq), "close violation");
+    assert_eq!(Script::open(V311).send_packet(connect(V311)), "close violation");
+    assert_eq!(Script::new(V5).send_packet(Packet::PingReq), "close violation");
     for hello in
         [&b"GET / HTTP/1.1\r\n\r\n"[..], b"CONNECT {}\r\n", b"AMQP\0\0\x09\x01", b"\0\0\0\x14"]
     {
@@ -46,8 +46,8 @@ fn malformed_packets_are_named_to_mqtt_5_clients() {
         (b"\x30\x04\0\x01\xFF\0", "81"),
         (b"\x30\x04\0\x01\0\0", "81"),
     ] {
-        let said = Script::open(V5).send(bytes);
-        assert_eq!(said, format!("DISCONNECT {code}; close violation"));
+        let output = Script::open(V5).send(bytes);
+        assert_eq!(output, format!("DISCONNECT {code}; close violation"));
         assert_eq!(Script::open(V311).send(bytes), "close violation");
     }
 }

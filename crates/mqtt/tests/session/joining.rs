@@ -7,11 +7,11 @@ use std::time::Instant;
 use bytes::{Bytes, BytesMut};
 use mqtt::Mqtt;
 use protocol::{
-    ClientRules, Close, ConnId, Input, Node, Now, Outbox, Peer, Protocol, Reply, Request, Session,
-    Token,
+    ClientRules, Close, ConnId, Input, Node, Now, Outbox, Peer, Protocol, Reply, Request,
+    RequestId, Session,
 };
 
-use crate::script::{claimed, node};
+use crate::script::{attached, node};
 
 /// MQTT 3.1.1, client `c`, user `u` with password `p`, and a will.
 const FIRST: &[u8] = b"\x10\x19\0\x04MQTT\x04\xc4\0\x3c\0\x01c\0\x01w\0\x01x\0\x01u\0\x01p\xc0\0";
@@ -28,12 +28,20 @@ fn join_at(node: Node, first: &'static [u8]) -> Box<dyn Session> {
     let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 1));
     let conn = ConnId { worker: 0, slot: 0, generation: 0 };
     let node = Arc::new(node);
-    let (login, encrypted) = (true, true);
-    let peer = Peer { remote: address, local: address, seed: 0xABCD, conn, login, encrypted, node };
-    Mqtt::default().join(NOW(), peer, Bytes::from_static(first))
+    let (auth_required, encrypted) = (true, true);
+    let peer = Peer {
+        remote: address,
+        local: address,
+        seed: 0xABCD,
+        conn,
+        auth_required,
+        encrypted,
+        node,
+    };
+    Mqtt::default().open_stream(NOW(), peer, Bytes::from_static(first))
 }
 
-fn asked(out: &mut Outbox) -> (Token, Request) {
+fn take_request(out: &mut Outbox) -> (RequestId, Request) {
     let (token, request) = out.requests.remove(0);
     (token.expect("it waits for an answer"), request)
 }
@@ -44,14 +52,14 @@ fn a_stream_goes_on_as_the_client_of_the_first_one() {
     let mut bytes = BytesMut::from(PINGREQ);
     stream.handle(NOW(), Input::Bytes(&mut bytes), &mut out).unwrap();
     assert!(out.take_pause() && bytes == PINGREQ, "it waits until the session stands");
-    let (token, Request::Authenticate(login)) = asked(&mut out) else { panic!("a login") };
+    let (token, Request::Authenticate(login)) = take_request(&mut out) else { panic!("a login") };
     assert_eq!(login.client, "c");
-    let let_in = Reply::Authenticated(protocol::Authenticated::default());
-    stream.handle(NOW(), Input::Reply(token, let_in), &mut out).unwrap();
-    let (token, Request::Claim(claim)) = asked(&mut out) else { panic!("a claim") };
+    let authenticated = Reply::Authenticated(protocol::Authenticated::default());
+    stream.handle(NOW(), Input::Reply(token, authenticated), &mut out).unwrap();
+    let (token, Request::AttachSession(claim)) = take_request(&mut out) else { panic!("a claim") };
     assert_eq!(claim.name, "c~000000000000abcd", "the first stream keeps its own");
     assert!(claim.clean);
-    stream.handle(NOW(), Input::Reply(token, claimed()), &mut out).unwrap();
+    stream.handle(NOW(), Input::Reply(token, attached()), &mut out).unwrap();
     assert!(out.has_no_frames(), "no CONNACK");
     stream.handle(NOW(), Input::Bytes(&mut bytes), &mut out).unwrap();
     assert_eq!(out.take_bytes(), b"\xd0\0".as_slice());
@@ -66,22 +74,22 @@ fn what_is_done_unasked_is_done_for_the_first_stream_alone() {
     for (begins, is_first) in [(PINGREQ, false), (FIRST, true)] {
         let events = vec!["connected".to_owned(), "disconnected".to_owned()];
         let clients = ClientRules { events, ..ClientRules::default() };
-        let subscriptions = vec!["to/${client}".to_owned()];
+        let auto_subscribe = vec!["to/${client}".to_owned()];
         let (mut stream, mut out) =
-            (join_at(Node { subscriptions, clients, ..node() }, FIRST), Outbox::new());
+            (join_at(Node { auto_subscribe, clients, ..node() }, FIRST), Outbox::new());
         let mut input = |input: Input<'_>| {
             stream.handle(NOW(), input, &mut out).unwrap();
             std::mem::take(&mut out.requests)
         };
         let token =
-            |asked: Vec<(Option<Token>, Request)>| asked[0].0.expect("it waits for an answer");
+            |asked: Vec<(Option<RequestId>, Request)>| asked[0].0.expect("it waits for an answer");
         let login = token(input(Input::Bytes(&mut begins.into())));
         let claim = token(input(Input::Reply(login, Reply::Authenticated(Default::default()))));
-        let unasked = input(Input::Reply(claim, claimed()));
-        assert_eq!(unasked.iter().any(|(_, r)| matches!(r, Request::Subscribe(_))), is_first);
-        assert_eq!(unasked.is_empty(), !is_first);
+        let automatic = input(Input::Reply(claim, attached()));
+        assert_eq!(automatic.iter().any(|(_, r)| matches!(r, Request::Subscribe(_))), is_first);
+        assert_eq!(automatic.is_empty(), !is_first);
         let left = input(Input::End);
-        assert_eq!(matches!(left[..], [(None, Request::Release(_))]), !is_first, "{left:?}");
+        assert_eq!(matches!(left[..], [(None, Request::DetachSession(_))]), !is_first, "{left:?}");
     }
 }
 
@@ -89,7 +97,7 @@ fn what_is_done_unasked_is_done_for_the_first_stream_alone() {
 fn a_client_that_proves_itself_by_auth_has_one_stream() {
     let first = b"\x10\x24\0\x04MQTT\x05\x02\0\x3c\x16\x15\0\x13SCRAM-SHA-256-OTHER\0\x01c";
     let ended = join(first).handle(NOW(), Input::Bytes(&mut PINGREQ.into()), &mut Outbox::new());
-    assert!(matches!(ended, Err(Close::Refused(_))), "{ended:?}");
+    assert!(matches!(ended, Err(Close::Rejected(_))), "{ended:?}");
 }
 
 #[test]
@@ -97,8 +105,8 @@ fn a_stream_with_a_connect_is_a_connection_like_any_other() {
     let (mut stream, mut out) = (join(FIRST), Outbox::new());
     let mut bytes = BytesMut::from(FIRST);
     stream.handle(NOW(), Input::Bytes(&mut bytes), &mut out).unwrap();
-    let (token, _) = asked(&mut out);
-    let refused = Reply::Refused(protocol::Refusal::NotAllowed);
+    let (token, _) = take_request(&mut out);
+    let refused = Reply::Error(protocol::RequestError::PermissionDenied);
     stream.handle(NOW(), Input::Reply(token, refused), &mut out).unwrap_err();
     assert_eq!(out.take_bytes(), b"\x20\x02\0\x04".as_slice());
 }

@@ -2,13 +2,13 @@
 
 mod connecting;
 mod delivering;
+mod enhanced_auth;
 mod following;
 mod hostile;
 mod joining;
-mod proving;
 mod publishing;
 mod resuming;
 mod script;
-mod subscribing;
+mod subscribe;
 mod unasked;
 mod wills;

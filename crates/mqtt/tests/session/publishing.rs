@@ -3,7 +3,7 @@
 use std::num::NonZeroU16;
 
 use mqtt_codec::{MessageProperties, Packet, Qos, SubscriptionId, Version};
-use protocol::{Refusal, Reply};
+use protocol::{Reply, RequestError};
 
 use crate::script::{Script, ack, plain_publish, present, publish, published, text};
 use Qos::{AtLeastOnce, AtMostOnce, ExactlyOnce};
@@ -13,8 +13,8 @@ use Version::{V5, V31, V311};
 #[test]
 fn qos_0_asks_for_no_answer() {
     for version in Version::ALL {
-        let said = Script::open(version).say(publish("a/b", AtMostOnce, 0));
-        assert_eq!(said, "publish a/b AtMostOnce");
+        let output = Script::open(version).send_packet(publish("a/b", AtMostOnce, 0));
+        assert_eq!(output, "publish a/b AtMostOnce");
     }
 }
 
@@ -24,26 +24,29 @@ fn qos_0_asks_for_no_answer() {
 fn qos_1_is_acknowledged_when_it_is_stored() {
     for version in [V31, V311] {
         let mut script = Script::open(version);
-        assert_eq!(script.say(publish("a", AtLeastOnce, 9)), "publish a AtLeastOnce stored");
-        assert_eq!(script.answer(published(0)), "PUBACK #9");
+        assert_eq!(
+            script.send_packet(publish("a", AtLeastOnce, 9)),
+            "publish a AtLeastOnce stored"
+        );
+        assert_eq!(script.reply(published(0)), "PUBACK #9");
     }
     let mut script = Script::open(V5);
-    script.say(publish("a", AtLeastOnce, 9));
-    assert_eq!(script.answer(published(0)), "PUBACK #9 10");
+    script.send_packet(publish("a", AtLeastOnce, 9));
+    assert_eq!(script.reply(published(0)), "PUBACK #9 10");
 }
 
 // covers: [MQTT-4.6.0-2] [MQTT-4.6.0-3] [MQTT311-4.6.0-2] [MQTT311-4.6.0-3]
 #[test]
 fn acknowledgements_go_out_in_the_order_of_the_messages() {
     let mut script = Script::open(V5);
-    script.say(publish("a", AtLeastOnce, 1));
-    script.say(publish("b", ExactlyOnce, 2));
-    script.say(publish("c", AtLeastOnce, 3));
-    assert_eq!(script.answer_nth(2, published(1)), "");
-    assert_eq!(script.answer_nth(1, published(1)), "");
-    assert_eq!(script.answer_nth(0, published(1)), "PUBACK #1; PUBREC #2; PUBACK #3");
-    script.say(publish("d", AtLeastOnce, 1));
-    assert_eq!(script.answer(published(1)), "PUBACK #1");
+    script.send_packet(publish("a", AtLeastOnce, 1));
+    script.send_packet(publish("b", ExactlyOnce, 2));
+    script.send_packet(publish("c", AtLeastOnce, 3));
+    assert_eq!(script.reply_nth(2, published(1)), "");
+    assert_eq!(script.reply_nth(1, published(1)), "");
+    assert_eq!(script.reply_nth(0, published(1)), "PUBACK #1; PUBREC #2; PUBACK #3");
+    script.send_packet(publish("d", AtLeastOnce, 1));
+    assert_eq!(script.reply(published(1)), "PUBACK #1");
 }
 
 // covers: [MQTT-2.2.1-5] [MQTT-3.3.4-1] [MQTT-3.7.2-1] [MQTT-4.3.3-8] [MQTT-4.3.3-10]
@@ -53,51 +56,60 @@ fn acknowledgements_go_out_in_the_order_of_the_messages() {
 fn qos_2_is_published_once() {
     for (version, unknown) in [(V31, ""), (V311, ""), (V5, " 92")] {
         let mut script = Script::open(version);
-        assert_eq!(script.say(publish("a", ExactlyOnce, 1)), "publish a ExactlyOnce stored");
-        assert_eq!(script.say(publish("a", ExactlyOnce, 1)), "", "not durable yet");
-        assert_eq!(script.answer(published(1)), "PUBREC #1");
-        assert_eq!(script.say(publish("a", ExactlyOnce, 1)), "PUBREC #1");
-        assert_eq!(script.say(Packet::PubRel(ack(1))), "PUBCOMP #1");
-        assert_eq!(script.say(Packet::PubRel(ack(1))), format!("PUBCOMP #1{unknown}"));
-        assert_eq!(script.say(publish("a", ExactlyOnce, 1)), "publish a ExactlyOnce stored");
+        assert_eq!(
+            script.send_packet(publish("a", ExactlyOnce, 1)),
+            "publish a ExactlyOnce stored"
+        );
+        assert_eq!(script.send_packet(publish("a", ExactlyOnce, 1)), "", "not durable yet");
+        assert_eq!(script.reply(published(1)), "PUBREC #1");
+        assert_eq!(script.send_packet(publish("a", ExactlyOnce, 1)), "PUBREC #1");
+        assert_eq!(script.send_packet(Packet::PubRel(ack(1))), "PUBCOMP #1");
+        assert_eq!(script.send_packet(Packet::PubRel(ack(1))), format!("PUBCOMP #1{unknown}"));
+        assert_eq!(
+            script.send_packet(publish("a", ExactlyOnce, 1)),
+            "publish a ExactlyOnce stored"
+        );
     }
 }
 
 #[test]
 fn a_durable_session_remembers_a_qos_2_receipt_until_it_is_released() {
     let (mut script, _) = Script::durable(V311, present());
-    assert_eq!(script.say(publish("a", ExactlyOnce, 7)), "publish a ExactlyOnce stored +i7");
-    assert_eq!(script.answer(published(1)), "PUBREC #7");
-    assert_eq!(script.say(Packet::PubRel(ack(7))), "remember -i7");
-    assert_eq!(script.answer(Reply::Done), "PUBCOMP #7", "only then may the identifier be used");
+    assert_eq!(
+        script.send_packet(publish("a", ExactlyOnce, 7)),
+        "publish a ExactlyOnce stored +i7"
+    );
+    assert_eq!(script.reply(published(1)), "PUBREC #7");
+    assert_eq!(script.send_packet(Packet::PubRel(ack(7))), "remember -i7");
+    assert_eq!(script.reply(Reply::Done), "PUBCOMP #7", "only then may the identifier be used");
 }
 
 // covers: [MQTT-4.3.3-9] [MQTT311-3.3.5-2] [MQTT311-4.8.0-2] [MQTT31-3.3-2]
 #[test]
 fn a_refused_message_is_answered_as_the_version_can() {
     for (qos, name) in [(AtLeastOnce, "PUBACK"), (ExactlyOnce, "PUBREC")] {
-        for (refusal, code) in [
-            (Refusal::NotAllowed, "87"),
-            (Refusal::StorageUnavailable, "80"),
-            (Refusal::Limit("bytes"), "97"),
-            (Refusal::OverQuota, "97"),
-            (Refusal::InvalidName, "90"),
+        for (error, code) in [
+            (RequestError::PermissionDenied, "87"),
+            (RequestError::StorageUnavailable, "80"),
+            (RequestError::Limit("bytes"), "97"),
+            (RequestError::OverQuota, "97"),
+            (RequestError::InvalidName, "90"),
         ] {
             let mut script = Script::open(V5);
-            script.say(publish("a", qos, 1));
-            assert_eq!(script.answer(Reply::Refused(refusal)), format!("{name} #1 {code}"));
-            let retried = script.say(publish("a", qos, 1));
+            script.send_packet(publish("a", qos, 1));
+            assert_eq!(script.reply(Reply::Error(error)), format!("{name} #1 {code}"));
+            let retried = script.send_packet(publish("a", qos, 1));
             assert_eq!(retried, format!("publish a {qos:?} stored"), "the identifier is free");
         }
         for version in [V31, V311] {
             let mut script = Script::open(version);
-            script.say(publish("a", qos, 1));
-            let said = script.answer(Reply::Refused(Refusal::StorageUnavailable));
-            assert_eq!(said, "close refused", "no lie, and no way to say no");
-            for refusal in [Refusal::NotAllowed, Refusal::OverQuota] {
+            script.send_packet(publish("a", qos, 1));
+            let output = script.reply(Reply::Error(RequestError::StorageUnavailable));
+            assert_eq!(output, "close refused", "no lie, and no way to say no");
+            for error in [RequestError::PermissionDenied, RequestError::OverQuota] {
                 let mut script = Script::open(version);
-                script.say(publish("a", qos, 1));
-                assert_eq!(script.answer(Reply::Refused(refusal)), format!("{name} #1"));
+                script.send_packet(publish("a", qos, 1));
+                assert_eq!(script.reply(Reply::Error(error)), format!("{name} #1"));
             }
         }
     }
@@ -112,21 +124,24 @@ fn retain_and_expiry_go_to_the_broker() {
         message_expiry_secs: Some(5),
         ..MessageProperties::default()
     }));
-    let said = script.say(Packet::Publish(packet));
-    assert_eq!(said, "publish a AtLeastOnce retain until=1005000 stored");
+    let output = script.send_packet(Packet::Publish(packet));
+    assert_eq!(output, "publish a AtLeastOnce retain until=1005000 stored");
 }
 
 #[test]
 fn dollar_topics_are_private_and_sys_is_reserved() {
     let mut script = Script::open(V5);
-    assert_eq!(script.say(publish("$x/y", AtMostOnce, 0)), "publish mqtt:$x/y AtMostOnce");
-    assert_eq!(script.say(publish("$SYS/x", AtMostOnce, 0)), "");
-    assert_eq!(script.say(publish("$SYS/x", AtLeastOnce, 1)), "PUBACK #1 87");
-    assert_eq!(script.say(publish("$SYS/x", ExactlyOnce, 2)), "PUBREC #2 87");
-    assert_eq!(script.say(publish("$SYSTEM", AtMostOnce, 0)), "publish mqtt:$SYSTEM AtMostOnce");
+    assert_eq!(script.send_packet(publish("$x/y", AtMostOnce, 0)), "publish mqtt:$x/y AtMostOnce");
+    assert_eq!(script.send_packet(publish("$SYS/x", AtMostOnce, 0)), "");
+    assert_eq!(script.send_packet(publish("$SYS/x", AtLeastOnce, 1)), "PUBACK #1 87");
+    assert_eq!(script.send_packet(publish("$SYS/x", ExactlyOnce, 2)), "PUBREC #2 87");
+    assert_eq!(
+        script.send_packet(publish("$SYSTEM", AtMostOnce, 0)),
+        "publish mqtt:$SYSTEM AtMostOnce"
+    );
     let mut script = Script::open(V311);
-    assert_eq!(script.say(publish("$SYS/x", ExactlyOnce, 2)), "PUBREC #2");
-    assert_eq!(script.say(Packet::PubRel(ack(2))), "PUBCOMP #2");
+    assert_eq!(script.send_packet(publish("$SYS/x", ExactlyOnce, 2)), "PUBREC #2");
+    assert_eq!(script.send_packet(Packet::PubRel(ack(2))), "PUBCOMP #2");
 }
 
 // covers: [MQTT-3.3.2-8] [MQTT-3.3.2-9] [MQTT-3.3.2-12]
@@ -138,12 +153,12 @@ fn a_topic_alias_stands_for_its_topic() {
         Packet::Publish(packet)
     };
     let mut script = Script::open(V5);
-    assert_eq!(script.say(alias("a/b", 64)), "publish a/b AtMostOnce");
-    assert_eq!(script.say(alias("", 64)), "publish a/b AtMostOnce");
-    assert_eq!(script.say(alias("c", 64)), "publish c AtMostOnce");
-    assert_eq!(script.say(alias("", 64)), "publish c AtMostOnce");
-    assert_eq!(script.say(alias("", 1)), "DISCONNECT 82; close violation");
-    assert_eq!(Script::open(V5).say(alias("a", 65)), "DISCONNECT 94; close violation");
+    assert_eq!(script.send_packet(alias("a/b", 64)), "publish a/b AtMostOnce");
+    assert_eq!(script.send_packet(alias("", 64)), "publish a/b AtMostOnce");
+    assert_eq!(script.send_packet(alias("c", 64)), "publish c AtMostOnce");
+    assert_eq!(script.send_packet(alias("", 64)), "publish c AtMostOnce");
+    assert_eq!(script.send_packet(alias("", 1)), "DISCONNECT 82; close violation");
+    assert_eq!(Script::open(V5).send_packet(alias("a", 65)), "DISCONNECT 94; close violation");
 }
 
 // covers: [MQTT-3.3.4-6] [MQTT-3.3.4-7]
@@ -151,19 +166,26 @@ fn a_topic_alias_stands_for_its_topic() {
 fn what_a_client_may_not_publish_ends_its_connection() {
     let mut packet = plain_publish("a", AtMostOnce, 0);
     packet.subscription_ids = SubscriptionId::new(1).into_iter().collect();
-    let said = Script::open(V5).say(Packet::Publish(packet));
-    assert_eq!(said, "DISCONNECT 82; close violation");
+    let output = Script::open(V5).send_packet(Packet::Publish(packet));
+    assert_eq!(output, "DISCONNECT 82; close violation");
 
     let mut script = Script::open(V5);
     for id in 1..=1000 {
         let qos = if id % 2 == 0 { AtLeastOnce } else { ExactlyOnce };
-        assert_ne!(script.say(publish("a", qos, id)), "");
+        assert_ne!(script.send_packet(publish("a", qos, id)), "");
     }
-    assert_eq!(script.say(publish("a", ExactlyOnce, 999)), "", "a repeat takes no room");
-    assert_eq!(script.say(publish("a", ExactlyOnce, 2000)), "DISCONNECT 93; close violation");
+    assert_eq!(script.send_packet(publish("a", ExactlyOnce, 999)), "", "a repeat takes no room");
+    assert_eq!(
+        script.send_packet(publish("a", ExactlyOnce, 2000)),
+        "DISCONNECT 93; close violation"
+    );
     let mut script = Script::open(V311);
     for id in 1..=2000 {
-        assert_ne!(script.say(publish("a", AtLeastOnce, id)), "", "3.1.1 has no such limit");
+        assert_ne!(
+            script.send_packet(publish("a", AtLeastOnce, id)),
+            "",
+            "3.1.1 has no such limit"
+        );
     }
 }
 
@@ -173,11 +195,11 @@ fn aliases_are_of_one_connection() {
     let mut script = Script::open(V5);
     let mut packet = plain_publish("a/b", AtMostOnce, 0);
     packet.topic_alias = NonZeroU16::new(1);
-    assert_eq!(script.say(Packet::Publish(packet.clone())), "publish a/b AtMostOnce");
+    assert_eq!(script.send_packet(Packet::Publish(packet.clone())), "publish a/b AtMostOnce");
     packet.topic = text("");
-    assert_eq!(script.say(Packet::Publish(packet.clone())), "publish a/b AtMostOnce");
-    let said = Script::open(V5).say(Packet::Publish(packet));
-    assert_eq!(said, "DISCONNECT 82; close violation");
+    assert_eq!(script.send_packet(Packet::Publish(packet.clone())), "publish a/b AtMostOnce");
+    let output = Script::open(V5).send_packet(Packet::Publish(packet));
+    assert_eq!(output, "DISCONNECT 82; close violation");
 }
 
 // covers: [MQTT-3.3.1-3] [MQTT-4.3.2-5] [MQTT311-3.3.1-3] [MQTT311-4.3.2-2]
@@ -188,9 +210,9 @@ fn a_repeat_flag_is_neither_believed_nor_passed_on() {
         let mut packet = plain_publish("a", AtLeastOnce, 1);
         packet.dup = true;
         for _ in 0..2 {
-            let said = script.say(Packet::Publish(packet.clone()));
-            assert_eq!(said, "publish a AtLeastOnce stored", "a new message each time");
-            assert_eq!(script.answer(published(1)), "PUBACK #1");
+            let output = script.send_packet(Packet::Publish(packet.clone()));
+            assert_eq!(output, "publish a AtLeastOnce stored", "a new message each time");
+            assert_eq!(script.reply(published(1)), "PUBACK #1");
         }
     }
 }
@@ -204,32 +226,32 @@ fn an_exchange_goes_on_when_its_message_has_expired() {
         message_expiry_secs: Some(1),
         ..MessageProperties::default()
     }));
-    script.say(Packet::Publish(packet.clone()));
+    script.send_packet(Packet::Publish(packet.clone()));
     assert_eq!(script.wait(2), "");
-    assert_eq!(script.answer(published(0)), "PUBREC #1 10");
-    assert_eq!(script.say(Packet::Publish(packet)), "PUBREC #1", "it was taken");
-    assert_eq!(script.say(Packet::PubRel(ack(1))), "PUBCOMP #1");
+    assert_eq!(script.reply(published(0)), "PUBREC #1 10");
+    assert_eq!(script.send_packet(Packet::Publish(packet)), "PUBREC #1", "it was taken");
+    assert_eq!(script.send_packet(Packet::PubRel(ack(1))), "PUBCOMP #1");
 }
 
 #[test]
 fn a_payload_above_the_limit_ends_the_connection() {
     let mut packet = plain_publish("a", AtMostOnce, 0);
     packet.payload = vec![b'x'; 1024 * 1024].into();
-    let said = Script::open(V5).say(Packet::Publish(packet.clone()));
-    assert_eq!(said, "publish a AtMostOnce");
+    let output = Script::open(V5).send_packet(Packet::Publish(packet.clone()));
+    assert_eq!(output, "publish a AtMostOnce");
     packet.payload = vec![b'x'; 1024 * 1024 + 1].into();
-    let said = Script::open(V5).say(Packet::Publish(packet.clone()));
-    assert_eq!(said, "DISCONNECT 95; close violation");
-    assert_eq!(Script::open(V311).say(Packet::Publish(packet)), "close violation");
+    let output = Script::open(V5).send_packet(Packet::Publish(packet.clone()));
+    assert_eq!(output, "DISCONNECT 95; close violation");
+    assert_eq!(Script::open(V311).send_packet(Packet::Publish(packet)), "close violation");
 }
 
 #[test]
 fn a_topic_that_is_too_deep_is_refused() {
     let deep = "a/".repeat(200);
     let mut script = Script::open(V5);
-    assert_eq!(script.say(publish(&deep, AtLeastOnce, 1)), "PUBACK #1 90");
-    assert_eq!(script.say(publish(&deep, AtMostOnce, 0)), "DISCONNECT 90; close violation");
-    assert_eq!(Script::open(V311).say(publish(&deep, AtLeastOnce, 1)), "close violation");
+    assert_eq!(script.send_packet(publish(&deep, AtLeastOnce, 1)), "PUBACK #1 90");
+    assert_eq!(script.send_packet(publish(&deep, AtMostOnce, 0)), "DISCONNECT 90; close violation");
+    assert_eq!(Script::open(V311).send_packet(publish(&deep, AtLeastOnce, 1)), "close violation");
 }
 
 #[test]
@@ -242,22 +264,22 @@ fn a_payload_that_is_not_what_it_claims_to_be_is_refused() {
     }));
     packet.payload = bytes::Bytes::from_static(b"\xFF");
     let mut script = Script::open(V5);
-    assert_eq!(script.say(Packet::Publish(packet.clone())), "PUBACK #1 99");
+    assert_eq!(script.send_packet(Packet::Publish(packet.clone())), "PUBACK #1 99");
     packet.payload = bytes::Bytes::from_static(b"text");
-    assert_eq!(script.say(Packet::Publish(packet)), "publish a AtLeastOnce stored");
+    assert_eq!(script.send_packet(Packet::Publish(packet)), "publish a AtLeastOnce stored");
 }
 
 #[test]
 fn a_delayed_message_says_when_and_where() {
     let mut script = Script::open(V5);
     assert_eq!(
-        script.say(publish("$delayed/5/a/b", AtLeastOnce, 1)),
+        script.send_packet(publish("$delayed/5/a/b", AtLeastOnce, 1)),
         "publish a/b AtLeastOnce stored in 5000 ms"
     );
-    assert_eq!(script.answer(published(1)), "PUBACK #1");
+    assert_eq!(script.reply(published(1)), "PUBACK #1");
     for wrong in ["$delayed/5", "$delayed/0/a", "$delayed/x/a", "$delayed/4294968/a", "$delayed/5/"]
     {
-        assert_eq!(script.say(publish(wrong, AtLeastOnce, 2)), "PUBACK #2 90", "{wrong}");
+        assert_eq!(script.send_packet(publish(wrong, AtLeastOnce, 2)), "PUBACK #2 90", "{wrong}");
     }
-    assert_eq!(script.say(publish("$delayed/5/$SYS/a", AtMostOnce, 0)), "");
+    assert_eq!(script.send_packet(publish("$delayed/5/$SYS/a", AtMostOnce, 0)), "");
 }

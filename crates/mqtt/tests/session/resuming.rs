@@ -3,10 +3,13 @@
 use bytes::{Bytes, BytesMut};
 use model::filter::Filter;
 use mqtt_codec::{Packet, Qos, Version};
-use protocol::{Claimed, Delivery, DurableSubscription, Group, Handover, Matched, Notice, Reply};
+use protocol::{
+    Delivery, DurableSubscription, Handover, Matched, Notice, Reply, SessionAttached,
+    SubscriptionGroup,
+};
 
 use crate::script::{
-    Script, ack, again, live, message, present, publish, published, record, stored, tag,
+    Script, ack, live, message, present, publish, published, record, redelivered, stored, tag,
     unsubscribe,
 };
 use Qos::{AtLeastOnce, ExactlyOnce};
@@ -18,12 +21,12 @@ fn subscription() -> DurableSubscription {
         number: 0,
         filter: Filter::mqtt(&Bytes::from_static(b"#")).expect("a filter"),
         group: None,
-        memo: Bytes::from_static(&[2, 0, 0, 0, 0]),
+        options_blob: Bytes::from_static(&[2, 0, 0, 0, 0]),
     }
 }
 
-fn with(handover: Option<Handover>) -> Claimed {
-    Claimed { subscriptions: vec![subscription()], handover, ..present() }
+fn with(handover: Option<Handover>) -> SessionAttached {
+    SessionAttached { subscriptions: vec![subscription()], handover, ..present() }
 }
 
 fn row(key: &'static [u8], value: &'static [u8]) -> (Bytes, Bytes) {
@@ -39,29 +42,30 @@ fn sent_row(place: u8, released: u8) -> (Bytes, Bytes) {
 // covers: [MQTT-3.1.2-5]
 #[test]
 fn subscriptions_go_on_under_their_numbers() {
-    let memory = vec![row(b"s\0\0\0\x03", b"\0\0\0\0\x09old/+")];
+    let state = vec![row(b"s\0\0\0\x03", b"\0\0\0\0\x09old/+")];
     let shared = DurableSubscription {
         number: 1,
-        group: Some(Group::Share(Bytes::from_static(b"g"))),
+        group: Some(SubscriptionGroup::Share(Bytes::from_static(b"g"))),
         filter: Filter::mqtt(&Bytes::from_static(b"s/#")).expect("a filter"),
         ..subscription()
     };
-    let claimed = Claimed { memory, subscriptions: vec![subscription(), shared], ..present() };
-    let (mut script, said) = Script::durable(V5, claimed);
-    assert_eq!(said, "CONNACK present; subscribe 3 old/+ Now", "live ones are made again");
+    let claimed =
+        SessionAttached { state, subscriptions: vec![subscription(), shared], ..present() };
+    let (mut script, output) = Script::durable(V5, claimed);
+    assert_eq!(output, "CONNACK present; subscribe 3 old/+ Now", "live ones are made again");
     script.deliver(&[live("a", ExactlyOnce)]);
-    assert_eq!(script.answer(Reply::Done), "PUBLISH a q2 #1");
-    let said = script.say(unsubscribe(1, &["old/+", "$share/g/s/#", "#"]));
-    assert_eq!(said, "unsubscribe 3; unsubscribe 1; unsubscribe 0; remember -s3");
+    assert_eq!(script.reply(Reply::Done), "PUBLISH a q2 #1");
+    let output = script.send_packet(unsubscribe(1, &["old/+", "$share/g/s/#", "#"]));
+    assert_eq!(output, "unsubscribe 3; unsubscribe 1; unsubscribe 0; remember -s3");
 }
 
 #[test]
 fn a_subscription_that_cannot_be_read_is_ended() {
-    let broken = DurableSubscription { memo: Bytes::new(), ..subscription() };
-    let memory = vec![row(b"?", b"")];
-    let claimed = Claimed { memory, subscriptions: vec![broken], ..present() };
-    let said = Script::durable(V311, claimed).1;
-    assert_eq!(said, "CONNACK present; unsubscribe 0; remember -?0");
+    let broken = DurableSubscription { options_blob: Bytes::new(), ..subscription() };
+    let state = vec![row(b"?", b"")];
+    let claimed = SessionAttached { state, subscriptions: vec![broken], ..present() };
+    let output = Script::durable(V311, claimed).1;
+    assert_eq!(output, "CONNACK present; unsubscribe 0; remember -?0");
 }
 
 // covers: [MQTT-3.3.1-1] [MQTT-4.3.2-3] [MQTT-4.4.0-1] [MQTT311-3.3.1-1] [MQTT311-4.4.0-1]
@@ -72,52 +76,52 @@ fn unacknowledged_messages_are_sent_again_under_their_identifiers() {
         let (mut script, _) = Script::durable(version, with(None));
         script.deliver(&[stored("a", AtLeastOnce, 1), stored("b", AtLeastOnce, 2)]);
         script.deliver(&[live("c", AtLeastOnce), stored("d", ExactlyOnce, 3)]);
-        assert_eq!(script.answer(Reply::Done), "PUBLISH d q2 #4");
+        assert_eq!(script.reply(Reply::Done), "PUBLISH d q2 #4");
         assert_eq!(script.wait(9), "", "nothing is sent again meanwhile");
         assert_eq!(script.end(), "release never keep=3", "of a share, nobody else gets it");
 
-        let (mut script, said) = Script::durable(version, with(script.handover));
+        let (mut script, output) = Script::durable(version, with(script.handover));
         let expected = format!("CONNACK{present}; PUBLISH c q1 #3 dup");
-        assert_eq!(said, expected, "nobody else has it");
-        let said = script.deliver(&[
-            again(stored("a", AtLeastOnce, 1)),
-            again(stored("b", AtLeastOnce, 2)),
-            again(stored("d", ExactlyOnce, 3)),
+        assert_eq!(output, expected, "nobody else has it");
+        let output = script.deliver(&[
+            redelivered(stored("a", AtLeastOnce, 1)),
+            redelivered(stored("b", AtLeastOnce, 2)),
+            redelivered(stored("d", ExactlyOnce, 3)),
             stored("new", AtLeastOnce, 4),
         ]);
         assert_eq!(
-            said,
+            output,
             "PUBLISH a q1 #1 dup; PUBLISH b q1 #2 dup; PUBLISH d q2 #4 dup; PUBLISH new q1 #5"
         );
-        assert_eq!(script.say(Packet::PubAck(ack(1))), "settle 1");
-        assert_eq!(script.say(Packet::PubAck(ack(3))), "");
+        assert_eq!(script.send_packet(Packet::PubAck(ack(1))), "settle 1");
+        assert_eq!(script.send_packet(Packet::PubAck(ack(3))), "");
     }
 }
 
 #[test]
 fn what_a_share_takes_back_is_not_expected_again() {
     let share = || DurableSubscription {
-        group: Some(Group::Share(Bytes::from_static(b"g"))),
+        group: Some(SubscriptionGroup::Share(Bytes::from_static(b"g"))),
         ..subscription()
     };
-    let with = |handover| Claimed { subscriptions: vec![share()], handover, ..present() };
+    let with = |handover| SessionAttached { subscriptions: vec![share()], handover, ..present() };
     let (mut script, _) = Script::durable(V5, with(None));
-    let said = script.deliver(&[stored("a", AtLeastOnce, 1), stored("b", AtLeastOnce, 2)]);
-    assert_eq!(said, "PUBLISH a q1 #1; PUBLISH b q1 #2");
+    let output = script.deliver(&[stored("a", AtLeastOnce, 1), stored("b", AtLeastOnce, 2)]);
+    assert_eq!(output, "PUBLISH a q1 #1; PUBLISH b q1 #2");
     script.end();
 
     let (mut script, _) = Script::durable(V5, with(script.handover));
-    assert_eq!(script.say(Packet::PubAck(ack(1))), "", "another member may have it");
-    let said = script.deliver(&[again(stored("a", AtLeastOnce, 1))]);
-    assert_eq!(said, "PUBLISH a q1 #3 dup");
-    assert_eq!(script.say(Packet::PubAck(ack(3))), "settle 1");
+    assert_eq!(script.send_packet(Packet::PubAck(ack(1))), "", "another member may have it");
+    let output = script.deliver(&[redelivered(stored("a", AtLeastOnce, 1))]);
+    assert_eq!(output, "PUBLISH a q1 #3 dup");
+    assert_eq!(script.send_packet(Packet::PubAck(ack(3))), "settle 1");
 }
 
 #[test]
 fn a_message_that_was_not_sent_is_free_for_others() {
     let (mut script, _) = Script::durable(V311, with(None));
     script.deliver(&[stored("a", ExactlyOnce, 1), stored("b", ExactlyOnce, 2)]);
-    assert_eq!(script.answer(Reply::Done), "PUBLISH a q2 #1");
+    assert_eq!(script.reply(Reply::Done), "PUBLISH a q2 #1");
     assert_eq!(script.end(), "remember -o2; release never keep=1", "its row goes first");
 }
 
@@ -133,8 +137,12 @@ fn the_oldest_of_many_messages_that_do_not_come_again_are_given_up() {
         handover = script.handover;
     }
     let (mut script, _) = Script::durable(V311, with(handover));
-    let said = script.deliver(&[256, 0].map(|place| again(stored("a", AtLeastOnce, place))));
-    assert_eq!(said, "PUBLISH a q1 #257 dup; PUBLISH a q1 #1281 dup", "their identifiers are free");
+    let output =
+        script.deliver(&[256, 0].map(|place| redelivered(stored("a", AtLeastOnce, place))));
+    assert_eq!(
+        output, "PUBLISH a q1 #257 dup; PUBLISH a q1 #1281 dup",
+        "their identifiers are free"
+    );
 }
 
 // covers: [MQTT-4.3.3-7]
@@ -148,13 +156,14 @@ fn a_message_that_was_begun_does_not_expire() {
     let (once, twice) = (until(1_001_000, ExactlyOnce, 1), until(1_001_000, AtLeastOnce, 2));
     let (mut script, _) = Script::durable(V5, with(None));
     script.deliver(&[once.clone(), twice.clone()]);
-    assert_eq!(script.answer(Reply::Done), "PUBLISH a q2 #1 expires=1");
+    assert_eq!(script.reply(Reply::Done), "PUBLISH a q2 #1 expires=1");
     script.end();
 
     let (mut script, _) = Script::durable(V5, with(script.handover));
     script.wait(5);
-    let said = script.deliver(&[again(once), again(twice), until(1_001_000, ExactlyOnce, 3)]);
-    assert_eq!(said, "PUBLISH a q2 #1 dup expires=0; PUBLISH a q1 #2 dup expires=0; settle 3");
+    let output =
+        script.deliver(&[redelivered(once), redelivered(twice), until(1_001_000, ExactlyOnce, 3)]);
+    assert_eq!(output, "PUBLISH a q2 #1 dup expires=0; PUBLISH a q1 #2 dup expires=0; settle 3");
 }
 
 // covers: [MQTT-3.10.4-3] [MQTT-4.4.0-1] [MQTT311-3.10.4-3] [MQTT311-4.4.0-1]
@@ -162,20 +171,21 @@ fn a_message_that_was_begun_does_not_expire() {
 fn a_message_that_was_begun_is_sent_again_without_its_subscription() {
     let (mut script, _) = Script::durable(V5, with(None));
     script.deliver(&[stored("a", ExactlyOnce, 1), stored("a", AtLeastOnce, 2)]);
-    assert_eq!(script.answer(Reply::Done), "PUBLISH a q2 #1");
-    script.say(unsubscribe(1, &["#"]));
-    assert_eq!(script.answer(Reply::Done), "UNSUBACK #1 00");
+    assert_eq!(script.reply(Reply::Done), "PUBLISH a q2 #1");
+    script.send_packet(unsubscribe(1, &["#"]));
+    assert_eq!(script.reply(Reply::Done), "UNSUBACK #1 00");
     script.end();
 
-    let (mut script, _) = Script::durable(V5, Claimed { handover: script.handover, ..present() });
-    let nobody = |delivery| Delivery { matched: Matched::Many(Box::default()), ..delivery };
-    let said = script.deliver(&[
-        nobody(again(stored("a", ExactlyOnce, 1))),
-        nobody(again(stored("a", AtLeastOnce, 2))),
-        nobody(stored("a", AtLeastOnce, 3)),
+    let (mut script, _) =
+        Script::durable(V5, SessionAttached { handover: script.handover, ..present() });
+    let unmatched = |delivery| Delivery { matched: Matched::Many(Box::default()), ..delivery };
+    let output = script.deliver(&[
+        unmatched(redelivered(stored("a", ExactlyOnce, 1))),
+        unmatched(redelivered(stored("a", AtLeastOnce, 2))),
+        unmatched(stored("a", AtLeastOnce, 3)),
     ]);
-    assert_eq!(said, "PUBLISH a q2 #1 dup; PUBLISH a q1 #2 dup; give back 3");
-    assert_eq!(script.say(Packet::PubAck(ack(2))), "settle 2");
+    assert_eq!(output, "PUBLISH a q2 #1 dup; PUBLISH a q1 #2 dup; give back 3");
+    assert_eq!(script.send_packet(Packet::PubAck(ack(2))), "settle 2");
 }
 
 // covers: [MQTT-4.3.3-5] [MQTT-4.3.3-6] [MQTT-4.4.0-1] [MQTT311-4.4.0-1]
@@ -183,93 +193,100 @@ fn a_message_that_was_begun_is_sent_again_without_its_subscription() {
 fn a_released_message_is_released_again_and_not_sent() {
     let (mut script, _) = Script::durable(V311, with(None));
     script.deliver(&[stored("a", ExactlyOnce, 1), live("b", ExactlyOnce)]);
-    script.answer(Reply::Done);
-    script.answer(Reply::Done);
-    assert_eq!(script.say(Packet::PubRec(ack(2))), "PUBREL #2");
-    assert_eq!(script.say(Packet::PubRec(ack(1))), "remember +o1:released");
-    let said = script.notice(Notice::Displaced);
-    assert_eq!(said, "release never keep=1; close displaced");
+    script.reply(Reply::Done);
+    script.reply(Reply::Done);
+    assert_eq!(script.send_packet(Packet::PubRec(ack(2))), "PUBREL #2");
+    assert_eq!(script.send_packet(Packet::PubRec(ack(1))), "remember +o1:released");
+    let output = script.notice(Notice::SessionTakenOver);
+    assert_eq!(output, "release never keep=1; close displaced");
 
-    let (mut script, said) = Script::durable(V311, with(script.handover));
-    assert_eq!(said, "CONNACK present; PUBREL #1; PUBREL #2");
-    assert_eq!(script.deliver(&[again(stored("a", ExactlyOnce, 1))]), "");
-    assert_eq!(script.say(Packet::PubComp(ack(1))), "settle 1; remember -o1");
+    let (mut script, output) = Script::durable(V311, with(script.handover));
+    assert_eq!(output, "CONNACK present; PUBREL #1; PUBREL #2");
+    assert_eq!(script.deliver(&[redelivered(stored("a", ExactlyOnce, 1))]), "");
+    assert_eq!(script.send_packet(Packet::PubComp(ack(1))), "settle 1; remember -o1");
 }
 
 #[test]
 fn qos_2_that_is_not_stored_holds_its_identifier_by_a_row() {
     let (mut script, _) = Script::durable(V311, with(None));
     assert_eq!(script.deliver(&[live("a", ExactlyOnce)]), "remember +o1:released");
-    assert_eq!(script.notice(Notice::Displaced), "release never; close displaced");
+    assert_eq!(script.notice(Notice::SessionTakenOver), "release never; close displaced");
     let memory = || vec![row(b"o\0\x01", b"\x01")];
 
-    let handed = Claimed { memory: memory(), ..with(script.handover) };
+    let handed = SessionAttached { state: memory(), ..with(script.handover) };
     assert_eq!(Script::durable(V311, handed).1, "CONNACK present; PUBLISH a q2 #1 dup");
 
-    let (mut script, said) = Script::durable(V311, Claimed { memory: memory(), ..with(None) });
-    assert_eq!(said, "CONNACK present; PUBREL #1", "after a crash");
-    assert_eq!(script.say(Packet::PubComp(ack(1))), "remember -o1");
+    let (mut script, output) =
+        Script::durable(V311, SessionAttached { state: memory(), ..with(None) });
+    assert_eq!(output, "CONNACK present; PUBREL #1", "after a crash");
+    assert_eq!(script.send_packet(Packet::PubComp(ack(1))), "remember -o1");
 }
 
 // covers: [MQTT-4.4.0-1]
 #[test]
 fn after_a_crash_the_rows_say_how_far_qos_2_had_come() {
-    let sent = Claimed { memory: vec![sent_row(9, 0)], ..with(None) };
-    let (mut script, said) = Script::durable(V5, sent);
-    assert_eq!(said, "CONNACK present");
-    let said = script.deliver(&[stored("a", ExactlyOnce, 9)]);
-    assert_eq!(said, "PUBLISH a q2 #5 dup", "the client may have it under this identifier");
-    assert_eq!(script.say(Packet::PubRec(ack(5))), "remember +o5:released");
+    let sent = SessionAttached { state: vec![sent_row(9, 0)], ..with(None) };
+    let (mut script, output) = Script::durable(V5, sent);
+    assert_eq!(output, "CONNACK present");
+    let output = script.deliver(&[stored("a", ExactlyOnce, 9)]);
+    assert_eq!(output, "PUBLISH a q2 #5 dup", "the client may have it under this identifier");
+    assert_eq!(script.send_packet(Packet::PubRec(ack(5))), "remember +o5:released");
 
-    let released = Claimed { memory: vec![sent_row(9, 1)], ..with(None) };
-    let (mut script, said) = Script::durable(V5, released);
-    assert_eq!(said, "CONNACK present; PUBREL #5");
+    let released = SessionAttached { state: vec![sent_row(9, 1)], ..with(None) };
+    let (mut script, output) = Script::durable(V5, released);
+    assert_eq!(output, "CONNACK present; PUBREL #5");
     assert_eq!(script.deliver(&[stored("a", ExactlyOnce, 9)]), "");
-    assert_eq!(script.say(Packet::PubComp(ack(5))), "settle 9; remember -o5");
-    assert_eq!(tag(9).place, 9);
+    assert_eq!(script.send_packet(Packet::PubComp(ack(5))), "settle 9; remember -o5");
+    assert_eq!(tag(9).offset, 9);
 }
 
 #[test]
 fn a_released_message_that_comes_late_is_settled_and_not_sent() {
-    let released = Claimed { memory: vec![sent_row(9, 1)], ..with(None) };
+    let released = SessionAttached { state: vec![sent_row(9, 1)], ..with(None) };
     let (mut script, _) = Script::durable(V5, released);
-    assert_eq!(script.say(Packet::PubComp(ack(5))), "settle 9; remember -o5");
+    assert_eq!(script.send_packet(Packet::PubComp(ack(5))), "settle 9; remember -o5");
     assert_eq!(script.deliver(&[stored("a", ExactlyOnce, 9)]), "settle 9");
 }
 
 #[test]
 fn a_redelivery_without_a_row_was_never_sent_as_qos_2_and_perhaps_as_qos_1() {
     let (mut script, _) = Script::durable(V5, with(None));
-    assert_eq!(script.deliver(&[again(stored("a", AtLeastOnce, 1))]), "PUBLISH a q1 #1 dup");
-    assert_eq!(script.deliver(&[again(stored("b", ExactlyOnce, 2))]), "remember +o2:sent");
-    assert_eq!(script.answer(Reply::Done), "PUBLISH b q2 #2");
+    assert_eq!(script.deliver(&[redelivered(stored("a", AtLeastOnce, 1))]), "PUBLISH a q1 #1 dup");
+    assert_eq!(script.deliver(&[redelivered(stored("b", ExactlyOnce, 2))]), "remember +o2:sent");
+    assert_eq!(script.reply(Reply::Done), "PUBLISH b q2 #2");
 }
 
 /// A session that owns message 7, which went to this topic.
-fn owned(topic: &[u8]) -> Claimed {
+fn owned(topic: &[u8]) -> SessionAttached {
     let content = crc32c::crc32c(&[topic, b"hi"].concat());
     let row = (Bytes::from_static(b"i\0\x07"), Bytes::copy_from_slice(&content.to_be_bytes()));
-    Claimed { memory: vec![row], ..present() }
+    SessionAttached { state: vec![row], ..present() }
 }
 
 #[test]
 fn a_client_that_begins_again_with_another_message_is_believed() {
     let (mut script, _) = Script::durable(V311, owned(b"a"));
-    assert_eq!(script.say(publish("b", ExactlyOnce, 7)), "publish b ExactlyOnce stored +i7");
-    assert_eq!(script.answer(published(1)), "PUBREC #7");
-    assert_eq!(script.say(publish("b", ExactlyOnce, 7)), "PUBREC #7", "a repeat");
+    assert_eq!(
+        script.send_packet(publish("b", ExactlyOnce, 7)),
+        "publish b ExactlyOnce stored +i7"
+    );
+    assert_eq!(script.reply(published(1)), "PUBREC #7");
+    assert_eq!(script.send_packet(publish("b", ExactlyOnce, 7)), "PUBREC #7", "a repeat");
 }
 
 // covers: [MQTT-4.3.3-10]
 #[test]
 fn an_owned_qos_2_message_is_not_published_twice() {
-    let (mut script, said) = Script::durable(V311, owned(b"a"));
-    assert_eq!(said, "CONNACK present");
-    assert_eq!(script.say(publish("a", ExactlyOnce, 7)), "PUBREC #7");
-    assert_eq!(script.say(Packet::PubRel(ack(7))), "remember -i7");
-    assert_eq!(script.answer(Reply::Done), "PUBCOMP #7");
-    assert_eq!(script.say(publish("a", ExactlyOnce, 7)), "publish a ExactlyOnce stored +i7");
-    assert_eq!(script.answer(published(1)), "PUBREC #7");
+    let (mut script, output) = Script::durable(V311, owned(b"a"));
+    assert_eq!(output, "CONNACK present");
+    assert_eq!(script.send_packet(publish("a", ExactlyOnce, 7)), "PUBREC #7");
+    assert_eq!(script.send_packet(Packet::PubRel(ack(7))), "remember -i7");
+    assert_eq!(script.reply(Reply::Done), "PUBCOMP #7");
+    assert_eq!(
+        script.send_packet(publish("a", ExactlyOnce, 7)),
+        "publish a ExactlyOnce stored +i7"
+    );
+    assert_eq!(script.reply(published(1)), "PUBREC #7");
 }
 
 #[test]
@@ -278,9 +295,9 @@ fn messages_without_room_go_to_the_next_connection() {
     let many: Vec<_> = (0..258).map(|_| live("a", AtLeastOnce)).collect();
     script.deliver(&many);
     script.end();
-    let (mut script, said) = Script::durable(V311, with(script.handover));
-    assert_eq!(said.matches("dup").count(), 256);
-    assert_eq!(script.say(Packet::PubAck(ack(1))), "PUBLISH a q1 #257");
-    assert_eq!(script.say(Packet::PubAck(ack(2))), "PUBLISH a q1 #258");
-    assert_eq!(script.say(Packet::PubAck(ack(3))), "");
+    let (mut script, output) = Script::durable(V311, with(script.handover));
+    assert_eq!(output.matches("dup").count(), 256);
+    assert_eq!(script.send_packet(Packet::PubAck(ack(1))), "PUBLISH a q1 #257");
+    assert_eq!(script.send_packet(Packet::PubAck(ack(2))), "PUBLISH a q1 #258");
+    assert_eq!(script.send_packet(Packet::PubAck(ack(3))), "");
 }

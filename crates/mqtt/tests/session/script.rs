@@ -14,15 +14,15 @@ use model::limits::Limits;
 use model::record::{Address, Record};
 use model::render;
 use mqtt::Session;
-use mqtt_codec::publish::Assurance;
+use mqtt_codec::publish::PublishQos;
 use mqtt_codec::{
-    Ack, Connect, Packet, PacketId, Properties, Publish, Qos, ReasonCode, RetainHandling,
-    Subscribe, Subscription, SubscriptionOptions, Text, Unsubscribe, Version, decode,
+    Ack, Connect, MqttString, Packet, PacketId, Properties, Publish, Qos, ReasonCode,
+    RetainHandling, Subscribe, Subscription, SubscriptionOptions, Unsubscribe, Version, decode,
 };
 use protocol::{
-    Claimed, Close, ConnId, Credentials, Delivery, Expiry, Handover, Input, Matched, Message, Node,
-    Notice, Now, Outbox, Peer, Place, Published, Reply, Request, Session as _, StreamRef, Tag,
-    Token, Whence,
+    Close, ConnId, Credentials, Delivery, DeliveryTag, Expiry, Handover, Input, Matched, Message,
+    Node, Notice, Now, Outbox, PartitionOffset, Peer, Published, Reply, Request, RequestId,
+    Session as _, SessionAttached, StartPosition, StreamRef,
 };
 
 /// One connection.
@@ -33,14 +33,14 @@ pub(crate) struct Script {
     buffer: BytesMut,
     out: Outbox,
     /// Requests that wait for an answer.
-    asked: VecDeque<Token>,
+    pending: VecDeque<RequestId>,
     /// What the last release left.
     pub(crate) handover: Option<Handover>,
     /// The reason strings in what was said last.
     pub(crate) reasons: Vec<String>,
     pub(crate) paused: bool,
     /// It wants no more that can wait.
-    pub(crate) sated: bool,
+    pub(crate) near_capacity: bool,
     /// Memory held by what waits for the client.
     pub(crate) waiting: usize,
 }
@@ -48,7 +48,7 @@ pub(crate) struct Script {
 pub(crate) fn node() -> Node {
     Node {
         version: "test",
-        limits: Limits { session_messages: 3, subscriptions: 4, ..Limits::default() },
+        limits: Limits { max_queued_messages: 3, max_subscriptions: 4, ..Limits::default() },
         ..Node::default()
     }
 }
@@ -70,7 +70,7 @@ impl Script {
             local: address,
             seed: 0xABCD,
             conn,
-            login: false,
+            auth_required: false,
             encrypted: false,
             node,
         };
@@ -80,11 +80,11 @@ impl Script {
             now,
             buffer: BytesMut::new(),
             out: Outbox::new(),
-            asked: VecDeque::new(),
+            pending: VecDeque::new(),
             handover: None,
             reasons: Vec::new(),
             paused: false,
-            sated: false,
+            near_capacity: false,
             waiting: 0,
         }
     }
@@ -99,13 +99,13 @@ impl Script {
         let mut script = Self::new(version);
         let mut packet = plain_connect(version);
         packet.properties = Some(Box::new(own));
-        script.say(Packet::Connect(Box::new(packet)));
-        script.answer(claimed());
+        script.send_packet(Packet::Connect(Box::new(packet)));
+        script.reply(attached());
         script
     }
 
     /// A connection with a session that stays; MQTT 5 or older.
-    pub(crate) fn durable(version: Version, claimed: Claimed) -> (Self, String) {
+    pub(crate) fn durable(version: Version, claimed: SessionAttached) -> (Self, String) {
         let mut script = Self::new(version);
         let mut packet = plain_connect(version);
         packet.clean_start = false;
@@ -113,55 +113,55 @@ impl Script {
             let forever = Properties { session_expiry_secs: Some(3600), ..Properties::default() };
             packet.properties = Some(Box::new(forever));
         }
-        script.say(Packet::Connect(Box::new(packet)));
-        let said = script.answer(Reply::Claimed(Box::new(claimed)));
-        (script, said)
+        script.send_packet(Packet::Connect(Box::new(packet)));
+        let output = script.reply(Reply::SessionAttached(Box::new(claimed)));
+        (script, output)
     }
 
     /// Subscribes, and lets the broker agree; the subscription's number is the place it got.
     pub(crate) fn subscribed(&mut self, filter: &'static str, qos: Qos) {
-        self.say(subscribe(1, filter, options(qos)));
-        while !self.asked.is_empty() {
-            self.answer(Reply::Subscribed);
+        self.send_packet(subscribe(1, filter, options(qos)));
+        while !self.pending.is_empty() {
+            self.reply(Reply::Subscribed);
         }
     }
 
     fn input(&mut self, input: Input<'_>) -> String {
         let result = self.session.handle(self.now, input, &mut self.out);
         self.paused = self.out.take_pause();
-        self.sated = self.out.take_sated();
-        self.waiting = self.out.take_waiting();
-        let mut said = Vec::new();
+        self.near_capacity = self.out.take_deliveries_paused();
+        self.waiting = self.out.take_queued_bytes();
+        let mut output = Vec::new();
         let mut frames = BytesMut::from(&self.out.take_bytes()[..]);
         let limits = mqtt_codec::Limits::default();
         self.reasons.clear();
         while let Some(packet) = decode(&mut frames, self.version, &limits).expect("valid MQTT") {
-            said.push(show_packet(&packet));
-            self.reasons.extend(reason_of(&packet).map(Text::to_string));
+            output.push(show_packet(&packet));
+            self.reasons.extend(reason_of(&packet).map(MqttString::to_string));
         }
         assert!(frames.is_empty(), "whole packets only");
         let dropped = self.out.dropped.drain(..);
-        said.extend(dropped.map(|message| format!("drop {}", show_address(&message.address))));
+        output.extend(dropped.map(|message| format!("drop {}", show_address(&message.address))));
         for (token, request) in self.out.requests.drain(..) {
-            if let Request::Release(release) = request {
-                said.push(format!("release {}", show_release(&release)));
+            if let Request::DetachSession(release) = request {
+                output.push(format!("release {}", show_release(&release)));
                 self.handover = release.handover;
                 continue;
             }
-            said.push(show_request(&request));
-            self.asked.extend(token);
+            output.push(show_request(&request));
+            self.pending.extend(token);
         }
         match result {
             Ok(()) => {}
-            Err(Close::Violation(_)) => said.push("close violation".to_owned()),
-            Err(Close::Refused(_)) => said.push("close refused".to_owned()),
-            Err(close) => said.push(format!("close {close:?}").to_lowercase()),
+            Err(Close::Violation(_)) => output.push("close violation".to_owned()),
+            Err(Close::Rejected(_)) => output.push("close refused".to_owned()),
+            Err(close) => output.push(format!("close {close:?}").to_lowercase()),
         }
-        said.join("; ")
+        output.join("; ")
     }
 
     /// The client sends a packet.
-    pub(crate) fn say(&mut self, packet: Packet) -> String {
+    pub(crate) fn send_packet(&mut self, packet: Packet) -> String {
         let mut bytes = BytesMut::new();
         packet.encode(self.version, &mut bytes).expect("a short packet");
         self.send(&bytes)
@@ -171,19 +171,19 @@ impl Script {
     pub(crate) fn send(&mut self, bytes: &[u8]) -> String {
         let mut buffer = std::mem::take(&mut self.buffer);
         buffer.extend_from_slice(bytes);
-        let said = self.input(Input::Bytes(&mut buffer));
+        let output = self.input(Input::Bytes(&mut buffer));
         self.buffer = buffer;
-        said
+        output
     }
 
     /// The broker answers the oldest request.
-    pub(crate) fn answer(&mut self, reply: Reply) -> String {
-        self.answer_nth(0, reply)
+    pub(crate) fn reply(&mut self, reply: Reply) -> String {
+        self.reply_nth(0, reply)
     }
 
     /// The broker answers the nth of the requests that wait.
-    pub(crate) fn answer_nth(&mut self, nth: usize, reply: Reply) -> String {
-        let token = self.asked.remove(nth).expect("a request waits");
+    pub(crate) fn reply_nth(&mut self, nth: usize, reply: Reply) -> String {
+        let token = self.pending.remove(nth).expect("a request waits");
         self.input(Input::Reply(token, reply))
     }
 
@@ -208,7 +208,7 @@ impl Script {
 
     /// The server had no time to read what the client sent.
     pub(crate) fn unread(&mut self) {
-        self.session.unread(self.now);
+        self.session.on_read_delayed(self.now);
     }
 
     /// The connection is gone.
@@ -217,8 +217,8 @@ impl Script {
     }
 }
 
-pub(crate) fn text(text: &str) -> Text {
-    Text::try_from(text).expect("valid")
+pub(crate) fn text(text: &str) -> MqttString {
+    MqttString::try_from(text).expect("valid")
 }
 
 pub(crate) fn id(id: u16) -> PacketId {
@@ -233,12 +233,12 @@ pub(crate) fn connect(version: Version) -> Packet {
     Packet::Connect(Box::new(plain_connect(version)))
 }
 
-pub(crate) fn claimed() -> Reply {
-    Reply::Claimed(Box::default())
+pub(crate) fn attached() -> Reply {
+    Reply::SessionAttached(Box::default())
 }
 
-pub(crate) fn present() -> Claimed {
-    Claimed { present: true, ..Claimed::default() }
+pub(crate) fn present() -> SessionAttached {
+    SessionAttached { present: true, ..SessionAttached::default() }
 }
 
 pub(crate) fn published(matched: u32) -> Reply {
@@ -248,10 +248,10 @@ pub(crate) fn published(matched: u32) -> Reply {
 pub(crate) fn plain_publish(topic: &str, qos: Qos, packet_id: u16) -> Publish {
     Publish {
         dup: false,
-        assurance: match qos {
-            Qos::AtMostOnce => Assurance::AtMostOnce,
-            Qos::AtLeastOnce => Assurance::AtLeastOnce(id(packet_id)),
-            Qos::ExactlyOnce => Assurance::ExactlyOnce(id(packet_id)),
+        qos: match qos {
+            Qos::AtMostOnce => PublishQos::AtMostOnce,
+            Qos::AtLeastOnce => PublishQos::AtLeastOnce(id(packet_id)),
+            Qos::ExactlyOnce => PublishQos::ExactlyOnce(id(packet_id)),
         },
         retain: false,
         topic: text(topic),
@@ -294,12 +294,12 @@ pub(crate) fn message(topic: &'static str, record: Record) -> Arc<Message> {
 }
 
 pub(crate) fn record(qos: Qos) -> Record {
-    let assurance = match qos {
-        Qos::AtMostOnce => model::record::Assurance::AtMostOnce,
-        Qos::AtLeastOnce => model::record::Assurance::AtLeastOnce,
-        Qos::ExactlyOnce => model::record::Assurance::ExactlyOnce,
+    let publish_qos = match qos {
+        Qos::AtMostOnce => model::record::DeliveryGuarantee::AtMostOnce,
+        Qos::AtLeastOnce => model::record::DeliveryGuarantee::AtLeastOnce,
+        Qos::ExactlyOnce => model::record::DeliveryGuarantee::ExactlyOnce,
     };
-    Record { value: Some(Bytes::from_static(b"hi")), assurance, ..Record::default() }
+    Record { value: Some(Bytes::from_static(b"hi")), guarantee: publish_qos, ..Record::default() }
 }
 
 /// A live message for subscription 0.
@@ -310,13 +310,13 @@ pub(crate) fn live(topic: &'static str, qos: Qos) -> Delivery {
         tag: None,
         redelivered: false,
         deliveries: None,
-        last_value: false,
+        retained: false,
         settled: false,
     }
 }
 
-pub(crate) fn tag(place: u64) -> Tag {
-    Tag { source: 1, place }
+pub(crate) fn tag(offset: u64) -> DeliveryTag {
+    DeliveryTag { source: 1, offset }
 }
 
 /// A stored message for subscription 0.
@@ -324,11 +324,11 @@ pub(crate) fn stored(topic: &'static str, qos: Qos, place: u64) -> Delivery {
     Delivery { tag: Some(tag(place)), ..live(topic, qos) }
 }
 
-pub(crate) fn again(delivery: Delivery) -> Delivery {
+pub(crate) fn redelivered(delivery: Delivery) -> Delivery {
     Delivery { redelivered: true, ..delivery }
 }
 
-fn reason_of(packet: &Packet) -> Option<&Text> {
+fn reason_of(packet: &Packet) -> Option<&MqttString> {
     let properties = match packet {
         Packet::ConnAck(own) => &own.properties,
         Packet::PubAck(own) | Packet::PubRec(own) => &own.properties,
@@ -349,7 +349,7 @@ fn reason_of(packet: &Packet) -> Option<&Text> {
 }
 
 /// The authentication method, and what the server says in it.
-fn show_proof(properties: &Properties) -> String {
+fn show_auth(properties: &Properties) -> String {
     let Some(method) = &properties.authentication_method else { return String::new() };
     let data = properties.authentication_data.as_ref().map_or(&b""[..], |data| data.as_bytes());
     format!(" {method}:{}", String::from_utf8_lossy(data))
@@ -359,23 +359,23 @@ fn show_packet(packet: &Packet) -> String {
     let ack = |name: &str, ack: &Ack| format!("{name} #{}{}", ack.packet_id, show_code(ack.code));
     match packet {
         Packet::ConnAck(connack) => {
-            let mut said = "CONNACK".to_owned();
+            let mut output = "CONNACK".to_owned();
             if connack.session_present {
-                said += " present";
+                output += " present";
             }
-            said += &show_code(connack.code);
-            let Some(own) = connack.properties.as_deref() else { return said };
+            output += &show_code(connack.code);
+            let Some(own) = connack.properties.as_deref() else { return output };
             for (name, value) in [
                 ("id", own.assigned_client_id.as_ref()),
                 ("reply", own.response_information.as_ref()),
                 ("use", own.server_reference.as_ref()),
             ] {
-                let _ = value.map(|value| write!(said, " {name}={value}"));
+                let _ = value.map(|value| write!(output, " {name}={value}"));
             }
             if let Some(secs) = own.server_keep_alive_secs {
-                let _ = write!(said, " keep-alive={secs}");
+                let _ = write!(output, " keep-alive={secs}");
             }
-            said + &show_proof(own)
+            output + &show_auth(own)
         }
         Packet::Publish(publish) => show_publish(publish),
         Packet::PubAck(own) => ack("PUBACK", own),
@@ -391,7 +391,7 @@ fn show_packet(packet: &Packet) -> String {
             format!("DISCONNECT{}", show_code(own.code))
         }
         Packet::Auth(own) => {
-            let proof = own.properties.as_ref().map(|own| show_proof(own));
+            let proof = own.properties.as_ref().map(|own| show_auth(own));
             format!("AUTH{}{}", show_code(own.code), proof.unwrap_or_default())
         }
         Packet::Connect(_) | Packet::Subscribe(_) | Packet::Unsubscribe(_) | Packet::PingReq => {
@@ -411,27 +411,27 @@ fn codes(codes: &[ReasonCode]) -> String {
 
 fn show_publish(publish: &Publish) -> String {
     let topic = if publish.topic.is_empty() { "-".to_owned() } else { publish.topic.to_string() };
-    let mut said = format!("PUBLISH {topic} q{}", publish.assurance.qos().as_u8());
-    if let Some(id) = publish.assurance.packet_id() {
-        let _ = write!(said, " #{id}");
+    let mut output = format!("PUBLISH {topic} q{}", publish.qos.level().as_u8());
+    if let Some(id) = publish.qos.packet_id() {
+        let _ = write!(output, " #{id}");
     }
     for (set, word) in [(publish.dup, " dup"), (publish.retain, " retain")] {
-        said += if set { word } else { "" };
+        output += if set { word } else { "" };
     }
     for id in &publish.subscription_ids {
-        let _ = write!(said, " id={}", id.get());
+        let _ = write!(output, " id={}", id.get());
     }
     if let Some(alias) = publish.topic_alias {
-        let _ = write!(said, " alias={alias}");
+        let _ = write!(output, " alias={alias}");
     }
     if let Some(secs) = publish.properties.as_ref().and_then(|own| own.message_expiry_secs) {
-        let _ = write!(said, " expires={secs}");
+        let _ = write!(output, " expires={secs}");
     }
     let pairs = publish.properties.iter().flat_map(|own| &own.user_properties);
     for (name, value) in pairs.filter(|(name, _)| *name == "stream-offset") {
-        let _ = write!(said, " {name}={value}");
+        let _ = write!(output, " {name}={value}");
     }
-    said
+    output
 }
 
 fn show_expiry(expiry: Expiry) -> String {
@@ -443,8 +443,8 @@ fn show_expiry(expiry: Expiry) -> String {
 
 fn show_address(address: &Address) -> String {
     match address {
-        Address::Subject(space, subject) => match space.name() {
-            Some(space) => format!("{space}:{subject}"),
+        Address::Subject(exchange, subject) => match exchange.name() {
+            Some(exchange) => format!("{exchange}:{subject}"),
             None => subject.to_string(),
         },
         Address::Queue(_) => "a queue".to_owned(),
@@ -453,24 +453,24 @@ fn show_address(address: &Address) -> String {
 
 fn show_published(publish: &protocol::Publish) -> String {
     let record = &publish.record;
-    let mut said = format!("{} {:?}", show_address(&publish.to), record.assurance);
-    said += if record.retain { " retain" } else { "" };
+    let mut output = format!("{} {:?}", show_address(&publish.to), record.guarantee);
+    output += if record.retain { " retain" } else { "" };
     for header in &record.headers {
-        let _ = write!(said, " {}", String::from_utf8_lossy(&header.name));
+        let _ = write!(output, " {}", String::from_utf8_lossy(&header.name));
     }
     if let Some(at) = record.properties.as_ref().and_then(|own| own.expires_at_ms) {
-        let _ = write!(said, " until={at}");
+        let _ = write!(output, " until={at}");
     }
-    if publish.wait == protocol::Wait::Stored {
-        said += " stored";
+    if publish.ack_level == protocol::AckLevel::Stored {
+        output += " stored";
     }
     if publish.delay_ms > 0 {
-        let _ = write!(said, " in {} ms", publish.delay_ms);
+        let _ = write!(output, " in {} ms", publish.delay_ms);
     }
-    if let Some((key, _)) = &publish.remember {
-        let _ = write!(said, " +{}", show_key(key));
+    if let Some((key, _)) = &publish.session_state {
+        let _ = write!(output, " +{}", show_key(key));
     }
-    said
+    output
 }
 
 fn show_key(key: &Bytes) -> String {
@@ -478,22 +478,26 @@ fn show_key(key: &Bytes) -> String {
     format!("{}{number}", char::from(key[0]))
 }
 
-fn show_release(release: &protocol::Release) -> String {
-    let mut said = release.expiry.map_or_else(String::new, show_expiry);
+fn show_release(release: &protocol::DetachSession) -> String {
+    let mut output = release.expiry.map_or_else(String::new, show_expiry);
     for tag in &release.keep {
-        let _ = write!(said, " keep={}", tag.place);
+        let _ = write!(output, " keep={}", tag.offset);
     }
     if let Some(will) = &release.will {
-        let _ =
-            write!(said, " will={} after {}s", show_published(&will.publish), will.delay_ms / 1000);
+        let _ = write!(
+            output,
+            " will={} after {}s",
+            show_published(&will.publish),
+            will.delay_ms / 1000
+        );
     }
-    said
+    output
 }
 
 #[expect(clippy::wildcard_enum_match_arm, reason = "what MQTT has no use for fails the test")]
 fn show_request(request: &Request) -> String {
     match request {
-        Request::Claim(claim) => {
+        Request::AttachSession(claim) => {
             let name = String::from_utf8_lossy(&claim.name);
             let clean = if claim.clean { " clean" } else { "" };
             format!("claim {name}{clean} {} window={}", show_expiry(claim.expiry), claim.window)
@@ -506,43 +510,44 @@ fn show_request(request: &Request) -> String {
             other => format!("login {other:?}"),
         },
         Request::Publish(publish) => format!("publish {}", show_published(publish)),
-        Request::Announce(publish) => {
+        Request::PublishSystem(publish) => {
             let payload = publish.record.payload();
             let payload = String::from_utf8_lossy(&payload);
             format!("announce {} {payload}", show_address(&publish.to))
         }
         Request::Subscribe(own) => {
             let filter = own.filter.to_mqtt().expect("an MQTT filter");
-            let mut said = format!("subscribe {} ", own.number);
-            if let Some(space) = own.space.name() {
-                let _ = write!(said, "{space}:");
+            let mut output = format!("subscribe {} ", own.number);
+            if let Some(exchange) = own.exchange.name() {
+                let _ = write!(output, "{exchange}:");
             }
-            said += &String::from_utf8_lossy(&filter);
+            output += &String::from_utf8_lossy(&filter);
             if let Some(group) = &own.group {
-                let _ = write!(said, " {group:?}");
+                let _ = write!(output, " {group:?}");
             }
             for (set, word) in
-                [(own.durable, " durable"), (own.skip_own, " skip-own"), (own.exclusive, " alone")]
+                [(own.durable, " durable"), (own.no_local, " skip-own"), (own.exclusive, " alone")]
             {
-                said += if set { word } else { "" };
+                output += if set { word } else { "" };
             }
-            let _ = write!(said, " {:?}", own.start);
-            said
+            let _ = write!(output, " {:?}", own.send_retained);
+            output
         }
         Request::Unsubscribe(number) => format!("unsubscribe {number}"),
-        Request::Follow(follow) => {
+        Request::Tail(follow) => {
             let StreamRef::Name(stream) = &follow.stream else { panic!("it is named") };
             let stream = String::from_utf8_lossy(stream);
             let from = match &follow.from {
-                Whence::Places(places) => {
-                    let place = |place: &Place| format!("{}:{}", place.partition, place.offset);
+                StartPosition::Offsets(places) => {
+                    let place =
+                        |place: &PartitionOffset| format!("{}:{}", place.partition, place.offset);
                     places.iter().map(place).collect::<Vec<_>>().join(",")
                 }
                 start => format!("{start:?}"),
             };
             format!("follow {} {stream} {} {from}", follow.number, follow.filter)
         }
-        Request::Remember(remember) => {
+        Request::PutSessionState(remember) => {
             let row = |(key, value): &(Bytes, Option<Bytes>)| {
                 let sign = if value.is_some() { '+' } else { '-' };
                 let end = value.as_ref().filter(|_| key[0] == b'o').map_or("", |value| {
@@ -554,8 +559,9 @@ fn show_request(request: &Request) -> String {
             format!("remember {}", rows.join(" "))
         }
         Request::Settle(settle) => {
-            let places: Vec<_> = settle.tags.iter().map(|tag| tag.place.to_string()).collect();
-            let how = if settle.how == protocol::Settlement::Ack { "settle" } else { "give back" };
+            let places: Vec<_> = settle.tags.iter().map(|tag| tag.offset.to_string()).collect();
+            let how =
+                if settle.outcome == protocol::Settlement::Ack { "settle" } else { "give back" };
             format!("{how} {}", places.join(" "))
         }
         other => panic!("MQTT does not ask {other:?}"),

@@ -1,10 +1,10 @@
 //! What is done for clients unasked: their topics are written anew, and others are told of them.
 
 use mqtt_codec::{Packet, Qos, Version};
-use protocol::{ClientRules, Notice, Refusal, Reply};
+use protocol::{ClientRules, Notice, Reply, RequestError};
 
 use crate::script::{
-    Script, claimed, node, options, plain_connect, publish, quiet, subscribe, text, unsubscribe,
+    Script, attached, node, options, plain_connect, publish, quiet, subscribe, text, unsubscribe,
 };
 use Qos::{AtLeastOnce, AtMostOnce};
 use Version::{V5, V311};
@@ -20,30 +20,34 @@ fn client(version: Version, rewrites: &[&str], events: &[&str]) -> (Script, Stri
     let mut script = Script::at(protocol::Node { clients, ..node() }, version);
     let mut connect = plain_connect(version);
     connect.user_name = Some(text("ada"));
-    script.say(Packet::Connect(Box::new(connect)));
+    script.send_packet(Packet::Connect(Box::new(connect)));
     let user = bytes::Bytes::from_static(b"ada");
     let authenticated = protocol::Authenticated { user, ..Default::default() };
-    script.answer(Reply::Authenticated(authenticated));
-    let said = script.answer(claimed());
-    (script, said)
+    script.reply(Reply::Authenticated(authenticated));
+    let output = script.reply(attached());
+    (script, output)
 }
 
 #[test]
 fn topics_become_others_for_publishers_and_subscribers() {
     let rules = ["all old/# ^old/(.+)$ new/$1", "publish own ^own$ %u/%c"];
     let (mut script, _) = client(V5, &rules, &[]);
-    assert_eq!(script.say(publish("old/a", AtMostOnce, 0)), "publish new/a AtMostOnce");
-    assert_eq!(script.say(publish("own", AtMostOnce, 0)), "publish ada/c AtMostOnce");
-    assert_eq!(script.say(publish("other", AtMostOnce, 0)), "publish other AtMostOnce");
-    let said = script.say(subscribe(1, "old/+", quiet(AtMostOnce)));
-    assert_eq!(said, "subscribe 0 new/+ Now");
-    script.answer(Reply::Subscribed);
-    let said = script.say(subscribe(1, "$share/g/old/x", quiet(AtMostOnce)));
-    assert_eq!(said, "subscribe 1 new/x Share(b\"g\") Now");
-    script.answer(Reply::Subscribed);
-    assert_eq!(script.say(unsubscribe(2, &["old/+"])), "unsubscribe 0");
-    script.answer(Reply::Done);
-    assert_eq!(script.say(unsubscribe(2, &["own"])), "UNSUBACK #2 11", "not for subscribers");
+    assert_eq!(script.send_packet(publish("old/a", AtMostOnce, 0)), "publish new/a AtMostOnce");
+    assert_eq!(script.send_packet(publish("own", AtMostOnce, 0)), "publish ada/c AtMostOnce");
+    assert_eq!(script.send_packet(publish("other", AtMostOnce, 0)), "publish other AtMostOnce");
+    let output = script.send_packet(subscribe(1, "old/+", quiet(AtMostOnce)));
+    assert_eq!(output, "subscribe 0 new/+ Now");
+    script.reply(Reply::Subscribed);
+    let output = script.send_packet(subscribe(1, "$share/g/old/x", quiet(AtMostOnce)));
+    assert_eq!(output, "subscribe 1 new/x Share(b\"g\") Now");
+    script.reply(Reply::Subscribed);
+    assert_eq!(script.send_packet(unsubscribe(2, &["old/+"])), "unsubscribe 0");
+    script.reply(Reply::Done);
+    assert_eq!(
+        script.send_packet(unsubscribe(2, &["own"])),
+        "UNSUBACK #2 11",
+        "not for subscribers"
+    );
 }
 
 #[test]
@@ -52,7 +56,7 @@ fn an_alias_stands_for_the_topic_that_it_became() {
     for topic in ["a", ""] {
         let mut packet = crate::script::plain_publish(topic, AtMostOnce, 0);
         packet.topic_alias = std::num::NonZeroU16::new(1);
-        assert_eq!(script.say(Packet::Publish(packet)), "publish b AtMostOnce");
+        assert_eq!(script.send_packet(Packet::Publish(packet)), "publish b AtMostOnce");
     }
 }
 
@@ -60,16 +64,16 @@ fn an_alias_stands_for_the_topic_that_it_became() {
 fn a_rule_that_cannot_name_the_client_refuses_the_topic() {
     let clients = ClientRules { rewrites: texts(&["all a ^a$ of/%u/$0"]), events: Vec::new() };
     let mut script = Script::at(protocol::Node { clients, ..node() }, V5);
-    script.say(crate::script::connect(V5));
-    script.answer(claimed());
-    assert_eq!(script.say(publish("a", AtLeastOnce, 1)), "PUBACK #1 90", "it has no user");
-    assert_eq!(script.say(subscribe(1, "a", options(AtMostOnce))), "SUBACK #1 8f");
+    script.send_packet(crate::script::connect(V5));
+    script.reply(attached());
+    assert_eq!(script.send_packet(publish("a", AtLeastOnce, 1)), "PUBACK #1 90", "it has no user");
+    assert_eq!(script.send_packet(subscribe(1, "a", options(AtMostOnce))), "SUBACK #1 8f");
 }
 
 #[test]
 fn others_are_told_of_a_client_as_it_comes_subscribes_and_goes() {
     let all = ["connected", "disconnected", "subscribed", "unsubscribed"];
-    let (mut script, said) = client(V311, &[], &all);
+    let (mut script, output) = client(V311, &[], &all);
     let of = "mqtt:$SYS/brokers/1/clients/c";
     for part in [
         &format!("announce {of}/connected {{"),
@@ -85,27 +89,27 @@ fn others_are_told_of_a_client_as_it_comes_subscribes_and_goes() {
         "\"connected_at\":1000000",
         "\"ts\":1000000",
     ] {
-        assert!(said.contains(part), "{part} in {said}");
+        assert!(output.contains(part), "{part} in {output}");
     }
-    script.say(subscribe(1, "a/+", quiet(AtLeastOnce)));
-    let said = script.answer(Reply::Subscribed);
-    assert!(said.starts_with(&format!("SUBACK #1 01; announce {of}/subscribed {{")), "{said}");
-    assert!(said.contains("\"topic\":\"a/+\"") && said.contains("\"qos\":1"), "{said}");
-    script.say(subscribe(1, "b", quiet(AtLeastOnce)));
-    let said = script.answer(Reply::Refused(Refusal::NotAllowed));
-    assert_eq!(said, "SUBACK #1 80", "nobody is told of what did not come about");
-    let said = script.say(unsubscribe(2, &["a/+", "b"]));
-    assert_eq!(said.matches("announce").count(), 1, "{said}");
-    script.notice(Notice::Displaced);
-    let said = script.end();
-    assert!(said.starts_with(&format!("announce {of}/disconnected")), "{said}");
-    assert!(said.contains("\"reason\":\"takenover\""), "{said}");
+    script.send_packet(subscribe(1, "a/+", quiet(AtLeastOnce)));
+    let output = script.reply(Reply::Subscribed);
+    assert!(output.starts_with(&format!("SUBACK #1 01; announce {of}/subscribed {{")), "{output}");
+    assert!(output.contains("\"topic\":\"a/+\"") && output.contains("\"qos\":1"), "{output}");
+    script.send_packet(subscribe(1, "b", quiet(AtLeastOnce)));
+    let output = script.reply(Reply::Error(RequestError::PermissionDenied));
+    assert_eq!(output, "SUBACK #1 80", "nobody is told of what did not come about");
+    let output = script.send_packet(unsubscribe(2, &["a/+", "b"]));
+    assert_eq!(output.matches("announce").count(), 1, "{output}");
+    script.notice(Notice::SessionTakenOver);
+    let output = script.end();
+    assert!(output.starts_with(&format!("announce {of}/disconnected")), "{output}");
+    assert!(output.contains("\"reason\":\"takenover\""), "{output}");
     assert_eq!(script.end(), "", "once");
 }
 
 #[test]
 fn what_nobody_wants_to_know_is_not_told() {
-    let (mut script, said) = client(V5, &[], &["disconnected"]);
-    assert_eq!(said, "CONNACK");
+    let (mut script, output) = client(V5, &[], &["disconnected"]);
+    assert_eq!(output, "CONNACK");
     assert!(script.end().contains("\"reason\":\"tcp_closed\""));
 }

@@ -5,7 +5,7 @@ use mqtt_codec::{
 };
 use protocol::Notice;
 
-use crate::script::{Script, claimed, plain_connect, text};
+use crate::script::{Script, attached, plain_connect, text};
 use Version::{V5, V311};
 
 pub(crate) fn will(topic: &str) -> Will {
@@ -26,8 +26,8 @@ fn open(version: Version, will: Will, expiry: Option<u32>) -> Script {
         Box::new(Properties { session_expiry_secs: Some(secs), ..Properties::default() })
     });
     let mut script = Script::new(version);
-    script.say(Packet::Connect(Box::new(packet)));
-    assert_eq!(script.answer(claimed()), "CONNACK");
+    script.send_packet(Packet::Connect(Box::new(packet)));
+    assert_eq!(script.reply(attached()), "CONNACK");
     script
 }
 
@@ -45,15 +45,15 @@ fn it_is_published_when_the_client_goes_without_a_word() {
 // covers: [MQTT-3.1.2-10] [MQTT-3.14.4-3] [MQTT311-3.1.2-10] [MQTT311-3.14.4-3] [MQTT31-3.1-7]
 #[test]
 fn only_a_normal_goodbye_deletes_it() {
-    let goodbye = |code| Packet::Disconnect(Disconnect::new(code));
+    let disconnect = |code| Packet::Disconnect(Disconnect::new(code));
     for version in Version::ALL {
         let mut script = open(version, will("w"), None);
-        assert_eq!(script.say(goodbye(ReasonCode::Success)), "close done");
+        assert_eq!(script.send_packet(disconnect(ReasonCode::Success)), "close done");
         assert_eq!(script.end(), "release 0s");
     }
     for code in [ReasonCode::DisconnectWithWill, ReasonCode::UnspecifiedError] {
         let mut script = open(V5, will("w"), None);
-        assert_eq!(script.say(goodbye(code)), "close done");
+        assert_eq!(script.send_packet(disconnect(code)), "close done");
         assert_eq!(script.end(), "publish w AtLeastOnce retain; release 0s");
     }
 }
@@ -69,8 +69,8 @@ fn violations_silence_and_takeover_publish_it() {
     assert_eq!(script.wait(15), "DISCONNECT 8d; close timeout");
     assert_eq!(script.end(), published);
     let mut script = open(V5, will("w"), None);
-    let said = script.notice(Notice::Displaced);
-    assert_eq!(said, format!("DISCONNECT 8e; {published}; close displaced"));
+    let output = script.notice(Notice::SessionTakenOver);
+    assert_eq!(output, format!("DISCONNECT 8e; {published}; close displaced"));
     assert_eq!(script.end(), "");
 }
 
@@ -92,8 +92,8 @@ fn a_delayed_one_waits_for_the_client_but_not_longer_than_its_session() {
         "its own life begins when it is published"
     );
     let mut script = open(V5, delayed.clone(), Some(20));
-    let said = script.end();
-    assert_eq!(said, "release 20s will=w AtLeastOnce retain until=1025000 after 20s");
+    let output = script.end();
+    assert_eq!(output, "release 20s will=w AtLeastOnce retain until=1025000 after 20s");
     let mut script = open(V5, delayed, None);
     assert_eq!(script.end(), "publish w AtLeastOnce retain until=1005000; release 0s");
 }
@@ -101,11 +101,11 @@ fn a_delayed_one_waits_for_the_client_but_not_longer_than_its_session() {
 #[test]
 fn its_topic_can_postpone_it_as_that_of_any_message() {
     let postponed = will("$delayed/5/a/b");
-    let said = "publish a/b AtLeastOnce retain in 5000 ms; release 0s";
-    assert_eq!(open(V311, postponed.clone(), None).end(), said);
+    let output = "publish a/b AtLeastOnce retain in 5000 ms; release 0s";
+    assert_eq!(open(V311, postponed.clone(), None).end(), output);
     let own = Will { delay_secs: 30, ..postponed };
-    let said = "release 60s will=a/b AtLeastOnce retain in 5000 ms after 30s";
-    assert_eq!(open(V5, own, Some(60)).end(), said);
+    let output = "release 60s will=a/b AtLeastOnce retain in 5000 ms after 30s";
+    assert_eq!(open(V5, own, Some(60)).end(), output);
 }
 
 #[test]
@@ -113,7 +113,7 @@ fn a_topic_that_is_not_well_formed_is_refused_at_connect() {
     let refused = |version, topic: &str| {
         let mut packet = plain_connect(version);
         packet.will = Some(Box::new(will(topic)));
-        Script::new(version).say(Packet::Connect(Box::new(packet)))
+        Script::new(version).send_packet(Packet::Connect(Box::new(packet)))
     };
     assert_eq!(refused(V5, "$delayed/soon/x"), "CONNACK 90; close refused");
     assert_eq!(refused(V5, &"a/".repeat(200)), "CONNACK 90; close refused");
@@ -135,8 +135,8 @@ fn a_payload_that_is_not_what_it_claims_to_be_is_refused_at_connect() {
         Some(Box::new(MessageProperties { payload_is_utf8: Some(true), ..Default::default() }));
     let payload = Binary::new(&b"\xFF"[..]).expect("short");
     packet.will = Some(Box::new(Will { payload, properties, ..will("w") }));
-    let said = Script::new(V5).say(Packet::Connect(Box::new(packet)));
-    assert_eq!(said, "CONNACK 99; close refused");
+    let output = Script::new(V5).send_packet(Packet::Connect(Box::new(packet)));
+    assert_eq!(output, "CONNACK 99; close refused");
 }
 
 // covers: [MQTT-3.1.2-14] [MQTT-3.1.2-15] [MQTT-3.1.3-10] [MQTT311-3.1.2-12] [MQTT311-3.1.2-16]
@@ -145,14 +145,14 @@ fn a_payload_that_is_not_what_it_claims_to_be_is_refused_at_connect() {
 fn it_goes_out_as_it_was_left_and_only_if_one_was() {
     for version in Version::ALL {
         assert_eq!(Script::open(version).end(), "release 0s");
-        for (retain, said) in [(false, ""), (true, " retain")] {
-            let said = format!("publish w AtLeastOnce{said}; release 0s");
-            assert_eq!(open(version, Will { retain, ..will("w") }, None).end(), said);
+        for (retain, output) in [(false, ""), (true, " retain")] {
+            let output = format!("publish w AtLeastOnce{output}; release 0s");
+            assert_eq!(open(version, Will { retain, ..will("w") }, None).end(), output);
         }
     }
     let pairs = ["b", "a", "b"].map(|name| (text(name), text("")));
     let properties = MessageProperties { user_properties: pairs.into(), ..Default::default() };
     let will = Will { properties: Some(Box::new(properties)), ..will("w") };
-    let said = "publish w AtLeastOnce retain b a b; release 0s";
-    assert_eq!(open(V5, will, None).end(), said, "in their order");
+    let output = "publish w AtLeastOnce retain b a b; release 0s";
+    assert_eq!(open(V5, will, None).end(), output, "in their order");
 }

@@ -1,8 +1,8 @@
 //! The field map: what NATS receivers see of others' messages, and others of theirs.
 
-use crate::world::World;
+use crate::world::TestBroker;
 use bytes::Bytes;
-use model::fields::Origin;
+use model::fields::SourceProtocol;
 use model::record::{Address, Header, Properties, Record};
 
 const CONNECT: &str = r#"CONNECT {"verbose":false,"headers":true,"no_responders":true}"#;
@@ -21,24 +21,24 @@ fn header(name: &'static str, value: Option<&'static str>) -> Header {
 
 #[test]
 fn a_message_without_properties_is_a_plain_msg() {
-    let mut world = World::new();
-    world.run(&format!(
+    let mut broker = TestBroker::new();
+    broker.run(&format!(
         "a> {CONNECT}\na> SUB factory.> 1\nmqtt factory.line1 hi\na< MSG factory.line1 1 2\na< hi"
     ));
 }
 
 #[test]
 fn a_null_payload_reads_as_empty_and_slashes_inside_tokens_are_escaped() {
-    let mut world = World::new();
-    world.run(&format!("a> {CONNECT}\na> SUB > 1"));
-    world.publish("a%2Eb.c/d", Record::default());
-    world.run("a< MSG a%2Eb.c/d 1 0\na<");
+    let mut broker = TestBroker::new();
+    broker.run(&format!("a> {CONNECT}\na> SUB > 1"));
+    broker.publish("a%2Eb.c/d", Record::default());
+    broker.run("a< MSG a%2Eb.c/d 1 0\na<");
 }
 
 #[test]
 fn every_field_of_another_protocol_has_its_header() {
-    let mut world = World::new();
-    world.run(&format!("a> {CONNECT}\na> SUB t 1"));
+    let mut broker = TestBroker::new();
+    broker.run(&format!("a> {CONNECT}\na> SUB t 1"));
     let record = Record {
         key: Some(bytes("k1")),
         value: Some(bytes("v")),
@@ -60,8 +60,8 @@ fn every_field_of_another_protocol_has_its_header() {
         })),
         ..Record::default()
     };
-    world.publish("t", record);
-    world.run(
+    broker.publish("t", record);
+    broker.run(
         "
         a< HMSG t 1 135 136
         a< NATS/1.0
@@ -82,8 +82,8 @@ fn every_field_of_another_protocol_has_its_header() {
 
 #[test]
 fn what_no_header_can_carry_is_dropped() {
-    let mut world = World::new();
-    world.run(&format!("a> {CONNECT}\na> SUB t 1"));
+    let mut broker = TestBroker::new();
+    broker.run(&format!("a> {CONNECT}\na> SUB t 1"));
     let record = Record {
         key: Some(bytes("two\nlines")),
         headers: vec![Header { name: bytes("h"), value: Some(Bytes::from_static(b"\xff")) }],
@@ -93,24 +93,24 @@ fn what_no_header_can_carry_is_dropped() {
         })),
         ..Record::default()
     };
-    world.publish("t", record);
-    world.run("a< MSG t 1 0\na<");
+    broker.publish("t", record);
+    broker.run("a< MSG t 1 0\na<");
 }
 
 #[test]
 fn an_expired_message_is_not_delivered() {
-    let mut world = World::new();
-    world.run(&format!("a> {CONNECT}\na> SUB t 1"));
+    let mut broker = TestBroker::new();
+    broker.run(&format!("a> {CONNECT}\na> SUB t 1"));
     let mut record = Record::default();
     record.properties_mut().expires_at_ms = Some(999_999);
-    world.publish("t", record);
-    world.run("a> PING\na< PONG");
+    broker.publish("t", record);
+    broker.run("a> PING\na< PONG");
 }
 
 #[test]
 fn headers_are_stripped_for_clients_that_do_not_know_them() {
-    let mut world = World::new();
-    world.run(&format!(
+    let mut broker = TestBroker::new();
+    broker.run(&format!(
         "
         old> CONNECT {{\"verbose\":false}}
         old> SUB t 1
@@ -134,16 +134,16 @@ fn headers_are_stripped_for_clients_that_do_not_know_them() {
 
 #[test]
 fn a_header_block_reaches_nats_receivers_byte_for_byte_and_others_as_fields() {
-    let mut world = World::new();
-    world.run(&format!("a> {CONNECT}\na> SUB t 1"));
+    let mut broker = TestBroker::new();
+    broker.run(&format!("a> {CONNECT}\na> SUB t 1"));
     let block = "NATS/1.0\r\nkafka-key:k\r\nContent-Type:  text/plain\r\nCorrelation-Id: c\r\n\
                  Nats-TTL: 1m\r\nPriority: 300\r\nX: 1\r\nX: 2\r\nKafka-Key: second\r\n\r\n";
     let wire = format!("HPUB t {} {}\r\n{block}hi\r\n", block.len(), block.len() + 2);
-    world.send("a", wire.as_bytes());
+    broker.send("a", wire.as_bytes());
     let want = format!("HMSG t 1 {} {}\r\n{block}hi\r\n", block.len(), block.len() + 2);
-    assert_eq!(world.take_output("a"), want);
+    assert_eq!(broker.take_output("a"), want);
 
-    let (to, record) = world.published.pop().expect("it was published");
+    let (to, record) = broker.published.pop().expect("it was published");
     assert_eq!(to, shared("t"));
     assert_eq!(record.key, Some(bytes("k")));
     assert_eq!(record.value, Some(bytes("hi")));
@@ -155,24 +155,24 @@ fn a_header_block_reaches_nats_receivers_byte_for_byte_and_others_as_fields() {
     assert_eq!(properties.correlation, Some(bytes("c")));
     assert_eq!(properties.expires_at_ms, Some(1_060_000));
     assert_eq!(properties.priority, None);
-    let native = properties.native.expect("the block itself");
-    assert_eq!((native.protocol, &native.block[..]), (Origin::Nats, block.as_bytes()));
+    let native = properties.raw.expect("the block itself");
+    assert_eq!((native.protocol, &native.block[..]), (SourceProtocol::Nats, block.as_bytes()));
 }
 
 #[test]
 fn a_block_of_no_known_form_is_carried_to_nats_receivers_only() {
-    let mut world = World::new();
-    world.run(&format!("a> {CONNECT}\na> SUB t 1"));
-    world.send("a", b"HPUB t 7 9\r\ngarbagehi\r\n");
-    assert_eq!(world.take_output("a"), "HMSG t 1 7 9\r\ngarbagehi\r\n");
-    let (_, record) = world.published.pop().expect("it was published");
+    let mut broker = TestBroker::new();
+    broker.run(&format!("a> {CONNECT}\na> SUB t 1"));
+    broker.send("a", b"HPUB t 7 9\r\ngarbagehi\r\n");
+    assert_eq!(broker.take_output("a"), "HMSG t 1 7 9\r\ngarbagehi\r\n");
+    let (_, record) = broker.published.pop().expect("it was published");
     assert!(record.headers.is_empty());
 }
 
 #[test]
 fn a_reply_between_nats_clients_is_never_replaced() {
-    let mut world = World::new();
-    world.run(&format!(
+    let mut broker = TestBroker::new();
+    broker.run(&format!(
         "
         a> {CONNECT}
         a> SUB t 1
@@ -196,22 +196,22 @@ fn a_reply_between_nats_clients_is_never_replaced() {
 
 #[test]
 fn a_requester_elsewhere_is_answered_through_its_alias_where_one_is_needed() {
-    let mut world = World::new();
-    world.alias = Some("_INBOX.alias.1");
-    world.run(&format!("a> {CONNECT}\na> SUB t 1"));
+    let mut broker = TestBroker::new();
+    broker.alias = Some("_INBOX.alias.1");
+    broker.run(&format!("a> {CONNECT}\na> SUB t 1"));
     let request = |reply_to: Address, correlation: Option<Bytes>| {
         let properties =
             Properties { reply_to: Some(reply_to), correlation, ..Properties::default() };
         Record { properties: Some(Box::new(properties)), ..Record::default() }
     };
-    world.publish("t", request(shared("plain.topic"), None));
-    world.run("a< MSG t 1 plain.topic 0\na<");
-    world.publish("t", request(Address::Queue(bytes("amq.gen-1")), None));
-    world.run("a< MSG t 1 _INBOX.alias.1 0\na<");
-    world.publish("t", request(shared("plain.topic"), Some(Bytes::from_static(b"\xff"))));
-    world.run("a< MSG t 1 _INBOX.alias.1 0\na<");
+    broker.publish("t", request(shared("plain.topic"), None));
+    broker.run("a< MSG t 1 plain.topic 0\na<");
+    broker.publish("t", request(Address::Queue(bytes("amq.gen-1")), None));
+    broker.run("a< MSG t 1 _INBOX.alias.1 0\na<");
+    broker.publish("t", request(shared("plain.topic"), Some(Bytes::from_static(b"\xff"))));
+    broker.run("a< MSG t 1 _INBOX.alias.1 0\na<");
 
-    world.alias = None;
-    world.publish("t", request(Address::Queue(bytes("amq.gen-1")), None));
-    world.run("a< MSG t 1 0\na<");
+    broker.alias = None;
+    broker.publish("t", request(Address::Queue(bytes("amq.gen-1")), None));
+    broker.run("a< MSG t 1 0\na<");
 }

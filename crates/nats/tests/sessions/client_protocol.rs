@@ -1,8 +1,8 @@
 //! The core client protocol: what each operation is answered with, and in which order.
 
-use crate::world::{World, check};
+use crate::world::{TestBroker, check};
 use model::limits::Limits;
-use protocol::{Close, Notice, Refusal};
+use protocol::{Close, Notice, RequestError};
 
 #[test]
 fn a_client_that_never_connects_gets_the_defaults_of_the_protocol() {
@@ -54,8 +54,8 @@ fn a_ping_alone_is_answered_at_once() {
 
 #[test]
 fn the_first_pong_is_followed_by_an_info_for_clients_that_take_it() {
-    let mut world = World::new();
-    world.run(
+    let mut broker = TestBroker::new();
+    broker.run(
         r#"
         a> CONNECT {"verbose":false,"protocol":1}
         a> PING
@@ -68,8 +68,8 @@ fn the_first_pong_is_followed_by_an_info_for_clients_that_take_it() {
         b< PONG
         "#,
     );
-    world.send("c", b"PING\r\nCONNECT {\"verbose\":false,\"protocol\":1}\r\nPING\r\n");
-    let output = world.take_output("c");
+    broker.send("c", b"PING\r\nCONNECT {\"verbose\":false,\"protocol\":1}\r\nPING\r\n");
+    let output = broker.take_output("c");
     let (before, info) = output.split_once("INFO ").expect("an INFO");
     assert_eq!(before, "PONG\r\nPONG\r\n");
     assert!(info.contains(r#""connect_info":true,"remote_account":"$G""#), "{info}");
@@ -133,8 +133,8 @@ fn wildcards_match_as_in_nats_and_each_subscription_gets_its_copy() {
 
 #[test]
 fn private_subjects_are_seen_by_literal_and_by_leading_wildcards_of_nats_only() {
-    let mut world = World::new();
-    world.run(
+    let mut broker = TestBroker::new();
+    broker.run(
         r#"
         a> CONNECT {"verbose":false}
         a> SUB $SRV.PING s
@@ -158,7 +158,7 @@ fn private_subjects_are_seen_by_literal_and_by_leading_wildcards_of_nats_only() 
         a< PONG
         "#,
     );
-    assert!(world.published.iter().all(|(to, _)| matches!(
+    assert!(broker.published.iter().all(|(to, _)| matches!(
         to,
         model::record::Address::Subject(space, _) if space.name() == Some("nats")
     )));
@@ -350,21 +350,21 @@ fn clients_without_no_responders_hear_nothing_of_unserved_requests() {
 
 #[test]
 fn no_responders_needs_headers() {
-    let mut world = World::new();
-    world.run(
+    let mut broker = TestBroker::new();
+    broker.run(
         r#"
         a> CONNECT {"no_responders":true}
         a< -ERR 'no responders requires headers support'
         "#,
     );
-    assert!(matches!(world.closed("a"), Some(Close::Violation(_))));
+    assert!(matches!(broker.closed("a"), Some(Close::Violation(_))));
 }
 
 #[test]
 fn a_protocol_of_the_future_is_refused() {
-    let mut world = World::new();
-    world.run("a> CONNECT {\"protocol\":2}\na< -ERR 'invalid client protocol'");
-    assert!(world.closed("a").is_some());
+    let mut broker = TestBroker::new();
+    broker.run("a> CONNECT {\"protocol\":2}\na< -ERR 'invalid client protocol'");
+    assert!(broker.closed("a").is_some());
 }
 
 #[test]
@@ -415,29 +415,29 @@ fn what_breaks_the_protocol_is_named_and_ends_the_connection() {
         ("HPUB foo 12 12", "message headers not supported"),
     ];
     for (line, text) in cases {
-        let mut world = World::new();
-        world.send("a", format!("PING\r\n{line}\r\nNATS/1.0\r\n\r\n\r\n").as_bytes());
-        assert_eq!(world.take_output("a"), format!("PONG\r\n-ERR '{text}'\r\n"), "{line}");
-        assert!(matches!(world.closed("a"), Some(Close::Violation(_))), "{line}");
+        let mut broker = TestBroker::new();
+        broker.send("a", format!("PING\r\n{line}\r\nNATS/1.0\r\n\r\n\r\n").as_bytes());
+        assert_eq!(broker.take_output("a"), format!("PONG\r\n-ERR '{text}'\r\n"), "{line}");
+        assert!(matches!(broker.closed("a"), Some(Close::Violation(_))), "{line}");
     }
-    let mut world = World::new();
-    world.send("a", format!("SUB {}", "x".repeat(5000)).as_bytes());
-    assert_eq!(world.take_output("a"), "-ERR 'maximum control line exceeded'\r\n");
+    let mut broker = TestBroker::new();
+    broker.send("a", format!("SUB {}", "x".repeat(5000)).as_bytes());
+    assert_eq!(broker.take_output("a"), "-ERR 'maximum control line exceeded'\r\n");
 }
 
 #[test]
 fn the_payload_limit_is_the_one_that_info_told() {
-    let limits = Limits { message_bytes: 4, ..Limits::default() };
-    let mut world = World::with_limits(limits);
-    world.run("a> CONNECT {\"verbose\":false}\na> PUB foo 4\na> 1234\na> PING\na< PONG");
-    world.run("a> PUB foo 5\na< -ERR 'Maximum Payload Violation'");
-    assert!(world.closed("a").is_some());
+    let limits = Limits { max_message_bytes: 4, ..Limits::default() };
+    let mut broker = TestBroker::with_limits(limits);
+    broker.run("a> CONNECT {\"verbose\":false}\na> PUB foo 4\na> 1234\na> PING\na< PONG");
+    broker.run("a> PUB foo 5\na< -ERR 'Maximum Payload Violation'");
+    assert!(broker.closed("a").is_some());
 }
 
 #[test]
 fn subscriptions_are_limited() {
-    let limits = Limits { subscriptions: 2, ..Limits::default() };
-    World::with_limits(limits).run(
+    let limits = Limits { max_subscriptions: 2, ..Limits::default() };
+    TestBroker::with_limits(limits).run(
         r#"
         a> CONNECT {"verbose":false}
         a> SUB a 1
@@ -456,9 +456,9 @@ fn subscriptions_are_limited() {
 
 #[test]
 fn refusals_of_the_broker_have_the_texts_that_clients_match() {
-    let mut world = World::new();
-    world.refuse = Some(Refusal::NotAllowed);
-    world.run(
+    let mut broker = TestBroker::new();
+    broker.reject_with = Some(RequestError::PermissionDenied);
+    broker.run(
         r#"
         a> CONNECT {"verbose":false,"headers":true,"no_responders":true}
         a> SUB a 1
@@ -472,24 +472,24 @@ fn refusals_of_the_broker_have_the_texts_that_clients_match() {
         a< PONG
         "#,
     );
-    world.refuse = Some(Refusal::Limit("subscriptions"));
-    world.run("a> SUB a 1\na> PING\na< -ERR 'maximum subscriptions exceeded'\na< PONG");
+    broker.reject_with = Some(RequestError::Limit("subscriptions"));
+    broker.run("a> SUB a 1\na> PING\na< -ERR 'maximum subscriptions exceeded'\na< PONG");
 }
 
 #[test]
 fn a_peer_that_never_speaks_is_let_go() {
-    let mut world = World::new();
-    world.open("a");
-    world.send("a", b"CONN");
-    world.run("wait 9");
-    world.run("wait 1\na< -ERR 'Authentication Timeout'");
-    assert_eq!(world.closed("a"), Some(&Close::Timeout));
+    let mut broker = TestBroker::new();
+    broker.open("a");
+    broker.send("a", b"CONN");
+    broker.run("wait 9");
+    broker.run("wait 1\na< -ERR 'Authentication Timeout'");
+    assert_eq!(broker.closed("a"), Some(&Close::Timeout));
 }
 
 #[test]
 fn a_silent_connection_is_asked_twice_and_then_stale() {
-    let mut world = World::new();
-    world.run(
+    let mut broker = TestBroker::new();
+    broker.run(
         r#"
         a> CONNECT {"verbose":false}
         wait 119
@@ -507,7 +507,7 @@ fn a_silent_connection_is_asked_twice_and_then_stale() {
         a< -ERR 'Stale Connection'
         "#,
     );
-    assert_eq!(world.closed("a"), Some(&Close::Timeout));
+    assert_eq!(broker.closed("a"), Some(&Close::Timeout));
 }
 
 #[test]
@@ -517,29 +517,29 @@ fn a_busy_connection_is_not_asked() {
 
 #[test]
 fn a_draining_server_says_so_to_clients_that_take_info() {
-    let mut world = World::new();
-    world.run("a> CONNECT {\"verbose\":false,\"protocol\":1}\nb> CONNECT {\"verbose\":false}");
-    world.notice("a", Notice::Draining);
-    assert!(world.take_output("a").contains("\"ldm\":true"));
-    assert_eq!(world.closed("a"), Some(&Close::Draining));
-    world.notice("b", Notice::Draining);
-    assert_eq!(world.take_output("b"), "");
+    let mut broker = TestBroker::new();
+    broker.run("a> CONNECT {\"verbose\":false,\"protocol\":1}\nb> CONNECT {\"verbose\":false}");
+    broker.notice("a", Notice::Draining);
+    assert!(broker.take_output("a").contains("\"ldm\":true"));
+    assert_eq!(broker.closed("a"), Some(&Close::Draining));
+    broker.notice("b", Notice::Draining);
+    assert_eq!(broker.take_output("b"), "");
 }
 
 #[test]
 fn large_payloads_pass_unchanged() {
-    let mut world = World::new();
+    let mut broker = TestBroker::new();
     let payload = "x".repeat(100_000);
-    world.send("a", b"CONNECT {\"verbose\":false}\r\nSUB foo 1\r\n");
-    world.send("a", format!("PUB foo 100000\r\n{payload}\r\nPING\r\n").as_bytes());
-    assert_eq!(world.take_output("a"), format!("MSG foo 1 100000\r\n{payload}\r\nPONG\r\n"));
+    broker.send("a", b"CONNECT {\"verbose\":false}\r\nSUB foo 1\r\n");
+    broker.send("a", format!("PUB foo 100000\r\n{payload}\r\nPING\r\n").as_bytes());
+    assert_eq!(broker.take_output("a"), format!("MSG foo 1 100000\r\n{payload}\r\nPONG\r\n"));
 }
 
 #[test]
 fn a_slow_consumer_is_cut_off_without_a_word() {
-    let mut world = World::new();
-    world.run("a> CONNECT {\"verbose\":false}");
-    world.notice("a", Notice::SlowReceiver);
-    assert_eq!(world.take_output("a"), "");
-    assert!(matches!(world.closed("a"), Some(Close::Refused(_))));
+    let mut broker = TestBroker::new();
+    broker.run("a> CONNECT {\"verbose\":false}");
+    broker.notice("a", Notice::SlowReceiver);
+    assert_eq!(broker.take_output("a"), "");
+    assert!(matches!(broker.closed("a"), Some(Close::Rejected(_))));
 }

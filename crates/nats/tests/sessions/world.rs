@@ -20,7 +20,7 @@ use model::record::{Address, Record};
 use nats::Nats;
 use protocol::{
     Close, ConnId, Delivery, Input, Matched, Message, Node, Now, Outbox, Peer, Protocol, Published,
-    Refusal, Reply, Request, Session, Subscribe, Token,
+    Reply, Request, RequestError, RequestId, Session, Subscribe,
 };
 
 /// One client of a script.
@@ -36,14 +36,14 @@ pub(crate) struct Client {
 }
 
 /// Clients, and the broker that routes between them in the simplest way.
-pub(crate) struct World {
+pub(crate) struct TestBroker {
     start: Instant,
     now: Now,
     clients: BTreeMap<String, Client>,
     subscriptions: Vec<(ConnId, Subscribe)>,
     limits: Limits,
     /// Every subscription and every publish is refused with this.
-    pub(crate) refuse: Option<Refusal>,
+    pub(crate) reject_with: Option<RequestError>,
     /// What was published, in order.
     pub(crate) published: Vec<(Address, Record)>,
     /// The alias that messages from elsewhere carry.
@@ -54,11 +54,11 @@ type Feed<'a> =
     Box<dyn FnOnce(&mut dyn Session, Now, &mut BytesMut, &mut Outbox) -> Result<(), Close> + 'a>;
 
 enum Event {
-    Reply(Token, Reply),
+    Reply(RequestId, Reply),
     Delivery(Delivery),
 }
 
-impl World {
+impl TestBroker {
     pub(crate) fn new() -> Self {
         Self::with_limits(Limits::default())
     }
@@ -71,7 +71,7 @@ impl World {
             clients: BTreeMap::new(),
             subscriptions: Vec::new(),
             limits,
-            refuse: None,
+            reject_with: None,
             published: Vec::new(),
             alias: None,
         }
@@ -129,7 +129,7 @@ impl World {
             local: SocketAddr::from((Ipv4Addr::LOCALHOST, 4222)),
             seed: 1 << 20,
             conn,
-            login: false,
+            auth_required: false,
             encrypted: false,
             node: Arc::new(node),
         };
@@ -244,14 +244,14 @@ impl World {
     fn request(
         &mut self,
         conn: ConnId,
-        token: Option<Token>,
+        token: Option<RequestId>,
         request: Request,
         events: &mut Vec<(ConnId, Event)>,
     ) {
-        let refusal = self.refuse.clone();
+        let error = self.reject_with.clone();
         let reply = match request {
-            Request::Subscribe(_) | Request::Publish(_) if refusal.is_some() => {
-                Reply::Refused(refusal.expect("just seen"))
+            Request::Subscribe(_) | Request::Publish(_) if error.is_some() => {
+                Reply::Error(error.expect("just seen"))
             }
             Request::Subscribe(subscribe) => {
                 self.subscriptions
@@ -278,11 +278,11 @@ impl World {
     /// Gives a message to each connection once, with all its subscriptions that match; of a group
     /// the first member has it.
     fn route(&self, message: &Arc<Message>, events: &mut Vec<(ConnId, Event)>) -> u32 {
-        let Address::Subject(space, subject) = &message.address else { return 0 };
+        let Address::Subject(exchange, subject) = &message.address else { return 0 };
         let (mut groups, mut receivers) = (Vec::new(), BTreeMap::<ConnId, Vec<u32>>::new());
         for (conn, subscription) in &self.subscriptions {
-            let own = subscription.skip_own && message.publisher == Some(*conn);
-            if own || subscription.space != *space || !subscription.filter.matches(subject) {
+            let own = subscription.no_local && message.publisher == Some(*conn);
+            if own || subscription.exchange != *exchange || !subscription.filter.matches(subject) {
                 continue;
             }
             if let Some(group) = &subscription.group {
@@ -308,7 +308,7 @@ impl World {
                 tag: None,
                 redelivered: false,
                 deliveries: None,
-                last_value: false,
+                retained: false,
                 settled: false,
             };
             events.push((conn, Event::Delivery(delivery)));
@@ -342,5 +342,5 @@ impl World {
 
 /// Runs one script in a fresh world.
 pub(crate) fn check(script: &str) {
-    World::new().run(script);
+    TestBroker::new().run(script);
 }

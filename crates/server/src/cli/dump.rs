@@ -9,10 +9,12 @@ use clap::Args;
 use serde_json::{Map, Value, json};
 use storage::batch::{self, BatchHeader, RecordView};
 use storage::{LogId, StoredBatch};
-use storage_journal::audit::{Contents, Folder};
+use storage_journal::inspect::{Contents, DataDir};
 
-use super::storage::{Failed, Form, Output, owner_text, owners, put_bytes, put_owner, text, time};
-use super::{Given, complain};
+use super::storage::{
+    CommandError, FormatArgs, OutputFormat, owner_text, owners, put_bytes, put_owner, text, time,
+};
+use super::{ConfigArgs, print_error};
 
 /// Rows that are fetched at a time.
 const PAGE_ROWS: usize = 1_000;
@@ -21,17 +23,17 @@ const CURSORS: &str = "cursors";
 const REFERENCES: &str = "references";
 
 #[derive(Debug, Args)]
-pub(super) struct Asked {
+pub(super) struct DumpArgs {
     #[command(flatten)]
-    given: Given,
+    config: ConfigArgs,
     #[command(flatten)]
-    what: What,
+    selector: DumpSelector,
 }
 
 #[derive(Debug, Args)]
-pub(super) struct What {
+pub(super) struct DumpSelector {
     #[command(flatten)]
-    form: Form,
+    format: FormatArgs,
     /// Only this log: its number, a stream, a partition as stream/0, or a queue.
     #[arg(long, value_name = "LOG")]
     log: Option<String>,
@@ -50,40 +52,45 @@ pub(super) struct What {
     table: Option<String>,
 }
 
-impl Asked {
-    pub(super) fn split(self) -> (Given, What) {
-        (self.given, self.what)
+impl DumpArgs {
+    pub(super) fn split(self) -> (ConfigArgs, DumpSelector) {
+        (self.config, self.selector)
     }
 }
 
-pub(super) fn run(folder: &Folder, asked: &What, out: &mut impl Write) -> Result<bool, Failed> {
-    let contents = folder.contents()?;
-    for damage in contents.damages() {
-        complain(&format!("{damage}; what is printed ends before it"));
+pub(super) fn run(
+    data_dir: &DataDir,
+    selector: &DumpSelector,
+    out: &mut impl Write,
+) -> Result<bool, CommandError> {
+    let contents = data_dir.contents()?;
+    for corruption in contents.corruptions() {
+        print_error(&format!("{corruption}; what is printed ends before it"));
     }
     let owners = owners(&contents);
-    let logs = chosen(&contents, &owners, asked.log.as_deref())?;
-    let left = asked.limit.unwrap_or(u64::MAX);
-    let mut dump = Dump { asked, owners, left, good: contents.damages().is_empty(), out };
-    match asked.table.as_deref() {
+    let logs = select_logs(&contents, &owners, selector.log.as_deref())?;
+    let remaining = selector.limit.unwrap_or(u64::MAX);
+    let mut dump =
+        Dump { selector, owners, remaining, intact: contents.corruptions().is_empty(), out };
+    match selector.table.as_deref() {
         None => dump.records(&contents, &logs)?,
         Some(CURSORS) => dump.cursors(&contents, &logs)?,
         Some(REFERENCES) => dump.references(&contents, &logs)?,
         Some(table) => dump.rows(&contents, table)?,
     }
-    Ok(dump.good)
+    Ok(dump.intact)
 }
 
 /// The logs that are asked for.
-fn chosen(
+fn select_logs(
     contents: &Contents,
     owners: &BTreeMap<LogId, LogOwner>,
     log: Option<&str>,
-) -> Result<Vec<LogId>, Failed> {
+) -> Result<Vec<LogId>, CommandError> {
     let all: Vec<LogId> = contents.logs().iter().map(|log| log.log).collect();
     let Some(asked) = log else { return Ok(all) };
     let number = asked.parse::<u64>().ok().map(LogId);
-    let is = |log: &LogId| {
+    let is_selected = |log: &LogId| {
         let named = owners.get(log).is_some_and(|owner| match owner {
             LogOwner::Stream(name, partition) => {
                 text(name) == asked || format!("{}/{partition}", text(name)) == asked
@@ -92,33 +99,33 @@ fn chosen(
         });
         named || number == Some(*log)
     };
-    let found: Vec<LogId> = all.into_iter().filter(is).collect();
+    let found: Vec<LogId> = all.into_iter().filter(is_selected).collect();
     if found.is_empty() {
         let line = format!("no log {asked:?}; storage inspect lists them with their numbers");
-        return Err(Failed::Unusable(line));
+        return Err(CommandError::Failed(line));
     }
     Ok(found)
 }
 
 struct Dump<'a, W> {
-    asked: &'a What,
+    selector: &'a DumpSelector,
     owners: BTreeMap<LogId, LogOwner>,
     /// How much may still be printed.
-    left: u64,
+    remaining: u64,
     /// Nothing damaged was met.
-    good: bool,
+    intact: bool,
     out: &'a mut W,
 }
 
 impl<W: Write> Dump<'_, W> {
-    fn records(&mut self, contents: &Contents, logs: &[LogId]) -> Result<(), Failed> {
+    fn records(&mut self, contents: &Contents, logs: &[LogId]) -> Result<(), CommandError> {
         let first: BTreeMap<_, _> =
             contents.logs().iter().map(|log| (log.log, log.bounds.first)).collect();
         for log in logs {
-            let from = self.asked.from.max(first.get(log).copied().unwrap_or_default());
+            let from = self.selector.from.max(first.get(log).copied().unwrap_or_default());
             let mut failed = None;
             let mut take = |batch: &StoredBatch| match self.batch(*log, from, batch) {
-                Ok(()) if self.left > 0 => ControlFlow::Continue(()),
+                Ok(()) if self.remaining > 0 => ControlFlow::Continue(()),
                 Ok(()) => ControlFlow::Break(()),
                 Err(error) => {
                     failed = Some(error);
@@ -130,8 +137,8 @@ impl<W: Write> Dump<'_, W> {
                 return Err(error.into());
             }
             if let Err(error) = read {
-                self.good = false;
-                complain(&format!("the rest of log {}: {error}", log.0));
+                self.intact = false;
+                print_error(&format!("the rest of log {}: {error}", log.0));
             }
         }
         Ok(())
@@ -144,21 +151,21 @@ impl<W: Write> Dump<'_, W> {
         let records = match batch::records(&batch.bytes) {
             Ok(records) => records,
             Err(error) => {
-                self.good = false;
-                complain(&format!("log {} at {}: {error}", log.0, batch.base));
+                self.intact = false;
+                print_error(&format!("log {} at {}: {error}", log.0, batch.base));
                 return Ok(());
             }
         };
         for record in records.iter().filter(|record| record.offset >= from) {
-            if self.left == 0 {
+            if self.remaining == 0 {
                 return Ok(());
             }
-            self.left -= 1;
+            self.remaining -= 1;
             let index = usize::try_from(record.offset - batch.base).unwrap_or(usize::MAX);
             let subject = batch.subjects.of(index).map(ToString::to_string).unwrap_or_default();
-            match self.asked.form.output {
-                Output::Text => self.record_text(log, &subject, record)?,
-                Output::Json => self.record_json(log, &subject, record)?,
+            match self.selector.format.output {
+                OutputFormat::Text => self.record_text(log, &subject, record)?,
+                OutputFormat::Json => self.record_json(log, &subject, record)?,
             }
         }
         Ok(())
@@ -172,7 +179,7 @@ impl<W: Write> Dump<'_, W> {
         let subject = text(subject.as_bytes());
         write!(self.out, "{} {owner} {offset} {time} {subject} {key} {size}", log.0)?;
         match &record.value {
-            Some(value) if self.asked.values => writeln!(self.out, " {}", text(value)),
+            Some(value) if self.selector.values => writeln!(self.out, " {}", text(value)),
             Some(_) | None => writeln!(self.out),
         }
     }
@@ -186,19 +193,19 @@ impl<W: Write> Dump<'_, W> {
         object.insert("subject".to_owned(), json!(subject));
         put_bytes(&mut object, "key", record.key.as_ref());
         object.insert("size".to_owned(), json!(record.value.as_ref().map(|value| value.len())));
-        if self.asked.values {
+        if self.selector.values {
             put_bytes(&mut object, "value", record.value.as_ref());
         }
         writeln!(self.out, "{}", Value::Object(object))
     }
 
-    fn rows(&mut self, contents: &Contents, table: &str) -> Result<(), Failed> {
+    fn rows(&mut self, contents: &Contents, table: &str) -> Result<(), CommandError> {
         let tables = contents.tables();
         if !tables.iter().any(|(name, _)| name == table) {
             let names: Vec<_> = tables.iter().map(|(name, _)| name.as_str()).collect();
             let known = names.join(", ");
             let line = format!("no table {table:?}; there are {known}, {CURSORS} and {REFERENCES}");
-            return Err(Failed::Unusable(line));
+            return Err(CommandError::Failed(line));
         }
         let mut from = Vec::new();
         loop {
@@ -207,13 +214,15 @@ impl<W: Write> Dump<'_, W> {
             // The key that comes right behind the last one.
             from = [last.as_ref(), &[0]].concat();
             for (key, value) in &page {
-                if self.left == 0 {
+                if self.remaining == 0 {
                     return Ok(());
                 }
-                self.left -= 1;
-                match self.asked.form.output {
-                    Output::Text => writeln!(self.out, "{table} {} {}", text(key), text(value))?,
-                    Output::Json => {
+                self.remaining -= 1;
+                match self.selector.format.output {
+                    OutputFormat::Text => {
+                        writeln!(self.out, "{table} {} {}", text(key), text(value))?
+                    }
+                    OutputFormat::Json => {
                         let mut object = Map::new();
                         object.insert("table".to_owned(), json!(table));
                         put_bytes(&mut object, "key", Some(key));
@@ -225,17 +234,17 @@ impl<W: Write> Dump<'_, W> {
         }
     }
 
-    fn cursors(&mut self, contents: &Contents, logs: &[LogId]) -> Result<(), Failed> {
+    fn cursors(&mut self, contents: &Contents, logs: &[LogId]) -> Result<(), CommandError> {
         let all = contents.cursors(b"", usize::MAX);
         for (name, log, state) in all.iter().filter(|(_, log, _)| logs.contains(log)) {
-            if self.left == 0 {
+            if self.remaining == 0 {
                 return Ok(());
             }
-            self.left -= 1;
-            let done: Vec<_> = state.done.iter().map(|range| [range.start, range.end]).collect();
+            self.remaining -= 1;
+            let done: Vec<_> = state.acked.iter().map(|range| [range.start, range.end]).collect();
             let in_flight = state.pending.len();
-            match self.asked.form.output {
-                Output::Text => writeln!(
+            match self.selector.format.output {
+                OutputFormat::Text => writeln!(
                     self.out,
                     "{} {} {} floor {} done {done:?} in flight {in_flight}",
                     log.0,
@@ -243,7 +252,7 @@ impl<W: Write> Dump<'_, W> {
                     text(name),
                     state.floor
                 )?,
-                Output::Json => {
+                OutputFormat::Json => {
                     let mut object = Map::new();
                     object.insert("log".to_owned(), json!(log.0));
                     put_owner(&mut object, self.owners.get(log));
@@ -258,33 +267,33 @@ impl<W: Write> Dump<'_, W> {
         Ok(())
     }
 
-    fn references(&mut self, contents: &Contents, logs: &[LogId]) -> Result<(), Failed> {
+    fn references(&mut self, contents: &Contents, logs: &[LogId]) -> Result<(), CommandError> {
         for queue in logs {
-            let wanted = usize::try_from(self.left).unwrap_or(usize::MAX);
-            for held in contents.references(*queue, 0, wanted) {
-                self.left -= 1;
+            let wanted = usize::try_from(self.remaining).unwrap_or(usize::MAX);
+            for reference in contents.references(*queue, 0, wanted) {
+                self.remaining -= 1;
                 let owner = self.owners.get(queue);
-                match self.asked.form.output {
-                    Output::Text => writeln!(
+                match self.selector.format.output {
+                    OutputFormat::Text => writeln!(
                         self.out,
                         "{} {} place {} log {} offset {} priority {} deliveries {}",
                         queue.0,
                         owner_text(owner),
-                        held.place,
-                        held.log.0,
-                        held.offset,
-                        held.priority,
-                        held.deliveries
+                        reference.queue_offset,
+                        reference.log.0,
+                        reference.offset,
+                        reference.priority,
+                        reference.deliveries
                     )?,
-                    Output::Json => {
+                    OutputFormat::Json => {
                         let mut object = Map::new();
                         object.insert("queue_log".to_owned(), json!(queue.0));
                         put_owner(&mut object, owner);
-                        object.insert("place".to_owned(), json!(held.place));
-                        object.insert("log".to_owned(), json!(held.log.0));
-                        object.insert("offset".to_owned(), json!(held.offset));
-                        object.insert("priority".to_owned(), json!(held.priority));
-                        object.insert("deliveries".to_owned(), json!(held.deliveries));
+                        object.insert("place".to_owned(), json!(reference.queue_offset));
+                        object.insert("log".to_owned(), json!(reference.log.0));
+                        object.insert("offset".to_owned(), json!(reference.offset));
+                        object.insert("priority".to_owned(), json!(reference.priority));
+                        object.insert("deliveries".to_owned(), json!(reference.deliveries));
                         writeln!(self.out, "{}", Value::Object(object))?;
                     }
                 }

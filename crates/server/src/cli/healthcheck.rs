@@ -4,19 +4,19 @@ use std::io::{Read, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream};
 use std::time::Duration;
 
-use crate::config::{Addresses, Loaded};
+use crate::config::{Addresses, LoadedConfig};
 
 /// How long each step may take.
-const PATIENCE: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Asks whether the server gets on, or whether clients are served; what is wrong otherwise.
-pub(super) fn ask(loaded: &Loaded, ready: bool) -> Result<(), String> {
+pub(super) fn run(loaded: &LoadedConfig, ready: bool) -> Result<(), String> {
     let path = if ready { "/health/ready" } else { "/health/live" };
     let Addresses(addresses) = &loaded.config.http;
     let mut failed = "http.listen is empty: nobody can be asked".to_owned();
     for address in addresses {
         let address = reachable(*address);
-        match answer(address, path) {
+        match http_get(address, path) {
             Ok((200, _)) => return Ok(()),
             Ok((_, body)) => return Err(body),
             Err(error) => failed = format!("http://{address}{path}: {error}"),
@@ -35,15 +35,15 @@ fn reachable(address: SocketAddr) -> SocketAddr {
     SocketAddr::new(ip, address.port())
 }
 
-fn answer(address: SocketAddr, path: &str) -> std::io::Result<(u16, String)> {
-    let mut socket = TcpStream::connect_timeout(&address, PATIENCE)?;
-    socket.set_read_timeout(Some(PATIENCE))?;
-    socket.set_write_timeout(Some(PATIENCE))?;
+fn http_get(address: SocketAddr, path: &str) -> std::io::Result<(u16, String)> {
+    let mut socket = TcpStream::connect_timeout(&address, TIMEOUT)?;
+    socket.set_read_timeout(Some(TIMEOUT))?;
+    socket.set_write_timeout(Some(TIMEOUT))?;
     write!(socket, "GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")?;
-    let mut answer = String::new();
-    socket.take(64 * 1024).read_to_string(&mut answer)?;
-    let status = answer.split(' ').nth(1).and_then(|status| status.parse().ok());
-    let body = answer.split_once("\r\n\r\n").map_or("", |(_, body)| body);
+    let mut response = String::new();
+    socket.take(64 * 1024).read_to_string(&mut response)?;
+    let status = response.split(' ').nth(1).and_then(|status| status.parse().ok());
+    let body = response.split_once("\r\n\r\n").map_or("", |(_, body)| body);
     let status = status.ok_or_else(|| std::io::Error::other("this is no HTTP server"))?;
     Ok((status, body.trim().to_owned()))
 }

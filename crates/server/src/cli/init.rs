@@ -11,8 +11,8 @@ use rustix::process::{Gid, Uid, geteuid};
 use rustix::thread::{set_thread_gid, set_thread_groups, set_thread_uid};
 use security::{ADMIN, User};
 
-use super::{Given, one_line, print};
-use crate::config::{Engine, Section};
+use super::{ConfigArgs, one_line, print};
+use crate::config::{EngineKind, ProtocolSection};
 use crate::{engines, login};
 
 /// The file in the data folder with the password that was made up.
@@ -21,9 +21,9 @@ const FILE: &str = "initial-admin";
 const PASSWORD_MAX: u64 = 1024;
 
 #[derive(Debug, Args)]
-pub(super) struct Asked {
+pub(super) struct InitArgs {
     #[command(flatten)]
-    given: Given,
+    config: ConfigArgs,
     #[command(flatten)]
     password: PasswordSource,
     /// Succeed, and change nothing, if there is a user already or none would be kept.
@@ -42,35 +42,40 @@ struct PasswordSource {
     password_file: Option<PathBuf>,
 }
 
-pub(super) fn run(asked: Asked, sections: &[Section]) -> Result<(), String> {
-    let (loaded, _) = asked.given.load(sections).map_err(one_line)?;
+pub(super) fn run(args: InitArgs, sections: &[ProtocolSection]) -> Result<(), String> {
+    let (loaded, _) = args.config.load(sections).map_err(one_line)?;
     let config = &loaded.config;
-    if config.storage.engine == Engine::Memory {
-        let told = "storage.engine is \"memory\": no user would be kept";
-        return if asked.if_needed { print(&format!("{told}\n")) } else { Err(told.to_owned()) };
+    if config.storage.engine == EngineKind::Memory {
+        let message = "storage.engine is \"memory\": no user would be kept";
+        return if args.if_needed {
+            print(&format!("{message}\n"))
+        } else {
+            Err(message.to_owned())
+        };
     }
-    let given = asked.password.read()?;
+    let given = args.password.read()?;
     let password = match &given {
         Some(given) => given.clone(),
         None => login::random_password().map_err(one_line)?,
     };
     let credentials = login::credentials_of(&password).map_err(one_line)?;
     let user = User { roles: vec![ADMIN.to_owned()], credentials, ..User::new(ADMIN) };
-    let folder = config.data.display();
-    become_owner(&config.data)
-        .map_err(|error| format!("data folder {folder}: its owner cannot be used: {error}"))?;
+    let data_dir = config.data_dir.display();
+    become_owner(&config.data_dir)
+        .map_err(|error| format!("data folder {data_dir}: its owner cannot be used: {error}"))?;
     let engine = engines::open(config).map_err(one_line)?;
     let first = put_first_user(&*engine, &user).map_err(one_line);
     engine.close();
     if !first? {
-        let told = format!("data folder {folder}: there is a user already; nothing was changed");
-        return if asked.if_needed { print(&(told + "\n")) } else { Err(told) };
+        let message =
+            format!("data folder {data_dir}: there is a user already; nothing was changed");
+        return if args.if_needed { print(&(message + "\n")) } else { Err(message) };
     }
     if given.is_some() {
         return print("the user admin may do everything\n");
     }
-    let file = config.data.join(FILE);
-    let written = write_down(&file, &password);
+    let file = config.data_dir.join(FILE);
+    let written = write_password_file(&file, &password);
     let note = if written.is_ok() { format!("also in {}", file.display()) } else { String::new() };
     print(&format!("user      {ADMIN}\npassword  {password}\n{note}\n"))?;
     written.map_err(|error| format!("{}: {error}; keep the password above", file.display()))
@@ -93,8 +98,8 @@ impl PasswordSource {
 
 /// As root, goes on as the owner of the data folder: the service that runs as that user could not
 /// open files of root. Threads that are started from here on do the same.
-fn become_owner(folder: &Path) -> io::Result<()> {
-    let Ok(owner) = fs::metadata(folder) else { return Ok(()) };
+fn become_owner(data_dir: &Path) -> io::Result<()> {
+    let Ok(owner) = fs::metadata(data_dir) else { return Ok(()) };
     if !geteuid().is_root() || owner.uid() == 0 {
         return Ok(());
     }
@@ -106,7 +111,7 @@ fn become_owner(folder: &Path) -> io::Result<()> {
 }
 
 /// Writes a file that only its owner reads.
-fn write_down(file: &Path, password: &str) -> io::Result<()> {
+fn write_password_file(file: &Path, password: &str) -> io::Result<()> {
     match fs::remove_file(file) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}

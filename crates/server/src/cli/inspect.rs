@@ -6,24 +6,29 @@ use std::io::Write;
 use broker::LogOwner;
 use serde_json::{Map, Value, json};
 use storage::LogId;
-use storage_journal::audit::{Folder, Inventory, LogSummary, UnitSummary};
+use storage_journal::inspect::{DataDir, DataFileSummary, Inventory, LogSummary};
 
-use super::complain;
+use super::print_error;
 use super::storage::{
-    Failed, Form, Output, damages_json, hex, owner_text, owners, put_owner, time,
+    CommandError, FormatArgs, OutputFormat, corruptions_json, hex, owner_text, owners, put_owner,
+    time,
 };
 
-pub(super) fn run(folder: &Folder, form: Form, out: &mut impl Write) -> Result<bool, Failed> {
-    let inventory = folder.inspect()?;
-    let owners = folder.contents().map(|contents| owners(&contents)).unwrap_or_default();
-    match form.output {
-        Output::Json => writeln!(out, "{:#}", as_json(&inventory, &owners))?,
-        Output::Text => as_text(&inventory, &owners, out)?,
+pub(super) fn run(
+    data_dir: &DataDir,
+    format: FormatArgs,
+    out: &mut impl Write,
+) -> Result<bool, CommandError> {
+    let inventory = data_dir.inspect()?;
+    let owners = data_dir.contents().map(|contents| owners(&contents)).unwrap_or_default();
+    match format.output {
+        OutputFormat::Json => writeln!(out, "{:#}", as_json(&inventory, &owners))?,
+        OutputFormat::Text => as_text(&inventory, &owners, out)?,
     }
-    for damage in &inventory.damages {
-        complain(&format!("{damage}. {}", damage.part.advice()));
+    for corruption in &inventory.corruptions {
+        print_error(&format!("{corruption}. {}", corruption.part.advice()));
     }
-    Ok(inventory.damages.is_empty())
+    Ok(inventory.corruptions.is_empty())
 }
 
 fn as_json(inventory: &Inventory, owners: &BTreeMap<LogId, LogOwner>) -> Value {
@@ -40,7 +45,7 @@ fn as_json(inventory: &Inventory, owners: &BTreeMap<LogId, LogOwner>) -> Value {
     });
     let manifest = inventory.manifest.as_ref().map(|manifest| {
         json!({
-            "folder": hex(&manifest.folder),
+            "folder": hex(&manifest.dir_id),
             "boot": manifest.boot,
             "checkpoint_lsn": manifest.lsn,
             "oldest_segment": manifest.wal_oldest,
@@ -50,14 +55,14 @@ fn as_json(inventory: &Inventory, owners: &BTreeMap<LogId, LogOwner>) -> Value {
         .tables
         .iter()
         .map(|table| json!({ "file": table.file, "bytes": table.bytes, "rows": table.entries }));
-    let units = inventory.units.iter().map(|unit| {
+    let data_files = inventory.data_files.iter().map(|file| {
         json!({
-            "files": unit.files,
-            "kind": kind(unit),
-            "bytes": unit.bytes,
-            "logs": unit.logs,
-            "records": unit.records,
-            "dead_records": unit.dead,
+            "files": file.files,
+            "kind": kind(file),
+            "bytes": file.bytes,
+            "logs": file.logs,
+            "records": file.records,
+            "dead_records": file.dead,
         })
     });
     let pool = inventory.pool.iter();
@@ -70,11 +75,11 @@ fn as_json(inventory: &Inventory, owners: &BTreeMap<LogId, LogOwner>) -> Value {
         "pool": pool.map(|(file, bytes)| json!({ "file": file, "bytes": bytes })).collect::<Vec<_>>(),
         "manifest": manifest,
         "state_tables": tables.collect::<Vec<_>>(),
-        "resting_files": units.collect::<Vec<_>>(),
+        "resting_files": data_files.collect::<Vec<_>>(),
         "logs": inventory.logs.iter().map(|log| log_json(log, owners)).collect::<Vec<_>>(),
         "tables": rows,
         "leftovers": inventory.leftovers,
-        "damages": damages_json(&inventory.damages),
+        "damages": corruptions_json(&inventory.corruptions),
     })
 }
 
@@ -87,8 +92,8 @@ fn log_json(log: &LogSummary, owners: &BTreeMap<LogId, LogOwner>) -> Value {
     object.insert("end".to_owned(), json!(log.bounds.end));
     object.insert("records".to_owned(), json!(log.bounds.records));
     object.insert("bytes".to_owned(), json!(log.bounds.bytes));
-    object.insert("held_bytes".to_owned(), json!(log.bounds.held_bytes));
-    object.insert("runs".to_owned(), json!(log.runs));
+    object.insert("held_bytes".to_owned(), json!(log.bounds.pinned_bytes));
+    object.insert("runs".to_owned(), json!(log.extents));
     Value::Object(object)
 }
 
@@ -96,15 +101,15 @@ fn mode(log: &LogSummary) -> String {
     format!("{:?}", log.mode).to_lowercase()
 }
 
-fn kind(unit: &UnitSummary) -> &'static str {
-    if unit.hot { "segment file" } else { "pack" }
+fn kind(file: &DataFileSummary) -> &'static str {
+    if file.dedicated { "segment file" } else { "pack" }
 }
 
 fn as_text(
     inventory: &Inventory,
     owners: &BTreeMap<LogId, LogOwner>,
     out: &mut impl Write,
-) -> Result<(), Failed> {
+) -> Result<(), CommandError> {
     writeln!(
         out,
         "segments: proven up to group {}, last group {}",
@@ -129,7 +134,7 @@ fn as_text(
         Some(manifest) => writeln!(
             out,
             "manifest: folder {}, boot {}, checkpoint at group {}, segments from {}",
-            hex(&manifest.folder),
+            hex(&manifest.dir_id),
             manifest.boot,
             manifest.lsn,
             manifest.wal_oldest
@@ -140,17 +145,17 @@ fn as_text(
         let rows = table.entries.map_or("unreadable".to_owned(), |rows| format!("{rows} rows"));
         writeln!(out, "  {}  {} bytes  {rows}", table.file, table.bytes)?;
     }
-    writeln!(out, "resting files: {}", inventory.units.len())?;
-    for unit in &inventory.units {
+    writeln!(out, "resting files: {}", inventory.data_files.len())?;
+    for file in &inventory.data_files {
         writeln!(
             out,
             "  {}  {}  {} bytes  {} logs  {} records, {} of them dead",
-            unit.files.join(" + "),
-            kind(unit),
-            unit.bytes,
-            unit.logs,
-            unit.records,
-            unit.dead
+            file.files.join(" + "),
+            kind(file),
+            file.bytes,
+            file.logs,
+            file.records,
+            file.dead
         )?;
     }
     logs_as_text(inventory, owners, out)
@@ -160,7 +165,7 @@ fn logs_as_text(
     inventory: &Inventory,
     owners: &BTreeMap<LogId, LogOwner>,
     out: &mut impl Write,
-) -> Result<(), Failed> {
+) -> Result<(), CommandError> {
     writeln!(out, "logs: {}", inventory.logs.len())?;
     for log in &inventory.logs {
         writeln!(
@@ -173,8 +178,8 @@ fn logs_as_text(
             log.bounds.end,
             log.bounds.records,
             log.bounds.bytes,
-            log.bounds.held_bytes,
-            log.runs
+            log.bounds.pinned_bytes,
+            log.extents
         )?;
     }
     writeln!(out, "tables: {}", inventory.rows.len())?;

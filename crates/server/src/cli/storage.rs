@@ -13,44 +13,44 @@ use bytes::Bytes;
 use clap::{Args, Subcommand, ValueEnum};
 use serde_json::{Map, Value, json};
 use storage::LogId;
-use storage_journal::audit::{Contents, Damage, Folder, Verdict};
+use storage_journal::inspect::{Contents, Corruption, DataDir, VerifyReport};
 use storage_journal::vfs::RealFs;
 
-use super::{Given, complain, dump, inspect, one_line};
-use crate::config::Section;
+use super::{ConfigArgs, dump, inspect, one_line, print_error};
+use crate::config::ProtocolSection;
 
 /// Something is damaged.
-const DAMAGED: u8 = 1;
+const EXIT_CORRUPT: u8 = 1;
 /// It cannot be looked at.
-const UNUSABLE: u8 = 2;
+const EXIT_FAILED: u8 = 2;
 
 #[derive(Debug, Subcommand)]
-pub(super) enum Verb {
+pub(super) enum StorageCommand {
     /// Say what is in the folder: segments, resting files, tables, logs.
-    Inspect(Looked),
+    Inspect(DataDirArgs),
     /// Read all that is stored and say what is damaged.
-    Verify(Looked),
+    Verify(DataDirArgs),
     /// Print records, or rows of a table.
-    Dump(dump::Asked),
+    Dump(dump::DumpArgs),
 }
 
 #[derive(Debug, Args)]
-pub(super) struct Looked {
+pub(super) struct DataDirArgs {
     #[command(flatten)]
-    given: Given,
+    config: ConfigArgs,
     #[command(flatten)]
-    form: Form,
+    format: FormatArgs,
 }
 
 #[derive(Clone, Copy, Debug, Args)]
-pub(super) struct Form {
+pub(super) struct FormatArgs {
     /// How to print it.
-    #[arg(short, long, value_enum, default_value_t = Output::Text)]
-    pub(super) output: Output,
+    #[arg(short, long, value_enum, default_value_t = OutputFormat::Text)]
+    pub(super) output: OutputFormat,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(super) enum Output {
+pub(super) enum OutputFormat {
     /// For people.
     Text,
     /// For programs.
@@ -59,63 +59,65 @@ pub(super) enum Output {
 
 /// Why there is no answer: one line.
 #[derive(Debug)]
-pub(super) enum Failed {
+pub(super) enum CommandError {
     /// It cannot be looked at.
-    Unusable(String),
+    Failed(String),
     /// Nobody reads the answer any more.
     Output(io::Error),
 }
 
-impl From<io::Error> for Failed {
+impl From<io::Error> for CommandError {
     fn from(error: io::Error) -> Self {
         Self::Output(error)
     }
 }
 
-impl From<storage_journal::audit::Refused> for Failed {
-    fn from(error: storage_journal::audit::Refused) -> Self {
-        Self::Unusable(one_line(error))
+impl From<storage_journal::inspect::InspectError> for CommandError {
+    fn from(error: storage_journal::inspect::InspectError) -> Self {
+        Self::Failed(one_line(error))
     }
 }
 
 /// Answers one verb.
-pub(super) fn run(verb: Verb, sections: &[Section]) -> ExitCode {
+pub(super) fn run(verb: StorageCommand, sections: &[ProtocolSection]) -> ExitCode {
     let mut out = BufWriter::new(io::stdout().lock());
-    let answered = match verb {
-        Verb::Inspect(Looked { given, form }) => {
-            open(given, sections).and_then(|(_, folder)| inspect::run(&folder, form, &mut out))
-        }
-        Verb::Verify(Looked { given, form }) => {
-            open(given, sections).and_then(|(name, folder)| verify(&name, &folder, form, &mut out))
-        }
-        Verb::Dump(asked) => {
-            let (given, asked) = asked.split();
-            open(given, sections).and_then(|(_, folder)| dump::run(&folder, &asked, &mut out))
+    let result = match verb {
+        StorageCommand::Inspect(DataDirArgs { config, format }) => open(config, sections)
+            .and_then(|(_, data_dir)| inspect::run(&data_dir, format, &mut out)),
+        StorageCommand::Verify(DataDirArgs { config, format }) => open(config, sections)
+            .and_then(|(name, data_dir)| verify(&name, &data_dir, format, &mut out)),
+        StorageCommand::Dump(args) => {
+            let (given, args) = args.split();
+            open(given, sections).and_then(|(_, data_dir)| dump::run(&data_dir, &args, &mut out))
         }
     };
-    match answered.and_then(|good| Ok(out.flush().map(|()| good)?)) {
+    match result.and_then(|intact| Ok(out.flush().map(|()| intact)?)) {
         Ok(true) => ExitCode::SUCCESS,
-        Ok(false) => ExitCode::from(DAMAGED),
-        Err(Failed::Output(error)) if error.kind() == io::ErrorKind::BrokenPipe => {
+        Ok(false) => ExitCode::from(EXIT_CORRUPT),
+        Err(CommandError::Output(error)) if error.kind() == io::ErrorKind::BrokenPipe => {
             ExitCode::SUCCESS
         }
-        Err(Failed::Output(error)) => {
-            complain(&one_line(error));
-            ExitCode::from(UNUSABLE)
+        Err(CommandError::Output(error)) => {
+            print_error(&one_line(error));
+            ExitCode::from(EXIT_FAILED)
         }
-        Err(Failed::Unusable(line)) => {
-            complain(&line);
-            ExitCode::from(UNUSABLE)
+        Err(CommandError::Failed(line)) => {
+            print_error(&line);
+            ExitCode::from(EXIT_FAILED)
         }
     }
 }
 
 /// The data folder that the configuration names, with its lock.
-fn open(given: Given, sections: &[Section]) -> Result<(String, Folder), Failed> {
-    let (loaded, _) = given.load(sections).map_err(|error| Failed::Unusable(one_line(error)))?;
-    let path: &Path = &loaded.config.data;
+fn open(
+    given: ConfigArgs,
+    sections: &[ProtocolSection],
+) -> Result<(String, DataDir), CommandError> {
+    let (loaded, _) =
+        given.load(sections).map_err(|error| CommandError::Failed(one_line(error)))?;
+    let path: &Path = &loaded.config.data_dir;
     let name = path.display().to_string();
-    let unusable = |why: String| Failed::Unusable(format!("data folder {name}: {why}"));
+    let unusable = |why: String| CommandError::Failed(format!("data folder {name}: {why}"));
     let files = RealFs::read_only(path).map_err(|error| {
         unusable(if error.kind() == io::ErrorKind::NotFound {
             "there is no such folder; name the server's with --data or --config".to_owned()
@@ -123,65 +125,70 @@ fn open(given: Given, sections: &[Section]) -> Result<(String, Folder), Failed> 
             error.to_string()
         })
     })?;
-    let folder = Folder::open(Arc::new(files)).map_err(|error| unusable(one_line(error)))?;
-    Ok((name, folder))
+    let data_dir = DataDir::open(Arc::new(files)).map_err(|error| unusable(one_line(error)))?;
+    Ok((name, data_dir))
 }
 
-fn verify(name: &str, folder: &Folder, form: Form, out: &mut impl Write) -> Result<bool, Failed> {
-    let verdict = folder.verify()?;
-    let good = verdict.damages.is_empty();
-    match form.output {
-        Output::Json => writeln!(out, "{:#}", verdict_json(&verdict))?,
-        Output::Text => {
-            for damage in &verdict.damages {
-                writeln!(out, "{damage}. {}", damage.part.advice())?;
+fn verify(
+    name: &str,
+    data_dir: &DataDir,
+    format: FormatArgs,
+    out: &mut impl Write,
+) -> Result<bool, CommandError> {
+    let report = data_dir.verify()?;
+    let intact = report.corruptions.is_empty();
+    match format.output {
+        OutputFormat::Json => writeln!(out, "{:#}", report_json(&report))?,
+        OutputFormat::Text => {
+            for corruption in &report.corruptions {
+                writeln!(out, "{corruption}. {}", corruption.part.advice())?;
             }
-            let Verdict { segments, groups, tables, units, bytes, .. } = &verdict;
+            let VerifyReport { segments, groups, tables, data_files, bytes, .. } = &report;
             writeln!(
                 out,
                 "{name}: {}; {segments} segments with {groups} groups (proven up to group {}), \
-                 {units} resting files, {tables} state tables, {bytes} bytes read",
-                if good { "good" } else { "DAMAGED" },
-                verdict.durable_lsn,
+                 {data_files} resting files, {tables} state tables, {bytes} bytes read",
+                if intact { "good" } else { "DAMAGED" },
+                report.durable_lsn,
             )?;
-            for file in &verdict.leftovers {
+            for file in &report.leftovers {
                 writeln!(out, "not looked at, because no start needs it: {file}")?;
             }
         }
     }
-    Ok(good)
+    Ok(intact)
 }
 
-fn verdict_json(verdict: &Verdict) -> Value {
+fn report_json(report: &VerifyReport) -> Value {
     json!({
-        "good": verdict.damages.is_empty(),
-        "damages": damages_json(&verdict.damages),
-        "segments": verdict.segments,
-        "groups": verdict.groups,
-        "durable_lsn": verdict.durable_lsn,
-        "last_lsn": verdict.last_lsn,
-        "resting_files": verdict.units,
-        "state_tables": verdict.tables,
-        "bytes_read": verdict.bytes,
-        "leftovers": verdict.leftovers,
+        "good": report.corruptions.is_empty(),
+        "damages": corruptions_json(&report.corruptions),
+        "segments": report.segments,
+        "groups": report.groups,
+        "durable_lsn": report.durable_lsn,
+        "last_lsn": report.last_lsn,
+        "resting_files": report.data_files,
+        "state_tables": report.tables,
+        "bytes_read": report.bytes,
+        "leftovers": report.leftovers,
     })
 }
 
-pub(super) fn damages_json(damages: &[Damage]) -> Vec<Value> {
-    let object = |damage: &Damage| {
+pub(super) fn corruptions_json(corruptions: &[Corruption]) -> Vec<Value> {
+    let object = |corruption: &Corruption| {
         json!({
-            "file": damage.file,
-            "position": damage.position,
-            "reason": damage.reason,
-            "advice": damage.part.advice(),
+            "file": corruption.file,
+            "position": corruption.position,
+            "reason": corruption.reason,
+            "advice": corruption.part.advice(),
         })
     };
-    damages.iter().map(object).collect()
+    corruptions.iter().map(object).collect()
 }
 
 /// Whose the logs are, as far as the catalogue knows.
 pub(super) fn owners(contents: &Contents) -> BTreeMap<LogId, LogOwner> {
-    log_owners(contents.rows(broker::CATALOGUE, b"", usize::MAX))
+    log_owners(contents.rows(broker::CATALOG_TABLE, b"", usize::MAX))
 }
 
 /// The name of a log's owner, with its partition.

@@ -3,37 +3,37 @@
 use std::time::Duration;
 
 use super::keys::{Key, key};
-use super::{ByteSize, Config, Span};
+use super::{ByteSize, Config, ConfigDuration};
 use crate::watch::Thresholds;
 
 /// `[alarms]`.
 #[derive(Clone, Debug)]
-pub struct AlarmKeys {
+pub struct AlarmsConfig {
     /// Free bytes on the disk.
-    pub disk_free: ByteSize,
+    pub min_disk_free: ByteSize,
     /// How long a sync takes.
-    pub slow_sync: Span,
+    pub max_fsync_latency: ConfigDuration,
     /// How long a certificate is still good.
-    pub certificate: Span,
+    pub certificate_expiry: ConfigDuration,
 }
 
-impl Default for AlarmKeys {
+impl Default for AlarmsConfig {
     fn default() -> Self {
         Self {
-            disk_free: ByteSize(1 << 30),
-            slow_sync: Span(1_000),
-            certificate: Span(21 * 86_400_000),
+            min_disk_free: ByteSize(1 << 30),
+            max_fsync_latency: ConfigDuration(1_000),
+            certificate_expiry: ConfigDuration(21 * 86_400_000),
         }
     }
 }
 
-impl AlarmKeys {
+impl AlarmsConfig {
     /// The same for whoever looks.
     pub fn thresholds(&self) -> Thresholds {
         Thresholds {
-            disk_free: self.disk_free.0,
-            sync: Duration::from_millis(self.slow_sync.0),
-            certificate: Duration::from_millis(self.certificate.0),
+            disk_free: self.min_disk_free.0,
+            sync: Duration::from_millis(self.max_fsync_latency.0),
+            certificate: Duration::from_millis(self.certificate_expiry.0),
         }
     }
 }
@@ -45,23 +45,23 @@ pub(super) const KEYS: &[Key<Config>] = &[
         ByteSize,
         "alarms",
         "disk_free",
-        alarms.disk_free,
+        alarms.min_disk_free,
         "Less free space on the disk of the data folder is alarming; on a small disk a tenth of it."
     ),
     key!(
         Config,
-        Span,
+        ConfigDuration,
         "alarms",
         "slow_sync",
-        alarms.slow_sync,
+        alarms.max_fsync_latency,
         "It is alarming when a sync of the disk takes so long on average."
     ),
     key!(
         Config,
-        Span,
+        ConfigDuration,
         "alarms",
         "certificate",
-        alarms.certificate,
+        alarms.certificate_expiry,
         "It is alarming when a certificate ends within this time."
     ),
 ];

@@ -14,22 +14,22 @@ use serde::{Deserialize, Serialize};
 /// The file in the data folder.
 const FILE: &str = "config-changes.json";
 /// Changes that can be taken back.
-const HISTORY: usize = 1_000;
+const HISTORY_MAX: usize = 1_000;
 
 /// All of them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Changes {
+pub struct ConfigHistory {
     /// The values that hold, by key.
     pub values: BTreeMap<String, String>,
     /// How they came about: the last changes, the oldest first.
-    pub history: Vec<Change>,
+    pub history: Vec<HistoryEntry>,
 }
 
 /// One change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Change {
+pub struct HistoryEntry {
     /// Its number, from 1 on.
     pub number: u64,
     /// When, in milliseconds since 1970 (UTC).
@@ -37,30 +37,30 @@ pub struct Change {
     /// Who.
     pub by: String,
     /// What it did, by key.
-    pub steps: BTreeMap<String, Step>,
+    pub steps: BTreeMap<String, ValueChange>,
 }
 
 /// A value before and after; `None`: as the file has it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Step {
+pub struct ValueChange {
     /// Before.
     pub before: Option<String>,
     /// After.
     pub after: Option<String>,
 }
 
-impl Changes {
+impl ConfigHistory {
     /// What an earlier run kept.
     ///
     /// # Errors
     ///
     /// What is wrong with the file, as one sentence.
-    pub fn read(data: &Path) -> Result<Self, String> {
-        let path = data.join(FILE);
-        let told = |error: &dyn std::fmt::Display| format!("{}: {error}", path.display());
+    pub fn read(data_dir: &Path) -> Result<Self, String> {
+        let path = data_dir.join(FILE);
+        let describe = |error: &dyn std::fmt::Display| format!("{}: {error}", path.display());
         match std::fs::read(&path) {
-            Ok(text) => serde_json::from_slice(&text).map_err(|error| told(&error)),
+            Ok(text) => serde_json::from_slice(&text).map_err(|error| describe(&error)),
             // A folder that cannot be is told by whoever needs it.
             Err(error)
                 if matches!(
@@ -70,7 +70,7 @@ impl Changes {
             {
                 Ok(Self::default())
             }
-            Err(error) => Err(told(&error)),
+            Err(error) => Err(describe(&error)),
         }
     }
 
@@ -79,14 +79,15 @@ impl Changes {
     /// # Errors
     ///
     /// What the system says.
-    pub fn write(&self, data: &Path) -> io::Result<()> {
-        let fresh = data.join(format!("{FILE}.new"));
+    pub fn write(&self, data_dir: &Path) -> io::Result<()> {
+        let temporary = data_dir.join(format!("{FILE}.new"));
         let mut options = OpenOptions::new();
-        let mut file = options.write(true).create(true).truncate(true).mode(0o600).open(&fresh)?;
+        let mut file =
+            options.write(true).create(true).truncate(true).mode(0o600).open(&temporary)?;
         file.write_all(&serde_json::to_vec_pretty(self)?)?;
         file.sync_all()?;
-        std::fs::rename(&fresh, data.join(FILE))?;
-        File::open(data)?.sync_all()
+        std::fs::rename(&temporary, data_dir.join(FILE))?;
+        File::open(data_dir)?.sync_all()
     }
 
     /// The same with other values; `None` = as the file has it. What is so already is no change.
@@ -100,13 +101,13 @@ impl Changes {
                 None => changed.values.remove(&key),
             };
             if before != after {
-                steps.insert(key, Step { before, after });
+                steps.insert(key, ValueChange { before, after });
             }
         }
         if !steps.is_empty() {
             let number = self.history.last().map_or(1, |last| last.number + 1);
-            changed.history.push(Change { number, unix_ms, by: by.to_owned(), steps });
-            let old = changed.history.len().saturating_sub(HISTORY);
+            changed.history.push(HistoryEntry { number, unix_ms, by: by.to_owned(), steps });
+            let old = changed.history.len().saturating_sub(HISTORY_MAX);
             changed.history.drain(..old);
         }
         changed
@@ -136,31 +137,33 @@ mod tests {
 
     #[test]
     fn every_change_can_be_taken_back() {
-        let first = Changes::default().with(set(&[("a", Some("1"))]), "ada", 1);
+        let first = ConfigHistory::default().with(set(&[("a", Some("1"))]), "ada", 1);
         let second = first.with(set(&[("a", Some("2")), ("b", Some("3"))]), "ada", 2);
         let third = second.with(set(&[("a", None)]), "ben", 3);
         assert_eq!(third.values, BTreeMap::from([("b".to_owned(), "3".to_owned())]));
-        for (number, then) in [(0, &Changes::default()), (1, &first), (2, &second), (3, &third)] {
+        for (number, then) in
+            [(0, &ConfigHistory::default()), (1, &first), (2, &second), (3, &third)]
+        {
             let back = third.with(third.back_to(number).expect("known"), "ada", 4);
             assert_eq!(back.values, then.values, "{number}");
         }
         assert_eq!(third.back_to(4), None);
-        assert_eq!(Changes::default().back_to(0), None);
+        assert_eq!(ConfigHistory::default().back_to(0), None);
     }
 
     #[test]
     fn what_changes_nothing_is_no_change() {
-        let first = Changes::default().with(set(&[("a", Some("1"))]), "ada", 1);
+        let first = ConfigHistory::default().with(set(&[("a", Some("1"))]), "ada", 1);
         assert_eq!(first.with(set(&[("a", Some("1")), ("b", None)]), "ada", 2), first);
     }
 
     #[test]
     fn the_history_is_bounded() {
-        let mut changes = Changes::default();
-        for number in 0..HISTORY as i64 + 5 {
+        let mut changes = ConfigHistory::default();
+        for number in 0..HISTORY_MAX as i64 + 5 {
             changes = changes.with(set(&[("a", Some(&number.to_string()))]), "ada", number);
         }
-        assert_eq!(changes.history.len(), HISTORY);
+        assert_eq!(changes.history.len(), HISTORY_MAX);
         assert_eq!((changes.back_to(4), changes.back_to(5).is_some()), (None, true));
     }
 }

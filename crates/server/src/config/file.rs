@@ -3,37 +3,42 @@
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
-use super::keys::{KEYS, Key, OWN_FILES, path};
-use super::load::Loaded;
-use super::setting::Setting;
-use super::{Config, Endpoints, Invalid, Place, Secret, Section, Stream, Way};
+use super::keys::{KEYS, Key, SECTION_KEYS, path};
+use super::load::LoadedConfig;
+use super::setting::ConfigValue;
+use super::{
+    Config, ConfigError, Endpoints, ProtocolSection, Secret, StreamConfig, Transport, ValueSource,
+};
 use crate::protocols;
 
 /// A text and its name in error lines.
-struct Source<'a> {
+struct SourceFile<'a> {
     name: &'a str,
     text: &'a str,
 }
 
-impl Source<'_> {
-    fn place(&self, at: usize) -> Place {
+impl SourceFile<'_> {
+    fn location(&self, at: usize) -> ValueSource {
         let before = &self.text.as_bytes()[..at.min(self.text.len())];
-        Place::File(self.name.to_owned(), 1 + before.iter().filter(|byte| **byte == b'\n').count())
+        ValueSource::File(
+            self.name.to_owned(),
+            1 + before.iter().filter(|byte| **byte == b'\n').count(),
+        )
     }
 
-    fn invalid(&self, at: usize, what: String) -> Invalid {
-        Invalid { place: self.place(at), what }
+    fn invalid(&self, at: usize, message: String) -> ConfigError {
+        ConfigError { origin: self.location(at), message }
     }
 }
 
 /// Puts the file's values into `loaded`.
 pub(super) fn read(
-    loaded: &mut Loaded,
-    sections: &[Section],
+    loaded: &mut LoadedConfig,
+    sections: &[ProtocolSection],
     name: &str,
     text: &str,
-) -> Result<(), Invalid> {
-    let source = Source { name, text };
+) -> Result<(), ConfigError> {
+    let source = SourceFile { name, text };
     let document = DeTable::parse(text).map_err(|error| {
         let first = error.message().lines().next().unwrap_or("not TOML").to_owned();
         source.invalid(error.span().map_or(0, |span| span.start), first)
@@ -49,13 +54,14 @@ pub(super) fn read(
                 }
             }
             DeValue::Table(_) if word == "stream" => {
-                let what = "write [[stream]], once for each stream";
-                return Err(source.invalid(at, what.to_owned()));
+                let message = "write [[stream]], once for each stream";
+                return Err(source.invalid(at, message.to_owned()));
             }
             DeValue::Table(_) => {
                 let hint = hint(word, sections_of(sections), |name| format!("[{name}]"));
-                let what = left_out(word).unwrap_or(format!("unknown section [{word}]{hint}"));
-                return Err(source.invalid(at, what));
+                let message =
+                    not_built_error(word).unwrap_or(format!("unknown section [{word}]{hint}"));
+                return Err(source.invalid(at, message));
             }
             DeValue::String(_)
             | DeValue::Integer(_)
@@ -70,12 +76,12 @@ pub(super) fn read(
 
 /// One key outside of streams.
 fn entry(
-    loaded: &mut Loaded,
-    sections: &[Section],
-    source: &Source<'_>,
+    loaded: &mut LoadedConfig,
+    sections: &[ProtocolSection],
+    source: &SourceFile<'_>,
     section: &str,
     (name, key, value): (&str, &Spanned<std::borrow::Cow<'_, str>>, &Spanned<DeValue<'_>>),
-) -> Result<(), Invalid> {
+) -> Result<(), ConfigError> {
     let at = key.span().start;
     let Some(target) = find(sections, section, name) else {
         return Err(source.invalid(at, unknown(sections, section, name)));
@@ -86,37 +92,37 @@ fn entry(
         } else {
             found(source, value)
         };
-        let what = bad_value(&path(section, name), target.expected(), &found);
-        return Err(source.invalid(value.span().start, what));
+        let message = bad_value(&path(section, name), target.expected(), &found);
+        return Err(source.invalid(value.span().start, message));
     }
-    loaded.origins.insert(path(section, name), source.place(at));
+    loaded.origins.insert(path(section, name), source.location(at));
     Ok(())
 }
 
 fn streams(
-    loaded: &mut Loaded,
-    source: &Source<'_>,
+    loaded: &mut LoadedConfig,
+    source: &SourceFile<'_>,
     value: &Spanned<DeValue<'_>>,
-) -> Result<(), Invalid> {
+) -> Result<(), ConfigError> {
     for item in value.get_ref().as_array().into_iter().flat_map(|array| array.iter()) {
         let at = item.span().start;
         let Some(table) = item.get_ref().as_table() else {
             return Err(source.invalid(at, "write [[stream]], once for each stream".to_owned()));
         };
-        let mut stream = Stream::new(source.place(at));
+        let mut stream = StreamConfig::new(source.location(at));
         for (key, value) in table {
             let name = key.get_ref().as_ref();
             let Some(row) = protocols::STREAM_KEYS.iter().find(|row| row.name == name) else {
                 let names = protocols::STREAM_KEYS.iter().map(|row| row.name);
                 let hint = hint(name, names, |name| format!("{name:?}"));
-                let what = format!("unknown key {name:?} in [[stream]]{hint}");
-                return Err(source.invalid(key.span().start, what));
+                let message = format!("unknown key {name:?} in [[stream]]{hint}");
+                return Err(source.invalid(key.span().start, message));
             };
             if !(row.read)(&mut stream, value.get_ref()) {
-                let what = bad_value(&row.path(), row.expected, &found(source, value));
-                return Err(source.invalid(value.span().start, what));
+                let message = bad_value(&row.path(), row.expected, &found(source, value));
+                return Err(source.invalid(value.span().start, message));
             }
-            stream.places.push((row.name, source.place(key.span().start)));
+            stream.key_sources.push((row.name, source.location(key.span().start)));
         }
         loaded.config.streams.push(stream);
     }
@@ -124,7 +130,7 @@ fn streams(
 }
 
 /// The value as it stands in the file, shortened.
-fn found(source: &Source<'_>, value: &Spanned<DeValue<'_>>) -> String {
+fn found(source: &SourceFile<'_>, value: &Spanned<DeValue<'_>>) -> String {
     let text = source.text.get(value.span()).unwrap_or_default();
     let line = text.lines().next().unwrap_or_default();
     line.chars().take(60).collect()
@@ -138,7 +144,7 @@ pub(super) fn bad_value(path: &str, expected: &str, found: &str) -> String {
 pub(super) enum Target {
     Key(&'static Key<Config>),
     /// Where the protocol with this place in the registry is spoken.
-    Listen(usize, Way),
+    Listen(usize, Transport),
 }
 
 impl Target {
@@ -157,22 +163,31 @@ impl Target {
     fn read(&self, config: &mut Config, value: &DeValue<'_>) -> bool {
         match self {
             Self::Key(key) => (key.read)(config, value),
-            Self::Listen(index, way) => put(config, *index, *way, Endpoints::from_toml(value)),
+            Self::Listen(index, transport) => {
+                put(config, *index, *transport, Endpoints::from_toml(value))
+            }
         }
     }
 
     pub(super) fn parse(&self, config: &mut Config, text: &str) -> bool {
         match self {
             Self::Key(key) => (key.parse)(config, text),
-            Self::Listen(index, way) => put(config, *index, *way, Endpoints::from_text(text)),
+            Self::Listen(index, transport) => {
+                put(config, *index, *transport, Endpoints::from_text(text))
+            }
         }
     }
 }
 
-fn put(config: &mut Config, index: usize, way: Way, endpoints: Option<Endpoints>) -> bool {
+fn put(
+    config: &mut Config,
+    index: usize,
+    transport: Transport,
+    endpoints: Option<Endpoints>,
+) -> bool {
     match (config.listen.get_mut(index), endpoints) {
-        (Some(doors), Some(endpoints)) => {
-            doors[way] = endpoints;
+        (Some(listeners), Some(endpoints)) => {
+            listeners[transport] = endpoints;
             true
         }
         _ => false,
@@ -180,41 +195,41 @@ fn put(config: &mut Config, index: usize, way: Way, endpoints: Option<Endpoints>
 }
 
 fn keys() -> impl Iterator<Item = &'static Key<Config>> {
-    KEYS.iter().chain(protocols::KEYS).chain(OWN_FILES.iter().copied().flatten())
+    KEYS.iter().chain(protocols::KEYS).chain(SECTION_KEYS.iter().copied().flatten())
 }
 
 /// The ways in to a protocol.
-fn ways(section: &Section) -> impl Iterator<Item = Way> {
-    Way::ALL.into_iter().filter(|way| way.leads_to(section))
+fn transports(section: &ProtocolSection) -> impl Iterator<Item = Transport> {
+    Transport::ALL.into_iter().filter(|transport| transport.is_supported_by(section))
 }
 
 /// The key of this section and name.
-pub(super) fn find(sections: &[Section], section: &str, name: &str) -> Option<Target> {
+pub(super) fn find(sections: &[ProtocolSection], section: &str, name: &str) -> Option<Target> {
     if let Some(key) = keys().find(|key| key.section == section && key.name == name) {
         return Some(Target::Key(key));
     }
     let (index, section) = sections.iter().enumerate().find(|(_, known)| known.name == section)?;
-    let way = ways(section).find(|way| way.key() == name)?;
-    Some(Target::Listen(index, way))
+    let transport = transports(section).find(|transport| transport.key() == name)?;
+    Some(Target::Listen(index, transport))
 }
 
 /// All keys in the order of the reference: section, name.
-pub(super) fn all(sections: &[Section]) -> Vec<(&'static str, &'static str)> {
+pub(super) fn all(sections: &[ProtocolSection]) -> Vec<(&'static str, &'static str)> {
     let mut all = Vec::new();
     for section in sections_of(sections) {
         let known = sections.iter().filter(|known| known.name == section);
-        all.extend(known.flat_map(ways).map(|way| (section, way.key())));
+        all.extend(known.flat_map(transports).map(|transport| (section, transport.key())));
         all.extend(keys().filter(|k| k.section == section).map(|k| (section, k.name)));
     }
     all
 }
 
 /// The sections in the order of the reference; the first one is the top of the file.
-pub(super) fn sections_of(sections: &[Section]) -> Vec<&'static str> {
+pub(super) fn sections_of(sections: &[ProtocolSection]) -> Vec<&'static str> {
     let mut names: Vec<&'static str> = Vec::new();
     let http = KEYS.iter().position(|key| key.section == "http").unwrap_or(0);
     let (before, after) = KEYS.split_at(http + 1);
-    let after = after.iter().chain(OWN_FILES.iter().copied().flatten());
+    let after = after.iter().chain(SECTION_KEYS.iter().copied().flatten());
     let before = before.iter().map(|key| key.section);
     let registered = sections.iter().map(|section| section.name);
     for name in before.chain(registered).chain(after.map(|key| key.section)) {
@@ -225,32 +240,32 @@ pub(super) fn sections_of(sections: &[Section]) -> Vec<&'static str> {
     names
 }
 
-fn is_section(sections: &[Section], word: &str) -> bool {
+fn is_section(sections: &[ProtocolSection], word: &str) -> bool {
     !word.is_empty() && sections_of(sections).contains(&word)
 }
 
 /// The sections of logins that are not built in.
 #[cfg(feature = "external-login")]
-const LOGINS_LEFT_OUT: &[&str] = &[];
+const DISABLED_AUTH_SECTIONS: &[&str] = &[];
 #[cfg(not(feature = "external-login"))]
 const LOGINS_LEFT_OUT: &[&str] = &["jwt", "http_login", "ldap"];
 
 /// The error text for the section of what was not built in.
-fn left_out(section: &str) -> Option<String> {
-    (protocols::LEFT_OUT.contains(&section) || LOGINS_LEFT_OUT.contains(&section))
+fn not_built_error(section: &str) -> Option<String> {
+    (protocols::LEFT_OUT.contains(&section) || DISABLED_AUTH_SECTIONS.contains(&section))
         .then(|| format!("this build of the server does without {section}: remove [{section}]"))
 }
 
 /// The error text for a key that does not exist.
-pub(super) fn unknown(sections: &[Section], section: &str, name: &str) -> String {
-    if let Some(what) = left_out(section) {
-        return what;
+pub(super) fn unknown(sections: &[ProtocolSection], section: &str, name: &str) -> String {
+    if let Some(message) = not_built_error(section) {
+        return message;
     }
-    let place = if section.is_empty() { "".to_owned() } else { format!(" in [{section}]") };
+    let location = if section.is_empty() { "".to_owned() } else { format!(" in [{section}]") };
     let here = all(sections).into_iter().filter(|(s, _)| *s == section).map(|(_, name)| name);
     let hint = hint(name, here, |name| format!("{name:?}"));
     if !hint.is_empty() {
-        return format!("unknown key {name:?}{place}{hint}");
+        return format!("unknown key {name:?}{location}{hint}");
     }
     // A word that others use too, be it within a longer name, does not say which section is meant.
     let using = all(sections).into_iter().filter(|(_, known)| known.contains(name));
@@ -263,9 +278,9 @@ pub(super) fn unknown(sections: &[Section], section: &str, name: &str) -> String
             } else {
                 format!("in [{other}]")
             };
-            format!("unknown key {name:?}{place}; did you mean the one {there}?")
+            format!("unknown key {name:?}{location}; did you mean the one {there}?")
         }
-        _ => format!("unknown key {name:?}{place}"),
+        _ => format!("unknown key {name:?}{location}"),
     }
 }
 

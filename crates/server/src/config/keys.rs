@@ -8,9 +8,9 @@ use std::path::PathBuf;
 use protocol::Durability;
 use toml::de::DeValue;
 
-use super::setting::{Addresses, Bounded, ByteSize, Engine, Span};
+use super::setting::{Addresses, ByteSize, ConfigDuration, EngineKind, OptionalLimit};
 use super::{Config, PortLimits, PortRates, alarms, listen, login, quota, security, tls, traces};
-use crate::log::Format;
+use crate::log::LogFormat;
 
 /// One key.
 pub struct Key<T> {
@@ -19,7 +19,7 @@ pub struct Key<T> {
     /// Its name there.
     pub name: &'static str,
     /// What it is for: sentences.
-    pub about: &'static str,
+    pub description: &'static str,
     /// What a value looks like.
     pub expected: &'static str,
     /// Takes a value of the file; `false` if it is none.
@@ -55,23 +55,23 @@ macro_rules! key {
         $crate::config::Key::<$of> {
             section: $section,
             name: $name,
-            about: $about,
-            expected: <$kind as $crate::config::Setting>::EXPECTED,
-            read: |to, value| match <$kind as $crate::config::Setting>::from_toml(value) {
+            description: $about,
+            expected: <$kind as $crate::config::ConfigValue>::EXPECTED,
+            read: |to, value| match <$kind as $crate::config::ConfigValue>::from_toml(value) {
                 Some(value) => {
                     to.$($field).+ = value;
                     true
                 }
                 None => false,
             },
-            parse: |to, text| match <$kind as $crate::config::Setting>::from_text(text) {
+            parse: |to, text| match <$kind as $crate::config::ConfigValue>::from_text(text) {
                 Some(value) => {
                     to.$($field).+ = value;
                     true
                 }
                 None => false,
             },
-            show: |of| <$kind as $crate::config::Setting>::to_toml(&of.$($field).+),
+            show: |of| <$kind as $crate::config::ConfigValue>::to_toml(&of.$($field).+),
             is_same: |one, other| one.$($field).+ == other.$($field).+,
         }
     };
@@ -86,7 +86,7 @@ pub const KEYS: &[Key<Config>] = &[
         PathBuf,
         "",
         "data",
-        data,
+        data_dir,
         "The data folder, made if it is not there. One server at a time uses it."
     ),
     key!(
@@ -102,13 +102,13 @@ pub const KEYS: &[Key<Config>] = &[
         String,
         "node",
         "log",
-        node.log,
+        node.log_level,
         "What is logged to standard error: `error`, `warn`, `info`, `debug` or `trace`, also by \
          part of the server, as in `info,driver=debug`."
     ),
     key!(
         Config,
-        Format,
+        LogFormat,
         "node",
         "log_format",
         node.log_format,
@@ -120,17 +120,17 @@ pub const KEYS: &[Key<Config>] = &[
         ByteSize,
         "limits",
         "message_bytes",
-        limits.message_bytes,
+        limits.max_message_bytes,
         "Largest payload of one message, for all protocols; each tells its clients by its own \
          means. At most 8MiB."
     ),
-    key!(Config, u32, "limits", "headers", limits.headers, "Most headers of one message."),
+    key!(Config, u32, "limits", "headers", limits.max_headers, "Most headers of one message."),
     key!(
         Config,
         u32,
         "limits",
         "connections",
-        limits.connections,
+        limits.max_connections,
         "Most connections at a time. The limit of open files of the process counts too: it is \
          raised at start as far as the system allows."
     ),
@@ -139,7 +139,7 @@ pub const KEYS: &[Key<Config>] = &[
         PortLimits,
         "limits",
         "port_connections",
-        limits.port_connections,
+        limits.max_connections_per_port,
         "Most connections at a time to certain ports of protocols, as in `[\"1883=10000\"]`. Who comes \
          beyond that is refused in the words of its protocol, and counted."
     ),
@@ -148,7 +148,7 @@ pub const KEYS: &[Key<Config>] = &[
         PortRates,
         "limits",
         "port_rates",
-        limits.port_rates,
+        limits.rate_limits_per_port,
         "Rates of `[quota]` that each connection to certain ports has at most, as in \
          `[\"1883 messages_in=100 bytes_in=1MiB\"]`; lower ones of its user hold instead. A change \
          is for who connects or logs in afterwards."
@@ -158,7 +158,7 @@ pub const KEYS: &[Key<Config>] = &[
         u32,
         "limits",
         "requests",
-        limits.requests,
+        limits.max_inflight_requests,
         "Requests of one connection that may wait for their answer; more are not read meanwhile."
     ),
     key!(
@@ -166,7 +166,7 @@ pub const KEYS: &[Key<Config>] = &[
         ByteSize,
         "limits",
         "outbound_bytes",
-        limits.outbound_bytes,
+        limits.max_pending_bytes,
         "Most bytes of live messages that wait for one connection. A receiver that is slower loses \
          further live messages, or its connection, as its protocol has it. Stored messages wait in \
          the log instead."
@@ -176,7 +176,7 @@ pub const KEYS: &[Key<Config>] = &[
         u32,
         "limits",
         "session_messages",
-        limits.session_messages,
+        limits.max_queued_messages,
         "Most messages that wait for a receiver without durable state whose window is used up; together they \
          take `outbound_bytes` at most. Further ones are dropped and counted."
     ),
@@ -185,12 +185,12 @@ pub const KEYS: &[Key<Config>] = &[
         u32,
         "limits",
         "subscriptions",
-        limits.subscriptions,
+        limits.max_subscriptions,
         "Most subscriptions of one connection."
     ),
     key!(
         Config,
-        Engine,
+        EngineKind,
         "storage",
         "engine",
         storage.engine,
@@ -210,7 +210,7 @@ pub const KEYS: &[Key<Config>] = &[
         u32,
         "storage",
         "spare_segments",
-        storage.spare_segments,
+        storage.preallocated_segments,
         "Free segments that are kept ready, beside two that only what frees space may use. They \
          take at most 2 % of the disk."
     ),
@@ -219,7 +219,7 @@ pub const KEYS: &[Key<Config>] = &[
         ByteSize,
         "storage",
         "pending_bytes",
-        storage.pending_bytes,
+        storage.max_pending_bytes,
         "Bytes that may wait to be written; what is beyond is refused as busy."
     ),
     key!(
@@ -227,7 +227,7 @@ pub const KEYS: &[Key<Config>] = &[
         ByteSize,
         "storage",
         "cache_bytes",
-        storage.cache_bytes,
+        storage.tail_cache_bytes,
         "Memory for the newest batches, from which readers at the end of their log are served. 0 = \
          none."
     ),
@@ -244,16 +244,16 @@ pub const KEYS: &[Key<Config>] = &[
         u32,
         "storage",
         "drain_segments",
-        storage.drain_segments,
+        storage.flush_threshold_segments,
         "Full segments beyond which the oldest are copied to resting files, down to half of that. \
          A start reads about so many."
     ),
     key!(
         Config,
-        Bounded<ByteSize>,
+        OptionalLimit<ByteSize>,
         "storage",
         "drain_bytes_per_second",
-        storage.drain_rate,
+        storage.flush_bytes_per_second,
         "Bytes that copying to resting files and merging them move in a second, at most; half of \
          it while clients write. Doubled with each segment that waits too long, which slows \
          clients down as well. `none` = as fast as it goes."
@@ -263,7 +263,7 @@ pub const KEYS: &[Key<Config>] = &[
         ByteSize,
         "storage",
         "hot_bytes",
-        storage.hot_bytes,
+        storage.dedicated_file_min_bytes,
         "A partition of which so much is copied at once gets a segment file of its own; smaller ones \
          share a file."
     ),
@@ -277,7 +277,7 @@ pub const KEYS: &[Key<Config>] = &[
     ),
     key!(
         Config,
-        Span,
+        ConfigDuration,
         "storage",
         "sync_interval",
         storage.sync_interval,
@@ -286,19 +286,19 @@ pub const KEYS: &[Key<Config>] = &[
     ),
     key!(
         Config,
-        Span,
+        ConfigDuration,
         "storage",
         "lazy_interval",
-        storage.lazy_interval,
+        storage.ack_write_interval,
         "After this time settlements and positions that nobody waits for are written: killing the \
          process takes no more than that, and redelivers it."
     ),
     key!(
         Config,
-        Span,
+        ConfigDuration,
         "storage",
         "lazy_sync_interval",
-        storage.lazy_sync_interval,
+        storage.ack_sync_interval,
         "They are synced with the next write that is, or after this time. 5s spares flash."
     ),
     key!(
@@ -328,7 +328,7 @@ pub const KEYS: &[Key<Config>] = &[
     ),
     key!(
         Config,
-        Bounded<Span>,
+        OptionalLimit<ConfigDuration>,
         "default_stream",
         "max_age",
         default_stream.max_age,
@@ -336,7 +336,7 @@ pub const KEYS: &[Key<Config>] = &[
     ),
     key!(
         Config,
-        Bounded<ByteSize>,
+        OptionalLimit<ByteSize>,
         "default_stream",
         "max_bytes",
         default_stream.max_bytes,
@@ -353,7 +353,7 @@ pub const KEYS: &[Key<Config>] = &[
     ),
     key!(
         Config,
-        Bounded<ByteSize>,
+        OptionalLimit<ByteSize>,
         "memory",
         "budget",
         memory.budget,
@@ -364,7 +364,7 @@ pub const KEYS: &[Key<Config>] = &[
 ];
 
 /// The sections that have a file of their own, in the order of the reference.
-pub(super) const OWN_FILES: &[&[Key<Config>]] = &[
+pub(super) const SECTION_KEYS: &[&[Key<Config>]] = &[
     listen::KEYS,
     security::KEYS,
     login::KEYS,

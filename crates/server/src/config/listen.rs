@@ -6,17 +6,17 @@ use std::ops::{Index, IndexMut};
 use std::path::PathBuf;
 
 use driver::PortLimit;
-use security::Network;
+use security::IpNet;
 use toml::de::DeValue;
 
 use super::keys::{Key, key};
-use super::load::Loaded;
-use super::{Addresses, Config, Invalid, Section, Setting};
+use super::load::LoadedConfig;
+use super::{Addresses, Config, ConfigError, ConfigValue, ProtocolSection};
 use crate::protocols;
 
 /// What is spoken below a protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Way {
+pub enum Transport {
     /// Nothing.
     Plain,
     /// TLS.
@@ -29,7 +29,7 @@ pub enum Way {
     Quic,
 }
 
-impl Way {
+impl Transport {
     /// All of them, in the order of the reference.
     pub const ALL: [Self; 5] =
         [Self::Plain, Self::Tls, Self::WebSocket, Self::WebSocketTls, Self::Quic];
@@ -46,7 +46,7 @@ impl Way {
     }
 
     /// What the key is for.
-    pub(super) fn about(self) -> &'static str {
+    pub(super) fn description(self) -> &'static str {
         match self {
             Self::Plain => {
                 "Where clients of this protocol connect. Port 0 = one that is free. Empty = the \
@@ -77,7 +77,7 @@ impl Way {
     }
 
     /// Whether there is such a way to a protocol.
-    pub(super) fn leads_to(self, section: &Section) -> bool {
+    pub(super) fn is_supported_by(self, section: &ProtocolSection) -> bool {
         match self {
             Self::Plain | Self::Tls => true,
             Self::WebSocket | Self::WebSocketTls => section.websocket,
@@ -87,7 +87,7 @@ impl Way {
 }
 
 /// How a line of the log says it.
-impl fmt::Display for Way {
+impl fmt::Display for Transport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Plain => "",
@@ -101,19 +101,19 @@ impl fmt::Display for Way {
 
 /// Where clients of one protocol connect, by [`Way`].
 #[derive(Clone, Debug, Default)]
-pub struct Doors([Endpoints; Way::ALL.len()]);
+pub struct Listeners([Endpoints; Transport::ALL.len()]);
 
-impl Index<Way> for Doors {
+impl Index<Transport> for Listeners {
     type Output = Endpoints;
 
-    fn index(&self, way: Way) -> &Endpoints {
-        &self.0[way as usize]
+    fn index(&self, transport: Transport) -> &Endpoints {
+        &self.0[transport as usize]
     }
 }
 
-impl IndexMut<Way> for Doors {
-    fn index_mut(&mut self, way: Way) -> &mut Endpoints {
-        &mut self.0[way as usize]
+impl IndexMut<Transport> for Listeners {
+    fn index_mut(&mut self, transport: Transport) -> &mut Endpoints {
+        &mut self.0[transport as usize]
     }
 }
 
@@ -168,7 +168,7 @@ impl From<Addresses> for Endpoints {
 /// Lists whose items are read from text and written back.
 macro_rules! list {
     ($kind:ty, $expected:literal, $read:expr) => {
-        impl Setting for $kind {
+        impl ConfigValue for $kind {
             const EXPECTED: &'static str = $expected;
 
             fn from_text(text: &str) -> Option<Self> {
@@ -195,7 +195,7 @@ list!(
 
 /// Addresses of whom something is believed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Networks(pub Vec<Network>);
+pub struct Networks(pub Vec<IpNet>);
 
 list!(
     Networks,
@@ -221,23 +221,23 @@ list!(
 
 /// What holds for clients that come through something else.
 #[derive(Clone, Debug)]
-pub struct WayKeys {
+pub struct TransportConfig {
     /// Proxies that are believed.
-    pub proxies: Networks,
+    pub trusted_proxies: Networks,
     /// Where they begin with a header.
-    pub proxied_ports: Ports,
+    pub proxy_protocol_ports: Ports,
     /// Where a WebSocket is asked for, by the protocol that has a path for it.
     pub websocket_path: String,
     /// Pages that may ask for one.
     pub websocket_origins: Vec<String>,
 }
 
-impl Default for WayKeys {
+impl Default for TransportConfig {
     fn default() -> Self {
         Self {
-            proxies: Networks::default(),
-            proxied_ports: Ports::default(),
-            websocket_path: protocols::USUAL_WEBSOCKET_PATH.to_owned(),
+            trusted_proxies: Networks::default(),
+            proxy_protocol_ports: Ports::default(),
+            websocket_path: protocols::DEFAULT_WEBSOCKET_PATH.to_owned(),
             websocket_origins: Vec::new(),
         }
     }
@@ -250,7 +250,7 @@ pub(super) const KEYS: &[Key<Config>] = &[
         Networks,
         "node",
         "proxies",
-        ways.proxies,
+        transport.trusted_proxies,
         "Proxies and load balancers that are believed when they say where a client is: in the header \
          of the PROXY protocol at `proxied_ports`, and in `X-Forwarded-For` over WebSocket. Bans, \
          logins and logs go by that address then."
@@ -260,7 +260,7 @@ pub(super) const KEYS: &[Key<Config>] = &[
         Ports,
         "node",
         "proxied_ports",
-        ways.proxied_ports,
+        transport.proxy_protocol_ports,
         "Ports of protocols where each connection from `proxies` begins with a header of the PROXY \
          protocol, version 1 or 2, before TLS. Of others none is taken."
     ),
@@ -269,7 +269,7 @@ pub(super) const KEYS: &[Key<Config>] = &[
         Vec<String>,
         "node",
         "websocket_origins",
-        ways.websocket_origins,
+        transport.websocket_origins,
         "Pages whose scripts may connect over WebSocket, as browsers write their origin: \
          `https://app.example`. Empty = all."
     ),
@@ -277,25 +277,27 @@ pub(super) const KEYS: &[Key<Config>] = &[
 
 impl Config {
     /// All ways in to protocols: the protocol's place in the registry, and where it listens.
-    pub fn doors(&self) -> impl Iterator<Item = (usize, Way, &Endpoints)> {
-        self.listen.iter().enumerate().flat_map(|(protocol, doors)| {
-            Way::ALL.into_iter().map(move |way| (protocol, way, &doors[way]))
+    pub fn listeners(&self) -> impl Iterator<Item = (usize, Transport, &Endpoints)> {
+        self.listen.iter().enumerate().flat_map(|(protocol, listeners)| {
+            Transport::ALL
+                .into_iter()
+                .map(move |transport| (protocol, transport, &listeners[transport]))
         })
     }
 }
 
-impl Loaded {
+impl LoadedConfig {
     /// Checks that what is said of proxies can be meant.
-    pub(super) fn check_ways(&self) -> Result<(), Invalid> {
-        let ways = &self.config.ways;
-        if !ways.proxied_ports.0.is_empty() && ways.proxies.0.is_empty() {
-            let what = "it needs node.proxies, from where such connections come";
-            return Err(self.invalid("node.proxied_ports", what));
+    pub(super) fn check_transport(&self) -> Result<(), ConfigError> {
+        let transport = &self.config.transport;
+        if !transport.proxy_protocol_ports.0.is_empty() && transport.trusted_proxies.0.is_empty() {
+            let message = "it needs node.proxies, from where such connections come";
+            return Err(self.invalid("node.proxied_ports", message));
         }
-        let path = &ways.websocket_path;
+        let path = &transport.websocket_path;
         if !path.is_empty() && !path.starts_with('/') {
-            let what = format!("expected a path that begins with /, found {path:?}");
-            return Err(self.invalid(protocols::WEBSOCKET_PATH, &what));
+            let message = format!("expected a path that begins with /, found {path:?}");
+            return Err(self.invalid(protocols::WEBSOCKET_PATH, &message));
         }
         Ok(())
     }

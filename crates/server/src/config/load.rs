@@ -6,7 +6,9 @@ use std::sync::Arc;
 
 use super::file::{self, all, bad_value, find, unknown};
 use super::keys::path;
-use super::{Changes, Config, Invalid, PROFILES, Place, Secret, Section, profile};
+use super::{
+    Config, ConfigError, ConfigHistory, PROFILES, ProtocolSection, Secret, ValueSource, profile,
+};
 
 /// What every variable of ours begins with.
 const PREFIX: &str = "ROBUST_SERVER_";
@@ -19,13 +21,13 @@ pub(super) const PROFILE_VARIABLE: &str = "ROBUST_SERVER_PROFILE";
 
 /// Where the configuration comes from.
 #[derive(Clone, Debug, Default)]
-pub struct Sources {
+pub struct ConfigSources {
     /// `--profile`, or else the environment's.
     pub profile: Option<String>,
     /// `--config`, or else the environment's.
     pub file: Option<PathBuf>,
     /// `--data`.
-    pub data: Option<String>,
+    pub data_dir: Option<String>,
     /// `--set`: `key=value` each.
     pub set: Vec<String>,
     /// All variables of the environment.
@@ -33,27 +35,27 @@ pub struct Sources {
 }
 
 /// Where each value that is not the default came from, by `section.key`.
-pub type Origin = BTreeMap<String, Place>;
+pub type ValueSources = BTreeMap<String, ValueSource>;
 
 /// The values, and where they came from.
 #[derive(Clone, Debug)]
-pub struct Loaded {
+pub struct LoadedConfig {
     /// The values.
     pub config: Config,
     /// Their origins.
-    pub origins: Origin,
+    pub origins: ValueSources,
     /// What is odd, but no reason not to start.
     pub warnings: Vec<String>,
     /// What was changed while the server ran.
-    pub changes: Changes,
+    pub history: ConfigHistory,
     /// The values and their origins without these changes.
-    unchanged: Arc<(Config, Origin)>,
+    unchanged: Arc<(Config, ValueSources)>,
 }
 
-impl Loaded {
+impl LoadedConfig {
     /// Where the value of a key came from.
-    pub fn place(&self, path: &str) -> Place {
-        self.origins.get(path).cloned().unwrap_or(Place::Default)
+    pub fn source(&self, path: &str) -> ValueSource {
+        self.origins.get(path).cloned().unwrap_or(ValueSource::Default)
     }
 
     /// The same with other changes; nothing is read again.
@@ -61,7 +63,11 @@ impl Loaded {
     /// # Errors
     ///
     /// [`Invalid`] at the first change that is none.
-    pub fn with(&self, sections: &[Section], changes: Changes) -> Result<Self, Invalid> {
+    pub fn with(
+        &self,
+        sections: &[ProtocolSection],
+        changes: ConfigHistory,
+    ) -> Result<Self, ConfigError> {
         let (config, origins) = (*self.unchanged).clone();
         let mut loaded = Self { config, origins, ..self.clone() };
         match loaded.put(sections, changes).into_iter().next() {
@@ -71,11 +77,11 @@ impl Loaded {
     }
 
     /// Puts changes over the values; those that are none are left out and returned.
-    fn put(&mut self, sections: &[Section], changes: Changes) -> Vec<Invalid> {
+    fn put(&mut self, sections: &[ProtocolSection], changes: ConfigHistory) -> Vec<ConfigError> {
         let put = |(key, value): (&String, &String)| change(self, sections, key, value).err();
-        let wrong = changes.values.iter().filter_map(put).collect();
-        self.changes = changes;
-        wrong
+        let errors = changes.values.iter().filter_map(put).collect();
+        self.history = changes;
+        errors
     }
 }
 
@@ -84,10 +90,13 @@ impl Loaded {
 /// # Errors
 ///
 /// [`Invalid`] at the first thing that is wrong.
-pub fn load(sources: &Sources, sections: &[Section]) -> Result<Loaded, Invalid> {
+pub fn load(
+    sources: &ConfigSources,
+    sections: &[ProtocolSection],
+) -> Result<LoadedConfig, ConfigError> {
     let mut loaded = without_changes(sources, sections)?;
-    match Changes::read(&loaded.config.data) {
-        Ok(changes) => Ok(kept(loaded, sections, changes)),
+    match ConfigHistory::read(&loaded.config.data_dir) {
+        Ok(changes) => Ok(with_history(loaded, sections, changes)),
         Err(error) => {
             loaded.warnings.push(error);
             Ok(loaded)
@@ -100,44 +109,51 @@ pub fn load(sources: &Sources, sections: &[Section]) -> Result<Loaded, Invalid> 
 /// # Errors
 ///
 /// [`Invalid`] at the first thing that is wrong.
-pub fn load_again(
-    sources: &Sources,
-    sections: &[Section],
-    changes: Changes,
-) -> Result<Loaded, Invalid> {
-    Ok(kept(without_changes(sources, sections)?, sections, changes))
+pub fn reload(
+    sources: &ConfigSources,
+    sections: &[ProtocolSection],
+    changes: ConfigHistory,
+) -> Result<LoadedConfig, ConfigError> {
+    Ok(with_history(without_changes(sources, sections)?, sections, changes))
 }
 
 /// With changes of earlier, which are no reason not to start.
-fn kept(mut loaded: Loaded, sections: &[Section], changes: Changes) -> Loaded {
-    let wrong = loaded.put(sections, changes);
-    loaded.warnings.extend(wrong.iter().map(Invalid::to_string));
+fn with_history(
+    mut loaded: LoadedConfig,
+    sections: &[ProtocolSection],
+    changes: ConfigHistory,
+) -> LoadedConfig {
+    let errors = loaded.put(sections, changes);
+    loaded.warnings.extend(errors.iter().map(ConfigError::to_string));
     loaded
 }
 
 /// Sets a value that was changed, unless something goes over it.
 fn change(
-    loaded: &mut Loaded,
-    sections: &[Section],
+    loaded: &mut LoadedConfig,
+    sections: &[ProtocolSection],
     key: &str,
     value: &str,
-) -> Result<(), Invalid> {
-    match loaded.place(key) {
-        Place::Environment(_) | Place::Flag(_) => Ok(()),
-        Place::File(..) | Place::Changed | Place::Default => {
+) -> Result<(), ConfigError> {
+    match loaded.source(key) {
+        ValueSource::Environment(_) | ValueSource::Flag(_) => Ok(()),
+        ValueSource::File(..) | ValueSource::AdminApi | ValueSource::Default => {
             let (section, name) = key.rsplit_once('.').unwrap_or(("", key));
-            set(loaded, sections, (section, name), value, Place::Changed)
+            set(loaded, sections, (section, name), value, ValueSource::AdminApi)
         }
     }
 }
 
-fn without_changes(sources: &Sources, sections: &[Section]) -> Result<Loaded, Invalid> {
-    let mut loaded = Loaded {
+fn without_changes(
+    sources: &ConfigSources,
+    sections: &[ProtocolSection],
+) -> Result<LoadedConfig, ConfigError> {
+    let mut loaded = LoadedConfig {
         config: Config::defaults(sections),
-        origins: Origin::new(),
+        origins: ValueSources::new(),
         warnings: Vec::new(),
-        changes: Changes::default(),
-        unchanged: Arc::new((Config::defaults(sections), Origin::new())),
+        history: ConfigHistory::default(),
+        unchanged: Arc::new((Config::defaults(sections), ValueSources::new())),
     };
     let variable = |wanted: &str| {
         let mut all = sources.environment.iter();
@@ -146,61 +162,64 @@ fn without_changes(sources: &Sources, sections: &[Section]) -> Result<Loaded, In
     if let Some(name) = sources.profile.as_ref().or_else(|| variable(PROFILE_VARIABLE)) {
         let Some(text) = profile::text(name) else {
             let known: Vec<_> = PROFILES.iter().map(|(name, _)| *name).collect();
-            let what = format!("there is no such profile; there is {}", known.join(", "));
-            return Err(Invalid { place: Place::Flag(format!("profile {name}")), what });
+            let message = format!("there is no such profile; there is {}", known.join(", "));
+            return Err(ConfigError {
+                origin: ValueSource::Flag(format!("profile {name}")),
+                message,
+            });
         };
         file::read(&mut loaded, sections, &format!("profile {name}"), text)?;
     }
     if let Some(path) = sources.file.clone().or_else(|| variable(FILE_VARIABLE).map(Into::into)) {
         let name = path.display().to_string();
-        let text = std::fs::read_to_string(&path).map_err(|error| Invalid {
-            place: Place::Flag(name.clone()),
-            what: format!("the configuration file cannot be read: {error}"),
+        let text = std::fs::read_to_string(&path).map_err(|error| ConfigError {
+            origin: ValueSource::Flag(name.clone()),
+            message: format!("the configuration file cannot be read: {error}"),
         })?;
         file::read(&mut loaded, sections, &name, &text)?;
     }
     environment(&mut loaded, sections, &sources.environment)?;
-    if let Some(data) = &sources.data {
-        let place = Place::Flag("--data".to_owned());
-        set(&mut loaded, sections, ("", "data"), data, place)?;
+    if let Some(data_dir) = &sources.data_dir {
+        let origin = ValueSource::Flag("--data".to_owned());
+        set(&mut loaded, sections, ("", "data"), data_dir, origin)?;
     }
     for flag in &sources.set {
-        let place = Place::Flag(format!("--set {flag}"));
+        let origin = ValueSource::Flag(format!("--set {flag}"));
         let Some((key, value)) = flag.split_once('=') else {
-            let what = "expected section.key=value".to_owned();
-            return Err(Invalid { place, what });
+            let message = "expected section.key=value".to_owned();
+            return Err(ConfigError { origin, message });
         };
         let (section, name) = key.trim().rsplit_once('.').unwrap_or(("", key.trim()));
         if find(sections, section, name).is_none() {
-            return Err(Invalid { place, what: unknown(sections, section, name) });
+            return Err(ConfigError { origin, message: unknown(sections, section, name) });
         }
         if find(sections, section, name).is_some_and(|target| target.is_secret())
-            && !Secret::is_elsewhere(value)
+            && !Secret::is_reference(value)
         {
-            let place = Place::Flag(format!("--set {key}=***"));
-            let what = "others can read arguments; give file:PATH or env:NAME".to_owned();
-            return Err(Invalid { place, what });
+            let origin = ValueSource::Flag(format!("--set {key}=***"));
+            let message = "others can read arguments; give file:PATH or env:NAME".to_owned();
+            return Err(ConfigError { origin, message });
         }
-        set(&mut loaded, sections, (section, name), value, place)?;
+        set(&mut loaded, sections, (section, name), value, origin)?;
     }
     loaded.unchanged = Arc::new((loaded.config.clone(), loaded.origins.clone()));
     Ok(loaded)
 }
 
 fn set(
-    loaded: &mut Loaded,
-    sections: &[Section],
+    loaded: &mut LoadedConfig,
+    sections: &[ProtocolSection],
     (section, name): (&str, &str),
     text: &str,
-    place: Place,
-) -> Result<(), Invalid> {
+    origin: ValueSource,
+) -> Result<(), ConfigError> {
     let path = path(section, name);
     let Some(target) = find(sections, section, name) else { return Ok(()) };
     if !target.parse(&mut loaded.config, text) {
-        let what = bad_value(&path, target.expected(), &format!("{text:?}"));
-        return Err(Invalid { place, what });
+        let message = bad_value(&path, target.expected(), &format!("{text:?}"));
+        return Err(ConfigError { origin, message });
     }
-    loaded.origins.insert(path, place);
+    loaded.origins.insert(path, origin);
     Ok(())
 }
 
@@ -211,10 +230,10 @@ pub(super) fn variable(section: &str, name: &str) -> String {
 }
 
 fn environment(
-    loaded: &mut Loaded,
-    sections: &[Section],
+    loaded: &mut LoadedConfig,
+    sections: &[ProtocolSection],
     variables: &[(String, String)],
-) -> Result<(), Invalid> {
+) -> Result<(), ConfigError> {
     let keys: BTreeMap<String, _> = all(sections)
         .into_iter()
         .map(|(section, name)| (variable(section, name), (section, name)))
@@ -226,8 +245,8 @@ fn environment(
         }
         match keys.get(variable) {
             Some(key) => {
-                let place = Place::Environment(variable.clone());
-                set(loaded, sections, *key, value, place)?;
+                let origin = ValueSource::Environment(variable.clone());
+                set(loaded, sections, *key, value, origin)?;
             }
             // Not an error: orchestrators make variables from the names of services.
             None => loaded.warnings.push(format!("environment {variable}: no key has this name")),

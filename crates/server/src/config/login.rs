@@ -1,37 +1,37 @@
 //! Where users are known besides the server itself, a section for each.
 
 use super::keys::{Key, key};
-use super::{Config, Secret, Span};
+use super::{Config, ConfigDuration, Secret};
 
 /// All places.
 #[derive(Clone, Debug, Default)]
-pub struct LoginKeys {
+pub struct AuthConfig {
     /// `[password_file]`.
-    pub password_file: PasswordFileKeys,
+    pub password_file: PasswordFileConfig,
     /// `[jwt]`.
-    pub jwt: JwtKeys,
+    pub jwt: JwtConfig,
     /// `[http_login]`.
-    pub callback: CallbackKeys,
+    pub http: HttpAuthConfig,
     /// `[ldap]`.
-    pub ldap: LdapKeys,
+    pub ldap: LdapConfig,
 }
 
 /// `[password_file]`.
 #[derive(Clone, Debug, Default)]
-pub struct PasswordFileKeys {
+pub struct PasswordFileConfig {
     /// The file, or empty.
     pub path: String,
 }
 
 /// `[jwt]`.
 #[derive(Clone, Debug)]
-pub struct JwtKeys {
+pub struct JwtConfig {
     /// File or address of a key set, or empty.
-    pub keys: String,
+    pub jwks: String,
     /// The file with the authorities that sign the address's certificate, or empty.
-    pub authority: String,
+    pub ca_file: String,
     /// How long keys are good.
-    pub refresh: Span,
+    pub jwks_refresh_interval: ConfigDuration,
     /// The key of HS256.
     pub secret: Secret,
     /// Who signs.
@@ -48,12 +48,12 @@ pub struct JwtKeys {
     pub grants_claim: String,
 }
 
-impl Default for JwtKeys {
+impl Default for JwtConfig {
     fn default() -> Self {
         Self {
-            keys: String::new(),
-            authority: String::new(),
-            refresh: Span(600_000),
+            jwks: String::new(),
+            ca_file: String::new(),
+            jwks_refresh_interval: ConfigDuration(600_000),
             secret: Secret::default(),
             issuer: String::new(),
             audience: String::new(),
@@ -67,22 +67,22 @@ impl Default for JwtKeys {
 
 /// `[http_login]`.
 #[derive(Clone, Debug, Default)]
-pub struct CallbackKeys {
+pub struct HttpAuthConfig {
     /// Whom to ask, or empty.
     pub url: String,
     /// The file with the authorities that sign its certificate, or empty.
-    pub authority: String,
+    pub ca_file: String,
     /// What proves this server there.
     pub token: Secret,
 }
 
 /// `[ldap]`.
 #[derive(Clone, Debug)]
-pub struct LdapKeys {
+pub struct LdapConfig {
     /// The directory, or empty.
     pub url: String,
     /// The file with the authorities that sign its certificate, or empty.
-    pub authority: String,
+    pub ca_file: String,
     /// Whether encryption begins after the connection.
     pub start_tls: bool,
     /// The name of a user's entry.
@@ -103,11 +103,11 @@ pub struct LdapKeys {
     pub roles: Vec<String>,
 }
 
-impl Default for LdapKeys {
+impl Default for LdapConfig {
     fn default() -> Self {
         Self {
             url: String::new(),
-            authority: String::new(),
+            ca_file: String::new(),
             start_tls: false,
             user_dn: String::new(),
             search_base: String::new(),
@@ -127,12 +127,12 @@ pub(super) const KEYS: &[Key<Config>] = &[key!(
     String,
     "password_file",
     "path",
-    login.password_file.path,
+    auth.password_file.path,
     "A file of users as `mosquitto_passwd` writes it; read again when it changes. Empty = none."
 )];
 
 #[cfg(feature = "external-login")]
-const AUTHORITY: &str = "A PEM file with the authorities that sign the certificate of who is asked there, \
+const CA_FILE_DESCRIPTION: &str = "A PEM file with the authorities that sign the certificate of who is asked there, \
                          read at start. Empty = those of the system.";
 
 /// Keys of places on the network, or with keys of their own.
@@ -143,17 +143,17 @@ pub(super) const EXTERNAL_KEYS: &[Key<Config>] = &[
         String,
         "jwt",
         "keys",
-        login.jwt.keys,
+        auth.jwt.jwks,
         "The keys that sign JSON Web Tokens (RS256, ES256, EdDSA): a file with a key set (JWKS), or \
          its address, `https://..`. What a token itself says of keys is never followed. Empty = none."
     ),
-    key!(Config, String, "jwt", "authority", login.jwt.authority, AUTHORITY),
+    key!(Config, String, "jwt", "authority", auth.jwt.ca_file, CA_FILE_DESCRIPTION),
     key!(
         Config,
-        Span,
+        ConfigDuration,
         "jwt",
         "refresh",
-        login.jwt.refresh,
+        auth.jwt.jwks_refresh_interval,
         "How long keys from a file or an address are good. They are got again before that when a token \
          names one that is not there, and kept while they cannot be had."
     ),
@@ -162,7 +162,7 @@ pub(super) const EXTERNAL_KEYS: &[Key<Config>] = &[
         Secret,
         "jwt",
         "secret",
-        login.jwt.secret,
+        auth.jwt.secret,
         "The key of tokens that are signed with HS256. Empty = none are taken."
     ),
     key!(
@@ -170,7 +170,7 @@ pub(super) const EXTERNAL_KEYS: &[Key<Config>] = &[
         String,
         "jwt",
         "issuer",
-        login.jwt.issuer,
+        auth.jwt.issuer,
         "Who must have issued a token. Empty = anyone with the key."
     ),
     key!(
@@ -178,7 +178,7 @@ pub(super) const EXTERNAL_KEYS: &[Key<Config>] = &[
         String,
         "jwt",
         "audience",
-        login.jwt.audience,
+        auth.jwt.audience,
         "For whom a token must be. Empty = anyone."
     ),
     key!(
@@ -186,7 +186,7 @@ pub(super) const EXTERNAL_KEYS: &[Key<Config>] = &[
         String,
         "jwt",
         "user_claim",
-        login.jwt.user_claim,
+        auth.jwt.user_claim,
         "The claim with the user's name."
     ),
     key!(
@@ -194,7 +194,7 @@ pub(super) const EXTERNAL_KEYS: &[Key<Config>] = &[
         String,
         "jwt",
         "tenant_claim",
-        login.jwt.tenant_claim,
+        auth.jwt.tenant_claim,
         "The claim with the tenant's name; the first tenant's users need none."
     ),
     key!(
@@ -202,7 +202,7 @@ pub(super) const EXTERNAL_KEYS: &[Key<Config>] = &[
         String,
         "jwt",
         "roles_claim",
-        login.jwt.roles_claim,
+        auth.jwt.roles_claim,
         "The claim with roles: a list, or words with spaces between them."
     ),
     key!(
@@ -210,7 +210,7 @@ pub(super) const EXTERNAL_KEYS: &[Key<Config>] = &[
         String,
         "jwt",
         "grants_claim",
-        login.jwt.grants_claim,
+        auth.jwt.grants_claim,
         "The claim with grants, such as `[\"allow publish subject a/**\"]`."
     ),
     key!(
@@ -218,18 +218,18 @@ pub(super) const EXTERNAL_KEYS: &[Key<Config>] = &[
         String,
         "http_login",
         "url",
-        login.callback.url,
+        auth.http.url,
         "A service that is asked about clients: it gets a POST with JSON (`user` and `password`, or \
          `token`; `address`, `encrypted`) and answers `{\"result\": \"allow\", \"roles\": [..]}`, \
          `deny`, or `ignore` for users it does not know. Empty = none."
     ),
-    key!(Config, String, "http_login", "authority", login.callback.authority, AUTHORITY),
+    key!(Config, String, "http_login", "authority", auth.http.ca_file, CA_FILE_DESCRIPTION),
     key!(
         Config,
         Secret,
         "http_login",
         "token",
-        login.callback.token,
+        auth.http.token,
         "Sent to the service as `Authorization: Bearer`."
     ),
     key!(
@@ -237,17 +237,17 @@ pub(super) const EXTERNAL_KEYS: &[Key<Config>] = &[
         String,
         "ldap",
         "url",
-        login.ldap.url,
+        auth.ldap.url,
         "An LDAP directory, `ldaps://host` or `ldap://host`. Names of its users are ASCII without \
          spaces and count in lower case. Empty = none."
     ),
-    key!(Config, String, "ldap", "authority", login.ldap.authority, AUTHORITY),
+    key!(Config, String, "ldap", "authority", auth.ldap.ca_file, CA_FILE_DESCRIPTION),
     key!(
         Config,
         bool,
         "ldap",
         "start_tls",
-        login.ldap.start_tls,
+        auth.ldap.start_tls,
         "Whether an `ldap://` connection is encrypted once it stands."
     ),
     key!(
@@ -255,7 +255,7 @@ pub(super) const EXTERNAL_KEYS: &[Key<Config>] = &[
         String,
         "ldap",
         "user_dn",
-        login.ldap.user_dn,
+        auth.ldap.user_dn,
         "The name of a user's entry, as in `uid={user},ou=people,dc=example,dc=org`. Empty = it is \
          searched for below `search_base`."
     ),
@@ -264,7 +264,7 @@ pub(super) const EXTERNAL_KEYS: &[Key<Config>] = &[
         String,
         "ldap",
         "search_base",
-        login.ldap.search_base,
+        auth.ldap.search_base,
         "Where a user's entry is searched for."
     ),
     key!(
@@ -272,7 +272,7 @@ pub(super) const EXTERNAL_KEYS: &[Key<Config>] = &[
         String,
         "ldap",
         "search_filter",
-        login.ldap.search_filter,
+        auth.ldap.search_filter,
         "What the entry must match; `{user}` is the name that the client gives, escaped."
     ),
     key!(
@@ -280,16 +280,16 @@ pub(super) const EXTERNAL_KEYS: &[Key<Config>] = &[
         String,
         "ldap",
         "bind_dn",
-        login.ldap.bind_dn,
+        auth.ldap.bind_dn,
         "As whom entries and groups are searched for. Empty = as nobody, or as the user."
     ),
-    key!(Config, Secret, "ldap", "bind_password", login.ldap.bind_password, "Its password."),
+    key!(Config, Secret, "ldap", "bind_password", auth.ldap.bind_password, "Its password."),
     key!(
         Config,
         String,
         "ldap",
         "group_base",
-        login.ldap.group_base,
+        auth.ldap.group_base,
         "Where a user's groups are searched for. Empty = nowhere."
     ),
     key!(
@@ -297,7 +297,7 @@ pub(super) const EXTERNAL_KEYS: &[Key<Config>] = &[
         String,
         "ldap",
         "group_filter",
-        login.ldap.group_filter,
+        auth.ldap.group_filter,
         "What a group of the user matches; `{dn}` is the name of the user's entry."
     ),
     key!(
@@ -305,7 +305,7 @@ pub(super) const EXTERNAL_KEYS: &[Key<Config>] = &[
         Vec<String>,
         "ldap",
         "roles",
-        login.ldap.roles,
+        auth.ldap.roles,
         "What groups are worth: items such as `\"operators -> admin\"`, the group's `cn` and a role."
     ),
 ];

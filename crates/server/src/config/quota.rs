@@ -1,76 +1,76 @@
 //! `[quota]` and `[audit]`: what everyone may take at most, also at certain ports, and how long it
 //! is known who did what.
 
-use broker::{AuditBounds, Quota};
+use broker::{AuditRetention, Quota};
 use toml::de::DeValue;
 
 use super::keys::{Key, key};
-use super::{Bounded, ByteSize, Config, Setting, Span};
+use super::{ByteSize, Config, ConfigDuration, ConfigValue, OptionalLimit};
 
 /// `[quota]`.
 #[derive(Clone, Debug, Default)]
-pub struct QuotaKeys {
+pub struct QuotaConfig {
     /// Connections of a user at a time.
-    pub connections: Bounded<u32>,
+    pub connections: OptionalLimit<u32>,
     /// Sessions that a user owns.
-    pub sessions: Bounded<u32>,
+    pub sessions: OptionalLimit<u32>,
     /// Connects of a client in a minute.
-    pub connects: Bounded<u32>,
+    pub connects_per_minute: OptionalLimit<u32>,
     /// Streams that a user has made and that are still there.
-    pub streams: Bounded<u32>,
+    pub streams: OptionalLimit<u32>,
     /// Queues that a user has made and that are still there.
-    pub queues: Bounded<u32>,
+    pub queues: OptionalLimit<u32>,
     /// Bytes in streams that a user has made.
-    pub stored_bytes: Bounded<ByteSize>,
+    pub stored_bytes: OptionalLimit<ByteSize>,
     /// Messages that a connection publishes in a second.
-    pub messages_in: Bounded<u32>,
+    pub messages_in_per_second: OptionalLimit<u32>,
     /// Bytes that a connection sends in a second.
-    pub bytes_in: Bounded<ByteSize>,
+    pub bytes_in_per_second: OptionalLimit<ByteSize>,
     /// Messages that a connection is sent in a second.
-    pub messages_out: Bounded<u32>,
+    pub messages_out_per_second: OptionalLimit<u32>,
     /// Bytes that a connection is sent in a second.
-    pub bytes_out: Bounded<ByteSize>,
+    pub bytes_out_per_second: OptionalLimit<ByteSize>,
 }
 
 /// `[audit]`.
 #[derive(Clone, Debug)]
-pub struct AuditKeys {
+pub struct AuditConfig {
     /// Events.
-    pub events: u32,
+    pub max_events: u32,
     /// Their age.
-    pub age: Span,
+    pub max_age: ConfigDuration,
 }
 
-impl Default for AuditKeys {
+impl Default for AuditConfig {
     fn default() -> Self {
-        Self { events: 100_000, age: Span(90 * 86_400_000) }
+        Self { max_events: 100_000, max_age: ConfigDuration(90 * 86_400_000) }
     }
 }
 
-impl AuditKeys {
+impl AuditConfig {
     /// The same for the broker.
-    pub fn bounds(&self) -> AuditBounds {
-        AuditBounds { events: u64::from(self.events), age_ms: self.age.0 }
+    pub fn bounds(&self) -> AuditRetention {
+        AuditRetention { max_events: u64::from(self.max_events), max_age_ms: self.max_age.0 }
     }
 }
 
-impl QuotaKeys {
+impl QuotaConfig {
     /// The same for the broker.
     pub fn quota(&self) -> Quota {
-        let number = |of: &Bounded<u32>| of.0.map(u64::from);
-        let size = |of: &Bounded<ByteSize>| of.0.map(|size| size.0);
+        let number = |of: &OptionalLimit<u32>| of.0.map(u64::from);
+        let size = |of: &OptionalLimit<ByteSize>| of.0.map(|size| size.0);
         Quota {
             subscriptions: None,
             connections: number(&self.connections),
             sessions: number(&self.sessions),
-            connects: number(&self.connects),
+            connects: number(&self.connects_per_minute),
             streams: number(&self.streams),
             queues: number(&self.queues),
             stored_bytes: size(&self.stored_bytes),
-            messages_in: number(&self.messages_in),
-            bytes_in: size(&self.bytes_in),
-            messages_out: number(&self.messages_out),
-            bytes_out: size(&self.bytes_out),
+            messages_in: number(&self.messages_in_per_second),
+            bytes_in: size(&self.bytes_in_per_second),
+            messages_out: number(&self.messages_out_per_second),
+            bytes_out: size(&self.bytes_out_per_second),
         }
     }
 }
@@ -89,7 +89,7 @@ const RATES: [Rate; 4] = [
     ("bytes_out", |quota| &mut quota.bytes_out),
 ];
 
-impl Setting for PortRates {
+impl ConfigValue for PortRates {
     const EXPECTED: &'static str =
         "a list of ports with rates such as [\"1883 messages_in=100 bytes_in=1MiB\"]";
 
@@ -103,7 +103,8 @@ impl Setting for PortRates {
 
     fn to_toml(&self) -> String {
         let item = |(port, mut quota): (u16, Quota)| {
-            let rate = |(name, place): Rate| place(&mut quota).map(|most| format!("{name}={most}"));
+            let rate =
+                |(name, field): Rate| field(&mut quota).map(|limit| format!("{name}={limit}"));
             let rates: Vec<String> = RATES.into_iter().filter_map(rate).collect();
             format!("{port} {}", rates.join(" "))
         };
@@ -123,9 +124,9 @@ fn rates_of_port(item: &str) -> Option<(u16, Quota)> {
     let port = words.next()?.parse().ok()?;
     let mut quota = Quota::default();
     for word in words {
-        let (name, most) = word.split_once('=')?;
-        let (_, place) = RATES.into_iter().find(|(rate, _)| *rate == name)?;
-        *place(&mut quota) = Some(ByteSize::from_text(most)?.0);
+        let (name, limit) = word.split_once('=')?;
+        let (_, field) = RATES.into_iter().find(|(rate, _)| *rate == name)?;
+        *field(&mut quota) = Some(ByteSize::from_text(limit)?.0);
     }
     (!quota.is_empty()).then_some((port, quota))
 }
@@ -134,25 +135,32 @@ fn rates_of_port(item: &str) -> Option<(u16, Quota)> {
 pub(super) const KEYS: &[Key<Config>] = &[
     key!(
         Config,
-        Bounded<u32>,
+        OptionalLimit<u32>,
         "quota",
         "connections",
         quota.connections,
         "Connections of a user at a time; `none` = no limit. This and what follows holds for \
          everyone of whom no role or user says otherwise."
     ),
-    key!(Config, Bounded<u32>, "quota", "sessions", quota.sessions, "Sessions that a user owns."),
     key!(
         Config,
-        Bounded<u32>,
+        OptionalLimit<u32>,
+        "quota",
+        "sessions",
+        quota.sessions,
+        "Sessions that a user owns."
+    ),
+    key!(
+        Config,
+        OptionalLimit<u32>,
         "quota",
         "connects",
-        quota.connects,
+        quota.connects_per_minute,
         "Times that a client connects in a minute, by its client identifier; then it is refused."
     ),
     key!(
         Config,
-        Bounded<u32>,
+        OptionalLimit<u32>,
         "quota",
         "streams",
         quota.streams,
@@ -160,7 +168,7 @@ pub(super) const KEYS: &[Key<Config>] = &[
     ),
     key!(
         Config,
-        Bounded<u32>,
+        OptionalLimit<u32>,
         "quota",
         "queues",
         quota.queues,
@@ -168,7 +176,7 @@ pub(super) const KEYS: &[Key<Config>] = &[
     ),
     key!(
         Config,
-        Bounded<ByteSize>,
+        OptionalLimit<ByteSize>,
         "quota",
         "stored_bytes",
         quota.stored_bytes,
@@ -177,39 +185,46 @@ pub(super) const KEYS: &[Key<Config>] = &[
     ),
     key!(
         Config,
-        Bounded<u32>,
+        OptionalLimit<u32>,
         "quota",
         "messages_in",
-        quota.messages_in,
+        quota.messages_in_per_second,
         "Messages that a connection publishes in a second; one that is faster is read more slowly."
     ),
     key!(
         Config,
-        Bounded<ByteSize>,
+        OptionalLimit<ByteSize>,
         "quota",
         "bytes_in",
-        quota.bytes_in,
+        quota.bytes_in_per_second,
         "Bytes that a connection sends in a second."
     ),
     key!(
         Config,
-        Bounded<u32>,
+        OptionalLimit<u32>,
         "quota",
         "messages_out",
-        quota.messages_out,
+        quota.messages_out_per_second,
         "Messages that a connection is sent in a second; what waits longer is bounded as for any \
          slow reader."
     ),
     key!(
         Config,
-        Bounded<ByteSize>,
+        OptionalLimit<ByteSize>,
         "quota",
         "bytes_out",
-        quota.bytes_out,
+        quota.bytes_out_per_second,
         "Bytes that a connection is sent in a second."
     ),
-    key!(Config, u32, "audit", "events", audit.events, "Events of the audit log that are kept."),
-    key!(Config, Span, "audit", "age", audit.age, "How long they are kept."),
+    key!(
+        Config,
+        u32,
+        "audit",
+        "events",
+        audit.max_events,
+        "Events of the audit log that are kept."
+    ),
+    key!(Config, ConfigDuration, "audit", "age", audit.max_age, "How long they are kept."),
 ];
 
 #[cfg(test)]

@@ -4,7 +4,7 @@ use std::fmt;
 
 use toml::de::DeValue;
 
-use super::Setting;
+use super::ConfigValue;
 
 /// A secret, or where it stands: `file:PATH` or `env:NAME`. Read where it is used.
 #[derive(Clone, Default, PartialEq, Eq)]
@@ -23,7 +23,7 @@ impl Secret {
     }
 
     /// Whether only its place is configured, which anyone may know.
-    pub fn is_elsewhere(text: &str) -> bool {
+    pub fn is_reference(text: &str) -> bool {
         text.starts_with("file:") || text.starts_with("env:")
     }
 
@@ -49,7 +49,7 @@ impl Secret {
     }
 }
 
-impl Setting for Secret {
+impl ConfigValue for Secret {
     const EXPECTED: &'static str = "a secret, \"file:PATH\" or \"env:NAME\"";
 
     fn from_text(text: &str) -> Option<Self> {
@@ -61,7 +61,7 @@ impl Setting for Secret {
     }
 
     fn to_toml(&self) -> String {
-        let shown = if self.0.is_empty() || Self::is_elsewhere(&self.0) { &self.0 } else { "***" };
+        let shown = if self.0.is_empty() || Self::is_reference(&self.0) { &self.0 } else { "***" };
         shown.to_owned().to_toml()
     }
 }

@@ -3,11 +3,11 @@
 use toml::de::DeValue;
 
 use super::keys::{Key, key};
-use super::{Config, Setting};
+use super::{Config, ConfigValue};
 
 /// `[security]`.
 #[derive(Clone, Debug, Default)]
-pub struct SecurityKeys {
+pub struct SecurityConfig {
     /// Whether other machines are let in without credentials.
     pub allow_remote: bool,
     /// Who need not log in.
@@ -48,9 +48,9 @@ pub enum Anonymous {
     Never,
 }
 
-impl SecurityKeys {
+impl SecurityConfig {
     /// Whether nobody is served at such an address without having been let in.
-    pub fn wants_login(&self, loopback: bool) -> bool {
+    pub fn requires_authentication(&self, loopback: bool) -> bool {
         match self.anonymous {
             Anonymous::Never => true,
             Anonymous::Loopback => !loopback && !self.allow_remote,
@@ -58,7 +58,7 @@ impl SecurityKeys {
     }
 }
 
-impl Setting for Anonymous {
+impl ConfigValue for Anonymous {
     const EXPECTED: &'static str = "\"loopback\" or \"never\"";
 
     fn from_text(text: &str) -> Option<Self> {
@@ -77,7 +77,7 @@ impl Setting for Anonymous {
     }
 }
 
-impl Setting for CertificateUser {
+impl ConfigValue for CertificateUser {
     const EXPECTED: &'static str = "\"none\", \"common_name\" or \"alternative_name\"";
 
     fn from_text(text: &str) -> Option<Self> {
@@ -98,7 +98,7 @@ impl Setting for CertificateUser {
     }
 }
 
-impl Setting for PortTenants {
+impl ConfigValue for PortTenants {
     const EXPECTED: &'static str = "a list of ports with tenants such as [\"1884=acme\"]";
 
     fn from_text(text: &str) -> Option<Self> {

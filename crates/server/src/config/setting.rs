@@ -3,14 +3,14 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use broker::Turns;
+use broker::BalanceStrategy;
 use protocol::Durability;
 use toml::de::DeValue;
 
-use crate::log::Format;
+use crate::log::LogFormat;
 
 /// A kind of value of the configuration.
-pub trait Setting: Sized + PartialEq {
+pub trait ConfigValue: Sized + PartialEq {
     /// What a value looks like, for the error line and the reference.
     const EXPECTED: &'static str;
 
@@ -32,13 +32,13 @@ pub struct ByteSize(pub u64);
 
 /// A span of time in milliseconds, written `7d`, `90s` or `250ms`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Span(pub u64);
+pub struct ConfigDuration(pub u64);
 
 /// A limit that can be absent, written `none`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Bounded<T>(pub Option<T>);
+pub struct OptionalLimit<T>(pub Option<T>);
 
-impl<T> Default for Bounded<T> {
+impl<T> Default for OptionalLimit<T> {
     fn default() -> Self {
         Self(None)
     }
@@ -50,14 +50,14 @@ pub struct Addresses(pub Vec<SocketAddr>);
 
 /// Which engine keeps the data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Engine {
+pub enum EngineKind {
     /// Segment files under the data folder.
     Journal,
     /// Memory alone: everything is gone with the process.
     Memory,
 }
 
-const SIZES: [(&str, u64); 7] = [
+const SIZE_UNITS: [(&str, u64); 7] = [
     ("B", 1),
     ("KiB", 1 << 10),
     ("MiB", 1 << 20),
@@ -67,7 +67,7 @@ const SIZES: [(&str, u64); 7] = [
     ("MB", 1_000_000),
 ];
 
-const SPANS: [(&str, u64); 5] =
+const DURATION_UNITS: [(&str, u64); 5] =
     [("ms", 1), ("s", 1_000), ("m", 60_000), ("h", 3_600_000), ("d", 86_400_000)];
 
 /// Reads a whole number and its unit.
@@ -101,11 +101,11 @@ fn quoted(text: &str) -> String {
     toml::Value::String(text.to_owned()).to_string()
 }
 
-impl Setting for ByteSize {
+impl ConfigValue for ByteSize {
     const EXPECTED: &'static str = "a size such as \"64MiB\" or a number of bytes";
 
     fn from_text(text: &str) -> Option<Self> {
-        let bytes = text.trim().parse().ok().or_else(|| with_unit(text, &SIZES));
+        let bytes = text.trim().parse().ok().or_else(|| with_unit(text, &SIZE_UNITS));
         bytes.map(Self)
     }
 
@@ -118,19 +118,19 @@ impl Setting for ByteSize {
     }
 }
 
-impl Setting for Span {
+impl ConfigValue for ConfigDuration {
     const EXPECTED: &'static str = "a time such as \"7d\", \"12h\", \"90s\" or \"250ms\"";
 
     fn from_text(text: &str) -> Option<Self> {
-        with_unit(text, &SPANS).map(Self)
+        with_unit(text, &DURATION_UNITS).map(Self)
     }
 
     fn to_toml(&self) -> String {
-        in_units(self.0, &SPANS)
+        in_units(self.0, &DURATION_UNITS)
     }
 }
 
-impl Setting for Bounded<ByteSize> {
+impl ConfigValue for OptionalLimit<ByteSize> {
     const EXPECTED: &'static str = "a size such as \"10GiB\", or \"none\"";
 
     fn from_text(text: &str) -> Option<Self> {
@@ -147,18 +147,18 @@ impl Setting for Bounded<ByteSize> {
     }
 
     fn to_toml(&self) -> String {
-        self.0.map_or_else(|| "\"none\"".to_owned(), |size| in_units(size.0, &SIZES[..5]))
+        self.0.map_or_else(|| "\"none\"".to_owned(), |size| in_units(size.0, &SIZE_UNITS[..5]))
     }
 }
 
-impl Setting for Bounded<Span> {
+impl ConfigValue for OptionalLimit<ConfigDuration> {
     const EXPECTED: &'static str = "a time such as \"7d\", or \"none\"";
 
     fn from_text(text: &str) -> Option<Self> {
         if text.trim() == "none" {
             return Some(Self(None));
         }
-        Span::from_text(text).map(|span| Self(Some(span)))
+        ConfigDuration::from_text(text).map(|span| Self(Some(span)))
     }
 
     fn to_toml(&self) -> String {
@@ -166,7 +166,7 @@ impl Setting for Bounded<Span> {
     }
 }
 
-impl Setting for Bounded<u32> {
+impl ConfigValue for OptionalLimit<u32> {
     const EXPECTED: &'static str = "a whole number, or \"none\"";
 
     fn from_text(text: &str) -> Option<Self> {
@@ -187,7 +187,7 @@ impl Setting for Bounded<u32> {
     }
 }
 
-impl Setting for u32 {
+impl ConfigValue for u32 {
     const EXPECTED: &'static str = "a whole number";
 
     fn from_text(text: &str) -> Option<Self> {
@@ -203,7 +203,7 @@ impl Setting for u32 {
     }
 }
 
-impl Setting for bool {
+impl ConfigValue for bool {
     const EXPECTED: &'static str = "true or false";
 
     fn from_text(text: &str) -> Option<Self> {
@@ -219,7 +219,7 @@ impl Setting for bool {
     }
 }
 
-impl Setting for String {
+impl ConfigValue for String {
     const EXPECTED: &'static str = "text";
 
     fn from_text(text: &str) -> Option<Self> {
@@ -231,7 +231,7 @@ impl Setting for String {
     }
 }
 
-impl Setting for PathBuf {
+impl ConfigValue for PathBuf {
     const EXPECTED: &'static str = "the path of a folder";
 
     fn from_text(text: &str) -> Option<Self> {
@@ -243,7 +243,7 @@ impl Setting for PathBuf {
     }
 }
 
-impl Setting for Engine {
+impl ConfigValue for EngineKind {
     const EXPECTED: &'static str = "\"journal\" or \"memory\"";
 
     fn from_text(text: &str) -> Option<Self> {
@@ -262,7 +262,7 @@ impl Setting for Engine {
     }
 }
 
-impl Setting for f64 {
+impl ConfigValue for f64 {
     const EXPECTED: &'static str = "a part from 0 to 1, such as 0.01";
 
     fn from_text(text: &str) -> Option<Self> {
@@ -285,7 +285,7 @@ impl Setting for f64 {
     }
 }
 
-impl Setting for Format {
+impl ConfigValue for LogFormat {
     const EXPECTED: &'static str = "\"text\" or \"json\"";
 
     fn from_text(text: &str) -> Option<Self> {
@@ -304,7 +304,7 @@ impl Setting for Format {
     }
 }
 
-impl Setting for Durability {
+impl ConfigValue for Durability {
     const EXPECTED: &'static str = "\"durable\", \"async\" or \"memory\"";
 
     fn from_text(text: &str) -> Option<Self> {
@@ -317,16 +317,16 @@ impl Setting for Durability {
     }
 }
 
-impl Setting for Turns {
+impl ConfigValue for BalanceStrategy {
     const EXPECTED: &'static str = "\"round_robin\", \"random\", \"sticky\", \"hash_client\", \
                                     \"hash_topic\" or \"least_inflight\"";
 
     fn from_text(text: &str) -> Option<Self> {
-        Self::ALL.iter().find(|(name, _)| *name == text.trim()).map(|(_, turns)| *turns)
+        Self::ALL.iter().find(|(name, _)| *name == text.trim()).map(|(_, strategy)| *strategy)
     }
 
     fn to_toml(&self) -> String {
-        let name = Self::ALL.iter().find(|(_, turns)| turns == self).map(|(name, _)| *name);
+        let name = Self::ALL.iter().find(|(_, strategy)| strategy == self).map(|(name, _)| *name);
         quoted(name.unwrap_or_default())
     }
 }
@@ -346,7 +346,7 @@ fn list(text: &str) -> Vec<String> {
         .collect()
 }
 
-impl Setting for Vec<String> {
+impl ConfigValue for Vec<String> {
     const EXPECTED: &'static str = "a list of texts";
 
     fn from_text(text: &str) -> Option<Self> {
@@ -367,7 +367,7 @@ impl Setting for Vec<String> {
     }
 }
 
-impl Setting for Addresses {
+impl ConfigValue for Addresses {
     const EXPECTED: &'static str =
         "a list of IP addresses with ports such as [\"127.0.0.1:1234\", \"[::1]:1234\"]";
 
@@ -401,18 +401,18 @@ mod tests {
         assert_eq!(read("-1"), None);
         assert_eq!(read("99999999999TiB"), None, "larger than any number");
         assert_eq!(ByteSize(1024).to_toml(), "1024");
-        assert_eq!(Bounded(Some(ByteSize(64 << 20))).to_toml(), "\"64MiB\"");
-        assert_eq!(Bounded(Some(ByteSize(1500))).to_toml(), "\"1500B\"");
+        assert_eq!(OptionalLimit(Some(ByteSize(64 << 20))).to_toml(), "\"64MiB\"");
+        assert_eq!(OptionalLimit(Some(ByteSize(1500))).to_toml(), "\"1500B\"");
     }
 
     #[test]
     fn times_need_a_unit() {
-        let read = |text| Span::from_text(text).map(|span| span.0);
+        let read = |text| ConfigDuration::from_text(text).map(|span| span.0);
         assert_eq!(read("7d"), Some(604_800_000));
         assert_eq!(read("250ms"), Some(250));
         assert_eq!(read("90"), None);
-        assert_eq!(Span(604_800_000).to_toml(), "\"7d\"");
-        assert_eq!(Bounded::<Span>::from_text("none"), Some(Bounded(None)));
+        assert_eq!(ConfigDuration(604_800_000).to_toml(), "\"7d\"");
+        assert_eq!(OptionalLimit::<ConfigDuration>::from_text("none"), Some(OptionalLimit(None)));
     }
 
     #[test]

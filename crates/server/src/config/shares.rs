@@ -1,70 +1,70 @@
 //! What holds for subscriptions that share, for the queues behind them, and for the last values that new
 //! subscriptions begin with.
 
-use broker::{LastValueBounds, Shares, Turns};
+use broker::{BalanceStrategy, RetainedLimits, SharedSubscriptionConfig};
 
-use super::{Bounded, ByteSize, Span};
+use super::{ByteSize, ConfigDuration, OptionalLimit};
 
 /// Of subscriptions that share.
 #[derive(Clone, Debug)]
-pub struct ShareKeys {
+pub struct SharedQueueConfig {
     /// Whose turn it is.
-    pub turns: Turns,
+    pub strategy: BalanceStrategy,
     /// Messages that wait in one queue.
-    pub max_messages: Bounded<u32>,
+    pub max_messages: OptionalLimit<u32>,
     /// Their bytes.
-    pub max_bytes: Bounded<ByteSize>,
+    pub max_bytes: OptionalLimit<ByteSize>,
     /// How long a queue stays that nobody uses.
-    pub unused: Bounded<Span>,
+    pub expiry: OptionalLimit<ConfigDuration>,
 }
 
-impl Default for ShareKeys {
+impl Default for SharedQueueConfig {
     fn default() -> Self {
         Self {
-            turns: Turns::default(),
-            max_messages: Bounded(Some(1_000_000)),
-            max_bytes: Bounded(None),
-            unused: Bounded(Some(Span(7 * 86_400_000))),
+            strategy: BalanceStrategy::default(),
+            max_messages: OptionalLimit(Some(1_000_000)),
+            max_bytes: OptionalLimit(None),
+            expiry: OptionalLimit(Some(ConfigDuration(7 * 86_400_000))),
         }
     }
 }
 
-impl ShareKeys {
+impl SharedQueueConfig {
     /// The same for the broker.
-    pub fn shares(&self) -> Shares {
-        Shares {
-            turns: self.turns,
+    pub fn to_broker_config(&self) -> SharedSubscriptionConfig {
+        SharedSubscriptionConfig {
+            strategy: self.strategy,
             max_messages: self.max_messages.0.map(u64::from),
             max_bytes: self.max_bytes.0.map(|size| size.0),
-            unused_ms: self.unused.0.map(|span| span.0),
+            unused_ms: self.expiry.0.map(|span| span.0),
         }
     }
 }
 
 /// Of last values.
 #[derive(Clone, Debug)]
-pub struct LastValueKeys {
+pub struct RetainedConfig {
     /// How many.
-    pub count: u32,
+    pub max_messages: u32,
     /// Their bytes.
-    pub bytes: ByteSize,
+    pub max_bytes: ByteSize,
     /// How long those stay that do not say so.
-    pub age: Bounded<Span>,
+    pub expiry: OptionalLimit<ConfigDuration>,
 }
 
-impl Default for LastValueKeys {
+impl Default for RetainedConfig {
     fn default() -> Self {
-        Self { count: 10_000_000, bytes: ByteSize(4 << 30), age: Bounded(None) }
+        Self { max_messages: 10_000_000, max_bytes: ByteSize(4 << 30), expiry: OptionalLimit(None) }
     }
 }
 
-impl LastValueKeys {
+impl RetainedConfig {
     /// The same for the broker.
-    pub fn bounds(&self) -> LastValueBounds {
-        LastValueBounds {
-            count: self.count as usize,
-            bytes: usize::try_from(self.bytes.0).unwrap_or(usize::MAX),
-            age_ms: self.age.0.map(|span| span.0),
+    pub fn bounds(&self) -> RetainedLimits {
+        RetainedLimits {
+            max_messages: self.max_messages as usize,
+            max_bytes: usize::try_from(self.max_bytes.0).unwrap_or(usize::MAX),
+            max_age_ms: self.expiry.0.map(|span| span.0),
         }
     }
 }

@@ -4,26 +4,26 @@ use std::fmt::Write;
 
 use super::file::{Target, all, find, sections_of};
 use super::keys::path;
-use super::load::{FILE_VARIABLE, Loaded, PROFILE_VARIABLE, variable};
-use super::setting::Setting;
-use super::{Config, Effect, Endpoints, PROFILES, Place, Section, Stream};
+use super::load::{FILE_VARIABLE, LoadedConfig, PROFILE_VARIABLE, variable};
+use super::setting::ConfigValue;
+use super::{Config, Endpoints, PROFILES, ProtocolSection, ReloadMode, StreamConfig, ValueSource};
 use crate::protocols::{EXAMPLE, STREAM_KEYS};
 
 /// The effective configuration as TOML; what is not the default says where it is from.
-pub fn show(loaded: &Loaded, sections: &[Section]) -> String {
+pub fn show(loaded: &LoadedConfig, sections: &[ProtocolSection]) -> String {
     let mut text = String::new();
-    let mut present = "";
+    let mut current = "";
     for (section, name) in all(sections) {
-        if section != present {
+        if section != current {
             let _ = writeln!(text, "\n[{section}]");
-            present = section;
+            current = section;
         }
         let line = format!("{name} = {}", value(&loaded.config, sections, section, name));
-        line_with_origin(&mut text, &line, &loaded.place(&path(section, name)));
+        line_with_origin(&mut text, &line, &loaded.source(&path(section, name)));
     }
     for stream in &loaded.config.streams {
         text.push('\n');
-        line_with_origin(&mut text, "[[stream]]", &stream.place);
+        line_with_origin(&mut text, "[[stream]]", &stream.source);
         for key in STREAM_KEYS {
             let _ = writeln!(text, "{} = {}", key.name, (key.show)(stream));
         }
@@ -31,27 +31,31 @@ pub fn show(loaded: &Loaded, sections: &[Section]) -> String {
     text
 }
 
-fn line_with_origin(text: &mut String, line: &str, place: &Place) {
-    let _ = match place {
-        Place::Default => writeln!(text, "{line}"),
-        Place::File(..) | Place::Environment(_) | Place::Flag(_) | Place::Changed => {
-            writeln!(text, "{line}  # {place}")
+fn line_with_origin(text: &mut String, line: &str, source: &ValueSource) {
+    let _ = match source {
+        ValueSource::Default => writeln!(text, "{line}"),
+        ValueSource::File(..)
+        | ValueSource::Environment(_)
+        | ValueSource::Flag(_)
+        | ValueSource::AdminApi => {
+            writeln!(text, "{line}  # {source}")
         }
     };
 }
 
-fn value(config: &Config, sections: &[Section], section: &str, name: &str) -> String {
+fn value(config: &Config, sections: &[ProtocolSection], section: &str, name: &str) -> String {
     match find(sections, section, name) {
         Some(Target::Key(key)) => (key.show)(config),
-        Some(Target::Listen(index, way)) => {
-            config.listen.get(index).map_or_else(String::new, |doors| doors[way].to_toml())
-        }
+        Some(Target::Listen(index, transport)) => config
+            .listen
+            .get(index)
+            .map_or_else(String::new, |listeners| listeners[transport].to_toml()),
         None => String::new(),
     }
 }
 
 /// All keys, `section.name`, with their values as a flag or variable takes them.
-pub fn values(config: &Config, sections: &[Section]) -> Vec<(String, String)> {
+pub fn values(config: &Config, sections: &[ProtocolSection]) -> Vec<(String, String)> {
     let text =
         |(section, name)| (path(section, name), plain(&value(config, sections, section, name)));
     all(sections).into_iter().map(text).collect()
@@ -59,15 +63,15 @@ pub fn values(config: &Config, sections: &[Section]) -> Vec<(String, String)> {
 
 /// The keys that have another value in `other`, also one that is not shown, and the `[[stream]]`s
 /// that only `other` declares so.
-pub fn differences(config: &Config, other: &Config, sections: &[Section]) -> Vec<String> {
+pub fn differences(config: &Config, other: &Config, sections: &[ProtocolSection]) -> Vec<String> {
     let differs = |(section, name): &(&str, &str)| match find(sections, section, name) {
         Some(Target::Key(key)) => !(key.is_same)(config, other),
         Some(Target::Listen(..)) | None => {
             value(config, sections, section, name) != value(other, sections, section, name)
         }
     };
-    let is_declared = |stream: &&Stream| {
-        let is_same = |one: &Stream| STREAM_KEYS.iter().all(|key| (key.is_same)(one, stream));
+    let is_declared = |stream: &&StreamConfig| {
+        let is_same = |one: &StreamConfig| STREAM_KEYS.iter().all(|key| (key.is_same)(one, stream));
         config.streams.iter().any(is_same)
     };
     let keys = all(sections).into_iter().filter(differs).map(|(section, name)| path(section, name));
@@ -76,7 +80,7 @@ pub fn differences(config: &Config, other: &Config, sections: &[Section]) -> Vec
 }
 
 /// Whether there is a key of this name, `section.name`.
-pub fn is_key(sections: &[Section], key: &str) -> bool {
+pub fn is_key(sections: &[ProtocolSection], key: &str) -> bool {
     let (section, name) = key.rsplit_once('.').unwrap_or(("", key));
     find(sections, section, name).is_some()
 }
@@ -100,7 +104,7 @@ fn plain(value: &str) -> String {
 }
 
 /// The reference page, in Markdown.
-pub fn reference(sections: &[Section]) -> String {
+pub fn reference(sections: &[ProtocolSection]) -> String {
     let defaults = Config::defaults(sections);
     let mut text = format!("{INTRODUCTION}```toml\n{EXAMPLE}```\n\n{FORMS}");
     let _ = writeln!(text, "The variable `{FILE_VARIABLE}` names the file, as `--config` does.");
@@ -110,13 +114,15 @@ pub fn reference(sections: &[Section]) -> String {
         text.push_str("| key | default | meaning |\n|---|---|---|\n");
         for (_, name) in all(sections).into_iter().filter(|(of, _)| *of == section) {
             let (about, expected) = match find(sections, section, name) {
-                Some(Target::Key(key)) => (key.about, key.expected),
-                Some(Target::Listen(_, way)) => (way.about(), Endpoints::EXPECTED),
+                Some(Target::Key(key)) => (key.description, key.expected),
+                Some(Target::Listen(_, transport)) => {
+                    (transport.description(), Endpoints::EXPECTED)
+                }
                 None => continue,
             };
             let value = value(&defaults, sections, section, name);
             let variable = variable(section, name);
-            let effect = Effect::of(&format!("{section}.{name}")).about();
+            let effect = ReloadMode::of(&format!("{section}.{name}")).description();
             let _ = writeln!(
                 text,
                 "| `{name}` | `{value}` | {about}{effect} Written as {expected}. Variable `{variable}`. |"
@@ -125,10 +131,10 @@ pub fn reference(sections: &[Section]) -> String {
     }
     let _ =
         writeln!(text, "\n## stream\n\n{STREAMS}\n\n| key | default | meaning |\n|---|---|---|");
-    let stream = Stream::new(Place::Default);
+    let stream = StreamConfig::new(ValueSource::Default);
     for key in STREAM_KEYS {
         let (name, value, about, expected) =
-            (key.name, (key.show)(&stream), key.about, key.expected);
+            (key.name, (key.show)(&stream), key.description, key.expected);
         let _ = writeln!(text, "| `{name}` | `{value}` | {about} Written as {expected}. |");
     }
     let _ = writeln!(text, "\n## Profiles\n\n{ABOUT_PROFILES} Variable `{PROFILE_VARIABLE}`.");

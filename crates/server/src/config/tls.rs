@@ -1,33 +1,33 @@
 //! `[tls]`: certificates and keys of the listeners that speak TLS.
 
 use super::keys::{Key, key};
-use super::load::Loaded;
-use super::setting::Setting;
-use super::{Config, Endpoints, Invalid, Section};
+use super::load::LoadedConfig;
+use super::setting::ConfigValue;
+use super::{Config, ConfigError, Endpoints, ProtocolSection};
 
 /// `[tls]`.
 #[derive(Clone, Debug)]
-pub struct TlsKeys {
+pub struct TlsConfig {
     /// Files with chains of certificates.
     pub certificates: Vec<String>,
     /// Files with their keys, in the same order.
     pub keys: Vec<String>,
     /// The file with the authorities that sign clients, or empty.
-    pub client_authority: String,
+    pub client_ca_file: String,
     /// Whether clients need certificates.
     pub client_certificates: ClientCertificates,
     /// The oldest version that is spoken.
-    pub min_version: Version,
+    pub min_version: TlsVersion,
 }
 
-impl Default for TlsKeys {
+impl Default for TlsConfig {
     fn default() -> Self {
         Self {
             certificates: Vec::new(),
             keys: Vec::new(),
-            client_authority: String::new(),
+            client_ca_file: String::new(),
             client_certificates: ClientCertificates::None,
-            min_version: Version::Tls12,
+            min_version: TlsVersion::Tls12,
         }
     }
 }
@@ -45,14 +45,14 @@ pub enum ClientCertificates {
 
 /// A version of TLS.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Version {
+pub enum TlsVersion {
     /// 1.2
     Tls12,
     /// 1.3
     Tls13,
 }
 
-impl Setting for ClientCertificates {
+impl ConfigValue for ClientCertificates {
     const EXPECTED: &'static str = "\"none\", \"optional\" or \"required\"";
 
     fn from_text(text: &str) -> Option<Self> {
@@ -74,7 +74,7 @@ impl Setting for ClientCertificates {
     }
 }
 
-impl Setting for Version {
+impl ConfigValue for TlsVersion {
     const EXPECTED: &'static str = "\"1.2\" or \"1.3\"";
 
     fn from_text(text: &str) -> Option<Self> {
@@ -119,7 +119,7 @@ pub(super) const KEYS: &[Key<Config>] = &[
         String,
         "tls",
         "client_authority",
-        tls.client_authority,
+        tls.client_ca_file,
         "The file (PEM) with the authorities whose signature on a client's certificate counts."
     ),
     key!(
@@ -133,7 +133,7 @@ pub(super) const KEYS: &[Key<Config>] = &[
     ),
     key!(
         Config,
-        Version,
+        TlsVersion,
         "tls",
         "min_version",
         tls.min_version,
@@ -141,41 +141,41 @@ pub(super) const KEYS: &[Key<Config>] = &[
     ),
 ];
 
-impl Loaded {
+impl LoadedConfig {
     /// Checks that what speaks TLS has what it needs.
-    pub(super) fn check_tls(&self, sections: &[Section]) -> Result<(), Invalid> {
+    pub(super) fn check_tls(&self, sections: &[ProtocolSection]) -> Result<(), ConfigError> {
         let (config, tls) = (&self.config, &self.config.tls);
         if tls.keys.len() != tls.certificates.len() {
-            let what = format!(
+            let message = format!(
                 "each certificate has one key, in the same order; there are {} of tls.certificates \
                  and {} of tls.keys",
                 tls.certificates.len(),
                 tls.keys.len()
             );
-            return Err(self.invalid("tls.keys", &what));
+            return Err(self.invalid("tls.keys", &message));
         }
         if tls.certificates.is_empty() {
-            let doors = config.doors().filter(|(_, way, _)| way.is_encrypted());
-            let doors = doors.filter(|(.., Endpoints(endpoints))| !endpoints.is_empty());
-            let doors = doors.filter_map(|(protocol, way, _)| {
-                Some(format!("{}.{}", sections.get(protocol)?.name, way.key()))
+            let listeners = config.listeners().filter(|(_, transport, _)| transport.is_encrypted());
+            let listeners = listeners.filter(|(.., Endpoints(endpoints))| !endpoints.is_empty());
+            let listeners = listeners.filter_map(|(protocol, transport, _)| {
+                Some(format!("{}.{}", sections.get(protocol)?.name, transport.key()))
             });
             let http = (!config.http_tls.0.is_empty()).then(|| "http.tls_listen".to_owned());
-            if let Some(key) = doors.chain(http).next() {
-                let what = "it needs tls.certificates and tls.keys; `robust-ctl cert dev` makes \
+            if let Some(key) = listeners.chain(http).next() {
+                let message = "it needs tls.certificates and tls.keys; `robust-ctl cert dev` makes \
                             some to try it with";
-                return Err(self.invalid(&key, what));
+                return Err(self.invalid(&key, message));
             }
         }
-        if tls.client_certificates != ClientCertificates::None && tls.client_authority.is_empty() {
-            let what = "it needs tls.client_authority, whose signature makes them count";
-            return Err(self.invalid("tls.client_certificates", what));
+        if tls.client_certificates != ClientCertificates::None && tls.client_ca_file.is_empty() {
+            let message = "it needs tls.client_authority, whose signature makes them count";
+            return Err(self.invalid("tls.client_certificates", message));
         }
         Ok(())
     }
 }
 
-impl TlsKeys {
+impl TlsConfig {
     /// The certificates with their keys.
     pub fn pairs(&self) -> impl Iterator<Item = (&str, &str)> {
         self.certificates.iter().map(String::as_str).zip(self.keys.iter().map(String::as_str))

@@ -62,13 +62,13 @@ use axum::http::Uri;
 use axum::http::request::Parts;
 use axum::response::{IntoResponse, Response};
 
-use super::Status;
-use caller::Caller;
+use super::ServerStatus;
+use caller::ApiContext;
 #[cfg(feature = "openapi")]
 pub use documented::openapi;
 #[cfg(feature = "openapi")]
 use documented::{Routes, routes, serve};
-use problem::{Answer, Failure};
+use problem::{ApiResult, HttpError};
 #[cfg(not(feature = "openapi"))]
 use undocumented::{Routes, routes, serve};
 
@@ -108,34 +108,39 @@ fn resources() -> Routes {
 }
 
 /// The API.
-pub(super) fn router() -> Router<Arc<Status>> {
+pub(super) fn router() -> Router<Arc<ServerStatus>> {
     serve(resources())
 }
 
 /// A request for what cannot be.
 pub(super) fn invalid(text: String) -> Response {
-    Failure::invalid(text).into_response()
+    HttpError::invalid(text).into_response()
 }
 
 /// Refuses to show the metrics to whoever would have to log in as a client of a protocol, and has not
 /// or may not look at them. While the server starts there is nothing in them to hide.
-pub(super) async fn may_see_metrics(parts: &mut Parts, status: &Arc<Status>) -> Answer<()> {
-    let Some(sources) = status.sources.get() else { return Ok(()) };
-    let is_from_here = caller::is_from_here(parts);
-    let must_log_in = if is_from_here { sources.logins_only } else { sources.remote_logins_only };
-    if !must_log_in {
+pub(super) async fn authorize_metrics(
+    parts: &mut Parts,
+    status: &Arc<ServerStatus>,
+) -> ApiResult<()> {
+    let Some(sources) = status.services.get() else { return Ok(()) };
+    let is_local = caller::is_local_request(parts);
+    let auth_required =
+        if is_local { sources.local_auth_required } else { sources.remote_auth_required };
+    if !auth_required {
         return Ok(());
     }
-    Caller::from_request_parts(parts, status).await?.may_look("metrics").map(|_| ())
+    ApiContext::from_request_parts(parts, status).await?.require_describe("metrics").map(|_| ())
 }
 
 /// Where nothing is.
-pub(super) async fn not_found(uri: Uri) -> Failure {
-    Failure::new(Code::NotFound, format!("there is nothing at {}", uri.path()))
+pub(super) async fn not_found(uri: Uri) -> HttpError {
+    HttpError::new(Code::NotFound, format!("there is nothing at {}", uri.path()))
 }
 
 /// Where something is, but cannot be asked so.
-pub(super) async fn no_such_method(uri: Uri) -> Failure {
+pub(super) async fn method_not_allowed(uri: Uri) -> HttpError {
     let text = format!("{} is not asked with this method", uri.path());
-    Failure::new(Code::NoSuchMethod, text).hint("GET /api/v1/openapi.json lists what there is")
+    HttpError::new(Code::MethodNotAllowed, text)
+        .hint("GET /api/v1/openapi.json lists what there is")
 }

@@ -5,12 +5,12 @@
 
 use std::sync::atomic::Ordering;
 
-use broker::{Ends, Lag, Lags, Overview};
-use driver::{Ending, Fate, Ground, Login, Promise, ProtocolTotals};
+use broker::{ConsumerLag, ConsumerLags, LogBounds, TenantStats};
+use driver::{CloseLabel, GuaranteeLabel, LoginLabel, OutcomeLabel, ProtocolTotals, ReasonLabel};
 
 use super::metrics::seconds_behind;
 use super::page::Page;
-use super::{Sources, Status};
+use super::{ServerStatus, Services};
 use crate::process;
 
 /// Groups with their partitions that a page names.
@@ -25,7 +25,7 @@ struct System {
     /// The protocol whose clients its numbers are about.
     protocol: &'static str,
     /// The boards whose names are here.
-    boards: &'static str,
+    dashboards: &'static str,
     /// Labels that its boards choose by.
     common: &'static [(&'static str, &'static str)],
     rows: &'static [Row],
@@ -35,70 +35,78 @@ struct System {
 struct Row {
     name: &'static str,
     /// What it is here.
-    about: &'static str,
-    is: Is,
+    description: &'static str,
+    mapping: Mapping,
 }
 
-enum Is {
-    Counter(fn(&Facts<'_>) -> u64),
-    Gauge(fn(&Facts<'_>) -> u64),
+enum Mapping {
+    Counter(fn(&MetricsSnapshot<'_>) -> u64),
+    Gauge(fn(&MetricsSnapshot<'_>) -> u64),
     /// Samples with labels of their own.
-    Samples(fn(&Facts<'_>, &str, &mut Page)),
+    Samples(fn(&MetricsSnapshot<'_>, &str, &mut Page)),
     /// There is nothing like it.
     Absent,
 }
 
-const fn counter(name: &'static str, about: &'static str, read: fn(&Facts<'_>) -> u64) -> Row {
-    Row { name, about, is: Is::Counter(read) }
+const fn counter(
+    name: &'static str,
+    description: &'static str,
+    read: fn(&MetricsSnapshot<'_>) -> u64,
+) -> Row {
+    Row { name, description, mapping: Mapping::Counter(read) }
 }
 
-const fn gauge(name: &'static str, about: &'static str, read: fn(&Facts<'_>) -> u64) -> Row {
-    Row { name, about, is: Is::Gauge(read) }
+const fn gauge(
+    name: &'static str,
+    description: &'static str,
+    read: fn(&MetricsSnapshot<'_>) -> u64,
+) -> Row {
+    Row { name, description, mapping: Mapping::Gauge(read) }
 }
 
 const fn samples(
     name: &'static str,
-    about: &'static str,
-    write: fn(&Facts<'_>, &str, &mut Page),
+    description: &'static str,
+    write: fn(&MetricsSnapshot<'_>, &str, &mut Page),
 ) -> Row {
-    Row { name, about, is: Is::Samples(write) }
+    Row { name, description, mapping: Mapping::Samples(write) }
 }
 
-const fn absent(name: &'static str, about: &'static str) -> Row {
-    Row { name, about, is: Is::Absent }
+const fn absent(name: &'static str, description: &'static str) -> Row {
+    Row { name, description, mapping: Mapping::Absent }
 }
 
 /// What the rows read, put together once for a page.
-struct Facts<'a> {
+struct MetricsSnapshot<'a> {
     version: &'static str,
-    sources: &'a Sources,
+    services: &'a Services,
     /// Of the system's protocol.
     totals: &'a ProtocolTotals,
     /// Of all tenants.
-    all: Overview,
+    all: TenantStats,
     /// Of the first tenant, as are the ends: these boards know no others.
-    lags: Lags,
-    ends: Vec<Ends>,
+    lags: ConsumerLags,
+    ends: Vec<LogBounds>,
 }
 
-impl<'a> Facts<'a> {
+impl<'a> MetricsSnapshot<'a> {
     /// `None`: the system's protocol is not spoken here.
-    fn new(status: &Status, sources: &'a Sources, system: &System) -> Option<Self> {
-        let place = sources.protocols.iter().position(|protocol| *protocol == system.protocol)?;
+    fn new(status: &ServerStatus, services: &'a Services, system: &System) -> Option<Self> {
+        let index = services.protocols.iter().position(|protocol| *protocol == system.protocol)?;
         Some(Self {
             version: status.version,
-            sources,
-            totals: sources.counters.protocols.get(place)?,
-            all: sources.tenants.overview(0),
-            lags: sources.broker.lags(LAGS),
-            ends: sources.broker.ends(PARTITIONS),
+            services,
+            totals: services.counters.protocols.get(index)?,
+            all: services.tenants.overview(0),
+            lags: services.broker.consumer_lags(LAGS),
+            ends: services.broker.log_bounds(PARTITIONS),
         })
     }
 }
 
-impl Facts<'_> {
+impl MetricsSnapshot<'_> {
     fn published(&self) -> u64 {
-        Promise::ALL.iter().map(|(promise, _)| self.totals.published(*promise)).sum()
+        GuaranteeLabel::ALL.iter().map(|(promise, _)| self.totals.published(*promise)).sum()
     }
 
     fn closed(&self) -> u64 {
@@ -106,24 +114,24 @@ impl Facts<'_> {
     }
 
     fn connections(&self) -> u64 {
-        self.sources.counters.protocols.iter().map(ProtocolTotals::open).sum()
+        self.services.counters.protocols.iter().map(ProtocolTotals::open).sum()
     }
 
     fn logins(&self) -> u64 {
-        Login::ALL.iter().map(|(login, _)| self.totals.logins(*login)).sum()
+        LoginLabel::ALL.iter().map(|(login, _)| self.totals.logins(*login)).sum()
     }
 
-    fn refused(&self) -> u64 {
-        Ground::ALL.iter().map(|(ground, _)| self.totals.refused(*ground)).sum()
+    fn rejected(&self) -> u64 {
+        ReasonLabel::ALL.iter().map(|(ground, _)| self.totals.rejected(*ground)).sum()
     }
 
     /// Sessions without a connection.
-    fn away(&self) -> u64 {
+    fn offline_sessions(&self) -> u64 {
         self.all.stats.sessions.saturating_sub(self.totals.open())
     }
 
     fn uptime(&self) -> u64 {
-        self.sources.watch.uptime().as_secs()
+        self.services.monitor.uptime().as_secs()
     }
 }
 
@@ -135,7 +143,7 @@ const SYSTEMS: &[System] = &[
     System {
         name: "rabbitmq",
         protocol: "amqp",
-        boards: "RabbitMQ-Overview",
+        dashboards: "RabbitMQ-Overview",
         common: &[
             ("rabbitmq_cluster", "robust"),
             ("rabbitmq_node", "robust"),
@@ -146,21 +154,21 @@ const SYSTEMS: &[System] = &[
     System {
         name: "kafka-lag",
         protocol: "kafka",
-        boards: "Kafka Exporter Overview and Kafka Lag Exporter",
+        dashboards: "Kafka Exporter Overview and Kafka Lag Exporter",
         common: &[("cluster_name", "robust"), ("namespace", "default")],
         rows: KAFKA_LAG,
     },
     System {
         name: "mosquitto",
         protocol: "mqtt",
-        boards: "boards for the Mosquitto exporter, which names metrics after `$SYS` topics",
+        dashboards: "boards for the Mosquitto exporter, which names metrics after `$SYS` topics",
         common: &[],
         rows: MOSQUITTO,
     },
     System {
         name: "emqx",
         protocol: "mqtt",
-        boards: "EMQX; its variable `cluster` is a label of the scrape configuration",
+        dashboards: "EMQX; its variable `cluster` is a label of the scrape configuration",
         common: &[],
         rows: EMQX,
     },
@@ -177,15 +185,15 @@ const RABBITMQ: &[Row] = &[
             page.sample(name, &[("rabbitmq_cluster_permanent_id", "robust")], 1);
         },
     ),
-    samples("rabbitmq_build_info", "1, with the version", |facts, name, page| {
-        page.sample(name, &[("rabbitmq_version", facts.version)], 1);
+    samples("rabbitmq_build_info", "1, with the version", |snapshot, name, page| {
+        page.sample(name, &[("rabbitmq_version", snapshot.version)], 1);
     }),
     gauge("rabbitmq_queue_messages_ready", "ready messages of all queues", |f| f.all.ready),
     gauge("rabbitmq_queue_messages_unacked", "messages that were handed out", |f| f.all.pending),
     gauge("rabbitmq_queues", "queues", |f| f.all.stats.queues),
-    counter("rabbitmq_queues_declared_total", "queues made", |f| f.all.stats.queues_made),
-    counter("rabbitmq_queues_created_total", "queues made", |f| f.all.stats.queues_made),
-    counter("rabbitmq_queues_deleted_total", "queues removed", |f| f.all.stats.queues_removed),
+    counter("rabbitmq_queues_declared_total", "queues made", |f| f.all.stats.queues_created),
+    counter("rabbitmq_queues_created_total", "queues made", |f| f.all.stats.queues_created),
+    counter("rabbitmq_queues_deleted_total", "queues removed", |f| f.all.stats.queues_deleted),
     gauge("rabbitmq_connections", "open AMQP connections", |f| f.totals.open()),
     counter("rabbitmq_connections_opened_total", "AMQP connections taken in", |f| {
         read(&f.totals.connections_accepted)
@@ -199,41 +207,41 @@ const RABBITMQ: &[Row] = &[
     counter(
         "rabbitmq_channel_messages_confirmed_total",
         "publishes from AMQP that were answered: with a confirm, or because they are persistent",
-        |f| read(&f.totals.answered_publishes),
+        |f| read(&f.totals.publishes_acked),
     ),
     absent("rabbitmq_channel_messages_unconfirmed", "what waits is not counted by protocol"),
     absent("rabbitmq_channel_messages_unroutable_dropped_total", "nobody asks who was matched"),
     counter(
         "rabbitmq_channel_messages_unroutable_returned_total",
         "conditional publishes that matched nobody",
-        |f| f.totals.refused(Ground::Unmatched),
+        |f| f.totals.rejected(ReasonLabel::Unmatched),
     ),
     absent("rabbitmq_queue_messages_published_total", "messages are not counted queue by queue"),
     counter(
         "rabbitmq_channel_messages_delivered_total",
         "deliveries without acknowledgement",
-        |f| read(&f.totals.deliveries).saturating_sub(read(&f.totals.deliveries_to_settle)),
+        |f| read(&f.totals.deliveries).saturating_sub(read(&f.totals.deliveries_manual_ack)),
     ),
     counter("rabbitmq_channel_messages_delivered_ack_total", "deliveries to acknowledge", |f| {
-        read(&f.totals.deliveries_to_settle)
+        read(&f.totals.deliveries_manual_ack)
     }),
     counter("rabbitmq_channel_messages_redelivered_total", "deliveries again", |f| {
         read(&f.totals.redeliveries)
     }),
     counter("rabbitmq_channel_messages_acked_total", "deliveries acknowledged", |f| {
-        f.totals.settled(Fate::Acknowledged)
+        f.totals.settled(OutcomeLabel::Acknowledged)
     }),
     counter("rabbitmq_channel_get_total", "messages pulled and settled at once", |f| {
         read(&f.totals.pulled)
     }),
     counter("rabbitmq_channel_get_ack_total", "messages pulled, to acknowledge", |f| {
-        read(&f.totals.pulled_to_settle)
+        read(&f.totals.pulls_manual_ack)
     }),
     counter("rabbitmq_channel_get_empty_total", "pulls of empty queues", |f| {
         read(&f.totals.empty_pulls)
     }),
     gauge("rabbitmq_resident_memory_limit_bytes", "the memory budget", |f| {
-        f.sources.budget.limit()
+        f.services.budget.limit()
     }),
     gauge("rabbitmq_process_resident_memory_bytes", "resident memory", |_| {
         process::resident_bytes()
@@ -241,7 +249,7 @@ const RABBITMQ: &[Row] = &[
     gauge(
         "rabbitmq_disk_space_available_bytes",
         "free space on the disk of the data folder",
-        |f| f.sources.watch.disk().0,
+        |f| f.services.monitor.disk().0,
     ),
     gauge("rabbitmq_process_max_fds", "how many files may be open", |_| process::open_files_max()),
     gauge("rabbitmq_process_open_fds", "open files", |_| process::open_files()),
@@ -252,12 +260,12 @@ const RABBITMQ: &[Row] = &[
 ];
 
 fn each_lag(
-    facts: &Facts<'_>,
+    snapshot: &MetricsSnapshot<'_>,
     name: &str,
     page: &mut Page,
-    (group, read): (&str, fn(&Lag) -> Option<f64>),
+    (group, read): (&str, fn(&ConsumerLag) -> Option<f64>),
 ) {
-    for lag in &facts.lags.worst {
+    for lag in &snapshot.lags.largest {
         let Some(value) = read(lag) else { continue };
         let id = String::from_utf8_lossy(&lag.group);
         let topic = String::from_utf8_lossy(&lag.stream);
@@ -267,9 +275,14 @@ fn each_lag(
 }
 
 /// The highest value of each group.
-fn each_group(facts: &Facts<'_>, name: &str, page: &mut Page, read: fn(&Lag) -> Option<f64>) {
+fn each_group(
+    snapshot: &MetricsSnapshot<'_>,
+    name: &str,
+    page: &mut Page,
+    read: fn(&ConsumerLag) -> Option<f64>,
+) {
     let mut groups = std::collections::BTreeMap::new();
-    for lag in &facts.lags.worst {
+    for lag in &snapshot.lags.largest {
         if let Some(value) = read(lag) {
             let highest = groups.entry(&lag.group).or_insert(value);
             *highest = value.max(*highest);
@@ -280,21 +293,21 @@ fn each_group(facts: &Facts<'_>, name: &str, page: &mut Page, read: fn(&Lag) -> 
     }
 }
 
-fn each_end(facts: &Facts<'_>, name: &str, page: &mut Page) {
-    for ends in &facts.ends {
+fn each_end(snapshot: &MetricsSnapshot<'_>, name: &str, page: &mut Page) {
+    for ends in &snapshot.ends {
         let topic = String::from_utf8_lossy(&ends.stream);
         let partition = ends.partition.to_string();
-        page.sample(name, &[("topic", &topic), ("partition", &partition)], ends.end);
+        page.sample(name, &[("topic", &topic), ("partition", &partition)], ends.end_offset);
     }
 }
 
 #[expect(clippy::cast_precision_loss, reason = "a board shows no more digits")]
-fn records(lag: &Lag) -> Option<f64> {
+fn records(lag: &ConsumerLag) -> Option<f64> {
     Some(lag.records() as f64)
 }
 
 #[expect(clippy::cast_precision_loss, reason = "a board shows no more digits")]
-fn position(lag: &Lag) -> Option<f64> {
+fn position(lag: &ConsumerLag) -> Option<f64> {
     Some(lag.position as f64)
 }
 
@@ -306,9 +319,9 @@ const KAFKA_LAG: &[Row] = &[
         each_lag(f, name, page, ("consumergroup", position));
     }),
     samples("kafka_topic_partition_current_offset", "the end of 300 partitions", each_end),
-    samples("kafka_topic_partitions", "partitions of their streams", |facts, name, page| {
+    samples("kafka_topic_partitions", "partitions of their streams", |snapshot, name, page| {
         let mut streams = std::collections::BTreeMap::new();
-        for ends in &facts.ends {
+        for ends in &snapshot.ends {
             *streams.entry(&ends.stream).or_insert(0) += 1;
         }
         for (stream, partitions) in streams {
@@ -341,8 +354,8 @@ const KAFKA_LAG: &[Row] = &[
 const MOSQUITTO: &[Row] = &[
     gauge("broker_clients_connected", "open MQTT connections", |f| f.totals.open()),
     gauge("broker_clients_active", "the same", |f| f.totals.open()),
-    gauge("broker_clients_disconnected", "sessions without a connection", |f| f.away()),
-    gauge("broker_clients_inactive", "the same", |f| f.away()),
+    gauge("broker_clients_disconnected", "sessions without a connection", |f| f.offline_sessions()),
+    gauge("broker_clients_inactive", "the same", |f| f.offline_sessions()),
     gauge("broker_clients_total", "sessions", |f| f.all.stats.sessions.max(f.totals.open())),
     absent(
         "broker_clients_maximum",
@@ -368,14 +381,14 @@ const MOSQUITTO: &[Row] = &[
     counter("broker_bytes_received", "bytes from MQTT clients", |f| read(&f.totals.received_bytes)),
     counter("broker_bytes_sent", "bytes to MQTT clients", |f| read(&f.totals.sent_bytes)),
     gauge("broker_messages_stored", "last values, and messages in queues", |f| {
-        f.all.stats.last_values + f.all.ready + f.all.pending
+        f.all.stats.retained_messages + f.all.ready + f.all.pending
     }),
     gauge("broker_store_messages_count", "the same", |f| {
-        f.all.stats.last_values + f.all.ready + f.all.pending
+        f.all.stats.retained_messages + f.all.ready + f.all.pending
     }),
     absent("broker_store_messages_bytes", "see `robust_memory_used_bytes` and `robust_storage_*`"),
     absent("broker_messages_inflight", "what waits is not counted by protocol"),
-    gauge("broker_retained_messages_count", "last values", |f| f.all.stats.last_values),
+    gauge("broker_retained_messages_count", "last values", |f| f.all.stats.retained_messages),
     gauge("broker_subscriptions_count", "subscriptions of all protocols, and bindings", |f| {
         f.all.stats.subscriptions
     }),
@@ -413,13 +426,13 @@ const EMQX: &[Row] = &[
     counter("emqx_packets_connect", "logins", |f| f.logins()),
     counter("emqx_packets_connack_sent", "logins", |f| f.logins()),
     counter("emqx_packets_connack_error", "logins that failed", |f| {
-        f.totals.logins(Login::Refused) + f.totals.logins(Login::Unavailable)
+        f.totals.logins(LoginLabel::Rejected) + f.totals.logins(LoginLabel::Unavailable)
     }),
     counter("emqx_packets_connack_auth_error", "logins refused", |f| {
-        f.totals.logins(Login::Refused)
+        f.totals.logins(LoginLabel::Rejected)
     }),
     counter("emqx_packets_disconnect_received", "connections that clients ended in order", |f| {
-        f.totals.ended(Ending::Done)
+        f.totals.closed(CloseLabel::Done)
     }),
     absent("emqx_packets_disconnect_sent", "see `robust_connections_ended_total`, by reason"),
     counter("emqx_packets_publish_sent", "deliveries to MQTT", |f| read(&f.totals.deliveries)),
@@ -427,9 +440,9 @@ const EMQX: &[Row] = &[
     counter("emqx_packets_publish_dropped", "deliveries dropped", |f| {
         read(&f.totals.dropped_deliveries)
     }),
-    counter("emqx_packets_publish_error", "requests refused", |f| f.refused()),
+    counter("emqx_packets_publish_error", "requests refused", |f| f.rejected()),
     counter("emqx_packets_publish_auth_error", "requests refused for a missing right", |f| {
-        f.totals.refused(Ground::NotAllowed)
+        f.totals.rejected(ReasonLabel::PermissionDenied)
     }),
     counter("emqx_packets_subscribe_received", "subscriptions", |f| read(&f.totals.subscribes)),
     counter("emqx_packets_suback_sent", "subscriptions", |f| read(&f.totals.subscribes)),
@@ -443,13 +456,13 @@ const EMQX: &[Row] = &[
     counter("emqx_messages_sent", "deliveries to MQTT", |f| read(&f.totals.deliveries)),
     counter("emqx_messages_dropped", "deliveries dropped", |f| read(&f.totals.dropped_deliveries)),
     counter("emqx_messages_qos0_received", "messages from MQTT with QoS 0", |f| {
-        f.totals.published(Promise::AtMostOnce)
+        f.totals.published(GuaranteeLabel::AtMostOnce)
     }),
     counter("emqx_messages_qos1_received", "the same with QoS 1", |f| {
-        f.totals.published(Promise::AtLeastOnce)
+        f.totals.published(GuaranteeLabel::AtLeastOnce)
     }),
     counter("emqx_messages_qos2_received", "the same with QoS 2", |f| {
-        f.totals.published(Promise::ExactlyOnce)
+        f.totals.published(GuaranteeLabel::ExactlyOnce)
     }),
     counter("emqx_bytes_received", "bytes from MQTT clients", |f| read(&f.totals.received_bytes)),
     counter("emqx_bytes_sent", "bytes to MQTT clients", |f| read(&f.totals.sent_bytes)),
@@ -462,22 +475,22 @@ const EMQX: &[Row] = &[
 ];
 
 /// The page under the names of a system; `None` if there is no such one.
-pub(super) fn page(status: &Status, system: &str) -> Option<String> {
+pub(super) fn page(status: &ServerStatus, system: &str) -> Option<String> {
     let system = SYSTEMS.iter().find(|known| known.name == system)?;
     let common = system.common.iter().map(|(label, text)| (*label, (*text).to_owned()));
     let mut page = Page::new("", common.collect());
-    page.comment(&format!("For {}.", system.boards));
-    let Some(sources) = status.sources.get() else { return Some(page.into_text()) };
-    let facts = Facts::new(status, sources, system)?;
-    for Row { name, about, is } in system.rows {
-        match is {
-            Is::Counter(read) => page.single(name, "counter", about, read(&facts)),
-            Is::Gauge(read) => page.single(name, "gauge", about, read(&facts)),
-            Is::Samples(write) => {
-                page.family(name, "gauge", about);
-                write(&facts, name, &mut page);
+    page.comment(&format!("For {}.", system.dashboards));
+    let Some(services) = status.services.get() else { return Some(page.into_text()) };
+    let snapshot = MetricsSnapshot::new(status, services, system)?;
+    for Row { name, description, mapping } in system.rows {
+        match mapping {
+            Mapping::Counter(read) => page.single(name, "counter", description, read(&snapshot)),
+            Mapping::Gauge(read) => page.single(name, "gauge", description, read(&snapshot)),
+            Mapping::Samples(write) => {
+                page.family(name, "gauge", description);
+                write(&snapshot, name, &mut page);
             }
-            Is::Absent => page.comment(&format!("{name} is not here: {about}.")),
+            Mapping::Absent => page.comment(&format!("{name} is not here: {description}.")),
         }
     }
     Some(page.into_text())
@@ -508,21 +521,22 @@ pub(super) const SYS_TOPICS: &[&str] = &[
 ];
 
 /// The number of a `$SYS` topic.
-fn sys_row(topic: &str) -> Option<fn(&Facts<'_>) -> u64> {
+fn sys_row(topic: &str) -> Option<fn(&MetricsSnapshot<'_>) -> u64> {
     let name = topic.strip_prefix("$SYS/")?.replace(['/', ' '], "_");
-    match MOSQUITTO.iter().find(|row| row.name == name)?.is {
-        Is::Counter(read) | Is::Gauge(read) => Some(read),
-        Is::Samples(_) | Is::Absent => None,
+    match MOSQUITTO.iter().find(|row| row.name == name)?.mapping {
+        Mapping::Counter(read) | Mapping::Gauge(read) => Some(read),
+        Mapping::Samples(_) | Mapping::Absent => None,
     }
 }
 
 /// The `$SYS` topics with their numbers.
-pub(super) fn sys_topics(status: &Status, sources: &Sources) -> Vec<(&'static str, u64)> {
+pub(super) fn sys_topics(status: &ServerStatus, services: &Services) -> Vec<(&'static str, u64)> {
     let system = SYSTEMS.iter().find(|system| system.name == "mosquitto");
-    let Some(facts) = system.and_then(|system| Facts::new(status, sources, system)) else {
+    let Some(snapshot) = system.and_then(|system| MetricsSnapshot::new(status, services, system))
+    else {
         return Vec::new();
     };
-    SYS_TOPICS.iter().filter_map(|topic| Some((*topic, sys_row(topic)?(&facts)))).collect()
+    SYS_TOPICS.iter().filter_map(|topic| Some((*topic, sys_row(topic)?(&snapshot)))).collect()
 }
 
 /// What is said to someone who asks for a system that is not there.
@@ -544,12 +558,13 @@ mod tests {
              names that boards made for another system ask for. What has no\ncounterpart says why. \
              Generated from `crates/server/src/http/compat.rs`.\n",
         );
-        for System { name, boards, rows, .. } in SYSTEMS {
+        for System { name, dashboards, rows, .. } in SYSTEMS {
             // Writing to a string does not fail.
-            let _ = write!(page, "\n## {name}\n\nFor {boards}.\n\n| name | here |\n|---|---|\n");
-            for Row { name, about, is } in *rows {
-                let missing = if let Is::Absent = is { "not there: " } else { "" };
-                let _ = writeln!(page, "| `{name}` | {missing}{about} |");
+            let _ =
+                write!(page, "\n## {name}\n\nFor {dashboards}.\n\n| name | here |\n|---|---|\n");
+            for Row { name, description, mapping } in *rows {
+                let missing = if let Mapping::Absent = mapping { "not there: " } else { "" };
+                let _ = writeln!(page, "| `{name}` | {missing}{description} |");
             }
         }
         page
@@ -557,13 +572,13 @@ mod tests {
 
     #[test]
     fn each_name_that_a_board_asks_for_is_known() {
-        let boards = [
+        let dashboards = [
             ("rabbitmq", include_str!("../../testdata/boards/rabbitmq.txt")),
             ("kafka-lag", include_str!("../../testdata/boards/kafka-lag.txt")),
             ("mosquitto", include_str!("../../testdata/boards/mosquitto.txt")),
             ("emqx", include_str!("../../testdata/boards/emqx.txt")),
         ];
-        for (system, names) in boards {
+        for (system, names) in dashboards {
             let rows = SYSTEMS.iter().find(|known| known.name == system).expect("known").rows;
             let names: Vec<_> = names.lines().filter(|line| !line.starts_with('#')).collect();
             assert!(names.len() > 10, "{system}");

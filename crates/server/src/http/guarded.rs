@@ -21,8 +21,8 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, Sleep};
 
-use super::stream::Stream;
-use crate::tls::Keyring;
+use super::stream::HttpStream;
+use crate::tls::CertificateStore;
 
 /// Most connections to one address.
 const CONNECTIONS: usize = 64;
@@ -34,123 +34,123 @@ const REQUEST_BYTES: usize = 2 * 1024 * 1024;
 const REQUEST_TIME: Duration = Duration::from_secs(30);
 
 /// How long to wait after the system refused to give a connection.
-const REST: Duration = Duration::from_millis(100);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// A listener with limits.
 #[derive(Debug)]
-pub(super) struct Guarded {
+pub(super) struct LimitedListener {
     listener: TcpListener,
-    keyring: Option<Arc<Keyring>>,
-    places: Arc<Places>,
+    certificates: Option<Arc<CertificateStore>>,
+    slots: Arc<ConnectionSlots>,
 }
 
 /// The connections that there are.
 #[derive(Debug, Default)]
-struct Places(Mutex<Taken>);
+struct ConnectionSlots(Mutex<SlotTable>);
 
 #[derive(Debug, Default)]
-struct Taken {
+struct SlotTable {
     next: u64,
-    by_number: BTreeMap<u64, Place>,
+    by_number: BTreeMap<u64, Slot>,
 }
 
 #[derive(Debug)]
-struct Place<Socket = std::net::TcpStream> {
+struct Slot<Socket = std::net::TcpStream> {
     peer: IpAddr,
     /// When it was last answered, or came.
-    answered: Instant,
+    last_response: Instant,
     /// Something was asked since.
-    asks: bool,
+    is_busy: bool,
     /// The connection's socket, to end it from here.
     socket: Socket,
 }
 
-impl Places {
-    fn lock(&self) -> MutexGuard<'_, Taken> {
+impl ConnectionSlots {
+    fn lock(&self) -> MutexGuard<'_, SlotTable> {
         self.0.lock().expect("no panic under this lock")
     }
 
     /// A place for a connection, if need be another one's; an error if all are needed more.
-    fn take(self: &Arc<Self>, stream: &TcpStream, peer: IpAddr) -> io::Result<Seat> {
+    fn acquire(self: &Arc<Self>, stream: &TcpStream, peer: IpAddr) -> io::Result<SlotPermit> {
         let socket = stream.as_fd().try_clone_to_owned()?.into();
-        let mut taken = self.lock();
-        if taken.by_number.len() >= CONNECTIONS {
-            let place = dispensable(&taken.by_number, peer)
-                .and_then(|number| taken.by_number.remove(&number))
+        let mut table = self.lock();
+        if table.by_number.len() >= CONNECTIONS {
+            let slot = eviction_candidate(&table.by_number, peer)
+                .and_then(|number| table.by_number.remove(&number))
                 .ok_or_else(|| {
                     io::Error::other("all connections of this peer are being answered")
                 })?;
             // Where that fails the connection has ended.
-            let _ = place.socket.shutdown(Shutdown::Both);
+            let _ = slot.socket.shutdown(Shutdown::Both);
         }
-        let number = taken.next;
-        taken.next += 1;
-        let place = Place { peer, answered: Instant::now(), asks: false, socket };
-        taken.by_number.insert(number, place);
-        Ok(Seat { number, places: self.clone() })
+        let number = table.next;
+        table.next += 1;
+        let slot = Slot { peer, last_response: Instant::now(), is_busy: false, socket };
+        table.by_number.insert(number, slot);
+        Ok(SlotPermit { number, slots: self.clone() })
     }
 }
 
 /// The connection that is ended for one of `newcomer`: of the peer that has most, one that asks nothing
 /// if there is one, and the one that was not answered for longest.
-fn dispensable<T>(places: &BTreeMap<u64, Place<T>>, newcomer: IpAddr) -> Option<u64> {
-    let of = |peer| places.values().filter(|place| place.peer == peer).count();
-    let (number, loser) = places
+fn eviction_candidate<T>(slots: &BTreeMap<u64, Slot<T>>, newcomer: IpAddr) -> Option<u64> {
+    let of = |peer| slots.values().filter(|slot| slot.peer == peer).count();
+    let (number, candidate) = slots
         .iter()
-        .max_by_key(|(_, place)| (of(place.peer), !place.asks, Reverse(place.answered)))?;
-    (!loser.asks || loser.peer != newcomer).then_some(*number)
+        .max_by_key(|(_, slot)| (of(slot.peer), !slot.is_busy, Reverse(slot.last_response)))?;
+    (!candidate.is_busy || candidate.peer != newcomer).then_some(*number)
 }
 
 /// The place of one connection, free again when this is dropped.
-struct Seat {
+struct SlotPermit {
     number: u64,
-    places: Arc<Places>,
+    slots: Arc<ConnectionSlots>,
 }
 
-impl Seat {
-    fn asks(&self) {
-        if let Some(place) = self.places.lock().by_number.get_mut(&self.number) {
-            place.asks = true;
+impl SlotPermit {
+    fn on_request(&self) {
+        if let Some(slot) = self.slots.lock().by_number.get_mut(&self.number) {
+            slot.is_busy = true;
         }
     }
 
-    fn answered(&self, now: Instant) {
-        if let Some(place) = self.places.lock().by_number.get_mut(&self.number) {
-            place.answered = now;
-            place.asks = false;
+    fn on_response(&self, now: Instant) {
+        if let Some(slot) = self.slots.lock().by_number.get_mut(&self.number) {
+            slot.last_response = now;
+            slot.is_busy = false;
         }
     }
 }
 
-impl Drop for Seat {
+impl Drop for SlotPermit {
     fn drop(&mut self) {
-        self.places.lock().by_number.remove(&self.number);
+        self.slots.lock().by_number.remove(&self.number);
     }
 }
 
-impl Guarded {
-    pub(super) fn new(listener: TcpListener, keyring: Option<Arc<Keyring>>) -> Self {
-        Self { listener, keyring, places: Arc::default() }
+impl LimitedListener {
+    pub(super) fn new(listener: TcpListener, certificates: Option<Arc<CertificateStore>>) -> Self {
+        Self { listener, certificates, slots: Arc::default() }
     }
 }
 
-impl Listener for Guarded {
-    type Io = Limited;
+impl Listener for LimitedListener {
+    type Io = LimitedStream;
     type Addr = SocketAddr;
 
-    async fn accept(&mut self) -> (Limited, SocketAddr) {
+    async fn accept(&mut self) -> (LimitedStream, SocketAddr) {
         loop {
             match self.listener.accept().await {
-                Ok((stream, peer)) => match self.places.take(&stream, peer.ip().to_canonical()) {
-                    Ok(seat) => {
-                        let stream = Stream::new(stream, self.keyring.as_ref());
-                        return (Limited::new(stream, seat), peer);
+                Ok((stream, peer)) => match self.slots.acquire(&stream, peer.ip().to_canonical()) {
+                    Ok(permit) => {
+                        let stream = HttpStream::new(stream, self.certificates.as_ref());
+                        return (LimitedStream::new(stream, permit), peer);
                     }
                     Err(error) => tracing::debug!(%error, "HTTP cannot keep a connection"),
                 },
                 Err(error) => {
                     tracing::debug!(%error, "HTTP cannot take a connection");
-                    tokio::time::sleep(REST).await;
+                    tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                 }
             }
         }
@@ -168,44 +168,44 @@ pub(super) struct Peer {
     pub(super) encrypted: bool,
 }
 
-impl Connected<IncomingStream<'_, Guarded>> for Peer {
-    fn connect_info(stream: IncomingStream<'_, Guarded>) -> Self {
+impl Connected<IncomingStream<'_, LimitedListener>> for Peer {
+    fn connect_info(stream: IncomingStream<'_, LimitedListener>) -> Self {
         let encrypted = stream.io().stream.is_encrypted();
         Self { address: *stream.remote_addr(), encrypted }
     }
 }
 
 /// A connection with limits.
-pub(super) struct Limited {
-    stream: Stream,
+pub(super) struct LimitedStream {
+    stream: HttpStream,
     deadline: Pin<Box<Sleep>>,
-    taken: usize,
-    seat: Seat,
+    request_bytes: usize,
+    permit: SlotPermit,
 }
 
-impl Limited {
-    fn new(stream: Stream, seat: Seat) -> Self {
+impl LimitedStream {
+    fn new(stream: HttpStream, permit: SlotPermit) -> Self {
         let deadline = Box::pin(tokio::time::sleep(REQUEST_TIME));
-        Self { stream, deadline, taken: 0, seat }
+        Self { stream, deadline, request_bytes: 0, permit }
     }
 }
 
-impl AsyncRead for Limited {
+impl AsyncRead for LimitedStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if self.taken > REQUEST_BYTES {
+        if self.request_bytes > REQUEST_BYTES {
             return Poll::Ready(Err(io::Error::other("the request is too long")));
         }
         let before = buffer.filled().len();
         let outcome = Pin::new(&mut self.stream).poll_read(context, buffer);
         let read = buffer.filled().len() - before;
-        if self.taken == 0 && read > 0 {
-            self.seat.asks();
+        if self.request_bytes == 0 && read > 0 {
+            self.permit.on_request();
         }
-        self.taken += read;
+        self.request_bytes += read;
         if outcome.is_pending() && self.deadline.as_mut().poll(context).is_ready() {
             return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
         }
@@ -213,7 +213,7 @@ impl AsyncRead for Limited {
     }
 }
 
-impl AsyncWrite for Limited {
+impl AsyncWrite for LimitedStream {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -222,9 +222,9 @@ impl AsyncWrite for Limited {
         let outcome = Pin::new(&mut self.stream).poll_write(context, bytes);
         if outcome.is_ready() {
             let now = Instant::now();
-            self.taken = 0;
+            self.request_bytes = 0;
             self.deadline.as_mut().reset(now + REQUEST_TIME);
-            self.seat.answered(now);
+            self.permit.on_response(now);
         } else if self.deadline.as_mut().poll(context).is_ready() {
             return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
         }
@@ -249,34 +249,34 @@ mod tests {
     }
 
     /// Peer, seconds until the last answer, whether it asks something.
-    fn places(all: &[(&str, u64, bool)]) -> BTreeMap<u64, Place<()>> {
+    fn slots(all: &[(&str, u64, bool)]) -> BTreeMap<u64, Slot<()>> {
         let began = Instant::now();
-        let place = |&(peer, seconds, asks): &(&str, _, _)| Place {
+        let slot = |&(peer, seconds, is_busy): &(&str, _, _)| Slot {
             peer: address(peer),
-            answered: began + Duration::from_secs(seconds),
-            asks,
+            last_response: began + Duration::from_secs(seconds),
+            is_busy,
             socket: (),
         };
-        (0..).zip(all.iter().map(place)).collect()
+        (0..).zip(all.iter().map(slot)).collect()
     }
 
     #[test]
     fn who_has_most_connections_gives_up_the_one_that_is_silent_for_longest() {
         let (probe, browser) = (("10.0.0.1", 0, false), "10.0.0.2");
         let newcomer = address("10.0.0.3");
-        assert_eq!(dispensable(&places(&[probe, (browser, 5, false)]), newcomer), Some(0));
+        assert_eq!(eviction_candidate(&slots(&[probe, (browser, 5, false)]), newcomer), Some(0));
         let crowd = [probe, (browser, 5, false), (browser, 3, false)];
-        assert_eq!(dispensable(&places(&crowd), newcomer), Some(2));
-        assert_eq!(dispensable::<()>(&BTreeMap::new(), newcomer), None);
+        assert_eq!(eviction_candidate(&slots(&crowd), newcomer), Some(2));
+        assert_eq!(eviction_candidate::<()>(&BTreeMap::new(), newcomer), None);
     }
 
     #[test]
     fn nobody_cuts_own_requests_short() {
         let (probe, proxy) = (("10.0.0.1", 0, true), "10.0.0.2");
-        let busy = places(&[probe, (proxy, 5, true), (proxy, 3, true)]);
-        assert_eq!(dispensable(&busy, address(proxy)), None);
-        assert_eq!(dispensable(&busy, address("10.0.0.3")), Some(2));
-        let one_rests = places(&[probe, (proxy, 5, false), (proxy, 3, true)]);
-        assert_eq!(dispensable(&one_rests, address(proxy)), Some(1));
+        let busy = slots(&[probe, (proxy, 5, true), (proxy, 3, true)]);
+        assert_eq!(eviction_candidate(&busy, address(proxy)), None);
+        assert_eq!(eviction_candidate(&busy, address("10.0.0.3")), Some(2));
+        let one_idle = slots(&[probe, (proxy, 5, false), (proxy, 3, true)]);
+        assert_eq!(eviction_candidate(&one_idle, address(proxy)), Some(1));
     }
 }

@@ -14,46 +14,47 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use serde_json::json;
 
-use super::Status;
+use super::ServerStatus;
 
 /// A worker that has not looked at its sockets for so long hangs.
-const TURN: Duration = Duration::from_secs(30);
+const WORKER_STALL_MAX: Duration = Duration::from_secs(30);
 /// A lane that has something to write and has finished nothing for so long hangs.
-const STALL: Duration = Duration::from_secs(120);
+const STORAGE_STALL_MAX: Duration = Duration::from_secs(120);
 
-pub(super) async fn live(State(status): State<Arc<Status>>) -> Response {
-    match status.hangs() {
+pub(super) async fn live(State(status): State<Arc<ServerStatus>>) -> Response {
+    match status.stall_reason() {
         None => Json(json!({ "status": "live" })).into_response(),
-        Some(why) => unavailable("stuck", &why),
+        Some(reason) => unavailable("stuck", &reason),
     }
 }
 
-impl Status {
+impl ServerStatus {
     /// What of the server does not get on, if anything.
-    pub fn hangs(&self) -> Option<String> {
-        let sources = self.sources.get()?;
-        hangs(sources.counters.longest_turn(Instant::now()), sources.watch.stalled())
+    pub fn stall_reason(&self) -> Option<String> {
+        let services = self.services.get()?;
+        stall_reason(services.counters.longest_stall(Instant::now()), services.monitor.stalled())
     }
 }
 
-fn hangs(turn: Duration, stalled: Duration) -> Option<String> {
-    if turn > TURN {
-        return Some(format!("an I/O worker has hung for {} s", turn.as_secs()));
+fn stall_reason(worker_stall: Duration, storage_stall: Duration) -> Option<String> {
+    if worker_stall > WORKER_STALL_MAX {
+        return Some(format!("an I/O worker has hung for {} s", worker_stall.as_secs()));
     }
-    (stalled > STALL).then(|| format!("storage has finished nothing for {} s", stalled.as_secs()))
+    (storage_stall > STORAGE_STALL_MAX)
+        .then(|| format!("storage has finished nothing for {} s", storage_stall.as_secs()))
 }
 
-pub(super) async fn ready(State(status): State<Arc<Status>>) -> Response {
+pub(super) async fn ready(State(status): State<Arc<ServerStatus>>) -> Response {
     match status.readiness() {
         Ok(()) => Json(json!({ "status": "ready" })).into_response(),
         // Reading and acknowledging go on; only what adds to what is kept is refused.
-        Err(why) if status.is_served() => unavailable("publishing is refused", why),
-        Err(why) => unavailable("not ready", why),
+        Err(reason) if status.is_serving() => unavailable("publishing is refused", reason),
+        Err(reason) => unavailable("not ready", reason),
     }
 }
 
-pub(super) async fn startup(State(status): State<Arc<Status>>) -> Response {
-    if status.sources.get().is_some() {
+pub(super) async fn startup(State(status): State<Arc<ServerStatus>>) -> Response {
+    if status.services.get().is_some() {
         return Json(json!({ "status": "started" })).into_response();
     }
     unavailable("not ready", "starting")
@@ -70,11 +71,12 @@ mod tests {
 
     #[test]
     fn a_worker_hangs_after_half_a_minute_and_storage_after_two() {
-        let told = |turn, stalled| {
-            hangs(Duration::from_secs(turn), Duration::from_secs(stalled)).unwrap_or_default()
+        let reason = |worker_stall, storage_stall| {
+            stall_reason(Duration::from_secs(worker_stall), Duration::from_secs(storage_stall))
+                .unwrap_or_default()
         };
-        assert_eq!(told(30, 120), "");
-        assert_eq!(told(31, 0), "an I/O worker has hung for 31 s");
-        assert_eq!(told(0, 121), "storage has finished nothing for 121 s");
+        assert_eq!(reason(30, 120), "");
+        assert_eq!(reason(31, 0), "an I/O worker has hung for 31 s");
+        assert_eq!(reason(0, 121), "storage has finished nothing for 121 s");
     }
 }

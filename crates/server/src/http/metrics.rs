@@ -6,28 +6,28 @@
 use std::sync::atomic::Ordering;
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
-use broker::{Entry, Lag, Of, Overview};
-use driver::{LABELLED_COUNTERS, PROTOCOL_COUNTERS, Way};
-use model::budget::Class;
+use broker::{ConsumerLag, PerTenant, StatEntry, TenantStats};
+use driver::{Direction, LABELED_COUNTERS, PROTOCOL_COUNTERS};
+use model::budget::MemoryClass;
 use storage::Health;
 
 use super::page::Page;
-use super::{Sources, Status};
+use super::{ServerStatus, Services};
 use crate::process;
-use crate::watch::Kind;
+use crate::watch::AlarmKind;
 
 /// Queues, groups and holders that the page names, each.
 const WORST: usize = 50;
 
 /// The whole page.
-pub(super) fn page(status: &Status) -> String {
+pub(super) fn page(status: &ServerStatus) -> String {
     let mut page = Page::new("robust_", Vec::new());
     page.family("build_info", "gauge", "The version.");
     page.sample("build_info", &[("version", status.version)], 1);
     let ready = u8::from(status.readiness().is_ok());
     page.single("ready", "gauge", "1 while clients are served.", ready);
     system(&mut page);
-    if let Some(sources) = status.sources.get() {
+    if let Some(sources) = status.services.get() {
         certificates(&mut page, sources);
         connections(&mut page, sources);
         tenants(&mut page, &sources.tenants.overview(WORST));
@@ -51,15 +51,15 @@ fn system(page: &mut Page) {
     page.single("process_max_fds", "gauge", help, process::open_files_max());
 }
 
-fn certificates(page: &mut Page, sources: &Sources) {
+fn certificates(page: &mut Page, sources: &Services) {
     let help = "When the first certificate in a file expires, in seconds since 1970.";
     page.family("certificate_expiry_seconds", "gauge", help);
-    for expiry in sources.keyring.iter().flat_map(|keyring| keyring.expiries()) {
+    for expiry in sources.certificates.iter().flat_map(|keyring| keyring.expiries()) {
         page.sample("certificate_expiry_seconds", &[("name", &expiry.name)], expiry.expires_at);
     }
 }
 
-fn connections(page: &mut Page, sources: &Sources) {
+fn connections(page: &mut Page, sources: &Services) {
     let protocols = || sources.protocols.iter().zip(&sources.counters.protocols);
     page.family("connections", "gauge", "Open connections.");
     for (protocol, totals) in protocols() {
@@ -72,7 +72,7 @@ fn connections(page: &mut Page, sources: &Sources) {
             page.sample(&name, &[("protocol", protocol)], read(totals));
         }
     }
-    for (name, label, help, read) in LABELLED_COUNTERS {
+    for (name, label, help, read) in LABELED_COUNTERS {
         let name = format!("{name}_total");
         page.family(&name, "counter", help);
         for (protocol, totals) in protocols() {
@@ -84,23 +84,25 @@ fn connections(page: &mut Page, sources: &Sources) {
     topics(page, sources);
     let counters = &sources.counters;
     let help = "Connections refused because there are too many, or nobody from there is served.";
-    let refused = counters.refused.load(Ordering::Relaxed);
+    let refused = counters.rejected.load(Ordering::Relaxed);
     page.single("connections_refused_total", "counter", help, refused);
     let help = "Turns in which a worker read nothing because another one was behind.";
-    let congested = counters.congested.load(Ordering::Relaxed);
+    let congested = counters.backpressure.load(Ordering::Relaxed);
     page.single("congested_turns_total", "counter", help, congested);
     let help = "How long the worker is at it that has not looked at its sockets for longest.";
-    let longest = counters.longest_turn(Instant::now()).as_secs_f64();
+    let longest = counters.longest_stall(Instant::now()).as_secs_f64();
     page.single("longest_turn_seconds", "gauge", help, longest);
 }
 
-fn topics(page: &mut Page, sources: &Sources) {
+fn topics(page: &mut Page, sources: &Services) {
     let help = "Messages of the topics that are to be counted: published by clients, given to them, \
                 and dropped because they read too slowly.";
     page.family("topic_messages_total", "counter", help);
     for topic in &sources.counters.topics {
         let filter = topic.filter.to_string();
-        for (way, name) in [(Way::In, "in"), (Way::Out, "out"), (Way::Dropped, "dropped")] {
+        for (way, name) in
+            [(Direction::In, "in"), (Direction::Out, "out"), (Direction::Dropped, "dropped")]
+        {
             for (qos, count) in ["0", "1", "2"].into_iter().zip(topic.counts(way)) {
                 let labels = [("topic", &*filter), ("way", name), ("qos", qos)];
                 page.sample("topic_messages_total", &labels, count);
@@ -109,27 +111,27 @@ fn topics(page: &mut Page, sources: &Sources) {
     }
 }
 
-fn tenants(page: &mut Page, all: &Overview) {
+fn tenants(page: &mut Page, all: &TenantStats) {
     broker(page, all);
     queues(page, all);
     lags(page, all);
     holders(page, all);
 }
 
-fn broker(page: &mut Page, all: &Overview) {
-    for Entry { name, about, is_gauge, value } in all.stats.entries() {
+fn broker(page: &mut Page, all: &TenantStats) {
+    for StatEntry { name, help, is_gauge, value } in all.stats.entries() {
         let (full, kind) = match is_gauge {
             true => (format!("broker_{name}"), "gauge"),
             false => (format!("broker_{name}_total"), "counter"),
         };
-        page.single(&full, kind, &about, value);
+        page.single(&full, kind, &help, value);
     }
     let help = "1 while publishing is refused for want of room on the disk or in memory.";
-    let refused = u8::from(all.refuses);
+    let refused = u8::from(all.publishing_blocked);
     page.single("publishing_refused", "gauge", help, refused);
 }
 
-fn queues(page: &mut Page, all: &Overview) {
+fn queues(page: &mut Page, all: &TenantStats) {
     let help = "Messages in all queues: ready to be handed out, or pending: handed out and not \
                 settled, or to come back later.";
     page.family("queued_messages", "gauge", help);
@@ -137,30 +139,30 @@ fn queues(page: &mut Page, all: &Overview) {
     page.sample("queued_messages", &[("state", "pending")], all.pending);
     page.single("queue_consumers", "gauge", "Consumers of all queues.", all.consumers);
     page.family("fullest_queue_messages", "gauge", "Ready messages of the 50 fullest queues.");
-    for (tenant, (queue, ready)) in &all.fullest {
+    for (tenant, (queue, ready)) in &all.deepest_queues {
         let queue = String::from_utf8_lossy(queue);
         let labels = [("tenant", &**tenant), ("queue", &*queue)];
         page.sample("fullest_queue_messages", &labels, ready);
     }
 }
 
-fn lags(page: &mut Page, all: &Overview) {
+fn lags(page: &mut Page, all: &TenantStats) {
     let help = "Records that groups of readers have before them, over all groups and partitions.";
     page.single("lag_records", "gauge", help, all.lag_records);
     let help = "The same for the 50 that are furthest behind.";
     page.family("worst_lag_records", "gauge", help);
-    for lag in &all.furthest_behind {
+    for lag in &all.largest_lags {
         each_label(lag, |labels| page.sample("worst_lag_records", labels, lag.1.records()));
     }
     let help = "How old the record is that each of them reads next.";
     page.family("worst_lag_seconds", "gauge", help);
-    for lag in &all.furthest_behind {
+    for lag in &all.largest_lags {
         let Some(seconds) = seconds_behind(&lag.1) else { continue };
         each_label(lag, |labels| page.sample("worst_lag_seconds", labels, seconds));
     }
 }
 
-fn each_label((tenant, lag): &Of<Lag>, sample: impl FnOnce(&[(&str, &str)])) {
+fn each_label((tenant, lag): &PerTenant<ConsumerLag>, sample: impl FnOnce(&[(&str, &str)])) {
     let (group, stream) =
         (String::from_utf8_lossy(&lag.group), String::from_utf8_lossy(&lag.stream));
     let partition = lag.partition.to_string();
@@ -173,28 +175,28 @@ fn each_label((tenant, lag): &Of<Lag>, sample: impl FnOnce(&[(&str, &str)])) {
 }
 
 /// How old the record is that a group reads next.
-pub(super) fn seconds_behind(lag: &Lag) -> Option<f64> {
+pub(super) fn seconds_behind(lag: &ConsumerLag) -> Option<f64> {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let since = u64::try_from(lag.since_ms?).ok()?;
     Some(now.saturating_sub(std::time::Duration::from_millis(since)).as_secs_f64())
 }
 
 /// Who lost what it held for too long: the first of them by what they lost.
-fn holders(page: &mut Page, all: &Overview) {
+fn holders(page: &mut Page, all: &TenantStats) {
     let help = "Records that a session or queue lost because it held too much, or for too long, of \
                 what went out of sight.";
     page.family("holder_lost_records_total", "counter", help);
-    for (tenant, loss) in &all.losses {
-        let labels = [("tenant", &**tenant), ("holder", &*loss.holder)];
+    for (tenant, loss) in &all.dropped_records {
+        let labels = [("tenant", &**tenant), ("holder", &*loss.consumer)];
         page.sample("holder_lost_records_total", &labels, loss.records);
     }
 }
 
-fn memory(page: &mut Page, sources: &Sources) {
+fn memory(page: &mut Page, sources: &Services) {
     let budget = &sources.budget;
     page.single("memory_budget_bytes", "gauge", "Memory that may be used.", budget.limit());
     page.family("memory_used_bytes", "gauge", "Memory that is accounted for, by class.");
-    for (class, name) in Class::ALL {
+    for (class, name) in MemoryClass::ALL {
         page.sample("memory_used_bytes", &[("class", name)], budget.used_by(class));
     }
     let help = "How full the budget is: 0 below 70 %, 1 caches shrink, 2 what was promised to \
@@ -202,7 +204,7 @@ fn memory(page: &mut Page, sources: &Sources) {
     page.single("memory_level", "gauge", help, budget.level() as u8);
 }
 
-fn engine(page: &mut Page, sources: &Sources) {
+fn engine(page: &mut Page, sources: &Services) {
     const RESTED: &str = "Bytes written to resting files and checkpoints.";
     let stats = sources.engine.stats();
     let full = stats.health == Health::Full;
@@ -213,36 +215,36 @@ fn engine(page: &mut Page, sources: &Sources) {
         ("storage_padding_bytes_total", "counter", "Padding among them.", stats.padding_bytes),
         ("storage_disk_bytes", "gauge", "Bytes of the files.", stats.disk_bytes),
         ("storage_pending_bytes", "gauge", "Bytes waiting to be written.", stats.pending_bytes),
-        ("storage_rested_bytes_total", "counter", RESTED, stats.rested_bytes),
+        ("storage_rested_bytes_total", "counter", RESTED, stats.flushed_bytes),
         ("storage_full", "gauge", "1 while no space is left.", u64::from(full)),
         ("storage_poisoned", "gauge", "1 after a failed write.", u64::from(stats.is_poisoned())),
     ];
     for (name, kind, help, value) in numbers {
         page.single(name, kind, help, value);
     }
-    for figure in &stats.figures {
+    for figure in &stats.metrics {
         let name = format!("storage_{}", figure.name);
         let kind = if name.ends_with("_total") { "counter" } else { "gauge" };
-        page.single(&name, kind, figure.about, figure.value);
+        page.single(&name, kind, figure.help, figure.value);
     }
-    for distribution in &stats.distributions {
+    for distribution in &stats.histograms {
         page.histogram(&format!("storage_{}", distribution.name), distribution);
     }
 }
 
-fn watch(page: &mut Page, sources: &Sources) {
+fn watch(page: &mut Page, sources: &Services) {
     let (exported, dropped) = sources.tracer.as_ref().map_or((0, 0), |tracer| tracer.counts());
     page.family("trace_spans_total", "counter", "Spans of traced messages, by what came of them.");
     page.sample("trace_spans_total", &[("result", "exported")], exported);
     page.sample("trace_spans_total", &[("result", "dropped")], dropped);
-    let watch = &sources.watch;
+    let watch = &sources.monitor;
     let (free, size) = watch.disk();
     page.single("disk_free_bytes", "gauge", "Free space on the disk of the data folder.", free);
     page.single("disk_size_bytes", "gauge", "The size of that disk.", size);
     let help = "For how long storage has had something to write and finished nothing.";
     page.single("storage_stalled_seconds", "gauge", help, watch.stalled().as_secs_f64());
     page.family("alarm", "gauge", "1 while this alarm is raised.");
-    for (kind, name) in Kind::ALL {
+    for (kind, name) in AlarmKind::ALL {
         page.sample("alarm", &[("alarm", name)], u8::from(watch.alarms.is_raised(kind)));
     }
 }

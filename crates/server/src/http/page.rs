@@ -2,7 +2,7 @@
 
 use std::fmt::{Display, Write};
 
-use storage::Distribution;
+use storage::HistogramSnapshot;
 
 /// Text that grows family by family.
 #[derive(Debug)]
@@ -42,9 +42,9 @@ impl Page {
         self.sample(name, &[], value);
     }
 
-    pub(super) fn histogram(&mut self, name: &str, distribution: &Distribution) {
-        let Distribution { about, buckets, count, sum, .. } = distribution;
-        self.family(name, "histogram", about);
+    pub(super) fn histogram(&mut self, name: &str, distribution: &HistogramSnapshot) {
+        let HistogramSnapshot { help, buckets, count, sum, .. } = distribution;
+        self.family(name, "histogram", help);
         let bucket = format!("{name}_bucket");
         for (bound, below) in buckets {
             self.sample(&bucket, &[("le", &bound.to_string())], below);
@@ -103,7 +103,7 @@ mod tests {
     fn a_histogram_counts_up_to_each_bound_and_ends_with_all() {
         let mut page = Page::new("", Vec::new());
         let buckets = vec![(0.5, 1), (1.0, 3)];
-        let all = Distribution { name: "a", about: "b.", buckets, count: 4, sum: 9.5 };
+        let all = HistogramSnapshot { name: "a", help: "b.", buckets, count: 4, sum: 9.5 };
         page.histogram("a", &all);
         let text = page.into_text();
         let lines: Vec<_> = text.lines().skip(2).collect();

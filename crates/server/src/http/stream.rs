@@ -10,11 +10,11 @@ use tokio::net::TcpStream;
 use tokio_rustls::server::TlsStream;
 use tokio_rustls::{Accept, TlsAcceptor};
 
-use crate::tls::Keyring;
+use crate::tls::CertificateStore;
 
 /// The bytes of a connection. A handshake is made by the first one who reads or writes, so that no
 /// client waits for another one's.
-pub(super) enum Stream {
+pub(super) enum HttpStream {
     Plain(TcpStream),
     Handshake(Box<Accept<TcpStream>>),
     Tls(Box<TlsStream<TcpStream>>),
@@ -22,12 +22,12 @@ pub(super) enum Stream {
     Failed,
 }
 
-impl Stream {
-    pub(super) fn new(stream: TcpStream, keyring: Option<&Arc<Keyring>>) -> Self {
-        match keyring {
+impl HttpStream {
+    pub(super) fn new(stream: TcpStream, certificates: Option<&Arc<CertificateStore>>) -> Self {
+        match certificates {
             None => Self::Plain(stream),
-            Some(keyring) => {
-                Self::Handshake(Box::new(TlsAcceptor::from(keyring.server()).accept(stream)))
+            Some(certificates) => {
+                Self::Handshake(Box::new(TlsAcceptor::from(certificates.server()).accept(stream)))
             }
         }
     }
@@ -48,7 +48,7 @@ impl Stream {
     }
 }
 
-impl AsyncRead for Stream {
+impl AsyncRead for HttpStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -63,7 +63,7 @@ impl AsyncRead for Stream {
     }
 }
 
-impl AsyncWrite for Stream {
+impl AsyncWrite for HttpStream {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,

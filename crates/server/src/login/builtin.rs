@@ -7,16 +7,17 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
-use broker::Outcome;
+use broker::AuthResult;
 use bytes::Bytes;
 use protocol::{ConnId, Credentials};
 use security::{
-    Credential, CredentialError, Exchange, Identity, Mechanism, SALT_BYTES, SCRAM_ITERATIONS, User,
+    Credential, CredentialError, Identity, Mechanism, SALT_BYTES, SCRAM_ITERATIONS, ScramServer,
+    User,
 };
 
-use super::pace::{Pace, network};
-use super::proofs::{Proof, Proofs};
-use super::{Next, Visitor, unix_ms};
+use super::pace::{FailureLimiter, network};
+use super::proofs::{CredentialCache, CredentialDigest};
+use super::{AuthAttempt, NextStage, unix_ms};
 
 /// SCRAM exchanges that wait for their client.
 const EXCHANGES: usize = 16_384;
@@ -28,146 +29,155 @@ const ALPHABET: &[u8; 32] = b"abcdefghijkmnpqrstuvwxyz23456789";
 const PASSWORD_LENGTH: usize = 24;
 
 /// Looks at the users of the policy.
-pub(super) struct Builtin {
+pub(super) struct BuiltinAuthenticator {
     /// For SCRAM's answers to names that nobody has; the same after a restart.
     secret: Bytes,
-    proofs: Proofs,
+    cache: CredentialCache,
     /// Failures by address with name, and by address.
-    names: Pace<Proof>,
-    addresses: Pace<IpAddr>,
-    exchanges: Mutex<HashMap<ConnId, (Exchange, Instant)>>,
-    nobody: OnceLock<[Credential; 2]>,
+    names: FailureLimiter<CredentialDigest>,
+    addresses: FailureLimiter<IpAddr>,
+    exchanges: Mutex<HashMap<ConnId, (ScramServer, Instant)>>,
+    dummy_credentials: OnceLock<[Credential; 2]>,
 }
 
-impl Builtin {
+impl BuiltinAuthenticator {
     pub(super) fn new(secret: Bytes) -> io::Result<Self> {
         Ok(Self {
             secret,
-            proofs: Proofs::new()?,
-            names: Pace::new(10, Duration::from_secs(2)),
-            addresses: Pace::new(100, Duration::from_millis(100)),
+            cache: CredentialCache::new()?,
+            names: FailureLimiter::new(10, Duration::from_secs(2)),
+            addresses: FailureLimiter::new(100, Duration::from_millis(100)),
             exchanges: Mutex::default(),
-            nobody: OnceLock::new(),
+            dummy_credentials: OnceLock::new(),
         })
     }
 
     /// Who the visitor is; `None` if others may know it.
-    pub(super) fn check(&self, visitor: &Visitor) -> Option<Result<Outcome, Next>> {
-        match &visitor.credentials {
-            Credentials::Password { user, password } => self.password(visitor, user, &password.0),
+    pub(super) fn check(&self, attempt: &AuthAttempt) -> Option<Result<AuthResult, NextStage>> {
+        match &attempt.credentials {
+            Credentials::Password { user, password } => self.password(attempt, user, &password.0),
             Credentials::Token(token) => {
-                let (user, known) = visitor.policy.user_with_token(&token.0, unix_ms())?;
-                Some(Ok(self.let_in(visitor, &token.0, user, known)))
+                let (user, known) = attempt.policy.user_with_token(&token.0, unix_ms())?;
+                Some(Ok(self.accept(attempt, &token.0, user, known)))
             }
             Credentials::Sasl { mechanism, message } => {
-                Some(Ok(match (Mechanism::of(mechanism), visitor.conn) {
+                Some(Ok(match (Mechanism::of(mechanism), attempt.conn) {
                     (Some(mechanism), Some(conn)) => {
-                        self.scram(visitor, conn, (mechanism, &message.0))
+                        self.scram(attempt, conn, (mechanism, &message.0))
                     }
-                    _ => Outcome::Refused(None),
+                    _ => AuthResult::Failure(None),
                 }))
             }
             Credentials::Nkey { key, nonce, signature } => {
-                Some(Ok(match visitor.policy.user_with_nkey(key, nonce, signature) {
-                    Some((user, known)) => self.let_in(visitor, key, user, known),
-                    None => self.refuse(visitor),
+                Some(Ok(match attempt.policy.user_with_nkey(key, nonce, signature) {
+                    Some((user, known)) => self.accept(attempt, key, user, known),
+                    None => self.reject(attempt),
                 }))
             }
-            Credentials::None => Some(Ok(Outcome::Refused(None))),
+            Credentials::None => Some(Ok(AuthResult::Failure(None))),
         }
     }
 
     /// The connection is gone.
-    pub(super) fn gone(&self, conn: ConnId) {
+    pub(super) fn on_disconnect(&self, conn: ConnId) {
         self.exchanges.lock().expect("no panic under this lock").remove(&conn);
     }
 
     fn password(
         &self,
-        visitor: &Visitor,
+        attempt: &AuthAttempt,
         name: &[u8],
         password: &[u8],
-    ) -> Option<Result<Outcome, Next>> {
-        let user = std::str::from_utf8(name).ok().and_then(|name| visitor.policy.user(name))?;
+    ) -> Option<Result<AuthResult, NextStage>> {
+        let user = std::str::from_utf8(name).ok().and_then(|name| attempt.policy.user(name))?;
         if let Some(token) = token_of(user, password) {
-            return Some(Ok(self.let_in(visitor, name, user, token)));
+            return Some(Ok(self.accept(attempt, name, user, token)));
         }
-        if !user.is_proved_here() {
+        if !user.has_local_credential() {
             return None;
         }
         let check = || self.is_password(&user.credentials, password) && user.enabled;
-        let is = || Outcome::In(identity_of(user, None), Bytes::new());
-        Some(self.prove(visitor, (name, password), &user.encode(), check, is))
+        let accept = || AuthResult::Success(identity_of(user, None), Bytes::new());
+        Some(self.verify_password(attempt, (name, password), &user.encode(), check, accept))
     }
 
     /// What comes of a right password: one that was right lately while the same was `stored`, or
     /// that the slow check finds right.
-    pub(super) fn prove(
+    pub(super) fn verify_password(
         &self,
-        visitor: &Visitor,
+        attempt: &AuthAttempt,
         (name, password): (&[u8], &[u8]),
         stored: &[u8],
         check: impl FnOnce() -> bool,
-        is: impl FnOnce() -> Outcome,
-    ) -> Result<Outcome, Next> {
+        accept: impl FnOnce() -> AuthResult,
+    ) -> Result<AuthResult, NextStage> {
         let now = Instant::now();
-        let proof = self.proofs.of(&[name, password, stored]);
-        if self.proofs.has(&proof, now) {
-            return Ok(is());
+        let proof = self.cache.digest(&[name, password, stored]);
+        if self.cache.contains(&proof, now) {
+            return Ok(accept());
         }
-        if self.must_wait(visitor, name) {
-            return Ok(Outcome::Unavailable);
+        if self.is_throttled_as(attempt, name) {
+            return Ok(AuthResult::Unavailable);
         }
-        if !visitor.may_hash {
-            return Err(Next::Hash);
+        if !attempt.can_hash {
+            return Err(NextStage::Hash);
         }
         if !check() {
-            return Ok(self.refuse_as(visitor, name));
+            return Ok(self.reject_as(attempt, name));
         }
-        self.proofs.add(proof, now);
-        Ok(is())
+        self.cache.add(proof, now);
+        Ok(accept())
     }
 
     /// Nobody knows the visitor: a password takes the same way as a wrong one of a user.
-    pub(super) fn refuse_stranger(&self, visitor: &Visitor) -> Result<Outcome, Next> {
-        let Credentials::Password { user, password } = &visitor.credentials else {
-            let waits = self.has_to_wait(visitor);
-            return Ok(if waits { Outcome::Unavailable } else { self.refuse(visitor) });
+    pub(super) fn reject_unknown_user(
+        &self,
+        attempt: &AuthAttempt,
+    ) -> Result<AuthResult, NextStage> {
+        let Credentials::Password { user, password } = &attempt.credentials else {
+            let throttled = self.is_throttled(attempt);
+            return Ok(if throttled { AuthResult::Unavailable } else { self.reject(attempt) });
         };
         let check = || self.is_password(&[], &password.0);
-        self.prove(visitor, (user, &password.0), &[], check, || Outcome::Refused(None))
+        self.verify_password(attempt, (user, &password.0), &[], check, || AuthResult::Failure(None))
     }
 
     /// What the visitor presents is wrong.
-    pub(super) fn refuse(&self, visitor: &Visitor) -> Outcome {
-        self.refuse_as(visitor, presented(&visitor.credentials))
+    pub(super) fn reject(&self, attempt: &AuthAttempt) -> AuthResult {
+        self.reject_as(attempt, presented(&attempt.credentials))
     }
 
     /// Whether there were too many failures from where the visitor is.
-    pub(super) fn has_to_wait(&self, visitor: &Visitor) -> bool {
-        self.must_wait(visitor, presented(&visitor.credentials))
+    pub(super) fn is_throttled(&self, attempt: &AuthAttempt) -> bool {
+        self.is_throttled_as(attempt, presented(&attempt.credentials))
     }
 
     /// The user proved by something that costs no hash.
-    fn let_in(&self, visitor: &Visitor, name: &[u8], user: &User, proof: &Credential) -> Outcome {
-        if self.must_wait(visitor, name) {
-            return Outcome::Unavailable;
+    fn accept(
+        &self,
+        attempt: &AuthAttempt,
+        name: &[u8],
+        user: &User,
+        proof: &Credential,
+    ) -> AuthResult {
+        if self.is_throttled_as(attempt, name) {
+            return AuthResult::Unavailable;
         }
         if !user.enabled {
-            return self.refuse_as(visitor, name);
+            return self.reject_as(attempt, name);
         }
-        Outcome::In(identity_of(user, Some(proof)), Bytes::new())
+        AuthResult::Success(identity_of(user, Some(proof)), Bytes::new())
     }
 
     /// Whether this is the password of whoever has these credentials. What is wrong takes as long
     /// for nobody's.
     fn is_password(&self, own: &[Credential], password: &[u8]) -> bool {
-        self.nobody().iter().any(|stranger| {
-            let kind = std::mem::discriminant(stranger);
+        self.dummy_credentials().iter().any(|dummy| {
+            let kind = std::mem::discriminant(dummy);
             match own.iter().find(|one| std::mem::discriminant(*one) == kind) {
                 Some(credential) => credential.is_password(password),
                 None => {
-                    black_box(stranger.is_password(password));
+                    black_box(dummy.is_password(password));
                     false
                 }
             }
@@ -175,8 +185,8 @@ impl Builtin {
     }
 
     /// What a user has who is not there: an argon2 hash and SCRAM's keys.
-    fn nobody(&self) -> &[Credential; 2] {
-        self.nobody.get_or_init(|| {
+    fn dummy_credentials(&self) -> &[Credential; 2] {
+        self.dummy_credentials.get_or_init(|| {
             let salt = [0; SALT_BYTES];
             let password = Credential::password(b"nobody", &salt);
             let scram = Credential::scram(Mechanism::Sha256, "nobody", &salt, SCRAM_ITERATIONS);
@@ -186,68 +196,68 @@ impl Builtin {
 
     fn scram(
         &self,
-        visitor: &Visitor,
+        attempt: &AuthAttempt,
         conn: ConnId,
         (mechanism, message): (Mechanism, &[u8]),
-    ) -> Outcome {
+    ) -> AuthResult {
         let now = Instant::now();
         let mut exchanges = self.exchanges.lock().expect("no panic under this lock");
         if let Some((exchange, _)) = exchanges.remove(&conn) {
             drop(exchanges);
             let name = exchange.user.clone();
-            if self.must_wait(visitor, name.as_bytes()) {
-                return Outcome::Unavailable;
+            if self.is_throttled_as(attempt, name.as_bytes()) {
+                return AuthResult::Unavailable;
             }
             return match exchange.finish(message) {
-                Ok(last) => match visitor.policy.user(&name) {
-                    Some(user) => Outcome::In(identity_of(user, None), last.into()),
-                    None => Outcome::Refused(None),
+                Ok(last) => match attempt.policy.user(&name) {
+                    Some(user) => AuthResult::Success(identity_of(user, None), last.into()),
+                    None => AuthResult::Failure(None),
                 },
-                Err(_) => self.refuse_as(visitor, name.as_bytes()),
+                Err(_) => self.reject_as(attempt, name.as_bytes()),
             };
         }
         if exchanges.len() >= EXCHANGES {
             exchanges.retain(|_, (_, since)| now.duration_since(*since) < EXCHANGE_TIME);
             if exchanges.len() >= EXCHANGES {
-                return Outcome::Unavailable;
+                return AuthResult::Unavailable;
             }
         }
         let mut random = [0; 18];
         if getrandom::fill(&mut random).is_err() {
-            return Outcome::Unavailable;
+            return AuthResult::Unavailable;
         }
-        let Ok(mut exchange) = Exchange::begin(mechanism, message, &random) else {
-            return Outcome::Refused(None);
+        let Ok(mut exchange) = ScramServer::begin(mechanism, message, &random) else {
+            return AuthResult::Failure(None);
         };
-        let user = visitor.policy.user(&exchange.user).filter(|user| user.enabled);
+        let user = attempt.policy.user(&exchange.user).filter(|user| user.enabled);
         let credentials = user.map_or(&[][..], |user| &user.credentials);
         let challenge = exchange.challenge(credentials, &self.secret);
         exchanges.insert(conn, (exchange, now));
-        Outcome::Challenge(challenge.into())
+        AuthResult::Challenge(challenge.into())
     }
 
-    fn must_wait(&self, visitor: &Visitor, name: &[u8]) -> bool {
+    fn is_throttled_as(&self, attempt: &AuthAttempt, name: &[u8]) -> bool {
         let now = Instant::now();
-        visitor.origin.remote.is_some_and(|address| {
+        attempt.origin.remote.is_some_and(|address| {
             let network = network(address.ip());
             self.addresses.is_exceeded(&network, now)
                 || self.names.is_exceeded(&self.pair(network, name), now)
         })
     }
 
-    fn refuse_as(&self, visitor: &Visitor, name: &[u8]) -> Outcome {
-        if let Some(address) = visitor.origin.remote {
+    fn reject_as(&self, attempt: &AuthAttempt, name: &[u8]) -> AuthResult {
+        if let Some(address) = attempt.origin.remote {
             let (network, now) = (network(address.ip()), Instant::now());
             self.addresses.failed(network, now);
             self.names.failed(self.pair(network, name), now);
         }
-        let known = std::str::from_utf8(name).ok().and_then(|name| visitor.policy.user(name));
-        Outcome::Refused(known.map(|user| user.name.clone()))
+        let known = std::str::from_utf8(name).ok().and_then(|name| attempt.policy.user(name));
+        AuthResult::Failure(known.map(|user| user.name.clone()))
     }
 
     /// A name tried from an address, in few bytes.
-    fn pair(&self, network: IpAddr, name: &[u8]) -> Proof {
-        self.proofs.of(&[network.to_string().as_bytes(), name])
+    fn pair(&self, network: IpAddr, name: &[u8]) -> CredentialDigest {
+        self.cache.digest(&[network.to_string().as_bytes(), name])
     }
 }
 
@@ -266,7 +276,7 @@ fn identity_of(user: &User, proof: Option<&Credential>) -> Identity {
         tenant: user.tenant.as_str().into(),
         scope: proof.and_then(Credential::scope),
         expires_ms,
-        proof: proof.and_then(Credential::digest).map(Arc::from),
+        credential_digest: proof.and_then(Credential::digest).map(Arc::from),
         ..Identity::builtin(&user.name)
     }
 }
@@ -319,7 +329,7 @@ pub fn random_password() -> io::Result<String> {
 #[cfg(test)]
 mod tests {
     use nkeys::KeyPair;
-    use protocol::{Origin, Secret};
+    use protocol::{PeerInfo, Secret};
     use security::Policy;
 
     use super::*;
@@ -334,11 +344,12 @@ mod tests {
         policy
     }
 
-    fn visitor(credentials: Credentials, policy: &Policy) -> Visitor {
+    fn attempt(credentials: Credentials, policy: &Policy) -> AuthAttempt {
         let conn = Some(ConnId { worker: 0, slot: 1, generation: 0 });
-        let origin = Origin { remote: Some("10.0.0.1:5".parse().unwrap()), ..Origin::default() };
-        let visitor = Visitor::new(conn, origin, credentials, policy.clone(), Box::new(|_| ()));
-        Visitor { may_hash: true, ..visitor }
+        let origin =
+            PeerInfo { remote: Some("10.0.0.1:5".parse().unwrap()), ..PeerInfo::default() };
+        let attempt = AuthAttempt::new(conn, origin, credentials, policy.clone(), Box::new(|_| ()));
+        AuthAttempt { can_hash: true, ..attempt }
     }
 
     fn password(user: &'static str, password: &'static str) -> Credentials {
@@ -346,38 +357,41 @@ mod tests {
     }
 
     /// The answer where nobody else is asked.
-    fn decide(builtin: &Builtin, visitor: &Visitor) -> Outcome {
-        let known = builtin.check(visitor);
-        known.unwrap_or_else(|| builtin.refuse_stranger(visitor)).unwrap()
+    fn decide(builtin: &BuiltinAuthenticator, attempt: &AuthAttempt) -> AuthResult {
+        let known = builtin.check(attempt);
+        known.unwrap_or_else(|| builtin.reject_unknown_user(attempt)).unwrap()
     }
 
-    fn builtin() -> Builtin {
-        Builtin::new(Bytes::from_static(b"server")).unwrap()
-    }
-
-    #[track_caller]
-    fn is_in(outcome: &Outcome, name: &str) {
-        assert!(matches!(outcome, Outcome::In(who, _) if &*who.user == name), "{outcome:?}");
+    fn builtin() -> BuiltinAuthenticator {
+        BuiltinAuthenticator::new(Bytes::from_static(b"server")).unwrap()
     }
 
     #[track_caller]
-    fn is_refused(outcome: &Outcome) {
-        assert!(matches!(outcome, Outcome::Refused(_)), "{outcome:?}");
+    fn assert_accepted(outcome: &AuthResult, name: &str) {
+        assert!(
+            matches!(outcome, AuthResult::Success(who, _) if &*who.user == name),
+            "{outcome:?}"
+        );
+    }
+
+    #[track_caller]
+    fn assert_rejected(outcome: &AuthResult) {
+        assert!(matches!(outcome, AuthResult::Failure(_)), "{outcome:?}");
     }
 
     #[test]
     fn a_password_or_a_token_lets_its_user_in_and_nobody_else() {
         let (builtin, policy) = (builtin(), policy());
-        let check = |credentials| decide(&builtin, &visitor(credentials, &policy));
-        is_in(&check(password("ada", "secret")), "ada");
-        is_in(&check(password("ada", "token")), "ada");
-        is_in(&check(Credentials::Token(Secret("token".into()))), "ada");
+        let check = |credentials| decide(&builtin, &attempt(credentials, &policy));
+        assert_accepted(&check(password("ada", "secret")), "ada");
+        assert_accepted(&check(password("ada", "token")), "ada");
+        assert_accepted(&check(Credentials::Token(Secret("token".into()))), "ada");
         for (user, given) in [("ada", "Secret"), ("ada", ""), ("bob", "secret"), ("off", "secret")]
         {
-            is_refused(&check(password(user, given)));
+            assert_rejected(&check(password(user, given)));
         }
-        is_refused(&check(Credentials::Token(Secret("secret".into()))));
-        is_refused(&check(Credentials::None));
+        assert_rejected(&check(Credentials::Token(Secret("secret".into()))));
+        assert_rejected(&check(Credentials::None));
     }
 
     #[test]
@@ -389,12 +403,12 @@ mod tests {
         policy.put_user(User { credentials: vec![token, nkey], ..User::new("bob") }).unwrap();
         let builtin = builtin();
         let check = |credentials| {
-            let known = builtin.check(&visitor(credentials, &policy));
+            let known = builtin.check(&attempt(credentials, &policy));
             known.map(Result::unwrap)
         };
-        is_in(&check(password("ada", "token")).unwrap(), "ada");
+        assert_accepted(&check(password("ada", "token")).unwrap(), "ada");
         assert!(check(password("ada", "that of the directory")).is_none());
-        is_refused(&check(password("bob", "that of the directory")).unwrap());
+        assert_rejected(&check(password("bob", "that of the directory")).unwrap());
     }
 
     #[test]
@@ -408,46 +422,49 @@ mod tests {
             let key = key.public_key().into();
             let signature = signer.sign(b"nonce").unwrap().into();
             let credentials = Credentials::Nkey { key, nonce: "nonce".into(), signature };
-            decide(&builtin, &visitor(credentials, &policy))
+            decide(&builtin, &attempt(credentials, &policy))
         };
-        is_in(&check(&ada, &ada), "ada");
-        is_refused(&check(&ada, &bob));
-        is_refused(&check(&bob, &bob));
+        assert_accepted(&check(&ada, &ada), "ada");
+        assert_rejected(&check(&ada, &bob));
+        assert_rejected(&check(&bob, &bob));
     }
 
     #[test]
     fn too_many_failures_of_a_name_wait_while_who_was_in_comes_back() {
         // However slow the machine is, nothing is forgiven meanwhile.
-        let names = Pace::new(10, Duration::from_secs(600));
-        let (builtin, policy) = (Builtin { names, ..builtin() }, policy());
-        let check = |credentials| decide(&builtin, &visitor(credentials, &policy));
-        is_in(&check(password("ada", "secret")), "ada");
-        let waits =
-            (0..20).any(|_| matches!(check(password("ada", "wrong")), Outcome::Unavailable));
-        assert!(waits);
-        is_in(&check(password("ada", "secret")), "ada");
-        is_refused(&check(password("bob", "wrong")));
+        let names = FailureLimiter::new(10, Duration::from_secs(600));
+        let (builtin, policy) = (BuiltinAuthenticator { names, ..builtin() }, policy());
+        let check = |credentials| decide(&builtin, &attempt(credentials, &policy));
+        assert_accepted(&check(password("ada", "secret")), "ada");
+        let throttled =
+            (0..20).any(|_| matches!(check(password("ada", "wrong")), AuthResult::Unavailable));
+        assert!(throttled);
+        assert_accepted(&check(password("ada", "secret")), "ada");
+        assert_rejected(&check(password("bob", "wrong")));
         let mut changed = policy.clone();
         let credentials = credentials_of("other").unwrap();
         changed.put_user(User { credentials, ..User::new("ada") }).unwrap();
-        let outcome = decide(&builtin, &visitor(password("ada", "secret"), &changed));
-        assert!(matches!(outcome, Outcome::Unavailable), "a changed password is proven anew");
+        let outcome = decide(&builtin, &attempt(password("ada", "secret"), &changed));
+        assert!(matches!(outcome, AuthResult::Unavailable), "a changed password is proven anew");
     }
 
     #[test]
     fn a_wrong_name_waits_for_a_hash_like_a_wrong_password() {
         let (builtin, policy) = (builtin(), policy());
-        let glance = |credentials| {
-            let visitor = Visitor { may_hash: false, ..visitor(credentials, &policy) };
-            builtin.check(&visitor).unwrap_or_else(|| builtin.refuse_stranger(&visitor))
+        let check_without_hash = |credentials| {
+            let attempt = AuthAttempt { can_hash: false, ..attempt(credentials, &policy) };
+            builtin.check(&attempt).unwrap_or_else(|| builtin.reject_unknown_user(&attempt))
         };
         for (user, given) in [("ada", "secret"), ("ada", "wrong"), ("bob", "wrong")] {
-            assert!(matches!(glance(password(user, given)), Err(Next::Hash)), "{user} {given}");
+            assert!(
+                matches!(check_without_hash(password(user, given)), Err(NextStage::Hash)),
+                "{user} {given}"
+            );
         }
-        is_in(&glance(password("ada", "token")).unwrap(), "ada");
-        is_refused(&glance(Credentials::Token(Secret("wrong".into()))).unwrap());
-        is_in(&decide(&builtin, &visitor(password("ada", "secret"), &policy)), "ada");
-        is_in(&glance(password("ada", "secret")).unwrap(), "ada");
+        assert_accepted(&check_without_hash(password("ada", "token")).unwrap(), "ada");
+        assert_rejected(&check_without_hash(Credentials::Token(Secret("wrong".into()))).unwrap());
+        assert_accepted(&decide(&builtin, &attempt(password("ada", "secret"), &policy)), "ada");
+        assert_accepted(&check_without_hash(password("ada", "secret")).unwrap(), "ada");
     }
 
     #[test]
@@ -457,17 +474,17 @@ mod tests {
             let message = Secret(Bytes::from_static(message));
             decide(
                 &builtin,
-                &visitor(Credentials::Sasl { mechanism: "SCRAM-SHA-256", message }, &policy),
+                &attempt(Credentials::Sasl { mechanism: "SCRAM-SHA-256", message }, &policy),
             )
         };
         for user in [&b"n,,n=ada,r=abc"[..], b"n,,n=nobody,r=abc"] {
-            assert!(matches!(say(user), Outcome::Challenge(_)), "a stranger is asked as well");
+            assert!(matches!(say(user), AuthResult::Challenge(_)), "a stranger is asked as well");
             let outcome = say(b"c=biws,r=abc,p=AAAA");
-            let Outcome::Refused(who) = outcome else { panic!("{outcome:?}") };
+            let AuthResult::Failure(who) = outcome else { panic!("{outcome:?}") };
             assert_eq!(who.is_some(), user.starts_with(b"n,,n=ada"), "only users are named");
         }
-        assert!(matches!(say(b"n,,n=ada,r=abc"), Outcome::Challenge(_)));
-        builtin.gone(ConnId { worker: 0, slot: 1, generation: 0 });
+        assert!(matches!(say(b"n,,n=ada,r=abc"), AuthResult::Challenge(_)));
+        builtin.on_disconnect(ConnId { worker: 0, slot: 1, generation: 0 });
         assert!(builtin.exchanges.lock().unwrap().is_empty());
     }
 

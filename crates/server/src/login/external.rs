@@ -15,41 +15,41 @@ mod web;
 
 use protocol::Credentials;
 
-use super::{Found, Setup, Silent, Visitor};
-use crate::config::LoginKeys;
-use callback::Callback;
-use directory::Directory;
-use jwt::{Jwt, NoToken};
+use super::{AuthAttempt, AuthConfigError, BackendUnavailable, ExternalUser};
+use crate::config::AuthConfig;
+use callback::HttpAuthenticator;
+use directory::LdapAuthenticator;
+use jwt::{JwtAuthenticator, JwtError};
 
 /// What a service that is asked about a client comes to.
 #[derive(Debug, PartialEq, Eq)]
-enum Finding {
+enum BackendResult {
     /// It is this one.
-    Is(Found),
+    Accepted(ExternalUser),
     /// It is not who it says.
-    IsNot,
+    Rejected,
     /// The service does not know it.
     Unknown,
     /// The service does not answer.
-    Silent,
+    Unavailable,
 }
 
 /// Those that are configured.
-pub(super) struct External {
-    jwt: Option<Jwt>,
-    callback: Option<Callback>,
-    directory: Option<Directory>,
+pub(super) struct ExternalBackends {
+    jwt: Option<JwtAuthenticator>,
+    http: Option<HttpAuthenticator>,
+    ldap: Option<LdapAuthenticator>,
 }
 
-impl External {
+impl ExternalBackends {
     /// `None`: none is configured.
-    pub(super) fn open(keys: &LoginKeys) -> Result<Option<Self>, Setup> {
+    pub(super) fn open(keys: &AuthConfig) -> Result<Option<Self>, AuthConfigError> {
         let all = Self {
-            jwt: Jwt::open(&keys.jwt)?,
-            callback: Callback::open(&keys.callback)?,
-            directory: Directory::open(&keys.ldap)?,
+            jwt: JwtAuthenticator::open(&keys.jwt)?,
+            http: HttpAuthenticator::open(&keys.http)?,
+            ldap: LdapAuthenticator::open(&keys.ldap)?,
         };
-        let any = all.jwt.is_some() || all.callback.is_some() || all.directory.is_some();
+        let any = all.jwt.is_some() || all.http.is_some() || all.ldap.is_some();
         Ok(any.then_some(all))
     }
 
@@ -58,27 +58,31 @@ impl External {
     /// # Errors
     ///
     /// [`Silent`] if one that might know does not answer.
-    pub(super) fn ask(&self, visitor: &Visitor) -> Result<Option<Found>, Silent> {
-        if let (Some(jwt), Some(token)) = (&self.jwt, bearer(&visitor.credentials)) {
-            match jwt.read(token, visitor.deadline) {
+    pub(super) fn authenticate(
+        &self,
+        attempt: &AuthAttempt,
+    ) -> Result<Option<ExternalUser>, BackendUnavailable> {
+        if let (Some(jwt), Some(token)) = (&self.jwt, bearer(&attempt.credentials)) {
+            match jwt.read(token, attempt.deadline) {
                 Ok(found) => return Ok(Some(found)),
-                Err(NoToken::Unavailable) => return Err(Silent),
-                Err(NoToken::Refused) => {}
+                Err(JwtError::Unavailable) => return Err(BackendUnavailable),
+                Err(JwtError::Invalid) => {}
             }
         }
-        let callback = self.callback.as_ref();
-        let mut finding = callback.map_or(Finding::Unknown, |c| c.ask(visitor, visitor.deadline));
-        if let (Finding::Unknown, Some(directory), Credentials::Password { user, password }) =
-            (&finding, &self.directory, &visitor.credentials)
+        let http = self.http.as_ref();
+        let mut result =
+            http.map_or(BackendResult::Unknown, |c| c.authenticate(attempt, attempt.deadline));
+        if let (BackendResult::Unknown, Some(ldap), Credentials::Password { user, password }) =
+            (&result, &self.ldap, &attempt.credentials)
             && let (Ok(user), Ok(password)) =
                 (std::str::from_utf8(user), std::str::from_utf8(&password.0))
         {
-            finding = directory.ask(user, password, visitor.deadline);
+            result = ldap.authenticate(user, password, attempt.deadline);
         }
-        match finding {
-            Finding::Is(found) => Ok(Some(found)),
-            Finding::IsNot | Finding::Unknown => Ok(None),
-            Finding::Silent => Err(Silent),
+        match result {
+            BackendResult::Accepted(found) => Ok(Some(found)),
+            BackendResult::Rejected | BackendResult::Unknown => Ok(None),
+            BackendResult::Unavailable => Err(BackendUnavailable),
         }
     }
 }

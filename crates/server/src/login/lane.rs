@@ -7,38 +7,38 @@ use std::sync::{Arc, Mutex};
 
 /// A bounded queue and its threads, which end with it.
 #[derive(Debug)]
-pub(super) struct Lane<J> {
+pub(super) struct ThreadPool<J> {
     jobs: SyncSender<J>,
 }
 
-impl<J: Send + 'static> Lane<J> {
+impl<J: Send + 'static> ThreadPool<J> {
     /// Starts so many threads; at most `waiting` jobs wait for them.
     pub(super) fn start(
         name: &str,
         threads: usize,
-        waiting: usize,
+        capacity: usize,
         work: impl Fn(J) + Send + Sync + 'static,
     ) -> io::Result<Self> {
-        let (jobs, receiver) = sync_channel(waiting);
+        let (jobs, receiver) = sync_channel(capacity);
         let (receiver, work) = (Arc::new(Mutex::new(receiver)), Arc::new(work));
         for number in 0..threads {
             let (receiver, work) = (receiver.clone(), work.clone());
             std::thread::Builder::new()
                 .name(format!("{name}-{number}"))
-                .spawn(move || live(&receiver, &*work))?;
+                .spawn(move || run_worker(&receiver, &*work))?;
         }
         Ok(Self { jobs })
     }
 
     /// Puts a job in the queue; gives it back if that is full.
-    pub(super) fn offer(&self, job: J) -> Result<(), J> {
+    pub(super) fn try_submit(&self, job: J) -> Result<(), J> {
         self.jobs.try_send(job).map_err(|error| match error {
             TrySendError::Full(job) | TrySendError::Disconnected(job) => job,
         })
     }
 }
 
-fn live<J>(jobs: &Mutex<Receiver<J>>, work: &impl Fn(J)) {
+fn run_worker<J>(jobs: &Mutex<Receiver<J>>, work: &impl Fn(J)) {
     loop {
         // One thread waits for the queue, the others for the lock.
         let next = jobs.lock().expect("no panic under this lock").recv();
@@ -60,13 +60,13 @@ mod tests {
     fn what_does_not_fit_comes_back() {
         let (gate, closed) = channel::<()>();
         let (closed, (sender, done)) = (Mutex::new(closed), channel());
-        let lane = Lane::start("test", 1, 1, move |job: u32| {
+        let pool = ThreadPool::start("test", 1, 1, move |job: u32| {
             let _ = closed.lock().unwrap().recv();
             sender.send(job).unwrap();
         })
         .unwrap();
         let mut taken = Vec::new();
-        let back = (0..).find(|job| match lane.offer(*job) {
+        let back = (0..).find(|job| match pool.try_submit(*job) {
             Ok(()) => {
                 taken.push(*job);
                 false
@@ -81,13 +81,13 @@ mod tests {
     #[test]
     fn a_panic_ends_one_job() {
         let (sender, done) = channel();
-        let lane = Lane::start("test", 1, 8, move |job: u32| {
+        let pool = ThreadPool::start("test", 1, 8, move |job: u32| {
             assert_ne!(job, 0);
             sender.send(job).unwrap();
         })
         .unwrap();
-        lane.offer(0).unwrap();
-        lane.offer(1).unwrap();
+        pool.try_submit(0).unwrap();
+        pool.try_submit(1).unwrap();
         assert_eq!(done.recv(), Ok(1));
     }
 }

@@ -11,22 +11,22 @@ const KEYS_MAX: usize = 16_384;
 
 /// Failures by key: some at once, then one in a while.
 #[derive(Debug)]
-pub(super) struct Pace<K> {
+pub(super) struct FailureLimiter<K> {
     /// Until when the failures of a key reach, each of them one `every` long.
     failed: Mutex<HashMap<K, Instant>>,
-    every: Duration,
-    at_once: u32,
+    interval: Duration,
+    burst: u32,
 }
 
-impl<K: Eq + Hash> Pace<K> {
-    pub(super) fn new(at_once: u32, every: Duration) -> Self {
-        Self { failed: Mutex::default(), every, at_once }
+impl<K: Eq + Hash> FailureLimiter<K> {
+    pub(super) fn new(burst: u32, interval: Duration) -> Self {
+        Self { failed: Mutex::default(), interval, burst }
     }
 
     /// Whether the next attempt has to wait.
     pub(super) fn is_exceeded(&self, key: &K, now: Instant) -> bool {
         let failed = self.failed.lock().expect("no panic under this lock");
-        failed.get(key).is_some_and(|until| *until > now + self.every * self.at_once)
+        failed.get(key).is_some_and(|until| *until > now + self.interval * self.burst)
     }
 
     /// An attempt failed.
@@ -39,7 +39,7 @@ impl<K: Eq + Hash> Pace<K> {
             }
         }
         let until = failed.entry(key).or_insert(now);
-        *until = (*until).max(now) + self.every;
+        *until = (*until).max(now) + self.interval;
     }
 }
 
@@ -57,32 +57,32 @@ mod tests {
 
     #[test]
     fn some_failures_are_free_then_one_in_a_while() {
-        let pace = Pace::new(3, Duration::from_secs(1));
+        let limiter = FailureLimiter::new(3, Duration::from_secs(1));
         let start = Instant::now();
         let mut tried = 0;
-        while !pace.is_exceeded(&'a', start) {
-            pace.failed('a', start);
+        while !limiter.is_exceeded(&'a', start) {
+            limiter.failed('a', start);
             tried += 1;
         }
         assert_eq!(tried, 4);
-        assert!(!pace.is_exceeded(&'b', start));
+        assert!(!limiter.is_exceeded(&'b', start));
         let later = start + Duration::from_secs(1);
-        assert!(!pace.is_exceeded(&'a', later));
-        pace.failed('a', later);
-        assert!(pace.is_exceeded(&'a', later));
-        assert!(!pace.is_exceeded(&'a', start + Duration::from_secs(60)));
+        assert!(!limiter.is_exceeded(&'a', later));
+        limiter.failed('a', later);
+        assert!(limiter.is_exceeded(&'a', later));
+        assert!(!limiter.is_exceeded(&'a', start + Duration::from_secs(60)));
     }
 
     #[test]
     fn what_is_remembered_is_bounded() {
-        let pace = Pace::new(1, Duration::from_secs(1));
+        let limiter = FailureLimiter::new(1, Duration::from_secs(1));
         let start = Instant::now();
         for key in 0..2 * KEYS_MAX {
-            pace.failed(key, start);
+            limiter.failed(key, start);
         }
-        assert_eq!(pace.failed.lock().unwrap().len(), KEYS_MAX);
-        pace.failed(usize::MAX, start + Duration::from_secs(5));
-        assert_eq!(pace.failed.lock().unwrap().len(), 1);
+        assert_eq!(limiter.failed.lock().unwrap().len(), KEYS_MAX);
+        limiter.failed(usize::MAX, start + Duration::from_secs(5));
+        assert_eq!(limiter.failed.lock().unwrap().len(), 1);
     }
 
     #[test]

@@ -8,21 +8,21 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 
-use security::Crypt;
+use security::PasswordHash;
 
 /// How often the file is looked at.
-const LOOK_AGAIN: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Largest file that is read.
 const BYTES_MAX: u64 = 64 << 20;
 
 /// The users of a file.
 pub(super) struct PasswordFile {
     path: PathBuf,
-    read: Mutex<Read>,
+    snapshot: Mutex<FileSnapshot>,
 }
 
-struct Read {
-    looked: Instant,
+struct FileSnapshot {
+    checked_at: Instant,
     state: Option<(SystemTime, u64)>,
     users: Arc<HashMap<String, String>>,
 }
@@ -32,8 +32,8 @@ impl PasswordFile {
     pub(super) fn open(path: &Path) -> io::Result<Self> {
         let state = state(path)?;
         let users = Arc::new(users(path)?);
-        let read = Read { looked: Instant::now(), state: Some(state), users };
-        Ok(Self { path: path.to_owned(), read: Mutex::new(read) })
+        let snapshot = FileSnapshot { checked_at: Instant::now(), state: Some(state), users };
+        Ok(Self { path: path.to_owned(), snapshot: Mutex::new(snapshot) })
     }
 
     /// The hash of this user's password.
@@ -43,36 +43,36 @@ impl PasswordFile {
 
     /// The users at present. A file that became unreadable leaves those who were in it.
     fn users(&self) -> Arc<HashMap<String, String>> {
-        let mut read = self.read.lock().expect("no panic under this lock");
-        if read.looked.elapsed() >= LOOK_AGAIN {
-            read.looked = Instant::now();
+        let mut snapshot = self.snapshot.lock().expect("no panic under this lock");
+        if snapshot.checked_at.elapsed() >= POLL_INTERVAL {
+            snapshot.checked_at = Instant::now();
             let now = state(&self.path).ok();
-            if now != read.state {
-                read.state = now;
+            if now != snapshot.state {
+                snapshot.state = now;
                 match users(&self.path) {
-                    Ok(users) => read.users = Arc::new(users),
+                    Ok(users) => snapshot.users = Arc::new(users),
                     Err(error) => tracing::warn!("{error}; its users are those from before"),
                 }
             }
         }
-        read.users.clone()
+        snapshot.users.clone()
     }
 }
 
 fn state(path: &Path) -> io::Result<(SystemTime, u64)> {
-    let found = fs::metadata(path).map_err(|error| told(path, &error.to_string()))?;
+    let found = fs::metadata(path).map_err(|error| file_error(path, &error.to_string()))?;
     Ok((found.modified()?, found.len()))
 }
 
-fn told(path: &Path, what: &str) -> io::Error {
-    io::Error::other(format!("password file {}: {what}", path.display()))
+fn file_error(path: &Path, message: &str) -> io::Error {
+    io::Error::other(format!("password file {}: {message}", path.display()))
 }
 
 fn users(path: &Path) -> io::Result<HashMap<String, String>> {
     if state(path)?.1 > BYTES_MAX {
-        return Err(told(path, "it has more than 64 MiB"));
+        return Err(file_error(path, "it has more than 64 MiB"));
     }
-    let text = fs::read_to_string(path).map_err(|error| told(path, &error.to_string()))?;
+    let text = fs::read_to_string(path).map_err(|error| file_error(path, &error.to_string()))?;
     let mut users = HashMap::new();
     for (number, line) in (1..).zip(text.lines()) {
         let line = line.trim();
@@ -80,9 +80,9 @@ fn users(path: &Path) -> io::Result<HashMap<String, String>> {
             continue;
         }
         // What stands there is never printed: it may be a password.
-        let entry = line.split_once(':').filter(|(_, hash)| Crypt::parse(hash).is_some());
+        let entry = line.split_once(':').filter(|(_, hash)| PasswordHash::parse(hash).is_some());
         let (name, hash) = entry.ok_or_else(|| {
-            told(
+            file_error(
                 path,
                 &format!("line {number} is not name:hash; mosquitto_passwd writes such lines"),
             )
@@ -104,7 +104,7 @@ mod tests {
         let path = std::env::temp_dir().join(format!("robust-passwords-{}", std::process::id()));
         fs::write(&path, format!("# people\n\n{ADA}")).unwrap();
         let file = PasswordFile::open(&path).unwrap();
-        let later = || file.read.lock().unwrap().looked -= LOOK_AGAIN;
+        let later = || file.snapshot.lock().unwrap().checked_at -= POLL_INTERVAL;
         assert!(file.hash("ada").unwrap().starts_with("$6$"));
         assert!(file.hash("bob").is_none());
         fs::write(&path, format!("{ADA}{}", ADA.replace("ada", "bob"))).unwrap();

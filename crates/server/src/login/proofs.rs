@@ -17,22 +17,22 @@ const GENERATION: usize = 32_768;
 const AGE: Duration = Duration::from_secs(1800);
 
 /// A digest, cut to what nobody can find a second of.
-pub(super) type Proof = [u8; 16];
+pub(super) type CredentialDigest = [u8; 16];
 
 /// The proofs of the last hour at most.
-pub(super) struct Proofs {
+pub(super) struct CredentialCache {
     key: Hmac<Sha256>,
-    kept: Mutex<Kept>,
+    generations: Mutex<Generations>,
 }
 
-struct Kept {
-    young: HashSet<Proof>,
-    old: HashSet<Proof>,
+struct Generations {
+    young: HashSet<CredentialDigest>,
+    old: HashSet<CredentialDigest>,
     since: Instant,
 }
 
-impl Kept {
-    fn turn(&mut self, now: Instant) {
+impl Generations {
+    fn rotate(&mut self, now: Instant) {
         if self.young.len() >= GENERATION || now.duration_since(self.since) >= AGE {
             self.old = std::mem::take(&mut self.young);
             self.since = now;
@@ -40,17 +40,18 @@ impl Kept {
     }
 }
 
-impl Proofs {
+impl CredentialCache {
     pub(super) fn new() -> io::Result<Self> {
         let mut key = [0; 32];
         getrandom::fill(&mut key).map_err(io::Error::other)?;
         let key = Hmac::new_from_slice(&key).expect("a key of any length is a key");
-        let kept = Kept { young: HashSet::new(), old: HashSet::new(), since: Instant::now() };
-        Ok(Self { key, kept: Mutex::new(kept) })
+        let generations =
+            Generations { young: HashSet::new(), old: HashSet::new(), since: Instant::now() };
+        Ok(Self { key, generations: Mutex::new(generations) })
     }
 
     /// The proof that these parts make together.
-    pub(super) fn of(&self, parts: &[&[u8]]) -> Proof {
+    pub(super) fn digest(&self, parts: &[&[u8]]) -> CredentialDigest {
         let mut mac = self.key.clone();
         for part in parts {
             mac.update(&part.len().to_be_bytes());
@@ -60,16 +61,16 @@ impl Proofs {
         std::array::from_fn(|index| digest[index])
     }
 
-    pub(super) fn has(&self, proof: &Proof, now: Instant) -> bool {
-        let mut kept = self.kept.lock().expect("no panic under this lock");
-        kept.turn(now);
-        kept.young.contains(proof) || kept.old.contains(proof)
+    pub(super) fn contains(&self, proof: &CredentialDigest, now: Instant) -> bool {
+        let mut generations = self.generations.lock().expect("no panic under this lock");
+        generations.rotate(now);
+        generations.young.contains(proof) || generations.old.contains(proof)
     }
 
-    pub(super) fn add(&self, proof: Proof, now: Instant) {
-        let mut kept = self.kept.lock().expect("no panic under this lock");
-        kept.turn(now);
-        kept.young.insert(proof);
+    pub(super) fn add(&self, proof: CredentialDigest, now: Instant) {
+        let mut generations = self.generations.lock().expect("no panic under this lock");
+        generations.rotate(now);
+        generations.young.insert(proof);
     }
 }
 
@@ -79,23 +80,23 @@ mod tests {
 
     #[test]
     fn a_proof_is_of_all_its_parts_and_is_forgotten() {
-        let proofs = Proofs::new().unwrap();
-        let (proof, now) = (proofs.of(&[b"ada", b"secret"]), Instant::now());
-        assert!(!proofs.has(&proof, now));
-        proofs.add(proof, now);
-        assert!(proofs.has(&proofs.of(&[b"ada", b"secret"]), now));
-        assert!(!proofs.has(&proofs.of(&[b"adas", b"ecret"]), now));
-        assert!(proofs.has(&proof, now + AGE));
-        assert!(!proofs.has(&proof, now + 2 * AGE));
+        let cache = CredentialCache::new().unwrap();
+        let (proof, now) = (cache.digest(&[b"ada", b"secret"]), Instant::now());
+        assert!(!cache.contains(&proof, now));
+        cache.add(proof, now);
+        assert!(cache.contains(&cache.digest(&[b"ada", b"secret"]), now));
+        assert!(!cache.contains(&cache.digest(&[b"adas", b"ecret"]), now));
+        assert!(cache.contains(&proof, now + AGE));
+        assert!(!cache.contains(&proof, now + 2 * AGE));
     }
 
     #[test]
     fn what_is_kept_is_bounded() {
-        let (proofs, now) = (Proofs::new().unwrap(), Instant::now());
+        let (cache, now) = (CredentialCache::new().unwrap(), Instant::now());
         for number in 0..3 * GENERATION {
-            proofs.add(proofs.of(&[&number.to_be_bytes()]), now);
+            cache.add(cache.digest(&[&number.to_be_bytes()]), now);
         }
-        let kept = proofs.kept.lock().unwrap();
-        assert!(kept.young.len() <= GENERATION && kept.old.len() <= GENERATION);
+        let generations = cache.generations.lock().unwrap();
+        assert!(generations.young.len() <= GENERATION && generations.old.len() <= GENERATION);
     }
 }

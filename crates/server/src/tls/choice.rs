@@ -9,9 +9,9 @@ use rustls::sign::CertifiedKey;
 
 /// All certificates; the first one is for clients that ask for no name, or for another one.
 #[derive(Debug)]
-pub(super) struct Choice(pub(super) Vec<Arc<CertifiedKey>>);
+pub(super) struct SniResolver(pub(super) Vec<Arc<CertifiedKey>>);
 
-impl ResolvesServerCert for Choice {
+impl ResolvesServerCert for SniResolver {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         let schemes = hello.signature_schemes();
         let usable = || self.0.iter().filter(|key| key.key.choose_scheme(schemes).is_some());

@@ -17,20 +17,20 @@ use rustls::sign::CertifiedKey;
 use rustls::version::{TLS12, TLS13};
 use rustls::{Error, RootCertStore, ServerConfig};
 
-use super::choice::Choice;
+use super::choice::SniResolver;
 use super::{Expiry, dates};
-use crate::config::{ClientCertificates, TlsKeys, Version};
+use crate::config::{ClientCertificates, TlsConfig, TlsVersion};
 
 /// Files of this size are no certificates.
 const FILE_BYTES: u64 = 1024 * 1024;
 
 /// Certificates cannot be used: one line with the key, the file and what to do.
 #[derive(Debug, thiserror::Error)]
-#[error("{key}: {path}: {why}")]
-pub struct Unusable {
+#[error("{key}: {path}: {reason}")]
+pub struct TlsConfigError {
     pub(crate) key: &'static str,
     pub(crate) path: String,
-    pub(crate) why: String,
+    pub(crate) reason: String,
 }
 
 #[cfg_attr(
@@ -41,71 +41,71 @@ fn provider() -> CryptoProvider {
     arithmetic::default_provider()
 }
 
-fn unusable(key: &'static str, path: &str, why: impl Into<String>) -> Unusable {
-    Unusable { key, path: path.to_owned(), why: why.into() }
+fn config_error(key: &'static str, path: &str, reason: impl Into<String>) -> TlsConfigError {
+    TlsConfigError { key, path: path.to_owned(), reason: reason.into() }
 }
 
 const CERTIFICATES: &str = "tls.certificates";
 const KEYS: &str = "tls.keys";
-const AUTHORITY: &str = "tls.client_authority";
+const CLIENT_CA_FILE: &str = "tls.client_authority";
 
 /// The files, read at one time.
-pub(super) struct Files {
+pub(super) struct PemFiles {
     /// Certificates and keys.
     pairs: Vec<(Vec<u8>, Vec<u8>)>,
-    authority: Option<Vec<u8>>,
+    client_ca: Option<Vec<u8>>,
 }
 
-impl Files {
+impl PemFiles {
     /// Reads all of them.
-    pub(super) fn read(keys: &TlsKeys) -> Result<Self, Unusable> {
+    pub(super) fn read(config: &TlsConfig) -> Result<Self, TlsConfigError> {
         let mut pairs = Vec::new();
-        for (certificate, key) in keys.pairs() {
+        for (certificate, key) in config.pairs() {
             pairs.push((read(CERTIFICATES, certificate)?, read(KEYS, key)?));
         }
-        let authority = match keys.client_authority.as_str() {
+        let client_ca = match config.client_ca_file.as_str() {
             "" => None,
-            path => Some(read(AUTHORITY, path)?),
+            path => Some(read(CLIENT_CA_FILE, path)?),
         };
-        Ok(Self { pairs, authority })
+        Ok(Self { pairs, client_ca })
     }
 
     /// A number that is another one when the files are.
     pub(super) fn fingerprint(&self) -> u64 {
         let mut hasher = DefaultHasher::new();
-        (&self.pairs, &self.authority).hash(&mut hasher);
+        (&self.pairs, &self.client_ca).hash(&mut hasher);
         hasher.finish()
     }
 
     /// What is served with them, and until when each is good.
     pub(super) fn check(
         &self,
-        keys: &TlsKeys,
-    ) -> Result<(Arc<ServerConfig>, Vec<Expiry>), Unusable> {
+        config: &TlsConfig,
+    ) -> Result<(Arc<ServerConfig>, Vec<Expiry>), TlsConfigError> {
         let provider = Arc::new(provider());
         let mut expiries = Vec::new();
-        let mut choice = Vec::new();
-        for ((certificate, key), paths) in self.pairs.iter().zip(keys.pairs()) {
+        let mut certified_keys = Vec::new();
+        for ((certificate, key), paths) in self.pairs.iter().zip(config.pairs()) {
             let chain = certificates(CERTIFICATES, paths.0, certificate)?;
             expiries.push(expiry(CERTIFICATES, paths.0, &chain)?);
-            choice.push(Arc::new(certified(chain, key, paths, &provider)?));
+            certified_keys.push(Arc::new(certified(chain, key, paths, &provider)?));
         }
-        let versions: &[_] = match keys.min_version {
-            Version::Tls12 => &[&TLS13, &TLS12],
-            Version::Tls13 => &[&TLS13],
+        let versions: &[_] = match config.min_version {
+            TlsVersion::Tls12 => &[&TLS13, &TLS12],
+            TlsVersion::Tls13 => &[&TLS13],
         };
         // Nothing but a broken build is left to go wrong here, and it says so.
-        let broken = |error: Error| unusable(CERTIFICATES, "", error.to_string());
+        let broken = |error: Error| config_error(CERTIFICATES, "", error.to_string());
         let server = ServerConfig::builder_with_provider(provider.clone())
             .with_protocol_versions(versions)
             .map_err(broken)?;
-        let server = match (&self.authority, keys.client_certificates) {
+        let server = match (&self.client_ca, config.client_certificates) {
             (None, _) | (_, ClientCertificates::None) => server.with_no_client_auth(),
             (Some(text), asked) => {
-                let path = keys.client_authority.as_str();
-                let authorities = certificates(AUTHORITY, path, text)?;
-                expiries.push(expiry(AUTHORITY, path, &authorities)?);
-                let roots = roots(AUTHORITY, path, authorities)?;
+                let path = config.client_ca_file.as_str();
+                let authorities = certificates(CLIENT_CA_FILE, path, text)?;
+                expiries.push(expiry(CLIENT_CA_FILE, path, &authorities)?);
+                let roots = roots(CLIENT_CA_FILE, path, authorities)?;
                 let verifier = WebPkiClientVerifier::builder_with_provider(roots.into(), provider);
                 let verifier = if asked == ClientCertificates::Required {
                     verifier
@@ -113,12 +113,12 @@ impl Files {
                     verifier.allow_unauthenticated()
                 };
                 let verifier = verifier.build();
-                let verifier =
-                    verifier.map_err(|error| unusable(AUTHORITY, path, error.to_string()))?;
+                let verifier = verifier
+                    .map_err(|error| config_error(CLIENT_CA_FILE, path, error.to_string()))?;
                 server.with_client_cert_verifier(verifier)
             }
         };
-        let mut server = server.with_cert_resolver(Arc::new(Choice(choice)));
+        let mut server = server.with_cert_resolver(Arc::new(SniResolver(certified_keys)));
         // Sessions that come back carry their own state; nothing is kept for them here.
         server.session_storage = Arc::new(NoServerSessionStorage {});
         server.ticketer = arithmetic::Ticketer::new().map_err(broken)?;
@@ -127,34 +127,36 @@ impl Files {
     }
 }
 
-fn read(key: &'static str, path: &str) -> Result<Vec<u8>, Unusable> {
+fn read(key: &'static str, path: &str) -> Result<Vec<u8>, TlsConfigError> {
     let size = fs::metadata(path).map_err(|error| unreadable(key, path, &error))?.len();
     if size > FILE_BYTES {
-        return Err(unusable(key, path, "too large for a PEM file with certificates or a key"));
+        return Err(config_error(key, path, "too large for a PEM file with certificates or a key"));
     }
     fs::read(path).map_err(|error| unreadable(key, path, &error))
 }
 
-fn unreadable(key: &'static str, path: &str, error: &std::io::Error) -> Unusable {
+fn unreadable(key: &'static str, path: &str, error: &std::io::Error) -> TlsConfigError {
     let from = match std::env::current_dir() {
         Ok(folder) if Path::new(path).is_relative() => {
             format!(" (looked for in {})", folder.display())
         }
         _ => String::new(),
     };
-    unusable(key, path, format!("cannot be read: {error}{from}"))
+    config_error(key, path, format!("cannot be read: {error}{from}"))
 }
 
 fn certificates(
     key: &'static str,
     path: &str,
     text: &[u8],
-) -> Result<Vec<CertificateDer<'static>>, Unusable> {
+) -> Result<Vec<CertificateDer<'static>>, TlsConfigError> {
     let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(text).collect();
     match found {
         Ok(chain) if !chain.is_empty() => Ok(chain),
-        Ok(_) => Err(unusable(key, path, "no \"BEGIN CERTIFICATE\" in it; it must be a PEM file")),
-        Err(error) => Err(unusable(key, path, format!("not a good PEM file: {error}"))),
+        Ok(_) => {
+            Err(config_error(key, path, "no \"BEGIN CERTIFICATE\" in it; it must be a PEM file"))
+        }
+        Err(error) => Err(config_error(key, path, format!("not a good PEM file: {error}"))),
     }
 }
 
@@ -162,10 +164,10 @@ fn roots(
     key: &'static str,
     path: &str,
     authorities: Vec<CertificateDer<'_>>,
-) -> Result<RootCertStore, Unusable> {
+) -> Result<RootCertStore, TlsConfigError> {
     let mut roots = RootCertStore::empty();
-    for authority in authorities {
-        roots.add(authority).map_err(|error| unusable(key, path, error.to_string()))?;
+    for client_ca in authorities {
+        roots.add(client_ca).map_err(|error| config_error(key, path, error.to_string()))?;
     }
     Ok(roots)
 }
@@ -176,21 +178,25 @@ fn roots(
 ///
 /// [`Unusable`] for a file without good certificates.
 #[cfg(feature = "external-login")]
-pub(crate) fn authorities(
+pub(crate) fn load_ca_file(
     key: &'static str,
     path: &str,
-) -> Result<(Vec<CertificateDer<'static>>, RootCertStore), Unusable> {
+) -> Result<(Vec<CertificateDer<'static>>, RootCertStore), TlsConfigError> {
     let authorities = certificates(key, path, &read(key, path)?)?;
     let roots = roots(key, path, authorities.clone())?;
     Ok((authorities, roots))
 }
 
-fn expiry(key: &'static str, path: &str, chain: &[CertificateDer<'_>]) -> Result<Expiry, Unusable> {
+fn expiry(
+    key: &'static str,
+    path: &str,
+    chain: &[CertificateDer<'_>],
+) -> Result<Expiry, TlsConfigError> {
     let ends = chain.iter().map(|certificate| dates::expires_at(certificate));
     let first = ends.collect::<Option<Vec<_>>>().and_then(|ends| ends.into_iter().min());
     match first {
         Some(expires_at) => Ok(Expiry { name: path.to_owned(), expires_at }),
-        None => Err(unusable(key, path, "a certificate in it is damaged")),
+        None => Err(config_error(key, path, "a certificate in it is damaged")),
     }
 }
 
@@ -199,18 +205,18 @@ fn certified(
     key: &[u8],
     (certificate_path, key_path): (&str, &str),
     provider: &CryptoProvider,
-) -> Result<CertifiedKey, Unusable> {
+) -> Result<CertifiedKey, TlsConfigError> {
     let key = PrivateKeyDer::from_pem_slice(key).map_err(|_| {
-        let why = "no private key in it; it must be a PEM file with \"BEGIN PRIVATE KEY\", without \
+        let reason = "no private key in it; it must be a PEM file with \"BEGIN PRIVATE KEY\", without \
                    a password";
-        unusable(KEYS, key_path, why)
+        config_error(KEYS, key_path, reason)
     })?;
     CertifiedKey::from_der(chain, key, provider).map_err(|error| {
-        let why = if matches!(error, Error::InconsistentKeys(_)) {
+        let reason = if matches!(error, Error::InconsistentKeys(_)) {
             format!("this key does not belong to the certificate in {certificate_path}")
         } else {
             format!("not usable: {error}")
         };
-        unusable(KEYS, key_path, why)
+        config_error(KEYS, key_path, reason)
     })
 }

@@ -9,15 +9,15 @@ use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// Below this part of the limit a reading is calm.
-const CALM: f64 = 0.9;
+const CLEAR_RATIO: f64 = 0.9;
 /// Calm readings in a row that clear an alarm.
-const CALM_LOOKS: u32 = 3;
+const CLEAR_SAMPLES: u32 = 3;
 /// Alarms that are remembered after they were cleared.
 const HISTORY: usize = 256;
 
 /// What can be alarming.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub enum AlarmKind {
     /// Little room on the disk of the data folder.
     DiskSpace,
     /// Little room in the memory budget.
@@ -32,7 +32,7 @@ pub enum Kind {
     OpenFiles,
 }
 
-impl Kind {
+impl AlarmKind {
     /// All kinds with their names, each at its own place.
     pub const ALL: [(Self, &'static str); 6] = [
         (Self::DiskSpace, "disk_space"),
@@ -51,9 +51,9 @@ impl Kind {
 
 /// How near its limit something is.
 #[derive(Clone, Debug)]
-pub struct Reading {
+pub struct AlarmSample {
     /// What.
-    pub kind: Kind,
+    pub kind: AlarmKind,
     /// 1 = at the limit, more = beyond.
     pub load: f64,
     /// The same in words, for whoever is alarmed.
@@ -66,7 +66,7 @@ pub struct Alarm {
     /// Its number; it only grows.
     pub number: u64,
     /// What is alarming.
-    pub kind: Kind,
+    pub kind: AlarmKind,
     /// What was found when it was raised.
     pub message: String,
     /// When, in milliseconds since 1970.
@@ -83,15 +83,15 @@ pub struct Alarms(Mutex<State>);
 struct State {
     last: u64,
     /// By the place of their kind.
-    raised: [Option<Raised>; Kind::ALL.len()],
+    raised: [Option<ActiveAlarm>; AlarmKind::ALL.len()],
     history: VecDeque<Alarm>,
 }
 
 #[derive(Debug)]
-struct Raised {
+struct ActiveAlarm {
     alarm: Alarm,
     /// Calm readings since the last one that was not.
-    calm: u32,
+    samples_below: u32,
 }
 
 impl Alarms {
@@ -100,15 +100,15 @@ impl Alarms {
     }
 
     /// Takes readings in, of which each kind has one at most.
-    pub fn look(&self, unix_ms: i64, readings: Vec<Reading>) {
+    pub fn update(&self, unix_ms: i64, samples: Vec<AlarmSample>) {
         let mut state = self.lock();
-        for reading in readings {
-            state.take(unix_ms, reading);
+        for sample in samples {
+            state.update(unix_ms, sample);
         }
     }
 
     /// Whether this alarm is raised.
-    pub fn is_raised(&self, kind: Kind) -> bool {
+    pub fn is_raised(&self, kind: AlarmKind) -> bool {
         self.lock().raised[kind as usize].is_some()
     }
 
@@ -123,24 +123,24 @@ impl Alarms {
 }
 
 impl State {
-    fn take(&mut self, unix_ms: i64, reading: Reading) {
-        let Reading { kind, load, message } = reading;
-        let place = &mut self.raised[kind as usize];
-        let Some(raised) = place else {
+    fn update(&mut self, unix_ms: i64, sample: AlarmSample) {
+        let AlarmSample { kind, load, message } = sample;
+        let slot = &mut self.raised[kind as usize];
+        let Some(raised) = slot else {
             if load >= 1.0 {
                 tracing::warn!(alarm = kind.name(), "alarm raised: {message}");
                 self.last += 1;
                 let (number, cleared_ms) = (self.last, None);
                 let alarm = Alarm { number, kind, message, raised_ms: unix_ms, cleared_ms };
-                *place = Some(Raised { alarm, calm: 0 });
+                *slot = Some(ActiveAlarm { alarm, samples_below: 0 });
             }
             return;
         };
-        raised.calm = if load < CALM { raised.calm + 1 } else { 0 };
-        if raised.calm < CALM_LOOKS {
+        raised.samples_below = if load < CLEAR_RATIO { raised.samples_below + 1 } else { 0 };
+        if raised.samples_below < CLEAR_SAMPLES {
             return;
         }
-        if let Some(Raised { mut alarm, .. }) = place.take() {
+        if let Some(ActiveAlarm { mut alarm, .. }) = slot.take() {
             tracing::info!(alarm = kind.name(), "alarm cleared: {message}");
             alarm.cleared_ms = Some(unix_ms);
             self.history.push_back(alarm);
@@ -155,31 +155,31 @@ impl State {
 mod tests {
     use super::*;
 
-    fn look(alarms: &Alarms, at: i64, load: f64) -> bool {
+    fn update(alarms: &Alarms, at: i64, load: f64) -> bool {
         let message = format!("{load}");
-        alarms.look(at, vec![Reading { kind: Kind::Memory, load, message }]);
-        alarms.is_raised(Kind::Memory)
+        alarms.update(at, vec![AlarmSample { kind: AlarmKind::Memory, load, message }]);
+        alarms.is_raised(AlarmKind::Memory)
     }
 
     #[test]
     fn each_kind_has_the_place_of_its_name() {
-        for (place, (kind, name)) in Kind::ALL.into_iter().enumerate() {
-            assert_eq!((kind as usize, kind.name()), (place, name));
+        for (slot, (kind, name)) in AlarmKind::ALL.into_iter().enumerate() {
+            assert_eq!((kind as usize, kind.name()), (slot, name));
         }
     }
 
     #[test]
     fn an_alarm_that_sways_around_its_limit_is_raised_once() {
         let alarms = Alarms::default();
-        assert!(!look(&alarms, 1, 0.99), "not yet");
+        assert!(!update(&alarms, 1, 0.99), "not yet");
         for (at, load) in (2..).zip([1.0, 0.95, 0.8, 0.8, 0.95, 0.8, 1.2, 0.8, 0.8]) {
-            assert!(look(&alarms, at, load), "at {at}");
+            assert!(update(&alarms, at, load), "at {at}");
         }
         assert_eq!(alarms.all().len(), 1);
-        assert!(!look(&alarms, 11, 0.1), "calm for the third time");
+        assert!(!update(&alarms, 11, 0.1), "calm for the third time");
         let all = alarms.all();
         assert_eq!((all[0].raised_ms, all[0].cleared_ms, &*all[0].message), (2, Some(11), "1"));
-        assert!(look(&alarms, 12, 3.0));
+        assert!(update(&alarms, 12, 3.0));
         assert_eq!(alarms.all().iter().map(|alarm| alarm.number).collect::<Vec<_>>(), [2, 1]);
     }
 
@@ -187,7 +187,7 @@ mod tests {
     fn the_history_is_bounded() {
         let alarms = Alarms::default();
         for at in 0..2_000 {
-            look(&alarms, at, if at % 4 == 0 { 2.0 } else { 0.0 });
+            update(&alarms, at, if at % 4 == 0 { 2.0 } else { 0.0 });
         }
         assert_eq!(alarms.all().len(), HISTORY);
     }

@@ -11,7 +11,7 @@ use rustls::crypto::aws_lc_rs::default_provider;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ClientConfig, RootCertStore, SupportedProtocolVersion};
-use server::config::TlsKeys;
+use server::config::TlsConfig;
 
 /// A certificate and its key, as PEM.
 type Pair = (String, String);
@@ -81,12 +81,12 @@ fn parameters(names: &[&str], common: &str) -> CertificateParams {
 }
 
 /// A folder that goes with its test.
-pub(crate) struct Folder {
+pub(crate) struct TempDir {
     path: PathBuf,
     files: AtomicU32,
 }
 
-impl Folder {
+impl TempDir {
     pub(crate) fn new() -> Self {
         static NUMBER: AtomicU32 = AtomicU32::new(0);
         let number = NUMBER.fetch_add(1, Ordering::Relaxed);
@@ -106,18 +106,18 @@ impl Folder {
     }
 
     /// Writes a new certificate and its key: `1.pem` and `1.key`, then `2.pem`, ..
-    pub(crate) fn keys(&self, authority: &Authority, names: &[&str]) -> TlsKeys {
+    pub(crate) fn tls_config(&self, authority: &Authority, names: &[&str]) -> TlsConfig {
         let number = 1 + self.files.fetch_add(1, Ordering::Relaxed);
         let (certificate, key) = authority.server(names);
-        TlsKeys {
+        TlsConfig {
             certificates: vec![self.write(&format!("{number}.pem"), &certificate)],
             keys: vec![self.write(&format!("{number}.key"), &key)],
-            ..TlsKeys::default()
+            ..TlsConfig::default()
         }
     }
 }
 
-impl Drop for Folder {
+impl Drop for TempDir {
     fn drop(&mut self) {
         let _ = std::fs::remove_dir_all(&self.path);
     }

@@ -16,20 +16,21 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use broker::Port;
+use broker::ConnectionSink;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use driver::{
-    Bounds, Counters, Driver, Entrance, Listener, Mailboxes, ProtocolTotals, Requests, Settings,
+    BrokerApi, ConnectionLimits, Counters, Driver, Listener, ListenerInfo, Mailboxes,
+    ProtocolTotals, Settings,
 };
-use model::budget::Budget;
+use model::budget::MemoryBudget;
 use model::record::{Address, Record};
 use protocol::{
     Close, ConnId, Delivery, Input, Matched, Message, Node, Notice, Now, Outbox, Peer, Protocol,
-    Publish, Reply, Request, Session, SlowReceiver, Token,
+    Publish, Reply, Request, RequestId, Session, SlowReceiver,
 };
-use server::tls::Keyring;
+use server::tls::CertificateStore;
 use socket2::Socket;
-use websocket::Rules;
+use websocket::HandshakeConfig;
 
 pub(crate) const CONNECTIONS: usize = 30;
 
@@ -54,15 +55,15 @@ pub(crate) enum Slow {
 }
 
 #[derive(Default)]
-pub(crate) struct Toy {
+pub(crate) struct FakeProtocol {
     pub(crate) slow: Slow,
     /// How long a peer may take nothing.
     pub(crate) stalled_max: Option<Duration>,
     /// Says `H` first, to clients over TLS in plain text after so long.
-    pub(crate) greets_after: Option<Duration>,
+    pub(crate) tls_first_timeout: Option<Duration>,
 }
 
-impl Protocol for Toy {
+impl Protocol for FakeProtocol {
     fn name(&self) -> &'static str {
         "toy"
     }
@@ -72,20 +73,20 @@ impl Protocol for Toy {
     }
 
     fn open(&self, _: Now, peer: Peer) -> Box<dyn Session> {
-        Box::new(ToySession {
+        Box::new(FakeSession {
             conn: peer.conn,
-            login: peer.login,
-            greets: self.greets_after.is_some(),
+            login: peer.auth_required,
+            greets: self.tls_first_timeout.is_some(),
             deadline: None,
             unread: false,
             waiting: None,
             next: 0,
-            asked: Vec::new(),
+            pending: Vec::new(),
         })
     }
 
-    fn greets_after(&self) -> Option<Duration> {
-        self.greets_after
+    fn tls_first_timeout(&self) -> Option<Duration> {
+        self.tls_first_timeout
     }
 
     fn slow_receiver(&self) -> SlowReceiver {
@@ -96,39 +97,39 @@ impl Protocol for Toy {
     }
 }
 
-struct ToySession {
+struct FakeSession {
     conn: ConnId,
     login: bool,
     greets: bool,
     deadline: Option<Instant>,
     unread: bool,
     /// Nothing may be done before the answer to this one.
-    waiting: Option<Token>,
+    waiting: Option<RequestId>,
     next: u64,
-    asked: Vec<(Token, u8, Bytes)>,
+    pending: Vec<(RequestId, u8, Bytes)>,
 }
 
-impl ToySession {
+impl FakeSession {
     fn packet(&mut self, now: Now, kind: u8, body: Bytes, out: &mut Outbox) -> Result<(), Close> {
         match kind {
             b'E' => send(out, b'E', &body),
             b'S' => {
-                out.tell(Request::Cancel(1));
+                out.send_oneway(Request::Cancel(1));
                 send(out, b'S', &[self.conn.worker as u8]);
             }
             b'P' => {
                 let record = Record { value: Some(body), ..Record::default() };
                 let to = Address::Queue(Bytes::new());
-                out.tell(Request::Publish(Publish::new(to, record)));
+                out.send_oneway(Request::Publish(Publish::new(to, record)));
             }
             b'A' | b'W' => {
-                let token = Token(self.next);
+                let token = RequestId(self.next);
                 self.next += 1;
                 if kind == b'W' {
                     self.waiting = Some(token);
                 }
-                self.asked.push((token, kind, body));
-                out.ask(token, Request::NewProducer);
+                self.pending.push((token, kind, body));
+                out.send_request(token, Request::InitProducerId);
             }
             b'T' => {
                 let ms = u32::from_be_bytes([body[0], body[1], body[2], body[3]]);
@@ -138,7 +139,7 @@ impl ToySession {
                 send(out, b'B', &body);
                 return Err(Close::Done);
             }
-            b'C' => out.tell(Request::Unsubscribe(1)),
+            b'C' => out.send_oneway(Request::Unsubscribe(1)),
             b'L' => send(out, b'L', &[u8::from(self.login)]),
             b'X' => panic!("as asked"),
             _ => {
@@ -172,7 +173,7 @@ fn send(out: &mut Outbox, kind: u8, body: &[u8]) {
     out.frame(&Bytes::from(frame(kind, body)));
 }
 
-impl Session for ToySession {
+impl Session for FakeSession {
     fn handle(&mut self, now: Now, input: Input<'_>, out: &mut Outbox) -> Result<(), Close> {
         let result = match input {
             Input::Opened => {
@@ -184,8 +185,8 @@ impl Session for ToySession {
             Input::End => Ok(()),
             Input::Bytes(bytes) => self.bytes(now, bytes, out),
             Input::Reply(token, _) => {
-                let at = self.asked.iter().position(|(asked, ..)| *asked == token).unwrap();
-                let (_, kind, body) = self.asked.remove(at);
+                let at = self.pending.iter().position(|(asked, ..)| *asked == token).unwrap();
+                let (_, kind, body) = self.pending.remove(at);
                 send(out, kind, &body);
                 if self.waiting == Some(token) {
                     self.waiting = None;
@@ -202,7 +203,7 @@ impl Session for ToySession {
                 send(out, b'D', b"");
                 Err(Close::Draining)
             }
-            Input::Notice(Notice::Pressure(on)) => {
+            Input::Notice(Notice::PublishingBlocked(on)) => {
                 send(out, b'N', &[u8::from(on)]);
                 Ok(())
             }
@@ -224,7 +225,7 @@ impl Session for ToySession {
         self.deadline
     }
 
-    fn unread(&mut self, _: Now) {
+    fn on_read_delayed(&mut self, _: Now) {
         self.unread = true;
     }
 }
@@ -236,7 +237,7 @@ fn delivery(message: Arc<Message>) -> Delivery {
         tag: None,
         redelivered: false,
         deliveries: None,
-        last_value: false,
+        retained: false,
         settled: false,
     }
 }
@@ -246,27 +247,27 @@ struct Shared {
     subscribers: Mutex<BTreeSet<ConnId>>,
     requests: AtomicUsize,
     stopped: AtomicUsize,
-    gone: AtomicUsize,
-    held: AtomicBool,
-    pressed: AtomicBool,
-    waiting: Mutex<Vec<(ConnId, Token)>>,
+    disconnects: AtomicUsize,
+    replies_held: AtomicBool,
+    publishing_blocked: AtomicBool,
+    waiting: Mutex<Vec<(ConnId, RequestId)>>,
 }
 
-struct ToyDesk {
+struct FakeBroker {
     shared: Arc<Shared>,
 }
 
 #[expect(clippy::wildcard_enum_match_arm, reason = "the toy asks four things")]
-impl Requests for ToyDesk {
-    type Completion = (ConnId, Token);
+impl BrokerApi for FakeBroker {
+    type Completion = (ConnId, RequestId);
 
     fn request(
         &mut self,
         _: Now,
         conn: ConnId,
-        token: Option<Token>,
+        token: Option<RequestId>,
         request: Request,
-        port: &mut dyn Port,
+        sink: &mut dyn ConnectionSink,
     ) {
         self.shared.requests.fetch_add(1, Ordering::Relaxed);
         match request {
@@ -274,36 +275,41 @@ impl Requests for ToyDesk {
                 self.shared.subscribers.lock().unwrap().insert(conn);
             }
             Request::Unsubscribe(_) => {
-                let origin = port.origin(conn);
+                let origin = sink.peer_info(conn);
                 let text =
                     format!("{} {:?} {:?}", origin.encrypted, origin.certificate, origin.remote);
                 let record = Record { value: Some(text.into()), ..Record::default() };
                 let to = Address::Queue(Bytes::new());
-                port.deliver(conn, delivery(Arc::new(Message::new(to, record, None))));
+                sink.deliver(conn, delivery(Arc::new(Message::new(to, record, None))));
             }
             Request::Publish(publish) => {
                 let message = Arc::new(Message::new(publish.to, publish.record, Some(conn)));
                 for subscriber in self.shared.subscribers.lock().unwrap().iter() {
-                    port.deliver(*subscriber, delivery(message.clone()));
+                    sink.deliver(*subscriber, delivery(message.clone()));
                 }
             }
-            Request::NewProducer => {
+            Request::InitProducerId => {
                 self.shared.waiting.lock().unwrap().push((conn, token.unwrap()));
             }
             other => panic!("the toy asks nothing else: {other:?}"),
         }
     }
 
-    fn complete(&mut self, _: Now, (conn, token): (ConnId, Token), port: &mut dyn Port) {
-        port.reply(conn, token, Reply::Done);
+    fn complete(
+        &mut self,
+        _: Now,
+        (conn, token): (ConnId, RequestId),
+        sink: &mut dyn ConnectionSink,
+    ) {
+        sink.reply(conn, token, Reply::Done);
     }
 
-    fn gone(&mut self, _: Now, conn: ConnId, _: &mut dyn Port) {
+    fn on_disconnect(&mut self, _: Now, conn: ConnId, _: &mut dyn ConnectionSink) {
         self.shared.subscribers.lock().unwrap().remove(&conn);
-        self.shared.gone.fetch_add(1, Ordering::Relaxed);
+        self.shared.disconnects.fetch_add(1, Ordering::Relaxed);
     }
 
-    fn flow(&mut self, _: Now, _: ConnId, stopped: bool, _: &mut dyn Port) {
+    fn set_paused(&mut self, _: Now, _: ConnId, stopped: bool, _: &mut dyn ConnectionSink) {
         if stopped {
             self.shared.stopped.fetch_add(1, Ordering::Relaxed);
         } else {
@@ -311,79 +317,89 @@ impl Requests for ToyDesk {
         }
     }
 
-    fn is_pressed(&self, _: ConnId) -> bool {
-        self.shared.pressed.load(Ordering::Relaxed)
+    fn is_publishing_blocked(&self, _: ConnId) -> bool {
+        self.shared.publishing_blocked.load(Ordering::Relaxed)
     }
 
     fn deadline(&self) -> Option<Instant> {
         None
     }
 
-    fn timeout(&mut self, _: Now, _: &mut dyn Port) {}
+    fn timeout(&mut self, _: Now, _: &mut dyn ConnectionSink) {}
 }
 
 /// A running driver, and the thread that answers.
 pub(crate) struct Server {
     pub(crate) address: SocketAddr,
-    driver: Driver<(ConnId, Token)>,
+    driver: Driver<(ConnId, RequestId)>,
     counters: Arc<Counters>,
     shared: Arc<Shared>,
-    pub(crate) budget: Arc<Budget>,
+    pub(crate) budget: Arc<MemoryBudget>,
     over: Arc<AtomicBool>,
     answering: std::thread::JoinHandle<()>,
 }
 
 impl Server {
-    pub(crate) fn start(workers: u16, toy: Toy) -> Self {
-        Self::start_with(workers, toy, None)
+    pub(crate) fn start(workers: u16, protocol: FakeProtocol) -> Self {
+        Self::start_with(workers, protocol, None)
     }
 
     /// With a keyring, TLS is spoken.
-    pub(crate) fn start_with(workers: u16, toy: Toy, keyring: Option<Arc<Keyring>>) -> Self {
-        Self::start_at(Entrance::default(), workers, toy, keyring)
+    pub(crate) fn start_with(
+        workers: u16,
+        protocol: FakeProtocol,
+        certificates: Option<Arc<CertificateStore>>,
+    ) -> Self {
+        Self::start_at(ListenerInfo::default(), workers, protocol, certificates)
     }
 
     /// Clients come in as the entrance says; this machine is a proxy that is believed.
     pub(crate) fn start_at(
-        entrance: Entrance,
+        info: ListenerInfo,
         workers: u16,
-        toy: Toy,
-        keyring: Option<Arc<Keyring>>,
+        protocol: FakeProtocol,
+        certificates: Option<Arc<CertificateStore>>,
     ) -> Self {
         let socket = Socket::from(TcpListener::bind("127.0.0.1:0").unwrap());
         let address = socket.local_addr().unwrap().as_socket().unwrap();
         let proxies = vec!["127.0.0.1".parse().unwrap()];
         let shared = Arc::new(Shared::default());
         let (polls, mailboxes) = driver::mailboxes(workers).unwrap();
-        let stalled_max = toy.stalled_max.unwrap_or(driver::STALLED_MAX);
-        let protocols: Vec<Box<dyn Protocol>> = vec![Box::new(toy)];
-        let budget = Arc::new(Budget::new(BUDGET));
-        let bounds = Bounds {
-            connections: CONNECTIONS.into(),
-            outbound_bytes: (1 << 20).into(),
-            requests: 1000.into(),
-            ..Bounds::default()
+        let stalled_max = protocol.stalled_max.unwrap_or(driver::STALLED_MAX);
+        let protocols: Vec<Box<dyn Protocol>> = vec![Box::new(protocol)];
+        let budget = Arc::new(MemoryBudget::new(BUDGET));
+        let bounds = ConnectionLimits {
+            max_connections: CONNECTIONS.into(),
+            max_pending_bytes: (1 << 20).into(),
+            max_inflight_requests: 1000.into(),
+            ..ConnectionLimits::default()
         };
         let settings = Settings {
             topics: Vec::new(),
             protocols: protocols.into(),
             node: Node::default().into(),
             budget: budget.clone(),
-            bounds: Arc::new(bounds),
+            limits: Arc::new(bounds),
             port_connections: Arc::default(),
-            tls: keyring.clone().map(|keyring| Arc::new(move || keyring.server()) as _),
+            tls: certificates
+                .clone()
+                .map(|certificates| Arc::new(move || certificates.server()) as _),
             tracer: None,
-            proxies: proxies.into(),
+            trusted_proxies: proxies.into(),
             stalled_max,
             remote_login: true,
-            websocket: vec![Rules { path: "/toy".to_owned(), ..Rules::default() }].into(),
+            websocket: vec![HandshakeConfig {
+                path: "/toy".to_owned(),
+                ..HandshakeConfig::default()
+            }]
+            .into(),
         };
         let over = Arc::new(AtomicBool::new(false));
-        let answering = answer(&shared, &mailboxes, &over);
-        let desks = (0..workers).map(|_| ToyDesk { shared: shared.clone() }).collect();
-        let entrance = Entrance { encrypted: keyring.is_some(), ..entrance };
-        let listeners = vec![Listener { socket, entrance }];
-        let driver = Driver::start(settings, (polls, mailboxes), desks, listeners).unwrap();
+        let answering = spawn_responder(&shared, &mailboxes, &over);
+        let brokers = (0..workers).map(|_| FakeBroker { shared: shared.clone() }).collect();
+        let info = ListenerInfo { encrypted: certificates.is_some(), ..info };
+        let listeners = vec![Listener { socket, info }];
+        let driver = Driver::start(settings, (polls, mailboxes), brokers, listeners).unwrap();
         let counters = driver.counters();
         Self { address, driver, counters, shared, budget, over, answering }
     }
@@ -401,16 +417,16 @@ impl Server {
     }
 
     /// Whether clients may begin with a handshake, as over QUIC.
-    pub(crate) fn greets(&self) -> bool {
-        self.driver.door().greets()
+    pub(crate) fn accepts_handshakes(&self) -> bool {
+        self.driver.injector().accepts_handshake()
     }
 
-    pub(crate) fn press(&self, pressed: bool) {
-        self.shared.pressed.store(pressed, Ordering::Relaxed);
+    pub(crate) fn set_publishing_blocked(&self, blocked: bool) {
+        self.shared.publishing_blocked.store(blocked, Ordering::Relaxed);
     }
 
-    pub(crate) fn hold_answers(&self, held: bool) {
-        self.shared.held.store(held, Ordering::Relaxed);
+    pub(crate) fn hold_replies(&self, held: bool) {
+        self.shared.replies_held.store(held, Ordering::Relaxed);
     }
 
     /// Goes down; how many connections the broker was told to forget.
@@ -418,20 +434,20 @@ impl Server {
         self.driver.drain();
         self.over.store(true, Ordering::Relaxed);
         self.answering.join().unwrap();
-        self.shared.gone.load(Ordering::Relaxed)
+        self.shared.disconnects.load(Ordering::Relaxed)
     }
 }
 
 /// Answers requests from a thread of its own, as an engine does.
-fn answer(
+fn spawn_responder(
     shared: &Arc<Shared>,
-    mailboxes: &Arc<Mailboxes<(ConnId, Token)>>,
+    mailboxes: &Arc<Mailboxes<(ConnId, RequestId)>>,
     over: &Arc<AtomicBool>,
 ) -> std::thread::JoinHandle<()> {
     let (shared, mailboxes, over) = (shared.clone(), mailboxes.clone(), over.clone());
     std::thread::spawn(move || {
         while !over.load(Ordering::Relaxed) {
-            if !shared.held.load(Ordering::Relaxed) {
+            if !shared.replies_held.load(Ordering::Relaxed) {
                 let waiting = std::mem::take(&mut *shared.waiting.lock().unwrap());
                 for (conn, token) in waiting {
                     mailboxes.complete(conn.worker, (conn, token));

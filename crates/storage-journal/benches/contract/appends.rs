@@ -2,13 +2,13 @@
 
 use storage::{Body, Engine, LogId};
 
-use storage_journal::Journal;
+use storage_journal::JournalEngine;
 
 use crate::Outcome;
-use crate::bench::{Around, Bench, both, create};
-use crate::load::{Driven, Loop, Records, append, drive, subject};
+use crate::bench::{Bench, ProbePair, both, create};
+use crate::load::{LoadResult, Loop, Records, append, drive, subject};
 use crate::proc;
-use crate::report::Figure;
+use crate::report::Measurement;
 
 const RECORD: usize = 1024;
 /// Records of one client's batch, so that it has 1 MiB.
@@ -23,12 +23,12 @@ pub(crate) fn in_flight(bench: &mut Bench, in_flight: u64) -> Outcome<()> {
     let rate = rate(&driven, &around, in_flight);
     bench.add(if in_flight == 64 { rate.at_least(0.5) } else { rate });
     bench.add(if in_flight == 1 {
-        Figure::above("p50", "us", driven.p50_us(), p50).at_most(150.0)
+        Measurement::above("p50", "us", driven.p50_us(), p50).at_most(150.0)
     } else {
-        Figure::over("p50", "us", driven.p50_us(), p50)
+        Measurement::over("p50", "us", driven.p50_us(), p50)
     });
     let p99 = both(&around, |probed| probed.p99_us);
-    bench.add(Figure::over("p99", "us", driven.p99_us(), p99));
+    bench.add(Measurement::over("p99", "us", driven.p99_us(), p99));
     Ok(())
 }
 
@@ -45,19 +45,24 @@ pub(crate) fn many_logs(bench: &mut Bench, in_flight: u64) -> Outcome<()> {
     let (driven, around) = records(bench, in_flight, logs, true)?;
     bench.add(rate(&driven, &around, in_flight));
     let p50 = both(&around, |probed| probed.p50_us);
-    bench.add(Figure::over("p50", "us", driven.p50_us(), p50));
+    bench.add(Measurement::over("p50", "us", driven.p50_us(), p50));
     let p99 = both(&around, |probed| probed.p99_us);
-    bench.add(Figure::over("p99", "us", driven.p99_us(), p99));
+    bench.add(Measurement::over("p99", "us", driven.p99_us(), p99));
     Ok(())
 }
 
-fn rate(driven: &Driven, around: &Around, in_flight: u64) -> Figure {
+fn rate(driven: &LoadResult, around: &ProbePair, in_flight: u64) -> Measurement {
     let probe = both(around, |probed| probed.per_second * in_flight as f64);
-    Figure::over("records/s", "/s", driven.per_second(), probe)
+    Measurement::over("records/s", "/s", driven.per_second(), probe)
 }
 
 /// Appends in a closed loop; `used` in a journal whose segments are used ones.
-fn records(bench: &mut Bench, in_flight: u64, logs: u64, used: bool) -> Outcome<(Driven, Around)> {
+fn records(
+    bench: &mut Bench,
+    in_flight: u64,
+    logs: u64,
+    used: bool,
+) -> Outcome<(LoadResult, ProbePair)> {
     let plan = Loop { in_flight, warm_up: bench.warm_up(), duration: bench.duration() };
     let probed = RECORD * usize::try_from(in_flight)?;
     let stored = bench.journal("records")?;
@@ -69,21 +74,25 @@ fn records(bench: &mut Bench, in_flight: u64, logs: u64, used: bool) -> Outcome<
     let ends = || (1..=logs).filter_map(|id| engine.bounds(LogId(id))).map(|b| b.end).sum::<u64>();
     let before = ends();
     let mut records = Records::new(RECORD);
-    let mut turn = 0;
+    let mut submitted = 0;
     let ((driven, cost), around) = bench.between(probed, |_| {
         Cost::of(engine, || {
             drive(engine, plan, || {
-                turn += 1;
-                records.write(LogId(1 + turn % logs))
+                submitted += 1;
+                records.write(LogId(1 + submitted % logs))
             })
         })
     })?;
     let stored = ends() - before;
-    if stored != turn || driven.writes == 0 {
-        return Err(format!("{turn} records were appended, {stored} are there").into());
+    if stored != submitted || driven.writes == 0 {
+        return Err(format!("{submitted} records were appended, {stored} are there").into());
     }
-    bench.add(Figure::alone("processor for a record", "us", cost.seconds * 1e6 / turn as f64));
-    bench.add(Figure::alone("records in a group", "records", turn as f64 / cost.groups));
+    bench.add(Measurement::alone(
+        "processor for a record",
+        "us",
+        cost.seconds * 1e6 / submitted as f64,
+    ));
+    bench.add(Measurement::alone("records in a group", "records", submitted as f64 / cost.groups));
     Ok((driven, around))
 }
 
@@ -94,7 +103,7 @@ struct Cost {
 }
 
 impl Cost {
-    fn of<T>(engine: &Journal, work: impl FnOnce() -> Outcome<T>) -> Outcome<(T, Self)> {
+    fn of<T>(engine: &JournalEngine, work: impl FnOnce() -> Outcome<T>) -> Outcome<(T, Self)> {
         let (seconds, groups) = (proc::cpu_seconds()?, engine.stats().commits);
         let done = work()?;
         let groups = (engine.stats().commits - groups) as f64;
@@ -116,27 +125,31 @@ pub(crate) fn batches(bench: &mut Bench, in_flight: u64, used: bool) -> Outcome<
     }
     let end = || engine.bounds(LogId(1)).map_or(0, |bounds| bounds.end);
     let before = end();
-    let mut turn = 0;
+    let mut submitted = 0;
     let ((driven, cost), around) = bench.between(1 << 20, |_| {
         Cost::of(engine, || {
             drive(engine, plan, || {
-                turn += 1;
-                let bytes = batches.get(turn % BATCHES).cloned().unwrap_or_default();
+                submitted += 1;
+                let bytes = batches.get(submitted % BATCHES).cloned().unwrap_or_default();
                 let subject = subject("bench/batches");
                 append(LogId(1), Body::Batch { bytes, subject, producer: None })
             })
         })
     })?;
     let stored = end() - before;
-    if stored != turn as u64 * BATCH_RECORDS {
-        return Err(format!("{turn} batches were appended, {stored} records are there").into());
+    if stored != submitted as u64 * BATCH_RECORDS {
+        return Err(format!("{submitted} batches were appended, {stored} records are there").into());
     }
-    bench.add(Figure::alone("processor for a batch", "us", cost.seconds * 1e6 / turn as f64));
+    bench.add(Measurement::alone(
+        "processor for a batch",
+        "us",
+        cost.seconds * 1e6 / submitted as f64,
+    ));
     let engine = driven.per_second() * bytes as f64 / 1e6;
     let probe = both(&around, |probed| probed.bytes_per_second / 1e6);
-    let rate = Figure::over("MB/s", "MB/s", engine, probe);
+    let rate = Measurement::over("MB/s", "MB/s", engine, probe);
     bench.add(if used { rate.at_least(0.85) } else { rate });
     let p50 = both(&around, |probed| probed.p50_us);
-    bench.add(Figure::over("p50", "us", driven.p50_us(), p50));
+    bench.add(Measurement::over("p50", "us", driven.p50_us(), p50));
     Ok(())
 }

@@ -7,38 +7,38 @@ use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use storage::{Engine, EngineStats, LogId, Mode, Op, Write};
+use storage::{Engine, EngineStats, LogId, Op, WriteBatch, WriteMode};
 use storage_journal::vfs::RealFs;
-use storage_journal::{Journal, Options as JournalOptions};
+use storage_journal::{JournalEngine, Options as JournalOptions};
 
 use crate::Outcome;
 use crate::load::{Records, submit_all};
 use crate::options::{Options, Scale};
-use crate::probe::{Probe, Probed};
+use crate::probe::{Probe, ProbeResult};
 use crate::proc;
-use crate::report::{Figure, Probes};
+use crate::report::{Measurement, Probes};
 
 /// One run of one case.
 #[derive(Debug)]
 pub(crate) struct Bench {
     options: Options,
-    folder: Scratch,
+    dir: TempDir,
     case: &'static str,
     probe: Probe,
-    figures: Vec<Figure>,
+    measurements: Vec<Measurement>,
 }
 
 /// A folder that goes when the value does.
 #[derive(Debug)]
-pub(crate) struct Scratch(PathBuf);
+pub(crate) struct TempDir(PathBuf);
 
-impl Scratch {
+impl TempDir {
     /// Makes a folder with a name of its own.
     pub(crate) fn new(parent: &Path, name: &str) -> Outcome<Self> {
-        let folder = parent.join(format!("contract-{}-{name}", std::process::id()));
-        fs::create_dir_all(&folder)
-            .map_err(|error| format!("{} cannot be made: {error}", folder.display()))?;
-        Ok(Self(folder))
+        let dir = parent.join(format!("contract-{}-{name}", std::process::id()));
+        fs::create_dir_all(&dir)
+            .map_err(|error| format!("{} cannot be made: {error}", dir.display()))?;
+        Ok(Self(dir))
     }
 
     pub(crate) fn path(&self) -> &Path {
@@ -46,7 +46,7 @@ impl Scratch {
     }
 }
 
-impl Drop for Scratch {
+impl Drop for TempDir {
     fn drop(&mut self) {
         // What is left is in a folder for such things; there is nobody to tell.
         drop(fs::remove_dir_all(&self.0));
@@ -55,34 +55,34 @@ impl Drop for Scratch {
 
 /// A journal in a folder that goes with it.
 #[derive(Debug)]
-pub(crate) struct Stored {
-    pub(crate) journal: Journal,
-    folder: Scratch,
+pub(crate) struct TempJournal {
+    pub(crate) journal: JournalEngine,
+    dir: TempDir,
 }
 
-impl Stored {
-    pub(crate) fn folder(&self) -> &Path {
-        self.folder.path()
+impl TempJournal {
+    pub(crate) fn dir(&self) -> &Path {
+        self.dir.path()
     }
 }
 
 /// Segments after which one is a used one: four before a drain, and what it leaves.
 const USED_SEGMENTS: u64 = 9;
 /// So often in a row nothing has changed when the engine has come to rest.
-const CALM: u32 = 10;
+const IDLE_POLLS: u32 = 10;
 /// Between two looks at the engine.
-const GLANCE: Duration = Duration::from_millis(150);
+const POLL_INTERVAL: Duration = Duration::from_millis(150);
 /// Less of the processor than this between two looks is no work.
 const IDLE_SECONDS: f64 = 0.015;
 
 /// The write probe before and after.
-pub(crate) type Around = [Probed; 2];
+pub(crate) type ProbePair = [ProbeResult; 2];
 
 impl Bench {
     pub(crate) fn new(options: &Options, case: &'static str) -> Outcome<Self> {
-        let folder = Scratch::new(&options.dir, case)?;
-        let probe = Probe::new(folder.path())?;
-        Ok(Self { options: options.clone(), folder, case, probe, figures: Vec::new() })
+        let dir = TempDir::new(&options.dir, case)?;
+        let probe = Probe::new(dir.path())?;
+        Ok(Self { options: options.clone(), dir, case, probe, measurements: Vec::new() })
     }
 
     pub(crate) fn options(&self) -> &Options {
@@ -93,8 +93,8 @@ impl Bench {
         self.options.scale
     }
 
-    pub(crate) fn folder(&self) -> &Path {
-        self.folder.path()
+    pub(crate) fn dir(&self) -> &Path {
+        self.dir.path()
     }
 
     /// How long one measurement takes.
@@ -108,21 +108,21 @@ impl Bench {
     }
 
     /// How long a probe takes.
-    pub(crate) fn glance(&self) -> Duration {
+    pub(crate) fn probe_duration(&self) -> Duration {
         self.duration().mul_f64(0.3).min(Duration::from_secs(3))
     }
 
     /// A fresh journal.
-    pub(crate) fn journal(&self, name: &str) -> Outcome<Stored> {
-        let folder = Scratch::new(self.folder.path(), name)?;
-        Ok(Stored { journal: open(folder.path(), self.scale())?, folder })
+    pub(crate) fn journal(&self, name: &str) -> Outcome<TempJournal> {
+        let dir = TempDir::new(self.dir.path(), name)?;
+        Ok(TempJournal { journal: open(dir.path(), self.scale())?, dir })
     }
 
     /// Writes to these logs until a drain has let go of segments, so that all that come are used
     /// ones: what a server that has run for a while writes to.
     pub(crate) fn use_segments(&self, engine: &dyn Engine, ids: Range<u64>) -> Outcome<()> {
         fill(engine, ids, USED_SEGMENTS * self.scale().segment_bytes, 256)?;
-        settle(engine, Duration::from_secs(60));
+        wait_until_idle(engine, Duration::from_secs(60));
         Ok(())
     }
 
@@ -131,8 +131,8 @@ impl Bench {
         &mut self,
         bytes: usize,
         work: impl FnOnce(&Self) -> Outcome<T>,
-    ) -> Outcome<(T, Around)> {
-        self.between_probes(|probe, glance| probe.sync(bytes, glance), work)
+    ) -> Outcome<(T, ProbePair)> {
+        self.between_probes(|probe, probe_duration| probe.sync(bytes, probe_duration), work)
     }
 
     /// As [`Self::between`], with a probe of the caller's.
@@ -141,20 +141,20 @@ impl Bench {
         probe: impl Fn(&mut Probe, Duration) -> Outcome<P>,
         work: impl FnOnce(&Self) -> Outcome<T>,
     ) -> Outcome<(T, [P; 2])> {
-        let glance = self.glance();
-        let before = probe(&mut self.probe, glance)?;
+        let probe_duration = self.probe_duration();
+        let before = probe(&mut self.probe, probe_duration)?;
         let done = work(self)?;
-        let after = probe(&mut self.probe, glance)?;
+        let after = probe(&mut self.probe, probe_duration)?;
         Ok((done, [before, after]))
     }
 
     /// Takes in a figure.
-    pub(crate) fn add(&mut self, figure: Figure) {
-        self.figures.push(Figure { case: self.case.to_owned(), ..figure });
+    pub(crate) fn add(&mut self, measurement: Measurement) {
+        self.measurements.push(Measurement { case: self.case.to_owned(), ..measurement });
     }
 
-    pub(crate) fn figures(&self) -> &[Figure] {
-        &self.figures
+    pub(crate) fn measurements(&self) -> &[Measurement] {
+        &self.measurements
     }
 }
 
@@ -165,7 +165,7 @@ pub(crate) fn both<P>(around: &[P; 2], pick: impl Fn(&P) -> f64) -> Probes {
 }
 
 /// Opens the journal in a folder as a server does.
-pub(crate) fn open(folder: &Path, scale: Scale) -> Outcome<Journal> {
+pub(crate) fn open(dir: &Path, scale: Scale) -> Outcome<JournalEngine> {
     let mut seed = [0; 16];
     std::io::Read::read_exact(&mut fs::File::open("/dev/urandom")?, &mut seed)?;
     let options = JournalOptions {
@@ -177,15 +177,15 @@ pub(crate) fn open(folder: &Path, scale: Scale) -> Outcome<Journal> {
         },
         ..JournalOptions::default()
     };
-    Ok(Journal::open(Arc::new(RealFs::open(folder)?), options)?)
+    Ok(JournalEngine::open(Arc::new(RealFs::open(dir)?), options)?)
 }
 
 /// Makes durable logs with these ids.
 pub(crate) fn create(engine: &dyn Engine, ids: Range<u64>) -> Outcome<()> {
     let ids: Vec<u64> = ids.collect();
     let writes = ids.chunks(1000).map(|some| {
-        let make = |id: &u64| Op::CreateLog { log: LogId(*id), mode: Mode::Durable, first: 0 };
-        Write { ops: some.iter().map(make).collect(), mode: Mode::Durable }
+        let make = |id: &u64| Op::CreateLog { log: LogId(*id), mode: WriteMode::Durable, first: 0 };
+        WriteBatch { ops: some.iter().map(make).collect(), mode: WriteMode::Durable }
     });
     submit_all(engine, 4, writes).map(drop)
 }
@@ -207,22 +207,22 @@ pub(crate) fn fill(
 
 /// Waits until the engine has nothing more to do by itself, as far as its counters and the
 /// processor tell.
-pub(crate) fn settle(engine: &dyn Engine, patience: Duration) -> EngineStats {
-    let end = Instant::now() + patience;
+pub(crate) fn wait_until_idle(engine: &dyn Engine, timeout: Duration) -> EngineStats {
+    let end = Instant::now() + timeout;
     let mut before = engine.stats();
     // What a drain does before it writes is in no counter of the engine.
     let mut used_before = proc::cpu_seconds().unwrap_or_default();
-    let mut calm = 0;
-    while calm < CALM && Instant::now() < end {
-        thread::sleep(GLANCE);
+    let mut idle_polls = 0;
+    while idle_polls < IDLE_POLLS && Instant::now() < end {
+        thread::sleep(POLL_INTERVAL);
         let now = engine.stats();
         let used = proc::cpu_seconds().unwrap_or_default();
         // One empty group follows the last one.
         let same = used - used_before < IDLE_SECONDS
             && now.written_bytes <= before.written_bytes + 8192
-            && now.rested_bytes == before.rested_bytes
+            && now.flushed_bytes == before.flushed_bytes
             && now.disk_bytes.abs_diff(before.disk_bytes) <= 8192;
-        calm = if same { calm + 1 } else { 0 };
+        idle_polls = if same { idle_polls + 1 } else { 0 };
         (before, used_before) = (now, used);
     }
     before

@@ -8,10 +8,10 @@ use std::time::{Duration, Instant};
 use storage::{Engine, LogId, ReadLimits};
 
 use crate::Outcome;
-use crate::bench::{Bench, both, create, fill, settle};
-use crate::load::{Driven, Loop, Records, drive};
+use crate::bench::{Bench, both, create, fill, wait_until_idle};
+use crate::load::{LoadResult, Loop, Records, drive};
 use crate::proc;
-use crate::report::Figure;
+use crate::report::Measurement;
 
 const RECORD: usize = 1024;
 const IN_FLIGHT: u64 = 64;
@@ -36,12 +36,15 @@ fn catch_up(bench: &mut Bench, logs: u64) -> Outcome<()> {
     create(engine, 1..1 + logs)?;
     create(engine, WRITTEN.0..WRITTEN.0 + 1)?;
     fill(engine, 1..1 + logs, bench.scale().data_bytes, 1024)?;
-    settle(engine, Duration::from_secs(60));
+    wait_until_idle(engine, Duration::from_secs(60));
     let (found, probes) = bench.between_probes(
-        |probe, glance| {
-            Ok((probe.sync(RECORD * IN_FLIGHT as usize, glance)?, probe.read_through(glance)?))
+        |probe, probe_duration| {
+            Ok((
+                probe.sync(RECORD * IN_FLIGHT as usize, probe_duration)?,
+                probe.read_through(probe_duration)?,
+            ))
         },
-        |bench| measure(bench, engine, stored.folder(), logs),
+        |bench| measure(bench, engine, stored.dir(), logs),
     )?;
     let (quiet, busy) = (&found.quiet, &found.busy);
     let p50 = both(&probes, |(sync, _)| sync.p50_us);
@@ -50,28 +53,28 @@ fn catch_up(bench: &mut Bench, logs: u64) -> Outcome<()> {
         ("commit p50", quiet.p50_us(), busy.p50_us(), p50),
         ("commit p99", quiet.p99_us(), busy.p99_us(), p99),
     ] {
-        bench.add(Figure::over(&format!("{what}, nobody reads"), "us", quiet, probe));
-        bench.add(Figure::over(&format!("{what}, with a reader"), "us", busy, probe));
-        let times = Figure::alone(&format!("{what}, with / without"), "times", busy / quiet);
+        bench.add(Measurement::over(&format!("{what}, nobody reads"), "us", quiet, probe));
+        bench.add(Measurement::over(&format!("{what}, with a reader"), "us", busy, probe));
+        let times = Measurement::alone(&format!("{what}, with / without"), "times", busy / quiet);
         bench.add(times.at_most(2.0));
     }
     let rate = both(&probes, |(sync, _)| sync.per_second * IN_FLIGHT as f64);
-    bench.add(Figure::over("records/s, nobody reads", "/s", quiet.per_second(), rate));
-    bench.add(Figure::over("records/s, with a reader", "/s", busy.per_second(), rate));
+    bench.add(Measurement::over("records/s, nobody reads", "/s", quiet.per_second(), rate));
+    bench.add(Measurement::over("records/s, with a reader", "/s", busy.per_second(), rate));
     let read = found.read.bytes as f64 / found.read.elapsed.as_secs_f64() / 1e6;
     let through = both(&probes, |(_, read)| read.bytes_per_second / 1e6);
-    bench.add(Figure::over("read meanwhile", "MB/s", read, through));
+    bench.add(Measurement::over("read meanwhile", "MB/s", read, through));
     Ok(())
 }
 
-struct Found {
-    quiet: Driven,
-    busy: Driven,
+struct CatchUpResult {
+    quiet: LoadResult,
+    busy: LoadResult,
     read: Read,
 }
 
 /// Half of the writing alone, all of it with the reader, the other half alone.
-fn measure(bench: &Bench, engine: &dyn Engine, folder: &Path, logs: u64) -> Outcome<Found> {
+fn measure(bench: &Bench, engine: &dyn Engine, dir: &Path, logs: u64) -> Outcome<CatchUpResult> {
     let mut records = Records::new(RECORD);
     let mut write = |duration: Duration, warm_up: Duration| {
         let plan = Loop { in_flight: IN_FLIGHT, warm_up, duration };
@@ -80,14 +83,14 @@ fn measure(bench: &Bench, engine: &dyn Engine, folder: &Path, logs: u64) -> Outc
     let mut quiet = write(bench.duration() / 2, bench.warm_up())?;
     let stop = AtomicBool::new(false);
     let (busy, read) = thread::scope(|scope| {
-        let reader = scope.spawn(|| read_all(engine, folder, logs, &stop));
+        let reader = scope.spawn(|| read_all(engine, dir, logs, &stop));
         let busy = write(bench.duration(), bench.warm_up() / 2);
         stop.store(true, Ordering::Relaxed);
         let read = reader.join().map_err(|_| "the reader panicked")??;
         busy.map(|busy| (busy, read))
     })?;
     quiet.join(&write(bench.duration() / 2, bench.warm_up() / 2)?)?;
-    Ok(Found { quiet, busy, read })
+    Ok(CatchUpResult { quiet, busy, read })
 }
 
 struct Read {
@@ -96,11 +99,11 @@ struct Read {
 }
 
 /// Reads every log from its beginning to its end, not from the page cache, again and again.
-fn read_all(engine: &dyn Engine, folder: &Path, logs: u64, stop: &AtomicBool) -> Outcome<Read> {
+fn read_all(engine: &dyn Engine, dir: &Path, logs: u64, stop: &AtomicBool) -> Outcome<Read> {
     let mut read = Read { bytes: 0, elapsed: Duration::ZERO };
-    let limits = ReadLimits { max_bytes: READ_BYTES, held: false };
+    let limits = ReadLimits { max_bytes: READ_BYTES, include_pinned: false };
     while !stop.load(Ordering::Relaxed) {
-        proc::evict(folder)?;
+        proc::evict(dir)?;
         let begin = Instant::now();
         for log in (1..=logs).map(LogId) {
             let end = engine.bounds(log).ok_or("a log is gone")?.end;

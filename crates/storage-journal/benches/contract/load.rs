@@ -6,13 +6,15 @@ use std::time::{Duration, Instant};
 use bytes::{Bytes, BytesMut};
 use hdrhistogram::Histogram;
 use model::subject::Subject;
-use storage::{Append, Body, Committed, Engine, LogId, Mode, Op, StoredRecord, SubmitError, Write};
+use storage::{
+    Append, Body, Committed, Engine, LogId, Op, StoredRecord, SubmitError, WriteBatch, WriteMode,
+};
 use storage_journal::random::Random;
 
 use crate::Outcome;
 
 /// After this time without a completion the engine counts as hung.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// Records that differ from each other.
 const VARIETY: usize = 256;
 /// 2026-01-01, so that timestamps look like timestamps.
@@ -48,7 +50,7 @@ impl Records {
     }
 
     /// A durable write that appends the next record to a log.
-    pub(crate) fn write(&mut self, log: LogId) -> Write {
+    pub(crate) fn write(&mut self, log: LogId) -> WriteBatch {
         append(log, Body::Record(self.record()))
     }
 
@@ -63,13 +65,13 @@ impl Records {
 }
 
 /// A durable write of one append.
-pub(crate) fn append(log: LogId, body: Body) -> Write {
-    Write { ops: vec![append_op(log, body)], mode: Mode::Durable }
+pub(crate) fn append(log: LogId, body: Body) -> WriteBatch {
+    WriteBatch { ops: vec![append_op(log, body)], mode: WriteMode::Durable }
 }
 
 /// An append to a log, for no queue.
 pub(crate) fn append_op(log: LogId, body: Body) -> Op {
-    Op::Append(Append { log, body, targets: Vec::new(), once: None })
+    Op::Append(Append { log, body, targets: Vec::new(), dedup_id: None })
 }
 
 pub(crate) fn subject(text: &str) -> Subject {
@@ -95,7 +97,7 @@ fn tail(bytes: usize, random: &mut Random) -> Bytes {
 
 /// What was measured of a closed loop.
 #[derive(Debug)]
-pub(crate) struct Driven {
+pub(crate) struct LoadResult {
     /// Writes completed while it counted.
     pub(crate) writes: u64,
     /// How long it counted.
@@ -104,7 +106,7 @@ pub(crate) struct Driven {
     pub(crate) latency: Histogram<u64>,
 }
 
-impl Driven {
+impl LoadResult {
     pub(crate) fn per_second(&self) -> f64 {
         self.writes as f64 / self.elapsed.as_secs_f64()
     }
@@ -146,65 +148,65 @@ pub(crate) struct Loop {
 pub(crate) fn drive(
     engine: &dyn Engine,
     plan: Loop,
-    mut next: impl FnMut() -> Write,
-) -> Outcome<Driven> {
-    let landing = Landing::new();
+    mut next: impl FnMut() -> WriteBatch,
+) -> Outcome<LoadResult> {
+    let completions = Completions::new();
     let start = Instant::now();
     let counts_from = start + plan.warm_up;
     let end = counts_from + plan.duration;
-    let (mut sent, mut landed) = (0, 0);
+    let (mut sent, mut completed) = (0, 0);
     let mut first = None;
     let (writes, elapsed) = loop {
         let now = Instant::now();
         if first.is_none() && now >= counts_from {
-            first = Some((landing.begin(now), now));
+            first = Some((completions.begin(now), now));
         }
         if now >= end
             && let Some((before, since)) = first
         {
-            break (landing.landed() - before, now.duration_since(since));
+            break (completions.completed() - before, now.duration_since(since));
         }
-        if sent - landed >= plan.in_flight {
-            landed = landing.wait(sent + 1 - plan.in_flight)?;
+        if sent - completed >= plan.in_flight {
+            completed = completions.wait(sent + 1 - plan.in_flight)?;
         }
-        let handed_in = Instant::now();
-        let theirs = landing.clone();
-        engine.submit(next(), Box::new(move |result| theirs.land(&result, handed_in)));
+        let submitted_at = Instant::now();
+        let shared = completions.clone();
+        engine.submit(next(), Box::new(move |result| shared.record(&result, submitted_at)));
         sent += 1;
     };
-    landing.wait(sent)?;
-    Ok(Driven { writes, elapsed, latency: landing.latency() })
+    completions.wait(sent)?;
+    Ok(LoadResult { writes, elapsed, latency: completions.latency() })
 }
 
 /// Hands in all writes, some in flight at a time, and waits for them. Returns how many.
 pub(crate) fn submit_all(
     engine: &dyn Engine,
     in_flight: u64,
-    writes: impl IntoIterator<Item = Write>,
+    writes: impl IntoIterator<Item = WriteBatch>,
 ) -> Outcome<u64> {
-    let landing = Landing::new();
-    let (mut sent, mut landed) = (0, 0);
+    let completions = Completions::new();
+    let (mut sent, mut completed) = (0, 0);
     for write in writes {
-        if sent - landed >= in_flight {
-            landed = landing.wait(sent + 1 - in_flight)?;
+        if sent - completed >= in_flight {
+            completed = completions.wait(sent + 1 - in_flight)?;
         }
-        let theirs = landing.clone();
-        let handed_in = Instant::now();
-        engine.submit(write, Box::new(move |result| theirs.land(&result, handed_in)));
+        let shared = completions.clone();
+        let submitted_at = Instant::now();
+        engine.submit(write, Box::new(move |result| shared.record(&result, submitted_at)));
         sent += 1;
     }
-    landing.wait(sent)?;
+    completions.wait(sent)?;
     Ok(sent)
 }
 
 /// Where completions arrive.
 #[derive(Clone, Debug)]
-pub(crate) struct Landing(Arc<(Mutex<Landed>, Condvar)>);
+pub(crate) struct Completions(Arc<(Mutex<CompletionState>, Condvar)>);
 
 #[derive(Debug)]
-struct Landed {
+struct CompletionState {
     count: u64,
-    refused: Option<SubmitError>,
+    error: Option<SubmitError>,
     /// The submitter sleeps until the count reaches this.
     wanted: Option<u64>,
     /// What was handed in before this does not count.
@@ -212,30 +214,31 @@ struct Landed {
     latency: Histogram<u64>,
 }
 
-impl Landing {
+impl Completions {
     pub(crate) fn new() -> Self {
         let latency = histogram();
-        let state = Landed { count: 0, refused: None, wanted: None, counts_from: None, latency };
+        let state =
+            CompletionState { count: 0, error: None, wanted: None, counts_from: None, latency };
         Self(Arc::new((Mutex::new(state), Condvar::new())))
     }
 
-    fn state(&self) -> MutexGuard<'_, Landed> {
+    fn state(&self) -> MutexGuard<'_, CompletionState> {
         self.0.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Takes in a completion.
-    pub(crate) fn land(&self, result: &Result<Committed, SubmitError>, handed_in: Instant) {
+    pub(crate) fn record(&self, result: &Result<Committed, SubmitError>, submitted_at: Instant) {
         let now = Instant::now();
         let mut state = self.state();
         state.count += 1;
-        if state.counts_from.is_some_and(|from| handed_in >= from) {
-            let nanos = now.duration_since(handed_in).as_nanos();
+        if state.counts_from.is_some_and(|from| submitted_at >= from) {
+            let nanos = now.duration_since(submitted_at).as_nanos();
             state.latency.saturating_record(u64::try_from(nanos).unwrap_or(u64::MAX));
         }
         if let Err(error) = result
-            && state.refused.is_none()
+            && state.error.is_none()
         {
-            state.refused = Some(error.clone());
+            state.error = Some(error.clone());
         }
         if state.wanted.is_some_and(|wanted| state.count >= wanted) {
             state.wanted = None;
@@ -251,7 +254,7 @@ impl Landing {
         state.count
     }
 
-    pub(crate) fn landed(&self) -> u64 {
+    pub(crate) fn completed(&self) -> u64 {
         self.state().count
     }
 
@@ -260,7 +263,7 @@ impl Landing {
         let mut state = self.state();
         while state.count < wanted {
             state.wanted = Some(wanted);
-            let waited = self.0.1.wait_timeout(state, PATIENCE);
+            let waited = self.0.1.wait_timeout(state, TIMEOUT);
             let (now, timeout) = waited.unwrap_or_else(PoisonError::into_inner);
             state = now;
             if timeout.timed_out() && state.count < wanted {
@@ -269,7 +272,7 @@ impl Landing {
                 );
             }
         }
-        match &state.refused {
+        match &state.error {
             Some(error) => Err(format!("a write was refused: {error}").into()),
             None => Ok(state.count),
         }

@@ -4,15 +4,15 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use model::filter::Filter;
-use storage::{Body, Engine, LogId, Mode, Offset, ReadLimits, StoredBatch, Write};
+use storage::{Body, Engine, LogId, Offset, ReadLimits, StoredBatch, WriteBatch, WriteMode};
 use storage_journal::random::Random;
 
 use crate::Outcome;
-use crate::bench::{Bench, Stored, both, create, fill, settle};
+use crate::bench::{Bench, TempJournal, both, create, fill, wait_until_idle};
 use crate::load::{Records, append_op, subject, submit_all};
-use crate::probe::{Probed, Timed};
+use crate::probe::{OpTimer, ProbeResult};
 use crate::proc;
-use crate::report::Figure;
+use crate::report::Measurement;
 
 const LOG: LogId = LogId(1);
 /// Bytes of a record that has a subject of its own.
@@ -28,22 +28,22 @@ pub(crate) fn random(bench: &mut Bench) -> Outcome<()> {
     let engine = &stored.journal;
     create(engine, 1..2)?;
     let count = fill(engine, 1..2, bench.scale().data_bytes / 4, 64)?;
-    settle(engine, Duration::from_secs(60));
+    wait_until_idle(engine, Duration::from_secs(60));
     let mut random = Random::new(11);
     let bytes = batch_bytes(engine, count, &mut random)?;
     for (name, cached) in [("in the page cache", true), ("not in the page cache", false)] {
         let (read, around) = bench.between_probes(
-            |probe, glance| probe.read_random(bytes, cached, glance),
+            |probe, probe_duration| probe.read_random(bytes, cached, probe_duration),
             |bench| read_random(bench, &stored, count, cached),
         )?;
         let rate = both(&around, |probed| probed.per_second);
         let p50 = both(&around, |probed| probed.p50_us);
         let p99 = both(&around, |probed| probed.p99_us);
-        bench.add(Figure::over(&format!("reads/s, {name}"), "/s", read.per_second, rate));
-        bench.add(Figure::over(&format!("p50, {name}"), "us", read.p50_us, p50));
-        bench.add(Figure::over(&format!("p99, {name}"), "us", read.p99_us, p99));
+        bench.add(Measurement::over(&format!("reads/s, {name}"), "/s", read.per_second, rate));
+        bench.add(Measurement::over(&format!("p50, {name}"), "us", read.p50_us, p50));
+        bench.add(Measurement::over(&format!("p99, {name}"), "us", read.p99_us, p99));
     }
-    bench.add(Figure::alone("bytes of a batch", "bytes", bytes as f64));
+    bench.add(Measurement::alone("bytes of a batch", "bytes", bytes as f64));
     Ok(())
 }
 
@@ -57,7 +57,7 @@ fn batch_bytes(engine: &dyn Engine, count: u64, random: &mut Random) -> Outcome<
 }
 
 fn batch_at(engine: &dyn Engine, offset: Offset) -> Outcome<StoredBatch> {
-    let found = engine.read(LOG, offset, ReadLimits { max_bytes: 1, held: false })?;
+    let found = engine.read(LOG, offset, ReadLimits { max_bytes: 1, include_pinned: false })?;
     let batch = found.into_iter().next().ok_or("nothing is at an offset below the end")?;
     if (batch.base..=batch.last).contains(&offset) {
         Ok(batch)
@@ -66,20 +66,25 @@ fn batch_at(engine: &dyn Engine, offset: Offset) -> Outcome<StoredBatch> {
     }
 }
 
-fn read_random(bench: &Bench, stored: &Stored, count: u64, cached: bool) -> Outcome<Probed> {
+fn read_random(
+    bench: &Bench,
+    stored: &TempJournal,
+    count: u64,
+    cached: bool,
+) -> Outcome<ProbeResult> {
     let engine = &stored.journal;
     let mut random = Random::new(13);
     let mut from = 0;
     while cached && from < count {
         from = batch_at(engine, from)?.last + 1;
     }
-    let mut timed = Timed::new();
+    let mut timed = OpTimer::new();
     let mut until_evicted = 0;
     let duration = bench.duration();
     while timed.start.elapsed() < duration {
         if !cached && until_evicted <= 0 {
             until_evicted = i64::try_from(bench.scale().data_bytes / 16)?;
-            timed.aside(|| proc::evict(stored.folder()))?;
+            timed.untimed(|| proc::evict(stored.dir()))?;
         }
         let offset = random.below(count);
         let begin = Instant::now();
@@ -100,29 +105,29 @@ pub(crate) fn subjects(bench: &mut Bench) -> Outcome<()> {
     create(engine, 1..2)?;
     let before = proc::rss_bytes()?;
     write_subjects(engine, rows, columns)?;
-    settle(engine, Duration::from_secs(60));
+    wait_until_idle(engine, Duration::from_secs(60));
     let grown = proc::rss_bytes()?.saturating_sub(before);
-    let asked = Asked { engine, rows, columns, time: bench.duration() / 3 };
+    let queries = SubjectQueries { engine, rows, columns, time: bench.duration() / 3 };
     let (last, around) = bench.between_probes(
-        |probe, glance| probe.read_random(8 << 10, true, glance / 2),
-        |_| asked.last(),
+        |probe, probe_duration| probe.read_random(8 << 10, true, probe_duration / 2),
+        |_| queries.last(),
     )?;
     let pick = both(&around, |probed| probed.p50_us);
-    bench.add(Figure::over("last value of a subject, p50", "us", last.p50_us, pick));
-    bench.add(Figure::alone("last value of a subject, p99", "us", last.p99_us));
-    bench.add(Figure::alone("last values/s", "/s", last.per_second));
+    bench.add(Measurement::over("last value of a subject, p50", "us", last.p50_us, pick));
+    bench.add(Measurement::alone("last value of a subject, p99", "us", last.p99_us));
+    bench.add(Measurement::alone("last values/s", "/s", last.per_second));
     for (what, timed) in [
-        ("last(literal)", asked.last_only()?),
-        ("next(literal)", asked.next_literal()?),
-        ("next(one row, any column)", asked.next_in_row()?),
-        ("next(any row, one column)", asked.next_in_column()?),
-        ("count(one row, any column)", asked.count_in_row()?),
+        ("last(literal)", queries.last_only()?),
+        ("next(literal)", queries.next_literal()?),
+        ("next(one row, any column)", queries.next_in_row()?),
+        ("next(any row, one column)", queries.next_in_column()?),
+        ("count(one row, any column)", queries.count_in_row()?),
     ] {
-        bench.add(Figure::alone(&format!("{what}, p50"), "us", timed.p50_us));
-        bench.add(Figure::alone(&format!("{what}, p99"), "us", timed.p99_us));
+        bench.add(Measurement::alone(&format!("{what}, p50"), "us", timed.p50_us));
+        bench.add(Measurement::alone(&format!("{what}, p99"), "us", timed.p99_us));
     }
     let each = grown as f64 / (rows * columns) as f64;
-    bench.add(Figure::alone("memory of a subject with one record", "bytes", each));
+    bench.add(Measurement::alone("memory of a subject with one record", "bytes", each));
     Ok(())
 }
 
@@ -140,31 +145,31 @@ fn write_subjects(engine: &dyn Engine, rows: u64, columns: u64) -> Outcome<()> {
             let body = Body::Record(records.record_of(subject));
             append_op(LOG, body)
         });
-        Write { ops: ops.collect(), mode: Mode::Durable }
+        WriteBatch { ops: ops.collect(), mode: WriteMode::Durable }
     });
     submit_all(engine, 16, writes).map(drop)
 }
 
 /// What is asked, and the answers that must come.
-struct Asked<'a> {
+struct SubjectQueries<'a> {
     engine: &'a dyn Engine,
     rows: u64,
     columns: u64,
     time: Duration,
 }
 
-impl Asked<'_> {
+impl SubjectQueries<'_> {
     /// Runs questions one after the other; each is made outside of the measured time.
-    fn ask<Q>(
+    fn run<Q>(
         &self,
         make: impl Fn(u64, u64, &mut Random) -> Outcome<(Q, Option<Offset>)>,
         answer: impl Fn(&Q) -> Outcome<Option<Offset>>,
-    ) -> Outcome<Probed> {
+    ) -> Outcome<ProbeResult> {
         let mut random = Random::new(17);
-        let mut timed = Timed::new();
+        let mut timed = OpTimer::new();
         while timed.start.elapsed() < self.time {
             let (row, column) = (random.below(self.rows), random.below(self.columns));
-            let (question, expected) = timed.aside(|| make(row, column, &mut random))?;
+            let (question, expected) = timed.untimed(|| make(row, column, &mut random))?;
             let begin = Instant::now();
             let found = answer(&question)?;
             timed.add(begin);
@@ -181,8 +186,8 @@ impl Asked<'_> {
     }
 
     /// The last record of a subject, with its bytes.
-    fn last(&self) -> Outcome<Probed> {
-        self.ask(
+    fn last(&self) -> Outcome<ProbeResult> {
+        self.run(
             |row, column, _| self.literal(row, column),
             |filter| {
                 let Some(offset) = self.engine.last(LOG, filter)? else { return Ok(None) };
@@ -194,23 +199,23 @@ impl Asked<'_> {
         )
     }
 
-    fn last_only(&self) -> Outcome<Probed> {
-        self.ask(
+    fn last_only(&self) -> Outcome<ProbeResult> {
+        self.run(
             |row, column, _| self.literal(row, column),
             |filter| Ok(self.engine.last(LOG, filter)?),
         )
     }
 
-    fn next_literal(&self) -> Outcome<Probed> {
-        self.ask(
+    fn next_literal(&self) -> Outcome<ProbeResult> {
+        self.run(
             |row, column, _| self.literal(row, column),
             |filter| Ok(self.engine.next(LOG, filter, 0)?),
         )
     }
 
     /// The matches lie as far apart as there are rows.
-    fn next_in_row(&self) -> Outcome<Probed> {
-        self.ask(
+    fn next_in_row(&self) -> Outcome<ProbeResult> {
+        self.run(
             |row, column, _| {
                 let from = column * self.rows;
                 Ok(((filter(&format!("fleet/{row}/+"))?, from), Some(from + row)))
@@ -220,8 +225,8 @@ impl Asked<'_> {
     }
 
     /// The matches lie together, far from where the search begins.
-    fn next_in_column(&self) -> Outcome<Probed> {
-        self.ask(
+    fn next_in_column(&self) -> Outcome<ProbeResult> {
+        self.run(
             |_, column, random| {
                 let first = column * self.rows;
                 Ok(((filter(&format!("fleet/+/{column}"))?, random.below(first + 1)), Some(first)))
@@ -231,8 +236,8 @@ impl Asked<'_> {
     }
 
     /// All matches of a row; the answer is a count.
-    fn count_in_row(&self) -> Outcome<Probed> {
-        self.ask(
+    fn count_in_row(&self) -> Outcome<ProbeResult> {
+        self.run(
             |row, _, _| Ok((filter(&format!("fleet/{row}/+"))?, Some(self.columns))),
             |filter| Ok(Some(self.engine.count(LOG, filter, 0..self.rows * self.columns)?)),
         )

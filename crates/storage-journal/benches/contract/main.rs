@@ -45,8 +45,8 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use bench::Bench;
-use options::{Options, Part};
-use report::Figure;
+use options::{Options, ProcessRole};
+use report::Measurement;
 
 /// What a case returns: it says what is wrong, and the other cases go on.
 type Outcome<T> = Result<T, Box<dyn Error + Send + Sync>>;
@@ -83,18 +83,18 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
     let done = Options::parse(std::env::args().skip(1)).map_err(Into::into).and_then(|options| {
-        match &options.part {
-            Part::All => all(&options),
-            Part::Case(name) => one(&options, name),
-            Part::Open => restart::open(&options),
-            Part::Fill => restart::fill(&options),
-            Part::Reopen => idle::reopen(&options),
+        match &options.role {
+            ProcessRole::All => all(&options),
+            ProcessRole::Case(name) => one(&options, name),
+            ProcessRole::Open => restart::open(&options),
+            ProcessRole::Fill => restart::fill(&options),
+            ProcessRole::Reopen => idle::reopen(&options),
         }
     });
     match done {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            say(&format!("contract: {error}"));
+            log(&format!("contract: {error}"));
             ExitCode::FAILURE
         }
     }
@@ -105,36 +105,37 @@ fn all(options: &Options) -> Outcome<()> {
     if options.list {
         return print(&CASES.iter().map(|(name, ..)| format!("{name}\n")).collect::<String>());
     }
-    let exact = |asked: &str| CASES.iter().any(|(name, ..)| *name == asked);
-    let names = |asked: &str, name: &str| {
-        if exact(asked) { name == asked } else { name.starts_with(asked) }
+    let exact = |requested: &str| CASES.iter().any(|(name, ..)| *name == requested);
+    let names = |requested: &str, name: &str| {
+        if exact(requested) { name == requested } else { name.starts_with(requested) }
     };
-    let chosen =
-        |name: &str| options.only.is_empty() || options.only.iter().any(|asked| names(asked, name));
+    let chosen = |name: &str| {
+        options.only.is_empty() || options.only.iter().any(|requested| names(requested, name))
+    };
     let cases: Vec<&Case> = CASES.iter().filter(|(name, ..)| chosen(name)).collect();
     if cases.is_empty() {
         return Err("no case has such a name: see --list".into());
     }
-    let mut rounds: Vec<Vec<Figure>> = Vec::new();
+    let mut rounds: Vec<Vec<Measurement>> = Vec::new();
     let mut failures = Vec::new();
     for round in 1..=options.rounds {
-        let mut figures = Vec::new();
+        let mut measurements = Vec::new();
         for (name, ..) in cases.iter().filter(|(_, most, _)| round <= *most) {
-            say(&format!("round {round}: {name}"));
-            match proc::child(options, &Part::Case((*name).to_owned()), &options.dir) {
+            log(&format!("round {round}: {name}"));
+            match proc::child(options, &ProcessRole::Case((*name).to_owned()), &options.dir) {
                 Ok(lines) => {
                     for line in lines {
-                        let figure: Figure = serde_json::from_str(&line)?;
-                        say(&format!("  {}", figure.brief()));
-                        figures.push(figure);
+                        let measurement: Measurement = serde_json::from_str(&line)?;
+                        log(&format!("  {}", measurement.brief()));
+                        measurements.push(measurement);
                     }
                 }
                 Err(error) => failures.push(format!("round {round}: {name}: {error}")),
             }
         }
-        rounds.push(figures);
+        rounds.push(measurements);
     }
-    let summary = report::summarise(&rounds);
+    let summary = report::summarize(&rounds);
     print(&report::table(&summary))?;
     if let Some(file) = &options.json {
         write_json(file, options, &rounds, &summary)?;
@@ -148,9 +149,9 @@ fn one(options: &Options, name: &str) -> Outcome<()> {
     let (name, _, run) = found.ok_or("no case has this name")?;
     let mut bench = Bench::new(options, name)?;
     run(&mut bench)?;
-    for figure in bench.figures() {
-        figure.check()?;
-        print(&format!("{}\n", serde_json::to_string(figure)?))?;
+    for measurement in bench.measurements() {
+        measurement.check()?;
+        print(&format!("{}\n", serde_json::to_string(measurement)?))?;
     }
     Ok(())
 }
@@ -158,7 +159,7 @@ fn one(options: &Options, name: &str) -> Outcome<()> {
 fn write_json(
     file: &Path,
     options: &Options,
-    rounds: &[Vec<Figure>],
+    rounds: &[Vec<Measurement>],
     summary: &[report::Line],
 ) -> Outcome<()> {
     let found = serde_json::json!({
@@ -170,7 +171,7 @@ fn write_json(
 }
 
 /// To the terminal, beside the results.
-fn say(text: &str) {
+fn log(text: &str) {
     // Nobody listens any more: then nobody misses it.
     drop(writeln!(io::stderr(), "{text}"));
 }

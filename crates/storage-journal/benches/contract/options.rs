@@ -20,12 +20,12 @@ pub(crate) struct Options {
     /// How much work.
     pub(crate) scale: Scale,
     /// What this process does.
-    pub(crate) part: Part,
+    pub(crate) role: ProcessRole,
 }
 
 /// What one process does of the whole.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Part {
+pub(crate) enum ProcessRole {
     /// Starts the others.
     All,
     /// One case.
@@ -100,7 +100,7 @@ impl Options {
             list: has("--list"),
             test,
             scale: if test { TEST } else { FULL },
-            part: Part::All,
+            role: ProcessRole::All,
         };
         let mut rest = arguments.into_iter().peekable();
         while let Some(argument) = rest.next() {
@@ -123,7 +123,7 @@ impl Options {
                     // At most 86,400,000 after the check in `number`.
                     options.scale.restart_bytes = megabytes as u64 * 1_000_000;
                 }
-                "--part" => options.part = Part::parse(&value()?),
+                "--part" => options.role = ProcessRole::parse(&value()?),
                 name if !name.starts_with("--") => options.only.push(name.to_owned()),
                 _ => return Err(format!("{argument} is not known: see the bench's module text")),
             }
@@ -132,18 +132,18 @@ impl Options {
     }
 
     /// The arguments that make a process do `part` of this in `dir`.
-    pub(crate) fn arguments(&self, part: &Part, dir: &std::path::Path) -> Vec<String> {
+    pub(crate) fn arguments(&self, role: &ProcessRole, dir: &std::path::Path) -> Vec<String> {
         let mut all = vec![if self.test { "--test" } else { "--bench" }.to_owned()];
         let mut add = |name: &str, value: String| all.extend([name.to_owned(), value]);
         add("--seconds", self.scale.seconds.to_string());
         add("--restart-gb", (self.scale.restart_bytes as f64 / 1e9).to_string());
         add("--dir", dir.display().to_string());
-        add("--part", part.name());
+        add("--part", role.name());
         all
     }
 }
 
-impl Part {
+impl ProcessRole {
     fn name(&self) -> String {
         match self {
             Self::All => "all".to_owned(),

@@ -21,7 +21,7 @@ const WRITE_BYTES_MAX: usize = 1 << 20;
 
 /// What a probe found.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Probed {
+pub(crate) struct ProbeResult {
     /// Operations per second.
     pub(crate) per_second: f64,
     /// Bytes per second.
@@ -40,25 +40,25 @@ pub(crate) struct Probe {
     bytes: Vec<u8>,
     random: Random,
     read: Option<(PathBuf, File)>,
-    folder: PathBuf,
+    dir: PathBuf,
 }
 
 impl Probe {
     /// Writes a file full of zeros into the folder, and syncs it.
-    pub(crate) fn new(folder: &Path) -> Outcome<Self> {
+    pub(crate) fn new(dir: &Path) -> Outcome<Self> {
         let mut random = Random::new(7);
         let mut bytes = Vec::with_capacity(WRITE_BYTES_MAX);
         while bytes.len() < WRITE_BYTES_MAX {
             bytes.extend_from_slice(&random.next_u64().to_le_bytes());
         }
-        let zeros = made(&folder.join("probe"), FILE_BYTES, &vec![0; WRITE_BYTES_MAX])?;
-        Ok(Self { zeros, at: 0, bytes, random, read: None, folder: folder.to_owned() })
+        let zeros = create_filled(&dir.join("probe"), FILE_BYTES, &vec![0; WRITE_BYTES_MAX])?;
+        Ok(Self { zeros, at: 0, bytes, random, read: None, dir: dir.to_owned() })
     }
 
     /// One write of `bytes` bytes and one sync, in a loop.
-    pub(crate) fn sync(&mut self, bytes: usize, duration: Duration) -> Outcome<Probed> {
+    pub(crate) fn sync(&mut self, bytes: usize, duration: Duration) -> Outcome<ProbeResult> {
         let block = self.bytes.get(..bytes).ok_or("the probe writes at most 1 MiB")?;
-        let mut timed = Timed::new();
+        let mut timed = OpTimer::new();
         while timed.start.elapsed() < duration {
             if self.at + bytes as u64 > FILE_BYTES {
                 self.at = 0;
@@ -73,15 +73,15 @@ impl Probe {
     }
 
     /// Reads a file from its beginning to its end, not from the page cache, in pieces of 1 MiB.
-    pub(crate) fn read_through(&mut self, duration: Duration) -> Outcome<Probed> {
+    pub(crate) fn read_through(&mut self, duration: Duration) -> Outcome<ProbeResult> {
         let (path, file) = self.read_file()?;
         let mut buffer = vec![0; WRITE_BYTES_MAX];
-        let mut timed = Timed::new();
+        let mut timed = OpTimer::new();
         let mut at = READ_BYTES;
         while timed.start.elapsed() < duration {
             if at + buffer.len() as u64 > READ_BYTES {
                 at = 0;
-                timed.aside(|| proc::evict_file(&path))?;
+                timed.untimed(|| proc::evict_file(&path))?;
             }
             let begin = Instant::now();
             file.read_exact_at(&mut buffer, at)?;
@@ -97,7 +97,7 @@ impl Probe {
         bytes: usize,
         cached: bool,
         duration: Duration,
-    ) -> Outcome<Probed> {
+    ) -> Outcome<ProbeResult> {
         let (path, file) = self.read_file()?;
         let bytes = bytes.clamp(1, WRITE_BYTES_MAX);
         let mut buffer = vec![0; bytes];
@@ -107,12 +107,12 @@ impl Probe {
                 file.read_exact_at(&mut all, at)?;
             }
         }
-        let mut timed = Timed::new();
+        let mut timed = OpTimer::new();
         let mut until_evicted = 0;
         while timed.start.elapsed() < duration {
             if !cached && until_evicted <= 0 {
                 until_evicted = READ_BYTES as i64 / 4;
-                timed.aside(|| proc::evict_file(&path))?;
+                timed.untimed(|| proc::evict_file(&path))?;
             }
             let at = self.random.below(READ_BYTES - bytes as u64);
             let begin = Instant::now();
@@ -125,8 +125,8 @@ impl Probe {
 
     fn read_file(&mut self) -> Outcome<(PathBuf, File)> {
         if self.read.is_none() {
-            let path = self.folder.join("probe-reads");
-            let file = made(&path, READ_BYTES, &self.bytes)?;
+            let path = self.dir.join("probe-reads");
+            let file = create_filled(&path, READ_BYTES, &self.bytes)?;
             self.read = Some((path, file));
         }
         let (path, file) = self.read.as_ref().ok_or("it was made just now")?;
@@ -134,7 +134,7 @@ impl Probe {
     }
 }
 
-fn made(path: &Path, length: u64, block: &[u8]) -> Outcome<File> {
+fn create_filled(path: &Path, length: u64, block: &[u8]) -> Outcome<File> {
     let file = File::options().read(true).write(true).create_new(true).open(path)?;
     for at in (0..length).step_by(block.len()) {
         file.write_all_at(block, at)?;
@@ -144,16 +144,16 @@ fn made(path: &Path, length: u64, block: &[u8]) -> Outcome<File> {
 }
 
 /// Operations with their times.
-pub(crate) struct Timed {
+pub(crate) struct OpTimer {
     pub(crate) start: Instant,
     latency: Histogram<u64>,
     /// What was done besides.
-    aside: Duration,
+    untimed: Duration,
 }
 
-impl Timed {
+impl OpTimer {
     pub(crate) fn new() -> Self {
-        Self { start: Instant::now(), latency: histogram(), aside: Duration::ZERO }
+        Self { start: Instant::now(), latency: histogram(), untimed: Duration::ZERO }
     }
 
     /// An operation that began then has ended.
@@ -163,18 +163,18 @@ impl Timed {
     }
 
     /// Something that does not count.
-    pub(crate) fn aside<T>(&mut self, work: impl FnOnce() -> T) -> T {
+    pub(crate) fn untimed<T>(&mut self, work: impl FnOnce() -> T) -> T {
         let begin = Instant::now();
         let done = work();
-        self.aside += begin.elapsed();
+        self.untimed += begin.elapsed();
         done
     }
 
     /// The rates so far, of operations on so many bytes each.
-    pub(crate) fn finish(&self, bytes: usize) -> Probed {
-        let seconds = self.start.elapsed().saturating_sub(self.aside).as_secs_f64();
+    pub(crate) fn finish(&self, bytes: usize) -> ProbeResult {
+        let seconds = self.start.elapsed().saturating_sub(self.untimed).as_secs_f64();
         let per_second = self.latency.len() as f64 / seconds;
-        Probed {
+        ProbeResult {
             per_second,
             bytes_per_second: per_second * bytes as f64,
             p50_us: quantile_us(&self.latency, 0.5),

@@ -8,7 +8,7 @@ use rustix::fs::{Advice, fadvise};
 use rustix::process::{Signal, getpid, kill_process};
 
 use crate::Outcome;
-use crate::options::{Options, Part};
+use crate::options::{Options, ProcessRole};
 
 /// In which Linux tells times, on all machines.
 const TICKS_PER_SECOND: f64 = 100.0;
@@ -44,9 +44,9 @@ pub(crate) fn evict_file(path: &Path) -> Outcome<()> {
 }
 
 /// Takes the files of a data folder out of the page cache, but not the ones written to last.
-pub(crate) fn evict(folder: &Path) -> Outcome<()> {
+pub(crate) fn evict(dir: &Path) -> Outcome<()> {
     let mut files = Vec::new();
-    gather(folder, &mut files)?;
+    gather(dir, &mut files)?;
     files.sort_unstable();
     files.reverse();
     for (_, path) in files.into_iter().skip(2) {
@@ -58,11 +58,8 @@ pub(crate) fn evict(folder: &Path) -> Outcome<()> {
     Ok(())
 }
 
-fn gather(
-    folder: &Path,
-    found: &mut Vec<(std::time::SystemTime, std::path::PathBuf)>,
-) -> Outcome<()> {
-    for entry in fs::read_dir(folder)?.flatten() {
+fn gather(dir: &Path, found: &mut Vec<(std::time::SystemTime, std::path::PathBuf)>) -> Outcome<()> {
+    for entry in fs::read_dir(dir)?.flatten() {
         let Ok(meta) = entry.metadata() else { continue };
         if meta.is_dir() {
             gather(&entry.path(), found)?;
@@ -74,11 +71,11 @@ fn gather(
 }
 
 /// Empties the page cache of the machine where that is allowed, else the folder's part of it.
-pub(crate) fn drop_page_cache(folder: &Path) -> Outcome<()> {
+pub(crate) fn drop_page_cache(dir: &Path) -> Outcome<()> {
     rustix::fs::sync();
     if fs::write("/proc/sys/vm/drop_caches", "1").is_err() {
         let mut files = Vec::new();
-        gather(folder, &mut files)?;
+        gather(dir, &mut files)?;
         for (_, path) in files {
             evict_file(&path)?;
         }
@@ -87,8 +84,8 @@ pub(crate) fn drop_page_cache(folder: &Path) -> Outcome<()> {
 }
 
 /// Free bytes of the file system.
-pub(crate) fn free_bytes(folder: &Path) -> Outcome<u64> {
-    let found = rustix::fs::statvfs(folder)?;
+pub(crate) fn free_bytes(dir: &Path) -> Outcome<u64> {
+    let found = rustix::fs::statvfs(dir)?;
     Ok(found.f_bavail * found.f_frsize)
 }
 
@@ -99,7 +96,7 @@ pub(crate) fn die() -> Outcome<()> {
 }
 
 /// Does a part in a process of its own; the lines that it printed.
-pub(crate) fn child(options: &Options, part: &Part, dir: &Path) -> Outcome<Vec<String>> {
+pub(crate) fn child(options: &Options, part: &ProcessRole, dir: &Path) -> Outcome<Vec<String>> {
     let done = Command::new(std::env::current_exe()?)
         .args(options.arguments(part, dir))
         .stdin(Stdio::null())
@@ -107,7 +104,7 @@ pub(crate) fn child(options: &Options, part: &Part, dir: &Path) -> Outcome<Vec<S
         .output()?;
     // Those that kill themselves have said all that they had to say.
     let killed = std::os::unix::process::ExitStatusExt::signal(&done.status) == Some(9)
-        && matches!(part, Part::Fill | Part::Open);
+        && matches!(part, ProcessRole::Fill | ProcessRole::Open);
     if !done.status.success() && !killed {
         return Err(format!("{part:?} ended with {}", done.status).into());
     }

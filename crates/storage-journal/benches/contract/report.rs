@@ -9,7 +9,7 @@ const NOISY: f64 = 1.3;
 
 /// One number that a case found.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Figure {
+pub(crate) struct Measurement {
     /// The case.
     pub(crate) case: String,
     /// What was measured.
@@ -70,7 +70,7 @@ impl Target {
     }
 }
 
-impl Figure {
+impl Measurement {
     /// A figure that stands for itself.
     pub(crate) fn alone(what: &str, unit: &str, engine: f64) -> Self {
         Self {
@@ -147,7 +147,7 @@ impl Figure {
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct Line {
     /// The medians.
-    median: Figure,
+    median: Measurement,
     /// The median of what came out of comparing, round by round, and the extremes.
     compared: f64,
     lowest: f64,
@@ -159,28 +159,29 @@ pub(crate) struct Line {
 }
 
 /// The medians of every figure, in the order of the first round that has it.
-pub(crate) fn summarise(rounds: &[Vec<Figure>]) -> Vec<Line> {
+pub(crate) fn summarize(rounds: &[Vec<Measurement>]) -> Vec<Line> {
     let mut lines: Vec<Line> = Vec::new();
-    for figure in rounds.iter().flatten() {
-        let same = |other: &Figure| other.case == figure.case && other.what == figure.what;
+    for measurement in rounds.iter().flatten() {
+        let same =
+            |other: &Measurement| other.case == measurement.case && other.what == measurement.what;
         if lines.iter().any(|line| same(&line.median)) {
             continue;
         }
-        let all: Vec<&Figure> = rounds.iter().flatten().filter(|other| same(other)).collect();
-        let of = |pick: &dyn Fn(&Figure) -> f64| median(all.iter().map(|f| pick(f)).collect());
-        let compared = of(&Figure::compared);
-        let probe = figure.probe.map(|_| Probes {
+        let all: Vec<&Measurement> = rounds.iter().flatten().filter(|other| same(other)).collect();
+        let of = |pick: &dyn Fn(&Measurement) -> f64| median(all.iter().map(|f| pick(f)).collect());
+        let compared = of(&Measurement::compared);
+        let probe = measurement.probe.map(|_| Probes {
             before: of(&|f| f.probe.map_or(0.0, |probe| probe.before)),
             after: of(&|f| f.probe.map_or(0.0, |probe| probe.after)),
         });
         lines.push(Line {
-            median: Figure { engine: of(&|f| f.engine), probe, ..figure.clone() },
+            median: Measurement { engine: of(&|f| f.engine), probe, ..measurement.clone() },
             compared,
             lowest: all.iter().map(|f| f.compared()).fold(f64::INFINITY, f64::min),
             highest: all.iter().map(|f| f.compared()).fold(f64::NEG_INFINITY, f64::max),
             rounds: all.len(),
             noisy: all.iter().filter(|f| f.probe.is_some_and(Probes::is_noisy)).count(),
-            reached: figure.target.map(|target| target.is_reached(compared)),
+            reached: measurement.target.map(|target| target.is_reached(compared)),
         });
     }
     lines
@@ -200,32 +201,32 @@ pub(crate) fn table(lines: &[Line]) -> String {
          |---|---|---|---|---|---|---|\n",
     );
     for line in lines {
-        let figure = &line.median;
-        let mut around = figure.probe.map_or_else(String::new, |probe| {
+        let measurement = &line.median;
+        let mut around = measurement.probe.map_or_else(String::new, |probe| {
             format!("{}, {}", number(probe.before), number(probe.after))
         });
         if line.noisy > 0 {
             around += &format!(" (noisy in {} of {})", line.noisy, line.rounds);
         }
         let spread = if line.rounds > 1 {
-            format!(" ({} to {})", figure.form(line.lowest), figure.form(line.highest))
+            format!(" ({} to {})", measurement.form(line.lowest), measurement.form(line.highest))
         } else {
             String::new()
         };
-        let compared = match figure.compare {
+        let compared = match measurement.compare {
             Compare::Alone => spread.trim().to_owned(),
-            Compare::Over | Compare::Above => figure.form(line.compared) + &spread,
+            Compare::Over | Compare::Above => measurement.form(line.compared) + &spread,
         };
-        let target = figure.target.map_or_else(String::new, |target| match target {
-            Target::AtLeast(bound) => format!("at least {}", figure.form(bound)),
-            Target::AtMost(bound) => format!("at most {}", figure.form(bound)),
+        let target = measurement.target.map_or_else(String::new, |target| match target {
+            Target::AtLeast(bound) => format!("at least {}", measurement.form(bound)),
+            Target::AtMost(bound) => format!("at most {}", measurement.form(bound)),
         });
         let reached = line.reached.map_or("", |reached| if reached { "yes" } else { "**no**" });
-        let value = format!("{} {}", number(figure.engine), figure.unit);
+        let value = format!("{} {}", number(measurement.engine), measurement.unit);
         out += &format!(
             "| {} | {} | {} | {around} | {compared} | {target} | {reached} |\n",
-            figure.case,
-            figure.what,
+            measurement.case,
+            measurement.what,
             value.trim_end(),
         );
     }

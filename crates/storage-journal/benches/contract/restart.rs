@@ -6,11 +6,11 @@ use serde::{Deserialize, Serialize};
 use storage::{Engine, LogId, ReadLimits};
 
 use crate::Outcome;
-use crate::bench::{Bench, Scratch, create, open as open_journal};
-use crate::load::{Landing, Records};
-use crate::options::{Options, Part};
+use crate::bench::{Bench, TempDir, create, open as open_journal};
+use crate::load::{Completions, Records};
+use crate::options::{Options, ProcessRole};
 use crate::proc;
-use crate::report::{Figure, median};
+use crate::report::{Measurement, median};
 
 const LOGS: u64 = 200;
 const RECORD: u64 = 1024;
@@ -31,40 +31,40 @@ struct Opened {
 /// Fills, kills, opens.
 pub(crate) fn restart(bench: &mut Bench) -> Outcome<()> {
     let bytes = bench.scale().restart_bytes;
-    let folder = Scratch::new(bench.folder(), "restart")?;
-    let free = proc::free_bytes(folder.path())?;
+    let dir = TempDir::new(bench.dir(), "restart")?;
+    let free = proc::free_bytes(dir.path())?;
     if free < bytes * 5 / 2 + (2 << 30) && !bench.options().test {
         let text = format!("{} MB are free, too few to store {} MB", free >> 20, bytes >> 20);
         return Err(text.into());
     }
     let began = Instant::now();
-    let said = proc::child(bench.options(), &Part::Fill, folder.path())?;
+    let output = proc::child(bench.options(), &ProcessRole::Fill, dir.path())?;
     let took = began.elapsed();
-    let acknowledged: u64 = said.first().ok_or("the writer said nothing")?.parse()?;
+    let acknowledged: u64 = output.first().ok_or("the writer said nothing")?.parse()?;
     let (mut cold, mut warm) = (Vec::new(), Vec::new());
     for _ in 0..TIMES {
-        proc::drop_page_cache(folder.path())?;
-        cold.push(opened(bench, &folder, acknowledged)?);
-        warm.push(opened(bench, &folder, acknowledged)?);
+        proc::drop_page_cache(dir.path())?;
+        cold.push(opened(bench, &dir, acknowledged)?);
+        warm.push(opened(bench, &dir, acknowledged)?);
     }
     for (name, found) in [("page cache dropped", &cold), ("warm", &warm)] {
         let of = |pick: fn(&Opened) -> f64| median(found.iter().map(pick).collect());
-        bench.add(Figure::alone(&format!("open, {name}"), "ms", of(|found| found.open_ms)));
+        bench.add(Measurement::alone(&format!("open, {name}"), "ms", of(|found| found.open_ms)));
         let first = of(|found| found.first_read_ms);
-        let first = Figure::alone(&format!("to first read, {name}"), "ms", first);
+        let first = Measurement::alone(&format!("to first read, {name}"), "ms", first);
         bench.add(first.at_most(TO_FIRST_READ_MAX_MS));
     }
     let memory = median(cold.iter().map(|found| found.rss_bytes as f64).collect());
-    bench.add(Figure::alone("memory after opening", "MB", memory / 1e6));
+    bench.add(Measurement::alone("memory after opening", "MB", memory / 1e6));
     let stored = (acknowledged * RECORD) as f64;
-    bench.add(Figure::alone("stored", "GB", stored / 1e9));
-    bench.add(Figure::alone("written at", "MB/s", stored / 1e6 / took.as_secs_f64()));
+    bench.add(Measurement::alone("stored", "GB", stored / 1e9));
+    bench.add(Measurement::alone("written at", "MB/s", stored / 1e6 / took.as_secs_f64()));
     Ok(())
 }
 
-fn opened(bench: &Bench, folder: &Scratch, acknowledged: u64) -> Outcome<Opened> {
-    let said = proc::child(bench.options(), &Part::Open, folder.path())?;
-    let found: Opened = serde_json::from_str(said.first().ok_or("the opener said nothing")?)?;
+fn opened(bench: &Bench, dir: &TempDir, acknowledged: u64) -> Outcome<Opened> {
+    let output = proc::child(bench.options(), &ProcessRole::Open, dir.path())?;
+    let found: Opened = serde_json::from_str(output.first().ok_or("the opener said nothing")?)?;
     if found.records < acknowledged {
         let text = format!("{acknowledged} were acknowledged, {} are there", found.records);
         return Err(text.into());
@@ -78,18 +78,18 @@ pub(crate) fn fill(options: &Options) -> Outcome<()> {
     create(&engine, 1..1 + LOGS)?;
     let wanted = options.scale.restart_bytes / RECORD;
     let mut records = Records::new(usize::try_from(RECORD)?);
-    let landing = Landing::new();
-    let (mut sent, mut landed) = (0_u64, 0);
+    let completions = Completions::new();
+    let (mut sent, mut completed) = (0_u64, 0);
     loop {
-        if sent - landed >= IN_FLIGHT {
-            landed = landing.wait(sent + 1 - IN_FLIGHT)?;
+        if sent - completed >= IN_FLIGHT {
+            completed = completions.wait(sent + 1 - IN_FLIGHT)?;
         }
-        if landed >= wanted {
-            crate::print(&format!("{landed}\n"))?;
+        if completed >= wanted {
+            crate::print(&format!("{completed}\n"))?;
             return proc::die();
         }
-        let (theirs, handed_in) = (landing.clone(), Instant::now());
-        let done = Box::new(move |result: Result<_, _>| theirs.land(&result, handed_in));
+        let (shared, submitted_at) = (completions.clone(), Instant::now());
+        let done = Box::new(move |result: Result<_, _>| shared.record(&result, submitted_at));
         // Not in turn: a log's records come in small runs, as those of many publishers do.
         engine.submit(records.write(LogId(1 + (sent / 7) % LOGS)), done);
         sent += 1;
@@ -101,7 +101,7 @@ pub(crate) fn open(options: &Options) -> Outcome<()> {
     let began = Instant::now();
     let engine = open_journal(&options.dir, options.scale)?;
     let open = began.elapsed();
-    let limits = ReadLimits { max_bytes: 1, held: false };
+    let limits = ReadLimits { max_bytes: 1, include_pinned: false };
     let read = engine.read(LogId(LOGS / 2), 0, limits)?;
     let first_read = began.elapsed();
     if read.first().is_none_or(|batch| batch.base != 0) {

@@ -4,13 +4,13 @@
 
 use std::time::{Duration, Instant};
 
-use storage::{Engine, EngineStats, LogId, Mode, Op, Write};
+use storage::{Engine, EngineStats, LogId, Op, WriteBatch, WriteMode};
 
 use crate::Outcome;
-use crate::bench::{Bench, create, settle};
+use crate::bench::{Bench, create, wait_until_idle};
 use crate::load::{Records, submit_all};
 use crate::proc;
-use crate::report::Figure;
+use crate::report::Measurement;
 
 const RECORD: u64 = 1024;
 /// Records that a log keeps where old ones are trimmed.
@@ -60,35 +60,37 @@ fn one(bench: &mut Bench, work: &Work) -> Outcome<()> {
     let engine = &stored.journal;
     let logs = if work.logs == 0 { bench.scale().cold_logs } else { work.logs };
     create(engine, 1..1 + logs)?;
-    let before = (settle(engine, Duration::from_secs(10)), proc::disk_written()?);
+    let before = (wait_until_idle(engine, Duration::from_secs(10)), proc::disk_written()?);
     let count = (bench.scale().data_bytes as f64 * work.share) as u64 / RECORD;
     let began = Instant::now();
     append(engine, work, logs, count.max(1))?;
     let took = began.elapsed();
-    let after = (settle(engine, Duration::from_secs(120)), proc::disk_written()?);
+    let after = (wait_until_idle(engine, Duration::from_secs(120)), proc::disk_written()?);
     let appended = (count.max(1) * RECORD) as f64;
     let grown = |pick: fn(&EngineStats) -> u64| (pick(&after.0) - pick(&before.0)) as f64;
     let logged = grown(|stats| stats.written_bytes);
-    let rested = grown(|stats| stats.rested_bytes);
+    let flushed = grown(|stats| stats.flushed_bytes);
     let padding = grown(|stats| stats.padding_bytes);
     let syncs = grown(|stats| stats.syncs);
     let name = work.name;
     let mut add = |what: &str, unit: &str, value: f64| {
-        bench.add(Figure::alone(&format!("{name}: {what}"), unit, value));
+        bench.add(Measurement::alone(&format!("{name}: {what}"), unit, value));
     };
-    add("written / appended", "times", (logged + rested) / appended);
-    add("of it to resting files", "times", rested / appended);
+    add("written / appended", "times", (logged + flushed) / appended);
+    add("of it to resting files", "times", flushed / appended);
     add("by the kernel's count", "times", (after.1 - before.1) as f64 / appended);
     add("padding / written to the log", "", padding / logged.max(1.0));
     add("records for each sync", "", count as f64 / syncs.max(1.0));
     add("on disk / appended", "times", after.0.disk_bytes as f64 / appended);
     add("appended", "MB/s", appended / 1e6 / took.as_secs_f64());
     // What it says of its drains is its own to name.
-    for figure in after.0.figures.iter().filter(|figure| figure.name.contains("drain")) {
-        let earlier = before.0.figures.iter().find(|other| other.name == figure.name);
-        let total = figure.name.ends_with("_total");
+    for measurement in
+        after.0.metrics.iter().filter(|measurement| measurement.name.contains("drain"))
+    {
+        let earlier = before.0.metrics.iter().find(|other| other.name == measurement.name);
+        let total = measurement.name.ends_with("_total");
         let from = earlier.filter(|_| total).map_or(0.0, |earlier| earlier.value);
-        add(figure.name, "", figure.value - from);
+        add(measurement.name, "", measurement.value - from);
     }
     Ok(())
 }
@@ -96,12 +98,12 @@ fn one(bench: &mut Bench, work: &Work) -> Outcome<()> {
 fn append(engine: &dyn Engine, work: &Work, logs: u64, count: u64) -> Outcome<()> {
     let mut records = Records::new(usize::try_from(RECORD)?);
     let writes = (0..count).map(|at| {
-        let mut write: Write = records.write(LogId(1 + at % logs));
+        let mut write: WriteBatch = records.write(LogId(1 + at % logs));
         if work.trimmed && at % TRIM_EVERY == 0 {
             let first = at.saturating_sub(KEPT);
             write.ops.push(Op::Trim { log: LogId(1), first });
         }
-        debug_assert_eq!(write.mode, Mode::Durable, "what is appended is synced");
+        debug_assert_eq!(write.mode, WriteMode::Durable, "what is appended is synced");
         write
     });
     submit_all(engine, work.in_flight, writes).map(drop)

@@ -8,11 +8,11 @@ use crate::rest::FileId;
 
 /// Everything that the manifest says.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Content {
+pub struct ManifestState {
     /// How often the folder was started.
     pub boot: u32,
     /// The files that hold batches.
-    pub units: BTreeMap<FileId, UnitFile>,
+    pub data_files: BTreeMap<FileId, DataFileMeta>,
     /// The state tables: the base first, then the deltas, oldest first.
     pub state: Vec<StateFile>,
     /// The state tables hold all effects of the groups up to this one.
@@ -20,25 +20,25 @@ pub struct Content {
     /// Segments of the shared log below this sequence are not needed.
     pub wal_oldest: u64,
     /// Identity of the data folder.
-    pub folder: [u8; 16],
+    pub dir_id: [u8; 16],
 }
 
 /// A file that holds batches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct UnitFile {
+pub struct DataFileMeta {
     /// How it holds them.
-    pub kind: UnitKind,
+    pub kind: ManifestFileKind,
     /// Length of the file.
     pub bytes: u64,
 }
 
 /// How a file holds batches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum UnitKind {
+pub enum ManifestFileKind {
     /// Batches of many logs, sorted.
     Pack,
     /// Batches of one log, back to back.
-    Hot {
+    Dedicated {
         /// None of them is below this offset, which is part of the file's name.
         base: u64,
     },
@@ -57,9 +57,9 @@ pub struct StateFile {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Edit {
     /// Units that exist from now on.
-    pub add_units: BTreeMap<FileId, UnitFile>,
+    pub add_files: BTreeMap<FileId, DataFileMeta>,
     /// Units that do not exist any more.
-    pub remove_units: Vec<FileId>,
+    pub remove_files: Vec<FileId>,
     /// The whole new list of state tables.
     pub state: Option<Vec<StateFile>>,
     /// See [`Content::lsn`].
@@ -72,7 +72,7 @@ pub struct Edit {
 
 /// Why an edit does not fit a content.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum BadEdit {
+pub enum EditError {
     /// It adds a unit that exists; ids are never used again.
     #[error("unit {0} exists already")]
     Exists(FileId),
@@ -81,10 +81,10 @@ pub enum BadEdit {
     Unknown(FileId),
     /// It names a state table twice.
     #[error("state table {0} is named twice")]
-    Twice(FileId),
+    Duplicate(FileId),
     /// A number that only grows would shrink.
     #[error("{0} goes back")]
-    GoesBack(&'static str),
+    Decreases(&'static str),
     /// The content would be longer than any that is read back.
     #[error("the content is too long")]
     TooLong,
@@ -98,54 +98,54 @@ const ADDED: u8 = 5;
 const REMOVED: u8 = 6;
 
 const PACK: u8 = 0;
-const HOT: u8 = 1;
+const DEDICATED: u8 = 1;
 
-impl Content {
+impl ManifestState {
     /// The content of a folder in which nothing rests yet.
-    pub fn new(folder: [u8; 16]) -> Self {
-        Self { folder, ..Self::default() }
+    pub fn new(dir_id: [u8; 16]) -> Self {
+        Self { dir_id, ..Self::default() }
     }
 
     /// What is true after an edit.
-    pub(super) fn after(&self, edit: &Edit) -> Result<Self, BadEdit> {
+    pub(super) fn after(&self, edit: &Edit) -> Result<Self, EditError> {
         let mut next = self.clone();
         next.apply(edit)?;
         Ok(next)
     }
 
     /// Applies an edit; after an error the content is of no use.
-    pub(super) fn apply(&mut self, edit: &Edit) -> Result<(), BadEdit> {
-        for (id, unit) in &edit.add_units {
-            if self.units.insert(*id, *unit).is_some() {
-                return Err(BadEdit::Exists(*id));
+    pub(super) fn apply(&mut self, edit: &Edit) -> Result<(), EditError> {
+        for (id, data_file) in &edit.add_files {
+            if self.data_files.insert(*id, *data_file).is_some() {
+                return Err(EditError::Exists(*id));
             }
         }
-        for id in &edit.remove_units {
-            if edit.add_units.contains_key(id) || self.units.remove(id).is_none() {
-                return Err(BadEdit::Unknown(*id));
+        for id in &edit.remove_files {
+            if edit.add_files.contains_key(id) || self.data_files.remove(id).is_none() {
+                return Err(EditError::Unknown(*id));
             }
         }
         if let Some(state) = &edit.state {
             let mut ids: Vec<_> = state.iter().map(|file| file.id).collect();
             ids.sort_unstable();
             if let Some([twice, _]) = ids.array_windows().find(|[one, other]| one == other) {
-                return Err(BadEdit::Twice(*twice));
+                return Err(EditError::Duplicate(*twice));
             }
             self.state.clone_from(state);
         }
         grow(&mut self.boot, edit.boot, "the boot counter")?;
         grow(&mut self.lsn, edit.lsn, "the lsn of the state")?;
         grow(&mut self.wal_oldest, edit.wal_oldest, "the oldest segment")?;
-        let units = self.units.len() + edit.remove_units.len();
-        let longest = 64 + 25 * units + 16 * self.state.len();
-        if longest > BODY_BYTES_MAX { Err(BadEdit::TooLong) } else { Ok(()) }
+        let data_files = self.data_files.len() + edit.remove_files.len();
+        let longest = 64 + 25 * data_files + 16 * self.state.len();
+        if longest > BODY_BYTES_MAX { Err(EditError::TooLong) } else { Ok(()) }
     }
 
     /// The edit that makes this of an empty content.
     pub(super) fn snapshot(&self) -> Edit {
         Edit {
-            add_units: self.units.clone(),
-            remove_units: Vec::new(),
+            add_files: self.data_files.clone(),
+            remove_files: Vec::new(),
             state: Some(self.state.clone()),
             lsn: Some(self.lsn),
             wal_oldest: Some(self.wal_oldest),
@@ -156,13 +156,13 @@ impl Content {
 
 fn grow<T: Copy + PartialOrd>(
     number: &mut T,
-    told: Option<T>,
+    new_value: Option<T>,
     what: &'static str,
-) -> Result<(), BadEdit> {
-    match told {
-        Some(told) if told < *number => Err(BadEdit::GoesBack(what)),
-        Some(told) => {
-            *number = told;
+) -> Result<(), EditError> {
+    match new_value {
+        Some(new_value) if new_value < *number => Err(EditError::Decreases(what)),
+        Some(new_value) => {
+            *number = new_value;
             Ok(())
         }
         None => Ok(()),
@@ -190,22 +190,22 @@ impl Edit {
                 out.extend_from_slice(&file.bytes.to_le_bytes());
             }
         }
-        if !self.add_units.is_empty() {
-            list(&mut out, ADDED, self.add_units.len());
-            for (id, unit) in &self.add_units {
-                let (kind, base) = match unit.kind {
-                    UnitKind::Pack => (PACK, 0),
-                    UnitKind::Hot { base } => (HOT, base),
+        if !self.add_files.is_empty() {
+            list(&mut out, ADDED, self.add_files.len());
+            for (id, data_file) in &self.add_files {
+                let (kind, base) = match data_file.kind {
+                    ManifestFileKind::Pack => (PACK, 0),
+                    ManifestFileKind::Dedicated { base } => (DEDICATED, base),
                 };
                 out.extend_from_slice(&id.0.to_le_bytes());
                 out.push(kind);
                 out.extend_from_slice(&base.to_le_bytes());
-                out.extend_from_slice(&unit.bytes.to_le_bytes());
+                out.extend_from_slice(&data_file.bytes.to_le_bytes());
             }
         }
-        if !self.remove_units.is_empty() {
-            list(&mut out, REMOVED, self.remove_units.len());
-            for id in &self.remove_units {
+        if !self.remove_files.is_empty() {
+            list(&mut out, REMOVED, self.remove_files.len());
+            for id in &self.remove_files {
                 out.extend_from_slice(&id.0.to_le_bytes());
             }
         }
@@ -215,7 +215,7 @@ impl Edit {
     /// Reads a body; `None` when it is not one that this version writes.
     pub(super) fn decode(body: &[u8]) -> Option<Self> {
         let mut edit = Self::default();
-        let mut body = Body { bytes: body, at: 0 };
+        let mut body = BodyReader { bytes: body, at: 0 };
         while body.at < body.bytes.len() {
             match body.u8()? {
                 BOOT => edit.boot = Some(body.u32()?),
@@ -230,13 +230,13 @@ impl Edit {
                 }
                 ADDED => {
                     for _ in 0..body.u32()? {
-                        let (id, unit) = body.unit()?;
-                        edit.add_units.insert(id, unit);
+                        let (id, data_file) = body.data_file()?;
+                        edit.add_files.insert(id, data_file);
                     }
                 }
                 REMOVED => {
                     for _ in 0..body.u32()? {
-                        edit.remove_units.push(FileId(body.u64()?));
+                        edit.remove_files.push(FileId(body.u64()?));
                     }
                 }
                 _ => return None,
@@ -253,12 +253,12 @@ fn list(out: &mut Vec<u8>, tag: u8, count: usize) {
 }
 
 /// Reads a body from front to back.
-struct Body<'a> {
+struct BodyReader<'a> {
     bytes: &'a [u8],
     at: usize,
 }
 
-impl Body<'_> {
+impl BodyReader<'_> {
     fn u8(&mut self) -> Option<u8> {
         let byte = *self.bytes.get(self.at)?;
         self.at += 1;
@@ -277,15 +277,15 @@ impl Body<'_> {
         Some(number)
     }
 
-    fn unit(&mut self) -> Option<(FileId, UnitFile)> {
+    fn data_file(&mut self) -> Option<(FileId, DataFileMeta)> {
         let id = FileId(self.u64()?);
         let (kind, base) = (self.u8()?, self.u64()?);
         let kind = match (kind, base) {
-            (PACK, 0) => UnitKind::Pack,
-            (HOT, base) => UnitKind::Hot { base },
+            (PACK, 0) => ManifestFileKind::Pack,
+            (DEDICATED, base) => ManifestFileKind::Dedicated { base },
             (_, _) => return None,
         };
-        Some((id, UnitFile { kind, bytes: self.u64()? }))
+        Some((id, DataFileMeta { kind, bytes: self.u64()? }))
     }
 }
 
@@ -293,14 +293,14 @@ impl Body<'_> {
 mod tests {
     use super::*;
 
-    fn unit(bytes: u64) -> UnitFile {
-        UnitFile { kind: UnitKind::Hot { base: bytes * 2 }, bytes }
+    fn data_file(bytes: u64) -> DataFileMeta {
+        DataFileMeta { kind: ManifestFileKind::Dedicated { base: bytes * 2 }, bytes }
     }
 
     fn full() -> Edit {
         Edit {
-            add_units: (0..3).map(|id| (FileId(id), unit(id))).collect(),
-            remove_units: vec![FileId(9)],
+            add_files: (0..3).map(|id| (FileId(id), data_file(id))).collect(),
+            remove_files: vec![FileId(9)],
             state: Some(vec![StateFile { id: FileId(5), bytes: 6 }]),
             lsn: Some(7),
             wal_oldest: Some(8),
@@ -327,24 +327,24 @@ mod tests {
 
     #[test]
     fn an_edit_that_does_not_fit_is_refused_by_name() {
-        let content = Content::new([1; 16])
-            .after(&Edit { remove_units: Vec::new(), ..full() })
+        let content = ManifestState::new([1; 16])
+            .after(&Edit { remove_files: Vec::new(), ..full() })
             .expect("fits");
-        let refused = |edit: Edit| content.after(&edit).expect_err("does not fit");
-        let add = |id| Edit { add_units: [(FileId(id), unit(1))].into(), ..Edit::default() };
-        let remove = |id| Edit { remove_units: vec![FileId(id)], ..Edit::default() };
-        assert_eq!(refused(add(2)), BadEdit::Exists(FileId(2)));
-        assert_eq!(refused(remove(4)), BadEdit::Unknown(FileId(4)));
+        let rejected = |edit: Edit| content.after(&edit).expect_err("does not fit");
+        let add = |id| Edit { add_files: [(FileId(id), data_file(1))].into(), ..Edit::default() };
+        let remove = |id| Edit { remove_files: vec![FileId(id)], ..Edit::default() };
+        assert_eq!(rejected(add(2)), EditError::Exists(FileId(2)));
+        assert_eq!(rejected(remove(4)), EditError::Unknown(FileId(4)));
         assert_eq!(
-            refused(Edit { remove_units: vec![FileId(7)], ..add(7) }),
-            BadEdit::Unknown(FileId(7)),
+            rejected(Edit { remove_files: vec![FileId(7)], ..add(7) }),
+            EditError::Unknown(FileId(7)),
             "what is added cannot go in the same edit"
         );
         let file = StateFile { id: FileId(3), bytes: 1 };
         let twice = Edit { state: Some(vec![file, file]), ..Edit::default() };
-        assert_eq!(refused(twice), BadEdit::Twice(FileId(3)));
+        assert_eq!(rejected(twice), EditError::Duplicate(FileId(3)));
         let back = Edit { lsn: Some(6), ..Edit::default() };
-        assert_eq!(refused(back), BadEdit::GoesBack("the lsn of the state"));
+        assert_eq!(rejected(back), EditError::Decreases("the lsn of the state"));
         assert!(content.after(&remove(2)).is_ok());
     }
 }

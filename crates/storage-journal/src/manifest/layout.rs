@@ -23,7 +23,7 @@ pub(super) const FILE_BYTES_MAX: u64 =
 pub(super) const CURRENT_BYTES: usize = 64;
 
 const MAGIC: &[u8; 8] = b"RMQMANIF";
-const MAGIC_WITNESS: &[u8; 8] = b"RMQWITNS";
+const MAGIC_MARKER: &[u8; 8] = b"RMQWITNS";
 const MAGIC_EDIT: &[u8; 4] = b"EDIT";
 const MAGIC_CURRENT: &[u8; 8] = b"RMQCURRT";
 const FORMAT: u16 = 1;
@@ -33,12 +33,12 @@ const INCOMPAT_KNOWN: u32 = 0;
 const RO_COMPAT_KNOWN: u32 = 0;
 const EDIT_HEADER_BYTES: usize = 32;
 /// Last byte of an edit.
-const MARK: u8 = 0xed;
-pub(super) const WITNESS_BYTES: usize = 64;
+const END_BYTE: u8 = 0xed;
+pub(super) const MARKER_BYTES: usize = 64;
 
 /// Why bytes are not a header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum BadHeader {
+pub(super) enum HeaderError {
     Invalid,
     TooNew { format: u16, features: u32 },
 }
@@ -56,14 +56,14 @@ pub(super) fn name_new(number: u64) -> String {
 /// The number of the manifest with that name.
 pub(super) fn number(name: &str) -> Option<u64> {
     let digits = name.strip_suffix(".manifest")?;
-    let sound = digits.len() == 20 && digits.bytes().all(|byte| byte.is_ascii_digit());
-    if sound { digits.parse().ok() } else { None }
+    let valid = digits.len() == 20 && digits.bytes().all(|byte| byte.is_ascii_digit());
+    if valid { digits.parse().ok() } else { None }
 }
 
 /// Identity of a manifest file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Header {
-    pub(super) folder: [u8; 16],
+    pub(super) dir_id: [u8; 16],
     /// The number in its name.
     pub(super) number: u64,
     /// Number of the edit that is its snapshot.
@@ -73,7 +73,7 @@ pub(super) struct Header {
 }
 
 /// The nearest amount of reserved space that a manifest can have.
-pub(super) fn log_bytes_sound(log_bytes: u32) -> u32 {
+pub(super) fn clamp_log_bytes(log_bytes: u32) -> u32 {
     log_bytes.clamp(LOG_BYTES_MIN, LOG_BYTES_MAX).next_multiple_of(BLOCK_BYTES as u32)
 }
 
@@ -82,7 +82,7 @@ impl Header {
         let mut bytes = vec![0; BLOCK_BYTES];
         put(&mut bytes, 0, MAGIC);
         put(&mut bytes, 8, &FORMAT.to_le_bytes());
-        put(&mut bytes, 24, &self.folder);
+        put(&mut bytes, 24, &self.dir_id);
         put(&mut bytes, 40, &self.number.to_le_bytes());
         put(&mut bytes, 48, &self.first.to_le_bytes());
         put(&mut bytes, 56, &self.log_bytes.to_le_bytes());
@@ -96,42 +96,42 @@ impl Header {
         u32_at(&self.encode(), BLOCK_BYTES - 4).unwrap_or_default()
     }
 
-    pub(super) fn decode(bytes: &[u8]) -> Result<Self, BadHeader> {
-        let crc = bytes.get(..BLOCK_BYTES - 4).map(crc32c::crc32c).ok_or(BadHeader::Invalid)?;
+    pub(super) fn decode(bytes: &[u8]) -> Result<Self, HeaderError> {
+        let crc = bytes.get(..BLOCK_BYTES - 4).map(crc32c::crc32c).ok_or(HeaderError::Invalid)?;
         if bytes.get(..8) != Some(MAGIC) || u32_at(bytes, BLOCK_BYTES - 4) != Some(crc) {
-            return Err(BadHeader::Invalid);
+            return Err(HeaderError::Invalid);
         }
         check_features(bytes)?;
         let number = |at| u64_at(bytes, at).unwrap_or_default();
         let header = Self {
-            folder: folder(bytes).ok_or(BadHeader::Invalid)?,
+            dir_id: dir_id(bytes).ok_or(HeaderError::Invalid)?,
             number: number(40),
             first: number(48),
             log_bytes: u32_at(bytes, 56).unwrap_or_default(),
         };
-        let sound = header.first > 0
+        let valid = header.first > 0
             && header.first < u64::MAX
-            && header.log_bytes == log_bytes_sound(header.log_bytes);
-        if sound { Ok(header) } else { Err(BadHeader::Invalid) }
+            && header.log_bytes == clamp_log_bytes(header.log_bytes);
+        if valid { Ok(header) } else { Err(HeaderError::Invalid) }
     }
 }
 
-fn check_features(bytes: &[u8]) -> Result<(), BadHeader> {
+fn check_features(bytes: &[u8]) -> Result<(), HeaderError> {
     let features = u32_at(bytes, 20).unwrap_or_default() & !INCOMPAT_KNOWN
         | u32_at(bytes, 16).unwrap_or_default() & !RO_COMPAT_KNOWN;
     let format = u32_at(bytes, 8).unwrap_or_default() as u16;
     let known = format == FORMAT && features == 0;
-    if known { Ok(()) } else { Err(BadHeader::TooNew { format, features }) }
+    if known { Ok(()) } else { Err(HeaderError::TooNew { format, features }) }
 }
 
-fn folder(bytes: &[u8]) -> Option<[u8; 16]> {
+fn dir_id(bytes: &[u8]) -> Option<[u8; 16]> {
     bytes.get(24..40)?.try_into().ok()
 }
 
 /// What `CURRENT` says.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Current {
-    pub(super) folder: [u8; 16],
+    pub(super) dir_id: [u8; 16],
     pub(super) number: u64,
     /// Seed of the manifest with that number: no other file under its name will do.
     pub(super) seed: u32,
@@ -142,7 +142,7 @@ impl Current {
         let mut bytes = [0; CURRENT_BYTES];
         put(&mut bytes, 0, MAGIC_CURRENT);
         put(&mut bytes, 8, &FORMAT.to_le_bytes());
-        put(&mut bytes, 24, &self.folder);
+        put(&mut bytes, 24, &self.dir_id);
         put(&mut bytes, 40, &self.number.to_le_bytes());
         put(&mut bytes, 48, &self.seed.to_le_bytes());
         let crc = crc32c::crc32c(bytes.get(..60).unwrap_or_default());
@@ -150,15 +150,15 @@ impl Current {
         bytes
     }
 
-    pub(super) fn decode(bytes: &[u8]) -> Result<Self, BadHeader> {
-        let crc = bytes.get(..60).map(crc32c::crc32c).ok_or(BadHeader::Invalid)?;
+    pub(super) fn decode(bytes: &[u8]) -> Result<Self, HeaderError> {
+        let crc = bytes.get(..60).map(crc32c::crc32c).ok_or(HeaderError::Invalid)?;
         let same = bytes.get(..8) == Some(MAGIC_CURRENT) && u32_at(bytes, 60) == Some(crc);
         if !same || bytes.len() != CURRENT_BYTES {
-            return Err(BadHeader::Invalid);
+            return Err(HeaderError::Invalid);
         }
         check_features(bytes)?;
         Ok(Self {
-            folder: folder(bytes).ok_or(BadHeader::Invalid)?,
+            dir_id: dir_id(bytes).ok_or(HeaderError::Invalid)?,
             number: u64_at(bytes, 40).unwrap_or_default(),
             seed: u32_at(bytes, 48).unwrap_or_default(),
         })
@@ -166,14 +166,14 @@ impl Current {
 }
 
 /// Where a witness stands.
-pub(super) fn witness_at(slot: usize) -> u64 {
+pub(super) fn marker_position(slot: usize) -> u64 {
     ((1 + slot) * BLOCK_BYTES) as u64
 }
 
 /// The bytes of a witness: within one sector, so that it is not torn.
-pub(super) fn witness(seed: u32, acknowledged: u64) -> [u8; WITNESS_BYTES] {
-    let mut bytes = [0; WITNESS_BYTES];
-    put(&mut bytes, 0, MAGIC_WITNESS);
+pub(super) fn commit_marker(seed: u32, acknowledged: u64) -> [u8; MARKER_BYTES] {
+    let mut bytes = [0; MARKER_BYTES];
+    put(&mut bytes, 0, MAGIC_MARKER);
     put(&mut bytes, 8, &acknowledged.to_le_bytes());
     let crc = crc32c::crc32c_append(seed, bytes.get(..60).unwrap_or_default());
     put(&mut bytes, 60, &crc.to_le_bytes());
@@ -181,16 +181,16 @@ pub(super) fn witness(seed: u32, acknowledged: u64) -> [u8; WITNESS_BYTES] {
 }
 
 /// The number in a witness of this file.
-pub(super) fn read_witness(file: &[u8], seed: u32, slot: usize) -> Option<u64> {
-    let at = usize::try_from(witness_at(slot)).ok()?;
-    let bytes = file.get(at..at + WITNESS_BYTES)?;
+pub(super) fn read_commit_marker(file: &[u8], seed: u32, slot: usize) -> Option<u64> {
+    let at = usize::try_from(marker_position(slot)).ok()?;
+    let bytes = file.get(at..at + MARKER_BYTES)?;
     let acknowledged = u64_at(bytes, 8)?;
-    (bytes == witness(seed, acknowledged)).then_some(acknowledged)
+    (bytes == commit_marker(seed, acknowledged)).then_some(acknowledged)
 }
 
 /// What an edit does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum EditKind {
     /// It says everything.
     Snapshot = 1,
     /// It changes what is.
@@ -198,8 +198,8 @@ pub(super) enum Kind {
 }
 
 /// The bytes of an edit with this number, predecessor and kind, and its checksum.
-pub(super) fn record(seed: u32, told: (u64, u32, Kind), body: &[u8]) -> (Vec<u8>, u32) {
-    let (number, previous, kind) = told;
+pub(super) fn record(seed: u32, header: (u64, u32, EditKind), body: &[u8]) -> (Vec<u8>, u32) {
+    let (number, previous, kind) = header;
     let length = u32::try_from(body.len()).expect("edits are refused above BODY_BYTES_MAX");
     let mut bytes = Vec::with_capacity(padded(body.len()));
     bytes.extend_from_slice(MAGIC_EDIT);
@@ -212,7 +212,7 @@ pub(super) fn record(seed: u32, told: (u64, u32, Kind), body: &[u8]) -> (Vec<u8>
     bytes.extend_from_slice(&[0; 4]);
     bytes.extend_from_slice(body);
     bytes.resize(padded(body.len()) - 1, 0);
-    bytes.push(MARK);
+    bytes.push(END_BYTE);
     (bytes, crc)
 }
 
@@ -226,7 +226,7 @@ fn padded(body: usize) -> usize {
 pub(super) struct Record {
     pub(super) number: u64,
     pub(super) previous: u32,
-    pub(super) kind: Kind,
+    pub(super) kind: EditKind,
     pub(super) crc: u32,
     /// Where its body stands in the file.
     pub(super) body: Range<usize>,
@@ -241,7 +241,7 @@ pub(super) fn read_record(file: &[u8], at: usize, seed: u32) -> Option<Record> {
     if header.get(..4)? != MAGIC_EDIT || length > BODY_BYTES_MAX || u32_at(header, 28)? != 0 {
         return None;
     }
-    let kind = [Kind::Snapshot, Kind::Edit]
+    let kind = [EditKind::Snapshot, EditKind::Edit]
         .into_iter()
         .find(|known| Some(*known as u32) == u32_at(header, 20))?;
     let body = at + EDIT_HEADER_BYTES..at + EDIT_HEADER_BYTES + length;
@@ -249,9 +249,9 @@ pub(super) fn read_record(file: &[u8], at: usize, seed: u32) -> Option<Record> {
     let crc = crc32c::crc32c_append(seed, header.get(..24)?);
     let crc = crc32c::crc32c_append(crc, file.get(body.clone())?);
     let (mark, padding) = file.get(body.end..end)?.split_last()?;
-    let sound = u32_at(header, 24)? == crc && *mark == MARK && is_zero(padding);
+    let valid = u32_at(header, 24)? == crc && *mark == END_BYTE && is_zero(padding);
     let (number, previous) = (u64_at(header, 8)?, u32_at(header, 16)?);
-    sound.then_some(Record { number, previous, kind, crc, body, end })
+    valid.then_some(Record { number, previous, kind, crc, body, end })
 }
 
 /// True when all bytes are zero.

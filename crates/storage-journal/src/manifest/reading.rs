@@ -3,10 +3,10 @@
 use std::io;
 use std::sync::Arc;
 
-use crate::manifest::content::{Content, Edit};
+use crate::manifest::content::{Edit, ManifestState};
 use crate::manifest::layout::{
-    self, BLOCK_BYTES, BadHeader, CURRENT, CURRENT_BYTES, CURRENT_NEW, Current, EDITS_AT,
-    FILE_BYTES_MAX, Header, Kind,
+    self, BLOCK_BYTES, CURRENT, CURRENT_BYTES, CURRENT_NEW, Current, EDITS_AT, EditKind,
+    FILE_BYTES_MAX, Header, HeaderError,
 };
 use crate::vfs::{self, Vfs, VfsFile};
 
@@ -43,13 +43,13 @@ pub enum OpenError {
     },
     /// The bytes are not what was written.
     #[error("{name} is damaged at {position}: {reason}")]
-    Damaged {
+    Corrupt {
         /// Which file.
         name: String,
         /// Where in it.
         position: u64,
         /// What is wrong.
-        reason: BadManifest,
+        reason: ManifestCorruption,
     },
     /// Written by a newer version, with features that this one does not know.
     #[error("{name} needs a newer version (format {format}, features {features:#x})")]
@@ -65,7 +65,7 @@ pub enum OpenError {
 
 /// What is wrong with a manifest or with `CURRENT`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum BadManifest {
+pub enum ManifestCorruption {
     /// Longer than any manifest.
     #[error("too long")]
     Length,
@@ -77,7 +77,7 @@ pub enum BadManifest {
     Identity,
     /// Neither witness is valid.
     #[error("no valid witness")]
-    Witness,
+    CommitMarker,
     /// An edit is damaged that is not the torn end of the log.
     #[error("an acknowledged edit is damaged or missing")]
     Edit,
@@ -91,20 +91,20 @@ pub enum BadManifest {
 
 /// What a folder has.
 #[derive(Debug)]
-pub(super) enum Found {
-    Nothing,
+pub(super) enum FoundManifest {
+    Absent,
     /// The first manifest, whose creation a crash has cut short before `CURRENT` was there.
-    Unnamed(Log),
+    Unnamed(ManifestLog),
     /// The manifest that `CURRENT` names.
-    Named(Log),
+    Named(ManifestLog),
 }
 
 /// A manifest as read back.
 #[derive(Debug)]
-pub(super) struct Log {
+pub(super) struct ManifestLog {
     pub(super) file: Arc<dyn VfsFile>,
     pub(super) header: Header,
-    pub(super) content: Content,
+    pub(super) content: ManifestState,
     /// Number of the next edit.
     pub(super) next: u64,
     /// Checksum of the last edit.
@@ -115,7 +115,7 @@ pub(super) struct Log {
     /// The witness that is written next.
     pub(super) slot: usize,
     /// Edits up to this number were acknowledged.
-    pub(super) witness: u64,
+    pub(super) last_acknowledged: u64,
     /// Where the edits start that no witness tells of.
     proven_end: usize,
     bytes: Vec<u8>,
@@ -128,26 +128,28 @@ pub(super) struct Log {
 /// # Errors
 ///
 /// [`OpenError`], as when opening.
-pub fn read(vfs: &dyn Vfs) -> Result<Option<Content>, OpenError> {
+pub fn read(vfs: &dyn Vfs) -> Result<Option<ManifestState>, OpenError> {
     match find(vfs)? {
-        Found::Nothing => Ok(None),
-        Found::Unnamed(log) | Found::Named(log) => Ok(Some(log.content)),
+        FoundManifest::Absent => Ok(None),
+        FoundManifest::Unnamed(log) | FoundManifest::Named(log) => Ok(Some(log.content)),
     }
 }
 
 /// Places of a valid manifest that are not as they were written, although nothing hangs on them:
 /// file, place, and what is wrong.
-pub(crate) fn loose_ends(vfs: &dyn Vfs) -> Result<Vec<(String, u64, &'static str)>, OpenError> {
+pub(crate) fn benign_corruptions(
+    vfs: &dyn Vfs,
+) -> Result<Vec<(String, u64, &'static str)>, OpenError> {
     let log = match find(vfs)? {
-        Found::Nothing => return Ok(Vec::new()),
-        Found::Unnamed(log) | Found::Named(log) => log,
+        FoundManifest::Absent => return Ok(Vec::new()),
+        FoundManifest::Unnamed(log) | FoundManifest::Named(log) => log,
     };
     let mut found = Vec::new();
     for slot in [0, 1] {
-        let at = layout::witness_at(slot);
+        let at = layout::marker_position(slot);
         let start = usize::try_from(at).unwrap_or(usize::MAX);
-        let behind = start + layout::WITNESS_BYTES..start + BLOCK_BYTES;
-        if layout::read_witness(&log.bytes, log.header.seed(), slot).is_none() {
+        let behind = start + layout::MARKER_BYTES..start + BLOCK_BYTES;
+        if layout::read_commit_marker(&log.bytes, log.header.seed(), slot).is_none() {
             found.push((layout::name(log.header.number), at, "this witness is damaged"));
         } else if !log.bytes.get(behind).is_some_and(layout::is_zero) {
             found.push((layout::name(log.header.number), at, "no zeros behind this witness"));
@@ -177,16 +179,16 @@ pub(super) fn remove_others(vfs: &dyn Vfs, valid: Option<u64>) -> io::Result<u64
 }
 
 /// Finds the valid manifest.
-pub(super) fn find(vfs: &dyn Vfs) -> Result<Found, OpenError> {
+pub(super) fn find(vfs: &dyn Vfs) -> Result<FoundManifest, OpenError> {
     let names = vfs.list("").map_err(|source| OpenError::Io { name: String::new(), source })?;
     let numbers: Vec<u64> = names.iter().filter_map(|name| layout::number(name)).collect();
     let newest = numbers.iter().max().copied();
     if !names.iter().any(|name| name == CURRENT) {
-        let Some(newest) = newest else { return Ok(Found::Nothing) };
-        let log = Log::read(vfs, newest)?;
+        let Some(newest) = newest else { return Ok(FoundManifest::Absent) };
+        let log = ManifestLog::read(vfs, newest)?;
         let unfinished = numbers == [1] && log.holds_only_its_snapshot();
         return if unfinished {
-            Ok(Found::Unnamed(log))
+            Ok(FoundManifest::Unnamed(log))
         } else {
             Err(OpenError::CurrentMissing { newest })
         };
@@ -195,17 +197,17 @@ pub(super) fn find(vfs: &dyn Vfs) -> Result<Found, OpenError> {
     if !numbers.contains(&current.number) {
         return Err(OpenError::ManifestMissing { number: current.number });
     }
-    let log = Log::read(vfs, current.number)?;
-    if log.header.seed() != current.seed || log.header.folder != current.folder {
-        return Err(damaged(&layout::name(current.number), 0, BadManifest::Identity));
+    let log = ManifestLog::read(vfs, current.number)?;
+    if log.header.seed() != current.seed || log.header.dir_id != current.dir_id {
+        return Err(corrupt(&layout::name(current.number), 0, ManifestCorruption::Identity));
     }
     for newer in numbers.into_iter().filter(|number| *number > current.number) {
         // Written, but CURRENT was not switched before the crash: then nothing followed in it.
-        if !Log::read(vfs, newer)?.holds_only_its_snapshot() {
+        if !ManifestLog::read(vfs, newer)?.holds_only_its_snapshot() {
             return Err(OpenError::CurrentOld { current: current.number, newer });
         }
     }
-    Ok(Found::Named(log))
+    Ok(FoundManifest::Named(log))
 }
 
 fn read_current(vfs: &dyn Vfs) -> Result<Current, OpenError> {
@@ -222,99 +224,102 @@ fn read_file(
     let file = vfs.open(name).map_err(failed)?;
     let length = file.length().map_err(failed)?;
     let length = usize::try_from(length).ok().filter(|_| length <= length_max);
-    let mut bytes = vec![0; length.ok_or(damaged(name, length_max, BadManifest::Length))?];
+    let mut bytes = vec![0; length.ok_or(corrupt(name, length_max, ManifestCorruption::Length))?];
     let read = vfs::read_full(file.as_ref(), &mut bytes, 0).map_err(failed)?;
     bytes.truncate(read);
     Ok((file, bytes))
 }
 
-fn damaged(name: &str, position: u64, reason: BadManifest) -> OpenError {
-    OpenError::Damaged { name: name.to_owned(), position, reason }
+fn corrupt(name: &str, position: u64, reason: ManifestCorruption) -> OpenError {
+    OpenError::Corrupt { name: name.to_owned(), position, reason }
 }
 
-fn bad_header(name: &str, bad: BadHeader) -> OpenError {
+fn bad_header(name: &str, bad: HeaderError) -> OpenError {
     match bad {
-        BadHeader::Invalid => damaged(name, 0, BadManifest::Header),
-        BadHeader::TooNew { format, features } => {
+        HeaderError::Invalid => corrupt(name, 0, ManifestCorruption::Header),
+        HeaderError::TooNew { format, features } => {
             OpenError::TooNew { name: name.to_owned(), format, features }
         }
     }
 }
 
-impl Log {
+impl ManifestLog {
     fn read(vfs: &dyn Vfs, number: u64) -> Result<Self, OpenError> {
         let name = layout::name(number);
         let (file, bytes) = read_file(vfs, &name, FILE_BYTES_MAX)?;
         let header = Header::decode(&bytes).map_err(|bad| bad_header(&name, bad))?;
-        let damaged = |at: usize, reason| damaged(&name, at as u64, reason);
+        let corrupt_at = |at: usize, reason| corrupt(&name, at as u64, reason);
         if header.number != number {
-            return Err(damaged(0, BadManifest::Identity));
+            return Err(corrupt_at(0, ManifestCorruption::Identity));
         }
         let seed = header.seed();
-        let witnesses = [0, 1].map(|slot| layout::read_witness(&bytes, seed, slot));
-        let [one, other] = witnesses;
-        let witness = one.max(other).ok_or_else(|| damaged(BLOCK_BYTES, BadManifest::Witness))?;
+        let markers = [0, 1].map(|slot| layout::read_commit_marker(&bytes, seed, slot));
+        let [one, other] = markers;
+        let last_acknowledged = one
+            .max(other)
+            .ok_or_else(|| corrupt_at(BLOCK_BYTES, ManifestCorruption::CommitMarker))?;
         let mut log = Self {
             file,
             header,
-            content: Content::new(header.folder),
+            content: ManifestState::new(header.dir_id),
             next: header.first,
             previous: seed,
             log_start: EDITS_AT,
             end: EDITS_AT,
             slot: usize::from(one > other),
-            witness,
+            last_acknowledged,
             proven_end: EDITS_AT,
             bytes,
         };
-        log.read_edits(seed).map_err(|(at, reason)| damaged(at, reason))?;
+        log.read_edits(seed).map_err(|(at, reason)| corrupt_at(at, reason))?;
         Ok(log)
     }
 
     /// Reads the edits up to the first that is not valid.
-    fn read_edits(&mut self, seed: u32) -> Result<(), (usize, BadManifest)> {
+    fn read_edits(&mut self, seed: u32) -> Result<(), (usize, ManifestCorruption)> {
         while let Some(record) = layout::read_record(&self.bytes, self.end, seed) {
             let at = self.end;
-            let kind = if self.next == self.header.first { Kind::Snapshot } else { Kind::Edit };
+            let kind =
+                if self.next == self.header.first { EditKind::Snapshot } else { EditKind::Edit };
             let follows = record.number == self.next
                 && record.previous == self.previous
                 && record.kind == kind
                 && record.number < u64::MAX;
             if !follows {
-                return Err((at, BadManifest::Chain));
+                return Err((at, ManifestCorruption::Chain));
             }
             let edit = self.bytes.get(record.body).and_then(Edit::decode);
             let applied = edit.and_then(|edit| self.content.apply(&edit).ok());
-            applied.ok_or((at, BadManifest::Body))?;
+            applied.ok_or((at, ManifestCorruption::Body))?;
             self.next += 1;
             self.previous = record.crc;
             self.end = record.end;
-            if kind == Kind::Snapshot {
+            if kind == EditKind::Snapshot {
                 self.log_start = record.end;
             }
-            if record.number <= self.witness {
+            if record.number <= self.last_acknowledged {
                 self.proven_end = record.end;
             }
         }
         // The snapshot was synced before the file got its name.
-        let lost = self.next == self.header.first || self.witness >= self.next;
+        let lost = self.next == self.header.first || self.last_acknowledged >= self.next;
         let followed = || {
             let later = (self.end..self.bytes.len()).step_by(BLOCK_BYTES).skip(1);
             later.into_iter().any(|at| layout::read_record(&self.bytes, at, seed).is_some())
         };
-        if lost || followed() { Err((self.end, BadManifest::Edit)) } else { Ok(()) }
+        if lost || followed() { Err((self.end, ManifestCorruption::Edit)) } else { Ok(()) }
     }
 
     /// True when nothing was ever acknowledged in this file.
     fn holds_only_its_snapshot(&self) -> bool {
-        self.witness < self.header.first && self.next == self.header.first + 1
+        self.last_acknowledged < self.header.first && self.next == self.header.first + 1
     }
 
     /// Makes durable what was read, and nothing else: edits that no witness tells of are written
     /// again, because a sync that has failed leaves them readable and clean, and what a torn edit
     /// has left behind them is cleared. True when it was durable before; else the folder is to be
     /// synced as well.
-    pub(super) fn prove(&self) -> io::Result<bool> {
+    pub(super) fn make_durable(&self) -> io::Result<bool> {
         let tail = self.bytes.get(self.end..).unwrap_or_default();
         let dirty = tail.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
         if self.proven_end == self.end && dirty == 0 {

@@ -11,7 +11,7 @@ pub(super) const BLOCK: usize = 4096;
 pub(super) type Block = Arc<[u8; BLOCK]>;
 
 #[derive(Clone, Debug)]
-enum Place {
+enum Slot {
     /// Reads as zeros and takes no space.
     Hole,
     /// Reads as zeros and takes space.
@@ -22,7 +22,7 @@ enum Place {
 /// See the module's text.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Chunks {
-    places: Vec<Place>,
+    slots: Vec<Slot>,
     length: usize,
     /// Blocks that take space.
     taken: usize,
@@ -34,7 +34,7 @@ impl Chunks {
     }
 
     /// Bytes that they take on the disk.
-    pub(super) fn taken_bytes(&self) -> usize {
+    pub(super) fn used_bytes(&self) -> usize {
         self.taken * BLOCK
     }
 
@@ -43,7 +43,7 @@ impl Chunks {
         let mut free = free / BLOCK;
         let end = position + length;
         for index in position / BLOCK..end.div_ceil(BLOCK) {
-            if matches!(self.places.get(index), None | Some(Place::Hole)) {
+            if matches!(self.slots.get(index), None | Some(Slot::Hole)) {
                 if free == 0 {
                     return (index * BLOCK).saturating_sub(position);
                 }
@@ -64,7 +64,7 @@ impl Chunks {
             if count == BLOCK
                 && let Ok(whole) = <[u8; BLOCK]>::try_from(from)
             {
-                self.set(index, Place::Bytes(Arc::new(whole)));
+                self.set(index, Slot::Bytes(Arc::new(whole)));
             } else {
                 let block = self.block_mut(index);
                 block[start..start + count].copy_from_slice(from);
@@ -77,8 +77,8 @@ impl Chunks {
     pub(super) fn reserve(&mut self, position: usize, end: usize) {
         self.grow(end);
         for index in position / BLOCK..end.div_ceil(BLOCK) {
-            if matches!(self.places[index], Place::Hole) {
-                self.set(index, Place::Reserved);
+            if matches!(self.slots[index], Slot::Hole) {
+                self.set(index, Slot::Reserved);
             }
         }
     }
@@ -90,9 +90,9 @@ impl Chunks {
             let (index, start) = (at / BLOCK, at % BLOCK);
             let count = (BLOCK - start).min(end - at);
             let into = &mut buffer[at - position..at - position + count];
-            match &self.places[index] {
-                Place::Hole | Place::Reserved => into.fill(0),
-                Place::Bytes(block) => into.copy_from_slice(&block[start..start + count]),
+            match &self.slots[index] {
+                Slot::Hole | Slot::Reserved => into.fill(0),
+                Slot::Bytes(block) => into.copy_from_slice(&block[start..start + count]),
             }
             at += count;
         }
@@ -106,11 +106,11 @@ impl Chunks {
     }
 
     /// Becomes equal to `other` in the blocks of a range, and no shorter than the range's end.
-    pub(super) fn take_over(&mut self, other: &Self, position: usize, end: usize) {
+    pub(super) fn copy_range(&mut self, other: &Self, position: usize, end: usize) {
         self.grow(end.min(other.length));
         for index in position / BLOCK..end.div_ceil(BLOCK) {
-            if let Some(place) = other.places.get(index) {
-                self.set(index, place.clone());
+            if let Some(slot) = other.slots.get(index) {
+                self.set(index, slot.clone());
             }
         }
     }
@@ -118,12 +118,12 @@ impl Chunks {
     /// Cuts or extends to a length; what is new reads as zeros.
     pub(super) fn resize(&mut self, length: usize) {
         if length < self.length {
-            for index in length.div_ceil(BLOCK)..self.places.len() {
-                self.set(index, Place::Hole);
+            for index in length.div_ceil(BLOCK)..self.slots.len() {
+                self.set(index, Slot::Hole);
             }
-            self.places.truncate(length.div_ceil(BLOCK));
+            self.slots.truncate(length.div_ceil(BLOCK));
             let rest = length % BLOCK;
-            if rest > 0 && matches!(self.places.last(), Some(Place::Bytes(_))) {
+            if rest > 0 && matches!(self.slots.last(), Some(Slot::Bytes(_))) {
                 self.block_mut(length / BLOCK)[rest..].fill(0);
             }
             self.length = length;
@@ -142,35 +142,35 @@ impl Chunks {
 
     /// The blocks of a range that were written.
     pub(super) fn blocks(&self, position: usize, end: usize) -> impl Iterator<Item = &Block> {
-        let last = end.div_ceil(BLOCK).min(self.places.len());
-        let range = self.places.get(position / BLOCK..last).unwrap_or_default();
-        range.iter().filter_map(|place| match place {
-            Place::Bytes(block) => Some(block),
-            Place::Hole | Place::Reserved => None,
+        let last = end.div_ceil(BLOCK).min(self.slots.len());
+        let range = self.slots.get(position / BLOCK..last).unwrap_or_default();
+        range.iter().filter_map(|slot| match slot {
+            Slot::Bytes(block) => Some(block),
+            Slot::Hole | Slot::Reserved => None,
         })
     }
 
     fn grow(&mut self, length: usize) {
         if length > self.length {
             self.length = length;
-            self.places.resize(length.div_ceil(BLOCK), Place::Hole);
+            self.slots.resize(length.div_ceil(BLOCK), Slot::Hole);
         }
     }
 
-    fn set(&mut self, index: usize, place: Place) {
-        let taken = |place: &Place| usize::from(!matches!(place, Place::Hole));
-        self.taken += taken(&place);
-        let before = std::mem::replace(&mut self.places[index], place);
+    fn set(&mut self, index: usize, slot: Slot) {
+        let taken = |slot: &Slot| usize::from(!matches!(slot, Slot::Hole));
+        self.taken += taken(&slot);
+        let before = std::mem::replace(&mut self.slots[index], slot);
         self.taken -= taken(&before);
     }
 
     fn block_mut(&mut self, index: usize) -> &mut [u8; BLOCK] {
-        if !matches!(self.places[index], Place::Bytes(_)) {
-            self.set(index, Place::Bytes(Arc::new([0; BLOCK])));
+        if !matches!(self.slots[index], Slot::Bytes(_)) {
+            self.set(index, Slot::Bytes(Arc::new([0; BLOCK])));
         }
-        match &mut self.places[index] {
-            Place::Bytes(block) => Arc::make_mut(block),
-            Place::Hole | Place::Reserved => unreachable!("it was filled just now"),
+        match &mut self.slots[index] {
+            Slot::Bytes(block) => Arc::make_mut(block),
+            Slot::Hole | Slot::Reserved => unreachable!("it was filled just now"),
         }
     }
 }
@@ -210,8 +210,8 @@ mod tests {
                 }
                 assert_eq!(chunks.to_vec(), plain, "seed {seed}");
             }
-            let taken = chunks.places.iter().filter(|place| !matches!(place, Place::Hole));
-            assert_eq!(chunks.taken_bytes(), taken.count() * BLOCK);
+            let taken = chunks.slots.iter().filter(|slot| !matches!(slot, Slot::Hole));
+            assert_eq!(chunks.used_bytes(), taken.count() * BLOCK);
         }
     }
 
@@ -221,8 +221,8 @@ mod tests {
         first.write(0, &[1; 3 * BLOCK]);
         let mut second = first.clone();
         second.write(BLOCK, &[2; 10]);
-        let same = |index| match (&first.places[index], &second.places[index]) {
-            (Place::Bytes(a), Place::Bytes(b)) => Arc::ptr_eq(a, b),
+        let same = |index| match (&first.slots[index], &second.slots[index]) {
+            (Slot::Bytes(a), Slot::Bytes(b)) => Arc::ptr_eq(a, b),
             _ => false,
         };
         assert!(same(0) && !same(1) && same(2));
@@ -236,6 +236,6 @@ mod tests {
         assert_eq!(chunks.fitting(0, 10, 0), 0);
         chunks.reserve(0, 2 * BLOCK);
         assert_eq!(chunks.fitting(100, 3 * BLOCK, 0), 2 * BLOCK - 100);
-        assert_eq!(chunks.taken_bytes(), 2 * BLOCK);
+        assert_eq!(chunks.used_bytes(), 2 * BLOCK);
     }
 }

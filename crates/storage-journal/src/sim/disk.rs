@@ -6,8 +6,8 @@ use std::io;
 use super::Counts;
 use super::Fault;
 use super::chunks::{BLOCK, Chunks};
-use super::inode::{Inode, Loss};
-use super::poison::Poison;
+use super::inode::{Inode, PowerLoss};
+use super::poison::GarbageSource;
 use crate::random::Random;
 
 #[derive(Clone, Debug)]
@@ -25,11 +25,11 @@ pub(super) struct Disk {
     pub(super) gone: bool,
     /// Bytes that all files together may take.
     pub(super) capacity: Option<usize>,
-    pub(super) poison: Poison,
+    pub(super) garbage: GarbageSource,
     /// Files with such a name hold nothing that means anything.
     pub(super) free_names: Vec<String>,
     /// New space whose writes are lost with the power holds garbage.
-    pub(super) poisoned_tails: bool,
+    pub(super) garbage_tails: bool,
     pub(super) counts: Counts,
     /// The counts when the present process began.
     pub(super) counts_before: Counts,
@@ -102,9 +102,9 @@ impl Disk {
             read_only: false,
             gone: false,
             capacity: None,
-            poison: Poison::new(seed),
+            garbage: GarbageSource::new(seed),
             free_names: Vec::new(),
-            poisoned_tails: false,
+            garbage_tails: false,
             counts: Counts::default(),
             counts_before: Counts::default(),
             files: BTreeMap::new(),
@@ -132,7 +132,7 @@ impl Disk {
     }
 
     /// True when the fault strikes this time.
-    pub(super) fn strikes(&mut self, fault: Fault) -> bool {
+    pub(super) fn fault_fires(&mut self, fault: Fault) -> bool {
         let Some(index) = self.faults.iter().position(|(armed, _)| *armed == fault) else {
             return false;
         };
@@ -161,17 +161,17 @@ impl Disk {
     }
 
     /// Bytes that files take: those with a name, and those that are still open.
-    pub(super) fn taken_bytes(&self) -> usize {
+    pub(super) fn used_bytes(&self) -> usize {
         let named: BTreeSet<_> = self.names.files.values().collect();
         let files = self.files.iter();
         let counted = files.filter(|(inode, file)| file.handles > 0 || named.contains(inode));
-        counted.map(|(_, file)| file.volatile().taken_bytes()).sum()
+        counted.map(|(_, file)| file.volatile().used_bytes()).sum()
     }
 
     /// Bytes that are left.
     pub(super) fn free_bytes(&self) -> usize {
         let capacity = self.capacity.unwrap_or(usize::MAX);
-        if capacity == usize::MAX { capacity } else { capacity.saturating_sub(self.taken_bytes()) }
+        if capacity == usize::MAX { capacity } else { capacity.saturating_sub(self.used_bytes()) }
     }
 
     /// Forgets the files that nothing leads to, whatever crash may come.
@@ -185,11 +185,11 @@ impl Disk {
             NameChange::Create { inode, .. } | NameChange::Rename { inode, .. } => Some(*inode),
             NameChange::MakeDir { .. } | NameChange::Remove { .. } => None,
         }));
-        let Self { files, poison, .. } = self;
+        let Self { files, garbage, .. } = self;
         files.retain(|inode, file| {
             let kept = file.handles > 0 || known.contains(inode);
             if !kept {
-                poison.keep(file.volatile().blocks(0, 64 * BLOCK));
+                garbage.keep(file.volatile().blocks(0, 64 * BLOCK));
             }
             kept
         });
@@ -197,15 +197,15 @@ impl Disk {
 
     /// A file has come to a name for good: if that says free, its content goes. Before, a loss of
     /// power may bring its old name back.
-    pub(super) fn poison_if_free(&mut self, name: &str, inode: u64) {
+    pub(super) fn fill_if_free(&mut self, name: &str, inode: u64) {
         if !self.is_free_name(name) {
             return;
         }
         let Some(file) = self.files.get_mut(&inode) else { return };
         let length = file.volatile().length();
-        self.poison.keep(file.volatile().blocks(0, length));
-        let taken = file.volatile().taken_bytes();
-        let mut garbage: Chunks = self.poison.file(length);
+        self.garbage.keep(file.volatile().blocks(0, length));
+        let taken = file.volatile().used_bytes();
+        let mut garbage: Chunks = self.garbage.file(length);
         garbage.reserve(0, length.min(taken));
         file.replace_with(garbage);
     }
@@ -229,11 +229,11 @@ impl Disk {
         self.names = self.durable_names.clone();
         let named: BTreeSet<_> = self.names.files.values().copied().collect();
         let sector = if self.random.chance(50) { 512 } else { BLOCK };
-        let Self { files, random, poison, poisoned_tails, .. } = self;
+        let Self { files, random, garbage, garbage_tails, .. } = self;
         files.retain(|inode, _| named.contains(inode));
         for file in files.values_mut() {
-            let poison = poisoned_tails.then_some(&mut *poison);
-            file.lose_power(&mut Loss { sector, percent, random, poison });
+            let garbage = garbage_tails.then_some(&mut *garbage);
+            file.lose_power(&mut PowerLoss { sector, percent, random, garbage });
         }
     }
 }

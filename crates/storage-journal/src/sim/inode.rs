@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::chunks::{BLOCK, Chunks};
-use super::poison::Poison;
+use super::poison::GarbageSource;
 use crate::random::Random;
 
 #[derive(Clone, Debug, Default)]
@@ -11,7 +11,7 @@ pub(super) struct Inode {
     volatile: Chunks,
     durable: Chunks,
     /// Since the last sync, in order.
-    pending: Vec<Pending>,
+    pending: Vec<PendingWrite>,
     /// Some of the pending writes are lost.
     damaged: bool,
     /// Open handles of the present process.
@@ -21,7 +21,7 @@ pub(super) struct Inode {
 }
 
 #[derive(Clone, Debug)]
-struct Pending {
+struct PendingWrite {
     position: usize,
     end: usize,
     /// `None` for space that was taken and not written.
@@ -31,13 +31,13 @@ struct Pending {
 }
 
 /// How a loss of power goes.
-pub(super) struct Loss<'a> {
+pub(super) struct PowerLoss<'a> {
     pub(super) sector: usize,
     /// How likely what was not synced survives.
     pub(super) percent: u64,
     pub(super) random: &'a mut Random,
     /// What stands in new space whose writes are lost; zeros without.
-    pub(super) poison: Option<&'a mut Poison>,
+    pub(super) garbage: Option<&'a mut GarbageSource>,
 }
 
 impl Inode {
@@ -48,14 +48,14 @@ impl Inode {
     pub(super) fn write(&mut self, position: usize, bytes: &[u8]) {
         self.volatile.write(position, bytes);
         let end = position + bytes.len();
-        self.pending.push(Pending { position, end, bytes: Some(bytes.to_vec()), lost: false });
+        self.pending.push(PendingWrite { position, end, bytes: Some(bytes.to_vec()), lost: false });
     }
 
     /// Extends the file to `length` and takes the space.
     pub(super) fn allocate(&mut self, length: usize) {
         let position = self.volatile.length();
         if position < length {
-            self.pending.push(Pending { position, end: length, bytes: None, lost: false });
+            self.pending.push(PendingWrite { position, end: length, bytes: None, lost: false });
         }
         self.volatile.reserve(0, length);
     }
@@ -76,7 +76,7 @@ impl Inode {
                 self.durable.reserve(write.position, write.end);
                 continue;
             }
-            self.durable.take_over(&self.volatile, write.position, write.end);
+            self.durable.copy_range(&self.volatile, write.position, write.end);
             if self.damaged {
                 pages.extend(write.position / BLOCK..write.end.div_ceil(BLOCK));
             }
@@ -121,7 +121,7 @@ impl Inode {
     }
 
     /// What of the unsynced writes survives, sector by sector, and which length.
-    pub(super) fn lose_power(&mut self, loss: &mut Loss<'_>) {
+    pub(super) fn lose_power(&mut self, loss: &mut PowerLoss<'_>) {
         let pending = std::mem::take(&mut self.pending);
         self.damaged = false;
         self.handles = 0;
@@ -130,14 +130,15 @@ impl Inode {
             return;
         }
         let synced = self.durable.length();
-        if let Some(poison) = &mut loss.poison {
+        if let Some(garbage) = &mut loss.garbage {
             for write in &pending {
-                poison.keep(self.volatile.blocks(write.position, write.end));
+                garbage.keep(self.volatile.blocks(write.position, write.end));
             }
         }
         let length = chosen_length(&pending, synced, loss);
-        let mut touched: BTreeMap<usize, Vec<&Pending>> = BTreeMap::new();
-        for write in pending.iter().filter(|write| write.bytes.is_some() || loss.poison.is_some()) {
+        let mut touched: BTreeMap<usize, Vec<&PendingWrite>> = BTreeMap::new();
+        for write in pending.iter().filter(|write| write.bytes.is_some() || loss.garbage.is_some())
+        {
             for index in write.position / loss.sector..write.end.div_ceil(loss.sector) {
                 touched.entry(index).or_default().push(write);
             }
@@ -151,8 +152,9 @@ impl Inode {
             let count = if kept { all } else { loss.random.below(all as u64) as usize };
             let sector = (index * loss.sector, (index + 1) * loss.sector);
             let written = writes.iter().take(count).any(|write| write.bytes.is_some());
-            if let Some(poison) = loss.poison.as_mut().filter(|_| sector.0 >= synced && !written) {
-                self.durable.write(sector.0, &poison.sector(sector.0, loss.sector));
+            if let Some(garbage) = loss.garbage.as_mut().filter(|_| sector.0 >= synced && !written)
+            {
+                self.durable.write(sector.0, &garbage.sector(sector.0, loss.sector));
             }
             for write in writes.iter().take(count) {
                 write.put_within(&mut self.durable, sector);
@@ -164,7 +166,7 @@ impl Inode {
 }
 
 /// One of the lengths that the file has had since its last sync, by preference the longest.
-fn chosen_length(pending: &[Pending], synced: usize, loss: &mut Loss<'_>) -> usize {
+fn chosen_length(pending: &[PendingWrite], synced: usize, loss: &mut PowerLoss<'_>) -> usize {
     let mut lengths = vec![synced];
     lengths.extend(pending.iter().map(|write| write.end.max(synced)));
     let longest = lengths.iter().copied().max().unwrap_or_default();
@@ -172,7 +174,7 @@ fn chosen_length(pending: &[Pending], synced: usize, loss: &mut Loss<'_>) -> usi
     if loss.random.chance(loss.percent) { longest } else { chosen }
 }
 
-impl Pending {
+impl PendingWrite {
     fn put(&self, into: &mut Chunks) {
         match &self.bytes {
             Some(bytes) => into.write(self.position, bytes),

@@ -78,7 +78,7 @@ impl Vfs for SimFs {
             return Err(io::ErrorKind::AlreadyExists.into());
         }
         let (mut disk, dies) = self.changing_names(name)?;
-        if !dies && (disk.strikes(Fault::NoSpace) || disk.free_bytes() == 0) {
+        if !dies && (disk.fault_fires(Fault::NoSpace) || disk.free_bytes() == 0) {
             return Err(disk.fail(io::ErrorKind::StorageFull));
         }
         let inode = disk.next_inode;
@@ -132,8 +132,8 @@ impl Vfs for SimFs {
 
     fn fsync_dir(&self, dir: &str) -> io::Result<()> {
         let (mut disk, dies) = self.changing_names(format!("{dir}/").trim_start_matches('/'))?;
-        disk.counts.folder_syncs += 1;
-        if !dies && disk.strikes(Fault::SyncFails) {
+        disk.counts.dir_syncs += 1;
+        if !dies && disk.fault_fires(Fault::SyncFails) {
             return Err(disk.fail_sync());
         }
         let (done, open): (Vec<_>, Vec<_>) = std::mem::take(&mut disk.pending_names)
@@ -145,7 +145,7 @@ impl Vfs for SimFs {
             if let NameChange::Rename { to, inode, .. } = change
                 && disk.names.files.get(&to) == Some(&inode)
             {
-                disk.poison_if_free(&to, inode);
+                disk.fill_if_free(&to, inode);
             }
         }
         disk.reap();
@@ -208,7 +208,7 @@ impl VfsFile for SimFile {
     fn pread(&self, buffer: &mut [u8], position: u64) -> io::Result<usize> {
         let mut disk = self.process.alive()?;
         let position = index(position)?;
-        if disk.strikes(Fault::ReadFails) {
+        if disk.fault_fires(Fault::ReadFails) {
             disk.counts.failures += 1;
             return Err(io::Error::other("simulated read failure"));
         }
@@ -236,11 +236,11 @@ impl VfsFile for SimFile {
         let fitting = disk.file(self.inode)?.volatile().fitting(position, bytes.len(), free);
         let (taken, result) = if dies {
             (part(&mut disk).min(fitting), Err(dead()))
-        } else if disk.strikes(Fault::NoSpace) {
+        } else if disk.fault_fires(Fault::NoSpace) {
             (part(&mut disk).min(fitting), Err(disk.fail(io::ErrorKind::StorageFull)))
         } else if fitting == 0 && !bytes.is_empty() {
             (0, Err(disk.fail(io::ErrorKind::StorageFull)))
-        } else if disk.strikes(Fault::ShortWrite) {
+        } else if disk.fault_fires(Fault::ShortWrite) {
             let taken = part(&mut disk).clamp(1, fitting);
             (taken, Ok(taken))
         } else {
@@ -264,7 +264,7 @@ impl VfsFile for SimFile {
         }
         let (mut disk, dies) = self.process.changing()?;
         disk.counts.syncs += 1;
-        let fails = !dies && disk.strikes(Fault::SyncFails);
+        let fails = !dies && disk.fault_fires(Fault::SyncFails);
         let finishes = !dies || disk.random.chance(50);
         let file = disk.file_mut(self.inode)?;
         if fails {
@@ -285,7 +285,7 @@ impl VfsFile for SimFile {
         }
         let free = disk.free_bytes();
         let fits = disk.file(self.inode)?.volatile().fitting(0, length, free) == length;
-        if !dies && (disk.strikes(Fault::NoSpace) || !fits) {
+        if !dies && (disk.fault_fires(Fault::NoSpace) || !fits) {
             return Err(disk.fail(io::ErrorKind::StorageFull));
         }
         disk.allocate(self.inode, length)?;
@@ -305,7 +305,7 @@ impl Disk {
         let name = names.filter(|(_, of)| **of == inode).map(|(name, _)| name).next();
         if name.is_some_and(|name| self.is_free_name(name)) && before < length {
             let mut garbage = super::chunks::Chunks::default();
-            self.poison.fill(&mut garbage, before, length);
+            self.garbage.fill(&mut garbage, before, length);
             let mut bytes = vec![0; length - before];
             garbage.read(before, &mut bytes);
             self.file_mut(inode)?.write(before, &bytes);

@@ -12,12 +12,12 @@ use crate::random::Random;
 const KEPT: usize = 256;
 
 #[derive(Clone, Debug)]
-pub(super) struct Poison {
+pub(super) struct GarbageSource {
     random: Random,
     old: VecDeque<Block>,
 }
 
-impl Poison {
+impl GarbageSource {
     pub(super) fn new(seed: u64) -> Self {
         Self { random: Random::new(u128::from(seed) << 64 | 7), old: VecDeque::new() }
     }

@@ -112,7 +112,7 @@ fn space_is_given_out_in_blocks_and_comes_back_with_the_file() {
     let (sim, file) = disk_with_file(1);
     sim.set_capacity(Some(4 * 4096));
     file.allocate(2 * 4096).expect("space");
-    assert_eq!(sim.taken_bytes(), 2 * 4096, "what is allocated is taken");
+    assert_eq!(sim.used_bytes(), 2 * 4096, "what is allocated is taken");
     assert_eq!(file.pwrite(&[1; 5 * 4096], 0).expect("a part"), 4 * 4096);
     let error = file.pwrite(&[1; 10], 4 * 4096).expect_err("full");
     assert_eq!(error.kind(), io::ErrorKind::StorageFull);
@@ -120,9 +120,9 @@ fn space_is_given_out_in_blocks_and_comes_back_with_the_file() {
     file.pwrite(&[2; 4 * 4096], 0).expect("what is taken can be written again");
     assert_eq!((sim.counts().full, sim.counts().failures), (2, 2));
     sim.remove("a").expect("exists");
-    assert_eq!(sim.taken_bytes(), 4 * 4096, "it is still open");
+    assert_eq!(sim.used_bytes(), 4 * 4096, "it is still open");
     drop(file);
-    assert_eq!(sim.taken_bytes(), 0);
+    assert_eq!(sim.used_bytes(), 0);
     let file = sim.create("b").expect("space again");
     assert!(file.allocate(5 * 4096).is_err());
     file.allocate(4 * 4096).expect("as much as there is");
@@ -134,7 +134,7 @@ fn a_read_only_folder_takes_no_change_and_can_be_read() {
     file.pwrite(b"old", 0).expect("writes");
     file.fdatasync().expect("syncs");
     sim.set_read_only(true);
-    let refused = [
+    let results = [
         file.pwrite(b"new", 0).map(drop),
         file.allocate(9).map(drop),
         sim.create("b").map(drop),
@@ -144,7 +144,7 @@ fn a_read_only_folder_takes_no_change_and_can_be_read() {
         sim.fsync_dir(""),
         sim.lock("lock").map(drop),
     ];
-    for result in refused {
+    for result in results {
         let kind = result.expect_err("read-only").kind();
         assert_eq!(kind, io::ErrorKind::ReadOnlyFilesystem);
     }
@@ -157,12 +157,12 @@ fn a_read_only_folder_takes_no_change_and_can_be_read() {
 #[test]
 fn an_emptied_or_removed_folder_is_empty_at_the_next_start() {
     let (sim, file) = disk_with_file(1);
-    sim.empty_folder();
+    sim.clear_dir();
     file.pwrite(b"into nothing", 0).expect("the file is still open");
     file.fdatasync().expect("and syncs");
     assert!(sim.list("").expect("there").is_empty());
     sim.create("b").expect("there");
-    sim.remove_folder();
+    sim.remove_dir();
     assert!(sim.create("c").is_err() && sim.list("").is_err() && sim.fsync_dir("").is_err());
     let next = sim.crash(CrashModel::Kill);
     assert!(next.list("").expect("made again").is_empty());
@@ -178,7 +178,7 @@ fn reads_fail_once_or_for_good() {
     file.pread(&mut buffer, 0).expect("not yet");
     assert!(file.pread(&mut buffer, 0).is_err());
     file.pread(&mut buffer, 0).expect("only once");
-    assert!(sim.spoil("a", 50, 51));
+    assert!(sim.mark_unreadable("a", 50, 51));
     assert!(file.pread(&mut buffer, 45).is_err() && file.pread(&mut buffer, 50).is_err());
     assert_eq!(file.pread(&mut buffer, 51).expect("behind it"), 10);
 }
@@ -189,7 +189,7 @@ fn a_file_that_comes_to_a_free_name_is_full_of_garbage_and_old_blocks() {
     let old: Vec<u8> = (0..4096_u32).map(|at| at as u8).collect();
     file.pwrite(&old.repeat(20), 0).expect("writes");
     file.fdatasync().expect("syncs");
-    sim.poison_free(&["free"]);
+    sim.fill_free_with_garbage(&["free"]);
     assert_eq!(sim.contents("a"), Some(old.repeat(20)), "its name says that it is used");
     sim.rename("a", "1.free").expect("exists");
     assert_eq!(sim.contents("1.free"), Some(old.repeat(20)), "the old name may come back");
@@ -210,7 +210,7 @@ fn poisoned_tails_hold_garbage_where_writes_were_lost() {
         file.pwrite(&[1; 4096], 0).expect("writes");
         file.fdatasync().expect("syncs");
         file.pwrite(&[2; 8 * 4096], 4096).expect("writes");
-        sim.poison_tails(true);
+        sim.set_garbage_tails(true);
         let left = sim.crash(CrashModel::Power).contents("a").expect("its name was synced");
         let (synced, new) = left.split_at(4096);
         assert!(synced.iter().all(|byte| *byte == 1), "only new space is at stake");
@@ -239,7 +239,7 @@ fn what_is_done_is_counted() {
     let counts = sim.counts_since_start();
     let wanted = (1, 100, 1, 1, 2, 1);
     let (writes, bytes, all) = (counts.writes, counts.bytes_written, counts.all_syncs());
-    assert_eq!((writes, bytes, counts.syncs, counts.folder_syncs, all, counts.creates), wanted);
+    assert_eq!((writes, bytes, counts.syncs, counts.dir_syncs, all, counts.creates), wanted);
     let next = sim.crash(CrashModel::Kill);
     assert_eq!(next.counts_since_start(), Counts::default());
     assert_eq!(next.counts(), counts);

@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use storage_journal::group::{self, GroupHeader};
-use storage_journal::manifest::{self, Content};
+use storage_journal::manifest::{self, ManifestState};
 use storage_journal::random::Random;
 use storage_journal::segment::{FIRST_GROUP, SegmentHeader};
 use storage_journal::sim::SimFs;
@@ -12,7 +12,7 @@ use storage_journal::vfs::Vfs;
 
 /// One valid group.
 #[derive(Clone, Debug)]
-pub(crate) struct Place {
+pub(crate) struct GroupLocation {
     /// The file.
     pub(crate) name: String,
     /// Its bytes in the file, with the padding.
@@ -25,7 +25,7 @@ pub(crate) struct Place {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Chain {
     /// The groups.
-    pub(crate) groups: Vec<Place>,
+    pub(crate) groups: Vec<GroupLocation>,
     /// The highest group that is proven to be durable.
     pub(crate) durable_lsn: u64,
     /// Engine clock of the last group or header.
@@ -33,7 +33,7 @@ pub(crate) struct Chain {
     /// The header of the newest segment.
     pub(crate) newest: Option<SegmentHeader>,
     /// What the manifest says.
-    pub(crate) rested: Option<Content>,
+    pub(crate) manifest: Option<ManifestState>,
 }
 
 impl Chain {
@@ -51,9 +51,9 @@ impl Chain {
             .collect();
         segments.sort_by_key(|(_, header, _)| header.sequence);
         let mut chain = Self { newest: segments.last().map(|one| one.1), ..Self::default() };
-        chain.rested = manifest::read(sim).ok().flatten();
-        let rested = chain.rested.as_ref().map_or(0, |content| content.wal_oldest);
-        let oldest = chain.newest.map_or(0, |header| header.oldest).max(rested);
+        chain.manifest = manifest::read(sim).ok().flatten();
+        let wal_oldest = chain.manifest.as_ref().map_or(0, |content| content.wal_oldest);
+        let oldest = chain.newest.map_or(0, |header| header.oldest).max(wal_oldest);
         segments.retain(|(_, header, _)| header.sequence >= oldest);
         let ends: Vec<_> = segments.iter().skip(1).map(|one| one.1.previous_end).collect();
         for (index, (name, header, bytes)) in segments.iter().enumerate() {
@@ -78,7 +78,7 @@ impl Chain {
             let next = at + header.padded() as usize;
             self.durable_lsn = self.durable_lsn.max(header.durable_lsn);
             self.clock_ms = self.clock_ms.max(header.clock_ms);
-            self.groups.push(Place { name: name.to_owned(), range: at..next, header });
+            self.groups.push(GroupLocation { name: name.to_owned(), range: at..next, header });
             (at, lsn) = (next, lsn + 1);
         }
         // Behind a group that is not valid others may still tell what was durable.
@@ -90,7 +90,7 @@ impl Chain {
     }
 
     /// The groups that are proven: no bit of them may be wrong.
-    pub(crate) fn proven(&self) -> impl Iterator<Item = &Place> {
+    pub(crate) fn proven(&self) -> impl Iterator<Item = &GroupLocation> {
         self.groups.iter().filter(|group| group.header.lsn <= self.durable_lsn)
     }
 

@@ -3,30 +3,32 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use storage::{Engine, LogId, Mode, ReadError, ReadLimits};
+use storage::{Engine, LogId, ReadError, ReadLimits, WriteMode};
 use storage_journal::random::Random;
 use storage_journal::segment::FIRST_GROUP;
 use storage_journal::sim::{CrashModel, Fault, SimFs};
 use storage_journal::vfs::Vfs;
-use storage_journal::{Journal, OpenError, Options, recovery};
+use storage_journal::{JournalEngine, OpenError, Options, recovery};
 
 use crate::chain::Chain;
 use crate::history::{Action, History};
 use crate::writes::{create, durable, put, record};
 
 const LOG: LogId = LogId(1);
-const ALL: ReadLimits = ReadLimits { max_bytes: 1 << 20, held: true };
+const ALL: ReadLimits = ReadLimits { max_bytes: 1 << 20, include_pinned: true };
 
-fn open(sim: &SimFs, seed: u128) -> Result<Journal, OpenError> {
-    let options = Options { seed, cache_bytes: 0, ..Options::default() };
-    Journal::open_inline(Arc::new(sim.clone()), options)
+fn open(sim: &SimFs, seed: u128) -> Result<JournalEngine, OpenError> {
+    let options = Options { seed, tail_cache_bytes: 0, ..Options::default() };
+    JournalEngine::open_inline(Arc::new(sim.clone()), options)
 }
 
 /// Two small groups of data, each synced, and the witness of the second.
 pub(crate) fn small_log() -> SimFs {
     let sim = SimFs::new(1);
     let journal = open(&sim, 1).expect("empty");
-    for ops in [vec![create(LOG, Mode::Durable), put("k", 20)], vec![record(LOG, (5, 60), &[])]] {
+    for ops in
+        [vec![create(LOG, WriteMode::Durable), put("k", 20)], vec![record(LOG, (5, 60), &[])]]
+    {
         storage::suite::commit(&journal, durable(ops)).expect("space");
     }
     journal.idle();
@@ -34,8 +36,8 @@ pub(crate) fn small_log() -> SimFs {
     sim.crash(CrashModel::Kill)
 }
 
-fn is_damage(opened: &Result<Journal, OpenError>) -> bool {
-    opened.as_ref().is_err_and(OpenError::is_damage)
+fn is_corruption(opened: &Result<JournalEngine, OpenError>) -> bool {
+    opened.as_ref().is_err_and(OpenError::is_corruption)
 }
 
 #[test]
@@ -52,7 +54,7 @@ fn every_bit_of_a_small_log_that_is_proven_must_be_right() {
             for bit in bits {
                 assert!(sim.flip_bit(&group.name, byte, bit));
                 let opened = open(&sim, 2);
-                assert!(is_damage(&opened), "bit {bit} of byte {byte}: {opened:?}");
+                assert!(is_corruption(&opened), "bit {bit} of byte {byte}: {opened:?}");
                 assert!(sim.flip_bit(&group.name, byte, bit));
             }
         }
@@ -65,7 +67,7 @@ fn every_bit_of_a_small_log_that_is_proven_must_be_right() {
 fn a_checkpoint_proves_the_groups_that_it_holds() {
     let sim = SimFs::new(1);
     let options = Options { seed: 1, checkpoint_rows: 0, ..Options::default() };
-    let journal = Journal::open_inline(Arc::new(sim.clone()), options).expect("empty");
+    let journal = JournalEngine::open_inline(Arc::new(sim.clone()), options).expect("empty");
     for number in 0..3 {
         storage::suite::commit(&journal, durable([put("k", number)])).expect("space");
     }
@@ -78,13 +80,13 @@ fn a_checkpoint_proves_the_groups_that_it_holds() {
     before.expect("without a witness it cannot be told from a torn tail");
     assert!(journal.maintain(), "a checkpoint is made");
     let after = damaged(&sim.fork(1));
-    assert!(is_damage(&after), "{after:?}");
+    assert!(is_corruption(&after), "{after:?}");
     // Nor may the log be gone altogether.
     let sim = sim.crash(CrashModel::Kill);
     for name in sim.list("").expect("alive").iter().filter(|name| name.ends_with(".seg")) {
         sim.remove(name).expect("alive");
     }
-    assert!(is_damage(&open(&sim, 2)), "the log is missing");
+    assert!(is_corruption(&open(&sim, 2)), "the log is missing");
 }
 
 #[test]
@@ -99,7 +101,7 @@ fn a_segment_header_stands_twice_and_one_copy_may_be_damaged() {
         drop(open(&sim.fork(1), 2).expect("the other copy is good"));
         assert!(sim.flip_bit(&name, if seed % 2 == 0 { other } else { byte }, bit));
         let opened = open(&sim, 2);
-        assert!(is_damage(&opened), "byte {byte}: {opened:?}");
+        assert!(is_corruption(&opened), "byte {byte}: {opened:?}");
     }
 }
 
@@ -109,7 +111,7 @@ fn a_running_engine_shows_damaged_records_to_nobody() {
     for byte in 0..400 {
         let sim = SimFs::new(1);
         let journal = open(&sim, 1).expect("empty");
-        let ops = [create(LOG, Mode::Durable), record(LOG, (5, 100), &[])];
+        let ops = [create(LOG, WriteMode::Durable), record(LOG, (5, 100), &[])];
         storage::suite::commit(&journal, durable(ops)).expect("space");
         let name = sim.list("").expect("alive").remove(0);
         let good = journal.read(LOG, 0, ALL).expect("good").remove(0);
@@ -134,7 +136,7 @@ fn a_group_of_another_life_of_the_disk_is_never_believed() {
     let stale = Chain::read(&other).groups.pop().expect("just written");
     let bytes = other.contents(&stale.name).expect("exists");
     let journal = open(&this, 3).expect("good");
-    assert!(this.plant(&stale.name, stale.range.start, &bytes[stale.range.clone()]));
+    assert!(this.overwrite(&stale.name, stale.range.start, &bytes[stale.range.clone()]));
     drop(journal);
     let this = this.crash(CrashModel::Kill);
     let journal = open(&this, 4).expect("what stands there is a torn tail");
@@ -167,21 +169,22 @@ fn a_start_that_cannot_read_says_so_and_changes_nothing() {
 fn a_bad_sector_is_told_to_its_reader_and_the_rest_goes_on() {
     let sim = SimFs::new(1);
     let journal = open(&sim, 1).expect("empty");
-    storage::suite::commit(&journal, durable([create(LOG, Mode::Durable)])).expect("space");
+    storage::suite::commit(&journal, durable([create(LOG, WriteMode::Durable)])).expect("space");
     for byte in 0..3 {
         let write = durable([record(LOG, (byte, 100), &[])]);
         storage::suite::commit(&journal, write).expect("space");
     }
     let second = Chain::read(&sim).groups.remove(2);
-    assert!(sim.spoil(&second.name, second.range.start, second.range.end));
-    let read = |offset| journal.read(LOG, offset, ReadLimits { max_bytes: 1, held: false });
+    assert!(sim.mark_unreadable(&second.name, second.range.start, second.range.end));
+    let read =
+        |offset| journal.read(LOG, offset, ReadLimits { max_bytes: 1, include_pinned: false });
     assert!(read(0).is_ok() && read(2).is_ok());
     assert!(matches!(read(1), Err(ReadError::Unreadable(_))), "{:?}", read(1));
     storage::suite::commit(&journal, durable([record(LOG, (9, 100), &[])])).expect("space");
 }
 
 /// A folder with resting files of every kind, and what is in its logs. The process has ended.
-pub(crate) fn rested(seed: u64) -> (History, Shown) {
+pub(crate) fn flushed_history(seed: u64) -> (History, VisibleBatches) {
     let mut history = History::new(seed);
     for round in 0..60 {
         history.act(Action::Write).expect("a good disk");
@@ -192,23 +195,23 @@ pub(crate) fn rested(seed: u64) -> (History, Shown) {
     history.end(CrashModel::Kill);
     let mut clean = history.fork(1);
     clean.start().expect("a good disk");
-    let (shown, failed) = show(&clean);
+    let (shown, failed) = read_all(&clean);
     assert_eq!(failed, 0);
     (history, shown)
 }
 
 /// The batches of all logs.
-pub(crate) type Shown = BTreeMap<(LogId, u64), Vec<u8>>;
+pub(crate) type VisibleBatches = BTreeMap<(LogId, u64), Vec<u8>>;
 
 /// Reads all logs, around what cannot be read; says how often something could not.
-pub(crate) fn show(history: &History) -> (Shown, u64) {
+pub(crate) fn read_all(history: &History) -> (VisibleBatches, u64) {
     let journal = history.journal().expect("runs");
-    let (mut shown, mut failed) = (Shown::new(), 0);
+    let (mut shown, mut failed) = (VisibleBatches::new(), 0);
     for log in history.oracle.model().logs() {
         let Some(bounds) = journal.bounds(log) else { continue };
         let mut from = bounds.first;
         while from < bounds.end {
-            match journal.read(log, from, ReadLimits { max_bytes: 1, held: false }) {
+            match journal.read(log, from, ReadLimits { max_bytes: 1, include_pinned: false }) {
                 Ok(batches) => {
                     let next = batches.last().map_or(bounds.end, |batch| batch.last + 1);
                     let each = batches.into_iter();
@@ -228,44 +231,47 @@ pub(crate) fn show(history: &History) -> (Shown, u64) {
 
 #[test]
 fn a_flipped_bit_in_a_resting_file_is_refused_or_told_and_never_shown() {
-    let (mut refused, mut told, mut harmless) = (0, 0, 0);
+    let (mut rejected, mut reported, mut harmless) = (0, 0, 0);
     for seed in 0..4 {
-        let (before, clean) = rested(seed);
+        let (before, clean) = flushed_history(seed);
         let mut random = Random::new(seed.into());
         let names = before.sim.list("").expect("alive").into_iter();
         for name in names.filter(|name| !name.ends_with(".seg") && name != "lock") {
             let length = before.sim.contents(&name).expect("exists").len();
-            for luck in 0..12 {
-                let mut history = before.fork(luck);
-                let (byte, bit) = (random.below(length as u64) as usize, luck as u8);
+            for attempt in 0..12 {
+                let mut history = before.fork(attempt);
+                let (byte, bit) = (random.below(length as u64) as usize, attempt as u8);
                 assert!(history.sim.flip_bit(&name, byte, bit));
                 let place = format!("seed {seed}: bit {bit} of byte {byte} of {name}");
                 match history.open_and_keep() {
-                    Err(error) if error.is_damage() => refused += 1,
+                    Err(error) if error.is_corruption() => rejected += 1,
                     Err(error) => panic!("{place}: {error}"),
                     Ok(()) => {
-                        let (shown, failed) = show(&history);
+                        let (shown, failed) = read_all(&history);
                         for (at, bytes) in &shown {
                             assert_eq!(clean.get(at), Some(bytes), "{place}: {at:?}");
                         }
                         assert!(failed > 0 || shown.len() == clean.len(), "{place}: silence");
-                        told += u64::from(failed > 0);
+                        reported += u64::from(failed > 0);
                         harmless += u64::from(failed == 0);
                     }
                 }
             }
         }
     }
-    assert!(refused > 20 && told > 20, "{refused} refused, {told} told, {harmless} harmless");
+    assert!(
+        rejected > 20 && reported > 20,
+        "{rejected} refused, {reported} told, {harmless} harmless"
+    );
 }
 
 #[test]
 fn a_file_that_the_manifest_names_and_that_is_gone_refuses_the_start() {
-    let (before, _) = rested(1);
+    let (before, _) = flushed_history(1);
     let names = before.sim.list("").expect("alive");
     // Nothing names the newest segment: without it the folder is as it was before that one.
     let newest = names.iter().filter(|name| name.ends_with(".seg")).max().cloned();
-    let mut refused = 0;
+    let mut rejected = 0;
     for name in names.into_iter().filter(|name| Some(name) != newest.as_ref()) {
         let mut history = before.fork(1);
         history.sim.remove(&name).expect("exists");
@@ -273,17 +279,17 @@ fn a_file_that_the_manifest_names_and_that_is_gone_refuses_the_start() {
         match history.open_and_keep() {
             Ok(()) => history.check_again().expect("nobody needed it"),
             Err(error) => {
-                assert!(error.is_damage(), "{name}: {error}");
-                refused += 1;
+                assert!(error.is_corruption(), "{name}: {error}");
+                rejected += 1;
             }
         }
     }
-    assert!(refused > 5, "{refused} files were missed");
+    assert!(rejected > 5, "{rejected} files were missed");
 }
 
 #[test]
 fn a_folder_that_has_lost_all_segments_and_not_its_manifest_is_refused() {
-    let (before, _) = rested(1);
+    let (before, _) = flushed_history(1);
     let mut history = before.fork(1);
     for name in history.sim.list("").expect("alive") {
         if name.ends_with(".seg") {
@@ -292,5 +298,5 @@ fn a_folder_that_has_lost_all_segments_and_not_its_manifest_is_refused() {
     }
     history.sim.fsync_dir("").expect("syncs");
     let error = history.open_and_keep().expect_err("the manifest knows better");
-    assert!(error.is_damage(), "{error}");
+    assert!(error.is_corruption(), "{error}");
 }

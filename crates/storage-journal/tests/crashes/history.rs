@@ -15,11 +15,11 @@ use storage_journal::random::Random;
 use storage_journal::rest::FileId;
 use storage_journal::sim::{CrashModel, Fault, SimFs};
 use storage_journal::vfs::Vfs;
-use storage_journal::{Journal, OpenError, Options};
+use storage_journal::{JournalEngine, OpenError, Options};
 
 use crate::chain::Chain;
 use crate::nosync::NoSync;
-use crate::oracle::{Excuse, Oracle, Outcome, Told, Verdict, copy};
+use crate::oracle::{CheckResult, DiskFaults, GroupOutcome, Oracle, Outcome, copy};
 use crate::seeds;
 
 /// One thing that happens.
@@ -96,7 +96,7 @@ pub(crate) struct History {
     pub(crate) sim: SimFs,
     /// The judge.
     pub(crate) oracle: Oracle,
-    journal: Option<Journal>,
+    journal: Option<JournalEngine>,
     /// The engine's syncs reach the disk.
     syncs: bool,
     starts: u64,
@@ -112,34 +112,34 @@ pub(crate) struct History {
 }
 
 /// A figure of the engine.
-pub(crate) fn figure(journal: &Journal, name: &str) -> u64 {
-    let figures = journal.stats().figures;
-    let found = figures.iter().find(|figure| figure.name == name);
+pub(crate) fn metric(journal: &JournalEngine, name: &str) -> u64 {
+    let metrics = journal.stats().metrics;
+    let found = metrics.iter().find(|metric| metric.name == name);
     found.expect("the engine has it").value as u64
 }
 
 /// What was done in the background.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Background {
-    pub(crate) drains: u64,
+    pub(crate) flushes: u64,
     pub(crate) merges: u64,
     pub(crate) checkpoints: u64,
 }
 
 impl Background {
     /// What this process has done.
-    pub(crate) fn of(journal: &Journal) -> Self {
+    pub(crate) fn of(journal: &JournalEngine) -> Self {
         Self {
-            drains: figure(journal, "drains_total"),
-            merges: figure(journal, "merges_total"),
-            checkpoints: figure(journal, "checkpoints_total"),
+            flushes: metric(journal, "drains_total"),
+            merges: metric(journal, "merges_total"),
+            checkpoints: metric(journal, "checkpoints_total"),
         }
     }
 
     /// What two have done.
     pub(crate) fn and(self, other: Self) -> Self {
         Self {
-            drains: self.drains + other.drains,
+            flushes: self.flushes + other.flushes,
             merges: self.merges + other.merges,
             checkpoints: self.checkpoints + other.checkpoints,
         }
@@ -151,17 +151,17 @@ impl History {
     pub(crate) fn new(seed: u64) -> Self {
         let mut random = Random::new(seed.into());
         let sim = SimFs::new(seed);
-        sim.poison_tails(random.chance(50));
+        sim.set_garbage_tails(random.chance(50));
         if random.chance(50) {
-            sim.poison_free(&[".free"]);
+            sim.fill_free_with_garbage(&[".free"]);
         }
         let options = Options {
             segment_bytes: (16 + random.below(32)) << 10,
-            cache_bytes: [0, 8 << 10, 1 << 20][random.below(3) as usize],
+            tail_cache_bytes: [0, 8 << 10, 1 << 20][random.below(3) as usize],
             wall_clock: || WALL_MS.get(),
-            drain_segments: 2 + random.below(3) as usize,
-            hot_bytes: [2, 30, 1_000][random.below(3) as usize] << 10,
-            drain_bytes_per_second: 0,
+            flush_threshold_segments: 2 + random.below(3) as usize,
+            dedicated_file_min_bytes: [2, 30, 1_000][random.below(3) as usize] << 10,
+            flush_bytes_per_second: 0,
             checkpoint_rows: [1, 30, 1_000][random.below(3) as usize],
             ..Options::default()
         };
@@ -210,7 +210,7 @@ impl History {
     }
 
     /// Runs the history: so many actions at random, and then a start that must succeed.
-    pub(crate) fn run(&mut self, actions: u64) -> Told {
+    pub(crate) fn run(&mut self, actions: u64) -> CheckResult {
         for _ in 0..actions {
             let action = self.choose();
             self.act(action)?;
@@ -219,14 +219,14 @@ impl History {
     }
 
     /// Whatever has happened: on a good disk the next start succeeds and shows what it must.
-    pub(crate) fn finish(&mut self) -> Told {
+    pub(crate) fn finish(&mut self) -> CheckResult {
         let model = self.crash_model();
         self.end(model);
         self.sim.set_capacity(None);
-        self.start().map_err(|told| self.tell(&told))?;
+        self.start().map_err(|message| self.describe_failure(&message))?;
         match self.journal {
             Some(_) => Ok(()),
-            None => Err(self.tell("not opened on a good disk")),
+            None => Err(self.describe_failure("not opened on a good disk")),
         }
     }
 
@@ -243,10 +243,10 @@ impl History {
     }
 
     /// Lets one thing happen, in a process that lives if it needs one.
-    pub(crate) fn act(&mut self, action: Action) -> Told {
+    pub(crate) fn act(&mut self, action: Action) -> CheckResult {
         self.trace.push(action);
-        seeds::tell(|| format!("{action:?}"));
-        self.perform(action).map_err(|told| self.tell(&told))?;
+        seeds::trace(|| format!("{action:?}"));
+        self.perform(action).map_err(|message| self.describe_failure(&message))?;
         if self.sim.is_dead() {
             let model = self.crash_model();
             self.end(model);
@@ -254,7 +254,7 @@ impl History {
         Ok(())
     }
 
-    fn perform(&mut self, action: Action) -> Told {
+    fn perform(&mut self, action: Action) -> CheckResult {
         match action {
             Action::Write => self.write(),
             Action::Check => self.check(),
@@ -275,7 +275,7 @@ impl History {
             }
             Action::Fill => {
                 let left = self.random.below(64 << 10) as usize;
-                self.sim.set_capacity(Some(self.sim.taken_bytes() + left));
+                self.sim.set_capacity(Some(self.sim.used_bytes() + left));
                 Ok(())
             }
             Action::Free => {
@@ -293,16 +293,16 @@ impl History {
             Action::Evict => {
                 self.end(CrashModel::Kill);
                 self.sim.evict();
-                self.oracle.lose();
+                self.oracle.mark_lossy();
                 Ok(())
             }
         }
     }
 
-    fn tell(&self, told: &str) -> String {
+    fn describe_failure(&self, message: &str) -> String {
         let mut text = format!("seed {} after {} actions", self.seed, self.trace.len());
         let _ = write!(text, ", at last {:?}", &self.trace[self.trace.len().saturating_sub(9)..]);
-        let _ = write!(text, ": {told}");
+        let _ = write!(text, ": {message}");
         text
     }
 
@@ -316,18 +316,18 @@ impl History {
             self.background = self.background.and(Background::of(&journal));
         }
         if model == CrashModel::Power {
-            self.oracle.lose();
+            self.oracle.mark_lossy();
         }
         self.sim = self.sim.crash(model);
     }
 
-    fn end_with(&mut self, model: CrashModel) -> Told {
+    fn end_with(&mut self, model: CrashModel) -> CheckResult {
         self.end(model);
         Ok(())
     }
 
     /// Opens the engine, whatever it shows.
-    pub(crate) fn open(&mut self) -> Result<Journal, OpenError> {
+    pub(crate) fn open(&mut self) -> Result<JournalEngine, OpenError> {
         self.starts += 1;
         self.options.seed = u128::from(self.seed) << 64 | u128::from(self.starts);
         self.wall_ms += self.random.below(100_000).cast_signed();
@@ -336,7 +336,7 @@ impl History {
             true => Arc::new(self.sim.clone()),
             false => Arc::new(NoSync(self.sim.clone())),
         };
-        Journal::open_inline(vfs, self.options)
+        JournalEngine::open_inline(vfs, self.options)
     }
 
     /// Opens the engine and lets it run, whatever it shows.
@@ -346,13 +346,13 @@ impl History {
     }
 
     /// As after a start: the engine must show a state that is allowed.
-    pub(crate) fn check_again(&mut self) -> Told {
+    pub(crate) fn check_again(&mut self) -> CheckResult {
         let Some(journal) = &self.journal else { return Err("it does not run".into()) };
-        self.oracle.recognise(journal, self.clean)
+        self.oracle.check_recovered(journal, self.clean)
     }
 
     /// Opens the engine and judges what it shows; without a failure it must open.
-    pub(crate) fn start(&mut self) -> Told {
+    pub(crate) fn start(&mut self) -> CheckResult {
         let before = Chain::read(&self.sim);
         self.check_files(&before)?;
         match self.open() {
@@ -365,19 +365,19 @@ impl History {
                     return Err(format!("{syncs} syncs before it was ready"));
                 }
                 self.check_clock(&before)?;
-                self.oracle.recognise(&journal, self.clean)?;
+                self.oracle.check_recovered(&journal, self.clean)?;
                 self.clean = false;
                 self.journal = Some(journal);
                 Ok(())
             }
             Err(error) if !self.may_fail() => Err(format!("not opened: {error}")),
-            Err(error) if error.is_damage() => Err(format!("not opened: {error}")),
-            Err(_) => self.give_up(),
+            Err(error) if error.is_corruption() => Err(format!("not opened: {error}")),
+            Err(_) => self.abandon_start(),
         }
     }
 
     /// The start has failed for a good reason; the next one comes after it.
-    fn give_up(&mut self) -> Told {
+    fn abandon_start(&mut self) -> CheckResult {
         if !self.sim.is_dead() {
             self.end(CrashModel::Kill);
             self.sim.set_capacity(None);
@@ -386,9 +386,10 @@ impl History {
     }
 
     /// What one id names stays the same file for ever (storage rule 26).
-    fn check_files(&mut self, before: &Chain) -> Told {
-        let Some(content) = &before.rested else { return Ok(()) };
-        let units = content.units.iter().map(|(id, unit)| (*id, format!("{unit:?}")));
+    fn check_files(&mut self, before: &Chain) -> CheckResult {
+        let Some(content) = &before.manifest else { return Ok(()) };
+        let units =
+            content.data_files.iter().map(|(id, data_file)| (*id, format!("{data_file:?}")));
         let tables = content.state.iter().map(|file| (file.id, format!("{file:?}")));
         for (id, now) in units.chain(tables) {
             let known = self.files.entry(id).or_insert_with(|| now.clone());
@@ -400,7 +401,7 @@ impl History {
     }
 
     /// The engine clock goes on from the last that is known, by no more than it believes.
-    fn check_clock(&self, before: &Chain) -> Told {
+    fn check_clock(&self, before: &Chain) -> CheckResult {
         let Some(header) = Chain::read(&self.sim).newest else { return Ok(()) };
         let passed = header.clock_ms - before.clock_ms;
         match before.newest {
@@ -416,7 +417,7 @@ impl History {
     }
 
     /// The running engine, started if need be; none if the start has failed.
-    fn running(&mut self) -> Result<Option<&Journal>, String> {
+    fn running(&mut self) -> Result<Option<&JournalEngine>, String> {
         if self.journal.is_none() {
             self.start()?;
         }
@@ -424,11 +425,11 @@ impl History {
     }
 
     /// The engine, while it runs.
-    pub(crate) fn journal(&self) -> Option<&Journal> {
+    pub(crate) fn journal(&self) -> Option<&JournalEngine> {
         self.journal.as_ref()
     }
 
-    fn write(&mut self) -> Told {
+    fn write(&mut self) -> CheckResult {
         if self.running()?.is_none() {
             return Ok(());
         }
@@ -438,7 +439,7 @@ impl History {
             let groups = if self.random.chance(30) { 2 + self.random.below(2) } else { 1 };
             let mut grown = self.oracle.model();
             let groups = (0..groups).map(|_| self.group(&mut grown)).collect();
-            if self.submit_groups(groups)?.0 == Verdict::Poisoned {
+            if self.submit_groups(groups)?.0 == GroupOutcome::Poisoned {
                 break;
             }
         }
@@ -446,7 +447,7 @@ impl History {
     }
 
     /// Writes for one group, and what they make of the model.
-    fn group(&mut self, grown: &mut Model) -> Vec<storage::Write> {
+    fn group(&mut self, grown: &mut Model) -> Vec<storage::WriteBatch> {
         let mut writes = Vec::new();
         for _ in 0..=self.random.below(3) {
             let write = self.generator.write(grown);
@@ -457,20 +458,23 @@ impl History {
     }
 
     /// Submits writes as one group and judges the answers.
-    pub(crate) fn submit(&mut self, writes: Vec<storage::Write>) -> Result<Verdict, String> {
+    pub(crate) fn submit(
+        &mut self,
+        writes: Vec<storage::WriteBatch>,
+    ) -> Result<GroupOutcome, String> {
         self.submit_group(writes).map(|(verdict, _)| verdict)
     }
 
     /// Submits a write, judges the answer and gives it on.
-    pub(crate) fn submit_one(&mut self, write: storage::Write) -> Result<Outcome, String> {
+    pub(crate) fn submit_one(&mut self, write: storage::WriteBatch) -> Result<Outcome, String> {
         let (_, mut results) = self.submit_group(vec![write])?;
         results.pop().ok_or_else(|| "no answer".into())
     }
 
     fn submit_group(
         &mut self,
-        writes: Vec<storage::Write>,
-    ) -> Result<(Verdict, Vec<Outcome>), String> {
+        writes: Vec<storage::WriteBatch>,
+    ) -> Result<(GroupOutcome, Vec<Outcome>), String> {
         let (verdict, mut results) = self.submit_groups(vec![writes])?;
         Ok((verdict, results.pop().unwrap_or_default()))
     }
@@ -479,36 +483,36 @@ impl History {
     /// answers; the verdict is that of the last.
     pub(crate) fn submit_groups(
         &mut self,
-        groups: Vec<Vec<storage::Write>>,
-    ) -> Result<(Verdict, Vec<Vec<Outcome>>), String> {
+        groups: Vec<Vec<storage::WriteBatch>>,
+    ) -> Result<(GroupOutcome, Vec<Vec<Outcome>>), String> {
         let Some(journal) = &self.journal else { return Err("it does not run".into()) };
         let full = self.sim.counts().full;
         let again = groups.iter().map(|group| group.iter().map(copy).collect());
         let results = journal.commit_overlapped(again.collect());
-        for told in groups.iter().zip(&results) {
-            seeds::tell(|| format!("{told:?}"));
+        for message in groups.iter().zip(&results) {
+            seeds::trace(|| format!("{message:?}"));
         }
-        let excuse = Excuse { full: self.sim.counts().full > full, failed: self.may_fail() };
-        let mut verdict = Verdict::Done;
+        let excuse = DiskFaults { full: self.sim.counts().full > full, failed: self.may_fail() };
+        let mut verdict = GroupOutcome::Done;
         for (writes, results) in groups.iter().zip(&results) {
-            verdict = self.oracle.judge_next(writes, results, (verdict, excuse))?;
+            verdict = self.oracle.check_group(writes, results, (verdict, excuse))?;
         }
-        if verdict == Verdict::Poisoned && !self.sim.is_dead() {
+        if verdict == GroupOutcome::Poisoned && !self.sim.is_dead() {
             // Nothing of what may get lost is shown, and the rest stays readable.
-            self.check().map_err(|told| format!("poisoned: {told}"))?;
+            self.check().map_err(|message| format!("poisoned: {message}"))?;
         }
         Ok((verdict, results))
     }
 
     /// The engine shows what it must.
-    pub(crate) fn check(&mut self) -> Told {
+    pub(crate) fn check(&mut self) -> CheckResult {
         match &self.journal {
             Some(journal) if !self.sim.is_dead() => self.oracle.check(journal),
             Some(_) | None => Ok(()),
         }
     }
 
-    fn idle(&mut self) -> Told {
+    fn idle(&mut self) -> CheckResult {
         if let Some(journal) = self.running()? {
             journal.idle();
             if !journal.stats().is_poisoned() {
@@ -518,14 +522,14 @@ impl History {
         Ok(())
     }
 
-    fn maintain(&mut self) -> Told {
+    fn maintain(&mut self) -> CheckResult {
         if let Some(journal) = self.running()? {
             maintain(journal);
         }
         Ok(())
     }
 
-    fn close(&mut self) -> Told {
+    fn close(&mut self) -> CheckResult {
         let failures = self.sim.counts().failures;
         let Some(journal) = self.running()? else { return Ok(()) };
         journal.close();
@@ -541,7 +545,7 @@ impl History {
         Ok(())
     }
 
-    fn flip_proven(&mut self) -> Told {
+    fn flip_proven(&mut self) -> CheckResult {
         self.end(CrashModel::Kill);
         let chosen = Chain::read(&self.sim).pick_proven(&mut self.random);
         let Some((name, byte)) = chosen else { return Ok(()) };
@@ -554,7 +558,7 @@ impl History {
         let place = format!("bit {bit} of byte {byte} of {name}");
         match opened {
             Ok(_) => Err(format!("{place} was flipped, and it opens")),
-            Err(error) if error.is_damage() && !changed => self.end_with(CrashModel::Kill),
+            Err(error) if error.is_corruption() && !changed => self.end_with(CrashModel::Kill),
             Err(error) => {
                 let names = |files: &[(String, Option<Vec<u8>>)]| {
                     files.iter().map(|(name, _)| name.clone()).collect::<Vec<_>>().join(" ")
@@ -570,15 +574,15 @@ impl History {
         }
     }
 
-    fn unreadable(&mut self) -> Told {
+    fn unreadable(&mut self) -> CheckResult {
         self.end(CrashModel::Kill);
         self.sim.inject(Fault::ReadFails, self.random.below(20));
         let opened = self.open();
-        let struck = self.may_fail();
+        let fired = self.may_fail();
         self.clean = false;
         match opened {
             Ok(_) => self.end_with(CrashModel::Kill),
-            Err(error) if struck && !error.is_damage() => self.end_with(CrashModel::Kill),
+            Err(error) if fired && !error.is_corruption() => self.end_with(CrashModel::Kill),
             Err(error) => Err(format!("a read failed, and it says: {error}")),
         }
     }
@@ -593,6 +597,6 @@ fn data_files(sim: &SimFs) -> Vec<(String, Option<Vec<u8>>)> {
 
 /// The one place that drives what the engine does in the background: a step of it, which shows
 /// nothing new and takes nothing away. Returns whether there is more to do.
-pub(crate) fn maintain(journal: &Journal) -> bool {
+pub(crate) fn maintain(journal: &JournalEngine) -> bool {
     journal.maintain()
 }

@@ -9,7 +9,7 @@
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use crate::oracle::Told;
+use crate::oracle::CheckResult;
 
 /// Seeds that have failed once: they are run always.
 pub(crate) const SEEDS: &[u64] = &[118, 620, 1079, 1325, 2338, 2598, 2695, 2715, 5190];
@@ -21,7 +21,7 @@ const ENOUGH: usize = 5;
 
 /// Tells what happens, where that is asked for.
 #[expect(clippy::print_stderr, reason = "whoever repeats a history wants to see it")]
-pub(crate) fn tell(what: impl FnOnce() -> String) {
+pub(crate) fn trace(what: impl FnOnce() -> String) {
     if std::env::var_os("CRASH_TELL").is_some() {
         eprintln!("{}", what());
     }
@@ -41,7 +41,7 @@ pub(crate) fn count() -> u64 {
 /// # Panics
 ///
 /// When one of them fails: with the seed and the command that repeats it.
-pub(crate) fn each(test: &str, live: impl Fn(u64) -> Told + Sync) {
+pub(crate) fn each(test: &str, live: impl Fn(u64) -> CheckResult + Sync) {
     let seeds: Vec<u64> = match number("CRASH_SEED") {
         Some(seed) => vec![seed],
         None => {
@@ -54,10 +54,10 @@ pub(crate) fn each(test: &str, live: impl Fn(u64) -> Told + Sync) {
     let work = || {
         while let Some(seed) = seeds.get(next.fetch_add(1, Ordering::Relaxed)) {
             let caught = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| live(*seed)));
-            let told = caught.unwrap_or_else(|_| Err("panicked, see above".into()));
+            let result = caught.unwrap_or_else(|_| Err("panicked, see above".into()));
             let mut failures = failures.lock().expect("nobody panics with it");
-            if let Err(told) = told {
-                failures.push((*seed, told));
+            if let Err(result) = result {
+                failures.push((*seed, result));
             }
             if failures.len() >= ENOUGH {
                 break;
@@ -72,11 +72,11 @@ pub(crate) fn each(test: &str, live: impl Fn(u64) -> Told + Sync) {
     });
     let mut failures = failures.into_inner().expect("nobody panicked with it");
     failures.sort();
-    let each = failures.iter().map(|(seed, told)| {
+    let each = failures.iter().map(|(seed, result)| {
         let again =
             format!("CRASH_SEED={seed} cargo test -p storage-journal --test crashes {test}");
-        format!("FAILED {told}\n  repeat: {again}\n")
+        format!("FAILED {result}\n  repeat: {again}\n")
     });
-    let told: String = each.collect();
-    assert!(told.is_empty(), "{} of {} histories:\n{told}", failures.len(), seeds.len());
+    let result: String = each.collect();
+    assert!(result.is_empty(), "{} of {} histories:\n{result}", failures.len(), seeds.len());
 }

@@ -24,14 +24,14 @@ fn steps(history: &mut History, count: usize) {
 }
 
 /// Lets a fault strike at one call of the background's work; says whether there was such a call.
-fn strike(before: &History, fault: Fault, at: u64) -> bool {
+fn inject_at(before: &History, fault: Fault, at: u64) -> bool {
     let mut history = before.fork(at);
     history.start().expect("a good disk");
     let failures = history.sim.counts().failures;
     history.sim.inject(fault, at);
     steps(&mut history, 5);
-    let struck = history.sim.counts().failures > failures;
-    history.sim.disarm();
+    let fired = history.sim.counts().failures > failures;
+    history.sim.clear_faults();
     history.check().expect("what was there is there");
     let poisoned = fault == Fault::SyncFails;
     if !poisoned {
@@ -45,28 +45,28 @@ fn strike(before: &History, fault: Fault, at: u64) -> bool {
     history.act(Action::Write).expect("as the oracle says");
     let model = if at.is_multiple_of(2) { CrashModel::Power } else { CrashModel::Kill };
     history.end(model);
-    let told = history.finish();
-    assert_eq!(told, Ok(()), "{fault:?} at {at}");
-    struck
+    let result = history.finish();
+    assert_eq!(result, Ok(()), "{fault:?} at {at}");
+    fired
 }
 
-fn strike_everywhere(fault: Fault, seed: u64) {
+fn inject_everywhere(fault: Fault, seed: u64) {
     let before = busy(seed);
-    let struck = (0..).take_while(|at| strike(&before, fault, *at)).count();
-    assert!(struck > 8, "{struck} calls");
+    let fired = (0..).take_while(|at| inject_at(&before, fault, *at)).count();
+    assert!(fired > 8, "{fired} calls");
 }
 
 #[test]
 fn a_full_disk_at_any_call_of_maintenance_loses_nothing_and_is_made_good_later() {
-    strike_everywhere(Fault::NoSpace, 1);
+    inject_everywhere(Fault::NoSpace, 1);
 }
 
 #[test]
 fn a_failed_sync_at_any_call_of_maintenance_loses_nothing() {
-    strike_everywhere(Fault::SyncFails, 2);
+    inject_everywhere(Fault::SyncFails, 2);
 }
 
 #[test]
 fn a_failed_read_at_any_call_of_maintenance_loses_nothing_and_is_made_good_later() {
-    strike_everywhere(Fault::ReadFails, 3);
+    inject_everywhere(Fault::ReadFails, 3);
 }

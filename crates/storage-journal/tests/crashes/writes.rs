@@ -3,20 +3,21 @@
 use bytes::{Bytes, BytesMut};
 use model::subject::Subject;
 use storage::{
-    Append, Body, CursorState, LogId, Mode, Op, Producer, StoredRecord, Target, Write, batch,
+    Append, Body, CursorState, LogId, Op, Producer, RefTarget, StoredRecord, WriteBatch, WriteMode,
+    batch,
 };
 
 /// A write of these operations that waits for the disk.
-pub(crate) fn durable(ops: impl Into<Vec<Op>>) -> Write {
-    Write { ops: ops.into(), mode: Mode::Durable }
+pub(crate) fn durable(ops: impl Into<Vec<Op>>) -> WriteBatch {
+    WriteBatch { ops: ops.into(), mode: WriteMode::Durable }
 }
 
 /// A write of these operations that waits for no disk, if its logs do not either.
-pub(crate) fn lazy(ops: impl Into<Vec<Op>>) -> Write {
-    Write { ops: ops.into(), mode: Mode::Async }
+pub(crate) fn lazy(ops: impl Into<Vec<Op>>) -> WriteBatch {
+    WriteBatch { ops: ops.into(), mode: WriteMode::Async }
 }
 
-pub(crate) fn create(log: LogId, mode: Mode) -> Op {
+pub(crate) fn create(log: LogId, mode: WriteMode) -> Op {
     Op::CreateLog { log, mode, first: 0 }
 }
 
@@ -38,8 +39,8 @@ pub(crate) fn record(log: LogId, (byte, length): (u8, usize), queues: &[LogId]) 
     let tail = tail(&vec![byte; length]);
     let record = StoredRecord { subject: subject(), timestamp_ms: 1, tail };
     let targets =
-        queues.iter().map(|queue| Target { record: 0, queue: *queue, priority: 0 }).collect();
-    Op::Append(Append { log, body: Body::Record(record), targets, once: None })
+        queues.iter().map(|queue| RefTarget { record: 0, queue: *queue, priority: 0 }).collect();
+    Op::Append(Append { log, body: Body::Record(record), targets, dedup_id: None })
 }
 
 /// A batch of one record by an idempotent producer.
@@ -47,7 +48,7 @@ pub(crate) fn produced(log: LogId, epoch: i16, first_sequence: i32) -> Op {
     let bytes = batch::build([(0, 1, tail(&first_sequence.to_le_bytes()))], false);
     let producer = Some(Producer { id: 3, epoch, first_sequence, count: 1 });
     let body = Body::Batch { bytes, subject: subject(), producer };
-    Op::Append(Append { log, body, targets: Vec::new(), once: None })
+    Op::Append(Append { log, body, targets: Vec::new(), dedup_id: None })
 }
 
 pub(crate) fn cursor(log: LogId, floor: u64) -> Op {
@@ -60,9 +61,9 @@ pub(crate) fn put(key: &'static str, length: usize) -> Op {
 }
 
 /// What frees space: everything that must be possible on a disk that is full.
-pub(crate) fn freeing(log: LogId, queue: LogId) -> Vec<Write> {
+pub(crate) fn control_writes(log: LogId, queue: LogId) -> Vec<WriteBatch> {
     vec![
-        durable([Op::Settle { queue, places: vec![0, 1] }]),
+        durable([Op::Settle { queue, queue_offsets: vec![0, 1] }]),
         durable([cursor(log, 5)]),
         durable([Op::Delete { log, ranges: std::iter::once(6..8).collect() }]),
         durable([Op::Trim { log, first: 4 }]),

@@ -2,8 +2,8 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use super::walk::{RecordView, put_varint, put_varlong, records, varlong_bytes};
-use super::{BatchError, BatchHeader, CONTROL, GATHERED, HEADER_BYTES, LENGTH_FROM, crc};
+use super::iter::{RecordView, put_varint, put_varlong, records, varlong_bytes};
+use super::{BROKER_BUILT, BatchError, BatchHeader, CONTROL, HEADER_BYTES, LENGTH_FROM, crc};
 
 /// Builds an uncompressed batch from `(offset, timestamp, tail)`, in ascending order of offsets.
 ///
@@ -24,7 +24,7 @@ pub fn build_into<T: AsRef<[u8]>>(
     records: impl IntoIterator<Item = (u64, i64, T)>,
     trusted: bool,
 ) {
-    let attributes = if trusted { GATHERED } else { 0 };
+    let attributes = if trusted { BROKER_BUILT } else { 0 };
     put_batch(out, records, |header| header.attributes = attributes);
 }
 
@@ -53,11 +53,11 @@ pub(super) fn build_control(base: u64, last: u64, tail: &[u8]) -> Bytes {
 /// [`BatchError`] when the batch cannot be read.
 pub fn without(
     batch: &Bytes,
-    mut gone: impl FnMut(u64) -> bool,
+    mut is_removed: impl FnMut(u64) -> bool,
 ) -> Result<Option<Bytes>, BatchError> {
     let original = BatchHeader::decode(batch)?;
     let kept: Vec<RecordView> =
-        records(batch)?.into_iter().filter(|record| !gone(record.offset)).collect();
+        records(batch)?.into_iter().filter(|record| !is_removed(record.offset)).collect();
     if kept.is_empty() {
         return Ok(None);
     }
@@ -174,7 +174,7 @@ fn seal(batch: &mut [u8], header: &BatchHeader) {
     out.put_i32(header.base_sequence);
     out.put_u32(header.count);
     let crc = crc(batch).unwrap_or_default();
-    if let Some(place) = batch.get_mut(17..21) {
-        place.copy_from_slice(&crc.to_be_bytes());
+    if let Some(field) = batch.get_mut(17..21) {
+        field.copy_from_slice(&crc.to_be_bytes());
     }
 }

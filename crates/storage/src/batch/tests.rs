@@ -49,7 +49,7 @@ fn client(codec: Codec, values: &[&[u8]], change: impl FnOnce(&mut Vec<u8>)) -> 
     bytes.into()
 }
 
-fn checked(bytes: &Bytes) -> Result<Checked, BatchError> {
+fn checked(bytes: &Bytes) -> Result<CheckedBatch, BatchError> {
     check(bytes, &CheckLimits::default())
 }
 
@@ -65,7 +65,7 @@ fn null_is_not_empty_and_headers_keep_order_and_repeats() {
         ],
         true,
     );
-    assert!(is_gathered(&batch));
+    assert!(is_broker_built(&batch));
     let header = BatchHeader::decode(&batch).expect("valid");
     assert_eq!((header.base, header.last(), header.count), (7, 12, 3));
     assert_eq!((header.base_timestamp_ms, header.max_timestamp_ms), (50, i64::MAX));
@@ -111,34 +111,34 @@ fn a_clients_batch_passes_in_every_codec_and_tells_its_times() {
 
 #[test]
 fn what_a_client_may_not_send_is_refused_by_name() {
-    let refused = |change: fn(&mut Vec<u8>)| {
+    let rejected = |change: fn(&mut Vec<u8>)| {
         checked(&client(Codec::None, &[b"one", b"two"], change)).expect_err("refused")
     };
-    assert_eq!(refused(|bytes| bytes[16] = 1), BatchError::Magic(1));
-    assert_eq!(refused(|bytes| bytes[22] = 5), BatchError::Codec);
+    assert_eq!(rejected(|bytes| bytes[16] = 1), BatchError::Magic(1));
+    assert_eq!(rejected(|bytes| bytes[22] = 5), BatchError::Codec);
     for bit in 3..16 {
         let bytes = client(Codec::None, &[b"one"], |bytes| {
             bytes[21..23].copy_from_slice(&(1_u16 << bit).to_be_bytes());
         });
         assert!(matches!(checked(&bytes), Err(BatchError::Attributes(_))), "bit {bit}");
     }
-    assert_eq!(refused(|bytes| bytes[26] = 2), BatchError::Count);
-    assert_eq!(refused(|bytes| bytes[57..61].fill(0xff)), BatchError::Count);
-    assert_eq!(refused(|bytes| bytes[57..61].fill(0)), BatchError::Count);
+    assert_eq!(rejected(|bytes| bytes[26] = 2), BatchError::Count);
+    assert_eq!(rejected(|bytes| bytes[57..61].fill(0xff)), BatchError::Count);
+    assert_eq!(rejected(|bytes| bytes[57..61].fill(0)), BatchError::Count);
     let more = |bytes: &mut Vec<u8>| {
         bytes[26] = 2;
         bytes[60] = 3;
     };
-    assert_eq!(refused(more), BatchError::Record, "fewer records than counted");
+    assert_eq!(rejected(more), BatchError::Record, "fewer records than counted");
     let fewer = |bytes: &mut Vec<u8>| {
         bytes[26] = 0;
         bytes[60] = 1;
     };
-    assert_eq!(refused(fewer), BatchError::Count, "more records than counted");
-    assert_eq!(refused(|bytes| bytes[50] = 7), BatchError::Producer);
-    assert_eq!(refused(|bytes| bytes[11] -= 1), BatchError::Length);
-    assert_eq!(refused(|bytes| bytes[8..12].fill(0xff)), BatchError::Length);
-    assert_eq!(refused(|bytes| bytes.push(0)), BatchError::Length);
+    assert_eq!(rejected(fewer), BatchError::Count, "more records than counted");
+    assert_eq!(rejected(|bytes| bytes[50] = 7), BatchError::Producer);
+    assert_eq!(rejected(|bytes| bytes[11] -= 1), BatchError::Length);
+    assert_eq!(rejected(|bytes| bytes[8..12].fill(0xff)), BatchError::Length);
+    assert_eq!(rejected(|bytes| bytes.push(0)), BatchError::Length);
     let mut bytes = client(Codec::None, &[b"one"], |_| {}).to_vec();
     bytes[17] ^= 1;
     assert_eq!(checked(&bytes.into()), Err(BatchError::Checksum));
@@ -149,7 +149,7 @@ fn limits_hold_for_the_batch_the_record_and_its_expansion() {
     let limits = CheckLimits {
         batch_bytes: 1_000,
         message_bytes: 100,
-        caps: Caps { bytes: 2 << 20, ratio: 100_000 },
+        decode: DecodeLimits { bytes: 2 << 20, ratio: 100_000 },
         ..CheckLimits::default()
     };
     let long = [7; 101];
@@ -158,7 +158,7 @@ fn limits_hold_for_the_batch_the_record_and_its_expansion() {
     assert_eq!(result(Codec::Zstd, &[&long]), Err(BatchError::TooLarge(100)));
     assert_eq!(result(Codec::None, &[&long[..100]; 10]), Err(BatchError::TooLarge(1_000)));
     let bomb = vec![0; 3 << 20];
-    let expands = BatchError::Compression(DecodeError::Expands(2 << 20));
+    let expands = BatchError::Compression(DecodeError::TooLarge(2 << 20));
     assert_eq!(result(Codec::Zstd, &[&bomb]), Err(expands));
 }
 

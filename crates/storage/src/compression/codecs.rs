@@ -27,7 +27,7 @@ fn read_capped(reader: impl Read, cap: usize) -> Result<Vec<u8>, DecodeError> {
     let mut output = Vec::new();
     let mut limited = reader.take(cap as u64 + 1);
     limited.read_to_end(&mut output).map_err(|_| DecodeError::Invalid)?;
-    if output.len() > cap { Err(DecodeError::Expands(cap)) } else { Ok(output) }
+    if output.len() > cap { Err(DecodeError::TooLarge(cap)) } else { Ok(output) }
 }
 
 fn decode_snappy(input: &[u8], cap: usize) -> Result<Vec<u8>, DecodeError> {
@@ -38,12 +38,12 @@ fn decode_snappy(input: &[u8], cap: usize) -> Result<Vec<u8>, DecodeError> {
     }
     let mut rest = input.get(XERIAL_HEADER_BYTES..).ok_or(DecodeError::Invalid)?;
     while !rest.is_empty() {
-        let (length, behind) = rest.split_first_chunk::<4>().ok_or(DecodeError::Invalid)?;
+        let (length, after) = rest.split_first_chunk::<4>().ok_or(DecodeError::Invalid)?;
         let length = usize::try_from(i32::from_be_bytes(*length));
         let length = length.map_err(|_| DecodeError::Invalid)?;
-        let block = behind.get(..length).ok_or(DecodeError::Invalid)?;
+        let block = after.get(..length).ok_or(DecodeError::Invalid)?;
         decode_snappy_block(block, cap, &mut output)?;
-        rest = behind.get(length..).unwrap_or_default();
+        rest = after.get(length..).unwrap_or_default();
     }
     Ok(output)
 }
@@ -55,12 +55,12 @@ fn decode_snappy_block(block: &[u8], cap: usize, output: &mut Vec<u8>) -> Result
         return Err(DecodeError::Invalid);
     }
     if output.len() + length > cap {
-        return Err(DecodeError::Expands(cap));
+        return Err(DecodeError::TooLarge(cap));
     }
     let start = output.len();
     output.resize(start + length, 0);
-    let place = output.get_mut(start..).unwrap_or_default();
-    snap::raw::Decoder::new().decompress(block, place).map_err(|_| DecodeError::Invalid)?;
+    let target = output.get_mut(start..).unwrap_or_default();
+    snap::raw::Decoder::new().decompress(block, target).map_err(|_| DecodeError::Invalid)?;
     Ok(())
 }
 
@@ -98,7 +98,7 @@ pub fn encode(codec: Codec, input: &[u8]) -> io::Result<Vec<u8>> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{Caps, decode};
+    use super::super::{DecodeLimits, decode};
     use super::*;
 
     const CODECS: [Codec; 5] = [Codec::None, Codec::Gzip, Codec::Snappy, Codec::Lz4, Codec::Zstd];
@@ -108,7 +108,11 @@ mod tests {
         let input: Vec<u8> = (0..100_000_u32).flat_map(|n| (n / 7).to_le_bytes()).collect();
         for codec in CODECS {
             let encoded = encode(codec, &input).expect("memory");
-            assert_eq!(decode(codec, &encoded, Caps::default()).as_ref(), Ok(&input), "{codec:?}");
+            assert_eq!(
+                decode(codec, &encoded, DecodeLimits::default()).as_ref(),
+                Ok(&input),
+                "{codec:?}"
+            );
             assert_eq!(Codec::from_attributes(codec as i16 | 0x70), Some(codec));
         }
         assert_eq!(Codec::from_attributes(5), None);
@@ -117,7 +121,7 @@ mod tests {
     #[test]
     fn raw_snappy_is_read_as_well_as_framed() {
         let raw = snap::raw::Encoder::new().compress_vec(b"hello hello hello").expect("memory");
-        let decoded = decode(Codec::Snappy, &raw, Caps::default());
+        let decoded = decode(Codec::Snappy, &raw, DecodeLimits::default());
         assert_eq!(decoded, Ok(b"hello hello hello".to_vec()));
     }
 
@@ -126,23 +130,33 @@ mod tests {
         let zeros = vec![0; 8 << 20];
         for codec in CODECS {
             let bomb = encode(codec, &zeros).expect("memory");
-            let caps = Caps { bytes: 2 << 20, ratio: 10_000 };
-            assert_eq!(decode(codec, &bomb, caps), Err(DecodeError::Expands(2 << 20)), "{codec:?}");
+            let limits = DecodeLimits { bytes: 2 << 20, ratio: 10_000 };
+            assert_eq!(
+                decode(codec, &bomb, limits),
+                Err(DecodeError::TooLarge(2 << 20)),
+                "{codec:?}"
+            );
         }
         let bomb = encode(Codec::Zstd, &zeros).expect("memory");
-        let caps = Caps { bytes: 64 << 20, ratio: 100 };
-        assert_eq!(decode(Codec::Zstd, &bomb, caps), Err(DecodeError::Expands(1 << 20)));
+        let limits = DecodeLimits { bytes: 64 << 20, ratio: 100 };
+        assert_eq!(decode(Codec::Zstd, &bomb, limits), Err(DecodeError::TooLarge(1 << 20)));
     }
 
     #[test]
     fn garbage_and_truncated_input_are_refused() {
         for codec in [Codec::Gzip, Codec::Snappy, Codec::Lz4, Codec::Zstd] {
-            assert!(decode(codec, b"no such thing at all", Caps::default()).is_err(), "{codec:?}");
+            assert!(
+                decode(codec, b"no such thing at all", DecodeLimits::default()).is_err(),
+                "{codec:?}"
+            );
             let whole = encode(codec, &[7; 1000]).expect("memory");
             let cut = whole.get(..whole.len() / 2).expect("longer");
-            assert!(decode(codec, cut, Caps::default()).is_err(), "{codec:?}");
+            assert!(decode(codec, cut, DecodeLimits::default()).is_err(), "{codec:?}");
         }
         let huge_claim = [0xff, 0xff, 0xff, 0xff, 0x0f, 0];
-        assert_eq!(decode(Codec::Snappy, &huge_claim, Caps::default()), Err(DecodeError::Invalid));
+        assert_eq!(
+            decode(Codec::Snappy, &huge_claim, DecodeLimits::default()),
+            Err(DecodeError::Invalid)
+        );
     }
 }

@@ -17,23 +17,23 @@ use bytes::Bytes;
 use hashbrown::HashMap;
 use model::subject::Subject;
 
-use super::fresh::Batch;
-use super::held::{Held, Seen};
-use super::image::{BatchImage, LogRow, Window};
-use super::marked::Marked;
-use super::state::Place;
+use super::batch_index::{BatchIndex, BatchView};
+use super::mutation::{BatchMeta, LogRow, ProducerState};
+use super::offset_set::OffsetSet;
+use super::state::Location;
 use super::subjects::SubjectTable;
-use crate::{Bounds, LogId, Mode, Offset, Policy, Subjects};
+use super::wal_batches::WalBatch;
+use crate::{Bounds, LogId, Offset, RetentionPolicy, Subjects, WriteMode};
 
 /// The most producers that a log remembers; beyond, those that wrote longest ago are forgotten.
 const PRODUCERS_MAX: usize = 4096;
 /// The same while all logs together remember too many.
-const PRODUCERS_CROWDED: usize = 64;
+const PRODUCERS_MAX_OVER_BUDGET: usize = 64;
 
 /// What a log has in one resting file: batches from `base` to `last`, without a gap between those
 /// that are visible.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Run {
+pub struct Extent {
     /// Offset of the first record.
     pub base: Offset,
     /// Offset of the last record.
@@ -50,7 +50,7 @@ pub struct Run {
     pub appended_ms: i64,
 }
 
-impl Run {
+impl Extent {
     /// About how many of its bytes lie below an offset.
     fn bytes_below(&self, offset: Offset) -> u64 {
         let span = u128::from(self.last - self.base) + 1;
@@ -66,7 +66,7 @@ impl Run {
 
 /// What somebody who asks for a batch finds.
 #[derive(Clone, Debug)]
-pub struct Found<P> {
+pub struct LocatedBatch<P> {
     /// Offset of its first record.
     pub base: Offset,
     /// Offset of its last record.
@@ -74,22 +74,22 @@ pub struct Found<P> {
     /// The highest timestamp.
     pub max_timestamp_ms: i64,
     /// Where its bytes are.
-    pub place: P,
+    pub location: P,
     /// The subjects of its records.
     pub subjects: Subjects,
     /// Which records must not be shown.
-    pub hidden: Hidden,
+    pub hidden: DeletedOffsets,
 }
 
 /// Which records of a log must not be shown.
 #[derive(Clone, Debug, Default)]
-pub struct Hidden {
+pub struct DeletedOffsets {
     /// Those below.
     pub first: Offset,
-    deleted: Marked,
+    deleted: OffsetSet,
 }
 
-impl Hidden {
+impl DeletedOffsets {
     /// Whether a record was deleted.
     pub fn is_deleted(&self, offset: Offset) -> bool {
         self.deleted.contains(offset)
@@ -109,7 +109,7 @@ impl Hidden {
 #[derive(Debug)]
 pub(super) struct Log<P> {
     pub(super) row: Row,
-    pub(super) held: Held<P>,
+    pub(super) index: BatchIndex<P>,
     pub(super) subjects: SubjectTable,
     /// Visible records.
     pub(super) visible: u64,
@@ -126,28 +126,28 @@ pub(super) struct Row {
     pub(super) first: Offset,
     pub(super) next: Offset,
     pub(super) lease: Offset,
-    pub(super) mode: Mode,
+    pub(super) mode: WriteMode,
     pub(super) dropped: bool,
-    pub(super) known: Known,
+    pub(super) status: RowStatus,
     /// The row of the log is to be written.
     pub(super) dirty: bool,
 }
 
 /// What is known of a log's row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Known {
+pub(super) enum RowStatus {
     /// Only parts of the log were seen in a replay.
-    InPart,
+    Partial,
     /// All.
-    Whole,
+    Complete,
     /// All, but the log went on at the end of a lease, and no image tells of it yet.
-    Leapt,
+    OffsetGap,
 }
 
 impl Row {
-    fn of(row: &LogRow, known: Known) -> Self {
+    fn of(row: &LogRow, status: RowStatus) -> Self {
         let LogRow { log, mode, first, next, lease, dropped } = *row;
-        Self { log, first, next, lease, mode, dropped, known, dirty: false }
+        Self { log, first, next, lease, mode, dropped, status, dirty: false }
     }
 }
 
@@ -155,19 +155,19 @@ impl Row {
 #[derive(Debug, Default)]
 pub(super) struct Extra {
     /// Unsettled references, if it is a queue.
-    pub(super) refs: BTreeMap<u64, Ref>,
+    pub(super) refs: BTreeMap<u64, StoredRef>,
     /// Its records that queues refer to, with the number of references.
-    referred: BTreeMap<Offset, u32>,
-    pub(super) producers: HashMap<i64, Window>,
+    ref_counts: BTreeMap<Offset, u32>,
+    pub(super) producers: HashMap<i64, ProducerState>,
     /// Floors of the cursors on it, with their number.
     floors: BTreeMap<Offset, u32>,
-    pub(super) deleted: Marked,
+    pub(super) deleted: OffsetSet,
     /// Records that no cursor waits for, though they lie above a floor.
-    pub(super) waived: Marked,
-    pub(super) policy: Policy,
+    pub(super) unpinned: OffsetSet,
+    pub(super) policy: RetentionPolicy,
     /// Records from here on count for the limit of their subject.
     pub(super) counted_from: Offset,
-    pub(super) once: Once,
+    pub(super) dedup: DedupWindow,
     /// The cursors on it, while the log keeps records until they are consumed.
     pub(super) readers: BTreeSet<Reader>,
 }
@@ -177,7 +177,7 @@ pub(super) type Reader = (Offset, Bytes);
 
 /// A reference of a queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Ref {
+pub struct StoredRef {
     /// The log of the record.
     pub log: LogId,
     /// The record.
@@ -192,17 +192,17 @@ pub struct Ref {
 
 /// Ids of messages that a log remembers.
 #[derive(Debug, Default)]
-pub(super) struct Once {
+pub(super) struct DedupWindow {
     pub(super) seen: HashMap<u128, (Offset, i64)>,
     order: VecDeque<(i64, u128)>,
 }
 
 /// The most ids that a log remembers; beyond, the oldest are forgotten.
-const ONCE_MAX: usize = 1 << 20;
+const DEDUP_IDS_MAX: usize = 1 << 20;
 /// The same while all logs together remember too many.
-const ONCE_CROWDED: usize = 1024;
+const DEDUP_IDS_MAX_OVER_BUDGET: usize = 1024;
 
-impl Once {
+impl DedupWindow {
     /// Takes in an id, and returns those that are too old.
     /// While there are too many in all logs, more go than come.
     pub(super) fn push(
@@ -210,24 +210,26 @@ impl Once {
         (id, offset): (u128, Offset),
         at_ms: i64,
         for_ms: u64,
-        crowded: bool,
+        over_budget: bool,
     ) -> Vec<u128> {
         self.seen.insert(id, (offset, at_ms));
         self.order.push_back((at_ms, id));
         let oldest = at_ms.saturating_sub_unsigned(for_ms);
-        let mut gone = Vec::new();
+        let mut removed = Vec::new();
         while let Some((at, old)) = self.order.front().copied()
             && (at < oldest
-                || self.order.len() > ONCE_MAX
-                || (crowded && gone.len() < 2 && self.order.len() > ONCE_CROWDED))
+                || self.order.len() > DEDUP_IDS_MAX
+                || (over_budget
+                    && removed.len() < 2
+                    && self.order.len() > DEDUP_IDS_MAX_OVER_BUDGET))
         {
             self.order.pop_front();
             if self.seen.get(&old).is_some_and(|(_, seen)| *seen == at) {
                 self.seen.remove(&old);
-                gone.push(old);
+                removed.push(old);
             }
         }
-        gone
+        removed
     }
 
     /// Brings the ids into the order of their times, after they were loaded in another.
@@ -245,11 +247,11 @@ struct Span {
     last: Offset,
 }
 
-impl<P: Place> Log<P> {
+impl<P: Location> Log<P> {
     pub(super) fn new(row: LogRow) -> Self {
         Self {
-            row: Row::of(&row, Known::InPart),
-            held: Held::default(),
+            row: Row::of(&row, RowStatus::Partial),
+            index: BatchIndex::default(),
             subjects: SubjectTable::default(),
             visible: 0,
             visible_bytes: 0,
@@ -266,16 +268,16 @@ impl<P: Place> Log<P> {
 
     /// All of it is known now.
     pub(super) fn set_row(&mut self, row: &LogRow) {
-        self.row = Row { dirty: self.row.dirty, ..Row::of(row, Known::Whole) };
+        self.row = Row { dirty: self.row.dirty, ..Row::of(row, RowStatus::Complete) };
     }
 
     /// What of it rests, in order.
-    pub(super) fn runs(&self) -> impl Iterator<Item = Run> {
-        self.held.runs_from(0)
+    pub(super) fn extents(&self) -> impl Iterator<Item = Extent> {
+        self.index.extents_from(0)
     }
 
     pub(super) fn exists(&self) -> bool {
-        self.row.known != Known::InPart && !self.row.dropped
+        self.row.status != RowStatus::Partial && !self.row.dropped
     }
 
     pub(super) fn extra(&self) -> &Extra {
@@ -288,21 +290,24 @@ impl<P: Place> Log<P> {
 
     /// Nothing of it is in the index any more.
     pub(super) fn is_empty(&self) -> bool {
-        self.held.is_empty()
+        self.index.is_empty()
     }
 
-    pub(super) fn hidden(&self, held: bool) -> Hidden {
-        if held {
-            return Hidden::default();
+    pub(super) fn hidden(&self, include_pinned: bool) -> DeletedOffsets {
+        if include_pinned {
+            return DeletedOffsets::default();
         }
-        Hidden { first: self.row.first, deleted: self.extra().deleted.clone() }
+        DeletedOffsets { first: self.row.first, deleted: self.extra().deleted.clone() }
     }
 
     /// Where records are, in order, from the stretch on that holds `from` or follows it.
     fn spans(&self, from: Offset) -> impl Iterator<Item = Span> {
-        let runs = self.held.runs_from(from).map(|run| Span { base: run.base, last: run.last });
-        let fresh = self.held.from(from);
-        runs.chain(fresh.map(|batch| Span { base: batch.base, last: batch.last }))
+        let extents = self
+            .index
+            .extents_from(from)
+            .map(|extent| Span { base: extent.base, last: extent.last });
+        let wal = self.index.from(from);
+        extents.chain(wal.map(|batch| Span { base: batch.base, last: batch.last }))
     }
 
     /// Deleted records among `base..=last`.
@@ -323,7 +328,7 @@ impl<P: Place> Log<P> {
     }
 
     /// The offset behind the first `count` visible records from `from` on.
-    pub(super) fn behind(&self, from: Offset, mut count: u64) -> Offset {
+    pub(super) fn skip_records(&self, from: Offset, mut count: u64) -> Offset {
         for span in self.spans(from) {
             let base = span.base.max(from);
             let live = span.last - base + 1 - self.deleted_in(base, span.last);
@@ -348,17 +353,20 @@ impl<P: Place> Log<P> {
             return 0;
         }
         let mut bytes = 0;
-        for run in self.held.runs_from(from).take_while(|run| run.base < to) {
-            bytes += run.bytes_below(to) - run.bytes_below(from);
+        for extent in self.index.extents_from(from).take_while(|extent| extent.base < to) {
+            bytes += extent.bytes_below(to) - extent.bytes_below(from);
         }
-        let gone = self.held.from(from).take_while(|batch| batch.last < to);
-        bytes + gone.filter(|batch| !batch.hidden).map(|batch| batch.place.bytes()).sum::<u64>()
+        let removed = self.index.from(from).take_while(|batch| batch.last < to);
+        bytes
+            + removed.filter(|batch| !batch.hidden).map(|batch| batch.location.bytes()).sum::<u64>()
     }
 
     /// The first record of the newest batch, which is the least that stays.
     pub(super) fn newest_base(&self) -> Offset {
-        let newest = self.held.below(Offset::MAX).next_back().map(|batch| batch.base);
-        newest.or_else(|| self.held.last_run().map(|run| run.last)).unwrap_or(self.row.first)
+        let newest = self.index.below(Offset::MAX).next_back().map(|batch| batch.base);
+        newest
+            .or_else(|| self.index.last_extent().map(|extent| extent.last))
+            .unwrap_or(self.row.first)
     }
 
     /// The newest visible records of a subject that the log knows by heart.
@@ -375,23 +383,23 @@ impl<P: Place> Log<P> {
     }
 
     /// The first offset such that about `excess` bytes or a little more lie between it and `first`.
-    pub(super) fn behind_bytes(&self, first: Offset, mut excess: u64) -> Offset {
-        for run in self.held.runs_from(first) {
-            let below = run.bytes_below(first);
-            let bytes = u64::from(run.bytes) - below;
+    pub(super) fn skip_bytes(&self, first: Offset, mut excess: u64) -> Offset {
+        for extent in self.index.extents_from(first) {
+            let below = extent.bytes_below(first);
+            let bytes = u64::from(extent.bytes) - below;
             if bytes > excess {
-                let share = u128::from(excess) * (u128::from(run.last - run.base) + 1);
-                let records = share.div_ceil(u128::from(run.bytes.max(1)));
+                let share = u128::from(excess) * (u128::from(extent.last - extent.base) + 1);
+                let records = share.div_ceil(u128::from(extent.bytes.max(1)));
                 let records = u64::try_from(records).unwrap_or(u64::MAX);
-                return first.max(run.base).saturating_add(records).min(run.last + 1);
+                return first.max(extent.base).saturating_add(records).min(extent.last + 1);
             }
             excess -= bytes;
         }
-        for batch in self.held.from(first).filter(|batch| !batch.hidden) {
+        for batch in self.index.from(first).filter(|batch| !batch.hidden) {
             if excess == 0 {
                 return batch.base;
             }
-            excess = excess.saturating_sub(batch.place.bytes());
+            excess = excess.saturating_sub(batch.location.bytes());
             if excess == 0 {
                 return batch.last + 1;
             }
@@ -401,57 +409,57 @@ impl<P: Place> Log<P> {
 
     /// Takes in a batch. With `known` its effects on counts and subjects are in the state already.
     /// False when the log has it.
-    pub(super) fn insert(&mut self, image: &BatchImage, place: P, known: bool) -> bool {
-        if self.held.last_run().is_some_and(|run| run.last >= image.base) {
+    pub(super) fn insert(&mut self, meta: &BatchMeta, location: P, known: bool) -> bool {
+        if self.index.last_extent().is_some_and(|extent| extent.last >= meta.base) {
             return false;
         }
-        let bytes = place.bytes();
-        let times = (image.max_timestamp_ms, image.appended_ms);
-        let column = self.subjects.intern(&image.subjects, image.count());
-        let mut batch = Batch::new((image.base, image.last), times, column, place);
-        batch.hidden = known && !self.shows(image.base, image.last);
+        let bytes = location.bytes();
+        let times = (meta.max_timestamp_ms, meta.appended_ms);
+        let column = self.subjects.intern(&meta.subjects, meta.count());
+        let mut batch = WalBatch::new((meta.base, meta.last), times, column, location);
+        batch.hidden = known && !self.any_visible(meta.base, meta.last);
         let column = batch.column.clone();
-        if !self.held.push(batch) {
-            self.subjects.release(&column, image.last - image.base + 1);
+        if !self.index.push(batch) {
+            self.subjects.release(&column, meta.last - meta.base + 1);
             return false;
         }
         if known {
             return true;
         }
-        self.row.next = self.row.next.max(image.last.saturating_add(1));
+        self.row.next = self.row.next.max(meta.last.saturating_add(1));
         self.bytes += bytes;
-        if image.last >= self.row.first {
+        if meta.last >= self.row.first {
             self.visible_bytes += bytes;
-            let base = image.base.max(self.row.first);
-            self.visible += image.last - base + 1;
+            let base = meta.base.max(self.row.first);
+            self.visible += meta.last - base + 1;
         }
         true
     }
 
     /// Tells the subjects of a batch that they have new records; returns the slots whose rows
     /// were clean before.
-    pub(super) fn show(&mut self, image: &BatchImage) -> Vec<u32> {
+    pub(super) fn index_subjects(&mut self, meta: &BatchMeta) -> Vec<u32> {
         let limit = self.extra().policy.max_per_subject.unwrap_or(0);
         let mut dirty = Vec::new();
-        let Some(batch) = self.held.at(image.base) else { return dirty };
+        let Some(batch) = self.index.at(meta.base) else { return dirty };
         let column = batch.column.into_owned();
-        let from = image.base.max(self.row.first);
-        let hidden = if limit > 1 { self.hidden(false) } else { Hidden::default() };
+        let from = meta.base.max(self.row.first);
+        let hidden = if limit > 1 { self.hidden(false) } else { DeletedOffsets::default() };
         match &column {
             super::subjects::Column::One(slot) if limit <= 1 => {
                 // Only the ends matter.
-                let ends = if from <= image.last { [from, image.last] } else { return dirty };
+                let ends = if from <= meta.last { [from, meta.last] } else { return dirty };
                 for offset in ends {
-                    if self.subjects.show(*slot, offset, limit, &hidden) {
+                    if self.subjects.add_record(*slot, offset, limit, &hidden) {
                         dirty.push(*slot);
                     }
                 }
             }
             super::subjects::Column::One(_) | super::subjects::Column::Each(_) => {
-                for offset in from..=image.last {
-                    let index = usize::try_from(offset - image.base).unwrap_or(usize::MAX);
+                for offset in from..=meta.last {
+                    let index = usize::try_from(offset - meta.base).unwrap_or(usize::MAX);
                     let slot = column.of(index);
-                    if self.subjects.show(slot, offset, limit, &hidden) {
+                    if self.subjects.add_record(slot, offset, limit, &hidden) {
                         dirty.push(slot);
                     }
                 }
@@ -473,10 +481,10 @@ impl<P: Place> Log<P> {
             let (base, last) = (span.base.max(range.start), span.last.min(range.end - 1));
             let new = self.extra_mut().deleted.add(base..=last);
             self.visible = self.visible.saturating_sub(new);
-            if !self.shows(span.base, span.last)
-                && let Some(place) = self.held.hide(span.base)
+            if !self.any_visible(span.base, span.last)
+                && let Some(location) = self.index.hide(span.base)
             {
-                self.visible_bytes = self.visible_bytes.saturating_sub(place.bytes());
+                self.visible_bytes = self.visible_bytes.saturating_sub(location.bytes());
             }
             touched.push((span.base, span.last));
         }
@@ -494,36 +502,36 @@ impl<P: Place> Log<P> {
         self.visible_bytes = self.visible_bytes.saturating_sub(bytes);
         self.row.first = first;
         if let Some(extra) = &mut self.extra {
-            extra.deleted.forget_below(first);
+            extra.deleted.remove_below(first);
         }
         Some((before, first))
     }
 
     /// No cursor waits for these records any more; returns the stretches that may have to go.
-    pub(super) fn waive(&mut self, base: Offset, last: Offset) -> Vec<(Offset, Offset)> {
-        self.extra_mut().waived.add(base..=last);
+    pub(super) fn unpin(&mut self, base: Offset, last: Offset) -> Vec<(Offset, Offset)> {
+        self.extra_mut().unpinned.add(base..=last);
         let touched = self.spans(base).take_while(|span| span.base <= last);
         touched.map(|span| (span.base, span.last)).collect()
     }
 
     /// Records of `base..=last` that cursors wait for, about.
-    pub(super) fn awaited_in(&self, base: Offset, last: Offset) -> u64 {
+    pub(super) fn pinned_by_cursors_in(&self, base: Offset, last: Offset) -> u64 {
         let from = self.floor().map(|floor| floor.max(base)).filter(|from| *from <= last);
-        from.map_or(0, |from| last - from + 1 - self.extra().waived.count(from, last))
+        from.map_or(0, |from| last - from + 1 - self.extra().unpinned.count(from, last))
     }
 
     /// Whether a record of `base..=last` is visible.
-    fn shows(&self, base: Offset, last: Offset) -> bool {
+    fn any_visible(&self, base: Offset, last: Offset) -> bool {
         let from = base.max(self.row.first);
         last >= from && self.deleted_in(from, last) <= last - from
     }
 
     /// Whether anybody needs a record of `base..=last`.
     fn is_needed(&self, base: Offset, last: Offset) -> bool {
-        let visible = !self.row.dropped && self.shows(base, last);
+        let visible = !self.row.dropped && self.any_visible(base, last);
         visible
-            || self.awaited_in(base, last) > 0
-            || self.extra().referred.range(base..=last).next().is_some()
+            || self.pinned_by_cursors_in(base, last) > 0
+            || self.extra().ref_counts.range(base..=last).next().is_some()
     }
 
     /// Whether anybody needs this record.
@@ -533,50 +541,56 @@ impl<P: Place> Log<P> {
 
     /// Takes batches and runs of a range out of the index that nobody needs; returns the files of
     /// the runs.
-    pub(super) fn free(&mut self, (from, to): (Offset, Offset)) -> Vec<Run> {
-        let batches = self.held.from(from).take_while(|batch| batch.base < to);
-        let gone: Vec<_> = batches
+    pub(super) fn free(&mut self, (from, to): (Offset, Offset)) -> Vec<Extent> {
+        let batches = self.index.from(from).take_while(|batch| batch.base < to);
+        let removed: Vec<_> = batches
             .filter(|batch| !self.is_needed(batch.base, batch.last))
             .map(|batch| (batch.base, batch.last))
             .collect();
-        for (base, last) in gone {
-            if let Some((place, column)) = self.held.remove(base) {
-                self.bytes = self.bytes.saturating_sub(place.bytes());
+        for (base, last) in removed {
+            if let Some((location, column)) = self.index.remove(base) {
+                self.bytes = self.bytes.saturating_sub(location.bytes());
                 self.subjects.release(&column, last - base + 1);
             }
         }
-        let runs = self.held.runs_from(from).take_while(|run| run.base < to);
-        let gone: Vec<_> = runs.filter(|run| !self.is_needed(run.base, run.last)).collect();
-        if !gone.is_empty() {
-            let bytes: u64 = gone.iter().map(|run| u64::from(run.bytes)).sum();
+        let extents = self.index.extents_from(from).take_while(|extent| extent.base < to);
+        let removed: Vec<_> =
+            extents.filter(|extent| !self.is_needed(extent.base, extent.last)).collect();
+        if !removed.is_empty() {
+            let bytes: u64 = removed.iter().map(|extent| u64::from(extent.bytes)).sum();
             self.bytes = self.bytes.saturating_sub(bytes);
-            let visible: u64 = gone.iter().map(|run| run.bytes_from(self.row.first)).sum();
+            let visible: u64 = removed.iter().map(|extent| extent.bytes_from(self.row.first)).sum();
             self.visible_bytes = self.visible_bytes.saturating_sub(visible);
-            self.held.remove_runs(|run| gone.iter().any(|gone| gone.base == run.base));
+            self.index
+                .remove_extents(|extent| removed.iter().any(|removed| removed.base == extent.base));
         }
-        gone
+        removed
     }
 
     /// A queue refers to a record.
-    pub(super) fn refer(&mut self, offset: Offset) {
-        *self.extra_mut().referred.entry(offset).or_default() += 1;
+    pub(super) fn add_ref(&mut self, offset: Offset) {
+        *self.extra_mut().ref_counts.entry(offset).or_default() += 1;
     }
 
     /// A reference to a record is gone; returns whether it was the last.
-    pub(super) fn unrefer(&mut self, offset: Offset) -> bool {
+    pub(super) fn remove_ref(&mut self, offset: Offset) -> bool {
         let Some(extra) = &mut self.extra else { return false };
-        let Some(count) = extra.referred.get_mut(&offset) else { return false };
+        let Some(count) = extra.ref_counts.get_mut(&offset) else { return false };
         *count -= 1;
         if *count == 0 {
-            extra.referred.remove(&offset);
+            extra.ref_counts.remove(&offset);
             return true;
         }
         false
     }
 
     /// Records in a range that queues refer to.
-    pub(super) fn referred(&self, base: Offset, last: Offset) -> impl Iterator<Item = Offset> {
-        self.extra().referred.range(base..=last).map(|(offset, _)| *offset)
+    pub(super) fn referenced_offsets(
+        &self,
+        base: Offset,
+        last: Offset,
+    ) -> impl Iterator<Item = Offset> {
+        self.extra().ref_counts.range(base..=last).map(|(offset, _)| *offset)
     }
 
     /// A cursor moved; returns the range of batches that it was the last to hold.
@@ -587,14 +601,14 @@ impl<P: Place> Log<P> {
         after: Option<Offset>,
     ) -> Option<(Offset, Offset)> {
         let Extra { floors, readers, policy, .. } = self.extra_mut();
-        if policy.until_consumed {
+        if policy.interest_based {
             if let Some(before) = before {
                 readers.remove(&(before, name.clone()));
             }
             readers.extend(after.map(|after| (after, Bytes::copy_from_slice(name))));
         }
         let lowest = |floors: &BTreeMap<Offset, u32>| floors.first_key_value().map(|(f, _)| *f);
-        let held_from = lowest(floors);
+        let pinned_from = lowest(floors);
         if let Some(after) = after {
             *floors.entry(after).or_default() += 1;
         }
@@ -606,9 +620,9 @@ impl<P: Place> Log<P> {
                 floors.remove(&before);
             }
         }
-        let held_from = held_from?;
+        let pinned_from = pinned_from?;
         let now = lowest(floors).unwrap_or(Offset::MAX);
-        (now > held_from).then_some((held_from, now))
+        (now > pinned_from).then_some((pinned_from, now))
     }
 
     /// The lowest floor of the cursors on it.
@@ -617,39 +631,44 @@ impl<P: Place> Log<P> {
     }
 
     /// No cursor holds anything any more.
-    pub(super) fn forget_floors(&mut self) {
+    pub(super) fn clear_floors(&mut self) {
         if let Some(extra) = &mut self.extra {
             extra.floors.clear();
         }
     }
 
     /// The window of a producer, to be changed; made if it is new. Says which were forgotten.
-    pub(super) fn producer(&mut self, id: i64, crowded: bool) -> (&mut Window, Vec<i64>) {
+    pub(super) fn producer(
+        &mut self,
+        id: i64,
+        over_budget: bool,
+    ) -> (&mut ProducerState, Vec<i64>) {
         let producers = &mut self.extra_mut().producers;
-        let mut gone = Vec::new();
-        let most = if crowded { PRODUCERS_CROWDED } else { PRODUCERS_MAX };
-        if producers.len() >= most && !producers.contains_key(&id) {
-            let newest = |window: &Window| window.batches.back().map_or(0, |batch| batch.base);
+        let mut removed = Vec::new();
+        let max = if over_budget { PRODUCERS_MAX_OVER_BUDGET } else { PRODUCERS_MAX };
+        if producers.len() >= max && !producers.contains_key(&id) {
+            let newest =
+                |window: &ProducerState| window.batches.back().map_or(0, |batch| batch.base);
             let mut all: Vec<_> = producers.values().map(newest).collect();
             all.sort_unstable();
-            let quarter = all.len().saturating_sub(most - most / 4);
+            let quarter = all.len().saturating_sub(max - max / 4);
             let limit = all.get(quarter).copied().unwrap_or_default();
             producers.retain(|id, window| {
                 let kept = newest(window) > limit;
                 if !kept {
-                    gone.push(*id);
+                    removed.push(*id);
                 }
                 kept
             });
         }
-        (producers.entry(id).or_default(), gone)
+        (producers.entry(id).or_default(), removed)
     }
 
     /// The first visible record from an offset on, else the end.
     pub(super) fn first_visible(&self, from: Offset) -> Offset {
         let from = from.max(self.row.first);
         let mut spans = self.spans(from).map(|span| (span.base.max(from), span.last));
-        let shown = spans.find(|(base, last)| self.shows(*base, *last));
+        let shown = spans.find(|(base, last)| self.any_visible(*base, *last));
         let hidden = self.hidden(false);
         let first = shown.and_then(|(base, last)| (base..=last).find(|at| !hidden.is_deleted(*at)));
         first.unwrap_or(self.row.next.max(from))
@@ -660,64 +679,65 @@ impl<P: Place> Log<P> {
         let last_deleted = self.extra().deleted.last();
         Bounds {
             first,
-            whole_from: self.row.first.max(last_deleted.map_or(0, |last| last + 1)),
+            contiguous_from: self.row.first.max(last_deleted.map_or(0, |last| last + 1)),
             end,
             records: self.visible,
             bytes: self.visible_bytes,
-            held_bytes: self.bytes.saturating_sub(self.visible_bytes),
+            pinned_bytes: self.bytes.saturating_sub(self.visible_bytes),
         }
     }
 
     /// The run that holds `offset`, or the first one behind it.
-    pub(super) fn run_from(&self, offset: Offset) -> Option<Run> {
-        self.held.runs_from(offset).next()
+    pub(super) fn extent_from(&self, offset: Offset) -> Option<Extent> {
+        self.index.extents_from(offset).next()
     }
 
     /// Takes a run out whose records are somewhere else from now on; false when it is gone.
-    pub(super) fn unrest(&mut self, run: &Run) -> bool {
-        let was_there = self.held.remove_runs(|old| (old.base, old.file) == (run.base, run.file));
-        if was_there {
-            let visible = run.bytes_from(self.row.first);
-            self.bytes = self.bytes.saturating_sub(run.bytes.into());
+    pub(super) fn remove_extent(&mut self, extent: &Extent) -> bool {
+        let existed =
+            self.index.remove_extents(|old| (old.base, old.file) == (extent.base, extent.file));
+        if existed {
+            let visible = extent.bytes_from(self.row.first);
+            self.bytes = self.bytes.saturating_sub(extent.bytes.into());
             self.visible_bytes = self.visible_bytes.saturating_sub(visible);
         }
-        was_there
+        existed
     }
 
     /// Puts a run in the place of the batches of the write-ahead log that it covers. What they
     /// counted for is now counted for by the run.
-    pub(super) fn rest(&mut self, run: Run) {
-        let batches = self.held.from(run.base).take_while(|batch| batch.base <= run.last);
-        let gone: Vec<_> = batches.map(|batch| (batch.base, batch.last)).collect();
+    pub(super) fn add_extent(&mut self, extent: Extent) {
+        let batches = self.index.from(extent.base).take_while(|batch| batch.base <= extent.last);
+        let removed: Vec<_> = batches.map(|batch| (batch.base, batch.last)).collect();
         let (mut bytes, mut visible) = (0, 0);
-        for (base, last) in gone {
+        for (base, last) in removed {
             let shown = self
-                .held
+                .index
                 .at(base)
                 .is_some_and(|batch| !batch.hidden && last >= self.row.first && !self.row.dropped);
-            if let Some((place, column)) = self.held.remove(base) {
-                bytes += place.bytes();
-                visible += if shown { place.bytes() } else { 0 };
+            if let Some((location, column)) = self.index.remove(base) {
+                bytes += location.bytes();
+                visible += if shown { location.bytes() } else { 0 };
                 self.subjects.release(&column, last - base + 1);
             }
         }
-        self.bytes = self.bytes.saturating_sub(bytes) + u64::from(run.bytes);
-        let now = run.bytes_from(self.row.first);
+        self.bytes = self.bytes.saturating_sub(bytes) + u64::from(extent.bytes);
+        let now = extent.bytes_from(self.row.first);
         self.visible_bytes = self.visible_bytes.saturating_sub(visible) + now;
-        self.held.add_run(run);
+        self.index.add_extent(extent);
     }
 
     /// After its rows were loaded: what follows from them.
     pub(super) fn loaded(&mut self) {
         let first = self.row.first;
         if let Some(extra) = &mut self.extra {
-            extra.once.sort();
-            extra.deleted.forget_below(first);
+            extra.dedup.sort();
+            extra.deleted.remove_below(first);
         }
     }
 }
 
-impl Once {
+impl DedupWindow {
     /// Takes back an id.
     pub(super) fn load(&mut self, id: u128, offset: Offset, at_ms: i64) {
         self.seen.insert(id, (offset, at_ms));
@@ -726,13 +746,17 @@ impl Once {
 }
 
 /// The place of a found batch, and what readers see of it.
-impl<P: Place> Log<P> {
-    pub(super) fn found(&self, batch: &Seen<'_, P>, hidden: &Hidden) -> Found<P> {
-        Found {
+impl<P: Location> Log<P> {
+    pub(super) fn locate(
+        &self,
+        batch: &BatchView<'_, P>,
+        hidden: &DeletedOffsets,
+    ) -> LocatedBatch<P> {
+        LocatedBatch {
             base: batch.base,
             last: batch.last,
             max_timestamp_ms: batch.max_timestamp_ms,
-            place: batch.place.clone(),
+            location: batch.location.clone(),
             subjects: self.subjects.subjects(&batch.column),
             hidden: hidden.clone(),
         }
@@ -742,41 +766,41 @@ impl<P: Place> Log<P> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::memory::image::WindowBatch;
+    use crate::memory::mutation::ProducerBatch;
 
     #[test]
     fn a_log_remembers_few_producers_while_there_are_too_many_those_that_wrote_last() {
         let mut log = Log::<Bytes>::new(LogRow::none(LogId(1)));
-        let write = |log: &mut Log<Bytes>, id: i64, base: u64, crowded| {
-            let (window, gone) = log.producer(id, crowded);
-            let batch = WindowBatch { first_sequence: 0, last_sequence: 0, base, last: base };
+        let write = |log: &mut Log<Bytes>, id: i64, base: u64, over_budget| {
+            let (window, removed) = log.producer(id, over_budget);
+            let batch = ProducerBatch { first_sequence: 0, last_sequence: 0, base, last: base };
             window.batches.push_back(batch);
-            gone.len()
+            removed.len()
         };
         for id in 0..1_000 {
             assert_eq!(write(&mut log, id, id.unsigned_abs(), false), 0);
         }
-        let gone = write(&mut log, 1_000, 1_000, true);
-        assert!(gone > 0);
+        let removed = write(&mut log, 1_000, 1_000, true);
+        assert!(removed > 0);
         for id in 1_001..1_100 {
             write(&mut log, id, id.unsigned_abs(), true);
         }
         let producers = &log.extra().producers;
-        assert!(producers.len() <= PRODUCERS_CROWDED, "{}", producers.len());
+        assert!(producers.len() <= PRODUCERS_MAX_OVER_BUDGET, "{}", producers.len());
         assert!((1_090..1_100).all(|id| producers.contains_key(&id)));
     }
 
     #[test]
     fn more_ids_go_than_come_while_there_are_too_many_the_oldest_first() {
-        let mut once = Once::default();
+        let mut dedup = DedupWindow::default();
         for id in 0..5_000 {
-            assert!(once.push((id, 0), 0, 1_000, false).is_empty());
+            assert!(dedup.push((id, 0), 0, 1_000, false).is_empty());
         }
         for id in 5_000..6_000 {
-            assert_eq!(once.push((id, 0), 1, 1_000, true).len(), 2);
+            assert_eq!(dedup.push((id, 0), 1, 1_000, true).len(), 2);
         }
-        assert_eq!(once.seen.len(), 4_000);
-        assert!(!once.seen.contains_key(&1_999) && once.seen.contains_key(&2_000));
+        assert_eq!(dedup.seen.len(), 4_000);
+        assert!(!dedup.seen.contains_key(&1_999) && dedup.seen.contains_key(&2_000));
     }
 
     #[test]

@@ -8,11 +8,11 @@ use std::ops::Range;
 use std::sync::{PoisonError, RwLock, RwLockReadGuard};
 
 use bytes::Bytes;
-use model::filter::{Filter, Reach};
+use model::filter::{Filter, WildcardScope};
 use model::subject::Subject;
 
-use super::log::{Found, Hidden, Log, Run};
-use super::state::{Place, State};
+use super::log::{DeletedOffsets, Extent, LocatedBatch, Log};
+use super::state::{Location, State};
 use super::subjects::Column;
 use crate::{Bounds, LogId, Offset, ReadError, ReadLimits, StoredBatch, SubjectSpan, batch};
 
@@ -23,27 +23,27 @@ const ATTEMPTS: usize = 20;
 
 /// Why something could not be had.
 #[derive(Debug)]
-pub enum Miss {
+pub enum FetchError {
     /// It is somewhere else now: look again.
     Moved,
     /// It cannot be read.
     Failed(ReadError),
 }
 
-impl From<ReadError> for Miss {
+impl From<ReadError> for FetchError {
     fn from(error: ReadError) -> Self {
         Self::Failed(error)
     }
 }
 
 /// Where batches are read from.
-pub trait Source<P> {
+pub trait BatchSource<P> {
     /// The bytes of a batch in the index.
     ///
     /// # Errors
     ///
     /// [`Miss`].
-    fn fetch(&self, log: LogId, found: &Found<P>) -> Result<Bytes, Miss>;
+    fn fetch(&self, log: LogId, found: &LocatedBatch<P>) -> Result<Bytes, FetchError>;
 
     /// Batches of a run from the one that holds `from` or follows it, as they were stored, about
     /// `max_bytes` of them and at least one; none behind the last.
@@ -51,7 +51,12 @@ pub trait Source<P> {
     /// # Errors
     ///
     /// [`Miss`].
-    fn read(&self, run: &Run, from: Offset, max_bytes: usize) -> Result<Vec<StoredBatch>, Miss>;
+    fn read(
+        &self,
+        extent: &Extent,
+        from: Offset,
+        max_bytes: usize,
+    ) -> Result<Vec<StoredBatch>, FetchError>;
 
     /// The first shown record of a run at or behind `from` that matches.
     ///
@@ -60,11 +65,11 @@ pub trait Source<P> {
     /// [`Miss`].
     fn next(
         &self,
-        run: &Run,
+        extent: &Extent,
         filter: &Filter,
         from: Offset,
-        hidden: &Hidden,
-    ) -> Result<Option<Offset>, Miss>;
+        hidden: &DeletedOffsets,
+    ) -> Result<Option<Offset>, FetchError>;
 
     /// The last shown record of a run below `before` that matches.
     ///
@@ -73,26 +78,35 @@ pub trait Source<P> {
     /// [`Miss`].
     fn last(
         &self,
-        run: &Run,
+        extent: &Extent,
         filter: &Filter,
         before: Offset,
-        hidden: &Hidden,
-    ) -> Result<Option<Offset>, Miss>;
+        hidden: &DeletedOffsets,
+    ) -> Result<Option<Offset>, FetchError>;
 
     /// The shown records of a run in a range that match, at most `limit`.
     ///
     /// # Errors
     ///
     /// [`Miss`].
-    fn offsets(&self, run: &Run, search: &Search<'_>, hidden: &Hidden)
-    -> Result<Vec<Offset>, Miss>;
+    fn offsets(
+        &self,
+        extent: &Extent,
+        search: &Search<'_>,
+        hidden: &DeletedOffsets,
+    ) -> Result<Vec<Offset>, FetchError>;
 
     /// How many they are.
     ///
     /// # Errors
     ///
     /// [`Miss`].
-    fn count(&self, run: &Run, search: &Search<'_>, hidden: &Hidden) -> Result<u64, Miss>;
+    fn count(
+        &self,
+        extent: &Extent,
+        search: &Search<'_>,
+        hidden: &DeletedOffsets,
+    ) -> Result<u64, FetchError>;
 
     /// The first batch of a run from `from` on that has a record at or after a time.
     ///
@@ -101,17 +115,17 @@ pub trait Source<P> {
     /// [`Miss`].
     fn at_or_after(
         &self,
-        run: &Run,
+        extent: &Extent,
         from: Offset,
         timestamp_ms: i64,
-    ) -> Result<Option<StoredBatch>, Miss>;
+    ) -> Result<Option<StoredBatch>, FetchError>;
 
     /// A lower bound of the first record of a run that was appended at or after this time.
     ///
     /// # Errors
     ///
     /// [`Miss`].
-    fn appended_since(&self, run: &Run, clock_ms: i64) -> Result<Offset, Miss>;
+    fn appended_since(&self, extent: &Extent, clock_ms: i64) -> Result<Offset, FetchError>;
 }
 
 /// Which records are asked for.
@@ -135,32 +149,32 @@ pub struct Query<'a, P, S> {
 }
 
 /// What comes next on the way through a log.
-enum Stretch<T> {
+enum LogPart<T> {
     /// A run, to be looked at without the lock.
-    Run(Run, Hidden),
+    Extent(Extent, DeletedOffsets),
     /// The rest of it, from the index.
-    Rest(T),
+    Wal(T),
 }
 
-impl<P: Place, S: Source<P>> Query<'_, P, S> {
+impl<P: Location, S: BatchSource<P>> Query<'_, P, S> {
     fn state(&self) -> RwLockReadGuard<'_, State<P>> {
         self.state.read().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The next run from `from` on, or what `rest` says about the index.
-    fn stretch<T>(
+    fn next_part<T>(
         &self,
         log: LogId,
         from: Offset,
-        rest: impl FnOnce(&Log<P>, &Hidden) -> T,
-    ) -> Result<Stretch<T>, ReadError> {
+        rest: impl FnOnce(&Log<P>, &DeletedOffsets) -> T,
+    ) -> Result<LogPart<T>, ReadError> {
         let state = self.state();
         let log = state.existing(log).ok_or(ReadError::NoLog)?;
         let hidden = log.hidden(false);
         let from = from.max(log.row.first);
-        Ok(match log.run_from(from) {
-            Some(run) => Stretch::Run(run, hidden),
-            None => Stretch::Rest(rest(log, &hidden)),
+        Ok(match log.extent_from(from) {
+            Some(extent) => LogPart::Extent(extent, hidden),
+            None => LogPart::Wal(rest(log, &hidden)),
         })
     }
 
@@ -179,20 +193,21 @@ impl<P: Place, S: Source<P>> Query<'_, P, S> {
         let mut at = from;
         let mut attempts = 0;
         loop {
-            let stretch = self.state().readable(log, at, from, &page)?;
-            let told = match &stretch {
-                Stretch::Run(run, hidden) => self
-                    .source
-                    .read(run, at, page.room())
-                    .and_then(|batches| page.take_run(batches, hidden, &mut at, run.last)),
-                Stretch::Rest(found) => page.take_found(self.source, log, found, &mut at),
+            let log_part = self.state().readable(log, at, from, &page)?;
+            let result = match &log_part {
+                LogPart::Extent(extent, hidden) => {
+                    self.source.read(extent, at, page.remaining_bytes()).and_then(|batches| {
+                        page.add_extent_batches(batches, hidden, &mut at, extent.last)
+                    })
+                }
+                LogPart::Wal(found) => page.add_wal_batches(self.source, log, found, &mut at),
             };
-            match told {
-                Err(Miss::Moved) if attempts < ATTEMPTS => attempts += 1,
-                Err(miss) => return Err(failed(miss)),
+            match result {
+                Err(FetchError::Moved) if attempts < ATTEMPTS => attempts += 1,
+                Err(error) => return Err(failed(error)),
                 Ok(()) if page.is_full() => return Ok(page.batches),
                 Ok(()) => {
-                    if let Stretch::Rest(_) = stretch {
+                    if let LogPart::Wal(_) = log_part {
                         return Ok(page.batches);
                     }
                 }
@@ -214,8 +229,8 @@ impl<P: Place, S: Source<P>> Query<'_, P, S> {
         let mut from = {
             let state = self.state();
             let Some(found) = state.existing(log) else { return Ok(None) };
-            if found.runs().next().is_none() {
-                return Ok(found.next_fresh(filter, from));
+            if found.extents().next().is_none() {
+                return Ok(found.next_in_wal(filter, from));
             }
             let candidates = found.subjects.candidates(filter, from.max(found.row.first));
             if candidates.is_empty() {
@@ -225,16 +240,16 @@ impl<P: Place, S: Source<P>> Query<'_, P, S> {
         };
         let mut attempts = 0;
         loop {
-            let stretch = self.stretch(log, from, |log, _| log.next_fresh(filter, from));
-            match stretch {
+            let log_part = self.next_part(log, from, |log, _| log.next_in_wal(filter, from));
+            match log_part {
                 Err(_) => return Ok(None),
-                Ok(Stretch::Rest(found)) => return Ok(found),
-                Ok(Stretch::Run(run, hidden)) => {
-                    match self.source.next(&run, filter, from, &hidden) {
+                Ok(LogPart::Wal(found)) => return Ok(found),
+                Ok(LogPart::Extent(extent, hidden)) => {
+                    match self.source.next(&extent, filter, from, &hidden) {
                         Ok(Some(found)) => return Ok(Some(found)),
-                        Ok(None) => from = run.last + 1,
-                        Err(Miss::Moved) if attempts < ATTEMPTS => attempts += 1,
-                        Err(miss) => return Err(failed(miss)),
+                        Ok(None) => from = extent.last + 1,
+                        Err(FetchError::Moved) if attempts < ATTEMPTS => attempts += 1,
+                        Err(error) => return Err(failed(error)),
                     }
                 }
             }
@@ -268,23 +283,24 @@ impl<P: Place, S: Source<P>> Query<'_, P, S> {
         let mut before = before;
         let mut attempts = 0;
         loop {
-            let (run, hidden) = {
+            let (extent, hidden) = {
                 let state = self.state();
                 let Some(found) = state.existing(log) else { return Ok(None) };
                 let hidden = found.hidden(false);
-                if let Some(last) = found.last_fresh(filter, before, &hidden) {
+                if let Some(last) = found.last_in_wal(filter, before, &hidden) {
                     return Ok(Some(last));
                 }
-                match found.held.run_below(before).filter(|run| run.last >= hidden.first) {
-                    Some(run) => (run, hidden),
+                match found.index.extent_below(before).filter(|extent| extent.last >= hidden.first)
+                {
+                    Some(extent) => (extent, hidden),
                     None => return Ok(None),
                 }
             };
-            match self.source.last(&run, filter, before, &hidden) {
+            match self.source.last(&extent, filter, before, &hidden) {
                 Ok(Some(found)) => return Ok(Some(found)),
-                Ok(None) => before = run.base,
-                Err(Miss::Moved) if attempts < ATTEMPTS => attempts += 1,
-                Err(miss) => return Err(failed(miss)),
+                Ok(None) => before = extent.base,
+                Err(FetchError::Moved) if attempts < ATTEMPTS => attempts += 1,
+                Err(error) => return Err(failed(error)),
             }
         }
     }
@@ -360,12 +376,12 @@ impl<P: Place, S: Source<P>> Query<'_, P, S> {
     pub fn offsets(&self, log: LogId, search: &Search<'_>) -> Result<Vec<Offset>, ReadError> {
         let mut all = Vec::new();
         let mut left = search.clone();
-        self.walk(log, search.range.start, |stretch| {
+        self.walk(log, search.range.start, |log_part| {
             left.limit = search.limit.saturating_sub(all.len());
-            let found = match stretch {
-                Stretch::Run(run, hidden) => self.source.offsets(&run, &left, &hidden)?,
-                Stretch::Rest(log) => {
-                    let found = log.shown_fresh(&left.range, &log.hidden(false));
+            let found = match log_part {
+                LogPart::Extent(extent, hidden) => self.source.offsets(&extent, &left, &hidden)?,
+                LogPart::Wal(log) => {
+                    let found = log.visible_in_wal(&left.range, &log.hidden(false));
                     let matching = found.filter(|(_, slot)| log.matches(left.filter, *slot));
                     matching.map(|(at, _)| at).take(left.limit).collect()
                 }
@@ -382,18 +398,18 @@ impl<P: Place, S: Source<P>> Query<'_, P, S> {
     ///
     /// [`ReadError`].
     pub fn count(&self, log: LogId, search: &Search<'_>) -> Result<u64, ReadError> {
-        if *search.filter == Filter::everything(Reach::All) {
+        if *search.filter == Filter::everything(WildcardScope::All) {
             let state = self.state();
             let log = state.existing(log).ok_or(ReadError::NoLog)?;
             let range = search.range.start.max(log.row.first)..search.range.end;
             return Ok(if range.is_empty() { 0 } else { log.live_in(&range) });
         }
         let mut count = 0;
-        self.walk(log, search.range.start, |stretch| {
-            count += match stretch {
-                Stretch::Run(run, hidden) => self.source.count(&run, search, &hidden)?,
-                Stretch::Rest(log) => {
-                    let found = log.shown_fresh(&search.range, &log.hidden(false));
+        self.walk(log, search.range.start, |log_part| {
+            count += match log_part {
+                LogPart::Extent(extent, hidden) => self.source.count(&extent, search, &hidden)?,
+                LogPart::Wal(log) => {
+                    let found = log.visible_in_wal(&search.range, &log.hidden(false));
                     found.filter(|(_, slot)| log.matches(search.filter, *slot)).count() as u64
                 }
             };
@@ -407,26 +423,26 @@ impl<P: Place, S: Source<P>> Query<'_, P, S> {
         &self,
         log: LogId,
         from: Offset,
-        mut look: impl FnMut(Stretch<&Log<P>>) -> Result<bool, Miss>,
+        mut visit: impl FnMut(LogPart<&Log<P>>) -> Result<bool, FetchError>,
     ) -> Result<(), ReadError> {
         let mut from = from;
         let mut attempts = 0;
         loop {
-            let (run, hidden) = {
+            let (extent, hidden) = {
                 let state = self.state();
                 let found = state.existing(log).ok_or(ReadError::NoLog)?;
-                match found.run_from(from.max(found.row.first)) {
-                    Some(run) => (run, found.hidden(false)),
-                    None => return look(Stretch::Rest(found)).map(|_| ()).map_err(failed),
+                match found.extent_from(from.max(found.row.first)) {
+                    Some(extent) => (extent, found.hidden(false)),
+                    None => return visit(LogPart::Wal(found)).map(|_| ()).map_err(failed),
                 }
             };
             // A run is looked at from its base or from where the one before it ended.
-            let part = Run { base: run.base.max(from), ..run };
-            match look(Stretch::Run(part, hidden)) {
-                Ok(true) => from = run.last + 1,
+            let part = Extent { base: extent.base.max(from), ..extent };
+            match visit(LogPart::Extent(part, hidden)) {
+                Ok(true) => from = extent.last + 1,
                 Ok(false) => return Ok(()),
-                Err(Miss::Moved) if attempts < ATTEMPTS => attempts += 1,
-                Err(miss) => return Err(failed(miss)),
+                Err(FetchError::Moved) if attempts < ATTEMPTS => attempts += 1,
+                Err(error) => return Err(failed(error)),
             }
         }
     }
@@ -441,26 +457,26 @@ impl<P: Place, S: Source<P>> Query<'_, P, S> {
         let mut from = 0;
         let mut attempts = 0;
         loop {
-            let stretch =
-                self.stretch(log, from, |log, hidden| log.at_or_after(from, timestamp_ms, hidden))?;
-            let (found, hidden, behind) = match stretch {
-                Stretch::Rest(None) => return Ok(None),
-                Stretch::Rest(Some(found)) => {
+            let log_part = self
+                .next_part(log, from, |log, hidden| log.at_or_after(from, timestamp_ms, hidden))?;
+            let (found, hidden, part_last) = match log_part {
+                LogPart::Wal(None) => return Ok(None),
+                LogPart::Wal(Some(found)) => {
                     let bytes = self.source.fetch(log, &found);
-                    let told = (found.base, found.last, found.max_timestamp_ms);
-                    (bytes.map(|bytes| Some((told, bytes))), found.hidden, found.last)
+                    let result = (found.base, found.last, found.max_timestamp_ms);
+                    (bytes.map(|bytes| Some((result, bytes))), found.hidden, found.last)
                 }
-                Stretch::Run(run, hidden) => {
+                LogPart::Extent(extent, hidden) => {
                     let at = from.max(hidden.first);
-                    let found = self.source.at_or_after(&run, at, timestamp_ms);
+                    let found = self.source.at_or_after(&extent, at, timestamp_ms);
                     let found = found.map(|found| {
                         found.map(|b| ((b.base, b.last, b.max_timestamp_ms), b.bytes))
                     });
-                    (found, hidden, run.last)
+                    (found, hidden, extent.last)
                 }
             };
             match found {
-                Ok(None) => from = behind + 1,
+                Ok(None) => from = part_last + 1,
                 Ok(Some(((base, last, max_timestamp_ms), bytes))) => {
                     let Ok(records) = batch::records(&bytes) else {
                         return Ok(Some((base.max(hidden.first), max_timestamp_ms)));
@@ -471,8 +487,8 @@ impl<P: Place, S: Source<P>> Query<'_, P, S> {
                     }
                     from = last + 1;
                 }
-                Err(Miss::Moved) if attempts < ATTEMPTS => attempts += 1,
-                Err(miss) => return Err(failed(miss)),
+                Err(FetchError::Moved) if attempts < ATTEMPTS => attempts += 1,
+                Err(error) => return Err(failed(error)),
             }
         }
     }
@@ -484,32 +500,32 @@ impl<P: Place, S: Source<P>> Query<'_, P, S> {
     /// [`ReadError`].
     pub fn appended_since(&self, log: LogId, clock_ms: i64) -> Result<Offset, ReadError> {
         for _ in 0..ATTEMPTS {
-            let run = {
+            let extent = {
                 let state = self.state();
                 let log = state.existing(log).ok_or(ReadError::NoLog)?;
-                match log.runs().find(|run| run.appended_ms >= clock_ms) {
-                    Some(run) => run,
+                match log.extents().find(|extent| extent.appended_ms >= clock_ms) {
+                    Some(extent) => extent,
                     None => {
-                        let mut fresh = log.held.from(0);
-                        let found = fresh.find(|batch| batch.appended_ms >= clock_ms);
+                        let mut wal = log.index.from(0);
+                        let found = wal.find(|batch| batch.appended_ms >= clock_ms);
                         return Ok(found.map_or(log.row.next, |batch| batch.base));
                     }
                 }
             };
-            match self.source.appended_since(&run, clock_ms) {
+            match self.source.appended_since(&extent, clock_ms) {
                 Ok(found) => return Ok(found),
-                Err(Miss::Moved) => {}
-                Err(miss) => return Err(failed(miss)),
+                Err(FetchError::Moved) => {}
+                Err(error) => return Err(failed(error)),
             }
         }
-        Err(failed(Miss::Moved))
+        Err(failed(FetchError::Moved))
     }
 }
 
-fn failed(miss: Miss) -> ReadError {
-    match miss {
-        Miss::Failed(error) => error,
-        Miss::Moved => ReadError::Unreadable("the records are being moved".into()),
+fn failed(error: FetchError) -> ReadError {
+    match error {
+        FetchError::Failed(error) => error,
+        FetchError::Moved => ReadError::Unreadable("the records are being moved".into()),
     }
 }
 
@@ -521,7 +537,7 @@ struct Page {
 }
 
 impl Page {
-    fn room(&self) -> usize {
+    fn remaining_bytes(&self) -> usize {
         self.limits.max_bytes.saturating_sub(self.bytes)
     }
 
@@ -529,17 +545,17 @@ impl Page {
         !self.batches.is_empty() && self.bytes >= self.limits.max_bytes
     }
 
-    fn take_run(
+    fn add_extent_batches(
         &mut self,
         batches: Vec<StoredBatch>,
-        hidden: &Hidden,
+        hidden: &DeletedOffsets,
         at: &mut Offset,
         last: Offset,
-    ) -> Result<(), Miss> {
+    ) -> Result<(), FetchError> {
         if batches.is_empty() {
             *at = last + 1;
         }
-        let deleted = if self.limits.held { &Hidden::default() } else { hidden };
+        let deleted = if self.limits.include_pinned { &DeletedOffsets::default() } else { hidden };
         for batch in batches {
             let bytes = batch.bytes.len();
             if !self.batches.is_empty() && self.bytes + bytes > self.limits.max_bytes {
@@ -547,7 +563,7 @@ impl Page {
                 return Ok(());
             }
             *at = batch.last + 1;
-            if let Some(batch) = present(batch, deleted)? {
+            if let Some(batch) = without_deleted(batch, deleted)? {
                 self.bytes += bytes;
                 self.batches.push(batch);
             }
@@ -555,13 +571,13 @@ impl Page {
         Ok(())
     }
 
-    fn take_found<P: Place>(
+    fn add_wal_batches<P: Location>(
         &mut self,
-        source: &impl Source<P>,
+        source: &impl BatchSource<P>,
         log: LogId,
-        found: &[Found<P>],
+        found: &[LocatedBatch<P>],
         at: &mut Offset,
-    ) -> Result<(), Miss> {
+    ) -> Result<(), FetchError> {
         let from = *at;
         for found in found.iter().filter(|found| found.last >= from) {
             let bytes = source.fetch(log, found)?;
@@ -574,14 +590,17 @@ impl Page {
                 bytes,
                 subjects: found.subjects.clone(),
             };
-            self.batches.extend(present(batch, &found.hidden)?);
+            self.batches.extend(without_deleted(batch, &found.hidden)?);
         }
         Ok(())
     }
 }
 
 /// A batch without the records that must not be shown; `None` when no record is left.
-fn present(batch: StoredBatch, hidden: &Hidden) -> Result<Option<StoredBatch>, ReadError> {
+fn without_deleted(
+    batch: StoredBatch,
+    hidden: &DeletedOffsets,
+) -> Result<Option<StoredBatch>, ReadError> {
     if !hidden.any_deleted(batch.base, batch.last) {
         return Ok(Some(batch));
     }
@@ -590,7 +609,7 @@ fn present(batch: StoredBatch, hidden: &Hidden) -> Result<Option<StoredBatch>, R
     Ok(left.map(|bytes| StoredBatch { bytes, ..batch }))
 }
 
-impl<P: Place> State<P> {
+impl<P: Location> State<P> {
     /// The next stretch of a read that began at `start` and has come to `at`.
     fn readable(
         &self,
@@ -598,32 +617,32 @@ impl<P: Place> State<P> {
         at: Offset,
         start: Offset,
         page: &Page,
-    ) -> Result<Stretch<Vec<Found<P>>>, ReadError> {
-        let held = page.limits.held;
-        let log = self.logs.get(log).filter(|log| log.exists() || held);
+    ) -> Result<LogPart<Vec<LocatedBatch<P>>>, ReadError> {
+        let include_pinned = page.limits.include_pinned;
+        let log = self.logs.get(log).filter(|log| log.exists() || include_pinned);
         let log = log.ok_or(ReadError::NoLog)?;
-        if start > log.row.next || (start < log.row.first && !held) {
+        if start > log.row.next || (start < log.row.first && !include_pinned) {
             let Bounds { first, end, .. } = log.bounds();
             return Err(ReadError::OutOfRange { first, end });
         }
-        let hidden = log.hidden(held);
-        if let Some(run) = log.run_from(at) {
-            return Ok(Stretch::Run(run, hidden));
+        let hidden = log.hidden(include_pinned);
+        if let Some(extent) = log.extent_from(at) {
+            return Ok(LogPart::Extent(extent, hidden));
         }
         let mut found = Vec::new();
         let mut bytes = 0;
-        for batch in log.held.from(at) {
-            if !held && batch.hidden {
+        for batch in log.index.from(at) {
+            if !include_pinned && batch.hidden {
                 continue;
             }
-            bytes += usize::try_from(batch.place.bytes()).unwrap_or(usize::MAX);
+            bytes += usize::try_from(batch.location.bytes()).unwrap_or(usize::MAX);
             let any = !found.is_empty() || !page.batches.is_empty();
-            if any && bytes > page.room() {
+            if any && bytes > page.remaining_bytes() {
                 break;
             }
-            found.push(log.found(&batch, &hidden));
+            found.push(log.locate(&batch, &hidden));
         }
-        Ok(Stretch::Rest(found))
+        Ok(LogPart::Wal(found))
     }
 }
 
@@ -634,21 +653,21 @@ enum LastKnown {
     Below(Offset),
 }
 
-impl<P: Place> Log<P> {
+impl<P: Location> Log<P> {
     fn matches(&self, filter: &Filter, slot: u32) -> bool {
         self.subjects.get(slot).is_some_and(|slot| filter.matches(&slot.subject))
     }
 
     /// Shown records in the index with their slots.
-    fn shown_fresh<'a>(
+    fn visible_in_wal<'a>(
         &'a self,
         range: &Range<Offset>,
-        hidden: &Hidden,
+        hidden: &DeletedOffsets,
     ) -> impl Iterator<Item = (Offset, u32)> + use<'a, P> {
         let from = range.start.max(self.row.first);
         let end = range.end;
         let hidden = hidden.clone();
-        let batches = self.held.from(from).take_while(move |batch| batch.base < end);
+        let batches = self.index.from(from).take_while(move |batch| batch.base < end);
         batches.flat_map(move |batch| {
             let last = batch.last.min(end - 1);
             let hidden = hidden.clone();
@@ -659,11 +678,11 @@ impl<P: Place> Log<P> {
     }
 
     /// The first shown record in the index that matches.
-    fn next_fresh(&self, filter: &Filter, from: Offset) -> Option<Offset> {
+    fn next_in_wal(&self, filter: &Filter, from: Offset) -> Option<Offset> {
         let hidden = self.hidden(false);
         let mut from = from.max(self.row.first);
         if !filter.is_literal() {
-            let near = self.shown_fresh(&(from..Offset::MAX), &hidden);
+            let near = self.visible_in_wal(&(from..Offset::MAX), &hidden);
             let near: Vec<_> = near.take(NEAR_RECORDS).collect();
             // Neighbours often have the same subject.
             let mut matched = None;
@@ -683,13 +702,18 @@ impl<P: Place> Log<P> {
         if candidates.is_empty() {
             return None;
         }
-        let mut shown = self.shown_fresh(&(from.max(candidates.nearest)..Offset::MAX), &hidden);
+        let mut shown = self.visible_in_wal(&(from.max(candidates.nearest)..Offset::MAX), &hidden);
         shown.find(|(_, slot)| candidates.contains(*slot)).map(|(offset, _)| offset)
     }
 
     /// The last shown record in the index below `before` that matches.
-    fn last_fresh(&self, filter: &Filter, before: Offset, hidden: &Hidden) -> Option<Offset> {
-        for batch in self.held.below(before).rev() {
+    fn last_in_wal(
+        &self,
+        filter: &Filter,
+        before: Offset,
+        hidden: &DeletedOffsets,
+    ) -> Option<Offset> {
+        for batch in self.index.below(before).rev() {
             if batch.last < hidden.first {
                 break;
             }
@@ -713,7 +737,7 @@ impl<P: Place> Log<P> {
         let hidden = self.hidden(false);
         // The highest that is shown, and the highest that only might be.
         let (mut shown, mut unsure) = (None, None);
-        let mut look = |last: Option<Offset>| {
+        let mut visit = |last: Option<Offset>| {
             let Some(last) = last.filter(|last| *last >= hidden.first) else { return };
             if hidden.is_deleted(last) {
                 unsure = unsure.max(Some(last));
@@ -724,10 +748,10 @@ impl<P: Place> Log<P> {
         match filter.as_literal() {
             Some(subject) => {
                 let slot = self.subjects.find(&subject).and_then(|slot| self.subjects.get(slot));
-                look(slot.and_then(|slot| slot.last));
+                visit(slot.and_then(|slot| slot.last));
             }
             None => {
-                self.subjects.matching(filter, None).for_each(|(_, slot)| look(slot.last));
+                self.subjects.matching(filter, None).for_each(|(_, slot)| visit(slot.last));
             }
         }
         match unsure {
@@ -736,10 +760,15 @@ impl<P: Place> Log<P> {
         }
     }
 
-    fn at_or_after(&self, from: Offset, timestamp_ms: i64, hidden: &Hidden) -> Option<Found<P>> {
-        let mut batches = self.held.from(from.max(self.row.first));
+    fn at_or_after(
+        &self,
+        from: Offset,
+        timestamp_ms: i64,
+        hidden: &DeletedOffsets,
+    ) -> Option<LocatedBatch<P>> {
+        let mut batches = self.index.from(from.max(self.row.first));
         let batch =
             batches.find(|batch| batch.max_timestamp_ms >= timestamp_ms && !batch.hidden)?;
-        Some(self.found(&batch, hidden))
+        Some(self.locate(&batch, hidden))
     }
 }

@@ -14,33 +14,34 @@ use bytes::Bytes;
 use hashbrown::{HashMap, HashSet};
 use model::subject::Subject;
 
-use super::image::{BatchImage, Image, LogRow, Target, Window};
-pub use super::log::{Found, Hidden, Ref, Run};
-use super::log::{Known, Log, Reader};
-use super::logs::Logs;
-use super::marked::block_of;
-use super::rows::refs_block;
-pub use super::rows::{LogValue, RowKey, RowValue};
-use super::weight::{Weight, adjust};
+use super::checkpoint_rows::refs_block;
+pub use super::checkpoint_rows::{LogValue, RowKey, RowValue};
+pub use super::log::{DeletedOffsets, Extent, LocatedBatch, StoredRef};
+use super::log::{Log, Reader, RowStatus};
+use super::log_table::LogTable;
+use super::memory_usage::{MemoryUsage, adjust};
+use super::mutation::{BatchMeta, BatchRef, LogRow, Mutation, ProducerState};
+use super::offset_set::block_of;
 use crate::{
-    Bounds, CursorState, LogId, Mode, Offset, Policy, Reference, Released, WhenFull, ranges,
+    Bounds, CursorState, DiscardPolicy, LogId, Offset, RefState, Reference, RetentionPolicy,
+    WriteMode, ranges,
 };
 
 /// Windows of producers over all logs, beyond which each log keeps only few more.
 const PRODUCERS_MAX: u64 = 250_000;
 /// The same for ids of messages.
-const ONCE_MAX: u64 = 4 << 20;
+const DEDUP_IDS_MAX: u64 = 4 << 20;
 
 /// Where the bytes of a batch are.
-pub trait Place: Clone + Debug + Send + Sync {
+pub trait Location: Clone + Debug + Send + Sync {
     /// Which unit of reclaiming they are in; 0 where there is none.
-    fn home(&self) -> u32;
+    fn segment_id(&self) -> u32;
     /// How many they are.
     fn bytes(&self) -> u64;
 }
 
-impl Place for Bytes {
-    fn home(&self) -> u32 {
+impl Location for Bytes {
+    fn segment_id(&self) -> u32 {
         0
     }
 
@@ -52,14 +53,14 @@ impl Place for Bytes {
 /// See the module's text.
 #[derive(Debug)]
 pub struct State<P> {
-    pub(super) logs: Logs<P>,
+    pub(super) logs: LogTable<P>,
     pub(super) tables: BTreeMap<Box<str>, BTreeMap<Bytes, Row>>,
     /// Rows of tables while they are loaded: they come in order, and a map of all of them at once
     /// costs less than one insertion after the other.
     loading: BTreeMap<Box<str>, Vec<(Bytes, Row)>>,
     pub(super) cursors: BTreeMap<(Bytes, LogId), CursorState>,
     /// Batches by home: what was put there, gone or not.
-    homes: BTreeMap<u32, Vec<(LogId, Offset)>>,
+    segments: BTreeMap<u32, Vec<(LogId, Offset)>>,
     /// Runs in each resting file.
     files: HashMap<u64, u32>,
     /// Resting files without a run.
@@ -67,11 +68,11 @@ pub struct State<P> {
     /// Resting files of which something may have died.
     touched_files: HashSet<u64>,
     pub(super) dirty: Dirty,
-    pub(super) weight: Weight,
+    pub(super) usage: MemoryUsage,
     /// The group that was applied last.
     applied: u64,
     /// The rows that were loaded know all up to this group.
-    known: u64,
+    checkpoint_lsn: u64,
 }
 
 /// A row of a table.
@@ -120,7 +121,7 @@ impl Dirty {
 
 /// A batch that is to rest.
 #[derive(Clone, Debug)]
-pub struct Resting<P> {
+pub struct FlushCandidate<P> {
     /// Offset of the first record.
     pub base: Offset,
     /// Offset of the last record.
@@ -130,39 +131,39 @@ pub struct Resting<P> {
     /// Engine clock when it was appended.
     pub appended_ms: i64,
     /// Where it is.
-    pub place: P,
+    pub location: P,
     /// The subjects of its records.
     pub subjects: crate::Subjects,
 }
 
-impl<P: Place> Default for State<P> {
+impl<P: Location> Default for State<P> {
     fn default() -> Self {
         Self::new()
     }
 }
 
-impl<P: Place> State<P> {
+impl<P: Location> State<P> {
     /// An empty state.
     pub fn new() -> Self {
         Self {
-            logs: Logs::new(),
+            logs: LogTable::new(),
             tables: BTreeMap::new(),
             loading: BTreeMap::new(),
             cursors: BTreeMap::new(),
-            homes: BTreeMap::new(),
+            segments: BTreeMap::new(),
             files: HashMap::new(),
             dead_files: Vec::new(),
             touched_files: HashSet::new(),
             dirty: Dirty::default(),
-            weight: Weight::default(),
+            usage: MemoryUsage::default(),
             applied: 0,
-            known: 0,
+            checkpoint_lsn: 0,
         }
     }
 
     /// The rows are loaded; they know all effects up to the group `known`.
     pub fn loaded(&mut self, known: u64) {
-        self.known = known;
+        self.checkpoint_lsn = known;
         self.applied = known;
         for log in self.logs.iter_mut() {
             log.loaded();
@@ -183,121 +184,121 @@ impl<P: Place> State<P> {
     }
 
     /// Whether the effects of this group are known from rows.
-    pub fn knows(&self, lsn: u64) -> bool {
-        lsn <= self.known
+    pub fn is_checkpointed(&self, lsn: u64) -> bool {
+        lsn <= self.checkpoint_lsn
     }
 
     /// Takes in an image other than a batch.
-    pub fn apply(&mut self, image: &Image) {
-        match image {
-            Image::Log(row) => self.apply_log(row),
-            Image::Policy { log, policy } => self.apply_policy(*log, policy),
-            Image::Batch(_) => debug_assert!(false, "a batch comes with its place"),
-            Image::Delete { log, ranges } => self.apply_delete(*log, ranges),
-            Image::Waive { log, ranges } => self.apply_waive(*log, ranges),
-            Image::Cursor { name, log, state } => self.apply_cursor(name, *log, state.as_ref()),
-            Image::Settle { queue, places } => self.apply_settle(*queue, places),
-            Image::Release { queue, states } => self.apply_release(*queue, states),
-            Image::Row { table, key, value } => self.apply_row(table, key, value.as_ref()),
-            Image::Producer { log, id, window } => {
+    pub fn apply(&mut self, meta: &Mutation) {
+        match meta {
+            Mutation::Log(row) => self.apply_log(row),
+            Mutation::SetRetention { log, policy } => self.apply_policy(*log, policy),
+            Mutation::Batch(_) => debug_assert!(false, "a batch comes with its place"),
+            Mutation::Delete { log, ranges } => self.apply_delete(*log, ranges),
+            Mutation::Unpin { log, ranges } => self.apply_unpin(*log, ranges),
+            Mutation::Cursor { name, log, state } => self.apply_cursor(name, *log, state.as_ref()),
+            Mutation::Settle { queue, queue_offsets } => self.apply_settle(*queue, queue_offsets),
+            Mutation::UpdateRefs { queue, states } => self.apply_update_refs(*queue, states),
+            Mutation::Row { table, key, value } => self.apply_row(table, key, value.as_ref()),
+            Mutation::Producer { log, id, window } => {
                 self.with_producer(*log, *id, |known| known.clone_from(window));
             }
         }
     }
 
     /// Changes the window of a producer; others may be forgotten for it.
-    fn with_producer(&mut self, id: LogId, producer: i64, change: impl FnOnce(&mut Window)) {
-        let crowded = self.weight.producers >= PRODUCERS_MAX;
+    fn with_producer(&mut self, id: LogId, producer: i64, change: impl FnOnce(&mut ProducerState)) {
+        let over_budget = self.usage.producers >= PRODUCERS_MAX;
         let log = self.log_mut(id);
         let before = log.extra().producers.len();
-        let (window, gone) = log.producer(producer, crowded);
+        let (window, removed) = log.producer(producer, over_budget);
         change(window);
         let after = log.extra().producers.len();
-        adjust(&mut self.weight.producers, before, after);
+        adjust(&mut self.usage.producers, before, after);
         self.dirty.add(RowKey::Producer(id, producer));
-        self.dirty.extend(gone.into_iter().map(|gone| RowKey::Producer(id, gone)));
+        self.dirty.extend(removed.into_iter().map(|removed| RowKey::Producer(id, removed)));
     }
 
     /// Takes in a batch whose bytes are at `place`.
-    pub fn apply_batch(&mut self, image: &BatchImage, place: P) {
-        let home = place.home();
-        let log = self.log_mut(image.log);
-        let before = log.subjects.weight();
-        let inserted = log.insert(image, place, false);
-        let slots = if inserted { log.show(image) } else { Vec::new() };
-        let after = log.subjects.weight();
-        adjust(&mut self.weight.subjects, before, after);
+    pub fn apply_batch(&mut self, meta: &BatchMeta, place: P) {
+        let segment_id = place.segment_id();
+        let log = self.log_mut(meta.log);
+        let before = log.subjects.heap_subjects();
+        let inserted = log.insert(meta, place, false);
+        let slots = if inserted { log.index_subjects(meta) } else { Vec::new() };
+        let after = log.subjects.heap_subjects();
+        adjust(&mut self.usage.subjects, before, after);
         if !inserted {
             return;
         }
-        let log = self.log_mut(image.log);
+        let log = self.log_mut(meta.log);
         let clean = !std::mem::replace(&mut log.row.dirty, true);
         let mut keys = Vec::new();
         for slot in slots {
             if let Some(slot) = log.subjects.get(slot) {
                 // A clone would leave its count of users behind for as long as the slot is there.
-                keys.push(RowKey::Subject(image.log, slot.subject.detached()));
+                keys.push(RowKey::Subject(meta.log, slot.subject.detached()));
             }
         }
-        if let Some(producer) = &image.producer {
-            self.with_producer(image.log, producer.id, |window| {
-                window.push(producer, image.base, image.last);
+        if let Some(producer) = &meta.producer {
+            self.with_producer(meta.log, producer.id, |window| {
+                window.push(producer, meta.base, meta.last);
             });
         }
         if clean {
-            self.dirty.mark_log(image.log);
+            self.dirty.mark_log(meta.log);
         }
         keys.into_iter().for_each(|key| self.dirty.mark(key));
-        for (index, id) in &image.once {
-            let crowded = self.weight.once >= ONCE_MAX;
-            let extra = self.log_mut(image.log).extra_mut();
-            let before = extra.once.seen.len();
-            let offset = image.base + u64::from(*index);
-            let window = extra.policy.once_ms;
-            let gone = extra.once.push((*id, offset), image.appended_ms, window, crowded);
-            let after = extra.once.seen.len();
-            adjust(&mut self.weight.once, before, after);
-            self.dirty.add(RowKey::Once(image.log, *id));
-            self.dirty.extend(gone.into_iter().map(|id| RowKey::Once(image.log, id)));
+        for (index, id) in &meta.dedup_ids {
+            let over_budget = self.usage.dedup_ids >= DEDUP_IDS_MAX;
+            let extra = self.log_mut(meta.log).extra_mut();
+            let before = extra.dedup.seen.len();
+            let offset = meta.base + u64::from(*index);
+            let window = extra.policy.dedup_window_ms;
+            let removed = extra.dedup.push((*id, offset), meta.appended_ms, window, over_budget);
+            let after = extra.dedup.seen.len();
+            adjust(&mut self.usage.dedup_ids, before, after);
+            self.dirty.add(RowKey::DedupId(meta.log, *id));
+            self.dirty.extend(removed.into_iter().map(|id| RowKey::DedupId(meta.log, id)));
         }
-        for targets in image.targets.chunk_by(|one, next| one.queue == next.queue) {
-            self.apply_targets(image, targets);
+        for targets in meta.targets.chunk_by(|one, next| one.queue == next.queue) {
+            self.apply_targets(meta, targets);
         }
-        self.note_home(home, image);
-        let log = self.log_mut(image.log);
-        if log.row.dropped || image.last < log.row.first {
-            self.free(image.log, (image.base, image.last + 1));
+        self.note_segment(segment_id, meta);
+        let log = self.log_mut(meta.log);
+        if log.row.dropped || meta.last < log.row.first {
+            self.free(meta.log, (meta.base, meta.last + 1));
         }
     }
 
     /// Takes in the place of a batch of a group whose effects are known from rows.
-    pub fn place_known(&mut self, image: &BatchImage, place: P) {
-        let home = place.home();
-        let Some(log) = self.logs.get_mut(image.log) else { return };
-        let before = log.subjects.weight();
-        let inserted = log.insert(image, place, true);
-        adjust(&mut self.weight.subjects, before, log.subjects.weight());
+    pub fn restore_batch_location(&mut self, meta: &BatchMeta, place: P) {
+        let segment_id = place.segment_id();
+        let Some(log) = self.logs.get_mut(meta.log) else { return };
+        let before = log.subjects.heap_subjects();
+        let inserted = log.insert(meta, place, true);
+        adjust(&mut self.usage.subjects, before, log.subjects.heap_subjects());
         if inserted {
-            self.note_home(home, image);
+            self.note_segment(segment_id, meta);
             // It may have been let go of already; then its bytes are not counted any more.
-            let Some(log) = self.logs.get_mut(image.log) else { return };
-            let (bytes, before) = (log.bytes, log.subjects.weight());
-            let _ = log.free((image.base, image.last + 1));
+            let Some(log) = self.logs.get_mut(meta.log) else { return };
+            let (bytes, before) = (log.bytes, log.subjects.heap_subjects());
+            let _ = log.free((meta.base, meta.last + 1));
             log.bytes = bytes;
-            adjust(&mut self.weight.subjects, before, log.subjects.weight());
+            adjust(&mut self.usage.subjects, before, log.subjects.heap_subjects());
         }
     }
 
-    fn note_home(&mut self, home: u32, image: &BatchImage) {
-        if home > 0 {
-            self.homes.entry(home).or_default().push((image.log, image.base));
+    fn note_segment(&mut self, segment_id: u32, meta: &BatchMeta) {
+        if segment_id > 0 {
+            self.segments.entry(segment_id).or_default().push((meta.log, meta.base));
         }
     }
 
     /// References of one queue.
-    fn apply_targets(&mut self, image: &BatchImage, targets: &[Target]) {
+    fn apply_targets(&mut self, meta: &BatchMeta, targets: &[BatchRef]) {
         let Some(id) = targets.first().map(|target| target.queue) else { return };
-        let ends = targets.iter().map(|target| target.place + 1);
+        let ends = targets.iter().map(|target| target.queue_offset + 1);
         let queue = self.log_mut(id);
         queue.row.next = ends.fold(queue.row.next, u64::max);
         let clean = !std::mem::replace(&mut queue.row.dirty, true);
@@ -311,31 +312,32 @@ impl<P: Place> State<P> {
         let mut refs = std::mem::take(&mut self.log_mut(id).extra_mut().refs);
         let before = refs.len();
         let mut block = None;
-        let log = self.logs.get_or_insert(image.log);
-        for Target { index, place, priority, .. } in targets.iter().copied() {
-            let (log_id, offset) = (image.log, image.base + u64::from(index));
-            let held = Ref { log: log_id, offset, priority, deliveries: 0, not_before_ms: 0 };
-            if refs.insert(place, held).is_some() {
+        let log = self.logs.get_or_insert(meta.log);
+        for BatchRef { index, queue_offset, priority, .. } in targets.iter().copied() {
+            let (log_id, offset) = (meta.log, meta.base + u64::from(index));
+            let reference =
+                StoredRef { log: log_id, offset, priority, deliveries: 0, not_before_ms: 0 };
+            if refs.insert(queue_offset, reference).is_some() {
                 continue;
             }
-            log.refer(offset);
-            let touched = refs_block(place);
+            log.add_ref(offset);
+            let touched = refs_block(queue_offset);
             if block.replace(touched) != Some(touched) {
                 self.dirty.add(RowKey::Refs(id, touched));
             }
         }
-        adjust(&mut self.weight.refs, before, refs.len());
+        adjust(&mut self.usage.refs, before, refs.len());
         self.log_mut(id).extra_mut().refs = refs;
     }
 
-    pub(super) fn load_ref(&mut self, queue: LogId, place: u64, held: Ref) {
+    pub(super) fn load_ref(&mut self, queue: LogId, place: u64, reference: StoredRef) {
         if !self.logs.contains(queue) {
             return;
         }
-        let new = self.log_mut(queue).extra_mut().refs.insert(place, held).is_none();
-        self.weight.refs += u64::from(new);
-        if let Some(log) = self.logs.get_mut(held.log) {
-            log.refer(held.offset);
+        let new = self.log_mut(queue).extra_mut().refs.insert(place, reference).is_none();
+        self.usage.refs += u64::from(new);
+        if let Some(log) = self.logs.get_mut(reference.log) {
+            log.add_ref(reference.offset);
         }
     }
 
@@ -365,7 +367,7 @@ impl<P: Place> State<P> {
     /// all superseded one day would remember each of them.
     fn trim(&mut self, id: LogId, first: Offset) {
         let Some(first) = self.logs.get(id).map(|log| log.first_visible(first)) else { return };
-        self.forget_deleted(id, first);
+        self.clear_deleted_rows(id, first);
         if let Some(range) = self.logs.get_mut(id).and_then(|log| log.trim(first)) {
             self.changed(id);
             self.free(id, range);
@@ -374,7 +376,7 @@ impl<P: Place> State<P> {
     }
 
     /// What was deleted below an offset is out of sight without the rows that say so.
-    fn forget_deleted(&mut self, id: LogId, below: Offset) {
+    fn clear_deleted_rows(&mut self, id: LogId, below: Offset) {
         let Some(log) = self.logs.get(id) else { return };
         let blocks = log.extra().deleted.blocks(below);
         self.dirty.extend(blocks.into_iter().map(|block| RowKey::Deleted(id, block)));
@@ -382,29 +384,29 @@ impl<P: Place> State<P> {
 
     fn sweep_subjects(&mut self, id: LogId) {
         let Some(log) = self.logs.get_mut(id) else { return };
-        let before = log.subjects.weight();
+        let before = log.subjects.heap_subjects();
         let swept = log.subjects.sweep(log.row.first);
-        adjust(&mut self.weight.subjects, before, log.subjects.weight());
-        for gone in swept {
-            self.dirty.add(RowKey::Subject(id, gone));
+        adjust(&mut self.usage.subjects, before, log.subjects.heap_subjects());
+        for removed in swept {
+            self.dirty.add(RowKey::Subject(id, removed));
         }
     }
 
-    fn apply_policy(&mut self, id: LogId, policy: &Policy) {
-        let readers = policy.until_consumed.then(|| self.readers(id).collect());
+    fn apply_policy(&mut self, id: LogId, policy: &RetentionPolicy) {
+        let readers = policy.interest_based.then(|| self.readers(id).collect());
         let log = self.log_mut(id);
         let next = log.row.next;
         let extra = log.extra_mut();
         if extra.policy.max_per_subject != policy.max_per_subject {
             extra.counted_from = next;
-            let counted = log.subjects.forget_newest();
+            let counted = log.subjects.clear_newest();
             self.dirty.extend(counted.into_iter().map(|subject| RowKey::Subject(id, subject)));
         }
         let extra = self.log_mut(id).extra_mut();
         extra.policy = policy.clone();
         extra.readers = readers.unwrap_or_default();
         self.changed(id);
-        self.consume(id, Vec::new());
+        self.expire_acked(id, Vec::new());
     }
 
     /// The log that was marked as dropped lets go of all that nobody holds.
@@ -417,28 +419,28 @@ impl<P: Place> State<P> {
                 self.apply_cursor(&name, id, None);
             }
         }
-        self.forget_deleted(id, Offset::MAX);
+        self.clear_deleted_rows(id, Offset::MAX);
         let Some(log) = self.logs.get_mut(id) else { return };
-        log.forget_floors();
-        let mut gone: Vec<_> =
+        log.clear_floors();
+        let mut removed: Vec<_> =
             log.subjects.all().map(|slot| RowKey::Subject(id, slot.subject.into_owned())).collect();
-        let places: Vec<_> = log.extra().refs.keys().copied().collect();
+        let queue_offsets: Vec<_> = log.extra().refs.keys().copied().collect();
         let producers =
             log.extra().producers.keys().map(|producer| RowKey::Producer(id, *producer));
-        gone.extend(producers);
-        gone.extend(log.extra().once.seen.keys().map(|once| RowKey::Once(id, *once)));
+        removed.extend(producers);
+        removed.extend(log.extra().dedup.seen.keys().map(|dedup| RowKey::DedupId(id, *dedup)));
         if !log.extra().producers.is_empty() {
-            adjust(&mut self.weight.producers, log.extra().producers.len(), 0);
+            adjust(&mut self.usage.producers, log.extra().producers.len(), 0);
             log.extra_mut().producers.clear();
         }
-        self.dirty.extend(gone);
-        self.apply_settle(id, &places);
+        self.dirty.extend(removed);
+        self.apply_settle(id, &queue_offsets);
         self.free(id, (0, Offset::MAX));
-        self.forget_dropped(id);
+        self.remove_if_dropped(id);
     }
 
     /// Removes a dropped log of which nothing is held any more.
-    fn forget_dropped(&mut self, id: LogId) {
+    fn remove_if_dropped(&mut self, id: LogId) {
         if let Some(log) = self.logs.get(id)
             && log.row.dropped
             && log.is_empty()
@@ -446,10 +448,10 @@ impl<P: Place> State<P> {
             self.changed(id);
             if let Some(log) = self.logs.remove(id) {
                 let extra = log.extra();
-                adjust(&mut self.weight.subjects, log.subjects.weight(), 0);
-                adjust(&mut self.weight.producers, extra.producers.len(), 0);
-                adjust(&mut self.weight.once, extra.once.seen.len(), 0);
-                adjust(&mut self.weight.refs, extra.refs.len(), 0);
+                adjust(&mut self.usage.subjects, log.subjects.heap_subjects(), 0);
+                adjust(&mut self.usage.producers, extra.producers.len(), 0);
+                adjust(&mut self.usage.dedup_ids, extra.dedup.seen.len(), 0);
+                adjust(&mut self.usage.refs, extra.refs.len(), 0);
             }
         }
     }
@@ -472,7 +474,7 @@ impl<P: Place> State<P> {
         self.trim(id, 0);
     }
 
-    fn apply_waive(&mut self, id: LogId, ranges: &[Range<Offset>]) {
+    fn apply_unpin(&mut self, id: LogId, ranges: &[Range<Offset>]) {
         let Some(log) = self.logs.get_mut(id) else { return };
         // Below the lowest floor no cursor waits in any case.
         let Some(floor) = log.floor() else { return };
@@ -480,9 +482,9 @@ impl<P: Place> State<P> {
         for range in ranges {
             let (base, end) = (range.start.max(floor), range.end.min(log.row.next));
             let Some(last) = end.checked_sub(1).filter(|last| *last >= base) else { continue };
-            touched.extend(log.waive(base, last));
+            touched.extend(log.unpin(base, last));
             let blocks = block_of(base)..=block_of(last);
-            self.dirty.extend(blocks.map(|block| RowKey::Waived(id, block)));
+            self.dirty.extend(blocks.map(|block| RowKey::Unpinned(id, block)));
         }
         touched.dedup();
         for (base, last) in touched {
@@ -491,12 +493,12 @@ impl<P: Place> State<P> {
     }
 
     /// The lowest floor has moved up: below it nothing needs to be waived.
-    fn forget_waived(&mut self, id: LogId, below: Offset) {
+    fn clear_unpinned(&mut self, id: LogId, below: Offset) {
         let Some(log) = self.logs.get_mut(id) else { return };
-        let blocks = log.extra().waived.blocks(below);
+        let blocks = log.extra().unpinned.blocks(below);
         if !blocks.is_empty() {
-            log.extra_mut().waived.forget_below(below);
-            self.dirty.extend(blocks.into_iter().map(|block| RowKey::Waived(id, block)));
+            log.extra_mut().unpinned.remove_below(below);
+            self.dirty.extend(blocks.into_iter().map(|block| RowKey::Unpinned(id, block)));
         }
     }
 
@@ -517,15 +519,15 @@ impl<P: Place> State<P> {
             return;
         }
         let log = self.log_mut(id);
-        let consumes = log.extra().policy.until_consumed;
+        let interest_based = log.extra().policy.interest_based;
         let floor = before.as_ref().map(|before| before.floor);
         let freed = log.move_floor(name, floor, state.map(|state| state.floor));
-        if consumes {
-            let new = state.map(|state| state.settled_since(before.as_ref()));
-            self.consume(id, new.unwrap_or_default());
+        if interest_based {
+            let new = state.map(|state| state.acked_since(before.as_ref()));
+            self.expire_acked(id, new.unwrap_or_default());
         }
         if let Some(range) = freed {
-            self.forget_waived(id, range.1);
+            self.clear_unpinned(id, range.1);
             self.free(id, range);
         }
     }
@@ -546,48 +548,48 @@ impl<P: Place> State<P> {
 
     /// In a log that keeps records until they are consumed: what all cursors are done with goes
     /// out of sight. `new` is what one of them has just settled.
-    fn consume(&mut self, id: LogId, new: Vec<Range<Offset>>) {
+    fn expire_acked(&mut self, id: LogId, new: Vec<Range<Offset>>) {
         let Some(log) = self.logs.get(id) else { return };
-        if !log.extra().policy.until_consumed {
+        if !log.extra().policy.interest_based {
             return;
         }
         let Some(floor) = log.floor() else { return };
         let readers = log.extra().readers.iter();
         let states = readers.filter_map(|(_, name)| self.cursors.get(&(name.clone(), id)));
-        let gone = CursorState::settled_by_all(ranges::from(&new, floor), states);
-        if !gone.is_empty() {
+        let removed = CursorState::acked_by_all(ranges::from(&new, floor), states);
+        if !removed.is_empty() {
             // A cursor that stays behind holds them no longer, either.
-            self.apply_waive(id, &gone);
-            self.apply_delete(id, &gone);
+            self.apply_unpin(id, &removed);
+            self.apply_delete(id, &removed);
         }
         let next = self.logs.get(id).map_or(0, |log| log.row.next);
         self.trim(id, floor.min(next));
     }
 
-    fn apply_settle(&mut self, queue: LogId, places: &[u64]) {
-        for place in places {
+    fn apply_settle(&mut self, queue: LogId, queue_offsets: &[u64]) {
+        for place in queue_offsets {
             let Some(log) = self.logs.get_mut(queue) else { return };
             if log.extra().refs.is_empty() {
                 return;
             }
-            let Some(held) = log.extra_mut().refs.remove(place) else { continue };
-            self.weight.refs -= 1;
+            let Some(reference) = log.extra_mut().refs.remove(place) else { continue };
+            self.usage.refs -= 1;
             self.dirty.add(RowKey::Refs(queue, refs_block(*place)));
-            let Some(log) = self.logs.get_mut(held.log) else { continue };
-            if log.unrefer(held.offset) {
-                self.free(held.log, (held.offset, held.offset + 1));
-                self.forget_dropped(held.log);
+            let Some(log) = self.logs.get_mut(reference.log) else { continue };
+            if log.remove_ref(reference.offset) {
+                self.free(reference.log, (reference.offset, reference.offset + 1));
+                self.remove_if_dropped(reference.log);
             }
         }
     }
 
-    fn apply_release(&mut self, queue: LogId, states: &[Released]) {
+    fn apply_update_refs(&mut self, queue: LogId, states: &[RefState]) {
         let Some(log) = self.logs.get_mut(queue) else { return };
         for state in states {
-            if let Some(held) = log.extra_mut().refs.get_mut(&state.place) {
-                held.deliveries = state.deliveries;
-                held.not_before_ms = state.not_before_ms;
-                self.dirty.add(RowKey::Refs(queue, refs_block(state.place)));
+            if let Some(reference) = log.extra_mut().refs.get_mut(&state.queue_offset) {
+                reference.deliveries = state.deliveries;
+                reference.not_before_ms = state.not_before_ms;
+                self.dirty.add(RowKey::Refs(queue, refs_block(state.queue_offset)));
             }
         }
     }
@@ -600,17 +602,17 @@ impl<P: Place> State<P> {
         let clean = match value {
             Some(value) => {
                 let row = Row { value: Bytes::copy_from_slice(value), dirty: true };
-                self.weight.row(key.len(), value.len());
+                self.usage.add_row(key.len(), value.len());
                 match rows.get_mut(key) {
                     Some(place) => {
-                        self.weight.no_row(key.len(), place.value.len());
+                        self.usage.remove_row(key.len(), place.value.len());
                         !std::mem::replace(place, row).dirty
                     }
                     None => rows.insert(Bytes::copy_from_slice(key), row).is_none(),
                 }
             }
             None => rows.remove(key).is_some_and(|row| {
-                self.weight.no_row(key.len(), row.value.len());
+                self.usage.remove_row(key.len(), row.value.len());
                 !row.dirty
             }),
         };
@@ -624,7 +626,7 @@ impl<P: Place> State<P> {
             self.loading.insert(table.into(), Vec::new());
         }
         if let Some(rows) = self.loading.get_mut(table) {
-            self.weight.row(key.len(), value.len());
+            self.usage.add_row(key.len(), value.len());
             rows.push((key, Row { value, dirty: false }));
         }
     }
@@ -637,34 +639,34 @@ impl<P: Place> State<P> {
     /// Lets go of what nobody needs in a range of a log.
     fn free(&mut self, id: LogId, range: (Offset, Offset)) {
         let Some(log) = self.logs.get_mut(id) else { return };
-        let touched = log.run_from(range.0).filter(|run| run.base < range.1);
-        let before = log.subjects.weight();
-        let gone = log.free(range);
-        adjust(&mut self.weight.subjects, before, log.subjects.weight());
-        if gone.is_empty() {
-            self.touched_files.extend(touched.map(|run| run.file));
+        let touched = log.extent_from(range.0).filter(|extent| extent.base < range.1);
+        let before = log.subjects.heap_subjects();
+        let removed = log.free(range);
+        adjust(&mut self.usage.subjects, before, log.subjects.heap_subjects());
+        if removed.is_empty() {
+            self.touched_files.extend(touched.map(|extent| extent.file));
             return;
         }
         self.changed(id);
-        for run in gone {
-            self.uncount_run(&run);
+        for extent in removed {
+            self.uncount_extent(&extent);
         }
     }
 
-    pub(super) fn count_run(&mut self, run: &Run) {
-        self.weight.runs += 1;
-        *self.files.entry(run.file).or_default() += 1;
+    pub(super) fn count_extent(&mut self, extent: &Extent) {
+        self.usage.extents += 1;
+        *self.files.entry(extent.file).or_default() += 1;
     }
 
-    fn uncount_run(&mut self, run: &Run) {
-        self.weight.runs -= 1;
-        self.touched_files.insert(run.file);
-        if let Some(count) = self.files.get_mut(&run.file) {
+    fn uncount_extent(&mut self, extent: &Extent) {
+        self.usage.extents -= 1;
+        self.touched_files.insert(extent.file);
+        if let Some(count) = self.files.get_mut(&extent.file) {
             *count -= 1;
             if *count == 0 {
-                self.files.remove(&run.file);
-                self.touched_files.remove(&run.file);
-                self.dead_files.push(run.file);
+                self.files.remove(&extent.file);
+                self.touched_files.remove(&extent.file);
+                self.dead_files.push(extent.file);
             }
         }
     }
@@ -677,34 +679,36 @@ impl<P: Place> State<P> {
             let Some(log) = self.logs.get_mut(*id) else { continue };
             if log.row.lease > log.row.next {
                 log.row.next = log.row.lease;
-                log.row.known = Known::Leapt;
+                log.row.status = RowStatus::OffsetGap;
                 self.changed(*id);
             }
         }
         // References and records of memory were of the run that has ended.
-        let lost =
-            |logs: &Logs<P>, id: LogId| logs.get(id).is_none_or(|log| log.row.mode == Mode::Memory);
+        let lost = |logs: &LogTable<P>, id: LogId| {
+            logs.get(id).is_none_or(|log| log.row.mode == WriteMode::Memory)
+        };
         for id in ids {
             let Some(log) = self.logs.get(id) else { continue };
             let refs = log.extra().refs.iter();
-            let gone = refs.filter(|(_, held)| lost(&self.logs, id) || lost(&self.logs, held.log));
-            let places: Vec<_> = gone.map(|(place, _)| *place).collect();
-            self.apply_settle(id, &places);
-            if let Some(log) = self.logs.get(id).filter(|log| log.row.mode == Mode::Memory) {
+            let removed = refs
+                .filter(|(_, reference)| lost(&self.logs, id) || lost(&self.logs, reference.log));
+            let queue_offsets: Vec<_> = removed.map(|(place, _)| *place).collect();
+            self.apply_settle(id, &queue_offsets);
+            if let Some(log) = self.logs.get(id).filter(|log| log.row.mode == WriteMode::Memory) {
                 let row = LogRow { first: log.row.next, ..log.row() };
                 self.apply_log(&row);
-                self.forget_dropped(id);
+                self.remove_if_dropped(id);
             }
         }
     }
 
     /// Images that end all leases: the logs go on without a gap after a clean stop.
-    pub fn end_leases(&self) -> Vec<Image> {
+    pub fn end_leases(&self) -> Vec<Mutation> {
         let leased = self.logs.iter().filter(|log| log.exists() && log.row.lease > log.row.next);
         let mut rows: Vec<_> =
             leased.map(|log| LogRow { lease: log.row.next, ..log.row() }).collect();
         rows.sort_unstable_by_key(|row| row.log);
-        rows.into_iter().map(Image::Log).collect()
+        rows.into_iter().map(Mutation::Log).collect()
     }
 
     /// The logs that exist, in order.
@@ -730,54 +734,62 @@ impl<P: Place> State<P> {
     }
 
     /// Whether a log went on at the end of a lease without an image of it.
-    pub(super) fn has_leapt(&self, log: LogId) -> bool {
-        self.logs.get(log).is_some_and(|log| log.row.known == Known::Leapt)
+    pub(super) fn has_offset_gap(&self, log: LogId) -> bool {
+        self.logs.get(log).is_some_and(|log| log.row.status == RowStatus::OffsetGap)
     }
 
     /// The window of a producer.
-    pub(super) fn window(&self, log: LogId, id: i64) -> Option<&Window> {
+    pub(super) fn window(&self, log: LogId, id: i64) -> Option<&ProducerState> {
         self.logs.get(log)?.extra().producers.get(&id)
     }
 
     /// Batches that were put into homes up to this one, gone or not: in order, each once.
-    pub fn homes_up_to(&self, home: u32) -> Vec<(LogId, Offset)> {
-        let mut all: Vec<_> =
-            self.homes.range(..=home).flat_map(|(_, batches)| batches.iter().copied()).collect();
+    pub fn batches_in_segments(&self, segment_id: u32) -> Vec<(LogId, Offset)> {
+        let mut all: Vec<_> = self
+            .segments
+            .range(..=segment_id)
+            .flat_map(|(_, batches)| batches.iter().copied())
+            .collect();
         all.sort_unstable();
         all.dedup();
         all
     }
 
     /// Nothing of these homes is asked for any more.
-    pub fn forget_homes(&mut self, home: u32) {
-        self.homes = self.homes.split_off(&(home + 1));
+    pub fn forget_segments(&mut self, segment_id: u32) {
+        self.segments = self.segments.split_off(&(segment_id + 1));
     }
 
     /// Batches among `range` that are still needed and in one of the homes up to `home`, at most
     /// `limit`.
-    pub fn resting_in(
+    pub fn flush_candidates(
         &self,
         id: LogId,
         range: Range<Offset>,
-        home: u32,
+        segment_id: u32,
         limit: usize,
-    ) -> Vec<Resting<P>> {
-        let batches = self.logs.get(id).into_iter().flat_map(|log| log.held.from(range.start));
+    ) -> Vec<FlushCandidate<P>> {
+        let batches = self.logs.get(id).into_iter().flat_map(|log| log.index.from(range.start));
         let bases = batches.map(|batch| batch.base).take_while(|base| *base < range.end);
-        bases.filter_map(|base| self.resting(id, base, home)).take(limit).collect()
+        bases.filter_map(|base| self.flush_candidate(id, base, segment_id)).take(limit).collect()
     }
 
     /// A batch that is still needed, if it is in one of the homes up to `home`.
-    pub fn resting(&self, id: LogId, base: Offset, home: u32) -> Option<Resting<P>> {
+    pub fn flush_candidate(
+        &self,
+        id: LogId,
+        base: Offset,
+        segment_id: u32,
+    ) -> Option<FlushCandidate<P>> {
         let log = self.logs.get(id)?;
-        let batch = log.held.at(base).filter(|batch| batch.base == base)?;
-        let place = batch.place;
-        ((1..=home).contains(&place.home())).then(|| Resting {
+        let batch = log.index.at(base).filter(|batch| batch.base == base)?;
+        let place = batch.location;
+        ((1..=segment_id).contains(&place.segment_id())).then(|| FlushCandidate {
             base,
             last: batch.last,
             max_timestamp_ms: batch.max_timestamp_ms,
             appended_ms: batch.appended_ms,
-            place: place.clone(),
+            location: place.clone(),
             subjects: log.subjects.subjects(&batch.column),
         })
     }
@@ -794,32 +806,35 @@ impl<P: Place> State<P> {
     }
 
     /// A run takes the place of the batches that it holds, unless nobody needs any of them.
-    pub fn rest(&mut self, id: LogId, run: Run) {
+    pub fn add_extent(&mut self, id: LogId, extent: Extent) {
         let Some(log) = self.logs.get_mut(id) else { return };
-        log.rest(run);
-        self.count_run(&run);
+        log.add_extent(extent);
+        self.count_extent(&extent);
         self.changed(id);
-        self.free(id, (run.base, run.last + 1));
-        self.forget_dropped(id);
+        self.free(id, (extent.base, extent.last + 1));
+        self.remove_if_dropped(id);
     }
 
     /// A run is not read any more: others take its place at once.
-    pub fn unrest(&mut self, id: LogId, run: &Run) {
+    pub fn remove_extent(&mut self, id: LogId, extent: &Extent) {
         let Some(log) = self.logs.get_mut(id) else { return };
-        if log.unrest(run) {
-            self.uncount_run(run);
+        if log.remove_extent(extent) {
+            self.uncount_extent(extent);
             self.changed(id);
         }
     }
 
     /// The runs of a log, in order.
-    pub fn runs(&self, id: LogId) -> Vec<Run> {
-        self.logs.get(id).map(|log| log.runs().collect()).unwrap_or_default()
+    pub fn extents(&self, id: LogId) -> Vec<Extent> {
+        self.logs.get(id).map(|log| log.extents().collect()).unwrap_or_default()
     }
 
     /// The run of a log in a file that begins at this offset.
-    pub fn run_in(&self, id: LogId, file: u64, base: Offset) -> Option<Run> {
-        self.logs.get(id)?.run_from(base).filter(|run| run.base == base && run.file == file)
+    pub fn extent_in(&self, id: LogId, file: u64, base: Offset) -> Option<Extent> {
+        self.logs
+            .get(id)?
+            .extent_from(base)
+            .filter(|extent| extent.base == base && extent.file == file)
     }
 
     /// Which of these records anybody needs.
@@ -835,8 +850,8 @@ impl<P: Place> State<P> {
         } else {
             log.live_in(&(base.max(log.row.first)..last.saturating_add(1)))
         };
-        let referred = log.referred(base, last).take(100_000).count() as u64;
-        visible.max(log.awaited_in(base, last)) + referred
+        let referred = log.referenced_offsets(base, last).take(100_000).count() as u64;
+        visible.max(log.pinned_by_cursors_in(base, last)) + referred
     }
 
     /// Resting files that hold no run any more, once.
@@ -873,7 +888,7 @@ impl<P: Place> State<P> {
     }
 
     /// See [`Engine::policy`](crate::Engine::policy).
-    pub fn policy(&self, log: LogId) -> Option<Policy> {
+    pub fn retention(&self, log: LogId) -> Option<RetentionPolicy> {
         self.existing(log).map(|log| log.extra().policy.clone())
     }
 
@@ -900,13 +915,13 @@ impl<P: Place> State<P> {
     pub fn refs(&self, queue: LogId, from: u64, limit: usize) -> Vec<Reference> {
         let Some(queue) = self.existing(queue) else { return Vec::new() };
         let refs = queue.extra().refs.range(from..).take(limit);
-        refs.map(|(place, held)| Reference {
-            place: *place,
-            log: held.log,
-            offset: held.offset,
-            priority: held.priority,
-            deliveries: held.deliveries,
-            not_before_ms: held.not_before_ms,
+        refs.map(|(place, reference)| Reference {
+            queue_offset: *place,
+            log: reference.log,
+            offset: reference.offset,
+            priority: reference.priority,
+            deliveries: reference.deliveries,
+            not_before_ms: reference.not_before_ms,
         })
         .collect()
     }
@@ -924,16 +939,16 @@ impl<P: Place> State<P> {
         if to.is_none()
             && let Some(log) = self.logs.get_mut(id)
         {
-            let before = log.subjects.weight();
-            log.subjects.forget(slot, first);
-            adjust(&mut self.weight.subjects, before, log.subjects.weight());
+            let before = log.subjects.heap_subjects();
+            log.subjects.remove_if_idle(slot, first);
+            adjust(&mut self.usage.subjects, before, log.subjects.heap_subjects());
         }
     }
 }
 
 /// Whether a policy refuses instead of dropping.
-pub(super) fn refuses(policy: &Policy) -> bool {
-    policy.when_full == WhenFull::Refuse
+pub(super) fn discards_new(policy: &RetentionPolicy) -> bool {
+    policy.discard == DiscardPolicy::New
 }
 
 #[cfg(test)]
@@ -941,57 +956,68 @@ mod tests {
     use super::*;
 
     /// Two logs with ten offsets each, and a run for them.
-    fn two_logs() -> (State<Bytes>, Run) {
+    fn two_logs() -> (State<Bytes>, Extent) {
         let mut state = State::new();
         for log in [LogId(1), LogId(2)] {
-            state.apply(&Image::Log(LogRow { next: 10, ..LogRow::none(log) }));
+            state.apply(&Mutation::Log(LogRow { next: 10, ..LogRow::none(log) }));
         }
         let (file, section) = (7, (4096, 77));
-        let run =
-            Run { base: 0, last: 4, file, section, bytes: 9, max_timestamp_ms: 1, appended_ms: 1 };
-        (state, run)
+        let extent = Extent {
+            base: 0,
+            last: 4,
+            file,
+            section,
+            bytes: 9,
+            max_timestamp_ms: 1,
+            appended_ms: 1,
+        };
+        (state, extent)
     }
 
     #[test]
     fn a_run_counts_no_more_once_all_of_it_is_deleted() {
         for trimmed in 0..5 {
-            let (mut state, run) = two_logs();
-            state.rest(LogId(1), run);
-            state.apply(&Image::Log(LogRow { first: trimmed, next: 10, ..LogRow::none(LogId(1)) }));
-            state.apply(&Image::Delete { log: LogId(1), ranges: vec![3..5, trimmed..4] });
+            let (mut state, extent) = two_logs();
+            state.add_extent(LogId(1), extent);
+            state.apply(&Mutation::Log(LogRow {
+                first: trimmed,
+                next: 10,
+                ..LogRow::none(LogId(1))
+            }));
+            state.apply(&Mutation::Delete { log: LogId(1), ranges: vec![3..5, trimmed..4] });
             let bounds = state.bounds(LogId(1)).expect("exists");
-            assert_eq!((bounds.bytes, bounds.held_bytes), (0, 0), "trimmed to {trimmed}");
+            assert_eq!((bounds.bytes, bounds.pinned_bytes), (0, 0), "trimmed to {trimmed}");
         }
     }
 
     #[test]
     fn nothing_is_remembered_of_records_that_were_deleted_from_the_first_one_on() {
-        let (mut state, run) = two_logs();
+        let (mut state, extent) = two_logs();
         let deleted = |state: &mut State<Bytes>| {
             let rows = state.take_rows().into_iter();
             let rows = rows.filter(|(key, _)| matches!(key, RowKey::Deleted(..)));
             rows.map(|(_, value)| value).collect::<Vec<_>>()
         };
-        state.rest(LogId(1), run);
-        state.apply(&Image::Delete { log: LogId(1), ranges: vec![1..2, 3..4] });
+        state.add_extent(LogId(1), extent);
+        state.apply(&Mutation::Delete { log: LogId(1), ranges: vec![1..2, 3..4] });
         assert_eq!(deleted(&mut state), [Some(RowValue::Records(vec![1..2, 3..4]))]);
-        state.apply(&Image::Delete { log: LogId(1), ranges: vec![0..1, 4..5] });
+        state.apply(&Mutation::Delete { log: LogId(1), ranges: vec![0..1, 4..5] });
         let left = std::iter::once(3..5).collect();
         assert_eq!(deleted(&mut state), [Some(RowValue::Records(left))]);
         assert_eq!(state.row(LogId(1)).expect("exists").first, 2);
-        state.apply(&Image::Log(LogRow { dropped: true, ..LogRow::none(LogId(1)) }));
+        state.apply(&Mutation::Log(LogRow { dropped: true, ..LogRow::none(LogId(1)) }));
         assert_eq!(deleted(&mut state), [None], "nor is it when the log is gone");
     }
 
     #[test]
     fn a_file_is_in_use_when_its_second_run_comes_after_the_first_has_died() {
-        let (mut state, run) = two_logs();
-        let file = run.file;
-        state.rest(LogId(1), run);
-        state.unrest(LogId(1), &run);
-        state.rest(LogId(2), run);
+        let (mut state, extent) = two_logs();
+        let file = extent.file;
+        state.add_extent(LogId(1), extent);
+        state.remove_extent(LogId(1), &extent);
+        state.add_extent(LogId(2), extent);
         assert!(state.take_dead_files().is_empty());
-        state.unrest(LogId(2), &run);
+        state.remove_extent(LogId(2), &extent);
         assert_eq!(state.take_dead_files(), [file]);
     }
 }

@@ -13,9 +13,9 @@ use std::sync::Arc;
 use model::filter::Filter;
 use model::subject::Subject;
 
-use super::log::Hidden;
-use super::several::Several;
-use super::sole::Name;
+use super::inline::InlineSubject;
+use super::log::DeletedOffsets;
+use super::map::SubjectMap;
 use crate::{Offset, Subjects};
 
 /// The subjects of the records of one batch.
@@ -39,39 +39,39 @@ impl Column {
 
 /// The subjects of one log.
 #[derive(Debug, Default)]
-pub(super) struct SubjectTable(Form);
+pub(super) struct SubjectTable(Repr);
 
 #[derive(Debug, Default)]
-enum Form {
+enum Repr {
     #[default]
-    Nothing,
+    Empty,
     /// The only one, in slot 0.
-    Sole {
+    Single {
         dirty: bool,
-        named: u32,
+        wal_records: u32,
         first: Offset,
         /// Behind the last one, 0 when there never was one.
         end: Offset,
-        name: Name,
+        name: InlineSubject,
     },
-    Several(Box<Several>),
+    Map(Box<SubjectMap>),
 }
 
-impl Form {
-    fn into_several(self) -> Box<Several> {
-        let mut several = Box::<Several>::default();
+impl Repr {
+    fn into_map(self) -> Box<SubjectMap> {
+        let mut map = Box::<SubjectMap>::default();
         match self {
-            Self::Nothing => {}
-            Self::Sole { dirty, named, first, end, name } => {
-                let slot = several.slot_for(&name.subject());
-                several.change(slot, |entry| {
-                    (entry.dirty, entry.named) = (dirty, named);
+            Self::Empty => {}
+            Self::Single { dirty, wal_records, first, end, name } => {
+                let slot = map.slot_for(&name.subject());
+                map.change(slot, |entry| {
+                    (entry.dirty, entry.wal_records) = (dirty, wal_records);
                     (entry.first, entry.last) = (first, end.checked_sub(1));
                 });
             }
-            Self::Several(several) => return several,
+            Self::Map(map) => return map,
         }
-        several
+        map
     }
 }
 
@@ -89,34 +89,34 @@ pub(super) struct Slot<'a> {
 
 impl SubjectTable {
     /// How many take memory beside that of the log.
-    pub(super) fn weight(&self) -> usize {
+    pub(super) fn heap_subjects(&self) -> usize {
         match &self.0 {
-            Form::Nothing => 0,
-            Form::Sole { name, .. } => usize::from(name.is_long()),
-            Form::Several(several) => several.len(),
+            Repr::Empty => 0,
+            Repr::Single { name, .. } => usize::from(name.is_long()),
+            Repr::Map(map) => map.len(),
         }
     }
 
-    fn several(&self) -> Option<&Several> {
+    fn map(&self) -> Option<&SubjectMap> {
         match &self.0 {
-            Form::Several(several) => Some(several),
-            Form::Nothing | Form::Sole { .. } => None,
+            Repr::Map(map) => Some(map),
+            Repr::Empty | Repr::Single { .. } => None,
         }
     }
 
-    fn sole(&self) -> Option<Slot<'_>> {
-        let Form::Sole { first, end, name, .. } = &self.0 else { return None };
+    fn single(&self) -> Option<Slot<'_>> {
+        let Repr::Single { first, end, name, .. } = &self.0 else { return None };
         let (subject, last) = (name.subject(), end.checked_sub(1));
         Some(Slot { subject, first: *first, last, newest: None })
     }
 
-    fn several_mut(&mut self) -> &mut Several {
-        if self.several().is_none() {
-            self.0 = Form::Several(std::mem::take(&mut self.0).into_several());
+    fn map_mut(&mut self) -> &mut SubjectMap {
+        if self.map().is_none() {
+            self.0 = Repr::Map(std::mem::take(&mut self.0).into_map());
         }
         match &mut self.0 {
-            Form::Several(several) => several,
-            Form::Nothing | Form::Sole { .. } => unreachable!("it was made so just now"),
+            Repr::Map(map) => map,
+            Repr::Empty | Repr::Single { .. } => unreachable!("it was made so just now"),
         }
     }
 
@@ -124,11 +124,12 @@ impl SubjectTable {
     pub(super) fn intern(&mut self, subjects: &Subjects, count: usize) -> Column {
         let records = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
         match subjects {
-            Subjects::One(subject) => Column::One(self.name(subject, records(count))),
+            Subjects::One(subject) => Column::One(self.acquire_slot(subject, records(count))),
             Subjects::Each(subjects) => {
                 let none = Subject::NONE;
                 let subject = |index| subjects.get(index).unwrap_or(&none);
-                let slots: Vec<_> = (0..count).map(|index| self.name(subject(index), 1)).collect();
+                let slots: Vec<_> =
+                    (0..count).map(|index| self.acquire_slot(subject(index), 1)).collect();
                 match slots.first() {
                     Some(first) if slots.iter().all(|slot| slot == first) => Column::One(*first),
                     _ => Column::Each(slots.into()),
@@ -137,13 +138,15 @@ impl SubjectTable {
         }
     }
 
-    fn name(&mut self, subject: &Subject, records: u32) -> u32 {
+    fn acquire_slot(&mut self, subject: &Subject, records: u32) -> u32 {
         let slot = self.slot_for(subject);
         match &mut self.0 {
-            Form::Nothing => {}
-            Form::Sole { named, .. } => *named = named.saturating_add(records),
-            Form::Several(several) => {
-                several.change(slot, |entry| entry.named = entry.named.saturating_add(records));
+            Repr::Empty => {}
+            Repr::Single { wal_records, .. } => *wal_records = wal_records.saturating_add(records),
+            Repr::Map(map) => {
+                map.change(slot, |entry| {
+                    entry.wal_records = entry.wal_records.saturating_add(records)
+                });
             }
         }
         slot
@@ -152,9 +155,9 @@ impl SubjectTable {
     /// The slot of a subject.
     pub(super) fn find(&self, subject: &Subject) -> Option<u32> {
         match &self.0 {
-            Form::Nothing => None,
-            Form::Sole { name, .. } => (name.as_bytes() == subject.as_bytes()).then_some(0),
-            Form::Several(several) => several.find(subject),
+            Repr::Empty => None,
+            Repr::Single { name, .. } => (name.as_bytes() == subject.as_bytes()).then_some(0),
+            Repr::Map(map) => map.find(subject),
         }
     }
 
@@ -163,31 +166,31 @@ impl SubjectTable {
         if let Some(slot) = self.find(subject) {
             return slot;
         }
-        if let Form::Nothing = self.0 {
-            let name = Name::of(subject);
-            self.0 = Form::Sole { dirty: false, named: 0, first: 0, end: 0, name };
+        if let Repr::Empty = self.0 {
+            let name = InlineSubject::of(subject);
+            self.0 = Repr::Single { dirty: false, wal_records: 0, first: 0, end: 0, name };
             return 0;
         }
-        self.several_mut().slot_for(subject)
+        self.map_mut().slot_for(subject)
     }
 
     pub(super) fn get(&self, slot: u32) -> Option<Slot<'_>> {
-        match self.several() {
-            Some(several) => several.get(slot),
-            None => self.sole().filter(|_| slot == 0),
+        match self.map() {
+            Some(map) => map.get(slot),
+            None => self.single().filter(|_| slot == 0),
         }
     }
 
     /// Takes back what a row says of a subject.
     pub(super) fn load(&mut self, subject: &Subject, ends: (Offset, Offset), newest: Vec<Offset>) {
         let slot = self.slot_for(subject);
-        if let Form::Sole { first, end, .. } = &mut self.0
+        if let Repr::Single { first, end, .. } = &mut self.0
             && newest.is_empty()
         {
             (*first, *end) = (ends.0, ends.1.saturating_add(1));
             return;
         }
-        self.several_mut().change(slot, |entry| {
+        self.map_mut().change(slot, |entry| {
             (entry.first, entry.last) = (ends.0, Some(ends.1));
             entry.newest = (!newest.is_empty()).then(|| Box::new(newest.into()));
         });
@@ -196,30 +199,36 @@ impl SubjectTable {
     /// The row of a slot was taken.
     pub(super) fn mark_clean(&mut self, slot: u32) {
         match &mut self.0 {
-            Form::Nothing => {}
-            Form::Sole { dirty, .. } => *dirty = false,
-            Form::Several(several) => several.change(slot, |entry| entry.dirty = false),
+            Repr::Empty => {}
+            Repr::Single { dirty, .. } => *dirty = false,
+            Repr::Map(map) => map.change(slot, |entry| entry.dirty = false),
         }
     }
 
     /// The last record of a slot is not the one that it knew.
     pub(super) fn correct_last(&mut self, slot: u32, last: Option<Offset>) {
         match &mut self.0 {
-            Form::Nothing => {}
-            Form::Sole { dirty, end, .. } => {
+            Repr::Empty => {}
+            Repr::Single { dirty, end, .. } => {
                 *end = last.map_or(0, |last| last.saturating_add(1));
                 *dirty = true;
             }
-            Form::Several(several) => {
-                several.change(slot, |entry| (entry.last, entry.dirty) = (last, true));
+            Repr::Map(map) => {
+                map.change(slot, |entry| (entry.last, entry.dirty) = (last, true));
             }
         }
     }
 
     /// A record of that slot is visible at `offset`; true when its row was clean before. With a
     /// `limit` above 1 the slot keeps the newest offsets that are not hidden.
-    pub(super) fn show(&mut self, slot: u32, offset: Offset, limit: u32, hidden: &Hidden) -> bool {
-        if let Form::Sole { dirty, first, end, .. } = &mut self.0
+    pub(super) fn add_record(
+        &mut self,
+        slot: u32,
+        offset: Offset,
+        limit: u32,
+        hidden: &DeletedOffsets,
+    ) -> bool {
+        if let Repr::Single { dirty, first, end, .. } = &mut self.0
             && limit <= 1
         {
             if *end == 0 {
@@ -228,16 +237,18 @@ impl SubjectTable {
             *end = offset.saturating_add(1).max(*end);
             return !std::mem::replace(dirty, true);
         }
-        self.several_mut().show(slot, offset, limit, hidden)
+        self.map_mut().add_record(slot, offset, limit, hidden)
     }
 
     /// Records of a column are in no batch of the write-ahead log any more.
     pub(super) fn release(&mut self, column: &Column, count: u64) {
         let mut release = |slot: u32, records: u32| match &mut self.0 {
-            Form::Nothing => {}
-            Form::Sole { named, .. } => *named = named.saturating_sub(records),
-            Form::Several(several) => {
-                several.change(slot, |entry| entry.named = entry.named.saturating_sub(records));
+            Repr::Empty => {}
+            Repr::Single { wal_records, .. } => *wal_records = wal_records.saturating_sub(records),
+            Repr::Map(map) => {
+                map.change(slot, |entry| {
+                    entry.wal_records = entry.wal_records.saturating_sub(records)
+                });
             }
         };
         match column {
@@ -247,15 +258,15 @@ impl SubjectTable {
     }
 
     /// Forgets the subject of a slot if no batch names it and it has nothing visible.
-    pub(super) fn forget(&mut self, slot: u32, first: Offset) {
+    pub(super) fn remove_if_idle(&mut self, slot: u32, first: Offset) {
         match &mut self.0 {
-            Form::Nothing => {}
-            Form::Sole { named, end, .. } => {
-                if *named == 0 && *end <= first {
-                    self.0 = Form::Nothing;
+            Repr::Empty => {}
+            Repr::Single { wal_records, end, .. } => {
+                if *wal_records == 0 && *end <= first {
+                    self.0 = Repr::Empty;
                 }
             }
-            Form::Several(several) => several.forget(slot, first),
+            Repr::Map(map) => map.remove_if_idle(slot, first),
         }
     }
 
@@ -263,8 +274,8 @@ impl SubjectTable {
     /// the log's first offset.
     pub(super) fn sweep(&mut self, first: Offset) -> Vec<Subject> {
         match &mut self.0 {
-            Form::Nothing | Form::Sole { .. } => Vec::new(),
-            Form::Several(several) => several.sweep(first),
+            Repr::Empty | Repr::Single { .. } => Vec::new(),
+            Repr::Map(map) => map.sweep(first),
         }
     }
 
@@ -284,25 +295,25 @@ impl SubjectTable {
         filter: &'a Filter,
         after: Option<&Subject>,
     ) -> Box<dyn Iterator<Item = (u32, Slot<'a>)> + 'a> {
-        if let Some(several) = self.several() {
-            return several.matching(filter, after);
+        if let Some(map) = self.map() {
+            return map.matching(filter, after);
         }
-        let behind = |slot: &Slot<'_>| after.is_none_or(|after| *slot.subject > *after);
-        let sole = self.sole().filter(|slot| behind(slot) && filter.matches(&slot.subject));
-        Box::new(sole.into_iter().map(|slot| (0, slot)))
+        let is_after = |slot: &Slot<'_>| after.is_none_or(|after| *slot.subject > *after);
+        let single = self.single().filter(|slot| is_after(slot) && filter.matches(&slot.subject));
+        Box::new(single.into_iter().map(|slot| (0, slot)))
     }
 
     /// The limit of a subject's records has changed: they are counted anew.
-    pub(super) fn forget_newest(&mut self) -> Vec<Subject> {
+    pub(super) fn clear_newest(&mut self) -> Vec<Subject> {
         match &mut self.0 {
-            Form::Nothing | Form::Sole { .. } => Vec::new(),
-            Form::Several(several) => several.forget_newest(),
+            Repr::Empty | Repr::Single { .. } => Vec::new(),
+            Repr::Map(map) => map.clear_newest(),
         }
     }
 
     /// All subjects that had a visible record.
     pub(super) fn all(&self) -> impl Iterator<Item = Slot<'_>> {
-        let all = self.sole().into_iter().chain(self.several().into_iter().flat_map(Several::all));
+        let all = self.single().into_iter().chain(self.map().into_iter().flat_map(SubjectMap::all));
         all.filter(|slot| slot.last.is_some())
     }
 
@@ -310,7 +321,7 @@ impl SubjectTable {
     pub(super) fn candidates(&self, filter: &Filter, from: Offset) -> Candidates {
         let mut candidates = Candidates { nearest: Offset::MAX, slots: Slots::None };
         let mut found = Vec::new();
-        let mut look = |index: u32, slot: &Slot<'_>| {
+        let mut visit = |index: u32, slot: &Slot<'_>| {
             if slot.last.is_some_and(|last| last >= from) {
                 candidates.nearest = candidates.nearest.min(slot.first.max(from));
                 found.push(index);
@@ -321,18 +332,18 @@ impl SubjectTable {
                 if let Some((index, slot)) =
                     self.find(&subject).and_then(|index| Some((index, self.get(index)?)))
                 {
-                    look(index, &slot);
+                    visit(index, &slot);
                 }
             }
-            None => self.matching(filter, None).for_each(|(index, slot)| look(index, &slot)),
+            None => self.matching(filter, None).for_each(|(index, slot)| visit(index, &slot)),
         }
         candidates.slots = match found.as_slice() {
             [] => Slots::None,
             [one] => Slots::One(*one),
-            several => {
-                let most = several.iter().max().map_or(0, |slot| *slot as usize + 1);
-                let mut bits = vec![0_u64; most.div_ceil(64)];
-                for slot in several {
+            map => {
+                let slot_count = map.iter().max().map_or(0, |slot| *slot as usize + 1);
+                let mut bits = vec![0_u64; slot_count.div_ceil(64)];
+                for slot in map {
                     if let Some(word) = bits.get_mut(*slot as usize / 64) {
                         *word |= 1 << (slot % 64);
                     }
@@ -384,7 +395,7 @@ mod tests {
     }
 
     /// What a table says of a subject.
-    fn told(table: &SubjectTable, name: &'static str) -> Option<(Offset, Option<Offset>)> {
+    fn span_of(table: &SubjectTable, name: &'static str) -> Option<(Offset, Option<Offset>)> {
         let slot = table.get(table.find(&subject(name))?)?;
         assert_eq!(*slot.subject, subject(name));
         Some((slot.first, slot.last))
@@ -392,52 +403,52 @@ mod tests {
 
     #[test]
     fn the_only_subject_is_known_as_well_as_one_of_several() {
-        let (mut table, hidden) = (SubjectTable::default(), Hidden::default());
+        let (mut table, hidden) = (SubjectTable::default(), DeletedOffsets::default());
         let column = table.intern(&Subjects::One(subject("a")), 2);
-        assert!(table.show(0, 5, 0, &hidden), "its row was clean");
-        assert!(!table.show(0, 6, 0, &hidden));
-        assert!(matches!(table.0, Form::Sole { .. }) && table.weight() == 0);
+        assert!(table.add_record(0, 5, 0, &hidden), "its row was clean");
+        assert!(!table.add_record(0, 6, 0, &hidden));
+        assert!(matches!(table.0, Repr::Single { .. }) && table.heap_subjects() == 0);
         for weight in [2, 2] {
-            assert_eq!(told(&table, "a"), Some((5, Some(6))));
+            assert_eq!(span_of(&table, "a"), Some((5, Some(6))));
             let matching = |filter: &[u8]| {
                 let filter = Filter::mqtt(&filter.to_vec().into()).unwrap();
                 table.matching(&filter, None).map(|(slot, _)| slot).collect::<Vec<_>>()
             };
             assert_eq!((matching(b"+")[0], matching(b"a")), (0, vec![0]));
             table.intern(&Subjects::One(subject("b")), 1);
-            assert_eq!(table.weight(), weight);
+            assert_eq!(table.heap_subjects(), weight);
         }
-        assert!(!table.show(0, 7, 0, &hidden), "its row is still to be written");
-        table.forget(0, 100);
-        assert!(told(&table, "a").is_some(), "a batch names it");
+        assert!(!table.add_record(0, 7, 0, &hidden), "its row is still to be written");
+        table.remove_if_idle(0, 100);
+        assert!(span_of(&table, "a").is_some(), "a batch names it");
         table.release(&column, 2);
-        table.forget(0, 100);
-        assert_eq!(told(&table, "a"), None);
+        table.remove_if_idle(0, 100);
+        assert_eq!(span_of(&table, "a"), None);
     }
 
     #[test]
     fn the_only_subject_is_forgotten_once_no_batch_names_it_and_nothing_of_it_is_visible() {
         let mut table = SubjectTable::default();
         let column = table.intern(&Subjects::One(subject("a")), 1);
-        table.show(0, 5, 0, &Hidden::default());
-        table.forget(0, 6);
-        assert!(told(&table, "a").is_some());
+        table.add_record(0, 5, 0, &DeletedOffsets::default());
+        table.remove_if_idle(0, 6);
+        assert!(span_of(&table, "a").is_some());
         table.release(&column, 1);
-        table.forget(0, 5);
-        assert!(told(&table, "a").is_some());
-        table.forget(0, 6);
-        assert!(matches!(table.0, Form::Nothing));
+        table.remove_if_idle(0, 5);
+        assert!(span_of(&table, "a").is_some());
+        table.remove_if_idle(0, 6);
+        assert!(matches!(table.0, Repr::Empty));
     }
 
     #[test]
     fn a_subject_whose_newest_records_are_kept_is_one_of_several() {
-        let (mut table, hidden) = (SubjectTable::default(), Hidden::default());
+        let (mut table, hidden) = (SubjectTable::default(), DeletedOffsets::default());
         table.intern(&Subjects::One(subject("a")), 3);
         for offset in 0..3 {
-            table.show(0, offset, 2, &hidden);
+            table.add_record(0, offset, 2, &hidden);
         }
         let newest = table.get(0).and_then(|slot| slot.newest.cloned());
         assert_eq!(newest, Some([1, 2].into()));
-        assert_eq!(told(&table, "a"), Some((0, Some(2))));
+        assert_eq!(span_of(&table, "a"), Some((0, Some(2))));
     }
 }

@@ -7,8 +7,8 @@ use model::subject::Subject;
 
 use super::model::Model;
 use crate::{
-    Append, Body, CursorState, LogId, Mode, Op, Pending, Policy, Producer, Released, StoredRecord,
-    Table, Target, WhenFull, Write, batch,
+    Append, Body, CursorState, DiscardPolicy, LogId, Op, PendingRecord, Producer, RefState,
+    RefTarget, RetentionPolicy, StoredRecord, Table, WriteBatch, WriteMode, batch,
 };
 
 /// A seeded source of writes.
@@ -75,21 +75,31 @@ impl Generator {
     }
 
     /// The next write for a model in this state.
-    pub fn write(&mut self, model: &Model) -> Write {
+    pub fn write(&mut self, model: &Model) -> WriteBatch {
         let count = 1 + self.below(4) * self.below(2);
         let ops = (0..count).map(|_| self.op(model)).collect();
-        let mode = self.pick(&[Mode::Memory, Mode::Async, Mode::Durable, Mode::Durable]);
-        Write { ops, mode: mode.unwrap_or(Mode::Durable) }
+        let mode = self.pick(&[
+            WriteMode::Memory,
+            WriteMode::Async,
+            WriteMode::Durable,
+            WriteMode::Durable,
+        ]);
+        WriteBatch { ops, mode: mode.unwrap_or(WriteMode::Durable) }
     }
 
     fn op(&mut self, model: &Model) -> Op {
         let logs = model.logs();
         let log = self.pick(&logs);
         let Some(log) = log.filter(|_| logs.len() > 3 && self.below(30) > 0) else {
-            let mode = self.pick(&[Mode::Memory, Mode::Async, Mode::Durable, Mode::Durable]);
+            let mode = self.pick(&[
+                WriteMode::Memory,
+                WriteMode::Async,
+                WriteMode::Durable,
+                WriteMode::Durable,
+            ]);
             return Op::CreateLog {
                 log: LogId(model.fresh_id() + self.below(2)),
-                mode: mode.unwrap_or(Mode::Durable),
+                mode: mode.unwrap_or(WriteMode::Durable),
                 first: self.below(3) * 10,
             };
         };
@@ -102,31 +112,31 @@ impl Generator {
             63..73 => {
                 let name = self.pick(&["c", "d", "e"]).unwrap_or_default();
                 let floor = between;
-                let done = vec![floor + 2..floor + 4, floor + 6..floor + 7];
-                let pending = vec![Pending {
+                let acked = vec![floor + 2..floor + 4, floor + 6..floor + 7];
+                let pending = vec![PendingRecord {
                     offset: floor + self.below(3),
                     deliveries: u32::try_from(self.below(5)).unwrap_or_default(),
                     deadline_ms: self.below(3).cast_signed(),
                 }];
-                let state = (self.below(4) > 0).then_some(CursorState { floor, done, pending });
+                let state = (self.below(4) > 0).then_some(CursorState { floor, acked, pending });
                 Op::Cursor { name: Bytes::from_static(name.as_bytes()), log, state }
             }
             73..80 => {
-                let places = model.places(log);
-                let some = |_| self.pick(&places).unwrap_or(3);
-                Op::Settle { queue: log, places: (0..3).map(some).collect() }
+                let queue_offsets = model.queue_offsets(log);
+                let some = |_| self.pick(&queue_offsets).unwrap_or(3);
+                Op::Settle { queue: log, queue_offsets: (0..3).map(some).collect() }
             }
             80..83 => {
-                let places = model.places(log);
-                let state = Released {
-                    place: self.pick(&places).unwrap_or(5),
+                let queue_offsets = model.queue_offsets(log);
+                let state = RefState {
+                    queue_offset: self.pick(&queue_offsets).unwrap_or(5),
                     deliveries: u32::try_from(self.below(9)).unwrap_or_default(),
                     not_before_ms: self.below(1_000).cast_signed(),
                 };
-                Op::Release { queue: log, states: vec![state] }
+                Op::UpdateRefs { queue: log, states: vec![state] }
             }
-            83 => Op::Policy { log, policy: self.policy() },
-            84..86 => Op::Waive { log, ranges: self.ranges(between) },
+            83 => Op::SetRetention { log, policy: self.policy() },
+            84..86 => Op::Unpin { log, ranges: self.ranges(between) },
             86..92 => {
                 let value = self.value();
                 Op::Put { table: self.table(), key: self.key(), value }
@@ -145,17 +155,24 @@ impl Generator {
             .collect()
     }
 
-    fn policy(&mut self) -> Policy {
+    fn policy(&mut self) -> RetentionPolicy {
         let mut some =
             |percent: u64, upto: u64| (self.below(100) < percent).then(|| 1 + self.below(upto));
         let max_records = some(50, 12);
         let max_per_subject = some(40, 3).and_then(|max| u32::try_from(max).ok());
-        let until_consumed = some(30, 1).is_some();
-        let once_ms = some(30, 1).map_or(0, |_| u64::MAX >> 2);
+        let interest_based = some(30, 1).is_some();
+        let dedup_window_ms = some(30, 1).map_or(0, |_| u64::MAX >> 2);
         // What a cursor lets go of in the same group is not counted by a refusing log.
-        let refuse = !until_consumed && some(30, 1).is_some();
-        let when_full = if refuse { WhenFull::Refuse } else { WhenFull::DropOldest };
-        Policy { max_records, max_bytes: None, max_per_subject, when_full, until_consumed, once_ms }
+        let reject = !interest_based && some(30, 1).is_some();
+        let discard = if reject { DiscardPolicy::New } else { DiscardPolicy::Old };
+        RetentionPolicy {
+            max_records,
+            max_bytes: None,
+            max_per_subject,
+            discard,
+            interest_based,
+            dedup_window_ms,
+        }
     }
 
     fn table(&mut self) -> Table {
@@ -191,11 +208,11 @@ impl Generator {
             .filter_map(|_| {
                 let record = u32::try_from(self.below(count)).ok()?;
                 let priority = u8::try_from(self.below(3)).ok()?;
-                Some(Target { record, queue: self.pick(logs)?, priority })
+                Some(RefTarget { record, queue: self.pick(logs)?, priority })
             })
             .collect();
         let single = matches!(body, Body::Record(_));
-        let once = (single && self.below(5) == 0).then(|| u128::from(self.below(6)));
-        Op::Append(Append { log, body, targets, once })
+        let dedup_id = (single && self.below(5) == 0).then(|| u128::from(self.below(6)));
+        Op::Append(Append { log, body, targets, dedup_id })
     }
 }

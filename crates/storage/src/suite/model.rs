@@ -4,15 +4,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 
 use bytes::Bytes;
-use model::filter::{Filter, Reach};
+use model::filter::{Filter, WildcardScope};
 use model::subject::Subject;
 
 use crate::batch::{self, BatchHeader};
-use crate::memory::image::{Verdict, Window};
+use crate::memory::mutation::{ProducerState, SequenceCheck};
 use crate::{
-    Append, Appended, Body, Bounds, Committed, CursorState, Engine, LogId, Mode, Offset, Op,
-    Policy, ReadError, ReadLimits, Reference, StoredBatch, SubjectSpan, SubmitError, Table,
-    WhenFull, Write,
+    Append, Appended, Body, Bounds, Committed, CursorState, DiscardPolicy, Engine, LogId, Offset,
+    Op, ReadError, ReadLimits, Reference, RetentionPolicy, StoredBatch, SubjectSpan, SubmitError,
+    Table, WriteBatch, WriteMode,
 };
 
 /// What an engine should know after the writes that were applied.
@@ -25,18 +25,18 @@ pub struct Model {
 
 #[derive(Clone, Debug)]
 struct Log {
-    mode: Mode,
+    mode: WriteMode,
     /// The first offset that it could ever give.
     start: Offset,
     first: Offset,
     next: Offset,
     records: BTreeMap<Offset, Record>,
     /// No cursor holds them.
-    waived: BTreeSet<Offset>,
+    unpinned: BTreeSet<Offset>,
     refs: BTreeMap<u64, Reference>,
-    windows: BTreeMap<i64, Window>,
-    policy: Policy,
-    once: BTreeMap<u128, Offset>,
+    windows: BTreeMap<i64, ProducerState>,
+    policy: RetentionPolicy,
+    dedup_ids: BTreeMap<u128, Offset>,
     /// Counted for the limit of its subject: subjects in the order of their last appends.
     counted: BTreeMap<Bytes, Vec<Offset>>,
     /// The group has done something to it.
@@ -51,10 +51,10 @@ struct Record {
     value: Option<Bytes>,
     deleted: bool,
     /// It was out of sight and held by nobody but queues in memory: it ends with them.
-    fleeting: bool,
+    volatile: bool,
 }
 
-const ALL: ReadLimits = ReadLimits { max_bytes: 10_000, held: false };
+const ALL: ReadLimits = ReadLimits { max_bytes: 10_000, include_pinned: false };
 const TABLES: [Table; 2] = ["one", "two"];
 
 impl Log {
@@ -83,27 +83,27 @@ impl Model {
     /// # Errors
     ///
     /// What an engine must refuse it with; nothing was applied then.
-    pub fn apply(&mut self, write: &Write) -> Result<Committed, SubmitError> {
-        let mut told = self.apply_together(std::slice::from_ref(write));
-        told.pop().unwrap_or(Err(SubmitError::Poisoned))
+    pub fn apply(&mut self, write: &WriteBatch) -> Result<Committed, SubmitError> {
+        let mut result = self.apply_together(std::slice::from_ref(write));
+        result.pop().unwrap_or(Err(SubmitError::Poisoned))
     }
 
     /// Applies writes that are committed as one group, and says what each must be told.
-    pub fn apply_together(&mut self, writes: &[Write]) -> Vec<Result<Committed, SubmitError>> {
-        let told = writes.iter().map(|write| self.apply_one(write)).collect();
+    pub fn apply_together(&mut self, writes: &[WriteBatch]) -> Vec<Result<Committed, SubmitError>> {
+        let result = writes.iter().map(|write| self.apply_one(write)).collect();
         self.enforce();
         self.release();
-        told
+        result
     }
 
-    fn apply_one(&mut self, write: &Write) -> Result<Committed, SubmitError> {
+    fn apply_one(&mut self, write: &WriteBatch) -> Result<Committed, SubmitError> {
         let mut after = self.clone();
         let mut appended = Vec::new();
         let mut added = BTreeMap::new();
         for op in &write.ops {
             after.op(op, &mut appended)?;
             if let Op::Append(append) = op {
-                self.check_room(append, &mut added)?;
+                self.check_capacity(append, &mut added)?;
             }
             after.release();
         }
@@ -112,7 +112,7 @@ impl Model {
     }
 
     /// A log that refuses what is too much is asked before the write.
-    fn check_room(
+    fn check_capacity(
         &self,
         append: &Append,
         added: &mut BTreeMap<LogId, u64>,
@@ -125,8 +125,8 @@ impl Model {
         *added += count;
         let Some(log) = self.logs.get(&append.log) else { return Ok(()) };
         let max = log.policy.max_records.unwrap_or(u64::MAX);
-        let refuses = log.policy.when_full == WhenFull::Refuse;
-        if refuses && log.visible().count() as u64 + *added > max {
+        let rejects = log.policy.discard == DiscardPolicy::New;
+        if rejects && log.visible().count() as u64 + *added > max {
             return Err(SubmitError::Limit(append.log));
         }
         Ok(())
@@ -139,9 +139,9 @@ impl Model {
             if let Some(max) = log.policy.max_per_subject {
                 for counted in log.counted.values_mut() {
                     while counted.len() > max as usize {
-                        let gone = counted.remove(0);
+                        let oldest = counted.remove(0);
                         if let Some(record) =
-                            log.records.get_mut(&gone).filter(|_| gone >= log.first)
+                            log.records.get_mut(&oldest).filter(|_| oldest >= log.first)
                         {
                             record.deleted = true;
                         }
@@ -159,19 +159,19 @@ impl Model {
     }
 
     /// In a log that keeps records until they are consumed: what all cursors are done with.
-    fn consume(&mut self, id: LogId, new: &[Offset]) {
+    fn expire_acked(&mut self, id: LogId, new: &[Offset]) {
         let cursors = self.cursors.iter().filter(|((_, of), _)| *of == id);
         let states: Vec<_> = cursors.map(|(_, state)| state.clone()).collect();
-        let Some(log) = self.logs.get_mut(&id).filter(|log| log.policy.until_consumed) else {
+        let Some(log) = self.logs.get_mut(&id).filter(|log| log.policy.interest_based) else {
             return;
         };
         let Some(floor) = states.iter().map(|state| state.floor).min() else { return };
         let done = |at: &Offset| {
-            states.iter().all(|s| s.floor > *at || s.done.iter().any(|range| range.contains(at)))
+            states.iter().all(|s| s.floor > *at || s.acked.iter().any(|range| range.contains(at)))
         };
         for at in new.iter().filter(|at| done(at)) {
             if let Some(record) = log.records.get_mut(at) {
-                log.waived.insert(*at);
+                log.unpinned.insert(*at);
                 record.deleted |= *at >= log.first;
             }
         }
@@ -200,17 +200,17 @@ impl Model {
                     }
                 }
             }
-            Op::Waive { log, ranges } => {
-                self.log(*log)?.waived.extend(ranges.iter().flat_map(Clone::clone));
+            Op::Unpin { log, ranges } => {
+                self.log(*log)?.unpinned.extend(ranges.iter().flat_map(Clone::clone));
             }
-            Op::Policy { log: id, policy } => {
+            Op::SetRetention { log: id, policy } => {
                 let log = self.log(*id)?;
                 if log.policy.max_per_subject != policy.max_per_subject {
                     log.counted.clear();
                 }
                 log.policy = policy.clone();
                 log.touched = true;
-                self.consume(*id, &[]);
+                self.expire_acked(*id, &[]);
             }
             Op::Cursor { name, log, state } => {
                 let key = (name.clone(), *log);
@@ -218,28 +218,28 @@ impl Model {
                     Some(_) if self.log(*log).is_err() => {}
                     Some(state) => {
                         let before = self.cursors.insert(key, state.clone());
-                        let known = before.as_ref().map(|before| before.done.clone());
+                        let known = before.as_ref().map(|before| before.acked.clone());
                         let known = known.unwrap_or_default();
                         let passed = before.map_or(state.floor, |before| before.floor)..state.floor;
                         let is_new = |at: &Offset| !known.iter().any(|range| range.contains(at));
-                        let new = passed.chain(state.done.iter().flat_map(Clone::clone));
+                        let new = passed.chain(state.acked.iter().flat_map(Clone::clone));
                         let new: Vec<_> = new.filter(is_new).collect();
-                        self.consume(*log, &new);
+                        self.expire_acked(*log, &new);
                     }
                     None => {
                         self.cursors.remove(&key);
-                        self.consume(*log, &[]);
+                        self.expire_acked(*log, &[]);
                     }
                 }
             }
-            Op::Settle { queue, places } => {
+            Op::Settle { queue, queue_offsets } => {
                 let Ok(queue) = self.log(*queue) else { return Ok(()) };
-                queue.refs.retain(|place, _| !places.contains(place));
+                queue.refs.retain(|queue_offset, _| !queue_offsets.contains(queue_offset));
             }
-            Op::Release { queue, states } => {
+            Op::UpdateRefs { queue, states } => {
                 let Ok(queue) = self.log(*queue) else { return Ok(()) };
                 for state in states {
-                    if let Some(held) = queue.refs.get_mut(&state.place) {
+                    if let Some(held) = queue.refs.get_mut(&state.queue_offset) {
                         held.deliveries = state.deliveries;
                         held.not_before_ms = state.not_before_ms;
                     }
@@ -258,27 +258,27 @@ impl Model {
     /// Forgets the records that are out of sight and held by nobody: from now on they need not be
     /// there, whoever comes to hold their place.
     fn release(&mut self) {
-        let referred = |lasting: bool| -> BTreeSet<_> {
+        let referred = |persistent: bool| -> BTreeSet<_> {
             let queues = self.logs.values();
-            let queues = queues.filter(|queue| !lasting || queue.mode != Mode::Memory);
+            let queues = queues.filter(|queue| !persistent || queue.mode != WriteMode::Memory);
             queues.flat_map(|queue| queue.refs.values().map(|r| (r.log, r.offset))).collect()
         };
-        let (lasting, referred) = (referred(true), referred(false));
+        let (persistent, referred) = (referred(true), referred(false));
         for (id, log) in &mut self.logs {
             let cursors = self.cursors.iter().filter(|((_, of), _)| of == id);
             let floor = cursors.map(|(_, state)| state.floor).min().unwrap_or(Offset::MAX);
             let (first, dropped) = (log.first, log.dropped);
             log.records.retain(|offset, record| {
                 let visible = !dropped && *offset >= first && !record.deleted;
-                let awaited = *offset >= floor && !log.waived.contains(offset);
-                let held = awaited || lasting.contains(&(*id, *offset));
-                record.fleeting |= !visible && !held;
+                let awaited = *offset >= floor && !log.unpinned.contains(offset);
+                let held = awaited || persistent.contains(&(*id, *offset));
+                record.volatile |= !visible && !held;
                 visible || held || referred.contains(&(*id, *offset))
             });
         }
     }
 
-    fn create(&mut self, id: LogId, mode: Mode, first: Offset) -> Result<(), SubmitError> {
+    fn create(&mut self, id: LogId, mode: WriteMode, first: Offset) -> Result<(), SubmitError> {
         match self.logs.get(&id) {
             Some(log) if log.dropped && self.is_held(id) => {
                 Err(SubmitError::Bound("the id of a dropped log is never used again"))
@@ -291,11 +291,11 @@ impl Model {
                     first,
                     next: first,
                     records: BTreeMap::new(),
-                    waived: BTreeSet::new(),
+                    unpinned: BTreeSet::new(),
                     refs: BTreeMap::new(),
                     windows: BTreeMap::new(),
-                    policy: Policy::default(),
-                    once: BTreeMap::new(),
+                    policy: RetentionPolicy::default(),
+                    dedup_ids: BTreeMap::new(),
                     counted: BTreeMap::new(),
                     touched: false,
                     dropped: false,
@@ -320,31 +320,31 @@ impl Model {
         let mut window = None;
         let (bytes, subject) = match &append.body {
             Body::Record(record) => {
-                let once = append.once.filter(|_| log.policy.once_ms > 0);
-                if let Some(base) = once.and_then(|id| log.once.get(&id)).copied() {
-                    let places = Vec::new();
-                    return Ok(Appended { base, last: base, duplicate: true, places });
+                let dedup_id = append.dedup_id.filter(|_| log.policy.dedup_window_ms > 0);
+                if let Some(base) = dedup_id.and_then(|id| log.dedup_ids.get(&id)).copied() {
+                    let queue_offsets = Vec::new();
+                    return Ok(Appended { base, last: base, duplicate: true, queue_offsets });
                 }
-                log.once.extend(once.map(|id| (id, base)));
+                log.dedup_ids.extend(dedup_id.map(|id| (id, base)));
                 let one = [(base, record.timestamp_ms, &record.tail)];
                 (batch::build(one, true), &record.subject)
             }
             Body::Batch { bytes, subject, producer } => {
                 if let Some(producer) = producer {
-                    match Window::judge(log.windows.get(&producer.id), producer) {
-                        Verdict::Append => {
+                    match ProducerState::check_sequence(log.windows.get(&producer.id), producer) {
+                        SequenceCheck::Append => {
                             let last = base + u64::from(producer.count.cast_unsigned()) - 1;
                             let entry = log.windows.get(&producer.id).cloned();
                             let mut pushed = entry.unwrap_or_default();
                             pushed.push(producer, base, last);
                             window = Some((producer.id, pushed));
                         }
-                        Verdict::Duplicate(base, last) => {
-                            let places = Vec::new();
-                            return Ok(Appended { base, last, duplicate: true, places });
+                        SequenceCheck::Duplicate(base, last) => {
+                            let queue_offsets = Vec::new();
+                            return Ok(Appended { base, last, duplicate: true, queue_offsets });
                         }
-                        Verdict::Fenced => return Err(SubmitError::Fenced),
-                        Verdict::OutOfOrder => return Err(SubmitError::OutOfOrder),
+                        SequenceCheck::Fenced => return Err(SubmitError::Fenced),
+                        SequenceCheck::OutOfOrder => return Err(SubmitError::OutOfOrder),
                     }
                 }
                 (batch::patched(bytes, base), subject)
@@ -358,7 +358,7 @@ impl Model {
                 timestamp_ms: record.timestamp_ms,
                 value: record.value,
                 deleted: false,
-                fleeting: false,
+                volatile: false,
             };
             log.records.insert(record.offset, stored);
         }
@@ -366,26 +366,26 @@ impl Model {
         let last = log.next - 1;
         log.touched = true;
         log.count(subject, base, last);
-        let mut places = Vec::new();
+        let mut queue_offsets = Vec::new();
         for target in &append.targets {
             let Ok(queue) = self.log(target.queue) else {
-                places.push(None);
+                queue_offsets.push(None);
                 continue;
             };
-            let place = queue.next;
+            let queue_offset = queue.next;
             queue.next += 1;
             let reference = Reference {
-                place,
+                queue_offset,
                 log: append.log,
                 offset: base + u64::from(target.record),
                 priority: target.priority,
                 deliveries: 0,
                 not_before_ms: 0,
             };
-            queue.refs.insert(place, reference);
-            places.push(Some(place));
+            queue.refs.insert(queue_offset, reference);
+            queue_offsets.push(Some(queue_offset));
         }
-        Ok(Appended { base, last, duplicate: false, places })
+        Ok(Appended { base, last, duplicate: false, queue_offsets })
     }
 
     /// Logs that exist.
@@ -394,24 +394,24 @@ impl Model {
     }
 
     /// Whether a write that fits is answered only once it is synced.
-    pub fn waits(&self, write: &Write) -> bool {
+    pub fn waits(&self, write: &WriteBatch) -> bool {
         let durable = |op: &Op| match op {
             Op::Append(append) => {
-                self.logs.get(&append.log).is_some_and(|log| log.mode == Mode::Durable)
+                self.logs.get(&append.log).is_some_and(|log| log.mode == WriteMode::Durable)
             }
             Op::CreateLog { .. }
             | Op::DropLog(_)
             | Op::Trim { .. }
             | Op::Delete { .. }
-            | Op::Waive { .. }
-            | Op::Policy { .. }
-            | Op::Release { .. }
+            | Op::Unpin { .. }
+            | Op::SetRetention { .. }
+            | Op::UpdateRefs { .. }
             | Op::Cursor { .. }
             | Op::Settle { .. }
             | Op::Put { .. }
             | Op::Remove { .. } => false,
         };
-        write.mode == Mode::Durable || write.ops.iter().any(durable)
+        write.mode == WriteMode::Durable || write.ops.iter().any(durable)
     }
 
     /// An id that was never used.
@@ -425,7 +425,7 @@ impl Model {
     }
 
     /// Unsettled places of a queue.
-    pub(super) fn places(&self, id: LogId) -> Vec<u64> {
+    pub(super) fn queue_offsets(&self, id: LogId) -> Vec<u64> {
         self.logs.get(&id).map(|log| log.refs.keys().copied().collect()).unwrap_or_default()
     }
 
@@ -448,7 +448,7 @@ impl Model {
         let volatile: Vec<_> = self
             .logs
             .iter()
-            .filter(|(_, log)| log.mode == Mode::Memory)
+            .filter(|(_, log)| log.mode == WriteMode::Memory)
             .map(|(id, _)| *id)
             .collect();
         for (id, log) in &mut self.logs {
@@ -461,10 +461,10 @@ impl Model {
                 log.refs.clear();
             }
             log.refs.retain(|_, held| !volatile.contains(&held.log));
-            log.records.retain(|_, record| !record.fleeting);
+            log.records.retain(|_, record| !record.volatile);
             if volatile.contains(id) {
                 log.windows.clear();
-                log.once.clear();
+                log.dedup_ids.clear();
                 log.counted.clear();
             }
         }
@@ -473,22 +473,23 @@ impl Model {
 
     /// The first difference between what the engine shows and what it should.
     pub fn difference(&self, engine: &dyn Engine) -> Option<String> {
-        let mut told = self.rows_difference(engine);
+        let mut result = self.rows_difference(engine);
         for id in (1..self.fresh_id() + 32).map(LogId).filter(|id| !self.logs.contains_key(id)) {
             let bounds = engine.bounds(id);
-            told = told.or_else(|| differ("bounds of a log that was never made", &bounds, &None));
+            result =
+                result.or_else(|| differ("bounds of a log that was never made", &bounds, &None));
         }
         for (id, log) in &self.logs {
-            told = told.or_else(|| {
-                let told = if log.dropped {
+            result = result.or_else(|| {
+                let result = if log.dropped {
                     differ("bounds of a dropped log", &engine.bounds(*id), &None)
                 } else {
                     self.log_difference(engine, *id, log)
                 };
-                told.map(|told| format!("{id:?}: {told}"))
+                result.map(|result| format!("{id:?}: {result}"))
             });
         }
-        told
+        result
     }
 
     fn rows_difference(&self, engine: &dyn Engine) -> Option<String> {
@@ -505,10 +506,11 @@ impl Model {
             let rows: Vec<_> = rows.map(|((_, key), value)| (key.clone(), value.clone())).collect();
             let one =
                 rows.first().map(|(key, value)| (engine.get(table, key), Some(value.clone())));
-            let told = differ("rows", &found, &rows);
-            let told = told.or_else(|| one.and_then(|(got, wanted)| differ("row", &got, &wanted)));
-            if told.is_some() {
-                return told;
+            let result = differ("rows", &found, &rows);
+            let result =
+                result.or_else(|| one.and_then(|(got, expected)| differ("row", &got, &expected)));
+            if result.is_some() {
+                return result;
             }
         }
         let cursors: Vec<_> = self
@@ -525,52 +527,55 @@ impl Model {
         // How many bytes records take is up to the engine, but none take none.
         let bytes = |bounds: &Bounds| if log.records.is_empty() { bounds.bytes } else { 0 };
         let bounds = engine.bounds(id);
-        let whole_from = bounds.map_or(0, |bounds| bounds.whole_from);
-        let hidden = log.records.range(whole_from..).find(|(at, r)| r.deleted || **at < log.first);
-        let bounds = bounds.map(|bounds| Bounds { bytes: bytes(&bounds), held_bytes: 0, ..bounds });
-        let wanted = Bounds { first, whole_from, end: log.next, records, bytes: 0, held_bytes: 0 };
-        differ("policy", &engine.policy(id), &Some(log.policy.clone()))
-            .or_else(|| differ("bounds", &bounds, &Some(wanted)))
+        let contiguous_from = bounds.map_or(0, |bounds| bounds.contiguous_from);
+        let hidden =
+            log.records.range(contiguous_from..).find(|(at, r)| r.deleted || **at < log.first);
+        let bounds =
+            bounds.map(|bounds| Bounds { bytes: bytes(&bounds), pinned_bytes: 0, ..bounds });
+        let expected =
+            Bounds { first, contiguous_from, end: log.next, records, bytes: 0, pinned_bytes: 0 };
+        differ("policy", &engine.retention(id), &Some(log.policy.clone()))
+            .or_else(|| differ("bounds", &bounds, &Some(expected)))
             .or_else(|| differ("out of sight behind `whole_from`", &hidden, &None))
             .or_else(|| {
-                let wanted: Vec<_> = log.visible().map(|(at, r)| (at, r.clone())).collect();
-                differ("records", &read_all(engine, id, first), &Ok(wanted))
+                let expected: Vec<_> = log.visible().map(|(at, r)| (at, r.clone())).collect();
+                differ("records", &read_all(engine, id, first), &Ok(expected))
             })
             .or_else(|| subjects_difference(engine, id, log))
             .or_else(|| times_difference(engine, id, log))
             .or_else(|| self.refs_difference(engine, id, log))
-            .or_else(|| self.held_difference(engine, id, log))
+            .or_else(|| self.pinned_difference(engine, id, log))
             .or_else(|| {
-                let wanted = ReadError::OutOfRange { first, end: log.next };
+                let expected = ReadError::OutOfRange { first, end: log.next };
                 let beyond = engine.read(id, log.next + 1, ALL).map(|batches| batches.len());
-                differ("a read beyond the end", &beyond, &Err(wanted))
+                differ("a read beyond the end", &beyond, &Err(expected))
             })
     }
 
     fn refs_difference(&self, engine: &dyn Engine, id: LogId, log: &Log) -> Option<String> {
-        let wanted: Vec<_> = log.refs.values().copied().collect();
-        differ("references", &engine.refs(id, 0, usize::MAX), &wanted).or_else(|| {
-            wanted.iter().find_map(|reference| {
-                let found = held(engine, reference.log, reference.offset);
+        let expected: Vec<_> = log.refs.values().copied().collect();
+        differ("references", &engine.refs(id, 0, usize::MAX), &expected).or_else(|| {
+            expected.iter().find_map(|reference| {
+                let found = read_pinned(engine, reference.log, reference.offset);
                 let of = self.logs.get(&reference.log)?;
-                let wanted = of.records.get(&reference.offset).map(|record| record.value.clone());
-                differ("a referred record", &found, &wanted)
-                    .map(|told| format!("{reference:?} {told}"))
+                let expected = of.records.get(&reference.offset).map(|record| record.value.clone());
+                differ("a referred record", &found, &expected)
+                    .map(|result| format!("{reference:?} {result}"))
             })
         })
     }
 
     /// What somebody has held ever since it went out of sight is still there, as it was.
-    fn held_difference(&self, engine: &dyn Engine, id: LogId, log: &Log) -> Option<String> {
+    fn pinned_difference(&self, engine: &dyn Engine, id: LogId, log: &Log) -> Option<String> {
         log.records.iter().find_map(|(at, record)| {
-            let got = held(engine, id, *at);
+            let got = read_pinned(engine, id, *at);
             differ(&format!("held record {at}"), &got, &Some(record.value.clone()))
         })
     }
 }
 
-fn differ<T: PartialEq + Debug>(what: &str, got: &T, wanted: &T) -> Option<String> {
-    (got != wanted).then(|| format!("{what}: got {got:?}, wanted {wanted:?}"))
+fn differ<T: PartialEq + Debug>(what: &str, got: &T, expected: &T) -> Option<String> {
+    (got != expected).then(|| format!("{what}: got {got:?}, wanted {expected:?}"))
 }
 
 /// All records that a reader sees, page by page.
@@ -592,8 +597,8 @@ fn read_all(
             let header = BatchHeader::decode(&batch.bytes);
             let header = header.map_err(|error| ReadError::Unreadable(error.to_string()))?;
             if claims != (header.base, header.last()) {
-                let told = format!("batch {claims:?} has the header {header:?}");
-                return Err(ReadError::Unreadable(told));
+                let result = format!("batch {claims:?} has the header {header:?}");
+                return Err(ReadError::Unreadable(result));
             }
             found.extend(records.into_iter().filter(|record| record.offset >= from).map(
                 |record| {
@@ -601,7 +606,7 @@ fn read_all(
                     let (timestamp_ms, value) = (record.timestamp_ms, record.value);
                     (
                         record.offset,
-                        Record { subject, timestamp_ms, value, deleted: false, fleeting: false },
+                        Record { subject, timestamp_ms, value, deleted: false, volatile: false },
                     )
                 },
             ));
@@ -615,8 +620,8 @@ fn subject_of(batch: &StoredBatch, offset: Offset) -> Subject {
 }
 
 /// The value of a record that is out of sight or not.
-fn held(engine: &dyn Engine, id: LogId, offset: Offset) -> Option<Option<Bytes>> {
-    let limits = ReadLimits { max_bytes: 1, held: true };
+fn read_pinned(engine: &dyn Engine, id: LogId, offset: Offset) -> Option<Option<Bytes>> {
+    let limits = ReadLimits { max_bytes: 1, include_pinned: true };
     let batch = engine.read(id, offset, limits).ok()?.into_iter().next()?;
     let records = batch::records(&batch.bytes).ok()?;
     records.into_iter().find(|record| record.offset == offset).map(|record| record.value)
@@ -628,7 +633,7 @@ fn filters() -> Vec<Filter> {
     let texts: [&[u8]; 6] = [b"\0a", b"\0a/b", b"\x01+/b", b"\0a/#", b"\x01#", b"\0x"];
     let mut filters: Vec<_> = texts.into_iter().filter_map(read).collect();
     assert_eq!(filters.len(), texts.len(), "each of them is a filter");
-    filters.push(Filter::everything(Reach::All));
+    filters.push(Filter::everything(WildcardScope::All));
     filters
 }
 
@@ -641,18 +646,18 @@ fn subjects_difference(engine: &dyn Engine, id: LogId, log: &Log) -> Option<Stri
             .collect();
         let middle = log.first + (log.next - log.first) / 2;
         for from in [0, log.first, middle, log.next] {
-            let told = count_difference(engine, id, (&filter, from), &matching);
-            if told.is_some() {
-                return told.map(|told| format!("{filter:?} from {from}: {told}"));
+            let result = count_difference(engine, id, (&filter, from), &matching);
+            if result.is_some() {
+                return result.map(|result| format!("{filter:?} from {from}: {result}"));
             }
         }
-        let told = differ("last", &engine.last(id, &filter), &Ok(matching.last().copied()));
-        if told.is_some() {
-            return told.map(|told| format!("{filter:?} {told}"));
+        let result = differ("last", &engine.last(id, &filter), &Ok(matching.last().copied()));
+        if result.is_some() {
+            return result.map(|result| format!("{filter:?} {result}"));
         }
-        let told = values_difference(engine, id, &filter, log);
-        if told.is_some() {
-            return told;
+        let result = values_difference(engine, id, &filter, log);
+        if result.is_some() {
+            return result;
         }
         if let Some(subject) = filter.as_literal() {
             let got = match engine.subject(id, &subject) {
@@ -661,11 +666,11 @@ fn subjects_difference(engine: &dyn Engine, id: LogId, log: &Log) -> Option<Stri
             };
             let first = matching.first().copied();
             let bound = got.is_none_or(|span| Some(span.first) <= first);
-            let wanted = matching
+            let expected = matching
                 .last()
                 .map(|last| SubjectSpan { first: got.map_or(0, |span| span.first), last: *last });
-            if got != wanted || !bound {
-                return Some(format!("span of {subject}: got {got:?}, wanted {wanted:?}"));
+            if got != expected || !bound {
+                return Some(format!("span of {subject}: got {got:?}, wanted {expected:?}"));
             }
         }
     }
@@ -678,24 +683,24 @@ fn count_difference(
     (filter, from): (&Filter, Offset),
     matching: &[Offset],
 ) -> Option<String> {
-    let behind: Vec<_> = matching.iter().copied().filter(|at| *at >= from).collect();
+    let later: Vec<_> = matching.iter().copied().filter(|at| *at >= from).collect();
     let range = from..Offset::MAX;
-    differ("next", &engine.next(id, filter, from), &Ok(behind.first().copied()))
+    differ("next", &engine.next(id, filter, from), &Ok(later.first().copied()))
         .or_else(|| {
             let count = engine.count(id, filter, range.clone());
-            differ("count", &count, &Ok(behind.len() as u64))
+            differ("count", &count, &Ok(later.len() as u64))
         })
         .or_else(|| {
             let offsets = engine.offsets(id, filter, range.clone(), 5);
-            differ("offsets", &offsets, &Ok(behind.iter().copied().take(5).collect()))
+            differ("offsets", &offsets, &Ok(later.iter().copied().take(5).collect()))
         })
 }
 
 /// The last record of each subject that matches, in the order of subjects.
 fn values_difference(engine: &dyn Engine, id: LogId, filter: &Filter, log: &Log) -> Option<String> {
-    let mut wanted = BTreeMap::new();
+    let mut expected = BTreeMap::new();
     for (at, record) in log.visible().filter(|(_, record)| filter.matches(&record.subject)) {
-        wanted.insert(record.subject.bytes().clone(), at);
+        expected.insert(record.subject.bytes().clone(), at);
     }
     let mut got = BTreeMap::new();
     let mut after: Option<Subject> = None;
@@ -712,7 +717,7 @@ fn values_difference(engine: &dyn Engine, id: LogId, filter: &Filter, log: &Log)
             }
         }
     }
-    differ(&format!("values of {filter:?}"), &got, &wanted)
+    differ(&format!("values of {filter:?}"), &got, &expected)
 }
 
 fn times_difference(engine: &dyn Engine, id: LogId, log: &Log) -> Option<String> {
@@ -720,9 +725,9 @@ fn times_difference(engine: &dyn Engine, id: LogId, log: &Log) -> Option<String>
     for time in [i64::MIN, 3, middle, middle + 5, i64::MAX] {
         let mut visible = log.visible();
         let found = visible.find(|(_, record)| record.timestamp_ms >= time);
-        let wanted = Ok(found.map(|(at, record)| (at, record.timestamp_ms)));
-        if let Some(told) = differ("seek", &engine.seek(id, time), &wanted) {
-            return Some(format!("to {time}: {told}"));
+        let expected = Ok(found.map(|(at, record)| (at, record.timestamp_ms)));
+        if let Some(result) = differ("seek", &engine.seek(id, time), &expected) {
+            return Some(format!("to {time}: {result}"));
         }
     }
     None

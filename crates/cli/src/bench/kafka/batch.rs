@@ -9,7 +9,7 @@
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-use super::super::Failure;
+use super::super::BenchError;
 
 /// Attributes: how a batch is compressed.
 const CODEC: i16 = 0b111;
@@ -85,7 +85,7 @@ pub(super) fn read(
     mut bytes: &[u8],
     from: i64,
     sink: &mut dyn FnMut(&[u8]),
-) -> Result<i64, Failure> {
+) -> Result<i64, BenchError> {
     let mut next = from;
     loop {
         let mut head = bytes;
@@ -97,7 +97,7 @@ pub(super) fn read(
         };
         bytes = head.get(batch.len()..).unwrap_or_default();
         let end = records(batch, base, from, sink)?;
-        next = next.max(end.ok_or_else(|| Failure::peer("a broken record batch"))?);
+        next = next.max(end.ok_or_else(|| BenchError::peer("a broken record batch"))?);
     }
 }
 
@@ -107,7 +107,7 @@ fn records(
     base: i64,
     from: i64,
     sink: &mut dyn FnMut(&[u8]),
-) -> Result<Option<i64>, Failure> {
+) -> Result<Option<i64>, BenchError> {
     // Leader epoch, magic and checksum.
     let Some(mut batch) = batch.get(9..).filter(|rest| rest.len() >= 40) else { return Ok(None) };
     let attributes = batch.get_i16();
@@ -119,7 +119,7 @@ fn records(
         return Ok(Some(end));
     }
     if attributes & CODEC != 0 {
-        return Err(Failure::peer("a compressed batch, which this client cannot read"));
+        return Err(BenchError::peer("a compressed batch, which this client cannot read"));
     }
     for _ in 0..count {
         let Some((delta, value)) = take_record(&mut batch) else { return Ok(None) };

@@ -3,9 +3,9 @@
 use admin_api::{Alarm, AlarmFilter, Page, PageQuery};
 use axum::Json;
 
-use super::body::Asked;
-use super::list::Window;
-use super::{Answer, Caller, Routes, routes};
+use super::body::ListQuery;
+use super::list::Paginator;
+use super::{ApiContext, ApiResult, Routes, routes};
 
 pub(super) fn routes() -> Routes {
     Routes::new().routes(routes!(list))
@@ -20,14 +20,14 @@ pub(super) fn routes() -> Routes {
     params(PageQuery, AlarmFilter),
     responses((status = 200, body = Page<Alarm>))
 )]
-async fn list(caller: Caller, asked: Asked<AlarmFilter>) -> Answer<Json<Page<Alarm>>> {
-    let alarms = caller.may_look("alarms")?.watch.alarms.all();
-    let window = Window::of(asked.page)?;
-    let after = window.number_after()?;
+async fn list(cx: ApiContext, request: ListQuery<AlarmFilter>) -> ApiResult<Json<Page<Alarm>>> {
+    let alarms = cx.require_describe("alarms")?.monitor.alarms.all();
+    let paginator = Paginator::of(request.page)?;
+    let after = paginator.number_after()?;
     let wanted = alarms.into_iter().filter(|alarm| {
         (after == 0 || alarm.number < after)
-            && asked.filter.raised.is_none_or(|raised| raised == alarm.cleared_ms.is_none())
-            && window.matches(alarm.kind.name())
+            && request.filter.raised.is_none_or(|raised| raised == alarm.cleared_ms.is_none())
+            && paginator.matches(alarm.kind.name())
     });
     let items = wanted.map(|alarm| Alarm {
         number: alarm.number,
@@ -36,5 +36,5 @@ async fn list(caller: Caller, asked: Asked<AlarmFilter>) -> Answer<Json<Page<Ala
         raised_ms: alarm.raised_ms,
         cleared_ms: alarm.cleared_ms,
     });
-    Ok(Json(window.first(items, |alarm| alarm.number.to_string())))
+    Ok(Json(paginator.first(items, |alarm| alarm.number.to_string())))
 }

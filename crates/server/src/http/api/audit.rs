@@ -3,9 +3,9 @@
 use admin_api::{AuditEvent, AuditFilter, Page, PageQuery};
 use axum::Json;
 
-use super::body::Asked;
-use super::list::Window;
-use super::{Answer, Caller, Routes, routes};
+use super::body::ListQuery;
+use super::list::Paginator;
+use super::{ApiContext, ApiResult, Routes, routes};
 
 /// Events that are looked at in one go.
 const STEP: usize = 1000;
@@ -22,11 +22,14 @@ pub(super) fn routes() -> Routes {
     params(PageQuery, AuditFilter),
     responses((status = 200, body = Page<AuditEvent>))
 )]
-async fn list(caller: Caller, asked: Asked<AuditFilter>) -> Answer<Json<Page<AuditEvent>>> {
-    let broker = &caller.may_look("audit")?.broker;
-    let window = Window::of(asked.page)?;
-    let mut after = window.number_after()?;
-    let AuditFilter { user, result } = asked.filter;
+async fn list(
+    cx: ApiContext,
+    request: ListQuery<AuditFilter>,
+) -> ApiResult<Json<Page<AuditEvent>>> {
+    let broker = &cx.require_describe("audit")?.broker;
+    let paginator = Paginator::of(request.page)?;
+    let mut after = paginator.number_after()?;
+    let AuditFilter { user, result } = request.filter;
     let mut items = Vec::new();
     loop {
         let events = broker.audit(after, STEP);
@@ -35,12 +38,12 @@ async fn list(caller: Caller, asked: Asked<AuditFilter>) -> Answer<Json<Page<Aud
             after = event.number;
             let wanted = user.as_ref().is_none_or(|user| *user == event.user)
                 && result.as_ref().is_none_or(|result| result == event.result)
-                && window.matches(&event.what);
+                && paginator.matches(&event.action);
             if wanted {
                 items.push(view(event));
             }
-            if items.len() > window.limit {
-                return Ok(Json(window.cut(items, |event| event.number.to_string())));
+            if items.len() > paginator.limit {
+                return Ok(Json(paginator.cut(items, |event| event.number.to_string())));
             }
         }
         if !more {
@@ -59,7 +62,7 @@ fn view(event: broker::AuditEvent) -> AuditEvent {
         user: event.user,
         client: event.client,
         address: event.address.map(|address| address.to_string()),
-        what: event.what,
+        action: event.action,
         result: event.result.to_owned(),
     }
 }

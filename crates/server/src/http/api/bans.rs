@@ -4,13 +4,13 @@ use admin_api::{Ban, Code, NewBan, Page, PageQuery};
 use axum::Json;
 use axum::extract::Path;
 use axum::http::StatusCode;
-use broker::Banned;
+use broker::BanTarget;
 use driver::read_clocks;
 
-use super::body::{Asked, Body, NoFilter};
-use super::list::Window;
-use super::policy::durably;
-use super::{Answer, Caller, Failure, Routes, routes};
+use super::body::{Body, ListQuery, NoFilter};
+use super::list::Paginator;
+use super::policy::commit_change;
+use super::{ApiContext, ApiResult, HttpError, Routes, routes};
 
 /// The area of `admin` grants.
 const AREA: &str = "bans";
@@ -23,8 +23,8 @@ fn view(ban: &broker::Ban) -> Ban {
     Ban { id: ban.who.to_string(), until_ms: ban.until_ms, reason: ban.reason.clone() }
 }
 
-fn read(id: &str) -> Answer<Banned> {
-    id.parse().map_err(|error: security::BanError| Failure::invalid(error.to_string()))
+fn read(id: &str) -> ApiResult<BanTarget> {
+    id.parse().map_err(|error: security::BanError| HttpError::invalid(error.to_string()))
 }
 
 /// Bans that hold, in the order of their ids.
@@ -35,12 +35,12 @@ fn read(id: &str) -> Answer<Banned> {
     params(PageQuery),
     responses((status = 200, body = Page<Ban>))
 )]
-async fn list(caller: Caller, asked: Asked<NoFilter>) -> Answer<Json<Page<Ban>>> {
-    let bans = caller.may_look(AREA)?.broker.bans();
+async fn list(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Page<Ban>>> {
+    let bans = cx.require_describe(AREA)?.broker.bans();
     let now = read_clocks().unix_ms;
-    let mut all: Vec<Ban> = bans.iter().filter(|ban| ban.holds(now)).map(view).collect();
+    let mut all: Vec<Ban> = bans.iter().filter(|ban| ban.is_active(now)).map(view).collect();
     all.sort_unstable_by(|one, other| one.id.cmp(&other.id));
-    Ok(Json(Window::of(asked.page)?.page(all.into_iter(), |ban| &ban.id)))
+    Ok(Json(Paginator::of(request.page)?.page(all.into_iter(), |ban| &ban.id)))
 }
 
 /// Keeps someone out from now on; whoever is concerned and connected is sent away.
@@ -53,22 +53,22 @@ async fn list(caller: Caller, asked: Asked<NoFilter>) -> Answer<Json<Page<Ban>>>
     responses((status = 200, body = Ban))
 )]
 async fn put(
-    caller: Caller,
+    cx: ApiContext,
     Path(id): Path<String>,
-    Body(asked): Body<NewBan>,
-) -> Answer<Json<Ban>> {
-    caller.may_change(AREA)?;
+    Body(request): Body<NewBan>,
+) -> ApiResult<Json<Ban>> {
+    cx.require_alter(AREA)?;
     let now = read_clocks().unix_ms;
-    let span = asked.expires_in.map(|seconds| i64::try_from(seconds.saturating_mul(1000)));
+    let span = request.expires_in.map(|seconds| i64::try_from(seconds.saturating_mul(1000)));
     let until_ms = span.map(|ms| now.saturating_add(ms.unwrap_or(i64::MAX)));
     let who = read(&id)?;
-    if caller.is_among(&who) {
-        return Err(Failure::new(Code::Conflict, format!("{id} would ban you, too"))
+    if cx.is_banned_by(&who) {
+        return Err(HttpError::new(Code::Conflict, format!("{id} would ban you, too"))
             .hint("ask as another user, or from another address"));
     }
-    let ban = broker::Ban { who, until_ms, reason: asked.reason };
+    let ban = broker::Ban { who, until_ms, reason: request.reason };
     let shown = view(&ban);
-    durably(&caller, move |broker, by, now| broker.ban(ban, by, now)).await?;
+    commit_change(&cx, move |broker, actor, now| broker.ban(ban, actor, now)).await?;
     Ok(Json(shown))
 }
 
@@ -80,9 +80,9 @@ async fn put(
     params(("id" = String, Path, description = "The ban's id.")),
     responses((status = 204, description = "It has ended."))
 )]
-async fn remove(caller: Caller, Path(id): Path<String>) -> Answer<StatusCode> {
-    caller.may_change(AREA)?;
+async fn remove(cx: ApiContext, Path(id): Path<String>) -> ApiResult<StatusCode> {
+    cx.require_alter(AREA)?;
     let who = read(&id)?;
-    durably(&caller, move |broker, by, now| broker.unban(&who, by, now)).await?;
+    commit_change(&cx, move |broker, actor, now| broker.unban(&who, actor, now)).await?;
     Ok(StatusCode::NO_CONTENT)
 }

@@ -8,33 +8,33 @@ use axum::http::request::Parts;
 use axum::{Json, RequestExt};
 use serde::de::DeserializeOwned;
 
-use super::Failure;
+use super::HttpError;
 
 /// A JSON body.
 #[derive(Debug)]
 pub(super) struct Body<T>(pub(super) T);
 
 impl<S: Send + Sync, T: DeserializeOwned + 'static> FromRequest<S> for Body<T> {
-    type Rejection = Failure;
+    type Rejection = HttpError;
 
-    async fn from_request(request: Request, _: &S) -> Result<Self, Failure> {
+    async fn from_request(request: Request, _: &S) -> Result<Self, HttpError> {
         match request.extract::<Json<T>, _>().await {
             Ok(Json(body)) => Ok(Self(body)),
             Err(JsonRejection::MissingJsonContentType(_)) => {
                 let hint = "send JSON with the header Content-Type: application/json";
-                Err(Failure::invalid("the body is not said to be JSON").hint(hint))
+                Err(HttpError::invalid("the body is not said to be JSON").hint(hint))
             }
             Err(other) if other.status().as_u16() == Code::TooLarge.status() => {
-                Err(Failure::new(Code::TooLarge, "the body is too large"))
+                Err(HttpError::new(Code::TooLarge, "the body is too large"))
             }
-            Err(other) => Err(Failure::invalid(other.body_text())),
+            Err(other) => Err(HttpError::invalid(other.body_text())),
         }
     }
 }
 
 /// What is asked of a list: a page, and filters of its own.
 #[derive(Debug)]
-pub(super) struct Asked<F> {
+pub(super) struct ListQuery<F> {
     pub(super) page: PageQuery,
     pub(super) filter: F,
 }
@@ -44,10 +44,10 @@ pub(super) struct Asked<F> {
 #[serde(deny_unknown_fields)]
 pub(super) struct NoFilter {}
 
-impl<S: Send + Sync, F: DeserializeOwned> FromRequestParts<S> for Asked<F> {
-    type Rejection = Failure;
+impl<S: Send + Sync, F: DeserializeOwned> FromRequestParts<S> for ListQuery<F> {
+    type Rejection = HttpError;
 
-    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Failure> {
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, HttpError> {
         // An unknown parameter is an error, which takes two structures that know all of theirs.
         let query =
             parts.uri.query().unwrap_or_default().split('&').filter(|pair| !pair.is_empty());
@@ -59,22 +59,22 @@ impl<S: Send + Sync, F: DeserializeOwned> FromRequestParts<S> for Asked<F> {
 
 /// A query without a page.
 #[derive(Debug)]
-pub(super) struct Whole<T>(pub(super) T);
+pub(super) struct PlainQuery<T>(pub(super) T);
 
-impl<S: Send + Sync, T: DeserializeOwned> FromRequestParts<S> for Whole<T> {
-    type Rejection = Failure;
+impl<S: Send + Sync, T: DeserializeOwned> FromRequestParts<S> for PlainQuery<T> {
+    type Rejection = HttpError;
 
-    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Failure> {
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, HttpError> {
         Ok(Self(parse(&[parts.uri.query().unwrap_or_default()])?))
     }
 }
 
-fn parse<T: DeserializeOwned>(pairs: &[&str]) -> Result<T, Failure> {
+fn parse<T: DeserializeOwned>(pairs: &[&str]) -> Result<T, HttpError> {
     let uri: Uri = format!("/?{}", pairs.join("&"))
         .parse()
-        .map_err(|error| Failure::invalid(format!("the query cannot be read: {error}")))?;
+        .map_err(|error| HttpError::invalid(format!("the query cannot be read: {error}")))?;
     match axum::extract::Query::try_from_uri(&uri) {
         Ok(axum::extract::Query(parsed)) => Ok(parsed),
-        Err(error) => Err(Failure::invalid(error.body_text())),
+        Err(error) => Err(HttpError::invalid(error.body_text())),
     }
 }

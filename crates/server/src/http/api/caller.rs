@@ -17,15 +17,15 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, header};
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
-use broker::{Actor, Banned, Broker, Desk, Outcome};
+use broker::{Actor, AuthResult, BanTarget, Broker, BrokerHandle};
 use bytes::Bytes;
-use driver::Unanswered;
-use protocol::{ConnId, Credentials, Origin, Refusal, Reply, Request, Secret};
+use driver::CallError;
+use protocol::{ConnId, Credentials, PeerInfo, Reply, Request, RequestError, Secret};
 use security::{Action, Grant, Identity};
 
-use super::deeds::{self, Deed};
-use super::{Answer, Failure, Status};
-use crate::http::{Peer, Sources};
+use super::deeds::{self, AuditedAction};
+use super::{ApiResult, HttpError, ServerStatus};
+use crate::http::{Peer, Services};
 
 /// What the name of a WebSocket's protocol begins with that is a token.
 const BEARER: &str = "base64url.bearer.authorization.robustmq.";
@@ -35,95 +35,103 @@ const TENANT: HeaderName = HeaderName::from_static("tenant");
 
 /// Who asks, for as long as the request is worked on.
 #[derive(Debug)]
-pub(super) struct Caller {
-    inner: driver::Caller,
+pub(super) struct ApiContext {
+    client: driver::LocalClient,
     /// Its place at the first tenant's desk, if `inner` is at another one.
-    home: Option<driver::Caller>,
+    admin_client: Option<driver::LocalClient>,
     broker: Arc<Broker>,
     identity: Identity,
     has_token: bool,
     peer: Peer,
-    status: Arc<Status>,
+    status: Arc<ServerStatus>,
 }
 
-impl FromRequestParts<Arc<Status>> for Caller {
-    type Rejection = Failure;
+impl FromRequestParts<Arc<ServerStatus>> for ApiContext {
+    type Rejection = HttpError;
 
-    async fn from_request_parts(parts: &mut Parts, status: &Arc<Status>) -> Result<Self, Failure> {
-        let sources = status.sources.get().ok_or_else(Failure::not_ready)?;
+    async fn from_request_parts(
+        parts: &mut Parts,
+        status: &Arc<ServerStatus>,
+    ) -> Result<Self, HttpError> {
+        let services = status.services.get().ok_or_else(HttpError::not_ready)?;
         let Some(ConnectInfo(peer)) = parts.extensions.get::<ConnectInfo<Peer>>().copied() else {
-            return Err(Failure::new(Code::Internal, "the caller's address is not known"));
+            return Err(HttpError::new(Code::Internal, "the caller's address is not known"));
         };
-        if !sources.callers.admits(peer.address.ip()) {
-            return Err(Failure::new(Code::NotAllowed, "this address is banned"));
+        if !services.local_clients.is_address_allowed(peer.address.ip()) {
+            return Err(HttpError::new(Code::PermissionDenied, "this address is banned"));
         }
         check_origin(&parts.headers)?;
         let given = match header(&parts.headers, &header::AUTHORIZATION)? {
             Some(text) => Some(credentials(text)?),
-            None => of_websocket(&parts.headers)?,
+            None => websocket_token(&parts.headers)?,
         };
         let is_bearer = matches!(given, Some(Credentials::Token(_)));
         let identity = match given {
-            Some(credentials) => login(sources, peer, credentials).await?,
-            None => without_credentials(sources, peer, &parts.headers)?,
+            Some(credentials) => authenticate(services, peer, credentials).await?,
+            None => anonymous_identity(services, peer, &parts.headers)?,
         };
         // In the place of a password, too: one of ours is the proof, one that was signed elsewhere ends.
-        let has_token = is_bearer || identity.proof.is_some() || identity.expires_ms.is_some();
+        let has_token =
+            is_bearer || identity.credential_digest.is_some() || identity.expires_ms.is_some();
         let Peer { address, encrypted } = peer;
-        let enter = || {
-            let origin = Origin { remote: Some(address), encrypted, certificate: None };
-            let caller = sources.callers.enter(origin, identity.clone());
-            caller.ok_or_else(|| refused(sources, peer, Some(&identity.user)))
+        let connect = || {
+            let origin = PeerInfo { remote: Some(address), encrypted, certificate: None };
+            let cx = services.local_clients.connect(origin, identity.clone());
+            cx.ok_or_else(|| authentication_failed(services, peer, Some(&identity.user)))
         };
-        let (inner, mut home, policy) = (enter()?, None, sources.broker.policy());
+        let (client, mut admin_client, policy) = (connect()?, None, services.broker.policy());
         let named = header(&parts.headers, &TENANT)?.filter(|name| !name.is_empty());
         let tenant = named.unwrap_or_else(|| policy.tenant(&identity));
-        let broker = sources.tenants.broker(tenant).ok_or_else(|| Failure::no("tenant", tenant))?;
+        let broker = services
+            .tenants
+            .broker(tenant)
+            .ok_or_else(|| HttpError::not_found("tenant", tenant))?;
         if let Some(name) = named {
-            home = Some(enter()?);
+            admin_client = Some(connect()?);
             let name = Bytes::copy_from_slice(name.as_bytes());
-            inner.ask(Request::Enter(name)).await.map_err(|why| {
+            client.request(Request::SelectTenant(name)).await.map_err(|why| {
                 let hint = "it takes the grant `allow describe admin tenants.NAME`";
-                Failure::from(why).hint(hint)
+                HttpError::from(why).hint(hint)
             })?;
         }
-        Ok(Self { inner, home, broker, identity, has_token, peer, status: status.clone() })
+        Ok(Self { client, admin_client, broker, identity, has_token, peer, status: status.clone() })
     }
 }
 
-impl Caller {
+impl ApiContext {
     /// Asks the broker. What changes something is written down for the audit log.
-    pub(super) async fn ask(&self, request: Request) -> Result<Reply, Failure> {
-        self.ask_and_read(request, Ok).await
+    pub(super) async fn request(&self, request: Request) -> Result<Reply, HttpError> {
+        self.request_with(request, Ok).await
     }
 
     /// The same where only whoever can `read` the answer knows whether it is a refusal.
-    pub(super) async fn ask_and_read<T>(
+    pub(super) async fn request_with<T>(
         &self,
         request: Request,
-        read: impl FnOnce(Reply) -> Result<T, Refusal>,
-    ) -> Result<T, Failure> {
-        let deed = deeds::said(&request).map(|what| match &**self.broker.tenant() {
-            "" => self.begin(what),
-            tenant => self.begin(format!("{what} of tenant {tenant}")),
-        });
-        let deed = deed.transpose()?;
-        let answer = self.inner.ask(request).await;
-        let answer = answer.and_then(|reply| read(reply).map_err(Unanswered::Refused));
-        if let Some(deed) = deed {
-            deed.end(matches!(answer, Err(Unanswered::Refused(_)))).await;
+        read: impl FnOnce(Reply) -> Result<T, RequestError>,
+    ) -> Result<T, HttpError> {
+        let audited =
+            deeds::describe_request(&request).map(|action| match &**self.broker.tenant() {
+                "" => self.begin_audit(action),
+                tenant => self.begin_audit(format!("{action} of tenant {tenant}")),
+            });
+        let audited = audited.transpose()?;
+        let result = self.client.request(request).await;
+        let result = result.and_then(|reply| read(reply).map_err(CallError::Rejected));
+        if let Some(audited) = audited {
+            audited.end(matches!(result, Err(CallError::Rejected(_)))).await;
         }
-        answer.map_err(|why| self.explain(why.into()))
+        result.map_err(|why| self.explain(why.into()))
     }
 
     /// Looks at what there is, as the broker shows it to this caller. Others wait meanwhile.
-    pub(super) fn look<R>(&self, look: impl FnOnce(&mut Desk, ConnId) -> R) -> R {
-        self.inner.look(look)
+    pub(super) fn with_handle<R>(&self, read: impl FnOnce(&mut BrokerHandle, ConnId) -> R) -> R {
+        self.client.with_handle(read)
     }
 
     /// What the server consists of.
-    pub(super) fn sources(&self) -> Result<&Sources, Failure> {
-        self.status.sources.get().ok_or_else(Failure::not_ready)
+    pub(super) fn services(&self) -> Result<&Services, HttpError> {
+        self.status.services.get().ok_or_else(HttpError::not_ready)
     }
 
     /// The broker of the tenant whose data are meant.
@@ -132,13 +140,13 @@ impl Caller {
     }
 
     /// Whether something of this tenant is meant: of any, unless one was named.
-    pub(super) fn means(&self, tenant: &str) -> bool {
-        self.home.is_none() || tenant == &**self.broker.tenant()
+    pub(super) fn includes_tenant(&self, tenant: &str) -> bool {
+        self.admin_client.is_none() || tenant == &**self.broker.tenant()
     }
 
     /// Where it is known what the caller may administer.
-    fn home(&self) -> &driver::Caller {
-        self.home.as_ref().unwrap_or(&self.inner)
+    fn admin_client(&self) -> &driver::LocalClient {
+        self.admin_client.as_ref().unwrap_or(&self.client)
     }
 
     /// The user's name; empty without credentials.
@@ -147,11 +155,11 @@ impl Caller {
     }
 
     /// Whether it is the caller, too, who would be banned.
-    pub(super) fn is_among(&self, banned: &Banned) -> bool {
+    pub(super) fn is_banned_by(&self, banned: &BanTarget) -> bool {
         match banned {
-            Banned::User(name) => *name == *self.identity.user,
-            Banned::Address(network) => network.has(self.peer.address.ip()),
-            Banned::Client(_) => false,
+            BanTarget::User(name) => *name == *self.identity.user,
+            BanTarget::Address(network) => network.contains(self.peer.address.ip()),
+            BanTarget::Client(_) => false,
         }
     }
 
@@ -161,75 +169,75 @@ impl Caller {
     }
 
     /// Whether the caller may look at this area; nothing is written down if not.
-    pub(super) fn could_look(&self, area: &str) -> bool {
-        self.home().could(Action::Describe, area)
+    pub(super) fn can_describe(&self, area: &str) -> bool {
+        self.admin_client().has_permission(Action::Describe, area)
     }
 
     /// Refuses whoever may not look at this area.
-    pub(super) fn may_look(&self, area: &str) -> Result<&Sources, Failure> {
-        self.may(Action::Describe, area)
+    pub(super) fn require_describe(&self, area: &str) -> Result<&Services, HttpError> {
+        self.require(Action::Describe, area)
     }
 
     /// Refuses whoever may not change this area.
-    pub(super) fn may_change(&self, area: &str) -> Result<&Sources, Failure> {
-        self.may(Action::Alter, area)
+    pub(super) fn require_alter(&self, area: &str) -> Result<&Services, HttpError> {
+        self.require(Action::Alter, area)
     }
 
-    fn may(&self, action: Action, area: &str) -> Result<&Sources, Failure> {
-        if self.home().may(action, area).is_err() {
+    fn require(&self, action: Action, area: &str) -> Result<&Services, HttpError> {
+        if self.admin_client().authorize(action, area).is_err() {
             let text = format!("{} admin {area} is not allowed", action.as_str());
             let hint = format!("it takes the grant `allow {} admin {area}`", action.as_str());
-            let failure = Failure::new(Code::NotAllowed, text);
-            return Err(self.explain(failure.hint(hint)));
+            let error = HttpError::new(Code::PermissionDenied, text);
+            return Err(self.explain(error.hint(hint)));
         }
-        self.sources()
+        self.services()
     }
 
     /// Whoever did not log in may do more after it did.
-    fn explain(&self, failure: Failure) -> Failure {
-        if self.identity.is_anonymous() { failure.unless_logged_in() } else { failure }
+    fn explain(&self, error: HttpError) -> HttpError {
+        if self.identity.is_anonymous() { error.into_unauthenticated() } else { error }
     }
 
     /// The next message or notice for the caller.
-    pub(super) async fn next(&self) -> driver::Event {
-        self.inner.next().await
+    pub(super) async fn next(&self) -> driver::LocalEvent {
+        self.client.next().await
     }
 
     /// Whether the caller is told of connections that come and go, from now on.
-    pub(super) fn watch(&self, watches: bool) {
-        self.inner.watch(watches);
+    pub(super) fn watch_connections(&self, watches: bool) {
+        self.client.watch(watches);
     }
 
     /// Whether it is.
-    pub(super) fn watches(&self) -> bool {
-        self.inner.watches()
+    pub(super) fn is_watching_connections(&self) -> bool {
+        self.client.is_watching()
     }
 
     /// The caller is told what the connections that are meant do, from now on.
-    pub(super) fn tap(&self, tap: Arc<driver::Tap>) {
-        self.inner.tap(tap);
+    pub(super) fn add_trace(&self, trace: Arc<driver::TraceFilter>) {
+        self.client.start_trace(trace);
     }
 
     /// Something is about to be done that is for the audit log.
-    pub(super) fn begin(&self, what: String) -> Result<Deed, Failure> {
-        Ok(Deed::new(self.sources()?.broker.clone(), self.actor(), what))
+    pub(super) fn begin_audit(&self, action: String) -> Result<AuditedAction, HttpError> {
+        Ok(AuditedAction::new(self.services()?.broker.clone(), self.actor(), action))
     }
 
     /// Writes down what is done in any case, for the audit log. A full disk does not keep anyone from
     /// finding out why it is full, or from sending away who fills it.
-    pub(super) async fn note(&self, what: String) -> Result<(), Failure> {
-        self.begin(what)?.end(false).await;
+    pub(super) async fn audit(&self, action: String) -> Result<(), HttpError> {
+        self.begin_audit(action)?.end(false).await;
         Ok(())
     }
 
     /// Ends a session before its time; whether there is one.
-    pub(super) fn dismiss(&self, session: u64) -> bool {
-        self.inner.dismiss(session)
+    pub(super) fn delete_session(&self, session: u64) -> bool {
+        self.client.delete_session(session)
     }
 
     /// Ends a subscription of a session; whether there is one.
-    pub(super) fn end_subscription(&self, session: u64, number: u32) -> bool {
-        self.inner.end_subscription(session, number)
+    pub(super) fn delete_subscription(&self, session: u64, number: u32) -> bool {
+        self.client.end_subscription(session, number)
     }
 
     /// Who changes something.
@@ -239,8 +247,8 @@ impl Caller {
     }
 
     pub(super) fn describe(&self) -> WhoAmI {
-        let own = self.status.sources.get().and_then(|sources| {
-            let user = sources.broker.policy().user(&self.identity.user).cloned();
+        let own = self.status.services.get().and_then(|services| {
+            let user = services.broker.policy().user(&self.identity.user).cloned();
             user.filter(|_| self.identity.builtin)
         });
         let mut roles = self.identity.roles.to_vec();
@@ -258,55 +266,56 @@ impl Caller {
     }
 }
 
-fn header<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Result<Option<&'a str>, Failure> {
+fn header<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Result<Option<&'a str>, HttpError> {
     let mut all = headers.get_all(name).iter();
     let (first, second) = (all.next(), all.next());
     match (first.map(|value| value.to_str()), second) {
         (None, _) => Ok(None),
         (Some(Ok(text)), None) => Ok(Some(text)),
-        (Some(_), _) => Err(Failure::invalid(format!("the header {name} cannot be read"))),
+        (Some(_), _) => Err(HttpError::invalid(format!("the header {name} cannot be read"))),
     }
 }
 
 /// A page of another site may not ask, whatever the browser knows about us.
-fn check_origin(headers: &HeaderMap) -> Result<(), Failure> {
+fn check_origin(headers: &HeaderMap) -> Result<(), HttpError> {
     let Some(origin) = header(headers, &header::ORIGIN)? else { return Ok(()) };
     let host = header(headers, &header::HOST)?.unwrap_or_default();
     match origin.split_once("://") {
         Some((_, from)) if !host.is_empty() && from.eq_ignore_ascii_case(host) => Ok(()),
         _ => {
             let text = format!("pages of {origin} may not ask here");
-            Err(Failure::new(Code::NotAllowed, text))
+            Err(HttpError::new(Code::PermissionDenied, text))
         }
     }
 }
 
 /// Whoever is on this machine need not log in, if it says itself that it wants this machine.
-fn without_credentials(
-    sources: &Sources,
+fn anonymous_identity(
+    services: &Services,
     peer: Peer,
     headers: &HeaderMap,
-) -> Result<Identity, Failure> {
-    if sources.logins_only || !is_local(peer, headers) {
-        return Err(log_in());
+) -> Result<Identity, HttpError> {
+    if services.local_auth_required || !is_local(peer, headers) {
+        return Err(authentication_required());
     }
     let host = header(headers, &header::HOST)?.unwrap_or_default();
-    if !is_this_machine(host) {
+    if !is_loopback_host(host) {
         let text = format!("without credentials the host is localhost, not {host:?}");
-        return Err(Failure::new(Code::NotLoggedIn, text).hint(HOW));
+        return Err(HttpError::new(Code::Unauthenticated, text).hint(AUTH_HINT));
     }
     let mut identity = Identity::anonymous();
-    if !sources.broker.policy().has_users() {
+    if !services.broker.policy().has_users() {
         identity.grants = vec!["allow describe admin **".parse().expect("a valid grant")].into();
     }
     Ok(identity)
 }
 
 /// Whether it was asked from this machine, and for it: a page of others is led here under their name.
-pub(super) fn is_from_here(parts: &Parts) -> bool {
+pub(super) fn is_local_request(parts: &Parts) -> bool {
     let peer = parts.extensions.get::<ConnectInfo<Peer>>();
     peer.is_some_and(|ConnectInfo(peer)| is_local(*peer, &parts.headers))
-        && header(&parts.headers, &header::HOST).is_ok_and(|host| host.is_some_and(is_this_machine))
+        && header(&parts.headers, &header::HOST)
+            .is_ok_and(|host| host.is_some_and(is_loopback_host))
 }
 
 /// Whether a program of this machine asks, for itself: behind a proxy anybody may be.
@@ -316,7 +325,7 @@ fn is_local(peer: Peer, headers: &HeaderMap) -> bool {
 }
 
 /// Whether a `Host` names this machine and nothing else, so that no other name was led here.
-fn is_this_machine(host: &str) -> bool {
+fn is_loopback_host(host: &str) -> bool {
     let name = match host.rsplit_once(':') {
         Some((name, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => name,
         _ => host,
@@ -326,22 +335,22 @@ fn is_this_machine(host: &str) -> bool {
         || address.parse().is_ok_and(|address: IpAddr| address.is_loopback())
 }
 
-const HOW: &str = "send a user and password (Basic) or a token (Bearer) in Authorization";
+const AUTH_HINT: &str = "send a user and password (Basic) or a token (Bearer) in Authorization";
 
-fn log_in() -> Failure {
-    Failure::new(Code::NotLoggedIn, "log in first").hint(HOW)
+fn authentication_required() -> HttpError {
+    HttpError::new(Code::Unauthenticated, "log in first").hint(AUTH_HINT)
 }
 
 /// These credentials let nobody in, which is written down; `user` is whom they name, if that is known.
-fn refused(sources: &Sources, peer: Peer, user: Option<&str>) -> Failure {
+fn authentication_failed(services: &Services, peer: Peer, user: Option<&str>) -> HttpError {
     let address = peer.address.ip().to_canonical();
-    sources.broker.deny_login(user, address, driver::read_clocks().unix_ms);
-    Failure::new(Code::NotLoggedIn, "these credentials are not taken").hint(HOW)
+    services.broker.deny_login(user, address, driver::read_clocks().unix_ms);
+    HttpError::new(Code::Unauthenticated, "these credentials are not taken").hint(AUTH_HINT)
 }
 
 /// The credentials of an `Authorization` header.
-fn credentials(text: &str) -> Result<Credentials, Failure> {
-    let unknown = || Failure::invalid("Authorization cannot be read").hint(HOW);
+fn credentials(text: &str) -> Result<Credentials, HttpError> {
+    let unknown = || HttpError::invalid("Authorization cannot be read").hint(AUTH_HINT);
     let (scheme, rest) = text.split_once(' ').ok_or_else(unknown)?;
     if scheme.eq_ignore_ascii_case("bearer") {
         return Ok(Credentials::Token(Secret(Bytes::copy_from_slice(rest.trim().as_bytes()))));
@@ -357,24 +366,29 @@ fn credentials(text: &str) -> Result<Credentials, Failure> {
 
 /// The token of a browser's WebSocket, whose pages can set no `Authorization`: the name of a protocol
 /// that they offer, as with Kubernetes.
-fn of_websocket(headers: &HeaderMap) -> Answer<Option<Credentials>> {
+fn websocket_token(headers: &HeaderMap) -> ApiResult<Option<Credentials>> {
     let offered = header(headers, &header::SEC_WEBSOCKET_PROTOCOL)?.unwrap_or_default();
     let Some(token) = offered.split(',').find_map(|name| name.trim().strip_prefix(BEARER)) else {
         return Ok(None);
     };
     let token = URL_SAFE_NO_PAD.decode(token);
-    let token = token.map_err(|_| Failure::invalid("the token is no base64url").hint(HOW))?;
+    let token =
+        token.map_err(|_| HttpError::invalid("the token is no base64url").hint(AUTH_HINT))?;
     Ok(Some(Credentials::Token(Secret(token.into()))))
 }
 
 /// Who these credentials prove: asked as for any protocol.
-async fn login(sources: &Sources, peer: Peer, credentials: Credentials) -> Answer<Identity> {
-    let policy = sources.broker.policy();
-    match sources.login.identify(peer.address, credentials, policy).await {
-        Outcome::In(identity, _) => Ok(identity),
-        Outcome::Refused(user) => Err(refused(sources, peer, user.as_deref())),
-        Outcome::Challenge(_) => Err(Failure::odd()),
-        Outcome::Unavailable => Err(Failure::new(
+async fn authenticate(
+    services: &Services,
+    peer: Peer,
+    credentials: Credentials,
+) -> ApiResult<Identity> {
+    let policy = services.broker.policy();
+    match services.auth.identify(peer.address, credentials, policy).await {
+        AuthResult::Success(identity, _) => Ok(identity),
+        AuthResult::Failure(user) => Err(authentication_failed(services, peer, user.as_deref())),
+        AuthResult::Challenge(_) => Err(HttpError::unexpected_reply()),
+        AuthResult::Unavailable => Err(HttpError::new(
             Code::Unavailable,
             "logins are too many, or fail too often; try later",
         )),
@@ -388,10 +402,10 @@ mod tests {
     #[test]
     fn only_names_of_this_machine_are_its_own() {
         for host in ["localhost", "LOCALHOST:8088", "127.0.0.1:1", "[::1]:80", "127.9.9.9"] {
-            assert!(is_this_machine(host), "{host}");
+            assert!(is_loopback_host(host), "{host}");
         }
         for host in ["", "example.org", "localhost.example.org:80", "10.0.0.1", "[::2]:80"] {
-            assert!(!is_this_machine(host), "{host}");
+            assert!(!is_loopback_host(host), "{host}");
         }
     }
 

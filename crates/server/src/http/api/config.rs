@@ -6,11 +6,11 @@ use admin_api::{
 use axum::Json;
 use driver::read_clocks;
 
-use super::body::{Asked, Body, NoFilter};
-use super::list::Window;
-use super::{Answer, Caller, Failure, Routes, routes};
-use crate::config::{Change, Effect, Place};
-use crate::live::{ChangeError, Live, Reloaded};
+use super::body::{Body, ListQuery, NoFilter};
+use super::list::Paginator;
+use super::{ApiContext, ApiResult, HttpError, Routes, routes};
+use crate::config::{HistoryEntry, ReloadMode, ValueSource};
+use crate::live::{ChangeError, ConfigManager, ReloadResult};
 
 /// The area of `admin` grants.
 const AREA: &str = "config";
@@ -31,48 +31,48 @@ pub(super) fn routes() -> Routes {
     params(PageQuery),
     responses((status = 200, body = Page<ConfigKey>))
 )]
-async fn list(caller: Caller, asked: Asked<NoFilter>) -> Answer<Json<Page<ConfigKey>>> {
-    let live = &caller.may_look(AREA)?.live;
-    let window = Window::of(asked.page)?;
-    let mut keys = live.entries();
+async fn list(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Page<ConfigKey>>> {
+    let manager = &cx.require_describe(AREA)?.config;
+    let paginator = Paginator::of(request.page)?;
+    let mut keys = manager.entries();
     keys.sort_unstable_by(|a, b| a.key.cmp(&b.key));
-    Ok(Json(window.page(keys.into_iter(), |entry| &entry.key).map(|entry| ConfigKey {
-        live: Effect::of(&entry.key) == Effect::Live,
+    Ok(Json(paginator.page(keys.into_iter(), |entry| &entry.key).map(|entry| ConfigKey {
+        dynamic: ReloadMode::of(&entry.key) == ReloadMode::Dynamic,
         key: entry.key,
         value: entry.value,
-        next: entry.next,
-        from: (entry.place != Place::Default).then(|| entry.place.to_string()),
+        pending_value: entry.pending_value,
+        source: (entry.source != ValueSource::Default).then(|| entry.source.to_string()),
     })))
 }
 
 /// Changes the configuration in the caller's name.
 async fn alter(
-    caller: &Caller,
-    what: String,
-    change: impl FnOnce(&Live, &str, i64) -> Result<(), ChangeError> + Send + 'static,
-) -> Answer<Json<Vec<ConfigChange>>> {
-    let live = caller.may_change(AREA)?.live.clone();
-    let deed = caller.begin(what)?;
-    let (by, now) = (caller.user().to_owned(), read_clocks().unix_ms);
+    cx: &ApiContext,
+    action: String,
+    change: impl FnOnce(&ConfigManager, &str, i64) -> Result<(), ChangeError> + Send + 'static,
+) -> ApiResult<Json<Vec<ConfigChange>>> {
+    let manager = cx.require_alter(AREA)?.config.clone();
+    let audited = cx.begin_audit(action)?;
+    let (actor, now) = (cx.user().to_owned(), read_clocks().unix_ms);
     let changed = tokio::task::spawn_blocking(move || {
-        change(&live, &by, now)?;
-        Ok(live.history().pop())
+        change(&manager, &actor, now)?;
+        Ok(manager.history().pop())
     });
-    let changed = changed.await.map_err(|_| Failure::odd())?;
-    deed.end(changed.is_err()).await;
+    let changed = changed.await.map_err(|_| HttpError::unexpected_reply())?;
+    audited.end(changed.is_err()).await;
     let last = changed.map_err(|error: ChangeError| {
         let code = match &error {
             ChangeError::Invalid(_) | ChangeError::NoSuchKey(_) => Code::Invalid,
-            ChangeError::NotLive(_) | ChangeError::Overridden { .. } => Code::Conflict,
+            ChangeError::NotDynamic(_) | ChangeError::Overridden { .. } => Code::Conflict,
             ChangeError::NoSuchChange(_) => Code::NotFound,
             ChangeError::Io(_) => Code::Unavailable,
         };
-        Failure::new(code, error.to_string())
+        HttpError::new(code, error.to_string())
     })?;
     Ok(Json(last.into_iter().map(view).collect()))
 }
 
-fn view(change: Change) -> ConfigChange {
+fn view(change: HistoryEntry) -> ConfigChange {
     let steps = || change.steps.iter();
     ConfigChange {
         number: change.number,
@@ -93,12 +93,12 @@ fn view(change: Change) -> ConfigChange {
     responses((status = 200, body = Vec<ConfigChange>))
 )]
 async fn change(
-    caller: Caller,
+    cx: ApiContext,
     Body(ConfigValues(values)): Body<ConfigValues>,
-) -> Answer<Json<Vec<ConfigChange>>> {
+) -> ApiResult<Json<Vec<ConfigChange>>> {
     let keys: Vec<&str> = values.keys().map(String::as_str).collect();
-    let what = format!("set {}", keys.join(", "));
-    alter(&caller, what, move |live, by, now| live.change(values, by, now)).await
+    let action = format!("set {}", keys.join(", "));
+    alter(&cx, action, move |manager, actor, now| manager.change(values, actor, now)).await
 }
 
 /// Loads the configuration file and certificates again, as SIGHUP does. A file that is wrong changes
@@ -109,15 +109,15 @@ async fn change(
     tag = "node",
     responses((status = 200, body = ConfigReload))
 )]
-async fn reload(caller: Caller) -> Answer<Json<ConfigReload>> {
-    let live = caller.may_change(AREA)?.live.clone();
-    let deed = caller.begin("load the configuration again".to_owned())?;
-    let reloaded = tokio::task::spawn_blocking(move || live.reload());
-    let reloaded = reloaded.await.map_err(|_| Failure::odd())?;
-    deed.end(reloaded.is_err()).await;
-    let Reloaded { changed, waiting } =
-        reloaded.map_err(|error| Failure::invalid(error.to_string()))?;
-    Ok(Json(ConfigReload { changed, waiting }))
+async fn reload(cx: ApiContext) -> ApiResult<Json<ConfigReload>> {
+    let manager = cx.require_alter(AREA)?.config.clone();
+    let audited = cx.begin_audit("load the configuration again".to_owned())?;
+    let reloaded = tokio::task::spawn_blocking(move || manager.reload());
+    let reloaded = reloaded.await.map_err(|_| HttpError::unexpected_reply())?;
+    audited.end(reloaded.is_err()).await;
+    let ReloadResult { changed, requires_restart } =
+        reloaded.map_err(|error| HttpError::invalid(error.to_string()))?;
+    Ok(Json(ConfigReload { changed, requires_restart }))
 }
 
 /// Changes made here, the oldest first; the last 1,000 are kept. `match` is about the keys that changed.
@@ -128,13 +128,16 @@ async fn reload(caller: Caller) -> Answer<Json<ConfigReload>> {
     params(PageQuery),
     responses((status = 200, body = Page<ConfigChange>))
 )]
-async fn history(caller: Caller, asked: Asked<NoFilter>) -> Answer<Json<Page<ConfigChange>>> {
-    let live = &caller.may_look(AREA)?.live;
-    let window = Window::of(asked.page)?;
-    let after = window.number_after()?;
-    let later = live.history().into_iter().filter(|change| change.number > after);
-    let wanted = later.filter(|change| change.steps.keys().any(|key| window.matches(key)));
-    Ok(Json(window.first(wanted.map(view), |change| change.number.to_string())))
+async fn history(
+    cx: ApiContext,
+    request: ListQuery<NoFilter>,
+) -> ApiResult<Json<Page<ConfigChange>>> {
+    let manager = &cx.require_describe(AREA)?.config;
+    let paginator = Paginator::of(request.page)?;
+    let after = paginator.number_after()?;
+    let later = manager.history().into_iter().filter(|change| change.number > after);
+    let wanted = later.filter(|change| change.steps.keys().any(|key| paginator.matches(key)));
+    Ok(Json(paginator.first(wanted.map(view), |change| change.number.to_string())))
 }
 
 /// Takes changes back, as a change of its own. Answers with the last change.
@@ -146,9 +149,9 @@ async fn history(caller: Caller, asked: Asked<NoFilter>) -> Answer<Json<Page<Con
     responses((status = 200, body = Vec<ConfigChange>))
 )]
 async fn roll_back(
-    caller: Caller,
+    cx: ApiContext,
     Body(ConfigRollback { to }): Body<ConfigRollback>,
-) -> Answer<Json<Vec<ConfigChange>>> {
-    let what = format!("take the configuration back to change {to}");
-    alter(&caller, what, move |live, by, now| live.roll_back(to, by, now)).await
+) -> ApiResult<Json<Vec<ConfigChange>>> {
+    let action = format!("take the configuration back to change {to}");
+    alter(&cx, action, move |manager, actor, now| manager.roll_back(to, actor, now)).await
 }

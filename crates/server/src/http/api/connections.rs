@@ -7,20 +7,20 @@ use admin_api::{Connection, ConnectionFilter, Page, PageQuery};
 use axum::Json;
 use axum::extract::Path;
 use axum::http::StatusCode;
-use broker::{Guest, Of};
-use driver::Seen;
+use broker::{ClientInfo, PerTenant};
+use driver::ConnectionSnapshot;
 use protocol::ConnId;
 
-use super::body::Asked;
-use super::list::Window;
-use super::{Answer, Caller, Failure, Routes, routes};
-use crate::http::Sources;
+use super::body::ListQuery;
+use super::list::Paginator;
+use super::{ApiContext, ApiResult, HttpError, Routes, routes};
+use crate::http::Services;
 
 /// The area of `admin` grants.
 const AREA: &str = "connections";
 
 /// Most connections that are looked at for one page.
-const LOOKED_MAX: usize = 100_000;
+const SCAN_MAX: usize = 100_000;
 
 pub(super) fn routes() -> Routes {
     Routes::new().routes(routes!(list)).routes(routes!(remove))
@@ -43,23 +43,24 @@ pub(super) fn read_id(id: &str) -> Option<ConnId> {
 }
 
 /// All connections, some at a time, in the order of their places.
-pub(super) struct Walk<'a> {
-    sources: &'a Sources,
+pub(super) struct ConnectionScan<'a> {
+    services: &'a Services,
     worker: u16,
     slot: u32,
 }
 
-impl<'a> Walk<'a> {
-    pub(super) fn from(sources: &'a Sources, worker: u16, slot: u32) -> Self {
-        Self { sources, worker, slot }
+impl<'a> ConnectionScan<'a> {
+    pub(super) fn from(services: &'a Services, worker: u16, slot: u32) -> Self {
+        Self { services, worker, slot }
     }
 
     /// The next ones, which may be none; `None` at the end.
-    pub(super) async fn next(&mut self) -> Option<Vec<Seen>> {
-        if self.worker >= self.sources.callers.workers() {
+    pub(super) async fn next(&mut self) -> Option<Vec<ConnectionSnapshot>> {
+        if self.worker >= self.services.local_clients.workers() {
             return None;
         }
-        let (seen, next) = self.sources.callers.look(self.worker, self.slot).await;
+        let (seen, next) =
+            self.services.local_clients.list_connections(self.worker, self.slot).await;
         match next {
             Some(slot) => self.slot = slot,
             None => (self.worker, self.slot) = (self.worker + 1, 0),
@@ -68,8 +69,8 @@ impl<'a> Walk<'a> {
     }
 
     /// An id to go on behind; `None` at the end.
-    fn place(&self) -> Option<String> {
-        if self.worker >= self.sources.callers.workers() {
+    fn cursor(&self) -> Option<String> {
+        if self.worker >= self.services.local_clients.workers() {
             return None;
         }
         let (worker, slot) = match (self.worker, self.slot) {
@@ -90,34 +91,37 @@ impl<'a> Walk<'a> {
     params(PageQuery, ConnectionFilter),
     responses((status = 200, body = Page<Connection>))
 )]
-async fn list(caller: Caller, asked: Asked<ConnectionFilter>) -> Answer<Json<Page<Connection>>> {
-    let sources = caller.may_look(AREA)?;
-    let window = Window::of(asked.page)?;
-    let wanted = Wanted::new(sources, asked.filter)?;
-    let (worker, slot) = match &*window.after {
+async fn list(
+    cx: ApiContext,
+    request: ListQuery<ConnectionFilter>,
+) -> ApiResult<Json<Page<Connection>>> {
+    let services = cx.require_describe(AREA)?;
+    let paginator = Paginator::of(request.page)?;
+    let matcher = ConnectionMatcher::new(services, request.filter)?;
+    let (worker, slot) = match &*paginator.after {
         "" => (0, 0),
         id => {
-            let after = read_id(id).ok_or_else(|| Failure::no("connection", id))?;
+            let after = read_id(id).ok_or_else(|| HttpError::not_found("connection", id))?;
             (after.worker, after.slot.saturating_add(1))
         }
     };
-    let mut walk = Walk::from(sources, worker, slot);
-    let (mut items, mut looked) = (Vec::new(), 0);
-    while let Some(mut seen) = walk.next().await {
-        seen.retain(|one| wanted.has(one));
-        for (one, (tenant, guest)) in seen.iter().zip(guests(sources, &seen)) {
-            let of_user = wanted.user.as_ref().is_none_or(|user| *user == guest.user);
-            if of_user && caller.means(&tenant) && window.matches(&guest.client) {
-                items.push(view(sources, one, (tenant, guest)));
+    let mut scan = ConnectionScan::from(services, worker, slot);
+    let (mut items, mut scanned) = (Vec::new(), 0);
+    while let Some(mut seen) = scan.next().await {
+        seen.retain(|one| matcher.matches(one));
+        for (one, (tenant, info)) in seen.iter().zip(client_infos(services, &seen)) {
+            let of_user = matcher.user.as_ref().is_none_or(|user| *user == info.user);
+            if of_user && cx.includes_tenant(&tenant) && paginator.matches(&info.client) {
+                items.push(view(services, one, (tenant, info)));
             }
         }
-        looked += driver::LOOK;
-        if items.len() > window.limit {
-            return Ok(Json(window.cut(items, |connection| connection.id.clone())));
+        scanned += driver::QUERY_PAGE_SIZE;
+        if items.len() > paginator.limit {
+            return Ok(Json(paginator.cut(items, |connection| connection.id.clone())));
         }
-        if looked >= LOOKED_MAX {
+        if scanned >= SCAN_MAX {
             // Whoever asks goes on behind what was looked at, whether it was wanted or not.
-            return Ok(Json(Page { items, next: walk.place() }));
+            return Ok(Json(Page { items, next: scan.cursor() }));
         }
     }
     Ok(Json(Page { items, next: None }))
@@ -131,46 +135,46 @@ async fn list(caller: Caller, asked: Asked<ConnectionFilter>) -> Answer<Json<Pag
     params(("id" = String, Path, description = "The connection's id.")),
     responses((status = 204, description = "It is told to go."))
 )]
-async fn remove(caller: Caller, Path(id): Path<String>) -> Answer<StatusCode> {
-    let sources = caller.may_change(AREA)?;
-    let none = || Failure::no("connection", &id);
+async fn remove(cx: ApiContext, Path(id): Path<String>) -> ApiResult<StatusCode> {
+    let services = cx.require_alter(AREA)?;
+    let none = || HttpError::not_found("connection", &id);
     let conn = read_id(&id).ok_or_else(none)?;
-    let (seen, _) = sources.callers.look(conn.worker, conn.slot).await;
+    let (seen, _) = services.local_clients.list_connections(conn.worker, conn.slot).await;
     let found = seen.get(..1).filter(|found| found[0].conn == conn).ok_or_else(none)?;
-    let (_, guest) = guests(sources, found).pop().unwrap_or_default();
-    caller.note(format!("end connection {id} of client {:?}", guest.client)).await?;
-    sources.broker.expel(conn);
+    let (_, info) = client_infos(services, found).pop().unwrap_or_default();
+    cx.audit(format!("end connection {id} of client {:?}", info.client)).await?;
+    services.broker.kick(conn);
     Ok(StatusCode::NO_CONTENT)
 }
 
 /// A filter, understood.
-struct Wanted {
+struct ConnectionMatcher {
     protocol: Option<u16>,
     address: Option<IpAddr>,
     user: Option<String>,
-    unsent: u64,
+    min_pending_bytes: u64,
 }
 
-impl Wanted {
-    fn new(sources: &Sources, filter: ConnectionFilter) -> Answer<Self> {
-        let ConnectionFilter { protocol, user, address, unsent } = filter;
+impl ConnectionMatcher {
+    fn new(services: &Services, filter: ConnectionFilter) -> ApiResult<Self> {
+        let ConnectionFilter { protocol, user, address, min_pending_bytes } = filter;
         let protocol = protocol
             .map(|name| {
-                let known = (0..).zip(&sources.protocols).find(|(_, known)| **known == name);
-                let unknown = || Failure::invalid(format!("{name:?} is no protocol here"));
+                let known = (0..).zip(&services.protocols).find(|(_, known)| **known == name);
+                let unknown = || HttpError::invalid(format!("{name:?} is no protocol here"));
                 known.map(|(number, _)| number).ok_or_else(unknown)
             })
             .transpose()?;
         let address = address
             .map(|text| {
-                text.parse().map_err(|_| Failure::invalid(format!("{text:?} is no IP address")))
+                text.parse().map_err(|_| HttpError::invalid(format!("{text:?} is no IP address")))
             })
             .transpose()?;
-        Ok(Self { protocol, address, user, unsent: unsent.unwrap_or(0) })
+        Ok(Self { protocol, address, user, min_pending_bytes: min_pending_bytes.unwrap_or(0) })
     }
 
-    fn has(&self, one: &Seen) -> bool {
-        one.unsent as u64 >= self.unsent
+    fn matches(&self, one: &ConnectionSnapshot) -> bool {
+        one.pending_bytes as u64 >= self.min_pending_bytes
             && self.protocol.is_none_or(|protocol| protocol == one.protocol)
             && self.address.is_none_or(|address| {
                 one.remote.is_some_and(|remote| remote.ip().to_canonical() == address)
@@ -179,25 +183,32 @@ impl Wanted {
 }
 
 /// Who is at the other end of these.
-pub(super) fn guests(sources: &Sources, seen: &[Seen]) -> Vec<Of<Guest>> {
+pub(super) fn client_infos(
+    services: &Services,
+    seen: &[ConnectionSnapshot],
+) -> Vec<PerTenant<ClientInfo>> {
     let conns: Vec<_> = seen.iter().map(|one| (one.tenant, one.conn)).collect();
-    sources.tenants.guests(&conns)
+    services.tenants.client_infos(&conns)
 }
 
-fn view(sources: &Sources, one: &Seen, (tenant, guest): Of<Guest>) -> Connection {
-    let protocol = sources.protocols.get(usize::from(one.protocol)).copied();
+fn view(
+    services: &Services,
+    one: &ConnectionSnapshot,
+    (tenant, info): PerTenant<ClientInfo>,
+) -> Connection {
+    let protocol = services.protocols.get(usize::from(one.protocol)).copied();
     Connection {
         id: id_of(one.conn),
         protocol: protocol.unwrap_or_default().to_owned(),
         tenant: tenant.to_string(),
-        user: guest.user,
-        client: guest.client,
+        user: info.user,
+        client: info.client,
         address: one.remote.map(|remote| remote.to_string()),
         encrypted: one.encrypted,
-        since_ms: one.since_ms,
+        connected_at_ms: one.connected_at_ms,
         received_bytes: one.received,
         sent_bytes: one.sent,
-        unsent_bytes: one.unsent as u64,
+        pending_bytes: one.pending_bytes as u64,
     }
 }
 

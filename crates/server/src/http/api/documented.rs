@@ -3,7 +3,7 @@
 
 use std::sync::{Arc, LazyLock};
 
-use admin_api::Problem;
+use admin_api::ErrorResponse;
 use axum::Router;
 use axum::http::{HeaderValue, header};
 use axum::response::{IntoResponse, Response};
@@ -14,19 +14,19 @@ use utoipa::{PartialSchema, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
 pub(super) use utoipa_axum::routes;
 
-use super::{ROOT, Status, resources};
+use super::{ROOT, ServerStatus, resources};
 
 /// Routes and their part of the document.
-pub(super) type Routes = OpenApiRouter<Arc<Status>>;
+pub(super) type Routes = OpenApiRouter<Arc<ServerStatus>>;
 
-fn parts(resources: Routes) -> (Router<Arc<Status>>, OpenApi) {
+fn parts(resources: Routes) -> (Router<Arc<ServerStatus>>, OpenApi) {
     let (router, mut document) = Routes::new().nest(ROOT, resources).split_for_parts();
     describe(&mut document);
     (router, document)
 }
 
 /// Serves these, and the document.
-pub(super) fn serve(resources: Routes) -> Router<Arc<Status>> {
+pub(super) fn serve(resources: Routes) -> Router<Arc<ServerStatus>> {
     parts(resources).0.route("/api/v1/openapi.json", get(document))
 }
 
@@ -55,8 +55,8 @@ fn describe(document: &mut OpenApi) {
     );
     document.info.license = None;
     let components = document.components.get_or_insert_with(Components::default);
-    let mut schemas = vec![(Problem::name().into_owned(), Problem::schema())];
-    Problem::schemas(&mut schemas);
+    let mut schemas = vec![(ErrorResponse::name().into_owned(), ErrorResponse::schema())];
+    ErrorResponse::schemas(&mut schemas);
     components.schemas.extend(schemas);
     for (name, scheme) in [("basic", HttpAuthScheme::Basic), ("bearer", HttpAuthScheme::Bearer)] {
         components.add_security_scheme(name, SecurityScheme::Http(Http::new(scheme)));

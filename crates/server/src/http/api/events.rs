@@ -15,14 +15,14 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use driver::{PROTOCOL_COUNTERS, read_clocks};
 use model::filter::Filter;
-use model::record::Space;
-use protocol::{Delivery, Notice, Request, Start, Subscribe};
+use model::record::Exchange;
+use protocol::{Delivery, Notice, Request, SendRetained, Subscribe};
 use tokio::time::MissedTickBehavior;
 
-use super::body::Whole;
+use super::body::PlainQuery;
 use super::connections::id_of;
-use super::{Answer, Caller, Failure, Routes, routes};
-use crate::http::Sources;
+use super::{ApiContext, ApiResult, HttpError, Routes, routes};
+use crate::http::Services;
 
 /// Most of a payload that is shown, in bytes.
 const PAYLOAD_MAX: usize = 64 * 1024;
@@ -49,34 +49,34 @@ pub(super) fn routes() -> Routes {
     responses((status = 101, description = "Frames follow, each an `Event`.", body = Event))
 )]
 async fn events(
-    caller: Caller,
-    Whole(asked): Whole<EventQuery>,
+    cx: ApiContext,
+    PlainQuery(request): PlainQuery<EventQuery>,
     upgrade: Result<WebSocketUpgrade, WebSocketUpgradeRejection>,
-) -> Answer<Response> {
-    let rate = asked.rate.unwrap_or(RATE);
+) -> ApiResult<Response> {
+    let rate = request.rate.unwrap_or(RATE);
     if !(1..=RATE_MAX).contains(&rate) {
-        return Err(Failure::invalid(format!("rate is 1 to {RATE_MAX}")));
+        return Err(HttpError::invalid(format!("rate is 1 to {RATE_MAX}")));
     }
-    if asked.metrics {
-        caller.may_look("metrics")?;
+    if request.metrics {
+        cx.require_describe("metrics")?;
     }
-    if asked.connections {
-        caller.may_look("connections")?;
+    if request.connections {
+        cx.require_describe("connections")?;
     }
-    let filter = asked.tail.as_ref().map(|tail| {
+    let filter = request.tail.as_ref().map(|tail| {
         let filter = Filter::mqtt(&Bytes::copy_from_slice(tail.as_bytes()));
-        filter.map_err(|error| Failure::invalid(format!("tail {tail:?}: {error}")))
+        filter.map_err(|error| HttpError::invalid(format!("tail {tail:?}: {error}")))
     });
     let filter = filter.transpose()?;
     let upgrade = upgrade.map_err(|error| {
-        Failure::invalid(error.body_text())
+        HttpError::invalid(error.body_text())
             .hint("this is a WebSocket: connect with ws:// or wss://")
     })?;
     if let Some(filter) = filter {
-        caller.ask(Request::Subscribe(tail(filter))).await?;
+        cx.request(Request::Subscribe(tail(filter))).await?;
     }
-    caller.watch(asked.connections);
-    let feed = Feed { caller, rate, left: rate, missed: 0, metrics: asked.metrics };
+    cx.watch_connections(request.connections);
+    let feed = EventStream { cx, rate, remaining: rate, dropped: 0, metrics: request.metrics };
     // A browser that offers protocols wants one of them.
     let upgrade = upgrade.protocols([PROTOCOL]).max_message_size(FRAME_MAX);
     Ok(upgrade.on_upgrade(move |socket| feed.run(socket)))
@@ -85,30 +85,30 @@ async fn events(
 fn tail(filter: Filter) -> Subscribe {
     Subscribe {
         number: 1,
-        space: Space::SHARED,
+        exchange: Exchange::SHARED,
         filter,
         group: None,
-        settles: false,
+        manual_ack: false,
         durable: false,
-        skip_own: false,
+        no_local: false,
         exclusive: false,
-        start: Start::Now,
-        memo: Bytes::new(),
+        send_retained: SendRetained::Never,
+        options_blob: Bytes::new(),
     }
 }
 
 /// One WebSocket.
-struct Feed {
-    caller: Caller,
+struct EventStream {
+    cx: ApiContext,
     /// Messages in a second.
     rate: u32,
     /// Messages that may still be sent in this second.
-    left: u32,
-    missed: u64,
+    remaining: u32,
+    dropped: u64,
     metrics: bool,
 }
 
-impl Feed {
+impl EventStream {
     /// Sends until either side has enough.
     async fn run(mut self, mut socket: WebSocket) {
         let mut second = tokio::time::interval(Duration::from_secs(1));
@@ -116,7 +116,7 @@ impl Feed {
         let mut seconds = 0_u64;
         loop {
             let frames: Vec<Event> = tokio::select! {
-                event = self.caller.next() => match self.happened(event) {
+                event = self.cx.next() => match self.on_event(event) {
                     Some(frame) => frame.into_iter().collect(),
                     None => break,
                 },
@@ -149,49 +149,49 @@ impl Feed {
     }
 
     /// What to send of an event, if anything; `None` when the caller has to go.
-    fn happened(&mut self, event: driver::Event) -> Option<Option<Event>> {
+    fn on_event(&mut self, event: driver::LocalEvent) -> Option<Option<Event>> {
         match event {
-            driver::Event::Delivery(delivery) => {
-                if self.left == 0 {
-                    self.missed += 1;
+            driver::LocalEvent::Delivery(delivery) => {
+                if self.remaining == 0 {
+                    self.dropped += 1;
                     return Some(None);
                 }
-                self.left -= 1;
+                self.remaining -= 1;
                 Some(message(&delivery))
             }
-            driver::Event::Missed(messages) => {
-                self.missed += messages;
+            driver::LocalEvent::Dropped(messages) => {
+                self.dropped += messages;
                 Some(None)
             }
-            driver::Event::Came(seen) => {
-                let sources = self.caller.sources().ok()?;
-                let protocol = sources.protocols.get(usize::from(seen.protocol));
+            driver::LocalEvent::Connected(seen) => {
+                let services = self.cx.services().ok()?;
+                let protocol = services.protocols.get(usize::from(seen.protocol));
                 Some(Some(Event::Connected {
                     connection: id_of(seen.conn),
                     protocol: protocol.copied().unwrap_or_default().to_owned(),
                     address: seen.remote.map(|remote| remote.to_string()),
                 }))
             }
-            driver::Event::Left(conn) => {
+            driver::LocalEvent::Disconnected(conn) => {
                 Some(Some(Event::Disconnected { connection: id_of(conn) }))
             }
-            driver::Event::Notice(Notice::Expelled | Notice::Draining) => None,
-            driver::Event::Notice(_) | driver::Event::Step(_) => Some(None),
+            driver::LocalEvent::Notice(Notice::Kicked | Notice::Draining) => None,
+            driver::LocalEvent::Notice(_) | driver::LocalEvent::Trace(_) => Some(None),
         }
     }
 
     /// A second has passed; `None` when the caller has lost its right.
     fn tick(&mut self) -> Option<Vec<Event>> {
-        self.left = self.rate;
+        self.remaining = self.rate;
         let mut frames = Vec::new();
-        if self.missed > 0 {
-            frames.push(Event::Missed { messages: std::mem::take(&mut self.missed) });
+        if self.dropped > 0 {
+            frames.push(Event::Dropped { messages: std::mem::take(&mut self.dropped) });
         }
         if self.metrics {
-            frames.push(metrics(self.caller.may_look("metrics").ok()?));
+            frames.push(metrics(self.cx.require_describe("metrics").ok()?));
         }
-        if self.caller.watches() {
-            self.caller.may_look("connections").ok()?;
+        if self.cx.is_watching_connections() {
+            self.cx.require_describe("connections").ok()?;
         }
         Some(frames)
     }
@@ -213,8 +213,8 @@ fn message(delivery: &Delivery) -> Option<Event> {
 }
 
 #[expect(clippy::cast_precision_loss, reason = "JSON has no other numbers")]
-fn metrics(sources: &Sources) -> Event {
-    let totals = &sources.counters.protocols;
+fn metrics(services: &Services) -> Event {
+    let totals = &services.counters.protocols;
     let mut values = BTreeMap::new();
     let open: u64 = totals.iter().map(|totals| totals.open()).sum();
     values.insert("connections".to_owned(), open as f64);
@@ -222,12 +222,12 @@ fn metrics(sources: &Sources) -> Event {
         let sum: u64 = totals.iter().map(read).sum();
         values.insert(format!("{name}_total"), sum as f64);
     }
-    let refused = sources.counters.refused.load(Ordering::Relaxed);
+    let refused = services.counters.rejected.load(Ordering::Relaxed);
     values.insert("connections_refused_total".to_owned(), refused as f64);
-    values.insert("memory_budget_bytes".to_owned(), sources.budget.limit() as f64);
-    let stats = sources.engine.stats();
+    values.insert("memory_budget_bytes".to_owned(), services.budget.limit() as f64);
+    let stats = services.engine.stats();
     values.insert("storage_disk_bytes".to_owned(), stats.disk_bytes as f64);
-    for entry in sources.tenants.overview(0).stats.entries() {
+    for entry in services.tenants.overview(0).stats.entries() {
         let end = if entry.is_gauge { "" } else { "_total" };
         values.insert(format!("broker_{}{end}", entry.name), entry.value as f64);
     }

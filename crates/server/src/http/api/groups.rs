@@ -3,49 +3,52 @@
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
-use admin_api::{Code, Group, Move, Page, PageQuery, Place, Position, Rewind, Rewound};
+use admin_api::{
+    Code, Group, GroupOffset, OffsetChange, OffsetSpec, Page, PageQuery, ResetOffsets,
+    ResetOffsetsResult,
+};
 use axum::Json;
 use axum::extract::Path;
 use axum::http::StatusCode;
 use bytes::Bytes;
-use protocol::{GroupPosition, Groups, Propose, Refusal, Reply, Request};
+use protocol::{CoordinatorCommand, GroupAdmin, GroupPosition, Reply, Request, RequestError};
 use storage::Bounds;
 
-use super::body::{Asked, Body, NoFilter};
+use super::body::{Body, ListQuery, NoFilter};
 use super::content::text;
-use super::list::Window;
+use super::list::Paginator;
 use super::records::locate;
-use super::{Answer, Caller, Failure, Routes, routes};
+use super::{ApiContext, ApiResult, HttpError, Routes, routes};
 use crate::protocols;
 
 pub(super) fn routes() -> Routes {
-    Routes::new().routes(routes!(list)).routes(routes!(show, remove)).routes(routes!(rewind))
+    Routes::new().routes(routes!(list)).routes(routes!(show, remove)).routes(routes!(reset_offsets))
 }
 
 /// Who keeps groups.
-fn keeper() -> Answer<&'static dyn Groups> {
-    static KEEPER: LazyLock<Option<Box<dyn Groups>>> =
-        LazyLock::new(|| protocols::all().iter().find_map(|protocol| protocol.groups()));
-    KEEPER.as_deref().ok_or_else(|| Failure::no("protocol", "with consumer groups"))
+fn group_admin() -> ApiResult<&'static dyn GroupAdmin> {
+    static GROUP_ADMIN: LazyLock<Option<Box<dyn GroupAdmin>>> =
+        LazyLock::new(|| protocols::all().iter().find_map(|protocol| protocol.group_admin()));
+    GROUP_ADMIN.as_deref().ok_or_else(|| HttpError::not_found("protocol", "with consumer groups"))
 }
 
 /// Asks the keeper's module, and reads its answer.
-async fn ask<T>(
-    caller: &Caller,
-    propose: Propose,
-    read: impl FnOnce(Bytes) -> Result<T, Refusal>,
-) -> Answer<T> {
-    let name = text(&propose.key);
+async fn call_coordinator<T>(
+    cx: &ApiContext,
+    command: CoordinatorCommand,
+    read: impl FnOnce(Bytes) -> Result<T, RequestError>,
+) -> ApiResult<T> {
+    let name = text(&command.key);
     let read = |reply| {
-        let Reply::Proposed(answer) = reply else { return Ok(None) };
-        read(answer).map(Some)
+        let Reply::Coordinator(response) = reply else { return Ok(None) };
+        read(response).map(Some)
     };
-    let answer = caller.ask_and_read(Request::Propose(propose), read).await;
-    let answer = answer.map_err(|failure| match failure.is(Code::NotFound) {
-        true => Failure::no("group", &name),
-        false => failure.of("group", &name),
+    let response = cx.request_with(Request::Coordinator(command), read).await;
+    let response = response.map_err(|error| match error.is(Code::NotFound) {
+        true => HttpError::not_found("group", &name),
+        false => error.for_resource("group", &name),
     });
-    answer?.ok_or_else(Failure::odd)
+    response?.ok_or_else(HttpError::unexpected_reply)
 }
 
 /// Consumer groups, in the order of their names.
@@ -56,26 +59,29 @@ async fn ask<T>(
     params(PageQuery),
     responses((status = 200, body = Page<Group>))
 )]
-async fn list(caller: Caller, asked: Asked<NoFilter>) -> Answer<Json<Page<Group>>> {
-    let window = Window::of(asked.page)?;
-    let keeper = keeper()?;
-    let mut names = ask(&caller, keeper.list(), |answer| keeper.listed(answer)).await?;
+async fn list(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Page<Group>>> {
+    let paginator = Paginator::of(request.page)?;
+    let admin = group_admin()?;
+    let mut names =
+        call_coordinator(&cx, admin.list(), |response| admin.decode_list(response)).await?;
     names.sort_unstable();
-    let Page { items: names, next } = window.page(names.into_iter(), |name| name);
+    let Page { items: names, next } = paginator.page(names.into_iter(), |name| name);
     let mut items = Vec::with_capacity(names.len());
     for name in names {
-        match describe(&caller, keeper, &name).await {
-            Ok(group) => items.push(Group { positions: Vec::new(), ..group }),
+        match describe(&cx, admin, &name).await {
+            Ok(group) => items.push(Group { offsets: Vec::new(), ..group }),
             // It went meanwhile, or is not for the caller.
-            Err(failure) if is_hidden(&failure) => {}
-            Err(failure) => return Err(failure),
+            Err(error) if is_hidden(&error) => {}
+            Err(error) => return Err(error),
         }
     }
     Ok(Json(Page { items, next }))
 }
 
-fn is_hidden(failure: &Failure) -> bool {
-    [Code::NotFound, Code::NotAllowed, Code::NotLoggedIn].iter().any(|code| failure.is(*code))
+fn is_hidden(error: &HttpError) -> bool {
+    [Code::NotFound, Code::PermissionDenied, Code::Unauthenticated]
+        .iter()
+        .any(|code| error.is(*code))
 }
 
 /// One consumer group and its positions.
@@ -86,40 +92,45 @@ fn is_hidden(failure: &Failure) -> bool {
     params(("name" = String, Path, description = "The group's name.")),
     responses((status = 200, body = Group))
 )]
-async fn show(caller: Caller, Path(name): Path<String>) -> Answer<Json<Group>> {
-    describe(&caller, keeper()?, &name).await.map(Json)
+async fn show(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<Group>> {
+    describe(&cx, group_admin()?, &name).await.map(Json)
 }
 
-async fn describe(caller: &Caller, keeper: &dyn Groups, name: &str) -> Answer<Group> {
-    let status = ask(caller, keeper.describe(name), |answer| keeper.described(answer)).await?;
-    let stands = ask(caller, keeper.positions(name), |answer| keeper.positioned(answer)).await?;
-    let mut ends = Ends::default();
-    let positions: Vec<_> = stands
+async fn describe(cx: &ApiContext, admin: &dyn GroupAdmin, name: &str) -> ApiResult<Group> {
+    let status =
+        call_coordinator(cx, admin.describe(name), |response| admin.decode_describe(response))
+            .await?;
+    let committed = call_coordinator(cx, admin.fetch_offsets(name), |response| {
+        admin.decode_fetch_offsets(response)
+    })
+    .await?;
+    let mut cache = BoundsCache::default();
+    let offsets: Vec<_> = committed
         .iter()
         .map(|at| {
-            let end = ends.of(caller, at).map(|bounds| bounds.end);
-            let lag = end.map_or(0, |end| end.saturating_sub(at.offset));
+            let end_offset = cache.of(cx, at).map(|bounds| bounds.end);
+            let lag = end_offset.map_or(0, |end| end.saturating_sub(at.offset));
             let (stream, partition, offset) = (text(&at.stream), at.partition, at.offset);
-            Position { stream, partition, offset, end, lag }
+            GroupOffset { stream, partition, offset, end_offset, lag }
         })
         .collect();
     Ok(Group {
         name: status.name,
         state: status.state,
         members: status.members,
-        lag: positions.iter().map(|position| position.lag).sum(),
-        positions,
+        lag: offsets.iter().map(|position| position.lag).sum(),
+        offsets,
     })
 }
 
 /// The ends of streams, looked up once each.
 #[derive(Default)]
-struct Ends(BTreeMap<Bytes, Vec<Bounds>>);
+struct BoundsCache(BTreeMap<Bytes, Vec<Bounds>>);
 
-impl Ends {
-    fn of(&mut self, caller: &Caller, at: &GroupPosition) -> Option<Bounds> {
+impl BoundsCache {
+    fn of(&mut self, cx: &ApiContext, at: &GroupPosition) -> Option<Bounds> {
         let partitions = self.0.entry(at.stream.clone()).or_insert_with(|| {
-            let found = caller.look(|desk, conn| desk.stream(conn, &at.stream));
+            let found = cx.with_handle(|handle, conn| handle.stream(conn, &at.stream));
             found.map(|stream| stream.partitions).unwrap_or_default()
         });
         partitions.get(at.partition as usize).copied()
@@ -132,48 +143,53 @@ impl Ends {
     path = "/groups/{name}/rewind",
     tag = "groups",
     params(("name" = String, Path, description = "The group's name.")),
-    request_body = Rewind,
-    responses((status = 200, body = Rewound))
+    request_body = ResetOffsets,
+    responses((status = 200, body = ResetOffsetsResult))
 )]
-async fn rewind(
-    caller: Caller,
+async fn reset_offsets(
+    cx: ApiContext,
     Path(name): Path<String>,
-    Body(to): Body<Rewind>,
-) -> Answer<Json<Rewound>> {
-    let keeper = keeper()?;
-    let mut stands = ask(&caller, keeper.positions(&name), |a| keeper.positioned(a)).await?;
-    stands.retain(|at| {
+    Body(to): Body<ResetOffsets>,
+) -> ApiResult<Json<ResetOffsetsResult>> {
+    let admin = group_admin()?;
+    let mut committed =
+        call_coordinator(&cx, admin.fetch_offsets(&name), |a| admin.decode_fetch_offsets(a))
+            .await?;
+    committed.retain(|at| {
         to.stream.as_ref().is_none_or(|stream| stream.as_bytes() == at.stream)
             && to.partition.is_none_or(|partition| partition == at.partition)
     });
-    if stands.is_empty() {
-        return Err(Failure::new(Code::NotFound, format!("group {name:?} stands nowhere there")));
+    if committed.is_empty() {
+        return Err(HttpError::new(Code::NotFound, format!("group {name:?} stands nowhere there")));
     }
-    let (mut ends, mut items) = (Ends::default(), Vec::new());
-    for at in &mut stands {
+    let (mut cache, mut items) = (BoundsCache::default(), Vec::new());
+    for at in &mut committed {
         let stream = text(&at.stream);
-        let bounds = ends.of(&caller, at).ok_or_else(|| Failure::no("stream", &stream))?;
+        let bounds = cache.of(&cx, at).ok_or_else(|| HttpError::not_found("stream", &stream))?;
         let offset = match to.to {
-            Place::Earliest => bounds.first,
-            Place::Latest => bounds.end,
-            Place::Offset(offset) => offset,
-            Place::By(records) => at.offset.saturating_add_signed(records),
-            Place::Time(time) => {
-                locate(&caller, &stream, at.partition, protocol::Position::Time(time)).await?
+            OffsetSpec::Earliest => bounds.first,
+            OffsetSpec::Latest => bounds.end,
+            OffsetSpec::Offset(offset) => offset,
+            OffsetSpec::By(records) => at.offset.saturating_add_signed(records),
+            OffsetSpec::Time(time) => {
+                locate(&cx, &stream, at.partition, protocol::Position::Time(time)).await?
             }
         };
         let offset = offset.clamp(bounds.first, bounds.end);
-        items.push(Move { stream, partition: at.partition, from: at.offset, to: offset });
+        items.push(OffsetChange { stream, partition: at.partition, from: at.offset, to: offset });
         at.offset = offset;
     }
     if !to.dry_run {
-        let moved = ask(&caller, keeper.go_on(&name, &stands), |a| keeper.goes_on(a)).await;
-        moved.map_err(|failure| match failure.is(Code::Conflict) {
-            true => failure.hint("stop its consumers first: they would go on where they are"),
-            false => failure,
+        let moved = call_coordinator(&cx, admin.reset_offsets(&name, &committed), |a| {
+            admin.decode_reset_offsets(a)
+        })
+        .await;
+        moved.map_err(|error| match error.is(Code::Conflict) {
+            true => error.hint("stop its consumers first: they would go on where they are"),
+            false => error,
         })?;
     }
-    Ok(Json(Rewound { done: !to.dry_run, items }))
+    Ok(Json(ResetOffsetsResult { done: !to.dry_run, items }))
 }
 
 /// Forgets a group without consumers, and where it stood.
@@ -184,8 +200,8 @@ async fn rewind(
     params(("name" = String, Path, description = "The group's name.")),
     responses((status = 204, description = "It is gone."))
 )]
-async fn remove(caller: Caller, Path(name): Path<String>) -> Answer<StatusCode> {
-    let keeper = keeper()?;
-    ask(&caller, keeper.forget(&name), |answer| keeper.forgotten(answer)).await?;
+async fn remove(cx: ApiContext, Path(name): Path<String>) -> ApiResult<StatusCode> {
+    let admin = group_admin()?;
+    call_coordinator(&cx, admin.delete(&name), |response| admin.decode_delete(response)).await?;
     Ok(StatusCode::NO_CONTENT)
 }

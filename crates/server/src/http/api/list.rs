@@ -1,18 +1,18 @@
 //! Pages of lists.
 
 use admin_api::{LIMIT, LIMIT_MAX, Page, PageQuery};
-use broker::Part;
+use broker::Page as BrokerPage;
 use bytes::Bytes;
 
-use super::Failure;
-use super::content::ANSWER_BYTES;
+use super::HttpError;
+use super::content::RESPONSE_BYTES_MAX;
 
 /// Longest pattern, in bytes.
 const PATTERN_MAX: usize = 1024;
 
 /// Which part of a list is wanted, in its limits.
 #[derive(Debug)]
-pub(super) struct Window {
+pub(super) struct Paginator {
     /// The keys of the items come after this one; empty: from the start.
     pub(super) after: String,
     /// Most items.
@@ -20,19 +20,19 @@ pub(super) struct Window {
     pattern: Option<String>,
 }
 
-impl Window {
+impl Paginator {
     /// Objects that are looked at under one lock.
-    const LOOKS: usize = 1_000;
+    const SCAN_BATCH: usize = 1_000;
     /// Looks for one page; a page of a pattern that matches little may be short, or empty.
     pub(super) const ROUNDS: usize = 100;
 
-    pub(super) fn of(query: PageQuery) -> Result<Self, Failure> {
+    pub(super) fn of(query: PageQuery) -> Result<Self, HttpError> {
         let limit = query.limit.unwrap_or(LIMIT);
         if !(1..=LIMIT_MAX).contains(&limit) {
-            return Err(Failure::invalid(format!("limit is 1 to {LIMIT_MAX}")));
+            return Err(HttpError::invalid(format!("limit is 1 to {LIMIT_MAX}")));
         }
         if query.pattern.as_ref().is_some_and(|pattern| pattern.len() > PATTERN_MAX) {
-            return Err(Failure::invalid(format!("match has at most {PATTERN_MAX} bytes")));
+            return Err(HttpError::invalid(format!("match has at most {PATTERN_MAX} bytes")));
         }
         let after = query.after.unwrap_or_default();
         Ok(Self { after, limit: limit as usize, pattern: query.pattern })
@@ -44,11 +44,11 @@ impl Window {
     }
 
     /// The key that the page comes after, where keys are numbers.
-    pub(super) fn number_after(&self) -> Result<u64, Failure> {
+    pub(super) fn number_after(&self) -> Result<u64, HttpError> {
         if self.after.is_empty() {
             return Ok(0);
         }
-        self.after.parse().map_err(|_| Failure::invalid("after is a number: `next` of a page"))
+        self.after.parse().map_err(|_| HttpError::invalid("after is a number: `next` of a page"))
     }
 
     /// The page out of items that are wanted, one more than it may have.
@@ -82,30 +82,30 @@ impl Window {
     }
 }
 
-impl Window {
+impl Paginator {
     /// The page out of a list that is looked at part by part; `look` is told behind what to begin,
     /// and how many objects to look at. Other requests have their turn between the parts.
-    pub(super) async fn gather<T>(
+    pub(super) async fn collect<T>(
         &self,
-        look: impl FnMut(&[u8], usize) -> Part<T>,
+        scan: impl FnMut(&[u8], usize) -> BrokerPage<T>,
         key: impl Fn(&T) -> String,
     ) -> Page<T> {
-        self.gather_within(look, key, |_| 0).await
+        self.collect_with_size(scan, key, |_| 0).await
     }
 
     /// The same of items that are large: the page ends after [`ANSWER_BYTES`] of them.
-    pub(super) async fn gather_within<T>(
+    pub(super) async fn collect_with_size<T>(
         &self,
-        mut look: impl FnMut(&[u8], usize) -> Part<T>,
+        mut scan: impl FnMut(&[u8], usize) -> BrokerPage<T>,
         key: impl Fn(&T) -> String,
         size: impl Fn(&T) -> usize,
     ) -> Page<T> {
         let (mut items, mut bytes) = (Vec::new(), 0);
         let mut after = Bytes::copy_from_slice(self.after.as_bytes());
         for _ in 0..Self::ROUNDS {
-            let part = look(&after, Self::LOOKS);
+            let part = scan(&after, Self::SCAN_BATCH);
             for item in part.items.into_iter().filter(|item| self.matches(&key(item))) {
-                if items.len() == self.limit || bytes >= ANSWER_BYTES {
+                if items.len() == self.limit || bytes >= RESPONSE_BYTES_MAX {
                     let next = items.last().map(&key);
                     return Page { items, next };
                 }
@@ -155,8 +155,8 @@ fn is_match(pattern: &[u8], name: &[u8]) -> bool {
 mod tests {
     use super::*;
 
-    fn window(after: &str, limit: usize, pattern: Option<&str>) -> Window {
-        Window { after: after.to_owned(), limit, pattern: pattern.map(str::to_owned) }
+    fn window(after: &str, limit: usize, pattern: Option<&str>) -> Paginator {
+        Paginator { after: after.to_owned(), limit, pattern: pattern.map(str::to_owned) }
     }
 
     #[test]

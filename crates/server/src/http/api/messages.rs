@@ -1,16 +1,16 @@
 //! Messages: published, and listened to as they come.
 
-use admin_api::{Code, Listen, Message, Publish, Published};
+use admin_api::{Code, Message, Publish, Published, SubscribeQuery};
 use axum::Json;
 use axum::response::Response;
 use bytes::Bytes;
-use driver::Event;
-use model::record::{Address, Assurance, Header, Record, Space};
-use protocol::{Reply, Request, Start, Subscribe, Wait};
+use driver::LocalEvent;
+use model::record::{Address, DeliveryGuarantee, Exchange, Header, Record};
+use protocol::{AckLevel, Reply, Request, SendRetained, Subscribe};
 
-use super::body::{Body, Whole};
-use super::content::{filter, meant, message, subject};
-use super::{Answer, Caller, Failure, Routes, lines, routes};
+use super::body::{Body, PlainQuery};
+use super::content::{filter, from_content, message, subject};
+use super::{ApiContext, ApiResult, HttpError, Routes, lines, routes};
 
 pub(super) fn routes() -> Routes {
     Routes::new().routes(routes!(publish, listen))
@@ -24,37 +24,41 @@ pub(super) fn routes() -> Routes {
     request_body = Publish,
     responses((status = 200, body = Published))
 )]
-async fn publish(caller: Caller, Body(asked): Body<Publish>) -> Answer<Json<Published>> {
-    let to = match (&asked.subject, &asked.queue) {
+async fn publish(cx: ApiContext, Body(request): Body<Publish>) -> ApiResult<Json<Published>> {
+    let to = match (&request.subject, &request.queue) {
         (Some(text), None) => Address::shared(subject(text)?),
         (None, Some(queue)) => Address::Queue(Bytes::copy_from_slice(queue.as_bytes())),
-        _ => return Err(Failure::invalid("a message goes to a subject or to a queue: name one")),
+        _ => return Err(HttpError::invalid("a message goes to a subject or to a queue: name one")),
     };
-    let is_for_queue = asked.queue.is_some();
-    let headers = asked.headers.into_iter().map(|header| {
-        let value = header.value.map(meant).transpose()?;
+    let is_for_queue = request.queue.is_some();
+    let headers = request.headers.into_iter().map(|header| {
+        let value = header.value.map(from_content).transpose()?;
         Ok(Header { name: header.name.into(), value })
     });
     let mut record = Record {
-        key: asked.key.map(meant).transpose()?,
-        value: asked.value.map(meant).transpose()?,
-        headers: headers.collect::<Answer<_>>()?,
-        assurance: if asked.live { Assurance::AtMostOnce } else { Assurance::AtLeastOnce },
-        retain: asked.retain,
+        key: request.key.map(from_content).transpose()?,
+        value: request.value.map(from_content).transpose()?,
+        headers: headers.collect::<ApiResult<_>>()?,
+        guarantee: if request.transient {
+            DeliveryGuarantee::AtMostOnce
+        } else {
+            DeliveryGuarantee::AtLeastOnce
+        },
+        retain: request.retain,
         ..Record::default()
     };
-    if let Some(kind) = asked.content_type {
+    if let Some(kind) = request.content_type {
         record.properties_mut().content_type = Some(kind.into());
     }
     let mut publish = protocol::Publish::new(to, record);
-    publish.wait = Wait::Stored;
-    publish.only_if_matched = is_for_queue;
-    let published = caller.ask(Request::Publish(publish)).await;
-    let published = published.map_err(|failure| match &asked.queue {
-        Some(queue) if failure.is(Code::Conflict) => Failure::no("queue", queue),
-        Some(_) | None => failure,
+    publish.ack_level = AckLevel::Stored;
+    publish.mandatory = is_for_queue;
+    let published = cx.request(Request::Publish(publish)).await;
+    let published = published.map_err(|error| match &request.queue {
+        Some(queue) if error.is(Code::Conflict) => HttpError::not_found("queue", queue),
+        Some(_) | None => error,
     })?;
-    let Reply::Published(published) = published else { return Err(Failure::odd()) };
+    let Reply::Published(published) = published else { return Err(HttpError::unexpected_reply()) };
     Ok(Json(Published { matched: published.matched, queues: published.queues }))
 }
 
@@ -64,54 +68,57 @@ async fn publish(caller: Caller, Body(asked): Body<Publish>) -> Answer<Json<Publ
     get,
     path = "/messages",
     tag = "messages",
-    params(Listen),
+    params(SubscribeQuery),
     responses((status = 200, body = Message, content_type = "application/x-ndjson"))
 )]
-async fn listen(caller: Caller, Whole(asked): Whole<Listen>) -> Answer<Response> {
-    let start = if asked.last_values { Start::LastValues } else { Start::Now };
+async fn listen(
+    cx: ApiContext,
+    PlainQuery(request): PlainQuery<SubscribeQuery>,
+) -> ApiResult<Response> {
+    let send_retained = if request.retained { SendRetained::Always } else { SendRetained::Never };
     let subscribe = Subscribe {
         number: 0,
-        space: Space::SHARED,
-        filter: filter(&asked.filter)?,
+        exchange: Exchange::SHARED,
+        filter: filter(&request.filter)?,
         group: None,
-        settles: false,
+        manual_ack: false,
         durable: false,
-        skip_own: false,
+        no_local: false,
         exclusive: false,
-        start,
-        memo: Bytes::new(),
+        send_retained,
+        options_blob: Bytes::new(),
     };
-    caller.ask(Request::Subscribe(subscribe)).await?;
-    let lines = futures_util::stream::unfold((caller, 0), |(caller, missed)| async move {
-        let (line, missed) = next(&caller, missed).await?;
-        Some((line, (caller, missed)))
+    cx.request(Request::Subscribe(subscribe)).await?;
+    let lines = futures_util::stream::unfold((cx, 0), |(cx, dropped)| async move {
+        let (line, dropped) = next(&cx, dropped).await?;
+        Some((line, (cx, dropped)))
     });
-    Ok(lines::answer(lines))
+    Ok(lines::response(lines))
 }
 
 /// The next line, and how many messages were left out since the last one; `None` ends the answer.
-async fn next(caller: &Caller, mut missed: u64) -> Option<(Bytes, u64)> {
+async fn next(cx: &ApiContext, mut dropped: u64) -> Option<(Bytes, u64)> {
     loop {
-        let Ok(event) = tokio::time::timeout(lines::PULSE, caller.next()).await else {
-            return Some((lines::EMPTY, missed));
+        let Ok(event) = tokio::time::timeout(lines::HEARTBEAT_INTERVAL, cx.next()).await else {
+            return Some((lines::HEARTBEAT, dropped));
         };
         match event {
-            Event::Missed(more) => missed += more,
-            Event::Came(_) | Event::Left(_) | Event::Step(_) => {}
-            Event::Delivery(delivery) => {
-                let mut shown = message(&delivery.message, delivery.last_value);
-                shown.missed = missed;
+            LocalEvent::Dropped(more) => dropped += more,
+            LocalEvent::Connected(_) | LocalEvent::Disconnected(_) | LocalEvent::Trace(_) => {}
+            LocalEvent::Delivery(delivery) => {
+                let mut shown = message(&delivery.message, delivery.retained);
+                shown.dropped = dropped;
                 return Some((lines::line(&shown)?, 0));
             }
-            Event::Notice(notice) => match notice {
-                protocol::Notice::Pressure(_)
+            LocalEvent::Notice(notice) => match notice {
+                protocol::Notice::PublishingBlocked(_)
                 | protocol::Notice::Throttled(_)
-                | protocol::Notice::Denied(_)
-                | protocol::Notice::ConsumerGone(_)
-                | protocol::Notice::Narrowed(_) => {}
-                protocol::Notice::Displaced
+                | protocol::Notice::PublishDenied(_)
+                | protocol::Notice::ConsumerCancelled(_)
+                | protocol::Notice::PermissionsReduced(_) => {}
+                protocol::Notice::SessionTakenOver
                 | protocol::Notice::Draining
-                | protocol::Notice::Expelled
+                | protocol::Notice::Kicked
                 | protocol::Notice::SlowReceiver => return None,
             },
         }

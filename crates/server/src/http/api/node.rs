@@ -6,7 +6,7 @@ use admin_api::{Version, WhoAmI};
 use axum::Json;
 use axum::extract::State;
 
-use super::{Answer, Caller, Routes, Status, routes};
+use super::{ApiContext, ApiResult, Routes, ServerStatus, routes};
 
 pub(super) fn routes() -> Routes {
     Routes::new().routes(routes!(version)).routes(routes!(who_am_i))
@@ -14,16 +14,16 @@ pub(super) fn routes() -> Routes {
 
 /// What runs here. Anyone may ask.
 #[utoipa::path(get, path = "/version", tag = "node", responses((status = 200, body = Version)))]
-async fn version(State(status): State<Arc<Status>>) -> Json<Version> {
+async fn version(State(status): State<Arc<ServerStatus>>) -> Json<Version> {
     Json(Version {
         name: "robust-server".to_owned(),
         version: status.version.to_owned(),
-        cluster_id: status.sources.get().map(|sources| sources.cluster_id.clone()),
+        cluster_id: status.services.get().map(|services| services.cluster_id.clone()),
     })
 }
 
 /// Who the server takes the caller for.
 #[utoipa::path(get, path = "/whoami", tag = "node", responses((status = 200, body = WhoAmI)))]
-async fn who_am_i(caller: Caller) -> Answer<Json<WhoAmI>> {
-    Ok(Json(caller.describe()))
+async fn who_am_i(cx: ApiContext) -> ApiResult<Json<WhoAmI>> {
+    Ok(Json(cx.describe()))
 }

@@ -12,8 +12,8 @@ use axum::response::Response;
 use pprof::{ProfilerGuard, Report};
 use tokio::time::{sleep, timeout};
 
-use super::body::Whole;
-use super::{Answer, Caller, Failure, Routes, lines, routes};
+use super::body::PlainQuery;
+use super::{ApiContext, ApiResult, HttpError, Routes, lines, routes};
 
 /// Looks in a second of processor time; not a divisor of what else happens regularly.
 const RATE: i32 = 99;
@@ -31,16 +31,19 @@ pub(super) fn routes() -> Routes {
     params(ProfileQuery),
     responses((status = 200, body = Profile, content_type = "application/x-ndjson"))
 )]
-async fn profile(caller: Caller, Whole(asked): Whole<ProfileQuery>) -> Answer<Response> {
-    caller.may_look("profile")?;
-    let seconds = asked.seconds.unwrap_or(PROFILE_SECONDS);
+async fn profile(
+    cx: ApiContext,
+    PlainQuery(request): PlainQuery<ProfileQuery>,
+) -> ApiResult<Response> {
+    cx.require_describe("profile")?;
+    let seconds = request.seconds.unwrap_or(PROFILE_SECONDS);
     if !(1..=PROFILE_SECONDS_MAX).contains(&seconds) {
-        return Err(Failure::invalid(format!("seconds is 1 to {PROFILE_SECONDS_MAX}")));
+        return Err(HttpError::invalid(format!("seconds is 1 to {PROFILE_SECONDS_MAX}")));
     }
-    caller.note("profile the server".to_owned()).await?;
+    cx.audit("profile the server".to_owned()).await?;
     let profiler = ProfilerGuard::new(RATE).map_err(|error| {
         let text = format!("no profile can be taken now: {error}");
-        Failure::new(Code::Conflict, text).hint("there is one at a time")
+        HttpError::new(Code::Conflict, text).hint("there is one at a time")
     })?;
     let profile = tokio::spawn(async move {
         sleep(Duration::from_secs(seconds.into())).await;
@@ -50,12 +53,12 @@ async fn profile(caller: Caller, Whole(asked): Whole<ProfileQuery>) -> Answer<Re
     });
     let answer = futures_util::stream::unfold(Some(profile), |profile| async {
         let mut profile = profile?;
-        match timeout(lines::PULSE, &mut profile).await {
-            Err(_) => Some((lines::EMPTY, Some(profile))),
+        match timeout(lines::HEARTBEAT_INTERVAL, &mut profile).await {
+            Err(_) => Some((lines::HEARTBEAT, Some(profile))),
             Ok(done) => Some((lines::line(&done.ok()??)?, None)),
         }
     });
-    Ok(lines::answer(answer))
+    Ok(lines::response(answer))
 }
 
 fn stacks(report: &Report) -> Profile {

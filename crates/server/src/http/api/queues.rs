@@ -1,28 +1,28 @@
 //! Queues and their messages.
 
 use admin_api::{
-    Page, PageQuery, Purged, Queue, QueueChange, QueueLook, QueueMessage, QueueMessages,
-    QueueRemoval,
+    DeleteQueueQuery, Page, PageQuery, PeekQuery, Purged, Queue, QueueMessage, QueueMessages,
+    QueueSpec,
 };
 use axum::Json;
 use axum::extract::Path;
 use axum::http::StatusCode;
-use broker::{Part, ShownQueue};
+use broker::{Page as BrokerPage, QueueSummary};
 use bytes::Bytes;
 use protocol::{
-    Declare, Destroy, Overflow, Pull, QueueDeclaration, QueueOptions, Reply, Request, Settle,
+    Declare, Delete, Overflow, Pull, QueueDeclaration, QueueOptions, Reply, Request, Settle,
     Settlement,
 };
 
-use super::body::{Asked, Body, NoFilter, Whole};
-use super::content::{ANSWER_BYTES, headers_of, shown, text};
-use super::list::Window;
-use super::{Answer, Caller, Failure, Routes, routes};
+use super::body::{Body, ListQuery, NoFilter, PlainQuery};
+use super::content::{RESPONSE_BYTES_MAX, headers_of, text, to_content};
+use super::list::Paginator;
+use super::{ApiContext, ApiResult, HttpError, Routes, routes};
 use crate::protocols;
 
 /// Messages that are looked at where nobody says how many, and the most.
-const LOOK: u32 = 10;
-const LOOK_MAX: u32 = 1_000;
+const PEEK_DEFAULT: u32 = 10;
+const PEEK_MAX: u32 = 1_000;
 
 pub(super) fn routes() -> Routes {
     Routes::new()
@@ -36,7 +36,7 @@ fn bytes(name: &str) -> Bytes {
     Bytes::copy_from_slice(name.as_bytes())
 }
 
-fn view(queue: &ShownQueue) -> Queue {
+fn view(queue: &QueueSummary) -> Queue {
     let declaration = &queue.status.declaration;
     let options = declaration.options();
     Queue {
@@ -49,7 +49,7 @@ fn view(queue: &ShownQueue) -> Queue {
         auto_delete: declaration.auto_delete,
         max_messages: options.max_messages,
         max_bytes: options.max_bytes,
-        refuse_when_full: options.overflow != Overflow::DropHead,
+        discard: options.overflow != Overflow::DropHead,
         message_ttl_ms: options.message_ttl_ms,
     }
 }
@@ -62,13 +62,14 @@ fn view(queue: &ShownQueue) -> Queue {
     params(PageQuery),
     responses((status = 200, body = Page<Queue>))
 )]
-async fn list(caller: Caller, asked: Asked<NoFilter>) -> Answer<Json<Page<Queue>>> {
-    let window = Window::of(asked.page)?;
-    let look = |after: &[u8], looks| {
-        let Part { items, next } = caller.look(|desk, conn| desk.queues_after(conn, after, looks));
-        Part { items: items.iter().map(view).collect(), next }
+async fn list(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Page<Queue>>> {
+    let paginator = Paginator::of(request.page)?;
+    let look = |after: &[u8], limit| {
+        let BrokerPage { items, next } =
+            cx.with_handle(|handle, conn| handle.queues_after(conn, after, limit));
+        BrokerPage { items: items.iter().map(view).collect(), next }
     };
-    Ok(Json(window.gather(look, |queue| queue.name.clone()).await))
+    Ok(Json(paginator.collect(look, |queue| queue.name.clone()).await))
 }
 
 /// One queue.
@@ -79,17 +80,17 @@ async fn list(caller: Caller, asked: Asked<NoFilter>) -> Answer<Json<Page<Queue>
     params(("name" = String, Path, description = "The queue's name.")),
     responses((status = 200, body = Queue))
 )]
-async fn show(caller: Caller, Path(name): Path<String>) -> Answer<Json<Queue>> {
-    describe(&caller, &name).await.map(Json)
+async fn show(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<Queue>> {
+    describe(&cx, &name).await.map(Json)
 }
 
-async fn describe(caller: &Caller, name: &str) -> Answer<Queue> {
-    let answer = caller.ask(Request::DescribeQueue(bytes(name))).await;
-    let Reply::Queue(status) = answer.map_err(|failure| failure.of("queue", name))? else {
-        return Err(Failure::odd());
+async fn describe(cx: &ApiContext, name: &str) -> ApiResult<Queue> {
+    let answer = cx.request(Request::DescribeQueue(bytes(name))).await;
+    let Reply::Queue(status) = answer.map_err(|error| error.for_resource("queue", name))? else {
+        return Err(HttpError::unexpected_reply());
     };
-    let ready_bytes = caller.look(|desk, _| desk.ready_bytes(&status.declaration.name));
-    Ok(view(&ShownQueue { status, ready_bytes }))
+    let ready_bytes = cx.with_handle(|handle, _| handle.ready_bytes(&status.declaration.name));
+    Ok(view(&QueueSummary { status, ready_bytes }))
 }
 
 /// Makes a queue; one that is there already is left as it is, or the answer is a conflict.
@@ -98,23 +99,23 @@ async fn describe(caller: &Caller, name: &str) -> Answer<Queue> {
     path = "/queues/{name}",
     tag = "queues",
     params(("name" = String, Path, description = "The queue's name.")),
-    request_body = QueueChange,
+    request_body = QueueSpec,
     responses((status = 200, body = Queue))
 )]
 async fn put(
-    caller: Caller,
+    cx: ApiContext,
     Path(name): Path<String>,
-    Body(to): Body<QueueChange>,
-) -> Answer<Json<Queue>> {
-    if to.refuse_when_full && to.max_messages.is_none() && to.max_bytes.is_none() {
+    Body(to): Body<QueueSpec>,
+) -> ApiResult<Json<Queue>> {
+    if to.discard && to.max_messages.is_none() && to.max_bytes.is_none() {
         let why = "refuse_when_full needs max_messages or max_bytes, which say when it is full";
-        return Err(Failure::invalid(why));
+        return Err(HttpError::invalid(why));
     }
     let options = QueueOptions {
         max_messages: to.max_messages,
         max_bytes: to.max_bytes,
         message_ttl_ms: to.message_ttl_ms,
-        overflow: if to.refuse_when_full { Overflow::Refuse } else { Overflow::DropHead },
+        overflow: if to.discard { Overflow::RejectPublish } else { Overflow::DropHead },
         ..QueueOptions::default()
     };
     let declaration = QueueDeclaration {
@@ -125,9 +126,9 @@ async fn put(
         arguments: protocols::queue_arguments(&options),
         options: (options != QueueOptions::default()).then(|| Box::new(options)),
     };
-    let made = caller.ask(Request::Declare(Declare::Queue(declaration))).await;
-    made.map_err(|failure| failure.of("queue", &name))?;
-    describe(&caller, &name).await.map(Json)
+    let created = cx.request(Request::Declare(Declare::Queue(declaration))).await;
+    created.map_err(|error| error.for_resource("queue", &name))?;
+    describe(&cx, &name).await.map(Json)
 }
 
 /// Removes a queue and what waits in it.
@@ -135,18 +136,18 @@ async fn put(
     delete,
     path = "/queues/{name}",
     tag = "queues",
-    params(("name" = String, Path, description = "The queue's name."), QueueRemoval),
+    params(("name" = String, Path, description = "The queue's name."), DeleteQueueQuery),
     responses((status = 204, description = "It is gone."))
 )]
 async fn remove(
-    caller: Caller,
+    cx: ApiContext,
     Path(name): Path<String>,
-    Whole(only): Whole<QueueRemoval>,
-) -> Answer<StatusCode> {
-    let QueueRemoval { if_unused, if_empty } = only;
-    let destroy = Destroy::Queue { name: bytes(&name), if_unused, if_empty };
-    let gone = caller.ask(Request::Destroy(destroy)).await;
-    gone.map_err(|failure| failure.of("queue", &name))?;
+    PlainQuery(only): PlainQuery<DeleteQueueQuery>,
+) -> ApiResult<StatusCode> {
+    let DeleteQueueQuery { if_unused, if_empty } = only;
+    let destroy = Delete::Queue { name: bytes(&name), if_unused, if_empty };
+    let deleted = cx.request(Request::Delete(destroy)).await;
+    deleted.map_err(|error| error.for_resource("queue", &name))?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -158,10 +159,10 @@ async fn remove(
     params(("name" = String, Path, description = "The queue's name.")),
     responses((status = 200, body = Purged))
 )]
-async fn purge(caller: Caller, Path(name): Path<String>) -> Answer<Json<Purged>> {
-    let purged = caller.ask(Request::Purge(bytes(&name))).await;
-    let Reply::Purged(removed) = purged.map_err(|failure| failure.of("queue", &name))? else {
-        return Err(Failure::odd());
+async fn purge(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<Purged>> {
+    let purged = cx.request(Request::PurgeQueue(bytes(&name))).await;
+    let Reply::Purged(removed) = purged.map_err(|error| error.for_resource("queue", &name))? else {
+        return Err(HttpError::unexpected_reply());
     };
     Ok(Json(Purged { removed }))
 }
@@ -172,24 +173,24 @@ async fn purge(caller: Caller, Path(name): Path<String>) -> Answer<Json<Purged>>
     get,
     path = "/queues/{name}/messages",
     tag = "queues",
-    params(("name" = String, Path, description = "The queue's name."), QueueLook),
+    params(("name" = String, Path, description = "The queue's name."), PeekQuery),
     responses((status = 200, body = QueueMessages))
 )]
 async fn peek(
-    caller: Caller,
+    cx: ApiContext,
     Path(name): Path<String>,
-    Whole(asked): Whole<QueueLook>,
-) -> Answer<Json<QueueMessages>> {
-    let limit = asked.limit.unwrap_or(LOOK);
-    if !(1..=LOOK_MAX).contains(&limit) {
-        return Err(Failure::invalid(format!("limit is 1 to {LOOK_MAX}")));
+    PlainQuery(request): PlainQuery<PeekQuery>,
+) -> ApiResult<Json<QueueMessages>> {
+    let limit = request.limit.unwrap_or(PEEK_DEFAULT);
+    if !(1..=PEEK_MAX).contains(&limit) {
+        return Err(HttpError::invalid(format!("limit is 1 to {PEEK_MAX}")));
     }
     let (mut items, mut tags, mut remaining, mut size) = (Vec::new(), Vec::new(), 0, 0);
     // What is not given back here comes back when the caller leaves.
-    while items.len() < limit as usize && size < ANSWER_BYTES {
+    while items.len() < limit as usize && size < RESPONSE_BYTES_MAX {
         let pull = Request::Pull(Pull { queue: bytes(&name), no_ack: false });
-        let pulled = caller.ask(pull).await.map_err(|failure| failure.of("queue", &name))?;
-        let Reply::Pulled(pulled) = pulled else { return Err(Failure::odd()) };
+        let pulled = cx.request(pull).await.map_err(|error| error.for_resource("queue", &name))?;
+        let Reply::Pulled(pulled) = pulled else { return Err(HttpError::unexpected_reply()) };
         let Some(pulled) = pulled else { break };
         remaining = pulled.remaining;
         let message = &pulled.delivery.message;
@@ -199,12 +200,13 @@ async fn peek(
             subject: message.subject().map(|subject| text(subject.as_bytes())),
             time_ms: message.record.timestamp_ms,
             redelivered: pulled.delivery.redelivered,
-            value: message.record.value.as_ref().map(shown),
+            value: message.record.value.as_ref().map(to_content),
             headers: headers_of(&message.record),
         });
     }
     if !tags.is_empty() {
-        caller.ask(Request::Settle(Settle { tags, how: Settlement::Unseen })).await?;
+        cx.request(Request::Settle(Settle { tags, outcome: Settlement::RequeueUndelivered }))
+            .await?;
     }
     Ok(Json(QueueMessages { items, remaining }))
 }

@@ -5,12 +5,12 @@ use axum::Json;
 use axum::extract::Path;
 use axum::http::StatusCode;
 use broker::Change;
-use security::Holder;
+use security::Grantee;
 
-use super::body::{Asked, Body, NoFilter};
-use super::list::Window;
+use super::body::{Body, ListQuery, NoFilter};
+use super::list::Paginator;
 use super::policy::change;
-use super::{Answer, Caller, Failure, Routes, routes};
+use super::{ApiContext, ApiResult, HttpError, Routes, routes};
 
 /// The area of `admin` grants.
 const AREA: &str = "quotas";
@@ -19,9 +19,9 @@ pub(super) fn routes() -> Routes {
     Routes::new().routes(routes!(list)).routes(routes!(show, put, remove))
 }
 
-fn read(id: &str) -> Answer<Holder> {
-    let form = || Failure::invalid("a quota is of user:NAME, role:NAME or tenant:NAME");
-    Holder::read(id).ok_or_else(form)
+fn read(id: &str) -> ApiResult<Grantee> {
+    let form = || HttpError::invalid("a quota is of user:NAME, role:NAME or tenant:NAME");
+    Grantee::parse(id).ok_or_else(form)
 }
 
 /// The same limits as another type; neither has a field that the other has not.
@@ -36,7 +36,7 @@ macro_rules! limits {
     }};
 }
 
-fn view(holder: &Holder, quota: security::Quota) -> Quota {
+fn view(holder: &Grantee, quota: security::Quota) -> Quota {
     Quota { id: holder.id(), limits: limits!(quota, security::Quota => QuotaLimits) }
 }
 
@@ -48,10 +48,10 @@ fn view(holder: &Holder, quota: security::Quota) -> Quota {
     params(PageQuery),
     responses((status = 200, body = Page<Quota>))
 )]
-async fn list(caller: Caller, asked: Asked<NoFilter>) -> Answer<Json<Page<Quota>>> {
-    let policy = caller.may_look(AREA)?.broker.policy();
+async fn list(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Page<Quota>>> {
+    let policy = cx.require_describe(AREA)?.broker.policy();
     let quotas = policy.quotas().map(|(holder, quota)| view(holder, *quota));
-    Ok(Json(Window::of(asked.page)?.page(quotas, |quota| &quota.id)))
+    Ok(Json(Paginator::of(request.page)?.page(quotas, |quota| &quota.id)))
 }
 
 /// One quota; without limits if nothing is said.
@@ -62,8 +62,8 @@ async fn list(caller: Caller, asked: Asked<NoFilter>) -> Answer<Json<Page<Quota>
     params(("id" = String, Path, description = "`user:NAME`, `role:NAME` or `tenant:NAME`.")),
     responses((status = 200, body = Quota))
 )]
-async fn show(caller: Caller, Path(id): Path<String>) -> Answer<Json<Quota>> {
-    let policy = caller.may_look(AREA)?.broker.policy();
+async fn show(cx: ApiContext, Path(id): Path<String>) -> ApiResult<Json<Quota>> {
+    let policy = cx.require_describe(AREA)?.broker.policy();
     let holder = read(&id)?;
     Ok(Json(view(&holder, policy.quota_of(&holder))))
 }
@@ -78,19 +78,19 @@ async fn show(caller: Caller, Path(id): Path<String>) -> Answer<Json<Quota>> {
     responses((status = 200, body = Quota))
 )]
 async fn put(
-    caller: Caller,
+    cx: ApiContext,
     Path(id): Path<String>,
     Body(limits): Body<QuotaLimits>,
-) -> Answer<Json<Quota>> {
-    let tenants = &caller.may_change(AREA)?.tenants;
+) -> ApiResult<Json<Quota>> {
+    let tenants = &cx.require_alter(AREA)?.tenants;
     let holder = read(&id)?;
-    if let Holder::Tenant(name) = &holder
+    if let Grantee::Tenant(name) = &holder
         && tenants.broker(name).is_none()
     {
-        return Err(Failure::no("tenant", name));
+        return Err(HttpError::not_found("tenant", name));
     }
     let quota = limits!(limits, QuotaLimits => security::Quota);
-    change(&caller, Change::PutQuota(holder.clone(), quota)).await?;
+    change(&cx, Change::PutQuota(holder.clone(), quota)).await?;
     Ok(Json(view(&holder, quota)))
 }
 
@@ -102,8 +102,8 @@ async fn put(
     params(("id" = String, Path, description = "`user:NAME`, `role:NAME` or `tenant:NAME`.")),
     responses((status = 204, description = "Nothing is said any more."))
 )]
-async fn remove(caller: Caller, Path(id): Path<String>) -> Answer<StatusCode> {
-    caller.may_change(AREA)?;
-    change(&caller, Change::PutQuota(read(&id)?, security::Quota::default())).await?;
+async fn remove(cx: ApiContext, Path(id): Path<String>) -> ApiResult<StatusCode> {
+    cx.require_alter(AREA)?;
+    change(&cx, Change::PutQuota(read(&id)?, security::Quota::default())).await?;
     Ok(StatusCode::NO_CONTENT)
 }

@@ -5,10 +5,10 @@ use axum::Json;
 use axum::extract::Path;
 use protocol::{Position, Read, ReadItem, Reply, Request};
 
-use super::body::Whole;
-use super::content::{headers_of, shown, text};
+use super::body::PlainQuery;
+use super::content::{headers_of, text, to_content};
 use super::streams::named;
-use super::{Answer, Caller, Failure, Routes, routes};
+use super::{ApiContext, ApiResult, HttpError, Routes, routes};
 
 /// Records that are shown where nobody says which.
 const LAST: u32 = 10;
@@ -28,79 +28,81 @@ pub(super) fn routes() -> Routes {
     responses((status = 200, body = Records))
 )]
 async fn list(
-    caller: Caller,
+    cx: ApiContext,
     Path(name): Path<String>,
-    Whole(asked): Whole<RecordQuery>,
-) -> Answer<Json<Records>> {
-    let (stream, partition) = (named(&name), asked.partition.unwrap_or(0));
-    if [asked.offset.is_some(), asked.time.is_some(), asked.last.is_some()]
+    PlainQuery(request): PlainQuery<RecordQuery>,
+) -> ApiResult<Json<Records>> {
+    let (stream, partition) = (named(&name), request.partition.unwrap_or(0));
+    if [request.offset.is_some(), request.time.is_some(), request.last.is_some()]
         .iter()
         .filter(|given| **given)
         .count()
         > 1
     {
-        return Err(Failure::invalid("offset, time and last exclude each other"));
+        return Err(HttpError::invalid("offset, time and last exclude each other"));
     }
-    let limit = asked.last.or(asked.limit).unwrap_or(LIMIT);
+    let limit = request.last.or(request.limit).unwrap_or(LIMIT);
     if !(1..=LIMIT_MAX).contains(&limit) {
-        return Err(Failure::invalid(format!("limit and last are 1 to {LIMIT_MAX}")));
+        return Err(HttpError::invalid(format!("limit and last are 1 to {LIMIT_MAX}")));
     }
-    let here = |failure: Failure| failure.of("stream", &name);
-    let from = match (asked.offset, asked.time) {
+    let here = |error: HttpError| error.for_resource("stream", &name);
+    let from = match (request.offset, request.time) {
         (Some(offset), _) => offset,
-        (None, Some(time)) => locate(&caller, &name, partition, Position::Time(time)).await?,
-        (None, None) => locate(&caller, &name, partition, Position::Latest).await?,
+        (None, Some(time)) => locate(&cx, &name, partition, Position::Time(time)).await?,
+        (None, None) => locate(&cx, &name, partition, Position::Latest).await?,
     };
     // Whether the caller may read is for the broker to say; it also waits.
     let item = ReadItem { stream: stream.clone(), partition, offset: from, max_bytes: 1 };
-    let wait_ms = asked.wait.unwrap_or(0).min(WAIT_MAX);
+    let wait_ms = request.wait.unwrap_or(0).min(WAIT_MAX);
     let read = Read { items: vec![item], min_bytes: 1, max_bytes: 1, wait_ms };
-    let Reply::Read(outcomes) = caller.ask(Request::Read(read)).await.map_err(here)? else {
-        return Err(Failure::odd());
+    let Reply::Read(outcomes) = cx.request(Request::Read(read)).await.map_err(here)? else {
+        return Err(HttpError::unexpected_reply());
     };
-    let refused = outcomes.into_iter().find_map(|outcome| outcome.refused);
+    let refused = outcomes.into_iter().find_map(|outcome| outcome.error);
     match refused {
         // Where to go on instead is in the answer.
-        None | Some(protocol::Refusal::OutOfRange) => {}
-        Some(refusal) => return Err(here(refusal.into())),
+        None | Some(protocol::RequestError::OutOfRange) => {}
+        Some(error) => return Err(here(error.into())),
     }
-    let shelf = caller.look(|desk, _| desk.shelf(&stream, partition));
-    let shelf = shelf.ok_or_else(|| Failure::no("partition", &partition.to_string()))?;
-    let is_last = asked.offset.is_none() && asked.time.is_none();
+    let reader = cx.with_handle(|handle, _| handle.partition_reader(&stream, partition));
+    let reader = reader.ok_or_else(|| HttpError::not_found("partition", &partition.to_string()))?;
+    let is_last = request.offset.is_none() && request.time.is_none();
     // It may have to come from the disk.
-    let looked = tokio::task::spawn_blocking(move || {
-        let most = if is_last { asked.last.unwrap_or(LAST) } else { limit } as usize;
-        let found = if is_last { shelf.last(most) } else { shelf.read(from, most) };
-        (shelf.bounds(), found)
+    let read = tokio::task::spawn_blocking(move || {
+        let count = if is_last { request.last.unwrap_or(LAST) } else { limit } as usize;
+        let found = if is_last { reader.last(count) } else { reader.read(from, count) };
+        (reader.bounds(), found)
     });
-    let ((first, end), found) = looked.await.map_err(|_| Failure::odd())?;
-    let (found, next) = found.map_err(|refusal| here(refusal.into()))?;
+    let ((start_offset, end_offset), found) =
+        read.await.map_err(|_| HttpError::unexpected_reply())?;
+    let (found, next) = found.map_err(|error| here(error.into()))?;
     let items = found.iter().map(|(offset, message)| Record {
         offset: *offset,
         time_ms: message.record.timestamp_ms,
         subject: message.subject().map(|subject| text(subject.as_bytes())).unwrap_or_default(),
-        key: message.record.key.as_ref().map(shown),
-        value: message.record.value.as_ref().map(shown),
+        key: message.record.key.as_ref().map(to_content),
+        value: message.record.value.as_ref().map(to_content),
         headers: headers_of(&message.record),
     });
-    Ok(Json(Records { items: items.collect(), next, first, end }))
+    Ok(Json(Records { items: items.collect(), next, start_offset, end_offset }))
 }
 
 /// The offset of a position; the end where nothing is there.
 pub(super) async fn locate(
-    caller: &Caller,
+    cx: &ApiContext,
     name: &str,
     partition: u32,
     position: Position,
-) -> Answer<u64> {
+) -> ApiResult<u64> {
     for position in [position, Position::Latest] {
-        let answer = caller.ask(Request::Locate(named(name), partition, position)).await;
-        let Reply::Located(located) = answer.map_err(|failure| failure.of("stream", name))? else {
-            return Err(Failure::odd());
+        let answer = cx.request(Request::ListOffset(named(name), partition, position)).await;
+        let Reply::Located(located) = answer.map_err(|error| error.for_resource("stream", name))?
+        else {
+            return Err(HttpError::unexpected_reply());
         };
         if let Some(located) = located {
             return Ok(located.offset);
         }
     }
-    Err(Failure::odd())
+    Err(HttpError::unexpected_reply())
 }

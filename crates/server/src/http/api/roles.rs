@@ -1,15 +1,15 @@
 //! Roles.
 
-use admin_api::{Page, PageQuery, Role, RoleChange};
+use admin_api::{Page, PageQuery, Role, RoleSpec};
 use axum::Json;
 use axum::extract::Path;
 use axum::http::StatusCode;
 use broker::Change;
 
-use super::body::{Asked, Body, NoFilter};
-use super::list::Window;
+use super::body::{Body, ListQuery, NoFilter};
+use super::list::Paginator;
 use super::policy::{change, grants_of, texts_of};
-use super::{Answer, Caller, Failure, Routes, routes};
+use super::{ApiContext, ApiResult, HttpError, Routes, routes};
 
 /// The area of `admin` grants.
 const AREA: &str = "roles";
@@ -30,9 +30,9 @@ fn view(role: &security::Role) -> Role {
     params(PageQuery),
     responses((status = 200, body = Page<Role>))
 )]
-async fn list(caller: Caller, asked: Asked<NoFilter>) -> Answer<Json<Page<Role>>> {
-    let roles = caller.may_look(AREA)?.broker.policy().roles();
-    let page = Window::of(asked.page)?.page(roles.iter(), |role| &role.name);
+async fn list(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Page<Role>>> {
+    let roles = cx.require_describe(AREA)?.broker.policy().roles();
+    let page = Paginator::of(request.page)?.page(roles.iter(), |role| &role.name);
     Ok(Json(page.map(|role| view(role))))
 }
 
@@ -44,9 +44,9 @@ async fn list(caller: Caller, asked: Asked<NoFilter>) -> Answer<Json<Page<Role>>
     params(("name" = String, Path, description = "The role's name.")),
     responses((status = 200, body = Role))
 )]
-async fn show(caller: Caller, Path(name): Path<String>) -> Answer<Json<Role>> {
-    let policy = caller.may_look(AREA)?.broker.policy();
-    let role = policy.role(&name).ok_or_else(|| Failure::no("role", &name))?;
+async fn show(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<Role>> {
+    let policy = cx.require_describe(AREA)?.broker.policy();
+    let role = policy.role(&name).ok_or_else(|| HttpError::not_found("role", &name))?;
     Ok(Json(view(&role)))
 }
 
@@ -56,18 +56,18 @@ async fn show(caller: Caller, Path(name): Path<String>) -> Answer<Json<Role>> {
     path = "/roles/{name}",
     tag = "access",
     params(("name" = String, Path, description = "The role's name.")),
-    request_body = RoleChange,
+    request_body = RoleSpec,
     responses((status = 200, body = Role))
 )]
 async fn put(
-    caller: Caller,
+    cx: ApiContext,
     Path(name): Path<String>,
-    Body(to): Body<RoleChange>,
-) -> Answer<Json<Role>> {
-    caller.may_change(AREA)?;
+    Body(to): Body<RoleSpec>,
+) -> ApiResult<Json<Role>> {
+    cx.require_alter(AREA)?;
     let role = security::Role { name, grants: grants_of(&to.grants)? };
     let shown = view(&role);
-    change(&caller, Change::PutRole(role)).await?;
+    change(&cx, Change::PutRole(role)).await?;
     Ok(Json(shown))
 }
 
@@ -79,8 +79,8 @@ async fn put(
     params(("name" = String, Path, description = "The role's name.")),
     responses((status = 204, description = "It is gone."))
 )]
-async fn remove(caller: Caller, Path(name): Path<String>) -> Answer<StatusCode> {
-    caller.may_change(AREA)?;
-    change(&caller, Change::RemoveRole(name)).await?;
+async fn remove(cx: ApiContext, Path(name): Path<String>) -> ApiResult<StatusCode> {
+    cx.require_alter(AREA)?;
+    change(&cx, Change::RemoveRole(name)).await?;
     Ok(StatusCode::NO_CONTENT)
 }

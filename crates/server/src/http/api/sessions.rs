@@ -9,10 +9,10 @@ use axum::http::StatusCode;
 use broker::SessionStatus;
 use protocol::Expiry;
 
-use super::body::Asked;
+use super::body::ListQuery;
 use super::connections::id_of;
-use super::list::Window;
-use super::{Answer, Caller, Failure, Routes, routes};
+use super::list::Paginator;
+use super::{ApiContext, ApiResult, HttpError, Routes, routes};
 
 /// The area of `admin` grants: sessions are what connections leave behind.
 const AREA: &str = "connections";
@@ -29,28 +29,28 @@ pub(super) fn routes() -> Routes {
     params(PageQuery, SessionFilter),
     responses((status = 200, body = Page<Session>))
 )]
-async fn list(caller: Caller, asked: Asked<SessionFilter>) -> Answer<Json<Page<Session>>> {
-    caller.may_look(AREA)?;
-    let broker = caller.broker();
-    let window = Window::of(asked.page)?;
-    let SessionFilter { user, connected, slowest } = asked.filter;
+async fn list(cx: ApiContext, request: ListQuery<SessionFilter>) -> ApiResult<Json<Page<Session>>> {
+    cx.require_describe(AREA)?;
+    let broker = cx.broker();
+    let paginator = Paginator::of(request.page)?;
+    let SessionFilter { user, connected, slowest } = request.filter;
     let slowest = slowest == Some(true);
-    let mut after = window.number_after()?;
+    let mut after = paginator.number_after()?;
     let mut items = Vec::new();
     loop {
         let (found, next) = broker.sessions(after);
         let wanted = |session: &Session| {
             user.as_ref().is_none_or(|user| *user == session.user)
                 && connected.is_none_or(|connected| connected == session.connection.is_some())
-                && window.matches(&session.client)
-                && (!slowest || session.behind > 0)
+                && paginator.matches(&session.client)
+                && (!slowest || session.lag > 0)
         };
         items.extend(found.into_iter().map(view).filter(wanted));
         if slowest {
-            items.sort_by_key(|session| Reverse(session.behind));
-            items.truncate(window.limit);
-        } else if items.len() > window.limit {
-            return Ok(Json(window.cut(items, |session| session.id.to_string())));
+            items.sort_by_key(|session| Reverse(session.lag));
+            items.truncate(paginator.limit);
+        } else if items.len() > paginator.limit {
+            return Ok(Json(paginator.cut(items, |session| session.id.to_string())));
         }
         let Some(next) = next else { return Ok(Json(Page { items, next: None })) };
         after = next;
@@ -67,15 +67,15 @@ async fn list(caller: Caller, asked: Asked<SessionFilter>) -> Answer<Json<Page<S
     params(("id" = u64, Path, description = "The session's number.")),
     responses((status = 204, description = "It is gone, or goes with its connection."))
 )]
-async fn remove(caller: Caller, Path(id): Path<String>) -> Answer<StatusCode> {
-    caller.may_change(AREA)?;
-    let none = || Failure::no("session", &id);
+async fn remove(cx: ApiContext, Path(id): Path<String>) -> ApiResult<StatusCode> {
+    cx.require_alter(AREA)?;
+    let none = || HttpError::not_found("session", &id);
     let number: u64 = id.parse().map_err(|_| none())?;
-    let (found, _) = caller.broker().sessions(number.saturating_sub(1));
+    let (found, _) = cx.broker().sessions(number.saturating_sub(1));
     let session = found.first().filter(|session| session.id == number).ok_or_else(none)?;
     let client = String::from_utf8_lossy(&session.name);
-    caller.note(format!("end session {number} of client {client:?}")).await?;
-    if caller.dismiss(number) { Ok(StatusCode::NO_CONTENT) } else { Err(none()) }
+    cx.audit(format!("end session {number} of client {client:?}")).await?;
+    if cx.delete_session(number) { Ok(StatusCode::NO_CONTENT) } else { Err(none()) }
 }
 
 fn view(session: SessionStatus) -> Session {
@@ -89,7 +89,7 @@ fn view(session: SessionStatus) -> Session {
             Expiry::Never => None,
         },
         subscriptions: session.subscriptions as u64,
-        unsettled: u64::from(session.unsettled),
-        behind: session.behind,
+        unacked: u64::from(session.unacked),
+        lag: session.lag,
     }
 }

@@ -1,20 +1,20 @@
 //! Spaces, and the bindings that lead out of them.
 
-use admin_api::{Binding, BindingChange, BindingFilter, Page, PageQuery, Space};
+use admin_api::{Binding, BindingFilter, BindingSpec, Exchange, Page, PageQuery};
 use axum::Json;
 use axum::extract::Path;
 use axum::http::StatusCode;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use broker::Part;
+use broker::Page as BrokerPage;
 use bytes::{Buf, BufMut, Bytes};
-use model::filter::{Filter, Reach};
-use protocol::{BindTarget, Destroy, Reply, Request, SpaceDeclaration};
+use model::filter::{Filter, WildcardScope};
+use protocol::{BindTarget, Delete, ExchangeDeclaration, Reply, Request};
 
-use super::body::{Asked, Body, NoFilter};
+use super::body::{Body, ListQuery, NoFilter};
 use super::content::{filter, text};
-use super::list::Window;
-use super::{Answer, Caller, Failure, Routes, routes};
+use super::list::Paginator;
+use super::{ApiContext, ApiResult, HttpError, Routes, routes};
 use crate::protocols;
 
 pub(super) fn routes() -> Routes {
@@ -25,14 +25,14 @@ pub(super) fn routes() -> Routes {
         .routes(routes!(unbind))
 }
 
-fn view(space: &SpaceDeclaration) -> Space {
-    Space {
-        name: text(&space.name),
-        kind: text(&space.kind),
-        durable: space.durable,
-        auto_delete: space.auto_delete,
-        internal: space.internal,
-        builtin: space.builtin,
+fn view(exchange: &ExchangeDeclaration) -> Exchange {
+    Exchange {
+        name: text(&exchange.name),
+        kind: text(&exchange.kind),
+        durable: exchange.durable,
+        auto_delete: exchange.auto_delete,
+        internal: exchange.internal,
+        builtin: exchange.builtin,
     }
 }
 
@@ -42,15 +42,16 @@ fn view(space: &SpaceDeclaration) -> Space {
     path = "/spaces",
     tag = "queues",
     params(PageQuery),
-    responses((status = 200, body = Page<Space>))
+    responses((status = 200, body = Page<Exchange>))
 )]
-async fn list(caller: Caller, asked: Asked<NoFilter>) -> Answer<Json<Page<Space>>> {
-    let window = Window::of(asked.page)?;
-    let look = |after: &[u8], looks| {
-        let Part { items, next } = caller.look(|desk, conn| desk.spaces_after(conn, after, looks));
-        Part { items: items.iter().map(view).collect(), next }
+async fn list(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Page<Exchange>>> {
+    let paginator = Paginator::of(request.page)?;
+    let look = |after: &[u8], limit| {
+        let BrokerPage { items, next } =
+            cx.with_handle(|handle, conn| handle.exchanges_after(conn, after, limit));
+        BrokerPage { items: items.iter().map(view).collect(), next }
     };
-    Ok(Json(window.gather(look, |space| space.name.clone()).await))
+    Ok(Json(paginator.collect(look, |exchange| exchange.name.clone()).await))
 }
 
 /// One space.
@@ -59,12 +60,12 @@ async fn list(caller: Caller, asked: Asked<NoFilter>) -> Answer<Json<Page<Space>
     path = "/spaces/{name}",
     tag = "queues",
     params(("name" = String, Path, description = "The space's name.")),
-    responses((status = 200, body = Space))
+    responses((status = 200, body = Exchange))
 )]
-async fn show(caller: Caller, Path(name): Path<String>) -> Answer<Json<Space>> {
-    let asked = Request::DescribeSpace(Bytes::copy_from_slice(name.as_bytes()));
-    let found = caller.ask(asked).await.map_err(|failure| failure.of("space", &name))?;
-    let Reply::Space(status) = found else { return Err(Failure::odd()) };
+async fn show(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<Exchange>> {
+    let request = Request::DescribeExchange(Bytes::copy_from_slice(name.as_bytes()));
+    let found = cx.request(request).await.map_err(|error| error.for_resource("space", &name))?;
+    let Reply::Exchange(status) = found else { return Err(HttpError::unexpected_reply()) };
     Ok(Json(view(&status.declaration)))
 }
 
@@ -76,11 +77,11 @@ async fn show(caller: Caller, Path(name): Path<String>) -> Answer<Json<Space>> {
     params(("name" = String, Path, description = "The space's name.")),
     responses((status = 204, description = "It is gone."))
 )]
-async fn remove(caller: Caller, Path(name): Path<String>) -> Answer<StatusCode> {
+async fn remove(cx: ApiContext, Path(name): Path<String>) -> ApiResult<StatusCode> {
     let destroy =
-        Destroy::Space { name: Bytes::copy_from_slice(name.as_bytes()), if_unused: false };
-    let gone = caller.ask(Request::Destroy(destroy)).await;
-    gone.map_err(|failure| failure.of("space", &name))?;
+        Delete::Exchange { name: Bytes::copy_from_slice(name.as_bytes()), if_unused: false };
+    let deleted = cx.request(Request::Delete(destroy)).await;
+    deleted.map_err(|error| error.for_resource("space", &name))?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -92,19 +93,24 @@ async fn remove(caller: Caller, Path(name): Path<String>) -> Answer<StatusCode> 
     params(PageQuery, BindingFilter),
     responses((status = 200, body = Page<Binding>))
 )]
-async fn bindings(caller: Caller, asked: Asked<BindingFilter>) -> Answer<Json<Page<Binding>>> {
-    let window = Window::of(asked.page)?;
-    let queue = asked.filter.queue.map(Bytes::from);
-    let mut after = if window.after.is_empty() { None } else { Some(place(&window.after)?) };
+async fn bindings(
+    cx: ApiContext,
+    request: ListQuery<BindingFilter>,
+) -> ApiResult<Json<Page<Binding>>> {
+    let paginator = Paginator::of(request.page)?;
+    let queue = request.filter.queue.map(Bytes::from);
+    let mut after =
+        if paginator.after.is_empty() { None } else { Some(parse_id(&paginator.after)?) };
     let mut items = Vec::new();
-    for _ in 0..Window::ROUNDS {
-        let looks = window.limit - items.len();
-        let Part { items: found, next } = caller
-            .look(|desk, conn| desk.bindings_after(conn, after.as_ref(), queue.as_ref(), looks));
-        let shown = found.iter().map(shown);
-        items.extend(shown.filter(|binding| window.matches(&binding.filter)));
+    for _ in 0..Paginator::ROUNDS {
+        let limit = paginator.limit - items.len();
+        let BrokerPage { items: found, next } = cx.with_handle(|handle, conn| {
+            handle.bindings_after(conn, after.as_ref(), queue.as_ref(), limit)
+        });
+        let shown = found.iter().map(binding_view);
+        items.extend(shown.filter(|binding| paginator.matches(&binding.filter)));
         after = next;
-        if after.is_none() || items.len() == window.limit {
+        if after.is_none() || items.len() == paginator.limit {
             break;
         }
         tokio::task::yield_now().await;
@@ -117,27 +123,28 @@ async fn bindings(caller: Caller, asked: Asked<BindingFilter>) -> Answer<Json<Pa
     post,
     path = "/bindings",
     tag = "queues",
-    request_body = BindingChange,
+    request_body = BindingSpec,
     responses((status = 201, body = Binding))
 )]
 async fn bind(
-    caller: Caller,
-    Body(to): Body<BindingChange>,
-) -> Answer<(StatusCode, Json<Binding>)> {
+    cx: ApiContext,
+    Body(to): Body<BindingSpec>,
+) -> ApiResult<(StatusCode, Json<Binding>)> {
     let filter = filter(&to.filter)?;
-    let identity = protocols::binding_identity(&filter)
-        .ok_or_else(|| Failure::invalid(format!("{:?} has no form as a binding key", to.filter)))?;
+    let identity = protocols::binding_identity(&filter).ok_or_else(|| {
+        HttpError::invalid(format!("{:?} has no form as a binding key", to.filter))
+    })?;
     let binding = protocol::Binding {
-        source: model::record::Space::SHARED,
+        source: model::record::Exchange::SHARED,
         target: BindTarget::Queue(to.queue.clone().into()),
         filter,
         headers: None,
         identity,
         durable: true,
     };
-    let made = caller.ask(Request::Bind(binding.clone())).await;
-    made.map_err(|failure| failure.of("queue", &to.queue))?;
-    Ok((StatusCode::CREATED, Json(shown(&binding))))
+    let created = cx.request(Request::Bind(binding.clone())).await;
+    created.map_err(|error| error.for_resource("queue", &to.queue))?;
+    Ok((StatusCode::CREATED, Json(binding_view(&binding))))
 }
 
 /// Removes a binding.
@@ -148,24 +155,24 @@ async fn bind(
     params(("id" = String, Path, description = "The binding's id.")),
     responses((status = 204, description = "It is gone."))
 )]
-async fn unbind(caller: Caller, Path(id): Path<String>) -> Answer<StatusCode> {
-    let place = place(&id)?;
-    let found = caller.look(|desk, conn| desk.binding(conn, &place));
-    let binding = found.ok_or_else(|| Failure::no("binding", &id))?;
-    caller.ask(Request::Unbind(binding)).await?;
+async fn unbind(cx: ApiContext, Path(id): Path<String>) -> ApiResult<StatusCode> {
+    let key = parse_id(&id)?;
+    let found = cx.with_handle(|handle, conn| handle.binding(conn, &key));
+    let binding = found.ok_or_else(|| HttpError::not_found("binding", &id))?;
+    cx.request(Request::Unbind(binding)).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
-fn shown(binding: &protocol::Binding) -> Binding {
-    let (queue, space) = match &binding.target {
+fn binding_view(binding: &protocol::Binding) -> Binding {
+    let (queue, exchange) = match &binding.target {
         BindTarget::Queue(name) => (Some(text(name)), None),
-        BindTarget::Space(name) => (None, Some(text(name))),
+        BindTarget::Exchange(name) => (None, Some(text(name))),
     };
     Binding {
         id: id(binding),
-        source: broker::name_of_space(&binding.source).map(str::to_owned),
+        source: broker::exchange_name(&binding.source).map(str::to_owned),
         queue,
-        space,
+        exchange,
         filter: binding.filter.to_string(),
         headers: binding.headers.is_some(),
         durable: binding.durable,
@@ -177,7 +184,7 @@ fn shown(binding: &protocol::Binding) -> Binding {
 fn id(binding: &protocol::Binding) -> String {
     let (kind, target) = match &binding.target {
         BindTarget::Queue(name) => (b'q', name),
-        BindTarget::Space(name) => (b's', name),
+        BindTarget::Exchange(name) => (b's', name),
     };
     let mut bytes = vec![kind];
     put(&mut bytes, target);
@@ -197,7 +204,7 @@ fn put(bytes: &mut Vec<u8>, part: &[u8]) {
 }
 
 /// A binding that is the same one as that with this id, and says nothing else.
-fn place(id: &str) -> Answer<protocol::Binding> {
+fn parse_id(id: &str) -> ApiResult<protocol::Binding> {
     let parse = || {
         let mut bytes = Bytes::from(URL_SAFE_NO_PAD.decode(id).ok()?);
         let kind = bytes.try_get_u8().ok()?;
@@ -205,14 +212,14 @@ fn place(id: &str) -> Answer<protocol::Binding> {
         let source = part(&mut bytes)?;
         let target = match kind {
             b'q' => BindTarget::Queue(target),
-            b's' => BindTarget::Space(target),
+            b's' => BindTarget::Exchange(target),
             _ => return None,
         };
         let source = match source {
-            Some(name) => model::record::Space::named(std::str::from_utf8(&name).ok()?),
-            None => model::record::Space::SHARED,
+            Some(name) => model::record::Exchange::named(std::str::from_utf8(&name).ok()?),
+            None => model::record::Exchange::SHARED,
         };
-        let filter = Filter::everything(Reach::All);
+        let filter = Filter::everything(WildcardScope::All);
         Some(protocol::Binding {
             source,
             target,
@@ -222,7 +229,7 @@ fn place(id: &str) -> Answer<protocol::Binding> {
             durable: false,
         })
     };
-    parse().ok_or_else(|| Failure::invalid(format!("{id:?} is no id of a binding")))
+    parse().ok_or_else(|| HttpError::invalid(format!("{id:?} is no id of a binding")))
 }
 
 /// A part with its length in front: `None` if it is cut off, `Some(None)` for none.
@@ -241,19 +248,19 @@ mod tests {
 
     #[test]
     fn an_id_names_its_binding_and_nothing_else_is_one() {
-        for source in [model::record::Space::SHARED, model::record::Space::named("x/y")] {
+        for source in [model::record::Exchange::SHARED, model::record::Exchange::named("x/y")] {
             let binding = protocol::Binding {
                 source,
                 target: BindTarget::Queue(Bytes::from_static(b"q")),
-                filter: Filter::everything(Reach::All),
+                filter: Filter::everything(WildcardScope::All),
                 headers: None,
                 identity: Bytes::from_static(b"\x01k\xff"),
                 durable: false,
             };
-            assert_eq!(place(&id(&binding)).expect("just written"), binding);
+            assert_eq!(parse_id(&id(&binding)).expect("just written"), binding);
         }
         for wrong in ["", "!", "cQ", "cQAB", "cf__"] {
-            assert!(place(wrong).is_err(), "{wrong}");
+            assert!(parse_id(wrong).is_err(), "{wrong}");
         }
     }
 }

@@ -2,10 +2,10 @@
 
 use admin_api::Storage;
 use axum::Json;
-use model::budget::Class;
+use model::budget::MemoryClass;
 use storage::Health;
 
-use super::{Answer, Caller, Routes, routes};
+use super::{ApiContext, ApiResult, Routes, routes};
 
 pub(super) fn routes() -> Routes {
     Routes::new().routes(routes!(show))
@@ -13,11 +13,12 @@ pub(super) fn routes() -> Routes {
 
 /// What the storage engine holds and how it is.
 #[utoipa::path(get, path = "/storage", tag = "node", responses((status = 200, body = Storage)))]
-async fn show(caller: Caller) -> Answer<Json<Storage>> {
-    let sources = caller.may_look("storage")?;
-    let stats = sources.engine.stats();
-    let used =
-        Class::ALL.iter().map(|(class, name)| ((*name).to_owned(), sources.budget.used_by(*class)));
+async fn show(cx: ApiContext) -> ApiResult<Json<Storage>> {
+    let services = cx.require_describe("storage")?;
+    let stats = services.engine.stats();
+    let used = MemoryClass::ALL
+        .iter()
+        .map(|(class, name)| ((*name).to_owned(), services.budget.used_by(*class)));
     Ok(Json(Storage {
         health: match stats.health {
             Health::Good => "good",
@@ -30,7 +31,7 @@ async fn show(caller: Caller) -> Answer<Json<Storage>> {
         written_bytes: stats.written_bytes,
         commits: stats.commits,
         syncs: stats.syncs,
-        memory_budget_bytes: sources.budget.limit(),
+        memory_budget_bytes: services.budget.limit(),
         memory_used_bytes: used.collect(),
     }))
 }

@@ -1,24 +1,24 @@
 //! Streams: made, changed, emptied, removed. Their records are in `records`.
 
 use admin_api::{
-    Cleanup, Durability, Page, PageQuery, Partition, Purged, Retention, Stream, StreamChange,
-    StreamPurge,
+    Cleanup, Durability, Page, PageQuery, Partition, Purged, Retention, Stream, StreamPurge,
+    StreamSpec,
 };
 use axum::Json;
 use axum::extract::Path;
 use axum::http::StatusCode;
-use broker::{Part, Shown};
+use broker::{Page as BrokerPage, StreamSummary};
 use bytes::Bytes;
 use protocol::{
-    Alter, Compaction, Declare, Destroy, PurgeStream, Reply, Request, StreamDeclaration, StreamRef,
-    Which,
+    Alter, Compaction, Declare, Delete, PurgeSelector, PurgeStream, Reply, Request,
+    StreamDeclaration, StreamRef,
 };
 use serde_json::{Map, Value};
 
-use super::body::{Asked, Body, NoFilter};
+use super::body::{Body, ListQuery, NoFilter};
 use super::content::{filter, text};
-use super::list::Window;
-use super::{Answer, Caller, Failure, Routes, routes};
+use super::list::Paginator;
+use super::{ApiContext, ApiResult, HttpError, Routes, routes};
 
 pub(super) fn routes() -> Routes {
     Routes::new()
@@ -40,13 +40,14 @@ pub(super) fn named(name: &str) -> StreamRef {
     params(PageQuery),
     responses((status = 200, body = Page<Stream>))
 )]
-async fn list(caller: Caller, asked: Asked<NoFilter>) -> Answer<Json<Page<Stream>>> {
-    let window = Window::of(asked.page)?;
-    let look = |after: &[u8], looks| {
-        let Part { items, next } = caller.look(|desk, conn| desk.streams_after(conn, after, looks));
-        Part { items: items.into_iter().map(|stream| view(&stream, false)).collect(), next }
+async fn list(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Page<Stream>>> {
+    let paginator = Paginator::of(request.page)?;
+    let look = |after: &[u8], limit| {
+        let BrokerPage { items, next } =
+            cx.with_handle(|handle, conn| handle.streams_after(conn, after, limit));
+        BrokerPage { items: items.into_iter().map(|stream| view(&stream, false)).collect(), next }
     };
-    Ok(Json(window.gather(look, |stream| stream.name.clone()).await))
+    Ok(Json(paginator.collect(look, |stream| stream.name.clone()).await))
 }
 
 /// One stream or view, with its partitions.
@@ -57,14 +58,14 @@ async fn list(caller: Caller, asked: Asked<NoFilter>) -> Answer<Json<Page<Stream
     params(("name" = String, Path, description = "The stream's name.")),
     responses((status = 200, body = Stream))
 )]
-async fn show(caller: Caller, Path(name): Path<String>) -> Answer<Json<Stream>> {
-    find(&caller, &name).map(|stream| Json(view(&stream, true)))
+async fn show(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<Stream>> {
+    find(&cx, &name).map(|stream| Json(view(&stream, true)))
 }
 
-fn find(caller: &Caller, name: &str) -> Answer<Shown> {
+fn find(cx: &ApiContext, name: &str) -> ApiResult<StreamSummary> {
     let bytes = Bytes::copy_from_slice(name.as_bytes());
-    let found = caller.look(|desk, conn| desk.stream(conn, &bytes));
-    found.ok_or_else(|| Failure::no("stream", name))
+    let found = cx.with_handle(|handle, conn| handle.stream(conn, &bytes));
+    found.ok_or_else(|| HttpError::not_found("stream", name))
 }
 
 /// Makes a stream.
@@ -73,20 +74,20 @@ fn find(caller: &Caller, name: &str) -> Answer<Shown> {
     path = "/streams/{name}",
     tag = "streams",
     params(("name" = String, Path, description = "The stream's name.")),
-    request_body = StreamChange,
+    request_body = StreamSpec,
     responses((status = 201, body = Stream))
 )]
 async fn put(
-    caller: Caller,
+    cx: ApiContext,
     Path(name): Path<String>,
-    Body(to): Body<StreamChange>,
-) -> Answer<(StatusCode, Json<Stream>)> {
-    let filters = to.filters.iter().map(|text| filter(text)).collect::<Answer<Vec<_>>>()?;
+    Body(to): Body<StreamSpec>,
+) -> ApiResult<(StatusCode, Json<Stream>)> {
+    let filters = to.filters.iter().map(|text| filter(text)).collect::<ApiResult<Vec<_>>>()?;
     let declaration = StreamDeclaration {
         name: Bytes::copy_from_slice(name.as_bytes()),
         filters,
         partitions: to.partitions,
-        retention: wanted(&to.retention),
+        retention: to_broker_retention(&to.retention),
         durability: match to.durability {
             Durability::Durable => protocol::Durability::Durable,
             Durability::Async => protocol::Durability::Async,
@@ -94,9 +95,9 @@ async fn put(
         },
         dry_run: false,
     };
-    let made = caller.ask(Request::Declare(Declare::Stream(declaration))).await;
-    made.map_err(|failure| failure.of("stream", &name))?;
-    Ok((StatusCode::CREATED, Json(view(&find(&caller, &name)?, true))))
+    let created = cx.request(Request::Declare(Declare::Stream(declaration))).await;
+    created.map_err(|error| error.for_resource("stream", &name))?;
+    Ok((StatusCode::CREATED, Json(view(&find(&cx, &name)?, true))))
 }
 
 /// Changes what a stream keeps in sight. What is not named stays as it is; `null` is no limit.
@@ -109,21 +110,22 @@ async fn put(
     responses((status = 200, body = Stream))
 )]
 async fn patch(
-    caller: Caller,
+    cx: ApiContext,
     Path(name): Path<String>,
     Body(change): Body<Map<String, Value>>,
-) -> Answer<Json<Stream>> {
-    let present = retention(&find(&caller, &name)?.retention);
-    let Ok(Value::Object(mut fields)) = serde_json::to_value(present) else {
-        return Err(Failure::odd());
+) -> ApiResult<Json<Stream>> {
+    let current = retention(&find(&cx, &name)?.retention);
+    let Ok(Value::Object(mut fields)) = serde_json::to_value(current) else {
+        return Err(HttpError::unexpected_reply());
     };
     fields.extend(change);
     let changed: Retention = serde_json::from_value(Value::Object(fields))
-        .map_err(|error| Failure::invalid(error.to_string()))?;
-    let alter = Alter { stream: named(&name), retention: wanted(&changed), dry_run: false };
-    let done = caller.ask(Request::Alter(alter)).await;
-    done.map_err(|failure| failure.of("stream", &name))?;
-    Ok(Json(view(&find(&caller, &name)?, true)))
+        .map_err(|error| HttpError::invalid(error.to_string()))?;
+    let alter =
+        Alter { stream: named(&name), retention: to_broker_retention(&changed), dry_run: false };
+    let done = cx.request(Request::Alter(alter)).await;
+    done.map_err(|error| error.for_resource("stream", &name))?;
+    Ok(Json(view(&find(&cx, &name)?, true)))
 }
 
 /// Removes a stream and its records.
@@ -134,9 +136,9 @@ async fn patch(
     params(("name" = String, Path, description = "The stream's name.")),
     responses((status = 204, description = "It is gone."))
 )]
-async fn remove(caller: Caller, Path(name): Path<String>) -> Answer<StatusCode> {
-    let gone = caller.ask(Request::Destroy(Destroy::Stream(named(&name)))).await;
-    gone.map_err(|failure| failure.of("stream", &name))?;
+async fn remove(cx: ApiContext, Path(name): Path<String>) -> ApiResult<StatusCode> {
+    let deleted = cx.request(Request::Delete(Delete::Stream(named(&name)))).await;
+    deleted.map_err(|error| error.for_resource("stream", &name))?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -150,37 +152,40 @@ async fn remove(caller: Caller, Path(name): Path<String>) -> Answer<StatusCode> 
     responses((status = 200, body = Purged))
 )]
 async fn purge(
-    caller: Caller,
+    cx: ApiContext,
     Path(name): Path<String>,
-    Body(which): Body<StreamPurge>,
-) -> Answer<Json<Purged>> {
-    if which.below.is_some() && which.partition.is_none() {
-        return Err(Failure::invalid("below is an offset of one partition: name it, too"));
+    Body(selector): Body<StreamPurge>,
+) -> ApiResult<Json<Purged>> {
+    if selector.below.is_some() && selector.partition.is_none() {
+        return Err(HttpError::invalid("below is an offset of one partition: name it, too"));
     }
-    if which.keep > 0 && which.filter.is_none() {
-        return Err(Failure::invalid("keep goes with a filter").hint("filter # is all subjects"));
+    if selector.keep > 0 && selector.filter.is_none() {
+        return Err(HttpError::invalid("keep goes with a filter").hint("filter # is all subjects"));
     }
-    let filter = which.filter.as_deref().map(filter).transpose()?;
-    let count = u32::try_from(find(&caller, &name)?.partitions.len()).unwrap_or(u32::MAX);
+    let filter = selector.filter.as_deref().map(filter).transpose()?;
+    let count = u32::try_from(find(&cx, &name)?.partitions.len()).unwrap_or(u32::MAX);
     let mut removed = 0;
-    for partition in which.partition.map_or(0..count, |one| one..one.saturating_add(1)) {
-        let below = which.below;
-        let which = match &filter {
-            None => Which::Below(below),
-            Some(filter) => Which::Matching { filter: filter.clone(), below, keep: which.keep },
+    for partition in selector.partition.map_or(0..count, |one| one..one.saturating_add(1)) {
+        let below = selector.below;
+        let selector = match &filter {
+            None => PurgeSelector::Below(below),
+            Some(filter) => {
+                PurgeSelector::Matching { filter: filter.clone(), below, keep: selector.keep }
+            }
         };
-        let purge = PurgeStream { stream: named(&name), partition, which };
-        let answer = caller.ask(Request::PurgeStream(purge)).await;
-        let Reply::StreamPurged(purged) = answer.map_err(|failure| failure.of("stream", &name))?
+        let purge = PurgeStream { stream: named(&name), partition, selector };
+        let answer = cx.request(Request::PurgeStream(purge)).await;
+        let Reply::StreamPurged(purged) =
+            answer.map_err(|error| error.for_resource("stream", &name))?
         else {
-            return Err(Failure::odd());
+            return Err(HttpError::unexpected_reply());
         };
         removed += purged.records;
     }
     Ok(Json(Purged { removed }))
 }
 
-fn view(stream: &Shown, with_logs: bool) -> Stream {
+fn view(stream: &StreamSummary, with_logs: bool) -> Stream {
     let is_view = stream.durability.is_none();
     let sum = |read: fn(&storage::Bounds) -> u64| {
         (!is_view).then(|| stream.partitions.iter().map(read).sum())
@@ -188,11 +193,11 @@ fn view(stream: &Shown, with_logs: bool) -> Stream {
     let logs =
         stream.partitions.iter().filter(|_| with_logs).zip(0..).map(|(log, partition)| Partition {
             partition,
-            first: log.first,
-            end: log.end,
+            start_offset: log.first,
+            end_offset: log.end,
             records: log.records,
             bytes: log.bytes,
-            held_bytes: log.held_bytes,
+            pinned_bytes: log.pinned_bytes,
         });
     Stream {
         name: text(&stream.name),
@@ -208,8 +213,8 @@ fn view(stream: &Shown, with_logs: bool) -> Stream {
         partitions: u32::try_from(stream.partitions.len()).unwrap_or(u32::MAX),
         records: sum(|log| log.records),
         bytes: sum(|log| log.bytes),
-        held_bytes: sum(|log| log.held_bytes),
-        logs: logs.collect(),
+        pinned_bytes: sum(|log| log.pinned_bytes),
+        partition_details: logs.collect(),
     }
 }
 
@@ -219,42 +224,42 @@ fn retention(of: &protocol::Retention) -> Retention {
         max_bytes: of.max_bytes,
         max_records: of.max_records,
         max_per_subject: of.max_per_subject,
-        refuse_when_full: of.refuse_when_full,
-        until_consumed: of.until_consumed,
+        discard: of.discard_new,
+        retention_policy: of.interest_based,
         cleanup: match of.cleanup {
             protocol::Cleanup::Delete => Cleanup::Delete,
             protocol::Cleanup::Compact => Cleanup::Compact,
             protocol::Cleanup::Both => Cleanup::Both,
         },
-        tombstones_for_ms: of.compaction.delete_retention_ms,
-        compact_after_ms: of.compaction.min_lag_ms,
-        compact_dirty_percent: of.compaction.min_dirty_percent,
+        delete_retention_ms: of.compaction.delete_retention_ms,
+        min_compaction_lag_ms: of.compaction.min_lag_ms,
+        min_dirty_percent: of.compaction.min_dirty_percent,
         max_message_bytes: of.max_message_bytes,
-        held_bytes: of.held_bytes,
-        held_age_ms: of.held_age_ms,
+        max_pinned_bytes: of.max_pinned_bytes,
+        max_pinned_age_ms: of.max_pinned_age_ms,
     }
 }
 
-fn wanted(retention: &Retention) -> protocol::Retention {
+fn to_broker_retention(retention: &Retention) -> protocol::Retention {
     protocol::Retention {
         max_age_ms: retention.max_age_ms,
         max_bytes: retention.max_bytes,
         max_records: retention.max_records,
         max_per_subject: retention.max_per_subject,
-        refuse_when_full: retention.refuse_when_full,
-        until_consumed: retention.until_consumed,
+        discard_new: retention.discard,
+        interest_based: retention.retention_policy,
         cleanup: match retention.cleanup {
             Cleanup::Delete => protocol::Cleanup::Delete,
             Cleanup::Compact => protocol::Cleanup::Compact,
             Cleanup::Both => protocol::Cleanup::Both,
         },
         compaction: Compaction {
-            delete_retention_ms: retention.tombstones_for_ms,
-            min_lag_ms: retention.compact_after_ms,
-            min_dirty_percent: retention.compact_dirty_percent,
+            delete_retention_ms: retention.delete_retention_ms,
+            min_lag_ms: retention.min_compaction_lag_ms,
+            min_dirty_percent: retention.min_dirty_percent,
         },
         max_message_bytes: retention.max_message_bytes,
-        held_bytes: retention.held_bytes,
-        held_age_ms: retention.held_age_ms,
+        max_pinned_bytes: retention.max_pinned_bytes,
+        max_pinned_age_ms: retention.max_pinned_age_ms,
     }
 }

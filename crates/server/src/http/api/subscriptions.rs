@@ -7,11 +7,11 @@ use axum::http::StatusCode;
 use broker::{Broker, SubscriptionStatus};
 use protocol::ConnId;
 
-use super::body::Asked;
-use super::connections::{Walk, id_of, read_id};
-use super::list::Window;
-use super::{Answer, Caller, Failure, Routes, routes};
-use crate::http::Sources;
+use super::body::ListQuery;
+use super::connections::{ConnectionScan, id_of, read_id};
+use super::list::Paginator;
+use super::{ApiContext, ApiResult, HttpError, Routes, routes};
+use crate::http::Services;
 
 /// The area of `admin` grants.
 const AREA: &str = "connections";
@@ -22,12 +22,12 @@ pub(super) fn routes() -> Routes {
 
 /// Whose a subscription is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Holder {
+enum Subscriber {
     Connection(ConnId),
     Session(u64),
 }
 
-impl Holder {
+impl Subscriber {
     fn key(self) -> String {
         match self {
             Self::Connection(conn) => id_of(conn),
@@ -37,43 +37,45 @@ impl Holder {
 
     /// The holder and the number of a subscription's id.
     fn read(id: &str) -> Option<(Self, u32)> {
-        let (holder, number) = id.split_once('/')?;
-        let holder = match holder.strip_prefix('s') {
+        let (subscriber, number) = id.split_once('/')?;
+        let subscriber = match subscriber.strip_prefix('s') {
             Some(session) => Self::Session(session.parse().ok()?),
-            None => Self::Connection(read_id(holder)?),
+            None => Self::Connection(read_id(subscriber)?),
         };
-        Some((holder, number.parse().ok()?))
+        Some((subscriber, number.parse().ok()?))
     }
 }
 
 /// The page as it is gathered.
-struct Gathered<'a> {
-    window: &'a Window,
-    after: Option<(Holder, u32)>,
+struct PageBuilder<'a> {
+    paginator: &'a Paginator,
+    after: Option<(Subscriber, u32)>,
     items: Vec<Subscription>,
 }
 
-impl Gathered<'_> {
+impl PageBuilder<'_> {
     /// Adds the subscriptions of one holder, in the order of their numbers; whether that is enough.
-    fn add(&mut self, holder: Holder, found: Vec<SubscriptionStatus>) -> bool {
-        let after = self.after.filter(|(of, _)| *of == holder).map(|(_, number)| number);
+    fn add(&mut self, subscriber: Subscriber, found: Vec<SubscriptionStatus>) -> bool {
+        let after = self.after.filter(|(of, _)| *of == subscriber).map(|(_, number)| number);
         for one in found {
-            if after.is_some_and(|after| one.number <= after) || !self.window.matches(&one.filter) {
+            if after.is_some_and(|after| one.number <= after)
+                || !self.paginator.matches(&one.filter)
+            {
                 continue;
             }
-            let (connection, session) = match holder {
-                Holder::Connection(conn) => (Some(id_of(conn)), None),
-                Holder::Session(session) => (None, Some(session)),
+            let (connection, session) = match subscriber {
+                Subscriber::Connection(conn) => (Some(id_of(conn)), None),
+                Subscriber::Session(session) => (None, Some(session)),
             };
             self.items.push(Subscription {
-                id: format!("{}/{}", holder.key(), one.number),
+                id: format!("{}/{}", subscriber.key(), one.number),
                 connection,
                 session,
                 filter: one.filter,
-                space: one.space,
+                exchange: one.exchange,
                 group: one.group.map(|group| String::from_utf8_lossy(&group).into_owned()),
             });
-            if self.items.len() > self.window.limit {
+            if self.items.len() > self.paginator.limit {
                 return true;
             }
         }
@@ -90,34 +92,34 @@ impl Gathered<'_> {
     responses((status = 200, body = Page<Subscription>))
 )]
 async fn list(
-    caller: Caller,
-    asked: Asked<SubscriptionFilter>,
-) -> Answer<Json<Page<Subscription>>> {
-    let sources = caller.may_look(AREA)?;
-    let window = Window::of(asked.page)?;
-    let after = match &*window.after {
+    cx: ApiContext,
+    request: ListQuery<SubscriptionFilter>,
+) -> ApiResult<Json<Page<Subscription>>> {
+    let services = cx.require_describe(AREA)?;
+    let paginator = Paginator::of(request.page)?;
+    let after = match &*paginator.after {
         "" => None,
-        id => Some(Holder::read(id).ok_or_else(|| Failure::no("subscription", id))?),
+        id => Some(Subscriber::read(id).ok_or_else(|| HttpError::not_found("subscription", id))?),
     };
-    let mut page = Gathered { window: &window, after, items: Vec::new() };
-    let whole = match (asked.filter.connection, asked.filter.session) {
-        (None, None) => gather_all(sources, caller.broker(), &mut page).await,
+    let mut page = PageBuilder { paginator: &paginator, after, items: Vec::new() };
+    let complete = match (request.filter.connection, request.filter.session) {
+        (None, None) => collect_all(services, cx.broker(), &mut page).await,
         (Some(id), None) => {
-            let conn = read_id(&id).ok_or_else(|| Failure::no("connection", &id))?;
-            !page.add(Holder::Connection(conn), caller.broker().live_subscriptions(conn))
+            let conn = read_id(&id).ok_or_else(|| HttpError::not_found("connection", &id))?;
+            !page.add(Subscriber::Connection(conn), cx.broker().live_subscriptions(conn))
         }
         (None, Some(id)) => {
-            !page.add(Holder::Session(id), caller.broker().durable_subscriptions(id))
+            !page.add(Subscriber::Session(id), cx.broker().durable_subscriptions(id))
         }
         (Some(_), Some(_)) => {
-            return Err(Failure::invalid("ask for a connection or for a session, not for both"));
+            return Err(HttpError::invalid("ask for a connection or for a session, not for both"));
         }
     };
     let items = page.items;
-    if whole {
+    if complete {
         return Ok(Json(Page { items, next: None }));
     }
-    Ok(Json(window.cut(items, |subscription| subscription.id.clone())))
+    Ok(Json(paginator.cut(items, |subscription| subscription.id.clone())))
 }
 
 /// Ends a subscription of a session, with what waits for it. One of a connection ends with that.
@@ -128,35 +130,37 @@ async fn list(
     params(("id" = String, Path, description = "The subscription's id, its `/` written as `%2F`.")),
     responses((status = 204, description = "It is gone."))
 )]
-async fn remove(caller: Caller, Path(id): Path<String>) -> Answer<StatusCode> {
-    caller.may_change(AREA)?;
-    let none = || Failure::no("subscription", &id);
-    let (holder, number) = Holder::read(&id).ok_or_else(none)?;
-    let Holder::Session(session) = holder else {
-        return Err(Failure::invalid("this subscription ends with its connection"));
+async fn remove(cx: ApiContext, Path(id): Path<String>) -> ApiResult<StatusCode> {
+    cx.require_alter(AREA)?;
+    let none = || HttpError::not_found("subscription", &id);
+    let (subscriber, number) = Subscriber::read(&id).ok_or_else(none)?;
+    let Subscriber::Session(session) = subscriber else {
+        return Err(HttpError::invalid("this subscription ends with its connection"));
     };
-    let all = caller.broker().durable_subscriptions(session);
+    let all = cx.broker().durable_subscriptions(session);
     let filter = all.into_iter().find(|one| one.number == number).ok_or_else(none)?.filter;
-    caller.note(format!("end subscription {id} to {filter}")).await?;
-    if caller.end_subscription(session, number) { Ok(StatusCode::NO_CONTENT) } else { Err(none()) }
+    cx.audit(format!("end subscription {id} to {filter}")).await?;
+    if cx.delete_subscription(session, number) { Ok(StatusCode::NO_CONTENT) } else { Err(none()) }
 }
 
 /// Goes through all holders; whether the end was reached.
-async fn gather_all(sources: &Sources, broker: &Broker, page: &mut Gathered<'_>) -> bool {
+async fn collect_all(services: &Services, broker: &Broker, page: &mut PageBuilder<'_>) -> bool {
     let mut session = 0;
-    let mut walk = match page.after {
-        None => Some(Walk::from(sources, 0, 0)),
-        Some((Holder::Connection(conn), _)) => Some(Walk::from(sources, conn.worker, conn.slot)),
-        Some((Holder::Session(id), _)) => {
+    let mut scan = match page.after {
+        None => Some(ConnectionScan::from(services, 0, 0)),
+        Some((Subscriber::Connection(conn), _)) => {
+            Some(ConnectionScan::from(services, conn.worker, conn.slot))
+        }
+        Some((Subscriber::Session(id), _)) => {
             session = id.saturating_sub(1);
             None
         }
     };
-    while let Some(walk) = &mut walk
-        && let Some(seen) = walk.next().await
+    while let Some(scan) = &mut scan
+        && let Some(seen) = scan.next().await
     {
         for one in seen {
-            if page.add(Holder::Connection(one.conn), broker.live_subscriptions(one.conn)) {
+            if page.add(Subscriber::Connection(one.conn), broker.live_subscriptions(one.conn)) {
                 return false;
             }
         }
@@ -164,7 +168,7 @@ async fn gather_all(sources: &Sources, broker: &Broker, page: &mut Gathered<'_>)
     loop {
         let (found, next) = broker.sessions(session);
         for one in found.into_iter().filter(|one| one.subscriptions > 0) {
-            if page.add(Holder::Session(one.id), broker.durable_subscriptions(one.id)) {
+            if page.add(Subscriber::Session(one.id), broker.durable_subscriptions(one.id)) {
                 return false;
             }
         }

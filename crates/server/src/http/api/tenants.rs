@@ -8,19 +8,19 @@ use axum::extract::Path;
 use axum::http::StatusCode;
 use broker::{Change, TenantError, Tenants};
 use driver::read_clocks;
-use security::{Holder, Quota};
+use security::{Grantee, Quota};
 
-use super::body::{Asked, NoFilter};
-use super::list::Window;
-use super::{Answer, Caller, Failure, Routes, policy, routes};
-use crate::http::Sources;
+use super::body::{ListQuery, NoFilter};
+use super::list::Paginator;
+use super::{ApiContext, ApiResult, HttpError, Routes, policy, routes};
+use crate::http::Services;
 
 /// The area of `admin` grants; a tenant is `tenants.NAME`.
 const AREA: &str = "tenants";
 
 /// How long the clients of a removed tenant have to leave. What is there after that is removed by
 /// the next removal or start.
-const LEAVING: Duration = Duration::from_secs(2);
+const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) fn routes() -> Routes {
     Routes::new().routes(routes!(list)).routes(routes!(put, remove))
@@ -34,32 +34,32 @@ pub(super) fn routes() -> Routes {
     params(PageQuery),
     responses((status = 200, body = Page<Tenant>))
 )]
-async fn list(caller: Caller, asked: Asked<NoFilter>) -> Answer<Json<Page<Tenant>>> {
-    let tenants = &caller.may_look(AREA)?.tenants;
-    let window = Window::of(asked.page)?;
-    let names = tenants.names(&window.after, usize::MAX);
-    let page = window.page(names.into_iter(), |name| name);
+async fn list(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Page<Tenant>>> {
+    let tenants = &cx.require_describe(AREA)?.tenants;
+    let paginator = Paginator::of(request.page)?;
+    let names = tenants.names(&paginator.after, usize::MAX);
+    let page = paginator.page(names.into_iter(), |name| name);
     Ok(Json(page.map(|name| Tenant { name: name.to_string() })))
 }
 
 /// Changes tenants in the caller's name.
 async fn change(
-    caller: &Caller,
-    what: String,
+    cx: &ApiContext,
+    action: String,
     change: impl FnOnce(&Tenants) -> Result<(), TenantError> + Send + 'static,
-) -> Answer<()> {
-    let sources = caller.may_change(AREA)?;
-    let (tenants, broker) = (sources.tenants.clone(), sources.broker.clone());
-    let (by, now) = (caller.actor(), read_clocks().unix_ms);
+) -> ApiResult<()> {
+    let services = cx.require_alter(AREA)?;
+    let (tenants, broker) = (services.tenants.clone(), services.broker.clone());
+    let (actor, now) = (cx.actor(), read_clocks().unix_ms);
     let changed = tokio::task::spawn_blocking(move || {
         change(&tenants)?;
         // It is done; that it was is written down if there is room.
-        if let Err(error) = broker.note(by, now, &what) {
+        if let Err(error) = broker.record_audit(actor, now, &action) {
             tracing::warn!(%error, "the audit log takes no events");
         }
         Ok(())
     });
-    changed.await.map_err(|_| Failure::odd())?.map_err(|error: TenantError| {
+    changed.await.map_err(|_| HttpError::unexpected_reply())?.map_err(|error: TenantError| {
         let code = match &error {
             TenantError::Name => Code::Invalid,
             TenantError::NotFound(_) => Code::NotFound,
@@ -68,7 +68,7 @@ async fn change(
             }
             TenantError::Open(_) => Code::Unavailable,
         };
-        Failure::new(code, error.to_string())
+        HttpError::new(code, error.to_string())
     })
 }
 
@@ -80,16 +80,16 @@ async fn change(
     params(("name" = String, Path, description = "The tenant's name.")),
     responses((status = 200, body = Tenant))
 )]
-async fn put(caller: Caller, Path(name): Path<String>) -> Answer<Json<Tenant>> {
-    let holder = Holder::Tenant(name.clone());
-    let Sources { tenants, broker, .. } = caller.sources()?;
+async fn put(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<Tenant>> {
+    let holder = Grantee::Tenant(name.clone());
+    let Services { tenants, broker, .. } = cx.services()?;
     if tenants.broker(&name).is_none() && !broker.policy().quota_of(&holder).is_empty() {
         // Left by a removal that the end of the server cut short.
-        policy::change(&caller, Change::PutQuota(holder, Quota::default())).await?;
+        policy::change(&cx, Change::PutQuota(holder, Quota::default())).await?;
     }
-    let made = name.clone();
-    change(&caller, format!("put tenant {name}"), move |tenants| match tenants.create(&made) {
-        Err(TenantError::Exists(_)) if tenants.broker(&made).is_some() => Ok(()),
+    let created = name.clone();
+    change(&cx, format!("put tenant {name}"), move |tenants| match tenants.create(&created) {
+        Err(TenantError::Exists(_)) if tenants.broker(&created).is_some() => Ok(()),
         other => other,
     })
     .await?;
@@ -104,19 +104,19 @@ async fn put(caller: Caller, Path(name): Path<String>) -> Answer<Json<Tenant>> {
     params(("name" = String, Path, description = "The tenant's name.")),
     responses((status = 204, description = "It is gone."))
 )]
-async fn remove(caller: Caller, Path(name): Path<String>) -> Answer<StatusCode> {
-    let holder = Holder::Tenant(name.clone());
-    change(&caller, format!("remove tenant {name}"), move |tenants| {
+async fn remove(cx: ApiContext, Path(name): Path<String>) -> ApiResult<StatusCode> {
+    let holder = Grantee::Tenant(name.clone());
+    change(&cx, format!("remove tenant {name}"), move |tenants| {
         tenants.remove(&name)?;
         let mut waited = Duration::ZERO;
-        while !tenants.clear_removed()? && waited < LEAVING {
-            const BREATH: Duration = Duration::from_millis(10);
-            std::thread::sleep(BREATH);
-            waited += BREATH;
+        while !tenants.clear_removed()? && waited < DISCONNECT_TIMEOUT {
+            const POLL_INTERVAL: Duration = Duration::from_millis(10);
+            std::thread::sleep(POLL_INTERVAL);
+            waited += POLL_INTERVAL;
         }
         Ok(())
     })
     .await?;
-    policy::change(&caller, Change::PutQuota(holder, Quota::default())).await?;
+    policy::change(&cx, Change::PutQuota(holder, Quota::default())).await?;
     Ok(StatusCode::NO_CONTENT)
 }

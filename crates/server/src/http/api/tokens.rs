@@ -4,7 +4,7 @@
 use std::fmt::Write;
 use std::sync::Arc;
 
-use admin_api::{Code, GivenToken, NewToken, Page, PageQuery, Token};
+use admin_api::{Code, CreatedToken, NewToken, Page, PageQuery, Token};
 use axum::Json;
 use axum::extract::Path;
 use axum::http::StatusCode;
@@ -12,10 +12,10 @@ use broker::Change;
 use driver::read_clocks;
 use security::{Credential, Edit};
 
-use super::body::{Asked, Body, NoFilter};
-use super::list::Window;
+use super::body::{Body, ListQuery, NoFilter};
+use super::list::Paginator;
 use super::policy::change;
-use super::{Answer, Caller, Failure, Routes, routes};
+use super::{ApiContext, ApiResult, HttpError, Routes, routes};
 
 /// Random bytes of a token.
 const TOKEN_BYTES: usize = 32;
@@ -63,23 +63,23 @@ fn view(user: &str, credential: &Credential) -> Option<Token> {
     params(PageQuery),
     responses((status = 200, body = Page<Token>))
 )]
-async fn list(caller: Caller, asked: Asked<NoFilter>) -> Answer<Json<Page<Token>>> {
-    let policy = caller.sources()?.broker.policy();
-    let window = Window::of(asked.page)?;
+async fn list(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Page<Token>>> {
+    let policy = cx.services()?.broker.policy();
+    let paginator = Paginator::of(request.page)?;
     let key = |token: &Token| format!("{}/{}", token.user, token.id);
-    let from = window.after.rsplit_once('/').map_or("", |(user, _)| user);
-    let all = caller.could_look("users");
-    let own = policy.user(caller.user()).filter(|_| !all);
+    let from = paginator.after.rsplit_once('/').map_or("", |(user, _)| user);
+    let all = cx.can_describe("users");
+    let own = policy.user(cx.user()).filter(|_| !all);
     let others = policy.user(from).into_iter().chain(policy.users_after(from)).filter(|_| all);
     let mut items = Vec::new();
     for user in own.into_iter().chain(others) {
         let mut tokens: Vec<Token> =
             user.credentials.iter().filter_map(|one| view(&user.name, one)).collect();
         tokens.sort_unstable_by(|one, other| one.id.cmp(&other.id));
-        let behind = |token: &Token| user.name != from || key(token) > window.after;
-        items.extend(tokens.into_iter().filter(|one| behind(one) && window.matches(&one.name)));
-        if items.len() > window.limit {
-            return Ok(Json(window.cut(items, key)));
+        let behind = |token: &Token| user.name != from || key(token) > paginator.after;
+        items.extend(tokens.into_iter().filter(|one| behind(one) && paginator.matches(&one.name)));
+        if items.len() > paginator.limit {
+            return Ok(Json(paginator.cut(items, key)));
         }
     }
     Ok(Json(Page { items, next: None }))
@@ -91,38 +91,38 @@ async fn list(caller: Caller, asked: Asked<NoFilter>) -> Answer<Json<Page<Token>
     path = "/tokens",
     tag = "access",
     request_body = NewToken,
-    responses((status = 201, body = GivenToken))
+    responses((status = 201, body = CreatedToken))
 )]
 async fn create(
-    caller: Caller,
-    Body(asked): Body<NewToken>,
-) -> Answer<(StatusCode, Json<GivenToken>)> {
-    let policy = caller.sources()?.broker.policy();
-    if caller.has_token() {
-        return Err(Failure::new(Code::NotAllowed, "a token makes no tokens")
+    cx: ApiContext,
+    Body(request): Body<NewToken>,
+) -> ApiResult<(StatusCode, Json<CreatedToken>)> {
+    let policy = cx.services()?.broker.policy();
+    if cx.has_token() {
+        return Err(HttpError::new(Code::PermissionDenied, "a token makes no tokens")
             .hint("log in with the password"));
     }
-    let user = policy.user(caller.user()).ok_or_else(|| {
-        Failure::new(Code::NotLoggedIn, "a token stands for a user: log in with a password")
+    let user = policy.user(cx.user()).ok_or_else(|| {
+        HttpError::new(Code::Unauthenticated, "a token stands for a user: log in with a password")
     })?;
-    security::check_name(&asked.name).map_err(|error| Failure::invalid(error.to_string()))?;
+    security::check_name(&request.name).map_err(|error| HttpError::invalid(error.to_string()))?;
     let foreign = |role: &&String| !user.roles.contains(role);
-    if let Some(role) = asked.roles.iter().flatten().find(foreign) {
-        return Err(Failure::invalid(format!("{} has no role {role:?}", user.name)));
+    if let Some(role) = request.roles.iter().flatten().find(foreign) {
+        return Err(HttpError::invalid(format!("{} has no role {role:?}", user.name)));
     }
     let now = read_clocks().unix_ms;
-    let span = asked.expires_in.map(|seconds| i64::try_from(seconds.saturating_mul(1000)));
+    let span = request.expires_in.map(|seconds| i64::try_from(seconds.saturating_mul(1000)));
     let expires_ms = span.map(|ms| now.saturating_add(ms.unwrap_or(i64::MAX)));
     let mut random = [0; TOKEN_BYTES];
-    getrandom::fill(&mut random).map_err(|_| Failure::odd())?;
+    getrandom::fill(&mut random).map_err(|_| HttpError::unexpected_reply())?;
     let token = format!("{PREFIX}{}", hex(&random));
-    let mut credential = Credential::token(&asked.name, token.as_bytes(), expires_ms);
+    let mut credential = Credential::token(&request.name, token.as_bytes(), expires_ms);
     if let Credential::Token { roles, .. } = &mut credential {
-        *roles = asked.roles;
+        *roles = request.roles;
     }
-    let id = view(&user.name, &credential).ok_or_else(Failure::odd)?.id;
-    change(&caller, Change::Edit(user.name.clone(), Edit::AddToken(credential, now))).await?;
-    Ok((StatusCode::CREATED, Json(GivenToken { id, token })))
+    let id = view(&user.name, &credential).ok_or_else(HttpError::unexpected_reply)?.id;
+    change(&cx, Change::Edit(user.name.clone(), Edit::AddToken(credential, now))).await?;
+    Ok((StatusCode::CREATED, Json(CreatedToken { id, token })))
 }
 
 /// Removes a token: the caller's own, or anybody's for whoever may change users.
@@ -133,8 +133,8 @@ async fn create(
     params(("id" = String, Path, description = "The token's id.")),
     responses((status = 204, description = "It is gone."))
 )]
-async fn remove(caller: Caller, Path(id): Path<String>) -> Answer<StatusCode> {
-    let policy = caller.sources()?.broker.policy();
+async fn remove(cx: ApiContext, Path(id): Path<String>) -> ApiResult<StatusCode> {
+    let policy = cx.services()?.broker.policy();
     let find = |user: &Arc<security::User>| {
         let digest = user.credentials.iter().find_map(|one| match one {
             Credential::Token { sha256, .. } => (id_of(sha256) == id).then(|| sha256.clone()),
@@ -144,13 +144,16 @@ async fn remove(caller: Caller, Path(id): Path<String>) -> Answer<StatusCode> {
         });
         Some((user.name.clone(), digest?))
     };
-    let (name, digest) = match policy.user(caller.user()).and_then(find) {
+    let (name, digest) = match policy.user(cx.user()).and_then(find) {
         Some(own) => own,
         None => {
-            caller.may_change("users")?;
-            policy.users_after("").find_map(find).ok_or_else(|| Failure::no("token", &id))?
+            cx.require_alter("users")?;
+            policy
+                .users_after("")
+                .find_map(find)
+                .ok_or_else(|| HttpError::not_found("token", &id))?
         }
     };
-    change(&caller, Change::Edit(name, Edit::RemoveToken(digest))).await?;
+    change(&cx, Change::Edit(name, Edit::RemoveToken(digest))).await?;
     Ok(StatusCode::NO_CONTENT)
 }

@@ -3,18 +3,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use admin_api::{Step, TRACE_SECONDS, TRACE_SECONDS_MAX, TraceQuery};
+use admin_api::{TRACE_SECONDS, TRACE_SECONDS_MAX, TraceEvent, TraceQuery};
 use axum::response::Response;
 use bytes::Bytes;
-use driver::{Event, Tap, read_clocks};
+use driver::{LocalEvent, TraceFilter, read_clocks};
 use futures_util::StreamExt as _;
 use protocol::Notice;
 use tokio::time::{Instant, timeout_at};
 
-use super::body::Whole;
-use super::connections::{Walk, guests, id_of};
+use super::body::PlainQuery;
+use super::connections::{ConnectionScan, client_infos, id_of};
 use super::content::filter;
-use super::{Answer, Caller, Failure, Routes, lines, routes};
+use super::{ApiContext, ApiResult, HttpError, Routes, lines, routes};
 
 /// The area of `admin` grants.
 const AREA: &str = "trace";
@@ -31,69 +31,73 @@ pub(super) fn routes() -> Routes {
     path = "/trace",
     tag = "connections",
     params(TraceQuery),
-    responses((status = 200, body = Step, content_type = "application/x-ndjson"))
+    responses((status = 200, body = TraceEvent, content_type = "application/x-ndjson"))
 )]
-async fn trace(caller: Caller, Whole(asked): Whole<TraceQuery>) -> Answer<Response> {
-    let sources = caller.may_look(AREA)?;
-    let seconds = asked.seconds.unwrap_or(TRACE_SECONDS);
+async fn trace(cx: ApiContext, PlainQuery(request): PlainQuery<TraceQuery>) -> ApiResult<Response> {
+    let services = cx.require_describe(AREA)?;
+    let seconds = request.seconds.unwrap_or(TRACE_SECONDS);
     if !(1..=TRACE_SECONDS_MAX).contains(&seconds) {
-        return Err(Failure::invalid(format!("seconds is 1 to {TRACE_SECONDS_MAX}")));
+        return Err(HttpError::invalid(format!("seconds is 1 to {TRACE_SECONDS_MAX}")));
     }
-    let subjects = asked.filter.as_deref().map(filter).transpose()?;
-    if asked.client.is_none() && subjects.is_none() {
-        return Err(Failure::invalid("name a client, a filter, or both"));
+    let subjects = request.filter.as_deref().map(filter).transpose()?;
+    if request.client.is_none() && subjects.is_none() {
+        return Err(HttpError::invalid("name a client, a filter, or both"));
     }
-    let whom = [("client", &asked.client), ("subject", &asked.filter)];
-    let whom =
-        whom.into_iter().filter_map(|(kind, name)| Some(format!(" {kind} {}", name.as_ref()?)));
-    caller.note(format!("trace{}", whom.collect::<String>())).await?;
-    let tap = Arc::new(Tap::new(asked.client.as_deref(), subjects));
-    caller.tap(tap.clone());
-    let mut there = Vec::new();
-    if let Some(client) = &asked.client {
-        let mut walk = Walk::from(sources, 0, 0);
-        while let Some(seen) = walk.next().await {
-            for (one, (_, guest)) in seen.iter().zip(guests(sources, &seen)) {
-                if [guest.client, guest.user, id_of(one.conn)].contains(client) {
-                    tap.add(one.conn);
-                    there.push(one.conn);
+    let target = [("client", &request.client), ("subject", &request.filter)];
+    let target =
+        target.into_iter().filter_map(|(kind, name)| Some(format!(" {kind} {}", name.as_ref()?)));
+    cx.audit(format!("trace{}", target.collect::<String>())).await?;
+    let trace = Arc::new(TraceFilter::new(request.client.as_deref(), subjects));
+    cx.add_trace(trace.clone());
+    let mut connected = Vec::new();
+    if let Some(client) = &request.client {
+        let mut scan = ConnectionScan::from(services, 0, 0);
+        while let Some(seen) = scan.next().await {
+            for (one, (_, info)) in seen.iter().zip(client_infos(services, &seen)) {
+                if [info.client, info.user, id_of(one.conn)].contains(client) {
+                    trace.add(one.conn);
+                    connected.push(one.conn);
                 }
             }
         }
     }
     let time_ms = read_clocks().unix_ms;
-    let first = there.into_iter().filter_map(move |conn| {
-        line(driver::Step { time_ms, conn, what: "is connected".to_owned() }, 0)
+    let first = connected.into_iter().filter_map(move |conn| {
+        line(driver::TraceEvent { time_ms, conn, description: "is connected".to_owned() }, 0)
     });
     let end = Instant::now() + Duration::from_secs(seconds.into());
-    let steps = futures_util::stream::unfold((caller, 0), move |(caller, missed)| async move {
-        let (line, missed) = next(&caller, end, missed).await?;
-        Some((line, (caller, missed)))
+    let events = futures_util::stream::unfold((cx, 0), move |(cx, dropped)| async move {
+        let (line, dropped) = next(&cx, end, dropped).await?;
+        Some((line, (cx, dropped)))
     });
-    Ok(lines::answer(futures_util::stream::iter(first).chain(steps)))
+    Ok(lines::response(futures_util::stream::iter(first).chain(events)))
 }
 
 /// A step as a line.
-fn line(step: driver::Step, missed: u64) -> Option<Bytes> {
-    let (connection, what) = (id_of(step.conn), step.what);
-    lines::line(&Step { time_ms: step.time_ms, connection, what, missed })
+fn line(event: driver::TraceEvent, dropped: u64) -> Option<Bytes> {
+    let (connection, description) = (id_of(event.conn), event.description);
+    lines::line(&TraceEvent { time_ms: event.time_ms, connection, description, dropped })
 }
 
 /// The next line, and how many steps were left out since the last one; `None` ends the answer.
-async fn next(caller: &Caller, end: Instant, mut missed: u64) -> Option<(Bytes, u64)> {
+async fn next(cx: &ApiContext, end: Instant, mut dropped: u64) -> Option<(Bytes, u64)> {
     loop {
         let now = Instant::now();
-        if now >= end || caller.may_look(AREA).is_err() {
+        if now >= end || cx.require_describe(AREA).is_err() {
             return None;
         }
-        let Ok(event) = timeout_at(end.min(now + lines::PULSE), caller.next()).await else {
-            return Some((lines::EMPTY, missed));
+        let Ok(event) = timeout_at(end.min(now + lines::HEARTBEAT_INTERVAL), cx.next()).await
+        else {
+            return Some((lines::HEARTBEAT, dropped));
         };
         match event {
-            Event::Missed(more) => missed += more,
-            Event::Step(step) => return Some((line(*step, missed)?, 0)),
-            Event::Notice(Notice::Expelled | Notice::Draining) => return None,
-            Event::Notice(_) | Event::Delivery(_) | Event::Came(_) | Event::Left(_) => {}
+            LocalEvent::Dropped(more) => dropped += more,
+            LocalEvent::Trace(event) => return Some((line(*event, dropped)?, 0)),
+            LocalEvent::Notice(Notice::Kicked | Notice::Draining) => return None,
+            LocalEvent::Notice(_)
+            | LocalEvent::Delivery(_)
+            | LocalEvent::Connected(_)
+            | LocalEvent::Disconnected(_) => {}
         }
     }
 }

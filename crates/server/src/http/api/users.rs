@@ -2,17 +2,17 @@
 
 use std::sync::Arc;
 
-use admin_api::{NewPassword, Page, PageQuery, User, UserChange, UserFilter};
+use admin_api::{NewPassword, Page, PageQuery, User, UserFilter, UserSpec};
 use axum::Json;
 use axum::extract::Path;
 use axum::http::StatusCode;
 use broker::Change;
 use security::{Credential, CredentialError, Edit};
 
-use super::body::{Asked, Body};
-use super::list::Window;
+use super::body::{Body, ListQuery};
+use super::list::Paginator;
 use super::policy::{change, grants_of, texts_of};
-use super::{Answer, Caller, Failure, Routes, routes};
+use super::{ApiContext, ApiResult, HttpError, Routes, routes};
 use crate::login;
 
 /// The area of `admin` grants.
@@ -49,14 +49,14 @@ fn nkey_of(credential: &Credential) -> Option<String> {
     params(PageQuery, UserFilter),
     responses((status = 200, body = Page<User>))
 )]
-async fn list(caller: Caller, asked: Asked<UserFilter>) -> Answer<Json<Page<User>>> {
-    let policy = caller.may_look(AREA)?.broker.policy();
-    let window = Window::of(asked.page)?;
-    let role = asked.filter.role;
+async fn list(cx: ApiContext, request: ListQuery<UserFilter>) -> ApiResult<Json<Page<User>>> {
+    let policy = cx.require_describe(AREA)?.broker.policy();
+    let paginator = Paginator::of(request.page)?;
+    let role = request.filter.role;
     let has_role =
         |user: &&Arc<security::User>| role.as_ref().is_none_or(|role| user.roles.contains(role));
-    let users = policy.users_after(&window.after).filter(has_role);
-    Ok(Json(window.page(users, |user| &user.name).map(|user| view(user))))
+    let users = policy.users_after(&paginator.after).filter(has_role);
+    Ok(Json(paginator.page(users, |user| &user.name).map(|user| view(user))))
 }
 
 /// One user.
@@ -67,9 +67,9 @@ async fn list(caller: Caller, asked: Asked<UserFilter>) -> Answer<Json<Page<User
     params(("name" = String, Path, description = "The user's name.")),
     responses((status = 200, body = User))
 )]
-async fn show(caller: Caller, Path(name): Path<String>) -> Answer<Json<User>> {
-    let policy = caller.may_look(AREA)?.broker.policy();
-    let user = policy.user(&name).ok_or_else(|| Failure::no("user", &name))?;
+async fn show(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<User>> {
+    let policy = cx.require_describe(AREA)?.broker.policy();
+    let user = policy.user(&name).ok_or_else(|| HttpError::not_found("user", &name))?;
     Ok(Json(view(user)))
 }
 
@@ -79,31 +79,32 @@ async fn show(caller: Caller, Path(name): Path<String>) -> Answer<Json<User>> {
     path = "/users/{name}",
     tag = "access",
     params(("name" = String, Path, description = "The user's name.")),
-    request_body = UserChange,
+    request_body = UserSpec,
     responses((status = 200, body = User))
 )]
 async fn put(
-    caller: Caller,
+    cx: ApiContext,
     Path(name): Path<String>,
-    Body(to): Body<UserChange>,
-) -> Answer<Json<User>> {
-    let policy = caller.may_change(AREA)?.broker.policy();
+    Body(to): Body<UserSpec>,
+) -> ApiResult<Json<User>> {
+    let policy = cx.require_alter(AREA)?.broker.policy();
     if let Some(unknown) = to.roles.iter().find(|role| policy.role(role).is_none()) {
-        return Err(Failure::invalid(format!("there is no role {unknown:?}")));
+        return Err(HttpError::invalid(format!("there is no role {unknown:?}")));
     }
     let present = || policy.user(&name).map(|user| user.tenant.to_string());
     let tenant = to.tenant.or_else(present).unwrap_or_default();
-    if caller.sources()?.tenants.broker(&tenant).is_none() {
-        return Err(Failure::invalid(format!("there is no tenant {tenant:?}")));
+    if cx.services()?.tenants.broker(&tenant).is_none() {
+        return Err(HttpError::invalid(format!("there is no tenant {tenant:?}")));
     }
     let (enabled, grants) = (to.enabled, grants_of(&to.grants)?);
     let nkeys = to.nkeys.map(|keys| keys.iter().map(|key| Credential::nkey(key)).collect());
-    let nkeys =
-        nkeys.transpose().map_err(|error: CredentialError| Failure::invalid(error.to_string()))?;
-    let edit = Edit::Rights { enabled, tenant, roles: to.roles, grants, nkeys };
-    change(&caller, Change::Edit(name.clone(), edit)).await?;
-    let policy = caller.sources()?.broker.policy();
-    let user = policy.user(&name).ok_or_else(|| Failure::no("user", &name))?;
+    let nkeys = nkeys
+        .transpose()
+        .map_err(|error: CredentialError| HttpError::invalid(error.to_string()))?;
+    let edit = Edit::Permissions { enabled, tenant, roles: to.roles, grants, nkeys };
+    change(&cx, Change::Edit(name.clone(), edit)).await?;
+    let policy = cx.services()?.broker.policy();
+    let user = policy.user(&name).ok_or_else(|| HttpError::not_found("user", &name))?;
     Ok(Json(view(user)))
 }
 
@@ -115,9 +116,9 @@ async fn put(
     params(("name" = String, Path, description = "The user's name.")),
     responses((status = 204, description = "It is gone."))
 )]
-async fn remove(caller: Caller, Path(name): Path<String>) -> Answer<StatusCode> {
-    caller.may_change(AREA)?;
-    change(&caller, Change::RemoveUser(name)).await?;
+async fn remove(cx: ApiContext, Path(name): Path<String>) -> ApiResult<StatusCode> {
+    cx.require_alter(AREA)?;
+    change(&cx, Change::RemoveUser(name)).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -131,18 +132,18 @@ async fn remove(caller: Caller, Path(name): Path<String>) -> Answer<StatusCode> 
     responses((status = 204, description = "It is set."))
 )]
 async fn set_password(
-    caller: Caller,
+    cx: ApiContext,
     Path(name): Path<String>,
     Body(NewPassword { password }): Body<NewPassword>,
-) -> Answer<StatusCode> {
+) -> ApiResult<StatusCode> {
     // Whoever came with a password may set another one.
-    if caller.user() != name || caller.has_token() {
-        caller.may_change(AREA)?;
+    if cx.user() != name || cx.has_token() {
+        cx.require_alter(AREA)?;
     }
     // Hashes take milliseconds by intent: the other requests go on meanwhile.
     let hashed = tokio::task::spawn_blocking(move || login::credentials_of(&password)).await;
-    let credentials = hashed.map_err(|_| Failure::odd())?;
-    let credentials = credentials.map_err(|error| Failure::invalid(error.to_string()))?;
-    change(&caller, Change::Edit(name, Edit::Password(credentials))).await?;
+    let credentials = hashed.map_err(|_| HttpError::unexpected_reply())?;
+    let credentials = credentials.map_err(|error| HttpError::invalid(error.to_string()))?;
+    change(&cx, Change::Edit(name, Edit::Password(credentials))).await?;
     Ok(StatusCode::NO_CONTENT)
 }

@@ -11,19 +11,19 @@ use protocol::Credentials;
 use serde::Deserialize;
 use serde_json::json;
 
-use super::web::Web;
-use super::{Finding, Found, Setup, Visitor};
-use crate::config::CallbackKeys;
+use super::web::HttpClient;
+use super::{AuthAttempt, AuthConfigError, BackendResult, ExternalUser};
+use crate::config::HttpAuthConfig;
 
 /// A service that knows who clients are.
-pub(super) struct Callback {
-    web: Web,
+pub(super) struct HttpAuthenticator {
+    client: HttpClient,
     authorization: Option<String>,
 }
 
 #[derive(Debug, Deserialize)]
-struct Answer {
-    result: Said,
+struct AuthResponse {
+    result: AuthDecision,
     #[serde(default)]
     user: Option<String>,
     #[serde(default)]
@@ -34,68 +34,77 @@ struct Answer {
 
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "lowercase")]
-enum Said {
+enum AuthDecision {
     Allow,
     Deny,
     Ignore,
 }
 
-impl Callback {
-    pub(super) fn open(keys: &CallbackKeys) -> Result<Option<Self>, Setup> {
+impl HttpAuthenticator {
+    pub(super) fn open(keys: &HttpAuthConfig) -> Result<Option<Self>, AuthConfigError> {
         if keys.url.is_empty() {
             return Ok(None);
         }
-        let token = keys.token.read().map_err(|why| Setup::new("http_login.token", &why))?;
+        let token = keys
+            .token
+            .read()
+            .map_err(|reason| AuthConfigError::new("http_login.token", &reason))?;
         let token = token.map(|token| String::from_utf8_lossy(&token).into_owned());
-        let authority = ("http_login.authority", &*keys.authority);
-        let web = Web::new(("http_login.url", &keys.url), authority)?;
-        Ok(Some(Self { web, authorization: token.map(|token| format!("Bearer {token}")) }))
+        let ca_file = ("http_login.authority", &*keys.ca_file);
+        let client = HttpClient::new(("http_login.url", &keys.url), ca_file)?;
+        Ok(Some(Self { client, authorization: token.map(|token| format!("Bearer {token}")) }))
     }
 
-    pub(super) fn ask(&self, visitor: &Visitor, until: Instant) -> Finding {
+    pub(super) fn authenticate(&self, attempt: &AuthAttempt, until: Instant) -> BackendResult {
         let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).ok();
-        let (user, password, token) = match &visitor.credentials {
+        let (user, password, token) = match &attempt.credentials {
             Credentials::Password { user, password } => match (text(user), text(&password.0)) {
                 (Some(user), Some(password)) => (Some(user), Some(password), None),
-                _ => return Finding::Unknown,
+                _ => return BackendResult::Unknown,
             },
             Credentials::Token(token) => match text(&token.0) {
                 Some(token) => (None, None, Some(token)),
-                None => return Finding::Unknown,
+                None => return BackendResult::Unknown,
             },
             Credentials::None | Credentials::Nkey { .. } | Credentials::Sasl { .. } => {
-                return Finding::Unknown;
+                return BackendResult::Unknown;
             }
         };
-        let question = json!({
+        let request = json!({
             "user": user,
             "password": password,
             "token": token,
-            "address": visitor.origin.remote.map(|address| address.to_string()),
-            "encrypted": visitor.origin.encrypted,
+            "address": attempt.origin.remote.map(|address| address.to_string()),
+            "encrypted": attempt.origin.encrypted,
         });
-        let body = question.to_string();
-        let answer = match self.web.post(body.as_bytes(), self.authorization.as_deref(), until) {
-            Ok(answer) => answer,
-            Err(why) => {
-                tracing::warn!("http_login.url: {why}");
-                return Finding::Silent;
+        let body = request.to_string();
+        let response = match self.client.post(body.as_bytes(), self.authorization.as_deref(), until)
+        {
+            Ok(response) => response,
+            Err(reason) => {
+                tracing::warn!("http_login.url: {reason}");
+                return BackendResult::Unavailable;
             }
         };
-        match serde_json::from_slice(&answer) {
-            Ok(Answer { result: Said::Allow, user: named, tenant, roles }) => {
+        match serde_json::from_slice(&response) {
+            Ok(AuthResponse { result: AuthDecision::Allow, user: named, tenant, roles }) => {
                 match named.or(user) {
                     Some(user) if security::check_name(&user).is_ok() => {
-                        Finding::Is(Found { user, tenant, roles, ..Found::default() })
+                        BackendResult::Accepted(ExternalUser {
+                            user,
+                            tenant,
+                            roles,
+                            ..ExternalUser::default()
+                        })
                     }
-                    _ => Finding::IsNot,
+                    _ => BackendResult::Rejected,
                 }
             }
-            Ok(Answer { result: Said::Deny, .. }) => Finding::IsNot,
-            Ok(Answer { result: Said::Ignore, .. }) => Finding::Unknown,
+            Ok(AuthResponse { result: AuthDecision::Deny, .. }) => BackendResult::Rejected,
+            Ok(AuthResponse { result: AuthDecision::Ignore, .. }) => BackendResult::Unknown,
             Err(_) => {
                 tracing::warn!("http_login.url: the answer has no result allow, deny or ignore");
-                Finding::Silent
+                BackendResult::Unavailable
             }
         }
     }

@@ -11,9 +11,9 @@ use ldap3::{
 use rustls::ClientConfig;
 use rustls::crypto::aws_lc_rs::default_provider;
 
-use super::{Finding, Found, Setup};
-use crate::config::LdapKeys;
-use crate::tls::authorities;
+use super::{AuthConfigError, BackendResult, ExternalUser};
+use crate::config::LdapConfig;
+use crate::tls::load_ca_file;
 
 /// The result code of a name or password that is wrong.
 const INVALID_CREDENTIALS: u32 = 49;
@@ -24,130 +24,144 @@ const NO_SUCH_OBJECT: u32 = 32;
 const ENTRIES_MAX: i32 = 1000;
 
 /// A directory of users.
-pub(super) struct Directory {
-    keys: LdapKeys,
+pub(super) struct LdapAuthenticator {
+    config: LdapConfig,
     bind_password: String,
     /// What verifies the directory's certificate, if not the authorities of the system.
     tls: Option<Arc<ClientConfig>>,
 }
 
-impl Directory {
-    pub(super) fn open(keys: &LdapKeys) -> Result<Option<Self>, Setup> {
+impl LdapAuthenticator {
+    pub(super) fn open(keys: &LdapConfig) -> Result<Option<Self>, AuthConfigError> {
         if keys.url.is_empty() {
             return Ok(None);
         }
         if !(keys.url.starts_with("ldap://") || keys.url.starts_with("ldaps://")) {
-            return Err(Setup::new("ldap.url", "expected ldap://host or ldaps://host"));
+            return Err(AuthConfigError::new("ldap.url", "expected ldap://host or ldaps://host"));
         }
         if keys.user_dn.is_empty() == keys.search_base.is_empty() {
-            let what = "set either this, as in uid={user},ou=people,dc=example,dc=org, or \
+            let message = "set either this, as in uid={user},ou=people,dc=example,dc=org, or \
                         ldap.search_base";
-            return Err(Setup::new("ldap.user_dn", what));
+            return Err(AuthConfigError::new("ldap.user_dn", message));
         }
         for pair in &keys.roles {
             if !pair.contains("->") {
-                return Err(Setup::new("ldap.roles", "expected items such as GROUP -> ROLE"));
+                return Err(AuthConfigError::new(
+                    "ldap.roles",
+                    "expected items such as GROUP -> ROLE",
+                ));
             }
         }
         let password = keys.bind_password.read();
-        let password = password.map_err(|why| Setup::new("ldap.bind_password", &why))?;
+        let password =
+            password.map_err(|reason| AuthConfigError::new("ldap.bind_password", &reason))?;
         let bind_password = String::from_utf8_lossy(&password.unwrap_or_default()).into_owned();
-        let tls = (!keys.authority.is_empty()).then(|| verifying(&keys.authority)).transpose()?;
-        Ok(Some(Self { keys: keys.clone(), bind_password, tls }))
+        let tls = (!keys.ca_file.is_empty()).then(|| tls_config(&keys.ca_file)).transpose()?;
+        Ok(Some(Self { config: keys.clone(), bind_password, tls }))
     }
 
-    pub(super) fn ask(&self, user: &str, password: &str, until: Instant) -> Finding {
+    pub(super) fn authenticate(&self, user: &str, password: &str, until: Instant) -> BackendResult {
         // A bind without a password succeeds for everyone (RFC 4513, section 5.1.2).
         if password.is_empty() || user.is_empty() {
-            return Finding::IsNot;
+            return BackendResult::Rejected;
         }
         // A directory takes `Ada` for `ada`; grants do not, so there is one way to write a name.
         if !user.bytes().all(|byte| byte.is_ascii_graphic()) {
-            return Finding::Unknown;
+            return BackendResult::Unknown;
         }
         let user = user.to_ascii_lowercase();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        let Ok(runtime) = runtime else { return Finding::Silent };
+        let Ok(runtime) = runtime else { return BackendResult::Unavailable };
         let left = until.saturating_duration_since(Instant::now());
-        let asked = async { tokio::time::timeout(left, self.find(&user, password, left)).await };
-        let finding = match runtime.block_on(asked) {
-            Ok(Ok(finding)) => finding,
+        let lookup = async { tokio::time::timeout(left, self.find(&user, password, left)).await };
+        let result = match runtime.block_on(lookup) {
+            Ok(Ok(result)) => result,
             Ok(Err(error)) => {
                 tracing::warn!("ldap.url: {error}");
-                Finding::Silent
+                BackendResult::Unavailable
             }
             Err(_) => {
                 tracing::warn!("ldap.url: no answer within {} ms", left.as_millis());
-                Finding::Silent
+                BackendResult::Unavailable
             }
         };
         // It may still wait for the name of a host.
         runtime.shutdown_background();
-        finding
+        result
     }
 
-    async fn find(&self, user: &str, password: &str, left: Duration) -> Result<Finding, LdapError> {
+    async fn find(
+        &self,
+        user: &str,
+        password: &str,
+        left: Duration,
+    ) -> Result<BackendResult, LdapError> {
         let mut settings =
-            LdapConnSettings::new().set_conn_timeout(left).set_starttls(self.keys.start_tls);
+            LdapConnSettings::new().set_conn_timeout(left).set_starttls(self.config.start_tls);
         if let Some(tls) = &self.tls {
             settings = settings.set_config(tls.clone());
         }
-        let (connection, mut ldap) = LdapConnAsync::with_settings(settings, &self.keys.url).await?;
+        let (connection, mut ldap) =
+            LdapConnAsync::with_settings(settings, &self.config.url).await?;
         tokio::spawn(async move {
             if let Err(error) = connection.drive().await {
                 tracing::debug!(%error, "the connection to the directory ended");
             }
         });
-        let dn = if self.keys.user_dn.is_empty() {
+        let dn = if self.config.user_dn.is_empty() {
             self.bind_for_search(&mut ldap).await?;
-            let filter = self.keys.search_filter.replace("{user}", &ldap_escape(user));
+            let filter = self.config.search_filter.replace("{user}", &ldap_escape(user));
             let found = limited(&mut ldap)
-                .search(&self.keys.search_base, Scope::Subtree, &filter, ["1.1"])
+                .search(&self.config.search_base, Scope::Subtree, &filter, ["1.1"])
                 .await?;
             let (mut entries, _) = found.success()?;
             match (entries.pop(), entries.pop()) {
                 (Some(entry), None) => SearchEntry::construct(entry).dn,
                 // Nobody, or nobody knows which.
-                _ => return Ok(Finding::Unknown),
+                _ => return Ok(BackendResult::Unknown),
             }
         } else {
-            self.keys.user_dn.replace("{user}", &dn_escape(user))
+            self.config.user_dn.replace("{user}", &dn_escape(user))
         };
         match ldap.simple_bind(&dn, password).await?.rc {
             0 => {}
-            INVALID_CREDENTIALS | NO_SUCH_OBJECT => return Ok(Finding::IsNot),
+            INVALID_CREDENTIALS | NO_SUCH_OBJECT => return Ok(BackendResult::Rejected),
             code => {
                 tracing::warn!("ldap.url: the directory answers a login with code {code}");
-                return Ok(Finding::Silent);
+                return Ok(BackendResult::Unavailable);
             }
         }
         let roles = self.roles(&mut ldap, &dn).await?;
-        Ok(Finding::Is(Found { user: user.to_owned(), roles, ..Found::default() }))
+        Ok(BackendResult::Accepted(ExternalUser {
+            user: user.to_owned(),
+            roles,
+            ..ExternalUser::default()
+        }))
     }
 
     async fn bind_for_search(&self, ldap: &mut Ldap) -> Result<(), LdapError> {
-        if !self.keys.bind_dn.is_empty() {
-            ldap.simple_bind(&self.keys.bind_dn, &self.bind_password).await?.success()?;
+        if !self.config.bind_dn.is_empty() {
+            ldap.simple_bind(&self.config.bind_dn, &self.bind_password).await?.success()?;
         }
         Ok(())
     }
 
     /// The roles of the groups that the entry is in.
     async fn roles(&self, ldap: &mut Ldap, dn: &str) -> Result<Vec<String>, LdapError> {
-        if self.keys.group_base.is_empty() {
+        if self.config.group_base.is_empty() {
             return Ok(Vec::new());
         }
         self.bind_for_search(ldap).await?;
-        let filter = self.keys.group_filter.replace("{dn}", &ldap_escape(dn));
+        let filter = self.config.group_filter.replace("{dn}", &ldap_escape(dn));
         let found =
-            limited(ldap).search(&self.keys.group_base, Scope::Subtree, &filter, ["cn"]).await?;
+            limited(ldap).search(&self.config.group_base, Scope::Subtree, &filter, ["cn"]).await?;
         let (entries, _) = found.success()?;
         let groups: Vec<String> = entries
             .into_iter()
             .filter_map(|entry| SearchEntry::construct(entry).attrs.remove("cn"))
             .flatten()
             .collect();
-        let pairs = self.keys.roles.iter().filter_map(|pair| pair.split_once("->"));
+        let pairs = self.config.roles.iter().filter_map(|pair| pair.split_once("->"));
         let mine = pairs.filter(|(group, _)| groups.iter().any(|one| one == group.trim()));
         Ok(mine.map(|(_, role)| role.trim().to_owned()).collect())
     }
@@ -158,10 +172,10 @@ fn limited(ldap: &mut Ldap) -> &mut Ldap {
 }
 
 /// Takes certificates that the authorities of a file have signed.
-fn verifying(path: &str) -> Result<Arc<ClientConfig>, Setup> {
-    let (_, roots) = authorities("ldap.authority", path)?;
+fn tls_config(path: &str) -> Result<Arc<ClientConfig>, AuthConfigError> {
+    let (_, roots) = load_ca_file("ldap.authority", path)?;
     let config = ClientConfig::builder_with_provider(Arc::new(default_provider()))
         .with_safe_default_protocol_versions()
-        .map_err(|error| Setup::new("ldap.authority", &error.to_string()))?;
+        .map_err(|error| AuthConfigError::new("ldap.authority", &error.to_string()))?;
     Ok(Arc::new(config.with_root_certificates(roots).with_no_client_auth()))
 }

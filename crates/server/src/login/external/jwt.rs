@@ -10,52 +10,52 @@ use jsonwebtoken::{Algorithm, AlgorithmFamily, DecodingKey, Validation, decode, 
 use security::Grant;
 use serde_json::{Map, Value};
 
-use super::web::Web;
-use super::{Found, Setup};
-use crate::config::JwtKeys;
+use super::web::HttpClient;
+use super::{AuthConfigError, ExternalUser};
+use crate::config::JwtConfig;
 
 /// Longest token that is looked at.
 const TOKEN_MAX: usize = 16 << 10;
 /// How long keys are not asked for again because a token names one that is not there.
-const SETTLE: Duration = Duration::from_secs(10);
+const REFETCH_INTERVAL_MIN: Duration = Duration::from_secs(10);
 /// How long a token whose key is known waits for newer keys.
-const RENEWAL: Duration = Duration::from_secs(3);
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long one whose key is not known waits for those that another one has asked for.
-const PATIENCE: Duration = Duration::from_secs(1);
+const FETCH_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Algorithms that are taken. Each key takes those of its own kind alone.
 const ALGORITHMS: [Algorithm; 4] =
     [Algorithm::RS256, Algorithm::ES256, Algorithm::EdDSA, Algorithm::HS256];
 
 /// Reads tokens.
-pub(super) struct Jwt {
-    keys: JwtKeys,
+pub(super) struct JwtAuthenticator {
+    config: JwtConfig,
     secret: Option<DecodingKey>,
-    source: Option<Source>,
-    fetched: Mutex<Fetched>,
+    source: Option<JwksSource>,
+    cache: Mutex<JwksCache>,
     /// Told when nobody asks for keys any more.
-    answered: Condvar,
+    fetch_done: Condvar,
 }
 
 /// Where the key set is.
-enum Source {
-    Web(Web),
+enum JwksSource {
+    Http(HttpClient),
     File(String),
 }
 
 /// The keys that are known.
 #[derive(Default)]
-struct Fetched {
+struct JwksCache {
     set: Option<JwkSet>,
     /// When they were got.
-    got: Option<Instant>,
+    fetched_at: Option<Instant>,
     /// When they were asked for last, whatever came of it.
-    asked: Option<Instant>,
+    attempted_at: Option<Instant>,
     /// Somebody asks for them.
-    asking: bool,
+    is_fetching: bool,
 }
 
-impl Fetched {
+impl JwksCache {
     /// The key of this id, or the only one.
     fn key(&self, kid: Option<&str>) -> Option<Jwk> {
         let set = self.set.as_ref()?;
@@ -69,71 +69,80 @@ impl Fetched {
 
 /// Why a token says nothing.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum NoToken {
+pub(super) enum JwtError {
     /// It is none of ours, or no more.
-    Refused,
+    Invalid,
     /// The keys cannot be had.
     Unavailable,
 }
 
-impl Jwt {
-    pub(super) fn open(keys: &JwtKeys) -> Result<Option<Self>, Setup> {
-        let secret = keys.secret.read().map_err(|why| Setup::new("jwt.secret", &why))?;
-        if secret.is_none() && keys.keys.is_empty() {
+impl JwtAuthenticator {
+    pub(super) fn open(keys: &JwtConfig) -> Result<Option<Self>, AuthConfigError> {
+        let secret =
+            keys.secret.read().map_err(|reason| AuthConfigError::new("jwt.secret", &reason))?;
+        if secret.is_none() && keys.jwks.is_empty() {
             return Ok(None);
         }
         let secret = secret.map(|secret| DecodingKey::from_secret(&secret)).transpose();
-        let secret = secret.map_err(|why| Setup::new("jwt.secret", &why.to_string()))?;
-        let is_address = keys.keys.starts_with("https://") || keys.keys.starts_with("http://");
-        let authority = ("jwt.authority", &*keys.authority);
-        let mut fetched = Fetched::default();
-        let source = if keys.keys.is_empty() {
+        let secret =
+            secret.map_err(|reason| AuthConfigError::new("jwt.secret", &reason.to_string()))?;
+        let is_address = keys.jwks.starts_with("https://") || keys.jwks.starts_with("http://");
+        let ca_file = ("jwt.authority", &*keys.ca_file);
+        let mut cache = JwksCache::default();
+        let source = if keys.jwks.is_empty() {
             None
         } else if is_address {
-            Some(Source::Web(Web::new(("jwt.keys", &keys.keys), authority)?))
+            Some(JwksSource::Http(HttpClient::new(("jwt.keys", &keys.jwks), ca_file)?))
         } else {
-            let file = Source::File(keys.keys.clone());
+            let file = JwksSource::File(keys.jwks.clone());
             // A mistake in a file is told at the start.
-            let set = file.get(Instant::now()).map_err(|why| Setup::new("jwt.keys", &why))?;
-            (fetched.set, fetched.got) = (Some(set), Some(Instant::now()));
+            let set = file
+                .get(Instant::now())
+                .map_err(|reason| AuthConfigError::new("jwt.keys", &reason))?;
+            (cache.set, cache.fetched_at) = (Some(set), Some(Instant::now()));
             Some(file)
         };
-        let (fetched, answered) = (Mutex::new(fetched), Condvar::new());
-        Ok(Some(Self { keys: keys.clone(), secret, source, fetched, answered }))
+        let (cache, fetch_done) = (Mutex::new(cache), Condvar::new());
+        Ok(Some(Self { config: keys.clone(), secret, source, cache, fetch_done }))
     }
 
     /// Who the token says that its bearer is.
-    pub(super) fn read(&self, token: &[u8], until: Instant) -> Result<Found, NoToken> {
+    pub(super) fn read(&self, token: &[u8], until: Instant) -> Result<ExternalUser, JwtError> {
         if token.len() > TOKEN_MAX {
-            return Err(NoToken::Refused);
+            return Err(JwtError::Invalid);
         }
-        let header = decode_header(token).map_err(|_| NoToken::Refused)?;
+        let header = decode_header(token).map_err(|_| JwtError::Invalid)?;
         if !ALGORITHMS.contains(&header.alg) {
-            return Err(NoToken::Refused);
+            return Err(JwtError::Invalid);
         }
         if header.alg.family() == AlgorithmFamily::Hmac {
-            let secret = self.secret.as_ref().ok_or(NoToken::Refused)?;
+            let secret = self.secret.as_ref().ok_or(JwtError::Invalid)?;
             return self.claims(token, header.alg, secret);
         }
         let kid = header.kid.as_deref();
-        let key = self.key(kid, until)?.ok_or(NoToken::Refused)?;
+        let key = self.key(kid, until)?.ok_or(JwtError::Invalid)?;
         let key = DecodingKey::from_jwk(&key);
-        self.claims(token, header.alg, &key.map_err(|_| NoToken::Refused)?)
+        self.claims(token, header.alg, &key.map_err(|_| JwtError::Invalid)?)
     }
 
-    fn claims(&self, token: &[u8], alg: Algorithm, key: &DecodingKey) -> Result<Found, NoToken> {
+    fn claims(
+        &self,
+        token: &[u8],
+        alg: Algorithm,
+        key: &DecodingKey,
+    ) -> Result<ExternalUser, JwtError> {
         let mut rules = Validation::new(alg);
         rules.validate_nbf = true;
         rules.leeway = 5;
         let mut needed = vec!["exp"];
-        if !self.keys.issuer.is_empty() {
-            rules.set_issuer(&[&self.keys.issuer]);
+        if !self.config.issuer.is_empty() {
+            rules.set_issuer(&[&self.config.issuer]);
             needed.push("iss");
         }
-        if self.keys.audience.is_empty() {
+        if self.config.audience.is_empty() {
             rules.validate_aud = false;
         } else {
-            rules.set_audience(&[&self.keys.audience]);
+            rules.set_audience(&[&self.config.audience]);
             needed.push("aud");
         }
         rules.set_required_spec_claims(&needed);
@@ -143,24 +152,24 @@ impl Jwt {
                 if *error.kind() != ErrorKind::ExpiredSignature {
                     tracing::debug!(%error, "a JSON Web Token is refused");
                 }
-                return Err(NoToken::Refused);
+                return Err(JwtError::Invalid);
             }
         };
-        let user = claims.get(&self.keys.user_claim).and_then(Value::as_str);
+        let user = claims.get(&self.config.user_claim).and_then(Value::as_str);
         let user =
-            user.filter(|user| security::check_name(user).is_ok()).ok_or(NoToken::Refused)?;
-        let grants: Option<Vec<Grant>> = words(claims.get(&self.keys.grants_claim))
+            user.filter(|user| security::check_name(user).is_ok()).ok_or(JwtError::Invalid)?;
+        let grants: Option<Vec<Grant>> = words(claims.get(&self.config.grants_claim))
             .iter()
             .map(|text| text.parse().ok())
             .collect();
-        let tenant = claims.get(&self.keys.tenant_claim).and_then(Value::as_str);
-        let end = claims.get("exp").and_then(Value::as_f64).ok_or(NoToken::Refused)?;
-        Ok(Found {
+        let tenant = claims.get(&self.config.tenant_claim).and_then(Value::as_str);
+        let end = claims.get("exp").and_then(Value::as_f64).ok_or(JwtError::Invalid)?;
+        Ok(ExternalUser {
             user: user.to_owned(),
             tenant: tenant.unwrap_or_default().to_owned(),
-            roles: words(claims.get(&self.keys.roles_claim)),
+            roles: words(claims.get(&self.config.roles_claim)),
             // One that cannot be read may take a right away.
-            grants: grants.ok_or(NoToken::Refused)?,
+            grants: grants.ok_or(JwtError::Invalid)?,
             #[expect(clippy::cast_possible_truncation, reason = "a time beyond i64 never comes")]
             expires_ms: Some((end * 1000.0) as i64),
         })
@@ -168,34 +177,38 @@ impl Jwt {
 
     /// The key of this id, or the only one. Keys are got again when they are old or one is missing, by
     /// one login at a time; the others go on with what is known.
-    fn key(&self, kid: Option<&str>, until: Instant) -> Result<Option<Jwk>, NoToken> {
+    fn key(&self, kid: Option<&str>, until: Instant) -> Result<Option<Jwk>, JwtError> {
         const LOCKED: &str = "no panic under this lock";
         let now = Instant::now();
-        let refresh = Duration::from_millis(self.keys.refresh.0);
-        let mut fetched = self.fetched.lock().expect(LOCKED);
-        let found = fetched.key(kid);
-        let is_new = fetched.got.is_some_and(|got| now.duration_since(got) < refresh);
+        let refresh = Duration::from_millis(self.config.jwks_refresh_interval.0);
+        let mut cache = self.cache.lock().expect(LOCKED);
+        let found = cache.key(kid);
+        let is_new = cache.fetched_at.is_some_and(|got| now.duration_since(got) < refresh);
         let Some(source) = self.source.as_ref().filter(|_| found.is_none() || !is_new) else {
             return Ok(found);
         };
-        if fetched.asked.is_none_or(|asked| now.duration_since(asked) >= SETTLE) {
-            (fetched.asked, fetched.asking) = (Some(now), true);
-            drop(fetched);
-            let set = source.get(if found.is_some() { until.min(now + RENEWAL) } else { until });
-            fetched = self.fetched.lock().expect(LOCKED);
-            fetched.asking = false;
-            self.answered.notify_all();
+        if cache.attempted_at.is_none_or(|asked| now.duration_since(asked) >= REFETCH_INTERVAL_MIN)
+        {
+            (cache.attempted_at, cache.is_fetching) = (Some(now), true);
+            drop(cache);
+            let set =
+                source.get(if found.is_some() { until.min(now + REFRESH_TIMEOUT) } else { until });
+            cache = self.cache.lock().expect(LOCKED);
+            cache.is_fetching = false;
+            self.fetch_done.notify_all();
             match set {
-                Ok(set) => (fetched.set, fetched.got) = (Some(set), Some(Instant::now())),
-                Err(why) => tracing::warn!("jwt.keys: {why}; the keys are those from before"),
+                Ok(set) => (cache.set, cache.fetched_at) = (Some(set), Some(Instant::now())),
+                Err(reason) => tracing::warn!("jwt.keys: {reason}; the keys are those from before"),
             }
         } else if found.is_none() {
-            let waits = self.answered.wait_timeout_while(fetched, PATIENCE, |keys| keys.asking);
-            fetched = waits.expect(LOCKED).0;
+            let waits = self
+                .fetch_done
+                .wait_timeout_while(cache, FETCH_WAIT_TIMEOUT, |keys| keys.is_fetching);
+            cache = waits.expect(LOCKED).0;
         }
-        let found = fetched.key(kid);
-        if found.is_none() && (fetched.asking || fetched.got.is_none()) {
-            return Err(NoToken::Unavailable);
+        let found = cache.key(kid);
+        if found.is_none() && (cache.is_fetching || cache.fetched_at.is_none()) {
+            return Err(JwtError::Unavailable);
         }
         Ok(found)
     }
@@ -212,15 +225,15 @@ fn words(claim: Option<&Value>) -> Vec<String> {
     }
 }
 
-impl Source {
+impl JwksSource {
     fn get(&self, until: Instant) -> Result<JwkSet, String> {
-        let (place, text) = match self {
-            Self::Web(web) => ("what the address sent", web.get(until)?),
+        let (origin, text) = match self {
+            Self::Http(client) => ("what the address sent", client.get(until)?),
             Self::File(path) => {
                 (&**path, std::fs::read(path).map_err(|error| format!("{path}: {error}"))?)
             }
         };
-        serde_json::from_slice(&text).map_err(|error| format!("{place} is no key set: {error}"))
+        serde_json::from_slice(&text).map_err(|error| format!("{origin} is no key set: {error}"))
     }
 }
 
@@ -233,18 +246,18 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::config::{Secret, Span};
+    use crate::config::{ConfigDuration, Secret};
 
     const SECRET: &[u8] = b"a secret of thirty-two characters";
 
-    fn jwt() -> Jwt {
-        let keys = JwtKeys {
+    fn jwt() -> JwtAuthenticator {
+        let keys = JwtConfig {
             secret: Secret::new(std::str::from_utf8(SECRET).unwrap()),
             issuer: "https://issuer".to_owned(),
             audience: "robust".to_owned(),
-            ..JwtKeys::default()
+            ..JwtConfig::default()
         };
-        Jwt::open(&keys).unwrap().unwrap()
+        JwtAuthenticator::open(&keys).unwrap().unwrap()
     }
 
     fn token(claims: &Value, alg: Algorithm) -> String {
@@ -261,7 +274,7 @@ mod tests {
     #[test]
     fn a_token_says_who_and_until_when() {
         let found = jwt().read(token(&claims(), Algorithm::HS256).as_bytes(), Instant::now());
-        let expected = Found {
+        let expected = ExternalUser {
             user: "ada".to_owned(),
             tenant: "acme".to_owned(),
             roles: vec!["devices".to_owned()],
@@ -277,7 +290,7 @@ mod tests {
         let refused = |token: &str| {
             assert_eq!(
                 jwt.read(token.as_bytes(), Instant::now()),
-                Err(NoToken::Refused),
+                Err(JwtError::Invalid),
                 "{token}"
             );
         };
@@ -304,17 +317,18 @@ mod tests {
     #[test]
     fn an_address_that_hangs_holds_up_no_token_whose_key_is_known() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let keys = format!("http://{}", listener.local_addr().unwrap());
-        let keys = JwtKeys { keys, refresh: Span(0), ..JwtKeys::default() };
-        let jwt = Jwt::open(&keys).unwrap().unwrap();
+        let jwks = format!("http://{}", listener.local_addr().unwrap());
+        let keys =
+            JwtConfig { jwks, jwks_refresh_interval: ConfigDuration(0), ..JwtConfig::default() };
+        let jwt = JwtAuthenticator::open(&keys).unwrap().unwrap();
         let set = json!({"keys": [{"kty": "oct", "kid": "known", "k": "AAAA"}]});
-        jwt.fetched.lock().unwrap().set = serde_json::from_value(set).unwrap();
+        jwt.cache.lock().unwrap().set = serde_json::from_value(set).unwrap();
         let until = Instant::now() + Duration::from_secs(5);
         std::thread::scope(|scope| {
             let stranger = scope.spawn(|| jwt.key(Some("made up"), until));
             let asked = listener.accept().unwrap();
             assert!(jwt.key(Some("known"), until).unwrap().is_some());
-            assert_eq!(jwt.key(Some("unknown"), until), Err(NoToken::Unavailable));
+            assert_eq!(jwt.key(Some("unknown"), until), Err(JwtError::Unavailable));
             assert!(!stranger.is_finished(), "it still waits for the address");
             drop((listener, asked));
         });
@@ -323,8 +337,9 @@ mod tests {
     #[test]
     fn tokens_with_a_new_key_wait_for_the_one_that_asks_for_it() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let keys = format!("http://{}", listener.local_addr().unwrap());
-        let jwt = Jwt::open(&JwtKeys { keys, ..JwtKeys::default() }).unwrap().unwrap();
+        let jwks = format!("http://{}", listener.local_addr().unwrap());
+        let jwt =
+            JwtAuthenticator::open(&JwtConfig { jwks, ..JwtConfig::default() }).unwrap().unwrap();
         let until = Instant::now() + Duration::from_secs(5);
         std::thread::scope(|scope| {
             let logins = [(); 4].map(|()| scope.spawn(|| jwt.key(Some("new"), until)));

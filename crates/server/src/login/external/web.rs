@@ -7,33 +7,36 @@ use rustls::crypto::aws_lc_rs::default_provider;
 use ureq::Agent;
 use ureq::tls::{Certificate, RootCerts, TlsConfig};
 
-use super::Setup;
-use crate::tls::authorities;
+use super::AuthConfigError;
+use crate::tls::load_ca_file;
 
 /// Longest answer that is read.
-const ANSWER_MAX: u64 = 256 << 10;
+const RESPONSE_BYTES_MAX: u64 = 256 << 10;
 
 /// What is configured of an address: the value of a key and its name, for what is wrong with it.
-pub(super) type Given<'a> = (&'static str, &'a str);
+pub(super) type KeyValue<'a> = (&'static str, &'a str);
 
 /// One address.
 #[derive(Debug)]
-pub(super) struct Web {
+pub(super) struct HttpClient {
     url: String,
     agent: Agent,
 }
 
-impl Web {
+impl HttpClient {
     /// `authority` is a file with who signs the address's certificate; empty = those of the system.
-    pub(super) fn new((key, url): Given<'_>, authority: Given<'_>) -> Result<Self, Setup> {
+    pub(super) fn new(
+        (key, url): KeyValue<'_>,
+        ca_file: KeyValue<'_>,
+    ) -> Result<Self, AuthConfigError> {
         let rest = url.strip_prefix("https://").or_else(|| url.strip_prefix("http://"));
         if rest.is_none_or(|rest| rest.is_empty() || rest.contains('@')) {
-            return Err(Setup::new(key, "expected an address such as https://host/path"));
+            return Err(AuthConfigError::new(key, "expected an address such as https://host/path"));
         }
-        let roots = match authority {
+        let roots = match ca_file {
             (_, "") => RootCerts::PlatformVerifier,
             (key, path) => {
-                let (certificates, _) = authorities(key, path)?;
+                let (certificates, _) = load_ca_file(key, path)?;
                 let own = |der| Certificate::from_der(der).to_owned();
                 certificates.iter().map(|der| own(der)).collect::<Vec<_>>().into()
             }
@@ -53,8 +56,9 @@ impl Web {
 
     /// The body at the address.
     pub(super) fn get(&self, until: Instant) -> Result<Vec<u8>, String> {
-        let asked = self.agent.get(&self.url).config().timeout_global(Some(left(until))).build();
-        self.answer(asked.call())
+        let request =
+            self.agent.get(&self.url).config().timeout_global(Some(remaining(until))).build();
+        self.read_body(request.call())
     }
 
     /// The answer to a JSON body.
@@ -64,27 +68,27 @@ impl Web {
         authorization: Option<&str>,
         until: Instant,
     ) -> Result<Vec<u8>, String> {
-        let mut asked = self.agent.post(&self.url).header("content-type", "application/json");
+        let mut request = self.agent.post(&self.url).header("content-type", "application/json");
         if let Some(authorization) = authorization {
-            asked = asked.header("authorization", authorization);
+            request = request.header("authorization", authorization);
         }
-        self.answer(asked.config().timeout_global(Some(left(until))).build().send(body))
+        self.read_body(request.config().timeout_global(Some(remaining(until))).build().send(body))
     }
 
-    fn answer(
+    fn read_body(
         &self,
-        answer: Result<ureq::http::Response<ureq::Body>, ureq::Error>,
+        response: Result<ureq::http::Response<ureq::Body>, ureq::Error>,
     ) -> Result<Vec<u8>, String> {
-        let told = |why: String| format!("{}: {why}", self.url);
-        let mut answer = answer.map_err(|error| told(error.to_string()))?;
-        if answer.status().as_u16() != 200 {
-            return Err(told(format!("it answered {}", answer.status())));
+        let with_url = |reason: String| format!("{}: {reason}", self.url);
+        let mut response = response.map_err(|error| with_url(error.to_string()))?;
+        if response.status().as_u16() != 200 {
+            return Err(with_url(format!("it answered {}", response.status())));
         }
-        let body = answer.body_mut().with_config().limit(ANSWER_MAX).read_to_vec();
-        body.map_err(|error| told(error.to_string()))
+        let body = response.body_mut().with_config().limit(RESPONSE_BYTES_MAX).read_to_vec();
+        body.map_err(|error| with_url(error.to_string()))
     }
 }
 
-fn left(until: Instant) -> Duration {
+fn remaining(until: Instant) -> Duration {
     until.saturating_duration_since(Instant::now()).max(Duration::from_millis(1))
 }

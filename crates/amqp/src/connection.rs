@@ -1,0 +1,433 @@
+//! An open connection: what all its channels share.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use amqp_codec::{Method, Properties, ShortStr, basic, channel, connection};
+use bytes::Bytes;
+use foldhash::fast::RandomState;
+use hashbrown::HashMap;
+use protocol::{
+    Consume, ExchangeDeclaration, Node, QueueDeclaration, Request, RequestId, Settlement,
+};
+
+use crate::channel::{Channel, ChannelSlot};
+use crate::error::AmqpError;
+use crate::exchange::ExchangeCache;
+use crate::handshake::{ClientInfo, TuneParams};
+use crate::names::NameGenerator;
+use crate::session::{Context, Termination};
+use crate::settle::settle;
+
+/// The token of the one request that the connection waits for.
+const AWAITED: RequestId = RequestId(0);
+
+/// Most windows of ended consumers that a channel keeps apart before it uses them again.
+const RETIRED_MAX: usize = 1024;
+
+#[derive(Debug)]
+pub(crate) struct OpenConnection {
+    pub(crate) node: Arc<Node>,
+    pub(crate) names: NameGenerator,
+    pub(crate) client: ClientInfo,
+    pub(crate) params: TuneParams,
+    pub(crate) channels: HashMap<u16, ChannelSlot, RandomState>,
+    pub(crate) consumers: HashMap<u32, Consumer, RandomState>,
+    pub(crate) publishes: PendingPublishes,
+    /// While this is set, nothing is read.
+    pub(crate) pending_method: Option<PendingMethod>,
+    pub(crate) exchanges: ExchangeCache,
+    /// An exclusive queue was declared here: such are gone before close-ok is sent.
+    pub(crate) exclusive: bool,
+    /// Bytes of bodies that are not whole.
+    pub(crate) assembling: usize,
+    generations: u64,
+    /// The last number given to a consumer, a subscription or a window.
+    numbers: u32,
+    windows_free: Vec<u32>,
+    blocking: BlockedState,
+}
+
+/// Whether publishing is held up, and who knows.
+#[derive(Debug, Default)]
+struct BlockedState {
+    blocked: bool,
+    notified: bool,
+    /// The connection has published.
+    has_published: bool,
+}
+
+/// A consumer, by the number that the broker knows it by.
+#[derive(Debug)]
+pub(crate) struct Consumer {
+    pub(crate) channel: u16,
+    pub(crate) tag: ShortStr,
+    pub(crate) no_ack: bool,
+    /// The window of its own.
+    pub(crate) window: Option<u32>,
+    /// It takes answers, not a queue's messages.
+    pub(crate) direct_reply_to: bool,
+}
+
+/// A method that waits for the broker.
+#[derive(Debug)]
+pub(crate) struct PendingMethod {
+    pub(crate) channel: u16,
+    /// What the client asked, for the text of a failure.
+    pub(crate) method: (u16, u16),
+    pub(crate) step: Continuation,
+}
+
+/// What it waits for.
+#[derive(Debug)]
+pub(crate) enum Continuation {
+    /// All publishes before this method were answered.
+    AfterPublishes(Method),
+    /// The exchange that a publish names: is it there?
+    PublishTo(basic::Publish),
+    DeclareExchange {
+        declaration: ExchangeDeclaration,
+        nowait: bool,
+    },
+    CheckExchange {
+        name: ShortStr,
+        nowait: bool,
+    },
+    DeleteExchange {
+        name: ShortStr,
+        nowait: bool,
+    },
+    /// The source of a binding: what kind is it?
+    BindFrom(BindRequest),
+    Bind(BindRequest),
+    DeclareQueue {
+        declaration: QueueDeclaration,
+        nowait: bool,
+    },
+    /// A queue with a reserved name may be declared again, but not made.
+    DeclareReserved {
+        declaration: QueueDeclaration,
+        nowait: bool,
+    },
+    CheckQueue {
+        name: ShortStr,
+        nowait: bool,
+    },
+    Purge {
+        name: ShortStr,
+        nowait: bool,
+    },
+    DeleteQueue {
+        name: ShortStr,
+        nowait: bool,
+    },
+    Consume {
+        number: u32,
+        consumer: Consumer,
+        queue: ShortStr,
+        nowait: bool,
+    },
+    Cancel {
+        number: u32,
+        nowait: bool,
+    },
+    Get {
+        queue: ShortStr,
+        no_ack: bool,
+    },
+    /// Does the new secret prove the client?
+    UpdateSecret,
+    /// The exclusive queues are gone: then close-ok.
+    Close,
+}
+
+/// A binding to be made or undone.
+#[derive(Debug)]
+pub(crate) struct BindRequest {
+    pub(crate) source: ShortStr,
+    pub(crate) target: BindDestination,
+    pub(crate) key: Bytes,
+    pub(crate) arguments: amqp_codec::Table,
+    pub(crate) unbind: bool,
+    pub(crate) nowait: bool,
+}
+
+/// The other end of a binding.
+#[derive(Debug)]
+pub(crate) enum BindDestination {
+    Queue(ShortStr),
+    Exchange(ShortStr),
+}
+
+/// A publish that waits for its answer.
+#[derive(Debug)]
+pub(crate) struct PendingPublish {
+    pub(crate) channel: u16,
+    pub(crate) generation: u64,
+    /// Its number, if it is to be confirmed.
+    pub(crate) confirm: Option<u64>,
+    /// It is to last and is not confirmed: the connection ends if there is no room for it.
+    pub(crate) block_when_full: bool,
+    pub(crate) exchange: ShortStr,
+    /// What goes back if nobody takes it.
+    pub(crate) returned: Option<Box<ReturnableMessage>>,
+}
+
+/// A message that may come back.
+#[derive(Debug)]
+pub(crate) struct ReturnableMessage {
+    pub(crate) routing_key: ShortStr,
+    pub(crate) properties: Properties,
+    pub(crate) body: Bytes,
+}
+
+/// Publishes in flight, by token.
+#[derive(Debug)]
+pub(crate) struct PendingPublishes {
+    /// The token of the first of `row`.
+    first: u64,
+    entries: VecDeque<Option<PendingPublish>>,
+}
+
+impl PendingPublishes {
+    const fn new() -> Self {
+        Self { first: AWAITED.0 + 1, entries: VecDeque::new() }
+    }
+
+    pub(crate) fn push(&mut self, pending: PendingPublish) -> RequestId {
+        let token = RequestId(self.first + self.entries.len() as u64);
+        self.entries.push_back(Some(pending));
+        token
+    }
+
+    pub(crate) fn take(&mut self, token: RequestId) -> Option<PendingPublish> {
+        let at = usize::try_from(token.0.checked_sub(self.first)?).ok()?;
+        let pending = self.entries.get_mut(at)?.take();
+        while let Some(None) = self.entries.front() {
+            self.entries.pop_front();
+            self.first += 1;
+        }
+        pending
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.entries.is_empty()
+    }
+}
+
+impl OpenConnection {
+    pub(crate) fn new(
+        node: Arc<Node>,
+        names: NameGenerator,
+        client: ClientInfo,
+        params: TuneParams,
+    ) -> Self {
+        Self {
+            node,
+            names,
+            client,
+            params,
+            channels: HashMap::default(),
+            consumers: HashMap::default(),
+            publishes: PendingPublishes::new(),
+            pending_method: None,
+            exchanges: ExchangeCache::default(),
+            exclusive: false,
+            assembling: 0,
+            generations: 0,
+            numbers: 0,
+            windows_free: Vec::new(),
+            blocking: BlockedState::default(),
+        }
+    }
+
+    /// The channel, if it is open.
+    pub(crate) fn channel(&mut self, number: u16) -> Option<&mut Channel> {
+        match self.channels.get_mut(&number)? {
+            ChannelSlot::Open(channel) => Some(channel),
+            ChannelSlot::Closing => None,
+        }
+    }
+
+    /// Asks the broker and reads nothing until it has answered.
+    pub(crate) fn submit(
+        &mut self,
+        cx: &mut Context<'_>,
+        channel: u16,
+        method: (u16, u16),
+        step: Continuation,
+        request: Request,
+    ) {
+        self.pending_method = Some(PendingMethod { channel, method, step });
+        cx.out.send_request(AWAITED, request);
+    }
+
+    /// Whether this is the answer that is waited for.
+    pub(crate) fn is_awaited(token: RequestId) -> bool {
+        token == AWAITED
+    }
+
+    pub(crate) fn next_generation(&mut self) -> u64 {
+        self.generations += 1;
+        self.generations
+    }
+
+    /// A number that no consumer, subscription or window of this connection has.
+    pub(crate) fn next_number(&mut self) -> u32 {
+        loop {
+            self.numbers = self.numbers.wrapping_add(1);
+            if self.numbers != 0 && !self.consumers.contains_key(&self.numbers) {
+                return self.numbers;
+            }
+        }
+    }
+
+    /// A window of this size, 0 = no limit.
+    pub(crate) fn window(&mut self, cx: &mut Context<'_>, size: u32) -> u32 {
+        let prefetch_id = match self.windows_free.pop() {
+            Some(window) => window,
+            None => self.next_number(),
+        };
+        cx.out.send_oneway(Request::SetPrefetch { prefetch_id, size });
+        prefetch_id
+    }
+
+    /// A consumer ended: its window is free once nothing of its channel is unsettled.
+    pub(crate) fn retire_window(&mut self, channel: u16, window: u32) {
+        let Some(open) = self.channel(channel) else { return self.windows_free.push(window) };
+        open.retired.push(window);
+        let freed = if open.unacked.is_empty() {
+            std::mem::take(&mut open.retired)
+        } else if open.retired.len() > RETIRED_MAX {
+            vec![open.retired.remove(0)]
+        } else {
+            Vec::new()
+        };
+        self.windows_free.extend(freed);
+    }
+
+    /// What becomes of a method that failed.
+    pub(crate) fn on_error(
+        &mut self,
+        cx: &mut Context<'_>,
+        channel: u16,
+        method: (u16, u16),
+        error: AmqpError,
+    ) -> Result<(), Termination> {
+        let error = error.with_method(method).with_user(&self.client.user);
+        if channel == 0 || error.code.is_hard() {
+            return Err(Termination::Error(error));
+        }
+        if !matches!(self.channels.get(&channel), Some(ChannelSlot::Open(_))) {
+            return Ok(());
+        }
+        self.release_channel(cx, channel);
+        self.channels.insert(channel, ChannelSlot::Closing);
+        let (class_id, method_id) = error.method;
+        let reply_code = error.code.number();
+        let reply_text = error.reply_text();
+        cx.send(channel, channel::Close { reply_code, reply_text, class_id, method_id });
+        Ok(())
+    }
+
+    /// Ends the consumers of a channel, then gives back what is unsettled, and forgets the channel.
+    pub(crate) fn release_channel(&mut self, cx: &mut Context<'_>, number: u16) {
+        let Some(ChannelSlot::Open(mut channel)) = self.channels.remove(&number) else { return };
+        for consumer in channel.consumers.values() {
+            let Some(known) = self.consumers.remove(consumer) else { continue };
+            cx.out.send_oneway(if known.direct_reply_to {
+                Request::Unsubscribe(*consumer)
+            } else {
+                Request::Cancel(*consumer)
+            });
+            self.windows_free.extend(known.window);
+        }
+        self.assembling = self.assembling.saturating_sub(channel.assembler.buffered_bytes());
+        settle(cx, channel.unacked.take_all(), Settlement::Requeue);
+        self.windows_free.extend(channel.window);
+        self.windows_free.append(&mut channel.retired);
+    }
+
+    /// Lets everything go: the connection ends.
+    pub(crate) fn release(&mut self, cx: &mut Context<'_>) {
+        let mut numbers: Vec<u16> = self.channels.keys().copied().collect();
+        numbers.sort_unstable();
+        for number in numbers {
+            self.release_channel(cx, number);
+        }
+        self.pending_method = None;
+    }
+
+    /// The consumer's queue is gone.
+    pub(crate) fn on_queue_deleted(&mut self, cx: &mut Context<'_>, number: u32) {
+        let Some(consumer) = self.consumers.remove(&number) else { return };
+        if let Some(channel) = self.channel(consumer.channel) {
+            channel.consumers.remove(&consumer.tag);
+        }
+        if let Some(window) = consumer.window {
+            self.retire_window(consumer.channel, window);
+        }
+        if self.client.cancel_notify {
+            let cancel = basic::Cancel { consumer_tag: consumer.tag, nowait: true };
+            cx.send(consumer.channel, cancel);
+        }
+    }
+
+    /// Publishing is held up, or goes on. Only clients that publish and want to know are told.
+    pub(crate) fn set_blocked(&mut self, cx: &mut Context<'_>, on: bool) {
+        self.blocking.blocked = on;
+        if !on && std::mem::take(&mut self.blocking.notified) {
+            cx.send(0, connection::Unblocked {});
+        }
+        self.notify_blocked(cx);
+    }
+
+    /// The connection publishes.
+    pub(crate) fn on_publish_started(&mut self, cx: &mut Context<'_>) {
+        self.blocking.has_published = true;
+        if self.blocking.blocked {
+            self.notify_blocked(cx);
+        }
+    }
+
+    fn notify_blocked(&mut self, cx: &mut Context<'_>) {
+        let due =
+            self.blocking.blocked && self.blocking.has_published && self.client.blocked_notify;
+        if due && !self.blocking.notified {
+            self.blocking.notified = true;
+            cx.send(
+                0,
+                connection::Blocked { reason: ShortStr::from_static("low on disk or memory") },
+            );
+        }
+    }
+
+    /// The request that starts a consumer.
+    pub(crate) fn consume_request(
+        &mut self,
+        cx: &mut Context<'_>,
+        channel: u16,
+        consume: Consume,
+    ) -> Consume {
+        if consume.no_ack {
+            return consume;
+        }
+        let shared = match self.channel(channel) {
+            Some(open) => (open.window, u32::from(open.prefetch_shared)),
+            None => return consume,
+        };
+        let window = match shared {
+            (Some(window), _) => window,
+            (None, size) => {
+                let window = self.window(cx, crate::consume::channel_window(size));
+                if let Some(open) = self.channel(channel) {
+                    open.window = Some(window);
+                }
+                window
+            }
+        };
+        let mut prefetch_ids = consume.prefetch_ids;
+        prefetch_ids.insert(0, window);
+        Consume { prefetch_ids, ..consume }
+    }
+}

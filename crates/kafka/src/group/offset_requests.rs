@@ -1,0 +1,217 @@
+//! OffsetCommit, OffsetFetch and the end of offsets that nobody needs any longer.
+
+use bytes::Bytes;
+use kafka_codec::messages::offset_commit_request::OffsetCommitRequestPartition;
+use kafka_codec::messages::offset_commit_response::{
+    OffsetCommitResponsePartition, OffsetCommitResponseTopic,
+};
+use kafka_codec::messages::offset_fetch_request::OffsetFetchRequestGroup;
+use kafka_codec::messages::offset_fetch_response::{
+    OffsetFetchResponseGroup, OffsetFetchResponsePartition, OffsetFetchResponsePartitions,
+    OffsetFetchResponseTopic, OffsetFetchResponseTopics,
+};
+use kafka_codec::messages::{OffsetCommitRequest, OffsetCommitResponse};
+use kafka_codec::{ErrorCode, Text};
+
+use super::context::Context;
+use super::limits::{OFFSET_METADATA_BYTES_MAX, TOPIC_BYTES_MAX};
+use super::offsets::{CommittedOffset, row_key};
+use super::state::{Group, GroupState};
+use crate::metadata::LEADER_EPOCH;
+
+/// The first OffsetCommit that names topics by id: the session knows the names.
+pub(super) const FIRST_BY_ID: i16 = 10;
+
+/// The answer to a commit, partition by partition.
+pub(super) fn commit_response(
+    request: &OffsetCommitRequest,
+    mut code: impl FnMut(&Text, &OffsetCommitRequestPartition) -> ErrorCode,
+) -> OffsetCommitResponse {
+    let mut topics = Vec::with_capacity(request.topics.len());
+    for topic in &request.topics {
+        let partitions = topic.partitions.iter().map(|partition| OffsetCommitResponsePartition {
+            partition_index: partition.partition_index,
+            error_code: code(&topic.name, partition).number(),
+        });
+        topics.push(OffsetCommitResponseTopic {
+            partitions: partitions.collect(),
+            name: topic.name.clone(),
+            topic_id: topic.topic_id,
+        });
+    }
+    OffsetCommitResponse { topics, ..Default::default() }
+}
+
+/// The answer about topics by name, up to version 7.
+pub(super) fn to_legacy_topics(groups: OffsetFetchResponseGroup) -> Vec<OffsetFetchResponseTopic> {
+    let topics = groups.topics.into_iter().map(|topic| OffsetFetchResponseTopic {
+        name: topic.name,
+        partitions: topic
+            .partitions
+            .into_iter()
+            .map(|partition| OffsetFetchResponsePartition {
+                partition_index: partition.partition_index,
+                committed_offset: partition.committed_offset,
+                committed_leader_epoch: partition.committed_leader_epoch,
+                metadata: partition.metadata,
+                error_code: partition.error_code,
+            })
+            .collect(),
+    });
+    topics.collect()
+}
+
+/// What a group has committed; a partition without an offset has -1, which is no error.
+pub(super) fn fetch_response(
+    group: Option<&Group>,
+    request: &OffsetFetchRequestGroup,
+) -> OffsetFetchResponseGroup {
+    let topics = match &request.topics {
+        Some(topics) => topics
+            .iter()
+            .map(|topic| {
+                let one = |partition: &i32| {
+                    let found = group.and_then(|it| it.offsets.get(&topic.name, *partition));
+                    partition_offset(*partition, found)
+                };
+                OffsetFetchResponseTopics {
+                    name: topic.name.clone(),
+                    topic_id: topic.topic_id,
+                    partitions: topic.partition_indexes.iter().map(one).collect(),
+                }
+            })
+            .collect(),
+        None => group
+            .into_iter()
+            .flat_map(|group| group.offsets.topics())
+            .map(|(name, partitions)| OffsetFetchResponseTopics {
+                name: name.clone(),
+                partitions: partitions
+                    .iter()
+                    .map(|(at, it)| partition_offset(*at, Some(it)))
+                    .collect(),
+                ..Default::default()
+            })
+            .collect(),
+    };
+    OffsetFetchResponseGroup { group_id: request.group_id.clone(), topics, error_code: 0 }
+}
+
+fn partition_offset(
+    partition: i32,
+    committed: Option<&CommittedOffset>,
+) -> OffsetFetchResponsePartitions {
+    OffsetFetchResponsePartitions {
+        partition_index: partition,
+        committed_offset: committed.map_or(-1, |it| it.offset),
+        // A consumer that is told of a later epoch than there is waits for its leader for ever.
+        committed_leader_epoch: committed.map_or(-1, |it| it.leader_epoch.min(LEADER_EPOCH)),
+        metadata: Some(committed.map(|it| it.metadata.clone()).unwrap_or_default()),
+        error_code: 0,
+    }
+}
+
+impl Group {
+    /// Whether the sender of a commit may commit now.
+    pub(super) fn check_commit(&self, request: &OffsetCommitRequest) -> Result<(), ErrorCode> {
+        let generation = request.generation_id_or_member_epoch;
+        let instance = request.group_instance_id.as_ref();
+        if generation < 0 && self.state == GroupState::Empty {
+            // From outside of group management, or a tool that moves a group without members.
+            return Ok(());
+        }
+        if generation < 0 && request.member_id.is_empty() && instance.is_none() {
+            return Err(ErrorCode::UnknownMemberId);
+        }
+        self.check_member(&request.member_id, instance)?;
+        if generation != self.generation {
+            return Err(ErrorCode::IllegalGeneration);
+        }
+        if self.state == GroupState::Completing {
+            return Err(ErrorCode::RebalanceInProgress);
+        }
+        Ok(())
+    }
+
+    /// Commits; the rows go with the answer.
+    pub(super) fn commit(
+        &mut self,
+        request: &OffsetCommitRequest,
+        cx: &mut Context<'_>,
+    ) -> OffsetCommitResponse {
+        if let Err(code) = self.check_commit(request) {
+            return commit_response(request, |_, _| code);
+        }
+        self.keep_alive(&request.member_id, cx);
+        let now_ms = cx.now.unix_ms;
+        let expires_at_ms = (request.retention_time_ms >= 0)
+            .then(|| now_ms.saturating_add(request.retention_time_ms));
+        commit_response(request, |topic, partition| {
+            let entry = CommittedOffset {
+                offset: partition.committed_offset,
+                leader_epoch: partition.committed_leader_epoch,
+                committed_ms: now_ms,
+                expires_at_ms,
+                metadata: Text::default(),
+            };
+            match self.commit_one(topic, partition, entry, cx) {
+                Ok(()) => ErrorCode::None,
+                Err(code) => code,
+            }
+        })
+    }
+
+    fn commit_one(
+        &mut self,
+        topic: &Text,
+        partition: &OffsetCommitRequestPartition,
+        entry: CommittedOffset,
+        cx: &mut Context<'_>,
+    ) -> Result<(), ErrorCode> {
+        let metadata = partition.committed_metadata.as_ref();
+        let metadata_bytes = metadata.map_or(0, Text::len);
+        if metadata_bytes > OFFSET_METADATA_BYTES_MAX {
+            return Err(ErrorCode::OffsetMetadataTooLarge);
+        }
+        let at = partition.partition_index;
+        if topic.is_empty() || topic.len() > TOPIC_BYTES_MAX || at < 0 {
+            return Err(ErrorCode::UnknownTopicOrPartition);
+        }
+        if !self.offsets.has_capacity(topic, at, metadata_bytes, cx.available_bytes) {
+            return Err(ErrorCode::InvalidCommitOffsetSize);
+        }
+        let entry =
+            CommittedOffset { metadata: metadata.map(Text::detached).unwrap_or_default(), ..entry };
+        let before = self.offsets.bytes();
+        cx.out.rows.push((row_key(&self.id, topic, at), Some(entry.to_row())));
+        self.offsets.put(topic, at, entry);
+        cx.available_bytes = (cx.available_bytes + before).saturating_sub(self.offsets.bytes());
+        Ok(())
+    }
+
+    /// Removes the offsets whose time is over.
+    pub(super) fn sweep(&mut self, cx: &mut Context<'_>) {
+        let empty_since_ms = (self.state == GroupState::Empty).then_some(self.empty_since_ms);
+        let now_ms = cx.now.unix_ms;
+        let removed = self.offsets.remove(|it| it.expired(now_ms, empty_since_ms));
+        self.delete_rows(removed, cx);
+    }
+
+    /// Removes all offsets.
+    pub(super) fn remove_all_offsets(&mut self, cx: &mut Context<'_>) {
+        let removed = self.offsets.remove(|_| true);
+        self.delete_rows(removed, cx);
+    }
+
+    /// Removes the offsets of a topic that is gone.
+    pub(super) fn remove_topic_offsets(&mut self, topic: &Text, cx: &mut Context<'_>) {
+        let removed = self.offsets.remove_topic(topic);
+        self.delete_rows(removed, cx);
+    }
+
+    fn delete_rows(&self, removed: Vec<(Text, i32)>, cx: &mut Context<'_>) {
+        let rows = removed.into_iter();
+        let rows = rows.map(|(topic, partition)| row_key(&self.id, &topic, partition));
+        cx.out.rows.extend(rows.map(|key: Bytes| (key, None)));
+    }
+}

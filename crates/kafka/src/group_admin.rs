@@ -1,0 +1,210 @@
+//! Consumer groups for whoever looks after them: the module's commands, without a client.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use kafka_codec::messages::offset_commit_request::{
+    OffsetCommitRequestPartition, OffsetCommitRequestTopic,
+};
+use kafka_codec::messages::{
+    DeleteGroupsRequest, DeleteGroupsResponse, DescribeGroupsRequest, DescribeGroupsResponse,
+    ListGroupsRequest, ListGroupsResponse, OffsetCommitRequest, OffsetCommitResponse,
+    OffsetFetchRequest, OffsetFetchResponse,
+};
+use kafka_codec::wire::Writer;
+use kafka_codec::{ErrorCode, Limits, Message, Text};
+use protocol::{
+    CoordinatorCommand, GroupAdmin, GroupPosition, GroupStatus, Operation, RequestError,
+};
+
+use crate::GROUP_MODULE;
+
+/// Versions that say what is needed here, and name topics by name.
+const LIST: i16 = 4;
+const DESCRIBE: i16 = 5;
+const FETCH: i16 = 7;
+const COMMIT: i16 = 8;
+const DELETE: i16 = 2;
+
+/// The state of a group that is not there.
+const DEAD: &str = "Dead";
+
+/// The commands.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct KafkaGroupAdmin;
+
+fn build_command<M: Message>(
+    group: &str,
+    operation: Operation,
+    request: &M,
+    version: i16,
+) -> CoordinatorCommand {
+    let mut command = Writer::new(version, false);
+    command.put(&M::KEY.number());
+    command.put(&version);
+    // No client's host, no client's id.
+    command.put(&Text::default());
+    command.put_nullable(None::<&Text>);
+    command.put_slice(&request.encode(version));
+    let key = Bytes::copy_from_slice(group.as_bytes());
+    CoordinatorCommand { coordinator: GROUP_MODULE, key, operation, command: command.into_bytes() }
+}
+
+fn decode_response<M: Message>(response: Bytes, version: i16) -> Result<M, RequestError> {
+    M::decode(response, version, &Limits::default()).map_err(|_| RequestError::Corrupt)
+}
+
+fn check(code: i16) -> Result<(), RequestError> {
+    let is = |other: ErrorCode| code == other.number();
+    if is(ErrorCode::None) {
+        Ok(())
+    } else if is(ErrorCode::GroupIdNotFound) {
+        Err(RequestError::NotFound)
+    } else if is(ErrorCode::NonEmptyGroup) || is(ErrorCode::UnknownMemberId) {
+        Err(RequestError::InUse)
+    } else if is(ErrorCode::InvalidGroupId) {
+        Err(RequestError::InvalidName)
+    } else {
+        Err(RequestError::StorageUnavailable)
+    }
+}
+
+impl GroupAdmin for KafkaGroupAdmin {
+    fn list(&self) -> CoordinatorCommand {
+        build_command("", Operation::Describe, &ListGroupsRequest::default(), LIST)
+    }
+
+    fn decode_list(&self, response: Bytes) -> Result<Vec<String>, RequestError> {
+        let response: ListGroupsResponse = decode_response(response, LIST)?;
+        check(response.error_code)?;
+        Ok(response.groups.iter().map(|group| group.group_id.as_str().to_owned()).collect())
+    }
+
+    fn describe(&self, group: &str) -> CoordinatorCommand {
+        let request =
+            DescribeGroupsRequest { groups: vec![Text::from(group)], ..Default::default() };
+        build_command(group, Operation::Describe, &request, DESCRIBE)
+    }
+
+    fn decode_describe(&self, response: Bytes) -> Result<GroupStatus, RequestError> {
+        let response: DescribeGroupsResponse = decode_response(response, DESCRIBE)?;
+        let group = response.groups.first().ok_or(RequestError::NotFound)?;
+        check(group.error_code)?;
+        if group.group_state.as_str() == DEAD {
+            return Err(RequestError::NotFound);
+        }
+        Ok(GroupStatus {
+            name: group.group_id.as_str().to_owned(),
+            state: group.group_state.as_str().to_owned(),
+            members: u32::try_from(group.members.len()).unwrap_or(u32::MAX),
+        })
+    }
+
+    fn fetch_offsets(&self, group: &str) -> CoordinatorCommand {
+        let group_id = Text::from(group);
+        let request = OffsetFetchRequest { group_id, topics: None, ..Default::default() };
+        build_command(group, Operation::Describe, &request, FETCH)
+    }
+
+    fn decode_fetch_offsets(&self, response: Bytes) -> Result<Vec<GroupPosition>, RequestError> {
+        let response: OffsetFetchResponse = decode_response(response, FETCH)?;
+        check(response.error_code)?;
+        let mut positions = Vec::new();
+        for topic in &response.topics {
+            for partition in &topic.partitions {
+                // A partition without an offset has -1.
+                let Ok(offset) = u64::try_from(partition.committed_offset) else { continue };
+                let Ok(number) = u32::try_from(partition.partition_index) else { continue };
+                let stream = topic.name.bytes().clone();
+                positions.push(GroupPosition { stream, partition: number, offset });
+            }
+        }
+        Ok(positions)
+    }
+
+    fn reset_offsets(&self, group: &str, from: &[GroupPosition]) -> CoordinatorCommand {
+        let mut topics: BTreeMap<&Bytes, Vec<OffsetCommitRequestPartition>> = BTreeMap::new();
+        for position in from {
+            topics.entry(&position.stream).or_default().push(OffsetCommitRequestPartition {
+                partition_index: i32::try_from(position.partition).unwrap_or(i32::MAX),
+                committed_offset: i64::try_from(position.offset).unwrap_or(i64::MAX),
+                committed_leader_epoch: -1,
+                committed_metadata: None,
+            });
+        }
+        let topics = topics.into_iter().map(|(stream, partitions)| OffsetCommitRequestTopic {
+            name: Text::from(String::from_utf8_lossy(stream).into_owned()),
+            partitions,
+            ..Default::default()
+        });
+        let request = OffsetCommitRequest {
+            group_id: Text::from(group),
+            // As a client that is no member.
+            generation_id_or_member_epoch: -1,
+            topics: topics.collect(),
+            ..Default::default()
+        };
+        build_command(group, Operation::Use, &request, COMMIT)
+    }
+
+    fn decode_reset_offsets(&self, response: Bytes) -> Result<(), RequestError> {
+        let response: OffsetCommitResponse = decode_response(response, COMMIT)?;
+        let mut partitions = response.topics.iter().flat_map(|topic| &topic.partitions);
+        partitions.try_for_each(|partition| check(partition.error_code))
+    }
+
+    fn delete(&self, group: &str) -> CoordinatorCommand {
+        let request = DeleteGroupsRequest { groups_names: vec![Text::from(group)] };
+        build_command(group, Operation::Delete, &request, DELETE)
+    }
+
+    fn decode_delete(&self, response: Bytes) -> Result<(), RequestError> {
+        let response: DeleteGroupsResponse = decode_response(response, DELETE)?;
+        response.results.iter().try_for_each(|result| check(result.error_code))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Instant;
+
+    use protocol::{ConnId, Coordinator, Effects, Now, RequestId, Requester};
+
+    use super::*;
+    use crate::group;
+
+    /// What the module answers.
+    fn execute(groups: &mut group::GroupCoordinator, propose: CoordinatorCommand) -> Bytes {
+        let now = Now { instant: Instant::now(), unix_ms: 1 };
+        let conn = ConnId { worker: 0, slot: 0, generation: 0 };
+        let mut effects = Effects::default();
+        let from = Requester { conn, request_id: RequestId(1) };
+        groups.on_command(now, from, propose.key, propose.command, &mut effects);
+        effects.replies.pop().expect("answered at once").1
+    }
+
+    #[test]
+    fn a_group_is_moved_looked_at_and_forgotten() {
+        let groups = &mut group::GroupCoordinator::new(1);
+        let offsets = [
+            GroupPosition { stream: Bytes::from_static(b"a.b"), partition: 0, offset: 7 },
+            GroupPosition { stream: Bytes::from_static(b"a.b"), partition: 3, offset: 0 },
+        ];
+        let response = execute(groups, KafkaGroupAdmin.reset_offsets("g", &offsets));
+        assert_eq!(KafkaGroupAdmin.decode_reset_offsets(response), Ok(()));
+        let response = execute(groups, KafkaGroupAdmin.fetch_offsets("g"));
+        assert_eq!(KafkaGroupAdmin.decode_fetch_offsets(response), Ok(offsets.to_vec()));
+        let response = execute(groups, KafkaGroupAdmin.list());
+        assert_eq!(KafkaGroupAdmin.decode_list(response), Ok(vec!["g".to_owned()]));
+        let response = execute(groups, KafkaGroupAdmin.describe("g"));
+        let status = GroupStatus { name: "g".to_owned(), state: "Empty".to_owned(), members: 0 };
+        assert_eq!(KafkaGroupAdmin.decode_describe(response), Ok(status));
+
+        let response = execute(groups, KafkaGroupAdmin.delete("g"));
+        assert_eq!(KafkaGroupAdmin.decode_delete(response), Ok(()));
+        let response = execute(groups, KafkaGroupAdmin.delete("g"));
+        assert_eq!(KafkaGroupAdmin.decode_delete(response), Err(RequestError::NotFound));
+        let response = execute(groups, KafkaGroupAdmin.describe("g"));
+        assert_eq!(KafkaGroupAdmin.decode_describe(response), Err(RequestError::NotFound));
+    }
+}

@@ -1,0 +1,142 @@
+//! OffsetCommit: for topics that exist, by name or, from version 10 on, by id (KIP-848).
+//!
+//! The module knows names only, so that old and new clients see the same positions. It does not know
+//! which topics exist; a consumer that goes on committing for one that was deleted must not leave a
+//! position to the next topic of that name, so that is asked first.
+
+use bytes::Bytes;
+use hashbrown::HashMap;
+use kafka_codec::messages::offset_commit_request::OffsetCommitRequestTopic;
+use kafka_codec::messages::offset_commit_response::{
+    OffsetCommitResponsePartition, OffsetCommitResponseTopic,
+};
+use kafka_codec::messages::{OffsetCommitRequest, OffsetCommitResponse};
+use kafka_codec::{ApiKey, ErrorCode, Limits, Message, Text};
+use protocol::{Reply, StreamRef};
+
+use crate::error;
+use crate::fetch::stream_of;
+use crate::group_requests::{UNAVAILABLE, body_of, coordinator_error, submit_command};
+use crate::handler::{HandlerResult, PendingRequest, RequestContext, RequestStatus};
+use crate::metadata::text;
+use crate::offset_fetch::{LAST_BY_NAME, look_up_topics};
+
+/// The index of the answer of the group.
+const COMMIT_INDEX: u32 = 0;
+/// The index of the first question for topics.
+const FIRST_LOOKUP_INDEX: u32 = 1;
+
+#[derive(Debug)]
+struct PendingOffsetCommit {
+    request: OffsetCommitRequest,
+    version: i16,
+    /// The names of the topics, or why there is none.
+    topics: HashMap<StreamRef, Result<Text, ErrorCode>>,
+    /// Questions for topics that are not answered yet.
+    remaining: usize,
+}
+
+pub(crate) fn begin(request: OffsetCommitRequest, cx: &mut RequestContext<'_>) -> HandlerResult {
+    let mut commit = PendingOffsetCommit {
+        request,
+        version: cx.version(),
+        topics: HashMap::new(),
+        remaining: 0,
+    };
+    let topics = commit.request.topics.iter().map(|topic| commit.stream(topic));
+    commit.remaining = look_up_topics(FIRST_LOOKUP_INDEX, topics, cx);
+    if commit.remaining == 0 {
+        commit.submit_commit(&commit.request, cx);
+    }
+    HandlerResult::pending(commit)
+}
+
+impl PendingRequest for PendingOffsetCommit {
+    fn on_reply(&mut self, index: u32, reply: Reply, cx: &mut RequestContext<'_>) -> RequestStatus {
+        let fallback = coordinator_error(&reply);
+        if index == COMMIT_INDEX {
+            let body = if let Reply::Coordinator(body) = reply { Some(body) } else { None };
+            return self.respond(body, fallback);
+        }
+        if let Reply::Streams(streams) = reply {
+            let topics = streams.into_iter().map(|stream| {
+                let name = match &stream.error {
+                    None => Ok(text(&stream.name)),
+                    Some(error) => Err(error::code(error, &stream.requested)),
+                };
+                (stream.requested, name)
+            });
+            self.topics.extend(topics);
+        }
+        self.remaining -= 1;
+        if self.remaining > 0 {
+            return RequestStatus::Pending;
+        }
+        let mut known = self.request.clone();
+        known.topics.retain_mut(|topic| match self.topics.get(&self.stream(topic)) {
+            Some(Ok(name)) => {
+                topic.name = name.clone();
+                true
+            }
+            Some(Err(_)) | None => false,
+        });
+        if known.topics.is_empty() {
+            return self.respond(None, UNAVAILABLE);
+        }
+        self.submit_commit(&known, cx);
+        RequestStatus::Pending
+    }
+
+    /// Or a member that commits and leaves at once would be gone before its commit.
+    fn blocks_later_requests(&self) -> bool {
+        self.remaining > 0
+    }
+}
+
+impl PendingOffsetCommit {
+    fn stream(&self, topic: &OffsetCommitRequestTopic) -> StreamRef {
+        stream_of(&topic.name, topic.topic_id, self.version > LAST_BY_NAME)
+    }
+
+    fn submit_commit(&self, request: &OffsetCommitRequest, cx: &mut RequestContext<'_>) {
+        let version = self.version.min(LAST_BY_NAME);
+        let body = body_of(request, version);
+        submit_command(COMMIT_INDEX, &request.group_id, ApiKey::OffsetCommit, version, &body, cx);
+    }
+
+    fn respond(&self, body: Option<Bytes>, fallback: ErrorCode) -> RequestStatus {
+        let version = self.version.min(LAST_BY_NAME);
+        let response = body
+            .and_then(|body| OffsetCommitResponse::decode(body, version, &Limits::default()).ok());
+        let mut codes: HashMap<(Text, i32), i16> = HashMap::new();
+        for topic in response.into_iter().flat_map(|response| response.topics) {
+            for partition in topic.partitions {
+                codes.insert((topic.name.clone(), partition.partition_index), partition.error_code);
+            }
+        }
+        let code = |topic: &OffsetCommitRequestTopic, partition: i32| {
+            let found = match self.topics.get(&self.stream(topic)) {
+                Some(Ok(name)) => codes.get(&(name.clone(), partition)).copied(),
+                Some(Err(code)) => Some(code.number()),
+                None => None,
+            };
+            found.unwrap_or(fallback.number())
+        };
+        let topics = self.request.topics.iter().map(|topic| OffsetCommitResponseTopic {
+            name: topic.name.clone(),
+            topic_id: topic.topic_id,
+            partitions: topic
+                .partitions
+                .iter()
+                .map(|partition| OffsetCommitResponsePartition {
+                    partition_index: partition.partition_index,
+                    error_code: code(topic, partition.partition_index),
+                })
+                .collect(),
+        });
+        RequestStatus::respond(OffsetCommitResponse {
+            topics: topics.collect(),
+            ..Default::default()
+        })
+    }
+}

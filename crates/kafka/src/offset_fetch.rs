@@ -1,0 +1,203 @@
+//! OffsetFetch 10, which names topics by id (KIP-848).
+//!
+//! The module knows names only, so that old and new clients see the same positions. Ids become
+//! names on the way in, names ids on the way out, and the module is spoken to in version 9.
+
+use hashbrown::{HashMap, HashSet};
+use kafka_codec::messages::offset_fetch_request::OffsetFetchRequestTopics;
+use kafka_codec::messages::offset_fetch_response::{
+    OffsetFetchResponseGroup, OffsetFetchResponsePartitions, OffsetFetchResponseTopics,
+};
+use kafka_codec::messages::{OffsetFetchRequest, OffsetFetchResponse};
+use kafka_codec::{ApiKey, ErrorCode, Limits, Message, Text, Uuid};
+use protocol::{Reply, Request, StreamRef};
+
+use crate::group_requests::{
+    UNAVAILABLE, body_of, coordinator_error, submit_command, unavailable_group,
+};
+use crate::handler::{HandlerResult, PendingRequest, RequestContext, RequestStatus};
+use crate::metadata::text;
+
+/// The last version that names topics by name.
+pub(crate) const LAST_BY_NAME: i16 = 9;
+/// The index of the first question for names; below are the answers of groups, 10,000 at most.
+const FIRST_NAME_LOOKUP: u32 = 1 << 16;
+/// The index of the first question for the ids of names that nobody asked for.
+const FIRST_ID_LOOKUP: u32 = 1 << 20;
+/// Topics in one question; the broker answers none about more than 10,000.
+const TOPICS_PER_LOOKUP: usize = 1_000;
+
+type TopicNames = HashMap<Uuid, Text>;
+
+/// Asks for names and ids of topics, about each once. Returns the number of questions, of which the
+/// first has this index.
+pub(crate) fn look_up_topics(
+    first: u32,
+    topics: impl Iterator<Item = StreamRef>,
+    cx: &mut RequestContext<'_>,
+) -> usize {
+    let mut seen = HashSet::new();
+    let topics: Vec<_> = topics.filter(|topic| seen.insert(topic.clone())).collect();
+    let lookups = topics.chunks(TOPICS_PER_LOOKUP);
+    let count = lookups.len();
+    for (index, streams) in (first..).zip(lookups) {
+        let streams = Some(streams.to_vec());
+        cx.submit(index, Request::DescribeStreams { streams, create: false });
+    }
+    count
+}
+
+/// The names in a reply, by id.
+fn names(reply: Reply) -> TopicNames {
+    let streams = if let Reply::Streams(streams) = reply { streams } else { Vec::new() };
+    let known = streams.into_iter().filter(|stream| stream.error.is_none());
+    known.map(|stream| (Uuid(stream.id), text(&stream.name))).collect()
+}
+
+#[derive(Debug)]
+struct PendingOffsetFetch {
+    request: OffsetFetchRequest,
+    names: TopicNames,
+    /// What the module said, by names, in the order of the request.
+    groups: Vec<OffsetFetchResponseGroup>,
+    /// Answers that are still to come before the next step.
+    remaining: usize,
+}
+
+pub(crate) fn fetch(request: OffsetFetchRequest, cx: &mut RequestContext<'_>) -> HandlerResult {
+    if request.groups.is_empty() {
+        return HandlerResult::respond(OffsetFetchResponse::default());
+    }
+    let groups: Vec<_> =
+        request.groups.iter().map(|group| unavailable_group(group.group_id.clone())).collect();
+    let mut fetch = PendingOffsetFetch { request, names: TopicNames::new(), groups, remaining: 0 };
+    let topics = fetch.request.groups.iter().filter_map(|group| group.topics.as_ref()).flatten();
+    fetch.remaining =
+        look_up_topics(FIRST_NAME_LOOKUP, topics.map(|topic| StreamRef::Id(topic.topic_id.0)), cx);
+    if fetch.remaining == 0 {
+        fetch.submit_fetches(cx);
+    }
+    HandlerResult::pending(fetch)
+}
+
+impl PendingRequest for PendingOffsetFetch {
+    fn on_reply(&mut self, index: u32, reply: Reply, cx: &mut RequestContext<'_>) -> RequestStatus {
+        if index < FIRST_NAME_LOOKUP {
+            self.on_group_reply(index as usize, reply);
+        } else {
+            self.names.extend(names(reply));
+        }
+        self.remaining -= 1;
+        if self.remaining > 0 {
+            return RequestStatus::Pending;
+        }
+        match index {
+            FIRST_ID_LOOKUP.. => self.respond(),
+            FIRST_NAME_LOOKUP.. => {
+                self.submit_fetches(cx);
+                RequestStatus::Pending
+            }
+            _ => self.look_up_ids(cx),
+        }
+    }
+}
+
+impl PendingOffsetFetch {
+    /// Asks the module about each group.
+    fn submit_fetches(&mut self, cx: &mut RequestContext<'_>) {
+        self.remaining = self.groups.len();
+        for (at, group) in self.request.groups.iter().enumerate() {
+            let mut one = group.clone();
+            for topic in one.topics.iter_mut().flatten() {
+                topic.name = self.names.get(&topic.topic_id).cloned().unwrap_or_default();
+            }
+            if let Some(topics) = &mut one.topics {
+                topics.retain(|topic| self.names.contains_key(&topic.topic_id));
+            }
+            let request = OffsetFetchRequest {
+                groups: vec![one],
+                require_stable: self.request.require_stable,
+                ..Default::default()
+            };
+            let body = body_of(&request, LAST_BY_NAME);
+            let index = u32::try_from(at).unwrap_or(u32::MAX);
+            submit_command(index, &group.group_id, ApiKey::OffsetFetch, LAST_BY_NAME, &body, cx);
+        }
+    }
+
+    fn on_group_reply(&mut self, at: usize, reply: Reply) {
+        if let Some(slot) = self.groups.get_mut(at) {
+            slot.error_code = coordinator_error(&reply).into();
+        }
+        if let Reply::Coordinator(body) = reply
+            && let Ok(mut response) =
+                OffsetFetchResponse::decode(body, LAST_BY_NAME, &Limits::default())
+            && let (Some(slot), Some(group)) = (self.groups.get_mut(at), response.groups.pop())
+        {
+            *slot = group;
+        }
+    }
+
+    /// Names in answers about all topics have no id yet.
+    fn look_up_ids(&mut self, cx: &mut RequestContext<'_>) -> RequestStatus {
+        let all = self.request.groups.iter().zip(&self.groups);
+        let all = all.filter(|(requested, _)| requested.topics.is_none());
+        let named = all.flat_map(|(_, group)| &group.topics);
+        let unknown = named.map(|topic| StreamRef::Name(topic.name.bytes().clone()));
+        self.remaining = look_up_topics(FIRST_ID_LOOKUP, unknown, cx);
+        if self.remaining == 0 { self.respond() } else { RequestStatus::Pending }
+    }
+
+    fn respond(&mut self) -> RequestStatus {
+        let ids: HashMap<&Text, Uuid> = self.names.iter().map(|(id, name)| (name, *id)).collect();
+        let mut groups = std::mem::take(&mut self.groups);
+        for (requested, group) in self.request.groups.iter().zip(&mut groups) {
+            let fetched = std::mem::take(&mut group.topics);
+            group.topics = match &requested.topics {
+                _ if group.error_code != 0 => Vec::new(),
+                None => fetched.into_iter().filter_map(|topic| with_id(topic, &ids)).collect(),
+                Some(topics) => {
+                    topics.iter().map(|topic| self.topic_result(topic, &fetched)).collect()
+                }
+            };
+        }
+        RequestStatus::respond(OffsetFetchResponse { groups, ..Default::default() })
+    }
+
+    fn topic_result(
+        &self,
+        requested: &OffsetFetchRequestTopics,
+        fetched: &[OffsetFetchResponseTopics],
+    ) -> OffsetFetchResponseTopics {
+        let name = self.names.get(&requested.topic_id);
+        let found = name.and_then(|name| fetched.iter().find(|topic| topic.name == **name));
+        let partitions = match found {
+            Some(found) => found.partitions.clone(),
+            None => {
+                let code = if name.is_some() { UNAVAILABLE } else { ErrorCode::UnknownTopicId };
+                let unknown = |index: &i32| OffsetFetchResponsePartitions {
+                    partition_index: *index,
+                    committed_offset: -1,
+                    metadata: Some(Text::default()),
+                    error_code: code.into(),
+                    ..Default::default()
+                };
+                requested.partition_indexes.iter().map(unknown).collect()
+            }
+        };
+        OffsetFetchResponseTopics {
+            name: Text::default(),
+            topic_id: requested.topic_id,
+            partitions,
+        }
+    }
+}
+
+/// The topic under its id; none if the topic is gone.
+fn with_id(
+    mut topic: OffsetFetchResponseTopics,
+    ids: &HashMap<&Text, Uuid>,
+) -> Option<OffsetFetchResponseTopics> {
+    topic.topic_id = *ids.get(&topic.name)?;
+    Some(topic)
+}

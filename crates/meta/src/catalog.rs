@@ -1,0 +1,695 @@
+//! All named objects, and the commands that change them.
+
+use std::collections::BTreeMap;
+use std::ops::Bound;
+
+use bytes::Bytes;
+use model::filter::Filter;
+use model::record::Exchange;
+use model::render;
+use model::subject::Subject;
+use protocol::{
+    BindTarget, Binding, Cleanup, Compaction, Durability, ExchangeDeclaration, HeaderMatch,
+    HeaderMatchMode, RequestError, Retention, StreamDeclaration,
+};
+
+use crate::queue::{Queue, read_queue, write_queue};
+use crate::row::{DecodeError, Reader, Writer};
+
+/// Most partitions of one stream.
+pub const PARTITIONS_MAX: u32 = 1024;
+/// Most streams of one node.
+pub const STREAMS_MAX: usize = 100_000;
+/// Longest name of a stream: what Kafka allows.
+pub const NAME_BYTES_MAX: usize = 249;
+
+/// A durable log of partitions.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Stream {
+    /// The name.
+    pub name: Bytes,
+    /// Random, never used again.
+    pub id: [u8; 16],
+    /// What it captures; none for the default stream, which takes what is left.
+    pub filters: Vec<Filter>,
+    /// The log of each partition.
+    pub logs: Vec<u64>,
+    /// Kept by the system itself.
+    pub internal: bool,
+    /// What it keeps in sight.
+    pub retention: Retention,
+    /// When its records are acknowledged: the mode of its logs.
+    pub durability: Durability,
+    /// Subjects of it were views before: what they held is below its first offset.
+    pub predecessor: Option<PredecessorLog>,
+}
+
+impl Stream {
+    /// The one subject that it captures, if it captures just one.
+    pub fn single_subject(&self) -> Option<Subject> {
+        match &self.filters[..] {
+            [one] => one.as_literal(),
+            _ => None,
+        }
+    }
+}
+
+/// Where the older part of a promoted stream is read; of one with several subjects, each view knows
+/// its own log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PredecessorLog {
+    /// The log.
+    pub log: u64,
+    /// The first offset of the stream's own log.
+    pub end_offset: u64,
+}
+
+/// One subject of a stream, read as if it were a stream.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct View {
+    /// The name.
+    pub name: Bytes,
+    /// Random; goes on as the stream's when the view is promoted.
+    pub id: [u8; 16],
+    /// The subject.
+    pub subject: Subject,
+    /// The log that holds it.
+    pub log: u64,
+}
+
+type BindingId = (BindTarget, Exchange, Bytes);
+
+/// A row that changed: key, and value or nothing.
+pub type RowChange = (Bytes, Option<Bytes>);
+
+/// All objects of one tenant.
+#[derive(Clone, Debug, Default)]
+pub struct Catalog {
+    streams: BTreeMap<Bytes, Stream>,
+    views: BTreeMap<Bytes, View>,
+    by_id: BTreeMap<[u8; 16], Bytes>,
+    exchanges: BTreeMap<Bytes, ExchangeDeclaration>,
+    queues: BTreeMap<Bytes, Queue>,
+    /// By target first: a queue goes with the bindings that lead to it.
+    bindings: BTreeMap<BindingId, Binding>,
+    next_log: u64,
+}
+
+/// The first byte of a row's key.
+mod kind {
+    pub(super) const STREAM: u8 = b's';
+    pub(super) const VIEW: u8 = b'v';
+    pub(super) const EXCHANGE: u8 = b'x';
+    pub(super) const QUEUE: u8 = b'q';
+    pub(super) const BINDING: u8 = b'b';
+    pub(super) const NEXT_LOG: u8 = b'n';
+}
+
+impl Catalog {
+    /// An empty catalogue.
+    pub fn new() -> Self {
+        Self { next_log: 1, ..Self::default() }
+    }
+
+    /// Takes back a row that was kept.
+    ///
+    /// # Errors
+    ///
+    /// [`Unreadable`] for a row that this version does not know.
+    pub fn restore(&mut self, key: &[u8], value: Bytes) -> Result<(), DecodeError> {
+        let mut row = Reader::new(value)?;
+        match key.first().copied() {
+            Some(kind::STREAM) => {
+                let stream = read_stream(&mut row)?;
+                self.by_id.insert(stream.id, stream.name.clone());
+                self.streams.insert(stream.name.clone(), stream);
+            }
+            Some(kind::VIEW) => {
+                let view = View {
+                    name: row.bytes()?,
+                    id: row.bytes()?[..].try_into().map_err(|_| DecodeError)?,
+                    subject: Subject::from_canonical(row.bytes()?).map_err(|_| DecodeError)?,
+                    log: row.number()?,
+                };
+                self.by_id.insert(view.id, view.name.clone());
+                self.views.insert(view.name.clone(), view);
+            }
+            Some(kind::EXCHANGE) => {
+                let exchange = read_exchange(&mut row)?;
+                self.exchanges.insert(exchange.name.clone(), exchange);
+            }
+            Some(kind::QUEUE) => {
+                let queue = read_queue(&mut row)?;
+                self.queues.insert(queue.declaration.name.clone(), queue);
+            }
+            Some(kind::BINDING) => {
+                let binding = read_binding(&mut row)?;
+                self.bindings.insert(binding_id(&binding), binding);
+            }
+            Some(kind::NEXT_LOG) => self.next_log = row.number()?,
+            _ => return Err(DecodeError),
+        }
+        Ok(())
+    }
+
+    /// A number for a new log, never given again. The change must be kept with whatever uses it.
+    pub fn allocate_log_id(&mut self) -> (u64, RowChange) {
+        let log = self.next_log.max(1);
+        self.next_log = log + 1;
+        (log, (key(kind::NEXT_LOG, &[]), Some(Writer::default().number(self.next_log).finish())))
+    }
+
+    /// Streams.
+    pub fn streams(&self) -> impl Iterator<Item = &Stream> {
+        self.streams.values()
+    }
+
+    /// Streams with names behind `after`.
+    pub fn streams_after(&self, after: Option<&[u8]>) -> impl Iterator<Item = &Stream> {
+        let from = after.map_or(Bound::Unbounded, Bound::Excluded);
+        self.streams.range::<[u8], _>((from, Bound::Unbounded)).map(|(_, stream)| stream)
+    }
+
+    /// How many streams there are.
+    pub fn stream_count(&self) -> usize {
+        self.streams.len()
+    }
+
+    /// The stream of this name.
+    pub fn stream(&self, name: &[u8]) -> Option<&Stream> {
+        self.streams.get(name)
+    }
+
+    /// Named views.
+    pub fn views(&self) -> impl Iterator<Item = &View> {
+        self.views.values()
+    }
+
+    /// Named views behind `after`.
+    pub fn views_after(&self, after: &[u8]) -> impl Iterator<Item = &View> {
+        values_after(&self.views, after)
+    }
+
+    /// How many named views there are.
+    pub fn view_count(&self) -> usize {
+        self.views.len()
+    }
+
+    /// The view of this name.
+    pub fn view(&self, name: &[u8]) -> Option<&View> {
+        self.views.get(name)
+    }
+
+    /// The name of the stream or view with this id.
+    pub fn name_of(&self, id: &[u8; 16]) -> Option<&Bytes> {
+        self.by_id.get(id)
+    }
+
+    /// Whether a stream of this declaration could be made.
+    ///
+    /// # Errors
+    ///
+    /// The [`Refusal`].
+    pub fn check_stream(
+        &self,
+        declaration: &StreamDeclaration,
+    ) -> Result<Vec<Filter>, RequestError> {
+        let name = &declaration.name;
+        if name.is_empty() || name.len() > NAME_BYTES_MAX || !name.iter().all(|b| is_name_byte(*b))
+        {
+            return Err(RequestError::InvalidName);
+        }
+        if declaration.partitions > PARTITIONS_MAX || !declaration.retention.is_valid() {
+            return Err(RequestError::InvalidNumber);
+        }
+        if self.streams.contains_key(name) {
+            return Err(RequestError::Exists);
+        }
+        if self.streams.len() >= STREAMS_MAX {
+            return Err(RequestError::Limit("streams"));
+        }
+        let filters = if declaration.filters.is_empty() {
+            let subject =
+                render::stream_name::parse(name).map_err(|_| RequestError::InvalidName)?;
+            vec![Filter::literal(&subject)]
+        } else {
+            declaration.filters.clone()
+        };
+        for stream in self.streams.values() {
+            if filters.iter().any(|new| stream.filters.iter().any(|old| old.overlaps(new))) {
+                return Err(RequestError::Overlap(stream.name.clone()));
+            }
+        }
+        Ok(filters)
+    }
+
+    /// Makes a stream; `logs` are its partitions' logs. A view of its name gives it its id.
+    pub fn add_stream(&mut self, mut stream: Stream, changes: &mut Vec<RowChange>) {
+        if let Some(view) = self.views.remove(&stream.name) {
+            changes.push((view_key(&view.name), None));
+            stream.id = view.id;
+        }
+        self.by_id.insert(stream.id, stream.name.clone());
+        changes.push((key(kind::STREAM, &stream.name), Some(write_stream(&stream))));
+        self.streams.insert(stream.name.clone(), stream);
+    }
+
+    /// Removes a stream or a view.
+    pub fn remove_stream(&mut self, name: &[u8], changes: &mut Vec<RowChange>) -> Option<Stream> {
+        if let Some(view) = self.views.remove(name) {
+            self.by_id.remove(&view.id);
+            changes.push((view_key(name), None));
+        }
+        let stream = self.streams.remove(name)?;
+        self.by_id.remove(&stream.id);
+        changes.push((key(kind::STREAM, name), None));
+        Some(stream)
+    }
+
+    /// Makes a view.
+    pub fn add_view(&mut self, view: View, changes: &mut Vec<RowChange>) {
+        self.by_id.insert(view.id, view.name.clone());
+        let row = Writer::default()
+            .bytes(&view.name)
+            .bytes(&view.id)
+            .bytes(view.subject.as_bytes())
+            .number(view.log)
+            .finish();
+        changes.push((view_key(&view.name), Some(row)));
+        self.views.insert(view.name.clone(), view);
+    }
+
+    /// How many spaces there are.
+    pub fn exchange_count(&self) -> usize {
+        self.exchanges.len()
+    }
+
+    /// How many bindings there are.
+    pub fn binding_count(&self) -> usize {
+        self.bindings.len()
+    }
+
+    /// Spaces behind `after`.
+    pub fn exchanges_after(&self, after: &[u8]) -> impl Iterator<Item = &ExchangeDeclaration> {
+        values_after(&self.exchanges, after)
+    }
+
+    /// The space of this name.
+    pub fn exchange(&self, name: &[u8]) -> Option<&ExchangeDeclaration> {
+        self.exchanges.get(name)
+    }
+
+    /// Makes a space; one that is not durable leaves no row.
+    pub fn add_exchange(&mut self, exchange: ExchangeDeclaration, changes: &mut Vec<RowChange>) {
+        if exchange.durable && !exchange.builtin {
+            changes.push((key(kind::EXCHANGE, &exchange.name), Some(write_exchange(&exchange))));
+        }
+        self.exchanges.insert(exchange.name.clone(), exchange);
+    }
+
+    /// Removes a space.
+    pub fn remove_exchange(&mut self, name: &[u8], changes: &mut Vec<RowChange>) {
+        if let Some(exchange) = self.exchanges.remove(name)
+            && exchange.durable
+        {
+            changes.push((key(kind::EXCHANGE, name), None));
+        }
+    }
+
+    /// Queues.
+    pub fn queues(&self) -> impl Iterator<Item = &Queue> {
+        self.queues.values()
+    }
+
+    /// The queue of this name.
+    pub fn queue(&self, name: &[u8]) -> Option<&Queue> {
+        self.queues.get(name)
+    }
+
+    /// Makes a queue; one that is not durable leaves no row.
+    pub fn add_queue(&mut self, queue: Queue, changes: &mut Vec<RowChange>) {
+        if queue.declaration.durable {
+            changes.push((key(kind::QUEUE, &queue.declaration.name), Some(write_queue(&queue))));
+        }
+        self.queues.insert(queue.declaration.name.clone(), queue);
+    }
+
+    /// Removes a queue.
+    pub fn remove_queue(&mut self, name: &[u8], changes: &mut Vec<RowChange>) -> Option<Queue> {
+        let queue = self.queues.remove(name)?;
+        if queue.declaration.durable {
+            changes.push((key(kind::QUEUE, name), None));
+        }
+        Some(queue)
+    }
+
+    /// All bindings.
+    pub fn bindings(&self) -> impl Iterator<Item = &Binding> {
+        self.bindings.values()
+    }
+
+    /// The binding that is the same one as `like`.
+    pub fn binding(&self, probe: &Binding) -> Option<&Binding> {
+        self.bindings.get(&binding_id(probe))
+    }
+
+    /// Bindings behind `after`; without it all, or those from the first that leads to `first` on.
+    pub fn bindings_after(
+        &self,
+        after: Option<&Binding>,
+        first: Option<&BindTarget>,
+    ) -> impl Iterator<Item = &Binding> {
+        let from = match (after, first) {
+            (Some(after), _) => Bound::Excluded(binding_id(after)),
+            (None, Some(first)) => Bound::Included((first.clone(), Exchange::SHARED, Bytes::new())),
+            (None, None) => Bound::Unbounded,
+        };
+        self.bindings.range((from, Bound::Unbounded)).map(|(_, binding)| binding)
+    }
+
+    /// Bindings that lead to a target.
+    pub fn bindings_to(&self, target: &BindTarget) -> impl Iterator<Item = &Binding> {
+        let from = (target.clone(), Exchange::SHARED, Bytes::new());
+        self.bindings.range(from..).map(|(_, b)| b).take_while(move |b| b.target == *target)
+    }
+
+    /// Makes a binding; `false` if it was there. Its row is among the changes either way.
+    pub fn bind(&mut self, binding: Binding, changes: &mut Vec<RowChange>) -> bool {
+        let id = binding_id(&binding);
+        let is_new = !self.bindings.contains_key(&id);
+        let binding = self.bindings.entry(id).or_insert(binding);
+        if binding.durable {
+            changes.push((binding_key(binding), Some(write_binding(binding))));
+        }
+        is_new
+    }
+
+    /// Removes bindings; those that were there.
+    pub fn unbind(&mut self, bindings: &[Binding], changes: &mut Vec<RowChange>) -> Vec<Binding> {
+        let mut removed = Vec::new();
+        for binding in bindings {
+            let Some(binding) = self.bindings.remove(&binding_id(binding)) else { continue };
+            if binding.durable {
+                changes.push((binding_key(&binding), None));
+            }
+            removed.push(binding);
+        }
+        removed
+    }
+}
+
+/// What comes behind a name.
+fn values_after<'a, T>(all: &'a BTreeMap<Bytes, T>, after: &[u8]) -> impl Iterator<Item = &'a T> {
+    all.range::<[u8], _>((Bound::Excluded(after), Bound::Unbounded)).map(|(_, object)| object)
+}
+
+fn binding_id(binding: &Binding) -> BindingId {
+    (binding.target.clone(), binding.source.clone(), binding.identity.clone())
+}
+
+fn is_name_byte(byte: u8) -> bool {
+    byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'_' | b'-')
+}
+
+fn key(kind: u8, name: &[u8]) -> Bytes {
+    let mut key = Vec::with_capacity(1 + name.len());
+    key.push(kind);
+    key.extend_from_slice(name);
+    Bytes::from(key)
+}
+
+/// The key of a view's row.
+pub fn view_key(name: &[u8]) -> Bytes {
+    key(kind::VIEW, name)
+}
+
+fn binding_key(binding: &Binding) -> Bytes {
+    let (tag, target) = target_parts(&binding.target);
+    let row = Writer::default()
+        .bytes(binding.source.name().unwrap_or_default().as_bytes())
+        .bytes(&[tag])
+        .bytes(target)
+        .bytes(&binding.identity)
+        .finish();
+    key(kind::BINDING, &row)
+}
+
+fn target_parts(target: &BindTarget) -> (u8, &Bytes) {
+    match target {
+        BindTarget::Queue(name) => (b'q', name),
+        BindTarget::Exchange(name) => (b'x', name),
+    }
+}
+
+fn write_stream(stream: &Stream) -> Bytes {
+    let asynchronous = stream.durability == Durability::Async;
+    let volatile = stream.durability == Durability::Memory;
+    let mut row = Writer::default()
+        .bytes(&stream.name)
+        .bytes(&stream.id)
+        .flags(&[stream.internal, true, asynchronous, volatile])
+        .optional_number(stream.retention.max_age_ms)
+        .optional_number(stream.retention.max_bytes)
+        .bytes(&write_retention(&stream.retention))
+        .optional_number(stream.predecessor.map(|p| p.log))
+        .optional_number(stream.predecessor.map(|p| p.end_offset))
+        .number(stream.logs.len() as u64);
+    for log in &stream.logs {
+        row = row.number(*log);
+    }
+    for filter in &stream.filters {
+        row = row.bytes(&filter.to_bytes());
+    }
+    row.finish()
+}
+
+fn read_stream(row: &mut Reader) -> Result<Stream, DecodeError> {
+    let name = row.bytes()?;
+    let id = row.bytes()?[..].try_into().map_err(|_| DecodeError)?;
+    // A row without the second flag has no more limits than these two.
+    let [internal, has_extended_retention, asynchronous, volatile] = row.flags()?;
+    let durability = match (asynchronous, volatile) {
+        (false, false) => Durability::Durable,
+        (true, false) => Durability::Async,
+        (false, true) => Durability::Memory,
+        (true, true) => return Err(DecodeError),
+    };
+    let (max_age_ms, max_bytes) = (row.optional_number()?, row.optional_number()?);
+    let rest =
+        if has_extended_retention { read_retention(row.bytes()?)? } else { Retention::default() };
+    let retention = Retention { max_age_ms, max_bytes, ..rest };
+    let (log, end_offset) = (row.optional_number()?, row.optional_number()?);
+    let predecessor =
+        log.zip(end_offset).map(|(log, end_offset)| PredecessorLog { log, end_offset });
+    let logs = (0..row.number()?).map(|_| row.number()).collect::<Result<_, _>>()?;
+    let mut filters = Vec::new();
+    while !row.is_done() {
+        filters.push(Filter::from_bytes(&row.bytes()?).map_err(|_| DecodeError)?);
+    }
+    Ok(Stream { name, id, filters, logs, internal, retention, durability, predecessor })
+}
+
+/// All of a retention but age and bytes, which stand before it.
+fn write_retention(retention: &Retention) -> Bytes {
+    let cleanup = match retention.cleanup {
+        Cleanup::Delete => 0,
+        Cleanup::Compact => 1,
+        Cleanup::Both => 2,
+    };
+    let Compaction { delete_retention_ms, min_lag_ms, min_dirty_percent } = retention.compaction;
+    Writer::default()
+        .optional_number(retention.max_records)
+        .optional_number(retention.max_per_subject.map(u64::from))
+        .flags(&[retention.discard_new, retention.interest_based])
+        .number(cleanup)
+        .optional_number(delete_retention_ms)
+        .optional_number(min_lag_ms)
+        .optional_number(min_dirty_percent.map(u64::from))
+        .optional_number(retention.max_message_bytes.map(u64::from))
+        .optional_number(retention.max_pinned_bytes)
+        .optional_number(retention.max_pinned_age_ms)
+        .finish()
+}
+
+fn read_retention(row: Bytes) -> Result<Retention, DecodeError> {
+    fn small<T: TryFrom<u64>>(number: Option<u64>) -> Result<Option<T>, DecodeError> {
+        number.map(|number| T::try_from(number).map_err(|_| DecodeError)).transpose()
+    }
+    let row = &mut Reader::new(row)?;
+    let max_records = row.optional_number()?;
+    let max_per_subject = small(row.optional_number()?)?;
+    let [discard_new, interest_based] = row.flags()?;
+    let cleanup = match row.number()? {
+        0 => Cleanup::Delete,
+        1 => Cleanup::Compact,
+        2 => Cleanup::Both,
+        _ => return Err(DecodeError),
+    };
+    let compaction = Compaction {
+        delete_retention_ms: row.optional_number()?,
+        min_lag_ms: row.optional_number()?,
+        min_dirty_percent: small(row.optional_number()?)?,
+    };
+    Ok(Retention {
+        max_records,
+        max_per_subject,
+        discard_new,
+        interest_based,
+        cleanup,
+        compaction,
+        max_message_bytes: small(row.optional_number()?)?,
+        max_pinned_bytes: row.optional_number()?,
+        max_pinned_age_ms: row.optional_number()?,
+        ..Retention::default()
+    })
+}
+
+fn write_exchange(exchange: &ExchangeDeclaration) -> Bytes {
+    Writer::default()
+        .bytes(&exchange.name)
+        .bytes(&exchange.kind)
+        .flags(&[exchange.auto_delete, exchange.internal])
+        .bytes(&exchange.arguments)
+        .finish()
+}
+
+fn read_exchange(row: &mut Reader) -> Result<ExchangeDeclaration, DecodeError> {
+    let (name, kind) = (row.bytes()?, row.bytes()?);
+    let [auto_delete, internal] = row.flags()?;
+    let arguments = row.bytes()?;
+    Ok(ExchangeDeclaration {
+        name,
+        kind,
+        durable: true,
+        auto_delete,
+        internal,
+        arguments,
+        builtin: false,
+    })
+}
+
+fn write_binding(binding: &Binding) -> Bytes {
+    let (tag, target) = target_parts(&binding.target);
+    let mut row = Writer::default()
+        .bytes(binding.source.name().unwrap_or_default().as_bytes())
+        .bytes(&[tag])
+        .bytes(target)
+        .bytes(&binding.filter.to_bytes())
+        .bytes(&binding.identity);
+    if let Some(headers) = &binding.headers {
+        row = row.flags(&[headers.mode == HeaderMatchMode::All]);
+        for (name, value) in &headers.headers {
+            row = row
+                .bytes(name)
+                .flags(&[value.is_some()])
+                .bytes(value.as_deref().unwrap_or_default());
+        }
+    }
+    row.finish()
+}
+
+fn read_binding(row: &mut Reader) -> Result<Binding, DecodeError> {
+    let exchange = row.bytes()?;
+    let source = match std::str::from_utf8(&exchange).map_err(|_| DecodeError)? {
+        "" => Exchange::SHARED,
+        name => Exchange::named(name),
+    };
+    let tag = row.bytes()?;
+    let name = row.bytes()?;
+    let target = match &tag[..] {
+        b"q" => BindTarget::Queue(name),
+        b"x" => BindTarget::Exchange(name),
+        _ => return Err(DecodeError),
+    };
+    let filter = Filter::from_bytes(&row.bytes()?).map_err(|_| DecodeError)?;
+    let identity = row.bytes()?;
+    let mut headers = None;
+    if !row.is_done() {
+        let [all] = row.flags()?;
+        let mode = if all { HeaderMatchMode::All } else { HeaderMatchMode::Any };
+        let mut wanted = Vec::new();
+        while !row.is_done() {
+            let name = row.bytes()?;
+            let [has_value] = row.flags()?;
+            let value = row.bytes()?;
+            wanted.push((name, has_value.then_some(value)));
+        }
+        headers = Some(HeaderMatch { mode, headers: wanted });
+    }
+    Ok(Binding { source, target, filter, headers, identity, durable: true })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn stream(retention: Retention) -> Stream {
+        Stream {
+            name: Bytes::from_static(b"s"),
+            id: [7; 16],
+            filters: vec![Filter::mqtt(&Bytes::from_static(b"s/#")).expect("a filter")],
+            logs: vec![3, 4],
+            internal: false,
+            retention,
+            durability: Durability::Durable,
+            predecessor: None,
+        }
+    }
+
+    fn read(row: Bytes) -> Result<Stream, DecodeError> {
+        read_stream(&mut Reader::new(row)?)
+    }
+
+    #[test]
+    fn a_stream_is_read_back_with_all_that_it_keeps() {
+        let retention = Retention {
+            max_age_ms: Some(1),
+            max_bytes: Some(2),
+            max_records: Some(3),
+            max_per_subject: Some(4),
+            discard_new: true,
+            interest_based: true,
+            cleanup: Cleanup::Both,
+            compaction: Compaction {
+                delete_retention_ms: Some(5),
+                min_lag_ms: Some(6),
+                min_dirty_percent: Some(7),
+            },
+            max_message_bytes: Some(8),
+            max_pinned_bytes: Some(9),
+            max_pinned_age_ms: Some(10),
+        };
+        for retention in [retention, Retention::default()] {
+            let mut written = stream(retention);
+            for durability in [Durability::Memory, Durability::Async, Durability::Durable] {
+                written.durability = durability;
+                assert_eq!(read(write_stream(&written)), Ok(written.clone()));
+            }
+            let row = write_stream(&written);
+            for length in 0..row.len() {
+                // A cut row is refused, or ends at a whole filter.
+                let _ = read(row.slice(..length));
+            }
+        }
+    }
+
+    #[test]
+    fn a_row_of_before_there_were_more_limits_is_read() {
+        let row = Writer::default()
+            .bytes(b"s")
+            .bytes(&[7; 16])
+            .flags(&[false])
+            .optional_number(Some(1))
+            .optional_number(Some(2))
+            .optional_number(None)
+            .optional_number(None)
+            .number(2)
+            .number(3)
+            .number(4)
+            .bytes(&Filter::mqtt(&Bytes::from_static(b"s/#")).expect("a filter").to_bytes())
+            .finish();
+        let retention =
+            Retention { max_age_ms: Some(1), max_bytes: Some(2), ..Retention::default() };
+        assert_eq!(read(row), Ok(stream(retention)));
+    }
+}

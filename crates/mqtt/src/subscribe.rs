@@ -1,0 +1,444 @@
+//! SUBSCRIBE and UNSUBSCRIBE: one request for each filter, one answer when all are in.
+
+use bytes::{Bytes, BytesMut};
+use model::limits::Limits;
+use mqtt_codec::{
+    MqttString, Packet, PacketId, Properties, Qos, ReasonCode, RetainHandling, SubAck, Subscribe,
+    Subscription, SubscriptionOptions, UnsubAck, Unsubscribe,
+};
+use protocol::{PutSessionState, Reply, Request, RequestError, SendRetained};
+
+use crate::context::{Context, DisconnectCause, PacketWriter, RequestKind};
+use crate::error::ErrorClass;
+use crate::resume;
+use crate::stream_subscription::{self, StreamFilter};
+use crate::subscriptions::{self, GrantedOptions, ParsedFilter, Subscriptions};
+
+/// An answer that waits for the broker's.
+#[derive(Debug)]
+struct PendingSubAck {
+    number: u32,
+    /// `None`: nobody has asked.
+    packet_id: Option<PacketId>,
+    subscribe: bool,
+    items: Vec<FilterResult>,
+    /// Requests in flight.
+    outstanding: usize,
+    /// Why the first of those was refused that were.
+    reason: Option<String>,
+}
+
+#[derive(Debug)]
+struct FilterResult {
+    code: ReasonCode,
+    /// The subscription, unless the item was refused at once.
+    number: Option<u32>,
+    /// It goes again if it is refused.
+    is_new: bool,
+    /// A row is written for it meanwhile.
+    has_row: bool,
+}
+
+/// All answers that wait; nearly always none or one.
+#[derive(Debug, Default)]
+pub(crate) struct PendingSubAcks {
+    pending: Vec<PendingSubAck>,
+    next: u32,
+}
+
+const fn granted(qos: Qos) -> ReasonCode {
+    match qos {
+        Qos::AtMostOnce => ReasonCode::Success,
+        Qos::AtLeastOnce => ReasonCode::GrantedQos1,
+        Qos::ExactlyOnce => ReasonCode::GrantedQos2,
+    }
+}
+
+/// What the rest of a connection is, seen from here.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct SubscribeContext<'a> {
+    pub(crate) writer: PacketWriter,
+    /// The session outlives its connection.
+    pub(crate) durable: bool,
+    pub(crate) limits: &'a Limits,
+}
+
+type Rows = Vec<(Bytes, Option<Bytes>)>;
+
+/// What a filter is refused with, and why if that is not plain.
+type SubscribeError = (ReasonCode, Option<&'static str>);
+
+impl PendingSubAcks {
+    /// Whether the client waits for none.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.pending.is_empty()
+    }
+
+    fn token(number: u32, item: usize) -> u64 {
+        // The codec's `filters_max` keeps items below 2^16.
+        u64::from(number) << 16 | item as u64 & 0xFFFF
+    }
+
+    /// Takes in a SUBSCRIBE.
+    pub(crate) fn subscribe(
+        &mut self,
+        packet: &Subscribe,
+        table: &mut Subscriptions,
+        scope: SubscribeContext<'_>,
+        cx: &mut Context<'_>,
+    ) -> Result<(), DisconnectCause> {
+        let shared_and_no_local = |subscription: &Subscription| {
+            subscription.options.no_local
+                && subscriptions::is_shared(subscription.filter.as_bytes())
+        };
+        if packet.subscriptions.iter().any(shared_and_no_local) {
+            let reason = "no local on a shared subscription"; // [MQTT-3.8.3-4]
+            return Err(DisconnectCause::violation(ReasonCode::ProtocolError, reason));
+        }
+        let properties = packet.properties.as_deref();
+        self.request_all(
+            Some(packet.packet_id),
+            properties,
+            &packet.subscriptions,
+            table,
+            scope,
+            cx,
+        );
+        Ok(())
+    }
+
+    /// Subscribes a client that has not asked, and is told nothing.
+    pub(crate) fn auto_subscribe(
+        &mut self,
+        subscriptions: &[Subscription],
+        table: &mut Subscriptions,
+        scope: SubscribeContext<'_>,
+        cx: &mut Context<'_>,
+    ) {
+        self.request_all(None, None, subscriptions, table, scope, cx);
+    }
+
+    fn request_all(
+        &mut self,
+        packet_id: Option<PacketId>,
+        properties: Option<&Properties>,
+        subscriptions: &[Subscription],
+        table: &mut Subscriptions,
+        scope: SubscribeContext<'_>,
+        cx: &mut Context<'_>,
+    ) {
+        let number = self.next;
+        self.next = self.next.wrapping_add(1);
+        let (mut items, mut rows, mut outstanding, mut reason) = (Vec::new(), Rows::new(), 0, None);
+        for subscription in subscriptions {
+            let result = match stream_subscription::is_stream(subscription.filter.as_bytes()) {
+                true => stream_request(subscription, properties, table, scope, (&mut rows, cx)),
+                false => request(subscription, properties, table, scope, &mut rows),
+            };
+            let item = match result {
+                Ok((request, item)) => {
+                    let token = RequestKind::Item.request_id(Self::token(number, items.len()));
+                    cx.out.send_request(token, request);
+                    outstanding += 1;
+                    item
+                }
+                Err((code, detail)) => {
+                    reason = reason.or_else(|| detail.map(str::to_owned));
+                    FilterResult { code, number: None, is_new: false, has_row: false }
+                }
+            };
+            items.push(item);
+        }
+        let suback =
+            PendingSubAck { number, packet_id, subscribe: true, items, outstanding, reason };
+        self.wait(suback, rows, scope.writer, cx);
+    }
+
+    /// Takes in an UNSUBSCRIBE.
+    pub(crate) fn unsubscribe(
+        &mut self,
+        packet: &Unsubscribe,
+        table: &mut Subscriptions,
+        scope: SubscribeContext<'_>,
+        cx: &mut Context<'_>,
+    ) {
+        let number = self.next;
+        self.next = self.next.wrapping_add(1);
+        let (mut items, mut rows, mut outstanding) = (Vec::new(), Rows::new(), 0);
+        for filter in &packet.filters {
+            let is_stream = stream_subscription::is_stream(filter.as_bytes());
+            let code = match table.remove(filter.as_bytes()) {
+                Some((subscription, grant)) => {
+                    if scope.durable && (grant.qos == Qos::AtMostOnce || is_stream) {
+                        rows.push((resume::subscription_key(subscription), None));
+                    }
+                    if scope.durable && is_stream {
+                        rows.push((stream_subscription::offsets_key(subscription), None));
+                    }
+                    let token = RequestKind::Item.request_id(Self::token(number, items.len()));
+                    cx.out.send_request(token, Request::Unsubscribe(subscription));
+                    outstanding += 1;
+                    ReasonCode::Success
+                }
+                None if !is_stream && ParsedFilter::read(filter.as_bytes()).is_none() => {
+                    ReasonCode::TopicFilterInvalid
+                }
+                None => ReasonCode::NoSubscriptionExisted,
+            };
+            items.push(FilterResult { code, number: None, is_new: false, has_row: false });
+        }
+        let packet_id = Some(packet.packet_id);
+        let suback =
+            PendingSubAck { number, packet_id, subscribe: false, items, outstanding, reason: None };
+        self.wait(suback, rows, scope.writer, cx);
+    }
+
+    fn wait(
+        &mut self,
+        mut suback: PendingSubAck,
+        rows: Rows,
+        writer: PacketWriter,
+        cx: &mut Context<'_>,
+    ) {
+        if !rows.is_empty() {
+            let token = RequestKind::Rows.request_id(Self::token(suback.number, 0));
+            cx.out.send_request(token, Request::PutSessionState(PutSessionState::new(rows)));
+            suback.outstanding += 1;
+        }
+        if suback.outstanding == 0 {
+            suback.send(writer, cx);
+        } else {
+            self.pending.push(suback);
+        }
+    }
+
+    /// The broker has answered for an item, or for the rows of all (`None`).
+    pub(crate) fn on_reply(
+        &mut self,
+        token: u64,
+        is_item: bool,
+        reply: &Reply,
+        table: &mut Subscriptions,
+        writer: PacketWriter,
+        cx: &mut Context<'_>,
+    ) {
+        let (number, item) = (token >> 16, (token & 0xFFFF) as usize);
+        let found = self.pending.iter().position(|suback| u64::from(suback.number) == number);
+        let Some(index) = found else {
+            debug_assert!(false, "an answer to nothing: {reply:?}");
+            return;
+        };
+        let Some(suback) = self.pending.get_mut(index) else { return };
+        suback.outstanding -= 1;
+        if suback.subscribe
+            && is_item
+            && let Reply::Error(error) = reply
+            && let Some(item) = suback.items.get_mut(item)
+        {
+            item.code = reason_code(error);
+            suback.reason.get_or_insert_with(|| reason_string(error));
+            if let Some(number) = item.number.take().filter(|_| item.is_new) {
+                table.remove_number(number);
+                if item.has_row {
+                    cx.delete_row(resume::subscription_key(number));
+                }
+            }
+        }
+        if suback.outstanding == 0 {
+            if let Some(subscribed) = &mut cx.subscribed {
+                subscribed.extend(suback.items.iter().filter_map(|item| item.number));
+            }
+            self.pending.remove(index).send(writer, cx);
+        }
+    }
+}
+
+impl PendingSubAck {
+    fn send(self, writer: PacketWriter, cx: &mut Context<'_>) {
+        let Some(packet_id) = self.packet_id else { return };
+        let codes: Vec<_> = self.items.into_iter().map(|item| item.code).collect();
+        if !self.subscribe {
+            let unsuback = UnsubAck { packet_id, codes, properties: None };
+            return writer.send(&Packet::UnsubAck(unsuback), cx);
+        }
+        let packet =
+            |properties| Packet::SubAck(SubAck { packet_id, codes: codes.clone(), properties });
+        match self.reason.filter(|_| writer.wants_reasons) {
+            Some(reason) => writer.send_with_reason(&reason, packet, cx),
+            None => writer.send(&packet(None), cx),
+        }
+    }
+}
+
+/// Gives a bridge before MQTT 5 the options that it cannot ask for.
+pub(crate) fn as_bridge(subscriptions: &mut [Subscription]) {
+    for Subscription { filter, options } in subscriptions {
+        options.no_local = !subscriptions::is_shared(filter.as_bytes());
+        options.retain_as_published = true;
+    }
+}
+
+/// What a client of this name is subscribed to without asking. A name that would mean other topics than
+/// its own gets nothing.
+pub(crate) fn auto_subscriptions(
+    filters: &[String],
+    client: &[u8],
+    user: &[u8],
+) -> Vec<Subscription> {
+    let options = SubscriptionOptions {
+        qos: Qos::AtLeastOnce,
+        no_local: false,
+        retain_as_published: false,
+        retain_handling: RetainHandling::SendIfNew,
+    };
+    let properties = |filter: &String| {
+        let mut text = filter.clone();
+        for (variable, name) in [("${client}", client), ("${user}", user)] {
+            if text.contains(variable) {
+                let name = std::str::from_utf8(name).ok()?;
+                if name.is_empty() || name.contains(['/', '+', '#']) {
+                    return None;
+                }
+                text = text.replace(variable, name);
+            }
+        }
+        let filter = MqttString::new(Bytes::from(text)).ok()?;
+        Some(Subscription { filter, options })
+    };
+    filters.iter().filter_map(properties).collect()
+}
+
+/// Enters a subscription in the table; what to ask of the broker, and what to answer if it agrees.
+fn request(
+    subscription: &Subscription,
+    properties: Option<&Properties>,
+    table: &mut Subscriptions,
+    scope: SubscribeContext<'_>,
+    rows: &mut Rows,
+) -> Result<(Request, FilterResult), SubscribeError> {
+    let Subscription { filter, options } = subscription;
+    let text = filter.as_bytes();
+    let parsed = ParsedFilter::read(text).ok_or((ReasonCode::TopicFilterInvalid, None))?;
+    if table.len() >= scope.limits.max_subscriptions && !table.contains(text) {
+        return Err((ReasonCode::QuotaExceeded, None));
+    }
+    let grant = GrantedOptions {
+        qos: options.qos,
+        retain_as_published: options.retain_as_published,
+        no_local: options.no_local,
+        exclusive: parsed.exclusive,
+        id: properties.and_then(|properties| properties.subscription_id),
+    };
+    let (number, new) = table.insert(text, grant);
+    // The broker keeps what has to hold while the client is away.
+    let durable = scope.durable && (grant.qos != Qos::AtMostOnce || grant.exclusive);
+    let has_row = scope.durable && !durable;
+    if has_row {
+        rows.push(resume::subscription_row(number, grant, text));
+    } else if scope.durable && !new {
+        rows.push((resume::subscription_key(number), None));
+    }
+    let start = match options.retain_handling {
+        _ if parsed.group.is_some() => SendRetained::Never,
+        RetainHandling::Send => SendRetained::Always,
+        RetainHandling::SendIfNew => SendRetained::IfNew,
+        RetainHandling::DoNotSend => SendRetained::Never,
+    };
+    let request = subscribe(number, parsed, grant, durable, start);
+    let code = granted(grant.qos);
+    Ok((request, FilterResult { code, number: Some(number), is_new: new, has_row }))
+}
+
+/// The same for a stream. It is a new subscription each time, so that nothing of one before is taken
+/// for its own; its rows are written when it is known where it begins. A message may come again after
+/// a crash, so that QoS 2 is not to be had.
+fn stream_request(
+    subscription: &Subscription,
+    properties: Option<&Properties>,
+    table: &mut Subscriptions,
+    scope: SubscribeContext<'_>,
+    (rows, cx): (&mut Rows, &mut Context<'_>),
+) -> Result<(Request, FilterResult), SubscribeError> {
+    let Subscription { filter, options } = subscription;
+    let text = filter.as_bytes();
+    let stream_filter = StreamFilter::read(text, properties)
+        .map_err(|reason| (ReasonCode::TopicFilterInvalid, Some(reason)))?;
+    if let Some((old, _)) = table.remove(text) {
+        cx.out.send_oneway(Request::Unsubscribe(old));
+        if scope.durable {
+            rows.extend([
+                (resume::subscription_key(old), None),
+                (stream_subscription::offsets_key(old), None),
+            ]);
+        }
+    }
+    if table.len() >= scope.limits.max_subscriptions {
+        return Err((ReasonCode::QuotaExceeded, None));
+    }
+    let grant = GrantedOptions {
+        qos: options.qos.min(Qos::AtLeastOnce),
+        retain_as_published: options.retain_as_published,
+        no_local: false,
+        exclusive: false,
+        id: properties.and_then(|properties| properties.subscription_id),
+    };
+    let (number, _) = table.insert(text, grant);
+    let code = granted(grant.qos);
+    let item = FilterResult { code, number: Some(number), is_new: true, has_row: false };
+    Ok((stream_filter.request(number), item))
+}
+
+/// The request for a subscription.
+pub(crate) fn subscribe(
+    number: u32,
+    parsed: ParsedFilter,
+    grant: GrantedOptions,
+    durable: bool,
+    send_retained: SendRetained,
+) -> Request {
+    let mut options_blob = BytesMut::new();
+    if durable {
+        grant.write(&mut options_blob);
+    }
+    Request::Subscribe(protocol::Subscribe {
+        number,
+        exchange: parsed.exchange,
+        filter: parsed.filter,
+        group: parsed.group,
+        manual_ack: grant.qos != Qos::AtMostOnce,
+        durable,
+        no_local: grant.no_local,
+        exclusive: grant.exclusive,
+        send_retained,
+        options_blob: options_blob.freeze(),
+    })
+}
+
+/// Why a filter was refused, in words.
+fn reason_string(error: &RequestError) -> String {
+    if *error == RequestError::NotFound {
+        "there is no such stream".to_owned()
+    } else if *error == RequestError::InvalidNumber {
+        "the stream has several partitions: say PARTITION:OFFSET".to_owned()
+    } else {
+        error.to_string()
+    }
+}
+
+fn reason_code(error: &RequestError) -> ReasonCode {
+    if *error == RequestError::InUse {
+        return ReasonCode::QuotaExceeded; // Another client has the exclusive subscription.
+    }
+    if *error == RequestError::NotFound {
+        return ReasonCode::TopicFilterInvalid; // Only streams are to be found.
+    }
+    if let RequestError::OutOfRange | RequestError::InvalidNumber = error {
+        return ReasonCode::ImplementationSpecific; // A place that the stream does not have.
+    }
+    match ErrorClass::of(error) {
+        ErrorClass::Permission => ReasonCode::NotAuthorized,
+        ErrorClass::Limit | ErrorClass::Storage => ReasonCode::QuotaExceeded,
+        ErrorClass::Name => ReasonCode::TopicFilterInvalid,
+        ErrorClass::Unmatched | ErrorClass::Other => ReasonCode::UnspecifiedError,
+    }
+}

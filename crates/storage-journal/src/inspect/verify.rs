@@ -1,0 +1,224 @@
+//! Every byte that was proven to be durable.
+
+use std::io;
+
+use super::contents::table_corruption;
+use super::wal_scan::{self, ManifestBounds};
+use super::{Contents, Corruption, DataDir, FileRole, InspectError, manifest_corruption};
+use crate::flush;
+use crate::manifest::{self, ManifestState};
+use crate::rest::FileId;
+use crate::rest::data_file::{self, DataFileKind};
+use crate::rest::state_table;
+
+/// What a look at everything has told.
+#[derive(Clone, Debug, Default)]
+pub struct VerifyReport {
+    /// What is not as it was written; nothing when all is good.
+    pub corruptions: Vec<Corruption>,
+    /// Segments of the chain.
+    pub segments: u64,
+    /// Valid groups in them.
+    pub groups: u64,
+    /// Every group up to this one was durable.
+    pub durable_lsn: u64,
+    /// The last group that a start would keep.
+    pub last_lsn: u64,
+    /// State tables.
+    pub tables: u64,
+    /// Resting files.
+    pub data_files: u64,
+    /// Bytes that were looked at.
+    pub bytes: u64,
+    /// Files that no start needs, which were not looked at.
+    pub leftovers: Vec<String>,
+}
+
+impl DataDir {
+    /// Reads everything that a start would believe and tells what is not as it was written.
+    ///
+    /// # Errors
+    ///
+    /// [`Refused`] when the folder cannot be listed; damage is no error.
+    pub fn verify(&self) -> Result<VerifyReport, InspectError> {
+        let mut report = VerifyReport::default();
+        let names = self.names()?;
+        let read = manifest::read(self.vfs.as_ref());
+        let known = ManifestBounds::of(&read);
+        let content = self.verify_manifest(read, &mut report);
+        let scan = wal_scan::scan(self.vfs.as_ref(), &names, known, &mut |_| Ok(()));
+        report.segments = scan.segments.len() as u64;
+        report.groups = scan.segments.iter().map(|segment| segment.groups).sum();
+        report.bytes += scan.segments.iter().map(|segment| segment.end).sum::<u64>();
+        report.durable_lsn = scan.durable_lsn;
+        report.last_lsn = scan.last_lsn;
+        report.corruptions.extend(scan.corruptions);
+        if let Some(content) = &content {
+            self.verify_tables(content, &mut report);
+            self.verify_data_files(content, &mut report);
+        }
+        if report.corruptions.iter().all(|corruption| corruption.part != FileRole::Wal) {
+            self.verify_consistency(&mut report);
+        }
+        report.leftovers = super::inventory::leftovers(&names, content.as_ref());
+        report.leftovers.extend(scan.leftovers);
+        Ok(report)
+    }
+
+    fn verify_manifest(
+        &self,
+        read: Result<Option<ManifestState>, manifest::OpenError>,
+        report: &mut VerifyReport,
+    ) -> Option<ManifestState> {
+        match read {
+            Ok(content) => {
+                match manifest::benign_corruptions(self.vfs.as_ref()) {
+                    Ok(found) => report.corruptions.extend(found.into_iter().map(
+                        |(file, position, reason)| {
+                            let reason = reason.to_owned();
+                            Corruption { file, position, reason, part: FileRole::CommitMarker }
+                        },
+                    )),
+                    Err(error) => report.corruptions.push(manifest_corruption(&error)),
+                }
+                content
+            }
+            Err(error) => {
+                report.corruptions.push(manifest_corruption(&error));
+                None
+            }
+        }
+    }
+
+    fn verify_tables(&self, content: &ManifestState, report: &mut VerifyReport) {
+        for file in &content.state {
+            report.tables += 1;
+            report.bytes += file.bytes;
+            let found = state_table::verify(self.vfs.as_ref(), file.id);
+            let good = found.is_empty();
+            report.corruptions.extend(found.iter().map(table_corruption));
+            if good {
+                self.verify_length(
+                    &[state_table::name(file.id)],
+                    (file.bytes, FileRole::State),
+                    report,
+                );
+            }
+        }
+    }
+
+    fn verify_data_files(&self, content: &ManifestState, report: &mut VerifyReport) {
+        for (id, file) in &content.data_files {
+            report.data_files += 1;
+            report.bytes += file.bytes;
+            let kind = flush::kind_of(file);
+            let found = self.verify_data_file(*id, kind);
+            let good = found.is_empty();
+            report.corruptions.extend(found);
+            if good {
+                let names: Vec<_> = data_file::names(*id, kind).collect();
+                self.verify_length(&names, (file.bytes, FileRole::DataFile), report);
+            }
+        }
+    }
+
+    fn verify_data_file(&self, id: FileId, kind: DataFileKind) -> Vec<Corruption> {
+        let missing = data_file::names(id, kind).find(|name| {
+            self.vfs.open(name).is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
+        });
+        if let Some(file) = missing {
+            let reason = "the file is missing; the manifest names it".to_owned();
+            return vec![Corruption { file, position: 0, reason, part: FileRole::DataFile }];
+        }
+        let found = data_file::verify(&self.vfs, id, kind).into_iter();
+        found
+            .map(|data_file::Corruption { file, position, reason }| Corruption {
+                file,
+                position,
+                reason: reason.into_owned(),
+                part: FileRole::DataFile,
+            })
+            .collect()
+    }
+
+    /// The manifest knows how long a file is.
+    fn verify_length(
+        &self,
+        names: &[String],
+        (bytes, part): (u64, FileRole),
+        report: &mut VerifyReport,
+    ) {
+        let lengths = names.iter().map(|name| self.vfs.open(name)?.length());
+        let found = lengths.sum::<io::Result<u64>>().unwrap_or_default();
+        if found != bytes {
+            let file = names.first().cloned().unwrap_or_default();
+            let reason = format!("{found} bytes, but the manifest says {bytes}");
+            report.corruptions.push(Corruption { file, position: found.min(bytes), reason, part });
+        }
+    }
+
+    /// Whether what is as it was written also makes sense, and the files agree with each other.
+    fn verify_consistency(&self, report: &mut VerifyReport) {
+        if report
+            .corruptions
+            .iter()
+            .any(|corruption| matches!(corruption.part, FileRole::Manifest | FileRole::State))
+        {
+            return;
+        }
+        match self.contents() {
+            Ok(contents) => {
+                let reported = contents.corruptions().iter();
+                let new = reported.filter(|corruption| !report.corruptions.contains(corruption));
+                let new: Vec<_> = new.cloned().collect();
+                report.corruptions.extend(new);
+                if report.corruptions.iter().all(|corruption| corruption.part != FileRole::DataFile)
+                {
+                    contents.verify_extents(&mut report.corruptions);
+                }
+            }
+            Err(InspectError::Corrupt(corruption)) => report.corruptions.push(corruption),
+            // Everything could be read a moment ago.
+            Err(
+                error @ (InspectError::InUse | InspectError::NotADataDir | InspectError::Io { .. }),
+            ) => {
+                let (file, reason) = ("the folder".to_owned(), error.to_string());
+                report.corruptions.push(Corruption {
+                    file,
+                    position: 0,
+                    reason,
+                    part: FileRole::Wal,
+                });
+            }
+        }
+    }
+}
+
+impl Contents {
+    /// What the state says of resting files must be what they say of themselves.
+    fn verify_extents(&self, corruptions: &mut Vec<Corruption>) {
+        let state = self.read_state.state();
+        for log in state.logs() {
+            for extent in state.extents(log) {
+                let id = FileId(extent.file);
+                let data_file = self.data_file(id);
+                let directory =
+                    data_file.and_then(|data_file| data_file.directory().ok()).unwrap_or_default();
+                let meta = directory.iter().find(|meta| meta.log == log);
+                if meta.map(|meta| flush::extent_of(id, meta)) != Some(extent) {
+                    let file = format!("file {id}");
+                    let reason = format!(
+                        "the state says that it holds {}..={} of log {}, and it does not",
+                        extent.base, extent.last, log.0
+                    );
+                    corruptions.push(Corruption {
+                        file,
+                        position: 0,
+                        reason,
+                        part: FileRole::State,
+                    });
+                }
+            }
+        }
+    }
+}

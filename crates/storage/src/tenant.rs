@@ -1,0 +1,314 @@
+//! A part of an engine that looks like an engine of its own: what a tenant's broker works on.
+//!
+//! ```text
+//! log     n            -> part << 40 | n
+//! row     table, key   -> table "parts", [part: u32 BE][table][0][key]
+//! cursor  name         -> 't' [part: u32 BE][name]
+//! ```
+//!
+//! Parts share the one log on disk, its commits and its clock; none can name what is another's.
+//! Absent: a limit for what a part takes.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::{BufMut, Bytes, BytesMut};
+use model::filter::Filter;
+use model::subject::Subject;
+
+use crate::{
+    Bounds, CommitCallback, Committed, CursorState, Engine, EngineStats, LogId, Offset, Op,
+    ReadError, ReadLimits, Reference, RetentionPolicy, StoredBatch, SubjectSpan, SubmitError,
+    Table, WriteBatch,
+};
+
+/// The table of all rows of parts.
+const ROWS: Table = "parts";
+/// Bits of a log's number within its part.
+const LOG_BITS: u32 = 40;
+/// What names of cursors of parts begin with.
+const CURSOR: u8 = b't';
+
+/// See the module's text.
+#[derive(Clone, Debug)]
+pub struct TenantEngine {
+    engine: Arc<dyn Engine>,
+    number: u32,
+}
+
+impl TenantEngine {
+    /// The highest number of a part.
+    pub const MAX: u32 = (1 << (u64::BITS - LOG_BITS)) - 1;
+
+    /// The part with this number, from 1 on: what is no part's has 0.
+    ///
+    /// # Panics
+    ///
+    /// For a number outside of 1 to [`Part::MAX`].
+    pub fn new(engine: Arc<dyn Engine>, number: u32) -> Self {
+        assert!((1..=Self::MAX).contains(&number), "a part has a number from 1 to {}", Self::MAX);
+        Self { engine, number }
+    }
+
+    /// Removes rows, cursors and the logs with numbers below `logs` for good; how much is left to
+    /// be removed by further calls is told by `false`.
+    ///
+    /// # Errors
+    ///
+    /// [`SubmitError`], through `done`.
+    pub fn clear(&self, logs: u64, max: usize, callback: CommitCallback) -> bool {
+        let rows = self.engine.scan(ROWS, &self.number.to_be_bytes(), max);
+        let own = |key: &Bytes| key.starts_with(&self.number.to_be_bytes());
+        let mut ops: Vec<Op> = rows
+            .into_iter()
+            .filter(|(key, _)| own(key))
+            .map(|(key, _)| Op::Remove { table: ROWS, key })
+            .collect();
+        for (name, log, _) in self.cursors(b"", max) {
+            ops.push(self.to_engine_op(Op::Cursor { name, log, state: None }));
+        }
+        let exists = |log: &LogId| self.engine.bounds(*log).is_some();
+        let logs = (0..logs).map(|log| self.log(LogId(log))).filter(exists);
+        ops.extend(logs.take(max).map(Op::DropLog));
+        let finished = ops.len() < max;
+        self.engine.submit(WriteBatch { ops, mode: crate::WriteMode::Durable }, callback);
+        finished
+    }
+
+    fn log(&self, LogId(log): LogId) -> LogId {
+        debug_assert!(log >> LOG_BITS == 0, "a part's logs are counted from 1");
+        LogId(u64::from(self.number) << LOG_BITS | log)
+    }
+
+    fn own_log(LogId(log): LogId) -> LogId {
+        LogId(log & ((1 << LOG_BITS) - 1))
+    }
+
+    fn key(&self, table: Table, key: &[u8]) -> Bytes {
+        let mut row = BytesMut::with_capacity(5 + table.len() + key.len());
+        row.put_u32(self.number);
+        row.put_slice(table.as_bytes());
+        row.put_u8(0);
+        row.put_slice(key);
+        row.freeze()
+    }
+
+    fn cursor(&self, name: &[u8]) -> Bytes {
+        let mut cursor = BytesMut::with_capacity(5 + name.len());
+        cursor.put_u8(CURSOR);
+        cursor.put_u32(self.number);
+        cursor.put_slice(name);
+        cursor.freeze()
+    }
+
+    /// An operation of the part as one of the engine.
+    fn to_engine_op(&self, mut op: Op) -> Op {
+        match &mut op {
+            Op::CreateLog { log, .. }
+            | Op::SetRetention { log, .. }
+            | Op::DropLog(log)
+            | Op::Trim { log, .. }
+            | Op::Delete { log, .. }
+            | Op::Unpin { log, .. } => *log = self.log(*log),
+            Op::Append(append) => {
+                append.log = self.log(append.log);
+                for target in &mut append.targets {
+                    target.queue = self.log(target.queue);
+                }
+            }
+            Op::Cursor { name, log, .. } => {
+                *name = self.cursor(name);
+                *log = self.log(*log);
+            }
+            Op::Settle { queue, .. } | Op::UpdateRefs { queue, .. } => *queue = self.log(*queue),
+            Op::Put { table, key, .. } | Op::Remove { table, key } => {
+                *key = self.key(table, key);
+                *table = ROWS;
+            }
+        }
+        op
+    }
+}
+
+/// An error of the engine in the words of the part.
+fn to_tenant_result(result: Result<Committed, SubmitError>) -> Result<Committed, SubmitError> {
+    result.map_err(|error| match error {
+        SubmitError::NoLog(log) => SubmitError::NoLog(TenantEngine::own_log(log)),
+        SubmitError::Limit(log) => SubmitError::Limit(TenantEngine::own_log(log)),
+        SubmitError::OutOfOrder
+        | SubmitError::Fenced
+        | SubmitError::Bound(_)
+        | SubmitError::Busy
+        | SubmitError::Full
+        | SubmitError::Poisoned => error,
+    })
+}
+
+impl Engine for TenantEngine {
+    fn submit(&self, WriteBatch { ops, mode }: WriteBatch, callback: CommitCallback) {
+        let ops = ops.into_iter().map(|op| self.to_engine_op(op)).collect();
+        self.engine.submit(
+            WriteBatch { ops, mode },
+            Box::new(|result| callback(to_tenant_result(result))),
+        );
+    }
+
+    fn read(
+        &self,
+        log: LogId,
+        from: Offset,
+        limits: ReadLimits,
+    ) -> Result<Vec<StoredBatch>, ReadError> {
+        self.engine.read(self.log(log), from, limits)
+    }
+
+    fn bounds(&self, log: LogId) -> Option<Bounds> {
+        self.engine.bounds(self.log(log))
+    }
+
+    fn seek(&self, log: LogId, timestamp_ms: i64) -> Result<Option<(Offset, i64)>, ReadError> {
+        self.engine.seek(self.log(log), timestamp_ms)
+    }
+
+    fn last(&self, log: LogId, filter: &Filter) -> Result<Option<Offset>, ReadError> {
+        self.engine.last(self.log(log), filter)
+    }
+
+    fn next(&self, log: LogId, filter: &Filter, from: Offset) -> Result<Option<Offset>, ReadError> {
+        self.engine.next(self.log(log), filter, from)
+    }
+
+    fn count(&self, log: LogId, filter: &Filter, range: Range<Offset>) -> Result<u64, ReadError> {
+        self.engine.count(self.log(log), filter, range)
+    }
+
+    fn offsets(
+        &self,
+        log: LogId,
+        filter: &Filter,
+        range: Range<Offset>,
+        limit: usize,
+    ) -> Result<Vec<Offset>, ReadError> {
+        self.engine.offsets(self.log(log), filter, range, limit)
+    }
+
+    fn subject(&self, log: LogId, subject: &Subject) -> Result<Option<SubjectSpan>, ReadError> {
+        self.engine.subject(self.log(log), subject)
+    }
+
+    fn subjects(
+        &self,
+        log: LogId,
+        filter: &Filter,
+        after: Option<&Subject>,
+        limit: usize,
+    ) -> Result<Vec<(Subject, SubjectSpan)>, ReadError> {
+        self.engine.subjects(self.log(log), filter, after, limit)
+    }
+
+    fn appended_since(&self, log: LogId, clock_ms: i64) -> Result<Offset, ReadError> {
+        self.engine.appended_since(self.log(log), clock_ms)
+    }
+
+    fn clock_ms(&self) -> i64 {
+        self.engine.clock_ms()
+    }
+
+    fn retention(&self, log: LogId) -> Option<RetentionPolicy> {
+        self.engine.retention(self.log(log))
+    }
+
+    fn get(&self, table: Table, key: &[u8]) -> Option<Bytes> {
+        self.engine.get(ROWS, &self.key(table, key))
+    }
+
+    fn scan(&self, table: Table, from: &[u8], limit: usize) -> Vec<(Bytes, Bytes)> {
+        let prefix = self.key(table, b"");
+        let rows = self.engine.scan(ROWS, &self.key(table, from), limit);
+        let own = rows.into_iter().take_while(|(key, _)| key.starts_with(&prefix));
+        own.map(|(key, value)| (key.slice(prefix.len()..), value)).collect()
+    }
+
+    fn cursors(&self, from: &[u8], limit: usize) -> Vec<(Bytes, LogId, CursorState)> {
+        let prefix = self.cursor(b"");
+        let cursors = self.engine.cursors(&self.cursor(from), limit);
+        let own = cursors.into_iter().take_while(|(name, ..)| name.starts_with(&prefix));
+        own.map(|(name, log, state)| (name.slice(prefix.len()..), Self::own_log(log), state))
+            .collect()
+    }
+
+    fn refs(&self, queue: LogId, from: u64, limit: usize) -> Vec<Reference> {
+        let mut refs = self.engine.refs(self.log(queue), from, limit);
+        for reference in &mut refs {
+            reference.log = Self::own_log(reference.log);
+        }
+        refs
+    }
+
+    /// Of the whole engine.
+    fn stats(&self) -> EngineStats {
+        self.engine.stats()
+    }
+
+    /// Of the whole engine.
+    fn pending_bytes(&self) -> u64 {
+        self.engine.pending_bytes()
+    }
+
+    /// Closes the whole engine.
+    fn close(&self) {
+        self.engine.close();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::WriteMode;
+    use crate::memory::MemoryEngine;
+    use crate::suite::{self, commit};
+
+    /// An engine with two parts, one of which has something under every name that a case may use.
+    fn tenant_between_others() -> Arc<dyn Engine> {
+        let engine: Arc<dyn Engine> = Arc::new(MemoryEngine::new());
+        for tenant in [1, 3] {
+            let other = TenantEngine::new(engine.clone(), tenant);
+            let mut ops = vec![Op::Put { table: "a", key: "k".into(), value: "other".into() }];
+            for log in 0..64 {
+                ops.push(Op::CreateLog { log: LogId(log), mode: WriteMode::Durable, first: 7 });
+                let state = Some(CursorState { floor: 7, ..CursorState::default() });
+                ops.push(Op::Cursor { name: "c".into(), log: LogId(log), state });
+            }
+            commit(&other, WriteBatch { ops, mode: WriteMode::Durable })
+                .expect("an empty part takes it");
+        }
+        Arc::new(TenantEngine::new(engine, 2))
+    }
+
+    #[test]
+    fn a_part_is_an_engine_beside_others() {
+        suite::run(tenant_between_others);
+    }
+
+    #[test]
+    fn a_part_that_is_cleared_leaves_the_others_alone() {
+        let engine: Arc<dyn Engine> = Arc::new(MemoryEngine::new());
+        let tenants = [1, 2].map(|number| TenantEngine::new(engine.clone(), number));
+        for tenant in &tenants {
+            let ops = vec![
+                Op::Put { table: "a", key: "k".into(), value: "v".into() },
+                Op::CreateLog { log: LogId(1), mode: WriteMode::Durable, first: 0 },
+                Op::Cursor { name: "c".into(), log: LogId(1), state: Some(CursorState::default()) },
+            ];
+            commit(tenant, WriteBatch { ops, mode: WriteMode::Durable }).expect("taken");
+        }
+        let (sender, receiver) = std::sync::mpsc::channel();
+        let finished = tenants[0].clear(2, 100, Box::new(move |result| drop(sender.send(result))));
+        assert!(finished && receiver.recv().expect("completed").is_ok());
+        let holds = |tenant: &TenantEngine| {
+            let rows = tenant.scan("a", b"", 9).len();
+            (rows, tenant.bounds(LogId(1)).is_some(), tenant.cursors(b"", 9).len())
+        };
+        assert_eq!((holds(&tenants[0]), holds(&tenants[1])), ((0, false, 0), (1, true, 1)));
+    }
+}
