@@ -1,8 +1,7 @@
 """What the programs here share: each other as modules, sections of the page."""
 
 import datetime
-import importlib.machinery
-import importlib.util
+import importlib
 import pathlib
 
 ROOT = pathlib.Path(__file__).resolve().parent.parent
@@ -10,11 +9,8 @@ PAGE = ROOT / "docs" / "benchmarks.md"
 
 
 def load(name):
-    """A program beside this file, whose name has no ending, as a module."""
-    loader = importlib.machinery.SourceFileLoader(name, str(ROOT / "bench" / name))
-    module = importlib.util.module_from_spec(importlib.util.spec_from_loader(name, loader))
-    loader.exec_module(module)
-    return module
+    """Imports a program of this directory. The import is late because compare.py imports this module."""
+    return importlib.import_module(name)
 
 
 def read_page():

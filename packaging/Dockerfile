@@ -1,7 +1,7 @@
-# The static binary and nothing else: no shell, no packages, no root. `scripts/image.sh` builds it.
+# The image holds only the static binary and runs as an unprivileged user. `scripts/image.sh` builds it.
 #
-# Its listeners are open to the container's network, and there the server lets nobody in without a
-# user. Make the first one in the same volume, or let everyone in for a try:
+# The listeners are open to the container's network, where clients must authenticate. Create the first
+# user in the volume, or allow anonymous clients for a trial:
 #
 #   docker run --rm -v robust:/data robustmq init
 #   docker run -v robust:/data -p 1883:1883 -p 9092:9092 -p 4222:4222 -p 5672:5672 robustmq

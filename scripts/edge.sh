@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# Builds the server for small devices: static, with MQTT, NATS and TLS only.
+# Builds the edge server: static, with MQTT, NATS and TLS only.
 #
-#   scripts/edge.sh [x86_64 | aarch64]     prints where it is
+#   scripts/edge.sh [x86_64 | aarch64]     prints the path of the binary
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . scripts/packages.sh
@@ -11,7 +11,7 @@ export PATH=$cache/static/bin:$HOME/.cargo/bin:$PATH
 scripts/install-packers.sh static
 [ "${1:-$(uname -m)}" = "$(uname -m)" ] || packages_for "qemu-$1-static:qemu-user-static"
 target=${1:-x86_64}-unknown-linux-musl
-# Nothing unwinds through the C libraries.
+# No panic unwinds through the C libraries, so they need no unwind tables.
 export CFLAGS="${CFLAGS:-} -fno-asynchronous-unwind-tables -fno-unwind-tables"
 cargo zigbuild -q --profile edge --locked --target "$target" -p server \
     --no-default-features --features mqtt,nats,ring

@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
-# Runs every fuzz target for some seconds, from the captures of real clients in fuzz/seeds.
+# Runs every fuzz target for a fixed time, seeded with the captures of real clients in fuzz/seeds.
 #
 #   scripts/fuzz.sh [SECONDS] [TARGET]...
 #
-# The pinned stable toolchain is used: RUSTC_BOOTSTRAP lets it take the sanitizer flag. A finding
-# stays in fuzz/artifacts; give the file to the same binary to see it again.
+# RUSTC_BOOTSTRAP lets the pinned stable toolchain accept the sanitizer flag. A failing input is
+# saved in fuzz/artifacts; pass that file to the target's binary to reproduce the failure.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . scripts/packages.sh
@@ -40,10 +40,10 @@ run() {
     rm -rf "$corpus"
     if [ "$status" -ne 0 ]; then
         tail -n 40 "$artifacts/log"
-        echo "$target: a finding, see $artifacts"
+        echo "$target: failed; the input is in $artifacts"
         return 1
     fi
-    sed -n "s/^stat::number_of_executed_units: */$target: nothing found, runs: /p" "$artifacts/log"
+    sed -n "s/^stat::number_of_executed_units: */$target: passed, runs: /p" "$artifacts/log"
 }
 while [ "${#targets[@]}" -gt 0 ]; do
     pids=()

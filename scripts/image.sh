@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Builds the container image of a static binary with buildah.
 #
-#   scripts/image.sh [MACHINE] [NAME]    x86_64 robustmq
+#   scripts/image.sh [MACHINE] [NAME]    the defaults are x86_64 and robustmq
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . scripts/packages.sh
@@ -15,6 +15,6 @@ context=$(mktemp -d)
 trap 'rm -rf "$context"' EXIT
 mkdir -m 700 "$context/data"
 cp "$dist/$machine/robust-server" "$context/"
-# The format of Docker has a place for the health check.
+# The Docker image format supports HEALTHCHECK; the OCI format does not.
 buildah build --format docker --arch "$platform" --isolation chroot \
     -f packaging/Dockerfile -t "$name" "$context"

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Tools that make and check packages, each from its own registry, in $ROBUSTMQ_CACHE.
+# Installs the tools that build and check packages into $ROBUSTMQ_CACHE.
 #
 #   install-packers.sh deb | deny | sbom | static | helm | kubernetes ...
 set -euo pipefail
@@ -10,7 +10,7 @@ mkdir -p "$CACHE"
 exec 9>"$CACHE/packers.lock"
 flock 9
 
-# cargo_tool NAME VERSION: built without optimisation, which takes a quarter of the time.
+# cargo_tool NAME VERSION: installs an unoptimized build, which takes a quarter of the time.
 cargo_tool() {
     grep -qF "\"$1 $2 " "$CACHE/.crates.toml" 2>/dev/null && return
     say "building $1 $2"
@@ -27,7 +27,7 @@ for tool in "$@"; do
     deny) cargo_tool cargo-deny 0.22.2 ;;
     sbom) cargo_tool cargo-cyclonedx 0.5.10 ;;
     static)
-        # Zig brings a C compiler and a C library for every target; its wheel is the whole of it.
+        # The Zig wheel provides a C compiler and a C library for every target.
         if ! stamped static packaging/requirements.txt; then
             say "installing Zig"
             rm -rf "$CACHE/static"

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# What the build needs: a C compiler and linker, git, and the Rust toolchain of rust-toolchain.toml.
+# Installs a C compiler, a linker, git and the Rust toolchain of rust-toolchain.toml.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . scripts/packages.sh

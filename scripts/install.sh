@@ -1,15 +1,16 @@
 #!/bin/sh
-# Installs RobustMQ on Linux: picks the archive for this machine, compares its checksum, unpacks it.
+# Installs RobustMQ on Linux: downloads the archive for this machine, verifies it and unpacks it.
 #
-#   install.sh [--prefix DIR] [--version VERSION] [--from URL-OR-FOLDER] [--key FILE]
+#   install.sh [--prefix DIR] [--version VERSION] [--from URL-OR-DIRECTORY] [--key FILE]
 #
-#   --prefix   where bin/ and share/ go: ~/.local, or /usr/local for root
-#   --version  a release; without it the newest
-#   --from     the address or the folder of a release, for machines without a network
+#   --prefix   the parent of bin/ and share/ (default: ~/.local, or /usr/local for root)
+#   --version  the release to install (default: the latest)
+#   --from     the URL or directory that holds the files of one release
 #   --key      the public key that must have signed the checksums
 set -eu
 
-releases=https://github.com/robustmq/robustmq/releases
+# The address under which releases are published. scripts/release.sh fills in the default.
+releases=${ROBUSTMQ_RELEASE_URL:-}
 
 fail() {
     printf 'install.sh: %s\n' "$*" >&2
@@ -20,7 +21,7 @@ has() {
     command -v "$1" >/dev/null 2>&1
 }
 
-# fetch NAME: a file of the release into $scratch.
+# fetch NAME: copies a file of the release into $scratch.
 fetch() {
     case $from in
     *://*)
@@ -29,27 +30,27 @@ fetch() {
         elif has wget; then
             wget -q -O "$scratch/$1" "$from/$1"
         else
-            fail "curl or wget is needed, or --from with a folder"
+            fail "neither curl nor wget is installed: install one, or pass a directory with --from"
         fi
         ;;
     *) cp "$from/$1" "$scratch/$1" ;;
-    esac || fail "$from/$1 cannot be had"
+    esac || fail "failed to fetch $from/$1"
 }
 
-# verify ARCHIVE: its checksum is the one of the release.
+# verify ARCHIVE: checks the archive against SHA256SUMS.
 verify() {
     awk -v name="$1" '$2 == name' "$scratch/SHA256SUMS" >"$scratch/sum"
-    [ -s "$scratch/sum" ] || fail "SHA256SUMS does not name $1"
+    [ -s "$scratch/sum" ] || fail "SHA256SUMS has no entry for $1"
     if has sha256sum; then
         (cd "$scratch" && sha256sum -c sum >/dev/null 2>&1)
     elif has shasum; then
         (cd "$scratch" && shasum -a 256 -c sum >/dev/null 2>&1)
     else
         fail "sha256sum or shasum is needed"
-    fi || fail "$1 is not what was released: its checksum differs. Nothing was installed."
+    fi || fail "checksum mismatch for $1: download the release again. Nothing was installed."
 }
 
-# verify_signature KEY: the checksums were signed by it.
+# verify_signature KEY: checks that KEY signed SHA256SUMS.
 verify_signature() {
     has ssh-keygen || fail "ssh-keygen is needed to check a signature"
     fetch SHA256SUMS.sig
@@ -59,16 +60,16 @@ verify_signature() {
         fail "SHA256SUMS was not signed by $1. Nothing was installed."
 }
 
-# Everything stands in a function, so that half a download does nothing.
+# The work is in a function, so that a truncated download of this script does nothing.
 main() {
     if [ "$(id -u)" -eq 0 ]; then prefix=/usr/local; else prefix=$HOME/.local; fi
-    from=$releases/latest/download
+    from=${releases:+$releases/latest/download}
     key=
     while [ $# -gt 0 ]; do
         [ $# -ge 2 ] || fail "expected --prefix, --version, --from or --key with a value, found $1"
         case $1 in
         --prefix) prefix=$2 ;;
-        --version) from=$releases/download/v${2#v} ;;
+        --version) from=${releases:+$releases/download/v${2#v}} ;;
         --from) from=${2%/} ;;
         --key) key=$2 ;;
         *) fail "unknown option $1" ;;
@@ -76,11 +77,12 @@ main() {
         shift 2
     done
 
-    [ "$(uname -s)" = Linux ] || fail "there are binaries for Linux only, not for $(uname -s)"
+    [ -n "$from" ] || fail "no release address: set ROBUSTMQ_RELEASE_URL or pass --from"
+    [ "$(uname -s)" = Linux ] || fail "unsupported system $(uname -s): releases are built for Linux only"
     case $(uname -m) in
     x86_64 | amd64) machine=x86_64 ;;
     aarch64 | arm64) machine=aarch64 ;;
-    *) fail "there is no binary for $(uname -m)" ;;
+    *) fail "unsupported architecture $(uname -m): build from source" ;;
     esac
     name=robustmq-$machine-linux
 
@@ -92,10 +94,10 @@ main() {
     verify "$name.tar.gz"
     tar -xzf "$scratch/$name.tar.gz" -C "$scratch"
 
-    mkdir -p "$prefix/bin" "$prefix/share" || fail "$prefix cannot be written: use --prefix"
+    mkdir -p "$prefix/bin" "$prefix/share" || fail "$prefix is not writable: choose another directory with --prefix"
     cp -R "$scratch/$name/share/." "$prefix/share/"
     for program in "$scratch/$name"/bin/*; do
-        # Moved, not written over: the old one may be running.
+        # A rename also works while the old program is running.
         cp "$program" "$prefix/bin/.new" && mv "$prefix/bin/.new" "$prefix/bin/${program##*/}"
     done
 
@@ -103,7 +105,7 @@ main() {
     printf 'installed in %s/bin\n\nstart it:  %s/bin/robust-server start\n' "$prefix" "$prefix"
     case :$PATH: in
     *":$prefix/bin:"*) ;;
-    *) printf 'shorter:   PATH=%s/bin:$PATH\n' "$prefix" ;;
+    *) echo "add it to your PATH:  PATH=$prefix/bin:\$PATH" ;;
     esac
 }
 

@@ -1,9 +1,9 @@
 #!/usr/bin/env python3
-"""Listens to one subject through NATS, AMQP and Kafka at once and prints what arrives.
+"""Subscribes to one subject through NATS, AMQP and Kafka, and prints the messages.
 
     python3 scripts/listen.py factory.line1.temp
 
-Ends after one message through each, or after 60 seconds.
+The program exits after one message per protocol, or after 60 seconds.
 """
 
 import asyncio
@@ -18,7 +18,7 @@ import pika
 WAIT_S = 60
 
 
-def tell(protocol, subject, body):
+def show(protocol, subject, body):
     print(f"{protocol:5} {subject} {body.decode(errors='replace')}", flush=True)
 
 
@@ -33,7 +33,7 @@ async def through_nats(subject):
     await connection.subscribe(subject, cb=on_message)
     await connection.flush()
     message = await asyncio.wait_for(got, WAIT_S)
-    tell("NATS", message.subject, message.data)
+    show("NATS", message.subject, message.data)
     await connection.close()
 
 
@@ -44,7 +44,7 @@ def through_amqp(subject):
     channel.queue_bind(queue, "amq.topic", subject)
     for method, _, body in channel.consume(queue, auto_ack=True, inactivity_timeout=WAIT_S):
         if method is not None:
-            tell("AMQP", method.routing_key, body)
+            show("AMQP", method.routing_key, body)
         break
     connection.close()
 
@@ -55,7 +55,7 @@ def through_kafka(subject):
         {
             "bootstrap.servers": "127.0.0.1:9092",
             "group.id": f"listen-{started}",
-            # The topic may come into being with the first message: look often, miss nothing.
+            # The first message may create the topic, so refresh metadata often and read from the start.
             "auto.offset.reset": "earliest",
             "topic.metadata.refresh.interval.ms": 500,
         }
@@ -66,7 +66,7 @@ def through_kafka(subject):
         if message is None or message.error() is not None:
             continue
         if message.timestamp()[1] >= started * 1000:
-            tell("Kafka", message.topic(), message.value())
+            show("Kafka", message.topic(), message.value())
             break
     consumer.close()
 

@@ -1,30 +1,27 @@
 #!/usr/bin/env python3
-"""Plants faults, one at a time, and expects the tests of the mutated crate to find each of them.
+"""Injects one fault at a time and checks that the tests of the mutated crate detect it.
 
-    scripts/mutations [--seeds N] [--list] [NAME]...
+    scripts/mutation_test.py [--seeds N] [--list] [NAME]...
 
-A suite that passes with the sync removed proves nothing. Each mutation is a table in a file of
-scripts/mutations.d, in TOML:
+Each mutation is a TOML table in a file of scripts/mutations.d:
 
     [[mutation]]
-    name = "drop-group-sync"            # unique; given on the command line it is run alone
-    why = "what would go wrong"
+    name = "drop-group-sync"            # unique; pass it as NAME to run only this mutation
+    why = "the consequence of the fault"
     [[mutation.edit]]
     file = "crates/storage-journal/src/wal.rs"
-    find = '''exact text'''             # must stand in the file exactly once
-    replace = '''what stands there instead'''
+    find = '''exact text'''             # must occur exactly once in the file
+    replace = '''new text'''
 
-A text that is not found, or found twice, is an error: the mutation is stale and has to follow the
-code. So is one that does not compile. The work goes on in a copy of the tracked files under the
-system's temporary folder (MUTATIONS_DIR to choose another), with a target folder of its own that
-later runs use again. Before the first mutation the suites must pass as they are.
+A mutation is stale if its text does not occur exactly once or if it does not compile. The program
+works on a copy of the repository in MUTATIONS_DIR (default: the temporary directory), and later runs
+reuse its build output. The suites must pass before the first mutation.
 
-Faults of storage and storage-journal are looked for by the crash tests first, then by the others of
-storage-journal; those of another crate by the tests of that crate. MUTATIONS_BUILD is a command to
-put before each compilation, such as `flock some-file`.
+For storage and storage-journal, the crash tests run first. MUTATIONS_BUILD is a command prefix for
+each compilation, such as `flock some-file`.
 
-Prints a line for each mutation: who caught it first, and how long that took. Ends with 1 when one
-survives or is stale, with 2 when a suite fails without any.
+The output has one line per mutation, with the first failing test and the duration. The exit status is 1
+if a mutation survives or is stale, and 2 if a suite fails without a mutation.
 """
 
 import argparse
@@ -44,8 +41,7 @@ import tomllib
 
 ROOT = pathlib.Path(__file__).resolve().parent.parent
 LISTS = ROOT / "scripts" / "mutations.d"
-# The histories first: most is caught there or in the cases beside them. All of them are run only
-# when the ones before have seen nothing.
+# The crash tests detect most faults, so the other tests run only if those pass.
 ENGINE = [
     ("storage-journal", ["--test", "crashes"]),
     ("storage-journal", ["--tests"]),
@@ -53,13 +49,13 @@ ENGINE = [
 SUITES = {
     "storage": [*ENGINE, ("storage", ["--tests"])],
     "storage-journal": ENGINE,
-    "mqtt": [("mqtt", ["--tests"]), ("broker", ["--test", "exactly_once"])],
+    "mqtt": [("mqtt", ["--tests"]), ("broker", ["--test", "integration"])],
     "broker": [("broker", ["--tests"])],
 }
 
 
 def suites_of(entry):
-    """What must find a mutation: the suites of the crates that it edits."""
+    """Returns the test suites of the crates that a mutation edits."""
     crates = [edit["file"].split("/")[1] for edit in entry["edit"]]
     unknown = [crate for crate in crates if crate not in SUITES]
     if unknown:
@@ -69,13 +65,13 @@ def suites_of(entry):
 
 
 def mutations():
-    """All mutations of all lists, in order of their files."""
+    """Returns all mutations, in file order."""
     found = []
     for path in sorted(LISTS.glob("*.toml")):
         for entry in tomllib.loads(path.read_text()).get("mutation", []):
             unknown = set(entry) - {"name", "why", "edit"}
             if unknown or not entry.get("edit") or not entry.get("why"):
-                sys.exit(f"{path.name}: {entry.get('name')}: wants name, why and edit {unknown}")
+                sys.exit(f"{path.name}: {entry.get('name')}: expected the keys name, why and edit; unknown keys: {unknown}")
             found.append(entry)
     names = [entry["name"] for entry in found]
     for name in names:
@@ -85,7 +81,7 @@ def mutations():
 
 
 def copy_to(work):
-    """Brings the copy up to date; files that have not changed keep their time for cargo."""
+    """Updates the copy. Unchanged files keep their modification time, so cargo does not rebuild them."""
     listed = subprocess.run(
         ["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard"],
         cwd=ROOT, check=True, capture_output=True,
@@ -107,7 +103,7 @@ def copy_to(work):
 
 
 def mutated(work, entry):
-    """The files that a mutation changes, with their old and new text."""
+    """Returns the files that a mutation changes, with their old and new text."""
     changed = {}
     for edit in entry["edit"]:
         path = work / edit["file"]
@@ -116,7 +112,7 @@ def mutated(work, entry):
         old, text = changed.get(path, (path.read_text(),) * 2)
         count = text.count(edit["find"])
         if count != 1:
-            raise LookupError(f"the text stands {count} times in {edit['file']}")
+            raise LookupError(f"the text occurs {count} times in {edit['file']}")
         changed[path] = (old, text.replace(edit["find"], edit["replace"]))
     return changed
 
@@ -135,7 +131,7 @@ class Suite:
         }
 
     def build(self, suite):
-        """The compiler's words when it refuses, else nothing."""
+        """Returns the compiler output if the build fails, and None otherwise."""
         package, arguments = suite
         before = shlex.split(os.environ.get("MUTATIONS_BUILD", ""))
         built = subprocess.run(
@@ -146,64 +142,64 @@ class Suite:
         return built.stdout if built.returncode != 0 else None
 
     def run(self, suite):
-        """The first test that fails, else nothing; what comes after it tells nothing new."""
+        """Returns the name of the first failing test, or None if all pass."""
         package, arguments = suite
         command = ["cargo", "test", "--offline", "-p", package, *arguments, "--no-fail-fast"]
         with subprocess.Popen(
             command, cwd=self.work, env=self.environment, text=True, errors="replace",
             stdout=subprocess.PIPE, stderr=subprocess.STDOUT, start_new_session=True,
         ) as running:
-            patience = threading.Timer(1800, stop, [running])
-            patience.start()
+            watchdog = threading.Timer(1800, stop, [running])
+            watchdog.start()
             try:
                 for line in running.stdout:
                     failed = re.match(r"test (\S+) \.\.\. FAILED", line)
                     if failed:
                         return failed[1]
-                in_time = patience.is_alive()
-                ended_well = running.wait() == 0
+                in_time = watchdog.is_alive()
+                succeeded = running.wait() == 0
             finally:
-                patience.cancel()
+                watchdog.cancel()
                 stop(running)
         if not in_time:
-            return "(does not end)"
-        return None if ended_well else "(does not end well)"
+            return "(timed out)"
+        return None if succeeded else "(abnormal exit)"
 
     def find(self, suites):
-        """Runs suites until one fails: whether all were compiled, and what was told."""
+        """Runs suites until one fails. Returns whether they compiled, and the failure or None."""
         for suite in suites:
-            refused = self.build(suite)
-            if refused:
-                return False, refused
-            told = self.run(suite)
-            if told:
-                return True, told
+            build_error = self.build(suite)
+            if build_error:
+                return False, build_error
+            failure = self.run(suite)
+            if failure:
+                return True, failure
         return True, None
 
 
 def stop(running):
-    """Ends a suite with all that it has started."""
+    """Kills a suite and its child processes."""
     with contextlib.suppress(ProcessLookupError):
         os.killpg(running.pid, signal.SIGKILL)
 
 
-def table(name, told, seconds):
-    print(f"{name:<34} {told:<100} {seconds:>6.0f}", flush=True)
+def table(name, failure, seconds):
+    print(f"{name:<34} {failure:<100} {seconds:>6.0f}", flush=True)
 
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
-    parser.add_argument("--seeds", type=int, default=300, help="histories for each (300)")
-    parser.add_argument("--list", action="store_true", help="only tell what there is")
+    parser.add_argument("--seeds", type=int, default=300, help="crash histories per mutation (default: 300)")
+    parser.add_argument("--list", action="store_true", help="list the mutations and exit")
     parser.add_argument("names", nargs="*", metavar="NAME")
-    asked = parser.parse_args()
+    options = parser.parse_args()
 
     entries = mutations()
-    unknown = set(asked.names) - {entry["name"] for entry in entries}
+    unknown = set(options.names) - {entry["name"] for entry in entries}
     if unknown:
         sys.exit(f"no mutation {', '.join(sorted(unknown))}")
-    entries = [entry for entry in entries if not asked.names or entry["name"] in asked.names]
-    if asked.list:
+    entries = [entry for entry in entries if not options.names or entry["name"] in options.names]
+    if options.list:
         for entry in entries:
             print(f"{entry['name']:<34} {entry['why']}")
         return 0
@@ -212,7 +208,7 @@ def main():
     work, target = base / "copy", base / "target"
     work.mkdir(parents=True, exist_ok=True)
     copy_to(work)
-    # All texts are looked up before the first long run.
+    # Stale mutations are reported before the first long run.
     stale = []
     for entry in entries:
         try:
@@ -220,13 +216,13 @@ def main():
         except LookupError as error:
             stale.append(entry["name"])
             print(f"STALE {entry['name']}: {error}", flush=True)
-    suite = Suite(work, target, asked.seeds)
-    # Each suite once, whatever is mutated.
+    suite = Suite(work, target, options.seeds)
+    # Each suite runs once without a mutation.
     wanted = [suite for entry in entries for suite in suites_of(entry)]
     wanted = [suite for at, suite in enumerate(wanted) if suite not in wanted[:at]]
-    _, told = suite.find(wanted)
-    if told:
-        print(f"a suite fails without any mutation: {told}")
+    _, failure = suite.find(wanted)
+    if failure:
+        print(f"a suite fails without any mutation: {failure}")
         return 2
 
     print(f"{'mutation':<34} {'caught by':<100} seconds")

@@ -1,8 +1,9 @@
-# Sourced by the install scripts: Debian packages, only those that are missing.
+# shellcheck shell=bash
+# Functions for the install scripts: Debian packages, and stamps that record finished installations.
 
 say() { printf '%s\n' "$*" >&2; }
 
-# packages_for COMMAND:PACKAGE ... installs the packages whose command is not there.
+# packages_for COMMAND:PACKAGE ... installs the packages whose command is missing.
 packages_for() {
     local wanted=() pair
     for pair in "$@"; do
@@ -39,14 +40,14 @@ install_packages() {
     rm -f "$log"
 }
 
-# stamped NAME FILE... holds when NAME was made from just these files.
+# stamped NAME FILE... succeeds if NAME was installed from the current content of these files.
 stamped() {
     local name=$1
     shift
     [ "$(cat "$CACHE/$name.stamp" 2>/dev/null)" = "$(cat "$@" | sha256sum)" ]
 }
 
-# stamp NAME FILE... says that NAME was made from these files.
+# stamp NAME FILE... records that NAME was installed from these files.
 stamp() {
     local name=$1
     shift

@@ -1,11 +1,12 @@
 #!/usr/bin/env bash
-# Makes a release: packages, checksums and the list of what is in them, in $CARGO_TARGET_DIR/dist.
+# Builds a release into $CARGO_TARGET_DIR/dist: packages, checksums and software bills of materials.
 #
-#   scripts/release.sh            all of it; the newest entry of CHANGELOG.md must have a date
-#   scripts/release.sh --snapshot the same of the source as it is, for a try
-#   scripts/release.sh --check    only whether all places name the same version
+#   scripts/release.sh            a release; the newest entry of CHANGELOG.md must have a date
+#   scripts/release.sh --snapshot a trial release of the working tree
+#   scripts/release.sh --check    only check that all files name the same version
 #
-# With ROBUST_SIGNING_KEY=FILE, an OpenSSH key, the checksums are signed.
+# ROBUSTMQ_RELEASE_URL is the address under which releases are published; install.sh downloads from it.
+# ROBUST_SIGNING_KEY names an OpenSSH private key that signs the checksums.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 cache=${ROBUSTMQ_CACHE:-$HOME/.cache/robustmq}
@@ -20,7 +21,7 @@ fail() {
 
 version=$(sed -n '/^\[workspace.package\]/,/^$/s/^version = "\(.*\)"/\1/p' Cargo.toml)
 newest=$(grep -m1 '^## ' CHANGELOG.md)
-[[ $newest == "## $version ("*")" ]] ||
+[[ $newest == "## [$version] - "* ]] ||
     fail "CHANGELOG.md begins with \"$newest\", Cargo.toml has version $version"
 for key in version appVersion; do
     grep -qx "$key: $version" packaging/helm/robustmq/Chart.yaml ||
@@ -30,14 +31,16 @@ echo "version $version"
 [ "${1:-}" != --check ] || exit 0
 
 if [ "${1:-}" != --snapshot ]; then
-    [[ $newest =~ \([0-9]{4}-[0-9]{2}-[0-9]{2}\) ]] || fail "CHANGELOG.md: $version has no date yet"
-    [ -z "$(git status --porcelain)" ] || fail "there are changes that are not committed"
+    [[ $newest =~ [0-9]{4}-[0-9]{2}-[0-9]{2}$ ]] || fail "CHANGELOG.md: $version has no date yet"
+    [ -z "$(git status --porcelain)" ] || fail "the working tree has uncommitted changes"
+    [ -n "${ROBUSTMQ_RELEASE_URL:-}" ] || fail "set ROBUSTMQ_RELEASE_URL to the address of the releases"
 fi
 
 rm -rf "$dist"
 scripts/package.sh x86_64 aarch64
 scripts/sbom.sh "$dist"
-cp scripts/install.sh "$dist/"
+sed "s|{ROBUSTMQ_RELEASE_URL:-}|{ROBUSTMQ_RELEASE_URL:-${ROBUSTMQ_RELEASE_URL:-}}|" scripts/install.sh >"$dist/install.sh"
+# shellcheck disable=SC2094 # find excludes the file that is written.
 (cd "$dist" && find . -maxdepth 1 -type f ! -name 'SHA256SUMS*' -printf '%P\n' | sort |
     xargs sha256sum >SHA256SUMS)
 [ -z "${ROBUST_SIGNING_KEY:-}" ] ||

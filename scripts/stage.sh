@@ -1,13 +1,13 @@
 #!/usr/bin/env bash
-# Gathers what packages hold in BUILT/package: programs, man pages, completions.
+# Collects the content of the packages in BUILT/package: programs, man pages and completions.
 #
-#   scripts/stage.sh BUILT      the folder of a release build
+#   scripts/stage.sh BUILT      the output directory of a release build
 set -euo pipefail
 cd "$(dirname "$0")/.."
 built=$1
 package=$built/package
 rm -rf "$package"
-install -D -t "$package/bin" $(find "$built" -maxdepth 1 -type f -executable -name 'robust-*')
-# Written by this machine's own build: the package may be for another one.
+install -D -t "$package/bin" "$built"/robust-{server,ctl,bench}
+# A native build generates these files, because the package may be cross-compiled.
 cargo run -q --locked -p server --example manual -- "$package/manual"
 cargo run -q --locked -p cli --example pages -- "$package/manual"

@@ -1,9 +1,10 @@
 #!/usr/bin/env bash
 # Installs, boots, upgrades, removes and purges the Debian package in a fresh Debian.
 #
-#   scripts/test-deb.sh [FILE.deb]     without a file it is made of the release build
+#   scripts/test-deb.sh [FILE.deb]     by default, the package is built from the release build
 #
-# Needs root: debootstrap makes the Debian, and its systemd is booted in a container.
+# Needs root: debootstrap creates the system, and systemd-nspawn boots it.
+# shellcheck disable=SC2016 # Quoted commands are expanded inside the container.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . scripts/packages.sh
@@ -17,16 +18,16 @@ root=$scratch/root
 trap 'rm -rf "$scratch"' EXIT
 
 passed=0
-# check WHAT COMMAND...: one thing that must hold.
+# check DESCRIPTION COMMAND...: ends the test if the command fails.
 check() {
-    local what=$1
+    local description=$1
     shift
     if ! "$@" >"$scratch/log" 2>&1; then
         tail -n 50 "$scratch/log"
-        printf 'failed: %s\n%s passed, 1 failed\n' "$what" "$passed"
+        printf 'failed: %s\n%s passed, 1 failed\n' "$description" "$passed"
         exit 1
     fi
-    printf 'ok: %s\n' "$what"
+    printf 'ok: %s\n' "$description"
     passed=$((passed + 1))
 }
 
@@ -41,7 +42,7 @@ fi
 release=$(. /etc/os-release && echo "${VERSION_CODENAME:-stable}")
 base=$CACHE/debian-$release.tar
 if [ ! -f "$base" ]; then
-    say "making a Debian $release"
+    say "bootstrapping Debian $release"
     debootstrap --variant=minbase --include=adduser,systemd-sysv "$release" "$scratch/base" \
         >"$scratch/log" 2>&1 || { tail -n 20 "$scratch/log"; exit 1; }
     tar -C "$scratch/base" -cf "$base.new" .
@@ -55,7 +56,7 @@ within() {
     chroot "$root" env DEBIAN_FRONTEND=noninteractive PATH=/usr/sbin:/usr/bin:/sbin:/bin "$@"
 }
 
-# boot_with: systemd starts what is enabled, and the commands on the input succeed. Nothing of it stays.
+# Boots the system and runs the commands from standard input in it. Changes to the system are discarded.
 boot_with() {
     local shared=$scratch/shared
     rm -rf "$shared"
@@ -98,7 +99,7 @@ systemctl stop robustmq
 COMMANDS
 }
 
-# The commands of the documentation, beside the package under the name that it has in a release.
+# Runs the commands of the installation page, with the package under its release name.
 as_shown() {
     boot_with <<COMMANDS
 cp /robustmq.deb $(dpkg-deb --show --showformat='${Package}_${Version}_amd64.deb' "$deb")
@@ -108,7 +109,7 @@ robust-server healthcheck --ready --config /etc/robust/robust.toml
 COMMANDS
 }
 
-# Every file but what dpkg and the list of users may remember.
+# Lists all files except those that dpkg and adduser keep after a purge.
 files() {
     (cd "$root" && find . -path ./var/lib/dpkg -prune -o -path ./var/log -prune -o \
         -path ./run/adduser -prune -o -path './etc/*-' -prune -o -print) | sort
@@ -116,10 +117,10 @@ files() {
 files >"$scratch/before"
 
 cp "$deb" "$root/robustmq.deb"
-check "the commands of the documentation install it and make its first user" as_shown
+check "the commands of the documentation install it and create the first user" as_shown
 check "it installs" within dpkg -i /robustmq.deb
 check "its user cannot log in" within sh -c 'getent passwd robust | grep -q nologin'
-check "the data folder is its user's alone" \
+check "the data directory belongs to the service user" \
     within sh -c '[ "$(stat -c "%U %a" /var/lib/robust)" = "robust 750" ]'
 check "each program has its manual and completions" within sh -c '
     for program in robust-server robust-ctl robust-bench; do
@@ -132,8 +133,8 @@ check "systemd rates the exposure of the service at 2.0 or less" \
     systemd-analyze security --offline=true --threshold=20 --no-pager \
     "$root/lib/systemd/system/robustmq.service"
 check "systemd starts it as its user, it answers, reloads, restarts and stops" boot
-check "root makes the first user" within robust-server init --config /etc/robust/robust.toml
-check "systemd starts it with what root has made" boot
+check "root creates the first user" within robust-server init --config /etc/robust/robust.toml
+check "systemd starts it with the files that root created" boot
 
 # The same package with a higher version and another default configuration.
 echo '# changed by the administrator' >>"$root/etc/robust/robust.toml"

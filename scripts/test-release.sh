@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
-# Installs what scripts/release.sh has made in each way that the documentation shows.
+# Installs the output of scripts/release.sh in each way that the documentation shows.
 #
-#   scripts/test-release.sh [ARGUMENTS OF PYTEST]
+#   scripts/test-release.sh [PYTEST ARGUMENTS]
 #
-# Needs root. Docker, a registry and Kubernetes' API server run in namespaces of their own: the usual ports are
-# free there, nothing outside can be reached, and no process, image or volume stays.
+# Needs root. Docker, a registry and the Kubernetes API server run in their own namespaces, so the default
+# ports are free, the network is unreachable, and no process, image or volume is left behind.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . scripts/packages.sh
@@ -16,9 +16,10 @@ packages_for ip:iproute2 qemu-aarch64-static:qemu-user-static buildah:buildah do
 scripts/install-packers.sh helm kubernetes
 
 scripts/test-deb.sh "$CARGO_TARGET_DIR"/dist/robustmq_*_"$(dpkg --print-architecture)".deb
+# shellcheck disable=SC2016 # The inner shell expands the variables.
 unshare --net --mount --pid --mount-proc --kill-child bash -ec '
     ip link set lo up
-    for folder in /run /etc/docker /var/lib/docker /var/lib/containers; do
-        mount --mkdir -t tmpfs none $folder
+    for directory in /run /etc/docker /var/lib/docker /var/lib/containers; do
+        mount --mkdir -t tmpfs none $directory
     done
-    "$@" || exit' apart "$cache/venv/bin/pytest" tests/release/test_installing.py "$@"
+    "$@" || exit' isolated "$cache/venv/bin/pytest" tests/release/test_installing.py "$@"

@@ -106,16 +106,26 @@ def test_it_installs_from_a_folder_and_over_a_running_server(tmp_path, release):
 def test_a_tampered_archive_is_refused(tmp_path, release, address):
     with (release / f"{NAME}.tar.gz").open("ab") as archive:
         archive.write(b"\0")
-    refused(tmp_path, install(tmp_path, "--from", address), "checksum differs", NAME)
+    refused(tmp_path, install(tmp_path, "--from", address), "checksum mismatch", NAME)
 
 
 def test_an_archive_without_a_checksum_is_refused(tmp_path, release, address):
     (release / "SHA256SUMS").write_text(f"{'0' * 64}  other.tar.gz\n")
-    refused(tmp_path, install(tmp_path, "--from", address), "does not name")
+    refused(tmp_path, install(tmp_path, "--from", address), "has no entry")
 
 
-def test_a_missing_release_is_named(tmp_path, address):
-    refused(tmp_path, install(tmp_path, "--from", f"{address}/nowhere"), "SHA256SUMS cannot be had")
+def test_missing_release_is_reported(tmp_path, address):
+    refused(tmp_path, install(tmp_path, "--from", f"{address}/nowhere"), "failed to fetch", "SHA256SUMS")
+
+
+def test_release_address_comes_from_the_environment(tmp_path, release, address, monkeypatch):
+    monkeypatch.delenv("ROBUSTMQ_RELEASE_URL", raising=False)
+    refused(tmp_path, install(tmp_path), "set ROBUSTMQ_RELEASE_URL")
+    shutil.copytree(release, tmp_path / "latest/download")
+    shutil.move(tmp_path / "latest", release)
+    monkeypatch.setenv("ROBUSTMQ_RELEASE_URL", address)
+    done = install(tmp_path)
+    assert done.returncode == 0, done.stderr
 
 
 @pytest.mark.skipif(shutil.which("ssh-keygen") is None, reason="needs ssh-keygen")
@@ -132,7 +142,7 @@ def test_a_signature_is_checked_when_a_key_is_given(tmp_path, release, address):
 
     ours, foreign = key("ours"), key("foreign")
     asked = ("--from", address, "--key", f"{ours}.pub")
-    refused(tmp_path, install(tmp_path, *asked), "SHA256SUMS.sig cannot be had")
+    refused(tmp_path, install(tmp_path, *asked), "failed to fetch", "SHA256SUMS.sig")
     sign(foreign)
     refused(tmp_path, install(tmp_path, *asked), "was not signed by")
     sign(ours)

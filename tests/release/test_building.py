@@ -10,10 +10,9 @@ from pages import DOCS, INSTALLING, blocks, pages
 
 ROOT = DOCS.parent
 INSTEAD = {
-    r"git clone \S+": f'cd "$SCRATCH" && git clone {ROOT} robustmq',
     r"SEEDS=\d+": "SEEDS=40",
     r"(--rounds |fuzz\.sh )\d+": r"\g<1>3",
-    r"scripts/mutations": "scripts/mutations --seeds 3 row-without-its-settle",
+    r"scripts/mutation_test\.py": "scripts/mutation_test.py --seeds 3 row-without-its-settle",
 }
 SHORT = {"FUZZ_SECONDS": "3", "KILL_ROUNDS": "3"}
 SHOWN = {
@@ -24,11 +23,11 @@ SHOWN = {
 
 
 @pytest.mark.parametrize("place", SHOWN)
-def test_the_commands_of_a_block_succeed(place, tmp_path):
+def test_the_commands_of_a_block_succeed(place):
     commands = SHOWN[place]
     for pattern, instead in INSTEAD.items():
         commands = re.sub(pattern, instead, commands)
     subprocess.run(
         ["bash", "-exo", "pipefail", "-c", commands], cwd=ROOT, stdin=subprocess.DEVNULL, check=True, timeout=3600,
-        env=plain_environment() | SHORT | {"SCRATCH": str(tmp_path)},
+        env=plain_environment() | SHORT,
     )

@@ -1,7 +1,6 @@
 """A release is installed by the commands of the page about it. scripts/test-release.sh runs this."""
 
 import base64
-import functools
 import json
 import os
 import re
@@ -107,13 +106,10 @@ def test_a_user_installs_it_from_the_network_and_from_a_folder(serve, tmp_path):
     run(f"install -d -o nobody {home} && cp -r {DIST} {home}/release && cp {DIST}/install.sh {home}")
     as_user = ["setpriv", "--reuid=nobody", "--regid=nogroup", "--clear-groups", "env", "-C", home, f"HOME={home}", "bash", "-c"]
 
-    # The page and the script name the place where releases are published.
-    here = functools.partial(re.sub, r"https://\S+/releases", RELEASES)
     run(f"mkdir latest && cp -r {DIST} latest/download", tmp_path)
-    (tmp_path / "latest/download/install.sh").write_text(here((DIST / "install.sh").read_text()))
     serve(f"python3 -m http.server --bind {HOST} 8000", f"curl -f {RELEASES}")
 
-    for install in (here(online), offline):
+    for install in (f"export ROBUSTMQ_RELEASE_URL={RELEASES} && {online}", offline):
         subprocess.run([*as_user, f"rm -rf .local && {install}"], check=True)
         assert (home / ".local/share/man/man1/robust-ctl.1").exists()
         with started([*as_user, start], plain_environment(), tmp_path / "log"):

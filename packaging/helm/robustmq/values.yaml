@@ -1,5 +1,6 @@
 image:
-  repository: robustmq/robustmq
+  # The image that scripts/image.sh builds. Set this to its name in your registry.
+  repository: robustmq
   # Empty = the chart's appVersion.
   tag: ""
   pullPolicy: IfNotPresent
@@ -17,21 +18,21 @@ service:
   type: ClusterIP
   annotations: {}
 
-# What clients of Kafka are told to connect to: host:port. Empty = the address that they used, which
-# is right inside of the cluster.
+# The host:port advertised to Kafka clients. Empty = the address that the client connected to, which is
+# correct inside the Kubernetes cluster.
 advertise: ""
 
-# The first user is admin, and this Secret has the password under the key `password`. Empty = one is made
-# up. What renders the chart anew each time, as Argo CD does, needs one of yours.
+# A Secret with the password of the user admin under the key `password`. Empty = generate one. Tools that
+# render the chart on every sync, such as Argo CD, need an existing Secret.
 admin:
   existingSecret: ""
 
-# Lets everyone in who reaches the service, without a user. The chart makes none then: as soon as there is one,
-# passwords are checked, also those that clients send without meaning them.
+# Allows anonymous clients. The chart then creates no user, because the server checks every supplied password
+# once a user exists, including the default credentials that some clients send.
 allowRemoteWithoutAuthentication: false
 
-# A Secret of the type kubernetes.io/tls: with it all is spoken over TLS too, at these ports. A renewed one is
-# taken without a restart.
+# A Secret of type kubernetes.io/tls. It enables TLS for all protocols on these ports. A renewed certificate is
+# loaded without a restart.
 tls:
   secretName: ""
   ports:
@@ -41,7 +42,7 @@ tls:
     amqp: 5671
     http: 8443
 
-# More keys of the configuration, in TOML.
+# Additional server configuration, in TOML.
 config: |
   [node]
   log = "info"
@@ -68,7 +69,7 @@ nodeSelector: {}
 tolerations: []
 affinity: {}
 
-# Keeps a drain of the node from ending the only pod: whoever drains must end it first.
+# Prevents a node drain from evicting the only pod. An administrator must then delete the pod first.
 podDisruptionBudget:
   enabled: false
 
@@ -77,7 +78,7 @@ networkPolicy:
   enabled: false
   namespaceSelector: {}
 
-# For the operator of Prometheus.
+# For the Prometheus Operator.
 serviceMonitor:
   enabled: false
   interval: 15s

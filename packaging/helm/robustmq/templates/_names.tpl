@@ -31,7 +31,7 @@ helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
 {{- end }}
 {{- end }}
 
-{{- /* What all containers have in common. It ends with the list of mounts, so that one can have more. */ -}}
+{{- /* Settings shared by all containers. The mounts come last, so that a container can append to them. */ -}}
 {{- define "robustmq.container" -}}
 image: "{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
 imagePullPolicy: {{ .Values.image.pullPolicy }}

@@ -6,9 +6,9 @@ metadata:
   name: {{ $name }}
   labels: {{- include "robustmq.labels" . | nindent 4 }}
   annotations:
-    # It stays when the release goes, as the volume does, in which the user is.
+    # The Secret outlives the release, like the volume that stores the user.
     helm.sh/resource-policy: keep
 data:
-  # The one that is there goes on.
+  # An existing password is kept.
   password: {{ dig "data" "password" (randAlphaNum 24 | b64enc) (lookup "v1" "Secret" .Release.Namespace $name) }}
 {{- end }}

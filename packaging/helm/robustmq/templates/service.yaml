@@ -8,7 +8,7 @@ metadata:
   {{- end }}
 spec:
   type: {{ .Values.service.type }}
-  # The one pod is not ready while its disk is full: whoever reads or makes room must reach it all the same.
+  # The pod is not ready while its disk is full, but consumers and administrators must still reach it.
   publishNotReadyAddresses: true
   selector: {{- include "robustmq.selector" . | nindent 4 }}
   ports:

@@ -4,7 +4,7 @@ metadata:
   name: {{ include "robustmq.name" . }}
   labels: {{- include "robustmq.labels" . | nindent 4 }}
 spec:
-  # One node: more of them would be more servers that know nothing of each other.
+  # There is no clustering yet: more replicas would be independent servers.
   replicas: 1
   serviceName: {{ include "robustmq.name" . }}
   selector:
@@ -13,7 +13,7 @@ spec:
     metadata:
       labels: {{- include "robustmq.labels" . | nindent 8 }}
       annotations:
-        # A changed configuration is a new pod.
+        # A configuration change replaces the pod.
         checksum/config: {{ .Values.config | sha256sum }}
         {{- with .Values.podAnnotations }}
         {{- toYaml . | nindent 8 }}
@@ -35,7 +35,7 @@ spec:
           type: RuntimeDefault
       {{- if not .Values.allowRemoteWithoutAuthentication }}
       initContainers:
-        # Makes the first user when there is none: without one, nobody could log in.
+        # Creates the first user if none exists. Without it, no client could authenticate.
         - name: init
           args: [init, --if-needed, --password-file, /etc/robust-admin/password, --config, /etc/robust/robust.toml]
           {{- include "robustmq.container" . | nindent 10 }}
@@ -53,7 +53,7 @@ spec:
               containerPort: {{ $port }}
             {{- end }}
             {{- end }}
-          # A start reads what was written last; it has ten minutes.
+          # Recovery may take up to ten minutes.
           startupProbe:
             httpGet: { path: /health/live, port: http }
             periodSeconds: 2
