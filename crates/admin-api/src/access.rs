@@ -1,48 +1,49 @@
-//! Users, roles and what they may do.
+//! Users, roles, tokens, tenants, bans and permission checks.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
-/// Someone who may log in.
+/// A user account.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct User {
-    /// The name.
+    /// The user name.
     pub name: String,
-    /// The tenant whose data the user works on; empty = the first one.
+    /// The tenant that the user belongs to; empty for the default tenant.
     pub tenant: String,
-    /// Whether the user may log in.
+    /// Whether the user can authenticate.
     pub enabled: bool,
-    /// The names of the roles.
+    /// The names of the user's roles.
     pub roles: Vec<String>,
-    /// Grants of this user alone, as in `allow publish subject a/**`.
+    /// Grants given directly to the user, such as `allow publish subject a/**`.
     pub grants: Vec<String>,
-    /// What the user can prove itself with, as in `password` or `SCRAM-SHA-256`; never what it is.
+    /// The kinds of credentials that are set, such as `password` or `SCRAM-SHA-256`. The secrets
+    /// are never returned.
     pub credentials: Vec<String>,
-    /// The public nkeys.
+    /// The user's public NATS nkeys.
     pub nkeys: Vec<String>,
 }
 
-/// What a user is to be. Passwords and tokens stay as they are.
+/// The desired state of a user. Passwords and tokens are not affected.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct UserSpec {
-    /// The tenant whose data the user works on; empty = the first one. Unless said, a user stays where
-    /// it is, and a new one is of the first.
+    /// The tenant that the user belongs to; empty for the default tenant. If omitted, an existing
+    /// user keeps its tenant and a new user joins the default tenant.
     #[serde(default)]
     pub tenant: Option<String>,
-    /// Whether the user may log in.
+    /// Whether the user can authenticate.
     #[serde(default = "default_true")]
     #[schema(default = true)]
     pub enabled: bool,
-    /// The names of the roles.
+    /// The names of the user's roles.
     #[serde(default)]
     pub roles: Vec<String>,
-    /// Grants of this user alone.
+    /// Grants given directly to the user.
     #[serde(default)]
     pub grants: Vec<String>,
-    /// The public nkeys (`U...`) with whose seeds the user logs in over NATS. Unless said, they stay.
+    /// The public nkeys (`U...`) for NATS authentication. If omitted, the nkeys are unchanged.
     #[serde(default)]
     pub nkeys: Option<Vec<String>>,
 }
@@ -55,7 +56,7 @@ fn default_true() -> bool {
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NewPassword {
-    /// The password; it is kept as hashes.
+    /// The password. The server stores only hashes of it.
     pub password: String,
 }
 
@@ -65,142 +66,143 @@ impl fmt::Debug for NewPassword {
     }
 }
 
-/// A token that is wanted.
+/// A request to create an API token.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NewToken {
-    /// What its owner calls it. Where the user has no room for one more, the token of the same name
-    /// that ends first makes room.
+    /// A label for the token. If the user has reached the token limit, the token of the same name
+    /// that expires first is replaced.
     pub name: String,
-    /// Seconds until it ends; never, unless said.
+    /// Lifetime in seconds. If omitted, the token never expires.
     #[serde(default)]
     pub expires_in: Option<u64>,
-    /// Only these of the user's roles count for whoever comes with it; all, and the user's own
-    /// grants, unless said.
+    /// Restricts the token to these roles of the user. If omitted, the token has all of the user's
+    /// roles and direct grants.
     #[serde(default)]
     pub roles: Option<Vec<String>>,
 }
 
-/// A new token. It is shown this once.
+/// A newly created token. The secret is returned only once.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct CreatedToken {
-    /// Its id.
+    /// The token id.
     pub id: String,
-    /// The token, for `Authorization: Bearer` and as a password in all protocols.
+    /// The secret. Use it in `Authorization: Bearer`, or as the password in any protocol.
     pub token: String,
 }
 
 impl fmt::Debug for CreatedToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("GivenToken").field("id", &self.id).finish_non_exhaustive()
+        f.debug_struct("CreatedToken").field("id", &self.id).finish_non_exhaustive()
     }
 }
 
-/// A token as it is kept: without what it is.
+/// The metadata of a token, without its secret.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Token {
-    /// Its id.
+    /// The token id.
     pub id: String,
-    /// What its owner calls it.
+    /// The label of the token.
     pub name: String,
-    /// The user whom it stands for.
+    /// The user that the token authenticates.
     pub user: String,
-    /// When it ends, in milliseconds since 1970 (UTC); `null`: never.
+    /// Expiry time in milliseconds since the Unix epoch; `null` if the token never expires.
     pub expires_ms: Option<i64>,
-    /// Only these of the user's roles count; `null`: all, and the user's own grants.
+    /// The roles that the token is restricted to; `null` if it has all of the user's roles and
+    /// direct grants.
     pub roles: Option<Vec<String>>,
 }
 
-/// Which users are wanted.
+/// Filters for the user list.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 #[serde(deny_unknown_fields)]
 pub struct UserFilter {
-    /// Only those who have this role.
+    /// Return only users with this role.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub role: Option<String>,
 }
 
-/// A tenant: its streams, queues, sessions and messages are apart from all others.
+/// A tenant: an isolated set of streams, queues, sessions and messages.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Tenant {
-    /// The name: 1 to 64 of a-z, 0-9, `-` and `_`.
+    /// The tenant name: 1 to 64 characters from a-z, 0-9, `-` and `_`.
     pub name: String,
 }
 
 /// A named list of grants.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Role {
-    /// The name.
+    /// The role name.
     pub name: String,
-    /// What it gives and takes away, as in `allow publish subject a/**`.
+    /// The role's allow and deny rules, such as `allow publish subject a/**`.
     pub grants: Vec<String>,
 }
 
-/// What a role is to be.
+/// The desired state of a role.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RoleSpec {
-    /// What it gives and takes away.
+    /// The role's allow and deny rules.
     pub grants: Vec<String>,
 }
 
-/// Someone who is kept out, whatever the grants say.
+/// A ban: the target cannot connect, regardless of its grants.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Ban {
-    /// Who: `user:NAME`, `client:NAME` or `address:ADDRESS[/BITS]`.
+    /// The target: `user:NAME`, `client:NAME` or `address:ADDRESS[/BITS]`.
     pub id: String,
-    /// When it ends, in milliseconds since 1970 (UTC); `null`: never.
+    /// Expiry time in milliseconds since the Unix epoch; `null` if the ban is permanent.
     pub until_ms: Option<i64>,
-    /// Why, for those who read the list.
+    /// The reason, as free text.
     pub reason: String,
 }
 
-/// For how long someone is kept out, and why.
+/// The duration and reason of a new ban.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NewBan {
-    /// Seconds until it ends; never, unless said.
+    /// Duration in seconds. If omitted, the ban is permanent.
     #[serde(default)]
     pub expires_in: Option<u64>,
-    /// Why, for those who read the list.
+    /// The reason, as free text.
     #[serde(default)]
     pub reason: String,
 }
 
-/// May this user do that?
+/// A request to check whether a user is permitted to perform an action.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct AccessCheck {
-    /// The user; empty for a client that does not log in.
+    /// The user name; empty for an anonymous client.
     #[serde(default)]
     pub user: String,
-    /// What the client calls itself, for grants with `${client}`.
+    /// The client id, which is substituted for `${client}` in grants.
     #[serde(default)]
     pub client: String,
-    /// What is done: `publish`, `consume`, `create`, `delete`, `alter`, `describe` or `purge`.
+    /// The action: `publish`, `consume`, `create`, `delete`, `alter`, `describe` or `purge`.
     pub action: String,
-    /// To what: `subject`, `stream`, `queue`, `space`, `group`, `session` or `admin`.
+    /// The resource kind: `subject`, `stream`, `queue`, `exchange`, `group`, `session` or `admin`.
     pub kind: String,
-    /// Its name.
+    /// The resource name.
     pub name: String,
 }
 
-/// Whether it may, and why.
+/// The result of a permission check.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct AccessCheckResult {
-    /// The answer.
+    /// Whether the action is allowed.
     pub verdict: Verdict,
-    /// The grant that decided and where it comes from, or that there is none.
+    /// The deciding grant and the user or role that has it, or a note that no grant matches.
     pub reason: String,
 }
 
-/// What the grants say.
+/// The outcome of a permission check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Verdict {
-    /// One allows it and none denies it.
+    /// At least one grant allows the action and none denies it.
     Allowed,
-    /// One denies it, or none allows it.
+    /// A grant denies the action, or none allows it.
     Denied,
 }

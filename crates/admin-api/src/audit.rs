@@ -3,38 +3,38 @@
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
-/// Something that was refused, or done by an administrator.
+/// A denied request or an administrative action.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct AuditEvent {
-    /// Its number; it only grows.
+    /// The sequence number of the event.
     pub number: u64,
-    /// When, in milliseconds since 1970 (UTC).
+    /// Time of the first occurrence, in milliseconds since the Unix epoch.
     pub time_ms: i64,
-    /// When it was last repeated.
+    /// Time of the latest occurrence.
     pub until_ms: i64,
-    /// How often it happened.
+    /// Number of occurrences.
     pub count: u64,
-    /// The user; empty for a client that did not log in.
+    /// The user name; empty for an anonymous client.
     pub user: String,
-    /// What the client calls itself.
+    /// The client id.
     pub client: String,
-    /// Where it was asked from.
+    /// The client's IP address.
     pub address: Option<String>,
-    /// What was done or tried, as in `publish subject a/b`.
+    /// The action that was performed or attempted, such as `publish subject a/b`.
     pub action: String,
-    /// What came of it: `done` or `denied`.
+    /// The outcome: `done` or `denied`.
     pub result: String,
 }
 
-/// Which events are wanted.
+/// Filters for the audit log.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 #[serde(deny_unknown_fields)]
 pub struct AuditFilter {
-    /// Only those of this user.
+    /// Return only events of this user.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub user: Option<String>,
-    /// Only those with this result: `done` or `denied`.
+    /// Return only events with this result: `done` or `denied`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub result: Option<String>,
 }

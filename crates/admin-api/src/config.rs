@@ -5,55 +5,57 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// A key of the configuration.
+/// A configuration key and its value.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ConfigKey {
-    /// `section.name`.
+    /// The key, as `section.name`.
     pub key: String,
-    /// The value in effect, as a flag or variable takes it; a secret one is `***`.
+    /// The effective value, in the syntax of a flag or environment variable. Secrets are shown as
+    /// `***`.
     pub value: String,
-    /// Where it is from: a line of the file, a variable, a flag, or a change over this API; `null` = it
-    /// is the default.
+    /// The origin of the value: a line of the configuration file, an environment variable, a flag
+    /// or an API change; `null` for the default.
     pub source: Option<String>,
-    /// Whether it takes effect at once. Only such keys can be changed here.
+    /// Whether changes take effect without a restart. Only dynamic keys can be set through the API.
     pub dynamic: bool,
-    /// The value that was loaded meanwhile and counts from the next start on; `null` = the same one.
+    /// A reloaded value that takes effect at the next restart; `null` if no change is pending.
     pub pending_value: Option<String>,
 }
 
-/// What came of loading the configuration again.
+/// The result of a configuration reload.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ConfigReload {
     /// Keys whose new values are in effect.
     pub changed: Vec<String>,
-    /// Keys, and streams as `[[stream]] NAME`, whose new values wait for the next start.
+    /// Keys, and streams as `[[stream]] NAME`, whose new values take effect at the next restart.
     pub requires_restart: Vec<String>,
 }
 
-/// Values to set, by key; `null` = as the file has it.
+/// Overrides to set, by key. `null` removes an override, so that the configuration file applies
+/// again.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(transparent)]
 pub struct ConfigValues(pub BTreeMap<String, Option<String>>);
 
-/// A change of the configuration over this API.
+/// A configuration change made through the API.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ConfigChange {
-    /// Its number, from 1 on.
+    /// The sequence number of the change, starting at 1.
     pub number: u64,
-    /// When, in milliseconds since 1970 (UTC).
+    /// Time of the change, in milliseconds since the Unix epoch.
     pub time_ms: i64,
-    /// The user; empty for a client that did not log in.
+    /// The user that made the change; empty for an anonymous client.
     pub user: String,
-    /// The values after it; `null` = as the file has it.
+    /// The overrides after the change; `null` means no override.
     pub values: BTreeMap<String, Option<String>>,
-    /// The same before it.
+    /// The overrides before the change.
     pub before: BTreeMap<String, Option<String>>,
 }
 
-/// Which state is wanted back.
+/// A request to undo configuration changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ConfigRollback {
-    /// The number of the last change that is to hold; 0 = none.
+    /// The number of the last change to keep; 0 undoes all changes.
     pub to: u64,
 }

@@ -3,117 +3,118 @@
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
-/// A client's connection.
+/// A client connection.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Connection {
-    /// Its id in this run of the server.
+    /// The connection id, valid until the server restarts.
     pub id: String,
     /// The protocol.
     pub protocol: String,
-    /// The tenant that it is of; empty for the first.
+    /// The tenant; empty for the default tenant.
     pub tenant: String,
-    /// The user; empty for a client that did not log in.
+    /// The user name; empty for an anonymous client.
     pub user: String,
-    /// What the client calls itself; empty if it does not.
+    /// The client id; empty if the client did not send one.
     pub client: String,
-    /// Where it is from; `null` while it ends.
+    /// The remote address; `null` while the connection is closing.
     pub address: Option<String>,
-    /// Whether it is encrypted.
+    /// Whether the connection is encrypted.
     pub encrypted: bool,
-    /// When it began, in milliseconds since 1970 (UTC).
+    /// Connect time in milliseconds since the Unix epoch.
     pub connected_at_ms: i64,
-    /// Bytes read from it.
+    /// Bytes received from the client.
     pub received_bytes: u64,
-    /// Bytes written to it.
+    /// Bytes sent to the client.
     pub sent_bytes: u64,
-    /// Bytes that wait until the client reads or acknowledges them.
+    /// Bytes that the client has yet to read or acknowledge.
     pub pending_bytes: u64,
 }
 
-/// Which connections are wanted.
+/// Filters for the connection list.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 #[serde(deny_unknown_fields)]
 pub struct ConnectionFilter {
-    /// Only those of this protocol.
+    /// Return only connections of this protocol.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub protocol: Option<String>,
-    /// Only those of this user.
+    /// Return only connections of this user.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub user: Option<String>,
-    /// Only those from this IP address.
+    /// Return only connections from this IP address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub address: Option<String>,
-    /// Only those for which at least so many bytes wait until their clients read or acknowledge them.
+    /// Return only connections with at least this many pending bytes (slow consumers).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub min_pending_bytes: Option<u64>,
 }
 
-/// What outlives a client's connection.
+/// A client session, which can outlive its connection.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Session {
-    /// Its number.
+    /// The session id.
     pub id: u64,
-    /// What its client calls itself.
+    /// The client id.
     pub client: String,
-    /// The user whose it is; empty if it was made without a login.
+    /// The user that owns the session; empty if an anonymous client created it.
     pub user: String,
-    /// The connection that owns it now.
+    /// The id of the attached connection; `null` while the client is offline.
     pub connection: Option<String>,
-    /// How long it lives without an owner, in milliseconds; `null`: for ever.
+    /// Time in milliseconds for which the session is kept after a disconnect; `null` if it never
+    /// expires.
     pub expiry_ms: Option<u64>,
-    /// Its subscriptions that outlive the connection.
+    /// Number of durable subscriptions.
     pub subscriptions: u64,
-    /// Messages that were sent to its owner and not acknowledged.
+    /// Number of messages that were delivered but not yet acknowledged.
     pub unacked: u64,
-    /// How far it is behind: records from the first that it has not acknowledged, or not come to, to the
-    /// end of the logs that it reads. At most so many messages wait for it, as those for others in the
-    /// same logs count as well.
+    /// Number of records between the session's first unacknowledged or unread record and the end of
+    /// the logs that it reads. This is an upper bound on its backlog, because the logs also hold
+    /// records for other clients.
     pub lag: u64,
 }
 
-/// Which sessions are wanted.
+/// Filters for the session list.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 #[serde(deny_unknown_fields)]
 pub struct SessionFilter {
-    /// Only those of this user.
+    /// Return only sessions of this user.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub user: Option<String>,
-    /// Only those that are owned by a connection, or not.
+    /// Return only connected sessions (`true`) or only offline sessions (`false`).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub connected: Option<bool>,
-    /// Only those that are behind, the furthest first, on one page.
+    /// Return only lagging sessions, highest lag first, in a single page.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub slowest: Option<bool>,
 }
 
-/// Who gets what.
+/// A subscription.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Subscription {
-    /// Its id in this run of the server.
+    /// The subscription id, valid until the server restarts.
     pub id: String,
-    /// The connection, for one that ends with it.
+    /// The connection id, if the subscription ends with its connection.
     pub connection: Option<String>,
-    /// The session, for one that outlives the connection.
+    /// The session id, if the subscription is durable.
     pub session: Option<u64>,
-    /// What it matches, as an MQTT topic filter.
+    /// The filter, in MQTT spelling.
     pub filter: String,
-    /// The private space that it looks into; `null`: all subjects.
+    /// The exchange that the filter applies to; `null` for the shared exchange.
     pub exchange: Option<String>,
-    /// The group that it shares with.
+    /// The group name, for a shared subscription or a NATS queue group.
     pub group: Option<String>,
 }
 
-/// Which subscriptions are wanted.
+/// Filters for the subscription list.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 #[serde(deny_unknown_fields)]
 pub struct SubscriptionFilter {
-    /// Only those of this connection.
+    /// Return only subscriptions of this connection.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub connection: Option<String>,
-    /// Only those of this session.
+    /// Return only subscriptions of this session.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub session: Option<u64>,
 }

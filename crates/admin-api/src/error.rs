@@ -1,55 +1,55 @@
-//! Every answer that is not what was asked for.
+//! Error responses.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// The answer where something is wrong.
+/// The body of every error response.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ErrorResponse {
-    /// What is wrong.
+    /// The error.
     pub error: ApiError,
 }
 
-/// What is wrong.
+/// An API error.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ApiError {
-    /// For programs.
+    /// A machine-readable error code.
     pub code: Code,
-    /// For people: one line.
+    /// A one-line description for people.
     pub message: String,
-    /// What to do about it, where there is something.
+    /// A suggested remedy, if there is one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hint: Option<String>,
 }
 
-/// Kinds of faults. Each has one status.
+/// Error codes. Each maps to one HTTP status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Code {
-    /// 400: the request cannot be understood, or asks for what cannot be.
+    /// 400: the request is malformed or has an invalid value.
     Invalid,
-    /// 401: log in first, or the credentials are not taken.
+    /// 401: credentials are missing or invalid.
     Unauthenticated,
-    /// 403: the right is missing.
+    /// 403: the caller lacks the required permission.
     PermissionDenied,
-    /// 404: there is no such thing.
+    /// 404: the resource does not exist.
     NotFound,
-    /// 405: this cannot be done to it.
+    /// 405: the resource does not support the method.
     MethodNotAllowed,
-    /// 409: it exists already, is in use, or is not as expected.
+    /// 409: the resource already exists, is in use, or is in the wrong state.
     Conflict,
     /// 413: the request or a message is too large.
     TooLarge,
-    /// 429: a limit is reached.
+    /// 429: a limit or quota was exceeded.
     Limit,
-    /// 500: the server made a mistake.
+    /// 500: internal server error.
     Internal,
-    /// 503: the server cannot do it now; later it may.
+    /// 503: the server is temporarily unavailable; retry later.
     Unavailable,
 }
 
 impl Code {
-    /// The HTTP status that goes with it.
+    /// Returns the HTTP status for this code.
     pub fn status(self) -> u16 {
         match self {
             Self::Invalid => 400,

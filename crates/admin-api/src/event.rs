@@ -1,76 +1,78 @@
-//! What happens, as it happens: the frames of the WebSocket.
+//! Live events, sent as WebSocket frames.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
-/// Messages in a second where nobody asks for another number.
+/// Default number of tailed messages per second.
 pub const RATE: u32 = 50;
-/// Most messages in a second.
+/// Maximum number of tailed messages per second.
 pub const RATE_MAX: u32 = 1000;
 
-/// What is wanted.
+/// Selects the events to stream.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 #[serde(deny_unknown_fields)]
 pub struct EventQuery {
-    /// Messages that match this MQTT topic filter, as they are published.
+    /// Stream published messages that match this filter.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tail: Option<String>,
-    /// At most so many of them in a second, 50 unless said; the others are counted.
+    /// Maximum number of messages per second (default 50). Messages over the limit are only
+    /// counted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[param(minimum = 1, maximum = 1000)]
     pub rate: Option<u32>,
-    /// Figures of the server, each second.
+    /// Stream server metrics once per second.
     #[serde(default)]
     pub metrics: bool,
-    /// Connections that come and go.
+    /// Stream connect and disconnect events.
     #[serde(default)]
     pub connections: bool,
 }
 
-/// One frame.
+/// One WebSocket frame.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(tag = "event", rename_all = "snake_case")]
 pub enum Event {
     /// A message was published.
     Message {
-        /// Where to, as an MQTT topic.
+        /// The subject, in MQTT spelling.
         subject: String,
-        /// When, in milliseconds since 1970 (UTC).
+        /// Publish time in milliseconds since the Unix epoch.
         time_ms: i64,
-        /// The payload, if it is text and not too long.
+        /// The payload, if it is UTF-8 text and was not truncated.
         payload: Option<String>,
-        /// The payload in base64, if it is not text; its beginning, if it is too long.
+        /// The payload in base64, if it is binary or was truncated.
         payload_base64: Option<String>,
-        /// Bytes of the whole payload.
+        /// Size of the complete payload in bytes.
         size: u64,
     },
-    /// So many messages were left out here: more than were asked for, or than could be read.
+    /// Messages were dropped because they exceeded the rate limit or the client read too slowly.
     Dropped {
-        /// How many.
+        /// Number of dropped messages.
         messages: u64,
     },
-    /// Figures of the server, named as on the metrics page without `robust_`, protocols together.
+    /// Server metrics, summed over all protocols. The names are those of `/metrics` without the
+    /// `robust_` prefix.
     Metrics {
-        /// When, in milliseconds since 1970 (UTC).
+        /// Sample time in milliseconds since the Unix epoch.
         time_ms: i64,
-        /// The figures.
+        /// The values, by metric name.
         values: BTreeMap<String, f64>,
     },
-    /// A connection was taken in.
+    /// A connection was accepted.
     Connected {
-        /// Its id.
+        /// The connection id.
         connection: String,
         /// The protocol.
         protocol: String,
-        /// Where it is from.
+        /// The remote address.
         address: Option<String>,
     },
-    /// A connection has ended.
+    /// A connection was closed.
     Disconnected {
-        /// Its id.
+        /// The connection id.
         connection: String,
     },
 }

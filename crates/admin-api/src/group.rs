@@ -1,4 +1,4 @@
-//! Consumer groups: where they stand in streams, and how far that is from the end.
+//! Consumer groups, their committed offsets and their lag.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -6,85 +6,85 @@ use utoipa::ToSchema;
 /// A consumer group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Group {
-    /// The name.
+    /// The group name.
     pub name: String,
-    /// What it is doing, as its protocol calls it.
+    /// The group state, as its protocol names it.
     pub state: String,
-    /// How many consume.
+    /// Number of members.
     pub members: u32,
-    /// Records behind its positions, over all partitions.
+    /// Total lag in records, over all partitions.
     pub lag: u64,
-    /// Where it stands; only where one group is asked for.
+    /// The committed offsets. Returned only for a single group, not in lists.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub offsets: Vec<GroupOffset>,
 }
 
-/// Where a group stands in a partition.
+/// The committed offset of a group in one partition.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct GroupOffset {
     /// The stream.
     pub stream: String,
     /// The partition.
     pub partition: u32,
-    /// The offset of the next record for the group.
+    /// The offset of the next record that the group will read.
     pub offset: u64,
-    /// The offset that the next record of the partition gets; `null` if it is gone.
+    /// The log end offset; `null` if the partition no longer exists.
     pub end_offset: Option<u64>,
-    /// Records between the two.
+    /// Number of records between `offset` and `end_offset`.
     pub lag: u64,
 }
 
-/// Where to move a group that nobody consumes with at the moment.
+/// A request to reset the offsets of a group that has no active members.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ResetOffsets {
-    /// To what.
+    /// The new position.
     pub to: OffsetSpec,
-    /// Only in this stream.
+    /// Reset only the offsets in this stream.
     #[serde(default)]
     pub stream: Option<String>,
-    /// Only in this partition.
+    /// Reset only the offsets in this partition.
     #[serde(default)]
     pub partition: Option<u32>,
-    /// Only say what would change.
+    /// Return the changes without applying them.
     #[serde(default)]
     pub dry_run: bool,
 }
 
-/// A place in each partition.
+/// A position in a partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum OffsetSpec {
-    /// The first record.
+    /// The log start offset.
     Earliest,
-    /// Behind the last one.
+    /// The log end offset.
     Latest,
-    /// This offset, or the nearest that there is.
+    /// This offset, clamped to the range of the partition.
     Offset(u64),
-    /// The first record from this time on, in milliseconds since 1970.
+    /// The first record at or after this time, in milliseconds since the Unix epoch.
     Time(i64),
-    /// So many records forth, or back if it is negative.
+    /// The current offset shifted by this many records; a negative value moves backward.
     By(i64),
 }
 
-/// What a rewind changes.
+/// The result of an offset reset.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ResetOffsetsResult {
-    /// Whether it was done.
+    /// Whether the changes were applied; `false` for a dry run.
     pub done: bool,
-    /// Each position.
+    /// The change in each partition.
     pub items: Vec<OffsetChange>,
 }
 
-/// A position that changes.
+/// The offset change in one partition.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct OffsetChange {
     /// The stream.
     pub stream: String,
     /// The partition.
     pub partition: u32,
-    /// Where the group stood.
+    /// The offset before the reset.
     pub from: u64,
-    /// Where it stands afterwards.
+    /// The offset after the reset.
     pub to: u64,
 }

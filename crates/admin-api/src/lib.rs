@@ -1,27 +1,27 @@
-//! Types of the HTTP API under `/api/v1`: what goes over the wire as JSON, and the source of its
-//! OpenAPI document (`docs/reference/openapi.json`).
+//! Request and response types of the admin API under `/api/v1`.
+//!
+//! The OpenAPI document (`docs/reference/openapi.json`) is generated from these types, and their
+//! doc comments become its descriptions. The HTTP handlers are in the `server` crate.
 //!
 //! ```text
-//! page     lists: a page at a time, in the order of a key
-//! problem  every answer that is not what was asked for
-//! node     the server itself, and who asks
-//! config   the configuration of the running server
-//! alarm    what someone should look at
-//! access   users, roles and what they may do
-//! quota    what someone may take at most
-//! audit    what was refused, and what administrators did
+//! page        pagination
+//! error       error responses
+//! node        server version and caller identity
+//! config      runtime configuration
+//! alarm       alarms
+//! access      users, roles, tokens, tenants, bans and permission checks
+//! quota       quotas
+//! audit       the audit log
 //! connection  connections, sessions and subscriptions
-//! event    what happens, as it happens
-//! trace    what one client does, step by step
-//! profile  where processor time goes
-//! stream   streams, what they keep, and their records
-//! message  messages: published, listened to, last values of subjects
-//! queue    queues, spaces, and the bindings between them
-//! group    consumer groups and how far they are
-//! storage  the storage engine in figures
+//! event       live events over WebSocket
+//! trace       client traces
+//! profile     CPU profiles
+//! stream      streams, retention and records
+//! message     publishing, subscribing and subjects
+//! queue       queues, exchanges and bindings
+//! group       consumer groups
+//! storage     storage engine statistics
 //! ```
-//!
-//! Their doc comments are the descriptions that the document gives. Absent: handlers, HTTP.
 
 mod access;
 mod alarm;
@@ -65,7 +65,7 @@ pub use queue::{
 pub use quota::{Quota, QuotaLimits};
 pub use storage::Storage;
 pub use stream::{
-    Cleanup, Durability, Header, Partition, Purged, Record, RecordQuery, Records, Retention,
-    Stream, StreamPurge, StreamSpec,
+    Cleanup, Discard, Durability, Header, Partition, Purged, Record, RecordQuery, Records,
+    Retention, RetentionPolicy, Stream, StreamPurge, StreamSpec,
 };
 pub use trace::{TRACE_SECONDS, TRACE_SECONDS_MAX, TraceEvent, TraceQuery};

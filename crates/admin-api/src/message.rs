@@ -1,17 +1,17 @@
-//! Messages: published, listened to, last values of subjects.
+//! Publishing, subscribing and subject listings.
 
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
 use crate::Header;
 
-/// Bytes of a message: as text where they are UTF-8, else as base64.
+/// Message bytes: text if they are valid UTF-8, otherwise base64.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Content {
-    /// Text.
+    /// UTF-8 text.
     Text(String),
-    /// Any bytes, as base64 with padding.
+    /// Arbitrary bytes, in base64 with padding.
     Base64(String),
 }
 
@@ -19,11 +19,11 @@ pub enum Content {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct Publish {
-    /// The subject, in MQTT's form: `factory/line1/temp`.
+    /// The subject to publish to, in MQTT spelling: `factory/line1/temp`.
     pub subject: Option<String>,
-    /// The queue.
+    /// The queue to publish to directly.
     pub queue: Option<String>,
-    /// The payload; `null` says that the key is gone.
+    /// The payload; `null` publishes a tombstone for the key.
     pub value: Option<Content>,
     /// The key.
     pub key: Option<Content>,
@@ -31,79 +31,80 @@ pub struct Publish {
     pub headers: Vec<Header>,
     /// MIME type of the payload.
     pub content_type: Option<String>,
-    /// It becomes the last value of its subject, which new subscribers get; without a payload there
-    /// is none from now on.
+    /// Store the message as the retained message of its subject. An empty payload deletes the
+    /// retained message.
     pub retain: bool,
-    /// Only who listens now gets it: nothing is stored for its own sake.
+    /// Deliver the message to current subscribers only. It is not stored unless a stream captures
+    /// its subject.
     pub transient: bool,
 }
 
-/// Who gets a published message.
+/// The receivers of a published message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Published {
-    /// Subscriptions, sessions and queues.
+    /// Number of matching subscriptions, sessions and queues.
     pub matched: u32,
-    /// Queues among them.
+    /// Number of matching queues.
     pub queues: u32,
 }
 
-/// What to listen to.
+/// Selects the messages to stream.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 #[serde(deny_unknown_fields)]
 pub struct SubscribeQuery {
-    /// An MQTT topic filter.
+    /// The filter, such as `factory/#`.
     pub filter: String,
-    /// Begin with the last values of its subjects.
+    /// Send the matching retained messages first.
     #[serde(default)]
     pub retained: bool,
 }
 
-/// A message on its way.
+/// A delivered message.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Message {
-    /// The subject, in MQTT's form; `null` for one that was published to a queue by its name.
+    /// The subject, in MQTT spelling; `null` if the message was published directly to a queue.
     pub subject: Option<String>,
-    /// When it was published, in milliseconds since 1970.
+    /// Publish time in milliseconds since the Unix epoch.
     pub time_ms: i64,
-    /// The key, if its publisher gave one.
+    /// The key, if the publisher set one.
     pub key: Option<Content>,
     /// The payload.
     pub value: Option<Content>,
-    /// Headers, in their order.
+    /// The headers, in their original order.
     pub headers: Vec<Header>,
-    /// It is the last value of its subject, not published just now.
+    /// Whether this is a retained message rather than a new publish.
     pub retained: bool,
-    /// So many messages before it were left out, because whoever listens was too slow.
-    #[serde(default, skip_serializing_if = "is_none")]
+    /// Number of messages dropped before this one because the client read too slowly.
+    #[serde(default, skip_serializing_if = "is_zero")]
     pub dropped: u64,
 }
 
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde asks for a reference")]
-fn is_none(count: &u64) -> bool {
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
+fn is_zero(count: &u64) -> bool {
     *count == 0
 }
 
-/// Filters of lists of subjects.
+/// Filters for subject and retained message lists.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 #[serde(default, deny_unknown_fields)]
 pub struct SubjectFilter {
-    /// Only those that match this MQTT topic filter.
+    /// Return only subjects that match this filter.
     pub filter: Option<String>,
 }
 
-/// A subject with records in sight.
+/// A subject that has visible records.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Subject {
-    /// The subject, in MQTT's form.
+    /// The subject, in MQTT spelling.
     pub name: String,
-    /// The stream that holds it.
+    /// The stream that stores the subject.
     pub stream: String,
-    /// The partition of it.
+    /// The partition that stores the records.
     pub partition: u32,
-    /// The offset of its first record, or one before it.
+    /// A lower bound on the offset of the subject's first record.
     pub first: u64,
-    /// The offset of its last record.
+    /// The offset of the subject's last record.
     pub last: u64,
 }

@@ -1,28 +1,28 @@
-//! The server itself, and who asks.
+//! The server version and the caller's identity.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// What runs here.
+/// The server's name and version.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Version {
-    /// The program.
+    /// The program name.
     pub name: String,
-    /// Its version.
+    /// The program version.
     pub version: String,
-    /// The cluster's id; `null` while the server starts.
+    /// The cluster id; `null` while the server is starting.
     pub cluster_id: Option<String>,
 }
 
-/// Who the server takes the caller for.
+/// The authenticated identity of the caller.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct WhoAmI {
-    /// The user; empty for a caller without credentials.
+    /// The user name; empty for an anonymous caller.
     pub user: String,
-    /// The roles that count for this caller.
+    /// The caller's effective roles.
     pub roles: Vec<String>,
-    /// The grants that the caller has besides them.
+    /// The caller's direct grants.
     pub grants: Vec<String>,
-    /// The address that the request came from.
+    /// The remote address of the request.
     pub address: String,
 }

@@ -1,43 +1,43 @@
-//! Lists: a page at a time, in the order of a key, so that what comes and goes meanwhile shifts
-//! nothing.
+//! Cursor-based pagination. Lists are ordered by key, so concurrent changes do not shift the pages.
 
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
-/// Items of a page where nobody asks for another number.
+/// Default number of items per page.
 pub const LIMIT: u32 = 100;
-/// Most items of a page.
+/// Maximum number of items per page.
 pub const LIMIT_MAX: u32 = 10_000;
 
-/// Which part of a list is wanted. Each list has filters of its own besides.
+/// Pagination parameters. Each list also has its own filters.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 #[serde(deny_unknown_fields)]
 pub struct PageQuery {
-    /// Only items behind this key: `next` of the page before.
+    /// Return only items after this key. Pass `next` of the previous page.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub after: Option<String>,
-    /// At most so many items; 100 unless said.
+    /// Maximum number of items (default 100).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[param(minimum = 1, maximum = 10_000)]
     pub limit: Option<u32>,
-    /// Only items whose name matches: `*` is any run of characters, `\` takes the next one as it is.
+    /// Return only items whose name matches this glob: `*` matches any characters, and `\` escapes
+    /// the next character.
     #[serde(rename = "match", default, skip_serializing_if = "Option::is_none")]
     pub pattern: Option<String>,
 }
 
-/// A part of a list. Where few items are wanted out of very many, it may have less than asked for, and
-/// go on nevertheless.
+/// One page of a list. With a selective filter, a page can have fewer items than `limit` even
+/// though more follow.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Page<T> {
-    /// The items, in the order of their keys.
+    /// The items, ordered by key.
     pub items: Vec<T>,
-    /// What to ask for as `after` to go on; `null` at the end of the list.
+    /// The `after` value for the next page; `null` on the last page.
     pub next: Option<String>,
 }
 
 impl<T> Page<T> {
-    /// The same page with other items.
+    /// Converts the items and keeps the cursor.
     pub fn map<U>(self, into: impl FnMut(T) -> U) -> Page<U> {
         Page { items: self.items.into_iter().map(into).collect(), next: self.next }
     }

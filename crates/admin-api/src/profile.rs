@@ -1,36 +1,36 @@
-//! Where processor time goes.
+//! CPU profiles.
 
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
-/// Seconds that a profile takes unless said.
+/// Default duration of a profile in seconds.
 pub const PROFILE_SECONDS: u32 = 10;
-/// Most seconds of a profile.
+/// Maximum duration of a profile in seconds.
 pub const PROFILE_SECONDS_MAX: u32 = 300;
 
-/// How long to look.
+/// Parameters of a CPU profile.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 #[serde(deny_unknown_fields)]
 pub struct ProfileQuery {
-    /// Seconds to look for, 10 unless said.
+    /// Sampling duration in seconds (default 10).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[param(minimum = 1, maximum = 300)]
     pub seconds: Option<u32>,
 }
 
-/// What was seen at work: 99 looks for each second of processor time.
+/// A CPU profile, sampled 99 times per second of CPU time.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Profile {
-    /// All stacks, those seen most often first.
+    /// All sampled stacks, most frequent first.
     pub stacks: Vec<Stack>,
 }
 
-/// A chain of calls.
+/// A call stack.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Stack {
-    /// How often it was seen.
+    /// Number of samples with this stack.
     pub samples: u64,
-    /// The thread, then the functions, each called by the one before it.
+    /// The thread name, followed by the functions from outermost to innermost.
     pub calls: Vec<String>,
 }

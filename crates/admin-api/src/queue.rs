@@ -1,54 +1,57 @@
-//! Queues, spaces, and the bindings between them.
+//! Queues, exchanges and bindings.
 
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
-use crate::{Content, Header};
+use crate::{Content, Discard, Header};
 
-/// A queue as it stands.
+/// A queue and its current statistics.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Queue {
-    /// The name.
+    /// The queue name.
     pub name: String,
-    /// Messages ready to be delivered.
+    /// Number of messages that are ready for delivery.
     pub ready: u64,
-    /// Bytes of their payload, as far as they are known.
+    /// Number of messages that were delivered but not yet acknowledged.
+    pub unacked: u64,
+    /// Total payload size of the ready messages whose size is known, in bytes.
     pub ready_bytes: u64,
-    /// Who consumes it.
+    /// Number of consumers.
     pub consumers: u32,
-    /// Survives a restart.
+    /// Whether the queue survives a restart.
     pub durable: bool,
-    /// Belongs to one connection and goes with it.
+    /// Whether the queue belongs to one connection and is deleted with it.
     pub exclusive: bool,
-    /// Goes with its last consumer.
+    /// Whether the queue is deleted when its last consumer leaves.
     pub auto_delete: bool,
-    /// Most ready messages.
+    /// Maximum number of ready messages.
     pub max_messages: Option<u64>,
-    /// Most bytes of ready messages.
+    /// Maximum size of the ready messages in bytes.
     pub max_bytes: Option<u64>,
-    /// What is beyond `max_messages` or `max_bytes` is refused; otherwise the oldest messages go.
-    pub discard: bool,
-    /// Messages leave it after so long.
+    /// The behavior when `max_messages` or `max_bytes` is reached.
+    pub discard: Discard,
+    /// Message time to live in milliseconds.
     pub message_ttl_ms: Option<u64>,
 }
 
-/// A queue to make. An AMQP client that declares it with the same limits finds it as it wants it.
+/// The desired state of a queue. An AMQP client can redeclare the queue with the equivalent
+/// arguments.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct QueueSpec {
-    /// Survives a restart.
+    /// Whether the queue survives a restart.
     pub durable: bool,
-    /// Goes with its last consumer.
+    /// Whether the queue is deleted when its last consumer leaves.
     pub auto_delete: bool,
-    /// Most ready messages.
+    /// Maximum number of ready messages.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_messages: Option<u64>,
-    /// Most bytes of ready messages.
+    /// Maximum size of the ready messages in bytes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_bytes: Option<u64>,
-    /// Refuses what is beyond `max_messages` or `max_bytes`; otherwise the oldest messages go.
-    pub discard: bool,
-    /// Messages leave it after so long.
+    /// The behavior when `max_messages` or `max_bytes` is reached.
+    pub discard: Discard,
+    /// Message time to live in milliseconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub message_ttl_ms: Option<u64>,
 }
@@ -60,109 +63,108 @@ impl Default for QueueSpec {
             auto_delete: false,
             max_messages: None,
             max_bytes: None,
-            discard: false,
+            discard: Discard::Old,
             message_ttl_ms: None,
         }
     }
 }
 
-/// When a queue may be deleted.
+/// Preconditions for deleting a queue.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 #[serde(default, deny_unknown_fields)]
 pub struct DeleteQueueQuery {
-    /// Only if nobody consumes it.
+    /// Delete the queue only if it has no consumers.
     pub if_unused: bool,
-    /// Only if no message waits in it.
+    /// Delete the queue only if it has no messages.
     pub if_empty: bool,
 }
 
-/// How many messages of a queue are looked at.
+/// Parameters for peeking at a queue.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 #[serde(default, deny_unknown_fields)]
 pub struct PeekQuery {
-    /// At most so many; 10 unless said. Fewer come where they are large.
+    /// Maximum number of messages (default 10). Fewer are returned if the messages are large.
     #[param(minimum = 1, maximum = 1_000)]
     pub limit: Option<u32>,
 }
 
-/// Messages of a queue, the next one first. They stay in it.
+/// The next messages of a queue, in delivery order. They remain in the queue.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct QueueMessages {
     /// The messages.
     pub items: Vec<QueueMessage>,
-    /// How many more are ready.
+    /// Number of further ready messages.
     pub remaining: u64,
 }
 
 /// One message of a queue.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct QueueMessage {
-    /// The subject that it was published to, in MQTT's form; `null` for one that was published to the
-    /// queue by its name.
+    /// The subject, in MQTT spelling; `null` if the message was published directly to the queue.
     pub subject: Option<String>,
-    /// When it was published, in milliseconds since 1970.
+    /// Publish time in milliseconds since the Unix epoch.
     pub time_ms: i64,
-    /// It was handed out before.
+    /// Whether the message has been delivered before.
     pub redelivered: bool,
     /// The payload.
     pub value: Option<Content>,
-    /// Headers, in their order.
+    /// The headers, in their original order.
     pub headers: Vec<Header>,
 }
 
-/// A space: a set of subjects with bindings of its own (an AMQP exchange).
+/// An AMQP exchange: a set of subjects with its own bindings.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Exchange {
-    /// The name.
+    /// The exchange name.
     pub name: String,
-    /// Its kind, as its protocol calls it.
+    /// The exchange type, such as `direct` or `topic`.
     pub kind: String,
-    /// Survives a restart.
+    /// Whether the exchange survives a restart.
     pub durable: bool,
-    /// Goes with its last binding.
+    /// Whether the exchange is deleted with its last binding.
     pub auto_delete: bool,
-    /// Only other spaces publish into it.
+    /// Whether only other exchanges can publish to it.
     pub internal: bool,
-    /// Exists from the start and cannot be removed.
+    /// Whether the exchange is predeclared and cannot be deleted.
     pub builtin: bool,
 }
 
-/// What leads messages of a space to a queue or to another space.
+/// A binding, which routes messages from an exchange to a queue or to another exchange.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Binding {
-    /// What it is called here.
+    /// The binding id.
     pub id: String,
-    /// The space that messages come from; `null`: the one that all protocols share.
+    /// The source exchange; `null` for the exchange that all protocols share.
     pub source: Option<String>,
-    /// The queue that they go to.
+    /// The destination queue.
     pub queue: Option<String>,
-    /// The space that they go to.
+    /// The destination exchange.
     pub exchange: Option<String>,
-    /// Which subjects.
+    /// The subject filter.
     pub filter: String,
-    /// Whether headers decide, too.
+    /// Whether the binding also matches on headers.
     pub headers: bool,
-    /// Survives a restart.
+    /// Whether the binding survives a restart.
     pub durable: bool,
 }
 
-/// Leads messages of all protocols to a queue.
+/// A request to route messages from all protocols to a queue.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct BindingSpec {
-    /// The queue.
+    /// The destination queue.
     pub queue: String,
-    /// Which subjects, as an MQTT topic filter.
+    /// The subject filter, such as `factory/#`.
     pub filter: String,
 }
 
-/// Which bindings are listed.
+/// Filters for the binding list.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 #[serde(default, deny_unknown_fields)]
 pub struct BindingFilter {
-    /// Only those that lead to this queue.
+    /// Return only bindings to this queue.
     pub queue: Option<String>,
 }

@@ -1,52 +1,52 @@
-//! What someone may take at most.
+//! Quotas of users, roles and tenants.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// What may be taken at most; what is absent is as for everyone (`[quota]` of the configuration).
+/// Resource limits. An omitted limit falls back to the `[quota]` section of the configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct QuotaLimits {
-    /// Connections at a time.
+    /// Maximum number of concurrent connections.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub connections: Option<u64>,
-    /// Sessions.
+    /// Maximum number of sessions.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sessions: Option<u64>,
-    /// Streams that were made.
+    /// Maximum number of owned streams.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub streams: Option<u64>,
-    /// Queues that were made.
+    /// Maximum number of owned queues.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub queues: Option<u64>,
-    /// Bytes in streams that were made; of a tenant, in all that it stores.
+    /// Maximum bytes in owned streams. For a tenant, all stored data counts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stored_bytes: Option<u64>,
-    /// Times that a client connects in a minute.
+    /// Maximum number of connects per client and minute.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub connects: Option<u64>,
-    /// Subscriptions of a connection.
+    pub connects_per_minute: Option<u64>,
+    /// Maximum number of subscriptions per connection.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub subscriptions: Option<u64>,
-    /// Messages that a connection publishes in a second.
+    /// Maximum number of messages that a connection can publish per second.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub messages_in: Option<u64>,
-    /// Bytes that a connection sends in a second.
+    pub messages_in_per_second: Option<u64>,
+    /// Maximum bytes that a connection can send per second.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub bytes_in: Option<u64>,
-    /// Messages that a connection is sent in a second.
+    pub bytes_in_per_second: Option<u64>,
+    /// Maximum number of messages delivered to a connection per second.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub messages_out: Option<u64>,
-    /// Bytes that a connection is sent in a second.
+    pub messages_out_per_second: Option<u64>,
+    /// Maximum bytes sent to a connection per second.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub bytes_out: Option<u64>,
+    pub bytes_out_per_second: Option<u64>,
 }
 
 /// The quota of a user, of each user with a role, or of all users of a tenant together.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Quota {
-    /// Whose: `user:NAME`, `role:NAME` or `tenant:NAME`.
+    /// The owner: `user:NAME`, `role:NAME` or `tenant:NAME`.
     pub id: String,
-    /// What they may take.
+    /// The limits.
     pub limits: QuotaLimits,
 }

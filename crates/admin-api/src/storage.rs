@@ -1,27 +1,27 @@
-//! What the storage engine holds and how it is.
+//! Storage engine statistics.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// What the storage engine holds and how it is.
+/// The health and statistics of the storage engine.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Storage {
-    /// Whether writes are taken: `good`, `full` or `poisoned`.
+    /// The engine state: `good`, `full` (disk full) or `poisoned` (read-only after an I/O failure).
     pub health: String,
-    /// Bytes of the files.
+    /// Total size of the files on disk, in bytes.
     pub disk_bytes: u64,
-    /// Bytes that wait to be written.
+    /// Bytes queued for writing.
     pub pending_bytes: u64,
-    /// Bytes written to the log since the start.
+    /// Bytes written to the WAL since startup.
     pub written_bytes: u64,
-    /// Groups of writes since the start.
+    /// Number of group commits since startup.
     pub commits: u64,
-    /// Syncs since the start.
+    /// Number of fsync calls since startup.
     pub syncs: u64,
-    /// Memory that may be used, in bytes.
+    /// The memory budget in bytes.
     pub memory_budget_bytes: u64,
-    /// Memory that is accounted for, in bytes, by what it is for.
+    /// Accounted memory in bytes, by category.
     pub memory_used_bytes: BTreeMap<String, u64>,
 }

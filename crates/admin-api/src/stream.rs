@@ -1,196 +1,221 @@
-//! Streams, what they keep, and their records.
+//! Streams, their retention settings and their records.
 
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
 use crate::Content;
 
-/// A stream, or a view of one subject that is read as if it were one.
+/// A stream, or a view that presents one subject as a stream.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Stream {
-    /// The name, as the dotted protocols write it.
+    /// The name, which is also the Kafka topic name.
     pub name: String,
-    /// Whether it is a view.
+    /// Whether this is a view.
     pub view: bool,
-    /// Kept by the system itself.
+    /// Whether the server manages this stream itself.
     pub internal: bool,
-    /// What it captures, as MQTT topic filters; nothing: what no other stream takes.
+    /// The captured subjects, as filters in MQTT spelling. Empty for the default stream, which
+    /// stores the persistent messages that match no other stream.
     pub filters: Vec<String>,
-    /// When it acknowledges what it takes.
+    /// The point at which writes are acknowledged.
     pub durability: Durability,
-    /// What it keeps in sight.
+    /// The retention settings.
     pub retention: Retention,
-    /// How many partitions it has.
+    /// Number of partitions.
     pub partitions: u32,
-    /// Records in sight; `null` for a view, which does not count them.
+    /// Number of visible records; `null` for a view.
     pub records: Option<u64>,
-    /// Bytes in sight; `null` for a view.
+    /// Size of the visible records in bytes; `null` for a view.
     pub bytes: Option<u64>,
-    /// Bytes out of sight that sessions and queues still await; `null` for a view.
+    /// Size of the expired records that sessions and queues still pin, in bytes; `null` for a view.
     pub pinned_bytes: Option<u64>,
-    /// Its partitions in their order; only where one stream is asked for.
+    /// Offsets and sizes of each partition. Returned only for a single stream, not in lists.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub partition_details: Vec<Partition>,
 }
 
-/// A partition.
+/// Offsets and sizes of one partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Partition {
-    /// Its number.
+    /// The partition index.
     pub partition: u32,
-    /// The first offset in sight.
+    /// The log start offset: the first visible offset.
     pub start_offset: u64,
-    /// The offset that the next record gets.
+    /// The log end offset: the offset of the next record to be written.
     pub end_offset: u64,
-    /// Records in sight.
+    /// Number of visible records.
     pub records: u64,
-    /// Bytes in sight.
+    /// Size of the visible records in bytes.
     pub bytes: u64,
-    /// Bytes out of sight that sessions and queues still await.
+    /// Size of the expired records that sessions and queues still pin, in bytes.
     pub pinned_bytes: u64,
 }
 
-/// When a stream acknowledges.
+/// The point at which a stream acknowledges a write.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Durability {
-    /// Once synced.
+    /// After fsync.
     #[default]
     Durable,
-    /// Once written.
+    /// After the write to the operating system, before fsync.
     Async,
-    /// At once; a restart empties the stream.
+    /// Immediately. The records are kept in memory and lost on restart.
     Memory,
 }
 
-/// What makes records go.
+/// The behavior of a stream or queue that has reached a size or count limit.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum Discard {
+    /// Drop the oldest messages.
+    #[default]
+    Old,
+    /// Reject new messages.
+    New,
+}
+
+/// Determines whether consumption deletes the records of a stream.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum RetentionPolicy {
+    /// Keep records until a limit deletes them.
+    #[default]
+    Limits,
+    /// Also delete records once all consumers have acknowledged them.
+    Interest,
+}
+
+/// The cleanup policy of a stream.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Cleanup {
-    /// Age, bytes and count.
+    /// Delete records by age, size and count.
     #[default]
     Delete,
-    /// A newer record of the same key.
+    /// Keep only the newest record of each key.
     Compact,
-    /// Either.
+    /// Apply both policies.
     Both,
 }
 
-/// What a stream keeps in sight; `null` is no limit, or what is usual.
+/// The retention settings of a stream. `null` means no limit, or the default.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct Retention {
-    /// Age at which records go.
+    /// Maximum age of a record in milliseconds.
     pub max_age_ms: Option<u64>,
-    /// Bytes of a partition above which the oldest records go.
+    /// Maximum size of a partition in bytes.
     pub max_bytes: Option<u64>,
-    /// Records of a partition above which the oldest go.
+    /// Maximum number of records per partition.
     pub max_records: Option<u64>,
-    /// Records of one subject above which its oldest go; 1 to 64.
+    /// Maximum number of records per subject, from 1 to 64.
     pub max_per_subject: Option<u32>,
-    /// What is beyond `max_bytes` or `max_records` is refused instead.
-    pub discard: bool,
-    /// Records go once every reader is done with them.
-    pub retention_policy: bool,
-    /// What makes records go.
+    /// The behavior when `max_bytes` or `max_records` is reached.
+    pub discard: Discard,
+    /// Whether records are also deleted once all consumers have acknowledged them.
+    pub retention_policy: RetentionPolicy,
+    /// The cleanup policy.
     pub cleanup: Cleanup,
-    /// How long a record without a value stays after older ones of its key were removed.
+    /// Time in milliseconds for which compaction keeps a tombstone (Kafka's `delete.retention.ms`).
     pub delete_retention_ms: Option<u64>,
-    /// Records younger than this keep their older namesakes.
+    /// Minimum age in milliseconds before a record takes part in compaction (Kafka's
+    /// `min.compaction.lag.ms`).
     pub min_compaction_lag_ms: Option<u64>,
-    /// The part of a partition that must be new before keys are looked at again, in percent.
+    /// Minimum percentage of uncompacted data in a partition that starts a compaction.
     pub min_dirty_percent: Option<u8>,
-    /// The largest message that is taken.
+    /// Maximum size of a message in bytes.
     pub max_message_bytes: Option<u32>,
-    /// Bytes out of sight that one session or queue may go on awaiting.
+    /// Maximum bytes of expired records that one session or queue can pin.
     pub max_pinned_bytes: Option<u64>,
-    /// How long one may go on awaiting what is out of sight.
+    /// Maximum time in milliseconds for which a session or queue can pin an expired record.
     pub max_pinned_age_ms: Option<u64>,
 }
 
-/// A stream to make.
+/// The desired state of a new stream.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct StreamSpec {
-    /// What it captures, as MQTT topic filters; nothing: the one subject of its name.
+    /// The subjects to capture, as filters such as `factory/#`. If empty, the stream captures the
+    /// subject with its own name.
     pub filters: Vec<String>,
-    /// How many partitions; 0 = as is usual for the server.
+    /// Number of partitions; 0 selects the server's default.
     pub partitions: u32,
-    /// When it acknowledges what it takes.
+    /// The point at which writes are acknowledged.
     pub durability: Durability,
-    /// What it keeps in sight.
+    /// The retention settings.
     pub retention: Retention,
 }
 
-/// Which records of a stream are to go for good.
+/// Selects the records to delete permanently.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct StreamPurge {
-    /// Only of this partition.
+    /// Purge only this partition.
     pub partition: Option<u32>,
-    /// Only below this offset, which goes with a partition.
+    /// Purge only records below this offset. Requires `partition`.
     pub below: Option<u64>,
-    /// Only of subjects that match this MQTT topic filter.
+    /// Purge only subjects that match this filter.
     pub filter: Option<String>,
-    /// So many of the newest records of each partition stay, of those that match `filter`.
+    /// Number of the newest matching records to keep in each partition. Requires `filter`.
     pub keep: u64,
 }
 
-/// What was removed.
+/// The result of a purge.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Purged {
-    /// How many records or messages.
+    /// Number of deleted records or messages.
     pub removed: u64,
 }
 
-/// Which records of a partition are wanted: from an offset or a time on, or the last ones. Without
-/// any of them, the last 10.
+/// Selects records of a partition by offset, by time or from the end. The default is the last 10
+/// records.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 #[serde(default, deny_unknown_fields)]
 pub struct RecordQuery {
-    /// The partition; 0 unless said.
+    /// The partition (default 0).
     pub partition: Option<u32>,
-    /// From this offset on.
+    /// Start at this offset.
     pub offset: Option<u64>,
-    /// From this time on, in milliseconds since 1970.
+    /// Start at this time, in milliseconds since the Unix epoch.
     pub time: Option<i64>,
-    /// So many of the last records.
+    /// Return this many records from the end.
     pub last: Option<u32>,
-    /// At most so many; 100 unless said.
+    /// Maximum number of records (default 100).
     #[param(minimum = 1, maximum = 10_000)]
     pub limit: Option<u32>,
-    /// Where there is none yet, wait for one: at most so long, in milliseconds, up to 20,000.
+    /// Maximum time in milliseconds to wait if no record is available yet, up to 20,000.
     pub wait: Option<u64>,
 }
 
 /// Records of a partition.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Records {
-    /// The records, in the order of their offsets.
+    /// The records, ordered by offset.
     pub items: Vec<Record>,
-    /// The offset to go on from.
+    /// The offset for the next request.
     pub next: u64,
-    /// The first offset in sight.
+    /// The log start offset.
     pub start_offset: u64,
-    /// The offset that the next record gets.
+    /// The log end offset.
     pub end_offset: u64,
 }
 
 /// One record.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Record {
-    /// Its place in the partition.
+    /// The offset in the partition.
     pub offset: u64,
-    /// When it was published, in milliseconds since 1970.
+    /// Publish time in milliseconds since the Unix epoch.
     pub time_ms: i64,
-    /// The subject, in MQTT's form.
+    /// The subject, in MQTT spelling.
     pub subject: String,
-    /// The key, if its publisher gave one.
+    /// The key, if the publisher set one.
     pub key: Option<Content>,
-    /// The payload; `null` for a record that says its key is gone.
+    /// The payload; `null` for a tombstone.
     pub value: Option<Content>,
-    /// Headers, in their order.
+    /// The headers, in their original order.
     pub headers: Vec<Header>,
 }
 

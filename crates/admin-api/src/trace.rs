@@ -1,42 +1,42 @@
-//! What clients do, as they do it.
+//! Live traces of client activity.
 
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
-/// Seconds until a trace ends unless said.
+/// Default duration of a trace in seconds.
 pub const TRACE_SECONDS: u32 = 300;
-/// Most seconds of a trace.
+/// Maximum duration of a trace in seconds.
 pub const TRACE_SECONDS_MAX: u32 = 3600;
 
-/// Whom or what to look at: one of both, or what a client does at some subjects.
+/// Selects the activity to trace. At least one of `client` and `filter` is required.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 #[serde(deny_unknown_fields)]
 pub struct TraceQuery {
-    /// A client, by what it calls itself, by its user or by the id of its connection.
+    /// A client id, user name or connection id.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub client: Option<String>,
-    /// An MQTT topic filter: messages that are published to its subjects or received from them. What is
-    /// sent straight to a queue has no subject, and what Kafka clients produce and fetch shows with a
-    /// client only.
+    /// Trace only messages whose subject matches this filter. Messages published directly to a
+    /// queue have no subject, and Kafka produce and fetch requests appear only in traces without a
+    /// filter.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub filter: Option<String>,
-    /// Ends after so many seconds, 300 unless said.
+    /// Duration in seconds (default 300).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[param(minimum = 1, maximum = 3600)]
     pub seconds: Option<u32>,
 }
 
-/// One thing that a client did, or that happened to it.
+/// One traced action or event of a client.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct TraceEvent {
-    /// When, in milliseconds since 1970 (UTC).
+    /// Time in milliseconds since the Unix epoch.
     pub time_ms: i64,
-    /// The connection's id.
+    /// The connection id.
     pub connection: String,
-    /// What, in words: `publish a/b, 21 bytes`.
+    /// A description, such as `publish a/b, 21 bytes`.
     pub description: String,
-    /// So many steps before it were left out, because whoever looks was too slow.
+    /// Number of events dropped before this one because the caller read too slowly.
     #[serde(default)]
     pub dropped: u64,
 }

@@ -83,6 +83,8 @@ pub struct QueueSummary {
     pub status: QueueStatus,
     /// Bytes of payload of what is ready, as far as they are known.
     pub ready_bytes: u64,
+    /// Number of messages that were delivered but not yet acknowledged.
+    pub unacked: u64,
 }
 
 impl BrokerHandle {
@@ -175,7 +177,11 @@ impl BrokerHandle {
         let name = |queue: &&Queue| queue.declaration.name.clone();
         Page::collect(queues, scan_limit, name, |queue| {
             check_describe(&permissions, ResourceKind::Queue, &queue.declaration.name).ok()?;
-            Some(QueueSummary { status: queue.status(), ready_bytes: queue.ready_bytes() })
+            Some(QueueSummary {
+                status: queue.status(),
+                ready_bytes: queue.ready_bytes(),
+                unacked: queue.unacked(),
+            })
         })
     }
 
@@ -238,6 +244,13 @@ impl BrokerHandle {
         let state = self.broker.lock();
         let queue = state.queues.id(queue).and_then(|id| state.queues.get(id));
         queue.map_or(0, |queue| queue.ready_bytes())
+    }
+
+    /// Returns the number of unacknowledged deliveries of a queue, or 0 if it does not exist.
+    pub fn unacked(&self, queue: &Bytes) -> u64 {
+        let state = self.broker.lock();
+        let queue = state.queues.id(queue).and_then(|id| state.queues.get(id));
+        queue.map_or(0, |queue| queue.unacked())
     }
 
     /// Last values of the shared space that match, with subjects behind `after`.

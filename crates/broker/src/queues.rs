@@ -108,6 +108,8 @@ pub(crate) struct Queue {
     transient_bytes: usize,
     /// A message that expires was in it.
     timed: bool,
+    /// Number of deliveries that have not been settled yet.
+    unacked: u64,
     /// When it was last used, on the engine's clock.
     used_ms: i64,
     timer: Option<TimerId>,
@@ -134,6 +136,7 @@ impl Queue {
             paged: PagedDelays::default(),
             consumers: QueueConsumers::default(),
             transient_bytes: 0,
+            unacked: 0,
             used_ms: clock_ms,
             timer: None,
         }
@@ -155,6 +158,11 @@ impl Queue {
     /// Bytes of payload of what is ready, as far as they are known.
     pub(crate) fn ready_bytes(&self) -> u64 {
         self.backlog.bytes()
+    }
+
+    /// Returns the number of messages that were delivered but not yet acknowledged.
+    pub(crate) fn unacked(&self) -> u64 {
+        self.unacked
     }
 
     pub(crate) fn status(&self) -> QueueStatus {
@@ -367,6 +375,7 @@ impl Queues {
             let Some(queue) = self.map.get_mut(&id) else { continue };
             // All of them at once: it may be long.
             for entry in queue.backlog.take_if(&|entry| sent.contains_key(&entry.tag(id))) {
+                queue.unacked += 1;
                 let windows = vec![SHARE_WINDOW];
                 taken.push((entry.tag(id), UnackedDelivery { queue: id, entry, windows }));
             }

@@ -314,6 +314,9 @@ impl BrokerState {
             self.queues.record_state(tag.source, &entry, 0);
             self.flush_soon(cx);
         }
+        if let Some(queue) = self.queues.get_mut(tag.source) {
+            queue.unacked += 1;
+        }
         let unacked = UnackedDelivery { queue: tag.source, entry, windows };
         self.connections.rare(conn).unsettled.insert(tag, unacked);
     }

@@ -87,6 +87,9 @@ impl BrokerState {
         outcome: Settlement,
     ) {
         let UnackedDelivery { queue: id, mut entry, .. } = unacked;
+        if let Some(queue) = self.queues.get_mut(id) {
+            queue.unacked = queue.unacked.saturating_sub(1);
+        }
         let after_ms = match outcome {
             Settlement::Ack => {
                 self.queues.acknowledge(id, &entry);

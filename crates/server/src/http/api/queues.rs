@@ -1,8 +1,8 @@
 //! Queues and their messages.
 
 use admin_api::{
-    DeleteQueueQuery, Page, PageQuery, PeekQuery, Purged, Queue, QueueMessage, QueueMessages,
-    QueueSpec,
+    DeleteQueueQuery, Discard, Page, PageQuery, PeekQuery, Purged, Queue, QueueMessage,
+    QueueMessages, QueueSpec,
 };
 use axum::Json;
 use axum::extract::Path;
@@ -42,6 +42,7 @@ fn view(queue: &QueueSummary) -> Queue {
     Queue {
         name: text(&declaration.name),
         ready: queue.status.ready,
+        unacked: queue.unacked,
         ready_bytes: queue.ready_bytes,
         consumers: queue.status.consumers,
         durable: declaration.durable,
@@ -49,7 +50,7 @@ fn view(queue: &QueueSummary) -> Queue {
         auto_delete: declaration.auto_delete,
         max_messages: options.max_messages,
         max_bytes: options.max_bytes,
-        discard: options.overflow != Overflow::DropHead,
+        discard: if options.overflow == Overflow::DropHead { Discard::Old } else { Discard::New },
         message_ttl_ms: options.message_ttl_ms,
     }
 }
@@ -90,7 +91,8 @@ async fn describe(cx: &ApiContext, name: &str) -> ApiResult<Queue> {
         return Err(HttpError::unexpected_reply());
     };
     let ready_bytes = cx.with_handle(|handle, _| handle.ready_bytes(&status.declaration.name));
-    Ok(view(&QueueSummary { status, ready_bytes }))
+    let unacked = cx.with_handle(|handle, _| handle.unacked(&status.declaration.name));
+    Ok(view(&QueueSummary { status, ready_bytes, unacked }))
 }
 
 /// Makes a queue; one that is there already is left as it is, or the answer is a conflict.
@@ -107,15 +109,18 @@ async fn put(
     Path(name): Path<String>,
     Body(to): Body<QueueSpec>,
 ) -> ApiResult<Json<Queue>> {
-    if to.discard && to.max_messages.is_none() && to.max_bytes.is_none() {
-        let why = "refuse_when_full needs max_messages or max_bytes, which say when it is full";
+    if to.discard == Discard::New && to.max_messages.is_none() && to.max_bytes.is_none() {
+        let why = "discard \"new\" requires max_messages or max_bytes";
         return Err(HttpError::invalid(why));
     }
     let options = QueueOptions {
         max_messages: to.max_messages,
         max_bytes: to.max_bytes,
         message_ttl_ms: to.message_ttl_ms,
-        overflow: if to.discard { Overflow::RejectPublish } else { Overflow::DropHead },
+        overflow: match to.discard {
+            Discard::Old => Overflow::DropHead,
+            Discard::New => Overflow::RejectPublish,
+        },
         ..QueueOptions::default()
     };
     let declaration = QueueDeclaration {

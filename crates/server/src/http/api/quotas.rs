@@ -24,20 +24,40 @@ fn read(id: &str) -> ApiResult<Grantee> {
     Grantee::parse(id).ok_or_else(form)
 }
 
-/// The same limits as another type; neither has a field that the other has not.
-macro_rules! limits {
-    ($from:expr, $One:path => $Other:path) => {
-        limits!($from, $One => $Other: connections, sessions, streams, queues, stored_bytes,
-            connects, subscriptions, messages_in, bytes_in, messages_out, bytes_out)
-    };
-    ($from:expr, $One:path => $Other:path: $($field:ident),*) => {{
-        let $One { $($field),* } = $from;
-        $Other { $($field),* }
-    }};
+fn to_limits(quota: security::Quota) -> QuotaLimits {
+    QuotaLimits {
+        connections: quota.connections,
+        sessions: quota.sessions,
+        streams: quota.streams,
+        queues: quota.queues,
+        stored_bytes: quota.stored_bytes,
+        connects_per_minute: quota.connects,
+        subscriptions: quota.subscriptions,
+        messages_in_per_second: quota.messages_in,
+        bytes_in_per_second: quota.bytes_in,
+        messages_out_per_second: quota.messages_out,
+        bytes_out_per_second: quota.bytes_out,
+    }
+}
+
+fn to_quota(limits: &QuotaLimits) -> security::Quota {
+    security::Quota {
+        connections: limits.connections,
+        sessions: limits.sessions,
+        streams: limits.streams,
+        queues: limits.queues,
+        stored_bytes: limits.stored_bytes,
+        connects: limits.connects_per_minute,
+        subscriptions: limits.subscriptions,
+        messages_in: limits.messages_in_per_second,
+        bytes_in: limits.bytes_in_per_second,
+        messages_out: limits.messages_out_per_second,
+        bytes_out: limits.bytes_out_per_second,
+    }
 }
 
 fn view(holder: &Grantee, quota: security::Quota) -> Quota {
-    Quota { id: holder.id(), limits: limits!(quota, security::Quota => QuotaLimits) }
+    Quota { id: holder.id(), limits: to_limits(quota) }
 }
 
 /// All that differ from what holds for everyone, in the order of their ids.
@@ -89,7 +109,7 @@ async fn put(
     {
         return Err(HttpError::not_found("tenant", name));
     }
-    let quota = limits!(limits, QuotaLimits => security::Quota);
+    let quota = to_quota(&limits);
     change(&cx, Change::PutQuota(holder.clone(), quota)).await?;
     Ok(Json(view(&holder, quota)))
 }

@@ -1,8 +1,8 @@
 //! Streams: made, changed, emptied, removed. Their records are in `records`.
 
 use admin_api::{
-    Cleanup, Durability, Page, PageQuery, Partition, Purged, Retention, Stream, StreamPurge,
-    StreamSpec,
+    Cleanup, Discard, Durability, Page, PageQuery, Partition, Purged, Retention, RetentionPolicy,
+    Stream, StreamPurge, StreamSpec,
 };
 use axum::Json;
 use axum::extract::Path;
@@ -224,8 +224,12 @@ fn retention(of: &protocol::Retention) -> Retention {
         max_bytes: of.max_bytes,
         max_records: of.max_records,
         max_per_subject: of.max_per_subject,
-        discard: of.discard_new,
-        retention_policy: of.interest_based,
+        discard: if of.discard_new { Discard::New } else { Discard::Old },
+        retention_policy: if of.interest_based {
+            RetentionPolicy::Interest
+        } else {
+            RetentionPolicy::Limits
+        },
         cleanup: match of.cleanup {
             protocol::Cleanup::Delete => Cleanup::Delete,
             protocol::Cleanup::Compact => Cleanup::Compact,
@@ -246,8 +250,8 @@ fn to_broker_retention(retention: &Retention) -> protocol::Retention {
         max_bytes: retention.max_bytes,
         max_records: retention.max_records,
         max_per_subject: retention.max_per_subject,
-        discard_new: retention.discard,
-        interest_based: retention.retention_policy,
+        discard_new: retention.discard == Discard::New,
+        interest_based: retention.retention_policy == RetentionPolicy::Interest,
         cleanup: match retention.cleanup {
             Cleanup::Delete => protocol::Cleanup::Delete,
             Cleanup::Compact => protocol::Cleanup::Compact,
