@@ -1,28 +1,28 @@
-//! What a write is to the queue: how heavy, whether it only frees, and what it touches.
+//! Classifies queued writes by size and priority, and detects conflicts between them.
 //!
-//! Writes that only free space (settles, trims, deletes, cursors, drops, removals) may overtake
-//! data that waits (storage rule 8), unless something that waits touches the same thing: then the
-//! order in which both came decides what is left in the end. What waits is kept as counts by hash;
-//! two things with one hash cost an overtaking, nothing else.
+//! A control write only frees space: it settles, trims, deletes, moves a cursor, drops a log or
+//! removes a row. It may overtake queued data writes, unless one of them affects the same log,
+//! cursor or row, because their order then determines the result. Queued writes are tracked as
+//! counts per hash slot. A hash collision only prevents an overtake.
 
 use bytes::Bytes;
 use storage::{Body, LogId, Op, WriteBatch, WriteMode};
 
-/// A write as the queue sees it.
+/// Size and priority of a queued write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct WriteClass {
-    /// Bytes that it takes while it waits, about.
+    /// Estimated memory usage while queued, in bytes.
     pub(crate) bytes: usize,
-    /// It only frees.
+    /// `true` if the write only frees space.
     pub(crate) control: bool,
-    /// Nobody waits for it: it may be written a little later (storage rule 23).
+    /// `true` if the write needs no fsync and appends nothing, so it may be delayed briefly.
     pub(crate) lazy: bool,
 }
 
 impl WriteClass {
     pub(crate) fn of(write: &WriteBatch) -> Self {
         let lazy = write.mode != WriteMode::Durable;
-        // A write without operations only waits for what is before it.
+        // A write without operations is a barrier: it only waits for earlier writes.
         let mut class = Self { bytes: 256, control: true, lazy };
         for op in &write.ops {
             let (bytes, control, lazy) = match op {
@@ -57,7 +57,7 @@ impl WriteClass {
 
 const SLOTS: usize = 2048;
 
-/// What writes that wait touch, as counts by hash.
+/// The conflict keys of the queued data writes, as counts per hash slot.
 #[derive(Debug)]
 pub(crate) struct ConflictSet {
     counts: Box<[u32; SLOTS]>,
@@ -69,14 +69,14 @@ impl Default for ConflictSet {
     }
 }
 
-/// Something that the order of two writes matters for.
+/// A piece of state whose final value depends on the order of two writes.
 #[derive(Clone, Copy, Debug)]
 enum ConflictKey<'a> {
-    /// Anything about a log.
+    /// Any state of a log.
     Log(LogId),
-    /// Whether a log exists and what of it is in sight.
+    /// The existence of a log and its visible offset range.
     Extent(LogId),
-    /// The states of references.
+    /// The redelivery state of a queue's references.
     References(LogId),
     /// A cursor.
     Cursor(&'a Bytes, LogId),
@@ -102,7 +102,7 @@ impl ConflictKey<'_> {
 }
 
 impl ConflictSet {
-    /// Takes note of a write that waits.
+    /// Adds the conflict keys of a queued write.
     pub(crate) fn add(&mut self, write: &WriteBatch) {
         for_each_conflict_key(write, |conflict_key| {
             if let Some(count) = self.counts.get_mut(conflict_key.slot()) {
@@ -111,7 +111,7 @@ impl ConflictSet {
         });
     }
 
-    /// The write does not wait any more.
+    /// Removes the conflict keys of a write that has left the queue.
     pub(crate) fn remove(&mut self, write: &WriteBatch) {
         for_each_conflict_key(write, |conflict_key| {
             if let Some(count) = self.counts.get_mut(conflict_key.slot()) {
@@ -120,20 +120,20 @@ impl ConflictSet {
         });
     }
 
-    /// Nothing waits any more.
+    /// Removes all conflict keys.
     pub(crate) fn clear(&mut self) {
         self.counts.fill(0);
     }
 
-    /// Whether a write that only frees must stay behind what waits.
+    /// Returns `true` if the control write must not overtake the queued data writes.
     pub(crate) fn conflicts_with(&self, write: &WriteBatch) -> bool {
         let is_touched = |conflict_key: ConflictKey<'_>| {
             self.counts.get(conflict_key.slot()).is_none_or(|count| *count > 0)
         };
-        // One without operations waits for what is before it, and for nothing else.
+        // A barrier must stay behind all earlier writes.
         write.ops.is_empty()
             || write.ops.iter().any(|op| match op {
-                // What is appended before must be appended before.
+                // Earlier appends to the log must be applied first.
                 Op::DropLog(log) | Op::Trim { log, .. } | Op::Delete { log, .. } => {
                     is_touched(ConflictKey::Log(*log))
                 }
@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn only_writes_that_free_are_control() {
+    fn write_is_control_only_when_all_operations_free_space() {
         assert!(WriteClass::of(&write(vec![remove(b"a"), cursor(1), settle(2)])).control);
         assert!(!WriteClass::of(&write(vec![remove(b"a"), put(b"b")])).control);
         assert!(WriteClass::of(&write(vec![put(b"a")])).lazy);
@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_overtakes_what_touches_the_same_thing() {
+    fn control_write_conflicts_with_queued_write_on_same_key() {
         let mut conflicts = ConflictSet::default();
         let first = write(vec![put(b"a"), cursor(1), Op::DropLog(LogId(7))]);
         conflicts.add(&first);

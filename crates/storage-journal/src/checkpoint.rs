@@ -1,8 +1,8 @@
-//! Checkpoints: the rows of the state in tables, a base and a few deltas (storage rule 5).
+//! Checkpoints, which store the state as one base table and a few delta tables.
 //!
-//! A delta holds the rows that have changed since the last one, all as they were after one group.
-//! So one number says what the tables know: a replay passes over the effects of the groups up to
-//! it, and takes only the places of their batches.
+//! A delta contains the rows that changed since the previous checkpoint, all as of the same group.
+//! A single LSN therefore describes the whole checkpoint. Replay skips the mutations up to that LSN
+//! and only restores the locations of their batches.
 
 use std::io;
 use std::sync::Arc;
@@ -17,31 +17,31 @@ use crate::rows;
 use crate::vfs::Vfs;
 use crate::view::BatchLocation;
 
-/// Deltas beside a base, at most.
+/// Maximum number of deltas before they are merged into the base.
 const DELTAS_MAX: usize = 4;
 
-/// The tables that are valid, the base first.
+/// The current state tables, base first.
 #[derive(Debug, Default)]
 pub(crate) struct Checkpoint {
     tables: Vec<Arc<Table>>,
 }
 
-/// Why the state was not loaded.
+/// An error while loading the state from a checkpoint.
 #[derive(Debug, thiserror::Error)]
 pub enum LoadError {
-    /// A table cannot be read.
+    /// A state table is unreadable.
     #[error("{0}")]
     Table(#[from] state_table::ReadError),
-    /// A row is of a newer version.
+    /// A row cannot be decoded, probably because a newer version wrote it.
     #[error("{0}")]
     Row(String),
 }
 
-/// Rows as they were after one group.
+/// Changed rows as of one group. `None` marks a deleted row.
 pub(crate) type Rows = Vec<(RowKey, Option<RowValue>)>;
 
 impl Checkpoint {
-    /// Opens the tables of a manifest and loads the state from them.
+    /// Opens the state tables listed in the manifest and loads their rows into `state`.
     pub(crate) fn load(
         vfs: &dyn Vfs,
         files: &[StateFile],
@@ -61,26 +61,27 @@ impl Checkpoint {
         Ok(Self { tables })
     }
 
-    /// The tables, the base first.
+    /// Returns the manifest entries of the tables, base first.
     pub(crate) fn files(&self) -> Vec<StateFile> {
         let file = |table: &Arc<Table>| StateFile { id: table.id(), bytes: table.bytes() };
         self.tables.iter().map(file).collect()
     }
 
-    /// Writes rows as the next delta, or everything as a new base when there are many deltas.
-    /// Returns the checkpoint with it; the files of this one stay valid. Tables of it that are not
-    /// in the new one, and those written on the way, can go once the new one counts.
+    /// Writes `rows` as a new delta, and merges all tables into a new base if there are too many.
+    ///
+    /// Returns the new checkpoint and the tables that it supersedes. The caller deletes those
+    /// tables after the manifest references the new checkpoint. Until then `self` remains valid.
     pub(crate) fn with(
         &self,
         vfs: &dyn Vfs,
         rows: &Rows,
         mut next_id: impl FnMut() -> FileId,
     ) -> io::Result<(Self, Vec<FileId>)> {
-        // Nothing lies below a base that a tombstone could hide.
+        // The first table needs no tombstones, because there are no older rows to hide.
         let first = self.tables.is_empty();
         let mut rows: Vec<_> = rows.iter().filter(|(_, value)| !first || value.is_some()).collect();
         rows.sort_unstable_by(|(one, _), (other, _)| rows::order(one, other));
-        // There may be millions: each is encoded when its turn comes.
+        // Encode lazily, because there may be millions of rows.
         let entries = rows.into_iter().map(|(key, value)| {
             let value = value.as_ref().map(|value| Bytes::from(rows::put_value(value)));
             (rows::put_key(key), value)
@@ -96,8 +97,8 @@ impl Checkpoint {
         let base = next_id();
         let newest_first: Vec<_> = tables.iter().rev().map(Arc::as_ref).collect();
         if let Err(error) = state_table::merge(vfs, &newest_first, true, base) {
-            // The delta alone does as well; the next one tries again.
-            tracing::warn!(%error, "the state tables could not be merged");
+            // The unmerged tables are still a valid checkpoint. The next checkpoint retries.
+            tracing::warn!(%error, "failed to merge state tables; retrying at the next checkpoint");
             return Ok((Self { tables }, Vec::new()));
         }
         let opened = Table::open(vfs, base).map_err(io::Error::other)?;
@@ -106,7 +107,7 @@ impl Checkpoint {
     }
 }
 
-/// Whether a base should take its deltas in.
+/// Returns `true` if the deltas should be merged into the base.
 fn should_merge(tables: &[Arc<Table>]) -> bool {
     let Some((base, deltas)) = tables.split_first() else { return false };
     let bytes: u64 = deltas.iter().map(|table| table.bytes()).sum();

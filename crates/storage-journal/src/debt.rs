@@ -1,50 +1,50 @@
-//! The debt of the drain: segments that wait longer than they should, and what that costs writers.
+//! Throttles writers when flushing falls behind.
 //!
-//! A start replays the segments that wait for a drain, and they take space, so there must not be
-//! too many (storage rule 5). Beyond an allowance each segment halves the rate at which data is
-//! taken: whatever a drain gets done in a second, somewhere writers are slower than that. They
-//! feel it as latency first, then the queue is full. Data is never stopped, and what frees space
-//! is not slowed down.
+//! Unflushed segments take disk space and must be replayed at startup, so their number has to be
+//! bounded. Each segment beyond the limit halves the rate at which data writes are accepted, until
+//! writers are slower than the flush. Writers first see higher latency and then a full write queue.
+//! Data writes are never stopped completely, and control writes are not throttled.
 
 use std::time::Duration;
 
-/// What a drain copies in a second when it may be as fast as it can, about.
+/// The assumed flush rate when no rate limit is configured, in bytes per second.
 const RATE: u64 = 512 << 20;
-/// With one segment too many data is taken so many times as fast as a drain copies: first it is
-/// to feel latency, and the drain, which gets faster as well, is to win.
+/// The write rate at a backlog of one segment, as a multiple of the flush rate. The first step only
+/// adds latency, because the flush also speeds up as the backlog grows.
 const HEADROOM: u64 = 4;
-/// A group is followed by a pause of this length at most.
+/// The longest pause after a group.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
-/// How many segments may wait, and what happens beyond.
+/// The limit on unflushed segments, and the write rate beyond it.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct WriteThrottle {
-    /// Full segments that may wait.
+    /// The number of full segments that may be unflushed without throttling.
     pub(crate) segments: u64,
-    /// Length of one.
+    /// The segment size in bytes.
     pub(crate) segment_bytes: u64,
-    /// Bytes of data a second that are taken with the first segment too many.
+    /// The data write rate at a backlog of one segment.
     pub(crate) bytes_per_second: u64,
 }
 
 impl WriteThrottle {
-    /// Any number may wait: nothing is written.
+    /// A throttle that never applies, for read-only use.
     pub(crate) const UNLIMITED: Self =
         Self { segments: u64::MAX, segment_bytes: 0, bytes_per_second: 0 };
 
-    /// Twice what starts a drain: a drain that keeps up never lets so many wait.
+    /// Creates a throttle that starts at twice the flush threshold, which a flush that keeps up
+    /// never reaches.
     pub(crate) fn of(flush_threshold: usize, segment_bytes: u64, flush_rate: u64) -> Self {
         let flush_rate = if flush_rate == 0 { RATE } else { flush_rate };
         let bytes_per_second = flush_rate.saturating_mul(HEADROOM);
         Self { segments: 2 * flush_threshold as u64, segment_bytes, bytes_per_second }
     }
 
-    /// Segments too many, when so many wait.
+    /// Returns by how many segments `waiting` exceeds the limit.
     pub(crate) fn backlog(&self, waiting: u64) -> u64 {
         waiting.saturating_sub(self.segments)
     }
 
-    /// How long data waits after a group with so many bytes of it.
+    /// Returns how long data writes pause after a group with `bytes` of data.
     pub(crate) fn pause(&self, waiting: u64, bytes: usize) -> Duration {
         let Some(halvings) = self.backlog(waiting).checked_sub(1) else { return Duration::ZERO };
         let halvings = u32::try_from(halvings).unwrap_or(u32::MAX);
@@ -59,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_segment_too_many_halves_the_rate_and_nothing_stops_it() {
+    fn throttle_halves_rate_per_backlog_segment_and_caps_pause() {
         let throttle = WriteThrottle::of(4, 64 << 20, 256 << 10);
         assert_eq!(throttle.pause(8, 1 << 20), Duration::ZERO);
         assert_eq!(throttle.pause(9, 100 << 10), Duration::from_secs_f64(100.0 / 1024.0));

@@ -1,16 +1,16 @@
-//! The bodies of frames: batches with their columns, and lists of after-images.
+//! Encodes and decodes frame bodies: a batch with its metadata columns, or a list of mutations.
 //!
 //! ```text
 //! DATA  [log: u64][base: u64][count: u32][codec: u8][max timestamp: i64][expiry class: u8]
 //!       [payload length: u32][payload: record batch v2]
 //!       subjects  [runs: u32]([records: u32][length: u32][subject])*
-//!       targets   [n: u32]([index: u32][queue: u64][place: u64][priority: u8])*
+//!       targets   [n: u32]([index: u32][queue: u64][queue offset: u64][priority: u8])*
 //!       producer  [0] or [1][id: i64][epoch: i16][first sequence: i32][count: i32]
-//!       once      [n: u32]([index: u32][id: u128])*
-//! META  ([tag: u8][image])*
+//!       dedup     [n: u32]([index: u32][id: u128])*
+//! META  ([tag: u8][mutation])*
 //! ```
 //!
-//! All integers are little endian, but for those inside of a record batch.
+//! All integers are little-endian, except those inside a record batch.
 
 use std::borrow::Cow;
 use std::ops::Range;
@@ -30,7 +30,7 @@ use crate::frame::Frame;
 
 const DATA_HEADER_BYTES: usize = 34;
 
-/// Appends the body of a DATA frame; `payload` appends the batch.
+/// Appends the body of a DATA frame. `payload` appends the record batch.
 pub(crate) fn put_batch(
     out: &mut Vec<u8>,
     mutation: &BatchMeta,
@@ -97,11 +97,11 @@ fn put_subjects(out: &mut Vec<u8>, subjects: &Subjects, count: usize) {
     }
 }
 
-/// The batch in a DATA frame, without looking at its columns.
+/// Returns the record batch in a DATA frame without decoding its columns.
 ///
 /// # Errors
 ///
-/// [`BadEntry`] when the frame is not a DATA frame of this version.
+/// Returns [`EntryError`] if the body is not a valid DATA entry.
 pub(crate) fn payload(frame: &Frame) -> Result<Bytes, EntryError> {
     let bad = EntryError("payload");
     let mut header = frame.body.get(30..DATA_HEADER_BYTES).ok_or(bad)?;
@@ -110,18 +110,18 @@ pub(crate) fn payload(frame: &Frame) -> Result<Bytes, EntryError> {
     Ok(frame.body.slice(DATA_HEADER_BYTES..end.ok_or(bad)?))
 }
 
-/// The batch in a DATA frame that was encoded here, whose bytes begin with the frame's header.
+/// Returns the record batch in a freshly encoded DATA frame. `frame` starts at the frame header.
 pub(crate) fn payload_of(frame: &[u8]) -> Option<&[u8]> {
     let body = frame.get(crate::frame::HEADER_BYTES..)?;
     let length = usize::try_from(crate::frame::u32_at(body, 30)?).ok()?;
     body.get(DATA_HEADER_BYTES..DATA_HEADER_BYTES + length)
 }
 
-/// The image in a DATA frame of a group that was written at that time.
+/// Decodes the batch metadata in a DATA frame. `appended_ms` is the engine clock of its group.
 ///
 /// # Errors
 ///
-/// [`BadEntry`] when the frame is not a DATA frame of this version.
+/// Returns [`EntryError`] if the body is not a valid DATA entry.
 pub(crate) fn batch(frame: &Frame, appended_ms: i64) -> Result<BatchMeta, EntryError> {
     let payload = payload(frame)?;
     let mut head = FieldReader { rest: frame.body.clone(), field: "header" };
@@ -150,7 +150,7 @@ pub(crate) fn batch(frame: &Frame, appended_ms: i64) -> Result<BatchMeta, EntryE
             count: fields.u32()?.cast_signed(),
         }),
     };
-    fields.field = "ids of messages";
+    fields.field = "deduplication ids";
     let dedup_ids = fields.list(20, |fields| Ok((fields.u32()?, fields.u128()?)))?;
     Ok(BatchMeta {
         log,
@@ -185,7 +185,7 @@ fn subjects(fields: &mut FieldReader, count: u32) -> Result<Subjects, EntryError
     }
 }
 
-/// Tags of images.
+/// The stored tag of each mutation type.
 mod tag {
     pub(super) const LOG: u8 = 1;
     pub(super) const DELETE: u8 = 2;
@@ -198,10 +198,10 @@ mod tag {
     pub(super) const WAIVE: u8 = 9;
 }
 
-/// Appends one image of a META frame; a batch is none.
+/// Appends one mutation to the body of a META frame. Batches use DATA frames instead.
 pub(crate) fn put_mutation(out: &mut Vec<u8>, mutation: &Mutation) {
     match mutation {
-        Mutation::Batch(_) => debug_assert!(false, "a batch has a frame of its own"),
+        Mutation::Batch(_) => debug_assert!(false, "a batch must be encoded as a DATA frame"),
         Mutation::Log(row) => {
             out.put_u8(tag::LOG);
             put_log(out, row);
@@ -269,7 +269,7 @@ pub(crate) fn put_log(out: &mut Vec<u8>, row: &LogRow) {
     out.put_u64_le(row.first);
     out.put_u64_le(row.next);
     out.put_u64_le(row.lease);
-    // Not used.
+    // Reserved.
     out.put_u32_le(0);
 }
 
@@ -368,11 +368,11 @@ pub(crate) fn producer_state(fields: &mut FieldReader) -> Result<ProducerState, 
     Ok(ProducerState { epoch, batches: batches.into() })
 }
 
-/// The images in a META frame, in order.
+/// Decodes the mutations in a META frame, in order.
 ///
 /// # Errors
 ///
-/// [`BadEntry`] when one of them is of a newer version.
+/// Returns [`EntryError`] if a mutation is invalid or was written by a newer version.
 pub(crate) fn mutations(frame: &Frame) -> Result<Vec<Mutation>, EntryError> {
     let mut fields = FieldReader { rest: frame.body.clone(), field: "image" };
     let mut mutations = Vec::new();
@@ -432,7 +432,7 @@ mod tests {
     use crate::frame::{FrameKind, decode};
     use crate::group::GroupBuilder;
 
-    /// What a frame with that body reads as.
+    /// Encodes a frame with the given body and decodes it again.
     fn frame(kind: FrameKind, flags: u8, body: impl FnOnce(&mut Vec<u8>)) -> Frame {
         let mut group = GroupBuilder::new();
         group.push((kind, flags, 1), |_| {}, body).expect("short");
@@ -460,7 +460,7 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_and_its_columns_read_back() {
+    fn batch_and_columns_round_trip() {
         let written = mutation();
         let frame = frame(FrameKind::Data, 0, |out| {
             put_batch(out, &written, |out| out.extend_from_slice(&[7; 70]));
@@ -473,7 +473,7 @@ mod tests {
     }
 
     #[test]
-    fn every_image_reads_back() {
+    fn every_mutation_round_trips() {
         let window = ProducerState {
             epoch: -1,
             batches: [ProducerBatch { first_sequence: 1, last_sequence: 2, base: 3, last: 4 }]
@@ -527,7 +527,7 @@ mod tests {
     }
 
     #[test]
-    fn bodies_that_are_cut_or_foreign_are_refused_without_a_panic() {
+    fn decode_rejects_truncated_or_corrupt_bodies_without_panic() {
         let mut body = Vec::new();
         put_batch(&mut body, &mutation(), |out| out.extend_from_slice(&[7; 70]));
         for cut in 0..body.len() {

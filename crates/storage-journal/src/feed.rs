@@ -1,17 +1,19 @@
-//! The queue before the lane: two rings, and what the lane's thread does next.
+//! The queue in front of the WAL writer, and the writer's event loop.
 //!
 //! ```text
-//!  control  writes that only free: drained first, with bounds of their own
-//!  data     everything else, and control writes that must not overtake it
+//!  control  writes that only free space; they are taken first and have their own size limit
+//!  data     all other writes, and control writes that conflict with them
 //! ```
 //!
-//! A group is filled to about a megabyte. Writes that nobody waits for gather for a moment. While
-//! a sync is under way the lane is only woken for enough to be worth a group. While segments wait
-//! too long for a drain, groups with data are followed by a pause in which only control is taken.
+//! A group holds about 1 MiB. Lazy writes are collected for a short interval. While an fsync is in
+//! progress, the writer wakes up only when enough is queued to justify another group. While
+//! flushing is behind, each group with data is followed by a pause in which only control writes are
+//! taken.
 //!
-//! Whoever was just told is likely to write again at once. A group that left without them would
-//! make them wait for two syncs, so it waits for most of them, for less time than a sync takes. When
-//! they do not come, that is tried less and less often.
+//! A client whose write was just acknowledged usually submits another one at once. If the next
+//! group started without it, that write would wait for two fsyncs. The writer therefore delays the
+//! group until most of these clients are back, for less than the duration of an fsync. If they do
+//! not come back, it backs off exponentially (ADR 18).
 
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
@@ -27,17 +29,16 @@ use crate::meters::{Metrics, QueueStats};
 use crate::options::Options;
 use crate::view::ReadState;
 
-/// A group is not filled beyond this, so that the first in it does not wait for the last.
+/// The target size of a group in bytes, which bounds the latency of its first write.
 const GROUP_BYTES: usize = 1 << 20;
-/// Room for so many writes is made at once; more of them are small and find theirs as they come.
+/// The maximum initial capacity of a group's write list.
 const GROUP_WRITES: usize = 1_024;
-/// While a sync is under way, less than this is not worth a group: more will have come when it has
-/// returned.
+/// The minimum number of queued bytes that justifies a new group while an fsync is in progress.
 pub(crate) const OVERLAP_BYTES: usize = 256 << 10;
-/// After waiting in vain so many groups go without, at most.
+/// The maximum number of groups that skip the commit delay after an unsuccessful wait.
 const BACKOFF_MAX: u32 = 63;
 
-/// See the module's text.
+/// The bounded queue of writes that wait for the WAL writer.
 #[derive(Debug)]
 pub(crate) struct WriteQueue {
     options: Options,
@@ -51,7 +52,7 @@ struct QueuedWrite {
     write: WriteBatch,
     done: CommitCallback,
     class: WriteClass,
-    /// In the order in which they came.
+    /// The arrival order across both queues.
     sequence: u64,
 }
 
@@ -66,47 +67,47 @@ impl QueuedWrite {
 struct Queues {
     control: VecDeque<QueuedWrite>,
     data: VecDeque<QueuedWrite>,
-    /// What the writes in `data` touch.
+    /// The conflict keys of the writes in `data`.
     conflicts: ConflictSet,
-    /// Control writes among `data`.
+    /// The number of control writes in `data`.
     blocked_controls: usize,
-    /// Writes that ever came.
+    /// The sequence number of the most recent write.
     last_sequence: u64,
-    /// Bytes of both rings.
+    /// The bytes in both queues.
     waiting_bytes: usize,
-    /// Bytes of writes that wait or are being committed, by kind.
+    /// The bytes of data writes and of control writes that are queued or being committed.
     data_bytes: usize,
     control_bytes: usize,
-    /// Writes in both rings that somebody waits for.
+    /// The number of queued writes that are not lazy.
     urgent: usize,
-    /// When the first write of those that wait came.
+    /// The arrival time of the oldest queued write.
     since: Option<Instant>,
     expected_writers: ExpectedWriters,
-    /// No data is taken before this.
+    /// Data writes are throttled until this time.
     paused_until: Option<Instant>,
-    /// The sync that was handed over has returned.
+    /// `true` if the background fsync has returned.
     sync_complete: bool,
     closed: bool,
     wake_condition: Option<WakeCondition>,
 }
 
-/// Writes that are worth waiting for.
+/// Predicts how many writes will arrive soon, for the adaptive group-commit delay.
 #[derive(Debug, Default)]
 struct ExpectedWriters {
-    /// Writers that were told after the last group was taken.
+    /// The number of writes that completed since the last group was taken.
     completed: usize,
-    /// Writes that waited already when the first of them was told.
+    /// The number of writes that were already queued when the first of those completed.
     others: usize,
-    /// Writes that will wait when most of them are back.
+    /// The expected queue length once most acknowledged clients have submitted again.
     expected: usize,
-    /// Groups that go without waiting, after they were waited for in vain.
+    /// The current backoff, in groups.
     backoff: u32,
-    /// So many are left of those.
+    /// The number of groups left in the current backoff.
     skip: u32,
 }
 
 impl ExpectedWriters {
-    /// Writers were told; before that so many writes waited.
+    /// Records that `writers` writes completed while `waiting` writes were queued.
     fn completed(&mut self, writers: usize, waiting: usize) {
         if writers > 0 {
             if self.completed == 0 {
@@ -117,13 +118,13 @@ impl ExpectedWriters {
         }
     }
 
-    /// Whether to wait for them now.
+    /// Returns `true` if this group should be delayed, or `false` during a backoff.
     fn should_wait(&mut self) -> bool {
         self.skip = self.skip.saturating_sub(1);
         self.skip == 0
     }
 
-    /// They were waited for, and so many came.
+    /// Updates the backoff after a delay during which `writes` writes arrived.
     fn on_wait_finished(&mut self, writes: usize) {
         let wasted = writes * 2 < self.completed;
         self.backoff = if wasted { (self.backoff * 2 + 1).min(BACKOFF_MAX) } else { 0 };
@@ -131,18 +132,18 @@ impl ExpectedWriters {
     }
 }
 
-/// What the sleeping lane is woken for.
+/// The condition that wakes the sleeping writer.
 #[derive(Clone, Copy, Debug)]
 enum WakeCondition {
-    /// Enough for a group beside the sync that is under way.
+    /// Enough is queued to write a group while an fsync is in progress.
     Pipeline,
-    /// Those who were told are back.
+    /// The expected writes have arrived.
     WritersReturned,
-    /// Whatever comes.
+    /// Any write has arrived.
     Any,
-    /// What somebody waits for, or half a group: it will look at the rest in time by itself.
+    /// A write that is not lazy has arrived, or half a group is queued. A timer covers the rest.
     Urgent,
-    /// What only frees, in a pause of the data.
+    /// A control write has arrived while data writes are throttled.
     Control,
 }
 
@@ -155,24 +156,24 @@ impl std::fmt::Debug for Queues {
     }
 }
 
-/// What the lane's thread does next.
+/// The next action of the writer thread.
 enum NextAction {
     Commit(WriteGroup),
-    /// The sync that was handed over has returned.
+    /// The background fsync has returned.
     CompleteSync,
-    /// Nothing came for that long.
+    /// The timeout expired without any write.
     Idle,
     Close,
 }
 
-/// What the lane waits for.
+/// The parameters of one wait for work.
 #[derive(Clone, Copy, Debug)]
 struct WaitOptions {
-    /// At most so long; `None` waits for ever.
+    /// The longest time to wait, or `None` to wait indefinitely.
     timeout: Option<Duration>,
-    /// A sync is under way.
+    /// `true` if an fsync is in progress.
     in_flight: bool,
-    /// How long those who were told are worth waiting for.
+    /// The longest group-commit delay.
     linger: Option<Duration>,
 }
 
@@ -189,7 +190,7 @@ impl WriteQueue {
         self.queues.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Hands in a write; refused at once when nothing can come of it.
+    /// Queues a write, or fails it immediately if the disk is full or the WAL is poisoned.
     pub(crate) fn submit(&self, write: WriteBatch, done: CommitCallback) {
         let waiting = QueuedWrite::new(write, done);
         match self.signals.health_state.health() {
@@ -204,7 +205,7 @@ impl WriteQueue {
         self.enqueue(waiting, false);
     }
 
-    /// Tells when all that is applied is durable, whatever waits to be written.
+    /// Calls `done` once all applied writes are durable. The barrier overtakes queued writes.
     pub(crate) fn sync_barrier(&self, done: CommitCallback) {
         let write = WriteBatch { ops: Vec::new(), mode: WriteMode::Durable };
         self.enqueue(QueuedWrite::new(write, done), true);
@@ -217,7 +218,7 @@ impl WriteQueue {
             drop(queues);
             return (waiting.done)(Err(SubmitError::Poisoned));
         }
-        // One write is taken whatever its size, or it could never be.
+        // An empty queue accepts a write of any size. Otherwise a large write could never succeed.
         let (bytes, limit) = match class.control {
             true => (&mut queues.control_bytes, self.options.max_pending_bytes / 4),
             false => (&mut queues.data_bytes, self.options.max_pending_bytes),
@@ -237,13 +238,13 @@ impl WriteQueue {
         }
     }
 
-    /// Nothing is taken from now on.
+    /// Closes the queue. Later writes fail.
     pub(crate) fn close(&self) {
         self.queues().closed = true;
         self.wake.notify_one();
     }
 
-    /// The sync that was handed over has returned.
+    /// Wakes the writer because the background fsync has returned.
     pub(crate) fn on_sync_complete(&self) {
         let mut queues = self.queues();
         queues.sync_complete = true;
@@ -253,7 +254,7 @@ impl WriteQueue {
         }
     }
 
-    /// What waits.
+    /// Returns the current queue sizes.
     pub(crate) fn queued(&self) -> QueueStats {
         let queues = self.queues();
         QueueStats {
@@ -270,7 +271,7 @@ impl WriteQueue {
         self.signals.waiting.store(queues.waiting(), Ordering::Relaxed);
     }
 
-    /// The lane's thread.
+    /// Runs the writer's event loop until the queue is closed and empty.
     pub(crate) fn run(&self, mut writer: WalWriter) {
         loop {
             let wait = WaitOptions {
@@ -342,7 +343,7 @@ impl WriteQueue {
         }
     }
 
-    /// The next group, without data in a pause of it.
+    /// Takes the next group. If `paused` is set, it contains only control writes.
     fn take(&self, queues: &mut Queues, paused: bool) -> WriteGroup {
         let batch = queues.take(paused);
         self.publish_queue_size(queues);
@@ -356,7 +357,7 @@ impl WriteQueue {
         batch
     }
 
-    /// Lets a group grow until those who were told are back.
+    /// Delays the group until the expected writes have arrived or the timeout expires.
     fn linger<'a>(
         &'a self,
         mut queues: MutexGuard<'a, Queues>,
@@ -380,18 +381,18 @@ impl Queues {
         self.control.is_empty() && self.data.is_empty()
     }
 
-    /// Writes in both rings.
+    /// Returns the number of writes in both queues.
     fn waiting(&self) -> usize {
         self.control.len() + self.data.len()
     }
 
-    /// Whether some of those who were told are not back yet, and there is room for them.
+    /// Returns `true` if more writes are expected and the group has capacity for them.
     fn expects_more_writes(&self) -> bool {
         let has_capacity = self.waiting_bytes < GROUP_BYTES && !self.closed;
         has_capacity && self.waiting() < self.expected_writers.expected
     }
 
-    /// Whether it pays to make a group while a sync is under way.
+    /// Returns `true` if a group should be written while an fsync is in progress.
     fn should_pipeline(&self) -> bool {
         self.waiting_bytes >= OVERLAP_BYTES && !self.expects_more_writes()
     }
@@ -407,7 +408,7 @@ impl Queues {
         }
     }
 
-    /// Gives the memory of a burst back.
+    /// Releases the memory that a burst of writes allocated.
     fn shrink(&mut self) {
         for ring in [&mut self.control, &mut self.data] {
             if ring.capacity() > 1024 {
@@ -435,7 +436,7 @@ impl Queues {
         }
     }
 
-    /// From when on what waits makes a group; `None` while there is nothing, or not enough.
+    /// Returns when the queued writes are due as a group, or `None` if too few are queued.
     fn ready_at(&self, in_flight: bool, lazy: Duration) -> Option<Instant> {
         let since = self.since?;
         if in_flight {
@@ -445,24 +446,24 @@ impl Queues {
         Some(if due { since } else { since + lazy })
     }
 
-    /// Until when data is paused, if it is.
+    /// Returns the end of the current throttling pause, if there is one.
     fn pause(&mut self, now: Instant) -> Option<Instant> {
         self.paused_until = self.paused_until.filter(|until| *until > now && !self.closed);
         self.paused_until
     }
 
-    /// Whether something that only frees is next.
+    /// Returns `true` if the next write to be taken is a control write.
     fn is_control_next(&self) -> bool {
         !self.control.is_empty() || self.data.front().is_some_and(|front| front.class.control)
     }
 
-    /// From when on there is a group in a pause of the data, or after it.
+    /// Returns when the next group is due while data writes are paused until `pause`.
     fn ready_at_while_paused(&self, pause: Instant, in_flight: bool) -> Option<Instant> {
         let since = self.since.filter(|_| !in_flight)?;
         Some(if self.is_control_next() { since } else { pause })
     }
 
-    /// The next group's writes: first those that only free, and with `paused` no others.
+    /// Takes the writes of the next group: control writes first, then data writes unless `paused`.
     fn take(&mut self, paused: bool) -> WriteGroup {
         let writes = Vec::with_capacity(self.waiting().min(GROUP_WRITES));
         let mut batch = WriteGroup { since: self.since, writes, ..WriteGroup::default() };
@@ -480,10 +481,10 @@ impl Queues {
         }
         while batch.fits(self.data.front())
             && let Some(next) = self.data.front()
-            // Only the first writes of a group count as freeing ones.
+            // Only the leading writes of a group are treated as control writes.
             && !(next.class.control && batch.has_data())
             && (next.class.control || !paused)
-            // What frees and found no room in this group may have come before: it stays before.
+            // Do not overtake an earlier control write that did not fit into this group.
             && self.control.front().is_none_or(|first| first.sequence > next.sequence)
             && let Some(waiting) = self.data.pop_front()
         {
@@ -503,7 +504,7 @@ impl Queues {
         batch.push((waiting.write, waiting.done), waiting.class);
     }
 
-    /// Bytes of writes that were answered are free again.
+    /// Releases the queue capacity of completed writes.
     fn finish(&mut self, finished: FinishedWrites) {
         self.data_bytes = self.data_bytes.saturating_sub(finished.data_bytes);
         self.control_bytes = self.control_bytes.saturating_sub(finished.control_bytes);
@@ -530,7 +531,7 @@ mod tests {
     }
 
     #[test]
-    fn data_does_not_overtake_what_freed_before_it_however_much_that_is() {
+    fn data_write_does_not_overtake_earlier_control_writes() {
         let keys = |batch: &WriteGroup| -> Vec<usize> {
             let ops = batch.writes.iter().flat_map(|(write, _)| &write.ops);
             let key = |op: &Op| {
@@ -541,7 +542,7 @@ mod tests {
         };
         let mut queues = Queues::default();
         let (table, value) = ("t", Bytes::new());
-        // The second finds no room beside the first.
+        // The second write does not fit into a group with the first.
         for length in [GROUP_BYTES - 2_000, 4_000] {
             queues.push(waiting(Op::Remove { table, key: vec![0; length].into() }), false);
         }
@@ -553,21 +554,21 @@ mod tests {
     }
 
     #[test]
-    fn most_of_those_who_were_told_are_expected_beside_what_waits() {
+    fn expected_writers_counts_most_completed_writes_plus_queued() {
         let mut expected_writers = ExpectedWriters::default();
         expected_writers.completed(0, 5);
-        assert_eq!(expected_writers.expected, 0, "nobody was told");
+        assert_eq!(expected_writers.expected, 0, "no write has completed");
         expected_writers.completed(1, 0);
-        assert_eq!(expected_writers.expected, 1, "one writer alone never waits");
+        assert_eq!(expected_writers.expected, 1, "a single writer is never delayed");
         expected_writers.completed(63, 4);
-        assert_eq!(expected_writers.expected, 56, "those four came since");
+        assert_eq!(expected_writers.expected, 56, "the four queued writes arrived after the first completion");
         let mut expected_writers = ExpectedWriters::default();
         expected_writers.completed(64, 4);
         assert_eq!(expected_writers.expected, 4 + 56);
     }
 
     #[test]
-    fn company_that_does_not_come_is_waited_for_less_and_less_often() {
+    fn commit_delay_backs_off_when_writers_do_not_return() {
         let waits = |expected_writers: &mut ExpectedWriters, arrived: usize| {
             let awaited = (0..1_000).filter(|_| {
                 let awaited = expected_writers.should_wait();
@@ -581,6 +582,6 @@ mod tests {
         let mut expected_writers = ExpectedWriters { completed: 64, ..ExpectedWriters::default() };
         assert_eq!(waits(&mut expected_writers, 60), 1_000);
         assert!(waits(&mut expected_writers, 3) < 30);
-        assert!(waits(&mut expected_writers, 60) > 900, "it comes again");
+        assert!(waits(&mut expected_writers, 60) > 900, "the delay resumes when writers return");
     }
 }

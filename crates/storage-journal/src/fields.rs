@@ -1,17 +1,19 @@
-//! Fields of entries and rows: little endian, lengths before bytes, nothing believed unchecked.
+//! Field codec for entries and rows: little-endian integers and length-prefixed bytes, with bounds
+//! checks.
 
 use bytes::{Buf, BufMut, Bytes};
 use storage::LogId;
 
-/// What is wrong with bytes whose checksum is right: a newer version wrote them.
+/// A field cannot be decoded although its checksum is valid, probably because a newer version wrote
+/// it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the {0} of an entry cannot be read")]
+#[error("failed to decode the {0} of a stored entry")]
 pub(crate) struct EntryError(pub(crate) &'static str);
 
-/// Reads fields off the front, with bounds.
+/// Reads fields from the front of a buffer.
 pub(crate) struct FieldReader {
     pub(crate) rest: Bytes,
-    /// What is being read, for the error.
+    /// The name of the current field, for error messages.
     pub(crate) field: &'static str,
 }
 
@@ -56,7 +58,7 @@ impl FieldReader {
         self.list(8, Self::u64)
     }
 
-    /// A list whose items take at least `item_bytes` each.
+    /// Reads a counted list. `item_bytes` is the minimum item size, which bounds the allocation.
     pub(crate) fn list<T>(
         &mut self,
         item_bytes: usize,

@@ -1,59 +1,59 @@
-//! What the engine measures, as figures and distributions of the contract.
+//! Converts the writer's metrics to the types of the engine interface.
 
 use storage::{HistogramSnapshot, Metric};
 
 use crate::meters::{Histogram, Metrics, QueueStats};
 
-/// Nanoseconds of a second.
+/// Nanoseconds per second.
 const SECOND: f64 = 1e9;
 
-/// Figures of the lane: what waits before it, what it met, and how many free segments it has.
+/// Returns the gauges and counters of the WAL writer, its queue and the segment pool.
 pub(crate) fn writer_metrics(metrics: &Metrics, queued: &QueueStats, pool: usize) -> Vec<Metric> {
     let snapshot = metrics.read();
     let metric = |name, help, value: u64| Metric { name, help, value: value as f64 };
     vec![
-        metric("queued_data_writes", "Writes with data that wait.", queued.data_writes as u64),
+        metric("queued_data_writes", "Number of data writes in the write queue.", queued.data_writes as u64),
         metric(
             "queued_data_bytes",
-            "Bytes of writes with data that wait.",
+            "Bytes of data writes that are queued or being committed.",
             queued.data_bytes as u64,
         ),
         metric(
             "queued_control_writes",
-            "Writes that only free and wait.",
+            "Number of control writes (writes that only free space) in the write queue.",
             queued.control_writes as u64,
         ),
         metric(
             "queued_control_bytes",
-            "Bytes of writes that only free and wait.",
+            "Bytes of control writes that are queued or being committed.",
             queued.control_bytes as u64,
         ),
         metric(
             "overlapped_groups_total",
-            "Groups that were written while the one before was synced.",
+            "Commit groups written while the previous group was being synced.",
             snapshot.overlapped_groups,
         ),
         metric(
             "lingered_groups_total",
-            "Groups that waited for more writes because syncs are slow.",
+            "Commit groups delayed to include more writes.",
             snapshot.lingered_groups,
         ),
-        metric("pool_segments", "Free segments.", pool as u64),
-        metric("slow_syncs_total", "Syncs that took unusually long.", snapshot.slow_syncs),
+        metric("pool_segments", "Number of free preallocated WAL segments.", pool as u64),
+        metric("slow_syncs_total", "WAL fsync calls that took unusually long.", snapshot.slow_syncs),
         metric(
             "refused_full_total",
-            "Writes refused because the disk is full.",
+            "Writes rejected because the disk was full.",
             snapshot.rejected_full,
         ),
         metric(
             "refused_busy_total",
-            "Writes refused because too much waits.",
+            "Writes rejected because the write queue was full.",
             snapshot.rejected_busy,
         ),
     ]
 }
 
-/// How the lane's groups are distributed.
+/// Returns the histograms of group latency and size.
 pub(crate) fn histograms(metrics: &Metrics) -> Vec<HistogramSnapshot> {
     let of =
         |histogram: &Histogram, name, help, (data_file, powers): (f64, std::ops::Range<u32>)| {
@@ -66,16 +66,16 @@ pub(crate) fn histograms(metrics: &Metrics) -> Vec<HistogramSnapshot> {
         of(
             &metrics.commits,
             "commit_seconds",
-            "From the arrival of a group's first write to its completion.",
+            "Time from the arrival of a commit group's first write to its completion.",
             (SECOND, 14..34),
         ),
-        of(&metrics.syncs, "sync_seconds", "Syncs of groups.", (SECOND, 14..34)),
+        of(&metrics.syncs, "sync_seconds", "Duration of WAL fsync calls.", (SECOND, 14..34)),
         of(
             &metrics.group_bytes,
             "commit_bytes",
-            "Bytes of each group, padding included.",
+            "Bytes per commit group, including padding.",
             (1.0, 12..24),
         ),
-        of(&metrics.group_writes, "commit_writes", "Writes of each group.", (1.0, 0..14)),
+        of(&metrics.group_writes, "commit_writes", "Writes per commit group.", (1.0, 0..14)),
     ]
 }

@@ -1,4 +1,4 @@
-//! What goes through the lane: writes that become one group, and the group on its way.
+//! A commit group on its way through the WAL writer.
 
 use std::time::Instant;
 
@@ -10,21 +10,21 @@ use crate::framing::EncodedStep;
 use crate::group::GroupBuilder;
 use crate::wal::GroupPosition;
 
-/// Writes that become one group.
+/// The writes that are committed as one group.
 #[derive(Default)]
 pub(crate) struct WriteGroup {
     pub(crate) writes: Vec<(WriteBatch, CommitCallback)>,
-    /// So many of the first only free.
+    /// The number of leading control writes.
     pub(crate) controls: usize,
-    /// Their bytes in the queue's terms.
+    /// The queue capacity that the control writes use, in bytes.
     pub(crate) control_bytes: usize,
-    /// Bytes of the others.
+    /// The queue capacity that the data writes use, in bytes.
     pub(crate) data_bytes: usize,
-    /// Something in it is an append, or waits for the disk.
+    /// `true` if at least one write is not lazy.
     pub(crate) urgent: bool,
-    /// When the first of them came.
+    /// The arrival time of the first write.
     pub(crate) since: Option<Instant>,
-    /// Enough waits behind them for another group.
+    /// `true` if enough writes are still queued for another group.
     pub(crate) more: bool,
 }
 
@@ -52,36 +52,37 @@ impl WriteGroup {
     }
 }
 
-/// What has ended since somebody asked.
+/// Totals of the writes that completed since the queue last asked.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct FinishedWrites {
-    /// Bytes of writes with data, in the queue's terms.
+    /// The queue capacity that data writes released, in bytes.
     pub(crate) data_bytes: usize,
-    /// Bytes of those that only free.
+    /// The queue capacity that control writes released, in bytes.
     pub(crate) control_bytes: usize,
-    /// Writes whose writers were told: they are likely to come back with the next.
+    /// The number of completed writes. Their clients are likely to submit again soon.
     pub(crate) completed: usize,
-    /// Writes that waited already when the first of those was told.
+    /// The number of writes that were queued when the first of them completed.
     pub(crate) waiting: usize,
 }
 
-/// What a write has done.
+/// The result of one write.
 pub(crate) type WriteResult = Result<Committed, SubmitError>;
 
-/// A group on its way: planned, and soon written.
+/// A group that has been planned but not yet completed.
 #[derive(Default)]
 pub(crate) struct InFlightGroup {
     pub(crate) results: Vec<(WriteResult, CommitCallback)>,
-    /// So many of the first only free.
+    /// The number of leading control writes.
     pub(crate) controls: usize,
     pub(crate) group: GroupBuilder,
     pub(crate) framed: Vec<EncodedStep>,
     pub(crate) placed: Option<GroupPosition>,
-    /// What the next group must know; `None` when that can only be told once this one is applied.
+    /// The uncommitted state on which the next group is planned. `None` if the next group must wait
+    /// until this one is applied.
     pub(crate) pending_state: Option<PendingState>,
-    /// Somebody waits for the disk.
+    /// `true` if the group must be synced before it completes.
     pub(crate) sync: bool,
-    /// Lets a sync that nobody waits for follow soon.
+    /// `true` if a deferred fsync should use the short interval.
     pub(crate) urgent: bool,
     pub(crate) since: Option<Instant>,
     pub(crate) bytes: (usize, usize),

@@ -1,10 +1,8 @@
-//! Draining: what still lives in the oldest segments is copied to resting files.
+//! Copies the live batches of the oldest WAL segments to data files.
 //!
-//! ```text
-//!  batches of the segments, those that somebody needs, by log and offset
-//!     -> stretches without a visible gap     a long one: a hot unit of its own
-//!                                            the others: packs, one stretch of a log in each
-//! ```
+//! The batches are sorted by log and offset and grouped into ranges without a visible gap. A large
+//! range gets a dedicated file. The other ranges go into pack files, each of which holds at most
+//! one range per log.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -21,14 +19,14 @@ use crate::rest::data_file::{self, DataFileKind, DataFileWriter, Entry, ExtentMe
 use crate::vfs::Vfs;
 use crate::view::{BatchLocation, ReadState};
 
-/// Batches that are looked up under one lock.
+/// The number of batches that are looked up per lock acquisition while planning.
 const LOOKUP_BATCHES: usize = 1_000;
-/// The same of those that are about to be written.
+/// The number of batches that are looked up per lock acquisition while writing.
 const WRITE_BATCHES: usize = 100;
-/// Bytes of batches in one run, at most: what its row can tell.
+/// Maximum size of an extent in bytes. Its checkpoint row stores the size as a `u32`.
 const EXTENT_BYTES_MAX: u64 = 1 << 30;
 
-/// Batches of one log that make one run. There may be a million of these.
+/// Consecutive batches of one log that become one extent. A flush can have a million ranges.
 #[derive(Debug)]
 pub(crate) struct FlushRange {
     log: LogId,
@@ -37,7 +35,7 @@ pub(crate) struct FlushRange {
     bytes: u64,
 }
 
-/// A written unit.
+/// A data file that has been written and synced.
 #[derive(Debug)]
 pub(crate) struct WrittenFile {
     pub(crate) id: FileId,
@@ -47,7 +45,7 @@ pub(crate) struct WrittenFile {
 }
 
 impl WrittenFile {
-    /// What the manifest says of it.
+    /// Returns the manifest entry for this file.
     pub(crate) fn manifest_entry(&self) -> DataFileMeta {
         let kind = match self.kind {
             DataFileKind::Pack => ManifestFileKind::Pack,
@@ -57,7 +55,6 @@ impl WrittenFile {
     }
 }
 
-/// The kind of a unit that the manifest names.
 pub(crate) fn kind_of(data_file: &DataFileMeta) -> DataFileKind {
     match data_file.kind {
         ManifestFileKind::Pack => DataFileKind::Pack,
@@ -65,7 +62,7 @@ pub(crate) fn kind_of(data_file: &DataFileMeta) -> DataFileKind {
     }
 }
 
-/// The run that a holding of a unit is.
+/// Converts the directory entry of a data file to an extent for the index.
 pub(crate) fn extent_of(file: FileId, meta: &ExtentMeta) -> Extent {
     Extent {
         base: meta.base,
@@ -78,7 +75,7 @@ pub(crate) fn extent_of(file: FileId, meta: &ExtentMeta) -> Extent {
     }
 }
 
-/// What of the segments up to `home` is to rest.
+/// Returns the ranges of live batches in the segments up to `segment_id`.
 pub(crate) fn flush_ranges(read_state: &ReadState, segment_id: u32) -> Vec<FlushRange> {
     let listed = read_state.state().batches_in_segments(segment_id);
     let mut ranges: Vec<FlushRange> = Vec::new();
@@ -108,8 +105,8 @@ pub(crate) fn flush_ranges(read_state: &ReadState, segment_id: u32) -> Vec<Flush
     ranges
 }
 
-/// Divides runs into units: those of `hot_bytes` and more alone, at most `hot_max`, the others into
-/// packs in which each log has one.
+/// Assigns extents to files. Up to `dedicated_max` extents of at least `dedicated_min_bytes` get a
+/// dedicated file. The others go into packs, with at most one extent per log in each.
 pub(crate) fn assign_files<T>(
     extents: Vec<T>,
     (dedicated_min_bytes, dedicated_max): (u64, usize),
@@ -135,13 +132,13 @@ pub(crate) fn assign_files<T>(
     dedicated
 }
 
-/// What a stretch is, for [`divide`].
+/// Returns the log, base offset and size of a range, for [`assign_files`].
 pub(crate) fn measure(range: &FlushRange) -> (LogId, Offset, u64) {
     (range.log, range.base, range.bytes)
 }
 
-/// Writes stretches of the segments up to `home` into a unit; `pace` is told of the bytes as they
-/// are written.
+/// Writes ranges from the segments up to `segment_id` to a new data file. `on_progress` receives
+/// the size of each batch.
 pub(crate) fn write(
     (vfs, read_state): (&Arc<dyn Vfs>, &ReadState),
     (id, kind): (FileId, DataFileKind),
@@ -167,7 +164,7 @@ pub(crate) fn write(
     finish(vfs.as_ref(), (id, kind), result.map(|()| writer))
 }
 
-/// The batches of a stretch that somebody still needs.
+/// Returns the batches of a range that are still live.
 fn batches(
     read_state: &ReadState,
     range: &FlushRange,
@@ -182,7 +179,7 @@ fn batches(
     parts.flatten()
 }
 
-/// Begins a unit, or leaves nothing of it.
+/// Creates a data file, and removes any partial files on failure.
 pub(crate) fn create(
     vfs: &Arc<dyn Vfs>,
     (id, kind): (FileId, DataFileKind),
@@ -190,7 +187,7 @@ pub(crate) fn create(
     DataFileWriter::create(vfs, id, kind).inspect_err(|_| remove(vfs.as_ref(), id, kind))
 }
 
-/// Finishes a unit, or removes what there is of it.
+/// Finishes a data file, or removes it on failure.
 pub(crate) fn finish(
     vfs: &dyn Vfs,
     (id, kind): (FileId, DataFileKind),
@@ -210,18 +207,18 @@ pub(crate) fn finish(
     }
 }
 
-/// Removes the files of a unit that does not count, or not any more.
+/// Removes a data file that the manifest does not reference.
 pub(crate) fn remove(vfs: &dyn Vfs, id: FileId, kind: DataFileKind) {
     for name in data_file::names(id, kind) {
         match vfs.remove(&name) {
             Ok(()) => {}
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            Err(error) => tracing::warn!(%error, name, "a resting file could not be removed"),
+            Err(error) => tracing::warn!(%error, name, "failed to remove data file"),
         }
     }
 }
 
-/// The bytes of a batch in a segment; `None` when it has gone in the meantime.
+/// Reads a batch from its segment. Returns `None` if the segment has been released meanwhile.
 fn fetch(
     read_state: &ReadState,
     batch: &FlushCandidate<BatchLocation>,

@@ -1,4 +1,4 @@
-//! Frames: what a group carries.
+//! Frames, the checksummed items within a commit group.
 //!
 //! ```text
 //!  0 [length: u32][crc: u32]                crc32c over 8..length, seeded by the segment's uuid
@@ -8,27 +8,27 @@
 //! 32 [ext][body]                            zero padded to 8 bytes
 //! ```
 //!
-//! All integers are little endian. `length` counts header, extension and body, not the padding.
-//! The seed makes a stale frame of a recycled file invalid.
+//! All integers are little-endian. `length` includes the header, extension and body, but not the
+//! padding. The checksum seed invalidates stale frames in a recycled file.
 
 use bytes::Bytes;
 
 use crate::random::Uuid;
 
-/// Bytes before the extension.
+/// The size of the frame header in bytes.
 pub const HEADER_BYTES: usize = 32;
-/// The longest frame that is written or believed (storage rule 10).
+/// The maximum frame size, for both writing and reading.
 pub const FRAME_BYTES_MAX: usize = 16 << 20;
-/// Frames start at multiples of this within their group.
+/// The alignment of frames within a group.
 pub(crate) const ALIGN: usize = 8;
 
-/// What a frame says.
+/// The type of a frame's body.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum FrameKind {
     /// One record batch of one log.
     Data = 1,
-    /// After-images: tables, cursors, settles, trims, deletes, logs and leases.
+    /// Mutations of tables, cursors, queue references, logs and offset leases.
     Meta = 2,
     /// Reserved: votes and truncations of a replicated group.
     Raft = 3,
@@ -46,29 +46,29 @@ impl FrameKind {
     }
 }
 
-/// A frame as read back: a view into the bytes of its group.
+/// A decoded frame, which shares the buffer of its group.
 #[derive(Clone, Debug)]
 pub struct Frame {
-    /// What it says.
+    /// The type of the body.
     pub kind: FrameKind,
-    /// Bits that belong to the kind.
+    /// Flags whose meaning depends on the kind.
     pub flags: u8,
-    /// How many entries the body holds.
+    /// The number of entries in the body.
     pub entries: u32,
-    /// Columns that stand beside the entries.
+    /// The extension bytes between header and body.
     pub ext: Bytes,
     /// The entries.
     pub body: Bytes,
-    /// Where the frame starts, counted from the start of what was parsed.
+    /// The position of the frame within the decoded buffer.
     pub at: usize,
-    /// Length with header, without padding.
+    /// The length including the header, without padding.
     pub length: usize,
 }
 
-/// Why bytes are not a frame.
+/// The reason why a frame is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
-    /// Fewer bytes than the header claims, or a length that no frame has.
+    /// The length is out of range or exceeds the available bytes.
     #[error("frame length out of bounds")]
     Length,
     /// The checksum does not match.
@@ -82,7 +82,7 @@ pub enum FrameError {
     Padding,
 }
 
-/// The start value of all checksums in the segment of that name.
+/// Returns the checksum seed of the segment with this UUID.
 pub fn seed(uuid: &Uuid) -> u32 {
     crc32c::crc32c(uuid)
 }
@@ -92,13 +92,13 @@ pub(crate) fn padded(length: usize) -> usize {
     length.next_multiple_of(ALIGN)
 }
 
-/// Appends a frame to `out` with a checksum of zero, to be set by [`seal`].
+/// Appends a frame to `out` and returns its position. [`seal`] sets the checksum later.
 ///
-/// The closures append extension and body.
+/// The closures append the extension and the body.
 ///
 /// # Errors
 ///
-/// [`BadFrame::Length`] when extension or body are too long; `out` is then as before.
+/// Returns [`FrameError::Length`] if the extension or body is too long. `out` is then unchanged.
 pub(crate) fn encode(
     out: &mut Vec<u8>,
     (kind, flags, entries): (FrameKind, u8, u32),
@@ -132,11 +132,11 @@ pub(crate) fn seal(group: &mut [u8], start: usize, seed: u32) -> Option<&[u8]> {
     group.get(start..start + HEADER_BYTES)
 }
 
-/// Reads the frame that starts at `at` and checks everything about it.
+/// Decodes and validates the frame at position `at`.
 ///
 /// # Errors
 ///
-/// [`BadFrame`] says what is wrong; nothing is believed before its bounds are checked.
+/// Returns [`FrameError`] if the length, checksum, kind or padding is invalid.
 pub fn decode(bytes: &Bytes, at: usize, seed: u32) -> Result<Frame, FrameError> {
     let length = u32_at(bytes, at).and_then(|length| usize::try_from(length).ok());
     let length = length.ok_or(FrameError::Length)?;

@@ -1,4 +1,4 @@
-//! From the steps of a plan to the frames of a group.
+//! Encodes the steps of a write plan as the frames of a group.
 
 use storage::memory::planner::PlanStep;
 
@@ -6,10 +6,10 @@ use crate::entry;
 use crate::frame::{FrameError, FrameKind};
 use crate::group::GroupBuilder;
 
-/// A META frame is closed at this size.
+/// The size in bytes at which a new META frame is started.
 const META_BYTES: usize = 1 << 20;
 
-/// A step with its place in the group: where its frame starts, and how long it is.
+/// A plan step with the position and length of its frame within the group.
 #[derive(Debug)]
 pub(crate) struct EncodedStep {
     pub(crate) step: PlanStep,
@@ -17,11 +17,11 @@ pub(crate) struct EncodedStep {
     pub(crate) length: usize,
 }
 
-/// Puts the frames of steps into a group.
+/// Appends the frames for `steps` to a group.
 ///
 /// # Errors
 ///
-/// [`BadFrame`] when a frame is too long.
+/// Returns [`FrameError`] if a frame is too long.
 pub(crate) fn encode_steps(
     group: &mut GroupBuilder,
     steps: Vec<PlanStep>,

@@ -1,4 +1,4 @@
-//! Groups: the unit of commit and of recovery (storage rule 1).
+//! Commit groups, the atomic unit of writing and recovery.
 //!
 //! ```text
 //!  0 [magic: u32][format: u16][flags: u16]
@@ -11,32 +11,32 @@
 //! 64 frames, zero padded to 4 KiB
 //! ```
 //!
-//! A group is written with one call at a 4 KiB position and never spans segments. One without
-//! frames is a witness: it only proves how far its predecessors are durable.
+//! A group is written with one call at a 4 KiB boundary and never spans segments. A group without
+//! frames is a commit marker: it only records up to which LSN the WAL is durable.
 
 use bytes::Bytes;
 
 use crate::frame::{self, Frame, FrameError, FrameKind, put, u32_at, u64_at};
 use crate::random::Uuid;
 
-/// Bytes before the first frame.
+/// The size of the group header in bytes.
 pub const HEADER_BYTES: usize = 64;
-/// Groups start at multiples of this in their file.
+/// The alignment of groups within a segment.
 pub const ALIGN: u64 = 4096;
-/// The longest group that is written or believed.
+/// The maximum group size, for both writing and reading.
 pub const GROUP_BYTES_MAX: usize = 64 << 20;
 
 const MAGIC: u32 = u32::from_le_bytes(*b"RQGP");
 const FORMAT: u16 = 1;
 
-/// What stands in front of a group.
+/// The header of a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct GroupHeader {
-    /// Dense number of the group, from 1, across all segments.
+    /// The log sequence number. LSNs start at 1 and are consecutive across segments.
     pub lsn: u64,
     /// The last group whose sync had returned when this one was written.
     pub durable_lsn: u64,
-    /// Length with header, without padding.
+    /// The length including the header, without padding.
     pub length: usize,
     /// Number of frames.
     pub frames: u32,
@@ -46,7 +46,7 @@ pub struct GroupHeader {
 }
 
 impl GroupHeader {
-    /// Reads a header; `None` when these bytes are not one of that segment.
+    /// Decodes a header. Returns `None` if the bytes are not a valid header for this segment.
     pub fn decode(bytes: &[u8], uuid: &Uuid) -> Option<Self> {
         let head = bytes.get(..HEADER_BYTES)?;
         let seed = frame::seed(uuid);
@@ -68,19 +68,19 @@ impl GroupHeader {
         })
     }
 
-    /// Length with padding: how far the next group is.
+    /// Returns the length including padding, which is the distance to the next group.
     pub fn padded(&self) -> u64 {
         (self.length as u64).next_multiple_of(ALIGN)
     }
 }
 
-/// Why the bytes behind a valid header are not its group.
+/// The reason why a group with a valid header is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum GroupError {
     /// The file ends inside the group.
-    #[error("group is cut short")]
+    #[error("group is truncated")]
     Short,
-    /// A frame in it is bad.
+    /// A frame is invalid.
     #[error("{0}")]
     Frame(#[from] FrameError),
     /// The frame headers do not match the group's checksum, or their number is wrong.
@@ -91,11 +91,11 @@ pub enum GroupError {
     Padding,
 }
 
-/// Reads all frames of a group that begins `bytes`, which holds its padding too.
+/// Decodes all frames of the group at the start of `bytes`, which must include the padding.
 ///
 /// # Errors
 ///
-/// [`BadGroup`] when any byte of the group is not as written.
+/// Returns [`GroupError`] if any byte of the group is corrupt.
 pub fn decode_frames(
     bytes: &Bytes,
     header: &GroupHeader,
@@ -142,16 +142,16 @@ impl Default for GroupBuilder {
 }
 
 impl GroupBuilder {
-    /// A group without frames.
+    /// Creates an empty group.
     pub fn new() -> Self {
         Self { bytes: vec![0; HEADER_BYTES], frames: Vec::new() }
     }
 
-    /// Appends a frame and returns where it starts in the group.
+    /// Appends a frame and returns its position in the group.
     ///
     /// # Errors
     ///
-    /// [`BadFrame::Length`] when the frame is too long; the group is then as before.
+    /// Returns [`FrameError::Length`] if the frame is too long. The group is then unchanged.
     pub fn push(
         &mut self,
         head: (FrameKind, u8, u32),
@@ -163,44 +163,44 @@ impl GroupBuilder {
         Ok(start)
     }
 
-    /// Bytes so far, without the padding.
+    /// Returns the current length in bytes, without padding.
     pub fn length(&self) -> usize {
         self.bytes.len()
     }
 
-    /// Number of frames so far.
+    /// Returns the current number of frames.
     pub fn frames(&self) -> usize {
         self.frames.len()
     }
 
-    /// The bytes from the start of a frame on, as [`Self::push`] returned it.
+    /// Returns the bytes from `start`, a position returned by [`Self::push`], to the end.
     pub(crate) fn frame(&self, start: usize) -> Option<&[u8]> {
         self.bytes.get(start..)
     }
 
-    /// Makes room for so many bytes of frames and the padding.
+    /// Reserves capacity for `bytes` of frames and the padding.
     pub(crate) fn reserve(&mut self, bytes: usize) {
         self.bytes.reserve(bytes + ALIGN as usize);
     }
 
-    /// The bytes so far, for whoever needs them longer; the group is then empty.
+    /// Takes the buffer without copying it, and leaves the group empty.
     pub(crate) fn take_bytes(&mut self) -> Bytes {
         self.frames.clear();
         Bytes::from(std::mem::replace(&mut self.bytes, vec![0; HEADER_BYTES]))
     }
 
-    /// A mark to return to with [`Self::rewind`].
+    /// Returns the current position, for [`Self::rewind`].
     pub fn mark(&self) -> (usize, usize) {
         (self.bytes.len(), self.frames.len())
     }
 
-    /// Forgets all frames after the mark.
+    /// Removes all frames that were added after the mark.
     pub fn rewind(&mut self, (bytes, frames): (usize, usize)) {
         self.bytes.truncate(bytes.max(HEADER_BYTES));
         self.frames.truncate(frames);
     }
 
-    /// Forgets all frames and gives memory beyond `keep` bytes back.
+    /// Removes all frames and shrinks the buffer to at most `keep` bytes.
     pub fn clear(&mut self, keep: usize) {
         self.bytes.clear();
         self.bytes.shrink_to(keep);
@@ -224,13 +224,14 @@ impl GroupBuilder {
         &self.bytes
     }
 
-    /// Takes the padding off again, so that more frames can follow after a failed write.
+    /// Removes the padding, so that the group can be changed after a failed write.
     pub(crate) fn unseal(&mut self, length: usize) {
         self.bytes.truncate(length);
     }
 }
 
-/// Moves the padded bytes of a valid group to another segment; `None` if it was not valid.
+/// Recomputes the header and checksums of a group for another segment. Returns `None` if the group
+/// is invalid.
 pub(crate) fn reseal(
     bytes: &mut [u8],
     header: &GroupHeader,
@@ -284,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn a_group_reads_back_as_it_was_written() {
+    fn group_round_trips() {
         let bytes = sealed();
         assert_eq!(bytes.len() as u64, ALIGN);
         let header = GroupHeader::decode(&bytes, &UUID).expect("valid");
@@ -296,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn any_flipped_bit_of_a_group_is_noticed() {
+    fn decode_detects_every_flipped_bit_in_group() {
         let good = sealed();
         for bit in 0..good.len() * 8 {
             let mut bad = good.to_vec();
@@ -309,12 +310,12 @@ mod tests {
     }
 
     #[test]
-    fn a_group_of_another_segment_is_not_believed() {
+    fn decode_rejects_group_of_another_segment() {
         assert_eq!(GroupHeader::decode(&sealed(), &[8; 16]), None);
     }
 
     #[test]
-    fn a_rewound_group_holds_only_what_stood_before_the_mark() {
+    fn rewind_removes_frames_after_mark() {
         let mut group = GroupBuilder::new();
         group.push((FrameKind::Meta, 0, 1), |_| {}, |out| out.push(1)).expect("short");
         let mark = group.mark();
@@ -326,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_beyond_the_limit_is_refused_and_leaves_no_trace() {
+    fn oversized_frame_is_rejected_and_leaves_group_unchanged() {
         let mut group = GroupBuilder::new();
         let long = vec![0; frame::FRAME_BYTES_MAX];
         let pushed =

@@ -1,27 +1,27 @@
-//! Looking at a data folder that no server uses: what is there, whether it is as it was written,
-//! and what it says.
+//! Offline inspection of a data directory: lists its files, verifies their checksums and reads
+//! their contents.
 //!
 //! ```text
-//!  walk       the chain of segments, group by group, past what is damaged
-//!  verify     every byte that was proven to be durable, and how the files agree
-//!  contents   the state as the next start would find it, and reading from it
-//!  inventory  the files: what they are for and what they hold
+//!  wal_scan   reads the WAL group by group, and continues past corruption
+//!  verify     checks every byte that is known to be durable, and that the files agree
+//!  contents   loads the state that the next startup would recover
+//!  inventory  lists the files and their sizes
 //! ```
 //!
-//! Nothing here writes, and nothing is repaired. The folder's lock is taken, so no server starts
-//! meanwhile and none is running.
+//! This module never writes or repairs anything. It holds the directory lock, so no server can run
+//! at the same time.
 //!
-//! # What cannot be found
+//! # Limits
 //!
-//! A bit is known to be wrong only where a checksum or a rule says what it was. These places have
-//! none, and a start does not believe them either:
+//! Corruption can only be detected in bytes that are covered by a checksum and known to be durable.
+//! The following regions are not verified, and recovery does not rely on them either:
 //!
-//! - the groups behind the proven point of the newest segment: a torn tail looks the same. So does
-//!   the very last group until another group, a witness or a checkpoint has followed it;
-//! - what stands behind the end of a segment, free files of the pool, and the reserve;
-//! - the reserved space behind the last edit of the manifest, and that edit itself after a power
-//!   cut that came before its witness was on the disk;
-//! - files that no start needs any more: leftovers of a crash or of a merge.
+//! - Groups after the durable LSN in the newest segment, where corruption looks like a torn write.
+//!   This includes the last group until another group, a commit marker or a checkpoint follows it.
+//! - Bytes past the end of a segment, free segments in the pool, and the reserve file.
+//! - Preallocated space after the last manifest edit, and that edit itself if power was lost before
+//!   its commit marker reached the disk.
+//! - Unreferenced files left by a crash or a merge.
 
 mod contents;
 mod inventory;
@@ -40,99 +40,102 @@ use crate::journal::LOCK_FILE;
 use crate::manifest;
 use crate::vfs::{Lock, Vfs};
 
-/// A data folder that is looked at. No server can start in it as long as this lives.
+/// A data directory that is open for inspection. No server can start in it until this is dropped.
 #[derive(Debug)]
 pub struct DataDir {
     vfs: Arc<dyn Vfs>,
-    /// None in a copy of a folder that was made without its lock file.
+    /// `None` if the directory is a copy without a lock file.
     _lock: Option<Box<dyn Lock>>,
 }
 
-/// Why a folder cannot be looked at: one line.
+/// The reason why a data directory cannot be inspected. Each message is one line.
 #[derive(Debug, thiserror::Error)]
 pub enum InspectError {
-    /// A server has it open.
-    #[error("a server uses it: stop the server first")]
+    /// A server holds the directory lock.
+    #[error("in use by a running server; stop the server first")]
     InUse,
-    /// There is nothing of ours in it.
-    #[error("there is no journal in it, neither segments (.seg) nor CURRENT: is it the right one?")]
+    /// The directory contains no journal files.
+    #[error("no journal found (no .seg files and no CURRENT file); check the path")]
     NotADataDir,
-    /// The disk failed.
-    #[error("{target} cannot be read: {source}")]
+    /// An I/O operation failed.
+    #[error("failed to read {target}: {source}")]
     Io {
-        /// What was looked at.
+        /// The file or directory that was being read.
         target: String,
-        /// What the disk said.
+        /// The underlying error.
         source: io::Error,
     },
-    /// What is damaged hides what was asked for.
-    #[error("{0}; storage verify tells all that is wrong")]
+    /// Corruption prevents reading the requested data.
+    #[error("{0}; run `robust-server storage verify` to list all corruption")]
     Corrupt(Corruption),
 }
 
-/// A place that is not as it was written.
+/// A corrupt region of a file.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{file} at {position}: {reason}")]
 pub struct Corruption {
-    /// The file's name in the folder.
+    /// The file name within the data directory.
     pub file: String,
-    /// Where in it the part begins that is wrong.
+    /// The byte position at which the corrupt region starts.
     pub position: u64,
-    /// What is wrong with it.
+    /// A description of the problem.
     pub reason: String,
-    /// What the file is for.
+    /// The role of the corrupt region.
     pub part: FileRole,
 }
 
-/// What a damaged place was for.
+/// The role of a corrupt region, which determines the consequences and the remedy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FileRole {
-    /// One of the two copies of a segment's header; the other one is good.
+    /// One of the two copies of a segment header. The other copy is intact.
     HeaderCopy,
-    /// The shared log.
+    /// The write-ahead log.
     Wal,
     /// The manifest or `CURRENT`.
     Manifest,
-    /// One of the manifest's two witnesses; the other one is good. A process that has ended, or a disk
-    /// that has failed, while it wrote this one leaves the same.
+    /// One of the manifest's two commit markers. The other one is intact. A crash or an I/O error
+    /// while the marker was being written has the same effect.
     CommitMarker,
     /// A state table.
     State,
-    /// A pack, or the segment file of a hot log with its index.
+    /// A pack file, or a dedicated file with its index.
     DataFile,
 }
 
 impl FileRole {
-    /// What to do about it: sentences.
+    /// Returns advice for the operator, as complete sentences.
     pub fn advice(self) -> &'static str {
         match self {
             Self::HeaderCopy | Self::CommitMarker => {
-                "Its second copy is good and the server starts. Save the folder to another disk \
-                 and check this one."
+                "The second copy is intact, so the server can start. Back up the data \
+                     directory to another disk and check this disk for faults."
             }
             Self::Wal => {
-                "The server does not start on it. Put the folder back from a backup on a good \
-                 disk; storage dump prints the records before the damage."
+                "The server cannot start. Restore the data directory from a backup onto a \
+                     healthy disk. `robust-server storage dump` prints the records that precede \
+                     the corruption."
             }
             Self::Manifest | Self::State => {
-                "The server does not start on it. Put the folder back from a backup on a good disk."
+                "The server cannot start. Restore the data directory from a backup onto a \
+                     healthy disk."
             }
             Self::DataFile => {
-                "The server starts and answers everything but the records in it. To have them \
-                 back, put the folder back from a backup on a good disk."
+                "The server can start and serves all records except those in the corrupt \
+                     region. To recover them, restore the data directory from a backup onto a \
+                     healthy disk."
             }
         }
     }
 }
 
 impl DataDir {
-    /// Takes the lock of a folder.
+    /// Opens a data directory and takes its lock.
     ///
     /// # Errors
     ///
-    /// [`Refused`].
+    /// Returns [`InspectError`] if the directory is in use, is unreadable or contains no journal.
     pub fn open(vfs: Arc<dyn Vfs>) -> Result<Self, InspectError> {
-        let target = || "the folder".to_owned();
+        let target = || "the data directory".to_owned();
         let names = vfs.list("").map_err(|source| InspectError::Io { target: target(), source })?;
         if !names.iter().any(|name| is_journal_file(name)) {
             return Err(InspectError::NotADataDir);
@@ -149,7 +152,7 @@ impl DataDir {
     }
 
     fn names(&self) -> Result<Vec<String>, InspectError> {
-        let failed = |source| InspectError::Io { target: "the folder".to_owned(), source };
+        let failed = |source| InspectError::Io { target: "the data directory".to_owned(), source };
         self.vfs.list("").map_err(failed)
     }
 }
@@ -158,11 +161,11 @@ fn is_journal_file(name: &str) -> bool {
     name == "CURRENT" || [".seg", ".manifest"].iter().any(|end| name.ends_with(end))
 }
 
-/// What is wrong with the manifest, as a damaged place.
+/// Converts a manifest error to a [`Corruption`].
 fn manifest_corruption(error: &manifest::OpenError) -> Corruption {
     let (file, position, reason) = match error {
         manifest::OpenError::Io { name, source } => {
-            (name.clone(), 0, format!("cannot be read: {source}"))
+            (name.clone(), 0, format!("read failed: {source}"))
         }
         manifest::OpenError::Corrupt { name, position, reason } => {
             (name.clone(), *position, reason.to_string())
@@ -171,7 +174,7 @@ fn manifest_corruption(error: &manifest::OpenError) -> Corruption {
             ("CURRENT".to_owned(), 0, error.to_string())
         }
         manifest::OpenError::ManifestMissing { number } => {
-            (manifest::file_name(*number), 0, "the file is missing; CURRENT names it".to_owned())
+            (manifest::file_name(*number), 0, "the file is referenced by CURRENT but missing".to_owned())
         }
         manifest::OpenError::TooNew { name, .. } => (name.clone(), 0, error.to_string()),
     };

@@ -1,4 +1,5 @@
-//! The engine: a lane behind a bounded queue, and readers beside it.
+//! The [`Engine`] implementation, which ties together the write queue, the WAL writer, maintenance
+//! and readers.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -31,10 +32,10 @@ use crate::syncer::Syncer;
 use crate::vfs::{Lock, Vfs};
 use crate::view::ReadState;
 
-/// Maintenance looks around at least so often.
+/// The longest time between two checks for maintenance work.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The storage engine on segment files.
+/// The disk-based storage engine.
 #[derive(Debug)]
 pub struct JournalEngine {
     read_state: Arc<ReadState>,
@@ -46,9 +47,9 @@ pub struct JournalEngine {
 
 #[derive(Debug)]
 enum WriterMode {
-    /// Threads of its own commit what comes in, and maintain what is there.
+    /// Background threads commit writes and run maintenance.
     Thread { queue: Arc<WriteQueue>, threads: Mutex<Option<Threads>> },
-    /// Each call commits on the caller's thread: what a deterministic test needs.
+    /// Each call runs on the caller's thread, which makes tests deterministic.
     Inline(Mutex<WalWriter>, Mutex<Maintenance>),
 }
 
@@ -60,11 +61,11 @@ struct Threads {
 }
 
 impl JournalEngine {
-    /// Opens the journal in a folder, exclusively, and starts its threads.
+    /// Locks and opens a data directory, and starts the background threads.
     ///
     /// # Errors
     ///
-    /// [`OpenError`]; its text is one line for the operator.
+    /// Returns [`OpenError`], whose message is one line for the operator.
     pub fn open(vfs: Arc<dyn Vfs>, options: Options) -> Result<Self, OpenError> {
         let OpenedDir { mut writer, read_state, mut maintenance, lock } = open(vfs, &options)?;
         let (signals, pool) = (writer.status(), writer.pool());
@@ -88,11 +89,11 @@ impl JournalEngine {
         Ok(Self { read_state, signals, pool, writer, _lock: lock })
     }
 
-    /// As [`Self::open`], without threads: every write is committed by the call that submits it.
+    /// Like [`Self::open`], but without threads: the call that submits a write also commits it.
     ///
     /// # Errors
     ///
-    /// [`OpenError`].
+    /// Returns [`OpenError`].
     pub fn open_inline(vfs: Arc<dyn Vfs>, options: Options) -> Result<Self, OpenError> {
         let options = Options { full_retry_interval: Duration::ZERO, ..options };
         let OpenedDir { writer: lane, read_state, maintenance, lock } = open(vfs, &options)?;
@@ -101,17 +102,17 @@ impl JournalEngine {
         Ok(Self { read_state, signals, pool, writer, _lock: lock })
     }
 
-    /// Commits several writes as one group; only without threads.
+    /// Commits several writes as one group and returns their results.
     ///
-    /// Returns what became of each, or nothing when the journal has threads.
+    /// Requires [`Self::open_inline`]. Otherwise it does nothing and returns an empty list.
     pub fn commit_together(&self, writes: Vec<WriteBatch>) -> Vec<WriteResult> {
         self.commit_overlapped(vec![writes]).into_iter().flatten().collect()
     }
 
-    /// Commits groups as a busy lane does: each is planned and written before the sync of the one
-    /// before it has returned; only without threads.
+    /// Commits groups in a pipeline, as a busy writer does: each group is planned and written
+    /// before the fsync of the previous one returns. Returns the results per group.
     ///
-    /// Returns what became of each write of each group, or nothing when the journal has threads.
+    /// Requires [`Self::open_inline`]. Otherwise it does nothing and returns an empty list.
     pub fn commit_overlapped(&self, groups: Vec<Vec<WriteBatch>>) -> Vec<Vec<WriteResult>> {
         let WriterMode::Inline(writer, _) = &self.writer else { return Vec::new() };
         let results = Arc::new(Mutex::new(BTreeMap::new()));
@@ -135,8 +136,8 @@ impl JournalEngine {
         lengths.into_iter().map(|length| results.by_ref().take(length).collect()).collect()
     }
 
-    /// Does one step of maintenance, and says whether there was something to do; only without
-    /// threads.
+    /// Runs one maintenance step and returns `true` if it did any work. Requires
+    /// [`Self::open_inline`].
     pub fn maintain(&self) -> bool {
         let WriterMode::Inline(writer, maintenance) = &self.writer else { return false };
         let sync_barrier = || {
@@ -151,7 +152,8 @@ impl JournalEngine {
         worked
     }
 
-    /// Does what the threads would do after a while without writes; only without threads.
+    /// Runs the work that the threads would do after an idle period. Requires
+    /// [`Self::open_inline`].
     pub fn idle(&self) {
         if let WriterMode::Inline(writer, _) = &self.writer {
             let mut writer = lock_mutex(writer);
@@ -160,13 +162,13 @@ impl JournalEngine {
         }
     }
 
-    /// Whether writes are taken, and the wall clock (milliseconds since 1970) at the last change
-    /// of that; 0 when it never changed.
+    /// Returns the health and the Unix time in milliseconds of its last change, which is 0 if it
+    /// has never changed.
     pub fn health(&self) -> (Health, i64) {
         (self.signals.health_state.health(), self.signals.health_state.since_ms())
     }
 
-    /// What was measured since the start.
+    /// Returns the writer's metrics since startup.
     pub fn metrics(&self) -> MetricsSnapshot {
         let queued = match &self.writer {
             WriterMode::Thread { queue, .. } => queue.queued(),
@@ -186,7 +188,7 @@ fn lock_mutex<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// The thread of maintenance.
+/// The main loop of the maintenance thread.
 fn maintain(maintenance: &mut Maintenance, queue: &WriteQueue, read_state: &ReadState) {
     let sync_barrier = || {
         let (sender, receiver) = mpsc::channel();
@@ -324,11 +326,11 @@ impl Engine for JournalEngine {
                 self.read_state.maintenance_signal.stop();
                 if let Some(mut threads) = lock_mutex(threads).take() {
                     if threads.maintenance.join().is_err() {
-                        tracing::error!("the maintenance thread has panicked");
+                        tracing::error!("storage maintenance thread panicked");
                     }
                     queue.close();
                     if threads.writer.join().is_err() {
-                        tracing::error!("the lane's thread has panicked");
+                        tracing::error!("WAL writer thread panicked");
                     }
                     threads.preallocator.stop();
                 }

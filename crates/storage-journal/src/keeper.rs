@@ -1,7 +1,7 @@
-//! The keeper: a slow thread that fills and recycles free segments beside the lane.
+//! A low-priority thread that preallocates, zero-fills and recycles free segments.
 //!
-//! It writes at most [`RATE`] bytes a second, and a fraction of that while groups are committed;
-//! then it also leaves most of the disk's time to them, because a disk syncs for one at a time.
+//! The thread writes at most [`RATE`] bytes per second. While groups are being committed it writes
+//! less and pauses between writes, because its fsyncs delay those of the WAL.
 
 use std::io;
 use std::sync::Arc;
@@ -11,16 +11,16 @@ use std::time::{Duration, Instant};
 
 use crate::pool::{PoolStep, SegmentPool};
 
-/// Zeros written in a second while nothing is committed.
+/// The zero-fill rate while no groups are committed, in bytes per second.
 const RATE: u64 = 128 << 20;
-/// Zeros written in a second while groups are committed.
+/// The zero-fill rate while groups are committed, in bytes per second.
 const RATE_DURING_COMMITS: u64 = 32 << 20;
-/// While groups are committed a pause is at least so many times as long as the write before it.
+/// The minimum ratio of pause to write time while groups are committed.
 const PAUSE_FACTOR_DURING_COMMITS: u32 = 7;
-/// How much less of the processor it gets than the others.
+/// The niceness increment of the thread.
 const NICE: i32 = 10;
 
-/// The running thread.
+/// The handle of the preallocator thread.
 #[derive(Debug)]
 pub(crate) struct SegmentPreallocator {
     pool: Arc<SegmentPool>,
@@ -35,21 +35,21 @@ impl SegmentPreallocator {
         Ok(Self { pool, thread: Some(thread) })
     }
 
-    /// Ends the thread and waits for it.
+    /// Stops the thread and waits for it to exit.
     pub(crate) fn stop(&mut self) {
         self.pool.close();
         if let Some(thread) = self.thread.take()
             && thread.join().is_err()
         {
-            tracing::error!("the keeper's thread has panicked");
+            tracing::error!("segment preallocator thread panicked");
         }
     }
 }
 
 fn run(pool: &SegmentPool) {
-    // On Linux this is for the calling thread only.
+    // On Linux this affects only the calling thread.
     if let Err(error) = rustix::process::nice(NICE) {
-        tracing::debug!(%error, "the keeper runs with full priority");
+        tracing::debug!(%error, "failed to lower the priority of the segment preallocator");
     }
     let mut groups = 0;
     loop {
@@ -69,7 +69,7 @@ fn run(pool: &SegmentPool) {
     }
 }
 
-/// How long to rest after writing zeros for some time.
+/// Returns how long to pause after writing `bytes` of zeros in the time `took`.
 fn pause(bytes: u64, took: Duration, busy: bool) -> Duration {
     let at_rate = |rate: u64| Duration::from_secs_f64(bytes as f64 / rate as f64);
     match busy {
@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn commits_keep_most_of_a_slow_disk() {
+    fn preallocator_pauses_longer_during_commits() {
         let chunk = 512 << 10;
         let quick = Duration::from_millis(1);
         assert!(pause(chunk, quick, false) < pause(chunk, quick, true));

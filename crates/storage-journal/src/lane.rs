@@ -1,25 +1,25 @@
-//! The lane: the one writer of a data folder.
+//! The WAL writer: the single thread that commits writes to a data directory.
 //!
 //! ```text
-//!  writes of a group -> plan -> frames -> room -> one write -> one sync, if any of them waits for it
-//!                    -> images applied to the index -> completions
+//!  writes -> plan -> frames -> allocate space -> one write -> one fsync, if required
+//!         -> apply mutations to the index -> call completion callbacks
 //! ```
 //!
-//! Nothing is applied before the group is as durable as its strictest write asks, so no reader
-//! sees what a crash could take back. A group that finds no space is refused and leaves no trace;
-//! after a failed sync the lane takes nothing more.
+//! A group is applied only when it is as durable as its strictest write requires, so readers never
+//! see a durable write that a crash could undo. If the disk is full, the group is rejected and
+//! leaves no trace. After a failed fsync the writer is poisoned and rejects all writes.
 //!
-//! Small groups are synced by the lane itself. The sync of a long one, or of one behind which more
-//! waits, is handed over, and the next group is planned on top of the one in flight, and written,
-//! meanwhile:
+//! The writer syncs small groups itself. If a group is large or more writes are queued, it passes
+//! the fsync to a second thread. Meanwhile it plans the next group on top of the one in flight and
+//! writes it:
 //!
 //! ```text
-//!  lane    plan 1, write 1 | plan 2, write 2      | apply 1, tell 1 | plan 3, write 3 | apply 2 ..
-//!  syncer                  | sync 1 ............. | sync 2 ........................ | sync 3 ..
+//!  writer  plan 1, write 1 | plan 2, write 2      | complete 1, plan 3, write 3 | complete 2 ..
+//!  syncer                  | sync 1 ............. | sync 2 .................... | sync 3 ..
 //! ```
 //!
-//! At most one group is written beyond the one that is synced, groups land in order, and when a
-//! sync fails both are told so.
+//! At most one group is written ahead of the one being synced. Groups complete in order, and a
+//! failed fsync fails both.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -52,54 +52,55 @@ use crate::wal::{
     AllocPriority, Clocks, GroupPosition, Segments, SyncJob, Wal, WalOptions, WriteError,
 };
 
-/// How many offsets a lease holds ahead (storage rule 6).
+/// The number of offsets that a non-durable log reserves in advance, so that no offset is reused
+/// after a crash.
 const LEASE: u64 = 1 << 20;
-/// Memory that a group's buffer keeps between commits.
+/// The capacity in bytes that a group buffer keeps between commits.
 const BUFFER_BYTES: usize = 2 << 20;
-/// A batch of this length that is most of its group is not copied for the readers: they get the
-/// group's buffer.
+/// A batch of at least this size that fills most of its group shares the group's buffer with the
+/// tail cache instead of being copied.
 const SHARED_BYTES: usize = 64 << 10;
-/// How often it is looked whether the wall clock was set while nothing is written.
+/// How often an idle writer checks whether the wall clock has been stepped.
 const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(60);
-/// Room that the disk must show before a full lane takes data again.
+/// The space that must be available before data writes resume after a full disk.
 const RESUME_BYTES: usize = 1 << 20;
 
-/// What the lane tells those outside of its thread.
+/// The part of the writer's state that other threads read.
 #[derive(Debug, Default)]
 pub(crate) struct WriterStatus {
     pub(crate) health_state: HealthState,
     pub(crate) metrics: Metrics,
-    /// Writes that wait before the lane.
+    /// The number of writes in the write queue.
     pub(crate) waiting: AtomicUsize,
 }
 
-/// See the module's text.
+/// Plans, writes, syncs and applies commit groups.
 #[derive(Debug)]
 pub(crate) struct WalWriter {
     wal: Wal,
     read_state: Arc<ReadState>,
     status: Arc<WriterStatus>,
     options: Options,
-    /// Written, and not yet durable: its sync was handed over.
+    /// The group that has been written and is being synced in the background.
     in_flight: Option<(InFlightGroup, SyncJob)>,
     syncer: Syncer,
     sync_latency: SyncLatency,
-    /// Buffers between commits.
+    /// Group buffers for reuse.
     spare: Vec<GroupBuilder>,
-    /// When what was written without a sync is to be synced.
+    /// When the next deferred fsync is due.
     sync_at: Option<Instant>,
-    /// When the last group is to be witnessed.
+    /// When the next commit marker is due.
     commit_marker_at: Option<Instant>,
-    /// When a full disk is tried again.
+    /// When to check again whether a full disk has space.
     retry_at: Option<Instant>,
-    /// Length of the current file when the bytes on the disk were counted last.
+    /// The length of the current segment file at the last update of the disk usage.
     noted_length: u64,
     finished: FinishedWrites,
     closed: bool,
 }
 
 impl WalWriter {
-    /// Opens the journal in a folder and reads its whole history.
+    /// Recovers the WAL and replays it on top of the checkpointed state.
     pub(crate) fn open(
         vfs: Arc<dyn Vfs>,
         options: &Options,
@@ -148,7 +149,7 @@ impl WalWriter {
         Ok((writer, read_state))
     }
 
-    /// Hands syncs over to this from now on.
+    /// Sets the syncer that runs background fsyncs.
     pub(crate) fn set_syncer(&mut self, syncer: Syncer) {
         self.syncer = syncer;
     }
@@ -157,23 +158,23 @@ impl WalWriter {
         self.status.clone()
     }
 
-    /// What the keeper fills and recycles.
+    /// Returns the pool of free segments.
     pub(crate) fn pool(&self) -> Arc<SegmentPool> {
         self.wal.pool.clone()
     }
 
-    /// Does what the keeper does, where there is none.
+    /// Does the preallocator's work on the calling thread.
     pub(crate) fn maintain_pool(&self) {
         self.wal.maintain_pool();
         self.update_disk_bytes();
     }
 
-    /// The segments, for readers.
+    /// Returns the segment map for readers.
     pub(crate) fn segments(&self) -> Segments {
         self.wal.segments()
     }
 
-    /// Whether a sync has failed.
+    /// Returns `true` if an fsync has failed.
     pub(crate) fn is_poisoned(&self) -> bool {
         self.wal.poisoned()
     }
@@ -189,8 +190,8 @@ impl WalWriter {
         self.read_state.clocks()
     }
 
-    /// Commits writes as one group and tells each what became of it, in order: at once, or, when
-    /// more waits, once its sync has returned.
+    /// Commits writes as one group and calls their callbacks in order. If the fsync runs in the
+    /// background, the callbacks are called after it returns.
     pub(crate) fn commit(&mut self, batch: WriteGroup) {
         self.release_segments();
         if self.in_flight.as_ref().is_some_and(|(before, _)| before.pending_state.is_none()) {
@@ -211,14 +212,14 @@ impl WalWriter {
         let (mut in_flight, steps) = self.plan(batch);
         if let Err(error) = self.write_group(&mut in_flight, steps) {
             self.await_sync();
-            // What it would say was seen on top of the group in front of it.
+            // The results were planned on top of the previous group, which may have been lost.
             let lost = self.wal.poisoned();
             return self.reject(in_flight, if lost { &SubmitError::Poisoned } else { &error });
         }
         self.start_sync(in_flight, more);
     }
 
-    /// Lets what needs space wait outside while there is none.
+    /// Rejects the data writes of a group while the disk is full, and returns the rest.
     fn admit(&mut self, mut batch: WriteGroup) -> WriteGroup {
         let reserve_released = self.wal.pool.reserve.is_released();
         let good = self.status.health_state.health() == Health::Good && !reserve_released;
@@ -271,7 +272,7 @@ impl WalWriter {
             }
         }
         let (plan, pending_state) = planner.finish_with_pending();
-        // A refusal tells what was seen, so that must be durable as well (storage rule 3).
+        // A rejection reveals state, so that state must be durable before the reply is sent.
         in_flight.sync = plan.sync || rejected;
         in_flight.pending_state = Some(pending_state);
         let mut steps = plan.steps;
@@ -279,7 +280,7 @@ impl WalWriter {
         (in_flight, vec![steps, data])
     }
 
-    /// Writes a group: all of it, or, where only that finds space, the part that frees.
+    /// Writes a group. If the disk is too full for all of it, writes only its control writes.
     fn write_group(
         &mut self,
         in_flight: &mut InFlightGroup,
@@ -288,7 +289,7 @@ impl WalWriter {
         let mut marks = Vec::with_capacity(parts.len());
         for steps in parts {
             framing::encode_steps(&mut in_flight.group, steps, &mut in_flight.framed)
-                .map_err(|_| SubmitError::Bound("a frame is too long"))?;
+                .map_err(|_| SubmitError::Bound("a WAL frame is too long"))?;
             marks.push((in_flight.group.mark(), in_flight.framed.len()));
         }
         let has_data = in_flight.controls < in_flight.results.len();
@@ -310,7 +311,7 @@ impl WalWriter {
         }
         in_flight.group.rewind(mark);
         in_flight.framed.truncate(framed);
-        // What the others would have done must not be built upon.
+        // The next group must not be planned on top of the rejected writes.
         in_flight.pending_state = None;
         for (result, _) in in_flight.results.iter_mut().skip(in_flight.controls) {
             if result.is_ok() {
@@ -326,7 +327,7 @@ impl WalWriter {
         }
     }
 
-    /// Writes the group, if there is anything in it.
+    /// Writes the group to the WAL unless it is empty.
     fn write(
         &mut self,
         group: &mut GroupBuilder,
@@ -337,9 +338,9 @@ impl WalWriter {
             return Ok(GroupPosition { segment, position: 0, lsn: self.wal.written_lsn() });
         }
         let placed = match self.write_to_current_segment(group, priority) {
-            // A segment of the reserve may have what this one has not.
+            // A reserved segment may have the space that the current one lacks.
             Err(WriteError::NotWritten(error)) if priority == AllocPriority::Control => {
-                tracing::debug!(%error, "on to the reserve");
+                tracing::debug!(%error, "control write failed; rolling to a reserved segment");
                 self.roll(priority)?;
                 self.write_to_current_segment(group, priority)?
             }
@@ -382,8 +383,10 @@ impl WalWriter {
         })
     }
 
-    /// Starts the next segment if the wall clock was set: a start takes for downtime what its own clock
-    /// is ahead of the last segment's. On a full disk the room that is left is worth more.
+    /// Starts a new segment if the wall clock has been stepped.
+    ///
+    /// Recovery estimates the downtime from the wall clock in the newest segment header, and would
+    /// count the step as downtime. This is skipped on a full disk, where the space matters more.
     fn roll_if_clock_stepped(&mut self) -> Result<(), WriteError> {
         let good = self.status.health_state.health() == Health::Good;
         if !good || !self.wal.has_clock_stepped(self.clocks()) {
@@ -391,21 +394,21 @@ impl WalWriter {
         }
         match self.roll(AllocPriority::Data) {
             Err(WriteError::NotWritten(error)) => {
-                tracing::debug!(%error, "no segment that tells the new time");
+                tracing::debug!(%error, "failed to start a segment after a wall clock step");
                 Ok(())
             }
             done => done,
         }
     }
 
-    /// The same where no group is about to be written.
+    /// Checks for a wall clock step when no group is about to be written.
     fn check_wall_clock(&mut self) {
         if !self.wal.poisoned() && self.roll_if_clock_stepped().is_err() {
             self.poison();
         }
     }
 
-    /// Starts the next segment; what is in flight lands before.
+    /// Completes the group in flight and starts the next segment.
     fn roll(&mut self, priority: AllocPriority) -> Result<(), WriteError> {
         self.await_sync();
         let clocks = self.clocks();
@@ -418,8 +421,8 @@ impl WalWriter {
         Ok(())
     }
 
-    /// Sees a written group to its end: lands the one before it, and syncs it, if it waits for
-    /// that, or lets it be synced while the next one is made.
+    /// Completes the previous group, then syncs this written group if it requires that. The fsync
+    /// runs either inline or in the background while the next group is built.
     fn start_sync(&mut self, in_flight: InFlightGroup, more: bool) {
         let mut before = None;
         if let Some((previous, job)) = self.in_flight.take() {
@@ -434,7 +437,7 @@ impl WalWriter {
         let job = self.wal.sync_job();
         let long = in_flight.group.length() >= OVERLAP_BYTES;
         if wanted && (more || long || before.is_some()) {
-            // The disk works while the lane tells, and while it writes the next one.
+            // Overlap the fsync with the callbacks and with writing the next group.
             self.syncer.start(job.file.clone());
             self.in_flight = Some((in_flight, job));
             if let Some(durable) = before {
@@ -461,7 +464,7 @@ impl WalWriter {
         self.finish(in_flight);
     }
 
-    /// Takes note of a sync.
+    /// Records the result and duration of an fsync.
     fn on_synced(&mut self, job: &SyncJob, (result, time): SyncResult) -> Result<(), ()> {
         Counters::add(&self.read_state.counters.syncs, 1);
         let zeroing = self.wal.pool.zeroing.load(Ordering::Relaxed);
@@ -476,7 +479,7 @@ impl WalWriter {
         Ok(())
     }
 
-    /// Waits until the group in flight, if there is one, is durable, and sees it to its end.
+    /// Waits for the fsync of the group in flight, if there is one, and completes that group.
     pub(crate) fn await_sync(&mut self) {
         if let Some((in_flight, job)) = self.in_flight.take() {
             let synced = self.syncer.wait();
@@ -487,7 +490,7 @@ impl WalWriter {
         }
     }
 
-    /// Applies a group that is as durable as it must be, and tells what it has done.
+    /// Applies a sufficiently durable group and reports its results.
     fn finish(&mut self, mut in_flight: InFlightGroup) {
         let framed = std::mem::take(&mut in_flight.framed);
         if let Some(placed) = in_flight.placed {
@@ -496,7 +499,7 @@ impl WalWriter {
         self.complete(in_flight, &Ok(()));
     }
 
-    /// Tells that a group was not done.
+    /// Fails all writes of a group.
     fn reject(&mut self, in_flight: InFlightGroup, error: &SubmitError) {
         self.complete(in_flight, &Err(error.clone()));
     }
@@ -507,17 +510,17 @@ impl WalWriter {
         let writes = results.len();
         metrics.group_writes.record(writes as u64);
         if self.finished.completed == 0 {
-            // Whoever is told may be back before the last of them is.
+            // Read this first, because a client may submit again before the last callback runs.
             self.finished.waiting = self.status.waiting.load(Ordering::Relaxed);
         }
         for (planned, done) in results {
             done(match outcome {
                 Ok(()) => planned,
-                // What a refusal has seen may be lost as well (storage rule 3).
+                // A rejection may be based on state that is now lost, so do not reveal it.
                 Err(SubmitError::Poisoned) if planned != Err(SubmitError::Full) => {
                     Err(SubmitError::Poisoned)
                 }
-                // A refusal of the write itself says more than the failure of its group.
+                // The write's own error is more specific than the error of its group.
                 Err(error) => planned.and_then(|_| Err(error.clone())),
             });
         }
@@ -533,7 +536,7 @@ impl WalWriter {
         }
     }
 
-    /// Applies what was committed, batches with the places where they now are.
+    /// Applies a committed group to the index, including the WAL location of each batch.
     fn apply(&self, framed: &[EncodedStep], placed: GroupPosition, group: &mut GroupBuilder) {
         let segment_id = u32::try_from(placed.segment).expect("fewer segments than 2^32");
         let most = SHARED_BYTES.max(group.length() / 2);
@@ -563,7 +566,8 @@ impl WalWriter {
                 cached.push((mutation.log, mutation.base, own));
             }
         }
-        // Readers find a batch in the cache from the moment at which they find it in the index.
+        // Fill the cache first, so that a reader who finds a batch in the index also finds it
+        // cached.
         self.read_state.cache_batches(cached);
         let mut state = self.read_state.state_mut();
         state.begin(placed.lsn);
@@ -580,11 +584,11 @@ impl WalWriter {
         }
     }
 
-    /// What a failed write means for those who wait for it.
+    /// Updates the health after a failed write and returns the error for the clients.
     fn on_write_error(&mut self, error: &WriteError) -> SubmitError {
         let wall_ms = self.clocks().wall_ms;
         match error {
-            WriteError::TooLong(_) => SubmitError::Bound("a group is too long"),
+            WriteError::TooLong(_) => SubmitError::Bound("a commit group is too long"),
             WriteError::NotWritten(error) => {
                 self.status.health_state.set_full(error, wall_ms);
                 self.retry_at = Some(Instant::now() + self.options.full_retry_interval);
@@ -597,7 +601,7 @@ impl WalWriter {
         }
     }
 
-    /// The same where not even writes that free were done.
+    /// Like [`Self::on_write_error`], for the case that even the control writes failed.
     fn on_control_write_error(&mut self, error: &WriteError) -> SubmitError {
         let rejected = self.on_write_error(error);
         if let WriteError::NotWritten(error) = error {
@@ -612,11 +616,11 @@ impl WalWriter {
         self.read_state.counters.poisoned.store(true, Ordering::Relaxed);
     }
 
-    /// Tries whether there is space again: for what frees first, then for data.
+    /// Returns `true` if the disk has space again, first for the reserves and then for data.
     fn retry_after_disk_full(&mut self) -> bool {
         self.retry_at = Some(Instant::now() + self.options.full_retry_interval);
         self.await_sync();
-        // What maintenance needs to free space is not for data.
+        // Data writes must not use the space that was released for maintenance.
         if self.wal.poisoned() || self.wal.pool.reserve.is_released() {
             return false;
         }
@@ -630,7 +634,7 @@ impl WalWriter {
         match found {
             Ok(()) => true,
             Err(error) => {
-                tracing::debug!(%error, "still no space");
+                tracing::debug!(%error, "disk is still full");
                 if self.wal.poisoned() {
                     self.poison();
                 }
@@ -639,7 +643,7 @@ impl WalWriter {
         }
     }
 
-    /// Lets segments go that nobody needs any more.
+    /// Releases the segments that are no longer needed.
     pub(crate) fn release_segments(&mut self) {
         let needed_from = self.read_state.needed_from.load(Ordering::Acquire);
         if self.wal.release(needed_from) {
@@ -648,22 +652,22 @@ impl WalWriter {
         }
     }
 
-    /// Whether a sync is under way.
+    /// Returns `true` if a background fsync is in progress.
     pub(crate) fn is_in_flight(&self) -> bool {
         self.in_flight.is_some()
     }
 
-    /// How long it pays to wait for writes that are expected.
+    /// Returns how long a group may be delayed for expected writes, or `None` for no delay.
     pub(crate) fn commit_delay(&self) -> Option<Duration> {
         self.sync_latency.commit_delay().filter(|_| self.in_flight.is_none())
     }
 
-    /// What has ended since the last call.
+    /// Returns the totals of the writes that completed since the last call.
     pub(crate) fn take_finished(&mut self) -> FinishedWrites {
         std::mem::take(&mut self.finished)
     }
 
-    /// How long the lane may sleep if nothing comes.
+    /// Returns how long the writer may sleep until its next timer, or `None` if it is poisoned.
     pub(crate) fn next_timeout(&self, now: Instant) -> Option<Duration> {
         let full = self.status.health_state.health() == Health::Full;
         let retry = full.then(|| self.retry_at.unwrap_or(now));
@@ -672,7 +676,7 @@ impl WalWriter {
         (!self.wal.poisoned()).then_some(next)
     }
 
-    /// Does what is due.
+    /// Runs the timers that are due.
     pub(crate) fn tick(&mut self, now: Instant) {
         self.release_segments();
         let due = |at: Option<Instant>| at.is_some_and(|at| at <= now);
@@ -691,7 +695,7 @@ impl WalWriter {
         self.check_wall_clock();
     }
 
-    /// Does what would be due after a while.
+    /// Runs the idle timers regardless of whether they are due.
     pub(crate) fn tick_all(&mut self) {
         self.await_sync();
         self.sync();
@@ -699,7 +703,7 @@ impl WalWriter {
         self.check_wall_clock();
     }
 
-    /// Syncs what was written without a sync.
+    /// Syncs all groups that were written without an fsync.
     pub(crate) fn sync(&mut self) {
         self.await_sync();
         self.sync_at = None;
@@ -710,9 +714,10 @@ impl WalWriter {
         }
     }
 
-    /// Writes an empty group: it proves that the one before it was durable (storage rule 1).
+    /// Writes an empty group, which records that the previous group is durable. Recovery can then
+    /// distinguish corruption in that group from a torn write.
     ///
-    /// Without space there is no witness.
+    /// The marker is skipped if the disk is full.
     fn write_commit_marker(&mut self) {
         let wanted = self.commit_marker_at.take().is_some() && !self.closed;
         self.sync();
@@ -724,13 +729,13 @@ impl WalWriter {
             match written {
                 Ok(_) => self.update_disk_bytes(),
                 Err(WriteError::Poisoned) => self.poison(),
-                Err(error) => tracing::debug!(%error, "the last group has no witness"),
+                Err(error) => tracing::debug!(%error, "failed to write WAL commit marker"),
             }
         }
         self.spare.push(group);
     }
 
-    /// Ends all leases and makes everything durable; nothing is taken after that.
+    /// Ends all offset leases and syncs the WAL. Later writes are rejected.
     pub(crate) fn close(&mut self) {
         self.await_sync();
         if self.closed {
@@ -744,7 +749,8 @@ impl WalWriter {
             match self.write_group(&mut in_flight, vec![steps]) {
                 Ok(()) => self.start_sync(in_flight, false),
                 Err(error) => {
-                    tracing::warn!(%error, "the journal was not closed cleanly");
+                    tracing::warn!(%error, "failed to close the journal cleanly; the next startup runs crash \
+                         recovery");
                 }
             }
             self.write_commit_marker();

@@ -1,32 +1,24 @@
-//! The journal: groups and frames on segment files behind a virtual file system.
+//! The disk-based storage engine: a shared write-ahead log (WAL), immutable data files and
+//! checkpoints.
+//!
+//! The modules form layers, listed here from top to bottom:
 //!
 //! ```text
-//!  journal  the engine: a queue, a lane that commits groups, readers beside it
-//!  feed     the rings before the lane, and its thread; assay judges what goes into which
-//!  lane     writes -> plan -> frames -> one write, one sync -> index -> completions
-//!  framing  steps of a plan as frames of a group
-//!  syncer   the sync of one group while the next is made; pace knows how long syncs take
-//!  pressure good, full or poisoned; meters count and measure
-//!  debt     segments that wait for a drain longer than they should slow data down
-//!  view     what readers share with the lane: index, segments, newest batches
-//!  entry    batches and after-images as bodies of frames
-//!  figures  what is measured, in the terms of the contract
-//!
-//!  frame    one entry or one list of after-images, CRC seeded by its segment
-//!  group    frames that commit together: one aligned write, all or nothing
-//!  segment  a file of groups behind a header that links it to its predecessor
-//!  wal      the chain of segments: append, sync, roll, read
-//!  pool     free segment files, zero-filled or used before; keeper fills them beside the lane
-//!  reserve  space for what frees space
-//!  recovery what of the chain exists after a crash
-//!  manifest which of the files that rest exist
-//!  rest     files that hold what has left the chain; warm tells which of them stay cached
-//!  audit    looking at a folder that no server uses
-//!  vfs      the file operations that all of this is built on; sim is a disk that crashes
+//!  inspect         offline listing, verification and reading of a data directory
+//!  engine          the `Engine` implementation and its threads
+//!  open            loads the checkpoint and replays the WAL
+//!  writer          the write queue and the group-commit thread
+//!  maintenance     flushes segments to data files, merges them and writes checkpoints
+//!  read_state      the index, segments and tail cache that readers share with the writer
+//!  manifest        the list of valid data files and state tables
+//!  wal             segments, recovery and the pool of free segments
+//!  files           data files and state tables
+//!  format          encoding of groups, frames, entries and rows
+//!  fs              the file system interface and a simulated disk
 //! ```
 //!
-//! Everything that touches a disk goes through [`vfs::Vfs`], so that the whole engine runs on the
-//! simulated disk of [`sim`].
+//! All disk access goes through [`vfs::Vfs`], so the whole engine can run on the simulated disk in
+//! [`sim`]. `docs/internals/storage.md` describes the design and its invariants.
 
 mod assay;
 mod checkpoint;

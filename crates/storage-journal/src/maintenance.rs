@@ -1,18 +1,19 @@
-//! Maintenance: draining, merging and checkpoints, one step at a time.
+//! Background maintenance: flushes, merges and checkpoints, one step at a time.
 //!
 //! ```text
-//!  drain   live batches of the oldest segments -> units, synced, folder synced
-//!          -> the index names them -> checkpoint -> one edit of the manifest
-//!          -> the segments are not needed any more
-//!  merge   the same from units to units
+//!  flush   copy the live batches of the oldest segments to data files; sync files and directory
+//!          -> update the index -> write a checkpoint -> apply one manifest edit
+//!          -> release the segments
+//!  merge   the same steps, from data files to new data files
 //! ```
 //!
-//! The edit is the moment that counts (storage rule 4): before it a start finds the old files and
-//! the segments, after it the new ones. Files that no manifest names are removed by the next start.
+//! The manifest edit is the commit point. After a crash before it, recovery uses the old files and
+//! the segments. After a crash behind it, recovery uses the new files. Startup removes files that
+//! the manifest does not reference.
 //!
-//! What frees space must go on where there is none: then the [reserve](crate::reserve) is given up
-//! for it, and is back before anything new is stored. A file that finds no space is discarded,
-//! nothing else.
+//! Maintenance frees space, so it must work on a full disk. In that case it releases the [reserve
+//! file](crate::wal::reserve), which is recreated before data writes resume. If a new file does not
+//! fit, only that file is discarded.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -38,32 +39,32 @@ use crate::view::{Counters, ReadState};
 use crate::wal::Segments;
 use crate::warm::PageCacheWindow;
 
-/// How maintenance works.
+/// The settings for maintenance.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct MaintenanceOptions {
-    /// Sealed segments beyond which the oldest are drained, down to half of that.
+    /// The number of sealed segments above which the oldest are flushed, until half as many remain.
     pub(crate) segments: usize,
-    /// A run of this length has a unit of its own.
+    /// The minimum size of an extent that gets a dedicated file.
     pub(crate) dedicated_min_bytes: u64,
-    /// Bytes that are copied in a second at most; 0 for as fast as it goes.
+    /// The maximum copy rate, or 0 for no limit.
     pub(crate) bytes_per_second: u64,
-    /// Changed rows that are worth a checkpoint of their own.
+    /// The number of changed rows that triggers a checkpoint.
     pub(crate) changed_rows: usize,
-    /// After a failure it is tried again after this time.
+    /// The delay before a failed step is retried.
     pub(crate) retry: Duration,
 }
 
-/// Units of their own that one drain makes, at most.
+/// The maximum number of dedicated files that one flush or merge creates.
 const DEDICATED_FILES_MAX: usize = 64;
-/// Files are made fewer again this long after there was no space for that.
+/// How long size-tiered merges are suspended after one failed on a full disk.
 const TIERS_RETRY: Duration = Duration::from_secs(60);
-/// A unit of which less than this is needed is written anew.
+/// A data file is rewritten when the percentage of live records falls below this value.
 const NEEDED_PERCENT_MIN: u64 = 50;
 
-/// Waits until all that is applied is durable; false when that cannot be.
+/// Waits until all applied writes are durable. Returns `false` if the WAL cannot be synced.
 pub(crate) type SyncBarrier<'a> = &'a dyn Fn() -> bool;
 
-/// See the module's text.
+/// Schedules and runs maintenance steps, and owns the manifest.
 #[derive(Debug)]
 pub(crate) struct Maintenance {
     vfs: Arc<dyn Vfs>,
@@ -72,54 +73,55 @@ pub(crate) struct Maintenance {
     pool: Arc<SegmentPool>,
     status: Arc<WriterStatus>,
     options: MaintenanceOptions,
-    /// Made once the log is in real use.
+    /// Created on demand, once the WAL is in real use.
     manifest: Option<Manifest>,
     dir_id: [u8; 16],
     checkpoint: Checkpoint,
-    /// Numbers of this boot; 0 until the boot is in the manifest.
+    /// The boot counter for new file ids, or 0 until it has been recorded in the manifest.
     boot: u32,
     sequence: u32,
-    /// In the index, and not in the manifest yet.
+    /// Files that are in the index but not yet in the manifest.
     unlisted: BTreeMap<FileId, DataFileMeta>,
-    /// Not in the index, and to be taken out of the manifest.
+    /// Files that are no longer in the index and must be removed from the manifest.
     dead: HashSet<FileId>,
-    /// Records that were needed when a merge wrote a unit: it may hold fewer than it has offsets.
+    /// The number of live records in each merged file when it was written. A merged file can hold
+    /// fewer records than its offset ranges suggest.
     live_records_after_merge: HashMap<FileId, u64>,
-    /// Packs that merging with others does not make fewer.
+    /// Files whose merge would not reduce the file count.
     unmergeable: HashSet<FileId>,
-    /// The logs of files that hold one.
+    /// The log of each dedicated file.
     logs: HashMap<FileId, LogId>,
-    /// Of these something may have died.
+    /// Files in which records may have died since the last check.
     touched: HashSet<FileId>,
     page_cache: PageCacheWindow,
-    /// Nothing more is done until the next start.
+    /// `true` if maintenance is disabled until the next restart.
     failed: bool,
-    /// Not before this, after something has failed.
+    /// The earliest time for a retry after a failure.
     not_before: Option<Instant>,
-    /// Nothing is merged for its size before this, after the disk was full.
+    /// The earliest time for a size-tiered merge after the disk was full.
     no_tiers_before: Option<Instant>,
-    /// What is done now only makes files fewer: it is not worth the reserve.
+    /// `true` if the current step only reduces the file count and must not use the reserve.
     optional: bool,
-    /// It was told that steps fail.
+    /// `true` if the current series of failures has been logged.
     failure_logged: bool,
 }
 
-/// Why a step was not done.
+/// The reason why a maintenance step failed.
 #[derive(Debug, thiserror::Error)]
 enum MaintenanceError {
-    /// The disk; the step may be tried again.
+    /// An I/O error. The step can be retried.
     #[error("{0}")]
     Disk(#[from] io::Error),
-    /// The manifest did not take the edit.
+    /// The manifest edit failed.
     #[error("{0}")]
     Manifest(#[from] ApplyError),
-    /// The log cannot be synced.
-    #[error("the log takes no more syncs")]
+    /// The WAL cannot be synced.
+    #[error("failed to sync the WAL")]
     WalSync,
 }
 
 impl MaintenanceError {
-    /// There was no space, and nothing of it was done.
+    /// Returns `true` if the step failed without any effect because the disk is full.
     fn is_full(&self) -> bool {
         match self {
             Self::Disk(error) | Self::Manifest(ApplyError::NotWritten(error)) => {
@@ -133,7 +135,7 @@ impl MaintenanceError {
     }
 }
 
-/// What the manifest and its files say at a start.
+/// The manifest and checkpoint that were loaded at startup.
 #[derive(Debug)]
 pub(crate) struct RecoveredFiles {
     pub(crate) manifest: Option<Manifest>,
@@ -180,7 +182,7 @@ impl Maintenance {
         maintenance
     }
 
-    /// Does the most urgent thing, if there is one; says whether it did something.
+    /// Runs the most urgent step. Returns `true` if it did any work.
     pub(crate) fn step(&mut self, sync_barrier: SyncBarrier<'_>) -> bool {
         if self.failed || self.not_before.is_some_and(|time| Instant::now() < time) {
             return false;
@@ -203,7 +205,7 @@ impl Maintenance {
         })
     }
 
-    /// Whether there is a reserve to go on with.
+    /// Releases the reserve file if the step justifies it. Returns `true` if space was released.
     fn try_release_reserve(&mut self, error: &MaintenanceError) -> bool {
         if self.optional {
             self.no_tiers_before = Some(Instant::now() + TIERS_RETRY);
@@ -211,7 +213,7 @@ impl Maintenance {
         }
         let released = self.pool.release_reserve();
         if released {
-            tracing::info!(%error, "the reserve is used to free space");
+            tracing::info!(%error, "disk is full; releasing the reserve file so that maintenance can free space");
             let wall_ms = self.read_state.clocks().wall_ms;
             self.status.health_state.set_full(&io::ErrorKind::StorageFull.into(), wall_ms);
             self.update_reserve_metric();
@@ -219,14 +221,14 @@ impl Maintenance {
         released
     }
 
-    /// Nothing is to be done now: gets ready for when there is no space.
+    /// Restores or grows the reserve file while there is no other work.
     fn maintain_reserve(&mut self) -> Result<(), MaintenanceError> {
         if !self.pool.is_active() {
             return Ok(());
         }
         if self.pool.reserve.is_released() {
             if let Err(error) = self.pool.reserve.restore() {
-                tracing::debug!(%error, "no space yet for the reserve");
+                tracing::debug!(%error, "failed to restore the reserve file");
             }
             self.update_reserve_metric();
             return Ok(());
@@ -242,7 +244,7 @@ impl Maintenance {
             state: self.read_state.counters.state_bytes.load(Ordering::Relaxed),
         };
         if let Err(error) = self.pool.reserve.grow_for(need) {
-            tracing::debug!(%error, "no space for a reserve");
+            tracing::debug!(%error, "failed to grow the reserve file");
         }
         self.update_reserve_metric();
         Ok(())
@@ -281,33 +283,33 @@ impl Maintenance {
             self.failed = true;
             tracing::error!(
                 %error,
-                "resting files cannot be made any more: the log grows until the server is started \
-                 again"
+                "storage maintenance stopped after a manifest fsync failure, so the WAL \
+                     will grow; check the disk and restart the server"
             );
         } else {
             if !std::mem::replace(&mut self.failure_logged, true) {
-                tracing::warn!(%error, "resting files could not be written; tried again and again");
+                tracing::warn!(%error, "failed to write data files; retrying");
             }
             self.not_before = Some(Instant::now() + self.options.retry);
         }
     }
 
-    /// The last of the segments that should be drained now.
+    /// Returns the sequence number of the last segment to flush now, if a flush is due.
     fn last_segment_to_flush(&self) -> Option<u64> {
         let (_, current) = self.segments.range()?;
         let sealed = self.read_state.waiting_segments();
         let allowed = self.options.segments as u64;
-        // Without space every segment may be worth something.
+        // On a full disk, flush every sealed segment.
         let full = self.status.health_state.health() == Health::Full;
         if sealed <= allowed && !(full && sealed > 0) {
             return None;
         }
         let applied = self.read_state.state().applied();
-        // What waits is let go of part by part, so that a drain that lags behind frees soon.
+        // Flush a backlog in portions, so that the first segments are released early.
         let kept = if full { 0 } else { allowed / 2 };
         let count = (sealed - kept).min(allowed);
         let last = current - sealed + count - 1;
-        // All its groups are applied.
+        // All groups of the last segment must have been applied.
         let next = self.segments.get(last + 1)?;
         (next.header.first_lsn <= applied + 1).then_some(last)
     }
@@ -343,7 +345,7 @@ impl Maintenance {
         Ok(())
     }
 
-    /// Takes written units into the index.
+    /// Adds newly written data files to the index.
     fn install(&mut self, written: Vec<WrittenFile>) -> Result<(), MaintenanceError> {
         if written.is_empty() {
             return Ok(());
@@ -360,7 +362,8 @@ impl Maintenance {
             let with_file_id = |meta| (data_file.id, meta);
             extents.extend(data_file.extents.iter().map(with_file_id));
         }
-        // In the order of offsets, those of one log at once: readers look for what rests first.
+        // Add each log's extents in offset order under one lock, because readers search extents
+        // before WAL batches.
         extents.sort_unstable_by_key(|(_, meta)| (meta.log, meta.base));
         let by_log = extents.chunk_by(|(_, one), (_, other)| one.log == other.log);
         for of_log in by_log {
@@ -381,8 +384,8 @@ impl Maintenance {
         }
     }
 
-    /// Makes a checkpoint and one edit of the manifest with all that has changed; with
-    /// `wal_oldest` the segments below it are let go of.
+    /// Writes a checkpoint and records all pending changes in one manifest edit. If `wal_oldest` is
+    /// set, the segments below it are released.
     fn save(
         &mut self,
         wal_oldest: Option<u64>,
@@ -407,7 +410,7 @@ impl Maintenance {
         (lsn, wal_oldest): (u64, Option<u64>),
         sync_barrier: SyncBarrier<'_>,
     ) -> Result<(), MaintenanceError> {
-        // What the tables say must not be ahead of what a crash leaves of the log.
+        // The checkpoint must not contain groups that a crash could remove from the WAL.
         if !sync_barrier() {
             return Err(MaintenanceError::WalSync);
         }
@@ -464,7 +467,7 @@ impl Maintenance {
         Ok(())
     }
 
-    /// The manifest has taken an edit: what it does not name any more goes.
+    /// Removes the files that a successful manifest edit no longer references.
     fn after_save(&mut self, data_files: &[(FileId, DataFileKind)], tables: &[FileId]) {
         if let Some(manifest) = &self.manifest {
             update_file_metrics(manifest.content(), &self.read_state.counters);
@@ -487,15 +490,15 @@ impl Maintenance {
     fn remove_tables(&self, ids: &[FileId]) {
         for id in ids {
             match self.vfs.remove(&state_table::name(*id)) {
-                // It went before a crash that forgot so.
+                // The file has already been removed.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                Err(error) => tracing::warn!(%error, %id, "a state table could not be removed"),
+                Err(error) => tracing::warn!(%error, %id, "failed to remove state table"),
                 Ok(()) => {}
             }
         }
     }
 
-    /// Units that are worth a merge.
+    /// Returns the data files to merge next, if any.
     fn merge_candidates(&mut self) -> Result<Option<Vec<FileInfo>>, MaintenanceError> {
         let Some(manifest) = &self.manifest else { return Ok(None) };
         let data_files: Vec<_> = manifest
@@ -521,7 +524,7 @@ impl Maintenance {
                     }
                 }
                 Err(error) => {
-                    tracing::warn!(?error, %id, "a resting file cannot be looked at");
+                    tracing::warn!(?error, %id, "failed to read data file for merge planning");
                 }
             }
         }
@@ -535,7 +538,7 @@ impl Maintenance {
         Ok(merge::pack_tier(&data_files).or_else(|| self.dedicated_tier(&data_files)))
     }
 
-    /// Files of one log that should become one.
+    /// Returns dedicated files of one log that should be merged.
     fn dedicated_tier(&mut self, data_files: &[FileInfo]) -> Option<Vec<FileInfo>> {
         let mut files = Vec::new();
         for data_file in data_files.iter().filter(|data_file| merge::is_small_dedicated(data_file))
@@ -566,7 +569,7 @@ impl Maintenance {
             merge::measure,
         );
         if data_files.len() > 1 && parts.len() * 2 > data_files.len() {
-            // What is between their runs keeps them apart: they would be as many as before.
+            // Visible records between the extents keep them apart, so the merge would gain little.
             self.unmergeable.extend(data_files.iter().map(|data_file| data_file.id));
             return Ok(());
         }
@@ -615,7 +618,7 @@ impl Maintenance {
         Ok(())
     }
 
-    /// Puts the runs of new units in the place of those that they were made of.
+    /// Replaces the source extents in the index with the extents of the merged files.
     fn replace(
         &mut self,
         replaced: &[(LogId, storage::memory::state::Extent)],
@@ -640,14 +643,15 @@ impl Maintenance {
         }
     }
 
-    /// An id for a file.
+    /// Allocates a file id.
     fn next_id(&mut self) -> Result<FileId, MaintenanceError> {
         self.start_boot()?;
         self.sequence += 1;
         Ok(FileId::new(self.boot, self.sequence))
     }
 
-    /// Makes sure that ids of this boot were never given before (storage rule 26).
+    /// Increments the boot counter in the manifest, once per process, so that file ids are never
+    /// reused.
     fn start_boot(&mut self) -> Result<(), MaintenanceError> {
         if self.boot > 0 {
             return Ok(());
@@ -667,8 +671,8 @@ impl Maintenance {
     }
 }
 
-/// Removes resting files that the manifest does not name; all are of earlier boots (storage
-/// rule 26).
+/// Removes data files and state tables that the manifest does not reference. It runs at startup, so
+/// all of them are from earlier boots.
 pub(crate) fn remove_orphans(vfs: &dyn Vfs, content: Option<&ManifestState>) {
     let Ok(names) = vfs.list("") else { return };
     for name in names {
@@ -685,12 +689,12 @@ pub(crate) fn remove_orphans(vfs: &dyn Vfs, content: Option<&ManifestState>) {
             && !named
             && let Err(error) = vfs.remove(&name)
         {
-            tracing::warn!(%error, name, "an unneeded file could not be removed");
+            tracing::warn!(%error, name, "failed to remove unreferenced file");
         }
     }
 }
 
-/// The first file that the manifest names and that is not there.
+/// Returns the first file that the manifest references but that does not exist.
 pub(crate) fn first_missing_file(
     vfs: &dyn Vfs,
     content: &ManifestState,
@@ -703,7 +707,7 @@ pub(crate) fn first_missing_file(
     Ok(data_files.chain(tables).find(|name| !names.contains(name)))
 }
 
-/// Counts the bytes of the files that a manifest names.
+/// Updates the size metrics of the files that the manifest references.
 fn update_file_metrics(content: &ManifestState, counters: &Counters) {
     let data_files = content.data_files.values();
     let dedicated = data_files.clone().filter(|data_file| data_file.kind != ManifestFileKind::Pack);

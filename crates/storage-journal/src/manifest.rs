@@ -1,56 +1,59 @@
-//! The manifest: which resting files exist, and up to where they hold the shared log.
+//! The manifest, which lists the valid data files and state tables and the WAL position that they
+//! cover.
 //!
-//! An edit log that is replaced by a fresh one when it gets long, and `CURRENT`, a small file that
-//! names the valid log and is itself replaced by a rename (storage rule 4). A file that the
-//! manifest does not name does not exist, whatever its own name says.
+//! The manifest is an edit log that is replaced by a new one when it gets long. The small file
+//! `CURRENT` names the valid manifest and is replaced by a rename. A file that the manifest does
+//! not reference is ignored, regardless of its name.
 //!
 //! ```text
 //! <20-digit number>.manifest
 //!     0 header
 //!       0 [magic: 8 bytes "RMQMANIF"][format: u16][reserved: u16]
-//!      12 [compat: u32][ro_compat: u32][incompat: u32]             storage rule 28
-//!      24 [folder: 16 bytes][number: u64][first edit: u64]
-//!      56 [log bytes: u32][key id: u32]                            key id: encryption, later; 0
+//!      12 [compat: u32][ro_compat: u32][incompat: u32]             feature flags
+//!      24 [dir id: 16 bytes][number: u64][first edit: u64]
+//!      56 [log bytes: u32][key id: u32]                            key id: reserved, always 0
 //!      64 zeros
 //!    4092 [crc: u32]                                               the seed of the file
-//!  4096 witness, twice
+//!  4096 commit marker, twice
 //!       0 [magic: 8 bytes "RMQWITNS"][last acknowledged edit: u64]
 //!      16 zeros
 //!      60 [crc: u32]                                               over 0..60, seeded
 //!      64 zeros
 //! 12288 edits, each at a multiple of 4096; the first is a snapshot of everything
-//!       0 [magic: 4 bytes "EDIT"][body length: u32][number: u64]   numbers are dense
+//!       0 [magic: 4 bytes "EDIT"][body length: u32][number: u64]   consecutive numbers
 //!      16 [crc of the edit before: u32][kind: u32]                 1 snapshot, 2 edit
 //!      24 [crc: u32]                                               over 0..24 and body, seeded
 //!      28 zeros
 //!      32 body: fields, each [tag: u8] and
 //!         1 [boot: u32]   2 [lsn: u64]   3 [wal oldest: u64]
 //!         4 state files:  [count: u32]([id: u64][bytes: u64])..    the whole new list
-//!         5 added units:  [count: u32]([id: u64][kind: u8][base: u64][bytes: u64])..
-//!         6 removed units: [count: u32]([id: u64])..
-//!         zeros, and as the last byte of the last 4096 a mark, 0xed
+//!         5 added files:  [count: u32]([id: u64][kind: u8][base: u64][bytes: u64])..
+//!         6 removed files: [count: u32]([id: u64])..
+//!         zeros, and as the last byte of the last 4096 the end byte 0xed
 //!       zeros to the end: space for `log bytes` of edits is reserved when the file is made
 //! CURRENT
 //!       0 [magic: 8 bytes "RMQCURRT"][format: u16][reserved: u16]
 //!      12 [compat: u32][ro_compat: u32][incompat: u32]
-//!      24 [folder: 16 bytes][number: u64][seed of that manifest: u32]
+//!      24 [dir id: 16 bytes][number: u64][seed of that manifest: u32]
 //!      52 zeros
 //!      60 [crc: u32]                                               over 0..60
 //! ```
 //!
-//! All integers are little endian. An edit is written with one write and synced before it is
-//! acknowledged, and no block of an acknowledged edit is written again. The mark makes an edit
-//! that was written in part invalid even where its missing rest would be zeros.
+//! All integers are little-endian. An edit is written with one call and synced before it is
+//! acknowledged. The blocks of an acknowledged edit are never rewritten. The end byte invalidates a
+//! partially written edit even if its missing part would have been zeros.
 //!
-//! # What recovery believes
+//! # Recovery
 //!
-//! The edits up to the first invalid one. If a valid edit stands anywhere behind that, or if a
-//! witness tells that it was acknowledged, then it is damage, and the folder is refused; otherwise
-//! it is the torn tail of a crash, and dropped. After each acknowledged edit its number is written
-//! to the older of the two witnesses, without a sync of its own: it lasts with the next edit, with
-//! [`Manifest::witness`], or when the operating system writes it back, and a killed process loses
-//! nothing of it. So there is one case that cannot be told from a torn tail: damage in the very
-//! last edit, after a power cut that came before its witness was on disk.
+//! Recovery applies the edits up to the first invalid one. If a valid edit follows the invalid one,
+//! or a commit marker shows that it was acknowledged, the manifest is corrupt and the server does
+//! not start. Otherwise the invalid edit is a torn write and is dropped.
+//!
+//! After each edit, its number is written to the older of the two commit markers without an fsync.
+//! The marker survives a process crash at once. It survives a power loss after the next edit, after
+//! [`Manifest::sync_commit_marker`], or after the operating system writes it back. One case
+//! therefore looks like a torn write: corruption in the last edit, after a power loss that came
+//! before its marker reached the disk.
 
 mod content;
 mod layout;
@@ -71,10 +74,10 @@ use replace::{NewManifest, ReplaceError};
 
 use crate::vfs::{self, Vfs, VfsFile};
 
-/// Bytes of edits for which space is reserved, unless told otherwise: 256 edits of usual size.
+/// The default space that is preallocated for edits, enough for 256 typical edits.
 pub const LOG_BYTES: u32 = 1 << 20;
 
-/// The open manifest of a data folder; one process has it, under the folder's lock.
+/// The open manifest of a data directory. The caller must hold the directory lock.
 #[derive(Debug)]
 pub struct Manifest {
     vfs: Arc<dyn Vfs>,
@@ -85,39 +88,39 @@ pub struct Manifest {
     next: u64,
     /// Checksum of the last edit.
     previous: u32,
-    /// Where the edits behind the snapshot start.
+    /// The position of the first edit after the snapshot.
     log_start: u64,
-    /// Where the next edit belongs.
+    /// The position of the next edit.
     end: u64,
-    /// Length of the file: what is reserved.
+    /// The preallocated file length.
     length: u64,
-    /// The witness that is written next.
+    /// The index of the commit marker to write next.
     slot: usize,
-    /// A witness was written that is not synced.
+    /// `true` if a commit marker has been written but not synced.
     unsynced_marker: bool,
     /// Number of the next manifest file.
     next_file: u64,
     poisoned: bool,
 }
 
-/// A manifest that was read. What it says holds, and nothing may be built on it before the folder
-/// is synced: until then a loss of power may bring an older one back.
+/// A manifest that has been read but cannot be edited until the directory is synced. Before that, a
+/// power loss could bring back an older manifest.
 #[derive(Debug)]
 pub(crate) struct PendingOpen {
     manifest: Manifest,
-    /// A witness tells of its last edit.
+    /// `true` if a commit marker covers the last edit.
     has_marker: bool,
-    /// The process that wrote it had synced the folder.
+    /// `true` if the previous process is known to have synced the directory.
     proven: bool,
 }
 
 impl PendingOpen {
-    /// What it says.
+    /// Returns the state that the manifest describes.
     pub(crate) fn content(&self) -> &ManifestState {
         &self.manifest.content
     }
 
-    /// The folder is synced: removes manifests that are not valid any more.
+    /// Completes opening and removes obsolete manifests. The directory must have been synced.
     pub(crate) fn finish(self) -> Result<Manifest, OpenError> {
         let Self { mut manifest, has_marker, .. } = self;
         let number = manifest.header.number;
@@ -135,35 +138,35 @@ fn failed(name: &str) -> impl FnOnce(io::Error) -> OpenError {
     move |source| OpenError::Io { name, source }
 }
 
-/// Why an edit was not applied.
+/// The reason why an edit was not applied.
 #[derive(Debug, thiserror::Error)]
 pub enum ApplyError {
-    /// It does not fit the content: a mistake of the caller. Nothing was written.
-    #[error("the edit does not fit the manifest: {0}")]
+    /// The edit contradicts the current state, which is a bug in the caller. Nothing was written.
+    #[error("invalid manifest edit: {0}")]
     Invalid(EditError),
-    /// The disk did not take it, mostly because it is full. Nothing has changed and no later start
-    /// will find the edit; it may be tried again.
-    #[error("the manifest cannot be written")]
+    /// The write failed, usually because the disk is full. The edit has no effect, even after a
+    /// restart, and can be retried.
+    #[error("failed to write the manifest")]
     NotWritten(#[source] io::Error),
-    /// A sync failed: after a start the edit may be there or not, and until then the manifest
-    /// takes no more. Files that the edit names must stay.
-    #[error("the manifest cannot be synced")]
+    /// An fsync failed. The edit may or may not be present after a restart, so the files that it
+    /// references must be kept. The manifest accepts no further edits.
+    #[error("failed to sync the manifest")]
     SyncFailed(#[source] io::Error),
-    /// A sync has failed before.
-    #[error("the manifest takes no more edits: a sync has failed")]
+    /// An earlier fsync failed.
+    #[error("the manifest is read-only after an fsync failure; restart the server")]
     Poisoned,
 }
 
 impl Manifest {
-    /// Opens the manifest of a folder and proves its tail; `None` only in a folder that has
-    /// neither `CURRENT` nor a manifest, or whose first manifest was cut short by a crash before
-    /// it named anything.
+    /// Opens the manifest, makes its last edits durable and removes obsolete manifests.
     ///
-    /// Manifests that are not valid any more are removed.
+    /// Returns `None` if the directory has neither `CURRENT` nor a manifest, or if a crash
+    /// interrupted the creation of the first, still empty manifest.
     ///
     /// # Errors
     ///
-    /// [`OpenError`] when something is missing, damaged or too new: never a fresh start.
+    /// Returns [`OpenError`] if a file is missing, corrupt or too new. Such a directory is never
+    /// treated as empty.
     pub fn open(vfs: Arc<dyn Vfs>) -> Result<Option<(Self, ManifestState)>, OpenError> {
         let Some(opening) = Self::begin(vfs.clone())? else { return Ok(None) };
         if !opening.proven {
@@ -174,8 +177,8 @@ impl Manifest {
         Ok(Some((manifest, content)))
     }
 
-    /// The first half of [`Self::open`], for a start that syncs the folder anyway: at most one
-    /// sync.
+    /// The first half of [`Self::open`], for a caller that syncs the directory anyway. Normally it
+    /// needs at most one fsync.
     pub(crate) fn begin(vfs: Arc<dyn Vfs>) -> Result<Option<PendingOpen>, OpenError> {
         let log = match reading::find(vfs.as_ref())? {
             FoundManifest::Absent => return Ok(None),
@@ -199,24 +202,24 @@ impl Manifest {
         Ok(Some(PendingOpen { manifest: Self::from_log(vfs, log, length), has_marker, proven }))
     }
 
-    /// Makes the first manifest of a folder.
+    /// Creates the first manifest of a data directory.
     ///
     /// # Durability
     ///
-    /// All of it is synced when this returns, in four syncs, one after the other.
+    /// The manifest is durable when this returns. It takes four sequential fsyncs.
     ///
     /// # Errors
     ///
-    /// `AlreadyExists` in a folder that has one; else what the disk says.
+    /// Returns `AlreadyExists` if the directory has a manifest, or any I/O error.
     pub fn create(vfs: Arc<dyn Vfs>, content: ManifestState) -> io::Result<(Self, ManifestState)> {
         Self::create_sized(vfs, content, LOG_BYTES)
     }
 
-    /// [`Self::create`] with space for so many bytes of edits, 8 KiB to 64 MiB.
+    /// Like [`Self::create`], but preallocates `log_bytes` (8 KiB to 64 MiB) for edits.
     ///
     /// # Errors
     ///
-    /// As [`Self::create`].
+    /// See [`Self::create`].
     pub fn create_sized(
         vfs: Arc<dyn Vfs>,
         content: ManifestState,
@@ -269,22 +272,21 @@ impl Manifest {
         }
     }
 
-    /// What is true now: all acknowledged edits.
+    /// Returns the state after all acknowledged edits.
     pub fn content(&self) -> &ManifestState {
         &self.content
     }
 
-    /// Applies an edit, all of it or nothing.
+    /// Applies an edit atomically.
     ///
     /// # Durability
     ///
-    /// The edit is synced when this returns; an error other than [`ApplyError::SyncFailed`] means
-    /// that it never happened. A full disk refuses edits only when the reserved space is used up
-    /// too.
+    /// The edit is durable when this returns. After any error other than [`ApplyError::SyncFailed`]
+    /// it has no effect. On a full disk, edits fail only after the preallocated space is used up.
     ///
     /// # Errors
     ///
-    /// [`ApplyError`]; the content is then as before.
+    /// Returns [`ApplyError`]. The in-memory state is then unchanged.
     pub fn apply(&mut self, edit: &Edit) -> Result<(), ApplyError> {
         if self.poisoned {
             return Err(ApplyError::Poisoned);
@@ -303,7 +305,7 @@ impl Manifest {
                     return Err(ApplyError::NotWritten(source));
                 }
                 Err(ReplaceError::Write(error)) => {
-                    tracing::warn!(%error, "no new manifest yet; the old one has space left");
+                    tracing::warn!(%error, "failed to rotate the manifest; appending to the current one");
                 }
             }
         }
@@ -319,7 +321,8 @@ impl Manifest {
         Ok(())
     }
 
-    /// An edit of which a part was written, perhaps all that matters, must never be found.
+    /// Invalidates a partially written edit, which could otherwise be complete enough to be
+    /// recovered.
     fn erase_partial_edit(&mut self, error: io::Error) -> ApplyError {
         let file = self.file.as_ref();
         let zeros = [0; 64];
@@ -329,12 +332,12 @@ impl Manifest {
         }
     }
 
-    /// Makes it last that the last edit was acknowledged, so that damage in it is told from a torn
-    /// tail; for idle times, as the next edit does the same.
+    /// Syncs the commit marker of the last edit, so that corruption in that edit is distinguishable
+    /// from a torn write. This is for idle periods, because the next edit has the same effect.
     ///
     /// # Errors
     ///
-    /// [`ApplyError::SyncFailed`] and [`ApplyError::Poisoned`].
+    /// Returns [`ApplyError::SyncFailed`] or [`ApplyError::Poisoned`].
     pub fn sync_commit_marker(&mut self) -> Result<(), ApplyError> {
         if self.poisoned {
             return Err(ApplyError::Poisoned);
@@ -346,7 +349,7 @@ impl Manifest {
         Ok(())
     }
 
-    /// True when a sync has failed: no more edits until the next start.
+    /// Returns `true` if an fsync has failed. No edits are accepted until a restart.
     pub fn is_poisoned(&self) -> bool {
         self.poisoned
     }
@@ -356,7 +359,7 @@ impl Manifest {
         ApplyError::SyncFailed(source)
     }
 
-    /// Goes on in a fresh file that starts with `content`.
+    /// Switches to a new manifest file that starts with a snapshot of `content`.
     fn replace(&mut self, content: &ManifestState) -> Result<(), ReplaceError> {
         let old = self.header.number;
         let header = Header { number: self.next_file, first: self.next, ..self.header };
@@ -367,13 +370,13 @@ impl Manifest {
         self.next_file = next_file;
         self.write_commit_marker();
         if let Err(error) = self.vfs.remove(&layout::name(old)) {
-            tracing::warn!(number = old, %error, "an old manifest stays until the next start");
+            tracing::warn!(number = old, %error, "failed to remove the old manifest; the next startup removes it");
         }
         Ok(())
     }
 
-    /// Writes the witness of the last edit. When the disk does not take it, an older one stays:
-    /// that costs the proof, not the edit.
+    /// Writes the commit marker of the last edit. A failure only weakens corruption detection,
+    /// because the edit itself is durable.
     fn write_commit_marker(&mut self) {
         let marker = layout::commit_marker(self.header.seed(), self.next - 1);
         match vfs::write_all(self.file.as_ref(), &marker, layout::marker_position(self.slot)) {
@@ -381,9 +384,9 @@ impl Manifest {
                 self.slot = 1 - self.slot;
                 self.unsynced_marker = true;
             }
-            Err(error) => tracing::warn!(%error, "the manifest's witness was not written"),
+            Err(error) => tracing::warn!(%error, "failed to write manifest commit marker"),
         }
     }
 }
 
-const _: () = assert!(EDITS_AT == 12_288, "as the table above says");
+const _: () = assert!(EDITS_AT == 12_288, "must match the layout in the module documentation");

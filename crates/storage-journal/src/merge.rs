@@ -1,10 +1,10 @@
-//! Merging: units that hold much that is dead, many small packs, and many small files of one log
-//! become new units.
+//! Merges data files: files with mostly dead records, many small packs, and many small dedicated
+//! files of one log.
 //!
-//! Only what somebody needs goes on: batches without a needed record are left out, and a batch of
-//! which most is dead is written without its dead records, with its offsets as they were. Nothing
-//! is decided here: records go out of sight by trims and deletions alone, and a deletion stays in
-//! the log's set for as long as the record's offset is in sight.
+//! A merge copies only live data. It skips batches without a live record, and rewrites a mostly
+//! dead batch without its dead records, keeping the offsets. A merge never changes visibility. Only
+//! trims and deletes do that, and a deleted offset stays in the log's deleted set for as long as it
+//! is within the log's bounds.
 
 use std::io;
 use std::sync::Arc;
@@ -20,19 +20,20 @@ use crate::rest::data_file::{DataFileKind, Entry, FlushedBatch};
 use crate::vfs::Vfs;
 use crate::view::ReadState;
 
-/// Bytes that are read at once.
+/// The number of bytes per read.
 const READ_BYTES: usize = 1 << 20;
-/// How many packs of about the same size become one.
+/// The number of similarly sized files that are merged into one.
 const TIER: usize = 8;
-/// Packs whose sizes differ by less than this factor are about the same.
+/// Files are in the same tier if their sizes differ by less than this factor.
 const RATIO: u64 = 8;
-/// A pack beyond this is not merged for its size.
+/// Packs of this size or more are excluded from size-tiered merges.
 const PACK_BYTES_MAX: u64 = 2 << 30;
 
-/// A file of one log beyond this is not merged for its size: of eight one run must come.
+/// Dedicated files of this size or more are excluded from size-tiered merges, because eight of them
+/// must fit into one extent.
 const DEDICATED_BYTES_MAX: u64 = (1 << 30) / TIER as u64 - (1 << 20);
 
-/// A unit that is there.
+/// The id, kind and size of an existing data file.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct FileInfo {
     pub(crate) id: FileId,
@@ -40,7 +41,7 @@ pub(crate) struct FileInfo {
     pub(crate) bytes: u64,
 }
 
-/// Packs that should become one.
+/// Returns similarly sized packs that should be merged, if there are enough.
 pub(crate) fn pack_tier(data_files: &[FileInfo]) -> Option<Vec<FileInfo>> {
     let mut packs: Vec<_> = data_files
         .iter()
@@ -57,14 +58,14 @@ pub(crate) fn pack_tier(data_files: &[FileInfo]) -> Option<Vec<FileInfo>> {
     Some(alike.to_vec())
 }
 
-/// Whether a file of one log may become part of a longer one.
+/// Returns `true` if this is a dedicated file that is small enough for a size-tiered merge.
 pub(crate) fn is_small_dedicated(data_file: &FileInfo) -> bool {
     matches!(data_file.kind, DataFileKind::Dedicated { .. })
         && data_file.bytes < DEDICATED_BYTES_MAX
 }
 
-/// Files of one log, one behind the other, that should become one: as with packs, so that their
-/// number grows with the logarithm of what a log holds.
+/// Returns adjacent, similarly sized dedicated files of one log that should be merged. This keeps
+/// the file count logarithmic in the size of the log.
 pub(crate) fn dedicated_tier(mut files: Vec<(LogId, Offset, FileInfo)>) -> Option<Vec<FileInfo>> {
     files.sort_unstable_by_key(|(log, base, data_file)| (*log, *base, data_file.id));
     let alike = files.windows(TIER).find(|window| {
@@ -78,13 +79,13 @@ pub(crate) fn dedicated_tier(mut files: Vec<(LogId, Offset, FileInfo)>) -> Optio
     Some(alike.iter().map(|(.., data_file)| *data_file).collect())
 }
 
-/// The log of a file that holds one; none if that cannot be read now.
+/// Returns the log of a dedicated file, or `None` if the file is unreadable.
 pub(crate) fn log_of(read_state: &ReadState, data_file: &FileInfo) -> Option<LogId> {
     let open = read_state.data_files.get(data_file.id).ok()?;
     open.directory().ok()?.first().map(|meta| meta.log)
 }
 
-/// How many records of a unit somebody needs, and how many it may hold.
+/// Returns the number of live records in a data file and an upper bound on all its records.
 pub(crate) fn needed_records(
     read_state: &ReadState,
     data_file: &FileInfo,
@@ -107,21 +108,21 @@ fn unreadable(error: impl std::fmt::Display) -> storage::ReadError {
     storage::ReadError::Unreadable(error.to_string())
 }
 
-/// A run that goes into a new unit, perhaps together with those behind it.
+/// Adjacent extents of one log that become one extent.
 #[derive(Debug)]
 pub(crate) struct MergeSource {
     pub(crate) log: LogId,
-    /// In order, nothing visible between them.
+    /// In offset order, with no visible records between them.
     pub(crate) extents: Vec<Extent>,
     bytes: u64,
 }
 
-/// What a source is, for [`drain::divide`].
+/// Returns the log, base offset and size of a source, for [`flush::assign_files`].
 pub(crate) fn measure(source: &MergeSource) -> (LogId, Offset, u64) {
     (source.log, source.extents.first().map_or(0, |extent| extent.base), source.bytes)
 }
 
-/// The runs of some units that are still in the index, joined where nothing lies between them.
+/// Returns the extents of these files that are still in the index, joining adjacent ones.
 pub(crate) fn sources(
     read_state: &ReadState,
     data_files: &[FileInfo],
@@ -164,7 +165,7 @@ pub(crate) fn sources(
     Ok(sources)
 }
 
-/// Writes what is needed of some sources into a unit.
+/// Writes the live records of `sources` to a new data file. Returns `None` if there are none.
 pub(crate) fn write(
     (vfs, read_state): (&Arc<dyn Vfs>, &ReadState),
     (id, kind): (FileId, DataFileKind),
@@ -198,7 +199,7 @@ pub(crate) fn write(
     flush::finish(vfs.as_ref(), (id, kind), result.map(|()| writer)).map(Some)
 }
 
-/// Hands the batches of a run on that somebody needs, as they are to be kept.
+/// Passes the live batches of an extent to `take`, with the bytes that should be stored.
 fn copy(
     read_state: &ReadState,
     (log, extent): (LogId, &Extent),
@@ -209,7 +210,7 @@ fn copy(
         let batches = match read_state.data_files.read_batches(extent, from, READ_BYTES) {
             Ok(batches) => batches,
             Err(FetchError::Failed(error)) => return Err(io::Error::other(error)),
-            Err(FetchError::Moved) => return Err(io::Error::other("the unit has gone")),
+            Err(FetchError::Moved) => return Err(io::Error::other("the data file was removed during the merge")),
         };
         let Some(last) = batches.last() else { return Ok(()) };
         from = last.last + 1;
@@ -224,7 +225,7 @@ fn copy(
                 let at = usize::try_from(offset.wrapping_sub(batch.base)).unwrap_or(usize::MAX);
                 !needed.get(at).copied().unwrap_or(false)
             };
-            // A batch that nobody can decode stays whole.
+            // A batch that cannot be decoded is copied unchanged.
             let thinned = match keeps_all {
                 true => None,
                 false => batch::without(&batch.bytes, is_gone).ok().flatten(),
@@ -237,7 +238,7 @@ fn copy(
     }
 }
 
-/// For each offset of a batch, whether somebody needs its record.
+/// Returns, for each offset of a batch, whether its record is live.
 fn needed(read_state: &ReadState, log: LogId, batch: &FlushedBatch) -> Vec<bool> {
     let state = read_state.state();
     (batch.base..=batch.last).map(|offset| state.is_needed(log, offset)).collect()
@@ -253,14 +254,14 @@ mod tests {
     }
 
     #[test]
-    fn eight_neighbours_of_about_one_size_become_one_file() {
+    fn dedicated_tier_selects_eight_adjacent_files_of_similar_size() {
         let mut files: Vec<_> = (0..7).map(|n| dedicated(1, n, 100 + n)).collect();
         files.extend((0..7).map(|n| dedicated(2, n, 100)));
-        assert!(dedicated_tier(files.clone()).is_none(), "seven of each log");
+        assert!(dedicated_tier(files.clone()).is_none(), "each log has only seven files");
         files.push(dedicated(1, 7, 100 * RATIO));
-        assert!(dedicated_tier(files.clone()).is_none(), "one of them is of the next tier");
+        assert!(dedicated_tier(files.clone()).is_none(), "one file belongs to the next tier");
         files.insert(0, dedicated(2, 7, 110));
-        let found = dedicated_tier(files).expect("eight are alike");
+        let found = dedicated_tier(files).expect("eight files have similar sizes");
         let bases = found.iter().map(|data_file| data_file.kind);
         assert_eq!(
             bases.collect::<Vec<_>>(),
@@ -278,13 +279,13 @@ mod tests {
     }
 
     #[test]
-    fn packs_of_about_one_size_are_merged_when_there_are_eight() {
+    fn pack_tier_selects_eight_packs_of_similar_size() {
         let mut packs: Vec<_> = (0..7).map(|n| pack(n, 1_000 + u64::from(n))).collect();
         assert!(pack_tier(&packs).is_none());
         packs.push(pack(8, 100_000));
         assert!(pack_tier(&packs).is_none(), "one of them is much larger");
         packs.push(pack(9, 4_000));
-        let found = pack_tier(&packs).expect("eight are alike");
+        let found = pack_tier(&packs).expect("eight packs have similar sizes");
         assert_eq!(found.len(), TIER);
         assert!(found.iter().all(|data_file| data_file.bytes < 100_000));
     }

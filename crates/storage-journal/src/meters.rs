@@ -1,17 +1,17 @@
-//! What the lane measures: histograms and counters that it writes and anybody reads, without locks.
+//! Lock-free counters and histograms of the WAL writer.
 
 use std::fmt;
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-/// Buckets of each power of two.
+/// The number of buckets per power of two.
 const STEPS: u64 = 8;
-/// Powers of two that are told apart; what is larger counts as the largest.
+/// The number of powers of two. Larger values go into the last bucket.
 const POWERS: u64 = 44;
 const BUCKETS: usize = (STEPS * (POWERS + 1)) as usize;
 
-/// A histogram on a logarithmic scale: quantiles are right to an eighth.
+/// A logarithmic histogram with a relative error of at most 1/8.
 pub(crate) struct Histogram {
     buckets: Box<[AtomicU64]>,
     sum: AtomicU64,
@@ -31,23 +31,23 @@ impl Default for Histogram {
     }
 }
 
-/// A histogram as it was read.
+/// Summary statistics of a histogram.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HistogramSummary {
-    /// How many values.
+    /// The number of values.
     pub count: u64,
-    /// Their sum.
+    /// The sum of the values.
     pub sum: u64,
-    /// Half of them are at most this, to an eighth.
+    /// The median, accurate to 1/8.
     pub p50: u64,
-    /// All but one in a hundred are at most this, to an eighth.
+    /// The 99th percentile, accurate to 1/8.
     pub p99: u64,
-    /// The largest.
+    /// The largest value.
     pub max: u64,
 }
 
 impl Histogram {
-    /// Takes in a value; by one thread at a time for each histogram, or some sums are missed.
+    /// Records a value.
     pub(crate) fn record(&self, value: u64) {
         if let Some(bucket) = self.buckets.get(bucket_of(value)) {
             bucket.fetch_add(1, Ordering::Relaxed);
@@ -56,7 +56,7 @@ impl Histogram {
         self.max.fetch_max(value, Ordering::Relaxed);
     }
 
-    /// Takes in a duration, in nanoseconds.
+    /// Records a duration in nanoseconds.
     pub(crate) fn record_time(&self, time: Duration) {
         self.record(u64::try_from(time.as_nanos()).unwrap_or(u64::MAX));
     }
@@ -81,8 +81,7 @@ impl Histogram {
 }
 
 impl Histogram {
-    /// How many values are at most each of these powers of two, to an eighth; then how many there
-    /// are, and their sum.
+    /// Returns the cumulative count for each of these powers of two, the total count and the sum.
     pub(crate) fn below(&self, powers: Range<u32>) -> (Vec<u64>, u64, u64) {
         let counts: Vec<u64> =
             self.buckets.iter().map(|bucket| bucket.load(Ordering::Relaxed)).collect();
@@ -105,7 +104,7 @@ fn bucket_of(value: u64) -> usize {
     usize::try_from(bucket).unwrap_or(BUCKETS).min(BUCKETS - 1)
 }
 
-/// The largest value of a bucket.
+/// Returns the largest value in a bucket.
 fn end_of(bucket: usize) -> u64 {
     let bucket = bucket as u64;
     if bucket < STEPS {
@@ -115,77 +114,77 @@ fn end_of(bucket: usize) -> u64 {
     if power >= POWERS { u64::MAX } else { ((STEPS + step + 1) << (power - 3)) - 1 }
 }
 
-/// See the module's text.
+/// The live metrics of the WAL writer.
 #[derive(Debug, Default)]
 pub(crate) struct Metrics {
-    /// Bytes of each group, padding included.
+    /// Bytes per group, including padding.
     pub(crate) group_bytes: Histogram,
     last_group_bytes: AtomicU64,
-    /// Writes of each group.
+    /// Writes per group.
     pub(crate) group_writes: Histogram,
-    /// From the arrival of a group's first write to its completion.
+    /// Time from the arrival of a group's first write to its completion.
     pub(crate) commits: Histogram,
-    /// Syncs of groups.
+    /// Duration of WAL fsyncs.
     pub(crate) syncs: Histogram,
-    /// Groups that were planned and written while the one before was synced.
+    /// Groups written while the previous group was being synced.
     pub(crate) overlapped: AtomicU64,
-    /// Groups that waited for more writes because syncs are slow.
+    /// Groups delayed to include more writes.
     pub(crate) lingered: AtomicU64,
-    /// Groups after which data had to wait because too many segments wait for a drain.
+    /// Groups after which data writes were throttled because of the flush backlog.
     pub(crate) paused: AtomicU64,
     /// Syncs that took unusually long.
     pub(crate) slow_syncs: AtomicU64,
-    /// Writes refused because the disk is full.
+    /// Writes rejected because the disk was full.
     pub(crate) rejected_full: AtomicU64,
-    /// Writes refused because too much waits.
+    /// Writes rejected because the write queue was full.
     pub(crate) rejected_busy: AtomicU64,
-    /// Something else writes much to the same disk now: named when a sync is slow.
+    /// Whether a flush is writing to the disk. It is logged with slow fsyncs.
     pub(crate) flushing: AtomicBool,
 }
 
-/// What waits before the lane.
+/// The current size of the write queue.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct QueueStats {
-    /// Writes with data, and those that must not overtake them.
+    /// The number of data writes, including control writes that must not overtake them.
     pub data_writes: usize,
-    /// Their bytes, with those being committed.
+    /// The bytes of data writes that are queued or being committed.
     pub data_bytes: usize,
-    /// Writes that only free.
+    /// The number of control writes.
     pub control_writes: usize,
-    /// Their bytes, with those being committed.
+    /// The bytes of control writes that are queued or being committed.
     pub control_bytes: usize,
 }
 
-/// All that the lane has measured since the start.
+/// A snapshot of the WAL writer's metrics since startup.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct MetricsSnapshot {
-    /// Bytes of each group, padding included.
+    /// Bytes per group, including padding.
     pub group_bytes: HistogramSummary,
-    /// Writes of each group.
+    /// Writes per group.
     pub group_writes: HistogramSummary,
-    /// From the arrival of a group's first write to its completion, in nanoseconds.
+    /// Time from the arrival of a group's first write to its completion, in nanoseconds.
     pub commit_ns: HistogramSummary,
-    /// Syncs of groups, in nanoseconds.
+    /// Duration of WAL fsyncs, in nanoseconds.
     pub sync_ns: HistogramSummary,
     /// Padding bytes written.
     pub padding_bytes: u64,
-    /// Groups that were planned and written while the one before was synced.
+    /// Groups written while the previous group was being synced.
     pub overlapped_groups: u64,
-    /// Groups that waited for more writes because syncs are slow.
+    /// Groups delayed to include more writes.
     pub lingered_groups: u64,
-    /// Groups after which data had to wait because too many segments wait for a drain.
+    /// Groups after which data writes were throttled because of the flush backlog.
     pub paused_groups: u64,
     /// Syncs that took unusually long.
     pub slow_syncs: u64,
-    /// Writes refused because the disk is full.
+    /// Writes rejected because the disk was full.
     pub rejected_full: u64,
-    /// Writes refused because too much waits.
+    /// Writes rejected because the write queue was full.
     pub rejected_busy: u64,
     /// Free segments in the pool.
     pub pool_segments: usize,
-    /// Bytes of the pool.
+    /// Total size of the pool's files.
     pub pool_bytes: u64,
-    /// What waits now.
+    /// The current size of the write queue.
     pub queued: QueueStats,
 }
 
@@ -198,7 +197,7 @@ impl Metrics {
         self.last_group_bytes.load(Ordering::Relaxed)
     }
 
-    /// A group was written.
+    /// Records the size of a written group.
     pub(crate) fn record_group(&self, bytes: u64) {
         self.group_bytes.record(bytes);
         self.last_group_bytes.store(bytes, Ordering::Relaxed);
@@ -227,12 +226,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_value_lies_in_a_bucket_that_ends_at_most_an_eighth_above_it() {
+    fn bucket_bound_is_within_an_eighth_of_value() {
         let mut last = 0;
         for power in 0..44 {
             for value in [1_u64 << power, (1 << power) + (1 << power) / 3, (2 << power) - 1] {
                 let end = end_of(bucket_of(value));
-                assert!(value <= end && end <= value + value / 8, "{value} in one up to {end}");
+                assert!(value <= end && end <= value + value / 8, "{value} is in the bucket that ends at {end}");
                 assert!(bucket_of(value) >= last);
                 last = bucket_of(value);
             }
@@ -242,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn quantiles_are_those_of_the_values() {
+    fn histogram_reports_quantiles() {
         let histogram = Histogram::default();
         assert_eq!(histogram.read(), HistogramSummary::default());
         for value in 1..=1_000 {
@@ -255,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn values_below_a_power_of_two_are_counted_to_an_eighth() {
+    fn histogram_reports_cumulative_counts_per_power_of_two() {
         let histogram = Histogram::default();
         for value in [1, 2, 3, 8, 9, 1_000] {
             histogram.record(value);

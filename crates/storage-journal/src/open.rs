@@ -1,8 +1,5 @@
-//! Opening a data folder: what rests first, then the log on top of it.
-//!
-//! ```text
-//!  manifest -> state tables -> state as of one group -> replay of the segments -> state
-//! ```
+//! Opens a data directory: reads the manifest, loads the checkpoint and replays the WAL on top of
+//! it.
 
 use std::io;
 use std::sync::Arc;
@@ -21,32 +18,32 @@ use crate::vfs::{self, Lock, Vfs};
 use crate::view::ReadState;
 use crate::{flush, recovery};
 
-/// The name of the file whose lock says that a server uses the folder.
+/// The name of the file that a server locks while it uses the data directory.
 pub const LOCK_FILE: &str = "lock";
 
-/// Why a journal was not opened.
+/// The reason why the journal cannot be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// Another process has it open.
-    #[error("the data folder is in use by another server")]
+    /// Another process holds the directory lock.
+    #[error("the data directory is in use by another server")]
     InUse,
-    /// The folder takes no files.
-    #[error("the data folder cannot be written: {0}")]
+    /// Files cannot be created in the directory.
+    #[error("the data directory is not writable: {0}")]
     NotWritable(#[source] io::Error),
-    /// What is in the log cannot be believed, or cannot be read.
+    /// The WAL is corrupt or unreadable.
     #[error("{}", describe(.0))]
     Recovery(#[source] recovery::OpenError),
-    /// What is in the manifest cannot be believed, or cannot be read.
+    /// The manifest is corrupt or unreadable.
     #[error("{}", describe_manifest(.0))]
     Manifest(#[source] manifest::OpenError),
-    /// The state cannot be believed, or cannot be read.
+    /// A state table is corrupt or unreadable.
     #[error("{}", describe_state(.0))]
     State(#[source] LoadError),
-    /// A file that the manifest names is not there.
-    #[error("the data folder is damaged: {0} is missing")]
+    /// A file that the manifest references is missing.
+    #[error("the data directory is corrupt: {0} is missing")]
     Missing(String),
-    /// No thread could be started.
-    #[error("the journal's thread cannot be started: {0}")]
+    /// A background thread cannot be started.
+    #[error("failed to start a storage thread: {0}")]
     Thread(#[source] io::Error),
 }
 
@@ -73,12 +70,13 @@ fn describe_state(error: &LoadError) -> String {
         LoadError::Table(
             state_table::ReadError::Corrupt { .. } | state_table::ReadError::TooNew { .. },
         )
-        | LoadError::Row(_) => format!("the state is damaged: {error}"),
+        | LoadError::Row(_) => format!("the checkpoint is corrupt: {error}"),
     }
 }
 
 impl OpenError {
-    /// What was durable is not as it was written; a later start will not find it better.
+    /// Returns `true` if durable data is corrupt, missing or too new, so that a retry will not
+    /// help.
     pub fn is_corruption(&self) -> bool {
         match self {
             Self::Recovery(error) => match error {
@@ -108,7 +106,7 @@ impl OpenError {
     }
 }
 
-/// An open data folder.
+/// The components of an open data directory.
 pub(crate) struct OpenedDir {
     pub(crate) writer: WalWriter,
     pub(crate) read_state: Arc<ReadState>,
@@ -144,7 +142,8 @@ pub(crate) fn open(vfs: Arc<dyn Vfs>, options: &Options) -> Result<OpenedDir, Op
     let known = content.as_ref().map_or((0, 0), |content| (content.wal_oldest, content.lsn));
     let (writer, read_state) = WalWriter::open(vfs.clone(), options, (state, data_files), known)
         .map_err(from_recovery_error)?;
-    // The folder is synced now: older manifests and what no manifest names can go.
+    // Recovery has synced the directory, so obsolete manifests and unreferenced files can be
+    // removed.
     let manifest = opening.map(manifest::PendingOpen::finish).transpose();
     let manifest = manifest.map_err(OpenError::Manifest)?;
     maintenance::remove_orphans(vfs.as_ref(), content.as_ref());

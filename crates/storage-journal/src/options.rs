@@ -1,45 +1,45 @@
-//! How a journal works.
+//! The settings of the journal engine.
 
 use std::time::Duration;
 
 use crate::maintenance::MaintenanceOptions;
 
-/// How a journal works; the server's configuration in the terms of this crate.
+/// The settings of the journal engine. The server derives them from its `[storage]` section.
 #[derive(Clone, Copy, Debug)]
 pub struct Options {
-    /// Length at which a segment is followed by the next one, at most 1 GiB; less on a small disk.
+    /// The size of a WAL segment, at most 1 GiB. It is reduced on small disks.
     pub segment_bytes: u64,
-    /// Free segments that are kept ready, beside two that are for groups without data; fewer on a
-    /// small disk.
+    /// The number of free segments to keep ready, in addition to two that are reserved for control
+    /// writes. It is reduced on small disks.
     pub preallocated_segments: usize,
-    /// Bytes that may wait to be written.
+    /// The maximum bytes of data writes in the write queue.
     pub max_pending_bytes: usize,
-    /// Bytes of the newest batches that are kept for readers.
+    /// The size of the cache for the newest batches.
     pub tail_cache_bytes: usize,
-    /// Bytes of indexes of resting files that are kept for readers.
+    /// The size of the cache for data file indexes.
     pub index_bytes: usize,
-    /// Full segments beyond which the oldest are drained to resting files, down to half of that.
+    /// The number of full segments above which the oldest are flushed, until half as many remain.
     pub flush_threshold_segments: usize,
-    /// A log of which so many bytes are drained at once gets a file of its own.
+    /// A log gets a dedicated file if one flush copies at least this many bytes of it.
     pub dedicated_file_min_bytes: u64,
-    /// Bytes that draining and merging copy in a second, at most; 0 for as fast as it goes.
+    /// The maximum copy rate of flushes and merges, or 0 for no limit.
     pub flush_bytes_per_second: u64,
-    /// Changed rows of the state that are worth a checkpoint of their own.
+    /// The number of changed rows that triggers a checkpoint.
     pub checkpoint_rows: usize,
-    /// After this time what was appended asynchronously is synced.
+    /// The maximum time until an asynchronous append is synced.
     pub sync_interval: Duration,
-    /// Writes that nobody waits for, and that append nothing, are written after this time.
+    /// How long non-durable writes without appends, such as acknowledgements and cursor updates,
+    /// are collected before they are written.
     pub ack_write_interval: Duration,
-    /// They are synced with the next group that is, or after this time.
+    /// The maximum time until such writes are synced, unless another group syncs them earlier.
     pub ack_sync_interval: Duration,
-    /// After this time without a write an empty group witnesses the last one.
+    /// The idle time after which a commit marker is written.
     pub commit_marker_interval: Duration,
-    /// While the disk is full, or has failed what goes on in the background, it is tried again
-    /// after this time.
+    /// The retry interval after the disk was full or a maintenance step failed.
     pub full_retry_interval: Duration,
-    /// From the operating system's randomness, never the same in two starts.
+    /// The seed for segment UUIDs. It must be random and differ between startups.
     pub seed: u128,
-    /// Tells milliseconds since 1970. It may be set while the journal is open.
+    /// Returns the Unix time in milliseconds. The clock may be stepped while the journal is open.
     pub wall_clock: fn() -> i64,
 }
 
@@ -47,7 +47,7 @@ impl Default for Options {
     fn default() -> Self {
         Self {
             segment_bytes: 64 << 20,
-            // As many as a drain lets go of at once: the log then runs on used segments only.
+            // One flush releases this many segments, so the WAL can run on recycled segments alone.
             preallocated_segments: 3,
             max_pending_bytes: 64 << 20,
             tail_cache_bytes: 16 << 20,
@@ -68,7 +68,7 @@ impl Default for Options {
 }
 
 impl Options {
-    /// How maintenance works.
+    /// Returns the settings for maintenance.
     pub(crate) fn maintenance(&self) -> MaintenanceOptions {
         MaintenanceOptions {
             segments: self.flush_threshold_segments.max(2),

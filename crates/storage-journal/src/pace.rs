@@ -1,23 +1,23 @@
-//! How long syncs take: what to wait for before one, and what is unusual.
+//! Tracks fsync latency, to size the group-commit delay and to detect slow fsyncs.
 
 use std::time::{Duration, Instant};
 
 use crate::meters::Metrics;
 
-/// Syncs that are remembered.
+/// The number of recent fsyncs from which the median is computed.
 const WINDOW: usize = 32;
-/// Waiting for more writes before a sync takes at least so long, or it costs more than it brings.
+/// The shortest commit delay. A shorter one costs more than it gains.
 const COMMIT_DELAY_MIN: Duration = Duration::from_micros(25);
-/// And never longer than this.
+/// The longest commit delay.
 const COMMIT_DELAY_MAX: Duration = Duration::from_millis(2);
-/// A sync is never unusual below this.
+/// An fsync is slow if it takes at least this long and exceeds [`SLOW_SYNC_FACTOR`].
 const SLOW_SYNC_MIN: Duration = Duration::from_millis(20);
-/// Nor below so many times the median.
+/// The multiple of the median from which an fsync can count as slow.
 const SLOW_SYNC_FACTOR: u32 = 20;
-/// Unusual syncs are logged at most this often.
+/// The minimum time between two log messages about slow fsyncs.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
-/// See the module's text.
+/// A sliding window of fsync durations.
 #[derive(Debug, Default)]
 pub(crate) struct SyncLatency {
     recent: Vec<Duration>,
@@ -28,7 +28,7 @@ pub(crate) struct SyncLatency {
 }
 
 impl SyncLatency {
-    /// Takes note of a sync.
+    /// Records the duration of an fsync.
     pub(crate) fn record(&mut self, time: Duration, metrics: &Metrics, zeroing: bool) {
         metrics.syncs.record_time(time);
         self.detect_slow_sync(time, metrics, zeroing);
@@ -45,8 +45,8 @@ impl SyncLatency {
         }
     }
 
-    /// How long it pays to wait for writes that are expected before the next sync: they would have
-    /// to wait for it to end, and then for one of their own.
+    /// Returns how long a group may wait for expected writes: half the median fsync time, within
+    /// bounds. A write that misses the group would wait for two fsyncs.
     pub(crate) fn commit_delay(&self) -> Option<Duration> {
         let half = self.median / 2;
         (self.recent.len() >= 8 && half >= COMMIT_DELAY_MIN).then(|| half.min(COMMIT_DELAY_MAX))
@@ -72,7 +72,7 @@ impl SyncLatency {
             zeroing,
             flushing,
             seconds_since_last = since_last.map(|since| since.as_secs()),
-            "a sync of the journal took unusually long"
+            "WAL fsync took unusually long"
         );
     }
 }
@@ -82,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn patience_follows_the_median_and_a_sync_is_unusual_beside_it() {
+    fn commit_delay_and_slow_sync_threshold_follow_median() {
         let metrics = Metrics::default();
         let mut latency = SyncLatency::default();
         let slow = |metrics: &Metrics| metrics.read().slow_syncs;
@@ -99,7 +99,7 @@ mod tests {
         }
         assert_eq!(latency.commit_delay(), Some(COMMIT_DELAY_MAX));
         latency.record(Duration::from_millis(99), &metrics, false);
-        assert_eq!(slow(&metrics), 1, "twenty times what is usual");
+        assert_eq!(slow(&metrics), 1, "the threshold is twenty times the median");
         latency.record(Duration::from_millis(101), &metrics, false);
         assert_eq!(slow(&metrics), 2);
         assert_eq!(metrics.read().sync_ns.count, 204);

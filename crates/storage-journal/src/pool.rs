@@ -1,16 +1,17 @@
-//! The pool: free segment files, zero-filled or used before, ready for the log.
+//! The pool of free segment files, which are zero-filled or recycled.
 //!
 //! ```text
-//!  released segment --nobody reads it--> <number>.free --new header, new name--> next segment
-//!                   --else, or the pool is full--> removed
-//!  new file, space reserved, zeros written a chunk at a time --> <number>.free
+//!  released segment, no readers       -> <number>.free -> new header and name -> next segment
+//!  released segment, otherwise        -> removed
+//!  new file, allocated and zero-filled -> <number>.free
 //! ```
 //!
-//! Syncs of a file whose blocks were written before move no metadata, which makes them much
-//! cheaper. The work is done in steps beside the lane, by a thread or by whoever calls
-//! [`Pool::step`]; the lane only takes what is ready and never waits. The last two files are for
-//! groups that free space (storage rule 7); the log's data does not get them. While the reserve of
-//! maintenance is given up there are no others.
+//! An fsync of blocks that were written before needs no metadata update, which makes it much
+//! cheaper. The preallocator thread, or any other caller of [`SegmentPool::step`], prepares files
+//! in small steps. The WAL writer only takes files that are ready and never waits.
+//!
+//! The last two files are reserved for control writes, so that space can still be freed on a full
+//! disk. While the maintenance reserve is released, the pool keeps only those two.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -21,66 +22,66 @@ use crate::reserve::Reserve;
 use crate::segment::{self, Segment};
 use crate::vfs::{self, Vfs, VfsFile};
 
-/// Files that only groups without data may take.
+/// The number of files that are reserved for control writes.
 pub(crate) const RESERVE: usize = 2;
-/// Zeros that one step writes and syncs.
+/// The number of zero bytes that one step writes and syncs.
 const CHUNK_BYTES: u64 = 512 << 10;
-/// Pause after a disk has refused to give space.
+/// The delay after a failed allocation.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// Who takes a file.
+/// The priority of a request for WAL space.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AllocPriority {
-    /// A group with data: the reserve is not for it.
+    /// A group with data, which must not use the reserved space.
     Data,
-    /// A group that only frees: it may take the last file.
+    /// A group of control writes, which may use the reserved space.
     Control,
 }
 
-/// Sizes of the pool.
+/// The settings of the pool.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PoolOptions {
-    /// Length of its files.
+    /// The size of each file.
     pub(crate) file_bytes: u64,
-    /// Files beside the reserve.
+    /// The number of files in addition to the reserved ones.
     pub(crate) spare: usize,
-    /// Files gain from being written before they are used, and from being used again.
+    /// `true` if the file system overwrites in place, so that zero-filling and recycling help.
     pub(crate) rewrites: bool,
 }
 
-/// A free file.
+/// A free segment file.
 #[derive(Debug)]
 pub(crate) struct FreeSegment {
     pub(crate) name: String,
     pub(crate) file: Arc<dyn VfsFile>,
     pub(crate) length: u64,
-    /// How much of it was ever written.
+    /// The length of the prefix that has been written at least once.
     pub(crate) filled: u64,
 }
 
-/// What a step has done.
+/// The result of one pool step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PoolStep {
-    /// So many zeros were written.
+    /// This many zero bytes were written.
     Zeroed(u64),
-    /// A file was recycled, removed or made.
+    /// A file was recycled, removed or created.
     Done,
-    /// There is nothing to do; or not before that time.
+    /// There is no work, or none before the given time.
     Idle(Option<Instant>),
 }
 
-/// See the module's text.
+/// Free segment files, shared between the WAL writer and the preallocator.
 #[derive(Debug)]
 pub(crate) struct SegmentPool {
     vfs: Arc<dyn Vfs>,
     options: PoolOptions,
     state: Mutex<PoolState>,
     wake: Condvar,
-    /// Space for maintenance.
+    /// The disk space that is reserved for maintenance.
     pub(crate) reserve: Reserve,
-    /// Groups written so far: zeroing slows down while it grows.
+    /// The number of groups written. Zero-filling slows down while it increases.
     pub(crate) groups: AtomicU64,
-    /// Zeros are being written now.
+    /// `true` while zeros are being written.
     pub(crate) zeroing: AtomicBool,
 }
 
@@ -88,21 +89,21 @@ pub(crate) struct SegmentPool {
 struct PoolState {
     free: Vec<FreeSegment>,
     released: Vec<Arc<Segment>>,
-    /// The log has seen real use: files may be made.
+    /// `true` once the WAL is in real use. Until then no files are preallocated.
     active: bool,
-    /// Segments are released: from now on only the reserve is made anew, the rest is used again.
+    /// `true` once segments are being released. From then on only reserved files are newly created,
+    /// and the others are recycled.
     recycling: bool,
     next_number: u64,
-    /// No new file is tried before this.
+    /// The earliest time for the next allocation attempt.
     not_before: Option<Instant>,
-    /// Something has changed since the last look.
+    /// `true` if the state changed since the last wait.
     changed: bool,
     closed: bool,
 }
 
 impl SegmentPool {
-    /// A pool that begins with the free files of these names; returns the names of those that are
-    /// of no use.
+    /// Opens a pool with the free files in `names`. Also returns the names of unusable files.
     pub(crate) fn open(
         vfs: Arc<dyn Vfs>,
         options: PoolOptions,
@@ -118,7 +119,7 @@ impl SegmentPool {
                 Ok((length, file))
                     if options.fits(length) && state.free.len() < options.capacity() =>
                 {
-                    // What a crash has left may have holes: that costs time, nothing else.
+                    // A file left by a crash may have holes, which only makes fsyncs slower.
                     let filled = length;
                     state.free.push(FreeSegment { name, file, length, filled });
                 }
@@ -142,7 +143,8 @@ impl SegmentPool {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A file for the next segment, if one is ready; with `hard` also one that is not filled yet.
+    /// Takes a file for the next segment, if one is ready. With `allow_unfilled`, the file does not
+    /// have to be zero-filled.
     pub(crate) fn take(
         &self,
         priority: AllocPriority,
@@ -170,22 +172,22 @@ impl SegmentPool {
         Some(taken)
     }
 
-    /// Whether files gain from being written before they are used.
+    /// Returns `true` if the file system benefits from zero-filling.
     pub(crate) fn rewrites(&self) -> bool {
         self.options.rewrites
     }
 
-    /// Takes a file back that was not used after all.
+    /// Returns an unused file to the pool.
     pub(crate) fn give_back(&self, free: FreeSegment) {
         self.state().free.push(free);
     }
 
-    /// A file that could not be used: it goes.
+    /// Removes a file that turned out to be unusable.
     pub(crate) fn discard(&self, free: FreeSegment) {
         remove(self.vfs.as_ref(), &free.name);
     }
 
-    /// Segments that no header needs any more; they must be out of the readers' sight.
+    /// Accepts segments that are no longer needed. New readers must not be able to find them.
     pub(crate) fn release(&self, segments: Vec<Arc<Segment>>) {
         if !segments.is_empty() {
             let mut state = self.state();
@@ -196,7 +198,7 @@ impl SegmentPool {
         }
     }
 
-    /// The log is in real use: from now on files are made ahead.
+    /// Starts preallocation, because the WAL is in real use.
     pub(crate) fn activate(&self) {
         let mut state = self.state();
         if !state.active {
@@ -205,12 +207,12 @@ impl SegmentPool {
         }
     }
 
-    /// Whether the log has seen real use.
+    /// Returns `true` if preallocation has started.
     pub(crate) fn is_active(&self) -> bool {
         self.state().active
     }
 
-    /// Gives the reserve up, and the files that are not for groups which free; false when there is
+    /// Releases the maintenance reserve and all unreserved free files. Returns `false` if there is
     /// no reserve.
     pub(crate) fn release_reserve(&self) -> bool {
         let released = self.reserve.release();
@@ -220,7 +222,7 @@ impl SegmentPool {
         released
     }
 
-    /// Files that may be in it now.
+    /// Returns the current maximum number of files.
     fn capacity(&self) -> usize {
         if self.reserve.is_released() { RESERVE } else { self.options.capacity() }
     }
@@ -230,23 +232,23 @@ impl SegmentPool {
         self.wake.notify_one();
     }
 
-    /// Bytes of the files in it, and of segments that wait to be recycled or removed.
+    /// Returns the size of the free files and of the segments that await recycling or removal.
     pub(crate) fn bytes(&self) -> u64 {
         let state = self.state();
         state.free.iter().map(|free| free.length).sum::<u64>()
             + state.released.iter().map(|segment| segment.length()).sum::<u64>()
     }
 
-    /// Number of files in it.
+    /// Returns the number of free files.
     pub(crate) fn len(&self) -> usize {
         self.state().free.len()
     }
 
-    /// Whether the reserve is there, as far as it is wanted; tries to make it if it is not.
+    /// Creates any missing reserved files, if the pool is active.
     ///
     /// # Errors
     ///
-    /// What the disk says.
+    /// Returns any I/O error.
     pub(crate) fn restore_reserve(&self) -> io::Result<()> {
         while self.state().active && self.len() < RESERVE {
             self.allocate_file()?;
@@ -281,7 +283,7 @@ impl SegmentPool {
                 return PoolStep::Idle(Some(time));
             }
             let filled = state.free.iter().filter(|free| self.options.is_filled(free)).count();
-            // The reserve needs space, but no zeros.
+            // Reserved files need allocated space, but no zero-filling.
             let wanted = self.options.rewrites && filled < self.options.spare;
             let unfilled = state.free.iter().position(|free| !self.options.is_filled(free));
             let unfilled = unfilled.filter(|_| wanted && state.free.len() > RESERVE);
@@ -298,14 +300,14 @@ impl SegmentPool {
         match self.allocate_file() {
             Ok(()) => PoolStep::Done,
             Err(error) => {
-                tracing::debug!(%error, "no free segment can be made");
+                tracing::debug!(%error, "failed to preallocate a WAL segment");
                 self.state().not_before = Some(now + RETRY);
                 PoolStep::Idle(Some(now + RETRY))
             }
         }
     }
 
-    /// Files beyond the reserve are made only where they do not take the last space.
+    /// Returns `true` if another file would leave at least 5% of the disk free.
     fn has_spare_disk_space(&self) -> bool {
         let enough = |space: vfs::DiskSpace| {
             space.available > (space.total / 20).saturating_add(self.options.file_bytes)
@@ -313,7 +315,7 @@ impl SegmentPool {
         self.vfs.space().is_none_or(enough)
     }
 
-    /// Makes a file with its space reserved, and nothing written.
+    /// Creates a file and allocates its space without writing to it.
     fn allocate_file(&self) -> io::Result<()> {
         let name = self.next_name();
         let file = self.vfs.create(&name)?;
@@ -333,12 +335,12 @@ impl SegmentPool {
         format!("{number:020}.free")
     }
 
-    /// Writes some zeros behind what was written; the file is back in the pool afterwards.
+    /// Zero-fills the next chunk of a file and returns the file to the pool.
     fn fill(&self, mut free: FreeSegment) -> PoolStep {
         let end = (free.filled + CHUNK_BYTES).min(self.options.file_bytes);
         let zeros = vec![0; usize::try_from(end - free.filled).unwrap_or_default()];
         self.zeroing.store(true, Ordering::Relaxed);
-        // A commit on the same disk waits for what is dirty: never leave much of it.
+        // Sync each chunk, because a WAL fsync on the same disk waits for dirty pages.
         let written = vfs::write_all(free.file.as_ref(), &zeros, free.filled)
             .and_then(|()| free.file.fdatasync());
         self.zeroing.store(false, Ordering::Relaxed);
@@ -350,7 +352,7 @@ impl SegmentPool {
                 PoolStep::Zeroed(zeros.len() as u64)
             }
             Err(error) => {
-                tracing::warn!(%error, name = free.name, "a free segment could not be filled");
+                tracing::warn!(%error, name = free.name, "failed to zero-fill a free WAL segment");
                 self.discard(free);
                 let later = Instant::now() + RETRY;
                 self.state().not_before = Some(later);
@@ -359,31 +361,31 @@ impl SegmentPool {
         }
     }
 
-    /// A released segment becomes a free file, or goes.
+    /// Turns a released segment into a free file, or removes it.
     fn recycle(&self, segment: Arc<Segment>) {
         let name = segment::name(segment.header.sequence);
         let (length, filled) = (segment.length(), segment.filled());
         let has_capacity = self.len() < self.capacity();
         let useful = self.options.rewrites && self.options.fits(length);
-        // Whoever still reads the segment keeps its file; the new header must not reach them.
+        // A file that is still being read must not be overwritten, so it is removed instead.
         let unshared = Arc::into_inner(segment);
         let Some(segment) = unshared.filter(|_| has_capacity && useful) else {
             return remove(self.vfs.as_ref(), &name);
         };
         let free = self.next_name();
-        // The old name must be gone for good before the file is written again: a loss of power
-        // could otherwise bring two names for one file back.
+        // The rename must be durable before the file is rewritten. Otherwise a power loss could
+        // bring back both names for one file.
         let renamed = self.vfs.rename(&name, &free).and_then(|()| self.vfs.fsync_dir(""));
         match renamed {
             Ok(()) => {
                 let file = segment.share_file();
                 self.state().free.push(FreeSegment { name: free, file, length, filled });
             }
-            Err(error) => tracing::warn!(%error, name, "a segment could not be recycled"),
+            Err(error) => tracing::warn!(%error, name, "failed to recycle WAL segment"),
         }
     }
 
-    /// Waits until there may be something to do; false once the pool is closed.
+    /// Waits until the state changes or `until` passes. Returns `false` if the pool is closed.
     pub(crate) fn wait(&self, until: Option<Instant>) -> bool {
         let state = self.state();
         let idle = |state: &mut PoolState| !state.changed && !state.closed;
@@ -399,7 +401,7 @@ impl SegmentPool {
         !state.closed
     }
 
-    /// Ends the work of whoever waits.
+    /// Closes the pool and wakes all waiting threads.
     pub(crate) fn close(&self) {
         self.state().closed = true;
         self.wake.notify_all();
@@ -411,7 +413,7 @@ impl PoolOptions {
         self.spare + RESERVE
     }
 
-    /// Whether a file of that length is worth keeping.
+    /// Returns `true` if a file of this length is close enough to the segment size to keep.
     fn fits(&self, length: u64) -> bool {
         (self.file_bytes / 2..=self.file_bytes + self.file_bytes / 4).contains(&length)
     }
@@ -425,6 +427,6 @@ fn remove(vfs: &dyn Vfs, name: &str) {
     if let Err(error) = vfs.remove(name)
         && error.kind() != io::ErrorKind::NotFound
     {
-        tracing::warn!(%error, name, "an unneeded file could not be removed");
+        tracing::warn!(%error, name, "failed to remove unused WAL segment file");
     }
 }

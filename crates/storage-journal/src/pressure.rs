@@ -1,6 +1,7 @@
-//! Whether the lane takes writes, and since when: good, full, or poisoned.
+//! The health of the WAL writer: good, full or poisoned.
 //!
-//! Full is left when space returns, poisoned never. Each change is logged once, with what to do.
+//! The full state ends when space is available again. The poisoned state lasts until a restart.
+//! Each transition is logged once, with the remedy.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU8, Ordering};
@@ -9,12 +10,12 @@ use storage::Health;
 
 use crate::vfs;
 
-/// See the module's text.
+/// The current health and the time of its last change.
 #[derive(Debug, Default)]
 pub(crate) struct HealthState {
     health: AtomicU8,
     since_ms: AtomicI64,
-    /// Not even writes that free space find any.
+    /// `true` if even control writes have failed.
     exhausted: AtomicBool,
 }
 
@@ -27,7 +28,7 @@ impl HealthState {
         }
     }
 
-    /// Wall clock at the last change of health; 0 before the first.
+    /// Returns the wall clock at the last change of health, or 0 if there was none.
     pub(crate) fn since_ms(&self) -> i64 {
         self.since_ms.load(Ordering::Relaxed)
     }
@@ -40,7 +41,7 @@ impl HealthState {
         before < health
     }
 
-    /// The disk has refused a write.
+    /// Records that a write failed because the disk is full or not writable.
     pub(crate) fn set_full(&self, error: &io::Error, wall_ms: i64) {
         if !self.change(1, wall_ms) {
             return;
@@ -48,41 +49,42 @@ impl HealthState {
         if vfs::is_full(error) {
             tracing::error!(
                 %error,
-                "no space left for the data folder: nothing new is stored until there is; remove \
-                 other files or enlarge the disk; reading and acknowledging go on"
+                "no space left in the data directory: new messages are rejected, but reads \
+                     and acknowledgements continue; free disk space or enlarge the disk"
             );
         } else {
             tracing::error!(
                 %error,
-                "the data folder takes no writes: nothing new is stored until it does; look at \
-                 its mount, its permissions and its disk; reading goes on"
+                "failed to write to the data directory: new messages are rejected, but \
+                     reads continue; check the mount, the permissions and the disk"
             );
         }
     }
 
-    /// Nor is there any for a write that frees.
+    /// Records that a control write failed too.
     pub(crate) fn set_exhausted(&self, error: &io::Error) {
         if !self.exhausted.swap(true, Ordering::Relaxed) {
-            tracing::error!(%error, "not even acknowledgements find space in the data folder");
+            tracing::error!(%error, "failed to write acknowledgements to the data directory; free disk space or \
+                 check the disk");
         }
     }
 
-    /// Space has returned.
+    /// Records that space is available again.
     pub(crate) fn clear_full(&self, wall_ms: i64) {
         let full = self.health.compare_exchange(1, 0, Ordering::AcqRel, Ordering::Acquire);
         if full.is_ok() {
             self.since_ms.store(wall_ms, Ordering::Relaxed);
             self.exhausted.store(false, Ordering::Relaxed);
-            tracing::info!("the data folder takes writes again");
+            tracing::info!("the data directory is writable again");
         }
     }
 
-    /// A sync has failed.
+    /// Records that an fsync failed.
     pub(crate) fn poison(&self, wall_ms: i64) {
         if self.change(2, wall_ms) {
             tracing::error!(
-                "the journal takes no more writes until the server is started again: a sync has \
-                 failed, so nobody knows what the disk holds; reading goes on"
+                "storage is read-only after an fsync failure, because the disk contents \
+                     are unknown; check the disk and restart the server"
             );
         }
     }
@@ -93,7 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn full_comes_and_goes_and_poisoned_stays() {
+    fn full_state_clears_and_poisoned_state_persists() {
         let state = HealthState::default();
         let full = io::ErrorKind::StorageFull.into();
         assert_eq!((state.health(), state.since_ms()), (Health::Good, 0));

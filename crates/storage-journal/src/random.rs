@@ -1,9 +1,8 @@
-//! A small seeded generator: segment identities and the choices of the simulated disk.
+//! A small seeded random generator for segment UUIDs and the simulated disk.
 //!
-//! Deterministic by design; whoever needs identities that nobody can guess passes a seed from the
-//! operating system's randomness.
+//! The generator is deterministic. For unpredictable UUIDs, seed it from the operating system.
 
-/// 128 bits that name a segment for ever.
+/// The unique 128-bit id of a segment.
 pub type Uuid = [u8; 16];
 
 /// A seeded generator of uniform numbers (two SplitMix64 sequences).
@@ -13,30 +12,30 @@ pub struct Random {
 }
 
 impl Random {
-    /// A generator whose whole future follows from `seed`.
+    /// Creates a generator whose output is determined by `seed`.
     pub fn new(seed: u128) -> Self {
         let bytes = seed.to_le_bytes();
         let (low, high) = bytes.split_at(8);
         Self { state: [read(low), read(high) ^ 0x6a09_e667_f3bc_c909] }
     }
 
-    /// The next 64 uniform bits.
+    /// Returns the next 64 uniformly distributed bits.
     pub fn next_u64(&mut self) -> u64 {
         let [first, second] = &mut self.state;
         step(first) ^ step(second).rotate_left(32)
     }
 
-    /// A number in `0..bound`, or 0 when `bound` is 0.
+    /// Returns a number in `0..bound`, or 0 if `bound` is 0.
     pub fn below(&mut self, bound: u64) -> u64 {
         if bound == 0 { 0 } else { self.next_u64() % bound }
     }
 
-    /// True in `percent` of a hundred cases.
+    /// Returns `true` with a probability of `percent`.
     pub fn chance(&mut self, percent: u64) -> bool {
         self.below(100) < percent
     }
 
-    /// A fresh identity, never all zero.
+    /// Returns a new UUID, which is never all zeros.
     pub fn uuid(&mut self) -> Uuid {
         let mut uuid = [0; 16];
         let (low, high) = uuid.split_at_mut(8);
@@ -63,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_seed_gives_one_sequence_and_another_seed_another() {
+    fn random_sequence_is_determined_by_seed() {
         let run = |seed| {
             let mut random = Random::new(seed);
             (random.uuid(), random.next_u64())

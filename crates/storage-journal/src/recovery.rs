@@ -1,20 +1,22 @@
-//! Recovery: what of the chain exists after a crash (storage rules 1 to 3).
+//! WAL recovery after a crash or a clean shutdown.
 //!
-//! ```text
-//!  oldest .. newest   linked by their headers; a missing or foreign link is corruption
-//!  before the newest  every group must be valid up to the end that the next header names
-//!  in the newest      the first invalid group decides: its lsn <= D is corruption, else it is the
-//!                     torn tail, dropped with everything after it
-//!  lsn <= D           proven: shown to the visitor where it stands
-//!  lsn >  D           unproven: copied to a fresh segment and synced, then shown
-//! ```
+//! The durable LSN is the highest LSN that any valid header or the checkpoint records as durable.
+//! The rules are:
 //!
-//! Free files of the pool are no part of the chain, whatever stands in them.
+//! - Segment headers form a chain. A missing or wrong link is corruption.
+//! - In every segment but the newest, all groups must be valid up to the end position in the next
+//!   segment's header.
+//! - In the newest segment, the first invalid group is corruption if its LSN is at most the durable
+//!   LSN. Otherwise it is a torn write, and is dropped with everything after it.
+//! - Groups up to the durable LSN are *proven* and are replayed in place.
+//! - Later groups are *unproven*: they may exist only in the page cache. They are copied to a new
+//!   segment and synced before they are replayed.
 //!
-//! D is the highest durable lsn that any valid header or the checkpoint names. No existing segment
-//! is ever appended to: the fresh one takes over, and its header says where its predecessor ends. A
-//! crash at any point of this leaves the old chain in place, so recovery may run any number of
-//! times.
+//! Free files of the pool are ignored, regardless of their contents.
+//!
+//! Recovery never appends to an existing segment. It creates a new one whose header records where
+//! its predecessor ends. A crash during recovery leaves the old chain intact, so recovery can be
+//! repeated any number of times.
 
 use std::io;
 use std::sync::Arc;
@@ -29,91 +31,91 @@ use crate::segment::{self, FIRST_GROUP, HeaderError, Segment, SegmentHeader};
 use crate::vfs::{self, Vfs};
 use crate::wal::{self, Clocks, Segments, Wal, WalOptions};
 
-/// A group of the recovered log.
+/// A group that recovery has read from the WAL.
 #[derive(Debug)]
 pub struct RecoveredGroup {
-    /// Its number.
+    /// The log sequence number.
     pub lsn: u64,
     /// Engine clock when it was written.
     pub clock_ms: i64,
-    /// Sequence of the segment that holds it now.
+    /// The sequence number of the segment that holds the group after recovery.
     pub segment: u64,
-    /// Where it starts in that segment.
+    /// The position in that segment.
     pub position: u64,
-    /// What it carries; [`Frame::at`] counts from `position`.
+    /// The frames. [`Frame::at`] is relative to `position`.
     pub frames: Vec<Frame>,
 }
 
-/// Why the log was not opened.
+/// The reason why the WAL cannot be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// The disk failed.
+    /// An I/O operation failed.
     #[error("{what} failed")]
     Io {
-        /// What was tried.
+        /// The operation.
         what: String,
-        /// What the disk said.
+        /// The underlying error.
         source: io::Error,
     },
-    /// What was durable is not there or not as written. Nothing was changed.
-    #[error("the journal is damaged: segment {segment} at {position}: {reason}")]
+    /// Durable data is missing or corrupt. No file was changed.
+    #[error("the WAL is corrupt: segment {segment} at byte {position}: {reason}")]
     Corrupt {
         /// Sequence of the segment.
         segment: u64,
-        /// Where in it.
+        /// The byte position in the segment.
         position: u64,
-        /// What is wrong.
+        /// A description of the problem.
         reason: String,
     },
-    /// A header is not believed.
-    #[error("the journal is damaged: {file}: {reason}")]
+    /// A segment header is invalid.
+    #[error("the WAL is corrupt: {file}: {reason}")]
     Header {
         /// Name of the file.
         file: String,
-        /// What is wrong.
+        /// A description of the problem.
         reason: HeaderError,
     },
-    /// The contents make no sense to the visitor.
-    #[error("the journal cannot be replayed: group {lsn}: {reason}")]
+    /// The visitor rejected a group.
+    #[error("failed to replay the WAL: group {lsn}: {reason}")]
     Replay {
-        /// Number of the group.
+        /// The LSN of the group.
         lsn: u64,
-        /// What is wrong.
+        /// A description of the problem.
         reason: String,
     },
 }
 
-/// What is asked for every group, in order; a text refuses the log.
+/// A callback that receives every group in order. Returning an error aborts recovery.
 pub type Visit<'a> = &'a mut dyn FnMut(RecoveredGroup) -> Result<(), String>;
 
-/// The parts that a start needs beside the disk.
+/// The inputs of recovery other than the file system.
 #[derive(Clone, Debug)]
 pub struct RecoveryOptions {
-    /// Sizes; a small disk makes them smaller.
+    /// The WAL sizes, which are reduced on small disks.
     pub options: WalOptions,
-    /// Source of segment identities; never the same one in two starts.
+    /// The source of segment UUIDs. Its seed must differ between startups.
     pub uuids: Random,
     /// Wall clock now.
     pub wall_ms: i64,
-    /// Segments below this sequence are not needed, whatever the headers say; 0 when only they
-    /// know.
+    /// The oldest needed segment according to the manifest, or 0 to rely on the segment headers.
     pub oldest: u64,
-    /// The last group that a checkpoint holds, and so proves durable; 0 without one.
+    /// The LSN of the checkpoint, which is known to be durable, or 0 if there is none.
     pub checkpoint_lsn: u64,
 }
 
-/// How much of a segment is looked at in one go.
+/// The number of bytes per read when scanning a segment.
 const CHUNK_BYTES: usize = 1 << 20;
-/// Downtime that the engine clock believes (storage rule 16).
+/// The maximum downtime that is added to the engine clock. It limits the effect of a wrong wall
+/// clock on expiry.
 const DOWNTIME_MS_MAX: i64 = 30 * 24 * 3600 * 1000;
 
-/// Opens the log: decides what exists, shows it to `visit`, and starts a fresh segment.
+/// Recovers the WAL, passes every group to `visit` and starts a new segment.
 ///
-/// Returns the log and the clocks as of now.
+/// Returns the WAL and the current clocks.
 ///
 /// # Errors
 ///
-/// [`OpenError`]; the existing segments are unchanged then.
+/// Returns [`OpenError`]. The existing segments are then unchanged.
 pub fn open(
     vfs: Arc<dyn Vfs>,
     start: RecoveryOptions,
@@ -165,10 +167,10 @@ pub fn open(
         oldest: newest.header.oldest.max(oldest),
     };
     let copied = CopiedGroups::build(&tail, &header)?;
-    // The process that has ended may have created the newest segment without living to sync the
-    // folder: its name must last before the name of its successor can.
+    // The previous process may have crashed before it synced the directory. The newest segment's
+    // name must be durable before the name of its successor.
     vfs.fsync_dir("")
-        .map_err(|source| OpenError::Io { what: "syncing the data folder".into(), source })?;
+        .map_err(|source| OpenError::Io { what: "syncing the data directory".into(), source })?;
     let current = create((vfs.as_ref(), &pool), header, &copied.bytes)?;
     for group in copied.groups {
         let lsn = group.lsn;
@@ -178,7 +180,7 @@ pub fn open(
         if let Err(error) = vfs.remove(&name)
             && error.kind() != io::ErrorKind::NotFound
         {
-            tracing::warn!(%error, name, "an unneeded file could not be removed");
+            tracing::warn!(%error, name, "failed to remove unused WAL segment file");
         }
     }
     truncate_closed(&chain.segments, &current);
@@ -187,7 +189,7 @@ pub fn open(
     Ok((wal(parts, &chain.segments, current, (end, last_lsn)), clocks))
 }
 
-/// Gives the space behind the ends of closed segments back: what stands there does not exist.
+/// Frees the unused space after the end of each closed segment.
 fn truncate_closed(closed: &[Arc<Segment>], current: &Arc<Segment>) {
     let next = closed.iter().skip(1).chain([current]);
     for (segment, next) in closed.iter().zip(next) {
@@ -195,7 +197,7 @@ fn truncate_closed(closed: &[Arc<Segment>], current: &Arc<Segment>) {
         if segment.length() > end
             && let Err(error) = segment.truncate(end)
         {
-            tracing::debug!(%error, "the space behind a segment's end could not be freed");
+            tracing::debug!(%error, "failed to truncate a closed WAL segment");
         }
     }
 }
@@ -219,7 +221,7 @@ fn create(
     header: SegmentHeader,
     groups: &[u8],
 ) -> Result<Arc<Segment>, OpenError> {
-    // A start on a full disk takes the reserve: without a start nothing is ever freed.
+    // Startup may use a reserved segment, because no space can be freed without starting.
     wal::next_segment(vfs, pool, (header, groups), AllocPriority::Control)
         .map_err(|source| OpenError::Io { what: "creating a segment".into(), source })
 }
@@ -250,7 +252,7 @@ fn wal(
     }
 }
 
-/// The segments that the newest header calls needed, in order, with their links checked.
+/// The needed segments in order, with their links validated.
 struct Chain {
     segments: Vec<Arc<Segment>>,
     durable_lsn: u64,
@@ -263,15 +265,15 @@ impl Chain {
     fn find(vfs: &dyn Vfs, (needed, proven): (u64, u64)) -> Result<Self, OpenError> {
         let names = vfs
             .list("")
-            .map_err(|source| OpenError::Io { what: "listing the data folder".into(), source })?;
+            .map_err(|source| OpenError::Io { what: "listing the data directory".into(), source })?;
         let mut leftovers: Vec<_> =
             names.iter().filter(|name| name.ends_with(".new")).cloned().collect();
         let mut found = Vec::new();
         for name in names.iter().filter(|name| name.ends_with(".seg")) {
             match read_header(vfs, name) {
                 Ok(segment) => found.push((segment, name)),
-                // Let go of durably, and perhaps on its way back to the pool: what stands in it
-                // means nothing.
+                // The manifest has released this segment and it may be partly recycled, so its
+                // contents are irrelevant.
                 Err(OpenError::Header { .. })
                     if segment::parse_name(name).is_some_and(|sequence| sequence < needed) =>
                 {
@@ -329,13 +331,13 @@ fn read_header(vfs: &dyn Vfs, name: &str) -> Result<Arc<Segment>, OpenError> {
     Ok(Arc::new(Segment::new(header, file, (length, length))))
 }
 
-/// What stands at a position of a segment.
+/// The result of reading a group.
 pub(crate) enum GroupRead {
     Group(GroupHeader, Vec<Frame>, Bytes),
     Invalid(String),
 }
 
-/// The group that should stand at a position.
+/// Reads the group that is expected at `position` with the given LSN.
 pub(crate) fn read_group(
     segment: &Segment,
     position: u64,
@@ -345,7 +347,7 @@ pub(crate) fn read_group(
         return Ok(GroupRead::Invalid("no valid group header".into()));
     };
     if header.lsn != lsn {
-        return Ok(GroupRead::Invalid(format!("group {} stands where {lsn} belongs", header.lsn)));
+        return Ok(GroupRead::Invalid(format!("found group {} instead of group {lsn}", header.lsn)));
     }
     let length = usize::try_from(header.padded()).unwrap_or(GROUP_BYTES_MAX);
     let mut bytes = vec![0; length];
@@ -358,7 +360,7 @@ pub(crate) fn read_group(
     }
 }
 
-/// The header of the group at a position, if there is one.
+/// Returns the group header at `position`, if there is a valid one.
 pub(crate) fn probe(segment: &Segment, position: u64) -> Result<Option<GroupHeader>, OpenError> {
     let mut head = [0; group::HEADER_BYTES];
     let read = vfs::read_full(segment.file(), &mut head, position).map_err(|e| io(segment, e))?;
@@ -373,7 +375,7 @@ fn corrupt(segment: &Segment, position: u64, reason: impl Into<String>) -> OpenE
     OpenError::Corrupt { segment: segment.header.sequence, position, reason: reason.into() }
 }
 
-/// Shows a segment that another one follows: all of it must be valid.
+/// Replays a closed segment, all of whose groups must be valid.
 fn replay_closed(
     segment: &Segment,
     next: &SegmentHeader,
@@ -387,7 +389,7 @@ fn replay_closed(
         lsn += 1;
     }
     if position != next.previous_end.max(FIRST_GROUP) || lsn != next.first_lsn {
-        return Err(corrupt(segment, position, "it does not end where its successor begins"));
+        return Err(corrupt(segment, position, "the segment does not end where its successor begins"));
     }
     Ok(())
 }
@@ -407,7 +409,7 @@ fn replay_proven(
     Ok(())
 }
 
-/// Shows the one group at a position and returns where the next one starts.
+/// Replays the group at `position` and returns the position of the next one.
 fn replay_group(
     segment: &Segment,
     position: u64,
@@ -432,7 +434,7 @@ fn replay_group(
     }
 }
 
-/// The newest segment, divided into what is proven, what is not, and what does not exist.
+/// The newest segment, split into proven and unproven groups. A torn tail is omitted.
 struct Tail {
     proven_end: u64,
     proven_lsn: u64,
@@ -445,7 +447,8 @@ impl Tail {
         let first = segment.header.first_lsn;
         let mut position = FIRST_GROUP;
         let mut lsn = first;
-        // Positions of the valid groups; the unproven ones are read again once D is known.
+        // The positions of the valid groups. Unproven ones are read again once the durable LSN is
+        // known.
         let mut starts = Vec::new();
         let reason = loop {
             match read_group(segment, position, lsn)? {
@@ -460,7 +463,8 @@ impl Tail {
         };
         durable_lsn = durable_lsn.max(durable_beyond(segment, position)?);
         if lsn <= durable_lsn {
-            let reason = format!("group {lsn} was durable up to {durable_lsn}: {reason}");
+            let reason = format!("group {lsn} is invalid, but the WAL was durable up to group {durable_lsn}: \
+                 {reason}");
             return Err(corrupt(segment, position, reason));
         }
         let proven = usize::try_from(durable_lsn.saturating_sub(first - 1)).unwrap_or(usize::MAX);
@@ -477,7 +481,7 @@ impl Tail {
     }
 }
 
-/// The highest durable lsn that a header at or behind a position names.
+/// Returns the highest durable LSN in any group header at or after `position`.
 fn durable_beyond(segment: &Segment, mut position: u64) -> Result<u64, OpenError> {
     let mut durable_lsn = 0;
     let mut chunk = vec![0; CHUNK_BYTES];
@@ -496,7 +500,7 @@ fn durable_beyond(segment: &Segment, mut position: u64) -> Result<u64, OpenError
     }
 }
 
-/// The unproven groups, as the fresh segment holds them.
+/// The unproven groups, re-encoded for the new segment.
 struct CopiedGroups {
     bytes: Vec<u8>,
     groups: Vec<RecoveredGroup>,

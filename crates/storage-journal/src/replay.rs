@@ -1,4 +1,4 @@
-//! From a recovered group to the state.
+//! Applies recovered WAL groups to the state.
 
 use storage::memory::mutation::{BatchMeta, Mutation};
 use storage::memory::state::State;
@@ -23,7 +23,7 @@ pub(crate) fn replay(
                     entry::batch(frame, group.clock_ms).map_err(|e| e.to_string())?;
                 let position = u32::try_from(group.position + frame.at as u64);
                 let position = position.map_err(|error| error.to_string())?;
-                // With the padding, as it was counted when it was written.
+                // Include the padding, as the writer did when it recorded the location.
                 let length = u32::try_from(padded(frame.length));
                 let length = length.map_err(|error| error.to_string())?;
                 let location = BatchLocation::Disk { segment, position, length };
@@ -39,7 +39,7 @@ pub(crate) fn replay(
                 mutations.iter().for_each(|mutation| state.apply(mutation));
             }
             FrameKind::Raft | FrameKind::Checkpoint | FrameKind::Seal => {
-                return Err(format!("frames of the kind {:?} need a newer version", frame.kind));
+                return Err(format!("frames of kind {:?} require a newer server version", frame.kind));
             }
         }
     }

@@ -1,13 +1,10 @@
-//! Space that is kept for what frees space: a file that holds nothing (storage rule 7).
+//! The reserve file, which holds disk space so that maintenance can run on a full disk.
 //!
-//! ```text
-//!  there     nobody uses it, its blocks are taken
-//!  given up  a drain, a merge or a checkpoint has found no space: the file is gone, and until it
-//!            is back nothing new is stored, so that nobody else takes what it has left
-//! ```
+//! The file contains no data. When a flush, merge or checkpoint runs out of space, the file is
+//! deleted. Data writes are then rejected until it has been recreated, so that they cannot use the
+//! released space.
 //!
-//! Only a file that was there is waited for: on a disk that never had room for it the engine does
-//! without.
+//! If the disk never had enough space for the file, the engine runs without it.
 
 use std::io;
 use std::sync::Arc;
@@ -15,38 +12,39 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::vfs::{self, DiskSpace, Vfs};
 
-/// Its name.
+/// The file name.
 pub(crate) const NAME: &str = "maintenance.reserve";
-/// Beside what is copied: headers, indexes, a manifest.
+/// Extra space for headers, indexes and a manifest.
 const MARGIN: u64 = 64 << 10;
-/// It takes at most this, or a twentieth of the disk if that is more.
+/// The maximum size, unless 5% of the disk is larger.
 const BYTES_MAX: u64 = 256 << 20;
 
-/// See the module's text.
+/// The state of the reserve file.
 #[derive(Debug)]
 pub(crate) struct Reserve {
     vfs: Arc<dyn Vfs>,
-    /// Length of the file; 0 while there is none.
+    /// The file length, or 0 if the file does not exist.
     bytes: AtomicU64,
-    /// Length that it had when it was given up; 0 unless it was.
+    /// The length at which the file was released, or 0 if it is not released.
     released_bytes: AtomicU64,
 }
 
-/// What the largest step of maintenance may write.
+/// The sizes that determine how much the largest maintenance step can write.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ReserveDemand {
-    /// Segments that are drained at once, in bytes.
+    /// The bytes of the segments in one flush.
     pub(crate) flush: u64,
-    /// The largest resting file.
+    /// The size of the largest data file.
     pub(crate) data_file: u64,
-    /// The state tables.
+    /// The total size of the state tables.
     pub(crate) state: u64,
 }
 
 impl ReserveDemand {
-    /// The reserve for it, on this disk.
+    /// Returns the reserve size for this demand on the given disk.
     fn bytes(&self, space: Option<DiskSpace>) -> u64 {
-        // A file is written anew when less than half of it is needed, tables also as a whole.
+        // A data file is rewritten when less than half of it is live. State tables are rewritten in
+        // full.
         let needed = self.flush.max(self.data_file / 2) + 2 * self.state + MARGIN;
         let most =
             space.map_or(u64::MAX, |space| (space.total / 20).max(BYTES_MAX).min(space.total / 16));
@@ -55,42 +53,42 @@ impl ReserveDemand {
 }
 
 impl Reserve {
-    /// The reserve of a folder, as it was left.
+    /// Opens the existing reserve file, if there is one.
     pub(crate) fn open(vfs: Arc<dyn Vfs>) -> Self {
         let length = vfs.open(NAME).and_then(|file| file.length()).unwrap_or_default();
         Self { vfs, bytes: AtomicU64::new(length), released_bytes: AtomicU64::new(0) }
     }
 
-    /// Bytes that it takes now.
+    /// Returns the current file length.
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes.load(Ordering::Acquire)
     }
 
-    /// Whether its space is in use, or not back yet.
+    /// Returns `true` if the reserve has been released and not yet restored.
     pub(crate) fn is_released(&self) -> bool {
         self.released_bytes.load(Ordering::Acquire) > 0
     }
 
-    /// Gives the space up; false when there is none to give.
+    /// Deletes the file to release its space. Returns `false` if there is no file.
     pub(crate) fn release(&self) -> bool {
         let bytes = self.bytes();
         if bytes == 0 {
             return false;
         }
-        // First of all nobody else may take it.
+        // Block data writes before the space becomes available.
         self.released_bytes.store(bytes, Ordering::Release);
         self.bytes.store(0, Ordering::Release);
         if let Err(error) = self.vfs.remove(NAME) {
-            tracing::warn!(%error, "the reserve could not be given up");
+            tracing::warn!(%error, "failed to remove the reserve file");
         }
         true
     }
 
-    /// Makes what is owed again.
+    /// Recreates the file if it was released.
     ///
     /// # Errors
     ///
-    /// What the disk says; it is then owed still.
+    /// Returns any I/O error. The reserve then remains released.
     pub(crate) fn restore(&self) -> io::Result<()> {
         let released = self.released_bytes.load(Ordering::Acquire);
         if released > 0 {
@@ -100,11 +98,11 @@ impl Reserve {
         Ok(())
     }
 
-    /// Makes it large enough, where that leaves most of the space to others.
+    /// Grows the file to cover `need`, if that takes at most a quarter of the free space.
     ///
     /// # Errors
     ///
-    /// What the disk says; it is then as it was.
+    /// Returns any I/O error. The reserve is then unchanged.
     pub(crate) fn grow_for(&self, need: ReserveDemand) -> io::Result<()> {
         let space = self.vfs.space();
         let (wanted, bytes) = (need.bytes(space), self.bytes());
@@ -141,19 +139,19 @@ mod tests {
     const NEED: ReserveDemand = ReserveDemand { flush: 100 << 10, data_file: 0, state: 0 };
 
     #[test]
-    fn what_is_given_up_is_owed_until_there_is_space_again() {
+    fn reserve_stays_released_until_space_is_available() {
         let sim = SimFs::new(1);
         let reserve = Reserve::open(Arc::new(sim.clone()));
-        assert!(!reserve.release() && !reserve.is_released(), "there was none");
+        assert!(!reserve.release() && !reserve.is_released(), "there is no reserve file yet");
         reserve.grow_for(NEED).expect("space");
         let bytes = reserve.bytes();
         assert_eq!((bytes, sim.used_bytes() as u64), (164 << 10, 164 << 10));
-        assert_eq!(Reserve::open(Arc::new(sim.clone())).bytes(), bytes, "found again");
+        assert_eq!(Reserve::open(Arc::new(sim.clone())).bytes(), bytes, "reopening finds the file");
         assert!(reserve.release() && reserve.is_released());
         assert_eq!((reserve.bytes(), sim.used_bytes()), (0, 0));
         sim.set_capacity(Some(100 << 10));
         reserve.restore().expect_err("no space");
-        reserve.grow_for(NEED).expect("that waits");
+        reserve.grow_for(NEED).expect("growing is skipped while released");
         assert!(reserve.is_released() && sim.used_bytes() == 0);
         sim.set_capacity(None);
         reserve.restore().expect("space");
@@ -161,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn it_suits_the_need_and_the_disk() {
+    fn reserve_size_follows_demand_and_disk_size() {
         let on = |total| Some(DiskSpace { total, available: total, rewrites: true });
         let need = ReserveDemand { flush: 256 << 20, data_file: 4 << 30, state: 10 << 20 };
         let exact = (2 << 30) + (20 << 20) + MARGIN;

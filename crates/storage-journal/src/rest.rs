@@ -1,13 +1,15 @@
-//! Resting files: what has left the shared log, in files that are written once.
+//! Immutable files that hold the data flushed from the WAL.
 //!
 //! ```text
-//!  file   names of resting files: boot and sequence (storage rule 26)
-//!  table  sorted files of keys and values: the state of the engine up to a group
-//!  unit   record batches of one log or of many, read by offset, time and subject
+//!  file_id      unique file ids, made of a boot counter and a sequence number
+//!  data_file    record batches of one or many logs, read by offset, time or subject
+//!  state_table  sorted keys and values that store a checkpoint
+//!  cache        open data files and their indexes
+//!  page_cache   evicts older data files from the operating system's cache
 //! ```
 //!
-//! Which of the files exist is not decided by their names but by the [`manifest`](crate::manifest).
-//! All of them stand in the data folder itself, beside the segments of the shared log.
+//! The [`manifest`](crate::manifest) determines which files are valid. All files are stored
+//! directly in the data directory, next to the WAL segments.
 
 pub mod data_file;
 mod file;

@@ -1,4 +1,4 @@
-//! Rows of the state as keys and values of state tables.
+//! Encodes state rows as the keys and values of state tables.
 //!
 //! ```text
 //! key                                        value
@@ -6,20 +6,20 @@
 //!                                            [visible bytes: u64][bytes: u64]
 //!                                            [n: u32]([base][last][file][section: u64, u32]
 //!                                            [bytes: u32][max timestamp: i64][appended: i64])*
-//! 2 [log: u64][name]                         a cursor, as in its image
-//! 3 [log: u64][producer: i64]                a window, as in its image
+//! 2 [log: u64][name]                         a cursor, as in its mutation
+//! 3 [log: u64][producer: i64]                producer state, as in its mutation
 //! 4 [length: u8][table][key]                 the row's value
 //! 5 [log: u64][subject]                      [first: u64][last: u64][n: u32]([newest: u64])*
-//! 6 [queue: u64][block: u64]                 [n: u32]([place: u64][log: u64][offset: u64]
+//! 6 [queue: u64][block: u64]                 [n: u32]([queue offset: u64][log: u64][offset: u64]
 //!                                            [priority: u8][deliveries: u32][not before: i64])*
 //! 7 [log: u64][block: u64]                   [ffff_ffff][n: u32]([first: u16][last: u16])*
-//!                                            low bits of offsets; of old [n: u32]([each: u16])*
+//!                                            low bits of offsets; legacy: [n: u32]([each: u16])*
 //! 8 [log: u64][id: u128]                     [offset: u64][appended: i64]
-//! 9 [log: u64][block: u64]                   as 7, of waived records
+//! 9 [log: u64][block: u64]                   as 7, for unpinned records
 //! ```
 //!
-//! Integers of keys are big endian, so that keys order as they should; those of values are little
-//! endian.
+//! Integers in keys are big-endian, so that keys sort numerically. Integers in values are
+//! little-endian.
 
 use std::cmp::Ordering;
 use std::ops::Range;
@@ -34,10 +34,10 @@ use storage::{LogId, Offset, RetentionPolicy, ranges};
 use crate::entry;
 use crate::fields::{EntryError, FieldReader, put_length};
 
-/// Stands before ranges of records: no list of single ones is so long.
+/// Marks a list of offset ranges. The older format, a list of single offsets, never has this count.
 const IN_RANGES: [u8; 4] = [0xff; 4];
 
-/// The bytes of a key.
+/// Encodes a key.
 pub(crate) fn put_key(key: &RowKey) -> Vec<u8> {
     let mut out = Vec::new();
     let of_log = |out: &mut Vec<u8>, tag: u8, log: &LogId| {
@@ -84,7 +84,7 @@ pub(crate) fn put_key(key: &RowKey) -> Vec<u8> {
     out
 }
 
-/// The order of keys as bytes.
+/// Compares keys in the order of their encodings.
 pub(crate) fn order(one: &RowKey, other: &RowKey) -> Ordering {
     match (one, other) {
         (RowKey::Cursor(one, one_log), RowKey::Cursor(other, other_log)) => {
@@ -96,12 +96,12 @@ pub(crate) fn order(one: &RowKey, other: &RowKey) -> Ordering {
         (RowKey::Producer(one_log, one), RowKey::Producer(other_log, other)) => {
             (one_log, one.cast_unsigned()).cmp(&(other_log, other.cast_unsigned()))
         }
-        // Kinds are in the order of their tags.
+        // The variants are declared in the order of their tags.
         _ => one.cmp(other),
     }
 }
 
-/// The bytes of a value.
+/// Encodes a value.
 pub(crate) fn put_value(value: &RowValue) -> Vec<u8> {
     let mut out = Vec::new();
     match value {
@@ -162,13 +162,13 @@ fn put_log(out: &mut Vec<u8>, value: &LogValue) {
     }
 }
 
-/// Reads a row back.
+/// Decodes a row.
 ///
 /// # Errors
 ///
-/// [`BadEntry`] when it is of a newer version.
+/// Returns [`EntryError`] if the row is invalid or was written by a newer version.
 pub(crate) fn row(key: &Bytes, value: Bytes) -> Result<(RowKey, RowValue), EntryError> {
-    let bad = EntryError("key of a row");
+    let bad = EntryError("row key");
     let mut rest = key.clone();
     let tag = rest.try_get_u8().map_err(|_| bad)?;
     if tag == 4 {
@@ -179,7 +179,7 @@ pub(crate) fn row(key: &Bytes, value: Bytes) -> Result<(RowKey, RowValue), Entry
         return Ok((RowKey::Row(table, rest), RowValue::Row(value)));
     }
     let log = LogId(rest.try_get_u64().map_err(|_| bad)?);
-    let mut fields = FieldReader { rest: value, field: "value of a row" };
+    let mut fields = FieldReader { rest: value, field: "row value" };
     Ok(match tag {
         1 => (RowKey::Log(log), RowValue::Log(log_value(&mut fields)?)),
         2 => (RowKey::Cursor(rest, log), RowValue::Cursor(entry::cursor(&mut fields)?)),
@@ -213,7 +213,7 @@ pub(crate) fn row(key: &Bytes, value: Bytes) -> Result<(RowKey, RowValue), Entry
             let id = rest.try_get_u128().map_err(|_| bad)?;
             (RowKey::DedupId(log, id), RowValue::DedupId(fields.u64()?, fields.i64()?))
         }
-        _ => return Err(EntryError("kind of a row")),
+        _ => return Err(EntryError("row type")),
     })
 }
 
@@ -312,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn every_row_reads_back() {
+    fn every_row_round_trips() {
         for (key, value) in rows() {
             let read = row(&put_key(&key).into(), put_value(&value).into());
             assert_eq!(read, Ok((key, value)));
@@ -320,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn deleted_records_that_were_listed_one_by_one_are_read_as_ranges() {
+    fn legacy_list_of_deleted_offsets_decodes_as_ranges() {
         let key = put_key(&RowKey::Deleted(LogId(7), 2));
         let mut value = Vec::new();
         put_length(&mut value, 5);
@@ -331,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_order_as_their_bytes() {
+    fn key_order_matches_encoded_order() {
         let mut keys: Vec<RowKey> = rows().into_iter().map(|(key, _)| key).collect();
         for n in [1, 300] {
             let log = LogId(n);
@@ -358,7 +358,7 @@ mod tests {
     }
 
     #[test]
-    fn rows_that_are_cut_are_refused_without_a_panic() {
+    fn truncated_row_is_rejected_without_panic() {
         for (key, value) in rows() {
             let (key_bytes, value_bytes) = (put_key(&key), put_value(&value));
             for cut in 0..key_bytes.len() {

@@ -1,10 +1,10 @@
-//! Segments: files of groups, linked by their headers (storage rule 2).
+//! WAL segments: files of groups, linked by their headers.
 //!
 //! ```text
 //!   0 [magic: 8 bytes][format: u16][reserved: u16]
-//!  12 [compat: u32][ro_compat: u32][incompat: u32]    storage rule 28
+//!  12 [compat: u32][ro_compat: u32][incompat: u32]    feature flags
 //!  24 [uuid: 16 bytes][sequence: u64]
-//!  48 [previous uuid: 16 bytes][previous end: u64]    bytes past that end do not exist
+//!  48 [previous uuid: 16 bytes][previous end: u64]    bytes past that end are ignored
 //!  72 [first lsn: u64][durable lsn: u64]
 //!  88 [clock_ms: i64][wall_ms: i64]                   engine clock and wall clock at creation
 //! 104 [oldest: u64]                                   segments below this sequence are not needed
@@ -12,11 +12,12 @@
 //! 4092 [crc: u32]                                     crc32c over 0..4092
 //! ```
 //!
-//! The header stands twice, at 0 and at 4096; groups start at 8192. A segment is written under the
-//! name `<sequence>.new`, or into a free file of the pool, synced, and renamed to
-//! `<sequence>.seg`: the name tells finished from unfinished, everything else is believed from the
-//! header only. What a free file held before is never valid again: all checksums are seeded by the
-//! uuid, and each use of a file has a new one.
+//! The header is stored twice, at 0 and at 4096, and groups start at 8192. A new segment is written
+//! as `<sequence>.new` or into a free file of the pool, synced, and renamed to `<sequence>.seg`.
+//! The name only marks the file as complete. All other information comes from the header.
+//!
+//! Old contents of a recycled file are never valid, because every checksum is seeded by the UUID
+//! and each use of a file has a new one.
 
 use std::io;
 use std::sync::Arc;
@@ -28,13 +29,13 @@ use crate::frame::{self, Frame, FrameError, put, u32_at, u64_at};
 use crate::random::Uuid;
 use crate::vfs::{self, Vfs, VfsFile};
 
-/// Where the first group stands.
+/// The position of the first group.
 pub const FIRST_GROUP: u64 = 8192;
 
 const COPY_BYTES: usize = 4096;
 const MAGIC: &[u8; 8] = b"RMQSEGMT";
 const FORMAT: u16 = 1;
-/// Features that a writer must know; none exist yet.
+/// Features that a reader must know. None exist yet.
 const INCOMPAT_KNOWN: u32 = 0;
 /// Features that a writer, but not a reader, must know; none exist yet.
 const RO_COMPAT_KNOWN: u32 = 0;
@@ -42,15 +43,15 @@ const RO_COMPAT_KNOWN: u32 = 0;
 /// Identity of a segment and its link to the one before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SegmentHeader {
-    /// Name for ever; seeds all checksums.
+    /// The unique id, which seeds all checksums.
     pub uuid: Uuid,
-    /// Dense number of the segment, from 1.
+    /// The sequence number. Numbers start at 1 and are consecutive.
     pub sequence: u64,
-    /// Name of the segment before it; zero for the first.
+    /// The UUID of the previous segment, or zero for the first.
     pub previous_uuid: Uuid,
-    /// Where the segment before it ends.
+    /// The end position of the previous segment.
     pub previous_end: u64,
-    /// Number of the first group.
+    /// The LSN of the first group.
     pub first_lsn: u64,
     /// Every group up to this one was durable when the header was written.
     pub durable_lsn: u64,
@@ -62,7 +63,7 @@ pub struct SegmentHeader {
     pub oldest: u64,
 }
 
-/// Why bytes are not a segment header.
+/// The reason why a segment header is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum HeaderError {
     /// Neither copy is valid.
@@ -72,7 +73,7 @@ pub enum HeaderError {
     #[error("the two copies of the segment header differ")]
     Ambiguous,
     /// Written by a newer version, with features that this one does not know.
-    #[error("the segment needs a newer version (format {format}, features {features:#x})")]
+    #[error("the segment requires a newer server version (format {format}, features {features:#x})")]
     TooNew {
         /// Format number found.
         format: u16,
@@ -82,7 +83,7 @@ pub enum HeaderError {
 }
 
 impl SegmentHeader {
-    /// The bytes of both copies.
+    /// Encodes both copies of the header.
     pub fn encode(&self) -> Vec<u8> {
         let mut copy = vec![0; COPY_BYTES];
         put(&mut copy, 0, MAGIC);
@@ -101,11 +102,12 @@ impl SegmentHeader {
         copy.repeat(2)
     }
 
-    /// Reads the header from the first bytes of a file; one valid copy is enough.
+    /// Decodes the header from the start of a file. One valid copy is enough.
     ///
     /// # Errors
     ///
-    /// [`BadHeader`] when there is no header to believe, or one that is too new.
+    /// Returns [`HeaderError`] if neither copy is valid, the copies differ, or the format is too
+    /// new.
     pub fn decode(bytes: &[u8]) -> Result<Self, HeaderError> {
         let first = Self::decode_copy(bytes.get(..COPY_BYTES));
         let second = Self::decode_copy(bytes.get(COPY_BYTES..2 * COPY_BYTES));
@@ -116,7 +118,7 @@ impl SegmentHeader {
         }
     }
 
-    /// Where a copy stands that is not valid.
+    /// Returns the positions of the invalid copies.
     pub(crate) fn bad_copies(bytes: &[u8]) -> impl Iterator<Item = u64> {
         let copies = [0, COPY_BYTES];
         let bad = move |at: &usize| {
@@ -158,34 +160,35 @@ impl SegmentHeader {
 /// An open segment.
 #[derive(Debug)]
 pub struct Segment {
-    /// What its header says.
+    /// The decoded header.
     pub header: SegmentHeader,
     file: Arc<dyn VfsFile>,
     /// Length of the file.
     length: AtomicU64,
-    /// Up to here the file was written, with groups or zeros; behind it may be space without data.
+    /// The length of the prefix that has been written, with groups or zeros. The rest is only
+    /// allocated.
     filled: AtomicU64,
 }
 
-/// Why a frame could not be read back.
+/// An error while reading a frame.
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {
-    /// The disk failed.
-    #[error("segment {sequence} cannot be read")]
+    /// An I/O operation failed.
+    #[error("failed to read WAL segment {sequence}")]
     Io {
-        /// Which segment.
+        /// The segment's sequence number.
         sequence: u64,
-        /// What the disk said.
+        /// The underlying error.
         source: io::Error,
     },
-    /// The bytes are not the frame that was written there.
-    #[error("segment {sequence} is damaged at {position}: {reason}")]
+    /// The frame is corrupt.
+    #[error("WAL segment {sequence} is corrupt at byte {position}: {reason}")]
     Corrupt {
-        /// Which segment.
+        /// The segment's sequence number.
         sequence: u64,
-        /// Where in it.
+        /// The byte position in the segment.
         position: u64,
-        /// What is wrong.
+        /// The kind of corruption.
         reason: FrameError,
     },
 }
@@ -207,23 +210,23 @@ impl Segment {
         self.file.clone()
     }
 
-    /// Bytes of its file.
+    /// Returns the file length.
     pub(crate) fn length(&self) -> u64 {
         self.length.load(Ordering::Relaxed)
     }
 
-    /// How much of the file was ever written.
+    /// Returns the length of the prefix that has been written.
     pub(crate) fn filled(&self) -> u64 {
         self.filled.load(Ordering::Relaxed)
     }
 
-    /// The file has space up to `length`, and was written up to `filled`.
+    /// Records that the file is allocated up to `length` and written up to `filled`.
     pub(crate) fn record_growth(&self, length: u64, filled: u64) {
         self.filled.fetch_max(filled, Ordering::Relaxed);
         self.length.fetch_max(length.max(filled), Ordering::Relaxed);
     }
 
-    /// Gives the space behind the end of a closed segment back.
+    /// Frees the space after the end of a closed segment.
     pub(crate) fn truncate(&self, end: u64) -> io::Result<()> {
         self.file.truncate(end)?;
         let length = self.file.length()?;
@@ -232,11 +235,11 @@ impl Segment {
         Ok(())
     }
 
-    /// Reads the frame at a position and checks it.
+    /// Reads and validates the frame at `position`.
     ///
     /// # Errors
     ///
-    /// [`ReadError`] when the disk fails or the bytes are not what was written.
+    /// Returns [`ReadError`] if the read fails or the frame is corrupt.
     pub fn read_frame(&self, position: u64, length: usize) -> Result<Frame, ReadError> {
         let sequence = self.header.sequence;
         let mut bytes = vec![0; length.min(frame::FRAME_BYTES_MAX)];
@@ -248,22 +251,22 @@ impl Segment {
     }
 }
 
-/// The name of a finished segment.
+/// Returns the file name of a complete segment.
 pub(crate) fn name(sequence: u64) -> String {
     format!("{sequence:020}.seg")
 }
 
-/// The sequence that the name of a finished segment tells.
+/// Parses the sequence number in a segment's file name.
 pub(crate) fn parse_name(name: &str) -> Option<u64> {
     name.strip_suffix(".seg")?.parse().ok()
 }
 
-/// The name under which a segment is written.
+/// Returns the temporary name under which a segment is written.
 pub(crate) fn name_unfinished(sequence: u64) -> String {
     format!("{sequence:020}.new")
 }
 
-/// Creates a segment with `groups` in it: written and synced before it gets its name.
+/// Creates a segment that contains `groups`. It is synced before it gets its final name.
 pub(crate) fn create(
     vfs: &dyn Vfs,
     header: SegmentHeader,
@@ -277,7 +280,7 @@ pub(crate) fn create(
     }
     let file = vfs.create(&unfinished)?;
     if let Err(error) = begin(file.as_ref(), &header, groups) {
-        // On a full disk the little that it took may be what is missing elsewhere.
+        // Free the space at once, because the disk may be full.
         let _ = vfs.remove(&unfinished);
         return Err(error);
     }
@@ -287,14 +290,14 @@ pub(crate) fn create(
     Ok(Arc::new(Segment::new(header, file, (length, length))))
 }
 
-/// Writes the beginning of a segment into a free file and syncs it; [`adopt`] makes it one.
+/// Writes the header and `groups` to a free file and syncs it. [`adopt`] then renames it.
 pub(crate) fn begin(file: &dyn VfsFile, header: &SegmentHeader, groups: &[u8]) -> io::Result<()> {
     vfs::write_all(file, &header.encode(), 0)?;
     vfs::write_all(file, groups, FIRST_GROUP)?;
     file.fdatasync()
 }
 
-/// Gives a file that [`begin`] has prepared its name as a segment.
+/// Renames a file prepared by [`begin`] to its segment name and syncs the directory.
 pub(crate) fn adopt(vfs: &dyn Vfs, from: &str, sequence: u64) -> io::Result<()> {
     vfs.rename(from, &name(sequence))?;
     vfs.fsync_dir("")
@@ -319,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn one_valid_copy_of_the_header_is_enough() {
+    fn segment_header_decodes_from_one_valid_copy() {
         let good = header().encode();
         assert_eq!(SegmentHeader::decode(&good), Ok(header()));
         for broken in [0, COPY_BYTES] {
@@ -332,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn a_header_with_features_of_a_newer_version_is_refused() {
+    fn segment_header_with_unknown_features_is_rejected() {
         let mut copy = header().encode();
         copy.truncate(COPY_BYTES);
         put(&mut copy, 20, &1_u32.to_le_bytes());

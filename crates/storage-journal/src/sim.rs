@@ -1,20 +1,20 @@
-//! A simulated disk that crashes: what was not synced is lost, kept or torn at random.
+//! A simulated disk for crash tests, on which unsynced data is randomly lost, kept or torn.
 //!
-//! A [`SimFs`] value is one process that has the disk mounted. [`SimFs::crash`] ends that process
-//! and returns the next one; operations of the old one fail from then on, so threads that outlive
-//! their crash do no harm. Everything random follows from the seed.
+//! A [`SimFs`] value represents one process that uses the disk. [`SimFs::crash`] ends that process
+//! and returns the next one. All later operations of the old process fail, so threads that outlive
+//! the crash are harmless. The seed determines all random choices.
 //!
-//! ```text
-//!  per file     durable bytes + the writes since the last sync, in order = volatile bytes
-//!  per folder   durable names + the changes since the last fsync_dir     = volatile names
-//!  Kill         the process ends: volatile state stays, and stays unsynced
-//!  Power        per sector some prefix of the unsynced writes survives; names change one by one
+//! Each file consists of its durable bytes and the ordered writes since its last sync. Each
+//! directory consists of its durable names and the changes since its last sync. The simulation
+//! supports:
 //!
-//!  faults       a sync, a write or a read fails when told; a process dies in any operation
-//!  space        a capacity in bytes, given out in blocks of 4 KiB, preallocated ones included
-//!  folder       read-only, emptied, removed
-//!  poison       garbage where the content means nothing: free files, lost sectors of new space
-//! ```
+//! - Process kills, which keep all data but leave it unsynced.
+//! - Power losses, which keep a prefix of the unsynced writes to each sector and any subset of the
+//!   name changes.
+//! - Failed syncs, writes and reads, and a crash during any operation.
+//! - A capacity limit, allocated in blocks of 4 KiB.
+//! - A read-only, emptied or removed directory.
+//! - Garbage in free files and in newly allocated sectors whose writes were lost.
 
 use std::ops::Sub;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -29,12 +29,12 @@ mod tests;
 
 use disk::Disk;
 
-/// What a crash takes with it.
+/// The kind of crash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CrashModel {
     /// The machine loses power: any subset of the unsynced sectors and names survives.
     Power,
-    /// The process ends: all that was written survives.
+    /// The process is killed. All written data survives.
     Kill,
 }
 
@@ -43,24 +43,24 @@ pub enum CrashModel {
 pub enum Fault {
     /// `fdatasync` or `fsync_dir` fails; the pages count as clean and stay readable until evicted.
     SyncFails,
-    /// A write, a creation or an allocation finds no space; a write may have taken a part.
+    /// A write, create or allocate fails with `StorageFull`. A write may be partly applied.
     NoSpace,
-    /// A write takes only a part and says so.
+    /// A write succeeds for only a part of its bytes.
     ShortWrite,
     /// A read fails.
     ReadFails,
 }
 
-/// What the disk has done.
+/// Operation counters of the simulated disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
     /// Calls of `pwrite`.
     pub writes: u64,
-    /// Bytes that they took.
+    /// Bytes written.
     pub bytes_written: u64,
     /// Calls of `pread`.
     pub reads: u64,
-    /// Bytes that they gave.
+    /// Bytes read.
     pub bytes_read: u64,
     /// Calls of `fdatasync`.
     pub syncs: u64,
@@ -72,16 +72,16 @@ pub struct Counts {
     pub renames: u64,
     /// Files removed.
     pub removes: u64,
-    /// Operations that found no space.
+    /// Operations that failed because the disk was full.
     pub full: u64,
-    /// Operations that failed, for want of space or else; what a dead process tries is not one.
+    /// Operations that failed for any reason, excluding those of a dead process.
     pub failures: u64,
-    /// Processes that have ended in the middle of an operation.
+    /// Processes that crashed during an operation.
     pub deaths: u64,
 }
 
 impl Counts {
-    /// Syncs of files and folders.
+    /// Returns the number of file and directory syncs.
     pub fn all_syncs(&self) -> u64 {
         self.syncs + self.dir_syncs
     }
@@ -115,14 +115,14 @@ pub struct SimFs {
     generation: u64,
 }
 
-/// The course of time: processes that come and go.
+/// Process lifecycle.
 impl SimFs {
-    /// A first process on an empty disk.
+    /// Creates an empty disk and its first process.
     pub fn new(seed: u64) -> Self {
         Self { disk: Arc::new(Mutex::new(Disk::new(seed))), generation: 0 }
     }
 
-    /// Ends this process and returns the one that starts after it.
+    /// Ends this process and returns the next one.
     #[must_use]
     pub fn crash(&self, model: CrashModel) -> Self {
         let mut disk = self.disk();
@@ -134,9 +134,9 @@ impl SimFs {
         Self { disk: self.disk.clone(), generation: disk.generation }
     }
 
-    /// A first process on a copy of the disk, with the choices of another seed from here on.
+    /// Copies the disk and returns a new process on the copy, with a different random seed.
     ///
-    /// Processes of the copied disk do not exist on the copy.
+    /// Processes of the original disk have no access to the copy.
     #[must_use]
     pub fn fork(&self, seed: u64) -> Self {
         let mut disk = self.disk().clone();
@@ -146,19 +146,20 @@ impl SimFs {
         Self { disk: Arc::new(Mutex::new(disk)), generation }
     }
 
-    /// Lets the process end in the middle of the operation after `operations` more.
+    /// Crashes the process during the operation that follows the next `operations` operations.
     pub fn die_after(&self, operations: u64) {
         let mut disk = self.disk();
         disk.dies_at = Some(disk.operations + operations);
     }
 
-    /// True when [`Self::die_after`] has struck, or the process was ended by a crash.
+    /// Returns `true` if the process has ended through [`Self::die_after`] or [`Self::crash`].
     pub fn is_dead(&self) -> bool {
         let disk = self.disk();
         disk.dead || disk.generation != self.generation
     }
 
-    /// Operations that changed something, so far: writes, syncs, allocations and names.
+    /// Returns the number of mutating operations so far: writes, syncs, allocations and name
+    /// changes.
     pub fn operations(&self) -> u64 {
         self.disk().operations
     }
@@ -168,38 +169,39 @@ impl SimFs {
     }
 }
 
-/// What goes wrong. Faults that are armed end with the process, the rest stays as set.
+/// Fault injection. Injected faults end with the process, and all other settings persist.
 impl SimFs {
-    /// Lets the fault strike after it could have struck `after` times.
+    /// Makes an operation fail, after skipping the next `after` operations to which the fault
+    /// applies.
     pub fn inject(&self, fault: Fault, after: u64) {
         self.disk().faults.push((fault, after));
     }
 
-    /// Forgets the faults that have not struck yet.
+    /// Removes the injected faults that have not fired yet.
     pub fn clear_faults(&self) {
         self.disk().faults.clear();
     }
 
-    /// Lets every operation that changes something fail with `ReadOnlyFilesystem`, or no longer.
+    /// Sets whether mutating operations fail with `ReadOnlyFilesystem`.
     pub fn set_read_only(&self, read_only: bool) {
         self.disk().read_only = read_only;
     }
 
-    /// Lets all files together take so many bytes and no more; `None` for any number.
+    /// Sets the capacity of the disk, or `None` for no limit.
     ///
-    /// A removed file gives its space back once nobody has it open.
+    /// A removed file releases its space when its last handle is closed.
     pub fn set_capacity(&self, bytes: Option<usize>) {
         self.disk().capacity = bytes;
     }
 
-    /// Bytes that are taken, in whole blocks, by files that have a name or are open.
+    /// Returns the bytes used by files that have a name or are open, in whole blocks.
     pub fn used_bytes(&self) -> usize {
         self.disk().used_bytes()
     }
 
-    /// Removes all files and folders for good, as somebody who cleans up too much.
+    /// Durably removes all files and subdirectories, as an operator might by mistake.
     ///
-    /// Files that are open stay readable and writable and vanish with the process.
+    /// Open files remain readable and writable until the process ends.
     pub fn clear_dir(&self) {
         let mut disk = self.disk();
         disk.names = disk::Names::default();
@@ -207,13 +209,13 @@ impl SimFs {
         disk.pending_names.clear();
     }
 
-    /// As [`Self::empty_folder`], and the folder is gone until the next process makes it again.
+    /// Like [`Self::clear_dir`], and also removes the directory until the next process starts.
     pub fn remove_dir(&self) {
         self.clear_dir();
         self.disk().gone = true;
     }
 
-    /// Lets reads of these bytes of a file fail; false when there is no such file.
+    /// Makes reads of a byte range fail. Returns `false` if the file does not exist.
     pub fn mark_unreadable(&self, name: &str, from: usize, to: usize) -> bool {
         let mut disk = self.disk();
         let Ok(inode) = disk.named(name) else { return false };
@@ -227,9 +229,9 @@ impl SimFs {
         self.tamper(name, |bytes| bytes.flip(byte, bit))
     }
 
-    /// Puts bytes into a file, on the disk and in the cache, as no process has written them.
+    /// Overwrites bytes of a file, on the disk and in the cache, bypassing all processes.
     ///
-    /// Returns false when there is no such file.
+    /// Returns `false` if the file does not exist.
     pub fn overwrite(&self, name: &str, position: usize, bytes: &[u8]) -> bool {
         self.tamper(name, |file| {
             file.write(position, bytes);
@@ -250,11 +252,12 @@ impl SimFs {
         }
     }
 
-    /// Says that files whose name contains one of `names` hold nothing that means anything.
+    /// Declares that files whose name contains one of `names` are free, so their contents must not
+    /// matter.
     ///
-    /// They are filled with garbage, now and whenever a file comes to such a name; what
-    /// `allocate` adds to them is garbage too. Garbage is random bytes and blocks that were valid
-    /// once. For names of files in a pool, or of files that are recycled but not yet written.
+    /// Such files are filled with garbage, now and whenever a file is renamed to such a name. Space
+    /// that `allocate` adds to them is garbage too. Garbage is a mix of random bytes and formerly
+    /// valid blocks.
     pub fn fill_free_with_garbage(&self, names: &[&str]) {
         let mut disk = self.disk();
         disk.free_names = names.iter().map(|name| (*name).to_owned()).collect();
@@ -264,34 +267,34 @@ impl SimFs {
         }
     }
 
-    /// Lets a loss of power leave garbage, and not zeros, in space that was new since the last
-    /// sync and whose writes are lost.
+    /// Sets whether a power loss leaves garbage instead of zeros in newly allocated space whose
+    /// writes were lost.
     pub fn set_garbage_tails(&self, poisoned: bool) {
         self.disk().garbage_tails = poisoned;
     }
 }
 
-/// What there is to see.
+/// Inspection.
 impl SimFs {
-    /// What was done so far, by all processes.
+    /// Returns the operation counters of all processes.
     pub fn counts(&self) -> Counts {
         self.disk().counts
     }
 
-    /// What was done since this process began.
+    /// Returns the operation counters of this process.
     pub fn counts_since_start(&self) -> Counts {
         let disk = self.disk();
         disk.counts - disk.counts_before
     }
 
-    /// The bytes of a file as the process sees them.
+    /// Returns the contents of a file as the process sees them.
     pub fn contents(&self, name: &str) -> Option<Vec<u8>> {
         let disk = self.disk();
         let inode = disk.named(name).ok()?;
         Some(disk.file(inode).ok()?.volatile().to_vec())
     }
 
-    /// Bytes of all files that have a name.
+    /// Returns the total length of all files that have a name.
     pub fn bytes(&self) -> usize {
         let disk = self.disk();
         let files = disk.names.files.values().filter_map(|inode| disk.files.get(inode));

@@ -1,8 +1,8 @@
-//! Syncs beside the lane: one at a time, on a thread of its own, while the next group is written.
+//! Runs one fsync at a time on a separate thread while the WAL writer writes the next group.
 //!
-//! The thread is started by the first sync that is handed over; a lane that is never busy has
-//! none. Without a thread the sync is done when its result is asked for: the same order of
-//! operations, for tests.
+//! The first background fsync starts the thread, so a lightly loaded writer has none. In inline
+//! mode the fsync runs when its result is requested, which gives tests the same order of
+//! operations.
 
 use std::io;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
@@ -11,16 +11,16 @@ use std::time::{Duration, Instant};
 
 use crate::vfs::VfsFile;
 
-/// What a sync has returned, and how long it took.
+/// The result and duration of an fsync.
 pub(crate) type SyncResult = (io::Result<()>, Duration);
 
 /// Called on the syncing thread after each sync.
 pub(crate) type OnDone = Arc<dyn Fn() + Send + Sync>;
 
-/// See the module's text.
+/// Runs background fsyncs for the WAL writer.
 pub(crate) struct Syncer {
     slot: Arc<SyncSlot>,
-    /// None: syncs are done by whoever waits for them.
+    /// `None` in inline mode.
     on_done: Option<OnDone>,
     thread: Option<thread::JoinHandle<()>>,
 }
@@ -49,17 +49,17 @@ enum SlotState {
 }
 
 impl Syncer {
-    /// Syncs are done by whoever waits for them.
+    /// Creates a syncer that runs each fsync in [`Self::wait`].
     pub(crate) fn inline() -> Self {
         Self { slot: Arc::default(), on_done: None, thread: None }
     }
 
-    /// Syncs are done by a thread.
+    /// Creates a syncer that runs each fsync on its own thread.
     pub(crate) fn threaded(on_done: OnDone) -> Self {
         Self { slot: Arc::default(), on_done: Some(on_done), thread: None }
     }
 
-    /// Starts a sync; the one before it must have been waited for.
+    /// Starts an fsync. The result of the previous one must have been collected.
     pub(crate) fn start(&mut self, file: Arc<dyn VfsFile>) {
         if self.thread.is_none()
             && let Some(on_done) = &self.on_done
@@ -71,8 +71,8 @@ impl Syncer {
             match spawned {
                 Ok(thread) => self.thread = Some(thread),
                 Err(error) => {
-                    // From now on as without a thread.
-                    tracing::warn!(%error, "the syncing thread cannot be started");
+                    // Fall back to inline mode.
+                    tracing::warn!(%error, "failed to start the fsync thread; syncing on the WAL writer thread");
                     self.on_done = None;
                 }
             }
@@ -81,7 +81,7 @@ impl Syncer {
         self.slot.requested.notify_one();
     }
 
-    /// The result of the sync that was started; waits for it.
+    /// Waits for the fsync that was started and returns its result.
     pub(crate) fn wait(&mut self) -> SyncResult {
         let threaded = self.thread.is_some();
         let mut state = self.slot.state();
@@ -93,7 +93,7 @@ impl Syncer {
                     return sync(file.as_ref());
                 }
                 SlotState::None | SlotState::Closed => {
-                    return (Err(io::Error::other("the sync was lost")), Duration::ZERO);
+                    return (Err(io::Error::other("no fsync was in progress")), Duration::ZERO);
                 }
                 waiting @ (SlotState::Requested(_) | SlotState::Running) => *state = waiting,
             }
@@ -102,7 +102,7 @@ impl Syncer {
     }
 }
 
-/// Syncs a file here and now.
+/// Syncs a file on the calling thread.
 pub(crate) fn sync(file: &dyn VfsFile) -> SyncResult {
     let started = Instant::now();
     let result = file.fdatasync();
@@ -150,7 +150,7 @@ impl Drop for Syncer {
         if let Some(thread) = self.thread.take()
             && thread.join().is_err()
         {
-            tracing::error!("the syncing thread has panicked");
+            tracing::error!("WAL fsync thread panicked");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Spreads copying over time and leaves the disk to commits.
+//! Limits the copy rate of flushes and merges, to leave disk bandwidth for commits.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use crate::view::ReadState;
 
-/// See the module's text.
+/// The rate limiter for one flush or merge.
 pub(crate) struct CopyThrottle {
     bytes_per_second: u64,
     read_state: Arc<ReadState>,
@@ -15,18 +15,18 @@ pub(crate) struct CopyThrottle {
 }
 
 impl CopyThrottle {
-    /// At most so many bytes a second; 0 for as fast as it goes.
+    /// Creates a limiter. A rate of 0 means no limit.
     pub(crate) fn new(bytes_per_second: u64, read_state: &Arc<ReadState>) -> Self {
         Self { bytes_per_second, read_state: read_state.clone(), since: Instant::now(), bytes: 0 }
     }
 
-    /// So many bytes were copied: waits if that was too fast.
+    /// Accounts for copied bytes and sleeps if the rate was exceeded.
     pub(crate) fn take(&mut self, bytes: usize) {
         if self.bytes_per_second == 0 {
             return;
         }
         self.bytes += bytes as u64;
-        // About ten milliseconds of work; nothing holds a server up that ends.
+        // Sleep after about 10 ms of work, and never during shutdown.
         let portion = (self.bytes_per_second / 100).clamp(64 << 10, 1 << 20);
         if self.bytes < portion || self.read_state.maintenance_signal.is_stopped() {
             return;
@@ -34,7 +34,7 @@ impl CopyThrottle {
         let busy = self.read_state.counters.pending_bytes.load(Ordering::Relaxed) > 0;
         let rate = match self.read_state.flush_backlog() {
             0 if busy => self.bytes_per_second / 2,
-            // Writers are slowed down by now: what helps them is a drain that is not.
+            // Writers are being throttled, so a faster flush helps them.
             backlog => self.bytes_per_second.saturating_mul(1 << backlog.min(16)),
         };
         let due = Duration::from_secs_f64(self.bytes as f64 / rate.max(1) as f64);

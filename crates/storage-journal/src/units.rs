@@ -1,8 +1,8 @@
-//! The resting files that are open, and reading the runs in them.
+//! A cache of open data files and extent indexes, and the queries that use it.
 //!
-//! Files and indexes of runs are opened when they are first asked for and kept within limits; the
-//! newest in use stay. A file that was merged away is not known any more: whoever still has it
-//! reads on, everybody else looks the run up again.
+//! Files and indexes are loaded on first use and evicted when they have not been used recently.
+//! After a merge removes a file, current readers finish with their open handle and new readers look
+//! up the extent again.
 
 use std::collections::VecDeque;
 use std::hash::Hash;
@@ -20,10 +20,10 @@ use crate::rest::data_file::{
 };
 use crate::vfs::Vfs;
 
-/// Files that are kept open.
+/// The maximum number of open files.
 const OPEN_MAX: usize = 256;
 
-/// See the module's text.
+/// Opens data files on demand and runs queries on their extents.
 #[derive(Debug)]
 pub(crate) struct DataFileCache {
     vfs: Arc<dyn Vfs>,
@@ -32,7 +32,7 @@ pub(crate) struct DataFileCache {
     indexes: Mutex<BoundedCache<(FileId, u64), Arc<ExtentIndex>>>,
 }
 
-/// How often something was found open.
+/// The hit count, miss count and size of a cache.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct CacheStats {
     pub(crate) hits: u64,
@@ -41,7 +41,7 @@ pub(crate) struct CacheStats {
 }
 
 impl DataFileCache {
-    /// No file is known yet; indexes may take `index_bytes`.
+    /// Creates an empty cache that holds up to `index_bytes` of extent indexes.
     pub(crate) fn new(vfs: Arc<dyn Vfs>, index_bytes: usize) -> Self {
         Self {
             vfs,
@@ -51,18 +51,18 @@ impl DataFileCache {
         }
     }
 
-    /// A file may be read from now on.
+    /// Makes a file available to readers.
     pub(crate) fn add(&self, id: FileId, kind: DataFileKind) {
         self.kinds.write().unwrap_or_else(PoisonError::into_inner).insert(id, kind);
     }
 
-    /// A file is to be opened by nobody any more.
+    /// Prevents new readers from opening a file.
     pub(crate) fn remove(&self, id: FileId) {
         self.kinds.write().unwrap_or_else(PoisonError::into_inner).remove(&id);
         lock(&self.open).remove(&id);
     }
 
-    /// The open file.
+    /// Returns the file, opening it if necessary.
     pub(crate) fn get(&self, id: FileId) -> Result<Arc<DataFile>, FetchError> {
         if let Some(data_file) = lock(&self.open).get(&id) {
             return Ok(data_file);
@@ -71,7 +71,7 @@ impl DataFileCache {
         let kind = kind.ok_or(FetchError::Moved)?;
         let data_file = match DataFile::open(&self.vfs, id, kind) {
             Ok(data_file) => Arc::new(data_file),
-            // It may have gone between the two looks.
+            // A merge may have removed the file since the lookup.
             Err(_) if !self.knows(id) => return Err(FetchError::Moved),
             Err(error) => return Err(unreadable(&error)),
         };
@@ -94,7 +94,7 @@ impl DataFileCache {
         Ok(index)
     }
 
-    /// Does something with an open run.
+    /// Runs `query` with a reader for the extent.
     fn with<T>(
         &self,
         extent: &Extent,
@@ -115,7 +115,7 @@ impl DataFileCache {
         Ok(batches.into_iter().map(stored).collect())
     }
 
-    /// Batches with all that is known of them.
+    /// Reads batches together with their append times.
     pub(crate) fn read_batches(
         &self,
         extent: &Extent,
@@ -192,13 +192,13 @@ impl DataFileCache {
         self.with(extent, |open| Ok(open.first_appended_since(clock_ms).unwrap_or(extent.last + 1)))
     }
 
-    /// How often indexes were found, and what they take.
+    /// Returns the statistics of the index cache.
     pub(crate) fn stats(&self) -> CacheStats {
         lock(&self.indexes).stats
     }
 }
 
-/// What of a range a query looks for in this run, which may be only a part of it.
+/// Limits the start of a query range to the extent.
 fn part(extent: &Extent, range: &std::ops::Range<Offset>) -> std::ops::Range<Offset> {
     range.start.max(extent.base)..range.end
 }
@@ -235,13 +235,13 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Things that are kept up to a limit; those that nobody asked for go first.
+/// A cache with a weight limit and second-chance (CLOCK) eviction.
 #[derive(Debug)]
 struct BoundedCache<K, V> {
     limit: usize,
     weight: usize,
     map: HashMap<K, Entry<V>>,
-    /// In the order of the last look at them.
+    /// The eviction order.
     order: VecDeque<K>,
     stats: CacheStats,
 }
@@ -308,7 +308,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_in_use_stays_and_the_rest_goes_in_order() {
+    fn bounded_cache_keeps_used_entries_and_evicts_oldest() {
         let mut cache = BoundedCache::new(3);
         for key in 0..3 {
             cache.insert(key, key, 1);

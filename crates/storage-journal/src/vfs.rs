@@ -1,8 +1,8 @@
-//! The file operations of the engine, behind a trait so that a simulated disk can stand in.
+//! The file system interface of the engine, which lets tests substitute a simulated disk.
 //!
-//! A [`Vfs`] is one data folder. Names are relative to it, with `/` between a folder and its
-//! entries; the folder itself is `""`. Nothing here buffers: what `pwrite` returns has been handed
-//! to the operating system, and only `fdatasync` and `fsync_dir` make it last.
+//! A [`Vfs`] represents one data directory. Names are relative to it and use `/` as the separator.
+//! The directory itself is `""`. There is no buffering: `pwrite` passes data to the operating
+//! system, and only `fdatasync` and `fsync_dir` make it durable.
 
 use std::fmt::Debug;
 use std::fs;
@@ -11,40 +11,39 @@ use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// What is known of the disk under a data folder.
+/// The size and type of the file system that holds a data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DiskSpace {
-    /// Bytes in all.
+    /// The total size in bytes.
     pub total: u64,
-    /// Bytes that this process may still take.
+    /// The bytes available to this process.
     pub available: u64,
-    /// Blocks are written again where they stand, on a lasting disk. False where every write takes
-    /// new blocks (copy on write) and in memory: there, files gain nothing from being used again.
+    /// `true` if blocks are overwritten in place on persistent storage. `false` for copy-on-write
+    /// and in-memory file systems, where recycling files has no benefit.
     pub rewrites: bool,
 }
 
-/// One data folder.
+/// The file operations on one data directory.
 pub trait Vfs: Debug + Send + Sync {
     /// Creates an empty file that must not exist yet.
     ///
     /// # Errors
     ///
-    /// `AlreadyExists`, or what the disk says.
+    /// Returns `AlreadyExists` or any other I/O error.
     fn create(&self, name: &str) -> io::Result<Arc<dyn VfsFile>>;
 
-    /// Opens a file that exists, for reading and writing.
+    /// Opens an existing file for reading and writing.
     ///
     /// # Errors
     ///
-    /// `NotFound`, or what the disk says.
+    /// Returns `NotFound` or any other I/O error.
     fn open(&self, name: &str) -> io::Result<Arc<dyn VfsFile>>;
 
-    /// Whether there is a file of that name. The answer takes no file descriptor where the disk can
-    /// tell without one.
+    /// Returns `true` if the file exists. Implementations should avoid using a file descriptor.
     ///
     /// # Errors
     ///
-    /// What the disk says.
+    /// Returns any I/O error.
     fn exists(&self, name: &str) -> io::Result<bool> {
         match self.open(name) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
@@ -52,49 +51,50 @@ pub trait Vfs: Debug + Send + Sync {
         }
     }
 
-    /// Creates a folder; one that exists already is fine.
+    /// Creates a directory unless it already exists.
     ///
     /// # Errors
     ///
-    /// What the disk says.
+    /// Returns any I/O error.
     fn create_dir(&self, name: &str) -> io::Result<()>;
 
-    /// Renames a file within one folder, replacing the target.
+    /// Renames a file within one directory, replacing the target.
     ///
     /// # Errors
     ///
-    /// `NotFound`, `InvalidInput` across folders, or what the disk says.
+    /// Returns `NotFound`, `InvalidInput` if the directories differ, or any other I/O error.
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
 
-    /// Removes a file; who holds it open can still read it.
+    /// Removes a file. Open handles can still read it.
     ///
     /// # Errors
     ///
-    /// `NotFound`, or what the disk says.
+    /// Returns `NotFound` or any other I/O error.
     fn remove(&self, name: &str) -> io::Result<()>;
 
-    /// The names of the files in a folder, sorted, without the folder's own name.
+    /// Returns the sorted names of the files in a directory, without the directory prefix.
     ///
     /// # Errors
     ///
-    /// What the disk says.
+    /// Returns any I/O error.
     fn list(&self, dir: &str) -> io::Result<Vec<String>>;
 
-    /// Makes the entries of a folder durable: files created, renamed and removed.
+    /// Makes the creations, renames and removals in a directory durable.
     ///
     /// # Errors
     ///
-    /// What the disk says; as with `fdatasync`, a failure is final.
+    /// Returns any I/O error. As with `fdatasync`, a retry proves nothing.
     fn fsync_dir(&self, dir: &str) -> io::Result<()>;
 
-    /// Takes an exclusive lock that ends with the returned value or with the process.
+    /// Takes an exclusive lock, which is released when the value is dropped or the process exits.
     ///
     /// # Errors
     ///
-    /// `WouldBlock` when another process holds it; `NotFound` where its file cannot be made.
+    /// Returns `WouldBlock` if another process holds the lock, or `NotFound` if the lock file does
+    /// not exist and cannot be created.
     fn lock(&self, name: &str) -> io::Result<Box<dyn Lock>>;
 
-    /// The space under the folder, where it can be told.
+    /// Returns the size of the file system, if it is known.
     fn space(&self) -> Option<DiskSpace> {
         None
     }
@@ -102,73 +102,73 @@ pub trait Vfs: Debug + Send + Sync {
 
 /// An open file; all positions are explicit, so it can be shared between threads.
 pub trait VfsFile: Debug + Send + Sync {
-    /// Reads up to `buffer.len()` bytes; fewer only at the end of the file.
+    /// Reads up to `buffer.len()` bytes, or fewer at the end of the file.
     ///
     /// # Errors
     ///
-    /// What the disk says.
+    /// Returns any I/O error.
     fn pread(&self, buffer: &mut [u8], position: u64) -> io::Result<usize>;
 
-    /// Writes some of `bytes` and says how many; see [`write_all`].
+    /// Writes a prefix of `bytes` and returns its length. See [`write_all`].
     ///
     /// # Errors
     ///
-    /// `StorageFull`, or what the disk says.
+    /// Returns `StorageFull` or any other I/O error.
     fn pwrite(&self, bytes: &[u8], position: u64) -> io::Result<usize>;
 
-    /// Makes what was written durable, with the length that reading it back needs.
+    /// Makes the written data and the file length durable.
     ///
     /// # Errors
     ///
-    /// Final: the kernel may have dropped the pages, so a second call proves nothing.
+    /// Returns any I/O error. The kernel may have dropped the dirty pages, so a successful retry
+    /// proves nothing.
     fn fdatasync(&self) -> io::Result<()>;
 
-    /// Extends the file to `length` with zeros, with its space reserved where the disk can.
+    /// Extends the file to `length` with zeros, and allocates the space if the file system can.
     ///
     /// # Errors
     ///
-    /// `StorageFull`, or what the disk says.
+    /// Returns `StorageFull` or any other I/O error.
     fn allocate(&self, length: u64) -> io::Result<()>;
 
-    /// The length in bytes.
+    /// Returns the length in bytes.
     ///
     /// # Errors
     ///
-    /// What the disk says.
+    /// Returns any I/O error.
     fn length(&self) -> io::Result<u64>;
 
-    /// Gives the space behind `length` back, where the disk can; nobody needs what stood there.
+    /// Frees the space after `length`, if supported. The default does nothing.
     ///
     /// # Errors
     ///
-    /// What the disk says.
+    /// Returns any I/O error.
     fn truncate(&self, length: u64) -> io::Result<()> {
         let _ = length;
         Ok(())
     }
 
-    /// Tells that what is durable of the file will hardly be read soon: memory that caches it is
-    /// free for something else.
+    /// Advises the operating system to drop the file's clean pages from the page cache.
     fn evict_from_cache(&self) {}
 }
 
 /// A lock that is held as long as the value lives.
 pub trait Lock: Debug + Send + Sync {}
 
-/// Writes all of `bytes`, however often the disk takes only a part.
+/// Writes all of `bytes`, continuing after short writes.
 ///
 /// # Errors
 ///
-/// The first error of the file, or `WriteZero`.
+/// Returns the first I/O error, or `WriteZero`.
 pub fn write_all(file: &dyn VfsFile, bytes: &[u8], position: u64) -> io::Result<()> {
     write_counted(file, bytes, position).map_err(|(_, error)| error)
 }
 
-/// As [`write_all`]; a failure tells how much the disk said it had taken before.
+/// Like [`write_all`], but an error includes the number of bytes written before it.
 ///
 /// # Errors
 ///
-/// The first error of the file, or `WriteZero`.
+/// Returns the first I/O error, or `WriteZero`.
 pub fn write_counted(
     file: &dyn VfsFile,
     bytes: &[u8],
@@ -186,7 +186,7 @@ pub fn write_counted(
     Ok(())
 }
 
-/// Removes a file unless there is none.
+/// Removes a file if it exists.
 pub(crate) fn remove_if_there(vfs: &dyn Vfs, name: &str) -> io::Result<()> {
     match vfs.remove(name) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -194,21 +194,21 @@ pub(crate) fn remove_if_there(vfs: &dyn Vfs, name: &str) -> io::Result<()> {
     }
 }
 
-/// Whether an operation has failed for want of space.
+/// Returns `true` if the disk is full or the quota is exceeded.
 pub(crate) fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
-/// Whether an operation was refused because nothing may be written there; then nothing was.
+/// Returns `true` if writing is not permitted, which means that nothing was written.
 pub(crate) fn is_forbidden(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::ReadOnlyFilesystem | io::ErrorKind::PermissionDenied)
 }
 
-/// Reads until `buffer` is full or the file ends, and says how much it read.
+/// Reads until `buffer` is full or the file ends, and returns the number of bytes read.
 ///
 /// # Errors
 ///
-/// The first error of the file.
+/// Returns the first I/O error.
 pub fn read_full(file: &dyn VfsFile, buffer: &mut [u8], position: u64) -> io::Result<usize> {
     let mut done = 0;
     while let Some(rest) = buffer.get_mut(done..).filter(|rest| !rest.is_empty()) {
@@ -222,7 +222,7 @@ pub fn read_full(file: &dyn VfsFile, buffer: &mut [u8], position: u64) -> io::Re
     Ok(done)
 }
 
-/// Messages, password hashes and keys lie in the folder: what is made there is its user's alone.
+/// The directory holds messages, password hashes and keys, so only its owner may access new files.
 const FILE_MODE: u32 = 0o600;
 const DIR_MODE: u32 = 0o700;
 
@@ -230,21 +230,21 @@ fn create_private_dir(path: &Path) -> io::Result<()> {
     fs::DirBuilder::new().recursive(true).mode(DIR_MODE).create(path)
 }
 
-/// A folder of the operating system's file system.
+/// A directory in the operating system's file system.
 #[derive(Debug)]
 pub struct RealFs {
     root: PathBuf,
-    /// The folder itself: its entries must last although no other file can be opened.
+    /// Kept open, so that the directory can be synced even at the file descriptor limit.
     dir: fs::File,
     writable: bool,
 }
 
 impl RealFs {
-    /// The folder at `root`, created with its parents when it is missing.
+    /// Opens the directory at `root`, creating it and its parents if necessary.
     ///
     /// # Errors
     ///
-    /// When the folder cannot be created, or is not a folder.
+    /// Returns an error if the directory cannot be created or `root` is not a directory.
     pub fn open(root: impl Into<PathBuf>) -> io::Result<Self> {
         let root = root.into();
         create_private_dir(&root)?;
@@ -252,11 +252,11 @@ impl RealFs {
         Ok(Self { root, dir, writable: true })
     }
 
-    /// The folder at `root` as it is: nothing in it is ever changed or made.
+    /// Opens the existing directory at `root` without permitting any change.
     ///
     /// # Errors
     ///
-    /// `NotFound`, or `NotADirectory`.
+    /// Returns `NotFound` or `NotADirectory`.
     pub fn read_only(root: impl Into<PathBuf>) -> io::Result<Self> {
         let root = root.into();
         let dir = fs::File::open(&root)?;
@@ -270,7 +270,7 @@ impl RealFs {
         if self.writable { Ok(()) } else { Err(io::ErrorKind::ReadOnlyFilesystem.into()) }
     }
 
-    /// Where the folder is.
+    /// Returns the path of the directory.
     pub fn root(&self) -> &Path {
         &self.root
     }
@@ -409,7 +409,7 @@ impl VfsFile for RealFile {
 
     fn evict_from_cache(&self) {
         use rustix::fs::{Advice, fadvise};
-        // Where that is not known nothing is lost.
+        // This is only advice, so a failure is harmless.
         let _ = fadvise(&self.file, 0, None, Advice::DontNeed);
     }
 }

@@ -1,4 +1,4 @@
-//! What readers share with the lane: the index, the segments and the newest batches in memory.
+//! The state that readers share with the WAL writer: the index, the segments and the tail cache.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -20,16 +20,16 @@ use crate::entry;
 use crate::units::{CacheStats, DataFileCache};
 use crate::wal::{Clocks, Segments};
 
-/// Where the bytes of a batch are.
+/// The location of a batch that has not been flushed to a data file.
 #[derive(Clone, Debug)]
 pub(crate) enum BatchLocation {
-    /// Nowhere else: the log is one of memory.
+    /// In memory only, because the log is not persistent.
     Memory(Arc<Bytes>),
-    /// In a frame.
+    /// In a WAL frame.
     Disk {
         /// Sequence of the segment.
         segment: u32,
-        /// Where the frame starts.
+        /// The position of the frame in the segment.
         position: u32,
         /// Length of the frame.
         length: u32,
@@ -61,16 +61,16 @@ pub(crate) struct ReadState {
     pub(crate) counters: Counters,
     /// Segments below this sequence are not needed.
     pub(crate) needed_from: AtomicU64,
-    /// How many segments may wait for a drain.
+    /// The limit on unflushed segments.
     throttle: WriteThrottle,
-    /// Wakes the thread of maintenance.
+    /// Wakes the maintenance thread.
     pub(crate) maintenance_signal: Signal,
-    /// The engine clock when it was opened.
+    /// The time and the engine clock at startup.
     started: (Instant, i64),
     wall_clock: fn() -> i64,
 }
 
-/// Wakes a thread, and ends it.
+/// Wakes or stops a background thread.
 #[derive(Debug, Default)]
 pub(crate) struct Signal {
     flags: Mutex<(bool, bool)>,
@@ -82,13 +82,13 @@ impl Signal {
         self.flags.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// There is something to do.
+    /// Wakes the thread.
     pub(crate) fn notify(&self) {
         self.flags().0 = true;
         self.condvar.notify_one();
     }
 
-    /// There is nothing to do any more.
+    /// Tells the thread to stop.
     pub(crate) fn stop(&self) {
         self.flags().1 = true;
         self.condvar.notify_one();
@@ -98,7 +98,7 @@ impl Signal {
         self.flags().1
     }
 
-    /// Waits for a call or that long; false at the end.
+    /// Waits for a notification or the timeout. Returns `false` if the thread must stop.
     pub(crate) fn wait(&self, timeout: Duration) -> bool {
         let flags = self.flags();
         let idle = |flags: &mut (bool, bool)| !flags.0 && !flags.1;
@@ -109,26 +109,26 @@ impl Signal {
     }
 }
 
-/// Counters that the lane writes and anybody reads.
+/// Engine counters, which the writer and maintenance update and any thread can read.
 #[derive(Debug, Default)]
 pub(crate) struct Counters {
     pub(crate) commits: AtomicU64,
     pub(crate) syncs: AtomicU64,
     pub(crate) written_bytes: AtomicU64,
     pub(crate) padding_bytes: AtomicU64,
-    /// Of the write-ahead log.
+    /// The size of the WAL segments.
     pub(crate) disk_bytes: AtomicU64,
-    /// Of its free segments.
+    /// The size of the free segments.
     pub(crate) pool_bytes: AtomicU64,
-    /// Of the units in the manifest.
+    /// The size of the data files in the manifest.
     pub(crate) data_file_bytes: AtomicU64,
-    /// Of them, those of hot units.
+    /// The part of that size that is in dedicated files.
     pub(crate) dedicated_file_bytes: AtomicU64,
-    /// Of the state tables.
+    /// The size of the state tables.
     pub(crate) state_bytes: AtomicU64,
-    /// Written to units and state tables.
+    /// The total bytes written to data files and state tables.
     pub(crate) flushed_bytes: AtomicU64,
-    /// Kept for maintenance.
+    /// The size of the reserve file.
     pub(crate) reserve_bytes: AtomicU64,
     pub(crate) flushes: AtomicU64,
     pub(crate) merges: AtomicU64,
@@ -199,28 +199,28 @@ impl ReadState {
         self.state.write().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Full segments that wait for a drain.
+    /// Returns the number of full segments that have not been flushed.
     pub(crate) fn waiting_segments(&self) -> u64 {
         let Some((oldest, current)) = self.segments.range() else { return 0 };
         current.saturating_sub(oldest.max(self.needed_from.load(Ordering::Relaxed)))
     }
 
-    /// Length of a segment.
+    /// Returns the segment size.
     pub(crate) fn segment_bytes(&self) -> u64 {
         self.throttle.segment_bytes
     }
 
-    /// Segments that wait beyond those that may.
+    /// Returns the number of unflushed segments beyond the throttling limit.
     pub(crate) fn flush_backlog(&self) -> u64 {
         self.throttle.backlog(self.waiting_segments())
     }
 
-    /// How long data waits after a group with so many bytes of it.
+    /// Returns how long data writes pause after a group with `bytes` of data.
     pub(crate) fn pause(&self, bytes: usize) -> Duration {
         self.throttle.pause(self.waiting_segments(), bytes)
     }
 
-    /// Keeps the bytes of a new batch for the readers at the end of its log.
+    /// Adds newly committed batches to the tail cache.
     pub(crate) fn cache_batches(&self, batches: impl IntoIterator<Item = (LogId, Offset, Bytes)>) {
         let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
         for (log, base, bytes) in batches {
@@ -232,7 +232,7 @@ impl ReadState {
         Query { state: &self.state, source: self }
     }
 
-    /// Figures of the engine's own.
+    /// Returns the metrics for disk usage, maintenance and caches.
     pub(crate) fn metrics(&self) -> Vec<Metric> {
         let hits = self.data_files.stats();
         let tail = self.cache.lock().unwrap_or_else(PoisonError::into_inner).stats;
@@ -246,46 +246,47 @@ impl ReadState {
         let backlog_bytes = backlog * self.throttle.segment_bytes;
         let metric = |name, help, value| Metric { name, help, value };
         vec![
-            metric("wal_bytes", "Bytes of the log's segments.", counter(&self.counters.disk_bytes)),
+            metric("wal_bytes", "Size of the WAL segments in use.", counter(&self.counters.disk_bytes)),
             metric(
                 "drain_debt_bytes",
-                "Bytes of segments beyond those that may wait for a drain: data is slowed down.",
+                "Bytes of unflushed WAL segments beyond the limit; writes are throttled \
+                     while this is above 0.",
                 backlog_bytes as f64,
             ),
-            metric("drain_debt_segments", "The same in segments.", backlog as f64),
+            metric("drain_debt_segments", "Number of unflushed WAL segments beyond the limit.", backlog as f64),
             metric(
                 "reserve_bytes",
-                "Bytes kept for draining, merging and checkpoints on a full disk.",
+                "Disk space reserved for flushes, merges and checkpoints on a full disk.",
                 counter(&self.counters.reserve_bytes),
             ),
             metric(
                 "unit_bytes",
-                "Bytes of resting files.",
+                "Total size of the data files.",
                 counter(&self.counters.data_file_bytes),
             ),
-            metric("state_bytes", "Bytes of state tables.", counter(&self.counters.state_bytes)),
+            metric("state_bytes", "Total size of the state tables.", counter(&self.counters.state_bytes)),
             state_memory(memory),
-            metric("tail_cache_bytes", "The newest records in memory.", cached as f64),
-            metric("units", "Resting files in use.", files as f64),
-            metric("drains_total", "Drains of segments.", counter(&self.counters.flushes)),
-            metric("merges_total", "Merges of resting files.", counter(&self.counters.merges)),
+            metric("tail_cache_bytes", "Size of the cache for the newest batches.", cached as f64),
+            metric("units", "Number of data files in use.", files as f64),
+            metric("drains_total", "Flushes of WAL segments to data files.", counter(&self.counters.flushes)),
+            metric("merges_total", "Merges of data files.", counter(&self.counters.merges)),
             metric("checkpoints_total", "Checkpoints.", counter(&self.counters.checkpoints)),
-            metric("changed_rows", "Rows that the next checkpoint writes.", rows as f64),
-            metric("tail_cache_hits_total", "Batches found in memory.", tail.hits as f64),
-            metric("tail_cache_misses_total", "Batches read from segments.", tail.misses as f64),
+            metric("changed_rows", "Number of rows changed since the last checkpoint.", rows as f64),
+            metric("tail_cache_hits_total", "Batch reads served from the tail cache.", tail.hits as f64),
+            metric("tail_cache_misses_total", "Batch reads that missed the tail cache.", tail.misses as f64),
             metric(
                 "hot_unit_bytes",
-                "Bytes of segment files of busy logs, among those of resting files.",
+                "Total size of the data files that are dedicated to one log.",
                 counter(&self.counters.dedicated_file_bytes),
             ),
-            metric("pool_bytes", "Bytes of free segments.", counter(&self.counters.pool_bytes)),
-            metric("index_cache_bytes", "Indexes of runs in memory.", hits.bytes as f64),
-            metric("index_cache_hits_total", "Indexes found in memory.", hits.hits as f64),
-            metric("index_cache_misses_total", "Indexes read from disk.", hits.misses as f64),
+            metric("pool_bytes", "Total size of the free WAL segments.", counter(&self.counters.pool_bytes)),
+            metric("index_cache_bytes", "Size of the cache for data file indexes.", hits.bytes as f64),
+            metric("index_cache_hits_total", "Index lookups served from the index cache.", hits.hits as f64),
+            metric("index_cache_misses_total", "Index lookups that read from disk.", hits.misses as f64),
         ]
     }
 
-    /// The clocks now.
+    /// Returns the current engine clock and wall clock.
     pub(crate) fn clocks(&self) -> Clocks {
         let (instant, engine_ms) = self.started;
         let passed = i64::try_from(instant.elapsed().as_millis()).unwrap_or(i64::MAX);
@@ -294,7 +295,7 @@ impl ReadState {
 }
 
 impl ReadState {
-    /// The bytes of a batch in the write-ahead log or in memory.
+    /// Reads a batch from the WAL or from memory.
     pub(crate) fn fetch_at(&self, location: &BatchLocation) -> Result<Bytes, FetchError> {
         let (segment, position, length) = match location {
             BatchLocation::Memory(bytes) => return Ok(Bytes::clone(bytes)),
@@ -379,7 +380,7 @@ impl BatchSource<BatchLocation> for ReadState {
     }
 }
 
-/// The newest batches, first in first out.
+/// A FIFO cache of the newest batches.
 #[derive(Debug)]
 struct TailCache {
     limit: usize,
@@ -389,7 +390,7 @@ struct TailCache {
     stats: CacheStats,
 }
 
-/// What an entry costs beside its bytes.
+/// The memory overhead per cache entry.
 const ENTRY_BYTES: usize = 128;
 
 impl TailCache {
@@ -430,7 +431,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_cache_keeps_to_its_budget_and_forgets_the_oldest_first() {
+    fn tail_cache_stays_within_limit_and_evicts_oldest() {
         let mut cache = TailCache::new(10 * (100 + ENTRY_BYTES));
         for base in 0..50 {
             cache.insert((LogId(1), base), Bytes::from(vec![0; 100]));
@@ -439,6 +440,6 @@ mod tests {
         assert_eq!(cache.batches.len(), 10);
         assert!(cache.get((LogId(1), 40)).is_some() && cache.get((LogId(1), 39)).is_none());
         cache.insert((LogId(2), 0), Bytes::from(vec![0; 10_000]));
-        assert!(cache.get((LogId(2), 0)).is_none(), "too large to push all others out");
+        assert!(cache.get((LogId(2), 0)).is_none(), "an oversized batch is not cached");
     }
 }

@@ -1,12 +1,12 @@
-//! The write-ahead log: one chain of segments, appended by one thread, read by many.
+//! The write-ahead log (WAL): a chain of segments with one writer and many readers.
 //!
 //! A group is first written ([`Wal::append`]) and then made durable ([`Wal::sync`]). A write that
-//! fails for want of space leaves the log as it was; a failed sync poisons it: nothing is written
-//! any more, what was written stays readable, and only a new start decides what survived.
+//! fails on a full disk leaves the WAL unchanged. A failed fsync poisons the WAL: it stays readable
+//! but accepts no writes, and recovery at the next startup determines what survived.
 //!
-//! A segment from the [pool](crate::pool) has its space and was written before. One that had to be
-//! made on the spot grows ahead of its groups, so that most syncs move no metadata, and so that
-//! want of space shows before a group is half written.
+//! A segment from the pool is already allocated and has been written before. A segment that is
+//! created on demand grows ahead of its groups. Most fsyncs then need no metadata update, and a
+//! full disk is detected before a group is partly written.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -20,33 +20,33 @@ use crate::random::Random;
 use crate::segment::{self, FIRST_GROUP, Segment, SegmentHeader};
 use crate::vfs::{self, Vfs, VfsFile};
 
-/// Groups up to this length grow their segment by writing zeros ahead: they are rewritten at once,
-/// but the syncs of the groups that follow move no metadata. Longer groups would pay too much.
+/// For groups up to this size, the segment grows by writing zeros ahead, so that later fsyncs need
+/// no metadata update. For larger groups, writing twice would cost too much.
 const SMALL_BYTES: u64 = 64 << 10;
 /// How far zeros are written ahead.
 const ZEROS_BYTES: u64 = 1 << 20;
-/// Clocks that differ by no more than this go the same way.
+/// The drift between wall clock and engine clock above which the wall clock counts as stepped.
 const CLOCK_STEP_MS: i64 = 60_000;
-/// How far space is reserved ahead of long groups.
+/// How far space is allocated ahead of large groups.
 const ALLOCATE_AHEAD_BYTES: u64 = 4 << 20;
-/// Space at the end of a growing segment that is left to groups without data, at most.
+/// The maximum space at the end of a growing segment that is kept for control writes.
 const HEADROOM_BYTES: u64 = 256 << 10;
 
 /// Engine clock and wall clock, in milliseconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Clocks {
-    /// Engine clock (storage rule 16).
+    /// The engine clock, which is monotonic and persists across restarts.
     pub engine_ms: i64,
-    /// Wall clock since 1970.
+    /// The Unix time.
     pub wall_ms: i64,
 }
 
-/// Sizes of the log.
+/// The sizes of the WAL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WalOptions {
-    /// A segment that has reached this length is followed by a new one.
+    /// The size at which a new segment is started.
     pub segment_bytes: u64,
-    /// Free segments that are kept ready, beside two that are for groups without data.
+    /// The number of free segments to keep ready, in addition to two reserved ones.
     pub preallocated_segments: usize,
 }
 
@@ -56,13 +56,13 @@ impl Default for WalOptions {
     }
 }
 
-/// The share of a disk that free segments may take: one in this many bytes.
+/// Free segments may use at most 1/`POOL_SHARE` of the disk.
 const POOL_SHARE: u64 = 50;
-/// The shortest segments that a small disk leads to.
+/// The minimum segment size on a small disk.
 const SEGMENT_BYTES_MIN: u64 = 1 << 20;
 
 impl WalOptions {
-    /// The sizes on a disk of that many bytes: shorter segments and fewer free ones on small disks.
+    /// Returns the sizes for a disk of `total` bytes. Small disks get smaller and fewer segments.
     #[must_use]
     pub fn on_disk_of(self, total: u64) -> Self {
         let reserve = crate::pool::RESERVE as u64;
@@ -78,28 +78,28 @@ impl WalOptions {
     }
 }
 
-/// Where a group went.
+/// The location of a written group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct GroupPosition {
     /// Sequence of the segment.
     pub segment: u64,
-    /// Where the group starts in it.
+    /// The position in the segment.
     pub position: u64,
-    /// Number of the group.
+    /// The log sequence number.
     pub lsn: u64,
 }
 
-/// Why a group was not written or not made durable.
+/// The reason why a group was not written or not made durable.
 #[derive(Debug, thiserror::Error)]
 pub enum WriteError {
-    /// The disk did not take it; the log is as before and later groups may fit.
-    #[error("the journal could not be written")]
+    /// The write failed and the WAL is unchanged. A later write may succeed.
+    #[error("failed to write to the WAL")]
     NotWritten(#[source] io::Error),
-    /// The group is longer than any group may be.
-    #[error("a group of {0} bytes is too long")]
+    /// The group exceeds the maximum size.
+    #[error("a commit group of {0} bytes exceeds the maximum size")]
     TooLong(usize),
-    /// A sync failed, now or before: nothing is written until the next start.
-    #[error("the journal is poisoned: a sync has failed")]
+    /// This or an earlier fsync failed. No writes are accepted until a restart.
+    #[error("the WAL is read-only after an fsync failure; restart the server")]
     Poisoned,
 }
 
@@ -110,12 +110,12 @@ pub struct Segments {
 }
 
 impl Segments {
-    /// The segment of that sequence, unless it was removed.
+    /// Returns the segment with this sequence number, unless it has been released.
     pub fn get(&self, sequence: u64) -> Option<Arc<Segment>> {
         self.map.read().unwrap_or_else(PoisonError::into_inner).get(&sequence).cloned()
     }
 
-    /// Lowest and highest sequence.
+    /// Returns the lowest and highest sequence numbers.
     pub fn range(&self) -> Option<(u64, u64)> {
         let map = self.map.read().unwrap_or_else(PoisonError::into_inner);
         Some((*map.first_key_value()?.0, *map.last_key_value()?.0))
@@ -126,7 +126,7 @@ impl Segments {
         map.insert(segment.header.sequence, segment);
     }
 
-    /// Bytes of their files.
+    /// Returns the total size of the segment files.
     fn bytes(&self) -> u64 {
         let map = self.map.read().unwrap_or_else(PoisonError::into_inner);
         map.values().map(|segment| segment.length()).sum()
@@ -140,7 +140,7 @@ impl Segments {
     }
 }
 
-/// The writer's end of the log.
+/// The write side of the WAL.
 #[derive(Debug)]
 pub struct Wal {
     pub(crate) vfs: Arc<dyn Vfs>,
@@ -149,86 +149,86 @@ pub struct Wal {
     pub(crate) segments: Segments,
     pub(crate) pool: Arc<SegmentPool>,
     pub(crate) current: Arc<Segment>,
-    /// Segments below this were let go.
+    /// Segments below this sequence number have been released.
     pub(crate) oldest: u64,
-    /// Where the next group goes.
+    /// The position of the next group.
     pub(crate) position: u64,
-    /// Number of the last group written.
+    /// The LSN of the last group written.
     pub(crate) written_lsn: u64,
-    /// Number of the last group whose sync has returned.
+    /// The LSN of the last group whose fsync has returned.
     pub(crate) durable_lsn: u64,
     pub(crate) poisoned: bool,
 }
 
-/// A group that was not written as a whole.
+/// A failed write that may have left a part of a group on disk.
 #[derive(Debug)]
 pub(crate) struct PartialWrite {
     error: io::Error,
-    /// Certainly no byte of it was written.
+    /// `true` if it is certain that no byte was written.
     untouched: bool,
 }
 
-/// A sync that is to be done, by whoever has the time.
+/// A pending fsync, which any thread can run.
 #[derive(Clone, Debug)]
 pub(crate) struct SyncJob {
     pub(crate) file: Arc<dyn VfsFile>,
-    /// Groups up to this one are durable once it has returned.
+    /// All groups up to this LSN are durable once the fsync returns.
     pub(crate) lsn: u64,
 }
 
 impl Wal {
-    /// The segments, for readers.
+    /// Returns the segment map for readers.
     pub fn segments(&self) -> Segments {
         self.segments.clone()
     }
 
-    /// Number of the last group written.
+    /// Returns the LSN of the last group written.
     pub fn written_lsn(&self) -> u64 {
         self.written_lsn
     }
 
-    /// Number of the last group known to be durable.
+    /// Returns the LSN of the last group that is known to be durable.
     pub fn durable_lsn(&self) -> u64 {
         self.durable_lsn
     }
 
-    /// Sequence of the segment that is written now.
+    /// Returns the sequence number of the current segment.
     pub fn segment(&self) -> u64 {
         self.current.header.sequence
     }
 
-    /// Where the next group of the current segment goes.
+    /// Returns the position of the next group in the current segment.
     pub fn position(&self) -> u64 {
         self.position
     }
 
-    /// The sizes that it was opened with.
+    /// Returns the effective sizes.
     pub fn options(&self) -> WalOptions {
         self.options
     }
 
-    /// Bytes of all files: segments and pool.
+    /// Returns the total size of the segments and the pool.
     pub fn disk_bytes(&self) -> u64 {
         self.segments.bytes() + self.pool.bytes()
     }
 
-    /// Takes no more writes, as after a failed sync.
+    /// Rejects all further writes, as after a failed fsync.
     pub fn poison(&mut self) {
         self.poisoned = true;
     }
 
-    /// True after a failed sync.
+    /// Returns `true` after a failed fsync.
     pub fn poisoned(&self) -> bool {
         self.poisoned
     }
 
-    /// True when a group of that length goes to the next segment; see [`Self::roll`].
+    /// Returns `true` if a group of this length belongs in the next segment. See [`Self::roll`].
     pub fn wants_roll(&self, length: usize) -> bool {
         let end = self.position + length as u64;
         self.position > FIRST_GROUP && end > self.options.segment_bytes
     }
 
-    /// Whether the wall clock was set since the segment began: both clocks went different ways.
+    /// Returns `true` if the wall clock has been stepped since the current segment was created.
     pub(crate) fn has_clock_stepped(&self, clocks: Clocks) -> bool {
         let began = self.current.header;
         let wall_ms = clocks.wall_ms.saturating_sub(began.wall_ms);
@@ -236,13 +236,12 @@ impl Wal {
             > CLOCK_STEP_MS
     }
 
-    /// Recycles released segments and makes free ones until there is nothing left to do: what a
-    /// thread beside the log does otherwise.
+    /// Does the preallocator's work on the calling thread, until none is left.
     pub fn maintain_pool(&self) {
         while !matches!(self.pool.step(), crate::pool::PoolStep::Idle(_)) {}
     }
 
-    /// Whether a group can be written at all.
+    /// Checks that the WAL is not poisoned and the group is not too long.
     pub(crate) fn fits(&self, group: &GroupBuilder) -> Result<(), WriteError> {
         if self.poisoned {
             return Err(WriteError::Poisoned);
@@ -253,26 +252,26 @@ impl Wal {
         Ok(())
     }
 
-    /// Length of the current segment's file.
+    /// Returns the length of the current segment file.
     pub(crate) fn file_length(&self) -> u64 {
         self.current.length()
     }
 
-    /// Half of what a segment holds.
+    /// Returns half the segment size.
     pub(crate) fn half_segment(&self) -> usize {
         usize::try_from(self.options.segment_bytes / 2).unwrap_or(usize::MAX)
     }
 
-    /// Whether groups were written after the last sync.
+    /// Returns `true` if groups were written after the last fsync.
     pub(crate) fn is_unsynced(&self) -> bool {
         self.durable_lsn < self.written_lsn
     }
 
-    /// Makes room for a group of that length in the current segment, before any of it is written.
+    /// Allocates space for a group of this length in the current segment.
     ///
     /// # Errors
     ///
-    /// [`WriteError::Refused`]; the log is then as before.
+    /// Returns [`WriteError::NotWritten`]. The WAL is then unchanged.
     pub fn grow(&mut self, length: usize, priority: AllocPriority) -> Result<(), WriteError> {
         let length = (length as u64).next_multiple_of(ALIGN);
         let end = self.position + length;
@@ -298,13 +297,13 @@ impl Wal {
         Ok(())
     }
 
-    /// Writes zeros; it is enough when they reach `needed`.
+    /// Writes zeros from `from` to `to`. A partial write succeeds if it reaches `needed`.
     fn fill(&self, from: u64, to: u64, needed: u64) -> Result<(), WriteError> {
         let zeros = vec![0; usize::try_from(to - from).unwrap_or_default()];
         match vfs::write_counted(self.current.file(), &zeros, from) {
             Ok(()) => self.current.record_growth(to, to),
             Err((taken, error)) => {
-                // On a disk that is nearly full this has taken what was left.
+                // On a nearly full disk, the partial write has used the remaining space.
                 let filled = from + taken as u64;
                 self.current.record_growth(filled, filled);
                 if filled < needed {
@@ -315,15 +314,15 @@ impl Wal {
         Ok(())
     }
 
-    /// Writes a group behind the last one.
+    /// Appends a group.
     ///
     /// # Errors
     ///
-    /// [`WriteError`]; the log is then as before.
+    /// Returns [`WriteError`]. The WAL is then unchanged.
     ///
     /// # Durability
     ///
-    /// Survives the end of the process; a loss of power only after [`Self::sync`].
+    /// The group survives a process crash. It survives a power loss only after [`Self::sync`].
     pub fn append(
         &mut self,
         group: &mut GroupBuilder,
@@ -334,8 +333,8 @@ impl Wal {
         self.write(group, clocks).map_err(|torn| self.erase_partial_write(torn))
     }
 
-    /// Writes a group for which there is room. After a failure the next step is
-    /// [`Self::withdraw`], once no sync is under way.
+    /// Writes a group whose space is allocated. After a failure, the caller must wait for any fsync
+    /// in progress and then call [`Self::erase_partial_write`].
     pub(crate) fn write(
         &mut self,
         group: &mut GroupBuilder,
@@ -363,9 +362,8 @@ impl Wal {
         Ok(GroupPosition { segment: self.current.header.sequence, position, lsn })
     }
 
-    /// Makes sure that a group of which only a part was written can never pass for a whole one,
-    /// whatever stood there before and whatever is written there next: its header goes, durably,
-    /// since a loss of power may bring an older version of a sector back.
+    /// Durably zeroes the header of a partially written group, so that it can never be recovered as
+    /// complete. The fsync is needed because a power loss can restore an older version of a sector.
     pub(crate) fn erase_partial_write(&mut self, torn: PartialWrite) -> WriteError {
         let PartialWrite { error, untouched } = torn;
         let (file, position) = (self.current.file(), self.position);
@@ -380,17 +378,17 @@ impl Wal {
             }
             Err(error) => {
                 self.poisoned = true;
-                tracing::error!(%error, "a part of a group could not be withdrawn");
+                tracing::error!(%error, "failed to erase a partially written commit group");
                 WriteError::Poisoned
             }
         }
     }
 
-    /// Makes every group written so far durable.
+    /// Makes all written groups durable.
     ///
     /// # Errors
     ///
-    /// [`WriteError::Poisoned`], for good.
+    /// Returns [`WriteError::Poisoned`], which is permanent.
     pub fn sync(&mut self) -> Result<(), WriteError> {
         if self.poisoned {
             return Err(WriteError::Poisoned);
@@ -402,16 +400,17 @@ impl Wal {
         self.synced(job.lsn, job.file.fdatasync())
     }
 
-    /// The sync that makes every group written so far durable; its result goes to [`Self::synced`].
+    /// Returns the fsync that makes all written groups durable. Pass its result to
+    /// [`Self::synced`].
     pub(crate) fn sync_job(&self) -> SyncJob {
         SyncJob { file: self.current.share_file(), lsn: self.written_lsn }
     }
 
-    /// Takes note of what a sync has returned.
+    /// Records the result of an fsync.
     pub(crate) fn synced(&mut self, lsn: u64, result: io::Result<()>) -> Result<(), WriteError> {
         if let Err(error) = result {
             self.poisoned = true;
-            tracing::error!(%error, "a sync of the journal has failed");
+            tracing::error!(%error, "WAL fsync failed");
         }
         if self.poisoned {
             return Err(WriteError::Poisoned);
@@ -420,11 +419,11 @@ impl Wal {
         Ok(())
     }
 
-    /// Starts the next segment, after which the segments below `oldest` are released.
+    /// Starts the next segment and releases the segments below `oldest`.
     ///
     /// # Errors
     ///
-    /// [`WriteError`]; unless poisoned, the current segment goes on.
+    /// Returns [`WriteError`]. Unless the WAL is poisoned, the current segment remains in use.
     pub fn roll(
         &mut self,
         oldest: u64,
@@ -453,17 +452,17 @@ impl Wal {
         Ok(())
     }
 
-    /// A segment may exist under its final name although its creation failed: then the old one
-    /// must not go on, because the new one says where it ends.
+    /// Handles a failed roll. If the new segment exists under its final name, the WAL is poisoned,
+    /// because that segment's header fixes the end of the current one.
     fn failed_roll(&mut self, header: &SegmentHeader, error: io::Error) -> WriteError {
         let absent = matches!(self.vfs.exists(&segment::name(header.sequence)), Ok(false));
-        // Without its folder the log can only lose what it is given.
+        // If the directory was removed, all further writes would be lost.
         let gone = error.kind() == io::ErrorKind::NotFound;
         if absent && !gone {
             return WriteError::NotWritten(error);
         }
         self.poisoned = true;
-        tracing::error!(%error, gone, "a segment could not be finished");
+        tracing::error!(%error, gone, "failed to create the next WAL segment");
         WriteError::Poisoned
     }
 
@@ -473,12 +472,12 @@ impl Wal {
         self.position = FIRST_GROUP;
     }
 
-    /// Lets the segments below `oldest` go: readers find them no more, their files return to the
-    /// pool or to the disk.
+    /// Releases the segments below `oldest`. Readers no longer find them, and their files are
+    /// recycled or removed. Returns `true` if there were any.
     ///
-    /// The caller has made sure that no start asks for them: the current segment's header names
-    /// `oldest`, or whatever passes [`Start::oldest`](crate::recovery::Start::oldest) does so
-    /// durably. Returns whether there were any.
+    /// The caller must ensure that recovery does not need them: `oldest` must be durable, either in
+    /// the current segment's header or in the source of
+    /// [`RecoveryOptions::oldest`](recovery::RecoveryOptions::oldest).
     pub fn release(&mut self, oldest: u64) -> bool {
         let oldest = oldest.min(self.segment());
         if oldest <= self.oldest {
@@ -492,10 +491,10 @@ impl Wal {
     }
 }
 
-/// The next segment, with `groups` in it: a free file if one is ready, else one made here.
+/// Creates the next segment with `groups` in it, from a free file if one is ready.
 ///
-/// Want of space opens the last of the pool: all of it to groups without data, and files that are
-/// not filled yet to the others.
+/// If a new file cannot be created either, it falls back to the rest of the pool. Control writes
+/// may take any file, and data writes may take unreserved files that are not zero-filled yet.
 pub(crate) fn next_segment(
     vfs: &dyn Vfs,
     pool: &SegmentPool,
@@ -504,7 +503,7 @@ pub(crate) fn next_segment(
 ) -> io::Result<Arc<Segment>> {
     if let Some(free) = pool.take(AllocPriority::Data, false) {
         match adopt(vfs, pool, free, (header, groups)) {
-            // Somebody has removed it.
+            // The free file was removed externally.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             done => return done,
         }
@@ -532,7 +531,7 @@ fn adopt(
         if vfs::is_forbidden(&error) {
             pool.give_back(free);
         } else {
-            // Its pages may count as clean although they are not on the disk.
+            // After a failed write or fsync, its pages may be marked clean without being on disk.
             pool.discard(free);
         }
         return Err(error);

@@ -1,8 +1,7 @@
-//! The memory in which the operating system caches resting files.
+//! Limits how much page cache newly written data files occupy.
 //!
-//! Those who lag behind read what was drained just now, so the newest of it stays cached. What is
-//! older than that would only push out what is hot, and each file would take memory of its own:
-//! a server that stores much would fill the machine with copies of its disk.
+//! Lagging consumers read recently flushed data, so the newest files stay cached. Older files are
+//! evicted, because they would displace more useful pages and eventually fill the machine's memory.
 
 use std::collections::VecDeque;
 
@@ -10,19 +9,19 @@ use crate::flush::WrittenFile;
 use crate::rest::data_file;
 use crate::vfs::Vfs;
 
-/// Bytes of written units that stay cached.
+/// The total size of the newest data files that stay cached.
 const WINDOW_BYTES: u64 = 256 << 20;
 
-/// The newest units.
+/// The most recently written data files.
 #[derive(Debug, Default)]
 pub(crate) struct PageCacheWindow {
-    /// Names of the files with the data, and their lengths.
+    /// The name and size of each file.
     files: VecDeque<(String, u64)>,
     bytes: u64,
 }
 
 impl PageCacheWindow {
-    /// A unit was written: lets the oldest go.
+    /// Adds a new file and evicts the oldest ones beyond the window.
     pub(crate) fn add(&mut self, vfs: &dyn Vfs, data_file: &WrittenFile) {
         self.files.extend(
             data_file::names(data_file.id, data_file.kind)
@@ -34,7 +33,7 @@ impl PageCacheWindow {
             && let Some((name, bytes)) = self.files.pop_front()
         {
             self.bytes -= bytes;
-            // It may be gone: merged into another.
+            // A merge may have removed the file.
             if let Ok(file) = vfs.open(&name) {
                 file.evict_from_cache();
             }

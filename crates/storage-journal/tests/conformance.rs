@@ -1,4 +1,5 @@
-//! The journal keeps every promise of the storage contract, with and without a thread of its own.
+//! Runs the storage conformance suite against the journal, with and without threads, and tests the
+//! engine as a whole.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -26,7 +27,7 @@ fn threaded(vfs: Arc<dyn Vfs>) -> Arc<dyn Engine> {
     Arc::new(JournalEngine::open(vfs, options()).expect("opens"))
 }
 
-/// A folder of its own, removed at the end.
+/// A temporary directory that is removed on drop.
 struct TempDir(std::path::PathBuf);
 
 impl TempDir {
@@ -36,7 +37,7 @@ impl TempDir {
     }
 
     fn vfs(&self) -> Arc<dyn Vfs> {
-        Arc::new(RealFs::open(&self.0).expect("a folder"))
+        Arc::new(RealFs::open(&self.0).expect("creates the directory"))
     }
 }
 
@@ -47,12 +48,12 @@ impl Drop for TempDir {
 }
 
 #[test]
-fn the_journal_passes_the_suite() {
+fn journal_passes_conformance_suite() {
     suite::run(|| threaded(Arc::new(SimFs::new(1))));
 }
 
 #[test]
-fn the_journal_passes_the_suite_without_a_thread() {
+fn inline_journal_passes_conformance_suite() {
     suite::run(|| {
         let vfs = Arc::new(SimFs::new(1));
         Arc::new(JournalEngine::open_inline(vfs, options()).expect("opens"))
@@ -60,44 +61,44 @@ fn the_journal_passes_the_suite_without_a_thread() {
 }
 
 #[test]
-fn nothing_changes_over_a_clean_restart() {
+fn state_survives_clean_restart() {
     let disks: Vec<_> = (0..10).map(SimFs::new).collect();
     suite::restart(|n| threaded(Arc::new(disks[n as usize].clone())));
 }
 
 #[test]
-fn nothing_changes_over_a_clean_restart_on_a_real_disk() {
+fn state_survives_clean_restart_on_real_disk() {
     let dirs: Vec<_> = (0..10).map(|_| TempDir::new()).collect();
     suite::restart(|n| threaded(dirs[n as usize].vfs()));
 }
 
 #[test]
-fn a_second_server_on_the_same_folder_is_refused() {
+fn open_fails_when_data_dir_is_locked() {
     let dir = TempDir::new();
     let first = threaded(dir.vfs());
     let second = JournalEngine::open(dir.vfs(), options());
     let error = second.expect_err("in use");
     assert!(matches!(error, OpenError::InUse), "{error:?}");
-    assert_eq!(error.to_string(), "the data folder is in use by another server");
+    assert_eq!(error.to_string(), "the data directory is in use by another server");
     drop(first);
     threaded(dir.vfs());
 }
 
 #[test]
-fn a_folder_that_cannot_be_made_is_refused() {
+fn open_fails_when_data_dir_cannot_be_created() {
     let dir = TempDir::new();
     std::fs::write(&dir.0, b"a file").expect("a temporary file");
-    let error = RealFs::open(dir.0.join("data")).expect_err("not a folder");
+    let error = RealFs::open(dir.0.join("data")).expect_err("not a directory");
     assert_eq!(error.kind(), std::io::ErrorKind::NotADirectory);
     std::fs::remove_file(&dir.0).expect("exists");
 }
 
 #[test]
-fn a_start_without_data_syncs_little_and_is_ready_at_once() {
+fn first_startup_is_fast_and_needs_few_operations() {
     let sim = SimFs::new(1);
     let before = sim.operations();
     let journal = JournalEngine::open_inline(Arc::new(sim.clone()), options()).expect("opens");
-    // Create, header, groups, sync, rename, folder sync: two of them syncs.
+    // Create, write header, write groups, fsync, rename, sync the directory.
     assert!(sim.operations() - before <= 6, "{} operations", sim.operations() - before);
     drop(journal);
     let start = |_| {
@@ -108,7 +109,7 @@ fn a_start_without_data_syncs_little_and_is_ready_at_once() {
         assert_eq!(engine.bounds(LogId(1)), None);
         started.elapsed()
     };
-    // The disk may be busy with others for a moment.
+    // Take the best of several runs, because other processes may be using the disk.
     let quickest = (0..5).map(start).min().expect("some");
     assert!(quickest < Duration::from_millis(100), "{quickest:?}");
 }
@@ -122,7 +123,7 @@ fn put(value: usize) -> WriteBatch {
 }
 
 #[test]
-fn more_than_the_queue_holds_is_refused_as_busy() {
+fn write_is_rejected_as_busy_when_queue_is_full() {
     let sim = Arc::new(SimFs::new(1));
     let options = Options { max_pending_bytes: 1 << 20, ..options() };
     let journal = JournalEngine::open(sim, options).expect("opens");
@@ -136,7 +137,7 @@ fn more_than_the_queue_holds_is_refused_as_busy() {
     }
     journal.close();
     let results: Vec<_> = receiver.try_iter().collect();
-    assert_eq!(results.len(), count, "each is told once");
+    assert_eq!(results.len(), count, "each write completes once");
     assert!(results.iter().any(Result::is_ok));
     let busy = Err(SubmitError::Busy);
     assert!(results.contains(&busy));
@@ -144,7 +145,7 @@ fn more_than_the_queue_holds_is_refused_as_busy() {
 }
 
 #[test]
-fn an_asynchronous_write_is_answered_before_its_sync_and_synced_soon_after() {
+fn async_write_completes_before_sync_and_is_synced_later() {
     let sim = Arc::new(SimFs::new(1));
     let journal = JournalEngine::open(sim, options()).expect("opens");
     let write = || WriteBatch { mode: WriteMode::Async, ..put(10) };
@@ -157,7 +158,7 @@ fn an_asynchronous_write_is_answered_before_its_sync_and_synced_soon_after() {
 }
 
 #[test]
-fn one_sync_serves_all_writes_that_wait_for_it() {
+fn group_commit_uses_one_sync_for_all_writes() {
     let sim = Arc::new(SimFs::new(1));
     let journal = JournalEngine::open_inline(sim, options()).expect("opens");
     let results = journal.commit_together((0..100).map(put).collect());
@@ -187,7 +188,7 @@ fn durable(ops: Vec<Op>) -> WriteBatch {
 }
 
 #[test]
-fn dead_segments_are_reclaimed_although_old_rows_and_records_live_on() {
+fn flushed_segments_are_reclaimed_while_old_data_stays_live() {
     let sim = SimFs::new(1);
     let mut model = suite::Model::default();
     let mut most = 0;
@@ -218,7 +219,8 @@ fn dead_segments_are_reclaimed_although_old_rows_and_records_live_on() {
         assert_eq!(model.difference(&journal), None);
         journal.close();
     }
-    // Segments of 128 KiB: three sealed, the current one, free ones, the manifest and what rests.
+    // Segments of 128 KiB (three sealed, the current one and the free ones), the manifest and the
+    // data files.
     assert!(most < (8 + 7 + 2) * (128 << 10) + (1 << 20), "{most} bytes at most");
     let journal = JournalEngine::open_inline(Arc::new(sim.clone()), options()).expect("opens");
     model.stop(&journal, true);
@@ -226,7 +228,7 @@ fn dead_segments_are_reclaimed_although_old_rows_and_records_live_on() {
 }
 
 #[test]
-fn random_writes_survive_much_draining_and_many_restarts() {
+fn random_writes_survive_flushes_and_restarts() {
     let seeds = std::env::var("DRAIN_SEEDS").ok().and_then(|seeds| seeds.parse().ok());
     for seed in 0..seeds.unwrap_or(2) {
         let sim = SimFs::new(seed);
@@ -264,7 +266,7 @@ fn random_writes_survive_much_draining_and_many_restarts() {
 }
 
 #[test]
-fn readers_find_everything_while_files_are_made_merged_and_removed() {
+fn reads_succeed_during_flushes_and_merges() {
     let options = Options {
         segment_bytes: 64 << 10,
         flush_threshold_segments: 2,
@@ -295,7 +297,7 @@ fn readers_find_everything_while_files_are_made_merged_and_removed() {
             });
         }
         let deadline = Instant::now() + Duration::from_secs(60);
-        // Every value is its offset; of all but the newest, three in four are deleted.
+        // Each value is its offset. Except for the newest records, three in four are deleted.
         for at in 0_u64.. {
             let mut ops = vec![append(1, &at.to_be_bytes().repeat(60))];
             ops.push(append(2, &at.to_be_bytes().repeat(10)));
@@ -314,10 +316,10 @@ fn readers_find_everything_while_files_are_made_merged_and_removed() {
         }
         ended.store(true, Ordering::Relaxed);
     });
-    assert!(enough(), "{} drains, {} merges", metric("drains_total"), metric("merges_total"));
+    assert!(enough(), "{} flushes, {} merges", metric("drains_total"), metric("merges_total"));
 }
 
-/// Reads at an offset that nobody deletes, unless it is trimmed meanwhile.
+/// Reads a random offset that is never deleted, although it may be trimmed meanwhile.
 fn read_somewhere(journal: &JournalEngine, log: LogId, generator: &mut suite::Generator) {
     let bounds = journal.bounds(log).expect("exists");
     if bounds.end < 8 {
@@ -344,7 +346,7 @@ fn read_somewhere(journal: &JournalEngine, log: LogId, generator: &mut suite::Ge
 }
 
 #[test]
-fn a_full_disk_refuses_the_write_and_takes_the_next_that_fits() {
+fn write_fails_on_full_disk_and_next_write_succeeds() {
     let sim = SimFs::new(1);
     let journal = JournalEngine::open_inline(Arc::new(sim.clone()), options()).expect("opens");
     suite::commit(&journal, put(1)).expect("space");
@@ -356,19 +358,19 @@ fn a_full_disk_refuses_the_write_and_takes_the_next_that_fits() {
 }
 
 #[test]
-fn a_failed_sync_stops_the_writes_and_leaves_the_reads() {
+fn failed_sync_rejects_writes_and_keeps_reads() {
     let sim = SimFs::new(1);
     let journal = JournalEngine::open_inline(Arc::new(sim.clone()), options()).expect("opens");
     suite::commit(&journal, put(1)).expect("syncs");
     sim.inject(Fault::SyncFails, 0);
     assert_eq!(suite::commit(&journal, put(2)), Err(SubmitError::Poisoned));
-    assert_eq!(suite::commit(&journal, put(3)), Err(SubmitError::Poisoned), "never again");
+    assert_eq!(suite::commit(&journal, put(3)), Err(SubmitError::Poisoned), "the WAL stays poisoned");
     assert!(journal.stats().is_poisoned());
-    assert_eq!(journal.get("one", b"k").map(|value| value.len()), Some(1), "what was durable");
+    assert_eq!(journal.get("one", b"k").map(|value| value.len()), Some(1), "the durable value is still readable");
 }
 
 #[test]
-fn damage_of_the_last_group_is_refused_once_it_is_witnessed() {
+fn corrupt_last_group_fails_startup_after_commit_marker() {
     for bit in 0..8 {
         let sim = SimFs::new(1);
         let journal = JournalEngine::open_inline(Arc::new(sim.clone()), options()).expect("opens");
@@ -379,7 +381,7 @@ fn damage_of_the_last_group_is_refused_once_it_is_witnessed() {
         let sim = sim.crash(CrashModel::Kill);
         let error = JournalEngine::open_inline(Arc::new(sim), options()).expect_err("damaged");
         let message = error.to_string();
-        assert!(message.starts_with("the journal is damaged: segment 1 at 8192: "), "{message}");
+        assert!(message.starts_with("the WAL is corrupt: segment 1 at byte 8192: "), "{message}");
         assert!(!message.contains('\n'), "one line for the operator");
     }
 }

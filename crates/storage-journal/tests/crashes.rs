@@ -1,14 +1,14 @@
-//! Crashes of the whole engine on the simulated disk, judged by the suite's model.
+//! Crash tests of the whole engine on the simulated disk, checked against the conformance suite's
+//! model.
 //!
 //! ```text
-//!  history   actions at random: writes, stops, crashes, faults, damage     one seed, one history
-//!  oracle    what must be true after them
-//!  chain     the segments as they stand on the disk, read without the engine
-//!  seeds     many histories, and how one is repeated
-//!  audit     what is said of the folders that they leave
-//!
-//!  damage, space, upkeep, answers, poisoned, costs     what has a name, each case on purpose
+//!  history   a seeded random sequence of writes, shutdowns, crashes, faults and corruption
+//!  oracle    the states that are allowed after a history
+//!  chain     reads the WAL segments without the engine
+//!  seeds     runs many histories, or repeats one
 //! ```
+//!
+//! The other modules contain targeted tests.
 
 #[path = "crashes/answers.rs"]
 mod answers;
@@ -41,18 +41,18 @@ use history::{Action, History};
 use storage_journal::sim::CrashModel;
 
 #[test]
-fn what_was_promised_survives_every_crash_and_offsets_are_never_given_again() {
+fn history_keeps_acknowledged_writes_and_never_reuses_offsets() {
     let name = "what_was_promised_survives_every_crash_and_offsets_are_never_given_again";
     seeds::each(name, |seed| History::new(seed).run(30 + seed % 90));
 }
 
 #[test]
-fn an_engine_that_does_not_sync_is_found_out() {
+fn history_detects_missing_fsync() {
     let caught = (0..20).filter(|seed| History::without_syncs(*seed).run(60).is_err()).count();
-    assert!(caught > 15, "{caught} of 20 histories without a sync were found out");
+    assert!(caught > 15, "{caught} of 20 histories without fsync were detected");
 }
 
-/// What a process does between its start and its end.
+/// Sequences of actions that one process runs between startup and exit.
 const LIFETIMES: &[&[Action]] = &[
     &[Action::Write, Action::Write, Action::Idle],
     &[Action::Maintain, Action::Maintain, Action::Maintain, Action::Maintain, Action::Write],
@@ -61,14 +61,14 @@ const LIFETIMES: &[&[Action]] = &[
 ];
 
 #[test]
-fn every_action_may_end_at_every_operation_of_the_disk() {
+fn recovery_succeeds_after_crash_at_every_disk_operation() {
     let mut background = history::Background::default();
-    // Each of them ends hundreds of times, so there are few, unless the run is a long one.
+    // Each seed crashes hundreds of times, so only a long run uses more than two.
     for seed in 0..2 + seeds::count() / 500 {
         let mut before = History::new(seed);
         for round in 0..40 {
             before.act(Action::Write).expect("a good disk");
-            // Behind the last of these there is enough to do.
+            // Skip maintenance in the last rounds, to leave work for the actions under test.
             if round % 4 == 0 && round < 30 {
                 before.act(Action::Maintain).expect("a good disk");
             }
@@ -81,7 +81,7 @@ fn every_action_may_end_at_every_operation_of_the_disk() {
                 history.sim.die_after(step);
                 let result = life.iter().try_for_each(|action| history.act(*action));
                 let result = result.and_then(|()| history.finish());
-                assert_eq!(result, Ok(()), "seed {seed} {life:?} ended at {step}");
+                assert_eq!(result, Ok(()), "seed {seed} {life:?} crashed at {step}");
                 if history.sim.counts().deaths == deaths {
                     background.flushes += history.background.flushes - before.background.flushes;
                     background.merges += history.background.merges - before.background.merges;
@@ -94,7 +94,7 @@ fn every_action_may_end_at_every_operation_of_the_disk() {
 }
 
 #[test]
-fn histories_drain_merge_and_make_checkpoints() {
+fn histories_exercise_flushes_merges_and_checkpoints() {
     let mut all = history::Background::default();
     for seed in 0..60 {
         let mut history = History::new(seed);
@@ -106,7 +106,7 @@ fn histories_drain_merge_and_make_checkpoints() {
 }
 
 #[test]
-fn starts_may_end_anywhere_again_and_again_before_the_power_goes() {
+fn recovery_survives_two_crashes_during_startup_then_power_loss() {
     for seed in 0..3 {
         let mut before = History::new(seed);
         for action in [Action::Write, Action::Write, Action::Kill] {
@@ -117,22 +117,22 @@ fn starts_may_end_anywhere_again_and_again_before_the_power_goes() {
             let mut twice = before.fork(at as u64);
             for step in steps {
                 twice.sim.die_after(step);
-                twice.start().expect("it may end, but says nothing wrong");
+                twice.start().expect("startup may crash but must not recover a wrong state");
                 twice.end(CrashModel::Kill);
             }
-            // What the loss of power takes is a matter of luck: try it several times.
+            // The effect of a power loss is random, so try several seeds.
             for attempt in 0..16 {
                 let mut history = twice.fork(at as u64 * 1_000 + attempt);
                 history.end(CrashModel::Power);
                 let result = history.finish();
-                assert_eq!(result, Ok(()), "seed {seed}, ended at {steps:?}, luck {attempt}");
+                assert_eq!(result, Ok(()), "seed {seed}, crashed at {steps:?}, attempt {attempt}");
             }
         }
     }
 }
 
 #[test]
-fn a_start_that_ends_at_once_changes_nothing() {
+fn recovery_is_idempotent() {
     for seed in 0..40 {
         let mut history = History::new(seed);
         history.run(40).expect("a good history");
@@ -143,20 +143,20 @@ fn a_start_that_ends_at_once_changes_nothing() {
             let mut shown = shown.clone();
             let journal = history.journal().expect("runs");
             shown.stop(journal, false);
-            assert_eq!(shown.difference(journal), None, "seed {seed}: replaying twice is once");
+            assert_eq!(shown.difference(journal), None, "seed {seed}: replay must be idempotent");
         }
     }
 }
 
 #[test]
-fn clock_steps_of_ten_years_either_way_move_the_engine_clock_by_a_month_at_most() {
+fn wall_clock_step_advances_engine_clock_by_at_most_30_days() {
     for seed in 0..30 {
         let mut history = History::new(seed);
         for _ in 0..8 {
             for action in [Action::Write, Action::Idle, Action::ClockJump, Action::Kill] {
-                history.act(action).expect("the engine clock goes on");
+                history.act(action).expect("the engine clock stays within bounds");
             }
         }
-        history.finish().expect("the engine clock goes on");
+        history.finish().expect("the engine clock stays within bounds");
     }
 }

@@ -1,4 +1,5 @@
-//! A drain that lags behind: writers are slowed down, what frees is not, and the log stays short.
+//! When flushing falls behind, data writes are throttled, control writes are not, and the WAL stays
+//! bounded.
 
 use std::sync::Arc;
 use std::sync::mpsc;
@@ -48,19 +49,19 @@ fn open(sim: &SimFs, flush_bytes_per_second: u64, max_pending_bytes: usize) -> J
 
 fn metric(journal: &JournalEngine, name: &str) -> u64 {
     let metrics = journal.stats().metrics;
-    metrics.iter().find(|metric| metric.name == name).expect("the engine has it").value as u64
+    metrics.iter().find(|metric| metric.name == name).expect("the metric exists").value as u64
 }
 
 fn until(what: &str, condition: impl Fn() -> bool) {
     let deadline = Instant::now() + TIMEOUT;
     while !condition() {
-        assert!(Instant::now() < deadline, "not in time: {what}");
+        assert!(Instant::now() < deadline, "timed out waiting until {what}");
         std::thread::sleep(Duration::from_millis(1));
     }
 }
 
 #[test]
-fn the_log_stays_short_under_a_writer_that_is_faster_than_the_drain() {
+fn wal_stays_bounded_when_writer_outpaces_flush() {
     let sim = SimFs::new(1);
     let journal = open(&sim, 16 << 20, 64 << 10);
     let (tx, answers) = mpsc::channel();
@@ -80,27 +81,27 @@ fn the_log_stays_short_under_a_writer_that_is_faster_than_the_drain() {
         taken += 1;
         most = most.max(metric(&journal, "wal_bytes"));
         backlog = backlog.max(metric(&journal, "drain_debt_segments"));
-        assert!(started.elapsed() < TIMEOUT, "data is never stopped: {taken}");
+        assert!(started.elapsed() < TIMEOUT, "data writes must make progress: {taken}");
     }
-    assert!(backlog > 0, "the drain has lagged behind");
-    assert!(journal.metrics().paused_groups > 0, "and writers have felt it");
-    // Some 32 MiB went through it; free segments are among the bytes that are left.
+    assert!(backlog > 0, "the flush fell behind");
+    assert!(journal.metrics().paused_groups > 0, "writers were throttled");
+    // About 32 MiB were written. The bound allows for the backlog.
     assert!(most <= 18 * SEGMENT, "{most} bytes in a log of segments of {SEGMENT}");
-    until("the drain has caught up", || metric(&journal, "drain_debt_bytes") == 0);
+    until("the flush has caught up", || metric(&journal, "drain_debt_bytes") == 0);
     assert!(metric(&journal, "drains_total") > 4);
-    until("all is told", || journal.metrics().queued.data_bytes == 0);
+    until("all writes have completed", || journal.metrics().queued.data_bytes == 0);
     let end = journal.bounds(LOG).expect("exists").end;
-    assert_eq!(end, taken, "what was taken is there");
+    assert_eq!(end, taken, "all accepted writes are stored");
     drop(journal);
     let journal = open(&sim.crash(CrashModel::Kill), 0, 1 << 20);
     assert_eq!(journal.bounds(LOG).expect("exists").end, end);
 }
 
 #[test]
-fn what_frees_is_not_slowed_down_while_data_waits_for_the_drain() {
+fn control_writes_bypass_throttling() {
     let sim = SimFs::new(1);
     let journal = open(&sim, 32 << 10, 1 << 20);
-    until("there is a debt, and a pause", || {
+    until("writes are throttled", || {
         suite::commit(&journal, record(200 << 10)).expect("space");
         journal.metrics().paused_groups > 0
     });
@@ -120,12 +121,12 @@ fn what_frees_is_not_slowed_down_while_data_waits_for_the_drain() {
     }
     let mut order = Vec::new();
     for _ in 0..6 {
-        order.push(answers.recv_timeout(TIMEOUT).expect("each is told"));
+        order.push(answers.recv_timeout(TIMEOUT).expect("each write completes"));
     }
-    assert_eq!(order.pop(), Some(("data", true)), "in a second at most");
+    assert_eq!(order.pop(), Some(("data", true)), "the data write completes last");
     assert_eq!(order, [("settle", true); 5]);
-    assert!(started.elapsed() >= Duration::from_millis(500), "it had to wait");
-    // What only waits for what is before it does not overtake that.
+    assert!(started.elapsed() >= Duration::from_millis(500), "the data write was throttled");
+    // A barrier must not overtake earlier writes.
     suite::commit(&journal, WriteBatch { ops: Vec::new(), mode: WriteMode::Durable })
         .expect("good");
     assert_eq!(journal.metrics().queued.data_writes, 0);

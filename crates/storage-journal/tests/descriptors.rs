@@ -1,4 +1,5 @@
-//! A process that may open no more files. Its limit counts for all threads, so this test is alone.
+//! Tests the engine at the file descriptor limit. The limit applies to the whole process, so this
+//! test has its own binary.
 
 use std::sync::Arc;
 
@@ -14,9 +15,9 @@ fn put() -> WriteBatch {
 }
 
 #[test]
-fn a_log_that_may_open_no_file_refuses_writes_until_it_may() {
+fn writes_fail_at_descriptor_limit_and_resume_afterwards() {
     let dir = std::env::temp_dir().join(format!("descriptors-{}", std::process::id()));
-    let files = Arc::new(RealFs::open(&dir).expect("a folder"));
+    let files = Arc::new(RealFs::open(&dir).expect("creates the directory"));
     let options = Options { seed: 1, segment_bytes: 64 << 10, ..Options::default() };
     let journal = JournalEngine::open_inline(files, options).expect("opens");
     let limit = getrlimit(Resource::Nofile);
@@ -24,14 +25,14 @@ fn a_log_that_may_open_no_file_refuses_writes_until_it_may() {
         let changed = Rlimit { current, maximum: limit.maximum };
         setrlimit(Resource::Nofile, changed).expect("within the maximum");
     };
-    // Beyond half a segment free ones are made, so that there are some to go on with.
+    // Fill more than half a segment, which starts the preallocation of free segments.
     for _ in 0..10 {
         suite::commit(&journal, put()).expect("space");
     }
     allow(Some(0));
     let rejected = (0..1_000).find_map(|_| suite::commit(&journal, put()).err());
     allow(limit.current);
-    assert_eq!(rejected, Some(SubmitError::Full), "once they are used up");
+    assert_eq!(rejected, Some(SubmitError::Full), "writes fail once the free segments are used up");
     suite::commit(&journal, put()).expect("files can be opened again");
     drop(journal);
     let _ = std::fs::remove_dir_all(&dir);

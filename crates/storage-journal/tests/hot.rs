@@ -1,4 +1,4 @@
-//! Files of one busy log: few, whatever it holds, and each a plain run of batches.
+//! Dedicated files: their number stays small, and each is a plain sequence of record batches.
 
 use std::sync::Arc;
 
@@ -46,18 +46,18 @@ fn commit(journal: &JournalEngine, ops: Vec<Op>) {
     suite::commit(journal, WriteBatch { ops, mode: WriteMode::Async }).expect("space");
 }
 
-/// The first offset and the offsets of a file, which is batches and nothing else.
+/// Returns the first and end offset of a file, and checks that it contains only batches.
 fn offsets(bytes: &[u8]) -> (u64, u64) {
     let number = |at: usize| u64::from_be_bytes(bytes[at..at + 8].try_into().expect("eight"));
     let length = |at: usize| u32::from_be_bytes(bytes[at..at + 4].try_into().expect("four"));
     let (mut at, mut end) = (0, number(0));
     while at < bytes.len() {
-        assert_eq!(number(at), end, "batch behind batch");
-        assert_eq!(bytes[at + 16], 2, "of format 2");
+        assert_eq!(number(at), end, "offsets are consecutive");
+        assert_eq!(bytes[at + 16], 2, "the batch format is v2");
         end += u64::from(length(at + 23)) + 1;
         at += 12 + length(at + 8) as usize;
     }
-    assert_eq!(at, bytes.len(), "no bytes behind the last");
+    assert_eq!(at, bytes.len(), "no trailing bytes");
     (number(0), end)
 }
 
@@ -67,7 +67,7 @@ fn files(sim: &SimFs) -> Vec<String> {
 }
 
 #[test]
-fn the_files_of_a_busy_log_grow_in_tiers_and_stay_plain_runs_of_batches() {
+fn dedicated_files_merge_in_tiers_and_contain_only_batches() {
     let sim = SimFs::new(1);
     let journal = open(&sim, 1);
     let create = |log| Op::CreateLog { log, mode: WriteMode::Durable, first: 0 };
@@ -75,7 +75,7 @@ fn the_files_of_a_busy_log_grow_in_tiers_and_stay_plain_runs_of_batches() {
     let mut most = 0;
     for number in 0..RECORDS / 10 {
         let mut ops: Vec<_> = (0..10).map(|at| record(LOG, number * 10 + at)).collect();
-        // Too little for a file of its own.
+        // This log is too small for a dedicated file.
         ops.extend((number % 100 == 0).then(|| record(OTHER, number)));
         commit(&journal, ops);
         while journal.maintain() {}
@@ -84,8 +84,8 @@ fn the_files_of_a_busy_log_grow_in_tiers_and_stay_plain_runs_of_batches() {
     let stats = journal.stats();
     let metric = |name| stats.metrics.iter().find(|metric| metric.name == name).map(|f| f.value);
     let flushes = metric("drains_total").expect("counted") as usize;
-    assert!(flushes > 64, "{flushes} drains, each with a file of it");
-    assert!(most <= 24, "{most} files at once after {flushes} drains");
+    assert!(flushes > 64, "{flushes} flushes, each of which writes a dedicated file");
+    assert!(most <= 24, "{most} files at once after {flushes} flushes");
     let named = files(&sim);
     let mut ranges: Vec<_> = named
         .iter()
@@ -98,11 +98,11 @@ fn the_files_of_a_busy_log_grow_in_tiers_and_stay_plain_runs_of_batches() {
     ranges.sort_unstable();
     assert!(
         ranges.windows(2).all(|pair| pair[0].1 == pair[1].0),
-        "one behind the other: {ranges:?}"
+        "the files are contiguous: {ranges:?}"
     );
     let longest = ranges.iter().map(|(base, end)| end - base).max().expect("some");
     assert!(longest > RECORDS / 2, "two tiers: {ranges:?}");
-    // Each record is written to the log, by a drain, and once in each tier.
+    // Each record is written to the WAL, by a flush, and once per tier.
     let amplification = (stats.written_bytes + stats.flushed_bytes) as f64
         / (stats.written_bytes - stats.padding_bytes) as f64;
     assert!(amplification < 5.0, "{amplification}");
@@ -126,7 +126,7 @@ fn the_files_of_a_busy_log_grow_in_tiers_and_stay_plain_runs_of_batches() {
 }
 
 #[test]
-fn a_file_whose_front_was_trimmed_is_written_anew_without_it() {
+fn trimmed_dedicated_file_is_rewritten_without_dead_records() {
     let sim = SimFs::new(1);
     let journal = open(&sim, 1);
     commit(&journal, vec![Op::CreateLog { log: LOG, mode: WriteMode::Durable, first: 0 }]);
@@ -136,14 +136,14 @@ fn a_file_whose_front_was_trimmed_is_written_anew_without_it() {
     }
     let held = || offsets(&sim.contents(&files(&sim)[0]).expect("there"));
     let (_, end) = held();
-    assert!(end > 40, "the rest is less than half of {end} records");
+    assert!(end > 40, "the remainder is less than half of {end} records");
     commit(&journal, vec![Op::Trim { log: LOG, first: end - 20 }]);
     while journal.maintain() {}
-    assert_eq!((files(&sim).len(), held()), (1, (end - 20, end)), "nothing else takes space");
+    assert_eq!((files(&sim).len(), held()), (1, (end - 20, end)), "only the live records remain");
 }
 
 #[test]
-fn of_what_a_cursor_holds_only_the_awaited_takes_room() {
+fn unpinned_records_release_disk_space() {
     let sim = SimFs::new(1);
     let journal = open(&sim, 1);
     let state = Some(CursorState::default());

@@ -1,4 +1,4 @@
-//! The lane at work: what overtakes what, what waits for what, and what a full disk leaves.
+//! The WAL writer: write ordering, pipelining, group-commit delay and behavior on a full disk.
 
 use std::cell::Cell;
 use std::io;
@@ -19,13 +19,13 @@ use storage_journal::{JournalEngine, Options};
 const LOG: LogId = LogId(1);
 const QUEUE: LogId = LogId(2);
 
-/// A disk whose syncs wait until they are let through.
+/// A file system whose fsyncs block until the test allows them.
 #[derive(Clone, Debug)]
 struct GatedFs {
     sim: SimFs,
-    /// Syncs that may pass, and those that wait.
+    /// The number of fsyncs that may proceed, and the number that are blocked.
     state: Arc<(Mutex<(u64, u64)>, Condvar)>,
-    /// How long each takes.
+    /// The duration of each fsync.
     pause: Duration,
 }
 
@@ -144,7 +144,7 @@ fn settle(place: u64) -> Op {
 fn until(what: &str, condition: impl Fn() -> bool) {
     let deadline = Instant::now() + Duration::from_secs(20);
     while !condition() {
-        assert!(Instant::now() < deadline, "not in time: {what}");
+        assert!(Instant::now() < deadline, "timed out waiting until {what}");
         std::thread::yield_now();
     }
 }
@@ -153,14 +153,14 @@ type WriteResult = Result<Committed, SubmitError>;
 type ResultSender = mpsc::Sender<(usize, WriteResult)>;
 type ResultReceiver = Receiver<(usize, WriteResult)>;
 
-/// Hands a write in; its number and answer come in the order of answers.
+/// Submits a write. Its number and result are sent to the channel when it completes.
 fn submit(journal: &JournalEngine, number: usize, write: WriteBatch, results: &ResultSender) {
     let results = results.clone();
     journal.submit(write, Box::new(move |result| drop(results.send((number, result)))));
 }
 
 fn order(results: &ResultReceiver, count: usize) -> Vec<usize> {
-    let next = || results.recv_timeout(Duration::from_secs(20)).expect("each is told");
+    let next = || results.recv_timeout(Duration::from_secs(20)).expect("each write completes");
     (0..count)
         .map(|_| next())
         .map(|(number, result)| result.map(|_| number).expect("good"))
@@ -171,7 +171,7 @@ fn options() -> Options {
     Options { seed: 5, ..Options::default() }
 }
 
-/// A journal with a log and a queue, whose lane hangs in the sync of a first write.
+/// Returns a journal with a log and a queue, whose writer is blocked in the fsync of a first write.
 fn blocked_in_sync(options: Options) -> (GatedFs, JournalEngine, ResultSender, ResultReceiver) {
     let gate = GatedFs::new(1_000, Duration::ZERO);
     let journal = JournalEngine::open(Arc::new(gate.clone()), options).expect("opens");
@@ -184,7 +184,7 @@ fn blocked_in_sync(options: Options) -> (GatedFs, JournalEngine, ResultSender, R
 }
 
 #[test]
-fn what_frees_overtakes_data_that_waits_but_nothing_of_its_own_kind() {
+fn control_writes_overtake_data_unless_they_conflict() {
     let (gate, journal, sender, results) = blocked_in_sync(options());
     submit(&journal, 1, durable([record(10, &[])]), &sender);
     submit(&journal, 2, durable([cursor(1)]), &sender);
@@ -196,7 +196,7 @@ fn what_frees_overtakes_data_that_waits_but_nothing_of_its_own_kind() {
     assert_eq!(
         order(&results, 7),
         [0, 2, 4, 1, 3, 5, 6],
-        "5 and 6 stay behind what they are about"
+        "5 and 6 stay behind the writes that they conflict with"
     );
     assert_eq!(journal.bounds(LOG).map(|bounds| (bounds.first, bounds.end)), Some((3, 3)));
     let cursors = journal.cursors(b"", 9);
@@ -205,7 +205,7 @@ fn what_frees_overtakes_data_that_waits_but_nothing_of_its_own_kind() {
 }
 
 #[test]
-fn what_frees_is_taken_while_data_is_refused_as_busy() {
+fn control_writes_are_accepted_when_data_queue_is_full() {
     let (gate, journal, sender, results) =
         blocked_in_sync(Options { max_pending_bytes: 1 << 20, ..options() });
     let mut taken = 1;
@@ -229,11 +229,11 @@ fn what_frees_is_taken_while_data_is_refused_as_busy() {
     assert_eq!(journal.metrics().rejected_busy, 1);
     drop(journal);
     let results: Vec<_> = rejected.try_iter().collect();
-    assert_eq!(results.len(), taken - 1, "the data that was taken is done");
+    assert_eq!(results.len(), taken - 1, "all accepted data writes complete");
 }
 
 #[test]
-fn a_group_is_written_while_the_one_before_it_is_synced_and_shown_after_its_own_sync() {
+fn pipelined_group_is_visible_only_after_its_own_sync() {
     let gate = GatedFs::new(1_000, Duration::ZERO);
     let journal = JournalEngine::open(Arc::new(gate.clone()), options()).expect("opens");
     suite::commit(&journal, durable([create(LOG), create(QUEUE)])).expect("space");
@@ -241,7 +241,7 @@ fn a_group_is_written_while_the_one_before_it_is_synced_and_shown_after_its_own_
     let (sender, results) = mpsc::channel();
     submit(&journal, 0, durable([record(10, &[])]), &sender);
     until("the first is being synced", || gate.waiting() == 1);
-    // More than one group holds: the next two do not wait for each other's sync to be written.
+    // These writes need several groups, which are written without waiting for each other's fsync.
     for number in 1..=3 {
         submit(&journal, number, durable([record(900_000, &[])]), &sender);
     }
@@ -250,11 +250,11 @@ fn a_group_is_written_while_the_one_before_it_is_synced_and_shown_after_its_own_
     until("two groups are written", || gate.sim.counts().bytes_written > before + 1_800_000);
     until("one of them is being synced", || gate.waiting() == 1);
     assert_eq!(order(&results, 1), [0]);
-    assert!(results.try_recv().is_err(), "nothing is told before its sync");
-    assert_eq!(journal.bounds(LOG).map(|bounds| bounds.end), Some(1), "nor shown");
+    assert!(results.try_recv().is_err(), "no write completes before its fsync");
+    assert_eq!(journal.bounds(LOG).map(|bounds| bounds.end), Some(1), "no write is visible before its fsync");
     gate.allow_syncs(1);
     assert_eq!(order(&results, 1), [1]);
-    assert!(results.try_recv().is_err(), "that sync was not the one of the next");
+    assert!(results.try_recv().is_err(), "the next group needs its own fsync");
     gate.allow_syncs(1_000);
     assert_eq!(order(&results, 2), [2, 3]);
     assert_eq!(journal.bounds(LOG).map(|bounds| bounds.end), Some(4));
@@ -262,7 +262,7 @@ fn a_group_is_written_while_the_one_before_it_is_synced_and_shown_after_its_own_
 }
 
 #[test]
-fn groups_beside_each_other_are_both_lost_when_the_first_sync_fails() {
+fn pipelined_groups_both_fail_when_first_sync_fails() {
     for after in 0..2 {
         let sim = SimFs::new(1);
         let options = Options { seed: 3, ..Options::default() };
@@ -286,12 +286,12 @@ fn groups_beside_each_other_are_both_lost_when_the_first_sync_fails() {
 }
 
 #[test]
-fn a_group_without_space_is_withdrawn_and_the_one_in_flight_goes_on() {
+fn disk_full_fails_only_its_group_and_not_the_one_in_flight() {
     let sim = SimFs::new(1);
     let options = Options { seed: 3, segment_bytes: 64 << 10, ..Options::default() };
     let journal = JournalEngine::open_inline(Arc::new(sim.clone()), options).expect("opens");
     suite::commit(&journal, durable([create(LOG), create(QUEUE)])).expect("space");
-    // The first write of the first group passes, that of the second finds no space.
+    // The first group's write succeeds, and the second one finds the disk full.
     sim.inject(Fault::NoSpace, 1);
     let groups = (0..3).map(|_| vec![durable([record(10, &[])])]).collect();
     let results = journal.commit_overlapped(groups);
@@ -309,7 +309,7 @@ fn a_group_without_space_is_withdrawn_and_the_one_in_flight_goes_on() {
 }
 
 #[test]
-fn writes_that_nobody_waits_for_gather_before_they_are_written() {
+fn lazy_writes_are_batched_for_ack_write_interval() {
     let sim = SimFs::new(1);
     let options = Options { ack_write_interval: Duration::from_millis(300), ..options() };
     let journal = JournalEngine::open(Arc::new(sim), options).expect("opens");
@@ -325,7 +325,7 @@ fn writes_that_nobody_waits_for_gather_before_they_are_written() {
     assert!(started.elapsed() >= Duration::from_millis(300));
     let commits = journal.stats().commits - before.commits;
     assert!(commits <= 1 + started.elapsed().as_millis() as u64 / 300, "{commits} groups");
-    assert_eq!(journal.stats().syncs, before.syncs, "and synced with the next that waits");
+    assert_eq!(journal.stats().syncs, before.syncs, "lazy writes do not trigger an fsync");
     submit(&journal, 0, WriteBatch { ops: vec![cursor(7)], mode: WriteMode::Async }, &sender);
     submit(&journal, 1, durable([record(10, &[])]), &sender);
     assert_eq!(order(&results, 2), [0, 1], "in one group");
@@ -333,7 +333,7 @@ fn writes_that_nobody_waits_for_gather_before_they_are_written() {
 }
 
 #[test]
-fn a_group_waits_for_writers_that_were_told_only_where_there_are_several_and_syncs_take_time() {
+fn commit_delay_applies_only_with_several_writers_and_slow_syncs() {
     for (pause, writers) in [(3, 4), (3, 1), (0, 4)] {
         let gate = GatedFs::new(1 << 40, Duration::from_millis(pause));
         let journal = JournalEngine::open(Arc::new(gate), options()).expect("opens");
@@ -348,16 +348,16 @@ fn a_group_waits_for_writers_that_were_told_only_where_there_are_several_and_syn
             }
         });
         let lingered = journal.metrics().lingered_groups;
-        // A machine that is busy makes any sync slow, so the fast disk is not judged to the last.
+        // Any fsync can be slow on a busy machine, so the bound for the fast disk is loose.
         match (pause, writers) {
-            (3, 4) => assert!(lingered > 0, "slow and busy"),
-            (3, _) => assert_eq!(lingered, 0, "nobody else writes"),
+            (3, 4) => assert!(lingered > 0, "a slow disk with several writers"),
+            (3, _) => assert_eq!(lingered, 0, "a single writer is never delayed"),
             (_, _) => assert!(lingered < 30, "{lingered} on a fast disk"),
         }
     }
 }
 
-/// A journal with a reserve, and so little space left that the next segment finds none.
+/// Returns a journal whose segment pool is full.
 fn nearly_full(sim: &SimFs, inline: bool) -> JournalEngine {
     let options = Options {
         segment_bytes: 256 << 10,
@@ -381,14 +381,14 @@ fn nearly_full(sim: &SimFs, inline: bool) -> JournalEngine {
 }
 
 #[test]
-fn on_a_full_disk_data_is_refused_untried_and_what_frees_goes_on() {
+fn full_disk_rejects_data_early_and_accepts_control_writes() {
     let sim = SimFs::new(1);
     let journal = nearly_full(&sim, false);
     sim.set_capacity(Some(sim.used_bytes()));
     let mut taken = 0;
     while suite::commit(&journal, durable([record(9_000, &[])])).is_ok() {
         taken += 1;
-        assert!(taken < 200, "the pool holds no more than that");
+        assert!(taken < 200, "the pool must run out");
     }
     assert!(taken > 40, "free segments were used first: {taken}");
     let (health, since) = journal.health();
@@ -409,12 +409,12 @@ fn on_a_full_disk_data_is_refused_untried_and_what_frees_goes_on() {
     assert!(tried < 500, "{tried} tries for 1,000 writes");
     assert!(journal.metrics().rejected_full >= 1_000);
     sim.set_capacity(None);
-    until("service resumes by itself", || journal.health().0 == Health::Good);
+    until("writes resume automatically", || journal.health().0 == Health::Good);
     suite::commit(&journal, durable([record(10, &[])])).expect("space again");
 }
 
 #[test]
-fn what_frees_succeeds_whichever_operation_finds_no_space() {
+fn control_writes_succeed_when_any_operation_hits_disk_full() {
     let prepared = SimFs::new(1);
     drop(nearly_full(&prepared, true));
     let prepared = prepared.crash(CrashModel::Kill);
@@ -422,7 +422,7 @@ fn what_frees_succeeds_whichever_operation_finds_no_space() {
         let sim = prepared.fork(at);
         let options = Options { segment_bytes: 24 << 10, seed: u128::from(at) + 9, ..options() };
         let journal = JournalEngine::open_inline(Arc::new(sim.clone()), options).expect("space");
-        // Two segments of reserve, which become three with those that the roll leaves behind.
+        // Start with a roll, so that the pool holds its reserved segments.
         suite::commit(&journal, durable([record(9_000, &[])])).expect("space");
         journal.idle();
         let before = sim.counts().full;
@@ -443,23 +443,23 @@ fn what_frees_succeeds_whichever_operation_finds_no_space() {
         sim.clear_faults();
         suite::commit(&journal, durable([record(10, &[])])).expect("space again");
         if !fired {
-            assert!(at > 10, "each of them writes");
+            assert!(at > 10, "every write uses the disk");
             return;
         }
     }
 }
 
 #[test]
-fn a_read_only_folder_refuses_everything_and_serves_again_when_it_is_not() {
+fn read_only_data_dir_rejects_writes_and_resumes_when_writable() {
     let sim = SimFs::new(1);
     let journal = nearly_full(&sim, false);
     sim.set_read_only(true);
     let results = suite::commit(&journal, durable([record(9_000, &[])]));
     assert_eq!(results, Err(SubmitError::Full));
     assert_eq!(suite::commit(&journal, durable([cursor(1)])), Err(SubmitError::Full));
-    assert_eq!(journal.bounds(LOG).map(|bounds| bounds.end), Some(20), "reading goes on");
+    assert_eq!(journal.bounds(LOG).map(|bounds| bounds.end), Some(20), "reads still succeed");
     sim.set_read_only(false);
-    until("service resumes by itself", || journal.health().0 == Health::Good);
+    until("writes resume automatically", || journal.health().0 == Health::Good);
     suite::commit(&journal, durable([record(9_000, &[])])).expect("as before");
 }
 
@@ -470,21 +470,21 @@ thread_local! {
 const WEEKS_MS: i64 = 3 * 7 * 24 * 3600 * 1000;
 
 #[test]
-fn a_wall_clock_that_is_set_on_a_full_disk_costs_nothing_of_the_reserve() {
+fn wall_clock_step_on_full_disk_does_not_use_reserved_segments() {
     let sim = SimFs::new(1);
     let journal = nearly_full(&sim, true);
     sim.set_capacity(Some(sim.used_bytes()));
     while suite::commit(&journal, durable([record(9_000, &[])])).is_ok() {}
     let reserve = journal.metrics().pool_segments;
-    // Enough to begin a segment, not to go on in it.
+    // This is enough space for a segment header, but not for any group.
     sim.set_capacity(Some(sim.used_bytes() + 8192));
     WALL_MS.set(WEEKS_MS);
-    suite::commit(&journal, durable([cursor(1)])).expect("room that was left for it");
+    suite::commit(&journal, durable([cursor(1)])).expect("the current segment has headroom for control writes");
     assert_eq!((journal.metrics().pool_segments, journal.health().0), (reserve, Health::Full));
 }
 
 #[test]
-fn a_wall_clock_that_is_set_while_the_server_runs_is_no_downtime() {
+fn wall_clock_step_while_running_is_not_counted_as_downtime() {
     let options = Options { wall_clock: || WALL_MS.get(), ..options() };
     for end in ["closed", "written", "idle"] {
         WALL_MS.set(1_000);

@@ -1,4 +1,5 @@
-//! The manifest: what was acknowledged is there after any crash, and damage is not taken for one.
+//! The manifest keeps acknowledged edits after any crash, and does not mistake corruption for a
+//! torn write.
 
 use std::io;
 use std::sync::Arc;
@@ -15,7 +16,7 @@ use storage_journal::vfs::{Lock, Vfs, VfsFile, write_all};
 const DIR_ID: [u8; 16] = *b"folder identity!";
 const LOG_BYTES: u32 = 16 << 10;
 
-/// A disk that leaves something out.
+/// A file system that ignores file syncs or directory syncs.
 #[derive(Debug, Default)]
 struct NoSyncFs {
     inner: Option<Arc<dyn Vfs>>,
@@ -25,7 +26,7 @@ struct NoSyncFs {
 
 impl NoSyncFs {
     fn inner(&self) -> &Arc<dyn Vfs> {
-        self.inner.as_ref().expect("set by all")
+        self.inner.as_ref().expect("always set")
     }
 
     fn file(&self, file: Arc<dyn VfsFile>) -> Arc<dyn VfsFile> {
@@ -98,7 +99,7 @@ fn open(sim: &SimFs) -> Result<(Manifest, ManifestState), OpenError> {
     Manifest::open(shared(sim)).map(|found| found.expect("there is a manifest"))
 }
 
-/// What a content is after an edit, told by the test itself.
+/// Applies an edit independently of the code under test.
 fn after(content: &ManifestState, edit: &Edit) -> ManifestState {
     let mut next = content.clone();
     next.data_files.extend(edit.add_files.clone());
@@ -110,7 +111,7 @@ fn after(content: &ManifestState, edit: &Edit) -> ManifestState {
     next
 }
 
-/// Some edit that fits.
+/// Returns a random valid edit.
 fn edit(random: &mut Random, content: &ManifestState, ids: &mut u32) -> Edit {
     let mut edit = Edit::default();
     let mut fresh = || {
@@ -144,16 +145,16 @@ fn edit(random: &mut Random, content: &ManifestState, ids: &mut u32) -> Edit {
     edit
 }
 
-/// An empty answer, or what is wrong.
+/// `Ok`, or a description of the violation.
 type CheckResult = Result<(), String>;
 
-/// A folder over many crashes.
+/// A data directory that goes through many crashes.
 struct History {
     sim: SimFs,
     random: Random,
     wrap_vfs: fn(Arc<dyn Vfs>) -> Arc<dyn Vfs>,
     ids: u32,
-    /// What may be true after a start.
+    /// The states that the next startup may recover.
     allowed: Vec<Option<ManifestState>>,
 }
 
@@ -184,7 +185,7 @@ impl History {
                 Ok(created.ok().map(|(manifest, _)| manifest))
             }
             Err(OpenError::Io { .. }) => Ok(None),
-            Err(error) => Err(format!("refused: {error}")),
+            Err(error) => Err(format!("startup failed: {error}")),
         }
     }
 
@@ -221,7 +222,7 @@ impl History {
             let applied = manifest.apply(&edit);
             let now = if applied.is_ok() { &wanted } else { &before };
             if manifest.content() != now {
-                return Err(format!("shows another content after {applied:?}"));
+                return Err(format!("wrong state after {applied:?}"));
             }
             match applied {
                 Ok(()) => self.allowed = vec![Some(wanted)],
@@ -233,7 +234,7 @@ impl History {
                     let poisoned = matches!(again, Err(ApplyError::Poisoned));
                     return if poisoned || dead { Ok(()) } else { Err("not poisoned".into()) };
                 }
-                Err(error) => return Err(format!("refused: {error}")),
+                Err(error) => return Err(format!("edit failed: {error}")),
             }
             if self.random.chance(10) {
                 let synced = manifest.sync_commit_marker();
@@ -256,7 +257,7 @@ fn run_history(seed: u64, wrap_vfs: fn(Arc<dyn Vfs>) -> Arc<dyn Vfs>) -> CheckRe
 }
 
 #[test]
-fn what_was_acknowledged_survives_every_crash_and_what_was_refused_never_appears() {
+fn manifest_keeps_acknowledged_edits_and_drops_rejected_ones_across_crashes() {
     let seeds = std::env::var("CRASH_SEEDS").ok().and_then(|seeds| seeds.parse().ok());
     for seed in 0..seeds.unwrap_or(300) {
         run_history(seed, |vfs| vfs).unwrap_or_else(|message| panic!("{message}"));
@@ -264,18 +265,18 @@ fn what_was_acknowledged_survives_every_crash_and_what_was_refused_never_appears
 }
 
 #[test]
-fn a_manifest_that_forgets_a_sync_is_found_out() {
+fn manifest_history_detects_missing_fsync() {
     let no_file_sync: fn(Arc<dyn Vfs>) -> Arc<dyn Vfs> =
         |vfs| Arc::new(NoSyncFs { inner: Some(vfs), no_file_sync: true, ..NoSyncFs::default() });
     let no_dir_sync: fn(Arc<dyn Vfs>) -> Arc<dyn Vfs> =
         |vfs| Arc::new(NoSyncFs { inner: Some(vfs), no_dir_sync: true, ..NoSyncFs::default() });
     for wrap_vfs in [no_file_sync, no_dir_sync] {
         let caught = (0..20).filter(|seed| run_history(*seed, wrap_vfs).is_err()).count();
-        assert!(caught > 15, "{caught} of 20 histories without a sync were found out");
+        assert!(caught > 15, "{caught} of 20 histories without fsync were detected");
     }
 }
 
-/// Ten edits, with two fresh files on the way.
+/// Returns ten edits, enough to rotate the manifest twice, with the state after each.
 fn script() -> Vec<(Edit, ManifestState)> {
     let (mut random, mut ids) = (Random::new(5), 0);
     let mut content = ManifestState::new(DIR_ID);
@@ -289,7 +290,7 @@ fn script() -> Vec<(Edit, ManifestState)> {
 }
 
 #[test]
-fn a_crash_in_any_operation_leaves_the_content_before_or_after() {
+fn manifest_edit_is_atomic_under_crash_at_any_operation() {
     let script = script();
     for model in [CrashModel::Power, CrashModel::Kill] {
         let mut finished = false;
@@ -323,7 +324,7 @@ fn a_crash_in_any_operation_leaves_the_content_before_or_after() {
                 assert!(allowed.contains(&found), "{model:?} {operation} seed {seed}: {found:?}");
                 let sim = sim.crash(CrashModel::Power);
                 let again = Manifest::open(shared(&sim)).expect("opens").map(|(_, one)| one);
-                assert_eq!(again, found, "{model:?} {operation}: what was shown stays");
+                assert_eq!(again, found, "{model:?} {operation}: the recovered state is durable");
             }
             if finished {
                 break;
@@ -334,7 +335,7 @@ fn a_crash_in_any_operation_leaves_the_content_before_or_after() {
 }
 
 #[test]
-fn any_failure_of_any_operation_refuses_an_edit_for_good_or_poisons() {
+fn manifest_fault_either_rejects_edit_or_poisons() {
     let script = script();
     for (fault, refuses, poisons) in [
         (Fault::NoSpace, true, false),
@@ -353,9 +354,9 @@ fn any_failure_of_any_operation_refuses_an_edit_for_good_or_poisons() {
                     Err(ApplyError::NotWritten(_)) => {
                         rejected += 1;
                         assert_eq!(manifest.content(), &before);
-                        // Killed now, it finds what was before.
+                        // A restart at this point would find the previous state.
                         assert_eq!(manifest::read(&sim).expect("sound"), Some(before.clone()));
-                        manifest.apply(edit).expect("the fault is spent");
+                        manifest.apply(edit).expect("the fault has fired");
                     }
                     Err(ApplyError::SyncFailed(_)) => {
                         poisoned += 1;
@@ -370,7 +371,7 @@ fn any_failure_of_any_operation_refuses_an_edit_for_good_or_poisons() {
                         assert!(found == before || found == *content);
                         sim.evict();
                         let (_, again) = open(&sim.crash(CrashModel::Power)).expect("opens");
-                        assert_eq!(again, found, "what was shown was made durable first");
+                        assert_eq!(again, found, "the recovered state is durable");
                         break;
                     }
                     Err(error) => panic!("{error}"),
@@ -383,7 +384,7 @@ fn any_failure_of_any_operation_refuses_an_edit_for_good_or_poisons() {
     }
 }
 
-/// The only manifest of a folder.
+/// Returns the name of the only manifest file.
 fn file(sim: &SimFs) -> String {
     let names = sim.list("").expect("alive");
     let mut names = names.into_iter().filter(|name| name.ends_with(".manifest"));
@@ -392,7 +393,7 @@ fn file(sim: &SimFs) -> String {
     name
 }
 
-/// A folder with a snapshot and two edits, all acknowledged, its content, and that before the last.
+/// Returns a manifest with two acknowledged edits, its state, and its state before the last edit.
 fn two_edits() -> (SimFs, Manifest, ManifestState, ManifestState) {
     let sim = SimFs::new(1);
     let mut manifest = create(&sim);
@@ -413,11 +414,11 @@ fn two_edits() -> (SimFs, Manifest, ManifestState, ManifestState) {
 }
 
 const EDITS_AT: usize = 12_288;
-/// Where the log of [`two_edits`] ends.
+/// The end of the edits of [`two_edits`].
 const END: usize = EDITS_AT + 3 * 4096;
 
 #[test]
-fn every_flipped_bit_of_what_was_acknowledged_is_found() {
+fn manifest_detects_every_flipped_bit_in_acknowledged_edits() {
     let (sim, mut manifest, content, _) = two_edits();
     manifest.sync_commit_marker().expect("syncs");
     let name = file(&sim);
@@ -434,8 +435,8 @@ fn every_flipped_bit_of_what_was_acknowledged_is_found() {
             match found {
                 Err(OpenError::Corrupt { .. }) => assert!(acknowledged, "byte {byte} bit {bit}"),
                 Ok(Some(found)) => {
-                    // A witness stands twice, and behind the log there is nothing to find.
-                    assert!(!acknowledged, "byte {byte} bit {bit} goes unseen");
+                    // The commit marker is stored twice, and the space after the edits is unused.
+                    assert!(!acknowledged, "byte {byte} bit {bit} was not detected");
                     assert_eq!(found, content);
                 }
                 other => panic!("byte {byte} bit {bit}: {other:?}"),
@@ -451,16 +452,16 @@ fn every_flipped_bit_of_what_was_acknowledged_is_found() {
             sim.flip_bit("CURRENT", byte, bit);
         }
     }
-    assert_eq!(open(&sim).expect("as it was").1, content);
+    assert_eq!(open(&sim).expect("all bits were restored").1, content);
 }
 
 #[test]
-fn damage_in_the_last_edit_is_found_after_a_kill_and_after_a_power_cut_once_it_is_witnessed() {
+fn manifest_detects_corrupt_last_edit_after_commit_marker() {
     let (sim, _, _, _) = two_edits();
     let name = file(&sim);
     let killed = sim.crash(CrashModel::Kill);
     killed.flip_bit(&name, END - 4096 + 40, 1);
-    assert!(matches!(open(&killed), Err(OpenError::Corrupt { .. })), "the witness was written");
+    assert!(matches!(open(&killed), Err(OpenError::Corrupt { .. })), "the commit marker was written");
 
     for seed in 0..20 {
         let sim = SimFs::new(seed);
@@ -469,12 +470,12 @@ fn damage_in_the_last_edit_is_found_after_a_kill_and_after_a_power_cut_once_it_i
         manifest.sync_commit_marker().expect("syncs");
         let cut = sim.crash(CrashModel::Power);
         cut.flip_bit(&file(&cut), EDITS_AT + 4096 + 40, 1);
-        assert!(matches!(open(&cut), Err(OpenError::Corrupt { .. })), "the witness was synced");
+        assert!(matches!(open(&cut), Err(OpenError::Corrupt { .. })), "the commit marker was synced");
     }
 }
 
 #[test]
-fn damage_in_the_very_last_edit_before_its_witness_is_on_disk_looks_like_a_torn_tail() {
+fn manifest_treats_corrupt_last_edit_without_marker_as_torn() {
     let (mut detected, mut dropped) = (0, 0);
     for seed in 0..40 {
         let sim = SimFs::new(seed);
@@ -495,7 +496,7 @@ fn damage_in_the_very_last_edit_before_its_witness_is_on_disk_looks_like_a_torn_
 }
 
 #[test]
-fn a_full_disk_takes_edits_until_the_reserved_space_is_used_up_and_goes_on_later() {
+fn manifest_uses_preallocated_space_on_full_disk() {
     let sim = SimFs::new(1);
     let (mut manifest, _) =
         Manifest::create_sized(shared(&sim), ManifestState::new(DIR_ID), 64 << 10)
@@ -510,7 +511,7 @@ fn a_full_disk_takes_edits_until_the_reserved_space_is_used_up_and_goes_on_later
         assert!(matches!(rejected, Err(ApplyError::NotWritten(_))), "{rejected:?}");
         assert_eq!(manifest.content().lsn, 16);
     }
-    assert_eq!(sim.list("").expect("alive").len(), 2, "nothing is left of the attempts");
+    assert_eq!(sim.list("").expect("alive").len(), 2, "the failed attempts leave no files");
     sim.set_capacity(None);
     for lsn in 17..=100 {
         manifest.apply(&edit(lsn)).expect("there is space");
@@ -521,7 +522,7 @@ fn a_full_disk_takes_edits_until_the_reserved_space_is_used_up_and_goes_on_later
 }
 
 #[test]
-fn a_start_on_a_full_disk_proves_the_tail_in_its_place() {
+fn manifest_recovers_in_place_on_full_disk() {
     for seed in 0..40 {
         let sim = SimFs::new(seed);
         let mut manifest = create(&sim);
@@ -536,7 +537,7 @@ fn a_start_on_a_full_disk_proves_the_tail_in_its_place() {
     }
 }
 
-/// A folder with these files.
+/// Returns a disk with these files.
 fn dir_with(files: &[(&str, &[u8])]) -> SimFs {
     let sim = SimFs::new(1);
     for (name, bytes) in files {
@@ -546,7 +547,7 @@ fn dir_with(files: &[(&str, &[u8])]) -> SimFs {
 }
 
 #[test]
-fn a_dropped_tail_never_returns() {
+fn manifest_dropped_tail_never_reappears() {
     let mut dropped = 0;
     for seed in 0..40 {
         let sim = SimFs::new(seed);
@@ -567,7 +568,7 @@ fn a_dropped_tail_never_returns() {
 }
 
 #[test]
-fn without_its_witnesses_an_edit_is_still_proven_by_the_edit_that_follows() {
+fn manifest_detects_corrupt_edit_from_following_edit_without_markers() {
     let (sim, _, _, before) = two_edits();
     let (name, current) = (file(&sim), sim.contents("CURRENT").expect("there"));
     let mut bytes = sim.contents(&name).expect("there");
@@ -587,13 +588,13 @@ fn without_its_witnesses_an_edit_is_still_proven_by_the_edit_that_follows() {
 }
 
 #[test]
-fn a_witness_that_was_written_in_part_leaves_the_one_before_it() {
+fn manifest_falls_back_to_older_marker_after_partial_write() {
     for seed in 0..10 {
         let sim = SimFs::new(seed);
         let mut manifest = create(&sim);
         for boot in 1..=2 {
             if boot == 2 {
-                // The edit is the first write, its witness the second.
+                // The first write is the edit, and the second is its commit marker.
                 sim.inject(Fault::NoSpace, 1);
             }
             manifest.apply(&Edit { boot: Some(boot), ..Edit::default() }).expect("applies");
@@ -604,12 +605,12 @@ fn a_witness_that_was_written_in_part_leaves_the_one_before_it() {
         let mut bytes = sim.contents(&name).expect("there");
         bytes[EDITS_AT + 4096..].fill(0);
         let lost = open(&dir_with(&[(&name, &bytes), ("CURRENT", &current)]));
-        assert!(matches!(lost, Err(OpenError::Corrupt { .. })), "the first edit was witnessed");
+        assert!(matches!(lost, Err(OpenError::Corrupt { .. })), "a commit marker covers the first edit");
     }
 }
 
 #[test]
-fn a_missing_or_exchanged_file_is_refused_and_never_a_fresh_start() {
+fn manifest_open_fails_when_file_is_missing_or_swapped() {
     let (sim, _, content, _) = two_edits();
     let name = file(&sim);
     let bytes = sim.contents(&name).expect("there");
@@ -632,7 +633,7 @@ fn a_missing_or_exchanged_file_is_refused_and_never_a_fresh_start() {
         assert!(matches!(error, OpenError::Corrupt { .. }), "{length}: {error}");
     }
 
-    // The same file of another folder.
+    // A manifest of the same name from another data directory.
     let other = SimFs::new(1);
     drop(
         Manifest::create_sized(shared(&other), ManifestState::new([1; 16]), LOG_BYTES)
@@ -641,7 +642,7 @@ fn a_missing_or_exchanged_file_is_refused_and_never_a_fresh_start() {
     let foreign = other.contents(&name).expect("there");
     assert!(matches!(rejected(&[(&name, &foreign), both[1]]), OpenError::Corrupt { .. }));
 
-    // CURRENT from before a newer manifest took over.
+    // A stale CURRENT from before the rotation.
     let mut manifest = open(&sim).expect("opens").0;
     while file(&sim) == name {
         let boot = manifest.content().boot + 1;
@@ -653,17 +654,17 @@ fn a_missing_or_exchanged_file_is_refused_and_never_a_fresh_start() {
 }
 
 #[test]
-fn a_read_that_fails_is_an_error_and_never_a_fresh_start() {
+fn manifest_open_fails_on_read_error() {
     let (sim, _, content, _) = two_edits();
     for after in 0..2 {
         sim.inject(Fault::ReadFails, after);
         assert!(matches!(open(&sim), Err(OpenError::Io { .. })));
-        assert_eq!(open(&sim).expect("the fault is spent").1, content);
+        assert_eq!(open(&sim).expect("the fault has fired").1, content);
     }
 }
 
 #[test]
-fn only_a_folder_without_any_of_it_has_no_manifest_and_one_with_it_is_not_made_again() {
+fn manifest_is_absent_in_new_dir_and_cannot_be_created_twice() {
     let sim = SimFs::new(1);
     sim.create("00000000000000000001.seg").expect("another file");
     assert!(Manifest::open(shared(&sim)).expect("nothing there").is_none());
@@ -674,7 +675,7 @@ fn only_a_folder_without_any_of_it_has_no_manifest_and_one_with_it_is_not_made_a
 }
 
 #[test]
-fn edits_that_do_not_fit_are_refused_and_write_nothing() {
+fn manifest_rejects_invalid_edit_without_writing() {
     let (sim, mut manifest, content, _) = two_edits();
     let operations = sim.operations();
     let unknown = Edit { remove_files: vec![FileId(99)], ..Edit::default() };
@@ -684,17 +685,17 @@ fn edits_that_do_not_fit_are_refused_and_write_nothing() {
 }
 
 #[test]
-fn opening_again_after_a_clean_stop_or_a_kill_changes_nothing_on_disk() {
+fn manifest_reopen_writes_nothing_after_kill() {
     let (sim, manifest, content, _) = two_edits();
     drop(manifest);
     let sim = sim.crash(CrashModel::Kill);
     let operations = sim.operations();
     assert_eq!(open(&sim).expect("opens").1, content);
-    assert_eq!(sim.operations(), operations, "the witness proves the tail");
+    assert_eq!(sim.operations(), operations, "the commit marker covers the last edit");
 }
 
 #[test]
-fn the_bytes_of_a_manifest_are_those_of_format_1() {
+fn manifest_format_matches_golden_bytes() {
     let (sim, _, _, _) = two_edits();
     let name = file(&sim);
     assert_eq!(name, "00000000000000000001.manifest");

@@ -1,5 +1,5 @@
-//! Free segments: when they are made, what becomes of released ones, and that nothing that stood
-//! in them is ever seen again.
+//! The segment pool: preallocation, recycling, and that old contents of a recycled file never
+//! reappear.
 
 use std::sync::Arc;
 
@@ -43,15 +43,15 @@ fn free(sim: &SimFs) -> Vec<String> {
 }
 
 #[test]
-fn an_idle_folder_stays_small_and_a_busy_one_gets_free_segments() {
+fn pool_preallocates_only_when_wal_is_in_use() {
     let sim = SimFs::new(1);
     let (mut wal, _) = open(&sim, 1).expect("empty");
     write(&mut wal, 1, 10_000);
     wal.maintain_pool();
-    assert_eq!(free(&sim).len(), 0, "no real use yet");
+    assert_eq!(free(&sim).len(), 0, "the WAL is less than half a segment long");
     write(&mut wal, 2, 30_000);
     wal.maintain_pool();
-    assert_eq!(free(&sim).len(), 5, "three, and two for groups without data");
+    assert_eq!(free(&sim).len(), 5, "three free segments and two reserved ones");
     for name in free(&sim) {
         assert_eq!(sim.contents(&name), Some(vec![0; SEGMENT as usize]));
     }
@@ -59,7 +59,7 @@ fn an_idle_folder_stays_small_and_a_busy_one_gets_free_segments() {
 }
 
 #[test]
-fn the_log_takes_free_segments_but_for_the_last_two() {
+fn pool_reserves_last_two_segments_for_control_writes() {
     let sim = SimFs::new(1);
     let (mut wal, _) = open(&sim, 1).expect("empty");
     write(&mut wal, 1, 40_000);
@@ -81,12 +81,12 @@ fn the_log_takes_free_segments_but_for_the_last_two() {
 }
 
 #[test]
-fn what_a_recycled_segment_held_is_never_seen_again() {
+fn recycled_segment_never_exposes_old_groups() {
     for model in [CrashModel::Kill, CrashModel::Power] {
         let sim = SimFs::new(1);
         let (mut wal, _) = open(&sim, 1).expect("empty");
         for byte in 0..20 {
-            // Groups of one length: old ones stand exactly where new ones will.
+            // All groups have the same length, so new groups start exactly where old ones did.
             for _ in 0..6 {
                 write(&mut wal, byte, 8_000);
             }
@@ -99,13 +99,13 @@ fn what_a_recycled_segment_held_is_never_seen_again() {
         let sim = sim.crash(model);
         let (wal, bodies) = open(&sim, 2).expect("recovers");
         assert_eq!(bodies, [vec![99; 8_000]]);
-        assert!(free(&sim).len() >= 2, "free files outlive a start");
+        assert!(free(&sim).len() >= 2, "free files survive a restart");
         assert_eq!(wal.segment(), 22);
     }
 }
 
 #[test]
-fn a_segment_that_somebody_reads_is_removed_and_not_written_again() {
+fn segment_with_reader_is_removed_instead_of_recycled() {
     let sim = SimFs::new(1);
     let (mut wal, _) = open(&sim, 1).expect("empty");
     write(&mut wal, 7, 50_000);
@@ -114,17 +114,17 @@ fn a_segment_that_somebody_reads_is_removed_and_not_written_again() {
     let before = free(&sim);
     wal.maintain_pool();
     assert!(sim.contents("00000000000000000001.seg").is_none());
-    // A frame behind the group's header, as it was written.
+    // The frame after the group header is unchanged.
     let frame = reader.read_frame(8192 + 64, 50_032).expect("still there");
     assert_eq!(frame.body.as_ref(), vec![7; 50_000]);
-    assert_eq!((before.len(), free(&sim).len()), (0, 2), "the reserve, which is new");
+    assert_eq!((before.len(), free(&sim).len()), (0, 2), "the reserved segments are new files");
     for name in free(&sim) {
         assert_eq!(sim.contents(&name), Some(vec![0; SEGMENT as usize]));
     }
 }
 
 #[test]
-fn a_start_on_a_full_disk_takes_the_reserve() {
+fn startup_on_full_disk_uses_reserved_segment() {
     let sim = SimFs::new(1);
     let (mut wal, _) = open(&sim, 1).expect("empty");
     write(&mut wal, 1, 40_000);
@@ -140,12 +140,12 @@ fn a_start_on_a_full_disk_takes_the_reserve() {
     assert_eq!(bodies.len(), 2);
     assert_eq!(free(&sim).len(), 1);
     wal.maintain_pool();
-    assert_eq!(free(&sim).len(), 5, "made again");
+    assert_eq!(free(&sim).len(), 5, "the pool is refilled");
     write(&mut wal, 3, 1_000);
 }
 
 #[test]
-fn free_files_of_another_size_and_what_a_crash_has_left_go_away() {
+fn startup_removes_free_files_of_wrong_size() {
     let sim = SimFs::new(1);
     let (wal, _) = open(&sim, 1).expect("empty");
     drop(wal);
@@ -158,7 +158,7 @@ fn free_files_of_another_size_and_what_a_crash_has_left_go_away() {
 }
 
 #[test]
-fn a_start_that_is_told_where_the_log_begins_looks_at_nothing_before() {
+fn recovery_ignores_segments_below_oldest() {
     let sim = SimFs::new(1);
     let (mut wal, _) = open(&sim, 1).expect("empty");
     for byte in 1..4 {
@@ -185,7 +185,7 @@ fn a_start_that_is_told_where_the_log_begins_looks_at_nothing_before() {
 }
 
 #[test]
-fn small_disks_get_short_segments_and_fewer_free_ones() {
+fn small_disk_gets_smaller_and_fewer_segments() {
     let on = |total| WalOptions::default().on_disk_of(total);
     let sizes = |total| (on(total).segment_bytes, on(total).preallocated_segments);
     assert_eq!(sizes(1 << 40), (64 << 20, 3));

@@ -1,4 +1,4 @@
-//! Crashes of the bare log on the simulated disk, checked against what was written and promised.
+//! Crash tests of the WAL alone, checked against the groups that were written and synced.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use storage_journal::recovery::{self, OpenError, RecoveryOptions};
 use storage_journal::sim::{CrashModel, Fault, SimFs};
 use storage_journal::wal::{AllocPriority, Clocks, Wal, WalOptions, WriteError};
 
-/// Groups by number, each the list of its bodies.
+/// The frame bodies of each group, by LSN.
 type Groups = BTreeMap<u64, Vec<Vec<u8>>>;
 
 fn open(sim: &SimFs, random: &mut Random) -> Result<(Wal, Groups), OpenError> {
@@ -24,25 +24,26 @@ fn open(sim: &SimFs, random: &mut Random) -> Result<(Wal, Groups), OpenError> {
     let mut groups = Groups::new();
     let (wal, _) = recovery::open(Arc::new(sim.clone()), start, &mut |group| {
         let bodies = group.frames.iter().map(|frame| frame.body.to_vec()).collect();
-        assert_eq!(groups.insert(group.lsn, bodies), None, "a group is shown once");
+        assert_eq!(groups.insert(group.lsn, bodies), None, "each group is replayed once");
         Ok(())
     })?;
     Ok((wal, groups))
 }
 
-/// What the log has promised.
+/// The groups that recovery may and must return.
 #[derive(Default)]
 struct Oracle {
-    /// Contents of every group that was ever written, by number: several after dropped tails.
+    /// Every group that was written, by LSN. An LSN can have several candidates after a failed
+    /// write.
     written: BTreeMap<u64, Vec<Vec<Vec<u8>>>>,
-    /// Groups that were promised, or shown by a recovery: fixed for ever.
+    /// The groups that were synced or recovered, which must never change.
     fixed: Groups,
 }
 
 impl Oracle {
     fn check(&mut self, shown: Groups, oldest_kept: u64) {
         for (lsn, group) in self.fixed.range(oldest_kept..) {
-            assert_eq!(shown.get(lsn), Some(group), "promised group {lsn}");
+            assert_eq!(shown.get(lsn), Some(group), "synced group {lsn}");
         }
         for (lsn, group) in &shown {
             let written = self.written.get(lsn).is_some_and(|all| all.contains(group));
@@ -50,7 +51,7 @@ impl Oracle {
         }
         let last = shown.last_key_value().map_or(0, |(lsn, _)| *lsn);
         assert_eq!(shown.range(oldest_kept..).count() as u64, last + 1 - oldest_kept.min(last + 1));
-        // What was dropped can never return.
+        // A dropped group must never reappear.
         for (lsn, all) in self.written.iter_mut().filter(|(lsn, _)| **lsn > last) {
             assert!(!self.fixed.contains_key(lsn));
             all.clear();
@@ -73,7 +74,7 @@ fn random_group(random: &mut Random) -> (GroupBuilder, Vec<Vec<u8>>) {
     (group, bodies)
 }
 
-/// Writes until the disk dies or enough was written; true while the process lives.
+/// Writes random groups. Returns `false` if the WAL was poisoned.
 fn write_some(wal: &mut Wal, random: &mut Random, oracle: &mut Oracle) -> bool {
     let mut unsynced = Groups::new();
     for _ in 0..random.below(20) {
@@ -89,7 +90,7 @@ fn write_some(wal: &mut Wal, random: &mut Random, oracle: &mut Oracle) -> bool {
         oracle.written.entry(lsn).or_default().push(bodies.clone());
         match wal.append(&mut group, Clocks::default()) {
             Ok(placed) => {
-                assert_eq!(placed.lsn, lsn, "numbers are dense");
+                assert_eq!(placed.lsn, lsn, "LSNs are consecutive");
                 unsynced.insert(lsn, bodies);
             }
             Err(WriteError::NotWritten(_)) => continue,
@@ -110,7 +111,7 @@ fn crash_model(random: &mut Random) -> CrashModel {
 }
 
 #[test]
-fn promised_groups_survive_and_dropped_ones_never_return() {
+fn recovery_keeps_synced_groups_and_never_revives_dropped_ones() {
     for seed in 0..400 {
         let mut random = Random::new(seed);
         let mut sim = SimFs::new(seed as u64);
@@ -137,13 +138,13 @@ fn promised_groups_survive_and_dropped_ones_never_return() {
             }
             sim = sim.crash(crash_model(&mut random));
         }
-        let (_, shown) = open(&sim, &mut random).expect("a crash never damages the log");
+        let (_, shown) = open(&sim, &mut random).expect("a crash never corrupts the WAL");
         oracle.check(shown, 1);
     }
 }
 
 #[test]
-fn recovery_may_crash_at_every_operation_and_still_finds_the_same() {
+fn recovery_is_repeatable_after_crash_at_every_operation() {
     for seed in 0..60 {
         let mut random = Random::new(seed);
         let sim = SimFs::new(seed as u64);
@@ -155,7 +156,7 @@ fn recovery_may_crash_at_every_operation_and_still_finds_the_same() {
         for step in 0.. {
             sim.die_after(step);
             let died = open(&sim, &mut random).is_err();
-            // A kill keeps all that was written, so nothing at all may get lost.
+            // A kill keeps all written data, so no group may be lost.
             sim = sim.crash(CrashModel::Kill);
             let (_, shown) = open(&sim, &mut random).expect("recovers");
             assert_eq!(shown.len() as u64, written, "seed {seed} step {step}");
@@ -169,7 +170,7 @@ fn recovery_may_crash_at_every_operation_and_still_finds_the_same() {
 }
 
 #[test]
-fn a_start_may_end_anywhere_twice_before_the_power_goes() {
+fn wal_survives_two_crashes_during_recovery_then_power_loss() {
     for seed in 0..8 {
         for (first, second) in (0..9).flat_map(|first| (0..9).map(move |second| (first, second))) {
             let (mut sim, mut random) = synced_log(seed);
@@ -179,8 +180,8 @@ fn a_start_may_end_anywhere_twice_before_the_power_goes() {
                 let _ = open(&sim, &mut random);
             }
             sim = sim.crash(CrashModel::Power);
-            let (_, shown) = open(&sim, &mut random).expect("a crash never damages the log");
-            assert_eq!(shown.len(), 3, "seed {seed}, ended at {first} and {second}");
+            let (_, shown) = open(&sim, &mut random).expect("a crash never corrupts the WAL");
+            assert_eq!(shown.len(), 3, "seed {seed}, crashed at {first} and {second}");
         }
     }
 }
@@ -198,11 +199,11 @@ fn synced_log(seed: u64) -> (SimFs, Random) {
 }
 
 #[test]
-fn a_flipped_bit_below_the_durable_mark_is_refused() {
+fn recovery_fails_on_flipped_bit_below_durable_lsn() {
     let name = "00000000000000000001.seg";
     let (sim, mut random) = synced_log(11);
     let image = sim.contents(name).expect("the first segment");
-    // The last group is not witnessed by a later one: it is outside of what can be proven.
+    // No later group records that the last group is durable, so exclude it.
     let last = (8192..image.len()).step_by(4096).rfind(|at| image[*at..].starts_with(b"RQGP"));
     for _ in 0..300 {
         let (sim, _) = synced_log(11);
@@ -216,19 +217,19 @@ fn a_flipped_bit_below_the_durable_mark_is_refused() {
 }
 
 #[test]
-fn a_missing_segment_is_corruption_and_never_a_fresh_start() {
+fn recovery_fails_when_segment_is_missing() {
     use storage_journal::vfs::Vfs;
     let (sim, mut random) = synced_log(5);
     let sim = sim.crash(CrashModel::Kill);
     open(&sim, &mut random).expect("whole");
     sim.remove("00000000000000000001.seg").expect("exists");
     let sim = sim.crash(CrashModel::Kill);
-    let error = open(&sim, &mut random).expect_err("the chain has no beginning");
+    let error = open(&sim, &mut random).expect_err("the first segment is missing");
     assert!(matches!(error, OpenError::Corrupt { segment: 2, .. }), "{error:?}");
 }
 
 #[test]
-fn removed_segments_stay_away_whatever_the_crash_does_to_their_names() {
+fn released_segments_never_reappear_after_crash() {
     for seed in 0..100 {
         let mut random = Random::new(seed);
         let mut sim = SimFs::new(seed as u64);
@@ -259,7 +260,7 @@ fn removed_segments_stay_away_whatever_the_crash_does_to_their_names() {
 }
 
 #[test]
-fn the_engine_clock_counts_downtime_up_to_thirty_days_and_never_goes_back() {
+fn engine_clock_adds_at_most_30_days_of_downtime_and_never_decreases() {
     let sim = SimFs::new(1);
     let at = |wall_ms| RecoveryOptions {
         options: WalOptions::default(),

@@ -1,4 +1,4 @@
-//! State tables: what was written is what is read, and nothing else ever is.
+//! State tables return exactly the written entries, or an error.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -34,13 +34,13 @@ fn flat(model: &Model) -> Vec<(Vec<u8>, Option<Bytes>)> {
     model.iter().map(|(key, value)| (key.clone(), value.clone())).collect()
 }
 
-/// A file with these bytes.
+/// Creates a table file with these bytes.
 fn plant(sim: &SimFs, id: FileId, bytes: &[u8]) {
     let file = sim.create(&name(id)).expect("new");
     write_all(file.as_ref(), bytes, 0).expect("writes");
 }
 
-/// Sets all checksums right; `blocks` are the positions of the blocks and of the index.
+/// Recomputes all checksums. `blocks` holds the positions of the blocks and of the index.
 fn reseal(bytes: &mut [u8], blocks: &[usize]) {
     let seed = crc32c::crc32c(&bytes[..60]);
     bytes[60..64].copy_from_slice(&seed.to_le_bytes());
@@ -61,7 +61,7 @@ fn reseal(bytes: &mut [u8], blocks: &[usize]) {
 
 fn key() -> impl Strategy<Value = Vec<u8>> {
     let short = prop::collection::vec(0_u8..4, 0..6);
-    // Long beginnings that are alike, so that fences are cut to the same bytes.
+    // Long common prefixes cause fences to be truncated to the same bytes.
     let long = (prop::sample::select(vec![120_usize, 128, 129, 300, 40_000]), short.clone())
         .prop_map(|(length, end)| [vec![1; length], end].concat());
     prop_oneof![3 => short, 2 => long]
@@ -85,7 +85,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
 
     #[test]
-    fn what_was_written_is_read_back_whole_by_key_and_from_any_key(
+    fn state_table_round_trips_by_scan_lookup_and_range(
         model in model(40),
         probes in prop::collection::vec(key(), 20),
     ) {
@@ -102,7 +102,7 @@ proptest! {
     }
 
     #[test]
-    fn a_merge_says_of_each_key_what_the_newest_table_says(
+    fn state_table_merge_keeps_newest_entry_per_key(
         models in prop::collection::vec(model(25), 0..5),
         drop_tombstones in any::<bool>(),
     ) {
@@ -124,7 +124,7 @@ proptest! {
     }
 
     #[test]
-    fn a_table_with_wrong_numbers_under_right_checksums_does_no_harm(
+    fn state_table_with_invalid_fields_and_valid_checksums_never_panics(
         changes in prop::collection::vec((0_usize..10_000, any::<u8>()), 1..4),
         extreme in any::<bool>(),
     ) {
@@ -136,7 +136,7 @@ proptest! {
         write(&sim, ID, &model);
         let mut bytes = sim.contents(&name(ID)).expect("there");
         let length = bytes.len();
-        // Headers and footers of blocks, index and file hold the numbers.
+        // The numeric fields are in the block headers, the index and the footer.
         let numbers: Vec<usize> = (64..90).chain(40_090..40_120).chain(length - 180..length).collect();
         for (at, byte) in changes {
             bytes[numbers[at % numbers.len()]] = if extreme { 0xff } else { byte };
@@ -151,7 +151,7 @@ proptest! {
     }
 
     #[test]
-    fn bytes_that_nobody_wrote_are_refused_without_a_panic(
+    fn state_table_rejects_random_bytes_without_panic(
         bytes in prop::collection::vec(any::<u8>(), 0..400),
     ) {
         let sim = SimFs::new(1);
@@ -160,7 +160,7 @@ proptest! {
     }
 }
 
-/// A table of a few blocks.
+/// Writes a table with a few blocks.
 fn some(sim: &SimFs) -> (Table, Model) {
     let mut model = Model::new();
     for key in 0..6_u8 {
@@ -172,7 +172,7 @@ fn some(sim: &SimFs) -> (Table, Model) {
 }
 
 #[test]
-fn every_flipped_bit_is_found_and_no_wrong_entry_is_read() {
+fn state_table_detects_every_flipped_bit() {
     let sim = SimFs::new(1);
     let (table, model) = some(&sim);
     let long = 500..66_000;
@@ -187,11 +187,11 @@ fn every_flipped_bit_is_found_and_no_wrong_entry_is_read() {
             assert!(sim.flip_bit(&name(ID), byte, bit));
         }
     }
-    assert!(table.verify().is_empty(), "as it was");
+    assert!(table.verify().is_empty(), "all bits were restored");
 }
 
 #[test]
-fn two_damaged_blocks_are_both_told_and_the_rest_is_still_read() {
+fn state_table_reports_each_corrupt_block_and_reads_the_others() {
     let sim = SimFs::new(1);
     let mut model = Model::new();
     for key in 0..5_u8 {
@@ -215,14 +215,14 @@ fn two_damaged_blocks_are_both_told_and_the_rest_is_still_read() {
 }
 
 #[test]
-fn a_table_cut_short_or_made_longer_is_refused() {
+fn state_table_rejects_truncated_or_extended_file() {
     let sim = SimFs::new(1);
     let (_, _) = some(&sim);
     let whole = sim.contents(&name(ID)).expect("there");
     let mut lengths: Vec<_> = (0..300).chain(whole.len() - 300..whole.len()).collect();
     lengths.extend((300..whole.len() - 300).step_by(997));
     for (id, length) in (100..).map(FileId).zip(lengths) {
-        // Under its own id, on a disk of its own: only the length differs.
+        // Use the same id on a separate disk, so that only the length differs.
         let other = SimFs::new(id.0);
         plant(&other, ID, &whole[..length]);
         assert!(Table::open(&other, ID).is_err(), "{length} bytes");
@@ -235,7 +235,7 @@ fn a_table_cut_short_or_made_longer_is_refused() {
 }
 
 #[test]
-fn the_longest_keys_and_values_fit_and_longer_ones_are_refused() {
+fn state_table_enforces_key_and_value_size_limits() {
     let sim = SimFs::new(1);
     let mut model = Model::new();
     for last in 0..4 {
@@ -257,7 +257,7 @@ fn the_longest_keys_and_values_fit_and_longer_ones_are_refused() {
 }
 
 #[test]
-fn keys_that_do_not_ascend_are_refused_and_leave_no_file() {
+fn state_table_write_rejects_unsorted_keys_and_leaves_no_file() {
     let sim = SimFs::new(1);
     for keys in [["b", "a"], ["a", "a"]] {
         let entries = keys.into_iter().map(|key| (key, Some(Bytes::new())));
@@ -268,7 +268,7 @@ fn keys_that_do_not_ascend_are_refused_and_leave_no_file() {
 }
 
 #[test]
-fn a_full_disk_or_a_failed_sync_leaves_no_file_and_short_writes_no_trace() {
+fn state_table_write_cleans_up_after_faults_and_survives_short_writes() {
     let mut model = Model::new();
     for key in 0..60_u8 {
         model.insert(vec![key], Some(Bytes::from(vec![key; 50_000])));
@@ -280,21 +280,21 @@ fn a_full_disk_or_a_failed_sync_leaves_no_file_and_short_writes_no_trace() {
         for after in 0..times {
             let sim = SimFs::new(after);
             sim.inject(fault, after);
-            attempt(&sim).expect_err("told to fail");
+            attempt(&sim).expect_err("the fault fires");
             assert!(sim.list("").expect("alive").is_empty());
-            attempt(&sim).expect("the fault is spent");
+            attempt(&sim).expect("the fault has fired");
         }
     }
     for after in 0..4 {
         let sim = SimFs::new(after);
         sim.inject(Fault::ShortWrite, after);
-        attempt(&sim).expect("goes on where the disk stopped");
+        attempt(&sim).expect("continues after the short write");
         assert_eq!(read(Table::open(&sim, ID).expect("opens").entries()), flat(&model));
     }
 }
 
 #[test]
-fn a_merge_of_a_damaged_table_fails_and_leaves_no_file() {
+fn state_table_merge_of_corrupt_input_fails_and_leaves_no_file() {
     let sim = SimFs::new(1);
     let (table, _) = some(&sim);
     sim.flip_bit(&name(ID), 64 + 30, 3);
@@ -304,7 +304,7 @@ fn a_merge_of_a_damaged_table_fails_and_leaves_no_file() {
 }
 
 #[test]
-fn a_table_whose_name_was_synced_survives_every_crash() {
+fn state_table_survives_crash_after_dir_sync() {
     for seed in 0..30 {
         let sim = SimFs::new(seed);
         let (_, model) = some(&sim);
@@ -315,7 +315,7 @@ fn a_table_whose_name_was_synced_survives_every_crash() {
 }
 
 #[test]
-fn a_crash_while_a_table_is_written_leaves_nothing_that_reads_wrongly() {
+fn state_table_is_complete_or_rejected_after_crash_during_write() {
     let (mut whole, mut rejected) = (0, 0);
     for seed in 0..200 {
         let sim = SimFs::new(seed);
@@ -333,18 +333,18 @@ fn a_crash_while_a_table_is_written_leaves_nothing_that_reads_wrongly() {
                 assert_eq!(read(table.entries()), flat(&model));
                 whole += 1;
             }
-            // The file was synced, so it is whole, or its name was lost.
+            // A table that was written successfully is either complete or has lost its name.
             Ok(_) | Err(_) => {
                 assert!(written.is_err() || !named, "seed {seed}");
                 rejected += 1;
             }
         }
     }
-    assert!(whole > 10 && rejected > 10, "{whole} whole, {rejected} refused");
+    assert!(whole > 10 && rejected > 10, "{whole} complete, {rejected} rejected");
 }
 
 #[test]
-fn features_of_a_newer_version_are_refused_and_compatible_ones_are_not() {
+fn state_table_rejects_incompatible_features_and_accepts_compatible_ones() {
     let sim = SimFs::new(1);
     let table = write(&sim, ID, &Model::new());
     assert!(table.is_empty() && table.get(b"x").expect("sound").is_none());
@@ -367,7 +367,7 @@ fn features_of_a_newer_version_are_refused_and_compatible_ones_are_not() {
 }
 
 #[test]
-fn the_bytes_of_a_table_are_those_of_format_1() {
+fn state_table_format_matches_golden_bytes() {
     let sim = SimFs::new(1);
     let entries = [
         (b"alpha".to_vec(), Some(Bytes::from_static(b"one"))),

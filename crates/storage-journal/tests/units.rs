@@ -1,5 +1,4 @@
-//! Resting files against a list of batches in memory, on a disk that fails and on files that have
-//! changed.
+//! Data files, compared with an in-memory model and tested with disk faults and corruption.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -20,7 +19,7 @@ use storage_journal::vfs::Vfs;
 
 const ID: FileId = FileId(1 << 32 | 7);
 
-/// A batch of the model: a list of them is what a run must behave like.
+/// A batch of the model. An extent must behave like a list of these.
 #[derive(Clone, Debug)]
 struct Batch {
     base: Offset,
@@ -55,7 +54,7 @@ fn subject(text: &str) -> Subject {
     Subject::from_canonical(Bytes::copy_from_slice(text.as_bytes())).expect("canonical")
 }
 
-/// A batch with records at these offsets, each with a value of that length.
+/// Builds a batch with records at these offsets, each with a value of `value_bytes`.
 fn batch_bytes(offsets: impl IntoIterator<Item = Offset>, value_bytes: usize) -> Bytes {
     let mut tail = Vec::new();
     batch::put_varint(&mut tail, -1);
@@ -65,7 +64,7 @@ fn batch_bytes(offsets: impl IntoIterator<Item = Offset>, value_bytes: usize) ->
     batch::build(offsets.into_iter().map(|offset| (offset, 1000, tail.clone())), true)
 }
 
-/// A batch of `names.len()` records, or of one subject for as many when `one` is set.
+/// Builds a batch with one record per subject in `names`.
 fn make(base: Offset, names: &[&str], value_bytes: usize) -> Batch {
     let last = base + names.len() as u64 - 1;
     let subjects = match names.iter().all(|name| *name == names[0]) {
@@ -76,7 +75,7 @@ fn make(base: Offset, names: &[&str], value_bytes: usize) -> Batch {
     Batch { base, last, max_timestamp_ms: 5, appended_ms: 6, subjects, bytes }
 }
 
-/// Writes a unit and makes its names durable.
+/// Writes a data file and syncs the directory.
 fn write(sim: &SimFs, id: FileId, kind: DataFileKind, logs: &Logs) -> Vec<ExtentMeta> {
     let vfs: Arc<dyn Vfs> = Arc::new(sim.clone());
     let mut writer = DataFileWriter::create(&vfs, id, kind).expect("new");
@@ -103,12 +102,12 @@ fn verify(sim: &SimFs, id: FileId, kind: DataFileKind) -> Vec<data_file::Corrupt
     data_file::verify(&vfs, id, kind)
 }
 
-/// How the batches of a random log are.
+/// The parameters of a group of batches in a random log.
 #[derive(Clone, Debug)]
 struct Shape {
     gap: u64,
     records: u64,
-    /// Offsets between the first and the last are gone from the bytes.
+    /// `true` if only the first and the last record are present.
     hollow: bool,
     value_bytes: usize,
     times: (i64, i64),
@@ -129,7 +128,7 @@ fn shape() -> impl Strategy<Value = Shape> {
     let gap = prop_oneof![3 => Just(0_u64), 1 => 1..4_u64, 1 => 1000..1_u64 << 40];
     (gap, 1..6_u64, any::<bool>(), value_bytes, (-50..50_i64, 0..50_i64), names, repeats).prop_map(
         |(gap, records, hollow, value_bytes, times, names, repeats)| {
-            // Large values and many batches both would only take long.
+            // Avoid combining large values with many batches, which would only be slow.
             let repeats = if value_bytes < 60 { repeats } else { 1 };
             Shape { gap, records, hollow, value_bytes, times, names, repeats }
         },
@@ -186,7 +185,7 @@ fn filters() -> Vec<Filter> {
     filters
 }
 
-/// Offsets at which something begins or ends, some of them.
+/// Returns a sample of offsets at batch boundaries.
 fn corners(batches: &[Batch], random: &mut Random) -> Vec<Offset> {
     let mut all = vec![0, Offset::MAX, batches[batches.len() - 1].last + 1];
     for _ in 0..6 {
@@ -328,12 +327,12 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn a_pack_behaves_like_lists_of_batches(logs in logs(0..5), seed in any::<u64>()) {
+    fn pack_matches_model(logs in logs(0..5), seed in any::<u64>()) {
         check_data_file(&SimFs::new(seed), DataFileKind::Pack, &logs, seed);
     }
 
     #[test]
-    fn a_hot_unit_behaves_like_a_list_of_batches_and_holds_nothing_else(
+    fn dedicated_file_matches_model_and_contains_only_batches(
         logs in logs(1..2),
         seed in any::<u64>(),
     ) {
@@ -346,7 +345,7 @@ proptest! {
     }
 }
 
-/// A run whose columns are many times as long as what a scan reads at once.
+/// Returns a log whose columns are many times longer than one read of a scan.
 fn long_log() -> Vec<Batch> {
     let mut random = Random::new(3);
     let mut base = 0;
@@ -370,7 +369,7 @@ fn long_log() -> Vec<Batch> {
 }
 
 #[test]
-fn scans_of_long_columns_find_what_is_rare_in_both_directions() {
+fn column_scan_finds_rare_subject_in_both_directions() {
     let (sim, batches) = (SimFs::new(1), long_log());
     let kind = DataFileKind::Dedicated { base: batches[0].base };
     let extents = write(&sim, ID, kind, &vec![(LogId(1), batches.clone())]);
@@ -407,7 +406,7 @@ fn scans_of_long_columns_find_what_is_rare_in_both_directions() {
 }
 
 #[test]
-fn a_writer_refuses_what_is_out_of_order_or_not_as_it_says() {
+fn data_file_writer_rejects_unsorted_or_inconsistent_batches() {
     let vfs: Arc<dyn Vfs> = Arc::new(SimFs::new(1));
     let good = make(10, &["a", "b"], 3);
     let each = Subjects::Each([subject("a")].into());
@@ -438,14 +437,14 @@ fn a_writer_refuses_what_is_out_of_order_or_not_as_it_says() {
     let id = FileId::new(2, 1);
     let mut writer =
         DataFileWriter::create(&vfs, id, DataFileKind::Dedicated { base: 11 }).expect("new");
-    assert!(writer.push(entry).is_err(), "below the base that the name says");
+    assert!(writer.push(entry).is_err(), "below the base offset in the file name");
     assert!(
         DataFileWriter::create(&vfs, id, DataFileKind::Dedicated { base: 11 }).is_err(),
         "exists"
     );
 }
 
-/// A pack with runs of one subject and of several, and a gap.
+/// Returns logs with one subject, with several subjects, and with an offset gap.
 fn small() -> Logs {
     let mut late = make(9, &["a/b", "c", "a/b"], 5);
     late.max_timestamp_ms = -2;
@@ -458,14 +457,14 @@ fn small() -> Logs {
 }
 
 #[test]
-fn verify_finds_every_flipped_bit_of_a_pack() {
+fn verify_finds_every_flipped_bit_in_pack() {
     let sim = SimFs::new(1);
     write(&sim, ID, DataFileKind::Pack, &small());
     every_flip_is_found(&sim, DataFileKind::Pack, |_, _| true);
 }
 
 #[test]
-fn verify_finds_every_flipped_bit_of_a_hot_unit() {
+fn verify_finds_every_flipped_bit_in_dedicated_file() {
     let sim = SimFs::new(1);
     let kind = DataFileKind::Dedicated { base: 0 };
     write(&sim, ID, kind, &vec![small().remove(1)]);
@@ -473,7 +472,7 @@ fn verify_finds_every_flipped_bit_of_a_hot_unit() {
 }
 
 #[test]
-fn verify_finds_flips_in_long_columns_and_in_all_blocks() {
+fn verify_finds_flipped_bits_in_long_columns_and_all_blocks() {
     let sim = SimFs::new(1);
     let mut batches = long_log();
     batches.truncate(1200);
@@ -506,7 +505,7 @@ fn every_flip_is_found(sim: &SimFs, kind: DataFileKind, mut picked: impl FnMut(u
 }
 
 #[test]
-fn files_that_were_cut_or_have_grown_are_found_out() {
+fn verify_detects_truncated_or_extended_data_file() {
     for kind in [DataFileKind::Pack, DataFileKind::Dedicated { base: 0 }] {
         let sim = SimFs::new(1);
         let logs = if kind == DataFileKind::Pack { small() } else { vec![small().remove(1)] };
@@ -530,7 +529,7 @@ fn files_that_were_cut_or_have_grown_are_found_out() {
 }
 
 #[test]
-fn a_unit_under_the_name_of_another_is_refused() {
+fn data_file_under_another_name_is_rejected() {
     let sim = SimFs::new(1);
     let (kind, other) = (DataFileKind::Dedicated { base: 0 }, FileId(8));
     write(&sim, ID, kind, &vec![small().remove(1)]);
@@ -547,7 +546,7 @@ fn a_unit_under_the_name_of_another_is_refused() {
 }
 
 #[test]
-fn a_damaged_block_fails_alone() {
+fn corrupt_block_fails_only_its_own_reads() {
     let sim = SimFs::new(1);
     let batches: Vec<_> = (0..4).map(|at| make(at, &["a"], 70_000)).collect();
     let kind = DataFileKind::Dedicated { base: 0 };
@@ -561,8 +560,8 @@ fn a_damaged_block_fails_alone() {
     let bases = |from| -> Result<Vec<_>, _> {
         reader.read(from, usize::MAX).map(|all| all.iter().map(|one| one.base).collect())
     };
-    assert_eq!(bases(0).expect("as far as it is sound"), [0, 1]);
-    assert_eq!(bases(3).expect("behind it"), [3]);
+    assert_eq!(bases(0).expect("the blocks before the corruption"), [0, 1]);
+    assert_eq!(bases(3).expect("the block after the corruption"), [3]);
     match bases(2) {
         Err(DataFileError::Corrupt(corruption)) => {
             assert_eq!((corruption.file, corruption.position), (data, position as u64));
@@ -575,7 +574,7 @@ fn a_damaged_block_fails_alone() {
 }
 
 #[test]
-fn sections_that_cannot_be_are_refused() {
+fn data_file_rejects_out_of_bounds_sections() {
     let sim = SimFs::new(1);
     let extents = write(&sim, ID, DataFileKind::Pack, &small());
     let data_file = open(&sim, ID, DataFileKind::Pack).expect("sound");
@@ -595,7 +594,7 @@ fn sections_that_cannot_be_are_refused() {
 }
 
 #[test]
-fn a_finished_unit_survives_a_loss_of_power_and_an_unfinished_one_harms_nobody() {
+fn finished_data_file_survives_power_loss_and_partial_one_is_removable() {
     let mut finished = 0;
     for seed in 0..120 {
         let sim = SimFs::new(seed);
@@ -628,7 +627,7 @@ fn a_finished_unit_survives_a_loss_of_power_and_an_unfinished_one_harms_nobody()
 }
 
 #[test]
-fn a_full_disk_or_a_failed_sync_fails_the_unit_and_short_writes_do_not() {
+fn data_file_write_fails_on_disk_faults_and_survives_short_writes() {
     let logs = [(LogId(1), (0..4).map(|at| make(at, &["a"], 600_000)).collect::<Vec<_>>())];
     let write = |fault, after| {
         let sim = SimFs::new(after);
@@ -641,11 +640,11 @@ fn a_full_disk_or_a_failed_sync_fails_the_unit_and_short_writes_do_not() {
     assert!(write(Fault::NoSpace, 0).is_err() && write(Fault::NoSpace, 3).is_err());
     assert!(write(Fault::SyncFails, 0).is_err());
     for after in 0..5 {
-        assert_eq!(write(Fault::ShortWrite, after).expect("written on"), []);
+        assert_eq!(write(Fault::ShortWrite, after).expect("continues after the short write"), []);
     }
 }
 
-/// [`small`] as a pack, as the first version wrote it.
+/// [`small`] as a pack in format 1.
 const GOLDEN: [&str; 33] = [
     "524d51554e495400010001000000000000000000000000000700000001000000",
     "0000000000000000000000000000000000000000000000000000000012186da7",
@@ -683,7 +682,7 @@ const GOLDEN: [&str; 33] = [
 ];
 
 #[test]
-fn the_format_is_as_it_was() {
+fn data_file_format_matches_golden_bytes() {
     let sim = SimFs::new(1);
     let extents = write(&sim, ID, DataFileKind::Pack, &small());
     let name = data_file::names(ID, DataFileKind::Pack).next().expect("has one");

@@ -1,4 +1,4 @@
-//! Durable appends: records in flight on one log, on many logs, and large batches of clients.
+//! Durable appends: single records on one or many logs, and large client batches.
 
 use storage::{Body, Engine, LogId};
 
@@ -11,12 +11,12 @@ use crate::proc;
 use crate::report::Measurement;
 
 const RECORD: usize = 1024;
-/// Records of one client's batch, so that it has 1 MiB.
+/// The number of records that make a batch of 1 MiB.
 const BATCH_RECORDS: u64 = 1015;
-/// Batches that differ from each other.
+/// The number of distinct batches.
 const BATCHES: usize = 4;
 
-/// Records of 1 KiB on one log, always so many of them in flight.
+/// Appends 1 KiB records to one log, with a fixed number in flight.
 pub(crate) fn in_flight(bench: &mut Bench, in_flight: u64) -> Outcome<()> {
     let (driven, around) = records(bench, in_flight, 1, true)?;
     let p50 = both(&around, |probed| probed.p50_us);
@@ -32,14 +32,14 @@ pub(crate) fn in_flight(bench: &mut Bench, in_flight: u64) -> Outcome<()> {
     Ok(())
 }
 
-/// The same in the first segments of a new folder, which were not written before.
+/// Like [`in_flight`], but in a new data directory, before any segment is recycled.
 pub(crate) fn first(bench: &mut Bench, in_flight: u64) -> Outcome<()> {
     let (driven, around) = records(bench, in_flight, 1, false)?;
     bench.add(rate(&driven, &around, in_flight));
     Ok(())
 }
 
-/// The same, spread over many logs.
+/// Like [`in_flight`], but spread over many logs.
 pub(crate) fn many_logs(bench: &mut Bench, in_flight: u64) -> Outcome<()> {
     let logs = bench.scale().logs;
     let (driven, around) = records(bench, in_flight, logs, true)?;
@@ -56,7 +56,7 @@ fn rate(driven: &LoadResult, around: &ProbePair, in_flight: u64) -> Measurement 
     Measurement::over("records/s", "/s", driven.per_second(), probe)
 }
 
-/// Appends in a closed loop; `used` in a journal whose segments are used ones.
+/// Appends in a closed loop. With `used`, the WAL runs on recycled segments.
 fn records(
     bench: &mut Bench,
     in_flight: u64,
@@ -85,18 +85,18 @@ fn records(
     })?;
     let stored = ends() - before;
     if stored != submitted || driven.writes == 0 {
-        return Err(format!("{submitted} records were appended, {stored} are there").into());
+        return Err(format!("{submitted} records were appended, but {stored} are stored").into());
     }
     bench.add(Measurement::alone(
-        "processor for a record",
+        "CPU time per record",
         "us",
         cost.seconds * 1e6 / submitted as f64,
     ));
-    bench.add(Measurement::alone("records in a group", "records", submitted as f64 / cost.groups));
+    bench.add(Measurement::alone("records per group", "records", submitted as f64 / cost.groups));
     Ok((driven, around))
 }
 
-/// What work has cost, with all that the engine did beside it.
+/// The CPU time and group count of a workload, including the engine's background work.
 struct Cost {
     seconds: f64,
     groups: f64,
@@ -111,7 +111,7 @@ impl Cost {
     }
 }
 
-/// Batches of 1 MiB as a client builds them; `used` in a journal whose segments are used ones.
+/// Appends client batches of 1 MiB. With `used`, the WAL runs on recycled segments.
 pub(crate) fn batches(bench: &mut Bench, in_flight: u64, used: bool) -> Outcome<()> {
     let plan = Loop { in_flight, warm_up: bench.warm_up(), duration: bench.duration() };
     let mut records = Records::new(RECORD);
@@ -138,10 +138,10 @@ pub(crate) fn batches(bench: &mut Bench, in_flight: u64, used: bool) -> Outcome<
     })?;
     let stored = end() - before;
     if stored != submitted as u64 * BATCH_RECORDS {
-        return Err(format!("{submitted} batches were appended, {stored} records are there").into());
+        return Err(format!("{submitted} batches were appended, but {stored} records are stored").into());
     }
     bench.add(Measurement::alone(
-        "processor for a batch",
+        "CPU time per batch",
         "us",
         cost.seconds * 1e6 / submitted as f64,
     ));

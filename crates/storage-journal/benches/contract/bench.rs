@@ -1,4 +1,4 @@
-//! What a case works with: its folder, probes around a measurement, its figures.
+//! The context of a benchmark case: its directory, disk probes and measurements.
 
 use std::fs;
 use std::ops::Range;
@@ -28,16 +28,16 @@ pub(crate) struct Bench {
     measurements: Vec<Measurement>,
 }
 
-/// A folder that goes when the value does.
+/// A directory that is removed on drop.
 #[derive(Debug)]
 pub(crate) struct TempDir(PathBuf);
 
 impl TempDir {
-    /// Makes a folder with a name of its own.
+    /// Creates a directory with a unique name.
     pub(crate) fn new(parent: &Path, name: &str) -> Outcome<Self> {
         let dir = parent.join(format!("contract-{}-{name}", std::process::id()));
         fs::create_dir_all(&dir)
-            .map_err(|error| format!("{} cannot be made: {error}", dir.display()))?;
+            .map_err(|error| format!("failed to create {}: {error}", dir.display()))?;
         Ok(Self(dir))
     }
 
@@ -48,12 +48,12 @@ impl TempDir {
 
 impl Drop for TempDir {
     fn drop(&mut self) {
-        // What is left is in a folder for such things; there is nobody to tell.
+        // A leftover in the temporary directory is harmless.
         drop(fs::remove_dir_all(&self.0));
     }
 }
 
-/// A journal in a folder that goes with it.
+/// A journal in a temporary directory.
 #[derive(Debug)]
 pub(crate) struct TempJournal {
     pub(crate) journal: JournalEngine,
@@ -66,16 +66,16 @@ impl TempJournal {
     }
 }
 
-/// Segments after which one is a used one: four before a drain, and what it leaves.
+/// The number of segments to write before the WAL runs on recycled segments only.
 const USED_SEGMENTS: u64 = 9;
-/// So often in a row nothing has changed when the engine has come to rest.
+/// The number of consecutive polls without activity after which the engine counts as idle.
 const IDLE_POLLS: u32 = 10;
-/// Between two looks at the engine.
+/// The interval between two polls.
 const POLL_INTERVAL: Duration = Duration::from_millis(150);
-/// Less of the processor than this between two looks is no work.
+/// The CPU time per poll below which the process counts as idle.
 const IDLE_SECONDS: f64 = 0.015;
 
-/// The write probe before and after.
+/// The results of the write probe before and after a measurement.
 pub(crate) type ProbePair = [ProbeResult; 2];
 
 impl Bench {
@@ -97,36 +97,36 @@ impl Bench {
         self.dir.path()
     }
 
-    /// How long one measurement takes.
+    /// Returns the duration of one measurement.
     pub(crate) fn duration(&self) -> Duration {
         Duration::from_secs_f64(self.scale().seconds)
     }
 
-    /// How long the same work is done before it counts.
+    /// Returns the duration of the warm-up.
     pub(crate) fn warm_up(&self) -> Duration {
         self.duration().mul_f64(0.2).min(Duration::from_secs(2))
     }
 
-    /// How long a probe takes.
+    /// Returns the duration of one probe.
     pub(crate) fn probe_duration(&self) -> Duration {
         self.duration().mul_f64(0.3).min(Duration::from_secs(3))
     }
 
-    /// A fresh journal.
+    /// Opens a new journal.
     pub(crate) fn journal(&self, name: &str) -> Outcome<TempJournal> {
         let dir = TempDir::new(self.dir.path(), name)?;
         Ok(TempJournal { journal: open(dir.path(), self.scale())?, dir })
     }
 
-    /// Writes to these logs until a drain has let go of segments, so that all that come are used
-    /// ones: what a server that has run for a while writes to.
+    /// Writes to these logs until segments are being recycled, which is the steady state of a
+    /// server.
     pub(crate) fn use_segments(&self, engine: &dyn Engine, ids: Range<u64>) -> Outcome<()> {
         fill(engine, ids, USED_SEGMENTS * self.scale().segment_bytes, 256)?;
         wait_until_idle(engine, Duration::from_secs(60));
         Ok(())
     }
 
-    /// Runs `work` between two runs of the probe that writes `bytes` with each sync.
+    /// Runs `work` between two runs of a probe that writes `bytes` per fsync.
     pub(crate) fn between<T>(
         &mut self,
         bytes: usize,
@@ -135,7 +135,7 @@ impl Bench {
         self.between_probes(|probe, probe_duration| probe.sync(bytes, probe_duration), work)
     }
 
-    /// As [`Self::between`], with a probe of the caller's.
+    /// Like [`Self::between`], with a custom probe.
     pub(crate) fn between_probes<P, T>(
         &mut self,
         probe: impl Fn(&mut Probe, Duration) -> Outcome<P>,
@@ -148,7 +148,7 @@ impl Bench {
         Ok((done, [before, after]))
     }
 
-    /// Takes in a figure.
+    /// Records a measurement.
     pub(crate) fn add(&mut self, measurement: Measurement) {
         self.measurements.push(Measurement { case: self.case.to_owned(), ..measurement });
     }
@@ -158,13 +158,13 @@ impl Bench {
     }
 }
 
-/// One number of two probes.
+/// Extracts one value from both probe results.
 pub(crate) fn both<P>(around: &[P; 2], pick: impl Fn(&P) -> f64) -> Probes {
     let [before, after] = around;
     Probes { before: pick(before), after: pick(after) }
 }
 
-/// Opens the journal in a folder as a server does.
+/// Opens a journal with the same settings as a server.
 pub(crate) fn open(dir: &Path, scale: Scale) -> Outcome<JournalEngine> {
     let mut seed = [0; 16];
     std::io::Read::read_exact(&mut fs::File::open("/dev/urandom")?, &mut seed)?;
@@ -180,7 +180,7 @@ pub(crate) fn open(dir: &Path, scale: Scale) -> Outcome<JournalEngine> {
     Ok(JournalEngine::open(Arc::new(RealFs::open(dir)?), options)?)
 }
 
-/// Makes durable logs with these ids.
+/// Creates durable logs with these ids.
 pub(crate) fn create(engine: &dyn Engine, ids: Range<u64>) -> Outcome<()> {
     let ids: Vec<u64> = ids.collect();
     let writes = ids.chunks(1000).map(|some| {
@@ -190,7 +190,7 @@ pub(crate) fn create(engine: &dyn Engine, ids: Range<u64>) -> Outcome<()> {
     submit_all(engine, 4, writes).map(drop)
 }
 
-/// Appends `bytes` in records of 1 KiB to these logs in turn, many in flight.
+/// Appends `bytes` in 1 KiB records to these logs, round-robin.
 pub(crate) fn fill(
     engine: &dyn Engine,
     ids: Range<u64>,
@@ -205,19 +205,18 @@ pub(crate) fn fill(
     Ok(count)
 }
 
-/// Waits until the engine has nothing more to do by itself, as far as its counters and the
-/// processor tell.
+/// Waits until the engine's counters and the CPU usage show no background work.
 pub(crate) fn wait_until_idle(engine: &dyn Engine, timeout: Duration) -> EngineStats {
     let end = Instant::now() + timeout;
     let mut before = engine.stats();
-    // What a drain does before it writes is in no counter of the engine.
+    // Planning a flush changes no engine counter, so watch the CPU time too.
     let mut used_before = proc::cpu_seconds().unwrap_or_default();
     let mut idle_polls = 0;
     while idle_polls < IDLE_POLLS && Instant::now() < end {
         thread::sleep(POLL_INTERVAL);
         let now = engine.stats();
         let used = proc::cpu_seconds().unwrap_or_default();
-        // One empty group follows the last one.
+        // Allow for the commit marker after the last group.
         let same = used - used_before < IDLE_SECONDS
             && now.written_bytes <= before.written_bytes + 8192
             && now.flushed_bytes == before.flushed_bytes

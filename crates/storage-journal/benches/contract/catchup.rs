@@ -1,4 +1,4 @@
-//! Readers far behind while writing goes on: what they get, and what it costs the writers.
+//! Catch-up reads during writes: the read throughput and the effect on commit latency.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -15,16 +15,16 @@ use crate::report::Measurement;
 
 const RECORD: usize = 1024;
 const IN_FLIGHT: u64 = 64;
-/// The log that is written to meanwhile.
+/// The log that is written during the reads.
 const WRITTEN: LogId = LogId(1_000_000);
 const READ_BYTES: usize = 1 << 20;
 
-/// One log with much in it, as a consumer reads one that was away for a while.
+/// Reads one large log, like a consumer that was offline.
 pub(crate) fn hot(bench: &mut Bench) -> Outcome<()> {
     catch_up(bench, 1)
 }
 
-/// Many small logs, one after the other.
+/// Reads many small logs in sequence.
 pub(crate) fn cold(bench: &mut Bench) -> Outcome<()> {
     let logs = bench.scale().cold_logs;
     catch_up(bench, logs)
@@ -53,17 +53,17 @@ fn catch_up(bench: &mut Bench, logs: u64) -> Outcome<()> {
         ("commit p50", quiet.p50_us(), busy.p50_us(), p50),
         ("commit p99", quiet.p99_us(), busy.p99_us(), p99),
     ] {
-        bench.add(Measurement::over(&format!("{what}, nobody reads"), "us", quiet, probe));
+        bench.add(Measurement::over(&format!("{what}, without a reader"), "us", quiet, probe));
         bench.add(Measurement::over(&format!("{what}, with a reader"), "us", busy, probe));
         let times = Measurement::alone(&format!("{what}, with / without"), "times", busy / quiet);
         bench.add(times.at_most(2.0));
     }
     let rate = both(&probes, |(sync, _)| sync.per_second * IN_FLIGHT as f64);
-    bench.add(Measurement::over("records/s, nobody reads", "/s", quiet.per_second(), rate));
+    bench.add(Measurement::over("records/s, without a reader", "/s", quiet.per_second(), rate));
     bench.add(Measurement::over("records/s, with a reader", "/s", busy.per_second(), rate));
     let read = found.read.bytes as f64 / found.read.elapsed.as_secs_f64() / 1e6;
     let through = both(&probes, |(_, read)| read.bytes_per_second / 1e6);
-    bench.add(Measurement::over("read meanwhile", "MB/s", read, through));
+    bench.add(Measurement::over("read throughput", "MB/s", read, through));
     Ok(())
 }
 
@@ -73,7 +73,7 @@ struct CatchUpResult {
     read: Read,
 }
 
-/// Half of the writing alone, all of it with the reader, the other half alone.
+/// Measures writes without a reader, then with one, then without one again.
 fn measure(bench: &Bench, engine: &dyn Engine, dir: &Path, logs: u64) -> Outcome<CatchUpResult> {
     let mut records = Records::new(RECORD);
     let mut write = |duration: Duration, warm_up: Duration| {
@@ -98,7 +98,7 @@ struct Read {
     elapsed: Duration,
 }
 
-/// Reads every log from its beginning to its end, not from the page cache, again and again.
+/// Reads all logs repeatedly from start to end, with a cold page cache.
 fn read_all(engine: &dyn Engine, dir: &Path, logs: u64, stop: &AtomicBool) -> Outcome<Read> {
     let mut read = Read { bytes: 0, elapsed: Duration::ZERO };
     let limits = ReadLimits { max_bytes: READ_BYTES, include_pinned: false };
@@ -106,20 +106,20 @@ fn read_all(engine: &dyn Engine, dir: &Path, logs: u64, stop: &AtomicBool) -> Ou
         proc::evict(dir)?;
         let begin = Instant::now();
         for log in (1..=logs).map(LogId) {
-            let end = engine.bounds(log).ok_or("a log is gone")?.end;
+            let end = engine.bounds(log).ok_or("log not found")?.end;
             let mut from = 0;
             while from < end && !stop.load(Ordering::Relaxed) {
                 let batches = engine.read(log, from, limits)?;
                 let before = from;
                 for batch in &batches {
                     if batch.base != from {
-                        return Err(format!("after {from} came {}", batch.base).into());
+                        return Err(format!("expected offset {from}, got {}", batch.base).into());
                     }
                     from = batch.last + 1;
                     read.bytes += batch.bytes.len() as u64;
                 }
                 if from == before {
-                    return Err(format!("{log:?} ends at {end}, nothing is at {from}").into());
+                    return Err(format!("{log:?} ends at {end}, but offset {from} is missing").into());
                 }
             }
         }

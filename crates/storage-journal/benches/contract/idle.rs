@@ -1,4 +1,4 @@
-//! Memory of logs that do nothing.
+//! Memory usage of idle logs.
 
 use std::time::Duration;
 
@@ -11,14 +11,14 @@ use crate::options::{Options, ProcessRole};
 use crate::proc;
 use crate::report::Measurement;
 
-/// Logs that are there before it counts, so that buffers and caches have their size.
+/// The number of logs that are created before measuring, to warm up buffers and caches.
 const FIRST: u64 = 1_000;
-/// What is appended to one log before it counts.
+/// The bytes that are appended to one log before measuring.
 const FILL_BYTES: u64 = 32 << 20;
 const RECORD: usize = 64;
 const PER_LOG_MAX: f64 = 200.0;
 
-/// The memory of a log, with so many records in each: as made, and after opening again.
+/// Measures the memory per log with `records` records each, after creation and after a restart.
 pub(crate) fn logs(bench: &mut Bench, records: u64) -> Outcome<()> {
     let logs = bench.scale().idle_logs;
     let dir = TempDir::new(bench.dir(), "logs")?;
@@ -44,14 +44,14 @@ pub(crate) fn logs(bench: &mut Bench, records: u64) -> Outcome<()> {
     drop(journal);
     bench.add(Measurement::alone("memory of a log", "bytes", each).at_most(PER_LOG_MAX));
     let lines = proc::child(bench.options(), &ProcessRole::Reopen, dir.path())?;
-    let grown: u64 = lines.first().ok_or("the child said nothing")?.parse()?;
+    let grown: u64 = lines.first().ok_or("the child process printed no result")?.parse()?;
     let each = grown as f64 / (logs + FIRST) as f64;
     let after = Measurement::alone("memory of a log after a restart", "bytes", each);
     bench.add(after.at_most(PER_LOG_MAX));
     Ok(())
 }
 
-/// Opens the folder and says how much memory that took.
+/// Opens the directory and prints the memory that this took.
 pub(crate) fn reopen(options: &Options) -> Outcome<()> {
     let before = proc::rss_bytes()?;
     let engine = open(&options.dir, options.scale)?;
@@ -62,7 +62,7 @@ pub(crate) fn reopen(options: &Options) -> Outcome<()> {
 
 fn trim(engine: &dyn Engine, log: u64) -> Outcome<()> {
     let log = LogId(log);
-    let first = engine.bounds(log).ok_or("the log is gone")?.end;
+    let first = engine.bounds(log).ok_or("log not found")?.end;
     let write = WriteBatch { ops: vec![Op::Trim { log, first }], mode: WriteMode::Durable };
     submit_all(engine, 1, [write]).map(drop)
 }

@@ -1,4 +1,4 @@
-//! Records, and the closed loop that keeps writes in flight.
+//! Record generation and the closed-loop load driver.
 
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -13,14 +13,14 @@ use storage_journal::random::Random;
 
 use crate::Outcome;
 
-/// After this time without a completion the engine counts as hung.
+/// The time without a completion after which the engine counts as hung.
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// Records that differ from each other.
+/// The number of distinct records.
 const VARIETY: usize = 256;
-/// 2026-01-01, so that timestamps look like timestamps.
+/// 2026-01-01, so that timestamps are realistic.
 const EPOCH_MS: i64 = 1_767_225_600_000;
 
-/// A source of records of one size, incompressible, a little different from each other.
+/// A generator of incompressible records of one size.
 #[derive(Debug)]
 pub(crate) struct Records {
     tails: Vec<Bytes>,
@@ -95,14 +95,14 @@ fn tail(bytes: usize, random: &mut Random) -> Bytes {
     out.freeze()
 }
 
-/// What was measured of a closed loop.
+/// The result of a closed-loop run.
 #[derive(Debug)]
 pub(crate) struct LoadResult {
-    /// Writes completed while it counted.
+    /// The writes that completed during the measurement.
     pub(crate) writes: u64,
-    /// How long it counted.
+    /// The duration of the measurement.
     pub(crate) elapsed: Duration,
-    /// From handing in to completion, nanoseconds.
+    /// The time from submission to completion, in nanoseconds.
     pub(crate) latency: Histogram<u64>,
 }
 
@@ -119,7 +119,7 @@ impl LoadResult {
         quantile_us(&self.latency, 0.99)
     }
 
-    /// Takes in another part of the same measurement.
+    /// Adds another part of the same measurement.
     pub(crate) fn join(&mut self, other: &Self) -> Outcome<()> {
         self.writes += other.writes;
         self.elapsed += other.elapsed;
@@ -136,7 +136,7 @@ pub(crate) fn quantile_us(latency: &Histogram<u64>, quantile: f64) -> f64 {
     latency.value_at_quantile(quantile) as f64 / 1000.0
 }
 
-/// A closed loop: how many writes are in flight, how long before it counts, how long it counts.
+/// The parameters of a closed-loop run.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Loop {
     pub(crate) in_flight: u64,
@@ -144,7 +144,7 @@ pub(crate) struct Loop {
     pub(crate) duration: Duration,
 }
 
-/// Keeps writes in flight from this thread; each one that completes is followed by another.
+/// Keeps a fixed number of writes in flight, submitting a new one for each completion.
 pub(crate) fn drive(
     engine: &dyn Engine,
     plan: Loop,
@@ -178,7 +178,8 @@ pub(crate) fn drive(
     Ok(LoadResult { writes, elapsed, latency: completions.latency() })
 }
 
-/// Hands in all writes, some in flight at a time, and waits for them. Returns how many.
+/// Submits all writes with at most `in_flight` outstanding, waits for them and returns their
+/// number.
 pub(crate) fn submit_all(
     engine: &dyn Engine,
     in_flight: u64,
@@ -199,7 +200,7 @@ pub(crate) fn submit_all(
     Ok(sent)
 }
 
-/// Where completions arrive.
+/// Collects write completions.
 #[derive(Clone, Debug)]
 pub(crate) struct Completions(Arc<(Mutex<CompletionState>, Condvar)>);
 
@@ -209,7 +210,7 @@ struct CompletionState {
     error: Option<SubmitError>,
     /// The submitter sleeps until the count reaches this.
     wanted: Option<u64>,
-    /// What was handed in before this does not count.
+    /// Writes that were submitted before this time are not measured.
     counts_from: Option<Instant>,
     latency: Histogram<u64>,
 }
@@ -226,7 +227,7 @@ impl Completions {
         self.0.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes in a completion.
+    /// Records a completion.
     pub(crate) fn record(&self, result: &Result<Committed, SubmitError>, submitted_at: Instant) {
         let now = Instant::now();
         let mut state = self.state();
@@ -247,7 +248,7 @@ impl Completions {
         }
     }
 
-    /// From now on it counts; says how many have landed.
+    /// Starts the measurement and returns the number of completions so far.
     fn begin(&self, now: Instant) -> u64 {
         let mut state = self.state();
         state.counts_from = Some(now);
@@ -258,7 +259,7 @@ impl Completions {
         self.state().count
     }
 
-    /// Waits until `wanted` have landed; says how many have.
+    /// Waits for `wanted` completions and returns the actual number.
     pub(crate) fn wait(&self, wanted: u64) -> Outcome<u64> {
         let mut state = self.state();
         while state.count < wanted {
@@ -268,12 +269,12 @@ impl Completions {
             state = now;
             if timeout.timed_out() && state.count < wanted {
                 return Err(
-                    format!("{} of {wanted} writes completed, then none", state.count).into()
+                    format!("timed out after {} of {wanted} writes completed", state.count).into()
                 );
             }
         }
         match &state.error {
-            Some(error) => Err(format!("a write was refused: {error}").into()),
+            Some(error) => Err(format!("write failed: {error}").into()),
             None => Ok(state.count),
         }
     }

@@ -1,4 +1,4 @@
-//! Random reads by offset, and reads by subject in a log of very many.
+//! Random reads by offset, and reads by subject in a log with many subjects.
 
 use std::time::{Duration, Instant};
 
@@ -15,14 +15,14 @@ use crate::proc;
 use crate::report::Measurement;
 
 const LOG: LogId = LogId(1);
-/// Bytes of a record that has a subject of its own.
+/// The record size in the subject benchmark.
 const SMALL: usize = 128;
-/// Records of one write while the subjects are made.
+/// The number of records per write when the subjects are created.
 const TOGETHER: u64 = 50;
-/// Subjects are `fleet/<row>/<column>`, row by row at the same column.
+/// Subjects are `fleet/<row>/<column>` and are written column by column.
 const ROWS_MAX: u64 = 1_000;
 
-/// One record at a random offset, of a log whose batches hold what was in flight together.
+/// Reads single records at random offsets, from batches that group commit has built.
 pub(crate) fn random(bench: &mut Bench) -> Outcome<()> {
     let stored = bench.journal("random")?;
     let engine = &stored.journal;
@@ -43,11 +43,11 @@ pub(crate) fn random(bench: &mut Bench) -> Outcome<()> {
         bench.add(Measurement::over(&format!("p50, {name}"), "us", read.p50_us, p50));
         bench.add(Measurement::over(&format!("p99, {name}"), "us", read.p99_us, p99));
     }
-    bench.add(Measurement::alone("bytes of a batch", "bytes", bytes as f64));
+    bench.add(Measurement::alone("bytes per batch", "bytes", bytes as f64));
     Ok(())
 }
 
-/// How many bytes a read of one record brings, on average.
+/// Returns the average number of bytes that a read of one record returns.
 fn batch_bytes(engine: &dyn Engine, count: u64, random: &mut Random) -> Outcome<usize> {
     let mut bytes = 0;
     for _ in 0..100 {
@@ -58,7 +58,7 @@ fn batch_bytes(engine: &dyn Engine, count: u64, random: &mut Random) -> Outcome<
 
 fn batch_at(engine: &dyn Engine, offset: Offset) -> Outcome<StoredBatch> {
     let found = engine.read(LOG, offset, ReadLimits { max_bytes: 1, include_pinned: false })?;
-    let batch = found.into_iter().next().ok_or("nothing is at an offset below the end")?;
+    let batch = found.into_iter().next().ok_or("no record at an offset below the end")?;
     if (batch.base..=batch.last).contains(&offset) {
         Ok(batch)
     } else {
@@ -95,7 +95,7 @@ fn read_random(
     Ok(timed.finish(1))
 }
 
-/// Questions by subject to a log in which each record has its own.
+/// Runs subject queries on a log in which every record has its own subject.
 pub(crate) fn subjects(bench: &mut Bench) -> Outcome<()> {
     let count = bench.scale().subjects;
     let rows = ROWS_MAX.min(count / 50).max(1);
@@ -113,9 +113,9 @@ pub(crate) fn subjects(bench: &mut Bench) -> Outcome<()> {
         |_| queries.last(),
     )?;
     let pick = both(&around, |probed| probed.p50_us);
-    bench.add(Measurement::over("last value of a subject, p50", "us", last.p50_us, pick));
-    bench.add(Measurement::alone("last value of a subject, p99", "us", last.p99_us));
-    bench.add(Measurement::alone("last values/s", "/s", last.per_second));
+    bench.add(Measurement::over("last record of a subject, p50", "us", last.p50_us, pick));
+    bench.add(Measurement::alone("last record of a subject, p99", "us", last.p99_us));
+    bench.add(Measurement::alone("last records/s", "/s", last.per_second));
     for (what, timed) in [
         ("last(literal)", queries.last_only()?),
         ("next(literal)", queries.next_literal()?),
@@ -150,7 +150,7 @@ fn write_subjects(engine: &dyn Engine, rows: u64, columns: u64) -> Outcome<()> {
     submit_all(engine, 16, writes).map(drop)
 }
 
-/// What is asked, and the answers that must come.
+/// Subject queries with their expected results.
 struct SubjectQueries<'a> {
     engine: &'a dyn Engine,
     rows: u64,
@@ -159,7 +159,7 @@ struct SubjectQueries<'a> {
 }
 
 impl SubjectQueries<'_> {
-    /// Runs questions one after the other; each is made outside of the measured time.
+    /// Runs queries in sequence. Building a query is excluded from the measured time.
     fn run<Q>(
         &self,
         make: impl Fn(u64, u64, &mut Random) -> Outcome<(Q, Option<Offset>)>,
@@ -213,7 +213,7 @@ impl SubjectQueries<'_> {
         )
     }
 
-    /// The matches lie as far apart as there are rows.
+    /// The matches are `rows` offsets apart.
     fn next_in_row(&self) -> Outcome<ProbeResult> {
         self.run(
             |row, column, _| {
@@ -224,7 +224,7 @@ impl SubjectQueries<'_> {
         )
     }
 
-    /// The matches lie together, far from where the search begins.
+    /// The matches are adjacent, and far from the start of the search.
     fn next_in_column(&self) -> Outcome<ProbeResult> {
         self.run(
             |_, column, random| {
@@ -235,7 +235,7 @@ impl SubjectQueries<'_> {
         )
     }
 
-    /// All matches of a row; the answer is a count.
+    /// Counts all matches in a row.
     fn count_in_row(&self) -> Outcome<ProbeResult> {
         self.run(
             |row, _, _| Ok((filter(&format!("fleet/{row}/+"))?, Some(self.columns))),

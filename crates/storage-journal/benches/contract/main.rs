@@ -1,20 +1,20 @@
-//! What the engine does at its contract, beside what the disk does without it.
+//! Benchmarks the journal through the `Engine` interface and compares it with the raw disk.
 //!
 //! ```text
-//!  main     cases x rounds, each in a process of its own; the table at the end
-//!  options  the command line, and how much work the cases do
-//!  bench    what a case works with: its folder, probes around a measurement, its figures
-//!  probe    the disk without an engine: write and sync in a loop, reads of a file
-//!  load     records, and the closed loop that keeps writes in flight
-//!  proc     what /proc says of this process; the page cache; children
-//!  report   figures of all rounds -> medians, ratios, targets
+//!  main     runs each case and round in its own process, and prints the table
+//!  options  command-line options and workload sizes
+//!  bench    the context of a case
+//!  probe    raw disk measurements
+//!  load     record generation and the closed-loop driver
+//!  proc     process statistics, page cache control and child processes
+//!  report   medians, ratios and targets
 //!
-//!  appends  durable appends: in flight, many logs, large batches
-//!  catchup  readers far behind while writing goes on
-//!  lookups  random reads, reads by subject
-//!  idle     memory of logs that do nothing
-//!  wear     bytes written for each byte appended, syncs
-//!  restart  opening gigabytes after the process was killed
+//!  appends  durable appends
+//!  catchup  catch-up reads during writes
+//!  lookups  random reads and reads by subject
+//!  idle     memory usage of idle logs
+//!  wear     write amplification and fsync counts
+//!  restart  recovery time after a kill
 //! ```
 //!
 //! ```text
@@ -22,9 +22,9 @@
 //!     [--json FILE] [--dir DIR] [--restart-gb GB] [--list] [--test]
 //! ```
 //!
-//! Every rate stands between two runs of the probe, made right before and right after it, because
-//! a disk that is shared changes its mind within seconds. With `--test` (or without the `--bench`
-//! that cargo passes) each case runs for a moment, to see that it still works.
+//! A disk probe runs immediately before and after each measurement, because the speed of a shared
+//! disk varies within seconds. With `--test`, or without the `--bench` that cargo passes, each case
+//! runs briefly as a smoke test.
 
 mod appends;
 mod bench;
@@ -48,15 +48,15 @@ use bench::Bench;
 use options::{Options, ProcessRole};
 use report::Measurement;
 
-/// What a case returns: it says what is wrong, and the other cases go on.
+/// The result of a case. A failed case does not stop the others.
 type Outcome<T> = Result<T, Box<dyn Error + Send + Sync>>;
 
-/// A case: its name, how often it runs at most, and what it runs.
+/// The name of a case, its maximum number of rounds, and its function.
 ///
-/// What counts bytes comes out the same each time; what is filled for minutes is filled once.
+/// Deterministic and very slow cases run only once.
 type Case = (&'static str, usize, fn(&mut Bench) -> Outcome<()>);
 
-/// In the order in which they run.
+/// All cases, in execution order.
 const CASES: &[Case] = &[
     ("appends-1", usize::MAX, |bench| appends::in_flight(bench, 1)),
     ("appends-64", usize::MAX, |bench| appends::in_flight(bench, 64)),
@@ -77,7 +77,7 @@ const CASES: &[Case] = &[
     ("restart", 1, restart::restart),
 ];
 
-/// The server's (ADR 7).
+/// The same allocator as the server (ADR 7).
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
@@ -100,7 +100,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// Runs the cases that are asked for, each in a process of its own, and prints the table.
+/// Runs each selected case in its own process and prints the table.
 fn all(options: &Options) -> Outcome<()> {
     if options.list {
         return print(&CASES.iter().map(|(name, ..)| format!("{name}\n")).collect::<String>());
@@ -114,7 +114,7 @@ fn all(options: &Options) -> Outcome<()> {
     };
     let cases: Vec<&Case> = CASES.iter().filter(|(name, ..)| chosen(name)).collect();
     if cases.is_empty() {
-        return Err("no case has such a name: see --list".into());
+        return Err("no matching case; see --list".into());
     }
     let mut rounds: Vec<Vec<Measurement>> = Vec::new();
     let mut failures = Vec::new();
@@ -143,10 +143,10 @@ fn all(options: &Options) -> Outcome<()> {
     if failures.is_empty() { Ok(()) } else { Err(failures.join("\n").into()) }
 }
 
-/// Runs one case here, and prints its figures for the process that asked.
+/// Runs one case in this process and prints its measurements for the parent.
 fn one(options: &Options, name: &str) -> Outcome<()> {
     let found = CASES.iter().find(|(known, ..)| *known == name);
-    let (name, _, run) = found.ok_or("no case has this name")?;
+    let (name, _, run) = found.ok_or("unknown case")?;
     let mut bench = Bench::new(options, name)?;
     run(&mut bench)?;
     for measurement in bench.measurements() {
@@ -170,9 +170,9 @@ fn write_json(
     Ok(std::fs::write(file, serde_json::to_string_pretty(&found)? + "\n")?)
 }
 
-/// To the terminal, beside the results.
+/// Prints a progress message to stderr.
 fn log(text: &str) {
-    // Nobody listens any more: then nobody misses it.
+    // Progress messages are optional, so ignore a closed stderr.
     drop(writeln!(io::stderr(), "{text}"));
 }
 

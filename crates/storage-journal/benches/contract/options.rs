@@ -1,61 +1,61 @@
-//! The command line, and how much work the cases do.
+//! Command-line options and workload sizes.
 
 use std::path::PathBuf;
 
-/// What is asked for.
+/// The parsed command line.
 #[derive(Clone, Debug)]
 pub(crate) struct Options {
-    /// Names of cases, or beginnings of names; empty means all.
+    /// Case names or name prefixes. Empty selects all cases.
     pub(crate) only: Vec<String>,
     /// How often each case runs.
     pub(crate) rounds: usize,
-    /// Where the results go, besides the table.
+    /// The file for JSON results.
     pub(crate) json: Option<PathBuf>,
-    /// Where the data goes. Each case makes a folder in it and removes it.
+    /// The parent of each case's temporary directory.
     pub(crate) dir: PathBuf,
-    /// Only say what there is.
+    /// Only list the cases.
     pub(crate) list: bool,
-    /// For a moment only.
+    /// Run briefly as a smoke test.
     pub(crate) test: bool,
-    /// How much work.
+    /// The workload sizes.
     pub(crate) scale: Scale,
-    /// What this process does.
+    /// The role of this process.
     pub(crate) role: ProcessRole,
 }
 
-/// What one process does of the whole.
+/// The role of a benchmark process.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum ProcessRole {
     /// Starts the others.
     All,
     /// One case.
     Case(String),
-    /// Fills a folder and kills itself while it writes.
+    /// Fills a directory and kills itself while writing.
     Fill,
-    /// Opens a filled folder and kills itself.
+    /// Opens a filled directory and kills itself.
     Open,
-    /// Opens a folder of idle logs.
+    /// Opens a directory of idle logs.
     Reopen,
 }
 
-/// How much work the cases do.
+/// The workload sizes.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Scale {
-    /// Of one measurement.
+    /// The duration of one measurement.
     pub(crate) seconds: f64,
     /// Length of a segment.
     pub(crate) segment_bytes: u64,
-    /// What the readers read, and what the wear is measured on.
+    /// The data volume of the read and write amplification cases.
     pub(crate) data_bytes: u64,
-    /// Logs at once.
+    /// The number of logs that are written concurrently.
     pub(crate) logs: u64,
-    /// Small logs that rest.
+    /// The number of small logs in the catch-up case.
     pub(crate) cold_logs: u64,
     /// Subjects of one log.
     pub(crate) subjects: u64,
-    /// Logs that do nothing.
+    /// The number of idle logs.
     pub(crate) idle_logs: u64,
-    /// What is stored before a restart.
+    /// The data volume of the restart case.
     pub(crate) restart_bytes: u64,
 }
 
@@ -82,15 +82,15 @@ const TEST: Scale = Scale {
 };
 
 impl Options {
-    /// Reads the arguments behind the program's name.
+    /// Parses the arguments after the program name.
     ///
     /// # Errors
     ///
-    /// One line about the argument that cannot be understood.
+    /// Returns a one-line message about an invalid argument.
     pub(crate) fn parse(arguments: impl Iterator<Item = String>) -> Result<Self, String> {
         let arguments: Vec<String> = arguments.collect();
         let has = |flag: &str| arguments.iter().any(|argument| argument == flag);
-        // `cargo bench` says so; `cargo test` says nothing.
+        // `cargo bench` passes `--bench`, and `cargo test` passes neither flag.
         let test = has("--test") || !has("--bench");
         let mut options = Self {
             only: Vec::new(),
@@ -105,7 +105,7 @@ impl Options {
         let mut rest = arguments.into_iter().peekable();
         while let Some(argument) = rest.next() {
             let mut value =
-                || rest.next().ok_or_else(|| format!("{argument} needs a value behind it"));
+                || rest.next().ok_or_else(|| format!("{argument} requires a value"));
             match &*argument {
                 "--bench" | "--test" | "--list" => {}
                 "--only" => {
@@ -125,13 +125,13 @@ impl Options {
                 }
                 "--part" => options.role = ProcessRole::parse(&value()?),
                 name if !name.starts_with("--") => options.only.push(name.to_owned()),
-                _ => return Err(format!("{argument} is not known: see the bench's module text")),
+                _ => return Err(format!("unknown option {argument}; see the usage in benches/contract/main.rs")),
             }
         }
         Ok(options)
     }
 
-    /// The arguments that make a process do `part` of this in `dir`.
+    /// Returns the arguments for a child process with this role and directory.
     pub(crate) fn arguments(&self, role: &ProcessRole, dir: &std::path::Path) -> Vec<String> {
         let mut all = vec![if self.test { "--test" } else { "--bench" }.to_owned()];
         let mut add = |name: &str, value: String| all.extend([name.to_owned(), value]);

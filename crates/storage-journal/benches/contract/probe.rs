@@ -1,4 +1,4 @@
-//! The disk without an engine: write and sync in a loop, reads of a file.
+//! Raw disk measurements without the engine: write with fsync, and read.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -12,27 +12,27 @@ use crate::Outcome;
 use crate::load::{histogram, quantile_us};
 use crate::proc;
 
-/// Length of the file that is written: that of a segment.
+/// The length of the file that is written, which equals the segment size.
 const FILE_BYTES: u64 = 64 << 20;
 /// Length of the file that is read.
 const READ_BYTES: u64 = 256 << 20;
-/// The most bytes of one write.
+/// The maximum size of one write.
 const WRITE_BYTES_MAX: usize = 1 << 20;
 
-/// What a probe found.
+/// The result of a probe.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ProbeResult {
     /// Operations per second.
     pub(crate) per_second: f64,
     /// Bytes per second.
     pub(crate) bytes_per_second: f64,
-    /// Of one operation.
+    /// The median latency of one operation.
     pub(crate) p50_us: f64,
-    /// Of one operation.
+    /// The 99th percentile latency of one operation.
     pub(crate) p99_us: f64,
 }
 
-/// Files beside the engine's, and what is written to them.
+/// The probe's files, which are on the same disk as the engine's.
 #[derive(Debug)]
 pub(crate) struct Probe {
     zeros: File,
@@ -44,7 +44,7 @@ pub(crate) struct Probe {
 }
 
 impl Probe {
-    /// Writes a file full of zeros into the folder, and syncs it.
+    /// Creates and syncs a zero-filled file in the directory.
     pub(crate) fn new(dir: &Path) -> Outcome<Self> {
         let mut random = Random::new(7);
         let mut bytes = Vec::with_capacity(WRITE_BYTES_MAX);
@@ -72,7 +72,7 @@ impl Probe {
         Ok(timed.finish(bytes))
     }
 
-    /// Reads a file from its beginning to its end, not from the page cache, in pieces of 1 MiB.
+    /// Reads a file sequentially in 1 MiB chunks, with a cold page cache.
     pub(crate) fn read_through(&mut self, duration: Duration) -> Outcome<ProbeResult> {
         let (path, file) = self.read_file()?;
         let mut buffer = vec![0; WRITE_BYTES_MAX];
@@ -129,7 +129,7 @@ impl Probe {
             let file = create_filled(&path, READ_BYTES, &self.bytes)?;
             self.read = Some((path, file));
         }
-        let (path, file) = self.read.as_ref().ok_or("it was made just now")?;
+        let (path, file) = self.read.as_ref().ok_or("the probe file is missing")?;
         Ok((path.clone(), file.try_clone()?))
     }
 }
@@ -143,11 +143,11 @@ fn create_filled(path: &Path, length: u64, block: &[u8]) -> Outcome<File> {
     Ok(file)
 }
 
-/// Operations with their times.
+/// Measures the rate and latency of operations.
 pub(crate) struct OpTimer {
     pub(crate) start: Instant,
     latency: Histogram<u64>,
-    /// What was done besides.
+    /// The time that is excluded from the measurement.
     untimed: Duration,
 }
 
@@ -156,13 +156,13 @@ impl OpTimer {
         Self { start: Instant::now(), latency: histogram(), untimed: Duration::ZERO }
     }
 
-    /// An operation that began then has ended.
+    /// Records an operation that started at `begin`.
     pub(crate) fn add(&mut self, begin: Instant) {
         let nanos = begin.elapsed().as_nanos();
         self.latency.saturating_record(u64::try_from(nanos).unwrap_or(u64::MAX));
     }
 
-    /// Something that does not count.
+    /// Runs `work` outside the measured time.
     pub(crate) fn untimed<T>(&mut self, work: impl FnOnce() -> T) -> T {
         let begin = Instant::now();
         let done = work();
@@ -170,7 +170,7 @@ impl OpTimer {
         done
     }
 
-    /// The rates so far, of operations on so many bytes each.
+    /// Returns the result, for operations of `bytes` bytes each.
     pub(crate) fn finish(&self, bytes: usize) -> ProbeResult {
         let seconds = self.start.elapsed().saturating_sub(self.untimed).as_secs_f64();
         let per_second = self.latency.len() as f64 / seconds;

@@ -1,4 +1,4 @@
-//! What `/proc` says of this process; the page cache; children.
+//! Process statistics from `/proc`, page cache control and child processes.
 
 use std::fs;
 use std::path::Path;
@@ -10,10 +10,10 @@ use rustix::process::{Signal, getpid, kill_process};
 use crate::Outcome;
 use crate::options::{Options, ProcessRole};
 
-/// In which Linux tells times, on all machines.
+/// The unit of CPU times in `/proc`.
 const TICKS_PER_SECOND: f64 = 100.0;
 
-/// Bytes of memory that this process has.
+/// Returns the resident set size in bytes.
 pub(crate) fn rss_bytes() -> Outcome<u64> {
     let text = fs::read_to_string("/proc/self/status")?;
     let line = text.lines().find_map(|line| line.strip_prefix("VmRSS:"));
@@ -31,26 +31,26 @@ pub(crate) fn cpu_seconds() -> Outcome<f64> {
     Ok((user + kernel) / TICKS_PER_SECOND)
 }
 
-/// Bytes that this process made the disk write.
+/// Returns the bytes that this process has caused to be written to storage.
 pub(crate) fn disk_written() -> Outcome<u64> {
     let text = fs::read_to_string("/proc/self/io")?;
     let line = text.lines().find_map(|line| line.strip_prefix("write_bytes: "));
     Ok(line.ok_or("/proc/self/io has no write_bytes")?.trim().parse()?)
 }
 
-/// Takes a file out of the page cache, as far as it is on disk.
+/// Evicts the clean pages of a file from the page cache.
 pub(crate) fn evict_file(path: &Path) -> Outcome<()> {
     Ok(fadvise(fs::File::open(path)?, 0, None, Advice::DontNeed)?)
 }
 
-/// Takes the files of a data folder out of the page cache, but not the ones written to last.
+/// Evicts the files of a data directory from the page cache, except the two newest.
 pub(crate) fn evict(dir: &Path) -> Outcome<()> {
     let mut files = Vec::new();
     gather(dir, &mut files)?;
     files.sort_unstable();
     files.reverse();
     for (_, path) in files.into_iter().skip(2) {
-        // A drain may have removed it meanwhile.
+        // Maintenance may have removed the file meanwhile.
         if path.exists() {
             evict_file(&path)?;
         }
@@ -70,7 +70,7 @@ fn gather(dir: &Path, found: &mut Vec<(std::time::SystemTime, std::path::PathBuf
     Ok(())
 }
 
-/// Empties the page cache of the machine where that is allowed, else the folder's part of it.
+/// Drops the whole page cache if permitted, or else evicts the directory's files.
 pub(crate) fn drop_page_cache(dir: &Path) -> Outcome<()> {
     rustix::fs::sync();
     if fs::write("/proc/sys/vm/drop_caches", "1").is_err() {
@@ -89,20 +89,20 @@ pub(crate) fn free_bytes(dir: &Path) -> Outcome<u64> {
     Ok(found.f_bavail * found.f_frsize)
 }
 
-/// Ends this process as a power button would: nothing is flushed, nobody is told.
+/// Kills this process with SIGKILL.
 pub(crate) fn die() -> Outcome<()> {
     kill_process(getpid(), Signal::KILL)?;
-    Err("this process outlived its own end".into())
+    Err("the process survived SIGKILL".into())
 }
 
-/// Does a part in a process of its own; the lines that it printed.
+/// Runs a child process with this role and returns its output lines.
 pub(crate) fn child(options: &Options, part: &ProcessRole, dir: &Path) -> Outcome<Vec<String>> {
     let done = Command::new(std::env::current_exe()?)
         .args(options.arguments(part, dir))
         .stdin(Stdio::null())
         .stderr(Stdio::inherit())
         .output()?;
-    // Those that kill themselves have said all that they had to say.
+    // These roles kill themselves after printing their result.
     let killed = std::os::unix::process::ExitStatusExt::signal(&done.status) == Some(9)
         && matches!(part, ProcessRole::Fill | ProcessRole::Open);
     if !done.status.success() && !killed {

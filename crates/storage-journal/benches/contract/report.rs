@@ -1,28 +1,28 @@
-//! Figures of all rounds -> medians, ratios, targets.
+//! Summarizes the measurements of all rounds as medians, ratios and targets.
 
 use serde::{Deserialize, Serialize};
 
 use crate::Outcome;
 
-/// Probes that differ by more than this factor tell of a disk that is not quiet.
+/// The ratio between the two probe results above which the disk counts as noisy.
 const NOISY: f64 = 1.3;
 
-/// One number that a case found.
+/// One measured value.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Measurement {
     /// The case.
     pub(crate) case: String,
-    /// What was measured.
+    /// The name of the measurement.
     pub(crate) what: String,
-    /// Of what unit the number is.
+    /// The unit of the value.
     pub(crate) unit: String,
-    /// The engine's.
+    /// The engine's value.
     pub(crate) engine: f64,
-    /// What the probe found.
+    /// The probe's values.
     pub(crate) probe: Option<Probes>,
     /// How the two are compared.
     pub(crate) compare: Compare,
-    /// What is to be reached, by what comes out of comparing.
+    /// The target for the compared value.
     pub(crate) target: Option<Target>,
 }
 
@@ -43,18 +43,18 @@ impl Probes {
     }
 }
 
-/// How a figure is compared with the probe.
+/// How a measurement is compared with the probe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Compare {
-    /// It stands for itself.
+    /// No comparison.
     Alone,
-    /// Engine over probe.
+    /// The engine's value divided by the probe's.
     Over,
-    /// Engine less probe.
+    /// The engine's value minus the probe's.
     Above,
 }
 
-/// What is to be reached.
+/// A bound that a measurement should meet.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) enum Target {
     AtLeast(f64),
@@ -71,7 +71,7 @@ impl Target {
 }
 
 impl Measurement {
-    /// A figure that stands for itself.
+    /// Creates a measurement without a probe.
     pub(crate) fn alone(what: &str, unit: &str, engine: f64) -> Self {
         Self {
             case: String::new(),
@@ -84,12 +84,12 @@ impl Measurement {
         }
     }
 
-    /// A figure beside the probe's.
+    /// Creates a measurement that is compared with the probe as a ratio.
     pub(crate) fn over(what: &str, unit: &str, engine: f64, probe: Probes) -> Self {
         Self { probe: Some(probe), compare: Compare::Over, ..Self::alone(what, unit, engine) }
     }
 
-    /// As [`Self::over`]; what counts is how much the probe lies below.
+    /// Creates a measurement that is compared with the probe as a difference.
     pub(crate) fn above(what: &str, unit: &str, engine: f64, probe: Probes) -> Self {
         Self { compare: Compare::Above, ..Self::over(what, unit, engine, probe) }
     }
@@ -102,7 +102,7 @@ impl Measurement {
         Self { target: Some(Target::AtMost(bound)), ..self }
     }
 
-    /// What comes out of comparing.
+    /// Returns the ratio, difference or plain value.
     fn compared(&self) -> f64 {
         match (self.compare, self.probe) {
             (Compare::Over, Some(probe)) => self.engine / probe.mean(),
@@ -111,13 +111,13 @@ impl Measurement {
         }
     }
 
-    /// Refuses numbers that no measurement gives.
+    /// Rejects negative and non-finite values.
     pub(crate) fn check(&self) -> Outcome<()> {
         let probes = self.probe.map_or([1.0; 2], |probe| [probe.before, probe.after]);
         let fine = self.engine.is_finite()
             && self.engine >= 0.0
             && probes.iter().all(|probe| probe.is_finite() && *probe > 0.0);
-        if fine { Ok(()) } else { Err(format!("not a figure: {self:?}").into()) }
+        if fine { Ok(()) } else { Err(format!("invalid measurement: {self:?}").into()) }
     }
 
     /// One line for the terminal.
@@ -143,12 +143,12 @@ impl Measurement {
     }
 }
 
-/// One figure over all rounds.
+/// One measurement, summarized over all rounds.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct Line {
     /// The medians.
     median: Measurement,
-    /// The median of what came out of comparing, round by round, and the extremes.
+    /// The median, minimum and maximum of the compared value over all rounds.
     compared: f64,
     lowest: f64,
     highest: f64,
@@ -158,7 +158,7 @@ pub(crate) struct Line {
     reached: Option<bool>,
 }
 
-/// The medians of every figure, in the order of the first round that has it.
+/// Returns the summary of each measurement, in order of first appearance.
 pub(crate) fn summarize(rounds: &[Vec<Measurement>]) -> Vec<Line> {
     let mut lines: Vec<Line> = Vec::new();
     for measurement in rounds.iter().flatten() {
@@ -233,7 +233,7 @@ pub(crate) fn table(lines: &[Line]) -> String {
     out
 }
 
-/// With as many digits as it deserves, and commas.
+/// Formats a number with about three significant digits and thousands separators.
 fn number(value: f64) -> String {
     let text = if value.abs() < 10.0 {
         format!("{value:.2}")

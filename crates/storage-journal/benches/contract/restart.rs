@@ -1,4 +1,4 @@
-//! Opening gigabytes after the process was killed in the midst of writing.
+//! Recovery time for gigabytes of data after the process is killed while writing.
 
 use std::time::{Duration, Instant};
 
@@ -15,11 +15,11 @@ use crate::report::{Measurement, median};
 const LOGS: u64 = 200;
 const RECORD: u64 = 1024;
 const IN_FLIGHT: u64 = 4096;
-/// How often it is opened, with its files in the page cache and without.
+/// The number of recoveries with a cold page cache, and also with a warm one.
 const TIMES: usize = 3;
 const TO_FIRST_READ_MAX_MS: f64 = 2000.0;
 
-/// What an opening process saw.
+/// The measurements of one recovery.
 #[derive(Debug, Serialize, Deserialize)]
 struct Opened {
     open_ms: f64,
@@ -28,19 +28,19 @@ struct Opened {
     rss_bytes: u64,
 }
 
-/// Fills, kills, opens.
+/// Fills a directory, kills the writer and measures recovery.
 pub(crate) fn restart(bench: &mut Bench) -> Outcome<()> {
     let bytes = bench.scale().restart_bytes;
     let dir = TempDir::new(bench.dir(), "restart")?;
     let free = proc::free_bytes(dir.path())?;
     if free < bytes * 5 / 2 + (2 << 30) && !bench.options().test {
-        let text = format!("{} MB are free, too few to store {} MB", free >> 20, bytes >> 20);
+        let text = format!("{} MB of free space is not enough to store {} MB", free >> 20, bytes >> 20);
         return Err(text.into());
     }
     let began = Instant::now();
     let output = proc::child(bench.options(), &ProcessRole::Fill, dir.path())?;
     let took = began.elapsed();
-    let acknowledged: u64 = output.first().ok_or("the writer said nothing")?.parse()?;
+    let acknowledged: u64 = output.first().ok_or("the writer process printed no result")?.parse()?;
     let (mut cold, mut warm) = (Vec::new(), Vec::new());
     for _ in 0..TIMES {
         proc::drop_page_cache(dir.path())?;
@@ -64,15 +64,15 @@ pub(crate) fn restart(bench: &mut Bench) -> Outcome<()> {
 
 fn opened(bench: &Bench, dir: &TempDir, acknowledged: u64) -> Outcome<Opened> {
     let output = proc::child(bench.options(), &ProcessRole::Open, dir.path())?;
-    let found: Opened = serde_json::from_str(output.first().ok_or("the opener said nothing")?)?;
+    let found: Opened = serde_json::from_str(output.first().ok_or("the recovery process printed no result")?)?;
     if found.records < acknowledged {
-        let text = format!("{acknowledged} were acknowledged, {} are there", found.records);
+        let text = format!("{acknowledged} records were acknowledged, but {} were recovered", found.records);
         return Err(text.into());
     }
     Ok(found)
 }
 
-/// Writes, says how much was acknowledged, and dies while more is under way.
+/// Writes records, prints the acknowledged count and kills itself with writes in flight.
 pub(crate) fn fill(options: &Options) -> Outcome<()> {
     let engine = open_journal(&options.dir, options.scale)?;
     create(&engine, 1..1 + LOGS)?;
@@ -90,13 +90,13 @@ pub(crate) fn fill(options: &Options) -> Outcome<()> {
         }
         let (shared, submitted_at) = (completions.clone(), Instant::now());
         let done = Box::new(move |result: Result<_, _>| shared.record(&result, submitted_at));
-        // Not in turn: a log's records come in small runs, as those of many publishers do.
+        // Write short runs per log, as many concurrent publishers would.
         engine.submit(records.write(LogId(1 + (sent / 7) % LOGS)), done);
         sent += 1;
     }
 }
 
-/// Opens what was filled, reads, says how long it took, and dies.
+/// Opens the filled directory, reads a record, prints the timings and kills itself.
 pub(crate) fn open(options: &Options) -> Outcome<()> {
     let began = Instant::now();
     let engine = open_journal(&options.dir, options.scale)?;

@@ -1,6 +1,6 @@
-//! Bytes written for each byte appended, and syncs.
+//! Write amplification and fsync counts.
 //!
-//! Counted until the engine has come to rest, so what it moves by itself is in it.
+//! The measurement lasts until the engine is idle, so it includes flushes and merges.
 
 use std::time::{Duration, Instant};
 
@@ -13,17 +13,17 @@ use crate::proc;
 use crate::report::Measurement;
 
 const RECORD: u64 = 1024;
-/// Records that a log keeps where old ones are trimmed.
+/// The number of records that a trimmed log keeps.
 const KEPT: u64 = 10_000;
-/// A trim goes with one write of so many.
+/// The number of writes per trim.
 const TRIM_EVERY: u64 = 1_000;
 
-/// What is appended, and how.
+/// A workload.
 struct Work {
     name: &'static str,
     logs: u64,
     in_flight: u64,
-    /// Part of the data that is written.
+    /// The fraction of the configured data volume to write.
     share: f64,
     trimmed: bool,
 }
@@ -47,7 +47,7 @@ const WORKS: &[Work] = &[
     },
 ];
 
-/// Each kind of work on a journal of its own.
+/// Runs each workload on its own journal.
 pub(crate) fn wear(bench: &mut Bench) -> Outcome<()> {
     for work in WORKS {
         one(bench, work)?;
@@ -77,13 +77,13 @@ fn one(bench: &mut Bench, work: &Work) -> Outcome<()> {
         bench.add(Measurement::alone(&format!("{name}: {what}"), unit, value));
     };
     add("written / appended", "times", (logged + flushed) / appended);
-    add("of it to resting files", "times", flushed / appended);
+    add("of which to data files", "times", flushed / appended);
     add("by the kernel's count", "times", (after.1 - before.1) as f64 / appended);
-    add("padding / written to the log", "", padding / logged.max(1.0));
-    add("records for each sync", "", count as f64 / syncs.max(1.0));
+    add("padding / written to the WAL", "", padding / logged.max(1.0));
+    add("records per sync", "", count as f64 / syncs.max(1.0));
     add("on disk / appended", "times", after.0.disk_bytes as f64 / appended);
     add("appended", "MB/s", appended / 1e6 / took.as_secs_f64());
-    // What it says of its drains is its own to name.
+    // Report all of the engine's flush metrics.
     for measurement in
         after.0.metrics.iter().filter(|measurement| measurement.name.contains("drain"))
     {

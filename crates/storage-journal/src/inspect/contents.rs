@@ -1,4 +1,4 @@
-//! What a folder says: the state as the next start would find it.
+//! Loads the state that the next startup would recover, and reads from it.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -21,12 +21,12 @@ use crate::rest::state_table;
 use crate::units::DataFileCache;
 use crate::view::ReadState;
 
-/// Bytes of indexes of resting files that are kept while reading.
+/// Size of the cache for extent indexes, in bytes.
 const INDEX_BYTES: usize = 16 << 20;
-/// Bytes of a page of records.
+/// Maximum number of bytes per read.
 const PAGE_BYTES: usize = 1 << 20;
 
-/// The state of a folder, with the files open that hold the records.
+/// The recovered state of a data directory, with access to the files that hold its records.
 #[derive(Debug)]
 pub struct Contents {
     pub(super) read_state: ReadState,
@@ -34,28 +34,29 @@ pub struct Contents {
     pub(super) scan: WalScan,
 }
 
-/// A log and what it holds.
+/// The settings and bounds of one log.
 #[derive(Clone, Debug)]
 pub struct LogSummary {
-    /// Which.
+    /// The log id.
     pub log: LogId,
-    /// When its appends are acknowledged.
+    /// The durability that an append needs before it is acknowledged.
     pub mode: WriteMode,
-    /// The visible part.
+    /// The visible offset range.
     pub bounds: Bounds,
-    /// What it keeps in sight.
+    /// The retention policy.
     pub policy: RetentionPolicy,
-    /// Parts of it in resting files.
+    /// The number of extents in data files.
     pub extents: usize,
 }
 
 impl DataDir {
-    /// Reads the state. Where the shared log is damaged, it is the state before the damage:
-    /// [`Contents::damages`] says so.
+    /// Loads the state. If the WAL is corrupt, this is the state before the first corruption, which
+    /// [`Contents::corruptions`] reports.
     ///
     /// # Errors
     ///
-    /// [`Refused`].
+    /// Returns [`InspectError`] if the directory is unreadable, or if the manifest or a state table
+    /// is corrupt.
     pub fn contents(&self) -> Result<Contents, InspectError> {
         let read = manifest::read(self.vfs.as_ref());
         let known = ManifestBounds::of(&read);
@@ -85,12 +86,12 @@ impl DataDir {
     }
 }
 
-/// What is wrong with the state tables, as a damaged place.
+/// Converts a checkpoint load error to a [`Corruption`].
 fn state_corruption(error: &LoadError) -> Corruption {
     match error {
         LoadError::Table(error) => table_corruption(error),
         LoadError::Row(reason) => {
-            let reason = format!("a row makes no sense: {reason}");
+            let reason = format!("invalid row: {reason}");
             Corruption {
                 file: "a state table".to_owned(),
                 position: 0,
@@ -101,15 +102,15 @@ fn state_corruption(error: &LoadError) -> Corruption {
     }
 }
 
-/// What is wrong with a state table, as a damaged place.
+/// Converts a state table error to a [`Corruption`].
 pub(super) fn table_corruption(error: &state_table::ReadError) -> Corruption {
     let (id, position, reason) = match error {
         state_table::ReadError::Io { id, source }
             if source.kind() == std::io::ErrorKind::NotFound =>
         {
-            (id, 0, "the file is missing; the manifest names it".to_owned())
+            (id, 0, "the file is referenced by the manifest but missing".to_owned())
         }
-        state_table::ReadError::Io { id, source } => (id, 0, format!("cannot be read: {source}")),
+        state_table::ReadError::Io { id, source } => (id, 0, format!("read failed: {source}")),
         state_table::ReadError::Corrupt { id, position, reason } => {
             (id, *position, reason.to_string())
         }
@@ -119,12 +120,12 @@ pub(super) fn table_corruption(error: &state_table::ReadError) -> Corruption {
 }
 
 impl Contents {
-    /// What of the shared log is damaged: this is the state before it.
+    /// Returns the corrupt regions of the WAL. The loaded state ends before the first one.
     pub fn corruptions(&self) -> &[Corruption] {
         &self.scan.corruptions
     }
 
-    /// The logs, in order.
+    /// Returns all logs, ordered by id.
     pub fn logs(&self) -> Vec<LogSummary> {
         let state = self.read_state.state();
         let summary = |log: LogId| {
@@ -140,11 +141,11 @@ impl Contents {
         state.logs().into_iter().filter_map(summary).collect()
     }
 
-    /// Shows the visible batches of a log from an offset on, until it has had enough.
+    /// Passes the visible batches of a log to `take`, starting at `from`, until `take` breaks.
     ///
     /// # Errors
     ///
-    /// [`ReadError`] where the records cannot be read.
+    /// Returns [`ReadError`] if the log does not exist or its records cannot be read.
     pub fn read(
         &self,
         log: LogId,
@@ -165,27 +166,27 @@ impl Contents {
         Ok(())
     }
 
-    /// The tables with the number of their rows.
+    /// Returns the name and row count of each table.
     pub fn tables(&self) -> Vec<(String, usize)> {
         self.read_state.state().tables()
     }
 
-    /// Rows of a table, from a key on.
+    /// Returns up to `limit` rows of a table, starting at the key `from`.
     pub fn rows(&self, table: &str, from: &[u8], limit: usize) -> Vec<(Bytes, Bytes)> {
         self.read_state.state().scan(table, from, limit)
     }
 
-    /// Cursors, from a name on.
+    /// Returns up to `limit` cursors, starting at the name `from`.
     pub fn cursors(&self, from: &[u8], limit: usize) -> Vec<(Bytes, LogId, CursorState)> {
         self.read_state.state().cursors(from, limit)
     }
 
-    /// References of a queue, from a place on.
+    /// Returns up to `limit` references of a queue, starting at the queue offset `from`.
     pub fn references(&self, queue: LogId, from: u64, limit: usize) -> Vec<Reference> {
         self.read_state.state().refs(queue, from, limit)
     }
 
-    /// Opens a resting file.
+    /// Opens a data file.
     pub(super) fn data_file(
         &self,
         id: crate::rest::FileId,

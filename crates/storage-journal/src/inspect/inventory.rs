@@ -1,4 +1,4 @@
-//! The files of a folder: what they are for and what they hold.
+//! Lists the files of a data directory with their roles and sizes.
 
 use super::wal_scan::{self, ManifestBounds, SegmentSummary};
 use super::{Contents, Corruption, DataDir, InspectError, LogSummary};
@@ -10,80 +10,81 @@ use crate::rest::FileId;
 use crate::rest::data_file::{self, DataFileKind};
 use crate::rest::state_table::{self, Table};
 
-/// What a folder has.
+/// A summary of the files and logs in a data directory.
 #[derive(Clone, Debug, Default)]
 pub struct Inventory {
-    /// The segments of the chain, the oldest first.
+    /// The WAL segments, oldest first.
     pub segments: Vec<SegmentSummary>,
-    /// Every group up to this one was durable: the proven point D.
+    /// The highest LSN that is known to be durable.
     pub durable_lsn: u64,
-    /// The last group that a start would keep.
+    /// The LSN of the last group that recovery would keep.
     pub last_lsn: u64,
-    /// Free segment files with their lengths.
+    /// The name and length of each free segment file.
     pub pool: Vec<(String, u64)>,
-    /// What the manifest says, once something rests.
+    /// The manifest, if one has been created.
     pub manifest: Option<ManifestSummary>,
-    /// State tables, the base first.
+    /// The state tables, base first.
     pub tables: Vec<TableSummary>,
-    /// Resting files.
+    /// The data files.
     pub data_files: Vec<DataFileSummary>,
     /// The logs.
     pub logs: Vec<LogSummary>,
-    /// The state's tables with the number of their rows.
+    /// The name and row count of each key-value table.
     pub rows: Vec<(String, usize)>,
-    /// Files that no start needs.
+    /// Unreferenced files, which the next startup does not need.
     pub leftovers: Vec<String>,
-    /// What stood in the way.
+    /// Corruption that was found while building the inventory.
     pub corruptions: Vec<Corruption>,
 }
 
-/// What the manifest says.
+/// A summary of the manifest.
 #[derive(Clone, Debug)]
 pub struct ManifestSummary {
-    /// Identity of the folder.
+    /// The id of the data directory.
     pub dir_id: [u8; 16],
-    /// How often something was written to rest since the folder was made, by process.
+    /// The boot counter, which each process increments before it writes its first file id.
     pub boot: u32,
-    /// The state tables hold the effects of the groups up to this one.
+    /// The state tables contain the effects of all groups up to this LSN.
     pub lsn: u64,
-    /// Segments below this are not needed.
+    /// The sequence number of the oldest segment that is still needed.
     pub wal_oldest: u64,
 }
 
 /// A state table.
 #[derive(Clone, Debug)]
 pub struct TableSummary {
-    /// Its file.
+    /// The file name.
     pub file: String,
-    /// Its length.
+    /// The file length in bytes.
     pub bytes: u64,
-    /// Rows in it, deleted ones included; none when it cannot be read.
+    /// The number of rows including tombstones, or `None` if the table is unreadable.
     pub entries: Option<u64>,
 }
 
-/// A resting file.
+/// A summary of one data file.
 #[derive(Clone, Debug)]
 pub struct DataFileSummary {
-    /// Its files, the one with the data first.
+    /// The file names: the file with the batches, then the index file if it is separate.
     pub files: Vec<String>,
-    /// Whether it is the segment file of one hot log.
+    /// `true` if the file is dedicated to one log.
     pub dedicated: bool,
-    /// Bytes of its files.
+    /// The total length in bytes.
     pub bytes: u64,
-    /// Logs of which it holds something.
+    /// The number of logs that have an extent in the file.
     pub logs: u64,
-    /// Records in it.
+    /// The number of records.
     pub records: u64,
-    /// Records that nobody needs any more.
+    /// The number of records that are neither visible nor pinned.
     pub dead: u64,
 }
 
 impl DataDir {
-    /// Says what is there. What is damaged is left out and told in [`Inventory::damages`].
+    /// Lists the contents of the directory. Corrupt parts are omitted and reported in
+    /// [`Inventory::corruptions`].
     ///
     /// # Errors
     ///
-    /// [`Refused`] when the folder cannot be listed.
+    /// Returns [`InspectError`] if the directory cannot be listed.
     pub fn inspect(&self) -> Result<Inventory, InspectError> {
         match self.contents() {
             Ok(contents) => self.inventory_from_contents(&contents),
@@ -126,7 +127,7 @@ impl DataDir {
         Ok(inventory)
     }
 
-    /// What can be told without the state.
+    /// Builds a partial inventory when the state cannot be loaded.
     fn inventory_from_files(&self, corruption: Corruption) -> Result<Inventory, InspectError> {
         let names = self.names()?;
         let read = manifest::read(self.vfs.as_ref());
@@ -176,7 +177,7 @@ impl ManifestSummary {
 }
 
 impl Contents {
-    /// Counts what a resting file holds.
+    /// Counts the logs, records and dead records of a data file.
     fn count(&self, id: FileId, summary: &mut DataFileSummary) {
         let Some(directory) = self.data_file(id).and_then(|data_file| data_file.directory().ok())
         else {
@@ -195,7 +196,7 @@ impl Contents {
     }
 }
 
-/// Files that no start needs, but for segments.
+/// Returns the unreferenced files, excluding segments.
 pub(super) fn leftovers(names: &[String], content: Option<&ManifestState>) -> Vec<String> {
     let mut needed: Vec<String> = [LOCK_FILE, "CURRENT", reserve::NAME].map(str::to_owned).into();
     if let Some(content) = content {

@@ -1,4 +1,4 @@
-//! Every byte that was proven to be durable.
+//! Verifies every byte that is known to be durable.
 
 use std::io;
 
@@ -11,35 +11,35 @@ use crate::rest::FileId;
 use crate::rest::data_file::{self, DataFileKind};
 use crate::rest::state_table;
 
-/// What a look at everything has told.
+/// The result of verifying a data directory.
 #[derive(Clone, Debug, Default)]
 pub struct VerifyReport {
-    /// What is not as it was written; nothing when all is good.
+    /// The corrupt regions. Empty if the directory is intact.
     pub corruptions: Vec<Corruption>,
-    /// Segments of the chain.
+    /// The number of WAL segments.
     pub segments: u64,
-    /// Valid groups in them.
+    /// The number of valid groups in the WAL.
     pub groups: u64,
-    /// Every group up to this one was durable.
+    /// The highest LSN that is known to be durable.
     pub durable_lsn: u64,
-    /// The last group that a start would keep.
+    /// The LSN of the last group that recovery would keep.
     pub last_lsn: u64,
-    /// State tables.
+    /// The number of state tables.
     pub tables: u64,
-    /// Resting files.
+    /// The number of data files.
     pub data_files: u64,
-    /// Bytes that were looked at.
+    /// The number of bytes that were verified.
     pub bytes: u64,
-    /// Files that no start needs, which were not looked at.
+    /// Unreferenced files, which were not verified.
     pub leftovers: Vec<String>,
 }
 
 impl DataDir {
-    /// Reads everything that a start would believe and tells what is not as it was written.
+    /// Reads all data that a server would rely on and reports any corruption.
     ///
     /// # Errors
     ///
-    /// [`Refused`] when the folder cannot be listed; damage is no error.
+    /// Returns [`InspectError`] if the directory cannot be listed. Corruption is not an error.
     pub fn verify(&self) -> Result<VerifyReport, InspectError> {
         let mut report = VerifyReport::default();
         let names = self.names()?;
@@ -127,7 +127,7 @@ impl DataDir {
             self.vfs.open(name).is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
         });
         if let Some(file) = missing {
-            let reason = "the file is missing; the manifest names it".to_owned();
+            let reason = "the file is referenced by the manifest but missing".to_owned();
             return vec![Corruption { file, position: 0, reason, part: FileRole::DataFile }];
         }
         let found = data_file::verify(&self.vfs, id, kind).into_iter();
@@ -141,7 +141,7 @@ impl DataDir {
             .collect()
     }
 
-    /// The manifest knows how long a file is.
+    /// Compares the length of a file with the length recorded in the manifest.
     fn verify_length(
         &self,
         names: &[String],
@@ -152,12 +152,12 @@ impl DataDir {
         let found = lengths.sum::<io::Result<u64>>().unwrap_or_default();
         if found != bytes {
             let file = names.first().cloned().unwrap_or_default();
-            let reason = format!("{found} bytes, but the manifest says {bytes}");
+            let reason = format!("the file has {found} bytes, but the manifest records {bytes}");
             report.corruptions.push(Corruption { file, position: found.min(bytes), reason, part });
         }
     }
 
-    /// Whether what is as it was written also makes sense, and the files agree with each other.
+    /// Checks that the intact files can be loaded and are consistent with each other.
     fn verify_consistency(&self, report: &mut VerifyReport) {
         if report
             .corruptions
@@ -178,11 +178,11 @@ impl DataDir {
                 }
             }
             Err(InspectError::Corrupt(corruption)) => report.corruptions.push(corruption),
-            // Everything could be read a moment ago.
+            // Unlikely, because all files were readable a moment ago.
             Err(
                 error @ (InspectError::InUse | InspectError::NotADataDir | InspectError::Io { .. }),
             ) => {
-                let (file, reason) = ("the folder".to_owned(), error.to_string());
+                let (file, reason) = ("the data directory".to_owned(), error.to_string());
                 report.corruptions.push(Corruption {
                     file,
                     position: 0,
@@ -195,7 +195,7 @@ impl DataDir {
 }
 
 impl Contents {
-    /// What the state says of resting files must be what they say of themselves.
+    /// Checks that every extent in the state matches the directory of its data file.
     fn verify_extents(&self, corruptions: &mut Vec<Corruption>) {
         let state = self.read_state.state();
         for log in state.logs() {
@@ -208,7 +208,8 @@ impl Contents {
                 if meta.map(|meta| flush::extent_of(id, meta)) != Some(extent) {
                     let file = format!("file {id}");
                     let reason = format!(
-                        "the state says that it holds {}..={} of log {}, and it does not",
+                        "the state expects offsets {}..={} of log {} in this file, but \
+                             they are missing",
                         extent.base, extent.last, log.0
                     );
                     corruptions.push(Corruption {

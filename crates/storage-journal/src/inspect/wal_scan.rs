@@ -1,7 +1,7 @@
-//! The chain of segments, group by group, past what is damaged.
+//! Scans the WAL group by group.
 //!
-//! The rules are those of [`recovery`](crate::recovery); where a start stops at the first damaged
-//! place, this goes on behind it, so that one look tells everything.
+//! The rules are those of [`recovery`](crate::wal::recovery), but the scan continues after a
+//! corrupt region so that one pass reports all corruption.
 
 use std::sync::Arc;
 
@@ -14,57 +14,58 @@ use crate::segment::{self, FIRST_GROUP, Segment, SegmentHeader};
 use crate::vfs::{self, Vfs};
 use crate::wal::Segments;
 
-/// A segment of the chain.
+/// A summary of one WAL segment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SegmentSummary {
-    /// Its file.
+    /// The file name.
     pub file: String,
-    /// Its number.
+    /// The sequence number.
     pub sequence: u64,
-    /// Number of its first group.
+    /// The LSN of the first group.
     pub first_lsn: u64,
-    /// Valid groups.
+    /// The number of valid groups.
     pub groups: u64,
-    /// Where they end.
+    /// The byte position after the last valid group.
     pub end: u64,
-    /// Length of the file.
+    /// The file length in bytes.
     pub file_bytes: u64,
-    /// Engine clock when it was begun.
+    /// The engine clock when the segment was created.
     pub clock_ms: i64,
-    /// Wall clock when it was begun.
+    /// The wall clock when the segment was created.
     pub wall_ms: i64,
 }
 
-/// What was found on the way through the chain.
+/// The result of scanning the WAL.
 #[derive(Debug, Default)]
 pub(super) struct WalScan {
     pub(super) segments: Vec<SegmentSummary>,
-    /// The files of the chain, for readers.
+    /// The open segments, for reading records.
     pub(super) open: Segments,
-    /// Every group up to this one was durable: D.
+    /// The highest LSN that is known to be durable.
     pub(super) durable_lsn: u64,
-    /// The last group that a start would keep.
+    /// The LSN of the last group that recovery would keep.
     pub(super) last_lsn: u64,
-    /// Engine clock of the last group.
+    /// The engine clock of the last group.
     pub(super) clock_ms: i64,
     pub(super) corruptions: Vec<Corruption>,
-    /// Segments that no start needs.
+    /// Segments that are no longer needed.
     pub(super) leftovers: Vec<String>,
 }
 
-/// What the manifest knows of the chain.
+/// The constraints that the manifest places on the WAL.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct ManifestBounds {
-    /// Segments below this are not needed.
+    /// The sequence number of the oldest segment that is still needed.
     pub(super) oldest: u64,
-    /// Groups up to this one were durable.
+    /// All groups up to this LSN are durable.
     pub(super) lsn: u64,
-    /// The manifest cannot be read: nobody knows which segment is the oldest.
+    /// `true` if the manifest is unreadable, so the oldest needed segment is unknown.
     pub(super) unreadable: bool,
 }
 
 impl ManifestBounds {
-    /// What a manifest tells; `Ok(None)` where there is none yet.
+    /// Derives the bounds from the result of reading the manifest. `Ok(None)` means that no
+    /// manifest exists yet.
     pub(super) fn of<E>(manifest: &Result<Option<ManifestState>, E>) -> Self {
         match manifest {
             Ok(None) => Self::default(),
@@ -76,18 +77,18 @@ impl ManifestBounds {
     }
 }
 
-/// What is asked for the groups that a start would replay, in order, up to the first damage; a text
-/// says what makes no sense in one of them.
+/// A callback that receives the groups that recovery would replay, in order, up to the first
+/// corruption. It returns a reason if a group is invalid.
 pub(super) type Visit<'a> = &'a mut dyn FnMut(&RecoveredGroup) -> Result<(), String>;
 
-/// A place at which no valid group stands.
+/// A position at which a valid group was expected but not found.
 struct Gap {
     position: u64,
     lsn: u64,
     reason: String,
 }
 
-/// Walks the chain of a folder that has these files.
+/// Scans the WAL segments among the files in `names`.
 pub(super) fn scan(
     vfs: &dyn Vfs,
     names: &[String],
@@ -109,13 +110,13 @@ pub(super) fn scan(
         report_gaps(segment, next.is_none(), gaps, &mut scan);
     }
     if chain.is_empty() && bounds.oldest > 0 {
-        let reason = "the segment is missing; the manifest names it";
+        let reason = "the segment is referenced by the manifest but missing";
         scan.corruptions.push(missing(bounds.oldest, reason));
     }
     scan
 }
 
-/// The segments of the chain that can be told, with their links checked.
+/// Returns the readable segments in order, and reports broken links between them.
 fn find(
     vfs: &dyn Vfs,
     names: &[String],
@@ -127,7 +128,7 @@ fn find(
         let mut corruptions = Vec::new();
         match open(vfs, name, &mut corruptions) {
             Some(segment) => found.push((segment, name)),
-            // Let go of durably: a start does not look at what stands in it either.
+            // The manifest has released this segment, so recovery ignores its contents too.
             None if segment::parse_name(name).is_some_and(|sequence| sequence < bounds.oldest) => {
                 scan.leftovers.push(name.clone());
                 continue;
@@ -154,7 +155,7 @@ fn find(
         if header.sequence != expected {
             scan.corruptions.push(missing(expected, "the segment is missing"));
         } else if link.is_some_and(|uuid| uuid != header.previous_uuid) {
-            let reason = "it does not follow the segment before it".to_owned();
+            let reason = "the header does not link to the previous segment".to_owned();
             scan.corruptions.push(Corruption {
                 file: name.clone(),
                 position: 0,
@@ -172,7 +173,7 @@ fn missing(sequence: u64, reason: &str) -> Corruption {
     Corruption { file, position: 0, reason, part: FileRole::Wal }
 }
 
-/// Opens a segment if one copy of its header is good.
+/// Opens a segment if at least one copy of its header is valid.
 fn open(vfs: &dyn Vfs, name: &str, corruptions: &mut Vec<Corruption>) -> Option<Arc<Segment>> {
     let corruption =
         |position, reason, part| Corruption { file: name.to_owned(), position, reason, part };
@@ -184,7 +185,7 @@ fn open(vfs: &dyn Vfs, name: &str, corruptions: &mut Vec<Corruption>) -> Option<
     let (length, read, file) = match read {
         Ok(read) => read,
         Err(error) => {
-            corruptions.push(corruption(0, format!("cannot be read: {error}"), FileRole::Wal));
+            corruptions.push(corruption(0, format!("read failed: {error}"), FileRole::Wal));
             return None;
         }
     };
@@ -192,7 +193,7 @@ fn open(vfs: &dyn Vfs, name: &str, corruptions: &mut Vec<Corruption>) -> Option<
     match SegmentHeader::decode(&bytes) {
         Ok(header) => {
             for at in SegmentHeader::bad_copies(&bytes) {
-                let reason = "this copy of the segment's header is damaged".to_owned();
+                let reason = "this copy of the segment header is corrupt".to_owned();
                 corruptions.push(corruption(at, reason, FileRole::HeaderCopy));
             }
             Some(Arc::new(Segment::new(header, file, (length, length))))
@@ -204,7 +205,7 @@ fn open(vfs: &dyn Vfs, name: &str, corruptions: &mut Vec<Corruption>) -> Option<
     }
 }
 
-/// Walks the groups of one segment; returns the places without one.
+/// Scans the groups of one segment and returns the gaps.
 fn scan_segment(
     segment: &Segment,
     next: Option<&SegmentHeader>,
@@ -219,7 +220,7 @@ fn scan_segment(
         match group_at(segment, position, lsn) {
             Ok((header, frames)) => {
                 scan.durable_lsn = scan.durable_lsn.max(header.durable_lsn);
-                // Behind a gap there is nothing that a start would take.
+                // Recovery discards everything after the first gap.
                 if gaps.is_empty() {
                     scan.last_lsn = lsn;
                     scan.clock_ms = scan.clock_ms.max(header.clock_ms);
@@ -249,7 +250,7 @@ fn scan_segment(
         let reason = "the segment does not end where its successor begins".to_owned();
         gaps.push(Gap { position, lsn, reason });
     }
-    // In a segment that another one follows every gap is damage.
+    // Only the newest segment can have a torn tail. In any other segment a gap is corruption.
     *intact = *intact && (next.is_none() || gaps.is_empty());
     scan.segments.push(SegmentSummary {
         file: segment::name(segment.header.sequence),
@@ -272,12 +273,12 @@ fn group_at(
     match recovery::read_group(segment, position, lsn) {
         Ok(GroupRead::Group(header, frames, _)) => Ok((header, frames)),
         Ok(GroupRead::Invalid(reason)) => Err(reason),
-        Err(OpenError::Io { source, .. }) => Err(format!("cannot be read: {source}")),
+        Err(OpenError::Io { source, .. }) => Err(format!("read failed: {source}")),
         Err(error) => Err(error.to_string()),
     }
 }
 
-/// Shows a group to the visitor; false when it makes no sense.
+/// Passes a group to the visitor. Returns `false` if the visitor rejects it.
 fn visit_group(
     segment: &Segment,
     (position, lsn): (u64, u64),
@@ -289,13 +290,13 @@ fn visit_group(
     let clock_ms = header.clock_ms;
     let group = RecoveredGroup { lsn, clock_ms, segment: sequence, position, frames };
     let Err(reason) = visit(&group) else { return true };
-    let reason = format!("group {lsn} makes no sense: {reason}");
+    let reason = format!("group {lsn} cannot be replayed: {reason}");
     let file = segment::name(sequence);
     scan.corruptions.push(Corruption { file, position, reason, part: FileRole::Wal });
     false
 }
 
-/// The next valid group header of the segment with a higher number.
+/// Returns the position and LSN of the next valid group header whose LSN exceeds `lsn`.
 fn next_group(segment: &Segment, mut position: u64, (lsn, end): (u64, u64)) -> Option<(u64, u64)> {
     let end = end.min(segment.length());
     while position < end {
@@ -309,12 +310,13 @@ fn next_group(segment: &Segment, mut position: u64, (lsn, end): (u64, u64)) -> O
     None
 }
 
-/// Tells damage from a torn tail: in the newest segment only what was proven can be damaged.
+/// Reports gaps as corruption, except for a torn tail: a gap in the newest segment after the
+/// durable LSN.
 fn report_gaps(segment: &Segment, newest: bool, gaps: Vec<Gap>, scan: &mut WalScan) {
     let durable = scan.durable_lsn;
     for Gap { position, lsn, reason } in gaps {
         if !newest || lsn <= durable {
-            let reason = format!("group {lsn}, durable up to {durable}: {reason}");
+            let reason = format!("group {lsn} is invalid, but the WAL was durable up to group {durable}: {reason}");
             let file = segment::name(segment.header.sequence);
             scan.corruptions.push(Corruption { file, position, reason, part: FileRole::Wal });
         }

@@ -1,4 +1,4 @@
-//! What a manifest says, what changes it, and the bytes of both; no I/O.
+//! The manifest's state, the edits that change it, and their encoding. This module does no I/O.
 
 use std::collections::BTreeMap;
 
@@ -6,27 +6,27 @@ use crate::frame::{u32_at, u64_at};
 use crate::manifest::layout::BODY_BYTES_MAX;
 use crate::rest::FileId;
 
-/// Everything that the manifest says.
+/// The complete state that the manifest describes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ManifestState {
-    /// How often the folder was started.
+    /// The boot counter, which makes file ids unique across restarts.
     pub boot: u32,
-    /// The files that hold batches.
+    /// The data files.
     pub data_files: BTreeMap<FileId, DataFileMeta>,
     /// The state tables: the base first, then the deltas, oldest first.
     pub state: Vec<StateFile>,
     /// The state tables hold all effects of the groups up to this one.
     pub lsn: u64,
-    /// Segments of the shared log below this sequence are not needed.
+    /// The sequence number of the oldest WAL segment that is still needed.
     pub wal_oldest: u64,
-    /// Identity of the data folder.
+    /// The id of the data directory.
     pub dir_id: [u8; 16],
 }
 
-/// A file that holds batches.
+/// The manifest entry of a data file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DataFileMeta {
-    /// How it holds them.
+    /// Whether it is a pack or a dedicated file.
     pub kind: ManifestFileKind,
     /// Length of the file.
     pub bytes: u64,
@@ -44,49 +44,49 @@ pub enum ManifestFileKind {
     },
 }
 
-/// A state table.
+/// The manifest entry of a state table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StateFile {
-    /// Its id.
+    /// The file id.
     pub id: FileId,
     /// Length of the file.
     pub bytes: u64,
 }
 
-/// A change of the content that happens as a whole; what is empty stays as it is.
+/// An atomic change to the manifest. Empty fields leave the state unchanged.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Edit {
-    /// Units that exist from now on.
+    /// The data files to add.
     pub add_files: BTreeMap<FileId, DataFileMeta>,
-    /// Units that do not exist any more.
+    /// The data files to remove.
     pub remove_files: Vec<FileId>,
-    /// The whole new list of state tables.
+    /// The complete new list of state tables.
     pub state: Option<Vec<StateFile>>,
-    /// See [`Content::lsn`].
+    /// See [`ManifestState::lsn`].
     pub lsn: Option<u64>,
-    /// See [`Content::wal_oldest`].
+    /// See [`ManifestState::wal_oldest`].
     pub wal_oldest: Option<u64>,
-    /// See [`Content::boot`].
+    /// See [`ManifestState::boot`].
     pub boot: Option<u32>,
 }
 
-/// Why an edit does not fit a content.
+/// The reason why an edit cannot be applied to a state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum EditError {
-    /// It adds a unit that exists; ids are never used again.
-    #[error("unit {0} exists already")]
+    /// The edit adds a file that already exists. File ids are never reused.
+    #[error("data file {0} already exists")]
     Exists(FileId),
-    /// It removes a unit that does not exist.
-    #[error("unit {0} does not exist")]
+    /// The edit removes a file that does not exist.
+    #[error("data file {0} not found")]
     Unknown(FileId),
-    /// It names a state table twice.
-    #[error("state table {0} is named twice")]
+    /// The edit lists a state table twice.
+    #[error("state table {0} is listed twice")]
     Duplicate(FileId),
-    /// A number that only grows would shrink.
-    #[error("{0} goes back")]
+    /// The edit decreases a monotonic counter.
+    #[error("{0} must not decrease")]
     Decreases(&'static str),
-    /// The content would be longer than any that is read back.
-    #[error("the content is too long")]
+    /// The resulting state would exceed the maximum snapshot size.
+    #[error("the manifest would exceed its maximum size")]
     TooLong,
 }
 
@@ -101,19 +101,19 @@ const PACK: u8 = 0;
 const DEDICATED: u8 = 1;
 
 impl ManifestState {
-    /// The content of a folder in which nothing rests yet.
+    /// Creates the state of a data directory without any files.
     pub fn new(dir_id: [u8; 16]) -> Self {
         Self { dir_id, ..Self::default() }
     }
 
-    /// What is true after an edit.
+    /// Returns the state after applying an edit.
     pub(super) fn after(&self, edit: &Edit) -> Result<Self, EditError> {
         let mut next = self.clone();
         next.apply(edit)?;
         Ok(next)
     }
 
-    /// Applies an edit; after an error the content is of no use.
+    /// Applies an edit in place. After an error the state must be discarded.
     pub(super) fn apply(&mut self, edit: &Edit) -> Result<(), EditError> {
         for (id, data_file) in &edit.add_files {
             if self.data_files.insert(*id, *data_file).is_some() {
@@ -134,14 +134,14 @@ impl ManifestState {
             self.state.clone_from(state);
         }
         grow(&mut self.boot, edit.boot, "the boot counter")?;
-        grow(&mut self.lsn, edit.lsn, "the lsn of the state")?;
+        grow(&mut self.lsn, edit.lsn, "the checkpoint LSN")?;
         grow(&mut self.wal_oldest, edit.wal_oldest, "the oldest segment")?;
         let data_files = self.data_files.len() + edit.remove_files.len();
         let longest = 64 + 25 * data_files + 16 * self.state.len();
         if longest > BODY_BYTES_MAX { Err(EditError::TooLong) } else { Ok(()) }
     }
 
-    /// The edit that makes this of an empty content.
+    /// Returns the edit that turns an empty state into this one.
     pub(super) fn snapshot(&self) -> Edit {
         Edit {
             add_files: self.data_files.clone(),
@@ -170,7 +170,7 @@ fn grow<T: Copy + PartialOrd>(
 }
 
 impl Edit {
-    /// The body of the edit.
+    /// Encodes the body of the edit.
     pub(super) fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
         if let Some(boot) = self.boot {
@@ -212,7 +212,7 @@ impl Edit {
         out
     }
 
-    /// Reads a body; `None` when it is not one that this version writes.
+    /// Decodes a body. Returns `None` if it is truncated or has an unknown field.
     pub(super) fn decode(body: &[u8]) -> Option<Self> {
         let mut edit = Self::default();
         let mut body = BodyReader { bytes: body, at: 0 };
@@ -252,7 +252,7 @@ fn list(out: &mut Vec<u8>, tag: u8, count: usize) {
     out.extend_from_slice(&count.to_le_bytes());
 }
 
-/// Reads a body from front to back.
+/// Reads the fields of an edit body in order.
 struct BodyReader<'a> {
     bytes: &'a [u8],
     at: usize,
@@ -309,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn an_edit_reads_back_and_no_beginning_of_it_is_taken_for_the_whole() {
+    fn edit_round_trips_and_no_prefix_decodes_as_the_whole() {
         for edit in [full(), Edit::default(), Edit { boot: Some(1), ..Edit::default() }] {
             let body = edit.encode();
             assert_eq!(Edit::decode(&body), Some(edit.clone()));
@@ -317,20 +317,20 @@ mod tests {
                 assert_ne!(Edit::decode(&body[..length]), Some(edit.clone()));
             }
         }
-        assert_eq!(Edit::decode(&[77, 0, 0, 0, 0]), None, "an unknown field must be understood");
+        assert_eq!(Edit::decode(&[77, 0, 0, 0, 0]), None, "an unknown field is an error");
         assert_eq!(
             Edit::decode(&[STATE, 255, 255, 255, 255]),
             None,
-            "no memory for what is not there"
+            "a count beyond the input is an error"
         );
     }
 
     #[test]
-    fn an_edit_that_does_not_fit_is_refused_by_name() {
+    fn invalid_edit_is_rejected_with_its_reason() {
         let content = ManifestState::new([1; 16])
             .after(&Edit { remove_files: Vec::new(), ..full() })
             .expect("fits");
-        let rejected = |edit: Edit| content.after(&edit).expect_err("does not fit");
+        let rejected = |edit: Edit| content.after(&edit).expect_err("invalid edit");
         let add = |id| Edit { add_files: [(FileId(id), data_file(1))].into(), ..Edit::default() };
         let remove = |id| Edit { remove_files: vec![FileId(id)], ..Edit::default() };
         assert_eq!(rejected(add(2)), EditError::Exists(FileId(2)));
@@ -338,13 +338,13 @@ mod tests {
         assert_eq!(
             rejected(Edit { remove_files: vec![FileId(7)], ..add(7) }),
             EditError::Unknown(FileId(7)),
-            "what is added cannot go in the same edit"
+            "a file cannot be added and removed in one edit"
         );
         let file = StateFile { id: FileId(3), bytes: 1 };
         let twice = Edit { state: Some(vec![file, file]), ..Edit::default() };
         assert_eq!(rejected(twice), EditError::Duplicate(FileId(3)));
         let back = Edit { lsn: Some(6), ..Edit::default() };
-        assert_eq!(rejected(back), EditError::Decreases("the lsn of the state"));
+        assert_eq!(rejected(back), EditError::Decreases("the checkpoint LSN"));
         assert!(content.after(&remove(2)).is_ok());
     }
 }

@@ -1,4 +1,4 @@
-//! The bytes of a manifest and of `CURRENT`, but for the bodies of edits; no I/O.
+//! The encoding of a manifest and of `CURRENT`, except for edit bodies. This module does no I/O.
 
 use std::ops::Range;
 
@@ -6,18 +6,18 @@ use crate::frame::{put, u32_at, u64_at};
 
 /// The file that names the valid manifest.
 pub(super) const CURRENT: &str = "CURRENT";
-/// The name under which it is written.
+/// The temporary name under which `CURRENT` is written.
 pub(super) const CURRENT_NEW: &str = "CURRENT.new";
 
-/// Unit of writing: no block of an acknowledged edit is written again.
+/// The block size. The blocks of an acknowledged edit are never rewritten.
 pub(super) const BLOCK_BYTES: usize = 4096;
-/// Where the edits start.
+/// The position of the first edit.
 pub(super) const EDITS_AT: usize = 3 * BLOCK_BYTES;
-/// The longest body that is written or believed.
+/// The maximum size of an edit body, for both writing and reading.
 pub(super) const BODY_BYTES_MAX: usize = 64 << 20;
 const LOG_BYTES_MIN: u32 = 2 * BLOCK_BYTES as u32;
 const LOG_BYTES_MAX: u32 = 64 << 20;
-/// The longest manifest that is read.
+/// The maximum size of a manifest file.
 pub(super) const FILE_BYTES_MAX: u64 =
     (EDITS_AT + BODY_BYTES_MAX + 2 * BLOCK_BYTES) as u64 + LOG_BYTES_MAX as u64;
 pub(super) const CURRENT_BYTES: usize = 64;
@@ -29,31 +29,31 @@ const MAGIC_CURRENT: &[u8; 8] = b"RMQCURRT";
 const FORMAT: u16 = 1;
 /// Features that a reader must know; none exist yet.
 const INCOMPAT_KNOWN: u32 = 0;
-/// Features that a writer, but not a reader, must know; none exist yet. Opening writes.
+/// Features that only a writer must know. None exist yet. Opening a manifest can write to it.
 const RO_COMPAT_KNOWN: u32 = 0;
 const EDIT_HEADER_BYTES: usize = 32;
 /// Last byte of an edit.
 const END_BYTE: u8 = 0xed;
 pub(super) const MARKER_BYTES: usize = 64;
 
-/// Why bytes are not a header.
+/// The reason why a header is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum HeaderError {
     Invalid,
     TooNew { format: u16, features: u32 },
 }
 
-/// The name of a manifest.
+/// Returns the file name of a manifest.
 pub(crate) fn name(number: u64) -> String {
     format!("{number:020}.manifest")
 }
 
-/// The name under which a manifest is written.
+/// Returns the temporary name under which a manifest is written.
 pub(super) fn name_new(number: u64) -> String {
     format!("{number:020}.manifest.new")
 }
 
-/// The number of the manifest with that name.
+/// Parses the number in a manifest's file name.
 pub(super) fn number(name: &str) -> Option<u64> {
     let digits = name.strip_suffix(".manifest")?;
     let valid = digits.len() == 20 && digits.bytes().all(|byte| byte.is_ascii_digit());
@@ -64,15 +64,15 @@ pub(super) fn number(name: &str) -> Option<u64> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Header {
     pub(super) dir_id: [u8; 16],
-    /// The number in its name.
+    /// The number in the file name.
     pub(super) number: u64,
-    /// Number of the edit that is its snapshot.
+    /// The number of the snapshot edit.
     pub(super) first: u64,
-    /// Bytes reserved for edits behind the snapshot.
+    /// The bytes that are preallocated for edits after the snapshot.
     pub(super) log_bytes: u32,
 }
 
-/// The nearest amount of reserved space that a manifest can have.
+/// Clamps and aligns the size of the preallocated space.
 pub(super) fn clamp_log_bytes(log_bytes: u32) -> u32 {
     log_bytes.clamp(LOG_BYTES_MIN, LOG_BYTES_MAX).next_multiple_of(BLOCK_BYTES as u32)
 }
@@ -91,7 +91,7 @@ impl Header {
         bytes
     }
 
-    /// The start value of all other checksums of the file.
+    /// Returns the seed for all other checksums in the file.
     pub(super) fn seed(&self) -> u32 {
         u32_at(&self.encode(), BLOCK_BYTES - 4).unwrap_or_default()
     }
@@ -128,12 +128,12 @@ fn dir_id(bytes: &[u8]) -> Option<[u8; 16]> {
     bytes.get(24..40)?.try_into().ok()
 }
 
-/// What `CURRENT` says.
+/// The contents of `CURRENT`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Current {
     pub(super) dir_id: [u8; 16],
     pub(super) number: u64,
-    /// Seed of the manifest with that number: no other file under its name will do.
+    /// The checksum seed of that manifest, which rules out any other file with the same name.
     pub(super) seed: u32,
 }
 
@@ -165,12 +165,12 @@ impl Current {
     }
 }
 
-/// Where a witness stands.
+/// Returns the position of a commit marker.
 pub(super) fn marker_position(slot: usize) -> u64 {
     ((1 + slot) * BLOCK_BYTES) as u64
 }
 
-/// The bytes of a witness: within one sector, so that it is not torn.
+/// Encodes a commit marker. It fits into one sector, so a power loss cannot tear it.
 pub(super) fn commit_marker(seed: u32, acknowledged: u64) -> [u8; MARKER_BYTES] {
     let mut bytes = [0; MARKER_BYTES];
     put(&mut bytes, 0, MAGIC_MARKER);
@@ -180,7 +180,7 @@ pub(super) fn commit_marker(seed: u32, acknowledged: u64) -> [u8; MARKER_BYTES] 
     bytes
 }
 
-/// The number in a witness of this file.
+/// Returns the edit number in a commit marker, or `None` if the marker is invalid.
 pub(super) fn read_commit_marker(file: &[u8], seed: u32, slot: usize) -> Option<u64> {
     let at = usize::try_from(marker_position(slot)).ok()?;
     let bytes = file.get(at..at + MARKER_BYTES)?;
@@ -188,19 +188,20 @@ pub(super) fn read_commit_marker(file: &[u8], seed: u32, slot: usize) -> Option<
     (bytes == commit_marker(seed, acknowledged)).then_some(acknowledged)
 }
 
-/// What an edit does.
+/// The type of an edit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum EditKind {
-    /// It says everything.
+    /// The complete state.
     Snapshot = 1,
-    /// It changes what is.
+    /// A change to the state.
     Edit = 2,
 }
 
-/// The bytes of an edit with this number, predecessor and kind, and its checksum.
+/// Encodes an edit from its number, its predecessor's checksum and its kind. Returns the bytes and
+/// their checksum.
 pub(super) fn record(seed: u32, header: (u64, u32, EditKind), body: &[u8]) -> (Vec<u8>, u32) {
     let (number, previous, kind) = header;
-    let length = u32::try_from(body.len()).expect("edits are refused above BODY_BYTES_MAX");
+    let length = u32::try_from(body.len()).expect("edits above BODY_BYTES_MAX are rejected earlier");
     let mut bytes = Vec::with_capacity(padded(body.len()));
     bytes.extend_from_slice(MAGIC_EDIT);
     bytes.extend_from_slice(&length.to_le_bytes());
@@ -216,25 +217,25 @@ pub(super) fn record(seed: u32, header: (u64, u32, EditKind), body: &[u8]) -> (V
     (bytes, crc)
 }
 
-/// Length of an edit with header, padding and mark.
+/// Returns the length of an edit including header, padding and end byte.
 fn padded(body: usize) -> usize {
     (EDIT_HEADER_BYTES + body + 1).next_multiple_of(BLOCK_BYTES)
 }
 
-/// An edit as read back.
+/// A decoded edit record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Record {
     pub(super) number: u64,
     pub(super) previous: u32,
     pub(super) kind: EditKind,
     pub(super) crc: u32,
-    /// Where its body stands in the file.
+    /// The position of the body in the file.
     pub(super) body: Range<usize>,
-    /// Where the next edit belongs.
+    /// The position of the next edit.
     pub(super) end: usize,
 }
 
-/// The edit at a position, when there is a whole one of this file.
+/// Returns the edit at position `at`, if it is complete and belongs to this file.
 pub(super) fn read_record(file: &[u8], at: usize, seed: u32) -> Option<Record> {
     let header = file.get(at..at.checked_add(EDIT_HEADER_BYTES)?)?;
     let length = u32_at(header, 4)? as usize;
@@ -254,7 +255,7 @@ pub(super) fn read_record(file: &[u8], at: usize, seed: u32) -> Option<Record> {
     valid.then_some(Record { number, previous, kind, crc, body, end })
 }
 
-/// True when all bytes are zero.
+/// Returns `true` if all bytes are zero.
 pub(super) fn is_zero(bytes: &[u8]) -> bool {
     bytes.iter().all(|byte| *byte == 0)
 }

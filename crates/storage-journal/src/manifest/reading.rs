@@ -1,4 +1,4 @@
-//! What of a manifest exists after a crash; the rules stand in the module above.
+//! Reads and recovers the manifest. The parent module describes the recovery rules.
 
 use std::io;
 use std::sync::Arc;
@@ -10,51 +10,51 @@ use crate::manifest::layout::{
 };
 use crate::vfs::{self, Vfs, VfsFile};
 
-/// Why a folder's manifest cannot be believed.
+/// The reason why the manifest cannot be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// The disk failed.
-    #[error("{name} cannot be read or written")]
+    /// An I/O operation failed.
+    #[error("failed to read or write manifest file {name}")]
     Io {
-        /// Which file; empty for the folder.
+        /// The file name, or an empty string for the directory.
         name: String,
-        /// What the disk said.
+        /// The underlying error.
         source: io::Error,
     },
-    /// There are manifests, but `CURRENT` is gone.
-    #[error("CURRENT is missing, but there is a manifest {newest}")]
+    /// Manifests exist, but `CURRENT` is missing.
+    #[error("CURRENT is missing, but manifest {newest} exists")]
     CurrentMissing {
-        /// The highest number of a manifest.
+        /// The highest manifest number.
         newest: u64,
     },
-    /// The manifest that `CURRENT` names is gone.
-    #[error("manifest {number}, which CURRENT names, is missing")]
+    /// The manifest that `CURRENT` references is missing.
+    #[error("manifest {number} is referenced by CURRENT but missing")]
     ManifestMissing {
-        /// Which one.
+        /// The manifest number.
         number: u64,
     },
-    /// `CURRENT` names a manifest that another has replaced.
-    #[error("CURRENT names manifest {current}, but {newer} has replaced it")]
+    /// `CURRENT` references a manifest that has been superseded.
+    #[error("CURRENT references manifest {current}, but manifest {newer} has replaced it")]
     CurrentOld {
-        /// The one it names.
+        /// The manifest that `CURRENT` references.
         current: u64,
-        /// The one that was valid.
+        /// The manifest that replaced it.
         newer: u64,
     },
-    /// The bytes are not what was written.
-    #[error("{name} is damaged at {position}: {reason}")]
+    /// A file is corrupt.
+    #[error("{name} is corrupt at byte {position}: {reason}")]
     Corrupt {
-        /// Which file.
+        /// The file name.
         name: String,
-        /// Where in it.
+        /// The byte position in the file.
         position: u64,
-        /// What is wrong.
+        /// The kind of corruption.
         reason: ManifestCorruption,
     },
     /// Written by a newer version, with features that this one does not know.
-    #[error("{name} needs a newer version (format {format}, features {features:#x})")]
+    #[error("{name} requires a newer server version (format {format}, features {features:#x})")]
     TooNew {
-        /// Which file.
+        /// The file name.
         name: String,
         /// Format number found.
         format: u16,
@@ -63,43 +63,43 @@ pub enum OpenError {
     },
 }
 
-/// What is wrong with a manifest or with `CURRENT`.
+/// The kind of corruption in a manifest or in `CURRENT`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ManifestCorruption {
-    /// Longer than any manifest.
-    #[error("too long")]
+    /// The file exceeds the maximum size.
+    #[error("the file is too long")]
     Length,
     /// No valid header.
     #[error("no valid header")]
     Header,
-    /// It is not the file that belongs under this name in this folder.
-    #[error("not the file that belongs here")]
+    /// The header belongs to another file name or data directory.
+    #[error("the header belongs to another file or data directory")]
     Identity,
-    /// Neither witness is valid.
-    #[error("no valid witness")]
+    /// Neither commit marker is valid.
+    #[error("no valid commit marker")]
     CommitMarker,
-    /// An edit is damaged that is not the torn end of the log.
-    #[error("an acknowledged edit is damaged or missing")]
+    /// An invalid edit cannot be explained by a torn write.
+    #[error("an acknowledged edit is corrupt or missing")]
     Edit,
     /// An edit does not follow the one before it.
-    #[error("an edit does not follow the one before it")]
+    #[error("an edit does not link to the previous edit")]
     Chain,
-    /// The body of an edit cannot be understood, or does not fit what was before.
-    #[error("an edit makes no sense")]
+    /// An edit body cannot be decoded or contradicts the earlier edits.
+    #[error("an edit is invalid")]
     Body,
 }
 
-/// What a folder has.
+/// The result of looking for the manifest.
 #[derive(Debug)]
 pub(super) enum FoundManifest {
     Absent,
-    /// The first manifest, whose creation a crash has cut short before `CURRENT` was there.
+    /// The first manifest exists, but a crash prevented `CURRENT` from being written.
     Unnamed(ManifestLog),
     /// The manifest that `CURRENT` names.
     Named(ManifestLog),
 }
 
-/// A manifest as read back.
+/// A manifest file that has been read into memory.
 #[derive(Debug)]
 pub(super) struct ManifestLog {
     pub(super) file: Arc<dyn VfsFile>,
@@ -110,24 +110,24 @@ pub(super) struct ManifestLog {
     /// Checksum of the last edit.
     pub(super) previous: u32,
     pub(super) log_start: usize,
-    /// Where the next edit belongs.
+    /// The position of the next edit.
     pub(super) end: usize,
-    /// The witness that is written next.
+    /// The index of the commit marker to write next.
     pub(super) slot: usize,
     /// Edits up to this number were acknowledged.
     pub(super) last_acknowledged: u64,
-    /// Where the edits start that no witness tells of.
+    /// The position of the first edit that no commit marker covers.
     proven_end: usize,
     bytes: Vec<u8>,
 }
 
-/// Reads what the manifest of a folder says and changes nothing; `None` in a folder without one.
+/// Reads the manifest without changing any file. Returns `None` if there is no manifest.
 ///
-/// Edits that a crash has left behind are read as [`Manifest::open`](super::Manifest::open) would.
+/// Edits left by a crash are treated as in [`Manifest::open`](super::Manifest::open).
 ///
 /// # Errors
 ///
-/// [`OpenError`], as when opening.
+/// Returns the same [`OpenError`] as opening would.
 pub fn read(vfs: &dyn Vfs) -> Result<Option<ManifestState>, OpenError> {
     match find(vfs)? {
         FoundManifest::Absent => Ok(None),
@@ -135,8 +135,8 @@ pub fn read(vfs: &dyn Vfs) -> Result<Option<ManifestState>, OpenError> {
     }
 }
 
-/// Places of a valid manifest that are not as they were written, although nothing hangs on them:
-/// file, place, and what is wrong.
+/// Returns the file, position and description of any corruption that does not prevent opening the
+/// manifest.
 pub(crate) fn benign_corruptions(
     vfs: &dyn Vfs,
 ) -> Result<Vec<(String, u64, &'static str)>, OpenError> {
@@ -150,21 +150,21 @@ pub(crate) fn benign_corruptions(
         let start = usize::try_from(at).unwrap_or(usize::MAX);
         let behind = start + layout::MARKER_BYTES..start + BLOCK_BYTES;
         if layout::read_commit_marker(&log.bytes, log.header.seed(), slot).is_none() {
-            found.push((layout::name(log.header.number), at, "this witness is damaged"));
+            found.push((layout::name(log.header.number), at, "this commit marker is corrupt"));
         } else if !log.bytes.get(behind).is_some_and(layout::is_zero) {
-            found.push((layout::name(log.header.number), at, "no zeros behind this witness"));
+            found.push((layout::name(log.header.number), at, "the padding after this commit marker is not zero"));
         }
     }
     Ok(found)
 }
 
-/// True when the folder has `CURRENT` or a manifest.
+/// Returns `true` if the directory contains `CURRENT` or a manifest.
 pub(super) fn exists(vfs: &dyn Vfs) -> io::Result<bool> {
     let names = vfs.list("")?;
     Ok(names.iter().any(|name| name == CURRENT || layout::number(name).is_some()))
 }
 
-/// Removes manifests that are not valid, and returns a number above all of them.
+/// Removes all manifests except `valid`, and returns the next unused manifest number.
 pub(super) fn remove_others(vfs: &dyn Vfs, valid: Option<u64>) -> io::Result<u64> {
     let mut highest = valid.unwrap_or_default();
     for name in vfs.list("")? {
@@ -202,7 +202,7 @@ pub(super) fn find(vfs: &dyn Vfs) -> Result<FoundManifest, OpenError> {
         return Err(corrupt(&layout::name(current.number), 0, ManifestCorruption::Identity));
     }
     for newer in numbers.into_iter().filter(|number| *number > current.number) {
-        // Written, but CURRENT was not switched before the crash: then nothing followed in it.
+        // A crash before `CURRENT` was switched leaves a newer manifest with only its snapshot.
         if !ManifestLog::read(vfs, newer)?.holds_only_its_snapshot() {
             return Err(OpenError::CurrentOld { current: current.number, newer });
         }
@@ -310,15 +310,16 @@ impl ManifestLog {
         if lost || followed() { Err((self.end, ManifestCorruption::Edit)) } else { Ok(()) }
     }
 
-    /// True when nothing was ever acknowledged in this file.
+    /// Returns `true` if no edit was ever acknowledged in this file.
     fn holds_only_its_snapshot(&self) -> bool {
         self.last_acknowledged < self.header.first && self.next == self.header.first + 1
     }
 
-    /// Makes durable what was read, and nothing else: edits that no witness tells of are written
-    /// again, because a sync that has failed leaves them readable and clean, and what a torn edit
-    /// has left behind them is cleared. True when it was durable before; else the folder is to be
-    /// synced as well.
+    /// Makes exactly the recovered edits durable.
+    ///
+    /// Edits without a commit marker are rewritten, because a failed fsync leaves pages readable
+    /// but marked clean. The remains of a torn edit are zeroed. Returns `true` if nothing had to be
+    /// written. Otherwise the caller must also sync the directory.
     pub(super) fn make_durable(&self) -> io::Result<bool> {
         let tail = self.bytes.get(self.end..).unwrap_or_default();
         let dirty = tail.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);

@@ -1,4 +1,4 @@
-//! Writing a manifest in full, and switching `CURRENT` to it.
+//! Writes a complete new manifest and switches `CURRENT` to it.
 
 use std::io;
 use std::sync::Arc;
@@ -9,12 +9,12 @@ use crate::manifest::layout::{
 };
 use crate::vfs::{self, Vfs, VfsFile};
 
-/// How far a failure reaches.
+/// A failure to replace the manifest.
 #[derive(Debug)]
 pub(super) enum ReplaceError {
-    /// What was valid before is valid still, on disk too.
+    /// The previous manifest is still valid, also on disk.
     Write(io::Error),
-    /// Nobody knows what will be valid after a start.
+    /// It is unknown which manifest will be valid after a restart.
     Sync(io::Error),
 }
 
@@ -26,20 +26,20 @@ impl From<ReplaceError> for io::Error {
     }
 }
 
-/// A manifest with nothing but its snapshot.
+/// A newly written manifest that contains only its snapshot.
 #[derive(Debug)]
 pub(super) struct NewManifest {
     pub(super) file: Arc<dyn VfsFile>,
     pub(super) header: Header,
     /// Checksum of its snapshot.
     pub(super) previous: u32,
-    /// Where the next edit belongs.
+    /// The position of the next edit.
     pub(super) end: u64,
     /// Length of the file.
     pub(super) length: u64,
 }
 
-/// Writes a new manifest and makes it the valid one. After [`Failed::Write`] nothing of it is left.
+/// Writes a new manifest and makes it current. After [`ReplaceError::Write`] its files are removed.
 pub(super) fn replace(
     vfs: &dyn Vfs,
     header: Header,
@@ -49,14 +49,14 @@ pub(super) fn replace(
     if let Err(ReplaceError::Write(_)) = done {
         for name in [layout::name_new(header.number), layout::name(header.number)] {
             if let Err(error) = vfs::remove_if_there(vfs, &name) {
-                tracing::warn!(%name, %error, "an unfinished manifest stays until the next start");
+                tracing::warn!(%name, %error, "failed to remove an incomplete manifest; the next startup removes it");
             }
         }
     }
     done
 }
 
-/// Writes a manifest, synced before it gets its name, and its name synced.
+/// Writes and syncs a manifest under a temporary name, renames it and syncs the directory.
 fn write(
     vfs: &dyn Vfs,
     header: Header,
@@ -83,7 +83,7 @@ fn write(
     Ok(NewManifest { file, header, previous, end, length })
 }
 
-/// Makes a manifest the valid one.
+/// Switches `CURRENT` to a manifest.
 pub(super) fn point_to(vfs: &dyn Vfs, header: &Header) -> Result<(), ReplaceError> {
     let current =
         Current { dir_id: header.dir_id, number: header.number, seed: header.seed() }.encode();
@@ -109,12 +109,13 @@ fn write_unfinished(
     if let Err(ReplaceError::Write(_)) = written
         && let Err(error) = vfs.remove(name)
     {
-        tracing::warn!(%name, %error, "an unfinished file stays until the next start");
+        tracing::warn!(%name, %error, "failed to remove an incomplete file; the next startup removes it");
     }
     written.map(|()| file)
 }
 
-/// A sync may be the first to find the disk full. The file is given up then, so nothing is lost.
+/// An fsync can be the first call to report a full disk. That is harmless here, because the file is
+/// discarded.
 fn classify_sync_error(error: io::Error) -> ReplaceError {
     if vfs::is_full(&error) { ReplaceError::Write(error) } else { ReplaceError::Sync(error) }
 }

@@ -1,12 +1,12 @@
-//! Units: batches that were drained from the shared log, written once, synced, never changed.
+//! Data files: immutable files of batches that were flushed from the WAL.
 //!
-//! A *unit* is one resting file; a *run* is what one log has in one unit: record batches v2 back to
-//! back, ascending in offsets, with gaps between batches where records are gone. There are two
-//! kinds of unit on one code path:
+//! An *extent* is the part of a data file that belongs to one log. It consists of consecutive
+//! record batches (Kafka format v2) in offset order, with offset gaps where records were removed.
+//! There are two kinds of data file, which share one implementation:
 //!
-//! - a *pack* holds runs of many logs, sorted by log, and its index in the same file;
-//! - a *hot* unit holds one run. Its `.log` is nothing but the batches, so that every reader of
-//!   record batches v2 can take it for a segment file; the index stands in the `.idx` beside it.
+//! - A *pack* holds the extents of many logs, sorted by log, followed by their index.
+//! - A *dedicated file* holds one extent. Its `.log` file contains only batches, so Kafka's tools
+//!   can read it as a log segment. The index is in a separate `.idx` file.
 //!
 //! ```text
 //!  <file id>.pack         [header][data part][index part][directory][footer]
@@ -14,45 +14,46 @@
 //!  <base>.<file id>.idx   [header][index part][directory][footer]
 //!
 //!  header      0 [magic: 8 bytes][format: u16][kind: u8][zero: u8]
-//!             12 [compat: u32][ro_compat: u32][incompat: u32]       storage rule 28
+//!             12 [compat: u32][ro_compat: u32][incompat: u32]       feature flags
 //!             24 [file id: u64][key id: u64 = 0][base: u64][zero: 12 bytes]
 //!             60 [crc: u32]                                         not seeded, over 0..60
-//!  data part   (batches of one run)*                                in the order of the directory
+//!  data part   (batches of one extent)*                                in the order of the directory
 //!  index part  ([columns][section])*                                in the order of the directory
 //!  section     0 [crc: u32][blocks: u32][subjects: u32][name bytes: u32]
 //!             16 [log: u64][data position: u64][column bytes: u64]
 //!             40 (block)*([name end: u32])*[names]                  names ascend byte by byte
 //!                [columns]                                          when at most 4096 bytes, which
-//!                                                                   then do not stand before it
+//!                                                                   are then not stored before it
 //!  block       0 [base: u64][last: u64][records: u64]
 //!             24 [max timestamp: i64][newest append: i64]
 //!             40 [length: u32][crc: u32][batches: u32]
 //!             52 [column length: u32][column crc: u32][zero: u32]
 //!  column      ([gap: varint][records - 1: varint][max timestamp: zigzag][append: zigzag])*
-//!              ([records: varint][subject: varint])*                none in a run of one subject
+//!              ([records: varint][subject: varint])*                omitted with one subject
 //!  directory   ([log: u64][base: u64][last: u64][records: u64][bytes: u64]
 //!               [max timestamp: i64][newest append: i64][oldest append: i64]
 //!               [section position: u64][section length: u32]
 //!               [subject length: u32][subject])*                    ffff_ffff = several subjects
 //!  footer      0 [file id: u64][end of the data part: u64]
-//!             16 [directory position: u64][directory length: u64][runs: u64]
+//!             16 [directory position: u64][directory length: u64][extents: u64]
 //!             40 [directory crc: u32][zero: u64]
 //!             52 [crc: u32][magic: 8 bytes]
 //! ```
 //!
-//! All integers are little endian, but for those inside of a batch. All checksums but the header's
-//! are crc32c seeded with the checksum of the file id, so that nothing of another file validates.
+//! All integers are little-endian, except those inside a batch. All checksums except the header's
+//! are CRC-32C seeded with the checksum of the file id, so a part of another file never validates.
 //!
-//! A *block* is some 64 KiB of consecutive whole batches; a larger batch is a block alone. Blocks
-//! and column parts of a run lie back to back, so their positions follow from the lengths. `gap` is
-//! the distance to the batch before it (0 for the first of a block), `records` the span from a
-//! batch's first offset to its last. Times are written as the difference to the batch before, and
-//! of the first batch to the highest of the block. There is no padding: every byte belongs to the
-//! header, the footer or exactly one checksummed part, and [`Unit::verify`] checks that nothing
-//! lies between.
+//! A *block* is about 64 KiB of consecutive whole batches. A larger batch is a block by itself. The
+//! blocks and column parts of an extent are contiguous, so their positions follow from their
+//! lengths. `gap` is the offset distance to the previous batch (0 for the first batch of a block),
+//! and `records` is the span from a batch's first offset to its last. Times are stored as the
+//! difference to the previous batch, or for the first batch to the block's maximum.
 //!
-//! Nothing here knows which units exist, or which records count: a manifest says the one, the
-//! caller's [`Wanted`] the other.
+//! There is no padding. Every byte belongs to the header, the footer or exactly one checksummed
+//! part, which [`DataFile::verify`] checks.
+//!
+//! The manifest determines which files are valid, and the caller's [`RecordFilter`] determines
+//! which records are visible.
 
 use std::borrow::Cow;
 use std::io;
@@ -81,25 +82,26 @@ pub use section::ExtentIndex;
 pub use verify::verify;
 pub use writer::DataFileWriter;
 
-/// A block is closed before it grows beyond this, unless it is one batch.
+/// The maximum size of a block with more than one batch.
 pub const BLOCK_BYTES: usize = 64 << 10;
-/// The longest batch that is taken or believed (storage rule 10).
+/// The maximum size of a batch, for both writing and reading.
 pub const BATCH_BYTES_MAX: usize = crate::frame::FRAME_BYTES_MAX;
 
-/// The two kinds of unit.
+/// The kind of a data file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum DataFileKind {
-    /// Runs of many logs in one file.
+    /// The extents of many logs in one file.
     Pack,
-    /// One run in a file of its own, with its index beside it.
+    /// One extent, with its index in a separate file.
     Dedicated {
-        /// No record of the run is below this offset. One at it may have gone while the unit was
-        /// about to be written.
+        /// A lower bound on the extent's offsets, which is part of the file name. The record at
+        /// this offset may have been removed just before the file was written.
         base: Offset,
     },
 }
 
-/// The names of a unit's files: the one with the data first. A pack has one, a hot unit two.
+/// Returns the file names of a data file: the file with the batches, then the index file if it is
+/// separate.
 pub fn names(id: FileId, kind: DataFileKind) -> impl Iterator<Item = String> {
     std::iter::once(data_name(id, kind)).chain(index_name(id, kind))
 }
@@ -111,7 +113,7 @@ fn data_name(id: FileId, kind: DataFileKind) -> String {
     }
 }
 
-/// The file with the index, if it is another one.
+/// Returns the name of the separate index file, if there is one.
 fn index_name(id: FileId, kind: DataFileKind) -> Option<String> {
     match kind {
         DataFileKind::Pack => None,
@@ -119,9 +121,9 @@ fn index_name(id: FileId, kind: DataFileKind) -> Option<String> {
     }
 }
 
-/// The unit that a file of this name belongs to; `None` for a name that [`names`] never gives.
+/// Parses a file name. Returns `None` if [`names`] could not have produced it.
 pub fn parse_name(name: &str) -> Option<(FileId, DataFileKind)> {
-    // An offset is written with as many digits as an id.
+    // An offset has the same number of digits as a file id.
     let offset = |digits| FileId::parse(digits).map(|FileId(number)| number);
     let (stem, extension) = name.rsplit_once('.')?;
     match extension {
@@ -134,7 +136,7 @@ pub fn parse_name(name: &str) -> Option<(FileId, DataFileKind)> {
     }
 }
 
-/// A batch on its way into a unit.
+/// A batch to be written to a data file.
 #[derive(Clone, Copy, Debug)]
 pub struct Entry<'a> {
     /// The log.
@@ -153,7 +155,7 @@ pub struct Entry<'a> {
     pub bytes: &'a [u8],
 }
 
-/// What a log has in a unit.
+/// The directory entry of an extent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ExtentMeta {
     /// The log.
@@ -162,7 +164,7 @@ pub struct ExtentMeta {
     pub base: Offset,
     /// Offset of the last record.
     pub last: Offset,
-    /// Records: the sum of the spans of its batches.
+    /// The sum of the offset spans of its batches.
     pub records: u64,
     /// Bytes of its batches.
     pub bytes: u64,
@@ -172,13 +174,13 @@ pub struct ExtentMeta {
     pub appended_ms: i64,
     /// The engine clock when the oldest of its batches was appended.
     pub oldest_appended_ms: i64,
-    /// Where its section of the index is; see [`Unit::index`].
+    /// The position and length of its index section. See [`DataFile::index`].
     pub section: (u64, u32),
-    /// The subject of all its records, if there is one.
+    /// The subject, if all records have the same one.
     pub one_subject: Option<Subject>,
 }
 
-/// A batch at rest.
+/// A batch that was read from a data file.
 #[derive(Clone, Debug)]
 pub struct FlushedBatch {
     /// Offset of the first record.
@@ -189,23 +191,23 @@ pub struct FlushedBatch {
     pub max_timestamp_ms: i64,
     /// The engine clock when it was appended.
     pub appended_ms: i64,
-    /// Record batch v2; a slice of what was read at once.
+    /// The record batch (format v2), as a slice of the read buffer.
     pub bytes: Bytes,
-    /// The subjects of its records; they share the memory of the [`RunIndex`].
+    /// The subjects of the records, which share memory with the [`ExtentIndex`].
     pub subjects: Subjects,
 }
 
-/// Which records count.
+/// Selects the records that a search considers.
 #[derive(Clone, Copy)]
 pub struct RecordFilter<'a> {
-    /// Those with a subject that matches.
+    /// The filter that a record's subject must match.
     pub filter: &'a Filter,
-    /// Without those for which this is true. `None` hides nothing and is faster.
+    /// Returns `true` for offsets to exclude. `None` excludes nothing and is faster.
     pub hidden: Option<&'a dyn Fn(Offset) -> bool>,
 }
 
 impl<'a> RecordFilter<'a> {
-    /// All records that match.
+    /// Selects all records that match `filter`.
     pub fn matching(filter: &'a Filter) -> Self {
         Self { filter, hidden: None }
     }
@@ -220,39 +222,39 @@ impl std::fmt::Debug for RecordFilter<'_> {
     }
 }
 
-/// A place in a file that is not as it was written.
+/// A corrupt region of a data file.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{file} is damaged at {position}: {reason}")]
+#[error("{file} is corrupt at byte {position}: {reason}")]
 pub struct Corruption {
     /// The file's name.
     pub file: String,
-    /// Where the part begins that is wrong.
+    /// The byte position at which the corrupt region starts.
     pub position: u64,
-    /// What is wrong with it.
+    /// A description of the problem.
     pub reason: Cow<'static, str>,
 }
 
-/// Why a unit could not be read.
+/// An error while reading a data file.
 #[derive(Debug, thiserror::Error)]
 pub enum DataFileError {
-    /// The disk failed.
-    #[error("{file} could not be read")]
+    /// An I/O operation failed.
+    #[error("failed to read {file}")]
     Io {
         /// The file's name.
         file: String,
-        /// What the disk says.
+        /// The underlying error.
         #[source]
         source: io::Error,
     },
-    /// The bytes are not those that were written.
+    /// The file is corrupt.
     #[error(transparent)]
     Corrupt(#[from] Corruption),
-    /// It was written by a version with features that this one does not know.
-    #[error("{file} needs a newer version (format {format}, features {features:#x})")]
+    /// The file was written by a newer version, with features that this one does not know.
+    #[error("{file} requires a newer server version (format {format}, features {features:#x})")]
     TooNew {
         /// The file's name.
         file: String,
-        /// Its format.
+        /// The format number.
         format: u16,
         /// The features that a reader must know.
         features: u32,
@@ -264,7 +266,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_read_back_and_others_are_not_ours() {
+    fn file_names_round_trip_and_foreign_names_are_rejected() {
         let id = FileId::new(3, 4);
         for (kind, count) in
             [(DataFileKind::Pack, 1), (DataFileKind::Dedicated { base: u64::MAX }, 2)]

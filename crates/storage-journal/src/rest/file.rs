@@ -1,34 +1,34 @@
-//! Names of resting files (storage rule 26).
+//! Unique ids for data files and state tables.
 
 use std::fmt;
 
-/// Names one resting file for ever: a boot of the data folder and a sequence within it.
+/// A file id, made of the directory's boot counter and a sequence number within that boot.
 ///
-/// The boot counter is synced before the first file of a boot is created, so no crash makes an id
-/// come twice, and caches may key on it.
+/// The boot counter is synced before the first file of a boot is created. Ids are therefore never
+/// reused, even after a crash, and can serve as cache keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct FileId(pub u64);
 
-/// Digits of an id in a file name.
+/// The number of digits of an id in a file name.
 const DIGITS: usize = 20;
 
 impl FileId {
-    /// The id of the `sequence`-th file of a boot.
+    /// Creates the id of the `sequence`-th file of a boot.
     pub fn new(boot: u32, sequence: u32) -> Self {
         Self(u64::from(boot) << 32 | u64::from(sequence))
     }
 
-    /// The boot in which the file was made.
+    /// Returns the boot in which the file was created.
     pub fn boot(self) -> u32 {
         (self.0 >> 32) as u32
     }
 
-    /// Its number within the boot.
+    /// Returns the sequence number within the boot.
     pub fn sequence(self) -> u32 {
         self.0 as u32
     }
 
-    /// Reads back what `Display` writes: 20 digits, nothing else.
+    /// Parses the `Display` format, which is exactly 20 digits.
     pub fn parse(text: &str) -> Option<Self> {
         let digits = text.len() == DIGITS && text.bytes().all(|byte| byte.is_ascii_digit());
         if digits { text.parse().ok().map(Self) } else { None }
@@ -46,7 +46,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_id_is_boot_and_sequence_and_reads_back_from_its_name() {
+    fn file_id_round_trips_through_its_name() {
         let id = FileId::new(7, 9);
         assert_eq!((id.boot(), id.sequence()), (7, 9));
         assert_eq!(id.to_string(), "00000000030064771081");

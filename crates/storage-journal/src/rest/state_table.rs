@@ -1,14 +1,14 @@
-//! State tables: immutable sorted files of keys and values (storage rule 5).
+//! State tables: immutable sorted files of keys and values.
 //!
-//! A table is written once, front to back, and synced; from then on it is only read. A value may
-//! be missing: that is a tombstone, which hides the key in older tables. The state of the engine
-//! is a base and a few deltas, newest first; [`merge`] makes one table of them.
+//! A table is written sequentially, synced and then only read. An entry without a value is a
+//! tombstone, which hides the key in older tables. A checkpoint consists of a base table and a few
+//! deltas, which [`merge()`] combines into one table.
 //!
 //! ```text
 //! header, 64 bytes
 //!   0 [magic: 8 bytes "RMQSTATE"][format: u16][reserved: u16]
-//!  12 [compat: u32][ro_compat: u32][incompat: u32]     storage rule 28
-//!  24 [file id: u64][key id: u32]                      key id: encryption, later; 0
+//!  12 [compat: u32][ro_compat: u32][incompat: u32]     feature flags
+//!  24 [file id: u64][key id: u32]                      key id: reserved, always 0
 //!  36 zeros
 //!  60 [crc: u32]                                       crc32c over 0..60: the file's seed
 //! blocks, back to back: 64 KiB at most, or one entry that is longer
@@ -25,12 +25,13 @@
 //!  60 [crc: u32]                                       over 0..60, seeded
 //! ```
 //!
-//! All integers are little endian. Keys ascend strictly. Every byte stands under a checksum, and
-//! all checksums but the header's are seeded by the header's, so that no part of one file passes
-//! for a part of another. A *fence* is the shortest beginning of a block's first key that is
-//! greater than the last key before it, cut to 128 bytes: so the index stays below a hundredth of
-//! the file however long the keys are, and a search may have to look into blocks whose fences were
-//! cut to the same bytes.
+//! All integers are little-endian, and keys are strictly ascending. Every byte is covered by a
+//! checksum. The header's checksum seeds all others, so a part of one file is never valid in
+//! another.
+//!
+//! A *fence* is the shortest prefix of a block's first key that is greater than the previous key,
+//! truncated to 128 bytes. This keeps the index below 1% of the file size for any key length. A
+//! lookup may have to read several blocks whose fences were truncated to the same bytes.
 
 mod layout;
 mod merge;
@@ -44,5 +45,5 @@ pub use write::{TableStats, write};
 
 use bytes::Bytes;
 
-/// A key with its value, or with nothing when it was deleted.
+/// A key and its value, or `None` for a tombstone.
 pub type Entry = (Bytes, Option<Bytes>);

@@ -1,11 +1,11 @@
-//! The bytes of a simulated file: blocks that copies share until one of them is written.
+//! The contents of a simulated file, as copy-on-write blocks.
 //!
-//! What was synced and what was only written differ in few blocks, and a copy of a whole disk
-//! costs a pointer for each block, so histories can be taken up again from any point.
+//! The durable and volatile contents of a file differ in few blocks, and copying a disk costs one
+//! pointer per block. Tests can therefore fork a history cheaply at any point.
 
 use std::sync::Arc;
 
-/// Bytes of a block; space is given out in these.
+/// The block size, which is also the unit of allocation.
 pub(super) const BLOCK: usize = 4096;
 
 pub(super) type Block = Arc<[u8; BLOCK]>;
@@ -19,12 +19,12 @@ enum Slot {
     Bytes(Block),
 }
 
-/// See the module's text.
+/// A sparse byte array whose blocks are shared between clones.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Chunks {
     slots: Vec<Slot>,
     length: usize,
-    /// Blocks that take space.
+    /// The number of allocated blocks.
     taken: usize,
 }
 
@@ -33,12 +33,13 @@ impl Chunks {
         self.length
     }
 
-    /// Bytes that they take on the disk.
+    /// Returns the allocated size in bytes.
     pub(super) fn used_bytes(&self) -> usize {
         self.taken * BLOCK
     }
 
-    /// How much of `length` bytes at `position` fits when `free` more bytes may be taken.
+    /// Returns how many of `length` bytes at `position` can be written if `free` bytes are
+    /// available.
     pub(super) fn fitting(&self, position: usize, length: usize, free: usize) -> usize {
         let mut free = free / BLOCK;
         let end = position + length;
@@ -73,7 +74,7 @@ impl Chunks {
         }
     }
 
-    /// Takes space for a range that is not written yet; it reads as zeros.
+    /// Allocates a range without writing it. The range reads as zeros.
     pub(super) fn reserve(&mut self, position: usize, end: usize) {
         self.grow(end);
         for index in position / BLOCK..end.div_ceil(BLOCK) {
@@ -105,7 +106,7 @@ impl Chunks {
         bytes
     }
 
-    /// Becomes equal to `other` in the blocks of a range, and no shorter than the range's end.
+    /// Copies the blocks of a range from `other`, growing if necessary.
     pub(super) fn copy_range(&mut self, other: &Self, position: usize, end: usize) {
         self.grow(end.min(other.length));
         for index in position / BLOCK..end.div_ceil(BLOCK) {
@@ -115,7 +116,7 @@ impl Chunks {
         }
     }
 
-    /// Cuts or extends to a length; what is new reads as zeros.
+    /// Truncates or extends the contents. New bytes read as zeros.
     pub(super) fn resize(&mut self, length: usize) {
         if length < self.length {
             for index in length.div_ceil(BLOCK)..self.slots.len() {
@@ -131,7 +132,7 @@ impl Chunks {
         self.grow(length);
     }
 
-    /// Flips one bit; false when there is no such byte.
+    /// Flips one bit. Returns `false` if the byte is out of range.
     pub(super) fn flip(&mut self, byte: usize, bit: u8) -> bool {
         if byte >= self.length {
             return false;
@@ -140,7 +141,7 @@ impl Chunks {
         true
     }
 
-    /// The blocks of a range that were written.
+    /// Returns the written blocks in a range.
     pub(super) fn blocks(&self, position: usize, end: usize) -> impl Iterator<Item = &Block> {
         let last = end.div_ceil(BLOCK).min(self.slots.len());
         let range = self.slots.get(position / BLOCK..last).unwrap_or_default();
@@ -170,7 +171,7 @@ impl Chunks {
         }
         match &mut self.slots[index] {
             Slot::Bytes(block) => Arc::make_mut(block),
-            Slot::Hole | Slot::Reserved => unreachable!("it was filled just now"),
+            Slot::Hole | Slot::Reserved => unreachable!("the block was just filled"),
         }
     }
 }
@@ -181,7 +182,7 @@ mod tests {
     use crate::random::Random;
 
     #[test]
-    fn they_are_what_a_plain_vector_of_bytes_would_be() {
+    fn chunks_behave_like_byte_vector() {
         for seed in 0..50 {
             let mut random = Random::new(seed);
             let (mut chunks, mut plain) = (Chunks::default(), Vec::new());
@@ -216,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_shares_its_blocks_until_it_is_written() {
+    fn cloned_chunks_share_blocks_until_written() {
         let mut first = Chunks::default();
         first.write(0, &[1; 3 * BLOCK]);
         let mut second = first.clone();
@@ -230,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_fits_as_far_as_there_is_space() {
+    fn fitting_is_limited_by_free_space() {
         let mut chunks = Chunks::default();
         assert_eq!(chunks.fitting(100, 3 * BLOCK, 2 * BLOCK), 2 * BLOCK - 100);
         assert_eq!(chunks.fitting(0, 10, 0), 0);

@@ -1,4 +1,4 @@
-//! The simulated disk itself: files, names, and what of both would survive.
+//! The state of the simulated disk: its files and names, both durable and volatile.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -14,24 +14,24 @@ use crate::random::Random;
 pub(super) struct Disk {
     pub(super) random: Random,
     pub(super) generation: u64,
-    /// Operations that change something, so far.
+    /// The number of mutating operations so far.
     pub(super) operations: u64,
-    /// The process ends in the middle of this operation.
+    /// The operation during which the process crashes.
     pub(super) dies_at: Option<u64>,
     pub(super) dead: bool,
     pub(super) faults: Vec<(Fault, u64)>,
     pub(super) read_only: bool,
-    /// The folder itself was removed.
+    /// `true` if the directory itself was removed.
     pub(super) gone: bool,
-    /// Bytes that all files together may take.
+    /// The capacity in bytes.
     pub(super) capacity: Option<usize>,
     pub(super) garbage: GarbageSource,
-    /// Files with such a name hold nothing that means anything.
+    /// Name fragments that mark a file as free.
     pub(super) free_names: Vec<String>,
-    /// New space whose writes are lost with the power holds garbage.
+    /// `true` if a power loss leaves garbage in new space whose writes were lost.
     pub(super) garbage_tails: bool,
     pub(super) counts: Counts,
-    /// The counts when the present process began.
+    /// The counters when the current process started.
     pub(super) counts_before: Counts,
     pub(super) files: BTreeMap<u64, Inode>,
     pub(super) next_inode: u64,
@@ -116,7 +116,7 @@ impl Disk {
         }
     }
 
-    /// The next process begins: nothing of the one before it counts any more.
+    /// Starts the next process and discards the handles, locks and faults of the previous one.
     pub(super) fn begin(&mut self) {
         self.generation += 1;
         self.dead = false;
@@ -131,7 +131,7 @@ impl Disk {
         self.reap();
     }
 
-    /// True when the fault strikes this time.
+    /// Counts down an injected fault and returns `true` if it fires now.
     pub(super) fn fault_fires(&mut self, fault: Fault) -> bool {
         let Some(index) = self.faults.iter().position(|(armed, _)| *armed == fault) else {
             return false;
@@ -160,7 +160,7 @@ impl Disk {
         self.files.get_mut(&inode).ok_or_else(|| io::ErrorKind::NotFound.into())
     }
 
-    /// Bytes that files take: those with a name, and those that are still open.
+    /// Returns the bytes used by files that have a name or are open.
     pub(super) fn used_bytes(&self) -> usize {
         let named: BTreeSet<_> = self.names.files.values().collect();
         let files = self.files.iter();
@@ -168,13 +168,13 @@ impl Disk {
         counted.map(|(_, file)| file.volatile().used_bytes()).sum()
     }
 
-    /// Bytes that are left.
+    /// Returns the free space in bytes.
     pub(super) fn free_bytes(&self) -> usize {
         let capacity = self.capacity.unwrap_or(usize::MAX);
         if capacity == usize::MAX { capacity } else { capacity.saturating_sub(self.used_bytes()) }
     }
 
-    /// Forgets the files that nothing leads to, whatever crash may come.
+    /// Drops the files that are unreachable, even after any crash.
     pub(super) fn reap(&mut self) {
         if self.files.len() <= self.names.files.len() {
             return;
@@ -195,8 +195,8 @@ impl Disk {
         });
     }
 
-    /// A file has come to a name for good: if that says free, its content goes. Before, a loss of
-    /// power may bring its old name back.
+    /// Fills a file with garbage if its name marks it as free. The rename must be durable, because
+    /// a power loss could otherwise restore the old name.
     pub(super) fn fill_if_free(&mut self, name: &str, inode: u64) {
         if !self.is_free_name(name) {
             return;

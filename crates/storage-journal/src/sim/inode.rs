@@ -1,4 +1,4 @@
-//! One simulated file: what was synced, what was written, and the writes between the two.
+//! One simulated file: its durable contents, its volatile contents and its unsynced writes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,13 +10,13 @@ use crate::random::Random;
 pub(super) struct Inode {
     volatile: Chunks,
     durable: Chunks,
-    /// Since the last sync, in order.
+    /// The writes since the last sync, in order.
     pending: Vec<PendingWrite>,
-    /// Some of the pending writes are lost.
+    /// `true` if some pending writes are lost.
     damaged: bool,
-    /// Open handles of the present process.
+    /// The number of open handles of the current process.
     pub(super) handles: u32,
-    /// Bytes that cannot be read.
+    /// Byte ranges that cannot be read.
     pub(super) bad: Vec<(usize, usize)>,
 }
 
@@ -24,19 +24,19 @@ pub(super) struct Inode {
 struct PendingWrite {
     position: usize,
     end: usize,
-    /// `None` for space that was taken and not written.
+    /// `None` for an allocation without a write.
     bytes: Option<Vec<u8>>,
-    /// Its sync has failed: a later sync does not bring it back.
+    /// `true` if the sync of this write failed. A later sync does not retry it.
     lost: bool,
 }
 
-/// How a loss of power goes.
+/// The parameters of one power loss.
 pub(super) struct PowerLoss<'a> {
     pub(super) sector: usize,
-    /// How likely what was not synced survives.
+    /// The probability that an unsynced write survives.
     pub(super) percent: u64,
     pub(super) random: &'a mut Random,
-    /// What stands in new space whose writes are lost; zeros without.
+    /// The source of garbage for new space whose writes are lost, or `None` for zeros.
     pub(super) garbage: Option<&'a mut GarbageSource>,
 }
 
@@ -51,7 +51,7 @@ impl Inode {
         self.pending.push(PendingWrite { position, end, bytes: Some(bytes.to_vec()), lost: false });
     }
 
-    /// Extends the file to `length` and takes the space.
+    /// Extends the file to `length` and allocates the space.
     pub(super) fn allocate(&mut self, length: usize) {
         let position = self.volatile.length();
         if position < length {
@@ -60,13 +60,13 @@ impl Inode {
         self.volatile.reserve(0, length);
     }
 
-    /// True when there is something to sync.
+    /// Returns `true` if there are unsynced writes.
     pub(super) fn is_dirty(&self) -> bool {
         !self.pending.is_empty()
     }
 
-    /// Pages are written whole: a good write takes what else stands in its pages along, also what a
-    /// failed sync has left there.
+    /// Makes the pending writes durable. Pages are written whole, so this includes any bytes that a
+    /// failed sync left in the same pages.
     pub(super) fn sync(&mut self) {
         let pending = std::mem::take(&mut self.pending);
         let (lost, good): (Vec<_>, Vec<_>) = pending.into_iter().partition(|write| write.lost);
@@ -85,7 +85,8 @@ impl Inode {
         self.damaged = !self.pending.is_empty();
     }
 
-    /// The pages count as clean from now on, and stay readable until they are evicted.
+    /// Simulates a failed sync: the pages are marked clean and stay readable until they are
+    /// evicted.
     pub(super) fn fail_sync(&mut self) {
         for write in &mut self.pending {
             write.lost = true;
@@ -106,13 +107,13 @@ impl Inode {
         }
     }
 
-    /// Changes the bytes themselves, whatever was synced.
+    /// Modifies both the durable and the volatile contents.
     pub(super) fn tamper(&mut self, change: impl Fn(&mut Chunks) -> bool) -> bool {
         let volatile = change(&mut self.volatile);
         change(&mut self.durable) || volatile
     }
 
-    /// From now on holds what it is given, as if it had always been there.
+    /// Replaces both the durable and the volatile contents.
     pub(super) fn replace_with(&mut self, bytes: Chunks) {
         self.durable = bytes.clone();
         self.volatile = bytes;
@@ -120,7 +121,7 @@ impl Inode {
         self.damaged = false;
     }
 
-    /// What of the unsynced writes survives, sector by sector, and which length.
+    /// Simulates a power loss: chooses the file length and the surviving writes of each sector.
     pub(super) fn lose_power(&mut self, loss: &mut PowerLoss<'_>) {
         let pending = std::mem::take(&mut self.pending);
         self.damaged = false;
@@ -165,7 +166,7 @@ impl Inode {
     }
 }
 
-/// One of the lengths that the file has had since its last sync, by preference the longest.
+/// Chooses one of the lengths that the file has had since its last sync, favoring the longest.
 fn chosen_length(pending: &[PendingWrite], synced: usize, loss: &mut PowerLoss<'_>) -> usize {
     let mut lengths = vec![synced];
     lengths.extend(pending.iter().map(|write| write.end.max(synced)));
@@ -182,7 +183,7 @@ impl PendingWrite {
         }
     }
 
-    /// The parts of it that are in none of these pages.
+    /// Returns the parts of this write that lie outside `pages`.
     fn outside(&self, pages: &BTreeSet<usize>) -> Vec<Self> {
         let mut parts = Vec::new();
         for page in self.position / BLOCK..self.end.div_ceil(BLOCK) {

@@ -1,4 +1,4 @@
-//! What a process does with the simulated disk.
+//! The [`Vfs`] implementation of the simulated disk.
 
 use std::io;
 use std::sync::{Arc, MutexGuard};
@@ -12,7 +12,7 @@ fn dead() -> io::Error {
 }
 
 impl Disk {
-    /// Counts an error that the disk gives.
+    /// Counts a failure and returns its error.
     fn fail(&mut self, kind: io::ErrorKind) -> io::Error {
         self.counts.failures += 1;
         if kind == io::ErrorKind::StorageFull {
@@ -28,13 +28,14 @@ impl Disk {
 }
 
 impl SimFs {
-    /// The disk, for an operation that only reads.
+    /// Locks the disk for a read-only operation.
     fn alive(&self) -> io::Result<MutexGuard<'_, Disk>> {
         let disk = self.disk();
         if disk.dead || disk.generation != self.generation { Err(dead()) } else { Ok(disk) }
     }
 
-    /// The disk, for an operation that changes something; true when the process dies in it.
+    /// Locks the disk for a mutating operation. The flag is `true` if the process crashes during
+    /// it.
     fn changing(&self) -> io::Result<(MutexGuard<'_, Disk>, bool)> {
         let mut disk = self.alive()?;
         let dies = disk.dies_at.is_some_and(|at| disk.operations >= at);
@@ -47,7 +48,7 @@ impl SimFs {
         Ok((disk, dies))
     }
 
-    /// As [`Self::changing`], for an operation on a name in a folder that must be there.
+    /// Like [`Self::changing`], for an operation on a name whose directory must exist.
     fn changing_names(&self, name: &str) -> io::Result<(MutexGuard<'_, Disk>, bool)> {
         let (mut disk, dies) = self.changing()?;
         if dies && disk.random.chance(50) {
@@ -227,7 +228,7 @@ impl VfsFile for SimFile {
     fn pwrite(&self, bytes: &[u8], position: u64) -> io::Result<usize> {
         let position = index(position)?;
         let (mut disk, dies) = self.process.changing()?;
-        // An error says nothing of what was written before it: a part, nothing, or all.
+        // A failed write may have applied none, some or all of its bytes.
         let part = |disk: &mut Disk| match disk.random.chance(15) {
             true => bytes.len(),
             false => disk.random.below(bytes.len() as u64) as usize,

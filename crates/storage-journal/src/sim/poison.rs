@@ -1,14 +1,14 @@
-//! Garbage for space whose content means nothing: random bytes, and blocks that were valid once.
+//! Generates garbage for free space: random bytes and formerly valid blocks.
 //!
-//! The blocks are the dangerous half: they carry right checksums, for another file, another place
-//! or another life of the disk.
+//! The old blocks are the harder test, because their checksums are valid for another file, another
+//! position or an earlier use of the file.
 
 use std::collections::VecDeque;
 
 use super::chunks::{BLOCK, Block, Chunks};
 use crate::random::Random;
 
-/// How many blocks are remembered.
+/// The number of old blocks to keep.
 const KEPT: usize = 256;
 
 #[derive(Clone, Debug)]
@@ -22,7 +22,7 @@ impl GarbageSource {
         Self { random: Random::new(u128::from(seed) << 64 | 7), old: VecDeque::new() }
     }
 
-    /// Takes note of content that is about to become meaningless.
+    /// Remembers blocks that are about to be discarded.
     pub(super) fn keep<'a>(&mut self, blocks: impl IntoIterator<Item = &'a Block>) {
         for block in blocks {
             self.old.push_back(block.clone());
@@ -32,13 +32,13 @@ impl GarbageSource {
         }
     }
 
-    /// Garbage for a sector; of an old block it is the part that stood there.
+    /// Returns garbage for a sector, from the same position within a garbage block.
     pub(super) fn sector(&mut self, position: usize, length: usize) -> Vec<u8> {
         let start = position % BLOCK;
         self.block()[start..(start + length).min(BLOCK)].to_vec()
     }
 
-    /// A file full of garbage.
+    /// Returns a file of `length` garbage bytes.
     pub(super) fn file(&mut self, length: usize) -> Chunks {
         let mut file = Chunks::default();
         self.fill(&mut file, 0, length);

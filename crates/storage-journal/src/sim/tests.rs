@@ -1,4 +1,4 @@
-//! The simulated disk loses what it should and keeps what it must.
+//! Tests of the simulated disk's crash and fault models.
 
 use std::io;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ fn disk_with_file(seed: u64) -> (SimFs, Arc<dyn VfsFile>) {
 }
 
 #[test]
-fn what_was_synced_survives_any_crash() {
+fn synced_data_survives_any_crash() {
     for seed in 0..50 {
         let (sim, file) = disk_with_file(seed);
         file.pwrite(&[1; 9000], 0).expect("writes");
@@ -25,7 +25,7 @@ fn what_was_synced_survives_any_crash() {
 }
 
 #[test]
-fn unsynced_bytes_survive_a_kill_and_only_some_of_them_a_power_cut() {
+fn unsynced_data_survives_kill_and_partly_survives_power_loss() {
     let (mut all, mut none, mut torn) = (0, 0, 0);
     for seed in 0..200 {
         let (sim, file) = disk_with_file(seed);
@@ -43,7 +43,7 @@ fn unsynced_bytes_survive_a_kill_and_only_some_of_them_a_power_cut() {
 }
 
 #[test]
-fn an_unsynced_name_may_be_lost_and_may_be_kept() {
+fn unsynced_rename_may_survive_power_loss() {
     let mut kept = 0;
     for seed in 0..100 {
         let (sim, _file) = disk_with_file(seed);
@@ -57,7 +57,7 @@ fn an_unsynced_name_may_be_lost_and_may_be_kept() {
 }
 
 #[test]
-fn a_failed_sync_stays_readable_until_evicted_and_is_never_repaired() {
+fn failed_sync_stays_readable_until_evicted() {
     let (sim, file) = disk_with_file(1);
     file.pwrite(b"old", 0).expect("writes");
     file.fdatasync().expect("syncs");
@@ -71,7 +71,7 @@ fn a_failed_sync_stays_readable_until_evicted_and_is_never_repaired() {
 }
 
 #[test]
-fn a_page_that_is_written_again_takes_what_a_failed_sync_left_in_it_along() {
+fn rewriting_page_persists_data_from_failed_sync() {
     let (sim, file) = disk_with_file(1);
     file.pwrite(&[1; 2 * 4096], 0).expect("writes");
     file.fdatasync().expect("syncs");
@@ -88,7 +88,7 @@ fn a_page_that_is_written_again_takes_what_a_failed_sync_left_in_it_along() {
 }
 
 #[test]
-fn a_process_that_has_ended_can_do_nothing() {
+fn crashed_process_cannot_use_disk() {
     let (sim, file) = disk_with_file(1);
     let _lock = sim.lock("lock").expect("free");
     assert!(sim.lock("lock").is_err(), "held");
@@ -98,26 +98,26 @@ fn a_process_that_has_ended_can_do_nothing() {
 }
 
 #[test]
-fn full_disks_and_short_writes_strike_when_told() {
+fn injected_no_space_and_short_write_faults_fire_once() {
     let (sim, file) = disk_with_file(1);
     sim.inject(Fault::NoSpace, 1);
     sim.inject(Fault::ShortWrite, 0);
-    write_all(file.as_ref(), &[7; 100], 0).expect_err("second part finds no space");
-    write_all(file.as_ref(), &[7; 100], 0).expect("the faults are spent");
+    write_all(file.as_ref(), &[7; 100], 0).expect_err("the second part fails with no space");
+    write_all(file.as_ref(), &[7; 100], 0).expect("the faults have fired");
     assert_eq!(sim.contents("a"), Some(vec![7; 100]));
 }
 
 #[test]
-fn space_is_given_out_in_blocks_and_comes_back_with_the_file() {
+fn space_is_allocated_in_blocks_and_freed_with_file() {
     let (sim, file) = disk_with_file(1);
     sim.set_capacity(Some(4 * 4096));
     file.allocate(2 * 4096).expect("space");
-    assert_eq!(sim.used_bytes(), 2 * 4096, "what is allocated is taken");
+    assert_eq!(sim.used_bytes(), 2 * 4096, "allocated space counts as used");
     assert_eq!(file.pwrite(&[1; 5 * 4096], 0).expect("a part"), 4 * 4096);
     let error = file.pwrite(&[1; 10], 4 * 4096).expect_err("full");
     assert_eq!(error.kind(), io::ErrorKind::StorageFull);
     assert!(sim.create("b").is_err(), "no space for a file");
-    file.pwrite(&[2; 4 * 4096], 0).expect("what is taken can be written again");
+    file.pwrite(&[2; 4 * 4096], 0).expect("allocated space can be overwritten");
     assert_eq!((sim.counts().full, sim.counts().failures), (2, 2));
     sim.remove("a").expect("exists");
     assert_eq!(sim.used_bytes(), 4 * 4096, "it is still open");
@@ -125,11 +125,11 @@ fn space_is_given_out_in_blocks_and_comes_back_with_the_file() {
     assert_eq!(sim.used_bytes(), 0);
     let file = sim.create("b").expect("space again");
     assert!(file.allocate(5 * 4096).is_err());
-    file.allocate(4 * 4096).expect("as much as there is");
+    file.allocate(4 * 4096).expect("the whole capacity is free");
 }
 
 #[test]
-fn a_read_only_folder_takes_no_change_and_can_be_read() {
+fn read_only_dir_rejects_changes_and_allows_reads() {
     let (sim, file) = disk_with_file(1);
     file.pwrite(b"old", 0).expect("writes");
     file.fdatasync().expect("syncs");
@@ -155,22 +155,22 @@ fn a_read_only_folder_takes_no_change_and_can_be_read() {
 }
 
 #[test]
-fn an_emptied_or_removed_folder_is_empty_at_the_next_start() {
+fn cleared_or_removed_dir_is_empty_after_restart() {
     let (sim, file) = disk_with_file(1);
     sim.clear_dir();
     file.pwrite(b"into nothing", 0).expect("the file is still open");
-    file.fdatasync().expect("and syncs");
+    file.fdatasync().expect("the open file can be synced");
     assert!(sim.list("").expect("there").is_empty());
     sim.create("b").expect("there");
     sim.remove_dir();
     assert!(sim.create("c").is_err() && sim.list("").is_err() && sim.fsync_dir("").is_err());
     let next = sim.crash(CrashModel::Kill);
-    assert!(next.list("").expect("made again").is_empty());
-    next.create("c").expect("made again");
+    assert!(next.list("").expect("the directory is recreated").is_empty());
+    next.create("c").expect("the directory is recreated");
 }
 
 #[test]
-fn reads_fail_once_or_for_good() {
+fn reads_fail_once_or_permanently() {
     let (sim, file) = disk_with_file(1);
     file.pwrite(&[1; 100], 0).expect("writes");
     let mut buffer = [0; 10];
@@ -180,17 +180,17 @@ fn reads_fail_once_or_for_good() {
     file.pread(&mut buffer, 0).expect("only once");
     assert!(sim.mark_unreadable("a", 50, 51));
     assert!(file.pread(&mut buffer, 45).is_err() && file.pread(&mut buffer, 50).is_err());
-    assert_eq!(file.pread(&mut buffer, 51).expect("behind it"), 10);
+    assert_eq!(file.pread(&mut buffer, 51).expect("the range after the bad sector is readable"), 10);
 }
 
 #[test]
-fn a_file_that_comes_to_a_free_name_is_full_of_garbage_and_old_blocks() {
+fn free_file_is_filled_with_garbage_and_old_blocks() {
     let (sim, file) = disk_with_file(3);
     let old: Vec<u8> = (0..4096_u32).map(|at| at as u8).collect();
     file.pwrite(&old.repeat(20), 0).expect("writes");
     file.fdatasync().expect("syncs");
     sim.fill_free_with_garbage(&["free"]);
-    assert_eq!(sim.contents("a"), Some(old.repeat(20)), "its name says that it is used");
+    assert_eq!(sim.contents("a"), Some(old.repeat(20)), "the name does not mark it as free");
     sim.rename("a", "1.free").expect("exists");
     assert_eq!(sim.contents("1.free"), Some(old.repeat(20)), "the old name may come back");
     sim.fsync_dir("").expect("syncs");
@@ -203,7 +203,7 @@ fn a_file_that_comes_to_a_free_name_is_full_of_garbage_and_old_blocks() {
 }
 
 #[test]
-fn poisoned_tails_hold_garbage_where_writes_were_lost() {
+fn garbage_tails_replace_lost_writes() {
     let mut found = 0;
     for seed in 0..100 {
         let (sim, file) = disk_with_file(seed);
@@ -213,26 +213,26 @@ fn poisoned_tails_hold_garbage_where_writes_were_lost() {
         sim.set_garbage_tails(true);
         let left = sim.crash(CrashModel::Power).contents("a").expect("its name was synced");
         let (synced, new) = left.split_at(4096);
-        assert!(synced.iter().all(|byte| *byte == 1), "only new space is at stake");
+        assert!(synced.iter().all(|byte| *byte == 1), "synced data is intact");
         assert!(new.iter().filter(|byte| **byte == 0).count() < 4096, "no zeros");
         found += usize::from(new.iter().any(|byte| *byte > 2));
     }
-    assert!(found > 20, "{found} times garbage");
+    assert!(found > 20, "garbage was found {found} times");
 }
 
 #[test]
-fn a_fork_goes_its_own_way() {
+fn fork_is_independent_of_original() {
     let (sim, file) = disk_with_file(1);
     file.pwrite(&[1; 9000], 0).expect("writes");
     let fork = sim.fork(2);
-    file.pwrite(&[2; 9000], 0).expect("the first goes on");
-    fork.open("a").expect("exists").pwrite(&[3; 10], 0).expect("and the second");
+    file.pwrite(&[2; 9000], 0).expect("the original is writable");
+    fork.open("a").expect("exists").pwrite(&[3; 10], 0).expect("the fork is writable");
     assert_eq!(sim.contents("a"), Some(vec![2; 9000]));
     assert_eq!(fork.contents("a").map(|bytes| (bytes[9], bytes[10])), Some((3, 1)));
 }
 
 #[test]
-fn what_is_done_is_counted() {
+fn operations_are_counted() {
     let (sim, file) = disk_with_file(1);
     file.pwrite(&[1; 100], 0).expect("writes");
     file.fdatasync().expect("syncs");

@@ -1,4 +1,4 @@
-//! Answers hold in what is durable: after a crash they would be given again.
+//! Write results are based on durable state, so the same write gets the same result after a crash.
 
 use storage::{Appended, Committed, LogId, Op, SubmitError, WriteBatch, WriteMode};
 use storage_journal::sim::CrashModel;
@@ -11,17 +11,17 @@ const LOG: LogId = LogId(1);
 const OTHER: LogId = LogId(2);
 const CRASHES: [CrashModel; 2] = [CrashModel::Power, CrashModel::Kill];
 
-/// Submits one write; the oracle judges it, and the answer is given on.
+/// Submits one write, checks its result with the oracle and returns it.
 fn answer(history: &mut History, write: WriteBatch) -> Outcome {
-    history.submit_one(write).expect("as the oracle says")
+    history.submit_one(write).expect("matches the oracle")
 }
 
 #[test]
-fn a_repeat_gets_its_first_answer_after_any_crash() {
+fn duplicate_gets_original_offset_after_crash() {
     for seed in 0..60 {
         for model in CRASHES {
             let mut history = History::new(seed);
-            history.start().expect("an empty folder");
+            history.start().expect("an empty directory");
             let made = durable([create(LOG, WriteMode::Durable), record(LOG, (1, 10), &[])]);
             answer(&mut history, made).expect("good");
             for sequence in 0..4 {
@@ -41,7 +41,7 @@ fn a_repeat_gets_its_first_answer_after_any_crash() {
     }
 }
 
-/// What makes the answer true, what is asked, and the answer.
+/// The operations that cause a rejection, the rejected operation, and the expected error.
 type Case = (Vec<Op>, Op, SubmitError);
 
 fn cases() -> Vec<Case> {
@@ -53,14 +53,14 @@ fn cases() -> Vec<Case> {
 }
 
 #[test]
-fn a_negative_answer_would_be_given_again_after_any_crash() {
-    // Whatever made the answer true may have waited for the disk or not.
+fn rejection_is_repeated_after_crash() {
+    // The write that causes the rejection may be durable or asynchronous.
     let waits: &[bool] = &[true, false];
     for seed in 0..60 {
         for (wait, model) in waits.iter().flat_map(|wait| CRASHES.map(|model| (wait, model))) {
             for (made_true, asked, expected) in cases() {
                 let mut history = History::new(seed);
-                history.start().expect("an empty folder");
+                history.start().expect("an empty directory");
                 let logs = [create(LOG, WriteMode::Async), create(OTHER, WriteMode::Async)];
                 answer(&mut history, durable(logs)).expect("good");
                 let made_true = if *wait { durable(made_true) } else { lazy(made_true) };
@@ -75,21 +75,21 @@ fn a_negative_answer_would_be_given_again_after_any_crash() {
 }
 
 #[test]
-fn an_offset_that_was_told_is_never_given_again_in_any_mode() {
+fn acknowledged_offset_is_never_reused_in_any_durability_mode() {
     for seed in 0..60 {
         for (mode, model) in [WriteMode::Memory, WriteMode::Async, WriteMode::Durable]
             .into_iter()
             .flat_map(|mode| CRASHES.map(|model| (mode, model)))
         {
             let mut history = History::new(seed);
-            history.start().expect("an empty folder");
+            history.start().expect("an empty directory");
             answer(&mut history, durable([create(LOG, mode)])).expect("good");
             let mut end = 0;
             for round in 0..4 {
                 for _ in 0..=seed % 4 {
                     let write = WriteBatch { ops: vec![record(LOG, (round, 10), &[])], mode };
                     let given = answer(&mut history, write).expect("good").appended.remove(0);
-                    assert!(given.base >= end, "{} was given before {end}", given.base);
+                    assert!(given.base >= end, "offset {} was reused; the log already ended at {end}", given.base);
                     end = given.last + 1;
                 }
                 history.end(model);

@@ -1,5 +1,5 @@
-//! Looking at a folder that no server uses: every flipped bit that counts is found, nothing else
-//! is called damage, and nothing is changed by it.
+//! Offline inspection detects every relevant flipped bit, reports no false corruption and changes
+//! no file.
 
 use std::collections::BTreeSet;
 use std::ops::{ControlFlow, Range};
@@ -21,15 +21,15 @@ use crate::history::History;
 use crate::writes::{create, durable, put, record};
 
 fn data_dir(sim: &SimFs) -> DataDir {
-    DataDir::open(Arc::new(sim.clone())).expect("nobody uses it")
+    DataDir::open(Arc::new(sim.clone())).expect("the directory is not locked")
 }
 
 fn verify(sim: &SimFs) -> VerifyReport {
     data_dir(sim).verify().expect("it can be listed")
 }
 
-/// What is wrong, but for a witness that a process has not lived, or a disk refused, to write as a whole:
-/// that cannot be told from a flipped bit, and the other witness is good.
+/// Returns the corruption, ignoring a commit marker whose write was interrupted by a crash or a
+/// fault. Such a marker looks like a flipped bit, and the other marker is intact.
 fn real_corruptions(sim: &SimFs) -> Vec<Corruption> {
     let mut corruptions = verify(sim).corruptions;
     let counts = sim.counts();
@@ -38,12 +38,12 @@ fn real_corruptions(sim: &SimFs) -> Vec<Corruption> {
     corruptions
 }
 
-/// The bytes of each file that a start believes: everything else is told in the docs of `audit`.
+/// Returns the byte ranges that verification must cover. The `inspect` module documents the rest.
 fn verified_ranges(sim: &SimFs) -> Vec<(String, Range<usize>)> {
     let chain = Chain::read(sim);
     let mut ranges: Vec<_> =
         chain.proven().map(|group| (group.name.clone(), group.range.clone())).collect();
-    let content = manifest::read(sim).expect("good").expect("something rests");
+    let content = manifest::read(sim).expect("good").expect("the manifest exists");
     let oldest = content.wal_oldest.max(chain.newest.map_or(0, |newest| newest.oldest));
     for name in sim.list("").expect("alive") {
         let bytes = sim.contents(&name).expect("exists");
@@ -54,7 +54,7 @@ fn verified_ranges(sim: &SimFs) -> Vec<(String, Range<usize>)> {
             }
             Some("free" | "reserve") => continue,
             Some("manifest") => {
-                // The last edit ends with its mark; what is behind it is reserved space.
+                // The last edit ends with its end byte, and only preallocated space follows.
                 bytes.iter().rposition(|byte| *byte != 0).expect("edits") + 1
             }
             Some(_) | None if name == "lock" => continue,
@@ -66,12 +66,12 @@ fn verified_ranges(sim: &SimFs) -> Vec<(String, Range<usize>)> {
 }
 
 #[test]
-fn every_flipped_bit_that_a_start_would_believe_is_found_with_its_file() {
+fn verify_reports_every_flipped_bit_with_its_file() {
     let mut kinds = BTreeSet::new();
     for seed in 0..4 {
         let (history, _) = flushed_history(seed);
         let sim = &history.sim;
-        assert_eq!(verify(sim).corruptions, [], "seed {seed}: nothing is damaged yet");
+        assert_eq!(verify(sim).corruptions, [], "seed {seed}: the directory starts intact");
         let mut random = Random::new(seed.into());
         for (name, range) in verified_ranges(sim) {
             kinds.insert(name.rsplit_once('.').map_or(name.clone(), |(_, end)| end.to_owned()));
@@ -89,14 +89,14 @@ fn every_flipped_bit_that_a_start_would_believe_is_found_with_its_file() {
                 assert!(sim.flip_bit(&name, byte, bit));
             }
         }
-        assert_eq!(verify(sim).corruptions, [], "seed {seed}: all is as it was");
+        assert_eq!(verify(sim).corruptions, [], "seed {seed}: all bits were restored");
     }
     let all = ["CURRENT", "idx", "log", "manifest", "pack", "seg", "state"];
     assert_eq!(kinds.iter().map(String::as_str).collect::<Vec<_>>(), all);
 }
 
 #[test]
-fn every_byte_of_a_small_log_is_looked_at() {
+fn verify_checks_every_byte_of_small_wal() {
     let sim = small_log();
     let chain = Chain::read(&sim);
     let name = chain.groups[0].name.clone();
@@ -112,7 +112,7 @@ fn every_byte_of_a_small_log_is_looked_at() {
 }
 
 #[test]
-fn what_a_crash_leaves_is_no_damage() {
+fn verify_reports_no_corruption_after_crash() {
     for seed in 0..60 {
         let mut history = History::new(seed);
         history.run(40).expect("a good history");
@@ -120,21 +120,21 @@ fn what_a_crash_leaves_is_no_damage() {
             history.end(model);
             assert_eq!(real_corruptions(&history.sim), [], "seed {seed} after {model:?}");
             history.sim.die_after(seed % 40);
-            history.start().expect("it may end, but says nothing wrong");
+            history.start().expect("startup may crash but must not recover a wrong state");
         }
         history.end(CrashModel::Power);
-        assert_eq!(real_corruptions(&history.sim), [], "seed {seed} after a start that has ended");
+        assert_eq!(real_corruptions(&history.sim), [], "seed {seed} after a crash during startup");
     }
 }
 
 #[test]
-fn a_file_that_is_gone_is_told_by_name() {
+fn verify_reports_missing_file_by_name() {
     let (history, _) = flushed_history(1);
-    let content = manifest::read(&history.sim).expect("good").expect("something rests");
+    let content = manifest::read(&history.sim).expect("good").expect("the manifest exists");
     let newest = Chain::read(&history.sim).newest.expect("segments").sequence;
     let mut reported = 0;
     for (name, _) in verified_ranges(&history.sim) {
-        // Nothing names the newest segment, and a segment stands there once for each group.
+        // No file references the newest segment, so its loss cannot be detected.
         if name.ends_with(".seg") && name.contains(&newest.to_string()) {
             continue;
         }
@@ -151,7 +151,7 @@ fn a_file_that_is_gone_is_told_by_name() {
 }
 
 #[test]
-fn looking_changes_nothing_and_waits_for_the_server() {
+fn inspect_changes_nothing_and_excludes_server() {
     let (history, _) = flushed_history(2);
     let sim = &history.sim;
     let before: Vec<_> = files(sim);
@@ -163,7 +163,7 @@ fn looking_changes_nothing_and_waits_for_the_server() {
     assert_eq!(files(sim), before);
     assert_eq!(sim.counts().writes, writes);
     let open = || JournalEngine::open_inline(Arc::new(sim.clone()), Options::default());
-    assert!(open().is_err(), "a server must wait as well");
+    assert!(open().is_err(), "the lock excludes a server");
     drop(dir);
     let journal = open().expect("good");
     let rejected = DataDir::open(Arc::new(sim.clone()));
@@ -191,7 +191,7 @@ fn batches(contents: &Contents) -> VisibleBatches {
 }
 
 #[test]
-fn what_is_shown_is_what_a_server_would_show() {
+fn inspect_reads_same_data_as_server() {
     for seed in 0..4 {
         let (history, _) = flushed_history(seed);
         let contents = data_dir(&history.sim).contents().expect("good");
@@ -201,7 +201,7 @@ fn what_is_shown_is_what_a_server_would_show() {
         served.start().expect("a good disk");
         let (expected, failed) = read_all(&served);
         assert_eq!(failed, 0);
-        // Logs of memory are empty after a start; they keep nothing on the disk either.
+        // In-memory logs are empty after a restart and store nothing on disk.
         assert_eq!(shown, expected, "seed {seed}");
         let journal = served.journal().expect("runs");
         for (table, count) in rows {
@@ -214,7 +214,7 @@ fn what_is_shown_is_what_a_server_would_show() {
 }
 
 #[test]
-fn records_before_the_damage_are_shown_and_the_damage_is_told() {
+fn inspect_reads_records_before_corruption_and_reports_it() {
     let sim = SimFs::new(1);
     let log = LogId(1);
     let journal =
@@ -228,13 +228,13 @@ fn records_before_the_damage_are_shown_and_the_damage_is_told() {
     let sim = sim.crash(CrashModel::Kill);
     let third = Chain::read(&sim).groups.remove(2);
     assert!(sim.flip_bit(&third.name, third.range.start + 100, 3));
-    let contents = data_dir(&sim).contents().expect("it can be read up to there");
+    let contents = data_dir(&sim).contents().expect("readable up to the corruption");
     assert_eq!(contents.corruptions().len(), 1, "{:?}", contents.corruptions());
     assert_eq!(batches(&contents).len(), 1);
 }
 
 #[test]
-fn the_inventory_adds_up() {
+fn inventory_is_consistent() {
     let (history, shown) = flushed_history(3);
     let inventory: Inventory = data_dir(&history.sim).inspect().expect("listed");
     assert_eq!(inventory.corruptions, []);
@@ -242,7 +242,7 @@ fn the_inventory_adds_up() {
     assert!(inventory.durable_lsn <= inventory.last_lsn);
     let groups: u64 = inventory.segments.iter().map(|segment| segment.groups).sum();
     let first = inventory.segments[0].first_lsn;
-    assert_eq!(first + groups - 1, inventory.last_lsn, "groups are dense");
+    assert_eq!(first + groups - 1, inventory.last_lsn, "LSNs are consecutive");
     assert!(
         inventory
             .data_files

@@ -1,4 +1,4 @@
-//! The segments as they stand on the simulated disk, read without the engine's help.
+//! Reads the WAL segments on the simulated disk without the engine.
 
 use std::ops::Range;
 
@@ -15,31 +15,31 @@ use storage_journal::vfs::Vfs;
 pub(crate) struct GroupLocation {
     /// The file.
     pub(crate) name: String,
-    /// Its bytes in the file, with the padding.
+    /// The byte range in the file, including padding.
     pub(crate) range: Range<usize>,
-    /// What its header says.
+    /// The decoded header.
     pub(crate) header: GroupHeader,
 }
 
-/// The groups that exist, in order, up to the first that is not valid.
+/// The valid groups in order, up to the first invalid one.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Chain {
     /// The groups.
     pub(crate) groups: Vec<GroupLocation>,
-    /// The highest group that is proven to be durable.
+    /// The highest LSN that is known to be durable.
     pub(crate) durable_lsn: u64,
     /// Engine clock of the last group or header.
     pub(crate) clock_ms: i64,
     /// The header of the newest segment.
     pub(crate) newest: Option<SegmentHeader>,
-    /// What the manifest says.
+    /// The manifest state, if a manifest exists.
     pub(crate) manifest: Option<ManifestState>,
 }
 
 impl Chain {
     /// Reads the chain that ends in the newest segment.
     pub(crate) fn read(sim: &SimFs) -> Self {
-        let names = sim.list("").expect("the process lives");
+        let names = sim.list("").expect("the process is alive");
         let mut segments: Vec<_> = names
             .into_iter()
             .filter(|name| name.ends_with(".seg"))
@@ -81,7 +81,7 @@ impl Chain {
             self.groups.push(GroupLocation { name: name.to_owned(), range: at..next, header });
             (at, lsn) = (next, lsn + 1);
         }
-        // Behind a group that is not valid others may still tell what was durable.
+        // Headers after an invalid group can still record a higher durable LSN.
         for at in (at.next_multiple_of(4096)..end).step_by(4096) {
             let header = GroupHeader::decode(&bytes.slice(at..), &segment.uuid);
             let durable = header.map_or(0, |header| header.durable_lsn);
@@ -89,16 +89,16 @@ impl Chain {
         }
     }
 
-    /// The groups that are proven: no bit of them may be wrong.
+    /// Returns the groups that are known to be durable, in which any flipped bit must be detected.
     pub(crate) fn proven(&self) -> impl Iterator<Item = &GroupLocation> {
         self.groups.iter().filter(|group| group.header.lsn <= self.durable_lsn)
     }
 
-    /// A byte of a proven group, with its file.
+    /// Returns the file and position of a random byte in a durable group.
     pub(crate) fn pick_proven(&self, random: &mut Random) -> Option<(String, usize)> {
         let proven: Vec<_> = self.proven().collect();
         let group = proven.get(random.below(proven.len() as u64) as usize)?;
-        // The frames are a small part of the group, and the padding must be right as well.
+        // Favor the frames, which are a small part of the group, but also cover the padding.
         let length = if random.chance(80) { group.header.length } else { group.range.len() };
         let byte = group.range.start + random.below(length as u64) as usize;
         Some((group.name.clone(), byte))

@@ -1,4 +1,4 @@
-//! What durability costs: syncs before the start is done, syncs and bytes for what is written.
+//! Bounds on fsync counts, write amplification and space amplification.
 
 use std::sync::Arc;
 
@@ -19,7 +19,7 @@ fn open(sim: &SimFs, seed: u128) -> JournalEngine {
 }
 
 #[test]
-fn a_start_is_ready_after_at_most_four_syncs() {
+fn startup_needs_at_most_four_syncs() {
     let mut sim = SimFs::new(1);
     for start in 0..8 {
         let journal = open(&sim, start);
@@ -29,7 +29,7 @@ fn a_start_is_ready_after_at_most_four_syncs() {
         for _ in 0..start * 20 {
             suite::commit(&journal, durable([record(LOG, (1, 3_000), &[])])).expect("space");
         }
-        // Some of it is unproven at the next start.
+        // Leave an unsynced group for the next startup to recover.
         suite::commit(&journal, lazy([put("k", 9_000)])).expect("space");
         if start % 3 == 0 {
             journal.close();
@@ -39,7 +39,7 @@ fn a_start_is_ready_after_at_most_four_syncs() {
 }
 
 #[test]
-fn a_start_after_one_that_ended_while_it_made_the_manifest_is_ready_after_four_syncs_too() {
+fn startup_needs_at_most_four_syncs_after_crash_during_manifest_creation() {
     for model in [CrashModel::Kill, CrashModel::Power] {
         for step in 0.. {
             let sim = SimFs::new(step);
@@ -53,7 +53,7 @@ fn a_start_after_one_that_ended_while_it_made_the_manifest_is_ready_after_four_s
             sim.die_after(step);
             maintain(&journal);
             let finished = !sim.is_dead();
-            assert!(!finished || names().contains(&"CURRENT".into()), "now there is");
+            assert!(!finished || names().contains(&"CURRENT".into()), "the manifest was created");
             drop(journal);
             let sim = sim.crash(model);
             let journal = open(&sim, 2);
@@ -61,7 +61,7 @@ fn a_start_after_one_that_ended_while_it_made_the_manifest_is_ready_after_four_s
             assert!(syncs <= 4, "{syncs} syncs after {model:?} at {step}");
             assert_eq!(journal.bounds(LOG).map(|bounds| bounds.end), Some(50));
             if finished {
-                assert!(step > 10, "it takes more than that");
+                assert!(step > 10, "creating the manifest takes more operations");
                 break;
             }
         }
@@ -69,7 +69,7 @@ fn a_start_after_one_that_ended_while_it_made_the_manifest_is_ready_after_four_s
 }
 
 #[test]
-fn a_group_costs_one_write_and_one_sync() {
+fn group_costs_one_write_and_one_sync() {
     let sim = SimFs::new(1);
     let journal = open(&sim, 1);
     suite::commit(&journal, durable([create(LOG, WriteMode::Durable)])).expect("space");
@@ -84,7 +84,7 @@ fn a_group_costs_one_write_and_one_sync() {
 }
 
 #[test]
-fn bytes_written_and_bytes_kept_stay_within_a_factor_of_what_lives() {
+fn write_and_space_amplification_are_bounded() {
     let sim = SimFs::new(1);
     let journal = open(&sim, 1);
     let (kept, length) = (200, 3_000);
@@ -104,15 +104,15 @@ fn bytes_written_and_bytes_kept_stay_within_a_factor_of_what_lives() {
         maintain(&journal);
         most = most.max(sim.used_bytes() as u64);
     }
-    // Each group takes a whole block, whatever is in it.
+    // Each group takes at least one block.
     let live = kept * 4096;
     let most = most - metric(&journal, "reserve_bytes");
-    assert!(most <= 2 * live + 8 * SEGMENT, "{most} bytes for {live} that live");
+    assert!(most <= 2 * live + 8 * SEGMENT, "{most} bytes used for {live} live bytes");
     let cost = sim.counts() - before;
     let useful = count * 4096;
     assert!(cost.bytes_written <= 2 * useful, "{} bytes for {useful}", cost.bytes_written);
-    // One for each group, two for a new segment, and a few for what goes on in the background: of
-    // units, of the folder, of a table, of the folder, of the manifest.
+    // One fsync per group, two per new segment, and a few per checkpoint: for the data files, the
+    // state table, the manifest and the directory.
     let done = Background::of(&journal);
     let segments = cost.bytes_written / SEGMENT;
     let others = cost.all_syncs() - count - 2 * segments;
@@ -120,7 +120,7 @@ fn bytes_written_and_bytes_kept_stay_within_a_factor_of_what_lives() {
 }
 
 #[test]
-fn a_reference_that_nobody_settles_pins_its_own_record_and_no_more() {
+fn unsettled_reference_pins_only_its_own_record() {
     const QUEUE: LogId = LogId(2);
     let sim = SimFs::new(1);
     let journal = open(&sim, 1);
@@ -136,12 +136,12 @@ fn a_reference_that_nobody_settles_pins_its_own_record_and_no_more() {
         maintain(&journal);
         most = most.max(sim.used_bytes() as u64);
     }
-    // Four segments before a drain, the current one, five free ones and one on its way; the space
-    // of the manifest.
+    // Four unflushed segments, the current one, five free ones, one being recycled, and the
+    // manifest.
     let constant = 11 * SEGMENT + (1 << 20);
     let live = (kept + count / every) * 4096;
     let most = most - metric(&journal, "reserve_bytes");
-    assert!(most <= 2 * live + constant, "{most} bytes for {live} that live");
+    assert!(most <= 2 * live + constant, "{most} bytes used for {live} live bytes");
     let stuck = journal.refs(QUEUE, 0, usize::MAX);
     assert_eq!(stuck.len() as u64, count / every);
     for reference in &stuck {
@@ -155,6 +155,6 @@ fn a_reference_that_nobody_settles_pins_its_own_record_and_no_more() {
     suite::commit(&journal, durable([Op::Settle { queue: QUEUE, queue_offsets }])).expect("space");
     while maintain(&journal) {}
     let left = sim.used_bytes() as u64;
-    assert!(left <= 2 * kept * 4096 + constant, "{left} bytes when nobody awaits anything");
-    assert!(most < count * 4096, "so much was never kept");
+    assert!(left <= 2 * kept * 4096 + constant, "{left} bytes used with no pinned records");
+    assert!(most < count * 4096, "the whole log was never stored at once");
 }

@@ -1,4 +1,5 @@
-//! Damage: what was proven and is not as written refuses the start, and is never shown.
+//! Corruption of durable data fails startup or the affected read, and corrupt data is never
+//! returned.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,7 +23,7 @@ fn open(sim: &SimFs, seed: u128) -> Result<JournalEngine, OpenError> {
     JournalEngine::open_inline(Arc::new(sim.clone()), options)
 }
 
-/// Two small groups of data, each synced, and the witness of the second.
+/// Returns a disk with two small synced groups and a commit marker.
 pub(crate) fn small_log() -> SimFs {
     let sim = SimFs::new(1);
     let journal = open(&sim, 1).expect("empty");
@@ -41,7 +42,7 @@ fn is_corruption(opened: &Result<JournalEngine, OpenError>) -> bool {
 }
 
 #[test]
-fn every_bit_of_a_small_log_that_is_proven_must_be_right() {
+fn every_flipped_bit_in_durable_group_fails_startup() {
     let sim = small_log();
     let chain = Chain::read(&sim);
     let proven: Vec<_> = chain.proven().collect();
@@ -49,7 +50,7 @@ fn every_bit_of_a_small_log_that_is_proven_must_be_right() {
     for group in proven {
         let padding = group.range.start + group.header.length;
         for byte in group.range.clone() {
-            // In the padding every byte is the same: one bit of each will do.
+            // All padding bytes are alike, so one bit per byte is enough.
             let bits = if byte < padding { 0..8 } else { byte as u8 % 8..byte as u8 % 8 + 1 };
             for bit in bits {
                 assert!(sim.flip_bit(&group.name, byte, bit));
@@ -59,12 +60,12 @@ fn every_bit_of_a_small_log_that_is_proven_must_be_right() {
             }
         }
     }
-    assert_eq!(sim.counts_since_start().writes, 0, "a refused start changes nothing");
-    open(&sim, 2).expect("all is as it was");
+    assert_eq!(sim.counts_since_start().writes, 0, "a failed startup writes nothing");
+    open(&sim, 2).expect("all bits were restored");
 }
 
 #[test]
-fn a_checkpoint_proves_the_groups_that_it_holds() {
+fn checkpoint_marks_its_groups_as_durable() {
     let sim = SimFs::new(1);
     let options = Options { seed: 1, checkpoint_rows: 0, ..Options::default() };
     let journal = JournalEngine::open_inline(Arc::new(sim.clone()), options).expect("empty");
@@ -77,11 +78,11 @@ fn a_checkpoint_proves_the_groups_that_it_holds() {
         open(sim, 2)
     };
     let before = damaged(&sim.fork(1));
-    before.expect("without a witness it cannot be told from a torn tail");
-    assert!(journal.maintain(), "a checkpoint is made");
+    before.expect("without a commit marker this looks like a torn write");
+    assert!(journal.maintain(), "a checkpoint is written");
     let after = damaged(&sim.fork(1));
     assert!(is_corruption(&after), "{after:?}");
-    // Nor may the log be gone altogether.
+    // A missing WAL is corruption too.
     let sim = sim.crash(CrashModel::Kill);
     for name in sim.list("").expect("alive").iter().filter(|name| name.ends_with(".seg")) {
         sim.remove(name).expect("alive");
@@ -90,7 +91,7 @@ fn a_checkpoint_proves_the_groups_that_it_holds() {
 }
 
 #[test]
-fn a_segment_header_stands_twice_and_one_copy_may_be_damaged() {
+fn startup_tolerates_one_corrupt_segment_header_copy() {
     let mut random = Random::new(1);
     let name = small_log().list("").expect("alive").remove(0);
     for seed in 0..200 {
@@ -106,7 +107,7 @@ fn a_segment_header_stands_twice_and_one_copy_may_be_damaged() {
 }
 
 #[test]
-fn a_running_engine_shows_damaged_records_to_nobody() {
+fn read_never_returns_corrupt_records() {
     let mut unreadable = 0;
     for byte in 0..400 {
         let sim = SimFs::new(1);
@@ -121,14 +122,14 @@ fn a_running_engine_shows_damaged_records_to_nobody() {
             Err(ReadError::Unreadable(_)) => unreadable += 1,
             Err(error) => panic!("{error}"),
         }
-        storage::suite::commit(&journal, durable([put("k", 20)])).expect("writes go on");
+        storage::suite::commit(&journal, durable([put("k", 20)])).expect("writes still succeed");
     }
     assert!(unreadable > 100, "{unreadable} of 400 bytes belong to the record");
 }
 
 #[test]
-fn a_group_of_another_life_of_the_disk_is_never_believed() {
-    // Both lives go on from the same log; the one writes a group, the other crashes before it.
+fn recovery_ignores_group_from_another_use_of_the_disk() {
+    // Both forks start from the same WAL. One writes a group, which is then copied into the other.
     let sim = small_log();
     let (this, other) = (sim.fork(1), sim.fork(2));
     let journal = open(&other, 2).expect("good");
@@ -139,13 +140,13 @@ fn a_group_of_another_life_of_the_disk_is_never_believed() {
     assert!(this.overwrite(&stale.name, stale.range.start, &bytes[stale.range.clone()]));
     drop(journal);
     let this = this.crash(CrashModel::Kill);
-    let journal = open(&this, 4).expect("what stands there is a torn tail");
-    assert_eq!(journal.get("one", b"stale"), None, "nobody has written it in this life");
+    let journal = open(&this, 4).expect("the foreign group is treated as a torn tail");
+    assert_eq!(journal.get("one", b"stale"), None, "this fork never wrote the row");
     assert!(journal.get("one", b"k").is_some());
 }
 
 #[test]
-fn a_start_that_cannot_read_says_so_and_changes_nothing() {
+fn read_error_fails_startup_without_changes() {
     let names = small_log().list("").expect("alive");
     for at in 0..40 {
         let sim = small_log();
@@ -156,17 +157,17 @@ fn a_start_that_cannot_read_says_so_and_changes_nothing() {
                 return;
             }
             Err(OpenError::Recovery(recovery::OpenError::Io { .. })) => {}
-            Err(error) => panic!("a failed read is no damage: {error}"),
+            Err(error) => panic!("a read error is not corruption: {error}"),
         }
         assert_eq!(sim.list("").expect("alive"), names);
         assert_eq!(sim.counts_since_start().writes, 0);
-        open(&sim, 3).expect("it was only once");
+        open(&sim, 3).expect("the fault fired only once");
     }
-    panic!("it never opens");
+    panic!("startup never succeeded");
 }
 
 #[test]
-fn a_bad_sector_is_told_to_its_reader_and_the_rest_goes_on() {
+fn bad_sector_fails_only_reads_of_that_sector() {
     let sim = SimFs::new(1);
     let journal = open(&sim, 1).expect("empty");
     storage::suite::commit(&journal, durable([create(LOG, WriteMode::Durable)])).expect("space");
@@ -183,7 +184,7 @@ fn a_bad_sector_is_told_to_its_reader_and_the_rest_goes_on() {
     storage::suite::commit(&journal, durable([record(LOG, (9, 100), &[])])).expect("space");
 }
 
-/// A folder with resting files of every kind, and what is in its logs. The process has ended.
+/// Returns a stopped history with data files of every kind, and the contents of its logs.
 pub(crate) fn flushed_history(seed: u64) -> (History, VisibleBatches) {
     let mut history = History::new(seed);
     for round in 0..60 {
@@ -203,7 +204,7 @@ pub(crate) fn flushed_history(seed: u64) -> (History, VisibleBatches) {
 /// The batches of all logs.
 pub(crate) type VisibleBatches = BTreeMap<(LogId, u64), Vec<u8>>;
 
-/// Reads all logs, around what cannot be read; says how often something could not.
+/// Reads all logs, skipping unreadable offsets. Returns the batches and the number of failed reads.
 pub(crate) fn read_all(history: &History) -> (VisibleBatches, u64) {
     let journal = history.journal().expect("runs");
     let (mut shown, mut failed) = (VisibleBatches::new(), 0);
@@ -230,7 +231,7 @@ pub(crate) fn read_all(history: &History) -> (VisibleBatches, u64) {
 }
 
 #[test]
-fn a_flipped_bit_in_a_resting_file_is_refused_or_told_and_never_shown() {
+fn flipped_bit_in_data_file_fails_startup_or_read() {
     let (mut rejected, mut reported, mut harmless) = (0, 0, 0);
     for seed in 0..4 {
         let (before, clean) = flushed_history(seed);
@@ -251,7 +252,7 @@ fn a_flipped_bit_in_a_resting_file_is_refused_or_told_and_never_shown() {
                         for (at, bytes) in &shown {
                             assert_eq!(clean.get(at), Some(bytes), "{place}: {at:?}");
                         }
-                        assert!(failed > 0 || shown.len() == clean.len(), "{place}: silence");
+                        assert!(failed > 0 || shown.len() == clean.len(), "{place}: records are missing without an error");
                         reported += u64::from(failed > 0);
                         harmless += u64::from(failed == 0);
                     }
@@ -261,15 +262,15 @@ fn a_flipped_bit_in_a_resting_file_is_refused_or_told_and_never_shown() {
     }
     assert!(
         rejected > 20 && reported > 20,
-        "{rejected} refused, {reported} told, {harmless} harmless"
+        "{rejected} rejected, {reported} reported, {harmless} harmless"
     );
 }
 
 #[test]
-fn a_file_that_the_manifest_names_and_that_is_gone_refuses_the_start() {
+fn startup_fails_when_referenced_file_is_missing() {
     let (before, _) = flushed_history(1);
     let names = before.sim.list("").expect("alive");
-    // Nothing names the newest segment: without it the folder is as it was before that one.
+    // No file references the newest segment, so its loss cannot be detected.
     let newest = names.iter().filter(|name| name.ends_with(".seg")).max().cloned();
     let mut rejected = 0;
     for name in names.into_iter().filter(|name| Some(name) != newest.as_ref()) {
@@ -277,18 +278,18 @@ fn a_file_that_the_manifest_names_and_that_is_gone_refuses_the_start() {
         history.sim.remove(&name).expect("exists");
         history.sim.fsync_dir("").expect("syncs");
         match history.open_and_keep() {
-            Ok(()) => history.check_again().expect("nobody needed it"),
+            Ok(()) => history.check_again().expect("the file was not needed"),
             Err(error) => {
                 assert!(error.is_corruption(), "{name}: {error}");
                 rejected += 1;
             }
         }
     }
-    assert!(rejected > 5, "{rejected} files were missed");
+    assert!(rejected > 5, "{rejected} missing files were detected");
 }
 
 #[test]
-fn a_folder_that_has_lost_all_segments_and_not_its_manifest_is_refused() {
+fn startup_fails_when_manifest_exists_without_segments() {
     let (before, _) = flushed_history(1);
     let mut history = before.fork(1);
     for name in history.sim.list("").expect("alive") {
@@ -297,6 +298,6 @@ fn a_folder_that_has_lost_all_segments_and_not_its_manifest_is_refused() {
         }
     }
     history.sim.fsync_dir("").expect("syncs");
-    let error = history.open_and_keep().expect_err("the manifest knows better");
+    let error = history.open_and_keep().expect_err("the manifest requires segments");
     assert!(error.is_corruption(), "{error}");
 }

@@ -1,8 +1,8 @@
-//! One history: actions at random on one folder, with the oracle beside them.
+//! A history: a random sequence of actions on one data directory, checked by the oracle.
 //!
-//! Every action may end at any operation of the disk (`DieSoon` arms that), and every start may
-//! fail and is then tried again. What an action means for the oracle stands here; what is true
-//! afterwards only there.
+//! Any action can crash at any disk operation (see [`Action::DieSoon`]), and a failed startup is
+//! retried. This module reports each action to the oracle, which decides what the allowed states
+//! are.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -22,42 +22,42 @@ use crate::nosync::NoSync;
 use crate::oracle::{CheckResult, DiskFaults, GroupOutcome, Oracle, Outcome, copy};
 use crate::seeds;
 
-/// One thing that happens.
+/// One step of a history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Action {
     /// Some writes are submitted together.
     Write,
     /// Everything that is visible is compared.
     Check,
-    /// Nothing happens for a while.
+    /// The engine runs its idle timers.
     Idle,
-    /// One step of what the engine does in the background.
+    /// The engine runs one maintenance step.
     Maintain,
     /// The server is stopped.
     Close,
     /// The machine loses power.
     PowerCut,
-    /// The process ends.
+    /// The process is killed.
     Kill,
-    /// The process will end in the middle of an operation.
+    /// The process will crash during one of the next operations.
     DieSoon,
     /// An operation will fail.
     Fails(Fault),
-    /// Little space is left.
+    /// The disk becomes almost full.
     Fill,
-    /// There is space again.
+    /// The capacity limit is removed.
     Free,
-    /// The process ends, and the next one finds a bit of something proven flipped.
+    /// The process is killed, and the next startup finds a flipped bit in a durable group.
     FlipProven,
-    /// The process ends, and the next one cannot read something.
+    /// The process is killed, and a read fails during the next startup.
     Unreadable,
-    /// The wall clock is set.
+    /// The wall clock is stepped.
     ClockJump,
-    /// The process ends, and the pages whose sync has failed leave the cache.
+    /// The process is killed, and the pages whose sync failed are evicted from the cache.
     Evict,
 }
 
-/// How often each of them happens.
+/// The relative frequency of each action.
 const WEIGHTS: &[(Action, u64)] = &[
     (Action::Write, 100),
     (Action::Check, 16),
@@ -83,42 +83,42 @@ const DAY_MS: i64 = 24 * HOUR_MS;
 const YEAR_MS: i64 = 365 * DAY_MS;
 
 thread_local! {
-    /// The wall clock of the history that this thread is in.
+    /// The wall clock of the history that runs on this thread.
     static WALL_MS: Cell<i64> = const { Cell::new(0) };
 }
 
-/// See the module's text.
+/// The disk, engine and oracle of one history.
 pub(crate) struct History {
     seed: u64,
     random: Random,
     generator: Generator,
-    /// The disk, as the present process sees it.
+    /// The disk, as the current process sees it.
     pub(crate) sim: SimFs,
-    /// The judge.
+    /// The oracle that checks all results.
     pub(crate) oracle: Oracle,
     journal: Option<JournalEngine>,
-    /// The engine's syncs reach the disk.
+    /// `false` if the engine's fsyncs are ignored.
     syncs: bool,
     starts: u64,
     options: Options,
     wall_ms: i64,
-    /// The last run has ended cleanly.
+    /// `true` if the last process shut down cleanly.
     clean: bool,
     trace: Vec<Action>,
-    /// All resting files that a manifest has ever named, as they were then.
+    /// The first manifest entry seen for each file id.
     files: BTreeMap<FileId, String>,
-    /// What the processes that have ended did in the background.
+    /// The maintenance work of all previous processes.
     pub(crate) background: Background,
 }
 
-/// A figure of the engine.
+/// Returns the value of an engine metric.
 pub(crate) fn metric(journal: &JournalEngine, name: &str) -> u64 {
     let metrics = journal.stats().metrics;
     let found = metrics.iter().find(|metric| metric.name == name);
-    found.expect("the engine has it").value as u64
+    found.expect("the metric exists").value as u64
 }
 
-/// What was done in the background.
+/// Counts of maintenance work.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Background {
     pub(crate) flushes: u64,
@@ -127,7 +127,7 @@ pub(crate) struct Background {
 }
 
 impl Background {
-    /// What this process has done.
+    /// Returns the counts of the current process.
     pub(crate) fn of(journal: &JournalEngine) -> Self {
         Self {
             flushes: metric(journal, "drains_total"),
@@ -136,7 +136,7 @@ impl Background {
         }
     }
 
-    /// What two have done.
+    /// Returns the sum of both counts.
     pub(crate) fn and(self, other: Self) -> Self {
         Self {
             flushes: self.flushes + other.flushes,
@@ -147,7 +147,7 @@ impl Background {
 }
 
 impl History {
-    /// A history whose whole course follows from `seed`.
+    /// Creates a history that is determined by `seed`.
     pub(crate) fn new(seed: u64) -> Self {
         let mut random = Random::new(seed.into());
         let sim = SimFs::new(seed);
@@ -183,14 +183,14 @@ impl History {
         }
     }
 
-    /// The same history with an engine whose syncs do nothing.
+    /// Creates the same history with an engine whose fsyncs are ignored.
     pub(crate) fn without_syncs(seed: u64) -> Self {
         Self { syncs: false, ..Self::new(seed) }
     }
 
-    /// Goes on with another seed on a copy of the disk. The present process must have ended.
+    /// Continues on a copy of the disk with another seed. The current process must have ended.
     pub(crate) fn fork(&self, seed: u64) -> Self {
-        assert!(self.journal.is_none(), "a process cannot be copied");
+        assert!(self.journal.is_none(), "a running process cannot be forked");
         Self {
             seed,
             random: Random::new(u128::from(self.seed) << 64 | u128::from(seed)),
@@ -209,7 +209,7 @@ impl History {
         }
     }
 
-    /// Runs the history: so many actions at random, and then a start that must succeed.
+    /// Runs `actions` random actions, followed by a startup that must succeed.
     pub(crate) fn run(&mut self, actions: u64) -> CheckResult {
         for _ in 0..actions {
             let action = self.choose();
@@ -218,7 +218,8 @@ impl History {
         self.finish()
     }
 
-    /// Whatever has happened: on a good disk the next start succeeds and shows what it must.
+    /// Crashes the process and checks that the next startup on a healthy disk recovers an allowed
+    /// state.
     pub(crate) fn finish(&mut self) -> CheckResult {
         let model = self.crash_model();
         self.end(model);
@@ -226,7 +227,7 @@ impl History {
         self.start().map_err(|message| self.describe_failure(&message))?;
         match self.journal {
             Some(_) => Ok(()),
-            None => Err(self.describe_failure("not opened on a good disk")),
+            None => Err(self.describe_failure("startup failed on a healthy disk")),
         }
     }
 
@@ -242,7 +243,7 @@ impl History {
         Action::Write
     }
 
-    /// Lets one thing happen, in a process that lives if it needs one.
+    /// Performs one action, starting a process first if the action needs one.
     pub(crate) fn act(&mut self, action: Action) -> CheckResult {
         self.trace.push(action);
         seeds::trace(|| format!("{action:?}"));
@@ -264,7 +265,7 @@ impl History {
             Action::PowerCut => self.end_with(CrashModel::Power),
             Action::Kill => self.end_with(CrashModel::Kill),
             Action::DieSoon => {
-                // Close enough that most strike in the next action, and starts are hit as well.
+                // Most crashes should hit the next action, and some should hit a startup.
                 let far = [4, 20, 60][self.random.below(3) as usize];
                 self.sim.die_after(self.random.below(far));
                 Ok(())
@@ -301,7 +302,7 @@ impl History {
 
     fn describe_failure(&self, message: &str) -> String {
         let mut text = format!("seed {} after {} actions", self.seed, self.trace.len());
-        let _ = write!(text, ", at last {:?}", &self.trace[self.trace.len().saturating_sub(9)..]);
+        let _ = write!(text, ", ending with {:?}", &self.trace[self.trace.len().saturating_sub(9)..]);
         let _ = write!(text, ": {message}");
         text
     }
@@ -326,7 +327,7 @@ impl History {
         Ok(())
     }
 
-    /// Opens the engine, whatever it shows.
+    /// Opens the engine without checking its state.
     pub(crate) fn open(&mut self) -> Result<JournalEngine, OpenError> {
         self.starts += 1;
         self.options.seed = u128::from(self.seed) << 64 | u128::from(self.starts);
@@ -339,19 +340,19 @@ impl History {
         JournalEngine::open_inline(vfs, self.options)
     }
 
-    /// Opens the engine and lets it run, whatever it shows.
+    /// Opens the engine and keeps it running, without checking its state.
     pub(crate) fn open_and_keep(&mut self) -> Result<(), OpenError> {
         self.journal = Some(self.open()?);
         Ok(())
     }
 
-    /// As after a start: the engine must show a state that is allowed.
+    /// Checks that the running engine has recovered an allowed state.
     pub(crate) fn check_again(&mut self) -> CheckResult {
-        let Some(journal) = &self.journal else { return Err("it does not run".into()) };
+        let Some(journal) = &self.journal else { return Err("the engine is not running".into()) };
         self.oracle.check_recovered(journal, self.clean)
     }
 
-    /// Opens the engine and judges what it shows; without a failure it must open.
+    /// Opens the engine and checks its state. Startup must succeed unless a fault fired.
     pub(crate) fn start(&mut self) -> CheckResult {
         let before = Chain::read(&self.sim);
         self.check_files(&before)?;
@@ -360,9 +361,9 @@ impl History {
             Ok(journal) => {
                 let counts = self.sim.counts_since_start();
                 let syncs = counts.all_syncs();
-                // What has failed is tried once more, on a segment of the reserve.
+                // A failed operation is retried once, on a reserved segment.
                 if syncs > 4 + counts.failures {
-                    return Err(format!("{syncs} syncs before it was ready"));
+                    return Err(format!("startup took {syncs} syncs"));
                 }
                 self.check_clock(&before)?;
                 self.oracle.check_recovered(&journal, self.clean)?;
@@ -370,13 +371,13 @@ impl History {
                 self.journal = Some(journal);
                 Ok(())
             }
-            Err(error) if !self.may_fail() => Err(format!("not opened: {error}")),
-            Err(error) if error.is_corruption() => Err(format!("not opened: {error}")),
+            Err(error) if !self.may_fail() => Err(format!("startup failed: {error}")),
+            Err(error) if error.is_corruption() => Err(format!("startup failed: {error}")),
             Err(_) => self.abandon_start(),
         }
     }
 
-    /// The start has failed for a good reason; the next one comes after it.
+    /// Cleans up after a startup that failed because of a fault.
     fn abandon_start(&mut self) -> CheckResult {
         if !self.sim.is_dead() {
             self.end(CrashModel::Kill);
@@ -385,7 +386,7 @@ impl History {
         Ok(())
     }
 
-    /// What one id names stays the same file for ever (storage rule 26).
+    /// Checks that a file id always refers to the same file.
     fn check_files(&mut self, before: &Chain) -> CheckResult {
         let Some(content) = &before.manifest else { return Ok(()) };
         let units =
@@ -400,13 +401,13 @@ impl History {
         Ok(())
     }
 
-    /// The engine clock goes on from the last that is known, by no more than it believes.
+    /// Checks that the engine clock has advanced by between 0 and 30 days.
     fn check_clock(&self, before: &Chain) -> CheckResult {
         let Some(header) = Chain::read(&self.sim).newest else { return Ok(()) };
         let passed = header.clock_ms - before.clock_ms;
         match before.newest {
             Some(_) if !(0..=30 * DAY_MS).contains(&passed) => {
-                Err(format!("the engine clock has gone by {passed} ms"))
+                Err(format!("the engine clock advanced by {passed} ms"))
             }
             Some(_) | None => Ok(()),
         }
@@ -416,7 +417,7 @@ impl History {
         self.sim.is_dead() || self.sim.counts_since_start().failures > 0
     }
 
-    /// The running engine, started if need be; none if the start has failed.
+    /// Returns the engine, starting it if necessary, or `None` if startup failed.
     fn running(&mut self) -> Result<Option<&JournalEngine>, String> {
         if self.journal.is_none() {
             self.start()?;
@@ -424,7 +425,7 @@ impl History {
         Ok(self.journal.as_ref())
     }
 
-    /// The engine, while it runs.
+    /// Returns the engine if it is running.
     pub(crate) fn journal(&self) -> Option<&JournalEngine> {
         self.journal.as_ref()
     }
@@ -435,7 +436,7 @@ impl History {
         }
         let count = 1 + self.random.below(3);
         for _ in 0..count {
-            // A busy engine writes groups before the one in front of them is synced.
+            // A busy engine writes a group before the previous one is synced.
             let groups = if self.random.chance(30) { 2 + self.random.below(2) } else { 1 };
             let mut grown = self.oracle.model();
             let groups = (0..groups).map(|_| self.group(&mut grown)).collect();
@@ -446,7 +447,7 @@ impl History {
         Ok(())
     }
 
-    /// Writes for one group, and what they make of the model.
+    /// Generates the writes of one group and applies them to the model.
     fn group(&mut self, grown: &mut Model) -> Vec<storage::WriteBatch> {
         let mut writes = Vec::new();
         for _ in 0..=self.random.below(3) {
@@ -457,7 +458,7 @@ impl History {
         writes
     }
 
-    /// Submits writes as one group and judges the answers.
+    /// Submits writes as one group and checks the results.
     pub(crate) fn submit(
         &mut self,
         writes: Vec<storage::WriteBatch>,
@@ -465,10 +466,10 @@ impl History {
         self.submit_group(writes).map(|(verdict, _)| verdict)
     }
 
-    /// Submits a write, judges the answer and gives it on.
+    /// Submits one write, checks its result and returns it.
     pub(crate) fn submit_one(&mut self, write: storage::WriteBatch) -> Result<Outcome, String> {
         let (_, mut results) = self.submit_group(vec![write])?;
-        results.pop().ok_or_else(|| "no answer".into())
+        results.pop().ok_or_else(|| "no result".into())
     }
 
     fn submit_group(
@@ -479,13 +480,12 @@ impl History {
         Ok((verdict, results.pop().unwrap_or_default()))
     }
 
-    /// Submits groups, each written before the one in front of it is synced, and judges the
-    /// answers; the verdict is that of the last.
+    /// Submits pipelined groups and checks the results. Returns the outcome of the last group.
     pub(crate) fn submit_groups(
         &mut self,
         groups: Vec<Vec<storage::WriteBatch>>,
     ) -> Result<(GroupOutcome, Vec<Vec<Outcome>>), String> {
-        let Some(journal) = &self.journal else { return Err("it does not run".into()) };
+        let Some(journal) = &self.journal else { return Err("the engine is not running".into()) };
         let full = self.sim.counts().full;
         let again = groups.iter().map(|group| group.iter().map(copy).collect());
         let results = journal.commit_overlapped(again.collect());
@@ -498,13 +498,13 @@ impl History {
             verdict = self.oracle.check_group(writes, results, (verdict, excuse))?;
         }
         if verdict == GroupOutcome::Poisoned && !self.sim.is_dead() {
-            // Nothing of what may get lost is shown, and the rest stays readable.
+            // Unsynced data must not be visible, and all other data must stay readable.
             self.check().map_err(|message| format!("poisoned: {message}"))?;
         }
         Ok((verdict, results))
     }
 
-    /// The engine shows what it must.
+    /// Checks the visible state against the oracle.
     pub(crate) fn check(&mut self) -> CheckResult {
         match &self.journal {
             Some(journal) if !self.sim.is_dead() => self.oracle.check(journal),
@@ -557,7 +557,7 @@ impl History {
         let _ = self.sim.flip_bit(&name, byte, bit);
         let place = format!("bit {bit} of byte {byte} of {name}");
         match opened {
-            Ok(_) => Err(format!("{place} was flipped, and it opens")),
+            Ok(_) => Err(format!("startup succeeded although {place} was flipped")),
             Err(error) if error.is_corruption() && !changed => self.end_with(CrashModel::Kill),
             Err(error) => {
                 let names = |files: &[(String, Option<Vec<u8>>)]| {
@@ -583,20 +583,20 @@ impl History {
         match opened {
             Ok(_) => self.end_with(CrashModel::Kill),
             Err(error) if fired && !error.is_corruption() => self.end_with(CrashModel::Kill),
-            Err(error) => Err(format!("a read failed, and it says: {error}")),
+            Err(error) => Err(format!("unexpected error after a failed read: {error}")),
         }
     }
 }
 
-/// What stands in the files but for the manifest, whose tail a start proves in any case.
+/// Returns the contents of all files except the manifest, whose tail every startup may rewrite.
 fn data_files(sim: &SimFs) -> Vec<(String, Option<Vec<u8>>)> {
     let names = sim.list("").unwrap_or_default().into_iter();
     let names = names.filter(|name| !name.ends_with(".manifest") && !name.starts_with("CURRENT"));
     names.map(|name| (name.clone(), sim.contents(&name))).collect()
 }
 
-/// The one place that drives what the engine does in the background: a step of it, which shows
-/// nothing new and takes nothing away. Returns whether there is more to do.
+/// Runs one maintenance step, which must not change the visible state. Returns `true` if it did any
+/// work.
 pub(crate) fn maintain(journal: &JournalEngine) -> bool {
     journal.maintain()
 }

@@ -1,11 +1,11 @@
-//! A disk whose syncs do nothing: what an engine that forgot them would be.
+//! A file system that ignores file syncs, to check that the tests detect a missing fsync.
 
 use std::io;
 use std::sync::Arc;
 
 use storage_journal::vfs::{Lock, Vfs, VfsFile};
 
-/// See the module's text.
+/// Wraps a file system and turns `fdatasync` into a no-op.
 #[derive(Debug)]
 pub(crate) struct NoSync<V>(pub(crate) V);
 

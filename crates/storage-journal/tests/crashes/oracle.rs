@@ -1,8 +1,8 @@
-//! What must be true after what was answered: the one judge of all crash tests.
+//! The oracle of the crash tests, which tracks the states that the engine may be in.
 //!
-//! After a crash the engine must show what some prefix of the submitted writes leaves, and this
-//! prefix must contain every write that was promised. What was ever shown at an offset stays the
-//! only thing that is ever shown there.
+//! After a crash, the engine must be in the state that some prefix of the submitted writes
+//! produces. That prefix must contain every write that was acknowledged as durable. An offset that
+//! was visible once must never hold a different record.
 
 use std::collections::BTreeMap;
 
@@ -10,54 +10,53 @@ use bytes::Bytes;
 use storage::suite::Model;
 use storage::{Committed, Engine, LogId, Offset, SubmitError, WriteBatch, WriteMode};
 
-/// An empty answer, or what is wrong.
+/// `Ok`, or a description of the violation.
 pub(crate) type CheckResult = Result<(), String>;
 
-/// What became of one write.
+/// The result of one write.
 pub(crate) type Outcome = Result<Committed, SubmitError>;
 
-/// What one history has promised and shown.
+/// The acknowledged and observed state of one history.
 #[derive(Clone, Debug)]
 pub(crate) struct Oracle {
-    /// What may be true: the last state that was durable, then the state after each group since.
-    /// States that show the same are one candidate: they may still differ in what a producer's
-    /// next batch will be answered.
+    /// The allowed states: the last durable state, then the state after each later group. One
+    /// candidate can hold several models that look identical but differ in their producer state.
     candidates: Vec<Vec<Model>>,
-    /// The last candidate that was promised; a kill may not go back behind it.
+    /// The index of the last acknowledged candidate. A process kill must not lose it.
     promised: usize,
-    /// The states with the groups whose write or sync has failed, one after the other: nobody knows
-    /// what became of them, and until the next start they are not shown.
+    /// The states after groups whose write or fsync failed. They are invisible until the next
+    /// startup, which may or may not recover them.
     in_doubt: Vec<Vec<Model>>,
-    /// Unsynced bytes were lost since the engine was open for the last time.
+    /// `true` if unsynced data may have been lost since the engine was last opened.
     lossy: bool,
-    /// Everything that was ever visible.
+    /// Every record that has ever been visible.
     shown: BTreeMap<(LogId, Offset), Option<Bytes>>,
-    /// The highest end that was ever told of each log.
+    /// The highest end offset that was observed for each log.
     ends: BTreeMap<LogId, Offset>,
 }
 
-/// What the disk has said meanwhile, which excuses some answers.
+/// The disk faults that fired during a commit, which permit certain errors.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct DiskFaults {
-    /// There was no space.
+    /// The disk was full.
     pub(crate) full: bool,
-    /// Something failed, or the process has ended.
+    /// An operation failed or the process crashed.
     pub(crate) failed: bool,
 }
 
-/// What became of a group.
+/// The outcome of a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum GroupOutcome {
-    /// It was done, except for writes that were refused one by one.
+    /// The group was committed, except for writes that were rejected individually.
     Done,
-    /// No space: nothing of it was done.
+    /// The disk was full and no write was committed.
     Full,
-    /// The engine takes nothing more.
+    /// The engine is poisoned.
     Poisoned,
 }
 
 impl Oracle {
-    /// The judge of an empty folder.
+    /// Creates the oracle for an empty directory.
     pub(crate) fn new() -> Self {
         Self {
             candidates: vec![vec![Model::default()]],
@@ -69,28 +68,28 @@ impl Oracle {
         }
     }
 
-    /// The states of which the engine shows one.
+    /// Returns the models of the current state.
     pub(crate) fn now(&self) -> &[Model] {
         self.candidates.last().expect("there is always a state")
     }
 
-    /// One of them, to make further writes for.
+    /// Returns one current model, for generating further writes.
     pub(crate) fn model(&self) -> Model {
         self.now().first().expect("a candidate has a state").clone()
     }
 
-    /// All that was answered is on the disk.
+    /// Records that all acknowledged writes are durable.
     pub(crate) fn durable(&mut self) {
         self.candidates = vec![self.now().to_vec()];
         self.promised = 0;
     }
 
-    /// Unsynced bytes were lost.
+    /// Records that unsynced data may have been lost.
     pub(crate) fn mark_lossy(&mut self) {
         self.lossy = true;
     }
 
-    /// The engine was opened: it must be in one of the states that are allowed, and goes on there.
+    /// Checks that a freshly opened engine is in an allowed state, and continues from that state.
     pub(crate) fn check_recovered(&mut self, engine: &dyn Engine, clean: bool) -> CheckResult {
         self.candidates.append(&mut self.in_doubt);
         let first = if self.lossy { 0 } else { self.promised };
@@ -107,12 +106,12 @@ impl Oracle {
         let observed = observed.unwrap_or_default();
         let model = found.first().cloned();
         let model =
-            model.ok_or(format!("none of {count} states fits, the last not: {observed}"))?;
+            model.ok_or(format!("none of {count} allowed states matches; the newest differs by: {observed}"))?;
         for log in model.logs() {
             let end = engine.bounds(log).map_or(0, |bounds| bounds.end);
             let given = self.ends.get(&log).copied().unwrap_or_default();
             if end < given {
-                return Err(format!("{log:?} goes on at {end}, although {given} was given"));
+                return Err(format!("{log:?} continues at {end}, but had already reached {given}"));
             }
         }
         self.record_visible(&model)?;
@@ -122,9 +121,9 @@ impl Oracle {
         Ok(())
     }
 
-    /// A group of writes was answered; the answers must be what one of the states would give.
+    /// Checks the results of a group against the current models.
     ///
-    /// `before` is the verdict about a group that was handed in together with it.
+    /// `before` is the outcome of the previous group in the same pipeline.
     pub(crate) fn check_group(
         &mut self,
         writes: &[WriteBatch],
@@ -140,13 +139,13 @@ impl Oracle {
         };
         let full = results.contains(&Err(SubmitError::Full));
         let poisoned = results.contains(&Err(SubmitError::Poisoned));
-        // What fails before anything is written is refused as on a full disk.
+        // A failure before anything is written is reported like a full disk.
         let excused = faults.full || faults.failed;
         if full && !excused || poisoned && !faults.failed {
-            return Err(format!("told {results:?} by a good disk"));
+            return Err(format!("got {results:?} on a healthy disk"));
         }
-        // Of a group that is lost nothing is told but what found no space before: a refusal tells
-        // what it has seen, and that may be lost as well (storage rule 3).
+        // A lost group may only report `Full` or `Poisoned`. Any other rejection would reveal state
+        // that may be lost too.
         let lost =
             |observed: &Outcome| *observed == FULL || *observed == Err(SubmitError::Poisoned);
         if poisoned && results.iter().all(lost) {
@@ -161,10 +160,10 @@ impl Oracle {
         let (good, bad): (Vec<_>, Vec<_>) = states.into_iter().partition(|state| state.fits);
         if good.is_empty() {
             let wanted = bad.first().map(|state| &state.expected);
-            return Err(format!("told {results:?}, wanted {wanted:?}"));
+            return Err(format!("got {results:?}, expected {wanted:?}"));
         }
         if before == GroupOutcome::Poisoned {
-            // Refusals only, in the light of a group that is lost.
+            // The group contains only rejections, which were planned on top of a lost group.
             return Ok(before);
         }
         let waits = good.iter().any(|state| state.waits);
@@ -179,7 +178,7 @@ impl Oracle {
         Ok(GroupOutcome::Done)
     }
 
-    /// The engine must show one of the present states, and nothing that may still get lost.
+    /// Checks that the engine's visible state matches a current model.
     pub(crate) fn check(&mut self, engine: &dyn Engine) -> CheckResult {
         let observed: Vec<_> = self.now().iter().map(|model| model.difference(engine)).collect();
         let fits: Vec<_> = observed.iter().map(Option::is_none).collect();
@@ -192,7 +191,7 @@ impl Oracle {
         Ok(())
     }
 
-    /// Takes note of what is visible, which must not contradict what was visible before.
+    /// Records the visible records, which must not contradict earlier ones.
     fn record_visible(&mut self, model: &Model) -> CheckResult {
         for (log, offset, value) in model.records() {
             let before = self.shown.entry((log, offset)).or_insert_with(|| value.clone());
@@ -210,20 +209,20 @@ impl Oracle {
 
 const FULL: Outcome = Err(SubmitError::Full);
 
-/// The same write once more: writes are not cloned by accident.
+/// Copies a write. The type does not implement `Clone`, to prevent accidental copies.
 pub(crate) fn copy(write: &WriteBatch) -> WriteBatch {
     WriteBatch { ops: write.ops.clone(), mode: write.mode }
 }
 
-/// What a group of writes does to a state, in the light of what each was told.
+/// The effect of a group on a model, given the results that the engine returned.
 struct Fold {
-    /// What each write should be told.
+    /// The expected result of each write.
     expected: Vec<Outcome>,
-    /// The state after the writes that were not refused for want of space.
+    /// The model after the writes that did not fail on a full disk.
     done: Model,
-    /// They were told that.
+    /// `true` if the actual results match the model.
     fits: bool,
-    /// One of them is answered only when it is synced.
+    /// `true` if at least one write completes only after an fsync.
     waits: bool,
 }
 
@@ -239,13 +238,13 @@ impl Fold {
         let fits = writes.len() == results.len() && answers == observed;
         let waits = taken.iter().zip(&answers).any(|(write, answer)| match answer {
             Ok(_) => done.waits(write),
-            // What a refusal has seen is durable before it is told (storage rule 3).
+            // The state that a rejection reveals is durable before the rejection is reported.
             Err(_) => write.mode == WriteMode::Durable,
         });
         Self { expected, done, fits, waits }
     }
 
-    /// What they are told when the group fails for that reason.
+    /// Returns the results that are expected if the whole group fails with `answer`.
     fn results_on_failure(&self, answer: &SubmitError) -> Vec<Outcome> {
         let each = self.expected.iter().cloned();
         each.map(|result| result.and(Err(answer.clone()))).collect()

@@ -1,4 +1,5 @@
-//! After a failed sync: nothing unsynced is shown, the rest stays readable, a restart decides.
+//! After a failed fsync, unsynced data is invisible, synced data stays readable, and a restart
+//! recovers.
 
 use storage::{LogId, WriteMode};
 use storage_journal::sim::{CrashModel, Fault};
@@ -11,40 +12,41 @@ const LOG: LogId = LogId(1);
 
 fn poisoned(seed: u64) -> History {
     let mut history = History::new(seed);
-    history.start().expect("an empty folder");
+    history.start().expect("an empty directory");
     history.submit(vec![durable([create(LOG, WriteMode::Durable), put("k", 100)])]).expect("good");
     for byte in 0..=seed % 5 {
         let one = durable([record(LOG, (byte as u8, 1_000), &[])]);
         assert_eq!(history.submit(vec![one]), Ok(GroupOutcome::Done));
     }
-    // A sync of a segment that does not exist yet loses nothing: that write is only refused.
+    // A failed fsync of a segment that is still being created loses nothing and only rejects the
+    // write.
     for syncs_before in [0, 2] {
         history.sim.inject(Fault::SyncFails, syncs_before);
         let lost = durable([record(LOG, (99, 1_000), &[]), put("k", 200)]);
-        match history.submit(vec![lost]).expect("as the oracle says") {
+        match history.submit(vec![lost]).expect("matches the oracle") {
             GroupOutcome::Poisoned => return history,
             GroupOutcome::Full => history.sim.clear_faults(),
-            GroupOutcome::Done => panic!("it did not sync"),
+            GroupOutcome::Done => panic!("the write did not sync"),
         }
     }
-    panic!("it always syncs something else");
+    panic!("the fault never hit a WAL fsync");
 }
 
 #[test]
-fn a_poisoned_lane_shows_nothing_unsynced_and_stays_readable() {
+fn poisoned_wal_hides_unsynced_data_and_stays_readable() {
     for seed in 0..60 {
         let mut history = poisoned(seed);
-        history.check().expect("what was synced, and nothing else");
+        history.check().expect("only synced data is visible");
         history.sim.evict();
-        history.check().expect("also when the cache has lost what was not");
+        history.check().expect("eviction changes nothing visible");
         let again = durable([record(LOG, (98, 10), &[])]);
-        assert_eq!(history.submit(vec![again]), Ok(GroupOutcome::Poisoned), "never again");
+        assert_eq!(history.submit(vec![again]), Ok(GroupOutcome::Poisoned), "the WAL stays poisoned");
         history.check().expect("still the same");
     }
 }
 
 #[test]
-fn after_a_failed_sync_the_next_start_finds_the_write_whole_or_not_at_all() {
+fn write_with_failed_sync_is_recovered_atomically() {
     for seed in 0..60 {
         for (evicted, model) in [
             (false, CrashModel::Kill),
@@ -63,9 +65,9 @@ fn after_a_failed_sync_the_next_start_finds_the_write_whole_or_not_at_all() {
             assert_eq!(
                 history.submit(vec![more]),
                 Ok(GroupOutcome::Done),
-                "the lane is well again"
+                "writes succeed after the restart"
             );
-            history.finish().expect("as it was left");
+            history.finish().expect("the state is recovered");
         }
     }
 }

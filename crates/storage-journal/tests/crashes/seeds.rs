@@ -1,9 +1,9 @@
-//! Many seeds on all cores, and how one of them is repeated.
+//! Runs a history for many seeds in parallel, or repeats one seed.
 //!
 //! ```text
 //! CRASH_SEEDS=10000 cargo test -p storage-journal --test crashes     a long run
-//! CRASH_SEED=17 cargo test -p storage-journal --test crashes         only this one
-//! CRASH_TELL=1 CRASH_SEED=17 cargo ..                                with all that happens in it
+//! CRASH_SEED=17 cargo test -p storage-journal --test crashes         one seed
+//! CRASH_TRACE=1 CRASH_SEED=17 cargo ..                               print every action
 //! ```
 
 use std::sync::Mutex;
@@ -11,16 +11,16 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use crate::oracle::CheckResult;
 
-/// Seeds that have failed once: they are run always.
+/// Regression seeds, which have failed in the past and always run.
 pub(crate) const SEEDS: &[u64] = &[118, 620, 1079, 1325, 2338, 2598, 2695, 2715, 5190];
 
-/// How many seeds are run when nobody asks for more.
+/// The default number of seeds.
 const DEFAULT: u64 = 120;
-/// After so many failures the rest tells nothing new.
+/// The number of failures after which the run stops.
 const ENOUGH: usize = 5;
 
-/// Tells what happens, where that is asked for.
-#[expect(clippy::print_stderr, reason = "whoever repeats a history wants to see it")]
+/// Prints a trace line if `CRASH_TRACE` is set.
+#[expect(clippy::print_stderr, reason = "the trace is printed for debugging")]
 pub(crate) fn trace(what: impl FnOnce() -> String) {
     if std::env::var_os("CRASH_TELL").is_some() {
         eprintln!("{}", what());
@@ -31,16 +31,16 @@ fn number(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok()
 }
 
-/// How many seeds are asked for.
+/// Returns the number of seeds to run.
 pub(crate) fn count() -> u64 {
     number("CRASH_SEEDS").unwrap_or(DEFAULT)
 }
 
-/// Runs a history for every seed that is asked for.
+/// Runs a history for each selected seed.
 ///
 /// # Panics
 ///
-/// When one of them fails: with the seed and the command that repeats it.
+/// Panics if a history fails. The message contains the seed and the command to repeat it.
 pub(crate) fn each(test: &str, live: impl Fn(u64) -> CheckResult + Sync) {
     let seeds: Vec<u64> = match number("CRASH_SEED") {
         Some(seed) => vec![seed],
@@ -55,7 +55,7 @@ pub(crate) fn each(test: &str, live: impl Fn(u64) -> CheckResult + Sync) {
         while let Some(seed) = seeds.get(next.fetch_add(1, Ordering::Relaxed)) {
             let caught = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| live(*seed)));
             let result = caught.unwrap_or_else(|_| Err("panicked, see above".into()));
-            let mut failures = failures.lock().expect("nobody panics with it");
+            let mut failures = failures.lock().expect("the lock is not poisoned");
             if let Err(result) = result {
                 failures.push((*seed, result));
             }
@@ -70,7 +70,7 @@ pub(crate) fn each(test: &str, live: impl Fn(u64) -> CheckResult + Sync) {
             scope.spawn(work);
         }
     });
-    let mut failures = failures.into_inner().expect("nobody panicked with it");
+    let mut failures = failures.into_inner().expect("the lock is not poisoned");
     failures.sort();
     let each = failures.iter().map(|(seed, result)| {
         let again =

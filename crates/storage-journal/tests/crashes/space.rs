@@ -1,4 +1,5 @@
-//! No space, no writing, no folder: what is refused is refused as a whole, and service resumes.
+//! A full, read-only or removed data directory rejects writes atomically, and service resumes
+//! afterwards.
 
 use storage::{Engine, Health, LogId, Op, WriteBatch, WriteMode};
 use storage_journal::OpenError;
@@ -11,10 +12,10 @@ use crate::writes::{control_writes, create, durable, put, record};
 const LOG: LogId = LogId(1);
 const QUEUE: LogId = LogId(2);
 
-/// A folder with a log, a queue that refers to it, a cursor and a row; the process has ended.
+/// Returns a stopped history with a log, a queue that references it, and a row.
 fn prepared(seed: u64) -> History {
     let mut history = History::new(seed);
-    history.start().expect("an empty folder");
+    history.start().expect("an empty directory");
     let ops = [create(LOG, WriteMode::Durable), create(QUEUE, WriteMode::Durable), put("k", 100)];
     history.submit(vec![durable(ops)]).expect("good");
     for byte in 0..10 {
@@ -32,7 +33,7 @@ fn all() -> Vec<WriteBatch> {
 }
 
 #[test]
-fn a_disk_that_is_full_at_any_call_refuses_writes_as_a_whole_and_serves_again() {
+fn disk_full_at_any_operation_rejects_writes_atomically_and_recovers() {
     let prepared = prepared(1);
     for at in 0..100 {
         let mut history = prepared.fork(at);
@@ -40,30 +41,30 @@ fn a_disk_that_is_full_at_any_call_refuses_writes_as_a_whole_and_serves_again() 
         let before = history.sim.counts();
         history.sim.inject(Fault::NoSpace, at);
         for write in all() {
-            let verdict = history.submit(vec![write]).expect("as the oracle says");
-            assert_ne!(verdict, GroupOutcome::Poisoned, "no space is no failed sync");
+            let verdict = history.submit(vec![write]).expect("matches the oracle");
+            assert_ne!(verdict, GroupOutcome::Poisoned, "a full disk must not poison the WAL");
         }
         let fired = history.sim.counts().full > before.full;
         history.sim.clear_faults();
         for write in all() {
             assert_eq!(history.submit(vec![write]), Ok(GroupOutcome::Done), "there is space again");
         }
-        history.finish().expect("as it was left");
+        history.finish().expect("the state is recovered");
         if !fired {
-            assert!(at > 3, "each of them writes");
+            assert!(at > 3, "every write uses the disk");
             return;
         }
     }
-    panic!("it writes without end");
+    panic!("the fault fired at every position");
 }
 
 #[test]
-fn a_start_on_a_disk_that_is_full_at_any_call_is_refused_or_goes_on() {
+fn disk_full_at_any_startup_operation_loses_nothing() {
     let prepared = prepared(2);
     for at in 0..100 {
         let mut history = prepared.fork(at);
         history.sim.inject(Fault::NoSpace, at);
-        history.start().expect("opened, or refused for this reason");
+        history.start().expect("startup succeeds or fails on the full disk");
         let fired = history.sim.counts().full > 0;
         history.finish().expect("nothing is lost");
         if !fired {
@@ -71,11 +72,11 @@ fn a_start_on_a_disk_that_is_full_at_any_call_is_refused_or_goes_on() {
             return;
         }
     }
-    panic!("it writes without end");
+    panic!("the fault fired at every position");
 }
 
 #[test]
-fn a_full_disk_stays_readable_and_takes_everything_again_when_there_is_space() {
+fn full_disk_stays_readable_and_accepts_writes_when_space_returns() {
     for seed in 0..10 {
         let mut history = prepared(seed);
         history.start().expect("good");
@@ -84,23 +85,23 @@ fn a_full_disk_stays_readable_and_takes_everything_again_when_there_is_space() {
         let large = || durable([record(LOG, (8, 9_000), &[QUEUE])]);
         while history.submit(vec![large()]) == Ok(GroupOutcome::Done) {
             written += 1;
-            assert!(written < 100, "there is no space for that");
+            assert!(written < 100, "the disk must fill up");
         }
         assert!(written > 2, "it was not full from the start");
         for write in all() {
-            let verdict = history.submit(vec![write]).expect("done or refused as a whole");
+            let verdict = history.submit(vec![write]).expect("committed or rejected atomically");
             assert_ne!(verdict, GroupOutcome::Poisoned);
         }
-        history.check().expect("what was there is there");
+        history.check().expect("existing data is intact");
         history.sim.set_capacity(None);
         for write in all() {
             assert_eq!(history.submit(vec![write]), Ok(GroupOutcome::Done));
         }
-        history.finish().expect("as it was left");
+        history.finish().expect("the state is recovered");
     }
 }
 
-/// As [`prepared`], in real use: much that was deleted waits to be drained, merged and forgotten.
+/// Like [`prepared`], with deleted records that await a flush and a merge.
 fn used(seed: u64) -> History {
     let mut history = prepared(seed);
     history.start().expect("good");
@@ -113,7 +114,7 @@ fn used(seed: u64) -> History {
         let ranges = std::iter::once(end - 35..end - 5).collect();
         let delete = durable([Op::Delete { log: LOG, ranges }]);
         assert_eq!(history.submit(vec![delete]), Ok(GroupOutcome::Done));
-        // Behind the last of these there is something to do.
+        // Skip maintenance in the last round, to leave work for the test.
         for _ in 0..if round == 3 { 0 } else { 20 } {
             maintain(history.journal().expect("runs"));
         }
@@ -131,7 +132,7 @@ fn run_maintenance(history: &History) {
 }
 
 #[test]
-fn maintenance_that_finds_no_space_at_any_call_takes_the_reserve_and_brings_it_back() {
+fn maintenance_releases_and_restores_reserve_when_disk_is_full() {
     let used = used(3);
     let mut released = 0;
     for at in 0..1_000 {
@@ -158,24 +159,24 @@ fn maintenance_that_finds_no_space_at_any_call_takes_the_reserve_and_brings_it_b
             assert_eq!(
                 history.submit(vec![data]),
                 Ok(GroupOutcome::Full),
-                "that space is not for it"
+                "data writes must not use the reserve"
             );
         }
         for write in control_writes(LOG, QUEUE) {
-            assert_eq!(history.submit(vec![write]), Ok(GroupOutcome::Done), "what frees goes on");
+            assert_eq!(history.submit(vec![write]), Ok(GroupOutcome::Done), "control writes succeed");
         }
         run_maintenance(&history);
-        assert!(metric(history.journal().expect("runs"), "reserve_bytes") > 0, "it is back");
+        assert!(metric(history.journal().expect("runs"), "reserve_bytes") > 0, "the reserve is restored");
         for write in all() {
             assert_eq!(history.submit(vec![write]), Ok(GroupOutcome::Done));
         }
-        history.finish().expect("as it was left");
+        history.finish().expect("the state is recovered");
     }
-    panic!("it writes without end");
+    panic!("the fault fired at every position");
 }
 
 #[test]
-fn a_full_disk_serves_again_once_enough_was_settled_and_trimmed() {
+fn full_disk_accepts_writes_after_settle_and_trim() {
     for seed in 0..10 {
         let mut history = used(seed);
         history.start().expect("good");
@@ -187,11 +188,11 @@ fn a_full_disk_serves_again_once_enough_was_settled_and_trimmed() {
         {
             maintain(history.journal().expect("runs"));
             written += 1;
-            assert!(written < 1_000, "there is no space for that");
+            assert!(written < 1_000, "the disk must fill up");
         }
         run_maintenance(&history);
         for write in control_writes(LOG, QUEUE) {
-            assert_eq!(history.submit(vec![write]), Ok(GroupOutcome::Done), "what frees goes on");
+            assert_eq!(history.submit(vec![write]), Ok(GroupOutcome::Done), "control writes succeed");
         }
         let end = history.journal().expect("runs").bounds(LOG).expect("exists").end;
         let queue_offsets = (0..10).collect();
@@ -204,12 +205,12 @@ fn a_full_disk_serves_again_once_enough_was_settled_and_trimmed() {
             let data = durable([record(LOG, (9, 3_000), &[])]);
             assert_eq!(history.submit(vec![data]), Ok(GroupOutcome::Done), "there is space again");
         }
-        history.finish().expect("as it was left");
+        history.finish().expect("the state is recovered");
     }
 }
 
 #[test]
-fn a_folder_that_turns_read_only_stays_readable_and_loses_nothing() {
+fn read_only_data_dir_stays_readable_and_loses_nothing() {
     for seed in 0..10 {
         let mut history = prepared(seed);
         history.start().expect("good");
@@ -221,16 +222,16 @@ fn a_folder_that_turns_read_only_stays_readable_and_loses_nothing() {
                 "nothing can be written"
             );
         }
-        history.check().expect("what was there can be read");
+        history.check().expect("existing data is readable");
         history.end(CrashModel::Kill);
         let error = history.open().expect_err("read-only");
         assert!(matches!(error, OpenError::NotWritable(_)), "{error:?}");
         history.sim.set_read_only(false);
-        history.finish().expect("as it was left");
+        history.finish().expect("the state is recovered");
     }
 }
 
-/// Writes until nothing is taken any more, at most so many records of 3,000 bytes.
+/// Writes up to `records` records of 3,000 bytes, stopping if the WAL is poisoned.
 fn write_on(history: &mut History, records: usize) -> GroupOutcome {
     let mut verdict = GroupOutcome::Done;
     for _ in 0..records {
@@ -243,34 +244,34 @@ fn write_on(history: &mut History, records: usize) -> GroupOutcome {
 }
 
 #[test]
-fn a_folder_that_is_removed_under_a_running_engine_is_noticed_at_the_next_segment() {
+fn removed_data_dir_poisons_wal_at_next_segment() {
     let mut history = prepared(1);
     history.start().expect("good");
     history.sim.remove_dir();
     assert_eq!(
         write_on(&mut history, 100),
         GroupOutcome::Poisoned,
-        "segments are shorter than that"
+        "the writes span several segments"
     );
     let journal = history.journal().expect("runs");
-    assert!(journal.stats().is_poisoned() && journal.bounds(LOG).is_some(), "reads go on");
+    assert!(journal.stats().is_poisoned() && journal.bounds(LOG).is_some(), "reads still succeed");
 }
 
 #[test]
-fn a_folder_that_was_emptied_and_written_into_is_refused_at_the_next_start() {
+fn startup_fails_when_data_dir_was_emptied_while_running() {
     let mut history = prepared(1);
     history.start().expect("good");
     history.sim.clear_dir();
     write_on(&mut history, 100);
     history.end(CrashModel::Kill);
-    let error = history.open().expect_err("the log has no beginning");
-    assert!(error.to_string().starts_with("the journal is damaged: segment "), "{error}");
+    let error = history.open().expect_err("the first segment is missing");
+    assert!(error.to_string().starts_with("the WAL is corrupt: segment "), "{error}");
 }
 
 #[test]
-fn a_folder_that_was_emptied_between_two_runs_is_a_new_one() {
+fn data_dir_emptied_between_runs_opens_as_new() {
     let mut history = prepared(1);
     history.sim.clear_dir();
-    let journal = history.open().expect("as the first time");
-    assert_eq!(journal.bounds(LOG), None, "there is nothing that could say more");
+    let journal = history.open().expect("opens as a new directory");
+    assert_eq!(journal.bounds(LOG), None, "no trace of the old data remains");
 }

@@ -1,10 +1,10 @@
-//! What goes on in the background while the disk fails it: nothing is lost, and it is made good.
+//! Disk faults during maintenance lose no data, and the failed work is retried.
 
 use storage_journal::sim::{CrashModel, Fault};
 
 use crate::history::{Action, Background, History};
 
-/// A folder in which there is much to drain and to merge. The process has ended.
+/// Returns a stopped history with pending flushes and merges.
 fn busy(seed: u64) -> History {
     let mut history = History::new(seed);
     for round in 0..36 {
@@ -19,11 +19,11 @@ fn busy(seed: u64) -> History {
 
 fn steps(history: &mut History, count: usize) {
     for _ in 0..count {
-        history.act(Action::Maintain).expect("nothing is shown or taken away");
+        history.act(Action::Maintain).expect("maintenance does not change the visible state");
     }
 }
 
-/// Lets a fault strike at one call of the background's work; says whether there was such a call.
+/// Injects a fault at the `at`-th operation of maintenance. Returns `true` if it fired.
 fn inject_at(before: &History, fault: Fault, at: u64) -> bool {
     let mut history = before.fork(at);
     history.start().expect("a good disk");
@@ -32,17 +32,17 @@ fn inject_at(before: &History, fault: Fault, at: u64) -> bool {
     steps(&mut history, 5);
     let fired = history.sim.counts().failures > failures;
     history.sim.clear_faults();
-    history.check().expect("what was there is there");
+    history.check().expect("existing data is intact");
     let poisoned = fault == Fault::SyncFails;
     if !poisoned {
-        // It was not for good: what was not done is done now.
+        // The fault was transient, so the failed work must succeed now.
         steps(&mut history, 8);
         let journal = history.journal().expect("runs");
         let done = Background::of(journal);
         assert!(done.checkpoints > 0, "{fault:?} at {at}: {done:?}");
         history.check().expect("still there");
     }
-    history.act(Action::Write).expect("as the oracle says");
+    history.act(Action::Write).expect("matches the oracle");
     let model = if at.is_multiple_of(2) { CrashModel::Power } else { CrashModel::Kill };
     history.end(model);
     let result = history.finish();
@@ -57,16 +57,16 @@ fn inject_everywhere(fault: Fault, seed: u64) {
 }
 
 #[test]
-fn a_full_disk_at_any_call_of_maintenance_loses_nothing_and_is_made_good_later() {
+fn maintenance_retries_after_disk_full_at_any_operation() {
     inject_everywhere(Fault::NoSpace, 1);
 }
 
 #[test]
-fn a_failed_sync_at_any_call_of_maintenance_loses_nothing() {
+fn maintenance_loses_nothing_after_failed_sync_at_any_operation() {
     inject_everywhere(Fault::SyncFails, 2);
 }
 
 #[test]
-fn a_failed_read_at_any_call_of_maintenance_loses_nothing_and_is_made_good_later() {
+fn maintenance_retries_after_failed_read_at_any_operation() {
     inject_everywhere(Fault::ReadFails, 3);
 }

@@ -1,4 +1,4 @@
-//! Writes by hand, for the cases that have a name.
+//! Constructors for the writes of the targeted tests.
 
 use bytes::{Bytes, BytesMut};
 use model::subject::Subject;
@@ -7,12 +7,12 @@ use storage::{
     batch,
 };
 
-/// A write of these operations that waits for the disk.
+/// Returns a durable write.
 pub(crate) fn durable(ops: impl Into<Vec<Op>>) -> WriteBatch {
     WriteBatch { ops: ops.into(), mode: WriteMode::Durable }
 }
 
-/// A write of these operations that waits for no disk, if its logs do not either.
+/// Returns a write that does not wait for an fsync, unless one of its logs is durable.
 pub(crate) fn lazy(ops: impl Into<Vec<Op>>) -> WriteBatch {
     WriteBatch { ops: ops.into(), mode: WriteMode::Async }
 }
@@ -34,7 +34,7 @@ fn subject() -> Subject {
     Subject::from_canonical(Bytes::from_static(b"a")).expect("valid")
 }
 
-/// A record of so many bytes, with a reference in each of the queues.
+/// Returns an append of one record of `length` bytes, with a reference in each queue.
 pub(crate) fn record(log: LogId, (byte, length): (u8, usize), queues: &[LogId]) -> Op {
     let tail = tail(&vec![byte; length]);
     let record = StoredRecord { subject: subject(), timestamp_ms: 1, tail };
@@ -60,7 +60,7 @@ pub(crate) fn put(key: &'static str, length: usize) -> Op {
     Op::Put { table: "one", key: Bytes::from(key), value: Bytes::from(vec![7; length]) }
 }
 
-/// What frees space: everything that must be possible on a disk that is full.
+/// Returns the control writes that must succeed on a full disk.
 pub(crate) fn control_writes(log: LogId, queue: LogId) -> Vec<WriteBatch> {
     vec![
         durable([Op::Settle { queue, queue_offsets: vec![0, 1] }]),

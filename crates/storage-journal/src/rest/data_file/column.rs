@@ -1,10 +1,10 @@
-//! The column part of a block: its batches, and the subjects of their records.
+//! The column part of a block, which lists its batches and the subjects of their records.
 
 use storage::Offset;
 
 use super::section::Block;
 
-/// A batch as a column part tells of it.
+/// The offsets and times of one batch in a column part.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct BatchEntry {
     pub(super) base: Offset,
@@ -18,7 +18,7 @@ pub(super) struct BatchEntry {
 pub(super) struct Span {
     pub(super) first: Offset,
     pub(super) last: Offset,
-    /// Its number in the dictionary of the run.
+    /// The subject's index in the extent's dictionary.
     pub(super) subject: u32,
 }
 
@@ -36,13 +36,13 @@ pub(super) fn put_entries(out: &mut Vec<u8>, block: &Block, entries: &[BatchEntr
     }
 }
 
-/// Appends that the next `records` have this subject.
+/// Appends a run of `records` records with the same subject.
 pub(super) fn put_subject(out: &mut Vec<u8>, records: u32, subject: u32) {
     put_varint(out, records.into());
     put_varint(out, subject.into());
 }
 
-/// The parts of a column part, decoded.
+/// A decoded column part.
 #[derive(Debug)]
 pub(super) struct Columns {
     pub(super) entries: Vec<BatchEntry>,
@@ -50,14 +50,14 @@ pub(super) struct Columns {
     pub(super) spans: Vec<Span>,
 }
 
-/// Reads the column part of `block`, of a run with so many subjects.
+/// Decodes the column part of `block`. `subjects` is the size of the extent's dictionary.
 ///
-/// Everything must agree with the block; nothing is allocated beyond a multiple of `bytes`.
+/// The contents must match the block. Allocations are proportional to the length of `bytes`.
 pub(super) fn decode(bytes: &[u8], block: &Block, subjects: u32) -> Result<Columns, &'static str> {
     let mut fields = Varints { rest: bytes };
     let entries =
-        read_entries(&mut fields, block).ok_or("the batches of a column are not its block's")?;
-    let bad = "the subjects of a column are not its block's";
+        read_entries(&mut fields, block).ok_or("the batches in a column do not match its block")?;
+    let bad = "the subjects in a column do not match its block";
     let spans = if subjects == 1 {
         entries
             .iter()
@@ -70,7 +70,7 @@ pub(super) fn decode(bytes: &[u8], block: &Block, subjects: u32) -> Result<Colum
 }
 
 fn read_entries(fields: &mut Varints<'_>, block: &Block) -> Option<Vec<BatchEntry>> {
-    // A batch takes four bytes at least: a higher count is a lie that must not be allocated for.
+    // Each batch takes at least four bytes, so reject a higher count before allocating.
     let count = usize::try_from(block.batches).ok().filter(|n| *n <= fields.rest.len() / 4)?;
     let mut entries: Vec<BatchEntry> = Vec::with_capacity(count);
     let (mut timestamp_ms, mut appended_ms) = (block.max_timestamp_ms, block.appended_ms);
@@ -95,7 +95,7 @@ fn read_entries(fields: &mut Varints<'_>, block: &Block) -> Option<Vec<BatchEntr
     same.then_some(entries)
 }
 
-/// Cuts the runs of equal subjects where a batch ends.
+/// Decodes the runs of equal subjects and splits them at batch boundaries.
 fn spans(fields: &mut Varints<'_>, entries: &[BatchEntry], subjects: u32) -> Option<Vec<Span>> {
     let mut spans = Vec::new();
     let (mut left, mut subject) = (0_u64, 0);
@@ -134,7 +134,7 @@ fn put_varint(out: &mut Vec<u8>, mut number: u64) {
     out.push(number as u8);
 }
 
-/// Reads varints of at most 64 bits off the front.
+/// Reads varints of at most 64 bits from the front of a buffer.
 struct Varints<'a> {
     rest: &'a [u8],
 }
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn extreme_offsets_and_times_read_back() {
+    fn column_round_trips_extreme_offsets_and_times() {
         let entries = [
             batch_entry(0, 0, i64::MIN, i64::MAX),
             batch_entry(5, 9, i64::MAX, i64::MIN),
@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn runs_of_subjects_are_cut_where_a_batch_ends() {
+    fn column_splits_subject_runs_at_batch_boundaries() {
         let entries = [batch_entry(0, 2, 0, 0), batch_entry(7, 8, 0, 0)];
         let block = block(&entries);
         let mut bytes = Vec::new();
@@ -221,7 +221,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_bytes_make_the_decoder_panic(
+        fn column_decode_never_panics(
             bytes in proptest::collection::vec(any::<u8>(), 0..80),
             base in any::<u64>(),
             batches in 0_u32..20,
@@ -232,7 +232,7 @@ mod tests {
         }
 
         #[test]
-        fn changed_bytes_never_panic_and_never_break_the_promises(
+        fn column_decode_of_mutated_bytes_keeps_invariants(
             at in 0_usize..40,
             to in any::<u8>(),
         ) {

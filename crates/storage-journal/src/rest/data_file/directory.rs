@@ -1,4 +1,4 @@
-//! The directory of a unit: what runs it has, for tools and for a lost manifest.
+//! The directory of a data file, which lists its extents for merges and inspection.
 
 use bytes::{Buf, BufMut, Bytes};
 use model::subject::Subject;
@@ -6,12 +6,12 @@ use storage::LogId;
 
 use super::ExtentMeta;
 
-/// What an entry takes without its subject.
+/// The size of an entry without its subject.
 const ENTRY_BYTES: usize = 80;
-/// The length of a subject that is none: the records have several.
+/// The subject length that marks an extent with several subjects.
 const SEVERAL: u32 = u32::MAX;
 
-/// Appends one run.
+/// Appends the entry of one extent.
 pub(super) fn put_extent(out: &mut Vec<u8>, extent: &ExtentMeta) {
     for number in [extent.log.0, extent.base, extent.last, extent.records, extent.bytes] {
         out.put_u64_le(number);
@@ -31,7 +31,7 @@ pub(super) fn put_extent(out: &mut Vec<u8>, extent: &ExtentMeta) {
     }
 }
 
-/// Reads a directory of so many runs. `None` when it is not one, or not in order.
+/// Decodes a directory with `count` extents. Returns `None` if it is invalid or unsorted.
 pub(super) fn decode(mut bytes: Bytes, count: u64) -> Option<Vec<ExtentMeta>> {
     let count = usize::try_from(count).ok().filter(|n| *n <= bytes.len() / ENTRY_BYTES)?;
     let mut extents: Vec<ExtentMeta> = Vec::with_capacity(count);
@@ -66,7 +66,7 @@ fn extent(bytes: &mut Bytes) -> Option<ExtentMeta> {
     let length = bytes.get_u32_le();
     if length != SEVERAL {
         let length = usize::try_from(length).ok().filter(|length| *length <= bytes.len())?;
-        // A copy: who keeps the subject does not keep the directory.
+        // Copy the name, so that the subject does not keep the directory buffer alive.
         let name = Bytes::copy_from_slice(&bytes.split_to(length));
         extent.one_subject = Some(Subject::from_canonical(name).ok()?);
     }
@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_reads_back_and_must_be_in_order() {
+    fn directory_round_trips_and_must_be_sorted() {
         let subject = Subject::from_canonical(Bytes::from_static(b"a/b")).expect("canonical");
         let extents = [extent(1, None), extent(2, Some(Subject::NONE)), extent(5, Some(subject))];
         let mut bytes = Vec::new();
@@ -105,16 +105,16 @@ mod tests {
         let bytes = Bytes::from(bytes);
         assert_eq!(decode(bytes.clone(), 3).as_deref(), Some(&extents[..]));
         assert_eq!(decode(bytes.clone(), 2), None, "bytes are left over");
-        assert_eq!(decode(bytes, u64::MAX), None, "more than can be");
+        assert_eq!(decode(bytes, u64::MAX), None, "the count exceeds the input");
         let mut bytes = Vec::new();
         put_extent(&mut bytes, &extent(2, None));
         put_extent(&mut bytes, &extent(2, None));
-        assert_eq!(decode(bytes.into(), 2), None, "twice the same log");
+        assert_eq!(decode(bytes.into(), 2), None, "the same log appears twice");
     }
 
     proptest! {
         #[test]
-        fn no_bytes_make_the_decoder_panic(
+        fn directory_decode_never_panics(
             bytes in proptest::collection::vec(any::<u8>(), 0..200),
             count in 0_u64..4,
         ) {

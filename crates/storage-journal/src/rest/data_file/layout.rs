@@ -1,4 +1,4 @@
-//! Header and footer of a unit's file, and reading parts of it with bounds and checksums.
+//! The header and footer of a data file, and bounds-checked reads.
 
 use std::sync::Arc;
 
@@ -17,7 +17,7 @@ const FORMAT: u16 = 1;
 /// Features that a reader must know; none exist yet.
 const INCOMPAT_KNOWN: u32 = 0;
 
-/// An open file of a unit, with its name for what goes wrong.
+/// An open file with its name, for error messages.
 #[derive(Debug)]
 pub(super) struct NamedFile {
     name: String,
@@ -36,9 +36,7 @@ impl NamedFile {
         self.file.length().map_err(|source| self.failed(source))
     }
 
-    /// The bytes that the file has in this range: fewer at its end.
-    ///
-    /// The caller has bounded `length`.
+    /// Reads up to `length` bytes, or fewer at the end of the file. The caller must bound `length`.
     pub(super) fn read_some(&self, position: u64, length: usize) -> Result<Bytes, DataFileError> {
         let mut buffer = vec![0; length];
         let read = vfs::read_full(self.file.as_ref(), &mut buffer, position);
@@ -46,13 +44,13 @@ impl NamedFile {
         Ok(buffer.into())
     }
 
-    /// All bytes of a range that the caller has bounded.
+    /// Reads exactly `length` bytes. The caller must bound `length`.
     pub(super) fn read(&self, position: u64, length: usize) -> Result<Bytes, DataFileError> {
         let bytes = self.read_some(position, length)?;
         if bytes.len() == length {
             Ok(bytes)
         } else {
-            Err(self.corruption(position, "the file ends too early").into())
+            Err(self.corruption(position, "unexpected end of file").into())
         }
     }
 
@@ -65,7 +63,7 @@ impl NamedFile {
     }
 }
 
-/// The start value of the checksums in a unit.
+/// Returns the checksum seed of a data file.
 pub(super) fn seed(id: FileId) -> u32 {
     crc32c::crc32c(&id.0.to_le_bytes())
 }
@@ -77,7 +75,7 @@ fn kind_byte(kind: DataFileKind) -> (u8, u64) {
     }
 }
 
-/// The header of a pack, or of the file beside a hot unit's data.
+/// Encodes the header of a pack, or of a dedicated file's index.
 pub(super) fn header(id: FileId, kind: DataFileKind) -> [u8; HEADER_BYTES] {
     let mut header = [0; HEADER_BYTES];
     let (kind, base) = kind_byte(kind);
@@ -94,7 +92,7 @@ pub(super) fn header(id: FileId, kind: DataFileKind) -> [u8; HEADER_BYTES] {
     header
 }
 
-/// Checks that the file begins with the header of this unit.
+/// Checks that the file starts with the header for this id and kind.
 pub(super) fn check_header(
     file: &NamedFile,
     id: FileId,
@@ -103,7 +101,7 @@ pub(super) fn check_header(
     let corrupt = |reason| DataFileError::from(file.corruption(0, reason));
     let bytes = file.read(0, HEADER_BYTES)?;
     if !bytes.starts_with(MAGIC) {
-        return Err(corrupt("it does not begin as a unit"));
+        return Err(corrupt("invalid magic number in header"));
     }
     let checked = bytes.get(..HEADER_BYTES - 4).unwrap_or_default();
     if u32_at(&bytes, HEADER_BYTES - 4) != Some(crc32c::crc32c(checked)) {
@@ -117,17 +115,17 @@ pub(super) fn check_header(
     let (kind, base) = kind_byte(kind);
     let same = u64_at(&bytes, 24) == Some(id.0) && u64_at(&bytes, 40) == Some(base);
     if !same || bytes.get(10) != Some(&kind) {
-        return Err(corrupt("the header is that of another unit"));
+        return Err(corrupt("the header belongs to another data file"));
     }
     Ok(())
 }
 
-/// What stands at the end of a pack, or of the file beside a hot unit's data.
+/// The footer of a pack, or of a dedicated file's index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Footer {
-    /// Where the data part ends, in the file that holds it.
+    /// The end position of the data part, in the file that holds it.
     pub(super) data_end: u64,
-    /// Where the directory is; the footer follows it.
+    /// The position of the directory, which the footer follows.
     pub(super) directory: u64,
     pub(super) directory_length: u64,
     pub(super) directory_crc: u32,
@@ -149,7 +147,7 @@ impl Footer {
         out.put_slice(FOOTER_MAGIC);
     }
 
-    /// Reads and checks the footer of this unit; all that it says lies within the file.
+    /// Reads the footer and checks that its positions lie within the file.
     pub(super) fn read(
         file: &NamedFile,
         id: FileId,
@@ -158,12 +156,12 @@ impl Footer {
         let length = file.length()?;
         let at = length.checked_sub(FOOTER_BYTES as u64).filter(|at| *at >= HEADER_BYTES as u64);
         let Some(at) = at else {
-            return Err(file.corruption(0, "the file is too short for a unit").into());
+            return Err(file.corruption(0, "too short for a data file").into());
         };
         let corrupt = |reason| DataFileError::from(file.corruption(at, reason));
         let bytes = file.read(at, FOOTER_BYTES)?;
         if !bytes.ends_with(FOOTER_MAGIC) {
-            return Err(corrupt("it does not end as a unit"));
+            return Err(corrupt("invalid magic number in footer"));
         }
         let crc = crc32c::crc32c_append(seed(id), bytes.get(..52).unwrap_or_default());
         if u32_at(&bytes, 52) != Some(crc) {
@@ -181,12 +179,12 @@ impl Footer {
         let tiled = footer.directory.checked_add(footer.directory_length) == Some(at);
         let data_start = data_start(kind);
         if !tiled || footer.directory < index || footer.data_end < data_start || number(0) != id.0 {
-            return Err(corrupt("the footer contradicts the file"));
+            return Err(corrupt("the footer does not match the file"));
         }
         Ok(footer)
     }
 
-    /// Where the index part begins, in the file that holds it.
+    /// Returns the start of the index part, in the file that holds it.
     pub(super) fn index_start(&self, kind: DataFileKind) -> u64 {
         match kind {
             DataFileKind::Pack => self.data_end,
@@ -195,7 +193,7 @@ impl Footer {
     }
 }
 
-/// Where the data part begins, in the file that holds it.
+/// Returns the start of the data part, in the file that holds it.
 pub(super) fn data_start(kind: DataFileKind) -> u64 {
     match kind {
         DataFileKind::Pack => HEADER_BYTES as u64,
@@ -209,7 +207,7 @@ mod tests {
     use crate::sim::SimFs;
 
     #[test]
-    fn a_header_with_features_of_a_newer_version_is_refused() {
+    fn data_file_header_with_unknown_features_is_rejected() {
         let sim = SimFs::new(1);
         let mut bytes = header(FileId(7), DataFileKind::Pack);
         put(&mut bytes, 20, &4_u32.to_le_bytes());
@@ -222,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn a_footer_that_points_outside_of_the_file_is_refused() {
+    fn footer_pointing_outside_file_is_rejected() {
         let good = Footer {
             data_end: 64,
             directory: 70,

@@ -1,4 +1,4 @@
-//! A unit that can be read: its files stay open, everything else is read when asked for.
+//! An open data file. Its directory and indexes are read on demand.
 
 use std::sync::Arc;
 
@@ -10,23 +10,23 @@ use super::{
 };
 use crate::vfs::Vfs;
 
-/// An open unit, shared between readers.
+/// An open data file, shared between readers.
 #[derive(Debug)]
 pub struct DataFile {
     id: FileId,
     kind: DataFileKind,
     pub(super) data: NamedFile,
-    /// The file with the index, if it is another one.
+    /// The index file of a dedicated file.
     separate_index: Option<NamedFile>,
     pub(super) footer: Footer,
 }
 
 impl DataFile {
-    /// Opens a unit; header and footer are read and checked, nothing else.
+    /// Opens a data file and validates only its header and footer.
     ///
     /// # Errors
     ///
-    /// [`RestError`].
+    /// Returns [`DataFileError`] if the file is unreadable, corrupt or too new.
     pub fn open(vfs: &Arc<dyn Vfs>, id: FileId, kind: DataFileKind) -> Result<Self, DataFileError> {
         let data = NamedFile::open(vfs.as_ref(), data_name(id, kind))?;
         let index_file = index_name(id, kind).map(|name| NamedFile::open(vfs.as_ref(), name));
@@ -37,17 +37,17 @@ impl DataFile {
         Ok(Self { id, kind, data, separate_index: index_file, footer })
     }
 
-    /// Its name.
+    /// Returns the file id.
     pub fn id(&self) -> FileId {
         self.id
     }
 
-    /// Its kind.
+    /// Returns the kind of the file.
     pub fn kind(&self) -> DataFileKind {
         self.kind
     }
 
-    /// Bytes of its files.
+    /// Returns the total size, including a separate index file.
     pub fn disk_bytes(&self) -> u64 {
         let index = self.footer.directory + self.footer.directory_length;
         let index = index.saturating_add(layout::FOOTER_BYTES as u64);
@@ -57,27 +57,27 @@ impl DataFile {
         }
     }
 
-    /// Its runs, by log.
+    /// Reads the directory entries, sorted by log.
     ///
     /// # Errors
     ///
-    /// [`RestError`].
+    /// Returns [`DataFileError`] if the directory is unreadable or corrupt.
     pub fn directory(&self) -> Result<Vec<ExtentMeta>, DataFileError> {
         let Footer { directory: at, directory_length, directory_crc, extents, .. } = self.footer;
         let corrupt = |reason| DataFileError::from(self.index_file().corruption(at, reason));
         let length = usize::try_from(directory_length);
-        let bytes = self.index_file().read(at, length.map_err(|_| corrupt("too long"))?)?;
+        let bytes = self.index_file().read(at, length.map_err(|_| corrupt("the directory is too long"))?)?;
         if crc32c::crc32c_append(seed(self.id), &bytes) != directory_crc {
             return Err(corrupt("directory checksum mismatch"));
         }
-        directory::decode(bytes, extents).ok_or_else(|| corrupt("the directory contradicts itself"))
+        directory::decode(bytes, extents).ok_or_else(|| corrupt("invalid directory"))
     }
 
-    /// Reads the index of a run, whose place is [`Holding::section`].
+    /// Reads the index of the extent whose position is [`ExtentMeta::section`].
     ///
     /// # Errors
     ///
-    /// [`RestError`].
+    /// Returns [`DataFileError`] if the index is unreadable or corrupt.
     pub fn index(&self, section: (u64, u32)) -> Result<ExtentIndex, DataFileError> {
         let (at, length) = section;
         let part = self.index_file();
@@ -86,7 +86,7 @@ impl DataFile {
         let end = at.checked_add(length.into());
         let within = at >= start && end.is_some_and(|end| end <= self.footer.directory);
         let length = usize::try_from(length).ok().filter(|n| within && *n >= SECTION_HEADER_BYTES);
-        let length = length.ok_or_else(|| corrupt("no section can be there"))?;
+        let length = length.ok_or_else(|| corrupt("index section out of bounds"))?;
         let index = ExtentIndex::decode(&part.read(at, length)?, self.id, section);
         let index = index.map_err(corrupt)?;
         let data = index.data();
@@ -99,22 +99,22 @@ impl DataFile {
         if columns_within && data_within {
             Ok(index)
         } else {
-            Err(corrupt("a section points outside of the file"))
+            Err(corrupt("an index section points outside the file"))
         }
     }
 
-    /// Reads on one run.
+    /// Returns a reader for one extent.
     pub fn reader<'a>(&'a self, index: &'a ExtentIndex) -> ExtentReader<'a> {
-        debug_assert_eq!(self.id, index.id, "the index of a run of this unit");
+        debug_assert_eq!(self.id, index.id, "the index belongs to another data file");
         ExtentReader { data_file: self, index }
     }
 
-    /// The file with the index.
+    /// Returns the file that contains the index.
     pub(super) fn index_file(&self) -> &NamedFile {
         self.separate_index.as_ref().unwrap_or(&self.data)
     }
 
-    /// A section is not what it should be.
+    /// Describes corruption in an index section.
     pub(super) fn section_corruption(
         &self,
         index: &ExtentIndex,

@@ -1,11 +1,13 @@
-//! Which subjects of a run a filter picks: its dictionary is sorted, so a literal is looked up, and
-//! of a filter with wildcards only the names that begin as it does are tried.
+//! Matches a filter against the subject dictionary of an extent.
+//!
+//! The dictionary is sorted. A literal filter is a binary search, and a wildcard filter is tested
+//! only against the subjects that start with its literal prefix.
 
 use model::filter::{Filter, FilterToken};
 
 use super::section::ExtentIndex;
 
-/// Subjects of a run, by their numbers.
+/// A set of subjects of an extent, by dictionary index.
 #[derive(Debug)]
 pub(super) enum SubjectSelection {
     None,
@@ -28,7 +30,7 @@ impl SubjectSelection {
     }
 }
 
-/// What every matching subject begins with: the tokens before the first wildcard.
+/// Returns the prefix of every matching subject: the tokens before the first wildcard.
 fn literal_prefix(filter: &Filter) -> Vec<u8> {
     let mut prefix = Vec::new();
     for (at, token) in filter.tokens().enumerate() {
@@ -49,7 +51,7 @@ fn literal_prefix(filter: &Filter) -> Vec<u8> {
 }
 
 impl ExtentIndex {
-    /// The subjects that match. `None` when a name cannot be read.
+    /// Returns the subjects that match `filter`, or `None` if a stored subject is invalid.
     pub(super) fn select(&self, filter: &Filter) -> Option<SubjectSelection> {
         let mut selection = Vec::new();
         let mut count = 0_u32;
@@ -83,7 +85,7 @@ impl ExtentIndex {
         })
     }
 
-    /// The number of the first subject that is not below `name`.
+    /// Returns the index of the first subject that is not less than `name`.
     fn lower_bound(&self, name: &[u8]) -> u32 {
         let (mut low, mut high) = (0, self.subject_count());
         while low < high {
@@ -113,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn filters_are_matched_against_the_dictionary() {
+    fn filter_selects_matching_dictionary_subjects() {
         let names = ["", "$SYS/a", "a", "a-b", "a/b", "a/b/c", "a/c", "b"].map(subject);
         let block = Block {
             last: 1,

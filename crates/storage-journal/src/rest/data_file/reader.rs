@@ -1,4 +1,4 @@
-//! Batches of a run by offset and by time.
+//! Reads the batches of an extent by offset and by time.
 
 use std::ops::Range;
 
@@ -13,17 +13,17 @@ use super::layout::seed;
 use super::section::{Block, ColumnsLocation};
 use super::{DataFile, DataFileError, ExtentIndex, FlushedBatch};
 
-/// A read takes no more blocks than this at once, however much is asked for.
+/// The maximum size of one read, regardless of the requested size.
 const READ_BYTES_MAX: usize = 8 << 20;
 
-/// Reads on one run of a unit.
+/// A reader for one extent of a data file.
 #[derive(Clone, Copy, Debug)]
 pub struct ExtentReader<'a> {
     pub(super) data_file: &'a DataFile,
     pub(super) index: &'a ExtentIndex,
 }
 
-/// What is read with one access to the disk: a part of a file and where it begins.
+/// The result of one disk read: a range of blocks and its start position.
 #[derive(Debug)]
 pub(super) struct Chunk {
     pub(super) blocks: Range<usize>,
@@ -32,14 +32,14 @@ pub(super) struct Chunk {
 }
 
 impl ExtentReader<'_> {
-    /// Batches from the one that holds `from`, or the next after it, on: at most about `max_bytes`,
-    /// at least one if there is one, and never more than some MiB at once.
+    /// Reads batches, starting with the one that contains or follows `from`. It returns about
+    /// `max_bytes`, at most 8 MiB, and at least one batch if there is one.
     ///
-    /// A damaged block ends the answer before it; a read that begins with it fails.
+    /// The result ends before a corrupt block.
     ///
     /// # Errors
     ///
-    /// [`RestError`].
+    /// Returns [`DataFileError`] if the read fails or the first block is corrupt.
     pub fn read(&self, from: Offset, max_bytes: usize) -> Result<Vec<FlushedBatch>, DataFileError> {
         let blocks = self.blocks_from(from, max_bytes.min(READ_BYTES_MAX));
         let mut batches: Vec<FlushedBatch> = Vec::new();
@@ -67,19 +67,19 @@ impl ExtentReader<'_> {
         Ok(batches)
     }
 
-    /// The first batch at or after the one that holds `from` with a record at or after this time,
-    /// as far as the batch's highest timestamp tells.
+    /// Returns the first batch that ends at or after `from` and whose maximum timestamp is at least
+    /// `timestamp_ms`.
     ///
     /// # Errors
     ///
-    /// [`RestError`].
+    /// Returns [`DataFileError`] if a block is unreadable or corrupt.
     pub fn at_or_after(
         &self,
         from: Offset,
         timestamp_ms: i64,
     ) -> Result<Option<FlushedBatch>, DataFileError> {
         let blocks = &self.index.blocks;
-        // Before this one no block has such a timestamp.
+        // All earlier blocks have lower timestamps.
         let first = blocks.partition_point(|block| block.timestamp_so_far_ms < timestamp_ms);
         let first = first.max(self.index.block_at(from));
         for (at, block) in blocks.iter().enumerate().skip(first) {
@@ -105,15 +105,15 @@ impl ExtentReader<'_> {
         Ok(None)
     }
 
-    /// Where a scan for batches appended at this engine clock or later has to begin: the first
-    /// offset of the first block with one.
+    /// Returns the first offset of the first block with a batch that was appended at or after
+    /// `clock_ms`.
     pub fn first_appended_since(&self, clock_ms: i64) -> Option<Offset> {
         let blocks = &self.index.blocks;
         let first = blocks.partition_point(|block| block.appended_so_far_ms < clock_ms);
         blocks.get(first).map(|block| block.base)
     }
 
-    /// The block that holds `from` or follows it, and as many more as `max_bytes` allows.
+    /// Returns the block that contains or follows `from`, and as many more as fit into `max_bytes`.
     fn blocks_from(&self, from: Offset, max_bytes: usize) -> Range<usize> {
         let start = self.index.block_at(from);
         let mut bytes = 0_usize;
@@ -126,7 +126,7 @@ impl ExtentReader<'_> {
         start..start + count.count()
     }
 
-    /// The column parts of some blocks, not yet checked. The file may end too early.
+    /// Reads the column parts of some blocks without validating them. The result may be short.
     pub(super) fn columns(&self, blocks: Range<usize>) -> Result<Chunk, DataFileError> {
         let (start, end) = self.byte_range(&blocks, |block| (block.column, block.column_length));
         let length = usize::try_from(end - start).unwrap_or(usize::MAX);
@@ -142,14 +142,14 @@ impl ExtentReader<'_> {
         Ok(Chunk { blocks, start, bytes })
     }
 
-    /// The bytes of some blocks, not yet checked. The file may end too early.
+    /// Reads the data of some blocks without validating it. The result may be short.
     pub(super) fn data(&self, blocks: Range<usize>) -> Result<Chunk, DataFileError> {
         let (start, end) = self.byte_range(&blocks, |block| (block.position, block.length));
         let length = usize::try_from(end - start).unwrap_or(usize::MAX);
         Ok(Chunk { blocks, start, bytes: self.data_file.data.read_some(start, length)? })
     }
 
-    /// Blocks lie back to back, and so do their columns.
+    /// Returns the byte range of some blocks or of their columns, both of which are contiguous.
     fn byte_range(&self, blocks: &Range<usize>, part: fn(&Block) -> (u64, u32)) -> (u64, u64) {
         let blocks = self.index.blocks.get(blocks.clone()).unwrap_or_default();
         let start = blocks.first().map_or(0, |block| part(block).0);
@@ -157,7 +157,7 @@ impl ExtentReader<'_> {
         (start, end)
     }
 
-    /// What the column part of a block says.
+    /// Validates and decodes the column part of a block.
     pub(super) fn decoded(&self, at: usize, columns: &Chunk) -> Result<Columns, DataFileError> {
         let block = self.index.blocks.get(at).copied().unwrap_or_default();
         let part = self.data_file.index_file();
@@ -167,14 +167,14 @@ impl ExtentReader<'_> {
         };
         let corrupt = |reason| DataFileError::from(part.corruption(position, reason));
         let bytes = columns.slice(block.column, block.column_length);
-        let bytes = bytes.ok_or_else(|| corrupt("the file ends in a column"))?;
+        let bytes = bytes.ok_or_else(|| corrupt("unexpected end of file in a column"))?;
         if crc32c::crc32c_append(seed(self.index.id), &bytes) != block.column_crc {
             return Err(corrupt("column checksum mismatch"));
         }
         column::decode(&bytes, &block, self.index.subject_count()).map_err(corrupt)
     }
 
-    /// The batches of a block, checked against its column.
+    /// Returns the batches of a block, validated against its column part.
     pub(super) fn batches(
         &self,
         at: usize,
@@ -185,7 +185,7 @@ impl ExtentReader<'_> {
         let corrupt =
             |reason| DataFileError::from(self.data_file.data.corruption(block.position, reason));
         let bytes = data.slice(block.position, block.length);
-        let mut bytes = bytes.ok_or_else(|| corrupt("the file ends in a block"))?;
+        let mut bytes = bytes.ok_or_else(|| corrupt("unexpected end of file in a block"))?;
         if crc32c::crc32c_append(seed(self.index.id), &bytes) != block.crc {
             return Err(corrupt("block checksum mismatch"));
         }
@@ -194,13 +194,13 @@ impl ExtentReader<'_> {
         let mut batches = Vec::with_capacity(entries.len());
         for batch_entry in entries {
             let one = split_batch(&mut bytes, &batch_entry);
-            let one = one.ok_or_else(|| corrupt("the batches are not those of the column"))?;
+            let one = one.ok_or_else(|| corrupt("the batches do not match the column"))?;
             let count = spans.partition_point(|span| span.last <= batch_entry.last);
             let (own, rest) = spans.split_at(count);
             spans = rest;
             let subjects = self.subjects(own, names);
             let subjects = subjects.ok_or_else(|| {
-                self.data_file.section_corruption(self.index, "a name is no subject")
+                self.data_file.section_corruption(self.index, "invalid subject in dictionary")
             })?;
             batches.push(FlushedBatch {
                 base: batch_entry.base,
@@ -211,10 +211,10 @@ impl ExtentReader<'_> {
                 subjects,
             });
         }
-        if bytes.is_empty() { Ok(batches) } else { Err(corrupt("more batches than in the column")) }
+        if bytes.is_empty() { Ok(batches) } else { Err(corrupt("the block has more batches than its column")) }
     }
 
-    /// The subjects of a batch's records.
+    /// Returns the subjects of a batch's records.
     fn subjects(&self, spans: &[Span], names: &mut Names) -> Option<Subjects> {
         let mut name = |id: u32| match names.get(&id) {
             Some(subject) => Some(subject.clone()),
@@ -230,8 +230,8 @@ impl ExtentReader<'_> {
         let mut each = Vec::new();
         for span in spans {
             let records = usize::try_from(span.last - span.first + 1).ok()?;
-            // No batch of several subjects has more records than bytes: a higher count is a lie
-            // that must not be allocated for.
+            // A batch with several subjects cannot have more records than bytes, so reject a higher
+            // count before allocating.
             if each.len().checked_add(records)? > super::BATCH_BYTES_MAX {
                 return None;
             }
@@ -241,7 +241,7 @@ impl ExtentReader<'_> {
     }
 }
 
-/// Subjects that a read has met, so that each name is checked once.
+/// The subjects that one read has decoded, so that each is validated only once.
 pub(super) type Names = HashMap<u32, Subject>;
 
 impl Chunk {
@@ -252,7 +252,7 @@ impl Chunk {
     }
 }
 
-/// Takes the batch off the front that the column says is there.
+/// Splits off the next batch, if its offsets match the column entry.
 fn split_batch(bytes: &mut Bytes, batch_entry: &BatchEntry) -> Option<Bytes> {
     let header = BatchHeader::decode(bytes).ok()?;
     let length = batch::length(bytes).filter(|length| *length <= bytes.len())?;

@@ -1,7 +1,7 @@
-//! Records of a run by subject: the columns are scanned, the batches are not touched.
+//! Finds the records of an extent by subject. It scans the columns and never reads batches.
 //!
-//! A filter is matched against the dictionary once. Where every record of a block counts, not even
-//! its column is read.
+//! The filter is matched against the dictionary once. If every record of a block matches, its
+//! column is not read either.
 
 use std::ops::{ControlFlow, Range};
 
@@ -15,19 +15,19 @@ use super::reader::Chunk;
 use super::section::Block;
 use super::{DataFileError, ExtentReader, RecordFilter};
 
-/// A scan reads this much of the columns at first, and twice as much each time, up to
-/// [`SCAN_BYTES_MAX`]: most scans end where they begin.
+/// The size of a scan's first read. It doubles up to [`SCAN_BYTES_MAX`], because most scans are
+/// short.
 const SCAN_BYTES_MIN: usize = 8 << 10;
 const SCAN_BYTES_MAX: usize = 256 << 10;
 
 type Hidden<'a> = Option<&'a dyn Fn(Offset) -> bool>;
 
 impl ExtentReader<'_> {
-    /// The first wanted record at or after `from`.
+    /// Returns the first matching offset at or after `from`.
     ///
     /// # Errors
     ///
-    /// [`RestError`].
+    /// Returns [`DataFileError`] if a column is unreadable or corrupt.
     pub fn next(
         &self,
         from: Offset,
@@ -41,11 +41,11 @@ impl ExtentReader<'_> {
         Ok(found)
     }
 
-    /// The last wanted record below `before`.
+    /// Returns the last matching offset below `before`.
     ///
     /// # Errors
     ///
-    /// [`RestError`].
+    /// Returns [`DataFileError`] if a column is unreadable or corrupt.
     pub fn last_before(
         &self,
         before: Offset,
@@ -60,11 +60,11 @@ impl ExtentReader<'_> {
         Ok(found)
     }
 
-    /// How many wanted records there are in `range`.
+    /// Returns the number of matching records in `range`.
     ///
     /// # Errors
     ///
-    /// [`RestError`].
+    /// Returns [`DataFileError`] if a column is unreadable or corrupt.
     pub fn count(
         &self,
         range: Range<Offset>,
@@ -81,11 +81,11 @@ impl ExtentReader<'_> {
         Ok(scan.skipped.saturating_add(count))
     }
 
-    /// Appends the wanted records in `range` to `out`, at most `limit`.
+    /// Appends up to `limit` matching offsets in `range` to `out`.
     ///
     /// # Errors
     ///
-    /// [`RestError`].
+    /// Returns [`DataFileError`] if a column is unreadable or corrupt.
     pub fn offsets(
         &self,
         range: Range<Offset>,
@@ -102,11 +102,12 @@ impl ExtentReader<'_> {
         })
     }
 
-    /// The subjects that have a record that is not hidden, each with the last one; in order.
+    /// Returns each subject that has a visible record with its last visible offset, sorted by
+    /// subject.
     ///
     /// # Errors
     ///
-    /// [`RestError`].
+    /// Returns [`DataFileError`] if a column is unreadable or corrupt.
     pub fn last_per_subject(
         &self,
         hidden: Hidden<'_>,
@@ -129,7 +130,7 @@ impl ExtentReader<'_> {
             .map(|(id, one)| {
                 let subject = self.index.subject(id);
                 let corruption =
-                    || self.data_file.section_corruption(self.index, "a name is no subject");
+                    || self.data_file.section_corruption(self.index, "invalid subject in dictionary");
                 Ok((subject.ok_or_else(corruption)?, one))
             })
             .collect()
@@ -142,7 +143,7 @@ impl ExtentReader<'_> {
         records: &RecordFilter<'_>,
     ) -> Result<Scan<'_>, DataFileError> {
         let selection = self.index.select(records.filter);
-        let corruption = || self.data_file.section_corruption(self.index, "a name is no subject");
+        let corruption = || self.data_file.section_corruption(self.index, "invalid subject in dictionary");
         let selection = selection.ok_or_else(corruption)?;
         Ok(Scan {
             first,
@@ -153,7 +154,7 @@ impl ExtentReader<'_> {
         })
     }
 
-    /// A scan of all records that tells the subjects apart.
+    /// Returns a scan of all records that reports their subjects.
     fn scan_each(&self) -> Scan<'_> {
         Scan {
             reader: *self,
@@ -188,20 +189,20 @@ fn last_of(range: &Range<Offset>) -> Option<Offset> {
     range.end.checked_sub(1).filter(|last| *last >= range.start)
 }
 
-/// A walk over the spans of picked subjects between two offsets.
+/// A scan over the spans of the selected subjects between two offsets.
 struct Scan<'a> {
     reader: ExtentReader<'a>,
     first: Offset,
     last: Offset,
     selection: SubjectSelection,
-    /// All subjects are picked and nobody asks which is which.
+    /// `true` if all subjects are selected and the caller does not need to distinguish them.
     ignores_subjects: bool,
-    /// Blocks that lie within the offsets as a whole may be counted instead of walked.
+    /// `true` if blocks that lie entirely within the range may be counted without being scanned.
     whole_blocks: bool,
-    /// Records in blocks that were counted.
+    /// The number of records in such blocks.
     skipped: u64,
     chunk: Option<Chunk>,
-    /// How much of the columns the next access reads.
+    /// The size of the next column read.
     budget: usize,
 }
 
@@ -266,7 +267,7 @@ impl Scan<'_> {
         counted
     }
 
-    /// The part of a span that is asked for.
+    /// Returns the part of a span that is within the range, if its subject is selected.
     fn clipped(&self, span: Span) -> Option<Span> {
         let clipped =
             Span { first: span.first.max(self.first), last: span.last.min(self.last), ..span };
@@ -289,7 +290,7 @@ impl Scan<'_> {
         Ok(columns?.spans)
     }
 
-    /// The block and some more in the direction of the scan.
+    /// Returns the blocks to read next: `at` and its neighbors in the scan direction.
     fn blocks_near(&mut self, at: usize, ahead: bool) -> Range<usize> {
         let mut bytes = 0_usize;
         let budget = self.budget;

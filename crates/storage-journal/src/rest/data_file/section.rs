@@ -1,4 +1,4 @@
-//! The index of one run: its blocks and the dictionary of its subjects.
+//! The index of one extent: its blocks and its subject dictionary.
 
 use std::ops::Range;
 
@@ -13,28 +13,29 @@ use crate::frame::{put, u32_at, u64_at};
 
 pub(super) const SECTION_HEADER_BYTES: usize = 40;
 pub(super) const BLOCK_ENTRY_BYTES: usize = 64;
-/// Column parts of a run that are no longer than this together stand in the section itself, so
-/// that a short run is found with one read.
+/// Column parts up to this total size are stored inside the section, so that the index of a short
+/// extent takes one read.
 pub(super) const INLINE_COLUMNS_MAX: u64 = 4096;
 
-/// Some consecutive batches of a run that are read and checked together.
+/// Consecutive batches of an extent that are read and checksummed together.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Block {
     pub(super) base: Offset,
     pub(super) last: Offset,
-    /// The sum of the spans of its batches.
+    /// The sum of the offset spans of its batches.
     pub(super) records: u64,
     pub(super) max_timestamp_ms: i64,
-    /// The newest append in it.
+    /// The engine clock of its newest append.
     pub(super) appended_ms: i64,
     pub(super) length: u32,
     pub(super) crc: u32,
     pub(super) batches: u32,
     pub(super) column_length: u32,
     pub(super) column_crc: u32,
-    /// Where it is in the file with the data; follows from the blocks before it.
+    /// The position in the data part, computed from the previous blocks.
     pub(super) position: u64,
-    /// Where its column part is among those of the run; follows from the blocks before it.
+    /// The position of its column part within the extent's columns, computed from the previous
+    /// blocks.
     pub(super) column: u64,
     /// The highest timestamp in this block and all before it.
     pub(super) timestamp_so_far_ms: i64,
@@ -43,7 +44,7 @@ pub(super) struct Block {
 }
 
 impl Block {
-    /// Whether every offset from its first to its last is a record.
+    /// Returns `true` if the block has no offset gaps between its batches.
     pub(super) fn is_dense(&self) -> bool {
         (self.last - self.base).checked_add(1) == Some(self.records)
     }
@@ -60,7 +61,7 @@ impl Block {
         out.put_u32_le(0);
     }
 
-    /// Reads an entry behind the block `before`; `None` when it cannot follow that one.
+    /// Decodes the entry that follows the block `before`. Returns `None` if it is inconsistent.
     fn decode(entry: &[u8], before: Option<&Self>, data: u64) -> Option<Self> {
         let number = |at| u64_at(entry, at);
         let short = |at| u32_at(entry, at);
@@ -99,11 +100,11 @@ impl Block {
     }
 }
 
-/// What is written as a section.
+/// The contents of a section that is about to be written.
 #[derive(Debug)]
 pub(super) struct SectionDraft<'a> {
     pub(super) log: LogId,
-    /// Where the run begins in the file with the data.
+    /// The position of the extent's first block.
     pub(super) position: u64,
     pub(super) blocks: &'a [Block],
     /// Ascending.
@@ -113,8 +114,8 @@ pub(super) struct SectionDraft<'a> {
 }
 
 impl SectionDraft<'_> {
-    /// Appends column parts and section, and says how long the section is. `None` when it has
-    /// outgrown the format.
+    /// Appends the column parts and the section, and returns the section's length. Returns `None`
+    /// if a size exceeds the format's limits.
     pub(super) fn put(&self, out: &mut Vec<u8>, id: FileId) -> Option<u32> {
         let inline = self.columns.len() as u64 <= INLINE_COLUMNS_MAX;
         if !inline {
@@ -149,7 +150,7 @@ impl SectionDraft<'_> {
     }
 }
 
-/// Where the column parts of a run are.
+/// The location of an extent's column parts.
 #[derive(Debug)]
 pub(super) enum ColumnsLocation {
     /// In the section.
@@ -158,12 +159,12 @@ pub(super) enum ColumnsLocation {
     At(u64),
 }
 
-/// The index of one run, in memory: worth keeping, but rebuilt with one read.
+/// The in-memory index of one extent. It is cached, and can be reloaded with one read.
 #[derive(Debug)]
 pub struct ExtentIndex {
     pub(super) id: FileId,
     pub(super) log: LogId,
-    /// Where its section is, for what goes wrong.
+    /// The position and length of the section, for error messages.
     pub(super) section: (u64, u32),
     /// Never empty.
     pub(super) blocks: Vec<Block>,
@@ -175,8 +176,8 @@ pub struct ExtentIndex {
 }
 
 impl ExtentIndex {
-    /// Reads a section that stands at `section.0`; all that it says is within bounds then, but for
-    /// where the run is: the caller knows the extent of the data part and of the index part.
+    /// Decodes and validates the section at position `section.0`. The caller must still check that
+    /// the blocks and columns lie within the file.
     pub(super) fn decode(
         bytes: &Bytes,
         id: FileId,
@@ -186,7 +187,7 @@ impl ExtentIndex {
         if u32_at(bytes, 0) != Some(crc32c::crc32c_append(seed(id), checked)) {
             return Err("section checksum mismatch");
         }
-        Self::parse(bytes, id, section).ok_or("a section contradicts itself")
+        Self::parse(bytes, id, section).ok_or("invalid index section")
     }
 
     fn parse(bytes: &Bytes, id: FileId, section: (u64, u32)) -> Option<Self> {
@@ -236,7 +237,7 @@ impl ExtentIndex {
         self.name(self.subjects - 1).is_some_and(|range| range.end == self.names.len())
     }
 
-    /// Where the name of this number stands in `names`, which may be too short for it.
+    /// Returns the range of a subject's name in `names`. The range may be out of bounds.
     fn name(&self, id: u32) -> Option<Range<usize>> {
         let at = usize::try_from(id).ok()?.checked_mul(4)?;
         let end = |at| usize::try_from(u32_at(&self.ends, at)?).ok();
@@ -244,17 +245,17 @@ impl ExtentIndex {
         Some(start..end(at)?)
     }
 
-    /// The name with this number.
+    /// Returns the name of the subject with this index.
     pub(super) fn bytes_of(&self, id: u32) -> Option<&[u8]> {
         if id < self.subjects { self.names.get(self.name(id)?) } else { None }
     }
 
-    /// The log of the run.
+    /// Returns the log of the extent.
     pub fn log(&self) -> LogId {
         self.log
     }
 
-    /// What it costs to keep.
+    /// Returns the memory usage in bytes.
     pub fn memory_bytes(&self) -> usize {
         let columns = match &self.columns {
             ColumnsLocation::Inline(bytes) => bytes.len(),
@@ -267,13 +268,12 @@ impl ExtentIndex {
             + columns
     }
 
-    /// How many subjects its records have.
+    /// Returns the number of distinct subjects.
     pub fn subject_count(&self) -> u32 {
         self.subjects
     }
 
-    /// The subject with this number; `None` when its name is none, which the checksum should have
-    /// told.
+    /// Returns the subject with this index, or `None` if its stored name is invalid.
     pub(super) fn subject(&self, id: u32) -> Option<Subject> {
         let range = self.name(id).filter(|range| range.end <= self.names.len())?;
         if range.start > range.end {
@@ -282,18 +282,19 @@ impl ExtentIndex {
         Subject::from_canonical(self.names.slice(range)).ok()
     }
 
-    /// The first block that ends at or after `offset`.
+    /// Returns the first block that ends at or after `offset`.
     pub(super) fn block_at(&self, offset: Offset) -> usize {
         self.blocks.partition_point(|block| block.last < offset)
     }
 
-    /// Where the data of the run is.
+    /// Returns the byte range of the extent's blocks.
     pub(super) fn data(&self) -> Range<u64> {
         let first = self.blocks.first().map_or(0, |block| block.position);
         first..self.blocks.last().map_or(first, |block| block.position + u64::from(block.length))
     }
 
-    /// What the directory must say of the run, but for the oldest append and the subject.
+    /// Returns `true` if the directory entry matches this index. The oldest append time is not
+    /// compared.
     pub(super) fn agrees_with(&self, info: &ExtentMeta) -> bool {
         let (Some(first), Some(last)) = (self.blocks.first(), self.blocks.last()) else {
             return false;
@@ -320,7 +321,7 @@ fn decode_blocks(mut entries: &[u8], position: u64) -> Option<Vec<Block>> {
     Some(blocks)
 }
 
-/// A copy, so that what is kept does not hold on to the rest of the section.
+/// Copies a range, so that the cached index does not keep the whole section alive.
 fn owned(bytes: &Bytes, range: Range<usize>) -> Bytes {
     Bytes::copy_from_slice(bytes.get(range).unwrap_or_default())
 }
@@ -363,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn a_section_of_another_file_is_refused() {
+    fn section_of_another_file_is_rejected() {
         let bytes = Bytes::from(section(&[subject("a")]));
         let length = bytes.len() as u32;
         assert!(ExtentIndex::decode(&bytes, FileId(1), (500, length)).is_ok());
@@ -372,7 +373,7 @@ mod tests {
     }
 
     #[test]
-    fn positions_and_running_maxima_follow_from_the_blocks_before() {
+    fn block_positions_and_running_maxima_are_derived() {
         let mut blocks = [block(5, 6), block(9, 9), block(10, 10)];
         blocks[0].max_timestamp_ms = 7;
         blocks[1].max_timestamp_ms = -1;
@@ -400,7 +401,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn changed_sections_with_a_right_checksum_never_panic(
+        fn mutated_section_with_valid_checksum_never_panics(
             at in 4_usize..300,
             bytes in proptest::collection::vec(any::<u8>(), 1..9),
         ) {

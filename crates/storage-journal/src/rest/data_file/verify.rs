@@ -1,4 +1,4 @@
-//! Looking at every byte of a unit.
+//! Verifies every byte of a data file.
 
 use std::sync::Arc;
 
@@ -8,7 +8,8 @@ use super::section::ColumnsLocation;
 use super::{Corruption, DataFile, DataFileError, DataFileKind, ExtentMeta, ExtentReader, FileId};
 use crate::vfs::Vfs;
 
-/// Opens a unit and verifies it: [`Unit::verify`], also for one that cannot be opened.
+/// Opens and verifies a data file. Unlike [`DataFile::verify`], it also reports a file that cannot
+/// be opened.
 pub fn verify(vfs: &Arc<dyn Vfs>, id: FileId, kind: DataFileKind) -> Vec<Corruption> {
     match DataFile::open(vfs, id, kind) {
         Ok(data_file) => data_file.verify(),
@@ -21,8 +22,8 @@ pub fn verify(vfs: &Arc<dyn Vfs>, id: FileId, kind: DataFileKind) -> Vec<Corrupt
 }
 
 impl DataFile {
-    /// Reads all that there is and tells what is not as it was written. A unit of which any bit has
-    /// changed is never found sound; behind a damaged directory nothing more is looked at.
+    /// Reads the whole file and returns all corruption. Any flipped bit is detected. If the
+    /// directory is corrupt, the extents are not checked.
     pub fn verify(&self) -> Vec<Corruption> {
         let mut corruptions = Corruptions::default();
         let part = self.index_file();
@@ -42,7 +43,7 @@ impl DataFile {
         corruptions.found
     }
 
-    /// Every byte must belong to the run or section that is expected next.
+    /// Checks the extents and their sections, which must cover the file without gaps.
     fn verify_extents(&self, extents: &[ExtentMeta], corruptions: &mut Corruptions) {
         let mut data = layout::data_start(self.kind());
         let mut section = self.footer.index_start(self.kind());
@@ -55,14 +56,14 @@ impl DataFile {
                     };
                     if before != section {
                         corruptions
-                            .push(self.index_file().corruption(before, "not where it should be"));
+                            .push(self.index_file().corruption(before, "an index section is misplaced"));
                     }
                     if index.data().start != data {
                         corruptions
-                            .push(self.data.corruption(index.data().start, "a run is misplaced"));
+                            .push(self.data.corruption(index.data().start, "an extent is misplaced"));
                     }
                     if !index.agrees_with(info) {
-                        let reason = "the directory says otherwise";
+                        let reason = "the index section does not match the directory";
                         corruptions.push(self.section_corruption(&index, reason));
                     }
                     self.reader(&index).verify(info, corruptions);
@@ -73,10 +74,10 @@ impl DataFile {
             section = info.section.0.saturating_add(info.section.1.into());
         }
         if data != self.footer.data_end {
-            corruptions.push(self.data.corruption(data, "bytes of no run"));
+            corruptions.push(self.data.corruption(data, "bytes outside any extent"));
         }
         if section != self.footer.directory {
-            corruptions.push(self.index_file().corruption(section, "bytes of no section"));
+            corruptions.push(self.index_file().corruption(section, "bytes outside any index section"));
         }
     }
 
@@ -118,13 +119,13 @@ impl ExtentReader<'_> {
         }
         let named = (0..self.index.subject_count()).all(|id| self.index.subject(id).is_some());
         if !named || (valid && oldest != info.oldest_appended_ms) {
-            let reason = "names or times are not as they should be";
+            let reason = "invalid subject or append time";
             corruptions.push(self.data_file.section_corruption(self.index, reason));
         }
     }
 }
 
-/// What was found.
+/// The corruption found so far.
 #[derive(Debug, Default)]
 struct Corruptions {
     found: Vec<Corruption>,
@@ -135,7 +136,7 @@ impl Corruptions {
         self.found.push(corruption);
     }
 
-    /// What the disk cannot read is damaged too.
+    /// Records an error. An unreadable region counts as corrupt.
     fn add(&mut self, error: DataFileError) {
         let reason = error.to_string();
         self.found.push(match error {

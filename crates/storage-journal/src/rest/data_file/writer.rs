@@ -1,7 +1,8 @@
-//! Writing a unit: batches go out as they come, the index is built beside and written at the end.
+//! Writes a data file. Batches are streamed to disk, and the index is written at the end.
 //!
-//! Kept in memory: up to [`BUFFER_BYTES`] of batches, the columns of the present run, and the
-//! finished index, which is a few bytes a record and every distinct subject of a run once.
+//! The writer keeps in memory up to [`BUFFER_BYTES`] of batches, the columns of the current extent,
+//! and the finished index. The index takes a few bytes per record, plus each distinct subject once
+//! per extent.
 
 use std::io;
 use std::ops::Range;
@@ -21,44 +22,44 @@ use super::{
 };
 use crate::vfs::{self, Vfs, VfsFile};
 
-/// Batches are handed to the disk when this much has come together.
+/// The size of the write buffer.
 const BUFFER_BYTES: usize = 1 << 20;
-/// A batch of this length is handed to the disk as it is.
+/// A batch of at least this size bypasses the buffer.
 const LARGE_BYTES: usize = 128 << 10;
 
-/// What was written is synced when this much has come together, so that no commit waits for more.
+/// The file is synced after this many bytes, so that a WAL fsync never waits for more dirty data.
 const SYNC_BYTES: u64 = 16 << 20;
 
-/// A unit that is being written.
+/// A data file that is being written.
 ///
-/// After an error it takes nothing more. Dropped unfinished it leaves files behind, which whoever
-/// made it removes by their [`names`](crate::rest::unit::names).
+/// After an error, all further calls fail. If the writer is dropped before it finishes, the caller
+/// must remove the files listed by [`names`](super::names).
 #[derive(Debug)]
 pub struct DataFileWriter {
     id: FileId,
     kind: DataFileKind,
     data: Arc<dyn VfsFile>,
-    /// The file with the index, if it is another one.
+    /// The index file of a dedicated file.
     index_file: Option<Arc<dyn VfsFile>>,
     buffer: Vec<u8>,
-    /// How much of the data's file is written: where the buffer goes.
+    /// The number of bytes written, which is the file position of the buffer.
     written: u64,
-    /// How much of that is synced.
+    /// The number of bytes synced.
     synced: u64,
     extent: Option<OpenExtent>,
-    /// Columns and sections of the finished runs.
+    /// The columns and sections of the finished extents.
     index: Vec<u8>,
-    /// The finished runs; their sections count from the start of the index part.
+    /// The finished extents. Their section positions are relative to the index part.
     extents: Vec<ExtentMeta>,
     failed: bool,
 }
 
 impl DataFileWriter {
-    /// Creates the files of a unit, which must not exist.
+    /// Creates the files of a data file, which must not exist yet.
     ///
     /// # Errors
     ///
-    /// What the disk says; one of two files may exist then.
+    /// Returns any I/O error. One of two files may then exist.
     pub fn create(vfs: &Arc<dyn Vfs>, id: FileId, kind: DataFileKind) -> io::Result<Self> {
         let data = vfs.create(&data_name(id, kind))?;
         let index_file = index_name(id, kind).map(|name| vfs.create(&name)).transpose()?;
@@ -81,31 +82,31 @@ impl DataFileWriter {
         })
     }
 
-    /// Takes in the next batch: logs ascend, and offsets within a log.
+    /// Appends a batch. Batches must be sorted by log and then by offset.
     ///
     /// # Errors
     ///
-    /// `InvalidInput` for a batch that is out of order, is not what its entry says, or does not
-    /// belong into a unit of this kind; else what the disk says.
+    /// Returns `InvalidInput` if the batch is out of order, does not match its entry, or does not
+    /// belong in a file of this kind. Otherwise returns any I/O error.
     pub fn push(&mut self, entry: Entry<'_>) -> io::Result<()> {
         self.guarded(|writer| writer.take(&entry))
     }
 
-    /// Bytes of the data part so far.
+    /// Returns the current size of the data part.
     pub fn bytes(&self) -> u64 {
         self.end() - layout::data_start(self.kind)
     }
 
-    /// Writes the index and makes the files durable, and tells what runs there are. The caller
-    /// still has to sync the folder.
+    /// Writes the index, syncs the files and returns the directory entries.
     ///
     /// # Errors
     ///
-    /// What the disk says.
+    /// Returns any I/O error.
     ///
     /// # Durability
     ///
-    /// The contents of the files last when this returns, their names only when the folder is synced.
+    /// The contents are durable when this returns. The names are durable once the caller syncs the
+    /// directory.
     pub fn finish(mut self) -> io::Result<Vec<ExtentMeta>> {
         self.guarded(Self::write_index)?;
         Ok(self.extents)
@@ -113,14 +114,14 @@ impl DataFileWriter {
 
     fn guarded<T>(&mut self, step: impl FnOnce(&mut Self) -> io::Result<T>) -> io::Result<T> {
         if self.failed {
-            return Err(io::Error::other("an earlier step of writing this file has failed"));
+            return Err(io::Error::other("an earlier write to this data file failed"));
         }
         let result = step(self);
         self.failed = result.is_err();
         result
     }
 
-    /// Where the next batch goes in the data's file.
+    /// Returns the file position of the next batch.
     fn end(&self) -> u64 {
         self.written + self.buffer.len() as u64
     }
@@ -153,18 +154,18 @@ impl DataFileWriter {
         Ok(())
     }
 
-    /// Whether a run may begin with this batch.
+    /// Checks that a new extent may start with this batch.
     fn check_first(&self, entry: &Entry<'_>) -> io::Result<()> {
         if self.extents.last().is_some_and(|before| before.log >= entry.log) {
-            return Err(invalid("logs must ascend"));
+            return Err(invalid("logs must be in ascending order"));
         }
         match self.kind {
             DataFileKind::Pack => Ok(()),
             DataFileKind::Dedicated { .. } if !self.extents.is_empty() => {
-                Err(invalid("a hot unit has one log"))
+                Err(invalid("a dedicated file holds only one log"))
             }
             DataFileKind::Dedicated { base } if base > entry.base => {
-                Err(invalid("below the base of the unit"))
+                Err(invalid("the batch is below the file's base offset"))
             }
             DataFileKind::Dedicated { .. } => Ok(()),
         }
@@ -221,39 +222,39 @@ fn invalid(reason: &'static str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidInput, reason)
 }
 
-/// Whether the batch is what its entry says.
+/// Checks that a batch matches its entry.
 fn check(entry: &Entry<'_>) -> io::Result<()> {
     let header = BatchHeader::decode(entry.bytes);
     let header = header.map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))?;
     if batch::length(entry.bytes) != Some(entry.bytes.len()) {
-        return Err(invalid("not one whole batch"));
+        return Err(invalid("the bytes are not exactly one batch"));
     }
     if entry.bytes.len() > BATCH_BYTES_MAX {
         return Err(invalid("the batch is too long"));
     }
     let last = header.base.checked_add(header.last_delta.into());
     if header.base != entry.base || last != Some(entry.last) {
-        return Err(invalid("the batch has other offsets"));
+        return Err(invalid("the batch's offsets do not match its entry"));
     }
     match entry.subjects {
         Subjects::One(_) => Ok(()),
         Subjects::Each(each) if each.len() as u64 == u64::from(header.last_delta) + 1 => Ok(()),
-        Subjects::Each(_) => Err(invalid("not one subject for every offset")),
+        Subjects::Each(_) => Err(invalid("the number of subjects does not match the batch")),
     }
 }
 
-/// The run that is being written.
+/// The extent that is being written.
 #[derive(Debug)]
 struct OpenExtent {
     info: ExtentMeta,
-    /// Where it begins in the data's file.
+    /// The position of its first block.
     position: u64,
     blocks: Vec<BlockDraft>,
     /// The batches of the open block, the last of `blocks`.
     entries: Vec<BatchEntry>,
-    /// What the columns of the closed blocks say of batches.
+    /// The encoded batch entries of the closed blocks.
     columns: Vec<u8>,
-    /// What all columns say of subjects: so many records of that one.
+    /// The subject runs of all blocks, as pairs of record count and subject number.
     subjects: Vec<(u32, u32)>,
     dictionary: Dictionary,
 }
@@ -293,7 +294,7 @@ impl OpenExtent {
 
     fn take(&mut self, entry: &Entry<'_>, id: FileId) -> io::Result<()> {
         if self.info.records > 0 && entry.base <= self.info.last {
-            return Err(invalid("offsets must ascend"));
+            return Err(invalid("offsets must be in ascending order"));
         }
         let fits = self.blocks.last().is_some_and(|draft| {
             let length = usize::try_from(draft.block.length).unwrap_or(usize::MAX);
@@ -306,7 +307,7 @@ impl OpenExtent {
         let records = entry.last - entry.base + 1;
         self.add_subjects(entry.subjects, records)?;
         let end = self.subjects.len();
-        let draft = self.blocks.last_mut().expect("one is open");
+        let draft = self.blocks.last_mut().expect("a block is open");
         draft.subjects.end = end;
         let block = &mut draft.block;
         block.last = entry.last;
@@ -360,7 +361,7 @@ impl OpenExtent {
         match subjects {
             Subjects::One(subject) => {
                 let id = self.dictionary.number(subject)?;
-                let records = u32::try_from(records).map_err(|_| invalid("too long a span"))?;
+                let records = u32::try_from(records).map_err(|_| invalid("the batch's offset span is too large"))?;
                 self.add_run(records, id);
             }
             Subjects::Each(each) => {
@@ -398,7 +399,7 @@ impl OpenExtent {
             columns.extend_from_slice(self.columns.get(draft.entries.clone()).unwrap_or_default());
             if subjects.len() > 1 {
                 for (records, id) in self.subjects.get(draft.subjects.clone()).unwrap_or_default() {
-                    let number = numbers.get(*id as usize).copied().expect("one for each");
+                    let number = numbers.get(*id as usize).copied().expect("every subject is in the dictionary");
                     column::put_subject(&mut columns, *records, number);
                 }
             }
@@ -424,7 +425,7 @@ impl OpenExtent {
     }
 }
 
-/// The distinct subjects of a run, numbered in the order of their first records.
+/// The distinct subjects of an extent, numbered in order of first appearance.
 #[derive(Debug, Default)]
 struct Dictionary {
     numbers: HashMap<Subject, u32>,
@@ -443,7 +444,7 @@ impl Dictionary {
             None => {
                 let next = u32::try_from(self.numbers.len());
                 let next = next.map_err(|_| invalid("too many subjects"))?;
-                // A copy, or it would keep alive the buffer that the batch came in.
+                // Copy the subject, so that it does not keep the batch's buffer alive.
                 self.numbers.insert(subject.detached(), next);
                 next
             }
@@ -452,7 +453,7 @@ impl Dictionary {
         Ok(number)
     }
 
-    /// The subjects in order, and for each number its place among them.
+    /// Returns the sorted subjects, and the sorted position for each subject number.
     fn sorted(&mut self) -> (Vec<Subject>, Vec<u32>) {
         self.last = None;
         let mut all: Vec<_> = std::mem::take(&mut self.numbers).into_iter().collect();

@@ -1,4 +1,4 @@
-//! The bytes of a state table: header, blocks, index, footer; no I/O.
+//! The encoding of a state table's header, blocks, index and footer. This module does no I/O.
 
 use std::io;
 
@@ -8,14 +8,14 @@ use crate::frame::{put, u32_at, u64_at};
 use crate::rest::FileId;
 use crate::rest::state_table::Entry;
 
-/// The longest key that is written or believed.
+/// The maximum key length, for both writing and reading.
 pub const KEY_BYTES_MAX: usize = 70 << 10;
-/// The longest value that is written or believed.
+/// The maximum value length, for both writing and reading.
 pub const VALUE_BYTES_MAX: usize = 9 << 20;
 
 pub(super) const HEADER_BYTES: usize = 64;
 pub(super) const FOOTER_BYTES: usize = 64;
-/// Where a block of more than one entry ends.
+/// The maximum size of a block with more than one entry.
 pub(super) const BLOCK_BYTES: usize = 64 << 10;
 pub(super) const BLOCK_HEADER_BYTES: usize = 16;
 pub(super) const ENTRY_HEADER_BYTES: usize = 8;
@@ -28,24 +28,24 @@ const INDEX_ENTRY_BYTES: usize = 18;
 const MAGIC: &[u8; 8] = b"RMQSTATE";
 const MAGIC_END: &[u8; 8] = b"RMQSTEND";
 const FORMAT: u16 = 1;
-/// Features that a reader must know; none exist yet. Tables have one writer only, so features
-/// that only a writer must know need no check.
+/// Features that a reader must know. None exist yet. Tables are never modified, so write-only
+/// features need no check.
 const INCOMPAT_KNOWN: u32 = 0;
 
-/// Why bytes are not the state table that was written.
+/// The kind of corruption in a state table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TableCorruption {
     /// Shorter than any table.
     #[error("too short for a state table")]
     Short,
-    /// No header of this file.
-    #[error("not the header of this file")]
+    /// The header is invalid or belongs to another file.
+    #[error("invalid header")]
     Header,
-    /// No footer of this file.
-    #[error("not the footer of this file")]
+    /// The footer is invalid or belongs to another file.
+    #[error("invalid footer")]
     Footer,
     /// The index does not describe the file.
-    #[error("the index does not fit the file")]
+    #[error("the index does not match the file")]
     Index,
     /// The checksum of a block does not match.
     #[error("block checksum mismatch")]
@@ -53,39 +53,40 @@ pub enum TableCorruption {
     /// The entries do not fill their block, or are too long.
     #[error("entry length out of bounds")]
     Length,
-    /// Keys do not ascend, or do not fit the index.
+    /// The keys are not ascending or do not match the index.
     #[error("keys out of order")]
     Order,
-    /// The footer counts other entries than the blocks hold.
-    #[error("the number of entries is another")]
+    /// The entry count in the footer differs from the number of entries in the blocks.
+    #[error("entry count mismatch")]
     Count,
 }
 
-/// Why a state table could not be read.
+/// An error while reading a state table.
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {
-    /// The disk failed.
-    #[error("state table {id} cannot be read")]
+    /// An I/O operation failed.
+    #[error("failed to read state table {id}")]
     Io {
-        /// Which table.
+        /// The file id.
         id: FileId,
-        /// What the disk said.
+        /// The underlying error.
         source: io::Error,
     },
-    /// The bytes are not what was written.
-    #[error("state table {id} is damaged at {position}: {reason}")]
+    /// The table is corrupt.
+    #[error("state table {id} is corrupt at byte {position}: {reason}")]
     Corrupt {
-        /// Which table.
+        /// The file id.
         id: FileId,
-        /// Where in it.
+        /// The byte position in the file.
         position: u64,
-        /// What is wrong.
+        /// The kind of corruption.
         reason: TableCorruption,
     },
     /// Written by a newer version, with features that this one does not know.
-    #[error("state table {id} needs a newer version (format {format}, features {features:#x})")]
+    #[error("state table {id} requires a newer server version (format {format}, features \
+         {features:#x})")]
     TooNew {
-        /// Which table.
+        /// The file id.
         id: FileId,
         /// Format number found.
         format: u16,
@@ -95,7 +96,7 @@ pub enum ReadError {
 }
 
 impl From<ReadError> for io::Error {
-    /// What the disk said, or `InvalidData` with the error as its source.
+    /// Returns the underlying I/O error, or wraps any other error as `InvalidData`.
     fn from(error: ReadError) -> Self {
         match error {
             ReadError::Io { source, .. } => source,
@@ -106,12 +107,12 @@ impl From<ReadError> for io::Error {
     }
 }
 
-/// The name of a state table in the data folder.
+/// Returns the file name of a state table.
 pub fn name(id: FileId) -> String {
     format!("{id}.state")
 }
 
-/// The header of a file and the seed of its other checksums.
+/// Returns the header of a file and the seed for its other checksums.
 pub(super) fn header(id: FileId) -> ([u8; HEADER_BYTES], u32) {
     let mut bytes = [0; HEADER_BYTES];
     put(&mut bytes, 0, MAGIC);
@@ -122,7 +123,7 @@ pub(super) fn header(id: FileId) -> ([u8; HEADER_BYTES], u32) {
     (bytes, seed)
 }
 
-/// The seed of a file, when this is its header.
+/// Validates the header and returns the checksum seed.
 pub(super) fn read_header(bytes: &[u8], id: FileId) -> Result<u32, ReadError> {
     let corrupt = ReadError::Corrupt { id, position: 0, reason: TableCorruption::Header };
     let crc = crc32c::crc32c(bytes.get(..60).unwrap_or_default());
@@ -137,7 +138,7 @@ pub(super) fn read_header(bytes: &[u8], id: FileId) -> Result<u32, ReadError> {
     if u64_at(bytes, 24) == Some(id.0) { Ok(crc) } else { Err(corrupt) }
 }
 
-/// What stands at the end of a file.
+/// The footer of a state table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Footer {
     pub(super) index_position: u64,
@@ -162,8 +163,8 @@ impl Footer {
         bytes
     }
 
-    /// Reads the footer of a file of `length` bytes; its index is known to lie within the file,
-    /// and to be no longer than that many blocks can need.
+    /// Decodes the footer of a file of `length` bytes. It checks that the index lies within the
+    /// file and has a plausible size.
     pub(super) fn decode(bytes: &[u8], (id, seed): (FileId, u32), length: u64) -> Option<Self> {
         let crc = crc32c::crc32c_append(seed, bytes.get(..60)?);
         if bytes.get(..8)? != MAGIC_END || u32_at(bytes, 60)? != crc || u64_at(bytes, 40)? != id.0 {
@@ -177,7 +178,7 @@ impl Footer {
             entries: u64_at(bytes, 32)?,
         };
         let end = footer.index_position.checked_add(footer.index_length)?;
-        // Any two neighbours among the blocks are longer than one full block together.
+        // Any two adjacent blocks are together longer than one full block.
         let blocks_max = 2 * (length / BLOCK_BYTES as u64) + 2;
         let index_max = blocks_max * (INDEX_ENTRY_BYTES + FENCE_BYTES_MAX) as u64;
         let fits = end == length.checked_sub(FOOTER_BYTES as u64)?
@@ -188,7 +189,7 @@ impl Footer {
     }
 }
 
-/// One block as the index knows it.
+/// The index entry of a block.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct BlockRef {
     pub(super) position: u64,
@@ -207,7 +208,7 @@ impl BlockRef {
     }
 }
 
-/// The blocks of a file, known to fill it and to be in order.
+/// Decodes the index, and checks that its blocks are sorted and cover the file without gaps.
 pub(super) fn read_index(bytes: &Bytes, footer: &Footer) -> Option<Vec<BlockRef>> {
     let mut blocks: Vec<BlockRef> = Vec::with_capacity(bytes.len() / INDEX_ENTRY_BYTES);
     let (mut at, mut position) = (0_usize, HEADER_BYTES as u64);
@@ -237,14 +238,15 @@ fn u16_at(bytes: &[u8], at: usize) -> Option<u16> {
     Some(u16::from_le_bytes(bytes.get(at..at.checked_add(2)?)?.try_into().ok()?))
 }
 
-/// The fence between two blocks; nothing comes before the first.
+/// Returns the fence of a block that starts with `first` and follows the key `last`. The first
+/// block has an empty fence.
 pub(super) fn fence<'a>(last: Option<&[u8]>, first: &'a [u8]) -> &'a [u8] {
     let Some(last) = last else { return &[] };
     let same = last.iter().zip(first).take_while(|(one, other)| one == other).count();
     first.get(..(same + 1).min(FENCE_BYTES_MAX)).unwrap_or(first)
 }
 
-/// The checksum of a block.
+/// Returns the checksum of a block.
 pub(super) fn block_crc(seed: u32, block: &[u8]) -> u32 {
     crc32c::crc32c_append(seed, block.get(8..).unwrap_or_default())
 }
@@ -258,7 +260,7 @@ pub(super) struct Block {
 }
 
 impl Block {
-    /// Takes the bytes of a block when they are those that the index tells of.
+    /// Validates the bytes of a block against its index entry.
     pub(super) fn new(bytes: Bytes, entry: &BlockRef, seed: u32) -> Result<Self, TableCorruption> {
         let same = u32_at(&bytes, 0) == Some(entry.length) && u32_at(&bytes, 4) == Some(entry.crc);
         if !same || bytes.len() != entry.length as usize || block_crc(seed, &bytes) != entry.crc {
@@ -268,7 +270,7 @@ impl Block {
         if left == 0 { Err(TableCorruption::Length) } else { Ok(Self { bytes, at: 16, left }) }
     }
 
-    /// The next entry, a view into the block; nothing after the last.
+    /// Returns the next entry, which shares the block's buffer, or `None` at the end.
     pub(super) fn next(&mut self) -> Result<Option<Entry>, TableCorruption> {
         if self.left == 0 {
             let filled = self.at == self.bytes.len();

@@ -1,4 +1,4 @@
-//! Several tables as one: the newest entry of each key.
+//! Merges state tables, keeping the newest entry for each key.
 
 use std::borrow::Borrow;
 use std::io;
@@ -8,18 +8,18 @@ use crate::rest::state_table::write::write_results;
 use crate::rest::state_table::{Entries, Entry, ReadError, Table, TableStats};
 use crate::vfs::Vfs;
 
-/// Writes one table that says what the given ones say together; of a key, the newest wins.
+/// Writes a table with the newest entry for each key of the input tables.
 ///
-/// `drop_tombstones` only when the oldest table of all takes part (storage rule 14): a tombstone
-/// that goes earlier uncovers what it hides.
+/// Set `drop_tombstones` only if the inputs include the oldest table. Otherwise dropping a
+/// tombstone would bring back the older value.
 ///
 /// # Durability
 ///
-/// As with [`write`](crate::rest::table::write).
+/// See [`write`](super::write()).
 ///
 /// # Errors
 ///
-/// What the disk says, and `InvalidData` with a [`ReadError`] inside when an input is damaged.
+/// Returns any I/O error, or `InvalidData` wrapping a [`ReadError`] if an input is corrupt.
 pub fn merge<T: Borrow<Table>>(
     vfs: &dyn Vfs,
     newest_first: &[T],
@@ -30,14 +30,14 @@ pub fn merge<T: Borrow<Table>>(
     write_results(vfs, id, entries.map(|entry| entry.map_err(io::Error::from)))
 }
 
-/// The entries that [`merge`] writes, without writing them.
+/// Returns the entries that [`merge`] would write.
 pub fn merged<T: Borrow<Table>>(newest_first: &[T], drop_tombstones: bool) -> Merged<'_> {
     let sources =
         newest_first.iter().map(|table| Source { entries: table.borrow().entries(), head: None });
     Merged { sources: sources.collect(), drop_tombstones, state: State::Fresh }
 }
 
-/// Entries of several tables in order, the newest of each key; ends after the first error.
+/// An iterator over the newest entry for each key, in key order. It ends after the first error.
 #[derive(Debug)]
 pub struct Merged<'a> {
     /// Newest first.
@@ -49,13 +49,13 @@ pub struct Merged<'a> {
 #[derive(Debug)]
 struct Source<'a> {
     entries: Entries<'a>,
-    /// Its first entry that has not gone out.
+    /// The next entry of this source.
     head: Option<Entry>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
-    /// No source has been asked yet.
+    /// No source has been read yet.
     Fresh,
     /// All heads are loaded.
     Running,
@@ -71,7 +71,8 @@ impl Merged<'_> {
             self.state = State::Running;
         }
         loop {
-            // The first of equal minima is the newest. There are few tables, so no heap.
+            // The first of several equal keys is the newest. There are too few tables to need a
+            // heap.
             let heads = self.sources.iter().filter_map(|source| source.head.as_ref());
             let Some((key, value)) = heads.min_by(|one, other| one.0.cmp(&other.0)).cloned() else {
                 return Ok(None);

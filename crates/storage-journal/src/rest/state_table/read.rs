@@ -1,4 +1,4 @@
-//! Reading a state table: whole, from a key on, one key, or only to check it.
+//! Scans, point lookups and verification of a state table.
 
 use std::io;
 use std::sync::Arc;
@@ -13,10 +13,10 @@ use crate::rest::state_table::layout::{
 };
 use crate::vfs::{self, Vfs, VfsFile};
 
-/// The most that is read ahead of who reads in order.
+/// The maximum read-ahead of a scan.
 const READ_AHEAD_BYTES: usize = 1 << 20;
 
-/// An open state table: its index stands in memory, its entries on disk.
+/// An open state table. Its index is in memory and its entries are on disk.
 #[derive(Clone, Debug)]
 pub struct Table {
     file: Arc<dyn VfsFile>,
@@ -28,11 +28,11 @@ pub struct Table {
 }
 
 impl Table {
-    /// Opens a table and checks its header, footer and index, but not its entries.
+    /// Opens a table and validates its header, footer and index, but not its entries.
     ///
     /// # Errors
     ///
-    /// [`ReadError`] when the file is missing, damaged, or of a newer version.
+    /// Returns [`ReadError`] if the file is missing, corrupt or too new.
     pub fn open(vfs: &dyn Vfs, id: FileId) -> Result<Self, ReadError> {
         let file = vfs.open(&name(id)).map_err(|source| ReadError::Io { id, source })?;
         Self::load(file, id)
@@ -59,38 +59,38 @@ impl Table {
         Ok(Self { file, id, seed, bytes, entries: footer.entries, index })
     }
 
-    /// The id in its name.
+    /// Returns the file id.
     pub fn id(&self) -> FileId {
         self.id
     }
 
-    /// Length of the file.
+    /// Returns the file length.
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// How many entries it holds, tombstones included.
+    /// Returns the number of entries, including tombstones.
     pub fn len(&self) -> u64 {
         self.entries
     }
 
-    /// True when it holds no entries.
+    /// Returns `true` if the table has no entries.
     pub fn is_empty(&self) -> bool {
         self.entries == 0
     }
 
-    /// All entries in order, read in large pieces; keys and values are views into their block.
+    /// Returns all entries in order, using large reads. Keys and values share their block's buffer.
     pub fn entries(&self) -> Entries<'_> {
         Entries::new(self, 0, READ_AHEAD_BYTES)
     }
 
-    /// The entries from the first key at or after `from` on.
+    /// Returns the entries from the first key at or after `from`.
     ///
-    /// Reads one block at first and more with each further read, so that a short range is cheap.
+    /// The read-ahead starts at one block and grows, so a short scan is cheap.
     ///
     /// # Errors
     ///
-    /// [`ReadError`] when the blocks that decide where to start cannot be read.
+    /// Returns [`ReadError`] if the blocks that determine the start cannot be read.
     pub fn range(&self, from: &[u8]) -> Result<Entries<'_>, ReadError> {
         let start = self.block_of(from)?.unwrap_or_default();
         let mut entries = Entries::new(self, start, 0);
@@ -98,11 +98,11 @@ impl Table {
         Ok(entries)
     }
 
-    /// What the table says of a key: nothing, that it was deleted (`Some(None)`), or its value.
+    /// Looks up a key. Returns `None` if it is absent and `Some(None)` for a tombstone.
     ///
     /// # Errors
     ///
-    /// [`ReadError`] when the block of the key cannot be read.
+    /// Returns [`ReadError`] if the block of the key cannot be read.
     pub fn get(&self, key: &[u8]) -> Result<Option<Option<Bytes>>, ReadError> {
         let Some(block_ref) = self.block_of(key)?.and_then(|index| self.index.get(index)) else {
             return Ok(None);
@@ -118,9 +118,9 @@ impl Table {
         Ok(None)
     }
 
-    /// Reads the whole file and tells everything that is wrong with it.
+    /// Reads the whole file and returns all errors.
     ///
-    /// Every flipped bit, missing byte and added byte is found.
+    /// This detects every flipped bit, missing byte and added byte.
     pub fn verify(&self) -> Vec<ReadError> {
         match Self::load(self.file.clone(), self.id) {
             Err(error) => return vec![error],
@@ -161,7 +161,7 @@ impl Table {
         let mut block = self.read_block(block_ref)?;
         let mut entries = 0;
         while let Some((key, _)) = block.next().map_err(|reason| self.bad(block_ref, reason))? {
-            // The key before a damaged block is not known, so neither is the fence after it.
+            // After a corrupt block the previous key is unknown, so the fence cannot be checked.
             let known = last.is_some() || block_ref.position == HEADER_BYTES as u64;
             let fits = entries > 0 || !known || fence(last.as_deref(), &key) == block_ref.fence;
             if last.as_ref().is_some_and(|last| *last >= key) || !fits {
@@ -190,7 +190,7 @@ impl Table {
         Ok(first.map(|(key, _)| key))
     }
 
-    /// The only block that can hold `key`: the last one that starts at or before it.
+    /// Returns the only block that can contain `key`: the last one that starts at or before it.
     fn block_of(&self, key: &[u8]) -> Result<Option<usize>, ReadError> {
         let mut end = self.index.partition_point(|block| block.fence <= key);
         let Some(last) = end.checked_sub(1).and_then(|last| self.index.get(last)) else {
@@ -199,7 +199,7 @@ impl Table {
         if last.fence.len() < FENCE_BYTES_MAX || !key.starts_with(&last.fence) {
             return Ok(Some(end - 1));
         }
-        // These blocks may start after the key: their fences were cut, perhaps to the same bytes.
+        // These blocks have truncated fences, so they may start after the key.
         let mut start = self.index.partition_point(|block| block.fence < last.fence);
         while start < end {
             let middle = start + (end - start) / 2;
@@ -213,12 +213,12 @@ impl Table {
     }
 }
 
-/// Checks a table without opening it first; see [`Table::verify`].
+/// Opens and verifies a table. See [`Table::verify`].
 pub fn verify(vfs: &dyn Vfs, id: FileId) -> Vec<ReadError> {
     Table::open(vfs, id).map_or_else(|error| vec![error], |table| table.verify())
 }
 
-/// Reads bytes that the file is known to have.
+/// Reads exactly `length` bytes.
 fn read_exactly(
     file: &dyn VfsFile,
     id: FileId,
@@ -246,19 +246,19 @@ fn read_into(
     }
 }
 
-/// Entries of a table in order; ends after the first error.
+/// An iterator over the entries of a table, in key order. It ends after the first error.
 #[derive(Debug)]
 pub struct Entries<'a> {
     table: &'a Table,
     /// The block that comes after the current one.
     next_block: usize,
     block: Option<Block>,
-    /// What was read ahead, and where it starts in the file.
+    /// The read-ahead buffer and its position in the file.
     buffer: Vec<u8>,
     buffer_at: u64,
-    /// How much to read next time; grows to [`READ_AHEAD_BYTES`].
+    /// The size of the next read, which grows to [`READ_AHEAD_BYTES`].
     ahead: usize,
-    /// Keys below are passed over.
+    /// Keys below this one are skipped.
     from: Option<Bytes>,
 }
 
@@ -294,7 +294,7 @@ impl<'a> Entries<'a> {
         }
     }
 
-    /// The block, from what was read ahead or from a new read that starts with it.
+    /// Returns a block from the read-ahead buffer, refilling the buffer if necessary.
     fn load(&mut self, block_ref: &BlockRef) -> Result<Block, ReadError> {
         if block_ref.length as usize > READ_AHEAD_BYTES {
             return self.table.read_block(block_ref);

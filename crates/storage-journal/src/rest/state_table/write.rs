@@ -1,4 +1,4 @@
-//! Writing a state table: one pass, one sync.
+//! Writes a state table in one pass with one fsync.
 
 use std::io;
 use std::sync::Arc;
@@ -13,10 +13,10 @@ use crate::rest::state_table::layout::{
 };
 use crate::vfs::{self, Vfs, VfsFile};
 
-/// Bytes that are gathered before they are written.
+/// The size of the write buffer.
 const BUFFER_BYTES: usize = 1 << 20;
 
-/// What a table came to.
+/// The size of a written table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TableStats {
     /// Length of the file.
@@ -25,18 +25,19 @@ pub struct TableStats {
     pub entries: u64,
 }
 
-/// Writes a new state table of entries whose keys ascend strictly.
+/// Writes a new state table. The keys must be strictly ascending.
 ///
-/// Memory: 1 MiB, one block, and the index, which is below a hundredth of the file.
+/// Memory usage is 1 MiB, plus one block, plus the index, which is below 1% of the file size.
 ///
 /// # Durability
 ///
-/// The file is synced when this returns; its name is not until the caller syncs the folder.
+/// The contents are durable when this returns. The name is durable once the caller syncs the
+/// directory.
 ///
 /// # Errors
 ///
-/// What the disk says, and `InvalidInput` when keys do not ascend or an entry is too long. The
-/// unfinished file is then removed, if the disk lets it.
+/// Returns any I/O error, or `InvalidInput` if the keys are not ascending or an entry is too long.
+/// The incomplete file is removed if possible.
 pub fn write<K: AsRef<[u8]>>(
     vfs: &dyn Vfs,
     id: FileId,
@@ -45,7 +46,7 @@ pub fn write<K: AsRef<[u8]>>(
     write_results(vfs, id, entries.map(Ok))
 }
 
-/// [`write`], from a source that may fail.
+/// Like [`write()`], for a fallible source.
 pub(super) fn write_results<K: AsRef<[u8]>>(
     vfs: &dyn Vfs,
     id: FileId,
@@ -57,7 +58,7 @@ pub(super) fn write_results<K: AsRef<[u8]>>(
     if written.is_err()
         && let Err(error) = vfs.remove(&name)
     {
-        tracing::warn!(%name, %error, "an unfinished state table stays until the next start");
+        tracing::warn!(%name, %error, "failed to remove an incomplete state table; the next startup removes it");
     }
     written
 }
@@ -68,9 +69,9 @@ struct Writer {
     seed: u32,
     /// Bytes that are not written yet, at most [`BUFFER_BYTES`].
     buffer: Vec<u8>,
-    /// Where the buffer belongs.
+    /// The file position of the buffer.
     flushed: u64,
-    /// The block that grows, empty before its first entry.
+    /// The current block, which is empty before its first entry.
     block: Vec<u8>,
     block_entries: u32,
     /// The fence of that block.
@@ -117,7 +118,7 @@ impl Writer {
         let ascends = self.entries == 0 || self.last_key.as_slice() < key;
         let value_length = value.map_or(0, Bytes::len);
         if !ascends || key.len() > KEY_BYTES_MAX || value_length > VALUE_BYTES_MAX {
-            let reason = if ascends { "entry too long" } else { "keys do not ascend" };
+            let reason = if ascends { "entry too long" } else { "keys are not ascending" };
             return Err(io::Error::new(io::ErrorKind::InvalidInput, reason));
         }
         let length = ENTRY_HEADER_BYTES + key.len() + value_length;
@@ -139,14 +140,14 @@ impl Writer {
         self.last_key.extend_from_slice(key);
         let value = value.map_or(&[][..], |value| value);
         if BLOCK_HEADER_BYTES + length > BLOCK_BYTES {
-            // Alone in its block: the value goes out from where it stands.
+            // The entry fills a block by itself, so write the value without copying it.
             return self.close_block(value);
         }
         self.block.extend_from_slice(value);
         Ok(())
     }
 
-    /// Ends the block with `rest` after what it holds.
+    /// Finishes the current block, with `rest` appended to it.
     fn close_block(&mut self, rest: &[u8]) -> io::Result<()> {
         let length = (self.block.len() + rest.len()) as u32;
         put(&mut self.block, 0, &length.to_le_bytes());
