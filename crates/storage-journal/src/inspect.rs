@@ -36,9 +36,9 @@ pub use inventory::{DataFileSummary, Inventory, ManifestSummary, TableSummary};
 pub use verify::VerifyReport;
 pub use wal_scan::SegmentSummary;
 
-use crate::journal::LOCK_FILE;
+use crate::fs::vfs::{Lock, Vfs};
 use crate::manifest;
-use crate::vfs::{Lock, Vfs};
+use crate::open::LOCK_FILE;
 
 /// A data directory that is open for inspection. No server can start in it until this is dropped.
 #[derive(Debug)]
@@ -173,9 +173,11 @@ fn manifest_corruption(error: &manifest::OpenError) -> Corruption {
         manifest::OpenError::CurrentMissing { .. } | manifest::OpenError::CurrentOld { .. } => {
             ("CURRENT".to_owned(), 0, error.to_string())
         }
-        manifest::OpenError::ManifestMissing { number } => {
-            (manifest::file_name(*number), 0, "the file is referenced by CURRENT but missing".to_owned())
-        }
+        manifest::OpenError::ManifestMissing { number } => (
+            manifest::file_name(*number),
+            0,
+            "the file is referenced by CURRENT but missing".to_owned(),
+        ),
         manifest::OpenError::TooNew { name, .. } => (name.clone(), 0, error.to_string()),
     };
     Corruption { file, position, reason, part: FileRole::Manifest }

@@ -15,6 +15,10 @@
 //! file](crate::wal::reserve), which is recreated before data writes resume. If a new file does not
 //! fit, only that file is discarded.
 
+pub(crate) mod flush;
+mod merge;
+mod throttle;
+
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
@@ -24,35 +28,20 @@ use std::time::{Duration, Instant};
 use hashbrown::{HashMap, HashSet};
 use storage::{Health, LogId};
 
-use crate::checkpoint::Checkpoint;
-use crate::flush::{self, WrittenFile};
-use crate::lane::WriterStatus;
-use crate::manifest::{ApplyError, DataFileMeta, Edit, Manifest, ManifestFileKind, ManifestState};
-use crate::merge::{self, FileInfo};
-use crate::pool::SegmentPool;
-use crate::reserve::ReserveDemand;
-use crate::rest::data_file::DataFileKind;
-use crate::rest::{FileId, data_file, state_table};
-use crate::throttle::CopyThrottle;
-use crate::vfs::{self, Vfs};
-use crate::view::{Counters, ReadState};
+use crate::files::data_file::{DataFileKind, WrittenFile};
+use crate::files::page_cache::PageCacheWindow;
+use crate::files::{FileId, data_file, state_table};
+use crate::fs::vfs::{self, Vfs};
+use crate::maintenance::merge::FileInfo;
+use crate::maintenance::throttle::CopyThrottle;
+use crate::manifest::checkpoint::Checkpoint;
+use crate::manifest::{ApplyError, DataFileMeta, Edit, Manifest, ManifestState};
+use crate::options::MaintenanceOptions;
+use crate::read_state::{Counters, ReadState};
+use crate::status::WriterStatus;
 use crate::wal::Segments;
-use crate::warm::PageCacheWindow;
-
-/// The settings for maintenance.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct MaintenanceOptions {
-    /// The number of sealed segments above which the oldest are flushed, until half as many remain.
-    pub(crate) segments: usize,
-    /// The minimum size of an extent that gets a dedicated file.
-    pub(crate) dedicated_min_bytes: u64,
-    /// The maximum copy rate, or 0 for no limit.
-    pub(crate) bytes_per_second: u64,
-    /// The number of changed rows that triggers a checkpoint.
-    pub(crate) changed_rows: usize,
-    /// The delay before a failed step is retried.
-    pub(crate) retry: Duration,
-}
+use crate::wal::pool::SegmentPool;
+use crate::wal::reserve::ReserveDemand;
 
 /// The maximum number of dedicated files that one flush or merge creates.
 const DEDICATED_FILES_MAX: usize = 64;
@@ -357,7 +346,7 @@ impl Maintenance {
         let mut extents = Vec::new();
         for data_file in &written {
             self.read_state.data_files.add(data_file.id, data_file.kind);
-            self.unlisted.insert(data_file.id, data_file.manifest_entry());
+            self.unlisted.insert(data_file.id, DataFileMeta::from(data_file));
             Counters::add(&self.read_state.counters.flushed_bytes, data_file.bytes);
             let with_file_id = |meta| (data_file.id, meta);
             extents.extend(data_file.extents.iter().map(with_file_id));
@@ -406,7 +395,7 @@ impl Maintenance {
 
     fn save_rows(
         &mut self,
-        rows: &crate::checkpoint::Rows,
+        rows: &crate::manifest::checkpoint::Rows,
         (lsn, wal_oldest): (u64, Option<u64>),
         sync_barrier: SyncBarrier<'_>,
     ) -> Result<(), MaintenanceError> {
@@ -441,7 +430,7 @@ impl Maintenance {
             .iter()
             .chain(&never)
             .filter_map(|id| Some((*id, listed.get(id).or_else(|| self.unlisted.get(id))?)))
-            .map(|(id, data_file)| (id, flush::kind_of(data_file)))
+            .map(|(id, data_file)| (id, data_file.kind))
             .collect();
         let edit = Edit {
             add_files,
@@ -507,7 +496,7 @@ impl Maintenance {
             .iter()
             .map(|(id, data_file)| FileInfo {
                 id: *id,
-                kind: flush::kind_of(data_file),
+                kind: data_file.kind,
                 bytes: data_file.bytes,
             })
             .collect();
@@ -627,7 +616,7 @@ impl Maintenance {
         let mut state = self.read_state.state_mut();
         for data_file in &written {
             self.read_state.data_files.add(data_file.id, data_file.kind);
-            self.unlisted.insert(data_file.id, data_file.manifest_entry());
+            self.unlisted.insert(data_file.id, DataFileMeta::from(data_file));
             Counters::add(&self.read_state.counters.flushed_bytes, data_file.bytes);
         }
         for (log, extent) in replaced {
@@ -701,8 +690,7 @@ pub(crate) fn first_missing_file(
 ) -> io::Result<Option<String>> {
     let names: HashSet<String> = vfs.list("")?.into_iter().collect();
     let data_files = content.data_files.iter();
-    let data_files =
-        data_files.flat_map(|(id, data_file)| data_file::names(*id, flush::kind_of(data_file)));
+    let data_files = data_files.flat_map(|(id, data_file)| data_file::names(*id, data_file.kind));
     let tables = content.state.iter().map(|file| state_table::name(file.id));
     Ok(data_files.chain(tables).find(|name| !names.contains(name)))
 }
@@ -710,7 +698,7 @@ pub(crate) fn first_missing_file(
 /// Updates the size metrics of the files that the manifest references.
 fn update_file_metrics(content: &ManifestState, counters: &Counters) {
     let data_files = content.data_files.values();
-    let dedicated = data_files.clone().filter(|data_file| data_file.kind != ManifestFileKind::Pack);
+    let dedicated = data_files.clone().filter(|data_file| data_file.kind != DataFileKind::Pack);
     let state = content.state.iter().map(|file| file.bytes).sum();
     counters
         .data_file_bytes

@@ -55,24 +55,25 @@
 //! therefore looks like a torn write: corruption in the last edit, after a power loss that came
 //! before its marker reached the disk.
 
+pub(crate) mod checkpoint;
 mod content;
 mod layout;
-mod reading;
+mod read;
 mod replace;
 
-pub use content::{DataFileMeta, Edit, EditError, ManifestFileKind, ManifestState, StateFile};
+pub use content::{DataFileMeta, Edit, EditError, ManifestState, StateFile};
 pub(crate) use layout::name as file_name;
-pub(crate) use reading::benign_corruptions;
-pub use reading::{ManifestCorruption, OpenError, read};
+pub(crate) use read::benign_corruptions;
+pub use read::{ManifestCorruption, OpenError, read};
 
 use std::io;
 use std::sync::Arc;
 
 use layout::{EDITS_AT, EditKind, Header};
-use reading::{FoundManifest, ManifestLog};
+use read::{FoundManifest, ManifestLog};
 use replace::{NewManifest, ReplaceError};
 
-use crate::vfs::{self, Vfs, VfsFile};
+use crate::fs::vfs::{self, Vfs, VfsFile};
 
 /// The default space that is preallocated for edits, enough for 256 typical edits.
 pub const LOG_BYTES: u32 = 1 << 20;
@@ -124,7 +125,7 @@ impl PendingOpen {
     pub(crate) fn finish(self) -> Result<Manifest, OpenError> {
         let Self { mut manifest, has_marker, .. } = self;
         let number = manifest.header.number;
-        let next = reading::remove_others(manifest.vfs.as_ref(), Some(number));
+        let next = read::remove_others(manifest.vfs.as_ref(), Some(number));
         manifest.next_file = next.map_err(failed(""))?;
         if !has_marker {
             manifest.write_commit_marker();
@@ -180,10 +181,10 @@ impl Manifest {
     /// The first half of [`Self::open`], for a caller that syncs the directory anyway. Normally it
     /// needs at most one fsync.
     pub(crate) fn begin(vfs: Arc<dyn Vfs>) -> Result<Option<PendingOpen>, OpenError> {
-        let log = match reading::find(vfs.as_ref())? {
+        let log = match read::find(vfs.as_ref())? {
             FoundManifest::Absent => return Ok(None),
             FoundManifest::Unnamed(log) if log.content == ManifestState::new(log.header.dir_id) => {
-                reading::remove_others(vfs.as_ref(), None).map_err(failed(""))?;
+                read::remove_others(vfs.as_ref(), None).map_err(failed(""))?;
                 return Ok(None);
             }
             FoundManifest::Unnamed(log) => {
@@ -225,7 +226,7 @@ impl Manifest {
         content: ManifestState,
         log_bytes: u32,
     ) -> io::Result<(Self, ManifestState)> {
-        if reading::exists(vfs.as_ref())? {
+        if read::exists(vfs.as_ref())? {
             return Err(io::ErrorKind::AlreadyExists.into());
         }
         let log_bytes = layout::clamp_log_bytes(log_bytes);

@@ -6,20 +6,21 @@ use std::sync::Arc;
 
 use storage::memory::state::State;
 
-use crate::checkpoint::Checkpoint;
-pub use crate::checkpoint::LoadError;
-use crate::lane::{Options, WalWriter};
+use crate::files::cache::DataFileCache;
+use crate::files::state_table;
+use crate::fs::vfs::{self, Lock, Vfs};
 use crate::maintenance::{self, Maintenance, RecoveredFiles};
+use crate::manifest::checkpoint::Checkpoint;
+pub use crate::manifest::checkpoint::LoadError;
 use crate::manifest::{self, Manifest};
+use crate::options::Options;
 use crate::random::Random;
-use crate::rest::state_table;
-use crate::units::DataFileCache;
-use crate::vfs::{self, Lock, Vfs};
-use crate::view::ReadState;
-use crate::{flush, recovery};
+use crate::read_state::ReadState;
+use crate::wal::recovery;
+use crate::writer::WalWriter;
 
 /// The name of the file that a server locks while it uses the data directory.
-pub const LOCK_FILE: &str = "lock";
+pub(crate) const LOCK_FILE: &str = "lock";
 
 /// The reason why the journal cannot be opened.
 #[derive(Debug, thiserror::Error)]
@@ -136,7 +137,7 @@ pub(crate) fn open(vfs: Arc<dyn Vfs>, options: &Options) -> Result<OpenedDir, Op
             Checkpoint::load(vfs.as_ref(), &content.state, &mut state).map_err(OpenError::State)?;
         state.loaded(content.lsn);
         for (id, data_file) in &content.data_files {
-            data_files.add(*id, flush::kind_of(data_file));
+            data_files.add(*id, data_file.kind);
         }
     }
     let known = content.as_ref().map_or((0, 0), |content| (content.wal_oldest, content.lsn));

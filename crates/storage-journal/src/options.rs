@@ -2,8 +2,6 @@
 
 use std::time::Duration;
 
-use crate::maintenance::MaintenanceOptions;
-
 /// The settings of the journal engine. The server derives them from its `[storage]` section.
 #[derive(Clone, Copy, Debug)]
 pub struct Options {
@@ -78,4 +76,19 @@ impl Options {
             retry: self.full_retry_interval,
         }
     }
+}
+
+/// The settings for maintenance.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct MaintenanceOptions {
+    /// The number of sealed segments above which the oldest are flushed, until half as many remain.
+    pub(crate) segments: usize,
+    /// The minimum size of an extent that gets a dedicated file.
+    pub(crate) dedicated_min_bytes: u64,
+    /// The maximum copy rate, or 0 for no limit.
+    pub(crate) bytes_per_second: u64,
+    /// The number of changed rows that triggers a checkpoint.
+    pub(crate) changed_rows: usize,
+    /// The delay before a failed step is retried.
+    pub(crate) retry: Duration,
 }

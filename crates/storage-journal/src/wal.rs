@@ -8,17 +8,25 @@
 //! created on demand grows ahead of its groups. Most fsyncs then need no metadata update, and a
 //! full disk is detected before a group is partly written.
 
+mod location;
+pub(crate) mod pool;
+pub(crate) mod preallocator;
+pub mod recovery;
+pub(crate) mod reserve;
+pub mod segment;
+
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, PoisonError, RwLock};
 
-use crate::group::{ALIGN, GROUP_BYTES_MAX, GroupBuilder};
-pub use crate::pool::AllocPriority;
-use crate::pool::{FreeSegment, SegmentPool};
+use crate::format::group::{ALIGN, GROUP_BYTES_MAX, GroupBuilder};
+use crate::fs::vfs::{self, Vfs, VfsFile};
 use crate::random::Random;
-use crate::segment::{self, FIRST_GROUP, Segment, SegmentHeader};
-use crate::vfs::{self, Vfs, VfsFile};
+pub(crate) use crate::wal::location::BatchLocation;
+pub use crate::wal::pool::AllocPriority;
+use crate::wal::pool::{FreeSegment, SegmentPool};
+use crate::wal::segment::{FIRST_GROUP, Segment, SegmentHeader};
 
 /// For groups up to this size, the segment grows by writing zeros ahead, so that later fsyncs need
 /// no metadata update. For larger groups, writing twice would cost too much.
@@ -65,7 +73,7 @@ impl WalOptions {
     /// Returns the sizes for a disk of `total` bytes. Small disks get smaller and fewer segments.
     #[must_use]
     pub fn on_disk_of(self, total: u64) -> Self {
-        let reserve = crate::pool::RESERVE as u64;
+        let reserve = pool::RESERVE as u64;
         let share = total / POOL_SHARE;
         let fitting =
             (share / (reserve + self.preallocated_segments as u64)).max(SEGMENT_BYTES_MIN);
@@ -238,7 +246,7 @@ impl Wal {
 
     /// Does the preallocator's work on the calling thread, until none is left.
     pub fn maintain_pool(&self) {
-        while !matches!(self.pool.step(), crate::pool::PoolStep::Idle(_)) {}
+        while !matches!(self.pool.step(), pool::PoolStep::Idle(_)) {}
     }
 
     /// Checks that the WAL is not poisoned and the group is not too long.
@@ -370,7 +378,7 @@ impl Wal {
         if untouched || file.length().is_ok_and(|length| length <= position) {
             return WriteError::NotWritten(error);
         }
-        let zeros = [0; crate::group::HEADER_BYTES];
+        let zeros = [0; crate::format::group::HEADER_BYTES];
         match vfs::write_all(file, &zeros, position).and_then(|()| file.fdatasync()) {
             Ok(()) => {
                 self.durable_lsn = self.written_lsn;

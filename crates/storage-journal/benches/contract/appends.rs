@@ -138,7 +138,9 @@ pub(crate) fn batches(bench: &mut Bench, in_flight: u64, used: bool) -> Outcome<
     })?;
     let stored = end() - before;
     if stored != submitted as u64 * BATCH_RECORDS {
-        return Err(format!("{submitted} batches were appended, but {stored} records are stored").into());
+        return Err(
+            format!("{submitted} batches were appended, but {stored} records are stored").into()
+        );
     }
     bench.add(Measurement::alone(
         "CPU time per batch",

@@ -119,7 +119,9 @@ fn read_all(engine: &dyn Engine, dir: &Path, logs: u64, stop: &AtomicBool) -> Ou
                     read.bytes += batch.bytes.len() as u64;
                 }
                 if from == before {
-                    return Err(format!("{log:?} ends at {end}, but offset {from} is missing").into());
+                    return Err(
+                        format!("{log:?} ends at {end}, but offset {from} is missing").into()
+                    );
                 }
             }
         }

@@ -268,9 +268,11 @@ impl Completions {
             let (now, timeout) = waited.unwrap_or_else(PoisonError::into_inner);
             state = now;
             if timeout.timed_out() && state.count < wanted {
-                return Err(
-                    format!("timed out after {} of {wanted} writes completed", state.count).into()
-                );
+                return Err(format!(
+                    "timed out after {} of {wanted} writes completed",
+                    state.count
+                )
+                .into());
             }
         }
         match &state.error {

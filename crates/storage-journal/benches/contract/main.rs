@@ -13,8 +13,8 @@
 //!  catchup  catch-up reads during writes
 //!  lookups  random reads and reads by subject
 //!  idle     memory usage of idle logs
-//!  wear     write amplification and fsync counts
 //!  restart  recovery time after a kill
+//!  write_amplification  bytes written per byte appended, and fsync counts (the case `wear`)
 //! ```
 //!
 //! ```text
@@ -37,7 +37,7 @@ mod probe;
 mod proc;
 mod report;
 mod restart;
-mod wear;
+mod write_amplification;
 
 use std::error::Error;
 use std::io::{self, Write as _};
@@ -73,7 +73,7 @@ const CASES: &[Case] = &[
     ("subjects", usize::MAX, lookups::subjects),
     ("idle-logs", 1, |bench| idle::logs(bench, 0)),
     ("idle-logs-one-record", 1, |bench| idle::logs(bench, 1)),
-    ("wear", 1, wear::wear),
+    ("wear", 1, write_amplification::run),
     ("restart", 1, restart::restart),
 ];
 

@@ -104,8 +104,7 @@ impl Options {
         };
         let mut rest = arguments.into_iter().peekable();
         while let Some(argument) = rest.next() {
-            let mut value =
-                || rest.next().ok_or_else(|| format!("{argument} requires a value"));
+            let mut value = || rest.next().ok_or_else(|| format!("{argument} requires a value"));
             match &*argument {
                 "--bench" | "--test" | "--list" => {}
                 "--only" => {
@@ -125,7 +124,11 @@ impl Options {
                 }
                 "--part" => options.role = ProcessRole::parse(&value()?),
                 name if !name.starts_with("--") => options.only.push(name.to_owned()),
-                _ => return Err(format!("unknown option {argument}; see the usage in benches/contract/main.rs")),
+                _ => {
+                    return Err(format!(
+                        "unknown option {argument}; see the usage in benches/contract/main.rs"
+                    ));
+                }
             }
         }
         Ok(options)

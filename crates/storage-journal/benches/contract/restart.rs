@@ -34,13 +34,15 @@ pub(crate) fn restart(bench: &mut Bench) -> Outcome<()> {
     let dir = TempDir::new(bench.dir(), "restart")?;
     let free = proc::free_bytes(dir.path())?;
     if free < bytes * 5 / 2 + (2 << 30) && !bench.options().test {
-        let text = format!("{} MB of free space is not enough to store {} MB", free >> 20, bytes >> 20);
+        let text =
+            format!("{} MB of free space is not enough to store {} MB", free >> 20, bytes >> 20);
         return Err(text.into());
     }
     let began = Instant::now();
     let output = proc::child(bench.options(), &ProcessRole::Fill, dir.path())?;
     let took = began.elapsed();
-    let acknowledged: u64 = output.first().ok_or("the writer process printed no result")?.parse()?;
+    let acknowledged: u64 =
+        output.first().ok_or("the writer process printed no result")?.parse()?;
     let (mut cold, mut warm) = (Vec::new(), Vec::new());
     for _ in 0..TIMES {
         proc::drop_page_cache(dir.path())?;
@@ -64,9 +66,13 @@ pub(crate) fn restart(bench: &mut Bench) -> Outcome<()> {
 
 fn opened(bench: &Bench, dir: &TempDir, acknowledged: u64) -> Outcome<Opened> {
     let output = proc::child(bench.options(), &ProcessRole::Open, dir.path())?;
-    let found: Opened = serde_json::from_str(output.first().ok_or("the recovery process printed no result")?)?;
+    let found: Opened =
+        serde_json::from_str(output.first().ok_or("the recovery process printed no result")?)?;
     if found.records < acknowledged {
-        let text = format!("{acknowledged} records were acknowledged, but {} were recovered", found.records);
+        let text = format!(
+            "{acknowledged} records were acknowledged, but {} were recovered",
+            found.records
+        );
         return Err(text.into());
     }
     Ok(found)

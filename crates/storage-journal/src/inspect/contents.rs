@@ -12,14 +12,13 @@ use storage::{
 
 use super::wal_scan::{self, ManifestBounds, WalScan};
 use super::{Corruption, DataDir, FileRole, InspectError, manifest_corruption};
-use crate::checkpoint::{Checkpoint, LoadError};
-use crate::debt::WriteThrottle;
-use crate::flush;
+use crate::files::cache::DataFileCache;
+use crate::files::state_table;
+use crate::manifest::checkpoint::{Checkpoint, LoadError};
 use crate::manifest::{self, ManifestState};
-use crate::replay::replay;
-use crate::rest::state_table;
-use crate::units::DataFileCache;
-use crate::view::ReadState;
+use crate::read_state::ReadState;
+use crate::write_throttle::WriteThrottle;
+use crate::writer::replay::replay;
 
 /// Size of the cache for extent indexes, in bytes.
 const INDEX_BYTES: usize = 16 << 20;
@@ -68,7 +67,7 @@ impl DataDir {
                 .map_err(|error| InspectError::Corrupt(state_corruption(&error)))?;
             state.loaded(content.lsn);
             for (id, data_file) in &content.data_files {
-                data_files.add(*id, flush::kind_of(data_file));
+                data_files.add(*id, data_file.kind);
             }
         }
         let names = self.names()?;
@@ -189,8 +188,8 @@ impl Contents {
     /// Opens a data file.
     pub(super) fn data_file(
         &self,
-        id: crate::rest::FileId,
-    ) -> Option<Arc<crate::rest::data_file::DataFile>> {
+        id: crate::files::FileId,
+    ) -> Option<Arc<crate::files::data_file::DataFile>> {
         self.read_state.data_files.get(id).ok()
     }
 }

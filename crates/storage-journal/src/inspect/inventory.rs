@@ -2,13 +2,12 @@
 
 use super::wal_scan::{self, ManifestBounds, SegmentSummary};
 use super::{Contents, Corruption, DataDir, InspectError, LogSummary};
-use crate::flush;
-use crate::journal::LOCK_FILE;
+use crate::files::FileId;
+use crate::files::data_file::{self, DataFileKind};
+use crate::files::state_table::{self, Table};
 use crate::manifest::{self, ManifestState};
-use crate::reserve;
-use crate::rest::FileId;
-use crate::rest::data_file::{self, DataFileKind};
-use crate::rest::state_table::{self, Table};
+use crate::open::LOCK_FILE;
+use crate::wal::reserve;
 
 /// A summary of the files and logs in a data directory.
 #[derive(Clone, Debug, Default)]
@@ -112,7 +111,7 @@ impl DataDir {
         let Some(content) = content else { return Ok(inventory) };
         inventory.tables = self.tables(content);
         for (id, file) in &content.data_files {
-            let kind = flush::kind_of(file);
+            let kind = file.kind;
             let mut data_file = DataFileSummary {
                 files: data_file::names(*id, kind).collect(),
                 dedicated: matches!(kind, DataFileKind::Dedicated { .. }),
@@ -201,8 +200,7 @@ pub(super) fn leftovers(names: &[String], content: Option<&ManifestState>) -> Ve
     let mut needed: Vec<String> = [LOCK_FILE, "CURRENT", reserve::NAME].map(str::to_owned).into();
     if let Some(content) = content {
         let data_files = content.data_files.iter();
-        needed
-            .extend(data_files.flat_map(|(id, file)| data_file::names(*id, flush::kind_of(file))));
+        needed.extend(data_files.flat_map(|(id, file)| data_file::names(*id, file.kind)));
         needed.extend(content.state.iter().map(|file| state_table::name(file.id)));
     }
     let kept = |name: &&String| {

@@ -5,11 +5,11 @@ use std::io;
 use super::contents::table_corruption;
 use super::wal_scan::{self, ManifestBounds};
 use super::{Contents, Corruption, DataDir, FileRole, InspectError, manifest_corruption};
-use crate::flush;
+use crate::files::FileId;
+use crate::files::data_file::{self, DataFileKind};
+use crate::files::state_table;
+use crate::maintenance::flush;
 use crate::manifest::{self, ManifestState};
-use crate::rest::FileId;
-use crate::rest::data_file::{self, DataFileKind};
-use crate::rest::state_table;
 
 /// The result of verifying a data directory.
 #[derive(Clone, Debug, Default)]
@@ -111,7 +111,7 @@ impl DataDir {
         for (id, file) in &content.data_files {
             report.data_files += 1;
             report.bytes += file.bytes;
-            let kind = flush::kind_of(file);
+            let kind = file.kind;
             let found = self.verify_data_file(*id, kind);
             let good = found.is_empty();
             report.corruptions.extend(found);

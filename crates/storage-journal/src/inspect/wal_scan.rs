@@ -6,13 +6,13 @@
 use std::sync::Arc;
 
 use super::{Corruption, FileRole};
-use crate::frame::Frame;
-use crate::group::{ALIGN, GroupHeader};
+use crate::format::frame::Frame;
+use crate::format::group::{ALIGN, GroupHeader};
+use crate::fs::vfs::{self, Vfs};
 use crate::manifest::ManifestState;
-use crate::recovery::{self, GroupRead, OpenError, RecoveredGroup};
-use crate::segment::{self, FIRST_GROUP, Segment, SegmentHeader};
-use crate::vfs::{self, Vfs};
 use crate::wal::Segments;
+use crate::wal::recovery::{self, GroupRead, OpenError, RecoveredGroup};
+use crate::wal::segment::{self, FIRST_GROUP, Segment, SegmentHeader};
 
 /// A summary of one WAL segment.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -316,7 +316,9 @@ fn report_gaps(segment: &Segment, newest: bool, gaps: Vec<Gap>, scan: &mut WalSc
     let durable = scan.durable_lsn;
     for Gap { position, lsn, reason } in gaps {
         if !newest || lsn <= durable {
-            let reason = format!("group {lsn} is invalid, but the WAL was durable up to group {durable}: {reason}");
+            let reason = format!(
+                "group {lsn} is invalid, but the WAL was durable up to group {durable}: {reason}"
+            );
             let file = segment::name(segment.header.sequence);
             scan.corruptions.push(Corruption { file, position, reason, part: FileRole::Wal });
         }

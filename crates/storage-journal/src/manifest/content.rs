@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use crate::frame::{u32_at, u64_at};
+use crate::files::FileId;
+use crate::files::data_file::{DataFileKind, WrittenFile};
+use crate::format::frame::{u32_at, u64_at};
 use crate::manifest::layout::BODY_BYTES_MAX;
-use crate::rest::FileId;
 
 /// The complete state that the manifest describes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -27,21 +28,15 @@ pub struct ManifestState {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DataFileMeta {
     /// Whether it is a pack or a dedicated file.
-    pub kind: ManifestFileKind,
+    pub kind: DataFileKind,
     /// Length of the file.
     pub bytes: u64,
 }
 
-/// How a file holds batches.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ManifestFileKind {
-    /// Batches of many logs, sorted.
-    Pack,
-    /// Batches of one log, back to back.
-    Dedicated {
-        /// None of them is below this offset, which is part of the file's name.
-        base: u64,
-    },
+impl From<&WrittenFile> for DataFileMeta {
+    fn from(file: &WrittenFile) -> Self {
+        Self { kind: file.kind, bytes: file.bytes }
+    }
 }
 
 /// The manifest entry of a state table.
@@ -194,8 +189,8 @@ impl Edit {
             list(&mut out, ADDED, self.add_files.len());
             for (id, data_file) in &self.add_files {
                 let (kind, base) = match data_file.kind {
-                    ManifestFileKind::Pack => (PACK, 0),
-                    ManifestFileKind::Dedicated { base } => (DEDICATED, base),
+                    DataFileKind::Pack => (PACK, 0),
+                    DataFileKind::Dedicated { base } => (DEDICATED, base),
                 };
                 out.extend_from_slice(&id.0.to_le_bytes());
                 out.push(kind);
@@ -281,8 +276,8 @@ impl BodyReader<'_> {
         let id = FileId(self.u64()?);
         let (kind, base) = (self.u8()?, self.u64()?);
         let kind = match (kind, base) {
-            (PACK, 0) => ManifestFileKind::Pack,
-            (DEDICATED, base) => ManifestFileKind::Dedicated { base },
+            (PACK, 0) => DataFileKind::Pack,
+            (DEDICATED, base) => DataFileKind::Dedicated { base },
             (_, _) => return None,
         };
         Some((id, DataFileMeta { kind, bytes: self.u64()? }))
@@ -294,7 +289,7 @@ mod tests {
     use super::*;
 
     fn data_file(bytes: u64) -> DataFileMeta {
-        DataFileMeta { kind: ManifestFileKind::Dedicated { base: bytes * 2 }, bytes }
+        DataFileMeta { kind: DataFileKind::Dedicated { base: bytes * 2 }, bytes }
     }
 
     fn full() -> Edit {

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use crate::frame::{put, u32_at, u64_at};
+use crate::format::frame::{put, u32_at, u64_at};
 
 /// The file that names the valid manifest.
 pub(super) const CURRENT: &str = "CURRENT";
@@ -201,7 +201,8 @@ pub(super) enum EditKind {
 /// their checksum.
 pub(super) fn record(seed: u32, header: (u64, u32, EditKind), body: &[u8]) -> (Vec<u8>, u32) {
     let (number, previous, kind) = header;
-    let length = u32::try_from(body.len()).expect("edits above BODY_BYTES_MAX are rejected earlier");
+    let length =
+        u32::try_from(body.len()).expect("edits above BODY_BYTES_MAX are rejected earlier");
     let mut bytes = Vec::with_capacity(padded(body.len()));
     bytes.extend_from_slice(MAGIC_EDIT);
     bytes.extend_from_slice(&length.to_le_bytes());

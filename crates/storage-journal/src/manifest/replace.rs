@@ -3,11 +3,11 @@
 use std::io;
 use std::sync::Arc;
 
+use crate::fs::vfs::{self, Vfs, VfsFile};
 use crate::manifest::content::ManifestState;
 use crate::manifest::layout::{
     self, BLOCK_BYTES, CURRENT, CURRENT_NEW, Current, EDITS_AT, EditKind, Header,
 };
-use crate::vfs::{self, Vfs, VfsFile};
 
 /// A failure to replace the manifest.
 #[derive(Debug)]

@@ -3,12 +3,12 @@
 use std::ops::Range;
 
 use bytes::Bytes;
-use storage_journal::group::{self, GroupHeader};
+use storage_journal::format::group::{self, GroupHeader};
 use storage_journal::manifest::{self, ManifestState};
 use storage_journal::random::Random;
-use storage_journal::segment::{FIRST_GROUP, SegmentHeader};
 use storage_journal::sim::SimFs;
 use storage_journal::vfs::Vfs;
+use storage_journal::wal::segment::{FIRST_GROUP, SegmentHeader};
 
 /// One valid group.
 #[derive(Clone, Debug)]

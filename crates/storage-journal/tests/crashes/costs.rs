@@ -15,7 +15,7 @@ const SEGMENT: u64 = 256 << 10;
 
 fn open(sim: &SimFs, seed: u128) -> JournalEngine {
     let options = Options { seed, segment_bytes: SEGMENT, ..Options::default() };
-    JournalEngine::open_inline(Arc::new(sim.clone()), options).expect("a good disk")
+    JournalEngine::open_inline(Arc::new(sim.clone()), options).expect("a healthy disk")
 }
 
 #[test]

@@ -11,8 +11,8 @@ use std::sync::Arc;
 
 use storage::Engine;
 use storage::suite::{Generator, Model};
+use storage_journal::files::FileId;
 use storage_journal::random::Random;
-use storage_journal::rest::FileId;
 use storage_journal::sim::{CrashModel, Fault, SimFs};
 use storage_journal::vfs::Vfs;
 use storage_journal::{JournalEngine, OpenError, Options};
@@ -130,7 +130,7 @@ impl Background {
     /// Returns the counts of the current process.
     pub(crate) fn of(journal: &JournalEngine) -> Self {
         Self {
-            flushes: metric(journal, "drains_total"),
+            flushes: metric(journal, "flushes_total"),
             merges: metric(journal, "merges_total"),
             checkpoints: metric(journal, "checkpoints_total"),
         }
@@ -302,7 +302,8 @@ impl History {
 
     fn describe_failure(&self, message: &str) -> String {
         let mut text = format!("seed {} after {} actions", self.seed, self.trace.len());
-        let _ = write!(text, ", ending with {:?}", &self.trace[self.trace.len().saturating_sub(9)..]);
+        let _ =
+            write!(text, ", ending with {:?}", &self.trace[self.trace.len().saturating_sub(9)..]);
         let _ = write!(text, ": {message}");
         text
     }

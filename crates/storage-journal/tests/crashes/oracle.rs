@@ -105,8 +105,9 @@ impl Oracle {
         let count = self.candidates.len() - first;
         let observed = observed.unwrap_or_default();
         let model = found.first().cloned();
-        let model =
-            model.ok_or(format!("none of {count} allowed states matches; the newest differs by: {observed}"))?;
+        let model = model.ok_or(format!(
+            "none of {count} allowed states matches; the newest differs by: {observed}"
+        ))?;
         for log in model.logs() {
             let end = engine.bounds(log).map_or(0, |bounds| bounds.end);
             let given = self.ends.get(&log).copied().unwrap_or_default();

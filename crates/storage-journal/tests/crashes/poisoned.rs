@@ -40,7 +40,11 @@ fn poisoned_wal_hides_unsynced_data_and_stays_readable() {
         history.sim.evict();
         history.check().expect("eviction changes nothing visible");
         let again = durable([record(LOG, (98, 10), &[])]);
-        assert_eq!(history.submit(vec![again]), Ok(GroupOutcome::Poisoned), "the WAL stays poisoned");
+        assert_eq!(
+            history.submit(vec![again]),
+            Ok(GroupOutcome::Poisoned),
+            "the WAL stays poisoned"
+        );
         history.check().expect("still the same");
     }
 }

@@ -22,7 +22,7 @@ const ENOUGH: usize = 5;
 /// Prints a trace line if `CRASH_TRACE` is set.
 #[expect(clippy::print_stderr, reason = "the trace is printed for debugging")]
 pub(crate) fn trace(what: impl FnOnce() -> String) {
-    if std::env::var_os("CRASH_TELL").is_some() {
+    if std::env::var_os("CRASH_TRACE").is_some() {
         eprintln!("{}", what());
     }
 }

@@ -1,0 +1,350 @@
+//! The [`Engine`] implementation, which ties together the write queue, the WAL writer, maintenance
+//! and readers.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
+use std::thread;
+use std::time::Duration;
+
+use bytes::Bytes;
+use model::filter::Filter;
+use model::subject::Subject;
+use storage::memory::query::Search;
+use storage::{
+    Bounds, CommitCallback, CursorState, Engine, EngineStats, Health, LogId, Offset, ReadError,
+    ReadLimits, Reference, RetentionPolicy, StoredBatch, SubjectSpan, Table, WriteBatch,
+};
+
+use crate::fs::vfs::{Lock, Vfs};
+use crate::maintenance::Maintenance;
+use crate::metrics::{MetricsSnapshot, QueueStats};
+use crate::open::{OpenError, OpenedDir, open};
+use crate::options::Options;
+use crate::read_state::ReadState;
+use crate::stats;
+use crate::status::WriterStatus;
+use crate::wal::pool::SegmentPool;
+use crate::wal::preallocator::SegmentPreallocator;
+use crate::writer::WalWriter;
+use crate::writer::classify::WriteClass;
+use crate::writer::in_flight::{WriteGroup, WriteResult};
+use crate::writer::queue::WriteQueue;
+use crate::writer::syncer::Syncer;
+
+/// The longest time between two checks for maintenance work.
+const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The disk-based storage engine.
+#[derive(Debug)]
+pub struct JournalEngine {
+    read_state: Arc<ReadState>,
+    signals: Arc<WriterStatus>,
+    pool: Arc<SegmentPool>,
+    writer: WriterMode,
+    _lock: Box<dyn Lock>,
+}
+
+#[derive(Debug)]
+enum WriterMode {
+    /// Background threads commit writes and run maintenance.
+    Thread { queue: Arc<WriteQueue>, threads: Mutex<Option<Threads>> },
+    /// Each call runs on the caller's thread, which makes tests deterministic.
+    Inline(Mutex<WalWriter>, Mutex<Maintenance>),
+}
+
+#[derive(Debug)]
+struct Threads {
+    writer: thread::JoinHandle<()>,
+    maintenance: thread::JoinHandle<()>,
+    preallocator: SegmentPreallocator,
+}
+
+impl JournalEngine {
+    /// Locks and opens a data directory, and starts the background threads.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`OpenError`], whose message is one line for the operator.
+    pub fn open(vfs: Arc<dyn Vfs>, options: Options) -> Result<Self, OpenError> {
+        let OpenedDir { mut writer, read_state, mut maintenance, lock } = open(vfs, &options)?;
+        let (signals, pool) = (writer.status(), writer.pool());
+        let queue = Arc::new(WriteQueue::new(options, signals.clone(), read_state.clone()));
+        let weak_queue = Arc::downgrade(&queue);
+        writer.set_syncer(Syncer::threaded(Arc::new(move || {
+            if let Some(queue) = weak_queue.upgrade() {
+                queue.on_sync_complete();
+            }
+        })));
+        let preallocator = SegmentPreallocator::start(pool.clone()).map_err(OpenError::Thread)?;
+        let thread_queue = queue.clone();
+        let thread = thread::Builder::new().name("wal-writer".into());
+        let writer = thread.spawn(move || thread_queue.run(writer)).map_err(OpenError::Thread)?;
+        let (thread_queue, thread_state) = (queue.clone(), read_state.clone());
+        let thread = thread::Builder::new().name("maintenance".into());
+        let maintain = move || maintain(&mut maintenance, &thread_queue, &thread_state);
+        let maintenance = thread.spawn(maintain).map_err(OpenError::Thread)?;
+        let threads = Mutex::new(Some(Threads { writer, maintenance, preallocator }));
+        let writer = WriterMode::Thread { queue, threads };
+        Ok(Self { read_state, signals, pool, writer, _lock: lock })
+    }
+
+    /// Like [`Self::open`], but without threads: the call that submits a write also commits it.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`OpenError`].
+    pub fn open_inline(vfs: Arc<dyn Vfs>, options: Options) -> Result<Self, OpenError> {
+        let options = Options { full_retry_interval: Duration::ZERO, ..options };
+        let OpenedDir { writer: lane, read_state, maintenance, lock } = open(vfs, &options)?;
+        let (signals, pool) = (lane.status(), lane.pool());
+        let writer = WriterMode::Inline(Mutex::new(lane), Mutex::new(maintenance));
+        Ok(Self { read_state, signals, pool, writer, _lock: lock })
+    }
+
+    /// Commits several writes as one group and returns their results.
+    ///
+    /// Requires [`Self::open_inline`]. Otherwise it does nothing and returns an empty list.
+    pub fn commit_together(&self, writes: Vec<WriteBatch>) -> Vec<WriteResult> {
+        self.commit_overlapped(vec![writes]).into_iter().flatten().collect()
+    }
+
+    /// Commits groups in a pipeline, as a busy writer does: each group is planned and written
+    /// before the fsync of the previous one returns. Returns the results per group.
+    ///
+    /// Requires [`Self::open_inline`]. Otherwise it does nothing and returns an empty list.
+    pub fn commit_overlapped(&self, groups: Vec<Vec<WriteBatch>>) -> Vec<Vec<WriteResult>> {
+        let WriterMode::Inline(writer, _) = &self.writer else { return Vec::new() };
+        let results = Arc::new(Mutex::new(BTreeMap::new()));
+        let mut writer = lock_mutex(writer);
+        let lengths: Vec<_> = groups.iter().map(Vec::len).collect();
+        for (group, writes) in groups.into_iter().enumerate() {
+            let mut batch = WriteGroup { more: group + 1 < lengths.len(), ..WriteGroup::default() };
+            for (index, write) in writes.into_iter().enumerate() {
+                let (class, results) = (WriteClass::of(&write), results.clone());
+                let callback: CommitCallback = Box::new(move |result| {
+                    lock_mutex(&results).insert((group, index), result);
+                });
+                batch.push((write, callback), class);
+            }
+            writer.commit(batch);
+        }
+        writer.await_sync();
+        writer.maintain_pool();
+        drop(writer);
+        let mut results = std::mem::take(&mut *lock_mutex(&results)).into_values();
+        lengths.into_iter().map(|length| results.by_ref().take(length).collect()).collect()
+    }
+
+    /// Runs one maintenance step and returns `true` if it did any work. Requires
+    /// [`Self::open_inline`].
+    pub fn maintain(&self) -> bool {
+        let WriterMode::Inline(writer, maintenance) = &self.writer else { return false };
+        let sync_barrier = || {
+            let mut writer = lock_mutex(writer);
+            writer.sync();
+            !writer.is_poisoned()
+        };
+        let worked = lock_mutex(maintenance).step(&sync_barrier);
+        let mut writer = lock_mutex(writer);
+        writer.release_segments();
+        writer.maintain_pool();
+        worked
+    }
+
+    /// Runs the work that the threads would do after an idle period. Requires
+    /// [`Self::open_inline`].
+    pub fn idle(&self) {
+        if let WriterMode::Inline(writer, _) = &self.writer {
+            let mut writer = lock_mutex(writer);
+            writer.tick_all();
+            writer.maintain_pool();
+        }
+    }
+
+    /// Returns the health and the Unix time in milliseconds of its last change, which is 0 if it
+    /// has never changed.
+    pub fn health(&self) -> (Health, i64) {
+        (self.signals.health_state.health(), self.signals.health_state.since_ms())
+    }
+
+    /// Returns the writer's metrics since startup.
+    pub fn metrics(&self) -> MetricsSnapshot {
+        let queued = match &self.writer {
+            WriterMode::Thread { queue, .. } => queue.queued(),
+            WriterMode::Inline(..) => QueueStats::default(),
+        };
+        MetricsSnapshot {
+            padding_bytes: self.read_state.counters.padding_bytes.load(Ordering::Relaxed),
+            pool_segments: self.pool.len(),
+            pool_bytes: self.pool.bytes(),
+            queued,
+            ..self.signals.metrics.read()
+        }
+    }
+}
+
+fn lock_mutex<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// The main loop of the maintenance thread.
+fn maintain(maintenance: &mut Maintenance, queue: &WriteQueue, read_state: &ReadState) {
+    let sync_barrier = || {
+        let (sender, receiver) = mpsc::channel();
+        queue.sync_barrier(Box::new(move |result| {
+            let _ = sender.send(result.is_ok());
+        }));
+        receiver.recv().unwrap_or(false)
+    };
+    while read_state.maintenance_signal.wait(MAINTENANCE_INTERVAL) {
+        while maintenance.step(&sync_barrier) && !read_state.maintenance_signal.is_stopped() {}
+    }
+}
+
+impl Engine for JournalEngine {
+    fn submit(&self, write: WriteBatch, done: CommitCallback) {
+        match &self.writer {
+            WriterMode::Thread { queue, .. } => queue.submit(write, done),
+            WriterMode::Inline(writer, _) => {
+                let mut batch = WriteGroup::default();
+                let class = WriteClass::of(&write);
+                batch.push((write, done), class);
+                let mut writer = lock_mutex(writer);
+                writer.commit(batch);
+                writer.await_sync();
+                writer.maintain_pool();
+            }
+        }
+    }
+
+    fn read(
+        &self,
+        log: LogId,
+        from: Offset,
+        limits: ReadLimits,
+    ) -> Result<Vec<StoredBatch>, ReadError> {
+        self.read_state.query().read(log, from, limits)
+    }
+
+    fn bounds(&self, log: LogId) -> Option<Bounds> {
+        self.read_state.state().bounds(log)
+    }
+
+    fn seek(&self, log: LogId, timestamp_ms: i64) -> Result<Option<(Offset, i64)>, ReadError> {
+        self.read_state.query().seek(log, timestamp_ms)
+    }
+
+    fn last(&self, log: LogId, filter: &Filter) -> Result<Option<Offset>, ReadError> {
+        self.read_state.query().last(log, filter)
+    }
+
+    fn next(&self, log: LogId, filter: &Filter, from: Offset) -> Result<Option<Offset>, ReadError> {
+        self.read_state.query().next(log, filter, from)
+    }
+
+    fn count(&self, log: LogId, filter: &Filter, range: Range<Offset>) -> Result<u64, ReadError> {
+        self.read_state.query().count(log, &Search { filter, range, limit: usize::MAX })
+    }
+
+    fn offsets(
+        &self,
+        log: LogId,
+        filter: &Filter,
+        range: Range<Offset>,
+        limit: usize,
+    ) -> Result<Vec<Offset>, ReadError> {
+        self.read_state.query().offsets(log, &Search { filter, range, limit })
+    }
+
+    fn subject(&self, log: LogId, subject: &Subject) -> Result<Option<SubjectSpan>, ReadError> {
+        self.read_state.query().subject(log, subject)
+    }
+
+    fn subjects(
+        &self,
+        log: LogId,
+        filter: &Filter,
+        after: Option<&Subject>,
+        limit: usize,
+    ) -> Result<Vec<(Subject, SubjectSpan)>, ReadError> {
+        self.read_state.query().subjects(log, filter, after, limit)
+    }
+
+    fn appended_since(&self, log: LogId, clock_ms: i64) -> Result<Offset, ReadError> {
+        self.read_state.query().appended_since(log, clock_ms)
+    }
+
+    fn clock_ms(&self) -> i64 {
+        self.read_state.clocks().engine_ms
+    }
+
+    fn retention(&self, log: LogId) -> Option<RetentionPolicy> {
+        self.read_state.state().retention(log)
+    }
+
+    fn get(&self, table: Table, key: &[u8]) -> Option<Bytes> {
+        self.read_state.state().get(table, key)
+    }
+
+    fn scan(&self, table: Table, from: &[u8], limit: usize) -> Vec<(Bytes, Bytes)> {
+        self.read_state.state().scan(table, from, limit)
+    }
+
+    fn cursors(&self, from: &[u8], limit: usize) -> Vec<(Bytes, LogId, CursorState)> {
+        self.read_state.state().cursors(from, limit)
+    }
+
+    fn refs(&self, queue: LogId, from: u64, limit: usize) -> Vec<Reference> {
+        self.read_state.state().refs(queue, from, limit)
+    }
+
+    fn pending_bytes(&self) -> u64 {
+        self.read_state.counters.pending_bytes.load(Ordering::Relaxed)
+    }
+
+    fn stats(&self) -> EngineStats {
+        let queued = match &self.writer {
+            WriterMode::Thread { queue, .. } => queue.queued(),
+            WriterMode::Inline(..) => QueueStats::default(),
+        };
+        let metrics = &self.signals.metrics;
+        let mut all = self.read_state.metrics();
+        all.extend(stats::writer_metrics(metrics, &queued, self.pool.len()));
+        EngineStats {
+            pending_bytes: (queued.data_bytes + queued.control_bytes) as u64,
+            health: self.signals.health_state.health(),
+            metrics: all,
+            histograms: stats::histograms(metrics),
+            ..self.read_state.counters.stats()
+        }
+    }
+
+    fn close(&self) {
+        match &self.writer {
+            WriterMode::Thread { queue, threads } => {
+                self.read_state.maintenance_signal.stop();
+                if let Some(mut threads) = lock_mutex(threads).take() {
+                    if threads.maintenance.join().is_err() {
+                        tracing::error!("storage maintenance thread panicked");
+                    }
+                    queue.close();
+                    if threads.writer.join().is_err() {
+                        tracing::error!("WAL writer thread panicked");
+                    }
+                    threads.preallocator.stop();
+                }
+            }
+            WriterMode::Inline(writer, _) => lock_mutex(writer).close(),
+        }
+    }
+}
+
+impl Drop for JournalEngine {
+    fn drop(&mut self) {
+        if let WriterMode::Thread { .. } = &self.writer {
+            self.close();
+        }
+    }
+}

@@ -1,0 +1,20 @@
+//! Immutable files that hold the data flushed from the WAL.
+//!
+//! ```text
+//!  file_id      unique file ids, made of a boot counter and a sequence number
+//!  data_file    record batches of one or many logs, read by offset, time or subject
+//!  state_table  sorted keys and values that store a checkpoint
+//!  cache        open data files and their indexes
+//!  page_cache   evicts older data files from the operating system's cache
+//! ```
+//!
+//! The [`manifest`](crate::manifest) determines which files are valid. All files are stored
+//! directly in the data directory, next to the WAL segments.
+
+pub(crate) mod cache;
+pub mod data_file;
+mod file_id;
+pub(crate) mod page_cache;
+pub mod state_table;
+
+pub use file_id::FileId;

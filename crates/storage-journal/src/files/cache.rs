@@ -1,0 +1,324 @@
+//! A cache of open data files and extent indexes, and the queries that use it.
+//!
+//! Files and indexes are loaded on first use and evicted when they have not been used recently.
+//! After a merge removes a file, current readers finish with their open handle and new readers look
+//! up the extent again.
+
+use std::collections::VecDeque;
+use std::hash::Hash;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
+
+use hashbrown::HashMap;
+use model::filter::Filter;
+use storage::memory::query::{FetchError, Search};
+use storage::memory::state::{DeletedOffsets, Extent};
+use storage::{Offset, ReadError, StoredBatch};
+
+use crate::files::FileId;
+use crate::files::data_file::{
+    self, DataFile, DataFileError, DataFileKind, ExtentIndex, FlushedBatch, RecordFilter,
+};
+use crate::fs::vfs::Vfs;
+
+/// The maximum number of open files.
+const OPEN_MAX: usize = 256;
+
+/// Opens data files on demand and runs queries on their extents.
+#[derive(Debug)]
+pub(crate) struct DataFileCache {
+    vfs: Arc<dyn Vfs>,
+    kinds: RwLock<HashMap<FileId, DataFileKind>>,
+    open: Mutex<BoundedCache<FileId, Arc<DataFile>>>,
+    indexes: Mutex<BoundedCache<(FileId, u64), Arc<ExtentIndex>>>,
+}
+
+/// The hit count, miss count and size of a cache.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct CacheStats {
+    pub(crate) hits: u64,
+    pub(crate) misses: u64,
+    pub(crate) bytes: u64,
+}
+
+impl DataFileCache {
+    /// Creates an empty cache that holds up to `index_bytes` of extent indexes.
+    pub(crate) fn new(vfs: Arc<dyn Vfs>, index_bytes: usize) -> Self {
+        Self {
+            vfs,
+            kinds: RwLock::default(),
+            open: Mutex::new(BoundedCache::new(OPEN_MAX)),
+            indexes: Mutex::new(BoundedCache::new(index_bytes)),
+        }
+    }
+
+    /// Makes a file available to readers.
+    pub(crate) fn add(&self, id: FileId, kind: DataFileKind) {
+        self.kinds.write().unwrap_or_else(PoisonError::into_inner).insert(id, kind);
+    }
+
+    /// Prevents new readers from opening a file.
+    pub(crate) fn remove(&self, id: FileId) {
+        self.kinds.write().unwrap_or_else(PoisonError::into_inner).remove(&id);
+        lock(&self.open).remove(&id);
+    }
+
+    /// Returns the file, opening it if necessary.
+    pub(crate) fn get(&self, id: FileId) -> Result<Arc<DataFile>, FetchError> {
+        if let Some(data_file) = lock(&self.open).get(&id) {
+            return Ok(data_file);
+        }
+        let kind = self.kinds.read().unwrap_or_else(PoisonError::into_inner).get(&id).copied();
+        let kind = kind.ok_or(FetchError::Moved)?;
+        let data_file = match DataFile::open(&self.vfs, id, kind) {
+            Ok(data_file) => Arc::new(data_file),
+            // A merge may have removed the file since the lookup.
+            Err(_) if !self.knows(id) => return Err(FetchError::Moved),
+            Err(error) => return Err(unreadable(&error)),
+        };
+        lock(&self.open).insert(id, data_file.clone(), data_file::names(id, kind).count());
+        Ok(data_file)
+    }
+
+    fn knows(&self, id: FileId) -> bool {
+        self.kinds.read().unwrap_or_else(PoisonError::into_inner).contains_key(&id)
+    }
+
+    fn index(&self, data_file: &DataFile, extent: &Extent) -> Result<Arc<ExtentIndex>, FetchError> {
+        let key = (data_file.id(), extent.section.0);
+        if let Some(index) = lock(&self.indexes).get(&key) {
+            return Ok(index);
+        }
+        let index = data_file.index(extent.section).map_err(|error| unreadable(&error))?;
+        let index = Arc::new(index);
+        lock(&self.indexes).insert(key, index.clone(), index.memory_bytes());
+        Ok(index)
+    }
+
+    /// Runs `query` with a reader for the extent.
+    fn with<T>(
+        &self,
+        extent: &Extent,
+        query: impl FnOnce(&data_file::ExtentReader<'_>) -> Result<T, DataFileError>,
+    ) -> Result<T, FetchError> {
+        let data_file = self.get(FileId(extent.file))?;
+        let index = self.index(&data_file, extent)?;
+        query(&data_file.reader(&index)).map_err(|error| unreadable(&error))
+    }
+
+    pub(crate) fn read(
+        &self,
+        extent: &Extent,
+        from: Offset,
+        max_bytes: usize,
+    ) -> Result<Vec<StoredBatch>, FetchError> {
+        let batches = self.read_batches(extent, from, max_bytes)?;
+        Ok(batches.into_iter().map(stored).collect())
+    }
+
+    /// Reads batches together with their append times.
+    pub(crate) fn read_batches(
+        &self,
+        extent: &Extent,
+        from: Offset,
+        max_bytes: usize,
+    ) -> Result<Vec<FlushedBatch>, FetchError> {
+        self.with(extent, |open| open.read(from, max_bytes))
+    }
+
+    pub(crate) fn next(
+        &self,
+        extent: &Extent,
+        filter: &Filter,
+        from: Offset,
+        hidden: &DeletedOffsets,
+    ) -> Result<Option<Offset>, FetchError> {
+        let hides = |offset| hidden.hides(offset);
+        let records = record_filter(filter, extent, hidden, &hides);
+        self.with(extent, |open| open.next(from.max(hidden.first), &records))
+    }
+
+    pub(crate) fn last(
+        &self,
+        extent: &Extent,
+        filter: &Filter,
+        before: Offset,
+        hidden: &DeletedOffsets,
+    ) -> Result<Option<Offset>, FetchError> {
+        let hides = |offset| hidden.hides(offset);
+        let records = record_filter(filter, extent, hidden, &hides);
+        self.with(extent, |open| open.last_before(before, &records))
+    }
+
+    pub(crate) fn offsets(
+        &self,
+        extent: &Extent,
+        search: &Search<'_>,
+        hidden: &DeletedOffsets,
+    ) -> Result<Vec<Offset>, FetchError> {
+        let hides = |offset| hidden.hides(offset);
+        let records = record_filter(search.filter, extent, hidden, &hides);
+        let mut found = Vec::new();
+        self.with(extent, |open| {
+            open.offsets(part(extent, &search.range), &records, search.limit, &mut found)
+        })?;
+        Ok(found)
+    }
+
+    pub(crate) fn count(
+        &self,
+        extent: &Extent,
+        search: &Search<'_>,
+        hidden: &DeletedOffsets,
+    ) -> Result<u64, FetchError> {
+        let hides = |offset| hidden.hides(offset);
+        let records = record_filter(search.filter, extent, hidden, &hides);
+        self.with(extent, |open| open.count(part(extent, &search.range), &records))
+    }
+
+    pub(crate) fn at_or_after(
+        &self,
+        extent: &Extent,
+        from: Offset,
+        timestamp_ms: i64,
+    ) -> Result<Option<StoredBatch>, FetchError> {
+        Ok(self.with(extent, |open| open.at_or_after(from, timestamp_ms))?.map(stored))
+    }
+
+    pub(crate) fn appended_since(
+        &self,
+        extent: &Extent,
+        clock_ms: i64,
+    ) -> Result<Offset, FetchError> {
+        self.with(extent, |open| Ok(open.first_appended_since(clock_ms).unwrap_or(extent.last + 1)))
+    }
+
+    /// Returns the statistics of the index cache.
+    pub(crate) fn stats(&self) -> CacheStats {
+        lock(&self.indexes).stats
+    }
+}
+
+/// Limits the start of a query range to the extent.
+fn part(extent: &Extent, range: &std::ops::Range<Offset>) -> std::ops::Range<Offset> {
+    range.start.max(extent.base)..range.end
+}
+
+fn record_filter<'a>(
+    filter: &'a Filter,
+    extent: &Extent,
+    hidden: &DeletedOffsets,
+    hides: &'a dyn Fn(Offset) -> bool,
+) -> RecordFilter<'a> {
+    let any = hidden.first > extent.base || hidden.any_deleted(extent.base, extent.last);
+    RecordFilter { filter, hidden: any.then_some(hides) }
+}
+
+fn stored(batch: FlushedBatch) -> StoredBatch {
+    StoredBatch {
+        base: batch.base,
+        last: batch.last,
+        max_timestamp_ms: batch.max_timestamp_ms,
+        bytes: batch.bytes,
+        subjects: batch.subjects,
+    }
+}
+
+fn unreadable(error: &DataFileError) -> FetchError {
+    let message = match error {
+        DataFileError::Io { source, .. } => format!("{error}: {source}"),
+        DataFileError::Corrupt(_) | DataFileError::TooNew { .. } => error.to_string(),
+    };
+    FetchError::Failed(ReadError::Unreadable(message))
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// A cache with a weight limit and second-chance (CLOCK) eviction.
+#[derive(Debug)]
+struct BoundedCache<K, V> {
+    limit: usize,
+    weight: usize,
+    map: HashMap<K, Entry<V>>,
+    /// The eviction order.
+    order: VecDeque<K>,
+    stats: CacheStats,
+}
+
+#[derive(Debug)]
+struct Entry<V> {
+    value: V,
+    weight: usize,
+    used: bool,
+}
+
+impl<K: Copy + Eq + Hash, V: Clone> BoundedCache<K, V> {
+    fn new(limit: usize) -> Self {
+        let (map, order) = (HashMap::new(), VecDeque::new());
+        Self { limit, weight: 0, map, order, stats: CacheStats::default() }
+    }
+
+    fn get(&mut self, key: &K) -> Option<V> {
+        match self.map.get_mut(key) {
+            Some(entry) => {
+                entry.used = true;
+                self.stats.hits += 1;
+                Some(entry.value.clone())
+            }
+            None => {
+                self.stats.misses += 1;
+                None
+            }
+        }
+    }
+
+    fn insert(&mut self, key: K, value: V, weight: usize) {
+        while self.weight + weight > self.limit
+            && let Some(oldest) = self.order.pop_front()
+        {
+            match self.map.get_mut(&oldest) {
+                Some(entry) if entry.used => {
+                    entry.used = false;
+                    self.order.push_back(oldest);
+                }
+                Some(_) => self.remove(&oldest),
+                None => {}
+            }
+        }
+        if let Some(before) = self.map.insert(key, Entry { value, weight, used: false }) {
+            self.weight -= before.weight;
+        } else {
+            self.order.push_back(key);
+        }
+        self.weight += weight;
+        self.stats.bytes = self.weight as u64;
+    }
+
+    fn remove(&mut self, key: &K) {
+        if let Some(entry) = self.map.remove(key) {
+            self.weight -= entry.weight;
+            self.stats.bytes = self.weight as u64;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn bounded_cache_keeps_used_entries_and_evicts_oldest() {
+        let mut cache = BoundedCache::new(3);
+        for key in 0..3 {
+            cache.insert(key, key, 1);
+        }
+        assert_eq!(cache.get(&0), Some(0));
+        cache.insert(3, 3, 1);
+        assert_eq!((cache.get(&0), cache.get(&1)), (Some(0), None));
+        assert_eq!(cache.weight, 3);
+        cache.remove(&0);
+        cache.insert(2, 7, 2);
+        assert_eq!((cache.get(&2), cache.weight), (Some(7), 3));
+    }
+}

@@ -1,0 +1,258 @@
+//! The header and footer of a data file, and bounds-checked reads.
+
+use std::sync::Arc;
+
+use bytes::{BufMut, Bytes};
+
+use super::{Corruption, DataFileError, DataFileKind, FileId};
+use crate::format::frame::{put, u32_at, u64_at};
+use crate::fs::vfs::{self, Vfs, VfsFile};
+
+pub(super) const HEADER_BYTES: usize = 64;
+pub(super) const FOOTER_BYTES: usize = 64;
+
+const MAGIC: &[u8; 8] = b"RMQUNIT\0";
+const FOOTER_MAGIC: &[u8; 8] = b"RMQUNEND";
+const FORMAT: u16 = 1;
+/// Features that a reader must know; none exist yet.
+const INCOMPAT_KNOWN: u32 = 0;
+
+/// An open file with its name, for error messages.
+#[derive(Debug)]
+pub(super) struct NamedFile {
+    name: String,
+    file: Arc<dyn VfsFile>,
+}
+
+impl NamedFile {
+    pub(super) fn open(vfs: &dyn Vfs, name: String) -> Result<Self, DataFileError> {
+        match vfs.open(&name) {
+            Ok(file) => Ok(Self { name, file }),
+            Err(source) => Err(DataFileError::Io { file: name, source }),
+        }
+    }
+
+    pub(super) fn length(&self) -> Result<u64, DataFileError> {
+        self.file.length().map_err(|source| self.failed(source))
+    }
+
+    /// Reads up to `length` bytes, or fewer at the end of the file. The caller must bound `length`.
+    pub(super) fn read_some(&self, position: u64, length: usize) -> Result<Bytes, DataFileError> {
+        let mut buffer = vec![0; length];
+        let read = vfs::read_full(self.file.as_ref(), &mut buffer, position);
+        buffer.truncate(read.map_err(|source| self.failed(source))?);
+        Ok(buffer.into())
+    }
+
+    /// Reads exactly `length` bytes. The caller must bound `length`.
+    pub(super) fn read(&self, position: u64, length: usize) -> Result<Bytes, DataFileError> {
+        let bytes = self.read_some(position, length)?;
+        if bytes.len() == length {
+            Ok(bytes)
+        } else {
+            Err(self.corruption(position, "unexpected end of file").into())
+        }
+    }
+
+    pub(super) fn corruption(&self, position: u64, reason: &'static str) -> Corruption {
+        Corruption { file: self.name.clone(), position, reason: reason.into() }
+    }
+
+    fn failed(&self, source: std::io::Error) -> DataFileError {
+        DataFileError::Io { file: self.name.clone(), source }
+    }
+}
+
+/// Returns the checksum seed of a data file.
+pub(super) fn seed(id: FileId) -> u32 {
+    crc32c::crc32c(&id.0.to_le_bytes())
+}
+
+fn kind_byte(kind: DataFileKind) -> (u8, u64) {
+    match kind {
+        DataFileKind::Pack => (1, 0),
+        DataFileKind::Dedicated { base } => (2, base),
+    }
+}
+
+/// Encodes the header of a pack, or of a dedicated file's index.
+pub(super) fn header(id: FileId, kind: DataFileKind) -> [u8; HEADER_BYTES] {
+    let mut header = [0; HEADER_BYTES];
+    let (kind, base) = kind_byte(kind);
+    let mut out = header.as_mut_slice();
+    out.put_slice(MAGIC);
+    out.put_u16_le(FORMAT);
+    out.put_u8(kind);
+    out.put_bytes(0, 1 + 12);
+    out.put_u64_le(id.0);
+    out.put_u64_le(0);
+    out.put_u64_le(base);
+    let crc = crc32c::crc32c(&header[..HEADER_BYTES - 4]);
+    put(&mut header, HEADER_BYTES - 4, &crc.to_le_bytes());
+    header
+}
+
+/// Checks that the file starts with the header for this id and kind.
+pub(super) fn check_header(
+    file: &NamedFile,
+    id: FileId,
+    kind: DataFileKind,
+) -> Result<(), DataFileError> {
+    let corrupt = |reason| DataFileError::from(file.corruption(0, reason));
+    let bytes = file.read(0, HEADER_BYTES)?;
+    if !bytes.starts_with(MAGIC) {
+        return Err(corrupt("invalid magic number in header"));
+    }
+    let checked = bytes.get(..HEADER_BYTES - 4).unwrap_or_default();
+    if u32_at(&bytes, HEADER_BYTES - 4) != Some(crc32c::crc32c(checked)) {
+        return Err(corrupt("header checksum mismatch"));
+    }
+    let format = u32_at(&bytes, 8).and_then(|both| u16::try_from(both & 0xffff).ok());
+    let (format, features) = (format.unwrap_or_default(), u32_at(&bytes, 20).unwrap_or_default());
+    if format != FORMAT || features & !INCOMPAT_KNOWN != 0 {
+        return Err(DataFileError::TooNew { file: file.name.clone(), format, features });
+    }
+    let (kind, base) = kind_byte(kind);
+    let same = u64_at(&bytes, 24) == Some(id.0) && u64_at(&bytes, 40) == Some(base);
+    if !same || bytes.get(10) != Some(&kind) {
+        return Err(corrupt("the header belongs to another data file"));
+    }
+    Ok(())
+}
+
+/// The footer of a pack, or of a dedicated file's index.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Footer {
+    /// The end position of the data part, in the file that holds it.
+    pub(super) data_end: u64,
+    /// The position of the directory, which the footer follows.
+    pub(super) directory: u64,
+    pub(super) directory_length: u64,
+    pub(super) directory_crc: u32,
+    pub(super) extents: u64,
+}
+
+impl Footer {
+    pub(super) fn put(&self, out: &mut Vec<u8>, id: FileId) {
+        let start = out.len();
+        out.put_u64_le(id.0);
+        out.put_u64_le(self.data_end);
+        out.put_u64_le(self.directory);
+        out.put_u64_le(self.directory_length);
+        out.put_u64_le(self.extents);
+        out.put_u32_le(self.directory_crc);
+        out.put_u64_le(0);
+        let crc = crc32c::crc32c_append(seed(id), out.get(start..).unwrap_or_default());
+        out.put_u32_le(crc);
+        out.put_slice(FOOTER_MAGIC);
+    }
+
+    /// Reads the footer and checks that its positions lie within the file.
+    pub(super) fn read(
+        file: &NamedFile,
+        id: FileId,
+        kind: DataFileKind,
+    ) -> Result<Self, DataFileError> {
+        let length = file.length()?;
+        let at = length.checked_sub(FOOTER_BYTES as u64).filter(|at| *at >= HEADER_BYTES as u64);
+        let Some(at) = at else {
+            return Err(file.corruption(0, "too short for a data file").into());
+        };
+        let corrupt = |reason| DataFileError::from(file.corruption(at, reason));
+        let bytes = file.read(at, FOOTER_BYTES)?;
+        if !bytes.ends_with(FOOTER_MAGIC) {
+            return Err(corrupt("invalid magic number in footer"));
+        }
+        let crc = crc32c::crc32c_append(seed(id), bytes.get(..52).unwrap_or_default());
+        if u32_at(&bytes, 52) != Some(crc) {
+            return Err(corrupt("footer checksum mismatch"));
+        }
+        let number = |at| u64_at(&bytes, at).unwrap_or_default();
+        let footer = Self {
+            data_end: number(8),
+            directory: number(16),
+            directory_length: number(24),
+            extents: number(32),
+            directory_crc: u32_at(&bytes, 40).unwrap_or_default(),
+        };
+        let index = footer.index_start(kind);
+        let tiled = footer.directory.checked_add(footer.directory_length) == Some(at);
+        let data_start = data_start(kind);
+        if !tiled || footer.directory < index || footer.data_end < data_start || number(0) != id.0 {
+            return Err(corrupt("the footer does not match the file"));
+        }
+        Ok(footer)
+    }
+
+    /// Returns the start of the index part, in the file that holds it.
+    pub(super) fn index_start(&self, kind: DataFileKind) -> u64 {
+        match kind {
+            DataFileKind::Pack => self.data_end,
+            DataFileKind::Dedicated { .. } => HEADER_BYTES as u64,
+        }
+    }
+}
+
+/// Returns the start of the data part, in the file that holds it.
+pub(super) fn data_start(kind: DataFileKind) -> u64 {
+    match kind {
+        DataFileKind::Pack => HEADER_BYTES as u64,
+        DataFileKind::Dedicated { .. } => 0,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fs::sim::SimFs;
+
+    #[test]
+    fn data_file_header_with_unknown_features_is_rejected() {
+        let sim = SimFs::new(1);
+        let mut bytes = header(FileId(7), DataFileKind::Pack);
+        put(&mut bytes, 20, &4_u32.to_le_bytes());
+        let crc = crc32c::crc32c(&bytes[..HEADER_BYTES - 4]);
+        put(&mut bytes, HEADER_BYTES - 4, &crc.to_le_bytes());
+        sim.create("a").expect("new").pwrite(&bytes, 0).expect("writes");
+        let file = NamedFile::open(&sim, "a".into()).expect("exists");
+        let refused = check_header(&file, FileId(7), DataFileKind::Pack);
+        assert!(matches!(refused, Err(DataFileError::TooNew { format: 1, features: 4, .. })));
+    }
+
+    #[test]
+    fn footer_pointing_outside_file_is_rejected() {
+        let good = Footer {
+            data_end: 64,
+            directory: 70,
+            directory_length: 8,
+            directory_crc: 0,
+            extents: 0,
+        };
+        let read = |footer: Footer, kind| {
+            let sim = SimFs::new(1);
+            let mut bytes = vec![0; 78];
+            footer.put(&mut bytes, FileId(7));
+            sim.create("a").expect("new").pwrite(&bytes, 0).expect("writes");
+            let file = NamedFile::open(&sim, "a".into()).expect("exists");
+            Footer::read(&file, FileId(7), kind)
+        };
+        assert_eq!(read(good, DataFileKind::Pack).expect("good"), good);
+        for bad in [
+            Footer { data_end: 63, ..good },
+            Footer { data_end: 71, ..good },
+            Footer { directory: u64::MAX, ..good },
+            Footer { directory_length: 9, ..good },
+            Footer { directory: 63, directory_length: 15, data_end: 64, ..good },
+        ] {
+            assert!(
+                matches!(read(bad, DataFileKind::Pack), Err(DataFileError::Corrupt(_))),
+                "{bad:?}"
+            );
+        }
+        let index_file = Footer { data_end: u64::MAX, ..good };
+        assert!(
+            read(index_file, DataFileKind::Dedicated { base: 0 }).is_ok(),
+            "the data is in another file"
+        );
+    }
+}

@@ -1,0 +1,127 @@
+//! An open data file. Its directory and indexes are read on demand.
+
+use std::sync::Arc;
+
+use super::extent_index::{ColumnsLocation, ExtentIndex, SECTION_HEADER_BYTES};
+use super::layout::{self, Footer, NamedFile, seed};
+use super::{
+    Corruption, DataFileError, DataFileKind, ExtentMeta, ExtentReader, FileId, data_name,
+    directory, index_name,
+};
+use crate::fs::vfs::Vfs;
+
+/// An open data file, shared between readers.
+#[derive(Debug)]
+pub struct DataFile {
+    id: FileId,
+    kind: DataFileKind,
+    pub(super) data: NamedFile,
+    /// The index file of a dedicated file.
+    separate_index: Option<NamedFile>,
+    pub(super) footer: Footer,
+}
+
+impl DataFile {
+    /// Opens a data file and validates only its header and footer.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`DataFileError`] if the file is unreadable, corrupt or too new.
+    pub fn open(vfs: &Arc<dyn Vfs>, id: FileId, kind: DataFileKind) -> Result<Self, DataFileError> {
+        let data = NamedFile::open(vfs.as_ref(), data_name(id, kind))?;
+        let index_file = index_name(id, kind).map(|name| NamedFile::open(vfs.as_ref(), name));
+        let index_file = index_file.transpose()?;
+        let index = index_file.as_ref().unwrap_or(&data);
+        layout::check_header(index, id, kind)?;
+        let footer = Footer::read(index, id, kind)?;
+        Ok(Self { id, kind, data, separate_index: index_file, footer })
+    }
+
+    /// Returns the file id.
+    pub fn id(&self) -> FileId {
+        self.id
+    }
+
+    /// Returns the kind of the file.
+    pub fn kind(&self) -> DataFileKind {
+        self.kind
+    }
+
+    /// Returns the total size, including a separate index file.
+    pub fn disk_bytes(&self) -> u64 {
+        let index = self.footer.directory + self.footer.directory_length;
+        let index = index.saturating_add(layout::FOOTER_BYTES as u64);
+        match self.kind {
+            DataFileKind::Pack => index,
+            DataFileKind::Dedicated { .. } => self.footer.data_end.saturating_add(index),
+        }
+    }
+
+    /// Reads the directory entries, sorted by log.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`DataFileError`] if the directory is unreadable or corrupt.
+    pub fn directory(&self) -> Result<Vec<ExtentMeta>, DataFileError> {
+        let Footer { directory: at, directory_length, directory_crc, extents, .. } = self.footer;
+        let corrupt = |reason| DataFileError::from(self.index_file().corruption(at, reason));
+        let length = usize::try_from(directory_length);
+        let bytes = self
+            .index_file()
+            .read(at, length.map_err(|_| corrupt("the directory is too long"))?)?;
+        if crc32c::crc32c_append(seed(self.id), &bytes) != directory_crc {
+            return Err(corrupt("directory checksum mismatch"));
+        }
+        directory::decode(bytes, extents).ok_or_else(|| corrupt("invalid directory"))
+    }
+
+    /// Reads the index of the extent whose position is [`ExtentMeta::section`].
+    ///
+    /// # Errors
+    ///
+    /// Returns [`DataFileError`] if the index is unreadable or corrupt.
+    pub fn index(&self, section: (u64, u32)) -> Result<ExtentIndex, DataFileError> {
+        let (at, length) = section;
+        let part = self.index_file();
+        let corrupt = |reason| DataFileError::from(part.corruption(at, reason));
+        let start = self.footer.index_start(self.kind);
+        let end = at.checked_add(length.into());
+        let within = at >= start && end.is_some_and(|end| end <= self.footer.directory);
+        let length = usize::try_from(length).ok().filter(|n| within && *n >= SECTION_HEADER_BYTES);
+        let length = length.ok_or_else(|| corrupt("index section out of bounds"))?;
+        let index = ExtentIndex::decode(&part.read(at, length)?, self.id, section);
+        let index = index.map_err(corrupt)?;
+        let data = index.data();
+        let columns_within = match index.columns {
+            ColumnsLocation::Inline(_) => true,
+            ColumnsLocation::At(position) => position >= start,
+        };
+        let data_within =
+            data.start >= layout::data_start(self.kind) && data.end <= self.footer.data_end;
+        if columns_within && data_within {
+            Ok(index)
+        } else {
+            Err(corrupt("an index section points outside the file"))
+        }
+    }
+
+    /// Returns a reader for one extent.
+    pub fn reader<'a>(&'a self, index: &'a ExtentIndex) -> ExtentReader<'a> {
+        debug_assert_eq!(self.id, index.id, "the index belongs to another data file");
+        ExtentReader { data_file: self, index }
+    }
+
+    /// Returns the file that contains the index.
+    pub(super) fn index_file(&self) -> &NamedFile {
+        self.separate_index.as_ref().unwrap_or(&self.data)
+    }
+
+    /// Describes corruption in an index section.
+    pub(super) fn section_corruption(
+        &self,
+        index: &ExtentIndex,
+        reason: &'static str,
+    ) -> Corruption {
+        self.index_file().corruption(index.section.0, reason)
+    }
+}

@@ -1,0 +1,266 @@
+//! Reads the batches of an extent by offset and by time.
+
+use std::ops::Range;
+
+use bytes::Bytes;
+use hashbrown::HashMap;
+use model::subject::Subject;
+use storage::batch::{self, BatchHeader};
+use storage::{Offset, Subjects};
+
+use super::column::{self, BatchEntry, Columns, Span};
+use super::extent_index::{Block, ColumnsLocation};
+use super::layout::seed;
+use super::{DataFile, DataFileError, ExtentIndex, FlushedBatch};
+
+/// The maximum size of one read, regardless of the requested size.
+const READ_BYTES_MAX: usize = 8 << 20;
+
+/// A reader for one extent of a data file.
+#[derive(Clone, Copy, Debug)]
+pub struct ExtentReader<'a> {
+    pub(super) data_file: &'a DataFile,
+    pub(super) index: &'a ExtentIndex,
+}
+
+/// The result of one disk read: a range of blocks and its start position.
+#[derive(Debug)]
+pub(super) struct Chunk {
+    pub(super) blocks: Range<usize>,
+    start: u64,
+    bytes: Bytes,
+}
+
+impl ExtentReader<'_> {
+    /// Reads batches, starting with the one that contains or follows `from`. It returns about
+    /// `max_bytes`, at most 8 MiB, and at least one batch if there is one.
+    ///
+    /// The result ends before a corrupt block.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`DataFileError`] if the read fails or the first block is corrupt.
+    pub fn read(&self, from: Offset, max_bytes: usize) -> Result<Vec<FlushedBatch>, DataFileError> {
+        let blocks = self.blocks_from(from, max_bytes.min(READ_BYTES_MAX));
+        let mut batches: Vec<FlushedBatch> = Vec::new();
+        if blocks.is_empty() {
+            return Ok(batches);
+        }
+        let columns = self.columns(blocks.clone())?;
+        let data = self.data(blocks.clone())?;
+        let mut names = Names::new();
+        let mut bytes = 0;
+        for block in blocks {
+            let read = match self.batches(block, (&columns, &data), &mut names) {
+                Ok(read) => read,
+                Err(error) if batches.is_empty() => return Err(error),
+                Err(_) => break,
+            };
+            for batch in read.into_iter().filter(|batch| batch.last >= from) {
+                bytes += batch.bytes.len();
+                if bytes > max_bytes && !batches.is_empty() {
+                    return Ok(batches);
+                }
+                batches.push(batch);
+            }
+        }
+        Ok(batches)
+    }
+
+    /// Returns the first batch that ends at or after `from` and whose maximum timestamp is at least
+    /// `timestamp_ms`.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`DataFileError`] if a block is unreadable or corrupt.
+    pub fn at_or_after(
+        &self,
+        from: Offset,
+        timestamp_ms: i64,
+    ) -> Result<Option<FlushedBatch>, DataFileError> {
+        let blocks = &self.index.blocks;
+        // All earlier blocks have lower timestamps.
+        let first = blocks.partition_point(|block| block.timestamp_so_far_ms < timestamp_ms);
+        let first = first.max(self.index.block_at(from));
+        for (at, block) in blocks.iter().enumerate().skip(first) {
+            if block.max_timestamp_ms < timestamp_ms {
+                continue;
+            }
+            let fits = |last: Offset, time: i64| last >= from && time >= timestamp_ms;
+            let columns = self.columns(at..at + 1)?;
+            let entries = self.decoded(at, &columns)?.entries;
+            if !entries
+                .iter()
+                .any(|batch_entry| fits(batch_entry.last, batch_entry.max_timestamp_ms))
+            {
+                continue;
+            }
+            let data = self.data(at..at + 1)?;
+            let batches = self.batches(at, (&columns, &data), &mut Names::new())?;
+            let found = batches.into_iter().find(|one| fits(one.last, one.max_timestamp_ms));
+            if found.is_some() {
+                return Ok(found);
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns the first offset of the first block with a batch that was appended at or after
+    /// `clock_ms`.
+    pub fn first_appended_since(&self, clock_ms: i64) -> Option<Offset> {
+        let blocks = &self.index.blocks;
+        let first = blocks.partition_point(|block| block.appended_so_far_ms < clock_ms);
+        blocks.get(first).map(|block| block.base)
+    }
+
+    /// Returns the block that contains or follows `from`, and as many more as fit into `max_bytes`.
+    fn blocks_from(&self, from: Offset, max_bytes: usize) -> Range<usize> {
+        let start = self.index.block_at(from);
+        let mut bytes = 0_usize;
+        let rest = self.index.blocks.get(start..).unwrap_or_default();
+        let count = rest.iter().take_while(|block| {
+            let first = bytes == 0;
+            bytes = bytes.saturating_add(usize::try_from(block.length).unwrap_or(usize::MAX));
+            first || bytes <= max_bytes
+        });
+        start..start + count.count()
+    }
+
+    /// Reads the column parts of some blocks without validating them. The result may be short.
+    pub(super) fn columns(&self, blocks: Range<usize>) -> Result<Chunk, DataFileError> {
+        let (start, end) = self.byte_range(&blocks, |block| (block.column, block.column_length));
+        let length = usize::try_from(end - start).unwrap_or(usize::MAX);
+        let bytes = match &self.index.columns {
+            ColumnsLocation::Inline(all) => {
+                let at = usize::try_from(start).unwrap_or(usize::MAX);
+                all.get(at..).map_or_else(Bytes::new, |_| all.slice(at..))
+            }
+            ColumnsLocation::At(position) => {
+                self.data_file.index_file().read_some(position + start, length)?
+            }
+        };
+        Ok(Chunk { blocks, start, bytes })
+    }
+
+    /// Reads the data of some blocks without validating it. The result may be short.
+    pub(super) fn data(&self, blocks: Range<usize>) -> Result<Chunk, DataFileError> {
+        let (start, end) = self.byte_range(&blocks, |block| (block.position, block.length));
+        let length = usize::try_from(end - start).unwrap_or(usize::MAX);
+        Ok(Chunk { blocks, start, bytes: self.data_file.data.read_some(start, length)? })
+    }
+
+    /// Returns the byte range of some blocks or of their columns, both of which are contiguous.
+    fn byte_range(&self, blocks: &Range<usize>, part: fn(&Block) -> (u64, u32)) -> (u64, u64) {
+        let blocks = self.index.blocks.get(blocks.clone()).unwrap_or_default();
+        let start = blocks.first().map_or(0, |block| part(block).0);
+        let end = blocks.last().map_or(start, |block| part(block).0 + u64::from(part(block).1));
+        (start, end)
+    }
+
+    /// Validates and decodes the column part of a block.
+    pub(super) fn decoded(&self, at: usize, columns: &Chunk) -> Result<Columns, DataFileError> {
+        let block = self.index.blocks.get(at).copied().unwrap_or_default();
+        let part = self.data_file.index_file();
+        let position = match self.index.columns {
+            ColumnsLocation::Inline(_) => self.index.section.0,
+            ColumnsLocation::At(position) => position + block.column,
+        };
+        let corrupt = |reason| DataFileError::from(part.corruption(position, reason));
+        let bytes = columns.slice(block.column, block.column_length);
+        let bytes = bytes.ok_or_else(|| corrupt("unexpected end of file in a column"))?;
+        if crc32c::crc32c_append(seed(self.index.id), &bytes) != block.column_crc {
+            return Err(corrupt("column checksum mismatch"));
+        }
+        column::decode(&bytes, &block, self.index.subject_count()).map_err(corrupt)
+    }
+
+    /// Returns the batches of a block, validated against its column part.
+    pub(super) fn batches(
+        &self,
+        at: usize,
+        (columns, data): (&Chunk, &Chunk),
+        names: &mut Names,
+    ) -> Result<Vec<FlushedBatch>, DataFileError> {
+        let block = self.index.blocks.get(at).copied().unwrap_or_default();
+        let corrupt =
+            |reason| DataFileError::from(self.data_file.data.corruption(block.position, reason));
+        let bytes = data.slice(block.position, block.length);
+        let mut bytes = bytes.ok_or_else(|| corrupt("unexpected end of file in a block"))?;
+        if crc32c::crc32c_append(seed(self.index.id), &bytes) != block.crc {
+            return Err(corrupt("block checksum mismatch"));
+        }
+        let Columns { entries, spans } = self.decoded(at, columns)?;
+        let mut spans = spans.as_slice();
+        let mut batches = Vec::with_capacity(entries.len());
+        for batch_entry in entries {
+            let one = split_batch(&mut bytes, &batch_entry);
+            let one = one.ok_or_else(|| corrupt("the batches do not match the column"))?;
+            let count = spans.partition_point(|span| span.last <= batch_entry.last);
+            let (own, rest) = spans.split_at(count);
+            spans = rest;
+            let subjects = self.subjects(own, names);
+            let subjects = subjects.ok_or_else(|| {
+                self.data_file.section_corruption(self.index, "invalid subject in dictionary")
+            })?;
+            batches.push(FlushedBatch {
+                base: batch_entry.base,
+                last: batch_entry.last,
+                max_timestamp_ms: batch_entry.max_timestamp_ms,
+                appended_ms: batch_entry.appended_ms,
+                bytes: one,
+                subjects,
+            });
+        }
+        if bytes.is_empty() {
+            Ok(batches)
+        } else {
+            Err(corrupt("the block has more batches than its column"))
+        }
+    }
+
+    /// Returns the subjects of a batch's records.
+    fn subjects(&self, spans: &[Span], names: &mut Names) -> Option<Subjects> {
+        let mut name = |id: u32| match names.get(&id) {
+            Some(subject) => Some(subject.clone()),
+            None => {
+                let subject = self.index.subject(id)?;
+                names.insert(id, subject.clone());
+                Some(subject)
+            }
+        };
+        if let [one] = spans {
+            return Some(Subjects::One(name(one.subject)?));
+        }
+        let mut each = Vec::new();
+        for span in spans {
+            let records = usize::try_from(span.last - span.first + 1).ok()?;
+            // A batch with several subjects cannot have more records than bytes, so reject a higher
+            // count before allocating.
+            if each.len().checked_add(records)? > super::BATCH_BYTES_MAX {
+                return None;
+            }
+            each.resize(each.len() + records, name(span.subject)?);
+        }
+        Some(Subjects::Each(each.into()))
+    }
+}
+
+/// The subjects that one read has decoded, so that each is validated only once.
+pub(super) type Names = HashMap<u32, Subject>;
+
+impl Chunk {
+    fn slice(&self, position: u64, length: u32) -> Option<Bytes> {
+        let start = usize::try_from(position.checked_sub(self.start)?).ok()?;
+        let end = start.checked_add(usize::try_from(length).ok()?)?;
+        (end <= self.bytes.len()).then(|| self.bytes.slice(start..end))
+    }
+}
+
+/// Splits off the next batch, if its offsets match the column entry.
+fn split_batch(bytes: &mut Bytes, batch_entry: &BatchEntry) -> Option<Bytes> {
+    let header = BatchHeader::decode(bytes).ok()?;
+    let length = batch::length(bytes).filter(|length| *length <= bytes.len())?;
+    let same = header.base == batch_entry.base
+        && header.base.checked_add(header.last_delta.into()) == Some(batch_entry.last);
+    same.then(|| bytes.split_to(length))
+}

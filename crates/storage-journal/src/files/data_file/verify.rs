@@ -1,0 +1,155 @@
+//! Verifies every byte of a data file.
+
+use std::sync::Arc;
+
+use super::extent_index::ColumnsLocation;
+use super::layout::{self, FOOTER_BYTES, Footer};
+use super::reader::Names;
+use super::{Corruption, DataFile, DataFileError, DataFileKind, ExtentMeta, ExtentReader, FileId};
+use crate::fs::vfs::Vfs;
+
+/// Opens and verifies a data file. Unlike [`DataFile::verify`], it also reports a file that cannot
+/// be opened.
+pub fn verify(vfs: &Arc<dyn Vfs>, id: FileId, kind: DataFileKind) -> Vec<Corruption> {
+    match DataFile::open(vfs, id, kind) {
+        Ok(data_file) => data_file.verify(),
+        Err(error) => {
+            let mut corruptions = Corruptions::default();
+            corruptions.add(error);
+            corruptions.found
+        }
+    }
+}
+
+impl DataFile {
+    /// Reads the whole file and returns all corruption. Any flipped bit is detected. If the
+    /// directory is corrupt, the extents are not checked.
+    pub fn verify(&self) -> Vec<Corruption> {
+        let mut corruptions = Corruptions::default();
+        let part = self.index_file();
+        if let Err(error) = layout::check_header(part, self.id(), self.kind()) {
+            corruptions.add(error);
+        }
+        match Footer::read(part, self.id(), self.kind()) {
+            Ok(footer) if footer == self.footer => {}
+            Ok(_) => corruptions.push(part.corruption(0, "the footer has changed")),
+            Err(error) => corruptions.add(error),
+        }
+        match self.directory() {
+            Ok(extents) => self.verify_extents(&extents, &mut corruptions),
+            Err(error) => corruptions.add(error),
+        }
+        self.verify_lengths(&mut corruptions);
+        corruptions.found
+    }
+
+    /// Checks the extents and their sections, which must cover the file without gaps.
+    fn verify_extents(&self, extents: &[ExtentMeta], corruptions: &mut Corruptions) {
+        let mut data = layout::data_start(self.kind());
+        let mut section = self.footer.index_start(self.kind());
+        for info in extents {
+            match self.index(info.section) {
+                Ok(index) => {
+                    let before = match index.columns {
+                        ColumnsLocation::Inline(_) => index.section.0,
+                        ColumnsLocation::At(position) => position,
+                    };
+                    if before != section {
+                        corruptions.push(
+                            self.index_file().corruption(before, "an index section is misplaced"),
+                        );
+                    }
+                    if index.data().start != data {
+                        corruptions.push(
+                            self.data.corruption(index.data().start, "an extent is misplaced"),
+                        );
+                    }
+                    if !index.agrees_with(info) {
+                        let reason = "the index section does not match the directory";
+                        corruptions.push(self.section_corruption(&index, reason));
+                    }
+                    self.reader(&index).verify(info, corruptions);
+                }
+                Err(error) => corruptions.add(error),
+            }
+            data = data.saturating_add(info.bytes);
+            section = info.section.0.saturating_add(info.section.1.into());
+        }
+        if data != self.footer.data_end {
+            corruptions.push(self.data.corruption(data, "bytes outside any extent"));
+        }
+        if section != self.footer.directory {
+            corruptions
+                .push(self.index_file().corruption(section, "bytes outside any index section"));
+        }
+    }
+
+    fn verify_lengths(&self, corruptions: &mut Corruptions) {
+        let end = self.footer.directory + self.footer.directory_length + FOOTER_BYTES as u64;
+        match self.index_file().length() {
+            Ok(length) if length == end => {}
+            Ok(length) => corruptions.push(self.index_file().corruption(length.min(end), "length")),
+            Err(error) => corruptions.add(error),
+        }
+        let DataFileKind::Dedicated { .. } = self.kind() else { return };
+        let end = self.footer.data_end;
+        match self.data.length() {
+            Ok(length) if length == end => {}
+            Ok(length) => corruptions.push(self.data.corruption(length.min(end), "length")),
+            Err(error) => corruptions.add(error),
+        }
+    }
+}
+
+impl ExtentReader<'_> {
+    fn verify(&self, info: &ExtentMeta, corruptions: &mut Corruptions) {
+        let mut oldest = i64::MAX;
+        let mut valid = true;
+        for at in 0..self.index.blocks.len() {
+            let read = self.columns(at..at + 1).and_then(|columns| {
+                let data = self.data(at..at + 1)?;
+                self.batches(at, (&columns, &data), &mut Names::new())
+            });
+            match read {
+                Ok(batches) => {
+                    oldest = batches.iter().map(|one| one.appended_ms).fold(oldest, i64::min);
+                }
+                Err(error) => {
+                    valid = false;
+                    corruptions.add(error);
+                }
+            }
+        }
+        let named = (0..self.index.subject_count()).all(|id| self.index.subject(id).is_some());
+        if !named || (valid && oldest != info.oldest_appended_ms) {
+            let reason = "invalid subject or append time";
+            corruptions.push(self.data_file.section_corruption(self.index, reason));
+        }
+    }
+}
+
+/// The corruption found so far.
+#[derive(Debug, Default)]
+struct Corruptions {
+    found: Vec<Corruption>,
+}
+
+impl Corruptions {
+    fn push(&mut self, corruption: Corruption) {
+        self.found.push(corruption);
+    }
+
+    /// Records an error. An unreadable region counts as corrupt.
+    fn add(&mut self, error: DataFileError) {
+        let reason = error.to_string();
+        self.found.push(match error {
+            DataFileError::Corrupt(corruption) => corruption,
+            DataFileError::Io { file, source } => {
+                Corruption { file, position: 0, reason: source.to_string().into() }
+            }
+            DataFileError::TooNew { file, .. } => {
+                Corruption { file, position: 0, reason: reason.into() }
+            }
+        });
+    }
+}

@@ -1,0 +1,473 @@
+//! Writes a data file. Batches are streamed to disk, and the index is written at the end.
+//!
+//! The writer keeps in memory up to [`BUFFER_BYTES`] of batches, the columns of the current extent,
+//! and the finished index. The index takes a few bytes per record, plus each distinct subject once
+//! per extent.
+
+use std::io;
+use std::ops::Range;
+use std::sync::Arc;
+
+use hashbrown::HashMap;
+use model::subject::Subject;
+use storage::batch::{self, BatchHeader};
+use storage::{Offset, Subjects};
+
+use super::column::{self, BatchEntry};
+use super::extent_index::{Block, SectionDraft};
+use super::layout::{self, Footer, seed};
+use super::{
+    BATCH_BYTES_MAX, BLOCK_BYTES, DataFileKind, Entry, ExtentMeta, FileId, data_name, directory,
+    index_name,
+};
+use crate::fs::vfs::{self, Vfs, VfsFile};
+
+/// The size of the write buffer.
+const BUFFER_BYTES: usize = 1 << 20;
+/// A batch of at least this size bypasses the buffer.
+const LARGE_BYTES: usize = 128 << 10;
+
+/// The file is synced after this many bytes, so that a WAL fsync never waits for more dirty data.
+const SYNC_BYTES: u64 = 16 << 20;
+
+/// A data file that is being written.
+///
+/// After an error, all further calls fail. If the writer is dropped before it finishes, the caller
+/// must remove the files listed by [`names`](super::names).
+#[derive(Debug)]
+pub struct DataFileWriter {
+    id: FileId,
+    kind: DataFileKind,
+    data: Arc<dyn VfsFile>,
+    /// The index file of a dedicated file.
+    index_file: Option<Arc<dyn VfsFile>>,
+    buffer: Vec<u8>,
+    /// The number of bytes written, which is the file position of the buffer.
+    written: u64,
+    /// The number of bytes synced.
+    synced: u64,
+    extent: Option<OpenExtent>,
+    /// The columns and sections of the finished extents.
+    index: Vec<u8>,
+    /// The finished extents. Their section positions are relative to the index part.
+    extents: Vec<ExtentMeta>,
+    failed: bool,
+}
+
+impl DataFileWriter {
+    /// Creates the files of a data file, which must not exist yet.
+    ///
+    /// # Errors
+    ///
+    /// Returns any I/O error. One of two files may then exist.
+    pub fn create(vfs: &Arc<dyn Vfs>, id: FileId, kind: DataFileKind) -> io::Result<Self> {
+        let data = vfs.create(&data_name(id, kind))?;
+        let index_file = index_name(id, kind).map(|name| vfs.create(&name)).transpose()?;
+        let buffer = match kind {
+            DataFileKind::Pack => layout::header(id, kind).to_vec(),
+            DataFileKind::Dedicated { .. } => Vec::new(),
+        };
+        Ok(Self {
+            id,
+            kind,
+            data,
+            index_file,
+            buffer,
+            written: 0,
+            synced: 0,
+            extent: None,
+            index: Vec::new(),
+            extents: Vec::new(),
+            failed: false,
+        })
+    }
+
+    /// Appends a batch. Batches must be sorted by log and then by offset.
+    ///
+    /// # Errors
+    ///
+    /// Returns `InvalidInput` if the batch is out of order, does not match its entry, or does not
+    /// belong in a file of this kind. Otherwise returns any I/O error.
+    pub fn push(&mut self, entry: Entry<'_>) -> io::Result<()> {
+        self.guarded(|writer| writer.take(&entry))
+    }
+
+    /// Returns the current size of the data part.
+    pub fn bytes(&self) -> u64 {
+        self.end() - layout::data_start(self.kind)
+    }
+
+    /// Writes the index, syncs the files and returns the directory entries.
+    ///
+    /// # Errors
+    ///
+    /// Returns any I/O error.
+    ///
+    /// # Durability
+    ///
+    /// The contents are durable when this returns. The names are durable once the caller syncs the
+    /// directory.
+    pub fn finish(mut self) -> io::Result<Vec<ExtentMeta>> {
+        self.guarded(Self::write_index)?;
+        Ok(self.extents)
+    }
+
+    fn guarded<T>(&mut self, step: impl FnOnce(&mut Self) -> io::Result<T>) -> io::Result<T> {
+        if self.failed {
+            return Err(io::Error::other("an earlier write to this data file failed"));
+        }
+        let result = step(self);
+        self.failed = result.is_err();
+        result
+    }
+
+    /// Returns the file position of the next batch.
+    fn end(&self) -> u64 {
+        self.written + self.buffer.len() as u64
+    }
+
+    fn take(&mut self, entry: &Entry<'_>) -> io::Result<()> {
+        check(entry)?;
+        if self.extent.as_ref().is_some_and(|extent| extent.info.log != entry.log) {
+            self.end_extent()?;
+        }
+        if self.extent.is_none() {
+            self.check_first(entry)?;
+        }
+        let position = self.end();
+        let extent = self.extent.get_or_insert_with(|| OpenExtent::new(entry, position));
+        extent.take(entry, self.id)?;
+        let large = entry.bytes.len() >= LARGE_BYTES;
+        if large || self.buffer.len() + entry.bytes.len() > BUFFER_BYTES {
+            self.flush()?;
+        }
+        if large {
+            vfs::write_all(self.data.as_ref(), entry.bytes, self.written)?;
+            self.written += entry.bytes.len() as u64;
+        } else {
+            self.buffer.extend_from_slice(entry.bytes);
+        }
+        if self.written - self.synced >= SYNC_BYTES {
+            self.data.fdatasync()?;
+            self.synced = self.written;
+        }
+        Ok(())
+    }
+
+    /// Checks that a new extent may start with this batch.
+    fn check_first(&self, entry: &Entry<'_>) -> io::Result<()> {
+        if self.extents.last().is_some_and(|before| before.log >= entry.log) {
+            return Err(invalid("logs must be in ascending order"));
+        }
+        match self.kind {
+            DataFileKind::Pack => Ok(()),
+            DataFileKind::Dedicated { .. } if !self.extents.is_empty() => {
+                Err(invalid("a dedicated file holds only one log"))
+            }
+            DataFileKind::Dedicated { base } if base > entry.base => {
+                Err(invalid("the batch is below the file's base offset"))
+            }
+            DataFileKind::Dedicated { .. } => Ok(()),
+        }
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        vfs::write_all(self.data.as_ref(), &self.buffer, self.written)?;
+        self.written += self.buffer.len() as u64;
+        self.buffer.clear();
+        Ok(())
+    }
+
+    fn end_extent(&mut self) -> io::Result<()> {
+        if let Some(extent) = self.extent.take() {
+            self.extents.push(extent.finish(&mut self.index, self.id)?);
+        }
+        Ok(())
+    }
+
+    fn write_index(&mut self) -> io::Result<()> {
+        self.end_extent()?;
+        self.flush()?;
+        let data_end = self.written;
+        let (file, position) = match &self.index_file {
+            None => (&self.data, data_end),
+            Some(file) => {
+                self.data.fdatasync()?;
+                let header = layout::header(self.id, self.kind);
+                vfs::write_all(file.as_ref(), &header, 0)?;
+                (file, header.len() as u64)
+            }
+        };
+        let directory = position + self.index.len() as u64;
+        let mut bytes = Vec::new();
+        for extent in &mut self.extents {
+            extent.section.0 += position;
+            directory::put_extent(&mut bytes, extent);
+        }
+        let footer = Footer {
+            data_end,
+            directory,
+            directory_length: bytes.len() as u64,
+            directory_crc: crc32c::crc32c_append(seed(self.id), &bytes),
+            extents: self.extents.len() as u64,
+        };
+        footer.put(&mut bytes, self.id);
+        vfs::write_all(file.as_ref(), &self.index, position)?;
+        vfs::write_all(file.as_ref(), &bytes, directory)?;
+        file.fdatasync()
+    }
+}
+
+fn invalid(reason: &'static str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidInput, reason)
+}
+
+/// Checks that a batch matches its entry.
+fn check(entry: &Entry<'_>) -> io::Result<()> {
+    let header = BatchHeader::decode(entry.bytes);
+    let header = header.map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))?;
+    if batch::length(entry.bytes) != Some(entry.bytes.len()) {
+        return Err(invalid("the bytes are not exactly one batch"));
+    }
+    if entry.bytes.len() > BATCH_BYTES_MAX {
+        return Err(invalid("the batch is too long"));
+    }
+    let last = header.base.checked_add(header.last_delta.into());
+    if header.base != entry.base || last != Some(entry.last) {
+        return Err(invalid("the batch's offsets do not match its entry"));
+    }
+    match entry.subjects {
+        Subjects::One(_) => Ok(()),
+        Subjects::Each(each) if each.len() as u64 == u64::from(header.last_delta) + 1 => Ok(()),
+        Subjects::Each(_) => Err(invalid("the number of subjects does not match the batch")),
+    }
+}
+
+/// The extent that is being written.
+#[derive(Debug)]
+struct OpenExtent {
+    info: ExtentMeta,
+    /// The position of its first block.
+    position: u64,
+    blocks: Vec<BlockDraft>,
+    /// The batches of the open block, the last of `blocks`.
+    entries: Vec<BatchEntry>,
+    /// The encoded batch entries of the closed blocks.
+    columns: Vec<u8>,
+    /// The subject runs of all blocks, as pairs of record count and subject number.
+    subjects: Vec<(u32, u32)>,
+    dictionary: Dictionary,
+}
+
+/// A block and the parts of its column.
+#[derive(Debug)]
+struct BlockDraft {
+    block: Block,
+    entries: Range<usize>,
+    subjects: Range<usize>,
+}
+
+impl OpenExtent {
+    fn new(entry: &Entry<'_>, position: u64) -> Self {
+        let info = ExtentMeta {
+            log: entry.log,
+            base: entry.base,
+            last: entry.base,
+            records: 0,
+            bytes: 0,
+            max_timestamp_ms: i64::MIN,
+            appended_ms: i64::MIN,
+            oldest_appended_ms: i64::MAX,
+            section: (0, 0),
+            one_subject: None,
+        };
+        Self {
+            info,
+            position,
+            blocks: Vec::new(),
+            entries: Vec::new(),
+            columns: Vec::new(),
+            subjects: Vec::new(),
+            dictionary: Dictionary::default(),
+        }
+    }
+
+    fn take(&mut self, entry: &Entry<'_>, id: FileId) -> io::Result<()> {
+        if self.info.records > 0 && entry.base <= self.info.last {
+            return Err(invalid("offsets must be in ascending order"));
+        }
+        let fits = self.blocks.last().is_some_and(|draft| {
+            let length = usize::try_from(draft.block.length).unwrap_or(usize::MAX);
+            length.saturating_add(entry.bytes.len()) <= BLOCK_BYTES
+        });
+        if !fits {
+            self.close_block();
+            self.open_block(entry.base, id);
+        }
+        let records = entry.last - entry.base + 1;
+        self.add_subjects(entry.subjects, records)?;
+        let end = self.subjects.len();
+        let draft = self.blocks.last_mut().expect("a block is open");
+        draft.subjects.end = end;
+        let block = &mut draft.block;
+        block.last = entry.last;
+        block.records += records;
+        block.max_timestamp_ms = block.max_timestamp_ms.max(entry.max_timestamp_ms);
+        block.appended_ms = block.appended_ms.max(entry.appended_ms);
+        block.length += u32::try_from(entry.bytes.len()).expect("checked to be at most 16 MiB");
+        block.crc = crc32c::crc32c_append(block.crc, entry.bytes);
+        block.batches += 1;
+        self.entries.push(BatchEntry {
+            base: entry.base,
+            last: entry.last,
+            max_timestamp_ms: entry.max_timestamp_ms,
+            appended_ms: entry.appended_ms,
+        });
+        let info = &mut self.info;
+        info.last = entry.last;
+        info.records += records;
+        info.bytes += entry.bytes.len() as u64;
+        info.max_timestamp_ms = info.max_timestamp_ms.max(entry.max_timestamp_ms);
+        info.appended_ms = info.appended_ms.max(entry.appended_ms);
+        info.oldest_appended_ms = info.oldest_appended_ms.min(entry.appended_ms);
+        Ok(())
+    }
+
+    fn open_block(&mut self, base: Offset, id: FileId) {
+        let block = Block {
+            base,
+            max_timestamp_ms: i64::MIN,
+            appended_ms: i64::MIN,
+            crc: seed(id),
+            ..Block::default()
+        };
+        let (entries, subjects) = (self.columns.len(), self.subjects.len());
+        self.blocks.push(BlockDraft {
+            block,
+            entries: entries..entries,
+            subjects: subjects..subjects,
+        });
+    }
+
+    fn close_block(&mut self) {
+        if let Some(draft) = self.blocks.last_mut() {
+            column::put_entries(&mut self.columns, &draft.block, &self.entries);
+            draft.entries.end = self.columns.len();
+        }
+        self.entries.clear();
+    }
+
+    fn add_subjects(&mut self, subjects: &Subjects, records: u64) -> io::Result<()> {
+        match subjects {
+            Subjects::One(subject) => {
+                let id = self.dictionary.number(subject)?;
+                let records = u32::try_from(records)
+                    .map_err(|_| invalid("the batch's offset span is too large"))?;
+                self.add_run(records, id);
+            }
+            Subjects::Each(each) => {
+                for extent in each.chunk_by(|one, other| one == other) {
+                    let Some(subject) = extent.first() else { continue };
+                    let id = self.dictionary.number(subject)?;
+                    let records = u32::try_from(extent.len());
+                    self.add_run(records.map_err(|_| invalid("too many subjects"))?, id);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn add_run(&mut self, records: u32, id: u32) {
+        let start = self.blocks.last().map_or(0, |draft| draft.subjects.start);
+        if let Some((sum, before)) = self.subjects.get_mut(start..).and_then(<[_]>::last_mut)
+            && *before == id
+            && let Some(longer) = sum.checked_add(records)
+        {
+            *sum = longer;
+        } else {
+            self.subjects.push((records, id));
+        }
+    }
+
+    /// Appends columns and section to `index`.
+    fn finish(mut self, index: &mut Vec<u8>, id: FileId) -> io::Result<ExtentMeta> {
+        self.close_block();
+        let (subjects, numbers) = self.dictionary.sorted();
+        let mut columns = Vec::new();
+        let mut blocks = Vec::with_capacity(self.blocks.len());
+        for draft in &self.blocks {
+            let start = columns.len();
+            columns.extend_from_slice(self.columns.get(draft.entries.clone()).unwrap_or_default());
+            if subjects.len() > 1 {
+                for (records, id) in self.subjects.get(draft.subjects.clone()).unwrap_or_default() {
+                    let number = numbers
+                        .get(*id as usize)
+                        .copied()
+                        .expect("every subject is in the dictionary");
+                    column::put_subject(&mut columns, *records, number);
+                }
+            }
+            let column = columns.get(start..).unwrap_or_default();
+            let length = u32::try_from(column.len()).map_err(|_| invalid("too many subjects"))?;
+            let column_crc = crc32c::crc32c_append(seed(id), column);
+            blocks.push(Block { column_length: length, column_crc, ..draft.block });
+        }
+        let draft = SectionDraft {
+            log: self.info.log,
+            position: self.position,
+            blocks: &blocks,
+            subjects: &subjects,
+            columns: &columns,
+        };
+        let length = draft.put(index, id).ok_or_else(|| invalid("the index is too long"))?;
+        self.info.section = (index.len() as u64 - u64::from(length), length);
+        self.info.one_subject = match subjects.as_slice() {
+            [one] => Some(one.clone()),
+            _ => None,
+        };
+        Ok(self.info)
+    }
+}
+
+/// The distinct subjects of an extent, numbered in order of first appearance.
+#[derive(Debug, Default)]
+struct Dictionary {
+    numbers: HashMap<Subject, u32>,
+    last: Option<(Subject, u32)>,
+}
+
+impl Dictionary {
+    fn number(&mut self, subject: &Subject) -> io::Result<u32> {
+        if let Some((last, number)) = &self.last
+            && last == subject
+        {
+            return Ok(*number);
+        }
+        let number = match self.numbers.get(subject) {
+            Some(number) => *number,
+            None => {
+                let next = u32::try_from(self.numbers.len());
+                let next = next.map_err(|_| invalid("too many subjects"))?;
+                // Copy the subject, so that it does not keep the batch's buffer alive.
+                self.numbers.insert(subject.detached(), next);
+                next
+            }
+        };
+        self.last = Some((subject.clone(), number));
+        Ok(number)
+    }
+
+    /// Returns the sorted subjects, and the sorted position for each subject number.
+    fn sorted(&mut self) -> (Vec<Subject>, Vec<u32>) {
+        self.last = None;
+        let mut all: Vec<_> = std::mem::take(&mut self.numbers).into_iter().collect();
+        all.sort_unstable();
+        let mut places = vec![0; all.len()];
+        for ((_, number), place) in all.iter().zip(0..) {
+            if let Some(slot) = places.get_mut(*number as usize) {
+                *slot = place;
+            }
+        }
+        (all.into_iter().map(|(subject, _)| subject).collect(), places)
+    }
+}

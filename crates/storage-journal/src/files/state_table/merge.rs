@@ -1,0 +1,112 @@
+//! Merges state tables, keeping the newest entry for each key.
+
+use std::borrow::Borrow;
+use std::io;
+
+use crate::files::FileId;
+use crate::files::state_table::write::write_results;
+use crate::files::state_table::{Entries, Entry, ReadError, Table, TableStats};
+use crate::fs::vfs::Vfs;
+
+/// Writes a table with the newest entry for each key of the input tables.
+///
+/// Set `drop_tombstones` only if the inputs include the oldest table. Otherwise dropping a
+/// tombstone would bring back the older value.
+///
+/// # Durability
+///
+/// See [`write`](super::write()).
+///
+/// # Errors
+///
+/// Returns any I/O error, or `InvalidData` wrapping a [`ReadError`] if an input is corrupt.
+pub fn merge<T: Borrow<Table>>(
+    vfs: &dyn Vfs,
+    newest_first: &[T],
+    drop_tombstones: bool,
+    id: FileId,
+) -> io::Result<TableStats> {
+    let entries = merged(newest_first, drop_tombstones);
+    write_results(vfs, id, entries.map(|entry| entry.map_err(io::Error::from)))
+}
+
+/// Returns the entries that [`merge`] would write.
+pub fn merged<T: Borrow<Table>>(newest_first: &[T], drop_tombstones: bool) -> Merged<'_> {
+    let sources =
+        newest_first.iter().map(|table| Source { entries: table.borrow().entries(), head: None });
+    Merged { sources: sources.collect(), drop_tombstones, state: State::Fresh }
+}
+
+/// An iterator over the newest entry for each key, in key order. It ends after the first error.
+#[derive(Debug)]
+pub struct Merged<'a> {
+    /// Newest first.
+    sources: Vec<Source<'a>>,
+    drop_tombstones: bool,
+    state: State,
+}
+
+#[derive(Debug)]
+struct Source<'a> {
+    entries: Entries<'a>,
+    /// The next entry of this source.
+    head: Option<Entry>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum State {
+    /// No source has been read yet.
+    Fresh,
+    /// All heads are loaded.
+    Running,
+    Failed,
+}
+
+impl Merged<'_> {
+    fn step(&mut self) -> Result<Option<Entry>, ReadError> {
+        if self.state == State::Fresh {
+            for source in &mut self.sources {
+                source.advance()?;
+            }
+            self.state = State::Running;
+        }
+        loop {
+            // The first of several equal keys is the newest. There are too few tables to need a
+            // heap.
+            let heads = self.sources.iter().filter_map(|source| source.head.as_ref());
+            let Some((key, value)) = heads.min_by(|one, other| one.0.cmp(&other.0)).cloned() else {
+                return Ok(None);
+            };
+            for source in &mut self.sources {
+                if source.head.as_ref().is_some_and(|head| head.0 == key) {
+                    source.advance()?;
+                }
+            }
+            if value.is_some() || !self.drop_tombstones {
+                return Ok(Some((key, value)));
+            }
+        }
+    }
+}
+
+impl Source<'_> {
+    fn advance(&mut self) -> Result<(), ReadError> {
+        self.head = self.entries.next().transpose()?;
+        Ok(())
+    }
+}
+
+impl Iterator for Merged<'_> {
+    type Item = Result<Entry, ReadError>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        if self.state == State::Failed {
+            return None;
+        }
+        let step = self.step();
+        if step.is_err() {
+            self.state = State::Failed;
+        }
+        step.transpose()
+    }
+}

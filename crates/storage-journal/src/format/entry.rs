@@ -1,0 +1,544 @@
+//! Encodes and decodes frame bodies: a batch with its metadata columns, or a list of mutations.
+//!
+//! ```text
+//! DATA  [log: u64][base: u64][count: u32][codec: u8][max timestamp: i64][expiry class: u8]
+//!       [payload length: u32][payload: record batch v2]
+//!       subjects  [runs: u32]([records: u32][length: u32][subject])*
+//!       targets   [n: u32]([index: u32][queue: u64][queue offset: u64][priority: u8])*
+//!       producer  [0] or [1][id: i64][epoch: i16][first sequence: i32][count: i32]
+//!       dedup     [n: u32]([index: u32][id: u128])*
+//! META  ([tag: u8][mutation])*
+//! ```
+//!
+//! All integers are little-endian, except those inside a record batch.
+
+use std::borrow::Cow;
+use std::ops::Range;
+
+use bytes::{Buf, BufMut, Bytes};
+use model::subject::Subject;
+use storage::memory::mutation::{
+    BatchMeta, BatchRef, LogRow, Mutation, ProducerBatch, ProducerState,
+};
+use storage::{
+    CursorState, DiscardPolicy, LogId, Offset, PendingRecord, Producer, RefState, RetentionPolicy,
+    Subjects, WriteMode,
+};
+
+use crate::format::codec::{EntryError, FieldReader, put_bytes, put_length, put_numbers};
+use crate::format::frame::Frame;
+
+const DATA_HEADER_BYTES: usize = 34;
+
+/// Appends the body of a DATA frame. `payload` appends the record batch.
+pub(crate) fn put_batch(
+    out: &mut Vec<u8>,
+    mutation: &BatchMeta,
+    payload: impl FnOnce(&mut Vec<u8>),
+) {
+    let start = out.len();
+    out.put_u64_le(mutation.log.0);
+    out.put_u64_le(mutation.base);
+    put_length(out, mutation.count());
+    out.put_u8(0);
+    out.put_i64_le(mutation.max_timestamp_ms);
+    out.put_u8(0);
+    out.put_u32_le(0);
+    payload(out);
+    let length = out.len() - start - DATA_HEADER_BYTES;
+    let length = u32::try_from(length).expect("a frame is at most 16 MiB");
+    let codec = out.get(start + DATA_HEADER_BYTES + 22).copied().unwrap_or_default() & 7;
+    crate::format::frame::put(out, start + 20, &[codec]);
+    crate::format::frame::put(out, start + 30, &length.to_le_bytes());
+    put_subjects(out, &mutation.subjects, mutation.count());
+    put_length(out, mutation.targets.len());
+    for target in &mutation.targets {
+        out.put_u32_le(target.index);
+        out.put_u64_le(target.queue.0);
+        out.put_u64_le(target.queue_offset);
+        out.put_u8(target.priority);
+    }
+    match &mutation.producer {
+        None => out.put_u8(0),
+        Some(producer) => {
+            out.put_u8(1);
+            out.put_i64_le(producer.id);
+            out.put_i16_le(producer.epoch);
+            out.put_i32_le(producer.first_sequence);
+            out.put_i32_le(producer.count);
+        }
+    }
+    put_length(out, mutation.dedup_ids.len());
+    for (index, id) in &mutation.dedup_ids {
+        out.put_u32_le(*index);
+        out.put_u128_le(*id);
+    }
+}
+
+fn put_subjects(out: &mut Vec<u8>, subjects: &Subjects, count: usize) {
+    let put_run = |out: &mut Vec<u8>, records: usize, subject: &Subject| {
+        put_length(out, records);
+        put_bytes(out, subject.as_bytes());
+    };
+    match subjects {
+        Subjects::One(subject) => {
+            out.put_u32_le(1);
+            put_run(out, count, subject);
+        }
+        Subjects::Each(subjects) => {
+            let runs = || subjects.chunk_by(|one, other| one == other);
+            put_length(out, runs().count());
+            for run in runs() {
+                if let Some(subject) = run.first() {
+                    put_run(out, run.len(), subject);
+                }
+            }
+        }
+    }
+}
+
+/// Returns the record batch in a DATA frame without decoding its columns.
+///
+/// # Errors
+///
+/// Returns [`EntryError`] if the body is not a valid DATA entry.
+pub(crate) fn payload(frame: &Frame) -> Result<Bytes, EntryError> {
+    let bad = EntryError("payload");
+    let mut header = frame.body.get(30..DATA_HEADER_BYTES).ok_or(bad)?;
+    let length = usize::try_from(header.get_u32_le()).map_err(|_| bad)?;
+    let end = DATA_HEADER_BYTES.checked_add(length).filter(|end| *end <= frame.body.len());
+    Ok(frame.body.slice(DATA_HEADER_BYTES..end.ok_or(bad)?))
+}
+
+/// Returns the record batch in a freshly encoded DATA frame. `frame` starts at the frame header.
+pub(crate) fn payload_of(frame: &[u8]) -> Option<&[u8]> {
+    let body = frame.get(crate::format::frame::HEADER_BYTES..)?;
+    let length = usize::try_from(crate::format::frame::u32_at(body, 30)?).ok()?;
+    body.get(DATA_HEADER_BYTES..DATA_HEADER_BYTES + length)
+}
+
+/// Decodes the batch metadata in a DATA frame. `appended_ms` is the engine clock of its group.
+///
+/// # Errors
+///
+/// Returns [`EntryError`] if the body is not a valid DATA entry.
+pub(crate) fn batch(frame: &Frame, appended_ms: i64) -> Result<BatchMeta, EntryError> {
+    let payload = payload(frame)?;
+    let mut head = FieldReader { rest: frame.body.clone(), field: "header" };
+    let log = LogId(head.u64()?);
+    let base = head.u64()?;
+    let count = head.u32()?;
+    head.take(1)?;
+    let max_timestamp_ms = head.u64()?.cast_signed();
+    let last = base.checked_add(u64::from(count)).and_then(|end| end.checked_sub(1));
+    let last = last.filter(|last| *last >= base).ok_or(EntryError("count"))?;
+    let mut fields = FieldReader { rest: frame.body.clone(), field: "subjects" };
+    fields.take(DATA_HEADER_BYTES + payload.len())?;
+    let subjects = subjects(&mut fields, count)?;
+    fields.field = "targets";
+    let targets = fields.list(21, |fields| {
+        let (index, queue) = (fields.u32()?, LogId(fields.u64()?));
+        Ok(BatchRef { index, queue, queue_offset: fields.u64()?, priority: fields.u8()? })
+    })?;
+    fields.field = "producer";
+    let producer = match fields.u8()? {
+        0 => None,
+        _ => Some(Producer {
+            id: fields.u64()?.cast_signed(),
+            epoch: fields.u16()?.cast_signed(),
+            first_sequence: fields.u32()?.cast_signed(),
+            count: fields.u32()?.cast_signed(),
+        }),
+    };
+    fields.field = "deduplication ids";
+    let dedup_ids = fields.list(20, |fields| Ok((fields.u32()?, fields.u128()?)))?;
+    Ok(BatchMeta {
+        log,
+        base,
+        last,
+        max_timestamp_ms,
+        appended_ms,
+        subjects,
+        targets,
+        producer,
+        dedup_ids,
+    })
+}
+
+fn subjects(fields: &mut FieldReader, count: u32) -> Result<Subjects, EntryError> {
+    let bad = EntryError("subjects");
+    let runs = fields.list(8, |fields| {
+        let records = usize::try_from(fields.u32()?).map_err(|_| bad)?;
+        let name = fields.bytes()?;
+        Ok((records, Subject::from_canonical(Bytes::copy_from_slice(&name)).map_err(|_| bad)?))
+    })?;
+    let count = usize::try_from(count).map_err(|_| bad)?;
+    if runs.iter().try_fold(0_usize, |sum, (records, _)| sum.checked_add(*records)) != Some(count) {
+        return Err(bad);
+    }
+    match runs.as_slice() {
+        [(_, subject)] => Ok(Subjects::One(subject.clone())),
+        several => {
+            let each = several.iter().flat_map(|(n, subject)| std::iter::repeat_n(subject, *n));
+            Ok(Subjects::Each(each.cloned().collect()))
+        }
+    }
+}
+
+/// The stored tag of each mutation type.
+mod tag {
+    pub(super) const LOG: u8 = 1;
+    pub(super) const DELETE: u8 = 2;
+    pub(super) const CURSOR: u8 = 3;
+    pub(super) const SETTLE: u8 = 4;
+    pub(super) const ROW: u8 = 5;
+    pub(super) const PRODUCER: u8 = 6;
+    pub(super) const POLICY: u8 = 7;
+    pub(super) const RELEASE: u8 = 8;
+    pub(super) const WAIVE: u8 = 9;
+}
+
+/// Appends one mutation to the body of a META frame. Batches use DATA frames instead.
+pub(crate) fn put_mutation(out: &mut Vec<u8>, mutation: &Mutation) {
+    match mutation {
+        Mutation::Batch(_) => debug_assert!(false, "a batch must be encoded as a DATA frame"),
+        Mutation::Log(row) => {
+            out.put_u8(tag::LOG);
+            put_log(out, row);
+        }
+        Mutation::SetRetention { log, policy } => {
+            out.put_u8(tag::POLICY);
+            out.put_u64_le(log.0);
+            put_policy(out, policy);
+        }
+        Mutation::Delete { log, ranges } => {
+            out.put_u8(tag::DELETE);
+            out.put_u64_le(log.0);
+            put_ranges(out, ranges);
+        }
+        Mutation::Unpin { log, ranges } => {
+            out.put_u8(tag::WAIVE);
+            out.put_u64_le(log.0);
+            put_ranges(out, ranges);
+        }
+        Mutation::UpdateRefs { queue, states } => {
+            out.put_u8(tag::RELEASE);
+            out.put_u64_le(queue.0);
+            put_length(out, states.len());
+            for state in states {
+                out.put_u64_le(state.queue_offset);
+                out.put_u32_le(state.deliveries);
+                out.put_i64_le(state.not_before_ms);
+            }
+        }
+        Mutation::Settle { queue, queue_offsets } => {
+            out.put_u8(tag::SETTLE);
+            put_numbers(out, *queue, queue_offsets);
+        }
+        Mutation::Cursor { name, log, state } => {
+            out.put_u8(tag::CURSOR);
+            put_bytes(out, name);
+            out.put_u64_le(log.0);
+            out.put_u8(u8::from(state.is_some()));
+            if let Some(state) = state {
+                put_cursor(out, state);
+            }
+        }
+        Mutation::Row { table, key, value } => {
+            out.put_u8(tag::ROW);
+            put_bytes(out, table.as_bytes());
+            put_bytes(out, key);
+            out.put_u8(u8::from(value.is_some()));
+            if let Some(value) = value {
+                put_bytes(out, value);
+            }
+        }
+        Mutation::Producer { log, id, window } => {
+            out.put_u8(tag::PRODUCER);
+            out.put_u64_le(log.0);
+            out.put_i64_le(*id);
+            put_producer_state(out, window);
+        }
+    }
+}
+
+pub(crate) fn put_log(out: &mut Vec<u8>, row: &LogRow) {
+    out.put_u64_le(row.log.0);
+    out.put_u8(row.mode as u8);
+    out.put_u8(u8::from(row.dropped));
+    out.put_u64_le(row.first);
+    out.put_u64_le(row.next);
+    out.put_u64_le(row.lease);
+    // Reserved.
+    out.put_u32_le(0);
+}
+
+pub(crate) fn log(fields: &mut FieldReader) -> Result<LogRow, EntryError> {
+    let row = LogRow {
+        log: LogId(fields.u64()?),
+        mode: mode(fields.u8()?)?,
+        dropped: fields.u8()? != 0,
+        first: fields.u64()?,
+        next: fields.u64()?,
+        lease: fields.u64()?,
+    };
+    fields.u32()?;
+    Ok(row)
+}
+
+pub(crate) fn put_policy(out: &mut Vec<u8>, policy: &RetentionPolicy) {
+    out.put_u64_le(policy.max_records.unwrap_or(u64::MAX));
+    out.put_u64_le(policy.max_bytes.unwrap_or(u64::MAX));
+    out.put_u32_le(policy.max_per_subject.unwrap_or(0));
+    out.put_u8(u8::from(policy.discard == DiscardPolicy::New));
+    out.put_u8(u8::from(policy.interest_based));
+    out.put_u64_le(policy.dedup_window_ms);
+}
+
+pub(crate) fn policy(fields: &mut FieldReader) -> Result<RetentionPolicy, EntryError> {
+    let some = |limit: u64| (limit != u64::MAX).then_some(limit);
+    Ok(RetentionPolicy {
+        max_records: some(fields.u64()?),
+        max_bytes: some(fields.u64()?),
+        max_per_subject: Some(fields.u32()?).filter(|limit| *limit > 0),
+        discard: match fields.u8()? {
+            0 => DiscardPolicy::Old,
+            _ => DiscardPolicy::New,
+        },
+        interest_based: fields.u8()? != 0,
+        dedup_window_ms: fields.u64()?,
+    })
+}
+
+pub(crate) fn put_cursor(out: &mut Vec<u8>, state: &CursorState) {
+    out.put_u64_le(state.floor);
+    put_ranges(out, &state.acked);
+    put_length(out, state.pending.len());
+    for pending in &state.pending {
+        out.put_u64_le(pending.offset);
+        out.put_u32_le(pending.deliveries);
+        out.put_i64_le(pending.deadline_ms);
+    }
+}
+
+pub(crate) fn cursor(fields: &mut FieldReader) -> Result<CursorState, EntryError> {
+    Ok(CursorState {
+        floor: fields.u64()?,
+        acked: ranges(fields)?,
+        pending: fields.list(20, |fields| {
+            let (offset, deliveries) = (fields.u64()?, fields.u32()?);
+            Ok(PendingRecord { offset, deliveries, deadline_ms: fields.i64()? })
+        })?,
+    })
+}
+
+fn put_ranges(out: &mut Vec<u8>, ranges: &[Range<Offset>]) {
+    put_length(out, ranges.len());
+    for range in ranges {
+        out.put_u64_le(range.start);
+        out.put_u64_le(range.end);
+    }
+}
+
+fn ranges(fields: &mut FieldReader) -> Result<Vec<Range<Offset>>, EntryError> {
+    fields.list(16, |fields| Ok(fields.u64()?..fields.u64()?))
+}
+
+pub(crate) fn put_producer_state(out: &mut Vec<u8>, window: &ProducerState) {
+    out.put_i16_le(window.epoch);
+    put_length(out, window.batches.len());
+    for batch in &window.batches {
+        out.put_i32_le(batch.first_sequence);
+        out.put_i32_le(batch.last_sequence);
+        out.put_u64_le(batch.base);
+        out.put_u64_le(batch.last);
+    }
+}
+
+pub(crate) fn producer_state(fields: &mut FieldReader) -> Result<ProducerState, EntryError> {
+    let epoch = fields.u16()?.cast_signed();
+    let batches = fields.list(24, |fields| {
+        Ok(ProducerBatch {
+            first_sequence: fields.u32()?.cast_signed(),
+            last_sequence: fields.u32()?.cast_signed(),
+            base: fields.u64()?,
+            last: fields.u64()?,
+        })
+    })?;
+    Ok(ProducerState { epoch, batches: batches.into() })
+}
+
+/// Decodes the mutations in a META frame, in order.
+///
+/// # Errors
+///
+/// Returns [`EntryError`] if a mutation is invalid or was written by a newer version.
+pub(crate) fn mutations(frame: &Frame) -> Result<Vec<Mutation>, EntryError> {
+    let mut fields = FieldReader { rest: frame.body.clone(), field: "image" };
+    let mut mutations = Vec::new();
+    while !fields.rest.is_empty() {
+        mutations.push(mutation(&mut fields)?);
+    }
+    Ok(mutations)
+}
+
+fn mutation(fields: &mut FieldReader) -> Result<Mutation, EntryError> {
+    Ok(match fields.u8()? {
+        tag::LOG => Mutation::Log(log(fields)?),
+        tag::POLICY => {
+            Mutation::SetRetention { log: LogId(fields.u64()?), policy: policy(fields)? }
+        }
+        tag::DELETE => Mutation::Delete { log: LogId(fields.u64()?), ranges: ranges(fields)? },
+        tag::WAIVE => Mutation::Unpin { log: LogId(fields.u64()?), ranges: ranges(fields)? },
+        tag::SETTLE => {
+            Mutation::Settle { queue: LogId(fields.u64()?), queue_offsets: fields.numbers()? }
+        }
+        tag::RELEASE => Mutation::UpdateRefs {
+            queue: LogId(fields.u64()?),
+            states: fields.list(20, |fields| {
+                let (queue_offset, deliveries) = (fields.u64()?, fields.u32()?);
+                Ok(RefState { queue_offset, deliveries, not_before_ms: fields.i64()? })
+            })?,
+        },
+        tag::CURSOR => {
+            let name = fields.bytes()?;
+            let log = LogId(fields.u64()?);
+            let state = if fields.u8()? == 0 { None } else { Some(cursor(fields)?) };
+            Mutation::Cursor { name, log, state }
+        }
+        tag::ROW => {
+            let table = String::from_utf8(fields.bytes()?.to_vec());
+            let table = Cow::Owned(table.map_err(|_| EntryError("table"))?);
+            let key = fields.bytes()?;
+            let value = if fields.u8()? == 0 { None } else { Some(fields.bytes()?) };
+            Mutation::Row { table, key, value }
+        }
+        tag::PRODUCER => {
+            let (log, id) = (LogId(fields.u64()?), fields.i64()?);
+            Mutation::Producer { log, id, window: producer_state(fields)? }
+        }
+        _ => return Err(EntryError("kind")),
+    })
+}
+
+fn mode(byte: u8) -> Result<WriteMode, EntryError> {
+    let known = [WriteMode::Memory, WriteMode::Async, WriteMode::Durable];
+    known.into_iter().find(|mode| *mode as u8 == byte).ok_or(EntryError("mode"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::format::frame::{FrameKind, decode};
+    use crate::format::group::GroupBuilder;
+
+    /// Encodes a frame with the given body and decodes it again.
+    fn frame(kind: FrameKind, flags: u8, body: impl FnOnce(&mut Vec<u8>)) -> Frame {
+        let mut group = GroupBuilder::new();
+        group.push((kind, flags, 1), |_| {}, body).expect("short");
+        let bytes = Bytes::copy_from_slice(group.seal(&[1; 16], 1, 0, 0));
+        decode(&bytes, 64, crate::format::frame::seed(&[1; 16])).expect("valid")
+    }
+
+    fn subject(text: &'static str) -> Subject {
+        Subject::from_canonical(Bytes::from_static(text.as_bytes())).expect("canonical")
+    }
+
+    fn mutation() -> BatchMeta {
+        let (a, b) = (subject("a/b"), subject("c"));
+        BatchMeta {
+            log: LogId(3),
+            base: 10,
+            last: 12,
+            max_timestamp_ms: -5,
+            subjects: Subjects::Each([a.clone(), a, b].into()),
+            targets: vec![BatchRef { index: 2, queue: LogId(9), queue_offset: 77, priority: 3 }],
+            appended_ms: 6,
+            dedup_ids: vec![(1, u128::MAX - 5)],
+            producer: Some(Producer { id: 4, epoch: 2, first_sequence: 8, count: 3 }),
+        }
+    }
+
+    #[test]
+    fn batch_and_columns_round_trip() {
+        let written = mutation();
+        let frame = frame(FrameKind::Data, 0, |out| {
+            put_batch(out, &written, |out| out.extend_from_slice(&[7; 70]));
+        });
+        assert_eq!(payload(&frame).as_deref(), Ok(&[7; 70][..]));
+        assert_eq!(
+            format!("{:?}", batch(&frame, 6)),
+            format!("{:?}", Ok::<_, EntryError>(written))
+        );
+    }
+
+    #[test]
+    fn every_mutation_round_trips() {
+        let window = ProducerState {
+            epoch: -1,
+            batches: [ProducerBatch { first_sequence: 1, last_sequence: 2, base: 3, last: 4 }]
+                .into(),
+        };
+        let row = LogRow {
+            log: LogId(1),
+            mode: WriteMode::Async,
+            first: 2,
+            next: 3,
+            lease: 4,
+            dropped: true,
+        };
+        let key = Bytes::from("k");
+        let acked = std::iter::once(2..3).collect();
+        let pending = vec![PendingRecord { offset: 1, deliveries: 7, deadline_ms: -1 }];
+        let policy = RetentionPolicy {
+            max_records: Some(3),
+            max_bytes: None,
+            max_per_subject: Some(1),
+            discard: DiscardPolicy::New,
+            interest_based: true,
+            dedup_window_ms: 9,
+        };
+        let released = RefState { queue_offset: 4, deliveries: 2, not_before_ms: 8 };
+        let written = [
+            Mutation::Log(row),
+            Mutation::Delete { log: LogId(1), ranges: vec![1..3, 9..u64::MAX] },
+            Mutation::Unpin { log: LogId(1), ranges: vec![4..6, 7..8] },
+            Mutation::SetRetention { log: LogId(1), policy },
+            Mutation::SetRetention { log: LogId(1), policy: RetentionPolicy::default() },
+            Mutation::UpdateRefs { queue: LogId(2), states: vec![released] },
+            Mutation::Settle { queue: LogId(2), queue_offsets: vec![] },
+            Mutation::Cursor { name: key.clone(), log: LogId(1), state: None },
+            Mutation::Cursor {
+                name: key.clone(),
+                log: LogId(1),
+                state: Some(CursorState { floor: 1, acked, pending }),
+            },
+            Mutation::Row { table: "t".into(), key: key.clone(), value: Some(Bytes::new()) },
+            Mutation::Row { table: "t".into(), key, value: None },
+            Mutation::Producer { log: LogId(1), id: -7, window },
+        ];
+        let frame = frame(FrameKind::Meta, 0, |out| {
+            for mutation in &written {
+                put_mutation(out, mutation);
+            }
+        });
+        let read = mutations(&frame).expect("valid");
+        assert_eq!(format!("{read:?}"), format!("{written:?}"));
+    }
+
+    #[test]
+    fn decode_rejects_truncated_or_corrupt_bodies_without_panic() {
+        let mut body = Vec::new();
+        put_batch(&mut body, &mutation(), |out| out.extend_from_slice(&[7; 70]));
+        for cut in 0..body.len() {
+            let frame = frame(FrameKind::Data, 0, |out| out.extend_from_slice(&body[..cut]));
+            assert!(batch(&frame, 0).is_err(), "{cut}");
+        }
+        for at in 0..body.len() {
+            let mut bad = body.clone();
+            bad[at] = 0xff;
+            let _ = batch(&frame(FrameKind::Data, 0, |out| out.extend_from_slice(&bad)), 0);
+            let _ = mutations(&frame(FrameKind::Meta, 0, |out| out.extend_from_slice(&bad)));
+        }
+    }
+}

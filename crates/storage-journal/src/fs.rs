@@ -1,0 +1,4 @@
+//! The file system interface, with a real and a simulated implementation.
+
+pub mod sim;
+pub mod vfs;

@@ -1,0 +1,204 @@
+//! Copies the live batches of the oldest WAL segments to data files.
+//!
+//! The batches are sorted by log and offset and grouped into ranges without a visible gap. A large
+//! range gets a dedicated file. The other ranges go into pack files, each of which holds at most
+//! one range per log.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use storage::memory::query::FetchError;
+use storage::memory::state::{Extent, FlushCandidate};
+use storage::{LogId, Offset};
+
+use crate::files::FileId;
+use crate::files::data_file::{self, DataFileKind, DataFileWriter, Entry, ExtentMeta, WrittenFile};
+use crate::fs::vfs::Vfs;
+use crate::read_state::ReadState;
+use crate::wal::BatchLocation;
+
+/// The number of batches that are looked up per lock acquisition while planning.
+const LOOKUP_BATCHES: usize = 1_000;
+/// The number of batches that are looked up per lock acquisition while writing.
+const WRITE_BATCHES: usize = 100;
+/// Maximum size of an extent in bytes. Its checkpoint row stores the size as a `u32`.
+const EXTENT_BYTES_MAX: u64 = 1 << 30;
+
+/// Consecutive batches of one log that become one extent. A flush can have a million ranges.
+#[derive(Debug)]
+pub(crate) struct FlushRange {
+    log: LogId,
+    base: Offset,
+    last: Offset,
+    bytes: u64,
+}
+
+/// Converts the directory entry of a data file to an extent for the index.
+pub(crate) fn extent_of(file: FileId, meta: &ExtentMeta) -> Extent {
+    Extent {
+        base: meta.base,
+        last: meta.last,
+        file: file.0,
+        section: meta.section,
+        bytes: u32::try_from(meta.bytes).unwrap_or(u32::MAX),
+        max_timestamp_ms: meta.max_timestamp_ms,
+        appended_ms: meta.appended_ms,
+    }
+}
+
+/// Returns the ranges of live batches in the segments up to `segment_id`.
+pub(crate) fn flush_ranges(read_state: &ReadState, segment_id: u32) -> Vec<FlushRange> {
+    let listed = read_state.state().batches_in_segments(segment_id);
+    let mut ranges: Vec<FlushRange> = Vec::new();
+    for part in listed.chunks(LOOKUP_BATCHES) {
+        let state = read_state.state();
+        for (log, base) in part {
+            let Some(batch) = state.flush_candidate(*log, *base, segment_id) else { continue };
+            let bytes = storage::memory::state::Location::bytes(&batch.location);
+            let follows = ranges.last().is_some_and(|range| {
+                let gap = range.last + 1..batch.base;
+                range.log == *log
+                    && range.bytes + bytes <= EXTENT_BYTES_MAX
+                    && (gap.is_empty() || state.is_gap_hidden(*log, gap))
+            });
+            match ranges.last_mut().filter(|_| follows) {
+                Some(range) => {
+                    range.bytes += bytes;
+                    range.last = batch.last;
+                }
+                None => {
+                    let (log, base, last) = (*log, batch.base, batch.last);
+                    ranges.push(FlushRange { log, base, last, bytes });
+                }
+            }
+        }
+    }
+    ranges
+}
+
+/// Assigns extents to files. Up to `dedicated_max` extents of at least `dedicated_min_bytes` get a
+/// dedicated file. The others go into packs, with at most one extent per log in each.
+pub(crate) fn assign_files<T>(
+    extents: Vec<T>,
+    (dedicated_min_bytes, dedicated_max): (u64, usize),
+    of: impl Fn(&T) -> (LogId, Offset, u64),
+) -> Vec<(DataFileKind, Vec<T>)> {
+    let mut dedicated = Vec::new();
+    let mut packs: Vec<Vec<T>> = Vec::new();
+    let mut seen: BTreeMap<LogId, usize> = BTreeMap::new();
+    for extent in extents {
+        let (log, base, bytes) = of(&extent);
+        if bytes >= dedicated_min_bytes && dedicated.len() < dedicated_max {
+            dedicated.push((DataFileKind::Dedicated { base }, vec![extent]));
+            continue;
+        }
+        let number = seen.entry(log).or_default();
+        match packs.get_mut(*number) {
+            Some(pack) => pack.push(extent),
+            None => packs.push(vec![extent]),
+        }
+        *number += 1;
+    }
+    dedicated.extend(packs.into_iter().map(|pack| (DataFileKind::Pack, pack)));
+    dedicated
+}
+
+/// Returns the log, base offset and size of a range, for [`assign_files`].
+pub(crate) fn measure(range: &FlushRange) -> (LogId, Offset, u64) {
+    (range.log, range.base, range.bytes)
+}
+
+/// Writes ranges from the segments up to `segment_id` to a new data file. `on_progress` receives
+/// the size of each batch.
+pub(crate) fn write(
+    (vfs, read_state): (&Arc<dyn Vfs>, &ReadState),
+    (id, kind): (FileId, DataFileKind),
+    (ranges, segment_id): (&[FlushRange], u32),
+    on_progress: &mut dyn FnMut(usize),
+) -> io::Result<WrittenFile> {
+    let mut writer = create(vfs, (id, kind))?;
+    let result = ranges.iter().try_for_each(|range| {
+        batches(read_state, range, segment_id).try_for_each(|batch| {
+            let Some(bytes) = fetch(read_state, &batch)? else { return Ok(()) };
+            on_progress(bytes.len());
+            writer.push(Entry {
+                log: range.log,
+                base: batch.base,
+                last: batch.last,
+                max_timestamp_ms: batch.max_timestamp_ms,
+                appended_ms: batch.appended_ms,
+                subjects: &batch.subjects,
+                bytes: &bytes,
+            })
+        })
+    });
+    finish(vfs.as_ref(), (id, kind), result.map(|()| writer))
+}
+
+/// Returns the batches of a range that are still live.
+fn batches(
+    read_state: &ReadState,
+    range: &FlushRange,
+    segment_id: u32,
+) -> impl Iterator<Item = FlushCandidate<BatchLocation>> {
+    let (log, mut from, end) = (range.log, range.base, range.last + 1);
+    let parts = std::iter::from_fn(move || {
+        let part = read_state.state().flush_candidates(log, from..end, segment_id, WRITE_BATCHES);
+        from = part.last()?.last + 1;
+        Some(part)
+    });
+    parts.flatten()
+}
+
+/// Creates a data file, and removes any partial files on failure.
+pub(crate) fn create(
+    vfs: &Arc<dyn Vfs>,
+    (id, kind): (FileId, DataFileKind),
+) -> io::Result<DataFileWriter> {
+    DataFileWriter::create(vfs, id, kind).inspect_err(|_| remove(vfs.as_ref(), id, kind))
+}
+
+/// Finishes a data file, or removes it on failure.
+pub(crate) fn finish(
+    vfs: &dyn Vfs,
+    (id, kind): (FileId, DataFileKind),
+    writer: io::Result<DataFileWriter>,
+) -> io::Result<WrittenFile> {
+    let written = writer.and_then(|writer| writer.finish());
+    match written {
+        Ok(extents) => {
+            let lengths = data_file::names(id, kind).map(|name| vfs.open(&name)?.length());
+            let bytes = lengths.sum::<io::Result<u64>>()?;
+            Ok(WrittenFile { id, kind, bytes, extents })
+        }
+        Err(error) => {
+            remove(vfs, id, kind);
+            Err(error)
+        }
+    }
+}
+
+/// Removes a data file that the manifest does not reference.
+pub(crate) fn remove(vfs: &dyn Vfs, id: FileId, kind: DataFileKind) {
+    for name in data_file::names(id, kind) {
+        match vfs.remove(&name) {
+            Ok(()) => {}
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            Err(error) => tracing::warn!(%error, name, "failed to remove data file"),
+        }
+    }
+}
+
+/// Reads a batch from its segment. Returns `None` if the segment has been released meanwhile.
+fn fetch(
+    read_state: &ReadState,
+    batch: &FlushCandidate<BatchLocation>,
+) -> io::Result<Option<Bytes>> {
+    match read_state.fetch_at(&batch.location) {
+        Ok(bytes) => Ok(Some(bytes)),
+        Err(FetchError::Moved) => Ok(None),
+        Err(FetchError::Failed(error)) => Err(io::Error::other(error)),
+    }
+}

@@ -1,0 +1,294 @@
+//! Merges data files: files with mostly dead records, many small packs, and many small dedicated
+//! files of one log.
+//!
+//! A merge copies only live data. It skips batches without a live record, and rewrites a mostly
+//! dead batch without its dead records, keeping the offsets. A merge never changes visibility. Only
+//! trims and deletes do that, and a deleted offset stays in the log's deleted set for as long as it
+//! is within the log's bounds.
+
+use std::io;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use storage::memory::query::FetchError;
+use storage::memory::state::Extent;
+use storage::{LogId, Offset, batch};
+
+use crate::files::FileId;
+use crate::files::data_file::{DataFileKind, Entry, FlushedBatch, WrittenFile};
+use crate::fs::vfs::Vfs;
+use crate::maintenance::flush;
+use crate::read_state::ReadState;
+
+/// The number of bytes per read.
+const READ_BYTES: usize = 1 << 20;
+/// The number of similarly sized files that are merged into one.
+const TIER: usize = 8;
+/// Files are in the same tier if their sizes differ by less than this factor.
+const RATIO: u64 = 8;
+/// Packs of this size or more are excluded from size-tiered merges.
+const PACK_BYTES_MAX: u64 = 2 << 30;
+
+/// Dedicated files of this size or more are excluded from size-tiered merges, because eight of them
+/// must fit into one extent.
+const DEDICATED_BYTES_MAX: u64 = (1 << 30) / TIER as u64 - (1 << 20);
+
+/// The id, kind and size of an existing data file.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct FileInfo {
+    pub(crate) id: FileId,
+    pub(crate) kind: DataFileKind,
+    pub(crate) bytes: u64,
+}
+
+/// Returns similarly sized packs that should be merged, if there are enough.
+pub(crate) fn pack_tier(data_files: &[FileInfo]) -> Option<Vec<FileInfo>> {
+    let mut packs: Vec<_> = data_files
+        .iter()
+        .filter(|data_file| {
+            data_file.kind == DataFileKind::Pack && data_file.bytes < PACK_BYTES_MAX
+        })
+        .copied()
+        .collect();
+    packs.sort_unstable_by_key(|data_file| (data_file.bytes, data_file.id));
+    let alike = packs.windows(TIER).find(|window| {
+        let (Some(least), Some(most)) = (window.first(), window.last()) else { return false };
+        most.bytes / RATIO <= least.bytes
+    })?;
+    Some(alike.to_vec())
+}
+
+/// Returns `true` if this is a dedicated file that is small enough for a size-tiered merge.
+pub(crate) fn is_small_dedicated(data_file: &FileInfo) -> bool {
+    matches!(data_file.kind, DataFileKind::Dedicated { .. })
+        && data_file.bytes < DEDICATED_BYTES_MAX
+}
+
+/// Returns adjacent, similarly sized dedicated files of one log that should be merged. This keeps
+/// the file count logarithmic in the size of the log.
+pub(crate) fn dedicated_tier(mut files: Vec<(LogId, Offset, FileInfo)>) -> Option<Vec<FileInfo>> {
+    files.sort_unstable_by_key(|(log, base, data_file)| (*log, *base, data_file.id));
+    let alike = files.windows(TIER).find(|window| {
+        let sizes = window.iter().map(|(.., data_file)| data_file.bytes);
+        let (least, most) = (sizes.clone().min(), sizes.max());
+        let (Some((first, ..)), Some((last, ..))) = (window.first(), window.last()) else {
+            return false;
+        };
+        first == last && most.unwrap_or_default() / RATIO < least.unwrap_or_default()
+    })?;
+    Some(alike.iter().map(|(.., data_file)| *data_file).collect())
+}
+
+/// Returns the log of a dedicated file, or `None` if the file is unreadable.
+pub(crate) fn log_of(read_state: &ReadState, data_file: &FileInfo) -> Option<LogId> {
+    let open = read_state.data_files.get(data_file.id).ok()?;
+    open.directory().ok()?.first().map(|meta| meta.log)
+}
+
+/// Returns the number of live records in a data file and an upper bound on all its records.
+pub(crate) fn needed_records(
+    read_state: &ReadState,
+    data_file: &FileInfo,
+) -> Result<(u64, u64), FetchError> {
+    let open = read_state.data_files.get(data_file.id)?;
+    let directory = open.directory().map_err(|error| FetchError::Failed(unreadable(error)))?;
+    let (mut needed, mut all) = (0, 0);
+    for meta in directory {
+        all += meta.records;
+        let state = read_state.state();
+        if state.extent_in(meta.log, data_file.id.0, meta.base).is_some() {
+            let records = state.needed_in(meta.log, meta.base, meta.last);
+            needed += records.min(meta.records);
+        }
+    }
+    Ok((needed, all))
+}
+
+fn unreadable(error: impl std::fmt::Display) -> storage::ReadError {
+    storage::ReadError::Unreadable(error.to_string())
+}
+
+/// Adjacent extents of one log that become one extent.
+#[derive(Debug)]
+pub(crate) struct MergeSource {
+    pub(crate) log: LogId,
+    /// In offset order, with no visible records between them.
+    pub(crate) extents: Vec<Extent>,
+    bytes: u64,
+}
+
+/// Returns the log, base offset and size of a source, for [`flush::assign_files`].
+pub(crate) fn measure(source: &MergeSource) -> (LogId, Offset, u64) {
+    (source.log, source.extents.first().map_or(0, |extent| extent.base), source.bytes)
+}
+
+/// Returns the extents of these files that are still in the index, joining adjacent ones.
+pub(crate) fn sources(
+    read_state: &ReadState,
+    data_files: &[FileInfo],
+) -> Result<Vec<MergeSource>, FetchError> {
+    let mut all: Vec<(LogId, Extent)> = Vec::new();
+    for data_file in data_files {
+        let open = read_state.data_files.get(data_file.id)?;
+        let directory = open.directory().map_err(|error| FetchError::Failed(unreadable(error)))?;
+        let state = read_state.state();
+        let extents = directory.iter().filter_map(|meta| {
+            let extent = state.extent_in(meta.log, data_file.id.0, meta.base)?;
+            Some((meta.log, extent))
+        });
+        all.extend(extents);
+    }
+    all.sort_unstable_by_key(|(log, extent)| (*log, extent.base));
+    let mut sources: Vec<MergeSource> = Vec::new();
+    for (log, extent) in all {
+        let state = read_state.state();
+        let joins = sources.last().is_some_and(|source| {
+            let last = source.extents.last().map_or(0, |extent| extent.last);
+            let gap = last + 1..extent.base;
+            let others = state.extents(log);
+            source.log == log
+                && source.bytes + u64::from(extent.bytes) < 1 << 30
+                && (gap.is_empty()
+                    || (state.is_gap_hidden(log, gap.clone())
+                        && !others.iter().any(|other| gap.contains(&other.base))))
+        });
+        match sources.last_mut().filter(|_| joins) {
+            Some(source) => {
+                source.bytes += u64::from(extent.bytes);
+                source.extents.push(extent);
+            }
+            None => {
+                sources.push(MergeSource { log, extents: vec![extent], bytes: extent.bytes.into() })
+            }
+        }
+    }
+    Ok(sources)
+}
+
+/// Writes the live records of `sources` to a new data file. Returns `None` if there are none.
+pub(crate) fn write(
+    (vfs, read_state): (&Arc<dyn Vfs>, &ReadState),
+    (id, kind): (FileId, DataFileKind),
+    sources: &[MergeSource],
+    on_progress: &mut dyn FnMut(usize),
+) -> io::Result<Option<WrittenFile>> {
+    let mut writer = flush::create(vfs, (id, kind))?;
+    let mut pushed = false;
+    let result = sources.iter().try_for_each(|source| {
+        source.extents.iter().try_for_each(|extent| {
+            copy(read_state, (source.log, extent), &mut |batch, bytes| {
+                on_progress(bytes.len());
+                pushed = true;
+                writer.push(Entry {
+                    log: source.log,
+                    base: batch.base,
+                    last: batch.last,
+                    max_timestamp_ms: batch.max_timestamp_ms,
+                    appended_ms: batch.appended_ms,
+                    subjects: &batch.subjects,
+                    bytes,
+                })
+            })
+        })
+    });
+    if result.is_ok() && !pushed {
+        drop(writer);
+        flush::remove(vfs.as_ref(), id, kind);
+        return Ok(None);
+    }
+    flush::finish(vfs.as_ref(), (id, kind), result.map(|()| writer)).map(Some)
+}
+
+/// Passes the live batches of an extent to `take`, with the bytes that should be stored.
+fn copy(
+    read_state: &ReadState,
+    (log, extent): (LogId, &Extent),
+    take: &mut dyn FnMut(&FlushedBatch, &Bytes) -> io::Result<()>,
+) -> io::Result<()> {
+    let mut from = extent.base;
+    loop {
+        let batches = match read_state.data_files.read_batches(extent, from, READ_BYTES) {
+            Ok(batches) => batches,
+            Err(FetchError::Failed(error)) => return Err(io::Error::other(error)),
+            Err(FetchError::Moved) => {
+                return Err(io::Error::other("the data file was removed during the merge"));
+            }
+        };
+        let Some(last) = batches.last() else { return Ok(()) };
+        from = last.last + 1;
+        for batch in &batches {
+            let needed = needed(read_state, log, batch);
+            let count = needed.iter().filter(|needed| **needed).count();
+            if count == 0 {
+                continue;
+            }
+            let keeps_all = 2 * count >= needed.len();
+            let is_gone = |offset: Offset| {
+                let at = usize::try_from(offset.wrapping_sub(batch.base)).unwrap_or(usize::MAX);
+                !needed.get(at).copied().unwrap_or(false)
+            };
+            // A batch that cannot be decoded is copied unchanged.
+            let thinned = match keeps_all {
+                true => None,
+                false => batch::without(&batch.bytes, is_gone).ok().flatten(),
+            };
+            take(batch, thinned.as_ref().unwrap_or(&batch.bytes))?;
+        }
+        if from > extent.last {
+            return Ok(());
+        }
+    }
+}
+
+/// Returns, for each offset of a batch, whether its record is live.
+fn needed(read_state: &ReadState, log: LogId, batch: &FlushedBatch) -> Vec<bool> {
+    let state = read_state.state();
+    (batch.base..=batch.last).map(|offset| state.is_needed(log, offset)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn dedicated(log: u64, base: Offset, bytes: u64) -> (LogId, Offset, FileInfo) {
+        let id = FileId::new(1, u32::try_from(log * 1_000 + base).expect("few"));
+        (LogId(log), base, FileInfo { id, kind: DataFileKind::Dedicated { base }, bytes })
+    }
+
+    #[test]
+    fn dedicated_tier_selects_eight_adjacent_files_of_similar_size() {
+        let mut files: Vec<_> = (0..7).map(|n| dedicated(1, n, 100 + n)).collect();
+        files.extend((0..7).map(|n| dedicated(2, n, 100)));
+        assert!(dedicated_tier(files.clone()).is_none(), "each log has only seven files");
+        files.push(dedicated(1, 7, 100 * RATIO));
+        assert!(dedicated_tier(files.clone()).is_none(), "one file belongs to the next tier");
+        files.insert(0, dedicated(2, 7, 110));
+        let found = dedicated_tier(files).expect("eight files have similar sizes");
+        let bases = found.iter().map(|data_file| data_file.kind);
+        assert_eq!(
+            bases.collect::<Vec<_>>(),
+            (0..8).map(|n| dedicated(2, n, 0).2.kind).collect::<Vec<_>>()
+        );
+        assert!(
+            is_small_dedicated(&dedicated(1, 0, 1 << 20).2)
+                && !is_small_dedicated(&dedicated(1, 0, 128 << 20).2)
+        );
+        assert!(!is_small_dedicated(&pack(1, 100)));
+    }
+
+    fn pack(sequence: u32, bytes: u64) -> FileInfo {
+        FileInfo { id: FileId::new(1, sequence), kind: DataFileKind::Pack, bytes }
+    }
+
+    #[test]
+    fn pack_tier_selects_eight_packs_of_similar_size() {
+        let mut packs: Vec<_> = (0..7).map(|n| pack(n, 1_000 + u64::from(n))).collect();
+        assert!(pack_tier(&packs).is_none());
+        packs.push(pack(8, 100_000));
+        assert!(pack_tier(&packs).is_none(), "one of them is much larger");
+        packs.push(pack(9, 4_000));
+        let found = pack_tier(&packs).expect("eight packs have similar sizes");
+        assert_eq!(found.len(), TIER);
+        assert!(found.iter().all(|data_file| data_file.bytes < 100_000));
+    }
+}

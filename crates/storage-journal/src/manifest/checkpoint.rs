@@ -1,0 +1,115 @@
+//! Checkpoints, which store the state as one base table and a few delta tables.
+//!
+//! A delta contains the rows that changed since the previous checkpoint, all as of the same group.
+//! A single LSN therefore describes the whole checkpoint. Replay skips the mutations up to that LSN
+//! and only restores the locations of their batches.
+
+use std::io;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use storage::memory::state::{RowKey, RowValue, State};
+
+use crate::files::FileId;
+use crate::files::state_table::{self, Table};
+use crate::format::rows;
+use crate::fs::vfs::Vfs;
+use crate::manifest::StateFile;
+use crate::wal::BatchLocation;
+
+/// Maximum number of deltas before they are merged into the base.
+const DELTAS_MAX: usize = 4;
+
+/// The current state tables, base first.
+#[derive(Debug, Default)]
+pub(crate) struct Checkpoint {
+    tables: Vec<Arc<Table>>,
+}
+
+/// An error while loading the state from a checkpoint.
+#[derive(Debug, thiserror::Error)]
+pub enum LoadError {
+    /// A state table is unreadable.
+    #[error("{0}")]
+    Table(#[from] state_table::ReadError),
+    /// A row cannot be decoded, probably because a newer version wrote it.
+    #[error("{0}")]
+    Row(String),
+}
+
+/// Changed rows as of one group. `None` marks a deleted row.
+pub(crate) type Rows = Vec<(RowKey, Option<RowValue>)>;
+
+impl Checkpoint {
+    /// Opens the state tables listed in the manifest and loads their rows into `state`.
+    pub(crate) fn load(
+        vfs: &dyn Vfs,
+        files: &[StateFile],
+        state: &mut State<BatchLocation>,
+    ) -> Result<Self, LoadError> {
+        let tables = files.iter().map(|file| Table::open(vfs, file.id).map(Arc::new));
+        let tables = tables.collect::<Result<Vec<_>, _>>()?;
+        let newest_first: Vec<_> = tables.iter().rev().map(Arc::as_ref).collect();
+        for entry in state_table::merged(&newest_first, true) {
+            let (key, value) = entry?;
+            if let Some(value) = value {
+                let (key, value) =
+                    rows::row(&key, value).map_err(|error| LoadError::Row(error.to_string()))?;
+                state.load(key, value);
+            }
+        }
+        Ok(Self { tables })
+    }
+
+    /// Returns the manifest entries of the tables, base first.
+    pub(crate) fn files(&self) -> Vec<StateFile> {
+        let file = |table: &Arc<Table>| StateFile { id: table.id(), bytes: table.bytes() };
+        self.tables.iter().map(file).collect()
+    }
+
+    /// Writes `rows` as a new delta, and merges all tables into a new base if there are too many.
+    ///
+    /// Returns the new checkpoint and the tables that it supersedes. The caller deletes those
+    /// tables after the manifest references the new checkpoint. Until then `self` remains valid.
+    pub(crate) fn with(
+        &self,
+        vfs: &dyn Vfs,
+        rows: &Rows,
+        mut next_id: impl FnMut() -> FileId,
+    ) -> io::Result<(Self, Vec<FileId>)> {
+        // The first table needs no tombstones, because there are no older rows to hide.
+        let first = self.tables.is_empty();
+        let mut rows: Vec<_> = rows.iter().filter(|(_, value)| !first || value.is_some()).collect();
+        rows.sort_unstable_by(|(one, _), (other, _)| rows::order(one, other));
+        // Encode lazily, because there may be millions of rows.
+        let entries = rows.into_iter().map(|(key, value)| {
+            let value = value.as_ref().map(|value| Bytes::from(rows::put_value(value)));
+            (rows::put_key(key), value)
+        });
+        let delta = next_id();
+        state_table::write(vfs, delta, entries)?;
+        let mut tables = self.tables.clone();
+        let opened = Table::open(vfs, delta).map_err(io::Error::other)?;
+        tables.push(Arc::new(opened));
+        if !should_merge(&tables) {
+            return Ok((Self { tables }, Vec::new()));
+        }
+        let base = next_id();
+        let newest_first: Vec<_> = tables.iter().rev().map(Arc::as_ref).collect();
+        if let Err(error) = state_table::merge(vfs, &newest_first, true, base) {
+            // The unmerged tables are still a valid checkpoint. The next checkpoint retries.
+            tracing::warn!(%error, "failed to merge state tables; retrying at the next checkpoint");
+            return Ok((Self { tables }, Vec::new()));
+        }
+        let opened = Table::open(vfs, base).map_err(io::Error::other)?;
+        let merged = Self { tables: vec![Arc::new(opened)] };
+        Ok((merged, tables.iter().map(|table| table.id()).collect()))
+    }
+}
+
+/// Returns `true` if the deltas should be merged into the base.
+fn should_merge(tables: &[Arc<Table>]) -> bool {
+    let Some((base, deltas)) = tables.split_first() else { return false };
+    let bytes: u64 = deltas.iter().map(|table| table.bytes()).sum();
+    deltas.len() > DELTAS_MAX || (bytes > base.bytes() && deltas.len() > 1)
+}

@@ -1,0 +1,339 @@
+//! Reads and recovers the manifest. The parent module describes the recovery rules.
+
+use std::io;
+use std::sync::Arc;
+
+use crate::fs::vfs::{self, Vfs, VfsFile};
+use crate::manifest::content::{Edit, ManifestState};
+use crate::manifest::layout::{
+    self, BLOCK_BYTES, CURRENT, CURRENT_BYTES, CURRENT_NEW, Current, EDITS_AT, EditKind,
+    FILE_BYTES_MAX, Header, HeaderError,
+};
+
+/// The reason why the manifest cannot be opened.
+#[derive(Debug, thiserror::Error)]
+pub enum OpenError {
+    /// An I/O operation failed.
+    #[error("failed to read or write manifest file {name}")]
+    Io {
+        /// The file name, or an empty string for the directory.
+        name: String,
+        /// The underlying error.
+        source: io::Error,
+    },
+    /// Manifests exist, but `CURRENT` is missing.
+    #[error("CURRENT is missing, but manifest {newest} exists")]
+    CurrentMissing {
+        /// The highest manifest number.
+        newest: u64,
+    },
+    /// The manifest that `CURRENT` references is missing.
+    #[error("manifest {number} is referenced by CURRENT but missing")]
+    ManifestMissing {
+        /// The manifest number.
+        number: u64,
+    },
+    /// `CURRENT` references a manifest that has been superseded.
+    #[error("CURRENT references manifest {current}, but manifest {newer} has replaced it")]
+    CurrentOld {
+        /// The manifest that `CURRENT` references.
+        current: u64,
+        /// The manifest that replaced it.
+        newer: u64,
+    },
+    /// A file is corrupt.
+    #[error("{name} is corrupt at byte {position}: {reason}")]
+    Corrupt {
+        /// The file name.
+        name: String,
+        /// The byte position in the file.
+        position: u64,
+        /// The kind of corruption.
+        reason: ManifestCorruption,
+    },
+    /// Written by a newer version, with features that this one does not know.
+    #[error("{name} requires a newer server version (format {format}, features {features:#x})")]
+    TooNew {
+        /// The file name.
+        name: String,
+        /// Format number found.
+        format: u16,
+        /// Unknown feature bits.
+        features: u32,
+    },
+}
+
+/// The kind of corruption in a manifest or in `CURRENT`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ManifestCorruption {
+    /// The file exceeds the maximum size.
+    #[error("the file is too long")]
+    Length,
+    /// No valid header.
+    #[error("no valid header")]
+    Header,
+    /// The header belongs to another file name or data directory.
+    #[error("the header belongs to another file or data directory")]
+    Identity,
+    /// Neither commit marker is valid.
+    #[error("no valid commit marker")]
+    CommitMarker,
+    /// An invalid edit cannot be explained by a torn write.
+    #[error("an acknowledged edit is corrupt or missing")]
+    Edit,
+    /// An edit does not follow the one before it.
+    #[error("an edit does not link to the previous edit")]
+    Chain,
+    /// An edit body cannot be decoded or contradicts the earlier edits.
+    #[error("an edit is invalid")]
+    Body,
+}
+
+/// The result of looking for the manifest.
+#[derive(Debug)]
+pub(super) enum FoundManifest {
+    Absent,
+    /// The first manifest exists, but a crash prevented `CURRENT` from being written.
+    Unnamed(ManifestLog),
+    /// The manifest that `CURRENT` names.
+    Named(ManifestLog),
+}
+
+/// A manifest file that has been read into memory.
+#[derive(Debug)]
+pub(super) struct ManifestLog {
+    pub(super) file: Arc<dyn VfsFile>,
+    pub(super) header: Header,
+    pub(super) content: ManifestState,
+    /// Number of the next edit.
+    pub(super) next: u64,
+    /// Checksum of the last edit.
+    pub(super) previous: u32,
+    pub(super) log_start: usize,
+    /// The position of the next edit.
+    pub(super) end: usize,
+    /// The index of the commit marker to write next.
+    pub(super) slot: usize,
+    /// Edits up to this number were acknowledged.
+    pub(super) last_acknowledged: u64,
+    /// The position of the first edit that no commit marker covers.
+    proven_end: usize,
+    bytes: Vec<u8>,
+}
+
+/// Reads the manifest without changing any file. Returns `None` if there is no manifest.
+///
+/// Edits left by a crash are treated as in [`Manifest::open`](super::Manifest::open).
+///
+/// # Errors
+///
+/// Returns the same [`OpenError`] as opening would.
+pub fn read(vfs: &dyn Vfs) -> Result<Option<ManifestState>, OpenError> {
+    match find(vfs)? {
+        FoundManifest::Absent => Ok(None),
+        FoundManifest::Unnamed(log) | FoundManifest::Named(log) => Ok(Some(log.content)),
+    }
+}
+
+/// Returns the file, position and description of any corruption that does not prevent opening the
+/// manifest.
+pub(crate) fn benign_corruptions(
+    vfs: &dyn Vfs,
+) -> Result<Vec<(String, u64, &'static str)>, OpenError> {
+    let log = match find(vfs)? {
+        FoundManifest::Absent => return Ok(Vec::new()),
+        FoundManifest::Unnamed(log) | FoundManifest::Named(log) => log,
+    };
+    let mut found = Vec::new();
+    for slot in [0, 1] {
+        let at = layout::marker_position(slot);
+        let start = usize::try_from(at).unwrap_or(usize::MAX);
+        let behind = start + layout::MARKER_BYTES..start + BLOCK_BYTES;
+        if layout::read_commit_marker(&log.bytes, log.header.seed(), slot).is_none() {
+            found.push((layout::name(log.header.number), at, "this commit marker is corrupt"));
+        } else if !log.bytes.get(behind).is_some_and(layout::is_zero) {
+            found.push((
+                layout::name(log.header.number),
+                at,
+                "the padding after this commit marker is not zero",
+            ));
+        }
+    }
+    Ok(found)
+}
+
+/// Returns `true` if the directory contains `CURRENT` or a manifest.
+pub(super) fn exists(vfs: &dyn Vfs) -> io::Result<bool> {
+    let names = vfs.list("")?;
+    Ok(names.iter().any(|name| name == CURRENT || layout::number(name).is_some()))
+}
+
+/// Removes all manifests except `valid`, and returns the next unused manifest number.
+pub(super) fn remove_others(vfs: &dyn Vfs, valid: Option<u64>) -> io::Result<u64> {
+    let mut highest = valid.unwrap_or_default();
+    for name in vfs.list("")? {
+        let number = layout::number(&name);
+        highest = highest.max(number.unwrap_or_default());
+        let unfinished = name == CURRENT_NEW || name.ends_with(".manifest.new");
+        if unfinished || number.is_some_and(|number| Some(number) != valid) {
+            vfs.remove(&name)?;
+        }
+    }
+    Ok(highest + 1)
+}
+
+/// Finds the valid manifest.
+pub(super) fn find(vfs: &dyn Vfs) -> Result<FoundManifest, OpenError> {
+    let names = vfs.list("").map_err(|source| OpenError::Io { name: String::new(), source })?;
+    let numbers: Vec<u64> = names.iter().filter_map(|name| layout::number(name)).collect();
+    let newest = numbers.iter().max().copied();
+    if !names.iter().any(|name| name == CURRENT) {
+        let Some(newest) = newest else { return Ok(FoundManifest::Absent) };
+        let log = ManifestLog::read(vfs, newest)?;
+        let unfinished = numbers == [1] && log.holds_only_its_snapshot();
+        return if unfinished {
+            Ok(FoundManifest::Unnamed(log))
+        } else {
+            Err(OpenError::CurrentMissing { newest })
+        };
+    }
+    let current = read_current(vfs)?;
+    if !numbers.contains(&current.number) {
+        return Err(OpenError::ManifestMissing { number: current.number });
+    }
+    let log = ManifestLog::read(vfs, current.number)?;
+    if log.header.seed() != current.seed || log.header.dir_id != current.dir_id {
+        return Err(corrupt(&layout::name(current.number), 0, ManifestCorruption::Identity));
+    }
+    for newer in numbers.into_iter().filter(|number| *number > current.number) {
+        // A crash before `CURRENT` was switched leaves a newer manifest with only its snapshot.
+        if !ManifestLog::read(vfs, newer)?.holds_only_its_snapshot() {
+            return Err(OpenError::CurrentOld { current: current.number, newer });
+        }
+    }
+    Ok(FoundManifest::Named(log))
+}
+
+fn read_current(vfs: &dyn Vfs) -> Result<Current, OpenError> {
+    let (_, bytes) = read_file(vfs, CURRENT, CURRENT_BYTES as u64)?;
+    Current::decode(&bytes).map_err(|bad| bad_header(CURRENT, bad))
+}
+
+fn read_file(
+    vfs: &dyn Vfs,
+    name: &str,
+    length_max: u64,
+) -> Result<(Arc<dyn VfsFile>, Vec<u8>), OpenError> {
+    let failed = |source| OpenError::Io { name: name.to_owned(), source };
+    let file = vfs.open(name).map_err(failed)?;
+    let length = file.length().map_err(failed)?;
+    let length = usize::try_from(length).ok().filter(|_| length <= length_max);
+    let mut bytes = vec![0; length.ok_or(corrupt(name, length_max, ManifestCorruption::Length))?];
+    let read = vfs::read_full(file.as_ref(), &mut bytes, 0).map_err(failed)?;
+    bytes.truncate(read);
+    Ok((file, bytes))
+}
+
+fn corrupt(name: &str, position: u64, reason: ManifestCorruption) -> OpenError {
+    OpenError::Corrupt { name: name.to_owned(), position, reason }
+}
+
+fn bad_header(name: &str, bad: HeaderError) -> OpenError {
+    match bad {
+        HeaderError::Invalid => corrupt(name, 0, ManifestCorruption::Header),
+        HeaderError::TooNew { format, features } => {
+            OpenError::TooNew { name: name.to_owned(), format, features }
+        }
+    }
+}
+
+impl ManifestLog {
+    fn read(vfs: &dyn Vfs, number: u64) -> Result<Self, OpenError> {
+        let name = layout::name(number);
+        let (file, bytes) = read_file(vfs, &name, FILE_BYTES_MAX)?;
+        let header = Header::decode(&bytes).map_err(|bad| bad_header(&name, bad))?;
+        let corrupt_at = |at: usize, reason| corrupt(&name, at as u64, reason);
+        if header.number != number {
+            return Err(corrupt_at(0, ManifestCorruption::Identity));
+        }
+        let seed = header.seed();
+        let markers = [0, 1].map(|slot| layout::read_commit_marker(&bytes, seed, slot));
+        let [one, other] = markers;
+        let last_acknowledged = one
+            .max(other)
+            .ok_or_else(|| corrupt_at(BLOCK_BYTES, ManifestCorruption::CommitMarker))?;
+        let mut log = Self {
+            file,
+            header,
+            content: ManifestState::new(header.dir_id),
+            next: header.first,
+            previous: seed,
+            log_start: EDITS_AT,
+            end: EDITS_AT,
+            slot: usize::from(one > other),
+            last_acknowledged,
+            proven_end: EDITS_AT,
+            bytes,
+        };
+        log.read_edits(seed).map_err(|(at, reason)| corrupt_at(at, reason))?;
+        Ok(log)
+    }
+
+    /// Reads the edits up to the first that is not valid.
+    fn read_edits(&mut self, seed: u32) -> Result<(), (usize, ManifestCorruption)> {
+        while let Some(record) = layout::read_record(&self.bytes, self.end, seed) {
+            let at = self.end;
+            let kind =
+                if self.next == self.header.first { EditKind::Snapshot } else { EditKind::Edit };
+            let follows = record.number == self.next
+                && record.previous == self.previous
+                && record.kind == kind
+                && record.number < u64::MAX;
+            if !follows {
+                return Err((at, ManifestCorruption::Chain));
+            }
+            let edit = self.bytes.get(record.body).and_then(Edit::decode);
+            let applied = edit.and_then(|edit| self.content.apply(&edit).ok());
+            applied.ok_or((at, ManifestCorruption::Body))?;
+            self.next += 1;
+            self.previous = record.crc;
+            self.end = record.end;
+            if kind == EditKind::Snapshot {
+                self.log_start = record.end;
+            }
+            if record.number <= self.last_acknowledged {
+                self.proven_end = record.end;
+            }
+        }
+        // The snapshot was synced before the file got its name.
+        let lost = self.next == self.header.first || self.last_acknowledged >= self.next;
+        let followed = || {
+            let later = (self.end..self.bytes.len()).step_by(BLOCK_BYTES).skip(1);
+            later.into_iter().any(|at| layout::read_record(&self.bytes, at, seed).is_some())
+        };
+        if lost || followed() { Err((self.end, ManifestCorruption::Edit)) } else { Ok(()) }
+    }
+
+    /// Returns `true` if no edit was ever acknowledged in this file.
+    fn holds_only_its_snapshot(&self) -> bool {
+        self.last_acknowledged < self.header.first && self.next == self.header.first + 1
+    }
+
+    /// Makes exactly the recovered edits durable.
+    ///
+    /// Edits without a commit marker are rewritten, because a failed fsync leaves pages readable
+    /// but marked clean. The remains of a torn edit are zeroed. Returns `true` if nothing had to be
+    /// written. Otherwise the caller must also sync the directory.
+    pub(super) fn make_durable(&self) -> io::Result<bool> {
+        let tail = self.bytes.get(self.end..).unwrap_or_default();
+        let dirty = tail.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
+        if self.proven_end == self.end && dirty == 0 {
+            return Ok(true);
+        }
+        let mut bytes = self.bytes.get(self.proven_end..self.end).unwrap_or_default().to_vec();
+        bytes.resize(bytes.len() + dirty, 0);
+        vfs::write_all(self.file.as_ref(), &bytes, self.proven_end as u64)?;
+        self.file.fdatasync()?;
+        Ok(false)
+    }
+}

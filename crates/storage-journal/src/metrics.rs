@@ -1,0 +1,268 @@
+//! Lock-free counters and histograms of the WAL writer.
+
+use std::fmt;
+use std::ops::Range;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+/// The number of buckets per power of two.
+const STEPS: u64 = 8;
+/// The number of powers of two. Larger values go into the last bucket.
+const POWERS: u64 = 44;
+const BUCKETS: usize = (STEPS * (POWERS + 1)) as usize;
+
+/// A logarithmic histogram with a relative error of at most 1/8.
+pub(crate) struct Histogram {
+    buckets: Box<[AtomicU64]>,
+    sum: AtomicU64,
+    max: AtomicU64,
+}
+
+impl fmt::Debug for Histogram {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.read().fmt(f)
+    }
+}
+
+impl Default for Histogram {
+    fn default() -> Self {
+        let buckets = (0..BUCKETS).map(|_| AtomicU64::new(0)).collect();
+        Self { buckets, sum: AtomicU64::new(0), max: AtomicU64::new(0) }
+    }
+}
+
+/// Summary statistics of a histogram.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct HistogramSummary {
+    /// The number of values.
+    pub count: u64,
+    /// The sum of the values.
+    pub sum: u64,
+    /// The median, accurate to 1/8.
+    pub p50: u64,
+    /// The 99th percentile, accurate to 1/8.
+    pub p99: u64,
+    /// The largest value.
+    pub max: u64,
+}
+
+impl Histogram {
+    /// Records a value.
+    pub(crate) fn record(&self, value: u64) {
+        if let Some(bucket) = self.buckets.get(bucket_of(value)) {
+            bucket.fetch_add(1, Ordering::Relaxed);
+        }
+        self.sum.fetch_add(value, Ordering::Relaxed);
+        self.max.fetch_max(value, Ordering::Relaxed);
+    }
+
+    /// Records a duration in nanoseconds.
+    pub(crate) fn record_time(&self, time: Duration) {
+        self.record(u64::try_from(time.as_nanos()).unwrap_or(u64::MAX));
+    }
+
+    pub(crate) fn read(&self) -> HistogramSummary {
+        let counts: Vec<u64> =
+            self.buckets.iter().map(|bucket| bucket.load(Ordering::Relaxed)).collect();
+        let count: u64 = counts.iter().sum();
+        let max = self.max.load(Ordering::Relaxed);
+        let quantile = |part: u64, of: u64| {
+            let rank = (count * part).div_ceil(of).max(1);
+            let mut seen = 0;
+            let found = counts.iter().position(|bucket| {
+                seen += bucket;
+                seen >= rank
+            });
+            found.map_or(0, |bucket| end_of(bucket).min(max))
+        };
+        let sum = self.sum.load(Ordering::Relaxed);
+        HistogramSummary { count, sum, p50: quantile(1, 2), p99: quantile(99, 100), max }
+    }
+}
+
+impl Histogram {
+    /// Returns the cumulative count for each of these powers of two, the total count and the sum.
+    pub(crate) fn below(&self, powers: Range<u32>) -> (Vec<u64>, u64, u64) {
+        let counts: Vec<u64> =
+            self.buckets.iter().map(|bucket| bucket.load(Ordering::Relaxed)).collect();
+        let below = |power: u32| counts.iter().take(bucket_of(1_u64 << power) + 1).sum();
+        let below = powers.map(below).collect();
+        (below, counts.iter().sum(), self.sum.load(Ordering::Relaxed))
+    }
+}
+
+fn bucket_of(value: u64) -> usize {
+    let power = u64::from(value.max(1).ilog2());
+    let bucket = if power < 3 {
+        value
+    } else if power < POWERS {
+        let step = (value >> (power - 3)) - STEPS;
+        (power - 2) * STEPS + step
+    } else {
+        return BUCKETS - 1;
+    };
+    usize::try_from(bucket).unwrap_or(BUCKETS).min(BUCKETS - 1)
+}
+
+/// Returns the largest value in a bucket.
+fn end_of(bucket: usize) -> u64 {
+    let bucket = bucket as u64;
+    if bucket < STEPS {
+        return bucket;
+    }
+    let (power, step) = (bucket / STEPS + 2, bucket % STEPS);
+    if power >= POWERS { u64::MAX } else { ((STEPS + step + 1) << (power - 3)) - 1 }
+}
+
+/// The live metrics of the WAL writer.
+#[derive(Debug, Default)]
+pub(crate) struct Metrics {
+    /// Bytes per group, including padding.
+    pub(crate) group_bytes: Histogram,
+    last_group_bytes: AtomicU64,
+    /// Writes per group.
+    pub(crate) group_writes: Histogram,
+    /// Time from the arrival of a group's first write to its completion.
+    pub(crate) commits: Histogram,
+    /// Duration of WAL fsyncs.
+    pub(crate) syncs: Histogram,
+    /// Groups written while the previous group was being synced.
+    pub(crate) overlapped: AtomicU64,
+    /// Groups delayed to include more writes.
+    pub(crate) lingered: AtomicU64,
+    /// Groups after which data writes were throttled because of the flush backlog.
+    pub(crate) paused: AtomicU64,
+    /// Syncs that took unusually long.
+    pub(crate) slow_syncs: AtomicU64,
+    /// Writes rejected because the disk was full.
+    pub(crate) rejected_full: AtomicU64,
+    /// Writes rejected because the write queue was full.
+    pub(crate) rejected_busy: AtomicU64,
+    /// Whether a flush is writing to the disk. It is logged with slow fsyncs.
+    pub(crate) flushing: AtomicBool,
+}
+
+/// The current size of the write queue.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct QueueStats {
+    /// The number of data writes, including control writes that must not overtake them.
+    pub data_writes: usize,
+    /// The bytes of data writes that are queued or being committed.
+    pub data_bytes: usize,
+    /// The number of control writes.
+    pub control_writes: usize,
+    /// The bytes of control writes that are queued or being committed.
+    pub control_bytes: usize,
+}
+
+/// A snapshot of the WAL writer's metrics since startup.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct MetricsSnapshot {
+    /// Bytes per group, including padding.
+    pub group_bytes: HistogramSummary,
+    /// Writes per group.
+    pub group_writes: HistogramSummary,
+    /// Time from the arrival of a group's first write to its completion, in nanoseconds.
+    pub commit_ns: HistogramSummary,
+    /// Duration of WAL fsyncs, in nanoseconds.
+    pub sync_ns: HistogramSummary,
+    /// Padding bytes written.
+    pub padding_bytes: u64,
+    /// Groups written while the previous group was being synced.
+    pub overlapped_groups: u64,
+    /// Groups delayed to include more writes.
+    pub lingered_groups: u64,
+    /// Groups after which data writes were throttled because of the flush backlog.
+    pub paused_groups: u64,
+    /// Syncs that took unusually long.
+    pub slow_syncs: u64,
+    /// Writes rejected because the disk was full.
+    pub rejected_full: u64,
+    /// Writes rejected because the write queue was full.
+    pub rejected_busy: u64,
+    /// Free segments in the pool.
+    pub pool_segments: usize,
+    /// Total size of the pool's files.
+    pub pool_bytes: u64,
+    /// The current size of the write queue.
+    pub queued: QueueStats,
+}
+
+impl Metrics {
+    pub(crate) fn count(counter: &AtomicU64) {
+        counter.fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub(crate) fn last_group_bytes(&self) -> u64 {
+        self.last_group_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Records the size of a written group.
+    pub(crate) fn record_group(&self, bytes: u64) {
+        self.group_bytes.record(bytes);
+        self.last_group_bytes.store(bytes, Ordering::Relaxed);
+    }
+
+    pub(crate) fn read(&self) -> MetricsSnapshot {
+        let count = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
+        MetricsSnapshot {
+            group_bytes: self.group_bytes.read(),
+            group_writes: self.group_writes.read(),
+            commit_ns: self.commits.read(),
+            sync_ns: self.syncs.read(),
+            overlapped_groups: count(&self.overlapped),
+            lingered_groups: count(&self.lingered),
+            paused_groups: count(&self.paused),
+            slow_syncs: count(&self.slow_syncs),
+            rejected_full: count(&self.rejected_full),
+            rejected_busy: count(&self.rejected_busy),
+            ..MetricsSnapshot::default()
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn bucket_bound_is_within_an_eighth_of_value() {
+        let mut last = 0;
+        for power in 0..44 {
+            for value in [1_u64 << power, (1 << power) + (1 << power) / 3, (2 << power) - 1] {
+                let end = end_of(bucket_of(value));
+                assert!(
+                    value <= end && end <= value + value / 8,
+                    "{value} is in the bucket that ends at {end}"
+                );
+                assert!(bucket_of(value) >= last);
+                last = bucket_of(value);
+            }
+        }
+        assert_eq!(bucket_of(u64::MAX), BUCKETS - 1);
+        assert_eq!(end_of(bucket_of(0)), 0);
+    }
+
+    #[test]
+    fn histogram_reports_quantiles() {
+        let histogram = Histogram::default();
+        assert_eq!(histogram.read(), HistogramSummary::default());
+        for value in 1..=1_000 {
+            histogram.record(value);
+        }
+        let summary = histogram.read();
+        assert_eq!((summary.count, summary.sum, summary.max), (1_000, 500_500, 1_000));
+        assert!((500..=563).contains(&summary.p50), "{}", summary.p50);
+        assert!((990..=1_000).contains(&summary.p99), "{}", summary.p99);
+    }
+
+    #[test]
+    fn histogram_reports_cumulative_counts_per_power_of_two() {
+        let histogram = Histogram::default();
+        for value in [1, 2, 3, 8, 9, 1_000] {
+            histogram.record(value);
+        }
+        assert_eq!(histogram.below(0..5), (vec![1, 2, 3, 4, 5], 6, 1_023));
+        assert_eq!(histogram.below(9..11), (vec![5, 6], 6, 1_023));
+    }
+}

@@ -1,0 +1,432 @@
+//! The pool of free segment files, which are zero-filled or recycled.
+//!
+//! ```text
+//!  released segment, no readers       -> <number>.free -> new header and name -> next segment
+//!  released segment, otherwise        -> removed
+//!  new file, allocated and zero-filled -> <number>.free
+//! ```
+//!
+//! An fsync of blocks that were written before needs no metadata update, which makes it much
+//! cheaper. The preallocator thread, or any other caller of [`SegmentPool::step`], prepares files
+//! in small steps. The WAL writer only takes files that are ready and never waits.
+//!
+//! The last two files are reserved for control writes, so that space can still be freed on a full
+//! disk. While the maintenance reserve is released, the pool keeps only those two.
+
+use std::io;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use crate::fs::vfs::{self, Vfs, VfsFile};
+use crate::wal::reserve::Reserve;
+use crate::wal::segment::{self, Segment};
+
+/// The number of files that are reserved for control writes.
+pub(crate) const RESERVE: usize = 2;
+/// The number of zero bytes that one step writes and syncs.
+const CHUNK_BYTES: u64 = 512 << 10;
+/// The delay after a failed allocation.
+const RETRY: Duration = Duration::from_secs(1);
+
+/// The priority of a request for WAL space.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AllocPriority {
+    /// A group with data, which must not use the reserved space.
+    Data,
+    /// A group of control writes, which may use the reserved space.
+    Control,
+}
+
+/// The settings of the pool.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct PoolOptions {
+    /// The size of each file.
+    pub(crate) file_bytes: u64,
+    /// The number of files in addition to the reserved ones.
+    pub(crate) spare: usize,
+    /// `true` if the file system overwrites in place, so that zero-filling and recycling help.
+    pub(crate) rewrites: bool,
+}
+
+/// A free segment file.
+#[derive(Debug)]
+pub(crate) struct FreeSegment {
+    pub(crate) name: String,
+    pub(crate) file: Arc<dyn VfsFile>,
+    pub(crate) length: u64,
+    /// The length of the prefix that has been written at least once.
+    pub(crate) filled: u64,
+}
+
+/// The result of one pool step.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum PoolStep {
+    /// This many zero bytes were written.
+    Zeroed(u64),
+    /// A file was recycled, removed or created.
+    Done,
+    /// There is no work, or none before the given time.
+    Idle(Option<Instant>),
+}
+
+/// Free segment files, shared between the WAL writer and the preallocator.
+#[derive(Debug)]
+pub(crate) struct SegmentPool {
+    vfs: Arc<dyn Vfs>,
+    options: PoolOptions,
+    state: Mutex<PoolState>,
+    wake: Condvar,
+    /// The disk space that is reserved for maintenance.
+    pub(crate) reserve: Reserve,
+    /// The number of groups written. Zero-filling slows down while it increases.
+    pub(crate) groups: AtomicU64,
+    /// `true` while zeros are being written.
+    pub(crate) zeroing: AtomicBool,
+}
+
+#[derive(Debug, Default)]
+struct PoolState {
+    free: Vec<FreeSegment>,
+    released: Vec<Arc<Segment>>,
+    /// `true` once the WAL is in real use. Until then no files are preallocated.
+    active: bool,
+    /// `true` once segments are being released. From then on only reserved files are newly created,
+    /// and the others are recycled.
+    recycling: bool,
+    next_number: u64,
+    /// The earliest time for the next allocation attempt.
+    not_before: Option<Instant>,
+    /// `true` if the state changed since the last wait.
+    changed: bool,
+    closed: bool,
+}
+
+impl SegmentPool {
+    /// Opens a pool with the free files in `names`. Also returns the names of unusable files.
+    pub(crate) fn open(
+        vfs: Arc<dyn Vfs>,
+        options: PoolOptions,
+        names: Vec<String>,
+    ) -> (Self, Vec<String>) {
+        let mut state = PoolState::default();
+        let mut useless = Vec::new();
+        for name in names {
+            let number = name.split('.').next().and_then(|number| number.parse::<u64>().ok());
+            state.next_number = state.next_number.max(number.unwrap_or_default() + 1);
+            let opened = vfs.open(&name).and_then(|file| Ok((file.length()?, file)));
+            match opened {
+                Ok((length, file))
+                    if options.fits(length) && state.free.len() < options.capacity() =>
+                {
+                    // A file left by a crash may have holes, which only makes fsyncs slower.
+                    let filled = length;
+                    state.free.push(FreeSegment { name, file, length, filled });
+                }
+                Ok(_) | Err(_) => useless.push(name),
+            }
+        }
+        state.active = !state.free.is_empty();
+        let pool = Self {
+            reserve: Reserve::open(vfs.clone()),
+            vfs,
+            options,
+            state: Mutex::new(state),
+            wake: Condvar::new(),
+            groups: AtomicU64::new(0),
+            zeroing: AtomicBool::new(false),
+        };
+        (pool, useless)
+    }
+
+    fn state(&self) -> MutexGuard<'_, PoolState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Takes a file for the next segment, if one is ready. With `allow_unfilled`, the file does not
+    /// have to be zero-filled.
+    pub(crate) fn take(
+        &self,
+        priority: AllocPriority,
+        allow_unfilled: bool,
+    ) -> Option<FreeSegment> {
+        let mut state = self.state();
+        let kept = match priority {
+            AllocPriority::Data => RESERVE,
+            AllocPriority::Control => 0,
+        };
+        if state.free.len() <= kept {
+            return None;
+        }
+        let best = state.free.iter().enumerate().max_by_key(|(_, free)| free.filled);
+        let (index, free) = best?;
+        if !allow_unfilled
+            && priority == AllocPriority::Data
+            && self.options.rewrites
+            && !self.options.is_filled(free)
+        {
+            return None;
+        }
+        let taken = state.free.swap_remove(index);
+        self.notify(&mut state);
+        Some(taken)
+    }
+
+    /// Returns `true` if the file system benefits from zero-filling.
+    pub(crate) fn rewrites(&self) -> bool {
+        self.options.rewrites
+    }
+
+    /// Returns an unused file to the pool.
+    pub(crate) fn give_back(&self, free: FreeSegment) {
+        self.state().free.push(free);
+    }
+
+    /// Removes a file that turned out to be unusable.
+    pub(crate) fn discard(&self, free: FreeSegment) {
+        remove(self.vfs.as_ref(), &free.name);
+    }
+
+    /// Accepts segments that are no longer needed. New readers must not be able to find them.
+    pub(crate) fn release(&self, segments: Vec<Arc<Segment>>) {
+        if !segments.is_empty() {
+            let mut state = self.state();
+            state.released.extend(segments);
+            state.recycling = true;
+            state.not_before = None;
+            self.notify(&mut state);
+        }
+    }
+
+    /// Starts preallocation, because the WAL is in real use.
+    pub(crate) fn activate(&self) {
+        let mut state = self.state();
+        if !state.active {
+            state.active = true;
+            self.notify(&mut state);
+        }
+    }
+
+    /// Returns `true` if preallocation has started.
+    pub(crate) fn is_active(&self) -> bool {
+        self.state().active
+    }
+
+    /// Releases the maintenance reserve and all unreserved free files. Returns `false` if there is
+    /// no reserve.
+    pub(crate) fn release_reserve(&self) -> bool {
+        let released = self.reserve.release();
+        if released {
+            self.notify(&mut self.state());
+        }
+        released
+    }
+
+    /// Returns the current maximum number of files.
+    fn capacity(&self) -> usize {
+        if self.reserve.is_released() { RESERVE } else { self.options.capacity() }
+    }
+
+    fn notify(&self, state: &mut PoolState) {
+        state.changed = true;
+        self.wake.notify_one();
+    }
+
+    /// Returns the size of the free files and of the segments that await recycling or removal.
+    pub(crate) fn bytes(&self) -> u64 {
+        let state = self.state();
+        state.free.iter().map(|free| free.length).sum::<u64>()
+            + state.released.iter().map(|segment| segment.length()).sum::<u64>()
+    }
+
+    /// Returns the number of free files.
+    pub(crate) fn len(&self) -> usize {
+        self.state().free.len()
+    }
+
+    /// Creates any missing reserved files, if the pool is active.
+    ///
+    /// # Errors
+    ///
+    /// Returns any I/O error.
+    pub(crate) fn restore_reserve(&self) -> io::Result<()> {
+        while self.state().active && self.len() < RESERVE {
+            self.allocate_file()?;
+        }
+        Ok(())
+    }
+
+    /// Does one piece of work.
+    pub(crate) fn step(&self) -> PoolStep {
+        let released = self.state().released.pop();
+        if let Some(segment) = released {
+            self.recycle(segment);
+            return PoolStep::Done;
+        }
+        let surplus = {
+            let most = self.capacity();
+            let mut state = self.state();
+            if state.free.len() > most { state.free.pop() } else { None }
+        };
+        if let Some(free) = surplus {
+            self.discard(free);
+            return PoolStep::Done;
+        }
+        let now = Instant::now();
+        let most = self.capacity();
+        let (missing, unfilled) = {
+            let mut state = self.state();
+            if !state.active || state.closed {
+                return PoolStep::Idle(None);
+            }
+            if let Some(time) = state.not_before.filter(|time| *time > now) {
+                return PoolStep::Idle(Some(time));
+            }
+            let filled = state.free.iter().filter(|free| self.options.is_filled(free)).count();
+            // Reserved files need allocated space, but no zero-filling.
+            let wanted = self.options.rewrites && filled < self.options.spare;
+            let unfilled = state.free.iter().position(|free| !self.options.is_filled(free));
+            let unfilled = unfilled.filter(|_| wanted && state.free.len() > RESERVE);
+            let more = state.free.len() < most && !state.recycling;
+            let missing = state.free.len() < RESERVE || unfilled.is_none() && more;
+            (missing, unfilled.filter(|_| !missing).map(|index| state.free.swap_remove(index)))
+        };
+        if let Some(free) = unfilled {
+            return self.fill(free);
+        }
+        if !missing || self.len() >= RESERVE && !self.has_spare_disk_space() {
+            return PoolStep::Idle(missing.then(|| now + RETRY));
+        }
+        match self.allocate_file() {
+            Ok(()) => PoolStep::Done,
+            Err(error) => {
+                tracing::debug!(%error, "failed to preallocate a WAL segment");
+                self.state().not_before = Some(now + RETRY);
+                PoolStep::Idle(Some(now + RETRY))
+            }
+        }
+    }
+
+    /// Returns `true` if another file would leave at least 5% of the disk free.
+    fn has_spare_disk_space(&self) -> bool {
+        let enough = |space: vfs::DiskSpace| {
+            space.available > (space.total / 20).saturating_add(self.options.file_bytes)
+        };
+        self.vfs.space().is_none_or(enough)
+    }
+
+    /// Creates a file and allocates its space without writing to it.
+    fn allocate_file(&self) -> io::Result<()> {
+        let name = self.next_name();
+        let file = self.vfs.create(&name)?;
+        let length = self.options.file_bytes;
+        if let Err(error) = file.allocate(length) {
+            remove(self.vfs.as_ref(), &name);
+            return Err(error);
+        }
+        self.state().free.push(FreeSegment { name, file, length, filled: 0 });
+        Ok(())
+    }
+
+    fn next_name(&self) -> String {
+        let mut state = self.state();
+        let number = state.next_number;
+        state.next_number += 1;
+        format!("{number:020}.free")
+    }
+
+    /// Zero-fills the next chunk of a file and returns the file to the pool.
+    fn fill(&self, mut free: FreeSegment) -> PoolStep {
+        let end = (free.filled + CHUNK_BYTES).min(self.options.file_bytes);
+        let zeros = vec![0; usize::try_from(end - free.filled).unwrap_or_default()];
+        self.zeroing.store(true, Ordering::Relaxed);
+        // Sync each chunk, because a WAL fsync on the same disk waits for dirty pages.
+        let written = vfs::write_all(free.file.as_ref(), &zeros, free.filled)
+            .and_then(|()| free.file.fdatasync());
+        self.zeroing.store(false, Ordering::Relaxed);
+        match written {
+            Ok(()) => {
+                free.filled = end;
+                free.length = free.length.max(end);
+                self.state().free.push(free);
+                PoolStep::Zeroed(zeros.len() as u64)
+            }
+            Err(error) => {
+                tracing::warn!(%error, name = free.name, "failed to zero-fill a free WAL segment");
+                self.discard(free);
+                let later = Instant::now() + RETRY;
+                self.state().not_before = Some(later);
+                PoolStep::Idle(Some(later))
+            }
+        }
+    }
+
+    /// Turns a released segment into a free file, or removes it.
+    fn recycle(&self, segment: Arc<Segment>) {
+        let name = segment::name(segment.header.sequence);
+        let (length, filled) = (segment.length(), segment.filled());
+        let has_capacity = self.len() < self.capacity();
+        let useful = self.options.rewrites && self.options.fits(length);
+        // A file that is still being read must not be overwritten, so it is removed instead.
+        let unshared = Arc::into_inner(segment);
+        let Some(segment) = unshared.filter(|_| has_capacity && useful) else {
+            return remove(self.vfs.as_ref(), &name);
+        };
+        let free = self.next_name();
+        // The rename must be durable before the file is rewritten. Otherwise a power loss could
+        // bring back both names for one file.
+        let renamed = self.vfs.rename(&name, &free).and_then(|()| self.vfs.fsync_dir(""));
+        match renamed {
+            Ok(()) => {
+                let file = segment.share_file();
+                self.state().free.push(FreeSegment { name: free, file, length, filled });
+            }
+            Err(error) => tracing::warn!(%error, name, "failed to recycle WAL segment"),
+        }
+    }
+
+    /// Waits until the state changes or `until` passes. Returns `false` if the pool is closed.
+    pub(crate) fn wait(&self, until: Option<Instant>) -> bool {
+        let state = self.state();
+        let idle = |state: &mut PoolState| !state.changed && !state.closed;
+        let mut state = match until {
+            None => self.wake.wait_while(state, idle).unwrap_or_else(PoisonError::into_inner),
+            Some(until) => {
+                let left = until.saturating_duration_since(Instant::now());
+                let waited = self.wake.wait_timeout_while(state, left, idle);
+                waited.unwrap_or_else(PoisonError::into_inner).0
+            }
+        };
+        state.changed = false;
+        !state.closed
+    }
+
+    /// Closes the pool and wakes all waiting threads.
+    pub(crate) fn close(&self) {
+        self.state().closed = true;
+        self.wake.notify_all();
+    }
+}
+
+impl PoolOptions {
+    fn capacity(&self) -> usize {
+        self.spare + RESERVE
+    }
+
+    /// Returns `true` if a file of this length is close enough to the segment size to keep.
+    fn fits(&self, length: u64) -> bool {
+        (self.file_bytes / 2..=self.file_bytes + self.file_bytes / 4).contains(&length)
+    }
+
+    fn is_filled(&self, free: &FreeSegment) -> bool {
+        free.filled >= self.file_bytes
+    }
+}
+
+fn remove(vfs: &dyn Vfs, name: &str) {
+    if let Err(error) = vfs.remove(name)
+        && error.kind() != io::ErrorKind::NotFound
+    {
+        tracing::warn!(%error, name, "failed to remove unused WAL segment file");
+    }
+}

@@ -1,0 +1,545 @@
+//! WAL recovery after a crash or a clean shutdown.
+//!
+//! The durable LSN is the highest LSN that any valid header or the checkpoint records as durable.
+//! The rules are:
+//!
+//! - Segment headers form a chain. A missing or wrong link is corruption.
+//! - In every segment but the newest, all groups must be valid up to the end position in the next
+//!   segment's header.
+//! - In the newest segment, the first invalid group is corruption if its LSN is at most the durable
+//!   LSN. Otherwise it is a torn write, and is dropped with everything after it.
+//! - Groups up to the durable LSN are *proven* and are replayed in place.
+//! - Later groups are *unproven*: they may exist only in the page cache. They are copied to a new
+//!   segment and synced before they are replayed.
+//!
+//! Free files of the pool are ignored, regardless of their contents.
+//!
+//! Recovery never appends to an existing segment. It creates a new one whose header records where
+//! its predecessor ends. A crash during recovery leaves the old chain intact, so recovery can be
+//! repeated any number of times.
+
+use std::io;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use crate::format::frame::Frame;
+use crate::format::group::{self, ALIGN, GROUP_BYTES_MAX, GroupError, GroupHeader};
+use crate::fs::vfs::{self, Vfs};
+use crate::random::Random;
+use crate::wal::pool::{AllocPriority, PoolOptions, SegmentPool};
+use crate::wal::segment::{self, FIRST_GROUP, HeaderError, Segment, SegmentHeader};
+use crate::wal::{self, Clocks, Segments, Wal, WalOptions};
+
+/// A group that recovery has read from the WAL.
+#[derive(Debug)]
+pub struct RecoveredGroup {
+    /// The log sequence number.
+    pub lsn: u64,
+    /// Engine clock when it was written.
+    pub clock_ms: i64,
+    /// The sequence number of the segment that holds the group after recovery.
+    pub segment: u64,
+    /// The position in that segment.
+    pub position: u64,
+    /// The frames. [`Frame::at`] is relative to `position`.
+    pub frames: Vec<Frame>,
+}
+
+/// The reason why the WAL cannot be opened.
+#[derive(Debug, thiserror::Error)]
+pub enum OpenError {
+    /// An I/O operation failed.
+    #[error("{what} failed")]
+    Io {
+        /// The operation.
+        what: String,
+        /// The underlying error.
+        source: io::Error,
+    },
+    /// Durable data is missing or corrupt. No file was changed.
+    #[error("the WAL is corrupt: segment {segment} at byte {position}: {reason}")]
+    Corrupt {
+        /// Sequence of the segment.
+        segment: u64,
+        /// The byte position in the segment.
+        position: u64,
+        /// A description of the problem.
+        reason: String,
+    },
+    /// A segment header is invalid.
+    #[error("the WAL is corrupt: {file}: {reason}")]
+    Header {
+        /// Name of the file.
+        file: String,
+        /// A description of the problem.
+        reason: HeaderError,
+    },
+    /// The visitor rejected a group.
+    #[error("failed to replay the WAL: group {lsn}: {reason}")]
+    Replay {
+        /// The LSN of the group.
+        lsn: u64,
+        /// A description of the problem.
+        reason: String,
+    },
+}
+
+/// A callback that receives every group in order. Returning an error aborts recovery.
+pub type Visit<'a> = &'a mut dyn FnMut(RecoveredGroup) -> Result<(), String>;
+
+/// The inputs of recovery other than the file system.
+#[derive(Clone, Debug)]
+pub struct RecoveryOptions {
+    /// The WAL sizes, which are reduced on small disks.
+    pub options: WalOptions,
+    /// The source of segment UUIDs. Its seed must differ between startups.
+    pub uuids: Random,
+    /// Wall clock now.
+    pub wall_ms: i64,
+    /// The oldest needed segment according to the manifest, or 0 to rely on the segment headers.
+    pub oldest: u64,
+    /// The LSN of the checkpoint, which is known to be durable, or 0 if there is none.
+    pub checkpoint_lsn: u64,
+}
+
+/// The number of bytes per read when scanning a segment.
+const CHUNK_BYTES: usize = 1 << 20;
+/// The maximum downtime that is added to the engine clock. It limits the effect of a wrong wall
+/// clock on expiry.
+const DOWNTIME_MS_MAX: i64 = 30 * 24 * 3600 * 1000;
+
+/// Recovers the WAL, passes every group to `visit` and starts a new segment.
+///
+/// Returns the WAL and the current clocks.
+///
+/// # Errors
+///
+/// Returns [`OpenError`]. The existing segments are then unchanged.
+pub fn open(
+    vfs: Arc<dyn Vfs>,
+    start: RecoveryOptions,
+    visit: Visit<'_>,
+) -> Result<(Wal, Clocks), OpenError> {
+    let RecoveryOptions { options, mut uuids, wall_ms, oldest, checkpoint_lsn } = start;
+    let space = vfs.space();
+    let options = space.map_or(options, |space| options.on_disk_of(space.total));
+    let mut chain = Chain::find(vfs.as_ref(), (oldest, checkpoint_lsn))?;
+    let sizes = PoolOptions {
+        file_bytes: options.segment_bytes,
+        spare: options.preallocated_segments,
+        rewrites: space.is_none_or(|space| space.rewrites),
+    };
+    let (pool, useless) = SegmentPool::open(vfs.clone(), sizes, std::mem::take(&mut chain.free));
+    let pool = Arc::new(pool);
+    chain.leftovers.extend(useless);
+    let Some(newest) = chain.segments.last().cloned() else {
+        let clocks = Clocks { engine_ms: wall_ms, wall_ms };
+        let header = first_header(uuids.uuid(), clocks);
+        let current = create((vfs.as_ref(), &pool), header, &[])?;
+        let parts = (vfs, pool, options, uuids);
+        return Ok((wal(parts, &[], current, (FIRST_GROUP, 0)), clocks));
+    };
+
+    let mut clock_ms = newest.header.clock_ms;
+    for (segment, next) in chain.segments.iter().zip(chain.segments.iter().skip(1)) {
+        replay_closed(segment, &next.header, visit)?;
+    }
+    let tail = Tail::scan(&newest, chain.durable_lsn)?;
+    replay_proven(&newest, tail.proven_end, &mut clock_ms, visit)?;
+
+    let last_lsn = tail.proven_lsn + tail.unproven.len() as u64;
+    clock_ms = tail.unproven.iter().fold(clock_ms, |clock, group| clock.max(group.0.clock_ms));
+    let downtime = wall_ms.saturating_sub(newest.header.wall_ms);
+    let since_header = clock_ms.saturating_sub(newest.header.clock_ms);
+    let downtime = downtime.saturating_sub(since_header).clamp(0, DOWNTIME_MS_MAX);
+    let clocks = Clocks { engine_ms: clock_ms.saturating_add(downtime), wall_ms };
+
+    let header = SegmentHeader {
+        uuid: uuids.uuid(),
+        sequence: newest.header.sequence + 1,
+        previous_uuid: newest.header.uuid,
+        previous_end: tail.proven_end,
+        first_lsn: tail.proven_lsn + 1,
+        durable_lsn: last_lsn,
+        clock_ms: clocks.engine_ms,
+        wall_ms,
+        oldest: newest.header.oldest.max(oldest),
+    };
+    let copied = CopiedGroups::build(&tail, &header)?;
+    // The previous process may have crashed before it synced the directory. The newest segment's
+    // name must be durable before the name of its successor.
+    vfs.fsync_dir("")
+        .map_err(|source| OpenError::Io { what: "syncing the data directory".into(), source })?;
+    let current = create((vfs.as_ref(), &pool), header, &copied.bytes)?;
+    for group in copied.groups {
+        let lsn = group.lsn;
+        visit(group).map_err(|reason| OpenError::Replay { lsn, reason })?;
+    }
+    for name in chain.leftovers {
+        if let Err(error) = vfs.remove(&name)
+            && error.kind() != io::ErrorKind::NotFound
+        {
+            tracing::warn!(%error, name, "failed to remove unused WAL segment file");
+        }
+    }
+    truncate_closed(&chain.segments, &current);
+    let end = FIRST_GROUP + copied.bytes.len() as u64;
+    let parts = (vfs, pool, options, uuids);
+    Ok((wal(parts, &chain.segments, current, (end, last_lsn)), clocks))
+}
+
+/// Frees the unused space after the end of each closed segment.
+fn truncate_closed(closed: &[Arc<Segment>], current: &Arc<Segment>) {
+    let next = closed.iter().skip(1).chain([current]);
+    for (segment, next) in closed.iter().zip(next) {
+        let end = next.header.previous_end;
+        if segment.length() > end
+            && let Err(error) = segment.truncate(end)
+        {
+            tracing::debug!(%error, "failed to truncate a closed WAL segment");
+        }
+    }
+}
+
+fn first_header(uuid: [u8; 16], clocks: Clocks) -> SegmentHeader {
+    SegmentHeader {
+        uuid,
+        sequence: 1,
+        previous_uuid: [0; 16],
+        previous_end: 0,
+        first_lsn: 1,
+        durable_lsn: 0,
+        clock_ms: clocks.engine_ms,
+        wall_ms: clocks.wall_ms,
+        oldest: 1,
+    }
+}
+
+fn create(
+    (vfs, pool): (&dyn Vfs, &SegmentPool),
+    header: SegmentHeader,
+    groups: &[u8],
+) -> Result<Arc<Segment>, OpenError> {
+    // Startup may use a reserved segment, because no space can be freed without starting.
+    wal::next_segment(vfs, pool, (header, groups), AllocPriority::Control)
+        .map_err(|source| OpenError::Io { what: "creating a segment".into(), source })
+}
+
+fn wal(
+    (vfs, pool, options, uuids): (Arc<dyn Vfs>, Arc<SegmentPool>, WalOptions, Random),
+    older: &[Arc<Segment>],
+    current: Arc<Segment>,
+    (position, lsn): (u64, u64),
+) -> Wal {
+    let segments = Segments::default();
+    for segment in older {
+        segments.insert(segment.clone());
+    }
+    segments.insert(current.clone());
+    Wal {
+        vfs,
+        options,
+        uuids,
+        segments,
+        pool,
+        current,
+        oldest: 0,
+        position,
+        written_lsn: lsn,
+        durable_lsn: lsn,
+        poisoned: false,
+    }
+}
+
+/// The needed segments in order, with their links validated.
+struct Chain {
+    segments: Vec<Arc<Segment>>,
+    durable_lsn: u64,
+    leftovers: Vec<String>,
+    /// Files of the pool.
+    free: Vec<String>,
+}
+
+impl Chain {
+    fn find(vfs: &dyn Vfs, (needed, proven): (u64, u64)) -> Result<Self, OpenError> {
+        let names = vfs.list("").map_err(|source| OpenError::Io {
+            what: "listing the data directory".into(),
+            source,
+        })?;
+        let mut leftovers: Vec<_> =
+            names.iter().filter(|name| name.ends_with(".new")).cloned().collect();
+        let mut found = Vec::new();
+        for name in names.iter().filter(|name| name.ends_with(".seg")) {
+            match read_header(vfs, name) {
+                Ok(segment) => found.push((segment, name)),
+                // The manifest has released this segment and it may be partly recycled, so its
+                // contents are irrelevant.
+                Err(OpenError::Header { .. })
+                    if segment::parse_name(name).is_some_and(|sequence| sequence < needed) =>
+                {
+                    leftovers.push(name.clone());
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        found.sort_by_key(|(segment, _)| segment.header.sequence);
+        let newest = found.last().map(|(segment, _)| segment.header);
+        if needed > newest.map_or(0, |header| header.sequence) || newest.is_none() && proven > 0 {
+            let reason = "the newest segments are missing".into();
+            return Err(OpenError::Corrupt { segment: needed, position: 0, reason });
+        }
+        let oldest = newest.map_or(0, |header| header.oldest).max(needed);
+        let mut segments: Vec<Arc<Segment>> = Vec::new();
+        for (segment, name) in found {
+            if segment.header.sequence < oldest {
+                leftovers.push(name.clone());
+                continue;
+            }
+            let header = &segment.header;
+            let linked = match segments.last().map(|previous| &previous.header) {
+                None => header.sequence == oldest,
+                Some(previous) => {
+                    header.sequence == previous.sequence + 1
+                        && header.previous_uuid == previous.uuid
+                }
+            };
+            if !linked {
+                return Err(OpenError::Corrupt {
+                    segment: header.sequence,
+                    position: 0,
+                    reason: format!("the segment before {name} is missing"),
+                });
+            }
+            segments.push(segment);
+        }
+        let durable_lsn = segments.iter().map(|segment| segment.header.durable_lsn).max();
+        let durable_lsn = durable_lsn.unwrap_or_default().max(proven);
+        let free = names.into_iter().filter(|name| name.ends_with(".free")).collect();
+        Ok(Self { segments, durable_lsn, leftovers, free })
+    }
+}
+
+fn read_header(vfs: &dyn Vfs, name: &str) -> Result<Arc<Segment>, OpenError> {
+    let io = |source| OpenError::Io { what: format!("reading {name}"), source };
+    let file = vfs.open(name).map_err(io)?;
+    let mut bytes = vec![0; FIRST_GROUP as usize];
+    let read = vfs::read_full(file.as_ref(), &mut bytes, 0).map_err(io)?;
+    bytes.truncate(read);
+    let header = SegmentHeader::decode(&bytes)
+        .map_err(|reason| OpenError::Header { file: name.into(), reason })?;
+    let length = file.length().map_err(io)?;
+    Ok(Arc::new(Segment::new(header, file, (length, length))))
+}
+
+/// The result of reading a group.
+pub(crate) enum GroupRead {
+    Group(GroupHeader, Vec<Frame>, Bytes),
+    Invalid(String),
+}
+
+/// Reads the group that is expected at `position` with the given LSN.
+pub(crate) fn read_group(
+    segment: &Segment,
+    position: u64,
+    lsn: u64,
+) -> Result<GroupRead, OpenError> {
+    let Some(header) = probe(segment, position)? else {
+        return Ok(GroupRead::Invalid("no valid group header".into()));
+    };
+    if header.lsn != lsn {
+        return Ok(GroupRead::Invalid(format!(
+            "found group {} instead of group {lsn}",
+            header.lsn
+        )));
+    }
+    let length = usize::try_from(header.padded()).unwrap_or(GROUP_BYTES_MAX);
+    let mut bytes = vec![0; length];
+    let read = vfs::read_full(segment.file(), &mut bytes, position).map_err(|e| io(segment, e))?;
+    bytes.truncate(read);
+    let bytes = Bytes::from(bytes);
+    match group::decode_frames(&bytes, &header, &segment.header.uuid) {
+        Ok(frames) => Ok(GroupRead::Group(header, frames, bytes)),
+        Err(reason) => Ok(GroupRead::Invalid(reason.to_string())),
+    }
+}
+
+/// Returns the group header at `position`, if there is a valid one.
+pub(crate) fn probe(segment: &Segment, position: u64) -> Result<Option<GroupHeader>, OpenError> {
+    let mut head = [0; group::HEADER_BYTES];
+    let read = vfs::read_full(segment.file(), &mut head, position).map_err(|e| io(segment, e))?;
+    Ok(head.get(..read).and_then(|head| GroupHeader::decode(head, &segment.header.uuid)))
+}
+
+fn io(segment: &Segment, source: io::Error) -> OpenError {
+    OpenError::Io { what: format!("reading {}", segment::name(segment.header.sequence)), source }
+}
+
+fn corrupt(segment: &Segment, position: u64, reason: impl Into<String>) -> OpenError {
+    OpenError::Corrupt { segment: segment.header.sequence, position, reason: reason.into() }
+}
+
+/// Replays a closed segment, all of whose groups must be valid.
+fn replay_closed(
+    segment: &Segment,
+    next: &SegmentHeader,
+    visit: Visit<'_>,
+) -> Result<(), OpenError> {
+    let mut position = FIRST_GROUP;
+    let mut lsn = segment.header.first_lsn;
+    let mut clock_ms = i64::MIN;
+    while position < next.previous_end {
+        position = replay_group(segment, position, lsn, &mut clock_ms, visit)?;
+        lsn += 1;
+    }
+    if position != next.previous_end.max(FIRST_GROUP) || lsn != next.first_lsn {
+        return Err(corrupt(
+            segment,
+            position,
+            "the segment does not end where its successor begins",
+        ));
+    }
+    Ok(())
+}
+
+fn replay_proven(
+    segment: &Segment,
+    end: u64,
+    clock_ms: &mut i64,
+    visit: Visit<'_>,
+) -> Result<(), OpenError> {
+    let mut position = FIRST_GROUP;
+    let mut lsn = segment.header.first_lsn;
+    while position < end {
+        position = replay_group(segment, position, lsn, clock_ms, visit)?;
+        lsn += 1;
+    }
+    Ok(())
+}
+
+/// Replays the group at `position` and returns the position of the next one.
+fn replay_group(
+    segment: &Segment,
+    position: u64,
+    lsn: u64,
+    clock_ms: &mut i64,
+    visit: Visit<'_>,
+) -> Result<u64, OpenError> {
+    match read_group(segment, position, lsn)? {
+        GroupRead::Invalid(reason) => Err(corrupt(segment, position, reason)),
+        GroupRead::Group(header, frames, _) => {
+            *clock_ms = header.clock_ms.max(*clock_ms);
+            visit(RecoveredGroup {
+                lsn,
+                clock_ms: header.clock_ms,
+                segment: segment.header.sequence,
+                position,
+                frames,
+            })
+            .map_err(|reason| OpenError::Replay { lsn, reason })?;
+            Ok(position + header.padded())
+        }
+    }
+}
+
+/// The newest segment, split into proven and unproven groups. A torn tail is omitted.
+struct Tail {
+    proven_end: u64,
+    proven_lsn: u64,
+    unproven: Vec<(GroupHeader, Bytes)>,
+    durable_lsn: u64,
+}
+
+impl Tail {
+    fn scan(segment: &Segment, mut durable_lsn: u64) -> Result<Self, OpenError> {
+        let first = segment.header.first_lsn;
+        let mut position = FIRST_GROUP;
+        let mut lsn = first;
+        // The positions of the valid groups. Unproven ones are read again once the durable LSN is
+        // known.
+        let mut starts = Vec::new();
+        let reason = loop {
+            match read_group(segment, position, lsn)? {
+                GroupRead::Invalid(reason) => break reason,
+                GroupRead::Group(header, ..) => {
+                    durable_lsn = durable_lsn.max(header.durable_lsn);
+                    starts.push(position);
+                    position += header.padded();
+                    lsn += 1;
+                }
+            }
+        };
+        durable_lsn = durable_lsn.max(durable_beyond(segment, position)?);
+        if lsn <= durable_lsn {
+            let reason = format!(
+                "group {lsn} is invalid, but the WAL was durable up to group {durable_lsn}: \
+                 {reason}"
+            );
+            return Err(corrupt(segment, position, reason));
+        }
+        let proven = usize::try_from(durable_lsn.saturating_sub(first - 1)).unwrap_or(usize::MAX);
+        let proven = proven.min(starts.len());
+        let proven_end = starts.get(proven).copied().unwrap_or(position);
+        let mut unproven = Vec::new();
+        for (start, lsn) in starts.iter().skip(proven).zip(first + proven as u64..) {
+            match read_group(segment, *start, lsn)? {
+                GroupRead::Group(header, _, bytes) => unproven.push((header, bytes)),
+                GroupRead::Invalid(reason) => return Err(corrupt(segment, *start, reason)),
+            }
+        }
+        Ok(Self { proven_end, proven_lsn: first - 1 + proven as u64, unproven, durable_lsn })
+    }
+}
+
+/// Returns the highest durable LSN in any group header at or after `position`.
+fn durable_beyond(segment: &Segment, mut position: u64) -> Result<u64, OpenError> {
+    let mut durable_lsn = 0;
+    let mut chunk = vec![0; CHUNK_BYTES];
+    loop {
+        let read = vfs::read_full(segment.file(), &mut chunk, position);
+        let read = read.map_err(|error| io(segment, error))?;
+        for at in chunk.get(..read).unwrap_or_default().chunks(ALIGN as usize) {
+            if let Some(header) = GroupHeader::decode(at, &segment.header.uuid) {
+                durable_lsn = durable_lsn.max(header.durable_lsn);
+            }
+        }
+        if read < CHUNK_BYTES {
+            return Ok(durable_lsn);
+        }
+        position += CHUNK_BYTES as u64;
+    }
+}
+
+/// The unproven groups, re-encoded for the new segment.
+struct CopiedGroups {
+    bytes: Vec<u8>,
+    groups: Vec<RecoveredGroup>,
+}
+
+impl CopiedGroups {
+    fn build(tail: &Tail, fresh: &SegmentHeader) -> Result<Self, OpenError> {
+        let mut copied = Self { bytes: Vec::new(), groups: Vec::new() };
+        for (header, bytes) in &tail.unproven {
+            let mut moved = bytes.to_vec();
+            let sealed = group::reseal(&mut moved, header, &fresh.uuid, tail.durable_lsn);
+            let sealed = sealed.map(|()| Bytes::from(moved));
+            let replay = |reason: GroupError| OpenError::Replay {
+                lsn: header.lsn,
+                reason: reason.to_string(),
+            };
+            let sealed = sealed.ok_or(GroupError::Short).map_err(replay)?;
+            let again = GroupHeader::decode(&sealed, &fresh.uuid).ok_or(GroupError::Frames);
+            let frames =
+                again.and_then(|header| group::decode_frames(&sealed, &header, &fresh.uuid));
+            copied.groups.push(RecoveredGroup {
+                lsn: header.lsn,
+                clock_ms: header.clock_ms,
+                segment: fresh.sequence,
+                position: FIRST_GROUP + copied.bytes.len() as u64,
+                frames: frames.map_err(replay)?,
+            });
+            copied.bytes.extend_from_slice(&sealed);
+        }
+        Ok(copied)
+    }
+}

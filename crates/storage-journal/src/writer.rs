@@ -1,0 +1,764 @@
+//! The WAL writer: the single thread that commits writes to a data directory.
+//!
+//! ```text
+//!  writes -> plan -> frames -> allocate space -> one write -> one fsync, if required
+//!         -> apply mutations to the index -> call completion callbacks
+//! ```
+//!
+//! A group is applied only when it is as durable as its strictest write requires, so readers never
+//! see a durable write that a crash could undo. If the disk is full, the group is rejected and
+//! leaves no trace. After a failed fsync the writer is poisoned and rejects all writes.
+//!
+//! The writer syncs small groups itself. If a group is large or more writes are queued, it passes
+//! the fsync to a second thread. Meanwhile it plans the next group on top of the one in flight and
+//! writes it:
+//!
+//! ```text
+//!  writer  plan 1, write 1 | plan 2, write 2      | complete 1, plan 3, write 3 | complete 2 ..
+//!  syncer                  | sync 1 ............. | sync 2 .................... | sync 3 ..
+//! ```
+//!
+//! At most one group is written ahead of the one being synced. Groups complete in order, and a
+//! failed fsync fails both.
+
+pub(crate) mod classify;
+mod encode;
+pub(crate) mod in_flight;
+pub(crate) mod queue;
+pub(crate) mod replay;
+mod sync_latency;
+pub(crate) mod syncer;
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use storage::memory::planner::{PlanStep, Planner};
+use storage::memory::state::State;
+use storage::{Health, Op, SubmitError, WriteMode};
+
+use crate::files::cache::DataFileCache;
+use crate::format::entry;
+use crate::format::group::{ALIGN, GroupBuilder};
+use crate::fs::vfs::Vfs;
+use crate::metrics::Metrics;
+use crate::options::Options;
+use crate::random::Random;
+use crate::read_state::{Counters, ReadState};
+use crate::status::WriterStatus;
+use crate::wal::pool::SegmentPool;
+use crate::wal::recovery::{self, OpenError, RecoveryOptions};
+use crate::wal::{
+    AllocPriority, BatchLocation, Clocks, GroupPosition, Segments, SyncJob, Wal, WalOptions,
+    WriteError,
+};
+use crate::write_throttle::WriteThrottle;
+use crate::writer::encode::EncodedStep;
+use crate::writer::in_flight::{FinishedWrites, InFlightGroup, WriteGroup};
+use crate::writer::queue::OVERLAP_BYTES;
+use crate::writer::replay::replay;
+use crate::writer::sync_latency::SyncLatency;
+use crate::writer::syncer::{SyncResult, Syncer};
+
+/// The number of offsets that a non-durable log reserves in advance, so that no offset is reused
+/// after a crash.
+const LEASE: u64 = 1 << 20;
+/// The capacity in bytes that a group buffer keeps between commits.
+const BUFFER_BYTES: usize = 2 << 20;
+/// A batch of at least this size that fills most of its group shares the group's buffer with the
+/// tail cache instead of being copied.
+const SHARED_BYTES: usize = 64 << 10;
+/// How often an idle writer checks whether the wall clock has been stepped.
+const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(60);
+/// The space that must be available before data writes resume after a full disk.
+const RESUME_BYTES: usize = 1 << 20;
+
+/// Plans, writes, syncs and applies commit groups.
+#[derive(Debug)]
+pub(crate) struct WalWriter {
+    wal: Wal,
+    read_state: Arc<ReadState>,
+    status: Arc<WriterStatus>,
+    options: Options,
+    /// The group that has been written and is being synced in the background.
+    in_flight: Option<(InFlightGroup, SyncJob)>,
+    syncer: Syncer,
+    sync_latency: SyncLatency,
+    /// Group buffers for reuse.
+    spare: Vec<GroupBuilder>,
+    /// When the next deferred fsync is due.
+    sync_at: Option<Instant>,
+    /// When the next commit marker is due.
+    commit_marker_at: Option<Instant>,
+    /// When to check again whether a full disk has space.
+    retry_at: Option<Instant>,
+    /// The length of the current segment file at the last update of the disk usage.
+    noted_length: u64,
+    finished: FinishedWrites,
+    closed: bool,
+}
+
+impl WalWriter {
+    /// Recovers the WAL and replays it on top of the checkpointed state.
+    pub(crate) fn open(
+        vfs: Arc<dyn Vfs>,
+        options: &Options,
+        (mut state, data_files): (State<BatchLocation>, DataFileCache),
+        (oldest, checkpoint_lsn): (u64, u64),
+    ) -> Result<(Self, Arc<ReadState>), OpenError> {
+        let start = RecoveryOptions {
+            options: WalOptions {
+                segment_bytes: options.segment_bytes.min(1 << 30),
+                preallocated_segments: options.preallocated_segments,
+            },
+            uuids: Random::new(options.seed),
+            wall_ms: (options.wall_clock)(),
+            oldest,
+            checkpoint_lsn,
+        };
+        let (wal, clocks) = recovery::open(vfs, start, &mut |group| replay(&mut state, &group))?;
+        state.finish_replay();
+        let throttle = WriteThrottle::of(
+            options.maintenance().segments,
+            wal.options().segment_bytes,
+            options.flush_bytes_per_second,
+        );
+        let limits = (options.tail_cache_bytes, throttle);
+        let clocks = (clocks.engine_ms, options.wall_clock);
+        let read_state =
+            Arc::new(ReadState::new(state, (wal.segments(), data_files), limits, clocks));
+        read_state.needed_from.store(oldest, Ordering::Relaxed);
+        let writer = Self {
+            wal,
+            read_state: read_state.clone(),
+            status: Arc::default(),
+            options: *options,
+            in_flight: None,
+            syncer: Syncer::inline(),
+            sync_latency: SyncLatency::default(),
+            spare: Vec::new(),
+            sync_at: None,
+            commit_marker_at: None,
+            retry_at: None,
+            noted_length: 0,
+            finished: FinishedWrites::default(),
+            closed: false,
+        };
+        writer.update_disk_bytes();
+        Ok((writer, read_state))
+    }
+
+    /// Sets the syncer that runs background fsyncs.
+    pub(crate) fn set_syncer(&mut self, syncer: Syncer) {
+        self.syncer = syncer;
+    }
+
+    pub(crate) fn status(&self) -> Arc<WriterStatus> {
+        self.status.clone()
+    }
+
+    /// Returns the pool of free segments.
+    pub(crate) fn pool(&self) -> Arc<SegmentPool> {
+        self.wal.pool.clone()
+    }
+
+    /// Does the preallocator's work on the calling thread.
+    pub(crate) fn maintain_pool(&self) {
+        self.wal.maintain_pool();
+        self.update_disk_bytes();
+    }
+
+    /// Returns the segment map for readers.
+    pub(crate) fn segments(&self) -> Segments {
+        self.wal.segments()
+    }
+
+    /// Returns `true` if an fsync has failed.
+    pub(crate) fn is_poisoned(&self) -> bool {
+        self.wal.poisoned()
+    }
+
+    fn update_disk_bytes(&self) {
+        let pool = self.wal.pool.bytes();
+        let segments = self.wal.disk_bytes().saturating_sub(pool);
+        self.read_state.counters.disk_bytes.store(segments, Ordering::Relaxed);
+        self.read_state.counters.pool_bytes.store(pool, Ordering::Relaxed);
+    }
+
+    fn clocks(&self) -> Clocks {
+        self.read_state.clocks()
+    }
+
+    /// Commits writes as one group and calls their callbacks in order. If the fsync runs in the
+    /// background, the callbacks are called after it returns.
+    pub(crate) fn commit(&mut self, batch: WriteGroup) {
+        self.release_segments();
+        if self.in_flight.as_ref().is_some_and(|(before, _)| before.pending_state.is_none()) {
+            self.await_sync();
+        }
+        if self.closed || self.wal.poisoned() {
+            self.await_sync();
+            self.finished.data_bytes += batch.data_bytes;
+            self.finished.control_bytes += batch.control_bytes;
+            return batch.reject(&SubmitError::Poisoned);
+        }
+        let batch = self.admit(batch);
+        if batch.writes.is_empty() {
+            self.finished.control_bytes += batch.control_bytes;
+            return;
+        }
+        let more = batch.more;
+        let (mut in_flight, steps) = self.plan(batch);
+        if let Err(error) = self.write_group(&mut in_flight, steps) {
+            self.await_sync();
+            // The results were planned on top of the previous group, which may have been lost.
+            let lost = self.wal.poisoned();
+            return self.reject(in_flight, if lost { &SubmitError::Poisoned } else { &error });
+        }
+        self.start_sync(in_flight, more);
+    }
+
+    /// Rejects the data writes of a group while the disk is full, and returns the rest.
+    fn admit(&mut self, mut batch: WriteGroup) -> WriteGroup {
+        let reserve_released = self.wal.pool.reserve.is_released();
+        let good = self.status.health_state.health() == Health::Good && !reserve_released;
+        if good || !batch.has_data() {
+            return batch;
+        }
+        let now = Instant::now();
+        if self.retry_at.is_none_or(|at| at <= now) && self.retry_after_disk_full() {
+            return batch;
+        }
+        let data = batch.writes.split_off(batch.controls);
+        self.finished.data_bytes += std::mem::take(&mut batch.data_bytes);
+        for (_, done) in data {
+            Metrics::count(&self.status.metrics.rejected_full);
+            done(Err(SubmitError::Full));
+        }
+        batch
+    }
+
+    /// Plans a group on top of the one in flight.
+    fn plan(&mut self, batch: WriteGroup) -> (InFlightGroup, Vec<Vec<PlanStep>>) {
+        let mut group = self.spare.pop().unwrap_or_default();
+        group.reserve(batch.data_bytes + batch.control_bytes);
+        let mut in_flight = InFlightGroup {
+            results: Vec::with_capacity(batch.writes.len()),
+            controls: batch.controls,
+            group,
+            urgent: batch.urgent,
+            since: batch.since,
+            bytes: (batch.data_bytes, batch.control_bytes),
+            ..InFlightGroup::default()
+        };
+        let before = self.in_flight.as_ref().and_then(|(before, _)| before.pending_state.as_ref());
+        if before.is_some() {
+            Metrics::count(&self.status.metrics.overlapped);
+        }
+        let clock_ms = self.clocks().engine_ms;
+        let state = self.read_state.state();
+        let mut planner = Planner::after(&state, LEASE, clock_ms, before);
+        planner.expect(batch.writes.iter().map(|(write, _)| write));
+        let mut control_steps = 0;
+        let mut rejected = false;
+        for (index, (write, done)) in batch.writes.into_iter().enumerate() {
+            let waits = write.mode == WriteMode::Durable || write.ops.iter().any(is_append);
+            let planned = planner.submit(write);
+            rejected |= waits && planned.is_err();
+            in_flight.results.push((planned, done));
+            if index + 1 == batch.controls {
+                control_steps = planner.steps();
+            }
+        }
+        let (plan, pending_state) = planner.finish_with_pending();
+        // A rejection reveals state, so that state must be durable before the reply is sent.
+        in_flight.sync = plan.sync || rejected;
+        in_flight.pending_state = Some(pending_state);
+        let mut steps = plan.steps;
+        let data = steps.split_off(control_steps.min(steps.len()));
+        (in_flight, vec![steps, data])
+    }
+
+    /// Writes a group. If the disk is too full for all of it, writes only its control writes.
+    fn write_group(
+        &mut self,
+        in_flight: &mut InFlightGroup,
+        parts: Vec<Vec<PlanStep>>,
+    ) -> Result<(), SubmitError> {
+        let mut marks = Vec::with_capacity(parts.len());
+        for steps in parts {
+            encode::encode_steps(&mut in_flight.group, steps, &mut in_flight.framed)
+                .map_err(|_| SubmitError::Bound("a WAL frame is too long"))?;
+            marks.push((in_flight.group.mark(), in_flight.framed.len()));
+        }
+        let has_data = in_flight.controls < in_flight.results.len();
+        let priority = if has_data { AllocPriority::Data } else { AllocPriority::Control };
+        let error = match self.write(&mut in_flight.group, priority) {
+            Ok(placed) => {
+                in_flight.placed = Some(placed);
+                if has_data && !self.wal.pool.reserve.is_released() {
+                    self.status.health_state.clear_full(self.clocks().wall_ms);
+                }
+                return Ok(());
+            }
+            Err(error) if has_data => self.on_write_error(&error),
+            Err(error) => return Err(self.on_control_write_error(&error)),
+        };
+        let Some((mark, framed)) = marks.first().copied() else { return Err(error) };
+        if error != SubmitError::Full || in_flight.controls == 0 {
+            return Err(error);
+        }
+        in_flight.group.rewind(mark);
+        in_flight.framed.truncate(framed);
+        // The next group must not be planned on top of the rejected writes.
+        in_flight.pending_state = None;
+        for (result, _) in in_flight.results.iter_mut().skip(in_flight.controls) {
+            if result.is_ok() {
+                *result = Err(SubmitError::Full);
+            }
+        }
+        match self.write(&mut in_flight.group, AllocPriority::Control) {
+            Ok(placed) => {
+                in_flight.placed = Some(placed);
+                Ok(())
+            }
+            Err(error) => Err(self.on_control_write_error(&error)),
+        }
+    }
+
+    /// Writes the group to the WAL unless it is empty.
+    fn write(
+        &mut self,
+        group: &mut GroupBuilder,
+        priority: AllocPriority,
+    ) -> Result<GroupPosition, WriteError> {
+        if group.frames() == 0 {
+            let segment = self.wal.segment();
+            return Ok(GroupPosition { segment, position: 0, lsn: self.wal.written_lsn() });
+        }
+        let placed = match self.write_to_current_segment(group, priority) {
+            // A reserved segment may have the space that the current one lacks.
+            Err(WriteError::NotWritten(error)) if priority == AllocPriority::Control => {
+                tracing::debug!(%error, "control write failed; rolling to a reserved segment");
+                self.roll(priority)?;
+                self.write_to_current_segment(group, priority)?
+            }
+            written => written?,
+        };
+        let length = group.length() as u64;
+        let padded = length.next_multiple_of(ALIGN);
+        let counters = &self.read_state.counters;
+        Counters::add(&counters.commits, 1);
+        Counters::add(&counters.written_bytes, padded);
+        Counters::add(&counters.padding_bytes, padded - length);
+        if self.noted_length != self.wal.file_length() {
+            self.noted_length = self.wal.file_length();
+            self.update_disk_bytes();
+        }
+        self.status.metrics.record_group(padded);
+        self.commit_marker_at = Some(Instant::now() + self.options.commit_marker_interval);
+        Ok(placed)
+    }
+
+    fn write_to_current_segment(
+        &mut self,
+        group: &mut GroupBuilder,
+        priority: AllocPriority,
+    ) -> Result<GroupPosition, WriteError> {
+        self.wal.fits(group)?;
+        if self.wal.wants_roll(group.length()) {
+            self.roll(priority)?;
+        }
+        self.roll_if_clock_stepped()?;
+        self.wal.grow(group.length(), priority)?;
+        let clocks = self.clocks();
+        self.wal.write(group, clocks).map_err(|torn| {
+            self.await_sync();
+            if self.wal.poisoned() {
+                WriteError::Poisoned
+            } else {
+                self.wal.erase_partial_write(torn)
+            }
+        })
+    }
+
+    /// Starts a new segment if the wall clock has been stepped.
+    ///
+    /// Recovery estimates the downtime from the wall clock in the newest segment header, and would
+    /// count the step as downtime. This is skipped on a full disk, where the space matters more.
+    fn roll_if_clock_stepped(&mut self) -> Result<(), WriteError> {
+        let good = self.status.health_state.health() == Health::Good;
+        if !good || !self.wal.has_clock_stepped(self.clocks()) {
+            return Ok(());
+        }
+        match self.roll(AllocPriority::Data) {
+            Err(WriteError::NotWritten(error)) => {
+                tracing::debug!(%error, "failed to start a segment after a wall clock step");
+                Ok(())
+            }
+            done => done,
+        }
+    }
+
+    /// Checks for a wall clock step when no group is about to be written.
+    fn check_wall_clock(&mut self) {
+        if !self.wal.poisoned() && self.roll_if_clock_stepped().is_err() {
+            self.poison();
+        }
+    }
+
+    /// Completes the group in flight and starts the next segment.
+    fn roll(&mut self, priority: AllocPriority) -> Result<(), WriteError> {
+        self.await_sync();
+        let clocks = self.clocks();
+        let oldest = self.read_state.needed_from.load(Ordering::Relaxed);
+        self.wal.roll(oldest, clocks, priority)?;
+        self.read_state.maintenance_signal.notify();
+        self.sync_at = None;
+        Counters::add(&self.read_state.counters.syncs, 2);
+        self.update_disk_bytes();
+        Ok(())
+    }
+
+    /// Completes the previous group, then syncs this written group if it requires that. The fsync
+    /// runs either inline or in the background while the next group is built.
+    fn start_sync(&mut self, in_flight: InFlightGroup, more: bool) {
+        let mut before = None;
+        if let Some((previous, job)) = self.in_flight.take() {
+            let synced = self.syncer.wait();
+            if self.on_synced(&job, synced).is_err() {
+                self.reject(previous, &SubmitError::Poisoned);
+                return self.reject(in_flight, &SubmitError::Poisoned);
+            }
+            before = Some(previous);
+        }
+        let wanted = in_flight.sync && self.wal.is_unsynced();
+        let job = self.wal.sync_job();
+        let long = in_flight.group.length() >= OVERLAP_BYTES;
+        if wanted && (more || long || before.is_some()) {
+            // Overlap the fsync with the callbacks and with writing the next group.
+            self.syncer.start(job.file.clone());
+            self.in_flight = Some((in_flight, job));
+            if let Some(durable) = before {
+                self.finish(durable);
+            }
+            return;
+        }
+        if let Some(durable) = before {
+            self.finish(durable);
+        }
+        if wanted {
+            let synced = syncer::sync(job.file.as_ref());
+            if self.on_synced(&job, synced).is_err() {
+                return self.reject(in_flight, &SubmitError::Poisoned);
+            }
+        } else if self.wal.is_unsynced() {
+            let timeout = match in_flight.urgent {
+                true => self.options.sync_interval,
+                false => self.options.ack_sync_interval,
+            };
+            let at = Instant::now() + timeout;
+            self.sync_at = Some(self.sync_at.map_or(at, |sooner| sooner.min(at)));
+        }
+        self.finish(in_flight);
+    }
+
+    /// Records the result and duration of an fsync.
+    fn on_synced(&mut self, job: &SyncJob, (result, time): SyncResult) -> Result<(), ()> {
+        Counters::add(&self.read_state.counters.syncs, 1);
+        let zeroing = self.wal.pool.zeroing.load(Ordering::Relaxed);
+        self.sync_latency.record(time, &self.status.metrics, zeroing);
+        if self.wal.synced(job.lsn, result).is_err() {
+            self.poison();
+            return Err(());
+        }
+        if !self.wal.is_unsynced() {
+            self.sync_at = None;
+        }
+        Ok(())
+    }
+
+    /// Waits for the fsync of the group in flight, if there is one, and completes that group.
+    pub(crate) fn await_sync(&mut self) {
+        if let Some((in_flight, job)) = self.in_flight.take() {
+            let synced = self.syncer.wait();
+            match self.on_synced(&job, synced) {
+                Ok(()) => self.finish(in_flight),
+                Err(()) => self.reject(in_flight, &SubmitError::Poisoned),
+            }
+        }
+    }
+
+    /// Applies a sufficiently durable group and reports its results.
+    fn finish(&mut self, mut in_flight: InFlightGroup) {
+        let framed = std::mem::take(&mut in_flight.framed);
+        if let Some(placed) = in_flight.placed {
+            self.apply(&framed, placed, &mut in_flight.group);
+        }
+        self.complete(in_flight, &Ok(()));
+    }
+
+    /// Fails all writes of a group.
+    fn reject(&mut self, in_flight: InFlightGroup, error: &SubmitError) {
+        self.complete(in_flight, &Err(error.clone()));
+    }
+
+    fn complete(&mut self, in_flight: InFlightGroup, outcome: &Result<(), SubmitError>) {
+        let InFlightGroup { results, mut group, since, bytes, .. } = in_flight;
+        let metrics = &self.status.metrics;
+        let writes = results.len();
+        metrics.group_writes.record(writes as u64);
+        if self.finished.completed == 0 {
+            // Read this first, because a client may submit again before the last callback runs.
+            self.finished.waiting = self.status.waiting.load(Ordering::Relaxed);
+        }
+        for (planned, done) in results {
+            done(match outcome {
+                Ok(()) => planned,
+                // A rejection may be based on state that is now lost, so do not reveal it.
+                Err(SubmitError::Poisoned) if planned != Err(SubmitError::Full) => {
+                    Err(SubmitError::Poisoned)
+                }
+                // The write's own error is more specific than the error of its group.
+                Err(error) => planned.and_then(|_| Err(error.clone())),
+            });
+        }
+        if let Some(since) = since {
+            metrics.commits.record_time(since.elapsed());
+        }
+        self.finished.data_bytes += bytes.0;
+        self.finished.control_bytes += bytes.1;
+        self.finished.completed += writes;
+        group.clear(BUFFER_BYTES);
+        if self.spare.len() < 2 {
+            self.spare.push(group);
+        }
+    }
+
+    /// Applies a committed group to the index, including the WAL location of each batch.
+    fn apply(&self, framed: &[EncodedStep], placed: GroupPosition, group: &mut GroupBuilder) {
+        let segment_id = u32::try_from(placed.segment).expect("fewer segments than 2^32");
+        let most = SHARED_BYTES.max(group.length() / 2);
+        let shared = framed.iter().any(|one| one.length >= most).then(|| group.take_bytes());
+        let bytes = |start: usize| match &shared {
+            Some(shared) => shared.get(start..),
+            None => group.frame(start),
+        };
+        let mut cached = Vec::new();
+        let mut batches = Vec::with_capacity(framed.len());
+        for EncodedStep { step, start, length } in framed {
+            let PlanStep::Batch { meta: mutation, payload, volatile } = step else { continue };
+            if *volatile {
+                let bytes = payload.to_bytes(mutation.base);
+                batches.push(BatchLocation::Memory(Arc::new(bytes)));
+                continue;
+            }
+            let position = u32::try_from(placed.position + *start as u64);
+            let position = position.expect("a segment is shorter than 4 GiB");
+            let length = u32::try_from(*length).expect("a frame is at most 16 MiB");
+            batches.push(BatchLocation::Disk { segment: segment_id, position, length });
+            if let Some(payload) = bytes(*start).and_then(entry::payload_of) {
+                let own = match &shared {
+                    Some(shared) if payload.len() >= most => shared.slice_ref(payload),
+                    Some(_) | None => Bytes::copy_from_slice(payload),
+                };
+                cached.push((mutation.log, mutation.base, own));
+            }
+        }
+        // Fill the cache first, so that a reader who finds a batch in the index also finds it
+        // cached.
+        self.read_state.cache_batches(cached);
+        let mut state = self.read_state.state_mut();
+        state.begin(placed.lsn);
+        let mut locations = batches.into_iter();
+        for EncodedStep { step, .. } in framed {
+            match step {
+                PlanStep::Mutation(mutation) => state.apply(mutation),
+                PlanStep::Batch { meta: mutation, .. } => {
+                    if let Some(location) = locations.next() {
+                        state.apply_batch(mutation, location);
+                    }
+                }
+            }
+        }
+    }
+
+    /// Updates the health after a failed write and returns the error for the clients.
+    fn on_write_error(&mut self, error: &WriteError) -> SubmitError {
+        let wall_ms = self.clocks().wall_ms;
+        match error {
+            WriteError::TooLong(_) => SubmitError::Bound("a commit group is too long"),
+            WriteError::NotWritten(error) => {
+                self.status.health_state.set_full(error, wall_ms);
+                self.retry_at = Some(Instant::now() + self.options.full_retry_interval);
+                SubmitError::Full
+            }
+            WriteError::Poisoned => {
+                self.poison();
+                SubmitError::Poisoned
+            }
+        }
+    }
+
+    /// Like [`Self::on_write_error`], for the case that even the control writes failed.
+    fn on_control_write_error(&mut self, error: &WriteError) -> SubmitError {
+        let rejected = self.on_write_error(error);
+        if let WriteError::NotWritten(error) = error {
+            self.status.health_state.set_exhausted(error);
+        }
+        rejected
+    }
+
+    fn poison(&mut self) {
+        self.wal.poison();
+        self.status.health_state.poison(self.clocks().wall_ms);
+        self.read_state.counters.poisoned.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns `true` if the disk has space again, first for the reserves and then for data.
+    fn retry_after_disk_full(&mut self) -> bool {
+        self.retry_at = Some(Instant::now() + self.options.full_retry_interval);
+        self.await_sync();
+        // Data writes must not use the space that was released for maintenance.
+        if self.wal.poisoned() || self.wal.pool.reserve.is_released() {
+            return false;
+        }
+        let found = self.wal.pool.restore_reserve().map_err(WriteError::NotWritten);
+        let found = found.and_then(|()| {
+            if self.wal.wants_roll(RESUME_BYTES.min(self.wal.half_segment())) {
+                self.roll(AllocPriority::Data)?;
+            }
+            self.wal.grow(RESUME_BYTES.min(self.wal.half_segment()), AllocPriority::Data)
+        });
+        match found {
+            Ok(()) => true,
+            Err(error) => {
+                tracing::debug!(%error, "disk is still full");
+                if self.wal.poisoned() {
+                    self.poison();
+                }
+                false
+            }
+        }
+    }
+
+    /// Releases the segments that are no longer needed.
+    pub(crate) fn release_segments(&mut self) {
+        let needed_from = self.read_state.needed_from.load(Ordering::Acquire);
+        if self.wal.release(needed_from) {
+            self.retry_at = None;
+            self.update_disk_bytes();
+        }
+    }
+
+    /// Returns `true` if a background fsync is in progress.
+    pub(crate) fn is_in_flight(&self) -> bool {
+        self.in_flight.is_some()
+    }
+
+    /// Returns how long a group may be delayed for expected writes, or `None` for no delay.
+    pub(crate) fn commit_delay(&self) -> Option<Duration> {
+        self.sync_latency.commit_delay().filter(|_| self.in_flight.is_none())
+    }
+
+    /// Returns the totals of the writes that completed since the last call.
+    pub(crate) fn take_finished(&mut self) -> FinishedWrites {
+        std::mem::take(&mut self.finished)
+    }
+
+    /// Returns how long the writer may sleep until its next timer, or `None` if it is poisoned.
+    pub(crate) fn next_timeout(&self, now: Instant) -> Option<Duration> {
+        let full = self.status.health_state.health() == Health::Full;
+        let retry = full.then(|| self.retry_at.unwrap_or(now));
+        let next = [self.sync_at, self.commit_marker_at, retry].into_iter().flatten().min();
+        let next = next.map_or(CLOCK_CHECK_INTERVAL, |at| at.saturating_duration_since(now));
+        (!self.wal.poisoned()).then_some(next)
+    }
+
+    /// Runs the timers that are due.
+    pub(crate) fn tick(&mut self, now: Instant) {
+        self.release_segments();
+        let due = |at: Option<Instant>| at.is_some_and(|at| at <= now);
+        if due(self.sync_at) {
+            self.sync();
+        }
+        if due(self.commit_marker_at) {
+            self.write_commit_marker();
+        }
+        if self.status.health_state.health() == Health::Full
+            && self.retry_at.is_none_or(|at| at <= now)
+            && self.retry_after_disk_full()
+        {
+            self.status.health_state.clear_full(self.clocks().wall_ms);
+        }
+        self.check_wall_clock();
+    }
+
+    /// Runs the idle timers regardless of whether they are due.
+    pub(crate) fn tick_all(&mut self) {
+        self.await_sync();
+        self.sync();
+        self.write_commit_marker();
+        self.check_wall_clock();
+    }
+
+    /// Syncs all groups that were written without an fsync.
+    pub(crate) fn sync(&mut self) {
+        self.await_sync();
+        self.sync_at = None;
+        if !self.wal.poisoned() && self.wal.is_unsynced() {
+            let job = self.wal.sync_job();
+            let synced = syncer::sync(job.file.as_ref());
+            let _ = self.on_synced(&job, synced);
+        }
+    }
+
+    /// Writes an empty group, which records that the previous group is durable. Recovery can then
+    /// distinguish corruption in that group from a torn write.
+    ///
+    /// The marker is skipped if the disk is full.
+    fn write_commit_marker(&mut self) {
+        let wanted = self.commit_marker_at.take().is_some() && !self.closed;
+        self.sync();
+        let mut group = self.spare.pop().unwrap_or_default();
+        let good = !self.wal.poisoned() && self.status.health_state.health() == Health::Good;
+        if wanted && good && !self.wal.wants_roll(group.length()) {
+            let clocks = self.clocks();
+            let written = self.wal.append(&mut group, clocks);
+            match written {
+                Ok(_) => self.update_disk_bytes(),
+                Err(WriteError::Poisoned) => self.poison(),
+                Err(error) => tracing::debug!(%error, "failed to write WAL commit marker"),
+            }
+        }
+        self.spare.push(group);
+    }
+
+    /// Ends all offset leases and syncs the WAL. Later writes are rejected.
+    pub(crate) fn close(&mut self) {
+        self.await_sync();
+        if self.closed {
+            return;
+        }
+        self.check_wall_clock();
+        let mutations = self.read_state.state().end_leases();
+        let steps: Vec<_> = mutations.into_iter().map(PlanStep::Mutation).collect();
+        if !self.wal.poisoned() {
+            let mut in_flight = InFlightGroup { sync: true, ..InFlightGroup::default() };
+            match self.write_group(&mut in_flight, vec![steps]) {
+                Ok(()) => self.start_sync(in_flight, false),
+                Err(error) => {
+                    tracing::warn!(%error, "failed to close the journal cleanly; the next startup runs crash \
+                         recovery");
+                }
+            }
+            self.write_commit_marker();
+        }
+        self.closed = true;
+    }
+}
+
+fn is_append(op: &Op) -> bool {
+    matches!(op, Op::Append(_))
+}

@@ -1,0 +1,77 @@
+//! Encodes the steps of a write plan as the frames of a group.
+
+use storage::memory::planner::PlanStep;
+
+use crate::format::entry;
+use crate::format::frame::{FrameError, FrameKind};
+use crate::format::group::GroupBuilder;
+
+/// The size in bytes at which a new META frame is started.
+const META_BYTES: usize = 1 << 20;
+
+/// A plan step with the position and length of its frame within the group.
+#[derive(Debug)]
+pub(crate) struct EncodedStep {
+    pub(crate) step: PlanStep,
+    pub(crate) start: usize,
+    pub(crate) length: usize,
+}
+
+/// Appends the frames for `steps` to a group.
+///
+/// # Errors
+///
+/// Returns [`FrameError`] if a frame is too long.
+pub(crate) fn encode_steps(
+    group: &mut GroupBuilder,
+    steps: Vec<PlanStep>,
+    framed: &mut Vec<EncodedStep>,
+) -> Result<(), FrameError> {
+    framed.reserve(steps.len());
+    let mut steps = steps.into_iter().peekable();
+    let mut mutations = Vec::new();
+    while let Some(step) = steps.next() {
+        let start = group.length();
+        match &step {
+            PlanStep::Batch { volatile: true, .. } => {}
+            PlanStep::Batch { meta: mutation, payload, .. } => {
+                group.push(
+                    (FrameKind::Data, 0, 1),
+                    |_| {},
+                    |out| {
+                        entry::put_batch(out, mutation, |out| payload.write(out, mutation.base));
+                    },
+                )?;
+            }
+            PlanStep::Mutation(mutation) => {
+                mutations.clear();
+                entry::put_mutation(&mut mutations, mutation);
+                let mut entries = 1;
+                let mut after = Vec::new();
+                while mutations.len() < META_BYTES
+                    && let Some(step) = steps.next_if(is_mutation)
+                {
+                    if let PlanStep::Mutation(mutation) = &step {
+                        entry::put_mutation(&mut mutations, mutation);
+                    }
+                    entries += 1;
+                    after.push(EncodedStep { step, start, length: 0 });
+                }
+                let head = (FrameKind::Meta, 0, entries);
+                group.push(head, |_| {}, |out| out.extend_from_slice(&mutations))?;
+                framed.push(EncodedStep { step, start, length: group.length() - start });
+                framed.append(&mut after);
+                continue;
+            }
+        }
+        framed.push(EncodedStep { step, start, length: group.length() - start });
+    }
+    Ok(())
+}
+
+fn is_mutation(step: &PlanStep) -> bool {
+    match step {
+        PlanStep::Mutation(_) => true,
+        PlanStep::Batch { .. } => false,
+    }
+}

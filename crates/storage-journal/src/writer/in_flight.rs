@@ -1,0 +1,97 @@
+//! A commit group on its way through the WAL writer.
+
+use std::time::Instant;
+
+use storage::memory::planner::PendingState;
+use storage::{CommitCallback, Committed, SubmitError, WriteBatch};
+
+use crate::format::group::GroupBuilder;
+use crate::wal::GroupPosition;
+use crate::writer::classify::WriteClass;
+use crate::writer::encode::EncodedStep;
+
+/// The writes that are committed as one group.
+#[derive(Default)]
+pub(crate) struct WriteGroup {
+    pub(crate) writes: Vec<(WriteBatch, CommitCallback)>,
+    /// The number of leading control writes.
+    pub(crate) controls: usize,
+    /// The queue capacity that the control writes use, in bytes.
+    pub(crate) control_bytes: usize,
+    /// The queue capacity that the data writes use, in bytes.
+    pub(crate) data_bytes: usize,
+    /// `true` if at least one write is not lazy.
+    pub(crate) urgent: bool,
+    /// The arrival time of the first write.
+    pub(crate) since: Option<Instant>,
+    /// `true` if enough writes are still queued for another group.
+    pub(crate) more: bool,
+}
+
+impl WriteGroup {
+    pub(crate) fn push(&mut self, write: (WriteBatch, CommitCallback), class: WriteClass) {
+        if class.control && self.controls == self.writes.len() {
+            self.controls += 1;
+        }
+        match class.control {
+            true => self.control_bytes += class.bytes,
+            false => self.data_bytes += class.bytes,
+        }
+        self.urgent |= !class.lazy;
+        self.writes.push(write);
+    }
+
+    pub(crate) fn has_data(&self) -> bool {
+        self.controls < self.writes.len()
+    }
+
+    pub(crate) fn reject(self, error: &SubmitError) {
+        for (_, done) in self.writes {
+            done(Err(error.clone()));
+        }
+    }
+}
+
+/// Totals of the writes that completed since the queue last asked.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct FinishedWrites {
+    /// The queue capacity that data writes released, in bytes.
+    pub(crate) data_bytes: usize,
+    /// The queue capacity that control writes released, in bytes.
+    pub(crate) control_bytes: usize,
+    /// The number of completed writes. Their clients are likely to submit again soon.
+    pub(crate) completed: usize,
+    /// The number of writes that were queued when the first of them completed.
+    pub(crate) waiting: usize,
+}
+
+/// The result of one write.
+pub(crate) type WriteResult = Result<Committed, SubmitError>;
+
+/// A group that has been planned but not yet completed.
+#[derive(Default)]
+pub(crate) struct InFlightGroup {
+    pub(crate) results: Vec<(WriteResult, CommitCallback)>,
+    /// The number of leading control writes.
+    pub(crate) controls: usize,
+    pub(crate) group: GroupBuilder,
+    pub(crate) framed: Vec<EncodedStep>,
+    pub(crate) placed: Option<GroupPosition>,
+    /// The uncommitted state on which the next group is planned. `None` if the next group must wait
+    /// until this one is applied.
+    pub(crate) pending_state: Option<PendingState>,
+    /// `true` if the group must be synced before it completes.
+    pub(crate) sync: bool,
+    /// `true` if a deferred fsync should use the short interval.
+    pub(crate) urgent: bool,
+    pub(crate) since: Option<Instant>,
+    pub(crate) bytes: (usize, usize),
+}
+
+impl std::fmt::Debug for InFlightGroup {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let mut debug = f.debug_struct("InFlightGroup");
+        debug.field("writes", &self.results.len()).field("placed", &self.placed);
+        debug.finish_non_exhaustive()
+    }
+}

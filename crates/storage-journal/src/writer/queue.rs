@@ -1,0 +1,591 @@
+//! The queue in front of the WAL writer, and the writer's event loop.
+//!
+//! ```text
+//!  control  writes that only free space; they are taken first and have their own size limit
+//!  data     all other writes, and control writes that conflict with them
+//! ```
+//!
+//! A group holds about 1 MiB. Lazy writes are collected for a short interval. While an fsync is in
+//! progress, the writer wakes up only when enough is queued to justify another group. While
+//! flushing is behind, each group with data is followed by a pause in which only control writes are
+//! taken.
+//!
+//! A client whose write was just acknowledged usually submits another one at once. If the next
+//! group started without it, that write would wait for two fsyncs. The writer therefore delays the
+//! group until most of these clients are back, for less than the duration of an fsync. If they do
+//! not come back, it backs off exponentially (ADR 18).
+
+use std::collections::VecDeque;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use storage::{CommitCallback, Health, SubmitError, WriteBatch, WriteMode};
+
+use crate::metrics::{Metrics, QueueStats};
+use crate::options::Options;
+use crate::read_state::ReadState;
+use crate::status::WriterStatus;
+use crate::writer::WalWriter;
+use crate::writer::classify::{ConflictSet, WriteClass};
+use crate::writer::in_flight::{FinishedWrites, WriteGroup};
+
+/// The target size of a group in bytes, which bounds the latency of its first write.
+const GROUP_BYTES: usize = 1 << 20;
+/// The maximum initial capacity of a group's write list.
+const GROUP_WRITES: usize = 1_024;
+/// The minimum number of queued bytes that justifies a new group while an fsync is in progress.
+pub(crate) const OVERLAP_BYTES: usize = 256 << 10;
+/// The maximum number of groups that skip the commit delay after an unsuccessful wait.
+const BACKOFF_MAX: u32 = 63;
+
+/// The bounded queue of writes that wait for the WAL writer.
+#[derive(Debug)]
+pub(crate) struct WriteQueue {
+    options: Options,
+    signals: Arc<WriterStatus>,
+    read_state: Arc<ReadState>,
+    queues: Mutex<Queues>,
+    wake: Condvar,
+}
+
+struct QueuedWrite {
+    write: WriteBatch,
+    done: CommitCallback,
+    class: WriteClass,
+    /// The arrival order across both queues.
+    sequence: u64,
+}
+
+impl QueuedWrite {
+    fn new(write: WriteBatch, done: CommitCallback) -> Self {
+        let class = WriteClass::of(&write);
+        Self { write, done, class, sequence: 0 }
+    }
+}
+
+#[derive(Default)]
+struct Queues {
+    control: VecDeque<QueuedWrite>,
+    data: VecDeque<QueuedWrite>,
+    /// The conflict keys of the writes in `data`.
+    conflicts: ConflictSet,
+    /// The number of control writes in `data`.
+    blocked_controls: usize,
+    /// The sequence number of the most recent write.
+    last_sequence: u64,
+    /// The bytes in both queues.
+    waiting_bytes: usize,
+    /// The bytes of data writes and of control writes that are queued or being committed.
+    data_bytes: usize,
+    control_bytes: usize,
+    /// The number of queued writes that are not lazy.
+    urgent: usize,
+    /// The arrival time of the oldest queued write.
+    since: Option<Instant>,
+    expected_writers: ExpectedWriters,
+    /// Data writes are throttled until this time.
+    paused_until: Option<Instant>,
+    /// `true` if the background fsync has returned.
+    sync_complete: bool,
+    closed: bool,
+    wake_condition: Option<WakeCondition>,
+}
+
+/// Predicts how many writes will arrive soon, for the adaptive group-commit delay.
+#[derive(Debug, Default)]
+struct ExpectedWriters {
+    /// The number of writes that completed since the last group was taken.
+    completed: usize,
+    /// The number of writes that were already queued when the first of those completed.
+    others: usize,
+    /// The expected queue length once most acknowledged clients have submitted again.
+    expected: usize,
+    /// The current backoff, in groups.
+    backoff: u32,
+    /// The number of groups left in the current backoff.
+    skip: u32,
+}
+
+impl ExpectedWriters {
+    /// Records that `writers` writes completed while `waiting` writes were queued.
+    fn completed(&mut self, writers: usize, waiting: usize) {
+        if writers > 0 {
+            if self.completed == 0 {
+                self.others = waiting;
+            }
+            self.completed += writers;
+            self.expected = self.others + self.completed - self.completed / 8;
+        }
+    }
+
+    /// Returns `true` if this group should be delayed, or `false` during a backoff.
+    fn should_wait(&mut self) -> bool {
+        self.skip = self.skip.saturating_sub(1);
+        self.skip == 0
+    }
+
+    /// Updates the backoff after a delay during which `writes` writes arrived.
+    fn on_wait_finished(&mut self, writes: usize) {
+        let wasted = writes * 2 < self.completed;
+        self.backoff = if wasted { (self.backoff * 2 + 1).min(BACKOFF_MAX) } else { 0 };
+        self.skip = self.backoff;
+    }
+}
+
+/// The condition that wakes the sleeping writer.
+#[derive(Clone, Copy, Debug)]
+enum WakeCondition {
+    /// Enough is queued to write a group while an fsync is in progress.
+    Pipeline,
+    /// The expected writes have arrived.
+    WritersReturned,
+    /// Any write has arrived.
+    Any,
+    /// A write that is not lazy has arrived, or half a group is queued. A timer covers the rest.
+    Urgent,
+    /// A control write has arrived while data writes are throttled.
+    Control,
+}
+
+impl std::fmt::Debug for Queues {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let mut debug = f.debug_struct("Queues");
+        debug.field("control", &self.control.len()).field("data", &self.data.len());
+        debug.field("waiting_bytes", &self.waiting_bytes);
+        debug.field("closed", &self.closed).finish_non_exhaustive()
+    }
+}
+
+/// The next action of the writer thread.
+enum NextAction {
+    Commit(WriteGroup),
+    /// The background fsync has returned.
+    CompleteSync,
+    /// The timeout expired without any write.
+    Idle,
+    Close,
+}
+
+/// The parameters of one wait for work.
+#[derive(Clone, Copy, Debug)]
+struct WaitOptions {
+    /// The longest time to wait, or `None` to wait indefinitely.
+    timeout: Option<Duration>,
+    /// `true` if an fsync is in progress.
+    in_flight: bool,
+    /// The longest group-commit delay.
+    linger: Option<Duration>,
+}
+
+impl WriteQueue {
+    pub(crate) fn new(
+        options: Options,
+        signals: Arc<WriterStatus>,
+        read_state: Arc<ReadState>,
+    ) -> Self {
+        Self { options, signals, read_state, queues: Mutex::default(), wake: Condvar::new() }
+    }
+
+    fn queues(&self) -> MutexGuard<'_, Queues> {
+        self.queues.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Queues a write, or fails it immediately if the disk is full or the WAL is poisoned.
+    pub(crate) fn submit(&self, write: WriteBatch, done: CommitCallback) {
+        let waiting = QueuedWrite::new(write, done);
+        match self.signals.health_state.health() {
+            Health::Good => {}
+            Health::Full if waiting.class.control => {}
+            Health::Full => {
+                Metrics::count(&self.signals.metrics.rejected_full);
+                return (waiting.done)(Err(SubmitError::Full));
+            }
+            Health::Poisoned => return (waiting.done)(Err(SubmitError::Poisoned)),
+        }
+        self.enqueue(waiting, false);
+    }
+
+    /// Calls `done` once all applied writes are durable. The barrier overtakes queued writes.
+    pub(crate) fn sync_barrier(&self, done: CommitCallback) {
+        let write = WriteBatch { ops: Vec::new(), mode: WriteMode::Durable };
+        self.enqueue(QueuedWrite::new(write, done), true);
+    }
+
+    fn enqueue(&self, waiting: QueuedWrite, overtakes: bool) {
+        let class = waiting.class;
+        let mut queues = self.queues();
+        if queues.closed {
+            drop(queues);
+            return (waiting.done)(Err(SubmitError::Poisoned));
+        }
+        // An empty queue accepts a write of any size. Otherwise a large write could never succeed.
+        let (bytes, limit) = match class.control {
+            true => (&mut queues.control_bytes, self.options.max_pending_bytes / 4),
+            false => (&mut queues.data_bytes, self.options.max_pending_bytes),
+        };
+        if *bytes > 0 && *bytes + class.bytes > limit {
+            drop(queues);
+            Metrics::count(&self.signals.metrics.rejected_busy);
+            return (waiting.done)(Err(SubmitError::Busy));
+        }
+        *bytes += class.bytes;
+        queues.push(waiting, overtakes);
+        self.publish_queue_size(&queues);
+        if queues.should_wake() {
+            queues.wake_condition = None;
+            drop(queues);
+            self.wake.notify_one();
+        }
+    }
+
+    /// Closes the queue. Later writes fail.
+    pub(crate) fn close(&self) {
+        self.queues().closed = true;
+        self.wake.notify_one();
+    }
+
+    /// Wakes the writer because the background fsync has returned.
+    pub(crate) fn on_sync_complete(&self) {
+        let mut queues = self.queues();
+        queues.sync_complete = true;
+        if queues.wake_condition.take().is_some() {
+            drop(queues);
+            self.wake.notify_one();
+        }
+    }
+
+    /// Returns the current queue sizes.
+    pub(crate) fn queued(&self) -> QueueStats {
+        let queues = self.queues();
+        QueueStats {
+            data_writes: queues.data.len(),
+            data_bytes: queues.data_bytes,
+            control_writes: queues.control.len(),
+            control_bytes: queues.control_bytes,
+        }
+    }
+
+    fn publish_queue_size(&self, queues: &Queues) {
+        let bytes = (queues.data_bytes + queues.control_bytes) as u64;
+        self.read_state.counters.pending_bytes.store(bytes, Ordering::Relaxed);
+        self.signals.waiting.store(queues.waiting(), Ordering::Relaxed);
+    }
+
+    /// Runs the writer's event loop until the queue is closed and empty.
+    pub(crate) fn run(&self, mut writer: WalWriter) {
+        loop {
+            let wait = WaitOptions {
+                timeout: writer.next_timeout(Instant::now()),
+                in_flight: writer.is_in_flight(),
+                linger: writer.commit_delay(),
+            };
+            match self.next(wait, writer.take_finished()) {
+                NextAction::Commit(batch) => writer.commit(batch),
+                NextAction::CompleteSync => writer.await_sync(),
+                NextAction::Idle => writer.tick(Instant::now()),
+                NextAction::Close => return writer.close(),
+            }
+        }
+    }
+
+    fn next(&self, wait: WaitOptions, finished: FinishedWrites) -> NextAction {
+        let deadline = wait.timeout.map(|timeout| Instant::now() + timeout);
+        let mut queues = self.queues();
+        queues.finish(finished);
+        self.publish_queue_size(&queues);
+        if !wait.in_flight {
+            queues.sync_complete = false;
+        }
+        loop {
+            if wait.in_flight && queues.sync_complete {
+                queues.sync_complete = false;
+                return NextAction::CompleteSync;
+            }
+            let now = Instant::now();
+            let pause = queues.pause(now);
+            let ready_at = match pause {
+                Some(until) => queues.ready_at_while_paused(until, wait.in_flight),
+                None => queues.ready_at(wait.in_flight, self.options.ack_write_interval),
+            };
+            if queues.closed && queues.is_empty() {
+                return NextAction::Close;
+            }
+            if queues.closed && !wait.in_flight || ready_at.is_some_and(|ready| ready <= now) {
+                if let Some(timeout) = wait.linger
+                    && pause.is_none()
+                    && queues.expects_more_writes()
+                    && queues.expected_writers.should_wait()
+                {
+                    queues = self.linger(queues, timeout);
+                }
+                return NextAction::Commit(self.take(&mut queues, pause.is_some()));
+            }
+            if deadline.is_some_and(|deadline| deadline <= now) {
+                queues.shrink();
+                return NextAction::Idle;
+            }
+            let until = [deadline, ready_at].into_iter().flatten().min();
+            queues.wake_condition = Some(match (wait.in_flight, ready_at) {
+                _ if pause.is_some() => WakeCondition::Control,
+                (true, _) => WakeCondition::Pipeline,
+                (false, None) => WakeCondition::Any,
+                (false, Some(_)) => WakeCondition::Urgent,
+            });
+            queues = match until {
+                None => self.wake.wait(queues).unwrap_or_else(PoisonError::into_inner),
+                Some(until) => {
+                    let left = until.saturating_duration_since(now);
+                    let waited = self.wake.wait_timeout(queues, left);
+                    waited.unwrap_or_else(PoisonError::into_inner).0
+                }
+            };
+            queues.wake_condition = None;
+        }
+    }
+
+    /// Takes the next group. If `paused` is set, it contains only control writes.
+    fn take(&self, queues: &mut Queues, paused: bool) -> WriteGroup {
+        let batch = queues.take(paused);
+        self.publish_queue_size(queues);
+        if batch.has_data() {
+            let pause = self.read_state.pause(batch.data_bytes);
+            if !pause.is_zero() {
+                Metrics::count(&self.signals.metrics.paused);
+                queues.paused_until = Some(Instant::now() + pause);
+            }
+        }
+        batch
+    }
+
+    /// Delays the group until the expected writes have arrived or the timeout expires.
+    fn linger<'a>(
+        &'a self,
+        mut queues: MutexGuard<'a, Queues>,
+        timeout: Duration,
+    ) -> MutexGuard<'a, Queues> {
+        let before = queues.waiting();
+        queues.wake_condition = Some(WakeCondition::WritersReturned);
+        let expects_more = |queues: &mut Queues| queues.expects_more_writes();
+        let waited = self.wake.wait_timeout_while(queues, timeout, expects_more);
+        queues = waited.unwrap_or_else(PoisonError::into_inner).0;
+        queues.wake_condition = None;
+        let arrived = queues.waiting() - before;
+        queues.expected_writers.on_wait_finished(arrived);
+        Metrics::count(&self.signals.metrics.lingered);
+        queues
+    }
+}
+
+impl Queues {
+    fn is_empty(&self) -> bool {
+        self.control.is_empty() && self.data.is_empty()
+    }
+
+    /// Returns the number of writes in both queues.
+    fn waiting(&self) -> usize {
+        self.control.len() + self.data.len()
+    }
+
+    /// Returns `true` if more writes are expected and the group has capacity for them.
+    fn expects_more_writes(&self) -> bool {
+        let has_capacity = self.waiting_bytes < GROUP_BYTES && !self.closed;
+        has_capacity && self.waiting() < self.expected_writers.expected
+    }
+
+    /// Returns `true` if a group should be written while an fsync is in progress.
+    fn should_pipeline(&self) -> bool {
+        self.waiting_bytes >= OVERLAP_BYTES && !self.expects_more_writes()
+    }
+
+    fn should_wake(&self) -> bool {
+        match self.wake_condition {
+            None => false,
+            Some(WakeCondition::Any) => true,
+            Some(WakeCondition::Pipeline) => self.should_pipeline(),
+            Some(WakeCondition::WritersReturned) => !self.expects_more_writes(),
+            Some(WakeCondition::Urgent) => self.urgent > 0 || self.waiting_bytes >= GROUP_BYTES / 2,
+            Some(WakeCondition::Control) => self.is_control_next(),
+        }
+    }
+
+    /// Releases the memory that a burst of writes allocated.
+    fn shrink(&mut self) {
+        for ring in [&mut self.control, &mut self.data] {
+            if ring.capacity() > 1024 {
+                ring.shrink_to(64);
+            }
+        }
+    }
+
+    fn push(&mut self, mut waiting: QueuedWrite, overtakes: bool) {
+        self.last_sequence += 1;
+        waiting.sequence = self.last_sequence;
+        let WriteClass { bytes, control, lazy } = waiting.class;
+        self.waiting_bytes += bytes;
+        self.urgent += usize::from(!lazy);
+        if self.since.is_none() {
+            self.since = Some(Instant::now());
+        }
+        let free = |write| self.data.is_empty() || !self.conflicts.conflicts_with(write);
+        if control && (overtakes || free(&waiting.write)) {
+            self.control.push_back(waiting);
+        } else {
+            self.blocked_controls += usize::from(control);
+            self.conflicts.add(&waiting.write);
+            self.data.push_back(waiting);
+        }
+    }
+
+    /// Returns when the queued writes are due as a group, or `None` if too few are queued.
+    fn ready_at(&self, in_flight: bool, lazy: Duration) -> Option<Instant> {
+        let since = self.since?;
+        if in_flight {
+            return self.should_pipeline().then_some(since);
+        }
+        let due = self.urgent > 0 || self.waiting_bytes >= GROUP_BYTES / 2;
+        Some(if due { since } else { since + lazy })
+    }
+
+    /// Returns the end of the current throttling pause, if there is one.
+    fn pause(&mut self, now: Instant) -> Option<Instant> {
+        self.paused_until = self.paused_until.filter(|until| *until > now && !self.closed);
+        self.paused_until
+    }
+
+    /// Returns `true` if the next write to be taken is a control write.
+    fn is_control_next(&self) -> bool {
+        !self.control.is_empty() || self.data.front().is_some_and(|front| front.class.control)
+    }
+
+    /// Returns when the next group is due while data writes are paused until `pause`.
+    fn ready_at_while_paused(&self, pause: Instant, in_flight: bool) -> Option<Instant> {
+        let since = self.since.filter(|_| !in_flight)?;
+        Some(if self.is_control_next() { since } else { pause })
+    }
+
+    /// Takes the writes of the next group: control writes first, then data writes unless `paused`.
+    fn take(&mut self, paused: bool) -> WriteGroup {
+        let writes = Vec::with_capacity(self.waiting().min(GROUP_WRITES));
+        let mut batch = WriteGroup { since: self.since, writes, ..WriteGroup::default() };
+        while fits(&batch, self.control.front())
+            && let Some(waiting) = self.control.pop_front()
+        {
+            self.move_to_group(waiting, &mut batch);
+        }
+        let all = self.control.is_empty() && self.waiting_bytes <= GROUP_BYTES;
+        if all && self.blocked_controls == 0 && !paused {
+            self.conflicts.clear();
+            while let Some(waiting) = self.data.pop_front() {
+                self.move_to_group(waiting, &mut batch);
+            }
+        }
+        while fits(&batch, self.data.front())
+            && let Some(next) = self.data.front()
+            // Only the leading writes of a group are treated as control writes.
+            && !(next.class.control && batch.has_data())
+            && (next.class.control || !paused)
+            // Do not overtake an earlier control write that did not fit into this group.
+            && self.control.front().is_none_or(|first| first.sequence > next.sequence)
+            && let Some(waiting) = self.data.pop_front()
+        {
+            self.conflicts.remove(&waiting.write);
+            self.blocked_controls -= usize::from(waiting.class.control);
+            self.move_to_group(waiting, &mut batch);
+        }
+        self.since = (!self.is_empty()).then(Instant::now);
+        (self.expected_writers.completed, self.expected_writers.expected) = (0, 0);
+        batch.more = self.waiting_bytes >= OVERLAP_BYTES;
+        batch
+    }
+
+    fn move_to_group(&mut self, waiting: QueuedWrite, batch: &mut WriteGroup) {
+        self.waiting_bytes -= waiting.class.bytes;
+        self.urgent -= usize::from(!waiting.class.lazy);
+        batch.push((waiting.write, waiting.done), waiting.class);
+    }
+
+    /// Releases the queue capacity of completed writes.
+    fn finish(&mut self, finished: FinishedWrites) {
+        self.data_bytes = self.data_bytes.saturating_sub(finished.data_bytes);
+        self.control_bytes = self.control_bytes.saturating_sub(finished.control_bytes);
+        self.expected_writers.completed(finished.completed, finished.waiting);
+    }
+}
+
+/// Returns `true` if there is a next write and it fits into the group. An empty group accepts a
+/// write of any size.
+fn fits(group: &WriteGroup, next: Option<&QueuedWrite>) -> bool {
+    let bytes = group.data_bytes + group.control_bytes;
+    next.is_some_and(|next| bytes == 0 || bytes + next.class.bytes <= GROUP_BYTES)
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use storage::Op;
+
+    use super::*;
+
+    fn waiting(op: Op) -> QueuedWrite {
+        QueuedWrite::new(WriteBatch { ops: vec![op], mode: WriteMode::Async }, Box::new(|_| {}))
+    }
+
+    #[test]
+    fn data_write_does_not_overtake_earlier_control_writes() {
+        let keys = |batch: &WriteGroup| -> Vec<usize> {
+            let ops = batch.writes.iter().flat_map(|(write, _)| &write.ops);
+            let key = |op: &Op| {
+                let (Op::Put { key, .. } | Op::Remove { key, .. }) = op else { panic!("{op:?}") };
+                key.len()
+            };
+            ops.map(key).collect()
+        };
+        let mut queues = Queues::default();
+        let (table, value) = ("t", Bytes::new());
+        // The second write does not fit into a group with the first.
+        for length in [GROUP_BYTES - 2_000, 4_000] {
+            queues.push(waiting(Op::Remove { table, key: vec![0; length].into() }), false);
+        }
+        queues.push(waiting(Op::Put { table, key: Bytes::from("ab"), value }), false);
+        queues.push(waiting(Op::Remove { table, key: Bytes::from("c") }), false);
+        assert_eq!(keys(&queues.take(false)), [GROUP_BYTES - 2_000]);
+        assert_eq!(keys(&queues.take(false)), [4_000, 1, 2]);
+        assert!(queues.is_empty());
+    }
+
+    #[test]
+    fn expected_writers_counts_most_completed_writes_plus_queued() {
+        let mut expected_writers = ExpectedWriters::default();
+        expected_writers.completed(0, 5);
+        assert_eq!(expected_writers.expected, 0, "no write has completed");
+        expected_writers.completed(1, 0);
+        assert_eq!(expected_writers.expected, 1, "a single writer is never delayed");
+        expected_writers.completed(63, 4);
+        assert_eq!(
+            expected_writers.expected, 56,
+            "the four queued writes arrived after the first completion"
+        );
+        let mut expected_writers = ExpectedWriters::default();
+        expected_writers.completed(64, 4);
+        assert_eq!(expected_writers.expected, 4 + 56);
+    }
+
+    #[test]
+    fn commit_delay_backs_off_when_writers_do_not_return() {
+        let waits = |expected_writers: &mut ExpectedWriters, arrived: usize| {
+            let awaited = (0..1_000).filter(|_| {
+                let awaited = expected_writers.should_wait();
+                if awaited {
+                    expected_writers.on_wait_finished(arrived);
+                }
+                awaited
+            });
+            awaited.count()
+        };
+        let mut expected_writers = ExpectedWriters { completed: 64, ..ExpectedWriters::default() };
+        assert_eq!(waits(&mut expected_writers, 60), 1_000);
+        assert!(waits(&mut expected_writers, 3) < 30);
+        assert!(waits(&mut expected_writers, 60) > 900, "the delay resumes when writers return");
+    }
+}

@@ -1,0 +1,184 @@
+//! Dedicated files: their number stays small, and each is a plain sequence of record batches.
+
+use std::sync::Arc;
+
+use bytes::{Bytes, BytesMut};
+use model::subject::Subject;
+use storage::{
+    Append, Body, CursorState, Engine, LogId, Op, ReadLimits, StoredRecord, WriteBatch, WriteMode,
+    batch, suite,
+};
+use storage_journal::sim::{CrashModel, SimFs};
+use storage_journal::vfs::Vfs;
+use storage_journal::{JournalEngine, Options};
+
+const LOG: LogId = LogId(1);
+const OTHER: LogId = LogId(2);
+const SEGMENT: u64 = 64 << 10;
+const RECORDS: u64 = 10_000;
+
+fn record(log: LogId, number: u64) -> Op {
+    let mut value = vec![7; 1_000];
+    value[..8].copy_from_slice(&number.to_be_bytes());
+    let mut tail = BytesMut::new();
+    batch::put_varint(&mut tail, -1);
+    batch::put_varint(&mut tail, 1_000);
+    tail.extend_from_slice(&value);
+    batch::put_varint(&mut tail, 0);
+    let subject = Subject::from_canonical(Bytes::from_static(b"a")).expect("valid");
+    let body = Body::Record(StoredRecord { subject, timestamp_ms: 1, tail: tail.freeze() });
+    Op::Append(Append { log, body, targets: Vec::new(), dedup_id: None })
+}
+
+fn open(sim: &SimFs, seed: u128) -> JournalEngine {
+    let options = Options {
+        seed,
+        segment_bytes: SEGMENT,
+        flush_threshold_segments: 2,
+        dedicated_file_min_bytes: 16 << 10,
+        flush_bytes_per_second: 0,
+        ..Options::default()
+    };
+    JournalEngine::open_inline(Arc::new(sim.clone()), options).expect("a healthy disk")
+}
+
+fn commit(journal: &JournalEngine, ops: Vec<Op>) {
+    suite::commit(journal, WriteBatch { ops, mode: WriteMode::Async }).expect("space");
+}
+
+/// Returns the first and end offset of a file, and checks that it contains only batches.
+fn offsets(bytes: &[u8]) -> (u64, u64) {
+    let number = |at: usize| u64::from_be_bytes(bytes[at..at + 8].try_into().expect("eight"));
+    let length = |at: usize| u32::from_be_bytes(bytes[at..at + 4].try_into().expect("four"));
+    let (mut at, mut end) = (0, number(0));
+    while at < bytes.len() {
+        assert_eq!(number(at), end, "offsets are consecutive");
+        assert_eq!(bytes[at + 16], 2, "the batch format is v2");
+        end += u64::from(length(at + 23)) + 1;
+        at += 12 + length(at + 8) as usize;
+    }
+    assert_eq!(at, bytes.len(), "no trailing bytes");
+    (number(0), end)
+}
+
+fn files(sim: &SimFs) -> Vec<String> {
+    let names = sim.list("").expect("alive").into_iter();
+    names.filter(|name| name.ends_with(".log")).collect()
+}
+
+#[test]
+fn dedicated_files_merge_in_tiers_and_contain_only_batches() {
+    let sim = SimFs::new(1);
+    let journal = open(&sim, 1);
+    let create = |log| Op::CreateLog { log, mode: WriteMode::Durable, first: 0 };
+    commit(&journal, vec![create(LOG), create(OTHER)]);
+    let mut most = 0;
+    for number in 0..RECORDS / 10 {
+        let mut ops: Vec<_> = (0..10).map(|at| record(LOG, number * 10 + at)).collect();
+        // This log is too small for a dedicated file.
+        ops.extend((number % 100 == 0).then(|| record(OTHER, number)));
+        commit(&journal, ops);
+        while journal.maintain() {}
+        most = most.max(files(&sim).len());
+    }
+    let stats = journal.stats();
+    let metric = |name| stats.metrics.iter().find(|metric| metric.name == name).map(|f| f.value);
+    let flushes = metric("flushes_total").expect("counted") as usize;
+    assert!(flushes > 64, "{flushes} flushes, each of which writes a dedicated file");
+    assert!(most <= 24, "{most} files at once after {flushes} flushes");
+    let named = files(&sim);
+    let mut ranges: Vec<_> = named
+        .iter()
+        .map(|name| {
+            let (base, end) = offsets(&sim.contents(name).expect("there"));
+            assert!(name.starts_with(&format!("{base:020}.")), "{name}");
+            (base, end)
+        })
+        .collect();
+    ranges.sort_unstable();
+    assert!(
+        ranges.windows(2).all(|pair| pair[0].1 == pair[1].0),
+        "the files are contiguous: {ranges:?}"
+    );
+    let longest = ranges.iter().map(|(base, end)| end - base).max().expect("some");
+    assert!(longest > RECORDS / 2, "two tiers: {ranges:?}");
+    // Each record is written to the WAL, by a flush, and once per tier.
+    let amplification = (stats.written_bytes + stats.flushed_bytes) as f64
+        / (stats.written_bytes - stats.padding_bytes) as f64;
+    assert!(amplification < 5.0, "{amplification}");
+
+    drop(journal);
+    let journal = open(&sim.crash(CrashModel::Kill), 2);
+    let mut next = 0;
+    while next < RECORDS {
+        let limits = ReadLimits { max_bytes: 1 << 20, include_pinned: false };
+        let batches = journal.read(LOG, next, limits).expect("readable");
+        for found in batches {
+            assert_eq!(found.base, next);
+            for record in batch::records(&found.bytes).expect("decodable") {
+                let value = record.value.expect("has one");
+                assert_eq!(value[..8], next.to_be_bytes());
+                next += 1;
+            }
+        }
+    }
+    assert_eq!(journal.bounds(LOG).map(|bounds| bounds.end), Some(RECORDS));
+}
+
+#[test]
+fn trimmed_dedicated_file_is_rewritten_without_dead_records() {
+    let sim = SimFs::new(1);
+    let journal = open(&sim, 1);
+    commit(&journal, vec![Op::CreateLog { log: LOG, mode: WriteMode::Durable, first: 0 }]);
+    while files(&sim).is_empty() {
+        commit(&journal, (0..10).map(|number| record(LOG, number)).collect());
+        while journal.maintain() {}
+    }
+    let held = || offsets(&sim.contents(&files(&sim)[0]).expect("there"));
+    let (_, end) = held();
+    assert!(end > 40, "the remainder is less than half of {end} records");
+    commit(&journal, vec![Op::Trim { log: LOG, first: end - 20 }]);
+    while journal.maintain() {}
+    assert_eq!((files(&sim).len(), held()), (1, (end - 20, end)), "only the live records remain");
+}
+
+#[test]
+fn unpinned_records_release_disk_space() {
+    let sim = SimFs::new(1);
+    let journal = open(&sim, 1);
+    let state = Some(CursorState::default());
+    let cursor = Op::Cursor { name: Bytes::from_static(b"c"), log: LOG, state };
+    commit(&journal, vec![Op::CreateLog { log: LOG, mode: WriteMode::Durable, first: 0 }, cursor]);
+    let mut next = 0;
+    while files(&sim).is_empty() {
+        commit(&journal, (next..next + 10).map(|number| record(LOG, number)).collect());
+        next += 10;
+        while journal.maintain() {}
+    }
+    commit(&journal, vec![Op::Trim { log: LOG, first: next }]);
+    while journal.maintain() {}
+    let held = |journal: &JournalEngine| {
+        let limits = ReadLimits { max_bytes: 1 << 20, include_pinned: true };
+        let batches = journal.read(LOG, 0, limits).expect("readable");
+        let records = batches.iter().flat_map(|found| batch::records(&found.bytes).expect("valid"));
+        let offsets: Vec<_> = records.map(|record| record.offset).collect();
+        (offsets, journal.bounds(LOG).expect("there").pinned_bytes)
+    };
+    let (offsets, bytes) = held(&journal);
+    assert!(offsets.into_iter().eq(0..next) && bytes > next * 1_000);
+    commit(&journal, vec![Op::Unpin { log: LOG, ranges: vec![0..17, 18..next] }]);
+    while journal.maintain() {}
+    let (offsets, bytes) = held(&journal);
+    assert_eq!(offsets, [17]);
+    assert!((1_000..2_000).contains(&bytes), "{bytes} for one record");
+
+    drop(journal);
+    let sim = sim.crash(CrashModel::Kill);
+    let journal = open(&sim, 2);
+    assert_eq!(held(&journal), (vec![17], bytes));
+    let state = Some(CursorState { floor: 18, ..CursorState::default() });
+    commit(&journal, vec![Op::Cursor { name: Bytes::from_static(b"c"), log: LOG, state }]);
+    while journal.maintain() {}
+    assert_eq!(held(&journal), (vec![], 0));
+    assert_eq!(files(&sim), [""; 0]);
+}

@@ -1,0 +1,11 @@
+//! Integration tests of the journal. Crash histories and the descriptor limit have their own binaries.
+
+mod conformance;
+mod data_files;
+mod dedicated_files;
+mod manifest;
+mod pool;
+mod recovery;
+mod state_tables;
+mod throttling;
+mod writer;
