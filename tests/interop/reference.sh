@@ -55,7 +55,7 @@ mkdir -p "$scratch/rabbit"
 cat >"$scratch/rabbitmq.conf" <<EOF
 listeners.tcp.1 = 127.0.0.1:15672
 EOF
-server=$(ls /usr/lib/rabbitmq/lib/rabbitmq_server-*/sbin/rabbitmq-server | tail -n 1)
+server=$(printf "%s\n" /usr/lib/rabbitmq/lib/rabbitmq_server-*/sbin/rabbitmq-server | tail -n 1)
 background rabbitmq env RABBITMQ_NODENAME=reference@localhost RABBITMQ_DIST_PORT=25699 \
     ERL_EPMD_PORT=24369 RABBITMQ_CONFIG_FILE="$scratch/rabbitmq" HOME="$scratch/rabbit" \
     RABBITMQ_MNESIA_BASE="$scratch/rabbit" RABBITMQ_LOG_BASE="$scratch/rabbit" \
