@@ -1,14 +1,16 @@
-//! Matches subjects against very many filters, to count the instructions: `matching FILTERS MATCHES`.
+//! Matches subjects against many filters so that instructions can be counted: `matching FILTERS
+//! MATCHES`.
 //!
-//! One filter in ten has a wildcard, and each subject is matched by one filter, so that the work of
-//! reporting is the same however many there are. `bench/mqtt` runs it under callgrind.
+//! One filter in ten has a wildcard. Each subject matches exactly one filter, so the cost of
+//! reporting matches does not depend on the number of filters. The MQTT benchmark runs this program
+//! under callgrind.
 
 use bytes::Bytes;
 use model::filter::Filter;
 use model::index::FilterIndex;
 use model::subject::Subject;
 
-/// A prime: strides of it go through all filters in no order.
+/// A prime stride, which visits all filters in a scattered order.
 const STRIDE: u64 = 7919;
 
 fn main() {

@@ -1,89 +1,86 @@
-//! One budget of memory for the node: what each class of it holds, counted in bytes.
+//! Memory accounting for the node: one budget with a byte counter per memory class.
 //!
-//! ```text
-//! node -- classes (one counter each) -- parts that account into them: connections, queues, caches
-//! ```
+//! Components either add and release bytes as they allocate, or periodically set the measured size
+//! of a class. Components that measure the same class each use a [`MemoryAccount`].
 //!
-//! Whoever holds memory adds and takes, or sets a class that it has measured; parts that measure the
-//! same class have an account each. Nothing is refused here: the level says how full the budget is, and
-//! what is due then is the business of those who ask. What is counted are the bytes that grow with use,
-//! not those of the allocator or of code.
+//! The budget never rejects an allocation. It only reports a [`PressureLevel`], and callers decide
+//! how to react. It counts the memory that grows with load, not allocator overhead or code.
 
 use std::ops::Deref;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// What memory is for.
+/// The purpose for which memory is used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum MemoryClass {
-    /// Connections: their sessions, what was read of them and what they have not been sent yet.
+    /// Connections: session state, read buffers and unsent output.
     Connections,
-    /// Publishes that wait for room.
+    /// Publishes that are blocked until capacity is available.
     Inbound,
-    /// Writes on their way to the disk.
+    /// Writes queued for the storage engine.
     WriteQueue,
-    /// The newest records, as the storage engine keeps them.
+    /// The storage engine's cache of the newest records.
     TailCache,
-    /// Blocks and indexes of files.
+    /// Cached blocks and indexes of data files.
     IndexCache,
     /// Streams, subjects, subscriptions and routes.
     Routing,
-    /// Sessions with what waits for them, group cursors, timers and waiting reads.
+    /// Sessions and their queued messages, shared consumers, timers and delayed fetches.
     Cursors,
     /// Messages that queues keep in memory.
     Queues,
-    /// What the storage engine knows of logs, subjects, rows, cursors, references and producers.
+    /// The storage engine's index of logs, subjects, rows, cursors, references and producers.
     State,
-    /// Last values.
+    /// Retained messages.
     Retained,
 }
 
 impl MemoryClass {
-    /// All classes with their names.
+    /// All classes with their metric label values.
     pub const ALL: [(Self, &'static str); 10] = [
         (Self::Connections, "connections"),
         (Self::Inbound, "inbound"),
-        (Self::WriteQueue, "lane"),
+        (Self::WriteQueue, "write_queue"),
         (Self::TailCache, "tail_cache"),
         (Self::IndexCache, "index_cache"),
-        (Self::Routing, "names"),
+        (Self::Routing, "routing"),
         (Self::Cursors, "cursors"),
         (Self::Queues, "queues"),
         (Self::State, "state"),
-        (Self::Retained, "last_values"),
+        (Self::Retained, "retained"),
     ];
 }
 
-/// How full the budget is.
+/// Memory pressure, derived from the used share of the budget.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum PressureLevel {
-    /// There is room.
+    /// Below 70 %: no restrictions.
     #[default]
     Normal,
     /// From 70 %: caches shrink.
     ShrinkCaches,
-    /// From 80 %: what nobody was promised is not kept.
+    /// From 80 %: non-persistent messages are dropped instead of buffered.
     DropTransient,
-    /// From 90 %: publishing is refused.
+    /// From 90 %: publishes are rejected.
     RejectPublishes,
-    /// From 95 %: new connections are refused, and those that read slowest are closed.
+    /// From 95 %: new connections are rejected and the slowest consumers are disconnected.
     ShedConnections,
 }
 
 impl PressureLevel {
-    /// Name, for the log and the metrics.
+    /// Returns the name used in logs and metrics.
     pub const fn name(self) -> &'static str {
         match self {
-            Self::Normal => "calm",
-            Self::ShrinkCaches => "shrink",
-            Self::DropTransient => "hold",
-            Self::RejectPublishes => "refuse",
-            Self::ShedConnections => "shed",
+            Self::Normal => "normal",
+            Self::ShrinkCaches => "shrink_caches",
+            Self::DropTransient => "drop_transient",
+            Self::RejectPublishes => "reject_publishes",
+            Self::ShedConnections => "shed_connections",
         }
     }
 }
 
-/// The counters and their limit.
+/// The node's memory limit and the usage counter of each [`MemoryClass`].
 #[derive(Debug)]
 pub struct MemoryBudget {
     limit: u64,
@@ -91,58 +88,59 @@ pub struct MemoryBudget {
 }
 
 impl Default for MemoryBudget {
-    /// A budget without a limit.
+    /// Creates an unlimited budget.
     fn default() -> Self {
         Self::new(u64::MAX)
     }
 }
 
 impl MemoryBudget {
-    /// A budget of so many bytes, with nothing used.
+    /// Creates an unused budget of `limit` bytes.
     pub fn new(limit: u64) -> Self {
         Self { limit: limit.max(1), used: [const { AtomicU64::new(0) }; MemoryClass::ALL.len()] }
     }
 
-    /// Bytes that may be used.
+    /// Returns the limit in bytes.
     pub fn limit(&self) -> u64 {
         self.limit
     }
 
-    /// A share of the limit, in percent, but never more than `most`: for a limit of its own.
+    /// Returns `percent` of the limit in bytes, capped at `max`. Components derive their own limits
+    /// from it.
     pub fn share(&self, percent: u64, max: usize) -> usize {
         let share = u128::from(self.limit) * u128::from(percent) / 100;
         usize::try_from(share).unwrap_or(usize::MAX).min(max)
     }
 
-    /// More bytes are held.
+    /// Adds `bytes` to the usage of a class.
     pub fn add(&self, class: MemoryClass, bytes: usize) {
         self.counter(class).fetch_add(bytes as u64, Ordering::Relaxed);
     }
 
-    /// Fewer bytes are held.
+    /// Subtracts `bytes` from the usage of a class, stopping at zero.
     pub fn release(&self, class: MemoryClass, bytes: usize) {
         let counter = self.counter(class);
         let less = |used: u64| Some(used.saturating_sub(bytes as u64));
-        // The closure always gives a value.
+        // The update cannot fail, because the closure always returns `Some`.
         let _ = counter.fetch_update(Ordering::Relaxed, Ordering::Relaxed, less);
     }
 
-    /// What a class that is measured as a whole holds now.
+    /// Sets the usage of a class that is measured as a whole.
     pub fn set(&self, class: MemoryClass, bytes: u64) {
         self.counter(class).store(bytes, Ordering::Relaxed);
     }
 
-    /// Bytes of one class.
+    /// Returns the bytes used by one class.
     pub fn used_by(&self, class: MemoryClass) -> u64 {
         self.counter(class).load(Ordering::Relaxed)
     }
 
-    /// Bytes of all classes.
+    /// Returns the bytes used by all classes.
     pub fn used(&self) -> u64 {
         self.used.iter().map(|used| used.load(Ordering::Relaxed)).fold(0, u64::saturating_add)
     }
 
-    /// How full it is.
+    /// Returns the current pressure level.
     pub fn level(&self) -> PressureLevel {
         let percent = u128::from(self.used()) * 100 / u128::from(self.limit);
         match percent {
@@ -155,13 +153,13 @@ impl MemoryBudget {
     }
 
     fn counter(&self, class: MemoryClass) -> &AtomicU64 {
-        // The array has a place for each class.
+        // The array has one element per class.
         &self.used[class as usize]
     }
 }
 
-/// What one of several parts holds of classes that all of them measure, as tenants do. It is taken back
-/// when the account is dropped.
+/// One component's share of the memory classes that several components measure, for example one
+/// tenant's queues. Dropping the account releases its share.
 #[derive(Debug, Default)]
 pub struct MemoryAccount {
     budget: Arc<MemoryBudget>,
@@ -169,15 +167,15 @@ pub struct MemoryAccount {
 }
 
 impl MemoryAccount {
-    /// An account into this budget, with nothing held.
+    /// Creates an empty account in `budget`.
     pub fn new(budget: Arc<MemoryBudget>) -> Self {
         Self { budget, usage: [const { AtomicU64::new(0) }; MemoryClass::ALL.len()] }
     }
 
-    /// What the part holds of a class now.
+    /// Sets this account's usage of a class and adjusts the budget by the difference.
     pub fn set_usage(&self, class: MemoryClass, bytes: u64) {
         let before = self.usage[class as usize].swap(bytes, Ordering::Relaxed);
-        // Wraps around where it is less than before, so that the sum is right in the end.
+        // The difference wraps when usage shrinks, and the wrapping addition then subtracts it.
         self.budget.counter(class).fetch_add(bytes.wrapping_sub(before), Ordering::Relaxed);
     }
 }
@@ -203,14 +201,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_class_has_the_place_of_its_name() {
+    fn class_discriminants_match_label_order() {
         for (index, (class, name)) in MemoryClass::ALL.into_iter().enumerate() {
             assert_eq!(class as usize, index, "{name}");
         }
     }
 
     #[test]
-    fn the_level_follows_what_all_classes_hold() {
+    fn pressure_level_follows_total_usage() {
         let budget = MemoryBudget::new(1000);
         budget.set(MemoryClass::State, 600);
         assert_eq!(budget.level(), PressureLevel::Normal);
@@ -227,13 +225,13 @@ mod tests {
         assert_eq!(
             (budget.used(), budget.level()),
             (700, PressureLevel::ShrinkCaches),
-            "never below zero"
+            "usage stops at zero"
         );
         assert_eq!(MemoryBudget::default().level(), PressureLevel::Normal);
     }
 
     #[test]
-    fn what_several_parts_hold_adds_up_and_goes_with_them() {
+    fn accounts_add_up_and_release_on_drop() {
         let budget = Arc::new(MemoryBudget::default());
         let (large, small) =
             (MemoryAccount::new(budget.clone()), MemoryAccount::new(budget.clone()));
@@ -246,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn a_share_has_a_ceiling() {
+    fn share_is_capped() {
         assert_eq!(MemoryBudget::new(1 << 20).share(25, usize::MAX), 1 << 18);
         assert_eq!(MemoryBudget::default().share(25, 77), 77);
     }

@@ -1,8 +1,9 @@
-//! The reversible escaping that every rendering of a subject uses.
+//! The reversible escaping used by every protocol's rendering of a subject.
 //!
-//! A byte that a protocol cannot carry inside a token is written as a mark: an introducer and two
-//! uppercase hexadecimal digits. Text that already looks like a mark would then be ambiguous, so
-//! it is *stuffed*: the code of the introducer's first character is inserted once more.
+//! A byte that a protocol cannot carry inside a token is written as an escape sequence (a *mark*):
+//! an introducer and two uppercase hexadecimal digits. Text that already looks like a mark would be
+//! ambiguous, so it is *stuffed*: the code of the introducer's first character is inserted once
+//! more.
 //!
 //! ```text
 //! mark  = intro *stuffing HH        HH = code of an escaped byte; never the stuffing itself
@@ -11,36 +12,36 @@
 //! text  a%2Fb   a%252Fb   a%25252Fb   a%20b      (a mark of an unescaped byte is plain text)
 //! ```
 //!
-//! Encoding is total and injective. Decoding is its exact inverse on every text without a byte
-//! that ought to have been escaped, so such a text decodes and encodes to itself.
+//! Encoding is total and injective. Decoding is its exact inverse for every text that contains no
+//! byte that should have been escaped, so such a text round-trips unchanged.
 
 use std::borrow::Cow;
 
 use bytes::BytesMut;
 
-/// One protocol's set of escaped bytes and the way to write them.
+/// An escaping scheme: the bytes that a protocol escapes and the syntax it uses.
 #[derive(Debug)]
 pub(crate) struct Escape {
-    /// What a mark begins with. Its characters are no hexadecimal digits.
+    /// The prefix of a mark. It must not contain hexadecimal digits.
     intro: &'static [u8],
     /// Two hexadecimal digits: the code of an unescaped character of the introducer.
     stuffing: &'static [u8; 2],
-    /// The bytes that are written as marks.
+    /// Returns `true` for the bytes that are written as marks.
     escapes: fn(u8) -> bool,
 }
 
-/// A mark found at the start of a text.
+/// A mark parsed from the start of a text.
 struct EscapeSequence {
-    /// How often the stuffing occurs in it.
+    /// The number of stuffing repetitions.
     stuffed: usize,
-    /// The byte that its last two digits name.
+    /// The byte encoded by the last two digits.
     byte: u8,
-    /// Its length in the text.
+    /// The length of the mark in bytes.
     len: usize,
 }
 
 impl Escape {
-    /// The escaping with `intro`, stuffed with `stuffing`, of the bytes chosen by `escapes`.
+    /// Creates a scheme that escapes the bytes selected by `escapes`.
     pub(crate) const fn new(
         intro: &'static [u8],
         stuffing: &'static [u8; 2],
@@ -67,7 +68,7 @@ impl Escape {
         }
     }
 
-    /// The raw form of `text`; borrowed when nothing in it is a mark.
+    /// Returns the unescaped form of `text`, borrowed if it contains no introducer.
     pub(crate) fn decode<'a>(&self, text: &'a [u8]) -> Cow<'a, [u8]> {
         let first = self.intro.first().copied();
         if !text.iter().any(|&byte| Some(byte) == first) {
@@ -92,10 +93,10 @@ impl Escape {
         Cow::Owned(raw)
     }
 
-    /// Appends the escaped form of a token that is escaped only as a whole, if `raw` is one or
-    /// looks like one: `plain` names the byte that stands for it.
+    /// Encodes a token that is escaped only as a whole. `plain` is the byte that represents the
+    /// token, if it needs escaping. A token that merely looks like a mark is stuffed.
     ///
-    /// Returns whether it did; the caller encodes any other token itself.
+    /// Returns `false` and writes nothing for any other token, which the caller must encode.
     pub(crate) fn encode_whole(&self, raw: &[u8], plain: Option<u8>, out: &mut BytesMut) -> bool {
         if let Some(byte) = plain {
             self.push_mark(byte, out);
@@ -108,8 +109,7 @@ impl Escape {
         }
     }
 
-    /// Reads a token that is a mark as a whole: the byte it stands for, or the literal text with
-    /// the stuffing removed. `None` if it is not a mark.
+    /// Decodes a token that consists of exactly one mark. Returns `None` for any other token.
     pub(crate) fn decode_whole(&self, text: &[u8]) -> Option<WholeToken> {
         let mark = self.whole(text)?;
         Some(if mark.stuffed == 0 {
@@ -146,7 +146,7 @@ impl Escape {
         out.extend_from_slice(&[digit(byte >> 4), digit(byte & 0x0F)]);
     }
 
-    /// Appends `mark` with the stuffing once more.
+    /// Appends `mark` with one more repetition of the stuffing.
     fn push_stuffed(&self, mark: &[u8], out: &mut BytesMut) {
         let (intro, digits) = mark.split_at(self.intro.len());
         out.extend_from_slice(intro);
@@ -154,7 +154,7 @@ impl Escape {
         out.extend_from_slice(digits);
     }
 
-    /// Appends `mark`, which is stuffed, with the stuffing once less.
+    /// Appends the stuffed `mark` with one repetition of the stuffing removed.
     fn push_unstuffed(&self, mark: &[u8], raw: &mut Vec<u8>) {
         let (intro, digits) = mark.split_at(self.intro.len());
         raw.extend_from_slice(intro);
@@ -162,10 +162,10 @@ impl Escape {
     }
 }
 
-/// What a token that is a mark as a whole stands for.
+/// The decoded form of a token that consists of exactly one mark.
 #[derive(Debug)]
 pub(crate) enum WholeToken {
-    /// The byte that the mark names.
+    /// The byte that the mark encodes.
     Byte(u8),
     /// A literal text that looks like a mark.
     Text(Vec<u8>),
@@ -201,21 +201,21 @@ mod tests {
     }
 
     #[test]
-    fn a_text_that_looks_escaped_is_stuffed_once_more() {
+    fn encode_stuffs_text_that_looks_escaped() {
         check("a/b", "a%2Fb");
         check("a%2Fb", "a%252Fb");
         check("a%252Fb", "a%25252Fb");
     }
 
     #[test]
-    fn a_text_that_only_resembles_a_mark_stays_as_it_is() {
+    fn encode_keeps_incomplete_marks_unchanged() {
         for text in ["%", "%%", "%2", "%2f", "%20", "%25", "%2525", "100%", "%252", "%25%20"] {
             check(text, text);
         }
     }
 
     #[test]
-    fn marks_next_to_each_other_do_not_run_together() {
+    fn adjacent_marks_stay_separate() {
         check("%/", "%%2F");
         check("%25/", "%25%2F");
         check("/2F", "%2F2F");

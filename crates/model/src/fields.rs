@@ -1,10 +1,11 @@
-//! The field map: what each protocol calls the parts of a record, as a table.
+//! The field map: how each protocol carries the fields of a record.
 //!
-//! The documentation page, `robust-server field-map --json` and the interop tests of all twelve
-//! directions are made from [`FIELD_MAP`]; the sessions follow it. What a protocol cannot express is
-//! dropped by the rule in its cell, never mangled.
+//! The reference page, `robust-server field-map --json` and the cross-protocol tests of all twelve
+//! directions are generated from [`FIELD_MAP`], and the protocol sessions implement it. A value
+//! that a protocol cannot express is dropped according to the rule in its cell; it is never
+//! altered.
 
-/// The protocol (and encoding) that a native property block came from.
+/// The protocol, and therefore the encoding, of a raw property block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum SourceProtocol {
@@ -19,34 +20,34 @@ pub enum SourceProtocol {
 }
 
 impl SourceProtocol {
-    /// The origin written as `byte`, if it is one.
+    /// Decodes the stored byte. Returns `None` for an unknown protocol.
     pub fn from_byte(byte: u8) -> Option<Self> {
         [Self::Mqtt, Self::Kafka, Self::Nats, Self::Amqp].into_iter().find(|o| *o as u8 == byte)
     }
 }
 
-/// A part of a record that the field map carries.
+/// A record field that is mapped between protocols.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Field {
     /// Payload bytes.
     Payload,
-    /// Where it was published.
+    /// The subject that the message was published to.
     Subject,
     /// The publisher's key.
     Key,
-    /// Free headers: names and values.
+    /// Application headers: names and values.
     Headers,
     /// MIME type.
     ContentType,
-    /// Where an answer goes.
+    /// The reply address.
     ReplyTo,
-    /// What the requester matches the answer by.
+    /// The correlation id that matches a reply to its request.
     Correlation,
-    /// When the message stops to be of use.
+    /// The expiry time.
     Expiry,
-    /// When it was published.
+    /// The publish time.
     Timestamp,
-    /// The publisher's id of the message.
+    /// The message id assigned by the publisher.
     MessageId,
     /// Priority.
     Priority,
@@ -55,14 +56,14 @@ pub enum Field {
 /// How one protocol carries one field.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Carrier {
-    /// The protocol's own name for it, or the name of the header that carries it; empty when it has
-    /// none and the field is dropped towards this protocol.
+    /// The protocol's name for the field, or the name of the header that carries it. Empty if the
+    /// protocol does not carry the field.
     pub name: &'static str,
-    /// Whether `name` is a header name among the free headers (else it is a part of the packet).
+    /// `true` if `name` is an application header, `false` if it is a field of the packet.
     pub header: bool,
-    /// Whether a message from this protocol can set the field.
+    /// `true` if a publisher of this protocol can set the field.
     pub writable: bool,
-    /// Unit, encoding and what is dropped.
+    /// The unit, the encoding and the values that are dropped.
     pub rule: &'static str,
 }
 
@@ -71,9 +72,10 @@ pub struct Carrier {
 pub struct Row {
     /// The field.
     pub field: Field,
-    /// Carrier in MQTT 5 (3.1 and 3.1.1 carry payload and subject alone).
+    /// Carrier in MQTT 5. MQTT 3.1 and 3.1.1 carry only the payload and the subject.
     pub mqtt: Carrier,
-    /// Carrier in Kafka. Messages of other protocols show their properties as `robust.` headers.
+    /// Carrier in Kafka. The properties of messages from other protocols appear as `robust.`
+    /// headers.
     pub kafka: Carrier,
     /// Carrier in core NATS.
     pub nats: Carrier,
@@ -97,10 +99,10 @@ const fn read_only_header(name: &'static str, rule: &'static str) -> Carrier {
 pub const FIELD_MAP: &[Row] = &[
     Row {
         field: Field::Payload,
-        mqtt: packet_field("payload", "bytes; null reads as empty"),
+        mqtt: packet_field("payload", "bytes; null is delivered as empty"),
         kafka: packet_field("value", "bytes; null is kept"),
-        nats: packet_field("payload", "bytes; null reads as empty"),
-        amqp: packet_field("body", "bytes; null reads as empty"),
+        nats: packet_field("payload", "bytes; null is delivered as empty"),
+        amqp: packet_field("body", "bytes; null is delivered as empty"),
     },
     Row {
         field: Field::Subject,
@@ -114,25 +116,31 @@ pub const FIELD_MAP: &[Row] = &[
         mqtt: header("kafka-key", "user property; a key that is not UTF-8 is dropped"),
         kafka: packet_field(
             "key",
-            "bytes; messages of other protocols without a key show their subject",
+            "bytes; a message from another protocol that has no key uses its subject",
         ),
         nats: header("Kafka-Key", "header; a key with CR or LF is dropped"),
         amqp: header("x-kafka-key", "long string in headers"),
     },
     Row {
         field: Field::Headers,
-        mqtt: packet_field("user property", "UTF-8 text, repeats kept; other values are dropped"),
-        kafka: packet_field("header", "bytes, null and repeats kept"),
+        mqtt: packet_field(
+            "user property",
+            "UTF-8 text; duplicate names are kept; other values are dropped",
+        ),
+        kafka: packet_field("header", "bytes; null values and duplicate names are kept"),
         nats: packet_field(
             "header",
-            "text without CR and LF, repeats kept; other values are dropped",
+            "text without CR and LF; duplicate names are kept; other values are dropped",
         ),
-        amqp: packet_field("headers", "long strings; of a repeated name the last one is kept"),
+        amqp: packet_field("headers", "long strings; the last value of a duplicate name is kept"),
     },
     Row {
         field: Field::ContentType,
         mqtt: packet_field("content type", "UTF-8 text"),
-        kafka: header("content-type", "others' messages show it as robust.content-type"),
+        kafka: header(
+            "content-type",
+            "messages from other protocols carry it as robust.content-type",
+        ),
         nats: header("Content-Type", ""),
         amqp: packet_field("content-type", "short string"),
     },
@@ -149,29 +157,46 @@ pub const FIELD_MAP: &[Row] = &[
     Row {
         field: Field::Correlation,
         mqtt: packet_field("correlation data", "bytes"),
-        kafka: header("correlation-id", "others' messages show it as robust.correlation"),
+        kafka: header(
+            "correlation-id",
+            "messages from other protocols carry it as robust.correlation",
+        ),
         nats: header(
             "Correlation-Id",
-            "text without CR and LF; the reply alias restores any bytes",
+            "text without CR and LF; replying through the reply alias restores arbitrary \
+                 bytes",
         ),
         amqp: packet_field("correlation-id", "short string of at most 255 bytes"),
     },
     Row {
         field: Field::Expiry,
-        mqtt: packet_field("message expiry interval", "seconds left, rounded up"),
+        mqtt: packet_field("message expiry interval", "remaining seconds, rounded up"),
         kafka: read_only_header(
             "robust.expires-at-ms",
-            "milliseconds since 1970; not enforced by clients",
+            "Unix time in milliseconds; not enforced by clients",
         ),
-        nats: header("Nats-TTL", "seconds left, rounded up"),
-        amqp: packet_field("expiration", "milliseconds left, as text"),
+        nats: header("Nats-TTL", "remaining seconds, rounded up"),
+        amqp: packet_field("expiration", "remaining milliseconds, as text"),
     },
     Row {
         field: Field::Timestamp,
-        mqtt: Carrier { name: "", header: false, writable: false, rule: "arrival time is stored" },
-        kafka: packet_field("timestamp", "milliseconds since 1970"),
-        nats: Carrier { name: "", header: false, writable: false, rule: "arrival time is stored" },
-        amqp: packet_field("timestamp", "seconds since 1970; shown only when the publisher set it"),
+        mqtt: Carrier {
+            name: "",
+            header: false,
+            writable: false,
+            rule: "the arrival time is stored",
+        },
+        kafka: packet_field("timestamp", "Unix time in milliseconds"),
+        nats: Carrier {
+            name: "",
+            header: false,
+            writable: false,
+            rule: "the arrival time is stored",
+        },
+        amqp: packet_field(
+            "timestamp",
+            "Unix time in seconds; present only if the publisher set it",
+        ),
     },
     Row {
         field: Field::MessageId,
@@ -189,30 +214,33 @@ pub const FIELD_MAP: &[Row] = &[
     },
 ];
 
-/// The row of `field`.
+/// Returns the row of `field`.
 ///
 /// # Panics
 ///
-/// Never: a test holds that each field has its row.
+/// Panics if the field has no row. A test checks that every field has one.
 pub fn row(field: Field) -> &'static Row {
     FIELD_MAP.iter().find(|row| row.field == field).expect("each field has a row")
 }
 
-/// The table as a page of the reference.
+/// Renders the table as the reference page `docs/reference/field-map.md`.
 pub fn markdown() -> String {
     let mut page = String::from(
-        "# Field map\n\nHow the parts of a message are called in each protocol. Payload bytes are never \
-         touched. A message read through\nthe protocol that it came through keeps its original \
-         properties. Generated from `crates/model/src/fields.rs`.\n\n\
-         | field | MQTT 5 | Kafka | NATS | AMQP 0-9-1 |\n|---|---|---|---|---|\n",
+        "# Field map\n\n\
+         Use this table to find out how a message field that is set in one protocol appears in \
+         another.\nFor example, an MQTT 5 content type reaches a NATS subscriber as the header \
+         `Content-Type`.\n\n\
+         Payload bytes are never modified. A consumer that uses the publisher's protocol receives \
+         the\noriginal properties. This page is generated from `crates/model/src/fields.rs`.\n\n\
+         | Field | MQTT 5 | Kafka | NATS | AMQP 0-9-1 |\n|---|---|---|---|---|\n",
     );
     for row in FIELD_MAP {
         let cells = [row.mqtt, row.kafka, row.nats, row.amqp].map(cell);
         page.push_str(&format!("| {:?} | {} |\n", row.field, cells.join(" | ")));
     }
     page.push_str(
-        "\nMQTT 3.1 and 3.1.1 carry topic name and payload alone. *Shown only*: a publisher of that \
-         protocol cannot set the field.\n",
+        "\nMQTT 3.1 and 3.1.1 carry only the topic name and the payload. *Read-only* means that a \
+         publisher\nof that protocol cannot set the field.\n",
     );
     page
 }
@@ -224,7 +252,7 @@ fn cell(carrier: Carrier) -> String {
         (name, true) => format!("header `{name}`"),
         (name, false) => name.to_owned(),
     };
-    let only = if writable || name == "not carried" { "" } else { " (shown only)" };
+    let only = if writable || name == "not carried" { "" } else { " (read-only)" };
     let rule = if rule.is_empty() { String::new() } else { format!(": {rule}") };
     format!("{name}{only}{rule}")
 }
@@ -234,17 +262,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_reference_page_is_the_table() {
+    fn reference_page_matches_field_map() {
         let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/field-map.md");
         if std::env::var_os("UPDATE_DOCS").is_some() {
-            std::fs::write(path, markdown()).expect("the folder exists");
+            std::fs::write(path, markdown()).expect("the directory exists");
         }
         let page = std::fs::read_to_string(path).expect("the page is checked in");
         assert_eq!(page, markdown(), "run the test with UPDATE_DOCS=1");
     }
 
     #[test]
-    fn each_field_has_one_row() {
+    fn field_map_has_one_row_per_field() {
         for field in [
             Field::Payload,
             Field::Subject,

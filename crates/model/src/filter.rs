@@ -1,4 +1,4 @@
-//! A pattern over subjects, the same for all protocols.
+//! Subject filters, in one representation for all protocols.
 //!
 //! | token | matches | MQTT | NATS | AMQP |
 //! |---|---|---|---|---|
@@ -8,10 +8,10 @@
 //! | tail one | one or more tokens at the end | `+/#` | `>` | `*.#` |
 //! | any zero | zero or more tokens anywhere | | | `#` |
 //!
-//! A filter is kept as one text: levels separated by `/`, with `+` for one token and `#` for zero
-//! or more. Literal levels are canonical tokens of subjects, which contain neither, so an MQTT
-//! topic filter is read without a copy, and filters of different protocols that say the same
-//! thing in the same words are equal.
+//! A filter is stored as text: levels separated by `/`, with `+` for one token and `#` for zero or
+//! more. Literal levels are canonical subject tokens, which contain neither character. An MQTT
+//! topic filter is therefore parsed without a copy, and equivalent filters from different protocols
+//! compare equal.
 
 use std::fmt;
 
@@ -20,18 +20,18 @@ use bytes::{BufMut, Bytes, BytesMut};
 use crate::render::{self, RenderError};
 use crate::subject::{INBOX, Subject, SubjectError, Tokens, check_length, check_text, check_utf8};
 
-/// How far a wildcard in the first position reaches among first tokens of subjects.
+/// The first tokens that a leading wildcard can match.
 ///
-/// A filter that begins with a literal token says which space it means, and reaches
-/// [`All`](Reach::All) there.
+/// A filter that begins with a literal token always has the scope [`All`](WildcardScope::All).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum WildcardScope {
-    /// Nothing is skipped: AMQP inside an exchange of its own, a purge, a stream of everything.
+    /// Every subject. Used inside a named AMQP exchange, for purges and for catch-all streams.
     All = 0,
-    /// Neither `$...` nor `_INBOX`: MQTT [MQTT-4.7.2-1], and AMQP in the shared space.
+    /// Excludes `$...` and `_INBOX`. Used by MQTT [MQTT-4.7.2-1] and by AMQP on the shared
+    /// exchange.
     Public = 1,
-    /// Not `$...`, but `_INBOX`: NATS.
+    /// Excludes `$...` but includes `_INBOX`. Used by NATS.
     Inboxes = 2,
 }
 
@@ -40,14 +40,15 @@ pub enum WildcardScope {
 pub struct Filter {
     /// Invariant: passes `check_text`; every level is `+`, `#`, or contains neither character.
     text: Bytes,
-    /// Invariant: `All` unless the first level is a wildcard, so that equal means equal.
+    /// Invariant: `All` unless the first level is a wildcard, so that equivalent filters compare
+    /// equal.
     scope: WildcardScope,
 }
 
 /// One token of a filter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FilterToken<'a> {
-    /// This token, in canonical form.
+    /// A literal token in canonical form.
     Literal(&'a [u8]),
     /// Exactly one token.
     One,
@@ -83,7 +84,7 @@ impl<'a> Iterator for Levels<'a> {
     }
 }
 
-/// What the tokens of a subject that two filters may share are, as far as they are chosen.
+/// The tokens chosen so far in the search for a subject that matches two filters.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum OverlapState {
     NoTokens,
@@ -92,13 +93,14 @@ enum OverlapState {
 }
 
 impl Filter {
-    /// Reads an MQTT topic filter (MQTT 5.0 §4.7.1), without a copy. `$share/...` is not taken
-    /// apart here.
+    /// Parses an MQTT topic filter (MQTT 5.0 §4.7.1) without copying. A `$share/...` prefix is not
+    /// interpreted.
     ///
     /// # Errors
     ///
-    /// [`Invalid`] if it is empty, a wildcard is not a level of its own, `#` is not the last
-    /// level [MQTT-4.7.1-1] [MQTT-4.7.1-2], or the text is no text of a subject.
+    /// Returns [`SubjectError`] if the filter is empty, a wildcard does not occupy a whole level,
+    /// `#` is not the last level [MQTT-4.7.1-1] [MQTT-4.7.1-2], or the text is not valid in a
+    /// subject.
     pub fn mqtt(filter: &Bytes) -> Result<Self, SubjectError> {
         if filter.is_empty() {
             return Err(SubjectError::Empty);
@@ -110,11 +112,11 @@ impl Filter {
         Self::checked(filter.clone(), WildcardScope::Public)
     }
 
-    /// Reads a NATS subscription subject: `*` for one token, `>` for the rest.
+    /// Parses a NATS subscription subject: `*` matches one token and `>` the remaining tokens.
     ///
     /// # Errors
     ///
-    /// [`Invalid`] if `>` is not the last token or another token is not legal in NATS.
+    /// Returns [`SubjectError`] if `>` is not the last token or a token is not valid in NATS.
     pub fn nats(subject: &[u8]) -> Result<Self, SubjectError> {
         if subject.is_empty() {
             return Err(SubjectError::Empty);
@@ -137,13 +139,14 @@ impl Filter {
         Self::checked(text.freeze(), WildcardScope::Inboxes)
     }
 
-    /// Reads an AMQP binding key of a topic exchange: `*` for one word, `#` for zero or more.
+    /// Parses the binding key of an AMQP topic exchange: `*` matches one word and `#` zero or more.
     ///
-    /// Every other word is literal, so no binding key can ask for the words `*` and `#`.
+    /// Every other word is literal, so a binding key cannot match the literal words `*` and `#`.
     ///
     /// # Errors
     ///
-    /// [`Invalid`] if it is not UTF-8, contains NUL or exceeds the limits.
+    /// Returns [`SubjectError`] if the key is not UTF-8, contains NUL or exceeds the subject
+    /// limits.
     pub fn amqp(key: &[u8]) -> Result<Self, SubjectError> {
         check_utf8(key)?;
         let mut text = BytesMut::with_capacity(key.len());
@@ -161,19 +164,21 @@ impl Filter {
         Self::checked(text.freeze(), WildcardScope::Public)
     }
 
-    /// The filter that matches this subject only: a Kafka name, a direct exchange's binding.
+    /// Returns the filter that matches only `subject`, as used for a Kafka topic or a direct
+    /// binding.
     #[must_use]
     pub fn literal(subject: &Subject) -> Self {
         Self { text: subject.bytes().clone(), scope: WildcardScope::All }
     }
 
-    /// The filter that matches every subject that its first wildcard may reach.
+    /// Returns the filter that matches every subject within `scope`.
     #[must_use]
     pub fn everything(scope: WildcardScope) -> Self {
         Self { text: Bytes::from_static(b"#"), scope }
     }
 
-    /// The same filter with another reach; no change if it begins with a literal token.
+    /// Returns this filter with another scope. A filter that begins with a literal token is
+    /// unchanged.
     #[must_use]
     pub fn with_scope(self, scope: WildcardScope) -> Self {
         Self::normalized(self.text, scope)
@@ -201,7 +206,7 @@ impl Filter {
         matches!(self.text.first(), Some(b'+' | b'#'))
     }
 
-    /// The tokens, in order.
+    /// Returns the tokens in order.
     pub fn tokens(&self) -> impl Iterator<Item = FilterToken<'_>> {
         let mut rest = Tokens::of(&self.text);
         std::iter::from_fn(move || {
@@ -218,36 +223,38 @@ impl Filter {
         })
     }
 
-    /// The levels of the text: three kinds that mean the same as the five of [`Filter::tokens`].
+    /// Returns the levels of the text. Their three kinds are equivalent to the five of
+    /// [`Filter::tokens`].
     pub(crate) fn levels(&self) -> Levels<'_> {
         Levels(Tokens::of(&self.text))
     }
 
-    /// How far a wildcard in the first position reaches.
+    /// Returns the scope of the leading wildcard.
     #[must_use]
     pub fn scope(&self) -> WildcardScope {
         self.scope
     }
 
-    /// Whether it begins with a wildcard that matches neither `$...` nor `_INBOX`.
+    /// Returns `true` if the filter begins with a wildcard that matches neither `$...` nor
+    /// `_INBOX`.
     #[must_use]
     pub fn skips_private(&self) -> bool {
         self.scope == WildcardScope::Public
     }
 
-    /// Whether no token is a wildcard.
+    /// Returns `true` if the filter has no wildcard.
     #[must_use]
     pub fn is_literal(&self) -> bool {
         !self.text.iter().any(|byte| matches!(byte, b'+' | b'#'))
     }
 
-    /// The only subject that it matches, if it has no wildcard.
+    /// Returns the only matching subject, or `None` if the filter has a wildcard.
     #[must_use]
     pub fn as_literal(&self) -> Option<Subject> {
         self.is_literal().then(|| Subject::from_checked(self.text.clone()))
     }
 
-    /// Whether the subject's first token is within reach of a wildcard in the first position.
+    /// Returns `true` if the subject's first token is within the scope of the leading wildcard.
     fn is_in_scope(&self, subject: &Subject) -> bool {
         match self.scope {
             WildcardScope::All => true,
@@ -256,7 +263,7 @@ impl Filter {
         }
     }
 
-    /// Whether it matches the subject. Time is at most levels times tokens.
+    /// Returns `true` if the filter matches `subject`. Takes O(levels × tokens) time.
     #[must_use]
     pub fn matches(&self, subject: &Subject) -> bool {
         if !self.is_in_scope(subject) {
@@ -264,8 +271,9 @@ impl Filter {
         }
         let mut levels = self.levels();
         let mut tokens = subject.tokens();
-        // The state after the last `#`, and the tokens that it has not swallowed yet. Only the
-        // last one ever needs another try: what an earlier one swallows, the last one may too.
+        // The backtracking point: the levels after the last `#` and the tokens that it has not
+        // consumed. Only the last `#` needs to be retried, because it can consume anything that an
+        // earlier one could.
         let mut retry: Option<(Levels<'_>, Tokens<'_>)> = None;
         loop {
             let fits = match levels.next() {
@@ -290,14 +298,14 @@ impl Filter {
         }
     }
 
-    /// Whether some subject is matched by both filters.
+    /// Returns `true` if at least one subject matches both filters.
     #[must_use]
     pub fn overlaps(&self, other: &Self) -> bool {
         let ours: Vec<_> = self.levels().collect();
         let theirs: Vec<_> = other.levels().collect();
         let width = theirs.len() + 1;
         let mut seen = vec![false; (ours.len() + 1) * width * 3];
-        // What is left of both filters, and what the tokens so far are.
+        // Each search state is a position in both filters and the kind of tokens chosen so far.
         let mut open = vec![(0, 0, OverlapState::NoTokens)];
         while let Some((i, j, state)) = open.pop() {
             let slot = (i * width + j) * 3 + state as usize;
@@ -305,7 +313,7 @@ impl Filter {
                 continue;
             }
             let (our, their) = match (ours.get(i), theirs.get(j)) {
-                // One empty token is no subject.
+                // A single empty token is not a valid subject.
                 (None, None) if state == OverlapState::OneEmptyToken => continue,
                 (None, None) => return true,
                 pair => pair,
@@ -348,11 +356,11 @@ impl Filter {
         in_scope(self) && in_scope(other)
     }
 
-    /// The MQTT topic filter, without a copy.
+    /// Returns the MQTT topic filter without copying.
     ///
     /// # Errors
     ///
-    /// [`Unrenderable`] for a `#` before the end, and for the filter of no tokens.
+    /// Returns [`RenderError`] if `#` occurs before the end or the filter has no tokens.
     pub fn to_mqtt(&self) -> Result<Bytes, RenderError> {
         if self.text.is_empty() {
             return Err(RenderError::NoTokens);
@@ -363,11 +371,12 @@ impl Filter {
         Ok(self.text.clone())
     }
 
-    /// The NATS subscription subject.
+    /// Returns the NATS subscription subject.
     ///
     /// # Errors
     ///
-    /// [`Unrenderable::Wildcard`] for zero or more tokens, which NATS cannot ask for.
+    /// Returns [`RenderError::Wildcard`] for a wildcard of zero or more tokens, which NATS cannot
+    /// express.
     pub fn to_nats(&self) -> Result<Bytes, RenderError> {
         if let Some(subject) = self.as_literal() {
             return Ok(render::nats::to_bytes(&subject));
@@ -387,11 +396,11 @@ impl Filter {
         Ok(out.freeze())
     }
 
-    /// The AMQP binding key.
+    /// Returns the AMQP binding key.
     ///
     /// # Errors
     ///
-    /// [`Unrenderable`] if a literal word is `*` or `#`, or beyond
+    /// Returns [`RenderError`] if a literal word is `*` or `#`, or the key exceeds
     /// [`ROUTING_KEY_BYTES_MAX`](render::amqp::ROUTING_KEY_BYTES_MAX).
     pub fn to_amqp(&self) -> Result<Bytes, RenderError> {
         let mut out = BytesMut::with_capacity(self.text.len());
@@ -413,16 +422,16 @@ impl Filter {
         Ok(out.freeze())
     }
 
-    /// The Kafka topic name of a filter without wildcards.
+    /// Returns the Kafka topic name of a filter without wildcards.
     ///
     /// # Errors
     ///
-    /// [`Unrenderable`] if it has a wildcard or the subject has no Kafka name.
+    /// Returns [`RenderError`] if the filter has a wildcard or the name would be too long.
     pub fn to_kafka(&self) -> Result<Bytes, RenderError> {
         render::kafka::to_bytes(&self.as_literal().ok_or(RenderError::Wildcard)?)
     }
 
-    /// The stored form: `[reach: u8][text]`.
+    /// Encodes the stored form, `[scope: u8][text]`.
     #[must_use]
     pub fn to_bytes(&self) -> Bytes {
         let mut out = BytesMut::with_capacity(1 + self.text.len());
@@ -431,11 +440,11 @@ impl Filter {
         out.freeze()
     }
 
-    /// Takes the stored form, without a copy.
+    /// Decodes the stored form without copying.
     ///
     /// # Errors
     ///
-    /// [`Invalid`] if [`Filter::to_bytes`] did not write it.
+    /// Returns [`SubjectError`] if the bytes were not produced by [`Filter::to_bytes`].
     pub fn from_bytes(bytes: &Bytes) -> Result<Self, SubjectError> {
         let scope = match bytes.first() {
             None => return Err(SubjectError::Empty),
@@ -448,20 +457,20 @@ impl Filter {
         if filter.scope == scope { Ok(filter) } else { Err(SubjectError::NotCanonical) }
     }
 
-    /// A copy with bytes of its own, for keeping: a filter from the wire holds on to the whole
-    /// buffer that it was read from.
+    /// Returns a copy that owns its bytes. Use it for long-lived filters, because a parsed filter
+    /// keeps its whole read buffer alive.
     #[must_use]
     pub fn detached(&self) -> Self {
         Self { text: Bytes::copy_from_slice(&self.text), scope: self.scope }
     }
 
-    /// The text, whose form is told at the top of this module.
+    /// Returns the text in the format described in the module documentation.
     pub(crate) fn text(&self) -> &[u8] {
         &self.text
     }
 }
 
-/// Writes the filter in MQTT's signs, with `#` wherever it stands.
+/// Formats the filter in MQTT syntax, except that `#` can occur at any level.
 impl fmt::Display for Filter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&String::from_utf8_lossy(&self.text))

@@ -1,8 +1,8 @@
-//! Many filters at once: which items stand under a filter that matches this subject?
+//! The subscription index: finds the items of all filters that match a subject.
 //!
-//! Filters without wildcards are found by hash of the subject. The others are paths in a trie of
-//! levels, in one of three tries by their [`Reach`], so that private subjects and reply addresses
-//! never walk through the wildcards that must not see them.
+//! Filters without wildcards are looked up by the hash of the subject. The others are paths in a
+//! trie of levels. There is one trie per [`WildcardScope`], so that private subjects and reply
+//! inboxes never reach the wildcards that must not match them.
 //!
 //! ```text
 //! subject --hash--> literal filters
@@ -10,9 +10,9 @@
 //!                   node: literal children | one (+) | any (#) | items that end here
 //! ```
 //!
-//! A walk visits each node at most once outside of `#`. Under a `#` before the end it goes on
-//! token by token with the set of live nodes, so a filter that can match in many ways costs and
-//! reports once. Depth is bounded by
+//! Outside of `#`, a walk visits each node at most once. Below a `#` that is not the last level,
+//! the walk simulates an NFA over the set of active nodes, so a filter that matches in several ways
+//! is evaluated and reported once. The depth is bounded by
 //! [`SUBJECT_LEVELS_MAX`](crate::subject::SUBJECT_LEVELS_MAX).
 
 use std::hash::Hash;
@@ -24,13 +24,13 @@ use crate::filter::{Filter, Level, Levels, WildcardScope};
 use crate::small_set::SmallSet;
 use crate::subject::{Subject, Tokens};
 
-/// Up to this many literal children a node keeps in a row.
+/// Maximum number of literal children that a node stores in a list instead of a hash table.
 const LINEAR_CHILDREN_MAX: usize = 8;
 
-/// A set of pairs of a filter and an item, asked by subject.
+/// A set of (filter, item) pairs that is queried by subject.
 ///
-/// The order of items in an answer is not defined, but a function of the seed and of what was
-/// inserted and removed before.
+/// The order of matches is unspecified, but deterministic for a given seed and sequence of
+/// insertions and removals.
 #[derive(Debug)]
 pub struct FilterIndex<T> {
     literals: HashMap<Box<[u8]>, SmallSet<T>, FixedState>,
@@ -50,7 +50,7 @@ impl<T> Default for FilterIndex<T> {
 }
 
 impl<T> FilterIndex<T> {
-    /// An empty index whose hashing starts from `seed`, which strangers should not know.
+    /// Creates an empty index. Keep `seed` secret from clients to prevent hash flooding.
     #[must_use]
     pub fn seeded(seed: u64) -> Self {
         let hasher = FixedState::with_seed(seed);
@@ -64,21 +64,21 @@ impl<T> FilterIndex<T> {
         }
     }
 
-    /// The number of pairs.
+    /// Returns the number of pairs.
     #[must_use]
     pub fn len(&self) -> usize {
         self.len
     }
 
-    /// Whether there is no pair.
+    /// Returns `true` if the index is empty.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }
 
-    /// Reports the items under all filters that match the subject, each pair once.
+    /// Calls `report` once for each pair whose filter matches `subject`.
     ///
-    /// An item under two matching filters is reported twice.
+    /// An item that is stored under two matching filters is reported twice.
     pub fn matches<'a>(&'a self, subject: &Subject, mut report: impl FnMut(&'a T)) {
         if let Some(members) = self.literals.get(subject.as_bytes()) {
             members.as_slice().iter().for_each(&mut report);
@@ -102,7 +102,7 @@ impl<T> FilterIndex<T> {
 }
 
 impl<T: Eq + Hash> FilterIndex<T> {
-    /// Adds a pair; `false` if it is there already.
+    /// Inserts a pair. Returns `false` if it is already present.
     pub fn insert(&mut self, filter: &Filter, item: T) -> bool {
         let hasher = self.hasher.clone();
         let members = if filter.is_literal() {
@@ -123,7 +123,7 @@ impl<T: Eq + Hash> FilterIndex<T> {
         added
     }
 
-    /// Takes a pair out; `false` if it is not there.
+    /// Removes a pair. Returns `false` if it is not present.
     pub fn remove(&mut self, filter: &Filter, item: &T) -> bool {
         let hasher = self.hasher.clone();
         let removed = if filter.is_literal() {
@@ -146,13 +146,13 @@ impl<T: Eq + Hash> FilterIndex<T> {
     }
 }
 
-/// One level of a trie. Invariant: no node but a root is empty.
+/// One level of a trie. Invariant: only a root can be empty.
 #[derive(Debug)]
 struct Node<T> {
     children: Children<T>,
     one: Option<Box<Self>>,
     any: Option<Box<Self>>,
-    /// The items under the filter that ends here.
+    /// The items of the filter that ends at this node.
     items: SmallSet<T>,
 }
 
@@ -247,14 +247,14 @@ impl<T> Children<T> {
     }
 }
 
-/// Gives memory back once a table is mostly empty; constant time per removal on average.
+/// Shrinks a table that is mostly empty. The amortized cost per removal is constant.
 fn shrink<V>(table: &mut HashMap<Box<[u8]>, V, FixedState>) {
     if table.capacity() > 64 && table.len() < table.capacity() / 4 {
         table.shrink_to(table.len() * 2);
     }
 }
 
-/// Takes an item out below `node`, and with it the nodes that become empty.
+/// Removes an item below `node` and prunes the nodes that become empty.
 fn remove<T: Eq + Hash>(
     node: &mut Node<T>,
     mut levels: Levels<'_>,
@@ -290,7 +290,7 @@ fn remove_branch<T: Eq + Hash>(
     removed
 }
 
-/// Reports what matches the tokens that are left at `node`, which no `#` leads to.
+/// Reports the matches of the remaining tokens below `node`, whose path contains no `#`.
 fn walk<'a, T, F: FnMut(&'a T)>(
     node: &'a Node<T>,
     mut tokens: Tokens<'_>,
@@ -315,10 +315,10 @@ fn walk<'a, T, F: FnMut(&'a T)>(
     }
 }
 
-/// Reports what matches the tokens that are left at `start`, the node of a `#`.
+/// Reports the matches of the remaining tokens below `start`, which is a `#` node.
 ///
-/// All live nodes take each token together. A node of a `#`, once live, stays so to the end, so
-/// it needs to be entered only once; any other is entered by its one parent at most once a token.
+/// All active nodes advance together on each token. A `#` node stays active once it is entered, so
+/// it is entered only once. Any other node is entered at most once per token, from its only parent.
 fn walk_multi_level<'a, T, F: FnMut(&'a T)>(
     start: &'a Node<T>,
     tokens: Tokens<'_>,
@@ -348,15 +348,15 @@ fn walk_multi_level<'a, T, F: FnMut(&'a T)>(
     }
 }
 
-/// The nodes of `#` that are live.
+/// The active `#` nodes.
 struct MultiLevelNodes<'a, T> {
     nodes: Vec<&'a Node<T>>,
-    /// Their addresses.
+    /// The addresses of `nodes`, to detect duplicates.
     seen: HashSet<usize, FixedState>,
 }
 
 impl<'a, T> MultiLevelNodes<'a, T> {
-    /// Adds a node, and the nodes of further `#` directly behind it.
+    /// Activates a node and the chain of `#` nodes directly below it.
     fn enter(&mut self, node: &'a Node<T>) {
         let mut at = Some(node);
         while let Some(node) = at {

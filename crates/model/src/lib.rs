@@ -1,15 +1,18 @@
-//! The words of RobustMQ: types that every layer shares, and their invariants.
+//! The data model that all layers of RobustMQ share.
 //!
 //! ```text
-//! subject   the address of a message: tokens, one form in each protocol (render)
-//! filter    a pattern over subjects; index and tree match many at once
-//! record    one message: key, value, headers, properties
-//! fields    what each protocol calls the parts of a record
-//! limits    what one node accepts
-//! budget    how much memory it may use, and what for
+//! subject   the address of a message, as a list of tokens
+//! render    the name of a subject in each protocol
+//! filter    a pattern over subjects
+//! index     finds the filters that match a subject
+//! tree      finds the subjects that match a filter
+//! record    one message: key, value, headers and properties
+//! fields    how each protocol carries the fields of a record
+//! limits    message and connection limits
+//! budget    memory accounting
 //! ```
 //!
-//! Absent: packets of any protocol, I/O, clocks, locks.
+//! This crate contains no protocol packets, I/O, clocks or locks.
 
 pub mod budget;
 mod escape;

@@ -1,20 +1,21 @@
 //! Limits that all protocols share.
 
-/// What one node accepts; each protocol tells its clients by its own means.
+/// Message and connection limits of a node. Each protocol advertises them in its own way.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Largest payload of one message, in bytes (`limits.message_bytes`).
+    /// Maximum payload size of one message in bytes (`limits.max_message_bytes`).
     pub max_message_bytes: usize,
-    /// Most headers of one message.
+    /// Maximum number of headers per message.
     pub max_headers: usize,
-    /// Most bytes that one connection may have waiting to be sent before it counts as slow, and most bytes
-    /// of [`Limits::session_messages`].
+    /// Maximum number of unsent bytes before a connection counts as a slow consumer. It also bounds
+    /// the total size of the messages counted by [`Limits::max_queued_messages`].
     pub max_pending_bytes: usize,
-    /// Most messages that a session without durable state holds for a receiver with no window left.
+    /// Maximum number of messages that a non-durable session queues while the client's receive
+    /// window is full.
     pub max_queued_messages: usize,
-    /// Most subscriptions of one connection.
+    /// Maximum number of subscriptions per connection.
     pub max_subscriptions: usize,
-    /// Longest time between signs of life that a client is granted, where its protocol can say so.
+    /// Maximum keep-alive interval in seconds, for protocols in which the server can set it.
     pub max_keep_alive_secs: Option<u16>,
 }
 

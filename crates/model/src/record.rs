@@ -1,8 +1,8 @@
-//! The record: one message as every protocol understands it.
+//! The protocol-neutral representation of a message.
 //!
-//! A record is neutral. What a protocol knows beyond it travels in [`Native`], the original bytes of
-//! that protocol's properties, so that a reader of the same protocol sees them unchanged. What the
-//! other protocols see is decided by the table in [`crate::fields`].
+//! Protocol-specific properties travel in [`RawProperties`] in their original encoding, so a
+//! consumer of the same protocol receives them unchanged. The table in [`crate::fields`] defines
+//! the fields that other protocols receive.
 
 use std::sync::Arc;
 
@@ -10,100 +10,101 @@ use bytes::Bytes;
 
 use crate::subject::Subject;
 
-/// A set of subjects with its own bindings: the shared space of all protocols, or a named one.
+/// A namespace of subjects with its own bindings: the exchange shared by all protocols, or a named
+/// one.
 ///
-/// A named space is private: it is reached by its name alone.
+/// A named exchange is isolated: messages reach it only through its name.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Exchange(Option<Arc<str>>);
 
 impl Exchange {
-    /// The space that all protocols share.
+    /// The exchange that all protocols share.
     pub const SHARED: Self = Self(None);
 
-    /// The space of this name.
+    /// Returns the exchange with this name.
     pub fn named(name: &str) -> Self {
         Self(Some(Arc::from(name)))
     }
 
-    /// Whether this is the space that all protocols share.
+    /// Returns `true` for the shared exchange.
     pub fn is_shared(&self) -> bool {
         self.0.is_none()
     }
 
-    /// The name of a private space, `None` for the shared one.
+    /// Returns the name, or `None` for the shared exchange.
     pub fn name(&self) -> Option<&str> {
         self.0.as_deref()
     }
 }
 
-/// Where a message is published to.
+/// The destination of a published message.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Address {
-    /// A subject in a space: whoever listens there gets it.
+    /// A subject in an exchange. The message is routed to all matching subscribers.
     Subject(Exchange, Subject),
     /// One queue, named directly.
     Queue(Bytes),
 }
 
 impl Address {
-    /// A subject of the shared space.
+    /// Returns the address of a subject in the shared exchange.
     pub fn shared(subject: Subject) -> Self {
         Self::Subject(Exchange::SHARED, subject)
     }
 }
 
-/// How hard the publisher asked the system to try; a delivery never promises more than this.
+/// The delivery guarantee that the publisher requested. A delivery never has a stronger guarantee.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum DeliveryGuarantee {
-    /// Live only, lost when nobody listens (MQTT QoS 0, core NATS, AMQP transient).
+    /// Delivered only to connected subscribers (MQTT QoS 0, core NATS, AMQP transient).
     #[default]
     AtMostOnce,
-    /// Stored until it was handed on (MQTT QoS 1, Kafka, AMQP persistent).
+    /// Stored until it is delivered (MQTT QoS 1, Kafka, AMQP persistent).
     AtLeastOnce,
-    /// Stored, and each hop removes repeats (MQTT QoS 2).
+    /// Stored, and deduplicated on each hop (MQTT QoS 2).
     ExactlyOnce,
 }
 
-/// One header: a name and a value; names may repeat, null is not empty.
+/// A message header. Names can repeat, and a null value differs from an empty one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Header {
-    /// The name, in the case it was sent with.
+    /// The name, with its original case.
     pub name: Bytes,
     /// The value, `None` for null.
     pub value: Option<Bytes>,
 }
 
-/// One message: what is stored and what is delivered.
+/// A message as it is stored and delivered.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Record {
     /// The key given by the publisher, if its protocol has one.
     pub key: Option<Bytes>,
-    /// The payload, byte for byte; `None` is null (a tombstone), which is not empty.
+    /// The unmodified payload. `None` is null (a tombstone), which differs from an empty payload.
     pub value: Option<Bytes>,
-    /// Headers in order, repeats kept.
+    /// The headers in their original order, including duplicates.
     pub headers: Vec<Header>,
-    /// When it was published, in milliseconds since 1970 (UTC).
+    /// The publish time as Unix time in milliseconds.
     pub timestamp_ms: i64,
-    /// How hard the publisher asked to try.
+    /// The delivery guarantee that the publisher requested.
     pub guarantee: DeliveryGuarantee,
-    /// Published as the last value of its subject (MQTT RETAIN).
+    /// `true` if it was published as the retained message of its subject (MQTT RETAIN).
     pub retain: bool,
-    /// What most messages do not carry.
+    /// Optional properties. They are boxed because most messages have none.
     pub properties: Option<Box<Properties>>,
 }
 
 impl Record {
-    /// The properties, made when there are none yet.
+    /// Returns the properties, creating them if necessary.
     pub fn properties_mut(&mut self) -> &mut Properties {
         self.properties.get_or_insert_with(Box::default)
     }
 
-    /// The payload, null read as empty.
+    /// Returns the payload, treating null as empty.
     pub fn payload(&self) -> Bytes {
         self.value.clone().unwrap_or_default()
     }
 
-    /// Whether its time has passed at `unix_ms`.
+    /// Returns `true` if the message has expired at `unix_ms`.
     pub fn is_expired(&self, unix_ms: i64) -> bool {
         self.properties
             .as_ref()
@@ -111,7 +112,7 @@ impl Record {
             .is_some_and(|expires| expires <= unix_ms)
     }
 
-    /// The bytes that limits and budgets count: key, payload and headers.
+    /// Returns the size that counts against limits and budgets: key, payload and headers, in bytes.
     pub fn size(&self) -> usize {
         let headers: usize = self
             .headers
@@ -129,55 +130,55 @@ impl Record {
 pub struct Properties {
     /// MIME type of the payload.
     pub content_type: Option<Bytes>,
-    /// Where an answer is expected.
+    /// The reply address.
     pub reply_to: Option<Address>,
-    /// What the requester needs to know its answer by.
+    /// The correlation id that matches a reply to its request.
     pub correlation: Option<Bytes>,
-    /// When the message stops to be of use, in milliseconds since 1970.
+    /// The expiry time as Unix time in milliseconds.
     pub expires_at_ms: Option<i64>,
-    /// The publisher's own id of the message.
+    /// The message id assigned by the publisher.
     pub message_id: Option<Bytes>,
-    /// 0 (lowest) to 255.
+    /// The priority, from 0 (lowest) to 255.
     pub priority: Option<u8>,
-    /// The publisher promised that the payload is UTF-8 text.
+    /// `true` if the publisher declared the payload to be UTF-8 text.
     pub text: bool,
     /// The original properties in their protocol's own encoding.
     pub raw: Option<RawProperties>,
-    /// Its time in queues, for messages whose time is limited.
+    /// The time-to-live in queues, if it is limited.
     pub queue_ttl: Option<QueueTtl>,
-    /// The queues that gave it up before, the latest first; at most [`DEATHS_MAX`].
+    /// The dead-letter history, newest first, with at most [`DEATHS_MAX`] entries.
     pub deaths: Vec<Death>,
 }
 
-/// The longest history of a message that queues gave up.
+/// Maximum number of entries in the dead-letter history of a message.
 pub const DEATHS_MAX: usize = 256;
 
-/// How long queues keep a message, on the engine's clock: unlike
-/// [`Properties::expires_at_ms`] it does not jump with the wall clock.
+/// The time-to-live of a message in queues. It uses the engine clock, so unlike
+/// [`Properties::expires_at_ms`] it is not affected by changes of the wall clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct QueueTtl {
-    /// When it was taken in, in milliseconds.
+    /// The arrival time on the engine clock, in milliseconds.
     pub since_ms: i64,
-    /// The publisher's own limit.
+    /// The per-message TTL set by the publisher.
     pub ttl_ms: Option<u64>,
 }
 
-/// Why a queue gave a message up.
+/// The reason for which a queue dead-lettered a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum DeadLetterReason {
-    /// A receiver did not want it.
+    /// A consumer rejected the message.
     Rejected = 1,
-    /// Its time was over.
+    /// The TTL of the message expired.
     Expired = 2,
     /// The queue was full.
     MaxLength = 3,
-    /// It had been handed out too often.
+    /// The message exceeded the delivery limit.
     DeliveryLimit = 4,
 }
 
 impl DeadLetterReason {
-    /// The cause written as `byte`, if it is one.
+    /// Decodes the stored byte. Returns `None` for an unknown reason.
     pub fn from_byte(byte: u8) -> Option<Self> {
         [Self::Rejected, Self::Expired, Self::MaxLength, Self::DeliveryLimit]
             .into_iter()
@@ -185,30 +186,30 @@ impl DeadLetterReason {
     }
 }
 
-/// One queue gave a message up, once or several times of the same cause.
+/// One entry of the dead-letter history, as in RabbitMQ's `x-death` header.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Death {
-    /// The queue.
+    /// The queue that dead-lettered the message.
     pub queue: Bytes,
-    /// Why.
+    /// The reason for dead-lettering.
     pub reason: DeadLetterReason,
-    /// How often.
+    /// The number of times that this queue dead-lettered the message for this reason.
     pub count: u64,
-    /// The first time, in milliseconds since 1970.
+    /// The time of the first occurrence as Unix time in milliseconds.
     pub time_ms: i64,
-    /// Where it had been published to the first time.
+    /// The address of the message at the first occurrence.
     pub address: Address,
-    /// The publisher's own limit on its time, which ends with the first death.
+    /// The original per-message TTL, which is removed when the message is first dead-lettered.
     pub ttl_ms: Option<u64>,
-    /// No death came before this one.
+    /// `true` if this is the oldest entry of the history.
     pub first: bool,
 }
 
-/// Properties in the bytes of the protocol that the message came through.
+/// Message properties in the encoding of the publisher's protocol.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RawProperties {
-    /// Which protocol and version wrote the block: the column of [`crate::fields`].
+    /// The protocol that encoded the block.
     pub protocol: crate::fields::SourceProtocol,
-    /// The block, opaque to all others.
+    /// The encoded properties, opaque to other protocols.
     pub block: Bytes,
 }

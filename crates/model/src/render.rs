@@ -1,8 +1,8 @@
-//! What a subject is called in each protocol: one reversible pair of functions per protocol.
+//! Conversion between subjects and their names in each protocol.
 //!
-//! `parse` reads a name, `write` and `to_bytes` render it. Both ways are exact: a subject that
-//! can be rendered is read back as itself, and a name that is read is rendered as itself. So a
-//! subject has one name per protocol, and MQTT's `a.b` (one token) is not NATS's `a.b` (two).
+//! `parse` converts a name to a subject; `write` and `to_bytes` convert a subject to a name. Both
+//! directions round-trip exactly, so a subject has one name per protocol. As a consequence, MQTT's
+//! `a.b` (one token) differs from NATS's `a.b` (two tokens).
 //!
 //! | | separator | escaped inside a token | as |
 //! |---|---|---|---|
@@ -11,11 +11,12 @@
 //! | [`amqp`] | `.` | `.` | `%HH` |
 //! | [`kafka`] | `.` | all but `A-Z a-z 0-9 _ -` | `_xHH` |
 //!
-//! Text that already looks escaped is stuffed (`%2F` as `%252F`); all other text stays as it is.
+//! Text that already looks escaped is escaped again (`%2F` becomes `%252F`). All other text is
+//! unchanged.
 //!
-//! Every valid MQTT topic name, legal NATS subject and AMQP routing key is read, if it is UTF-8
-//! without NUL and within the limits of subjects. The subject of no tokens is the empty routing
-//! key, `%00` in NATS and `_x00` in Kafka, and has no name in MQTT.
+//! Every valid MQTT topic name, NATS subject and AMQP routing key is accepted if it is UTF-8
+//! without NUL and within the subject limits. The subject without tokens is the empty routing key
+//! in AMQP, `%00` in NATS and `_x00` in Kafka. It has no name in MQTT.
 
 use bytes::{BufMut, BytesMut};
 use thiserror::Error;
@@ -27,27 +28,27 @@ pub mod kafka;
 pub mod mqtt;
 pub mod nats;
 
-/// Subjects as names of queues.
+/// The rendering used for queue names.
 pub use self::amqp as queue_name;
-/// Subjects as names of streams and views.
+/// The rendering used for the names of streams and views.
 pub use self::kafka as stream_name;
-/// Subjects as keys and headers of stored records show them.
+/// The rendering used in the keys and headers of stored records.
 pub use self::nats as dotted;
 
-/// Why a protocol has no name for a subject, or no text for a filter.
+/// The reason why a subject or filter cannot be expressed in a protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum RenderError {
     /// The name would be longer than the protocol allows.
     #[error("longer than {0} bytes")]
     TooLong(usize),
-    /// The subject has no tokens, which MQTT cannot say [MQTT-4.7.3-1].
+    /// The subject has no tokens, which MQTT does not allow [MQTT-4.7.3-1].
     #[error("has no tokens")]
     NoTokens,
-    /// The filter has a wildcard that the protocol does not know.
-    #[error("has a wildcard that the protocol lacks")]
+    /// The filter has a wildcard that the protocol does not support.
+    #[error("has a wildcard that the protocol does not support")]
     Wildcard,
     /// A literal token of the filter would be read as a wildcard.
-    #[error("has a token that would be read as a wildcard")]
+    #[error("has a literal token that would be parsed as a wildcard")]
     AmbiguousToken,
 }
 
@@ -62,14 +63,14 @@ fn extend_replaced(out: &mut BytesMut, text: &[u8], from: u8, to: u8) {
     }
 }
 
-/// The subject of a canonical text that is UTF-8 without NUL, `+` and `#` by construction.
+/// Checks the limits and builds the subject. The caller guarantees UTF-8 without NUL, `+` and `#`.
 fn finish(canonical: BytesMut) -> Result<Subject, SubjectError> {
     check_length(&canonical)?;
     check_levels(&canonical)?;
     Ok(Subject::from_checked(canonical.freeze()))
 }
 
-/// Reads a dotted name token by token into the canonical form.
+/// Parses a dotted name token by token into the canonical form.
 fn read_dotted(
     name: &[u8],
     read_token: fn(&[u8], &mut BytesMut) -> Result<(), SubjectError>,

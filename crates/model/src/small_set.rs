@@ -1,17 +1,18 @@
-//! The set of items under one filter: one word for one item, constant time for a million.
+//! The set of items stored under one filter.
 //!
-//! Most filters have a single subscriber, some have very many, and a storm of disconnects must
-//! not cost the square of them. The order of items is not kept.
+//! Most filters have a single subscriber, which is stored inline. Some have very many, so removal
+//! takes constant time: otherwise a mass disconnect would take quadratic time. Insertion order is
+//! not preserved.
 
 use std::hash::{BuildHasher, Hash};
 
 use foldhash::fast::FixedState;
 use hashbrown::HashTable;
 
-/// From this many items on they are found by hash.
+/// Maximum number of items that are searched linearly. Larger sets use a hash index.
 const LINEAR_ITEMS_MAX: usize = 16;
 
-/// A set of items.
+/// A set whose representation depends on its size.
 #[derive(Debug)]
 pub(crate) enum SmallSet<T> {
     None,
@@ -20,7 +21,7 @@ pub(crate) enum SmallSet<T> {
     Many(Box<IndexedSet<T>>),
 }
 
-/// Items side by side, and where each of them stands.
+/// A vector of items with a hash index of their positions.
 #[derive(Debug)]
 pub(crate) struct IndexedSet<T> {
     items: Vec<T>,
@@ -28,7 +29,7 @@ pub(crate) struct IndexedSet<T> {
 }
 
 impl<T: Eq + Hash> SmallSet<T> {
-    /// Adds an item; `false` if it is there already.
+    /// Inserts an item. Returns `false` if it is already present.
     pub(crate) fn insert(&mut self, item: T, hasher: &FixedState) -> bool {
         if let Self::Many(indexed) = self {
             return indexed.insert(item, hasher);
@@ -55,7 +56,7 @@ impl<T: Eq + Hash> SmallSet<T> {
         true
     }
 
-    /// Takes an item out; `false` if it is not there.
+    /// Removes an item. Returns `false` if it is not present.
     pub(crate) fn remove(&mut self, item: &T, hasher: &FixedState) -> bool {
         match self {
             Self::None => false,
@@ -88,12 +89,12 @@ impl<T: Eq + Hash> SmallSet<T> {
 }
 
 impl<T> SmallSet<T> {
-    /// Whether there is no item.
+    /// Returns `true` if the set is empty.
     pub(crate) fn is_empty(&self) -> bool {
         matches!(self, Self::None)
     }
 
-    /// The items side by side.
+    /// Returns the items in unspecified order.
     pub(crate) fn as_slice(&self) -> &[T] {
         match self {
             Self::None => &[],
@@ -151,7 +152,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn members_are_a_set_at_every_size(
+        fn small_set_matches_reference_set_at_every_size(
             steps in prop::collection::vec((any::<bool>(), 0_u8..40), 0..400),
         ) {
             let hasher = FixedState::with_seed(7);
@@ -171,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn a_crowd_grows_and_shrinks_in_constant_time_per_item() {
+    fn small_set_grows_and_shrinks_in_constant_time_per_item() {
         let hasher = FixedState::with_seed(7);
         let mut members = SmallSet::None;
         for item in 0..100_000_u32 {

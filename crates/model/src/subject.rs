@@ -1,17 +1,17 @@
-//! The address that a message is published to: a list of tokens.
+//! Subjects: the addresses that messages are published to.
 //!
-//! A token is any UTF-8 text without NUL. A subject is kept in its canonical form, which is its
-//! MQTT rendering: tokens separated by `/`, and `/`, `+` and `#` inside a token escaped (see
-//! [`render`](crate::render)). So an MQTT topic name becomes a subject by a validation, without
-//! a copy, and two subjects are equal exactly if their bytes are.
+//! A subject is a list of tokens, and a token is any UTF-8 text without NUL. Subjects are stored in
+//! canonical form, which is the MQTT rendering: tokens are separated by `/`, and `/`, `+` and `#`
+//! are escaped inside a token (see [`render`](crate::render)). An MQTT topic name therefore needs
+//! only validation, and two subjects are equal exactly when their bytes are equal.
 //!
 //! ```text
 //! tokens     factory | line1 | temp      a/b | c      (none)
 //! canonical  factory/line1/temp          a%2Fb/c      (no bytes)
 //! ```
 //!
-//! The list of no tokens is a subject: AMQP's empty routing key. The list of one empty token is
-//! not; no protocol can tell the two apart.
+//! The empty list is a valid subject: AMQP's empty routing key. A list of one empty token is
+//! invalid, because no protocol can distinguish it from the empty list.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -21,55 +21,56 @@ use thiserror::Error;
 
 use crate::escape::Escape;
 
-/// The most bytes of a subject's canonical form, as of an MQTT topic name (MQTT 5.0 §1.5.4).
+/// Maximum length of the canonical form in bytes, the same as for an MQTT topic name (MQTT 5.0
+/// §1.5.4).
 pub const SUBJECT_BYTES_MAX: usize = 65_535;
 
-/// The most tokens of a subject. It bounds the depth of every index over subjects.
+/// Maximum number of tokens in a subject. It bounds the depth of every index over subjects.
 pub const SUBJECT_LEVELS_MAX: usize = 128;
 
-/// The first token of reply addresses, which are live only and seen by no other protocol's
-/// wildcards.
+/// The first token of reply inboxes. Their messages are not stored, and only NATS wildcards match
+/// them.
 pub const INBOX: &[u8] = b"_INBOX";
 
 /// The escaping of the canonical form.
 pub(crate) const CANONICAL: Escape =
     Escape::new(b"%", b"25", |byte| matches!(byte, b'/' | b'+' | b'#'));
 
-/// Why a text is no subject or filter.
+/// The reason why a text is not a valid subject or filter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum SubjectError {
-    /// It has no bytes where the protocol asks for some.
+    /// The text is empty, which the protocol does not allow.
     #[error("empty")]
     Empty,
-    /// It is not UTF-8; subjects are text in every protocol.
-    #[error("not UTF-8")]
+    /// The text is not UTF-8.
+    #[error("not valid UTF-8")]
     NotUtf8,
-    /// It contains NUL, which MQTT cannot carry [MQTT-1.5.4-2].
-    #[error("contains NUL")]
+    /// The text contains NUL, which MQTT cannot carry [MQTT-1.5.4-2].
+    #[error("contains a NUL character")]
     Nul,
-    /// It is longer than [`SUBJECT_BYTES_MAX`] or than the protocol's own limit.
+    /// The text exceeds [`SUBJECT_BYTES_MAX`] or the protocol's own limit.
     #[error("longer than {0} bytes")]
     TooLong(usize),
-    /// It has more than [`SUBJECT_LEVELS_MAX`] tokens.
+    /// The text has more than [`SUBJECT_LEVELS_MAX`] tokens.
     #[error("more than {SUBJECT_LEVELS_MAX} levels")]
     TooManyLevels,
-    /// A wildcard stands where none may.
+    /// A wildcard occurs where it is not allowed.
     #[error("misplaced wildcard")]
     Wildcard,
-    /// A token is empty where the protocol has no empty tokens.
+    /// A token is empty, which the protocol does not allow.
     #[error("empty token")]
     EmptyToken,
-    /// It contains a byte that the protocol does not allow.
-    #[error("contains the byte 0x{0:02X}")]
+    /// The text contains a byte that the protocol does not allow.
+    #[error("contains the invalid byte 0x{0:02X}")]
     Byte(u8),
-    /// It is not what this server writes for any subject.
-    #[error("not a canonical name")]
+    /// The text is not the rendering of any subject or filter.
+    #[error("not in canonical form")]
     NotCanonical,
 }
 
-/// An address in a space: a list of tokens in canonical form. Clones share the bytes.
+/// An address within an exchange: a list of tokens in canonical form. Clones share the bytes.
 ///
-/// Equality, order and hash are those of the canonical bytes.
+/// Equality, ordering and hashing use the canonical bytes.
 #[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Subject(Bytes);
 
@@ -77,11 +78,12 @@ impl Subject {
     /// The subject without tokens: AMQP's empty routing key.
     pub const NONE: Self = Self(Bytes::from_static(b""));
 
-    /// Takes a canonical form as [`Subject::as_bytes`] gave it, without a copy.
+    /// Validates a canonical form, as returned by [`Subject::as_bytes`], without copying.
     ///
     /// # Errors
     ///
-    /// [`Invalid`] if it is not UTF-8, contains NUL, a bare `+` or `#`, or exceeds the limits.
+    /// Returns [`SubjectError`] if the bytes are not UTF-8, contain NUL or an unescaped `+` or `#`,
+    /// or exceed the limits.
     pub fn from_canonical(bytes: Bytes) -> Result<Self, SubjectError> {
         check_text(&bytes)?;
         if bytes.iter().any(|byte| matches!(byte, b'+' | b'#')) {
@@ -90,11 +92,12 @@ impl Subject {
         Ok(Self(bytes))
     }
 
-    /// The subject of these tokens, each the plain text with nothing escaped.
+    /// Builds a subject from unescaped tokens.
     ///
     /// # Errors
     ///
-    /// [`Invalid`] if a token contains NUL, if the only token is empty, or beyond the limits.
+    /// Returns [`SubjectError`] if a token contains NUL, the only token is empty, or the subject
+    /// exceeds the limits.
     pub fn from_tokens<'a>(
         tokens: impl IntoIterator<Item = &'a str>,
     ) -> Result<Self, SubjectError> {
@@ -114,60 +117,62 @@ impl Subject {
         Self::from_canonical(out.freeze())
     }
 
-    /// A subject from bytes that the caller has made canonical: UTF-8 without NUL, `+` and `#`.
+    /// Wraps bytes that the caller has already validated: UTF-8 without NUL, `+` and `#`.
     pub(crate) fn from_checked(bytes: Bytes) -> Self {
         debug_assert_eq!(Self::from_canonical(bytes.clone()), Ok(Self(bytes.clone())));
         Self(bytes)
     }
 
-    /// A place in the order of subjects, which need not be a subject itself.
+    /// Wraps a seek position in the subject order. The bytes need not be a valid subject.
     pub(crate) fn from_seek_key(bytes: Bytes) -> Self {
         Self(bytes)
     }
 
-    /// The canonical form: what is stored, hashed and compared.
+    /// Returns the canonical form, which is the form that is stored, hashed and compared.
     #[must_use]
     pub fn as_bytes(&self) -> &[u8] {
         &self.0
     }
 
-    /// The canonical form as shared bytes.
+    /// Returns the canonical form as shared bytes.
     #[must_use]
     pub fn bytes(&self) -> &Bytes {
         &self.0
     }
 
-    /// A copy with bytes of its own, for keeping: a subject from the wire holds on to the whole
-    /// buffer that it was read from.
+    /// Returns a copy that owns its bytes. Use it for long-lived subjects, because a parsed subject
+    /// keeps its whole read buffer alive.
     #[must_use]
     pub fn detached(&self) -> Self {
         Self(Bytes::copy_from_slice(&self.0))
     }
 
-    /// The tokens in canonical form, still escaped: two tokens are equal if these bytes are.
+    /// Returns the tokens in canonical (escaped) form. Two tokens are equal if these bytes are
+    /// equal.
     #[must_use]
     pub fn tokens(&self) -> Tokens<'_> {
         Tokens::of(&self.0)
     }
 
-    /// The tokens as plain text with nothing escaped.
+    /// Returns the unescaped tokens.
     pub fn plain_tokens(&self) -> impl Iterator<Item = Cow<'_, [u8]>> {
         self.tokens().map(|token| CANONICAL.decode(token))
     }
 
-    /// Whether it has no tokens.
+    /// Returns `true` if the subject has no tokens.
     #[must_use]
     pub fn is_none(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Whether its first token begins with `$`: it lives in the private space of its protocol.
+    /// Returns `true` if the first token begins with `$`. Such subjects are private to their
+    /// protocol.
     #[must_use]
     pub fn is_private(&self) -> bool {
         self.0.first() == Some(&b'$')
     }
 
-    /// Whether its first token is [`INBOX`]: a reply address, live only.
+    /// Returns `true` if the first token is [`INBOX`], which marks a reply address.
     #[must_use]
     pub fn is_inbox(&self) -> bool {
         match self.0.strip_prefix(INBOX) {
@@ -193,17 +198,17 @@ impl fmt::Debug for Subject {
 /// The tokens of a subject, canonical and in order.
 #[derive(Clone, Debug)]
 pub struct Tokens<'a> {
-    /// What is still to be split; `None` after the last token.
+    /// The remaining text, or `None` after the last token.
     rest: Option<&'a [u8]>,
 }
 
 impl<'a> Tokens<'a> {
-    /// The tokens of a canonical text.
+    /// Splits a canonical text into tokens.
     pub(crate) fn of(text: &'a [u8]) -> Self {
         Self { rest: (!text.is_empty()).then_some(text) }
     }
 
-    /// What has not been split yet; `None` after the last token.
+    /// Returns the remaining text, or `None` after the last token.
     pub(crate) fn rest(&self) -> Option<&'a [u8]> {
         self.rest
     }
@@ -230,7 +235,7 @@ impl<'a> Iterator for Tokens<'a> {
 
 impl std::iter::FusedIterator for Tokens<'_> {}
 
-/// Checks what subjects and filters have in common: length, UTF-8, NUL and levels.
+/// Checks the rules common to subjects and filters: length, UTF-8, no NUL and number of levels.
 pub(crate) fn check_text(text: &[u8]) -> Result<(), SubjectError> {
     check_length(text)?;
     check_utf8(text)?;
@@ -267,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn tokens_are_what_stands_between_the_slashes() {
+    fn tokens_are_split_at_slashes() {
         assert_eq!(subject("a/b").tokens().collect::<Vec<_>>(), [b"a", b"b"]);
         assert_eq!(subject("/").tokens().collect::<Vec<_>>(), [b"", b""]);
         assert_eq!(subject("").tokens().count(), 0);
@@ -282,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn private_and_inbox_subjects_are_told_by_their_first_token() {
+    fn private_and_inbox_subjects_are_identified_by_first_token() {
         assert!(subject("$SYS/x").is_private());
         assert!(!subject("a/$SYS").is_private());
         assert!(subject("_INBOX").is_inbox());
@@ -292,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_canonical_is_refused() {
+    fn from_canonical_rejects_invalid_text() {
         let parse = |bytes: &[u8]| Subject::from_canonical(Bytes::copy_from_slice(bytes));
         assert_eq!(parse(b"a/+"), Err(SubjectError::Wildcard));
         assert_eq!(parse(b"a\0"), Err(SubjectError::Nul));

@@ -1,8 +1,9 @@
-//! A map from subjects that is read by filter, in order and in pages: retained messages.
+//! An ordered map keyed by subject that can be scanned by filter and in pages. Retained messages
+//! use it.
 //!
-//! The order is that of the tokens: a subject is followed by everything under it, then by its
-//! next sibling. So what a filter can reach lies in ranges, and reading it is a walk along the
-//! map that leaps over what cannot match:
+//! Keys are ordered by token: a subject is followed by its whole subtree and then by its next
+//! sibling. The matches of a filter therefore lie in ranges, and a scan seeks past the ranges that
+//! cannot match:
 //!
 //! ```text
 //! filter +/temp      a/hum  a/temp  a/wind  a/x  b/hum  b/temp
@@ -32,8 +33,8 @@ impl<V> Default for SubjectTree<V> {
     }
 }
 
-/// Far faster than one after the other, most of all if they are nearly in order. Of several values for a
-/// subject the last one stays.
+/// Builds the map in bulk, which is much faster than repeated insertion, especially for nearly
+/// sorted input. The last value of a duplicate subject is kept.
 impl<V> FromIterator<(Subject, V)> for SubjectTree<V> {
     fn from_iter<I: IntoIterator<Item = (Subject, V)>>(pairs: I) -> Self {
         let pairs = pairs.into_iter().map(|(subject, value)| (OrderedSubject(subject), value));
@@ -42,25 +43,25 @@ impl<V> FromIterator<(Subject, V)> for SubjectTree<V> {
 }
 
 impl<V> SubjectTree<V> {
-    /// An empty map.
+    /// Creates an empty map.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// The number of subjects.
+    /// Returns the number of subjects.
     #[must_use]
     pub fn len(&self) -> usize {
         self.map.len()
     }
 
-    /// Whether there is no subject.
+    /// Returns `true` if the map is empty.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.map.is_empty()
     }
 
-    /// Sets the value of a subject and returns the one before. The subject is copied.
+    /// Sets the value of a subject and returns the previous value. The subject's bytes are copied.
     pub fn insert(&mut self, subject: &Subject, value: V) -> Option<V> {
         if let Some(existing) = self.get_mut(subject) {
             return Some(std::mem::replace(existing, value));
@@ -68,33 +69,33 @@ impl<V> SubjectTree<V> {
         self.map.insert(OrderedSubject(subject.detached()), value)
     }
 
-    /// Takes a subject out and returns its value.
+    /// Removes a subject and returns its value.
     pub fn remove(&mut self, subject: &Subject) -> Option<V> {
         self.map.remove(subject as &dyn LookupKey)
     }
 
-    /// The value of a subject.
+    /// Returns the value of a subject.
     #[must_use]
     pub fn get(&self, subject: &Subject) -> Option<&V> {
         self.map.get(subject as &dyn LookupKey)
     }
 
-    /// The value of a subject, to change it.
+    /// Returns a mutable reference to the value of a subject.
     pub fn get_mut(&mut self, subject: &Subject) -> Option<&mut V> {
         self.map.get_mut(subject as &dyn LookupKey)
     }
 
-    /// All subjects and values, in order.
+    /// Iterates over all entries in order.
     pub fn iter(&self) -> impl Iterator<Item = (&Subject, &V)> {
         self.map.iter().map(|(key, value)| (&key.0, value))
     }
 
-    /// The subjects that the filter matches and their values, in order, after the given subject.
+    /// Iterates in order over the entries that match `filter`, starting after `after`.
     ///
-    /// A page is `.take(n)`; the last subject of a page is where the next one goes on, whatever
-    /// was inserted or removed in between. Each leap costs the logarithm of the size, and there
-    /// are at most as many as prefixes that the filter reaches. Behind a `#` that is not at the
-    /// end every subject is looked at.
+    /// To paginate, use `.take(n)` and pass the last subject of a page as `after`. This remains
+    /// correct if entries are inserted or removed between pages. Each seek takes O(log n), and
+    /// there is at most one per prefix that the filter can match. Below a `#` that is not the last
+    /// level, every subject is visited.
     pub fn matching(&self, filter: &Filter, after: Option<&Subject>) -> Matching<'_, V> {
         let start = OrderedSubject(first_reachable(filter));
         let range = match after.map(|after| OrderedSubject(after.clone())) {
@@ -108,15 +109,15 @@ impl<V> SubjectTree<V> {
     }
 }
 
-/// What [`SubjectTree::matching`] finds.
+/// The iterator returned by [`SubjectTree::matching`].
 #[derive(Debug)]
 pub struct Matching<'a, V> {
     map: &'a BTreeMap<OrderedSubject, V>,
     range: Range<'a, OrderedSubject, V>,
     filter: Filter,
-    /// How many subjects may still be looked at.
+    /// The number of subjects that can still be visited.
     remaining: usize,
-    /// The last one that was.
+    /// The last subject that was visited.
     last: Option<&'a Subject>,
     done: bool,
 }
@@ -136,19 +137,19 @@ impl<'a, V> Iterator for Matching<'a, V> {
 }
 
 impl<'a, V> Matching<'a, V> {
-    /// Ends after this many subjects were looked at, however few of them match.
+    /// Stops the scan after visiting `count` subjects, regardless of how many of them match.
     #[must_use]
     pub fn scan_limit(self, count: usize) -> Self {
         Self { remaining: count, ..self }
     }
 
-    /// The subject behind which the next page goes on; `None` if nothing is left.
+    /// Returns the subject after which the next page starts, or `None` if the scan is complete.
     #[must_use]
     pub fn resume_after(&self) -> Option<&'a Subject> {
         self.last.filter(|_| !self.done)
     }
 
-    /// Looks at one more subject, and returns it if it matches.
+    /// Visits the next subject and returns its entry if it matches.
     fn step(&mut self) -> Option<(&'a Subject, &'a V)> {
         let Some((key, value)) = self.range.next() else {
             self.done = true;
@@ -172,22 +173,22 @@ impl<'a, V> Matching<'a, V> {
 
 impl<V> std::iter::FusedIterator for Matching<'_, V> {}
 
-/// What a subject tells about itself and what follows it.
+/// The action that a scan takes after visiting a subject.
 enum ScanAction {
-    /// It matches.
+    /// The subject matches.
     Match,
-    /// It does not; the one after it may.
+    /// The subject does not match, but the next one might.
     Next,
-    /// Nothing before this place matches.
+    /// No subject before this seek key matches.
     Seek(Subject),
-    /// Nothing after it matches.
+    /// No later subject matches.
     End,
 }
 
 fn scan_action(filter: &Filter, subject: &Subject) -> ScanAction {
     let scope = filter.scope();
     if scope != WildcardScope::All && subject.is_private() {
-        // Behind everything that begins with `$`.
+        // Skip all subjects that begin with `$`.
         return ScanAction::Seek(seek_key(b"%", b""));
     }
     if scope == WildcardScope::Public && subject.is_inbox() {
@@ -196,8 +197,8 @@ fn scan_action(filter: &Filter, subject: &Subject) -> ScanAction {
     let text = subject.as_bytes();
     let mut levels = filter.levels();
     let mut tokens = subject.tokens();
-    // The prefix that the levels have taken, and the prefix up to the last token that a wildcard
-    // took: the next candidate is a sibling of that token.
+    // `taken` is the prefix consumed by the levels so far. `sibling` is the prefix up to the last
+    // token that a wildcard consumed: the next candidate is a sibling of that token.
     let mut taken: Option<&[u8]> = None;
     let mut sibling: Option<&[u8]> = None;
     loop {
@@ -233,7 +234,7 @@ fn scan_action(filter: &Filter, subject: &Subject) -> ScanAction {
     }
 }
 
-/// The first place that the filter can reach.
+/// Returns the seek key of the first subject that the filter can match.
 fn first_reachable(filter: &Filter) -> Subject {
     let mut prefix: Option<Subject> = None;
     for level in filter.levels() {
@@ -247,7 +248,7 @@ fn first_reachable(filter: &Filter) -> Subject {
     prefix.unwrap_or_default()
 }
 
-/// The place of a token under a prefix.
+/// Returns the seek key of `token` below `prefix`.
 fn child(prefix: Option<&[u8]>, token: &[u8]) -> Subject {
     match prefix {
         None => seek_key(token, b""),
@@ -260,8 +261,8 @@ fn child(prefix: Option<&[u8]>, token: &[u8]) -> Subject {
     }
 }
 
-/// The place behind a subject and everything under it. No token contains NUL, so what follows is
-/// at least this.
+/// Seeks past `prefix` and its subtree. No token contains NUL, so appending 0x01 gives the lowest
+/// possible later key.
 fn skip_subtree(prefix: &[u8]) -> ScanAction {
     ScanAction::Seek(seek_key(prefix, b"\x01"))
 }
@@ -275,7 +276,7 @@ fn seek_key_from(mut start: BytesMut, end: &[u8]) -> Subject {
     Subject::from_seek_key(start.freeze())
 }
 
-/// A subject, ordered by its tokens: as its bytes would be if `/` came before all others.
+/// A subject ordered by token, which is byte order with `/` sorted before every other byte.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct OrderedSubject(Subject);
 
@@ -291,7 +292,7 @@ impl PartialOrd for OrderedSubject {
     }
 }
 
-/// What is looked up: a key, or a subject without a clone of it.
+/// A borrowed map key, so that lookups do not clone the subject.
 trait LookupKey {
     fn bytes(&self) -> &[u8];
 }
@@ -335,7 +336,7 @@ impl PartialEq for dyn LookupKey + '_ {
 impl Eq for dyn LookupKey + '_ {}
 
 fn compare(ours: &[u8], theirs: &[u8]) -> Ordering {
-    // Neighbours begin alike: what is the same is passed by in long steps.
+    // Neighboring keys share long prefixes, so skip the common prefix eight bytes at a time.
     let steps = ours.as_chunks::<8>().0.iter().zip(theirs.as_chunks::<8>().0);
     let same = 8 * steps.take_while(|(our, their)| our == their).count();
     match ours[same..].iter().zip(&theirs[same..]).find(|(our, their)| our != their) {
@@ -344,7 +345,7 @@ fn compare(ours: &[u8], theirs: &[u8]) -> Ordering {
     }
 }
 
-/// Places `/` before every byte that a token may contain.
+/// Sorts `/` before every byte that a token can contain.
 fn rank(byte: u8) -> u8 {
     if byte == b'/' { 0 } else { byte }
 }
@@ -355,7 +356,8 @@ mod tests {
 
     use super::*;
 
-    /// How many of `x/0/y .. x/999/y` and their siblings `x/0/z` are looked at.
+    /// Counts the subjects that a scan visits in a tree of `x/N/y` and `x/N/z/1..5`, for N below
+    /// 1,000.
     fn visited_subjects(filter: &'static str) -> usize {
         let mut tree = SubjectTree::new();
         for n in 0..1_000 {
@@ -375,12 +377,12 @@ mod tests {
     }
 
     #[test]
-    fn what_a_filter_cannot_reach_is_leapt_over() {
-        assert_eq!(visited_subjects("x/777/y"), 2, "the subject, and the one that ends it");
+    fn matching_skips_subtrees_outside_the_filter() {
+        assert_eq!(visited_subjects("x/777/y"), 2, "the match and the subject that ends the scan");
         assert_eq!(visited_subjects("x/777/#"), 7);
         assert_eq!(visited_subjects("y/#"), 1);
-        assert_eq!(visited_subjects("x/+/y"), 2_001, "one and its sibling under each prefix");
-        assert_eq!(visited_subjects("x/+/z/5"), 3_001, "one leap for each literal token");
+        assert_eq!(visited_subjects("x/+/y"), 2_001, "the match and one sibling per prefix");
+        assert_eq!(visited_subjects("x/+/z/5"), 3_001, "one seek per literal token");
         assert_eq!(visited_subjects("+"), 2);
     }
 }

@@ -1,4 +1,4 @@
-//! Who is at the other end: what a session hands over for its client, in no protocol's words.
+//! Protocol-neutral credentials and peer information for authentication.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-/// Bytes that are never printed.
+/// Secret bytes, which `Debug` does not print.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Secret(pub Bytes);
 
@@ -16,41 +16,41 @@ impl fmt::Debug for Secret {
     }
 }
 
-/// Asks to be let in as whoever the credentials say.
+/// A request to authenticate the connection.
 #[derive(Debug)]
 pub struct Authenticate {
-    /// What the client presented.
+    /// The credentials that the client presented.
     pub credentials: Credentials,
-    /// What the client calls itself (an MQTT client id), for grants that name it; may be empty.
+    /// The client id, which replaces `${client}` in grants. It can be empty.
     pub client: Bytes,
 }
 
-/// What a client presents.
+/// The credentials that a client presents.
 #[derive(Debug)]
 pub enum Credentials {
-    /// Nothing; its certificate may say who it is.
+    /// No credentials. A client certificate can still identify the client.
     None,
-    /// A name and a password.
+    /// A user name and a password.
     Password {
-        /// The name.
+        /// The user name.
         user: Bytes,
-        /// The password, or a token in its place.
+        /// The password, or a token used as the password.
         password: Secret,
     },
-    /// A token that says who it is.
+    /// A bearer token.
     Token(Secret),
     /// A signature of the nonce that the session sent (NATS nkeys).
     Nkey {
         /// The public key, as text.
         key: Bytes,
-        /// What was to be signed.
+        /// The nonce that the client had to sign.
         nonce: Bytes,
         /// The raw signature.
         signature: Bytes,
     },
-    /// A message of a SASL mechanism that takes several.
+    /// One message of a multi-step SASL exchange.
     Sasl {
-        /// Its name, as registered (`SCRAM-SHA-256`).
+        /// The registered mechanism name, such as `SCRAM-SHA-256`.
         mechanism: &'static str,
         /// The client's message.
         message: Secret,
@@ -58,41 +58,42 @@ pub enum Credentials {
 }
 
 impl Credentials {
-    /// Whether nothing was presented.
+    /// Returns `true` if the client presented no credentials.
     pub fn is_none(&self) -> bool {
         matches!(self, Self::None)
     }
 }
 
-/// Where a connection is from, as the driver knows it; no session can make it up.
+/// Transport facts about a connection. The driver supplies them, so a session cannot forge them.
 #[derive(Clone, Debug, Default)]
 pub struct PeerInfo {
-    /// The peer's address; `None` for a connection that is gone.
+    /// The peer address, or `None` if the connection is already closed.
     pub remote: Option<SocketAddr>,
-    /// Whether nobody on the way can read what is sent.
+    /// `true` if the connection is encrypted.
     pub encrypted: bool,
-    /// The certificate that the client proved to own, signed by an authority that we trust.
+    /// The verified client certificate, signed by a trusted certificate authority.
     pub certificate: Option<Arc<Certificate>>,
 }
 
 /// The names in a client's certificate.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Certificate {
-    /// The common name of its subject.
+    /// The common name (CN) of the certificate's subject.
     pub common_name: Option<String>,
-    /// The organization of its subject.
+    /// The organization (O) of the certificate's subject.
     pub organization: Option<String>,
-    /// Its alternative names (DNS names, e-mail addresses, URIs), in its order.
+    /// The subject alternative names (DNS names, email addresses, URIs) in certificate order.
     pub alternative_names: Vec<String>,
 }
 
-/// The client is who it said.
+/// The result of a successful authentication.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Authenticated {
     /// The user's name.
     pub user: Bytes,
-    /// The mechanism's last word to the client, where it has one.
+    /// The mechanism's final message to the client, or empty if it has none.
     pub final_message: Bytes,
-    /// How long it is let in, in milliseconds; 0 = as long as it likes. It may log in again before.
+    /// The validity of the authentication in milliseconds, or 0 for no limit. The client can
+    /// re-authenticate before it ends.
     pub lifetime_ms: i64,
 }

@@ -1,4 +1,5 @@
-//! A protocol's own shared state machine (Kafka's group coordinator), hosted by the broker.
+//! Coordinators: protocol-specific state machines that the broker hosts, such as Kafka's group
+//! coordinator.
 
 use std::time::Instant;
 
@@ -6,24 +7,25 @@ use bytes::Bytes;
 
 use crate::{ConnId, Now, RequestId};
 
-/// Who proposed, and waits for the answer.
+/// The sender of a coordinator command, which waits for the reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Requester {
     /// The connection.
     pub conn: ConnId,
-    /// The token of its request.
+    /// The id of the request.
     pub request_id: RequestId,
 }
 
-/// A shared state machine with one owner; pure: time is an argument, effects are returned.
+/// A state machine shared by all connections of a protocol. It performs no I/O: it receives the
+/// time as an argument and returns its effects.
 pub trait Coordinator: Send {
-    /// The name that proposals carry; also the name of its table.
+    /// Returns the name that commands are addressed to. It is also the name of the storage table.
     fn name(&self) -> &'static str;
 
-    /// Takes back one row that an earlier run made durable. Called before the first proposal.
+    /// Restores one persisted row at startup, before the first command.
     fn restore(&mut self, key: &[u8], value: &[u8]);
 
-    /// Takes a command for the object `key`. The answer may come now or with a later call.
+    /// Handles a command for the object `key`. The reply can be emitted now or by a later call.
     fn on_command(
         &mut self,
         now: Now,
@@ -33,42 +35,42 @@ pub trait Coordinator: Send {
         out: &mut Effects,
     );
 
-    /// The connection is gone: nothing that it waits for needs an answer.
+    /// Handles a closed connection, whose pending commands no longer need replies.
     fn on_disconnect(&mut self, now: Now, conn: ConnId, out: &mut Effects);
 
-    /// These streams and views are gone, and others may get their names: nothing is kept of them. The
-    /// rows become durable together with their end.
+    /// Removes all state for deleted streams and views, because their names can be reused. The
+    /// emitted rows are persisted atomically with the deletion.
     fn on_streams_deleted(&mut self, now: Now, streams: &[Bytes], out: &mut Effects);
 
-    /// When [`Module::timeout`] is due.
+    /// Returns the time at which [`Coordinator::on_timeout`] must be called.
     fn deadline(&self) -> Option<Instant>;
 
-    /// The deadline has passed.
+    /// Handles the expiry of the deadline.
     fn on_timeout(&mut self, now: Now, out: &mut Effects);
 
-    /// How far its groups have read, for those who watch them; in a fixed order.
+    /// Returns the committed offsets of all groups in a stable order, for lag monitoring.
     fn group_offsets(&self) -> Box<dyn Iterator<Item = GroupOffset<'_>> + '_> {
         Box::new(std::iter::empty())
     }
 }
 
-/// How far a group has read a partition.
+/// The committed offset of a group in one partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct GroupOffset<'a> {
     /// The group's name.
     pub group: &'a [u8],
     /// The stream or view.
     pub stream: &'a [u8],
-    /// Its partition.
+    /// The partition.
     pub partition: u32,
-    /// The group's position: the first offset that it has not read.
+    /// The first offset that the group has not consumed.
     pub offset: u64,
 }
 
-/// What a module wants done: rows become durable together, then the answers go out.
+/// The output of a coordinator. The rows are persisted atomically before the replies are sent.
 #[derive(Debug, Default)]
 pub struct Effects {
-    /// Answers, in order.
+    /// The replies in order.
     pub replies: Vec<(Requester, Bytes)>,
     /// Rows to put (`Some`) or to remove (`None`).
     pub rows: Vec<(Bytes, Option<Bytes>)>,

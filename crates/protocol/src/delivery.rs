@@ -1,4 +1,4 @@
-//! Messages on their way to receivers.
+//! Messages and their deliveries to subscribers and consumers.
 
 use std::sync::{Arc, OnceLock};
 
@@ -11,21 +11,21 @@ use crate::ConnId;
 /// One message, shared by all its receivers.
 #[derive(Debug)]
 pub struct Message {
-    /// Where it was published.
+    /// The address that the message was published to.
     pub address: Address,
-    /// The message itself.
+    /// The content of the message.
     pub record: Record,
-    /// The connection that published it, unless it comes from the log.
+    /// The publishing connection, or `None` if the message was read from storage.
     pub publisher: Option<ConnId>,
-    /// A subject that stands for the reply address and correlation, for receivers whose protocol
-    /// cannot carry both: publishing to it answers the requester.
+    /// An alias for the reply address and correlation id, for receivers whose protocol cannot carry
+    /// both. Publishing to the alias replies to the requester.
     pub reply_alias: OnceLock<Subject>,
     /// Encoded frames, shared by receivers with the same encoding.
     pub frames: FrameCache,
 }
 
 impl Message {
-    /// A message as published by `publisher`.
+    /// Creates a message without a reply alias or cached frames.
     pub fn new(address: Address, record: Record, publisher: Option<ConnId>) -> Self {
         Self {
             address,
@@ -36,7 +36,7 @@ impl Message {
         }
     }
 
-    /// The subject, `None` when the message was published to a queue by its name.
+    /// Returns the subject, or `None` if the message was published directly to a queue.
     pub fn subject(&self) -> Option<&Subject> {
         match &self.address {
             Address::Subject(_, subject) => Some(subject),
@@ -45,16 +45,17 @@ impl Message {
     }
 }
 
-/// A few encoded forms of one message. A form is a number that the encoding session makes up:
-/// protocol, version and flags, unique across protocols (the [`model::fields::Origin`] in the
-/// upper byte).
+/// Caches up to two encodings of a message, so that fan-out encodes it only once.
+///
+/// The session chooses the key of an encoding from its protocol, version and flags. The upper byte
+/// is the [`model::fields::SourceProtocol`], which keeps keys unique across protocols.
 #[derive(Debug, Default)]
 pub struct FrameCache {
     slots: [OnceLock<(u32, Bytes)>; 2],
 }
 
 impl FrameCache {
-    /// The frame of this form, encoded by `make` if nobody has done so yet.
+    /// Returns the cached frame for `encoding`, calling `encode` on a cache miss.
     pub fn get(&self, encoding: u32, encode: impl FnOnce() -> Bytes) -> Bytes {
         for slot in &self.slots {
             match slot.get() {
@@ -73,27 +74,28 @@ impl FrameCache {
     }
 }
 
-/// A delivery's name when it is settled; opaque to sessions, stable across restarts for durable
-/// sessions.
+/// Identifies a delivery for settlement. It is opaque to sessions and, for durable sessions, stable
+/// across restarts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct DeliveryTag {
     /// The log or queue.
     pub source: u64,
-    /// The place in it.
+    /// The offset within the log or queue.
     pub offset: u64,
 }
 
-/// Which of the receiver's subscriptions or consumers a delivery is for: the numbers it gave.
+/// The subscriptions or consumers that a delivery is for, identified by the numbers that the
+/// session chose.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Matched {
-    /// One.
+    /// A single subscription or consumer.
     One(u32),
-    /// Several subscriptions of one connection match: one delivery names them all.
+    /// Several subscriptions of one connection, which share one delivery.
     Many(Box<[u32]>),
 }
 
 impl Matched {
-    /// The numbers.
+    /// Returns the subscription or consumer numbers.
     pub fn as_slice(&self) -> &[u32] {
         match self {
             Self::One(one) => std::slice::from_ref(one),
@@ -107,22 +109,25 @@ impl Matched {
 pub struct Delivery {
     /// The message.
     pub message: Arc<Message>,
-    /// For which of the receiver's subscriptions or consumers.
+    /// The subscriptions or consumers that matched.
     pub matched: Matched,
-    /// `Some` if it must be settled: it comes from a durable session's log or from a queue.
+    /// `Some` if the delivery must be settled, because it comes from a queue or a durable session's
+    /// log.
     pub tag: Option<DeliveryTag>,
-    /// It was delivered before and not settled.
+    /// `true` if the message was delivered before and not settled.
     pub redelivered: bool,
-    /// How often it was handed out before, if its queue tells.
+    /// The number of previous deliveries, if the queue reports it.
     pub deliveries: Option<u32>,
-    /// It is a last value sent because of a new subscription, not a message published just now.
+    /// `true` for a retained message that is sent because of a new subscription.
     pub retained: bool,
-    /// It left its queue when it was handed out: nobody else has it.
+    /// `true` if the message was removed from its queue on dispatch, so this delivery is the only
+    /// copy.
     pub settled: bool,
 }
 
 impl Delivery {
-    /// Whether it is lost to nobody but a receiver that is too slow for it.
+    /// Returns `true` for an at-most-once delivery, which can be dropped if the receiver is too
+    /// slow.
     pub fn is_live(&self) -> bool {
         self.tag.is_none() && !self.settled
     }

@@ -1,81 +1,82 @@
-//! Consumer groups as whoever looks after them sees them, whatever protocol keeps them.
+//! Protocol-neutral administration of consumer groups.
 
 use bytes::Bytes;
 
 use crate::{CoordinatorCommand, RequestError};
 
-/// A group.
+/// The status of a consumer group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupStatus {
-    /// The name.
+    /// The group name.
     pub name: String,
-    /// What it is doing, as its protocol calls it.
+    /// The group state, in the terms of its protocol.
     pub state: String,
-    /// How many consume.
+    /// The number of members.
     pub members: u32,
 }
 
-/// Where a group goes on in a partition.
+/// The committed offset of a group in one partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupPosition {
     /// The stream or view.
     pub stream: Bytes,
-    /// Its partition.
+    /// The partition.
     pub partition: u32,
     /// The offset of the next record.
     pub offset: u64,
 }
 
-/// Commands to the module that keeps groups, and its answers taken apart. An answer that makes no
-/// sense is a refusal.
+/// Encodes administrative commands for a group coordinator and decodes its replies. A malformed
+/// reply is decoded as an error.
 pub trait GroupAdmin: Send + Sync {
-    /// Asks for the names of all groups.
+    /// Builds the command that lists all groups.
     fn list(&self) -> CoordinatorCommand;
 
-    /// The names, in no order.
+    /// Decodes the group names, in unspecified order.
     ///
     /// # Errors
     ///
-    /// What the module refuses.
+    /// Returns the error reported by the coordinator.
     fn decode_list(&self, reply: Bytes) -> Result<Vec<String>, RequestError>;
 
-    /// Asks how a group is.
+    /// Builds the command that describes a group.
     fn describe(&self, group: &str) -> CoordinatorCommand;
 
-    /// How it is.
+    /// Decodes the status of a group.
     ///
     /// # Errors
     ///
-    /// [`Refusal::NotFound`] where there is none.
+    /// Returns [`RequestError::NotFound`] if the group does not exist.
     fn decode_describe(&self, reply: Bytes) -> Result<GroupStatus, RequestError>;
 
-    /// Asks where a group stands.
+    /// Builds the command that fetches the committed offsets of a group.
     fn fetch_offsets(&self, group: &str) -> CoordinatorCommand;
 
-    /// Where it stands.
+    /// Decodes the committed offsets.
     ///
     /// # Errors
     ///
-    /// What the module refuses.
+    /// Returns the error reported by the coordinator.
     fn decode_fetch_offsets(&self, reply: Bytes) -> Result<Vec<GroupPosition>, RequestError>;
 
-    /// Has a group go on elsewhere.
+    /// Builds the command that sets the committed offsets of a group.
     fn reset_offsets(&self, group: &str, offsets: &[GroupPosition]) -> CoordinatorCommand;
 
-    /// Whether it does.
+    /// Decodes the result of resetting offsets.
     ///
     /// # Errors
     ///
-    /// [`Refusal::InUse`] while it has members.
+    /// Returns [`RequestError::InUse`] if the group has members.
     fn decode_reset_offsets(&self, reply: Bytes) -> Result<(), RequestError>;
 
-    /// Has a group forgotten.
+    /// Builds the command that deletes a group.
     fn delete(&self, group: &str) -> CoordinatorCommand;
 
-    /// Whether it is.
+    /// Decodes the result of deleting a group.
     ///
     /// # Errors
     ///
-    /// [`Refusal::InUse`] while it has members, [`Refusal::NotFound`] where there is none.
+    /// Returns [`RequestError::InUse`] if the group has members, or [`RequestError::NotFound`] if
+    /// it does not exist.
     fn decode_delete(&self, reply: Bytes) -> Result<(), RequestError>;
 }

@@ -1,5 +1,7 @@
-//! The contract between three parties: sessions (pure protocol state machines), the driver that
-//! owns sockets and clocks, and the broker that answers the vocabulary.
+//! The interfaces between protocol sessions, the driver and the broker.
+//!
+//! A session is a state machine without I/O. The driver owns the sockets and clocks. The broker
+//! executes the protocol-neutral [`Request`]s of sessions and returns [`Reply`] values.
 //!
 //! ```text
 //!  socket --bytes--> Session::handle(now, Input::Bytes) --> Outbox frames --------> socket
@@ -7,7 +9,7 @@
 //!                         '-- Input::Reply / Deliveries / Notice <------------------'
 //! ```
 //!
-//! Absent: sockets, files, threads, clocks, packets of any protocol.
+//! This crate contains no sockets, files, threads, clocks or protocol packets.
 
 mod authentication;
 mod coordinator;

@@ -1,4 +1,4 @@
-//! What a session wants sent and asked, collected by the driver after each input.
+//! The frames and requests that a session emits. The driver collects them after each input.
 
 use std::sync::Arc;
 
@@ -6,7 +6,8 @@ use bytes::{Bytes, BytesMut};
 
 use crate::{Message, Request, RequestId};
 
-/// Frames up to this size are copied behind each other; larger ones are shared.
+/// Frames up to this size in bytes are copied into the buffer. Larger frames are shared by
+/// reference.
 const COPY_MAX: usize = 2048;
 
 /// Outgoing frames and requests of one input. One outbox serves all connections of a worker.
@@ -17,20 +18,20 @@ pub struct Outbox {
     paused: bool,
     deliveries_paused: bool,
     queued_bytes: usize,
-    /// Messages that the session did not send and will not: its peer is too slow for them, or takes none
-    /// so large. For the driver to count.
+    /// Messages that the session dropped because the peer is too slow or they exceed its size
+    /// limit. The driver counts them.
     pub dropped: Vec<Arc<Message>>,
-    /// Requests in order; those with a token are answered.
+    /// The requests in order. Only requests with an id receive a reply.
     pub requests: Vec<(Option<RequestId>, Request)>,
 }
 
 impl Outbox {
-    /// An empty outbox.
+    /// Creates an empty outbox.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// The buffer to encode the next frame into.
+    /// Returns the buffer into which the next frame is encoded.
     pub fn buffer(&mut self) -> &mut BytesMut {
         &mut self.buffer
     }
@@ -47,66 +48,66 @@ impl Outbox {
         }
     }
 
-    /// A request whose answer comes as [`crate::Input::Reply`] with this token.
+    /// Queues a request whose reply arrives as [`crate::Input::Reply`] with the same id.
     pub fn send_request(&mut self, id: RequestId, request: Request) {
         self.requests.push((Some(id), request));
     }
 
-    /// A request without an answer.
+    /// Queues a request that receives no reply.
     pub fn send_oneway(&mut self, request: Request) {
         self.requests.push((None, request));
     }
 
-    /// Asks the driver not to feed [`crate::Input::Bytes`] again until the session has seen another
-    /// input and did not pause again. For packets that must wait for a reply.
+    /// Suspends [`crate::Input::Bytes`] until the session handles another input without pausing
+    /// again. Use it when the next packet must wait for a reply.
     pub fn pause(&mut self) {
         self.paused = true;
     }
 
-    /// Whether the last input paused; cleared by reading it. For the driver.
+    /// Returns and clears the flag set by [`Outbox::pause`]. Called by the driver.
     pub fn take_pause(&mut self) -> bool {
         std::mem::take(&mut self.paused)
     }
 
-    /// Says that what waits for the peer is enough: what can wait elsewhere is not to be delivered,
-    /// until the session has seen another input and did not say so again.
+    /// Signals that the session's send queue is full. Deliveries that can wait in the broker are
+    /// suspended until the session handles another input without calling this method.
     pub fn pause_deliveries(&mut self) {
         self.deliveries_paused = true;
     }
 
-    /// Whether the last input did; cleared by reading it. For the driver.
+    /// Returns and clears the flag set by [`Outbox::pause_deliveries`]. Called by the driver.
     pub fn take_deliveries_paused(&mut self) -> bool {
         std::mem::take(&mut self.deliveries_paused)
     }
 
-    /// Says how much memory is held by what waits in the session for its peer, until the session has seen
-    /// another input.
+    /// Reports the bytes of messages queued inside the session. The value applies until the next
+    /// input.
     pub fn set_queued_bytes(&mut self, bytes: usize) {
         self.queued_bytes = bytes;
     }
 
-    /// What the last input said of that; cleared by reading it. For the driver.
+    /// Returns and clears the value set by [`Outbox::set_queued_bytes`]. Called by the driver.
     pub fn take_queued_bytes(&mut self) -> usize {
         std::mem::take(&mut self.queued_bytes)
     }
 
-    /// Bytes waiting to be sent.
+    /// Returns the number of bytes waiting to be sent.
     pub fn outbound_bytes(&self) -> usize {
         self.buffer.len() + self.ready.iter().map(Bytes::len).sum::<usize>()
     }
 
-    /// Whether there is nothing to send.
+    /// Returns `true` if there is nothing to send.
     pub fn has_no_frames(&self) -> bool {
         self.buffer.is_empty() && self.ready.is_empty()
     }
 
-    /// The large frames in order, each preceded by what was to go before it; what was encoded last
-    /// is still in [`Outbox::buffer`]. For the driver.
+    /// Returns the completed chunks in order. Bytes encoded after the last large frame are still in
+    /// [`Outbox::buffer`]. Called by the driver.
     pub fn ready(&mut self) -> &mut Vec<Bytes> {
         &mut self.ready
     }
 
-    /// Everything to be sent, as one piece. For tests.
+    /// Removes and concatenates all outgoing bytes. Intended for tests.
     pub fn take_bytes(&mut self) -> Bytes {
         let mut all = BytesMut::new();
         for chunk in self.ready.drain(..) {

@@ -1,4 +1,4 @@
-//! The vocabulary, second half: what the broker answers.
+//! The replies of the broker API.
 
 use std::fmt;
 
@@ -12,89 +12,92 @@ use crate::{
     SubscriptionGroup, TailBatch,
 };
 
-/// The answer to a request.
+/// The reply to a [`crate::Request`].
 #[derive(Debug)]
 pub enum Reply {
-    /// It was done.
+    /// The request succeeded and has no result.
     Done,
-    /// It was not, and why.
+    /// The request failed.
     Error(RequestError),
-    /// To `Authenticate`.
+    /// Reply to `Authenticate`: authentication succeeded.
     Authenticated(Authenticated),
-    /// To `Authenticate`: the mechanism's next message to the client.
+    /// Reply to `Authenticate`: the mechanism's next message to the client.
     Challenge(Bytes),
-    /// To `Publish`.
+    /// Reply to `Publish`.
     Published(Published),
-    /// To `Append`.
+    /// Reply to `Append`.
     Appended(Appended),
-    /// To `Read`: one outcome for each item, in order.
+    /// Reply to `Read`: one outcome per item, in request order.
     Read(Vec<ReadOutcome>),
-    /// To `Locate`; `None`: there is no such record.
+    /// Reply to `ListOffset`. `None` means that no record matches.
     Located(Option<Located>),
-    /// To `Subscribe` and `Consume`.
+    /// Reply to `Subscribe`, `Consume` and `OpenCursor`.
     Subscribed,
-    /// To `Follow`.
+    /// Reply to `Tail`.
     TailBatch(TailBatch),
-    /// To `Claim`.
+    /// Reply to `AttachSession`.
     SessionAttached(Box<SessionAttached>),
-    /// To `Declare`.
+    /// Reply to `Declare` and `Alter`.
     Declared(Declared),
-    /// To `Destroy`: messages that went with a queue.
+    /// Reply to `Delete`: the number of messages deleted with a queue.
     Deleted(u64),
-    /// To `DescribeStreams`, in the order asked.
+    /// Reply to `DescribeStreams`, in request order.
     Streams(Vec<StreamStatus>),
-    /// To `DescribeQueue`.
+    /// Reply to `DescribeQueue`.
     Queue(QueueStatus),
-    /// To `DescribeSpace`.
+    /// Reply to `DescribeExchange`.
     Exchange(ExchangeStatus),
-    /// To `Purge`: how many messages.
+    /// Reply to `PurgeQueue`: the number of messages removed.
     Purged(u64),
-    /// To `PurgeStream`.
+    /// Reply to `PurgeStream`.
     StreamPurged(StreamPurged),
-    /// To `Pull`; `None`: the queue is empty.
+    /// Reply to `Pull`. `None` means that the queue is empty.
     Pulled(Option<Box<Pulled>>),
-    /// To `Propose`: the module's answer.
+    /// Reply to `Coordinator`: the coordinator's opaque response.
     Coordinator(Bytes),
-    /// To `NewProducer`.
+    /// Reply to `InitProducerId`.
     ProducerId(i64),
-    /// To `DescribePolicy`.
+    /// Reply to `DescribePolicy`.
     Policy(Policy),
-    /// To `ChangePolicy`: what became of each change.
+    /// Reply to `ChangePolicy`: the result of each change.
     PolicyChanged(Vec<Result<(), ChangeError>>),
 }
 
-/// Why a request was refused. A normal answer, never an error of the system.
+/// The reason why the broker rejected a request.
+///
+/// Most variants do not identify the resource. The caller knows it from the request and should add
+/// it to any message that a user sees.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RequestError {
-    /// There is no such object.
+    /// The resource does not exist.
     NotFound,
-    /// It exists already.
+    /// The resource already exists.
     Exists,
-    /// It exists and is different: the one that stands.
+    /// The queue exists with different arguments. Contains the existing declaration.
     DifferentQueue(Box<QueueDeclaration>),
-    /// It exists and is different: the one that stands.
+    /// The exchange exists with different arguments. Contains the existing declaration.
     DifferentExchange(Box<ExchangeDeclaration>),
-    /// The name cannot be used.
+    /// The name is invalid.
     InvalidName,
-    /// Another stream captures these subjects: its name.
+    /// The filters overlap with those of another stream. Contains that stream's name.
     Overlap(Bytes),
-    /// It belongs to another connection.
+    /// The resource is exclusive to another connection.
     Locked,
-    /// Something uses it: a consumer that is exclusive, or that keeps others out.
+    /// The resource is in use, for example by an exclusive consumer.
     InUse,
-    /// Messages wait in it.
+    /// The queue still contains messages.
     NotEmpty,
-    /// It cannot be changed or removed by anyone.
+    /// The resource is built in and cannot be changed or deleted.
     Reserved,
-    /// The message is larger than the limit, in bytes.
+    /// The message is too large. Contains the limit in bytes.
     TooLarge(usize),
-    /// A named limit is reached.
+    /// A limit was reached. Contains the name of the limit.
     Limit(&'static str),
-    /// The offset is outside of the log.
+    /// The offset is outside the log.
     OutOfRange,
-    /// The batch's checksum or framing is wrong.
+    /// The checksum or framing of the batch is invalid.
     Corrupt,
-    /// The batch holds what a client may not send, or what nobody could read: what.
+    /// The batch contains an invalid record or one that clients must not send. Contains the reason.
     InvalidRecord(&'static str),
     /// The batch's format or codec is not supported.
     UnsupportedFormat,
@@ -102,183 +105,189 @@ pub enum RequestError {
     OutOfOrder,
     /// A newer epoch of this producer exists.
     Fenced,
-    /// The number of partitions, or another number, cannot be had.
+    /// The partition count or another numeric setting is out of range.
     InvalidNumber,
-    /// No room is left on the disk or in memory for now: later it may be taken.
+    /// Disk space or memory is exhausted. The request can be retried later.
     ResourceExhausted,
-    /// The streams of whoever makes or made it hold as many bytes as they may. That may last.
+    /// The streams of the resource's owner have reached the storage quota. A retry may not help.
     OverQuota,
-    /// Storage takes no writes until the server is started again: a sync has failed.
+    /// An fsync failed, so storage is read-only until the server restarts.
     StorageUnavailable,
-    /// The right is missing.
+    /// The client lacks the required permission.
     PermissionDenied,
-    /// Nothing matched, and the publish was conditional on that.
+    /// A mandatory publish matched no subscriber or queue.
     Unmatched,
 }
 
 impl fmt::Display for RequestError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let text = match self {
-            Self::NotFound => "there is no such object",
-            Self::Exists => "it exists already",
-            Self::DifferentQueue(_) | Self::DifferentExchange(_) => "it exists and is different",
-            Self::InvalidName => {
-                "the name may hold letters, digits, '.', '_' and '-', at most 249 of them"
+            Self::NotFound => "resource not found",
+            Self::Exists => "resource already exists",
+            Self::DifferentQueue(_) | Self::DifferentExchange(_) => {
+                "resource already exists with different arguments"
             }
+            Self::InvalidName => "invalid name: use at most 249 letters, digits, '.', '_' or '-'",
             Self::Overlap(other) => {
                 let other = String::from_utf8_lossy(other);
-                return write!(f, "its filters overlap those of stream {other:?}");
+                return write!(f, "filters overlap with those of stream {other:?}");
             }
-            Self::Locked => "it belongs to another connection",
-            Self::InUse => "it is in use",
-            Self::NotEmpty => "messages wait in it",
-            Self::Reserved => "it is kept by the system",
-            Self::TooLarge(limit) => return write!(f, "larger than {limit} bytes"),
+            Self::Locked => "resource is exclusive to another connection",
+            Self::InUse => "resource is in use",
+            Self::NotEmpty => "queue is not empty",
+            Self::Reserved => "resource is reserved",
+            Self::TooLarge(limit) => {
+                return write!(f, "message exceeds the size limit of {limit} bytes");
+            }
             Self::Limit(what) => {
-                return write!(f, "the limit of {what} is reached; use fewer, or have it raised");
+                return write!(f, "limit of {what} reached; use fewer or raise the limit");
             }
-            Self::OutOfRange => "the offset is outside of the log",
-            Self::Corrupt => "the batch is damaged",
+            Self::OutOfRange => "offset out of range",
+            Self::Corrupt => "record batch is corrupt",
             Self::InvalidRecord(why) => why,
-            Self::UnsupportedFormat => "the batch's format is not supported",
-            Self::OutOfOrder => "the producer's sequence has a gap",
-            Self::Fenced => "a newer epoch of the producer exists",
-            Self::InvalidNumber => "the number cannot be had",
-            Self::ResourceExhausted => "no room is left for now",
+            Self::UnsupportedFormat => "unsupported record batch format",
+            Self::OutOfOrder => "producer sequence number is out of order",
+            Self::Fenced => "producer is fenced by a newer epoch",
+            Self::InvalidNumber => "invalid value: the partition count or a limit is out of range",
+            Self::ResourceExhausted => "insufficient disk space or memory; retry later",
             Self::OverQuota => {
-                "the streams of one user hold as many bytes as its quota allows; let them keep less"
+                "storage quota exceeded; delete data, shorten the retention or raise the \
+                     quota"
             }
-            Self::StorageUnavailable => "storage takes no writes now",
-            Self::PermissionDenied => "the right is missing",
-            Self::Unmatched => "nobody was matched",
+            Self::StorageUnavailable => {
+                "storage is read-only after an fsync failure; restart the server"
+            }
+            Self::PermissionDenied => "permission denied",
+            Self::Unmatched => "no matching subscribers",
         };
         f.write_str(text)
     }
 }
 
-/// A message was taken in.
+/// The result of a successful publish.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Published {
-    /// Receivers: live subscriptions, durable sessions and queues. The default stream is none.
+    /// The number of matching subscriptions, durable sessions and queues. The default stream is not
+    /// counted.
     pub matched: u32,
-    /// Queues among them.
+    /// The number of queues included in `matched`.
     pub queues: u32,
 }
 
-/// A batch was appended.
+/// The result of a successful append.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Appended {
-    /// The offset of its first record.
+    /// The offset of the first record of the batch.
     pub base_offset: u64,
     /// The first offset of the log.
     pub log_start: u64,
-    /// It had been appended before: `base_offset` is the original one.
+    /// `true` if the batch was a duplicate. `base_offset` is then the offset of the original.
     pub duplicate: bool,
 }
 
-/// What could be read of one partition.
+/// The result of reading one partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReadOutcome {
     /// The stream.
     pub stream: StreamRef,
     /// The partition.
     pub partition: u32,
-    /// Why it could not.
+    /// The error, if the partition could not be read.
     pub error: Option<RequestError>,
-    /// The offset after the last one that is visible.
+    /// The offset after the last visible record.
     pub end: u64,
-    /// The first offset.
+    /// The log start offset.
     pub start: u64,
-    /// Batches in order; the first may begin before the offset asked for.
+    /// The batches in order. The first one can begin before the requested offset.
     pub batches: Vec<Bytes>,
 }
 
-/// A record found by position or time.
+/// The result of an offset lookup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Located {
-    /// Its offset.
+    /// The offset.
     pub offset: u64,
-    /// Its time, -1 where the position is not a record.
+    /// The timestamp of the record, or -1 if the position does not refer to a record.
     pub timestamp_ms: i64,
 }
 
-/// A session is owned.
+/// The state of a session that a connection has attached to.
 #[derive(Debug, Default)]
 pub struct SessionAttached {
-    /// It was there before.
+    /// `true` if the session already existed (MQTT Session Present).
     pub present: bool,
-    /// Its durable subscriptions, already in effect again.
+    /// The durable subscriptions, which are already active again.
     pub subscriptions: Vec<DurableSubscription>,
-    /// Its memory.
+    /// The key-value state stored with [`crate::PutSessionState`].
     pub state: Vec<(Bytes, Bytes)>,
-    /// What the former owner left, within this run of the server.
+    /// In-memory state left by the previous connection. It does not survive a restart.
     pub handover: Option<Handover>,
 }
 
-/// A subscription that an earlier owner made.
+/// A subscription restored from a durable session.
 #[derive(Clone, Debug)]
 pub struct DurableSubscription {
-    /// Its number.
+    /// The subscription number.
     pub number: u32,
-    /// What it matches.
+    /// The subject filter.
     pub filter: Filter,
-    /// The group that it shares with.
+    /// The group of a shared subscription.
     pub group: Option<SubscriptionGroup>,
-    /// What the owner asked to keep with it.
+    /// The opaque options from [`crate::Subscribe::options_blob`].
     pub options_blob: Bytes,
 }
 
-/// An object exists.
+/// The resource that a declaration created or found.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Declared {
-    /// A stream, just made or changed.
+    /// A stream that was created or altered.
     Stream(Box<StreamStatus>),
-    /// A space.
+    /// An exchange.
     Exchange,
-    /// A queue as it stands.
+    /// A queue and its current status.
     Queue(QueueStatus),
 }
 
 /// A stream or view as clients see it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StreamStatus {
-    /// As it was asked for, or its name in a list of all.
+    /// The reference from the request, or the name when all streams are listed.
     pub requested: StreamRef,
     /// The name.
     pub name: Bytes,
-    /// The random id; zero when refused.
+    /// The random id, or zero on error.
     pub id: [u8; 16],
-    /// Partitions.
+    /// The number of partitions.
     pub partitions: u32,
-    /// Kept by the system itself.
+    /// `true` for a stream that the broker manages itself.
     pub internal: bool,
-    /// What it keeps in sight.
+    /// The retention settings.
     pub retention: Retention,
-    /// Why it cannot be had.
+    /// The error, if the stream could not be described.
     pub error: Option<RequestError>,
 }
 
-/// Records of a partition were removed.
+/// The result of purging a partition.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StreamPurged {
-    /// How many.
+    /// The number of records removed.
     pub records: u64,
-    /// The first offset now.
+    /// The new log start offset.
     pub first: u64,
 }
 
-/// A queue as it stands.
+/// The current status of a queue.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct QueueStatus {
     /// The declaration.
     pub declaration: QueueDeclaration,
-    /// Messages ready to be delivered.
+    /// The number of messages that are ready for delivery.
     pub ready: u64,
-    /// Consumers.
+    /// The number of consumers.
     pub consumers: u32,
 }
 
-/// A space as it stands.
+/// The current status of an exchange.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ExchangeStatus {
     /// The declaration.
@@ -288,8 +297,8 @@ pub struct ExchangeStatus {
 /// One message, pulled from a queue.
 #[derive(Clone, Debug)]
 pub struct Pulled {
-    /// The delivery; its `matched` is empty.
+    /// The delivery. Its `matched` list is empty.
     pub delivery: Delivery,
-    /// Messages that stay ready.
+    /// The number of ready messages left in the queue.
     pub remaining: u64,
 }

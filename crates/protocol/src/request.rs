@@ -1,4 +1,4 @@
-//! The vocabulary, first half: what sessions ask of the broker. No word is named after a protocol.
+//! The requests of the broker API. They are the same for all protocols.
 
 use bytes::Bytes;
 use model::filter::Filter;
@@ -8,133 +8,140 @@ use security::Change;
 
 use crate::{Authenticate, DeliveryTag, Durability, Handover, Retention, Tail};
 
-/// One request. Each is answered by one [`crate::Reply`] if it carries a token.
+/// A request from a session to the broker. If it has a request id, it receives exactly one
+/// [`crate::Reply`].
 #[derive(Debug)]
 pub enum Request {
-    /// Asks to be let in. Answer: `Authenticated`, `Challenge` (another one follows) or `Refused`.
+    /// Authenticates the connection. Reply: `Authenticated`, `Challenge` (another step follows) or
+    /// `Error`.
     Authenticate(Authenticate),
-    /// Goes to the tenant of this name, before anything else is asked. Answer: `Done` or `Refused`.
+    /// Selects the tenant with this name, before any other request. Reply: `Done` or `Error`.
     SelectTenant(Bytes),
-    /// One message. Answer: `Published` or `Refused`.
+    /// Publishes one message. Reply: `Published` or `Error`.
     Publish(Publish),
-    /// The same from the server itself, about the connection: its client needs no right to it.
+    /// Publishes a server-generated event about the connection. The client needs no permission for
+    /// it.
     PublishSystem(Publish),
-    /// A batch of records into one partition. Answer: `Appended` or `Refused`.
+    /// Appends a record batch to one partition. Reply: `Appended` or `Error`.
     Append(Append),
-    /// Batches from partitions, waiting for them if asked. Answer: `Read`.
+    /// Reads batches from partitions, with optional long polling. Reply: `Read`.
     Read(Read),
-    /// An offset by position or time. Answer: `Located` or `Refused`.
+    /// Looks up an offset in a partition by position or time. Reply: `Located` or `Error`.
     ListOffset(StreamRef, u32, Position),
-    /// Live deliveries, and for a claimed durable session what was stored for it. Answer:
-    /// `Subscribed` or `Refused`; last values follow the answer, as deliveries.
+    /// Subscribes to new messages and, for an attached durable session, to stored ones. Reply:
+    /// `Subscribed` or `Error`. Retained messages follow the reply as deliveries.
     Subscribe(Subscribe),
-    /// Ends the subscription of this number. Answer: `Done`, or `Refused(NotFound)`.
+    /// Ends the subscription with this number. Reply: `Done` or `Error(NotFound)`.
     Unsubscribe(u32),
-    /// Messages of a stream from a place on. Answer: `Followed`, `Refused`, or `Done` if it ended
-    /// meanwhile.
+    /// Reads a stream continuously from a position. Reply: `TailBatch`, `Error`, or `Done` if the
+    /// request is cancelled.
     Tail(Tail),
-    /// Takes the ownership of a named session. Answer: `Claimed`, once its former owner let go.
+    /// Attaches the connection to a named session. Reply: `SessionAttached`, after the previous
+    /// connection has detached.
     AttachSession(AttachSession),
-    /// Lets the claimed session go. Answer: `Done`.
+    /// Detaches the connection from its session. Reply: `Done`.
     DetachSession(DetachSession),
-    /// Rows of the claimed session's own memory, durable before the answer. Answer: `Done`.
+    /// Updates the key-value state of the attached session. Reply: `Done`, once the update is
+    /// durable.
     PutSessionState(PutSessionState),
-    /// Settles deliveries. Answer: `Done`, or `Refused(NotFound)` if a tag is not outstanding.
+    /// Settles deliveries. Reply: `Done`, or `Error(NotFound)` if a tag is not outstanding.
     Settle(Settle),
-    /// Makes a stream, a space or a queue. Answer: `Declared` or `Refused`.
+    /// Creates a stream, exchange or queue. Reply: `Declared` or `Error`.
     Declare(Declare),
-    /// Changes what a stream keeps in sight. Answer: `Declared` or `Refused`.
+    /// Changes the retention of a stream. Reply: `Declared` or `Error`.
     Alter(Alter),
-    /// Removes one. Answer: `Destroyed` or `Refused`.
+    /// Deletes a stream, exchange or queue. Reply: `Deleted` or `Error`.
     Delete(Delete),
-    /// Ties a queue or a space to a space. Answer: `Done` (also if it was there) or `Refused`.
+    /// Binds a queue or an exchange to an exchange. Reply: `Done`, also if the binding exists, or
+    /// `Error`.
     Bind(Binding),
-    /// Unties it. Answer: `Done` (also if it was not there).
+    /// Removes a binding. Reply: `Done`, also if the binding does not exist.
     Unbind(Binding),
-    /// The streams of these names or ids, made if unknown and `create` is set; `None` lists all
-    /// streams and named views. Answer: `Streams`.
+    /// Describes streams by name or id. Reply: `Streams`.
     DescribeStreams {
-        /// Which; `None` = all.
+        /// The streams to describe, or `None` for all streams and named views.
         streams: Option<Vec<StreamRef>>,
-        /// Whether unknown names are made.
+        /// `true` to create streams for unknown names.
         create: bool,
     },
-    /// One queue as it stands. Answer: `Queue` or `Refused`.
+    /// Describes a queue. Reply: `Queue` or `Error`.
     DescribeQueue(Bytes),
-    /// One space as it stands. Answer: `Space` or `Refused`.
+    /// Describes an exchange. Reply: `Exchange` or `Error`.
     DescribeExchange(Bytes),
-    /// Removes the ready messages of a queue. Answer: `Purged` or `Refused`.
+    /// Removes the ready messages of a queue. Reply: `Purged` or `Error`.
     PurgeQueue(Bytes),
-    /// Removes records of a partition for good. Answer: `StreamPurged` or `Refused`.
+    /// Permanently removes records from a partition. Reply: `StreamPurged` or `Error`.
     PurgeStream(PurgeStream),
-    /// Consumes a queue. Answer: `Subscribed` or `Refused`; deliveries follow.
+    /// Starts a queue consumer. Reply: `Subscribed` or `Error`, followed by deliveries.
     Consume(Consume),
-    /// Ends a consumer; what it has unsettled stays with the connection. Answer: `Done`.
+    /// Cancels a consumer. Its unsettled deliveries remain with the connection. Reply: `Done`.
     Cancel(u32),
-    /// Sets the size of a window of unsettled deliveries (0 = no limit), making it if unknown.
+    /// Sets a prefetch limit, creating it if the id is new.
     SetPrefetch {
-        /// The number that [`Consume::windows`] names.
+        /// The id that [`Consume::prefetch_ids`] refers to.
         prefetch_id: u32,
-        /// Most unsettled deliveries.
+        /// Maximum number of unsettled deliveries, or 0 for no limit.
         size: u32,
     },
-    /// One message of a queue, now. Answer: `Pulled` or `Refused`.
+    /// Takes one message from a queue without waiting. Reply: `Pulled` or `Error`.
     Pull(Pull),
-    /// Joins a cursor that its members share, made if there is none. Answer: `Subscribed` or
-    /// `Refused`.
+    /// Joins a shared cursor, creating it if necessary. Reply: `Subscribed` or `Error`.
     OpenCursor(OpenCursor),
-    /// Takes more records of such a cursor. Answer: `Done` or `Refused`; deliveries follow as there
-    /// are records.
+    /// Requests more records from a shared cursor. Reply: `Done` or `Error`. Deliveries follow as
+    /// records become available.
     PullCursor(PullCursor),
-    /// Leaves such a cursor; what the member has unsettled comes back at once. Answer: `Done` or
-    /// `Refused`.
+    /// Leaves a shared cursor. The member's unsettled records become available for redelivery
+    /// immediately. Reply: `Done` or `Error`.
     CloseCursor(CloseCursor),
-    /// A command for a protocol's shared state machine. Answer: `Proposed`.
+    /// Sends a command to a [`crate::Coordinator`]. Reply: `Coordinator`.
     Coordinator(CoordinatorCommand),
-    /// A fresh producer id. Answer: `ProducerId`.
+    /// Allocates a producer id. Reply: `ProducerId`.
     InitProducerId,
-    /// The users and roles as they stand. Answer: `Policy` or `Refused`.
+    /// Returns the current users and roles. Reply: `Policy` or `Error`.
     DescribePolicy,
-    /// Changes users and roles, in this order. Answer: `PolicyChanged` or `Refused`.
+    /// Applies changes to users and roles in order. Reply: `PolicyChanged` or `Error`.
     ChangePolicy(Vec<Change>),
 }
 
-/// What an answer to a publish waits for; it never lowers the mode of the stream.
+/// The point at which a publish is acknowledged. It never lowers the durability of the stream.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum AckLevel {
-    /// For nothing: the answer tells who was matched.
+    /// After routing. The reply reports the number of matches.
     #[default]
     Routed,
-    /// For the stream's mode: durable where that is durable.
+    /// After the record is stored with the stream's durability.
     Stored,
 }
 
-/// One message into a space or a queue.
+/// A request to publish one message to an exchange or a queue.
 #[derive(Debug)]
 pub struct Publish {
-    /// Where to.
+    /// The destination.
     pub to: Address,
     /// The message. `timestamp_ms` 0 is replaced by the time of arrival.
     pub record: Record,
-    /// What header bindings are matched against: names and values in a normal form of the
-    /// publishing protocol.
+    /// The names and values that header bindings are matched against, in a normalized form defined
+    /// by the publishing protocol.
     pub routing_headers: Vec<(Bytes, Bytes)>,
-    /// What the answer waits for.
+    /// The point at which the reply is sent.
     pub ack_level: AckLevel,
-    /// A row of the claimed session's memory, key and value, that becomes durable with the message (a
-    /// receipt).
+    /// A key and value of the attached session's state that is persisted atomically with the
+    /// message, such as a QoS 2 receipt.
     pub session_state: Option<(Bytes, Bytes)>,
-    /// It is published so many milliseconds from now, over restarts; then nobody is told of a refusal.
+    /// The delay before publishing, in milliseconds. It survives restarts. If the delayed publish
+    /// is rejected later, the publisher is not notified.
     pub delay_ms: u64,
-    /// Store nothing and publish nothing unless someone is matched.
+    /// If `true`, the message is neither stored nor published unless it matches a subscriber or
+    /// queue.
     pub mandatory: bool,
-    /// The publisher cannot be told of a refusal: while there is no room it waits, as far as the
-    /// connection's part of parked messages goes, and its answer with it.
+    /// Set when the protocol cannot report an error to the publisher. While disk or memory is
+    /// exhausted, the publish and its reply wait instead of failing, up to the connection's limit
+    /// for blocked publishes.
     pub block_when_full: bool,
 }
 
 impl Publish {
-    /// A message with nothing special about it.
+    /// Creates a publish with default options.
     pub fn new(to: Address, record: Record) -> Self {
         Self {
             to,
@@ -152,35 +159,35 @@ impl Publish {
 /// A stream or view, by name or by id.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum StreamRef {
-    /// The name as the dotted protocols write it.
+    /// The name in dotted form.
     Name(Bytes),
-    /// The random id, given when it was made.
+    /// The random id assigned at creation.
     Id([u8; 16]),
 }
 
-/// A batch of records in stored form (record batch v2, as its producer built it).
+/// A request to append a record batch (format v2) exactly as its producer built it.
 #[derive(Debug)]
 pub struct Append {
     /// The stream.
     pub stream: StreamRef,
-    /// Its partition.
+    /// The partition.
     pub partition: u32,
-    /// The batch, opaque.
+    /// The encoded batch.
     pub batch: Bytes,
-    /// What the answer waits for.
+    /// The point at which the reply is sent.
     pub ack_level: AckLevel,
 }
 
 /// A read over several partitions.
 #[derive(Debug)]
 pub struct Read {
-    /// From where; the order is the order of fairness.
+    /// The partitions to read. Earlier items take precedence when `max_bytes` is reached.
     pub items: Vec<ReadItem>,
-    /// The answer waits until this many bytes can be had.
+    /// The reply is delayed until this many bytes are available.
     pub min_bytes: usize,
-    /// The answer is at most about this long; the first batch is always given whole.
+    /// The approximate size limit of the reply. The first batch is always returned in full.
     pub max_bytes: usize,
-    /// The longest wait, in milliseconds.
+    /// Maximum time to wait for `min_bytes`, in milliseconds.
     pub wait_ms: u64,
 }
 
@@ -189,251 +196,259 @@ pub struct Read {
 pub struct ReadItem {
     /// The stream or view.
     pub stream: StreamRef,
-    /// Its partition.
+    /// The partition.
     pub partition: u32,
-    /// The first offset wanted.
+    /// The first offset to read.
     pub offset: u64,
-    /// At most about this many bytes.
+    /// The approximate size limit for this partition, in bytes.
     pub max_bytes: usize,
 }
 
-/// A place in a partition.
+/// A logical position in a partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Position {
     /// The first offset.
     Earliest,
     /// The offset after the last.
     Latest,
-    /// The first record at or after this time (milliseconds since 1970).
+    /// The first record at or after this Unix time in milliseconds.
     Time(i64),
     /// The record with the highest timestamp.
     MaxTimestamp,
 }
 
-/// A subscription.
+/// A request to subscribe to the subjects that match a filter.
 #[derive(Debug)]
 pub struct Subscribe {
-    /// The receiver's number for it; an old one of the same number is replaced.
+    /// The subscription number, chosen by the session. It replaces any subscription with the same
+    /// number.
     pub number: u32,
-    /// The space.
+    /// The exchange.
     pub exchange: Exchange,
-    /// What it matches.
+    /// The subject filter.
     pub filter: Filter,
-    /// Members of a group share: each message goes to one of them.
+    /// The group of a shared subscription. Each message goes to one member of the group.
     pub group: Option<SubscriptionGroup>,
-    /// Its receiver settles what is delivered, if it can be settled.
+    /// `true` if the subscriber acknowledges the deliveries that have a tag.
     pub manual_ack: bool,
-    /// Part of the claimed session: stored messages are kept for it while its owner is away.
+    /// `true` if the subscription belongs to the attached session, so stored messages are kept
+    /// while the client is offline.
     pub durable: bool,
-    /// Messages published by this connection are not for it.
+    /// `true` to exclude messages published by this connection (MQTT No Local).
     pub no_local: bool,
-    /// Refused with `InUse` while somebody else has an exclusive subscription to this filter.
+    /// If `true`, the request fails with `InUse` while another client has an exclusive subscription
+    /// to the filter.
     pub exclusive: bool,
-    /// What to begin with.
+    /// Selects whether retained messages are sent.
     pub send_retained: SendRetained,
-    /// Kept with a durable subscription and given back at the next claim; opaque.
+    /// Opaque options that are stored with a durable subscription and returned when the session is
+    /// attached again.
     pub options_blob: Bytes,
 }
 
-/// Subscriptions among which each message goes to one.
+/// A group of subscriptions across which messages are load-balanced.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SubscriptionGroup {
-    /// Those that give this name, whatever their filters are. Nothing is kept for them.
+    /// All subscriptions with this name, regardless of their filters (a NATS queue group). No
+    /// messages are stored for them.
     Named(Bytes),
-    /// Those that give this name and the same filter. What one that settles has not settled when it
-    /// goes is for another one.
+    /// All subscriptions with this name and the same filter (an MQTT shared subscription). When a
+    /// member leaves, its unacknowledged messages are redelivered to another member.
     Share(Bytes),
-    /// The same for those with the same filter, and what is published while there are none is kept.
+    /// Like `Share` but without a name, and messages are also kept while the group has no members.
     Queue,
 }
 
-/// What a subscription begins with.
+/// Selects whether a new subscription receives retained messages (MQTT Retain Handling).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SendRetained {
-    /// What is published from now on.
+    /// Do not send retained messages.
     Never,
-    /// The last values that match, then what is published from now on.
+    /// Send the matching retained messages first.
     Always,
-    /// As `LastValues`, but only if the connection had no subscription of this number.
+    /// Like `Always`, but only if the connection has no subscription with this number yet.
     IfNew,
 }
 
-/// When an unowned session ends.
+/// The expiry of a session that has no connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Expiry {
-    /// After this many milliseconds without an owner; 0 = with the connection (not durable).
+    /// The session expires this many milliseconds after detaching. With 0 it is not durable and
+    /// ends with the connection.
     After(u64),
-    /// Never.
+    /// The session never expires.
     Never,
 }
 
 impl Expiry {
-    /// Whether the session outlives its connection.
+    /// Returns `true` if the session outlives its connection.
     pub fn is_durable(self) -> bool {
         self != Self::After(0)
     }
 }
 
-/// Takes the ownership of a session; the former owner gets `Notice::Displaced`.
+/// A request to attach to a session. A previous connection receives `Notice::SessionTakenOver`.
 #[derive(Debug)]
 pub struct AttachSession {
-    /// The session's name (a client id), with a prefix of the protocol if it has several kinds.
+    /// The session name (a client id). A protocol with several kinds of sessions adds a prefix.
     pub name: Bytes,
-    /// Forget what an earlier owner left.
+    /// `true` to discard the existing session state (MQTT Clean Start).
     pub clean: bool,
-    /// How long it lives without an owner.
+    /// The expiry that applies after the connection detaches.
     pub expiry: Expiry,
-    /// Most unsettled deliveries that the owner takes at a time.
+    /// Maximum number of unsettled deliveries (MQTT Receive Maximum).
     pub window: u32,
 }
 
-/// Lets the session go.
+/// A request to detach from the attached session.
 #[derive(Debug, Default)]
 pub struct DetachSession {
     /// A new expiry, if it changed.
     pub expiry: Option<Expiry>,
-    /// To be published if nobody claims the session in time.
+    /// The will, which is published unless a connection attaches again in time.
     pub will: Option<Box<Will>>,
-    /// For the next owner within this run of the server.
+    /// In-memory state for the next connection. It does not survive a restart.
     pub handover: Option<Handover>,
-    /// Deliveries of queues that the client may have got and that nobody else is to get: the next
-    /// owner does, and they go with the session.
+    /// Queue deliveries that the client may already have received and that must not go to another
+    /// consumer. They are redelivered to the next connection, or discarded when the session ends.
     pub keep: Vec<DeliveryTag>,
 }
 
-/// A message to be published later unless the session is claimed again.
+/// A message that is published after a delay unless the session is attached again.
 #[derive(Debug)]
 pub struct Will {
-    /// How long to wait, in milliseconds; the session's own end comes first if it is sooner.
+    /// The will delay in milliseconds. The will is published earlier if the session expires first.
     pub delay_ms: u64,
-    /// The message; its own delay begins when that wait is over.
+    /// The message. Its own `delay_ms` starts after the will delay.
     pub publish: Publish,
 }
 
-/// Rows of a session's memory: `None` removes.
+/// An update of the key-value state of a session.
 #[derive(Debug)]
 pub struct PutSessionState {
-    /// Keys and values.
+    /// The keys and their new values. `None` removes a key.
     pub rows: Vec<(Bytes, Option<Bytes>)>,
-    /// Deliveries settled in the same turn, which this write settles as well: a crash undoes that and
-    /// the removal of their rows, or neither.
+    /// Deliveries to settle in the same atomic write, so that a crash cannot separate a settlement
+    /// from the removal of its row.
     pub settled: Vec<DeliveryTag>,
 }
 
 impl PutSessionState {
-    /// Rows alone.
+    /// Creates an update that settles no deliveries.
     pub fn new(rows: Vec<(Bytes, Option<Bytes>)>) -> Self {
         Self { rows, settled: Vec::new() }
     }
 }
 
-/// What becomes of deliveries.
+/// The outcome of a delivery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Settlement {
-    /// Done with.
+    /// The message was processed.
     Ack,
-    /// Back to where it was, to be delivered again.
+    /// The message returns to its original position for redelivery.
     Requeue,
-    /// The same after so many milliseconds; a session's come back at once.
+    /// Like `Requeue`, after a delay in milliseconds. Deliveries of a session ignore the delay.
     RequeueAfter(u64),
-    /// The receiver never saw it: back to where it was, and not counted as a delivery.
+    /// The client never received the message. It is requeued without counting a delivery.
     RequeueUndelivered,
-    /// The subscription that it was for has ended: [`Self::Unseen`] where others may want it, and
-    /// [`Self::Ack`] for a session's own.
+    /// The subscription has ended. Acts as [`Self::RequeueUndelivered`] if other consumers can
+    /// receive the message, and as [`Self::Ack`] for a session's own deliveries.
     Unsubscribed,
-    /// Not wanted: given up ([`QueueOptions::dead_letter`], [`CursorPolicy::dead_letter`]).
+    /// The message is dead-lettered ([`QueueOptions::dead_letter`], [`CursorPolicy::dead_letter`]).
     Reject,
-    /// Still being worked on: of a group cursor's record the deadline is so many milliseconds from
-    /// now. Nothing else has one.
+    /// The message is still being processed. Sets its acknowledgement deadline to this many
+    /// milliseconds from now. Only shared cursors have deadlines.
     Extend(u64),
 }
 
 /// Settles deliveries of this connection.
 #[derive(Debug)]
 pub struct Settle {
-    /// Which.
+    /// The deliveries to settle.
     pub tags: Vec<DeliveryTag>,
-    /// How.
+    /// The outcome for all of them.
     pub outcome: Settlement,
 }
 
-/// An object to make.
+/// A resource to create.
 #[derive(Clone, Debug)]
 pub enum Declare {
     /// A stream.
     Stream(StreamDeclaration),
-    /// A space.
+    /// An exchange.
     Exchange(ExchangeDeclaration),
     /// A queue.
     Queue(QueueDeclaration),
 }
 
-/// A durable log of partitions that captures subjects.
+/// The declaration of a stream: a partitioned log that captures subjects.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StreamDeclaration {
-    /// The name, as the dotted protocols write it.
+    /// The name in dotted form.
     pub name: Bytes,
-    /// What it captures; empty = the one subject whose dotted form is the name.
+    /// The subjects to capture. If empty, the stream captures the subject whose dotted form is its
+    /// name.
     pub filters: Vec<Filter>,
-    /// Partitions, 0 = the node's default.
+    /// The number of partitions, or 0 for the node's default.
     pub partitions: u32,
-    /// What it keeps in sight.
+    /// The retention settings.
     pub retention: Retention,
-    /// When its records are acknowledged; fixed once it is made.
+    /// The durability of appends. It cannot be changed later.
     pub durability: Durability,
-    /// Only say whether it could be made.
+    /// `true` to validate the request without creating the stream.
     pub dry_run: bool,
 }
 
-/// A stream to change.
+/// A request to change the retention of a stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Alter {
-    /// Which.
+    /// The stream.
     pub stream: StreamRef,
-    /// What it keeps in sight from now on, all of it.
+    /// The new retention settings, which replace the old ones entirely.
     pub retention: Retention,
-    /// Only say whether it could be changed.
+    /// `true` to validate the request without applying it.
     pub dry_run: bool,
 }
 
-/// A set of subjects with bindings of its own.
+/// The declaration of an exchange.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ExchangeDeclaration {
     /// The name.
     pub name: Bytes,
-    /// The kind, as its protocol calls it; only compared.
+    /// The protocol's exchange type. The broker only compares it on redeclaration.
     pub kind: Bytes,
-    /// Survives a restart.
+    /// `true` if the exchange survives a restart.
     pub durable: bool,
-    /// Goes with its last binding.
+    /// `true` if the exchange is deleted when its last binding is removed.
     pub auto_delete: bool,
-    /// Only other spaces publish into it.
+    /// `true` if only other exchanges can publish to it.
     pub internal: bool,
-    /// Arguments in the protocol's own encoding; only compared.
+    /// The arguments in the protocol's encoding. The broker only compares them on redeclaration.
     pub arguments: Bytes,
-    /// Exists from the start and cannot be removed.
+    /// `true` if the exchange is predeclared and cannot be deleted.
     pub builtin: bool,
 }
 
-/// A queue.
+/// The declaration of a queue.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct QueueDeclaration {
     /// The name.
     pub name: Bytes,
-    /// Survives a restart.
+    /// `true` if the queue survives a restart.
     pub durable: bool,
-    /// Belongs to this connection alone and goes with it.
+    /// `true` if only the declaring connection can use the queue. It is deleted when that
+    /// connection closes.
     pub exclusive: bool,
-    /// Goes with its last consumer.
+    /// `true` if the queue is deleted when its last consumer is cancelled.
     pub auto_delete: bool,
-    /// Arguments in the protocol's own encoding; only compared.
+    /// The arguments in the protocol's encoding. The broker only compares them on redeclaration.
     pub arguments: Bytes,
-    /// What it does besides; `None` for [`QueueOptions::default`].
+    /// The limits and dead-letter settings. `None` means [`QueueOptions::default`].
     pub options: Option<Box<QueueOptions>>,
 }
 
 impl QueueDeclaration {
-    /// What it does besides handing out.
+    /// Returns the options, or the defaults if none are set.
     pub fn options(&self) -> &QueueOptions {
         static PLAIN: QueueOptions = QueueOptions {
             message_ttl_ms: None,
@@ -452,262 +467,267 @@ impl QueueDeclaration {
     }
 }
 
-/// Limits of a queue, and what becomes of what it gives up. Times are on the engine's clock.
+/// The limits and dead-letter settings of a queue. Times use the engine clock.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct QueueOptions {
-    /// Messages that were in it so long leave it, once they are the next of their priority.
+    /// The message TTL. An expired message is removed when it reaches the head of its priority
+    /// level.
     pub message_ttl_ms: Option<u64>,
-    /// It goes after so long without a consumer, a pull and a declaration.
+    /// The queue is deleted after this long without a consumer, a pull or a redeclaration.
     pub unused_ms: Option<u64>,
-    /// Where messages go that are rejected, expired, over a limit or handed out too often; nowhere
-    /// otherwise.
+    /// The destination of messages that are rejected, expired, or over the length or delivery
+    /// limit. Without one, they are discarded.
     pub dead_letter: Option<DeadLetter>,
-    /// Ready messages, at most.
+    /// Maximum number of ready messages.
     pub max_messages: Option<u64>,
-    /// Bytes of payload of ready messages, at most.
+    /// Maximum total payload size of the ready messages, in bytes.
     pub max_bytes: Option<u64>,
-    /// What happens beyond one of these two.
+    /// The behavior when `max_messages` or `max_bytes` is exceeded.
     pub overflow: Overflow,
-    /// Messages of a higher priority come first; priorities above this one count as this one.
+    /// The highest priority level. Higher priorities are delivered first, and larger values are
+    /// capped at this one.
     pub max_priority: Option<u8>,
-    /// One consumer at a time gets messages, the others wait for it to go.
+    /// `true` if only one consumer is active at a time while the others stand by.
     pub single_active: bool,
-    /// Messages cannot be pulled.
+    /// `true` if [`Request::Pull`] is not allowed.
     pub no_pull: bool,
-    /// A message that was handed out more often than that and comes back is given up.
+    /// A message that is requeued after more than this many deliveries is dead-lettered.
     pub delivery_limit: Option<u32>,
-    /// Deliveries tell how often their message was handed out before.
+    /// `true` if deliveries carry the number of previous deliveries.
     pub report_delivery_count: bool,
 }
 
-/// What happens at a queue's limit.
+/// The behavior of a queue at its length limit (RabbitMQ's `x-overflow`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Overflow {
-    /// The next message to be handed out is given up.
+    /// The message at the head of the queue is dead-lettered.
     #[default]
     DropHead,
-    /// The publish is refused with [`crate::Refusal::Limit`]; other queues get it.
+    /// The publish fails with [`crate::RequestError::Limit`]. Other matching queues still receive
+    /// the message.
     RejectPublish,
-    /// The same, and the message is given up.
+    /// Like `RejectPublish`, and the message is also dead-lettered.
     RejectPublishDlx,
 }
 
-/// Where a queue sends what it gives up.
+/// The destination of dead letters.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DeadLetter {
-    /// All to one address.
+    /// A fixed address.
     To(Address),
-    /// To the subject that each was published to, in this space.
+    /// The original subject of each message, in another exchange.
     Within {
-        /// The space.
+        /// The exchange for ordinary subjects.
         exchange: Exchange,
-        /// The space of private subjects.
+        /// The exchange for private (`$...`) subjects.
         private: Exchange,
     },
-    /// To the queue that is called as the subject it was published to.
+    /// The queue whose name is the original subject of the message.
     ByName,
 }
 
-/// Records of a partition to remove.
+/// A request to remove records from a partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PurgeStream {
     /// The stream or view.
     pub stream: StreamRef,
-    /// Its partition.
+    /// The partition.
     pub partition: u32,
-    /// Which.
+    /// The records to remove.
     pub selector: PurgeSelector,
 }
 
-/// Which records of a partition are meant.
+/// Selects the records that a purge removes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PurgeSelector {
-    /// All below this offset; `None` = all that there are now.
+    /// All records below this offset, or all current records for `None`.
     Below(Option<u64>),
-    /// Those that match.
+    /// The records that match a filter.
     Matching {
-        /// What.
+        /// The subject filter.
         filter: Filter,
-        /// Only those below this offset; `None` = all that there are now.
+        /// An exclusive upper bound on offsets, or `None` for all current records.
         below: Option<u64>,
-        /// How many of the newest of them stay.
+        /// The number of newest matching records to keep.
         keep: u64,
     },
-    /// These, at most [`OFFSETS_MAX`].
+    /// Individual offsets, at most [`OFFSETS_MAX`].
     Offsets(Vec<u64>),
 }
 
-/// Most single records that one purge may name.
+/// Maximum number of individual offsets in one purge.
 pub const OFFSETS_MAX: usize = 10_000;
 
-/// An object to remove.
+/// A resource to delete.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Delete {
     /// A stream and its records.
     Stream(StreamRef),
-    /// A space and its bindings.
+    /// An exchange and its bindings.
     Exchange {
         /// The name.
         name: Bytes,
-        /// Refuse with `InUse` if something is bound to it.
+        /// `true` to fail with `InUse` if the exchange has bindings.
         if_unused: bool,
     },
-    /// A queue and what waits in it.
+    /// A queue and its messages.
     Queue {
         /// The name.
         name: Bytes,
-        /// Refuse with `InUse` if it has consumers.
+        /// `true` to fail with `InUse` if the queue has consumers.
         if_unused: bool,
-        /// Refuse with `NotEmpty` if messages wait in it.
+        /// `true` to fail with `NotEmpty` if the queue has messages.
         if_empty: bool,
     },
-    /// All queues that would go with the connection.
+    /// All exclusive queues of the connection.
     ExclusiveQueues,
 }
 
-/// What a binding leads to.
+/// The destination of a binding.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum BindTarget {
     /// A queue.
     Queue(Bytes),
-    /// Another space.
+    /// Another exchange.
     Exchange(Bytes),
 }
 
-/// A tie from a space to a queue or to another space.
+/// A binding from an exchange to a queue or to another exchange.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Binding {
-    /// Where messages come from.
+    /// The source exchange.
     pub source: Exchange,
-    /// Where they go.
+    /// The destination.
     pub target: BindTarget,
-    /// Which subjects.
+    /// The subject filter.
     pub filter: Filter,
-    /// Which headers, besides.
+    /// An additional condition on headers.
     pub headers: Option<HeaderMatch>,
-    /// Key and arguments as given: what makes two bindings the same one.
+    /// The original binding key and arguments, which determine whether two bindings are the same.
     pub identity: Bytes,
-    /// Survives a restart (only if both ends do).
+    /// `true` if the binding survives a restart, provided that both ends do.
     pub durable: bool,
 }
 
-/// A condition on [`Publish::attributes`].
+/// A condition on [`Publish::routing_headers`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HeaderMatch {
-    /// All or any.
+    /// Selects whether all headers or any header must match.
     pub mode: HeaderMatchMode,
-    /// Names, with the value wanted (`None`: any).
+    /// The header names and their required values. `None` matches any value.
     pub headers: Vec<(Bytes, Option<Bytes>)>,
 }
 
-/// How many of the wanted headers must be there.
+/// The number of headers that must match.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HeaderMatchMode {
     /// All of them.
     All,
-    /// One at least.
+    /// At least one.
     Any,
 }
 
 /// A consumer of a queue.
 #[derive(Debug)]
 pub struct Consume {
-    /// The receiver's number for it.
+    /// The consumer number, chosen by the session.
     pub number: u32,
     /// The queue.
     pub queue: Bytes,
-    /// Deliveries are settled as they are sent.
+    /// `true` if deliveries are settled automatically when they are sent.
     pub no_ack: bool,
-    /// No other consumer may be there.
+    /// `true` if this must be the only consumer of the queue.
     pub exclusive: bool,
-    /// Higher first.
+    /// The consumer priority. Higher values are served first.
     pub priority: i32,
-    /// Windows of this connection that each delivery takes a place in.
+    /// The prefetch limits of this connection that each delivery counts against.
     pub prefetch_ids: Vec<u32>,
 }
 
-/// One message of a queue.
+/// A request to take one message from a queue.
 #[derive(Debug)]
 pub struct Pull {
     /// The queue.
     pub queue: Bytes,
-    /// It is settled as it is sent.
+    /// `true` if the delivery is settled automatically when it is sent.
     pub no_ack: bool,
 }
 
-/// A member of a cursor on one partition. Each record goes to one member at a time.
+/// A request to join a shared cursor on one partition. Each record is delivered to one member at a
+/// time.
 #[derive(Debug)]
 pub struct OpenCursor {
-    /// The member's number for it, among those of its consumers.
+    /// The member's consumer number, chosen by the session.
     pub number: u32,
     /// The cursor's name.
     pub name: Bytes,
-    /// The stream or view. This and what follows count when the cursor is made.
+    /// The stream or view. This and the following fields apply only when the cursor is created.
     pub stream: StreamRef,
-    /// Its partition.
+    /// The partition.
     pub partition: u32,
-    /// Where it begins.
+    /// The start position.
     pub start: Position,
-    /// How it hands out.
+    /// The delivery settings.
     pub policy: CursorPolicy,
 }
 
-/// How a group cursor hands out.
+/// The delivery settings of a shared cursor.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CursorPolicy {
-    /// A record that is not settled so long after it was handed out comes back; `None`: it stays
-    /// with its member. On the engine's clock.
+    /// A record that is not settled within this time on the engine clock is redelivered. With
+    /// `None` it stays with its member.
     pub ack_wait_ms: Option<u64>,
-    /// A record that was handed out so often and comes back is given up.
+    /// A record that would be redelivered after this many deliveries is dead-lettered.
     pub max_deliveries: Option<u32>,
-    /// Records that are handed out and not settled, at most; 1 to 4,095. Those that wait to be
-    /// handed out again are among them.
+    /// Maximum number of delivered but unsettled records, from 1 to 4,095. Records that await
+    /// redelivery are included.
     pub max_pending: u32,
-    /// Only these records; others count as done.
+    /// Restricts the cursor to matching records. Other records count as acknowledged.
     pub filter: Option<Filter>,
-    /// Where records go that are rejected or handed out too often; nowhere otherwise.
+    /// The destination of records that are rejected or exceed `max_deliveries`. Without one, they
+    /// are skipped.
     pub dead_letter: Option<DeadLetter>,
 }
 
-/// More records of a cursor.
+/// A request for more records from a shared cursor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PullCursor {
     /// The member's number.
     pub number: u32,
-    /// How many more it takes. 0 takes back what it asked for and has not got: after the answer
-    /// nothing comes any more.
+    /// The number of additional records. 0 cancels the outstanding credit, so that no deliveries
+    /// follow the reply.
     pub records: u32,
 }
 
-/// Leaves a cursor.
+/// A request to leave a shared cursor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CloseCursor {
     /// The member's number.
     pub number: u32,
-    /// The cursor goes, for all its members.
+    /// `true` to delete the cursor for all its members.
     pub delete: bool,
 }
 
-/// A command for a protocol's shared state machine.
+/// A command for a [`crate::Coordinator`].
 #[derive(Debug)]
 pub struct CoordinatorCommand {
-    /// The module's name.
+    /// The name of the coordinator.
     pub coordinator: &'static str,
-    /// The object.
+    /// The object that the command applies to, such as a group name.
     pub key: Bytes,
-    /// What the command does to it, for whoever decides whether it may.
+    /// The kind of access, which the broker uses for authorization.
     pub operation: Operation,
-    /// The command, opaque.
+    /// The encoded command, opaque to the broker.
     pub command: Bytes,
 }
 
-/// What a command does to its object.
+/// The kind of access that a coordinator command needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Operation {
-    /// Takes part.
+    /// Participates in the object, for example by joining a group.
     Use,
-    /// Looks at it; with an empty key at all of them.
+    /// Describes the object, or all objects if the key is empty.
     Describe,
-    /// Removes it.
+    /// Deletes the object.
     Delete,
 }

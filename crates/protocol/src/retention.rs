@@ -1,53 +1,58 @@
-//! What a stream keeps in sight, and what those who await its records may hold beyond that.
+//! The retention, compaction and durability settings of a stream.
 
-/// The most records of one subject that a limit of [`Retention::max_per_subject`] keeps.
+/// The highest allowed value of [`Retention::max_per_subject`].
 pub const PER_SUBJECT_MAX: u32 = 64;
-/// How long a tombstone stays after its log was cleaned past it, unless the stream says otherwise.
+/// The default of [`Compaction::delete_retention_ms`].
 pub const DELETE_RETENTION_MS: u64 = 86_400_000;
-/// The part of a log that must be new before its keys are compacted again, in percent.
+/// The default of [`Compaction::min_dirty_percent`].
 pub const MIN_DIRTY_PERCENT: u8 = 50;
 
-/// What a stream keeps in sight. The default keeps everything.
+/// The retention settings of a stream. The default keeps all records.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Retention {
-    /// Age at which records go out of sight, in milliseconds of the node's own clock.
+    /// Maximum age of a record in milliseconds, on the engine clock.
     pub max_age_ms: Option<u64>,
-    /// Bytes per partition above which the oldest go out of sight.
+    /// Maximum size of a partition in bytes.
     pub max_bytes: Option<u64>,
-    /// Records per partition above which the oldest go out of sight.
+    /// Maximum number of records per partition.
     pub max_records: Option<u64>,
-    /// Records of one subject above which its oldest go out of sight; 1 to [`PER_SUBJECT_MAX`].
+    /// Maximum number of records per subject, from 1 to [`PER_SUBJECT_MAX`].
     pub max_per_subject: Option<u32>,
-    /// What is beyond `max_bytes` or `max_records` is refused, instead of the oldest being dropped.
+    /// If `true`, appends beyond `max_bytes` or `max_records` are rejected. Otherwise the oldest
+    /// records are discarded.
     pub discard_new: bool,
-    /// Records go out of sight once every cursor is done with them.
+    /// If `true`, a record expires once all cursors have acknowledged it (interest retention).
     pub interest_based: bool,
-    /// Whether records go by age and size, by their key, or by both.
+    /// Selects deletion by age and size, compaction by key, or both.
     pub cleanup: Cleanup,
-    /// How keys are compacted.
+    /// The compaction settings.
     pub compaction: Compaction,
-    /// The largest message, and the largest batch of a client; `None` = what the node takes.
+    /// Maximum size of a message or client batch in bytes. `None` uses the node's limit.
     pub max_message_bytes: Option<u32>,
-    /// Bytes out of sight that one holder may hold; `None` = by the node's rule.
+    /// Maximum bytes of expired records that one session or queue can pin. `None` uses the node's
+    /// limit.
     pub max_pinned_bytes: Option<u64>,
-    /// How long one holder may hold what went out of sight; `None` = by the node's rule.
+    /// Maximum time for which one session or queue can pin an expired record. `None` uses the
+    /// node's limit.
     pub max_pinned_age_ms: Option<u64>,
 }
 
-/// When what a stream takes is acknowledged, and what of it a crash may take.
+/// The point at which an append is acknowledged, which determines the data that a crash can lose.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Durability {
-    /// At once. Records are gone after a restart, also for sessions and queues that await them.
+    /// Acknowledged immediately. Records are lost on restart, even if sessions or queues have not
+    /// consumed them.
     Memory,
-    /// Once written. Survives the end of the process; a loss of power may take the last moments.
+    /// Acknowledged after the write. Records survive a process crash, but a power failure can lose
+    /// the most recent ones.
     Async,
-    /// Once synced.
+    /// Acknowledged after fsync.
     #[default]
     Durable,
 }
 
 impl Durability {
-    /// Its name in configurations.
+    /// Returns the name used in the configuration.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Memory => "memory",
@@ -57,43 +62,45 @@ impl Durability {
     }
 }
 
-/// What makes records go.
+/// The cleanup policy of a stream (Kafka's `cleanup.policy`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Cleanup {
-    /// Age, bytes and count.
+    /// Records are deleted by age, size and count.
     #[default]
     Delete,
-    /// A newer record of the same key; age, bytes and count do not count.
+    /// A record is deleted when a newer one has the same key. Age, size and count limits are
+    /// ignored.
     Compact,
-    /// Either.
+    /// Both `Delete` and `Compact` apply.
     Both,
 }
 
 impl Cleanup {
-    /// Whether keys are compacted.
+    /// Returns `true` if the stream is compacted by key.
     pub fn compacts(self) -> bool {
         self != Self::Delete
     }
 
-    /// Whether age, bytes and count apply.
+    /// Returns `true` if the age, size and count limits apply.
     pub fn expires(self) -> bool {
         self != Self::Compact
     }
 }
 
-/// How keys are compacted; `None` = as usual.
+/// The key compaction settings. `None` selects the default.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Compaction {
-    /// How long a tombstone stays after its log was cleaned past it, in milliseconds.
+    /// The time for which a tombstone is kept after compaction has passed it, in milliseconds.
     pub delete_retention_ms: Option<u64>,
-    /// Records younger than this are left alone, in milliseconds.
+    /// The minimum age of a record before it can be compacted, in milliseconds.
     pub min_lag_ms: Option<u64>,
-    /// The part of the log that must be new, in percent; 0 to 100.
+    /// The percentage of the log that must be uncompacted before compaction runs, from 0 to 100.
     pub min_dirty_percent: Option<u8>,
 }
 
 impl Retention {
-    /// Whether all numbers are in their ranges.
+    /// Returns `true` if all values are in range and `discard_new` has a size or count limit to
+    /// apply to.
     pub fn is_valid(&self) -> bool {
         let per_subject =
             self.max_per_subject.is_none_or(|max| (1..=PER_SUBJECT_MAX).contains(&max));

@@ -1,4 +1,5 @@
-//! The session contract: bytes, replies and deliveries in; frames and requests out.
+//! The session interface. A session consumes bytes, replies and deliveries, and emits frames and
+//! requests.
 
 use std::any::Any;
 use std::fmt;
@@ -17,72 +18,76 @@ use crate::{Coordinator, Declare, Delivery, DeliveryTag, Message, Outbox, Reply}
 
 /// One client connection as a state machine: no sockets, no clock, no tasks.
 pub trait Session: Send {
-    /// Takes one input; frames and requests go to `out`, which the driver drains before the next.
+    /// Handles one input. Frames and requests go to `out`, which the driver drains before the next
+    /// input.
     ///
     /// # Errors
     ///
-    /// [`Close`] when the connection must end. Frames already in `out` are still flushed and
-    /// requests still handed on; [`Input::End`] follows as the last input.
+    /// Returns [`Close`] to end the connection. Frames and requests that are already in `out` are
+    /// still sent, and [`Input::End`] follows as the last input.
     fn handle(&mut self, now: Now, input: Input<'_>, out: &mut Outbox) -> Result<(), Close>;
 
-    /// The instant at which [`Input::Timeout`] is due, if any. Asked after every input.
+    /// Returns the time at which [`Input::Timeout`] is due, if any. The driver calls this after
+    /// every input.
     fn deadline(&self) -> Option<Instant>;
 
-    /// The deadline has passed, and the peer may have sent what was not read: there was no time for it, or
-    /// it is over its rate. It is not silent then. [`Input::Timeout`] follows.
+    /// Called before [`Input::Timeout`] if the driver has postponed reading from the peer because
+    /// of load or a rate limit. The session must not treat the peer as idle in that case.
     fn on_read_delayed(&mut self, _: Now) {}
 }
 
-/// What a session is fed with.
+/// An input to a session.
 #[derive(Debug)]
 pub enum Input<'a> {
-    /// The connection stands: the first input. A protocol in which the server speaks first answers.
+    /// The connection is established. This is the first input; protocols in which the server speaks
+    /// first send their greeting.
     Opened,
-    /// Bytes from the peer. The session takes whole packets from the front and leaves the rest; it
-    /// is fed the same buffer again when more has come, or after [`Outbox::pause`] was lifted.
+    /// Bytes from the peer. The session consumes complete packets from the front and leaves the
+    /// rest. It receives the same buffer again when more bytes arrive or an [`Outbox::pause`] ends.
     Bytes(&'a mut BytesMut),
-    /// The answer to the request that carried this token.
+    /// The reply to the request with this id.
     Reply(RequestId, Reply),
     /// Messages for this connection, in order.
     Deliveries(&'a [Delivery]),
-    /// What nobody asked for.
+    /// An unsolicited event from the broker or the driver.
     Notice(Notice),
     /// The deadline has passed.
     Timeout,
-    /// The connection is gone, whoever ended it: the last input. Requests (a will, a release) are
-    /// still carried out, without replies; frames are not sent.
+    /// The connection is closed, by either side. This is the last input. Requests such as a will or
+    /// a detach are still executed but receive no replies, and frames are discarded.
     End,
 }
 
-/// What the broker tells a session unasked.
+/// An unsolicited event for a session.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Notice {
-    /// Another connection claimed this session's name: hand over with a release, then close.
+    /// Another connection attached to this session. The session must detach and then close.
     SessionTakenOver,
-    /// A consumer's queue or a member's cursor is gone: the number given at `Consume` or
+    /// The queue or shared cursor of a consumer was deleted. Contains the number from `Consume` or
     /// `OpenCursor`.
     ConsumerCancelled(u32),
-    /// The server is going down: say goodbye as the protocol has it.
+    /// The server is shutting down. The session should close the connection gracefully.
     Draining,
-    /// Publishing is refused for want of room on the disk or in memory (`true`), or possible again
-    /// (`false`). Reading and acknowledging go on meanwhile.
+    /// Publishing is blocked because disk space or memory is low (`true`), or has resumed
+    /// (`false`). Consuming and acknowledging are not affected.
     PublishingBlocked(bool),
-    /// The peer has sent more than its rates allow: nothing more is read for so long.
+    /// The peer exceeded its rate limit, so the driver stops reading for this duration.
     Throttled(Duration),
-    /// The right to publish there is missing, and the publish asked for no answer.
+    /// Permission was denied for a publish to this address that did not request a reply.
     PublishDenied(Address),
-    /// The client may receive less than before: what waits for it and is not within this is dropped.
+    /// The client's permissions were reduced. The session must drop queued messages outside this
+    /// scope.
     PermissionsReduced(Scope),
-    /// The client is not let in any more, or an administrator sends it away: say so as the protocol
-    /// has it. The connection ends after this input, whatever the session answers.
+    /// The client's authentication is no longer valid, or an administrator disconnected it. The
+    /// session should notify the client. The connection closes after this input in any case.
     Kicked,
-    /// More live messages wait for the peer than it may have waiting, and its protocol closes such
-    /// a receiver ([`SlowReceiver::Close`]): say so as the protocol has it. The connection ends
-    /// after this input, whatever the session answers.
+    /// The peer's pending output exceeds its limit, and the protocol disconnects slow receivers
+    /// ([`SlowReceiver::Close`]). The session should notify the client. The connection closes after
+    /// this input in any case.
     SlowReceiver,
 }
 
-/// The subjects that a client may receive.
+/// A predicate that returns `true` for the subjects that a client is allowed to receive.
 #[derive(Clone)]
 pub struct Scope(pub Arc<dyn Fn(&Subject) -> bool + Send + Sync>);
 
@@ -100,59 +105,62 @@ impl PartialEq for Scope {
 
 impl Eq for Scope {}
 
-/// What becomes of live deliveries to a peer that does not read them in time.
+/// The handling of at-most-once deliveries to a peer that does not read fast enough.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum SlowReceiver {
-    /// They are dropped and counted; the connection stays.
+    /// The deliveries are dropped and counted, and the connection stays open.
     #[default]
     Drop,
     /// The session gets [`Notice::SlowReceiver`] and the connection is closed.
     Close,
 }
 
-/// A request's number, chosen by the session, unique among its requests in flight.
+/// Correlates a request with its reply. The session chooses it, and it must be unique among the
+/// session's requests in flight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct RequestId(pub u64);
 
-/// One connection of this run of the server.
+/// Identifies a connection within this server process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct ConnId {
     /// The I/O worker that owns the connection.
     pub worker: u16,
-    /// Its place in the worker's slab.
+    /// The index in the worker's slab.
     pub slot: u32,
-    /// Raised each time the place is used again, so that a late message finds nobody.
+    /// Incremented whenever the slot is reused, so that late messages do not reach the wrong
+    /// connection.
     pub generation: u32,
 }
 
-/// A monotonic instant and the wall clock, read once per turn by the driver.
+/// The monotonic and wall-clock time, which the driver reads once per event-loop iteration.
 #[derive(Clone, Copy, Debug)]
 pub struct Now {
-    /// For deadlines.
+    /// Monotonic time, for deadlines.
     pub instant: Instant,
-    /// For timestamps: milliseconds since 1970 (UTC).
+    /// Unix time in milliseconds, for timestamps.
     pub unix_ms: i64,
 }
 
-/// Why a connection ends; for the log and the counters. What the peer is told is already in the
-/// outbox.
+/// The reason for closing a connection, for logs and metrics. Any message to the peer is already in
+/// the outbox.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Close {
-    /// The peer said goodbye, or was answered with a goodbye.
+    /// The connection was closed in an orderly way.
     Done,
-    /// The peer broke the protocol: what it did.
+    /// The peer violated the protocol. Contains a description.
     Violation(String),
-    /// The peer was silent for too long.
+    /// The peer was idle for too long.
     Timeout,
     /// Another connection took the session over.
     SessionTakenOver,
-    /// The peer was refused: why.
+    /// The server rejected the peer. Contains the reason.
     Rejected(String),
-    /// The server is going down.
+    /// The server is shutting down.
     Draining,
 }
 
-/// State that one connection leaves to the next owner of the same session; opaque to the broker.
+/// State passed from one connection to the next connection of the same session. It is opaque to the
+/// broker.
 pub struct Handover(pub Box<dyn Any + Send>);
 
 impl fmt::Debug for Handover {
@@ -161,7 +169,7 @@ impl fmt::Debug for Handover {
     }
 }
 
-/// What all sessions of a server know about it.
+/// The server identity and settings that sessions need.
 #[derive(Clone, Debug)]
 pub struct Node {
     /// The node's number in the cluster (Kafka's broker id), 1 on a single node.
@@ -170,23 +178,24 @@ pub struct Node {
     pub cluster_id: String,
     /// The product's version.
     pub version: &'static str,
-    /// What the node accepts.
+    /// The message and connection limits.
     pub limits: Limits,
-    /// Partitions of a stream that is made without a number.
+    /// The number of partitions of a stream that is created without a partition count.
     pub default_partitions: u32,
-    /// Whether naming an unknown stream may create it.
+    /// `true` if referring to an unknown stream can create it.
     pub auto_create_streams: bool,
-    /// `host:port` that clients are told to connect to, where the protocol tells; `None` = the
-    /// address that the client used.
+    /// The host and port advertised to clients. `None` advertises the address that the client
+    /// connected to.
     pub advertised_address: Option<(String, u16)>,
-    /// The same for clients that came over TLS.
+    /// The host and port advertised to clients that connected over TLS.
     pub tls_advertised_address: Option<(String, u16)>,
-    /// `host:port` that clients are sent to instead of being served, where the protocol can say so.
+    /// If set, clients are redirected to this `host:port` instead of being served (MQTT Server
+    /// Reference).
     pub server_reference: Option<String>,
-    /// Filters that clients are subscribed to without asking, where the protocol knows clients by name:
-    /// `${client}` is the client's, `${user}` the user's.
+    /// Filters that clients are subscribed to automatically, in protocols with client ids.
+    /// `${client}` and `${user}` are replaced by the client id and the user name.
     pub auto_subscribe: Vec<String>,
-    /// What else is done for such clients.
+    /// Topic rewriting and client event settings.
     pub clients: ClientRules,
 }
 
@@ -208,17 +217,17 @@ impl Default for Node {
     }
 }
 
-/// The server as it is now; clones share it.
+/// A shared handle to the current [`Node`] settings, which a configuration reload can replace.
 #[derive(Clone, Debug)]
 pub struct CurrentNode(Arc<ArcSwap<Node>>);
 
 impl CurrentNode {
-    /// What holds at this moment.
+    /// Returns the current settings.
     pub fn get(&self) -> impl Deref<Target = Arc<Node>> + use<> {
         self.0.load()
     }
 
-    /// Something else holds from now on. Sessions that are open keep what held when they began.
+    /// Replaces the settings. Open sessions keep the settings with which they started.
     pub fn set(&self, node: Node) {
         self.0.store(Arc::new(node));
     }
@@ -230,96 +239,100 @@ impl From<Node> for CurrentNode {
     }
 }
 
-/// What is done for clients that have not asked for it, as far as their protocol has a way to.
+/// Server-side rules for clients, applied by the protocols that support them.
 #[derive(Clone, Debug, Default)]
 pub struct ClientRules {
-    /// Rules by which the topics that they name become other ones, as their protocol writes them.
+    /// Topic rewrite rules in the protocol's syntax.
     pub rewrites: Vec<String>,
-    /// What of them others are told by messages.
+    /// The client events that are published as messages.
     pub events: Vec<String>,
 }
 
-/// Who is at the other end, and the randomness of this session.
+/// The connection details with which a session is created.
 #[derive(Clone, Debug)]
 pub struct Peer {
     /// The peer's address.
     pub remote: SocketAddr,
-    /// Our address that the peer connected to.
+    /// The local address that the peer connected to.
     pub local: SocketAddr,
-    /// Unique and unpredictable: the seed for ids that the session makes up.
+    /// A unique and unpredictable seed for the ids that the session generates.
     pub seed: u64,
     /// The connection's id.
     pub conn: ConnId,
-    /// Nobody is served here without having been let in.
+    /// `true` if the client must authenticate before it is served.
     pub auth_required: bool,
-    /// The connection is encrypted, or will be as soon as the client was greeted.
+    /// `true` if the connection is encrypted, or will be upgraded to TLS after the greeting.
     pub encrypted: bool,
-    /// The server.
+    /// The server settings.
     pub node: Arc<Node>,
 }
 
-/// A protocol as the server's registry knows it.
+/// A wire protocol, as registered with the server.
 pub trait Protocol: Send + Sync {
-    /// Lower-case name: section of the configuration and label of metrics.
+    /// Returns the lowercase name, which is used as the configuration section and the metric label.
     fn name(&self) -> &'static str;
 
-    /// The usual port.
+    /// Returns the default port.
     fn port(&self) -> u16;
 
-    /// A session for a new connection.
+    /// Creates the session for a new connection.
     fn open(&self, now: Now, peer: Peer) -> Box<dyn Session>;
 
-    /// A session for a further stream of a connection, as QUIC has them, whose first stream began with
-    /// these bytes and was answered.
+    /// Creates the session for an additional stream of a multiplexed (QUIC) connection. `first`
+    /// holds the opening bytes of the connection's first stream, which the server has already
+    /// answered.
     fn open_stream(&self, now: Now, peer: Peer, _first: Bytes) -> Box<dyn Session> {
         self.open(now, peer)
     }
 
-    /// What becomes of live deliveries over `limits.outbound_bytes`.
+    /// Returns the handling of at-most-once deliveries beyond `limits.max_pending_bytes`.
     fn slow_receiver(&self) -> SlowReceiver {
         SlowReceiver::Drop
     }
 
-    /// In protocols whose server speaks first, and in plain text also where the connection is
-    /// encrypted then: how long a client has to begin with TLS itself before it is greeted.
+    /// For protocols whose server sends a plaintext greeting before the TLS upgrade, returns how
+    /// long to wait for the client to start TLS first.
     fn tls_first_timeout(&self) -> Option<Duration> {
         None
     }
 
-    /// Its WebSocket subprotocols, the preferred one first, if it has clients that come over WebSocket.
+    /// Returns the WebSocket subprotocols in order of preference, or `None` if WebSocket is not
+    /// supported.
     fn subprotocols(&self) -> Option<&'static [&'static str]> {
         None
     }
 
-    /// Its name within QUIC, if it has clients that come over it.
+    /// Returns the ALPN identifier for QUIC, or `None` if QUIC is not supported.
     fn alpn(&self) -> Option<&'static str> {
         None
     }
 
-    /// Objects that exist from the start.
+    /// Returns the resources that are predeclared at startup.
     fn builtins(&self) -> Vec<Declare> {
         Vec::new()
     }
 
-    /// [`crate::Publish::attributes`] of a message that was published through this protocol, for a
-    /// queue that gives it up; `None` for messages of others.
+    /// Reconstructs [`crate::Publish::routing_headers`] for a message that is being dead-lettered.
+    /// Returns `None` if the message was published through another protocol.
     fn routing_headers(&self, _message: &Message) -> Option<Vec<(Bytes, Bytes)>> {
         None
     }
 
-    /// The delivery that a row of a session's memory ([`crate::Remember`]) is about, if the client may
-    /// have got it. After a restart the session holds it as one of [`crate::Release::keep`]; so the row
-    /// goes before the delivery may go to anyone else.
+    /// Returns the delivery that a session state row ([`crate::PutSessionState`]) refers to, if the
+    /// client may already have received it.
+    ///
+    /// After a restart the session keeps that delivery, as with [`crate::DetachSession::keep`]. The
+    /// row must therefore be removed before the message can go to another consumer.
     fn inflight_delivery(&self, _key: &[u8], _value: &[u8]) -> Option<DeliveryTag> {
         None
     }
 
-    /// Its consumer groups, for whoever looks after them.
+    /// Returns the interface for administering consumer groups, if the protocol has them.
     fn group_admin(&self) -> Option<Box<dyn crate::GroupAdmin>> {
         None
     }
 
-    /// Replicated state machines of this protocol; what they make up comes from the seed.
+    /// Creates the protocol's coordinators. They derive any generated ids from the seed.
     fn coordinators(&self, _seed: u64) -> Vec<Box<dyn Coordinator>> {
         Vec::new()
     }

@@ -1,11 +1,12 @@
-//! Following a stream: its messages from a place on, as fast as whoever follows takes them.
+//! Tailing a stream: reading its messages continuously from a position, at the reader's pace.
 //!
 //! ```text
-//! Follow from First, Last, ..  --> Followed: where that is, at once
-//! Follow from Places           --> Followed: messages, once there are any, and where to go on
+//! Tail from First, Last, ..  --> TailBatch: the resolved offsets, immediately
+//! Tail from Offsets          --> TailBatch: messages, when available, and the next offsets
 //! ```
 //!
-//! Nothing is kept of a follower between an answer and its next request: it knows where it is.
+//! The broker keeps no state for a tail reader between a reply and the next request. The reader
+//! tracks its own position.
 
 use std::sync::Arc;
 
@@ -13,39 +14,40 @@ use model::filter::Filter;
 
 use crate::{Message, StreamRef};
 
-/// Messages of a stream or view that match, from a place on.
+/// A request for the matching messages of a stream or view, starting at a position.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Tail {
-    /// The receiver's number for it, among those of its subscriptions; an old one of the same number
-    /// ends. Who waits ends by [`crate::Request::Unsubscribe`], and is answered with `Done`.
+    /// The subscription number, chosen by the session. It replaces any subscription with the same
+    /// number. [`crate::Request::Unsubscribe`] cancels a pending request, which then receives
+    /// `Done`.
     pub number: u32,
     /// The stream or view.
     pub stream: StreamRef,
-    /// Which messages.
+    /// The subjects to return.
     pub filter: Filter,
-    /// From where.
+    /// The start position.
     pub from: StartPosition,
 }
 
-/// Where following begins or goes on.
+/// The position at which tailing starts or resumes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StartPosition {
-    /// At the first message that is in sight.
+    /// The first visible message.
     First,
-    /// At the last one that matches, of each partition.
+    /// The last matching message of each partition.
     Last,
-    /// At the next one to come.
+    /// The next message to be appended.
     Next,
-    /// At the first one that is not older than this (milliseconds since 1970).
+    /// The first message at or after this Unix time in milliseconds.
     Time(i64),
-    /// At this offset of one partition, which may be left out if there is one only.
+    /// An offset in one partition. The partition can be omitted if the stream has only one.
     Offset(Option<u32>, u64),
-    /// Where an answer said. The next one waits until there are messages and the connection has sent
-    /// most of what it was given.
+    /// The offsets from the previous [`TailBatch`]. The reply is delayed until messages are
+    /// available and the connection has sent most of its pending output.
     Offsets(Vec<PartitionOffset>),
 }
 
-/// A place in a stream.
+/// A position in a stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PartitionOffset {
     /// The partition.
@@ -54,13 +56,13 @@ pub struct PartitionOffset {
     pub offset: u64,
 }
 
-/// What there is for a follower.
+/// The reply to a [`Tail`] request.
 #[derive(Clone, Debug)]
 pub struct TailBatch {
-    /// The number that it gave.
+    /// The subscription number from the request.
     pub number: u32,
-    /// Messages, in the order of each partition.
+    /// The messages, in offset order within each partition.
     pub messages: Vec<(PartitionOffset, Arc<Message>)>,
-    /// Where to go on, for each partition.
+    /// The offset at which to resume in each partition.
     pub next_offsets: Vec<PartitionOffset>,
 }

@@ -1,4 +1,4 @@
-//! Bans: who is not let in, whatever the grants say.
+//! Bans, which reject users, client ids or addresses regardless of their grants.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -9,12 +9,13 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-/// Most bans.
+/// Maximum number of bans.
 const BANS_MAX: usize = 100_000;
-/// Longest name of a client, longest reason, in bytes.
+/// Maximum length of a banned name or a reason, in bytes.
 const TEXT_MAX: usize = 1024;
 
-/// Addresses that begin alike: `10.1.0.0/16`. One address by itself has all bits.
+/// An IP network in CIDR notation, such as `10.1.0.0/16`. A single address has the full prefix
+/// length.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct IpNet {
     first: IpAddr,
@@ -22,7 +23,7 @@ pub struct IpNet {
 }
 
 impl IpNet {
-    /// The network of an address with so many leading bits.
+    /// Returns the network of `address` with a prefix length of `bits`.
     pub fn of(address: IpAddr, bits: u8) -> Self {
         let cut = |width: u32| u32::from(bits).min(width);
         let first = match address.to_canonical() {
@@ -38,14 +39,14 @@ impl IpNet {
         Self { first, prefix_len: bits.min(address_bits(first)) }
     }
 
-    /// Whether an address is in it.
+    /// Returns `true` if `address` is in the network.
     pub fn contains(&self, address: IpAddr) -> bool {
         address.to_canonical().is_ipv4() == self.first.is_ipv4()
             && Self::of(address, self.prefix_len) == *self
     }
 }
 
-/// Bits of an address.
+/// Returns the width of the address in bits.
 fn address_bits(address: IpAddr) -> u8 {
     if address.is_ipv4() { 32 } else { 128 }
 }
@@ -78,16 +79,16 @@ impl FromStr for IpNet {
     }
 }
 
-/// Who is banned. As text, which is also what a ban is called: `user:ada`, `client:pump-7`,
+/// The target of a ban. Its text form also identifies the ban: `user:ada`, `client:pump-7` or
 /// `address:10.1.0.0/16`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub enum BanTarget {
     /// A user.
     User(String),
-    /// Whoever calls itself so.
+    /// A client id.
     Client(String),
-    /// Whoever comes from there.
+    /// An IP address or network.
     Address(IpNet),
 }
 
@@ -136,72 +137,77 @@ impl From<BanTarget> for String {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Ban {
-    /// Who.
+    /// The banned user, client id or network.
     pub who: BanTarget,
-    /// When it ends, in milliseconds since 1970 (UTC); `None`: never.
+    /// The expiry as Unix time in milliseconds, or `None` for a permanent ban.
     #[serde(default)]
     pub until_ms: Option<i64>,
-    /// Why, for those who read the list.
+    /// A free-text reason for administrators.
     #[serde(default)]
     pub reason: String,
 }
 
-/// What is wrong with a ban.
+/// The reason why a ban is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum BanError {
-    /// Its form.
-    #[error("a ban is of user:NAME, client:NAME or address:ADDRESS[/BITS]")]
+    /// The target is not of the form `KIND:NAME`.
+    #[error("invalid ban target: expected user:NAME, client:NAME or address:ADDRESS[/BITS]")]
     Form,
-    /// The address.
-    #[error("an address is one like 10.1.2.3 or 2001:db8::1, a network one like 10.1.0.0/16")]
+    /// The address or prefix length is invalid.
+    #[error(
+        "invalid address: expected an IP address such as 10.1.2.3 or 2001:db8::1, or a network \
+         such as 10.1.0.0/16"
+    )]
     Address,
-    /// Too long, or nothing.
-    #[error("a name and a reason have at most {TEXT_MAX} bytes, a name at least one")]
+    /// The name is empty, or the name or reason is too long.
+    #[error(
+        "invalid ban: the name must have 1 to {TEXT_MAX} bytes and the reason at most {TEXT_MAX}"
+    )]
     Length,
-    /// Too many.
-    #[error("at most {BANS_MAX} bans")]
+    /// The limit on the number of bans is reached.
+    #[error("limit of {BANS_MAX} bans reached; delete unused bans")]
     TooMany,
-    /// The row is none.
-    #[error("damaged: {0}")]
+    /// The stored row cannot be decoded.
+    #[error("stored ban is corrupt: {0}")]
     Row(String),
 }
 
 impl Ban {
-    /// As a durable row.
+    /// Encodes the ban as a storage row.
     pub fn encode(&self) -> Vec<u8> {
         crate::user::row(self)
     }
 
-    /// From a row.
+    /// Decodes a storage row.
     ///
     /// # Errors
     ///
-    /// [`BanError::Row`].
+    /// Returns [`BanError::Row`] if the row is corrupt.
     pub fn decode(row: &[u8]) -> Result<Self, BanError> {
         serde_json::from_slice(row).map_err(|error| BanError::Row(error.to_string()))
     }
 
-    /// Whether it holds at this time.
+    /// Returns `true` if the ban is in effect at `unix_ms`.
     pub fn is_active(&self, unix_ms: i64) -> bool {
         self.until_ms.is_none_or(|until| unix_ms < until)
     }
 }
 
-/// All bans. A clone is cheap.
+/// The set of all bans. Cloning is cheap.
 #[derive(Clone, Debug, Default)]
 pub struct Bans {
     all: Arc<BTreeMap<BanTarget, Ban>>,
-    /// The lengths of the networks among them.
+    /// The distinct prefix lengths of the banned networks.
     prefix_lens: Arc<[u8]>,
 }
 
 impl Bans {
-    /// All of them, in the order of their names.
+    /// Iterates over the bans, ordered by target.
     pub fn iter(&self) -> impl Iterator<Item = &Ban> {
         self.all.values()
     }
 
-    /// Whether there are none.
+    /// Returns `true` if there are no bans.
     pub fn is_empty(&self) -> bool {
         self.all.is_empty()
     }
@@ -210,7 +216,8 @@ impl Bans {
     ///
     /// # Errors
     ///
-    /// [`BanError::TooMany`], [`BanError::Length`].
+    /// Returns [`BanError::Length`] if the reason is too long, or [`BanError::TooMany`] at the ban
+    /// limit.
     pub fn put(&mut self, ban: Ban) -> Result<(), BanError> {
         if ban.reason.len() > TEXT_MAX {
             return Err(BanError::Length);
@@ -223,14 +230,14 @@ impl Bans {
         Ok(())
     }
 
-    /// Removes a ban; whether there was one.
+    /// Removes a ban. Returns `false` if it did not exist.
     pub fn remove(&mut self, who: &BanTarget) -> bool {
         let found = Arc::make_mut(&mut self.all).remove(who).is_some();
         self.update_prefix_lens();
         found
     }
 
-    /// Removes bans that have ended, at most so many; whose they were.
+    /// Removes up to `max` expired bans and returns their targets.
     pub fn remove_expired(&mut self, unix_ms: i64, max: usize) -> Vec<BanTarget> {
         let expired = self.all.values().filter(|ban| !ban.is_active(unix_ms)).take(max);
         let expired: Vec<BanTarget> = expired.map(|ban| ban.who.clone()).collect();
@@ -257,18 +264,18 @@ impl Bans {
         self.all.get(who).is_some_and(|ban| ban.is_active(unix_ms))
     }
 
-    /// Whether a user is banned at this time.
+    /// Returns `true` if the user is banned at `unix_ms`.
     pub fn has_user(&self, user: &str, unix_ms: i64) -> bool {
         !self.is_empty() && self.has(&BanTarget::User(user.to_owned()), unix_ms)
     }
 
-    /// Whether what calls itself so is banned at this time.
+    /// Returns `true` if the client id is banned at `unix_ms`.
     pub fn has_client(&self, client: &[u8], unix_ms: i64) -> bool {
         let client = std::str::from_utf8(client).ok().filter(|_| !self.is_empty());
         client.is_some_and(|client| self.has(&BanTarget::Client(client.to_owned()), unix_ms))
     }
 
-    /// Whether an address is banned at this time.
+    /// Returns `true` if the address is banned at `unix_ms`.
     pub fn has_address(&self, address: IpAddr, unix_ms: i64) -> bool {
         let network = |bits: &u8| BanTarget::Address(IpNet::of(address, *bits));
         self.prefix_lens.iter().any(|bits| self.has(&network(bits), unix_ms))
@@ -289,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn networks_hold_what_begins_alike() {
+    fn address_ban_matches_network_prefix() {
         let bans = bans(&["address:10.1.0.0/16", "address:::1", "address:2001:db8::/32"]);
         for (address, banned) in [
             ("10.1.2.3", true),
@@ -303,14 +310,14 @@ mod tests {
         ] {
             assert_eq!(bans.has_address(address.parse().expect(address), 9), banned, "{address}");
         }
-        assert!(!bans.has_address("10.1.2.3".parse().expect("one"), 10), "it has ended");
+        assert!(!bans.has_address("10.1.2.3".parse().expect("one"), 10), "the ban has expired");
         assert!(
             IpNet::of("1.2.3.4".parse().expect("one"), 0).contains("9.9.9.9".parse().expect("one"))
         );
     }
 
     #[test]
-    fn a_ban_is_called_what_it_is_of() {
+    fn ban_target_round_trips_through_text() {
         for name in ["user:ada", "client:a:b/c", "address:10.1.0.0/16", "address:::1"] {
             assert_eq!(name.parse::<BanTarget>().expect(name).to_string(), name);
         }

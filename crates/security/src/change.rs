@@ -1,4 +1,5 @@
-//! Changes of users and roles, one at a time: what administrators do, whatever they say it with.
+//! Administrative changes to users, roles and quotas. The admin API and Kafka's ACL requests both
+//! use them.
 
 use std::fmt;
 
@@ -9,19 +10,19 @@ use crate::{
     ResourceKind, Role, User, UserError,
 };
 
-/// Whose grants, or whose quota.
+/// The user, role or tenant that a grant or quota applies to.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Grantee {
-    /// A role's.
+    /// A role.
     Role(String),
-    /// A tenant's, which has a quota and no grants.
+    /// A tenant, which can have a quota but no grants.
     Tenant(String),
-    /// A user's own.
+    /// A user.
     User(String),
 }
 
 impl Grantee {
-    /// From `user:NAME`, `role:NAME` or `tenant:NAME`.
+    /// Parses `user:NAME`, `role:NAME` or `tenant:NAME`.
     pub fn parse(id: &str) -> Option<Self> {
         let (kind, name) = id.split_once(':').filter(|(_, name)| !name.is_empty())?;
         let variant = match kind {
@@ -33,7 +34,7 @@ impl Grantee {
         Some(variant(name.to_owned()))
     }
 
-    /// As [`Holder::read`] takes it. Holders are in the order of their ids.
+    /// Returns the id that [`Grantee::parse`] accepts. Grantees are ordered like their ids.
     pub fn id(&self) -> String {
         self.to_string().replacen(' ', ":", 1)
     }
@@ -49,54 +50,56 @@ impl fmt::Display for Grantee {
     }
 }
 
-/// A change of users and roles.
+/// A change to the users, roles or quotas.
 #[derive(Clone, Debug)]
 pub enum Change {
     /// Adds or replaces a user.
     PutUser(User),
-    /// Removes a user; its connections end.
+    /// Removes a user, which closes the user's connections.
     RemoveUser(String),
-    /// Changes a part of the user of this name.
+    /// Changes part of the named user.
     Edit(String, Edit),
     /// Adds or replaces a role.
     PutRole(Role),
-    /// Removes a role that no user has; a changed built-in one is as it was.
+    /// Removes a role that is not assigned to any user. A modified built-in role is reset to its
+    /// default.
     RemoveRole(String),
-    /// One more grant, unless it is there; whose it is is made if need be.
+    /// Adds a grant unless it exists, creating the user or role if necessary.
     Grant(Grantee, Grant),
-    /// One grant less.
+    /// Removes a grant.
     Revoke(Grantee, Grant),
-    /// What a user, each user with a role, or a tenant may take at most; nothing: as everyone.
+    /// Sets the quota of a user, of each user with a role, or of a tenant. An empty quota restores
+    /// the default.
     PutQuota(Grantee, Quota),
-    /// Another password, as SCRAM keeps it, for all protocols; the user is made if need be.
+    /// Replaces the user's password with SCRAM credentials, which apply to all protocols. Creates
+    /// the user if necessary.
     PutScram(String, Vec<Credential>),
-    /// The user does not log in by this mechanism any more, nor by what only the server knows of the
-    /// same password.
+    /// Removes the user's credential for this mechanism, and the argon2 hash of the same password.
     RemoveScram(String, Mechanism),
 }
 
-/// Why a change is refused.
+/// The reason why a change was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum ChangeError {
-    /// There is no such thing.
-    #[error("there is no {0}")]
+    /// The described object does not exist.
+    #[error("{0} not found")]
     NotFound(String),
-    /// It is not within the limits.
+    /// The user or role is invalid.
     #[error(transparent)]
     Invalid(#[from] UserError),
-    /// The policy does not take it.
+    /// The change violates a rule of the policy.
     #[error(transparent)]
     Policy(#[from] PolicyError),
-    /// A ban that cannot be.
+    /// The ban is invalid.
     #[error(transparent)]
     Ban(#[from] BanError),
-    /// It cannot be kept.
-    #[error("it cannot be stored: {0}")]
+    /// The change could not be persisted.
+    #[error("failed to store the change: {0}")]
     Storage(String),
 }
 
 impl fmt::Display for Change {
-    /// As in the audit log: without a secret.
+    /// Formats the change for the audit log, without secrets.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::PutUser(user) => write!(f, "put user {}", user.name),
@@ -119,17 +122,17 @@ impl fmt::Display for Change {
 }
 
 impl Policy {
-    /// Makes a change; whom it has changed, who may be gone.
+    /// Applies a change and returns the user, role or tenant that it changed or removed.
     ///
     /// # Errors
     ///
-    /// [`ChangeError`]; nothing has changed.
+    /// Returns [`ChangeError`] and leaves the policy unchanged if the change is invalid.
     pub fn change(&mut self, change: Change) -> Result<Grantee, ChangeError> {
         match change {
             Change::PutUser(user) => self.put_checked(user),
             Change::Edit(name, edit) => {
                 let user = edit.apply(&name, self.user(&name).map(|user| &**user));
-                let missing = || ChangeError::NotFound(format!("user {name}, or no such token"));
+                let missing = || ChangeError::NotFound(format!("user {name} or its token"));
                 self.put_checked(user.ok_or_else(missing)?)
             }
             Change::RemoveUser(name) => match self.remove_user(&name) {
@@ -156,7 +159,7 @@ impl Policy {
                 let exists = match &grantee {
                     Grantee::User(name) => self.user(name).is_some(),
                     Grantee::Role(name) => self.role(name).is_some(),
-                    // Whoever asks knows.
+                    // The policy does not know the tenants, so the caller checks that it exists.
                     Grantee::Tenant(_) => true,
                 };
                 if !exists {
@@ -171,7 +174,12 @@ impl Policy {
                 self.put_checked(user)
             }
             Change::RemoveScram(name, mechanism) => {
-                let missing = || ChangeError::NotFound(format!("{} of {name}", mechanism.as_str()));
+                let missing = || {
+                    ChangeError::NotFound(format!(
+                        "{} credential of user {name}",
+                        mechanism.as_str()
+                    ))
+                };
                 let mut user = (**self.user(&name).ok_or_else(missing)?).clone();
                 if !user.credentials.iter().any(|existing| existing.name() == mechanism.as_str()) {
                     return Err(missing());
@@ -185,18 +193,19 @@ impl Policy {
         }
     }
 
-    /// Refuses what was made of the policy `before` if whoever did it could not change users any
-    /// more: without the right, or without a password or nkey.
+    /// Checks that the change from `before` to this policy does not lock out its author `by`, by
+    /// removing either the permission to manage users or the last password or nkey.
     ///
     /// # Errors
     ///
-    /// [`PolicyError::OwnRight`].
+    /// Returns [`PolicyError::SelfLockout`] if it does.
     pub fn check_self_lockout(&self, by: &Identity, before: &Self) -> Result<(), PolicyError> {
-        // The user counts, and not the token that it came with, which it may delete.
+        // Check the user rather than the token in use, because users can delete their own tokens.
         let by = Identity { scope: None, credential_digest: None, ..by.clone() };
         let is_local =
             |policy: &Self| policy.user(&by.user).is_some_and(|user| user.has_local_credential());
-        // Whom another place has proved is known by a first password here alone, without its roles.
+        // An externally authenticated user who gets a local password becomes a local user and loses
+        // the external roles.
         let became_local = is_local(self) && !is_local(before);
         let after = if became_local { Identity::builtin(&by.user) } else { by.clone() };
         let is_lost = before.can_change_users(&by)
@@ -204,14 +213,14 @@ impl Policy {
         if is_lost { Err(PolicyError::SelfLockout) } else { Ok(()) }
     }
 
-    /// Whether this identity may change users. Those of other tenants than the first one administer
-    /// nothing.
+    /// Returns `true` if the identity can manage users. Only users of the default tenant can
+    /// administer the server.
     fn can_change_users(&self, identity: &Identity) -> bool {
         self.tenant(identity).is_empty()
             && self.permissions(identity, b"").allows(Action::Alter, ResourceKind::Admin, b"users")
     }
 
-    /// Changes grants; `false` of the change: there was nothing to change.
+    /// Edits the grants of a user or role. `change` returns `false` if it found nothing to change.
     fn edit(
         &mut self,
         grantee: Grantee,
@@ -221,7 +230,7 @@ impl Policy {
             Grantee::User(name) => {
                 let mut user = self.user(name).map_or_else(|| User::new(name), |u| (**u).clone());
                 if !change(&mut user.grants) {
-                    return Err(ChangeError::NotFound(format!("such grant of {grantee}")));
+                    return Err(ChangeError::NotFound(format!("grant of {grantee}")));
                 }
                 self.put_checked(user)
             }
@@ -230,7 +239,7 @@ impl Policy {
                 let mut role =
                     role.unwrap_or_else(|| Role { name: name.clone(), ..Role::default() });
                 if !change(&mut role.grants) {
-                    return Err(ChangeError::NotFound(format!("such grant of {grantee}")));
+                    return Err(ChangeError::NotFound(format!("grant of {grantee}")));
                 }
                 self.put_checked_role(role)
             }
@@ -262,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn grants_come_and_go_one_by_one() {
+    fn grants_are_added_and_revoked_individually() {
         let mut policy = Policy::default();
         for grantee in [Grantee::User("ada".to_owned()), Grantee::Role("r".to_owned())] {
             let one = grant("allow publish subject a");
@@ -275,9 +284,9 @@ mod tests {
             let count = match &grantee {
                 Grantee::User(name) => policy.user(name).expect("made").grants.len(),
                 Grantee::Role(name) => policy.role(name).expect("made").grants.len(),
-                Grantee::Tenant(_) => unreachable!("not among them"),
+                Grantee::Tenant(_) => unreachable!("the test has no tenant"),
             };
-            assert_eq!(count, 2, "the same one only once");
+            assert_eq!(count, 2, "a duplicate grant is ignored");
             let revoke = Change::Revoke(grantee.clone(), one);
             assert_eq!(policy.change(revoke.clone()), Ok(grantee));
             assert!(matches!(policy.change(revoke), Err(ChangeError::NotFound(_))));
@@ -285,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn a_role_is_removed_once_no_user_has_it() {
+    fn role_is_removable_only_when_unassigned() {
         let mut policy = Policy::default();
         for name in ["reader", "anonymous"] {
             let role = Role { name: name.to_owned(), ..Role::default() };
@@ -296,14 +305,14 @@ mod tests {
         let remove = |name: &str| Change::RemoveRole(name.to_owned());
         let has_users = PolicyError::HasUsers("reader".to_owned(), "ada".to_owned());
         assert_eq!(policy.change(remove("reader")), Err(ChangeError::Policy(has_users)));
-        policy.change(remove("anonymous")).expect("it is as it was, and hers");
+        policy.change(remove("anonymous")).expect("a built-in role is reset even when assigned");
         policy.change(Change::PutUser(User::new("ada"))).expect("put");
-        policy.change(remove("reader")).expect("nobody has it");
+        policy.change(remove("reader")).expect("the role is unassigned");
         assert!(matches!(policy.change(remove("reader")), Err(ChangeError::NotFound(_))));
     }
 
     #[test]
-    fn nobody_takes_the_right_to_change_users_from_itself() {
+    fn self_lockout_is_rejected() {
         let (alter_users, token) =
             (grant("allow alter admin users"), Credential::token("", b"t", None));
         let password = Credential::scram(Mechanism::Sha256, "secret", b"a salt of 8", 4096);
@@ -322,7 +331,7 @@ mod tests {
             Identity { credential_digest: Some(digest.clone().into()), ..Identity::builtin("ada") };
         let check = |change: &Change| {
             let mut after = policy.clone();
-            after.change(change.clone()).expect("it can be made");
+            after.change(change.clone()).expect("the change is valid");
             after.check_self_lockout(&by, &policy)
         };
         for change in [
@@ -345,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_proved_elsewhere_keeps_the_right_only_without_a_password_here() {
+    fn self_lockout_is_rejected_when_external_admin_sets_local_password() {
         let mut before = Policy::default();
         let role = Grantee::Role("chief".to_owned());
         before.change(Change::Grant(role, grant("allow alter admin users"))).expect("put");
@@ -356,13 +365,13 @@ mod tests {
         for (name, wanted) in [("ada", Err(PolicyError::SelfLockout)), ("ben", Ok(()))] {
             let mut after = before.clone();
             let change = Change::PutScram(name.to_owned(), vec![password.clone()]);
-            after.change(change).expect("it can be made");
+            after.change(change).expect("the change is valid");
             assert_eq!(after.check_self_lockout(&by, &before), wanted, "{name}");
         }
     }
 
     #[test]
-    fn a_quota_is_of_a_user_or_of_a_role_and_goes_with_it() {
+    fn quota_follows_its_user_or_role() {
         let mut policy = Policy::default();
         let of = |connections| Quota { connections: Some(connections), ..Quota::default() };
         let ada = Grantee::User("ada".to_owned());
@@ -376,13 +385,13 @@ mod tests {
         policy.change(Change::PutQuota(Grantee::Role("r".to_owned()), of(5))).expect("put");
         assert_eq!(is(&policy), of(5));
         policy.change(put).expect("put");
-        assert_eq!(is(&policy), of(1), "the user's own holds");
+        assert_eq!(is(&policy), of(1), "the user quota overrides the role quota");
         policy.change(Change::RemoveUser("ada".to_owned())).expect("removed");
         assert!(policy.quota_of(&ada).is_empty());
     }
 
     #[test]
-    fn a_password_set_or_removed_by_scram_is_so_in_all_its_forms() {
+    fn scram_change_replaces_all_forms_of_the_password() {
         let mut policy = Policy::default();
         let scram = |mechanism, password| {
             Credential::scram(mechanism, password, b"a salt of 8", 4096).expect("within the limits")
@@ -406,7 +415,7 @@ mod tests {
         let put = |credentials| Change::PutScram("ada".to_owned(), credentials);
         policy.change(put(vec![scram(Mechanism::Sha256, "new")])).expect("set");
         assert!(authenticates(&policy, b"new") && !authenticates(&policy, b"old"));
-        assert_eq!(policy.user("ada").expect("there").credentials.len(), 2, "the token stays");
+        assert_eq!(policy.user("ada").expect("there").credentials.len(), 2, "the token is kept");
         let twice = vec![scram(Mechanism::Sha256, "a"), scram(Mechanism::Sha256, "b")];
         assert!(matches!(policy.change(put(twice)), Err(ChangeError::Invalid(_))));
 
@@ -414,11 +423,15 @@ mod tests {
         credentials.push(Credential::password(b"new", &[1; 16]).expect("a password"));
         policy.change(Change::PutUser(User { credentials, ..User::new("ada") })).expect("put");
         let remove = |mechanism| Change::RemoveScram("ada".to_owned(), mechanism);
-        policy.change(remove(Mechanism::Sha512)).expect("it was there");
+        policy.change(remove(Mechanism::Sha512)).expect("the credential exists");
         let left = &policy.user("ada").expect("there").credentials;
-        assert_eq!(left, &[scram(Mechanism::Sha256, "new")], "what Kafka still lists");
+        assert_eq!(
+            left,
+            &[scram(Mechanism::Sha256, "new")],
+            "only the other SCRAM mechanism remains"
+        );
         assert!(matches!(policy.change(remove(Mechanism::Sha512)), Err(ChangeError::NotFound(_))));
-        policy.change(remove(Mechanism::Sha256)).expect("it was there");
+        policy.change(remove(Mechanism::Sha256)).expect("the credential exists");
         assert!(!authenticates(&policy, b"new"));
     }
 }

@@ -1,4 +1,4 @@
-//! What proves a user, as it is kept: never the secret itself.
+//! Stored credentials. They contain hashes and public keys, never the secret itself.
 
 use std::fmt;
 use std::sync::Arc;
@@ -13,19 +13,19 @@ use sha2::{Digest, Sha256, Sha512};
 use subtle::ConstantTimeEq;
 use thiserror::Error;
 
-/// Bytes of a salt.
+/// The length of a salt in bytes.
 pub const SALT_BYTES: usize = 16;
-/// Rounds of SCRAM's key derivation where nobody says otherwise (Kafka's default).
+/// The default SCRAM iteration count, which is also Kafka's default.
 pub const SCRAM_ITERATIONS: u32 = 4096;
-/// Rounds that are taken: below, guessing is cheap; above, a login is an attack.
+/// The accepted iteration counts. Fewer make guessing cheap; more let logins exhaust the CPU.
 const ITERATIONS: std::ops::RangeInclusive<u32> = 4096..=1_000_000;
-/// Longest password, in bytes.
+/// Maximum length of a password in bytes.
 const PASSWORD_MAX: usize = 1024;
-/// Memory of argon2id in KiB, passes, lanes: the smallest memory that OWASP advises (7 MiB and 5
-/// passes), so that a gateway can afford it.
+/// The argon2id parameters: memory in KiB, passes and parallelism. This is the OWASP recommendation
+/// with the least memory (7 MiB, 5 passes), so that edge devices can afford it.
 const ARGON2: (u32, u32, u32) = (7168, 5, 1);
 
-/// A hash function of SCRAM.
+/// A SCRAM mechanism.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Mechanism {
     /// SCRAM-SHA-256 (RFC 7677).
@@ -37,7 +37,7 @@ pub enum Mechanism {
 }
 
 impl Mechanism {
-    /// The mechanism's registered name.
+    /// Returns the registered SASL name.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Sha256 => "SCRAM-SHA-256",
@@ -45,7 +45,7 @@ impl Mechanism {
         }
     }
 
-    /// The mechanism of this name.
+    /// Returns the mechanism with this SASL name.
     pub fn of(name: &str) -> Option<Self> {
         [Self::Sha256, Self::Sha512].into_iter().find(|mechanism| mechanism.as_str() == name)
     }
@@ -58,7 +58,7 @@ impl Mechanism {
     }
 
     pub(crate) fn hmac(self, key: &[u8], data: &[u8]) -> Vec<u8> {
-        const ANY_LENGTH: &str = "a key of any length is a key";
+        const ANY_LENGTH: &str = "HMAC accepts keys of any length";
         match self {
             Self::Sha256 => {
                 let mut mac = Hmac::<Sha256>::new_from_slice(key).expect(ANY_LENGTH);
@@ -83,7 +83,7 @@ impl Mechanism {
     }
 }
 
-/// Bytes that stand in rows as base64.
+/// Serializes bytes as base64 in stored rows.
 mod base64_bytes {
     use base64::Engine as _;
     use base64::engine::general_purpose::STANDARD;
@@ -98,23 +98,23 @@ mod base64_bytes {
     }
 }
 
-/// What proves a user.
+/// A stored credential of a user.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "type", rename_all = "snake_case", deny_unknown_fields)]
 pub enum Credential {
-    /// A password, by its argon2id hash in PHC form.
+    /// A password, stored as an argon2id hash in PHC format.
     Password {
         /// `$argon2id$v=19$...`
         hash: String,
     },
-    /// A password, by what SCRAM keeps of it.
+    /// A password, stored as SCRAM keys (RFC 5802 §3).
     Scram {
         /// The hash function.
         mechanism: Mechanism,
         /// The salt.
         #[serde(with = "base64_bytes")]
         salt: Vec<u8>,
-        /// Rounds.
+        /// The iteration count.
         iterations: u32,
         /// `H(ClientKey)`.
         #[serde(with = "base64_bytes")]
@@ -123,22 +123,22 @@ pub enum Credential {
         #[serde(with = "base64_bytes")]
         server_key: Vec<u8>,
     },
-    /// A random token, by its SHA-256.
+    /// A random token, stored as its SHA-256 digest.
     Token {
-        /// What its owner calls it.
+        /// A label chosen by the token's owner.
         #[serde(default)]
         name: String,
         /// The digest.
         #[serde(with = "base64_bytes")]
         sha256: Vec<u8>,
-        /// When it ends, in milliseconds since 1970 (UTC).
+        /// The expiry as Unix time in milliseconds.
         #[serde(default)]
         expires_ms: Option<i64>,
-        /// Only these of the user's roles count for whoever comes with it.
+        /// If set, restricts the token to these of the user's roles.
         #[serde(default)]
         roles: Option<Vec<String>>,
     },
-    /// A key pair of NATS, by its public key (`U...`).
+    /// A NATS nkey, stored as its public key (`U...`).
     Nkey {
         /// The public key, in base32 with its prefix and checksum.
         key: String,
@@ -151,31 +151,37 @@ impl fmt::Debug for Credential {
     }
 }
 
-/// Why there is no credential.
+/// The reason why a credential cannot be created.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum CredentialError {
-    /// Empty or too long, or with characters that SCRAM does not take (RFC 4013).
-    #[error("a password has 1 to {PASSWORD_MAX} bytes and no unassigned or control characters")]
-    Password,
-    /// Too few or too many rounds.
-    #[error("SCRAM takes {} to {} iterations", ITERATIONS.start(), ITERATIONS.end())]
-    Iterations,
-    /// A salt or a key of another length.
-    #[error("a salt has 8 to 64 bytes, and a key as many as the hash")]
-    Salt,
-    /// Not the public key of a user.
+    /// The password is empty, too long, or contains characters that SASLprep prohibits (RFC 4013).
     #[error(
-        "a user's public nkey has 56 characters and begins with U; seeds (SU...) stay with the user"
+        "invalid password: use 1 to {PASSWORD_MAX} bytes without control or unassigned characters"
+    )]
+    Password,
+    /// The iteration count is out of range.
+    #[error("invalid SCRAM iteration count: use {} to {}", ITERATIONS.start(), ITERATIONS.end())]
+    Iterations,
+    /// The salt or the salted password has an invalid length.
+    #[error(
+        "invalid SCRAM credential: the salt must have 8 to 64 bytes and the salted password \
+         the length of the hash"
+    )]
+    Salt,
+    /// The key is not a public user nkey.
+    #[error(
+        "invalid nkey: expected a public user key (56 characters, starting with U), not a \
+             seed (SU...)"
     )]
     Nkey,
 }
 
 impl Credential {
-    /// A password, hashed. Takes some milliseconds by intent.
+    /// Hashes a password with argon2id. This deliberately takes several milliseconds.
     ///
     /// # Errors
     ///
-    /// [`CredentialError::Password`].
+    /// Returns [`CredentialError::Password`] if the password is empty or too long.
     pub fn password(password: &[u8], salt: &[u8; SALT_BYTES]) -> Result<Self, CredentialError> {
         if password.is_empty() || password.len() > PASSWORD_MAX {
             return Err(CredentialError::Password);
@@ -186,11 +192,11 @@ impl Credential {
         Ok(Self::Password { hash: hash.to_string() })
     }
 
-    /// What SCRAM keeps of a password.
+    /// Derives the SCRAM keys from a password.
     ///
     /// # Errors
     ///
-    /// [`CredentialError`].
+    /// Returns [`CredentialError`] if the password, salt or iteration count is invalid.
     pub fn scram(
         mechanism: Mechanism,
         password: &str,
@@ -206,11 +212,11 @@ impl Credential {
         Self::scram_salted(mechanism, &salted, salt, iterations)
     }
 
-    /// The same from the salted password, as Kafka's AlterUserScramCredentials brings it.
+    /// Derives the SCRAM keys from a salted password, as sent in Kafka's AlterUserScramCredentials.
     ///
     /// # Errors
     ///
-    /// [`CredentialError`].
+    /// Returns [`CredentialError`] if a length or the iteration count is invalid.
     pub fn scram_salted(
         mechanism: Mechanism,
         salted: &[u8],
@@ -231,17 +237,18 @@ impl Credential {
         })
     }
 
-    /// A token, which is random and long: a plain digest keeps it.
+    /// Creates the credential of a token. Tokens are long and random, so a fast digest is
+    /// sufficient.
     pub fn token(name: &str, token: &[u8], expires_ms: Option<i64>) -> Self {
         let (name, sha256) = (name.to_owned(), token_digest(token));
         Self::Token { name, sha256, expires_ms, roles: None }
     }
 
-    /// A public nkey.
+    /// Creates the credential of a public nkey.
     ///
     /// # Errors
     ///
-    /// [`CredentialError::Nkey`].
+    /// Returns [`CredentialError::Nkey`] if `key` is not a public user key.
     pub fn nkey(key: &str) -> Result<Self, CredentialError> {
         match KeyPair::from_public_key(key) {
             Ok(pair) if pair.key_pair_type() == KeyPairType::User => {
@@ -251,7 +258,7 @@ impl Credential {
         }
     }
 
-    /// Whether the owner of this nkey signed the nonce.
+    /// Returns `true` if `signature` is this nkey's signature of `nonce`.
     pub fn is_signature(&self, nonce: &[u8], signature: &[u8]) -> bool {
         match self {
             Self::Nkey { key } => KeyPair::from_public_key(key)
@@ -260,7 +267,8 @@ impl Credential {
         }
     }
 
-    /// What its user is found by, where the client does not say who it is.
+    /// Returns the digest by which a token or nkey is looked up, because its client sends no user
+    /// name. Returns `None` for passwords.
     pub fn digest(&self) -> Option<Vec<u8>> {
         match self {
             Self::Token { sha256, .. } => Some(sha256.clone()),
@@ -269,7 +277,7 @@ impl Credential {
         }
     }
 
-    /// Whether this password is the one. Takes some milliseconds by intent.
+    /// Returns `true` if `password` matches. This deliberately takes several milliseconds.
     pub fn is_password(&self, password: &[u8]) -> bool {
         if password.len() > PASSWORD_MAX {
             return false;
@@ -288,7 +296,7 @@ impl Credential {
         }
     }
 
-    /// Whether this token is the one, and holds at this time.
+    /// Returns `true` if `token` matches and has not expired at `unix_ms`.
     pub fn is_token(&self, token: &[u8], unix_ms: i64) -> bool {
         match self {
             Self::Token { sha256, expires_ms, .. } => {
@@ -299,7 +307,8 @@ impl Credential {
         }
     }
 
-    /// Which of the user's roles count for whoever comes with it; `None`: all.
+    /// Returns the roles that the credential is restricted to, or `None` for all of the user's
+    /// roles.
     pub fn scope(&self) -> Option<Arc<[String]>> {
         match self {
             Self::Token { roles, .. } => roles.as_deref().map(Arc::from),
@@ -307,7 +316,7 @@ impl Credential {
         }
     }
 
-    /// What it is, without what is in it.
+    /// Returns the name of the credential type.
     pub const fn name(&self) -> &'static str {
         match self {
             Self::Password { .. } => "password",
@@ -318,7 +327,7 @@ impl Credential {
     }
 }
 
-/// What is kept of a token.
+/// Returns the stored digest of a token.
 pub(crate) fn token_digest(token: &[u8]) -> Vec<u8> {
     Sha256::digest(token).to_vec()
 }
@@ -341,7 +350,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_password_proves_itself_and_no_other() {
+    fn credential_verifies_only_its_own_secret() {
         let argon = Credential::password(b"secret", &[1; SALT_BYTES]).expect("hashed");
         let scram = Credential::scram(Mechanism::Sha512, "secret", &[2; 16], 4096).expect("hashed");
         for credential in [argon, scram] {
@@ -351,11 +360,11 @@ mod tests {
         }
         let token = Credential::token("laptop", b"t", Some(1000));
         assert!(token.is_token(b"t", 999) && !token.is_token(b"u", 999));
-        assert!(!token.is_token(b"t", 1000), "it has ended");
+        assert!(!token.is_token(b"t", 1000), "the token has expired");
     }
 
     #[test]
-    fn an_nkey_proves_who_signs_with_its_seed() {
+    fn nkey_verifies_only_signatures_of_its_seed() {
         let (ada, bob) = (KeyPair::new_user(), KeyPair::new_user());
         let nkey = Credential::nkey(&ada.public_key()).expect("a public key");
         let signed = |pair: &KeyPair, nonce| pair.sign(nonce).expect("a seed");
@@ -371,7 +380,7 @@ mod tests {
     }
 
     #[test]
-    fn what_makes_no_credential_is_refused() {
+    fn invalid_credential_parameters_are_rejected() {
         assert_eq!(Credential::password(b"", &[1; 16]), Err(CredentialError::Password));
         let long = vec![b'a'; PASSWORD_MAX + 1];
         assert_eq!(Credential::password(&long, &[1; 16]), Err(CredentialError::Password));

@@ -1,37 +1,39 @@
-//! Changes of a part of a user, so that two administrators at once lose nothing of each other's.
+//! Partial updates of a user, so that concurrent administrators do not overwrite each other's
+//! changes.
 
 use std::fmt;
 
 use crate::user::CREDENTIALS_MAX;
 use crate::{Credential, Grant, User};
 
-/// A change of a part of a user.
+/// A partial update of a user.
 #[derive(Clone, Debug)]
 pub enum Edit {
-    /// What the user may do; one that is not there is made. Passwords and tokens stay.
+    /// Sets the user's permissions, creating the user if necessary. Passwords and tokens are kept.
     Permissions {
-        /// Whether the user may log in.
+        /// `true` if the user can authenticate.
         enabled: bool,
-        /// The tenant; empty for the first one.
+        /// The tenant, or empty for the default tenant.
         tenant: String,
         /// The names of the roles.
         roles: Vec<String>,
-        /// Grants of this user alone.
+        /// The user's own grants.
         grants: Vec<Grant>,
-        /// The nkeys; `None`: they stay.
+        /// The nkeys, or `None` to keep the current ones.
         nkeys: Option<Vec<Credential>>,
     },
-    /// Another password, in all its forms. Tokens and nkeys stay.
+    /// Replaces all forms of the password. Tokens and nkeys are kept.
     Password(Vec<Credential>),
-    /// One more token; those that ended before this time (milliseconds since 1970) make room, and
-    /// where that is not enough, the one of the same name that ends first.
+    /// Adds a token and removes the tokens that have expired at the given Unix time in
+    /// milliseconds. At the credential limit, it also evicts the token of the same name that
+    /// expires first.
     AddToken(Credential, i64),
-    /// The token of this digest goes.
+    /// Removes the token with this digest.
     RemoveToken(Vec<u8>),
 }
 
 impl fmt::Display for Edit {
-    /// As in the audit log: without a secret.
+    /// Formats the edit for the audit log, without secrets.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Permissions { .. } => "put",
@@ -43,7 +45,7 @@ impl fmt::Display for Edit {
 }
 
 impl Edit {
-    /// The user of this name as it is afterwards; `None`: there is no such user or token.
+    /// Returns the updated user, or `None` if the user or the token does not exist.
     pub fn apply(self, name: &str, user: Option<&User>) -> Option<User> {
         let mut user = match (user, &self) {
             (Some(user), _) => user.clone(),
@@ -84,7 +86,7 @@ impl Edit {
     }
 }
 
-/// Where the token stands that ends first, of those with the name of this one.
+/// Returns the index of the token that expires first among those with the same name as `token`.
 fn first_to_expire(credentials: &[Credential], token: &Credential) -> Option<usize> {
     let Credential::Token { name: wanted, .. } = token else { return None };
     let end = |(index, one): (usize, &Credential)| {
@@ -99,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_part_changes_by_itself() {
+    fn edits_change_only_their_own_part() {
         let permissions = |enabled| Edit::Permissions {
             enabled,
             tenant: String::new(),
@@ -119,7 +121,7 @@ mod tests {
         let ada = Edit::AddToken(permanent, 10).apply("ada", Some(&ada)).expect("there");
         let ada = password(b"two").apply("ada", Some(&ada)).expect("there");
         let ada = permissions(false).apply("ada", Some(&ada)).expect("there");
-        assert_eq!(ada.credentials.len(), 2, "the token that ended has made room");
+        assert_eq!(ada.credentials.len(), 2, "the expired token was removed");
         assert!(!ada.enabled && ada.credentials.iter().any(|one| one.is_password(b"two")));
         let digest = ada.credentials.iter().find_map(Credential::digest);
         let remove = Edit::RemoveToken(digest.expect("a token"));
@@ -129,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn where_there_is_no_room_the_token_of_the_same_name_goes_that_ends_first() {
+    fn add_token_evicts_earliest_expiry_of_same_name_when_full() {
         let token = |name: &str, end: i64| {
             Credential::token(name, format!("{name} {end}").as_bytes(), Some(end))
         };
@@ -144,6 +146,6 @@ mod tests {
         let has = |token: &[u8]| ada.credentials.iter().any(|one| one.is_token(token, 0));
         assert!(has(b"phone 1") && !has(b"laptop 2") && has(b"laptop 3"));
         let other = add(&ada, token("tablet", 99));
-        assert!(other.check().is_err(), "a token of another name takes no room");
+        assert!(other.check().is_err(), "a token with another name evicts nothing");
     }
 }

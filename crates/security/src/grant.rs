@@ -1,4 +1,4 @@
-//! A grant: what may or may not be done to what.
+//! Grants: rules that allow or deny actions on the resources that match a pattern.
 
 use std::fmt;
 use std::str::FromStr;
@@ -8,32 +8,32 @@ use thiserror::Error;
 
 use crate::{Pattern, PatternError};
 
-/// Gives a right or takes it away.
+/// The effect of a grant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Effect {
-    /// Gives it.
+    /// Allows the actions.
     Allow,
-    /// Takes it away, whatever gives it.
+    /// Denies the actions, overriding any allow grant.
     Deny,
 }
 
-/// What is done.
+/// An action on a resource.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum Action {
-    /// Messages are sent there.
+    /// Publish messages to the resource.
     Publish,
-    /// Messages are received from there; a group or session is taken part in.
+    /// Receive messages from the resource, or join a group or session.
     Consume,
-    /// It is made.
+    /// Create the resource.
     Create,
-    /// It is removed.
+    /// Delete the resource.
     Delete,
-    /// It is changed.
+    /// Change the resource.
     Alter,
-    /// It is looked at.
+    /// Read the resource's settings and status.
     Describe,
-    /// What it holds is removed.
+    /// Remove the resource's messages.
     Purge,
 }
 
@@ -48,7 +48,7 @@ impl Action {
         Self::Purge,
     ];
 
-    /// The word for it.
+    /// Returns the name used in grants.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Publish => "publish",
@@ -76,23 +76,23 @@ impl FromStr for Action {
 pub struct Actions(u8);
 
 impl Actions {
-    /// Of these.
+    /// Creates a set of the given actions.
     pub fn of(actions: impl IntoIterator<Item = Action>) -> Self {
         Self(actions.into_iter().fold(0, |set, action| set | 1 << action as u8))
     }
 
-    /// Whether it holds this one.
+    /// Returns `true` if the set contains `action`.
     pub fn has(self, action: Action) -> bool {
         self.0 & (1 << action as u8) != 0
     }
 
-    /// These and those.
+    /// Returns the set with `actions` added.
     #[must_use]
     pub fn with(self, actions: impl IntoIterator<Item = Action>) -> Self {
         Self(self.0 | Self::of(actions).0)
     }
 
-    /// These but for those.
+    /// Returns the set with `actions` removed.
     #[must_use]
     pub fn without(self, actions: impl IntoIterator<Item = Action>) -> Self {
         Self(self.0 & !Self::of(actions).0)
@@ -107,28 +107,28 @@ impl Actions {
     }
 }
 
-/// What it is done to.
+/// The kind of resource that a grant applies to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum ResourceKind {
-    /// A subject, in MQTT's form.
+    /// A subject, written in MQTT syntax.
     Subject,
     /// A stream (a Kafka topic).
     Stream,
     /// A queue.
     Queue,
-    /// A private space (an AMQP exchange).
+    /// A named exchange (an AMQP exchange other than `amq.topic`).
     Exchange,
-    /// A consumer group, a share or a group cursor.
+    /// A consumer group, shared subscription or shared cursor.
     Group,
-    /// A session (an MQTT client id). Not denied is allowed.
+    /// A session (an MQTT client id). Sessions are allowed unless a grant denies them.
     Session,
     /// An area of the admin API.
     Admin,
 }
 
 impl ResourceKind {
-    /// Every kind.
+    /// All kinds.
     pub const ALL: [Self; 7] = [
         Self::Subject,
         Self::Stream,
@@ -139,20 +139,20 @@ impl ResourceKind {
         Self::Admin,
     ];
 
-    /// The word for it.
+    /// Returns the name used in grants.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Subject => "subject",
             Self::Stream => "stream",
             Self::Queue => "queue",
-            Self::Exchange => "space",
+            Self::Exchange => "exchange",
             Self::Group => "group",
             Self::Session => "session",
             Self::Admin => "admin",
         }
     }
 
-    /// What separates the tokens of its names.
+    /// Returns the separator between the tokens of this kind's names.
     pub const fn separator(self) -> u8 {
         match self {
             Self::Subject | Self::Session => b'/',
@@ -160,7 +160,7 @@ impl ResourceKind {
         }
     }
 
-    /// What can be done to it.
+    /// Returns the actions that apply to this kind.
     pub fn actions(self) -> Actions {
         use Action::{Alter, Consume, Create, Delete, Describe, Publish};
         match self {
@@ -178,6 +178,10 @@ impl FromStr for ResourceKind {
     type Err = GrantError;
 
     fn from_str(text: &str) -> Result<Self, GrantError> {
+        // Grants are stored as text, and earlier versions called this kind `space`.
+        if text == "space" {
+            return Ok(Self::Exchange);
+        }
         let found = Self::ALL.into_iter().find(|kind| kind.as_str() == text);
         found.ok_or_else(|| GrantError::Kind(text.to_owned()))
     }
@@ -187,34 +191,41 @@ impl FromStr for ResourceKind {
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Grant {
-    /// Gives or takes away.
+    /// Allow or deny.
     pub effect: Effect,
-    /// What is done.
+    /// The actions.
     pub actions: Actions,
-    /// What it is done to.
+    /// The kind of resource.
     pub kind: ResourceKind,
-    /// Which of them.
+    /// The pattern of resource names.
     pub pattern: Pattern,
 }
 
-/// What is wrong with the text of a grant.
+/// The reason why the text of a grant is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum GrantError {
-    /// It has not four words.
-    #[error("a grant is `allow|deny ACTIONS KIND PATTERN`, as in `allow publish subject a/**`")]
-    Form,
-    /// No such action.
+    /// The text does not consist of an effect, actions, a kind and a pattern.
     #[error(
-        "{0:?} is no action; they are publish, consume, create, delete, alter, describe, purge, all"
+        "invalid grant: expected `allow|deny ACTIONS KIND PATTERN`, as in `allow publish \
+         subject a/**`"
+    )]
+    Form,
+    /// The action is unknown.
+    #[error(
+        "unknown action {0:?}; expected publish, consume, create, delete, alter, describe, \
+             purge or all"
     )]
     Action(String),
-    /// No such kind.
-    #[error("{0:?} is no kind; they are subject, stream, queue, space, group, session, admin")]
+    /// The resource kind is unknown.
+    #[error(
+        "unknown resource kind {0:?}; expected subject, stream, queue, exchange, group, \
+         session or admin"
+    )]
     Kind(String),
-    /// The kind has no such action.
-    #[error("a {} cannot be told to {}", .0.as_str(), .1.as_str())]
+    /// The action does not apply to the resource kind.
+    #[error("resource kind {} does not support the action {}", .0.as_str(), .1.as_str())]
     UnsupportedAction(ResourceKind, Action),
-    /// The pattern.
+    /// The pattern is invalid.
     #[error(transparent)]
     Pattern(#[from] PatternError),
 }
@@ -223,7 +234,7 @@ impl FromStr for Grant {
     type Err = GrantError;
 
     fn from_str(text: &str) -> Result<Self, GrantError> {
-        // Blanks at the end belong to the pattern: a name may have them.
+        // Trailing spaces belong to the pattern, because names can contain them.
         let mut words = text.splitn(4, ' ');
         let (Some(effect), Some(actions), Some(kind), Some(pattern)) =
             (words.next(), words.next(), words.next(), words.next())
@@ -285,12 +296,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_grant_reads_as_it_is_written() {
+    fn grant_round_trips_through_text() {
         for text in [
             "allow publish,consume stream orders.**",
             "deny publish subject a b/c",
             "deny publish subject  a ",
             "allow all queue **",
+            "allow publish exchange logs.*",
             "allow describe admin users",
         ] {
             let grant: Grant = text.parse().expect(text);
@@ -299,12 +311,18 @@ mod tests {
     }
 
     #[test]
-    fn errors_teach() {
+    fn grant_errors_show_the_correct_syntax() {
         let error = |text: &str| text.parse::<Grant>().expect_err(text).to_string();
         assert!(error("allow publish subject").contains("allow|deny ACTIONS KIND PATTERN"));
-        assert!(error("allow write subject a").contains("\"write\" is no action; they are"));
-        assert!(error("allow publish topic a").contains("\"topic\" is no kind"));
-        assert_eq!(error("allow create subject a"), "a subject cannot be told to create");
+        assert!(
+            error("unknown action \"write\"; expected")
+                .contains("\"write\" is no action; they are")
+        );
+        assert!(error("unknown resource kind \"topic\"").contains("\"topic\" is no kind"));
+        assert_eq!(
+            error("allow create subject a"),
+            "resource kind subject does not support the action create"
+        );
         assert!(error("allow publish subject a/#").contains("**"));
     }
 }

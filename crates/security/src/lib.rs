@@ -1,20 +1,20 @@
-//! Who may do what, as one model for all protocols (ADR 19).
+//! Authentication data and authorization, in one model for all protocols (ADR 19).
 //!
 //! ```text
-//! pattern     the one glob grammar, over subjects and names alike
-//! grant       allow|deny ACTIONS KIND PATTERN
-//! user        users and roles: who has which grants and which credentials
-//! change      what administrators do to them; ban: who is kept out whatever it may do
-//! edit        changes of a part of a user
-//! quota       what someone may take at most
-//! policy      all users and roles; from an identity to what it may do
-//! access      what one client may do: asked for every request
-//! crypt       hashes of password files
-//! credential  what proves a user, at rest
-//! scram       the server's half of SCRAM
+//! pattern        glob patterns over subjects and resource names
+//! grant          allow|deny ACTIONS KIND PATTERN
+//! user           users and roles, with their grants and credentials
+//! change, edit   administrative changes to users, roles and quotas
+//! ban            banned users, client ids and addresses
+//! quota          resource and rate limits of users, roles and tenants
+//! policy         all users and roles; resolves an identity to its permissions
+//! permissions    the compiled permissions of one client, checked on every request
+//! credential     stored passwords, tokens and nkeys
+//! password_hash  the hash formats of Mosquitto password files
+//! scram          the server side of SCRAM
 //! ```
 //!
-//! Absent: I/O, clocks, randomness, protocols.
+//! This crate contains no I/O, clocks, randomness or protocol code.
 
 mod ban;
 mod change;

@@ -1,4 +1,4 @@
-//! Hashes of password files, in the forms that `mosquitto_passwd` writes.
+//! Password hashes in the formats that `mosquitto_passwd` writes to password files.
 //!
 //! ```text
 //! $6$SALT$HASH              SHA-512 of password and salt
@@ -13,12 +13,12 @@ use base64::engine::general_purpose::{STANDARD, STANDARD_NO_PAD};
 use sha2::{Digest, Sha512};
 use subtle::ConstantTimeEq;
 
-/// Rounds that are taken; more make a login an attack.
+/// Maximum number of PBKDF2 rounds. More would let logins exhaust the CPU.
 const ROUNDS_MAX: u32 = 10_000_000;
-/// Memory that one check may take, in KiB.
+/// Maximum argon2 memory for one verification, in KiB.
 const MEMORY_MAX: u32 = 262_144;
 
-/// A hash that is read.
+/// A parsed hash from a password file.
 #[derive(Clone)]
 pub struct PasswordHash {
     algorithm: HashAlgorithm,
@@ -40,7 +40,7 @@ impl std::fmt::Debug for PasswordHash {
 }
 
 impl PasswordHash {
-    /// Reads a hash; `None` if it has none of the forms.
+    /// Parses a hash. Returns `None` if the format is unknown or its cost exceeds the limits.
     pub fn parse(text: &str) -> Option<Self> {
         let mut parts = text.strip_prefix('$')?.split('$');
         let algorithm = match parts.next()? {
@@ -65,7 +65,7 @@ impl PasswordHash {
         valid.then_some(Self { algorithm, salt, hash })
     }
 
-    /// Whether this password is the one. Takes some milliseconds by intent.
+    /// Returns `true` if `password` matches. This deliberately takes several milliseconds.
     pub fn is_password(&self, password: &[u8]) -> bool {
         let mut found = vec![0; self.hash.len()];
         match &self.algorithm {
@@ -90,7 +90,7 @@ impl PasswordHash {
     }
 }
 
-/// `m=47104,t=1,p=1`
+/// Parses argon2 parameters such as `m=47104,t=1,p=1`.
 fn parse_argon2_params(text: &str) -> Option<Params> {
     let mut values = [0_u32; 3];
     let mut fields = text.split(',');
@@ -107,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_forms_of_mosquitto_passwd_are_read() {
+    fn password_hash_verifies_mosquitto_passwd_formats() {
         for text in [SHA512, PBKDF2, ARGON2] {
             let hash = PasswordHash::parse(text).expect(text);
             assert!(hash.is_password(b"secret"), "{text}");
@@ -120,7 +120,7 @@ mod tests {
     const ARGON2: &str = "$argon2id$v=19$m=1024,t=1,p=1$c2FsdHNhbHRzYWx0$SslCIrDPlWWYpEejbDpXkdjTMOIqlad2PspTznTF1rlQBvkn2XgRkmkVOIaifwRzZwIsIO3kuFtPbn3HJnvGeA";
 
     #[test]
-    fn what_is_none_of_them_is_refused() {
+    fn password_hash_rejects_unknown_formats() {
         for text in [
             "",
             "secret",

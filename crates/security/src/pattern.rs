@@ -1,16 +1,17 @@
-//! The one glob grammar, over subjects and names alike.
+//! Glob patterns over subjects and resource names.
 //!
 //! ```text
-//! *          any run of characters without the separator
-//! **         any run of characters
-//! SEP** end  the parent itself, and everything below it
-//! ${user}    the user's name        ${client}  what the client calls itself
-//! \X         X itself; a separator, without the parent
+//! *               any characters except the separator
+//! **              any characters
+//! SEP** (at end)  the parent itself and everything below it
+//! ${user}         the user name
+//! ${client}       the client id
+//! \X              the literal X; an escaped separator before ** excludes the parent
 //! ```
 //!
-//! The separator is `/` for subjects and `.` for names. Filters are matched as sets: their wildcards
-//! are [`Symbol`]s that only wildcards of a pattern absorb. All states are followed at once, so that
-//! the time is the product of both lengths at most.
+//! The separator is `/` for subjects and `.` for names. A filter is matched as a set of names: its
+//! wildcards are [`Symbol`]s that only a wildcard of the pattern can absorb. Matching simulates an
+//! NFA, so it takes O(pattern × name) time.
 
 use std::fmt;
 use std::str::FromStr;
@@ -18,12 +19,13 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-/// Longest text of a pattern, in bytes.
+/// Maximum length of a pattern in bytes.
 const TEXT_MAX: usize = 1024;
-/// Names to this length are matched without a set of states; the time grows with its square.
+/// Names up to this length are matched by backtracking, which does not allocate but is quadratic in
+/// the worst case.
 const SHORT: usize = 128;
 
-/// A glob, as it was written; which separator it has is said when it is matched.
+/// A parsed glob pattern. The separator and the variables are bound later.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Pattern {
@@ -34,7 +36,7 @@ pub struct Pattern {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Piece {
     Byte(u8),
-    /// After a `\`.
+    /// A byte escaped with `\`.
     Plain(u8),
     /// `*`
     Run,
@@ -44,39 +46,42 @@ enum Piece {
     Client,
 }
 
-/// What is wrong with the text of a pattern.
+/// The reason why the text of a pattern is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum PatternError {
-    /// Nothing, which matches nothing.
-    #[error("a pattern is not empty; ** matches everything")]
+    /// The pattern is empty.
+    #[error("the pattern must not be empty; use ** to match everything")]
     Empty,
-    /// Over 1,024 bytes.
-    #[error("a pattern has at most {TEXT_MAX} bytes")]
+    /// The pattern is longer than 1,024 bytes.
+    #[error("the pattern is longer than {TEXT_MAX} bytes")]
     TooLong,
-    /// A wildcard of a protocol.
-    #[error("{0:?} is written as * (one level) or ** (all levels); as itself it is \\{0}")]
+    /// The pattern contains an unescaped MQTT or NATS wildcard.
+    #[error(
+        "{0:?} is not a wildcard in patterns; use * (one level) or ** (all levels), or \\{0} \
+         for the literal character"
+    )]
     ProtocolWildcard(char),
-    /// `${..}` that is not known.
-    #[error("a variable is ${{user}} or ${{client}}; a $ before {{ as itself is \\$")]
+    /// The pattern contains an unknown `${..}` variable.
+    #[error("unknown variable in pattern; use ${{user}} or ${{client}}, or \\$ for a literal $")]
     Variable,
-    /// A `\` with nothing behind it.
-    #[error("a \\ stands before the character that is meant as it is")]
+    /// The pattern ends with `\`.
+    #[error("the pattern ends with a backslash; use \\\\ for a literal backslash")]
     Escape,
-    /// More than two stars, which mean no more than two.
-    #[error("*** means no more than **")]
+    /// The pattern contains more than two consecutive stars.
+    #[error("*** is not a valid wildcard; use * or **")]
     Stars,
 }
 
 /// One character of a filter, or one of its wildcards.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Symbol {
-    /// A character as it is.
+    /// A literal byte.
     Byte(u8),
     /// Any one token.
     One,
-    /// Zero or more further tokens, each with a separator before it.
+    /// Zero or more further tokens, each preceded by a separator.
     Rest,
-    /// Zero or more tokens where none came before.
+    /// Zero or more tokens at the start of the filter.
     Any,
 }
 
@@ -145,11 +150,11 @@ impl From<Pattern> for String {
 }
 
 impl Pattern {
-    /// The pattern that matches this text and no other.
+    /// Returns the pattern that matches exactly `text`.
     ///
     /// # Errors
     ///
-    /// [`PatternError::Empty`], [`PatternError::TooLong`].
+    /// Returns [`PatternError`] if the text is empty or too long.
     pub fn literal(text: &str) -> Result<Self, PatternError> {
         let mut escaped = String::new();
         for letter in text.chars() {
@@ -161,11 +166,11 @@ impl Pattern {
         escaped.parse()
     }
 
-    /// The pattern that matches whatever begins with this text.
+    /// Returns the pattern that matches every name that begins with `text`.
     ///
     /// # Errors
     ///
-    /// [`PatternError::Empty`], [`PatternError::TooLong`].
+    /// Returns [`PatternError`] if the text is empty or too long.
     pub fn prefixed(text: &str) -> Result<Self, PatternError> {
         let mut escaped = Self::literal(text)?.text;
         if escaped.ends_with(['.', '/']) {
@@ -175,13 +180,13 @@ impl Pattern {
         escaped.parse()
     }
 
-    /// The pattern that matches everything.
+    /// Returns the pattern that matches every name.
     pub fn everything() -> Self {
         Self { text: "**".to_owned(), pieces: vec![Piece::All] }
     }
 
-    /// The text that every match begins with, and whether anything may follow; `None` for a pattern
-    /// that is not so simple.
+    /// Returns the literal text and `true` for a prefix pattern, or `false` for an exact one.
+    /// Returns `None` for any other pattern.
     pub fn as_prefix(&self) -> Option<(String, bool)> {
         let (open, fixed) = match self.pieces.split_last() {
             Some((Piece::All, fixed)) => (true, fixed),
@@ -195,13 +200,12 @@ impl Pattern {
         Some((String::from_utf8(text).ok()?, open))
     }
 
-    /// Whether what it matches depends on what the client calls itself.
+    /// Returns `true` if the pattern contains `${client}`.
     pub(crate) fn depends_on_client_id(&self) -> bool {
         self.pieces.contains(&Piece::Client)
     }
 
-    /// With the variables put in. `None`: a variable stands for an id that it must not stand for,
-    /// and the pattern matches nothing.
+    /// Substitutes the variables. Returns `None` if a value is not a safe substitution.
     pub(crate) fn bind(&self, user: &[u8], client: &[u8], separator: u8) -> Option<Glob> {
         let mut atoms = Vec::new();
         for (at, piece) in self.pieces.iter().enumerate() {
@@ -237,18 +241,19 @@ impl Pattern {
     }
 }
 
-/// Whether an id may take the place of a variable: one token, in every protocol.
+/// Returns `true` if `id` can replace a variable: it must be a single literal token in every
+/// protocol.
 fn is_valid_substitution(id: &[u8]) -> bool {
     let foreign = |byte: &u8| byte.is_ascii_control() || b"/.+#*>".contains(byte);
     !id.is_empty() && !id.iter().any(foreign)
 }
 
-/// A pattern of one identity, ready to match.
+/// A pattern with its variables and separator bound, ready for matching.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Glob {
-    /// What every match begins with.
+    /// The literal prefix of every match.
     prefix: Box<[u8]>,
-    /// What follows it.
+    /// The rest of the pattern.
     atoms: Box<[Atom]>,
     separator: u8,
 }
@@ -258,7 +263,7 @@ enum Atom {
     Byte(u8),
     Run,
     All,
-    /// The separator before a last `**`: the end is allowed as well.
+    /// The separator before a final `**`. It also matches the end of the name.
     Below,
 }
 
@@ -273,7 +278,7 @@ impl Glob {
         Self { prefix, atoms, separator }
     }
 
-    /// The glob that matches everything.
+    /// Returns the glob that matches every name.
     pub(crate) fn everything(separator: u8) -> Self {
         Self::new(vec![Atom::All], separator)
     }
@@ -282,7 +287,7 @@ impl Glob {
         self.prefix.is_empty() && *self.atoms == [Atom::All]
     }
 
-    /// Whether a name is matched.
+    /// Returns `true` if the glob matches `name`.
     pub(crate) fn matches(&self, name: &[u8]) -> bool {
         let Some(rest) = name.strip_prefix(&*self.prefix) else { return false };
         match *self.atoms {
@@ -295,13 +300,13 @@ impl Glob {
         }
     }
 
-    /// The same for a short name, without a set of states: where it does not go on, the last wildcard
-    /// takes one more. Wildcards before that need not be tried again: a `**` can take what they could,
-    /// and no `*` goes beyond its token.
+    /// Matches a short name by backtracking: on a mismatch, the last wildcard consumes one more
+    /// byte. Earlier wildcards need no retry, because a later `**` can consume the same bytes and a
+    /// `*` never crosses a separator.
     #[inline(never)]
     fn matches_short(&self, name: &[u8]) -> bool {
         let (mut at, mut atom) = (0, 0);
-        // Which atom follows the wildcard, and where in the name it was last tried.
+        // The backtracking points: the atom after the wildcard and the name position last tried.
         let mut run: Option<(usize, usize)> = None;
         let mut all = run;
         loop {
@@ -343,7 +348,7 @@ impl Glob {
         }
     }
 
-    /// Whether every name that a filter stands for is matched.
+    /// Returns `true` if the glob matches every name that `filter` matches.
     pub(crate) fn covers(&self, filter: &[Symbol]) -> bool {
         let Some((head, rest)) = filter.split_at_checked(self.prefix.len()) else { return false };
         let same = head.iter().zip(&*self.prefix).all(|(s, byte)| *s == Symbol::Byte(*byte));
@@ -373,7 +378,8 @@ impl Glob {
         states.has(self.atoms.len())
     }
 
-    /// Whether a name may be matched that a filter stands for: never wrongly no.
+    /// Returns `true` if the glob might match a name that `filter` matches. False positives are
+    /// possible, false negatives are not.
     pub(crate) fn overlaps(&self, filter: &[Symbol]) -> bool {
         let prefix = self.prefix.iter().map(|byte| Atom::Byte(*byte));
         let atoms: Box<[Atom]> = prefix.chain(self.atoms.iter().copied()).collect();
@@ -397,7 +403,7 @@ impl Glob {
                         Some(Atom::Byte(_) | Atom::Below | Atom::Run) | None => {}
                     },
                     Symbol::One => {
-                        // As far as a token can lead.
+                        // One token can advance to any position up to the next separator.
                         for to in at..=end {
                             next.add(to);
                             let stops = match self.atoms.get(to) {
@@ -419,7 +425,7 @@ impl Glob {
         states.has(end)
     }
 
-    /// What matches nothing as well may be passed.
+    /// Adds the states that are reachable without consuming input (the epsilon closure).
     fn skip_empty(&self, states: &mut States) {
         for (at, atom) in self.atoms.iter().enumerate() {
             if states.has(at) {
@@ -433,7 +439,7 @@ impl Glob {
     }
 }
 
-/// Places in a glob, 0 to its length.
+/// A set of NFA states: positions in a glob, from 0 to its length.
 struct States(Vec<bool>);
 
 impl States {
@@ -475,7 +481,7 @@ mod tests {
         glob(text).matches(name.as_bytes())
     }
 
-    /// An MQTT filter as symbols.
+    /// Converts an MQTT filter to symbols.
     fn symbols(filter: &str) -> Vec<Symbol> {
         let mut out = Vec::new();
         for (at, token) in filter.split('/').enumerate() {
@@ -502,7 +508,7 @@ mod tests {
         assert!(matches("a/*/c", "a//c"));
         assert!(!matches("a/*/c", "a/b/b/c"));
         assert!(matches("a/**", "a/b/c"));
-        assert!(matches("a/**", "a"), "the parent as well");
+        assert!(matches("a/**", "a"), "the parent also matches");
         assert!(!matches("a/**", "ab"));
         assert!(matches("a**", "ab/c"));
         assert!(matches("**/c", "a/b/c"));
@@ -515,19 +521,22 @@ mod tests {
         assert!(matches("c/${client}", "c/pump-7"));
         let pattern: Pattern = "c/${client}/**".parse().expect("valid");
         for id in ["#", "+", "a/b", "*", ">", "a.b", "", "a\u{1}", "a#"] {
-            assert!(pattern.bind(b"ada", id.as_bytes(), b'/').is_none(), "{id:?} widens nothing");
+            assert!(
+                pattern.bind(b"ada", id.as_bytes(), b'/').is_none(),
+                "{id:?} must not widen the pattern"
+            );
         }
     }
 
     #[test]
-    fn errors_say_what_to_write() {
+    fn pattern_errors_show_the_correct_syntax() {
         let error = |text: &str| text.parse::<Pattern>().expect_err(text).to_string();
         assert!(error("a/+/b").contains("* (one level)"));
         assert!(error("a/#").contains("**"));
-        assert!(error("").contains("not empty"));
+        assert!(error("").contains("must not be empty"));
         assert!(error("${tenant}").contains("${user} or ${client}"));
-        assert!(error("a\\").contains("before the character"));
-        assert!(error("a***").contains("no more than **"));
+        assert!(error("a\\").contains("ends with a backslash"));
+        assert!(error("a***").contains("use * or **"));
         assert!("a\\*b".parse::<Pattern>().is_ok());
         assert!(glob("a\\*b").matches(b"a*b") && !glob("a\\*b").matches(b"axb"));
     }
@@ -537,7 +546,7 @@ mod tests {
         let covers = |text: &str, filter: &str| glob(text).covers(&symbols(filter));
         assert!(covers("a/**", "a/#") && covers("a/**", "a/+/c") && covers("**", "#"));
         assert!(covers("a/*/c", "a/+/c") && !covers("a/*/c", "a/#"));
-        assert!(!covers("a/dev*", "a/+"), "a wildcard is more than any text");
+        assert!(!covers("a/dev*", "a/+"), "a filter wildcard matches more than the prefix");
         assert!(!covers("a/b", "a/+") && !covers("a/**", "#") && !covers("a/**", "+/b"));
         assert!(covers("a/*", "a/+") && !covers("a/*", "a/+/+"));
     }
@@ -549,7 +558,7 @@ mod tests {
         assert!(!overlaps("a/secret", "b/#") && !overlaps("a/secret", "a/+/x"));
     }
 
-    /// The plain reading of a pattern, by trying everything.
+    /// A naive reference matcher that tries every split.
     fn oracle(pattern: &[char], name: &[u8]) -> bool {
         match pattern {
             [] => name.is_empty(),
@@ -566,7 +575,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_matcher_agrees_with_the_plain_reading(
+        fn glob_agrees_with_reference_matcher(
             pattern in "[ab/*]{1,8}", names in proptest::collection::vec("[ab/]{0,8}", 20)
         ) {
             prop_assume!(!pattern.contains("***"));
@@ -578,7 +587,7 @@ mod tests {
         }
 
         #[test]
-        fn what_covers_a_filter_matches_all_of_it_and_what_meets_none_nothing(
+        fn covers_and_overlaps_are_consistent_with_matches(
             pattern in "[ab/*]{1,8}",
             filter in "([ab]{1,2}|\\+)(/([ab]{1,2}|\\+)){0,2}(/#)?",
             tokens in proptest::collection::vec("[ab]{0,2}", 6),

@@ -1,42 +1,43 @@
-//! What one client may do. Asked for every request, so the usual questions are answered first.
+//! The compiled permissions of one client. They are checked on every request, so unrestricted
+//! actions have a fast path.
 
 use std::sync::Arc;
 
 use crate::pattern::Glob;
 use crate::{Action, Effect, Grant, ResourceKind, Symbol};
 
-/// What the grants say of a name.
+/// The result of checking a name against the grants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Decision {
-    /// One allows it and none denies it.
+    /// A grant allows the action and no grant denies it.
     Allowed,
-    /// One denies it.
+    /// A grant denies the action.
     Denied,
-    /// None speaks of it.
+    /// No grant matches.
     NoMatch,
 }
 
-/// What the grants say of a filter.
+/// The result of checking a filter against the grants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FilterCoverage {
-    /// It is refused.
+    /// The filter is not allowed.
     None,
-    /// Everything that it stands for is allowed.
+    /// Every name that the filter matches is allowed.
     Full,
-    /// It is allowed, but some names that it stands for may be denied: each is to be asked for.
+    /// The filter is allowed, but some of its matches may be denied, so each name must be checked.
     Partial,
 }
 
-/// Why a question is answered so.
+/// A decision with its reason.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Explanation {
-    /// The answer.
+    /// The decision.
     pub decision: Decision,
-    /// The grant that decided and where it comes from, or that there is none.
+    /// The deciding grant and its source, or a statement that no grant matches.
     pub reason: String,
 }
 
-/// What one client may do.
+/// The permissions of one client, compiled from its grants.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Permissions {
     kinds: [KindRules; ResourceKind::ALL.len()],
@@ -44,7 +45,7 @@ pub struct Permissions {
 
 #[derive(Debug, Default, PartialEq, Eq)]
 struct KindRules {
-    /// Actions that are allowed for every name and denied for none.
+    /// A bit set of the actions that are allowed for every name and denied for none.
     unrestricted: u8,
     allow: Vec<Rule>,
     deny: Vec<Rule>,
@@ -57,13 +58,13 @@ struct Rule {
     source: Arc<str>,
 }
 
-/// Grants on their way to an [`Access`].
+/// Compiles grants into [`Permissions`].
 #[derive(Debug)]
 pub(crate) struct PermissionsBuilder<'a> {
     user: &'a [u8],
     client: &'a [u8],
     permissions: Permissions,
-    /// What allows something counts, too, and not only what denies it.
+    /// If `false`, only deny grants are added.
     pub(crate) include_allow_rules: bool,
 }
 
@@ -108,23 +109,24 @@ impl<'a> PermissionsBuilder<'a> {
 }
 
 impl Permissions {
-    /// Whether it may be done to every name.
+    /// Returns `true` if `action` is allowed on every resource of this kind.
     pub fn allows_all(&self, action: Action, kind: ResourceKind) -> bool {
         self.kinds[kind as usize].unrestricted & (1 << action as u8) != 0
     }
 
-    /// Whether it is another one for another client of the same user.
+    /// Returns `true` if a grant uses `${client}`, so other clients of the same user can have
+    /// different permissions.
     pub fn depends_on_client_id(&self) -> bool {
         let rules = self.kinds.iter().flat_map(|kind| kind.allow.iter().chain(&kind.deny));
         rules.into_iter().any(|rule| rule.grant.pattern.depends_on_client_id())
     }
 
-    /// Whether it may be done to this name.
+    /// Returns `true` if `action` is allowed on the named resource.
     pub fn allows(&self, action: Action, kind: ResourceKind, name: &[u8]) -> bool {
         self.decide(action, kind, name) == Decision::Allowed
     }
 
-    /// What the grants say of this name.
+    /// Checks `action` on the named resource. A deny grant overrides any allow grant.
     pub fn decide(&self, action: Action, kind: ResourceKind, name: &[u8]) -> Decision {
         if self.allows_all(action, kind) {
             return Decision::Allowed;
@@ -132,7 +134,7 @@ impl Permissions {
         self.deciding_rule(action, kind, name).0
     }
 
-    /// What the grants say of a filter.
+    /// Checks `action` on all names that a filter matches.
     pub fn coverage(
         &self,
         action: Action,
@@ -155,7 +157,7 @@ impl Permissions {
         }
     }
 
-    /// Which grant decides, for "may this user do that, and why".
+    /// Like [`Permissions::decide`], and also reports the deciding grant.
     pub fn explain(&self, action: Action, kind: ResourceKind, name: &[u8]) -> Explanation {
         let (decision, rule) = self.deciding_rule(action, kind, name);
         let reason = match rule {

@@ -1,4 +1,5 @@
-//! All users and roles, and from an identity to what it may do.
+//! The security policy: all users, roles and quotas, and the permissions that they give to an
+//! identity.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -9,44 +10,48 @@ use crate::credential::token_digest;
 use crate::permissions::{Permissions, PermissionsBuilder};
 use crate::{Credential, Grant, Grantee, Quota, ResourceKind, Role, User};
 
-/// The role that may do everything; it cannot be changed.
+/// The built-in role with all permissions. It cannot be changed.
 pub const ADMIN: &str = "admin";
-/// The role of clients that did not log in, where they need not: everything but `admin`, until it
-/// is changed.
+/// The built-in role of unauthenticated clients. By default it allows everything except the `admin`
+/// kind.
 pub const ANONYMOUS: &str = "anonymous";
 
-/// Most users, and most roles.
+/// Maximum number of users, and of roles.
 const OBJECTS_MAX: usize = 1_000_000;
 
-/// Who a client turned out to be.
+/// The identity of a client after authentication.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Identity {
-    /// The user's name; empty for a client that did not log in.
+    /// The user name, or empty for an anonymous client.
     pub user: Arc<str>,
-    /// The tenant that the credentials or the listener name; that of a built-in user is the user's.
+    /// The tenant given by the credentials or the listener. A built-in user's own tenant takes
+    /// precedence.
     pub tenant: Arc<str>,
-    /// Roles that the authenticator knows of, besides those of a built-in user of this name.
+    /// Roles supplied by the authenticator, in addition to those of a built-in user.
     pub roles: Arc<[String]>,
     /// Grants that the credentials themselves carry.
     pub grants: Arc<[Grant]>,
-    /// A user of the policy; one that is gone or disabled may do nothing.
+    /// `true` for a user stored in the policy. Such an identity has no permissions once the user is
+    /// deleted or disabled.
     pub builtin: bool,
-    /// Only what these of the roles allow is allowed; what anything denies stays denied.
+    /// If set, only the allow grants of these roles apply. All deny grants still apply.
     pub scope: Option<Arc<[String]>>,
-    /// When what proved it ends, in milliseconds since 1970 (UTC); its connection ends then.
+    /// The expiry of the credential as Unix time in milliseconds. The connection is closed at that
+    /// time.
     pub expires_ms: Option<i64>,
-    /// The digest of the token or nkey that proved it; when its user has it no more, the connection ends.
+    /// The digest of the token or nkey that was used. The connection is closed when the user no
+    /// longer has it.
     pub credential_digest: Option<Arc<[u8]>>,
 }
 
 impl Identity {
-    /// A client that did not log in.
+    /// Returns the identity of an unauthenticated client.
     pub fn anonymous() -> Self {
         let roles = vec![ANONYMOUS.to_owned()].into();
         Self { roles, builtin: false, ..Self::builtin("") }
     }
 
-    /// A user of the policy.
+    /// Returns the identity of a user stored in the policy.
     pub fn builtin(user: &str) -> Self {
         Self {
             user: user.into(),
@@ -60,30 +65,33 @@ impl Identity {
         }
     }
 
-    /// Whether it did not log in.
+    /// Returns `true` for an unauthenticated client.
     pub fn is_anonymous(&self) -> bool {
         self.user.is_empty()
     }
 }
 
-/// Why a change is refused.
+/// The reason why the policy rejected a change.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum PolicyError {
-    /// The role of that name is fixed.
-    #[error("the role admin is fixed")]
+    /// The `admin` role cannot be changed.
+    #[error("the built-in role admin cannot be changed")]
     ImmutableRole,
-    /// Users have the role.
-    #[error("users have the role {0:?}, such as {1:?}; take it from them first")]
+    /// The role is still assigned. Contains the role and one of its users.
+    #[error("role {0:?} is still assigned to users, such as {1:?}; remove it from them first")]
     HasUsers(String, String),
-    /// Whoever asks could not take it back.
-    #[error("you could not change users any more; ask as another administrator")]
+    /// The change would lock out the administrator who makes it.
+    #[error(
+        "this change would remove your own permission to manage users; make it as another \
+         administrator"
+    )]
     SelfLockout,
-    /// There are too many.
-    #[error("at most {OBJECTS_MAX} users and as many roles")]
+    /// The limit on the number of users or roles is reached.
+    #[error("limit of {OBJECTS_MAX} users or roles reached; delete unused ones")]
     TooMany,
 }
 
-/// All users and roles. A clone is cheap: what is large is shared.
+/// All users, roles and quotas. Cloning is cheap, because the maps are copied on write.
 #[derive(Clone, Debug, Default)]
 pub struct Policy {
     users: Arc<BTreeMap<String, Arc<User>>>,
@@ -94,12 +102,12 @@ pub struct Policy {
 }
 
 impl Policy {
-    /// The user of this name.
+    /// Returns the user with this name.
     pub fn user(&self, name: &str) -> Option<&Arc<User>> {
         self.users.get(name)
     }
 
-    /// The role of this name, the built-in ones too.
+    /// Returns the role with this name, including the built-in roles.
     pub fn role(&self, name: &str) -> Option<Arc<Role>> {
         match self.roles.get(name) {
             Some(role) => Some(role.clone()),
@@ -108,23 +116,23 @@ impl Policy {
         }
     }
 
-    /// The role of this name, unless it is a built-in one as it was.
+    /// Returns the role with this name, or `None` if it is missing or an unmodified built-in role.
     pub fn stored_role(&self, name: &str) -> Option<&Arc<Role>> {
         self.roles.get(name)
     }
 
-    /// All users in the order of their names, after this one.
+    /// Iterates in name order over the users after `name`.
     pub fn users_after(&self, name: &str) -> impl Iterator<Item = &Arc<User>> {
         use std::ops::Bound::{Excluded, Unbounded};
         self.users.range::<str, _>((Excluded(name), Unbounded)).map(|(_, user)| user)
     }
 
-    /// A user of this tenant.
+    /// Returns any one user of the tenant.
     pub fn user_of_tenant(&self, tenant: &str) -> Option<&Arc<User>> {
         self.users.values().find(|user| user.tenant == tenant)
     }
 
-    /// All roles in the order of their names, the built-in ones too.
+    /// Returns all roles in name order, including the built-in roles.
     pub fn roles(&self) -> Vec<Arc<Role>> {
         let mut all: BTreeMap<&str, Arc<Role>> =
             self.roles.iter().map(|(name, role)| (name.as_str(), role.clone())).collect();
@@ -134,12 +142,13 @@ impl Policy {
         all.into_values().collect()
     }
 
-    /// The user whom this token stands for at this time, and what is kept of the token.
+    /// Returns the user and credential of a token that is valid at `unix_ms`.
     pub fn user_with_token(&self, token: &[u8], unix_ms: i64) -> Option<(&User, &Credential)> {
         self.user_with(token, |credential| credential.is_token(token, unix_ms))
     }
 
-    /// The user who signed the nonce with the seed of this public nkey, and the nkey.
+    /// Returns the user and credential of a public nkey, if `signature` is its signature of
+    /// `nonce`.
     pub fn user_with_nkey(
         &self,
         key: &[u8],
@@ -149,7 +158,7 @@ impl Policy {
         self.user_with(key, |credential| credential.is_signature(nonce, signature))
     }
 
-    /// The user who has this token or nkey, if what is asked of one of the credentials holds.
+    /// Looks up a token or nkey by its digest and returns it with its user if `verify` accepts it.
     fn user_with(
         &self,
         text: &[u8],
@@ -164,7 +173,7 @@ impl Policy {
         Some((user, user.credentials.iter().find(own)?))
     }
 
-    /// Whether there is a user.
+    /// Returns `true` if at least one user exists.
     pub fn has_users(&self) -> bool {
         !self.users.is_empty()
     }
@@ -173,7 +182,7 @@ impl Policy {
     ///
     /// # Errors
     ///
-    /// [`PolicyError::TooMany`].
+    /// Returns [`PolicyError::TooMany`] at the user limit.
     pub fn put_user(&mut self, user: User) -> Result<(), PolicyError> {
         if self.users.len() >= OBJECTS_MAX && !self.users.contains_key(&user.name) {
             return Err(PolicyError::TooMany);
@@ -187,7 +196,7 @@ impl Policy {
         Ok(())
     }
 
-    /// Removes a user; whether there was one.
+    /// Removes a user and the user's quota. Returns `false` if the user did not exist.
     pub fn remove_user(&mut self, name: &str) -> bool {
         self.put_quota(Grantee::User(name.to_owned()), Quota::default());
         self.remove_digests(name);
@@ -205,7 +214,7 @@ impl Policy {
     ///
     /// # Errors
     ///
-    /// [`PolicyError`].
+    /// Returns [`PolicyError`] for the `admin` role or at the role limit.
     pub fn put_role(&mut self, role: Role) -> Result<(), PolicyError> {
         if role.name == ADMIN {
             return Err(PolicyError::ImmutableRole);
@@ -217,11 +226,13 @@ impl Policy {
         Ok(())
     }
 
-    /// Removes a role that no user has; whether there was one. A changed built-in one is as it was.
+    /// Removes a role, or resets a modified built-in role. Returns `false` if no such role was
+    /// stored.
     ///
     /// # Errors
     ///
-    /// [`PolicyError::HasUsers`]: one made later under this name would be theirs at once.
+    /// Returns [`PolicyError::HasUsers`] if the role is assigned. Otherwise its users would
+    /// silently get a later role of the same name.
     pub fn remove_role(&mut self, name: &str) -> Result<bool, PolicyError> {
         if !self.roles.contains_key(name) {
             return Ok(false);
@@ -237,17 +248,17 @@ impl Policy {
         Ok(true)
     }
 
-    /// What is said of this user, role or tenant alone.
+    /// Returns the quota set directly on a user, role or tenant.
     pub fn quota_of(&self, grantee: &Grantee) -> Quota {
         self.quotas.get(grantee).copied().unwrap_or_default()
     }
 
-    /// All that say something, in the order of their ids.
+    /// Iterates over all non-empty quotas, ordered by grantee id.
     pub fn quotas(&self) -> impl Iterator<Item = (&Grantee, &Quota)> {
         self.quotas.iter()
     }
 
-    /// Says what a user, role or tenant may take; an empty quota says nothing.
+    /// Sets the quota of a user, role or tenant. An empty quota removes the entry.
     pub fn put_quota(&mut self, grantee: Grantee, quota: Quota) {
         if quota.is_empty() {
             if self.quotas.contains_key(&grantee) {
@@ -258,7 +269,8 @@ impl Policy {
         }
     }
 
-    /// What this identity may take at most, as far as anything is said of it.
+    /// Returns the effective quota of an identity: the user's own limits, and otherwise the highest
+    /// limit among its roles.
     pub fn quota(&self, identity: &Identity) -> Quota {
         if self.quotas.is_empty() {
             return Quota::default();
@@ -275,7 +287,8 @@ impl Policy {
         }
     }
 
-    /// Whether this identity is let in at all.
+    /// Returns `false` if the identity's built-in user is deleted or disabled, or its token or nkey
+    /// was removed.
     pub fn is_active(&self, identity: &Identity) -> bool {
         let has = |user: &Arc<User>, digest_bytes| {
             user.credentials
@@ -292,8 +305,8 @@ impl Policy {
         !identity.builtin || self.users.get(&*identity.user).is_some_and(is_known)
     }
 
-    /// Whether this policy says the same of this identity as one from which it was made: its user and
-    /// roles are the same, and so are all quotas.
+    /// Returns `true` if the identity's user, its roles and all quotas are unchanged since
+    /// `before`, from which this policy was cloned.
     pub fn is_unchanged_for(&self, identity: &Identity, before: &Self) -> bool {
         let user = self.users.get(&*identity.user);
         let own = user.map_or(&[][..], |user| &user.roles);
@@ -303,7 +316,7 @@ impl Policy {
             && identity.roles.iter().chain(own).all(is_same)
     }
 
-    /// The tenant whose data this identity works on; empty = the one that is there from the start.
+    /// Returns the tenant of an identity, or an empty string for the default tenant.
     pub fn tenant<'a>(&'a self, identity: &'a Identity) -> &'a str {
         match self.users.get(&*identity.user).filter(|_| identity.builtin) {
             Some(user) => &user.tenant,
@@ -311,7 +324,7 @@ impl Policy {
         }
     }
 
-    /// What this identity may do as a client that calls itself so.
+    /// Compiles the permissions of an identity that uses the client id `client`.
     pub fn permissions(&self, identity: &Identity, client: &[u8]) -> Permissions {
         let mut rules = PermissionsBuilder::new(identity.user.as_bytes(), client);
         if !self.is_active(identity) {
@@ -335,18 +348,18 @@ impl Policy {
     }
 }
 
-/// Whether both are there and one object, or neither is.
+/// Returns `true` if both are the same allocation or both are `None`.
 fn is_shared<T>(one: Option<&Arc<T>>, other: Option<&Arc<T>>) -> bool {
     one.map(Arc::as_ptr) == other.map(Arc::as_ptr)
 }
 
-/// What the user is found by without a name.
+/// Returns the user's entries in the digest index.
 fn digests_of(user: &User) -> impl Iterator<Item = (Vec<u8>, String)> {
     let digests = user.credentials.iter().filter_map(Credential::digest);
     digests.map(|digest| (digest, user.name.clone()))
 }
 
-/// A role as it is before it is changed.
+/// Returns the default definition of a built-in role.
 fn builtin(name: &str) -> Role {
     let grants = ResourceKind::ALL
         .into_iter()
@@ -369,7 +382,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_allowed_that_no_grant_allows() {
+    fn permissions_default_to_no_match() {
         let mut policy = Policy::default();
         policy.put_user(user("ada", &[])).expect("room");
         let permissions = policy.permissions(&Identity::builtin("ada"), b"");
@@ -381,7 +394,7 @@ mod tests {
     }
 
     #[test]
-    fn users_that_are_gone_or_disabled_may_do_nothing() {
+    fn deleted_or_disabled_user_has_no_permissions() {
         let mut policy = Policy::default();
         let ada = User { enabled: false, ..user("ada", &["allow all subject **"]) };
         policy.put_user(ada).expect("room");
@@ -393,7 +406,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_names_its_user_as_long_as_it_holds() {
+    fn token_identifies_user_until_expired_or_replaced() {
         let mut policy = Policy::default();
         let with = |token: &[u8]| User {
             credentials: vec![Credential::token("", token, Some(1000))],
@@ -417,7 +430,7 @@ mod tests {
     }
 
     #[test]
-    fn a_scope_takes_away_and_gives_nothing() {
+    fn scope_only_restricts_permissions() {
         let mut policy = Policy::default();
         let role = |name: &str, grant: &str| Role {
             name: name.to_owned(),
@@ -434,12 +447,15 @@ mod tests {
         assert!(permissions.allows(Action::Consume, ResourceKind::Subject, b"a"));
         assert!(
             !permissions.allows(Action::Consume, ResourceKind::Subject, b"secret"),
-            "denied outside of it"
+            "a deny grant outside the scope applies"
         );
-        assert!(!permissions.allows(Action::Publish, ResourceKind::Subject, b"a"), "not in it");
+        assert!(
+            !permissions.allows(Action::Publish, ResourceKind::Subject, b"a"),
+            "the role is outside the scope"
+        );
         assert!(
             !permissions.allows(Action::Create, ResourceKind::Queue, b"a"),
-            "a grant of the user's own"
+            "the user's own allow grant is outside the scope"
         );
         assert!(
             !permissions.allows(Action::Purge, ResourceKind::Queue, b"a"),
@@ -448,7 +464,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_concerns_only_those_whom_it_is_of() {
+    fn change_affects_only_related_identities() {
         let mut policy = Policy::default();
         let reader = || Role { name: "reader".to_owned(), grants: Vec::new() };
         policy.put_role(reader()).expect("room");
@@ -469,11 +485,11 @@ mod tests {
         assert_eq!(affected(&|policy| policy.put_role(reader()).expect("room")), [true, false]);
         let quota = Quota { connections: Some(1), ..Quota::default() };
         let limit = |policy: &mut Policy| policy.put_quota(Grantee::User("ada".to_owned()), quota);
-        assert_eq!(affected(&limit), [true; 2], "quotas are one object");
+        assert_eq!(affected(&limit), [true; 2], "any quota change affects all identities");
     }
 
     #[test]
-    fn the_built_in_roles_are_there() {
+    fn builtin_roles_have_default_grants() {
         let mut policy = Policy::default();
         let anonymous = policy.permissions(&Identity::anonymous(), b"");
         assert!(anonymous.allows(Action::Publish, ResourceKind::Subject, b"x"));
@@ -491,7 +507,7 @@ mod tests {
     }
 
     #[test]
-    fn what_decided_is_told() {
+    fn explain_reports_the_deciding_grant() {
         let mut policy = Policy::default();
         let grants = ["allow publish subject a/**", "deny publish subject a/secret"];
         policy.put_user(user("ada", &grants)).expect("room");
@@ -504,7 +520,7 @@ mod tests {
     }
 
     #[test]
-    fn a_variable_that_stands_for_nothing_allows_nothing_and_denies_everything() {
+    fn invalid_substitution_makes_deny_grant_match_everything() {
         let mut policy = Policy::default();
         let grants = ["allow publish subject **", "deny publish subject c/${client}/**"];
         policy.put_user(user("ada", &grants)).expect("room");
@@ -517,7 +533,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn deny_beats_allow_in_every_order(
+        fn deny_overrides_allow_in_any_order(
             patterns in proptest::collection::vec(("[ab/*]{1,5}", proptest::bool::ANY), 1..6),
             name in "[ab/]{0,5}",
             rotation in 0_usize..6,

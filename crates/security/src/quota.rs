@@ -1,50 +1,49 @@
-//! Quotas: what someone may take at most. One model: the configuration says what holds for everyone;
-//! a tenant, a role or a user what holds instead.
+//! Quotas. The configuration sets the defaults, and a tenant, role or user can override them.
 
 use serde::{Deserialize, Serialize};
 
-/// What may be taken at most; `None`: nothing is said here. What counts for a user counts for all users of
-/// a tenant together if the quota is the tenant's.
+/// Resource and rate limits. `None` leaves a limit unset at this level. In a tenant's quota, the
+/// per-user limits apply to all its users combined.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Quota {
-    /// Connections of a user at a time.
+    /// Maximum number of concurrent connections per user.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub connections: Option<u64>,
-    /// Sessions that a user owns.
+    /// Maximum number of sessions that a user owns.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub sessions: Option<u64>,
-    /// Streams that a user has made.
+    /// Maximum number of streams that a user owns.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub streams: Option<u64>,
-    /// Queues that a user has made.
+    /// Maximum number of queues that a user owns.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub queues: Option<u64>,
-    /// Bytes in streams that a user has made; of a tenant, in all that it stores.
+    /// Maximum bytes in the streams that a user owns. For a tenant, all its stored data counts.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub stored_bytes: Option<u64>,
-    /// Times that a client connects in a minute.
+    /// Maximum connection attempts per client and minute.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub connects: Option<u64>,
-    /// Subscriptions of a connection.
+    /// Maximum number of subscriptions per connection.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub subscriptions: Option<u64>,
-    /// Messages that a connection publishes in a second.
+    /// Maximum messages per second that a connection publishes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub messages_in: Option<u64>,
-    /// Bytes that a connection sends in a second.
+    /// Maximum bytes per second received from a connection.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub bytes_in: Option<u64>,
-    /// Messages that a connection is sent in a second.
+    /// Maximum messages per second delivered to a connection.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub messages_out: Option<u64>,
-    /// Bytes that a connection is sent in a second.
+    /// Maximum bytes per second sent to a connection.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub bytes_out: Option<u64>,
 }
 
 impl Quota {
-    /// What holds for each connection alone.
+    /// Returns only the limits that apply to each connection individually.
     #[must_use]
     pub fn per_connection(self) -> Self {
         Self {
@@ -57,22 +56,22 @@ impl Quota {
         }
     }
 
-    /// As a durable row.
+    /// Encodes the quota as a storage row.
     pub fn encode(&self) -> Vec<u8> {
         crate::user::row(self)
     }
 
-    /// From a row; `None` if it is none.
+    /// Decodes a storage row. Returns `None` if it is corrupt.
     pub fn decode(row: &[u8]) -> Option<Self> {
         serde_json::from_slice(row).ok()
     }
 
-    /// Whether it says nothing.
+    /// Returns `true` if no limit is set.
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
     }
 
-    /// Both at once: for each thing, what `choose` makes of what they say.
+    /// Combines two quotas field by field with `choose`.
     fn with(self, other: Self, choose: fn(Option<u64>, Option<u64>) -> Option<u64>) -> Self {
         Self {
             connections: choose(self.connections, other.connections),
@@ -89,19 +88,19 @@ impl Quota {
         }
     }
 
-    /// What is not said here is as there.
+    /// Fills the unset limits from `other`.
     #[must_use]
     pub fn or(self, other: Self) -> Self {
         self.with(other, Option::or)
     }
 
-    /// The larger of what two roles say.
+    /// Takes the higher value of each limit, as is done for the roles of a user.
     #[must_use]
     pub fn or_max(self, other: Self) -> Self {
         self.with(other, Option::max)
     }
 
-    /// The narrower of both.
+    /// Takes the lower value of each limit.
     #[must_use]
     pub fn and(self, other: Self) -> Self {
         self.with(other, |one, other| one.into_iter().chain(other).min())
@@ -113,7 +112,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_nearer_holds_and_of_two_roles_the_larger() {
+    fn user_quota_overrides_highest_role_quota() {
         let of = |connections, queues| Quota { connections, queues, ..Quota::default() };
         let (user, one, other) = (of(None, Some(1)), of(Some(5), Some(9)), of(Some(7), None));
         assert_eq!(user.or(one.or_max(other)).or(of(Some(1), Some(2))), of(Some(7), Some(1)));

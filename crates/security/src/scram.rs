@@ -1,12 +1,12 @@
-//! The server's half of SCRAM (RFC 5802, RFC 7677), without channel binding.
+//! The server side of SCRAM (RFC 5802, RFC 7677), without channel binding.
 //!
 //! ```text
 //! client-first  n,,n=user,r=nonce            -> server-first r=nonce+ours,s=salt,i=rounds
 //! client-final  c=biws,r=nonce+ours,p=proof  -> server-final v=signature
 //! ```
 //!
-//! A user who is not there is asked as one who is, with a salt that stays the same, so that nobody
-//! learns names by asking.
+//! An unknown user receives a normal challenge with a stable fake salt, which prevents user
+//! enumeration.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -14,18 +14,18 @@ use subtle::ConstantTimeEq;
 
 use crate::credential::{Credential, Mechanism, SALT_BYTES, SCRAM_ITERATIONS};
 
-/// Longest message of a client.
+/// Maximum length of a client message in bytes.
 const MESSAGE_MAX: usize = 4096;
 
-/// The client is not let in, or its message is none.
+/// Authentication failed, or a client message is malformed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ScramError;
 
-/// An exchange after the client's first message.
+/// The state of a SCRAM exchange after the client-first message.
 #[derive(Debug)]
 pub struct ScramServer {
     mechanism: Mechanism,
-    /// The user that the client names.
+    /// The user name that the client sent.
     pub user: String,
     client_first_bare: String,
     nonce: String,
@@ -37,17 +37,17 @@ struct ServerFirst {
     server_first: String,
     stored_key: Vec<u8>,
     server_key: Vec<u8>,
-    /// The user is there.
+    /// `false` if the keys are fake, because the user has no credential for this mechanism.
     user_exists: bool,
 }
 
 impl ScramServer {
-    /// Takes in the client's first message. `random` is ours, 18 bytes that nobody can guess.
+    /// Parses the client-first message. `random` is the unpredictable server part of the nonce.
     ///
     /// # Errors
     ///
-    /// [`Refused`] for a message of another form, one that wants channel binding, or one that acts
-    /// for another user.
+    /// Returns [`ScramError`] if the message is malformed, requires channel binding, or has an
+    /// authorization identity other than the user.
     pub fn begin(
         mechanism: Mechanism,
         message: &[u8],
@@ -59,7 +59,8 @@ impl ScramServer {
         else {
             return Err(ScramError);
         };
-        // `y`: the client could bind channels and thinks that we cannot, which is so.
+        // `y` means that the client supports channel binding but assumes that the server does not,
+        // which is correct.
         if !matches!(flag, "n" | "y") || bare.starts_with("m=") {
             return Err(ScramError);
         }
@@ -84,8 +85,8 @@ impl ScramServer {
         })
     }
 
-    /// The server's first message, for the credentials of the user; `secret` is the server's own,
-    /// for users who are not there.
+    /// Returns the server-first message for the user's credentials. For an unknown user, the fake
+    /// salt is derived from the server's `secret`.
     pub fn challenge(&mut self, credentials: &[Credential], secret: &[u8]) -> String {
         let own = credentials.iter().find_map(|credential| match credential {
             Credential::Scram { mechanism, salt, iterations, stored_key, server_key }
@@ -114,11 +115,11 @@ impl ScramServer {
         server_first
     }
 
-    /// Takes in the client's last message, and gives the server's.
+    /// Verifies the client-final message and returns the server-final message.
     ///
     /// # Errors
     ///
-    /// [`Refused`] when the proof is not that of the user's password, or the nonce another one.
+    /// Returns [`ScramError`] if the message is malformed or its proof or nonce is wrong.
     pub fn finish(mut self, message: &[u8]) -> Result<String, ScramError> {
         let Some(sent) = self.sent.take() else { return Err(ScramError) };
         let text = text_of(message)?;
@@ -149,8 +150,9 @@ impl ScramServer {
 }
 
 impl ScramServer {
-    /// Whether this is the nonce of the exchange. librdkafka before 2.6.1 puts its own part before it
-    /// a second time; our part, which is what proves that the message is new, is there all the same.
+    /// Returns `true` if `nonce` belongs to this exchange. librdkafka before 2.6.1 prepends the
+    /// client nonce a second time. That is safe to accept, because the server part still proves
+    /// freshness.
     fn is_nonce(&self, nonce: &str) -> bool {
         let own = self.client_first_bare.split(',').find_map(|field| field.strip_prefix("r="));
         nonce == self.nonce || own.and_then(|own| nonce.strip_prefix(own)) == Some(&self.nonce)
@@ -164,7 +166,7 @@ fn text_of(message: &[u8]) -> Result<&str, ScramError> {
     std::str::from_utf8(message).map_err(|_| ScramError)
 }
 
-/// A name in which `,` and `=` stand as `=2C` and `=3D`.
+/// Decodes a `saslname`, in which `,` and `=` are written as `=2C` and `=3D`.
 fn unescaped(name: &str) -> Result<String, ScramError> {
     let mut parts = name.split('=');
     let mut whole = parts.next().unwrap_or_default().to_owned();
@@ -186,7 +188,7 @@ mod tests {
 
     const FIRST: &[u8] = b"n,,n=user,r=rOprNGfwEbeRWgbNEkqO";
 
-    /// The exchange of RFC 7677, section 3, whose server part of the nonce is no base64.
+    /// The example exchange of RFC 7677 §3. Its server nonce is not base64, so it is set directly.
     fn rfc7677() -> ScramServer {
         let mut exchange =
             ScramServer::begin(Mechanism::Sha256, FIRST, &[0; 18]).expect("well-formed");
@@ -203,7 +205,7 @@ mod tests {
                          p=dHzbZapWIk4jUhN+Ute9ytag9zjfMHgsqmmiz7AndVQ=";
 
     #[test]
-    fn the_exchange_of_the_rfc_comes_out_as_there() {
+    fn scram_matches_rfc7677_example() {
         let mut exchange = rfc7677();
         assert_eq!(
             exchange.challenge(&[pencil()], b"server"),
@@ -214,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn a_client_may_repeat_its_own_part_of_the_nonce() {
+    fn scram_accepts_repeated_client_nonce() {
         let exchange = rfc7677();
         let whole = exchange.nonce.clone();
         assert!(exchange.is_nonce(&whole));
@@ -223,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn another_nonce_or_proof_is_refused() {
+    fn scram_rejects_wrong_nonce_or_proof() {
         for wrong in [
             FINAL.replace("$k0", "$k1"),
             FINAL.replace(
@@ -241,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn users_who_are_not_there_are_asked_the_same_each_time_and_never_let_in() {
+    fn scram_gives_unknown_user_stable_challenge_and_rejects() {
         let ask = || {
             let mut exchange = rfc7677();
             let challenge = exchange.challenge(&[], b"server");
@@ -252,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn first_messages_of_another_form_are_refused() {
+    fn scram_rejects_malformed_first_message() {
         for wrong in [
             &b"p=tls-unique,,n=user,r=abc"[..],
             b"n,,n=user",

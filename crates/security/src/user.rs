@@ -1,49 +1,49 @@
-//! Users and roles: who has which grants and which credentials.
+//! Users and roles, with their grants and credentials.
 
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use crate::{Credential, Grant};
 
-/// Longest name of a user or role, in bytes.
+/// Maximum length of a user or role name in bytes.
 const NAME_MAX: usize = 128;
-/// Most grants of a user or role.
+/// Maximum number of grants per user or role.
 const GRANTS_MAX: usize = 1024;
-/// Most roles of a user.
+/// Maximum number of roles per user.
 const ROLES_MAX: usize = 64;
-/// Most credentials of a user.
+/// Maximum number of credentials per user.
 pub(crate) const CREDENTIALS_MAX: usize = 16;
 
 /// A named list of grants.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Role {
-    /// Its name.
+    /// The role name.
     pub name: String,
-    /// What it gives and takes away.
+    /// The grants.
     #[serde(default)]
     pub grants: Vec<Grant>,
 }
 
-/// Someone who may log in.
+/// A built-in user account.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct User {
-    /// The name.
+    /// The user name.
     pub name: String,
-    /// The tenant whose data the user works on; empty = the one that is there from the start.
+    /// The user's tenant, or empty for the default tenant.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub tenant: String,
     /// The names of the roles.
     #[serde(default)]
     pub roles: Vec<String>,
-    /// Grants of this user alone.
+    /// The user's own grants.
     #[serde(default)]
     pub grants: Vec<Grant>,
-    /// What proves the user, at rest.
+    /// The stored credentials.
     #[serde(default)]
     pub credentials: Vec<Credential>,
-    /// Whether the user may log in.
+    /// `true` if the user can authenticate.
     #[serde(default = "default_enabled")]
     pub enabled: bool,
 }
@@ -52,32 +52,32 @@ fn default_enabled() -> bool {
     true
 }
 
-/// What is wrong with a user or role.
+/// The reason why a user or role is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum UserError {
-    /// The name.
-    #[error("a name has 1 to {NAME_MAX} bytes, and no control characters")]
+    /// The name is empty, too long or contains control characters.
+    #[error("invalid name: use 1 to {NAME_MAX} bytes without control characters")]
     Name,
-    /// Too many of them.
-    #[error("at most {1} {0}")]
+    /// A list is too long. Contains the name of the list and its limit.
+    #[error("too many {0}: the limit is {1}")]
     TooMany(&'static str, usize),
-    /// Two that would have to be tried one after the other, or twice the same.
-    #[error("a user has one {0}")]
+    /// The user has two passwords of the same type, or the same nkey twice.
+    #[error("duplicate {0} credential for the user")]
     Duplicate(&'static str),
-    /// The row is none.
-    #[error("damaged: {0}")]
+    /// The stored row cannot be decoded.
+    #[error("stored user or role is corrupt: {0}")]
     Row(String),
 }
 
 pub(crate) fn row(value: &impl Serialize) -> Vec<u8> {
-    serde_json::to_vec(value).expect("it has nothing that JSON has not")
+    serde_json::to_vec(value).expect("the value is serializable as JSON")
 }
 
-/// Whether this can be the name of a user or role.
+/// Validates the name of a user or role.
 ///
 /// # Errors
 ///
-/// [`UserError::Name`].
+/// Returns [`UserError::Name`] if the name is empty, too long or contains control characters.
 pub fn check_name(name: &str) -> Result<(), UserError> {
     let valid = (1..=NAME_MAX).contains(&name.len()) && !name.chars().any(char::is_control);
     if valid { Ok(()) } else { Err(UserError::Name) }
@@ -88,33 +88,33 @@ fn bounded(what: &'static str, count: usize, max: usize) -> Result<(), UserError
 }
 
 impl Role {
-    /// Whether it is within the limits.
+    /// Validates the role.
     ///
     /// # Errors
     ///
-    /// [`UserError`].
+    /// Returns [`UserError`] if the name is invalid or there are too many grants.
     pub fn check(&self) -> Result<(), UserError> {
         check_name(&self.name)?;
         bounded("grants", self.grants.len(), GRANTS_MAX)
     }
 
-    /// As a durable row.
+    /// Encodes the role as a storage row.
     pub fn encode(&self) -> Vec<u8> {
         row(self)
     }
 
-    /// From a row.
+    /// Decodes a storage row.
     ///
     /// # Errors
     ///
-    /// [`UserError::Row`].
+    /// Returns [`UserError::Row`] if the row is corrupt.
     pub fn decode(row: &[u8]) -> Result<Self, UserError> {
         serde_json::from_slice(row).map_err(|error| UserError::Row(error.to_string()))
     }
 }
 
 impl User {
-    /// A user who may log in, and nothing else.
+    /// Creates an enabled user without roles, grants or credentials.
     pub fn new(name: &str) -> Self {
         Self {
             name: name.to_owned(),
@@ -126,24 +126,25 @@ impl User {
         }
     }
 
-    /// Whether it is proved here and nowhere else: by a password or an nkey. A token is made by who has
-    /// logged in already, wherever that was looked up, and says nothing of it.
+    /// Returns `true` if the user has a password or an nkey, and is therefore never authenticated
+    /// externally. Tokens do not count, because externally authenticated users can create them too.
     pub fn has_local_credential(&self) -> bool {
         self.credentials.iter().any(|one| !matches!(one, Credential::Token { .. }))
     }
 
-    /// Another password, in all its forms. Tokens and nkeys stay.
+    /// Replaces all forms of the password. Tokens and nkeys are kept.
     pub(crate) fn set_password(&mut self, forms: Vec<Credential>) {
         self.credentials
             .retain(|one| matches!(one, Credential::Token { .. } | Credential::Nkey { .. }));
         self.credentials.extend(forms);
     }
 
-    /// Whether it is within the limits.
+    /// Validates the user.
     ///
     /// # Errors
     ///
-    /// [`UserError`].
+    /// Returns [`UserError`] if a name is invalid, a list is too long or a credential is
+    /// duplicated.
     pub fn check(&self) -> Result<(), UserError> {
         check_name(&self.name)?;
         if !self.tenant.is_empty() {
@@ -167,16 +168,16 @@ impl User {
         Ok(())
     }
 
-    /// As a durable row.
+    /// Encodes the user as a storage row.
     pub fn encode(&self) -> Vec<u8> {
         row(self)
     }
 
-    /// From a row.
+    /// Decodes a storage row.
     ///
     /// # Errors
     ///
-    /// [`UserError::Row`].
+    /// Returns [`UserError::Row`] if the row is corrupt.
     pub fn decode(row: &[u8]) -> Result<Self, UserError> {
         serde_json::from_slice(row).map_err(|error| UserError::Row(error.to_string()))
     }
@@ -187,17 +188,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rows_come_back_as_they_went() {
+    fn user_round_trips_through_row() {
         let mut user = User::new("ada");
         user.grants.push("allow publish subject a/**".parse().expect("valid"));
         user.credentials.push(Credential::password(b"secret", &[7; 16]).expect("hashed"));
         assert_eq!(User::decode(&user.encode()), Ok(user.clone()));
-        assert!(!format!("{user:?}").contains("argon2"), "not even hashes are printed");
+        assert!(!format!("{user:?}").contains("argon2"), "Debug must not print hashes");
         assert!(User::decode(b"{\"name\":\"a\",\"colour\":1}").is_err());
     }
 
     #[test]
-    fn limits_hold() {
+    fn stored_grant_with_legacy_kind_space_decodes_as_exchange() {
+        let row = br#"{"name":"ada","grants":["allow publish space logs.*"]}"#;
+        let grant: Grant = "allow publish exchange logs.*".parse().expect("valid");
+        assert_eq!(grant.kind, crate::ResourceKind::Exchange);
+        assert_eq!(User::decode(row).expect("valid").grants, std::slice::from_ref(&grant));
+        assert_eq!(Role::decode(row).expect("valid").grants, [grant]);
+    }
+
+    #[test]
+    fn check_enforces_limits() {
         assert!(User::new("").check().is_err() && User::new("a\nb").check().is_err());
         let grants = vec!["allow all queue **".parse().expect("valid"); GRANTS_MAX + 1];
         let role = Role { name: "r".to_owned(), grants };

@@ -11,7 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use model::filter::Filter;
 use model::subject::Subject;
-use storage::memory::query::Search;
+use storage::state::query::Search;
 use storage::{
     Bounds, CommitCallback, CursorState, Engine, EngineStats, Health, LogId, Offset, ReadError,
     ReadLimits, Reference, RetentionPolicy, StoredBatch, SubjectSpan, Table, WriteBatch,

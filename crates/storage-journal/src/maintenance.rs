@@ -608,11 +608,7 @@ impl Maintenance {
     }
 
     /// Replaces the source extents in the index with the extents of the merged files.
-    fn replace(
-        &mut self,
-        replaced: &[(LogId, storage::memory::state::Extent)],
-        written: Vec<WrittenFile>,
-    ) {
+    fn replace(&mut self, replaced: &[(LogId, storage::state::Extent)], written: Vec<WrittenFile>) {
         let mut state = self.read_state.state_mut();
         for data_file in &written {
             self.read_state.data_files.add(data_file.id, data_file.kind);

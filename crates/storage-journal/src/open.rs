@@ -4,7 +4,7 @@
 use std::io;
 use std::sync::Arc;
 
-use storage::memory::state::State;
+use storage::state::State;
 
 use crate::files::cache::DataFileCache;
 use crate::files::state_table;

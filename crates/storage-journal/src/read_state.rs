@@ -10,9 +10,9 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use hashbrown::HashMap;
 use model::filter::Filter;
-use storage::memory::query::{BatchSource, FetchError, Query, Search};
-use storage::memory::state::{DeletedOffsets, Extent, LocatedBatch, State};
-use storage::memory::state_memory;
+use storage::state::memory_metric;
+use storage::state::query::{BatchSource, FetchError, Query, Search};
+use storage::state::{DeletedOffsets, Extent, LocatedBatch, State};
 use storage::{EngineStats, Health, LogId, Metric, Offset, ReadError, StoredBatch};
 
 use crate::files::cache::{CacheStats, DataFileCache};
@@ -246,7 +246,7 @@ impl ReadState {
                 "Total size of the state tables.",
                 counter(&self.counters.state_bytes),
             ),
-            state_memory(memory),
+            memory_metric(memory),
             metric("tail_cache_bytes", "Size of the cache for the newest batches.", cached as f64),
             metric("data_files", "Number of data files in use.", files as f64),
             metric(

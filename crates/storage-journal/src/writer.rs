@@ -34,8 +34,8 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use storage::memory::planner::{PlanStep, Planner};
-use storage::memory::state::State;
+use storage::state::State;
+use storage::state::planner::{PlanStep, Planner};
 use storage::{Health, Op, SubmitError, WriteMode};
 
 use crate::files::cache::DataFileCache;

@@ -1,9 +1,12 @@
-//! What an engine promises.
+//! The [`Engine`] trait and the types of its operations.
 //!
-//! A [`Write`] is a list of operations that become durable and visible together or not at all.
-//! Offsets are assigned inside; the completion fires once the write's mode is met, in the order of
-//! offsets of each log. Nothing is shown before that: `read`, `bounds`, `get`, `scan`, `refs` and
-//! the rest tell of committed writes only.
+//! The operations of a [`WriteBatch`] become durable and visible atomically. The engine assigns the
+//! offsets and calls the [`CommitCallback`] once the write's [`WriteMode`] is satisfied, in offset
+//! order for each log. All read methods return only committed data.
+//!
+//! A record that retention or a delete has removed is *expired*. It stays *pinned*, and readable
+//! with [`ReadLimits::include_pinned`], while a queue references it or a cursor has not passed it.
+//! See `docs/internals/storage.md`.
 
 use std::fmt;
 use std::ops::Range;
@@ -14,111 +17,112 @@ use model::subject::Subject;
 
 use crate::ranges;
 
-/// A log: the unit of order. Never used again once dropped. Given by the caller.
+/// Identifies a log, the unit of ordering. The caller assigns ids and must not reuse the id of a
+/// dropped log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct LogId(pub u64);
 
-/// A place in a log; only grows, never given twice, in any mode.
+/// A position in a log. Offsets increase strictly and are never reused, in any [`WriteMode`].
 pub type Offset = u64;
 
-/// A named table of rows, ordered by key. The name is at most 64 bytes.
+/// The name of a table of rows ordered by key, at most 64 bytes long.
 pub type Table = &'static str;
 
-/// When a log's append is acknowledged.
+/// The durability of a write, which determines when it is acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum WriteMode {
-    /// At once; records are gone after a restart.
+    /// Acknowledged immediately. Records are lost on restart.
     Memory = 0,
-    /// Once written; synced within the engine's interval. Survives the end of the process.
+    /// Acknowledged after the write and synced within the engine's interval. Survives a process
+    /// crash.
     Async = 1,
-    /// Once synced.
+    /// Acknowledged after fsync.
     Durable = 2,
 }
 
-/// Operations that become durable and visible together or not at all.
+/// A list of operations that become durable and visible atomically.
 ///
-/// The write waits for the strictest mode among the logs it appends to; `mode` is the least it
-/// waits for (for a write of rows alone it is the mode).
+/// The write uses the strictest mode among `mode` and the modes of the logs that it appends to.
 #[derive(Debug)]
 pub struct WriteBatch {
-    /// In order.
+    /// The operations, applied in order.
     pub ops: Vec<Op>,
-    /// The least mode.
+    /// The minimum durability.
     pub mode: WriteMode,
 }
 
 /// One operation of a write.
 #[derive(Clone, Debug)]
 pub enum Op {
-    /// Makes a log whose first record gets offset `first`. A log that exists is left as it is.
+    /// Creates a log. An existing log is left unchanged.
     CreateLog {
         /// The log.
         log: LogId,
-        /// When its appends are acknowledged.
+        /// The durability of its appends.
         mode: WriteMode,
-        /// The first offset.
+        /// The offset of its first record.
         first: Offset,
     },
-    /// What a log keeps in sight from now on (an after-image).
+    /// Replaces the retention policy of a log.
     SetRetention {
         /// The log.
         log: LogId,
-        /// The limits.
+        /// The new policy.
         policy: RetentionPolicy,
     },
-    /// Removes a log, its records, and cursors on it. Records that queues refer to stay held.
+    /// Deletes a log with its records and cursors. Records that queues reference stay pinned.
     DropLog(LogId),
     /// Appends records.
     Append(Append),
-    /// Records below `first` go out of sight (they stay held for queues and cursors).
+    /// Expires all records below `first`. Queues and cursors can still pin them.
     Trim {
         /// The log.
         log: LogId,
-        /// The new first offset; lower than the present one changes nothing.
+        /// The new log start offset. A value below the current one has no effect.
         first: Offset,
     },
-    /// Single records go out of sight.
+    /// Expires individual records.
     Delete {
         /// The log.
         log: LogId,
-        /// Which; offsets without a record are passed over.
+        /// The offsets. Offsets without a record are ignored.
         ranges: Vec<Range<Offset>>,
     },
-    /// No cursor waits for these records: once they are out of sight, cursors hold them no longer.
+    /// Declares that no cursor needs these records, so cursors no longer pin them once they expire.
     Unpin {
         /// The log.
         log: LogId,
-        /// Which; offsets without a record are passed over.
+        /// The offsets. Offsets without a record are ignored.
         ranges: Vec<Range<Offset>>,
     },
-    /// The new state of a cursor (an after-image). A cursor holds records from its floor on, but for
-    /// those that were waived. On a log that is gone there is none: it is passed over.
+    /// Replaces the state of a cursor. A cursor pins all records from its floor on, except unpinned
+    /// ones. The operation is ignored if the log does not exist.
     Cursor {
         /// The cursor's name.
         name: Bytes,
-        /// The log it reads.
+        /// The log that the cursor reads.
         log: LogId,
-        /// Where it stands; `None` removes it.
+        /// The new state, or `None` to remove the cursor.
         state: Option<CursorState>,
     },
-    /// References of a queue are done with: they hold their records no longer. So do those of a queue
-    /// that is gone.
+    /// Removes references from a queue, which releases their pins. The operation is ignored if the
+    /// queue does not exist.
     Settle {
         /// The queue's log of references.
         queue: LogId,
-        /// Their places in the queue.
+        /// The queue offsets of the references.
         queue_offsets: Vec<u64>,
     },
-    /// References that stay: how often they were handed out, and when they may be again. It is passed
-    /// over for a queue that is gone.
+    /// Updates the redelivery state of references. The operation is ignored if the queue does not
+    /// exist.
     UpdateRefs {
         /// The queue's log of references.
         queue: LogId,
-        /// The new states (after-images); places that are settled are passed over.
+        /// The new states. References that are already settled are ignored.
         states: Vec<RefState>,
     },
-    /// Puts a row.
+    /// Inserts or replaces a row.
     Put {
         /// The table.
         table: Table,
@@ -136,87 +140,93 @@ pub enum Op {
     },
 }
 
-/// Records for one log.
+/// An append of records to one log.
 #[derive(Clone, Debug)]
 pub struct Append {
     /// The log.
     pub log: LogId,
     /// The records.
     pub body: Body,
-    /// Queues that get a reference to a record. A queue's log is made by `CreateLog` as any other;
-    /// its places are its offsets. One that is gone gets none, and the rest is done all the same.
+    /// The queues that receive a reference to a record. A queue is an ordinary log, created by
+    /// [`Op::CreateLog`], whose offsets number its references. A queue that does not exist is
+    /// skipped.
     pub targets: Vec<RefTarget>,
-    /// The hash of the message's id, for a log with a [`Policy::once_ms`]: a repeat appends
-    /// nothing and gets the first answer. For one record only.
+    /// The hash of the message id, for a log with a [`RetentionPolicy::dedup_window_ms`]. A
+    /// duplicate appends nothing and returns the original offset. Allowed only with
+    /// [`Body::Record`].
     pub dedup_id: Option<u128>,
 }
 
-/// A queue that gets a reference.
+/// A queue that receives a reference to an appended record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RefTarget {
     /// The index of the record in its append.
     pub record: u32,
     /// The queue's log.
     pub queue: LogId,
-    /// Its lane: higher ones are handed out first. The engine only keeps it.
+    /// The priority level. The engine stores it without interpreting it.
     pub priority: u8,
 }
 
-/// What a log keeps in sight. Records that go out of sight stay held for queues and cursors.
+/// The retention limits that the engine enforces on a log. Queues and cursors can pin expired
+/// records.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RetentionPolicy {
-    /// Records in sight, at most.
+    /// Maximum number of visible records.
     pub max_records: Option<u64>,
-    /// Bytes of the batches in sight, at most; the newest batch stays whatever its size.
+    /// Maximum total size of the visible batches in bytes. The newest batch is kept regardless of
+    /// its size.
     pub max_bytes: Option<u64>,
-    /// Records of one subject in sight, at most; 1 to [`PER_SUBJECT_MAX`]. Counts what is
-    /// appended after this limit was set.
+    /// Maximum number of visible records per subject, from 1 to [`PER_SUBJECT_MAX`]. Only records
+    /// appended after the limit was set are counted.
     pub max_per_subject: Option<u32>,
-    /// What a record beyond `max_records` or `max_bytes` meets.
+    /// The behavior when `max_records` or `max_bytes` is exceeded.
     pub discard: DiscardPolicy,
-    /// Records go out of sight once every cursor on the log is done with them. While there is no
-    /// cursor they stay.
+    /// If `true`, a record expires once every cursor on the log has acknowledged it. Records are
+    /// kept while the log has no cursor.
     pub interest_based: bool,
-    /// How long ids of messages are remembered ([`Append::once`]), on the engine's clock; 0 = not.
+    /// The time for which message ids ([`Append::dedup_id`]) are remembered, on the engine clock. 0
+    /// disables deduplication.
     pub dedup_window_ms: u64,
 }
 
-/// The highest [`Policy::max_per_subject`].
+/// The highest allowed value of [`RetentionPolicy::max_per_subject`].
 pub const PER_SUBJECT_MAX: u32 = 64;
 
-/// What happens at a log's limit.
+/// The behavior of a log at its record or byte limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum DiscardPolicy {
-    /// The oldest records go out of sight.
+    /// The oldest records expire.
     #[default]
     Old,
-    /// The append is refused with [`SubmitError::Limit`].
+    /// The append is rejected with [`SubmitError::Limit`].
     New,
 }
 
-/// The state of a reference that was handed out and came back, or is to wait.
+/// The redelivery state of a queue reference.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RefState {
-    /// Its place in the queue, which it keeps.
+    /// The queue offset of the reference, which does not change on redelivery.
     pub queue_offset: u64,
-    /// How often it was handed out.
+    /// The number of deliveries so far.
     pub deliveries: u32,
-    /// Not to be handed out before, on the engine's clock; 0 = at once.
+    /// The earliest time of the next delivery on the engine clock, or 0 for no delay.
     pub not_before_ms: i64,
 }
 
-/// What is appended.
+/// The records of an append.
 #[derive(Clone, Debug)]
 pub enum Body {
-    /// One record; the engine gathers records of one log into one batch per commit.
+    /// A single record. The engine combines the single records of a log into one batch per commit.
     Record(StoredRecord),
-    /// A client's batch, kept opaque: checked by [`crate::batch`] before it comes here.
+    /// A client's batch, stored as it is. The caller must validate it with [`crate::batch::check`].
     Batch {
-        /// Record batch v2. Base offset and leader epoch are patched in.
+        /// Record batch v2. The engine sets the base offset and leader epoch.
         bytes: Bytes,
         /// The subject of all its records.
         subject: Subject,
-        /// Checked against the log's window of this producer, if it has one.
+        /// The sequence of an idempotent producer, checked against that producer's previous batches
+        /// in the log.
         producer: Option<Producer>,
     },
 }
@@ -224,40 +234,42 @@ pub enum Body {
 /// One record in stored form.
 #[derive(Clone, Debug)]
 pub struct StoredRecord {
-    /// The subject; stands in the side column.
+    /// The subject, which is stored in a column beside the batch.
     pub subject: Subject,
-    /// Milliseconds since 1970.
+    /// Unix time in milliseconds.
     pub timestamp_ms: i64,
-    /// Key, value and headers as record batch v2 encodes them behind the offset delta.
+    /// The key, value and headers, encoded as they follow the offset delta in record batch v2.
     pub tail: Bytes,
 }
 
-/// An idempotent producer's mark on a batch: dedupe state of `(log, id)`.
+/// The identity and sequence of a batch from an idempotent producer. Sequences are tracked per log
+/// and producer id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Producer {
     /// The producer's id.
     pub id: i64,
-    /// Its epoch.
+    /// The producer epoch.
     pub epoch: i16,
     /// The sequence number of the batch's first record.
     pub first_sequence: i32,
-    /// Records in the batch.
+    /// The number of records in the batch.
     pub count: i32,
 }
 
 /// A cursor's durable state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CursorState {
-    /// Everything below is done with.
+    /// The ack floor: all records below it are acknowledged.
     pub floor: Offset,
-    /// What is done with above the floor: ascending, not touching each other. At most 4,096.
+    /// The acknowledged ranges above the floor: ascending, not adjacent, and at most 4,096.
     pub acked: Vec<Range<Offset>>,
-    /// What is handed out and not settled: ascending, at or above the floor. At most 4,096.
+    /// The delivered but unacknowledged records: ascending, at or above the floor, and at most
+    /// 4,096.
     pub pending: Vec<PendingRecord>,
 }
 
 impl CursorState {
-    /// What it is done with, and was not before.
+    /// Returns the offsets that were acknowledged since `before`.
     pub(crate) fn acked_since(&self, before: Option<&Self>) -> Vec<Range<Offset>> {
         let Some(before) = before else { return self.acked.clone() };
         let mut done = self.acked.clone();
@@ -267,14 +279,14 @@ impl CursorState {
         ranges::subtract(&done, &before.acked)
     }
 
-    /// Those of these records that all these cursors are done with. They come in the order of their
-    /// floors: who is behind soon says that it needs them, and the others need not be asked.
+    /// Returns the subset of `records` that all `cursors` have acknowledged. The cursors must be in
+    /// ascending floor order, which allows an early exit.
     pub(crate) fn acked_by_all<'a>(
         mut records: Vec<Range<Offset>>,
         cursors: impl Iterator<Item = &'a Self>,
     ) -> Vec<Range<Offset>> {
         for cursor in cursors {
-            // Those that follow are done with what is left, too.
+            // The remaining cursors have higher floors, so they have acknowledged the rest too.
             if records.last().is_none_or(|last| last.end <= cursor.floor) {
                 break;
             }
@@ -283,49 +295,50 @@ impl CursorState {
         records
     }
 
-    /// Those of these records that it is done with.
+    /// Returns the subset of `records` that this cursor has acknowledged.
     fn acked_among(&self, records: &[Range<Offset>]) -> Vec<Range<Offset>> {
         let unacked = ranges::subtract(&ranges::from(records, self.floor), &self.acked);
         ranges::subtract(records, &unacked)
     }
 }
 
-/// A record in the hands of a reader.
+/// A record that was delivered but not yet acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PendingRecord {
-    /// The record.
+    /// The offset of the record.
     pub offset: Offset,
-    /// How often it was handed out.
+    /// The number of deliveries so far.
     pub deliveries: u32,
-    /// When it comes back unless it is settled, on the engine's clock; 0 = never.
+    /// The redelivery deadline on the engine clock, or 0 for none.
     pub deadline_ms: i64,
 }
 
-/// What a committed write did.
+/// The result of a committed write.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Committed {
-    /// For each append of the write, in order.
+    /// The result of each append, in order.
     pub appended: Vec<Appended>,
 }
 
-/// Where records went.
+/// The offsets assigned to an append.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Appended {
     /// The offset of the first record.
     pub base: Offset,
-    /// The offset of the last.
+    /// The offset of the last record.
     pub last: Offset,
-    /// The producer had sent this batch before: nothing was appended, the offsets are the old ones.
+    /// `true` if the append was a duplicate. Nothing was stored, and the offsets are those of the
+    /// original.
     pub duplicate: bool,
-    /// For each target, in order: the reference's place in its queue; `None`: the queue is gone.
+    /// The queue offset assigned to each target, in order, or `None` if the queue does not exist.
     pub queue_offsets: Vec<Option<u64>>,
 }
 
-/// Why a write was not done. Nothing of it is visible, now or later.
+/// The reason why a write was rejected. None of its operations become visible.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SubmitError {
-    /// There is no such log.
-    #[error("no log {0:?}")]
+    /// The log does not exist.
+    #[error("log {0:?} not found")]
     NoLog(LogId),
     /// A batch's sequence does not follow the last one of its producer.
     #[error("producer sequence out of order")]
@@ -333,48 +346,49 @@ pub enum SubmitError {
     /// A newer epoch of the producer has written.
     #[error("producer fenced by a newer epoch")]
     Fenced,
-    /// The log is at its limit and refuses what is new.
-    #[error("the log is full")]
+    /// The log is at its limit and its policy is [`DiscardPolicy::New`].
+    #[error("the log has reached its record or byte limit")]
     Limit(LogId),
-    /// The write is larger than a commit can be (24 MiB), or breaks a bound of an operation.
-    #[error("write breaks a bound: {0}")]
+    /// The write exceeds 24 MiB, or an operation is invalid or too large.
+    #[error("invalid write: {0}")]
     Bound(&'static str),
-    /// More bytes wait to be written than the engine takes: try again later.
-    #[error("too much waits to be written")]
+    /// The write queue is full. The write can be retried later.
+    #[error("the write queue is full; retry later")]
     Busy,
-    /// No space is left: nothing is taken until some is freed.
-    #[error("no space left on the data folder's disk")]
+    /// The disk is full. Writes that add data are rejected until space is freed.
+    #[error("no space left in the data directory; free disk space or delete data")]
     Full,
-    /// A write or sync failed before: nothing is taken until the server is started again.
-    #[error("the log stopped after a failed write")]
+    /// An earlier write or fsync failed, or the engine is closed. All writes are rejected until a
+    /// restart.
+    #[error("storage is read-only after a write or fsync failure; restart the server")]
     Poisoned,
 }
 
-/// Why something could not be read.
+/// The reason why a read failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReadError {
-    /// There is no such log.
-    #[error("no such log")]
+    /// The log does not exist.
+    #[error("log not found")]
     NoLog,
-    /// The offset is below the first or above the end.
-    #[error("offset outside of {first}..={end}")]
+    /// The offset is below the log start or above the log end.
+    #[error("offset out of range {first}..={end}")]
     OutOfRange {
-        /// The first offset.
+        /// The first visible offset.
         first: Offset,
-        /// The end.
+        /// The log end offset.
         end: Offset,
     },
-    /// The disk failed, or gave bytes that do not check.
-    #[error("unreadable: {0}")]
+    /// An I/O error occurred, or the data failed its checksum.
+    #[error("failed to read records: {0}")]
     Unreadable(String),
 }
 
-/// How much to read.
+/// The options of a read.
 #[derive(Clone, Copy, Debug)]
 pub struct ReadLimits {
-    /// At most about this many bytes; the first batch is given whole.
+    /// The approximate size limit in bytes. The first batch is always returned in full.
     pub max_bytes: usize,
-    /// Also records that are out of sight but held (for queues and cursors).
+    /// `true` to include expired records that queues or cursors still pin.
     pub include_pinned: bool,
 }
 
@@ -383,15 +397,15 @@ pub struct ReadLimits {
 pub struct Bounds {
     /// The first visible offset, or `end` when nothing is visible.
     pub first: Offset,
-    /// From here on nothing is out of sight: neither trimmed nor deleted.
+    /// No record at or after this offset is trimmed or deleted.
     pub contiguous_from: Offset,
     /// The offset after the last committed record.
     pub end: Offset,
-    /// Records in sight.
+    /// The number of visible records.
     pub records: u64,
-    /// Bytes of the visible batches, about.
+    /// The approximate size of the visible batches in bytes.
     pub bytes: u64,
-    /// Bytes that are out of sight and held, about.
+    /// The approximate size of the expired but pinned batches in bytes.
     pub pinned_bytes: u64,
 }
 
@@ -410,17 +424,17 @@ pub struct StoredBatch {
     pub subjects: Subjects,
 }
 
-/// The side column of subjects.
+/// The subjects of the records of a batch.
 #[derive(Clone, Debug)]
 pub enum Subjects {
-    /// All records of the batch have this one.
+    /// All records have the same subject.
     One(Subject),
-    /// One for each record, by its index.
+    /// One subject per record, indexed by offset relative to the base offset.
     Each(std::sync::Arc<[Subject]>),
 }
 
 impl Subjects {
-    /// The subject of the record with this index in the batch.
+    /// Returns the subject of the record at `index` in the batch.
     pub fn of(&self, index: usize) -> Option<&Subject> {
         match self {
             Self::One(subject) => Some(subject),
@@ -429,10 +443,10 @@ impl Subjects {
     }
 }
 
-/// What a log knows of one subject.
+/// The offset range of one subject in a log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SubjectSpan {
-    /// The first visible record (or a lower bound of it).
+    /// A lower bound on the offset of the first visible record.
     pub first: Offset,
     /// The last visible record.
     pub last: Offset,
@@ -441,109 +455,111 @@ pub struct SubjectSpan {
 /// A queue's reference to a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Reference {
-    /// Its place in the queue.
+    /// The offset of the reference in its queue.
     pub queue_offset: u64,
     /// The log of the record.
     pub log: LogId,
     /// The record's offset.
     pub offset: Offset,
-    /// Its lane in the queue.
+    /// The priority level.
     pub priority: u8,
-    /// How often it was handed out.
+    /// The number of deliveries so far.
     pub deliveries: u32,
-    /// Not to be handed out before, on the engine's clock; 0 = at once.
+    /// The earliest time of the next delivery on the engine clock, or 0 for no delay.
     pub not_before_ms: i64,
 }
 
-/// Called once when a write is committed or refused, on a thread of the engine or of the caller.
-/// It must not block and must not call the engine.
+/// Called exactly once when a write is committed or rejected, on an engine thread or on the
+/// caller's thread. It must not block or call the engine.
 pub type CommitCallback = Box<dyn FnOnce(Result<Committed, SubmitError>) + Send>;
 
 /// Counters for metrics.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct EngineStats {
-    /// Groups written.
+    /// The number of commit groups written.
     pub commits: u64,
-    /// Syncs done.
+    /// The number of fsync calls completed.
     pub syncs: u64,
-    /// Bytes written to the log, padding included.
+    /// Bytes written to the WAL, including padding.
     pub written_bytes: u64,
-    /// Padding among them.
+    /// The padding included in `written_bytes`.
     pub padding_bytes: u64,
-    /// Bytes written to resting files and checkpoints.
+    /// Bytes written to data files and checkpoints.
     pub flushed_bytes: u64,
-    /// Bytes of the files.
+    /// The total size of the engine's files in bytes.
     pub disk_bytes: u64,
     /// Bytes waiting to be written.
     pub pending_bytes: u64,
-    /// Whether writes are taken.
+    /// The engine's ability to accept writes.
     pub health: Health,
-    /// Named figures of the engine's own: a name in `snake_case` with its unit last, a sentence
-    /// about it, and the figure.
+    /// Engine-specific counters and gauges.
     pub metrics: Vec<Metric>,
-    /// The same for what is measured often.
+    /// Engine-specific histograms.
     pub histograms: Vec<HistogramSnapshot>,
 }
 
 impl EngineStats {
-    /// A sync has failed: nothing is taken until the server is started again.
+    /// Returns `true` if an fsync failed, so that all writes are rejected until a restart.
     pub fn is_poisoned(&self) -> bool {
         self.health == Health::Poisoned
     }
 }
 
-/// One figure of an engine.
+/// An engine-specific counter or gauge.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Metric {
-    /// `snake_case`, the unit last; `_total` for what only grows.
+    /// The name in `snake_case`, ending with the unit, or with `_total` for a counter.
     pub name: &'static str,
-    /// One sentence.
+    /// The help text, one sentence.
     pub help: &'static str,
-    /// The figure.
+    /// The current value.
     pub value: f64,
 }
 
 impl Eq for Metric {}
 
-/// How often something that an engine measures was how large.
+/// A snapshot of an engine-specific histogram.
 #[derive(Clone, Debug, PartialEq)]
 pub struct HistogramSnapshot {
-    /// `snake_case`, the unit last.
+    /// The name in `snake_case`, ending with the unit.
     pub name: &'static str,
-    /// One sentence.
+    /// The help text, one sentence.
     pub help: &'static str,
-    /// Ascending bounds, each with the number of values that are at most that, about.
+    /// Ascending upper bounds, each with the approximate cumulative count of observations.
     pub buckets: Vec<(f64, u64)>,
-    /// How many values there are.
+    /// The number of observations.
     pub count: u64,
-    /// Their sum.
+    /// The sum of all observations.
     pub sum: f64,
 }
 
 impl Eq for HistogramSnapshot {}
 
-/// Whether an engine takes writes.
+/// The ability of an engine to accept writes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Health {
-    /// It does.
+    /// All writes are accepted.
     #[default]
     Good,
-    /// Only those that free space: none is left, or the disk refuses writes.
+    /// The disk is full or rejects writes. Only writes that free space are accepted.
     Full,
-    /// None until the server is started again: a sync has failed.
+    /// An fsync failed. No writes are accepted until a restart.
     Poisoned,
 }
 
 /// A storage engine. All methods may be called from any thread.
 pub trait Engine: Send + Sync + fmt::Debug {
-    /// Hands in a write; `done` tells what became of it.
+    /// Submits a write. The callback receives the result.
     fn submit(&self, write: WriteBatch, done: CommitCallback);
 
-    /// Committed batches of `log` from the one that holds `from` on. At the end: an empty list.
+    /// Reads the committed batches of `log`, starting with the one that contains `from`. Returns an
+    /// empty list at the log end.
     ///
     /// # Errors
     ///
-    /// [`ReadError`]. With `held` the lower bound is not checked: what is left is given.
+    /// Returns [`ReadError`] if the log does not exist, `from` is out of range or the data is
+    /// unreadable. With [`ReadLimits::include_pinned`], `from` can be below the log start and the
+    /// log can be dropped.
     fn read(
         &self,
         log: LogId,
@@ -551,43 +567,44 @@ pub trait Engine: Send + Sync + fmt::Debug {
         limits: ReadLimits,
     ) -> Result<Vec<StoredBatch>, ReadError>;
 
-    /// The visible part of `log`.
+    /// Returns the visible range and size of `log`, or `None` if it does not exist.
     fn bounds(&self, log: LogId) -> Option<Bounds>;
 
-    /// The first visible record at or after this time: its offset and time, exact to the record
-    /// where the batch can be read.
+    /// Returns the offset and timestamp of the first visible record at or after `timestamp_ms`. If
+    /// its batch cannot be decoded, the result is the start of that batch.
     ///
     /// # Errors
     ///
-    /// [`ReadError`].
+    /// Returns [`ReadError`] if the log does not exist or is unreadable.
     fn seek(&self, log: LogId, timestamp_ms: i64) -> Result<Option<(Offset, i64)>, ReadError>;
 
-    /// The last visible record that matches.
+    /// Returns the offset of the last visible record that matches `filter`.
     ///
     /// # Errors
     ///
-    /// [`ReadError`].
+    /// Returns [`ReadError`] if a data file is unreadable.
     fn last(&self, log: LogId, filter: &Filter) -> Result<Option<Offset>, ReadError>;
 
-    /// The first visible record at or after `from` that matches.
+    /// Returns the offset of the first visible record at or after `from` that matches `filter`.
     ///
     /// # Errors
     ///
-    /// [`ReadError`].
+    /// Returns [`ReadError`] if a data file is unreadable.
     fn next(&self, log: LogId, filter: &Filter, from: Offset) -> Result<Option<Offset>, ReadError>;
 
-    /// How many visible records in a range match, exactly.
+    /// Returns the exact number of visible records in `range` that match `filter`.
     ///
     /// # Errors
     ///
-    /// [`ReadError`].
+    /// Returns [`ReadError`] if the log does not exist or is unreadable.
     fn count(&self, log: LogId, filter: &Filter, range: Range<Offset>) -> Result<u64, ReadError>;
 
-    /// The visible records in a range that match, ascending, at most `limit`: what a purge needs.
+    /// Returns up to `limit` ascending offsets of the visible records in `range` that match
+    /// `filter`.
     ///
     /// # Errors
     ///
-    /// [`ReadError`].
+    /// Returns [`ReadError`] if the log does not exist or is unreadable.
     fn offsets(
         &self,
         log: LogId,
@@ -596,18 +613,19 @@ pub trait Engine: Send + Sync + fmt::Debug {
         limit: usize,
     ) -> Result<Vec<Offset>, ReadError>;
 
-    /// What the log knows of one subject; `None` when no visible record has it.
+    /// Returns the offset range of a subject, or `None` if it has no visible record.
     ///
     /// # Errors
     ///
-    /// [`ReadError`].
+    /// Returns [`ReadError`] if a data file is unreadable.
     fn subject(&self, log: LogId, subject: &Subject) -> Result<Option<SubjectSpan>, ReadError>;
 
-    /// Subjects with a visible record that match, behind `after`, in order, at most `limit`.
+    /// Returns up to `limit` subjects that match `filter` and have a visible record, in order,
+    /// starting after `after`.
     ///
     /// # Errors
     ///
-    /// [`ReadError`].
+    /// Returns [`ReadError`] if a data file is unreadable.
     fn subjects(
         &self,
         log: LogId,
@@ -616,39 +634,41 @@ pub trait Engine: Send + Sync + fmt::Debug {
         limit: usize,
     ) -> Result<Vec<(Subject, SubjectSpan)>, ReadError>;
 
-    /// A lower bound of the first record that was appended at or after this time of the engine's
-    /// clock, never above it; the end when there is none.
+    /// Returns a lower bound on the offset of the first record appended at or after `clock_ms` on
+    /// the engine clock, or the log end if there is none.
     ///
     /// # Errors
     ///
-    /// [`ReadError`].
+    /// Returns [`ReadError`] if the log does not exist or is unreadable.
     fn appended_since(&self, log: LogId, clock_ms: i64) -> Result<Offset, ReadError>;
 
-    /// The engine's clock in milliseconds: it starts at the wall clock of the first start, runs
-    /// with monotonic time, and takes at most 30 days of downtime. Ages and deadlines use it.
+    /// Returns the engine clock in milliseconds, which is used for ages and deadlines. It starts at
+    /// the wall-clock time of the first start, advances with monotonic time, and counts at most 30
+    /// days of each downtime.
     fn clock_ms(&self) -> i64;
 
-    /// What a log keeps in sight.
+    /// Returns the retention policy of `log`, or `None` if it does not exist.
     fn retention(&self, log: LogId) -> Option<RetentionPolicy>;
 
-    /// One row.
+    /// Returns the value of one row.
     fn get(&self, table: Table, key: &[u8]) -> Option<Bytes>;
 
-    /// Rows with keys from `from` on, in order, at most `limit`.
+    /// Returns up to `limit` rows in key order, starting at `from`.
     fn scan(&self, table: Table, from: &[u8], limit: usize) -> Vec<(Bytes, Bytes)>;
 
-    /// Cursors with names from `from` on, in order of name and log, at most `limit`.
+    /// Returns up to `limit` cursors ordered by name and log, starting at the name `from`.
     fn cursors(&self, from: &[u8], limit: usize) -> Vec<(Bytes, LogId, CursorState)>;
 
-    /// Unsettled references of a queue from `from` on, in order, at most `limit`.
+    /// Returns up to `limit` unsettled references of a queue in order, starting at the queue offset
+    /// `from`.
     fn refs(&self, queue: LogId, from: u64, limit: usize) -> Vec<Reference>;
 
-    /// Counters. They are gathered for whoever looks now and then.
+    /// Collects the engine's statistics. This is meant for periodic polling, not for hot paths.
     fn stats(&self) -> EngineStats;
 
-    /// Bytes of writes that were handed in and are not done yet; asking costs next to nothing.
+    /// Returns the bytes of submitted writes that are not yet committed. This call is cheap.
     fn pending_bytes(&self) -> u64;
 
-    /// Waits until all that was handed in is done, syncs, and stops taking writes. Reads still work.
+    /// Waits for all submitted writes, syncs them and rejects further writes. Reads still work.
     fn close(&self);
 }

@@ -1,25 +1,28 @@
-//! The storage contract: logs and tables, and nothing else.
+//! The storage engine interface, and the code that all engines share.
+//!
+//! An engine stores logs, tables, cursors and queue references. It knows nothing about protocols
+//! or subscriptions. `docs/internals/storage.md` describes the design.
 //!
 //! ```text
-//! contract      what every engine does: submit, read, bounds, seek, last, next, get, scan, ...
-//! batch         record batch v2, the one stored format: parse, check, build, walk
-//! compression   the four codecs of a batch, decoded with caps
-//! part          a part of an engine as an engine of its own, for a tenant
-//! record        a model record <-> the key, value and headers of a stored record
-//! memory        the engine that keeps everything in memory
-//! suite         what every engine must pass
+//! engine   the Engine trait: atomic writes, reads and searches
+//! ranges   sets of offsets as lists of ranges
+//! format   record batch v2 (batch), its codecs (compression) and the encoding of records (record)
+//! state    the index, write planner and query code that engines share
+//! memory   the in-memory engine
+//! tenant   a tenant's namespace within a shared engine
+//! suite    the conformance suite that every engine must pass
 //! ```
 //!
-//! Absent: files, protocols, subscriptions.
+//! This crate performs no file I/O. The disk engine is the `storage-journal` crate.
 
-pub mod batch;
-pub mod compression;
 pub mod engine;
+mod format;
 pub mod memory;
 pub mod ranges;
-pub mod record;
+pub mod state;
 pub mod suite;
 mod tenant;
 
 pub use engine::*;
+pub use format::{batch, compression, record};
 pub use tenant::TenantEngine;

@@ -1,19 +1,8 @@
-//! The engine that keeps everything in memory, and the state that every engine keeps there.
+//! The in-memory storage engine.
 //!
-//! ```text
-//! plan      writes -> images: offsets assigned, producers judged, records gathered
-//! limits    what of a log goes out of sight with that
-//! image     what a commit did, in a form that can be stored and applied again
-//! state     the fold of all images: logs, rows, cursors, references
-//! log       one log in it: its newest batches (fresh), what of it rests, its subjects, and records
-//!           of which something holds (marked)
-//! rows      the state as rows, for checkpoints
-//! weight    what it takes in memory
-//! query     reading from the state and from what rests
-//! ```
-//!
-//! An engine on disk stores the images of a plan before it applies them; this one applies them at
-//! once.
+//! It uses the same planner, state and query code as the disk engine (see [`crate::state`]). A disk
+//! engine writes the mutations of a plan to its WAL before it applies them; this engine applies
+//! them immediately.
 
 use std::ops::Range;
 use std::sync::{Mutex, PoisonError, RwLock, RwLockReadGuard};
@@ -22,37 +11,20 @@ use bytes::Bytes;
 use model::filter::Filter;
 use model::subject::Subject;
 
-use crate::{
-    Bounds, CommitCallback, CursorState, Engine, EngineStats, LogId, Metric, Offset, ReadError,
-    ReadLimits, Reference, RetentionPolicy, StoredBatch, SubjectSpan, SubmitError, Table,
-    WriteBatch,
+use crate::engine::{
+    Bounds, CommitCallback, CursorState, Engine, EngineStats, LogId, Offset, ReadError, ReadLimits,
+    Reference, RetentionPolicy, StoredBatch, SubjectSpan, SubmitError, Table, WriteBatch,
 };
 
-mod batch_index;
-pub mod checkpoint_rows;
-mod inline;
-mod log;
-mod log_table;
-mod map;
-mod memory_usage;
-pub mod mutation;
-mod offset_set;
-pub mod planner;
-pub mod query;
-mod retention;
-pub mod state;
-mod subjects;
-mod wal_batches;
+use crate::state::planner::{PlanStep, Planner};
+use crate::state::query::{BatchSource, FetchError, Query, Search};
+use crate::state::{DeletedOffsets, Extent, LocatedBatch, State, memory_metric};
 
-use planner::{PlanStep, Planner};
-use query::{BatchSource, FetchError, Query, Search};
-use state::{DeletedOffsets, Extent, LocatedBatch, State};
-
-/// An engine without a disk: gone with the process.
+/// A storage engine without a disk. Its data is lost when the process ends.
 #[derive(Debug)]
 pub struct MemoryEngine {
     state: RwLock<State<Bytes>>,
-    /// Held over a whole commit, so that completions come in the order of offsets.
+    /// Locked for a whole commit, so that callbacks run in offset order.
     committer: Mutex<Committer>,
     clock: fn() -> i64,
 }
@@ -70,12 +42,12 @@ impl Default for MemoryEngine {
 }
 
 impl MemoryEngine {
-    /// An empty engine whose clock stands still.
+    /// Creates an empty engine whose clock is always 0.
     pub fn new() -> Self {
         Self::with_clock(|| 0)
     }
 
-    /// An empty engine with a clock that never goes back, in milliseconds.
+    /// Creates an empty engine with the given monotonic millisecond clock.
     pub fn with_clock(clock: fn() -> i64) -> Self {
         Self { state: RwLock::new(State::new()), committer: Mutex::default(), clock }
     }
@@ -113,7 +85,7 @@ impl Engine for MemoryEngine {
                     }
                 }
             }
-            // Nothing is kept, so nobody asks what has changed.
+            // This engine writes no checkpoints, so it does not need the dirty rows.
             state.clear_dirty();
         }
         callback(committed);
@@ -207,7 +179,7 @@ impl Engine for MemoryEngine {
     fn stats(&self) -> EngineStats {
         let commits = self.committer.lock().unwrap_or_else(PoisonError::into_inner).commits;
         let bytes = self.state().memory_bytes();
-        EngineStats { commits, metrics: vec![state_memory(bytes)], ..EngineStats::default() }
+        EngineStats { commits, metrics: vec![memory_metric(bytes)], ..EngineStats::default() }
     }
 
     fn close(&self) {
@@ -215,23 +187,12 @@ impl Engine for MemoryEngine {
     }
 }
 
-/// The figure of what a state takes in memory.
-pub fn state_memory(bytes: u64) -> Metric {
-    #[expect(clippy::cast_precision_loss, reason = "a figure")]
-    let value = bytes as f64;
-    Metric {
-        name: "state_memory_bytes",
-        help: "Memory of logs, rows, cursors and references.",
-        value,
-    }
-}
-
-/// All batches are in the index.
+/// The batch source of the in-memory engine, which keeps all batches in the index.
 struct NoDataFiles;
 
-/// What somebody gets who asks for a run of memory.
+/// Returns the error for reading an extent, because this engine never creates one.
 fn no_extent<T>() -> Result<T, FetchError> {
-    Err(FetchError::Failed(ReadError::Unreadable("nothing of memory rests in files".into())))
+    Err(FetchError::Failed(ReadError::Unreadable("the in-memory engine has no data files".into())))
 }
 
 impl BatchSource<Bytes> for NoDataFiles {

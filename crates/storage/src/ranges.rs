@@ -1,12 +1,10 @@
-//! Sets of offsets as lists of ranges, ascending and apart.
+//! Sets of offsets, represented as lists of ascending, non-adjacent ranges.
 
 use std::ops::Range;
 
-use crate::Offset;
-
-/// The set of ascending offsets.
-pub fn of(offsets: impl IntoIterator<Item = Offset>) -> Vec<Range<Offset>> {
-    let mut set: Vec<Range<Offset>> = Vec::new();
+/// Builds a set from ascending offsets.
+pub fn of(offsets: impl IntoIterator<Item = u64>) -> Vec<Range<u64>> {
+    let mut set: Vec<Range<u64>> = Vec::new();
     for offset in offsets {
         match set.last_mut() {
             Some(last) if last.end == offset => last.end = offset.saturating_add(1),
@@ -16,14 +14,14 @@ pub fn of(offsets: impl IntoIterator<Item = Offset>) -> Vec<Range<Offset>> {
     set
 }
 
-/// Whether an offset is in a set.
-pub fn contains(set: &[Range<Offset>], offset: Offset) -> bool {
+/// Returns `true` if the set contains `offset`.
+pub fn contains(set: &[Range<u64>], offset: u64) -> bool {
     let at = set.partition_point(|range| range.end <= offset);
     set.get(at).is_some_and(|range| range.contains(&offset))
 }
 
-/// Adds a range, which becomes one with those that it touches.
-pub fn add(set: &mut Vec<Range<Offset>>, range: Range<Offset>) {
+/// Adds a range, merging it with overlapping and adjacent ranges.
+pub fn add(set: &mut Vec<Range<u64>>, range: Range<u64>) {
     let start = set.partition_point(|old| old.end < range.start);
     let end = set.partition_point(|old| old.start <= range.end);
     let touching = set.get(start..end).unwrap_or_default();
@@ -32,18 +30,18 @@ pub fn add(set: &mut Vec<Range<Offset>>, range: Range<Offset>) {
     set.splice(start..end, std::iter::once(from..to));
 }
 
-/// What is in a set from an offset on.
-pub fn from(set: &[Range<Offset>], from: Offset) -> Vec<Range<Offset>> {
+/// Returns the offsets of the set at or after `from`.
+pub fn from(set: &[Range<u64>], from: u64) -> Vec<Range<u64>> {
     subtract(set, std::slice::from_ref(&(0..from)))
 }
 
-/// What of a range is not in a set.
-pub fn gaps(range: &Range<Offset>, set: &[Range<Offset>]) -> Vec<Range<Offset>> {
+/// Returns the offsets of `range` that are not in the set.
+pub fn gaps(range: &Range<u64>, set: &[Range<u64>]) -> Vec<Range<u64>> {
     subtract(std::slice::from_ref(range), set)
 }
 
-/// What is in a set and not in the other one, which may have ranges that touch.
-pub fn subtract(set: &[Range<Offset>], other: &[Range<Offset>]) -> Vec<Range<Offset>> {
+/// Returns the offsets of `set` that are not in `other`. The ranges of `other` can be adjacent.
+pub fn subtract(set: &[Range<u64>], other: &[Range<u64>]) -> Vec<Range<u64>> {
     let mut left = Vec::new();
     let mut other = other.iter().peekable();
     for range in set {
@@ -54,7 +52,7 @@ pub fn subtract(set: &[Range<Offset>], other: &[Range<Offset>]) -> Vec<Range<Off
             }
             from = from.max(gone.end);
         }
-        // The next one may reach into the ranges that follow.
+        // The next range of `other` can also overlap later ranges, so do not consume it.
         let end = other.peek().map_or(range.end, |gone| gone.start.min(range.end));
         if from < end {
             left.push(from..end);
@@ -68,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sets_are_added_to_and_subtracted_as_if_offset_by_offset() {
+    fn range_operations_agree_with_bit_sets() {
         let has = |bits: u64, at: u64| bits >> at & 1 == 1;
         let ranges = |bits| {
             let mut set = Vec::new();

@@ -1,17 +1,17 @@
-//! What every engine must pass: one line in the engine's own tests.
+//! The conformance suite that every engine must pass. An engine runs it with one test:
 //!
 //! ```text
-//! #[test] fn passes() { storage::suite::run(|| Arc::new(Memory::new())) }
+//! #[test] fn conformance() { storage::suite::run(|| Arc::new(MemoryEngine::new())) }
 //! ```
 //!
-//! [`cases`](run) tell the promises of the contract one by one; [`Model`] is the contract once more,
-//! as plain as possible, that random writes are checked against. An engine on disk also runs
-//! [`restart`], and its crash tests use the same model as their oracle.
+//! [`run`] checks each guarantee of [`Engine`] individually and then compares random writes with
+//! the reference [`Model`]. A persistent engine also runs [`restart`], and its crash tests use the
+//! same model as their oracle.
 
 use std::sync::Arc;
 use std::sync::mpsc;
 
-use crate::{Committed, Engine, SubmitError, WriteBatch};
+use crate::engine::{Committed, Engine, SubmitError, WriteBatch};
 
 mod cases;
 mod generate;
@@ -21,11 +21,11 @@ mod queues;
 pub use generate::Generator;
 pub use model::Model;
 
-/// Runs everything that needs no restart; `open` gives a fresh, empty engine each time.
+/// Runs all checks that need no restart. Each call of `open` must return a new, empty engine.
 ///
 /// # Panics
 ///
-/// When the engine breaks a promise.
+/// Panics if the engine violates a guarantee.
 pub fn run(open: impl Fn() -> Arc<dyn Engine>) {
     for case in cases::ALL.iter().chain(queues::ALL) {
         let engine = open();
@@ -41,11 +41,12 @@ pub fn run(open: impl Fn() -> Arc<dyn Engine>) {
     cases::closed_engine_is_read_only(&open());
 }
 
-/// Runs what a restart must not change; `open(n)` opens the storage number `n`, again and again.
+/// Checks that data survives clean restarts. `open(n)` must reopen the same data directory for the
+/// same `n`.
 ///
 /// # Panics
 ///
-/// When the engine breaks a promise.
+/// Panics if the engine violates a guarantee.
 pub fn restart(open: impl Fn(u64) -> Arc<dyn Engine>) {
     for seed in 0..10 {
         let mut model = Model::default();
@@ -59,19 +60,19 @@ pub fn restart(open: impl Fn(u64) -> Arc<dyn Engine>) {
     }
 }
 
-/// Submits a write and waits for what becomes of it.
+/// Submits a write and waits for its result.
 ///
 /// # Errors
 ///
-/// What the engine says.
+/// Returns the engine's [`SubmitError`].
 ///
 /// # Panics
 ///
-/// When the engine drops the completion without calling it.
+/// Panics if the engine drops the callback without calling it.
 pub fn commit(engine: &dyn Engine, write: WriteBatch) -> Result<Committed, SubmitError> {
     let (sender, receiver) = mpsc::channel();
     engine.submit(write, Box::new(move |result| drop(sender.send(result))));
-    receiver.recv().expect("a completion is called exactly once")
+    receiver.recv().expect("the callback is called exactly once")
 }
 
 fn random_writes(engine: &dyn Engine, model: &mut Model, seed: u64, count: u32) {
@@ -93,7 +94,7 @@ mod tests {
     use crate::memory::MemoryEngine;
 
     #[test]
-    fn the_memory_engine_passes() {
+    fn memory_engine_passes_conformance_suite() {
         run(|| Arc::new(MemoryEngine::new()));
     }
 }

@@ -1,13 +1,13 @@
-//! A part of an engine that looks like an engine of its own: what a tenant's broker works on.
+//! A tenant's namespace within a shared engine, presented as a separate [`Engine`] (ADR 28).
 //!
 //! ```text
-//! log     n            -> part << 40 | n
-//! row     table, key   -> table "parts", [part: u32 BE][table][0][key]
-//! cursor  name         -> 't' [part: u32 BE][name]
+//! log     n            -> tenant << 40 | n
+//! row     table, key   -> table "parts", [tenant: u32 BE][table][0][key]
+//! cursor  name         -> 't' [tenant: u32 BE][name]
 //! ```
 //!
-//! Parts share the one log on disk, its commits and its clock; none can name what is another's.
-//! Absent: a limit for what a part takes.
+//! Tenants share the WAL, its commits and the engine clock, but cannot address each other's data.
+//! This module does not enforce quotas.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -16,20 +16,20 @@ use bytes::{BufMut, Bytes, BytesMut};
 use model::filter::Filter;
 use model::subject::Subject;
 
-use crate::{
+use crate::engine::{
     Bounds, CommitCallback, Committed, CursorState, Engine, EngineStats, LogId, Offset, Op,
     ReadError, ReadLimits, Reference, RetentionPolicy, StoredBatch, SubjectSpan, SubmitError,
     Table, WriteBatch,
 };
 
-/// The table of all rows of parts.
+/// The table that stores the rows of all tenants.
 const ROWS: Table = "parts";
-/// Bits of a log's number within its part.
+/// The number of bits of a log id that are local to the tenant.
 const LOG_BITS: u32 = 40;
-/// What names of cursors of parts begin with.
+/// The first byte of a tenant's cursor names.
 const CURSOR: u8 = b't';
 
-/// See the module's text.
+/// An [`Engine`] that prefixes log ids, row keys and cursor names with a tenant number.
 #[derive(Clone, Debug)]
 pub struct TenantEngine {
     engine: Arc<dyn Engine>,
@@ -37,25 +37,28 @@ pub struct TenantEngine {
 }
 
 impl TenantEngine {
-    /// The highest number of a part.
+    /// The highest tenant number.
     pub const MAX: u32 = (1 << (u64::BITS - LOG_BITS)) - 1;
 
-    /// The part with this number, from 1 on: what is no part's has 0.
+    /// Creates the namespace of tenant `number`. Number 0 stands for the engine without a prefix.
     ///
     /// # Panics
     ///
-    /// For a number outside of 1 to [`Part::MAX`].
+    /// Panics if `number` is not between 1 and [`TenantEngine::MAX`].
     pub fn new(engine: Arc<dyn Engine>, number: u32) -> Self {
-        assert!((1..=Self::MAX).contains(&number), "a part has a number from 1 to {}", Self::MAX);
+        assert!(
+            (1..=Self::MAX).contains(&number),
+            "a tenant number must be from 1 to {}",
+            Self::MAX
+        );
         Self { engine, number }
     }
 
-    /// Removes rows, cursors and the logs with numbers below `logs` for good; how much is left to
-    /// be removed by further calls is told by `false`.
+    /// Permanently deletes up to `max` each of the tenant's rows, cursors and logs with ids below
+    /// `logs`. Returns `true` if this write deletes everything, or `false` if another call is
+    /// needed.
     ///
-    /// # Errors
-    ///
-    /// [`SubmitError`], through `done`.
+    /// The callback receives the result of the write.
     pub fn clear(&self, logs: u64, max: usize, callback: CommitCallback) -> bool {
         let rows = self.engine.scan(ROWS, &self.number.to_be_bytes(), max);
         let own = |key: &Bytes| key.starts_with(&self.number.to_be_bytes());
@@ -71,12 +74,12 @@ impl TenantEngine {
         let logs = (0..logs).map(|log| self.log(LogId(log))).filter(exists);
         ops.extend(logs.take(max).map(Op::DropLog));
         let finished = ops.len() < max;
-        self.engine.submit(WriteBatch { ops, mode: crate::WriteMode::Durable }, callback);
+        self.engine.submit(WriteBatch { ops, mode: crate::engine::WriteMode::Durable }, callback);
         finished
     }
 
     fn log(&self, LogId(log): LogId) -> LogId {
-        debug_assert!(log >> LOG_BITS == 0, "a part's logs are counted from 1");
+        debug_assert!(log >> LOG_BITS == 0, "a tenant's log id must fit in 40 bits");
         LogId(u64::from(self.number) << LOG_BITS | log)
     }
 
@@ -101,7 +104,7 @@ impl TenantEngine {
         cursor.freeze()
     }
 
-    /// An operation of the part as one of the engine.
+    /// Translates the names in an operation to the shared engine's namespace.
     fn to_engine_op(&self, mut op: Op) -> Op {
         match &mut op {
             Op::CreateLog { log, .. }
@@ -130,7 +133,7 @@ impl TenantEngine {
     }
 }
 
-/// An error of the engine in the words of the part.
+/// Translates the log ids in an error to the tenant's namespace.
 fn to_tenant_result(result: Result<Committed, SubmitError>) -> Result<Committed, SubmitError> {
     result.map_err(|error| match error {
         SubmitError::NoLog(log) => SubmitError::NoLog(TenantEngine::own_log(log)),
@@ -245,17 +248,17 @@ impl Engine for TenantEngine {
         refs
     }
 
-    /// Of the whole engine.
+    /// Returns the statistics of the whole shared engine.
     fn stats(&self) -> EngineStats {
         self.engine.stats()
     }
 
-    /// Of the whole engine.
+    /// Returns the pending bytes of the whole shared engine.
     fn pending_bytes(&self) -> u64 {
         self.engine.pending_bytes()
     }
 
-    /// Closes the whole engine.
+    /// Closes the whole shared engine.
     fn close(&self) {
         self.engine.close();
     }
@@ -264,11 +267,12 @@ impl Engine for TenantEngine {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::WriteMode;
+    use crate::engine::WriteMode;
     use crate::memory::MemoryEngine;
     use crate::suite::{self, commit};
 
-    /// An engine with two parts, one of which has something under every name that a case may use.
+    /// Returns tenant 2 of an engine in which tenants 1 and 3 have data under the names that the
+    /// suite uses.
     fn tenant_between_others() -> Arc<dyn Engine> {
         let engine: Arc<dyn Engine> = Arc::new(MemoryEngine::new());
         for tenant in [1, 3] {
@@ -280,18 +284,18 @@ mod tests {
                 ops.push(Op::Cursor { name: "c".into(), log: LogId(log), state });
             }
             commit(&other, WriteBatch { ops, mode: WriteMode::Durable })
-                .expect("an empty part takes it");
+                .expect("the write is valid");
         }
         Arc::new(TenantEngine::new(engine, 2))
     }
 
     #[test]
-    fn a_part_is_an_engine_beside_others() {
+    fn tenant_engine_passes_conformance_suite() {
         suite::run(tenant_between_others);
     }
 
     #[test]
-    fn a_part_that_is_cleared_leaves_the_others_alone() {
+    fn tenant_clear_does_not_affect_other_tenants() {
         let engine: Arc<dyn Engine> = Arc::new(MemoryEngine::new());
         let tenants = [1, 2].map(|number| TenantEngine::new(engine.clone(), number));
         for tenant in &tenants {

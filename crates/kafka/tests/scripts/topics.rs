@@ -210,7 +210,7 @@ fn whoever_has_too_many_topics_is_told_what_to_do() {
     let AnyResponse::CreateTopics(response) = response else { panic!() };
     let topic = &response.topics[0];
     assert_eq!(topic.error_code, ErrorCode::PolicyViolation.number());
-    let told = "the limit of streams per user is reached; use fewer, or have it raised";
+    let told = "limit of streams per user reached; use fewer or raise the limit";
     assert_eq!(topic.error_message.as_deref(), Some(told));
 }
 

@@ -8,16 +8,16 @@ use super::{RenderError, extend_replaced, finish, read_dotted, write_dotted};
 use crate::escape::Escape;
 use crate::subject::{CANONICAL, Subject, SubjectError, check_utf8};
 
-/// The most bytes of a routing key, a short string (AMQP 0-9-1 §4.2.5.3).
+/// Maximum length of a routing key in bytes, which is a short string (AMQP 0-9-1 §4.2.5.3).
 pub const ROUTING_KEY_BYTES_MAX: usize = 255;
 
 const INSIDE: Escape = Escape::new(b"%", b"25", |byte| byte == b'.');
 
-/// Reads a routing key; the empty one is the subject of no tokens.
+/// Parses a routing key. The empty key is the subject without tokens.
 ///
 /// # Errors
 ///
-/// [`Invalid`] if it is not UTF-8, contains NUL or exceeds the limits.
+/// Returns [`SubjectError`] if the key is not UTF-8, contains NUL or exceeds the subject limits.
 pub fn parse(key: &[u8]) -> Result<Subject, SubjectError> {
     check_utf8(key)?;
     if key.iter().any(|byte| matches!(byte, b'%' | b'/' | b'+' | b'#')) {
@@ -28,11 +28,11 @@ pub fn parse(key: &[u8]) -> Result<Subject, SubjectError> {
     finish(canonical)
 }
 
-/// Appends the routing key; nothing is written on an error.
+/// Appends the routing key to `out`, which is unchanged on error.
 ///
 /// # Errors
 ///
-/// [`Unrenderable::TooLong`] beyond [`ROUTING_KEY_BYTES_MAX`].
+/// Returns [`RenderError::TooLong`] if the key exceeds [`ROUTING_KEY_BYTES_MAX`].
 pub fn write(subject: &Subject, out: &mut BytesMut) -> Result<(), RenderError> {
     let canonical = subject.as_bytes();
     let start = out.len();
@@ -48,18 +48,18 @@ pub fn write(subject: &Subject, out: &mut BytesMut) -> Result<(), RenderError> {
     Ok(())
 }
 
-/// The routing key.
+/// Returns the routing key.
 ///
 /// # Errors
 ///
-/// As [`write()`].
+/// See [`write()`].
 pub fn to_bytes(subject: &Subject) -> Result<Bytes, RenderError> {
     let mut out = BytesMut::with_capacity(subject.as_bytes().len());
     write(subject, &mut out)?;
     Ok(out.freeze())
 }
 
-/// Reads one word of a key that is UTF-8 without NUL, and appends its canonical form.
+/// Appends the canonical form of one word, which must be UTF-8 without NUL.
 pub(crate) fn read_token(text: &[u8], canonical: &mut BytesMut) -> Result<(), SubjectError> {
     CANONICAL.encode(&INSIDE.decode(text), canonical);
     Ok(())

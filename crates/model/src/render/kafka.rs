@@ -1,8 +1,8 @@
 //! Kafka topic names: tokens separated by dots, in the alphabet `A-Z a-z 0-9 . _ -`.
 //!
-//! Everything else inside a token is escaped byte by byte as `_xHH`. Empty tokens need nothing,
-//! except in the names that Kafka forbids: for the empty name, `.` and `..` an ending `_x00` is
-//! added. A name whose escapes give something else than non-NUL UTF-8 names no subject.
+//! Any other byte inside a token is escaped as `_xHH`. Kafka forbids the empty name, `.` and `..`,
+//! so these get the suffix `_x00`. A name whose escapes do not decode to UTF-8 without NUL has no
+//! corresponding subject.
 
 use bytes::{Bytes, BytesMut};
 
@@ -10,10 +10,10 @@ use super::{RenderError, extend_replaced, finish, read_dotted, write_dotted};
 use crate::escape::Escape;
 use crate::subject::{CANONICAL, Subject, SubjectError};
 
-/// The most bytes of a topic name.
+/// Maximum length of a topic name in bytes.
 pub const TOPIC_BYTES_MAX: usize = 249;
 
-/// What is added to a name that would be empty, `.` or `..`.
+/// The suffix of a name that would otherwise be empty, `.` or `..`.
 const ENDING: &[u8] = b"_x00";
 
 const INSIDE: Escape = Escape::new(b"_x", b"5F", |byte| !is_in_alphabet(byte));
@@ -26,11 +26,11 @@ fn is_forbidden(name: &[u8]) -> bool {
     matches!(name, b"" | b"." | b"..")
 }
 
-/// Reads a topic name.
+/// Parses a topic name.
 ///
 /// # Errors
 ///
-/// [`Invalid`] if Kafka does not allow the name, or if it names no subject.
+/// Returns [`SubjectError`] if Kafka does not allow the name or it has no corresponding subject.
 pub fn parse(name: &[u8]) -> Result<Subject, SubjectError> {
     if name.len() > TOPIC_BYTES_MAX {
         return Err(SubjectError::TooLong(TOPIC_BYTES_MAX));
@@ -51,11 +51,11 @@ pub fn parse(name: &[u8]) -> Result<Subject, SubjectError> {
     finish(canonical)
 }
 
-/// Appends the topic name; nothing is written on an error.
+/// Appends the topic name to `out`, which is unchanged on error.
 ///
 /// # Errors
 ///
-/// [`Unrenderable::TooLong`] beyond [`TOPIC_BYTES_MAX`]: such a subject has no Kafka name.
+/// Returns [`RenderError::TooLong`] if the name exceeds [`TOPIC_BYTES_MAX`].
 pub fn write(subject: &Subject, out: &mut BytesMut) -> Result<(), RenderError> {
     let canonical = subject.as_bytes();
     let start = out.len();
@@ -76,11 +76,11 @@ pub fn write(subject: &Subject, out: &mut BytesMut) -> Result<(), RenderError> {
     Ok(())
 }
 
-/// The topic name.
+/// Returns the topic name.
 ///
 /// # Errors
 ///
-/// As [`write()`].
+/// See [`write()`].
 pub fn to_bytes(subject: &Subject) -> Result<Bytes, RenderError> {
     let mut out = BytesMut::with_capacity(subject.as_bytes().len());
     write(subject, &mut out)?;

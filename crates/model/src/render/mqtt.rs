@@ -1,16 +1,16 @@
-//! MQTT topic names (MQTT 5.0 §4.7): the canonical form itself.
+//! MQTT topic names (MQTT 5.0 §4.7), which are identical to the canonical form.
 
 use bytes::{Bytes, BytesMut};
 
 use super::RenderError;
 use crate::subject::{Subject, SubjectError};
 
-/// Reads a topic name, without a copy.
+/// Parses a topic name without copying.
 ///
 /// # Errors
 ///
-/// [`Invalid`] if it is empty [MQTT-4.7.3-1], has a wildcard [MQTT-3.3.2-2], NUL, something that
-/// is not UTF-8, or exceeds the limits.
+/// Returns [`SubjectError`] if the name is empty [MQTT-4.7.3-1], contains a wildcard [MQTT-3.3.2-2]
+/// or NUL, is not UTF-8, or exceeds the subject limits.
 pub fn parse(topic: &Bytes) -> Result<Subject, SubjectError> {
     if topic.is_empty() {
         return Err(SubjectError::Empty);
@@ -18,11 +18,11 @@ pub fn parse(topic: &Bytes) -> Result<Subject, SubjectError> {
     Subject::from_canonical(topic.clone())
 }
 
-/// Appends the topic name; nothing is written on an error.
+/// Appends the topic name to `out`, which is unchanged on error.
 ///
 /// # Errors
 ///
-/// [`Unrenderable::NoTokens`].
+/// Returns [`RenderError::NoTokens`] for the subject without tokens.
 pub fn write(subject: &Subject, out: &mut BytesMut) -> Result<(), RenderError> {
     if subject.is_none() {
         return Err(RenderError::NoTokens);
@@ -31,11 +31,11 @@ pub fn write(subject: &Subject, out: &mut BytesMut) -> Result<(), RenderError> {
     Ok(())
 }
 
-/// The topic name, without a copy.
+/// Returns the topic name without copying.
 ///
 /// # Errors
 ///
-/// As [`write()`].
+/// See [`write()`].
 pub fn to_bytes(subject: &Subject) -> Result<Bytes, RenderError> {
     if subject.is_none() { Err(RenderError::NoTokens) } else { Ok(subject.bytes().clone()) }
 }

@@ -1,8 +1,8 @@
-//! NATS subjects: tokens separated by dots, without spaces and without empty tokens.
+//! NATS subjects: non-empty tokens without white space, separated by dots.
 //!
-//! `*` and `>` are wildcards only as whole tokens, so only then are they escaped. `%00` is the
-//! empty token, and alone it is the subject of no tokens. Rendering never fails; NATS's own limit
-//! is that of a control line, which the session knows.
+//! `*` and `>` are wildcards only as whole tokens, so they are escaped only in that case. `%00` is
+//! the empty token; on its own it is the subject without tokens. Rendering never fails, because
+//! NATS limits only the length of the control line, which the session checks.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -10,22 +10,22 @@ use super::{extend_replaced, finish, read_dotted, write_dotted};
 use crate::escape::{Escape, WholeToken};
 use crate::subject::{CANONICAL, Subject, SubjectError, check_utf8};
 
-/// What is escaped anywhere in a token.
+/// The bytes that are escaped anywhere in a token.
 const INSIDE: Escape = Escape::new(b"%", b"25", |byte| byte == b'.' || is_blank(byte));
 
-/// What is escaped as a whole token.
+/// The bytes that are escaped only when they form a whole token.
 const WHOLE: Escape = Escape::new(b"%", b"25", |byte| matches!(byte, b'*' | b'>' | 0));
 
 fn is_blank(byte: u8) -> bool {
     matches!(byte, b' ' | b'\t' | b'\r' | b'\n')
 }
 
-/// Reads a literal subject.
+/// Parses a literal subject.
 ///
 /// # Errors
 ///
-/// [`Invalid`] if a token is empty, a wildcard or contains white space, or if it is not UTF-8,
-/// contains NUL or exceeds the limits.
+/// Returns [`SubjectError`] if a token is empty, is a wildcard or contains white space, or if the
+/// name is not UTF-8, contains NUL or exceeds the subject limits.
 pub fn parse(name: &[u8]) -> Result<Subject, SubjectError> {
     if name.is_empty() {
         return Err(SubjectError::Empty);
@@ -51,14 +51,14 @@ pub fn write(subject: &Subject, out: &mut BytesMut) {
     }
 }
 
-/// How long the subject's name is.
+/// Returns the length of the NATS name in bytes.
 #[must_use]
 pub fn length(subject: &Subject) -> usize {
     let canonical = subject.as_bytes();
     if needs_no_escape(canonical) { canonical.len() } else { to_bytes(subject).len() }
 }
 
-/// The subject's name.
+/// Returns the NATS name.
 #[must_use]
 pub fn to_bytes(subject: &Subject) -> Bytes {
     let mut out = BytesMut::with_capacity(subject.as_bytes().len());
@@ -66,7 +66,7 @@ pub fn to_bytes(subject: &Subject) -> Bytes {
     out.freeze()
 }
 
-/// Whether a name means its own bytes, dots aside, both in NATS and in the canonical form.
+/// Returns `true` if replacing the dots of `name` with slashes gives its canonical form.
 fn is_plain(name: &[u8]) -> bool {
     let mut before = b'.';
     for &byte in name {
@@ -79,7 +79,7 @@ fn is_plain(name: &[u8]) -> bool {
     before != b'.'
 }
 
-/// Whether a canonical form becomes a name by replacing its slashes.
+/// Returns `true` if replacing the slashes of `canonical` with dots gives its NATS name.
 fn needs_no_escape(canonical: &[u8]) -> bool {
     let mut before = b'/';
     for &byte in canonical {
@@ -92,7 +92,7 @@ fn needs_no_escape(canonical: &[u8]) -> bool {
     before != b'/'
 }
 
-/// Reads one literal token of a name that is UTF-8 without NUL, and appends its canonical form.
+/// Appends the canonical form of one literal token, which must be UTF-8 without NUL.
 pub(crate) fn read_token(text: &[u8], canonical: &mut BytesMut) -> Result<(), SubjectError> {
     match text {
         b"" => return Err(SubjectError::EmptyToken),

@@ -10,8 +10,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 
 use hashbrown::HashMap;
 use model::filter::Filter;
-use storage::memory::query::{FetchError, Search};
-use storage::memory::state::{DeletedOffsets, Extent};
+use storage::state::query::{FetchError, Search};
+use storage::state::{DeletedOffsets, Extent};
 use storage::{Offset, ReadError, StoredBatch};
 
 use crate::files::FileId;

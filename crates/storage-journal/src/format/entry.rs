@@ -17,9 +17,8 @@ use std::ops::Range;
 
 use bytes::{Buf, BufMut, Bytes};
 use model::subject::Subject;
-use storage::memory::mutation::{
-    BatchMeta, BatchRef, LogRow, Mutation, ProducerBatch, ProducerState,
-};
+use storage::state::mutation::{BatchMeta, BatchRef, LogRow, Mutation};
+use storage::state::producers::{ProducerBatch, ProducerState};
 use storage::{
     CursorState, DiscardPolicy, LogId, Offset, PendingRecord, Producer, RefState, RetentionPolicy,
     Subjects, WriteMode,

@@ -27,8 +27,8 @@ use std::sync::Arc;
 
 use bytes::{Buf, BufMut, Bytes};
 use model::subject::Subject;
-use storage::memory::checkpoint_rows::{LogValue, RowKey, RowValue};
-use storage::memory::state::{Extent, StoredRef};
+use storage::state::checkpoint_rows::{LogValue, RowKey, RowValue};
+use storage::state::{Extent, StoredRef};
 use storage::{LogId, Offset, RetentionPolicy, ranges};
 
 use crate::format::codec::{EntryError, FieldReader, put_length};
@@ -252,7 +252,8 @@ fn log_value(fields: &mut FieldReader) -> Result<LogValue, EntryError> {
 
 #[cfg(test)]
 mod tests {
-    use storage::memory::mutation::{LogRow, ProducerBatch, ProducerState};
+    use storage::state::mutation::LogRow;
+    use storage::state::producers::{ProducerBatch, ProducerState};
     use storage::{CursorState, PendingRecord, WriteMode};
 
     use super::*;

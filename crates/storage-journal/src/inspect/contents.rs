@@ -4,7 +4,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use storage::memory::state::State;
+use storage::state::State;
 use storage::{
     Bounds, CursorState, LogId, Offset, ReadError, ReadLimits, Reference, RetentionPolicy,
     StoredBatch, WriteMode,

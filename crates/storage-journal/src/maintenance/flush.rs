@@ -9,8 +9,8 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use storage::memory::query::FetchError;
-use storage::memory::state::{Extent, FlushCandidate};
+use storage::state::query::FetchError;
+use storage::state::{Extent, FlushCandidate};
 use storage::{LogId, Offset};
 
 use crate::files::FileId;
@@ -56,7 +56,7 @@ pub(crate) fn flush_ranges(read_state: &ReadState, segment_id: u32) -> Vec<Flush
         let state = read_state.state();
         for (log, base) in part {
             let Some(batch) = state.flush_candidate(*log, *base, segment_id) else { continue };
-            let bytes = storage::memory::state::Location::bytes(&batch.location);
+            let bytes = storage::state::Location::bytes(&batch.location);
             let follows = ranges.last().is_some_and(|range| {
                 let gap = range.last + 1..batch.base;
                 range.log == *log

@@ -10,8 +10,8 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use storage::memory::query::FetchError;
-use storage::memory::state::Extent;
+use storage::state::Extent;
+use storage::state::query::FetchError;
 use storage::{LogId, Offset, batch};
 
 use crate::files::FileId;

@@ -8,7 +8,7 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use storage::memory::state::{RowKey, RowValue, State};
+use storage::state::{RowKey, RowValue, State};
 
 use crate::files::FileId;
 use crate::files::state_table::{self, Table};

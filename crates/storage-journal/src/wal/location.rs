@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use storage::memory::state::Location;
+use storage::state::Location;
 
 /// The location of a batch that has not been flushed to a data file.
 #[derive(Clone, Debug)]

@@ -1,6 +1,6 @@
 //! Encodes the steps of a write plan as the frames of a group.
 
-use storage::memory::planner::PlanStep;
+use storage::state::planner::PlanStep;
 
 use crate::format::entry;
 use crate::format::frame::{FrameError, FrameKind};

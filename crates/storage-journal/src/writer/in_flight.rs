@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use storage::memory::planner::PendingState;
+use storage::state::planner::PendingState;
 use storage::{CommitCallback, Committed, SubmitError, WriteBatch};
 
 use crate::format::group::GroupBuilder;

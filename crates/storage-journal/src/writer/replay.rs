@@ -1,7 +1,7 @@
 //! Applies recovered WAL groups to the state.
 
-use storage::memory::mutation::{BatchMeta, Mutation};
-use storage::memory::state::State;
+use storage::state::State;
+use storage::state::mutation::{BatchMeta, Mutation};
 
 use crate::format::entry;
 use crate::format::frame::{FrameKind, padded};

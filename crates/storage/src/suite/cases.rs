@@ -1,4 +1,4 @@
-//! The promises of the contract about logs and rows, one by one.
+//! Conformance cases for logs and rows.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -7,10 +7,11 @@ use model::filter::Filter;
 
 use super::commit;
 use super::generate::{client_batch, subject, tail};
-use crate::{
+use crate::engine::{
     Append, Appended, Body, Bounds, Committed, Engine, LogId, Op, Producer, ReadError, ReadLimits,
-    RefState, RefTarget, StoredRecord, SubmitError, WriteBatch, WriteMode, batch,
+    RefState, RefTarget, StoredRecord, SubmitError, WriteBatch, WriteMode,
 };
+use crate::format::batch;
 
 pub(super) type Case = fn(&dyn Engine);
 
@@ -38,7 +39,7 @@ pub(super) fn create(log: LogId) -> Op {
     Op::CreateLog { log, mode: WriteMode::Durable, first: 0 }
 }
 
-/// The range of one offset.
+/// Returns a range list that contains only `offset`.
 pub(super) fn one(offset: u64) -> Vec<std::ops::Range<u64>> {
     std::iter::once(offset..offset + 1).collect()
 }
@@ -55,7 +56,7 @@ fn client(values: &[&[u8]], producer: Option<Producer>) -> Op {
 }
 
 pub(super) fn commit_ok(engine: &dyn Engine, ops: impl Into<Vec<Op>>) -> Committed {
-    commit(engine, write(ops)).expect("the write is good")
+    commit(engine, write(ops)).expect("the write is valid")
 }
 
 fn appended(base: u64, last: u64) -> Appended {
@@ -65,14 +66,14 @@ fn appended(base: u64, last: u64) -> Appended {
 pub(super) const READ: ReadLimits = ReadLimits { max_bytes: 1 << 20, include_pinned: false };
 pub(super) const READ_PINNED: ReadLimits = ReadLimits { max_bytes: 1 << 20, include_pinned: true };
 
-/// Offsets and values that a read gives.
+/// Returns the offsets and values of a read.
 pub(super) fn values(
     engine: &dyn Engine,
     log: LogId,
     from: u64,
     limits: ReadLimits,
 ) -> Vec<(u64, Bytes)> {
-    let batches = engine.read(log, from, limits).expect("the range is good");
+    let batches = engine.read(log, from, limits).expect("the offset is in range");
     let records = batches.iter().flat_map(|found| batch::records(&found.bytes).expect("readable"));
     records.map(|record| (record.offset, record.value.unwrap_or_default())).collect()
 }
@@ -85,11 +86,14 @@ fn read_returns_appended_records_with_subjects(engine: &dyn Engine) {
     let batches = engine.read(LOG, 0, READ).expect("in range");
     let mut seen = Vec::new();
     for found in &batches {
-        assert!(batch::is_broker_built(&found.bytes), "single records are gathered here");
+        assert!(
+            batch::is_broker_built(&found.bytes),
+            "the engine builds batches from single records"
+        );
         for record in batch::records(&found.bytes).expect("readable") {
             let index = usize::try_from(record.offset - found.base).expect("small");
             assert_eq!(record.timestamp_ms, 1_000);
-            let name = found.subjects.of(index).expect("one for each record").clone();
+            let name = found.subjects.of(index).expect("every record has a subject").clone();
             seen.push((record.offset, name, record.value.unwrap_or_default()));
         }
     }
@@ -109,9 +113,13 @@ fn client_batch_is_unchanged_except_for_offset(engine: &dyn Engine) {
     let committed = commit_ok(engine, [client(&[b"one", b"two"], None)]);
     assert_eq!(committed.appended, [appended(40, 41)]);
     let batches = engine.read(LOG, 41, READ).expect("in range");
-    let [found] = batches.as_slice() else { panic!("one batch, not {batches:?}") };
+    let [found] = batches.as_slice() else { panic!("expected one batch, got {batches:?}") };
     assert_eq!((found.base, found.last), (40, 41));
-    assert_eq!(found.bytes, batch::patched(&sent, 40), "opaque from the magic on");
+    assert_eq!(
+        found.bytes,
+        batch::patched(&sent, 40),
+        "the batch is unchanged from the magic byte on"
+    );
     assert!(!batch::is_broker_built(&found.bytes));
 }
 
@@ -130,7 +138,11 @@ fn write_is_atomic(engine: &dyn Engine) {
     assert_eq!(engine.bounds(LogId(8)), None);
     assert_eq!(engine.bounds(LOG), Some(Bounds::default()));
     let all = [put, create(LogId(9)), Op::Append(record(LogId(9), "a", "x"))];
-    assert_eq!(commit_ok(engine, all).appended, [appended(0, 0)], "a log made in the same write");
+    assert_eq!(
+        commit_ok(engine, all).appended,
+        [appended(0, 0)],
+        "the log is created in the same write"
+    );
     assert_eq!(engine.get("one", &key), Some(key));
 }
 
@@ -154,7 +166,11 @@ fn offsets_are_never_reused(engine: &dyn Engine) {
         assert_eq!(values(engine, log, 8, READ).len(), 1);
         let below = engine.read(log, 7, READ).map(|batches| batches.len());
         assert_eq!(below, Err(ReadError::OutOfRange { first: 8, end: 9 }));
-        assert_eq!(engine.read(log, 9, READ).map(|batches| batches.len()), Ok(0), "the end");
+        assert_eq!(
+            engine.read(log, 9, READ).map(|batches| batches.len()),
+            Ok(0),
+            "a read at the log end is empty"
+        );
     }
 }
 
@@ -244,12 +260,12 @@ fn oversized_operations_are_rejected(engine: &dyn Engine) {
         key: Bytes::from(vec![0; key]),
         value: Bytes::from(vec![0; value]),
     };
-    // A message of 8 MiB goes with the row that has it once more.
+    // One write must fit an 8 MiB message and a row with a second copy of it.
     let message = record(LOG, "a", &"x".repeat(8 << 20));
     commit_ok(engine, [Op::Append(message), put(64 << 10, 9 << 20)]);
     let rejected = |op| match commit(engine, write([op])) {
         Err(SubmitError::Bound(_)) => {}
-        other => panic!("not told as a bound: {other:?}"),
+        other => panic!("expected a size limit error, got {other:?}"),
     };
     rejected(put(65 << 10, 0));
     rejected(put(0, (9 << 20) + 1));
@@ -273,7 +289,8 @@ fn operations_fail_when_log_is_missing(engine: &dyn Engine) {
     none(Op::Trim { log: LOG, first: 1 });
     none(Op::Delete { log: LOG, ranges: one(1) });
     none(Op::DropLog(LOG));
-    // What only lets go of something is no reason to refuse the rest of a write.
+    // Operations that only release data are ignored for a missing log, so they do not fail the
+    // write.
     let gone = [
         Op::Cursor { name: Bytes::from("c"), log: LOG, state: Some(Default::default()) },
         Op::Settle { queue: LOG, queue_offsets: vec![1] },
@@ -289,7 +306,7 @@ fn operations_fail_when_log_is_missing(engine: &dyn Engine) {
     assert_eq!(engine.seek(LOG, 0), Err(ReadError::NoLog));
 }
 
-/// Completions of one log come in the order of its offsets, whoever submits.
+/// Checks that the callbacks of one log run in offset order when several threads submit writes.
 pub(super) fn callbacks_are_ordered_across_threads(engine: &Arc<dyn Engine>) {
     const WRITES: usize = 200;
     commit_ok(engine.as_ref(), [create(LOG)]);
@@ -300,7 +317,7 @@ pub(super) fn callbacks_are_ordered_across_threads(engine: &Arc<dyn Engine>) {
                 for _ in 0..WRITES {
                     let order = order.clone();
                     let one = write([Op::Append(record(LOG, "a", "x"))]);
-                    let callback: crate::CommitCallback = Box::new(move |result| {
+                    let callback: crate::engine::CommitCallback = Box::new(move |result| {
                         let base = result.ok().and_then(|done| done.appended.first().cloned());
                         let mut order = order.lock().unwrap_or_else(PoisonError::into_inner);
                         order.push(base.map(|appended| appended.base));
@@ -317,7 +334,7 @@ pub(super) fn callbacks_are_ordered_across_threads(engine: &Arc<dyn Engine>) {
     assert_eq!(values(engine.as_ref(), LOG, 0, READ_PINNED).len(), expected.len());
 }
 
-/// After a close reads go on and writes are refused.
+/// Checks that a closed engine serves reads and rejects writes.
 pub(super) fn closed_engine_is_read_only(engine: &Arc<dyn Engine>) {
     commit_ok(engine.as_ref(), [create(LOG), Op::Append(record(LOG, "a", "x"))]);
     engine.close();

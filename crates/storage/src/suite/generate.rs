@@ -1,4 +1,4 @@
-//! Random writes that fit a model: mostly valid, sometimes not.
+//! Generates random writes for the current state of a model. Most are valid, and some are not.
 
 use std::ops::Range;
 
@@ -6,10 +6,11 @@ use bytes::{Bytes, BytesMut};
 use model::subject::Subject;
 
 use super::model::Model;
-use crate::{
+use crate::engine::{
     Append, Body, CursorState, DiscardPolicy, LogId, Op, PendingRecord, Producer, RefState,
-    RefTarget, RetentionPolicy, StoredRecord, Table, WriteBatch, WriteMode, batch,
+    RefTarget, RetentionPolicy, StoredRecord, Table, WriteBatch, WriteMode,
 };
+use crate::format::batch;
 
 /// A seeded source of writes.
 #[derive(Clone, Debug)]
@@ -21,7 +22,7 @@ pub struct Generator {
 const SUBJECTS: [&str; 6] = ["a", "a/b", "a/b/c", "b/b", "b", "$SYS/x"];
 const TABLES: [Table; 2] = ["one", "two"];
 
-/// The tail of a record with this value, and nothing else.
+/// Encodes the tail of a record that has only a value.
 pub(super) fn tail(value: &[u8]) -> Bytes {
     let mut tail = BytesMut::new();
     batch::put_varint(&mut tail, -1);
@@ -31,24 +32,24 @@ pub(super) fn tail(value: &[u8]) -> Bytes {
     tail.freeze()
 }
 
-/// A subject from its MQTT form.
+/// Parses a subject in MQTT form.
 pub(super) fn subject(text: &str) -> Subject {
     Subject::from_canonical(Bytes::copy_from_slice(text.as_bytes())).unwrap_or_default()
 }
 
-/// A client's batch with these values, at the time of their index.
+/// Builds a client batch with these values. Each record's timestamp is its index.
 pub(super) fn client_batch(values: &[&[u8]]) -> Bytes {
     let records = values.iter().zip(0_u64..);
     batch::build(records.map(|(value, at)| (at, at.cast_signed(), tail(value))), false)
 }
 
 impl Generator {
-    /// A generator whose whole future follows from `seed`.
+    /// Creates a generator whose output is determined by `seed`.
     pub fn new(seed: u64) -> Self {
         Self { state: seed.wrapping_mul(0x9e37_79b9_7f4a_7c15), value: seed << 32 }
     }
 
-    /// A number in `0..bound`.
+    /// Returns a random number in `0..bound`.
     pub fn below(&mut self, bound: u64) -> u64 {
         self.state = self.state.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut mixed = self.state;
@@ -65,7 +66,7 @@ impl Generator {
         self.pick(&SUBJECTS).map(subject).unwrap_or_default()
     }
 
-    /// A value that no other call gives.
+    /// Returns a unique value.
     fn value(&mut self) -> Bytes {
         self.value += 1;
         let mut value = self.value.to_le_bytes().to_vec();
@@ -74,7 +75,7 @@ impl Generator {
         value.into()
     }
 
-    /// The next write for a model in this state.
+    /// Generates a write for the current state of `model`.
     pub fn write(&mut self, model: &Model) -> WriteBatch {
         let count = 1 + self.below(4) * self.below(2);
         let ops = (0..count).map(|_| self.op(model)).collect();
@@ -147,7 +148,7 @@ impl Generator {
         }
     }
 
-    /// Some offsets from about there on.
+    /// Generates a few ranges near `from`.
     fn ranges(&mut self, from: u64) -> Vec<Range<u64>> {
         let one = |from: u64, length: u64| from..from + length;
         (0..=self.below(3))
@@ -162,7 +163,8 @@ impl Generator {
         let max_per_subject = some(40, 3).and_then(|max| u32::try_from(max).ok());
         let interest_based = some(30, 1).is_some();
         let dedup_window_ms = some(30, 1).map_or(0, |_| u64::MAX >> 2);
-        // What a cursor lets go of in the same group is not counted by a refusing log.
+        // A log that discards new records does not count acknowledgements in the same group, so do
+        // not combine the two policies.
         let reject = !interest_based && some(30, 1).is_some();
         let discard = if reject { DiscardPolicy::New } else { DiscardPolicy::Old };
         RetentionPolicy {

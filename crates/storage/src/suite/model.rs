@@ -1,4 +1,4 @@
-//! The contract as plainly as possible: maps of records, applied one operation at a time.
+//! The reference model of an engine: simple maps of records, updated one operation at a time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
@@ -7,15 +7,15 @@ use bytes::Bytes;
 use model::filter::{Filter, WildcardScope};
 use model::subject::Subject;
 
-use crate::batch::{self, BatchHeader};
-use crate::memory::mutation::{ProducerState, SequenceCheck};
-use crate::{
+use crate::engine::{
     Append, Appended, Body, Bounds, Committed, CursorState, DiscardPolicy, Engine, LogId, Offset,
     Op, ReadError, ReadLimits, Reference, RetentionPolicy, StoredBatch, SubjectSpan, SubmitError,
     Table, WriteBatch, WriteMode,
 };
+use crate::format::batch::{self, BatchHeader};
+use crate::state::producers::{ProducerState, SequenceCheck};
 
-/// What an engine should know after the writes that were applied.
+/// The state that an engine is expected to have after the applied writes.
 #[derive(Clone, Debug, Default)]
 pub struct Model {
     logs: BTreeMap<LogId, Log>,
@@ -26,20 +26,20 @@ pub struct Model {
 #[derive(Clone, Debug)]
 struct Log {
     mode: WriteMode,
-    /// The first offset that it could ever give.
+    /// The offset with which the log was created.
     start: Offset,
     first: Offset,
     next: Offset,
     records: BTreeMap<Offset, Record>,
-    /// No cursor holds them.
+    /// The offsets that cursors do not pin.
     unpinned: BTreeSet<Offset>,
     refs: BTreeMap<u64, Reference>,
     windows: BTreeMap<i64, ProducerState>,
     policy: RetentionPolicy,
     dedup_ids: BTreeMap<u128, Offset>,
-    /// Counted for the limit of its subject: subjects in the order of their last appends.
+    /// The offsets that count toward the per-subject limit, by subject.
     counted: BTreeMap<Bytes, Vec<Offset>>,
-    /// The group has done something to it.
+    /// `true` if the current group has appended to the log or changed its policy.
     touched: bool,
     dropped: bool,
 }
@@ -50,7 +50,8 @@ struct Record {
     timestamp_ms: i64,
     value: Option<Bytes>,
     deleted: bool,
-    /// It was out of sight and held by nobody but queues in memory: it ends with them.
+    /// `true` if the record was once expired and pinned only by memory queues, so a restart can
+    /// lose it.
     volatile: bool,
 }
 
@@ -63,7 +64,7 @@ impl Log {
         records.filter(|(_, record)| !record.deleted).map(|(at, record)| (*at, record))
     }
 
-    /// Counts new records for the limit of their subject, beside the last one of before.
+    /// Counts new records toward the per-subject limit.
     fn count(&mut self, subject: &Subject, base: Offset, last: Offset) {
         let limit = self.policy.max_per_subject;
         if limit.is_none() {
@@ -78,17 +79,17 @@ impl Log {
 }
 
 impl Model {
-    /// Applies a write that is a group of its own, and says what an engine must answer.
+    /// Applies a write as its own commit group and returns the expected result.
     ///
     /// # Errors
     ///
-    /// What an engine must refuse it with; nothing was applied then.
+    /// Returns the error that an engine must report. The model is unchanged in that case.
     pub fn apply(&mut self, write: &WriteBatch) -> Result<Committed, SubmitError> {
         let mut result = self.apply_together(std::slice::from_ref(write));
         result.pop().unwrap_or(Err(SubmitError::Poisoned))
     }
 
-    /// Applies writes that are committed as one group, and says what each must be told.
+    /// Applies writes as one commit group and returns the expected result of each.
     pub fn apply_together(&mut self, writes: &[WriteBatch]) -> Vec<Result<Committed, SubmitError>> {
         let result = writes.iter().map(|write| self.apply_one(write)).collect();
         self.enforce();
@@ -111,7 +112,7 @@ impl Model {
         Ok(Committed { appended })
     }
 
-    /// A log that refuses what is too much is asked before the write.
+    /// Checks an append to a log that discards new records against the state before the write.
     fn check_capacity(
         &self,
         append: &Append,
@@ -132,7 +133,7 @@ impl Model {
         Ok(())
     }
 
-    /// What is beyond the limits at the end of a group goes out of sight.
+    /// Expires the records that exceed the limits at the end of a group.
     fn enforce(&mut self) {
         for log in self.logs.values_mut().filter(|log| !log.dropped && log.touched) {
             log.touched = false;
@@ -158,7 +159,7 @@ impl Model {
         }
     }
 
-    /// In a log that keeps records until they are consumed: what all cursors are done with.
+    /// Applies interest retention by expiring the records that all cursors have acknowledged.
     fn expire_acked(&mut self, id: LogId, new: &[Offset]) {
         let cursors = self.cursors.iter().filter(|((_, of), _)| *of == id);
         let states: Vec<_> = cursors.map(|(_, state)| state.clone()).collect();
@@ -255,8 +256,8 @@ impl Model {
         Ok(())
     }
 
-    /// Forgets the records that are out of sight and held by nobody: from now on they need not be
-    /// there, whoever comes to hold their place.
+    /// Removes the records that are expired and not pinned. An engine need not keep them, even if a
+    /// cursor later moves back to their offsets.
     fn release(&mut self) {
         let referred = |persistent: bool| -> BTreeSet<_> {
             let queues = self.logs.values();
@@ -281,7 +282,7 @@ impl Model {
     fn create(&mut self, id: LogId, mode: WriteMode, first: Offset) -> Result<(), SubmitError> {
         match self.logs.get(&id) {
             Some(log) if log.dropped && self.is_held(id) => {
-                Err(SubmitError::Bound("the id of a dropped log is never used again"))
+                Err(SubmitError::Bound("the id of a dropped log cannot be reused"))
             }
             Some(log) if !log.dropped => Ok(()),
             Some(_) | None => {
@@ -388,12 +389,12 @@ impl Model {
         Ok(Appended { base, last, duplicate: false, queue_offsets })
     }
 
-    /// Logs that exist.
+    /// Returns the ids of the existing logs.
     pub fn logs(&self) -> Vec<LogId> {
         self.logs.iter().filter(|(_, log)| !log.dropped).map(|(id, _)| *id).collect()
     }
 
-    /// Whether a write that fits is answered only once it is synced.
+    /// Returns `true` if a valid write is acknowledged only after an fsync.
     pub fn waits(&self, write: &WriteBatch) -> bool {
         let durable = |op: &Op| match op {
             Op::Append(append) => {
@@ -414,36 +415,36 @@ impl Model {
         write.mode == WriteMode::Durable || write.ops.iter().any(durable)
     }
 
-    /// An id that was never used.
+    /// Returns an unused log id.
     pub fn fresh_id(&self) -> u64 {
         self.logs.last_key_value().map_or(1, |(id, _)| id.0 + 1)
     }
 
-    /// First visible and next offset.
+    /// Returns the log start offset and the next offset.
     pub(super) fn range(&self, id: LogId) -> (Offset, Offset) {
         self.logs.get(&id).map_or((0, 0), |log| (log.first, log.next))
     }
 
-    /// Unsettled places of a queue.
+    /// Returns the offsets of a queue's unsettled references.
     pub(super) fn queue_offsets(&self, id: LogId) -> Vec<u64> {
         self.logs.get(&id).map(|log| log.refs.keys().copied().collect()).unwrap_or_default()
     }
 
-    /// Every record that exists or is held: log, offset, and what it is.
+    /// Iterates over the log, offset and value of every visible or pinned record.
     pub fn records(&self) -> impl Iterator<Item = (LogId, Offset, Option<Bytes>)> {
         self.logs.iter().flat_map(|(id, log)| {
             log.records.iter().map(|(offset, record)| (*id, *offset, record.value.clone()))
         })
     }
 
-    /// For each log that has given offsets, the first that it has not.
+    /// Iterates over the logs that have assigned offsets, with their next offset.
     pub fn ends(&self) -> impl Iterator<Item = (LogId, Offset)> {
         let given = self.logs.iter().filter(|(_, log)| log.next > log.start);
         given.map(|(id, log)| (*id, log.next))
     }
 
-    /// The engine was stopped and opened again: memory logs are empty, and without a clean stop
-    /// logs whose offsets are not synced may go on behind a gap, which is taken from `engine`.
+    /// Applies a restart, which empties the memory logs. After an unclean stop a log can resume
+    /// after an offset gap, so its end is taken from `engine`.
     pub fn stop(&mut self, engine: &dyn Engine, clean: bool) {
         let volatile: Vec<_> = self
             .logs
@@ -471,13 +472,14 @@ impl Model {
         self.release();
     }
 
-    /// The first difference between what the engine shows and what it should.
+    /// Describes the first difference between the engine and the model, or returns `None` if they
+    /// agree.
     pub fn difference(&self, engine: &dyn Engine) -> Option<String> {
         let mut result = self.rows_difference(engine);
         for id in (1..self.fresh_id() + 32).map(LogId).filter(|id| !self.logs.contains_key(id)) {
             let bounds = engine.bounds(id);
             result =
-                result.or_else(|| differ("bounds of a log that was never made", &bounds, &None));
+                result.or_else(|| differ("bounds of a log that was never created", &bounds, &None));
         }
         for (id, log) in &self.logs {
             result = result.or_else(|| {
@@ -524,7 +526,7 @@ impl Model {
     fn log_difference(&self, engine: &dyn Engine, id: LogId, log: &Log) -> Option<String> {
         let first = log.visible().next().map_or(log.next, |(at, _)| at);
         let records = log.visible().count() as u64;
-        // How many bytes records take is up to the engine, but none take none.
+        // The size of records depends on the engine, but an empty log must report zero bytes.
         let bytes = |bounds: &Bounds| if log.records.is_empty() { bounds.bytes } else { 0 };
         let bounds = engine.bounds(id);
         let contiguous_from = bounds.map_or(0, |bounds| bounds.contiguous_from);
@@ -536,7 +538,7 @@ impl Model {
             Bounds { first, contiguous_from, end: log.next, records, bytes: 0, pinned_bytes: 0 };
         differ("policy", &engine.retention(id), &Some(log.policy.clone()))
             .or_else(|| differ("bounds", &bounds, &Some(expected)))
-            .or_else(|| differ("out of sight behind `whole_from`", &hidden, &None))
+            .or_else(|| differ("expired record after `contiguous_from`", &hidden, &None))
             .or_else(|| {
                 let expected: Vec<_> = log.visible().map(|(at, r)| (at, r.clone())).collect();
                 differ("records", &read_all(engine, id, first), &Ok(expected))
@@ -559,26 +561,27 @@ impl Model {
                 let found = read_pinned(engine, reference.log, reference.offset);
                 let of = self.logs.get(&reference.log)?;
                 let expected = of.records.get(&reference.offset).map(|record| record.value.clone());
-                differ("a referred record", &found, &expected)
+                differ("a referenced record", &found, &expected)
                     .map(|result| format!("{reference:?} {result}"))
             })
         })
     }
 
-    /// What somebody has held ever since it went out of sight is still there, as it was.
+    /// Checks that every record that was pinned continuously since it expired is still readable and
+    /// unchanged.
     fn pinned_difference(&self, engine: &dyn Engine, id: LogId, log: &Log) -> Option<String> {
         log.records.iter().find_map(|(at, record)| {
             let got = read_pinned(engine, id, *at);
-            differ(&format!("held record {at}"), &got, &Some(record.value.clone()))
+            differ(&format!("pinned record {at}"), &got, &Some(record.value.clone()))
         })
     }
 }
 
 fn differ<T: PartialEq + Debug>(what: &str, got: &T, expected: &T) -> Option<String> {
-    (got != expected).then(|| format!("{what}: got {got:?}, wanted {expected:?}"))
+    (got != expected).then(|| format!("{what}: got {got:?}, expected {expected:?}"))
 }
 
-/// All records that a reader sees, page by page.
+/// Reads all visible records page by page.
 fn read_all(
     engine: &dyn Engine,
     id: LogId,
@@ -619,7 +622,7 @@ fn subject_of(batch: &StoredBatch, offset: Offset) -> Subject {
     batch.subjects.of(index).cloned().unwrap_or_default()
 }
 
-/// The value of a record that is out of sight or not.
+/// Reads the value of a record, whether it is visible or only pinned.
 fn read_pinned(engine: &dyn Engine, id: LogId, offset: Offset) -> Option<Option<Bytes>> {
     let limits = ReadLimits { max_bytes: 1, include_pinned: true };
     let batch = engine.read(id, offset, limits).ok()?.into_iter().next()?;
@@ -628,11 +631,11 @@ fn read_pinned(engine: &dyn Engine, id: LogId, offset: Offset) -> Option<Option<
 }
 
 fn filters() -> Vec<Filter> {
-    // In stored form: the reach, then the text.
+    // The stored form is the wildcard scope followed by the text.
     let read = |text: &'static [u8]| Filter::from_bytes(&Bytes::from_static(text)).ok();
     let texts: [&[u8]; 6] = [b"\0a", b"\0a/b", b"\x01+/b", b"\0a/#", b"\x01#", b"\0x"];
     let mut filters: Vec<_> = texts.into_iter().filter_map(read).collect();
-    assert_eq!(filters.len(), texts.len(), "each of them is a filter");
+    assert_eq!(filters.len(), texts.len(), "all test filters are valid");
     filters.push(Filter::everything(WildcardScope::All));
     filters
 }
@@ -696,7 +699,7 @@ fn count_difference(
         })
 }
 
-/// The last record of each subject that matches, in the order of subjects.
+/// Compares the last offset of each matching subject.
 fn values_difference(engine: &dyn Engine, id: LogId, filter: &Filter, log: &Log) -> Option<String> {
     let mut expected = BTreeMap::new();
     for (at, record) in log.visible().filter(|(_, record)| filter.matches(&record.subject)) {

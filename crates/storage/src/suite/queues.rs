@@ -1,9 +1,9 @@
-//! The promises of the contract about what is out of sight but held: queues, cursors, dropped logs.
+//! Conformance cases for pinned records: queues, cursors, dropped logs and interest retention.
 
 use bytes::Bytes;
 
 use super::cases::{Case, LOG, READ, READ_PINNED, commit_ok, create, one, record, values};
-use crate::{
+use crate::engine::{
     Bounds, CursorState, Engine, LogId, Op, ReadError, RefTarget, Reference, RetentionPolicy,
     WriteMode,
 };
@@ -42,7 +42,8 @@ fn to(queues: &[LogId], value: &str) -> Op {
 
 fn read_pinned(engine: &dyn Engine, offset: u64) -> Option<Bytes> {
     let all = engine.read(LOG, offset, READ_PINNED).ok()?;
-    let records = all.iter().flat_map(|found| crate::batch::records(&found.bytes).expect("valid"));
+    let records =
+        all.iter().flat_map(|found| crate::format::batch::records(&found.bytes).expect("valid"));
     let mut records = records.filter(|record| record.offset == offset);
     records.next().and_then(|record| record.value)
 }
@@ -64,12 +65,16 @@ fn references_pin_records_until_settled(engine: &dyn Engine) {
     assert_eq!(values(engine, LOG, 3, READ), []);
     assert_eq!(read_pinned(engine, 0), Some(Bytes::from("zero")));
     assert_eq!(read_pinned(engine, 1), Some(Bytes::from("one")));
-    assert_eq!(read_pinned(engine, 2), None, "nobody awaits it");
+    assert_eq!(read_pinned(engine, 2), None, "the record is not pinned");
 
     commit_ok(engine, [Op::Settle { queue: QUEUE, queue_offsets: vec![0, 1, 77] }]);
     assert_eq!(engine.refs(QUEUE, 0, 10), []);
     assert_eq!(read_pinned(engine, 1), None);
-    assert_eq!(read_pinned(engine, 0), Some(Bytes::from("zero")), "the other queue awaits it");
+    assert_eq!(
+        read_pinned(engine, 0),
+        Some(Bytes::from("zero")),
+        "the other queue pins the record"
+    );
     commit_ok(engine, [Op::Settle { queue: OTHER, queue_offsets: vec![0] }]);
     assert_eq!(read_pinned(engine, 0), None);
 }
@@ -153,11 +158,11 @@ fn cursor_does_not_pin_unpinned_records(engine: &dyn Engine) {
     }
     let kept = || (0..6).filter(|at| read_pinned(engine, *at).is_some()).collect::<Vec<_>>();
     commit_ok(engine, [Op::Unpin { log: LOG, ranges: vec![0..3, 4..99] }]);
-    assert_eq!(kept(), [0, 1, 2, 3, 4], "all is in sight");
+    assert_eq!(kept(), [0, 1, 2, 3, 4], "all records are visible");
     commit_ok(engine, [Op::Trim { log: LOG, first: 5 }, Op::Append(record(LOG, "a", "five"))]);
-    assert_eq!(kept(), [2, 3, 5], "a queue holds one as before");
+    assert_eq!(kept(), [2, 3, 5], "the queue still pins offset 2");
     commit_ok(engine, [Op::Trim { log: LOG, first: 6 }]);
-    assert_eq!(kept(), [2, 3, 5], "what came later is awaited");
+    assert_eq!(kept(), [2, 3, 5], "the cursor pins records appended later");
     commit_ok(
         engine,
         [cursor("c", LOG, Some(4)), Op::Settle { queue: QUEUE, queue_offsets: vec![0] }],
@@ -180,7 +185,7 @@ fn cursors_are_listed_by_name_and_log(engine: &dyn Engine) {
     assert_eq!(listed(b"a\0", 9), [(b, LOG, 5)]);
     assert_eq!(listed(b"", 1).len(), 1);
     commit_ok(engine, [Op::DropLog(LOG)]);
-    assert_eq!(listed(b"", 9).len(), 1, "cursors go with their log");
+    assert_eq!(listed(b"", 9).len(), 1, "cursors are deleted with their log");
 }
 
 fn memory_log_supports_references(engine: &dyn Engine) {
@@ -216,7 +221,7 @@ fn record_limit_excludes_acked_records(engine: &dyn Engine) {
     for value in ["zero", "one", "two"] {
         commit_ok(engine, [Op::Append(record(LOG, "a", value))]);
     }
-    // The cursor is done with record 1, so that there is room for one more.
+    // The cursor has acknowledged record 1, so one more record fits.
     commit_ok(engine, [cursor("c", LOG, Some(0)), Op::Append(record(LOG, "a", "three"))]);
     let visible = values(engine, LOG, 0, READ).into_iter().map(|(at, _)| at);
     assert_eq!(visible.collect::<Vec<_>>(), [0, 2, 3]);
@@ -236,7 +241,7 @@ fn interest_ignores_acknowledgement_order(engine: &dyn Engine) {
         commit_ok(engine, [create(log), interest_retention(log, None)]);
         commit_ok(engine, ["zero", "one", "two"].map(|value| Op::Append(record(log, "a", value))));
         commit_ok(engine, names.map(|name| cursor(name, log, Some(0))));
-        // One of them is not done with record 0.
+        // The stuck cursor has not acknowledged record 0.
         for name in names {
             commit_ok(engine, [cursor(name, log, Some(if name == "fast" { 2 } else { 0 }))]);
         }
@@ -252,7 +257,11 @@ fn interest_counts_cursors_that_predate_the_policy(engine: &dyn Engine) {
     }
     commit_ok(engine, [cursor("slow", LOG, Some(1))]);
     commit_ok(engine, [interest_retention(LOG, None), cursor("fast", LOG, Some(3))]);
-    assert_eq!(engine.bounds(LOG).map(|bounds| bounds.first), Some(1), "one of them is behind");
+    assert_eq!(
+        engine.bounds(LOG).map(|bounds| bounds.first),
+        Some(1),
+        "the slow cursor keeps record 1 visible"
+    );
 }
 
 fn interest_scales_to_thousands_of_cursors(engine: &dyn Engine) {
@@ -260,10 +269,10 @@ fn interest_scales_to_thousands_of_cursors(engine: &dyn Engine) {
     for value in ["zero", "one", "two"] {
         commit_ok(engine, [Op::Append(record(LOG, "a", value))]);
     }
-    // It would take minutes if each of them looked at all others.
+    // This would take minutes if each cursor update scanned all other cursors.
     let all_at = |floor, settled| {
         let state = CursorState { floor, acked: settled, pending: Vec::new() };
-        // In no order, as sessions are flushed.
+        // Update the cursors in a scattered order, as session flushes do.
         let names = (0..20_000_u32).map(|number| number.wrapping_mul(0x9e37_79b9).to_be_bytes());
         let moves = names.map(|name| Op::Cursor {
             name: Bytes::copy_from_slice(&name),

@@ -1,0 +1,356 @@
+//! Kafka's record batch v2, the only stored record format (ADR 5): parsing, validation and
+//! building.
+//!
+//! ```text
+//!  0 [base offset: i64][length: i32][leader epoch: i32]    patched by the log, outside the CRC
+//! 16 [magic: i8 = 2][crc: u32]                             crc32c over 21..
+//! 21 [attributes: i16][last offset delta: i32]
+//! 27 [base timestamp: i64][max timestamp: i64]
+//! 43 [producer id: i64][producer epoch: i16][base sequence: i32]
+//! 57 [records: i32]
+//! 61 records, compressed as one block
+//! ```
+//!
+//! All integers are big-endian, and `length` counts from byte 12. Attribute bits 0 to 2 are the
+//! codec, 3 is log append time, 4 transactional, 5 control and 6 delete horizon. Bit 7 is a
+//! RobustMQ extension: it marks a batch that the broker built, whose `robust.` headers can be
+//! trusted. Clients must not set bits 3 to 15.
+
+use std::ops::RangeInclusive;
+
+use bytes::{Bytes, BytesMut};
+
+use crate::engine::Producer;
+use crate::format::compression::{Codec, DecodeError, DecodeLimits};
+
+mod build;
+mod iter;
+
+pub use build::{build, build_into, without};
+pub(crate) use iter::varint_length;
+pub use iter::{RecordView, put_varint, put_varlong, record, records, records_within};
+
+/// The size of the batch header in bytes.
+pub const HEADER_BYTES: usize = 61;
+/// The attribute bit that marks a batch built by the broker.
+pub const BROKER_BUILT: i16 = 0x80;
+
+const CODEC_BITS: i16 = 0x07;
+const LOG_APPEND_TIME: i16 = 0x08;
+const CONTROL: i16 = 0x20;
+/// The first byte covered by the CRC.
+const CRC_FROM: usize = 21;
+/// The first byte counted by the `length` field.
+const LENGTH_FROM: usize = 12;
+
+/// The header of a record batch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct BatchHeader {
+    /// Offset of the first record.
+    pub base: u64,
+    /// Leader epoch.
+    pub leader_epoch: i32,
+    /// Checksum as written.
+    pub crc: u32,
+    /// The codec and flag bits.
+    pub attributes: i16,
+    /// Offset of the last record minus `base`.
+    pub last_delta: u32,
+    /// The timestamp that the records' deltas are relative to.
+    pub base_timestamp_ms: i64,
+    /// The highest timestamp, as declared by the producer.
+    pub max_timestamp_ms: i64,
+    /// Producer id, -1 for none.
+    pub producer_id: i64,
+    /// Producer epoch, -1 for none.
+    pub producer_epoch: i16,
+    /// Sequence number of the first record, -1 for none.
+    pub base_sequence: i32,
+    /// Number of records.
+    pub count: u32,
+}
+
+/// The reason why a batch is invalid.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum BatchError {
+    /// The batch is truncated, or its length field is wrong.
+    #[error("batch length does not match its length field")]
+    Length,
+    /// The format version is not 2.
+    #[error("message format {0} is not supported")]
+    Magic(i8),
+    /// The checksum does not match.
+    #[error("batch checksum mismatch")]
+    Checksum,
+    /// The compression codec is unknown.
+    #[error("unknown compression codec")]
+    Codec,
+    /// The batch has an attribute that clients must not set.
+    #[error("batch attributes {0:#06x} cannot be set by a client")]
+    Attributes(i16),
+    /// The record count is zero or inconsistent.
+    #[error("record count does not match the batch header")]
+    Count,
+    /// A record is malformed.
+    #[error("malformed record")]
+    Record,
+    /// The producer fields are inconsistent.
+    #[error("malformed producer fields")]
+    Producer,
+    /// The records cannot be decompressed.
+    #[error("{0}")]
+    Compression(#[from] DecodeError),
+    /// The batch or one of its records is larger than the limit.
+    #[error("batch or record larger than {0} bytes")]
+    TooLarge(usize),
+}
+
+/// The limits for validating a client's batch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct CheckLimits {
+    /// Maximum size of the batch as sent, in bytes.
+    pub batch_bytes: usize,
+    /// Maximum size of one record's value, in bytes.
+    pub message_bytes: usize,
+    /// Maximum number of headers per record.
+    pub headers: usize,
+    /// The decompression limits.
+    pub decode: DecodeLimits,
+}
+
+impl Default for CheckLimits {
+    fn default() -> Self {
+        let message_bytes = 1 << 20;
+        // The message limit covers only the payload, so a batch needs extra space for keys, headers
+        // and framing.
+        Self { batch_bytes: 8 << 20, message_bytes, headers: 1024, decode: DecodeLimits::default() }
+    }
+}
+
+/// A summary of a validated batch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct CheckedBatch {
+    /// Number of records.
+    pub count: u32,
+    /// The lowest timestamp of its records.
+    pub min_timestamp_ms: i64,
+    /// The highest timestamp of its records.
+    pub max_timestamp_ms: i64,
+    /// The producer id and sequence, if the producer is idempotent.
+    pub producer: Option<Producer>,
+    /// The compression codec.
+    pub codec: Codec,
+}
+
+impl BatchHeader {
+    /// Decodes the header and checks the length and the format version. `bytes` can extend past the
+    /// batch.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`BatchError`] if the length, the format version or a count is invalid.
+    pub fn decode(bytes: &[u8]) -> Result<Self, BatchError> {
+        // The magic byte determines the layout of the other fields, so check it first.
+        let magic = bytes.get(16).ok_or(BatchError::Length)?.cast_signed();
+        if magic != 2 {
+            return Err(BatchError::Magic(magic));
+        }
+        let mut fields = Fields { rest: bytes };
+        let base = fields.i64()?.cast_unsigned();
+        let length = usize::try_from(fields.i32()?).map_err(|_| BatchError::Length)?;
+        if length < HEADER_BYTES - LENGTH_FROM || length > bytes.len() - LENGTH_FROM {
+            return Err(BatchError::Length);
+        }
+        let leader_epoch = fields.i32()?;
+        fields.take::<1>()?;
+        Ok(Self {
+            base,
+            leader_epoch,
+            crc: fields.i32()?.cast_unsigned(),
+            attributes: i16::from_be_bytes(fields.take()?),
+            last_delta: u32::try_from(fields.i32()?).map_err(|_| BatchError::Count)?,
+            base_timestamp_ms: fields.i64()?,
+            max_timestamp_ms: fields.i64()?,
+            producer_id: fields.i64()?,
+            producer_epoch: i16::from_be_bytes(fields.take()?),
+            base_sequence: fields.i32()?,
+            count: u32::try_from(fields.i32()?).map_err(|_| BatchError::Count)?,
+        })
+    }
+
+    /// Returns the offset of the last record.
+    pub fn last(&self) -> u64 {
+        self.base.saturating_add(u64::from(self.last_delta))
+    }
+
+    /// Returns the compression codec.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`BatchError::Codec`] if the codec is unknown.
+    pub fn codec(&self) -> Result<Codec, BatchError> {
+        Codec::from_attributes(self.attributes).ok_or(BatchError::Codec)
+    }
+
+    /// Returns `true` for a control batch, which contains markers instead of application records.
+    pub fn is_control(&self) -> bool {
+        self.attributes & CONTROL != 0
+    }
+
+    /// Returns `true` if all records use the batch's highest timestamp (Kafka's LogAppendTime).
+    pub(crate) fn log_append_time(&self) -> bool {
+        self.attributes & LOG_APPEND_TIME != 0
+    }
+
+    fn producer(&self) -> Result<Option<Producer>, BatchError> {
+        if self.producer_id == -1 {
+            return Ok(None);
+        }
+        let count = i32::try_from(self.count).map_err(|_| BatchError::Count)?;
+        if self.producer_id < 0 || self.producer_epoch < 0 || self.base_sequence < 0 {
+            return Err(BatchError::Producer);
+        }
+        Ok(Some(Producer {
+            id: self.producer_id,
+            epoch: self.producer_epoch,
+            first_sequence: self.base_sequence,
+            count,
+        }))
+    }
+}
+
+/// Returns the total size of the batch at the start of `bytes`, according to its length field.
+pub fn length(bytes: &[u8]) -> Option<usize> {
+    let field = bytes.get(8..12)?.try_into().ok()?;
+    usize::try_from(i32::from_be_bytes(field)).ok()?.checked_add(LENGTH_FROM)
+}
+
+/// Validates a batch from a client.
+///
+/// All records are decompressed and parsed, which guarantees that every stored batch can be
+/// decoded.
+///
+/// # Errors
+///
+/// Returns the first [`BatchError`] that is found.
+pub fn check(bytes: &Bytes, limits: &CheckLimits) -> Result<CheckedBatch, BatchError> {
+    if bytes.len() > limits.batch_bytes {
+        return Err(BatchError::TooLarge(limits.batch_bytes));
+    }
+    let header = BatchHeader::decode(bytes)?;
+    if length(bytes) != Some(bytes.len()) {
+        return Err(BatchError::Length);
+    }
+    if crc(bytes) != Some(header.crc) {
+        return Err(BatchError::Checksum);
+    }
+    if header.attributes & !CODEC_BITS != 0 {
+        return Err(BatchError::Attributes(header.attributes));
+    }
+    let codec = header.codec()?;
+    if header.count == 0 || header.count - 1 != header.last_delta {
+        return Err(BatchError::Count);
+    }
+    let producer = header.producer()?;
+    let mut iter = iter::RecordIter::open(bytes, limits.decode)?;
+    let (mut min_timestamp_ms, mut max_timestamp_ms) = (i64::MAX, i64::MIN);
+    let mut expected = header.base;
+    for record in &mut iter {
+        let record = record?;
+        if record.offset != expected {
+            return Err(BatchError::Record);
+        }
+        let too_many = record.headers.len() > limits.headers;
+        if too_many || record.value.as_ref().is_some_and(|v| v.len() > limits.message_bytes) {
+            return Err(BatchError::TooLarge(limits.message_bytes));
+        }
+        min_timestamp_ms = min_timestamp_ms.min(record.timestamp_ms);
+        max_timestamp_ms = max_timestamp_ms.max(record.timestamp_ms);
+        expected = expected.wrapping_add(1);
+    }
+    Ok(CheckedBatch { count: header.count, min_timestamp_ms, max_timestamp_ms, producer, codec })
+}
+
+/// Returns `true` if the broker built the batch, so that its `robust.` headers can be trusted.
+pub fn is_broker_built(bytes: &[u8]) -> bool {
+    BatchHeader::decode(bytes).is_ok_and(|header| header.attributes & BROKER_BUILT != 0)
+}
+
+/// The leader epoch of every batch. Offsets are never reused, even after a crash, so readers never
+/// need a new epoch to detect truncation.
+const LEADER_EPOCH: i32 = 0;
+
+/// Sets the base offset and leader epoch, which the checksum does not cover.
+///
+/// Fields that do not fit in `bytes` are skipped.
+pub fn patch(bytes: &mut [u8], base: u64) {
+    if let Some(field) = bytes.get_mut(..8) {
+        field.copy_from_slice(&base.to_be_bytes());
+    }
+    if let Some(field) = bytes.get_mut(12..16) {
+        field.copy_from_slice(&LEADER_EPOCH.to_be_bytes());
+    }
+}
+
+/// Recomputes the checksum after the records were modified in place.
+///
+/// A slice that is too short to contain the checksum is left unchanged.
+pub fn reseal(bytes: &mut [u8]) {
+    if let Some(crc) = crc(bytes)
+        && let Some(field) = bytes.get_mut(17..CRC_FROM)
+    {
+        field.copy_from_slice(&crc.to_be_bytes());
+    }
+}
+
+/// Returns a copy with the base offset and leader epoch set. See [`patch`].
+pub fn patched(bytes: &[u8], base: u64) -> Bytes {
+    let mut copy = BytesMut::from(bytes);
+    patch(&mut copy, base);
+    copy.freeze()
+}
+
+/// Builds a batch that advances a Kafka consumer of a sparse view past `range`, which has no
+/// matching records.
+///
+/// It is a control batch with one abort marker and no producer, which clients skip. An empty batch
+/// would make some clients jump to the end of the log.
+pub fn control_filler(range: RangeInclusive<u64>) -> Bytes {
+    // [version: i16][type: i16 = abort] and [version: i16][coordinator epoch: i32], no headers.
+    let mut tail = BytesMut::new();
+    put_varint(&mut tail, 4);
+    tail.extend_from_slice(&[0; 4]);
+    put_varint(&mut tail, 6);
+    tail.extend_from_slice(&[0; 6]);
+    put_varint(&mut tail, 0);
+    build::build_control(*range.start(), *range.end(), &tail)
+}
+
+/// Computes the checksum of a whole batch.
+fn crc(bytes: &[u8]) -> Option<u32> {
+    Some(crc32c::crc32c(bytes.get(CRC_FROM..)?))
+}
+
+/// Reads big-endian fields from the front of a slice.
+struct Fields<'a> {
+    rest: &'a [u8],
+}
+
+impl Fields<'_> {
+    fn take<const N: usize>(&mut self) -> Result<[u8; N], BatchError> {
+        let (field, rest) = self.rest.split_first_chunk().ok_or(BatchError::Length)?;
+        self.rest = rest;
+        Ok(*field)
+    }
+
+    fn i32(&mut self) -> Result<i32, BatchError> {
+        self.take().map(i32::from_be_bytes)
+    }
+
+    fn i64(&mut self) -> Result<i64, BatchError> {
+        self.take().map(i64::from_be_bytes)
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,394 @@
+//! Converts between a [`Record`] and the tail of a stored record: its key, value and headers in
+//! record batch v2 encoding.
+//!
+//! Properties are stored in reserved headers whose names begin with `robust.`. These headers are
+//! trusted only in batches that the broker built, never in a client's batch.
+//!
+//! ```text
+//! tail = [key length: varint][key][value length: varint][value][headers: varint]
+//!        ([name length: varint][name][value length: varint][value])*      -1 = null
+//! ```
+
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use model::fields::SourceProtocol;
+use model::record::{
+    Address, DEATHS_MAX, DeadLetterReason, Death, DeliveryGuarantee, Exchange, Header, Properties,
+    QueueTtl, RawProperties, Record,
+};
+use model::render;
+use model::subject::Subject;
+
+use crate::format::batch::{self, RecordView};
+
+/// Names of the reserved headers.
+mod name {
+    pub(super) const PREFIX: &[u8] = b"robust.";
+    pub(super) const CONTENT_TYPE: &[u8] = b"robust.content-type";
+    pub(super) const REPLY_TO: &[u8] = b"robust.reply-to";
+    pub(super) const REPLY_EXCHANGE: &[u8] = b"robust.reply-space";
+    pub(super) const REPLY_QUEUE: &[u8] = b"robust.reply-queue";
+    pub(super) const CORRELATION: &[u8] = b"robust.correlation";
+    pub(super) const EXPIRES: &[u8] = b"robust.expires-at-ms";
+    pub(super) const MESSAGE_ID: &[u8] = b"robust.message-id";
+    pub(super) const PRIORITY: &[u8] = b"robust.priority";
+    pub(super) const TEXT: &[u8] = b"robust.text";
+    pub(super) const RAW_PROPERTIES: &[u8] = b"robust.native";
+    /// The queue TTL: the arrival time on the engine clock and the per-message TTL.
+    pub(super) const QUEUE_TTL: &[u8] = b"robust.lifetime-ms";
+    /// One entry of the dead-letter history. The header is repeated for each entry.
+    pub(super) const DEATH: &[u8] = b"robust.death";
+    /// Bit flags for the delivery guarantee, the retain flag and the presence of a key.
+    pub(super) const FLAGS: &[u8] = b"robust.flags";
+    /// The exchange, unless it is the shared one.
+    pub(super) const EXCHANGE: &[u8] = b"robust.space";
+    /// The queue, if the message was published directly to it.
+    pub(super) const QUEUE: &[u8] = b"robust.queue";
+}
+
+const FLAG_EXACTLY_ONCE: u8 = 1;
+const FLAG_RETAIN: u8 = 2;
+const FLAG_OWN_KEY: u8 = 4;
+const FLAG_AT_MOST_ONCE: u8 = 8;
+
+/// Encodes the tail of a record that was published to `address`.
+///
+/// A record without a key is stored with its subject in dotted form, or its queue name, as the key.
+pub fn encode(address: &Address, record: &Record) -> Bytes {
+    let key = match (&record.key, address) {
+        (Some(key), _) | (None, Address::Queue(key)) => Key::Given(key),
+        (None, Address::Subject(_, subject)) => Key::Dotted(subject),
+    };
+    let mut count = record.headers.len();
+    let mut length = 0;
+    each_reserved(address, record, |name, value| {
+        count += 1;
+        length += bytes_length(Some(name)) + parts_length(value);
+    });
+    for header in &record.headers {
+        length += bytes_length(Some(&header.name)) + bytes_length(header.value.as_deref());
+    }
+    let key_length = key.length();
+    length += batch::varint_length(signed(key_length)) + key_length;
+    length += bytes_length(record.value.as_deref());
+    length += batch::varint_length(signed(count));
+    // Allocate the exact size, to avoid both reallocation and spare capacity.
+    let mut out = BytesMut::with_capacity(length);
+    batch::put_varint(&mut out, signed(key_length));
+    key.put(&mut out);
+    put_bytes(&mut out, record.value.as_deref());
+    batch::put_varint(&mut out, signed(count));
+    for header in &record.headers {
+        put_bytes(&mut out, Some(&header.name));
+        put_bytes(&mut out, header.value.as_deref());
+    }
+    each_reserved(address, record, |name, value| {
+        put_bytes(&mut out, Some(name));
+        put_parts(&mut out, value);
+    });
+    debug_assert_eq!(out.len(), length, "the computed length matches the encoding");
+    out.freeze()
+}
+
+/// The stored key of a record.
+enum Key<'a> {
+    Given(&'a Bytes),
+    Dotted(&'a Subject),
+}
+
+impl Key<'_> {
+    fn length(&self) -> usize {
+        match self {
+            Self::Given(key) => key.len(),
+            Self::Dotted(subject) => render::dotted::length(subject),
+        }
+    }
+
+    fn put(&self, out: &mut BytesMut) {
+        match self {
+            Self::Given(key) => out.extend_from_slice(key),
+            Self::Dotted(subject) => render::dotted::write(subject, out),
+        }
+    }
+}
+
+/// Calls `each` with the name and the two-part value of every reserved header of a record.
+fn each_reserved(address: &Address, record: &Record, mut each: impl FnMut(&[u8], [&[u8]; 2])) {
+    if let Some(properties) = &record.properties {
+        each_property(properties, &mut each);
+    }
+    match address {
+        Address::Subject(exchange, _) => {
+            if let Some(exchange) = exchange.name() {
+                each(name::EXCHANGE, [exchange.as_bytes(), b""]);
+            }
+        }
+        Address::Queue(queue) => each(name::QUEUE, [queue, b""]),
+    }
+    let flags = match record.guarantee {
+        DeliveryGuarantee::AtMostOnce => FLAG_AT_MOST_ONCE,
+        DeliveryGuarantee::AtLeastOnce => 0,
+        DeliveryGuarantee::ExactlyOnce => FLAG_EXACTLY_ONCE,
+    } | if record.retain { FLAG_RETAIN } else { 0 }
+        | if record.key.is_some() { FLAG_OWN_KEY } else { 0 };
+    if flags != 0 {
+        each(name::FLAGS, [&[flags], b""]);
+    }
+}
+
+/// Decodes the address and the record from a stored record of `subject`.
+///
+/// `trusted` must be `true` only if the broker built the batch. Reserved headers are then
+/// interpreted.
+pub fn decode(subject: &Subject, view: &RecordView, trusted: bool) -> (Address, Record) {
+    let mut record = Record {
+        key: view.key.clone(),
+        value: view.value.clone(),
+        headers: Vec::new(),
+        timestamp_ms: view.timestamp_ms,
+        guarantee: DeliveryGuarantee::AtLeastOnce,
+        retain: false,
+        properties: None,
+    };
+    if !trusted {
+        record.headers = view
+            .headers
+            .iter()
+            .map(|(name, value)| Header { name: name.clone(), value: value.clone() })
+            .collect();
+        for header in &record.headers {
+            let Some(value) = &header.value else { continue };
+            if header.name.eq_ignore_ascii_case(b"content-type") {
+                record.properties.get_or_insert_default().content_type = Some(value.clone());
+            } else if header.name.eq_ignore_ascii_case(b"correlation-id") {
+                record.properties.get_or_insert_default().correlation = Some(value.clone());
+            }
+        }
+        return (Address::shared(subject.clone()), record);
+    }
+    let mut reader = ReservedHeaders::default();
+    for (name, value) in &view.headers {
+        match value {
+            Some(value) if name.starts_with(name::PREFIX) => reader.take(name, value),
+            _ => record.headers.push(Header { name: name.clone(), value: value.clone() }),
+        }
+    }
+    record.properties = reader.properties;
+    if reader.flags & FLAG_OWN_KEY == 0 {
+        record.key = None;
+    }
+    record.retain = reader.flags & FLAG_RETAIN != 0;
+    record.guarantee = if reader.flags & FLAG_EXACTLY_ONCE != 0 {
+        DeliveryGuarantee::ExactlyOnce
+    } else if reader.flags & FLAG_AT_MOST_ONCE != 0 {
+        DeliveryGuarantee::AtMostOnce
+    } else {
+        DeliveryGuarantee::AtLeastOnce
+    };
+    let address = match reader.queue {
+        Some(queue) => Address::Queue(queue),
+        None => Address::Subject(reader.exchange, subject.clone()),
+    };
+    (address, record)
+}
+
+/// The decoded reserved headers of a record in a broker-built batch.
+#[derive(Default)]
+struct ReservedHeaders {
+    properties: Option<Box<Properties>>,
+    flags: u8,
+    exchange: Exchange,
+    queue: Option<Bytes>,
+    reply_exchange: Exchange,
+}
+
+impl ReservedHeaders {
+    fn take(&mut self, name: &Bytes, value: &Bytes) {
+        let number = || std::str::from_utf8(value).ok().and_then(|text| text.parse::<i64>().ok());
+        let text = || std::str::from_utf8(value).unwrap_or_default();
+        match &name[..] {
+            name::FLAGS => self.flags = value.first().copied().unwrap_or_default(),
+            name::EXCHANGE => self.exchange = Exchange::named(text()),
+            name::QUEUE => self.queue = Some(value.clone()),
+            name::REPLY_EXCHANGE => self.reply_exchange = Exchange::named(text()),
+            name::CONTENT_TYPE => self.properties().content_type = Some(value.clone()),
+            name::CORRELATION => self.properties().correlation = Some(value.clone()),
+            name::MESSAGE_ID => self.properties().message_id = Some(value.clone()),
+            name::EXPIRES => self.properties().expires_at_ms = number(),
+            name::PRIORITY => {
+                self.properties().priority = number().and_then(|n| u8::try_from(n).ok());
+            }
+            name::TEXT => self.properties().text = true,
+            name::REPLY_QUEUE => self.properties().reply_to = Some(Address::Queue(value.clone())),
+            name::REPLY_TO => {
+                let exchange = std::mem::take(&mut self.reply_exchange);
+                self.properties().reply_to =
+                    render::dotted::parse(value).ok().map(|s| Address::Subject(exchange, s));
+            }
+            name::RAW_PROPERTIES => {
+                let raw = value.split_first().and_then(|(&origin, _)| {
+                    Some(RawProperties {
+                        protocol: SourceProtocol::from_byte(origin)?,
+                        block: value.slice(1..),
+                    })
+                });
+                self.properties().raw = raw;
+            }
+            name::QUEUE_TTL => self.properties().queue_ttl = read_queue_ttl(text()),
+            name::DEATH => {
+                let deaths = &mut self.properties().deaths;
+                if deaths.len() < DEATHS_MAX {
+                    deaths.extend(death::read(value));
+                }
+            }
+            _ => {}
+        }
+    }
+
+    fn properties(&mut self) -> &mut Properties {
+        self.properties.get_or_insert_with(Box::default)
+    }
+}
+
+fn each_property(properties: &Properties, each: &mut impl FnMut(&[u8], [&[u8]; 2])) {
+    let mut put = |name, value: Option<&[u8]>| {
+        if let Some(value) = value {
+            each(name, [value, b""]);
+        }
+    };
+    put(name::CONTENT_TYPE, properties.content_type.as_deref());
+    match &properties.reply_to {
+        Some(Address::Subject(exchange, subject)) => {
+            put(name::REPLY_EXCHANGE, exchange.name().map(str::as_bytes));
+            put(name::REPLY_TO, Some(&render::dotted::to_bytes(subject)));
+        }
+        Some(Address::Queue(queue)) => put(name::REPLY_QUEUE, Some(queue)),
+        None => {}
+    }
+    put(name::CORRELATION, properties.correlation.as_deref());
+    if let Some(at) = properties.expires_at_ms {
+        put(name::EXPIRES, Some(at.to_string().as_bytes()));
+    }
+    put(name::MESSAGE_ID, properties.message_id.as_deref());
+    if let Some(priority) = properties.priority {
+        put(name::PRIORITY, Some(priority.to_string().as_bytes()));
+    }
+    put(name::TEXT, properties.text.then_some(b"1"));
+    if let Some(raw) = &properties.raw {
+        each(name::RAW_PROPERTIES, [&[raw.protocol as u8], &raw.block]);
+    }
+    if let Some(queue_ttl) = &properties.queue_ttl {
+        each(name::QUEUE_TTL, [write_queue_ttl(queue_ttl).as_bytes(), b""]);
+    }
+    for death in &properties.deaths {
+        each(name::DEATH, [&death::write(death), b""]);
+    }
+}
+
+/// Formats the TTL as `since` or `since ttl`.
+fn write_queue_ttl(queue_ttl: &QueueTtl) -> String {
+    match queue_ttl.ttl_ms {
+        Some(ttl) => format!("{} {ttl}", queue_ttl.since_ms),
+        None => queue_ttl.since_ms.to_string(),
+    }
+}
+
+fn read_queue_ttl(text: &str) -> Option<QueueTtl> {
+    let (since, ttl) = match text.split_once(' ') {
+        Some((since, ttl)) => (since, Some(ttl.parse().ok()?)),
+        None => (text, None),
+    };
+    Some(QueueTtl { since_ms: since.parse().ok()?, ttl_ms: ttl })
+}
+
+/// The encoding of one entry of the dead-letter history.
+///
+/// ```text
+/// [reason: u8][flags: u8][count: u64][time: i64][ttl: u64]([length: u32][bytes])*3
+///     flags:  1 = first, 2 = has a TTL, 4 = published to a queue; numbers are little-endian
+///     fields: queue, exchange, canonical subject; with flag 4: queue, empty, destination queue
+/// ```
+mod death {
+    use super::{
+        Address, Buf, BufMut, Bytes, BytesMut, DeadLetterReason, Death, Exchange, Subject,
+    };
+
+    const FIRST: u8 = 1;
+    const TTL: u8 = 2;
+    const TO_QUEUE: u8 = 4;
+    const FIXED: usize = 26;
+
+    pub(super) fn write(death: &Death) -> Bytes {
+        let (exchange, name, kind) = match &death.address {
+            Address::Subject(exchange, subject) => {
+                (exchange.name().unwrap_or_default().as_bytes(), subject.as_bytes(), 0)
+            }
+            Address::Queue(queue) => (&b""[..], &queue[..], TO_QUEUE),
+        };
+        let mut out = BytesMut::with_capacity(64 + death.queue.len() + exchange.len() + name.len());
+        out.put_u8(death.reason as u8);
+        let first = if death.first { FIRST } else { 0 };
+        let ttl = if death.ttl_ms.is_some() { TTL } else { 0 };
+        out.put_u8(kind | first | ttl);
+        out.put_u64_le(death.count);
+        out.put_i64_le(death.time_ms);
+        out.put_u64_le(death.ttl_ms.unwrap_or_default());
+        for field in [&death.queue[..], exchange, name] {
+            out.put_u32_le(u32::try_from(field.len()).expect("names are far shorter than 4 GiB"));
+            out.put_slice(field);
+        }
+        out.freeze()
+    }
+
+    pub(super) fn read(value: &Bytes) -> Option<Death> {
+        let mut rest = value.clone();
+        if rest.len() < FIXED {
+            return None;
+        }
+        let reason = DeadLetterReason::from_byte(rest.get_u8())?;
+        let flags = rest.get_u8();
+        let (count, time_ms, ttl) = (rest.get_u64_le(), rest.get_i64_le(), rest.get_u64_le());
+        let mut field = || {
+            let length = if rest.len() < 4 { return None } else { rest.get_u32_le() as usize };
+            (length <= rest.len()).then(|| rest.split_to(length))
+        };
+        let (queue, exchange, name) = (field()?, field()?, field()?);
+        let address = if flags & TO_QUEUE != 0 {
+            Address::Queue(name)
+        } else {
+            let exchange = match std::str::from_utf8(&exchange).ok()? {
+                "" => Exchange::SHARED,
+                named => Exchange::named(named),
+            };
+            Address::Subject(exchange, Subject::from_canonical(name).ok()?)
+        };
+        let ttl_ms = (flags & TTL != 0).then_some(ttl);
+        Some(Death { queue, reason, count, time_ms, address, ttl_ms, first: flags & FIRST != 0 })
+    }
+}
+
+fn put_bytes(out: &mut BytesMut, bytes: Option<&[u8]>) {
+    match bytes {
+        None => batch::put_varint(out, -1),
+        Some(bytes) => put_parts(out, [bytes, b""]),
+    }
+}
+
+fn put_parts(out: &mut BytesMut, parts: [&[u8]; 2]) {
+    batch::put_varint(out, signed(parts[0].len() + parts[1].len()));
+    parts.iter().for_each(|part| out.extend_from_slice(part));
+}
+
+/// Returns the number of bytes that [`put_bytes`] appends.
+fn bytes_length(bytes: Option<&[u8]>) -> usize {
+    bytes.map_or(batch::varint_length(-1), |bytes| parts_length([bytes, b""]))
+}
+
+/// Returns the number of bytes that [`put_parts`] appends.
+fn parts_length(parts: [&[u8]; 2]) -> usize {
+    let length = parts[0].len() + parts[1].len();
+    batch::varint_length(signed(length)) + length
+}
+
+fn signed(length: usize) -> i32 {
+    i32::try_from(length).expect("a message is bounded far below 2 GiB")
+}

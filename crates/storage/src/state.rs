@@ -1,0 +1,846 @@
+//! The engine state: the index of logs, rows, cursors and queue references that all engines share.
+//!
+//! ```text
+//! planner          writes -> mutations: validates, assigns offsets, batches single records
+//! retention        the planner's enforcement of retention policies
+//! mutation         idempotent state changes, as stored in the WAL
+//! producers        sequence checks for idempotent producers
+//! log, log_table   the state of one log, and the table of all logs
+//! batch_index      a log's extents and WAL batches (wal_batches)
+//! subjects         a log's subject table
+//! offset_set       bitmaps of deleted and unpinned offsets
+//! checkpoint_rows  the state as rows, for checkpoints
+//! flush            the operations for flushing and merging data files
+//! memory_usage     an estimate of the state's memory
+//! query            reads and searches
+//! ```
+//!
+//! The state does not contain the bytes of batches. It has a [`Location`] for each batch in the WAL
+//! and an [`Extent`] for each range in a data file. Writes change it only through mutations, group
+//! by group. Applying the mutations at commit time gives the same state as loading a checkpoint and
+//! replaying the groups after it.
+
+use std::collections::BTreeMap;
+use std::fmt::Debug;
+use std::ops::{Bound, Range};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use hashbrown::{HashMap, HashSet};
+use model::subject::Subject;
+
+use self::checkpoint_rows::refs_block;
+pub use self::checkpoint_rows::{LogValue, RowKey, RowValue};
+pub use self::flush::FlushCandidate;
+pub use self::log::{DeletedOffsets, Extent, LocatedBatch, StoredRef};
+use self::log::{Log, Reader, RowStatus};
+use self::log_table::LogTable;
+pub use self::memory_usage::memory_metric;
+use self::memory_usage::{MemoryUsage, adjust};
+use self::mutation::{BatchMeta, BatchRef, LogRow, Mutation};
+use self::offset_set::block_of;
+use self::producers::ProducerState;
+use crate::engine::{
+    Bounds, CursorState, DiscardPolicy, LogId, Offset, RefState, Reference, RetentionPolicy,
+    WriteMode,
+};
+use crate::ranges;
+
+mod batch_index;
+pub mod checkpoint_rows;
+mod flush;
+mod log;
+mod log_table;
+mod memory_usage;
+pub mod mutation;
+mod offset_set;
+pub mod planner;
+pub mod producers;
+pub mod query;
+mod retention;
+mod subjects;
+mod wal_batches;
+
+/// The budget of producer states over all logs. Beyond it, each log keeps only a few.
+const PRODUCERS_MAX: u64 = 250_000;
+/// The budget of deduplication ids over all logs. Beyond it, the windows shrink.
+const DEDUP_IDS_MAX: u64 = 4 << 20;
+
+/// The engine-specific location of a batch's bytes.
+pub trait Location: Clone + Debug + Send + Sync {
+    /// Returns the WAL segment that contains the batch, or 0 if it is only in memory.
+    fn segment_id(&self) -> u32;
+    /// Returns the size of the batch in bytes.
+    fn bytes(&self) -> u64;
+}
+
+impl Location for Bytes {
+    fn segment_id(&self) -> u32 {
+        0
+    }
+
+    fn bytes(&self) -> u64 {
+        self.len() as u64
+    }
+}
+
+/// The committed state of an engine. `P` is its type of batch [`Location`].
+#[derive(Debug)]
+pub struct State<P> {
+    logs: LogTable<P>,
+    tables: BTreeMap<Box<str>, BTreeMap<Bytes, Row>>,
+    /// Table rows during checkpoint loading. They arrive sorted, and building each map in bulk is
+    /// faster than inserting them one by one.
+    loading: BTreeMap<Box<str>, Vec<(Bytes, Row)>>,
+    cursors: BTreeMap<(Bytes, LogId), CursorState>,
+    /// The batches written to each WAL segment, including those that were freed since.
+    segments: BTreeMap<u32, Vec<(LogId, Offset)>>,
+    /// The number of extents in each data file.
+    files: HashMap<u64, u32>,
+    /// Data files that no longer have extents.
+    dead_files: Vec<u64>,
+    /// Data files in which records may have become garbage.
+    touched_files: HashSet<u64>,
+    dirty: Dirty,
+    usage: MemoryUsage,
+    /// The LSN of the last applied group.
+    applied: u64,
+    /// The LSN up to which the loaded checkpoint includes all effects.
+    checkpoint_lsn: u64,
+}
+
+/// A row of a table.
+#[derive(Debug)]
+struct Row {
+    value: Bytes,
+    dirty: bool,
+}
+
+/// The keys of the rows changed since the last checkpoint. Rows with their own dirty flag are kept
+/// in vectors, and the others in a set.
+#[derive(Debug, Default)]
+struct Dirty {
+    /// Log rows are kept as bare ids, because there can be a million of them.
+    logs: Vec<LogId>,
+    marked: Vec<RowKey>,
+    others: HashSet<RowKey>,
+}
+
+impl Dirty {
+    fn len(&self) -> usize {
+        self.logs.len() + self.marked.len() + self.others.len()
+    }
+
+    fn take(&mut self) -> Vec<RowKey> {
+        let logs = std::mem::take(&mut self.logs).into_iter().map(RowKey::Log);
+        let marked = std::mem::take(&mut self.marked);
+        logs.chain(marked).chain(std::mem::take(&mut self.others)).collect()
+    }
+
+    fn extend(&mut self, keys: impl IntoIterator<Item = RowKey>) {
+        self.others.extend(keys);
+    }
+
+    fn mark_log(&mut self, id: LogId) {
+        self.logs.push(id);
+    }
+
+    fn mark(&mut self, key: RowKey) {
+        self.marked.push(key);
+    }
+
+    fn add(&mut self, key: RowKey) {
+        self.others.insert(key);
+    }
+}
+
+impl<P: Location> Default for State<P> {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
+impl<P: Location> State<P> {
+    /// Creates an empty state.
+    pub fn new() -> Self {
+        Self {
+            logs: LogTable::new(),
+            tables: BTreeMap::new(),
+            loading: BTreeMap::new(),
+            cursors: BTreeMap::new(),
+            segments: BTreeMap::new(),
+            files: HashMap::new(),
+            dead_files: Vec::new(),
+            touched_files: HashSet::new(),
+            dirty: Dirty::default(),
+            usage: MemoryUsage::default(),
+            applied: 0,
+            checkpoint_lsn: 0,
+        }
+    }
+
+    /// Finishes loading a checkpoint that includes all effects up to the LSN `known`.
+    pub fn loaded(&mut self, known: u64) {
+        self.checkpoint_lsn = known;
+        self.applied = known;
+        for log in self.logs.iter_mut() {
+            log.loaded();
+        }
+        for (table, rows) in std::mem::take(&mut self.loading) {
+            self.tables.insert(table, rows.into_iter().collect());
+        }
+    }
+
+    /// Starts applying the group with this LSN.
+    pub fn begin(&mut self, lsn: u64) {
+        self.applied = self.applied.max(lsn);
+    }
+
+    /// Returns the LSN of the last applied group.
+    pub fn applied(&self) -> u64 {
+        self.applied
+    }
+
+    /// Returns `true` if the loaded checkpoint includes the effects of this group.
+    pub fn is_checkpointed(&self, lsn: u64) -> bool {
+        lsn <= self.checkpoint_lsn
+    }
+
+    /// Applies a mutation other than a batch.
+    pub fn apply(&mut self, meta: &Mutation) {
+        match meta {
+            Mutation::Log(row) => self.apply_log(row),
+            Mutation::SetRetention { log, policy } => self.apply_policy(*log, policy),
+            Mutation::Batch(_) => debug_assert!(false, "batches are applied with apply_batch"),
+            Mutation::Delete { log, ranges } => self.apply_delete(*log, ranges),
+            Mutation::Unpin { log, ranges } => self.apply_unpin(*log, ranges),
+            Mutation::Cursor { name, log, state } => self.apply_cursor(name, *log, state.as_ref()),
+            Mutation::Settle { queue, queue_offsets } => self.apply_settle(*queue, queue_offsets),
+            Mutation::UpdateRefs { queue, states } => self.apply_update_refs(*queue, states),
+            Mutation::Row { table, key, value } => self.apply_row(table, key, value.as_ref()),
+            Mutation::Producer { log, id, window } => {
+                self.with_producer(*log, *id, |known| known.clone_from(window));
+            }
+        }
+    }
+
+    /// Changes the state of a producer, possibly evicting other producers.
+    fn with_producer(&mut self, id: LogId, producer: i64, change: impl FnOnce(&mut ProducerState)) {
+        let over_budget = self.usage.producers >= PRODUCERS_MAX;
+        let log = self.log_mut(id);
+        let before = log.extra().producers.len();
+        let (window, removed) = log.producer(producer, over_budget);
+        change(window);
+        let after = log.extra().producers.len();
+        adjust(&mut self.usage.producers, before, after);
+        self.dirty.add(RowKey::Producer(id, producer));
+        self.dirty.extend(removed.into_iter().map(|removed| RowKey::Producer(id, removed)));
+    }
+
+    /// Applies an appended batch that is stored at the given location.
+    pub fn apply_batch(&mut self, meta: &BatchMeta, place: P) {
+        let segment_id = place.segment_id();
+        let log = self.log_mut(meta.log);
+        let before = log.subjects.heap_subjects();
+        let inserted = log.insert(meta, place, false);
+        let slots = if inserted { log.index_subjects(meta) } else { Vec::new() };
+        let after = log.subjects.heap_subjects();
+        adjust(&mut self.usage.subjects, before, after);
+        if !inserted {
+            return;
+        }
+        let log = self.log_mut(meta.log);
+        let clean = !std::mem::replace(&mut log.row.dirty, true);
+        let mut keys = Vec::new();
+        for slot in slots {
+            if let Some(slot) = log.subjects.get(slot) {
+                // Copy the bytes, because a clone would allocate a reference count that lives as
+                // long as the slot.
+                keys.push(RowKey::Subject(meta.log, slot.subject.detached()));
+            }
+        }
+        if let Some(producer) = &meta.producer {
+            self.with_producer(meta.log, producer.id, |window| {
+                window.push(producer, meta.base, meta.last);
+            });
+        }
+        if clean {
+            self.dirty.mark_log(meta.log);
+        }
+        keys.into_iter().for_each(|key| self.dirty.mark(key));
+        for (index, id) in &meta.dedup_ids {
+            let over_budget = self.usage.dedup_ids >= DEDUP_IDS_MAX;
+            let extra = self.log_mut(meta.log).extra_mut();
+            let before = extra.dedup.seen.len();
+            let offset = meta.base + u64::from(*index);
+            let window = extra.policy.dedup_window_ms;
+            let removed = extra.dedup.push((*id, offset), meta.appended_ms, window, over_budget);
+            let after = extra.dedup.seen.len();
+            adjust(&mut self.usage.dedup_ids, before, after);
+            self.dirty.add(RowKey::DedupId(meta.log, *id));
+            self.dirty.extend(removed.into_iter().map(|id| RowKey::DedupId(meta.log, id)));
+        }
+        for targets in meta.targets.chunk_by(|one, next| one.queue == next.queue) {
+            self.apply_targets(meta, targets);
+        }
+        self.note_segment(segment_id, meta);
+        let log = self.log_mut(meta.log);
+        if log.row.dropped || meta.last < log.row.first {
+            self.free(meta.log, (meta.base, meta.last + 1));
+        }
+    }
+
+    /// Restores the location of a WAL batch whose other effects the checkpoint already includes.
+    pub fn restore_batch_location(&mut self, meta: &BatchMeta, place: P) {
+        let segment_id = place.segment_id();
+        let Some(log) = self.logs.get_mut(meta.log) else { return };
+        let before = log.subjects.heap_subjects();
+        let inserted = log.insert(meta, place, true);
+        adjust(&mut self.usage.subjects, before, log.subjects.heap_subjects());
+        if inserted {
+            self.note_segment(segment_id, meta);
+            // The batch may have been freed before the checkpoint. Its bytes are already subtracted
+            // then.
+            let Some(log) = self.logs.get_mut(meta.log) else { return };
+            let (bytes, before) = (log.bytes, log.subjects.heap_subjects());
+            let _ = log.free((meta.base, meta.last + 1));
+            log.bytes = bytes;
+            adjust(&mut self.usage.subjects, before, log.subjects.heap_subjects());
+        }
+    }
+
+    fn note_segment(&mut self, segment_id: u32, meta: &BatchMeta) {
+        if segment_id > 0 {
+            self.segments.entry(segment_id).or_default().push((meta.log, meta.base));
+        }
+    }
+
+    /// Adds references to a batch's records. All targets must belong to the same queue.
+    fn apply_targets(&mut self, meta: &BatchMeta, targets: &[BatchRef]) {
+        let Some(id) = targets.first().map(|target| target.queue) else { return };
+        let ends = targets.iter().map(|target| target.queue_offset + 1);
+        let queue = self.log_mut(id);
+        queue.row.next = ends.fold(queue.row.next, u64::max);
+        let clean = !std::mem::replace(&mut queue.row.dirty, true);
+        let dropped = queue.row.dropped;
+        if clean {
+            self.dirty.mark_log(id);
+        }
+        if dropped {
+            return;
+        }
+        let mut refs = std::mem::take(&mut self.log_mut(id).extra_mut().refs);
+        let before = refs.len();
+        let mut block = None;
+        let log = self.logs.get_or_insert(meta.log);
+        for BatchRef { index, queue_offset, priority, .. } in targets.iter().copied() {
+            let (log_id, offset) = (meta.log, meta.base + u64::from(index));
+            let reference =
+                StoredRef { log: log_id, offset, priority, deliveries: 0, not_before_ms: 0 };
+            if refs.insert(queue_offset, reference).is_some() {
+                continue;
+            }
+            log.add_ref(offset);
+            let touched = refs_block(queue_offset);
+            if block.replace(touched) != Some(touched) {
+                self.dirty.add(RowKey::Refs(id, touched));
+            }
+        }
+        adjust(&mut self.usage.refs, before, refs.len());
+        self.log_mut(id).extra_mut().refs = refs;
+    }
+
+    fn load_ref(&mut self, queue: LogId, place: u64, reference: StoredRef) {
+        if !self.logs.contains(queue) {
+            return;
+        }
+        let new = self.log_mut(queue).extra_mut().refs.insert(place, reference).is_none();
+        self.usage.refs += u64::from(new);
+        if let Some(log) = self.logs.get_mut(reference.log) {
+            log.add_ref(reference.offset);
+        }
+    }
+
+    fn changed(&mut self, id: LogId) {
+        if let Some(log) = self.logs.get_mut(id)
+            && !std::mem::replace(&mut log.row.dirty, true)
+        {
+            self.dirty.mark_log(id);
+        }
+    }
+
+    fn apply_log(&mut self, row: &LogRow) {
+        // Trim before raising the log end: the row can precede batches whose offsets it already
+        // includes, and those must not be skipped.
+        if row.first > self.log_mut(row.log).row.first {
+            self.trim(row.log, row.first);
+        }
+        let log = self.log_mut(row.log);
+        let before = log.row();
+        log.set_row(&LogRow { first: before.first, next: before.next.max(row.next), ..*row });
+        self.changed(row.log);
+        if row.dropped && !before.dropped {
+            self.drop_log(row.log);
+        }
+    }
+
+    /// Advances the log start to the first visible record at or after `first`. Skipping deleted
+    /// records keeps the deleted set from growing forever.
+    fn trim(&mut self, id: LogId, first: Offset) {
+        let Some(first) = self.logs.get(id).map(|log| log.first_visible(first)) else { return };
+        self.clear_deleted_rows(id, first);
+        if let Some(range) = self.logs.get_mut(id).and_then(|log| log.trim(first)) {
+            self.changed(id);
+            self.free(id, range);
+            self.sweep_subjects(id);
+        }
+    }
+
+    /// Marks the rows of deleted offsets below `below` as changed, because trimming makes them
+    /// unnecessary.
+    fn clear_deleted_rows(&mut self, id: LogId, below: Offset) {
+        let Some(log) = self.logs.get(id) else { return };
+        let blocks = log.extra().deleted.blocks(below);
+        self.dirty.extend(blocks.into_iter().map(|block| RowKey::Deleted(id, block)));
+    }
+
+    fn sweep_subjects(&mut self, id: LogId) {
+        let Some(log) = self.logs.get_mut(id) else { return };
+        let before = log.subjects.heap_subjects();
+        let swept = log.subjects.sweep(log.row.first);
+        adjust(&mut self.usage.subjects, before, log.subjects.heap_subjects());
+        for removed in swept {
+            self.dirty.add(RowKey::Subject(id, removed));
+        }
+    }
+
+    fn apply_policy(&mut self, id: LogId, policy: &RetentionPolicy) {
+        let readers = policy.interest_based.then(|| self.readers(id).collect());
+        let log = self.log_mut(id);
+        let next = log.row.next;
+        let extra = log.extra_mut();
+        if extra.policy.max_per_subject != policy.max_per_subject {
+            extra.counted_from = next;
+            let counted = log.subjects.clear_newest();
+            self.dirty.extend(counted.into_iter().map(|subject| RowKey::Subject(id, subject)));
+        }
+        let extra = self.log_mut(id).extra_mut();
+        extra.policy = policy.clone();
+        extra.readers = readers.unwrap_or_default();
+        self.changed(id);
+        self.expire_acked(id, Vec::new());
+    }
+
+    /// Releases all data of a dropped log except the records that queues pin.
+    fn drop_log(&mut self, id: LogId) {
+        // Scan the cursors only if the log has any: there can be a million, and queues rarely have
+        // one.
+        if self.logs.get(id).is_some_and(|log| log.floor().is_some()) {
+            let cursors = self.cursors.keys().filter(|(_, log)| *log == id);
+            let names: Vec<_> = cursors.map(|(name, _)| name.clone()).collect();
+            for name in names {
+                self.apply_cursor(&name, id, None);
+            }
+        }
+        self.clear_deleted_rows(id, Offset::MAX);
+        let Some(log) = self.logs.get_mut(id) else { return };
+        log.clear_floors();
+        let mut removed: Vec<_> =
+            log.subjects.all().map(|slot| RowKey::Subject(id, slot.subject.into_owned())).collect();
+        let queue_offsets: Vec<_> = log.extra().refs.keys().copied().collect();
+        let producers =
+            log.extra().producers.keys().map(|producer| RowKey::Producer(id, *producer));
+        removed.extend(producers);
+        removed.extend(log.extra().dedup.seen.keys().map(|dedup| RowKey::DedupId(id, *dedup)));
+        if !log.extra().producers.is_empty() {
+            adjust(&mut self.usage.producers, log.extra().producers.len(), 0);
+            log.extra_mut().producers.clear();
+        }
+        self.dirty.extend(removed);
+        self.apply_settle(id, &queue_offsets);
+        self.free(id, (0, Offset::MAX));
+        self.remove_if_dropped(id);
+    }
+
+    /// Removes a dropped log once it has no pinned records.
+    fn remove_if_dropped(&mut self, id: LogId) {
+        if let Some(log) = self.logs.get(id)
+            && log.row.dropped
+            && log.is_empty()
+        {
+            self.changed(id);
+            if let Some(log) = self.logs.remove(id) {
+                let extra = log.extra();
+                adjust(&mut self.usage.subjects, log.subjects.heap_subjects(), 0);
+                adjust(&mut self.usage.producers, extra.producers.len(), 0);
+                adjust(&mut self.usage.dedup_ids, extra.dedup.seen.len(), 0);
+                adjust(&mut self.usage.refs, extra.refs.len(), 0);
+            }
+        }
+    }
+
+    fn apply_delete(&mut self, id: LogId, ranges: &[Range<Offset>]) {
+        let mut touched = Vec::new();
+        for range in ranges {
+            let Some(log) = self.logs.get_mut(id) else { return };
+            touched.extend(log.delete(range));
+            let last = range.end.saturating_sub(1).max(range.start).min(log.row.next);
+            for block in block_of(range.start)..=block_of(last) {
+                self.dirty.add(RowKey::Deleted(id, block));
+            }
+        }
+        self.changed(id);
+        touched.dedup();
+        for (base, last) in touched {
+            self.free(id, (base, last + 1));
+        }
+        self.trim(id, 0);
+    }
+
+    fn apply_unpin(&mut self, id: LogId, ranges: &[Range<Offset>]) {
+        let Some(log) = self.logs.get_mut(id) else { return };
+        // Cursors never pin records below the lowest floor.
+        let Some(floor) = log.floor() else { return };
+        let mut touched = Vec::new();
+        for range in ranges {
+            let (base, end) = (range.start.max(floor), range.end.min(log.row.next));
+            let Some(last) = end.checked_sub(1).filter(|last| *last >= base) else { continue };
+            touched.extend(log.unpin(base, last));
+            let blocks = block_of(base)..=block_of(last);
+            self.dirty.extend(blocks.map(|block| RowKey::Unpinned(id, block)));
+        }
+        touched.dedup();
+        for (base, last) in touched {
+            self.free(id, (base, last + 1));
+        }
+    }
+
+    /// Discards the unpinned offsets below the new lowest floor, where cursors pin nothing anyway.
+    fn clear_unpinned(&mut self, id: LogId, below: Offset) {
+        let Some(log) = self.logs.get_mut(id) else { return };
+        let blocks = log.extra().unpinned.blocks(below);
+        if !blocks.is_empty() {
+            log.extra_mut().unpinned.remove_below(below);
+            self.dirty.extend(blocks.into_iter().map(|block| RowKey::Unpinned(id, block)));
+        }
+    }
+
+    fn apply_cursor(&mut self, name: &Bytes, id: LogId, state: Option<&CursorState>) {
+        let key = (name.clone(), id);
+        let before = match state {
+            Some(state) => match self.cursors.get_mut(&key) {
+                Some(place) => Some(std::mem::replace(place, state.clone())),
+                None => {
+                    let key = (Bytes::copy_from_slice(name), id);
+                    self.cursors.insert(key, state.clone())
+                }
+            },
+            None => self.cursors.remove(&key),
+        };
+        self.dirty.add(RowKey::Cursor(name.clone(), id));
+        if state.is_none() && before.is_none() {
+            return;
+        }
+        let log = self.log_mut(id);
+        let interest_based = log.extra().policy.interest_based;
+        let floor = before.as_ref().map(|before| before.floor);
+        let freed = log.move_floor(name, floor, state.map(|state| state.floor));
+        if interest_based {
+            let new = state.map(|state| state.acked_since(before.as_ref()));
+            self.expire_acked(id, new.unwrap_or_default());
+        }
+        if let Some(range) = freed {
+            self.clear_unpinned(id, range.1);
+            self.free(id, range);
+        }
+    }
+
+    fn load_cursor(&mut self, name: Bytes, id: LogId, state: CursorState) {
+        if !self.logs.contains(id) {
+            return;
+        }
+        self.log_mut(id).move_floor(&name, None, Some(state.floor));
+        self.cursors.insert((name, id), state);
+    }
+
+    /// Iterates over the positions of all cursors on a log.
+    fn readers(&self, id: LogId) -> impl Iterator<Item = Reader> {
+        let cursors = self.cursors.iter().filter(move |((_, log), _)| *log == id);
+        cursors.map(|((name, _), state)| (state.floor, name.clone()))
+    }
+
+    /// Applies interest retention by expiring the records that all cursors have acknowledged. `new`
+    /// contains the offsets that one cursor has just acknowledged.
+    fn expire_acked(&mut self, id: LogId, new: Vec<Range<Offset>>) {
+        let Some(log) = self.logs.get(id) else { return };
+        if !log.extra().policy.interest_based {
+            return;
+        }
+        let Some(floor) = log.floor() else { return };
+        let readers = log.extra().readers.iter();
+        let states = readers.filter_map(|(_, name)| self.cursors.get(&(name.clone(), id)));
+        let removed = CursorState::acked_by_all(ranges::from(&new, floor), states);
+        if !removed.is_empty() {
+            // Also unpin them, so that a cursor with a lower floor does not keep them.
+            self.apply_unpin(id, &removed);
+            self.apply_delete(id, &removed);
+        }
+        let next = self.logs.get(id).map_or(0, |log| log.row.next);
+        self.trim(id, floor.min(next));
+    }
+
+    fn apply_settle(&mut self, queue: LogId, queue_offsets: &[u64]) {
+        for place in queue_offsets {
+            let Some(log) = self.logs.get_mut(queue) else { return };
+            if log.extra().refs.is_empty() {
+                return;
+            }
+            let Some(reference) = log.extra_mut().refs.remove(place) else { continue };
+            self.usage.refs -= 1;
+            self.dirty.add(RowKey::Refs(queue, refs_block(*place)));
+            let Some(log) = self.logs.get_mut(reference.log) else { continue };
+            if log.remove_ref(reference.offset) {
+                self.free(reference.log, (reference.offset, reference.offset + 1));
+                self.remove_if_dropped(reference.log);
+            }
+        }
+    }
+
+    fn apply_update_refs(&mut self, queue: LogId, states: &[RefState]) {
+        let Some(log) = self.logs.get_mut(queue) else { return };
+        for state in states {
+            if let Some(reference) = log.extra_mut().refs.get_mut(&state.queue_offset) {
+                reference.deliveries = state.deliveries;
+                reference.not_before_ms = state.not_before_ms;
+                self.dirty.add(RowKey::Refs(queue, refs_block(state.queue_offset)));
+            }
+        }
+    }
+
+    fn apply_row(&mut self, table: &str, key: &Bytes, value: Option<&Bytes>) {
+        if !self.tables.contains_key(table) {
+            self.tables.insert(table.into(), BTreeMap::new());
+        }
+        let Some(rows) = self.tables.get_mut(table) else { return };
+        let clean = match value {
+            Some(value) => {
+                let row = Row { value: Bytes::copy_from_slice(value), dirty: true };
+                self.usage.add_row(key.len(), value.len());
+                match rows.get_mut(key) {
+                    Some(place) => {
+                        self.usage.remove_row(key.len(), place.value.len());
+                        !std::mem::replace(place, row).dirty
+                    }
+                    None => rows.insert(Bytes::copy_from_slice(key), row).is_none(),
+                }
+            }
+            None => rows.remove(key).is_some_and(|row| {
+                self.usage.remove_row(key.len(), row.value.len());
+                !row.dirty
+            }),
+        };
+        if clean {
+            self.dirty.mark(RowKey::Row(Arc::from(table), Bytes::copy_from_slice(key)));
+        }
+    }
+
+    fn load_table_row(&mut self, table: &str, key: Bytes, value: Bytes) {
+        if !self.loading.contains_key(table) {
+            self.loading.insert(table.into(), Vec::new());
+        }
+        if let Some(rows) = self.loading.get_mut(table) {
+            self.usage.add_row(key.len(), value.len());
+            rows.push((key, Row { value, dirty: false }));
+        }
+    }
+
+    /// Returns the log, creating a placeholder if it does not exist yet.
+    fn log_mut(&mut self, id: LogId) -> &mut Log<P> {
+        self.logs.get_or_insert(id)
+    }
+
+    /// Frees the batches and extents in a range that are neither visible nor pinned.
+    fn free(&mut self, id: LogId, range: (Offset, Offset)) {
+        let Some(log) = self.logs.get_mut(id) else { return };
+        let touched = log.extent_from(range.0).filter(|extent| extent.base < range.1);
+        let before = log.subjects.heap_subjects();
+        let removed = log.free(range);
+        adjust(&mut self.usage.subjects, before, log.subjects.heap_subjects());
+        if removed.is_empty() {
+            self.touched_files.extend(touched.map(|extent| extent.file));
+            return;
+        }
+        self.changed(id);
+        for extent in removed {
+            self.uncount_extent(&extent);
+        }
+    }
+
+    fn count_extent(&mut self, extent: &Extent) {
+        self.usage.extents += 1;
+        *self.files.entry(extent.file).or_default() += 1;
+    }
+
+    fn uncount_extent(&mut self, extent: &Extent) {
+        self.usage.extents -= 1;
+        self.touched_files.insert(extent.file);
+        if let Some(count) = self.files.get_mut(&extent.file) {
+            *count -= 1;
+            if *count == 0 {
+                self.files.remove(&extent.file);
+                self.touched_files.remove(&extent.file);
+                self.dead_files.push(extent.file);
+            }
+        }
+    }
+
+    /// Completes recovery: logs with an offset lease resume at its end, and the records and
+    /// references of memory logs are dropped.
+    pub fn finish_replay(&mut self) {
+        let ids: Vec<_> = self.logs.ids().collect();
+        for id in &ids {
+            let Some(log) = self.logs.get_mut(*id) else { continue };
+            if log.row.lease > log.row.next {
+                log.row.next = log.row.lease;
+                log.row.status = RowStatus::OffsetGap;
+                self.changed(*id);
+            }
+        }
+        // The records and references of memory logs did not survive the restart.
+        let lost = |logs: &LogTable<P>, id: LogId| {
+            logs.get(id).is_none_or(|log| log.row.mode == WriteMode::Memory)
+        };
+        for id in ids {
+            let Some(log) = self.logs.get(id) else { continue };
+            let refs = log.extra().refs.iter();
+            let removed = refs
+                .filter(|(_, reference)| lost(&self.logs, id) || lost(&self.logs, reference.log));
+            let queue_offsets: Vec<_> = removed.map(|(place, _)| *place).collect();
+            self.apply_settle(id, &queue_offsets);
+            if let Some(log) = self.logs.get(id).filter(|log| log.row.mode == WriteMode::Memory) {
+                let row = LogRow { first: log.row.next, ..log.row() };
+                self.apply_log(&row);
+                self.remove_if_dropped(id);
+            }
+        }
+    }
+
+    /// Returns the mutations that end all offset leases, so that logs have no offset gap after a
+    /// clean shutdown.
+    pub fn end_leases(&self) -> Vec<Mutation> {
+        let leased = self.logs.iter().filter(|log| log.exists() && log.row.lease > log.row.next);
+        let mut rows: Vec<_> =
+            leased.map(|log| LogRow { lease: log.row.next, ..log.row() }).collect();
+        rows.sort_unstable_by_key(|row| row.log);
+        rows.into_iter().map(Mutation::Log).collect()
+    }
+
+    /// Returns the ids of the existing logs in order.
+    pub fn logs(&self) -> Vec<LogId> {
+        let existing = self.logs.iter().filter(|log| log.exists());
+        let mut ids: Vec<_> = existing.map(|log| log.row.log).collect();
+        ids.sort_unstable();
+        ids
+    }
+
+    /// Returns the name and row count of each table.
+    pub fn tables(&self) -> Vec<(String, usize)> {
+        self.tables.iter().map(|(name, rows)| (name.to_string(), rows.len())).collect()
+    }
+
+    /// Returns the metadata of a log, or `None` if it does not exist.
+    pub fn row(&self, log: LogId) -> Option<LogRow> {
+        self.existing(log).map(Log::row)
+    }
+
+    fn existing(&self, log: LogId) -> Option<&Log<P>> {
+        self.logs.get(log).filter(|log| log.exists())
+    }
+
+    /// Returns `true` if the log resumed at the end of its lease and no mutation records that yet.
+    fn has_offset_gap(&self, log: LogId) -> bool {
+        self.logs.get(log).is_some_and(|log| log.row.status == RowStatus::OffsetGap)
+    }
+
+    /// Returns the sequence state of a producer.
+    fn window(&self, log: LogId, id: i64) -> Option<&ProducerState> {
+        self.logs.get(log)?.extra().producers.get(&id)
+    }
+
+    /// Returns the total size of all indexed batches in bytes.
+    pub fn live_bytes(&self) -> u64 {
+        self.logs.iter().map(|log| log.bytes).sum()
+    }
+
+    /// See [`Engine::bounds`](crate::Engine::bounds).
+    pub fn bounds(&self, log: LogId) -> Option<Bounds> {
+        self.existing(log).map(Log::bounds)
+    }
+
+    /// See [`Engine::retention`](crate::Engine::retention).
+    pub fn retention(&self, log: LogId) -> Option<RetentionPolicy> {
+        self.existing(log).map(|log| log.extra().policy.clone())
+    }
+
+    /// See [`Engine::get`](crate::Engine::get).
+    pub fn get(&self, table: &str, key: &[u8]) -> Option<Bytes> {
+        self.tables.get(table)?.get(key).map(|row| row.value.clone())
+    }
+
+    /// See [`Engine::scan`](crate::Engine::scan).
+    pub fn scan(&self, table: &str, from: &[u8], limit: usize) -> Vec<(Bytes, Bytes)> {
+        let Some(rows) = self.tables.get(table) else { return Vec::new() };
+        let rows = rows.range::<[u8], _>((Bound::Included(from), Bound::Unbounded)).take(limit);
+        rows.map(|(key, row)| (key.clone(), row.value.clone())).collect()
+    }
+
+    /// See [`Engine::cursors`](crate::Engine::cursors).
+    pub fn cursors(&self, from: &[u8], limit: usize) -> Vec<(Bytes, LogId, CursorState)> {
+        let from = (Bytes::copy_from_slice(from), LogId(0));
+        let cursors = self.cursors.range(from..).take(limit);
+        cursors.map(|((name, log), state)| (name.clone(), *log, state.clone())).collect()
+    }
+
+    /// See [`Engine::refs`](crate::Engine::refs).
+    pub fn refs(&self, queue: LogId, from: u64, limit: usize) -> Vec<Reference> {
+        let Some(queue) = self.existing(queue) else { return Vec::new() };
+        let refs = queue.extra().refs.range(from..).take(limit);
+        refs.map(|(place, reference)| Reference {
+            queue_offset: *place,
+            log: reference.log,
+            offset: reference.offset,
+            priority: reference.priority,
+            deliveries: reference.deliveries,
+            not_before_ms: reference.not_before_ms,
+        })
+        .collect()
+    }
+
+    /// Corrects a subject's last offset from `from` to `to`, after a query found that record
+    /// deleted.
+    pub fn correct_last(&mut self, id: LogId, subject: &Subject, from: Offset, to: Option<Offset>) {
+        let Some(log) = self.logs.get_mut(id) else { return };
+        let first = log.row.first;
+        let Some(slot) = log.subjects.find(subject) else { return };
+        if log.subjects.get(slot).is_none_or(|slot| slot.last != Some(from)) {
+            return;
+        }
+        log.subjects.correct_last(slot, to);
+        self.dirty.add(RowKey::Subject(id, subject.clone()));
+        if to.is_none()
+            && let Some(log) = self.logs.get_mut(id)
+        {
+            let before = log.subjects.heap_subjects();
+            log.subjects.remove_if_idle(slot, first);
+            adjust(&mut self.usage.subjects, before, log.subjects.heap_subjects());
+        }
+    }
+}
+
+/// Returns `true` if the policy rejects new records instead of expiring old ones.
+fn discards_new(policy: &RetentionPolicy) -> bool {
+    policy.discard == DiscardPolicy::New
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,309 @@
+//! Converts the state to and from the rows that a checkpoint stores.
+//!
+//! Everything except the WAL batches is represented as rows with ordered keys. The state tracks the
+//! rows that have changed. [`State::take_rows`] returns them for a checkpoint, and [`State::load`]
+//! restores them at startup.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use model::subject::Subject;
+
+use super::log::{Extent, Log, RowStatus, StoredRef};
+use super::memory_usage::adjust;
+use super::mutation::LogRow;
+use super::producers::ProducerState;
+use super::{Location, State};
+use crate::engine::{CursorState, LogId, Offset, RetentionPolicy, WriteMode};
+
+/// The base-2 logarithm of the number of queue offsets per row.
+const REFS_SHIFT: u32 = 8;
+
+/// The key of a checkpoint row.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub enum RowKey {
+    /// The metadata and extents of a log.
+    Log(LogId),
+    /// A cursor.
+    Cursor(Bytes, LogId),
+    /// The sequence state of a producer in a log.
+    Producer(LogId, i64),
+    /// A row of a table.
+    Row(Arc<str>, Bytes),
+    /// A subject of a log.
+    Subject(LogId, Subject),
+    /// One block of 256 queue offsets of a queue's references.
+    Refs(LogId, u64),
+    /// The deleted records in one block of 65,536 offsets.
+    Deleted(LogId, u64),
+    /// A deduplication id.
+    DedupId(LogId, u128),
+    /// The unpinned records in one block of 65,536 offsets.
+    Unpinned(LogId, u64),
+}
+
+/// The value of a checkpoint row.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum RowValue {
+    /// The metadata and extents of a log.
+    Log(LogValue),
+    /// The state of a cursor.
+    Cursor(CursorState),
+    /// The sequence state of a producer.
+    Producer(ProducerState),
+    /// The value of a table row.
+    Row(Bytes),
+    /// The offsets of a subject.
+    Subject {
+        /// A lower bound on its first visible offset.
+        first: Offset,
+        /// An upper bound on its last visible offset.
+        last: Offset,
+        /// Its newest offsets, if the log has a per-subject limit.
+        newest: Vec<Offset>,
+    },
+    /// References with their queue offsets.
+    Refs(Vec<(u64, StoredRef)>),
+    /// The offsets of one block, in the representation of [`crate::ranges`].
+    Records(Vec<Range<Offset>>),
+    /// The offset of the record with a deduplication id, and the engine time of its append.
+    DedupId(Offset, i64),
+}
+
+/// The checkpoint row of a log.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LogValue {
+    /// The metadata.
+    pub row: LogRow,
+    /// The retention policy, unless it is the default.
+    pub policy: Option<Box<RetentionPolicy>>,
+    /// Records from this offset on count toward the per-subject limit.
+    pub counted_from: Offset,
+    /// The number of visible records.
+    pub visible: u64,
+    /// The size of the visible batches in bytes.
+    pub visible_bytes: u64,
+    /// The size of all batches in bytes.
+    pub bytes: u64,
+    /// The extents in data files.
+    pub extents: Vec<Extent>,
+}
+
+/// Returns the block that contains a queue offset.
+pub(super) fn refs_block(queue_offset: u64) -> u64 {
+    queue_offset >> REFS_SHIFT
+}
+
+impl<P: Location> State<P> {
+    /// Returns the number of rows changed since the last [`State::take_rows`].
+    pub fn changed_rows(&self) -> usize {
+        self.dirty.len()
+    }
+
+    /// Returns the current values of the rows changed since the last call, with `None` for removed
+    /// rows. Together with the earlier results they describe the state as of [`State::applied`].
+    pub fn take_rows(&mut self) -> Vec<(RowKey, Option<RowValue>)> {
+        debug_assert_eq!(
+            self.usage,
+            self.recount_usage(),
+            "the memory usage counters are up to date"
+        );
+        let mut keys = self.dirty.take();
+        keys.sort_unstable();
+        keys.dedup();
+        let mut rows = Vec::with_capacity(keys.len());
+        let mut packed = None;
+        for key in keys {
+            if let RowKey::Unpinned(log, _) = key
+                && packed.replace(log) != Some(log)
+            {
+                self.optimize_unpinned(log);
+            }
+            let value = self.row_value(&key);
+            self.mark_clean(&key);
+            rows.push((key, value));
+        }
+        rows
+    }
+
+    fn optimize_unpinned(&mut self, id: LogId) {
+        if let Some(log) = self.logs.get_mut(id) {
+            log.extra_mut().unpinned.optimize();
+        }
+    }
+
+    /// Clears the set of changed rows. Engines without checkpoints use this.
+    pub fn clear_dirty(&mut self) {
+        let counted = || self.usage == self.recount_usage();
+        debug_assert!(
+            !self.applied().is_multiple_of(256) || counted(),
+            "the memory usage counters are up to date"
+        );
+        for key in self.dirty.take() {
+            self.mark_clean(&key);
+        }
+    }
+
+    /// Marks rows as changed again after their checkpoint failed.
+    pub fn mark_dirty(&mut self, keys: impl IntoIterator<Item = RowKey>) {
+        self.dirty.extend(keys);
+    }
+
+    fn row_value(&self, key: &RowKey) -> Option<RowValue> {
+        // A memory log persists only its metadata, so that its offsets are not reused.
+        let persistent =
+            |id: &LogId| self.logs.get(*id).filter(|log| log.row.mode != WriteMode::Memory);
+        match key {
+            RowKey::Log(id) => {
+                let log = self.logs.get(*id).filter(|log| log.row.status != RowStatus::Partial)?;
+                Some(RowValue::Log(log_value(log)))
+            }
+            RowKey::Cursor(name, log) => {
+                self.cursors.get(&(name.clone(), *log)).cloned().map(RowValue::Cursor)
+            }
+            RowKey::Producer(log, id) => {
+                persistent(log)?.extra().producers.get(id).cloned().map(RowValue::Producer)
+            }
+            RowKey::Row(table, key) => {
+                let row = self.tables.get(table.as_ref())?.get(key)?;
+                Some(RowValue::Row(row.value.clone()))
+            }
+            RowKey::Subject(log, subject) => {
+                let subjects = &persistent(log)?.subjects;
+                let slot = subjects.get(subjects.find(subject)?)?;
+                let newest = slot.newest.iter().flat_map(|newest| newest.iter().copied()).collect();
+                Some(RowValue::Subject { first: slot.first, last: slot.last?, newest })
+            }
+            RowKey::Refs(queue, block) => {
+                let queue = persistent(queue)?;
+                let range = block << REFS_SHIFT..(block + 1) << REFS_SHIFT;
+                let refs: Vec<_> = queue
+                    .extra()
+                    .refs
+                    .range(range)
+                    .map(|(queue_offset, reference)| (*queue_offset, *reference))
+                    .collect();
+                (!refs.is_empty()).then_some(RowValue::Refs(refs))
+            }
+            RowKey::Deleted(log, block) => {
+                let ranges = persistent(log)?.extra().deleted.block(*block);
+                (!ranges.is_empty()).then_some(RowValue::Records(ranges))
+            }
+            RowKey::Unpinned(log, block) => {
+                let ranges = persistent(log)?.extra().unpinned.block(*block);
+                (!ranges.is_empty()).then_some(RowValue::Records(ranges))
+            }
+            RowKey::DedupId(log, id) => {
+                let (offset, at_ms) = persistent(log)?.extra().dedup.seen.get(id)?;
+                Some(RowValue::DedupId(*offset, *at_ms))
+            }
+        }
+    }
+
+    fn mark_clean(&mut self, key: &RowKey) {
+        match key {
+            RowKey::Log(id) => {
+                if let Some(log) = self.logs.get_mut(*id) {
+                    log.row.dirty = false;
+                }
+            }
+            RowKey::Subject(log, subject) => {
+                let Some(log) = self.logs.get_mut(*log) else { return };
+                if let Some(slot) = log.subjects.find(subject) {
+                    log.subjects.mark_clean(slot);
+                }
+            }
+            RowKey::Row(table, key) => {
+                let row = self.tables.get_mut(table.as_ref()).and_then(|rows| rows.get_mut(key));
+                if let Some(row) = row {
+                    row.dirty = false;
+                }
+            }
+            RowKey::Cursor(..)
+            | RowKey::Producer(..)
+            | RowKey::Refs(..)
+            | RowKey::Deleted(..)
+            | RowKey::DedupId(..)
+            | RowKey::Unpinned(..) => {}
+        }
+    }
+
+    /// Restores a checkpoint row. Log rows must come first, and all rows must precede the first
+    /// mutation. Call [`State::loaded`] after the last row.
+    pub fn load(&mut self, key: RowKey, value: RowValue) {
+        match (key, value) {
+            (RowKey::Log(id), RowValue::Log(value)) => self.load_log(id, value),
+            (RowKey::Cursor(name, log), RowValue::Cursor(state)) => {
+                self.load_cursor(name, log, state);
+            }
+            (RowKey::Producer(log, id), RowValue::Producer(window)) => {
+                let new = self.log_mut(log).extra_mut().producers.insert(id, window).is_none();
+                self.usage.producers += u64::from(new);
+            }
+            (RowKey::Row(table, key), RowValue::Row(value)) => {
+                self.load_table_row(&table, key, value);
+            }
+            (RowKey::Subject(log, subject), RowValue::Subject { first, last, newest }) => {
+                let subjects = &mut self.log_mut(log).subjects;
+                let before = subjects.heap_subjects();
+                subjects.load(&subject, (first, last), newest);
+                let after = subjects.heap_subjects();
+                adjust(&mut self.usage.subjects, before, after);
+            }
+            (RowKey::Refs(queue, _), RowValue::Refs(refs)) => {
+                for (queue_offset, reference) in refs {
+                    self.load_ref(queue, queue_offset, reference);
+                }
+            }
+            (RowKey::Deleted(log, _), RowValue::Records(ranges)) => {
+                self.log_mut(log).extra_mut().deleted.load(ranges);
+            }
+            (RowKey::Unpinned(log, _), RowValue::Records(ranges)) => {
+                self.log_mut(log).extra_mut().unpinned.load(ranges);
+            }
+            (RowKey::DedupId(log, id), RowValue::DedupId(offset, at_ms)) => {
+                let dedup = &mut self.log_mut(log).extra_mut().dedup;
+                let before = dedup.seen.len();
+                dedup.load(id, offset, at_ms);
+                let after = dedup.seen.len();
+                adjust(&mut self.usage.dedup_ids, before, after);
+            }
+            (key, _) => debug_assert!(false, "row value does not match its key: {key:?}"),
+        }
+    }
+
+    fn load_log(&mut self, id: LogId, value: LogValue) {
+        for extent in &value.extents {
+            self.count_extent(extent);
+        }
+        let log = self.log_mut(id);
+        log.set_row(&value.row);
+        log.visible = value.visible;
+        log.visible_bytes = value.visible_bytes;
+        log.bytes = value.bytes;
+        value.extents.into_iter().for_each(|extent| log.index.add_extent(extent));
+        if let Some(policy) = value.policy {
+            let extra = log.extra_mut();
+            extra.policy = *policy;
+            extra.counted_from = value.counted_from;
+        }
+    }
+}
+
+fn log_value<P: Location>(log: &Log<P>) -> LogValue {
+    let policy = &log.extra().policy;
+    let persistent = |count: u64| if log.row.mode == WriteMode::Memory { 0 } else { count };
+    LogValue {
+        row: log.row(),
+        policy: Some(policy)
+            .filter(|policy| **policy != RetentionPolicy::default())
+            .cloned()
+            .map(Box::new),
+        counted_from: log.extra().counted_from,
+        visible: persistent(log.visible),
+        visible_bytes: persistent(log.visible_bytes),
+        bytes: persistent(log.bytes),
+        extents: log.extents().collect(),
+    }
+}

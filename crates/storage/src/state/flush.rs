@@ -1,0 +1,159 @@
+//! The state operations that a disk engine needs to flush WAL batches and to merge data files.
+
+use std::ops::Range;
+
+use super::{Extent, Location, State};
+use crate::engine::{LogId, Offset, Subjects};
+
+/// A WAL batch that must be flushed to a data file.
+#[derive(Clone, Debug)]
+pub struct FlushCandidate<P> {
+    /// Offset of the first record.
+    pub base: Offset,
+    /// Offset of the last record.
+    pub last: Offset,
+    /// The highest timestamp.
+    pub max_timestamp_ms: i64,
+    /// The engine clock at the time of the append.
+    pub appended_ms: i64,
+    /// The location in the WAL.
+    pub location: P,
+    /// The subjects of its records.
+    pub subjects: Subjects,
+}
+
+impl<P: Location> State<P> {
+    /// Returns the log and base offset of every batch written to the segments up to `segment_id`,
+    /// sorted and deduplicated. Freed batches are included.
+    pub fn batches_in_segments(&self, segment_id: u32) -> Vec<(LogId, Offset)> {
+        let mut all: Vec<_> = self
+            .segments
+            .range(..=segment_id)
+            .flat_map(|(_, batches)| batches.iter().copied())
+            .collect();
+        all.sort_unstable();
+        all.dedup();
+        all
+    }
+
+    /// Discards the batch lists of the segments up to `segment_id`.
+    pub fn forget_segments(&mut self, segment_id: u32) {
+        self.segments = self.segments.split_off(&(segment_id + 1));
+    }
+
+    /// Returns up to `limit` live batches in `range` that are in the segments up to `segment_id`.
+    pub fn flush_candidates(
+        &self,
+        id: LogId,
+        range: Range<Offset>,
+        segment_id: u32,
+        limit: usize,
+    ) -> Vec<FlushCandidate<P>> {
+        let batches = self.logs.get(id).into_iter().flat_map(|log| log.index.from(range.start));
+        let bases = batches.map(|batch| batch.base).take_while(|base| *base < range.end);
+        bases.filter_map(|base| self.flush_candidate(id, base, segment_id)).take(limit).collect()
+    }
+
+    /// Returns the batch at `base` if it is live and in one of the segments up to `segment_id`.
+    pub fn flush_candidate(
+        &self,
+        id: LogId,
+        base: Offset,
+        segment_id: u32,
+    ) -> Option<FlushCandidate<P>> {
+        let log = self.logs.get(id)?;
+        let batch = log.index.at(base).filter(|batch| batch.base == base)?;
+        let place = batch.location;
+        ((1..=segment_id).contains(&place.segment_id())).then(|| FlushCandidate {
+            base,
+            last: batch.last,
+            max_timestamp_ms: batch.max_timestamp_ms,
+            appended_ms: batch.appended_ms,
+            location: place.clone(),
+            subjects: log.subjects.subjects(&batch.column),
+        })
+    }
+
+    /// Returns `true` if all offsets in `gap` are expired, so that one extent can span the gap.
+    pub fn is_gap_hidden(&self, id: LogId, gap: Range<Offset>) -> bool {
+        let Some(log) = self.logs.get(id) else { return true };
+        if log.row.dropped || gap.end <= log.row.first {
+            return true;
+        }
+        let hidden = log.hidden(false);
+        gap.end - gap.start <= 1 << 16 && gap.into_iter().all(|at| hidden.hides(at))
+    }
+
+    /// Replaces flushed WAL batches with their extent. The extent is freed at once if none of its
+    /// records is live.
+    pub fn add_extent(&mut self, id: LogId, extent: Extent) {
+        let Some(log) = self.logs.get_mut(id) else { return };
+        log.add_extent(extent);
+        self.count_extent(&extent);
+        self.changed(id);
+        self.free(id, (extent.base, extent.last + 1));
+        self.remove_if_dropped(id);
+    }
+
+    /// Removes an extent. The caller must add its replacements under the same lock.
+    pub fn remove_extent(&mut self, id: LogId, extent: &Extent) {
+        let Some(log) = self.logs.get_mut(id) else { return };
+        if log.remove_extent(extent) {
+            self.uncount_extent(extent);
+            self.changed(id);
+        }
+    }
+
+    /// Returns the extents of a log in order.
+    pub fn extents(&self, id: LogId) -> Vec<Extent> {
+        self.logs.get(id).map(|log| log.extents().collect()).unwrap_or_default()
+    }
+
+    /// Returns the log's extent in `file` that begins at `base`.
+    pub fn extent_in(&self, id: LogId, file: u64, base: Offset) -> Option<Extent> {
+        self.logs
+            .get(id)?
+            .extent_from(base)
+            .filter(|extent| extent.base == base && extent.file == file)
+    }
+
+    /// Returns `true` if the record is visible or pinned.
+    pub fn is_needed(&self, id: LogId, offset: Offset) -> bool {
+        self.logs.get(id).is_some_and(|log| log.is_record_needed(offset))
+    }
+
+    /// Estimates the number of visible or pinned records in `base..=last`.
+    pub fn needed_in(&self, id: LogId, base: Offset, last: Offset) -> u64 {
+        let Some(log) = self.logs.get(id) else { return 0 };
+        let visible = if log.row.dropped {
+            0
+        } else {
+            log.live_in(&(base.max(log.row.first)..last.saturating_add(1)))
+        };
+        let referred = log.referenced_offsets(base, last).take(100_000).count() as u64;
+        visible.max(log.pinned_by_cursors_in(base, last)) + referred
+    }
+
+    /// Returns the data files that have lost their last extent since the last call.
+    pub fn take_dead_files(&mut self) -> Vec<u64> {
+        let mut dead = std::mem::take(&mut self.dead_files);
+        // A file's first extent can be freed before its second one is added.
+        dead.retain(|file| !self.files.contains_key(file));
+        dead
+    }
+
+    /// Returns the data files in which records may have become garbage since the last call.
+    pub fn take_touched_files(&mut self) -> Vec<u64> {
+        self.touched_files.drain().collect()
+    }
+
+    /// Returns the number of data files with live extents.
+    pub fn file_count(&self) -> usize {
+        self.files.len()
+    }
+
+    /// Returns `true` if the data file has a live extent.
+    pub fn uses_file(&self, file: u64) -> bool {
+        self.files.contains_key(&file)
+    }
+}

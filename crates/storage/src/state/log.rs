@@ -1,0 +1,820 @@
+//! The in-memory state of one log: its batch index, its visible range and its pins.
+//!
+//! ```text
+//!  offsets    |-- expired, pinned --|first --- visible --- next|lease
+//!             |-- extents in data files --|-- batches in the WAL --|
+//! ```
+//!
+//! An extent or batch stays in the index while one of its records is visible, is referenced by a
+//! queue, or is at or above a cursor's floor and not unpinned.
+//!
+//! Deleted and unpinned offsets are kept in bitmaps beside the index. Offsets between batches have
+//! no records.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::Range;
+
+use bytes::Bytes;
+use hashbrown::HashMap;
+use model::subject::Subject;
+
+use super::Location;
+use super::batch_index::{BatchIndex, BatchView};
+use super::mutation::{BatchMeta, LogRow};
+use super::offset_set::OffsetSet;
+use super::producers::ProducerState;
+use super::subjects::{Column, SubjectTable};
+use super::wal_batches::WalBatch;
+use crate::engine::{Bounds, LogId, Offset, RetentionPolicy, Subjects, WriteMode};
+
+/// Maximum number of producers tracked per log. Beyond it, the least recently active are evicted.
+const PRODUCERS_MAX: usize = 4096;
+/// The per-log producer limit while the total over all logs exceeds its budget.
+const PRODUCERS_MAX_OVER_BUDGET: usize = 64;
+
+/// The batches of one log in one data file, from `base` to `last`. Any gap between them contains no
+/// visible record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Extent {
+    /// Offset of the first record.
+    pub base: Offset,
+    /// Offset of the last record.
+    pub last: Offset,
+    /// The id of the data file.
+    pub file: u64,
+    /// The position and length of the extent's index in the file.
+    pub section: (u64, u32),
+    /// The total size of its batches in bytes.
+    pub bytes: u32,
+    /// The highest timestamp.
+    pub max_timestamp_ms: i64,
+    /// The engine clock at the newest append.
+    pub appended_ms: i64,
+}
+
+impl Extent {
+    /// Estimates the bytes of the extent below `offset`.
+    fn bytes_below(&self, offset: Offset) -> u64 {
+        let span = u128::from(self.last - self.base) + 1;
+        let below = u128::from(offset.clamp(self.base, self.last.saturating_add(1)) - self.base);
+        u64::try_from(u128::from(self.bytes) * below / span).unwrap_or(u64::MAX)
+    }
+
+    /// Estimates the bytes of the extent from `offset` on, which are visible if the log starts
+    /// there.
+    fn bytes_from(&self, offset: Offset) -> u64 {
+        u64::from(self.bytes) - self.bytes_below(offset)
+    }
+}
+
+/// The result of looking up a batch in the index.
+#[derive(Clone, Debug)]
+pub struct LocatedBatch<P> {
+    /// Offset of its first record.
+    pub base: Offset,
+    /// Offset of its last record.
+    pub last: Offset,
+    /// The highest timestamp.
+    pub max_timestamp_ms: i64,
+    /// The location of its bytes.
+    pub location: P,
+    /// The subjects of its records.
+    pub subjects: Subjects,
+    /// The offsets that the reader must skip.
+    pub hidden: DeletedOffsets,
+}
+
+/// A snapshot of the trimmed and deleted offsets of a log.
+#[derive(Clone, Debug, Default)]
+pub struct DeletedOffsets {
+    /// The log start offset. All lower offsets are trimmed.
+    pub first: Offset,
+    deleted: OffsetSet,
+}
+
+impl DeletedOffsets {
+    /// Returns `true` if the record was deleted individually.
+    pub fn is_deleted(&self, offset: Offset) -> bool {
+        self.deleted.contains(offset)
+    }
+
+    /// Returns `true` if the record was trimmed or deleted.
+    pub fn hides(&self, offset: Offset) -> bool {
+        offset < self.first || self.is_deleted(offset)
+    }
+
+    /// Returns `true` if any record in `base..=last` was deleted individually.
+    pub fn any_deleted(&self, base: Offset, last: Offset) -> bool {
+        self.deleted.next(base).is_some_and(|next| next <= last)
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Log<P> {
+    pub(super) row: Row,
+    pub(super) index: BatchIndex<P>,
+    pub(super) subjects: SubjectTable,
+    /// The number of visible records.
+    pub(super) visible: u64,
+    pub(super) visible_bytes: u64,
+    /// The total size of all indexed batches, visible or pinned.
+    pub(super) bytes: u64,
+    extra: Option<Box<Extra>>,
+}
+
+/// A [`LogRow`] and its status flags in one struct, to avoid padding.
+#[derive(Debug)]
+pub(super) struct Row {
+    pub(super) log: LogId,
+    pub(super) first: Offset,
+    pub(super) next: Offset,
+    pub(super) lease: Offset,
+    pub(super) mode: WriteMode,
+    pub(super) dropped: bool,
+    pub(super) status: RowStatus,
+    /// `true` if the row has changed since the last checkpoint.
+    pub(super) dirty: bool,
+}
+
+/// The completeness of a log's row.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum RowStatus {
+    /// Replay has seen mutations of the log, but not its row.
+    Partial,
+    /// The row is complete.
+    Complete,
+    /// The row is complete, but the log resumed at the end of its lease and no mutation records
+    /// that yet.
+    OffsetGap,
+}
+
+impl Row {
+    fn of(row: &LogRow, status: RowStatus) -> Self {
+        let LogRow { log, mode, first, next, lease, dropped } = *row;
+        Self { log, first, next, lease, mode, dropped, status, dirty: false }
+    }
+}
+
+/// State that few logs need. It is allocated on first use.
+#[derive(Debug, Default)]
+pub(super) struct Extra {
+    /// The unsettled references, if the log is a queue.
+    pub(super) refs: BTreeMap<u64, StoredRef>,
+    /// The number of queue references to each record of this log.
+    ref_counts: BTreeMap<Offset, u32>,
+    pub(super) producers: HashMap<i64, ProducerState>,
+    /// The floors of the log's cursors, with the number of cursors at each.
+    floors: BTreeMap<Offset, u32>,
+    pub(super) deleted: OffsetSet,
+    /// Records above a cursor floor that cursors do not pin.
+    pub(super) unpinned: OffsetSet,
+    pub(super) policy: RetentionPolicy,
+    /// Records from this offset on count toward the per-subject limit.
+    pub(super) counted_from: Offset,
+    pub(super) dedup: DedupWindow,
+    /// The positions of the log's cursors. Maintained only with interest retention.
+    pub(super) readers: BTreeSet<Reader>,
+}
+
+/// The floor and name of a cursor, ordered by floor.
+pub(super) type Reader = (Offset, Bytes);
+
+/// A queue's reference to a record, as stored in the state.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct StoredRef {
+    /// The log of the record.
+    pub log: LogId,
+    /// The offset of the record.
+    pub offset: Offset,
+    /// The priority level.
+    pub priority: u8,
+    /// The number of deliveries so far.
+    pub deliveries: u32,
+    /// The earliest time of the next delivery on the engine clock.
+    pub not_before_ms: i64,
+}
+
+/// The recent message ids of a log, for deduplication.
+#[derive(Debug, Default)]
+pub(super) struct DedupWindow {
+    pub(super) seen: HashMap<u128, (Offset, i64)>,
+    order: VecDeque<(i64, u128)>,
+}
+
+/// Maximum number of message ids per log. Beyond it, the oldest are evicted.
+const DEDUP_IDS_MAX: usize = 1 << 20;
+/// The size toward which a log's window shrinks while the total over all logs exceeds its budget.
+const DEDUP_IDS_MAX_OVER_BUDGET: usize = 1024;
+
+impl DedupWindow {
+    /// Adds an id and returns the evicted ones. While `over_budget` is set, each insertion evicts
+    /// two ids.
+    pub(super) fn push(
+        &mut self,
+        (id, offset): (u128, Offset),
+        at_ms: i64,
+        for_ms: u64,
+        over_budget: bool,
+    ) -> Vec<u128> {
+        self.seen.insert(id, (offset, at_ms));
+        self.order.push_back((at_ms, id));
+        let oldest = at_ms.saturating_sub_unsigned(for_ms);
+        let mut removed = Vec::new();
+        while let Some((at, old)) = self.order.front().copied()
+            && (at < oldest
+                || self.order.len() > DEDUP_IDS_MAX
+                || (over_budget
+                    && removed.len() < 2
+                    && self.order.len() > DEDUP_IDS_MAX_OVER_BUDGET))
+        {
+            self.order.pop_front();
+            if self.seen.get(&old).is_some_and(|(_, seen)| *seen == at) {
+                self.seen.remove(&old);
+                removed.push(old);
+            }
+        }
+        removed
+    }
+
+    /// Restores the time order after the ids were loaded in key order.
+    pub(super) fn sort(&mut self) {
+        self.order.make_contiguous().sort_unstable();
+    }
+}
+
+static NO_EXTRA: std::sync::LazyLock<Extra> = std::sync::LazyLock::new(Extra::default);
+
+/// The offset range of one extent or batch.
+#[derive(Clone, Copy, Debug)]
+struct Span {
+    base: Offset,
+    last: Offset,
+}
+
+impl<P: Location> Log<P> {
+    pub(super) fn new(row: LogRow) -> Self {
+        Self {
+            row: Row::of(&row, RowStatus::Partial),
+            index: BatchIndex::default(),
+            subjects: SubjectTable::default(),
+            visible: 0,
+            visible_bytes: 0,
+            bytes: 0,
+            extra: None,
+        }
+    }
+
+    /// Returns the metadata of the log.
+    pub(super) fn row(&self) -> LogRow {
+        let Row { log, first, next, lease, mode, dropped, .. } = self.row;
+        LogRow { log, mode, first, next, lease, dropped }
+    }
+
+    /// Sets the metadata and marks the row as complete.
+    pub(super) fn set_row(&mut self, row: &LogRow) {
+        self.row = Row { dirty: self.row.dirty, ..Row::of(row, RowStatus::Complete) };
+    }
+
+    /// Iterates over the extents in order.
+    pub(super) fn extents(&self) -> impl Iterator<Item = Extent> {
+        self.index.extents_from(0)
+    }
+
+    pub(super) fn exists(&self) -> bool {
+        self.row.status != RowStatus::Partial && !self.row.dropped
+    }
+
+    pub(super) fn extra(&self) -> &Extra {
+        self.extra.as_deref().unwrap_or(&NO_EXTRA)
+    }
+
+    pub(super) fn extra_mut(&mut self) -> &mut Extra {
+        self.extra.get_or_insert_default()
+    }
+
+    /// Returns `true` if the index has no batches or extents.
+    pub(super) fn is_empty(&self) -> bool {
+        self.index.is_empty()
+    }
+
+    pub(super) fn hidden(&self, include_pinned: bool) -> DeletedOffsets {
+        if include_pinned {
+            return DeletedOffsets::default();
+        }
+        DeletedOffsets { first: self.row.first, deleted: self.extra().deleted.clone() }
+    }
+
+    /// Iterates in order over the extents and batches that end at or after `from`.
+    fn spans(&self, from: Offset) -> impl Iterator<Item = Span> {
+        let extents = self
+            .index
+            .extents_from(from)
+            .map(|extent| Span { base: extent.base, last: extent.last });
+        let wal = self.index.from(from);
+        extents.chain(wal.map(|batch| Span { base: batch.base, last: batch.last }))
+    }
+
+    /// Counts the deleted records in `base..=last`.
+    fn deleted_in(&self, base: Offset, last: Offset) -> u64 {
+        self.extra().deleted.count(base, last)
+    }
+
+    /// Counts the records in a range that are not deleted.
+    pub(super) fn live_in(&self, range: &Range<Offset>) -> u64 {
+        let spans = self.spans(range.start).take_while(|span| span.base < range.end);
+        spans
+            .map(|span| {
+                let base = span.base.max(range.start);
+                let last = span.last.min(range.end - 1);
+                last - base + 1 - self.deleted_in(base, last)
+            })
+            .sum()
+    }
+
+    /// Returns the offset after the first `count` visible records, starting at `from`.
+    pub(super) fn skip_records(&self, from: Offset, mut count: u64) -> Offset {
+        for span in self.spans(from) {
+            let base = span.base.max(from);
+            let live = span.last - base + 1 - self.deleted_in(base, span.last);
+            if live < count {
+                count -= live;
+                continue;
+            }
+            if live == span.last - base + 1 {
+                return base + count;
+            }
+            let hidden = self.hidden(false);
+            let mut records = (base..=span.last).filter(|offset| !hidden.is_deleted(*offset));
+            let nth = usize::try_from(count.saturating_sub(1)).unwrap_or(usize::MAX);
+            return records.nth(nth).map_or(span.last + 1, |offset| offset + 1);
+        }
+        self.row.next
+    }
+
+    /// Estimates the visible bytes between two offsets.
+    pub(super) fn bytes_between(&self, from: Offset, to: Offset) -> u64 {
+        if to <= from {
+            return 0;
+        }
+        let mut bytes = 0;
+        for extent in self.index.extents_from(from).take_while(|extent| extent.base < to) {
+            bytes += extent.bytes_below(to) - extent.bytes_below(from);
+        }
+        let removed = self.index.from(from).take_while(|batch| batch.last < to);
+        bytes
+            + removed.filter(|batch| !batch.hidden).map(|batch| batch.location.bytes()).sum::<u64>()
+    }
+
+    /// Returns the start of the newest batch, which the byte limit never removes.
+    pub(super) fn newest_base(&self) -> Offset {
+        let newest = self.index.below(Offset::MAX).next_back().map(|batch| batch.base);
+        newest
+            .or_else(|| self.index.last_extent().map(|extent| extent.last))
+            .unwrap_or(self.row.first)
+    }
+
+    /// Returns the newest offsets of a subject that count toward the per-subject limit.
+    pub(super) fn newest(&self, subject: &Subject) -> VecDeque<Offset> {
+        let Some(slot) = self.subjects.find(subject).and_then(|slot| self.subjects.get(slot))
+        else {
+            return VecDeque::new();
+        };
+        let from = self.extra().counted_from;
+        match &slot.newest {
+            Some(newest) => newest.iter().copied().filter(|offset| *offset >= from).collect(),
+            None => slot.last.into_iter().filter(|offset| *offset >= from).collect(),
+        }
+    }
+
+    /// Returns the first offset that is at least about `excess` bytes after `first`.
+    pub(super) fn skip_bytes(&self, first: Offset, mut excess: u64) -> Offset {
+        for extent in self.index.extents_from(first) {
+            let below = extent.bytes_below(first);
+            let bytes = u64::from(extent.bytes) - below;
+            if bytes > excess {
+                let share = u128::from(excess) * (u128::from(extent.last - extent.base) + 1);
+                let records = share.div_ceil(u128::from(extent.bytes.max(1)));
+                let records = u64::try_from(records).unwrap_or(u64::MAX);
+                return first.max(extent.base).saturating_add(records).min(extent.last + 1);
+            }
+            excess -= bytes;
+        }
+        for batch in self.index.from(first).filter(|batch| !batch.hidden) {
+            if excess == 0 {
+                return batch.base;
+            }
+            excess = excess.saturating_sub(batch.location.bytes());
+            if excess == 0 {
+                return batch.last + 1;
+            }
+        }
+        self.row.next
+    }
+
+    /// Adds a batch to the index. `known` means that the checkpoint already includes it in the
+    /// counters. Returns `false` if the batch is already indexed.
+    pub(super) fn insert(&mut self, meta: &BatchMeta, location: P, known: bool) -> bool {
+        if self.index.last_extent().is_some_and(|extent| extent.last >= meta.base) {
+            return false;
+        }
+        let bytes = location.bytes();
+        let times = (meta.max_timestamp_ms, meta.appended_ms);
+        let column = self.subjects.intern(&meta.subjects, meta.count());
+        let mut batch = WalBatch::new((meta.base, meta.last), times, column, location);
+        batch.hidden = known && !self.any_visible(meta.base, meta.last);
+        let column = batch.column.clone();
+        if !self.index.push(batch) {
+            self.subjects.release(&column, meta.last - meta.base + 1);
+            return false;
+        }
+        if known {
+            return true;
+        }
+        self.row.next = self.row.next.max(meta.last.saturating_add(1));
+        self.bytes += bytes;
+        if meta.last >= self.row.first {
+            self.visible_bytes += bytes;
+            let base = meta.base.max(self.row.first);
+            self.visible += meta.last - base + 1;
+        }
+        true
+    }
+
+    /// Records the offsets of a new batch in the subject table. Returns the slots that became
+    /// dirty.
+    pub(super) fn index_subjects(&mut self, meta: &BatchMeta) -> Vec<u32> {
+        let limit = self.extra().policy.max_per_subject.unwrap_or(0);
+        let mut dirty = Vec::new();
+        let Some(batch) = self.index.at(meta.base) else { return dirty };
+        let column = batch.column.into_owned();
+        let from = meta.base.max(self.row.first);
+        let hidden = if limit > 1 { self.hidden(false) } else { DeletedOffsets::default() };
+        match &column {
+            Column::One(slot) if limit <= 1 => {
+                // Without a history per subject, only the first and last offset matter.
+                let ends = if from <= meta.last { [from, meta.last] } else { return dirty };
+                for offset in ends {
+                    if self.subjects.add_record(*slot, offset, limit, &hidden) {
+                        dirty.push(*slot);
+                    }
+                }
+            }
+            Column::One(_) | Column::Each(_) => {
+                for offset in from..=meta.last {
+                    let index = usize::try_from(offset - meta.base).unwrap_or(usize::MAX);
+                    let slot = column.of(index);
+                    if self.subjects.add_record(slot, offset, limit, &hidden) {
+                        dirty.push(slot);
+                    }
+                }
+            }
+        }
+        dirty
+    }
+
+    /// Deletes records. Returns the ranges of the affected extents and batches, which might now be
+    /// freed.
+    pub(super) fn delete(&mut self, range: &Range<Offset>) -> Vec<(Offset, Offset)> {
+        let range = range.start.max(self.row.first)..range.end.min(self.row.next);
+        if range.is_empty() {
+            return Vec::new();
+        }
+        let mut touched = Vec::new();
+        let spans: Vec<_> =
+            self.spans(range.start).take_while(|span| span.base < range.end).collect();
+        for span in spans {
+            let (base, last) = (span.base.max(range.start), span.last.min(range.end - 1));
+            let new = self.extra_mut().deleted.add(base..=last);
+            self.visible = self.visible.saturating_sub(new);
+            if !self.any_visible(span.base, span.last)
+                && let Some(location) = self.index.hide(span.base)
+            {
+                self.visible_bytes = self.visible_bytes.saturating_sub(location.bytes());
+            }
+            touched.push((span.base, span.last));
+        }
+        touched
+    }
+
+    /// Advances the log start. Returns the trimmed range, whose batches might now be freed.
+    pub(super) fn trim(&mut self, first: Offset) -> Option<(Offset, Offset)> {
+        let before = self.row.first;
+        if first <= before {
+            return None;
+        }
+        self.visible = self.visible.saturating_sub(self.live_in(&(before..first)));
+        let bytes = self.bytes_between(before, first);
+        self.visible_bytes = self.visible_bytes.saturating_sub(bytes);
+        self.row.first = first;
+        if let Some(extra) = &mut self.extra {
+            extra.deleted.remove_below(first);
+        }
+        Some((before, first))
+    }
+
+    /// Stops cursors from pinning `base..=last`. Returns the ranges of the affected extents and
+    /// batches.
+    pub(super) fn unpin(&mut self, base: Offset, last: Offset) -> Vec<(Offset, Offset)> {
+        self.extra_mut().unpinned.add(base..=last);
+        let touched = self.spans(base).take_while(|span| span.base <= last);
+        touched.map(|span| (span.base, span.last)).collect()
+    }
+
+    /// Estimates the number of records in `base..=last` that cursors pin.
+    pub(super) fn pinned_by_cursors_in(&self, base: Offset, last: Offset) -> u64 {
+        let from = self.floor().map(|floor| floor.max(base)).filter(|from| *from <= last);
+        from.map_or(0, |from| last - from + 1 - self.extra().unpinned.count(from, last))
+    }
+
+    /// Returns `true` if any record in `base..=last` is visible.
+    fn any_visible(&self, base: Offset, last: Offset) -> bool {
+        let from = base.max(self.row.first);
+        last >= from && self.deleted_in(from, last) <= last - from
+    }
+
+    /// Returns `true` if any record in `base..=last` is visible or pinned.
+    fn is_needed(&self, base: Offset, last: Offset) -> bool {
+        let visible = !self.row.dropped && self.any_visible(base, last);
+        visible
+            || self.pinned_by_cursors_in(base, last) > 0
+            || self.extra().ref_counts.range(base..=last).next().is_some()
+    }
+
+    /// Returns `true` if the record is visible or pinned.
+    pub(super) fn is_record_needed(&self, offset: Offset) -> bool {
+        self.is_needed(offset, offset)
+    }
+
+    /// Removes the batches and extents in a range that are neither visible nor pinned. Returns the
+    /// removed extents.
+    pub(super) fn free(&mut self, (from, to): (Offset, Offset)) -> Vec<Extent> {
+        let batches = self.index.from(from).take_while(|batch| batch.base < to);
+        let removed: Vec<_> = batches
+            .filter(|batch| !self.is_needed(batch.base, batch.last))
+            .map(|batch| (batch.base, batch.last))
+            .collect();
+        for (base, last) in removed {
+            if let Some((location, column)) = self.index.remove(base) {
+                self.bytes = self.bytes.saturating_sub(location.bytes());
+                self.subjects.release(&column, last - base + 1);
+            }
+        }
+        let extents = self.index.extents_from(from).take_while(|extent| extent.base < to);
+        let removed: Vec<_> =
+            extents.filter(|extent| !self.is_needed(extent.base, extent.last)).collect();
+        if !removed.is_empty() {
+            let bytes: u64 = removed.iter().map(|extent| u64::from(extent.bytes)).sum();
+            self.bytes = self.bytes.saturating_sub(bytes);
+            let visible: u64 = removed.iter().map(|extent| extent.bytes_from(self.row.first)).sum();
+            self.visible_bytes = self.visible_bytes.saturating_sub(visible);
+            self.index
+                .remove_extents(|extent| removed.iter().any(|removed| removed.base == extent.base));
+        }
+        removed
+    }
+
+    /// Counts a new queue reference to a record.
+    pub(super) fn add_ref(&mut self, offset: Offset) {
+        *self.extra_mut().ref_counts.entry(offset).or_default() += 1;
+    }
+
+    /// Removes a queue reference to a record. Returns `true` if it was the last one.
+    pub(super) fn remove_ref(&mut self, offset: Offset) -> bool {
+        let Some(extra) = &mut self.extra else { return false };
+        let Some(count) = extra.ref_counts.get_mut(&offset) else { return false };
+        *count -= 1;
+        if *count == 0 {
+            extra.ref_counts.remove(&offset);
+            return true;
+        }
+        false
+    }
+
+    /// Iterates over the offsets in `base..=last` that queues reference.
+    pub(super) fn referenced_offsets(
+        &self,
+        base: Offset,
+        last: Offset,
+    ) -> impl Iterator<Item = Offset> {
+        self.extra().ref_counts.range(base..=last).map(|(offset, _)| *offset)
+    }
+
+    /// Records a cursor's new floor. If the lowest floor advances, returns the range that cursors
+    /// no longer pin.
+    pub(super) fn move_floor(
+        &mut self,
+        name: &Bytes,
+        before: Option<Offset>,
+        after: Option<Offset>,
+    ) -> Option<(Offset, Offset)> {
+        let Extra { floors, readers, policy, .. } = self.extra_mut();
+        if policy.interest_based {
+            if let Some(before) = before {
+                readers.remove(&(before, name.clone()));
+            }
+            readers.extend(after.map(|after| (after, Bytes::copy_from_slice(name))));
+        }
+        let lowest = |floors: &BTreeMap<Offset, u32>| floors.first_key_value().map(|(f, _)| *f);
+        let pinned_from = lowest(floors);
+        if let Some(after) = after {
+            *floors.entry(after).or_default() += 1;
+        }
+        if let Some(before) = before
+            && let Some(count) = floors.get_mut(&before)
+        {
+            *count -= 1;
+            if *count == 0 {
+                floors.remove(&before);
+            }
+        }
+        let pinned_from = pinned_from?;
+        let now = lowest(floors).unwrap_or(Offset::MAX);
+        (now > pinned_from).then_some((pinned_from, now))
+    }
+
+    /// Returns the lowest floor of the log's cursors.
+    pub(super) fn floor(&self) -> Option<Offset> {
+        self.extra().floors.first_key_value().map(|(floor, _)| *floor)
+    }
+
+    /// Removes all cursor pins.
+    pub(super) fn clear_floors(&mut self) {
+        if let Some(extra) = &mut self.extra {
+            extra.floors.clear();
+        }
+    }
+
+    /// Returns the state of a producer, creating it if necessary, and the ids of the producers
+    /// evicted for it.
+    pub(super) fn producer(
+        &mut self,
+        id: i64,
+        over_budget: bool,
+    ) -> (&mut ProducerState, Vec<i64>) {
+        let producers = &mut self.extra_mut().producers;
+        let mut removed = Vec::new();
+        let max = if over_budget { PRODUCERS_MAX_OVER_BUDGET } else { PRODUCERS_MAX };
+        if producers.len() >= max && !producers.contains_key(&id) {
+            let newest =
+                |window: &ProducerState| window.batches.back().map_or(0, |batch| batch.base);
+            let mut all: Vec<_> = producers.values().map(newest).collect();
+            all.sort_unstable();
+            let quarter = all.len().saturating_sub(max - max / 4);
+            let limit = all.get(quarter).copied().unwrap_or_default();
+            producers.retain(|id, window| {
+                let kept = newest(window) > limit;
+                if !kept {
+                    removed.push(*id);
+                }
+                kept
+            });
+        }
+        (producers.entry(id).or_default(), removed)
+    }
+
+    /// Returns the first visible offset at or after `from`, or the log end.
+    pub(super) fn first_visible(&self, from: Offset) -> Offset {
+        let from = from.max(self.row.first);
+        let mut spans = self.spans(from).map(|span| (span.base.max(from), span.last));
+        let shown = spans.find(|(base, last)| self.any_visible(*base, *last));
+        let hidden = self.hidden(false);
+        let first = shown.and_then(|(base, last)| (base..=last).find(|at| !hidden.is_deleted(*at)));
+        first.unwrap_or(self.row.next.max(from))
+    }
+
+    pub(super) fn bounds(&self) -> Bounds {
+        let (first, end) = (self.first_visible(0), self.row.next);
+        let last_deleted = self.extra().deleted.last();
+        Bounds {
+            first,
+            contiguous_from: self.row.first.max(last_deleted.map_or(0, |last| last + 1)),
+            end,
+            records: self.visible,
+            bytes: self.visible_bytes,
+            pinned_bytes: self.bytes.saturating_sub(self.visible_bytes),
+        }
+    }
+
+    /// Returns the first extent that ends at or after `offset`.
+    pub(super) fn extent_from(&self, offset: Offset) -> Option<Extent> {
+        self.index.extents_from(offset).next()
+    }
+
+    /// Removes an extent whose records have moved to another file. Returns `false` if it was not in
+    /// the index.
+    pub(super) fn remove_extent(&mut self, extent: &Extent) -> bool {
+        let existed =
+            self.index.remove_extents(|old| (old.base, old.file) == (extent.base, extent.file));
+        if existed {
+            let visible = extent.bytes_from(self.row.first);
+            self.bytes = self.bytes.saturating_sub(extent.bytes.into());
+            self.visible_bytes = self.visible_bytes.saturating_sub(visible);
+        }
+        existed
+    }
+
+    /// Replaces the WAL batches that an extent covers with the extent, and updates the byte
+    /// counters.
+    pub(super) fn add_extent(&mut self, extent: Extent) {
+        let batches = self.index.from(extent.base).take_while(|batch| batch.base <= extent.last);
+        let removed: Vec<_> = batches.map(|batch| (batch.base, batch.last)).collect();
+        let (mut bytes, mut visible) = (0, 0);
+        for (base, last) in removed {
+            let shown = self
+                .index
+                .at(base)
+                .is_some_and(|batch| !batch.hidden && last >= self.row.first && !self.row.dropped);
+            if let Some((location, column)) = self.index.remove(base) {
+                bytes += location.bytes();
+                visible += if shown { location.bytes() } else { 0 };
+                self.subjects.release(&column, last - base + 1);
+            }
+        }
+        self.bytes = self.bytes.saturating_sub(bytes) + u64::from(extent.bytes);
+        let now = extent.bytes_from(self.row.first);
+        self.visible_bytes = self.visible_bytes.saturating_sub(visible) + now;
+        self.index.add_extent(extent);
+    }
+
+    /// Restores the invariants after the checkpoint rows are loaded.
+    pub(super) fn loaded(&mut self) {
+        let first = self.row.first;
+        if let Some(extra) = &mut self.extra {
+            extra.dedup.sort();
+            extra.deleted.remove_below(first);
+        }
+    }
+}
+
+impl DedupWindow {
+    /// Restores an id from a checkpoint.
+    pub(super) fn load(&mut self, id: u128, offset: Offset, at_ms: i64) {
+        self.seen.insert(id, (offset, at_ms));
+        self.order.push_back((at_ms, id));
+    }
+}
+
+/// Batch lookups for readers.
+impl<P: Location> Log<P> {
+    pub(super) fn locate(
+        &self,
+        batch: &BatchView<'_, P>,
+        hidden: &DeletedOffsets,
+    ) -> LocatedBatch<P> {
+        LocatedBatch {
+            base: batch.base,
+            last: batch.last,
+            max_timestamp_ms: batch.max_timestamp_ms,
+            location: batch.location.clone(),
+            subjects: self.subjects.subjects(&batch.column),
+            hidden: hidden.clone(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::state::producers::ProducerBatch;
+
+    #[test]
+    fn producers_are_evicted_oldest_first_when_over_budget() {
+        let mut log = Log::<Bytes>::new(LogRow::none(LogId(1)));
+        let write = |log: &mut Log<Bytes>, id: i64, base: u64, over_budget| {
+            let (window, removed) = log.producer(id, over_budget);
+            let batch = ProducerBatch { first_sequence: 0, last_sequence: 0, base, last: base };
+            window.batches.push_back(batch);
+            removed.len()
+        };
+        for id in 0..1_000 {
+            assert_eq!(write(&mut log, id, id.unsigned_abs(), false), 0);
+        }
+        let removed = write(&mut log, 1_000, 1_000, true);
+        assert!(removed > 0);
+        for id in 1_001..1_100 {
+            write(&mut log, id, id.unsigned_abs(), true);
+        }
+        let producers = &log.extra().producers;
+        assert!(producers.len() <= PRODUCERS_MAX_OVER_BUDGET, "{}", producers.len());
+        assert!((1_090..1_100).all(|id| producers.contains_key(&id)));
+    }
+
+    #[test]
+    fn dedup_window_shrinks_oldest_first_when_over_budget() {
+        let mut dedup = DedupWindow::default();
+        for id in 0..5_000 {
+            assert!(dedup.push((id, 0), 0, 1_000, false).is_empty());
+        }
+        for id in 5_000..6_000 {
+            assert_eq!(dedup.push((id, 0), 1, 1_000, true).len(), 2);
+        }
+        assert_eq!(dedup.seen.len(), 4_000);
+        assert!(!dedup.seen.contains_key(&1_999) && dedup.seen.contains_key(&2_000));
+    }
+
+    #[test]
+    fn idle_log_stays_small() {
+        // A log also needs one hash table slot. The journal engine's batch location takes 16 bytes.
+        assert_eq!(size_of::<Log<(u64, u64)>>(), 176);
+    }
+}

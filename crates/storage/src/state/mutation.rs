@@ -1,0 +1,190 @@
+//! Mutations: the idempotent state changes (after-images) that a write produces.
+//!
+//! The planner turns writes into mutations. Committing applies them to the [`State`](super::State),
+//! and recovery replays the mutations of all groups in order. A mutation records an outcome, never
+//! a request, so replay makes no decisions.
+
+use std::borrow::Cow;
+use std::ops::Range;
+
+use bytes::{BufMut, Bytes};
+
+use super::producers::ProducerState;
+use crate::engine::{
+    CursorState, LogId, Offset, Producer, RefState, RetentionPolicy, Subjects, WriteMode,
+};
+use crate::format::batch;
+
+/// An idempotent change of the engine state.
+#[derive(Clone, Debug)]
+pub enum Mutation {
+    /// Sets the metadata of a log.
+    Log(LogRow),
+    /// Appends a batch and its queue references.
+    Batch(BatchMeta),
+    /// Expires individual records.
+    Delete {
+        /// The log.
+        log: LogId,
+        /// The offsets.
+        ranges: Vec<Range<Offset>>,
+    },
+    /// Stops cursors from pinning records.
+    Unpin {
+        /// The log.
+        log: LogId,
+        /// The offsets.
+        ranges: Vec<Range<Offset>>,
+    },
+    /// Sets the retention policy of a log.
+    SetRetention {
+        /// The log.
+        log: LogId,
+        /// The new policy.
+        policy: RetentionPolicy,
+    },
+    /// Sets or removes a cursor.
+    Cursor {
+        /// The cursor name.
+        name: Bytes,
+        /// The log that the cursor reads.
+        log: LogId,
+        /// The new state, or `None` to remove the cursor.
+        state: Option<CursorState>,
+    },
+    /// Removes references from a queue.
+    Settle {
+        /// The queue.
+        queue: LogId,
+        /// The queue offsets of the references.
+        queue_offsets: Vec<u64>,
+    },
+    /// Sets the redelivery state of references.
+    UpdateRefs {
+        /// The queue.
+        queue: LogId,
+        /// The new states.
+        states: Vec<RefState>,
+    },
+    /// Sets or removes a table row.
+    Row {
+        /// The table.
+        table: Cow<'static, str>,
+        /// The key.
+        key: Bytes,
+        /// The new value, or `None` to remove the row.
+        value: Option<Bytes>,
+    },
+    /// Sets the sequence state of a producer.
+    Producer {
+        /// The log.
+        log: LogId,
+        /// The producer id.
+        id: i64,
+        /// The producer's most recent batches.
+        window: ProducerState,
+    },
+}
+
+/// The metadata of a log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LogRow {
+    /// The log.
+    pub log: LogId,
+    /// The durability of its appends.
+    pub mode: WriteMode,
+    /// The log start offset. Records below it are expired.
+    pub first: Offset,
+    /// The next offset to assign.
+    pub next: Offset,
+    /// The end of the offset lease, or 0 if there is none. Offsets below it may have been assigned
+    /// without an fsync, so the log resumes here after a crash.
+    pub lease: Offset,
+    /// `true` if the log was deleted. Any remaining records are pinned by queues.
+    pub dropped: bool,
+}
+
+impl LogRow {
+    /// Returns the initial row of a log that does not exist yet.
+    pub(super) fn none(log: LogId) -> Self {
+        let mode = WriteMode::Durable;
+        Self { log, mode, first: 0, next: 0, lease: 0, dropped: false }
+    }
+}
+
+/// The metadata of a batch, without its bytes.
+#[derive(Clone, Debug)]
+pub struct BatchMeta {
+    /// The log.
+    pub log: LogId,
+    /// Offset of the first record.
+    pub base: Offset,
+    /// Offset of the last record. The batch has no offset gaps.
+    pub last: Offset,
+    /// The highest timestamp.
+    pub max_timestamp_ms: i64,
+    /// The engine clock at the time of the append.
+    pub appended_ms: i64,
+    /// The subjects of the records.
+    pub subjects: Subjects,
+    /// The queue references to its records.
+    pub targets: Vec<BatchRef>,
+    /// The sequence of an idempotent producer.
+    pub producer: Option<Producer>,
+    /// The deduplication ids, each with the index of its record.
+    pub dedup_ids: Vec<(u32, u128)>,
+}
+
+impl BatchMeta {
+    /// Returns the number of records.
+    pub fn count(&self) -> usize {
+        usize::try_from(self.last - self.base + 1).unwrap_or(usize::MAX)
+    }
+}
+
+/// A queue's reference to a record of a batch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct BatchRef {
+    /// The record's index in its batch.
+    pub index: u32,
+    /// The queue's log.
+    pub queue: LogId,
+    /// The offset of the reference in the queue.
+    pub queue_offset: u64,
+    /// The priority level.
+    pub priority: u8,
+}
+
+/// The content of a batch before it is encoded.
+#[derive(Clone, Debug)]
+pub enum Payload {
+    /// A client's batch, whose base offset is not yet set.
+    Client(Bytes),
+    /// Single records: offset, timestamp and tail.
+    Records(Vec<(Offset, i64, Bytes)>),
+}
+
+impl Payload {
+    /// Appends the encoded batch to `out`, with the base offset and leader epoch set.
+    pub fn write(&self, out: &mut Vec<u8>, base: Offset) {
+        let start = out.len();
+        match self {
+            Self::Client(bytes) => out.put_slice(bytes),
+            Self::Records(records) => {
+                batch::build_into(
+                    out,
+                    records.iter().map(|(at, time, tail)| (*at, *time, tail)),
+                    true,
+                );
+            }
+        }
+        batch::patch(out.get_mut(start..).unwrap_or_default(), base);
+    }
+
+    /// Encodes the batch into a new buffer.
+    pub fn to_bytes(&self, base: Offset) -> Bytes {
+        let mut out = Vec::new();
+        self.write(&mut out, base);
+        out.into()
+    }
+}

@@ -1,0 +1,94 @@
+//! Sets of offsets as roaring bitmaps. Checkpoints store one row per block of 65,536 offsets.
+
+use std::ops::{Range, RangeInclusive};
+use std::sync::Arc;
+
+use roaring::RoaringTreemap;
+
+use crate::engine::Offset;
+use crate::ranges;
+
+/// Returns the number of the block that contains `offset`.
+pub(super) fn block_of(offset: Offset) -> u64 {
+    offset >> 16
+}
+
+/// A copy-on-write set of offsets, so that readers can take a cheap snapshot.
+#[derive(Clone, Debug, Default)]
+pub(super) struct OffsetSet(Option<Arc<RoaringTreemap>>);
+
+impl OffsetSet {
+    pub(super) fn contains(&self, offset: Offset) -> bool {
+        self.0.as_ref().is_some_and(|set| set.contains(offset))
+    }
+
+    /// Counts the offsets in `base..=last`.
+    pub(super) fn count(&self, base: Offset, last: Offset) -> u64 {
+        let Some(set) = self.0.as_ref().filter(|set| set.max() >= Some(base)) else { return 0 };
+        if base == last {
+            return u64::from(set.contains(base));
+        }
+        let below = base.checked_sub(1).map_or(0, |below| set.rank(below));
+        set.rank(last) - below
+    }
+
+    /// Returns the first offset at or after `from`.
+    pub(super) fn next(&self, from: Offset) -> Option<Offset> {
+        let mut set = self.0.as_ref()?.iter();
+        set.advance_to(from);
+        set.next()
+    }
+
+    pub(super) fn last(&self) -> Option<Offset> {
+        self.0.as_ref()?.max()
+    }
+
+    /// Adds a range and returns the number of new offsets.
+    pub(super) fn add(&mut self, range: RangeInclusive<Offset>) -> u64 {
+        Arc::make_mut(self.0.get_or_insert_default()).insert_range(range)
+    }
+
+    pub(super) fn remove_below(&mut self, first: Offset) {
+        let Some(set) = &mut self.0 else { return };
+        let set = Arc::make_mut(set);
+        set.remove_range(..first);
+        if set.is_empty() {
+            self.0 = None;
+        }
+    }
+
+    /// Converts long ranges to run-length encoding to save memory.
+    pub(super) fn optimize(&mut self) {
+        if let Some(set) = &mut self.0 {
+            Arc::make_mut(set).optimize();
+        }
+    }
+
+    /// Returns the blocks that contain an offset below `below`.
+    pub(super) fn blocks(&self, below: Offset) -> Vec<u64> {
+        let Some(set) = &self.0 else { return Vec::new() };
+        let mut from = set.iter();
+        let mut blocks = Vec::new();
+        while let Some(offset) = from.next().filter(|offset| *offset < below) {
+            blocks.push(block_of(offset));
+            from.advance_to((offset | 0xffff).saturating_add(1));
+        }
+        blocks
+    }
+
+    /// Returns the offsets of one block as ranges.
+    pub(super) fn block(&self, block: u64) -> Vec<Range<Offset>> {
+        let Some(set) = &self.0 else { return Vec::new() };
+        let mut from = set.iter();
+        from.advance_to(block << 16);
+        ranges::of(from.take_while(|offset| block_of(*offset) == block))
+    }
+
+    /// Restores a block from a checkpoint.
+    pub(super) fn load(&mut self, ranges: Vec<Range<Offset>>) {
+        let set = Arc::make_mut(self.0.get_or_insert_default());
+        for range in ranges {
+            set.insert_range(range);
+        }
+    }
+}

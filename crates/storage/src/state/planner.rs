@@ -1,0 +1,705 @@
+//! The write planner. It validates writes, assigns offsets, checks producer sequences and emits
+//! mutations.
+//!
+//! One planner handles the writes of one commit group. It sees the committed state with the effects
+//! of the earlier uncommitted writes on top. The single records of a log are collected in an open
+//! batch until another operation affects that log, the batch is full, or the group ends.
+
+use std::borrow::Cow;
+use std::ops::Range;
+
+use bytes::Bytes;
+use hashbrown::{HashMap, HashSet};
+use model::subject::Subject;
+
+use super::mutation::{BatchMeta, BatchRef, LogRow, Mutation, Payload};
+use super::producers::{ProducerState, SequenceCheck};
+use super::retention::{Changes, RetentionState};
+use super::{Location, State};
+use crate::engine::{
+    Append, Appended, Body, Committed, CursorState, LogId, Offset, Op, PER_SUBJECT_MAX, Producer,
+    RefTarget, Subjects, SubmitError, WriteBatch, WriteMode,
+};
+use crate::format::batch::BatchHeader;
+
+/// Maximum size of one write in bytes. It must fit a large message and a second copy as the
+/// retained message.
+pub const WRITE_BYTES_MAX: usize = 24 << 20;
+/// Maximum size of a row value in bytes: an 8 MiB message with its metadata. It is also the limit
+/// of state tables.
+const VALUE_BYTES_MAX: usize = 9 << 20;
+/// Maximum size of one batch in bytes: a 16 MiB WAL frame minus space for its columns.
+const BATCH_BYTES_MAX: usize = 15 << 20;
+/// An open batch is closed at this size in bytes.
+const OPEN_BATCH_BYTES_MAX: usize = 1 << 20;
+/// Maximum number of acknowledged ranges, and of pending records, per cursor.
+const CURSOR_RANGES_MAX: usize = 4096;
+
+/// One step of a commit.
+#[derive(Clone, Debug)]
+pub enum PlanStep {
+    /// A mutation other than a batch.
+    Mutation(Mutation),
+    /// A batch.
+    Batch {
+        /// The metadata.
+        meta: BatchMeta,
+        /// The records.
+        payload: Payload,
+        /// `true` if the batch and its references are kept only in memory.
+        volatile: bool,
+    },
+}
+
+/// The planned effects of a group of writes.
+#[derive(Debug, Default)]
+pub struct Plan {
+    /// The steps in order.
+    pub steps: Vec<PlanStep>,
+    /// `true` if the group must be synced before it is acknowledged.
+    pub sync: bool,
+}
+
+/// Turns the writes of one commit group into a [`Plan`].
+#[derive(Debug)]
+pub struct Planner<'a, P> {
+    pub(super) state: &'a State<P>,
+    /// The effects of the previous group, which is being written and is not yet applied.
+    pub(super) before: Option<&'a PendingState>,
+    /// The number of offsets that a lease reserves, or 0 for an engine without persistence.
+    lease: u64,
+    clock_ms: i64,
+    pub(super) pending: PendingState,
+    open_batches: HashMap<LogId, OpenBatch>,
+    /// The expected number of single records for each log that has no open batch yet.
+    expected: HashMap<LogId, usize>,
+    /// Logs in the order in which their batches were opened. Some of them are already closed.
+    opened: Vec<LogId>,
+    /// The queues that reference records in open batches.
+    referenced_queues: HashSet<LogId>,
+    plan: Plan,
+}
+
+/// The effects of a planned group, which the next group needs if it is planned before this one is
+/// applied.
+#[derive(Debug, Default)]
+pub struct PendingState {
+    pub(super) logs: HashMap<LogId, PendingLog>,
+}
+
+/// The state of a log after the group.
+#[derive(Debug)]
+pub(super) struct PendingLog {
+    pub(super) row: LogRow,
+    windows: HashMap<i64, ProducerState>,
+    pub(super) changes: Changes,
+    /// Present only if the log has a retention policy.
+    pub(super) limits: Option<Box<RetentionState>>,
+    /// The cursors that were moved or removed.
+    pub(super) cursors: HashMap<Bytes, Option<CursorState>>,
+}
+
+impl PendingLog {
+    fn new(row: LogRow, limits: Option<Box<RetentionState>>) -> Self {
+        let (windows, cursors) = (HashMap::new(), HashMap::new());
+        Self { row, windows, changes: Changes::default(), limits, cursors }
+    }
+}
+
+#[derive(Debug, Default)]
+struct OpenBatch {
+    records: Vec<(Offset, i64, Bytes)>,
+    subjects: Vec<Subject>,
+    targets: Vec<BatchRef>,
+    dedup_ids: Vec<(u32, u128)>,
+    bytes: usize,
+    volatile: bool,
+}
+
+impl OpenBatch {
+    /// Creates an empty batch with capacity for the given numbers of records and targets.
+    fn new(records: usize, targets: usize) -> Self {
+        Self {
+            records: Vec::with_capacity(records),
+            subjects: Vec::with_capacity(records),
+            targets: Vec::with_capacity(targets),
+            ..Self::default()
+        }
+    }
+
+    fn can_append(&self, next: Offset, bytes: usize) -> bool {
+        let follows = self.records.last().is_none_or(|(last, ..)| last + 1 == next);
+        follows && self.bytes + bytes <= OPEN_BATCH_BYTES_MAX
+    }
+}
+
+/// The effects of the earlier operations of a write, tracked while it is validated.
+#[derive(Default)]
+struct WriteOverlay {
+    created: HashMap<LogId, WriteMode>,
+    dropped: HashSet<LogId>,
+    windows: HashMap<(LogId, i64), ProducerState>,
+    /// The records and bytes added to each log.
+    added: HashMap<LogId, (u64, u64)>,
+}
+
+impl<'a, P: Location> Planner<'a, P> {
+    /// Creates a planner for the next group on top of `state` at the engine time `clock_ms`. Each
+    /// offset lease reserves `lease` offsets.
+    pub fn new(state: &'a State<P>, lease: u64, clock_ms: i64) -> Self {
+        Self {
+            state,
+            before: None,
+            lease,
+            clock_ms,
+            pending: PendingState::default(),
+            open_batches: HashMap::new(),
+            expected: HashMap::new(),
+            opened: Vec::new(),
+            referenced_queues: HashSet::new(),
+            plan: Plan::default(),
+        }
+    }
+
+    /// Creates a planner for a group whose predecessor `before` is planned but not yet applied to
+    /// `state`.
+    pub fn after(
+        state: &'a State<P>,
+        lease: u64,
+        clock_ms: i64,
+        before: Option<&'a PendingState>,
+    ) -> Self {
+        Self { before, ..Self::new(state, lease, clock_ms) }
+    }
+
+    /// Counts the single records in these writes, so that open batches can be preallocated.
+    pub fn expect<'w>(&mut self, writes: impl Iterator<Item = &'w WriteBatch>) {
+        for op in writes.flat_map(|write| &write.ops) {
+            if let Op::Append(Append { log, body: Body::Record(_), .. }) = op {
+                *self.expected.entry(*log).or_default() += 1;
+            }
+        }
+    }
+
+    /// Plans a write and returns the result that it will have once the group commits.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`SubmitError`] if the write is rejected. None of its operations are planned in that
+    /// case.
+    pub fn submit(&mut self, write: WriteBatch) -> Result<Committed, SubmitError> {
+        let mode = self.check(&write)?;
+        let durable = mode == WriteMode::Durable;
+        self.plan.sync |= durable;
+        let mut appended = Vec::with_capacity(write.ops.len().min(1));
+        for op in write.ops {
+            match op {
+                Op::Append(append) => appended.push(self.append(append, durable)),
+                Op::CreateLog { log, mode, first } => self.create(log, mode, first),
+                Op::SetRetention { log, policy } => self.set_policy(log, policy),
+                Op::DropLog(log) => {
+                    self.close_batch(log);
+                    self.close_batches_referencing(log);
+                    self.change(log, |row| row.dropped = true);
+                }
+                Op::Trim { log, first } => self.trim(log, first),
+                Op::Delete { log, ranges } => self.delete(log, ranges),
+                Op::Unpin { log, ranges } => self.push_mutation(Mutation::Unpin { log, ranges }),
+                Op::Cursor { log, state: Some(_), .. }
+                | Op::Settle { queue: log, .. }
+                | Op::UpdateRefs { queue: log, .. }
+                    if self.row(log).is_none() => {}
+                Op::Cursor { name, log, state } => {
+                    // If the log does not exist, the operation can only be a removal.
+                    if self.row(log).is_some() {
+                        self.note_cursor(log, &name, state.as_ref());
+                    }
+                    self.push_mutation(Mutation::Cursor { name, log, state });
+                }
+                Op::Settle { queue, queue_offsets } => {
+                    self.close_batches_referencing(queue);
+                    self.push_mutation(Mutation::Settle { queue, queue_offsets });
+                }
+                Op::UpdateRefs { queue, states } => {
+                    self.close_batches_referencing(queue);
+                    self.push_mutation(Mutation::UpdateRefs { queue, states });
+                }
+                Op::Put { table, key, value } => {
+                    self.push_mutation(Mutation::Row {
+                        table: Cow::Borrowed(table),
+                        key,
+                        value: Some(value),
+                    });
+                }
+                Op::Remove { table, key } => {
+                    self.push_mutation(Mutation::Row {
+                        table: Cow::Borrowed(table),
+                        key,
+                        value: None,
+                    });
+                }
+            }
+        }
+        Ok(Committed { appended })
+    }
+
+    /// Returns the number of steps so far, excluding open batches.
+    pub fn steps(&self) -> usize {
+        self.plan.steps.len()
+    }
+
+    /// Closes the open batches, enforces retention limits in the same group and returns the plan.
+    pub fn finish(self) -> Plan {
+        self.finish_with_pending().0
+    }
+
+    /// Like [`Planner::finish`], and also returns the pending state for planning the next group.
+    pub fn finish_with_pending(mut self) -> (Plan, PendingState) {
+        self.close_all_batches();
+        self.enforce_limits();
+        (self.plan, self.pending)
+    }
+
+    /// Validates a write without side effects and returns its effective mode.
+    fn check(&self, write: &WriteBatch) -> Result<WriteMode, SubmitError> {
+        let mut mode = write.mode;
+        let mut bytes = 0;
+        let mut overlay = WriteOverlay::default();
+        for op in &write.ops {
+            bytes += check_op(op)?;
+            match op {
+                Op::CreateLog { log, mode, .. } => {
+                    let removed = self.is_dropped(*log) || overlay.dropped.contains(log);
+                    if removed {
+                        return Err(SubmitError::Bound("the id of a dropped log cannot be reused"));
+                    }
+                    if self.row(*log).is_none() {
+                        overlay.created.insert(*log, *mode);
+                    }
+                }
+                Op::DropLog(log) => {
+                    self.mode_of(*log, &overlay)?;
+                    overlay.dropped.insert(*log);
+                }
+                Op::Append(append) => {
+                    mode = mode.max(self.mode_of(append.log, &overlay)?);
+                    self.check_append(append, &mut overlay)?;
+                }
+                Op::Trim { log, .. }
+                | Op::Delete { log, .. }
+                | Op::Unpin { log, .. }
+                | Op::SetRetention { log, .. } => {
+                    self.mode_of(*log, &overlay)?;
+                }
+                Op::Cursor { state: Some(state), .. } => check_cursor(state)?,
+                Op::Cursor { state: None, .. }
+                | Op::Settle { .. }
+                | Op::UpdateRefs { .. }
+                | Op::Put { .. }
+                | Op::Remove { .. } => {}
+            }
+        }
+        if bytes > WRITE_BYTES_MAX {
+            return Err(SubmitError::Bound("the write exceeds 24 MiB"));
+        }
+        Ok(mode)
+    }
+
+    fn check_append(&self, append: &Append, overlay: &mut WriteOverlay) -> Result<(), SubmitError> {
+        let (count, bytes) = match &append.body {
+            Body::Record(record) => (1, record.tail.len()),
+            Body::Batch { bytes, producer, .. } => {
+                let header = BatchHeader::decode(bytes)
+                    .map_err(|_| SubmitError::Bound("the batch header is malformed"))?;
+                if header.count == 0 || header.count - 1 != header.last_delta {
+                    return Err(SubmitError::Bound("a batch must have one record per offset"));
+                }
+                if append.dedup_id.is_some() {
+                    return Err(SubmitError::Bound(
+                        "only a single record can have a deduplication id",
+                    ));
+                }
+                if let Some(producer) = producer {
+                    self.check_producer(append.log, producer, overlay)?;
+                }
+                (header.count, bytes.len())
+            }
+        };
+        for target in &append.targets {
+            if target.record >= count {
+                return Err(SubmitError::Bound(
+                    "a queue target refers to a record outside the append",
+                ));
+            }
+        }
+        if !self.can_reject(append.log) {
+            return Ok(());
+        }
+        let added = overlay.added.entry(append.log).or_default();
+        *added = (added.0 + u64::from(count), added.1 + bytes as u64);
+        self.check_capacity(append.log, *added)
+    }
+
+    fn check_producer(
+        &self,
+        log: LogId,
+        producer: &Producer,
+        overlay: &mut WriteOverlay,
+    ) -> Result<(), SubmitError> {
+        let key = (log, producer.id);
+        let window = overlay.windows.get(&key).or_else(|| self.window(log, producer.id));
+        match ProducerState::check_sequence(window, producer) {
+            SequenceCheck::Fenced => Err(SubmitError::Fenced),
+            SequenceCheck::OutOfOrder => Err(SubmitError::OutOfOrder),
+            SequenceCheck::Duplicate(..) => Ok(()),
+            SequenceCheck::Append => {
+                let mut window = window.cloned().unwrap_or_default();
+                window.push(producer, 0, 0);
+                overlay.windows.insert(key, window);
+                Ok(())
+            }
+        }
+    }
+
+    fn row(&self, log: LogId) -> Option<LogRow> {
+        match self.pending_log(log) {
+            Some(pending) => (!pending.row.dropped).then_some(pending.row),
+            None => self.state.row(log),
+        }
+    }
+
+    fn is_dropped(&self, log: LogId) -> bool {
+        let pending = self.pending_log(log).map(|pending| pending.row.dropped);
+        pending.unwrap_or_else(|| self.state.logs.get(log).is_some_and(|log| log.row.dropped))
+    }
+
+    fn mode_of(&self, log: LogId, overlay: &WriteOverlay) -> Result<WriteMode, SubmitError> {
+        let none = SubmitError::NoLog(log);
+        if overlay.dropped.contains(&log) {
+            return Err(none);
+        }
+        let created = overlay.created.get(&log).copied();
+        created.or_else(|| self.row(log).map(|row| row.mode)).ok_or(none)
+    }
+
+    fn window(&self, log: LogId, id: i64) -> Option<&ProducerState> {
+        let own = self.pending.logs.get(&log).and_then(|pending| pending.windows.get(&id));
+        let before = || self.before?.logs.get(&log)?.windows.get(&id);
+        own.or_else(before).or_else(|| self.state.window(log, id))
+    }
+
+    pub(super) fn clock_ms(&self) -> i64 {
+        self.clock_ms
+    }
+
+    /// Returns the state of a log after this group or the previous one, if either changes it.
+    pub(super) fn pending_log(&self, log: LogId) -> Option<&PendingLog> {
+        self.pending.logs.get(&log).or_else(|| self.before?.logs.get(&log))
+    }
+
+    pub(super) fn pending_log_mut(&mut self, log: LogId) -> &mut PendingLog {
+        let (state, before) = (self.state, self.before);
+        let steps = &mut self.plan.steps;
+        self.pending.logs.entry(log).or_insert_with(|| {
+            if let Some(pending) = before.and_then(|before| before.logs.get(&log)) {
+                let limits = pending.limits.as_ref().map(|limits| limits.for_next_group());
+                return PendingLog::new(pending.row, limits);
+            }
+            let row = state.row(log).unwrap_or(LogRow::none(log));
+            if state.has_offset_gap(log) {
+                // Record the jump to the end of the lease before any mutation that depends on it.
+                steps.push(PlanStep::Mutation(Mutation::Log(row)));
+            }
+            PendingLog::new(row, RetentionState::of(state, log))
+        })
+    }
+
+    pub(super) fn push_mutation(&mut self, meta: Mutation) {
+        self.plan.steps.push(PlanStep::Mutation(meta));
+    }
+
+    /// Changes the row of a log and emits it as a mutation.
+    pub(super) fn change(&mut self, log: LogId, change: impl FnOnce(&mut LogRow)) {
+        let pending = self.pending_log_mut(log);
+        change(&mut pending.row);
+        let row = pending.row;
+        self.push_mutation(Mutation::Log(row));
+    }
+
+    fn create(&mut self, log: LogId, mode: WriteMode, first: Offset) {
+        if self.row(log).is_none() {
+            self.change(log, |row| {
+                *row = LogRow { mode, first, next: first, ..*row };
+            });
+        }
+    }
+
+    fn delete(&mut self, log: LogId, ranges: Vec<Range<Offset>>) {
+        self.close_batch(log);
+        self.note_delete(log, &ranges);
+        self.push_mutation(Mutation::Delete { log, ranges });
+    }
+
+    pub(super) fn trim(&mut self, log: LogId, first: Offset) {
+        self.close_batch(log);
+        let row = self.pending_log_mut(log).row;
+        let first = first.min(row.next);
+        if first > row.first {
+            self.change(log, |row| row.first = first);
+        }
+    }
+
+    /// Assigns `count` offsets. Offsets that are acknowledged without an fsync must be covered by a
+    /// synced lease, so that a crash cannot cause their reuse.
+    fn assign(&mut self, log: LogId, count: u64, durable: bool) -> Offset {
+        let lease = self.lease;
+        let pending = self.pending_log_mut(log);
+        let base = pending.row.next;
+        pending.row.next += count;
+        if !durable && lease > 0 && pending.row.next > pending.row.lease {
+            self.change(log, |row| row.lease = row.next + lease);
+            self.plan.sync = true;
+        }
+        base
+    }
+
+    fn append(&mut self, append: Append, durable: bool) -> Appended {
+        let Append { log, body, targets, dedup_id: dedup } = append;
+        let row = self.pending_log_mut(log).row;
+        let volatile = row.mode == WriteMode::Memory;
+        let durable = durable && !volatile;
+        match body {
+            Body::Record(record) => {
+                let dedup = dedup.filter(|_| self.deduplicates(log));
+                if let Some(base) = dedup.and_then(|id| self.find_duplicate(log, id)) {
+                    let queue_offsets = Vec::new();
+                    return Appended { base, last: base, duplicate: true, queue_offsets };
+                }
+                let bytes =
+                    32 + record.tail.len() + record.subject.as_bytes().len() + 20 * targets.len();
+                let index = self.prepare_open_batch(log, bytes);
+                let base = self.assign(log, 1, durable);
+                let queue_offsets = self.assign_queue_offsets(&targets, durable);
+                if index == 0 {
+                    self.opened.push(log);
+                }
+                self.note_append(log, (base, base), bytes as u64, &record.subject);
+                if let Some(id) = dedup {
+                    self.note_dedup_id(log, id, base);
+                }
+                let expected = &mut self.expected;
+                let open_batch = self.open_batches.entry(log).or_insert_with(|| {
+                    // Only the first batch of a log is preallocated. If it closes early, later ones
+                    // grow on demand.
+                    let records = expected.remove(&log).unwrap_or_default();
+                    OpenBatch::new(records, if targets.is_empty() { 0 } else { records })
+                });
+                open_batch.dedup_ids.extend(dedup.map(|id| (index, id)));
+                open_batch.volatile = volatile;
+                open_batch.bytes += bytes;
+                open_batch.records.push((base, record.timestamp_ms, record.tail));
+                open_batch.subjects.push(record.subject);
+                self.referenced_queues.extend(targets.iter().map(|target| target.queue));
+                let at_index = |target| RefTarget { record: index, ..target };
+                open_batch
+                    .targets
+                    .extend(batch_refs(targets.into_iter().map(at_index), &queue_offsets));
+                Appended { base, last: base, duplicate: false, queue_offsets }
+            }
+            Body::Batch { bytes, subject, producer } => {
+                if let Some(producer) = &producer
+                    && let SequenceCheck::Duplicate(base, last) =
+                        ProducerState::check_sequence(self.window(log, producer.id), producer)
+                {
+                    return Appended { base, last, duplicate: true, queue_offsets: Vec::new() };
+                }
+                self.close_batch(log);
+                let header =
+                    BatchHeader::decode(&bytes).expect("the batch was validated before planning");
+                let base = self.assign(log, header.count.into(), durable);
+                let last = base + u64::from(header.last_delta);
+                if let Some(producer) = &producer {
+                    let mut window = self.window(log, producer.id).cloned().unwrap_or_default();
+                    window.push(producer, base, last);
+                    self.pending_log_mut(log).windows.insert(producer.id, window);
+                }
+                let queue_offsets = self.assign_queue_offsets(&targets, durable);
+                let targets = batch_refs(targets.into_iter(), &queue_offsets).collect();
+                self.note_append(log, (base, last), bytes.len() as u64, &subject);
+                let meta = BatchMeta {
+                    log,
+                    base,
+                    last,
+                    max_timestamp_ms: header.max_timestamp_ms.max(header.base_timestamp_ms),
+                    appended_ms: self.clock_ms,
+                    subjects: Subjects::One(subject),
+                    targets,
+                    producer,
+                    dedup_ids: Vec::new(),
+                };
+                let payload = Payload::Client(bytes);
+                self.plan.steps.push(PlanStep::Batch { meta, payload, volatile });
+                Appended { base, last, duplicate: false, queue_offsets }
+            }
+        }
+    }
+
+    /// Assigns the queue offsets of an append's references. The result is `None` for a queue that
+    /// was deleted in the meantime.
+    fn assign_queue_offsets(
+        &mut self,
+        targets: &[RefTarget],
+        durable: bool,
+    ) -> Vec<Option<Offset>> {
+        let mut queue_offset = |queue| self.row(queue).map(|_| self.assign(queue, 1, durable));
+        targets.iter().map(|target| queue_offset(target.queue)).collect()
+    }
+
+    /// Closes the log's open batch if it is full, or if a queue reference has taken the log's next
+    /// offset. Returns the index of the next record in the open batch.
+    fn prepare_open_batch(&mut self, log: LogId, bytes: usize) -> u32 {
+        let next = self.pending_log_mut(log).row.next;
+        match self.open_batches.get(&log) {
+            Some(open_batch) if open_batch.can_append(next, bytes) => {
+                u32::try_from(open_batch.records.len())
+                    .expect("the byte limit bounds the record count")
+            }
+            Some(_) => {
+                self.close_batch(log);
+                0
+            }
+            None => 0,
+        }
+    }
+
+    /// Closes the open batch of a log.
+    pub(super) fn close_batch(&mut self, log: LogId) {
+        if let Some(open_batch) = self.open_batches.remove(&log) {
+            self.close(log, open_batch);
+        }
+    }
+
+    /// Closes all open batches if any of them might contain a reference of `queue`.
+    pub(super) fn close_batches_referencing(&mut self, queue: LogId) {
+        if self.referenced_queues.contains(&queue) {
+            self.close_all_batches();
+        }
+    }
+
+    fn close_all_batches(&mut self) {
+        for log in std::mem::take(&mut self.opened) {
+            self.close_batch(log);
+        }
+        self.referenced_queues.clear();
+    }
+
+    fn close(&mut self, log: LogId, open_batch: OpenBatch) {
+        let (Some(first), Some(last)) = (open_batch.records.first(), open_batch.records.last())
+        else {
+            return;
+        };
+        let times = open_batch.records.iter().map(|(_, time, _)| *time);
+        let one = open_batch.subjects.split_first();
+        let subjects = match one {
+            Some((one, rest)) if rest.iter().all(|subject| subject == one) => {
+                Subjects::One(one.clone())
+            }
+            Some(_) | None => Subjects::Each(open_batch.subjects.into()),
+        };
+        let meta = BatchMeta {
+            log,
+            base: first.0,
+            last: last.0,
+            max_timestamp_ms: times.max().unwrap_or_default(),
+            appended_ms: self.clock_ms,
+            subjects,
+            targets: open_batch.targets,
+            producer: None,
+            dedup_ids: open_batch.dedup_ids,
+        };
+        let payload = Payload::Records(open_batch.records);
+        self.plan.steps.push(PlanStep::Batch { meta, payload, volatile: open_batch.volatile });
+    }
+}
+
+/// Pairs the targets with their queue offsets, skipping deleted queues.
+fn batch_refs(
+    targets: impl Iterator<Item = RefTarget>,
+    queue_offsets: &[Option<Offset>],
+) -> impl Iterator<Item = BatchRef> {
+    targets.zip(queue_offsets).filter_map(
+        |(RefTarget { record: index, queue, priority }, queue_offset)| {
+            Some(BatchRef { index, queue, queue_offset: (*queue_offset)?, priority })
+        },
+    )
+}
+
+/// Checks the size limits of one operation and returns its approximate encoded size in bytes.
+fn check_op(op: &Op) -> Result<usize, SubmitError> {
+    let bound = |ok: bool, what| if ok { Ok(()) } else { Err(SubmitError::Bound(what)) };
+    match op {
+        Op::CreateLog { .. } | Op::DropLog(_) | Op::Trim { .. } => Ok(64),
+        Op::SetRetention { policy, .. } => {
+            let limit = policy.max_per_subject.unwrap_or(1);
+            let limit = (1..=PER_SUBJECT_MAX).contains(&limit);
+            bound(limit, "the per-subject record limit must be 1 to 64")?;
+            Ok(128)
+        }
+        Op::Append(append) => {
+            let bytes = match &append.body {
+                Body::Record(record) => record.tail.len() + record.subject.as_bytes().len(),
+                Body::Batch { bytes, subject, .. } => bytes.len() + subject.as_bytes().len(),
+            };
+            let targets = 20 * append.targets.len();
+            bound(bytes + targets <= BATCH_BYTES_MAX, "the batch exceeds 15 MiB")?;
+            Ok(128 + bytes + targets)
+        }
+        Op::Delete { ranges, .. } | Op::Unpin { ranges, .. } => Ok(64 + 16 * ranges.len()),
+        Op::UpdateRefs { states, .. } => Ok(64 + 24 * states.len()),
+        Op::Settle { queue_offsets, .. } => Ok(64 + 8 * queue_offsets.len()),
+        Op::Cursor { name, state, .. } => {
+            bound(name.len() <= NAME_MAX, "the cursor name exceeds 64 KiB")?;
+            let entries = state.as_ref().map_or(0, |s| 16 * s.acked.len() + 24 * s.pending.len());
+            Ok(64 + name.len() + entries)
+        }
+        Op::Put { table, key, value } => {
+            bound(table.len() <= 64, "the table name exceeds 64 bytes")?;
+            bound(key.len() <= NAME_MAX, "the key exceeds 64 KiB")?;
+            bound(value.len() <= VALUE_BYTES_MAX, "the value exceeds 9 MiB")?;
+            Ok(64 + key.len() + value.len())
+        }
+        Op::Remove { table, key } => {
+            bound(table.len() <= 64, "the table name exceeds 64 bytes")?;
+            bound(key.len() <= NAME_MAX, "the key exceeds 64 KiB")?;
+            Ok(64 + key.len())
+        }
+    }
+}
+
+/// Maximum length of a key or cursor name: 64 KiB plus the prefix that a [`crate::TenantEngine`]
+/// adds.
+const NAME_MAX: usize = (64 << 10) + 128;
+
+fn check_cursor(state: &CursorState) -> Result<(), SubmitError> {
+    if state.acked.len() > CURSOR_RANGES_MAX || state.pending.len() > CURSOR_RANGES_MAX {
+        return Err(SubmitError::Bound("the cursor has more than 4,096 ranges or pending records"));
+    }
+    let mut end = None;
+    for range in &state.acked {
+        let apart = end.is_none_or(|end| range.start > end) && range.start >= state.floor;
+        if range.is_empty() || !apart {
+            return Err(SubmitError::Bound(
+                "the ranges of a cursor must be ascending and not adjacent",
+            ));
+        }
+        end = Some(range.end);
+    }
+    let mut from = state.floor;
+    for pending in &state.pending {
+        if pending.offset < from {
+            return Err(SubmitError::Bound("the pending records of a cursor must be ascending"));
+        }
+        from = pending.offset + 1;
+    }
+    Ok(())
+}

@@ -1,0 +1,567 @@
+//! Enforces the retention policy of each log while a commit group is planned.
+//!
+//! A log that discards new records is checked before each write, including the appends of earlier
+//! uncommitted writes. The other limits are enforced once at the end of the group, with one trim
+//! and one delete per log, so that single records can still be combined into batches.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::iter::successors;
+use std::ops::{Bound, Range};
+
+use bytes::Bytes;
+use hashbrown::HashMap;
+use model::subject::Subject;
+
+use super::log::Reader;
+use super::mutation::{LogRow, Mutation};
+use super::planner::{PendingLog, Planner};
+use super::{Location, State, discards_new};
+use crate::engine::{CursorState, LogId, Offset, RetentionPolicy, SubmitError};
+use crate::ranges;
+
+/// The uncommitted retention state of a log that has a policy.
+#[derive(Debug)]
+pub(super) struct RetentionState {
+    policy: RetentionPolicy,
+    /// Records from this offset on count toward the per-subject limit.
+    counted_from: Offset,
+    /// The newest offsets of each subject that this group appends to.
+    newest: HashMap<Subject, VecDeque<Offset>>,
+    /// The deduplication ids that this group appends.
+    dedup_ids: HashMap<u128, Offset>,
+    /// The cursor positions set in this group, for interest retention. Entries are stale if the
+    /// cursor moved again.
+    readers: BTreeSet<Reader>,
+    /// A lower bound on the positions of all cursors.
+    lowest: Reader,
+}
+
+impl RetentionState {
+    /// Returns the initial state for a committed log, or `None` if it has no policy.
+    pub(super) fn of<P: Location>(state: &State<P>, log: LogId) -> Option<Box<Self>> {
+        let extra = state.existing(log)?.extra();
+        let limits = || Self::new(extra.policy.clone(), extra.counted_from);
+        (extra.policy != RetentionPolicy::default()).then(|| Box::new(limits()))
+    }
+
+    /// Returns the state with which the next group starts.
+    pub(super) fn for_next_group(&self) -> Box<Self> {
+        Box::new(Self::new(self.policy.clone(), self.counted_from))
+    }
+
+    fn new(policy: RetentionPolicy, counted_from: Offset) -> Self {
+        let (newest, dedup) = (HashMap::new(), HashMap::new());
+        let (readers, lowest) = (BTreeSet::new(), Reader::default());
+        Self { policy, counted_from, newest, dedup_ids: dedup, readers, lowest }
+    }
+
+    /// Records a new cursor position.
+    fn note_reader(&mut self, reader: Reader) {
+        if reader < self.lowest {
+            self.lowest = reader.clone();
+        }
+        self.readers.insert(reader);
+    }
+}
+
+/// The records that a group appends to and deletes from a log.
+#[derive(Debug, Default)]
+pub(super) struct Changes {
+    /// The deleted ranges, ascending and not adjacent.
+    deleted: Vec<Range<Offset>>,
+    /// The appended ranges: first offset, last offset and approximate size in bytes.
+    appended: Vec<(Offset, Offset, u64)>,
+}
+
+impl Changes {
+    /// Records an append. It is merged with a contiguous previous range unless `apart` is set.
+    fn note_appended(&mut self, base: Offset, last: Offset, bytes: u64, apart: bool) {
+        match self.appended.last_mut() {
+            Some((_, end, sum)) if *end + 1 == base && !apart => {
+                *end = last;
+                *sum += bytes;
+            }
+            Some(_) | None => self.appended.push((base, last, bytes)),
+        }
+    }
+}
+
+impl<P: Location> Planner<'_, P> {
+    /// Plans a change of the retention policy.
+    pub(super) fn set_policy(&mut self, log: LogId, policy: RetentionPolicy) {
+        self.close_batch(log);
+        let readers = policy.interest_based.then(|| self.all_readers(log));
+        let pending = self.pending_log_mut(log);
+        let next = pending.row.next;
+        let limits = pending
+            .limits
+            .get_or_insert_with(|| Box::new(RetentionState::new(RetentionPolicy::default(), 0)));
+        if limits.policy.max_per_subject != policy.max_per_subject {
+            limits.counted_from = next;
+            limits.newest.clear();
+        }
+        limits.policy = policy.clone();
+        (limits.readers, limits.lowest) = (readers.unwrap_or_default(), Reader::default());
+        if policy.interest_based {
+            self.expire_acked(log, Vec::new());
+        }
+        self.push_mutation(Mutation::SetRetention { log, policy });
+    }
+
+    /// Records that a cursor is moved or removed.
+    pub(super) fn note_cursor(&mut self, log: LogId, name: &Bytes, state: Option<&CursorState>) {
+        let limits = self.pending_log_mut(log).limits.as_ref();
+        let interest_based = limits.is_some_and(|limits| limits.policy.interest_based);
+        let new =
+            state.filter(|_| interest_based).map(|state| state.acked_since(self.cursor(log, name)));
+        let pending = self.pending_log_mut(log);
+        pending.cursors.insert(name.clone(), state.cloned());
+        if !interest_based {
+            return;
+        }
+        if let (Some(limits), Some(state)) = (&mut pending.limits, state) {
+            limits.note_reader((state.floor, name.clone()));
+        }
+        // Close the open batches first, because the cursor can acknowledge their records.
+        self.close_batch(log);
+        self.close_batches_referencing(log);
+        self.expire_acked(log, new.unwrap_or_default());
+    }
+
+    /// Returns the state of a cursor, including uncommitted changes.
+    fn cursor(&self, log: LogId, name: &Bytes) -> Option<&CursorState> {
+        match self.pending_logs(log).find_map(|pending| pending.cursors.get(name)) {
+            Some(planned) => planned.as_ref(),
+            None => self.state.cursors.get(&(name.clone(), log)),
+        }
+    }
+
+    /// Collects the positions of all cursors on a log. They are not indexed until interest
+    /// retention is enabled.
+    fn all_readers(&self, log: LogId) -> BTreeSet<Reader> {
+        let moved = self.pending_logs(log).flat_map(|pending| &pending.cursors);
+        let moved = moved.filter_map(|(name, state)| Some((state.as_ref()?.floor, name.clone())));
+        self.state.readers(log).chain(moved).collect()
+    }
+
+    /// Iterates over the cursors on a log in the order of their planned floors, starting at `from`.
+    fn readers(&self, log: LogId, from: &Reader) -> impl Iterator<Item = (&Reader, &CursorState)> {
+        let first = self.next_reader(log, Bound::Included(from));
+        let all = successors(first, move |last| self.next_reader(log, Bound::Excluded(*last)));
+        all.filter_map(move |reader| {
+            let state = self.cursor(log, &reader.1)?;
+            (state.floor == reader.0).then_some((reader, state))
+        })
+    }
+
+    /// Returns the first cursor position after the bound. The position can be stale.
+    fn next_reader(&self, log: LogId, from: Bound<&Reader>) -> Option<&Reader> {
+        let stored = self.state.existing(log).map(|log| &log.extra().readers);
+        let planned = self.limits(log).map(|limits| &limits.readers);
+        let (all, from) = (stored.into_iter().chain(planned), (from, Bound::Unbounded));
+        all.filter_map(|readers| readers.range::<Reader, _>(from).next()).min()
+    }
+
+    /// Plans the expiry of the records that all cursors have acknowledged, with the same result as
+    /// [`State::apply`]. `new` contains the offsets that one cursor has just acknowledged.
+    fn expire_acked(&mut self, log: LogId, new: Vec<Range<Offset>>) {
+        let Some(limits) = &mut self.pending_log_mut(log).limits else { return };
+        let RetentionPolicy { max_records, max_per_subject, .. } = limits.policy;
+        let counts = max_records.is_some() || max_per_subject.is_some();
+        let from = std::mem::take(&mut limits.lowest);
+        let mut readers = self.readers(log, &from).peekable();
+        let Some((lowest, _)) = readers.peek() else { return };
+        let lowest = Reader::clone(lowest);
+        let floor = lowest.0;
+        // Records above the floor matter only to count limits, so skip the search if there are
+        // none.
+        let new = if counts { ranges::from(&new, floor) } else { Vec::new() };
+        let removed = CursorState::acked_by_all(new, readers.map(|(_, state)| state));
+        if let Some(limits) = &mut self.pending_log_mut(log).limits {
+            limits.lowest = lowest;
+        }
+        self.note_delete(log, &removed);
+        // Emit the trim as its own mutation, because the log end can differ during replay.
+        self.trim(log, floor);
+    }
+
+    /// Records an append for the purpose of retention.
+    pub(super) fn note_append(
+        &mut self,
+        log: LogId,
+        (base, last): (Offset, Offset),
+        bytes: u64,
+        subject: &Subject,
+    ) {
+        let (state, earlier) = (self.state, self.before);
+        let pending = self.pending_log_mut(log);
+        let first = pending.row.first;
+        let apart = pending.limits.as_ref().is_some_and(|limits| limits.policy.max_bytes.is_some());
+        pending.changes.note_appended(base, last, bytes, apart);
+        let changes = &pending.changes;
+        let Some(limits) = &mut pending.limits else { return };
+        if limits.policy.max_per_subject.is_none() {
+            return;
+        }
+        let earlier = earlier.and_then(|earlier| earlier.logs.get(&log));
+        let stored = state.existing(log);
+        let mut newest = match limits.newest.remove(subject) {
+            Some(newest) => newest,
+            None => {
+                let before =
+                    earlier.and_then(|earlier| earlier.limits.as_ref()?.newest.get(subject));
+                let before = before.cloned();
+                let stored = || Some(stored?.newest(subject));
+                before.or_else(stored).unwrap_or_default()
+            }
+        };
+        let hidden = stored.map(|log| log.hidden(false)).unwrap_or_default();
+        newest.retain(|offset| {
+            let counts = *offset >= limits.counted_from.max(first) && !hidden.hides(*offset);
+            let before = earlier.is_some_and(|e| ranges::contains(&e.changes.deleted, *offset));
+            counts && !ranges::contains(&changes.deleted, *offset) && !before
+        });
+        newest.extend(base..=last);
+        limits.newest.insert(subject.clone(), newest);
+    }
+
+    pub(super) fn note_delete(&mut self, log: LogId, ranges: &[Range<Offset>]) {
+        let pending = self.pending_log_mut(log);
+        let next = pending.row.next;
+        for range in ranges {
+            let range = range.start..range.end.min(next);
+            if !range.is_empty() {
+                ranges::add(&mut pending.changes.deleted, range);
+            }
+        }
+    }
+
+    pub(super) fn note_dedup_id(&mut self, log: LogId, id: u128, offset: Offset) {
+        if let Some(limits) = &mut self.pending_log_mut(log).limits {
+            limits.dedup_ids.insert(id, offset);
+        }
+    }
+
+    /// Returns `true` if the log deduplicates by message id.
+    pub(super) fn deduplicates(&mut self, log: LogId) -> bool {
+        self.pending_log_mut(log)
+            .limits
+            .as_ref()
+            .is_some_and(|limits| limits.policy.dedup_window_ms > 0)
+    }
+
+    /// Returns the offset of an earlier message with this id within the deduplication window.
+    pub(super) fn find_duplicate(&self, log: LogId, id: u128) -> Option<Offset> {
+        if let Some(offset) = self.limits(log).find_map(|limits| limits.dedup_ids.get(&id)) {
+            return Some(*offset);
+        }
+        let extra = self.state.existing(log)?.extra();
+        let oldest = self.clock_ms().saturating_sub_unsigned(extra.policy.dedup_window_ms);
+        let (offset, at_ms) = extra.dedup.seen.get(&id)?;
+        (*at_ms >= oldest).then_some(*offset)
+    }
+
+    /// Returns `true` if the log rejects appends beyond its limits.
+    pub(super) fn can_reject(&self, log: LogId) -> bool {
+        let policy = match self.pending_log(log) {
+            Some(pending) => pending.limits.as_ref().map(|limits| &limits.policy),
+            None => self.state.existing(log).map(|log| &log.extra().policy),
+        };
+        policy.is_some_and(discards_new)
+    }
+
+    /// Checks that a log that discards new records has capacity for these records and bytes.
+    pub(super) fn check_capacity(
+        &self,
+        log: LogId,
+        (records, bytes): (u64, u64),
+    ) -> Result<(), SubmitError> {
+        let policy = self.limits(log).next().map(|limits| &limits.policy);
+        let stored = || self.state.existing(log).map(|log| &log.extra().policy);
+        let Some(policy) = policy.or_else(stored).filter(|policy| discards_new(policy)) else {
+            return Ok(());
+        };
+        let over_budget = policy.max_records.is_some_and(|max| self.records(log) + records > max);
+        let too_large = policy.max_bytes.is_some_and(|max| self.bytes(log) + bytes > max);
+        if over_budget || too_large { Err(SubmitError::Limit(log)) } else { Ok(()) }
+    }
+
+    /// Iterates over the retention state of a log in this group and then in the previous one.
+    fn limits(&self, log: LogId) -> impl Iterator<Item = &RetentionState> {
+        self.pending_logs(log).filter_map(|pending| pending.limits.as_deref())
+    }
+
+    /// Iterates over the pending state of a log in this group and then in the previous one.
+    fn pending_logs(&self, log: LogId) -> impl Iterator<Item = &PendingLog> {
+        let both = [Some(&self.pending), self.before].into_iter().flatten();
+        both.filter_map(move |pending_state| pending_state.logs.get(&log))
+    }
+
+    /// Returns the ranges that both pending groups delete.
+    fn deleted(&self, log: LogId) -> Vec<Range<Offset>> {
+        let mut all = Vec::new();
+        let each =
+            self.pending_logs(log).flat_map(|pending| pending.changes.deleted.iter().cloned());
+        each.for_each(|range| ranges::add(&mut all, range));
+        all
+    }
+
+    /// Iterates over the ranges that both pending groups append.
+    fn appended(&self, log: LogId) -> impl Iterator<Item = (Offset, Offset, u64)> {
+        self.pending_logs(log).flat_map(|pending| pending.changes.appended.iter().copied())
+    }
+
+    /// Returns the log start offset, the committed end offset and the planned end offset.
+    fn offset_bounds(&self, log: LogId) -> (Offset, Offset, Offset) {
+        let applied = self.state.row(log).unwrap_or(LogRow::none(log));
+        let row = self.pending_log(log).map_or(applied, |pending| pending.row);
+        // A delete in an earlier group can have advanced the committed log start.
+        (row.first.max(applied.first), applied.next, row.next)
+    }
+
+    /// Returns the number of visible records after the pending groups.
+    fn records(&self, id: LogId) -> u64 {
+        let (first, applied, next) = self.offset_bounds(id);
+        let stored = self.state.existing(id).map_or(0, |log| {
+            let trimmed = log.row.first..first.min(applied);
+            log.visible - if trimmed.is_empty() { 0 } else { log.live_in(&trimmed) }
+        });
+        let planned = self.planned(id, &(applied.max(first)..next));
+        let deleted = self.deleted(id);
+        let deleted = deleted.iter().map(|range| self.live(id, range.start.max(first)..range.end));
+        let deleted = deleted.sum();
+        (stored + planned).saturating_sub(deleted)
+    }
+
+    /// Counts the committed and planned records in a range, ignoring planned deletes.
+    fn live(&self, id: LogId, range: Range<Offset>) -> u64 {
+        let (_, applied, next) = self.offset_bounds(id);
+        let stored = range.start..range.end.min(applied);
+        let planned = range.start.max(applied)..range.end.min(next);
+        let stored = match self.state.existing(id) {
+            Some(log) if !stored.is_empty() => log.live_in(&stored),
+            Some(_) | None => 0,
+        };
+        stored + self.planned(id, &planned)
+    }
+
+    /// Counts the records in a range that the pending groups append.
+    fn planned(&self, id: LogId, range: &Range<Offset>) -> u64 {
+        let parts = self
+            .appended(id)
+            .map(|(base, last, _)| (last + 1).min(range.end).saturating_sub(base.max(range.start)));
+        parts.sum()
+    }
+
+    /// Returns the approximate visible bytes after the pending groups.
+    fn bytes(&self, id: LogId) -> u64 {
+        let (first, applied, _) = self.offset_bounds(id);
+        let stored = self.state.existing(id).map_or(0, |log| {
+            log.visible_bytes.saturating_sub(log.bytes_between(log.row.first, first))
+        });
+        let planned =
+            self.appended(id).filter(|(base, last, _)| *base >= applied && *last >= first);
+        stored + planned.map(|(.., bytes)| bytes).sum::<u64>()
+    }
+
+    /// Plans the expiry of the records that exceed the limits of the logs changed by this group.
+    pub(super) fn enforce_limits(&mut self) {
+        let limited = self.pending.logs.iter().filter(|(_, pending)| pending.limits.is_some());
+        let mut logs: Vec<_> = limited.map(|(log, _)| *log).collect();
+        logs.sort_unstable();
+        for log in logs {
+            self.enforce_per_subject(log);
+            let (policy, first) = match self.pending.logs.get(&log) {
+                Some(pending) if !pending.row.dropped => match &pending.limits {
+                    Some(limits) => (limits.policy.clone(), pending.row.first),
+                    None => continue,
+                },
+                Some(_) | None => continue,
+            };
+            let mut to = first;
+            if let Some(max) = policy.max_records {
+                let excess = self.records(log).saturating_sub(max);
+                to = to.max(self.skip_records(log, excess));
+            }
+            if let Some(max) = policy.max_bytes {
+                let excess = self.bytes(log).saturating_sub(max);
+                to = to.max(self.skip_bytes(log, excess));
+            }
+            if to > first {
+                self.trim(log, to);
+            }
+        }
+    }
+
+    fn enforce_per_subject(&mut self, log: LogId) {
+        let Some(limits) = self.pending.logs.get_mut(&log).and_then(|d| d.limits.as_mut()) else {
+            return;
+        };
+        let Some(max) = limits.policy.max_per_subject else { return };
+        let mut removed = Vec::new();
+        for newest in limits.newest.values_mut() {
+            while newest.len() > max as usize {
+                removed.extend(newest.pop_front());
+            }
+        }
+        removed.sort_unstable();
+        let mut ranges: Vec<Range<Offset>> = Vec::new();
+        for offset in removed {
+            match ranges.last_mut() {
+                Some(range) if range.end == offset => range.end += 1,
+                Some(_) | None => ranges.push(offset..offset + 1),
+            }
+        }
+        if !ranges.is_empty() {
+            self.note_delete(log, &ranges);
+            self.push_mutation(Mutation::Delete { log, ranges });
+        }
+    }
+
+    /// Returns the offset after the first `excess` visible records.
+    fn skip_records(&self, id: LogId, mut excess: u64) -> Offset {
+        let (first, applied, next) = self.offset_bounds(id);
+        if excess == 0 {
+            return first;
+        }
+        let deleted = self.deleted(id);
+        // Between planned deletes, use the committed state's record counts.
+        let mut from = first;
+        let ends = deleted.iter().cloned().chain(std::iter::once(next..next));
+        for gap in ends {
+            let part = from..gap.start.max(from);
+            let live = if part.is_empty() { 0 } else { self.live(id, part.clone()) };
+            if live < excess {
+                excess -= live;
+                from = from.max(gap.end);
+                continue;
+            }
+            let stored = part.start..part.end.min(applied);
+            if let Some(log) = self.state.existing(id)
+                && !stored.is_empty()
+            {
+                let here = log.live_in(&stored);
+                if here >= excess {
+                    return log.skip_records(stored.start, excess);
+                }
+                excess -= here;
+            }
+            let rest = part.start.max(applied)..part.end;
+            let mut appended: Vec<_> = self.appended(id).collect();
+            appended.sort_unstable();
+            for (base, last, _) in appended {
+                let (base, end) = (base.max(rest.start), (last + 1).min(rest.end));
+                let here = end.saturating_sub(base);
+                if here >= excess {
+                    return base + excess;
+                }
+                excess -= here;
+            }
+        }
+        next
+    }
+
+    /// Returns the first offset with about `excess` bytes before it, but never beyond the start of
+    /// the newest batch.
+    fn skip_bytes(&self, id: LogId, mut excess: u64) -> Offset {
+        let (first, applied, next) = self.offset_bounds(id);
+        if excess == 0 {
+            return first;
+        }
+        let mut planned: Vec<_> =
+            self.appended(id).filter(|(base, ..)| *base >= applied && *base >= first).collect();
+        planned.sort_unstable();
+        if let Some(log) = self.state.existing(id)
+            && first < applied
+        {
+            let stored = log.visible_bytes.saturating_sub(log.bytes_between(log.row.first, first));
+            if stored > excess || planned.is_empty() {
+                let newest = if planned.is_empty() { log.newest_base() } else { applied };
+                return log.skip_bytes(first, excess).min(newest);
+            }
+            excess -= stored;
+        }
+        let mut to = applied.max(first);
+        for (base, last, bytes) in planned {
+            if excess == 0 || last + 1 >= next {
+                return to.max(base);
+            }
+            excess = excess.saturating_sub(bytes);
+            to = last + 1;
+        }
+        to
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::engine::{Op, Subjects, WriteBatch, WriteMode};
+    use crate::state::mutation::BatchMeta;
+    use crate::state::planner::{PendingState, Plan, PlanStep};
+    use crate::suite::Generator;
+
+    const LOG: LogId = LogId(1);
+
+    /// Returns a state with one log of 100 records.
+    fn hundred_records() -> State<Bytes> {
+        let mut state = State::new();
+        state.apply(&Mutation::Log(LogRow::none(LOG)));
+        let meta = BatchMeta {
+            log: LOG,
+            base: 0,
+            last: 99,
+            max_timestamp_ms: 0,
+            appended_ms: 0,
+            subjects: Subjects::One(Subject::from_canonical("a".into()).unwrap()),
+            targets: Vec::new(),
+            producer: None,
+            dedup_ids: Vec::new(),
+        };
+        state.apply_batch(&meta, Bytes::from("a batch"));
+        state
+    }
+
+    /// Generates an operation, usually a cursor move whose floor grows with `round`.
+    fn any_op(random: &mut Generator, round: u64) -> Op {
+        if random.below(10) == 0 {
+            // The planner counts records only if there is a record limit.
+            let (interest_based, max_records) = (random.below(3) > 0, Some(1_000));
+            let policy =
+                RetentionPolicy { interest_based, max_records, ..RetentionPolicy::default() };
+            return Op::SetRetention { log: LOG, policy };
+        }
+        let name = Bytes::copy_from_slice(&random.below(5).to_be_bytes());
+        let floor = round + random.below(9);
+        let acked = vec![floor + 1..floor + 3, floor + 5..floor + 6];
+        let state = CursorState { floor, acked, pending: Vec::new() };
+        Op::Cursor { name, log: LOG, state: (random.below(9) > 0).then_some(state) }
+    }
+
+    #[test]
+    fn pipelined_group_predicts_interest_expiry() {
+        for seed in 0..50 {
+            let (mut state, mut random) = (hundred_records(), Generator::new(seed));
+            let mut before: Option<(Plan, PendingState, u64)> = None;
+            for round in 0..60 {
+                let pending_state = before.as_ref().map(|(_, pending_state, _)| pending_state);
+                let mut planner = Planner::after(&state, 0, 0, pending_state);
+                let ops = (0..random.below(6)).map(|_| any_op(&mut random, round)).collect();
+                planner
+                    .submit(WriteBatch { ops, mode: WriteMode::Async })
+                    .expect("the write is valid");
+                let records = planner.records(LOG);
+                let (plan, pending_state) = planner.finish_with_pending();
+                let committed = before.replace((plan, pending_state, records));
+                let Some((plan, _, records)) = committed else { continue };
+                for step in &plan.steps {
+                    if let PlanStep::Mutation(meta) = step {
+                        state.apply(meta);
+                    }
+                }
+                let bounds = state.bounds(LOG).expect("the log exists");
+                assert_eq!(bounds.records, records, "seed {seed} round {round}");
+            }
+        }
+    }
+}

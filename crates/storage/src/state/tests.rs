@@ -1,0 +1,58 @@
+//! Tests of extent accounting and of the deleted set.
+
+use super::*;
+
+/// Returns a state with two logs of ten offsets each, and an extent for either of them.
+fn two_logs() -> (State<Bytes>, Extent) {
+    let mut state = State::new();
+    for log in [LogId(1), LogId(2)] {
+        state.apply(&Mutation::Log(LogRow { next: 10, ..LogRow::none(log) }));
+    }
+    let (file, section) = (7, (4096, 77));
+    let extent =
+        Extent { base: 0, last: 4, file, section, bytes: 9, max_timestamp_ms: 1, appended_ms: 1 };
+    (state, extent)
+}
+
+#[test]
+fn extent_bytes_are_released_when_all_records_are_deleted() {
+    for trimmed in 0..5 {
+        let (mut state, extent) = two_logs();
+        state.add_extent(LogId(1), extent);
+        state.apply(&Mutation::Log(LogRow { first: trimmed, next: 10, ..LogRow::none(LogId(1)) }));
+        state.apply(&Mutation::Delete { log: LogId(1), ranges: vec![3..5, trimmed..4] });
+        let bounds = state.bounds(LogId(1)).expect("exists");
+        assert_eq!((bounds.bytes, bounds.pinned_bytes), (0, 0), "trimmed to {trimmed}");
+    }
+}
+
+#[test]
+fn deleted_set_is_trimmed_with_the_log_start() {
+    let (mut state, extent) = two_logs();
+    let deleted = |state: &mut State<Bytes>| {
+        let rows = state.take_rows().into_iter();
+        let rows = rows.filter(|(key, _)| matches!(key, RowKey::Deleted(..)));
+        rows.map(|(_, value)| value).collect::<Vec<_>>()
+    };
+    state.add_extent(LogId(1), extent);
+    state.apply(&Mutation::Delete { log: LogId(1), ranges: vec![1..2, 3..4] });
+    assert_eq!(deleted(&mut state), [Some(RowValue::Records(vec![1..2, 3..4]))]);
+    state.apply(&Mutation::Delete { log: LogId(1), ranges: vec![0..1, 4..5] });
+    let left = std::iter::once(3..5).collect();
+    assert_eq!(deleted(&mut state), [Some(RowValue::Records(left))]);
+    assert_eq!(state.row(LogId(1)).expect("exists").first, 2);
+    state.apply(&Mutation::Log(LogRow { dropped: true, ..LogRow::none(LogId(1)) }));
+    assert_eq!(deleted(&mut state), [None], "dropping the log removes the row");
+}
+
+#[test]
+fn data_file_stays_live_when_extent_is_added_after_first_was_freed() {
+    let (mut state, extent) = two_logs();
+    let file = extent.file;
+    state.add_extent(LogId(1), extent);
+    state.remove_extent(LogId(1), &extent);
+    state.add_extent(LogId(2), extent);
+    assert!(state.take_dead_files().is_empty());
+    state.remove_extent(LogId(2), &extent);
+    assert_eq!(state.take_dead_files(), [file]);
+}
