@@ -1,4 +1,9 @@
-//! One connection as its worker keeps it: small while idle.
+//! The per-connection state of a worker. An idle connection holds no buffers.
+
+mod framing;
+pub(crate) mod slab;
+pub(crate) mod snapshot;
+pub(crate) mod timers;
 
 use std::fmt;
 use std::io::{self, Read};
@@ -8,85 +13,87 @@ use bytes::BytesMut;
 use mio::net::TcpStream;
 use protocol::{Delivery, Notice, Reply, RequestId, Session};
 
-use super::Admission;
-use super::deadlines::Tick;
-use super::feed::CloseReason;
-use super::passage::TransportState;
-use super::tls::{ReadOutcome, Tls, TlsBuffers, TlsReadError};
-use super::unsent::{WriteBuffer, is_flushed};
+use crate::connection::timers::Tick;
+use crate::limits::connections::Admission;
+use crate::transport::close::CloseReason;
+use crate::transport::state::TransportState;
+use crate::transport::tls::{ReadOutcome, Tls, TlsBuffers, TlsReadError};
+use crate::transport::write_buffer::{WriteBuffer, is_flushed};
 
 /// A socket and its session.
-pub(super) struct Connection {
-    pub(super) socket: TcpStream,
-    /// What encrypts it, if anything does.
-    pub(super) tls: Option<Box<Tls>>,
-    /// What else there is between the client and its session.
-    pub(super) transport: Option<Box<TransportState>>,
-    /// `None` before [`Passage::awaited`] has come, and once the session ended: what is unsent is still
-    /// flushed, what comes is thrown away.
-    pub(super) session: Option<Box<dyn Session>>,
-    /// The protocol's place in the settings.
-    pub(super) protocol: u16,
-    /// How it counts among the connections.
-    pub(super) admission: Admission,
-    /// The session has not seen its first input.
-    pub(super) opening: bool,
-    /// The socket may hold bytes.
-    pub(super) readable: bool,
-    /// The peer closed its side: read until the end, however short a read is.
-    pub(super) hangup: bool,
-    /// Nothing can be sent any more: it ends as soon as its bytes are read, or cannot be taken.
-    pub(super) broken: bool,
-    /// The socket took no more bytes at the last write.
-    pub(super) blocked: bool,
-    /// The session wants no bytes until another input.
-    pub(super) paused: bool,
-    /// It has sent so much that the rest has to wait.
-    pub(super) throttled: bool,
-    /// The session has not said of the bytes in `held` that they are too few.
-    pub(super) has_unparsed: bool,
-    /// More is unsent than the high mark allows.
-    pub(super) above_high_water: bool,
-    /// So much is unsent that nothing is read meanwhile.
-    pub(super) output_full: bool,
-    /// As much waits in the session as it wants.
-    pub(super) near_capacity: bool,
-    /// The broker knows that one of these holds.
-    pub(super) flow_paused: bool,
-    /// It is on the worker's list of connections with something to do.
-    pub(super) queued: bool,
-    /// It gets no live messages any more: it is about to be closed for being slow.
-    pub(super) slow: bool,
+pub(crate) struct Connection {
+    pub(crate) socket: TcpStream,
+    /// The TLS state, if the connection is encrypted.
+    pub(crate) tls: Option<Box<Tls>>,
+    /// The PROXY, WebSocket or QUIC state, if the connection has any.
+    pub(crate) transport: Option<Box<TransportState>>,
+    /// `None` until [`TransportState::stage`] completes, and again after the session has ended. In
+    /// the latter case pending output is still flushed and input is discarded.
+    pub(crate) session: Option<Box<dyn Session>>,
+    /// Index of the protocol in the settings.
+    pub(crate) protocol: u16,
+    /// How the connection counts against the connection limits.
+    pub(crate) admission: Admission,
+    /// The session has not received its first input yet.
+    pub(crate) opening: bool,
+    /// The socket may have unread bytes.
+    pub(crate) readable: bool,
+    /// The peer has closed its side, so a short read does not mean that the socket is drained.
+    pub(crate) hangup: bool,
+    /// Writing is no longer possible. The connection closes once its input is consumed or blocked.
+    pub(crate) broken: bool,
+    /// The last write would have blocked.
+    pub(crate) blocked: bool,
+    /// The session accepts no bytes until it has handled another input.
+    pub(crate) paused: bool,
+    /// The connection has exceeded its inbound rate limit.
+    pub(crate) throttled: bool,
+    /// `buffered` may contain complete packets that the session has not parsed yet.
+    pub(crate) has_unparsed: bool,
+    /// The pending output is above the high-water mark.
+    pub(crate) above_high_water: bool,
+    /// The pending output is so large that the socket is not read.
+    pub(crate) output_full: bool,
+    /// The session's own send queue is nearly full.
+    pub(crate) near_capacity: bool,
+    /// The broker has been told to pause deliveries, because of `above_high_water` or
+    /// `near_capacity`.
+    pub(crate) flow_paused: bool,
+    /// The connection is in the worker's ready queue.
+    pub(crate) queued: bool,
+    /// The connection is about to be closed as a slow consumer and receives no more transient
+    /// messages.
+    pub(crate) slow: bool,
     /// The session's deadline has passed.
-    pub(super) timer_due: bool,
-    /// The client has said who it is, and waits for the answer.
-    pub(super) authenticating: bool,
-    /// Our side of the socket is shut down.
-    pub(super) write_closed: bool,
-    /// Bytes that the session holds for its peer.
-    pub(super) session_bytes: u32,
-    /// What it counts for in the budget.
-    pub(super) accounted_bytes: u32,
-    /// When it was taken in, in seconds since 1970 (UTC).
-    pub(super) connected_at_secs: u32,
+    pub(crate) timer_due: bool,
+    /// An authentication request is in flight.
+    pub(crate) authenticating: bool,
+    /// The write side of the socket is shut down.
+    pub(crate) write_closed: bool,
+    /// Bytes that the session has queued for the peer.
+    pub(crate) session_bytes: u32,
+    /// Bytes currently charged to the memory budget.
+    pub(crate) accounted_bytes: u32,
+    /// The time of the accept, in seconds since the Unix epoch.
+    pub(crate) connected_at_secs: u32,
     /// Bytes read.
-    pub(super) received: u64,
+    pub(crate) received: u64,
     /// Bytes written.
-    pub(super) sent: u64,
-    /// Requests that wait for their answer.
-    pub(super) in_flight: u32,
-    /// Bytes read that are no whole packet yet, or wait behind a pause.
-    pub(super) buffered: Option<Box<BytesMut>>,
-    pub(super) inbox: Option<Box<Inbox>>,
-    /// There, if empty, as long as anything waits for the socket.
-    pub(super) write_buffer: Option<Box<WriteBuffer>>,
-    /// The entry in the worker's deadlines.
-    pub(super) armed: Option<Tick>,
+    pub(crate) sent: u64,
+    /// Number of requests that await a reply.
+    pub(crate) in_flight: u32,
+    /// Input that is not a complete packet yet, or that arrived while the session was paused.
+    pub(crate) buffered: Option<Box<BytesMut>>,
+    pub(crate) inbox: Option<Box<Inbox>>,
+    /// Present, possibly empty, while any output (including TLS records) waits for the socket.
+    pub(crate) write_buffer: Option<Box<WriteBuffer>>,
+    /// The connection's entry in the worker's timers.
+    pub(crate) armed: Option<Tick>,
 }
 
 impl Connection {
-    /// A connection that nothing was read of.
-    pub(super) fn new(
+    /// Creates the state of a newly accepted connection.
+    pub(crate) fn new(
         socket: TcpStream,
         tls: Option<Box<Tls>>,
         transport: Option<Box<TransportState>>,
@@ -129,14 +136,14 @@ impl Connection {
         }
     }
 
-    /// Whether the session may be given bytes.
-    pub(super) fn accepts_input(&self, requests: u32) -> bool {
+    /// Returns `true` if the session can be given more bytes.
+    pub(crate) fn accepts_input(&self, requests: u32) -> bool {
         !self.paused && !self.throttled && !self.output_full && self.in_flight < requests
     }
 
-    /// When it wants to be woken: for its session, or for a handshake before that is told anything, or to
-    /// see whether its peer still takes nothing of what waits for it.
-    pub(super) fn deadline(&self, stalled_max: Duration) -> Option<Instant> {
+    /// Returns the next deadline: that of the handshake, that of the session, or the time at which
+    /// a stalled write is checked.
+    pub(crate) fn deadline(&self, stalled_max: Duration) -> Option<Instant> {
         match (self.handshake_stage(), &self.tls) {
             (Some(stage), _) => Some(stage.deadline),
             (None, Some(tls)) if self.opening => tls.deadline(),
@@ -148,9 +155,10 @@ impl Connection {
         }
     }
 
-    /// Reads once, what is encrypted decrypted and without its frames; `None` if nothing came.
+    /// Reads once, then decrypts and removes WebSocket framing. Returns `None` if no data was
+    /// available.
     #[inline]
-    pub(super) fn read(
+    pub(crate) fn read(
         &mut self,
         buffers: &mut TlsBuffers,
         buffer: &mut [u8],
@@ -165,7 +173,7 @@ impl Connection {
             Some(tls) => {
                 let read = tls.read(&mut self.socket, buffers, buffer);
                 if tls.pending_bytes() > 0 {
-                    // An answer of the encryption itself.
+                    // The TLS layer has output of its own, such as a handshake message.
                     self.write_buffer.get_or_insert_default();
                 }
                 read
@@ -175,7 +183,7 @@ impl Connection {
             Ok(ReadOutcome { wire: 0, .. }) => Err(CloseReason::PeerClosed),
             Ok(outcome) => {
                 let bytes = self.unframe(&mut buffer[..outcome.bytes])?;
-                // The next byte of an empty socket makes a new event.
+                // The socket is drained; polling is edge-triggered and reports the next byte.
                 if outcome.drained && !self.hangup && !self.is_closed() {
                     self.readable = false;
                 }
@@ -194,8 +202,9 @@ impl Connection {
         }
     }
 
-    /// Writes what is unsent and, behind it, that an encrypted connection ends; whether all is gone.
-    pub(super) fn finish(&mut self, buffers: &mut TlsBuffers) -> io::Result<bool> {
+    /// Writes the pending output, followed by the TLS `close_notify`. Returns `true` if everything
+    /// was written.
+    pub(crate) fn finish(&mut self, buffers: &mut TlsBuffers) -> io::Result<bool> {
         let Some(tls) = &mut self.tls else {
             let Some(output) = &mut self.write_buffer else { return Ok(true) };
             return output.write_to(&mut self.socket);
@@ -206,14 +215,14 @@ impl Connection {
         }
         tls.close();
         let flushed = is_flushed(&mut tls.over(&mut self.socket, buffers));
-        // Nobody counts for a connection that has ended.
+        // Discard the count, so that it is not attributed to the next connection.
         buffers.take_written();
         flushed
     }
 
-    /// What it takes in memory, about.
-    pub(super) fn memory(&self) -> u32 {
-        /// A session, its place in the slab, and what the broker keeps of it.
+    /// Returns the approximate memory use in bytes.
+    pub(crate) fn memory(&self) -> u32 {
+        /// Estimate for the session, the slab entry and the broker's per-connection state.
         const BASE: usize = 1024;
         let tls = self.tls.as_ref().map_or(0, |tls| tls.memory());
         let transport = self.transport.as_ref().map_or(0, |_| size_of::<TransportState>());
@@ -225,13 +234,14 @@ impl Connection {
         u32::try_from(bytes).unwrap_or(u32::MAX)
     }
 
-    /// Bytes that wait for the peer: for its socket, or in the session for its acknowledgements.
-    pub(super) fn backlog(&self) -> usize {
+    /// Returns the bytes that wait for the peer, in the write buffer and in the session's send
+    /// queue.
+    pub(crate) fn backlog(&self) -> usize {
         self.pending_bytes() + self.session_bytes as usize
     }
 
-    /// Bytes that the socket has not taken.
-    pub(super) fn pending_bytes(&self) -> usize {
+    /// Returns the bytes that have not been written to the socket yet.
+    pub(crate) fn pending_bytes(&self) -> usize {
         let sealed = || self.tls.as_ref().map_or(0, |tls| tls.pending_bytes());
         self.write_buffer.as_ref().map_or(0, |output| output.len() + sealed())
     }
@@ -243,32 +253,33 @@ impl fmt::Debug for Connection {
     }
 }
 
-/// What the broker has for a connection, in order: deliveries in one piece, and between them marks.
+/// The broker's output for one connection, in order. Deliveries are stored contiguously so that the
+/// session can take them as slices.
 #[derive(Debug, Default)]
-pub(super) struct Inbox {
-    pub(super) deliveries: Vec<Delivery>,
-    pub(super) events: Vec<InboxEntry>,
-    /// What the deliveries count against the connection's limit.
-    pub(super) bytes: usize,
+pub(crate) struct Inbox {
+    pub(crate) deliveries: Vec<Delivery>,
+    pub(crate) events: Vec<InboxEntry>,
+    /// Size of the deliveries, counted against the connection's limit.
+    pub(crate) bytes: usize,
 }
 
-/// Something between deliveries: it comes after this many of them.
+/// A reply or notice, positioned after the first `after` deliveries of the inbox.
 #[derive(Debug)]
-pub(super) struct InboxEntry {
-    pub(super) after: usize,
-    pub(super) event: InboxEvent,
+pub(crate) struct InboxEntry {
+    pub(crate) after: usize,
+    pub(crate) event: InboxEvent,
 }
 
-/// What is not a delivery.
+/// An inbox item other than a delivery.
 #[derive(Debug)]
-pub(super) enum InboxEvent {
+pub(crate) enum InboxEvent {
     Reply(RequestId, Reply),
     Notice(Notice),
 }
 
 impl Inbox {
-    /// The messages in it: those that were delivered, and those that were pulled one by one.
-    pub(super) fn messages(&self) -> impl Iterator<Item = &Delivery> {
+    /// Returns all messages in the inbox: deliveries, and messages in replies to pulls.
+    pub(crate) fn messages(&self) -> impl Iterator<Item = &Delivery> {
         let pulled = self.events.iter().filter_map(|entry| {
             let InboxEvent::Reply(_, Reply::Pulled(Some(pulled))) = &entry.event else {
                 return None;
@@ -278,13 +289,13 @@ impl Inbox {
         self.deliveries.iter().chain(pulled)
     }
 
-    /// Appends what is not a delivery.
-    pub(super) fn push_event(&mut self, event: InboxEvent) {
+    /// Appends a reply or notice.
+    pub(crate) fn push_event(&mut self, event: InboxEvent) {
         self.events.push(InboxEntry { after: self.deliveries.len(), event });
     }
 
-    /// Forgets what is in it and keeps its memory.
-    pub(super) fn clear(&mut self) {
+    /// Empties the inbox and keeps its allocations.
+    pub(crate) fn clear(&mut self) {
         self.deliveries.clear();
         self.events.clear();
         self.bytes = 0;
@@ -296,8 +307,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_idle_connection_is_small() {
-        // The socket's own size is another one where assertions are on.
+    fn idle_connection_is_small() {
+        // The socket is excluded because it is larger in debug builds.
         let beside_socket = size_of::<Connection>() - size_of::<TcpStream>();
         assert!(beside_socket <= 120, "{beside_socket} bytes");
     }

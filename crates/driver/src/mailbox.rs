@@ -1,4 +1,5 @@
-//! What other workers and the engine have for a worker: moved in batches, one wake-up each.
+//! Mailboxes for messages between workers and from the storage engine. Messages move in batches,
+//! with one wake-up per batch.
 
 use std::collections::HashMap;
 use std::io;
@@ -11,61 +12,67 @@ use mio::{Poll, Token, Waker};
 use protocol::{ConnId, Delivery, Notice, Reply};
 use tokio::sync::Notify;
 
-use super::acceptor::ListenerInfo;
-use super::look::{ConnectionQuery, ConnectionSnapshot};
-use super::passage::BridgedPeer;
-use super::tap::{ClientTraces, TraceEvent};
+use crate::client_trace::{ClientTraces, TraceEvent};
+use crate::connection::snapshot::{ConnectionQuery, ConnectionSnapshot};
+use crate::transport::listener::ListenerInfo;
+use crate::transport::state::BridgedPeer;
 
-/// The token of wake-ups.
-pub(super) const WAKE: Token = Token(usize::MAX);
+/// The poll token of a worker's waker.
+pub(crate) const WAKE: Token = Token(usize::MAX);
 
-/// A mailbox with more bytes than this is behind: who fills it reads no sockets meanwhile.
+/// Mailbox size above which the other workers stop reading their sockets.
 const CONGESTED_BYTES: usize = 16 * 1024 * 1024;
 
-/// Bytes in the callers' mailbox above which they get no live messages.
+/// Size of the local clients' mailbox above which transient messages for them are dropped.
 const MAX_LOCAL_BYTES: usize = 1024 * 1024;
 
-/// What a parcel counts besides the record in it.
-pub(super) const MESSAGE_OVERHEAD: usize = 128;
+/// Bytes charged per message, in addition to any record in it.
+pub(crate) const MESSAGE_OVERHEAD: usize = 128;
 
-/// One thing for a worker.
+/// Returns the bytes charged for a queued trace event.
+pub(crate) fn trace_event_size(event: &TraceEvent) -> usize {
+    MESSAGE_OVERHEAD + event.description.len()
+}
+
+/// A message for a worker or for the local clients.
 #[derive(Debug)]
-pub(super) enum WorkerMessage<C> {
-    /// Someone wants to know about connections.
+pub(crate) enum WorkerMessage<C> {
+    /// A query for the worker's connections.
     Query(ConnectionQuery),
-    /// A connection was taken in: for callers that watch.
+    /// A connection was accepted. Sent to local clients that watch connections.
     Connected(Box<ConnectionSnapshot>),
-    /// A connection has ended.
+    /// A connection was closed.
     Disconnected(ConnId),
-    /// Something happened that a caller wants to see.
+    /// A client trace event for a local client.
     Trace(ConnId, Box<TraceEvent>),
     Deliver(ConnId, Delivery),
     Reply(ConnId, protocol::RequestId, Box<Reply>),
     Notice(ConnId, Notice),
     Completion(C),
-    /// A connection to take over, where it came in, and who is there if its socket does not know.
+    /// A new connection for the worker, with its listener's attributes and, if it is bridged, its
+    /// real peer.
     Adopt(TcpStream, ListenerInfo, Option<Box<BridgedPeer>>),
 }
 
-/// One poll for each worker, to be given to the driver.
+/// One poll per worker, to be passed to the driver.
 #[derive(Debug)]
-pub struct Polls(pub(super) Vec<Poll>);
+pub struct Polls(pub(crate) Vec<Poll>);
 
-/// The mailboxes of all workers, and behind them the one of callers without a socket.
+/// The mailboxes of all workers, followed by the mailbox of the local clients.
 #[derive(Debug)]
 pub struct Mailboxes<C> {
     boxes: Vec<Mailbox<C>>,
-    /// Someone wants to know of connections that come and go.
+    /// Whether a local client watches connects and disconnects.
     watched: AtomicBool,
-    /// What callers want to see of connections.
+    /// The active client traces.
     traces: RwLock<ClientTraces>,
-    /// Whether there is any, for a look without the lock.
+    /// Whether `traces` is non-empty. Readable without the lock.
     traced: AtomicBool,
-    /// Messages that callers did not get because their mailbox was full.
+    /// Number of messages dropped per local client because the mailbox was full.
     dropped: Mutex<HashMap<ConnId, u64>>,
 }
 
-/// What wakes whoever empties a mailbox.
+/// Wakes the consumer of a mailbox.
 #[derive(Debug)]
 enum MailboxWaker {
     Worker(Waker),
@@ -75,7 +82,7 @@ enum MailboxWaker {
 #[derive(Debug)]
 struct Mailbox<C> {
     messages: Mutex<Vec<WorkerMessage<C>>>,
-    /// Bytes of the parcels, about.
+    /// Approximate size of the queued messages.
     bytes: AtomicUsize,
     waker: MailboxWaker,
 }
@@ -86,11 +93,11 @@ impl<C> Mailbox<C> {
     }
 }
 
-/// Makes the polls and mailboxes of `workers` workers.
+/// Creates the polls and mailboxes for `workers` workers.
 ///
 /// # Errors
 ///
-/// What the operating system says.
+/// Returns an error if a poll or waker cannot be created.
 pub fn mailboxes<C>(workers: u16) -> io::Result<(Polls, Arc<Mailboxes<C>>)> {
     let mut polls = Vec::new();
     let mut boxes = Vec::new();
@@ -107,48 +114,48 @@ pub fn mailboxes<C>(workers: u16) -> io::Result<(Polls, Arc<Mailboxes<C>>)> {
 }
 
 impl<C> Mailboxes<C> {
-    /// How many there are: one more than workers.
-    pub(super) fn len(&self) -> usize {
+    /// Returns the number of mailboxes, which is the number of workers plus one.
+    pub(crate) fn len(&self) -> usize {
         self.boxes.len()
     }
 
-    /// The number of the callers' mailbox.
-    pub(super) fn local_index(&self) -> usize {
+    /// Returns the index of the local clients' mailbox, which equals the number of workers.
+    pub(crate) fn local_index(&self) -> usize {
         self.boxes.len() - 1
     }
 
-    /// Whether workers are to tell of connections that come and go.
-    pub(super) fn watch(&self, watched: bool) {
+    /// Sets whether workers report connects and disconnects.
+    pub(crate) fn watch(&self, watched: bool) {
         self.watched.store(watched, Ordering::Relaxed);
     }
 
-    /// Whether they are.
-    pub(super) fn is_watched(&self) -> bool {
+    /// Returns `true` if workers report connects and disconnects.
+    pub(crate) fn is_watched(&self) -> bool {
         self.watched.load(Ordering::Relaxed)
     }
 
-    /// What workers are to tell of connections from now on.
-    pub(super) fn set_traces(&self, traces: ClientTraces) {
+    /// Replaces the set of active client traces.
+    pub(crate) fn set_traces(&self, traces: ClientTraces) {
         self.traced.store(!traces.is_empty(), Ordering::Relaxed);
         *self.traces.write().unwrap_or_else(PoisonError::into_inner) = traces;
     }
 
-    /// Whether there is anything to tell.
-    pub(super) fn is_traced(&self) -> bool {
+    /// Returns `true` if a client trace is active.
+    pub(crate) fn is_traced(&self) -> bool {
         self.traced.load(Ordering::Relaxed)
     }
 
-    pub(super) fn traces(&self) -> ClientTraces {
+    pub(crate) fn traces(&self) -> ClientTraces {
         self.traces.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// What callers did not get since this was last asked.
-    pub(super) fn take_dropped(&self) -> HashMap<ConnId, u64> {
+    /// Takes the counts of the messages dropped since the last call.
+    pub(crate) fn take_dropped(&self) -> HashMap<ConnId, u64> {
         std::mem::take(&mut *self.dropped.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Leaves messages out that a full mailbox of callers has no room for. They are live ones:
-    /// nobody waits for an answer to them.
+    /// Drops and counts transient deliveries and trace events, which need no acknowledgement.
+    /// Called when the local clients' mailbox is full.
     fn drop_transient(&self, messages: &mut Vec<WorkerMessage<C>>) {
         let mut dropped = self.dropped.lock().unwrap_or_else(PoisonError::into_inner);
         messages.retain(|message| {
@@ -164,15 +171,15 @@ impl<C> Mailboxes<C> {
         });
     }
 
-    /// Waits until something comes to the callers' mailbox.
-    pub(super) async fn notified(&self) {
+    /// Waits until the local clients' mailbox is notified.
+    pub(crate) async fn notified(&self) {
         if let Some(Mailbox { waker: MailboxWaker::LocalClients(notify), .. }) = self.boxes.last() {
             notify.notified().await;
         }
     }
 
-    /// Hands a worker all that is in `parcels`, and takes their memory back empty.
-    pub(super) fn send(
+    /// Moves `messages` into a mailbox and leaves the vector empty for reuse.
+    pub(crate) fn send(
         &self,
         worker: usize,
         messages: &mut Vec<WorkerMessage<C>>,
@@ -186,7 +193,7 @@ impl<C> Mailboxes<C> {
         if worker == self.local_index() && is_full() {
             self.drop_transient(messages);
             if messages.is_empty() {
-                // Callers are to know what they missed, also when nothing follows.
+                // Wake the clients anyway, so that they learn of the drops even if nothing follows.
                 return mailbox.wake();
             }
             bytes = messages.len() * MESSAGE_OVERHEAD;
@@ -205,8 +212,8 @@ impl<C> Mailboxes<C> {
         }
     }
 
-    /// Takes everything out of a worker's own mailbox; `into` is empty.
-    pub(super) fn receive(&self, worker: usize, into: &mut Vec<WorkerMessage<C>>) {
+    /// Takes all messages from a mailbox. `into` must be empty.
+    pub(crate) fn receive(&self, worker: usize, into: &mut Vec<WorkerMessage<C>>) {
         if let Some(mailbox) = self.boxes.get(worker) {
             let mut queue = mailbox.lock();
             std::mem::swap(&mut *queue, into);
@@ -214,21 +221,21 @@ impl<C> Mailboxes<C> {
         }
     }
 
-    /// Whether another worker than this one is behind.
-    pub(super) fn others_congested(&self, worker: usize) -> bool {
+    /// Returns `true` if the mailbox of any other worker is congested.
+    pub(crate) fn others_congested(&self, worker: usize) -> bool {
         self.boxes[..self.local_index()].iter().enumerate().any(|(number, mailbox)| {
             number != worker && mailbox.bytes.load(Ordering::Relaxed) > CONGESTED_BYTES
         })
     }
 
     /// Wakes all workers.
-    pub(super) fn wake_all(&self) {
+    pub(crate) fn wake_all(&self) {
         for mailbox in &self.boxes {
             mailbox.wake();
         }
     }
 
-    /// Hands a worker what the engine finished, from any thread.
+    /// Posts a completion to a worker. Can be called from any thread.
     pub fn complete(&self, worker: u16, completion: C) {
         if let Some(mailbox) = self.boxes.get(usize::from(worker)) {
             let mut queue = mailbox.lock();
@@ -257,7 +264,7 @@ impl<C> Mailbox<C> {
         match &self.waker {
             MailboxWaker::Worker(waker) => {
                 if let Err(error) = waker.wake() {
-                    tracing::error!(%error, "a worker could not be woken");
+                    tracing::error!(%error, "failed to wake I/O worker");
                 }
             }
             MailboxWaker::LocalClients(notify) => notify.notify_one(),

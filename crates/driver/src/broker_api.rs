@@ -1,0 +1,159 @@
+//! The broker interface that workers use. It is a trait so that tests can substitute a fake broker.
+
+use std::net::IpAddr;
+use std::time::Instant;
+
+use broker::{BrokerEvent, ConnectionSink, Quota, TenantDispatcher, TenantId};
+use bytes::Bytes;
+use protocol::{ConnId, Now, Request, RequestId, StreamRef};
+
+/// A broker event together with the tenant that it belongs to.
+pub(crate) type TenantEvent = (TenantId, BrokerEvent);
+
+/// Handles the requests of one worker's connections. Output goes to the sink, in the same call or
+/// in a later one. Calls are never reentrant.
+pub trait BrokerApi: Send + 'static {
+    /// The event type that the storage engine's thread posts to the worker's mailbox.
+    type Completion: Send + 'static;
+
+    /// Registers a new connection on a local port. If `login` is `true`, the connection must
+    /// authenticate before any request is served. Returns `false` if the port currently accepts no
+    /// connections.
+    fn on_connect(&mut self, _conn: ConnId, _port: u16, _login: bool) -> bool {
+        true
+    }
+
+    /// Marks a new connection as over its port's limit, so that its authentication fails.
+    fn mark_over_limit(&mut self, _conn: ConnId) {}
+
+    /// Executes a request.
+    fn request(
+        &mut self,
+        now: Now,
+        conn: ConnId,
+        token: Option<RequestId>,
+        request: Request,
+        port: &mut dyn ConnectionSink,
+    );
+
+    /// Handles an event from the mailbox, such as a completed write.
+    fn complete(&mut self, now: Now, completion: Self::Completion, port: &mut dyn ConnectionSink);
+
+    /// Removes a connection after its last request.
+    fn on_disconnect(&mut self, now: Now, conn: ConnId, port: &mut dyn ConnectionSink);
+
+    /// Pauses or resumes the deliveries that can wait. Called when the connection's pending output
+    /// crosses a water mark or its session's send queue fills up.
+    fn set_paused(&mut self, now: Now, conn: ConnId, paused: bool, port: &mut dyn ConnectionSink);
+
+    /// Returns `true` if sockets should not be read because the storage write queue is nearly full.
+    fn is_congested(&self) -> bool {
+        false
+    }
+
+    /// Returns `true` if a new session must be told that publishing is blocked. Later changes
+    /// arrive as notices.
+    fn is_publishing_blocked(&self, _conn: ConnId) -> bool {
+        false
+    }
+
+    /// Sets whether this worker is overloaded, in which case the broker defers optional work.
+    fn set_overloaded(&self, _overloaded: bool) {}
+
+    /// Returns `true` if connections from the address are accepted.
+    fn is_address_allowed(&self, _address: IpAddr, _unix_ms: i64) -> bool {
+        true
+    }
+
+    /// Returns the quota that applies to a connection before it authenticates.
+    fn quota(&self, _conn: ConnId) -> Quota {
+        Quota::default()
+    }
+
+    /// Returns the tenant of a connection.
+    fn tenant(&self, _conn: ConnId) -> TenantId {
+        0
+    }
+
+    /// Resolves a stream reference, which may be an id, to the stream's name.
+    fn stream_name(&self, _conn: ConnId, _stream: &StreamRef) -> Option<Bytes> {
+        None
+    }
+
+    /// Returns the time at which [`BrokerApi::timeout`] must be called.
+    fn deadline(&self) -> Option<Instant>;
+
+    /// Runs the timers that are due.
+    fn timeout(&mut self, now: Now, port: &mut dyn ConnectionSink);
+}
+
+impl BrokerApi for TenantDispatcher {
+    type Completion = TenantEvent;
+
+    fn on_connect(&mut self, conn: ConnId, port: u16, login: bool) -> bool {
+        Self::on_connect(self, conn, port, login)
+    }
+
+    fn mark_over_limit(&mut self, conn: ConnId) {
+        Self::mark_over_limit(self, conn);
+    }
+
+    fn request(
+        &mut self,
+        now: Now,
+        conn: ConnId,
+        token: Option<RequestId>,
+        request: Request,
+        port: &mut dyn ConnectionSink,
+    ) {
+        Self::request(self, now, conn, token, request, port);
+    }
+
+    fn complete(&mut self, now: Now, completion: Self::Completion, port: &mut dyn ConnectionSink) {
+        Self::on_event(self, now, completion, port);
+    }
+
+    fn on_disconnect(&mut self, now: Now, conn: ConnId, port: &mut dyn ConnectionSink) {
+        Self::on_disconnect(self, now, conn, port);
+    }
+
+    fn set_paused(&mut self, now: Now, conn: ConnId, paused: bool, port: &mut dyn ConnectionSink) {
+        Self::set_paused(self, now, conn, paused, port);
+    }
+
+    fn is_congested(&self) -> bool {
+        Self::is_congested(self)
+    }
+
+    fn is_publishing_blocked(&self, conn: ConnId) -> bool {
+        Self::is_publishing_blocked(self, conn)
+    }
+
+    fn set_overloaded(&self, overloaded: bool) {
+        Self::set_overloaded(self, overloaded);
+    }
+
+    fn is_address_allowed(&self, address: IpAddr, unix_ms: i64) -> bool {
+        Self::is_address_allowed(self, address, unix_ms)
+    }
+
+    fn quota(&self, conn: ConnId) -> Quota {
+        Self::quota(self, conn)
+    }
+
+    fn tenant(&self, conn: ConnId) -> TenantId {
+        self.tenant_of(conn)
+    }
+
+    fn stream_name(&self, conn: ConnId, stream: &StreamRef) -> Option<Bytes> {
+        Self::stream_name(self, conn, stream)
+    }
+
+    fn deadline(&self) -> Option<Instant> {
+        Self::deadline(self)
+    }
+
+    fn timeout(&mut self, now: Now, port: &mut dyn ConnectionSink) {
+        Self::on_timeout(self, now, port);
+    }
+}

@@ -1,0 +1,57 @@
+//! Passes connections that were accepted outside the driver, such as QUIC streams, to the workers.
+
+use std::os::fd::OwnedFd;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use mio::net::TcpStream;
+
+use crate::limits::overload::OverloadLevel;
+use crate::mailbox::{MESSAGE_OVERHEAD, Mailboxes, WorkerMessage};
+use crate::shared::Shared;
+use crate::transport::listener::ListenerInfo;
+use crate::transport::state::BridgedPeer;
+
+/// Hands the workers connections whose transport is terminated elsewhere, such as QUIC streams.
+pub trait InjectConnection: Send + Sync {
+    /// Passes one end of a non-blocking socket pair to a worker. The caller relays the client's
+    /// bytes at the other end. Returns `false` if the connection limit is reached.
+    fn inject(&self, socket: OwnedFd, info: ListenerInfo, client: BridgedPeer) -> bool;
+
+    /// Returns `true` if a new handshake may start. Otherwise the connection is counted as
+    /// rejected.
+    fn accepts_handshake(&self) -> bool;
+}
+
+/// Distributes injected connections round-robin over the workers.
+pub(crate) struct ConnectionInjector<C> {
+    mailboxes: Arc<Mailboxes<C>>,
+    shared: Arc<Shared>,
+    /// Round-robin index of the next worker.
+    next: AtomicUsize,
+}
+
+impl<C> ConnectionInjector<C> {
+    pub(crate) fn new(mailboxes: Arc<Mailboxes<C>>, shared: Arc<Shared>) -> Self {
+        Self { mailboxes, shared, next: AtomicUsize::new(0) }
+    }
+}
+
+impl<C: Send> InjectConnection for ConnectionInjector<C> {
+    fn inject(&self, socket: OwnedFd, info: ListenerInfo, client: BridgedPeer) -> bool {
+        let Some(info) = self.shared.admit(info) else { return false };
+        let worker = self.next.fetch_add(1, Ordering::Relaxed) % self.mailboxes.local_index();
+        let stream = TcpStream::from_std(socket.into());
+        let message = WorkerMessage::Adopt(stream, info, Some(Box::new(client)));
+        self.mailboxes.send(worker, &mut vec![message], MESSAGE_OVERHEAD);
+        true
+    }
+
+    fn accepts_handshake(&self) -> bool {
+        let shed = self.shared.should_shed(OverloadLevel::Handshakes);
+        if shed {
+            self.shared.counters.rejected.fetch_add(1, Ordering::Relaxed);
+        }
+        !shed
+    }
+}

@@ -1,0 +1,5 @@
+//! Metrics and OpenTelemetry tracing.
+
+pub(crate) mod metrics;
+pub mod otel;
+pub(crate) mod topic_metrics;

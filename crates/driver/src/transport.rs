@@ -1,0 +1,10 @@
+//! The layers between a socket and its session: TLS, the PROXY protocol, WebSocket and buffers.
+
+pub mod certificate;
+pub(crate) mod close;
+pub(crate) mod listener;
+pub(crate) mod proxy_protocol;
+pub(crate) mod read_buffer;
+pub(crate) mod state;
+pub(crate) mod tls;
+pub(crate) mod write_buffer;

@@ -1,0 +1,536 @@
+//! The event loop of a worker: polling, accepting, mailbox messages, timers, shedding and shutdown.
+
+use std::io;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use broker::ConnectionSink;
+use mio::event::Event;
+use mio::net::TcpStream;
+use mio::{Events, Interest, Token};
+use model::budget::PressureLevel;
+use protocol::{Close, Notice, Outbox};
+
+use crate::broker_api::BrokerApi;
+use crate::clock::read_clocks;
+use crate::connection::Connection;
+use crate::limits::connections::Admission;
+use crate::limits::overload::OverloadLevel;
+use crate::mailbox::{MESSAGE_OVERHEAD, WAKE, WorkerMessage};
+use crate::telemetry::metrics::{ProtocolTotals, add};
+use crate::transport::close::CloseReason;
+use crate::transport::listener::ListenerInfo;
+use crate::transport::state::{BridgedPeer, SocketAddrs, TransportState};
+use crate::transport::tls::Tls;
+use crate::worker::Worker;
+use crate::worker::acceptor::Acceptor;
+
+/// Maximum number of events per poll.
+const EVENTS: usize = 256;
+
+/// Maximum number of inbox-draining rounds per iteration. Draining an inbox can fill others.
+const ROUNDS: usize = 8;
+
+/// Minimum interval between two scans for slow consumers when memory is exhausted.
+const SHED_EVERY: Duration = Duration::from_millis(100);
+
+/// Connections with a smaller backlog are not closed to free memory.
+const MIN_SHED_BACKLOG: usize = 64 * 1024;
+
+/// Poll timeout while the worker must not read.
+const BACKOFF: Duration = Duration::from_millis(1);
+
+/// Time that clients have at shutdown to read their remaining output.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Time that clients have at shutdown to get outstanding replies and close their side.
+const CLOSE_TIMEOUT: Duration = Duration::from_millis(300);
+
+impl<R: BrokerApi> Worker<R> {
+    /// Runs the event loop until the server shuts down.
+    pub(crate) fn run(mut self) {
+        // After a panic the broker's state may be inconsistent, so abort. Committed data is safe on
+        // disk.
+        if catch_unwind(AssertUnwindSafe(|| self.event_loop())).is_err() {
+            tracing::error!("I/O worker panicked; aborting the server");
+            std::process::abort();
+        }
+    }
+
+    fn event_loop(&mut self) {
+        let mut events = Events::with_capacity(EVENTS);
+        loop {
+            let timeout = self.timeout();
+            self.table.shared.counters.end_iteration(self.table.worker);
+            let (began, poll_start) = (self.now.instant, Instant::now());
+            match self.poll.poll(&mut events, timeout) {
+                Ok(()) => {}
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
+                Err(error) => {
+                    tracing::error!(%error, "failed to poll sockets; retrying");
+                    std::thread::sleep(BACKOFF);
+                }
+            }
+            self.now = read_clocks();
+            let idle = self.now.instant.saturating_duration_since(poll_start);
+            self.latency.record(poll_start.saturating_duration_since(began), idle);
+            self.handshakes = 0;
+            self.table.shared.counters.begin_iteration(self.table.worker, self.now.instant);
+            let level = self.table.check_memory();
+            self.update_load(level);
+            if level == PressureLevel::ShedConnections {
+                self.shed();
+            }
+            for event in &events {
+                self.on_event(event);
+            }
+            self.accept();
+            self.receive();
+            self.expire();
+            self.process_ready();
+            self.table.flush_to_mailboxes();
+            if self.table.shared.draining.load(Ordering::Acquire) && self.is_drained() {
+                self.close_all();
+                return;
+            }
+        }
+    }
+
+    /// Updates the overload level from the loop latency and the memory pressure.
+    fn update_load(&mut self, level: PressureLevel) {
+        let (before, now) = (self.load, self.latency.load());
+        self.table.is_overloaded =
+            now >= OverloadLevel::Transient || level >= PressureLevel::RejectPublishes;
+        if before == now {
+            return;
+        }
+        self.load = now;
+        self.table.shared.loads.set(self.table.worker, now);
+        if (before >= OverloadLevel::Retained) != (now >= OverloadLevel::Retained) {
+            self.broker.set_overloaded(now >= OverloadLevel::Retained);
+        }
+        if before == OverloadLevel::Normal || now == OverloadLevel::Normal {
+            tracing::info!(
+                worker = self.table.worker,
+                "overload level changed from {before:?} to {now:?}"
+            );
+        }
+    }
+
+    /// Closes the connections with the largest backlog until the memory pressure falls or no large
+    /// backlog remains.
+    fn shed(&mut self) {
+        if self.shed.is_some_and(|last| self.now.instant < last + SHED_EVERY) {
+            return;
+        }
+        self.shed = Some(self.now.instant);
+        let mut candidates: Vec<(usize, u32)> = self
+            .table
+            .slab
+            .slots()
+            .into_iter()
+            .filter_map(|slot| Some((self.table.slab.get(slot)?.backlog(), slot)))
+            .filter(|(backlog, _)| *backlog >= MIN_SHED_BACKLOG)
+            .collect();
+        candidates.sort_unstable();
+        let mut out = self.outboxes.pop().unwrap_or_default();
+        while self.table.shared.settings.budget.level() == PressureLevel::ShedConnections
+            && let Some((_, slot)) = candidates.pop()
+        {
+            self.close(slot, CloseReason::Slow, &mut out);
+            // Do not linger: the pending output would stay in memory until the client reads it.
+            self.remove(slot);
+        }
+        self.outboxes.push(out);
+    }
+
+    /// Returns the poll timeout, or `None` to wait indefinitely.
+    fn timeout(&self) -> Option<Duration> {
+        let accepts = self.acceptor.as_ref().is_some_and(Acceptor::is_ready);
+        if !self.table.with_inbox.is_empty() || accepts {
+            return Some(Duration::ZERO);
+        }
+        if !self.table.ready.is_empty() {
+            return Some(if self.is_congested() { BACKOFF } else { Duration::ZERO });
+        }
+        if self.draining.is_some() {
+            return Some(BACKOFF);
+        }
+        let accept = self.acceptor.as_ref().and_then(Acceptor::retry_at);
+        let table = &self.table;
+        let next =
+            [table.timers.next(), table.rate_limiters.next(), self.broker.deadline(), accept];
+        let next = next.into_iter().flatten().min()?;
+        Some(next.saturating_duration_since(Instant::now()))
+    }
+
+    /// Records a readiness event and queues its connection.
+    fn on_event(&mut self, event: &Event) {
+        let Token(token) = event.token();
+        if event.token() == WAKE
+            || self.acceptor.as_mut().is_some_and(|acceptor| acceptor.on_event(event.token()))
+        {
+            return;
+        }
+        let Ok(slot) = u32::try_from(token) else { return };
+        let Some(connection) = self.table.slab.get(slot) else { return };
+        if event.is_readable() || event.is_read_closed() || event.is_error() {
+            connection.readable = true;
+        }
+        if event.is_read_closed() {
+            connection.hangup = true;
+        }
+        if event.is_writable() || event.is_write_closed() {
+            connection.blocked = false;
+        }
+        if event.is_error() || (event.is_read_closed() && event.is_write_closed()) {
+            connection.broken = true;
+        }
+        self.table.queue(slot);
+    }
+
+    fn accept(&mut self) {
+        let Some(acceptor) = &mut self.acceptor else { return };
+        let mut own = Vec::new();
+        let (table, instant) = (&mut self.table, self.now.instant);
+        acceptor.accept(instant, |stream, info, worker| {
+            let Some(info) = table.shared.admit(info) else { return };
+            if worker == usize::from(table.worker) {
+                own.push((stream, info));
+            } else {
+                table.post(worker, WorkerMessage::Adopt(stream, info, None), MESSAGE_OVERHEAD);
+            }
+        });
+        for (stream, info) in own {
+            self.adopt(stream, info, None);
+        }
+    }
+
+    /// Registers a new connection with this worker. It is dropped if the peer has already
+    /// disconnected.
+    fn adopt(
+        &mut self,
+        mut stream: TcpStream,
+        info: ListenerInfo,
+        bridged: Option<Box<BridgedPeer>>,
+    ) {
+        let (slot, generation) = self.table.slab.vacant();
+        let conn = protocol::ConnId { worker: self.table.worker, slot, generation };
+        let interest = Interest::READABLE | Interest::WRITABLE;
+        let registered = self.poll.registry().register(&mut stream, Token(slot as usize), interest);
+        let settings = &self.table.shared.settings;
+        let handler = settings.protocols.get(info.protocol);
+        let (Ok(addrs), Ok(()), Some(handler), None) =
+            (SocketAddrs::of(&stream, bridged.as_deref()), registered, handler, self.draining)
+        else {
+            return self.release_slot(info.admission);
+        };
+        let now = self.now.instant;
+        let tls = match &settings.tls {
+            _ if !info.encrypted => None,
+            None => return self.release_slot(info.admission),
+            Some(config) => {
+                // A plaintext greeting cannot precede a WebSocket upgrade.
+                let tls_first_timeout = handler.tls_first_timeout().filter(|_| !info.websocket);
+                let Ok(tls) = Tls::new(config(), now, tls_first_timeout) else {
+                    return self.release_slot(info.admission);
+                };
+                Some(Box::new(tls))
+            }
+        };
+        let trusted = settings.is_trusted_proxy(addrs.remote.ip());
+        let transport = TransportState::new(info, addrs, bridged, trusted, now);
+        let waits = transport.as_ref().is_some_and(|transport| transport.stage.is_some());
+        // A trusted proxy reports the client address later, so the ban check waits until then.
+        let is_proxy = waits && trusted;
+        if !is_proxy && !self.is_address_allowed(addrs) {
+            return self.release_slot(info.admission);
+        }
+        let protocol = u16::try_from(info.protocol).unwrap_or(u16::MAX);
+        let connected_at_secs = u32::try_from(self.now.unix_ms / 1000).unwrap_or_default();
+        let mut connection = Connection {
+            connected_at_secs,
+            admission: info.admission,
+            ..Connection::new(stream, tls, transport, protocol)
+        };
+        if !waits {
+            let info = ListenerInfo { encrypted: connection.is_encrypted(), ..info };
+            connection.session = self.new_session(
+                conn,
+                info,
+                addrs,
+                (addrs.local.port(), connection.first_stream_prefix()),
+            );
+            if connection.session.is_none() {
+                return self.release_slot(info.admission);
+            }
+        }
+        self.table.slab.insert(connection);
+        if let Some(totals) = self.totals(slot) {
+            add(&totals.connections_accepted, 1);
+        }
+        if !waits {
+            self.on_session_start(conn);
+        }
+        self.table.queue(slot);
+    }
+
+    /// Releases the limiter slot of a connection that was closed or never started.
+    pub(super) fn release_slot(&self, admission: Admission) {
+        self.table.shared.limiter.release(admission);
+    }
+
+    /// Handles the messages in the mailbox.
+    fn receive(&mut self) {
+        let mut incoming = std::mem::take(&mut self.incoming);
+        self.table.receive(&mut incoming);
+        for message in incoming.drain(..) {
+            match message {
+                WorkerMessage::Deliver(conn, delivery) => self.table.deliver(conn, delivery),
+                WorkerMessage::Reply(conn, token, reply) => self.table.reply(conn, token, *reply),
+                WorkerMessage::Notice(conn, notice) => self.table.notice(conn, notice),
+                WorkerMessage::Completion(completion) => {
+                    self.broker.complete(self.now, completion, &mut self.table);
+                }
+                WorkerMessage::Adopt(stream, info, bridged) => self.adopt(stream, info, bridged),
+                WorkerMessage::Query(query) => {
+                    let broker = &self.broker;
+                    self.table.answer_query(query, |conn| broker.tenant(conn));
+                }
+                WorkerMessage::Connected(_)
+                | WorkerMessage::Disconnected(_)
+                | WorkerMessage::Trace(..) => {
+                    debug_assert!(false, "this message goes only to local clients")
+                }
+            }
+            if self.table.should_drain() {
+                self.drain_inboxes(None);
+            }
+        }
+        self.incoming = incoming;
+    }
+
+    fn expire(&mut self) {
+        while let Some(slot) = self.table.timers.pop_due(self.now.instant) {
+            let Some(connection) = self.table.slab.get(slot) else { continue };
+            connection.armed = None;
+            let deadline = match &connection.session {
+                Some(_) => connection.deadline(self.table.shared.settings.stalled_max),
+                None => Some(self.now.instant),
+            };
+            match deadline {
+                Some(deadline) if deadline <= self.now.instant => {
+                    connection.timer_due = true;
+                    self.table.queue(slot);
+                }
+                later => self.table.arm(slot, later),
+            }
+        }
+        while let Some((slot, allowed)) = self.table.rate_limiters.pop_due(self.now.instant) {
+            self.table.resume(slot, allowed);
+        }
+        while self.broker.deadline().is_some_and(|deadline| deadline <= self.now.instant) {
+            self.broker.timeout(self.now, &mut self.table);
+            if self.table.should_drain() {
+                self.drain_inboxes(None);
+            }
+        }
+    }
+
+    /// Processes the ready connections, then drains the inboxes.
+    fn process_ready(&mut self) {
+        if !self.table.ready.is_empty() && !self.table.is_congested() {
+            for _ in 0..self.table.ready.len() {
+                // Checked before each socket, because many sockets can fill the write queue in one
+                // iteration.
+                if self.broker.is_congested() {
+                    break;
+                }
+                let Some(slot) = self.table.ready.pop_front() else { break };
+                if let Some(connection) = self.table.slab.get(slot) {
+                    connection.queued = false;
+                }
+                self.process(slot, true);
+                if self.table.should_drain() {
+                    self.drain_inboxes(None);
+                }
+            }
+        }
+        for _ in 0..ROUNDS {
+            if self.table.with_inbox.is_empty() {
+                break;
+            }
+            for slot in self.table.take_ready() {
+                self.process(slot, false);
+            }
+        }
+    }
+
+    fn is_congested(&self) -> bool {
+        self.table.is_congested() || self.broker.is_congested()
+    }
+
+    /// Returns `true` if the server is shutting down.
+    pub(super) fn is_draining(&self) -> bool {
+        self.draining.is_some()
+    }
+
+    /// Notifies all sessions of the shutdown on the first call. Returns `true` once their output is
+    /// flushed or the drain has timed out.
+    fn is_drained(&mut self) -> bool {
+        let now = self.now.instant;
+        let Some(since) = self.draining else {
+            self.draining = Some(now);
+            self.acceptor = None;
+            for slot in self.table.slab.slots() {
+                let conn = self.id(slot);
+                self.table.notice(conn, Notice::Draining);
+            }
+            return false;
+        };
+        let waiting = self.table.slab.iter().any(|connection| {
+            let busy = connection.write_buffer.is_some() || connection.inbox.is_some();
+            let lingers = connection.session.is_none() && now < since + CLOSE_TIMEOUT;
+            busy || lingers || (connection.in_flight > 0 && now < since + CLOSE_TIMEOUT)
+        });
+        !waiting || now >= since + DRAIN_TIMEOUT
+    }
+
+    /// Closes the remaining connections.
+    fn close_all(&mut self) {
+        let mut out = Outbox::new();
+        for slot in self.table.slab.slots() {
+            let alive = self.table.slab.get(slot).is_some_and(|c| c.session.is_some());
+            if alive {
+                self.close(slot, CloseReason::Closed(Close::Draining), &mut out);
+            }
+            self.remove(slot);
+        }
+        self.table.flush_to_mailboxes();
+    }
+
+    /// Returns the counters of a connection's protocol.
+    pub(super) fn totals(&mut self, slot: u32) -> Option<&ProtocolTotals> {
+        let protocol = usize::from(self.table.slab.get(slot)?.protocol);
+        self.table.shared.counters.protocols.get(protocol)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write;
+    use std::os::fd::OwnedFd;
+    use std::os::unix::net::UnixStream;
+    use std::sync::Arc;
+
+    use protocol::{ConnId, Input, Node, Now, Request, Session};
+
+    use super::*;
+    use crate::limits::connections::ConnectionLimits;
+    use crate::mailbox::mailboxes;
+    use crate::shared::{STALLED_MAX, Settings, Shared};
+    use crate::transport::read_buffer::READ_BYTES;
+
+    /// Acknowledges each input with one byte.
+    struct AckingSession;
+
+    impl Session for AckingSession {
+        fn handle(&mut self, _: Now, input: Input<'_>, out: &mut Outbox) -> Result<(), Close> {
+            if let Input::Bytes(bytes) = input {
+                bytes.clear();
+                out.buffer().extend_from_slice(b"!");
+            }
+            Ok(())
+        }
+
+        fn deadline(&self) -> Option<Instant> {
+            None
+        }
+    }
+
+    struct NullBroker;
+
+    impl BrokerApi for NullBroker {
+        type Completion = ();
+
+        fn request(
+            &mut self,
+            _: Now,
+            _: ConnId,
+            _: Option<protocol::RequestId>,
+            _: Request,
+            _: &mut dyn ConnectionSink,
+        ) {
+            unreachable!("the session sends no requests");
+        }
+
+        fn complete(&mut self, _: Now, (): (), _: &mut dyn ConnectionSink) {}
+
+        fn on_disconnect(&mut self, _: Now, _: ConnId, _: &mut dyn ConnectionSink) {}
+
+        fn set_paused(&mut self, _: Now, _: ConnId, _: bool, _: &mut dyn ConnectionSink) {}
+
+        fn deadline(&self) -> Option<Instant> {
+            None
+        }
+
+        fn timeout(&mut self, _: Now, _: &mut dyn ConnectionSink) {}
+    }
+
+    /// Creates a worker whose loop latency has settled at `iteration`.
+    fn worker(iteration: Duration) -> Worker<NullBroker> {
+        let (polls, mailboxes) = mailboxes(1).expect("file descriptors are available");
+        let poll = polls.0.into_iter().next().expect("one poll per worker");
+        let settings = Settings {
+            protocols: Arc::default(),
+            node: Node::default().into(),
+            budget: Arc::default(),
+            limits: Arc::new(ConnectionLimits {
+                max_inflight_requests: 1.into(),
+                ..ConnectionLimits::default()
+            }),
+            port_connections: Arc::default(),
+            tls: None,
+            tracer: None,
+            trusted_proxies: Arc::default(),
+            stalled_max: STALLED_MAX,
+            remote_login: false,
+            websocket: Arc::default(),
+            topics: Vec::new(),
+        };
+        let shared = Shared::new(settings, 1);
+        let mut worker = Worker::new(0, poll, NullBroker, mailboxes, shared, None)
+            .expect("there is no listener to register");
+        for _ in 0..100 {
+            worker.latency.record(iteration, Duration::ZERO);
+        }
+        worker.update_load(PressureLevel::Normal);
+        worker
+    }
+
+    #[test]
+    fn highest_overload_level_allows_one_read_per_iteration() {
+        // Queues two reads' worth of input and returns the bytes sent after each of two iterations.
+        let acknowledged = |iteration| {
+            let (mut client, socket) = UnixStream::pair().expect("file descriptors are available");
+            client.write_all(&[0; 2 * READ_BYTES]).expect("the socket buffer is large enough");
+            socket.set_nonblocking(true).expect("the socket is open");
+            let socket = TcpStream::from_std(OwnedFd::from(socket).into());
+            let mut worker = worker(iteration);
+            worker.table.slab.insert(Connection {
+                session: Some(Box::new(AckingSession)),
+                opening: false,
+                readable: true,
+                ..Connection::new(socket, None, None, 0)
+            });
+            worker.table.queue(0);
+            [(); 2].map(|()| {
+                worker.process_ready();
+                worker.table.slab.get(0).map(|connection| connection.sent)
+            })
+        };
+        assert_eq!(acknowledged(Duration::from_millis(1_500)), [Some(2), Some(2)]);
+        assert_eq!(acknowledged(Duration::from_secs(2)), [Some(1), Some(2)]);
+    }
+}
