@@ -1,8 +1,8 @@
-//! PUBACK, PUBREC, PUBREL and PUBCOMP: one shape, four types.
+//! PUBACK, PUBREC, PUBREL and PUBCOMP, which share one layout.
 //!
 //! ```text
 //! [type and flags][remaining length][packet identifier: u16 BE]
-//! [reason code: u8, MQTT 5, left out when 0x00 and no properties][properties, left out when none]
+//! [reason code: u8, MQTT 5, omitted when 0x00 and no properties][properties, omitted when empty]
 //! ```
 
 use bytes::BytesMut;
@@ -14,7 +14,7 @@ use crate::{
     DecodeError, EncodeError, Limits, PacketId, PacketType, Properties, ReasonCode, Version,
 };
 
-/// A step of the exchange that follows a PUBLISH.
+/// An acknowledgement in the QoS 1 or QoS 2 exchange.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Ack {
     /// The identifier of the PUBLISH.
@@ -26,7 +26,7 @@ pub struct Ack {
 }
 
 impl Ack {
-    /// A step without properties.
+    /// Creates an acknowledgement without properties.
     pub const fn new(packet_id: PacketId, code: ReasonCode) -> Self {
         Self { packet_id, code, properties: None }
     }
@@ -46,11 +46,11 @@ impl Ack {
         Ok(ack)
     }
 
-    /// Appends the packet's bytes to `out`, as the one of the four types that `packet` says.
+    /// Appends the packet to `out`, encoded as the type `packet`.
     ///
     /// # Errors
     ///
-    /// [`EncodeError::TooLarge`]; nothing is written then.
+    /// Returns [`EncodeError::TooLarge`] without writing anything.
     pub fn encode(
         &self,
         packet: PacketType,
@@ -76,7 +76,7 @@ impl Body for AckBody<'_> {
     }
 }
 
-/// Reads a reason code that may be left out, and properties that may be left out after it.
+/// Reads an optional reason code followed by optional properties.
 pub(crate) fn decode_outcome(
     packet: PacketType,
     body: &mut Reader,
@@ -92,14 +92,14 @@ pub(crate) fn decode_outcome(
     Ok((code, Properties::decode(packet, body, limits)?))
 }
 
-/// Reads a reason code that the packet may carry.
+/// Reads a reason code and checks that it is valid for the packet type.
 pub(crate) fn decode_code(
     packet: PacketType,
     body: &mut Reader,
 ) -> Result<ReasonCode, DecodeError> {
     ReasonCode::from_u8(body.u8()?)
         .filter(|code| code.is_valid_in(packet))
-        .ok_or(DecodeError::Packet("a reason code is not one of this packet's"))
+        .ok_or(DecodeError::Packet("reason code is not valid for this packet type"))
 }
 
 /// Writes reason code and properties in their shortest form.

@@ -25,25 +25,25 @@ const WILL: u8 = 0b0000_0100;
 const CLEAN_START: u8 = 0b0000_0010;
 const RESERVED: u8 = 0b0000_0001;
 
-/// Set in the level by a bridge before MQTT 5, as Mosquitto's does
+/// The bit that bridges such as Mosquitto's set in the protocol level before MQTT 5
 /// (<https://github.com/mqtt/mqtt.org/wiki/bridge_protocol>).
 const BRIDGE: u8 = 0b1000_0000;
 
 /// The first packet of a client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Connect {
-    /// The version that client and server will speak.
+    /// The protocol version of the connection.
     pub version: Version,
-    /// The client is another broker: it wants no message back that it sent, and the RETAIN flag as it was
-    /// published. An MQTT 5 client says so with each subscription.
+    /// Whether the client is a bridge, which implies No Local and Retain As Published. MQTT 5
+    /// bridges set these options per subscription instead.
     pub is_bridge: bool,
-    /// Begin with an empty session (Clean Session before MQTT 5).
+    /// Start with an empty session (Clean Session before MQTT 5).
     pub clean_start: bool,
     /// Seconds; zero switches keep alive off.
     pub keep_alive_secs: u16,
-    /// May be empty: the server then assigns one, where the version lets it.
+    /// If empty, the server assigns an identifier where the version allows it.
     pub client_id: MqttString,
-    /// To be published when the client goes without saying goodbye.
+    /// Published if the connection closes without a normal DISCONNECT.
     pub will: Option<Box<Will>>,
     /// User name.
     pub user_name: Option<MqttString>,
@@ -53,9 +53,10 @@ pub struct Connect {
     pub properties: Option<Box<Properties>>,
 }
 
-/// The protocol level that a CONNECT at the front of the buffer names, before it is decoded.
+/// Returns the protocol level of the CONNECT at the front of the buffer without decoding the
+/// packet.
 ///
-/// For the answer to one that turns out to be malformed: its form depends on the version.
+/// The response to a malformed CONNECT depends on its version.
 pub fn level_of(buffer: &[u8]) -> Option<u8> {
     let body = buffer.get(1..)?;
     let length = body.iter().take(4).position(|byte| byte & 0x80 == 0)? + 1;
@@ -63,7 +64,7 @@ pub fn level_of(buffer: &[u8]) -> Option<u8> {
     name.get(usize::from(u16::from_be_bytes(*name_length))).copied()
 }
 
-/// The message that a client leaves with the server.
+/// A will message (MQTT 5.0 §3.1.2.5).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Will {
     /// Topic name, without wildcards and not empty.
@@ -81,7 +82,7 @@ pub struct Will {
 }
 
 impl Connect {
-    /// A CONNECT with a clean start and nothing else.
+    /// Creates a CONNECT with Clean Start and no optional fields.
     pub const fn new(version: Version, client_id: MqttString, keep_alive_secs: u16) -> Self {
         Self {
             version,
@@ -99,7 +100,7 @@ impl Connect {
     pub(crate) fn decode(body: &mut Reader, limits: &Limits) -> Result<Self, DecodeError> {
         let (version, is_bridge) = Self::decode_version(body)?;
         let flags = body.u8()?;
-        // The bit was unused in MQTT 3.1; it is checked since [MQTT-3.1.2-3].
+        // The bit is unused in MQTT 3.1. Later versions must check it [MQTT-3.1.2-3].
         if flags & RESERVED != 0 && version != Version::V31 {
             return Err(DecodeError::Packet("a reserved CONNECT flag is set"));
         }
@@ -114,7 +115,7 @@ impl Connect {
         if flags & PASSWORD != 0 && flags & USER_NAME == 0 && !version.is_v5() {
             return Err(DecodeError::Packet("a password without a user name")); // [MQTT311-3.1.2-22]
         }
-        // In MQTT 3.1 the flags may promise what the packet has not (§3.1).
+        // In MQTT 3.1 a flagged field may be missing from the packet (§3.1).
         let present = |flag, body: &Reader| {
             flags & flag != 0 && !(version == Version::V31 && body.is_empty())
         };
@@ -134,8 +135,7 @@ impl Connect {
         })
     }
 
-    /// Reads name and level before anything whose form depends on them: the version, and whether the client
-    /// is a bridge.
+    /// Reads the protocol name and level. Returns the version and whether the client is a bridge.
     fn decode_version(body: &mut Reader) -> Result<(Version, bool), DecodeError> {
         const BRIDGE_V311: u8 = BRIDGE | Version::V311.level();
         const BRIDGE_V31: u8 = BRIDGE | Version::V31.level();
@@ -162,11 +162,11 @@ impl Connect {
             | will
     }
 
-    /// Appends the packet's bytes to `out`, in the version it names.
+    /// Appends the packet to `out`, encoded in its own version.
     ///
     /// # Errors
     ///
-    /// [`EncodeError::TooLarge`]; nothing is written then.
+    /// Returns [`EncodeError::TooLarge`] without writing anything.
     pub fn encode(&self, out: &mut BytesMut) -> Result<(), EncodeError> {
         sink::write_packet(PacketType::Connect.first_byte(), self, out)
     }
@@ -239,25 +239,25 @@ impl Will {
         })))
     }
 
-    /// Whether the payload is what its payload format indicator says (MQTT 5.0 §3.1.3.2.3).
+    /// Returns `true` if the payload matches its payload format indicator (MQTT 5.0 §3.1.3.2.3).
     pub fn payload_is_as_indicated(&self) -> bool {
         is_as_indicated(self.properties.as_deref(), self.payload.as_bytes())
     }
 }
 
-/// The server's answer to CONNECT.
+/// The server's response to CONNECT.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConnAck {
-    /// The server goes on with a session it had; not said in MQTT 3.1.
+    /// Whether the server resumed an existing session. MQTT 3.1 has no such flag.
     pub session_present: bool,
-    /// Success, or why not; return codes of older versions are translated.
+    /// The result. Return codes of older versions are mapped to reason codes.
     pub code: ReasonCode,
     /// Properties, MQTT 5.
     pub properties: Option<Box<Properties>>,
 }
 
 impl ConnAck {
-    /// An answer without properties.
+    /// Creates a CONNACK without properties.
     pub const fn new(session_present: bool, code: ReasonCode) -> Self {
         Self { session_present, code, properties: None }
     }
@@ -283,7 +283,7 @@ impl ConnAck {
         };
         let code = code.ok_or(DecodeError::Packet("unknown CONNACK code"))?;
         if session_present && code.is_failure() {
-            return Err(DecodeError::Protocol("session present in a refusal")); // [MQTT-3.2.2-6]
+            return Err(DecodeError::Protocol("Session Present is set in a failed CONNACK")); // [MQTT-3.2.2-6]
         }
         body.finish()?;
         Ok(Self { session_present, code, properties })
@@ -297,11 +297,11 @@ impl ConnAck {
         }
     }
 
-    /// Appends the packet's bytes to `out`.
+    /// Appends the encoded packet to `out`.
     ///
     /// # Errors
     ///
-    /// [`EncodeError::TooLarge`]; nothing is written then.
+    /// Returns [`EncodeError::TooLarge`] without writing anything.
     pub fn encode(&self, version: Version, out: &mut BytesMut) -> Result<(), EncodeError> {
         let body = ConnAckBody { connack: self, version };
         sink::write_packet(PacketType::ConnAck.first_byte(), &body, out)

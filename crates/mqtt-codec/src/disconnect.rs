@@ -10,7 +10,7 @@ use crate::{DecodeError, EncodeError, Limits, PacketType, Properties, ReasonCode
 /// The last packet of a connection; before MQTT 5 only a client sends it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Disconnect {
-    /// Why; always normal before MQTT 5.
+    /// The reason; always normal disconnection before MQTT 5.
     pub code: ReasonCode,
     /// Properties, MQTT 5.
     pub properties: Option<Box<Properties>>,
@@ -26,7 +26,7 @@ pub struct Auth {
 }
 
 impl Disconnect {
-    /// A goodbye without properties.
+    /// Creates a DISCONNECT without properties.
     pub const fn new(code: ReasonCode) -> Self {
         Self { code, properties: None }
     }
@@ -45,11 +45,11 @@ impl Disconnect {
         Ok(disconnect)
     }
 
-    /// Appends the packet's bytes to `out`.
+    /// Appends the encoded packet to `out`.
     ///
     /// # Errors
     ///
-    /// [`EncodeError::TooLarge`]; nothing is written then.
+    /// Returns [`EncodeError::TooLarge`] without writing anything.
     pub fn encode(&self, version: Version, out: &mut BytesMut) -> Result<(), EncodeError> {
         let outcome = version.is_v5().then_some((self.code, self.properties.as_deref()));
         sink::write_packet(PacketType::Disconnect.first_byte(), &Outcome(outcome), out)
@@ -70,11 +70,11 @@ impl Auth {
         Ok(Self { code, properties })
     }
 
-    /// Appends the packet's bytes to `out`.
+    /// Appends the encoded packet to `out`.
     ///
     /// # Errors
     ///
-    /// [`EncodeError`]; nothing is written then.
+    /// Returns [`EncodeError`] without writing anything.
     pub fn encode(&self, version: Version, out: &mut BytesMut) -> Result<(), EncodeError> {
         if !version.is_v5() {
             return Err(EncodeError::NotInVersion);

@@ -1,45 +1,45 @@
-//! What can be wrong with a packet, and the reason code that says so to the peer.
+//! Decode and encode errors, and the reason codes that report decode errors to the peer.
 
 use crate::ReasonCode;
 
-/// The peer sent what the specification forbids; the connection must end (MQTT 5.0 §4.13).
+/// The peer sent an invalid packet, and the connection must close (MQTT 5.0 §4.13).
 ///
-/// What has been read of the buffer by then is unspecified: nothing after the fault is decoded.
+/// The contents of the buffer are unspecified after an error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
     /// The bytes do not form a packet.
     #[error("malformed packet: {0}")]
     Packet(&'static str),
-    /// The packet is well formed and not allowed.
+    /// The packet is well formed but not allowed.
     #[error("protocol error: {0}")]
     Protocol(&'static str),
-    /// The fixed header announces more than the limit; the body was not waited for.
-    #[error("packet of {size} bytes is above the limit of {max}")]
+    /// The fixed header announces a size above the limit. Reported before the body arrives.
+    #[error("packet of {size} bytes exceeds the limit of {max} bytes")]
     TooLarge {
         /// Size of the whole packet, fixed header included.
         size: u64,
-        /// The limit it is above.
+        /// The limit in bytes.
         max: u32,
     },
-    /// CONNECT names a protocol version that this crate does not speak.
+    /// CONNECT requests an unsupported protocol version.
     #[error("unsupported protocol level {level}")]
     UnsupportedVersion {
         /// The protocol level byte.
         level: u8,
     },
-    /// The topic name of a PUBLISH or will has a wildcard in it.
+    /// The topic name of a PUBLISH or will contains a wildcard.
     #[error("topic name contains a wildcard")]
     TopicName,
     /// Topic alias zero [MQTT-3.3.2-8].
     #[error("topic alias is zero")]
     TopicAlias,
-    /// More user properties, filters or the like than [`crate::Limits`] takes.
+    /// A count, such as that of user properties or filters, exceeds [`crate::Limits`].
     #[error("too many {0}")]
     TooMany(&'static str),
 }
 
 impl DecodeError {
-    /// The reason code for the DISCONNECT (after CONNECT: or CONNACK) that answers it in MQTT 5.
+    /// Returns the MQTT 5 reason code for the DISCONNECT or CONNACK that reports this error.
     pub const fn reason(self) -> ReasonCode {
         match self {
             Self::Packet(_) => ReasonCode::MalformedPacket,
@@ -53,11 +53,11 @@ impl DecodeError {
     }
 }
 
-/// The packet has no form on the wire.
+/// The packet cannot be encoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum EncodeError {
-    /// Longer than a remaining length can say (268,435,455 bytes).
-    #[error("packet of {0} bytes does not fit a remaining length")]
+    /// The packet exceeds the maximum remaining length of 268,435,455 bytes.
+    #[error("packet of {0} bytes exceeds the maximum remaining length")]
     TooLarge(usize),
     /// The version has no such packet (AUTH before MQTT 5).
     #[error("the packet does not exist in this version of the protocol")]

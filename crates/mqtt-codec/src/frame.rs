@@ -1,4 +1,4 @@
-//! The fixed header, and the checks that come before a body is waited for.
+//! The fixed header, and the checks that run before the body has arrived.
 //!
 //! ```text
 //! [type: 4 bits][flags: 4 bits][remaining length: 1..4 bytes, 7 bits each, low first][body]
@@ -8,7 +8,7 @@ use bytes::{Bytes, BytesMut};
 
 use crate::{DecodeError, Version};
 
-/// The kind of a packet: the upper half of its first byte (MQTT 5.0 §2.1.2).
+/// The packet type: the upper four bits of the first byte (MQTT 5.0 §2.1.2).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u8)]
 #[expect(missing_docs, reason = "the specification's own names")]
@@ -73,16 +73,16 @@ impl PacketType {
     }
 }
 
-/// What is accepted from the peer. Every count here bounds memory that the peer could grow.
+/// Decoder limits. Each one bounds memory that the peer controls.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
     /// The largest packet, fixed header included: the Maximum Packet Size of MQTT 5.
     pub packet_bytes_max: u32,
-    /// The largest CONNECT; nobody has been authenticated by then.
+    /// The largest CONNECT. It has a separate limit because the client is not authenticated yet.
     pub connect_bytes_max: u32,
     /// User properties in one packet (and in its will).
     pub user_properties_max: u16,
-    /// Filters in one SUBSCRIBE or UNSUBSCRIBE, reason codes in its answer.
+    /// Filters in one SUBSCRIBE or UNSUBSCRIBE, and reason codes in its acknowledgement.
     pub filters_max: u16,
 }
 
@@ -97,13 +97,13 @@ impl Default for Limits {
     }
 }
 
-/// A whole packet cut from the buffer.
+/// A complete packet split off the buffer.
 #[derive(Debug)]
 pub(crate) struct Frame {
     pub(crate) packet: PacketType,
-    /// The lower half of the first byte.
+    /// The lower four bits of the first byte.
     pub(crate) flags: u8,
-    /// Whether the remaining length is in its shortest form, as MQTT 5 wants it.
+    /// Whether the remaining length is in its shortest form, as MQTT 5 requires.
     pub(crate) shortest: bool,
     pub(crate) body: Bytes,
 }
@@ -129,9 +129,9 @@ fn header(buffer: &[u8]) -> Result<Option<Header>, DecodeError> {
     Err(DecodeError::Packet("the remaining length is longer than four bytes"))
 }
 
-/// Takes one packet off the buffer, `None` when it is not all there yet.
+/// Splits one packet off the buffer. Returns `None` if the packet is incomplete.
 ///
-/// Size and type are checked as soon as the header is there.
+/// The size and type are checked as soon as the header has arrived.
 #[inline]
 pub(crate) fn take(
     buffer: &mut BytesMut,
@@ -153,17 +153,17 @@ pub(crate) fn take(
 }
 
 impl Frame {
-    /// Passes the frame on if its fixed header is right beyond type and size.
+    /// Validates the flags and the length encoding of the fixed header.
     #[inline]
     pub(crate) fn checked(self, version: Version) -> Result<Self, DecodeError> {
         if version.is_v5() && !self.shortest {
-            return Err(DecodeError::Packet("an integer is longer than it needs to be"));
+            return Err(DecodeError::Packet("variable byte integer is not minimally encoded"));
         }
         // MQTT 3.1 leaves unused flags unspecified, and has DUP in some of these (§2.1).
         let fixed = self.packet != PacketType::Publish && version != Version::V31;
         // [MQTT-2.1.3-1] [MQTT-3.6.1-1] [MQTT-3.8.1-1] [MQTT-3.10.1-1]
         if fixed && self.flags != self.packet.first_byte() & 0x0F {
-            return Err(DecodeError::Packet("reserved flags are not as set"));
+            return Err(DecodeError::Packet("invalid reserved flags in the fixed header"));
         }
         Ok(self)
     }

@@ -1,16 +1,15 @@
-//! MQTT 3.1, 3.1.1 and 5.0: bytes to packets and back, without I/O.
+//! Encoder and decoder for MQTT 3.1, 3.1.1 and 5.0 packets, without I/O.
 //!
-//! One packet model for the three versions, with the version as a parameter. Usable by a server
-//! and by a client alike: nothing here knows who is at the other end, so whether a packet may come
-//! from that side is for the caller to say.
+//! The three versions share one packet model and the version is a parameter. The codec serves both
+//! clients and servers, so the caller must check that a packet is allowed in its direction.
 //!
 //! # Layout
 //!
-//! - [`frame`]: the fixed header, and the size checks that come before a body is waited for
-//! - [`publish`], [`connect`], [`ack`], [`subscribe`], [`disconnect`]: one file per kind of packet
-//! - [`property`]: the properties of MQTT 5, absent ones cost nothing
-//! - [`reason`], [`malformed`]: what is answered, and what was wrong
-//! - [`text`]: strings and binary data whose invariants hold from construction on
+//! - [`frame`]: the fixed header and the size checks that run before the body has arrived
+//! - [`publish`], [`connect`], [`ack`], [`subscribe`], [`disconnect`]: the packet types
+//! - [`property`]: MQTT 5 properties, which cost nothing when absent
+//! - [`reason`], [`error`]: reason codes and codec errors
+//! - [`text`]: validated strings and binary data
 //!
 //! # Example
 //!
@@ -20,11 +19,11 @@
 //!
 //! let mut buffer = BytesMut::from(&[0x30, 5, 0, 1, b'a', b'h', b'i'][..]);
 //! let packet = decode(&mut buffer, Version::V311, &Limits::default())?;
-//! let Some(Packet::Publish(publish)) = packet else { panic!("a whole PUBLISH") };
+//! let Some(Packet::Publish(publish)) = packet else { panic!("expected a PUBLISH") };
 //! assert_eq!(publish.topic, "a");
 //! assert_eq!(&publish.payload[..], b"hi");
-//! assert!(decode(&mut buffer, Version::V311, &Limits::default())?.is_none(), "wants more bytes");
-//! # Ok::<(), mqtt_codec::Malformed>(())
+//! assert!(decode(&mut buffer, Version::V311, &Limits::default())?.is_none(), "needs more bytes");
+//! # Ok::<(), mqtt_codec::DecodeError>(())
 //! ```
 
 pub mod ack;

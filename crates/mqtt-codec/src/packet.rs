@@ -1,4 +1,4 @@
-//! The packets, and the way in and out of bytes for all of them.
+//! The packet enum, and the entry points for decoding and encoding.
 
 use std::num::NonZeroU16;
 
@@ -29,7 +29,7 @@ pub enum Qos {
 }
 
 impl Qos {
-    /// The level with this number, if there is one.
+    /// Converts a QoS number. Returns `None` for values above 2.
     pub const fn from_u8(value: u8) -> Option<Self> {
         match value {
             0 => Some(Self::AtMostOnce),
@@ -48,46 +48,46 @@ impl Qos {
 /// One control packet of any version.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Packet {
-    /// The client wants a connection.
+    /// Connection request.
     Connect(Box<Connect>),
-    /// The server's answer to it.
+    /// Connection acknowledgement.
     ConnAck(ConnAck),
     /// A message.
     Publish(Publish),
-    /// Answers a QoS 1 PUBLISH.
+    /// Acknowledges a QoS 1 PUBLISH.
     PubAck(Ack),
-    /// Answers a QoS 2 PUBLISH: received.
+    /// Publish received (QoS 2, step 1).
     PubRec(Ack),
-    /// Answers a PUBREC: release it.
+    /// Publish release (QoS 2, step 2).
     PubRel(Ack),
-    /// Answers a PUBREL: complete.
+    /// Publish complete (QoS 2, step 3).
     PubComp(Ack),
-    /// The client subscribes.
+    /// Subscribe request.
     Subscribe(Subscribe),
-    /// The server's answer to it.
+    /// Subscribe acknowledgement.
     SubAck(SubAck),
-    /// The client unsubscribes.
+    /// Unsubscribe request.
     Unsubscribe(Unsubscribe),
-    /// The server's answer to it.
+    /// Unsubscribe acknowledgement.
     UnsubAck(UnsubAck),
-    /// The client is alive.
+    /// Ping request.
     PingReq,
-    /// So is the server.
+    /// Ping response.
     PingResp,
-    /// Goodbye, from the client or (MQTT 5) the server.
+    /// Disconnect notification, from the client or, in MQTT 5, the server.
     Disconnect(Disconnect),
     /// A step of enhanced authentication (MQTT 5).
     Auth(Auth),
 }
 
-/// Takes the next packet off the buffer; `None` when it is not all there yet.
+/// Decodes the next packet from the buffer. Returns `None` if the packet is incomplete.
 ///
-/// Strings and payloads are slices of the buffer, nothing is copied. The size is checked against
-/// `limits` as soon as the fixed header is there, before the body is.
+/// Strings and payloads are slices of the buffer; nothing is copied. The size is checked against
+/// `limits` as soon as the fixed header has arrived.
 ///
 /// # Errors
 ///
-/// [`Malformed`]: the connection must end.
+/// Returns [`DecodeError`], after which the connection must close.
 #[inline]
 pub fn decode(
     buffer: &mut BytesMut,
@@ -117,15 +117,15 @@ pub fn decode(
     }))
 }
 
-/// Takes the first packet off a new connection's buffer, which must be a CONNECT
-/// [MQTT-3.1.0-1]; `None` when it is not all there yet.
+/// Decodes the first packet of a connection, which must be a CONNECT [MQTT-3.1.0-1]. Returns `None`
+/// if the packet is incomplete.
 ///
-/// The version of everything after it is [`Connect::version`].
+/// All later packets use [`Connect::version`].
 ///
 /// # Errors
 ///
-/// [`Malformed`]: another packet (told by the first byte alone), one above
-/// [`Limits::connect_bytes_max`], or a CONNECT that is wrong in itself.
+/// Returns [`DecodeError`] for another packet type (detected from the first byte), a packet above
+/// [`Limits::connect_bytes_max`], or an invalid CONNECT.
 pub fn decode_connect(
     buffer: &mut BytesMut,
     limits: &Limits,
@@ -140,22 +140,21 @@ pub fn decode_connect(
     let (flags, shortest) = (frame.flags, frame.shortest);
     let connect = Connect::decode(&mut Reader::new(frame.body), limits)?;
     if flags != 0 && connect.version != Version::V31 {
-        return Err(DecodeError::Packet("reserved flags are not as set"));
+        return Err(DecodeError::Packet("invalid reserved flags in the fixed header"));
     }
     if connect.version.is_v5() && !shortest {
-        return Err(DecodeError::Packet("an integer is longer than it needs to be"));
+        return Err(DecodeError::Packet("variable byte integer is not minimally encoded"));
     }
     Ok(Some(connect))
 }
 
 impl Packet {
-    /// Appends the packet's bytes to `out`.
-    ///
-    /// What the version has no field for is left out: properties, reason codes.
+    /// Appends the packet to `out`. Properties and reason codes are omitted in versions that lack
+    /// them.
     ///
     /// # Errors
     ///
-    /// [`EncodeError`]; nothing is written then.
+    /// Returns [`EncodeError`] without writing anything.
     pub fn encode(&self, version: Version, out: &mut BytesMut) -> Result<(), EncodeError> {
         match self {
             Self::Connect(connect) => connect.encode(out),

@@ -1,8 +1,8 @@
-//! The properties of MQTT 5 (§2.2.2.2): those of a message, and those of the conversation.
+//! MQTT 5 properties (§2.2.2.2).
 //!
-//! [`MessageProperties`] travel with a message, in a PUBLISH or a will, from publisher to
-//! subscriber. [`Properties`] hold everything else; which of them a packet may carry is a table
-//! here. Both stand in packets as `Option<Box<..>>`: a packet without properties pays nothing.
+//! [`MessageProperties`] belong to a PUBLISH or a will and are forwarded to subscribers.
+//! [`Properties`] holds all others, and a table defines the ones that each packet type may carry.
+//! Packets store both as `Option<Box<..>>`, so a packet without properties allocates nothing.
 
 use std::num::{NonZeroU16, NonZeroU32};
 
@@ -48,7 +48,7 @@ mod id {
 pub struct SubscriptionId(NonZeroU32);
 
 impl SubscriptionId {
-    /// The identifier with this number, `None` outside its range.
+    /// Creates an identifier. Returns `None` if the value is out of range.
     pub const fn new(value: u32) -> Option<Self> {
         match NonZeroU32::new(value) {
             Some(value) if value.get() <= 268_435_455 => Some(Self(value)),
@@ -70,19 +70,19 @@ pub type UserProperties = Vec<(MqttString, MqttString)>;
 pub struct MessageProperties {
     /// `Some(true)`: the payload claims to be UTF-8.
     pub payload_is_utf8: Option<bool>,
-    /// Lifetime of the message in seconds, as received: what has passed is not taken off.
+    /// The message expiry interval in seconds, as received.
     pub message_expiry_secs: Option<u32>,
-    /// What the payload is; not interpreted.
+    /// The content type, which the server does not interpret.
     pub content_type: Option<MqttString>,
-    /// Topic name for the answer; has no wildcard in it [MQTT-3.3.2-14].
+    /// The topic name for a response. It contains no wildcard [MQTT-3.3.2-14].
     pub response_topic: Option<MqttString>,
-    /// What the requester knows the answer by.
+    /// The data with which the requester matches a response to its request.
     pub correlation_data: Option<Binary>,
-    /// The publisher's own pairs, in order.
+    /// The user properties, in order.
     pub user_properties: UserProperties,
 }
 
-/// The property section of a PUBLISH or will, by what each part is for.
+/// The decoded property section of a PUBLISH or will.
 #[derive(Debug, Default)]
 pub(crate) struct MessageSection {
     pub(crate) message: Option<Box<MessageProperties>>,
@@ -91,7 +91,7 @@ pub(crate) struct MessageSection {
     pub(crate) will_delay_secs: Option<u32>,
 }
 
-/// Everything that is said in properties outside messages.
+/// The properties of all packets other than PUBLISH.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the specification's own names, MQTT 5.0 §2.2.2.2")]
 pub struct Properties {
@@ -107,7 +107,7 @@ pub struct Properties {
     pub reason_string: Option<MqttString>,
     pub receive_maximum: Option<NonZeroU16>,
     pub topic_alias_maximum: Option<u16>,
-    /// At most once or at least once: a maximum of 2 is said by leaving it out.
+    /// QoS 0 or 1. A maximum of 2 is expressed by omitting the property.
     pub maximum_qos: Option<Qos>,
     pub retain_available: Option<bool>,
     pub maximum_packet_size: Option<NonZeroU32>,
@@ -119,7 +119,8 @@ pub struct Properties {
     pub user_properties: UserProperties,
 }
 
-/// Which identifiers a packet may carry, one bit each: all of them are below 64.
+/// Returns the property identifiers that a packet type may carry as a bit set. All identifiers are
+/// below 64.
 const fn allowed(packet: PacketType) -> u64 {
     const fn bits(ids: &[u8]) -> u64 {
         let mut bits = 1 << id::USER_PROPERTY;
@@ -187,7 +188,7 @@ const fn allowed(packet: PacketType) -> u64 {
                 bits(&[id::AUTHENTICATION_METHOD, id::AUTHENTICATION_DATA, id::REASON_STRING]);
             BITS
         }
-        // PUBLISH has its own decoder; what is left has user properties at most.
+        // PUBLISH has its own decoder, and the other types carry at most user properties.
         PacketType::Unsubscribe
         | PacketType::Publish
         | PacketType::PingReq
@@ -197,11 +198,11 @@ const fn allowed(packet: PacketType) -> u64 {
 
 const NOT_ALLOWED: DecodeError = DecodeError::Packet("a property is not allowed in this packet");
 
-/// Takes a value that may stand only once in a packet.
+/// Stores a property that may appear only once in a packet.
 fn once<T>(slot: &mut Option<T>, value: T) -> Result<(), DecodeError> {
     match slot.replace(value) {
         None => Ok(()),
-        Some(_) => Err(DecodeError::Protocol("a property is given twice")),
+        Some(_) => Err(DecodeError::Protocol("duplicate property")),
     }
 }
 
@@ -252,12 +253,12 @@ impl MessageSection {
 }
 
 impl MessageProperties {
-    /// Whether nothing is said.
+    /// Returns `true` if no property is set.
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
     }
 
-    /// A copy with bytes of its own, for keeping.
+    /// Returns a deep copy that does not keep the read buffer alive.
     #[must_use]
     pub fn detached(&self) -> Self {
         let text = |text: &Option<MqttString>| text.as_ref().map(MqttString::detached);
@@ -280,11 +281,11 @@ impl MessageProperties {
         self.write(out);
     }
 
-    /// Reads back what [`Self::encode`] wrote: the whole of `bytes`.
+    /// Decodes the output of [`Self::encode`], consuming all of `bytes`.
     ///
     /// # Errors
     ///
-    /// [`Malformed`] when that is not a run of message properties.
+    /// Returns [`DecodeError`] if the bytes are not a sequence of message properties.
     pub fn decode(bytes: Bytes, limits: &Limits) -> Result<Self, DecodeError> {
         let mut properties = Self::default();
         let mut rest = Reader::new(bytes);
@@ -315,7 +316,7 @@ impl MessageProperties {
 }
 
 impl Properties {
-    /// Reads a packet's property section; `None` when nothing is in it.
+    /// Reads a packet's property section. Returns `None` if it is empty.
     pub(crate) fn decode(
         packet: PacketType,
         reader: &mut Reader,
@@ -489,7 +490,7 @@ pub(crate) fn write_section<S: Sink>(properties: Option<&Properties>, sink: &mut
     }
 }
 
-/// The properties of one PUBLISH on its way out.
+/// The property section of an outgoing PUBLISH.
 #[derive(Debug)]
 pub(crate) struct PublishSection<'a> {
     pub(crate) topic_alias: Option<NonZeroU16>,
@@ -511,7 +512,7 @@ impl Body for PublishSection<'_> {
     }
 }
 
-/// The properties of a will on their way out.
+/// The property section of an outgoing will.
 #[derive(Debug)]
 pub(crate) struct WillSection<'a> {
     pub(crate) delay_secs: u32,

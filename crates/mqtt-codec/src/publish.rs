@@ -17,19 +17,19 @@ use crate::{
     Version,
 };
 
-/// QoS of a PUBLISH, with the packet identifier that the higher two have [MQTT-2.2.1-2].
+/// The QoS of a PUBLISH, with the packet identifier that QoS 1 and 2 require [MQTT-2.2.1-2].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PublishQos {
     /// QoS 0.
     AtMostOnce,
-    /// QoS 1: answered with PUBACK.
+    /// QoS 1, acknowledged with PUBACK.
     AtLeastOnce(PacketId),
-    /// QoS 2: answered with PUBREC.
+    /// QoS 2, acknowledged with PUBREC.
     ExactlyOnce(PacketId),
 }
 
 impl PublishQos {
-    /// The QoS alone.
+    /// Returns the QoS without the packet identifier.
     pub const fn level(self) -> Qos {
         match self {
             Self::AtMostOnce => Qos::AtMostOnce,
@@ -47,20 +47,21 @@ impl PublishQos {
     }
 }
 
-/// A message on its way to or from a server.
+/// A PUBLISH packet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Publish {
-    /// Sent before, perhaps.
+    /// The DUP flag: the packet may be a retransmission.
     pub dup: bool,
     /// QoS and packet identifier.
     pub qos: PublishQos,
-    /// To the server: store it as the topic's last value. From the server: it is one.
+    /// From a client: store this as the topic's retained message. From the server: this is a
+    /// retained message.
     pub retain: bool,
-    /// Topic name without wildcards; empty only beside a topic alias.
+    /// The topic name, without wildcards. It is empty only if a topic alias is set.
     pub topic: MqttString,
-    /// Stands for the topic name from now on, or is used in its place.
+    /// Defines an alias for the topic name, or replaces the name if that is empty.
     pub topic_alias: Option<NonZeroU16>,
-    /// Which subscriptions it is for; only a server may send them [MQTT-3.3.4-6].
+    /// The identifiers of the matching subscriptions. Only a server may send them [MQTT-3.3.4-6].
     pub subscription_ids: Vec<SubscriptionId>,
     /// The message's own properties.
     pub properties: Option<Box<MessageProperties>>,
@@ -110,7 +111,7 @@ impl Publish {
         })
     }
 
-    /// The packet without its payload, to be encoded apart from it.
+    /// Borrows everything except the payload, so that the two can be encoded separately.
     pub fn parts(&self) -> PublishParts<'_> {
         PublishParts {
             dup: self.dup,
@@ -125,35 +126,35 @@ impl Publish {
         }
     }
 
-    /// Appends the packet's bytes to `out`.
+    /// Appends the encoded packet to `out`.
     ///
     /// # Errors
     ///
-    /// [`EncodeError::TooLarge`]; nothing is written then.
+    /// Returns [`EncodeError::TooLarge`] without writing anything.
     pub fn encode(&self, version: Version, out: &mut BytesMut) -> Result<(), EncodeError> {
         self.parts().encode(version, &self.payload, out)
     }
 
-    /// Whether the payload is what its payload format indicator says (MQTT 5.0 §3.3.2.3.2).
+    /// Returns `true` if the payload matches its payload format indicator (MQTT 5.0 §3.3.2.3.2).
     pub fn payload_is_as_indicated(&self) -> bool {
         is_as_indicated(self.properties.as_deref(), &self.payload)
     }
 }
 
-/// Whether a payload is what these properties say of it.
+/// Returns `true` if the payload matches the payload format indicator in `properties`.
 pub(crate) fn is_as_indicated(properties: Option<&MessageProperties>, payload: &[u8]) -> bool {
     let indicated = properties.and_then(|own| own.payload_is_utf8);
     indicated != Some(true) || std::str::from_utf8(payload).is_ok()
 }
 
-/// A PUBLISH in borrowed pieces, without its payload: what a server encodes deliveries from.
+/// A borrowed PUBLISH without its payload, from which a server encodes deliveries.
 #[derive(Clone, Copy, Debug)]
 pub struct PublishParts<'a> {
-    /// Sent before, perhaps.
+    /// The DUP flag: the packet may be a retransmission.
     pub dup: bool,
     /// QoS and packet identifier.
     pub qos: PublishQos,
-    /// It is the topic's last value.
+    /// The RETAIN flag.
     pub retain: bool,
     /// Topic name: valid UTF-8 of at most 65,535 bytes.
     pub topic: &'a [u8],
@@ -213,16 +214,17 @@ impl<'a> PublishParts<'a> {
         2 + self.topic.len() + id + properties + self.payload_len
     }
 
-    /// Size of the whole packet, to be held against the receiver's Maximum Packet Size.
+    /// Returns the size of the whole packet, for comparison with the receiver's Maximum Packet
+    /// Size.
     pub fn size(&self, version: Version) -> usize {
         let section = if version.is_v5() { self.section_size() } else { 0 };
         let remaining = self.remaining(version, section);
         1 + var_int_size(remaining) + remaining
     }
 
-    /// Appends everything up to the payload, with room reserved for `room` bytes more.
+    /// Appends everything before the payload and reserves `reserve` more bytes.
     ///
-    /// Returns where the packet identifier is in `out`, if there is one.
+    /// Returns the position of the packet identifier in `out`, if there is one.
     fn encode_head(
         &self,
         version: Version,
@@ -251,7 +253,7 @@ impl<'a> PublishParts<'a> {
     ///
     /// # Errors
     ///
-    /// [`EncodeError::TooLarge`]; nothing is written then.
+    /// Returns [`EncodeError::TooLarge`] without writing anything.
     pub fn encode_without_payload(
         &self,
         version: Version,
@@ -260,11 +262,11 @@ impl<'a> PublishParts<'a> {
         self.encode_head(version, 0, out).map(drop)
     }
 
-    /// Appends the whole packet; `payload` counts, not `payload_len`.
+    /// Appends the whole packet. The length of `payload` overrides `payload_len`.
     ///
     /// # Errors
     ///
-    /// [`EncodeError::TooLarge`]; nothing is written then.
+    /// Returns [`EncodeError::TooLarge`] without writing anything.
     pub fn encode(
         &self,
         version: Version,
@@ -299,19 +301,19 @@ impl<'a> PublishParts<'a> {
 #[derive(Clone, Debug)]
 pub struct SharedPublish {
     frame: Bytes,
-    /// Where the packet identifier is; `None` at QoS 0.
+    /// The position of the packet identifier, or `None` at QoS 0.
     id_at: Option<usize>,
 }
 
 impl SharedPublish {
-    /// The packet as it was encoded; at QoS 0 good for every receiver, by reference.
+    /// Returns the encoded packet. At QoS 0 it can be sent to every receiver without copying.
     pub const fn frame(&self) -> &Bytes {
         &self.frame
     }
 
-    /// Appends a copy of the packet with this identifier in place of the one it was encoded with.
+    /// Appends a copy of the packet with its packet identifier replaced by `id`.
     ///
-    /// At QoS 0 there is none to replace.
+    /// A QoS 0 packet is copied unchanged.
     pub fn write_with_id(&self, id: PacketId, out: &mut BytesMut) {
         let start = out.len();
         out.put_slice(&self.frame);
@@ -322,7 +324,7 @@ impl SharedPublish {
     }
 }
 
-/// How many bytes the Variable Byte Integer of a value takes.
+/// Returns the encoded size of a Variable Byte Integer.
 const fn var_int_size(value: usize) -> usize {
     match value {
         0..=127 => 1,

@@ -1,16 +1,16 @@
-//! Reads the fields of one packet's body; every length is checked against what is left.
+//! Reads the fields of a packet body. Every length is checked against the remaining bytes.
 
 use bytes::{Buf, Bytes};
 
 use crate::{Binary, DecodeError, MqttString, PacketId};
 
-/// What is left of one packet's body, or of a property section in it.
+/// The unread part of a packet body or of a property section.
 #[derive(Debug)]
 pub(crate) struct Reader {
     rest: Bytes,
 }
 
-const SHORT: DecodeError = DecodeError::Packet("a field ends after the packet does");
+const SHORT: DecodeError = DecodeError::Packet("field extends past the end of the packet");
 
 impl Reader {
     pub(crate) fn new(body: Bytes) -> Self {
@@ -21,14 +21,18 @@ impl Reader {
         self.rest.is_empty()
     }
 
-    /// Takes all that is left.
+    /// Takes all remaining bytes.
     pub(crate) fn take_rest(&mut self) -> Bytes {
         std::mem::take(&mut self.rest)
     }
 
-    /// Nothing may follow.
+    /// Fails if any bytes remain.
     pub(crate) fn finish(&self) -> Result<(), DecodeError> {
-        if self.rest.is_empty() { Ok(()) } else { Err(DecodeError::Packet("bytes after the end")) }
+        if self.rest.is_empty() {
+            Ok(())
+        } else {
+            Err(DecodeError::Packet("trailing bytes after the last field"))
+        }
     }
 
     pub(crate) fn u8(&mut self) -> Result<u8, DecodeError> {
@@ -66,12 +70,14 @@ impl Reader {
             value |= u32::from(byte & 0x7F) << (7 * position);
             if byte & 0x80 == 0 {
                 if byte == 0 && position > 0 {
-                    return Err(DecodeError::Packet("an integer is longer than it needs to be"));
+                    return Err(DecodeError::Packet(
+                        "variable byte integer is not minimally encoded",
+                    ));
                 }
                 return Ok(value);
             }
         }
-        Err(DecodeError::Packet("an integer is longer than four bytes"))
+        Err(DecodeError::Packet("variable byte integer is longer than four bytes"))
     }
 
     pub(crate) fn bytes(&mut self, len: usize) -> Result<Bytes, DecodeError> {
@@ -85,7 +91,7 @@ impl Reader {
         let len = self.u16()?;
         let bytes = self.bytes(usize::from(len))?;
         MqttString::checked(bytes)
-            .map_err(|_| DecodeError::Packet("a string is not UTF-8, or has U+0000 in it"))
+            .map_err(|_| DecodeError::Packet("string is not valid UTF-8 or contains U+0000"))
     }
 
     pub(crate) fn binary(&mut self) -> Result<Binary, DecodeError> {
@@ -98,7 +104,7 @@ impl Reader {
         PacketId::new(self.u16()?).ok_or(DecodeError::Protocol("packet identifier zero"))
     }
 
-    /// The property section: its length, then a reader of only that part.
+    /// Reads the length of the property section and returns a reader for that section.
     pub(crate) fn properties(&mut self) -> Result<Self, DecodeError> {
         let len = self.var_int()?;
         if len == 0 {

@@ -1,4 +1,4 @@
-//! Reason codes (MQTT 5.0 §2.4) and the return codes of older versions in the same words.
+//! Reason codes (MQTT 5.0 §2.4), and their mapping to the return codes of older versions.
 
 use crate::PacketType;
 
@@ -35,21 +35,21 @@ reason_codes! {
     GrantedQos1 = 0x01,
     /// Granted QoS 2.
     GrantedQos2 = 0x02,
-    /// The client leaves and wants its will published.
+    /// The client disconnects and requests that its will be published.
     DisconnectWithWill = 0x04,
-    /// Accepted; nobody has a matching subscription.
+    /// Accepted, but no subscription matches.
     NoMatchingSubscribers = 0x10,
     /// UNSUBSCRIBE of a filter that was not subscribed.
     NoSubscriptionExisted = 0x11,
-    /// The authentication goes on.
+    /// Continue the authentication with another step.
     ContinueAuthentication = 0x18,
     /// The client starts a new authentication.
     ReAuthenticate = 0x19,
-    /// Refused without a reason.
+    /// Unspecified error.
     UnspecifiedError = 0x80,
     /// The bytes do not form a packet.
     MalformedPacket = 0x81,
-    /// A packet that is not allowed there.
+    /// The packet violates the protocol.
     ProtocolError = 0x82,
     /// Valid, and not accepted by this implementation.
     ImplementationSpecific = 0x83,
@@ -59,7 +59,7 @@ reason_codes! {
     ClientIdentifierNotValid = 0x85,
     /// Bad user name or password.
     BadUserNameOrPassword = 0x86,
-    /// Not authorised.
+    /// Not authorized.
     NotAuthorized = 0x87,
     /// The server is not available.
     ServerUnavailable = 0x88,
@@ -71,7 +71,7 @@ reason_codes! {
     ServerShuttingDown = 0x8B,
     /// The authentication method is not supported.
     BadAuthenticationMethod = 0x8C,
-    /// Nothing was heard for one and a half keep-alive intervals.
+    /// No packet arrived within one and a half keep-alive intervals.
     KeepAliveTimeout = 0x8D,
     /// Another connection uses the client identifier.
     SessionTakenOver = 0x8E,
@@ -89,13 +89,13 @@ reason_codes! {
     TopicAliasInvalid = 0x94,
     /// The packet is larger than announced.
     PacketTooLarge = 0x95,
-    /// Too much is published too fast.
+    /// The message rate is too high.
     MessageRateTooHigh = 0x96,
-    /// A quota is used up.
+    /// A quota was exceeded.
     QuotaExceeded = 0x97,
     /// Ended by an administrator.
     AdministrativeAction = 0x98,
-    /// The payload is not what the payload format indicator says.
+    /// The payload does not match the payload format indicator.
     PayloadFormatInvalid = 0x99,
     /// Retained messages are not supported.
     RetainNotSupported = 0x9A,
@@ -109,7 +109,7 @@ reason_codes! {
     SharedSubscriptionsNotSupported = 0x9E,
     /// Connections are opened too fast.
     ConnectionRateExceeded = 0x9F,
-    /// The connection was open for as long as it may be.
+    /// The maximum connection time was exceeded.
     MaximumConnectTime = 0xA0,
     /// Subscription identifiers are not supported.
     SubscriptionIdentifiersNotSupported = 0xA1,
@@ -157,7 +157,7 @@ impl ReasonCode {
         }
     }
 
-    /// The CONNACK return code of MQTT 3.1 and 3.1.1 that comes nearest.
+    /// Returns the closest CONNACK return code of MQTT 3.1 and 3.1.1.
     pub const fn as_connect_return_code(self) -> u8 {
         match self {
             Self::Success => 0,
@@ -204,7 +204,7 @@ impl ReasonCode {
         }
     }
 
-    /// What a CONNACK return code of MQTT 3.1 and 3.1.1 says.
+    /// Converts a CONNACK return code of MQTT 3.1 and 3.1.1.
     pub const fn from_connect_return_code(code: u8) -> Option<Self> {
         match code {
             0 => Some(Self::Success),

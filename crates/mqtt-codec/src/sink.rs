@@ -1,7 +1,7 @@
-//! Where a packet is written to: once to count, once to write.
+//! Output sinks for encoding.
 //!
-//! The remaining length stands before the body, so every body is run through a [`Count`] first.
-//! Counting and writing are the same code and cannot disagree.
+//! The remaining length precedes the body, so every body is first written to a [`SizeCounter`].
+//! Counting and writing use the same code and cannot disagree.
 
 use bytes::{BufMut, BytesMut};
 
@@ -37,9 +37,12 @@ pub(crate) trait Sink {
         self.field(binary.as_bytes());
     }
 
-    /// A two-byte length, and the bytes; callers hold the invariant of `Text` and `Binary`.
+    /// Writes a two-byte length and the bytes. Callers guarantee that the length fits.
     fn field(&mut self, bytes: &[u8]) {
-        debug_assert!(bytes.len() <= crate::text::FIELD_BYTES_MAX, "Text and Binary are short");
+        debug_assert!(
+            bytes.len() <= crate::text::FIELD_BYTES_MAX,
+            "strings and binary data fit a two-byte length"
+        );
         let len = u16::try_from(bytes.len()).unwrap_or(u16::MAX);
         self.u16(len);
         self.put(bytes.get(..usize::from(len)).unwrap_or(bytes));
@@ -47,7 +50,7 @@ pub(crate) trait Sink {
 
     /// A Variable Byte Integer of at most [`VAR_INT_MAX`].
     fn var_int(&mut self, mut value: usize) {
-        debug_assert!(value <= VAR_INT_MAX, "checked before");
+        debug_assert!(value <= VAR_INT_MAX, "the caller checked the range");
         loop {
             let low = (value & 0x7F) as u8;
             value >>= 7;
@@ -59,7 +62,7 @@ pub(crate) trait Sink {
     }
 }
 
-/// Counts what would be written.
+/// A sink that only counts bytes.
 #[derive(Debug, Default)]
 pub(crate) struct SizeCounter(pub(crate) usize);
 
@@ -75,7 +78,7 @@ impl Sink for BytesMut {
     }
 }
 
-/// Something that is written after its own length.
+/// A value that is encoded after its own length.
 pub(crate) trait Body {
     fn write<S: Sink>(&self, sink: &mut S);
 
@@ -98,7 +101,7 @@ pub(crate) fn write_packet(
     Ok(())
 }
 
-/// Writes `[first byte][remaining length]` and makes room for `room` bytes more.
+/// Writes `[first byte][remaining length]` and reserves `reserve` more bytes.
 pub(crate) fn write_header(
     first: u8,
     remaining: usize,

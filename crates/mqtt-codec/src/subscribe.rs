@@ -1,4 +1,4 @@
-//! SUBSCRIBE, UNSUBSCRIBE and their answers.
+//! SUBSCRIBE, UNSUBSCRIBE and their acknowledgements.
 //!
 //! ```text
 //! SUBSCRIBE   [0x82][remaining length][packet identifier][properties, MQTT 5]
@@ -8,7 +8,7 @@
 //! UNSUBACK    [0xB0][remaining length][packet identifier]([properties][code: u8]*, MQTT 5)
 //! ```
 //!
-//! Whether a filter is well formed is not looked at here: a server may answer it per filter.
+//! Filter syntax is not validated here, so that a server can reject each filter individually.
 
 use bytes::BytesMut;
 
@@ -21,28 +21,28 @@ use crate::{
     ReasonCode, Version,
 };
 
-/// What is sent of the retained messages when a subscription is made (MQTT 5.0 §3.8.3.1).
+/// Whether retained messages are sent when a subscription is made (MQTT 5.0 §3.8.3.1).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum RetainHandling {
-    /// All that match.
+    /// Send the matching retained messages.
     #[default]
     Send,
-    /// All that match, if the subscription is new.
+    /// Send them only if the subscription is new.
     SendIfNew,
-    /// None.
+    /// Do not send them.
     DoNotSend,
 }
 
-/// How a subscription is to be served; before MQTT 5 only the QoS can be said.
+/// Subscription options. Before MQTT 5 only the QoS is encoded.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SubscriptionOptions {
     /// Maximum QoS.
     pub qos: Qos,
-    /// Not what the subscriber published itself.
+    /// Skip the messages that the subscriber itself published.
     pub no_local: bool,
     /// Forward the RETAIN flag as it was published.
     pub retain_as_published: bool,
-    /// What to do with retained messages.
+    /// Whether retained messages are sent.
     pub retain_handling: RetainHandling,
 }
 
@@ -51,11 +51,11 @@ pub struct SubscriptionOptions {
 pub struct Subscription {
     /// Topic filter, not empty, otherwise unchecked.
     pub filter: MqttString,
-    /// Its options.
+    /// The options for this filter.
     pub options: SubscriptionOptions,
 }
 
-/// The client subscribes.
+/// A SUBSCRIBE packet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Subscribe {
     /// Repeated in SUBACK.
@@ -66,7 +66,7 @@ pub struct Subscribe {
     pub properties: Option<Box<Properties>>,
 }
 
-/// Answers a SUBSCRIBE.
+/// The acknowledgement of a SUBSCRIBE.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SubAck {
     /// The identifier of the SUBSCRIBE.
@@ -77,7 +77,7 @@ pub struct SubAck {
     pub properties: Option<Box<Properties>>,
 }
 
-/// The client unsubscribes.
+/// An UNSUBSCRIBE packet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Unsubscribe {
     /// Repeated in UNSUBACK.
@@ -88,7 +88,7 @@ pub struct Unsubscribe {
     pub properties: Option<Box<Properties>>,
 }
 
-/// Answers an UNSUBSCRIBE.
+/// The acknowledgement of an UNSUBSCRIBE.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UnsubAck {
     /// The identifier of the UNSUBSCRIBE.
@@ -207,11 +207,11 @@ impl Subscribe {
         Ok(Self { packet_id, subscriptions, properties })
     }
 
-    /// Appends the packet's bytes to `out`.
+    /// Appends the encoded packet to `out`.
     ///
     /// # Errors
     ///
-    /// [`EncodeError::TooLarge`]; nothing is written then.
+    /// Returns [`EncodeError::TooLarge`] without writing anything.
     pub fn encode(&self, version: Version, out: &mut BytesMut) -> Result<(), EncodeError> {
         sink::write_packet(PacketType::Subscribe.first_byte(), &Versioned(self, version), out)
     }
@@ -239,11 +239,11 @@ impl SubAck {
         Ok(Self { packet_id, codes, properties })
     }
 
-    /// Appends the packet's bytes to `out`; before MQTT 5 every failure is 0x80.
+    /// Appends the encoded packet to `out`; before MQTT 5 every failure is 0x80.
     ///
     /// # Errors
     ///
-    /// [`EncodeError::TooLarge`]; nothing is written then.
+    /// Returns [`EncodeError::TooLarge`] without writing anything.
     pub fn encode(&self, version: Version, out: &mut BytesMut) -> Result<(), EncodeError> {
         sink::write_packet(PacketType::SubAck.first_byte(), &Versioned(self, version), out)
     }
@@ -263,11 +263,11 @@ impl Unsubscribe {
         Ok(Self { packet_id, filters, properties })
     }
 
-    /// Appends the packet's bytes to `out`.
+    /// Appends the encoded packet to `out`.
     ///
     /// # Errors
     ///
-    /// [`EncodeError::TooLarge`]; nothing is written then.
+    /// Returns [`EncodeError::TooLarge`] without writing anything.
     pub fn encode(&self, version: Version, out: &mut BytesMut) -> Result<(), EncodeError> {
         sink::write_packet(PacketType::Unsubscribe.first_byte(), &Versioned(self, version), out)
     }
@@ -287,17 +287,17 @@ impl UnsubAck {
         Ok(Self { packet_id, codes, properties })
     }
 
-    /// Appends the packet's bytes to `out`.
+    /// Appends the encoded packet to `out`.
     ///
     /// # Errors
     ///
-    /// [`EncodeError::TooLarge`]; nothing is written then.
+    /// Returns [`EncodeError::TooLarge`] without writing anything.
     pub fn encode(&self, version: Version, out: &mut BytesMut) -> Result<(), EncodeError> {
         sink::write_packet(PacketType::UnsubAck.first_byte(), &Versioned(self, version), out)
     }
 }
 
-/// A packet in the version it is written in.
+/// A packet paired with the version in which it is encoded.
 struct Versioned<'a, T>(&'a T, Version);
 
 impl Body for Versioned<'_, Subscribe> {

@@ -1,7 +1,7 @@
-//! Strings and binary data as MQTT knows them: at most 65,535 bytes, strings valid UTF-8 without
-//! U+0000 [MQTT-1.5.4-1] [MQTT-1.5.4-2].
+//! MQTT strings and binary data. Both hold at most 65,535 bytes, and strings are valid UTF-8
+//! without U+0000 [MQTT-1.5.4-1] [MQTT-1.5.4-2].
 //!
-//! Both are shared slices: decoding and cloning copy no bytes.
+//! Both are shared slices, so decoding and cloning copy no bytes.
 
 use std::fmt;
 
@@ -18,23 +18,23 @@ pub struct MqttString(Bytes);
 #[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Binary(Bytes);
 
-/// The bytes do not make a valid field.
+/// The bytes are not a valid field.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidField {
     /// Above 65,535 bytes.
     #[error("longer than 65,535 bytes")]
     TooLong,
-    /// Not UTF-8, or with U+0000 in it.
-    #[error("not UTF-8, or with U+0000 in it")]
+    /// Not valid UTF-8, or contains U+0000.
+    #[error("not valid UTF-8, or contains U+0000")]
     NotUtf8,
 }
 
 impl MqttString {
-    /// Takes over bytes that are a valid string.
+    /// Wraps bytes after validating them.
     ///
     /// # Errors
     ///
-    /// [`InvalidField`] when they are not.
+    /// Returns [`InvalidField`] if they are not a valid MQTT string.
     pub fn new(bytes: impl Into<Bytes>) -> Result<Self, InvalidField> {
         let bytes = bytes.into();
         if bytes.len() > FIELD_BYTES_MAX {
@@ -66,12 +66,15 @@ impl MqttString {
     pub fn from_static(text: &'static str) -> Self {
         match Self::new(Bytes::from_static(text.as_bytes())) {
             Ok(text) => text,
-            Err(why) => panic!("static text is {why}"),
+            Err(why) => panic!("invalid static MQTT string: {why}"),
         }
     }
 
     /// The string. Checks the bytes again, so prefer [`Self::as_bytes`] where bytes will do.
-    #[expect(clippy::missing_panics_doc, reason = "cannot: the bytes never change")]
+    #[expect(
+        clippy::missing_panics_doc,
+        reason = "cannot panic: the bytes were validated at construction"
+    )]
     pub fn as_str(&self) -> &str {
         std::str::from_utf8(&self.0).expect("checked at construction")
     }
@@ -86,19 +89,20 @@ impl MqttString {
         self.0
     }
 
-    /// A copy with bytes of its own, for keeping: a field from the wire holds on to the whole
-    /// buffer that it was read from.
+    /// Returns a deep copy for long-term storage. A decoded field keeps its whole read buffer
+    /// alive.
     #[must_use]
     pub fn detached(&self) -> Self {
         Self(Bytes::copy_from_slice(&self.0))
     }
 
-    /// Whether there are no bytes.
+    /// Returns `true` if the string is empty.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Whether `+` or `#` is in it, which a topic name may not contain [MQTT-3.3.2-2].
+    /// Returns `true` if the string contains `+` or `#`, which a topic name must not
+    /// [MQTT-3.3.2-2].
     pub fn has_wildcard(&self) -> bool {
         let mut found = false;
         for &byte in self.0.iter() {
@@ -109,11 +113,11 @@ impl MqttString {
 }
 
 impl Binary {
-    /// Takes over at most 65,535 bytes.
+    /// Wraps at most 65,535 bytes.
     ///
     /// # Errors
     ///
-    /// [`InvalidField::TooLong`] when there are more.
+    /// Returns [`InvalidField::TooLong`] if there are more.
     pub fn new(bytes: impl Into<Bytes>) -> Result<Self, InvalidField> {
         let bytes = bytes.into();
         if bytes.len() > FIELD_BYTES_MAX {
@@ -128,7 +132,7 @@ impl Binary {
         Self(bytes)
     }
 
-    /// A copy with bytes of its own, for keeping.
+    /// Returns a deep copy that does not keep the read buffer alive.
     #[must_use]
     pub fn detached(&self) -> Self {
         Self(Bytes::copy_from_slice(&self.0))
@@ -144,7 +148,7 @@ impl Binary {
         self.0
     }
 
-    /// Whether there are none.
+    /// Returns `true` if the data is empty.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }

@@ -1,11 +1,10 @@
-//! What is done for a client that it has not asked for: its topics are written anew, and others are
-//! told of it, on the topics and with the fields of EMQX.
+//! Per-client hooks: topic rewriting, and client events with the topics and fields that EMQX uses.
 //!
 //! ```text
-//! $SYS/brokers/NODE/clients/CLIENT/connected        disconnected subscribed unsubscribed
+//! $SYS/brokers/NODE/clients/CLIENT/{connected,disconnected,subscribed,unsubscribed}
 //! ```
 //!
-//! A server that does neither keeps nothing of this for its connections.
+//! If neither feature is configured, connections keep no state for them.
 
 use std::net::SocketAddr;
 
@@ -20,13 +19,14 @@ use crate::fields;
 use crate::rewrite::{ClientNames, RewriteError, RewriteRules, TopicAction};
 use crate::subscriptions::GrantedOptions;
 
-/// What may be told of clients.
+/// The names of the client events.
 pub(crate) const EVENTS: [&str; 4] = ["connected", "disconnected", "subscribed", "unsubscribed"];
 
-/// In place of a topic that cannot be named: neither a topic name nor a topic filter.
+/// Replaces a topic that cannot be rewritten. It is valid neither as a topic name nor as a filter,
+/// so the packet is rejected.
 const INVALID_TOPIC: &str = "##";
 
-/// How a topic filter or name begins that says more than that, and how many levels do.
+/// Special topic prefixes that rewriting leaves unchanged, each with its number of levels.
 const PREFIXES: [(TopicAction, &str, usize); 4] = [
     (TopicAction::Subscribe, "$share/", 2),
     (TopicAction::Subscribe, "$queue/", 1),
@@ -34,7 +34,7 @@ const PREFIXES: [(TopicAction, &str, usize); 4] = [
     (TopicAction::Publish, "$delayed/", 2),
 ];
 
-/// One client.
+/// The hook state of one client.
 #[derive(Debug)]
 pub(crate) struct ClientHooks {
     rules: RewriteRules,
@@ -46,13 +46,13 @@ pub(crate) struct ClientHooks {
     name: String,
     user: Option<String>,
     version: Version,
-    /// When it was let in; 0 = not yet.
+    /// The connect time, or 0 while the client is not connected.
     connected_at_ms: i64,
     reason: &'static str,
 }
 
 impl ClientHooks {
-    /// Nobody yet; `None` where nothing is done for clients.
+    /// Creates the hook state. Returns `None` if no rewrite rule or client event is configured.
     pub(crate) fn new(peer: &Peer, rules: RewriteRules) -> Option<Box<Self>> {
         let wanted = &peer.node.clients.events;
         let bit = |(at, name): (usize, &&str)| {
@@ -75,7 +75,7 @@ impl ClientHooks {
         })
     }
 
-    /// The client says who it is. Its will goes where such a message would go.
+    /// Records the client's identity and rewrites its will topic like that of a PUBLISH.
     pub(crate) fn on_connect(&mut self, connect: &mut Connect) {
         self.name = connect.client_id.to_string();
         self.user = connect.user_name.as_ref().map(MqttString::to_string);
@@ -104,7 +104,7 @@ impl ClientHooks {
         *topic = other.unwrap_or_else(|_| MqttString::from_static(INVALID_TOPIC));
     }
 
-    /// Writes the topics of a packet anew, as the rules have it.
+    /// Applies the rewrite rules to the topics of a packet.
     pub(crate) fn rewrite_packet(&self, packet: &mut Packet) {
         if let Packet::Publish(publish) = packet {
             self.rewrite(TopicAction::Publish, &mut publish.topic);
@@ -117,12 +117,12 @@ impl ClientHooks {
         }
     }
 
-    /// Whether others are told of this.
+    /// Returns `true` if this event is enabled.
     pub(crate) fn is_enabled(&self, event: &str) -> bool {
         EVENTS.iter().position(|name| *name == event).is_some_and(|at| self.events & 1 << at != 0)
     }
 
-    /// The client was let in, under this name.
+    /// Publishes the `connected` event. `name` is the final client identifier.
     pub(crate) fn connected(
         &mut self,
         name: &[u8],
@@ -139,7 +139,7 @@ impl ClientHooks {
         self.publish_connection_event("connected", body, cx);
     }
 
-    /// Why its connection ends.
+    /// Records the reason for the `disconnected` event.
     pub(crate) fn set_close_reason(&mut self, close: &Close) {
         self.reason = match close {
             Close::Done => "normal",
@@ -151,7 +151,7 @@ impl ClientHooks {
         };
     }
 
-    /// The connection has ended; told once.
+    /// Publishes the `disconnected` event, at most once.
     pub(crate) fn disconnected(&mut self, cx: &mut Context<'_>) {
         if self.connected_at_ms != 0 {
             let body = json!({ "reason": self.reason, "disconnected_at": cx.now.unix_ms });
@@ -188,7 +188,8 @@ impl ClientHooks {
         self.publish_event(event, body, cx);
     }
 
-    /// Tells whoever subscribes to it. A client whose name is no level of a topic is not told of.
+    /// Publishes an event if it is enabled. Does nothing if the client identifier makes the topic
+    /// invalid.
     fn publish_event(&self, event: &'static str, mut body: Value, cx: &mut Context<'_>) {
         if !self.is_enabled(event) {
             return;

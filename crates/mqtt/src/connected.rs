@@ -1,4 +1,5 @@
-//! A connection that stands: which packet goes where, and what is left when it ends.
+//! An established connection: dispatches packets, replies and deliveries, and detaches the session
+//! when the connection ends.
 
 use std::time::Instant;
 
@@ -24,7 +25,7 @@ use crate::subscribe::{self, PendingSubAcks, SubscribeContext};
 use crate::subscriptions::{DeliveryOptions, GrantedOptions, ParsedFilter, Subscriptions};
 use crate::will::Will;
 
-const STATE_WRITE_FAILED: &str = "storage takes no writes";
+const STATE_WRITE_FAILED: &str = "failed to persist session state";
 
 /// A connection after CONNACK.
 #[derive(Debug)]
@@ -34,31 +35,31 @@ pub(crate) struct Connected {
     expiry: Expiry,
     will: Option<Box<Will>>,
     subscriptions: Subscriptions,
-    /// There while the client waits for any.
+    /// Present while a SUBACK or UNSUBACK is pending.
     pending_subacks: Option<Box<PendingSubAcks>>,
-    /// Most QoS 1 and 2 messages in flight to the client.
+    /// Maximum number of QoS 1 and 2 messages in flight to the client.
     window: u16,
-    /// `None` before the client publishes anything.
+    /// Allocated on the client's first PUBLISH.
     inbound: Option<Box<Inbound>>,
-    /// `None` before it is sent anything that it acknowledges, or by an alias.
+    /// Allocated for the first QoS 1 or 2 delivery, or at once if the client accepts topic aliases.
     outbound: Option<Box<Outbound>>,
     enhanced_auth: Option<Box<EnhancedAuth>>,
-    /// Streams that the client follows.
+    /// The client's `$stream/` subscriptions.
     streams: StreamSubscriptions,
 }
 
-/// What CONNECT settled.
+/// The settings negotiated by CONNECT.
 #[derive(Debug)]
 pub(crate) struct Negotiated {
     pub(crate) writer: PacketWriter,
     pub(crate) keep_alive_secs: u16,
     pub(crate) expiry: Expiry,
     pub(crate) will: Option<Box<Will>>,
-    /// Most QoS 1 and 2 messages in flight to the client.
+    /// Maximum number of QoS 1 and 2 messages in flight to the client.
     pub(crate) window: u16,
     /// The client's Topic Alias Maximum.
     pub(crate) topic_alias_maximum: u16,
-    /// How it proves who it is, if not by a password.
+    /// The enhanced authentication state, if the client uses it.
     pub(crate) enhanced_auth: Option<Box<EnhancedAuth>>,
 }
 
@@ -95,12 +96,12 @@ impl Connected {
         self.writer
     }
 
-    /// Whether the client has a subscription with this filter.
+    /// Returns `true` if the client has a subscription with this filter.
     pub(crate) fn is_subscribed(&self, filter: &[u8]) -> bool {
         self.subscriptions.contains(filter)
     }
 
-    /// The filter of a subscription, and how it was granted.
+    /// Returns the filter and granted options of a subscription.
     pub(crate) fn subscription(&self, number: u32) -> Option<(&[u8], GrantedOptions)> {
         self.subscriptions.text(number).zip(self.subscriptions.grant(number))
     }
@@ -118,7 +119,7 @@ impl Connected {
         self.outbound.get_or_insert_with(|| Box::new(Outbound::new(window, durable, None)))
     }
 
-    /// Goes on where the session's last connection ended.
+    /// Restores the state that the session's previous connection left.
     pub(crate) fn resume(
         &mut self,
         attached: SessionAttached,
@@ -139,7 +140,7 @@ impl Connected {
         }
         let takeover = handover.and_then(|handover| handover.0.downcast::<TakeoverState>().ok());
         let mut takeover = takeover.map(|takeover| *takeover).unwrap_or_default();
-        // What the last connection knew is more than what it wrote down.
+        // The takeover state is more recent than the stored rows.
         let mut streams = std::mem::take(&mut takeover.streams);
         let mut sent = Vec::new();
         for (key, value) in state {
@@ -171,7 +172,7 @@ impl Connected {
         }
     }
 
-    /// A QoS 0 subscription is live only: the broker forgot it with the last connection.
+    /// Recreates a QoS 0 subscription, which the broker dropped with the previous connection.
     fn resubscribe(
         &mut self,
         number: u32,
@@ -196,7 +197,7 @@ impl Connected {
         }
     }
 
-    /// Subscribes the client to what it need not ask for.
+    /// Adds the configured automatic subscriptions.
     pub(crate) fn auto_subscribe(
         &mut self,
         subscriptions: &[Subscription],
@@ -210,7 +211,7 @@ impl Connected {
         }
     }
 
-    /// Takes in a packet.
+    /// Handles a packet from the client.
     pub(crate) fn packet(
         &mut self,
         packet: Packet,
@@ -242,7 +243,7 @@ impl Connected {
             }
             Packet::PingReq => writer.send(&Packet::PingResp, cx), // [MQTT-3.12.4-1]
             Packet::Disconnect(disconnect) => return self.disconnect(&disconnect),
-            Packet::Connect(_) => return unexpected("a second CONNECT"), // [MQTT-3.1.0-2]
+            Packet::Connect(_) => return unexpected("duplicate CONNECT"), // [MQTT-3.1.0-2]
             Packet::Auth(auth) => match &mut self.enhanced_auth {
                 Some(enhanced_auth) => return enhanced_auth.packet(&auth, writer, cx),
                 None => return unexpected("AUTH without an authentication method"),
@@ -265,12 +266,12 @@ impl Connected {
         self.inbound().publish(publish, writer, durable, limits, cx)
     }
 
-    /// Takes in a DISCONNECT: only a normal one deletes the will [MQTT-3.14.4-3].
+    /// Handles a DISCONNECT. Only a normal disconnect discards the will [MQTT-3.14.4-3].
     fn disconnect(&mut self, disconnect: &Disconnect) -> Result<(), DisconnectCause> {
         let expiry = disconnect.properties.as_ref().and_then(|inner| inner.session_expiry_secs);
         if let Some(secs) = expiry {
             if !self.durable() && secs != 0 {
-                let reason = "a session expiry where CONNECT had none"; // §3.14.2.2.2
+                let reason = "DISCONNECT sets a session expiry, but CONNECT set none"; // §3.14.2.2.2
                 return unexpected(reason);
             }
             self.expiry = expiry_of(secs);
@@ -281,7 +282,7 @@ impl Connected {
         Err(DisconnectCause::Close(Close::Done))
     }
 
-    /// Takes in an answer of the broker.
+    /// Handles a reply from the broker.
     pub(crate) fn reply(
         &mut self,
         token: RequestId,
@@ -313,8 +314,9 @@ impl Connected {
             (RequestKind::Item | RequestKind::Rows, _) => {
                 self.on_subscribe_reply(number, kind == RequestKind::Item, reply, cx);
             }
-            // PUBCOMP frees the identifier: with its receipt still there, the next message under it
-            // would be taken for a repeat after a restart. The client asks again.
+            // PUBCOMP frees the identifier. If the receipt were still stored, the next message with
+            // this identifier would be mistaken for a duplicate after a restart. The client resends
+            // PUBREL when it reconnects.
             (RequestKind::Released, Some(_)) if matches!(reply, Reply::Error(_)) => {
                 return Err(DisconnectCause::Rejected(ReasonCode::ServerBusy, STATE_WRITE_FAILED));
             }
@@ -324,19 +326,19 @@ impl Connected {
                 return Err(DisconnectCause::Rejected(ReasonCode::ServerBusy, STATE_WRITE_FAILED));
             }
             (RequestKind::Released, Some(id)) => self.inbound().released(id, writer, cx),
-            // What cannot be remembered for want of room is done all the same, within this run:
-            // settling it is what makes room.
+            // If the write failed for lack of capacity, continue with in-memory state only, because
+            // settling messages is the way to free capacity.
             (RequestKind::Sending, Some(id)) => self.outbound().stored(id, writer, cx),
             (RequestKind::Received, Some(id)) => self.outbound().release(id, writer, cx),
             (RequestKind::Released | RequestKind::Sending | RequestKind::Received, None)
             | (RequestKind::Attach | RequestKind::Auth, _) => {
-                debug_assert!(false, "no such request");
+                debug_assert!(false, "reply to an unknown request");
             }
         }
         Ok(())
     }
 
-    /// The broker has answered for a part of a SUBSCRIBE or UNSUBSCRIBE.
+    /// Handles the reply for one part of a SUBSCRIBE or UNSUBSCRIBE.
     fn on_subscribe_reply(
         &mut self,
         number: u64,
@@ -351,12 +353,13 @@ impl Connected {
         }
     }
 
-    /// It is known where a client begins that subscribes to a stream: `item` of its answers.
+    /// Handles the start offsets of a new stream subscription. `item` identifies its filter in the
+    /// pending SUBACK.
     fn on_tail_started(&mut self, item: u64, batch: TailBatch, cx: &mut Context<'_>) {
         let TailBatch { number, next_offsets: offsets, .. } = batch;
         let reply = match self.subscription(number) {
             Some(_) if self.streams.as_slice().len() >= MAX_STREAMS => {
-                Reply::Error(RequestError::Limit("streams that one connection follows"))
+                Reply::Error(RequestError::Limit("stream subscriptions per connection"))
             }
             Some((text, granted)) => {
                 let rows = vec![
@@ -367,7 +370,7 @@ impl Connected {
                     self.streams.push(stream);
                 }
                 if self.durable() {
-                    // Its answer is the one for the item.
+                    // The reply to this write completes the filter's entry in the SUBACK.
                     cx.out.send_request(
                         RequestKind::Item.request_id(item),
                         Request::PutSessionState(PutSessionState::new(rows)),
@@ -381,7 +384,7 @@ impl Connected {
         self.on_subscribe_reply(item, true, &reply, cx);
     }
 
-    /// Messages of a stream have come.
+    /// Delivers a batch of messages for a stream subscription.
     fn on_tail_batch(&mut self, batch: TailBatch, limits: &Limits, cx: &mut Context<'_>) {
         let TailBatch { number, messages, next_offsets: offsets } = batch;
         let mut streams = self.streams.as_mut_slice().iter_mut();
@@ -410,7 +413,7 @@ impl Connected {
         }
     }
 
-    /// Writes down where the client is in the streams that it follows.
+    /// Persists the client's offsets in its stream subscriptions.
     fn save_offsets(&self, cx: &mut Context<'_>) {
         let row = |stream: &StreamSubscription| {
             let (number, offsets) = (stream.number, stream.offsets.clone());
@@ -426,7 +429,7 @@ impl Connected {
         }
     }
 
-    /// A stream is gone, or the right to it: so is its subscription.
+    /// Removes a subscription whose stream was deleted or is no longer permitted.
     fn remove_stream_subscription(&mut self, number: u32, cx: &mut Context<'_>) {
         self.subscriptions.remove_number(number);
         if self.durable() {
@@ -435,7 +438,7 @@ impl Connected {
         }
     }
 
-    /// Asks for more of the streams that the client follows, if it has taken most of what came.
+    /// Requests the next batch of each stream subscription if the send queue is nearly empty.
     pub(crate) fn poll_streams(&mut self, cx: &mut Context<'_>) {
         self.streams.retain(|stream| self.subscriptions.grant(stream.number).is_some());
         if self.outbound.as_ref().is_none_or(|outbound| outbound.queue().len() < MAX_QUEUED) {
@@ -450,7 +453,7 @@ impl Connected {
         }
     }
 
-    /// The client has proven itself again, or not: then the connection ends [MQTT-4.12.1-2].
+    /// Handles a reply during re-authentication. A failure closes the connection [MQTT-4.12.1-2].
     fn on_auth_reply(&mut self, reply: Reply, cx: &mut Context<'_>) -> Result<(), DisconnectCause> {
         let Some(enhanced_auth) = &mut self.enhanced_auth else { return Ok(()) };
         match enhanced_auth.on_reply(reply, self.writer, cx) {
@@ -461,7 +464,7 @@ impl Connected {
         Ok(())
     }
 
-    /// Takes in messages.
+    /// Handles deliveries from the broker.
     pub(crate) fn deliver(
         &mut self,
         deliveries: &[Delivery],
@@ -480,7 +483,7 @@ impl Connected {
         }
     }
 
-    /// Tells the driver what waits for the client, and whether that is enough.
+    /// Reports the size of the send queue to the driver, and whether it is nearly full.
     pub(crate) fn report_backlog(&self, limits: &Limits, out: &mut Outbox) {
         if let Some(outbound) = &self.outbound {
             out.set_queued_bytes(outbound.queue().memory());
@@ -490,28 +493,30 @@ impl Connected {
         }
     }
 
-    /// What waits for the client and is not within its scope any more is not sent.
+    /// Drops the queued messages that the client is no longer permitted to receive.
     pub(crate) fn retain_permitted(&mut self, scope: &protocol::Scope, cx: &mut Context<'_>) {
         if let Some(outbound) = &mut self.outbound {
             outbound.retain_permitted(scope, self.writer, cx);
         }
     }
 
-    /// The deadline has passed, perhaps.
+    /// Closes the connection if the keep-alive has expired.
     pub(crate) fn timeout(&mut self, cx: &mut Context<'_>) -> Result<(), DisconnectCause> {
         if self.keep_alive.deadline().is_none_or(|deadline| cx.now.instant < deadline) {
             return Ok(());
         }
         if self.inbound.as_ref().is_some_and(|inbound| inbound.has_pending_acks()) {
-            // The client waits for us; its socket may not have been read meanwhile.
+            // The client is waiting for the server, and its socket may not have been read
+            // meanwhile.
             self.keep_alive.renew(cx.now.instant);
             return Ok(());
         }
-        self.writer.send_disconnect(ReasonCode::KeepAliveTimeout, "no whole packet in time", cx);
+        self.writer.send_disconnect(ReasonCode::KeepAliveTimeout, "keep alive timed out", cx);
         Err(DisconnectCause::Close(Close::Timeout))
     }
 
-    /// Lets go of the session: the will, and what the next connection needs.
+    /// Publishes or schedules the will, and detaches the session with the state for its next
+    /// connection.
     pub(crate) fn end(&mut self, cx: &mut Context<'_>) {
         let unix_ms = cx.now.unix_ms;
         let mut delayed_will = None;
@@ -520,7 +525,8 @@ impl Connected {
             if delay_ms == 0 || !self.durable() {
                 cx.out.send_oneway(Request::Publish(will.publish(0, unix_ms)));
             } else {
-                // The session may end before the delay does [MQTT-3.1.2-8].
+                // The will is published when the session expires, if that is earlier
+                // [MQTT-3.1.2-8].
                 let delay_ms = match self.expiry {
                     Expiry::After(expiry_ms) => delay_ms.min(expiry_ms),
                     Expiry::Never => delay_ms,
@@ -550,7 +556,7 @@ impl Connected {
     }
 }
 
-/// The expiry that MQTT 5 says in seconds (§3.1.2.11.2).
+/// Converts an MQTT 5 Session Expiry Interval (§3.1.2.11.2).
 pub(crate) const fn expiry_of(secs: u32) -> Expiry {
     match secs {
         u32::MAX => Expiry::Never,
@@ -558,7 +564,8 @@ pub(crate) const fn expiry_of(secs: u32) -> Expiry {
     }
 }
 
-/// Storage takes nothing any more: what is not remembered now would be done twice after a restart.
+/// Returns `true` if a state write failed for a reason other than lack of capacity. Continuing
+/// could then duplicate a message after a restart.
 fn is_fatal_write_error(reply: &Reply) -> bool {
     matches!(reply, Reply::Error(error) if *error != RequestError::ResourceExhausted)
 }
@@ -572,8 +579,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_idle_connection_is_small() {
+    fn idle_connection_is_small() {
         let size = size_of::<Connected>();
-        assert!(size <= 136, "{size} bytes for each connection that stands");
+        assert!(size <= 136, "{size} bytes per established connection");
     }
 }

@@ -1,4 +1,4 @@
-//! One input's worth of output, and the ways in which a connection ends.
+//! The per-input context, the packet writer, request kinds and disconnect causes.
 
 use bytes::Bytes;
 use mqtt_codec::{
@@ -8,28 +8,29 @@ use protocol::{
     Close, DeliveryTag, Now, Outbox, PutSessionState, Request, RequestId, Settle, Settlement,
 };
 
-/// What the answer to a request is for; with a number it makes the token, so that nothing has to be
-/// kept for a request in flight.
+/// The kind of a broker request. The request id encodes the kind and a number, so the session needs
+/// no table of in-flight requests. Each variant states the meaning of its number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub(crate) enum RequestKind {
-    /// The claim of the session.
+    /// Authenticates the client or attaches the session.
     Attach = 1,
-    /// An inbound PUBLISH: its number among the acknowledgements owed.
+    /// An inbound PUBLISH: its sequence number in the acknowledgement queue.
     Publish = 2,
-    /// An item of a SUBSCRIBE or UNSUBSCRIBE: the answer's number and the item's.
+    /// One filter of a SUBSCRIBE or UNSUBSCRIBE: the acknowledgement's number and the filter's
+    /// index.
     Item = 3,
-    /// The rows of a SUBSCRIBE or UNSUBSCRIBE: the answer's number.
+    /// The state rows of a SUBSCRIBE or UNSUBSCRIBE: the acknowledgement's number.
     Rows = 4,
-    /// The receipt of a released inbound QoS 2 message is gone: its packet identifier.
+    /// Deletes the receipt of a released inbound QoS 2 message: its packet identifier.
     Released = 5,
-    /// An outbound QoS 2 message is about to be sent: its packet identifier.
+    /// Writes the row of an outbound QoS 2 message before PUBLISH: its packet identifier.
     Sending = 6,
-    /// An outbound QoS 2 message was received: its packet identifier.
+    /// Updates the row of an outbound QoS 2 message after PUBREC: its packet identifier.
     Received = 7,
-    /// A message of a client that proves itself again.
+    /// A step of enhanced authentication.
     Auth = 8,
-    /// Messages of a stream that is followed: the subscription's number.
+    /// The next batch of a stream subscription: the subscription number.
     Tail = 9,
 }
 
@@ -55,14 +56,14 @@ impl RequestKind {
     }
 }
 
-/// The connection must end.
+/// The reason why the connection must close.
 #[derive(Debug)]
 pub(crate) enum DisconnectCause {
-    /// Everything has been said.
+    /// No further packet needs to be sent.
     Close(Close),
-    /// The client did wrong: MQTT 5 clients are told by this code.
+    /// The client violated the protocol. MQTT 5 clients receive this reason code.
     Violation(ReasonCode, String),
-    /// The client did nothing wrong, and is sent away.
+    /// The server disconnects a client that has not violated the protocol.
     Rejected(ReasonCode, &'static str),
 }
 
@@ -78,20 +79,21 @@ impl From<DecodeError> for DisconnectCause {
     }
 }
 
-/// How a client is written to.
+/// Encodes packets according to a client's version and limits.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PacketWriter {
     pub(crate) version: Version,
-    /// The client's Maximum Packet Size, `u32::MAX` when it named none.
+    /// The client's Maximum Packet Size, or `u32::MAX` if it set none.
     packet_bytes_max: u32,
-    /// The client wants to know why a request was refused: its Request Problem Information.
+    /// The client's Request Problem Information: whether acknowledgements may carry a reason
+    /// string.
     pub(crate) wants_reasons: bool,
-    /// The client said in CONNECT that it is a bridge.
+    /// Whether CONNECT marked the client as a bridge.
     pub(crate) is_bridge: bool,
 }
 
 impl PacketWriter {
-    /// To a client that said this of itself in CONNECT.
+    /// Creates the writer from the version and properties of CONNECT.
     pub(crate) fn new(version: Version, properties: &Properties) -> Self {
         Self {
             version,
@@ -101,18 +103,18 @@ impl PacketWriter {
         }
     }
 
-    /// Sends a packet. If the client takes none that large, the connection ends after this input:
-    /// it waits for an answer that it cannot get [MQTT-3.1.2-24].
+    /// Sends a packet. If it exceeds the client's Maximum Packet Size, the connection closes after
+    /// this input, because the client would wait for it forever [MQTT-3.1.2-24].
     pub(crate) fn send(self, packet: &Packet, cx: &mut Context<'_>) {
         cx.send_failed |= !self.try_send(packet, cx);
     }
 
-    /// Sends a packet, unless the client takes none that large.
+    /// Sends a packet and returns `true`, unless it exceeds the client's Maximum Packet Size.
     fn try_send(self, packet: &Packet, cx: &mut Context<'_>) -> bool {
         let buffer = cx.out.buffer();
         let start = buffer.len();
         let encoded = packet.encode(self.version, buffer);
-        debug_assert!(encoded.is_ok(), "what a server says is short: {encoded:?}");
+        debug_assert!(encoded.is_ok(), "server packets are always encodable: {encoded:?}");
         let fits = (buffer.len() - start) as u64 <= u64::from(self.packet_bytes_max);
         if !fits {
             buffer.truncate(start);
@@ -120,8 +122,8 @@ impl PacketWriter {
         fits
     }
 
-    /// Sends a packet with a reason string in its properties, where the client has room for one
-    /// [MQTT-3.2.2-19] [MQTT-3.4.2-2] [MQTT-3.5.2-2] [MQTT-3.9.2-1] [MQTT-3.14.2-3].
+    /// Sends a packet with a reason string, or without it if the packet would be too large for the
+    /// client [MQTT-3.2.2-19] [MQTT-3.4.2-2] [MQTT-3.5.2-2] [MQTT-3.9.2-1] [MQTT-3.14.2-3].
     pub(crate) fn send_with_reason(
         self,
         reason: &str,
@@ -139,7 +141,7 @@ impl PacketWriter {
         }
     }
 
-    /// Sends the DISCONNECT that MQTT 5 has for a server; nothing before it.
+    /// Sends a DISCONNECT to an MQTT 5 client. Older versions have no DISCONNECT from the server.
     pub(crate) fn send_disconnect(self, code: ReasonCode, reason: &str, cx: &mut Context<'_>) {
         if self.version.is_v5() {
             let packet = |properties| Packet::Disconnect(Disconnect { code, properties });
@@ -147,7 +149,7 @@ impl PacketWriter {
         }
     }
 
-    /// Sends a PUBLISH with its payload behind it; `false` if the client takes no such packet
+    /// Sends a PUBLISH followed by its payload. Returns `false` if it is too large for the client
     /// [MQTT-3.1.2-24].
     pub(crate) fn publish(
         self,
@@ -166,7 +168,7 @@ impl PacketWriter {
         true
     }
 
-    /// Sends a PUBLISH that was encoded for many; `false` if the client takes none that large.
+    /// Sends a pre-encoded, shared PUBLISH. Returns `false` if it is too large for the client.
     pub(crate) fn publish_shared(self, frame: &Bytes, cx: &mut Context<'_>) -> bool {
         let fits = frame.len() as u64 <= u64::from(self.packet_bytes_max);
         if fits {
@@ -176,14 +178,16 @@ impl PacketWriter {
     }
 }
 
-/// One input: the time, and what is to be sent and asked because of it.
+/// The context of one input: the current time, the outbox, and requests that are batched until the
+/// input has been handled.
 #[derive(Debug)]
 pub(crate) struct Context<'a> {
     pub(crate) now: Now,
     pub(crate) out: &'a mut Outbox,
-    /// The client was to be told something and cannot be.
+    /// A required packet was too large for the client.
     pub(crate) send_failed: bool,
-    /// Subscriptions that stand since now, for whoever wants to know.
+    /// The subscriptions granted during this input. `Some` only if the `subscribed` event is
+    /// enabled.
     pub(crate) subscribed: Option<Vec<u32>>,
     settled: Vec<DeliveryTag>,
     unsubscribed: Vec<DeliveryTag>,
@@ -196,23 +200,23 @@ impl<'a> Context<'a> {
         Self { now, out, send_failed: false, subscribed: None, settled, unsubscribed, deleted_rows }
     }
 
-    /// The delivery is done with.
+    /// Acknowledges a delivery to the broker.
     pub(crate) fn settle(&mut self, tag: DeliveryTag) {
         self.settled.push(tag);
     }
 
-    /// The delivery was on its way when its subscription ended.
+    /// Returns a delivery whose subscription ended while it was in transit.
     pub(crate) fn return_delivery(&mut self, tag: DeliveryTag) {
         self.unsubscribed.push(tag);
     }
 
-    /// A row of the session's memory is done with: it goes with what was settled.
+    /// Deletes a session state row, atomically with the settlements of this input.
     pub(crate) fn delete_row(&mut self, key: Bytes) {
         self.deleted_rows.push((key, None));
     }
 
-    /// Asks what was collected. A row that vouches for a delivery goes in the write that settles it:
-    /// a crash between the two would send the message again.
+    /// Sends the batched requests. A delivery's row is deleted in the same write that settles it,
+    /// because a crash between the two would send the message again.
     pub(crate) fn finish(self) {
         let Self { out, settled, unsubscribed, deleted_rows, .. } = self;
         let settled_with_rows = if deleted_rows.is_empty() { Vec::new() } else { settled.clone() };

@@ -1,14 +1,13 @@
-//! Enhanced authentication (MQTT 5.0 §4.12): AUTH packets carry the messages of a SASL mechanism, in
-//! place of CONNACK at first, and again whenever the client likes.
+//! Enhanced authentication (MQTT 5.0 §4.12). AUTH packets carry a SASL exchange, first before
+//! CONNACK and again whenever the client re-authenticates.
 //!
 //! ```text
-//!        CONNECT                    let in: CONNACK
-//! Idle --AUTH 0x19--> Asked --------let in: AUTH 0x00--> Idle
-//!                     ^   '--a challenge: AUTH 0x18--> Challenged
-//!                     '-----------AUTH 0x18-----------------'
+//! Idle --CONNECT or AUTH 0x19--> Verifying --success: CONNACK or AUTH 0x00--> Idle
+//!                                 ^    '--challenge: AUTH 0x18--> Challenged
+//!                                 '----------AUTH 0x18---------------'
 //! ```
 //!
-//! Whether the client is who it says is for the broker to know.
+//! The broker verifies the credentials.
 
 use bytes::Bytes;
 use mqtt_codec::{Auth, Binary, MqttString, Packet, Properties, ReasonCode};
@@ -17,16 +16,16 @@ use protocol::{Authenticate, Credentials, Reply, Request, Secret};
 use crate::context::{Context, DisconnectCause, PacketWriter, RequestKind};
 use crate::error::auth_failure;
 
-/// The authentication methods, which are names of mechanisms.
+/// The supported authentication methods, which are SASL mechanism names.
 const METHODS: [&str; 2] = ["SCRAM-SHA-256", "SCRAM-SHA-512"];
 
-/// How a client proves who it is.
+/// The enhanced authentication state of a connection.
 #[derive(Debug)]
 pub(crate) struct EnhancedAuth {
     method: &'static str,
-    /// The client identifier, for grants that name it.
+    /// The client identifier, for grants that refer to it.
     client: Bytes,
-    /// Who it was found to be.
+    /// The authenticated user.
     user: Option<Bytes>,
     state: AuthStep,
 }
@@ -39,18 +38,20 @@ enum AuthStep {
 }
 
 impl EnhancedAuth {
-    /// By this method; `None` if there is no such one.
+    /// Creates the state for an authentication method. Returns `None` if the method is not
+    /// supported.
     pub(crate) fn new(method: &MqttString, client: Bytes) -> Option<Self> {
         let method = METHODS.into_iter().find(|known| method == known)?;
         Some(Self { method, client, user: None, state: AuthStep::Idle })
     }
 
-    /// Whether it is the client's turn.
+    /// Returns `true` while the server waits for the client's response to a challenge.
     pub(crate) fn is_challenged(&self) -> bool {
         self.state == AuthStep::Challenged
     }
 
-    /// Passes on what the client says; if that is nothing, it is asked to begin.
+    /// Forwards the client's authentication data to the broker. Without data, sends an empty
+    /// challenge instead.
     pub(crate) fn authenticate(
         &mut self,
         data: Option<&Binary>,
@@ -70,7 +71,7 @@ impl EnhancedAuth {
         self.send(ReasonCode::ContinueAuthentication, data, writer, cx); // [MQTT-4.12.0-2]
     }
 
-    /// Takes in an AUTH.
+    /// Handles an AUTH packet.
     pub(crate) fn packet(
         &mut self,
         auth: &Auth,
@@ -86,7 +87,10 @@ impl EnhancedAuth {
         let method = properties.and_then(|properties| properties.authentication_method.as_ref());
         // [MQTT-4.12.0-5] [MQTT-4.12.1-1]
         if Some(auth.code) != expected || method.is_none_or(|method| *method != self.method) {
-            return Err(DisconnectCause::violation(ReasonCode::ProtocolError, "AUTH out of place"));
+            return Err(DisconnectCause::violation(
+                ReasonCode::ProtocolError,
+                "unexpected AUTH reason code or authentication method",
+            ));
         }
         self.authenticate(
             properties.and_then(|properties| properties.authentication_data.as_ref()),
@@ -96,12 +100,13 @@ impl EnhancedAuth {
         Ok(())
     }
 
-    /// Takes in what the broker says: whether the client is let in, with the mechanism's last word to
-    /// it, or has been asked for more.
+    /// Handles the broker's reply. Returns the mechanism's final message on success, or `None` if
+    /// another challenge was sent.
     ///
     /// # Errors
     ///
-    /// It is not let in, or as another user than before.
+    /// Returns a reason code and text if authentication failed or yielded a different user than
+    /// before.
     pub(crate) fn on_reply(
         &mut self,
         reply: Reply,
@@ -113,17 +118,20 @@ impl EnhancedAuth {
             return Ok(None);
         }
         let Reply::Authenticated(identity) = reply else {
-            let wrong = (ReasonCode::NotAuthorized, "the name or what proves it is wrong");
+            let wrong = (ReasonCode::NotAuthorized, "authentication failed: invalid credentials");
             return Err(auth_failure(&reply, wrong));
         };
         self.state = AuthStep::Idle;
         if self.user.replace(identity.user.clone()).is_some_and(|before| before != identity.user) {
-            return Err((ReasonCode::NotAuthorized, "the session is another user's"));
+            return Err((
+                ReasonCode::NotAuthorized,
+                "re-authentication as a different user is not allowed",
+            ));
         }
         Ok(Some(identity.final_message))
     }
 
-    /// Tells a client that has proven itself again.
+    /// Sends the AUTH that confirms a successful re-authentication.
     pub(crate) fn confirm(&self, last: Bytes, writer: PacketWriter, cx: &mut Context<'_>) {
         self.send(ReasonCode::Success, last, writer, cx);
     }
@@ -134,7 +142,7 @@ impl EnhancedAuth {
         writer.send(&Packet::Auth(Auth { code, properties: Some(properties) }), cx);
     }
 
-    /// Names the method, and what it says to the client [MQTT-4.12.0-5].
+    /// Sets the authentication method and data in a packet's properties [MQTT-4.12.0-5].
     pub(crate) fn set_properties(&self, data: Bytes, properties: &mut Properties) {
         properties.authentication_method = Some(MqttString::from_static(self.method));
         properties.authentication_data = Binary::new(data).ok().filter(|data| !data.is_empty());

@@ -1,22 +1,22 @@
-//! Why the broker said no, in the few words that MQTT has for it.
+//! Classifies broker errors for mapping to MQTT reason codes.
 
 use mqtt_codec::ReasonCode;
 use protocol::{Reply, RequestError};
 
-/// The kinds of refusal that MQTT tells apart.
+/// The classes of broker errors that MQTT distinguishes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ErrorClass {
-    /// The right is missing.
+    /// Permission was denied.
     Permission,
-    /// A limit is reached.
+    /// A limit or quota was exceeded.
     Limit,
-    /// Storage takes no writes.
+    /// Storage is unavailable.
     Storage,
-    /// The name cannot be used.
+    /// The name is invalid.
     Name,
-    /// Nobody was matched.
+    /// No subscriber matched.
     Unmatched,
-    /// Something that no MQTT request should meet.
+    /// An error that MQTT requests are not expected to cause.
     Other,
 }
 
@@ -51,7 +51,8 @@ impl ErrorClass {
     }
 }
 
-/// Why a client is not let in; `wrong` is for what it presented being wrong.
+/// Returns the reason code and text for a failed authentication. `denied` is used for invalid
+/// credentials.
 pub(crate) fn auth_failure(
     reply: &Reply,
     denied: (ReasonCode, &'static str),
@@ -61,6 +62,6 @@ pub(crate) fn auth_failure(
     } else if let Reply::Error(RequestError::Limit(reason)) = reply {
         (ReasonCode::QuotaExceeded, reason)
     } else {
-        (ReasonCode::ServerBusy, "nobody can be let in at present")
+        (ReasonCode::ServerBusy, "authentication is temporarily unavailable; retry later")
     }
 }

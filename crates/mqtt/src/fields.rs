@@ -1,8 +1,10 @@
-//! The field map of MQTT: packets to records and back, by the table in [`model::fields`].
+//! The MQTT field map: converts packets to records and back, following the table in
+//! [`model::fields`].
 //!
-//! Message properties become neutral fields. What they cannot hold (a user property named like a
-//! field, an explicit "not text") is kept in its original encoding beside them, so that MQTT readers
-//! get what was sent; address, correlation and expiry always come from the neutral fields.
+//! Message properties become protocol-neutral fields. If that conversion loses information (a user
+//! property named like a field, or a payload format indicator of 0), the original encoding is
+//! stored as well, so that MQTT subscribers receive exactly the properties that were sent. The
+//! response topic, correlation data and expiry always come from the neutral fields.
 
 use std::sync::LazyLock;
 
@@ -16,17 +18,17 @@ use model::subject::SubjectError;
 use mqtt_codec::{Binary, Limits, MessageProperties, MqttString, Qos};
 use protocol::Message;
 
-/// Where subjects live whose first token begins with `$`.
+/// The private exchange for topics that start with `$`.
 pub(crate) static PRIVATE: LazyLock<Exchange> = LazyLock::new(|| Exchange::named("mqtt"));
 
-/// The address that a topic name means.
+/// Converts a topic name to an address.
 pub(crate) fn address(topic: &Bytes) -> Result<Address, SubjectError> {
     let subject = render::mqtt::parse(topic)?;
     let exchange = if subject.is_private() { PRIVATE.clone() } else { Exchange::SHARED };
     Ok(Address::Subject(exchange, subject))
 }
 
-/// The topic name of an address, if MQTT can say it.
+/// Returns the topic name of an address, or `None` if MQTT cannot express it.
 fn topic_of(address: &Address) -> Option<&Bytes> {
     match address {
         Address::Subject(exchange, subject) if exchange.is_shared() || *exchange == *PRIVATE => {
@@ -36,7 +38,7 @@ fn topic_of(address: &Address) -> Option<&Bytes> {
     }
 }
 
-/// How hard to try, for a QoS.
+/// Converts a QoS to a delivery guarantee.
 pub(crate) const fn guarantee(qos: Qos) -> DeliveryGuarantee {
     match qos {
         Qos::AtMostOnce => DeliveryGuarantee::AtMostOnce,
@@ -45,7 +47,7 @@ pub(crate) const fn guarantee(qos: Qos) -> DeliveryGuarantee {
     }
 }
 
-/// The QoS that says how hard to try.
+/// Converts a delivery guarantee to a QoS.
 pub(crate) const fn qos(guarantee: DeliveryGuarantee) -> Qos {
     match guarantee {
         DeliveryGuarantee::AtMostOnce => Qos::AtMostOnce,
@@ -58,7 +60,7 @@ fn name_of(field: Field) -> &'static str {
     fields::row(field).mqtt.name
 }
 
-/// The record of a message published at `unix_ms`.
+/// Builds the record of a message published at `unix_ms`.
 pub(crate) fn record(
     payload: Bytes,
     qos: Qos,
@@ -109,7 +111,8 @@ fn read(from: &MessageProperties, unix_ms: i64, record: &mut Record) {
     }
 }
 
-/// Takes a user property that carries a field of its own; the first of a name counts.
+/// Stores a user property in its neutral field, if it has one, and returns `true`. Only the first
+/// property of each name is used.
 fn take_field(
     name: &MqttString,
     value: &MqttString,
@@ -130,7 +133,7 @@ fn take_field(
     true
 }
 
-/// The properties that a message is delivered with at `unix_ms`; `None` when there are none.
+/// Returns the properties for delivering a message at `unix_ms`, or `None` if there are none.
 pub(crate) fn properties(message: &Message, unix_ms: i64) -> Option<Box<MessageProperties>> {
     let record = &message.record;
     if record.properties.is_none() && record.headers.is_empty() && record.key.is_none() {
@@ -176,7 +179,8 @@ fn text(bytes: Bytes) -> Option<MqttString> {
     MqttString::new(bytes).ok()
 }
 
-/// A user property, if both sides are text; null has no form.
+/// Appends a user property if both name and value are valid strings. MQTT cannot express a null
+/// value.
 fn push_user_property(to: &mut MessageProperties, name: &Bytes, value: Option<&Bytes>) {
     let Some(value) = value else { return };
     if let (Some(name), Some(value)) = (text(name.clone()), text(value.clone())) {
@@ -192,7 +196,8 @@ fn decode_raw(raw: &RawProperties) -> Option<MessageProperties> {
     }
 }
 
-/// The response topic: the address itself where MQTT can say it, else the alias that stands for it.
+/// Returns the response topic: the reply address if MQTT can express it, and its reply alias
+/// otherwise.
 fn reply_topic(message: &Message, neutral: &Properties) -> Option<MqttString> {
     let topic = match topic_of(neutral.reply_to.as_ref()?) {
         Some(topic) => topic.clone(),
@@ -201,7 +206,7 @@ fn reply_topic(message: &Message, neutral: &Properties) -> Option<MqttString> {
     text(topic)
 }
 
-/// Seconds until `at`, rounded up; the caller has dropped what is past [MQTT-3.3.2-6].
+/// Returns the seconds until `at`, rounded up. The caller drops expired messages [MQTT-3.3.2-6].
 fn seconds_left(at: i64, unix_ms: i64) -> u32 {
     let left = at.saturating_sub(unix_ms).max(0);
     u32::try_from((left / 1000).saturating_add(i64::from(left % 1000 != 0))).unwrap_or(u32::MAX)
@@ -223,7 +228,7 @@ mod tests {
     // covers: [MQTT-3.3.2-4] [MQTT-3.3.2-6] [MQTT-3.3.2-15] [MQTT-3.3.2-16] [MQTT-3.3.2-17]
     // covers: [MQTT-3.3.2-18] [MQTT-3.3.2-20]
     #[test]
-    fn properties_come_back_as_they_were_but_for_the_time_that_passed() {
+    fn properties_round_trip_with_reduced_expiry() {
         let mut sent = MessageProperties {
             payload_is_utf8: Some(true),
             message_expiry_secs: Some(60),
@@ -248,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn fields_among_user_properties_are_fields_for_other_protocols() {
+    fn known_user_properties_become_neutral_fields() {
         let sent = MessageProperties {
             payload_is_utf8: Some(false),
             user_properties: vec![
@@ -264,12 +269,12 @@ mod tests {
         let neutral = record.properties.as_ref().unwrap();
         assert_eq!(neutral.message_id.as_deref(), Some(&b"m"[..]));
         assert_eq!(neutral.priority, Some(9));
-        assert_eq!(record.headers.len(), 1, "what is not a priority stays a header");
+        assert_eq!(record.headers.len(), 1, "an invalid priority stays a header");
         assert_eq!(*round_trip(record, 0).unwrap(), sent);
     }
 
     #[test]
-    fn what_other_protocols_say_is_said_as_far_as_mqtt_can() {
+    fn fields_of_other_protocols_map_to_mqtt_properties() {
         let header = |name: &'static [u8], value: Option<&'static [u8]>| Header {
             name: Bytes::from_static(name),
             value: value.map(Bytes::from_static),
@@ -302,12 +307,12 @@ mod tests {
         assert_eq!(
             round_trip(record, 0).unwrap().response_topic,
             None,
-            "no alias, no way to say it"
+            "a queue without a reply alias has no response topic"
         );
     }
 
     #[test]
-    fn a_dollar_topic_is_private() {
+    fn dollar_topic_uses_the_private_exchange() {
         let private = address(&Bytes::from_static(b"$x/y")).unwrap();
         let Address::Subject(exchange, _) = &private else { panic!("a subject") };
         assert_eq!(exchange.name(), Some("mqtt"));

@@ -1,8 +1,8 @@
-//! PUBLISH from the client, and the acknowledgements that are owed for it.
+//! Inbound PUBLISH packets and their acknowledgements.
 //!
-//! Acknowledgements go out in the order in which the messages came in [MQTT-4.6.0-2] [MQTT-4.6.0-3],
-//! whatever the order in which the answers come: they wait in a queue, and a request's token is its
-//! number there.
+//! Acknowledgements are sent in the order in which the messages arrived [MQTT-4.6.0-2]
+//! [MQTT-4.6.0-3], even if the broker replies out of order. They wait in a queue, and each request
+//! id contains its sequence number in that queue.
 
 use std::collections::VecDeque;
 use std::num::NonZeroU16;
@@ -22,26 +22,26 @@ use crate::qos2::{InboundQos2, PublishAction, ReceiveMaximumExceeded};
 use crate::resume;
 use crate::will;
 
-/// QoS 1 and 2 messages that a client may have in flight towards us, as MQTT 5 clients are told.
+/// Maximum number of inbound QoS 1 and 2 messages in flight, announced to MQTT 5 clients.
 pub(crate) const RECEIVE_MAXIMUM: u16 = 1000;
 
-/// Topic aliases that an MQTT 5 client may use; each keeps a topic name.
+/// Maximum number of topic aliases that an MQTT 5 client may use. Each alias stores a topic name.
 pub(crate) const TOPIC_ALIAS_MAXIMUM: u16 = 64;
 
-/// The longest time that a message may wait to be published: 49 days, as in EMQX.
+/// Maximum delay of a delayed publish: 49 days, as in EMQX.
 const DELAY_SECS_MAX: u64 = 4_294_967;
 
-/// Acknowledgements to this number keep their place in memory while none is owed.
+/// Capacity that the acknowledgement queue keeps while it is empty.
 const MIN_ACK_CAPACITY: usize = 4;
 
-/// An acknowledgement in its place in the order.
+/// An acknowledgement that waits to be sent in order.
 #[derive(Debug)]
 struct PendingAck {
     id: PacketId,
     qos: Qos,
     /// `None` while the request is in flight.
     code: Option<ReasonCode>,
-    /// Why the broker refused it.
+    /// The broker's error, for the reason string.
     error: Option<Box<RequestError>>,
 }
 
@@ -49,18 +49,18 @@ struct PendingAck {
 #[derive(Debug)]
 pub(crate) struct Inbound {
     pending: VecDeque<PendingAck>,
-    /// Number of the first in `owed`.
+    /// Sequence number of the first entry in `pending`.
     first: u64,
-    /// QoS 1 messages among them.
+    /// Number of QoS 1 entries in `pending`.
     at_least_once: usize,
     pub(crate) qos2: InboundQos2,
     aliases: Option<Box<InboundAliases>>,
 }
 
-/// Topics by alias; they live as long as the connection [MQTT-3.3.2-7].
+/// Addresses by topic alias. Aliases last as long as the connection [MQTT-3.3.2-7].
 type InboundAliases = [Option<Address>; TOPIC_ALIAS_MAXIMUM as usize];
 
-/// What becomes of a message that the broker did not take.
+/// The action to take for the broker's reply to a publish.
 enum ReplyAction {
     Ack(ReasonCode),
     Disconnect(DisconnectCause),
@@ -82,12 +82,12 @@ impl Inbound {
         }
     }
 
-    /// Whether the client waits for an acknowledgement.
+    /// Returns `true` if the client is waiting for an acknowledgement.
     pub(crate) fn has_pending_acks(&self) -> bool {
         !self.pending.is_empty()
     }
 
-    /// Takes in a PUBLISH.
+    /// Handles a PUBLISH.
     pub(crate) fn publish(
         &mut self,
         publish: Publish,
@@ -97,11 +97,11 @@ impl Inbound {
         cx: &mut Context<'_>,
     ) -> Result<(), DisconnectCause> {
         if !publish.subscription_ids.is_empty() {
-            let reason = "a client sent a subscription identifier"; // [MQTT-3.3.4-6]
+            let reason = "PUBLISH from a client contains a subscription identifier"; // [MQTT-3.3.4-6]
             return Err(DisconnectCause::violation(ReasonCode::ProtocolError, reason));
         }
         if publish.payload.len() > limits.max_message_bytes {
-            let reason = format!("payload above {} bytes", limits.max_message_bytes);
+            let reason = format!("payload exceeds the limit of {} bytes", limits.max_message_bytes);
             return Err(DisconnectCause::Violation(ReasonCode::PacketTooLarge, reason));
         }
         let well_formed = publish.payload_is_as_indicated();
@@ -150,15 +150,15 @@ impl Inbound {
             }
         };
         request.ack_level = AckLevel::Stored;
-        // A version that cannot say no must not lie either: its acknowledgement waits for room.
+        // Before MQTT 5 a publish cannot be rejected, so it blocks until there is capacity.
         request.block_when_full = !writer.version.is_v5();
         let number = self.queue_ack(id, qos, None);
         cx.out.send_request(RequestKind::Publish.request_id(number), Request::Publish(request));
         Ok(())
     }
 
-    /// The address of a topic name, or of the alias in its place; the inner error is a topic that
-    /// is right in MQTT and no subject here.
+    /// Resolves a topic name or topic alias to an address. The inner error means that the topic is
+    /// valid in MQTT but is not a valid subject.
     fn address(
         &mut self,
         topic: Bytes,
@@ -169,7 +169,7 @@ impl Inbound {
             .aliases
             .get_or_insert_with(|| Box::new([const { None }; TOPIC_ALIAS_MAXIMUM as usize]));
         let Some(slot) = alias_slot(aliases, alias) else {
-            let reason = format!("topic alias above {TOPIC_ALIAS_MAXIMUM}"); // [MQTT-3.3.2-9]
+            let reason = format!("topic alias exceeds the maximum of {TOPIC_ALIAS_MAXIMUM}"); // [MQTT-3.3.2-9]
             return Err(DisconnectCause::Violation(ReasonCode::TopicAliasInvalid, reason));
         };
         if topic.is_empty() {
@@ -186,7 +186,8 @@ impl Inbound {
         Ok(address)
     }
 
-    /// Answers a message that cannot be taken as it is.
+    /// Rejects an invalid message with a reason code, or closes the connection if no code can be
+    /// sent.
     fn reject(
         &mut self,
         publish_qos: PublishQos,
@@ -201,13 +202,13 @@ impl Inbound {
                 Ok(())
             }
             Some(_) | None => {
-                Err(DisconnectCause::Violation(code, format!("PUBLISH refused: {code:?}")))
+                Err(DisconnectCause::Violation(code, format!("PUBLISH rejected: {code:?}")))
             }
         }
     }
 
-    /// Answers a message that the client may not publish: where its version has no word for that,
-    /// as if it had been published [MQTT311-3.3.5-2].
+    /// Responds to a message that the client may not publish. Before MQTT 5, which has no code for
+    /// this, the message is acknowledged normally [MQTT311-3.3.5-2].
     fn deny(
         &mut self,
         publish_qos: PublishQos,
@@ -235,7 +236,7 @@ impl Inbound {
         number
     }
 
-    /// The broker has answered for the message of this number.
+    /// Handles the broker's reply for the message with this sequence number.
     pub(crate) fn on_reply(
         &mut self,
         number: u64,
@@ -245,7 +246,7 @@ impl Inbound {
     ) -> Result<(), DisconnectCause> {
         let index = usize::try_from(number.wrapping_sub(self.first)).ok();
         let Some(pending) = index.and_then(|index| self.pending.get_mut(index)) else {
-            debug_assert!(false, "an answer to nothing: {reply:?}");
+            debug_assert!(false, "reply to an unknown request: {reply:?}");
             return Ok(());
         };
         let code = match reply_action(reply, writer.version) {
@@ -270,7 +271,7 @@ impl Inbound {
         Ok(())
     }
 
-    /// Sends what is owed, as far as it is known without a gap.
+    /// Sends the acknowledgements at the front of the queue whose result is known.
     fn send_ready_acks(&mut self, writer: PacketWriter, cx: &mut Context<'_>) {
         while let Some(PendingAck { id, qos, code: Some(code), error: reason }) =
             self.pending.pop_front_if(|pending| pending.code.is_some())
@@ -291,8 +292,8 @@ impl Inbound {
         }
     }
 
-    /// Takes in a PUBREL. Of a durable session's message the receipt goes first: PUBCOMP lets the
-    /// client use the identifier for another message.
+    /// Handles a PUBREL. In a persistent session the stored receipt is deleted first, because
+    /// PUBCOMP lets the client reuse the packet identifier.
     pub(crate) fn release(
         &mut self,
         id: PacketId,
@@ -313,14 +314,14 @@ impl Inbound {
         }
     }
 
-    /// Nothing is left of a released message.
+    /// Sends PUBCOMP once no state of the released message remains.
     pub(crate) fn released(&mut self, id: PacketId, writer: PacketWriter, cx: &mut Context<'_>) {
         writer.send(&Packet::PubComp(Ack::new(id, ReasonCode::Success)), cx);
     }
 }
 
-/// Where a message goes and after how many milliseconds: `$delayed/SECONDS/TOPIC` says both, as
-/// EMQX has it. `None`: it says nothing that can be done.
+/// Splits EMQX's `$delayed/SECONDS/TOPIC` into the target address and the delay in milliseconds.
+/// Other addresses have a delay of 0. Returns `None` if the delay or the topic is invalid.
 pub(crate) fn delayed(to: Address) -> Option<(Address, u64)> {
     let topic = match &to {
         Address::Subject(_, subject) => subject.as_bytes().strip_prefix(b"$delayed/"),
@@ -333,7 +334,8 @@ pub(crate) fn delayed(to: Address) -> Option<(Address, u64)> {
     (1..=DELAY_SECS_MAX).contains(&seconds).then_some((to, seconds * 1000))
 }
 
-/// What a repeat has in common with the message that it repeats.
+/// Hashes the topic and payload, to tell a retransmission from a new message with the same
+/// identifier.
 fn content_hash(publish: &protocol::Publish) -> u32 {
     let to = match &publish.to {
         Address::Subject(_, subject) => subject.as_bytes(),
@@ -346,11 +348,11 @@ fn content_hash(publish: &protocol::Publish) -> u32 {
 fn exceeded(ReceiveMaximumExceeded: ReceiveMaximumExceeded) -> DisconnectCause {
     DisconnectCause::violation(
         ReasonCode::ReceiveMaximumExceeded,
-        "more in flight than the receive maximum",
+        "in-flight messages exceed the Receive Maximum",
     )
 }
 
-/// The acknowledgement for what the broker says.
+/// Maps the broker's reply to an acknowledgement or a disconnect.
 fn reply_action(reply: &Reply, version: Version) -> ReplyAction {
     if let Reply::Published(Published { matched, .. }) = reply {
         let unmatched = ReasonCode::NoMatchingSubscribers;
@@ -364,16 +366,21 @@ fn reply_action(reply: &Reply, version: Version) -> ReplyAction {
     let (code, reason) = match cause {
         ErrorClass::Permission => return ReplyAction::Ack(ReasonCode::NotAuthorized),
         ErrorClass::Unmatched => return ReplyAction::Ack(ReasonCode::NoMatchingSubscribers),
-        ErrorClass::Limit => (ReasonCode::QuotaExceeded, "over a limit"),
-        ErrorClass::Storage => (ReasonCode::UnspecifiedError, "storage takes no writes"),
-        ErrorClass::Name => (ReasonCode::TopicNameInvalid, "the topic is not accepted"),
+        ErrorClass::Limit => {
+            (ReasonCode::QuotaExceeded, "publish rejected: limit or quota exceeded")
+        }
+        ErrorClass::Storage => {
+            (ReasonCode::UnspecifiedError, "publish rejected: storage is unavailable")
+        }
+        ErrorClass::Name => (ReasonCode::TopicNameInvalid, "publish rejected: invalid topic name"),
         ErrorClass::Other => (ReasonCode::ImplementationSpecific, "refused"),
     };
-    // A quota may stay used up: whoever cannot be told would send the message again for ever.
+    // A quota can stay exhausted, and a disconnected client would resend the message forever.
     if version.is_v5() || matches!(reply, Reply::Error(RequestError::OverQuota)) {
         ReplyAction::Ack(code)
     } else {
-        // Older versions cannot say no: a PUBACK would be a lie [MQTT311-3.3.5-2].
+        // Older versions cannot reject a message, and a PUBACK would falsely confirm it
+        // [MQTT311-3.3.5-2].
         ReplyAction::Disconnect(DisconnectCause::Rejected(code, reason))
     }
 }

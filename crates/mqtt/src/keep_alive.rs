@@ -1,25 +1,25 @@
-//! When a client counts as gone: after one and a half keep alives without a packet [MQTT-3.1.2-22],
-//! or when a packet that it has begun does not get on.
+//! Keep-alive timeout. A client is disconnected after one and a half keep-alive intervals without a
+//! packet [MQTT-3.1.2-22], or when a partly received packet makes no progress.
 //!
-//! DEVIATES from that statement for large packets, which would never arrive over a slow link: each
-//! further [`STEP_BYTES`] of one count as a packet. Single bytes do not, or a client could hold a
-//! buffer for as long as it likes.
+//! DEVIATES from that statement for large packets, which could otherwise never arrive over a slow
+//! link: every further [`STEP_BYTES`] count as a packet. Single bytes do not count, because a
+//! client could then hold a buffer indefinitely.
 
 use std::time::{Duration, Instant};
 
-/// So much more of a packet shows that it gets on.
+/// Bytes of a partial packet that count as progress.
 const STEP_BYTES: usize = 1024;
 
-/// The longest that a step may take, whatever the keep alive. TLS hands over 16 KiB at a time.
+/// Maximum duration of a step, regardless of the keep-alive. TLS delivers up to 16 KiB at a time.
 const STEP_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// The deadline of a connection that stands. Packed, as each idle connection has one.
+/// The keep-alive deadline of a connection. It is packed because every idle connection has one.
 #[derive(Debug)]
 #[repr(Rust, packed(2))]
 pub(crate) struct KeepAlive {
-    /// 0: the client may be silent between packets for ever.
+    /// The keep-alive interval. 0 disables the timeout between packets.
     secs: u16,
-    /// Steps that are begun of a packet that is not whole yet; 0 between packets.
+    /// Number of steps started in the current partial packet, or 0 between packets.
     steps: u32,
     deadline: Option<Instant>,
 }
@@ -31,12 +31,12 @@ impl KeepAlive {
         new
     }
 
-    /// When the client counts as gone.
+    /// Returns the time at which the client times out.
     pub(crate) fn deadline(&self) -> Option<Instant> {
         self.deadline
     }
 
-    /// Bytes have come: they ended so many `packets`, and `left` bytes of the next one are there.
+    /// Records input that completed `packets` packets and left `left` bytes of the next one.
     pub(crate) fn received(&mut self, packets: usize, left: usize, now: Instant) {
         let steps = u32::try_from(left.div_ceil(STEP_BYTES)).unwrap_or(u32::MAX);
         let progressed = packets > 0 || steps > self.steps.max(1);
@@ -48,7 +48,7 @@ impl KeepAlive {
         }
     }
 
-    /// The client's time begins anew.
+    /// Restarts the keep-alive interval.
     pub(crate) fn renew(&mut self, now: Instant) {
         let timeout = Duration::from_millis(u64::from(self.secs) * 1500);
         self.deadline = (self.secs > 0).then(|| now + timeout);

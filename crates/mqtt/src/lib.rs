@@ -1,27 +1,28 @@
-//! MQTT 3.1, 3.1.1 and 5.0 as a pure state machine on the session contract.
+//! MQTT 3.1, 3.1.1 and 5.0 sessions, as state machines without I/O.
 //!
 //! ```text
-//! session        the life of a connection: CONNECT, claim, open, end
-//! open           a connection that stands: which packet goes where
-//!   keep_alive   when a client that is silent, or too slow, counts as gone
-//!   inbound      PUBLISH from the client: PUBACK and PUBREC in order, topic aliases
-//!     qos2       the receiver's half of QoS 2
-//!   outbound     PUBLISH to the client: window, packet identifiers, the sender's half of QoS 1 and 2
-//!     aliases    topic aliases towards the client
-//!   subscribing  SUBSCRIBE and UNSUBSCRIBE: requests out, one answer back
-//!     subscriptions  the table of them
-//!     replay       streams that are followed from a place on
-//! client         what is done for a client unasked: topics written anew (rewrite), others told of it
-//! joined         a further stream of a client over QUIC
-//! proving        enhanced authentication: AUTH, before a connection stands and after
-//! resume         what outlives a connection: rows of memory, and what is handed over
-//! will           the message that a client leaves behind
-//! refusal        why the broker said no
-//! fields         the field map: packets to records and back
+//! session                 connection lifecycle: CONNECT, authentication, attach, close
+//! connected               packet dispatch after CONNACK
+//!   keep_alive            keep-alive timeout
+//!   inbound               PUBLISH from the client: ordered PUBACK and PUBREC, topic aliases
+//!     qos2                receiver side of QoS 2
+//!   outbound              PUBLISH to the client: window, packet identifiers, sender side of QoS
+//!     aliases             outbound topic aliases
+//!   subscribe             SUBSCRIBE and UNSUBSCRIBE
+//!     subscriptions       the subscription table
+//!     stream_subscription `$stream/` subscriptions
+//! client_events, rewrite  `$SYS` client events and topic rewriting
+//! quic_stream             additional streams of a QUIC connection
+//! enhanced_auth           AUTH packets
+//! resume                  session state that outlives a connection
+//! will                    will messages
+//! context                 per-input context and packet writer
+//! error                   broker errors to reason codes
+//! fields                  packets to records and back
 //! ```
 //!
-//! Absent: sockets, clocks, storage, routing. Who matches a topic, what is kept for whom and when a
-//! session expires is the broker's to know; this crate says it in MQTT.
+//! The broker does the routing, storage and session expiry. This crate only translates between MQTT
+//! and the broker API.
 
 mod aliases;
 mod client_events;
@@ -53,10 +54,10 @@ use resume::StateRow;
 use rewrite::RewriteRules;
 pub use session::Session;
 
-/// MQTT as the server's registry knows it.
+/// The MQTT entry of the server's protocol registry.
 #[derive(Debug, Default)]
 pub struct Mqtt {
-    /// As the last connection found them, and what they were read from: that may change.
+    /// The compiled rewrite rules, cached with their source text, which a reload can change.
     rules: ArcSwap<(Vec<String>, RewriteRules)>,
 }
 
@@ -73,17 +74,17 @@ impl Mqtt {
     }
 }
 
-/// Whether what is to be done for clients can be done.
+/// Validates the topic rewrite rules and client events of the configuration.
 ///
 /// # Errors
 ///
-/// Which of the two lists cannot be used, and why, as one sentence.
+/// Returns the invalid setting and a one-sentence description of the error.
 pub fn check(rules: &ClientRules) -> Result<(), (RulesError, String)> {
     let unknown =
         rules.events.iter().find(|event| !client_events::EVENTS.contains(&event.as_str()));
     if let Some(event) = unknown {
         let message =
-            format!("expected some of {}, found {event:?}", client_events::EVENTS.join(", "));
+            format!("expected any of {}, found {event:?}", client_events::EVENTS.join(", "));
         return Err((RulesError::Events, message));
     }
     RewriteRules::read(&rules.rewrites)
@@ -91,7 +92,7 @@ pub fn check(rules: &ClientRules) -> Result<(), (RulesError, String)> {
         .map_err(|message| (RulesError::Rewrites, message))
 }
 
-/// What [`check`] found fault with.
+/// The setting that [`check`] found invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RulesError {
     /// [`ClientRules::rewrites`].
@@ -138,7 +139,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rules_change_with_the_configuration() {
+    fn rewrite_rules_follow_configuration_changes() {
         let mqtt = Mqtt::default();
         let rewrites = vec!["all a ^a$ b".to_owned()];
         let node =
@@ -149,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn the_row_of_a_message_that_was_sent_tells_its_delivery() {
+    fn outbound_row_yields_its_delivery_tag() {
         let (id, tag) = (PacketId::new(7).unwrap(), DeliveryTag { source: 1, offset: 2 });
         let (key, value) = resume::outbound_row(id, Some(tag), false);
         assert_eq!(Mqtt::default().inflight_delivery(&key, &value.unwrap()), Some(tag));

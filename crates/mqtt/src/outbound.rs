@@ -1,16 +1,18 @@
-//! PUBLISH to the client: the window, packet identifiers, and the sender's half of QoS 1 and 2.
+//! Outbound PUBLISH packets: the send window, packet identifiers, and the sender side of QoS 1 and
+//! 2.
 //!
 //! ```text
 //! QoS 1            Published --PUBACK--> done
 //! QoS 2  Storing -> Published --PUBREC--> Releasing -> Released --PUBCOMP--> done
-//!          '- the row is written first -'    '- and changed -'
-//! resumed          Expected --delivered again--> Waiting --room--> Published
+//!          '- writes the state row          '- updates the state row
+//! resumed          Expected --redelivery--> Resend --window has capacity--> Published
 //! ```
 //!
-//! Rows are written for durable sessions only: after a crash they say which packet identifier a message
-//! was sent under, and whether the client has it. What does not come again, such as a retained message,
-//! counts as received from the start: else the client would take the next message under its identifier
-//! for a repeat. Everything else goes through the states without waiting.
+//! State rows are written only for persistent sessions. After a crash they give the packet
+//! identifier of each message and whether the client has received it. A message that the broker
+//! will not redeliver, such as a retained message, is recorded as received from the start.
+//! Otherwise the client would mistake the next message with that identifier for a duplicate. Other
+//! sessions pass through the states without waiting.
 
 mod send_queue;
 
@@ -32,68 +34,69 @@ use crate::stream_subscription;
 use crate::subscriptions::DeliveryOptions;
 pub(crate) use send_queue::SendQueue;
 
-/// Most QoS 1 and 2 messages in flight to a client, whatever it would take.
+/// Maximum number of QoS 1 and 2 messages in flight to a client, even if it allows more.
 pub(crate) const WINDOW_MAX: u16 = 256;
 
-/// Most packet identifiers in use, with those of earlier connections: all are looked through.
+/// Maximum number of packet identifiers in use, including inherited ones. They are searched
+/// linearly.
 const IN_FLIGHT_MAX: usize = 4 * WINDOW_MAX as usize;
 
-/// Places to this number are kept while nothing is in flight.
+/// Capacity that an empty queue keeps.
 const MIN_CAPACITY: usize = 4;
 
-/// Payloads to this length are encoded with their packet for all receivers; longer ones are shared
-/// by themselves anyway.
+/// Maximum payload size that is copied into a frame shared by all subscribers. Larger payloads are
+/// shared by reference anyway.
 const SHARED_MAX: usize = 1024;
 
-/// The form of an MQTT 5 packet without anything of its receiver's in it; the lowest bit is RETAIN.
+/// The frame cache key of an MQTT 5 packet without per-subscriber fields. The lowest bit is RETAIN.
 const FORM: u32 = (SourceProtocol::Mqtt as u32) << 24 | 5 << 8;
 
-/// One message on its way out.
+/// A message to be sent to the client.
 #[derive(Debug)]
 pub(crate) struct Outgoing {
     message: Arc<Message>,
     tag: Option<DeliveryTag>,
     options: DeliveryOptions,
     dup: bool,
-    /// What it holds in memory while it waits.
+    /// The memory charged for the message while it is queued.
     memory: u32,
 }
 
-/// One packet identifier in use.
+/// The state of one packet identifier in use.
 #[derive(Debug)]
 pub(crate) struct InFlight {
     id: PacketId,
     state: SendState,
     qos: Qos,
     tag: Option<DeliveryTag>,
-    /// It comes from an earlier connection.
+    /// Whether a previous connection started this exchange.
     inherited: bool,
-    /// Its delivery has come to this one.
+    /// Whether this connection has received the delivery from the broker.
     delivery_seen: bool,
-    /// See [`Shape::shared`].
+    /// See [`DeliveryOptions::shared`].
     shared: bool,
-    /// The message, while it may have to be sent again and nobody else has it.
+    /// The message, kept while it may have to be sent and the broker will not redeliver it.
     outgoing: Option<Outgoing>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum SendState {
-    /// Sent by an earlier connection; the broker has yet to deliver it again.
+    /// Sent by a previous connection and not yet redelivered by the broker.
     Expected,
-    /// To be sent again under its old identifier.
+    /// Waiting to be resent with its original packet identifier.
     Resend,
-    /// Its row is being written.
+    /// The state row is being written.
     Storing,
-    /// Sent.
+    /// PUBLISH was sent.
     Published,
-    /// The client has it; its row is being changed.
+    /// PUBREC was received and the state row is being updated.
     Releasing,
-    /// The client has it, and has been told to let go.
+    /// PUBREL was sent.
     Released,
 }
 
 impl SendState {
-    /// Whether it takes a place in the client's window.
+    /// Returns `true` if a message in this state counts against the send window.
     const fn occupies_window(self) -> bool {
         match self {
             Self::Storing | Self::Published | Self::Releasing | Self::Released => true,
@@ -105,26 +108,26 @@ impl SendState {
 /// The sending half of a connection.
 #[derive(Debug)]
 pub(crate) struct Outbound {
-    /// The client's Receive Maximum, or ours.
+    /// The lower of the client's Receive Maximum and [`WINDOW_MAX`].
     window: u16,
     last_id: u16,
-    /// Of those in flight, how many take a place in the window.
+    /// Number of in-flight messages that count against the window.
     window_used: u16,
-    /// Of those in flight, how many come from an earlier connection.
+    /// Number of in-flight messages inherited from a previous connection.
     inherited: usize,
-    /// Rows are written.
+    /// Whether the session is persistent, so that state rows are written.
     durable: bool,
-    /// In the order of their first sending.
+    /// Ordered by first transmission.
     in_flight: VecDeque<InFlight>,
-    /// Done with before their delivery came, which may still be on its way.
+    /// Tags of messages that completed before their redelivery arrived.
     completed_early: Vec<DeliveryTag>,
-    /// Waiting for room.
+    /// Messages that wait for capacity in the window.
     pending: SendQueue,
-    /// For a client that takes topic aliases.
+    /// Present if the client accepts topic aliases.
     aliases: Option<Box<OutboundAliases>>,
 }
 
-/// Writes one PUBLISH; `false` if the client takes no such packet.
+/// Writes a PUBLISH. If the client cannot receive it, counts it as dropped and returns `false`.
 fn write(
     outgoing: &Outgoing,
     publish_qos: PublishQos,
@@ -141,7 +144,8 @@ fn write(
     sent
 }
 
-/// Writes a message as a PUBLISH; `false` if MQTT or the client takes no such packet.
+/// Encodes a message as a PUBLISH. Returns `false` if MQTT cannot express it or it is too large for
+/// the client.
 fn send(
     message: &Message,
     options: &DeliveryOptions,
@@ -205,7 +209,7 @@ fn send(
     writer.publish(&plain, payload, cx)
 }
 
-/// Sends a delivery that is not acknowledged, unless its time is over.
+/// Sends a delivery with QoS 0, unless it has expired.
 pub(crate) fn send_once(
     delivery: &Delivery,
     options: &DeliveryOptions,
@@ -222,8 +226,8 @@ pub(crate) fn send_once(
     tag.iter().for_each(|tag| cx.settle(*tag));
 }
 
-/// Whether all MQTT 5 receivers of a message get the same bytes, and making them is worth keeping:
-/// translating properties costs more than everything else about a small packet.
+/// Returns `true` if all MQTT 5 subscribers get identical bytes and caching the frame pays off. For
+/// a small packet, converting the properties is the dominant cost.
 fn is_shared(
     message: &Message,
     options: &DeliveryOptions,
@@ -242,7 +246,7 @@ fn is_shared(
 }
 
 impl Outgoing {
-    /// Nobody else has it, and nobody waited to give it.
+    /// Returns `true` for a transient message, which is not stored and not subject to flow control.
     fn is_live(&self) -> bool {
         self.tag.is_none() && self.options.stream_offset.is_none()
     }
@@ -263,8 +267,8 @@ impl Outbound {
         }
     }
 
-    /// Sends a delivery, or keeps it until there is room. Without a `shape` no subscription wants it any
-    /// more.
+    /// Sends a delivery, or queues it until the window has capacity. `options` is `None` if all
+    /// matching subscriptions are gone.
     pub(crate) fn deliver(
         &mut self,
         delivery: &Delivery,
@@ -275,7 +279,8 @@ impl Outbound {
     ) {
         let (message, tag) = (&delivery.message, delivery.tag);
         if self.take_completed_early(tag) {
-            // After a restart its queue did not know of the delivery when it was settled.
+            // Settle again: after a restart, the queue did not know the delivery when it was first
+            // settled.
             tag.into_iter().for_each(|tag| cx.settle(tag));
             return self.pump(writer, cx);
         }
@@ -290,7 +295,7 @@ impl Outbound {
         }
         let dup = delivery.redelivered && options.qos == Qos::AtLeastOnce;
         let outgoing = Outgoing { message: Arc::clone(message), tag, options, dup, memory: 0 };
-        // Last values come no faster than the client takes them.
+        // Retained messages are exempt from the limit because the broker paces them.
         if outgoing.is_live() && !delivery.retained && !self.pending.has_capacity(&outgoing, limits)
         {
             cx.out.dropped.push(outgoing.message);
@@ -300,10 +305,11 @@ impl Outbound {
         self.pump(writer, cx);
     }
 
-    /// Whether an earlier connection has begun to send this: then it goes on as it began, whatever
-    /// became of the subscription and of the message's time [MQTT-3.10.4-3] [MQTT-4.3.3-7].
+    /// Matches a delivery to an exchange that a previous connection started, and returns `true` if
+    /// there is one. Such an exchange continues even if the subscription is gone or the message has
+    /// expired [MQTT-3.10.4-3] [MQTT-4.3.3-7].
     fn match_inherited(&mut self, delivery: &Delivery, options: Option<&DeliveryOptions>) -> bool {
-        // Asked of the tags themselves: after a crash nobody knows what was delivered before.
+        // Compare tags, because the redelivered flag is not reliable after a crash.
         if delivery.tag.is_none() || self.inherited == 0 {
             return false;
         }
@@ -331,13 +337,13 @@ impl Outbound {
         true
     }
 
-    /// What waits for room.
+    /// Returns the queue of messages that wait for the window.
     pub(crate) fn queue(&self) -> &SendQueue {
         &self.pending
     }
 
-    /// Where a client is in a stream of which it was given all below these places: at the first
-    /// message that it has not acknowledged.
+    /// Lowers the read offsets of a stream subscription to its first unacknowledged message in each
+    /// partition.
     pub(crate) fn acked_offsets(
         &self,
         number: u32,
@@ -355,7 +361,7 @@ impl Outbound {
         offsets
     }
 
-    /// Drops what has not been sent and is not within the client's scope any more.
+    /// Drops the unsent messages that the client is no longer permitted to receive.
     pub(crate) fn retain_permitted(
         &mut self,
         scope: &Scope,
@@ -370,7 +376,8 @@ impl Outbound {
             }
             !drops
         });
-        // One that is sent again was the client's already, but one that waits for its row was not.
+        // The client has already seen a message that is being resent, but not one whose row is
+        // still being written.
         let storing = |sent: &InFlight| {
             let message = sent.outgoing.as_ref().map(|outgoing| &outgoing.message);
             sent.state == SendState::Storing && message.is_some_and(|message| out(message))
@@ -381,7 +388,7 @@ impl Outbound {
         self.pump(writer, cx);
     }
 
-    /// Sends what there is room for.
+    /// Sends messages while the window has capacity.
     fn pump(&mut self, writer: PacketWriter, cx: &mut Context<'_>) {
         while self.window_used < self.window {
             if self.in_flight.len() > usize::from(self.window_used)
@@ -394,7 +401,7 @@ impl Outbound {
             }
             let Some(outgoing) = self.pending.pop() else { break };
             if outgoing.message.record.is_expired(cx.now.unix_ms) && !outgoing.dup {
-                // It may have waited long [MQTT-3.3.2-5].
+                // The message may have expired while it was queued [MQTT-3.3.2-5].
                 outgoing.tag.into_iter().for_each(|tag| cx.settle(tag));
                 continue;
             }
@@ -402,7 +409,7 @@ impl Outbound {
         }
     }
 
-    /// A packet identifier that is not in use [MQTT-2.2.1-4].
+    /// Allocates an unused packet identifier [MQTT-2.2.1-4].
     fn free_id(&mut self, cx: &mut Context<'_>) -> PacketId {
         if self.in_flight.len() >= IN_FLIGHT_MAX {
             self.forget_expected(cx);
@@ -417,14 +424,15 @@ impl Outbound {
         }
     }
 
-    /// Gives up the oldest message that has not come again: its log may have let go of it. If it does
-    /// come, it is sent as a new one.
+    /// Abandons the oldest message that has not been redelivered, which retention may have removed.
+    /// If it does arrive, it is sent as a new message.
     fn forget_expected(&mut self, cx: &mut Context<'_>) {
         let index = self.in_flight.iter().position(|sent| sent.state == SendState::Expected);
         if let Some(lost) = index.and_then(|index| self.in_flight.remove(index)) {
             self.inherited -= 1;
             if lost.qos == Qos::ExactlyOnce {
-                // At once: the next message may get this identifier, and a row under it.
+                // Delete the row now, because the next message may reuse this identifier and its
+                // key.
                 let rows = vec![(resume::outbound_key(lost.id), None)];
                 cx.out.send_oneway(Request::PutSessionState(PutSessionState::new(rows)));
             }
@@ -461,7 +469,7 @@ impl Outbound {
         ) {
             SendState::Published
         } else {
-            // As if it had been delivered [MQTT-3.1.2-25].
+            // Treat the message as delivered [MQTT-3.1.2-25].
             tag.into_iter().for_each(|tag| cx.settle(tag));
             return;
         };
@@ -480,7 +488,7 @@ impl Outbound {
         self.window_used += 1;
     }
 
-    /// Sends a message that has its packet identifier and its place in the window.
+    /// Sends a message that already has a packet identifier and a slot in the window.
     fn publish(&mut self, index: usize, dup: bool, writer: PacketWriter, cx: &mut Context<'_>) {
         let Some(sent) = self.in_flight.get_mut(index) else { return };
         sent.state = SendState::Published;
@@ -499,7 +507,7 @@ impl Outbound {
         }
     }
 
-    /// The row of a message is written: it can be sent.
+    /// Sends a message once its state row is written.
     pub(crate) fn stored(&mut self, id: PacketId, writer: PacketWriter, cx: &mut Context<'_>) {
         let Some(index) = self.find(id) else { return };
         if self.in_flight.get(index).is_some_and(|sent| sent.state == SendState::Storing) {
@@ -508,7 +516,7 @@ impl Outbound {
         }
     }
 
-    /// Takes in a PUBACK.
+    /// Handles a PUBACK.
     pub(crate) fn on_puback(&mut self, id: PacketId, writer: PacketWriter, cx: &mut Context<'_>) {
         let Some(index) = self.find(id) else { return };
         if self.in_flight.get(index).is_some_and(|sent| sent.qos == Qos::AtLeastOnce) {
@@ -517,7 +525,7 @@ impl Outbound {
         }
     }
 
-    /// Takes in a PUBREC.
+    /// Handles a PUBREC.
     pub(crate) fn on_pubrec(&mut self, ack: &Ack, writer: PacketWriter, cx: &mut Context<'_>) {
         let id = ack.packet_id;
         let index = self.find(id);
@@ -547,7 +555,7 @@ impl Outbound {
                         );
                     }
                     None if self.is_first_releasing(id) => self.release(id, writer, cx),
-                    None => {} // It follows the one before it.
+                    None => {} // Its PUBREL is sent after that of the preceding message.
                 }
             }
             SendState::Released => {
@@ -562,8 +570,8 @@ impl Outbound {
         releasing.next().is_some_and(|first| first.id == id)
     }
 
-    /// The row says that the client has the message: let go of it, and of those that were received
-    /// after it and have no row to wait for [MQTT-4.6.0-4].
+    /// Sends PUBREL once the state row records the receipt. Also releases the later messages that
+    /// have no row update to wait for [MQTT-4.6.0-4].
     pub(crate) fn release(&mut self, id: PacketId, writer: PacketWriter, cx: &mut Context<'_>) {
         let Some(index) = self.find(id) else { return };
         let durable = self.durable;
@@ -579,7 +587,7 @@ impl Outbound {
         }
     }
 
-    /// Takes in a PUBCOMP.
+    /// Handles a PUBCOMP.
     pub(crate) fn on_pubcomp(&mut self, id: PacketId, writer: PacketWriter, cx: &mut Context<'_>) {
         let Some(index) = self.find(id) else { return };
         if self.in_flight.get(index).is_some_and(|sent| sent.state == SendState::Released) {
@@ -588,13 +596,13 @@ impl Outbound {
         }
     }
 
-    /// Whether this delivery is of a message that is done with.
+    /// Returns `true`, and forgets the tag, if this delivery's exchange has already completed.
     fn take_completed_early(&mut self, tag: Option<DeliveryTag>) -> bool {
         let index = self.completed_early.iter().position(|passed| Some(*passed) == tag);
         index.map(|index| self.completed_early.swap_remove(index)).is_some()
     }
 
-    /// Frees a packet identifier; the message is done with.
+    /// Completes an exchange: settles the message and frees its packet identifier.
     fn finish(&mut self, index: usize, cx: &mut Context<'_>) {
         let Some(sent) = self.in_flight.remove(index) else { return };
         self.window_used -= u16::from(sent.state.occupies_window());
@@ -611,16 +619,17 @@ impl Outbound {
         }
     }
 
-    /// The QoS 2 messages that the client may have got: no other subscriber is to get them
-    /// [MQTT-4.8.2-4] [MQTT-4.8.2-5].
+    /// Returns the tags of the QoS 2 messages that the client may have received. They must not go
+    /// to another subscriber [MQTT-4.8.2-4] [MQTT-4.8.2-5].
     ///
-    /// DEVIATES from the latter where a crash ends a session that does not last: it has no rows.
+    /// DEVIATES from the latter if a crash ends a non-persistent session, which has no state rows.
     pub(crate) fn inflight_tags(&self) -> Vec<DeliveryTag> {
         let sent = self.in_flight.iter().filter(|sent| sent.state != SendState::Storing);
         sent.filter(|sent| sent.qos == Qos::ExactlyOnce).filter_map(|sent| sent.tag).collect()
     }
 
-    /// Has the rows of messages removed that were not sent after all, before anyone else may get them.
+    /// Deletes the rows of messages that were never sent. This must happen before another
+    /// subscriber can get them.
     pub(crate) fn forget_unsent(&self, cx: &mut Context<'_>) {
         let unsent = self
             .in_flight
@@ -632,7 +641,7 @@ impl Outbound {
         }
     }
 
-    /// What the next connection of the session needs of this one.
+    /// Takes the state that the session's next connection needs.
     pub(crate) fn take_state(&mut self) -> TakeoverState {
         let in_flight = self.in_flight.drain(..).filter_map(InFlight::into_inherited).collect();
         let mut pending = std::mem::take(&mut self.pending);
@@ -641,7 +650,8 @@ impl Outbound {
         TakeoverState { in_flight, pending, last_id: self.last_id, streams: Vec::new() }
     }
 
-    /// Takes over from an earlier connection, and from the rows where they know more.
+    /// Restores the state of a previous connection, and adds the exchanges known only from state
+    /// rows.
     pub(crate) fn resume(
         &mut self,
         takeover: TakeoverState,
@@ -652,11 +662,12 @@ impl Outbound {
         self.last_id = takeover.last_id;
         self.in_flight = takeover.in_flight.into();
         self.pending = takeover.pending;
-        // Identifiers begin again after a crash, so their order says nothing: places do.
+        // Sort by tag: identifiers restart after a crash, so they do not reflect the message order.
         rows.sort_unstable_by_key(|(id, tag, _)| (*tag, *id));
         if self.last_id == 0 {
-            // After a crash. An identifier that is still in use and ahead would be given again as soon
-            // as it is free, and the row of the new message would go with that of the old one.
+            // After a crash, continue above the highest identifier in use. Otherwise that
+            // identifier could be reused as soon as it is free, and the deletion of its old row
+            // would remove the new one.
             self.last_id = rows.iter().map(|(id, ..)| id.get()).max().unwrap_or(0);
         }
         for (id, tag, released) in rows {
@@ -688,12 +699,12 @@ impl Outbound {
 }
 
 impl InFlight {
-    /// Whether a PUBREC can be for it.
+    /// Returns `true` if a PUBREC is valid for this message.
     fn expects_pubrec(&self) -> bool {
         self.qos == Qos::ExactlyOnce
     }
 
-    /// The state that the next connection begins with.
+    /// Converts the entry to the state in which the next connection inherits it, or drops it.
     fn into_inherited(mut self) -> Option<Self> {
         self.state = match self.state {
             // See `forget_unsent`.
@@ -703,7 +714,7 @@ impl InFlight {
                 if self.tag.is_some() =>
             {
                 if self.shared && self.qos == Qos::AtLeastOnce {
-                    return None; // Any member may get it now; if it is this one, then as a new message.
+                    return None; // Any group member may get it now, as a new message.
                 }
                 self.outgoing = None;
                 SendState::Expected

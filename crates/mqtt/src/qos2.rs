@@ -1,61 +1,64 @@
-//! Receiver half of the QoS 2 exchange (MQTT 5.0 §4.3.3).
+//! Receiver side of the QoS 2 handshake (MQTT 5.0 §4.3.3).
 //!
-//! Pure: it decides, the session acts. What it owns outlives the connection as rows of the session's
-//! memory, written with the message itself.
+//! This module only decides; the session acts. The state outlives the connection as session state
+//! rows, each written atomically with its message.
 
 use std::collections::BTreeMap;
 
 use mqtt_codec::PacketId;
 
-/// The QoS 2 messages taken from one client and not yet released by it.
+/// The QoS 2 messages received from one client and not yet released by it.
 #[derive(Debug)]
 pub(crate) struct InboundQos2 {
-    /// Invariant: at most `receive_maximum` entries, but for those restored.
+    /// Holds at most `receive_maximum` entries, except for restored ones.
     entries: BTreeMap<PacketId, Qos2Entry>,
     receive_maximum: u16,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Qos2Entry {
-    /// The hash of what it says, and where to.
+    /// Hash of the topic and payload.
     content: u32,
-    /// The log holds it; else it is on its way there.
+    /// `true` once the append has committed.
     stored: bool,
 }
 
-/// What the session owes a QoS 2 PUBLISH.
+/// The action that the session must take for a QoS 2 PUBLISH.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PublishAction {
-    /// First sight: append it, and answer once the log has.
+    /// A new message: append it, and send PUBREC after the commit.
     Append,
-    /// Its append is still in flight: say nothing yet.
+    /// The append is still in flight: send nothing yet.
     Wait,
-    /// Already owned: PUBREC again, deliver nothing [MQTT-4.3.3-10].
+    /// Already stored: send PUBREC again and do not publish [MQTT-4.3.3-10].
     Duplicate,
 }
 
-/// More messages in flight than CONNACK allowed: DISCONNECT with reason 0x93.
+/// The client has more messages in flight than CONNACK allowed (reason code 0x93).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ReceiveMaximumExceeded;
 
 impl InboundQos2 {
-    /// An empty window of `receive_maximum` messages, as announced in CONNACK.
+    /// Creates an empty window of `receive_maximum` messages, as announced in CONNACK.
     pub(crate) const fn new(receive_maximum: u16) -> Self {
         Self { entries: BTreeMap::new(), receive_maximum }
     }
 
-    /// Puts back a message that an earlier connection of the session owned.
+    /// Restores a message that a previous connection of the session stored.
     pub(crate) fn restore(&mut self, id: PacketId, content: u32) {
         self.entries.insert(id, Qos2Entry { content, stored: true });
     }
 
-    /// Takes in a PUBLISH while `others` of QoS 1 take a part of the window. DUP is no proof of a
-    /// repeat, so it is not asked for. What says something else is none: its client has lost its state,
-    /// and begins again with the first identifier.
+    /// Registers a PUBLISH while `others` QoS 1 messages occupy part of the window, and returns the
+    /// action to take.
+    ///
+    /// The DUP flag is ignored. A known identifier with different content is a new message from a
+    /// client that has lost its state and restarted its identifiers.
     ///
     /// # Errors
     ///
-    /// [`ReceiveMaximumExceeded`] when a new identifier does not fit [MQTT-3.3.4-7].
+    /// Returns [`ReceiveMaximumExceeded`] if a new identifier does not fit the window
+    /// [MQTT-3.3.4-7].
     pub(crate) fn publish(
         &mut self,
         id: PacketId,
@@ -73,12 +76,12 @@ impl InboundQos2 {
         }
     }
 
-    /// Whether one more message fits beside `others`.
+    /// Returns `true` if one more message fits in addition to `others` QoS 1 messages.
     pub(crate) fn has_capacity(&self, others: usize) -> bool {
         self.entries.len() + others < usize::from(self.receive_maximum)
     }
 
-    /// The log holds the message: PUBREC is owed [MQTT-4.3.3-8].
+    /// Records that the message is stored, so that PUBREC can be sent [MQTT-4.3.3-8].
     pub(crate) fn confirm(&mut self, id: PacketId) {
         let entry = self.entries.get_mut(&id).filter(|entry| !entry.stored);
         debug_assert!(entry.is_some(), "confirm follows one Append");
@@ -87,13 +90,14 @@ impl InboundQos2 {
         }
     }
 
-    /// The log refused it: PUBREC carries an error and the identifier is free [MQTT-4.3.3-9].
+    /// Frees the identifier of a rejected message, whose PUBREC carries an error [MQTT-4.3.3-9].
     pub(crate) fn reject(&mut self, id: PacketId) {
         let before = self.remove(id);
-        debug_assert!(before.is_some_and(|entry| !entry.stored), "refuse follows one Append");
+        debug_assert!(before.is_some_and(|entry| !entry.stored), "reject follows one Append");
     }
 
-    /// Takes in a PUBREL; PUBCOMP is owed either way [MQTT-4.3.3-11], with 0x92 on `false`.
+    /// Handles a PUBREL. PUBCOMP must be sent in either case [MQTT-4.3.3-11], with code 0x92 if the
+    /// result is `false`.
     pub(crate) fn release(&mut self, id: PacketId) -> bool {
         let stored = self.entries.get(&id).is_some_and(|entry| entry.stored);
         if stored {
@@ -105,7 +109,7 @@ impl InboundQos2 {
     fn remove(&mut self, id: PacketId) -> Option<Qos2Entry> {
         let before = self.entries.remove(&id);
         if self.entries.is_empty() {
-            self.entries = BTreeMap::new(); // An empty map would keep a node.
+            self.entries = BTreeMap::new(); // An emptied map would keep its root node allocated.
         }
         before
     }
@@ -121,7 +125,7 @@ mod tests {
 
     // covers: [MQTT-4.3.3-10] [MQTT-4.3.3-12]
     #[test]
-    fn a_repeat_is_delivered_only_after_its_release() {
+    fn qos2_identifier_is_a_duplicate_until_released() {
         let mut inbound = InboundQos2::new(1);
         assert_eq!(inbound.publish(id(7), 1, 0), Ok(PublishAction::Append));
         assert_eq!(
@@ -137,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn another_message_under_an_identifier_that_was_not_released_is_no_repeat() {
+    fn qos2_different_content_is_a_new_message() {
         let mut inbound = InboundQos2::new(1);
         inbound.restore(id(1), 1);
         assert_eq!(inbound.publish(id(1), 2, 0), Ok(PublishAction::Append));
@@ -148,12 +152,12 @@ mod tests {
 
     // covers: [MQTT-3.3.4-7] [MQTT-4.3.3-9]
     #[test]
-    fn the_window_is_shared_with_qos_1_and_a_refused_message_leaves_it() {
+    fn qos2_window_is_shared_with_qos1_and_freed_by_rejection() {
         let mut inbound = InboundQos2::new(2);
         assert_eq!(inbound.publish(id(1), 1, 1), Ok(PublishAction::Append));
         assert_eq!(inbound.publish(id(2), 1, 1), Err(ReceiveMaximumExceeded));
         inbound.reject(id(1));
         assert_eq!(inbound.publish(id(2), 1, 1), Ok(PublishAction::Append));
-        assert!(!inbound.release(id(2)), "not owned yet");
+        assert!(!inbound.release(id(2)), "not stored yet");
     }
 }

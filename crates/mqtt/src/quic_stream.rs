@@ -1,10 +1,10 @@
-//! A further stream of a connection over QUIC, as EMQX's clients use them: it begins with any packet but
-//! CONNECT, and its client is the one that the first stream let in.
+//! Additional streams of a QUIC connection, as EMQX's clients use them. Such a stream starts with
+//! any packet other than CONNECT and belongs to the client that authenticated on the first stream.
 //!
-//! Below it is a session of its own, which forgets everything with the stream: packet identifiers,
-//! subscriptions and what is delivered for them are the stream's. It is opened by the first stream's
-//! CONNECT, and its CONNACK is kept from the client. A stream that begins with a CONNECT is a connection
-//! like any other.
+//! Each stream has its own session, which ends with the stream and owns its packet identifiers,
+//! subscriptions and deliveries. The session is opened by replaying the first stream's CONNECT, and
+//! the resulting CONNACK is suppressed. A stream that starts with its own CONNECT is an independent
+//! connection.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -16,40 +16,40 @@ use protocol::{Close, Input, Now, Outbox, Peer, Request};
 use crate::Session;
 use crate::rewrite::RewriteRules;
 
-/// A CONNACK's first byte.
+/// The first byte of a CONNACK.
 const CONNACK: u8 = 0x20;
 
-/// The kind of packet that opens a connection, in the upper half of its first byte.
+/// The packet type of CONNECT, found in the upper four bits of the first byte.
 const CONNECT: u8 = 1;
 
-/// See the module's text.
+/// The session of an additional QUIC stream.
 #[derive(Debug)]
 pub(crate) struct DataStreamSession {
     session: Session,
-    /// Tells the sessions of one client apart.
+    /// Makes the session name unique among the streams of one client.
     seed: u64,
     state: State,
 }
 
 #[derive(Debug)]
 enum State {
-    /// Nothing has come.
+    /// No data has arrived yet.
     AwaitingData(Box<StreamOrigin>),
-    /// The session is asked for.
+    /// The replayed CONNECT is being processed.
     Attaching(Version),
-    /// The client speaks to the session itself.
+    /// Input and output pass through unchanged.
     Established,
 }
 
 #[derive(Debug)]
 struct StreamOrigin {
-    /// What the first stream began with.
+    /// The first bytes of the first stream.
     first: Bytes,
     rules: RewriteRules,
     peer: Peer,
 }
 
-/// What is done unasked for a client, and told of its connection, is done once: for the first stream.
+/// Disables automatic subscriptions and connection events, which apply only to the first stream.
 fn disable_first_stream_hooks(peer: &mut Peer) {
     let node = Arc::make_mut(&mut peer.node);
     node.auto_subscribe.clear();
@@ -57,14 +57,15 @@ fn disable_first_stream_hooks(peer: &mut Peer) {
 }
 
 impl DataStreamSession {
-    /// A stream that has said nothing yet.
+    /// Creates the session of a new stream.
     pub(crate) fn new(rules: RewriteRules, now: Now, peer: Peer, first: Bytes) -> Self {
         let session = Session::with_rules(rules.clone(), now, &peer);
         let (seed, origin) = (peer.seed, Box::new(StreamOrigin { first, rules, peer }));
         Self { session, seed, state: State::AwaitingData(origin) }
     }
 
-    /// Keeps the session apart from that of the first stream, and the CONNACK from the client.
+    /// Gives the session a name distinct from the first stream's, and removes the CONNACK from the
+    /// output.
     fn join(&mut self, version: Version, out: &mut Outbox) {
         for (_, request) in &mut out.requests {
             if let Request::AttachSession(claim) = request {
@@ -75,17 +76,18 @@ impl DataStreamSession {
         let output = out.buffer();
         if output.first() == Some(&CONNACK) {
             let taken = decode(output, version, &Limits::default());
-            debug_assert!(matches!(taken, Ok(Some(_))), "it was written as one piece");
+            debug_assert!(matches!(taken, Ok(Some(_))), "the CONNACK is a complete packet");
             self.state = State::Established;
         }
     }
 }
 
-/// The CONNECT of a further stream, and its version.
+/// Derives the CONNECT for an additional stream from that of the first stream, and returns it with
+/// its version.
 fn derive_connect(first: Bytes) -> Result<(BytesMut, Version), Close> {
     let violation = || {
-        let reason =
-            "the first stream did not begin with a CONNECT, or with one too long to be kept";
+        let reason = "the first QUIC stream did not start with a CONNECT, or its CONNECT is too \
+                 large for additional streams";
         Close::Violation(reason.to_owned())
     };
     let connect = decode_connect(&mut BytesMut::from(first), &Limits::default());
@@ -93,8 +95,9 @@ fn derive_connect(first: Bytes) -> Result<(BytesMut, Version), Close> {
     (connect.clean_start, connect.keep_alive_secs, connect.will) = (true, 0, None);
     if let Some(properties) = &mut connect.properties {
         if properties.authentication_method.is_some() {
-            // It would have to be challenged again, and expects that on no other stream.
-            let reason = "a client that proves itself by AUTH begins each stream with a CONNECT";
+            // The exchange cannot be replayed, and the client expects no challenge on this stream.
+            let reason =
+                "clients that use enhanced authentication must send a CONNECT on every stream";
             return Err(Close::Rejected(reason.to_owned()));
         }
         properties.session_expiry_secs = None;
@@ -116,7 +119,7 @@ impl protocol::Session for DataStreamSession {
                 disable_first_stream_hooks(&mut origin.peer);
                 self.session = Session::with_rules(origin.rules.clone(), now, &origin.peer);
                 self.state = State::Attaching(version);
-                // It pauses, so that what has come waits until the session stands.
+                // The session pauses, so the client's bytes wait until it is attached.
                 self.session.handle(now, Input::Bytes(&mut connect), out)
             }
             (_, input) => self.session.handle(now, input, out),

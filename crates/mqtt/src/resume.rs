@@ -1,17 +1,17 @@
-//! What of a session outlives a connection.
+//! Session state that outlives a connection.
 //!
-//! Durable subscriptions and unsettled deliveries are the broker's to keep. The rest is rows of the
-//! session's memory:
+//! The broker stores durable subscriptions and unsettled deliveries. Everything else is kept in
+//! session state rows:
 //!
 //! ```text
-//! i [packet identifier: u16 BE] -> [content: u32 BE]   inbound QoS 2, owned and not released
+//! i [packet identifier: u16 BE] -> [content: u32 BE]        inbound QoS 2, stored and not released
 //! o [packet identifier: u16 BE] -> [tag, if any: u64 BE, u64 BE][released: u8]     outbound QoS 2
-//! s [number: u32 BE]            -> [grant][topic filter]      a QoS 0 subscription, or of a stream
-//! p [number: u32 BE]            -> see `replay`               where its client is in a stream
+//! s [number: u32 BE]            -> [options][topic filter]  a QoS 0 or stream subscription
+//! p [number: u32 BE]            -> see `stream_subscription`  offsets of a stream subscription
 //! ```
 //!
-//! Within one run of the server a [`Parting`] goes from one connection to the next besides, with
-//! what has no row: packet identifiers of QoS 1, and live messages that were never stored.
+//! While the server keeps running, a [`TakeoverState`] also passes from one connection to the next.
+//! It holds the state that has no row: QoS 1 packet identifiers and transient messages.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use mqtt_codec::PacketId;
@@ -21,34 +21,35 @@ use crate::outbound::{InFlight, SendQueue};
 use crate::stream_subscription;
 use crate::subscriptions::GrantedOptions;
 
-/// What one connection leaves to the next owner of its session.
+/// The in-memory state that a connection leaves to the next connection of its session.
 #[derive(Debug, Default)]
 pub(crate) struct TakeoverState {
     pub(crate) in_flight: Vec<InFlight>,
-    /// Live messages that found no room.
+    /// Transient messages that were still waiting for the window.
     pub(crate) pending: SendQueue,
     pub(crate) last_id: u16,
-    /// Subscriptions to streams, and where they go on.
+    /// The number and next offsets of each stream subscription.
     pub(crate) streams: Vec<(u32, Vec<PartitionOffset>)>,
 }
 
 impl TakeoverState {
-    /// Whether nothing was ever sent that the client acknowledges.
+    /// Returns `true` if no QoS 1 or 2 message was ever sent or queued.
     pub(crate) fn is_empty(&self) -> bool {
         self.last_id == 0 && self.in_flight.is_empty() && self.pending.is_empty()
     }
 }
 
-/// One row, read back.
+/// A decoded session state row.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum StateRow {
     /// An inbound QoS 2 message that the client has not released.
     Inbound { id: PacketId, content: u32 },
-    /// An outbound QoS 2 message that the client may have got; `released`: has got.
+    /// An outbound QoS 2 message that the client may have received, or has received if `released`
+    /// is set.
     Outbound { id: PacketId, tag: Option<DeliveryTag>, released: bool },
-    /// A QoS 0 subscription.
+    /// A QoS 0 or stream subscription.
     Subscription { number: u32, grant: GrantedOptions, text: Box<[u8]> },
-    /// Where the client is in the stream that this subscription follows.
+    /// The offsets of a stream subscription.
     Offsets { number: u32, offsets: Vec<PartitionOffset> },
 }
 
@@ -87,7 +88,7 @@ pub(crate) fn outbound_row(
     (outbound_key(id), Some(value.freeze()))
 }
 
-/// A key with the number of a subscription.
+/// Builds a key from a row kind and a subscription number.
 pub(crate) fn number_key(kind: u8, number: u32) -> Bytes {
     let mut key = BytesMut::with_capacity(5);
     key.put_u8(kind);
@@ -113,7 +114,7 @@ pub(crate) fn subscription_row(
 }
 
 impl StateRow {
-    /// Reads a row back; `None` for one that no version of this crate wrote.
+    /// Decodes a row. Returns `None` if its format is unknown.
     pub(crate) fn read(key: &[u8], value: &[u8]) -> Option<Self> {
         let (kind, key) = key.split_first()?;
         let id = || PacketId::new(u16::from_be_bytes(key.try_into().ok()?));
@@ -155,7 +156,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rows_come_back_from_their_bytes() {
+    fn state_rows_round_trip() {
         let id = PacketId::new(0x1234).unwrap();
         let tag = DeliveryTag { source: 1, offset: u64::MAX };
         let (key, value) = inbound_row(id, 7);

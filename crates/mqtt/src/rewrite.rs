@@ -1,11 +1,12 @@
-//! Topics written anew: rules by which what clients name becomes another topic.
+//! Topic rewrite rules.
 //!
 //! ```text
 //! ACTION SOURCE REGEX DESTINATION        publish x/# ^x/y/(.+)$ z/$1
 //! ```
 //!
-//! The first rule whose source covers a topic is its rule, as in EMQX. Where the expression does not
-//! match, the topic stays as it is. Absent: which packets name topics.
+//! As in EMQX, only the first rule whose source filter covers the topic applies. If its regular
+//! expression does not match, the topic is unchanged. The `client_events` module applies the rules
+//! to packets.
 
 use std::sync::Arc;
 
@@ -14,30 +15,31 @@ use model::filter::Filter;
 use protocol::Node;
 use regex_lite::{Captures, Regex, RegexBuilder};
 
-/// Most rules: each may be looked at for each message.
+/// Maximum number of rules. Every message may be matched against each of them.
 const RULES_MAX: usize = 100;
-/// Memory that one compiled expression may take.
+/// Maximum size of one compiled regular expression.
 const REGEX_BYTES: usize = 64 * 1024;
 
-/// What a client does with a topic.
+/// The operation in which a client uses a topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum TopicAction {
-    /// It publishes there.
+    /// PUBLISH, or a will.
     Publish,
-    /// It subscribes to it, or ends that.
+    /// SUBSCRIBE or UNSUBSCRIBE.
     Subscribe,
 }
 
-/// Whose topic it is.
+/// The values of the `%c` and `%u` placeholders.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ClientNames<'a> {
-    /// The client's name.
+    /// The client identifier.
     pub(crate) client: &'a str,
-    /// The user's.
+    /// The user name.
     pub(crate) user: &'a str,
 }
 
-/// A rule names the client or its user, and that name would mean other topics than its own.
+/// A placeholder's value is empty or contains `/`, `+` or `#`, so it could address other clients'
+/// topics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct RewriteError;
 
@@ -47,52 +49,52 @@ pub(crate) struct RewriteRules(Arc<[Rule]>);
 
 #[derive(Debug)]
 struct Rule {
-    /// `None`: both.
+    /// `None` if the rule applies to both operations.
     only: Option<TopicAction>,
     source: String,
     regex: Regex,
     destination: Vec<TemplatePart>,
 }
 
-/// A piece of a destination.
+/// A part of a destination template.
 #[derive(Debug, PartialEq, Eq)]
 enum TemplatePart {
     Text(String),
-    /// What a group of the expression matched; 0 = all of it.
+    /// A capture group. Group 0 is the whole match.
     Group(usize),
     Client,
     User,
 }
 
 impl RewriteRules {
-    /// Reads rules.
+    /// Parses rules.
     ///
     /// # Errors
     ///
-    /// What is wrong with the first one that cannot be used, as one sentence.
+    /// Returns a one-sentence description of the first invalid rule.
     pub(crate) fn read(texts: &[String]) -> Result<Self, String> {
         if texts.len() > RULES_MAX {
-            return Err(format!("expected {RULES_MAX} rules at most, found {}", texts.len()));
+            return Err(format!("expected at most {RULES_MAX} rules, found {}", texts.len()));
         }
         let rule = |text: &String| Rule::read(text).map_err(|what| format!("{text:?}: {what}"));
         Ok(Self(texts.iter().map(rule).collect::<Result<_, _>>()?))
     }
 
-    /// Those of a client's server, which has checked them.
+    /// Parses the rules of a server, whose configuration has already been validated.
     pub(crate) fn of(node: &Node) -> Self {
         Self::read(&node.clients.rewrites).unwrap_or_default()
     }
 
-    /// Whether there are none.
+    /// Returns `true` if there are no rules.
     pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// The topic or topic filter that this one stands for; `None`: it stays.
+    /// Returns the rewritten topic name or filter, or `None` if it is unchanged.
     ///
     /// # Errors
     ///
-    /// [`Unnameable`].
+    /// Returns [`RewriteError`] if a placeholder cannot be substituted safely.
     pub(crate) fn rewrite(
         &self,
         what: TopicAction,
@@ -120,20 +122,24 @@ impl Rule {
             _ => return Err(format!("expected publish, subscribe or all, found {action:?}")),
         };
         Filter::mqtt(&Bytes::copy_from_slice(source.as_bytes()))
-            .map_err(|error| format!("{source:?} is no topic filter: {error}"))?;
+            .map_err(|error| format!("{source:?} is not a valid topic filter: {error}"))?;
         let regex = RegexBuilder::new(regex).size_limit(REGEX_BYTES).build();
-        let regex = regex.map_err(|error| format!("the expression cannot be used: {error}"))?;
+        let regex = regex.map_err(|error| format!("invalid regular expression: {error}"))?;
         let groups = regex.captures_len();
         let destination = parts(destination);
         for part in &destination {
             match part {
                 TemplatePart::Group(group) if *group >= groups => {
-                    return Err(format!("${group} is not there: the expression has no such group"));
+                    return Err(format!(
+                        "capture group ${group} does not exist in the regular expression"
+                    ));
                 }
                 TemplatePart::Text(text)
                     if only != Some(TopicAction::Subscribe) && text.contains(['+', '#']) =>
                 {
-                    return Err("nobody can publish to a destination with wildcards".to_owned());
+                    return Err(
+                        "the destination of a publish rule must not contain wildcards".to_owned()
+                    );
                 }
                 TemplatePart::Text(_)
                 | TemplatePart::Group(_)
@@ -161,7 +167,7 @@ impl Rule {
     }
 }
 
-/// Takes a destination apart: `$1`, `%c` and `%u` stand for something.
+/// Parses a destination template with the placeholders `$1`, `%c` and `%u`.
 fn parts(text: &str) -> Vec<TemplatePart> {
     let (mut parts, mut plain, mut rest) = (Vec::new(), String::new(), text);
     while let Some(first) = rest.chars().next() {
@@ -192,7 +198,7 @@ fn parts(text: &str) -> Vec<TemplatePart> {
     parts
 }
 
-/// Whether a topic filter covers a topic, or all that another filter covers.
+/// Returns `true` if `filter` matches a topic name, or every topic that another filter matches.
 fn covers(filter: &str, topic: &str) -> bool {
     if topic.starts_with('$') && filter.starts_with(['+', '#']) {
         return false;
@@ -224,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_rule_that_covers_a_topic_decides() {
+    fn rewrite_uses_first_covering_rule() {
         let rules = rules(&[
             r"all y/+/z/# ^y/(.+)/z/(.+)$ y/z/$2",
             r"all x/# ^x/y/(.+)$ z/y/x/$1",
@@ -244,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rule_is_for_publishers_or_subscribers_or_both() {
+    fn rewrite_rule_applies_only_to_its_action() {
         let rules = rules(&["publish a ^a$ p", "subscribe a/# ^a(/.*)?$ s/+/$0"]).unwrap();
         assert_eq!(both(&rules, "a"), [Some("p".to_owned()), Some("s/+/a".to_owned())]);
         assert_eq!(both(&rules, "a/#"), [None, Some("s/+/a/#".to_owned())]);
@@ -252,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_that_would_mean_other_topics_names_nothing() {
+    fn rewrite_fails_when_placeholder_is_not_one_level() {
         let rules = rules(&["all # ^(.*)$ %c/%u/$1/%d$"]).unwrap();
         assert_eq!(both(&rules, "t")[0].as_deref(), Some("pump-7/ada/t/%d$"));
         for (client, user) in [("a/b", "u"), ("#", "u"), ("c", "+"), ("c", "")] {
@@ -262,15 +268,15 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_said() {
+    fn invalid_rule_error_names_the_problem() {
         for (text, what) in [
             ("publish a ^a$", "four words"),
             ("both a ^a$ b", "publish, subscribe or all"),
-            ("all a# ^a$ b", "no topic filter"),
-            ("all a ^(a$ b", "cannot be used"),
-            ("all a ^a$ b/$1", "$1 is not there"),
+            ("all a# ^a$ b", "not a valid topic filter"),
+            ("all a ^(a$ b", "invalid regular expression"),
+            ("all a ^a$ b/$1", "$1 does not exist"),
             ("all a ^a$ b/#", "wildcards"),
-            ("all a (a{1000}){1000} b", "cannot be used"),
+            ("all a (a{1000}){1000} b", "invalid regular expression"),
         ] {
             let error = rules(&[text]).unwrap_err();
             assert!(error.contains(what), "{text}: {error}");

@@ -1,10 +1,10 @@
-//! The life of a connection: CONNECT, login, the claim of its session, packets, the end.
+//! The connection lifecycle: CONNECT, authentication, attaching the session, and closing.
 //!
 //! ```text
-//! Fresh --CONNECT--> Claiming --Authenticated, Claimed--> Open --> Ended
-//!   |                 ^    '-AUTH-.                                 ^
-//!   |                 '-----------'                                 |
-//!   '------- refused, malformed, too late --------------------------'
+//! AwaitingConnect --CONNECT--> Attaching --authenticated, attached--> Connected --> Ended
+//!   |                           ^    '-AUTH-.                                       ^
+//!   |                           '-----------'                                       |
+//!   '------------------- rejected, malformed or timed out --------------------------'
 //! ```
 
 use std::sync::Arc;
@@ -32,38 +32,38 @@ use crate::rewrite::RewriteRules;
 use crate::subscribe;
 use crate::will::Will;
 
-/// How long a client may take from its first byte, or from none, to a session.
+/// Maximum time from the accept until the session is attached.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// What a packet may be longer than the largest payload: topic and properties.
+/// Allowance for the topic and properties on top of the maximum payload size.
 const HEAD_BYTES_MAX: usize = 64 * 1024 + 4096;
 
-/// One MQTT connection, from its first byte to its last.
+/// The state machine of one MQTT connection.
 #[derive(Debug)]
 pub struct Session {
     node: Arc<Node>,
-    /// Where something is done for clients unasked.
+    /// Present if topic rewriting or client events are configured.
     hooks: Option<Box<ClientHooks>>,
     state: State,
 }
 
 #[derive(Debug)]
 enum State {
-    /// Nothing but a CONNECT is accepted, and that soon.
+    /// Only a CONNECT is accepted, and it must arrive before the deadline.
     AwaitingConnect(Box<AwaitingConnect>),
-    /// The session is asked for; an earlier owner may have to let go first.
+    /// Authenticating or attaching the session, which may wait for a previous connection to detach.
     Attaching(Box<Attaching>),
     Connected(Box<Connected>),
     Ended,
 }
 
-/// What is known before a client says anything.
+/// The state before CONNECT.
 #[derive(Clone, Copy, Debug)]
 struct AwaitingConnect {
     deadline: Instant,
-    /// What names are made of that nobody else has.
+    /// A random seed for unique names.
     seed: u64,
-    /// Nobody is served without having been let in.
+    /// Whether the client must authenticate.
     login: bool,
 }
 
@@ -74,45 +74,45 @@ struct Attaching {
     clean: bool,
     /// The session's name: the client identifier.
     name: Bytes,
-    /// Who was let in.
+    /// The authenticated user.
     user: Bytes,
-    /// What an MQTT 5 client is told in CONNACK.
+    /// The CONNACK properties for an MQTT 5 client.
     connack_properties: Option<Box<Properties>>,
-    /// What is left to do.
+    /// The current step of the handshake.
     step: HandshakeStep,
 }
 
 #[derive(Debug)]
 enum HandshakeStep {
-    /// To be let in, and then to claim the session.
+    /// Authenticating with the credentials in CONNECT.
     Login {
         password: bool,
     },
-    /// The same by a method that takes several messages.
+    /// Authenticating with a multi-step method.
     EnhancedAuth,
     Attach,
 }
 
-/// A name that nobody else has [MQTT-3.1.3-6].
+/// Generates a unique client identifier [MQTT-3.1.3-6].
 fn assigned_id(seed: u64) -> MqttString {
     MqttString::new(Bytes::from(format!("auto-{seed:016x}")))
         .expect("a short ASCII text is a valid field")
 }
 
-/// Where a client can have answers sent that asks for it: a subject of its own, which it may
-/// subscribe to without a right and which others answer to [MQTT-3.1.2-28].
+/// Returns a unique response topic if the client requested Response Information [MQTT-3.1.2-28].
+/// The client needs no grant to subscribe to it.
 fn response_information(props: &Properties, seed: u64) -> Option<MqttString> {
     props.request_response_information.filter(|wants| *wants)?;
     MqttString::new(Bytes::from(format!("_INBOX/{seed:016x}"))).ok()
 }
 
 impl Session {
-    /// A connection that has said nothing yet.
+    /// Creates the session of a new connection.
     pub fn new(now: Now, peer: &Peer) -> Self {
         Self::with_rules(RewriteRules::of(&peer.node), now, peer)
     }
 
-    /// The same at a server whose rules were read already.
+    /// Like [`Self::new`], with rewrite rules that are already parsed.
     pub(crate) fn with_rules(rules: RewriteRules, now: Now, peer: &Peer) -> Self {
         let deadline = now.instant + CONNECT_TIMEOUT;
         let awaiting = AwaitingConnect { deadline, seed: peer.seed, login: peer.auth_required };
@@ -123,7 +123,7 @@ impl Session {
         }
     }
 
-    /// The largest packet that is accepted, as MQTT 5 clients are told.
+    /// Returns the maximum packet size, which is announced to MQTT 5 clients.
     fn packet_bytes_max(&self) -> u32 {
         let bytes = self.node.limits.max_message_bytes.saturating_add(HEAD_BYTES_MAX);
         u32::try_from(bytes).unwrap_or(u32::MAX)
@@ -207,7 +207,7 @@ impl Session {
         Ok(())
     }
 
-    /// Takes in the CONNECT: says no at once, or asks for the session.
+    /// Handles CONNECT: rejects it, or starts authenticating and attaching the session.
     fn connect(
         &mut self,
         connect: &Connect,
@@ -228,7 +228,7 @@ impl Session {
             Version::V5 => false,
         };
         if connect.client_id.is_empty() && requires_id {
-            let reason = "no client identifier";
+            let reason = "client identifier is required";
             return Err(reject(writer, ReasonCode::ClientIdentifierNotValid, reason, cx));
         }
         let will = match connect.will.as_deref().map(Will::new).transpose() {
@@ -283,7 +283,8 @@ impl Session {
         Ok(())
     }
 
-    /// The keep alive that holds: MQTT 5 clients can be told to be heard from more often.
+    /// Returns the effective keep-alive. The configured maximum applies only to MQTT 5, which can
+    /// announce it.
     fn keep_alive_secs(&self, connect: &Connect) -> u16 {
         let requested = connect.keep_alive_secs;
         match self.node.limits.max_keep_alive_secs.filter(|_| connect.version.is_v5()) {
@@ -292,7 +293,7 @@ impl Session {
         }
     }
 
-    /// An answer on the way to the session.
+    /// Handles a broker reply before CONNACK.
     fn on_handshake_reply(
         &mut self,
         reply: Reply,
@@ -314,18 +315,18 @@ impl Session {
                 return Ok(());
             }
             HandshakeStep::Login { password: true } => {
-                let reason = "the name or the password is wrong";
+                let reason = "authentication failed: invalid user name or password";
                 auth_failure(&reply, (ReasonCode::BadUserNameOrPassword, reason))
             }
             HandshakeStep::Login { password: false } => {
-                let reason = "nobody is let in without a name and a password";
+                let reason = "authentication required: connect with a user name and password";
                 auth_failure(&reply, (ReasonCode::NotAuthorized, reason))
             }
         };
         Err(reject(writer, code, reason, cx))
     }
 
-    /// The session is ours, or is not to be had.
+    /// Handles the reply to the attach request and sends CONNACK.
     fn on_attached(&mut self, reply: Reply, cx: &mut Context<'_>) -> Result<(), DisconnectCause> {
         let State::Attaching(attaching) = std::mem::replace(&mut self.state, State::Ended) else {
             return Ok(());
@@ -346,7 +347,7 @@ impl Session {
                     ReasonCode::ServerUnavailable
                 }
             };
-            return Err(reject(writer, code, "the session is not to be had", cx));
+            return Err(reject(writer, code, "failed to attach the session", cx));
         };
         let present = attached.present && !clean;
         let expiry_secs = match negotiated.expiry {
@@ -370,7 +371,7 @@ impl Session {
         Ok(())
     }
 
-    /// What all MQTT 5 clients are told in CONNACK, where it is not the default.
+    /// Returns the non-default CONNACK properties that every MQTT 5 client gets.
     fn connack_properties(&self) -> Properties {
         Properties {
             receive_maximum: RECEIVE_MAXIMUM.try_into().ok(),
@@ -384,18 +385,18 @@ impl Session {
         let (code, reason, close) = match notice {
             Notice::SessionTakenOver => (
                 ReasonCode::SessionTakenOver,
-                "another connection took over",
+                "session taken over by another connection",
                 Close::SessionTakenOver,
             ),
             Notice::Draining => {
-                (ReasonCode::ServerShuttingDown, "the server is going down", Close::Draining)
+                (ReasonCode::ServerShuttingDown, "server is shutting down", Close::Draining)
             }
             Notice::Kicked => {
-                let reason = "an administrator ended the connection";
+                let reason = "disconnected by an administrator";
                 (ReasonCode::AdministrativeAction, reason, Close::Rejected(reason.to_owned()))
             }
             Notice::SlowReceiver => {
-                let reason = "too much waits to be read";
+                let reason = "slow consumer: too much pending output";
                 (ReasonCode::QuotaExceeded, reason, Close::Rejected(reason.to_owned()))
             }
             Notice::PermissionsReduced(scope) => {
@@ -404,7 +405,7 @@ impl Session {
                 }
                 return Ok(());
             }
-            // A QoS 0 publish has no answer.
+            // MQTT cannot express these notices; a denied QoS 0 publish has no acknowledgement.
             Notice::ConsumerCancelled(_)
             | Notice::PublishingBlocked(_)
             | Notice::Throttled(_)
@@ -429,7 +430,7 @@ impl Session {
             }
             State::Attaching(attaching) if now >= attaching.deadline => {
                 let writer = attaching.negotiated.writer;
-                let reason = "the session's former owner does not let go";
+                let reason = "timed out waiting for authentication or session takeover";
                 Err(reject(writer, ReasonCode::ServerUnavailable, reason, cx))
             }
             State::Connected(connected) => connected.timeout(cx),
@@ -437,18 +438,18 @@ impl Session {
         }
     }
 
-    /// Lets go of the session, once.
+    /// Detaches the session. Further calls do nothing.
     fn end(&mut self, cx: &mut Context<'_>) {
         if let State::Connected(mut connected) = std::mem::replace(&mut self.state, State::Ended) {
             connected.end(cx);
         }
     }
 
-    /// Says what is left to say.
+    /// Sends the final packet, if any, and returns the close reason for the driver.
     fn close(&self, cause: DisconnectCause, cx: &mut Context<'_>) -> Close {
         let mut notify = |code: ReasonCode, reason: &str| match &self.state {
             State::Connected(connected) => connected.writer().send_disconnect(code, reason, cx),
-            // No DISCONNECT comes before a CONNACK [MQTT-3.14.0-1].
+            // DISCONNECT must not precede CONNACK [MQTT-3.14.0-1].
             State::Attaching(attaching) => {
                 let is_valid = code.is_valid_in(PacketType::ConnAck);
                 let code = if is_valid { code } else { ReasonCode::ProtocolError };
@@ -471,7 +472,7 @@ impl Session {
 }
 
 impl Attaching {
-    /// Asks for the client to be let in, where that has to be, or for its session.
+    /// Starts authentication if it is needed, and attaches the session otherwise.
     fn begin(
         &mut self,
         credentials: Credentials,
@@ -496,7 +497,7 @@ impl Attaching {
         }
     }
 
-    /// Whether the client has to say something before it goes on.
+    /// Returns `true` while the server waits for the client's AUTH.
     fn waits_for_client(&self) -> bool {
         self.negotiated
             .enhanced_auth
@@ -504,7 +505,7 @@ impl Attaching {
             .is_some_and(|enhanced_auth| enhanced_auth.is_challenged())
     }
 
-    /// Takes in the AUTH that answers a challenge; the client has nothing else to say
+    /// Handles the AUTH that responds to a challenge. Only DISCONNECT is also allowed here
     /// [MQTT-3.1.2-30].
     fn bytes(
         &mut self,
@@ -524,11 +525,11 @@ impl Attaching {
         } else if let Packet::Disconnect(_) = packet {
             Err(DisconnectCause::Close(Close::Done))
         } else {
-            Err(DisconnectCause::violation(ReasonCode::ProtocolError, "AUTH was to come"))
+            Err(DisconnectCause::violation(ReasonCode::ProtocolError, "expected an AUTH packet"))
         }
     }
 
-    /// The client has proven itself, or not, or has to say more.
+    /// Handles a reply during enhanced authentication, and attaches the session on success.
     fn on_auth_reply(
         &mut self,
         reply: Reply,
@@ -554,7 +555,7 @@ impl Attaching {
     }
 }
 
-/// How long the session is to last after the connection.
+/// Returns how long the session lasts after the connection closes.
 fn expiry_at(connect: &Connect, props: &Properties) -> Expiry {
     match connect.version {
         Version::V5 => expiry_of(props.session_expiry_secs.unwrap_or(0)),
@@ -564,7 +565,8 @@ fn expiry_at(connect: &Connect, props: &Properties) -> Expiry {
     }
 }
 
-/// A password without a name is allowed from MQTT 5 on (§3.1.2.9): a token.
+/// Extracts the credentials. A password without a user name, allowed since MQTT 5 (§3.1.2.9), is a
+/// token.
 fn credentials_of(connect: &Connect) -> Credentials {
     let password = connect
         .password
@@ -589,7 +591,7 @@ impl protocol::Session for Session {
         let result = self.input(input, &mut cx);
         let mut result = result.map_err(|cause| self.close(cause, &mut cx));
         if cx.send_failed && result.is_ok() {
-            let reason = "an answer is above the client's maximum packet size";
+            let reason = "response exceeds the client's Maximum Packet Size";
             result = Err(Close::Rejected(reason.to_owned()));
         }
         if let State::Connected(connected) = &mut self.state {
@@ -631,7 +633,7 @@ impl protocol::Session for Session {
     }
 }
 
-/// Sends the CONNACK that says no; no packet follows it [MQTT-3.1.4-6].
+/// Sends a CONNACK with an error code. No packet follows it [MQTT-3.1.4-6].
 fn reject(
     writer: PacketWriter,
     code: ReasonCode,
@@ -645,17 +647,17 @@ fn reject(
     DisconnectCause::Close(Close::Rejected(reason.to_owned()))
 }
 
-/// Sends the client to another server (MQTT 5.0 §4.11).
+/// Redirects the client to another server (MQTT 5.0 §4.11).
 fn redirect(writer: PacketWriter, other: &str, cx: &mut Context<'_>) -> DisconnectCause {
     let server_reference = MqttString::try_from(other).ok().filter(|_| writer.version.is_v5());
     let properties = Some(Box::new(Properties { server_reference, ..Properties::default() }));
     let code = ReasonCode::UseAnotherServer;
     writer.send(&Packet::ConnAck(ConnAck { session_present: false, code, properties }), cx);
-    DisconnectCause::Close(Close::Rejected(format!("sent to {other}")))
+    DisconnectCause::Close(Close::Rejected(format!("redirected to {other}")))
 }
 
-/// Answers a CONNECT that could not be read: in MQTT 5 and after an unknown version by CONNACK,
-/// otherwise by closing the connection [MQTT-3.1.4-1] [MQTT311-3.1.4-1].
+/// Rejects a malformed CONNECT. MQTT 5 and unsupported versions get a CONNACK; otherwise the
+/// connection is just closed [MQTT-3.1.4-1] [MQTT311-3.1.4-1].
 fn reject_malformed(
     error: DecodeError,
     level: Option<u8>,
@@ -663,7 +665,7 @@ fn reject_malformed(
 ) -> DisconnectCause {
     let code = error.reason();
     let version = match error {
-        // A level with the upper bit is a bridge's; none speaks MQTT 5.
+        // A level with the top bit set comes from a bridge, and such bridges do not use MQTT 5.
         DecodeError::UnsupportedVersion { level: 6..0x80 } => Some(Version::V5),
         DecodeError::UnsupportedVersion { .. } => Some(Version::V311),
         DecodeError::Packet(_)

@@ -1,15 +1,16 @@
-//! Streams that a client follows: `$stream/NAME[@START][/FILTER]` (ADR 31).
+//! Stream subscriptions: `$stream/NAME[@START][/FILTER]` (ADR 31).
 //!
-//! Messages come as answers to requests, each with the place to go on from, and the next request goes
-//! out once the client has taken most of what came before. What is in flight is sent again as any
-//! message that nobody else has. Of a durable session a row says where its client is:
+//! Messages arrive in replies to tail requests, together with the offsets from which to continue.
+//! The next request is sent once the client has consumed most of the previous batch. The session
+//! itself resends in-flight messages, as it does for transient ones. A persistent session stores
+//! its offsets in a state row:
 //!
 //! ```text
 //! p [number: u32 BE] -> ([partition: u32 BE][offset: u64 BE])*
 //! ```
 //!
-//! It is written when following begins, from time to time, and when the connection ends. After a crash
-//! the client gets again what came since.
+//! The row is written when the subscription starts, periodically, and when the connection ends.
+//! After a crash the client receives the messages since the last write again.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use model::filter::Filter;
@@ -18,26 +19,26 @@ use protocol::{PartitionOffset, Request, StartPosition, StreamRef, Tail};
 
 use crate::resume::number_key;
 
-/// What the topic filters of such subscriptions begin with, as in EMQX.
+/// The filter prefix of stream subscriptions, as in EMQX.
 const STREAM: &[u8] = b"$stream/";
-/// The user property that says where to begin, and where a message was found.
+/// The user property that gives the start position in SUBSCRIBE and the offset in PUBLISH.
 pub(crate) const OFFSET: &str = "stream-offset";
-/// Where to begin, for a client that said something else.
-pub(crate) const INVALID_START: &str = "a stream is followed from first, last, next, OFFSET, \
-                                 PARTITION:OFFSET or time:MILLISECONDS";
-/// Most streams that one connection follows.
+/// The reason string for an invalid start position.
+pub(crate) const INVALID_START: &str =
+    "invalid start position; use first, last, next, OFFSET, PARTITION:OFFSET or time:MILLISECONDS";
+/// Maximum number of stream subscriptions per connection.
 pub(crate) const MAX_STREAMS: usize = 16;
-/// While so many messages wait for their client, none are asked for.
+/// No batch is requested while the send queue holds this many messages.
 pub(crate) const MAX_QUEUED: usize = 64;
-/// The row of a durable session's place is written again after so many messages.
+/// Number of messages after which a persistent session stores its offsets again.
 const SAVE_INTERVAL: usize = 1000;
 
-/// Whether a topic filter means a stream, well formed or not.
+/// Returns `true` if the topic filter has the stream prefix, even if the rest is invalid.
 pub(crate) fn is_stream(text: &[u8]) -> bool {
     text.starts_with(STREAM)
 }
 
-/// What a topic filter asks of a stream.
+/// A parsed `$stream/` topic filter.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct StreamFilter {
     stream: Bytes,
@@ -46,12 +47,12 @@ pub(crate) struct StreamFilter {
 }
 
 impl StreamFilter {
-    /// Takes such a topic filter apart. What it does not say of the start is said by the properties,
-    /// or it is what comes next.
+    /// Parses a topic filter. The start position comes from the filter, else from the user
+    /// property, and defaults to the next message.
     ///
     /// # Errors
     ///
-    /// What is wrong with it.
+    /// Returns a reason string if the stream name, start position or filter is invalid.
     pub(crate) fn read(text: &[u8], properties: Option<&Properties>) -> Result<Self, &'static str> {
         let text = text.strip_prefix(STREAM).unwrap_or(text);
         let at = text.iter().position(|byte| *byte == b'/');
@@ -63,22 +64,22 @@ impl StreamFilter {
             pairs.iter().find(|(name, _)| *name == OFFSET).map(|(_, start)| start.as_str())
         });
         let from = value.map_or(Some(StartPosition::Next), parse_start).ok_or(INVALID_START)?;
-        let filter =
-            Filter::mqtt(&Bytes::copy_from_slice(filter)).map_err(|_| "no topic filter")?;
+        let filter = Filter::mqtt(&Bytes::copy_from_slice(filter))
+            .map_err(|_| "invalid topic filter after the stream name")?;
         if name.is_empty() {
-            return Err("no stream is named");
+            return Err("stream name is missing");
         }
         Ok(Self { stream: Bytes::copy_from_slice(name), filter, from })
     }
 
-    /// The request that begins.
+    /// Builds the tail request.
     pub(crate) fn request(self, number: u32) -> Request {
         let Self { stream, filter, from } = self;
         Request::Tail(Tail { number, stream: StreamRef::Name(stream), filter, from })
     }
 }
 
-/// Where to begin, in the words of RabbitMQ's streams, and in those of EMQX and Kafka.
+/// Parses a start position. Accepts the keywords of RabbitMQ streams, EMQX and Kafka.
 fn parse_start(text: &str) -> Option<StartPosition> {
     Some(match text {
         "first" | "earliest" => StartPosition::First,
@@ -94,34 +95,34 @@ fn parse_start(text: &str) -> Option<StartPosition> {
     })
 }
 
-/// The property that says where a message was found.
+/// Returns the user property that carries a message's partition and offset.
 pub(crate) fn offset_property(position: PartitionOffset) -> Option<(MqttString, MqttString)> {
     let value = format!("{}:{}", position.partition, position.offset);
     Some((MqttString::from_static(OFFSET), MqttString::try_from(value.as_str()).ok()?))
 }
 
-/// One stream that a client follows.
+/// The state of one stream subscription.
 #[derive(Debug)]
 pub(crate) struct StreamSubscription {
-    /// Its subscription.
+    /// The subscription number.
     pub(crate) number: u32,
     filter: StreamFilter,
-    /// Where to go on.
+    /// The next offset to read in each partition.
     pub(crate) offsets: Vec<PartitionOffset>,
-    /// Messages are asked for.
+    /// Whether a tail request is in flight.
     is_requested: bool,
-    /// Messages since its row was written.
+    /// Number of messages received since the offsets were last stored.
     unsaved: usize,
 }
 
 impl StreamSubscription {
-    /// A subscription with this topic filter goes on there.
+    /// Creates the subscription for a topic filter, positioned at `offsets`.
     pub(crate) fn at(number: u32, text: &[u8], offsets: Vec<PartitionOffset>) -> Option<Self> {
         let filter = StreamFilter::read(text, None).ok()?;
         Some(Self { number, filter, offsets, is_requested: false, unsaved: 0 })
     }
 
-    /// Asks for more, unless that was done.
+    /// Returns the next tail request, or `None` if one is already in flight.
     pub(crate) fn next_request(&mut self) -> Option<Request> {
         let offsets = self.offsets.clone();
         let from = StartPosition::Offsets(offsets);
@@ -129,7 +130,7 @@ impl StreamSubscription {
             .then(|| StreamFilter { from, ..self.filter.clone() }.request(self.number))
     }
 
-    /// So many messages came, and it goes on there; whether its row is to be written.
+    /// Records a batch and the offsets after it. Returns `true` if the offsets should be stored.
     pub(crate) fn on_batch(&mut self, messages: usize, offsets: Vec<PartitionOffset>) -> bool {
         (self.offsets, self.is_requested) = (offsets, false);
         self.unsaved += messages;
@@ -141,9 +142,9 @@ impl StreamSubscription {
     }
 }
 
-/// All streams that a client follows. Most clients follow none, and have no room for them.
+/// The stream subscriptions of a client. Most clients have none, and nothing is allocated for them.
 #[derive(Debug, Default)]
-#[expect(clippy::box_collection, reason = "a pointer is all that an idle connection pays")]
+#[expect(clippy::box_collection, reason = "an idle connection stores only one pointer")]
 pub(crate) struct StreamSubscriptions(Option<Box<Vec<StreamSubscription>>>);
 
 impl StreamSubscriptions {
@@ -159,7 +160,7 @@ impl StreamSubscriptions {
         self.0.get_or_insert_default().push(subscription);
     }
 
-    /// Forgets those whose subscription is gone.
+    /// Keeps only the subscriptions for which `keep` returns `true`.
     pub(crate) fn retain(&mut self, keep: impl Fn(&StreamSubscription) -> bool) {
         if let Some(all) = &mut self.0 {
             all.retain(keep);
@@ -170,12 +171,12 @@ impl StreamSubscriptions {
     }
 }
 
-/// The key of the row that says where a client is.
+/// Returns the key of the row that stores a subscription's offsets.
 pub(crate) fn offsets_key(number: u32) -> Bytes {
     number_key(b'p', number)
 }
 
-/// The row itself.
+/// Encodes the row that stores a subscription's offsets.
 pub(crate) fn offsets_row(number: u32, offsets: &[PartitionOffset]) -> (Bytes, Option<Bytes>) {
     let mut value = BytesMut::with_capacity(12 * offsets.len());
     for position in offsets {
@@ -185,7 +186,7 @@ pub(crate) fn offsets_row(number: u32, offsets: &[PartitionOffset]) -> (Bytes, O
     (offsets_key(number), Some(value.freeze()))
 }
 
-/// Reads the value of such a row back.
+/// Decodes the value of an offsets row.
 pub(crate) fn read_offsets(mut value: &[u8]) -> Option<Vec<PartitionOffset>> {
     let mut offsets = Vec::with_capacity(value.len() / 12);
     while !value.is_empty() {
@@ -205,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn a_topic_filter_says_which_stream_and_from_where() {
+    fn stream_filter_parses_name_start_and_filter() {
         for (text, name, filter, from) in [
             ("$stream/orders", "orders", "#", StartPosition::Next),
             ("$stream/orders@first", "orders", "#", StartPosition::First),
@@ -221,13 +222,13 @@ mod tests {
         {
             assert_eq!(read(text), Err(INVALID_START), "{text}");
         }
-        assert_eq!(read("$stream/"), Err("no stream is named"));
-        assert_eq!(read("$stream/o/"), Err("no topic filter"));
-        assert_eq!(read("$stream/o/a#"), Err("no topic filter"));
+        assert_eq!(read("$stream/"), Err("stream name is missing"));
+        assert_eq!(read("$stream/o/"), Err("invalid topic filter after the stream name"));
+        assert_eq!(read("$stream/o/a#"), Err("invalid topic filter after the stream name"));
     }
 
     #[test]
-    fn a_property_says_where_to_begin_unless_the_filter_does() {
+    fn stream_start_in_filter_overrides_user_property() {
         let pair = |name, value| (MqttString::from_static(name), MqttString::from_static(value));
         let user_properties = vec![pair("other", "next"), pair(OFFSET, "7")];
         let properties = Properties { user_properties, ..Properties::default() };
@@ -237,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn places_come_back_from_their_row() {
+    fn offsets_row_round_trips() {
         let offsets = vec![
             PartitionOffset { partition: 0, offset: u64::MAX },
             PartitionOffset { partition: 7, offset: 0 },

@@ -1,4 +1,5 @@
-//! SUBSCRIBE and UNSUBSCRIBE: one request for each filter, one answer when all are in.
+//! SUBSCRIBE and UNSUBSCRIBE. Each filter becomes one broker request, and the acknowledgement is
+//! sent when all replies have arrived.
 
 use bytes::{Bytes, BytesMut};
 use model::limits::Limits;
@@ -14,32 +15,32 @@ use crate::resume;
 use crate::stream_subscription::{self, StreamFilter};
 use crate::subscriptions::{self, GrantedOptions, ParsedFilter, Subscriptions};
 
-/// An answer that waits for the broker's.
+/// A SUBACK or UNSUBACK that waits for broker replies.
 #[derive(Debug)]
 struct PendingSubAck {
     number: u32,
-    /// `None`: nobody has asked.
+    /// `None` for automatic subscriptions, which are not acknowledged.
     packet_id: Option<PacketId>,
     subscribe: bool,
     items: Vec<FilterResult>,
-    /// Requests in flight.
+    /// Number of requests in flight.
     outstanding: usize,
-    /// Why the first of those was refused that were.
+    /// The reason string of the first rejected filter.
     reason: Option<String>,
 }
 
 #[derive(Debug)]
 struct FilterResult {
     code: ReasonCode,
-    /// The subscription, unless the item was refused at once.
+    /// The subscription number, unless the filter was rejected.
     number: Option<u32>,
-    /// It goes again if it is refused.
+    /// Whether the subscription is new, and so must be removed if the broker rejects it.
     is_new: bool,
-    /// A row is written for it meanwhile.
+    /// Whether a state row is being written for the subscription.
     has_row: bool,
 }
 
-/// All answers that wait; nearly always none or one.
+/// The pending acknowledgements of a connection; usually at most one.
 #[derive(Debug, Default)]
 pub(crate) struct PendingSubAcks {
     pending: Vec<PendingSubAck>,
@@ -54,7 +55,7 @@ const fn granted(qos: Qos) -> ReasonCode {
     }
 }
 
-/// What the rest of a connection is, seen from here.
+/// The connection settings that subscribing needs.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SubscribeContext<'a> {
     pub(crate) writer: PacketWriter,
@@ -65,11 +66,11 @@ pub(crate) struct SubscribeContext<'a> {
 
 type Rows = Vec<(Bytes, Option<Bytes>)>;
 
-/// What a filter is refused with, and why if that is not plain.
+/// The reason code for a rejected filter, with a reason string if the code is not specific enough.
 type SubscribeError = (ReasonCode, Option<&'static str>);
 
 impl PendingSubAcks {
-    /// Whether the client waits for none.
+    /// Returns `true` if no acknowledgement is pending.
     pub(crate) fn is_empty(&self) -> bool {
         self.pending.is_empty()
     }
@@ -79,7 +80,7 @@ impl PendingSubAcks {
         u64::from(number) << 16 | item as u64 & 0xFFFF
     }
 
-    /// Takes in a SUBSCRIBE.
+    /// Handles a SUBSCRIBE.
     pub(crate) fn subscribe(
         &mut self,
         packet: &Subscribe,
@@ -92,7 +93,7 @@ impl PendingSubAcks {
                 && subscriptions::is_shared(subscription.filter.as_bytes())
         };
         if packet.subscriptions.iter().any(shared_and_no_local) {
-            let reason = "no local on a shared subscription"; // [MQTT-3.8.3-4]
+            let reason = "No Local is not allowed on a shared subscription"; // [MQTT-3.8.3-4]
             return Err(DisconnectCause::violation(ReasonCode::ProtocolError, reason));
         }
         let properties = packet.properties.as_deref();
@@ -107,7 +108,7 @@ impl PendingSubAcks {
         Ok(())
     }
 
-    /// Subscribes a client that has not asked, and is told nothing.
+    /// Adds automatic subscriptions, for which no SUBACK is sent.
     pub(crate) fn auto_subscribe(
         &mut self,
         subscriptions: &[Subscription],
@@ -154,7 +155,7 @@ impl PendingSubAcks {
         self.wait(suback, rows, scope.writer, cx);
     }
 
-    /// Takes in an UNSUBSCRIBE.
+    /// Handles an UNSUBSCRIBE.
     pub(crate) fn unsubscribe(
         &mut self,
         packet: &Unsubscribe,
@@ -212,7 +213,8 @@ impl PendingSubAcks {
         }
     }
 
-    /// The broker has answered for an item, or for the rows of all (`None`).
+    /// Handles the reply for one filter or, if `is_item` is `false`, for the state rows of the
+    /// packet.
     pub(crate) fn on_reply(
         &mut self,
         token: u64,
@@ -225,7 +227,7 @@ impl PendingSubAcks {
         let (number, item) = (token >> 16, (token & 0xFFFF) as usize);
         let found = self.pending.iter().position(|suback| u64::from(suback.number) == number);
         let Some(index) = found else {
-            debug_assert!(false, "an answer to nothing: {reply:?}");
+            debug_assert!(false, "reply to an unknown request: {reply:?}");
             return;
         };
         let Some(suback) = self.pending.get_mut(index) else { return };
@@ -270,7 +272,7 @@ impl PendingSubAck {
     }
 }
 
-/// Gives a bridge before MQTT 5 the options that it cannot ask for.
+/// Sets No Local and Retain As Published for a bridge, which cannot request them before MQTT 5.
 pub(crate) fn as_bridge(subscriptions: &mut [Subscription]) {
     for Subscription { filter, options } in subscriptions {
         options.no_local = !subscriptions::is_shared(filter.as_bytes());
@@ -278,8 +280,8 @@ pub(crate) fn as_bridge(subscriptions: &mut [Subscription]) {
     }
 }
 
-/// What a client of this name is subscribed to without asking. A name that would mean other topics than
-/// its own gets nothing.
+/// Expands the configured automatic subscriptions for a client. A filter is skipped if a
+/// substituted name is empty or contains `/`, `+` or `#`.
 pub(crate) fn auto_subscriptions(
     filters: &[String],
     client: &[u8],
@@ -308,7 +310,8 @@ pub(crate) fn auto_subscriptions(
     filters.iter().filter_map(properties).collect()
 }
 
-/// Enters a subscription in the table; what to ask of the broker, and what to answer if it agrees.
+/// Adds a subscription to the table. Returns the broker request and the result to report if it
+/// succeeds.
 fn request(
     subscription: &Subscription,
     properties: Option<&Properties>,
@@ -330,7 +333,7 @@ fn request(
         id: properties.and_then(|properties| properties.subscription_id),
     };
     let (number, new) = table.insert(text, grant);
-    // The broker keeps what has to hold while the client is away.
+    // The broker stores the subscriptions that stay in effect while the client is offline.
     let durable = scope.durable && (grant.qos != Qos::AtMostOnce || grant.exclusive);
     let has_row = scope.durable && !durable;
     if has_row {
@@ -349,9 +352,11 @@ fn request(
     Ok((request, FilterResult { code, number: Some(number), is_new: new, has_row }))
 }
 
-/// The same for a stream. It is a new subscription each time, so that nothing of one before is taken
-/// for its own; its rows are written when it is known where it begins. A message may come again after
-/// a crash, so that QoS 2 is not to be had.
+/// Like [`request`], for a stream subscription.
+///
+/// The subscription always gets a new number, so that late batches of its predecessor are ignored.
+/// Its rows are written once its start offsets are known. QoS is capped at 1 because messages can
+/// be repeated after a crash.
 fn stream_request(
     subscription: &Subscription,
     properties: Option<&Properties>,
@@ -388,7 +393,7 @@ fn stream_request(
     Ok((stream_filter.request(number), item))
 }
 
-/// The request for a subscription.
+/// Builds the broker request for a subscription.
 pub(crate) fn subscribe(
     number: u32,
     parsed: ParsedFilter,
@@ -414,12 +419,12 @@ pub(crate) fn subscribe(
     })
 }
 
-/// Why a filter was refused, in words.
+/// Returns the reason string for a rejected filter.
 fn reason_string(error: &RequestError) -> String {
     if *error == RequestError::NotFound {
-        "there is no such stream".to_owned()
+        "stream not found".to_owned()
     } else if *error == RequestError::InvalidNumber {
-        "the stream has several partitions: say PARTITION:OFFSET".to_owned()
+        "the stream has several partitions; specify PARTITION:OFFSET".to_owned()
     } else {
         error.to_string()
     }
@@ -427,13 +432,13 @@ fn reason_string(error: &RequestError) -> String {
 
 fn reason_code(error: &RequestError) -> ReasonCode {
     if *error == RequestError::InUse {
-        return ReasonCode::QuotaExceeded; // Another client has the exclusive subscription.
+        return ReasonCode::QuotaExceeded; // Another client holds the exclusive subscription.
     }
     if *error == RequestError::NotFound {
-        return ReasonCode::TopicFilterInvalid; // Only streams are to be found.
+        return ReasonCode::TopicFilterInvalid; // The stream does not exist.
     }
     if let RequestError::OutOfRange | RequestError::InvalidNumber = error {
-        return ReasonCode::ImplementationSpecific; // A place that the stream does not have.
+        return ReasonCode::ImplementationSpecific; // The start position is invalid for the stream.
     }
     match ErrorClass::of(error) {
         ErrorClass::Permission => ReasonCode::NotAuthorized,

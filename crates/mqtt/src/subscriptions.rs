@@ -1,8 +1,9 @@
-//! The table of a client's subscriptions: filter to number, number to how to deliver.
+//! The subscription table of a client: maps filters to subscription numbers, and numbers to
+//! options.
 //!
-//! The broker names subscriptions by numbers that the session chose. A number is a place in the
-//! table and a generation, so that a late delivery for a subscription that is gone is not taken for
-//! one of its successor in the same place.
+//! The broker identifies subscriptions by numbers that the session chooses. A number combines a
+//! slot and a generation, so that a late delivery for a removed subscription is not attributed to
+//! the next subscription in that slot.
 
 use std::ops::{Deref, DerefMut};
 
@@ -19,18 +20,18 @@ use crate::stream_subscription;
 const SLOT_BITS: u32 = 20;
 const SLOT_MASK: u32 = (1 << SLOT_BITS) - 1;
 
-/// Up to this many places a filter is looked for one by one.
+/// Tables with up to this many slots are searched linearly.
 const SCAN_MAX: usize = 16;
 
-/// How one subscription is delivered to.
+/// The granted options of one subscription.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct GrantedOptions {
     pub(crate) qos: Qos,
     /// Forward RETAIN as it was published.
     pub(crate) retain_as_published: bool,
-    /// Not what the client published itself.
+    /// Skip the messages that the client itself published.
     pub(crate) no_local: bool,
-    /// Nobody else may have it.
+    /// No other client may hold the same subscription.
     pub(crate) exclusive: bool,
     pub(crate) id: Option<SubscriptionId>,
 }
@@ -50,7 +51,7 @@ impl GrantedOptions {
         out.put_u32(self.id.map_or(0, SubscriptionId::get));
     }
 
-    /// Reads back what [`Self::write`] wrote, and returns what follows it.
+    /// Decodes the output of [`Self::write`] and returns the remaining bytes.
     pub(crate) fn read(bytes: &[u8]) -> Option<(Self, &[u8])> {
         let (&flags, rest) = bytes.split_first()?;
         let (id, rest) = rest.split_first_chunk::<4>()?;
@@ -65,31 +66,31 @@ impl GrantedOptions {
     }
 }
 
-/// A topic filter, taken apart.
+/// A parsed topic filter.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct ParsedFilter {
     pub(crate) exchange: Exchange,
     pub(crate) filter: Filter,
-    /// What it shares with, for `$share/name/filter` and `$queue/filter`.
+    /// The group of a `$share/name/filter` or `$queue/filter` subscription.
     pub(crate) group: Option<SubscriptionGroup>,
-    /// It began with `$exclusive/`.
+    /// Whether the filter had the `$exclusive/` prefix.
     pub(crate) exclusive: bool,
 }
 
 const SHARE: &[u8] = b"$share/";
-/// What a filter begins with that has a queue of its own.
+/// The prefix of a queue subscription.
 const QUEUE: &[u8] = b"$queue/";
-/// What a filter begins with that one client alone may have at a time, as in EMQX.
+/// The prefix of an exclusive subscription, as in EMQX.
 const EXCLUSIVE_PREFIX: &[u8] = b"$exclusive/";
 
-/// Whether the text asks for a shared subscription, well formed or not.
+/// Returns `true` if the filter has a shared subscription prefix, even if the rest is invalid.
 pub(crate) fn is_shared(text: &[u8]) -> bool {
     text.starts_with(SHARE) || text.starts_with(QUEUE) || text == b"$share"
 }
 
 impl ParsedFilter {
-    /// Reads a topic filter with bytes of its own; `None` when it is not well formed
-    /// [MQTT-4.7.1-1] [MQTT-4.8.2-1] [MQTT-4.8.2-2].
+    /// Parses a topic filter, copying its bytes. Returns `None` if it is invalid [MQTT-4.7.1-1]
+    /// [MQTT-4.8.2-1] [MQTT-4.8.2-2].
     pub(crate) fn read(text: &[u8]) -> Option<Self> {
         let (group, filter) = if let Some(filter) = text.strip_prefix(QUEUE) {
             (Some(SubscriptionGroup::Queue), filter)
@@ -107,7 +108,7 @@ impl ParsedFilter {
         let stripped = filter.strip_prefix(EXCLUSIVE_PREFIX).filter(|_| group.is_none());
         let (exclusive, filter) = (stripped.is_some(), stripped.unwrap_or(filter));
         if stream_subscription::is_stream(filter) {
-            return None; // Whoever follows a stream has it alone, and keeps nobody from it.
+            return None; // A stream subscription cannot be shared or exclusive.
         }
         let private = filter.first() == Some(&b'$');
         let exchange = if private { fields::PRIVATE.clone() } else { Exchange::SHARED };
@@ -115,7 +116,7 @@ impl ParsedFilter {
         Some(Self { exchange, filter, group, exclusive })
     }
 
-    /// The text that [`Self::read`] takes apart like this.
+    /// Formats a filter; the inverse of [`Self::read`].
     pub(crate) fn text(
         filter: &Filter,
         group: Option<&SubscriptionGroup>,
@@ -146,7 +147,7 @@ enum Slot {
     Free { generation: u32 },
 }
 
-/// Places side by side. Most clients need one, which stands here instead of in a block of its own.
+/// The slots of the table. Most clients need only one, which is stored inline.
 #[derive(Debug)]
 enum Slots {
     One(Slot),
@@ -180,7 +181,7 @@ impl DerefMut for Slots {
 }
 
 impl Slots {
-    /// Adds a free one.
+    /// Appends a free slot.
     fn grow(&mut self) {
         let mut slots = match std::mem::take(self) {
             Self::One(slot) => vec![slot],
@@ -195,48 +196,49 @@ impl Slots {
 #[derive(Debug, Default)]
 pub(crate) struct Subscriptions {
     slots: Slots,
-    /// Once there are too many places to look through.
+    /// Built once the table is too large for a linear search.
     index: Option<Box<Index>>,
 }
 
 #[derive(Debug)]
 struct Index {
-    /// Places by filter.
+    /// Slots by filter.
     by_filter: HashTable<u32>,
-    /// Free places; may be stale after a restore, so each is checked.
+    /// Free slots. Entries can be stale after a restore, so each is checked before use.
     free: Vec<u32>,
 }
 
-/// How a delivery is to be sent.
+/// The options with which one delivery is sent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct DeliveryOptions {
     pub(crate) qos: Qos,
     pub(crate) retain: bool,
     pub(crate) ids: Vec<SubscriptionId>,
-    /// The subscription that follows a stream, and where in it this was found.
+    /// For a stream subscription, its number and the message's offset.
     pub(crate) stream_offset: Option<(u32, protocol::PartitionOffset)>,
-    /// It comes from the queue of a share, whose other members get it if this client goes.
+    /// Whether the message comes from a shared subscription, whose other members get it if this
+    /// client leaves.
     pub(crate) shared: bool,
 }
 
 impl DeliveryOptions {
-    /// It is sent once, and nothing is kept of it.
+    /// Returns `true` for QoS 0.
     pub(crate) fn is_unacknowledged(&self) -> bool {
         self.qos == Qos::AtMostOnce
     }
 }
 
-/// A hash of a topic name or filter, the same for every connection.
+/// Hashes a topic name or filter with a fixed seed.
 pub(crate) fn hash(text: &[u8]) -> u64 {
     use std::hash::{BuildHasher, Hasher};
-    // Collisions of one client's filters are its own loss, and bounded by its limit.
+    // A client can cause collisions only in its own table, whose size is limited.
     let mut hasher = foldhash::fast::FixedState::default().build_hasher();
     hasher.write(text);
     hasher.finish()
 }
 
 impl Subscriptions {
-    /// How many there are.
+    /// Returns the number of subscriptions.
     pub(crate) fn len(&self) -> usize {
         match &self.index {
             Some(index) => index.by_filter.len(),
@@ -255,7 +257,7 @@ impl Subscriptions {
         self.at(number & SLOT_MASK).filter(|subscription| subscription.number == number)
     }
 
-    /// Whether there is one with this filter.
+    /// Returns `true` if a subscription with this filter exists.
     pub(crate) fn contains(&self, text: &[u8]) -> bool {
         self.find(text).is_some()
     }
@@ -268,7 +270,8 @@ impl Subscriptions {
         }
     }
 
-    /// Makes a subscription, or changes the one with this filter; its number, and whether it is new.
+    /// Adds a subscription or updates the one with this filter. Returns its number and whether it
+    /// is new.
     pub(crate) fn insert(&mut self, text: &[u8], grant: GrantedOptions) -> (u32, bool) {
         if let Some(slot) = self.find(text)
             && let Some(Slot::Taken(found)) = self.slots.get_mut(slot as usize)
@@ -282,7 +285,8 @@ impl Subscriptions {
         (number, true)
     }
 
-    /// Puts back a subscription under the number that it had; `false` when there is no such place.
+    /// Restores a subscription under its previous number. Returns `false` if the slot or the filter
+    /// is already in use.
     pub(crate) fn restore(&mut self, number: u32, text: Box<[u8]>, grant: GrantedOptions) -> bool {
         let slot = number & SLOT_MASK;
         if self.at(slot).is_some() || self.find(&text).is_some() {
@@ -345,13 +349,13 @@ impl Subscriptions {
         }
     }
 
-    /// Removes the subscription with this filter; its number, and how it was delivered to.
+    /// Removes the subscription with this filter and returns its number and options.
     pub(crate) fn remove(&mut self, text: &[u8]) -> Option<(u32, GrantedOptions)> {
         let slot = self.find(text)?;
         self.take(slot)
     }
 
-    /// Removes the subscription of this number.
+    /// Removes the subscription with this number.
     pub(crate) fn remove_number(&mut self, number: u32) {
         if self.get(number).is_some() {
             self.take(number & SLOT_MASK);
@@ -374,19 +378,18 @@ impl Subscriptions {
         Some((number, grant))
     }
 
-    /// The topic filter of the subscription of this number.
+    /// Returns the topic filter of a subscription.
     pub(crate) fn text(&self, number: u32) -> Option<&[u8]> {
         self.get(number).map(|found| &*found.text)
     }
 
-    /// How the client is granted what this number stands for.
+    /// Returns the granted options of a subscription.
     pub(crate) fn grant(&self, number: u32) -> Option<GrantedOptions> {
         self.get(number).map(|found| found.grant)
     }
 
-    /// How a delivery is to be sent; `None` when all the subscriptions that it is for are gone.
-    ///
-    /// One packet goes out for all of them [MQTT-3.3.4-2] [MQTT-3.3.4-4].
+    /// Merges the options of all subscriptions that a delivery matches, because one packet is sent
+    /// for all of them [MQTT-3.3.4-2] [MQTT-3.3.4-4]. Returns `None` if they have all been removed.
     pub(crate) fn delivery_options(&self, delivery: &Delivery) -> Option<DeliveryOptions> {
         let record: &Record = &delivery.message.record;
         let mut granted = None;
@@ -417,7 +420,7 @@ mod tests {
     };
 
     #[test]
-    fn a_place_is_used_again_under_another_number() {
+    fn reused_slot_gets_a_new_number() {
         let mut table = Subscriptions::default();
         let (first, new) = table.insert(b"a", GRANT);
         assert!(new);
@@ -429,14 +432,14 @@ mod tests {
         assert_eq!(first & SLOT_MASK, second & SLOT_MASK);
         assert!(table.grant(first).is_none());
         table.remove_number(first);
-        assert_eq!(table.len(), 1, "a stale number removes nobody");
+        assert_eq!(table.len(), 1, "a stale number removes nothing");
     }
 
     #[test]
-    fn many_filters_are_found_by_an_index_and_old_numbers_are_kept() {
+    fn large_table_uses_index_and_keeps_restored_numbers() {
         let mut table = Subscriptions::default();
         assert!(table.restore(7 << SLOT_BITS | 3, b"old".as_slice().into(), GRANT));
-        assert!(!table.restore(3, b"other".as_slice().into(), GRANT), "the place is taken");
+        assert!(!table.restore(3, b"other".as_slice().into(), GRANT), "the slot is in use");
         let numbers: Vec<_> =
             (0..100u32).map(|i| table.insert(&i.to_be_bytes(), GRANT).0).collect();
         assert_eq!(table.len(), 101);
@@ -452,7 +455,7 @@ mod tests {
 
     // covers: [MQTT-4.7.1-1] [MQTT-4.7.1-2] [MQTT-4.8.2-1] [MQTT-4.8.2-2]
     #[test]
-    fn filters_are_taken_apart_and_put_together() {
+    fn topic_filter_parses_and_formats() {
         for text in [
             "a/+/#",
             "#",
@@ -491,7 +494,7 @@ mod tests {
     }
 
     #[test]
-    fn a_grant_comes_back_from_its_bytes() {
+    fn granted_options_round_trip() {
         let id = SubscriptionId::new(268_435_455);
         for grant in [GRANT, GrantedOptions { qos: Qos::ExactlyOnce, no_local: true, id, ..GRANT }]
         {

@@ -1,4 +1,5 @@
-//! The will: a message that a client leaves with the server (MQTT 5.0 §3.1.2.5).
+//! The will: a message that the server publishes when a client disconnects abnormally (MQTT 5.0
+//! §3.1.2.5).
 
 use bytes::Bytes;
 use model::record::Address;
@@ -8,7 +9,8 @@ use protocol::Publish;
 use crate::fields;
 use crate::inbound::delayed;
 
-/// A will with bytes of its own: it is kept for as long as the connection.
+/// A will. It owns its bytes, so that it does not pin the read buffer for the life of the
+/// connection.
 #[derive(Debug)]
 pub(crate) struct Will {
     to: Address,
@@ -16,26 +18,26 @@ pub(crate) struct Will {
     qos: Qos,
     retain: bool,
     delay_secs: u32,
-    /// How much later its topic wants it: `$delayed/SECONDS/TOPIC`.
+    /// The additional delay from a `$delayed/SECONDS/TOPIC` topic.
     postponed_ms: u64,
     properties: Option<Box<MessageProperties>>,
 }
 
 impl Will {
-    /// Takes the will out of a CONNECT. `None`: only the server publishes to its topic. It is dropped, as a
-    /// message there is, for a Mosquitto bridge leaves such a one with every server.
+    /// Extracts the will from a CONNECT. Returns `None` for a reserved topic: such a will is
+    /// dropped instead of being rejected, because Mosquitto bridges set one by default.
     ///
     /// # Errors
     ///
-    /// What is wrong with it, for the CONNACK.
+    /// Returns the CONNACK reason code and text if the topic or payload is invalid.
     pub(crate) fn new(will: &mqtt_codec::Will) -> Result<Option<Self>, (ReasonCode, &'static str)> {
         let to = fields::address(&will.topic.detached().into_bytes());
         let (to, postponed_ms) = to
             .ok()
             .and_then(delayed)
-            .ok_or((ReasonCode::TopicNameInvalid, "the will's topic is not accepted"))?;
+            .ok_or((ReasonCode::TopicNameInvalid, "invalid will topic"))?;
         if !will.payload_is_as_indicated() {
-            let reason = "the will's payload is not what its format indicator says";
+            let reason = "will payload does not match its payload format indicator";
             return Err((ReasonCode::PayloadFormatInvalid, reason));
         }
         if is_reserved(&to) {
@@ -52,13 +54,13 @@ impl Will {
         }))
     }
 
-    /// How long its session waits for the client before it is published, in milliseconds.
+    /// Returns the Will Delay Interval in milliseconds.
     pub(crate) fn delay_ms(&self) -> u64 {
         u64::from(self.delay_secs) * 1000
     }
 
-    /// The message, as if the client published it `after_ms` after `unix_ms`. Its lifetime starts when its
-    /// topic wants it.
+    /// Builds the publish request as if it were sent `after_ms` after `unix_ms`. The message expiry
+    /// starts after any `$delayed/` delay.
     pub(crate) fn publish(self, after_ms: u64, unix_ms: i64) -> Publish {
         let delay_ms = self.postponed_ms;
         let at = unix_ms.saturating_add_unsigned(after_ms + delay_ms);
@@ -68,7 +70,7 @@ impl Will {
     }
 }
 
-/// Whether only the server itself publishes there.
+/// Returns `true` for `$SYS` topics, to which only the server publishes.
 pub(crate) fn is_reserved(address: &Address) -> bool {
     match address {
         Address::Subject(_, subject) => {

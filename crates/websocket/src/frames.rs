@@ -16,19 +16,19 @@ const PONG: u8 = 10;
 const FIN: u8 = 0x80;
 const MASKED: u8 = 0x80;
 
-/// The longest head: two bytes, a length of eight, a mask of four.
+/// Maximum header length: two fixed bytes, an 8-byte length and a 4-byte mask.
 const HEAD_MAX: usize = 14;
 
-/// The longest payload of a frame that is no data.
+/// Maximum payload length of a control frame.
 const CONTROL_MAX: u64 = 125;
 
-/// The peer does not follow RFC 6455, or sends what is not taken.
+/// The peer violated RFC 6455 or sent an unsupported frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{reason}")]
 pub struct ProtocolError {
-    /// The status code of the close frame that tells it.
+    /// The status code for the close frame.
     pub code: u16,
-    /// What it did.
+    /// A description of the violation.
     pub reason: &'static str,
 }
 
@@ -36,44 +36,44 @@ const fn protocol_error(reason: &'static str) -> ProtocolError {
     ProtocolError { code: 1002, reason }
 }
 
-/// What was in the bytes.
+/// The result of decoding a chunk of input.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Decoded {
-    /// Bytes of payload; they lie at the front now.
+    /// Number of payload bytes, which are now at the front of the buffer.
     pub payload: usize,
-    /// The peer closed the WebSocket: nothing more comes. It is to be answered with this code, see
+    /// Set if the peer has closed the WebSocket. The caller must reply with this status code; see
     /// [`close`].
     pub closed: Option<u16>,
 }
 
-/// Takes payloads out of the frames of a client. It keeps what is left of a head, a mask and a control
-/// frame, nothing of the data.
+/// A streaming decoder for client frames. It buffers only a partial header and a control frame,
+/// never data.
 #[derive(Debug, Default)]
 pub struct FrameDecoder {
-    /// The head of the present frame, as far as it has come.
+    /// The part of the current frame's header received so far.
     head: [u8; HEAD_MAX],
     head_len: u8,
-    /// The present frame is not over: its head has come.
+    /// The header is complete and the payload is being read.
     in_frame: bool,
-    /// A message is not over: its last frame has not begun.
+    /// A fragmented message is in progress.
     fragmented: bool,
-    /// The peer's last word.
+    /// The status code of the peer's close frame.
     closed: Option<u16>,
-    /// The mask, turned so that its first byte is for the next one of the payload.
+    /// The masking key, rotated so that its first byte applies to the next payload byte.
     mask: [u8; 4],
-    /// Bytes of payload that have not come.
+    /// Payload bytes of the current frame that are still to come.
     remaining: u64,
     /// The payload of a control frame.
     control: Vec<u8>,
 }
 
 impl FrameDecoder {
-    /// Takes all bytes, and moves what is payload to their front. Answers to pings are appended to
-    /// `answers`: never more bytes than came.
+    /// Consumes all of `bytes` and moves the unmasked payload to its front. Replies to pings are
+    /// appended to `pongs`; they are never longer than the pings.
     ///
     /// # Errors
     ///
-    /// [`Broken`]: nothing of these bytes counts, and nothing more is to be read.
+    /// Returns [`ProtocolError`]. The caller must discard these bytes and stop reading.
     pub fn read(
         &mut self,
         bytes: &mut [u8],
@@ -84,7 +84,7 @@ impl FrameDecoder {
             if !self.in_frame {
                 at += self.read_head(&bytes[at..])?;
             }
-            // A frame without payload is over at once.
+            // Also runs without further input, so that an empty frame ends immediately.
             if self.in_frame {
                 let rest = bytes.len() - at;
                 let count = usize::try_from(self.remaining).map_or(rest, |left| left.min(rest));
@@ -109,7 +109,8 @@ impl FrameDecoder {
         self.head[0] & 0x0f
     }
 
-    /// Takes bytes of a head; how many. The frame begins once it is whole.
+    /// Consumes header bytes and returns their number. Starts the frame once the header is
+    /// complete.
     fn read_head(&mut self, bytes: &[u8]) -> Result<usize, ProtocolError> {
         let mut taken = 0;
         loop {
@@ -130,31 +131,35 @@ impl FrameDecoder {
         }
     }
 
-    /// Looks at the first two bytes, before any other is waited for.
+    /// Validates the first two header bytes without waiting for the rest.
     fn check_head(&self) -> Result<(), ProtocolError> {
         let [first, second] = [self.head[0], self.head[1]];
         if first & 0x70 != 0 {
-            return Err(protocol_error("a frame uses an extension that was not agreed on"));
+            return Err(protocol_error("reserved bits are set, but no extension was negotiated"));
         }
         if second & MASKED == 0 {
-            return Err(protocol_error("a frame of a client is not masked"));
+            return Err(protocol_error("client frame is not masked"));
         }
         match self.opcode() {
-            BINARY if self.fragmented => Err(protocol_error("a message begins within another one")),
-            CONTINUATION if !self.fragmented => Err(protocol_error("a frame continues no message")),
+            BINARY if self.fragmented => {
+                Err(protocol_error("new message started before the fragmented message ended"))
+            }
+            CONTINUATION if !self.fragmented => {
+                Err(protocol_error("continuation frame without a preceding fragment"))
+            }
             BINARY | CONTINUATION => Ok(()),
             TEXT => Err(ProtocolError {
                 code: 1003,
-                reason: "a message of text; only binary ones are taken",
+                reason: "text messages are not supported; send binary messages",
             }),
             CLOSE | PING | PONG if first & FIN == 0 => {
-                Err(protocol_error("a control frame in pieces"))
+                Err(protocol_error("control frame is fragmented"))
             }
             CLOSE | PING | PONG if u64::from(second & 0x7f) > CONTROL_MAX => {
-                Err(protocol_error("a control frame is too long"))
+                Err(protocol_error("control frame is longer than 125 bytes"))
             }
             CLOSE | PING | PONG => Ok(()),
-            _ => Err(protocol_error("a frame of an unknown kind")),
+            _ => Err(protocol_error("unknown frame opcode")),
         }
     }
 
@@ -166,7 +171,7 @@ impl FrameDecoder {
             longer => longer.iter().fold(0, |all, byte| all << 8 | u64::from(*byte)),
         };
         if self.remaining > u64::MAX / 2 {
-            return Err(protocol_error("a frame is longer than any may be"));
+            return Err(protocol_error("frame length has its most significant bit set"));
         }
         self.in_frame = true;
         Ok(())
@@ -193,7 +198,7 @@ impl FrameDecoder {
     }
 }
 
-/// The length of a head with this second byte; the frame is masked.
+/// Returns the header length of a masked frame, given its second byte.
 fn head_bytes(second: u8) -> usize {
     match second & 0x7f {
         126 => 8,
@@ -202,37 +207,39 @@ fn head_bytes(second: u8) -> usize {
     }
 }
 
-/// The status code in a close frame with this payload.
+/// Parses the status code from the payload of a close frame.
 fn closing_code(payload: &[u8]) -> Result<u16, ProtocolError> {
     match payload {
         [] => Ok(1000),
         [high, low, reason @ ..] => {
             let code = u16::from_be_bytes([*high, *low]);
             let valid = is_code(code) && std::str::from_utf8(reason).is_ok();
-            valid.then_some(code).ok_or(protocol_error("a close frame that says nothing valid"))
+            valid
+                .then_some(code)
+                .ok_or(protocol_error("close frame has an invalid status code or reason"))
         }
-        [_] => Err(protocol_error("a close frame with half a code")),
+        [_] => Err(protocol_error("close frame has a truncated status code")),
     }
 }
 
-/// Whether an endpoint may send this status code.
+/// Returns `true` if an endpoint may send this status code.
 fn is_code(code: u16) -> bool {
     matches!(code, 1000..=1003 | 1007..=1014 | 3000..=4999)
 }
 
 fn put(opcode: u8, payload: &[u8], to: &mut BytesMut) {
-    debug_assert!(payload.len() as u64 <= CONTROL_MAX, "of control frames only");
+    debug_assert!(payload.len() as u64 <= CONTROL_MAX, "only control frames are written here");
     to.put_slice(&[FIN | opcode, u8::try_from(payload.len()).unwrap_or(0)]);
     to.put_slice(payload);
 }
 
-/// A frame that closes the WebSocket.
+/// Returns a close frame with this status code.
 pub fn close(code: u16) -> [u8; 4] {
     let [high, low] = code.to_be_bytes();
     [FIN | CLOSE, 2, high, low]
 }
 
-/// Writes the head of a frame whose payload of so many bytes follows: a whole message.
+/// Writes the header of an unfragmented binary message of `payload` bytes.
 pub fn put_head(payload: usize, to: &mut BytesMut) {
     to.put_u8(FIN | BINARY);
     match (u8::try_from(payload), u16::try_from(payload)) {

@@ -1,63 +1,63 @@
-//! The request that asks for a WebSocket (RFC 6455 §4.2), and the answer to it.
+//! The opening handshake: parses the upgrade request and builds the response (RFC 6455 §4.2).
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use httparse::{EMPTY_HEADER, Header, Request, Status};
 use sha1::{Digest, Sha1};
 
-/// The longest request that is taken.
+/// Maximum size of an upgrade request.
 pub const REQUEST_BYTES_MAX: usize = 8 * 1024;
 
 const HEADERS_MAX: usize = 64;
 
-/// Headers by which proxies tell that they passed a request on, in lower case.
+/// Headers that indicate a proxied request, in lower case.
 pub const PROXY_HEADERS: [&str; 5] =
     ["forwarded", "via", "x-forwarded-for", "x-forwarded-host", "x-real-ip"];
 
-/// What makes a key into its answer.
+/// The GUID from which `Sec-WebSocket-Accept` is derived (RFC 6455 §1.3).
 const MAGIC: &[u8] = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
 
-/// What a request must be.
+/// The requirements for an upgrade request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HandshakeConfig {
-    /// The path that is asked for; empty = any.
+    /// The required path. An empty string allows any path.
     pub path: String,
-    /// The subprotocols that are spoken. Where there are some, a client that names others only is
-    /// refused; one that names none is taken.
+    /// The supported subprotocols. If the list is not empty, a client that offers only others is
+    /// rejected. A client that offers none is accepted.
     pub subprotocols: &'static [&'static str],
-    /// The pages that may connect, as browsers write their `Origin`; empty = all. Who sends none is no
-    /// browser.
+    /// The allowed values of `Origin`. An empty list allows all. Requests without the header, which
+    /// do not come from browsers, are always allowed.
     pub origins: Vec<String>,
 }
 
-/// What to say to a request.
+/// The response to an upgrade request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HandshakeResponse {
-    /// The bytes of it.
+    /// The encoded HTTP response.
     pub bytes: Vec<u8>,
-    /// Why it is a refusal, if it is: the connection is over then.
+    /// The reason if the request was rejected, in which case the connection must be closed.
     pub error: Option<&'static str>,
-    /// For whom proxies on the way say that they ask, the nearest one last.
+    /// The entries of `X-Forwarded-For`, with the nearest proxy last.
     pub forwarded_for: Vec<String>,
     /// Whether the request has any of [`PROXY_HEADERS`].
     pub proxied: bool,
 }
 
-/// Reads a request; `None` = it has not wholly come.
+/// Parses an upgrade request and returns the response, or `None` if the request is incomplete.
 pub fn respond(request: &[u8], config: &HandshakeConfig) -> Option<HandshakeResponse> {
     let mut headers = [EMPTY_HEADER; HEADERS_MAX];
     let mut parsed = Request::new(&mut headers);
     let outcome = match parsed.parse(request) {
         Ok(Status::Complete(length)) if length > REQUEST_BYTES_MAX => Err(TOO_LONG),
-        // A client waits for the answer before it goes on.
+        // A client must wait for the response before it sends more data (RFC 6455 §4.1).
         Ok(Status::Complete(length)) if length < request.len() => {
-            Err((BAD, "more than a request came"))
+            Err((BAD, "unexpected data after the upgrade request"))
         }
         Ok(Status::Complete(_)) => accept(&parsed, config),
         Ok(Status::Partial) if request.len() > REQUEST_BYTES_MAX => Err(TOO_LONG),
         Ok(Status::Partial) => return None,
         Err(httparse::Error::TooManyHeaders) => Err(TOO_LONG),
-        Err(_) => Err((BAD, "this is no HTTP request")),
+        Err(_) => Err((BAD, "malformed HTTP request")),
     };
     let forwarded_for =
         header_values(parsed.headers, "x-forwarded-for").map(str::to_owned).collect();
@@ -83,30 +83,34 @@ pub fn respond(request: &[u8], config: &HandshakeConfig) -> Option<HandshakeResp
     })
 }
 
-/// Status line, with headers of its own if it has any, and the reason.
+/// The status line, including any headers specific to it, and the reason text.
 type Rejection = (&'static str, &'static str);
 
 const BAD: &str = "400 Bad Request";
 const UPGRADE: &str = "426 Upgrade Required\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13";
-const TOO_LONG: Rejection = ("431 Request Header Fields Too Large", "the request is too long");
+const TOO_LONG: Rejection =
+    ("431 Request Header Fields Too Large", "request headers are too large");
 
 fn accept(request: &Request<'_, '_>, config: &HandshakeConfig) -> Result<Vec<u8>, Rejection> {
     let headers = &*request.headers;
     let target = request.path.unwrap_or_default();
     let path = target.split_once('?').map_or(target, |(path, _)| path);
     if !config.path.is_empty() && path != config.path {
-        return Err(("404 Not Found", "there is nothing at this path"));
+        return Err(("404 Not Found", "no WebSocket endpoint at this path"));
     }
     if request.method != Some("GET") || request.version != Some(1) {
-        return Err(("405 Method Not Allowed\r\nAllow: GET", "a WebSocket is asked for with GET"));
+        return Err((
+            "405 Method Not Allowed\r\nAllow: GET",
+            "a WebSocket upgrade requires GET and HTTP/1.1",
+        ));
     }
     let has =
         |name, word: &str| header_values(headers, name).any(|item| item.eq_ignore_ascii_case(word));
     if !has("upgrade", "websocket") || !has("connection", "upgrade") {
-        return Err((UPGRADE, "only a WebSocket is served here"));
+        return Err((UPGRADE, "this endpoint accepts only WebSocket connections"));
     }
     if !has("sec-websocket-version", "13") {
-        return Err((UPGRADE, "only version 13 of WebSocket is spoken"));
+        return Err((UPGRADE, "unsupported WebSocket version; use version 13"));
     }
     let key = header_values(headers, "sec-websocket-key").next().unwrap_or_default();
     if STANDARD.decode(key).map_or(0, |key| key.len()) != 16 {
@@ -117,7 +121,7 @@ fn accept(request: &Request<'_, '_>, config: &HandshakeConfig) -> Result<Vec<u8>
         config.origins.iter().any(|allowed| allowed.as_bytes().eq_ignore_ascii_case(origin.value))
     };
     if !config.origins.is_empty() && !origins.all(allowed) {
-        return Err(("403 Forbidden", "pages of this origin may not connect"));
+        return Err(("403 Forbidden", "origin is not allowed"));
     }
     let subprotocol = subprotocol(headers, config.subprotocols)?;
     let accept_key = STANDARD.encode(Sha1::new().chain_update(key).chain_update(MAGIC).finalize());
@@ -132,7 +136,7 @@ fn accept(request: &Request<'_, '_>, config: &HandshakeConfig) -> Result<Vec<u8>
     Ok(text.into_bytes())
 }
 
-/// The first of the client's subprotocols that is spoken here.
+/// Selects the first subprotocol offered by the client that is supported.
 fn subprotocol(
     headers: &[Header<'_>],
     supported: &'static [&'static str],
@@ -142,10 +146,10 @@ fn subprotocol(
         return Ok(None);
     }
     let found = named.find_map(|name| supported.iter().find(|supported| **supported == name));
-    found.map(|name| Some(*name)).ok_or((BAD, "none of these subprotocols is spoken here"))
+    found.map(|name| Some(*name)).ok_or((BAD, "none of the offered subprotocols is supported"))
 }
 
-/// The items of all headers of this name.
+/// Returns the comma-separated values of all headers with this name.
 fn header_values<'a>(
     headers: &'a [Header<'_>],
     name: &'static str,

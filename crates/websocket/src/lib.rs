@@ -1,14 +1,15 @@
-//! The server's side of WebSocket (RFC 6455), for protocols that are a stream of bytes.
+//! The server side of WebSocket (RFC 6455), for protocols that are byte streams.
 //!
 //! ```text
-//!  handshake  the request that asks for a WebSocket, and the answer to it
-//!  frames     what comes in frames, taken out of them where it lies; heads of frames to send
+//!  handshake  parses the upgrade request and builds the response
+//!  frames     decodes incoming frames in place and encodes the headers of outgoing frames
 //! ```
 //!
-//! A frame is never gathered: what has come of it is passed on, so that a connection keeps a few bytes
-//! however long its frames are. Messages of text are refused: none of the protocols sends any.
+//! Frames are never buffered. Payload is passed on as it arrives, so a connection keeps only a few
+//! bytes regardless of frame length. Text messages are rejected because no supported protocol uses
+//! them.
 //!
-//! Absent: sockets, clocks, what the bytes mean, extensions.
+//! This crate performs no I/O and supports no extensions.
 
 mod frames;
 mod handshake;

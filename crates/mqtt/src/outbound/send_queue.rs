@@ -1,4 +1,4 @@
-//! What waits until the client has acknowledged enough of what it was sent.
+//! The queue of messages that wait for capacity in the client's send window.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -7,45 +7,46 @@ use model::limits::Limits;
 
 use super::{MIN_CAPACITY, Outgoing};
 
-/// The part of what may wait above which a session wants no last values.
+/// Retained deliveries pause when the queue exceeds its limits divided by this value.
 const NEAR_CAPACITY_DIVISOR: usize = 4;
 
-/// Messages in the order in which they are to be sent.
+/// Messages in send order.
 ///
-/// Live ones, which nobody else keeps, are limited in number and in bytes: what is beyond is dropped.
+/// Transient messages are limited by count and by size, and are dropped beyond the limits.
 #[derive(Debug, Default)]
 pub(crate) struct SendQueue {
     messages: VecDeque<Outgoing>,
-    /// Live ones among them.
+    /// Number of transient messages.
     live: usize,
-    /// Their bytes.
+    /// Total size of the transient messages.
     live_bytes: usize,
-    /// What all of them hold in memory.
+    /// Memory charged for all messages.
     memory: usize,
 }
 
 impl SendQueue {
-    /// Whether another live message may wait. One that is alone always may: it is no longer than a message
-    /// may be.
+    /// Returns `true` if another transient message fits. The first one always fits, because the
+    /// message size limit bounds it.
     pub(crate) fn has_capacity(&self, outgoing: &Outgoing, limits: &Limits) -> bool {
         let bytes = self.live_bytes + outgoing.message.record.size();
         self.live == 0
             || (self.live < limits.max_queued_messages && bytes <= limits.max_pending_bytes)
     }
 
-    /// Whether so much waits that there would soon be no room.
+    /// Returns `true` if the queue is full enough that the broker should pause deliveries.
     pub(crate) fn is_near_capacity(&self, limits: &Limits) -> bool {
         self.live > limits.max_queued_messages / NEAR_CAPACITY_DIVISOR
             || self.live_bytes > limits.max_pending_bytes / NEAR_CAPACITY_DIVISOR
     }
 
-    /// What all of them hold in memory, about.
+    /// Returns the approximate memory use of the queued messages.
     pub(crate) fn memory(&self) -> usize {
         self.memory
     }
 
     pub(crate) fn push(&mut self, mut outgoing: Outgoing) {
-        // All that wait for the same message share it; one more has it while it is delivered.
+        // Split the cost among the queues that share the message. The delivery holds one more
+        // reference.
         let sharers = (Arc::strong_count(&outgoing.message) - 1).max(1);
         let share = outgoing.message.record.size() / sharers;
         outgoing.memory = u32::try_from(size_of::<Outgoing>() + share).unwrap_or(u32::MAX);
@@ -70,7 +71,7 @@ impl SendQueue {
         Some(outgoing)
     }
 
-    /// Forgets all others.
+    /// Keeps only the messages for which `keep` returns `true`.
     pub(crate) fn retain(&mut self, mut keep: impl FnMut(&Outgoing) -> bool) {
         for outgoing in std::mem::take(self).messages {
             if keep(&outgoing) {

@@ -1,4 +1,4 @@
-//! The message that a client leaves behind.
+//! Will messages.
 
 use mqtt_codec::{
     Binary, Disconnect, MessageProperties, Packet, Properties, Qos, ReasonCode, Version, Will,
@@ -34,34 +34,34 @@ fn open(version: Version, will: Will, expiry: Option<u32>) -> Script {
 // covers: [MQTT-3.1.2-7] [MQTT-3.1.2-8] [MQTT-3.1.2-10] [MQTT311-3.1.2-8] [MQTT311-3.1.2-10]
 // covers: [MQTT31-3.1-7]
 #[test]
-fn it_is_published_when_the_client_goes_without_a_word() {
+fn will_is_published_on_abnormal_close() {
     for version in Version::ALL {
         let mut script = open(version, will("w/t"), None);
-        assert_eq!(script.end(), "publish w/t AtLeastOnce retain; release 0s");
+        assert_eq!(script.end(), "publish w/t AtLeastOnce retain; detach 0s");
         assert_eq!(script.end(), "", "once");
     }
 }
 
 // covers: [MQTT-3.1.2-10] [MQTT-3.14.4-3] [MQTT311-3.1.2-10] [MQTT311-3.14.4-3] [MQTT31-3.1-7]
 #[test]
-fn only_a_normal_goodbye_deletes_it() {
+fn will_is_discarded_only_by_normal_disconnect() {
     let disconnect = |code| Packet::Disconnect(Disconnect::new(code));
     for version in Version::ALL {
         let mut script = open(version, will("w"), None);
         assert_eq!(script.send_packet(disconnect(ReasonCode::Success)), "close done");
-        assert_eq!(script.end(), "release 0s");
+        assert_eq!(script.end(), "detach 0s");
     }
     for code in [ReasonCode::DisconnectWithWill, ReasonCode::UnspecifiedError] {
         let mut script = open(V5, will("w"), None);
         assert_eq!(script.send_packet(disconnect(code)), "close done");
-        assert_eq!(script.end(), "publish w AtLeastOnce retain; release 0s");
+        assert_eq!(script.end(), "publish w AtLeastOnce retain; detach 0s");
     }
 }
 
 // covers: [MQTT-3.1.2-8]
 #[test]
-fn violations_silence_and_takeover_publish_it() {
-    let published = "publish w AtLeastOnce retain; release 0s";
+fn will_is_published_on_violation_timeout_and_takeover() {
+    let published = "publish w AtLeastOnce retain; detach 0s";
     let mut script = open(V5, will("w"), None);
     assert_eq!(script.send(b"\x00\0"), "DISCONNECT 81; close violation");
     assert_eq!(script.end(), published);
@@ -70,13 +70,13 @@ fn violations_silence_and_takeover_publish_it() {
     assert_eq!(script.end(), published);
     let mut script = open(V5, will("w"), None);
     let output = script.notice(Notice::SessionTakenOver);
-    assert_eq!(output, format!("DISCONNECT 8e; {published}; close displaced"));
+    assert_eq!(output, format!("DISCONNECT 8e; {published}; close taken over"));
     assert_eq!(script.end(), "");
 }
 
 // covers: [MQTT-3.1.2-8]
 #[test]
-fn a_delayed_one_waits_for_the_client_but_not_longer_than_its_session() {
+fn will_delay_is_capped_by_session_expiry() {
     let delayed = Will {
         delay_secs: 30,
         properties: Some(Box::new(MessageProperties {
@@ -88,71 +88,71 @@ fn a_delayed_one_waits_for_the_client_but_not_longer_than_its_session() {
     let mut script = open(V5, delayed.clone(), Some(60));
     assert_eq!(
         script.end(),
-        "release 60s will=w AtLeastOnce retain until=1035000 after 30s",
-        "its own life begins when it is published"
+        "detach 60s will=w AtLeastOnce retain until=1035000 after 30s",
+        "the message expiry starts when the will is published"
     );
     let mut script = open(V5, delayed.clone(), Some(20));
     let output = script.end();
-    assert_eq!(output, "release 20s will=w AtLeastOnce retain until=1025000 after 20s");
+    assert_eq!(output, "detach 20s will=w AtLeastOnce retain until=1025000 after 20s");
     let mut script = open(V5, delayed, None);
-    assert_eq!(script.end(), "publish w AtLeastOnce retain until=1005000; release 0s");
+    assert_eq!(script.end(), "publish w AtLeastOnce retain until=1005000; detach 0s");
 }
 
 #[test]
-fn its_topic_can_postpone_it_as_that_of_any_message() {
+fn will_supports_delayed_topic() {
     let postponed = will("$delayed/5/a/b");
-    let output = "publish a/b AtLeastOnce retain in 5000 ms; release 0s";
+    let output = "publish a/b AtLeastOnce retain in 5000 ms; detach 0s";
     assert_eq!(open(V311, postponed.clone(), None).end(), output);
     let own = Will { delay_secs: 30, ..postponed };
-    let output = "release 60s will=a/b AtLeastOnce retain in 5000 ms after 30s";
+    let output = "detach 60s will=a/b AtLeastOnce retain in 5000 ms after 30s";
     assert_eq!(open(V5, own, Some(60)).end(), output);
 }
 
 #[test]
-fn a_topic_that_is_not_well_formed_is_refused_at_connect() {
+fn will_with_invalid_topic_is_rejected_at_connect() {
     let refused = |version, topic: &str| {
         let mut packet = plain_connect(version);
         packet.will = Some(Box::new(will(topic)));
         Script::new(version).send_packet(Packet::Connect(Box::new(packet)))
     };
-    assert_eq!(refused(V5, "$delayed/soon/x"), "CONNACK 90; close refused");
-    assert_eq!(refused(V5, &"a/".repeat(200)), "CONNACK 90; close refused");
+    assert_eq!(refused(V5, "$delayed/soon/x"), "CONNACK 90; close rejected");
+    assert_eq!(refused(V5, &"a/".repeat(200)), "CONNACK 90; close rejected");
 }
 
 #[test]
-fn one_below_sys_is_dropped_and_the_client_let_in() {
+fn will_on_sys_topic_is_dropped_and_connect_succeeds() {
     for version in Version::ALL {
         for topic in ["$SYS/broker/connection/b/state", "$delayed/5/$SYS/x"] {
-            assert_eq!(open(version, will(topic), None).end(), "release 0s", "{topic}");
+            assert_eq!(open(version, will(topic), None).end(), "detach 0s", "{topic}");
         }
     }
 }
 
 #[test]
-fn a_payload_that_is_not_what_it_claims_to_be_is_refused_at_connect() {
+fn will_with_payload_format_mismatch_is_rejected_at_connect() {
     let mut packet = plain_connect(V5);
     let properties =
         Some(Box::new(MessageProperties { payload_is_utf8: Some(true), ..Default::default() }));
     let payload = Binary::new(&b"\xFF"[..]).expect("short");
     packet.will = Some(Box::new(Will { payload, properties, ..will("w") }));
     let output = Script::new(V5).send_packet(Packet::Connect(Box::new(packet)));
-    assert_eq!(output, "CONNACK 99; close refused");
+    assert_eq!(output, "CONNACK 99; close rejected");
 }
 
 // covers: [MQTT-3.1.2-14] [MQTT-3.1.2-15] [MQTT-3.1.3-10] [MQTT311-3.1.2-12] [MQTT311-3.1.2-16]
 // covers: [MQTT311-3.1.2-17]
 #[test]
-fn it_goes_out_as_it_was_left_and_only_if_one_was() {
+fn will_keeps_retain_flag_and_properties() {
     for version in Version::ALL {
-        assert_eq!(Script::open(version).end(), "release 0s");
+        assert_eq!(Script::open(version).end(), "detach 0s");
         for (retain, output) in [(false, ""), (true, " retain")] {
-            let output = format!("publish w AtLeastOnce{output}; release 0s");
+            let output = format!("publish w AtLeastOnce{output}; detach 0s");
             assert_eq!(open(version, Will { retain, ..will("w") }, None).end(), output);
         }
     }
     let pairs = ["b", "a", "b"].map(|name| (text(name), text("")));
     let properties = MessageProperties { user_properties: pairs.into(), ..Default::default() };
     let will = Will { properties: Some(Box::new(properties)), ..will("w") };
-    let output = "publish w AtLeastOnce retain b a b; release 0s";
-    assert_eq!(open(V5, will, None).end(), output, "in their order");
+    let output = "publish w AtLeastOnce retain b a b; detach 0s";
+    assert_eq!(open(V5, will, None).end(), output, "user properties keep their order");
 }

@@ -1,4 +1,4 @@
-//! What is done for clients unasked: their topics are written anew, and others are told of them.
+//! Topic rewriting and client events.
 
 use mqtt_codec::{Packet, Qos, Version};
 use protocol::{ClientRules, Notice, Reply, RequestError};
@@ -13,7 +13,8 @@ fn texts(all: &[&str]) -> Vec<String> {
     all.iter().map(|text| (*text).to_owned()).collect()
 }
 
-/// A client `c` of user `ada` at a server with these rules, and what was said at its start.
+/// Connects client `c` of user `ada` to a server with these rules. Returns the script and its first
+/// output.
 fn client(version: Version, rewrites: &[&str], events: &[&str]) -> (Script, String) {
     let clients = ClientRules { rewrites: texts(rewrites), events: texts(events) };
     assert_eq!(mqtt::check(&clients), Ok(()));
@@ -29,29 +30,29 @@ fn client(version: Version, rewrites: &[&str], events: &[&str]) -> (Script, Stri
 }
 
 #[test]
-fn topics_become_others_for_publishers_and_subscribers() {
+fn rewrite_applies_to_publish_and_subscribe() {
     let rules = ["all old/# ^old/(.+)$ new/$1", "publish own ^own$ %u/%c"];
     let (mut script, _) = client(V5, &rules, &[]);
     assert_eq!(script.send_packet(publish("old/a", AtMostOnce, 0)), "publish new/a AtMostOnce");
     assert_eq!(script.send_packet(publish("own", AtMostOnce, 0)), "publish ada/c AtMostOnce");
     assert_eq!(script.send_packet(publish("other", AtMostOnce, 0)), "publish other AtMostOnce");
     let output = script.send_packet(subscribe(1, "old/+", quiet(AtMostOnce)));
-    assert_eq!(output, "subscribe 0 new/+ Now");
+    assert_eq!(output, "subscribe 0 new/+ Never");
     script.reply(Reply::Subscribed);
     let output = script.send_packet(subscribe(1, "$share/g/old/x", quiet(AtMostOnce)));
-    assert_eq!(output, "subscribe 1 new/x Share(b\"g\") Now");
+    assert_eq!(output, "subscribe 1 new/x Share(b\"g\") Never");
     script.reply(Reply::Subscribed);
     assert_eq!(script.send_packet(unsubscribe(2, &["old/+"])), "unsubscribe 0");
     script.reply(Reply::Done);
     assert_eq!(
         script.send_packet(unsubscribe(2, &["own"])),
         "UNSUBACK #2 11",
-        "not for subscribers"
+        "a publish rule does not apply to UNSUBSCRIBE"
     );
 }
 
 #[test]
-fn an_alias_stands_for_the_topic_that_it_became() {
+fn rewrite_applies_to_aliased_topics() {
     let (mut script, _) = client(V5, &["publish a ^a$ b"], &[]);
     for topic in ["a", ""] {
         let mut packet = crate::script::plain_publish(topic, AtMostOnce, 0);
@@ -61,22 +62,26 @@ fn an_alias_stands_for_the_topic_that_it_became() {
 }
 
 #[test]
-fn a_rule_that_cannot_name_the_client_refuses_the_topic() {
+fn rewrite_rejects_topic_when_placeholder_is_empty() {
     let clients = ClientRules { rewrites: texts(&["all a ^a$ of/%u/$0"]), events: Vec::new() };
     let mut script = Script::at(protocol::Node { clients, ..node() }, V5);
     script.send_packet(crate::script::connect(V5));
     script.reply(attached());
-    assert_eq!(script.send_packet(publish("a", AtLeastOnce, 1)), "PUBACK #1 90", "it has no user");
+    assert_eq!(
+        script.send_packet(publish("a", AtLeastOnce, 1)),
+        "PUBACK #1 90",
+        "the client has no user name"
+    );
     assert_eq!(script.send_packet(subscribe(1, "a", options(AtMostOnce))), "SUBACK #1 8f");
 }
 
 #[test]
-fn others_are_told_of_a_client_as_it_comes_subscribes_and_goes() {
+fn client_events_report_connect_subscribe_and_disconnect() {
     let all = ["connected", "disconnected", "subscribed", "unsubscribed"];
     let (mut script, output) = client(V311, &[], &all);
     let of = "mqtt:$SYS/brokers/1/clients/c";
     for part in [
-        &format!("announce {of}/connected {{"),
+        &format!("system {of}/connected {{"),
         "\"clientid\":\"c\"",
         "\"username\":\"ada\"",
         "\"ipaddress\":\"127.0.0.1\"",
@@ -93,22 +98,22 @@ fn others_are_told_of_a_client_as_it_comes_subscribes_and_goes() {
     }
     script.send_packet(subscribe(1, "a/+", quiet(AtLeastOnce)));
     let output = script.reply(Reply::Subscribed);
-    assert!(output.starts_with(&format!("SUBACK #1 01; announce {of}/subscribed {{")), "{output}");
+    assert!(output.starts_with(&format!("SUBACK #1 01; system {of}/subscribed {{")), "{output}");
     assert!(output.contains("\"topic\":\"a/+\"") && output.contains("\"qos\":1"), "{output}");
     script.send_packet(subscribe(1, "b", quiet(AtLeastOnce)));
     let output = script.reply(Reply::Error(RequestError::PermissionDenied));
-    assert_eq!(output, "SUBACK #1 80", "nobody is told of what did not come about");
+    assert_eq!(output, "SUBACK #1 80", "a rejected subscription has no event");
     let output = script.send_packet(unsubscribe(2, &["a/+", "b"]));
-    assert_eq!(output.matches("announce").count(), 1, "{output}");
+    assert_eq!(output.matches("system").count(), 1, "{output}");
     script.notice(Notice::SessionTakenOver);
     let output = script.end();
-    assert!(output.starts_with(&format!("announce {of}/disconnected")), "{output}");
+    assert!(output.starts_with(&format!("system {of}/disconnected")), "{output}");
     assert!(output.contains("\"reason\":\"takenover\""), "{output}");
     assert_eq!(script.end(), "", "once");
 }
 
 #[test]
-fn what_nobody_wants_to_know_is_not_told() {
+fn disabled_client_events_are_not_published() {
     let (mut script, output) = client(V5, &[], &["disconnected"]);
     assert_eq!(output, "CONNACK");
     assert!(script.end().contains("\"reason\":\"tcp_closed\""));

@@ -11,7 +11,7 @@ use Version::{V5, V31, V311};
 
 // covers: [MQTT-3.3.4-1] [MQTT311-3.3.4-1] [MQTT31-3.3-1]
 #[test]
-fn qos_0_asks_for_no_answer() {
+fn qos0_publish_expects_no_reply() {
     for version in Version::ALL {
         let output = Script::open(version).send_packet(publish("a/b", AtMostOnce, 0));
         assert_eq!(output, "publish a/b AtMostOnce");
@@ -21,7 +21,7 @@ fn qos_0_asks_for_no_answer() {
 // covers: [MQTT-2.2.1-5] [MQTT-3.3.4-1] [MQTT-4.3.2-4] [MQTT311-2.3.1-6] [MQTT311-3.3.4-1]
 // covers: [MQTT311-4.3.2-2] [MQTT31-3.3-1]
 #[test]
-fn qos_1_is_acknowledged_when_it_is_stored() {
+fn qos1_publish_is_acknowledged_when_stored() {
     for version in [V31, V311] {
         let mut script = Script::open(version);
         assert_eq!(
@@ -37,7 +37,7 @@ fn qos_1_is_acknowledged_when_it_is_stored() {
 
 // covers: [MQTT-4.6.0-2] [MQTT-4.6.0-3] [MQTT311-4.6.0-2] [MQTT311-4.6.0-3]
 #[test]
-fn acknowledgements_go_out_in_the_order_of_the_messages() {
+fn acknowledgements_follow_publish_order() {
     let mut script = Script::open(V5);
     script.send_packet(publish("a", AtLeastOnce, 1));
     script.send_packet(publish("b", ExactlyOnce, 2));
@@ -53,7 +53,7 @@ fn acknowledgements_go_out_in_the_order_of_the_messages() {
 // covers: [MQTT-4.3.3-11] [MQTT-4.3.3-12] [MQTT311-2.3.1-6] [MQTT311-3.3.4-1] [MQTT311-4.3.3-2]
 // covers: [MQTT31-3.3-1] [MQTT31-4.1-1]
 #[test]
-fn qos_2_is_published_once() {
+fn qos2_publish_is_forwarded_once() {
     for (version, unknown) in [(V31, ""), (V311, ""), (V5, " 92")] {
         let mut script = Script::open(version);
         assert_eq!(
@@ -73,20 +73,24 @@ fn qos_2_is_published_once() {
 }
 
 #[test]
-fn a_durable_session_remembers_a_qos_2_receipt_until_it_is_released() {
+fn qos2_receipt_is_persisted_until_pubrel() {
     let (mut script, _) = Script::durable(V311, present());
     assert_eq!(
         script.send_packet(publish("a", ExactlyOnce, 7)),
         "publish a ExactlyOnce stored +i7"
     );
     assert_eq!(script.reply(published(1)), "PUBREC #7");
-    assert_eq!(script.send_packet(Packet::PubRel(ack(7))), "remember -i7");
-    assert_eq!(script.reply(Reply::Done), "PUBCOMP #7", "only then may the identifier be used");
+    assert_eq!(script.send_packet(Packet::PubRel(ack(7))), "state -i7");
+    assert_eq!(
+        script.reply(Reply::Done),
+        "PUBCOMP #7",
+        "the identifier is free only after the deletion"
+    );
 }
 
 // covers: [MQTT-4.3.3-9] [MQTT311-3.3.5-2] [MQTT311-4.8.0-2] [MQTT31-3.3-2]
 #[test]
-fn a_refused_message_is_answered_as_the_version_can() {
+fn rejected_publish_is_reported_per_version() {
     for (qos, name) in [(AtLeastOnce, "PUBACK"), (ExactlyOnce, "PUBREC")] {
         for (error, code) in [
             (RequestError::PermissionDenied, "87"),
@@ -105,7 +109,7 @@ fn a_refused_message_is_answered_as_the_version_can() {
             let mut script = Script::open(version);
             script.send_packet(publish("a", qos, 1));
             let output = script.reply(Reply::Error(RequestError::StorageUnavailable));
-            assert_eq!(output, "close refused", "no lie, and no way to say no");
+            assert_eq!(output, "close rejected", "older versions cannot reject a publish");
             for error in [RequestError::PermissionDenied, RequestError::OverQuota] {
                 let mut script = Script::open(version);
                 script.send_packet(publish("a", qos, 1));
@@ -116,7 +120,7 @@ fn a_refused_message_is_answered_as_the_version_can() {
 }
 
 #[test]
-fn retain_and_expiry_go_to_the_broker() {
+fn publish_forwards_retain_and_expiry() {
     let mut script = Script::open(V5);
     let mut packet = plain_publish("a", AtLeastOnce, 1);
     packet.retain = true;
@@ -146,7 +150,7 @@ fn dollar_topics_are_private_and_sys_is_reserved() {
 
 // covers: [MQTT-3.3.2-8] [MQTT-3.3.2-9] [MQTT-3.3.2-12]
 #[test]
-fn a_topic_alias_stands_for_its_topic() {
+fn inbound_alias_resolves_to_its_topic() {
     let alias = |topic: &str, alias: u16| {
         let mut packet = plain_publish(topic, AtMostOnce, 0);
         packet.topic_alias = NonZeroU16::new(alias);
@@ -163,7 +167,7 @@ fn a_topic_alias_stands_for_its_topic() {
 
 // covers: [MQTT-3.3.4-6] [MQTT-3.3.4-7]
 #[test]
-fn what_a_client_may_not_publish_ends_its_connection() {
+fn publish_violations_close_the_connection() {
     let mut packet = plain_publish("a", AtMostOnce, 0);
     packet.subscription_ids = SubscriptionId::new(1).into_iter().collect();
     let output = Script::open(V5).send_packet(Packet::Publish(packet));
@@ -174,7 +178,11 @@ fn what_a_client_may_not_publish_ends_its_connection() {
         let qos = if id % 2 == 0 { AtLeastOnce } else { ExactlyOnce };
         assert_ne!(script.send_packet(publish("a", qos, id)), "");
     }
-    assert_eq!(script.send_packet(publish("a", ExactlyOnce, 999)), "", "a repeat takes no room");
+    assert_eq!(
+        script.send_packet(publish("a", ExactlyOnce, 999)),
+        "",
+        "a duplicate does not count against the window"
+    );
     assert_eq!(
         script.send_packet(publish("a", ExactlyOnce, 2000)),
         "DISCONNECT 93; close violation"
@@ -191,7 +199,7 @@ fn what_a_client_may_not_publish_ends_its_connection() {
 
 // covers: [MQTT-3.3.2-7]
 #[test]
-fn aliases_are_of_one_connection() {
+fn inbound_aliases_are_per_connection() {
     let mut script = Script::open(V5);
     let mut packet = plain_publish("a/b", AtMostOnce, 0);
     packet.topic_alias = NonZeroU16::new(1);
@@ -204,7 +212,7 @@ fn aliases_are_of_one_connection() {
 
 // covers: [MQTT-3.3.1-3] [MQTT-4.3.2-5] [MQTT311-3.3.1-3] [MQTT311-4.3.2-2]
 #[test]
-fn a_repeat_flag_is_neither_believed_nor_passed_on() {
+fn dup_flag_is_ignored_and_not_forwarded() {
     for version in Version::ALL {
         let mut script = Script::open(version);
         let mut packet = plain_publish("a", AtLeastOnce, 1);
@@ -219,7 +227,7 @@ fn a_repeat_flag_is_neither_believed_nor_passed_on() {
 
 // covers: [MQTT-4.3.3-13]
 #[test]
-fn an_exchange_goes_on_when_its_message_has_expired() {
+fn qos2_exchange_continues_after_message_expiry() {
     let mut script = Script::open(V5);
     let mut packet = plain_publish("a", ExactlyOnce, 1);
     packet.properties = Some(Box::new(MessageProperties {
@@ -229,12 +237,16 @@ fn an_exchange_goes_on_when_its_message_has_expired() {
     script.send_packet(Packet::Publish(packet.clone()));
     assert_eq!(script.wait(2), "");
     assert_eq!(script.reply(published(0)), "PUBREC #1 10");
-    assert_eq!(script.send_packet(Packet::Publish(packet)), "PUBREC #1", "it was taken");
+    assert_eq!(
+        script.send_packet(Packet::Publish(packet)),
+        "PUBREC #1",
+        "the message was accepted"
+    );
     assert_eq!(script.send_packet(Packet::PubRel(ack(1))), "PUBCOMP #1");
 }
 
 #[test]
-fn a_payload_above_the_limit_ends_the_connection() {
+fn oversized_payload_closes_the_connection() {
     let mut packet = plain_publish("a", AtMostOnce, 0);
     packet.payload = vec![b'x'; 1024 * 1024].into();
     let output = Script::open(V5).send_packet(Packet::Publish(packet.clone()));
@@ -246,7 +258,7 @@ fn a_payload_above_the_limit_ends_the_connection() {
 }
 
 #[test]
-fn a_topic_that_is_too_deep_is_refused() {
+fn topic_with_too_many_levels_is_rejected() {
     let deep = "a/".repeat(200);
     let mut script = Script::open(V5);
     assert_eq!(script.send_packet(publish(&deep, AtLeastOnce, 1)), "PUBACK #1 90");
@@ -255,7 +267,7 @@ fn a_topic_that_is_too_deep_is_refused() {
 }
 
 #[test]
-fn a_payload_that_is_not_what_it_claims_to_be_is_refused() {
+fn payload_format_mismatch_is_rejected() {
     let mut packet = plain_publish("a", AtLeastOnce, 1);
     packet.properties = Some(Box::new(MessageProperties {
         payload_is_utf8: Some(true),
@@ -270,7 +282,7 @@ fn a_payload_that_is_not_what_it_claims_to_be_is_refused() {
 }
 
 #[test]
-fn a_delayed_message_says_when_and_where() {
+fn delayed_topic_sets_delay_and_target() {
     let mut script = Script::open(V5);
     assert_eq!(
         script.send_packet(publish("$delayed/5/a/b", AtLeastOnce, 1)),

@@ -1,4 +1,4 @@
-//! Further streams of a connection over QUIC.
+//! Additional streams of a QUIC connection.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -43,34 +43,41 @@ fn join_at(node: Node, first: &'static [u8]) -> Box<dyn Session> {
 
 fn take_request(out: &mut Outbox) -> (RequestId, Request) {
     let (token, request) = out.requests.remove(0);
-    (token.expect("it waits for an answer"), request)
+    (token.expect("the request expects a reply"), request)
 }
 
 #[test]
-fn a_stream_goes_on_as_the_client_of_the_first_one() {
+fn quic_stream_inherits_the_first_streams_client() {
     let (mut stream, mut out) = (join(FIRST), Outbox::new());
     let mut bytes = BytesMut::from(PINGREQ);
     stream.handle(NOW(), Input::Bytes(&mut bytes), &mut out).unwrap();
-    assert!(out.take_pause() && bytes == PINGREQ, "it waits until the session stands");
-    let (token, Request::Authenticate(login)) = take_request(&mut out) else { panic!("a login") };
+    assert!(out.take_pause() && bytes == PINGREQ, "input waits until the session is attached");
+    let (token, Request::Authenticate(login)) = take_request(&mut out) else {
+        panic!("expected an authentication request")
+    };
     assert_eq!(login.client, "c");
     let authenticated = Reply::Authenticated(protocol::Authenticated::default());
     stream.handle(NOW(), Input::Reply(token, authenticated), &mut out).unwrap();
-    let (token, Request::AttachSession(claim)) = take_request(&mut out) else { panic!("a claim") };
-    assert_eq!(claim.name, "c~000000000000abcd", "the first stream keeps its own");
+    let (token, Request::AttachSession(claim)) = take_request(&mut out) else {
+        panic!("expected an attach request")
+    };
+    assert_eq!(
+        claim.name, "c~000000000000abcd",
+        "the session name differs from the first stream's"
+    );
     assert!(claim.clean);
     stream.handle(NOW(), Input::Reply(token, attached()), &mut out).unwrap();
     assert!(out.has_no_frames(), "no CONNACK");
     stream.handle(NOW(), Input::Bytes(&mut bytes), &mut out).unwrap();
     assert_eq!(out.take_bytes(), b"\xd0\0".as_slice());
-    // The will is the first stream's.
+    // The will belongs to the first stream.
     stream.handle(NOW(), Input::End, &mut out).unwrap();
     assert!(!out.requests.iter().any(|(_, request)| matches!(request, Request::Publish(_))));
 }
 
 #[test]
-fn what_is_done_unasked_is_done_for_the_first_stream_alone() {
-    // A stream with a CONNECT of its own is the first one of another client.
+fn quic_stream_skips_auto_subscribe_and_connection_events() {
+    // A stream with its own CONNECT is the first stream of another client.
     for (begins, is_first) in [(PINGREQ, false), (FIRST, true)] {
         let events = vec!["connected".to_owned(), "disconnected".to_owned()];
         let clients = ClientRules { events, ..ClientRules::default() };
@@ -81,8 +88,9 @@ fn what_is_done_unasked_is_done_for_the_first_stream_alone() {
             stream.handle(NOW(), input, &mut out).unwrap();
             std::mem::take(&mut out.requests)
         };
-        let token =
-            |asked: Vec<(Option<RequestId>, Request)>| asked[0].0.expect("it waits for an answer");
+        let token = |asked: Vec<(Option<RequestId>, Request)>| {
+            asked[0].0.expect("the request expects a reply")
+        };
         let login = token(input(Input::Bytes(&mut begins.into())));
         let claim = token(input(Input::Reply(login, Reply::Authenticated(Default::default()))));
         let automatic = input(Input::Reply(claim, attached()));
@@ -94,14 +102,14 @@ fn what_is_done_unasked_is_done_for_the_first_stream_alone() {
 }
 
 #[test]
-fn a_client_that_proves_itself_by_auth_has_one_stream() {
+fn quic_stream_is_rejected_with_enhanced_auth() {
     let first = b"\x10\x24\0\x04MQTT\x05\x02\0\x3c\x16\x15\0\x13SCRAM-SHA-256-OTHER\0\x01c";
     let ended = join(first).handle(NOW(), Input::Bytes(&mut PINGREQ.into()), &mut Outbox::new());
     assert!(matches!(ended, Err(Close::Rejected(_))), "{ended:?}");
 }
 
 #[test]
-fn a_stream_with_a_connect_is_a_connection_like_any_other() {
+fn quic_stream_with_connect_is_an_independent_connection() {
     let (mut stream, mut out) = (join(FIRST), Outbox::new());
     let mut bytes = BytesMut::from(FIRST);
     stream.handle(NOW(), Input::Bytes(&mut bytes), &mut out).unwrap();
@@ -112,7 +120,7 @@ fn a_stream_with_a_connect_is_a_connection_like_any_other() {
 }
 
 #[test]
-fn behind_a_first_stream_without_a_connect_nothing_is_served() {
+fn quic_stream_is_rejected_when_first_stream_has_no_connect() {
     for first in [b"".as_slice(), &FIRST[..9], PINGREQ] {
         let (mut stream, mut out) = (join(first), Outbox::new());
         let ended = stream.handle(NOW(), Input::Bytes(&mut PINGREQ.into()), &mut out);

@@ -1,4 +1,4 @@
-//! Enhanced authentication: AUTH before CONNACK, and again later.
+//! Enhanced authentication and re-authentication.
 
 use bytes::Bytes;
 use mqtt_codec::{
@@ -44,7 +44,7 @@ fn challenge(text: &'static str) -> Reply {
     Reply::Challenge(Bytes::from(text))
 }
 
-/// A connection of ada, who has proven herself.
+/// Opens a connection that is authenticated as `ada`.
 fn open() -> Script {
     let mut script = connect(METHOD, Some("first")).0;
     script.reply(authenticated("ada", "last"));
@@ -54,23 +54,23 @@ fn open() -> Script {
 
 // covers: [MQTT-3.2.0-1] [MQTT-3.15.2-1] [MQTT-4.12.0-2] [MQTT-4.12.0-5]
 #[test]
-fn a_client_proves_itself_before_it_gets_its_session() {
+fn enhanced_auth_precedes_session_attach() {
     let (mut script, output) = connect(METHOD, Some("first"));
     assert_eq!(output, "login SCRAM-SHA-256:first");
     assert!(script.paused);
     assert_eq!(script.reply(challenge("who?")), "AUTH 18 SCRAM-SHA-256:who?");
-    assert!(!script.paused, "it is the client's turn");
+    assert!(!script.paused, "the server waits for the client's response");
     assert_eq!(script.send_packet(auth(ContinueAuthentication, "me")), "login SCRAM-SHA-256:me");
-    assert_eq!(script.reply(authenticated("ada", "right")), "claim c clean 0s window=256");
+    assert_eq!(script.reply(authenticated("ada", "right")), "attach c clean 0s window=256");
     assert_eq!(script.reply(attached()), "CONNACK SCRAM-SHA-256:right");
     let (_, output) = connect("SCRAM-SHA-512", None);
-    assert_eq!(output, "AUTH 18 SCRAM-SHA-512:", "it is asked to begin");
+    assert_eq!(output, "AUTH 18 SCRAM-SHA-512:", "the server sends an empty challenge");
 }
 
 // covers: [MQTT-4.12.0-1] [MQTT-4.12.0-4]
 #[test]
-fn who_does_not_prove_itself_is_refused() {
-    assert_eq!(connect("SCRAM-SHA-1", Some("x")).1, "CONNACK 8c; close refused");
+fn enhanced_auth_failure_rejects_the_connection() {
+    assert_eq!(connect("SCRAM-SHA-1", Some("x")).1, "CONNACK 8c; close rejected");
     for (error, code) in [
         (RequestError::PermissionDenied, "87"),
         (RequestError::Limit("connections per user"), "97"),
@@ -78,14 +78,14 @@ fn who_does_not_prove_itself_is_refused() {
     ] {
         let mut script = connect(METHOD, Some("first")).0;
         let output = script.reply(Reply::Error(error));
-        assert_eq!(output, format!("CONNACK {code}; close refused"));
-        assert_eq!(script.end(), "", "nothing was claimed");
+        assert_eq!(output, format!("CONNACK {code}; close rejected"));
+        assert_eq!(script.end(), "", "no session was attached");
     }
 }
 
 // covers: [MQTT-3.1.2-30] [MQTT-3.14.0-1] [MQTT-4.12.0-3]
 #[test]
-fn nothing_but_the_answer_to_a_challenge_is_taken_before_connack() {
+fn enhanced_auth_accepts_only_auth_before_connack() {
     let other = Packet::Auth(Auth {
         code: ContinueAuthentication,
         properties: auth_properties("SCRAM-SHA-512", Some("me")),
@@ -105,12 +105,12 @@ fn nothing_but_the_answer_to_a_challenge_is_taken_before_connack() {
     let mut script = connect(METHOD, None).0;
     let goodbye = Packet::Disconnect(Disconnect::new(ReasonCode::Success));
     assert_eq!(script.send_packet(goodbye), "close done");
-    assert_eq!(connect(METHOD, None).0.wait(15), "CONNACK 88; close refused");
+    assert_eq!(connect(METHOD, None).0.wait(15), "CONNACK 88; close rejected");
 }
 
 // covers: [MQTT-3.15.2-1] [MQTT-4.12.0-5] [MQTT-4.12.1-1] [MQTT-4.12.1-2]
 #[test]
-fn a_client_can_prove_itself_again_while_everything_goes_on() {
+fn reauthentication_runs_alongside_other_traffic() {
     let mut script = open();
     assert_eq!(script.send_packet(auth(ReAuthenticate, "first")), "login SCRAM-SHA-256:first");
     assert!(!script.paused);
@@ -123,13 +123,13 @@ fn a_client_can_prove_itself_again_while_everything_goes_on() {
 
     script.send_packet(auth(ReAuthenticate, "first"));
     let output = script.reply(Reply::Error(RequestError::PermissionDenied));
-    assert_eq!(output, "DISCONNECT 87; close refused");
+    assert_eq!(output, "DISCONNECT 87; close rejected");
     let mut script = open();
     script.send_packet(auth(ReAuthenticate, "first"));
     assert_eq!(
         script.reply(authenticated("bob", "")),
-        "DISCONNECT 87; close refused",
-        "not her session"
+        "DISCONNECT 87; close rejected",
+        "the user must not change"
     );
     let mut script = open();
     script.send_packet(auth(ReAuthenticate, "first"));
@@ -139,7 +139,7 @@ fn a_client_can_prove_itself_again_while_everything_goes_on() {
 
 // covers: [MQTT-4.12.0-6] [MQTT-4.12.0-7]
 #[test]
-fn a_client_without_a_method_sees_no_auth_and_may_send_none() {
+fn auth_is_a_protocol_error_without_a_method() {
     let mut script = Script::new(V5);
     script.send_packet(Packet::Connect(Box::new(plain_connect(V5))));
     assert_eq!(script.reply(attached()), "CONNACK");

@@ -1,7 +1,8 @@
-//! A client, a broker played by hand, and a short notation for what the session says to both.
+//! A test harness that plays the client and the broker, and a compact notation for the session's
+//! output.
 //!
-//! Each step returns what came out of it, one item after the other: packets in capitals, requests in
-//! small letters, the close last.
+//! Each step returns the output as a list separated by semicolons: packets in upper case, then
+//! broker requests in lower case, then the close reason.
 
 use std::collections::VecDeque;
 use std::fmt::Write;
@@ -32,16 +33,16 @@ pub(crate) struct Script {
     pub(crate) now: Now,
     buffer: BytesMut,
     out: Outbox,
-    /// Requests that wait for an answer.
+    /// Requests that await a reply.
     pending: VecDeque<RequestId>,
-    /// What the last release left.
+    /// The takeover state from the last detach.
     pub(crate) handover: Option<Handover>,
-    /// The reason strings in what was said last.
+    /// The reason strings in the last output.
     pub(crate) reasons: Vec<String>,
     pub(crate) paused: bool,
-    /// It wants no more that can wait.
+    /// Whether the session reported its send queue as nearly full.
     pub(crate) near_capacity: bool,
-    /// Memory held by what waits for the client.
+    /// The reported memory use of the send queue.
     pub(crate) waiting: usize,
 }
 
@@ -54,12 +55,12 @@ pub(crate) fn node() -> Node {
 }
 
 impl Script {
-    /// A fresh connection that will speak this version.
+    /// Creates a new connection for this version.
     pub(crate) fn new(version: Version) -> Self {
         Self::at(node(), version)
     }
 
-    /// The same at a server of its own kind.
+    /// Like [`Self::new`], with custom server settings.
     pub(crate) fn at(node: Node, version: Version) -> Self {
         let now = Now { instant: Instant::now(), unix_ms: 1_000_000 };
         let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 1));
@@ -89,12 +90,12 @@ impl Script {
         }
     }
 
-    /// A connection with a new session: clean, gone when the connection is.
+    /// Opens a connection with a clean, non-persistent session.
     pub(crate) fn open(version: Version) -> Self {
         Self::with(version, Properties::default())
     }
 
-    /// The same for a client that says this of itself; MQTT 5.
+    /// Like [`Self::open`], with MQTT 5 CONNECT properties.
     pub(crate) fn with(version: Version, own: Properties) -> Self {
         let mut script = Self::new(version);
         let mut packet = plain_connect(version);
@@ -104,7 +105,7 @@ impl Script {
         script
     }
 
-    /// A connection with a session that stays; MQTT 5 or older.
+    /// Opens a connection with a persistent session, and returns it with its first output.
     pub(crate) fn durable(version: Version, claimed: SessionAttached) -> (Self, String) {
         let mut script = Self::new(version);
         let mut packet = plain_connect(version);
@@ -118,7 +119,7 @@ impl Script {
         (script, output)
     }
 
-    /// Subscribes, and lets the broker agree; the subscription's number is the place it got.
+    /// Subscribes and lets the broker accept. The subscription number is its slot.
     pub(crate) fn subscribed(&mut self, filter: &'static str, qos: Qos) {
         self.send_packet(subscribe(1, filter, options(qos)));
         while !self.pending.is_empty() {
@@ -144,7 +145,7 @@ impl Script {
         output.extend(dropped.map(|message| format!("drop {}", show_address(&message.address))));
         for (token, request) in self.out.requests.drain(..) {
             if let Request::DetachSession(release) = request {
-                output.push(format!("release {}", show_release(&release)));
+                output.push(format!("detach {}", show_release(&release)));
                 self.handover = release.handover;
                 continue;
             }
@@ -154,7 +155,8 @@ impl Script {
         match result {
             Ok(()) => {}
             Err(Close::Violation(_)) => output.push("close violation".to_owned()),
-            Err(Close::Rejected(_)) => output.push("close refused".to_owned()),
+            Err(Close::SessionTakenOver) => output.push("close taken over".to_owned()),
+            Err(Close::Rejected(_)) => output.push("close rejected".to_owned()),
             Err(close) => output.push(format!("close {close:?}").to_lowercase()),
         }
         output.join("; ")
@@ -176,14 +178,14 @@ impl Script {
         output
     }
 
-    /// The broker answers the oldest request.
+    /// The broker replies to the oldest request.
     pub(crate) fn reply(&mut self, reply: Reply) -> String {
         self.reply_nth(0, reply)
     }
 
-    /// The broker answers the nth of the requests that wait.
+    /// The broker replies to the nth pending request.
     pub(crate) fn reply_nth(&mut self, nth: usize, reply: Reply) -> String {
-        let token = self.pending.remove(nth).expect("a request waits");
+        let token = self.pending.remove(nth).expect("a request is pending");
         self.input(Input::Reply(token, reply))
     }
 
@@ -196,7 +198,7 @@ impl Script {
         self.input(Input::Notice(notice))
     }
 
-    /// Time passes, to the deadline if it is near enough.
+    /// Advances the clock, and fires the timeout if the deadline has passed.
     pub(crate) fn wait(&mut self, secs: u64) -> String {
         self.now.instant += Duration::from_secs(secs);
         self.now.unix_ms += 1000 * i64::try_from(secs).expect("a short time");
@@ -206,12 +208,12 @@ impl Script {
         String::new()
     }
 
-    /// The server had no time to read what the client sent.
+    /// Tells the session that the server was too busy to read the client's input.
     pub(crate) fn unread(&mut self) {
         self.session.on_read_delayed(self.now);
     }
 
-    /// The connection is gone.
+    /// Closes the connection.
     pub(crate) fn end(&mut self) -> String {
         self.input(Input::End)
     }
@@ -302,7 +304,7 @@ pub(crate) fn record(qos: Qos) -> Record {
     Record { value: Some(Bytes::from_static(b"hi")), guarantee: publish_qos, ..Record::default() }
 }
 
-/// A live message for subscription 0.
+/// Builds a transient delivery for subscription 0.
 pub(crate) fn live(topic: &'static str, qos: Qos) -> Delivery {
     Delivery {
         message: message(topic, record(qos)),
@@ -319,7 +321,7 @@ pub(crate) fn tag(offset: u64) -> DeliveryTag {
     DeliveryTag { source: 1, offset }
 }
 
-/// A stored message for subscription 0.
+/// Builds a stored delivery for subscription 0.
 pub(crate) fn stored(topic: &'static str, qos: Qos, place: u64) -> Delivery {
     Delivery { tag: Some(tag(place)), ..live(topic, qos) }
 }
@@ -348,7 +350,7 @@ fn reason_of(packet: &Packet) -> Option<&MqttString> {
     properties.as_ref()?.reason_string.as_ref()
 }
 
-/// The authentication method, and what the server says in it.
+/// Formats the authentication method and data.
 fn show_auth(properties: &Properties) -> String {
     let Some(method) = &properties.authentication_method else { return String::new() };
     let data = properties.authentication_data.as_ref().map_or(&b""[..], |data| data.as_bytes());
@@ -387,7 +389,7 @@ fn show_packet(packet: &Packet) -> String {
         Packet::PingResp => "PINGRESP".to_owned(),
         Packet::Disconnect(own) => {
             let expiry = own.properties.as_ref().and_then(|own| own.session_expiry_secs);
-            assert_eq!(expiry, None, "only a client says when its session ends");
+            assert_eq!(expiry, None, "only a client may set the session expiry in DISCONNECT");
             format!("DISCONNECT{}", show_code(own.code))
         }
         Packet::Auth(own) => {
@@ -395,7 +397,7 @@ fn show_packet(packet: &Packet) -> String {
             format!("AUTH{}{}", show_code(own.code), proof.unwrap_or_default())
         }
         Packet::Connect(_) | Packet::Subscribe(_) | Packet::Unsubscribe(_) | Packet::PingReq => {
-            panic!("a server does not say {packet:?}")
+            panic!("a server must not send {packet:?}")
         }
     }
 }
@@ -494,13 +496,16 @@ fn show_release(release: &protocol::DetachSession) -> String {
     output
 }
 
-#[expect(clippy::wildcard_enum_match_arm, reason = "what MQTT has no use for fails the test")]
+#[expect(
+    clippy::wildcard_enum_match_arm,
+    reason = "any request that MQTT does not use fails the test"
+)]
 fn show_request(request: &Request) -> String {
     match request {
         Request::AttachSession(claim) => {
             let name = String::from_utf8_lossy(&claim.name);
             let clean = if claim.clean { " clean" } else { "" };
-            format!("claim {name}{clean} {} window={}", show_expiry(claim.expiry), claim.window)
+            format!("attach {name}{clean} {} window={}", show_expiry(claim.expiry), claim.window)
         }
         Request::Authenticate(login) => match &login.credentials {
             Credentials::Sasl { mechanism, message } => {
@@ -513,7 +518,7 @@ fn show_request(request: &Request) -> String {
         Request::PublishSystem(publish) => {
             let payload = publish.record.payload();
             let payload = String::from_utf8_lossy(&payload);
-            format!("announce {} {payload}", show_address(&publish.to))
+            format!("system {} {payload}", show_address(&publish.to))
         }
         Request::Subscribe(own) => {
             let filter = own.filter.to_mqtt().expect("an MQTT filter");
@@ -525,9 +530,11 @@ fn show_request(request: &Request) -> String {
             if let Some(group) = &own.group {
                 let _ = write!(output, " {group:?}");
             }
-            for (set, word) in
-                [(own.durable, " durable"), (own.no_local, " skip-own"), (own.exclusive, " alone")]
-            {
+            for (set, word) in [
+                (own.durable, " durable"),
+                (own.no_local, " no-local"),
+                (own.exclusive, " exclusive"),
+            ] {
                 output += if set { word } else { "" };
             }
             let _ = write!(output, " {:?}", own.send_retained);
@@ -535,7 +542,7 @@ fn show_request(request: &Request) -> String {
         }
         Request::Unsubscribe(number) => format!("unsubscribe {number}"),
         Request::Tail(follow) => {
-            let StreamRef::Name(stream) = &follow.stream else { panic!("it is named") };
+            let StreamRef::Name(stream) = &follow.stream else { panic!("expected a stream name") };
             let stream = String::from_utf8_lossy(stream);
             let from = match &follow.from {
                 StartPosition::Offsets(places) => {
@@ -545,7 +552,7 @@ fn show_request(request: &Request) -> String {
                 }
                 start => format!("{start:?}"),
             };
-            format!("follow {} {stream} {} {from}", follow.number, follow.filter)
+            format!("tail {} {stream} {} {from}", follow.number, follow.filter)
         }
         Request::PutSessionState(remember) => {
             let row = |(key, value): &(Bytes, Option<Bytes>)| {
@@ -556,14 +563,13 @@ fn show_request(request: &Request) -> String {
                 format!("{sign}{}{end}", show_key(key))
             };
             let rows: Vec<_> = remember.rows.iter().map(row).collect();
-            format!("remember {}", rows.join(" "))
+            format!("state {}", rows.join(" "))
         }
         Request::Settle(settle) => {
             let places: Vec<_> = settle.tags.iter().map(|tag| tag.offset.to_string()).collect();
-            let how =
-                if settle.outcome == protocol::Settlement::Ack { "settle" } else { "give back" };
+            let how = if settle.outcome == protocol::Settlement::Ack { "settle" } else { "return" };
             format!("{how} {}", places.join(" "))
         }
-        other => panic!("MQTT does not ask {other:?}"),
+        other => panic!("unexpected request {other:?}"),
     }
 }

@@ -1,4 +1,4 @@
-//! What is not MQTT, answered with the reason code that says so.
+//! Invalid input and the reason codes that report it.
 
 use bytes::BytesMut;
 use mqtt_codec::{DecodeError, Limits, ReasonCode, Version, decode, decode_connect};
@@ -6,14 +6,14 @@ use mqtt_codec::{DecodeError, Limits, ReasonCode, Version, decode, decode_connec
 fn reason(version: Version, bytes: &[u8]) -> ReasonCode {
     match decode(&mut BytesMut::from(bytes), version, &Limits::default()) {
         Err(error) => error.reason(),
-        Ok(packet) => panic!("{bytes:x?} was taken as {packet:?}"),
+        Ok(packet) => panic!("{bytes:x?} decoded as {packet:?}"),
     }
 }
 
 fn connect_error(bytes: &[u8]) -> DecodeError {
     match decode_connect(&mut BytesMut::from(bytes), &Limits::default()) {
         Err(error) => error,
-        Ok(packet) => panic!("{bytes:x?} was taken as {packet:?}"),
+        Ok(packet) => panic!("{bytes:x?} decoded as {packet:?}"),
     }
 }
 
@@ -22,7 +22,7 @@ use Version::{V5, V31, V311};
 
 // covers: [MQTT-3.1.0-1] [MQTT311-3.1.0-1]
 #[test]
-fn anything_but_a_connect_is_refused_at_its_first_byte() {
+fn first_packet_other_than_connect_is_rejected_at_first_byte() {
     for first in (0u8..=255).filter(|first| first >> 4 != 1) {
         assert_eq!(connect_error(&[first]).reason(), ProtocolError);
     }
@@ -31,7 +31,7 @@ fn anything_but_a_connect_is_refused_at_its_first_byte() {
 }
 
 #[test]
-fn a_connect_above_its_limit_is_refused_before_its_body_is_there() {
+fn oversized_connect_is_rejected_before_its_body() {
     assert_eq!(
         connect_error(b"\x10\xFF\xFF\xFF\x7F"),
         DecodeError::TooLarge { size: 268_435_460, max: 65_536 }
@@ -41,7 +41,7 @@ fn a_connect_above_its_limit_is_refused_before_its_body_is_there() {
 }
 
 #[test]
-fn a_packet_above_the_limit_is_refused_before_its_body_is_there() {
+fn oversized_packet_is_rejected_before_its_body() {
     let limits = Limits { packet_bytes_max: 100, ..Limits::default() };
     let mut buffer = BytesMut::from(&b"\x30\x63"[..]);
     let error = decode(&mut buffer, V5, &limits).unwrap_err();
@@ -53,11 +53,11 @@ fn a_packet_above_the_limit_is_refused_before_its_body_is_there() {
 
 // covers: [MQTT-1.5.5-1]
 #[test]
-fn a_remaining_length_of_five_bytes_is_malformed() {
+fn remaining_length_of_five_bytes_is_malformed() {
     for version in Version::ALL {
         assert_eq!(reason(version, b"\x30\x80\x80\x80\x80\x01"), MalformedPacket);
     }
-    assert_eq!(reason(V5, b"\xC0\x80\0"), MalformedPacket, "longer than it needs to be");
+    assert_eq!(reason(V5, b"\xC0\x80\0"), MalformedPacket, "not minimally encoded");
     let padded = decode(&mut BytesMut::from(&b"\xC0\x80\0"[..]), V311, &Limits::default());
     assert!(padded.unwrap().is_some(), "3.1.1 does not forbid it");
 }
@@ -66,7 +66,7 @@ fn a_remaining_length_of_five_bytes_is_malformed() {
 // covers: [MQTT-3.15.1-1] [MQTT311-2.2.2-1] [MQTT311-3.6.1-1] [MQTT311-3.8.1-1] [MQTT311-3.10.1-1]
 // covers: [MQTT311-3.14.1-1]
 #[test]
-fn reserved_flags_are_checked_but_for_mqtt_31() {
+fn reserved_flags_are_checked_except_in_v31() {
     for version in [V311, V5] {
         for (first, rest) in [
             (0x41u8, &b"\x02\0\x01"[..]),
@@ -93,7 +93,7 @@ fn reserved_flags_are_checked_but_for_mqtt_31() {
 // covers: [MQTT-4.7.3-1] [MQTT311-2.3.1-1] [MQTT311-3.3.1-2] [MQTT311-3.3.2-2] [MQTT311-4.7.1-1]
 // covers: [MQTT311-4.7.3-1]
 #[test]
-fn a_bad_publish_is_refused() {
+fn invalid_publish_is_rejected() {
     assert_eq!(reason(V311, b"\x36\x05\0\x01a\0\x01"), MalformedPacket, "QoS 3");
     assert_eq!(reason(V311, b"\x38\x03\0\x01a"), MalformedPacket, "DUP at QoS 0");
     assert_eq!(reason(V311, b"\x32\x05\0\x01a\0\0"), ProtocolError, "identifier zero");
@@ -124,7 +124,7 @@ fn strings_are_utf_8_without_nul() {
 // covers: [MQTT-3.8.3-1] [MQTT-3.10.3-1] [MQTT311-3.1.3-4] [MQTT311-3.1.3-10] [MQTT311-3.1.3-11]
 // covers: [MQTT311-3.8.3-1] [MQTT311-3.10.3-1]
 #[test]
-fn every_string_of_a_packet_is_checked() {
+fn every_string_field_is_validated() {
     for connect in [
         &b"\x10\x0D\0\x04MQTT\x04\x02\0\0\0\x01\xFF"[..],
         b"\x10\x11\0\x04MQTT\x04\x06\0\0\0\0\0\x01\xFF\0\0",
@@ -149,7 +149,7 @@ fn every_string_of_a_packet_is_checked() {
 
 // covers: [MQTT-4.7.3-3] [MQTT311-4.7.3-3]
 #[test]
-fn no_field_is_longer_than_its_length_can_say() {
+fn string_length_is_limited_to_65535_bytes() {
     use mqtt_codec::MqttString;
     assert!(MqttString::new(vec![b'a'; 65_535]).is_ok());
     assert!(MqttString::new(vec![b'a'; 65_536]).is_err());
@@ -157,7 +157,7 @@ fn no_field_is_longer_than_its_length_can_say() {
 
 // covers: [MQTT-1.5.4-3] [MQTT311-1.5.3-3]
 #[test]
-fn a_byte_order_mark_is_kept() {
+fn byte_order_mark_is_preserved() {
     let mut buffer = BytesMut::from(&b"\x30\x06\0\x04\xEF\xBB\xBFa"[..]);
     let packet = decode(&mut buffer, V311, &Limits::default()).unwrap().unwrap();
     let mqtt_codec::Packet::Publish(publish) = packet else { panic!("a PUBLISH") };
@@ -166,7 +166,7 @@ fn a_byte_order_mark_is_kept() {
 
 // covers: [MQTT-3.3.2-14]
 #[test]
-fn properties_out_of_place_twice_or_out_of_range_are_refused() {
+fn misplaced_duplicate_or_out_of_range_properties_are_rejected() {
     let publish = |properties: &[u8]| {
         let mut bytes = vec![0x30, 4 + properties.len() as u8, 0, 1, b'a', properties.len() as u8];
         bytes.extend_from_slice(properties);
@@ -205,7 +205,7 @@ fn properties_out_of_place_twice_or_out_of_range_are_refused() {
 }
 
 #[test]
-fn user_properties_are_counted() {
+fn user_property_count_is_limited() {
     let limits = Limits { user_properties_max: 2, ..Limits::default() };
     let two = b"\x30\x0E\0\x01a\x0A\x26\0\0\0\0\x26\0\0\0\0";
     assert!(decode(&mut BytesMut::from(&two[..]), V5, &limits).is_ok());
@@ -215,7 +215,7 @@ fn user_properties_are_counted() {
 }
 
 #[test]
-fn filters_are_counted() {
+fn filter_count_is_limited() {
     let limits = Limits { filters_max: 1, ..Limits::default() };
     let two = b"\x82\x0A\0\x01\0\x01a\0\0\x01b\0";
     let error = decode(&mut BytesMut::from(&two[..]), V311, &limits).unwrap_err();
@@ -228,7 +228,7 @@ fn filters_are_counted() {
 // covers: [MQTT311-3.1.2-14] [MQTT311-3.1.2-15] [MQTT311-3.1.2-18] [MQTT311-3.1.2-19]
 // covers: [MQTT311-3.1.2-20] [MQTT311-3.1.2-21] [MQTT311-3.1.2-22]
 #[test]
-fn a_bad_connect_is_refused() {
+fn invalid_connect_is_rejected() {
     let connect = |level: u8, flags: u8, rest: &[u8]| {
         let mut bytes = vec![0x10, 10 + rest.len() as u8, 0, 4, b'M', b'Q', b'T', b'T'];
         bytes.extend_from_slice(&[level, flags, 0, 0]);
@@ -260,7 +260,7 @@ fn a_bad_connect_is_refused() {
 // covers: [MQTT-3.8.3-2] [MQTT-3.8.3-5] [MQTT-3.10.3-2] [MQTT311-3.8.3-3] [MQTT311-3.8.3-4]
 // covers: [MQTT311-3.10.3-2]
 #[test]
-fn a_bad_subscribe_or_unsubscribe_is_refused() {
+fn invalid_subscribe_or_unsubscribe_is_rejected() {
     assert_eq!(reason(V311, b"\x82\x02\0\x01"), ProtocolError, "no filter");
     assert_eq!(reason(V5, b"\x82\x03\0\x01\0"), ProtocolError, "no filter");
     assert_eq!(reason(V311, b"\xA2\x02\0\x01"), ProtocolError, "no filter");
@@ -274,17 +274,17 @@ fn a_bad_subscribe_or_unsubscribe_is_refused() {
 }
 
 #[test]
-fn reason_codes_of_other_packets_are_refused() {
+fn reason_codes_of_other_packets_are_rejected() {
     assert_eq!(reason(V5, b"\x40\x03\0\x01\x92"), MalformedPacket, "PUBREL's");
     assert_eq!(reason(V5, b"\xE0\x01\x10"), MalformedPacket, "PUBACK's");
-    assert_eq!(reason(V5, b"\xE0\x01\x7F"), MalformedPacket, "nobody's");
+    assert_eq!(reason(V5, b"\xE0\x01\x7F"), MalformedPacket, "undefined");
     assert_eq!(reason(V311, b"\x40\x03\0\x01\0"), MalformedPacket, "before MQTT 5");
     assert_eq!(reason(V311, b"\xE0\x01\0"), MalformedPacket, "before MQTT 5");
     assert_eq!(reason(V311, b"\xC0\x01\0"), MalformedPacket, "PINGREQ has no body");
 }
 
 #[test]
-fn nothing_is_decoded_and_nothing_lost_before_the_last_byte() {
+fn partial_packet_leaves_the_buffer_unchanged() {
     let whole = b"\x32\x0B\0\x03a/b\0\x01\0\x68\x69!";
     let mut buffer = BytesMut::new();
     for (at, &byte) in whole.iter().enumerate() {
@@ -296,7 +296,7 @@ fn nothing_is_decoded_and_nothing_lost_before_the_last_byte() {
 }
 
 #[test]
-fn the_level_is_known_before_the_packet_is() {
+fn protocol_level_is_readable_before_decoding() {
     use mqtt_codec::connect::level_of;
     let connect = b"\x10\x80\x01\0\x04MQTT\x05\xFF";
     assert_eq!(level_of(connect), Some(5));

@@ -1,4 +1,4 @@
-//! Packets against bytes that were written by hand from the specifications.
+//! Golden tests: packets compared with bytes written by hand from the specifications.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use std::num::{NonZeroU16, NonZeroU32};
@@ -46,7 +46,7 @@ fn publish(topic: &'static str, payload: &'static [u8]) -> Publish {
 
 // covers: [MQTT31-3.1-1]
 #[test]
-fn connect_of_mqtt_31_names_mqisdp() {
+fn connect_v31_uses_protocol_name_mqisdp() {
     let mut connect = Connect::new(Version::V31, text("c"), 60);
     connect.user_name = Some(text("u"));
     connect.password = Some(Binary::new(&b"p"[..]).unwrap());
@@ -56,7 +56,7 @@ fn connect_of_mqtt_31_names_mqisdp() {
 
 // covers: [MQTT31-3.1-9]
 #[test]
-fn connect_of_mqtt_31_may_promise_a_user_name_and_not_have_one() {
+fn connect_v31_may_omit_flagged_user_name() {
     let bytes = b"\x10\x0F\0\x06MQIsdp\x03\xC2\0\x3C\0\x01c";
     let connect = decode_connect(&mut BytesMut::from(&bytes[..]), &Limits::default());
     let connect = connect.unwrap().unwrap();
@@ -65,7 +65,7 @@ fn connect_of_mqtt_31_may_promise_a_user_name_and_not_have_one() {
 
 // covers: [MQTT311-3.1.3-1] [MQTT311-3.1.3-3]
 #[test]
-fn connect_of_mqtt_311_with_a_will() {
+fn connect_v311_with_will() {
     let mut connect = Connect::new(Version::V311, text("dev"), 10);
     connect.clean_start = false;
     connect.will = Some(Box::new(Will {
@@ -82,7 +82,7 @@ fn connect_of_mqtt_311_with_a_will() {
 
 // covers: [MQTT-3.1.3-1] [MQTT-3.1.3-3]
 #[test]
-fn connect_of_mqtt_5_with_properties_and_will_properties() {
+fn connect_v5_with_properties_and_will_properties() {
     let mut connect = Connect::new(Version::V5, text(""), 0);
     connect.properties = Some(Box::new(Properties {
         session_expiry_secs: Some(u32::MAX),
@@ -113,7 +113,7 @@ fn connect_of_mqtt_5_with_properties_and_will_properties() {
 
 // covers: [MQTT-3.2.2-1] [MQTT-3.2.2-6] [MQTT311-3.2.2-4] [MQTT31-3.2-1]
 #[test]
-fn connack_of_each_version() {
+fn connack_in_each_version() {
     let accepted = |present| Packet::ConnAck(ConnAck::new(present, ReasonCode::Success));
     check(Version::V31, b"\x20\x02\0\0", &accepted(false));
     check(Version::V311, b"\x20\x02\x01\0", &accepted(true));
@@ -126,7 +126,7 @@ fn connack_of_each_version() {
 }
 
 #[test]
-fn connack_of_mqtt_5_with_what_a_server_announces() {
+fn connack_v5_with_server_properties() {
     let connack = ConnAck {
         session_present: false,
         code: ReasonCode::Success,
@@ -149,7 +149,7 @@ fn connack_of_mqtt_5_with_what_a_server_announces() {
 
 // covers: [MQTT-2.2.1-2] [MQTT-2.2.2-1] [MQTT311-2.3.1-5]
 #[test]
-fn publish_of_qos_0_in_each_version() {
+fn publish_qos0_in_each_version() {
     let packet = Packet::Publish(publish("a/b", b"hi"));
     check(Version::V31, b"\x30\x07\0\x03a/bhi", &packet);
     check(Version::V311, b"\x30\x07\0\x03a/bhi", &packet);
@@ -157,7 +157,7 @@ fn publish_of_qos_0_in_each_version() {
 }
 
 #[test]
-fn publish_of_qos_1_and_2_has_a_packet_identifier() {
+fn publish_qos1_and_qos2_have_packet_identifier() {
     let mut one = publish("a", b"");
     one.dup = true;
     one.qos = PublishQos::AtLeastOnce(id(10));
@@ -169,7 +169,7 @@ fn publish_of_qos_1_and_2_has_a_packet_identifier() {
 }
 
 #[test]
-fn publish_of_mqtt_5_with_every_property() {
+fn publish_v5_with_every_property() {
     let mut all = publish("", b"p");
     all.topic_alias = NonZeroU16::new(3);
     all.subscription_ids = vec![SubscriptionId::new(1).unwrap(), SubscriptionId::new(200).unwrap()];
@@ -192,7 +192,7 @@ fn publish_of_mqtt_5_with_every_property() {
 }
 
 #[test]
-fn acknowledgements_leave_out_what_says_nothing() {
+fn acks_omit_default_reason_code_and_properties() {
     let ok = || Ack::new(id(7), ReasonCode::Success);
     for version in Version::ALL {
         check(version, b"\x40\x02\0\x07", &Packet::PubAck(ok()));
@@ -214,7 +214,7 @@ fn acknowledgements_leave_out_what_says_nothing() {
 }
 
 #[test]
-fn subscribe_options_are_of_the_version() {
+fn subscribe_options_depend_on_version() {
     let subscription = |filter, options| Subscription { filter: text(filter), options };
     let plain = Packet::Subscribe(Subscribe {
         packet_id: id(1),
@@ -249,7 +249,7 @@ fn subscribe_options_are_of_the_version() {
 }
 
 #[test]
-fn suback_and_unsuback_of_each_version() {
+fn suback_and_unsuback_in_each_version() {
     let codes = vec![ReasonCode::GrantedQos2, ReasonCode::UnspecifiedError];
     let suback = Packet::SubAck(SubAck { packet_id: id(2), codes, properties: None });
     check(Version::V311, b"\x90\x04\0\x02\x02\x80", &suback);
@@ -267,7 +267,7 @@ fn suback_and_unsuback_of_each_version() {
 }
 
 #[test]
-fn a_failure_in_suback_is_0x80_before_mqtt_5() {
+fn suback_failure_is_0x80_before_v5() {
     let codes = vec![ReasonCode::NotAuthorized];
     let mut out = BytesMut::new();
     let suback = SubAck { packet_id: id(2), codes, properties: None };
@@ -301,7 +301,7 @@ fn pings_disconnect_and_auth() {
 }
 
 #[test]
-fn a_shared_publish_is_the_same_bytes_with_another_identifier() {
+fn shared_publish_replaces_only_packet_identifier() {
     let mut parts = PublishParts::new(b"a/b", 0);
     let shared = parts.encode_shared(Version::V5, b"hi").unwrap();
     assert_eq!(&shared.frame()[..], b"\x30\x08\0\x03a/b\0hi");
@@ -313,7 +313,7 @@ fn a_shared_publish_is_the_same_bytes_with_another_identifier() {
 }
 
 #[test]
-fn head_and_payload_apart_make_the_same_packet_and_its_size_is_known_before() {
+fn publish_parts_encode_the_same_packet_with_known_size() {
     let properties = MessageProperties { content_type: Some(text("x")), ..Default::default() };
     let mut encoded = BytesMut::new();
     properties.encode(&mut encoded);

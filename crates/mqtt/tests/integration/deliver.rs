@@ -22,7 +22,7 @@ use Version::{V5, V311};
 // covers: [MQTT-2.2.1-4] [MQTT-3.8.4-8] [MQTT-4.3.1-1] [MQTT-4.3.2-1] [MQTT-4.3.2-2]
 // covers: [MQTT311-2.3.1-4] [MQTT311-3.8.4-6] [MQTT311-4.3.1-1] [MQTT31-2.4-1]
 #[test]
-fn the_qos_is_the_lower_of_what_was_published_and_what_was_granted() {
+fn delivery_qos_is_the_lower_of_published_and_granted() {
     for version in Version::ALL {
         let mut script = Script::open(version);
         script.subscribed("a", AtLeastOnce);
@@ -34,7 +34,7 @@ fn the_qos_is_the_lower_of_what_was_published_and_what_was_granted() {
 
 // covers: [MQTT-3.3.4-2] [MQTT-3.3.4-3] [MQTT-3.3.4-4]
 #[test]
-fn one_packet_goes_out_for_all_subscriptions_that_match() {
+fn overlapping_subscriptions_get_one_packet() {
     let mut script = Script::open(V5);
     for (filter, qos, number) in
         [("a", AtMostOnce, Some(7)), ("+", ExactlyOnce, None), ("#", AtLeastOnce, Some(8))]
@@ -58,7 +58,7 @@ fn one_packet_goes_out_for_all_subscriptions_that_match() {
 
 // covers: [MQTT-3.3.1-12] [MQTT-3.3.1-13] [MQTT311-3.3.1-8] [MQTT311-3.3.1-9] [MQTT31-2.1-1]
 #[test]
-fn retain_is_set_for_last_values_and_where_it_is_wanted_as_published() {
+fn retain_flag_is_set_for_retained_and_retain_as_published() {
     let retained = || Record { retain: true, ..record(AtMostOnce) };
     let live = || Delivery { message: message("a", retained()), ..live("a", AtMostOnce) };
     for version in Version::ALL {
@@ -76,7 +76,7 @@ fn retain_is_set_for_last_values_and_where_it_is_wanted_as_published() {
 
 // covers: [MQTT-3.3.2-5] [MQTT-3.3.2-6]
 #[test]
-fn an_expired_message_is_not_sent_and_a_living_one_says_how_long() {
+fn message_expiry_drops_expired_and_reports_remaining_time() {
     let (mut script, _) = Script::durable(V5, present());
     script.subscribed("a", AtLeastOnce);
     let until = |at: i64, place| {
@@ -90,7 +90,7 @@ fn an_expired_message_is_not_sent_and_a_living_one_says_how_long() {
 
 // covers: [MQTT-3.3.4-9] [MQTT-3.3.4-10] [MQTT-4.9.0-1] [MQTT-4.9.0-2] [MQTT-4.9.0-3]
 #[test]
-fn the_window_of_the_client_is_kept() {
+fn receive_maximum_limits_messages_in_flight() {
     let mut packet = plain_connect(V5);
     packet.properties =
         Some(Box::new(Properties { receive_maximum: NonZeroU16::new(2), ..Properties::default() }));
@@ -110,8 +110,12 @@ fn the_window_of_the_client_is_kept() {
     script.send_packet(publish("x", AtLeastOnce, 1));
     assert_eq!(script.reply(published(1)), "PUBACK #1");
     assert_eq!(script.send_packet(Packet::PubAck(ack(1))), "PUBLISH c q1 #3");
-    assert_eq!(script.send_packet(Packet::PubAck(ack(1))), "", "an unknown one changes nothing");
-    assert_eq!(script.send_packet(Packet::PubRec(ack(2))), "PUBREL #2", "PUBREC makes no room");
+    assert_eq!(script.send_packet(Packet::PubAck(ack(1))), "", "an unknown identifier is ignored");
+    assert_eq!(
+        script.send_packet(Packet::PubRec(ack(2))),
+        "PUBREL #2",
+        "PUBREC does not free the window"
+    );
     assert_eq!(script.send_packet(Packet::PubComp(ack(2))), "PUBLISH e q1 #4");
     let refused = Ack::new(id(4), ReasonCode::UnspecifiedError);
     assert_eq!(script.send_packet(Packet::PubAck(refused)), "");
@@ -119,7 +123,7 @@ fn the_window_of_the_client_is_kept() {
 
 // covers: [MQTT-3.1.2-26] [MQTT-3.1.2-27] [MQTT-3.3.2-11]
 #[test]
-fn a_topic_name_is_sent_once_to_a_client_that_takes_aliases() {
+fn outbound_alias_replaces_repeated_topic_name() {
     let with = |maximum| {
         let own = Properties { topic_alias_maximum: Some(maximum), ..Properties::default() };
         let mut script = Script::with(V5, own);
@@ -143,12 +147,12 @@ fn a_topic_name_is_sent_once_to_a_client_that_takes_aliases() {
     let topics = ["topic/number/1", "topic/number/2", "topic/number/3", "topic/number/4"];
     let many: Vec<_> = topics.iter().cycle().take(8).map(|topic| live(topic, AtMostOnce)).collect();
     let output = script.deliver(&many);
-    assert!(output.matches("PUBLISH - ").count() >= 2, "most have a place of their own: {output}");
+    assert!(output.matches("PUBLISH - ").count() >= 2, "most topics have their own slot: {output}");
 }
 
 // covers: [MQTT-3.1.2-24]
 #[test]
-fn an_alias_that_makes_a_packet_too_large_is_left_out() {
+fn outbound_alias_is_omitted_when_packet_would_be_too_large() {
     let own = Properties {
         topic_alias_maximum: Some(9),
         maximum_packet_size: NonZeroU32::new(20),
@@ -163,21 +167,21 @@ fn an_alias_that_makes_a_packet_too_large_is_left_out() {
 
 // covers: [MQTT-3.10.4-2] [MQTT-3.10.4-3] [MQTT311-3.10.4-2] [MQTT311-3.10.4-3]
 #[test]
-fn what_was_begun_is_completed_after_unsubscribing() {
+fn inflight_message_completes_after_unsubscribe() {
     let (mut script, _) = Script::durable(V5, present());
     script.subscribed("a", ExactlyOnce);
     script.deliver(&[stored("a", ExactlyOnce, 1)]);
     script.reply(Reply::Done);
     assert_eq!(script.send_packet(unsubscribe(1, &["a"])), "unsubscribe 0");
     assert_eq!(script.reply(Reply::Done), "UNSUBACK #1 00");
-    assert_eq!(script.deliver(&[live("a", AtLeastOnce)]), "", "nothing new");
+    assert_eq!(script.deliver(&[live("a", AtLeastOnce)]), "", "no new message is sent");
     script.send_packet(Packet::PubRec(ack(1)));
     assert_eq!(script.reply(Reply::Done), "PUBREL #1");
-    assert_eq!(script.send_packet(Packet::PubComp(ack(1))), "settle 1; remember -o1");
+    assert_eq!(script.send_packet(Packet::PubComp(ack(1))), "settle 1; state -o1");
 }
 
 #[test]
-fn live_messages_beyond_the_limit_are_dropped_and_stored_ones_are_not() {
+fn send_queue_limit_drops_only_transient_messages() {
     let mut packet = plain_connect(V5);
     packet.properties =
         Some(Box::new(Properties { receive_maximum: NonZeroU16::new(1), ..Properties::default() }));
@@ -197,7 +201,7 @@ fn live_messages_beyond_the_limit_are_dropped_and_stored_ones_are_not() {
 }
 
 #[test]
-fn live_messages_wait_up_to_a_limit_in_bytes_and_their_memory_is_known() {
+fn send_queue_enforces_byte_limit_and_reports_memory() {
     let limits = Limits { max_pending_bytes: 2500, ..Limits::default() };
     let mut script = Script::at(Node { limits, ..node() }, V5);
     let own = Properties { receive_maximum: NonZeroU16::new(1), ..Properties::default() };
@@ -214,17 +218,17 @@ fn live_messages_wait_up_to_a_limit_in_bytes_and_their_memory_is_known() {
     assert_eq!((script.waiting, script.near_capacity), (0, false));
     let output = script.deliver(&["b", "c", "d"].map(|topic| large(topic, 1000)));
     assert_eq!(output, "drop d");
-    assert!(script.near_capacity, "last values would find no room");
+    assert!(script.near_capacity, "retained deliveries should pause");
     assert!((2000..3000).contains(&script.waiting), "{}", script.waiting);
     assert_eq!(script.send_packet(Packet::PubAck(ack(1))), "PUBLISH b q1 #2");
     assert_eq!(script.send_packet(Packet::PubAck(ack(2))), "PUBLISH c q1 #3");
     assert_eq!((script.waiting, script.near_capacity), (0, false));
-    assert_eq!(script.deliver(&[large("e", 9000)]), "", "one always may wait");
+    assert_eq!(script.deliver(&[large("e", 9000)]), "", "the first queued message always fits");
     assert_eq!(script.send_packet(Packet::PubAck(ack(3))), "PUBLISH e q1 #4");
 }
 
 #[test]
-fn what_is_above_the_clients_maximum_packet_size_is_dropped_and_counted() {
+fn oversized_delivery_is_dropped_and_counted() {
     let own = Properties { maximum_packet_size: NonZeroU32::new(20), ..Properties::default() };
     let mut script = Script::with(V5, own);
     script.subscribed("#", AtLeastOnce);
@@ -236,55 +240,51 @@ fn what_is_above_the_clients_maximum_packet_size_is_dropped_and_counted() {
 // covers: [MQTT-4.3.3-1] [MQTT-4.3.3-2] [MQTT-4.3.3-3] [MQTT-4.3.3-4] [MQTT-4.3.3-5] [MQTT-4.3.3-6]
 // covers: [MQTT311-4.3.3-1]
 #[test]
-fn a_stored_qos_2_message_is_remembered_before_each_step() {
+fn qos2_delivery_persists_state_before_each_step() {
     let (mut script, _) = Script::durable(V311, present());
     script.subscribed("a", ExactlyOnce);
-    assert_eq!(script.deliver(&[stored("a", ExactlyOnce, 9)]), "remember +o1:sent");
+    assert_eq!(script.deliver(&[stored("a", ExactlyOnce, 9)]), "state +o1:sent");
     assert_eq!(script.reply(Reply::Done), "PUBLISH a q2 #1");
-    assert_eq!(script.send_packet(Packet::PubRec(ack(1))), "remember +o1:released");
+    assert_eq!(script.send_packet(Packet::PubRec(ack(1))), "state +o1:released");
     assert_eq!(script.send_packet(Packet::PubRec(ack(1))), "", "PUBREL follows");
     assert_eq!(script.reply(Reply::Done), "PUBREL #1");
     assert_eq!(script.send_packet(Packet::PubRec(ack(1))), "PUBREL #1");
-    assert_eq!(
-        script.send_packet(Packet::PubComp(ack(1))),
-        "settle 9; remember -o1",
-        "in this order"
-    );
+    assert_eq!(script.send_packet(Packet::PubComp(ack(1))), "settle 9; state -o1", "in this order");
     assert_eq!(script.send_packet(Packet::PubComp(ack(1))), "");
 }
 
 // covers: [MQTT-4.6.0-4] [MQTT311-4.6.0-4]
 #[test]
-fn releases_go_out_in_the_order_of_the_receipts() {
+fn pubrel_follows_pubrec_order() {
     let (mut script, _) = Script::durable(V311, present());
     script.subscribed("a", ExactlyOnce);
     script.deliver(&[stored("a", ExactlyOnce, 1), live("a", ExactlyOnce)]);
     script.reply(Reply::Done);
     script.reply(Reply::Done);
-    assert_eq!(script.send_packet(Packet::PubRec(ack(1))), "remember +o1:released");
+    assert_eq!(script.send_packet(Packet::PubRec(ack(1))), "state +o1:released");
     assert_eq!(
         script.send_packet(Packet::PubRec(ack(2))),
         "",
-        "its row stays as it is, and it waits for its turn"
+        "its row needs no update, but it waits for the earlier PUBREL"
     );
     assert_eq!(script.reply(Reply::Done), "PUBREL #1; PUBREL #2");
 }
 
 // covers: [MQTT-3.6.2-1] [MQTT-4.4.0-2] [MQTT-4.8.2-6]
 #[test]
-fn a_qos_2_message_that_the_client_refuses_is_done_with() {
+fn qos2_delivery_is_settled_when_client_rejects_it() {
     let (mut script, _) = Script::durable(V5, present());
     script.subscribed("a", ExactlyOnce);
     script.deliver(&[stored("a", ExactlyOnce, 9)]);
     script.reply(Reply::Done);
     let refused = Ack::new(id(1), ReasonCode::QuotaExceeded);
-    assert_eq!(script.send_packet(Packet::PubRec(refused)), "settle 9; remember -o1");
+    assert_eq!(script.send_packet(Packet::PubRec(refused)), "settle 9; state -o1");
     assert_eq!(script.send_packet(Packet::PubRec(ack(1))), "PUBREL #1 92");
 }
 
 // covers: [MQTT-4.8.2-6]
 #[test]
-fn a_qos_1_message_that_the_client_refuses_is_done_with() {
+fn qos1_delivery_is_settled_when_client_rejects_it() {
     let mut script = Script::open(V5);
     script.subscribed("$share/g/a", AtLeastOnce);
     script.deliver(&[stored("a", AtLeastOnce, 9)]);
@@ -294,7 +294,7 @@ fn a_qos_1_message_that_the_client_refuses_is_done_with() {
 
 // covers: [MQTT-4.3.2-3] [MQTT311-4.3.2-1]
 #[test]
-fn a_stored_qos_1_message_is_settled_by_its_acknowledgement() {
+fn qos1_delivery_is_settled_by_puback() {
     let (mut script, _) = Script::durable(V311, present());
     script.subscribed("a", AtLeastOnce);
     let output = script.deliver(&[stored("a", AtLeastOnce, 5), stored("a", AtLeastOnce, 6)]);
@@ -304,16 +304,13 @@ fn a_stored_qos_1_message_is_settled_by_its_acknowledgement() {
 }
 
 #[test]
-fn a_delivery_for_a_subscription_that_is_gone_is_given_back_and_not_sent() {
+fn delivery_is_returned_when_subscription_is_gone() {
     let (mut script, _) = Script::durable(V311, present());
-    assert_eq!(
-        script.deliver(&[stored("a", AtLeastOnce, 5), live("a", AtMostOnce)]),
-        "give back 5"
-    );
+    assert_eq!(script.deliver(&[stored("a", AtLeastOnce, 5), live("a", AtMostOnce)]), "return 5");
 }
 
 #[test]
-fn what_mqtt_cannot_name_is_not_sent() {
+fn delivery_without_mqtt_topic_is_dropped() {
     let mut script = Script::open(V311);
     script.subscribed("#", AtLeastOnce);
     let nameless = |address| Delivery {
@@ -327,7 +324,7 @@ fn what_mqtt_cannot_name_is_not_sent() {
 }
 
 #[test]
-fn a_large_payload_is_shared_and_not_copied() {
+fn large_payload_is_shared_between_deliveries() {
     let mut script = Script::open(V311);
     script.send_packet(subscribe(1, "a", options(AtMostOnce)));
     script.reply(Reply::Subscribed);
@@ -337,7 +334,7 @@ fn a_large_payload_is_shared_and_not_copied() {
 }
 
 #[test]
-fn receivers_of_the_same_properties_share_their_bytes_but_for_what_is_their_own() {
+fn encoded_frame_is_shared_between_v5_subscribers() {
     let mut record = record(AtMostOnce);
     record.properties_mut().content_type = Some(Bytes::from_static(b"text/plain"));
     let shared = Delivery { message: message("a", record), ..live("a", AtMostOnce) };
@@ -358,7 +355,7 @@ fn receivers_of_the_same_properties_share_their_bytes_but_for_what_is_their_own(
 }
 
 #[test]
-fn last_values_are_never_too_many_and_say_when_they_are_enough() {
+fn retained_deliveries_apply_backpressure_instead_of_dropping() {
     let own = Properties { receive_maximum: NonZeroU16::new(1), ..Properties::default() };
     let mut script = Script::with(V5, own);
     script.subscribed("a", AtLeastOnce);
@@ -372,5 +369,5 @@ fn last_values_are_never_too_many_and_say_when_they_are_enough() {
         let output = script.send_packet(Packet::PubAck(ack(number)));
         assert_eq!(output, format!("PUBLISH a q1 #{} retain", number + 1));
     }
-    assert!(!script.near_capacity, "all is sent");
+    assert!(!script.near_capacity, "the queue is empty");
 }

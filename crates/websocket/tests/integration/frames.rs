@@ -1,4 +1,4 @@
-//! Frames in any pieces, and what clients must not send.
+//! Frame decoding with arbitrary input chunking, and invalid client frames.
 
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -6,7 +6,7 @@ use bytes::{BufMut, BytesMut};
 use proptest::prelude::*;
 use websocket::{Decoded, FrameDecoder, put_head};
 
-/// A frame as a client sends it.
+/// Encodes a masked client frame.
 fn frame(first: u8, payload: &[u8], mask: [u8; 4]) -> Vec<u8> {
     let mut head = BytesMut::new();
     put_head(payload.len(), &mut head);
@@ -17,10 +17,10 @@ fn frame(first: u8, payload: &[u8], mask: [u8; 4]) -> Vec<u8> {
     head.to_vec()
 }
 
-/// Payload, answers, and the code if it was closed.
+/// The payload, the pongs, and the close code if there was one.
 type DecodeResult = (Vec<u8>, Vec<u8>, Option<u16>);
 
-/// Reads the bytes in pieces of these sizes.
+/// Decodes the bytes in chunks of these sizes.
 fn read(bytes: &[u8], sizes: &[usize]) -> Result<DecodeResult, u16> {
     let (mut decoder, mut pongs, mut all) = (FrameDecoder::default(), BytesMut::new(), Vec::new());
     let (mut rest, mut sizes) = (bytes.to_vec(), sizes.iter().cycle());
@@ -40,7 +40,7 @@ const MASK: [u8; 4] = [0x37, 0xfa, 0x21, 0x3d];
 proptest! {
     // covers: [MQTT-6.0.0-2] [MQTT311-6.0.0-2]
     #[test]
-    fn payloads_come_out_whatever_the_pieces(
+    fn payload_is_independent_of_chunking(
         messages in prop::collection::vec(prop::collection::vec(0..400_usize, 1..4), 1..6),
         sizes in prop::collection::vec(1..700_usize, 1..20),
         mask: [u8; 4],
@@ -53,7 +53,7 @@ proptest! {
                 let fin = if index + 1 == message.len() { 0x80 } else { 0 };
                 sent.extend(frame(fin | kind, &payload, mask));
                 payloads.extend(payload);
-                // Between fragments, too.
+                // Pings may appear between fragments.
                 sent.extend(frame(0x89, &[number as u8; 3], mask));
                 pongs.extend([0x8a, 3, number as u8, number as u8, number as u8]);
             }
@@ -62,7 +62,7 @@ proptest! {
     }
 
     #[test]
-    fn whatever_comes_is_answered_without_a_panic(bytes: Vec<u8>, sizes in prop::collection::vec(1..9_usize, 1..5)) {
+    fn arbitrary_input_never_panics(bytes: Vec<u8>, sizes in prop::collection::vec(1..9_usize, 1..5)) {
         if let Ok((payload, pongs, _)) = read(&bytes, &sizes) {
             prop_assert!(payload.len() + pongs.len() <= bytes.len());
         }
@@ -70,7 +70,7 @@ proptest! {
 }
 
 #[test]
-fn lengths_are_written_in_their_shortest_form() {
+fn length_is_encoded_in_shortest_form() {
     let head = |length| {
         let mut head = BytesMut::new();
         put_head(length, &mut head);
@@ -83,7 +83,7 @@ fn lengths_are_written_in_their_shortest_form() {
 }
 
 #[test]
-fn a_close_ends_it() {
+fn close_frame_ends_decoding() {
     let mut bytes = frame(0x82, b"last", MASK);
     bytes.extend(frame(0x88, &[3, 232, b'b', b'y', b'e'], MASK));
     bytes.extend(frame(0x82, b"too late", MASK));
@@ -93,23 +93,27 @@ fn a_close_ends_it() {
 
 // covers: [MQTT-6.0.0-1] [MQTT311-6.0.0-1]
 #[test]
-fn what_a_client_must_not_send_is_named_by_its_code() {
+fn invalid_client_frames_yield_their_close_code() {
     let masked = |first, payload: &[u8]| frame(first, payload, MASK);
     let twice = [masked(0x02, b"a"), masked(0x82, b"b")].concat();
     let cases = [
         ("not masked", vec![0x82, 1, b'a'], 1002),
         ("text", masked(0x81, b"a"), 1003),
         ("an extension", masked(0xc2, b"a"), 1002),
-        ("an unknown kind", masked(0x83, b"a"), 1002),
+        ("an unknown opcode", masked(0x83, b"a"), 1002),
         ("an unknown control frame", masked(0x8b, b""), 1002),
-        ("nothing to continue", masked(0x80, b"a"), 1002),
+        ("a continuation without a start", masked(0x80, b"a"), 1002),
         ("a message within another", twice, 1002),
-        ("a ping in pieces", masked(0x09, b"a"), 1002),
+        ("a fragmented ping", masked(0x09, b"a"), 1002),
         ("a long ping", masked(0x89, &[0; 126]), 1002),
-        ("half a code", masked(0x88, &[3]), 1002),
-        ("a code that is none", masked(0x88, &1005_u16.to_be_bytes()), 1002),
-        ("a reason that is no text", masked(0x88, &[3, 232, 0xff]), 1002),
-        ("an endless frame", vec![0x82, 0xff, 0x80, 0, 0, 0, 0, 0, 0, 0, 1, 2, 3, 4], 1002),
+        ("a truncated close code", masked(0x88, &[3]), 1002),
+        ("a reserved close code", masked(0x88, &1005_u16.to_be_bytes()), 1002),
+        ("a close reason that is not UTF-8", masked(0x88, &[3, 232, 0xff]), 1002),
+        (
+            "a length with the top bit set",
+            vec![0x82, 0xff, 0x80, 0, 0, 0, 0, 0, 0, 0, 1, 2, 3, 4],
+            1002,
+        ),
     ];
     for (name, bytes, code) in cases {
         assert_eq!(read(&bytes, &[1]), Err(code), "{name}");
@@ -118,11 +122,11 @@ fn what_a_client_must_not_send_is_named_by_its_code() {
 }
 
 #[test]
-fn a_frame_of_any_length_is_passed_on_as_it_comes() {
+fn huge_frame_is_streamed_without_buffering() {
     let mut decoder = FrameDecoder::default();
     let mut head = vec![0x82, 0xff, 0x7f, 255, 255, 255, 255, 255, 255, 255, 0, 0, 0, 0, b'x'];
     let read = decoder.read(&mut head, &mut BytesMut::new());
     assert_eq!(read, Ok(Decoded { payload: 1, closed: None }));
     assert_eq!(head[0], b'x');
-    assert!(size_of::<FrameDecoder>() <= 64, "it is kept for each connection");
+    assert!(size_of::<FrameDecoder>() <= 64, "every connection keeps a decoder");
 }

@@ -1,4 +1,4 @@
-//! What goes on when a client comes back.
+//! Session resumption after a reconnect or a crash.
 
 use bytes::{Bytes, BytesMut};
 use model::filter::Filter;
@@ -15,7 +15,7 @@ use crate::script::{
 use Qos::{AtLeastOnce, ExactlyOnce};
 use Version::{V5, V31, V311};
 
-/// A durable subscription of number 0, granted QoS 2.
+/// Returns durable subscription number 0, granted QoS 2.
 fn subscription() -> DurableSubscription {
     DurableSubscription {
         number: 0,
@@ -41,7 +41,7 @@ fn sent_row(place: u8, released: u8) -> (Bytes, Bytes) {
 
 // covers: [MQTT-3.1.2-5]
 #[test]
-fn subscriptions_go_on_under_their_numbers() {
+fn resumed_subscriptions_keep_their_numbers() {
     let state = vec![row(b"s\0\0\0\x03", b"\0\0\0\0\x09old/+")];
     let shared = DurableSubscription {
         number: 1,
@@ -52,37 +52,40 @@ fn subscriptions_go_on_under_their_numbers() {
     let claimed =
         SessionAttached { state, subscriptions: vec![subscription(), shared], ..present() };
     let (mut script, output) = Script::durable(V5, claimed);
-    assert_eq!(output, "CONNACK present; subscribe 3 old/+ Now", "live ones are made again");
+    assert_eq!(
+        output, "CONNACK present; subscribe 3 old/+ Never",
+        "QoS 0 subscriptions are recreated"
+    );
     script.deliver(&[live("a", ExactlyOnce)]);
     assert_eq!(script.reply(Reply::Done), "PUBLISH a q2 #1");
     let output = script.send_packet(unsubscribe(1, &["old/+", "$share/g/s/#", "#"]));
-    assert_eq!(output, "unsubscribe 3; unsubscribe 1; unsubscribe 0; remember -s3");
+    assert_eq!(output, "unsubscribe 3; unsubscribe 1; unsubscribe 0; state -s3");
 }
 
 #[test]
-fn a_subscription_that_cannot_be_read_is_ended() {
+fn undecodable_subscription_is_removed() {
     let broken = DurableSubscription { options_blob: Bytes::new(), ..subscription() };
     let state = vec![row(b"?", b"")];
     let claimed = SessionAttached { state, subscriptions: vec![broken], ..present() };
     let output = Script::durable(V311, claimed).1;
-    assert_eq!(output, "CONNACK present; unsubscribe 0; remember -?0");
+    assert_eq!(output, "CONNACK present; unsubscribe 0; state -?0");
 }
 
 // covers: [MQTT-3.3.1-1] [MQTT-4.3.2-3] [MQTT-4.4.0-1] [MQTT311-3.3.1-1] [MQTT311-4.4.0-1]
 // covers: [MQTT31-2.1-2] [MQTT31-4.2-1]
 #[test]
-fn unacknowledged_messages_are_sent_again_under_their_identifiers() {
+fn unacknowledged_messages_are_resent_with_their_identifiers() {
     for (version, present) in [(V31, ""), (V311, " present")] {
         let (mut script, _) = Script::durable(version, with(None));
         script.deliver(&[stored("a", AtLeastOnce, 1), stored("b", AtLeastOnce, 2)]);
         script.deliver(&[live("c", AtLeastOnce), stored("d", ExactlyOnce, 3)]);
         assert_eq!(script.reply(Reply::Done), "PUBLISH d q2 #4");
-        assert_eq!(script.wait(9), "", "nothing is sent again meanwhile");
-        assert_eq!(script.end(), "release never keep=3", "of a share, nobody else gets it");
+        assert_eq!(script.wait(9), "", "nothing is resent on the same connection");
+        assert_eq!(script.end(), "detach never keep=3", "no other group member may get it");
 
         let (mut script, output) = Script::durable(version, with(script.handover));
         let expected = format!("CONNACK{present}; PUBLISH c q1 #3 dup");
-        assert_eq!(output, expected, "nobody else has it");
+        assert_eq!(output, expected, "the session itself resends a transient message");
         let output = script.deliver(&[
             redelivered(stored("a", AtLeastOnce, 1)),
             redelivered(stored("b", AtLeastOnce, 2)),
@@ -99,7 +102,7 @@ fn unacknowledged_messages_are_sent_again_under_their_identifiers() {
 }
 
 #[test]
-fn what_a_share_takes_back_is_not_expected_again() {
+fn shared_qos1_message_is_not_inherited() {
     let share = || DurableSubscription {
         group: Some(SubscriptionGroup::Share(Bytes::from_static(b"g"))),
         ..subscription()
@@ -118,15 +121,15 @@ fn what_a_share_takes_back_is_not_expected_again() {
 }
 
 #[test]
-fn a_message_that_was_not_sent_is_free_for_others() {
+fn unsent_qos2_message_is_released_to_others() {
     let (mut script, _) = Script::durable(V311, with(None));
     script.deliver(&[stored("a", ExactlyOnce, 1), stored("b", ExactlyOnce, 2)]);
     assert_eq!(script.reply(Reply::Done), "PUBLISH a q2 #1");
-    assert_eq!(script.end(), "remember -o2; release never keep=1", "its row goes first");
+    assert_eq!(script.end(), "state -o2; detach never keep=1", "its row is deleted first");
 }
 
 #[test]
-fn the_oldest_of_many_messages_that_do_not_come_again_are_given_up() {
+fn oldest_inherited_messages_are_abandoned_at_the_limit() {
     let mut handover = None;
     for connection in 0..5 {
         let (mut script, _) = Script::durable(V311, with(handover));
@@ -147,7 +150,7 @@ fn the_oldest_of_many_messages_that_do_not_come_again_are_given_up() {
 
 // covers: [MQTT-4.3.3-7]
 #[test]
-fn a_message_that_was_begun_does_not_expire() {
+fn inflight_message_does_not_expire() {
     let until = |at, qos, place| {
         let mut record = record(qos);
         record.properties_mut().expires_at_ms = Some(at);
@@ -168,7 +171,7 @@ fn a_message_that_was_begun_does_not_expire() {
 
 // covers: [MQTT-3.10.4-3] [MQTT-4.4.0-1] [MQTT311-3.10.4-3] [MQTT311-4.4.0-1]
 #[test]
-fn a_message_that_was_begun_is_sent_again_without_its_subscription() {
+fn inflight_message_is_resent_after_unsubscribe() {
     let (mut script, _) = Script::durable(V5, with(None));
     script.deliver(&[stored("a", ExactlyOnce, 1), stored("a", AtLeastOnce, 2)]);
     assert_eq!(script.reply(Reply::Done), "PUBLISH a q2 #1");
@@ -184,33 +187,33 @@ fn a_message_that_was_begun_is_sent_again_without_its_subscription() {
         unmatched(redelivered(stored("a", AtLeastOnce, 2))),
         unmatched(stored("a", AtLeastOnce, 3)),
     ]);
-    assert_eq!(output, "PUBLISH a q2 #1 dup; PUBLISH a q1 #2 dup; give back 3");
+    assert_eq!(output, "PUBLISH a q2 #1 dup; PUBLISH a q1 #2 dup; return 3");
     assert_eq!(script.send_packet(Packet::PubAck(ack(2))), "settle 2");
 }
 
 // covers: [MQTT-4.3.3-5] [MQTT-4.3.3-6] [MQTT-4.4.0-1] [MQTT311-4.4.0-1]
 #[test]
-fn a_released_message_is_released_again_and_not_sent() {
+fn released_message_resends_only_pubrel() {
     let (mut script, _) = Script::durable(V311, with(None));
     script.deliver(&[stored("a", ExactlyOnce, 1), live("b", ExactlyOnce)]);
     script.reply(Reply::Done);
     script.reply(Reply::Done);
     assert_eq!(script.send_packet(Packet::PubRec(ack(2))), "PUBREL #2");
-    assert_eq!(script.send_packet(Packet::PubRec(ack(1))), "remember +o1:released");
+    assert_eq!(script.send_packet(Packet::PubRec(ack(1))), "state +o1:released");
     let output = script.notice(Notice::SessionTakenOver);
-    assert_eq!(output, "release never keep=1; close displaced");
+    assert_eq!(output, "detach never keep=1; close taken over");
 
     let (mut script, output) = Script::durable(V311, with(script.handover));
     assert_eq!(output, "CONNACK present; PUBREL #1; PUBREL #2");
     assert_eq!(script.deliver(&[redelivered(stored("a", ExactlyOnce, 1))]), "");
-    assert_eq!(script.send_packet(Packet::PubComp(ack(1))), "settle 1; remember -o1");
+    assert_eq!(script.send_packet(Packet::PubComp(ack(1))), "settle 1; state -o1");
 }
 
 #[test]
-fn qos_2_that_is_not_stored_holds_its_identifier_by_a_row() {
+fn transient_qos2_message_reserves_its_identifier_in_a_row() {
     let (mut script, _) = Script::durable(V311, with(None));
-    assert_eq!(script.deliver(&[live("a", ExactlyOnce)]), "remember +o1:released");
-    assert_eq!(script.notice(Notice::SessionTakenOver), "release never; close displaced");
+    assert_eq!(script.deliver(&[live("a", ExactlyOnce)]), "state +o1:released");
+    assert_eq!(script.notice(Notice::SessionTakenOver), "detach never; close taken over");
     let memory = || vec![row(b"o\0\x01", b"\x01")];
 
     let handed = SessionAttached { state: memory(), ..with(script.handover) };
@@ -219,44 +222,44 @@ fn qos_2_that_is_not_stored_holds_its_identifier_by_a_row() {
     let (mut script, output) =
         Script::durable(V311, SessionAttached { state: memory(), ..with(None) });
     assert_eq!(output, "CONNACK present; PUBREL #1", "after a crash");
-    assert_eq!(script.send_packet(Packet::PubComp(ack(1))), "remember -o1");
+    assert_eq!(script.send_packet(Packet::PubComp(ack(1))), "state -o1");
 }
 
 // covers: [MQTT-4.4.0-1]
 #[test]
-fn after_a_crash_the_rows_say_how_far_qos_2_had_come() {
+fn qos2_state_is_restored_from_rows_after_crash() {
     let sent = SessionAttached { state: vec![sent_row(9, 0)], ..with(None) };
     let (mut script, output) = Script::durable(V5, sent);
     assert_eq!(output, "CONNACK present");
     let output = script.deliver(&[stored("a", ExactlyOnce, 9)]);
     assert_eq!(output, "PUBLISH a q2 #5 dup", "the client may have it under this identifier");
-    assert_eq!(script.send_packet(Packet::PubRec(ack(5))), "remember +o5:released");
+    assert_eq!(script.send_packet(Packet::PubRec(ack(5))), "state +o5:released");
 
     let released = SessionAttached { state: vec![sent_row(9, 1)], ..with(None) };
     let (mut script, output) = Script::durable(V5, released);
     assert_eq!(output, "CONNACK present; PUBREL #5");
     assert_eq!(script.deliver(&[stored("a", ExactlyOnce, 9)]), "");
-    assert_eq!(script.send_packet(Packet::PubComp(ack(5))), "settle 9; remember -o5");
+    assert_eq!(script.send_packet(Packet::PubComp(ack(5))), "settle 9; state -o5");
     assert_eq!(tag(9).offset, 9);
 }
 
 #[test]
-fn a_released_message_that_comes_late_is_settled_and_not_sent() {
+fn late_redelivery_of_completed_message_is_only_settled() {
     let released = SessionAttached { state: vec![sent_row(9, 1)], ..with(None) };
     let (mut script, _) = Script::durable(V5, released);
-    assert_eq!(script.send_packet(Packet::PubComp(ack(5))), "settle 9; remember -o5");
+    assert_eq!(script.send_packet(Packet::PubComp(ack(5))), "settle 9; state -o5");
     assert_eq!(script.deliver(&[stored("a", ExactlyOnce, 9)]), "settle 9");
 }
 
 #[test]
-fn a_redelivery_without_a_row_was_never_sent_as_qos_2_and_perhaps_as_qos_1() {
+fn redelivery_without_row_sets_dup_only_for_qos1() {
     let (mut script, _) = Script::durable(V5, with(None));
     assert_eq!(script.deliver(&[redelivered(stored("a", AtLeastOnce, 1))]), "PUBLISH a q1 #1 dup");
-    assert_eq!(script.deliver(&[redelivered(stored("b", ExactlyOnce, 2))]), "remember +o2:sent");
+    assert_eq!(script.deliver(&[redelivered(stored("b", ExactlyOnce, 2))]), "state +o2:sent");
     assert_eq!(script.reply(Reply::Done), "PUBLISH b q2 #2");
 }
 
-/// A session that owns message 7, which went to this topic.
+/// Returns a session with a stored receipt for packet 7, published to this topic.
 fn owned(topic: &[u8]) -> SessionAttached {
     let content = crc32c::crc32c(&[topic, b"hi"].concat());
     let row = (Bytes::from_static(b"i\0\x07"), Bytes::copy_from_slice(&content.to_be_bytes()));
@@ -264,23 +267,23 @@ fn owned(topic: &[u8]) -> SessionAttached {
 }
 
 #[test]
-fn a_client_that_begins_again_with_another_message_is_believed() {
+fn restored_identifier_with_new_content_is_published() {
     let (mut script, _) = Script::durable(V311, owned(b"a"));
     assert_eq!(
         script.send_packet(publish("b", ExactlyOnce, 7)),
         "publish b ExactlyOnce stored +i7"
     );
     assert_eq!(script.reply(published(1)), "PUBREC #7");
-    assert_eq!(script.send_packet(publish("b", ExactlyOnce, 7)), "PUBREC #7", "a repeat");
+    assert_eq!(script.send_packet(publish("b", ExactlyOnce, 7)), "PUBREC #7", "a duplicate");
 }
 
 // covers: [MQTT-4.3.3-10]
 #[test]
-fn an_owned_qos_2_message_is_not_published_twice() {
+fn restored_qos2_receipt_prevents_duplicate_publish() {
     let (mut script, output) = Script::durable(V311, owned(b"a"));
     assert_eq!(output, "CONNACK present");
     assert_eq!(script.send_packet(publish("a", ExactlyOnce, 7)), "PUBREC #7");
-    assert_eq!(script.send_packet(Packet::PubRel(ack(7))), "remember -i7");
+    assert_eq!(script.send_packet(Packet::PubRel(ack(7))), "state -i7");
     assert_eq!(script.reply(Reply::Done), "PUBCOMP #7");
     assert_eq!(
         script.send_packet(publish("a", ExactlyOnce, 7)),
@@ -290,7 +293,7 @@ fn an_owned_qos_2_message_is_not_published_twice() {
 }
 
 #[test]
-fn messages_without_room_go_to_the_next_connection() {
+fn queued_messages_pass_to_the_next_connection() {
     let (mut script, _) = Script::durable(V311, with(None));
     let many: Vec<_> = (0..258).map(|_| live("a", AtLeastOnce)).collect();
     script.deliver(&many);

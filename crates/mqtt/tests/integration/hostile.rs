@@ -1,4 +1,4 @@
-//! What no client should send.
+//! Unexpected and malformed input.
 
 use mqtt_codec::{Auth, ConnAck, Packet, PacketId, ReasonCode, SubAck, UnsubAck, Version};
 use proptest::prelude::*;
@@ -9,7 +9,7 @@ use Version::{V5, V311};
 // covers: [MQTT-3.1.0-1] [MQTT-3.1.0-2] [MQTT-4.13.1-1] [MQTT311-3.1.0-1] [MQTT311-3.1.0-2]
 // covers: [MQTT311-4.8.0-1]
 #[test]
-fn packets_out_of_place_end_the_connection() {
+fn unexpected_packets_close_the_connection() {
     let id = PacketId::MIN;
     let codes = vec![ReasonCode::Success];
     for packet in [
@@ -35,7 +35,7 @@ fn packets_out_of_place_end_the_connection() {
 // covers: [MQTT-4.13.2-1] [MQTT311-1.5.3-1] [MQTT311-1.5.3-2] [MQTT311-2.2.2-2] [MQTT311-3.3.1-4]
 // covers: [MQTT311-4.8.0-1]
 #[test]
-fn malformed_packets_are_named_to_mqtt_5_clients() {
+fn malformed_packet_reason_is_sent_to_v5_clients() {
     for (bytes, code) in [
         (&b"\x36\x00"[..], "81"),
         (b"\x30\x80\x80\x80\x80\x01", "81"),
@@ -54,7 +54,7 @@ fn malformed_packets_are_named_to_mqtt_5_clients() {
 
 proptest! {
     #[test]
-    fn no_bytes_make_a_session_panic(
+    fn arbitrary_bytes_never_panic_the_session(
         pieces in proptest::collection::vec(proptest::collection::vec(any::<u8>(), 0..40), 1..6),
         v5 in any::<bool>(),
     ) {

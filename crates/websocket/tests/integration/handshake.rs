@@ -1,4 +1,4 @@
-//! Requests that ask for a WebSocket, good and bad.
+//! Valid and invalid upgrade requests.
 
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -24,7 +24,7 @@ fn text(response: &HandshakeResponse) -> &str {
 
 // covers: [MQTT-6.0.0-4] [MQTT311-6.0.0-4]
 #[test]
-fn the_example_of_the_rfc_is_answered() {
+fn rfc_example_request_is_accepted() {
     let response = respond(REQUEST.as_bytes(), &config()).unwrap();
     assert!(response.error.is_none() && !response.proxied);
     assert_eq!(
@@ -35,7 +35,7 @@ fn the_example_of_the_rfc_is_answered() {
 }
 
 #[test]
-fn a_request_is_waited_for_until_it_is_whole_or_too_long() {
+fn partial_request_waits_until_complete_or_too_large() {
     for end in 0..REQUEST.len() {
         assert_eq!(respond(&REQUEST.as_bytes()[..end], &config()), None);
     }
@@ -46,7 +46,7 @@ fn a_request_is_waited_for_until_it_is_whole_or_too_long() {
 }
 
 #[test]
-fn what_is_wrong_has_its_status() {
+fn invalid_request_gets_the_matching_status() {
     let cases = [
         ("GET /mqtt", "GET /other", "404 "),
         ("GET /mqtt", "POST /mqtt", "405 "),
@@ -72,7 +72,7 @@ fn what_is_wrong_has_its_status() {
 }
 
 #[test]
-fn a_client_may_name_no_subprotocol_and_where_none_is_spoken_any() {
+fn subprotocol_is_optional() {
     let silent = REQUEST.replace("Sec-WebSocket-Protocol: chat, mqtt\r\n", "");
     let response = respond(silent.as_bytes(), &config()).unwrap();
     assert!(response.error.is_none() && !text(&response).contains("Sec-WebSocket-Protocol"));
@@ -81,7 +81,7 @@ fn a_client_may_name_no_subprotocol_and_where_none_is_spoken_any() {
 }
 
 #[test]
-fn origins_are_those_that_are_allowed() {
+fn origin_allowlist_is_enforced() {
     let with = |origins: &[&str]| {
         let origins = origins.iter().map(|origin| (*origin).to_owned()).collect();
         respond(REQUEST.as_bytes(), &HandshakeConfig { origins, ..config() }).unwrap().error
@@ -90,11 +90,15 @@ fn origins_are_those_that_are_allowed() {
     assert!(with(&["https://example.com"]).is_some());
     let silent = REQUEST.replace("Origin: http://example.com\r\n", "");
     let only = HandshakeConfig { origins: vec!["https://a.example".to_owned()], ..config() };
-    assert_eq!(respond(silent.as_bytes(), &only).unwrap().error, None, "no browser");
+    assert_eq!(
+        respond(silent.as_bytes(), &only).unwrap().error,
+        None,
+        "a request without Origin is allowed"
+    );
 }
 
 #[test]
-fn who_is_behind_proxies_is_told_in_order() {
+fn forwarded_for_entries_keep_their_order() {
     let more = "X-Forwarded-For: 203.0.113.7, 10.0.0.1\r\nx-forwarded-for: 10.0.0.2\r\nUpgrade:";
     let request = REQUEST.replacen("Upgrade:", more, 1);
     let response = respond(request.as_bytes(), &config()).unwrap();

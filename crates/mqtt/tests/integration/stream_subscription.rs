@@ -1,4 +1,4 @@
-//! Streams that a client follows from a place on.
+//! `$stream/` subscriptions.
 
 use bytes::Bytes;
 use model::record::Record;
@@ -15,7 +15,7 @@ fn at(offset: u64) -> PartitionOffset {
     PartitionOffset { partition: 0, offset }
 }
 
-/// An answer with the messages from `from` up to `to`.
+/// Builds a tail reply with the messages at offsets `from..to`.
 fn batch(number: u32, from: u64, to: u64, qos: Qos) -> Reply {
     let one = |offset| (at(offset), message("s/a", record(qos)));
     let messages = (from..to).map(one).collect();
@@ -27,21 +27,21 @@ fn started_at(number: u32, offset: u64) -> Reply {
 }
 
 #[test]
-fn the_filter_says_what_to_follow_and_from_where() {
+fn stream_filter_selects_stream_and_start() {
     let mut script = Script::open(V311);
     let output = script.send_packet(subscribe(1, "$stream/orders@first/eu/#", options(AtMostOnce)));
-    assert_eq!(output, "follow 0 orders eu/# First");
+    assert_eq!(output, "tail 0 orders eu/# First");
     let output = script.reply(started_at(0, 5));
-    assert_eq!(output, "SUBACK #1 00; follow 0 orders eu/# 0:5");
+    assert_eq!(output, "SUBACK #1 00; tail 0 orders eu/# 0:5");
     let output = script.reply(batch(0, 5, 7, AtMostOnce));
-    assert_eq!(output, "PUBLISH s/a q0; PUBLISH s/a q0; follow 0 orders eu/# 0:7");
+    assert_eq!(output, "PUBLISH s/a q0; PUBLISH s/a q0; tail 0 orders eu/# 0:7");
     assert_eq!(script.send_packet(unsubscribe(2, &["$stream/orders@first/eu/#"])), "unsubscribe 0");
     assert_eq!(script.reply_nth(1, Reply::Done), "UNSUBACK #2 ");
-    assert_eq!(script.reply(batch(0, 7, 8, AtMostOnce)), "", "it was on its way");
+    assert_eq!(script.reply(batch(0, 7, 8, AtMostOnce)), "", "a late batch is ignored");
 }
 
 #[test]
-fn a_user_property_says_where_to_begin_and_each_message_where_it_was() {
+fn stream_offset_property_gives_start_and_message_offset() {
     let mut script = Script::open(V5);
     let user_properties = vec![(text("stream-offset"), text("17"))];
     let own = Properties { user_properties, ..Properties::default() };
@@ -52,14 +52,14 @@ fn a_user_property_says_where_to_begin_and_each_message_where_it_was() {
         subscriptions,
         properties: Some(Box::new(own)),
     }));
-    assert_eq!(output, "follow 0 orders # Offset(None, 17)");
+    assert_eq!(output, "tail 0 orders # Offset(None, 17)");
     script.reply(started_at(0, 17));
     let output = script.reply(batch(0, 17, 18, AtLeastOnce));
     assert!(output.contains("stream-offset=0:17"), "{output}");
 }
 
 #[test]
-fn what_cannot_be_followed_is_refused_with_a_reason() {
+fn invalid_stream_subscription_is_rejected_with_reason() {
     let mut script = Script::open(V5);
     assert_eq!(
         script.send_packet(subscribe(1, "$stream/o@soon", options(AtMostOnce))),
@@ -79,7 +79,7 @@ fn what_cannot_be_followed_is_refused_with_a_reason() {
     assert_eq!(
         script.send_packet(unsubscribe(2, &["$stream/o@9"])),
         "UNSUBACK #2 11",
-        "nothing is left"
+        "no subscription remains"
     );
     for shared in ["$share/g/$stream/o", "$exclusive/$stream/o"] {
         assert_eq!(script.send_packet(subscribe(1, shared, options(AtMostOnce))), "SUBACK #1 8f");
@@ -87,37 +87,41 @@ fn what_cannot_be_followed_is_refused_with_a_reason() {
 }
 
 #[test]
-fn no_more_is_asked_for_than_the_client_takes() {
+fn stream_reads_are_paced_by_the_client() {
     let mut script = Script::open(V5);
     script.send_packet(subscribe(1, "$stream/o@first", options(ExactlyOnce)));
-    assert_eq!(script.reply(started_at(0, 0)), "SUBACK #1 01; follow 0 o # 0:0", "QoS 1 at most");
-    // A window of 256, and 64 that wait.
+    assert_eq!(script.reply(started_at(0, 0)), "SUBACK #1 01; tail 0 o # 0:0", "QoS 1 at most");
+    // 256 messages fill the window and 64 are queued.
     let output = script.reply(batch(0, 0, 320, ExactlyOnce));
-    assert_eq!((output.matches("PUBLISH").count(), output.contains("follow")), (256, false));
+    assert_eq!((output.matches("PUBLISH").count(), output.contains("tail")), (256, false));
     let output = script.send_packet(Packet::PubAck(ack(1)));
-    assert!(output.ends_with("follow 0 o # 0:320"), "{output}");
-    assert_eq!(script.send_packet(Packet::PubAck(ack(2))).matches("follow").count(), 0, "once");
+    assert!(output.ends_with("tail 0 o # 0:320"), "{output}");
+    assert_eq!(script.send_packet(Packet::PubAck(ack(2))).matches("tail").count(), 0, "once");
 }
 
 #[test]
-fn a_stream_that_is_gone_takes_its_subscription_along() {
+fn stream_subscription_ends_when_stream_is_deleted() {
     let (mut script, _) = Script::durable(V5, present());
     script.send_packet(subscribe(1, "$stream/o@first", options(AtLeastOnce)));
-    assert_eq!(script.reply(started_at(0, 3)), "remember +s0 +p0; follow 0 o # 0:3");
-    assert_eq!(script.reply(Reply::Done), "SUBACK #1 01", "once it is known after a crash");
-    assert_eq!(script.reply(Reply::Error(RequestError::NotFound)), "remember -s0 -p0");
+    assert_eq!(script.reply(started_at(0, 3)), "state +s0 +p0; tail 0 o # 0:3");
+    assert_eq!(
+        script.reply(Reply::Done),
+        "SUBACK #1 01",
+        "SUBACK waits until the rows are durable"
+    );
+    assert_eq!(script.reply(Reply::Error(RequestError::NotFound)), "state -s0 -p0");
     assert_eq!(script.send_packet(unsubscribe(2, &["$stream/o@first"])), "UNSUBACK #2 11");
 }
 
 #[test]
-fn a_durable_session_goes_on_where_its_client_was() {
+fn stream_subscription_resumes_in_persistent_session() {
     let (mut script, _) = Script::durable(V5, present());
     script.send_packet(subscribe(1, "$stream/o@first", options(AtLeastOnce)));
     script.reply(started_at(0, 0));
     script.reply(Reply::Done);
     script.reply(batch(0, 0, 3, AtLeastOnce));
     script.send_packet(Packet::PubAck(ack(1)));
-    assert!(script.end().starts_with("remember +p0; release"));
+    assert!(script.end().starts_with("state +p0; detach"));
 
     let row = |key: &'static [u8], value: &'static [u8]| {
         (Bytes::from_static(key), Bytes::from_static(value))
@@ -132,14 +136,17 @@ fn a_durable_session_goes_on_where_its_client_was() {
         SessionAttached { state: memory(), handover: script.handover.take(), ..present() };
     let output = Script::durable(V5, same_run).1;
     let again = |id| format!("PUBLISH s/a q1 #{id} dup stream-offset=0:{}", id - 1);
-    assert_eq!(output, format!("CONNACK present; {}; {}; follow 0 o # 0:3", again(2), again(3)));
+    assert_eq!(output, format!("CONNACK present; {}; {}; tail 0 o # 0:3", again(2), again(3)));
     let after_a_crash = SessionAttached { state: memory(), ..present() };
     let output = Script::durable(V5, after_a_crash).1;
-    assert_eq!(output, "CONNACK present; follow 0 o # 0:1", "from the first unacknowledged one");
+    assert_eq!(
+        output, "CONNACK present; tail 0 o # 0:1",
+        "resumes at the first unacknowledged message"
+    );
 }
 
 #[test]
-fn a_connection_follows_so_many_streams() {
+fn stream_subscriptions_are_limited_per_connection() {
     let mut node = crate::script::node();
     node.limits.max_subscriptions = 100;
     let mut script = Script::at(node, V5);
@@ -155,7 +162,7 @@ fn a_connection_follows_so_many_streams() {
 }
 
 #[test]
-fn what_has_expired_is_not_sent() {
+fn stream_subscription_skips_expired_messages() {
     let mut script = Script::open(V5);
     script.send_packet(subscribe(1, "$stream/o@first", options(AtLeastOnce)));
     script.reply(started_at(0, 0));
@@ -163,5 +170,5 @@ fn what_has_expired_is_not_sent() {
     let old = Record { properties: Some(Box::new(own)), ..record(AtLeastOnce) };
     let messages = vec![(at(0), message("s/a", old))];
     let answer = Reply::TailBatch(TailBatch { number: 0, messages, next_offsets: vec![at(1)] });
-    assert_eq!(script.reply(answer), "follow 0 o # 0:1");
+    assert_eq!(script.reply(answer), "tail 0 o # 0:1");
 }

@@ -1,5 +1,4 @@
-//! Every packet that can be built comes back from its own bytes, in every version; and no bytes
-//! at all make the decoder do anything but answer.
+//! Property tests: every packet round-trips in every version, and no input makes the decoder panic.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use std::num::{NonZeroU16, NonZeroU32};
@@ -66,7 +65,7 @@ fn message_properties() -> impl Strategy<Value = Option<Box<MessageProperties>>>
     )
 }
 
-/// Properties that the packet may carry, all of them in their turn.
+/// Generates any of the properties that the packet type may carry.
 fn properties(packet: PacketType) -> impl Strategy<Value = Option<Box<Properties>>> {
     let numbers = (
         of(any::<u32>()),
@@ -231,7 +230,7 @@ fn subscription() -> impl Strategy<Value = Subscription> {
     )
 }
 
-/// Any packet that MQTT 5 can say.
+/// Generates any MQTT 5 packet other than CONNECT.
 fn packet() -> impl Strategy<Value = Packet> {
     use PacketType as P;
     prop_oneof![
@@ -276,7 +275,7 @@ fn packet() -> impl Strategy<Value = Packet> {
     ]
 }
 
-/// What is left of a packet when an older version has said it.
+/// Strips the fields that an older version cannot encode.
 fn before_v5(mut packet: Packet, version: Version) -> Option<Packet> {
     match &mut packet {
         Packet::ConnAck(connack) => {
@@ -320,7 +319,7 @@ fn before_v5(mut packet: Packet, version: Version) -> Option<Packet> {
 
 proptest! {
     #[test]
-    fn every_packet_comes_back(packets in vec(packet(), 1..5)) {
+    fn every_packet_round_trips(packets in vec(packet(), 1..5)) {
         for version in Version::ALL {
             let packets: Vec<_> = if version.is_v5() {
                 packets.clone()
@@ -340,7 +339,7 @@ proptest! {
     }
 
     #[test]
-    fn every_connect_comes_back_and_names_its_version(connect in connect()) {
+    fn every_connect_round_trips(connect in connect()) {
         let mut buffer = BytesMut::new();
         connect.encode(&mut buffer).unwrap();
         prop_assert_eq!(decode_connect(&mut buffer, &Limits::default()), Ok(Some(connect)));
@@ -348,7 +347,7 @@ proptest! {
     }
 
     #[test]
-    fn a_publish_knows_its_size(packet in publish()) {
+    fn publish_size_matches_encoded_length(packet in publish()) {
         let Packet::Publish(publish) = packet else { unreachable!() };
         for version in Version::ALL {
             let mut buffer = BytesMut::new();
@@ -358,7 +357,7 @@ proptest! {
     }
 
     #[test]
-    fn a_changed_byte_or_a_cut_never_panics(
+    fn corrupted_or_truncated_packet_never_panics(
         packet in packet(), at in any::<prop::sample::Index>(), byte in any::<u8>(), cut in any::<bool>(),
     ) {
         let mut bytes = BytesMut::new();
@@ -372,14 +371,14 @@ proptest! {
     }
 
     #[test]
-    fn what_decodes_encodes_to_something_that_decodes_to_the_same(
+    fn decoded_packet_round_trips(
         first in any::<u8>(), body in vec(any::<u8>(), 0..40),
     ) {
         let bytes = [&[first, body.len() as u8][..], &body].concat();
         for version in Version::ALL {
             let decoded = decode(&mut BytesMut::from(&bytes[..]), version, &Limits::default());
             let Ok(Some(packet)) = decoded else { continue };
-            // A CONNECT says its own version.
+            // A CONNECT is encoded in its own version.
             let mut again = BytesMut::new();
             packet.encode(version, &mut again).unwrap();
             prop_assert_eq!(decode(&mut again, version, &Limits::default()), Ok(Some(packet)));

@@ -1,0 +1,4 @@
+//! Tests of the WebSocket handshake and frame decoder.
+
+mod frames;
+mod handshake;
