@@ -1,35 +1,39 @@
-//! Streams of AMQP 0-9-1 frames, with or without the header that a client sends first.
+//! Fuzzes AMQP 0-9-1 frame streams, with or without the protocol header.
 //!
-//! Nothing panics, a stream that comes in two parts decodes to the same frames, and what was
-//! decoded is decoded again from its own encoding.
+//! The decoder must not panic, input split in two must decode to the same frames, and every decoded
+//! frame must round-trip.
 
 #![no_main]
 
-use amqp_codec::{Frame, Limits, TableRef, TableWriter, Value, decode, decode_hello};
+use amqp_codec::{Frame, Limits, TableRef, TableWriter, Value, decode, decode_protocol_header};
 use bytes::BytesMut;
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|data: &[u8]| {
     let mut buffer = BytesMut::from(data);
-    let _ = decode_hello(&mut buffer);
+    let _ = decode_protocol_header(&mut buffer);
     let limits = Limits { frame_max: 8192 };
     let whole = stream(&buffer, buffer.len(), &limits);
-    assert_eq!(whole, stream(&buffer, buffer.len() / 2, &limits), "parts decode like the whole");
+    assert_eq!(
+        whole,
+        stream(&buffer, buffer.len() / 2, &limits),
+        "split input decodes identically"
+    );
     for frame in &whole.0 {
         let mut out = BytesMut::new();
         frame.encode(&mut out);
-        let roomy = Limits { frame_max: 1 << 20 };
-        assert_eq!(decode(&mut out, &roomy), Ok(Some(frame.clone())));
+        let generous = Limits { frame_max: 1 << 20 };
+        assert_eq!(decode(&mut out, &generous), Ok(Some(frame.clone())));
         assert!(out.is_empty(), "nothing is left over");
         if let Frame::Header { header, .. } = frame {
             let view = header.properties.view();
-            assert_eq!(view.encode().view(), view, "a view says all that the block says");
+            assert_eq!(view.encode().view(), view, "the properties view round-trips");
             walk(view.headers.unwrap_or_default());
         }
     }
 });
 
-/// A table that was taken in can be walked to its end: an entry is never lost on the way.
+/// Checks that iterating over a decoded table visits every entry.
 fn walk(table: TableRef<'_>) {
     let mut again = TableWriter::new();
     for (key, value) in table {

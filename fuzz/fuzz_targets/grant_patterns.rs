@@ -1,19 +1,21 @@
-//! Patterns of grants: the engine against a plain matcher that follows the grammar word by word.
+//! Fuzzes grant patterns by comparing the policy engine with a naive reference matcher.
 //!
-//! The input is four lines: pattern, client, name, filter. What the engine says of the name is what
-//! the plain matcher says; a filter that is covered stands for no name that is not matched, and one
-//! that does not overlap for none that is.
+//! The input has four lines: pattern, client id, name and filter. Both matchers must agree on the
+//! name. A filter that the pattern covers must match only names that the pattern matches, and a
+//! disjoint filter must match none of them.
 
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use security::{Action, Cover, Grant, Identity, Kind, Pattern, Policy, Symbol, User};
+use security::{
+    Action, FilterCoverage, Grant, Identity, Pattern, Policy, ResourceKind, Symbol, User,
+};
 
-/// A pattern as it reads.
+/// One token of a pattern.
 #[derive(Clone, Copy)]
-enum Word<'a> {
+enum Token<'a> {
     Letter(u8),
-    /// A separator before a last `**`: the end will do, too.
+    /// A separator before a final `**`. It also matches the end of the name.
     Below,
     Run,
     All,
@@ -24,15 +26,15 @@ fuzz_target!(|data: &[u8]| {
     let mut lines = data.splitn(4, |byte| *byte == b'\n');
     let mut line = || lines.next().unwrap_or_default();
     let (pattern, client, name, filter) = (line(), line(), line(), line());
-    // The plain matcher takes its time.
+    // The reference matcher is slow, so limit the input size.
     if pattern.len() > 64 || name.len() > 64 || filter.len() > 64 || client.len() > 64 {
         return;
     }
     let Ok(text) = std::str::from_utf8(pattern) else { return };
     let Ok(parsed) = text.parse::<Pattern>() else { return };
-    assert_eq!(parsed.to_string(), text, "a pattern is shown as it was written");
-    for (kind, separator) in [(Kind::Subject, b'/'), (Kind::Stream, b'.')] {
-        let words = words(text, client, separator);
+    assert_eq!(parsed.to_string(), text, "a pattern formats as it was written");
+    for (kind, separator) in [(ResourceKind::Subject, b'/'), (ResourceKind::Stream, b'.')] {
+        let tokens = tokenize(text, client, separator);
         let access = |effect: &str| {
             let grant = |text: String| text.parse::<Grant>().expect("a grant");
             let mut grants = vec![grant(format!("{effect} consume {} {text}", kind.as_str()))];
@@ -40,110 +42,123 @@ fuzz_target!(|data: &[u8]| {
                 grants.push(grant(format!("allow consume {} **", kind.as_str())));
             }
             let mut policy = Policy::default();
-            policy.put_user(User { grants, ..User::new("ada") }).expect("room");
-            policy.access(&Identity::builtin("ada"), client)
+            policy.put_user(User { grants, ..User::new("ada") }).expect("the user is valid");
+            policy.permissions(&Identity::builtin("ada"), client)
         };
         let (allow, deny) = (access("allow"), access("deny"));
-        // An id that could be more than itself: the allow gives nothing, the deny takes all.
-        let matched = |name: &[u8]| words.as_ref().map(|words| matches(words, name, separator));
-        let may = |name: &[u8]| {
-            (allow.may(Action::Consume, kind, name), deny.may(Action::Consume, kind, name))
+        // With an unsafe client id, an allow grant matches nothing and a deny grant matches
+        // everything.
+        let matched = |name: &[u8]| tokens.as_ref().map(|tokens| matches(tokens, name, separator));
+        let allows = |name: &[u8]| {
+            (allow.allows(Action::Consume, kind, name), deny.allows(Action::Consume, kind, name))
         };
         let expected = matched(name);
-        assert_eq!(may(name), (expected == Some(true), expected == Some(false)), "{text} {name:?}");
-        if kind != Kind::Subject {
+        assert_eq!(
+            allows(name),
+            (expected == Some(true), expected == Some(false)),
+            "{text} {name:?}"
+        );
+        if kind != ResourceKind::Subject {
             continue;
         }
         let levels: Vec<&[u8]> = filter.split(|byte| *byte == b'/').collect();
         let inner = levels.iter().rev().skip(1).any(|level| *level == b"#");
-        if filter.is_empty() || inner || !stands_for(&levels, name) {
+        if filter.is_empty() || inner || !filter_matches(&levels, name) {
             continue;
         }
         let symbols = symbols(&levels);
-        if allow.cover(Action::Consume, kind, &symbols) != Cover::None {
-            assert_eq!(expected, Some(true), "{text} covers {filter:?} but for {name:?}");
+        if allow.coverage(Action::Consume, kind, &symbols) != FilterCoverage::None {
+            assert_eq!(
+                expected,
+                Some(true),
+                "{text} covers {filter:?} but does not match {name:?}"
+            );
         }
-        if deny.cover(Action::Consume, kind, &symbols) == Cover::Whole {
-            assert_eq!(expected, Some(false), "{text} is apart from {filter:?} but for {name:?}");
+        if deny.coverage(Action::Consume, kind, &symbols) == FilterCoverage::Full {
+            assert_eq!(
+                expected,
+                Some(false),
+                "{text} is disjoint from {filter:?} but matches {name:?}"
+            );
         }
     }
 });
 
-/// `None`: a variable stands for what it must not stand for.
-fn words<'a>(text: &str, client: &'a [u8], separator: u8) -> Option<Vec<Word<'a>>> {
-    let mut words = Vec::new();
+/// Tokenizes a pattern. Returns `None` if a variable has an unsafe value.
+fn tokenize<'a>(text: &str, client: &'a [u8], separator: u8) -> Option<Vec<Token<'a>>> {
+    let mut tokens = Vec::new();
     let mut rest = text;
     let bad = client.is_empty()
         || client.iter().any(|byte| byte.is_ascii_control() || b"/.+#*>".contains(byte));
     while !rest.is_empty() {
-        let (word, length) = if rest.starts_with("**") {
-            (Word::All, 2)
+        let (token, length) = if rest.starts_with("**") {
+            (Token::All, 2)
         } else if rest.starts_with('*') {
-            (Word::Run, 1)
+            (Token::Run, 1)
         } else if rest.starts_with("${client}") {
             if bad {
                 return None;
             }
-            (Word::Id(client), 9)
+            (Token::Id(client), 9)
         } else if rest.starts_with("${user}") {
-            (Word::Id(b"ada"), 7)
+            (Token::Id(b"ada"), 7)
         } else if let Some(escaped) = rest.strip_prefix('\\') {
             let letter = escaped.chars().next().map_or(0, char::len_utf8);
-            words.extend(escaped.bytes().take(letter).map(Word::Letter));
+            tokens.extend(escaped.bytes().take(letter).map(Token::Letter));
             rest = &escaped[letter..];
             continue;
         } else if rest.len() == 3 && rest.as_bytes()[0] == separator && rest.ends_with("**") {
-            (Word::Below, 1)
+            (Token::Below, 1)
         } else {
-            (Word::Letter(rest.as_bytes()[0]), 0)
+            (Token::Letter(rest.as_bytes()[0]), 0)
         };
-        words.push(word);
+        tokens.push(token);
         if length == 0 {
             let letter = rest.chars().next().map_or(1, char::len_utf8);
-            words.extend(rest.bytes().take(letter).skip(1).map(Word::Letter));
+            tokens.extend(rest.bytes().take(letter).skip(1).map(Token::Letter));
             rest = &rest[letter..];
         } else {
             rest = &rest[length..];
         }
     }
-    Some(words)
+    Some(tokens)
 }
 
-/// Which words may come next after each letter of the name.
-fn matches(words: &[Word<'_>], name: &[u8], separator: u8) -> bool {
-    let (columns, rows) = (words.len() + 1, name.len() + 1);
+/// Matches a name against the tokens by dynamic programming.
+fn matches(tokens: &[Token<'_>], name: &[u8], separator: u8) -> bool {
+    let (columns, rows) = (tokens.len() + 1, name.len() + 1);
     let mut reached = vec![false; columns * rows];
     reached[0] = true;
     for at in 0..rows {
-        for word in 0..words.len() {
-            if !reached[at * columns + word] {
+        for token in 0..tokens.len() {
+            if !reached[at * columns + token] {
                 continue;
             }
             let next = name.get(at).copied();
-            let mut reach = |at: usize, word: usize| reached[at * columns + word] = true;
-            match words[word] {
-                Word::Letter(letter) if next == Some(letter) => reach(at + 1, word + 1),
-                Word::Letter(_) => {}
-                Word::Below if next.is_none() => reach(at, words.len()),
-                Word::Below if next == Some(separator) => reach(at + 1, word + 1),
-                Word::Below => {}
-                Word::Run | Word::All => {
-                    reach(at, word + 1);
-                    let all = matches!(words[word], Word::All);
+            let mut reach = |at: usize, token: usize| reached[at * columns + token] = true;
+            match tokens[token] {
+                Token::Letter(letter) if next == Some(letter) => reach(at + 1, token + 1),
+                Token::Letter(_) => {}
+                Token::Below if next.is_none() => reach(at, tokens.len()),
+                Token::Below if next == Some(separator) => reach(at + 1, token + 1),
+                Token::Below => {}
+                Token::Run | Token::All => {
+                    reach(at, token + 1);
+                    let all = matches!(tokens[token], Token::All);
                     if next.is_some_and(|letter| all || letter != separator) {
-                        reach(at + 1, word);
+                        reach(at + 1, token);
                     }
                 }
-                Word::Id(id) if name[at..].starts_with(id) => reach(at + id.len(), word + 1),
-                Word::Id(_) => {}
+                Token::Id(id) if name[at..].starts_with(id) => reach(at + id.len(), token + 1),
+                Token::Id(_) => {}
             }
         }
     }
     reached[columns * rows - 1]
 }
 
-/// Whether an MQTT filter stands for a name.
-fn stands_for(levels: &[&[u8]], name: &[u8]) -> bool {
+/// Returns `true` if an MQTT filter matches the name.
+fn filter_matches(levels: &[&[u8]], name: &[u8]) -> bool {
     let names: Vec<&[u8]> = name.split(|byte| *byte == b'/').collect();
     let open = levels.last() == Some(&&b"#"[..]);
     let fixed = &levels[..levels.len() - usize::from(open)];

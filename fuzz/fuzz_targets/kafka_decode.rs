@@ -1,8 +1,8 @@
-//! Streams of Kafka requests, and each body as a response too; and the bytes as a bare body, of
-//! which the first two say the API and the version.
+//! Fuzzes Kafka request streams, decoding each body also as a response. The input is also decoded
+//! as a bare body whose first two bytes select the API and version.
 //!
-//! Nothing panics, no length allocates before it is checked (the memory limit of the fuzzer), and
-//! what was decoded is decoded again from its own encoding.
+//! The decoder must not panic or allocate for an unchecked length (the fuzzer's memory limit
+//! detects that), and every decoded message must round-trip.
 
 #![no_main]
 
@@ -41,7 +41,7 @@ fn request(api: ApiKey, version: i16, body: Bytes, limits: &Limits) {
     request.write(&mut writer);
     let bytes = writer.into_bytes();
     let again = AnyRequest::read(api, &mut Reader::new(bytes, version, flexible, limits));
-    // By their text: a NaN is not equal to itself.
+    // Compare the debug output, because NaN is not equal to itself.
     assert_eq!(format!("{again:?}"), format!("{:?}", Ok::<_, ()>(request)));
 }
 

@@ -1,5 +1,4 @@
-//! MQTT: whatever the bytes, the decoder answers; what it takes, it can write, and takes again as
-//! the same packet.
+//! Fuzzes the MQTT decoder. It must not panic, and every decoded packet must round-trip.
 #![no_main]
 
 use bytes::BytesMut;
@@ -12,7 +11,7 @@ fuzz_target!(|data: &[u8]| {
         let mut buffer = BytesMut::from(data);
         while let Ok(Some(packet)) = decode(&mut buffer, version, &limits) {
             let mut written = BytesMut::new();
-            packet.encode(version, &mut written).expect("no longer than it was");
+            packet.encode(version, &mut written).expect("a decoded packet is encodable");
             let again = decode(&mut written, version, &limits);
             assert_eq!(again, Ok(Some(packet)), "{version:?}");
             assert!(written.is_empty());
@@ -21,14 +20,14 @@ fuzz_target!(|data: &[u8]| {
     let mut buffer = BytesMut::from(data);
     if let Ok(Some(connect)) = decode_connect(&mut buffer, &limits) {
         let mut written = BytesMut::new();
-        connect.encode(&mut written).expect("no longer than it was");
+        connect.encode(&mut written).expect("a decoded packet is encodable");
         assert_eq!(decode_connect(&mut written, &limits), Ok(Some(connect)));
         let version = connect_version(data);
         while let Ok(Some(_)) = decode(&mut buffer, version, &limits) {}
     }
 });
 
-/// The version that the first packet names.
+/// Returns the version that the first packet requests.
 fn connect_version(data: &[u8]) -> Version {
     match mqtt_codec::connect::level_of(data) {
         Some(5) => Version::V5,

@@ -1,26 +1,26 @@
-//! Streams of both directions of the NATS protocol.
+//! Fuzzes both directions of the NATS protocol.
 //!
-//! Nothing panics, a stream that comes in two parts decodes to the same operations, and what was
-//! decoded is decoded again from its own encoding.
+//! The decoder must not panic, input split in two must decode to the same operations, and every
+//! decoded operation must round-trip.
 
 #![no_main]
 
 use bytes::BytesMut;
 use libfuzzer_sys::fuzz_target;
 use nats_codec::{
-    ClientDecoder, ClientOp, Limits, Malformed, ServerDecoder, ServerOp, encode, headers, subject,
+    ClientDecoder, ClientOp, DecodeError, Limits, ServerDecoder, ServerOp, encode, headers, subject,
 };
 
 const LIMITS: Limits = Limits { control_line_max: 2048, payload_max: 4096 };
 
 fuzz_target!(|data: &[u8]| {
     let whole = client(data, data.len());
-    assert_eq!(whole, client(data, data.len() / 2), "parts decode like the whole");
+    assert_eq!(whole, client(data, data.len() / 2), "split input decodes identically");
     for op in &whole.0 {
-        again(op);
+        round_trip(op);
     }
     let whole = server(data, data.len());
-    assert_eq!(whole, server(data, data.len() / 2), "parts decode like the whole");
+    assert_eq!(whole, server(data, data.len() / 2), "split input decodes identically");
     for op in &whole.0 {
         if let ServerOp::Message(message) = op {
             let block = message.headers.as_deref().unwrap_or_default();
@@ -54,7 +54,7 @@ fn server(data: &[u8], cut: usize) -> (Vec<ServerOp>, bool) {
 fn drain<Op>(
     data: &[u8],
     cut: usize,
-    mut decode: impl FnMut(&mut BytesMut) -> Result<Option<Op>, Malformed>,
+    mut decode: impl FnMut(&mut BytesMut) -> Result<Option<Op>, DecodeError>,
 ) -> (Vec<Op>, bool) {
     let (first, second) = data.split_at(cut);
     let (mut buffer, mut ops) = (BytesMut::new(), Vec::new());
@@ -71,7 +71,7 @@ fn drain<Op>(
     (ops, false)
 }
 
-fn again(op: &ClientOp) {
+fn round_trip(op: &ClientOp) {
     let mut out = BytesMut::new();
     match op {
         ClientOp::Publish(publish) => {
@@ -105,6 +105,6 @@ fn again(op: &ClientOp) {
         ClientOp::Connect(connect) => encode::connect(&mut out, connect),
         ClientOp::Ping | ClientOp::Pong | ClientOp::Ok | ClientOp::Err(_) => return,
     }
-    let roomy = Limits { control_line_max: 1 << 16, payload_max: 1 << 16 };
-    assert_eq!(ClientDecoder::default().decode(&mut out, &roomy), Ok(Some(op.clone())));
+    let generous = Limits { control_line_max: 1 << 16, payload_max: 1 << 16 };
+    assert_eq!(ClientDecoder::default().decode(&mut out, &generous), Ok(Some(op.clone())));
 }

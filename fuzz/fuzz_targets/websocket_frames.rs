@@ -1,30 +1,30 @@
-//! WebSocket: whatever a client sends and in whatever pieces it comes, the same comes out of its frames,
-//! and no more than went in. The first byte of the input chooses the pieces; the rest is also read as a
-//! request.
+//! Fuzzes the WebSocket decoder. The output must not depend on how the input is split, and must not
+//! be longer than the input. The first byte selects the chunk size. The remaining bytes are also
+//! parsed as an upgrade request.
 #![no_main]
 
 use bytes::BytesMut;
 use libfuzzer_sys::fuzz_target;
-use websocket::{Broken, Frames, Rules, answer};
+use websocket::{FrameDecoder, HandshakeConfig, ProtocolError, respond};
 
 fuzz_target!(|data: &[u8]| {
     let Some((&size, bytes)) = data.split_first() else { return };
     let whole = read(bytes, bytes.len().max(1));
     assert_eq!(read(bytes, usize::from(size).max(1)), whole);
-    if let Ok((payload, answers)) = whole {
-        assert!(payload.len() + answers.len() <= bytes.len());
+    if let Ok((payload, pongs)) = whole {
+        assert!(payload.len() + pongs.len() <= bytes.len());
     }
-    let answered = answer(bytes, &Rules::default());
-    assert!(answered.is_none_or(|answer| answer.bytes.starts_with(b"HTTP/1.1 ")));
+    let response = respond(bytes, &HandshakeConfig::default());
+    assert!(response.is_none_or(|response| response.bytes.starts_with(b"HTTP/1.1 ")));
 });
 
-/// Payload and answers of bytes that come in pieces of this size.
-fn read(bytes: &[u8], size: usize) -> Result<(Vec<u8>, BytesMut), Broken> {
-    let (mut frames, mut answers, mut all) = (Frames::default(), BytesMut::new(), Vec::new());
+/// Decodes the bytes in chunks of this size and returns the payload and the pongs.
+fn read(bytes: &[u8], size: usize) -> Result<(Vec<u8>, BytesMut), ProtocolError> {
+    let (mut decoder, mut pongs, mut all) = (FrameDecoder::default(), BytesMut::new(), Vec::new());
     for piece in bytes.chunks(size) {
         let mut piece = piece.to_vec();
-        let read = frames.read(&mut piece, &mut answers)?;
+        let read = decoder.read(&mut piece, &mut pongs)?;
         all.extend_from_slice(&piece[..read.payload]);
     }
-    Ok((all, answers))
+    Ok((all, pongs))
 }

@@ -1,9 +1,9 @@
-//! A client's side of one connection, and what it may be told there.
+//! The client side of one connection, with checks on everything that the server sends.
 
 use std::collections::BTreeSet;
 
 use bytes::BytesMut;
-use mqtt_codec::publish::Assurance;
+use mqtt_codec::publish::PublishQos;
 use mqtt_codec::{Ack, Limits, Packet, PacketId, Properties, ReasonCode, Version, decode};
 
 use crate::server::Server;
@@ -12,21 +12,22 @@ use crate::server::Server;
 pub struct Client {
     number: Option<u32>,
     version: Option<Version>,
-    /// Most messages in flight that it wants: its Receive Maximum.
+    /// The client's Receive Maximum.
     window: usize,
     packet_bytes_max: usize,
     alias_maximum: u16,
     unread: BytesMut,
-    /// What it was told and has not looked at yet.
-    pub heard: Vec<Packet>,
-    /// It was let in.
+    /// Received packets that have not been acknowledged yet.
+    pub received: Vec<Packet>,
+    /// Whether CONNACK reported success.
     accepted: bool,
-    /// Identifiers of QoS 1 and 2 messages to it that are not through.
+    /// Packet identifiers of incomplete QoS 1 and 2 deliveries.
     in_flight: BTreeSet<PacketId>,
-    /// Those of an earlier connection that are released here.
+    /// Packet identifiers from a previous connection for which PUBREL arrived on this one.
     released: BTreeSet<PacketId>,
-    /// It may have answered what it was not asked: which identifiers are free only the server knows.
-    pub is_strange: bool,
+    /// Whether the client may have sent unsolicited acknowledgements, so that it cannot track the
+    /// free identifiers.
+    pub sent_unsolicited: bool,
 }
 
 impl Client {
@@ -43,7 +44,7 @@ impl Client {
     }
 
     /// Sends a packet.
-    pub fn say(&mut self, server: &mut Server, packet: &Packet) {
+    pub fn send_packet(&mut self, server: &mut Server, packet: &Packet) {
         let mut bytes = BytesMut::new();
         if let Packet::Connect(connect) = packet {
             if self.version.is_none() {
@@ -72,14 +73,14 @@ impl Client {
         }
     }
 
-    pub fn cut(&mut self, server: &mut Server) {
+    pub fn disconnect(&mut self, server: &mut Server) {
         if let Some(number) = self.number.take() {
-            server.cut(number);
+            server.disconnect(number);
         }
     }
 
-    /// Reads all that there is: it must be what a client of its version can read, and expects.
-    pub fn listen(&mut self, server: &mut Server) {
+    /// Reads all available output and checks that it is valid for the client's version and state.
+    pub fn receive(&mut self, server: &mut Server) {
         let Some(number) = self.number else { return };
         self.unread.unsplit(server.send(number));
         let limits = Limits::default();
@@ -87,11 +88,11 @@ impl Client {
             let before = self.unread.len();
             let version = self.version();
             let packet = decode(&mut self.unread, version, &limits);
-            let packet = packet.expect("a client can read it");
+            let packet = packet.expect("the server's output is decodable");
             let Some(packet) = packet else { break };
             assert!(before - self.unread.len() <= self.packet_bytes_max, "too large: {packet:?}");
             self.check(&packet);
-            self.heard.push(packet);
+            self.received.push(packet);
         }
         assert!(self.unread.is_empty(), "the server sends whole packets");
     }
@@ -105,12 +106,15 @@ impl Client {
             Packet::Publish(publish) => {
                 assert!(self.accepted, "a message before CONNACK");
                 assert!(publish.topic_alias.is_none_or(|alias| alias.get() <= self.alias_maximum));
-                if let Assurance::AtLeastOnce(id) | Assurance::ExactlyOnce(id) = publish.assurance
-                    && !self.is_strange
+                if let PublishQos::AtLeastOnce(id) | PublishQos::ExactlyOnce(id) = publish.qos
+                    && !self.sent_unsolicited
                 {
                     let is_free = self.in_flight.insert(id) && !self.released.contains(&id);
-                    assert!(is_free, "identifier {id} stands for two messages");
-                    assert!(self.in_flight.len() <= self.window, "more than its Receive Maximum");
+                    assert!(is_free, "identifier {id} is used for two messages");
+                    assert!(
+                        self.in_flight.len() <= self.window,
+                        "the client's Receive Maximum is exceeded"
+                    );
                 }
             }
             Packet::PubRel(release) => {
@@ -121,7 +125,7 @@ impl Client {
             Packet::Connect(_)
             | Packet::Subscribe(_)
             | Packet::Unsubscribe(_)
-            | Packet::PingReq => panic!("only clients say {packet:?}"),
+            | Packet::PingReq => panic!("a server must not send {packet:?}"),
             Packet::PubAck(_)
             | Packet::PubRec(_)
             | Packet::PubComp(_)
@@ -133,19 +137,19 @@ impl Client {
         }
     }
 
-    /// Says what a client has to say to what it has heard.
-    pub fn answer(&mut self, server: &mut Server) {
-        while !self.heard.is_empty() {
-            for packet in std::mem::take(&mut self.heard) {
+    /// Acknowledges all received packets.
+    pub fn acknowledge(&mut self, server: &mut Server) {
+        while !self.received.is_empty() {
+            for packet in std::mem::take(&mut self.received) {
                 let done = |id| Ack::new(id, ReasonCode::Success);
                 let answer = match packet {
-                    Packet::Publish(publish) => match publish.assurance {
-                        Assurance::AtMostOnce => continue,
-                        Assurance::AtLeastOnce(id) => {
+                    Packet::Publish(publish) => match publish.qos {
+                        PublishQos::AtMostOnce => continue,
+                        PublishQos::AtLeastOnce(id) => {
                             self.in_flight.remove(&id);
                             Packet::PubAck(done(id))
                         }
-                        Assurance::ExactlyOnce(id) => Packet::PubRec(done(id)),
+                        PublishQos::ExactlyOnce(id) => Packet::PubRec(done(id)),
                     },
                     Packet::PubRel(release) => {
                         self.in_flight.remove(&release.packet_id);
@@ -155,9 +159,9 @@ impl Client {
                     Packet::PubRec(received) => Packet::PubRel(done(received.packet_id)),
                     _ => continue,
                 };
-                self.say(server, &answer);
+                self.send_packet(server, &answer);
             }
-            self.listen(server);
+            self.receive(server);
         }
     }
 }

@@ -1,34 +1,61 @@
-//! What a client does next: packets that fit together often enough to get far, and all the others.
+//! Generates client actions. Packets are often consistent enough to reach deep states, but can be
+//! arbitrary.
 
 use std::num::{NonZeroU16, NonZeroU32};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use libfuzzer_sys::arbitrary::{Result, Unstructured};
-use mqtt_codec::publish::Assurance;
+use mqtt_codec::publish::PublishQos;
 use mqtt_codec::{
-    Ack, Auth, Binary, Connect, Disconnect, MessageProperties, Packet, PacketId, Properties, Publish,
-    Qos, ReasonCode, RetainHandling, Subscribe, Subscription, SubscriptionId, SubscriptionOptions,
-    Text, Unsubscribe, Version, Will,
+    Ack, Auth, Binary, Connect, Disconnect, MessageProperties, MqttString, Packet, PacketId,
+    Properties, Publish, Qos, ReasonCode, RetainHandling, Subscribe, Subscription, SubscriptionId,
+    SubscriptionOptions, Unsubscribe, Version, Will,
 };
 
 use crate::client::Client;
 use crate::server::Server;
 
-/// Names of sessions: few, so that clients take them from each other.
+/// Client identifiers. There are few, so that takeovers are frequent.
 const NAMES: [&str; 4] = ["one", "two", "three", ""];
 
 const TOPICS: [&str; 12] = [
-    "a", "a/b", "a/b/c", "/", "$SYS/broker/uptime", "$delayed/2/a/b", "$delayed/x/a", "good/other",
-    "$stream/x", "", "a/+", "$share/g/a",
+    "a",
+    "a/b",
+    "a/b/c",
+    "/",
+    "$SYS/broker/uptime",
+    "$delayed/2/a/b",
+    "$delayed/x/a",
+    "good/other",
+    "$stream/x",
+    "",
+    "a/+",
+    "$share/g/a",
 ];
 
 const FILTERS: [&str; 18] = [
-    "a", "a/b", "a/+", "a/#", "#", "+/+", "$share/g/a/#", "$share/g/+", "$share/h/a/b", "$queue/a/#",
-    "$exclusive/a", "$SYS/#", "$stream/a@earliest", "$stream/a/b", "a/#/b", "$share/g", "", "good/#",
+    "a",
+    "a/b",
+    "a/+",
+    "a/#",
+    "#",
+    "+/+",
+    "$share/g/a/#",
+    "$share/g/+",
+    "$share/h/a/b",
+    "$queue/a/#",
+    "$exclusive/a",
+    "$SYS/#",
+    "$stream/a@earliest",
+    "$stream/a/b",
+    "a/#/b",
+    "$share/g",
+    "",
+    "good/#",
 ];
 
-/// Most of these make sense only beside others; any code may come from a client.
+/// Reason codes. Many are invalid in a given packet, but a client can send any of them.
 const CODES: [ReasonCode; 8] = [
     ReasonCode::Success,
     ReasonCode::ContinueAuthentication,
@@ -40,31 +67,31 @@ const CODES: [ReasonCode; 8] = [
     ReasonCode::PacketIdentifierNotFound,
 ];
 
-fn text(text: &str) -> Text {
-    Text::try_from(text).expect("a short one")
+fn text(text: &str) -> MqttString {
+    MqttString::try_from(text).expect("a short string")
 }
 
 fn id(number: u16) -> PacketId {
     PacketId::new(number).unwrap_or(PacketId::MIN)
 }
 
-/// A plain one.
+/// Builds a minimal CONNECT.
 pub fn connect(name: &str, version: Version) -> Packet {
     Packet::Connect(Box::new(Connect::new(version, text(name), 0)))
 }
 
-/// To one filter.
+/// Builds a SUBSCRIBE with one filter.
 pub fn subscribe(number: u16, filter: &str, qos: Qos) -> Packet {
     let options = SubscriptionOptions { qos, ..SubscriptionOptions::default() };
     let subscriptions = vec![Subscription { filter: text(filter), options }];
     Packet::Subscribe(Subscribe { packet_id: id(number), subscriptions, properties: None })
 }
 
-/// With QoS 1.
+/// Builds a QoS 1 PUBLISH.
 pub fn publish(number: u16, topic: &str, payload: &'static [u8]) -> Packet {
     Packet::Publish(Publish {
         dup: false,
-        assurance: Assurance::AtLeastOnce(id(number)),
+        qos: PublishQos::AtLeastOnce(id(number)),
         retain: false,
         topic: text(topic),
         topic_alias: None,
@@ -74,28 +101,28 @@ pub fn publish(number: u16, topic: &str, payload: &'static [u8]) -> Packet {
     })
 }
 
-/// One thing that happens to a client.
+/// Performs one action for a client.
 pub fn step(from: &mut Unstructured<'_>, client: &mut Client, server: &mut Server) -> Result<()> {
     if !client.is_open(server) {
         client.open(server);
         let packet = any_connect(from)?;
-        client.say(server, &packet);
+        client.send_packet(server, &packet);
         return Ok(());
     }
     match from.int_in_range(0..=15)? {
-        0 => client.cut(server),
+        0 => client.disconnect(server),
         1 => {
             let ms = u64::from(from.arbitrary::<u16>()?) << from.int_in_range(0..=10)?;
-            server.pass(Duration::from_millis(ms));
+            server.advance(Duration::from_millis(ms));
         }
         2 => {
             let length = from.int_in_range(1..=16)?;
             let bytes = from.bytes(length)?;
-            client.is_strange = true;
+            client.sent_unsolicited = true;
             client.send(server, bytes);
         }
         3 => {
-            // A packet with one byte spoilt, or only its beginning.
+            // A packet that is truncated or has one corrupted byte.
             let packet = any_packet(from)?;
             let mut bytes = BytesMut::new();
             if packet.encode(client.version(), &mut bytes).is_ok() && !bytes.is_empty() {
@@ -105,17 +132,17 @@ pub fn step(from: &mut Unstructured<'_>, client: &mut Client, server: &mut Serve
                 } else {
                     bytes.truncate(at);
                 }
-                client.is_strange = true;
+                client.sent_unsolicited = true;
                 client.send(server, &bytes);
             }
         }
-        4..=8 => client.answer(server),
+        4..=8 => client.acknowledge(server),
         _ => {
             let packet = any_packet(from)?;
             if let Packet::PubAck(_) | Packet::PubRec(_) | Packet::PubComp(_) = packet {
-                client.is_strange = true;
+                client.sent_unsolicited = true;
             }
-            client.say(server, &packet);
+            client.send_packet(server, &packet);
         }
     }
     Ok(())
@@ -148,10 +175,10 @@ fn any_packet(from: &mut Unstructured<'_>) -> Result<Packet> {
         }
         _ => Packet::Publish(Publish {
             dup: from.ratio(1, 8)?,
-            assurance: match from.int_in_range(0..=2)? {
-                0 => Assurance::AtMostOnce,
-                1 => Assurance::AtLeastOnce(packet_id),
-                _ => Assurance::ExactlyOnce(packet_id),
+            qos: match from.int_in_range(0..=2)? {
+                0 => PublishQos::AtMostOnce,
+                1 => PublishQos::AtLeastOnce(packet_id),
+                _ => PublishQos::ExactlyOnce(packet_id),
             },
             retain: from.ratio(1, 4)?,
             topic: text(from.choose(&TOPICS)?),
@@ -163,7 +190,7 @@ fn any_packet(from: &mut Unstructured<'_>) -> Result<Packet> {
     })
 }
 
-/// One to three.
+/// Generates one to three values.
 fn some<T>(
     from: &mut Unstructured<'_>,
     one: impl Fn(&mut Unstructured<'_>) -> Result<T>,
@@ -197,7 +224,7 @@ fn any_connect(from: &mut Unstructured<'_>) -> Result<Packet> {
     if from.ratio(1, 4)? {
         connect.will = Some(Box::new(Will {
             topic: text(from.choose(&TOPICS)?),
-            payload: Binary::new(Bytes::from_static(b"gone")).expect("a short one"),
+            payload: Binary::new(Bytes::from_static(b"gone")).expect("a short payload"),
             qos: any_qos(from)?,
             retain: from.arbitrary()?,
             delay_secs: from.int_in_range(0..=3)?,
