@@ -1,4 +1,5 @@
-//! All named objects, and the commands that change them.
+//! The catalog of named resources, the commands that change it, and the row formats of streams,
+//! views, exchanges and bindings.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -16,36 +17,38 @@ use protocol::{
 use crate::queue::{Queue, read_queue, write_queue};
 use crate::row::{DecodeError, Reader, Writer};
 
-/// Most partitions of one stream.
+/// Maximum number of partitions per stream.
 pub const PARTITIONS_MAX: u32 = 1024;
-/// Most streams of one node.
+/// Maximum number of streams per catalog.
 pub const STREAMS_MAX: usize = 100_000;
-/// Longest name of a stream: what Kafka allows.
+/// Maximum length of a stream name in bytes. It equals Kafka's limit for topic names.
 pub const NAME_BYTES_MAX: usize = 249;
 
-/// A durable log of partitions.
+/// A named, partitioned log that stores the messages of the subjects it captures.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Stream {
-    /// The name.
+    /// The stream name.
     pub name: Bytes,
-    /// Random, never used again.
+    /// A random id that is never reused.
     pub id: [u8; 16],
-    /// What it captures; none for the default stream, which takes what is left.
+    /// The subjects that the stream captures. It is empty for internal streams; the default stream
+    /// stores the persistent messages that no other stream captures.
     pub filters: Vec<Filter>,
-    /// The log of each partition.
+    /// The log id of each partition.
     pub logs: Vec<u64>,
-    /// Kept by the system itself.
+    /// The stream is managed by the server and cannot be changed by clients.
     pub internal: bool,
-    /// What it keeps in sight.
+    /// The retention settings.
     pub retention: Retention,
-    /// When its records are acknowledged: the mode of its logs.
+    /// The durability that a record must reach before it is acknowledged.
     pub durability: Durability,
-    /// Subjects of it were views before: what they held is below its first offset.
+    /// The log that stored the stream's subjects before the stream was created, if they were read
+    /// through views. Those records are below the stream's first offset.
     pub predecessor: Option<PredecessorLog>,
 }
 
 impl Stream {
-    /// The one subject that it captures, if it captures just one.
+    /// Returns the captured subject if the stream has exactly one filter and it has no wildcard.
     pub fn single_subject(&self) -> Option<Subject> {
         match &self.filters[..] {
             [one] => one.as_literal(),
@@ -54,35 +57,38 @@ impl Stream {
     }
 }
 
-/// Where the older part of a promoted stream is read; of one with several subjects, each view knows
-/// its own log.
+/// The log that contains the older records of a stream that was promoted from a view.
+///
+/// If the stream captures several subjects, each view records its own predecessor log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PredecessorLog {
-    /// The log.
+    /// The log id.
     pub log: u64,
-    /// The first offset of the stream's own log.
+    /// The offset at which the stream's own log starts. Lower offsets are in the predecessor.
     pub end_offset: u64,
 }
 
-/// One subject of a stream, read as if it were a stream.
+/// One subject of a stream, which can be read as if it were a stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct View {
-    /// The name.
+    /// The view name.
     pub name: Bytes,
-    /// Random; goes on as the stream's when the view is promoted.
+    /// A random id. A stream that is promoted from the view inherits it.
     pub id: [u8; 16],
-    /// The subject.
+    /// The subject that the view selects.
     pub subject: Subject,
-    /// The log that holds it.
+    /// The id of the log that stores the subject.
     pub log: u64,
 }
 
 type BindingId = (BindTarget, Exchange, Bytes);
 
-/// A row that changed: key, and value or nothing.
+/// A changed row: its key, and its new value or `None` if the row was removed.
 pub type RowChange = (Bytes, Option<Bytes>);
 
-/// All objects of one tenant.
+/// The streams, views, exchanges, queues and bindings of one tenant.
+///
+/// Commands append their row changes to a `changes` argument, and the caller stores them.
 #[derive(Clone, Debug, Default)]
 pub struct Catalog {
     streams: BTreeMap<Bytes, Stream>,
@@ -90,12 +96,12 @@ pub struct Catalog {
     by_id: BTreeMap<[u8; 16], Bytes>,
     exchanges: BTreeMap<Bytes, ExchangeDeclaration>,
     queues: BTreeMap<Bytes, Queue>,
-    /// By target first: a queue goes with the bindings that lead to it.
+    /// Keyed by target first, so that the bindings of a deleted queue form one range.
     bindings: BTreeMap<BindingId, Binding>,
     next_log: u64,
 }
 
-/// The first byte of a row's key.
+/// The first byte of a row key, which identifies the kind of row.
 mod kind {
     pub(super) const STREAM: u8 = b's';
     pub(super) const VIEW: u8 = b'v';
@@ -106,16 +112,16 @@ mod kind {
 }
 
 impl Catalog {
-    /// An empty catalogue.
+    /// Creates an empty catalog.
     pub fn new() -> Self {
         Self { next_log: 1, ..Self::default() }
     }
 
-    /// Takes back a row that was kept.
+    /// Loads one stored row into the catalog.
     ///
     /// # Errors
     ///
-    /// [`Unreadable`] for a row that this version does not know.
+    /// Returns [`DecodeError`] if the row is malformed or has an unknown kind or version.
     pub fn restore(&mut self, key: &[u8], value: Bytes) -> Result<(), DecodeError> {
         let mut row = Reader::new(value)?;
         match key.first().copied() {
@@ -152,64 +158,67 @@ impl Catalog {
         Ok(())
     }
 
-    /// A number for a new log, never given again. The change must be kept with whatever uses it.
+    /// Allocates a log id that is never reused. The returned change must be stored in the same
+    /// write as the first use of the id.
     pub fn allocate_log_id(&mut self) -> (u64, RowChange) {
         let log = self.next_log.max(1);
         self.next_log = log + 1;
         (log, (key(kind::NEXT_LOG, &[]), Some(Writer::default().number(self.next_log).finish())))
     }
 
-    /// Streams.
+    /// Returns all streams in name order.
     pub fn streams(&self) -> impl Iterator<Item = &Stream> {
         self.streams.values()
     }
 
-    /// Streams with names behind `after`.
+    /// Returns the streams whose names sort after `after`, or all streams for `None`.
     pub fn streams_after(&self, after: Option<&[u8]>) -> impl Iterator<Item = &Stream> {
         let from = after.map_or(Bound::Unbounded, Bound::Excluded);
         self.streams.range::<[u8], _>((from, Bound::Unbounded)).map(|(_, stream)| stream)
     }
 
-    /// How many streams there are.
+    /// Returns the number of streams.
     pub fn stream_count(&self) -> usize {
         self.streams.len()
     }
 
-    /// The stream of this name.
+    /// Returns the stream with this name.
     pub fn stream(&self, name: &[u8]) -> Option<&Stream> {
         self.streams.get(name)
     }
 
-    /// Named views.
+    /// Returns all views in name order.
     pub fn views(&self) -> impl Iterator<Item = &View> {
         self.views.values()
     }
 
-    /// Named views behind `after`.
+    /// Returns the views whose names sort after `after`.
     pub fn views_after(&self, after: &[u8]) -> impl Iterator<Item = &View> {
         values_after(&self.views, after)
     }
 
-    /// How many named views there are.
+    /// Returns the number of views.
     pub fn view_count(&self) -> usize {
         self.views.len()
     }
 
-    /// The view of this name.
+    /// Returns the view with this name.
     pub fn view(&self, name: &[u8]) -> Option<&View> {
         self.views.get(name)
     }
 
-    /// The name of the stream or view with this id.
+    /// Returns the name of the stream or view with this id.
     pub fn name_of(&self, id: &[u8; 16]) -> Option<&Bytes> {
         self.by_id.get(id)
     }
 
-    /// Whether a stream of this declaration could be made.
+    /// Validates a stream declaration and returns the filters that the stream would capture.
+    /// Without explicit filters, it captures the subject that its name stands for.
     ///
     /// # Errors
     ///
-    /// The [`Refusal`].
+    /// Fails if the name or a setting is invalid, the name is taken, the stream limit is reached,
+    /// or a filter overlaps that of another stream.
     pub fn check_stream(
         &self,
         declaration: &StreamDeclaration,
@@ -243,7 +252,8 @@ impl Catalog {
         Ok(filters)
     }
 
-    /// Makes a stream; `logs` are its partitions' logs. A view of its name gives it its id.
+    /// Adds or replaces a stream. A view with the same name is removed, and the stream inherits its
+    /// id.
     pub fn add_stream(&mut self, mut stream: Stream, changes: &mut Vec<RowChange>) {
         if let Some(view) = self.views.remove(&stream.name) {
             changes.push((view_key(&view.name), None));
@@ -254,7 +264,7 @@ impl Catalog {
         self.streams.insert(stream.name.clone(), stream);
     }
 
-    /// Removes a stream or a view.
+    /// Removes a stream or view. Returns the stream, or `None` if no stream has this name.
     pub fn remove_stream(&mut self, name: &[u8], changes: &mut Vec<RowChange>) -> Option<Stream> {
         if let Some(view) = self.views.remove(name) {
             self.by_id.remove(&view.id);
@@ -266,7 +276,7 @@ impl Catalog {
         Some(stream)
     }
 
-    /// Makes a view.
+    /// Adds a view.
     pub fn add_view(&mut self, view: View, changes: &mut Vec<RowChange>) {
         self.by_id.insert(view.id, view.name.clone());
         let row = Writer::default()
@@ -279,27 +289,27 @@ impl Catalog {
         self.views.insert(view.name.clone(), view);
     }
 
-    /// How many spaces there are.
+    /// Returns the number of exchanges.
     pub fn exchange_count(&self) -> usize {
         self.exchanges.len()
     }
 
-    /// How many bindings there are.
+    /// Returns the number of bindings.
     pub fn binding_count(&self) -> usize {
         self.bindings.len()
     }
 
-    /// Spaces behind `after`.
+    /// Returns the exchanges whose names sort after `after`.
     pub fn exchanges_after(&self, after: &[u8]) -> impl Iterator<Item = &ExchangeDeclaration> {
         values_after(&self.exchanges, after)
     }
 
-    /// The space of this name.
+    /// Returns the exchange with this name.
     pub fn exchange(&self, name: &[u8]) -> Option<&ExchangeDeclaration> {
         self.exchanges.get(name)
     }
 
-    /// Makes a space; one that is not durable leaves no row.
+    /// Adds an exchange. Only a durable exchange that is not predeclared gets a row.
     pub fn add_exchange(&mut self, exchange: ExchangeDeclaration, changes: &mut Vec<RowChange>) {
         if exchange.durable && !exchange.builtin {
             changes.push((key(kind::EXCHANGE, &exchange.name), Some(write_exchange(&exchange))));
@@ -307,7 +317,7 @@ impl Catalog {
         self.exchanges.insert(exchange.name.clone(), exchange);
     }
 
-    /// Removes a space.
+    /// Removes an exchange. Its bindings must be removed separately.
     pub fn remove_exchange(&mut self, name: &[u8], changes: &mut Vec<RowChange>) {
         if let Some(exchange) = self.exchanges.remove(name)
             && exchange.durable
@@ -316,17 +326,17 @@ impl Catalog {
         }
     }
 
-    /// Queues.
+    /// Returns all queues in name order.
     pub fn queues(&self) -> impl Iterator<Item = &Queue> {
         self.queues.values()
     }
 
-    /// The queue of this name.
+    /// Returns the queue with this name.
     pub fn queue(&self, name: &[u8]) -> Option<&Queue> {
         self.queues.get(name)
     }
 
-    /// Makes a queue; one that is not durable leaves no row.
+    /// Adds a queue. Only a durable queue gets a row.
     pub fn add_queue(&mut self, queue: Queue, changes: &mut Vec<RowChange>) {
         if queue.declaration.durable {
             changes.push((key(kind::QUEUE, &queue.declaration.name), Some(write_queue(&queue))));
@@ -334,7 +344,7 @@ impl Catalog {
         self.queues.insert(queue.declaration.name.clone(), queue);
     }
 
-    /// Removes a queue.
+    /// Removes a queue and returns it. Its bindings must be removed separately.
     pub fn remove_queue(&mut self, name: &[u8], changes: &mut Vec<RowChange>) -> Option<Queue> {
         let queue = self.queues.remove(name)?;
         if queue.declaration.durable {
@@ -343,17 +353,18 @@ impl Catalog {
         Some(queue)
     }
 
-    /// All bindings.
+    /// Returns all bindings, ordered by target.
     pub fn bindings(&self) -> impl Iterator<Item = &Binding> {
         self.bindings.values()
     }
 
-    /// The binding that is the same one as `like`.
+    /// Returns the binding that has the same target, source and identity as `probe`.
     pub fn binding(&self, probe: &Binding) -> Option<&Binding> {
         self.bindings.get(&binding_id(probe))
     }
 
-    /// Bindings behind `after`; without it all, or those from the first that leads to `first` on.
+    /// Returns the bindings after `after`. Without `after`, they start at the first binding to
+    /// `first`, or at the beginning.
     pub fn bindings_after(
         &self,
         after: Option<&Binding>,
@@ -367,13 +378,14 @@ impl Catalog {
         self.bindings.range((from, Bound::Unbounded)).map(|(_, binding)| binding)
     }
 
-    /// Bindings that lead to a target.
+    /// Returns the bindings to a target.
     pub fn bindings_to(&self, target: &BindTarget) -> impl Iterator<Item = &Binding> {
         let from = (target.clone(), Exchange::SHARED, Bytes::new());
         self.bindings.range(from..).map(|(_, b)| b).take_while(move |b| b.target == *target)
     }
 
-    /// Makes a binding; `false` if it was there. Its row is among the changes either way.
+    /// Adds a binding. Returns `false` if it already existed. The row of a durable binding is added
+    /// to `changes` in both cases.
     pub fn bind(&mut self, binding: Binding, changes: &mut Vec<RowChange>) -> bool {
         let id = binding_id(&binding);
         let is_new = !self.bindings.contains_key(&id);
@@ -384,7 +396,7 @@ impl Catalog {
         is_new
     }
 
-    /// Removes bindings; those that were there.
+    /// Removes bindings and returns the ones that existed.
     pub fn unbind(&mut self, bindings: &[Binding], changes: &mut Vec<RowChange>) -> Vec<Binding> {
         let mut removed = Vec::new();
         for binding in bindings {
@@ -398,7 +410,7 @@ impl Catalog {
     }
 }
 
-/// What comes behind a name.
+/// Returns the values whose keys sort after `after`.
 fn values_after<'a, T>(all: &'a BTreeMap<Bytes, T>, after: &[u8]) -> impl Iterator<Item = &'a T> {
     all.range::<[u8], _>((Bound::Excluded(after), Bound::Unbounded)).map(|(_, object)| object)
 }
@@ -418,7 +430,7 @@ fn key(kind: u8, name: &[u8]) -> Bytes {
     Bytes::from(key)
 }
 
-/// The key of a view's row.
+/// Returns the row key of a view.
 pub fn view_key(name: &[u8]) -> Bytes {
     key(kind::VIEW, name)
 }
@@ -466,7 +478,7 @@ fn write_stream(stream: &Stream) -> Bytes {
 fn read_stream(row: &mut Reader) -> Result<Stream, DecodeError> {
     let name = row.bytes()?;
     let id = row.bytes()?[..].try_into().map_err(|_| DecodeError)?;
-    // A row without the second flag has no more limits than these two.
+    // Older rows lack the second flag and have only the age and size limits.
     let [internal, has_extended_retention, asynchronous, volatile] = row.flags()?;
     let durability = match (asynchronous, volatile) {
         (false, false) => Durability::Durable,
@@ -489,7 +501,7 @@ fn read_stream(row: &mut Reader) -> Result<Stream, DecodeError> {
     Ok(Stream { name, id, filters, logs, internal, retention, durability, predecessor })
 }
 
-/// All of a retention but age and bytes, which stand before it.
+/// Encodes the retention settings except age and size, which are earlier fields of the row.
 fn write_retention(retention: &Retention) -> Bytes {
     let cleanup = match retention.cleanup {
         Cleanup::Delete => 0,
@@ -627,7 +639,7 @@ mod tests {
         Stream {
             name: Bytes::from_static(b"s"),
             id: [7; 16],
-            filters: vec![Filter::mqtt(&Bytes::from_static(b"s/#")).expect("a filter")],
+            filters: vec![Filter::mqtt(&Bytes::from_static(b"s/#")).expect("valid filter")],
             logs: vec![3, 4],
             internal: false,
             retention,
@@ -641,7 +653,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stream_is_read_back_with_all_that_it_keeps() {
+    fn stream_row_round_trips_all_settings() {
         let retention = Retention {
             max_age_ms: Some(1),
             max_bytes: Some(2),
@@ -667,14 +679,15 @@ mod tests {
             }
             let row = write_stream(&written);
             for length in 0..row.len() {
-                // A cut row is refused, or ends at a whole filter.
+                // Decoding a truncated row must not panic. It succeeds if the cut is between
+                // filters.
                 let _ = read(row.slice(..length));
             }
         }
     }
 
     #[test]
-    fn a_row_of_before_there_were_more_limits_is_read() {
+    fn stream_row_decodes_without_extended_retention() {
         let row = Writer::default()
             .bytes(b"s")
             .bytes(&[7; 16])
@@ -686,7 +699,7 @@ mod tests {
             .number(2)
             .number(3)
             .number(4)
-            .bytes(&Filter::mqtt(&Bytes::from_static(b"s/#")).expect("a filter").to_bytes())
+            .bytes(&Filter::mqtt(&Bytes::from_static(b"s/#")).expect("valid filter").to_bytes())
             .finish();
         let retention =
             Retention { max_age_ms: Some(1), max_bytes: Some(2), ..Retention::default() };

@@ -1,14 +1,14 @@
-//! The Meta Service: the catalogue of streams, views, spaces, queues and bindings.
+//! The metadata store: a catalog of streams, views, exchanges, queues and bindings.
 //!
 //! ```text
-//! row         one object as bytes: what a table of the engine keeps
-//! queue       rows of queues with their options
-//! catalogue   all objects, and the commands that change them
+//! row       the encoding of table rows
+//! queue     the row format of queues and their options
+//! catalog   all resources, and the commands that change them
 //! ```
 //!
-//! The catalogue is a pure state machine: a command is applied by a function of its arguments (ids
-//! and times ride in the command), and tells which rows changed. The same code serves one node and
-//! many. Absent: clocks, randomness, I/O, routing.
+//! The catalog is a deterministic state machine. A command depends only on its arguments, which
+//! include any ids and times, and reports the rows that changed. This allows the same code to be
+//! replicated. The crate uses no clock, randomness or I/O, and does no routing.
 
 pub mod catalog;
 mod queue;

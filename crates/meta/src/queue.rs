@@ -1,6 +1,6 @@
-//! Rows of queues: a declaration with its options, and the log of references.
+//! The row format of queues: the declaration, the id of the reference log, and the options.
 //!
-//! A row without options is of an earlier version: it has none.
+//! The options are optional trailing fields. Rows of earlier versions do not have them.
 
 use bytes::Bytes;
 use model::record::{Address, Exchange};
@@ -9,16 +9,16 @@ use protocol::{DeadLetter, Overflow, QueueDeclaration, QueueOptions};
 
 use crate::row::{DecodeError, Reader, Writer};
 
-/// A queue and its log of references.
+/// A queue as it is recorded in the catalog.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Queue {
-    /// As declared.
+    /// The queue's declaration.
     pub declaration: QueueDeclaration,
-    /// Its log.
+    /// The id of the log that stores the queue's references.
     pub log: u64,
 }
 
-/// Where dead letters go, as a field.
+/// The tags that identify the kind of dead-letter destination in a row.
 mod destination {
     pub(super) const NONE: &[u8] = b"";
     pub(super) const SUBJECT: &[u8] = b"s";
@@ -69,7 +69,7 @@ fn write_options(row: Writer, options: &QueueOptions) -> Writer {
     write_destination(row, options.dead_letter.as_ref())
 }
 
-/// Appends where dead letters go, one to three fields.
+/// Appends a dead-letter destination to a row, as one to three fields.
 #[must_use]
 pub fn write_destination(row: Writer, to: Option<&DeadLetter>) -> Writer {
     let name = |exchange: &Exchange| {
@@ -118,11 +118,11 @@ fn read_options(row: &mut Reader) -> Result<QueueOptions, DecodeError> {
     })
 }
 
-/// The next fields, as [`write_destination`] wrote them.
+/// Reads a dead-letter destination that [`write_destination`] wrote.
 ///
 /// # Errors
 ///
-/// [`Unreadable`].
+/// Returns [`DecodeError`] if a field is missing or malformed.
 pub fn read_destination(row: &mut Reader) -> Result<Option<DeadLetter>, DecodeError> {
     Ok(match &row.bytes()?[..] {
         destination::NONE => None,
@@ -156,13 +156,13 @@ mod tests {
     }
 
     #[test]
-    fn a_queue_is_read_back_with_its_options() {
-        let subject = Subject::from_tokens(["dead", "letters"]).expect("a subject");
+    fn queue_row_round_trips_all_options() {
+        let subject = Subject::from_tokens(["dead", "letters"]).expect("valid subject");
         let named = Exchange::named("exchange/dead");
         let destinations = [
             None,
             Some(DeadLetter::To(Address::Subject(named.clone(), subject))),
-            Some(DeadLetter::To(Address::Queue(Bytes::from("graves")))),
+            Some(DeadLetter::To(Address::Queue(Bytes::from("dead")))),
             Some(DeadLetter::Within { exchange: Exchange::SHARED, private: named }),
             Some(DeadLetter::ByName),
         ];
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn a_row_without_options_is_a_queue_without_options() {
+    fn queue_row_without_options_decodes_to_defaults() {
         let row = Writer::default().bytes(b"q").flags(&[false]).bytes(b"").number(3).finish();
         let queue = read_queue(&mut Reader::new(row).expect("same version")).expect("readable");
         assert_eq!(queue.declaration.options(), &QueueOptions::default());
@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn a_row_that_ends_within_its_options_is_unreadable() {
+    fn queue_row_with_truncated_options_fails_to_decode() {
         let row = Writer::default()
             .bytes(b"q")
             .flags(&[false])

@@ -1,4 +1,4 @@
-//! Rows: objects as bytes, each field length-prefixed, in a fixed order.
+//! The encoding of table rows: a version byte followed by length-prefixed fields in a fixed order.
 //!
 //! ```text
 //! row   = [version: u8 = 1] field*
@@ -10,12 +10,12 @@ use thiserror::Error;
 
 const VERSION: u8 = 1;
 
-/// A row that this version cannot read.
+/// A row is malformed or has an unknown version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-#[error("unreadable catalogue row")]
+#[error("failed to decode a stored row: it is corrupt or was written by a newer version")]
 pub struct DecodeError;
 
-/// Writes one row.
+/// Encodes one row.
 #[derive(Debug)]
 pub struct Writer(BytesMut);
 
@@ -28,14 +28,14 @@ impl Default for Writer {
 }
 
 impl Writer {
-    /// Appends bytes.
+    /// Appends a field of bytes.
     ///
     /// # Panics
     ///
-    /// For a field of 4 GiB: names and arguments are bounded far below.
+    /// Panics if the field has 4 GiB or more. The limits on names and arguments are far lower.
     #[must_use]
     pub fn bytes(mut self, bytes: &[u8]) -> Self {
-        self.0.put_u32_le(u32::try_from(bytes.len()).expect("names and arguments are short"));
+        self.0.put_u32_le(u32::try_from(bytes.len()).expect("a field is shorter than 4 GiB"));
         self.0.put_slice(bytes);
         self
     }
@@ -46,7 +46,7 @@ impl Writer {
         self.bytes(&number.to_le_bytes())
     }
 
-    /// Appends a number that may be missing.
+    /// Appends an optional number. `None` is an empty field.
     #[must_use]
     pub fn optional_number(self, number: Option<u64>) -> Self {
         match number {
@@ -55,7 +55,7 @@ impl Writer {
         }
     }
 
-    /// Appends flags.
+    /// Appends up to eight flags as one byte, with the first flag in the lowest bit.
     #[must_use]
     pub fn flags(self, flags: &[bool]) -> Self {
         let byte =
@@ -63,22 +63,22 @@ impl Writer {
         self.bytes(&[byte])
     }
 
-    /// The row.
+    /// Returns the encoded row.
     pub fn finish(self) -> Bytes {
         self.0.freeze()
     }
 }
 
-/// Reads one row.
+/// Decodes the fields of one row in order.
 #[derive(Debug)]
 pub struct Reader(Bytes);
 
 impl Reader {
-    /// A reader of `row`.
+    /// Creates a reader and checks the row's version.
     ///
     /// # Errors
     ///
-    /// [`Unreadable`] for another version.
+    /// Returns [`DecodeError`] if the row is empty or has another version.
     pub fn new(mut row: Bytes) -> Result<Self, DecodeError> {
         if row.is_empty() || row.get_u8() != VERSION {
             return Err(DecodeError);
@@ -86,16 +86,16 @@ impl Reader {
         Ok(Self(row))
     }
 
-    /// Whether all fields were read.
+    /// Returns `true` if all fields have been read.
     pub fn is_done(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// The next field.
+    /// Reads the next field as bytes.
     ///
     /// # Errors
     ///
-    /// [`Unreadable`] when the row ends before it does.
+    /// Returns [`DecodeError`] if the row ends before the field does.
     pub fn bytes(&mut self) -> Result<Bytes, DecodeError> {
         if self.0.len() < 4 {
             return Err(DecodeError);
@@ -107,20 +107,20 @@ impl Reader {
         Ok(self.0.split_to(length))
     }
 
-    /// The next number.
+    /// Reads the next field as a number.
     ///
     /// # Errors
     ///
-    /// [`Unreadable`].
+    /// Returns [`DecodeError`] if the field is missing or does not have eight bytes.
     pub fn number(&mut self) -> Result<u64, DecodeError> {
         self.optional_number()?.ok_or(DecodeError)
     }
 
-    /// The next number, which may be missing.
+    /// Reads the next field as an optional number.
     ///
     /// # Errors
     ///
-    /// [`Unreadable`].
+    /// Returns [`DecodeError`] if the field is missing, or is neither empty nor eight bytes long.
     pub fn optional_number(&mut self) -> Result<Option<u64>, DecodeError> {
         let field = self.bytes()?;
         if field.is_empty() {
@@ -130,11 +130,11 @@ impl Reader {
         Ok(Some(u64::from_le_bytes(bytes)))
     }
 
-    /// The next flags.
+    /// Reads the next field as `N` flags.
     ///
     /// # Errors
     ///
-    /// [`Unreadable`].
+    /// Returns [`DecodeError`] if the field is missing or empty.
     pub fn flags<const N: usize>(&mut self) -> Result<[bool; N], DecodeError> {
         let field = self.bytes()?;
         let byte = *field.first().ok_or(DecodeError)?;
@@ -147,7 +147,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_written_is_read_back_in_order() {
+    fn row_fields_round_trip_in_order() {
         let row = Writer::default()
             .bytes(b"name")
             .number(7)
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn a_length_beyond_the_row_is_unreadable() {
+    fn row_with_bad_length_or_version_fails_to_decode() {
         let mut reader =
             Reader::new(Bytes::from_static(&[1, 255, 255, 255, 255, 0])).expect("version");
         assert_eq!(reader.bytes(), Err(DecodeError));
