@@ -1,0 +1,46 @@
+//! Integration tests of the broker.
+//!
+//! Most modules drive a [`harness::TestBroker`] on the in-memory engine. `exactly_once` runs MQTT
+//! sessions on the journal and crashes it at every step.
+
+#![expect(
+    clippy::unwrap_used,
+    clippy::wildcard_enum_match_arm,
+    unreachable_pub,
+    reason = "tests panic on unexpected values and export nothing"
+)]
+
+#[macro_use]
+mod harness;
+
+mod audit;
+mod authorization;
+mod backpressure;
+mod bans;
+mod catch_up;
+mod compaction;
+mod create_rollback;
+mod dead_letters;
+mod delayed;
+mod durable_timers;
+mod exactly_once;
+mod exclusive;
+mod listing;
+mod pin_limit;
+mod publish;
+mod purge;
+mod queue_depths;
+mod queue_expiry;
+mod queue_limits;
+mod queues;
+mod quotas;
+mod retained;
+mod retention;
+mod revocation;
+mod sessions;
+mod shared_consumers;
+mod shared_subscriptions;
+mod stream_permissions;
+mod tail;
+mod tenants;
+mod views;
