@@ -40,7 +40,7 @@ const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub struct JournalEngine {
     read_state: Arc<ReadState>,
-    signals: Arc<WriterStatus>,
+    status: Arc<WriterStatus>,
     pool: Arc<SegmentPool>,
     writer: WriterMode,
     _lock: Box<dyn Lock>,
@@ -69,8 +69,8 @@ impl JournalEngine {
     /// Returns [`OpenError`], whose message is one line for the operator.
     pub fn open(vfs: Arc<dyn Vfs>, options: Options) -> Result<Self, OpenError> {
         let OpenedDir { mut writer, read_state, mut maintenance, lock } = open(vfs, &options)?;
-        let (signals, pool) = (writer.status(), writer.pool());
-        let queue = Arc::new(WriteQueue::new(options, signals.clone(), read_state.clone()));
+        let (status, pool) = (writer.status(), writer.pool());
+        let queue = Arc::new(WriteQueue::new(options, status.clone(), read_state.clone()));
         let weak_queue = Arc::downgrade(&queue);
         writer.set_syncer(Syncer::threaded(Arc::new(move || {
             if let Some(queue) = weak_queue.upgrade() {
@@ -87,7 +87,7 @@ impl JournalEngine {
         let maintenance = thread.spawn(maintain).map_err(OpenError::Thread)?;
         let threads = Mutex::new(Some(Threads { writer, maintenance, preallocator }));
         let writer = WriterMode::Thread { queue, threads };
-        Ok(Self { read_state, signals, pool, writer, _lock: lock })
+        Ok(Self { read_state, status, pool, writer, _lock: lock })
     }
 
     /// Like [`Self::open`], but without threads: the call that submits a write also commits it.
@@ -97,10 +97,10 @@ impl JournalEngine {
     /// Returns [`OpenError`].
     pub fn open_inline(vfs: Arc<dyn Vfs>, options: Options) -> Result<Self, OpenError> {
         let options = Options { full_retry_interval: Duration::ZERO, ..options };
-        let OpenedDir { writer: lane, read_state, maintenance, lock } = open(vfs, &options)?;
-        let (signals, pool) = (lane.status(), lane.pool());
-        let writer = WriterMode::Inline(Mutex::new(lane), Mutex::new(maintenance));
-        Ok(Self { read_state, signals, pool, writer, _lock: lock })
+        let OpenedDir { writer, read_state, maintenance, lock } = open(vfs, &options)?;
+        let (status, pool) = (writer.status(), writer.pool());
+        let writer = WriterMode::Inline(Mutex::new(writer), Mutex::new(maintenance));
+        Ok(Self { read_state, status, pool, writer, _lock: lock })
     }
 
     /// Commits several writes as one group and returns their results.
@@ -166,7 +166,7 @@ impl JournalEngine {
     /// Returns the health and the Unix time in milliseconds of its last change, which is 0 if it
     /// has never changed.
     pub fn health(&self) -> (Health, i64) {
-        (self.signals.health_state.health(), self.signals.health_state.since_ms())
+        (self.status.health_state.health(), self.status.health_state.since_ms())
     }
 
     /// Returns the writer's metrics since startup.
@@ -180,7 +180,7 @@ impl JournalEngine {
             pool_segments: self.pool.len(),
             pool_bytes: self.pool.bytes(),
             queued,
-            ..self.signals.metrics.read()
+            ..self.status.metrics.read()
         }
     }
 }
@@ -309,12 +309,12 @@ impl Engine for JournalEngine {
             WriterMode::Thread { queue, .. } => queue.queued(),
             WriterMode::Inline(..) => QueueStats::default(),
         };
-        let metrics = &self.signals.metrics;
+        let metrics = &self.status.metrics;
         let mut all = self.read_state.metrics();
         all.extend(stats::writer_metrics(metrics, &queued, self.pool.len()));
         EngineStats {
             pending_bytes: (queued.data_bytes + queued.control_bytes) as u64,
-            health: self.signals.health_state.health(),
+            health: self.status.health_state.health(),
             metrics: all,
             histograms: stats::histograms(metrics),
             ..self.read_state.counters.stats()

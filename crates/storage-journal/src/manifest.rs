@@ -29,8 +29,8 @@
 //!         4 state files:  [count: u32]([id: u64][bytes: u64])..    the whole new list
 //!         5 added files:  [count: u32]([id: u64][kind: u8][base: u64][bytes: u64])..
 //!         6 removed files: [count: u32]([id: u64])..
-//!         zeros, and as the last byte of the last 4096 the end byte 0xed
-//!       zeros to the end: space for `log bytes` of edits is reserved when the file is made
+//!         zero padding to a multiple of 4096, whose last byte is the end byte 0xed
+//!       zeros to the end: space for `log bytes` of edits is preallocated
 //! CURRENT
 //!       0 [magic: 8 bytes "RMQCURRT"][format: u16][reserved: u16]
 //!      12 [compat: u32][ro_compat: u32][incompat: u32]

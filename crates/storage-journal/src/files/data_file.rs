@@ -17,7 +17,7 @@
 //!             12 [compat: u32][ro_compat: u32][incompat: u32]       feature flags
 //!             24 [file id: u64][key id: u64 = 0][base: u64][zero: 12 bytes]
 //!             60 [crc: u32]                                         not seeded, over 0..60
-//!  data part   (batches of one extent)*                                in the order of the directory
+//!  data part   (batches of one extent)*                             in the order of the directory
 //!  index part  ([columns][section])*                                in the order of the directory
 //!  section     0 [crc: u32][blocks: u32][subjects: u32][name bytes: u32]
 //!             16 [log: u64][data position: u64][column bytes: u64]

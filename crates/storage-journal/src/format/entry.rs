@@ -373,7 +373,7 @@ pub(crate) fn producer_state(fields: &mut FieldReader) -> Result<ProducerState, 
 ///
 /// Returns [`EntryError`] if a mutation is invalid or was written by a newer version.
 pub(crate) fn mutations(frame: &Frame) -> Result<Vec<Mutation>, EntryError> {
-    let mut fields = FieldReader { rest: frame.body.clone(), field: "image" };
+    let mut fields = FieldReader { rest: frame.body.clone(), field: "mutation" };
     let mut mutations = Vec::new();
     while !fields.rest.is_empty() {
         mutations.push(mutation(&mut fields)?);

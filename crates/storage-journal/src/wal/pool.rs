@@ -256,7 +256,7 @@ impl SegmentPool {
         Ok(())
     }
 
-    /// Does one piece of work.
+    /// Recycles, removes, creates or partly zero-fills one file.
     pub(crate) fn step(&self) -> PoolStep {
         let released = self.state().released.pop();
         if let Some(segment) = released {

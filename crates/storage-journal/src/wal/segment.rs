@@ -343,7 +343,7 @@ mod tests {
         put(&mut copy, 20, &1_u32.to_le_bytes());
         let crc = crc32c::crc32c(&copy[..COPY_BYTES - 4]);
         put(&mut copy, COPY_BYTES - 4, &crc.to_le_bytes());
-        let refused = Err(HeaderError::TooNew { format: 1, features: 1 });
-        assert_eq!(SegmentHeader::decode(&copy.repeat(2)), refused);
+        let rejected = Err(HeaderError::TooNew { format: 1, features: 1 });
+        assert_eq!(SegmentHeader::decode(&copy.repeat(2)), rejected);
     }
 }

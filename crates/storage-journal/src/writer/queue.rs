@@ -43,7 +43,7 @@ const BACKOFF_MAX: u32 = 63;
 #[derive(Debug)]
 pub(crate) struct WriteQueue {
     options: Options,
-    signals: Arc<WriterStatus>,
+    status: Arc<WriterStatus>,
     read_state: Arc<ReadState>,
     queues: Mutex<Queues>,
     wake: Condvar,
@@ -181,10 +181,10 @@ struct WaitOptions {
 impl WriteQueue {
     pub(crate) fn new(
         options: Options,
-        signals: Arc<WriterStatus>,
+        status: Arc<WriterStatus>,
         read_state: Arc<ReadState>,
     ) -> Self {
-        Self { options, signals, read_state, queues: Mutex::default(), wake: Condvar::new() }
+        Self { options, status, read_state, queues: Mutex::default(), wake: Condvar::new() }
     }
 
     fn queues(&self) -> MutexGuard<'_, Queues> {
@@ -194,11 +194,11 @@ impl WriteQueue {
     /// Queues a write, or fails it immediately if the disk is full or the WAL is poisoned.
     pub(crate) fn submit(&self, write: WriteBatch, done: CommitCallback) {
         let waiting = QueuedWrite::new(write, done);
-        match self.signals.health_state.health() {
+        match self.status.health_state.health() {
             Health::Good => {}
             Health::Full if waiting.class.control => {}
             Health::Full => {
-                Metrics::count(&self.signals.metrics.rejected_full);
+                Metrics::count(&self.status.metrics.rejected_full);
                 return (waiting.done)(Err(SubmitError::Full));
             }
             Health::Poisoned => return (waiting.done)(Err(SubmitError::Poisoned)),
@@ -226,7 +226,7 @@ impl WriteQueue {
         };
         if *bytes > 0 && *bytes + class.bytes > limit {
             drop(queues);
-            Metrics::count(&self.signals.metrics.rejected_busy);
+            Metrics::count(&self.status.metrics.rejected_busy);
             return (waiting.done)(Err(SubmitError::Busy));
         }
         *bytes += class.bytes;
@@ -269,7 +269,7 @@ impl WriteQueue {
     fn publish_queue_size(&self, queues: &Queues) {
         let bytes = (queues.data_bytes + queues.control_bytes) as u64;
         self.read_state.counters.pending_bytes.store(bytes, Ordering::Relaxed);
-        self.signals.waiting.store(queues.waiting(), Ordering::Relaxed);
+        self.status.waiting.store(queues.waiting(), Ordering::Relaxed);
     }
 
     /// Runs the writer's event loop until the queue is closed and empty.
@@ -351,7 +351,7 @@ impl WriteQueue {
         if batch.has_data() {
             let pause = self.read_state.pause(batch.data_bytes);
             if !pause.is_zero() {
-                Metrics::count(&self.signals.metrics.paused);
+                Metrics::count(&self.status.metrics.paused);
                 queues.paused_until = Some(Instant::now() + pause);
             }
         }
@@ -372,7 +372,7 @@ impl WriteQueue {
         queues.wake_condition = None;
         let arrived = queues.waiting() - before;
         queues.expected_writers.on_wait_finished(arrived);
-        Metrics::count(&self.signals.metrics.lingered);
+        Metrics::count(&self.status.metrics.lingered);
         queues
     }
 }

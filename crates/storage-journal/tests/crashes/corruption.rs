@@ -74,14 +74,14 @@ fn checkpoint_marks_its_groups_as_durable() {
         storage::suite::commit(&journal, durable([put("k", number)])).expect("space");
     }
     let last = Chain::read(&sim).groups.pop().expect("just written");
-    let damaged = |sim: &SimFs| {
+    let open_corrupted = |sim: &SimFs| {
         assert!(sim.flip_bit(&last.name, last.range.start + 80, 3));
         open(sim, 2)
     };
-    let before = damaged(&sim.fork(1));
+    let before = open_corrupted(&sim.fork(1));
     before.expect("without a commit marker this looks like a torn write");
     assert!(journal.maintain(), "a checkpoint is written");
-    let after = damaged(&sim.fork(1));
+    let after = open_corrupted(&sim.fork(1));
     assert!(is_corruption(&after), "{after:?}");
     // A missing WAL is corruption too.
     let sim = sim.crash(CrashModel::Kill);

@@ -390,10 +390,10 @@ impl History {
     /// Checks that a file id always refers to the same file.
     fn check_files(&mut self, before: &Chain) -> CheckResult {
         let Some(content) = &before.manifest else { return Ok(()) };
-        let units =
+        let data_files =
             content.data_files.iter().map(|(id, data_file)| (*id, format!("{data_file:?}")));
         let tables = content.state.iter().map(|file| (file.id, format!("{file:?}")));
-        for (id, now) in units.chain(tables) {
+        for (id, now) in data_files.chain(tables) {
             let known = self.files.entry(id).or_insert_with(|| now.clone());
             if *known != now {
                 return Err(format!("{id} was {known} and is {now}"));

@@ -62,13 +62,13 @@ fn recovery_succeeds_after_crash_at_every_disk_operation() {
         }
         before.end(CrashModel::Kill);
         let deaths = before.sim.counts().deaths;
-        for (index, life) in LIFETIMES.iter().enumerate() {
+        for (index, actions) in LIFETIMES.iter().enumerate() {
             for step in 0.. {
                 let mut history = before.fork(index as u64 * 1_000 + step);
                 history.sim.die_after(step);
-                let result = life.iter().try_for_each(|action| history.act(*action));
+                let result = actions.iter().try_for_each(|action| history.act(*action));
                 let result = result.and_then(|()| history.finish());
-                assert_eq!(result, Ok(()), "seed {seed} {life:?} crashed at {step}");
+                assert_eq!(result, Ok(()), "seed {seed} {actions:?} crashed at {step}");
                 if history.sim.counts().deaths == deaths {
                     background.flushes += history.background.flushes - before.background.flushes;
                     background.merges += history.background.merges - before.background.merges;

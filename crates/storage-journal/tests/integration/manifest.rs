@@ -334,7 +334,7 @@ fn manifest_edit_is_atomic_under_crash_at_any_operation() {
 #[test]
 fn manifest_fault_either_rejects_edit_or_poisons() {
     let script = script();
-    for (fault, refuses, poisons) in [
+    for (fault, rejects, poisons) in [
         (Fault::NoSpace, true, false),
         (Fault::ShortWrite, false, false),
         (Fault::SyncFails, false, true),
@@ -376,8 +376,8 @@ fn manifest_fault_either_rejects_edit_or_poisons() {
                 before = content.clone();
             }
         }
-        assert_eq!((rejected > 5, poisoned > 15), (refuses, poisons), "{rejected} {poisoned}");
-        assert!((rejected == 0) != refuses && (poisoned == 0) != poisons);
+        assert_eq!((rejected > 5, poisoned > 15), (rejects, poisons), "{rejected} {poisoned}");
+        assert!((rejected == 0) != rejects && (poisoned == 0) != poisons);
     }
 }
 
@@ -622,7 +622,7 @@ fn manifest_open_fails_when_file_is_missing_or_swapped() {
     let bytes = sim.contents(&name).expect("there");
     let current = sim.contents("CURRENT").expect("there");
     let rejected =
-        |files: &[(&str, &[u8])]| open(&dir_with(files)).map(|_| ()).expect_err("refused");
+        |files: &[(&str, &[u8])]| open(&dir_with(files)).map(|_| ()).expect_err("rejected");
 
     let both = [(name.as_str(), bytes.as_slice()), ("CURRENT", &current)];
     assert_eq!(open(&dir_with(&both)).expect("opens").1, content);

@@ -368,8 +368,8 @@ mod tests {
         let bytes = Bytes::from(section(&[subject("a")]));
         let length = bytes.len() as u32;
         assert!(ExtentIndex::decode(&bytes, FileId(1), (500, length)).is_ok());
-        let refused = ExtentIndex::decode(&bytes, FileId(2), (500, length));
-        assert_eq!(refused.err(), Some("section checksum mismatch"));
+        let rejected = ExtentIndex::decode(&bytes, FileId(2), (500, length));
+        assert_eq!(rejected.err(), Some("section checksum mismatch"));
     }
 
     #[test]

@@ -215,8 +215,8 @@ mod tests {
         put(&mut bytes, HEADER_BYTES - 4, &crc.to_le_bytes());
         sim.create("a").expect("new").pwrite(&bytes, 0).expect("writes");
         let file = NamedFile::open(&sim, "a".into()).expect("exists");
-        let refused = check_header(&file, FileId(7), DataFileKind::Pack);
-        assert!(matches!(refused, Err(DataFileError::TooNew { format: 1, features: 4, .. })));
+        let rejected = check_header(&file, FileId(7), DataFileKind::Pack);
+        assert!(matches!(rejected, Err(DataFileError::TooNew { format: 1, features: 4, .. })));
     }
 
     #[test]

@@ -366,10 +366,10 @@ impl OpenExtent {
                 self.add_run(records, id);
             }
             Subjects::Each(each) => {
-                for extent in each.chunk_by(|one, other| one == other) {
-                    let Some(subject) = extent.first() else { continue };
+                for run in each.chunk_by(|one, other| one == other) {
+                    let Some(subject) = run.first() else { continue };
                     let id = self.dictionary.number(subject)?;
-                    let records = u32::try_from(extent.len());
+                    let records = u32::try_from(run.len());
                     self.add_run(records.map_err(|_| invalid("too many subjects"))?, id);
                 }
             }

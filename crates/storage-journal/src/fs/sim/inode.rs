@@ -13,7 +13,7 @@ pub(super) struct Inode {
     /// The writes since the last sync, in order.
     pending: Vec<PendingWrite>,
     /// `true` if some pending writes are lost.
-    damaged: bool,
+    has_lost_writes: bool,
     /// The number of open handles of the current process.
     pub(super) handles: u32,
     /// Byte ranges that cannot be read.
@@ -77,12 +77,12 @@ impl Inode {
                 continue;
             }
             self.durable.copy_range(&self.volatile, write.position, write.end);
-            if self.damaged {
+            if self.has_lost_writes {
                 pages.extend(write.position / BLOCK..write.end.div_ceil(BLOCK));
             }
         }
         self.pending = lost.iter().flat_map(|write| write.outside(&pages)).collect();
-        self.damaged = !self.pending.is_empty();
+        self.has_lost_writes = !self.pending.is_empty();
     }
 
     /// Simulates a failed sync: the pages are marked clean and stay readable until they are
@@ -90,16 +90,16 @@ impl Inode {
     pub(super) fn fail_sync(&mut self) {
         for write in &mut self.pending {
             write.lost = true;
-            self.damaged = true;
+            self.has_lost_writes = true;
         }
     }
 
     /// Drops the pages whose sync has failed.
     pub(super) fn evict(&mut self) {
-        if !self.damaged {
+        if !self.has_lost_writes {
             return;
         }
-        self.damaged = false;
+        self.has_lost_writes = false;
         self.pending.retain(|write| !write.lost);
         self.volatile = self.durable.clone();
         for write in &self.pending {
@@ -118,13 +118,13 @@ impl Inode {
         self.durable = bytes.clone();
         self.volatile = bytes;
         self.pending.clear();
-        self.damaged = false;
+        self.has_lost_writes = false;
     }
 
     /// Simulates a power loss: chooses the file length and the surviving writes of each sector.
     pub(super) fn lose_power(&mut self, loss: &mut PowerLoss<'_>) {
         let pending = std::mem::take(&mut self.pending);
-        self.damaged = false;
+        self.has_lost_writes = false;
         self.handles = 0;
         if pending.is_empty() {
             self.volatile = self.durable.clone();
