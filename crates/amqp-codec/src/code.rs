@@ -1,14 +1,15 @@
-//! Reply codes (AMQP 0-9-1 §1.2 "constants"), with the names that RabbitMQ puts before a text.
+//! Reply codes (AMQP 0-9-1 §1.2, "Constants") and the names with which RabbitMQ prefixes reply
+//! texts.
 
-/// Why a message came back, or why a channel or a connection is closed.
+/// The reason why a message was returned or a channel or connection was closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u16)]
 pub enum ReplyCode {
-    /// Nothing wrong.
+    /// The operation succeeded.
     Success = 200,
     /// The content is larger than the server accepts.
     ContentTooLarge = 311,
-    /// A mandatory message that no queue takes.
+    /// A mandatory message could not be routed to any queue.
     NoRoute = 312,
     /// An immediate message with no consumer waiting.
     NoConsumers = 313,
@@ -16,11 +17,11 @@ pub enum ReplyCode {
     ConnectionForced = 320,
     /// The virtual host is not known.
     InvalidPath = 402,
-    /// The client has no access to what it named.
+    /// The client does not have permission to access the resource.
     AccessRefused = 403,
-    /// What the client named does not exist.
+    /// The resource does not exist.
     NotFound = 404,
-    /// Another connection holds it exclusively.
+    /// Another connection has exclusive access to the resource.
     ResourceLocked = 405,
     /// A precondition of the method does not hold.
     PreconditionFailed = 406,
@@ -34,23 +35,23 @@ pub enum ReplyCode {
     ChannelError = 504,
     /// A frame that was not expected at this point.
     UnexpectedFrame = 505,
-    /// The server is out of something.
+    /// The server lacks the resources to complete the method.
     ResourceError = 506,
-    /// Not allowed whatever the state.
+    /// The operation is prohibited by the server.
     NotAllowed = 530,
-    /// Not implemented here.
+    /// The feature is not implemented.
     NotImplemented = 540,
-    /// The server failed.
+    /// The server had an internal error.
     InternalError = 541,
 }
 
 impl ReplyCode {
-    /// The number on the wire.
+    /// Returns the wire value.
     pub const fn number(self) -> u16 {
         self as u16
     }
 
-    /// The name as it stands before the dash of a reply text.
+    /// Returns the name that precedes the dash in a reply text.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Success => "OK",
@@ -75,7 +76,8 @@ impl ReplyCode {
         }
     }
 
-    /// Whether it closes the connection rather than the channel alone.
+    /// Returns `true` if the code closes the connection, and `false` if it closes at most the
+    /// channel.
     pub const fn is_hard(self) -> bool {
         match self {
             Self::Success
@@ -106,7 +108,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn soft_errors_close_the_channel_and_all_others_the_connection() {
+    fn soft_errors_close_the_channel_and_hard_errors_the_connection() {
         assert!(!ReplyCode::NotFound.is_hard());
         assert!(!ReplyCode::PreconditionFailed.is_hard());
         assert!(ReplyCode::InvalidPath.is_hard());

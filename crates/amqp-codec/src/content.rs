@@ -4,8 +4,8 @@
 //! header frame payload: [class: u16 = 60][weight: u16 = 0][body size: u64][flags: u16][properties]
 //! ```
 //!
-//! Properties stay the bytes that came, flags first, so that a message is stored and forwarded with
-//! exactly the block that its publisher sent. [`Properties::view`] reads them on demand.
+//! Properties are kept in encoded form, including the flags, so that a message is stored and
+//! forwarded exactly as it was published. [`Properties::view`] decodes them on demand.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -13,10 +13,10 @@ use crate::error::FieldError;
 use crate::table::{self, TableRef};
 use crate::wire::wire_len;
 
-/// What stands before the body of a message.
+/// The header that precedes the body of a message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ContentHeader {
-    /// Bytes of body that follow in body frames.
+    /// The total size of the body frames that follow.
     pub body_size: u64,
     /// The message's properties.
     pub properties: Properties,
@@ -52,27 +52,27 @@ const KIND: u16 = 1 << 5;
 const USER_ID: u16 = 1 << 4;
 const APP_ID: u16 = 1 << 3;
 const CLUSTER_ID: u16 = 1 << 2;
-/// The flags that this class does not have: 0-9-1 has no second flag word here.
+/// Flag bits that the basic class does not define, including the continuation bit.
 const UNKNOWN: u16 = 0b11;
 
-/// The fourteen properties, read from a block or about to become one.
+/// A decoded view of the fourteen basic properties.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PropertyView<'a> {
     /// MIME type.
     pub content_type: Option<&'a [u8]>,
     /// MIME encoding.
     pub content_encoding: Option<&'a [u8]>,
-    /// The publisher's own headers.
+    /// Application headers.
     pub headers: Option<TableRef<'a>>,
     /// 1 transient, 2 persistent.
     pub delivery_mode: Option<u8>,
     /// 0 to 255.
     pub priority: Option<u8>,
-    /// Ties a reply to its request.
+    /// Correlates a reply with its request.
     pub correlation_id: Option<&'a [u8]>,
-    /// Where a reply goes.
+    /// The address for replies.
     pub reply_to: Option<&'a [u8]>,
-    /// Milliseconds, in decimal digits.
+    /// The TTL in milliseconds, as decimal digits.
     pub expiration: Option<&'a [u8]>,
     /// The publisher's identifier of the message.
     pub message_id: Option<&'a [u8]>,
@@ -89,11 +89,11 @@ pub struct PropertyView<'a> {
 }
 
 impl Properties {
-    /// Checks a block, flags first, as [`Self::as_bytes`] gave it.
+    /// Validates an encoded property block in the format of [`Self::as_bytes`].
     ///
     /// # Errors
     ///
-    /// The [`Fault`] that makes it no property block.
+    /// Returns [`FieldError`] if the block is malformed.
     pub fn checked(bytes: Bytes) -> Result<Self, FieldError> {
         let (view, rest) = take_view(&bytes)?;
         if !rest.is_empty() {
@@ -105,25 +105,25 @@ impl Properties {
         Ok(Self(bytes))
     }
 
-    /// Takes a block that was checked before it was stored. One that was not reads as empty.
+    /// Wraps a block that was validated before it was stored. An invalid block decodes as empty.
     pub const fn from_stored(bytes: Bytes) -> Self {
         Self(bytes)
     }
 
-    /// The block, flags first.
+    /// Returns the encoded block, starting with the flags.
     pub const fn as_bytes(&self) -> &Bytes {
         &self.0
     }
 
-    /// The properties, read from the block.
+    /// Decodes the properties.
     pub fn view(&self) -> PropertyView<'_> {
-        // A block is checked before it becomes one, so that this cannot fail.
+        // The block was validated at construction, so this does not fail.
         take_view(&self.0).map(|(view, _)| view).unwrap_or_default()
     }
 }
 
 impl PropertyView<'_> {
-    /// The properties as a block. Text has 255 bytes at most, and what is longer is left out.
+    /// Encodes the properties. Strings longer than 255 bytes are omitted.
     pub fn encode(&self) -> Properties {
         let mut out = BytesMut::with_capacity(64);
         out.put_u16(0);
@@ -169,14 +169,14 @@ impl PropertyView<'_> {
     }
 }
 
-/// What the header frame holds before its properties.
+/// The size of the header frame's fields that precede the properties.
 pub(crate) const HEADER_FIXED: usize = 12;
 
-/// Why the payload of a header frame is no content header.
+/// The reason why a header frame could not be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum HeaderError {
     Short,
-    /// Content of a class that has none.
+    /// The class does not carry content.
     Class(u16),
     Property(FieldError),
 }
@@ -199,7 +199,7 @@ impl ContentHeader {
         put_header(out, self.body_size, &self.properties);
     }
 
-    /// Bytes of the header frame's payload.
+    /// Returns the size of the header frame's payload.
     pub(crate) fn wire_len(&self) -> u32 {
         header_len(&self.properties)
     }
@@ -228,7 +228,8 @@ fn take_array<const N: usize>(rest: &mut &[u8]) -> Result<[u8; N], FieldError> {
     Ok(*taken)
 }
 
-/// Reads a block and gives what is left after it; the inside of the headers is not looked at.
+/// Decodes a property block and returns the remaining bytes. The contents of the header table are
+/// not validated.
 fn take_view(mut rest: &[u8]) -> Result<(PropertyView<'_>, &[u8]), FieldError> {
     let flags = u16::from_be_bytes(take_array(&mut rest)?);
     if flags == 0 {

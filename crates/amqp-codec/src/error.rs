@@ -1,14 +1,14 @@
-//! What was wrong with the bytes of a peer, in the form that the closing method needs.
+//! Decode errors, with the fields that connection.close needs.
 
 use crate::code::ReplyCode;
 
-/// Bytes that are no valid frame; the connection ends with `code`.
+/// An invalid frame. The connection must be closed with `code`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{} - {text} (channel {channel}, method {class_id}.{method_id})", .code.name())]
 pub struct DecodeError {
     /// The reply code of connection.close.
     pub code: ReplyCode,
-    /// What was wrong, without the name of the code.
+    /// The reply text, without the name of the code.
     pub text: &'static str,
     /// The channel of the frame.
     pub channel: u16,
@@ -19,46 +19,46 @@ pub struct DecodeError {
 }
 
 impl DecodeError {
-    /// A fault of the frame itself: 501.
+    /// Creates a frame error (501).
     pub(crate) const fn frame(channel: u16, text: &'static str) -> Self {
         Self { code: ReplyCode::FrameError, text, channel, class_id: 0, method_id: 0 }
     }
 
-    /// A fault of a field inside the frame: 502.
+    /// Creates a syntax error (502) for a field of the frame.
     pub(crate) const fn syntax(channel: u16, error: FieldError) -> Self {
         let text = error.text();
         Self { code: ReplyCode::SyntaxError, text, channel, class_id: 0, method_id: 0 }
     }
 
-    /// The same with the method that was being read.
+    /// Sets the method that was being decoded.
     pub(crate) const fn with_method(self, class_id: u16, method_id: u16) -> Self {
         Self { class_id, method_id, ..self }
     }
 }
 
-/// What can be wrong with a field, whatever it is part of.
+/// The reason why a field could not be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FieldError {
-    /// A length points past the end of what holds it.
+    /// A length extends past the end of the enclosing frame or table.
     Truncated,
     /// Bytes are left after the last field.
     Trailing,
-    /// A type letter that RabbitMQ does not know.
+    /// A type tag that RabbitMQ does not define.
     ValueType,
     /// Tables and arrays nested deeper than [`crate::table::DEPTH_MAX`].
     Depth,
-    /// A property flag that this class does not have.
+    /// A property flag that the basic class does not define.
     PropertyFlag,
 }
 
 impl FieldError {
-    /// The fault in words.
+    /// Returns the reply text.
     pub const fn text(self) -> &'static str {
         match self {
-            Self::Truncated => "a field reaches past the end of its frame",
-            Self::Trailing => "bytes are left after the last field",
-            Self::ValueType => "unknown type of a field value",
-            Self::Depth => "tables are nested too deep",
+            Self::Truncated => "field extends past the end of the frame",
+            Self::Trailing => "trailing bytes after the last field",
+            Self::ValueType => "unknown field value type",
+            Self::Depth => "tables are nested too deeply",
             Self::PropertyFlag => "unknown property flag",
         }
     }

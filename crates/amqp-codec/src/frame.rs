@@ -1,4 +1,4 @@
-//! Frames (AMQP 0-9-1 §4.2.3), and the one place where bytes become them.
+//! Frame encoding and decoding (AMQP 0-9-1 §4.2.3).
 //!
 //! ```text
 //! [type: u8][channel: u16][size: u32][payload][0xCE]
@@ -12,11 +12,12 @@ use crate::error::DecodeError;
 use crate::method::{Method, MethodError};
 use crate::wire::wire_len;
 
-/// Ends every frame.
+/// The last byte of every frame.
 pub const FRAME_END: u8 = 0xCE;
-/// What a frame adds to its payload.
+/// The size of a frame, excluding its payload.
 pub const FRAME_OVERHEAD: usize = 8;
-/// By how much RabbitMQ lets a frame exceed `frame_max`, for clients that forget the overhead.
+/// The number of bytes by which a frame may exceed `frame_max`. RabbitMQ allows this for clients
+/// that do not count the overhead.
 const FRAME_MAX_FUDGE: usize = 8;
 const FRAME_HEAD: usize = 7;
 
@@ -46,17 +47,17 @@ pub enum Frame {
     Body {
         /// The channel.
         channel: u16,
-        /// Sliced out of the buffer that it was read from.
+        /// The payload, which shares the read buffer's memory.
         payload: Bytes,
     },
-    /// A sign of life, on channel 0 only.
+    /// A heartbeat, which is valid only on channel 0.
     Heartbeat,
 }
 
-/// What a peer may send.
+/// The limits for incoming frames.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// The largest frame in bytes, overhead included, as tuned.
+    /// The negotiated maximum frame size in bytes, including the overhead.
     pub frame_max: u32,
 }
 
@@ -66,13 +67,13 @@ impl Default for Limits {
     }
 }
 
-/// Takes one frame off `buffer`; `None` when it is not complete.
+/// Removes the next frame from `buffer`. Returns `None` if the frame is incomplete.
 ///
 /// # Errors
 ///
-/// [`Malformed`] with the reply code that ends the connection: 501 for a frame that is too large,
-/// of an unknown type or without its end, 502 for a field that cannot be read, 503 for a method
-/// that does not exist, 505 for a heartbeat on a channel.
+/// Returns [`DecodeError`] with the reply code for connection.close: 501 for an oversized frame, an
+/// unknown frame type or a missing end marker, 502 for a malformed field, 503 for an unknown
+/// method, and 505 for a heartbeat on a channel other than 0.
 pub fn decode(buffer: &mut BytesMut, limits: &Limits) -> Result<Option<Frame>, DecodeError> {
     let Some(&[kind, c0, c1, s0, s1, s2, s3]) = buffer.first_chunk::<FRAME_HEAD>() else {
         return Ok(None);
@@ -80,7 +81,7 @@ pub fn decode(buffer: &mut BytesMut, limits: &Limits) -> Result<Option<Frame>, D
     let channel = u16::from_be_bytes([c0, c1]);
     let size = u32::from_be_bytes([s0, s1, s2, s3]) as usize;
     if !matches!(kind, METHOD | HEADER | BODY | HEARTBEAT) {
-        return Err(DecodeError::frame(channel, "unknown type of frame"));
+        return Err(DecodeError::frame(channel, "unknown frame type"));
     }
     if size.saturating_add(FRAME_OVERHEAD) > limits.frame_max as usize + FRAME_MAX_FUDGE {
         return Err(DecodeError::frame(channel, "frame_too_large"));
@@ -108,7 +109,7 @@ pub fn decode(buffer: &mut BytesMut, limits: &Limits) -> Result<Option<Frame>, D
 
 fn take_method(channel: u16, payload: &Bytes) -> Result<Method, DecodeError> {
     Method::take(payload).map_err(|error| match error {
-        MethodError::Short => DecodeError::frame(channel, "method frame without a method"),
+        MethodError::Short => DecodeError::frame(channel, "method frame too short"),
         MethodError::Unknown(class_id, method_id) => {
             let error =
                 DecodeError::frame(channel, "unknown method").with_method(class_id, method_id);
@@ -124,7 +125,7 @@ fn take_header(channel: u16, payload: &Bytes) -> Result<ContentHeader, DecodeErr
     ContentHeader::take(payload).map_err(|error| match error {
         HeaderError::Short => DecodeError::frame(channel, "content header too short"),
         HeaderError::Class(class_id) => {
-            let error = DecodeError::frame(channel, "content of a class that has none");
+            let error = DecodeError::frame(channel, "content header for a class without content");
             DecodeError { code: ReplyCode::UnexpectedFrame, ..error }.with_method(class_id, 0)
         }
         HeaderError::Property(error) => {
@@ -134,7 +135,8 @@ fn take_header(channel: u16, payload: &Bytes) -> Result<ContentHeader, DecodeErr
 }
 
 impl Frame {
-    /// Writes the frame. A body is written as it is: [`crate::send`] splits.
+    /// Encodes the frame. A body is written as one frame; use [`crate::send`] to split it by
+    /// `frame_max`.
     pub fn encode(&self, out: &mut BytesMut) {
         match self {
             Self::Method { channel, method } => put_method(out, *channel, method),

@@ -1,18 +1,18 @@
-//! AMQP 0-9-1 as RabbitMQ speaks it: bytes to frames and methods and back, without I/O.
+//! Encodes and decodes AMQP 0-9-1 with RabbitMQ's extensions, without I/O.
 //!
-//! Usable by a server and by a client alike: every method of the table decodes and encodes, and
-//! whether it may come from that side, on that channel and at that moment is for the caller to say.
+//! Every method can be encoded and decoded, so the crate serves both servers and clients. The
+//! caller checks whether a method is valid for the direction, channel and connection state.
 //!
 //! # Layout
 //!
-//! - [`hello`]: the eight bytes before the first frame
-//! - [`frame`]: frames, their size checks, and the three-outcome [`decode`]
-//! - [`method`]: the methods, one module per class, as plain structs
-//! - [`content`]: the content header, its raw properties and their parsed view
-//! - [`send`]: content written straight into an output buffer, body split by `frame_max`
-//! - [`table`]: field tables and arrays, kept raw, walked on demand
-//! - [`text`]: short and long strings whose lengths hold from construction on
-//! - [`code`], [`malformed`]: reply codes, and what was wrong with the bytes
+//! - [`protocol_header`]: the eight bytes before the first frame
+//! - [`frame`]: frames, their size checks and [`decode`]
+//! - [`method`]: the methods as plain structs, in one module per class
+//! - [`content`]: the content header, its encoded properties and their decoded view
+//! - [`send`]: writes content directly to an output buffer and splits the body by `frame_max`
+//! - [`table`]: field tables and arrays, which are decoded on demand
+//! - [`text`]: short and long strings, whose lengths are checked at construction
+//! - [`code`], [`error`]: reply codes and decode errors
 //!
 //! # Example
 //!
@@ -25,10 +25,10 @@
 //! Frame::Method { channel: 1, method: ack.into() }.encode(&mut buffer);
 //! let frame = decode(&mut buffer, &Limits::default())?;
 //! let Some(Frame::Method { channel: 1, method: Method::Basic(basic::Method::Ack(ack)) }) = frame
-//! else { panic!("a whole basic.ack") };
+//! else { panic!("expected basic.ack") };
 //! assert_eq!(ack.delivery_tag, 7);
-//! assert!(decode(&mut buffer, &Limits::default())?.is_none(), "wants more bytes");
-//! # Ok::<(), amqp_codec::Malformed>(())
+//! assert!(decode(&mut buffer, &Limits::default())?.is_none(), "the buffer is empty");
+//! # Ok::<(), amqp_codec::DecodeError>(())
 //! ```
 
 pub mod code;

@@ -1,11 +1,11 @@
-//! The methods of AMQP 0-9-1 with RabbitMQ's extensions, one module per class.
+//! The methods of AMQP 0-9-1 with RabbitMQ's extensions, in one module per class.
 //!
 //! ```text
 //! method frame payload: [class: u16][method: u16][arguments]
 //! ```
 //!
-//! The table below is the specification's: what stands in it decodes and encodes, in both
-//! directions. Fields that it reserves keep their bytes and their place.
+//! The table below follows the specification. Every method in it can be encoded and decoded, and
+//! reserved fields are preserved.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -14,14 +14,14 @@ use crate::table::Table;
 use crate::text::{LongStr, ShortStr};
 use crate::wire::{Field, Reader, Writer};
 
-/// Why the payload of a method frame is no method.
+/// The reason why a method frame could not be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum MethodError {
-    /// Not even its identifiers are there.
+    /// The payload is too short for the class ID and method ID.
     Short,
     /// No such class or method.
     Unknown(u16, u16),
-    /// An argument is wrong.
+    /// An argument is malformed.
     Argument(u16, u16, FieldError),
 }
 
@@ -45,7 +45,7 @@ macro_rules! methods {
         }
 
         impl Method {
-            /// The class and the method on the wire.
+            /// Returns the class ID and method ID.
             pub const fn id(&self) -> (u16, u16) {
                 match self {
                     $(Self::$class(method) => ($class_id, method.id()),)*
@@ -84,7 +84,7 @@ macro_rules! methods {
                 #[allow(unused_imports, reason = "not every class has fields of every type")]
                 use super::{FieldError, Field, LongStr, Reader, ShortStr, Table, Writer};
 
-                /// The number of the class.
+                /// The class ID.
                 pub const CLASS_ID: u16 = $class_id;
 
                 /// Any method of the class.
@@ -97,7 +97,7 @@ macro_rules! methods {
                 }
 
                 impl Method {
-                    /// The number of the method within its class.
+                    /// Returns the method ID.
                     pub const fn id(&self) -> u16 {
                         match self {
                             $(Self::$name(_) => $method_id,)*
@@ -116,7 +116,7 @@ macro_rules! methods {
                     }
 
                     impl $name {
-                        /// The number of the method within its class.
+                        /// The method ID.
                         pub const METHOD_ID: u16 = $method_id;
 
                         #[allow(unused_variables, reason = "a method may have no fields")]
@@ -152,40 +152,40 @@ impl Method {
 }
 
 methods! {
-    /// Class 10: the connection, from the first frame to the last.
+    /// Class 10: connection setup and teardown.
     connection Connection = 10 {
-        /// The server's first method: what it is and how to log in.
+        /// Starts the handshake with the server's properties and SASL mechanisms.
         Start = 10 {
             version_major: u8, version_minor: u8,
             server_properties: Table, mechanisms: LongStr, locales: LongStr,
         }
-        /// The client's answer: what it is and who.
+        /// Carries the client's properties and credentials.
         StartOk = 11 {
             client_properties: Table, mechanism: ShortStr, response: LongStr, locale: ShortStr,
         }
-        /// A challenge of a mechanism that has more than one step.
+        /// A challenge of a multi-step SASL mechanism.
         Secure = 20 { challenge: LongStr }
         /// The answer to a challenge.
         SecureOk = 21 { response: LongStr }
         /// The limits that the server proposes.
         Tune = 30 { channel_max: u16, frame_max: u32, heartbeat: u16 }
-        /// The limits that hold; there is no reply.
+        /// The negotiated limits. The server does not reply.
         TuneOk = 31 { channel_max: u16, frame_max: u32, heartbeat: u16 }
         /// Chooses the virtual host.
         Open = 40 { virtual_host: ShortStr, reserved_1: ShortStr, reserved_2: bool }
         /// The connection is open.
         OpenOk = 41 { reserved_1: ShortStr }
-        /// Either side closes the connection, and names the guilty method.
+        /// Closes the connection and names the method that caused the error, if any.
         Close = 50 { reply_code: u16, reply_text: ShortStr, class_id: u16, method_id: u16 }
         /// The last method on a connection.
         CloseOk = 51 {}
-        /// Publishing is being held up (RabbitMQ).
+        /// Publishing is blocked (RabbitMQ).
         Blocked = 60 { reason: ShortStr }
-        /// Publishing goes on (RabbitMQ).
+        /// Publishing has resumed (RabbitMQ).
         Unblocked = 61 {}
         /// New credentials for a connection that is open (RabbitMQ).
         UpdateSecret = 70 { new_secret: LongStr, reason: ShortStr }
-        /// The new credentials hold (RabbitMQ).
+        /// The new credentials were accepted (RabbitMQ).
         UpdateSecretOk = 71 {}
     }
     /// Class 20: channels within a connection.
@@ -194,36 +194,36 @@ methods! {
         Open = 10 { reserved_1: ShortStr }
         /// The channel is open.
         OpenOk = 11 { reserved_1: LongStr }
-        /// Asks the peer to stop or to go on sending content.
+        /// Asks the peer to pause or resume sending content.
         Flow = 20 { active: bool }
         /// The answer to flow.
         FlowOk = 21 { active: bool }
-        /// Either side closes the channel, and names the guilty method.
+        /// Closes the channel and names the method that caused the error, if any.
         Close = 40 { reply_code: u16, reply_text: ShortStr, class_id: u16, method_id: u16 }
         /// The channel number is free.
         CloseOk = 41 {}
     }
-    /// Class 30: access tickets, dead since 0-8, still sent by old clients.
+    /// Class 30: access tickets, which are obsolete since 0-8 but still requested by old clients.
     access Access = 30 {
         /// Asks for a ticket.
         Request = 10 {
             realm: ShortStr, exclusive: bool, passive: bool, active: bool, write: bool, read: bool,
         }
-        /// A ticket that nobody looks at.
+        /// Returns a ticket, which is never checked.
         RequestOk = 11 { ticket: u16 }
     }
     /// Class 40: exchanges.
     exchange Exchange = 40 {
-        /// Makes an exchange, or checks it.
+        /// Creates an exchange or verifies an existing one.
         Declare = 10 {
             reserved_1: u16, exchange: ShortStr, kind: ShortStr, passive: bool, durable: bool,
             auto_delete: bool, internal: bool, nowait: bool, arguments: Table,
         }
-        /// The exchange is there.
+        /// Confirms the declaration.
         DeclareOk = 11 {}
         /// Deletes an exchange.
         Delete = 20 { reserved_1: u16, exchange: ShortStr, if_unused: bool, nowait: bool }
-        /// The exchange is gone.
+        /// Confirms the deletion.
         DeleteOk = 21 {}
         /// Binds an exchange to another (RabbitMQ).
         Bind = 30 {
@@ -232,22 +232,22 @@ methods! {
         }
         /// The exchanges are bound (RabbitMQ).
         BindOk = 31 {}
-        /// Takes the binding of two exchanges away (RabbitMQ).
+        /// Removes a binding between two exchanges (RabbitMQ).
         Unbind = 40 {
             reserved_1: u16, destination: ShortStr, source: ShortStr, routing_key: ShortStr,
             nowait: bool, arguments: Table,
         }
-        /// The exchanges are unbound; the number is no slip (RabbitMQ).
+        /// Confirms the unbind. The method ID is 51, not 41 (RabbitMQ).
         UnbindOk = 51 {}
     }
     /// Class 50: queues.
     queue Queue = 50 {
-        /// Makes a queue, or checks it.
+        /// Creates a queue or verifies an existing one.
         Declare = 10 {
             reserved_1: u16, queue: ShortStr, passive: bool, durable: bool, exclusive: bool,
             auto_delete: bool, nowait: bool, arguments: Table,
         }
-        /// The queue is there, with so many messages ready.
+        /// Confirms the declaration, with the number of ready messages and consumers.
         DeclareOk = 11 { queue: ShortStr, message_count: u32, consumer_count: u32 }
         /// Binds a queue to an exchange.
         Bind = 20 {
@@ -256,17 +256,17 @@ methods! {
         }
         /// The queue is bound.
         BindOk = 21 {}
-        /// Throws away what is ready.
+        /// Removes all ready messages from a queue.
         Purge = 30 { reserved_1: u16, queue: ShortStr, nowait: bool }
-        /// So many were thrown away.
+        /// Confirms the purge, with the number of removed messages.
         PurgeOk = 31 { message_count: u32 }
         /// Deletes a queue.
         Delete = 40 {
             reserved_1: u16, queue: ShortStr, if_unused: bool, if_empty: bool, nowait: bool,
         }
-        /// The queue is gone, with so many messages.
+        /// Confirms the deletion, with the number of deleted messages.
         DeleteOk = 41 { message_count: u32 }
-        /// Takes a binding away.
+        /// Removes a binding.
         Unbind = 50 {
             reserved_1: u16, queue: ShortStr, exchange: ShortStr, routing_key: ShortStr,
             arguments: Table,
@@ -276,27 +276,27 @@ methods! {
     }
     /// Class 60: messages, the only class with content.
     basic Basic = 60 {
-        /// How much may be delivered without an acknowledgement.
+        /// Sets the prefetch limit.
         Qos = 10 { prefetch_size: u32, prefetch_count: u16, global: bool }
-        /// The limit holds.
+        /// Confirms the prefetch limit.
         QosOk = 11 {}
         /// Starts a consumer.
         Consume = 20 {
             reserved_1: u16, queue: ShortStr, consumer_tag: ShortStr, no_local: bool, no_ack: bool,
             exclusive: bool, nowait: bool, arguments: Table,
         }
-        /// The consumer runs.
+        /// Confirms the new consumer.
         ConsumeOk = 21 { consumer_tag: ShortStr }
-        /// Ends a consumer; from the server: it has ended.
+        /// Cancels a consumer. From the server, it reports that the consumer was cancelled.
         Cancel = 30 { consumer_tag: ShortStr, nowait: bool }
-        /// The consumer has ended.
+        /// Confirms the cancellation.
         CancelOk = 31 { consumer_tag: ShortStr }
         /// A message for an exchange; content follows.
         Publish = 40 {
             reserved_1: u16, exchange: ShortStr, routing_key: ShortStr, mandatory: bool,
             immediate: bool,
         }
-        /// A message that nobody takes; content follows.
+        /// Returns an unroutable message; content follows.
         Return = 50 {
             reply_code: u16, reply_text: ShortStr, exchange: ShortStr, routing_key: ShortStr,
         }
@@ -307,38 +307,39 @@ methods! {
         }
         /// Asks for one message.
         Get = 70 { reserved_1: u16, queue: ShortStr, no_ack: bool }
-        /// One message, and so many are left; content follows.
+        /// Delivers one message with the number of remaining messages; content follows.
         GetOk = 71 {
             delivery_tag: u64, redelivered: bool, exchange: ShortStr, routing_key: ShortStr,
             message_count: u32,
         }
         /// No message is ready.
         GetEmpty = 72 { reserved_1: ShortStr }
-        /// Settles deliveries; from the server: confirms publishes.
+        /// Acknowledges deliveries. From the server, it confirms publishes.
         Ack = 80 { delivery_tag: u64, multiple: bool }
-        /// Gives one delivery back, or up.
+        /// Requeues or discards one delivery.
         Reject = 90 { delivery_tag: u64, requeue: bool }
-        /// Gives back all that is unsettled, without a reply.
+        /// Requeues all unacknowledged deliveries, without a reply.
         RecoverAsync = 100 { requeue: bool }
-        /// Gives back all that is unsettled.
+        /// Requeues all unacknowledged deliveries.
         Recover = 110 { requeue: bool }
-        /// All was given back.
+        /// Confirms the recovery.
         RecoverOk = 111 {}
-        /// Gives deliveries back, or up; from the server: a publish failed (RabbitMQ).
+        /// Requeues or discards deliveries. From the server, it reports failed publishes
+        /// (RabbitMQ).
         Nack = 120 { delivery_tag: u64, multiple: bool, requeue: bool }
     }
     /// Class 85: publisher confirms (RabbitMQ).
     confirm Confirm = 85 {
-        /// From here on publishes are confirmed.
+        /// Enables publisher confirms on the channel.
         Select = 10 { nowait: bool }
-        /// They are.
+        /// Confirms that publisher confirms are enabled.
         SelectOk = 11 {}
     }
     /// Class 90: transactions.
     transaction Tx = 90 {
         /// Makes the channel transactional.
         Select = 10 {}
-        /// It is.
+        /// Confirms that the channel is transactional.
         SelectOk = 11 {}
         /// Commits.
         Commit = 20 {}

@@ -6,38 +6,38 @@
 
 use bytes::{Buf, BytesMut};
 
-/// The header of AMQP 0-9-1: what a client sends, and what a server answers to any other.
+/// The AMQP 0-9-1 protocol header. The server also sends it in response to an unsupported header.
 pub const HEADER: [u8; 8] = *b"AMQP\x00\x00\x09\x01";
 
-/// The header of 0-9, which RabbitMQ takes for 0-9-1.
+/// The AMQP 0-9 header, which RabbitMQ accepts as 0-9-1.
 const HEADER_0_9: [u8; 8] = *b"AMQP\x01\x01\x00\x09";
 
-/// A client that speaks AMQP 0-9-1.
+/// A valid AMQP 0-9-1 protocol header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ProtocolHeader;
 
-/// A client that speaks something else: answer [`HEADER`] and close.
+/// The client uses another protocol. The server must send [`HEADER`] and close the connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum UnsupportedProtocol {
-    /// Another version of AMQP, 1.0 mostly.
-    #[error("the client speaks another version of AMQP")]
+    /// Another AMQP version, usually 1.0.
+    #[error("unsupported AMQP version: the client must use AMQP 0-9-1")]
     Version([u8; 8]),
-    /// A TLS hello on a port without TLS.
-    #[error("the client began a TLS handshake on a port without TLS")]
+    /// A TLS ClientHello on a plaintext port.
+    #[error("received a TLS handshake on a plaintext AMQP port; connect to the TLS port")]
     Tls,
     /// An HTTP request.
-    #[error("the client sent an HTTP request")]
+    #[error("received an HTTP request on an AMQP port")]
     Http,
     /// Anything else.
-    #[error("the first bytes are no AMQP header")]
+    #[error("invalid AMQP protocol header")]
     Garbage,
 }
 
-/// Takes the header off `buffer`; `None` when it may still become one.
+/// Removes the protocol header from `buffer`. Returns `None` if the header is incomplete.
 ///
 /// # Errors
 ///
-/// [`Stranger`], as early as the bytes show it.
+/// Returns [`UnsupportedProtocol`] as soon as the received bytes cannot be a supported header.
 pub fn decode_protocol_header(
     buffer: &mut BytesMut,
 ) -> Result<Option<ProtocolHeader>, UnsupportedProtocol> {
@@ -66,7 +66,7 @@ mod tests {
     }
 
     #[test]
-    fn both_headers_of_the_protocol_are_taken_and_nothing_after_them() {
+    fn protocol_header_accepts_0_9_and_0_9_1() {
         let mut buffer = BytesMut::from(&b"AMQP\x00\x00\x09\x01rest"[..]);
         assert_eq!(decode_protocol_header(&mut buffer), Ok(Some(ProtocolHeader)));
         assert_eq!(&buffer[..], b"rest");
@@ -74,14 +74,14 @@ mod tests {
     }
 
     #[test]
-    fn a_header_may_come_byte_by_byte() {
+    fn protocol_header_waits_for_all_bytes() {
         for len in 0..8 {
             assert_eq!(decode_bytes(&HEADER[..len]), Ok(None));
         }
     }
 
     #[test]
-    fn strangers_are_told_from_their_first_bytes() {
+    fn protocol_header_identifies_other_protocols() {
         assert_eq!(decode_bytes(b"\x16\x03\x01"), Err(UnsupportedProtocol::Tls));
         assert_eq!(decode_bytes(b"GET / HT"), Err(UnsupportedProtocol::Http));
         assert_eq!(decode_bytes(b"\x10"), Err(UnsupportedProtocol::Garbage));

@@ -1,7 +1,7 @@
-//! Content written straight into an output buffer: method, header and body frames in one go.
+//! Writes method, header and body frames directly to an output buffer.
 //!
-//! This is what every delivered message passes through, so it builds no frame structs: lengths are
-//! known beforehand, the buffer is reserved once.
+//! Every delivery passes through this module, so it builds no intermediate frame structs and
+//! reserves the buffer once.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -10,15 +10,15 @@ use crate::frame::{BODY, FRAME_END, FRAME_OVERHEAD, HEADER, METHOD, put_head, pu
 use crate::method::{Method, basic};
 use crate::wire::wire_len;
 
-/// The smallest `frame_max` that can be tuned (AMQP 0-9-1 §4.2.3: frame-min-size).
+/// The minimum `frame_max` (AMQP 0-9-1 §4.2.3, frame-min-size).
 pub const FRAME_MIN: u32 = 4096;
 
-/// Where a message was published to, and how it is addressed now.
+/// The borrowed arguments of basic.deliver.
 #[derive(Clone, Copy, Debug)]
 pub struct Delivery<'a> {
     /// The consumer's tag.
     pub consumer_tag: &'a [u8],
-    /// The number of the delivery on its channel.
+    /// The sequence number of the delivery on its channel.
     pub delivery_tag: u64,
     /// Whether it may have been delivered before.
     pub redelivered: bool,
@@ -28,7 +28,7 @@ pub struct Delivery<'a> {
     pub routing_key: &'a [u8],
 }
 
-/// Writes basic.deliver with its content. Texts have 255 bytes at most; a longer one is cut.
+/// Writes basic.deliver with its content. Strings are truncated to 255 bytes.
 pub fn put_deliver(
     out: &mut BytesMut,
     channel: u16,
@@ -49,7 +49,7 @@ pub fn put_deliver_method(out: &mut BytesMut, channel: u16, delivery: &Delivery<
     let exchange_len = short(delivery.exchange);
     let key_len = short(delivery.routing_key);
     let texts = u32::from(tag_len) + u32::from(exchange_len) + u32::from(key_len);
-    // Class, method, three length octets, the tag and the octet of bits.
+    // The class and method IDs, three length octets, the delivery tag and the flags octet.
     let size = 4 + 3 + 8 + 1 + texts;
     let put_short = |out: &mut BytesMut, len: u8, text: &[u8]| {
         out.put_u8(len);
@@ -79,7 +79,7 @@ pub fn put_message(
     put_content(out, channel, properties, body, frame_max);
 }
 
-/// Writes header and body frames; an empty body has none of the latter.
+/// Writes the header and body frames. An empty body has no body frame.
 pub fn put_content(
     out: &mut BytesMut,
     channel: u16,
@@ -95,7 +95,7 @@ pub fn put_content(
     }
 }
 
-/// Writes the header frame alone, for a sender that hands large bodies on uncopied.
+/// Writes only the header frame, for callers that send a large body without copying it.
 pub fn put_content_header(
     out: &mut BytesMut,
     channel: u16,
@@ -107,7 +107,7 @@ pub fn put_content_header(
     out.put_u8(FRAME_END);
 }
 
-/// Splits a body into the parts of its frames, uncopied.
+/// Splits a body into frame payloads without copying.
 pub fn body_parts(body: &Bytes, frame_max: u32) -> impl Iterator<Item = Bytes> + '_ {
     let part_max = body_part_max(frame_max);
     (0..body.len()).step_by(part_max).map(move |start| {
@@ -116,12 +116,12 @@ pub fn body_parts(body: &Bytes, frame_max: u32) -> impl Iterator<Item = Bytes> +
     })
 }
 
-/// Writes what stands before one part of a body; [`FRAME_END`] follows it.
+/// Writes the start of a body frame. The caller must append the payload and [`FRAME_END`].
 pub fn put_body_head(out: &mut BytesMut, channel: u16, part_len: usize) {
     put_head(out, BODY, channel, wire_len(part_len));
 }
 
-/// Bytes of body in a full frame. 0 means that the peer named no limit.
+/// Returns the maximum payload of a body frame. A `frame_max` of 0 means no limit.
 fn body_part_max(frame_max: u32) -> usize {
     let frame_max = if frame_max == 0 { u32::MAX } else { frame_max.max(FRAME_MIN) };
     frame_max as usize - FRAME_OVERHEAD

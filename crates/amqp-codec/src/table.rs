@@ -1,19 +1,20 @@
-//! Field tables and arrays with RabbitMQ's type letters (not the specification's: its errata).
+//! Field tables and arrays. The type tags are RabbitMQ's, which differ from the specification (see
+//! RabbitMQ's errata).
 //!
 //! ```text
-//! table: [length: u32] ([key: shortstr][letter: u8][value])*
-//! array: [length: u32] ([letter: u8][value])*
+//! table: [length: u32] ([key: shortstr][type: u8][value])*
+//! array: [length: u32] ([type: u8][value])*
 //! ```
 //!
-//! A table stays the bytes that came, so that it is stored and forwarded unchanged. It is walked
-//! once when it is taken in, which is what makes the later walks infallible.
+//! A table is kept in encoded form, so that it is stored and forwarded unchanged. It is validated
+//! once at construction, so iterating over it cannot fail.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::error::FieldError;
 use crate::wire::wire_len;
 
-/// How deep tables and arrays may be nested; `x-death` needs four.
+/// The maximum nesting depth of tables and arrays. `x-death` needs four levels.
 pub const DEPTH_MAX: usize = 32;
 
 /// A table without its length, known to be well-formed.
@@ -21,22 +22,23 @@ pub const DEPTH_MAX: usize = 32;
 pub struct Table(Bytes);
 
 impl Table {
-    /// Checks `bytes`, the inside of a table without its length. AMQPLAIN sends one bare.
+    /// Validates the entries of a table without its length prefix, which is how AMQPLAIN sends
+    /// them.
     ///
     /// # Errors
     ///
-    /// The [`Fault`] that makes it no table.
+    /// Returns [`FieldError`] if the table is malformed.
     pub fn checked(bytes: Bytes) -> Result<Self, FieldError> {
         check_table(&bytes, 0)?;
         Ok(Self(bytes))
     }
 
-    /// The table as a view that can be walked.
+    /// Returns a borrowed view of the table.
     pub fn view(&self) -> TableRef<'_> {
         TableRef(&self.0)
     }
 
-    /// The inside of the table.
+    /// Returns the encoded entries.
     pub const fn as_bytes(&self) -> &Bytes {
         &self.0
     }
@@ -52,7 +54,7 @@ impl Table {
 pub struct TableRef<'a>(&'a [u8]);
 
 impl<'a> TableRef<'a> {
-    /// Its entries in their order; a key may repeat.
+    /// Iterates over the entries in order. Keys can repeat.
     pub const fn iter(self) -> Entries<'a> {
         Entries(self.0)
     }
@@ -67,12 +69,12 @@ impl<'a> TableRef<'a> {
         self.0.is_empty()
     }
 
-    /// The inside of the table.
+    /// Returns the encoded entries.
     pub const fn as_bytes(self) -> &'a [u8] {
         self.0
     }
 
-    /// A table whose inside is checked by the caller, or was.
+    /// Wraps entries that the caller validates or has validated.
     pub(crate) const fn trusted(bytes: &'a [u8]) -> Self {
         Self(bytes)
     }
@@ -91,7 +93,7 @@ impl<'a> IntoIterator for TableRef<'a> {
 pub struct ArrayRef<'a>(&'a [u8]);
 
 impl<'a> ArrayRef<'a> {
-    /// Its values in their order.
+    /// Iterates over the values in order.
     pub const fn iter(self) -> Items<'a> {
         Items(self.0)
     }
@@ -122,7 +124,7 @@ pub enum Value<'a> {
     I32(i32),
     /// `i`
     U32(u32),
-    /// `l`, signed other than in the specification.
+    /// `l`, which is unsigned in the specification.
     I64(i64),
     /// `f`
     F32(f32),
@@ -132,7 +134,7 @@ pub enum Value<'a> {
     Decimal {
         /// Digits after the point.
         scale: u8,
-        /// The number without its point.
+        /// The unscaled value.
         value: u32,
     },
     /// `S`, text or any bytes.
@@ -150,7 +152,7 @@ pub enum Value<'a> {
 }
 
 impl Value<'_> {
-    /// The number, whatever its width, if it is a whole one.
+    /// Returns the value if it is an integer of any width.
     pub fn as_integer(&self) -> Option<i64> {
         match *self {
             Self::I8(number) => Some(i64::from(number)),
@@ -173,7 +175,7 @@ impl Value<'_> {
         }
     }
 
-    /// The name of the type in RabbitMQ's texts.
+    /// Returns the name of the type in RabbitMQ's error texts.
     pub const fn type_name(&self) -> &'static str {
         match self {
             Self::Bool(_) => "bool",
@@ -242,7 +244,7 @@ fn take_long<'a>(rest: &mut &'a [u8]) -> Result<&'a [u8], FieldError> {
     take(rest, len as usize)
 }
 
-/// Takes one value; the inside of a table or an array is not looked at.
+/// Reads one value. The contents of a nested table or array are not validated.
 fn take_value<'a>(rest: &mut &'a [u8]) -> Result<Value<'a>, FieldError> {
     let [letter] = take_array(rest)?;
     Ok(match letter {
@@ -323,19 +325,19 @@ pub(crate) fn put(out: &mut BytesMut, table: TableRef<'_>) {
 pub struct TableWriter(BytesMut);
 
 impl TableWriter {
-    /// An empty one.
+    /// Creates an empty table.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Adds an entry. A key has 255 bytes at most, and what is longer is cut off.
+    /// Adds an entry. The key is truncated to 255 bytes.
     #[must_use]
     pub fn with(mut self, key: &str, value: Value<'_>) -> Self {
         self.push(key.as_bytes(), value);
         self
     }
 
-    /// Adds an entry. A key has 255 bytes at most, and what is longer is cut off.
+    /// Adds an entry. The key is truncated to 255 bytes.
     pub fn push(&mut self, key: &[u8], value: Value<'_>) {
         let key = key.get(..255).unwrap_or(key);
         self.0.put_u8(u8::try_from(key.len()).unwrap_or(u8::MAX));
@@ -348,7 +350,7 @@ impl TableWriter {
         TableRef(&self.0)
     }
 
-    /// The table.
+    /// Returns the finished table.
     pub fn finish(self) -> Table {
         Table(self.0.freeze())
     }
@@ -359,7 +361,7 @@ impl TableWriter {
 pub struct ArrayWriter(BytesMut);
 
 impl ArrayWriter {
-    /// An empty one.
+    /// Creates an empty array.
     pub fn new() -> Self {
         Self::default()
     }
@@ -415,7 +417,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_table_is_found_by_key_and_walked_in_order() {
+    fn table_supports_lookup_and_ordered_iteration() {
         let inner = TableWriter::new().with("deep", Value::Void);
         let mut items = ArrayWriter::new();
         items.push(Value::I32(-1));
@@ -425,7 +427,7 @@ mod tests {
             .with("b", Value::Array(items.view()))
             .with("a", Value::LongStr(b"second"))
             .finish();
-        let table = Table::checked(table.as_bytes().clone()).expect("as built");
+        let table = Table::checked(table.as_bytes().clone()).expect("a valid table");
         assert_eq!(table.view().get("a"), Some(Value::Bool(true)), "the first of a repeated key");
         assert_eq!(table.view().iter().count(), 3);
         let Some(Value::Array(array)) = table.view().get("b") else { panic!("an array") };
@@ -433,7 +435,7 @@ mod tests {
     }
 
     #[test]
-    fn nesting_has_an_end() {
+    fn table_nesting_is_limited() {
         let nest = |depth: usize| {
             let mut table = TableWriter::new().finish();
             for _ in 0..depth {
@@ -446,7 +448,7 @@ mod tests {
     }
 
     #[test]
-    fn arrays_count_as_nesting_too() {
+    fn array_nesting_is_limited() {
         let mut bytes = Bytes::new();
         for _ in 0..200 {
             let mut outer = BytesMut::new();
@@ -458,7 +460,7 @@ mod tests {
     }
 
     #[test]
-    fn lengths_that_lie_and_letters_of_nobody_are_refused() {
+    fn table_with_invalid_length_or_type_is_rejected() {
         let check = |bytes: &'static [u8]| Table::checked(Bytes::from_static(bytes));
         assert_eq!(check(b"\x05ab"), Err(FieldError::Truncated));
         assert_eq!(check(b"\x01aS\xff\xff\xff\xff"), Err(FieldError::Truncated));

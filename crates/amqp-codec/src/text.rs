@@ -1,25 +1,26 @@
-//! Short and long strings. Both are bytes on the wire, and nobody checks their encoding there.
+//! Short and long strings. Both are arbitrary bytes on the wire, and their encoding is not
+//! validated.
 
 use std::borrow::Cow;
 use std::fmt;
 
 use bytes::Bytes;
 
-/// A string of at most 255 bytes, sliced out of the buffer that it was read from.
+/// A string of at most 255 bytes that shares the read buffer's memory.
 #[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ShortStr(Bytes);
 
 impl ShortStr {
-    /// The longest one, in bytes.
+    /// The maximum length in bytes.
     pub const LEN_MAX: usize = 255;
 
-    /// Takes `bytes`, or gives nothing when they are too many.
+    /// Wraps `bytes`, or returns `None` if they exceed the maximum length.
     pub fn new(bytes: impl Into<Bytes>) -> Option<Self> {
         let bytes = bytes.into();
         (bytes.len() <= Self::LEN_MAX).then_some(Self(bytes))
     }
 
-    /// Takes as much of `text` as fits, cut at a character border.
+    /// Truncates `text` to the maximum length at a character boundary.
     pub fn truncated(text: &str) -> Self {
         let mut end = text.len().min(Self::LEN_MAX);
         while !text.is_char_boundary(end) {
@@ -28,11 +29,11 @@ impl ShortStr {
         Self(Bytes::copy_from_slice(text.get(..end).unwrap_or_default().as_bytes()))
     }
 
-    /// A constant.
+    /// Wraps a static string.
     ///
     /// # Panics
     ///
-    /// When `text` is longer than 255 bytes, which a constant shows at its first use.
+    /// Panics if `text` is longer than 255 bytes.
     pub const fn from_static(text: &'static str) -> Self {
         assert!(text.len() <= Self::LEN_MAX, "a short string has at most 255 bytes");
         Self(Bytes::from_static(text.as_bytes()))
@@ -53,12 +54,12 @@ impl ShortStr {
         self.0.len()
     }
 
-    /// Whether there is nothing in it.
+    /// Returns `true` if the string is empty.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// The text, with a replacement character for what is no UTF-8.
+    /// Returns the text, replacing invalid UTF-8.
     pub fn to_text(&self) -> Cow<'_, str> {
         String::from_utf8_lossy(&self.0)
     }
@@ -92,12 +93,12 @@ impl PartialEq<&str> for ShortStr {
     }
 }
 
-/// A string with a length of 32 bits: credentials, mechanisms, challenges.
+/// A string with a 32-bit length, used for credentials, mechanisms and challenges.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct LongStr(pub Bytes);
 
 impl LongStr {
-    /// A constant.
+    /// Wraps a static string.
     pub const fn from_static(text: &'static str) -> Self {
         Self(Bytes::from_static(text.as_bytes()))
     }
@@ -108,10 +109,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_short_string_is_never_longer_than_its_length_octet_can_say() {
+    fn short_string_is_limited_to_255_bytes() {
         assert!(ShortStr::new(vec![b'a'; 255]).is_some());
         assert!(ShortStr::new(vec![b'a'; 256]).is_none());
         let cut = ShortStr::truncated(&"ä".repeat(200));
-        assert_eq!(cut.len(), 254, "cut before the half of a character");
+        assert_eq!(cut.len(), 254, "truncated at a character boundary");
     }
 }

@@ -11,7 +11,7 @@ use crate::text::{LongStr, ShortStr};
 pub(crate) struct Reader<'a> {
     bytes: &'a Bytes,
     at: usize,
-    /// The octet that bits are being taken from, and how many were.
+    /// The current octet of packed bits. `bits_taken` counts the bits read from it.
     bits: u8,
     bits_taken: u8,
 }
@@ -53,13 +53,13 @@ impl<'a> Reader<'a> {
         Ok(bit)
     }
 
-    /// Nothing may be left.
+    /// Checks that all bytes were consumed.
     pub(crate) const fn finish(self) -> Result<(), FieldError> {
         if self.at == self.bytes.len() { Ok(()) } else { Err(FieldError::Trailing) }
     }
 }
 
-/// The output, with the octet that bits are being put into.
+/// Writes the arguments of a method, packing consecutive bits into octets.
 #[derive(Debug)]
 pub(crate) struct Writer<'a> {
     out: &'a mut BytesMut,
@@ -88,7 +88,7 @@ impl<'a> Writer<'a> {
     }
 }
 
-/// One type of argument.
+/// A type that can be a method argument.
 pub(crate) trait Field: Sized {
     fn take(reader: &mut Reader<'_>) -> Result<Self, FieldError>;
     fn put(&self, writer: &mut Writer<'_>);
@@ -117,7 +117,7 @@ macro_rules! integer {
 }
 integer!(u8, u16, u32, u64);
 
-/// A length that is about to be written; what is longer cannot have been built.
+/// Converts a length to its wire type. No field can reach 4 GiB.
 pub(crate) fn wire_len(len: usize) -> u32 {
     u32::try_from(len).expect("a field stays below 4 GiB")
 }
@@ -129,7 +129,7 @@ impl Field for ShortStr {
     }
     fn put(&self, writer: &mut Writer<'_>) {
         let out = writer.octets();
-        out.put_u8(u8::try_from(self.len()).expect("checked when it was made"));
+        out.put_u8(u8::try_from(self.len()).expect("the length was checked at construction"));
         out.put_slice(self.as_bytes());
     }
 }

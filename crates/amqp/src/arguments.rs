@@ -1,11 +1,12 @@
-//! x-arguments of queues, exchanges and consumers: what is accepted, refused and compared.
+//! Validates and compares the x-arguments of queues, exchanges and consumers.
 //!
-//! An argument of the wrong form is answered as RabbitMQ answers it (406). One that asks for what is
-//! not there is refused (540), unless its value asks for nothing. All others are accepted and
-//! ignored, as RabbitMQ does; they do not take part in comparisons either.
+//! An argument with an invalid type or value gets RabbitMQ's error (406). An argument that requests
+//! an unsupported feature is rejected with 540, unless its value disables the feature. As in
+//! RabbitMQ, unknown arguments are accepted and ignored, also in equivalence checks.
 //!
-//! A classic and a quorum queue are the same thing here: one copy, synced before it is confirmed.
-//! So each takes the arguments of the other (`x-max-priority`, `x-delivery-limit`).
+//! Classic and quorum queues have the same implementation: one copy that is synced before it is
+//! confirmed. Each type therefore accepts the other's arguments (`x-max-priority`,
+//! `x-delivery-limit`).
 
 use amqp_codec::{Table, TableRef, TableWriter, Value};
 use bytes::Bytes;
@@ -14,38 +15,38 @@ use protocol::{ExchangeDeclaration, Overflow, QueueDeclaration, QueueOptions};
 use crate::error::{AmqpError, Resource, quoted};
 use crate::exchange;
 
-/// The longest time to live: ten years, as in RabbitMQ.
+/// The maximum TTL: ten years, as in RabbitMQ.
 const MILLISECONDS_MAX: i64 = 315_360_000_000;
 
-/// The form of an argument's value.
+/// The type and range of an argument's value.
 #[derive(Clone, Copy, Debug)]
 enum ArgumentType {
-    /// An integer from this on.
+    /// An integer with this minimum.
     Integer(i64),
-    /// Milliseconds from this on.
+    /// A duration in milliseconds with this minimum.
     Milliseconds(i64),
-    /// 1 to 255.
+    /// A priority of at most 255.
     Priority,
     Text,
     /// The name of an exchange.
     Exchange,
     Bool,
-    /// One of these texts, and what any other is called.
+    /// One of the listed strings, with RabbitMQ's error name for any other string.
     Enumerated(&'static [&'static str], &'static str),
 }
 
-/// What asking for it means here.
+/// Whether this server implements an argument.
 #[derive(Clone, Copy, Debug)]
 enum Support {
-    /// It is there, and queues that differ in it are different.
+    /// The argument is supported and is part of the equivalence check.
     Compared,
-    /// It asks for what is not there.
+    /// The argument is not supported.
     Unsupported,
-    /// It asks for nothing with this value.
+    /// The argument is accepted only with this value, which disables the feature.
     OnlyText(&'static str),
 }
 
-/// In the order in which RabbitMQ checks and compares them.
+/// The known queue arguments, in the order in which RabbitMQ validates and compares them.
 const QUEUE_ARGUMENTS: &[(&str, ArgumentType, Support)] = &[
     ("x-expires", ArgumentType::Milliseconds(1), Support::Compared),
     ("x-message-ttl", ArgumentType::Milliseconds(0), Support::Compared),
@@ -77,7 +78,7 @@ const QUEUE_ARGUMENTS: &[(&str, ArgumentType, Support)] = &[
     ("x-stream-filter-size-bytes", ArgumentType::Integer(0), Support::Unsupported),
 ];
 
-/// The kinds of queue that RabbitMQ has.
+/// The argument that selects one of RabbitMQ's queue types.
 const QUEUE_TYPE: &str = "x-queue-type";
 const CLASSIC: &[u8] = b"classic";
 const QUORUM: &[u8] = b"quorum";
@@ -137,19 +138,19 @@ fn is_supported(support: Support, value: Value<'_>) -> bool {
     }
 }
 
-/// What a queue's arguments come to.
+/// The validated arguments of a queue.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct QueueArguments {
-    /// Those that are compared, in one order.
+    /// The arguments that are part of the equivalence check, in canonical order.
     pub(crate) compared: Bytes,
     pub(crate) options: Option<Box<QueueOptions>>,
 }
 
-/// Checks a queue's arguments.
+/// Validates the arguments of a queue.
 ///
 /// # Errors
 ///
-/// 406 for values of the wrong form, 540 for what is not there.
+/// Returns 406 for an invalid value and 540 for an unsupported feature.
 pub(crate) fn queue(
     arguments: TableRef<'_>,
     name: &[u8],
@@ -197,7 +198,8 @@ pub(crate) fn queue(
     })
 }
 
-/// The arguments with which a client asks for these limits of a queue: on messages, bytes and age.
+/// Returns the encoded arguments with which a client would request these length, size and TTL
+/// limits.
 pub fn queue_arguments(limits: &QueueOptions) -> Bytes {
     let numbers = [
         ("x-message-ttl", limits.message_ttl_ms),
@@ -234,7 +236,7 @@ fn is_quorum(object: &Resource<'_>, arguments: TableRef<'_>) -> Result<bool, Amq
     }
 }
 
-/// What checked arguments ask for.
+/// Converts validated arguments to queue options.
 fn options(arguments: TableRef<'_>, quorum: bool) -> Result<QueueOptions, AmqpError> {
     let number = |name: &str| {
         let number = arguments.get(name).and_then(|value| value.as_integer());
@@ -268,11 +270,11 @@ fn options(arguments: TableRef<'_>, quorum: bool) -> Result<QueueOptions, AmqpEr
     })
 }
 
-/// Checks an exchange's arguments; none of them is compared.
+/// Validates the arguments of an exchange. None of them is part of the equivalence check.
 ///
 /// # Errors
 ///
-/// 406 for values of the wrong form, 540 for what is not there.
+/// Returns 406 for an invalid value and 540 for an unsupported feature.
 pub(crate) fn exchange(arguments: TableRef<'_>, name: &[u8]) -> Result<Bytes, AmqpError> {
     let object = Resource::Exchange(name);
     let argument = "alternate-exchange";
@@ -283,11 +285,11 @@ pub(crate) fn exchange(arguments: TableRef<'_>, name: &[u8]) -> Result<Bytes, Am
     Ok(Bytes::new())
 }
 
-/// The priority of a consumer.
+/// Validates the arguments of a consumer and returns its priority.
 ///
 /// # Errors
 ///
-/// 406 for a priority that is no number, 540 for what is not there.
+/// Returns 406 if the priority is not an integer and 540 for an unsupported feature.
 pub(crate) fn consumer(arguments: TableRef<'_>, queue: &[u8]) -> Result<i32, AmqpError> {
     let object = Resource::Queue(queue);
     if arguments.get("x-consumer-timeout").is_some() {
@@ -299,7 +301,8 @@ pub(crate) fn consumer(arguments: TableRef<'_>, queue: &[u8]) -> Result<i32, Amq
     Ok(i32::try_from(priority).unwrap_or(if priority < 0 { i32::MIN } else { i32::MAX }))
 }
 
-/// Why a queue that stands is not the one declared, if it is not.
+/// Returns the error for the first difference between a declaration and the existing queue, or
+/// `None` if they are equivalent.
 pub(crate) fn queue_difference(
     requested: &QueueDeclaration,
     current: &QueueDeclaration,
@@ -338,7 +341,7 @@ pub(crate) fn queue_difference(
     None
 }
 
-/// Integers are equal across widths.
+/// Compares two values, treating integers of different widths as equal.
 fn is_same(one: Value<'_>, other: Value<'_>) -> bool {
     match (one.as_integer(), other.as_integer()) {
         (Some(one), Some(other)) => one == other,
@@ -363,7 +366,8 @@ fn with_type(value: Option<Value<'_>>) -> String {
     )
 }
 
-/// Why an exchange that stands is not the one declared, if it is not.
+/// Returns the error for the first difference between a declaration and the existing exchange, or
+/// `None` if they are equivalent.
 pub(crate) fn exchange_difference(
     requested: &ExchangeDeclaration,
     current: &ExchangeDeclaration,
@@ -407,7 +411,7 @@ mod tests {
     }
 
     #[test]
-    fn values_of_the_wrong_form_are_answered_as_rabbitmq_does() {
+    fn invalid_queue_arguments_get_rabbitmq_errors() {
         let invalid = |name: &str, value, reason: &str| {
             let text = format!("invalid arg '{name}' for queue 'q1' in vhost '/': {reason}");
             assert_eq!(declare(name, value), Err((ReplyCode::PreconditionFailed, text)));
@@ -436,14 +440,14 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_there_is_refused_and_what_asks_for_nothing_is_not() {
-        let refused = |name, value| declare(name, value).expect_err("refused").0;
+    fn unsupported_queue_arguments_are_rejected_and_neutral_ones_accepted() {
+        let rejected = |name, value| declare(name, value).expect_err("rejected").0;
         for (name, value) in [
             ("x-max-age", Value::LongStr(b"7D")),
             ("x-consumer-timeout", Value::I32(60_000)),
             ("x-queue-type", Value::LongStr(b"stream")),
         ] {
-            assert_eq!(refused(name, value), ReplyCode::NotImplemented, "{name}");
+            assert_eq!(rejected(name, value), ReplyCode::NotImplemented, "{name}");
         }
         for (name, value) in [
             ("x-queue-mode", Value::LongStr(b"lazy")),
@@ -459,13 +463,13 @@ mod tests {
             ("x-max-priority", Value::I32(0)),
         ] {
             let got = declare(name, value).expect("accepted");
-            assert_eq!(got.options, None, "{name} asks for nothing");
-            assert!(!got.compared.is_empty(), "{name} is compared all the same");
+            assert_eq!(got.options, None, "{name} sets no option");
+            assert!(!got.compared.is_empty(), "{name} is still compared");
         }
     }
 
     #[test]
-    fn arguments_become_options() {
+    fn queue_arguments_map_to_options() {
         let table = TableWriter::new()
             .with("x-message-ttl", Value::I32(0))
             .with("x-expires", Value::I64(60_000))
@@ -497,7 +501,7 @@ mod tests {
     }
 
     #[test]
-    fn dead_letters_go_to_an_exchange_or_to_a_queue_with_a_key_or_their_own() {
+    fn dead_letter_arguments_select_the_destination() {
         let to = |exchange: &[u8], key: Option<&[u8]>| {
             let mut table =
                 TableWriter::new().with("x-dead-letter-exchange", Value::LongStr(exchange));
@@ -517,7 +521,7 @@ mod tests {
     }
 
     #[test]
-    fn a_quorum_queue_is_durable_and_shared() {
+    fn quorum_queue_must_be_durable_and_not_exclusive() {
         let table = TableWriter::new().with("x-queue-type", Value::LongStr(b"quorum"));
         let text = |durable, exclusive| {
             let checked = queue(table.view(), b"q", durable, exclusive);
@@ -544,10 +548,10 @@ mod tests {
     }
 
     #[test]
-    fn differences_are_told_in_rabbitmqs_words() {
+    fn inequivalent_arguments_get_rabbitmq_errors() {
         let differs = |requested: &QueueDeclaration, current: &QueueDeclaration| {
             let error = queue_difference(requested, current).expect("differs");
-            let (_, text) = error.text.split_once("'pq' in vhost '/': ").expect("its form");
+            let (_, text) = error.text.split_once("the error names the queue").expect("its form");
             text.to_owned()
         };
         let plain = declaration(&TableWriter::new());
@@ -578,21 +582,21 @@ mod tests {
     }
 
     #[test]
-    fn limits_given_elsewhere_are_those_of_a_client_that_asks_for_them() {
+    fn encoded_limits_equal_the_arguments_of_a_client() {
         let table = TableWriter::new()
             .with("x-overflow", Value::LongStr(b"reject-publish"))
             .with("x-max-length", Value::I64(7))
             .with("x-max-length-bytes", Value::I64(70))
             .with("x-message-ttl", Value::I64(700));
-        let asked = checked(&table).expect("accepted");
-        let limits = asked.options.expect("limits");
-        assert_eq!(queue_arguments(&limits), asked.compared);
+        let parsed = checked(&table).expect("accepted");
+        let limits = parsed.options.expect("limits");
+        assert_eq!(queue_arguments(&limits), parsed.compared);
         let plain = checked(&TableWriter::new()).expect("accepted");
         assert_eq!(queue_arguments(&QueueOptions::default()), plain.compared);
     }
 
     #[test]
-    fn consumer_priorities_are_numbers_of_any_width() {
+    fn consumer_priority_accepts_any_integer_width() {
         let of = |value| consumer(TableWriter::new().with("x-priority", value).view(), b"q");
         assert_eq!(of(Value::I8(-3)), Ok(-3));
         assert_eq!(of(Value::I64(i64::MAX)), Ok(i32::MAX));

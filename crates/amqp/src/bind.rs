@@ -1,7 +1,7 @@
-//! Bindings: keys and arguments to filters and conditions on headers.
+//! Converts binding keys and arguments to filters and header conditions.
 //!
-//! Values are compared type-normalised, as RabbitMQ does: integers of any width are equal, `1` and
-//! `"1"` are not. Both sides are brought into one form, a type letter and the value.
+//! As in RabbitMQ, header values are compared after normalization: integers of different widths are
+//! equal, but `1` and `"1"` are not. The normalized form is a type letter followed by the value.
 
 use amqp_codec::{ReplyCode, TableRef, Value};
 use bytes::{BufMut, Bytes, BytesMut};
@@ -10,11 +10,11 @@ use protocol::{BindTarget, Binding, HeaderMatch, HeaderMatchMode};
 use crate::error::AmqpError;
 use crate::exchange::{self, ExchangeInfo, ExchangeType};
 
-/// The binding that a method's key and arguments mean in this exchange.
+/// Builds the binding for a binding key and arguments on this exchange.
 ///
 /// # Errors
 ///
-/// 406 for a key or a match mode that cannot be had.
+/// Returns 406 for an invalid binding key or `x-match` value.
 pub(crate) fn binding(
     exchange: &ExchangeInfo,
     target: BindTarget,
@@ -30,7 +30,7 @@ pub(crate) fn binding(
     Ok(Binding { source, target, filter, headers, identity, durable: true })
 }
 
-/// What makes two bindings the same: key and arguments, these in the order of their names.
+/// Returns the bytes that identify a binding: its key and its arguments sorted by name.
 fn identity(key: &[u8], arguments: TableRef<'_>) -> Bytes {
     let mut entries: Vec<(&[u8], Value<'_>)> = arguments.iter().collect();
     entries.sort_by_key(|(name, _)| *name);
@@ -73,7 +73,7 @@ fn condition(arguments: TableRef<'_>) -> Result<HeaderMatch, AmqpError> {
     Ok(HeaderMatch { mode, headers })
 }
 
-/// A message's headers in the form that conditions are compared with.
+/// Normalizes the headers of a message for matching against header bindings.
 pub(crate) fn routing_headers(headers: TableRef<'_>) -> Vec<(Bytes, Bytes)> {
     headers.iter().map(|(name, value)| (Bytes::copy_from_slice(name), normalize(value))).collect()
 }
@@ -127,32 +127,32 @@ mod tests {
     use super::*;
 
     #[test]
-    fn integers_are_equal_across_widths_and_never_equal_text() {
+    fn normalized_integers_equal_across_widths_but_not_strings() {
         assert_eq!(normalize(Value::I8(1)), normalize(Value::I64(1)));
         assert_ne!(normalize(Value::I8(1)), normalize(Value::LongStr(b"1")));
         assert_eq!(normalize(Value::F32(0.5)), normalize(Value::F64(0.5)));
     }
 
     #[test]
-    fn plain_modes_skip_names_that_begin_with_x() {
-        let wanted = |mode: &str| {
+    fn header_match_skips_x_headers_unless_with_x() {
+        let condition_for = |mode: &str| {
             let table = TableWriter::new()
                 .with("x-match", Value::LongStr(mode.as_bytes()))
                 .with("x-own", Value::I8(1))
                 .with("there", Value::Void);
-            condition(table.view()).expect("a mode")
+            condition(table.view()).expect("a valid match mode")
         };
-        let any = wanted("any");
+        let any = condition_for("any");
         assert_eq!(any.mode, HeaderMatchMode::Any);
         assert_eq!(any.headers, [(Bytes::from("there"), None)]);
-        assert_eq!(wanted("all-with-x").headers.len(), 2);
+        assert_eq!(condition_for("all-with-x").headers.len(), 2);
         let table = TableWriter::new().with("x-match", Value::LongStr(b"some"));
-        let error = condition(table.view()).expect_err("no mode");
+        let error = condition(table.view()).expect_err("an invalid match mode");
         assert_eq!(error.code, ReplyCode::PreconditionFailed);
     }
 
     #[test]
-    fn the_order_of_arguments_does_not_make_another_binding() {
+    fn binding_identity_ignores_argument_order() {
         let one = TableWriter::new().with("a", Value::I8(1)).with("b", Value::I8(2));
         let two = TableWriter::new().with("b", Value::I32(2)).with("a", Value::I8(1));
         assert_eq!(identity(b"k", one.view()), identity(b"k", two.view()));

@@ -1,4 +1,4 @@
-//! What one channel remembers.
+//! The state of a channel, including the assembly of published content.
 
 use amqp_codec::{ContentHeader, Properties, ShortStr};
 use bytes::{Bytes, BytesMut};
@@ -14,39 +14,40 @@ use crate::unacked::UnackedDeliveries;
 #[derive(Debug)]
 pub(crate) enum ChannelSlot {
     Open(Box<Channel>),
-    /// channel.close was sent: everything but its answer is dropped.
+    /// The server sent channel.close and discards all frames until close-ok arrives.
     Closing,
 }
 
 /// An open channel.
 #[derive(Debug)]
 pub(crate) struct Channel {
-    /// Tells this channel from earlier ones of the same number.
+    /// Distinguishes this channel from earlier channels with the same number.
     pub(crate) generation: u64,
     pub(crate) assembler: ContentAssembler,
-    /// The last delivery tag given out.
+    /// The last delivery tag that was assigned.
     pub(crate) last_delivery: u64,
     pub(crate) unacked: UnackedDeliveries,
     /// Consumers by tag.
     pub(crate) consumers: HashMap<ShortStr, u32, RandomState>,
-    /// Windows of consumers that ended while messages were unsettled.
+    /// The prefetch windows of cancelled consumers that still had unacknowledged messages.
     pub(crate) retired: Vec<u32>,
-    /// Publishes are confirmed, and this was the last one's number.
+    /// The sequence number of the last publish, or `None` if confirms are disabled.
     pub(crate) confirms: Option<u64>,
-    /// Prefetch of consumers to come, 0 = no limit.
+    /// The prefetch count for new consumers, or 0 for no limit.
     pub(crate) prefetch: u16,
-    /// Prefetch of all consumers together, 0 = no limit but the channel's own.
+    /// The prefetch count shared by all consumers, or 0 for the default limit.
     pub(crate) prefetch_shared: u16,
-    /// The window that all consumers share, once there was one.
+    /// The prefetch window shared by all consumers, once it has been created.
     pub(crate) window: Option<u32>,
-    /// What an empty queue name stands for.
+    /// The last declared queue, to which an empty queue name refers.
     pub(crate) last_queue: Option<ShortStr>,
     pub(crate) last_route: Option<CachedRoute>,
-    /// Where answers to this channel come without a queue.
+    /// The direct reply-to address of this channel.
     pub(crate) reply_address: Option<Subject>,
 }
 
-/// Where the last publish went; publishers repeat themselves.
+/// The resolved address of the last publish. Publishers usually repeat the exchange and routing
+/// key.
 #[derive(Debug)]
 pub(crate) struct CachedRoute {
     pub(crate) exchange: ShortStr,
@@ -73,14 +74,14 @@ impl Channel {
         }
     }
 
-    /// The tag of the next delivery; get-ok takes from the same row.
+    /// Assigns the next delivery tag. basic.deliver and basic.get-ok share the sequence.
     pub(crate) fn next_delivery(&mut self) -> u64 {
         self.last_delivery += 1;
         self.last_delivery
     }
 }
 
-/// A publish whose content is still coming.
+/// A basic.publish method whose content is still arriving.
 #[derive(Debug)]
 pub(crate) struct PublishMethod {
     pub(crate) exchange: ShortStr,
@@ -89,7 +90,7 @@ pub(crate) struct PublishMethod {
     pub(crate) mandatory: bool,
 }
 
-/// Content between its method and the last byte of its body.
+/// Assembles a message from its method, header and body frames.
 #[derive(Debug, Default)]
 pub(crate) enum ContentAssembler {
     #[default]
@@ -98,17 +99,17 @@ pub(crate) enum ContentAssembler {
     Body(Box<PartialBody>),
 }
 
-/// A body that is not whole.
+/// A message whose body is incomplete.
 #[derive(Debug)]
 pub(crate) struct PartialBody {
     method: PublishMethod,
     properties: Properties,
     remaining: u64,
-    /// Grows as the bytes come, whatever size was announced.
+    /// The received body. The buffer grows with the data, not with the announced size.
     parts: BytesMut,
 }
 
-/// Content that is whole.
+/// A completely received message.
 #[derive(Debug)]
 pub(crate) struct Content {
     pub(crate) method: PublishMethod,
@@ -117,7 +118,7 @@ pub(crate) struct Content {
 }
 
 impl ContentAssembler {
-    /// Bytes of a body that is not whole.
+    /// Returns the size of the incomplete body.
     pub(crate) fn buffered_bytes(&self) -> usize {
         match self {
             Self::Body(body) => body.parts.len(),
@@ -125,7 +126,7 @@ impl ContentAssembler {
         }
     }
 
-    /// Why a method cannot come now, if it cannot.
+    /// Returns an error if a content frame is expected instead of a method.
     pub(crate) fn check_method_allowed(&self) -> Result<(), AmqpError> {
         match self {
             Self::Idle => Ok(()),
@@ -138,7 +139,7 @@ impl ContentAssembler {
         }
     }
 
-    /// Takes the header; gives the content back if that was all of it.
+    /// Handles a header frame. Returns the message if its body is empty.
     pub(crate) fn header(&mut self, header: ContentHeader) -> Result<Option<Content>, AmqpError> {
         match std::mem::take(self) {
             Self::Header(method) => {
@@ -164,7 +165,8 @@ impl ContentAssembler {
         }
     }
 
-    /// Takes a part of the body; a body in one frame is not copied.
+    /// Handles a body frame. Returns the message if it is complete. A single-frame body is not
+    /// copied.
     pub(crate) fn body(&mut self, part: Bytes) -> Result<Option<Content>, AmqpError> {
         match std::mem::take(self) {
             Self::Body(mut body) => {

@@ -1,4 +1,4 @@
-//! An open connection: what all its channels share.
+//! The state of an open connection that its channels share.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -19,10 +19,11 @@ use crate::names::NameGenerator;
 use crate::session::{Context, Termination};
 use crate::settle::settle;
 
-/// The token of the one request that the connection waits for.
+/// The request ID of the pending method. There is at most one.
 const AWAITED: RequestId = RequestId(0);
 
-/// Most windows of ended consumers that a channel keeps apart before it uses them again.
+/// The maximum number of windows of cancelled consumers that a channel holds before the oldest is
+/// reused.
 const RETIRED_MAX: usize = 1024;
 
 #[derive(Debug)]
@@ -34,56 +35,57 @@ pub(crate) struct OpenConnection {
     pub(crate) channels: HashMap<u16, ChannelSlot, RandomState>,
     pub(crate) consumers: HashMap<u32, Consumer, RandomState>,
     pub(crate) publishes: PendingPublishes,
-    /// While this is set, nothing is read.
+    /// The method that is waiting for the broker. No input is read while it is set.
     pub(crate) pending_method: Option<PendingMethod>,
     pub(crate) exchanges: ExchangeCache,
-    /// An exclusive queue was declared here: such are gone before close-ok is sent.
+    /// Whether the connection declared an exclusive queue, which must be deleted before close-ok is
+    /// sent.
     pub(crate) exclusive: bool,
-    /// Bytes of bodies that are not whole.
+    /// The total size of incomplete message bodies.
     pub(crate) assembling: usize,
     generations: u64,
-    /// The last number given to a consumer, a subscription or a window.
+    /// The last number assigned to a consumer, subscription or window.
     numbers: u32,
     windows_free: Vec<u32>,
     blocking: BlockedState,
 }
 
-/// Whether publishing is held up, and who knows.
+/// Tracks whether publishing is blocked and whether the client was notified.
 #[derive(Debug, Default)]
 struct BlockedState {
     blocked: bool,
     notified: bool,
-    /// The connection has published.
+    /// Whether the connection has published a message.
     has_published: bool,
 }
 
-/// A consumer, by the number that the broker knows it by.
+/// A consumer of this connection.
 #[derive(Debug)]
 pub(crate) struct Consumer {
     pub(crate) channel: u16,
     pub(crate) tag: ShortStr,
     pub(crate) no_ack: bool,
-    /// The window of its own.
+    /// The consumer's own prefetch window.
     pub(crate) window: Option<u32>,
-    /// It takes answers, not a queue's messages.
+    /// Whether this is a direct reply-to consumer instead of a queue consumer.
     pub(crate) direct_reply_to: bool,
 }
 
-/// A method that waits for the broker.
+/// A method that is waiting for the broker.
 #[derive(Debug)]
 pub(crate) struct PendingMethod {
     pub(crate) channel: u16,
-    /// What the client asked, for the text of a failure.
+    /// The class ID and method ID to report in an exception.
     pub(crate) method: (u16, u16),
     pub(crate) step: Continuation,
 }
 
-/// What it waits for.
+/// The operation to resume when the broker replies.
 #[derive(Debug)]
 pub(crate) enum Continuation {
-    /// All publishes before this method were answered.
+    /// Executes the method after all earlier publishes have completed.
     AfterPublishes(Method),
-    /// The exchange that a publish names: is it there?
+    /// Continues a publish after its exchange has been looked up.
     PublishTo(basic::Publish),
     DeclareExchange {
         declaration: ExchangeDeclaration,
@@ -97,14 +99,15 @@ pub(crate) enum Continuation {
         name: ShortStr,
         nowait: bool,
     },
-    /// The source of a binding: what kind is it?
+    /// Continues a bind after its source exchange has been looked up.
     BindFrom(BindRequest),
     Bind(BindRequest),
     DeclareQueue {
         declaration: QueueDeclaration,
         nowait: bool,
     },
-    /// A queue with a reserved name may be declared again, but not made.
+    /// Checks that a queue with a reserved name exists. Such a queue can be redeclared but not
+    /// created.
     DeclareReserved {
         declaration: QueueDeclaration,
         nowait: bool,
@@ -135,13 +138,13 @@ pub(crate) enum Continuation {
         queue: ShortStr,
         no_ack: bool,
     },
-    /// Does the new secret prove the client?
+    /// Completes connection.update-secret after the new secret has been verified.
     UpdateSecret,
-    /// The exclusive queues are gone: then close-ok.
+    /// Sends close-ok after the exclusive queues have been deleted.
     Close,
 }
 
-/// A binding to be made or undone.
+/// A request to create or remove a binding.
 #[derive(Debug)]
 pub(crate) struct BindRequest {
     pub(crate) source: ShortStr,
@@ -152,28 +155,29 @@ pub(crate) struct BindRequest {
     pub(crate) nowait: bool,
 }
 
-/// The other end of a binding.
+/// The destination of a binding.
 #[derive(Debug)]
 pub(crate) enum BindDestination {
     Queue(ShortStr),
     Exchange(ShortStr),
 }
 
-/// A publish that waits for its answer.
+/// A publish that is waiting for the broker's reply.
 #[derive(Debug)]
 pub(crate) struct PendingPublish {
     pub(crate) channel: u16,
     pub(crate) generation: u64,
-    /// Its number, if it is to be confirmed.
+    /// The sequence number to confirm, if confirms are enabled.
     pub(crate) confirm: Option<u64>,
-    /// It is to last and is not confirmed: the connection ends if there is no room for it.
+    /// Whether the message is persistent and unconfirmed. The connection is closed if such a
+    /// message cannot be stored.
     pub(crate) block_when_full: bool,
     pub(crate) exchange: ShortStr,
-    /// What goes back if nobody takes it.
+    /// The message to return if it is mandatory and unroutable.
     pub(crate) returned: Option<Box<ReturnableMessage>>,
 }
 
-/// A message that may come back.
+/// The content of a mandatory message, kept for basic.return.
 #[derive(Debug)]
 pub(crate) struct ReturnableMessage {
     pub(crate) routing_key: ShortStr,
@@ -181,10 +185,10 @@ pub(crate) struct ReturnableMessage {
     pub(crate) body: Bytes,
 }
 
-/// Publishes in flight, by token.
+/// The in-flight publishes, by request ID.
 #[derive(Debug)]
 pub(crate) struct PendingPublishes {
-    /// The token of the first of `row`.
+    /// The request ID of the first entry.
     first: u64,
     entries: VecDeque<Option<PendingPublish>>,
 }
@@ -241,7 +245,7 @@ impl OpenConnection {
         }
     }
 
-    /// The channel, if it is open.
+    /// Returns the channel if it is open.
     pub(crate) fn channel(&mut self, number: u16) -> Option<&mut Channel> {
         match self.channels.get_mut(&number)? {
             ChannelSlot::Open(channel) => Some(channel),
@@ -249,7 +253,7 @@ impl OpenConnection {
         }
     }
 
-    /// Asks the broker and reads nothing until it has answered.
+    /// Submits a request to the broker and pauses reading until the reply arrives.
     pub(crate) fn submit(
         &mut self,
         cx: &mut Context<'_>,
@@ -262,7 +266,7 @@ impl OpenConnection {
         cx.out.send_request(AWAITED, request);
     }
 
-    /// Whether this is the answer that is waited for.
+    /// Returns `true` if the request ID belongs to the pending method rather than to a publish.
     pub(crate) fn is_awaited(token: RequestId) -> bool {
         token == AWAITED
     }
@@ -272,7 +276,7 @@ impl OpenConnection {
         self.generations
     }
 
-    /// A number that no consumer, subscription or window of this connection has.
+    /// Returns an unused number for a consumer, subscription or window.
     pub(crate) fn next_number(&mut self) -> u32 {
         loop {
             self.numbers = self.numbers.wrapping_add(1);
@@ -282,7 +286,7 @@ impl OpenConnection {
         }
     }
 
-    /// A window of this size, 0 = no limit.
+    /// Allocates a prefetch window. A size of 0 means no limit.
     pub(crate) fn window(&mut self, cx: &mut Context<'_>, size: u32) -> u32 {
         let prefetch_id = match self.windows_free.pop() {
             Some(window) => window,
@@ -292,7 +296,8 @@ impl OpenConnection {
         prefetch_id
     }
 
-    /// A consumer ended: its window is free once nothing of its channel is unsettled.
+    /// Retires the window of a cancelled consumer. It is reused once its channel has no
+    /// unacknowledged deliveries.
     pub(crate) fn retire_window(&mut self, channel: u16, window: u32) {
         let Some(open) = self.channel(channel) else { return self.windows_free.push(window) };
         open.retired.push(window);
@@ -306,7 +311,8 @@ impl OpenConnection {
         self.windows_free.extend(freed);
     }
 
-    /// What becomes of a method that failed.
+    /// Handles a failed method: closes the channel for a soft error and the connection for a hard
+    /// error.
     pub(crate) fn on_error(
         &mut self,
         cx: &mut Context<'_>,
@@ -330,7 +336,8 @@ impl OpenConnection {
         Ok(())
     }
 
-    /// Ends the consumers of a channel, then gives back what is unsettled, and forgets the channel.
+    /// Removes a channel: cancels its consumers first and then requeues its unacknowledged
+    /// deliveries.
     pub(crate) fn release_channel(&mut self, cx: &mut Context<'_>, number: u16) {
         let Some(ChannelSlot::Open(mut channel)) = self.channels.remove(&number) else { return };
         for consumer in channel.consumers.values() {
@@ -348,7 +355,7 @@ impl OpenConnection {
         self.windows_free.append(&mut channel.retired);
     }
 
-    /// Lets everything go: the connection ends.
+    /// Releases all channels when the connection closes.
     pub(crate) fn release(&mut self, cx: &mut Context<'_>) {
         let mut numbers: Vec<u16> = self.channels.keys().copied().collect();
         numbers.sort_unstable();
@@ -358,7 +365,7 @@ impl OpenConnection {
         self.pending_method = None;
     }
 
-    /// The consumer's queue is gone.
+    /// Removes a consumer that the broker cancelled, and notifies the client if it supports that.
     pub(crate) fn on_queue_deleted(&mut self, cx: &mut Context<'_>, number: u32) {
         let Some(consumer) = self.consumers.remove(&number) else { return };
         if let Some(channel) = self.channel(consumer.channel) {
@@ -373,7 +380,8 @@ impl OpenConnection {
         }
     }
 
-    /// Publishing is held up, or goes on. Only clients that publish and want to know are told.
+    /// Records that publishing is blocked or resumed. Only clients that have published and have the
+    /// `connection.blocked` capability are notified.
     pub(crate) fn set_blocked(&mut self, cx: &mut Context<'_>, on: bool) {
         self.blocking.blocked = on;
         if !on && std::mem::take(&mut self.blocking.notified) {
@@ -382,7 +390,7 @@ impl OpenConnection {
         self.notify_blocked(cx);
     }
 
-    /// The connection publishes.
+    /// Records that the connection publishes, and sends connection.blocked if that is due.
     pub(crate) fn on_publish_started(&mut self, cx: &mut Context<'_>) {
         self.blocking.has_published = true;
         if self.blocking.blocked {
@@ -402,7 +410,7 @@ impl OpenConnection {
         }
     }
 
-    /// The request that starts a consumer.
+    /// Adds the channel's shared prefetch window to a consume request with manual acknowledgements.
     pub(crate) fn consume_request(
         &mut self,
         cx: &mut Context<'_>,

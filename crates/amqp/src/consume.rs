@@ -1,9 +1,11 @@
-//! basic.qos, consume, cancel and get.
+//! basic.qos, basic.consume, basic.cancel and basic.get.
 //!
-//! A consumer with acknowledgements takes places in two windows: one of its own, of the prefetch in
-//! force when it began (`global=false`), and one that all consumers of the channel share
-//! (`global=true`). The shared one is never without a limit: DEVIATES from RabbitMQ, which pushes
-//! until memory is gone.
+//! A consumer with manual acknowledgements is limited by two prefetch windows: its own, sized by
+//! the prefetch count at the time it started (`global=false`), and one that all consumers of the
+//! channel share (`global=true`).
+//!
+//! DEVIATES: the shared window always has a limit, whereas RabbitMQ delivers until it runs out of
+//! memory.
 
 use amqp_codec::{ReplyCode, ShortStr, basic};
 use bytes::Bytes;
@@ -17,10 +19,10 @@ use crate::error::{AmqpError, not_implemented};
 use crate::field_map::DIRECT_REPLY_TO;
 use crate::session::Context;
 
-/// Most unsettled deliveries of a channel whose client set no limit.
+/// The maximum number of unacknowledged deliveries on a channel without a prefetch limit.
 const UNACKED_MAX: u32 = 100_000;
 
-/// The size of the window that a channel's consumers share.
+/// Returns the size of the window that the consumers of a channel share.
 pub(crate) fn channel_window(prefetch: u32) -> u32 {
     if prefetch == 0 { UNACKED_MAX } else { prefetch }
 }
@@ -72,7 +74,10 @@ impl OpenConnection {
             None => return Ok(()),
         };
         if self.consumers.len() >= self.node.limits.max_subscriptions {
-            let text = format!("more than {} consumers", self.node.limits.max_subscriptions);
+            let text = format!(
+                "consumer limit reached: a connection can have at most {} consumers",
+                self.node.limits.max_subscriptions
+            );
             return Err(AmqpError::new(ReplyCode::PreconditionFailed, text));
         }
         if queue.as_bytes() == DIRECT_REPLY_TO {
@@ -103,7 +108,8 @@ impl OpenConnection {
         Ok(())
     }
 
-    /// Answers without a queue: a subject of this channel's own, live only.
+    /// Starts a direct reply-to consumer, which is a transient subscription to a subject that is
+    /// unique to this channel.
     fn consume_replies(
         &mut self,
         cx: &mut Context<'_>,
@@ -144,7 +150,7 @@ impl OpenConnection {
         Ok(())
     }
 
-    /// The consumer runs.
+    /// Registers a consumer that the broker has started.
     pub(crate) fn on_consumer_started(
         &mut self,
         cx: &mut Context<'_>,
@@ -153,7 +159,7 @@ impl OpenConnection {
         nowait: bool,
     ) {
         let Some(channel) = self.channel(consumer.channel) else {
-            // The channel failed meanwhile.
+            // The channel was closed in the meantime.
             cx.out.send_oneway(if consumer.direct_reply_to {
                 Request::Unsubscribe(number)
             } else {
@@ -168,7 +174,7 @@ impl OpenConnection {
         self.consumers.insert(number, consumer);
     }
 
-    /// An unknown tag is as good as cancelled.
+    /// Handles basic.cancel. Cancelling an unknown consumer tag succeeds.
     pub(crate) fn cancel(&mut self, cx: &mut Context<'_>, number: u16, cancel: basic::Cancel) {
         let Some(channel) = self.channel(number) else { return };
         let Some(consumer) = channel.consumers.get(&cancel.consumer_tag).copied() else {
@@ -186,7 +192,7 @@ impl OpenConnection {
         self.submit(cx, number, id, step, request);
     }
 
-    /// The consumer has ended; what it has unsettled stays with its channel.
+    /// Removes a cancelled consumer. Its unacknowledged deliveries remain with the channel.
     pub(crate) fn on_consumer_cancelled(
         &mut self,
         cx: &mut Context<'_>,
@@ -223,7 +229,7 @@ impl OpenConnection {
     }
 }
 
-/// A copy that holds no part of a read buffer.
+/// Returns a copy that does not keep the read buffer alive.
 fn detached(text: &ShortStr) -> ShortStr {
     ShortStr::new(Bytes::copy_from_slice(text.as_bytes())).unwrap_or_default()
 }

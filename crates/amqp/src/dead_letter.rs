@@ -1,14 +1,13 @@
-//! Headers that the server adds: the history of a dead letter, and how often a message was handed
-//! out before.
+//! The headers that the server adds to deliveries: the dead-letter history and the delivery count.
 //!
 //! | header | value |
 //! |---|---|
-//! | `x-death` | an array of tables, the latest death first: count, exchange, original-expiration, queue, reason, routing-keys, time |
-//! | `x-first-death-*`, `x-last-death-*` | exchange, queue and reason of the first and of the latest one |
+//! | `x-death` | an array of tables, most recent first: count, exchange, original-expiration, queue, reason, routing-keys, time |
+//! | `x-first-death-*`, `x-last-death-*` | the exchange, queue and reason of the first and the most recent event |
 //! | `x-delivery-count` | an integer, 0 for the first delivery |
 //!
-//! Headers of these names that the publisher sent are replaced. As in RabbitMQ from 4.0 on, they do
-//! not count as history.
+//! Headers with these names that the publisher set are replaced. As in RabbitMQ 4.0 and later, they
+//! do not count as history.
 
 use amqp_codec::table::ArrayWriter;
 use amqp_codec::{Properties, PropertyView, Table, TableWriter, Value};
@@ -37,7 +36,8 @@ fn deaths(message: &Message) -> &[Death] {
     message.record.properties.as_ref().map_or(&[], |properties| &properties.deaths)
 }
 
-/// The property block with the headers that the server adds, if it does.
+/// Returns the properties with the dead-letter history and the delivery count added, where they
+/// apply.
 pub(crate) fn with_server_headers(
     plain: Properties,
     message: &Message,
@@ -62,7 +62,8 @@ pub(crate) fn with_server_headers(
     let mut view = view;
     if !deaths.is_empty() {
         put_history(&mut headers, deaths);
-        // The first death took it; what other protocols set anew is still to be seen.
+        // Dead-lettering removes the original expiration. Properties built for messages from other
+        // protocols already have the current value.
         let native = message.record.properties.as_ref().and_then(|p| p.raw.as_ref());
         if native.is_some_and(|native| native.protocol == SourceProtocol::Amqp) {
             view.expiration = None;
@@ -115,7 +116,8 @@ fn entry(death: &Death) -> Table {
     entry.finish()
 }
 
-/// What header bindings are matched against: the headers that a receiver would see.
+/// Returns the headers to match against header bindings, as a consumer would see them. Returns
+/// `None` for messages from other protocols.
 pub(crate) fn routing_headers(message: &Message) -> Option<Vec<(Bytes, Bytes)>> {
     let native = message.record.properties.as_ref()?.raw.as_ref()?;
     if native.protocol != SourceProtocol::Amqp {
@@ -156,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn the_history_has_rabbitmqs_form() {
+    fn x_death_has_rabbitmq_format() {
         let later = Death {
             queue: Bytes::from("retry"),
             reason: DeadLetterReason::Expired,
@@ -211,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn deliveries_are_counted_in_a_header_where_the_queue_tells() {
+    fn delivery_count_header_is_added_when_the_queue_reports_it() {
         let plain = message(&PropertyView::default(), Vec::new());
         assert_eq!(delivered_properties(&plain, None).view().headers, None);
         for count in [0, 3] {
@@ -222,13 +224,13 @@ mod tests {
     }
 
     #[test]
-    fn header_bindings_see_the_history_of_messages_that_came_this_way() {
+    fn routing_headers_include_dead_letter_history_of_amqp_messages() {
         let dead = message(&PropertyView::default(), vec![rejected()]);
-        let attributes = routing_headers(&dead).expect("of this protocol");
+        let attributes = routing_headers(&dead).expect("an AMQP message");
         let names: Vec<_> = attributes.iter().map(|(name, _)| &name[..]).collect();
         assert!(names.contains(&&b"x-first-death-reason"[..]), "{names:?}");
         let subject = render::amqp::parse(b"a").expect("a subject");
         let foreign = Message::new(Address::shared(subject), Record::default(), None);
-        assert_eq!(super::routing_headers(&foreign), None);
+        assert_eq!(routing_headers(&foreign), None);
     }
 }

@@ -1,4 +1,4 @@
-//! Deliveries and pulled messages to frames.
+//! Encodes deliveries and basic.get results as frames.
 
 use amqp_codec::frame::FRAME_END;
 use amqp_codec::send::{self, Delivery as Head};
@@ -13,7 +13,7 @@ use crate::field_map;
 use crate::session::Context;
 use crate::settle::settle;
 
-/// Bodies up to this size are copied behind their headers; larger ones are shared.
+/// Bodies up to this size are copied into the output buffer. Larger bodies are shared.
 const COPY_MAX: usize = 2048;
 
 /// Writes header and body frames.
@@ -36,14 +36,15 @@ pub(crate) fn put_content(
     }
 }
 
-/// The property block of a delivery.
+/// Returns the properties of a delivery.
 fn properties(delivery: &Delivery, unix_ms: i64) -> Properties {
     let plain = field_map::properties(&delivery.message, unix_ms);
     dead_letter::with_server_headers(plain, &delivery.message, delivery.deliveries)
 }
 
 impl OpenConnection {
-    /// Messages for this connection's consumers. What comes for a consumer that has ended goes back.
+    /// Sends deliveries to this connection's consumers. Deliveries for a cancelled consumer are
+    /// requeued.
     pub(crate) fn on_deliveries(&mut self, cx: &mut Context<'_>, deliveries: &[Delivery]) {
         let mut undelivered = Vec::new();
         for delivery in deliveries {
@@ -93,7 +94,7 @@ impl OpenConnection {
         true
     }
 
-    /// The answer to basic.get.
+    /// Sends the result of basic.get.
     pub(crate) fn on_pulled(
         &mut self,
         cx: &mut Context<'_>,

@@ -1,4 +1,4 @@
-//! Frames and methods to the part that answers them.
+//! Dispatches the frames and methods of an open connection to their handlers.
 
 use amqp_codec::{Frame, Method, ReplyCode, access, basic, channel, confirm, connection, queue};
 use protocol::{Close, Delete, Request};
@@ -9,7 +9,7 @@ use crate::error::{AmqpError, not_implemented, unexpected_frame};
 use crate::session::{Context, Termination};
 
 impl OpenConnection {
-    /// One frame.
+    /// Handles one frame.
     pub(crate) fn on_frame(
         &mut self,
         cx: &mut Context<'_>,
@@ -59,7 +59,7 @@ impl OpenConnection {
         result.or_else(|error| self.on_error(cx, number, publish, error))
     }
 
-    /// Any frame on a channel that is not open.
+    /// Handles a frame on a channel that is not open.
     fn on_unopened_channel(
         &mut self,
         cx: &mut Context<'_>,
@@ -88,7 +88,7 @@ impl OpenConnection {
         Ok(())
     }
 
-    /// Any frame on a channel that the server has closed.
+    /// Handles a frame on a channel that the server has closed.
     fn on_closing_channel(&mut self, cx: &mut Context<'_>, number: u16, frame: &Frame) {
         let Frame::Method { method: Method::Channel(method), .. } = frame else { return };
         match method {
@@ -103,7 +103,8 @@ impl OpenConnection {
         }
     }
 
-    /// Methods that look at what publishes have done wait for those before them.
+    /// Executes a method. A method that can observe the effect of publishes first waits for all
+    /// earlier publishes.
     fn execute_after_publishes(
         &mut self,
         cx: &mut Context<'_>,
@@ -128,7 +129,7 @@ impl OpenConnection {
         self.execute(cx, number, method)
     }
 
-    /// Carries a method out, or begins to.
+    /// Executes a method or submits its request to the broker.
     pub(crate) fn execute(
         &mut self,
         cx: &mut Context<'_>,
@@ -139,7 +140,7 @@ impl OpenConnection {
             return self.execute_connection_method(cx, &method);
         }
         if self.channel(number).is_none() {
-            // It failed while the method waited.
+            // The channel was closed while the method was waiting.
             self.on_closing_channel(cx, number, &Frame::Method { channel: number, method });
             return Ok(());
         }
@@ -147,7 +148,7 @@ impl OpenConnection {
         let result = match method {
             Method::Connection(_) => Err(AmqpError::new(
                 ReplyCode::CommandInvalid,
-                "connection methods belong on channel 0",
+                "connection methods are only valid on channel 0",
             )),
             Method::Channel(method) => self.channel_method(cx, number, method),
             Method::Access(access::Method::Request(_)) => {
@@ -195,7 +196,7 @@ impl OpenConnection {
                 cx.send(number, channel::CloseOk {});
                 Ok(())
             }
-            // An answer to a close that was never sent, or to a flow.
+            // Ignore an unsolicited close-ok or flow-ok.
             channel::Method::CloseOk(_) | channel::Method::FlowOk(_) => Ok(()),
             channel::Method::OpenOk(_) => Err(unimplemented_method()),
         }
@@ -225,7 +226,7 @@ impl OpenConnection {
                 Ok(())
             }
             basic::Method::Get(get) => self.get(cx, number, get),
-            // The answer to a cancel that the client was sent.
+            // The client acknowledges a basic.cancel from the server.
             basic::Method::CancelOk(_) => Ok(()),
             basic::Method::QosOk(_)
             | basic::Method::ConsumeOk(_)
@@ -262,7 +263,8 @@ impl OpenConnection {
         Err(AmqpError::new(ReplyCode::ChannelError, text).with_method(method.id()).into())
     }
 
-    /// The client leaves: its exclusive queues are gone before it hears close-ok.
+    /// Handles connection.close. The connection's exclusive queues are deleted before close-ok is
+    /// sent.
     fn close(&mut self, cx: &mut Context<'_>) -> Result<(), Termination> {
         self.release(cx);
         if !self.exclusive {
@@ -275,7 +277,7 @@ impl OpenConnection {
     }
 }
 
-/// A method that only a server sends.
+/// Returns the error for a method that only servers send.
 pub(crate) fn unimplemented_method() -> AmqpError {
     AmqpError::new(ReplyCode::CommandInvalid, "unimplemented method")
 }

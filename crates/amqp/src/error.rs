@@ -1,27 +1,28 @@
-//! What the client is told when a method fails: RabbitMQ's codes and texts.
+//! Channel and connection exceptions, with RabbitMQ's reply codes and texts.
 //!
-//! A soft code closes the channel, any other the connection. Clients compare codes, and some of
-//! them texts, so that the texts are RabbitMQ's own wherever it has one.
+//! A soft error closes the channel, and a hard error closes the connection. Some clients match on
+//! the reply text, so RabbitMQ's text is used wherever it has one.
 
 use amqp_codec::{DecodeError, ReplyCode, ShortStr, basic, exchange, queue};
 use protocol::RequestError;
 
-/// The only virtual host. Tenants come with users.
+/// The default virtual host, which refers to the user's own tenant. Error texts always use this
+/// name.
 pub(crate) const VHOST: &str = "/";
 
-/// A method that failed.
+/// A channel or connection exception.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct AmqpError {
     pub(crate) code: ReplyCode,
-    /// Without the name of the code.
+    /// The reply text, without the name of the code.
     pub(crate) text: String,
-    /// Class and method that failed, 0.0 if there was none.
+    /// The class ID and method ID of the failed method, or `(0, 0)`.
     pub(crate) method: (u16, u16),
-    /// A right is missing: the text names only to what.
+    /// Whether this is a permission error whose text so far names only the resource.
     denied: bool,
 }
 
-/// RabbitMQ's permissions, and the methods that need each; `write` is what is left.
+/// The methods that need RabbitMQ's `configure` and `read` permissions. All others need `write`.
 const PERMISSIONS: [(&str, &[(u16, u16)]); 2] = [
     (
         "configure",
@@ -47,12 +48,13 @@ impl AmqpError {
         Self { code, text: text.into(), method: (0, 0), denied: false }
     }
 
-    /// The same with the method that failed, unless it is known already.
+    /// Sets the failed method, unless it is already set.
     pub(crate) fn with_method(self, method: (u16, u16)) -> Self {
         if self.method == (0, 0) { Self { method, ..self } } else { self }
     }
 
-    /// The same with whose right is missing, where one is.
+    /// Completes the text of a permission error with the permission and the user. Other errors are
+    /// unchanged.
     pub(crate) fn with_user(self, user: &[u8]) -> Self {
         if !self.denied {
             return self;
@@ -64,7 +66,7 @@ impl AmqpError {
         Self { text, denied: false, ..self }
     }
 
-    /// The text as it stands in channel.close and connection.close.
+    /// Returns the reply text for channel.close or connection.close.
     pub(crate) fn reply_text(&self) -> ShortStr {
         ShortStr::truncated(&format!("{} - {}", self.code.name(), self.text))
     }
@@ -81,7 +83,7 @@ impl From<DecodeError> for AmqpError {
     }
 }
 
-/// What a method was about.
+/// The queue or exchange to which an error refers.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Resource<'a> {
     Queue(&'a [u8]),
@@ -117,7 +119,7 @@ impl Resource<'_> {
         AmqpError::new(ReplyCode::AccessRefused, text)
     }
 
-    /// The server's own objects stay.
+    /// Returns the error for an attempt to delete a system resource.
     pub(crate) fn undeletable(&self) -> AmqpError {
         let text = format!("deletion of system {} not allowed", self.description());
         AmqpError::new(ReplyCode::AccessRefused, text)
@@ -133,7 +135,7 @@ impl Resource<'_> {
         AmqpError::new(ReplyCode::ResourceLocked, text)
     }
 
-    /// The queue has a consumer that keeps others out, or one that is to be kept out.
+    /// Returns the error for a conflict with an exclusive consumer.
     pub(crate) fn in_exclusive_use(&self) -> AmqpError {
         AmqpError::new(ReplyCode::AccessRefused, format!("{} in exclusive use", self.description()))
     }
@@ -161,7 +163,7 @@ impl Resource<'_> {
         AmqpError::new(ReplyCode::PreconditionFailed, text)
     }
 
-    /// The queue has consumers that take turns as a whole.
+    /// Returns the error for basic.get on a quorum queue with a single active consumer.
     pub(crate) fn get_not_supported(&self) -> AmqpError {
         let text = format!(
             "cannot obtain access to locked {}. basic.get operations are not supported by quorum \
@@ -176,7 +178,7 @@ impl Resource<'_> {
         AmqpError::new(ReplyCode::NotImplemented, text)
     }
 
-    /// The answer to what the broker refused.
+    /// Maps an error from the broker to an AMQP exception.
     pub(crate) fn rejected(&self, rejection: &RequestError) -> AmqpError {
         let precondition = |text: String| AmqpError::new(ReplyCode::PreconditionFailed, text);
         match rejection {
@@ -196,12 +198,14 @@ impl Resource<'_> {
                 denied: true,
                 ..AmqpError::new(ReplyCode::AccessRefused, self.description())
             },
-            RequestError::ResourceExhausted => {
-                AmqpError::new(ReplyCode::ResourceError, "no room is left for now")
-            }
-            RequestError::StorageUnavailable => {
-                AmqpError::new(ReplyCode::ResourceError, "storage takes no writes now")
-            }
+            RequestError::ResourceExhausted => AmqpError::new(
+                ReplyCode::ResourceError,
+                "insufficient disk space or memory; retry later",
+            ),
+            RequestError::StorageUnavailable => AmqpError::new(
+                ReplyCode::ResourceError,
+                "storage is read-only after an fsync failure; restart the server",
+            ),
             RequestError::Exists
             | RequestError::DifferentQueue(_)
             | RequestError::DifferentExchange(_)
@@ -221,14 +225,14 @@ impl Resource<'_> {
     }
 }
 
-/// A message above the limit.
+/// Returns the error for a message that exceeds the size limit.
 pub(crate) fn too_large(size: Option<u64>, limit: usize) -> AmqpError {
     let size = size.map_or_else(String::new, |size| format!(" {size}"));
     let text = format!("message size{size} is larger than configured max size {limit}");
     AmqpError::new(ReplyCode::PreconditionFailed, text)
 }
 
-/// `'true'`, as inequivalent arguments are shown.
+/// Quotes a value for an `inequivalent arg` error.
 pub(crate) fn quoted(value: impl std::fmt::Display) -> String {
     format!("'{value}'")
 }
@@ -249,7 +253,7 @@ pub(crate) fn unknown_delivery_tag(tag: u64) -> AmqpError {
     AmqpError::new(ReplyCode::PreconditionFailed, format!("unknown delivery tag {tag}"))
 }
 
-/// The broker answered with what its contract does not allow here.
+/// Returns the error for a broker reply that does not fit the request.
 pub(crate) fn unexpected_reply() -> AmqpError {
-    AmqpError::new(ReplyCode::InternalError, "unexpected answer")
+    AmqpError::new(ReplyCode::InternalError, "unexpected reply from the broker")
 }

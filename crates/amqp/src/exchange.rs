@@ -1,9 +1,9 @@
-//! Exchanges as spaces: their kinds, the predeclared ones, and what keys mean in them.
+//! Maps AMQP exchanges and routing keys to the broker's exchanges and subjects.
 //!
 //! ```text
-//! ""           no space: the routing key names a queue
-//! amq.topic    the space that all protocols share; words that begin with $ stay in AMQP's own
-//! X            the space exchange/X
+//! ""           the default exchange: the routing key is a queue name
+//! amq.topic    the exchange that all protocols share; keys that start with $ stay private to AMQP
+//! X            the broker exchange named exchange/X
 //! ```
 
 use std::time::{Duration, Instant};
@@ -19,15 +19,15 @@ use protocol::{BindTarget, DeadLetter, Declare, ExchangeDeclaration};
 
 use crate::error::AmqpError;
 
-/// The exchange that is the space of all protocols.
+/// The AMQP name of the exchange that all protocols share.
 const SHARED: &[u8] = b"amq.topic";
-/// Where the shared exchange's subjects live whose first word begins with `$`.
+/// The broker exchange for `amq.topic` routing keys that start with `$`.
 const PRIVATE: &str = "amqp";
 const PREFIX: &str = "exchange/";
-/// First word of reply addresses, before the dot.
+/// The prefix of reply addresses.
 const INBOX: &[u8] = b"_INBOX.";
 
-/// How an exchange routes.
+/// The routing type of an exchange.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ExchangeType {
     Direct,
@@ -53,7 +53,7 @@ impl ExchangeType {
     }
 }
 
-/// What is to be known of an exchange.
+/// The attributes of an exchange that a session needs for publishing and binding.
 #[derive(Clone, Debug)]
 pub(crate) struct ExchangeInfo {
     pub(crate) id: Exchange,
@@ -61,7 +61,8 @@ pub(crate) struct ExchangeInfo {
     pub(crate) internal: bool,
 }
 
-/// The predeclared exchanges besides the default one; all durable.
+/// The predeclared exchanges other than the default exchange: name, type and internal flag. All are
+/// durable.
 const PREDECLARED: &[(&str, ExchangeType, bool)] = &[
     ("amq.direct", ExchangeType::Direct, false),
     ("amq.fanout", ExchangeType::Fanout, false),
@@ -71,7 +72,7 @@ const PREDECLARED: &[(&str, ExchangeType, bool)] = &[
     ("amq.topic", ExchangeType::Topic, false),
 ];
 
-/// The predeclared exchange of this name.
+/// Returns the predeclared exchange with this name.
 pub(crate) fn predeclared(name: &[u8]) -> Option<ExchangeInfo> {
     let (name, kind, internal) =
         PREDECLARED.iter().find(|(known, ..)| known.as_bytes() == name).copied()?;
@@ -103,7 +104,8 @@ pub(crate) fn exchange_id_of(name: &str) -> Exchange {
     }
 }
 
-/// The exchange as the other end of a binding; the shared space is the one without a name.
+/// Returns an exchange as a binding destination. The broker's name for the shared exchange is
+/// empty.
 pub(crate) fn bind_target(name: &ShortStr) -> BindTarget {
     if name.as_bytes() == SHARED {
         return BindTarget::Exchange(Bytes::new());
@@ -111,18 +113,18 @@ pub(crate) fn bind_target(name: &ShortStr) -> BindTarget {
     BindTarget::Exchange(name.clone().into_bytes())
 }
 
-/// Exchanges seen a moment ago, so that not every publish asks for its exchange.
+/// Caches recently used exchanges, so that a publish does not need a lookup each time.
 ///
-/// An exchange that another connection deletes is missed within [`Known::FRESH`].
+/// The deletion of an exchange by another connection is noticed within [`ExchangeCache::TTL`].
 #[derive(Debug, Default)]
 pub(crate) struct ExchangeCache(HashMap<ShortStr, (ExchangeInfo, Instant)>);
 
 impl ExchangeCache {
     const TTL: Duration = Duration::from_secs(1);
-    /// Most exchanges remembered for one connection.
+    /// The maximum number of cached exchanges per connection.
     const MAX: usize = 256;
 
-    /// The exchange, if it is predeclared or was seen lately.
+    /// Returns the exchange if it is predeclared or has an unexpired entry.
     pub(crate) fn get(&self, name: &ShortStr, now: Instant) -> Option<ExchangeInfo> {
         if let Some((exchange, seen)) = self.0.get(name) {
             return (now.saturating_duration_since(*seen) < Self::TTL).then(|| exchange.clone());
@@ -130,7 +132,7 @@ impl ExchangeCache {
         predeclared(name.as_bytes())
     }
 
-    /// The broker described it.
+    /// Caches an exchange. Returns `None` if its name or type is not valid in AMQP.
     pub(crate) fn insert(
         &mut self,
         name: &[u8],
@@ -150,22 +152,22 @@ impl ExchangeCache {
         Some(exchange)
     }
 
-    /// It was deleted, or may have been.
+    /// Removes an exchange that may have been deleted.
     pub(crate) fn remove(&mut self, name: &ShortStr) {
         self.0.remove(name);
     }
 }
 
 fn invalid_subject(field: &str) -> AmqpError {
-    let text = format!("{field} must be UTF-8 without NUL, of at most 128 words");
+    let text = format!("{field} must be UTF-8 without NUL characters and have at most 128 words");
     AmqpError::new(ReplyCode::PreconditionFailed, text)
 }
 
-/// The exchange's subject for a routing key.
+/// Returns the address for a routing key on this exchange.
 ///
 /// # Errors
 ///
-/// 406 for a key that is no subject.
+/// Returns 406 if the routing key is not a valid subject.
 pub(crate) fn address(exchange: &ExchangeInfo, routing_key: &[u8]) -> Result<Address, AmqpError> {
     let subject = render::amqp::parse(routing_key).map_err(|_| invalid_subject("a routing key"))?;
     let exchange_id = if exchange.id.is_shared() && subject.is_private() {
@@ -176,7 +178,7 @@ pub(crate) fn address(exchange: &ExchangeInfo, routing_key: &[u8]) -> Result<Add
     Ok(Address::Subject(exchange_id, subject))
 }
 
-/// What a key of the default exchange names: a queue, or a reply address.
+/// Returns the address for a routing key on the default exchange: a queue or a reply address.
 pub(crate) fn default_address(routing_key: &[u8]) -> Address {
     if let Some(subject) = reply_subject(routing_key) {
         return Address::shared(subject);
@@ -184,17 +186,18 @@ pub(crate) fn default_address(routing_key: &[u8]) -> Address {
     Address::Queue(Bytes::copy_from_slice(routing_key))
 }
 
-/// Where a queue's dead letters go: to an exchange, with this key or their own.
+/// Returns the dead-letter destination for an exchange name and an optional routing key. Without a
+/// key, messages keep their own.
 ///
 /// # Errors
 ///
-/// 406 for a name or a key that no exchange can have.
+/// Returns 406 for an invalid exchange name or routing key.
 pub(crate) fn dead_letter(name: &[u8], key: Option<&[u8]>) -> Result<DeadLetter, AmqpError> {
     if name.is_empty() {
         return Ok(key.map_or(DeadLetter::ByName, |key| DeadLetter::To(default_address(key))));
     }
-    let name = std::str::from_utf8(name).map_err(|_| invalid_subject("the name of an exchange"))?;
-    // What a key means depends on the space alone.
+    let name = std::str::from_utf8(name).map_err(|_| invalid_subject("an exchange name"))?;
+    // The address does not depend on the exchange type.
     let exchange =
         ExchangeInfo { id: exchange_id_of(name), kind: ExchangeType::Topic, internal: false };
     Ok(match key {
@@ -210,11 +213,11 @@ fn reply_subject(routing_key: &[u8]) -> Option<Subject> {
     render::amqp::parse(routing_key).ok()
 }
 
-/// Space and filter of a binding key.
+/// Returns the broker exchange and the filter for a binding key.
 ///
 /// # Errors
 ///
-/// 406 for a key that is no filter.
+/// Returns 406 if the binding key is not a valid filter.
 pub(crate) fn filter(exchange: &ExchangeInfo, key: &[u8]) -> Result<(Exchange, Filter), AmqpError> {
     let exchange_id = exchange.id.clone();
     match exchange.kind {
@@ -237,9 +240,9 @@ pub(crate) fn filter(exchange: &ExchangeInfo, key: &[u8]) -> Result<(Exchange, F
     }
 }
 
-/// Exchange and routing key as a delivery names them.
+/// Returns the exchange name and routing key to report in a delivery.
 ///
-/// A subject whose routing key would be longer than 255 bytes has none: it shows as empty.
+/// The routing key is empty if it would exceed 255 bytes.
 pub(crate) fn origin(address: &Address) -> (&[u8], Bytes) {
     let (exchange_id, subject) = match address {
         Address::Queue(name) => return (b"", name.clone()),
@@ -254,7 +257,7 @@ pub(crate) fn origin(address: &Address) -> (&[u8], Bytes) {
     (exchange, key)
 }
 
-/// A reply address as a text that the default exchange understands.
+/// Formats a reply address as a routing key for the default exchange.
 pub(crate) fn reply_text(subject: &Subject) -> Option<Bytes> {
     render::amqp::to_bytes(subject).ok()
 }
@@ -268,14 +271,12 @@ mod tests {
     }
 
     #[test]
-    fn the_shared_exchange_keeps_dollar_words_to_itself() {
+    fn amq_topic_keeps_dollar_keys_private() {
         let shared = named("amq.topic");
         let public = address(&shared, b"factory.line1").expect("a subject");
         assert!(matches!(&public, Address::Subject(exchange_id, _) if exchange_id.is_shared()));
         let private = address(&shared, b"$SYS.broker").expect("a subject");
-        assert!(
-            matches!(&private, Address::Subject(exchange_id, _) if exchange_id.name() == Some("amqp"))
-        );
+        assert!(matches!(&private, Address::Subject(id, _) if id.name() == Some("amqp")));
         assert_eq!(origin(&private).0, b"amq.topic");
         let (exchange_id, _) = filter(&shared, b"$SYS.#").expect("a filter");
         assert_eq!(exchange_id.name(), Some("amqp"));
@@ -284,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_are_delivered_under_the_names_they_were_published_to() {
+    fn origin_returns_the_published_exchange_and_key() {
         for (exchange, key) in [("amq.topic", "a.b"), ("orders", "x..y"), ("amq.fanout", "")] {
             let address = address(&named(exchange), key.as_bytes()).expect("a subject");
             assert_eq!(origin(&address), (exchange.as_bytes(), Bytes::from(key)));
@@ -293,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn reply_addresses_go_to_the_shared_space_through_the_default_exchange() {
+    fn default_exchange_routes_reply_addresses_to_the_shared_exchange() {
         let address = default_address(b"_INBOX.amqp.x");
         assert!(matches!(&address, Address::Subject(exchange_id, subject)
             if exchange_id.is_shared() && subject.is_inbox()));
@@ -302,11 +303,13 @@ mod tests {
     }
 
     #[test]
-    fn what_was_seen_is_known_for_a_moment() {
+    fn exchange_cache_entry_expires() {
         let mut known = ExchangeCache::default();
         let now = Instant::now();
         let name = ShortStr::from_static("logs");
-        let Declare::Exchange(mut declaration) = builtins().remove(0) else { panic!("a space") };
+        let Declare::Exchange(mut declaration) = builtins().remove(0) else {
+            panic!("expected an exchange")
+        };
         declaration.name = Bytes::from("logs");
         assert!(known.get(&name, now).is_none());
         known.insert(b"logs", &declaration, now);

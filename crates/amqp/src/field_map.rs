@@ -1,15 +1,15 @@
-//! The AMQP column of the field map: properties and headers, to and from the parts of a record.
+//! Converts between AMQP properties and record fields (the AMQP column of the field map).
 //!
-//! The publisher's property block travels with the record as it came, so that AMQP receivers get
-//! exactly that. What other protocols see is read from it once, at publish; what AMQP receivers see
-//! of other protocols' messages is built at delivery.
+//! The publisher's encoded properties are stored with the record, so AMQP consumers receive them
+//! unchanged. The fields for other protocols are extracted once, at publish time. For messages from
+//! other protocols, the properties are built at delivery time.
 //!
-//! | header value | others see |
+//! | header type | value in other protocols |
 //! |---|---|
-//! | long string, bytes | its bytes |
-//! | integers, booleans, timestamps | decimal digits, `true` or `false` |
+//! | long string, bytes | the bytes |
+//! | integer, boolean, timestamp | decimal digits, `true` or `false` |
 //! | void | null |
-//! | floats, decimals, tables, arrays | nothing |
+//! | float, decimal, table, array | omitted |
 
 use amqp_codec::{Properties, PropertyView, ReplyCode, Table, TableRef, TableWriter, Value};
 use bytes::Bytes;
@@ -20,27 +20,28 @@ use protocol::Message;
 use crate::error::{AmqpError, not_implemented};
 use crate::exchange;
 
-/// Delivery mode of messages that are to last.
+/// The delivery mode of persistent messages.
 const PERSISTENT: u8 = 2;
-/// The end of year 9999 in seconds since 1970: what lies beyond is no timestamp in seconds.
+/// The end of the year 9999 in Unix seconds. A larger timestamp is not in seconds and is ignored.
 const SECONDS_MAX: u64 = 253_402_300_799;
-/// Where answers go that a channel takes without a queue.
+/// The name of RabbitMQ's direct reply-to pseudo-queue.
 pub(crate) const DIRECT_REPLY_TO: &[u8] = b"amq.rabbitmq.reply-to";
 
 fn key_header() -> &'static str {
     row(Field::Key).amqp.name
 }
 
-/// Whether the message is to last.
+/// Returns `true` if the message is persistent.
 pub(crate) fn is_persistent(view: &PropertyView<'_>) -> bool {
     view.delivery_mode == Some(PERSISTENT)
 }
 
-/// What stands before publishing: what the properties may not say.
+/// Validates the properties of a published message.
 ///
 /// # Errors
 ///
-/// 406 for an expiration, a user id or routing headers that cannot stand; 540 for routing headers.
+/// Returns 406 for an invalid expiration, user ID, `CC` header or `BCC` header. Returns 540 for a
+/// non-empty `CC` or `BCC` header, because they are not implemented.
 pub(crate) fn check(view: &PropertyView<'_>, user: &[u8]) -> Result<(), AmqpError> {
     let precondition = |text: String| Err(AmqpError::new(ReplyCode::PreconditionFailed, text));
     if let Some(expiration) = view.expiration
@@ -80,13 +81,13 @@ pub(crate) fn check(view: &PropertyView<'_>, user: &[u8]) -> Result<(), AmqpErro
     Ok(())
 }
 
-/// Milliseconds, as RabbitMQ reads them: digits alone.
+/// Parses an expiration in milliseconds. Like RabbitMQ, this accepts only digits.
 fn expiration_ms(text: &[u8]) -> Option<i64> {
     let digits = !text.is_empty() && text.iter().all(u8::is_ascii_digit);
     std::str::from_utf8(text).ok().filter(|_| digits)?.parse().ok()
 }
 
-/// The record of a message. `reply_to` stands in for the property when it was rewritten.
+/// Builds the record of a published message.
 pub(crate) fn to_record(properties: &Properties, body: Bytes, unix_ms: i64) -> Record {
     let view = properties.view();
     let block = properties.as_bytes();
@@ -141,12 +142,12 @@ fn read_headers(headers: TableRef<'_>, block: &Bytes, record: &mut Record) {
     }
 }
 
-/// The same block with another reply address.
+/// Returns the properties with a different reply-to address.
 pub(crate) fn with_reply_to(properties: &Properties, reply_to: &[u8]) -> Properties {
     PropertyView { reply_to: Some(reply_to), ..properties.view() }.encode()
 }
 
-/// The property block that an AMQP receiver sees.
+/// Returns the properties to deliver to an AMQP consumer.
 pub(crate) fn properties(message: &Message, unix_ms: i64) -> Properties {
     let record = &message.record;
     let neutral = record.properties.as_deref();
@@ -176,19 +177,20 @@ pub(crate) fn properties(message: &Message, unix_ms: i64) -> Properties {
     view.encode()
 }
 
-/// Where an AMQP receiver answers to: through the default exchange.
+/// Returns the reply address as a routing key for the default exchange.
 fn reply_to(message: &Message) -> Option<Bytes> {
     if let Some(alias) = message.reply_alias.get() {
         return exchange::reply_text(alias);
     }
     match message.record.properties.as_ref()?.reply_to.as_ref()? {
         Address::Queue(name) => Some(name.clone()),
-        Address::Subject(space, subject) if space.is_shared() => exchange::reply_text(subject),
+        Address::Subject(id, subject) if id.is_shared() => exchange::reply_text(subject),
         Address::Subject(..) => None,
     }
 }
 
-/// Headers as a table, of a repeated name the last; `None` for none.
+/// Builds the header table, or returns `None` if there are no headers. The last value of a repeated
+/// name wins.
 fn headers(record: &Record) -> Option<Table> {
     if record.headers.is_empty() && record.key.is_none() {
         return None;
@@ -222,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn an_amqp_block_comes_back_byte_for_byte() {
+    fn amqp_properties_round_trip_exactly() {
         let nested = TableWriter::new().with("deep", Value::F32(1.5)).finish();
         let headers = TableWriter::new().with("t", Value::Table(nested.view())).finish();
         let view = PropertyView {
@@ -239,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn every_field_of_the_map_is_read() {
+    fn amqp_properties_map_to_record_fields() {
         let headers = TableWriter::new()
             .with("x-kafka-key", Value::LongStr(b"k1"))
             .with("trace", Value::LongStr(&[0xff, 0]))
@@ -269,7 +271,7 @@ mod tests {
             seen,
             [(&b"trace"[..], Some(&[0xff, 0][..])), (b"tries", Some(b"3")), (b"none", None),]
         );
-        let neutral = record.properties.expect("there are some");
+        let neutral = record.properties.expect("the record has properties");
         assert_eq!(neutral.content_type.as_deref(), Some(&b"text/plain"[..]));
         assert_eq!(neutral.reply_to, Some(Address::Queue(Bytes::from("answers"))));
         assert_eq!(neutral.correlation.as_deref(), Some(&b"c"[..]));
@@ -279,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_of_other_protocols_show_what_the_map_says() {
+    fn record_fields_from_other_protocols_map_to_amqp_properties() {
         let header = |name: &str, value: Option<&str>| Header {
             name: Bytes::copy_from_slice(name.as_bytes()),
             value: value.map(|value| Bytes::copy_from_slice(value.as_bytes())),
@@ -318,7 +320,7 @@ mod tests {
             ]
         );
         assert_eq!(view.content_type, Some(&b"text/plain"[..]));
-        assert_eq!(view.correlation_id, None, "no short string");
+        assert_eq!(view.correlation_id, None, "the value exceeds a short string");
         assert_eq!(view.expiration, Some(&b"5000"[..]));
         assert_eq!(view.delivery_mode, Some(2));
         assert_eq!(view.timestamp, Some(1_700_000_000));
@@ -329,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn what_rabbitmq_refuses_is_refused() {
+    fn invalid_properties_are_rejected() {
         let code = |view: PropertyView<'_>| check(&view, b"guest").map_err(|f| f.code.number());
         let plain = PropertyView::default();
         assert_eq!(code(PropertyView { expiration: Some(b"soon"), ..plain }), Err(406));

@@ -1,4 +1,4 @@
-//! From connection.start to connection.open: who speaks, and within which limits.
+//! The connection handshake from connection.start to connection.open: authentication and limits.
 
 use std::time::Duration;
 
@@ -12,8 +12,8 @@ use crate::error::{AmqpError, VHOST};
 use crate::sasl::{self, SaslError, SaslResponse};
 use crate::session::Termination;
 
-/// What the server can do, and does. `connection.blocked` joins them once the engine tells of pressure
-/// before it refuses.
+/// The capabilities that the server advertises. `connection.blocked` is not listed, because the
+/// storage engine does not signal pressure before it starts to reject writes.
 const CAPABILITIES: &[&str] = &[
     "authentication_failure_close",
     "basic.nack",
@@ -25,63 +25,63 @@ const CAPABILITIES: &[&str] = &[
     "publisher_confirms",
 ];
 
-/// The RabbitMQ whose behaviour clients find here. Some ask before they rely on it: Celery raises the
-/// prefetch of a channel that consumes with `global=true` only if it is told of RabbitMQ 3.3 or later.
+/// The RabbitMQ version that the server reports. Some clients check it: Celery, for example,
+/// chooses its prefetch behavior by whether the server is RabbitMQ 3.3 or later.
 const RABBITMQ_VERSION: &[u8] = b"3.13.0";
 
-/// What the client said about itself.
+/// The identity and capabilities of the client.
 #[derive(Debug)]
 pub(crate) struct ClientInfo {
-    /// Who it is.
+    /// The user name.
     pub(crate) user: Vec<u8>,
-    /// What it calls itself.
+    /// The `connection_name` client property.
     name: Bytes,
-    /// It wants to be told when it is not let in.
+    /// Whether the client expects connection.close when authentication fails.
     auth_failure_close: bool,
     mechanism: String,
-    /// It wants to be told when a consumer ends.
+    /// Whether the client expects basic.cancel when the server cancels a consumer.
     pub(crate) cancel_notify: bool,
-    /// It wants to be told when publishing is held up.
+    /// Whether the client expects connection.blocked and connection.unblocked.
     pub(crate) blocked_notify: bool,
 }
 
 impl ClientInfo {
-    /// Proves who it is with another secret, before the one that it came with ends.
+    /// Builds the authentication request for connection.update-secret.
     pub(crate) fn reauthenticate(&self, secret: &LongStr) -> Authenticate {
         let login = SaslResponse::new(&self.user, &secret.0);
         Authenticate { credentials: login.credentials(), client: self.name.clone() }
     }
 
-    /// Whether this is who it was found to be; nobody has no name.
+    /// Returns `true` if `user` is this client's user or is empty (anonymous).
     pub(crate) fn is_user(&self, user: &[u8]) -> bool {
         user.is_empty() || user == self.user
     }
 }
 
-/// The limits that hold for a connection.
+/// The negotiated limits of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct TuneParams {
     pub(crate) channel_max: u16,
     pub(crate) frame_max: u32,
-    /// Seconds, 0 = none.
+    /// The heartbeat interval in seconds, or 0 if heartbeats are disabled.
     pub(crate) heartbeat: u16,
 }
 
 impl Default for TuneParams {
-    /// What the server proposes.
+    /// Returns the limits that the server proposes.
     fn default() -> Self {
         Self { channel_max: 2047, frame_max: 131_072, heartbeat: 60 }
     }
 }
 
 impl TuneParams {
-    /// The heartbeat interval.
+    /// Returns the heartbeat interval, or `None` if heartbeats are disabled.
     pub(crate) fn interval(&self) -> Option<Duration> {
         (self.heartbeat > 0).then(|| Duration::from_secs(self.heartbeat.into()))
     }
 }
 
-/// The first method.
+/// Builds connection.start.
 pub(crate) fn start(peer: &Peer) -> connection::Start {
     connection::Start {
         version_major: 0,
@@ -109,17 +109,17 @@ fn server_properties(peer: &Peer) -> Table {
         .finish()
 }
 
-/// Any other method than the one that is due.
+/// Returns the error for a frame that is out of sequence in the handshake.
 pub(crate) fn unexpected() -> AmqpError {
     AmqpError::new(ReplyCode::ChannelError, "unexpected frame before the connection is open")
 }
 
-/// What the client can do, and who it says it is: as clients of RabbitMQ, it calls itself by its
-/// `connection_name`.
+/// Extracts the client's capabilities and credentials from connection.start-ok. As in RabbitMQ, the
+/// client's name is its `connection_name` property.
 ///
 /// # Errors
 ///
-/// 503 for a mechanism that was not offered, 403 for a response that is none of it.
+/// Returns 503 for a mechanism that was not offered and 403 for a malformed SASL response.
 pub(crate) fn start_ok(ok: connection::StartOk) -> Result<(ClientInfo, Authenticate), Termination> {
     let id = (connection::CLASS_ID, connection::StartOk::METHOD_ID);
     let properties = ok.client_properties.view();
@@ -153,7 +153,8 @@ pub(crate) fn start_ok(ok: connection::StartOk) -> Result<(ClientInfo, Authentic
     }
 }
 
-/// Nobody is logged in: 403, but for clients without the capability to be told so, who are dropped.
+/// Ends a connection whose login failed. Clients with the `authentication_failure_close` capability
+/// get 403, and other clients are disconnected without a reply.
 pub(crate) fn login_refused(client: &ClientInfo) -> Termination {
     let text = format!(
         "Login was refused using authentication mechanism {}. For details see the broker logfile.",
@@ -166,7 +167,8 @@ pub(crate) fn login_refused(client: &ClientInfo) -> Termination {
     }
 }
 
-/// The broker does not let the client in: 530 if there are too many already, as RabbitMQ has it.
+/// Maps a rejected authentication to its error. A connection limit is reported as 530, as in
+/// RabbitMQ.
 pub(crate) fn authentication_failed(client: &ClientInfo, reply: &Reply) -> Termination {
     let Reply::Error(rejection @ RequestError::Limit(_)) = reply else {
         return login_refused(client);
@@ -176,17 +178,17 @@ pub(crate) fn authentication_failed(client: &ClientInfo, reply: &Reply) -> Termi
     AmqpError::new(ReplyCode::NotAllowed, text).into()
 }
 
-/// The limits that the server proposes.
+/// Builds connection.tune.
 pub(crate) fn tune() -> connection::Tune {
     let TuneParams { channel_max, frame_max, heartbeat } = TuneParams::default();
     connection::Tune { channel_max, frame_max, heartbeat }
 }
 
-/// The limits that hold.
+/// Validates connection.tune-ok and returns the negotiated limits.
 ///
 /// # Errors
 ///
-/// 530 for what lies outside of the server's.
+/// Returns 530 if a value is outside the range that the server allows.
 pub(crate) fn tune_ok(ok: &connection::TuneOk) -> Result<TuneParams, AmqpError> {
     let server = TuneParams::default();
     within("channel_max", ok.channel_max.into(), 1, server.channel_max.into())?;
@@ -209,13 +211,14 @@ fn within(field: &str, value: u32, min: u32, max: u32) -> Result<(), AmqpError> 
     Err(error.with_method((connection::CLASS_ID, connection::Tune::METHOD_ID)))
 }
 
-/// The tenant that a virtual host names; `/` is the client's own.
+/// Returns the tenant that the virtual host names, or `None` for `/`, which is the user's own
+/// tenant.
 pub(crate) fn tenant(open: &connection::Open) -> Option<Bytes> {
     let name = open.virtual_host.as_bytes();
     (name != VHOST.as_bytes()).then(|| Bytes::copy_from_slice(name))
 }
 
-/// The client does not get into its virtual host: 530, in RabbitMQ's words.
+/// Returns RabbitMQ's 530 error for a virtual host that is missing or not permitted.
 pub(crate) fn vhost_access_refused(client: &ClientInfo, tenant: &[u8], reply: &Reply) -> AmqpError {
     let vhost = String::from_utf8_lossy(tenant);
     let text = if let Reply::Error(RequestError::NotFound) = reply {
@@ -228,7 +231,8 @@ pub(crate) fn vhost_access_refused(client: &ClientInfo, tenant: &[u8], reply: &R
         .with_method((connection::CLASS_ID, connection::Open::METHOD_ID))
 }
 
-/// A name without the line breaks that RabbitMQ strips; a copy, so that it holds no read buffer.
+/// Removes line breaks from a name, as RabbitMQ does. The result is a copy and does not keep the
+/// read buffer alive.
 pub(crate) fn stripped(name: &ShortStr) -> ShortStr {
     let kept: Vec<u8> =
         name.as_bytes().iter().copied().filter(|byte| !matches!(byte, b'\r' | b'\n')).collect();
@@ -245,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn limits_outside_of_the_servers_are_refused_in_rabbitmqs_words() {
+    fn tune_ok_outside_server_limits_gets_rabbitmq_errors() {
         assert!(tuned(2047, 131_072).is_ok());
         assert!(tuned(1, 4096).is_ok());
         assert_eq!(

@@ -1,30 +1,30 @@
-//! AMQP 0-9-1 sessions as pure state machines, as RabbitMQ's clients expect them.
+//! AMQP 0-9-1 sessions that are compatible with RabbitMQ, as state machines without I/O.
 //!
 //! ```text
-//! session     one connection: hello, login, tuning, then frames; heartbeats; how it ends
-//! handshake   connection.start to connection.open, what is advertised
-//! running     an open connection: its channels, consumers and publishes in flight
-//! dispatch    frames and methods to the part that answers them
-//! channel     what one channel remembers: content coming in, settings, consumers
-//! topology    exchange.* and queue.* to requests, bind the same for bindings
+//! session     the connection lifecycle: protocol header, handshake, heartbeats, close
+//! handshake   connection.start to connection.open; sasl parses the credentials
+//! connection  an open connection: channels, consumers and in-flight publishes
+//! dispatch    passes frames and methods to their handlers
+//! channel     channel state: incoming content, settings, consumers
+//! topology    exchange.* and queue.* methods; bind builds bindings
 //! consume     basic.qos, consume, cancel, get
-//! publish     basic.publish to a request, confirms and returns
-//! settle      ack, nack, reject, recover against the ledger of what is unsettled
-//! deliver     deliveries and pulled messages to frames
-//! reply       answers of the broker to replies on the wire
-//! exchange    kinds, predeclared exchanges, routing keys and binding keys to subjects
-//! arguments   x-arguments: accepted, refused, compared
-//! field_map   properties and headers to and from the parts of a record
-//! dead_letter headers of messages that queues gave up or handed out before
-//! failure     RabbitMQ's codes and texts
+//! publish     basic.publish, confirms and returns
+//! settle      basic.ack, nack, reject, recover; unacked tracks the deliveries
+//! deliver     encodes deliveries and basic.get results
+//! reply       completes methods when the broker replies
+//! exchange    exchange types, predeclared exchanges, routing and binding keys
+//! arguments   validates and compares x-arguments
+//! field_map   converts between properties and record fields
+//! dead_letter x-death and delivery count headers
+//! error       RabbitMQ's reply codes and texts
 //! ```
 //!
-//! A method that needs an answer from the broker is a state ([`running::Waiting`]); until the answer
-//! comes, nothing further is read from the connection. So replies are in order by construction.
-//! Publishes alone are in flight side by side; methods that look at queues wait for them.
+//! While a method waits for the broker (`connection::PendingMethod`), the connection reads no
+//! further input, so replies are always in order. Only publishes are pipelined, and methods that
+//! inspect queues wait for them.
 //!
-//! Absent: sockets, clocks, routing, queues (the broker), and of the protocol: transactions, AMQP
-//! 1.0, streams as queues. What is absent is refused, never ignored.
+//! The broker implements routing and queues. Transactions, stream queues and AMQP 1.0 are not
+//! implemented. Requests for them are rejected, not ignored.
 
 mod arguments;
 mod bind;
@@ -54,7 +54,7 @@ use protocol::{Declare, Message, Now, Peer, Protocol, Session};
 
 use crate::session::AmqpSession;
 
-/// AMQP 0-9-1, for the server's registry.
+/// The AMQP 0-9-1 protocol, for the server's registry.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Amqp;
 

@@ -1,11 +1,11 @@
-//! Names that the server makes up: queues, consumer tags, reply addresses.
+//! Generates queue names, consumer tags and reply addresses.
 
 use bytes::Bytes;
 use model::subject::Subject;
 
 const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
 
-/// A source of unpredictable names; one per connection.
+/// A per-connection generator of unpredictable names.
 #[derive(Debug)]
 pub(crate) struct NameGenerator(u64);
 
@@ -24,14 +24,14 @@ impl NameGenerator {
         Bytes::from(format!("amq.ctag-{}", self.token()))
     }
 
-    /// An address of the shared space that answers come to, live only: an inbox whose name cannot be
-    /// guessed, so that no right is needed to listen there.
+    /// Returns a transient inbox subject on the shared exchange. Its name cannot be guessed, so
+    /// subscribing to it needs no permission.
     pub(crate) fn reply(&mut self) -> Subject {
         Subject::from_canonical(Bytes::from(format!("_INBOX/{}", self.token())))
             .expect("letters, digits, dashes and underscores under a fixed prefix")
     }
 
-    /// 128 bits as 22 characters.
+    /// Returns 128 random bits encoded as 22 characters.
     fn token(&mut self) -> String {
         let bits = u128::from(self.next()) << 64 | u128::from(self.next());
         (0..22)
@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_differ_and_have_rabbitmqs_form() {
+    fn generated_names_are_unique_and_have_rabbitmq_format() {
         let mut names = NameGenerator::new(7);
         let first = names.queue();
         assert!(first.starts_with(b"amq.gen-"));
@@ -66,7 +66,7 @@ mod tests {
         assert_ne!(NameGenerator::new(8).queue(), first);
         let inbox = names.reply();
         assert!(inbox.is_inbox());
-        let name = inbox.tokens().nth(1).expect("a name of its own");
-        assert!(name.len() >= 16, "else it needs a right: {inbox}");
+        let name = inbox.tokens().nth(1).expect("a random token");
+        assert!(name.len() >= 16, "a shorter inbox name would need a permission: {inbox}");
     }
 }

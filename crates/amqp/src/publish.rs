@@ -1,9 +1,10 @@
-//! basic.publish: content in, a request out; its answer becomes a return, a confirm or a failure.
+//! basic.publish: assembles the content, submits it to the broker and turns the reply into a
+//! return, a confirm or an exception.
 //!
 //! ```text
-//! persistent         answered when it is stored
-//! transient          answered when it is routed
-//! neither confirmed, mandatory nor persistent: not answered at all
+//! persistent   the broker replies when the message is stored
+//! transient    the broker replies when the message is routed
+//! transient, without confirms and not mandatory: no reply is requested
 //! ```
 
 use amqp_codec::{ContentHeader, ReplyCode, ShortStr, basic};
@@ -21,14 +22,14 @@ use crate::field_map;
 use crate::handshake::stripped;
 use crate::session::{Context, Termination};
 
-/// Most bytes of unfinished messages on all channels of a connection.
+/// The maximum total size of incomplete messages on all channels of a connection.
 const ASSEMBLING_MAX: usize = 64 << 20;
 
-/// Class and method of what fails here.
+/// The class ID and method ID of basic.publish.
 const PUBLISH: (u16, u16) = (basic::CLASS_ID, basic::Publish::METHOD_ID);
 
 impl OpenConnection {
-    /// The method alone; its content follows.
+    /// Handles the basic.publish method frame, which precedes the content.
     pub(crate) fn publish_method(
         &mut self,
         cx: &mut Context<'_>,
@@ -58,7 +59,7 @@ impl OpenConnection {
         }
     }
 
-    /// The same once the exchange is known.
+    /// Continues basic.publish once the exchange is known.
     pub(crate) fn publish_to(
         &mut self,
         number: u16,
@@ -166,7 +167,8 @@ impl OpenConnection {
         };
         let record = field_map::to_record(&properties, body.clone(), cx.now.unix_ms);
         let ack_level = if persistent { AckLevel::Stored } else { AckLevel::Routed };
-        // Without confirms nobody would hear of a refusal.
+        // Without confirms the publisher cannot be told about a rejection, so the broker waits for
+        // capacity instead.
         let block_when_full = persistent && channel.confirms.is_none();
         let request = Request::Publish(Publish {
             routing_headers,
@@ -200,7 +202,7 @@ impl OpenConnection {
         Ok(())
     }
 
-    /// The broker's answer to a publish.
+    /// Handles the broker's reply to a publish.
     pub(crate) fn on_published(
         &mut self,
         cx: &mut Context<'_>,
@@ -248,7 +250,7 @@ impl OpenConnection {
         }
     }
 
-    /// A publish that asked for no answer was refused: the right is missing.
+    /// Closes the channel whose publish, sent without a request for a reply, was denied permission.
     pub(crate) fn on_publish_denied(
         &mut self,
         cx: &mut Context<'_>,
@@ -264,13 +266,14 @@ impl OpenConnection {
         self.on_error(cx, number, PUBLISH, error)
     }
 
-    /// Class and method that a failed publish names.
+    /// Returns the class ID and method ID to report for a failed publish.
     pub(crate) const fn publish_id() -> (u16, u16) {
         PUBLISH
     }
 }
 
-/// Whether somebody took the message. A queue that is not there takes nothing.
+/// Returns `true` if the message was routed to a queue or subscriber. A missing queue counts as
+/// unroutable.
 fn was_routed(reply: &Reply, to_queue: bool) -> Result<bool, &RequestError> {
     if let Reply::Published(published) = reply {
         return Ok(published.matched > 0 || published.queues > 0);
@@ -281,7 +284,7 @@ fn was_routed(reply: &Reply, to_queue: bool) -> Result<bool, &RequestError> {
     if unroutable { Ok(false) } else { Err(rejection) }
 }
 
-/// The default exchange is called so where it has to have a name.
+/// Returns the resource for error texts, in which the default exchange is called `amq.default`.
 fn exchange_resource(exchange: &ShortStr) -> Resource<'_> {
     Resource::Exchange(if exchange.is_empty() { b"amq.default" } else { exchange.as_bytes() })
 }
@@ -291,7 +294,7 @@ fn internal(exchange: &ShortStr) -> AmqpError {
     AmqpError::new(ReplyCode::AccessRefused, text)
 }
 
-/// basic.return, before the confirm of the same message.
+/// Sends basic.return, which must precede the confirm of the same message.
 fn send_return(
     cx: &mut Context<'_>,
     number: u16,

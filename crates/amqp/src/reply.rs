@@ -1,7 +1,7 @@
-//! Answers of the broker to replies on the wire.
+//! Completes pending methods when the broker replies.
 #![expect(
     clippy::wildcard_enum_match_arm,
-    reason = "any answer but the one hoped for is a refusal, or breaks the contract"
+    reason = "every reply other than the expected one is handled as an error"
 )]
 
 use amqp_codec::{ReplyCode, ShortStr, basic, connection, exchange, queue};
@@ -21,7 +21,7 @@ use crate::session::{Context, Termination};
 type MethodResult = Result<(), AmqpError>;
 
 impl OpenConnection {
-    /// One answer.
+    /// Handles a reply from the broker.
     pub(crate) fn on_reply(
         &mut self,
         cx: &mut Context<'_>,
@@ -49,7 +49,8 @@ impl OpenConnection {
                     Err(AmqpError::new(ReplyCode::NotAllowed, text))
                 }
             },
-            // These two leave something with the broker even if the channel failed meanwhile.
+            // Consume and Get change broker state that must be undone if the channel was closed in
+            // the meantime.
             Continuation::Consume { number, consumer, queue, nowait } => {
                 self.on_consume(cx, number, consumer, &queue, nowait, &reply)
             }
@@ -184,7 +185,7 @@ impl OpenConnection {
         })
     }
 
-    /// What a description says about an exchange.
+    /// Caches and returns the exchange in a lookup reply.
     fn cache_exchange(
         &mut self,
         cx: &Context<'_>,
@@ -268,7 +269,7 @@ impl OpenConnection {
         if let Reply::Error(RequestError::NotFound) = reply
             && bind.unbind
         {
-            // What is not there is not bound: unbinding it is done.
+            // Unbinding from an exchange that does not exist succeeds.
             self.send_bind_ok(cx, number, &bind);
             return Ok(());
         }
@@ -318,7 +319,7 @@ impl OpenConnection {
                 if let Some(difference) = arguments::queue_difference(declaration, existing) {
                     return Err(difference);
                 }
-                // The same in other words: an integer of another width.
+                // The arguments differ only in their encoding, such as the width of an integer.
                 let id = (queue::CLASS_ID, queue::Declare::METHOD_ID);
                 let request = Request::DescribeQueue(name.clone().into_bytes());
                 self.submit(cx, number, id, Continuation::CheckQueue { name, nowait }, request);
@@ -377,7 +378,7 @@ impl OpenConnection {
     }
 }
 
-/// What was missing or refused when a binding was.
+/// Returns the resource to name in the error of a failed bind.
 fn bind_resource(bind: &BindRequest) -> Resource<'_> {
     match &bind.target {
         BindDestination::Queue(name) => Resource::Queue(name.as_bytes()),
@@ -385,7 +386,7 @@ fn bind_resource(bind: &BindRequest) -> Resource<'_> {
     }
 }
 
-/// The failure of an answer that is not the one hoped for.
+/// Converts a reply other than the expected one to an exception.
 fn reply_error(object: &Resource<'_>, reply: &Reply) -> AmqpError {
     match reply {
         Reply::Error(rejection) => object.rejected(rejection),

@@ -1,17 +1,18 @@
-//! Who the client says it is: the PLAIN, AMQPLAIN and EXTERNAL mechanisms.
+//! Parses the SASL mechanisms PLAIN, AMQPLAIN and EXTERNAL.
 //!
-//! What is checked here is the form; who is let in decides the broker.
+//! This module checks only the syntax. The broker verifies the credentials.
 
 use amqp_codec::{LongStr, Table, Value};
 use bytes::Bytes;
 use protocol::{Credentials, Secret};
 
-/// The mechanisms, the preferred one first. Only who comes encrypted can have a certificate.
+/// Returns the offered mechanisms in order of preference. EXTERNAL needs a client certificate and
+/// is offered only over TLS.
 pub(crate) fn mechanisms(encrypted: bool) -> &'static str {
     if encrypted { "PLAIN AMQPLAIN EXTERNAL" } else { "PLAIN AMQPLAIN" }
 }
 
-/// A name, and the password that is to prove it.
+/// A user name and password.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct SaslResponse {
     pub(crate) user: Vec<u8>,
@@ -23,8 +24,8 @@ impl SaslResponse {
         Self { user: user.to_vec(), password: Secret(Bytes::copy_from_slice(password)) }
     }
 
-    /// What it presents. A guest whose password is `guest` is what clients say whom nobody told
-    /// who they are: nothing.
+    /// Returns the credentials. `guest` with the password `guest` is the default of unconfigured
+    /// clients and counts as anonymous.
     pub(crate) fn credentials(&self) -> Credentials {
         if self.user.is_empty() || self.user == b"guest" && &self.password.0[..] == b"guest" {
             return Credentials::None;
@@ -36,21 +37,21 @@ impl SaslResponse {
     }
 }
 
-/// Why nobody is logged in.
+/// The reason why a SASL response could not be parsed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SaslError {
-    /// None of ours.
+    /// The mechanism is not supported.
     Mechanism,
-    /// The response is not what the mechanism says.
+    /// The response is malformed.
     Response,
 }
 
-/// Who the response to connection.start says that the client is: a name and a password.
+/// Parses the SASL response in connection.start-ok.
 pub(crate) fn read(mechanism: &[u8], response: &LongStr) -> Result<SaslResponse, SaslError> {
     match mechanism {
         b"PLAIN" => plain(&response.0),
         b"AMQPLAIN" => amqplain(response),
-        // The certificate says who it is.
+        // The client certificate identifies the user.
         b"EXTERNAL" => Ok(SaslResponse::default()),
         _ => Err(SaslError::Mechanism),
     }
@@ -65,7 +66,7 @@ fn plain(response: &[u8]) -> Result<SaslResponse, SaslError> {
     }
 }
 
-/// A table without its length: LOGIN and PASSWORD.
+/// Parses AMQPLAIN: a field table without a length prefix that has the keys LOGIN and PASSWORD.
 fn amqplain(response: &LongStr) -> Result<SaslResponse, SaslError> {
     let table = Table::checked(response.0.clone()).map_err(|_| SaslError::Response)?;
     match (table.view().get("LOGIN"), table.view().get("PASSWORD")) {
@@ -83,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_mechanisms_name_the_user() {
+    fn sasl_plain_and_amqplain_yield_the_same_credentials() {
         let plain = LongStr::from_static("\0guest\0secret");
         let guest = SaslResponse::new(b"guest", b"secret");
         assert_eq!(read(b"PLAIN", &plain), Ok(guest.clone()));
@@ -96,13 +97,13 @@ mod tests {
     }
 
     #[test]
-    fn a_guest_presents_nothing() {
+    fn default_guest_credentials_are_anonymous() {
         assert!(SaslResponse::new(b"guest", b"guest").credentials().is_none());
         assert!(!SaslResponse::new(b"guest", b"secret").credentials().is_none());
     }
 
     #[test]
-    fn responses_of_another_form_log_nobody_in() {
+    fn malformed_sasl_response_is_rejected() {
         let response = LongStr::from_static("guest");
         assert_eq!(read(b"PLAIN", &response), Err(SaslError::Response));
         assert_eq!(read(b"AMQPLAIN", &response), Err(SaslError::Response));

@@ -1,13 +1,13 @@
-//! One AMQP connection: from the protocol header to the last close-ok.
+//! The lifecycle of an AMQP connection, from the protocol header to close-ok.
 //!
 //! ```text
-//! Hello --header--> Starting --start-ok, login--> Tuning --tune-ok--> Opening --open--> Running
-//!                       \_______________________\______________\__________\_____________/
-//!                                               failure: Closing, until close-ok or 30 s
+//! AwaitingHeader -> Starting -> Authenticating -> Tuning -> Opening -> [SelectingVhost] -> Open
+//!
+//! a connection exception leads to Closing, which lasts until close-ok or for 30 s
 //! ```
 //!
-//! Heartbeats: one is sent after half the interval without a frame; a peer that is silent for two
-//! intervals is dropped (AMQP 0-9-1 §4.2.7). Any byte counts as a sign of life.
+//! The server sends a heartbeat after half the interval without outgoing frames. It disconnects a
+//! peer that is silent for two intervals (AMQP 0-9-1 §4.2.7). Any received byte counts as activity.
 
 use std::time::{Duration, Instant};
 
@@ -24,19 +24,19 @@ use crate::error::AmqpError;
 use crate::handshake::{self, ClientInfo, TuneParams};
 use crate::names::NameGenerator;
 
-/// How long a client may take to open its connection.
+/// The time within which a client must complete the handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long close-ok is waited for.
+/// The time to wait for close-ok.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Largest frame before the tuning.
+/// The maximum frame size before tuning.
 const FRAME_MAX_UNTUNED: u32 = 8192;
 
-/// Why a connection stops being served.
+/// The reason why a connection ends.
 #[derive(Debug)]
 pub(crate) enum Termination {
-    /// The client is to be told so with connection.close.
+    /// A connection exception that must be sent with connection.close.
     Error(AmqpError),
-    /// All is said.
+    /// The socket is closed without a further frame.
     Close(Close),
 }
 
@@ -46,7 +46,7 @@ impl From<AmqpError> for Termination {
     }
 }
 
-/// What handlers work with besides their own state.
+/// The current time and the outbox, which are passed to every handler.
 #[derive(Debug)]
 pub(crate) struct Context<'a> {
     pub(crate) now: Now,
@@ -61,31 +61,31 @@ impl Context<'_> {
 
 #[derive(Debug)]
 enum Stage {
-    /// Nothing but the protocol header is understood.
+    /// The protocol header is expected.
     AwaitingHeader,
     /// connection.start was sent.
     Starting,
-    /// The client said who it is.
+    /// The broker is verifying the client's credentials.
     Authenticating(Box<ClientInfo>),
     /// connection.tune was sent.
     Tuning(Box<ClientInfo>),
-    /// connection.open is awaited.
+    /// connection.open is expected.
     Opening(Box<ClientInfo>, TuneParams),
-    /// The client wants to go to a tenant, its virtual host.
+    /// The broker is checking access to the tenant that the virtual host names.
     SelectingVhost(Box<ClientInfo>, TuneParams, Bytes),
     Open(Box<OpenConnection>),
-    /// connection.close was sent, and close-ok is awaited; everything else is dropped.
+    /// connection.close was sent. All frames other than close and close-ok are discarded.
     Closing(Close),
 }
 
-/// A client connection.
+/// The state of an AMQP client connection.
 #[derive(Debug)]
 pub(crate) struct AmqpSession {
     peer: Peer,
     stage: Stage,
-    /// Publishing is held up; who is not open yet hears of it later.
+    /// Whether publishing is blocked. It is remembered here until the connection is open.
     blocked: bool,
-    /// When the connection came, then when its closing began.
+    /// The time at which the connection was accepted or, later, at which it started closing.
     since: Instant,
     last_received: Instant,
     last_sent: Instant,
@@ -123,7 +123,7 @@ impl AmqpSession {
                     let lost = error.code == ReplyCode::FrameError;
                     let close = self.fail(cx, AmqpError::from(error));
                     if lost {
-                        // Where the next frame begins is not known any more.
+                        // The frame boundaries are lost, so close-ok could not be read.
                         return Err(close);
                     }
                 }
@@ -181,7 +181,7 @@ impl AmqpSession {
         self.handle_result(cx, result)
     }
 
-    /// One frame of the handshake.
+    /// Handles one frame of the handshake.
     fn handshake(&mut self, cx: &mut Context<'_>, frame: Frame) -> Result<(), Termination> {
         let heartbeat = frame == Frame::Heartbeat;
         let Frame::Method { channel: 0, method: Method::Connection(method) } = frame else {
@@ -216,7 +216,7 @@ impl AmqpSession {
         Ok(())
     }
 
-    /// The connection is open.
+    /// Sends connection.open-ok and returns the open stage.
     fn open(&self, cx: &mut Context<'_>, client: ClientInfo, params: TuneParams) -> Stage {
         cx.send(0, connection::OpenOk::default());
         let names = NameGenerator::new(self.peer.seed);
@@ -226,7 +226,7 @@ impl AmqpSession {
         Stage::Open(Box::new(open_connection))
     }
 
-    /// It was found out whether the client may go to its virtual host.
+    /// Handles the result of the virtual host access check.
     fn on_vhost_selected(
         &mut self,
         cx: &mut Context<'_>,
@@ -241,7 +241,7 @@ impl AmqpSession {
         Ok(())
     }
 
-    /// The client is who it said.
+    /// Sends connection.tune after successful authentication.
     fn on_authenticated(&mut self, cx: &mut Context<'_>) {
         if let Stage::Authenticating(client) = std::mem::replace(&mut self.stage, Stage::Starting) {
             cx.send(0, handshake::tune());
@@ -264,7 +264,7 @@ impl AmqpSession {
         }
     }
 
-    /// Tells the client why its connection ends; what comes now is dropped.
+    /// Sends connection.close and starts discarding further input.
     fn fail(&mut self, cx: &mut Context<'_>, error: AmqpError) -> Close {
         let reason = if error.code == ReplyCode::AccessRefused {
             Close::Rejected(error.text.clone())
@@ -304,7 +304,8 @@ impl AmqpSession {
                     Err(Termination::Close(close)) => Err(close),
                 }
             }
-            // What a consumer gets is not held back here, and its socket tells a publisher to wait.
+            // No action is needed: deliveries are not buffered here, and TCP backpressure throttles
+            // publishers.
             Notice::PermissionsReduced(_) | Notice::Throttled(_) => Ok(()),
             Notice::SessionTakenOver => Err(Close::SessionTakenOver),
             Notice::Kicked => {
@@ -312,7 +313,7 @@ impl AmqpSession {
                 Err(self.fail(cx, AmqpError::new(ReplyCode::ConnectionForced, text)))
             }
             Notice::SlowReceiver => {
-                let text = "the client does not read what it subscribed to";
+                let text = "slow consumer: the client is not reading its deliveries";
                 Err(self.fail(cx, AmqpError::new(ReplyCode::ResourceError, text)))
             }
             Notice::ConsumerCancelled(number) => {
@@ -356,7 +357,7 @@ impl AmqpSession {
             Stage::Open(open_connection) => {
                 let Some(interval) = open_connection.params.interval() else { return Ok(()) };
                 if open_connection.pending_method.is_some() {
-                    // Nothing is read meanwhile, so that its silence says nothing.
+                    // The session is not reading, so the client's heartbeats cannot be observed.
                     self.last_received = now;
                 }
                 if now >= self.last_received + interval * 2 {
@@ -380,7 +381,7 @@ fn close_method(error: &AmqpError) -> connection::Close {
     }
 }
 
-/// The answer to any other protocol is the header of this one (AMQP 0-9-1 §4.2.2).
+/// Answers an unsupported protocol header with the supported one (AMQP 0-9-1 §4.2.2).
 fn reject_protocol(cx: &mut Context<'_>, unsupported: UnsupportedProtocol) -> Close {
     cx.out.buffer().put_slice(&protocol_header::HEADER);
     Close::Violation(unsupported.to_string())

@@ -1,4 +1,4 @@
-//! ack, nack, reject and recover, against the ledger of what a channel has unsettled.
+//! basic.ack, basic.nack, basic.reject and basic.recover.
 
 use amqp_codec::basic;
 use protocol::{Delivery, DeliveryTag, Request, Settle, Settlement};
@@ -7,7 +7,7 @@ use crate::connection::OpenConnection;
 use crate::error::{AmqpError, not_implemented, unknown_delivery_tag};
 use crate::session::Context;
 
-/// Settles deliveries; what is settled alike one after the other is one request.
+/// Settles deliveries. Consecutive settlements of the same kind are merged into one request.
 pub(crate) fn settle(cx: &mut Context<'_>, mut tags: Vec<DeliveryTag>, outcome: Settlement) {
     if tags.is_empty() {
         return;
@@ -21,7 +21,7 @@ pub(crate) fn settle(cx: &mut Context<'_>, mut tags: Vec<DeliveryTag>, outcome: 
     cx.out.send_oneway(Request::Settle(Settle { tags, outcome }));
 }
 
-/// Gives back what came for nobody.
+/// Requeues deliveries that were never sent to a consumer.
 pub(crate) fn requeue_all(cx: &mut Context<'_>, deliveries: &[Delivery]) {
     let tags = deliveries.iter().filter_map(|delivery| delivery.tag).collect();
     settle(cx, tags, Settlement::RequeueUndelivered);
@@ -61,7 +61,7 @@ impl OpenConnection {
         Ok(())
     }
 
-    /// Gives back everything that is unsettled.
+    /// Requeues all unacknowledged deliveries of the channel.
     pub(crate) fn recover(
         &mut self,
         cx: &mut Context<'_>,
@@ -77,7 +77,8 @@ impl OpenConnection {
         Ok(())
     }
 
-    /// What a delivery tag stands for; 0 with `multiple` is everything.
+    /// Removes and returns the deliveries that a delivery tag selects. Tag 0 with `multiple`
+    /// selects all.
     fn collect(
         &mut self,
         number: u16,

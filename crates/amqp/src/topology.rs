@@ -1,4 +1,4 @@
-//! exchange.* and queue.* to requests.
+//! Translates exchange.* and queue.* methods to broker requests.
 
 use amqp_codec::{ReplyCode, ShortStr, exchange, queue};
 use bytes::Bytes;
@@ -16,7 +16,7 @@ use crate::field_map::DIRECT_REPLY_TO;
 use crate::handshake::stripped;
 use crate::session::Context;
 
-/// Names that begin so are the server's.
+/// The name prefix that is reserved for the server.
 const RESERVED: &[u8] = b"amq.";
 
 fn id(class_id: u16, method_id: u16) -> (u16, u16) {
@@ -132,7 +132,7 @@ impl OpenConnection {
         }
     }
 
-    /// A queue's name; the empty one stands for the queue declared last on this channel.
+    /// Resolves a queue name. An empty name refers to the last queue declared on the channel.
     pub(crate) fn queue_name(
         &mut self,
         number: u16,
@@ -194,7 +194,7 @@ impl OpenConnection {
             return Err(object.reserved());
         }
         if std::str::from_utf8(name.as_bytes()).is_err() {
-            let text = "the name of an exchange must be UTF-8";
+            let text = "an exchange name must be valid UTF-8";
             return Err(AmqpError::new(ReplyCode::PreconditionFailed, text));
         }
         let request = Request::Declare(Declare::Exchange(declaration.clone()));
@@ -237,7 +237,8 @@ impl OpenConnection {
         Ok(())
     }
 
-    /// Ties or unties a queue or an exchange; what that means depends on the source's kind.
+    /// Binds or unbinds a queue or exchange. The source exchange is looked up first, because its
+    /// type determines the filter.
     fn bind(
         &mut self,
         cx: &mut Context<'_>,
@@ -259,7 +260,7 @@ impl OpenConnection {
         }
     }
 
-    /// The same once the source is known.
+    /// Continues a bind or unbind once the source exchange is known.
     pub(crate) fn bind_from(
         &mut self,
         cx: &mut Context<'_>,
@@ -278,7 +279,7 @@ impl OpenConnection {
         Ok(())
     }
 
-    /// The answer that a binding owes.
+    /// Sends bind-ok or unbind-ok, unless `nowait` is set.
     pub(crate) fn send_bind_ok(&mut self, cx: &mut Context<'_>, number: u16, bind: &BindRequest) {
         if bind.nowait {
             return;
@@ -351,7 +352,8 @@ impl OpenConnection {
         Ok(())
     }
 
-    /// The queue stands, with so many ready messages and consumers.
+    /// Records the queue as the channel's last declared queue and sends declare-ok, unless `nowait`
+    /// is set.
     pub(crate) fn send_queue_declare_ok(
         &mut self,
         cx: &mut Context<'_>,
@@ -382,9 +384,9 @@ fn bind_id(bind: &BindRequest) -> (u16, u16) {
     }
 }
 
-/// A predeclared exchange as its declaration.
+/// Returns the declaration of a predeclared exchange, for the equivalence check.
 fn predeclared_declaration(
-    wanted: &ExchangeDeclaration,
+    requested: &ExchangeDeclaration,
     exchange: &ExchangeInfo,
 ) -> ExchangeDeclaration {
     ExchangeDeclaration {
@@ -393,6 +395,6 @@ fn predeclared_declaration(
         auto_delete: false,
         internal: exchange.internal,
         builtin: true,
-        ..wanted.clone()
+        ..requested.clone()
     }
 }

@@ -1,7 +1,8 @@
-//! The deliveries of one channel that wait for an acknowledgement.
+//! Tracks the unacknowledged deliveries of a channel.
 //!
-//! Delivery tags only grow, so the ledger is sorted as it is filled. What is settled out of order
-//! leaves a hole until the holes are half of it: settling is cheap wherever it hits.
+//! Delivery tags only increase, so the entries are always sorted. An out-of-order acknowledgement
+//! leaves a hole, and holes are removed once they make up half of the entries. Acknowledgements are
+//! therefore cheap at any position.
 
 use std::collections::VecDeque;
 
@@ -10,11 +11,11 @@ use protocol::DeliveryTag;
 #[derive(Clone, Copy, Debug)]
 struct Entry {
     delivery_tag: u64,
-    /// `None` once it is settled.
+    /// `None` once the delivery is settled.
     tag: Option<DeliveryTag>,
 }
 
-/// A ledger of deliveries by delivery tag.
+/// The unacknowledged deliveries, ordered by delivery tag.
 #[derive(Debug, Default)]
 pub(crate) struct UnackedDeliveries {
     entries: VecDeque<Entry>,
@@ -22,7 +23,7 @@ pub(crate) struct UnackedDeliveries {
 }
 
 impl UnackedDeliveries {
-    /// A delivery went out; `delivery_tag` is higher than all before it.
+    /// Adds a delivery. `delivery_tag` must be greater than all earlier tags.
     pub(crate) fn push(&mut self, delivery_tag: u64, tag: DeliveryTag) {
         self.entries.push_back(Entry { delivery_tag, tag: Some(tag) });
     }
@@ -37,7 +38,7 @@ impl UnackedDeliveries {
         self.entries.get(at)?.tag.map(|_| at)
     }
 
-    /// Takes one; `None` if it is not unsettled.
+    /// Removes one delivery. Returns `None` if it is unknown or already settled.
     pub(crate) fn take(&mut self, delivery_tag: u64) -> Option<DeliveryTag> {
         let at = self.position(delivery_tag)?;
         let tag = self.entries.get_mut(at)?.tag.take()?;
@@ -53,7 +54,8 @@ impl UnackedDeliveries {
         Some(tag)
     }
 
-    /// Takes all up to and with this one into `out`; `false` if it is not unsettled.
+    /// Moves all deliveries up to and including `delivery_tag` to `out`. Returns `false` if that
+    /// delivery is unknown or already settled.
     pub(crate) fn take_through(&mut self, delivery_tag: u64, out: &mut Vec<DeliveryTag>) -> bool {
         let Some(at) = self.position(delivery_tag) else { return false };
         for entry in self.entries.drain(..=at) {
@@ -69,7 +71,7 @@ impl UnackedDeliveries {
         true
     }
 
-    /// Takes everything, in the order of delivery.
+    /// Removes all deliveries and returns them in delivery order.
     pub(crate) fn take_all(&mut self) -> Vec<DeliveryTag> {
         self.holes = 0;
         std::mem::take(&mut self.entries).into_iter().filter_map(|entry| entry.tag).collect()
@@ -109,7 +111,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn it_does_what_a_sorted_map_does(steps in proptest::collection::vec(step(), 0..400)) {
+        fn unacked_matches_a_sorted_map(steps in proptest::collection::vec(step(), 0..400)) {
             let mut unacked = UnackedDeliveries::default();
             let mut model = BTreeMap::new();
             let mut next = 1;

@@ -1,13 +1,14 @@
-//! The error codes of Kafka's protocol, as far as a broker without transactions sends them.
+//! The Kafka error codes that a broker without transactions uses.
 //!
-//! The number decides what a client does next: retry, refresh its metadata, or give up. Kafka's
-//! `Errors.java` has the texts.
+//! The code determines whether a client retries, refreshes its metadata or fails. See `Errors.java`
+//! in Apache Kafka for descriptions.
 
-/// An error code; its number on the wire is the discriminant.
+/// A Kafka error code. The discriminant is the wire value.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[repr(i16)]
 pub enum ErrorCode {
-    /// `UNKNOWN_SERVER_ERROR`: fatal in Streams, Flink and Connect: never on a hot path.
+    /// `UNKNOWN_SERVER_ERROR`. Streams, Flink and Connect treat it as fatal, so avoid it for
+    /// produce and fetch errors.
     UnknownServerError = -1,
     /// `NONE`.
     #[default]
@@ -76,7 +77,7 @@ pub enum ErrorCode {
     SaslAuthenticationFailed = 58,
     /// `INVALID_TIMESTAMP`.
     InvalidTimestamp = 32,
-    /// `UNSUPPORTED_VERSION`: the version is not spoken.
+    /// `UNSUPPORTED_VERSION`.
     UnsupportedVersion = 35,
     /// `TOPIC_ALREADY_EXISTS`.
     TopicAlreadyExists = 36,
@@ -175,7 +176,7 @@ pub enum ErrorCode {
 }
 
 impl ErrorCode {
-    /// The number on the wire.
+    /// Returns the wire value.
     pub const fn number(self) -> i16 {
         self as i16
     }

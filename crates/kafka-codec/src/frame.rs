@@ -1,17 +1,18 @@
-//! Frames: `[length: i32][bytes]` both ways.
+//! Length-prefixed framing, `[length: i32][bytes]`, in both directions.
 
 use bytes::{Buf, Bytes, BytesMut};
 
 use crate::wire::{DecodeError, Limits};
 
-/// Bytes of the length prefix.
+/// The size of the length prefix.
 pub const PREFIX_BYTES: usize = 4;
 
-/// Takes the next frame off the front; none while it is not complete.
+/// Removes the next frame from `buffer`. Returns `None` if the frame is incomplete.
 ///
 /// # Errors
-/// [`DecodeError::FrameLength`] when the length is negative or over the limit. Said as soon as the
-/// four bytes are there, so nobody waits for, or allocates, what will not be taken.
+///
+/// Returns [`DecodeError::FrameLength`] if the length is negative or exceeds the limit. The length
+/// is checked as soon as the prefix arrives, so an oversized frame is never buffered.
 pub fn decode(buffer: &mut BytesMut, limits: &Limits) -> Result<Option<Bytes>, DecodeError> {
     let Some(prefix) = buffer.first_chunk::<PREFIX_BYTES>() else { return Ok(None) };
     let claimed = i32::from_be_bytes(*prefix);
@@ -31,7 +32,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_frame_waits_until_it_is_complete() {
+    fn frame_is_returned_only_when_complete() {
         let whole = [0, 0, 0, 2, 8, 9, 0];
         let mut buffer = BytesMut::new();
         for (at, byte) in whole.iter().enumerate() {
@@ -43,7 +44,7 @@ mod tests {
     }
 
     #[test]
-    fn a_length_over_the_limit_or_below_zero_is_refused_at_once() {
+    fn frame_with_oversized_or_negative_length_is_rejected_immediately() {
         let limits = Limits { frame_bytes: 10, ..Limits::default() };
         let mut long = BytesMut::from(&[0, 0, 0, 11][..]);
         assert_eq!(decode(&mut long, &limits), Err(DecodeError::FrameLength(11)));

@@ -2,51 +2,52 @@
 //!
 //! ```text
 //! request  v1 [key: i16][version: i16][correlation: i32][client id: nullable string]
-//! request  v2 as v1, then tagged fields; the client id keeps its plain form
+//! request  v2 as v1, then tagged fields; the client id keeps its non-compact encoding
 //! response v0 [correlation: i32]
 //! response v1 [correlation: i32][tagged fields]
 //! ```
 //!
-//! Which one belongs to a message follows from its API and version: v2 and v1 with flexible
-//! versions. ApiVersions is the exception: its response header stays v0, because the client does
-//! not know yet what the broker speaks (KIP-511).
+//! Flexible message versions use request header v2 and response header v1. ApiVersions is the
+//! exception: its response header is always v0, because the client does not yet know which versions
+//! the broker supports (KIP-511).
 
 use bytes::Bytes;
 
 use crate::messages::ApiKey;
 use crate::wire::{DecodeError, Limits, Reader, Text, Writer};
 
-/// What stands before a request's body.
+/// The header of a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RequestHeader {
-    /// The API, known here or not.
+    /// The API key, which may be unsupported.
     pub key: i16,
     /// The version of the API.
     pub version: i16,
-    /// Comes back in the response header.
+    /// The ID that the response header echoes.
     pub correlation_id: i32,
-    /// What the client calls itself; null and empty both occur.
+    /// The client ID. Clients send both null and empty values.
     pub client_id: Option<Text>,
 }
 
-/// A request cut at the end of its header.
+/// A request frame split into its header and body.
 #[derive(Debug)]
 pub struct SplitRequest {
     /// The header.
     pub header: RequestHeader,
-    /// The API and the bytes of the body; none if the API or the version is not spoken, as then
-    /// nobody knows where the body begins.
+    /// The API and the body. `None` if the API or version is unsupported, because the header length
+    /// is then unknown.
     pub body: Option<(ApiKey, Bytes)>,
 }
 
 impl RequestHeader {
-    /// Cuts a frame into header and body.
+    /// Splits a frame into header and body.
     ///
     /// # Errors
-    /// [`DecodeError`] when not even the fixed part is there, or the header of a known API and
-    /// version is damaged.
+    ///
+    /// Returns [`DecodeError`] if the fixed fields are truncated or the header of a supported API
+    /// version is malformed.
     pub fn split(frame: Bytes) -> Result<SplitRequest, DecodeError> {
-        // The header's own strings are bounded by the frame, and it holds no arrays.
+        // The header has no arrays, and the frame length bounds its strings.
         let mut reader = Reader::new(frame, 0, false, &Limits::default());
         let (key, version, correlation_id) = (reader.read()?, reader.read()?, reader.read()?);
         let supported = ApiKey::from_number(key).filter(|api| api.supports(version));
@@ -62,7 +63,7 @@ impl RequestHeader {
         Ok(SplitRequest { header, body: Some((api, rest.into_rest())) })
     }
 
-    /// Writes the header for a request of `api`, whose encoding `writer` then has for the body.
+    /// Writes the header of a request for `api` and leaves `writer` in the encoding of the body.
     pub fn write(&self, api: ApiKey, writer: &mut Writer) {
         writer.set_flexible(false);
         writer.put(&self.key);
@@ -74,24 +75,24 @@ impl RequestHeader {
     }
 }
 
-/// Whether the response header has tagged fields.
+/// Returns `true` if the response header has tagged fields.
 pub fn response_header_is_flexible(api: ApiKey, version: i16) -> bool {
     api != ApiKey::ApiVersions && api.is_flexible(version)
 }
 
 impl ApiKey {
-    /// Whether the version is understood.
+    /// Returns `true` if `version` is supported.
     pub fn supports(self, version: i16) -> bool {
         let (first, last) = self.versions();
         (first..=last).contains(&version)
     }
 
-    /// Whether the version has compact lengths and tagged fields.
+    /// Returns `true` if `version` uses compact lengths and tagged fields.
     pub fn is_flexible(self, version: i16) -> bool {
         version >= self.first_flexible()
     }
 
-    /// The number on the wire.
+    /// Returns the wire value.
     pub const fn number(self) -> i16 {
         self as i16
     }
@@ -115,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn the_client_id_may_be_null_or_empty_in_both_headers() {
+    fn header_client_id_can_be_null_or_empty() {
         for version in [8, 9] {
             for client_id in [None, Some(""), Some("kcat")] {
                 let split = RequestHeader::split(frame(ApiKey::Produce, version, client_id));
@@ -128,14 +129,14 @@ mod tests {
     }
 
     #[test]
-    fn tagged_fields_of_a_header_are_skipped() {
+    fn header_tagged_fields_are_skipped() {
         let bytes = b"\0\0\0\x09\0\0\0\x07\xff\xff\x01\x05\x02zzbody";
         let split = RequestHeader::split(Bytes::from_static(bytes)).unwrap();
         assert_eq!(&split.body.unwrap().1[..], b"body");
     }
 
     #[test]
-    fn an_unknown_api_or_version_still_has_its_correlation_id() {
+    fn header_of_unsupported_api_keeps_its_correlation_id() {
         let unknown = RequestHeader::split(Bytes::from_static(b"\x03\xe7\0\0\0\0\0\x05")).unwrap();
         assert_eq!(unknown.header.correlation_id, 5);
         assert!(unknown.body.is_none());
@@ -145,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn the_response_header_of_api_versions_is_never_flexible() {
+    fn api_versions_response_header_is_never_flexible() {
         assert!(!response_header_is_flexible(ApiKey::ApiVersions, 4));
         assert!(response_header_is_flexible(ApiKey::Metadata, 9));
         assert!(!response_header_is_flexible(ApiKey::Metadata, 8));

@@ -1,19 +1,19 @@
-//! The Kafka wire protocol: bytes to requests and responses and back, without I/O.
+//! Encodes and decodes the Kafka wire protocol, without I/O.
 //!
 //! ```text
 //! stream --frame--> [length: i32][request header][request body]     (header, messages)
 //!                   [length: i32][response header][response body]
 //! ```
 //!
-//! - [`frame`]: the length prefix, with a limit.
-//! - [`header`]: request and response headers in all their versions.
+//! - [`frame`]: the length prefix and its limit.
+//! - [`header`]: all versions of the request and response headers.
 //! - [`messages`]: one struct per message with the fields of all versions, generated from Kafka's
-//!   own definitions in `schema/`, and [`ApiKey`] with the table of versions.
-//! - [`wire`]: the primitive types, reading and writing, and what bounds a hostile length.
-//! - [`error_code`]: the numbers that steer clients.
+//!   definitions in `schema/`, and [`ApiKey`] with the supported versions.
+//! - [`wire`]: the primitive types and the limits that protect against malicious lengths.
+//! - [`error_code`]: the error codes.
 //!
-//! Requests and responses go both ways, so a test or a tool can be the client. What a record batch
-//! holds is not looked at: batches pass as bytes.
+//! Requests and responses can both be encoded and decoded, so tests and tools can act as clients.
+//! Record batches are treated as opaque bytes.
 
 pub mod error_code;
 pub mod frame;

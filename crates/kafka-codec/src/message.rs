@@ -1,4 +1,4 @@
-//! What every message can do, and whole response frames.
+//! The traits of all messages, and the encoding of complete response frames.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -9,15 +9,16 @@ use crate::wire::{DecodeError, Field, Limits, Reader, Writer};
 
 /// The body of a request or response.
 pub trait Message: Field + Default {
-    /// The API that it belongs to.
+    /// The API of this message.
     const KEY: ApiKey;
-    /// Whether the broker sends it.
+    /// Whether this message is a response.
     const IS_RESPONSE: bool;
 
-    /// Reads a body. Bytes after its end are left alone, as Kafka does.
+    /// Decodes a body. Trailing bytes are ignored, as in Kafka.
     ///
     /// # Errors
-    /// [`DecodeError`] when the bytes are no such body, or the version is not spoken.
+    ///
+    /// Returns [`DecodeError`] if the body is malformed or the version is unsupported.
     fn decode(body: Bytes, version: i16, limits: &Limits) -> Result<Self, DecodeError> {
         if !Self::KEY.supports(version) {
             return Err(DecodeError::UnsupportedVersion { key: Self::KEY.number(), version });
@@ -25,8 +26,8 @@ pub trait Message: Field + Default {
         Self::read(&mut Reader::new(body, version, Self::KEY.is_flexible(version), limits))
     }
 
-    /// Writes the body. What the version cannot hold is left out; null becomes empty where the
-    /// version has no null.
+    /// Encodes the body. Fields that the version lacks are omitted, and null is encoded as empty if
+    /// the field is not nullable in that version.
     fn encode(&self, version: i16) -> Bytes {
         let mut writer = Writer::new(version, Self::KEY.is_flexible(version));
         self.write(&mut writer);
@@ -34,13 +35,13 @@ pub trait Message: Field + Default {
     }
 }
 
-/// A message that asks for another.
+/// A request message.
 pub trait Request: Message {
-    /// What answers it.
+    /// The corresponding response message.
     type Response: Message;
 }
 
-/// A whole response, from the length prefix to the end, as chunks for the socket.
+/// Encodes a complete response frame, including the length prefix, as chunks to write in order.
 pub fn response_frame(correlation_id: i32, version: i16, response: &AnyResponse) -> Vec<Bytes> {
     let api = response.key();
     let mut writer = Writer::new(version, response_header_is_flexible(api, version));
@@ -51,7 +52,7 @@ pub fn response_frame(correlation_id: i32, version: i16, response: &AnyResponse)
     prefixed(writer)
 }
 
-/// A whole response around a body that is encoded already.
+/// Encodes a complete response frame around a body that is already encoded.
 pub fn response_frame_of(
     correlation_id: i32,
     api: ApiKey,

@@ -1,4 +1,4 @@
-//! Every message that is spoken, and the table of APIs.
+//! All supported messages and the table of APIs.
 //!
 //! Generated from Kafka's message definitions by `cargo xtask kafka-messages`; do not edit.
 
@@ -148,7 +148,7 @@ pub use sasl_handshake_response::SaslHandshakeResponse;
 pub use sync_group_request::SyncGroupRequest;
 pub use sync_group_response::SyncGroupResponse;
 
-/// An API that is spoken; its number on the wire is the discriminant.
+/// A supported API. The discriminant is the API key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 #[repr(i16)]
 pub enum ApiKey {
@@ -509,7 +509,7 @@ impl Request for DescribeTopicPartitionsRequest {
     type Response = DescribeTopicPartitionsResponse;
 }
 
-/// One request, whichever it is.
+/// One request of any API.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AnyRequest {
     /// Produce.
@@ -1074,7 +1074,7 @@ impl From<DescribeTopicPartitionsRequest> for AnyRequest {
     }
 }
 
-/// One response, whichever it is.
+/// One response of any API.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AnyResponse {
     /// Produce.

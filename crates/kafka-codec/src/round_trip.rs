@@ -1,4 +1,4 @@
-//! Every message in every version: what is written is read back, and no prefix of it makes trouble.
+//! Property tests for every message and version: round trips, truncation and corruption.
 
 use bytes::Bytes;
 use proptest::prelude::*;
@@ -30,7 +30,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
 
     #[test]
-    fn every_message_survives_a_round_trip_in_every_version(seed: u64) {
+    fn message_round_trips_in_every_version(seed: u64) {
         each_version(|api, version| {
             let request = AnyRequest::sample(api, &mut Sampler::new(seed, version));
             let bytes = written(api, version, |writer| request.write(writer));
@@ -49,7 +49,7 @@ proptest! {
     }
 
     #[test]
-    fn a_cut_message_is_refused(seed: u64, cut: proptest::sample::Index) {
+    fn truncated_message_is_rejected(seed: u64, cut: proptest::sample::Index) {
         each_version(|api, version| {
             let request = AnyRequest::sample(api, &mut Sampler::new(seed, version));
             let bytes = written(api, version, |writer| request.write(writer));
@@ -62,7 +62,7 @@ proptest! {
     }
 
     #[test]
-    fn bytes_from_nowhere_do_no_harm(bytes in proptest::collection::vec(any::<u8>(), 0..256)) {
+    fn random_bytes_never_panic(bytes in proptest::collection::vec(any::<u8>(), 0..256)) {
         let bytes = Bytes::from(bytes);
         each_version(|api, version| {
             let _ = AnyRequest::read(api, &mut reader(api, version, &bytes));
@@ -71,7 +71,7 @@ proptest! {
     }
 
     #[test]
-    fn one_changed_byte_does_no_harm(seed: u64, at: proptest::sample::Index, byte: u8) {
+    fn corrupted_byte_never_panics(seed: u64, at: proptest::sample::Index, byte: u8) {
         each_version(|api, version| {
             let request = AnyRequest::sample(api, &mut Sampler::new(seed, version));
             let bytes = written(api, version, |writer| request.write(writer));

@@ -1,6 +1,7 @@
-//! Random messages of any kind and version, for tests.
+//! Generates random messages of any API and version for tests.
 //!
-//! A sample holds only what its version can hold, so it survives a round trip unchanged.
+//! A sample contains only values that its version can represent, so it survives a round trip
+//! unchanged.
 
 use bytes::Bytes;
 
@@ -13,34 +14,34 @@ pub struct Sampler {
     version: i16,
 }
 
-/// A type of which there are random values.
+/// A type that can be generated randomly.
 pub trait Sample: Sized {
-    /// A random value that `sampler`'s version can hold.
+    /// Returns a random value that the sampler's version can represent.
     fn sample(sampler: &mut Sampler) -> Self;
 }
 
 impl Sampler {
-    /// The same seed and version give the same values.
+    /// Creates a sampler. The same seed and version produce the same values.
     pub const fn new(seed: u64, version: i16) -> Self {
         Self { state: seed, version }
     }
 
-    /// The version that values are for.
+    /// Returns the message version for which values are generated.
     pub const fn version(&self) -> i16 {
         self.version
     }
 
-    /// A random value.
+    /// Returns a random value.
     pub fn draw<T: Sample>(&mut self) -> T {
         T::sample(self)
     }
 
-    /// A random value, or none one time in four.
+    /// Returns a random value, or `None` with a probability of one in four.
     pub fn draw_nullable<T: Sample>(&mut self) -> Option<T> {
         (!self.bits().is_multiple_of(4)).then(|| T::sample(self))
     }
 
-    /// The next 64 random bits (SplitMix64).
+    /// Returns the next 64 random bits (SplitMix64).
     pub fn bits(&mut self) -> u64 {
         self.state = self.state.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut bits = self.state;
@@ -49,7 +50,7 @@ impl Sampler {
         bits ^ (bits >> 31)
     }
 
-    /// Small numbers often, edges sometimes, anything else else.
+    /// Returns a random number, biased toward small numbers and boundary values.
     fn number(&mut self) -> i64 {
         let bits = self.bits();
         let value = i64::from_ne_bytes(self.bits().to_ne_bytes());

@@ -25,32 +25,35 @@ pub use writer::{TaggedFields, Writer};
 
 use bytes::Bytes;
 
-/// A value that stands on the wire.
+/// A type with a wire encoding.
 pub trait Field: Sized {
-    /// The fewest bytes of an instance in any version; what an array's count is checked against.
+    /// The minimum encoded size in any version, used to validate array counts before allocation.
     const MIN_BYTES: usize;
 
-    /// Takes an instance off the front.
+    /// Reads a value.
     ///
     /// # Errors
-    /// [`DecodeError`] when the bytes are no such value.
+    ///
+    /// Returns [`DecodeError`] if the value is truncated or malformed.
     fn read(reader: &mut Reader) -> Result<Self, DecodeError>;
 
-    /// Puts the instance at the end.
+    /// Writes the value.
     fn write(&self, writer: &mut Writer);
 }
 
-/// A value that may be null; the default is the form of a struct.
+/// A type with a nullable encoding. The default methods implement the encoding of a nullable
+/// struct.
 pub trait Nullable: Field {
-    /// Takes an instance or null off the front.
+    /// Reads a value or null.
     ///
     /// # Errors
-    /// [`DecodeError`] when the bytes are neither.
+    ///
+    /// Returns [`DecodeError`] if the value is truncated or malformed.
     fn read_nullable(reader: &mut Reader) -> Result<Option<Self>, DecodeError> {
         if reader.read::<i8>()? < 0 { Ok(None) } else { Self::read(reader).map(Some) }
     }
 
-    /// Puts the instance or null at the end.
+    /// Writes a value or null.
     fn write_nullable(value: Option<&Self>, writer: &mut Writer) {
         match value {
             None => writer.put(&-1_i8),

@@ -1,10 +1,10 @@
-//! DescribeAcls, CreateAcls, DeleteAcls: the grants of users and roles as Kafka shows them.
+//! DescribeAcls, CreateAcls and DeleteAcls: maps the grants of users and roles to Kafka ACLs.
 //!
 //! ```text
 //! principal   User:NAME, Role:NAME
 //! resource    Topic = stream, Group = group, Cluster = all areas of the admin API
-//! pattern     literal (* = everything), prefixed; a grant with other wildcards is not shown
-//! operation   Read = consume, Write = publish, Delete = delete and purge; the others as they are
+//! pattern     literal (* matches all names), prefixed; grants with other wildcards are omitted
+//! operation   Read = consume, Write = publish, Delete = delete and purge; others map by name
 //! host        only *
 //! ```
 
@@ -25,24 +25,25 @@ use security::{
 
 use crate::handler::{HandlerResult, PendingRequest, RequestContext, RequestStatus};
 
-/// What stands for anything in a filter: a resource, a form of names, an operation, an effect.
+/// The filter value that matches any resource type, pattern type, operation or permission type.
 const ANY: i8 = 1;
-/// The forms of names.
+/// Kafka's pattern types.
 const MATCH: i8 = 2;
 const LITERAL: i8 = 3;
 const PREFIXED: i8 = 4;
-/// The operation that is every one.
+/// The operation that includes all other operations.
 const ALL: i8 = 2;
 const DENY: i8 = 2;
 const ALLOW: i8 = 3;
-/// The only name of the cluster.
+/// The fixed resource name of the cluster.
 const CLUSTER: &str = "kafka-cluster";
 const WILDCARD: &str = "*";
 
 const RESOURCES: [(i8, ResourceKind); 3] =
     [(2, ResourceKind::Stream), (3, ResourceKind::Group), (4, ResourceKind::Admin)];
 
-/// The first of several that mean the same is the one that is shown.
+/// Kafka's operation codes and their actions. If two codes map to the same action, the first one is
+/// reported.
 const OPERATIONS: [(i8, &[Action]); 8] = [
     (3, &[Action::Consume]),
     (4, &[Action::Publish]),
@@ -54,7 +55,7 @@ const OPERATIONS: [(i8, &[Action]); 8] = [
     (11, &[Action::Alter]),
 ];
 
-/// One line of Kafka's lists.
+/// One Kafka ACL binding.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Acl {
     grantee: Grantee,
@@ -63,7 +64,7 @@ struct Acl {
     pattern_type: i8,
     operation: i8,
     effect: i8,
-    /// The grant that it is a part of.
+    /// The grant from which this ACL is derived.
     grant: Grant,
 }
 
@@ -87,7 +88,7 @@ fn parse_principal(principal: &str) -> Option<Grantee> {
     }
 }
 
-/// What one grant is to Kafka.
+/// Converts a grant to ACLs. Returns no ACL if Kafka cannot express the grant.
 fn grant_to_acls(grantee: &Grantee, grant: &Grant) -> Vec<Acl> {
     let Some((resource, kind)) = RESOURCES.into_iter().find(|(_, kind)| *kind == grant.kind) else {
         return Vec::new();
@@ -141,7 +142,7 @@ fn all_acls(policy: &Policy) -> Vec<Acl> {
     found
 }
 
-/// Which lines are meant.
+/// The filter of a DescribeAcls or DeleteAcls request.
 struct AclFilter<'a> {
     resource: i8,
     name: Option<&'a str>,
@@ -236,17 +237,19 @@ impl PendingRequest for PendingDescribeAcls {
     }
 }
 
-/// The grant that is asked for, or why there can be none.
+/// Converts an ACL to a grant, or returns the reason why the ACL is not supported.
 fn acl_to_grant(acl: &AclCreation) -> Result<(Grantee, Grant), &'static str> {
-    let grantee = parse_principal(&acl.principal)
-        .ok_or("a principal is User:NAME or Role:NAME; none is everyone")?;
+    let grantee = parse_principal(&acl.principal).ok_or(
+        "invalid principal: expected User:NAME or Role:NAME; wildcard principals are not \
+             supported",
+    )?;
     if &*acl.host != WILDCARD {
-        return Err("the only host is *: who comes from elsewhere is kept out by a ban");
+        return Err("ACL hosts other than * are not supported; use a ban to block an address");
     }
     let (_, kind) = RESOURCES
         .into_iter()
         .find(|(resource, _)| *resource == acl.resource_type)
-        .ok_or("a resource is a topic, a group or the cluster")?;
+        .ok_or("unsupported resource type: expected Topic, Group or Cluster")?;
     let possible = kind.actions();
     let actions = if acl.operation == ALL {
         possible
@@ -254,27 +257,29 @@ fn acl_to_grant(acl: &AclCreation) -> Result<(Grantee, Grant), &'static str> {
         let (_, actions) = OPERATIONS
             .into_iter()
             .find(|(operation, _)| *operation == acl.operation)
-            .ok_or("there is no such operation here")?;
+            .ok_or("unsupported ACL operation")?;
         Actions::of(actions.iter().copied().filter(|action| possible.has(*action)))
     };
     if actions == Actions::default() {
-        return Err("the resource has no such operation here");
+        return Err("the ACL operation does not apply to this resource type");
     }
     let effect = match acl.permission_type {
         ALLOW => Effect::Allow,
         DENY => Effect::Deny,
-        _ => return Err("a permission is Allow or Deny"),
+        _ => return Err("invalid permission type: expected Allow or Deny"),
     };
     let name = &*acl.resource_name;
     let pattern = match (kind, acl.resource_pattern_type) {
         (ResourceKind::Admin, LITERAL) if name == CLUSTER => Ok(Pattern::everything()),
-        (ResourceKind::Admin, _) => return Err("the cluster is called kafka-cluster"),
+        (ResourceKind::Admin, _) => {
+            return Err("the cluster resource must have the literal name kafka-cluster");
+        }
         (_, LITERAL) if name == WILDCARD => Ok(Pattern::everything()),
         (_, LITERAL) => Pattern::literal(name),
         (_, PREFIXED) => Pattern::prefixed(name),
-        _ => return Err("a pattern is literal or prefixed"),
+        _ => return Err("invalid pattern type: expected Literal or Prefixed"),
     };
-    let pattern = pattern.map_err(|_| "a name has 1 to 1024 bytes")?;
+    let pattern = pattern.map_err(|_| "the resource name must have 1 to 1024 bytes")?;
     Ok((grantee, Grant { effect, actions, kind, pattern }))
 }
 
@@ -304,7 +309,7 @@ pub(crate) fn create(request: &CreateAclsRequest, cx: &mut RequestContext<'_>) -
 #[derive(Debug)]
 struct PendingCreateAcls {
     results: Vec<AclCreationResult>,
-    /// Where the result of each change stands.
+    /// The index in `results` of each submitted change.
     result_indexes: Vec<usize>,
 }
 
@@ -335,7 +340,7 @@ pub(crate) fn delete(request: DeleteAclsRequest, cx: &mut RequestContext<'_>) ->
 #[derive(Debug)]
 struct PendingDeleteAcls {
     filters: Vec<DeleteAclsFilter>,
-    /// What is being deleted, once that is known.
+    /// The matched ACLs of each filter. Empty until the policy has been read.
     results: Vec<DeleteAclsFilterResult>,
 }
 
@@ -346,7 +351,7 @@ impl PendingDeleteAcls {
     }
 }
 
-/// What is left of a grant without an operation of it.
+/// Returns the grant without the actions of `operation`, or `None` if no action remains.
 fn remove_operation(grant: &Grant, operation: i8) -> Option<Grant> {
     let (_, taken) = OPERATIONS.into_iter().find(|(known, _)| *known == operation)?;
     let remaining = grant.actions.without(taken.iter().copied());
@@ -401,7 +406,7 @@ impl PendingRequest for PendingDeleteAcls {
             let matching_acls = matching_acls.collect();
             self.results.push(DeleteAclsFilterResult { matching_acls, ..Default::default() });
             for acl in found {
-                // Several lines may be parts of one grant.
+                // Several ACLs can be derived from the same grant.
                 let same = |(other, _): &&mut (Acl, Option<Grant>)| {
                     other.grantee == acl.grantee && other.grant == acl.grant
                 };
@@ -432,7 +437,7 @@ impl PendingRequest for PendingDeleteAcls {
     }
 }
 
-/// What became of each change, in Kafka's words.
+/// Returns the Kafka error code and message of each submitted change.
 pub(crate) fn change_results(reply: Reply, count: usize) -> Vec<(i16, Option<Text>)> {
     if let Reply::PolicyChanged(results) = reply {
         let codes = results.into_iter().map(|result| match result {
@@ -447,7 +452,7 @@ pub(crate) fn change_results(reply: Reply, count: usize) -> Vec<(i16, Option<Tex
     vec![policy_request_error(reply); count]
 }
 
-/// Why a change was refused.
+/// Maps a rejected policy change to a Kafka error code and message.
 pub(crate) fn change_error(error: &ChangeError) -> (ErrorCode, String) {
     let code = match error {
         ChangeError::NotFound(_) => ErrorCode::ResourceNotFound,
@@ -458,12 +463,18 @@ pub(crate) fn change_error(error: &ChangeError) -> (ErrorCode, String) {
     (code, error.to_string())
 }
 
-/// Nothing was done, and why.
+/// Maps the rejection of a whole policy request to a Kafka error code and message.
 pub(crate) fn policy_request_error(reply: Reply) -> (i16, Option<Text>) {
     let (code, text) = if crate::error::from_reply(reply) == RequestError::PermissionDenied {
-        (ErrorCode::ClusterAuthorizationFailed, "the right to administer users is missing")
+        (
+            ErrorCode::ClusterAuthorizationFailed,
+            "permission denied: managing users, ACLs and quotas requires an admin grant",
+        )
     } else {
-        (ErrorCode::KafkaStorageError, "users cannot be changed at present")
+        (
+            ErrorCode::KafkaStorageError,
+            "users, ACLs and quotas are temporarily unavailable; retry later",
+        )
     };
     (code.into(), Some(text.into()))
 }
@@ -482,7 +493,7 @@ mod tests {
     }
 
     #[test]
-    fn grants_are_shown_as_kafka_has_them() {
+    fn grants_map_to_acls() {
         let one = |resource, name: &str, pattern_type, operation, effect| {
             vec![(resource, name.to_owned(), pattern_type, operation, effect)]
         };
@@ -505,7 +516,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_created_is_shown_again() {
+    fn created_acl_round_trips() {
         for (resource, name, pattern_type, operation) in [
             (2, "orders", LITERAL, 3),
             (2, "orders.", PREFIXED, 4),
@@ -525,7 +536,7 @@ mod tests {
             };
             let (grantee, grant) = acl_to_grant(&acl).expect(name);
             let acls = grant_to_acls(&grantee, &grant);
-            let back = acls.first().expect("one line");
+            let back = acls.first().expect("one ACL");
             assert_eq!(acls.len(), 1);
             assert_eq!(
                 (back.resource, &*back.name, back.pattern_type),
@@ -536,7 +547,7 @@ mod tests {
     }
 
     #[test]
-    fn filters_find_what_concerns_a_name() {
+    fn acl_filter_matches_by_pattern_type() {
         let mut policy = Policy::default();
         let grants =
             ["allow consume stream orders", "allow consume stream ord**", "deny all stream **"];
@@ -561,7 +572,7 @@ mod tests {
     }
 
     #[test]
-    fn a_grant_gives_one_operation_back() {
+    fn remove_operation_keeps_other_actions() {
         let grant: Grant = "allow publish,consume stream a".parse().expect("a grant");
         assert_eq!(remove_operation(&grant, 3), "allow publish stream a".parse().ok());
         assert_eq!(remove_operation(&"allow consume stream a".parse().expect("a grant"), 3), None);

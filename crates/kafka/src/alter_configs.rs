@@ -1,7 +1,8 @@
-//! AlterConfigs and IncrementalAlterConfigs: of topics alone; what holds for the node stands in its
-//! file.
+//! AlterConfigs and IncrementalAlterConfigs for topics. Broker settings come from the configuration
+//! file and cannot be altered here.
 //!
-//! First all topics are looked up, because what is not named stays as it is; then each is altered.
+//! The handler first looks up all topics, because a change is applied on top of the current
+//! settings. It then alters each topic.
 
 use kafka_codec::messages::alter_configs_response::AlterConfigsResourceResponse;
 use kafka_codec::messages::incremental_alter_configs_response::AlterConfigsResourceResponse as Amended;
@@ -19,7 +20,7 @@ use crate::topic_config::{TOPIC, reset, reset_all, set, update_list};
 
 type ConfigError = (ErrorCode, String);
 
-/// One change of a setting.
+/// A change of one config entry.
 #[derive(Debug)]
 struct ConfigChange {
     name: Text,
@@ -48,28 +49,28 @@ impl ConfigOperation {
     }
 }
 
-/// One resource that is asked to be changed.
+/// A resource to alter, with its changes.
 #[derive(Debug)]
 struct Resource {
     kind: i8,
     name: Text,
     changes: Vec<ConfigChange>,
-    /// What was wrong with it.
+    /// The error to report for this resource.
     error: Option<ConfigError>,
 }
 
 #[derive(Debug)]
 struct PendingAlterConfigs {
     resources: Vec<Resource>,
-    /// The resource that each look-up is of.
+    /// The index in `resources` of each topic that is looked up.
     lookup_indexes: Vec<usize>,
-    /// What is not named goes back to its default.
+    /// Whether configs that the request omits are reset to their defaults (AlterConfigs).
     replace_all: bool,
     dry_run: bool,
     remaining: usize,
 }
 
-/// The index of the look-up; the ones before are of the resources.
+/// The request index of the topic lookup. Lower indexes identify resources.
 const LOOKUP_INDEX: u32 = (1 << 24) - 1;
 
 pub(crate) fn alter(request: AlterConfigsRequest, cx: &mut RequestContext<'_>) -> HandlerResult {
@@ -114,10 +115,11 @@ fn begin(
     let mut resources: Vec<Resource> = Vec::with_capacity(named.len());
     for (kind, name, changes) in named {
         let error = if kind != TOPIC {
-            let text = "only topics can be changed; the broker has a configuration file";
+            let text = "only topic configs can be altered; change broker settings in the \
+                 configuration file";
             Some((ErrorCode::InvalidRequest, text.to_owned()))
         } else if !is_topic_name(name.as_bytes()) {
-            let text = "no topic has this name";
+            let text = "invalid topic name";
             Some((ErrorCode::InvalidTopicException, text.to_owned()))
         } else {
             None
@@ -136,7 +138,7 @@ fn begin(
         .collect();
     for at in duplicates {
         if let Some(resource) = resources.get_mut(at) {
-            let text = "the request names this resource twice".to_owned();
+            let text = "duplicate resource in the request".to_owned();
             resource.error = Some((ErrorCode::InvalidRequest, text));
         }
     }
@@ -188,13 +190,17 @@ impl PendingAlterConfigs {
             let Some(resource) = self.resources.get_mut(at) else { continue };
             let name = StreamRef::Name(resource.name.bytes().clone());
             let changed = match streams.next() {
-                Some(StreamStatus { error: Some(error), .. }) => {
-                    Err((error::code(&error, &name), "no such topic".to_owned()))
-                }
+                Some(StreamStatus { error: Some(error), .. }) => Err((
+                    error::code(&error, &name),
+                    "topic not found or not accessible".to_owned(),
+                )),
                 Some(status) => {
                     apply_changes(status.retention, resource, self.replace_all, cx.node())
                 }
-                None => Err((ErrorCode::KafkaStorageError, "the topic cannot be read".to_owned())),
+                None => Err((
+                    ErrorCode::KafkaStorageError,
+                    "failed to look up the topic; retry later".to_owned(),
+                )),
             };
             match changed {
                 Ok(retention) => {
@@ -242,7 +248,7 @@ impl PendingAlterConfigs {
     }
 }
 
-/// What a topic keeps after the changes.
+/// Returns the topic's retention settings with the requested changes applied.
 fn apply_changes(
     mut retention: Retention,
     resource: &Resource,
@@ -263,10 +269,10 @@ fn apply_changes(
                 update_list(name, value, false, &mut retention)
             }
             (ConfigOperation::Set | ConfigOperation::Append | ConfigOperation::Subtract, None) => {
-                Err(format!("{name} needs a value"))
+                Err(format!("topic config {name} requires a value"))
             }
             (ConfigOperation::Unknown(code), _) => {
-                let text = format!("there is no operation {code}");
+                let text = format!("unknown config operation {code}");
                 return Err((ErrorCode::InvalidRequest, text));
             }
         };

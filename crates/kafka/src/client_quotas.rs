@@ -1,9 +1,10 @@
-//! DescribeClientQuotas and AlterClientQuotas (KIP-546): the rates that quotas of users give.
+//! DescribeClientQuotas and AlterClientQuotas (KIP-546) for the byte rates of user quotas.
 //!
-//! Only users are entities here. What holds for everyone is in the configuration, and what else a quota
-//! says has no name in Kafka.
+//! Named users are the only supported entities. The default quota is set in the configuration file,
+//! and the other quota fields have no Kafka equivalent.
 //!
-//! DEVIATES: Kafka's rates are those of all connections of a user together, ours of each.
+//! DEVIATES: Kafka applies a rate to all connections of a user together; this server applies it to
+//! each connection.
 
 use kafka_codec::messages::alter_client_quotas_request::{
     EntityData as Altered, EntryData, OpData,
@@ -24,11 +25,11 @@ use crate::handler::{HandlerResult, PendingRequest, RequestContext, RequestStatu
 
 const USER: &str = "user";
 
-/// How a filter names entities.
+/// Kafka's match types of a filter component.
 const MATCH_EXACT: i8 = 0;
 const MATCH_DEFAULT: i8 = 1;
 
-/// A rate's name in Kafka, and its place in a quota.
+/// The Kafka name of a rate and an accessor for the corresponding quota field.
 type Rate = (&'static str, fn(&mut Quota) -> &mut Option<u64>);
 
 const RATES: [Rate; 2] = [
@@ -65,7 +66,7 @@ impl PendingRequest for PendingDescribeClientQuotas {
 }
 
 fn entries(request: &DescribeClientQuotasRequest, policy: &Policy) -> Vec<described::EntryData> {
-    // A strict filter wants entities of the named types alone.
+    // A strict filter matches only entities of the listed types.
     if request.strict && request.components.is_empty() {
         return Vec::new();
     }
@@ -84,7 +85,7 @@ fn entries(request: &DescribeClientQuotasRequest, policy: &Policy) -> Vec<descri
     matching.filter_map(entry).collect()
 }
 
-/// Whether a part of a filter names this user.
+/// Returns `true` if the filter component matches this user.
 fn matches_user(component: &ComponentData, user: &str) -> bool {
     &*component.entity_type == USER
         && match component.match_type {
@@ -95,7 +96,10 @@ fn matches_user(component: &ComponentData, user: &str) -> bool {
 }
 
 fn value((key, field): Rate, quota: &mut Quota) -> Option<described::ValueData> {
-    #[expect(clippy::cast_precision_loss, reason = "Kafka has no other numbers here")]
+    #[expect(
+        clippy::cast_precision_loss,
+        reason = "Kafka transmits quota values as floating-point numbers"
+    )]
     let value = (*field(quota))? as f64;
     Some(described::ValueData { key: key.into(), value: value.into() })
 }
@@ -112,14 +116,14 @@ pub(crate) fn alter(
     })
 }
 
-/// What became of an entry.
+/// The result of one entry of the request.
 type Outcome = Result<(), (ErrorCode, String)>;
 
 #[derive(Debug)]
 struct PendingAlterClientQuotas {
     request: AlterClientQuotasRequest,
     outcomes: Vec<Outcome>,
-    /// The entries that changes were asked for, in their order.
+    /// The index of the request entry for each submitted change.
     submitted: Vec<usize>,
 }
 
@@ -134,7 +138,7 @@ impl PendingRequest for PendingAlterClientQuotas {
             let mut changes = Vec::new();
             for (index, entry) in self.request.entries.iter().enumerate() {
                 let changed = entry_to_change(entry, &policy).and_then(|change| {
-                    // What comes later in the request is made of this.
+                    // Later entries of the request build on this change.
                     policy.change(change.clone()).map_err(|error| change_error(&error))?;
                     changes.push(change);
                     self.submitted.push(index);
@@ -188,34 +192,38 @@ fn build_response<'a>(
     })
 }
 
-/// What an entry makes of the quota that its user has.
+/// Converts a request entry to a policy change, based on the user's current quota.
 fn entry_to_change(entry: &EntryData, policy: &Policy) -> Result<Change, (ErrorCode, String)> {
     let invalid = |reason: &str| (ErrorCode::InvalidRequest, reason.to_owned());
     let [Altered { entity_type, entity_name: Some(name) }] = &entry.entity[..] else {
-        return Err(invalid("a quota is of one user that is named"));
+        return Err(invalid("a quota entity must be exactly one named user"));
     };
     if &**entity_type != USER {
-        return Err(invalid("only users have quotas"));
+        return Err(invalid("unsupported quota entity type: only user is supported"));
     }
     let grantee = Grantee::User(name.to_string());
     let mut quota = policy.quota_of(&grantee);
     for OpData { key, value, remove } in &entry.ops {
         let known = RATES.iter().find(|(name, _)| *name == &**key);
-        let (_, field) = known.ok_or_else(|| invalid(&format!("{key} is not kept here")))?;
+        let (_, field) = known.ok_or_else(|| {
+            invalid(&format!(
+                "unsupported quota key {key}: expected producer_byte_rate or consumer_byte_rate"
+            ))
+        })?;
         *field(&mut quota) = if *remove {
             None
         } else {
-            Some(rate((*value).into()).ok_or_else(|| invalid("a rate is at least 1"))?)
+            Some(rate((*value).into()).ok_or_else(|| invalid("a byte rate must be at least 1"))?)
         };
     }
     Ok(Change::PutQuota(grantee, quota))
 }
 
-/// Whole bytes in a second.
+/// Converts a rate to whole bytes per second. Returns `None` if it is less than 1.
 #[expect(
     clippy::cast_possible_truncation,
     clippy::cast_sign_loss,
-    reason = "it is positive, and what is too large becomes the largest"
+    reason = "the value is positive, and the cast saturates"
 )]
 fn rate(value: f64) -> Option<u64> {
     (value >= 1.0).then_some(value as u64)

@@ -1,4 +1,4 @@
-//! DescribeCluster: one node, which is broker and controller.
+//! DescribeCluster. The single node is both the broker and the controller.
 
 use kafka_codec::messages::describe_cluster_response::DescribeClusterBroker;
 use kafka_codec::messages::{DescribeClusterRequest, DescribeClusterResponse};
@@ -6,7 +6,8 @@ use kafka_codec::{ErrorCode, Text};
 
 use crate::handler::{HandlerResult, RequestContext};
 
-/// What anyone may do to the cluster, as a set of bits by operation number: there are no users yet.
+/// The authorized operations reported for the cluster, as a bit set by operation code. The value is
+/// fixed and does not reflect the user's grants.
 const CLUSTER_OPERATIONS: i32 = 1 << 5 // create
     | 1 << 8 // describe
     | 1 << 10 // describe configs
@@ -26,7 +27,10 @@ pub(crate) fn describe(
     };
     if request.endpoint_type != BROKERS {
         let (code, text) = if request.endpoint_type == CONTROLLERS {
-            (ErrorCode::MismatchedEndpointType, "this endpoint is a broker's")
+            (
+                ErrorCode::MismatchedEndpointType,
+                "the request was sent to a broker endpoint, not a controller endpoint",
+            )
         } else {
             (ErrorCode::UnsupportedEndpointType, "unknown endpoint type")
         };
@@ -48,7 +52,8 @@ pub(crate) fn describe(
     HandlerResult::respond(response)
 }
 
-/// The bits for Metadata up to version 10, which carried them before DescribeCluster did.
+/// Returns the cluster's authorized operations for Metadata versions up to 10, or `i32::MIN` if
+/// they were not requested.
 pub(crate) fn operations(requested: bool) -> i32 {
     if requested { CLUSTER_OPERATIONS } else { i32::MIN }
 }

@@ -1,4 +1,4 @@
-//! DeleteRecords: the first offset of a partition moves up; -1 removes all that there is.
+//! DeleteRecords: advances the log start offset of partitions. The offset -1 deletes all records.
 
 use kafka_codec::ErrorCode;
 use kafka_codec::messages::delete_records_response::{
@@ -14,7 +14,7 @@ use crate::produce::signed;
 #[derive(Debug)]
 struct PendingDeleteRecords {
     topics: Vec<DeleteRecordsTopicResult>,
-    /// Topic and partition in `topics` for each purge.
+    /// The topic and partition index in `topics` for each submitted purge.
     positions: Vec<(usize, usize)>,
     remaining: usize,
 }

@@ -1,4 +1,4 @@
-//! DescribeConfigs.
+//! DescribeConfigs for topics and for the broker.
 
 use kafka_codec::messages::describe_configs_request::DescribeConfigsResource;
 use kafka_codec::messages::describe_configs_response::{
@@ -49,12 +49,13 @@ impl PendingRequest for PendingDescribeConfigs {
     }
 }
 
-/// Whether the resource is a topic that there may be.
+/// Returns `true` if the resource is a topic with a valid name.
 fn is_topic(resource: &DescribeConfigsResource) -> bool {
     resource.resource_type == TOPIC && is_topic_name(resource.resource_name.as_bytes())
 }
 
-/// Answers each resource; `streams` are those of the topics among them, in order.
+/// Builds the response. `streams` holds the lookup results of the topic resources, in request
+/// order.
 fn build_response(
     request: &DescribeConfigsRequest,
     streams: Vec<StreamStatus>,
@@ -67,16 +68,21 @@ fn build_response(
             let stream = StreamRef::Name(resource.resource_name.bytes().clone());
             match streams.next() {
                 Some(StreamStatus { error: Some(error), .. }) => {
-                    Err((error::code(&error, &stream), "no such topic"))
+                    Err((error::code(&error, &stream), "topic not found or not accessible"))
                 }
                 Some(status) => Ok(topic_configs(&status, node)),
-                None => Err((ErrorCode::KafkaStorageError, "the topic cannot be read")),
+                None => {
+                    Err((ErrorCode::KafkaStorageError, "failed to look up the topic; retry later"))
+                }
             }
         } else {
             match resource.resource_type {
-                TOPIC => Err((ErrorCode::InvalidTopicException, "no topic has this name")),
+                TOPIC => Err((ErrorCode::InvalidTopicException, "invalid topic name")),
                 BROKER => broker_configs(&resource.resource_name, node),
-                _ => Err((ErrorCode::InvalidRequest, "only topics and the broker have configs")),
+                _ => Err((
+                    ErrorCode::InvalidRequest,
+                    "unsupported resource type: only topics and the broker have configs",
+                )),
             }
         };
         results.push(result(request, resource, settings));
@@ -84,15 +90,15 @@ fn build_response(
     DescribeConfigsResponse { results, ..Default::default() }
 }
 
-/// The settings of a broker by its number; the empty name means what all brokers default to, of
-/// which nothing is set.
+/// Returns the configs of the broker whose ID is `name`. An empty name selects the cluster-wide
+/// defaults, of which there are none.
 fn broker_configs(name: &str, node: &Node) -> Result<Vec<ConfigEntry>, (ErrorCode, &'static str)> {
     if name.is_empty() {
         Ok(Vec::new())
     } else if name.parse() == Ok(node.id) {
         Ok(node_configs(node))
     } else {
-        Err((ErrorCode::InvalidRequest, "there is no broker of this number"))
+        Err((ErrorCode::InvalidRequest, "unknown broker ID"))
     }
 }
 
@@ -133,7 +139,7 @@ fn describe_entry(
     let value = Some(Text::from(setting.value));
     let mut synonyms = Vec::new();
     if request.include_synonyms {
-        // The first synonym is where the value comes from.
+        // The first synonym names the source of the value.
         let name = match (setting.source, setting.inherits) {
             (SOURCE_DEFAULT, Some(inherited)) => inherited,
             _ => setting.name,

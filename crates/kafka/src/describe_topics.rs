@@ -1,4 +1,4 @@
-//! DescribeTopicPartitions (KIP-966): Metadata in pages, sorted by name.
+//! DescribeTopicPartitions (KIP-966): paginated topic metadata, sorted by topic name.
 
 use bytes::Bytes;
 use kafka_codec::messages::describe_topic_partitions_response::{
@@ -12,14 +12,14 @@ use crate::error;
 use crate::handler::{HandlerResult, PendingRequest, RequestContext, RequestStatus};
 use crate::metadata::{LEADER_EPOCH, is_topic_name, text, topic_operations};
 
-/// Most partitions of one page, whatever the client asks for.
+/// The maximum number of partitions in one page, regardless of the client's limit.
 const PAGE_MAX: u32 = 2000;
 
 #[derive(Debug)]
 struct PendingDescribeTopicPartitions {
-    /// Names that no topic can have.
+    /// The requested names that are not valid topic names.
     invalid: Vec<Bytes>,
-    /// The first name and partition of this page.
+    /// The topic name and partition at which this page starts.
     from: (Bytes, u32),
     page: u32,
 }
@@ -102,7 +102,7 @@ impl PendingDescribeTopicPartitions {
     }
 }
 
-/// The name of a stream, known or not.
+/// Returns the name under which the stream was requested, even if the stream does not exist.
 fn requested_name(stream: &StreamStatus) -> &Bytes {
     match &stream.requested {
         StreamRef::Name(name) => name,

@@ -1,4 +1,4 @@
-//! From an API and a body to the code that answers it.
+//! Decodes a request body and passes it to the handler of its API.
 
 use bytes::Bytes;
 use kafka_codec::{AnyRequest, ApiKey, DecodeError, Limits};
@@ -6,17 +6,20 @@ use kafka_codec::{AnyRequest, ApiKey, DecodeError, Limits};
 use crate::handler::{HandlerResult, RequestContext};
 use crate::{
     acls, alter_configs, client_quotas, cluster, delete_records, describe_configs, describe_topics,
-    fetch, find_coordinator, group_requests, list_offsets, metadata, produce, sasl, scram_users,
-    topics, versions,
+    fetch, find_coordinator, group_requests, init_producer_id, list_offsets, metadata, produce,
+    sasl, scram_users, topics, versions,
 };
 
-/// Most things that one request may name where the answer to each is much longer than its name.
+/// The maximum number of resources in one request, for APIs whose response to a resource is much
+/// larger than its name.
 const RESOURCES_MAX: usize = 10_000;
 
-/// Reads a request and begins its work.
+/// Decodes a request and starts its handler.
 ///
 /// # Errors
-/// [`DecodeError`] when the body is damaged or names too much: the connection ends.
+///
+/// Returns [`DecodeError`] if the body is malformed or names too many resources. The connection
+/// must then be closed.
 pub(crate) fn begin(
     api: ApiKey,
     body: Bytes,
@@ -37,7 +40,7 @@ pub(crate) fn begin(
         AnyRequest::ApiVersions(_) => HandlerResult::respond(versions::response()),
         AnyRequest::CreateTopics(request) => topics::create(request, cx),
         AnyRequest::DeleteTopics(request) => topics::delete(request, cx),
-        AnyRequest::InitProducerId(request) => find_coordinator::init_producer(&request, cx),
+        AnyRequest::InitProducerId(request) => init_producer_id::begin(&request, cx),
         AnyRequest::DescribeConfigs(request) => describe_configs::describe(request, cx),
         AnyRequest::AlterConfigs(request) => alter_configs::alter(request, cx),
         AnyRequest::IncrementalAlterConfigs(request) => {
@@ -67,7 +70,7 @@ pub(crate) fn begin(
     })
 }
 
-/// How many things a request names of which a few bytes lead to a long answer.
+/// Returns the number of resources that count toward [`RESOURCES_MAX`].
 fn resource_count(request: &AnyRequest) -> usize {
     match request {
         AnyRequest::FindCoordinator(request) => request.coordinator_keys.len(),

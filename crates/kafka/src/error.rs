@@ -1,16 +1,23 @@
-//! What a refusal is called in Kafka: the code decides whether a client retries or gives up.
+//! Maps broker errors to Kafka error codes. The code determines whether a client retries.
 
-use kafka_codec::ErrorCode;
+use kafka_codec::{ErrorCode, Text};
 use protocol::{Reply, RequestError, StreamRef};
 
-/// The code of a refusal to read, write or describe a stream.
+/// The error code for any request with a transactional ID. Clients treat it as fatal and do not
+/// retry.
+pub(crate) const TRANSACTION_CODE: ErrorCode = ErrorCode::TransactionalIdAuthorizationFailed;
+/// The error message that accompanies [`TRANSACTION_CODE`].
+pub(crate) const TRANSACTION_TEXT: Text = Text::from_static("transactions are not supported");
+
+/// Returns the code for a rejected read, write or lookup of a stream.
 ///
-/// Never `UNKNOWN_SERVER_ERROR`, which is fatal to many clients.
+/// The result is never `UNKNOWN_SERVER_ERROR`, which many clients treat as fatal.
 pub(crate) fn code(error: &RequestError, stream: &StreamRef) -> ErrorCode {
     match error {
         RequestError::NotFound | RequestError::InvalidNumber => unknown_topic(stream),
         RequestError::Exists => ErrorCode::TopicAlreadyExists,
-        // In Metadata this ends the waiting of Java's clients; TOPIC_ALREADY_EXISTS does not.
+        // In a Metadata response this code stops Java clients from waiting, unlike
+        // TOPIC_ALREADY_EXISTS.
         RequestError::InvalidName | RequestError::Overlap(_) => ErrorCode::InvalidTopicException,
         RequestError::TooLarge(_) => ErrorCode::MessageTooLarge,
         RequestError::OutOfRange => ErrorCode::OffsetOutOfRange,
@@ -35,7 +42,7 @@ pub(crate) fn code(error: &RequestError, stream: &StreamRef) -> ErrorCode {
     }
 }
 
-/// The code of a refusal to make a stream.
+/// Returns the code for a rejected stream creation.
 pub(crate) fn declare_code(error: &RequestError, stream: &StreamRef) -> ErrorCode {
     if *error == RequestError::InvalidNumber {
         ErrorCode::InvalidPartitions
@@ -46,7 +53,7 @@ pub(crate) fn declare_code(error: &RequestError, stream: &StreamRef) -> ErrorCod
     }
 }
 
-/// The code of a refusal to change what a stream keeps.
+/// Returns the code for a rejected change of a stream's settings.
 pub(crate) fn config_code(error: &RequestError, stream: &StreamRef) -> ErrorCode {
     if *error == RequestError::InvalidNumber {
         ErrorCode::InvalidConfig
@@ -55,16 +62,21 @@ pub(crate) fn config_code(error: &RequestError, stream: &StreamRef) -> ErrorCode
     }
 }
 
-/// More than the code says, where there is more.
+/// Returns an error message if the error has details that the code does not convey.
 pub(crate) fn message(error: &RequestError) -> Option<String> {
     match error {
         RequestError::InvalidRecord(detail) => Some((*detail).to_owned()),
         RequestError::Limit(_) | RequestError::OverQuota => Some(error.to_string()),
-        RequestError::Overlap(other) => {
-            Some(format!("the topic {} holds this subject", String::from_utf8_lossy(other)))
+        RequestError::Overlap(other) => Some(format!(
+            "the subject is already captured by topic {}",
+            String::from_utf8_lossy(other)
+        )),
+        RequestError::TooLarge(bytes) => {
+            Some(format!("the message exceeds the limit of {bytes} bytes"))
         }
-        RequestError::TooLarge(bytes) => Some(format!("larger than {bytes} bytes")),
-        RequestError::ResourceExhausted => Some("no room is left for now".to_owned()),
+        RequestError::ResourceExhausted => {
+            Some("insufficient disk space or memory; retry later".to_owned())
+        }
         RequestError::NotFound
         | RequestError::Exists
         | RequestError::DifferentQueue(_)
@@ -86,7 +98,8 @@ pub(crate) fn message(error: &RequestError) -> Option<String> {
     }
 }
 
-/// There is no such stream, by name or by id.
+/// Returns the code for a topic that does not exist, depending on whether it was requested by name
+/// or by ID.
 pub(crate) fn unknown_topic(stream: &StreamRef) -> ErrorCode {
     match stream {
         StreamRef::Name(_) => ErrorCode::UnknownTopicOrPartition,
@@ -94,13 +107,13 @@ pub(crate) fn unknown_topic(stream: &StreamRef) -> ErrorCode {
     }
 }
 
-/// The refusal in a reply that is not what was asked for. Any other reply is a mistake of the
-/// broker; the client is told something that it retries.
+/// Extracts the error from a reply that is not the expected success. Any other reply is a bug in
+/// the broker and becomes a retriable error.
 pub(crate) fn from_reply(reply: Reply) -> RequestError {
     if let Reply::Error(error) = reply {
         error
     } else {
-        debug_assert!(false, "the wrong reply: {reply:?}");
+        debug_assert!(false, "unexpected reply: {reply:?}");
         RequestError::StorageUnavailable
     }
 }

@@ -1,7 +1,8 @@
-//! Fetch: batches from several partitions, waiting for them in the broker.
+//! Fetch: reads batches from several partitions. Long polling is implemented by the broker.
 //!
-//! Every fetch is whole: the session id in the answer is 0, which declines a session (KIP-227), so
-//! a client keeps naming all its partitions. Batches go out as they are stored, shared.
+//! Every fetch is a full fetch. The response has session ID 0, which declines a fetch session
+//! (KIP-227), so the client keeps listing all its partitions. Stored batches are sent without
+//! copying.
 
 use bytes::Bytes;
 use kafka_codec::messages::fetch_response::{FetchableTopicResponse, PartitionData};
@@ -14,20 +15,20 @@ use crate::handler::{HandlerResult, PendingRequest, RequestContext, RequestStatu
 use crate::metadata::LEADER_EPOCH;
 use crate::produce::signed;
 
-/// Most bytes of one answer, whatever the client asks for (Kafka's `fetch.max.bytes`).
+/// The maximum response size, regardless of the client's limit (Kafka's `fetch.max.bytes`).
 const RESPONSE_BYTES_MAX: usize = 57_671_680;
 /// The first version in which topics are named by id.
 const FIRST_BY_ID: i16 = 13;
 /// The first version that may carry zstd.
 const FIRST_WITH_ZSTD: i16 = 10;
 const READ_COMMITTED: i8 = 1;
-/// The epoch of a fetch outside of sessions, or one that ends its session.
+/// The session epoch of a fetch that uses no session or closes its session.
 const FINAL_EPOCH: i32 = -1;
 
 #[derive(Debug)]
 struct PendingFetch {
     topics: Vec<FetchableTopicResponse>,
-    /// Topic and partition in `topics` for each item read.
+    /// The topic and partition index in `topics` for each submitted read.
     positions: Vec<(usize, usize)>,
     read_committed: bool,
 }
@@ -35,7 +36,7 @@ struct PendingFetch {
 pub(crate) fn begin(request: FetchRequest, cx: &mut RequestContext<'_>) -> HandlerResult {
     let version = cx.version();
     if request.session_id != 0 && request.session_epoch != FINAL_EPOCH {
-        // No session was ever granted.
+        // This server never creates fetch sessions.
         let error_code = ErrorCode::FetchSessionIdNotFound.into();
         return HandlerResult::respond(FetchResponse { error_code, ..Default::default() });
     }
@@ -72,7 +73,7 @@ pub(crate) fn begin(request: FetchRequest, cx: &mut RequestContext<'_>) -> Handl
             partitions: results,
         });
     }
-    // Nothing to read, or news already: nothing to wait for.
+    // Respond without waiting if there is nothing to read or a partition already has an error.
     let rejected = pending
         .topics
         .iter()
@@ -91,7 +92,7 @@ pub(crate) fn begin(request: FetchRequest, cx: &mut RequestContext<'_>) -> Handl
     HandlerResult::pending(pending)
 }
 
-/// What a client believes of the leader's epoch, if it says so.
+/// Rejects a leader epoch that is newer than the server's.
 pub(crate) fn check_epoch(claimed: i32) -> Result<(), ErrorCode> {
     if claimed > LEADER_EPOCH { Err(ErrorCode::UnknownLeaderEpoch) } else { Ok(()) }
 }
@@ -149,12 +150,12 @@ fn fill(result: &mut PartitionData, outcome: ReadOutcome, version: i16, read_com
     result.high_watermark = signed(outcome.end);
     result.last_stable_offset = signed(outcome.end);
     result.log_start_offset = signed(outcome.start);
-    // Null unless asked for: franz-go complains otherwise.
+    // Null unless the client reads committed records, because franz-go logs a warning otherwise.
     result.aborted_transactions = read_committed.then(Vec::new);
     result.records = Some(Records::new(outcome.batches));
 }
 
-/// Whether one of the batches in this piece is compressed with zstd.
+/// Returns `true` if any batch in `piece` is compressed with zstd.
 fn contains_zstd(piece: &Bytes) -> bool {
     let mut rest = &piece[..];
     while let (Some(length), Some(attributes)) =
@@ -169,7 +170,7 @@ fn contains_zstd(piece: &Bytes) -> bool {
     false
 }
 
-/// The stream that a topic of a request names.
+/// Returns a reference to a stream by topic name or by topic ID.
 pub(crate) fn stream_of(name: &Text, id: Uuid, by_id: bool) -> StreamRef {
     if by_id { StreamRef::Id(id.0) } else { StreamRef::Name(name.bytes().clone()) }
 }

@@ -1,22 +1,22 @@
-//! The coordinator of consumer groups: Kafka's classic group protocol as one state machine.
+//! The consumer group coordinator: a state machine for Kafka's classic group protocol.
 //!
 //! ```text
-//! command        commands taken apart
-//! state          a group, its members, and the invariants between them
-//! join           JoinGroup: who comes in, and whether that rebalances
-//! rebalance      waiting for members, the next generation
-//! presence       SyncGroup, Heartbeat, LeaveGroup
-//! offsets        committed offsets and their rows
-//! positions      OffsetCommit, OffsetFetch, expiry of offsets
-//! describe       ListGroups, DescribeGroups
-//! member, turn, timers, bounds
+//! command          command parsing
+//! state            a group, its members and their invariants
+//! join             JoinGroup: admits members and decides whether to rebalance
+//! rebalance        waits for members and starts the next generation
+//! membership       SyncGroup, Heartbeat, LeaveGroup
+//! offsets          committed offsets and their storage format
+//! offset_requests  OffsetCommit, OffsetFetch, offset expiry
+//! describe         ListGroups, DescribeGroups
+//! member, context, timers, limits
 //! ```
 //!
-//! Committed offsets are durable before a commit is answered. The groups themselves are not kept:
-//! after a restart the members are unknown and join again, and whoever has offsets is an empty
-//! group. What a member says about itself and what it is assigned are bytes that nobody here reads.
+//! Committed offsets are durable before the commit is acknowledged. Membership is not stored: after
+//! a restart, members are unknown and rejoin, and every group that has offsets starts as an empty
+//! group. Member metadata and assignments are opaque bytes.
 //!
-//! Absent: the consumer protocol of KIP-848, share groups, transactions.
+//! The KIP-848 consumer protocol, share groups and transactions are not implemented.
 
 pub mod limits;
 
@@ -60,27 +60,28 @@ use offsets::CommittedOffset;
 use state::{Group, GroupState};
 use timers::Timers;
 
-/// The first OffsetFetch about several groups.
+/// The first OffsetFetch version that can list several groups.
 const FIRST_FETCH_OF_GROUPS: i16 = 8;
-/// The first OffsetCommit that is told of a missing group by name (KIP-848).
+/// The first OffsetCommit version that reports a missing group as `GROUP_ID_NOT_FOUND` (KIP-848).
 const FIRST_COMMIT_WITH_NOT_FOUND: i16 = 9;
 
-/// All consumer groups of a node.
+/// The coordinator of all consumer groups of a node.
 #[derive(Debug)]
 pub struct GroupCoordinator {
     groups: BTreeMap<Text, Group>,
     timers: Timers,
-    /// Who waits for an answer, by connection.
+    /// The members with a parked request, by connection.
     parked: ParkedByConnection,
     random: Random,
-    /// Bytes that the groups hold, about.
+    /// The estimated memory use of all groups.
     memory_bytes: usize,
-    /// Groups of an earlier run that no clock was set for yet.
+    /// Whether groups were restored from storage and their timers are not set yet.
     restored: bool,
 }
 
 impl GroupCoordinator {
-    /// No groups; member ids are made from `seed`, which must be unpredictable.
+    /// Creates a coordinator without groups. Member IDs are derived from `seed`, which must be
+    /// unpredictable.
     pub const fn new(seed: u64) -> Self {
         Self {
             groups: BTreeMap::new(),
@@ -92,7 +93,8 @@ impl GroupCoordinator {
         }
     }
 
-    /// Restored groups count as empty from the first call on: when their members left is unknown.
+    /// Starts the timers of restored groups. They count as empty from now, because the time at
+    /// which their last member left is not stored.
     fn start_restored_timers(&mut self, now: Now, out: &mut Effects) {
         if !std::mem::take(&mut self.restored) {
             return;
@@ -102,7 +104,8 @@ impl GroupCoordinator {
         }
     }
 
-    /// Lets a group work, then sets its sweep, its weight, and drops it if nothing is left of it.
+    /// Runs `work` on a group, then schedules its sweep, updates the memory accounting and removes
+    /// the group if it is no longer needed. Returns `None` if the group does not exist.
     fn with_group<R>(
         &mut self,
         id: &Text,
@@ -129,7 +132,7 @@ impl GroupCoordinator {
         Some(result)
     }
 
-    /// Makes sure that a group exists; false when there are too many.
+    /// Creates the group if it does not exist. Returns `false` if the group limit is reached.
     fn create(&mut self, id: &Text, now: Now) -> bool {
         if self.groups.contains_key(id) {
             return true;
@@ -236,7 +239,7 @@ impl GroupCoordinator {
         let mut seen = BTreeSet::new();
         let groups = request.groups.into_iter().map(|one| {
             let code = if !seen.insert(one.group_id.clone()) {
-                // The same answer again and again would be more than the request pays for.
+                // Duplicates would let a small request produce a very large response.
                 ErrorCode::InvalidRequest
             } else if version >= offset_requests::FIRST_BY_ID {
                 ErrorCode::UnknownTopicId
@@ -286,7 +289,7 @@ impl GroupCoordinator {
                     self.with_group(&id, now, out, |group, cx| {
                         group.remove_all_offsets(cx);
                         group.close(cx);
-                        // Nothing is left of it, and nobody saw its generations.
+                        // Resetting the generation makes `with_group` remove the group.
                         group.generation = 0;
                     });
                     ErrorCode::None
@@ -367,7 +370,7 @@ impl GroupCoordinator {
     }
 }
 
-/// A group with members has a name.
+/// Validates the group ID of a membership request.
 fn check_group(id: &Text) -> Result<(), ErrorCode> {
     if id.is_empty() || id.len() > GROUP_ID_BYTES_MAX {
         return Err(ErrorCode::InvalidGroupId);
@@ -380,7 +383,7 @@ impl Coordinator for GroupCoordinator {
         GROUP_MODULE
     }
 
-    /// A row of a format that is not known is left alone.
+    /// Restores one committed offset. Rows in an unknown format are ignored.
     fn restore(&mut self, key: &[u8], value: &[u8]) {
         let Some((group, topic, partition)) = offsets::parse_row_key(key) else { return };
         let Some(committed) = CommittedOffset::from_row(value) else { return };
@@ -393,7 +396,7 @@ impl Coordinator for GroupCoordinator {
         self.restored = true;
     }
 
-    /// The key is not looked at: commands name their groups.
+    /// Executes a command. The key is unused, because the command contains the group ID.
     fn on_command(
         &mut self,
         now: Now,
@@ -423,7 +426,8 @@ impl Coordinator for GroupCoordinator {
         for (_, group, member) in &waiting {
             self.with_group(group, now, out, |group, cx| group.disconnect(member, conn, cx));
         }
-        // Only now, or members of the lost connection would still count as joined.
+        // Complete rebalances only after all members of this connection are disconnected. Otherwise
+        // some of them would still count as joined.
         for (_, group, _) in &waiting {
             self.with_group(group, now, out, Group::try_complete);
         }

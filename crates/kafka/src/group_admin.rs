@@ -1,4 +1,5 @@
-//! Consumer groups for whoever looks after them: the module's commands, without a client.
+//! Consumer group administration for the admin API: builds coordinator commands and decodes their
+//! responses.
 
 use std::collections::BTreeMap;
 
@@ -19,17 +20,17 @@ use protocol::{
 
 use crate::GROUP_MODULE;
 
-/// Versions that say what is needed here, and name topics by name.
+/// API versions that have the required fields and identify topics by name.
 const LIST: i16 = 4;
 const DESCRIBE: i16 = 5;
 const FETCH: i16 = 7;
 const COMMIT: i16 = 8;
 const DELETE: i16 = 2;
 
-/// The state of a group that is not there.
+/// The state that Kafka reports for a group that does not exist.
 const DEAD: &str = "Dead";
 
-/// The commands.
+/// Implements group administration with Kafka's group APIs.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct KafkaGroupAdmin;
 
@@ -42,7 +43,7 @@ fn build_command<M: Message>(
     let mut command = Writer::new(version, false);
     command.put(&M::KEY.number());
     command.put(&version);
-    // No client's host, no client's id.
+    // Administrative commands have no client host and no client ID.
     command.put(&Text::default());
     command.put_nullable(None::<&Text>);
     command.put_slice(&request.encode(version));
@@ -112,7 +113,7 @@ impl GroupAdmin for KafkaGroupAdmin {
         let mut positions = Vec::new();
         for topic in &response.topics {
             for partition in &topic.partitions {
-                // A partition without an offset has -1.
+                // A partition without a committed offset is reported as -1.
                 let Ok(offset) = u64::try_from(partition.committed_offset) else { continue };
                 let Ok(number) = u32::try_from(partition.partition_index) else { continue };
                 let stream = topic.name.bytes().clone();
@@ -139,7 +140,7 @@ impl GroupAdmin for KafkaGroupAdmin {
         });
         let request = OffsetCommitRequest {
             group_id: Text::from(group),
-            // As a client that is no member.
+            // Commit as a client that is not a group member.
             generation_id_or_member_epoch: -1,
             topics: topics.collect(),
             ..Default::default()
@@ -173,18 +174,18 @@ mod tests {
     use super::*;
     use crate::group;
 
-    /// What the module answers.
-    fn execute(groups: &mut group::GroupCoordinator, propose: CoordinatorCommand) -> Bytes {
+    /// Executes a command and returns the coordinator's response.
+    fn execute(groups: &mut group::GroupCoordinator, request: CoordinatorCommand) -> Bytes {
         let now = Now { instant: Instant::now(), unix_ms: 1 };
         let conn = ConnId { worker: 0, slot: 0, generation: 0 };
         let mut effects = Effects::default();
         let from = Requester { conn, request_id: RequestId(1) };
-        groups.on_command(now, from, propose.key, propose.command, &mut effects);
-        effects.replies.pop().expect("answered at once").1
+        groups.on_command(now, from, request.key, request.command, &mut effects);
+        effects.replies.pop().expect("an immediate response").1
     }
 
     #[test]
-    fn a_group_is_moved_looked_at_and_forgotten() {
+    fn group_admin_resets_describes_and_deletes_a_group() {
         let groups = &mut group::GroupCoordinator::new(1);
         let offsets = [
             GroupPosition { stream: Bytes::from_static(b"a.b"), partition: 0, offset: 7 },

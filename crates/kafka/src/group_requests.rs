@@ -1,9 +1,12 @@
-//! Group requests on their way to the module that coordinates groups, and back.
+//! Forwards consumer group requests to the group coordinator and returns its responses.
 //!
-//! A command is `[api key: i16][version: i16][client host: string][client id: nullable string]`
-//! `[request body]`, strings with a length of 16 bits, the body as on the wire. The answer is a
-//! response body in that version. A request about several groups becomes a command for each:
-//! groups may live apart from each other.
+//! ```text
+//! command  [api key: i16][version: i16][client host: string][client id: nullable string][body]
+//! ```
+//!
+//! Strings have a 16-bit length, and the body is the request body as received. The coordinator
+//! returns a response body of the same version. A request for several groups becomes one command
+//! per group, so that groups can have different coordinators.
 
 use bytes::Bytes;
 use kafka_codec::messages::delete_groups_response::DeletableGroupResult;
@@ -21,10 +24,12 @@ use protocol::{CoordinatorCommand, Operation, Reply, Request, RequestError};
 use crate::handler::{HandlerResult, PendingRequest, RequestContext, RequestStatus};
 use crate::{GROUP_MODULE, offset_commit, offset_fetch};
 
-/// What a client is told when the module does not answer: it looks for the coordinator again.
+/// The error code for a coordinator that does not respond. It makes the client look up the
+/// coordinator again.
 pub(crate) const UNAVAILABLE: ErrorCode = ErrorCode::CoordinatorNotAvailable;
 
-/// What a client is told when the module was not asked or did not answer.
+/// Returns the error code for a command that was rejected before the coordinator produced a
+/// response.
 pub(crate) fn coordinator_error(reply: &Reply) -> ErrorCode {
     if let Reply::Error(RequestError::PermissionDenied) = reply {
         ErrorCode::GroupAuthorizationFailed
@@ -33,7 +38,7 @@ pub(crate) fn coordinator_error(reply: &Reply) -> ErrorCode {
     }
 }
 
-/// Writes down why there is no answer.
+/// Sets the error code of a group response, or of each group in it.
 fn set_error_code(response: &mut AnyResponse, code: ErrorCode) {
     let code = code.number();
     if let AnyResponse::JoinGroup(response) = response {
@@ -47,7 +52,7 @@ fn set_error_code(response: &mut AnyResponse, code: ErrorCode) {
     } else if let AnyResponse::ListGroups(response) = response {
         response.error_code = code;
     } else if let AnyResponse::OffsetFetch(response) = response {
-        // Of one group, or of several.
+        // The response is either for one group or for a list of groups.
         if response.groups.is_empty() {
             response.error_code = code;
         }
@@ -59,9 +64,9 @@ fn set_error_code(response: &mut AnyResponse, code: ErrorCode) {
     }
 }
 
-/// The first OffsetFetch about several groups.
+/// The first OffsetFetch version that can list several groups.
 const FIRST_FETCH_OF_GROUPS: i16 = 8;
-/// The first OffsetFetch that names topics by id.
+/// The first OffsetFetch version that identifies topics by ID.
 const FIRST_BY_ID: i16 = 10;
 
 pub(crate) fn begin(
@@ -132,7 +137,7 @@ pub(crate) fn begin(
         | AnyRequest::DescribeClientQuotas(_)
         | AnyRequest::AlterClientQuotas(_)
         | AnyRequest::SaslAuthenticate(_) => {
-            debug_assert!(false, "{api:?} is about no group");
+            debug_assert!(false, "{api:?} is not a group request");
             return HandlerResult::Complete(RequestStatus::NoResponse);
         }
     };
@@ -140,7 +145,7 @@ pub(crate) fn begin(
     HandlerResult::pending(SingleGroupRequest { fallback: Box::new(fallback) })
 }
 
-/// Hands a request body of some version to the module.
+/// Submits an encoded request body to the group coordinator.
 pub(crate) fn submit_command(
     index: u32,
     group: &Text,
@@ -156,16 +161,16 @@ pub(crate) fn submit_command(
     command.put(&host);
     command.put_nullable(cx.header.client_id.as_ref());
     command.put_slice(body);
-    let propose = CoordinatorCommand {
+    let request = CoordinatorCommand {
         coordinator: GROUP_MODULE,
         key: group.bytes().clone(),
         operation: operation_of(api),
         command: command.into_bytes(),
     };
-    cx.submit(index, Request::Coordinator(propose));
+    cx.submit(index, Request::Coordinator(request));
 }
 
-/// What a request does to its group (Kafka's READ, DESCRIBE and DELETE of a group).
+/// Returns the operation to authorize for an API (Kafka's READ, DESCRIBE or DELETE on a group).
 fn operation_of(api: ApiKey) -> Operation {
     if matches!(api, ApiKey::DescribeGroups | ApiKey::ListGroups | ApiKey::OffsetFetch) {
         Operation::Describe
@@ -176,7 +181,7 @@ fn operation_of(api: ApiKey) -> Operation {
     }
 }
 
-/// A request about one group: the module's answer is the response.
+/// A request for one group. The coordinator's response is sent unchanged.
 #[derive(Debug)]
 struct SingleGroupRequest {
     fallback: Box<AnyResponse>,
@@ -199,10 +204,10 @@ impl PendingRequest for SingleGroupRequest {
     }
 }
 
-/// A request about several groups: one command each, one answer in the end.
+/// A request for several groups. It submits one command per group and merges the responses.
 #[derive(Debug)]
 struct MultiGroupRequest {
-    /// The response so far of each group.
+    /// The response of each group, initially an error response.
     parts: Vec<AnyResponse>,
     remaining: usize,
 }
@@ -233,7 +238,10 @@ impl PendingRequest for MultiGroupRequest {
         }
         if let Reply::Coordinator(body) = reply {
             let decoded = AnyResponse::decode(part.key(), cx.version(), body, &Limits::default());
-            debug_assert!(decoded.is_ok(), "the module answers in the version of the command");
+            debug_assert!(
+                decoded.is_ok(),
+                "the coordinator responds in the version of the command"
+            );
             if let Ok(decoded) = decoded {
                 *part = decoded;
             }
@@ -317,12 +325,12 @@ fn fetch_each(request: OffsetFetchRequest, cx: &mut RequestContext<'_>) -> Handl
     MultiGroupRequest::begin(groups.collect(), cx)
 }
 
-/// A group of which the module said nothing.
+/// Returns the OffsetFetch result of a group whose coordinator did not respond.
 pub(crate) fn unavailable_group(group_id: Text) -> OffsetFetchResponseGroup {
     OffsetFetchResponseGroup { group_id, error_code: UNAVAILABLE.into(), ..Default::default() }
 }
 
-/// A body in another version than the client's.
+/// Encodes a request body in a version that can differ from the client's.
 pub(crate) fn body_of(request: &impl Message, version: i16) -> Bytes {
     request.encode(version)
 }

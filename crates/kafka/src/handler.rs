@@ -1,4 +1,4 @@
-//! One request being worked on: what it asks the broker and what it waits for.
+//! The interface between the session and the handlers of the individual Kafka APIs.
 
 use std::fmt;
 
@@ -8,95 +8,96 @@ use protocol::{Close, Node, Outbox, Peer, Reply, Request, RequestId};
 
 use crate::sasl::SaslState;
 
-/// A request in flight is a state, and this is it: it takes replies until it has its answer.
+/// The state machine of a Kafka request that is waiting for replies from the broker.
 pub(crate) trait PendingRequest: Send + fmt::Debug {
-    /// Takes the reply to the ask of this index.
+    /// Handles the reply to the broker request that was submitted with `index`.
     fn on_reply(&mut self, index: u32, reply: Reply, cx: &mut RequestContext<'_>) -> RequestStatus;
 
-    /// Whether the requests behind it wait, so that it reaches the broker before them: what it is
-    /// about to ask depends on an answer that is still to come.
+    /// Returns `true` while later requests of the connection must not be read. A handler uses this
+    /// to preserve request order when it must wait for one reply before it can submit its main
+    /// request.
     fn blocks_later_requests(&self) -> bool {
         false
     }
 }
 
-/// What became of a request after an input.
+/// The status of a Kafka request after an input.
 #[derive(Debug)]
 pub(crate) enum RequestStatus {
-    /// It waits for replies.
+    /// The request is waiting for more replies.
     Pending,
-    /// It is answered.
+    /// The request is complete with this response.
     Response(Box<AnyResponse>),
-    /// It is answered by a body that is encoded already.
+    /// The request is complete with a response body that is already encoded.
     EncodedResponse(Bytes),
-    /// It is done and owes no answer.
+    /// The request is complete and has no response.
     NoResponse,
-    /// The connection ends.
+    /// The connection must be closed.
     Close(Close),
 }
 
 impl RequestStatus {
-    /// The request is answered by this.
+    /// Completes the request with `response`.
     pub(crate) fn respond(response: impl Into<AnyResponse>) -> Self {
         Self::Response(Box::new(response.into()))
     }
 }
 
-/// How a request begins.
+/// The result of starting a handler.
 #[derive(Debug)]
 pub(crate) enum HandlerResult {
-    /// It has an outcome at once.
+    /// The handler finished without waiting for the broker.
     Complete(RequestStatus),
-    /// It waits for replies.
+    /// The handler is waiting for replies from the broker.
     Pending(Box<dyn PendingRequest>),
 }
 
 impl HandlerResult {
-    /// A call that waits.
+    /// Keeps `request` pending until its replies arrive.
     pub(crate) fn pending(request: impl PendingRequest + 'static) -> Self {
         Self::Pending(Box::new(request))
     }
 
-    /// It is answered at once.
+    /// Completes the request immediately with `response`.
     pub(crate) fn respond(response: impl Into<AnyResponse>) -> Self {
         Self::Complete(RequestStatus::respond(response))
     }
 }
 
-/// Bits of a token that tell which ask of a request it is. One request asks far less often: its
-/// elements are bounded by the codec's limits.
+/// The number of low bits of a request ID that hold the index of a broker request within one Kafka
+/// request. The codec's limits keep the index well below this range.
 const INDEX_BITS: u32 = 24;
 
-/// The request's view of its session: who asks, and a way to ask the broker.
+/// Gives a handler access to the connection's identity and to the broker.
 #[derive(Debug)]
 pub(crate) struct RequestContext<'a> {
     pub(crate) peer: &'a Peer,
     pub(crate) header: &'a RequestHeader,
-    /// How far the connection's login has come.
+    /// The SASL state of the connection.
     pub(crate) sasl: &'a mut SaslState,
-    /// The request's number among those of its connection.
+    /// The sequence number of the Kafka request on its connection.
     pub(crate) sequence: u64,
     pub(crate) out: &'a mut Outbox,
 }
 
 impl RequestContext<'_> {
-    /// Asks the broker; the reply comes with `index`.
+    /// Submits a request to the broker. The reply is passed to the handler with `index`.
     pub(crate) fn submit(&mut self, index: u32, request: Request) {
-        debug_assert!(index < 1 << INDEX_BITS, "bounded by the codec");
+        debug_assert!(index < 1 << INDEX_BITS, "the codec's limits bound the request index");
         self.out.send_request(RequestId(self.sequence << INDEX_BITS | u64::from(index)), request);
     }
 
-    /// The version of the request.
+    /// Returns the API version of the request.
     pub(crate) fn version(&self) -> i16 {
         self.header.version
     }
 
-    /// The server.
+    /// Returns the settings of this node.
     pub(crate) fn node(&self) -> &Node {
         &self.peer.node
     }
 
-    /// Host and port that this client is told to connect to.
+    /// Returns the host and port to advertise to this client.
     pub(crate) fn advertised_address(&self) -> (String, i32) {
         let node = &self.peer.node;
         match if self.peer.encrypted {
@@ -113,7 +114,7 @@ impl RequestContext<'_> {
     }
 }
 
-/// The number of a request and the index of its ask, out of a token.
+/// Splits a request ID into the Kafka request's sequence number and the broker request's index.
 pub(crate) fn split_request_id(id: RequestId) -> (u64, u32) {
     let index = id.0 & ((1 << INDEX_BITS) - 1);
     (id.0 >> INDEX_BITS, u32::try_from(index).unwrap_or(u32::MAX))

@@ -1,22 +1,23 @@
-//! Kafka sessions and group coordinator as pure state machines.
+//! Kafka sessions and the group coordinator, as state machines without I/O.
 //!
 //! ```text
-//! session        frames in, responses out in the order of the requests
-//! call           one request being worked on: what it asks the broker, what it waits for
-//! versions       what is advertised
-//! metadata, cluster, topics, describe_topics              streams as topics
-//! settings, configs, alter_configs                        what they keep, under Kafka's names
-//! produce, fetch, list_offsets, delete_records            batches, opaque
-//! coordinator    where groups live; producer ids
-//! forward, offsets_by_id                                  group requests on their way to the module
-//! group          the module: consumer groups and their offsets
-//! sasl           logging in
-//! acls, scram_users, client_quotas                        what others may do, and who they are
-//! oversight      groups for whoever looks after them
-//! refusal        what a refusal is called in Kafka
+//! session           reads frames and sends responses in request order
+//! dispatch, handler selects the handler of a request; the interface of handlers
+//! versions          ApiVersions
+//! metadata, cluster, topics, describe_topics      presents streams as topics
+//! topic_config, describe_configs, alter_configs   presents stream settings as topic configs
+//! produce, fetch, list_offsets, delete_records    moves record batches without decoding them
+//! find_coordinator, init_producer_id              coordinator lookup and producer IDs
+//! group_requests, offset_commit, offset_fetch     forwards group requests to the coordinator
+//! group             the group coordinator: consumer groups and their offsets
+//! group_admin       group administration for the admin API
+//! sasl              authentication
+//! acls, scram_users, client_quotas                permissions, credentials and quotas
+//! error             maps broker errors to Kafka error codes
 //! ```
 //!
-//! Absent: record batches beyond their header, transactions, other brokers.
+//! This crate does not parse record batches beyond their header. Transactions and multi-broker
+//! clusters are not implemented.
 
 mod acls;
 mod alter_configs;
@@ -33,6 +34,7 @@ pub mod group;
 mod group_admin;
 mod group_requests;
 mod handler;
+mod init_producer_id;
 mod list_offsets;
 mod metadata;
 mod offset_commit;
@@ -50,10 +52,10 @@ pub use versions::advertised;
 
 use protocol::{Coordinator, Now, Peer, Protocol, Session};
 
-/// The name of the module that coordinates groups.
+/// The name under which the group coordinator is registered.
 pub const GROUP_MODULE: &str = "kafka-groups";
 
-/// The protocol for the server's registry.
+/// The Kafka protocol, for the server's registry.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Kafka;
 

@@ -1,4 +1,4 @@
-//! ListOffsets: offsets by position or time, exact to the record.
+//! ListOffsets: finds the earliest offset, the latest offset or the exact record for a timestamp.
 
 use kafka_codec::messages::list_offsets_response::{
     ListOffsetsPartitionResponse, ListOffsetsTopicResponse,
@@ -16,15 +16,15 @@ use crate::produce::signed;
 #[derive(Debug)]
 struct PendingListOffsets {
     topics: Vec<ListOffsetsTopicResponse>,
-    /// Topic and partition in `topics` for each place asked for.
+    /// The topic and partition index in `topics` for each submitted lookup.
     positions: Vec<(usize, usize)>,
     remaining: usize,
 }
 
-/// What a timestamp of the request means.
+/// The meaning of the timestamp field of a request.
 enum OffsetQuery {
     Position(Position),
-    /// Something that only tiered storage has.
+    /// An offset that exists only with tiered storage.
     TieredStorage,
     Unknown,
 }
@@ -32,10 +32,10 @@ enum OffsetQuery {
 fn parse_timestamp(timestamp: i64) -> OffsetQuery {
     match timestamp {
         -1 => OffsetQuery::Position(Position::Latest),
-        // The earliest local one is the earliest: everything is local.
+        // All data is local, so the earliest local offset (-4) is the earliest offset.
         -2 | -4 => OffsetQuery::Position(Position::Earliest),
         -3 => OffsetQuery::Position(Position::MaxTimestamp),
-        // The last tiered one, and the first that awaits it.
+        // The latest tiered offset and the earliest offset pending upload.
         -5 | -6 => OffsetQuery::TieredStorage,
         0.. => OffsetQuery::Position(Position::Time(timestamp)),
         _ => OffsetQuery::Unknown,

@@ -1,4 +1,4 @@
-//! Metadata: where topics are. One node leads every partition, in epoch 0 for ever.
+//! Metadata. The single node leads every partition, always in leader epoch 0.
 
 use bytes::Bytes;
 use hashbrown::HashSet;
@@ -13,7 +13,8 @@ use protocol::{Reply, Request, StreamRef, StreamStatus};
 use crate::handler::{HandlerResult, PendingRequest, RequestContext, RequestStatus};
 use crate::{cluster, error};
 
-/// What anyone may do to a topic, as a set of bits by operation number: there are no users yet.
+/// The authorized operations reported for a topic, as a bit set by operation code. The value is
+/// fixed and does not reflect the user's grants.
 const TOPIC_OPERATIONS: i32 = 1 << 3 // read
     | 1 << 4 // write
     | 1 << 5 // create
@@ -22,15 +23,16 @@ const TOPIC_OPERATIONS: i32 = 1 << 3 // read
     | 1 << 10 // describe configs
     | 1 << 11; // alter configs
 
-/// The epoch of every leader. Never -1: Java clients then drop what they know of the partition.
+/// The epoch of every leader. It must not be -1, which makes Java clients discard their metadata
+/// for the partition.
 pub(crate) const LEADER_EPOCH: i32 = 0;
 
-/// The longest name of a topic.
+/// The maximum length of a topic name.
 const NAME_BYTES_MAX: usize = 249;
 
 #[derive(Debug)]
 struct PendingMetadata {
-    /// Names that no topic can have, with their answers.
+    /// The results for requested names that are not valid topic names.
     invalid: Vec<MetadataResponseTopic>,
     cluster_operations: bool,
     topic_operations: bool,
@@ -42,12 +44,12 @@ pub(crate) fn begin(request: MetadataRequest, cx: &mut RequestContext<'_>) -> Ha
         cluster_operations: request.include_cluster_authorized_operations,
         topic_operations: request.include_topic_authorized_operations,
     };
-    // Up to version 3 the field is absent, and topics are made as the node is configured.
+    // Versions up to 3 lack this field, so only the node's configuration decides.
     let allowed = cx.version() < 4 || request.allow_auto_topic_creation;
     let create = allowed && cx.node().auto_create_streams;
     let requested = match request.topics {
         None => None,
-        // In version 0 there is no null: an empty list means all.
+        // Version 0 has no null list. An empty list requests all topics.
         Some(topics) if topics.is_empty() && cx.version() == 0 => None,
         Some(topics) => Some(requested_streams(topics, &mut pending.invalid)),
     };
@@ -59,7 +61,8 @@ pub(crate) fn begin(request: MetadataRequest, cx: &mut RequestContext<'_>) -> Ha
     HandlerResult::pending(pending)
 }
 
-/// Each topic once; names that no topic can have are answered here.
+/// Returns the streams to look up, without duplicates. Errors for invalid names are added to
+/// `invalid`.
 fn requested_streams(
     topics: Vec<MetadataRequestTopic>,
     invalid: &mut Vec<MetadataResponseTopic>,
@@ -163,12 +166,12 @@ fn topic(stream: &StreamStatus, node: i32, operations: bool) -> MetadataResponse
     topic
 }
 
-/// The bits of what may be done to a topic, or the value for "not asked".
+/// Returns the authorized operations of a topic, or `i32::MIN` if they were not requested.
 pub(crate) fn topic_operations(requested: bool) -> i32 {
     if requested { TOPIC_OPERATIONS } else { i32::MIN }
 }
 
-/// Whether a topic can have this name: `[a-zA-Z0-9._-]{1,249}`, neither `.` nor `..`.
+/// Returns `true` if the name matches `[a-zA-Z0-9._-]{1,249}` and is neither `.` nor `..`.
 pub(crate) fn is_topic_name(name: &[u8]) -> bool {
     let alphabet = |byte: &u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'_' | b'-');
     (1..=NAME_BYTES_MAX).contains(&name.len())
@@ -176,7 +179,7 @@ pub(crate) fn is_topic_name(name: &[u8]) -> bool {
         && !matches!(name, b"." | b"..")
 }
 
-/// The name of a stream as a client reads it.
+/// Converts a stream name to a Kafka string, replacing invalid UTF-8.
 pub(crate) fn text(name: &Bytes) -> Text {
     Text::try_from(name.clone())
         .unwrap_or_else(|_| Text::from(String::from_utf8_lossy(name).into_owned()))
@@ -187,7 +190,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn topic_names_are_those_of_kafka() {
+    fn topic_names_follow_kafka_rules() {
         for good in ["a", "A.b_c-9", "__consumer_offsets", "...", &"x".repeat(249)] {
             assert!(is_topic_name(good.as_bytes()), "{good}");
         }

@@ -1,8 +1,9 @@
-//! OffsetCommit: for topics that exist, by name or, from version 10 on, by id (KIP-848).
+//! OffsetCommit. Topics are identified by name or, from version 10, by ID (KIP-848).
 //!
-//! The module knows names only, so that old and new clients see the same positions. It does not know
-//! which topics exist; a consumer that goes on committing for one that was deleted must not leave a
-//! position to the next topic of that name, so that is asked first.
+//! The group coordinator stores offsets by topic name, so that old and new clients see the same
+//! offsets. The coordinator does not know which topics exist, so the handler looks them up first.
+//! Otherwise a consumer that keeps committing for a deleted topic would leave offsets behind for
+//! the next topic with that name.
 
 use bytes::Bytes;
 use hashbrown::HashMap;
@@ -21,18 +22,18 @@ use crate::handler::{HandlerResult, PendingRequest, RequestContext, RequestStatu
 use crate::metadata::text;
 use crate::offset_fetch::{LAST_BY_NAME, look_up_topics};
 
-/// The index of the answer of the group.
+/// The request index of the commit itself.
 const COMMIT_INDEX: u32 = 0;
-/// The index of the first question for topics.
+/// The request index of the first topic lookup.
 const FIRST_LOOKUP_INDEX: u32 = 1;
 
 #[derive(Debug)]
 struct PendingOffsetCommit {
     request: OffsetCommitRequest,
     version: i16,
-    /// The names of the topics, or why there is none.
+    /// The name of each topic, or the error code of its lookup.
     topics: HashMap<StreamRef, Result<Text, ErrorCode>>,
-    /// Questions for topics that are not answered yet.
+    /// The number of outstanding topic lookups.
     remaining: usize,
 }
 
@@ -87,7 +88,7 @@ impl PendingRequest for PendingOffsetCommit {
         RequestStatus::Pending
     }
 
-    /// Or a member that commits and leaves at once would be gone before its commit.
+    /// Blocks during the lookups, so that a LeaveGroup request cannot overtake the commit.
     fn blocks_later_requests(&self) -> bool {
         self.remaining > 0
     }

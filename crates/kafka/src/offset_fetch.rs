@@ -1,7 +1,8 @@
-//! OffsetFetch 10, which names topics by id (KIP-848).
+//! OffsetFetch version 10, which identifies topics by ID (KIP-848).
 //!
-//! The module knows names only, so that old and new clients see the same positions. Ids become
-//! names on the way in, names ids on the way out, and the module is spoken to in version 9.
+//! The group coordinator stores offsets by topic name, so that old and new clients see the same
+//! offsets. The handler translates IDs to names, sends a version 9 request to the coordinator and
+//! translates the result back.
 
 use hashbrown::{HashMap, HashSet};
 use kafka_codec::messages::offset_fetch_request::OffsetFetchRequestTopics;
@@ -18,19 +19,20 @@ use crate::group_requests::{
 use crate::handler::{HandlerResult, PendingRequest, RequestContext, RequestStatus};
 use crate::metadata::text;
 
-/// The last version that names topics by name.
+/// The last version that identifies topics by name.
 pub(crate) const LAST_BY_NAME: i16 = 9;
-/// The index of the first question for names; below are the answers of groups, 10,000 at most.
+/// The request index of the first name lookup. Lower indexes identify groups, of which there are at
+/// most 10,000.
 const FIRST_NAME_LOOKUP: u32 = 1 << 16;
-/// The index of the first question for the ids of names that nobody asked for.
+/// The request index of the first ID lookup, for topics that the request did not list.
 const FIRST_ID_LOOKUP: u32 = 1 << 20;
-/// Topics in one question; the broker answers none about more than 10,000.
+/// The number of topics per lookup. The broker rejects lookups of more than 10,000.
 const TOPICS_PER_LOOKUP: usize = 1_000;
 
 type TopicNames = HashMap<Uuid, Text>;
 
-/// Asks for names and ids of topics, about each once. Returns the number of questions, of which the
-/// first has this index.
+/// Submits lookups for the distinct topics, with request indexes starting at `first`. Returns the
+/// number of lookups.
 pub(crate) fn look_up_topics(
     first: u32,
     topics: impl Iterator<Item = StreamRef>,
@@ -47,7 +49,7 @@ pub(crate) fn look_up_topics(
     count
 }
 
-/// The names in a reply, by id.
+/// Extracts the topic names from a lookup reply, by topic ID.
 fn names(reply: Reply) -> TopicNames {
     let streams = if let Reply::Streams(streams) = reply { streams } else { Vec::new() };
     let known = streams.into_iter().filter(|stream| stream.error.is_none());
@@ -58,9 +60,9 @@ fn names(reply: Reply) -> TopicNames {
 struct PendingOffsetFetch {
     request: OffsetFetchRequest,
     names: TopicNames,
-    /// What the module said, by names, in the order of the request.
+    /// The coordinator's result for each group, with topic names, in request order.
     groups: Vec<OffsetFetchResponseGroup>,
-    /// Answers that are still to come before the next step.
+    /// The number of outstanding replies in the current phase.
     remaining: usize,
 }
 
@@ -103,7 +105,7 @@ impl PendingRequest for PendingOffsetFetch {
 }
 
 impl PendingOffsetFetch {
-    /// Asks the module about each group.
+    /// Submits one OffsetFetch command per group.
     fn submit_fetches(&mut self, cx: &mut RequestContext<'_>) {
         self.remaining = self.groups.len();
         for (at, group) in self.request.groups.iter().enumerate() {
@@ -138,7 +140,7 @@ impl PendingOffsetFetch {
         }
     }
 
-    /// Names in answers about all topics have no id yet.
+    /// Looks up the IDs of the topics returned for groups that requested all their offsets.
     fn look_up_ids(&mut self, cx: &mut RequestContext<'_>) -> RequestStatus {
         let all = self.request.groups.iter().zip(&self.groups);
         let all = all.filter(|(requested, _)| requested.topics.is_none());
@@ -193,7 +195,7 @@ impl PendingOffsetFetch {
     }
 }
 
-/// The topic under its id; none if the topic is gone.
+/// Sets the topic's ID. Returns `None` if the topic no longer exists.
 fn with_id(
     mut topic: OffsetFetchResponseTopics,
     ids: &HashMap<&Text, Uuid>,

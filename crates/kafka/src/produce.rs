@@ -1,8 +1,8 @@
-//! Produce: one opaque batch per partition, acknowledged when the stream's mode is met.
+//! Produce: appends one opaque batch per partition.
 //!
-//! The batch is looked at only as far as its framing goes; checksum, counts, sizes and sequences
-//! are the broker's to check. What `acks` asks for never lowers the mode of the stream: 1 and -1
-//! both wait for it. 0 owes no answer, and Kafka's way to tell of a refusal is to close.
+//! The session checks only the framing of a batch. The broker validates the checksum, counts, sizes
+//! and sequence numbers. `acks` never weakens the stream's durability: both 1 and -1 wait for it.
+//! With `acks=0` there is no response, and an error closes the connection, as in Kafka.
 
 use bytes::Bytes;
 use kafka_codec::messages::produce_request::{PartitionProduceData, TopicProduceData};
@@ -13,12 +13,12 @@ use kafka_codec::messages::{ProduceRequest, ProduceResponse};
 use kafka_codec::{ErrorCode, Records, Text};
 use protocol::{AckLevel, Append, Close, Reply, Request};
 
-use crate::error;
+use crate::error::{self, TRANSACTION_CODE, TRANSACTION_TEXT};
 use crate::fetch::stream_of;
-use crate::find_coordinator::{TRANSACTION_CODE, TRANSACTION_TEXT};
 use crate::handler::{HandlerResult, PendingRequest, RequestContext, RequestStatus};
 
-/// Below, a request is of message sets, which Kafka 4 does not take either.
+/// The first version with record batches. Earlier versions use message sets, which Kafka 4 also
+/// rejects.
 const FIRST_WITH_BATCHES: i16 = 3;
 /// The first version that may carry zstd.
 const FIRST_WITH_ZSTD: i16 = 7;
@@ -27,9 +27,9 @@ const FIRST_BY_ID: i16 = 13;
 
 #[derive(Debug)]
 struct PendingProduce {
-    /// The response, filled in as appends end.
+    /// The response, which is filled in as appends complete.
     topics: Vec<TopicProduceResponse>,
-    /// Topic and partition in `topics` for each append.
+    /// The topic and partition index in `topics` for each submitted append.
     positions: Vec<(u32, u32)>,
     remaining: usize,
     no_response: bool,
@@ -86,12 +86,17 @@ pub(crate) fn begin(request: &ProduceRequest, cx: &mut RequestContext<'_>) -> Ha
     HandlerResult::pending(pending)
 }
 
-/// What is wrong with the request whatever its batches are.
+/// Returns the error that applies to all partitions of the request, if there is one.
 fn check_request(request: &ProduceRequest, version: i16) -> Option<(ErrorCode, Text)> {
     if version < FIRST_WITH_BATCHES {
-        Some((ErrorCode::UnsupportedVersion, Text::from_static("needs record batches")))
+        Some((
+            ErrorCode::UnsupportedVersion,
+            Text::from_static(
+                "Produce versions below 3 (message sets) are not supported; upgrade the client",
+            ),
+        ))
     } else if !matches!(request.acks, -1..=1) {
-        Some((ErrorCode::InvalidRequiredAcks, Text::from_static("acks is -1, 0 or 1")))
+        Some((ErrorCode::InvalidRequiredAcks, Text::from_static("acks must be -1, 0 or 1")))
     } else if request.transactional_id.is_some() {
         Some((TRANSACTION_CODE, TRANSACTION_TEXT))
     } else {
@@ -107,7 +112,7 @@ fn append(
 ) -> Result<Append, (ErrorCode, Text)> {
     let stream = stream_of(&topic.name, topic.topic_id, version >= FIRST_BY_ID);
     let Ok(number) = u32::try_from(partition.index) else {
-        return Err((error::unknown_topic(&stream), Text::from_static("no such partition")));
+        return Err((error::unknown_topic(&stream), Text::from_static("partition not found")));
     };
     let batch = partition.records.clone().map(Records::into_bytes).unwrap_or_default();
     check_framing(&batch, version)?;
@@ -115,8 +120,9 @@ fn append(
     Ok(Append { stream, partition: number, batch, ack_level })
 }
 
-/// Offsets in a record batch v2: `[base offset: i64][length: i32][leader epoch: i32][magic: i8]`
-/// `[crc: u32][attributes: i16]...`; the length counts from behind itself.
+/// Field positions in a version 2 record batch: `[base offset: i64][length: i32][leader epoch:
+/// i32][magic: i8][crc: u32][attributes: i16]...`. The length counts the bytes after the length
+/// field.
 const LENGTH_AT: usize = 8;
 const LENGTH_FROM: usize = 12;
 const MAGIC_AT: usize = 16;
@@ -129,26 +135,41 @@ fn check_framing(batch: &Bytes, version: i16) -> Result<(), (ErrorCode, Text)> {
     let reject = |code, text| Err((code, Text::from_static(text)));
     let magic = batch.get(MAGIC_AT).copied();
     if batch.is_empty() || magic.is_some_and(|magic| magic != 2) {
-        return reject(ErrorCode::InvalidRecord, "a partition takes one batch of format 2");
+        return reject(
+            ErrorCode::InvalidRecord,
+            "each partition must contain exactly one record batch with magic 2",
+        );
     }
     let length = batch.get(LENGTH_AT..).and_then(|from| from.first_chunk().copied());
     let length = length.map(i32::from_be_bytes).and_then(|length| usize::try_from(length).ok());
     let (Some(length), true) = (length, batch.len() >= HEADER_BYTES) else {
-        return reject(ErrorCode::CorruptMessage, "the batch is cut");
+        return reject(
+            ErrorCode::CorruptMessage,
+            "the record batch header is truncated or has an invalid length",
+        );
     };
     match batch.len().cmp(&LENGTH_FROM.saturating_add(length)) {
         std::cmp::Ordering::Less => {
-            return reject(ErrorCode::CorruptMessage, "the batch is longer than its bytes");
+            return reject(
+                ErrorCode::CorruptMessage,
+                "the record batch is shorter than its length field",
+            );
         }
         std::cmp::Ordering::Greater => {
-            return reject(ErrorCode::InvalidRecord, "a partition takes one batch");
+            return reject(
+                ErrorCode::InvalidRecord,
+                "each partition must contain exactly one record batch",
+            );
         }
         std::cmp::Ordering::Equal => {}
     }
     let attributes = batch.get(ATTRIBUTES_AT + 1).copied().unwrap_or_default();
     let codec = attributes & 0x07;
     if codec > ZSTD || (codec == ZSTD && version < FIRST_WITH_ZSTD) {
-        return reject(ErrorCode::UnsupportedCompressionType, "this codec is not for this version");
+        return reject(
+            ErrorCode::UnsupportedCompressionType,
+            "the compression type is not supported by this Produce version",
+        );
     }
     if attributes & TRANSACTIONAL != 0 {
         return Err((TRANSACTION_CODE, TRANSACTION_TEXT));
@@ -201,14 +222,13 @@ impl PendingProduce {
     }
 }
 
-/// A refused produce with acks=0: closing makes the client look for what is wrong.
+/// Closes the connection after a rejected `acks=0` request, which makes the client refresh its
+/// metadata.
 fn close_after_rejection() -> RequestStatus {
-    RequestStatus::Close(Close::Rejected(
-        "a produce that asked for no answer was refused".to_owned(),
-    ))
+    RequestStatus::Close(Close::Rejected("a produce request with acks=0 was rejected".to_owned()))
 }
 
-/// Offsets on the wire are signed.
+/// Converts an offset to its signed wire representation.
 pub(crate) fn signed(offset: u64) -> i64 {
     i64::try_from(offset).unwrap_or(i64::MAX)
 }

@@ -1,5 +1,5 @@
-//! Logging in: SaslHandshake chooses a mechanism, SaslAuthenticate carries its messages (KIP-43,
-//! KIP-152). Whether the client is who it says is decided by the broker.
+//! SASL authentication (KIP-43, KIP-152). SaslHandshake selects a mechanism, and SaslAuthenticate
+//! carries its messages. The broker verifies the credentials.
 
 use bytes::Bytes;
 use kafka_codec::messages::{
@@ -14,31 +14,31 @@ use crate::handler::{HandlerResult, PendingRequest, RequestContext, RequestStatu
 const PLAIN: &str = "PLAIN";
 const OAUTHBEARER: &str = "OAUTHBEARER";
 
-/// How far the client of a connection has come.
+/// The authentication state of a connection.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum SaslState {
-    /// It has not said who it is.
+    /// The client has not started authentication.
     #[default]
     Initial,
-    /// It will say so by this mechanism.
+    /// The client selected this mechanism and must send its next message.
     MechanismSelected(&'static str),
-    /// Its message is being looked at; nothing else is done meanwhile.
+    /// The broker is verifying a message. No other request is read in the meantime.
     Verifying(&'static str),
-    /// It was let in.
+    /// The client is authenticated.
     Authenticated,
-    /// It was refused: the connection ends when it has been told.
+    /// Authentication failed. The connection is closed after the response is sent.
     Failed,
 }
 
 impl SaslState {
-    /// Whether this may be done already, where nobody is served without having been let in.
+    /// Returns `true` if `api` is allowed in this state on a listener that requires authentication.
     pub(crate) fn allows(self, api: ApiKey) -> bool {
         let before = [ApiKey::ApiVersions, ApiKey::SaslHandshake, ApiKey::SaslAuthenticate];
         self == Self::Authenticated || before.contains(&api)
     }
 }
 
-/// What is offered, the best first.
+/// The supported mechanisms, in order of preference.
 const MECHANISMS: [&str; 4] = ["SCRAM-SHA-512", "SCRAM-SHA-256", OAUTHBEARER, PLAIN];
 
 pub(crate) fn handshake(
@@ -48,7 +48,7 @@ pub(crate) fn handshake(
     let chosen =
         MECHANISMS.into_iter().find(|name| name.as_bytes() == request.mechanism.as_bytes());
     let error = match chosen {
-        // In version 0 the mechanism's messages follow without Kafka's headers.
+        // In version 0 the SASL messages follow without Kafka headers, which is not supported.
         _ if cx.version() == 0 => ErrorCode::UnsupportedVersion,
         Some(name) => {
             *cx.sasl = SaslState::MechanismSelected(name);
@@ -65,12 +65,12 @@ pub(crate) fn authenticate(
     cx: &mut RequestContext<'_>,
 ) -> HandlerResult {
     let SaslState::MechanismSelected(mechanism) = *cx.sasl else {
-        let text = "SaslHandshake comes first";
+        let text = "SaslAuthenticate must be preceded by SaslHandshake";
         return HandlerResult::respond(error_response(ErrorCode::IllegalSaslState, text));
     };
     let Some(credentials) = credentials(mechanism, &request.auth_bytes) else {
         *cx.sasl = SaslState::Failed;
-        let text = format!("not a message of {mechanism}");
+        let text = format!("malformed SASL {mechanism} message");
         return HandlerResult::respond(error_response(ErrorCode::SaslAuthenticationFailed, &text));
     };
     *cx.sasl = SaslState::Verifying(mechanism);
@@ -80,7 +80,7 @@ pub(crate) fn authenticate(
     HandlerResult::pending(PendingSaslAuthenticate)
 }
 
-/// What the client says; `None` if it is not what the mechanism has.
+/// Parses a SASL message. Returns `None` if it is malformed for the mechanism.
 fn credentials(mechanism: &'static str, message: &Bytes) -> Option<Credentials> {
     match mechanism {
         PLAIN => {
@@ -114,7 +114,7 @@ fn error_response(code: ErrorCode, text: &str) -> SaslAuthenticateResponse {
     }
 }
 
-/// A message of the mechanism is being looked at.
+/// A SaslAuthenticate request whose message the broker is verifying.
 #[derive(Debug)]
 struct PendingSaslAuthenticate;
 
@@ -147,16 +147,20 @@ impl PendingRequest for PendingSaslAuthenticate {
     }
 }
 
-/// Why nobody is let in, as far as the client may know.
+/// Returns the error message for a failed authentication, without revealing whether the user
+/// exists.
 fn failure_message(mechanism: &str, error: &RequestError) -> String {
     if *error == RequestError::PermissionDenied {
         let wrong = match mechanism {
-            OAUTHBEARER => "the token has expired, or is not for this server",
-            _ => "the name or what proves it is wrong",
+            OAUTHBEARER => {
+                "authentication failed: the token has expired or is not valid for this server"
+            }
+            _ => "authentication failed: invalid username or password",
         };
         return wrong.to_owned();
     }
-    error::message(error).unwrap_or_else(|| "nobody can be let in at present".to_owned())
+    error::message(error)
+        .unwrap_or_else(|| "authentication is temporarily unavailable; retry later".to_owned())
 }
 
 #[cfg(test)]
@@ -164,10 +168,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn plain_names_one_user_who_acts_for_nobody_else() {
+    fn sasl_plain_rejects_a_different_authorization_id() {
         let read = |message: &'static [u8]| credentials(PLAIN, &Bytes::from_static(message));
         let Some(Credentials::Password { user, password }) = read(b"\0ada\0secret") else {
-            panic!("a name and a password");
+            panic!("expected password credentials");
         };
         assert_eq!((&user[..], &password.0[..]), (&b"ada"[..], &b"secret"[..]));
         assert!(read(b"ada\0ada\0secret").is_some());
@@ -177,10 +181,10 @@ mod tests {
     }
 
     #[test]
-    fn a_bearer_token_is_found_among_the_pairs() {
+    fn sasl_oauthbearer_extracts_the_token() {
         let message = Bytes::from_static(b"n,,\x01host=h\x01auth=Bearer abc.def\x01\x01");
         let Some(Credentials::Token(token)) = credentials(OAUTHBEARER, &message) else {
-            panic!("a token");
+            panic!("expected a token");
         };
         assert_eq!(&token.0[..], b"abc.def");
         assert!(credentials(OAUTHBEARER, &Bytes::from_static(b"auth=Bearer abc")).is_none());

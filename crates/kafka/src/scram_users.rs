@@ -1,5 +1,5 @@
-//! DescribeUserScramCredentials and AlterUserScramCredentials (KIP-554): what users prove themselves
-//! with by SCRAM. The password never comes here, but what SCRAM makes of it.
+//! DescribeUserScramCredentials and AlterUserScramCredentials (KIP-554). Clients send the salted
+//! password, never the plaintext.
 
 use std::collections::BTreeMap;
 
@@ -33,7 +33,7 @@ pub(crate) fn describe(
     HandlerResult::pending(PendingDescribeScramUsers(names.collect()))
 }
 
-/// The users that are asked for; none: all.
+/// Holds the requested user names. An empty list requests all users.
 #[derive(Debug)]
 struct PendingDescribeScramUsers(Vec<Text>);
 
@@ -65,7 +65,9 @@ impl PendingRequest for PendingDescribeScramUsers {
                 ..Default::default()
             };
             response.results.push(match known.filter(|user| !user.credential_infos.is_empty()) {
-                _ if is_duplicate => fail(ErrorCode::DuplicateResource, "the user is named twice"),
+                _ if is_duplicate => {
+                    fail(ErrorCode::DuplicateResource, "duplicate user in the request")
+                }
                 Some(user) => user,
                 None => fail(ErrorCode::ResourceNotFound, "the user has no SCRAM credentials"),
             });
@@ -88,7 +90,7 @@ fn describe_user(user: &User) -> DescribeUserScramCredentialsResult {
     }
 }
 
-/// The outcome for a user: only the first thing that is wrong is told.
+/// The first error of each user, or `None` on success.
 type Outcomes = BTreeMap<String, Option<(ErrorCode, String)>>;
 
 pub(crate) fn alter(
@@ -113,7 +115,7 @@ pub(crate) fn alter(
             }
         }
     }
-    // A password that comes for both mechanisms is one.
+    // Credentials for both mechanisms of a user are applied as one change.
     let mut passwords = BTreeMap::<String, Vec<Credential>>::new();
     for put in &request.upsertions {
         let Some(mechanism) = mechanism(put.mechanism) else {
@@ -136,7 +138,7 @@ pub(crate) fn alter(
     let set =
         |(name, credentials): (String, _)| (name.clone(), Change::PutScram(name, credentials));
     changes.extend(passwords.into_iter().map(set));
-    // All that is asked for a user is done, or nothing.
+    // If any change of a user is invalid, none of that user's changes are applied.
     changes.retain(|(name, _)| outcomes.get(name).is_some_and(Option::is_none));
     if changes.is_empty() {
         return HandlerResult::respond(build_response(outcomes));
@@ -149,7 +151,7 @@ pub(crate) fn alter(
 #[derive(Debug)]
 struct PendingAlterScramUsers {
     outcomes: Outcomes,
-    /// Whom each change is about.
+    /// The user of each submitted change.
     users: Vec<String>,
 }
 

@@ -1,15 +1,16 @@
-//! One connection: frames in, responses out strictly in the order of the requests.
+//! A Kafka connection: reads frames and sends responses strictly in request order.
 //!
 //! ```text
-//! frame -> header -> body -> call --asks--> broker
-//!                             |               |
-//!       pending: [ call ][ ready ][ call ] <--' replies, in any order
-//!                   `-- a response leaves when everything before it has left
+//! frame -> header -> body -> handler --requests--> broker
+//!                              |                     |
+//!       pending: [ pending ][ ready ][ pending ] <---' replies, in any order
+//!                    `-- a response is sent after all earlier responses
 //! ```
 //!
-//! Requests are begun in order as they arrive, so produces of one connection reach the broker in
-//! order; a response that must wait behind a long poll is held encoded. A commit first asks which
-//! topics exist: what comes behind it is read once the commit itself is on its way.
+//! Handlers start in the order in which requests arrive, so the produce requests of a connection
+//! reach the broker in order. A response that is queued behind a long poll is buffered in encoded
+//! form. OffsetCommit first looks up its topics, and later requests are not read until the commit
+//! has been submitted.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -25,38 +26,39 @@ use crate::handler::{self, HandlerResult, PendingRequest, RequestContext, Reques
 use crate::sasl::SaslState;
 use crate::{dispatch, versions};
 
-/// Most requests of one connection that are not answered yet; reading waits beyond.
+/// The maximum number of in-flight requests per connection. Reading pauses at the limit.
 const PENDING_MAX: usize = 256;
-/// Most bytes of responses that wait behind an earlier request; reading waits beyond.
+/// The maximum total size of responses queued behind an earlier request. Reading pauses at the
+/// limit.
 const BUFFERED_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// Most bytes of requests that are not answered yet; reading waits beyond.
+/// The maximum total size of in-flight requests. Reading pauses at the limit.
 const PENDING_BYTES_MAX: usize = 32 * 1024 * 1024;
-/// Most memory that the array elements of one request may take.
+/// The maximum memory for the decoded array elements of one request.
 const ELEMENT_BYTES_MAX: usize = 8 * 1024 * 1024;
-/// A new connection must have sent a whole request by then.
+/// The time within which a new connection must send a complete request.
 const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
-/// A connection without requests is closed after this time (Kafka's `connections.max.idle.ms`).
+/// The time after which an idle connection is closed (Kafka's `connections.max.idle.ms`).
 const IDLE_MAX: Duration = Duration::from_secs(600);
-/// Bodies up to this length are copied out of the read buffer, so that a request that waits long
-/// does not keep the whole buffer alive.
+/// Bodies up to this size are copied out of the read buffer, so that a long-running request does
+/// not keep the whole buffer alive.
 const DETACHED_MAX: usize = 64 * 1024;
 
-/// A client's connection.
+/// The state of a Kafka client connection.
 #[derive(Debug)]
 pub struct KafkaSession {
     peer: Peer,
     limits: Limits,
     pending: VecDeque<InflightRequest>,
-    /// The number of the first of `pending`; it only grows.
+    /// The sequence number of the first entry of `pending`. It only increases.
     first_sequence: u64,
     buffered_bytes: usize,
     pending_bytes: usize,
-    /// When the last whole request came or the last response left.
+    /// The time of the last complete request or broker reply.
     active_at: Instant,
     received_request: bool,
     draining: bool,
     sasl: SaslState,
-    /// Nothing is read before this: the client is too fast.
+    /// The time until which the client is throttled.
     throttled_until: Option<Instant>,
 }
 
@@ -64,7 +66,7 @@ pub struct KafkaSession {
 struct InflightRequest {
     header: RequestHeader,
     api: ApiKey,
-    /// Length of the request.
+    /// The size of the request frame.
     bytes: usize,
     state: ResponseState,
 }
@@ -78,12 +80,12 @@ impl InflightRequest {
 #[derive(Debug)]
 enum ResponseState {
     Pending(Box<dyn PendingRequest>),
-    /// Encoded; no chunks if no answer is owed.
+    /// The encoded response, which is empty if the request has no response.
     Ready(Vec<Bytes>),
 }
 
 impl KafkaSession {
-    /// A session for a connection that was just accepted.
+    /// Creates the session of a newly accepted connection.
     pub fn new(now: Now, peer: Peer) -> Self {
         Self {
             peer,
@@ -108,7 +110,7 @@ impl KafkaSession {
             || self.pending_bytes >= PENDING_BYTES_MAX
     }
 
-    /// For how long the client had better send nothing.
+    /// Returns the remaining throttle time in milliseconds.
     fn throttle_ms(&self, now: Now) -> i32 {
         let until = self.throttled_until.unwrap_or(now.instant);
         let left = until.saturating_duration_since(now.instant).as_millis();
@@ -125,13 +127,14 @@ impl KafkaSession {
                 self.respond_in_version_zero(header, &versions::unsupported());
                 return Ok(());
             }
-            // Nobody knows the form of an answer; Kafka closes here, too.
+            // The response format is unknown, so close the connection, as Kafka does.
             let (key, version) = (header.key, header.version);
-            let unknown = format!("API key {key} version {version} is not advertised");
+            let unknown = format!("unsupported API key {key} or version {version}");
             return Err(Close::Violation(unknown));
         };
         if self.peer.auth_required && !self.sasl.allows(api) {
-            let reason = format!("{api:?} before the login that is required here");
+            let reason =
+                format!("authentication required: received {api:?} before SASL authentication");
             return Err(Close::Rejected(reason));
         }
         let body = if api != ApiKey::Produce && body.len() <= DETACHED_MAX {
@@ -188,7 +191,7 @@ impl KafkaSession {
         Ok(())
     }
 
-    /// Sends what is ready at the front.
+    /// Sends the completed responses at the front of the queue.
     fn flush(&mut self, out: &mut Outbox) {
         while let Some(InflightRequest { state: ResponseState::Ready(chunks), bytes, .. }) =
             self.pending.front()
@@ -236,8 +239,7 @@ impl ResponseState {
     }
 }
 
-/// The outcome of a call as bytes; it says for how long the client had better send nothing, where
-/// records are moved (KIP-219).
+/// Encodes the result of a handler. Produce and Fetch responses carry the throttle time (KIP-219).
 fn encode_response(
     header: &RequestHeader,
     api: ApiKey,
@@ -260,7 +262,7 @@ fn encode_response(
         RequestStatus::NoResponse => Vec::new(),
         RequestStatus::Close(close) => return Err(close),
         RequestStatus::Pending => {
-            debug_assert!(false, "a call that has begun waits as itself");
+            debug_assert!(false, "a pending request has no response to encode");
             Vec::new()
         }
     }))
@@ -286,7 +288,7 @@ impl Session for KafkaSession {
                 }
             }
             Input::Notice(Notice::Kicked) => {
-                return Err(Close::Rejected("sent away".to_owned()));
+                return Err(Close::Rejected("disconnected by the server".to_owned()));
             }
             Input::Notice(
                 Notice::SessionTakenOver
@@ -301,7 +303,7 @@ impl Session for KafkaSession {
             | Input::End => {}
         }
         if self.sasl == SaslState::Failed && self.pending.is_empty() {
-            return Err(Close::Rejected("nobody was let in".to_owned()));
+            return Err(Close::Rejected("authentication failed".to_owned()));
         }
         if self.draining && self.pending.is_empty() {
             return Err(Close::Draining);

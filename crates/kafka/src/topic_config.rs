@@ -1,7 +1,7 @@
-//! Settings of topics and of the node under Kafka's names: what holds, and nothing else.
+//! Maps stream and node settings to Kafka's topic and broker configs.
 //!
-//! A value that cannot be honoured is refused. Settings that only tune Kafka's own files have
-//! nothing to act on here; they are taken, and are not shown back.
+//! Only effective values are reported, and a value that cannot be honored is rejected. Configs that
+//! only tune Kafka's log files are accepted, ignored and not reported.
 
 use kafka_codec::messages::create_topics_response::CreatableTopicConfigs;
 use kafka_codec::{Limits, Text};
@@ -10,7 +10,7 @@ use protocol::{
     StreamStatus,
 };
 
-/// Settings of Kafka's own files and cleaner, without an effect that a client could see.
+/// Configs of Kafka's log files and log cleaner that are accepted and ignored.
 const IGNORED_CONFIGS: &[&str] = &[
     "file.delete.delay.ms",
     "flush.messages",
@@ -38,19 +38,19 @@ pub(crate) const SOURCE_DEFAULT: i8 = 5;
 pub(crate) const TOPIC: i8 = 2;
 pub(crate) const BROKER: i8 = 4;
 
-/// One setting as it holds.
+/// A config entry with its effective value.
 pub(crate) struct ConfigEntry {
     pub(crate) name: &'static str,
     pub(crate) value: String,
     pub(crate) kind: i8,
     pub(crate) source: i8,
-    /// The broker's setting that a topic inherits.
+    /// The broker config from which a topic config inherits its default.
     pub(crate) inherits: Option<&'static str>,
     pub(crate) read_only: bool,
     pub(crate) documentation: &'static str,
 }
 
-/// What holds for a topic.
+/// Returns the effective configs of a topic.
 pub(crate) fn topic_configs(stream: &StreamStatus, node: &Node) -> Vec<ConfigEntry> {
     let retention = &stream.retention;
     let own = |name, kind, (value, is_set): (String, bool), inherits, documentation| ConfigEntry {
@@ -74,8 +74,7 @@ pub(crate) fn topic_configs(stream: &StreamStatus, node: &Node) -> Vec<ConfigEnt
     let limit = |limit: Option<u64>| {
         (limit.map_or_else(|| "-1".to_owned(), |limit| limit.to_string()), limit.is_some())
     };
-    let or =
-        |given: Option<u64>, default: u64| (given.unwrap_or(default).to_string(), given.is_some());
+    let or = |set: Option<u64>, default: u64| (set.unwrap_or(default).to_string(), set.is_some());
     let cleanup = match retention.cleanup {
         Cleanup::Delete => "delete",
         Cleanup::Compact => "compact",
@@ -90,72 +89,72 @@ pub(crate) fn topic_configs(stream: &StreamStatus, node: &Node) -> Vec<ConfigEnt
             LIST,
             (cleanup.to_owned(), retention.cleanup != Cleanup::Delete),
             "log.cleanup.policy",
-            "Whether records go by age and size (delete), by key (compact), or by either.",
+            "The retention policy: delete (by age and size), compact (by key), or both.",
         ),
         fixed(
             "compression.type",
             "producer",
             "compression.type",
-            "Batches keep the codec that their producer chose.",
+            "The compression type. Batches keep the codec that the producer used.",
         ),
         own(
             "delete.retention.ms",
             LONG,
             or(compaction.delete_retention_ms, DELETE_RETENTION_MS),
             "log.cleaner.delete.retention.ms",
-            "How long a record without a value stays after its log was compacted past it.",
+            "How long a tombstone is retained after compaction, in milliseconds.",
         ),
         own(
             "max.message.bytes",
             INT,
             or(retention.max_message_bytes.map(u64::from), node.limits.max_message_bytes as u64),
             "message.max.bytes",
-            "The largest message that is taken, in bytes; if it is set, also the largest batch.",
+            "The maximum size of a message and, if set on the topic, of a batch, in bytes.",
         ),
         fixed(
             "message.timestamp.type",
             "CreateTime",
             "log.message.timestamp.type",
-            "A record keeps the timestamp that its producer gave.",
+            "The timestamp type. Records keep the timestamp that the producer set.",
         ),
         own(
             "min.cleanable.dirty.ratio",
             DOUBLE,
             (ratio.to_string(), dirty.is_some()),
             "log.cleaner.min.cleanable.ratio",
-            "The part of a partition that must be new before it is compacted again.",
+            "The uncompacted fraction of a partition at which compaction starts.",
         ),
         own(
             "min.compaction.lag.ms",
             LONG,
             or(compaction.min_lag_ms, 0),
             "log.cleaner.min.compaction.lag.ms",
-            "Records younger than this are not compacted.",
+            "The minimum age of a record before it can be compacted, in milliseconds.",
         ),
         fixed(
             "min.insync.replicas",
             "1",
             "min.insync.replicas",
-            "Copies that must be in step when acks is all.",
+            "The minimum number of in-sync replicas for a write with acks=all.",
         ),
         own(
             "retention.bytes",
             LONG,
             limit(retention.max_bytes),
             "log.retention.bytes",
-            "Bytes of a partition above which the oldest records go; -1 keeps them.",
+            "The maximum size of a partition in bytes; -1 for no limit.",
         ),
         own(
             "retention.ms",
             LONG,
             limit(retention.max_age_ms),
             "log.retention.ms",
-            "Age at which records go, in milliseconds; -1 keeps them.",
+            "The maximum age of a record in milliseconds; -1 for no limit.",
         ),
     ]
 }
 
-/// What holds for the node.
+/// Returns the effective configs of the broker.
 pub(crate) fn node_configs(node: &Node) -> Vec<ConfigEntry> {
     let set = |name, value: String, kind, documentation| ConfigEntry {
         name,
@@ -172,36 +171,37 @@ pub(crate) fn node_configs(node: &Node) -> Vec<ConfigEntry> {
             "auto.create.topics.enable",
             node.auto_create_streams.to_string(),
             BOOLEAN,
-            "Whether naming an unknown topic makes it.",
+            "Whether a metadata request for an unknown topic creates the topic.",
         ),
-        set("broker.id", node.id.to_string(), INT, "The number of the node."),
-        set("default.replication.factor", "1".to_owned(), INT, "Copies of a partition."),
+        set("broker.id", node.id.to_string(), INT, "The ID of this node."),
+        set("default.replication.factor", "1".to_owned(), INT, "The replicas per partition."),
         set("delete.topic.enable", "true".to_owned(), BOOLEAN, "Whether topics can be deleted."),
-        set("log.cleanup.policy", "delete".to_owned(), LIST, "Records go by age and size."),
-        set("log.retention.bytes", "-1".to_owned(), LONG, "Bytes of a topic that names none."),
-        set("log.retention.ms", "-1".to_owned(), LONG, "Age in a topic that names none."),
+        set("log.cleanup.policy", "delete".to_owned(), LIST, "The default retention policy."),
+        set("log.retention.bytes", "-1".to_owned(), LONG, "The default size limit of a partition."),
+        set("log.retention.ms", "-1".to_owned(), LONG, "The default age limit of a record."),
         set(
             "message.max.bytes",
             node.limits.max_message_bytes.to_string(),
             INT,
-            "The largest message that is taken, in bytes.",
+            "The maximum message size in bytes.",
         ),
-        set("min.insync.replicas", "1".to_owned(), INT, "Copies that must be in step."),
-        set("node.id", node.id.to_string(), INT, "The number of the node."),
+        set("min.insync.replicas", "1".to_owned(), INT, "The minimum number of in-sync replicas."),
+        set("node.id", node.id.to_string(), INT, "The ID of this node."),
         set(
             "num.partitions",
             node.default_partitions.to_string(),
             INT,
-            "Partitions of a topic that is made without a number.",
+            "The default number of partitions of a new topic.",
         ),
-        set("socket.request.max.bytes", frame_bytes, INT, "The longest request, in bytes."),
+        set("socket.request.max.bytes", frame_bytes, INT, "The maximum request size in bytes."),
     ]
 }
 
-/// Gives a setting of a topic a value.
+/// Sets a topic config.
 ///
 /// # Errors
-/// What is wrong with it, in words.
+///
+/// Returns a message for the client if the config is unknown or the value is invalid.
 pub(crate) fn set(
     name: &str,
     value: &str,
@@ -211,11 +211,15 @@ pub(crate) fn set(
     let limit = || match value.parse::<i64>() {
         Ok(-1) => Ok(None),
         Ok(limit @ 0..) => Ok(u64::try_from(limit).ok()),
-        Ok(_) | Err(_) => Err(format!("{name} is a number from 0, or -1, not {value:?}")),
+        Ok(_) | Err(_) => Err(format!(
+            "invalid value {value:?} for {name}: expected a non-negative integer or -1"
+        )),
     };
     let number = || match value.parse::<i64>() {
         Ok(number @ 0..) => Ok(u64::try_from(number).ok()),
-        Ok(_) | Err(_) => Err(format!("{name} is a number from 0, not {value:?}")),
+        Ok(_) | Err(_) => {
+            Err(format!("invalid value {value:?} for {name}: expected a non-negative integer"))
+        }
     };
     match name {
         "retention.ms" => retention.max_age_ms = limit()?,
@@ -225,12 +229,13 @@ pub(crate) fn set(
         "min.compaction.lag.ms" => retention.compaction.min_lag_ms = number()?,
         "min.cleanable.dirty.ratio" => {
             let ratio = value.parse().ok().filter(|ratio| (0.0..=1.0).contains(ratio));
-            let ratio: f64 =
-                ratio.ok_or_else(|| format!("{name} is a number from 0 to 1, not {value:?}"))?;
+            let ratio: f64 = ratio.ok_or_else(|| {
+                format!("invalid value {value:?} for {name}: expected a number from 0 to 1")
+            })?;
             #[expect(
                 clippy::cast_possible_truncation,
                 clippy::cast_sign_loss,
-                reason = "between 0 and 100"
+                reason = "the value is between 0 and 100"
             )]
             let percent = (ratio * 100.0).round() as u8;
             retention.compaction.min_dirty_percent = Some(percent);
@@ -239,8 +244,9 @@ pub(crate) fn set(
             let bytes = value.parse::<u32>().ok();
             let max = node.limits.max_message_bytes;
             let bytes = bytes.filter(|bytes| *bytes as usize <= max);
-            let bytes =
-                bytes.ok_or_else(|| format!("{name} is a number up to {max}, not {value:?}"))?;
+            let bytes = bytes.ok_or_else(|| {
+                format!("invalid value {value:?} for {name}: expected an integer from 0 to {max}")
+            })?;
             retention.max_message_bytes = Some(bytes).filter(|bytes| *bytes as usize != max);
         }
         name if IGNORED_CONFIGS.contains(&name) => {}
@@ -249,17 +255,21 @@ pub(crate) fn set(
                 return Err(format!("unknown topic config {name}"));
             };
             if current != value {
-                return Err(format!("{name} is {current} here and cannot be {value:?}"));
+                return Err(format!(
+                    "unsupported value {value:?} for {name}: the only supported value is \
+                     {current}"
+                ));
             }
         }
     }
     Ok(())
 }
 
-/// Takes the value of a setting of a topic away, so that the default holds.
+/// Resets a topic config to its default.
 ///
 /// # Errors
-/// That there is no such setting, in words.
+///
+/// Returns a message for the client if the config is unknown.
 pub(crate) fn reset(name: &str, node: &Node, retention: &mut Retention) -> Result<(), String> {
     match name {
         "retention.ms" => retention.max_age_ms = None,
@@ -276,17 +286,18 @@ pub(crate) fn reset(name: &str, node: &Node, retention: &mut Retention) -> Resul
     Ok(())
 }
 
-/// Takes the values of all settings that have a name here away.
+/// Resets all settings that have a Kafka config name to their defaults.
 pub(crate) fn reset_all(retention: &mut Retention) {
     let Retention { max_age_ms, max_bytes, cleanup, compaction, max_message_bytes, .. } = retention;
     (*max_age_ms, *max_bytes, *max_message_bytes) = (None, None, None);
     (*cleanup, *compaction) = (Cleanup::default(), Compaction::default());
 }
 
-/// Adds items to a setting that is a list, or takes them out.
+/// Appends items to a list config, or subtracts them from it.
 ///
 /// # Errors
-/// What is wrong, in words.
+///
+/// Returns a message for the client if the config is not a list or the result is invalid.
 pub(crate) fn update_list(
     name: &str,
     value: &str,
@@ -294,7 +305,7 @@ pub(crate) fn update_list(
     retention: &mut Retention,
 ) -> Result<(), String> {
     if name != "cleanup.policy" {
-        return Err(format!("{name} is no list"));
+        return Err(format!("cannot append to or subtract from {name}: it is not a list"));
     }
     let mut deletes = retention.cleanup.expires();
     let mut compacts = retention.cleanup.compacts();
@@ -302,7 +313,11 @@ pub(crate) fn update_list(
         match item {
             "delete" => deletes = adds,
             "compact" => compacts = adds,
-            _ => return Err(format!("{name} holds delete and compact, not {item:?}")),
+            _ => {
+                return Err(format!(
+                    "invalid item {item:?} for {name}: expected delete or compact"
+                ));
+            }
         }
     }
     retention.cleanup = cleanup_of(deletes, compacts)?;
@@ -319,7 +334,11 @@ fn cleanup(value: &str) -> Result<Cleanup, String> {
         match item {
             "delete" => deletes = true,
             "compact" => compacts = true,
-            _ => return Err(format!("cleanup.policy holds delete and compact, not {item:?}")),
+            _ => {
+                return Err(format!(
+                    "invalid item {item:?} for cleanup.policy: expected delete or compact"
+                ));
+            }
         }
     }
     cleanup_of(deletes, compacts)
@@ -330,11 +349,11 @@ fn cleanup_of(deletes: bool, compacts: bool) -> Result<Cleanup, String> {
         (true, false) => Ok(Cleanup::Delete),
         (false, true) => Ok(Cleanup::Compact),
         (true, true) => Ok(Cleanup::Both),
-        (false, false) => Err("cleanup.policy is delete, compact, or both".to_owned()),
+        (false, false) => Err("cleanup.policy must contain delete, compact or both".to_owned()),
     }
 }
 
-/// The value of a setting as it holds for a topic that keeps this.
+/// Returns the effective value of a config for a topic with these retention settings.
 fn effective_value(name: &str, retention: &Retention, node: &Node) -> Option<String> {
     let status = StreamStatus {
         requested: StreamRef::Id([0; 16]),
@@ -349,7 +368,7 @@ fn effective_value(name: &str, retention: &Retention, node: &Node) -> Option<Str
     found.map(|setting| setting.value)
 }
 
-/// The settings of a topic that was just made.
+/// Returns the configs of a new topic for the CreateTopics response.
 pub(crate) fn created_topic_configs(
     stream: &StreamStatus,
     node: &Node,

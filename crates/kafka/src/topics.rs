@@ -1,7 +1,7 @@
 //! CreateTopics and DeleteTopics.
 //!
-//! A topic has one replica, on this node. A higher replication factor is taken and clamped, and the
-//! answer says 1: Connect and others ask for 3 and give up otherwise.
+//! Every topic has one replica, on this node. A higher replication factor is accepted and reported
+//! as 1, because Kafka Connect and other applications request 3 and would fail otherwise.
 
 use std::collections::BTreeMap;
 
@@ -22,7 +22,7 @@ use crate::handler::{HandlerResult, PendingRequest, RequestContext, RequestStatu
 use crate::metadata::{is_topic_name, text};
 use crate::{error, topic_config};
 
-/// Most partitions of one topic.
+/// The maximum number of partitions of a topic.
 const PARTITIONS_MAX: i32 = 10_000;
 
 type TopicError = (ErrorCode, String);
@@ -30,7 +30,7 @@ type TopicError = (ErrorCode, String);
 #[derive(Debug)]
 struct PendingCreateTopics {
     results: Vec<CreatableTopicResult>,
-    /// The result that each ask is for.
+    /// The index in `results` of each submitted creation.
     result_indexes: Vec<usize>,
     remaining: usize,
 }
@@ -45,7 +45,7 @@ pub(crate) fn create(request: CreateTopicsRequest, cx: &mut RequestContext<'_>) 
     for topic in request.topics {
         let mut result = CreatableTopicResult { name: topic.name.clone(), ..Default::default() };
         let checked = if named.get(&topic.name).is_some_and(|times| *times > 1) {
-            Err((ErrorCode::InvalidRequest, "the request names this topic twice".to_owned()))
+            Err((ErrorCode::InvalidRequest, "duplicate topic in the request".to_owned()))
         } else {
             declaration(&topic, request.validate_only, cx)
         };
@@ -78,12 +78,16 @@ fn declaration(
     if !is_topic_name(topic.name.as_bytes()) {
         return reject(
             ErrorCode::InvalidTopicException,
-            "a name has 1 to 249 characters of a-z, A-Z, 0-9, '.', '_' and '-'",
+            "invalid topic name: use 1 to 249 of the characters a-z, A-Z, 0-9, '.', '_' \
+                 and '-'",
         );
     }
     let partitions = partitions(topic, cx.node().id)?;
     if topic.replication_factor < -1 || topic.replication_factor == 0 {
-        return reject(ErrorCode::InvalidReplicationFactor, "the replication factor is too low");
+        return reject(
+            ErrorCode::InvalidReplicationFactor,
+            "the replication factor must be at least 1, or -1 for the default",
+        );
     }
     let mut declaration = StreamDeclaration {
         name: topic.name.bytes().clone(),
@@ -101,18 +105,22 @@ fn declaration(
     Ok(declaration)
 }
 
-/// The number of partitions asked for, 0 for the node's default.
+/// Returns the requested number of partitions, or 0 for the node's default.
 fn partitions(topic: &CreatableTopic, node: i32) -> Result<u32, TopicError> {
     let reject = |code, text: &str| Err((code, text.to_owned()));
     if topic.assignments.is_empty() {
         return match topic.num_partitions {
             -1 => Ok(0),
             1..=PARTITIONS_MAX => Ok(u32::try_from(topic.num_partitions).unwrap_or_default()),
-            _ => reject(ErrorCode::InvalidPartitions, "a topic has 1 to 10000 partitions"),
+            _ => reject(
+                ErrorCode::InvalidPartitions,
+                "the number of partitions must be from 1 to 10000, or -1 for the default",
+            ),
         };
     }
     if topic.num_partitions != -1 || topic.replication_factor != -1 {
-        let text = "a manual assignment leaves both numbers at -1";
+        let text = "with a manual assignment, the number of partitions and the replication factor \
+             must be -1";
         return reject(ErrorCode::InvalidRequest, text);
     }
     let mut indexes: Vec<i32> =
@@ -120,11 +128,11 @@ fn partitions(topic: &CreatableTopic, node: i32) -> Result<u32, TopicError> {
     indexes.sort_unstable();
     let dense = indexes.iter().zip(0..PARTITIONS_MAX).filter(|(found, at)| *found == at).count();
     if dense != indexes.len() {
-        let text = "a manual assignment numbers partitions from 0 without gaps";
+        let text = "a manual assignment must number partitions consecutively from 0";
         return reject(ErrorCode::InvalidReplicaAssignment, text);
     }
     if topic.assignments.iter().any(|assignment| assignment.broker_ids != [node]) {
-        let text = "every partition is on this one node";
+        let text = "a manual assignment must assign every partition to this node only";
         return reject(ErrorCode::InvalidReplicaAssignment, text);
     }
     Ok(u32::try_from(dense).unwrap_or_default())
@@ -163,7 +171,8 @@ impl PendingCreateTopics {
     }
 }
 
-/// First all topics are looked up, because an answer tells name and id; then they are destroyed.
+/// A DeleteTopics request. The topics are looked up before they are deleted, because the response
+/// contains both their names and their IDs.
 #[derive(Debug)]
 struct PendingDeleteTopics {
     responses: Vec<DeletableTopicResult>,
@@ -171,7 +180,7 @@ struct PendingDeleteTopics {
     remaining: usize,
 }
 
-/// The index of the look-up; the ones before are of the topics.
+/// The request index of the topic lookup. Lower indexes identify topics.
 const LOOKUP_INDEX: u32 = (1 << 24) - 1;
 
 pub(crate) fn delete(request: DeleteTopicsRequest, cx: &mut RequestContext<'_>) -> HandlerResult {

@@ -1,13 +1,13 @@
-//! What is advertised: every API of the codec, in exactly the ranges that are answered.
+//! ApiVersions: advertises every API of the codec with exactly the versions that get a response.
 //!
-//! Narrower ranges than Kafka's own break clients (librdkafka switches features by the presence of
-//! old versions), wider ones hang them. Produce 0 to 2 are refused in their own form: a client
-//! must see them, and none that is alive sends them.
+//! Ranges that are narrower than Kafka's break clients, because librdkafka detects features by the
+//! presence of old versions. Ranges that are too wide make clients hang. Produce versions 0 to 2
+//! are advertised for that reason and get an error response, but no current client sends them.
 
 use kafka_codec::messages::api_versions_response::{ApiVersion, ApiVersionsResponse};
 use kafka_codec::{ApiKey, ErrorCode};
 
-/// Each advertised API with its first and last version.
+/// Returns each advertised API with its minimum and maximum version.
 pub fn advertised() -> impl Iterator<Item = (ApiKey, i16, i16)> {
     ApiKey::ALL.iter().map(|api| {
         let (first, last) = api.versions();
@@ -15,13 +15,14 @@ pub fn advertised() -> impl Iterator<Item = (ApiKey, i16, i16)> {
     })
 }
 
-/// The answer to a request of any known version. Features are none: transactions are not spoken.
+/// Builds the response to a supported version. It lists no features, because transactions are not
+/// supported.
 pub(crate) fn response() -> ApiVersionsResponse {
     ApiVersionsResponse { api_keys: advertised().map(entry).collect(), ..Default::default() }
 }
 
-/// The answer, in version 0, to a version of ApiVersions that is not known (KIP-511): the client
-/// asks again in a version of the range.
+/// Builds the version 0 response to an unsupported ApiVersions version (KIP-511). The client then
+/// retries with a version in the returned range.
 pub(crate) fn unsupported() -> ApiVersionsResponse {
     let (first, last) = ApiKey::ApiVersions.versions();
     ApiVersionsResponse {

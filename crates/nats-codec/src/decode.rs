@@ -1,9 +1,9 @@
-//! Bytes to operations, for both ends of a connection.
+//! Decodes operations for both ends of a connection.
 //!
-//! A decoder owns what must survive between two reads: how far an unfinished line was scanned, and
-//! the control line of a message whose payload is still on its way. It buffers nothing itself.
-//! A bare LF ends a control line as CRLF does; a payload must be followed by CRLF. After an error
-//! the connection has lost its place and must close.
+//! A decoder buffers no input. Between reads it remembers how much of an incomplete line it has
+//! scanned, and the control line of a message whose payload is incomplete. A control line ends with
+//! CRLF or a bare LF, and a payload must be followed by CRLF. After an error the connection must be
+//! closed.
 
 use bytes::{Buf, Bytes, BytesMut};
 
@@ -16,7 +16,7 @@ const CLIENT_VERBS: &[&str] =
     &["CONNECT ", "PUB ", "HPUB ", "SUB ", "UNSUB ", "PING", "PONG", "+OK", "-ERR "];
 const SERVER_VERBS: &[&str] = &["INFO ", "MSG ", "HMSG ", "PING", "PONG", "+OK", "-ERR "];
 
-/// Decodes what clients send: the server's end.
+/// Decodes the operations that a client sends.
 #[derive(Debug, Default)]
 pub struct ClientDecoder {
     lines: Lines,
@@ -30,11 +30,11 @@ struct PublishHead {
 }
 
 impl ClientDecoder {
-    /// Takes the next operation from the front of `buffer`; `None` when it needs more bytes.
+    /// Removes the next operation from `buffer`. Returns `None` if it is incomplete.
     ///
     /// # Errors
     ///
-    /// [`Malformed`] when the client broke the protocol; nothing sensible can follow.
+    /// Returns [`DecodeError`] if the client violated the protocol. The connection must be closed.
     pub fn decode(
         &mut self,
         buffer: &mut BytesMut,
@@ -89,7 +89,7 @@ impl ClientDecoder {
             }
             Verb::Unsub => {
                 let tokens = Tokens::split(text, start)?;
-                // As nats-server does: what is no number means now.
+                // As in nats-server, an invalid count unsubscribes immediately.
                 let max = match tokens.count() {
                     1 => None,
                     2 => number(tokens.get(text, 1)),
@@ -113,7 +113,8 @@ impl ClientDecoder {
         }
     }
 
-    /// Bytes of payload that the message at the front still needs, for a driver that sizes reads.
+    /// Returns the number of bytes that the current message still needs, which a caller can use to
+    /// size its reads.
     #[must_use]
     pub fn missing(&self, buffered: usize) -> usize {
         self.pending.as_ref().map_or(0, |(_, sizes)| (sizes.total + 2).saturating_sub(buffered))
@@ -155,7 +156,7 @@ impl ClientDecoder {
     }
 }
 
-/// Decodes what a server sends: the client's end.
+/// Decodes the operations that a server sends.
 #[derive(Debug, Default)]
 pub struct ServerDecoder {
     lines: Lines,
@@ -170,11 +171,11 @@ struct MessageHead {
 }
 
 impl ServerDecoder {
-    /// Takes the next operation from the front of `buffer`; `None` when it needs more bytes.
+    /// Removes the next operation from `buffer`. Returns `None` if it is incomplete.
     ///
     /// # Errors
     ///
-    /// [`Malformed`] when the server broke the protocol; nothing sensible can follow.
+    /// Returns [`DecodeError`] if the server violated the protocol. The connection must be closed.
     pub fn decode(
         &mut self,
         buffer: &mut BytesMut,
@@ -283,7 +284,7 @@ enum Verb {
 }
 
 fn verb_of(verb: &[u8]) -> Result<Verb, DecodeError> {
-    // The case-sensitive arms first: they are what every client sends.
+    // Check the upper-case spellings first, because all clients use them.
     let known = match verb {
         b"PUB" => Some(Verb::Pub),
         b"MSG" => Some(Verb::Msg),
@@ -309,9 +310,9 @@ const VERBS: &[(&[u8], Verb)] = &[
     (b"-ERR", Verb::Err),
 ];
 
-/// An unfinished line is fine as long as it may still become a known verb.
+/// Checks that an incomplete line can still start with a known verb.
 fn unfinished(buffer: &[u8], verbs: &[&str]) -> Result<(), DecodeError> {
-    // A tab separates as a space does; only the verb itself is compared then.
+    // A tab is also a valid separator, so compare only the text before it.
     let tab = buffer.iter().take(8).position(|byte| *byte == b'\t');
     let start = buffer.get(..tab.unwrap_or(buffer.len()).min(8)).unwrap_or_default();
     if may_start(start, verbs) { Ok(()) } else { Err(DecodeError::UnknownOperation) }

@@ -1,8 +1,8 @@
-//! Operations to bytes, written straight into the output buffer.
+//! Encodes operations directly into the output buffer.
 //!
-//! [`message`] is the hottest path of a server: one reservation, no formatting machinery. The
-//! callers vouch for what they pass: a subject, sid, reply or queue holds neither blanks nor line
-//! ends, which everything that a decoder or [`crate::subject`] let through satisfies.
+//! [`message`] is the server's hot path, so it reserves once and avoids `fmt`. Callers must ensure
+//! that subjects, sids, reply subjects and queue names contain no whitespace or line breaks. This
+//! holds for all values accepted by a decoder or by [`crate::subject`].
 
 use bytes::{BufMut, BytesMut};
 
@@ -11,7 +11,7 @@ use crate::handshake::{Connect, Info};
 /// Longest decimal rendering of a `u64`.
 const DIGITS_MAX: usize = 20;
 
-/// Writes `INFO {json} \r\n`, with the blank that nats-server puts before the line end.
+/// Writes `INFO {json} \r\n`, with the trailing space that nats-server sends.
 pub fn info(out: &mut BytesMut, info: &Info) {
     json_line(out, b"INFO ", &info.to_json(), b" \r\n");
 }
@@ -47,11 +47,11 @@ pub fn message(
     out.put_slice(b"\r\n");
 }
 
-/// Writes only the control line of a MSG or HMSG; `headers` and `body` say what must follow, with
-/// a CRLF behind it.
+/// Writes only the control line of a MSG or HMSG. The caller must append `body` bytes, of which the
+/// first `headers` are the header block, and a CRLF.
 ///
-/// Subject and reply are written by functions, so that a server renders them straight into the
-/// buffer: `subject` appends the subject, `reply` appends the reply and one blank, or nothing.
+/// Callbacks write the subjects, so that a server can format them directly into the buffer:
+/// `subject` appends the subject, and `reply` appends the reply subject and one space, or nothing.
 pub fn message_head(
     out: &mut BytesMut,
     subject: impl FnOnce(&mut BytesMut),
@@ -134,7 +134,7 @@ pub fn ok(out: &mut BytesMut) {
     out.extend_from_slice(b"+OK\r\n");
 }
 
-/// Writes `-ERR 'text'`; bytes that would end the line are left out.
+/// Writes `-ERR 'text'`, omitting line breaks in the text.
 pub fn err(out: &mut BytesMut, text: &str) {
     out.reserve(text.len() + 9);
     out.put_slice(b"-ERR '");
@@ -144,7 +144,7 @@ pub fn err(out: &mut BytesMut, text: &str) {
     out.put_slice(b"'\r\n");
 }
 
-/// Bytes that [`message`] will write, so that a caller can bound its buffers.
+/// Returns an upper bound for the number of bytes that [`message`] writes.
 #[must_use]
 pub fn message_len_max(subject: &[u8], sid: &[u8], reply: Option<&[u8]>, body: usize) -> usize {
     5 + subject.len() + sid.len() + reply.map_or(0, <[u8]>::len) + 2 * DIGITS_MAX + 8 + body
@@ -191,7 +191,7 @@ mod tests {
     use super::{BytesMut, put_number};
 
     #[test]
-    fn numbers_are_written_as_display_writes_them() {
+    fn put_number_matches_display() {
         for value in [0, 1, 9, 10, 99, 100, 12_345, 1_048_576, u64::MAX] {
             let mut out = BytesMut::new();
             put_number(&mut out, value);

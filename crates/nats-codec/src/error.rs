@@ -1,12 +1,12 @@
-//! How a peer broke the protocol, and the words in which a server says so.
+//! Decode errors and their `-ERR` texts.
 
-/// The bytes are no operation of the NATS protocol, or exceed a limit; the connection must close.
+/// The input violates the protocol or exceeds a limit. The connection must be closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
-    /// The line begins with no verb that this side may receive.
+    /// The line does not start with a verb that is valid in this direction.
     #[error("unknown verb")]
     UnknownOperation,
-    /// The verb is known, its arguments are too few, too many or no numbers.
+    /// The operation has the wrong number of arguments or an invalid size.
     #[error("bad arguments")]
     BadArguments,
     /// The arguments of one line exceed [`Limits::control_line_max`](crate::Limits).
@@ -15,19 +15,19 @@ pub enum DecodeError {
     /// A message announces more than [`Limits::payload_max`](crate::Limits).
     #[error("payload too large")]
     PayloadTooLarge,
-    /// No CRLF stands where the announced size says that the payload ends.
+    /// The payload is not followed by CRLF at the announced size.
     #[error("payload not ended by CRLF")]
     UnterminatedPayload,
-    /// CONNECT or INFO carries no JSON object of the expected shape.
+    /// The argument of CONNECT or INFO is not a JSON object with the expected types.
     #[error("bad JSON")]
     BadJson,
 }
 
 impl DecodeError {
-    /// The text between the quotes of `-ERR '..'`, as clients match on it.
+    /// Returns the text for `-ERR '..'`, on which clients match.
     ///
-    /// DEVIATES: nats-server closes without a word on bad arguments and bad JSON; the peer learns
-    /// here that it was its operation.
+    /// DEVIATES: nats-server closes the connection without an error for invalid arguments and
+    /// invalid JSON.
     #[must_use]
     pub fn text(self) -> &'static str {
         match self {

@@ -1,19 +1,19 @@
-//! Cuts control lines and payloads out of the read buffer.
+//! Splits control lines and payloads off the read buffer.
 //!
-//! A line is scanned once: how far the search for its end came is remembered between calls. Tokens
-//! leave the buffer as slices of it, without a copy.
+//! Each byte of a line is scanned once, because the scan position is kept between calls. Tokens
+//! share the buffer's memory.
 
 use bytes::{Buf, Bytes, BytesMut};
 
 use crate::{DecodeError, Limits};
 
-/// Verbs are at most this long; no limit is told to the peer for them.
+/// The maximum length of a verb. It does not count toward the control line limit.
 const VERB_MAX: usize = 8;
 
-/// Most arguments that any operation takes: HMSG with a reply.
+/// The maximum number of arguments of an operation (HMSG with a reply subject).
 const TOKENS_MAX: usize = 5;
 
-/// Where the search for the end of the current line came to.
+/// The progress of the search for the end of the current line.
 #[derive(Debug, Default)]
 pub(crate) struct Lines {
     scanned: usize,
@@ -24,12 +24,12 @@ pub(crate) struct Lines {
 pub(crate) struct Line {
     /// End of the text, without CR and LF.
     pub(crate) end: usize,
-    /// Start of what follows the line.
+    /// Start of the bytes after the line.
     pub(crate) next: usize,
 }
 
 impl Lines {
-    /// Finds the end of the line at the front of `buffer`; `None` when it is not there yet.
+    /// Finds the line at the start of `buffer`. Returns `None` if it is incomplete.
     pub(crate) fn find(
         &mut self,
         buffer: &[u8],
@@ -53,7 +53,7 @@ impl Lines {
     }
 }
 
-/// Splits `line` into its verb and where its arguments start.
+/// Returns the verb of `line` and the position at which its arguments start.
 pub(crate) fn split_verb(line: &[u8]) -> (&[u8], usize) {
     let verb_end = line.iter().position(|byte| is_blank(*byte)).unwrap_or(line.len());
     let (verb, rest) = line.split_at(verb_end);
@@ -61,9 +61,9 @@ pub(crate) fn split_verb(line: &[u8]) -> (&[u8], usize) {
     (verb, verb_end + blanks)
 }
 
-/// Whether an unfinished line may still become one that starts with one of `verbs`.
+/// Returns `true` if an incomplete line can still start with one of `verbs`.
 ///
-/// Lets a server refuse another protocol's greeting at its first byte.
+/// This lets a server reject another protocol at its first byte.
 pub(crate) fn may_start(line: &[u8], verbs: &[&str]) -> bool {
     verbs.iter().any(|verb| {
         let verb = verb.as_bytes();
@@ -83,7 +83,7 @@ pub(crate) struct Tokens {
 }
 
 impl Tokens {
-    /// Splits `line` from `start` on at blanks; `Err` when there are more than any verb takes.
+    /// Splits `line` at whitespace, starting at `start`. Fails if there are too many arguments.
     pub(crate) fn split(line: &[u8], start: usize) -> Result<Self, DecodeError> {
         let mut tokens = Self { spans: [(0, 0); TOKENS_MAX], count: 0 };
         let mut at = start;
@@ -108,7 +108,7 @@ impl Tokens {
         self.count
     }
 
-    /// The bytes of argument `index` in `line`; empty when there is none.
+    /// Returns argument `index` of `line`, or an empty slice if there is none.
     pub(crate) fn get<'a>(&self, line: &'a [u8], index: usize) -> &'a [u8] {
         match self.spans.get(index) {
             Some(&(from, to)) => line.get(from..to).unwrap_or_default(),
@@ -116,13 +116,13 @@ impl Tokens {
         }
     }
 
-    /// Starts to take arguments out of the buffer that holds the line.
+    /// Returns a reader that removes the arguments from the buffer that holds the line.
     pub(crate) fn take<'a>(&'a self, buffer: &'a mut BytesMut) -> ArgReader<'a> {
         ArgReader { tokens: self, buffer, consumed: 0, index: 0 }
     }
 }
 
-/// Takes the arguments of a line out of the buffer, in order and without a copy.
+/// Removes the arguments of a line from the buffer, in order and without copying.
 #[derive(Debug)]
 pub(crate) struct ArgReader<'a> {
     tokens: &'a Tokens,
@@ -132,7 +132,7 @@ pub(crate) struct ArgReader<'a> {
 }
 
 impl ArgReader<'_> {
-    /// The next argument; empty when all are taken.
+    /// Returns the next argument, or an empty value after the last one.
     pub(crate) fn token(&mut self) -> Bytes {
         let Some(&(from, to)) = self.tokens.spans.get(self.index) else { return Bytes::new() };
         self.index += 1;
@@ -141,7 +141,7 @@ impl ArgReader<'_> {
         self.buffer.split_to(to - from).freeze()
     }
 
-    /// Drops what is left of the line.
+    /// Discards the rest of the line.
     pub(crate) fn finish(self, line: Line) {
         self.buffer.advance(line.next.saturating_sub(self.consumed));
     }
@@ -157,7 +157,7 @@ pub(crate) fn number(digits: &[u8]) -> Option<u64> {
     })
 }
 
-/// Sizes of a message that its control line announced.
+/// The sizes announced by the control line of a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Sizes {
     /// Length of the header block; `None` without one.
@@ -167,7 +167,7 @@ pub(crate) struct Sizes {
 }
 
 impl Sizes {
-    /// Reads `n` or `hdrlen total` and holds them to the limit, before anything is buffered.
+    /// Parses `n` or `hdrlen total` and checks the limit before the payload is buffered.
     pub(crate) fn parse(
         headers: Option<&[u8]>,
         total: &[u8],
@@ -187,9 +187,9 @@ impl Sizes {
         Ok(Self { headers, total })
     }
 
-    /// Takes a whole message, control line included, in one piece; `None` if it is not all there.
+    /// Removes a complete message, including its control line. Returns `None` if it is incomplete.
     ///
-    /// The common case: one cut of the buffer instead of one for each part.
+    /// This is the fast path, which splits the buffer once instead of once per field.
     pub(crate) fn take_message(
         self,
         line: Line,
@@ -205,7 +205,7 @@ impl Sizes {
         Ok(Some(RawMessage { frame, body: line.next, sizes: self }))
     }
 
-    /// Takes header block and payload from the buffer; `None` until all of it is there.
+    /// Removes the header block and payload from the buffer. Returns `None` if they are incomplete.
     pub(crate) fn take(
         self,
         buffer: &mut BytesMut,
@@ -225,7 +225,7 @@ impl Sizes {
     }
 }
 
-/// A whole message: its control line, header block, payload and the CRLF behind it.
+/// A complete message: the control line, header block, payload and trailing CRLF.
 #[derive(Debug)]
 pub(crate) struct RawMessage {
     frame: Bytes,
@@ -263,8 +263,8 @@ fn is_blank(byte: u8) -> bool {
 const LOW: u64 = 0x0101_0101_0101_0101;
 const HIGH: u64 = 0x8080_8080_8080_8080;
 
-/// The highest bit of each byte of `word` that equals `byte`; above the first such byte there may
-/// be wrong ones, because a borrow runs on.
+/// Sets the high bit of each byte of `word` that equals `byte`. Bytes above the first match can be
+/// false positives, because the borrow propagates.
 fn equal_bytes(word: u64, byte: u8) -> u64 {
     let difference = word ^ (LOW * u64::from(byte));
     difference.wrapping_sub(LOW) & !difference & HIGH
@@ -290,7 +290,7 @@ fn find_newline(bytes: &[u8]) -> Option<usize> {
 
 /// Position of the first blank.
 fn find_blank(bytes: &[u8]) -> Option<usize> {
-    // Each mark is right up to the first one of its own byte, so the lowest of both is right.
+    // Each mask is exact up to its first match, so the lowest bit of their union is exact.
     find(bytes, |word| equal_bytes(word, b' ') | equal_bytes(word, b'\t'), is_blank)
 }
 
@@ -299,7 +299,7 @@ mod tests {
     use super::{find_blank, find_newline, number};
 
     #[test]
-    fn a_newline_is_found_wherever_it_stands() {
+    fn find_newline_works_at_every_position() {
         for length in 0..40 {
             for at in 0..length {
                 for filler in [b'a', b'\r', 0x0b, 0x8a, 0xff, 0] {
@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn a_blank_is_found_wherever_it_stands() {
+    fn find_blank_works_at_every_position() {
         for length in 0..40 {
             for at in 0..length {
                 for filler in [b'a', 0x08, 0x0a, 0x21, 0x1f, 0xa0, 0xff, 0] {
@@ -330,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_are_digits_only_and_bounded() {
+    fn number_accepts_only_up_to_18_digits() {
         assert_eq!(number(b"0"), Some(0));
         assert_eq!(number(b"0042"), Some(42));
         for wrong in [&b""[..], b"-1", b"+1", b"1a", b"0x10", b"9999999999999999999", b" 1"] {

@@ -1,34 +1,34 @@
-//! The JSON of INFO and CONNECT.
+//! The JSON payloads of INFO and CONNECT.
 //!
-//! Unknown keys are ignored and `null` means absent, as in nats-server; only what a client
-//! connection uses is kept. Fields that belong to routes, gateways and leaf nodes are not here.
+//! As in nats-server, unknown keys are ignored and `null` means absent. The fields for routes,
+//! gateways and leaf nodes are omitted.
 
 use serde::{Deserialize, Serialize};
 
 use crate::DecodeError;
 
-/// What a client says about itself.
+/// The options that a client sends in CONNECT.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Connect {
-    /// Wants `+OK` for every operation; the server's default is on.
+    /// Requests `+OK` for every operation. Defaults to `true`.
     pub verbose: bool,
-    /// Wants subjects checked on publish; the server's default is on.
+    /// Requests subject validation on publish. Defaults to `true`.
     pub pedantic: bool,
-    /// Wants its own messages back; the server's default is on.
+    /// Requests delivery of the client's own messages. Defaults to `true`.
     pub echo: bool,
-    /// Understands HMSG.
+    /// Whether the client supports HMSG.
     pub headers: bool,
-    /// Wants a 503 for a request that nobody serves; needs `headers`.
+    /// Requests a 503 status for requests without responders. Requires `headers`.
     pub no_responders: bool,
-    /// 1 if it takes INFO at any time, else 0; anything else is refused by servers.
+    /// 1 if the client supports asynchronous INFO, otherwise 0. Servers reject other values.
     pub protocol: i64,
-    /// Asks for TLS.
+    /// Whether the client requires TLS.
     pub tls_required: bool,
     /// The remaining, textual fields.
     pub text: ConnectText,
 }
 
-/// The textual fields of CONNECT, absent as empty options.
+/// The string fields of CONNECT, which are `None` if absent.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ConnectText {
     /// Name of the connection, for operators.
@@ -51,7 +51,7 @@ pub struct ConnectText {
     pub sig: Option<String>,
 }
 
-/// CONNECT as it stands on the wire: every key optional.
+/// The wire format of CONNECT, in which every key is optional.
 #[derive(Debug, Default, Deserialize, Serialize)]
 #[serde(default)]
 struct ConnectJson {
@@ -90,7 +90,7 @@ struct ConnectJson {
 }
 
 impl Default for Connect {
-    /// What a server assumes of `CONNECT {}`, and of a client that never sent one.
+    /// Returns the options of `CONNECT {}`, which also apply to a client that never sends CONNECT.
     fn default() -> Self {
         ConnectJson::default().into()
     }
@@ -122,7 +122,8 @@ impl From<ConnectJson> for Connect {
 }
 
 impl Connect {
-    /// A quiet client of today: no `+OK`, headers and no-responders on, INFO at any time.
+    /// Returns the options of a typical current client: no `+OK`, with headers, no-responders and
+    /// asynchronous INFO.
     #[must_use]
     pub fn modern() -> Self {
         Self {
@@ -165,45 +166,45 @@ impl Connect {
     }
 }
 
-/// What a server says about itself, in the order in which nats-server writes it.
+/// The fields of INFO, in the order in which nats-server writes them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(default)]
 pub struct Info {
     /// Unique id of the running server.
     pub server_id: String,
-    /// Its name.
+    /// The server name.
     pub server_name: String,
-    /// Its version; clients compare it to learn what it can do.
+    /// The server version, which clients use for feature detection.
     pub version: String,
-    /// 1: understands that clients take INFO at any time.
+    /// The protocol version. 1 means that asynchronous INFO is supported.
     pub proto: i64,
     /// Commit that it was built from.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub git_commit: Option<String>,
-    /// Version of Go that it was built with; others say what they are written in.
+    /// The Go version of nats-server. Other servers report their implementation language.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub go: Option<String>,
     /// Address of the listener.
     pub host: String,
     /// Port of the listener.
     pub port: u16,
-    /// Whether HPUB and HMSG are understood.
+    /// Whether HPUB and HMSG are supported.
     pub headers: bool,
     /// CONNECT must carry credentials.
     #[serde(skip_serializing_if = "is_false")]
     pub auth_required: bool,
-    /// TLS is demanded.
+    /// Whether TLS is required.
     #[serde(skip_serializing_if = "is_false")]
     pub tls_required: bool,
     /// TLS is offered.
     #[serde(skip_serializing_if = "is_false")]
     pub tls_available: bool,
-    /// Most bytes of headers and payload together.
+    /// The maximum combined size of headers and payload.
     pub max_payload: u64,
-    /// Whether JetStream is served.
+    /// Whether JetStream is enabled.
     #[serde(skip_serializing_if = "is_false")]
     pub jetstream: bool,
-    /// Number of this connection.
+    /// The ID of this connection.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub client_id: Option<u64>,
     /// Address of the client as the server sees it.
@@ -218,7 +219,7 @@ pub struct Info {
     /// Addresses of further servers.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub connect_urls: Vec<String>,
-    /// The server is about to stop: go elsewhere.
+    /// Whether the server is in lame duck mode and clients should reconnect elsewhere.
     #[serde(skip_serializing_if = "is_false")]
     pub ldm: bool,
     /// This INFO answers the first PING after CONNECT.
@@ -246,7 +247,8 @@ impl Info {
     }
 }
 
-/// Refuses an array, which serde would take for a struct by position.
+/// Rejects JSON that is not an object. serde would otherwise decode an array as a struct by
+/// position.
 fn object(json: &[u8]) -> Result<(), DecodeError> {
     if json.trim_ascii_start().first() == Some(&b'{') { Ok(()) } else { Err(DecodeError::BadJson) }
 }

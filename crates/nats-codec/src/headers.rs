@@ -13,15 +13,15 @@ use bytes::{BufMut, Bytes, BytesMut};
 /// The first line of a block without a status.
 pub const VERSION: &[u8] = b"NATS/1.0";
 
-/// The block is not of the form above.
+/// The header block is malformed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("malformed header block")]
 pub struct MalformedHeaders;
 
-/// A field that cannot stand in a block: its key is empty or holds a colon, a blank or a line
-/// end, or its value holds a line end.
+/// A header that cannot be encoded: its key is empty or contains a colon, whitespace or NUL, or its
+/// value contains a line break.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("field cannot be expressed in a header block")]
+#[error("invalid header name or value")]
 pub struct InvalidHeader;
 
 /// A parsed header block.
@@ -88,7 +88,7 @@ fn parse_status(digits: &[u8]) -> Option<u16> {
     crate::frame::number(digits).and_then(|status| u16::try_from(status).ok())
 }
 
-/// Lines that end with LF or CRLF; what is not ended is no line.
+/// Iterates over lines that end with LF or CRLF. An unterminated last line is not returned.
 #[derive(Debug)]
 struct Lines<'a> {
     rest: &'a [u8],
@@ -148,11 +148,11 @@ impl HeaderBuilder {
         Self { block, fields: 1 }
     }
 
-    /// Adds a field; a repeated key stays repeated. Blanks around the value are lost on parsing.
+    /// Adds a field. Keys can repeat, and parsing strips whitespace around the value.
     ///
     /// # Errors
     ///
-    /// [`Inexpressible`], and the block is as before.
+    /// Returns [`InvalidHeader`] and leaves the block unchanged if the field cannot be encoded.
     pub fn field(&mut self, key: &[u8], value: &[u8]) -> Result<(), InvalidHeader> {
         let bad_key = |byte: &u8| *byte == b':' || byte.is_ascii_whitespace() || *byte == 0;
         if key.is_empty() || key.iter().any(bad_key) {
@@ -170,7 +170,7 @@ impl HeaderBuilder {
         Ok(())
     }
 
-    /// Whether the block says nothing: no status and no field.
+    /// Returns `true` if the block has no status and no field.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.fields == 0
@@ -184,9 +184,10 @@ impl HeaderBuilder {
     }
 }
 
-/// The block that answers a request which nobody serves (Nats-Subject since nats-server 2.12).
+/// Builds the 503 block for a request without responders. nats-server has included `Nats-Subject`
+/// since 2.12.
 ///
-/// Its length is 32 bytes plus that of the subject.
+/// The length is 32 bytes plus the length of the subject.
 #[must_use]
 pub fn no_responders(subject: &[u8]) -> Bytes {
     let mut block = BytesMut::with_capacity(32 + subject.len());

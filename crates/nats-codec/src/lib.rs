@@ -1,16 +1,15 @@
-//! The NATS client protocol: bytes to operations and back, without I/O.
+//! Encodes and decodes the NATS client protocol, without I/O.
 //!
 //! ```text
-//!  decode    bytes -> ClientOp (what a server reads) and ServerOp (what a client reads)
-//!  encode    operations -> bytes, straight into a `BytesMut`
+//!  decode    bytes -> ClientOp (sent by clients) and ServerOp (sent by servers)
+//!  encode    operations -> bytes, written directly into a `BytesMut`
 //!  headers   the `NATS/1.0` block of HPUB and HMSG
 //!  handshake the JSON of INFO and CONNECT
-//!  subject   which subjects and wildcards the protocol allows
+//!  subject   validation of subjects and wildcards
 //! ```
 //!
-//! Both directions can be decoded, so that load generators and tests act as clients. Deliberately
-//! absent: sockets, sessions, routes, gateways, leaf nodes, and every opinion about what a subject
-//! means.
+//! Both directions can be decoded, so load generators and tests can act as clients. The route,
+//! gateway and leaf node protocols are not implemented, and subjects are not interpreted.
 //!
 //! ```
 //! use bytes::BytesMut;
@@ -22,7 +21,7 @@
 //! let Some(ClientOp::Publish(publish)) = op else { panic!("a complete PUB") };
 //! assert_eq!(&publish.subject[..], b"greet.joe");
 //! assert_eq!(&publish.payload[..], b"hello");
-//! assert!(matches!(decoder.decode(&mut bytes, &Limits::default()), Ok(None)), "PI is half a verb");
+//! assert!(matches!(decoder.decode(&mut bytes, &Limits::default()), Ok(None)), "PI is incomplete");
 //! ```
 
 pub mod encode;
@@ -40,12 +39,12 @@ pub use error::DecodeError;
 pub use handshake::{Connect, ConnectText, Info};
 pub use op::{ClientOp, Message, Publish, ServerOp, Subscribe, Unsubscribe};
 
-/// Bounds that a decoder holds its peer to.
+/// The limits that a decoder enforces.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Most bytes of arguments on one control line.
+    /// The maximum size of the arguments on a control line.
     pub control_line_max: usize,
-    /// Most bytes of headers and payload together; INFO announces it as `max_payload`.
+    /// The maximum combined size of headers and payload, which INFO announces as `max_payload`.
     pub payload_max: usize,
 }
 
@@ -55,7 +54,7 @@ impl Limits {
     /// The default of nats-server for payloads.
     pub const PAYLOAD: usize = 1024 * 1024;
 
-    /// What a client should allow its server: INFO may carry long lists of addresses.
+    /// Returns limits for a client, which must accept INFO with long address lists.
     #[must_use]
     pub fn for_client() -> Self {
         Self { control_line_max: 256 * 1024, payload_max: 64 * 1024 * 1024 }

@@ -15,7 +15,7 @@ pub enum ClientOp {
     Subscribe(Subscribe),
     /// `UNSUB`.
     Unsubscribe(Unsubscribe),
-    /// `PING`: everything sent before it must be handled before the PONG.
+    /// `PING`. All earlier operations must be handled before the PONG is sent.
     Ping,
     /// `PONG`, the answer to a PING of the server.
     Pong,
@@ -47,7 +47,7 @@ pub enum ServerOp {
 pub struct Publish {
     /// The subject as sent, not yet checked: see [`crate::subject`].
     pub subject: Bytes,
-    /// Where an answer should go.
+    /// The reply subject.
     pub reply: Option<Bytes>,
     /// The header block with its blank line, not yet parsed: see [`crate::headers`]. `None` for
     /// PUB; an HPUB may carry an empty one.
@@ -63,7 +63,7 @@ pub struct Message {
     pub subject: Bytes,
     /// The subscription that it is delivered for.
     pub sid: Bytes,
-    /// Where an answer should go.
+    /// The reply subject.
     pub reply: Option<Bytes>,
     /// The header block with its blank line; `None` for MSG.
     pub headers: Option<Bytes>,
@@ -78,7 +78,7 @@ pub struct Subscribe {
     pub subject: Bytes,
     /// The queue group whose members share the messages.
     pub queue: Option<Bytes>,
-    /// The client's own name for this subscription: any token.
+    /// The subscription ID that the client chose. It can be any token.
     pub sid: Bytes,
 }
 
@@ -87,6 +87,6 @@ pub struct Subscribe {
 pub struct Unsubscribe {
     /// The subscription to end.
     pub sid: Bytes,
-    /// End it after this many messages, counted from its start; `None` or 0 means now.
+    /// Unsubscribes after this total number of messages. `None` or 0 unsubscribes immediately.
     pub max: Option<u64>,
 }

@@ -1,7 +1,7 @@
-//! Which subjects and wildcards the protocol allows.
+//! Validates subjects and wildcards.
 //!
-//! Tokens are separated by `.`, not empty, and hold no blank or line end. `*` alone is any one
-//! token, `>` alone at the end is one or more; inside a longer token both are literal.
+//! Tokens are separated by `.`, are not empty and contain no whitespace. The token `*` matches one
+//! token, and a final `>` matches one or more. Both characters are literal inside a longer token.
 
 /// Whether `subject` may be published to by a pedantic client: valid and free of wildcards.
 #[must_use]
@@ -23,7 +23,8 @@ pub fn is_valid(subject: &[u8]) -> bool {
     true
 }
 
-/// Whether `name` may be a queue group: like a subject without wildcards meaning anything.
+/// Returns `true` if `name` is a valid queue group name. Wildcard characters have no special
+/// meaning in it.
 #[must_use]
 pub fn is_queue(name: &[u8]) -> bool {
     is_token(name)
@@ -39,7 +40,7 @@ mod tests {
     use super::{is_literal, is_valid};
 
     #[test]
-    fn wildcards_stand_alone_and_the_tail_stands_last() {
+    fn subject_allows_full_wildcard_only_as_last_token() {
         for good in ["a", "a.b", "*", ">", "a.*", "a.>", "*.b.>", "a*", "a>", "$SYS.x", "a.>b"] {
             assert!(is_valid(good.as_bytes()), "{good}");
         }
@@ -49,7 +50,7 @@ mod tests {
     }
 
     #[test]
-    fn a_literal_subject_has_no_wildcard_tokens() {
+    fn literal_subject_has_no_wildcard_tokens() {
         for good in ["a", "a.b", "a*", "a>b.c"] {
             assert!(is_literal(good.as_bytes()), "{good}");
         }

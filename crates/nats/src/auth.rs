@@ -1,4 +1,4 @@
-//! What CONNECT says of who the client is.
+//! Extracts the credentials from CONNECT.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -6,7 +6,8 @@ use bytes::Bytes;
 use nats_codec::ConnectText;
 use protocol::{Credentials, Peer, Secret};
 
-/// What is to be signed: nobody can guess it before the connection is there.
+/// Returns the nonce that an NKey client must sign. It is unpredictable and specific to the
+/// connection.
 pub(crate) fn nonce(peer: &Peer) -> String {
     let mut bytes = [0; 12];
     bytes[..8].copy_from_slice(&peer.seed.to_be_bytes());
@@ -14,13 +15,13 @@ pub(crate) fn nonce(peer: &Peer) -> String {
     URL_SAFE_NO_PAD.encode(bytes)
 }
 
-/// The credentials, in the order in which nats-server looks at them; `None` if the signature is
-/// none.
+/// Returns the credentials, in nats-server's order of precedence. Returns `None` if the signature
+/// is not valid base64.
 pub(crate) fn credentials(text: &ConnectText, peer: &Peer) -> Option<Credentials> {
     let given = |text: &Option<String>| text.as_ref().filter(|text| !text.is_empty()).cloned();
     let secret = |text: String| Secret(Bytes::from(text));
     Some(if let Some(sig) = given(&text.sig) {
-        // Some clients write base64 in its other alphabet, as nats-server takes it, too.
+        // Like nats-server, accept both the standard and the URL-safe base64 alphabet.
         let sig = sig.trim_end_matches('=').replace('+', "-").replace('/', "_");
         let signature = URL_SAFE_NO_PAD.decode(sig).ok()?;
         Credentials::Nkey {

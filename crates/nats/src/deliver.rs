@@ -1,7 +1,7 @@
-//! Messages to MSG and HMSG.
+//! Encodes deliveries as MSG and HMSG.
 //!
-//! The hottest path: subject, sid and sizes are written straight into the outbox, the header block
-//! of a message is built once for all its receivers.
+//! This is the hot path. The subject, sid and sizes are written directly to the outbox, and the
+//! header block of a message is built once for all its receivers.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use model::record::{Address, Exchange};
@@ -15,17 +15,17 @@ use crate::subscriptions::{SubscriptionIds, Subscriptions};
 /// Payloads above this are shared with the outbox instead of copied.
 const COPY_MAX: usize = 2048;
 
-/// What a receiver can be given.
+/// The settings of the receiving connection.
 #[derive(Debug)]
 pub(crate) struct Receiver<'a> {
-    /// The space of `$...` subjects.
+    /// The exchange for subjects that start with `$`.
     pub(crate) private: &'a Exchange,
-    /// It understands HMSG; others get the payload alone.
+    /// Whether the client supports HMSG. Other clients receive only the payload.
     pub(crate) headers: bool,
 }
 
 impl Receiver<'_> {
-    /// Writes each message once for each of the receiver's subscriptions that it is for.
+    /// Writes each message once per matching subscription of the receiver.
     pub(crate) fn deliver(
         &self,
         now: Now,
@@ -89,10 +89,10 @@ impl Receiver<'_> {
         }
     }
 
-    /// Where the receiver can answer, if an answer is wanted.
+    /// Returns the reply subject to deliver, if the message expects a reply.
     ///
-    /// Between NATS clients the reply is untouched; an alias stands for an address or a
-    /// correlation that the control line cannot carry.
+    /// The reply subject is unchanged between NATS clients. An alias replaces a reply address or
+    /// correlation ID that the control line cannot carry.
     fn reply<'m>(&self, message: &'m Message) -> Option<&'m model::subject::Subject> {
         let properties = message.record.properties.as_deref()?;
         match properties.reply_to.as_ref()? {
@@ -110,7 +110,8 @@ impl Receiver<'_> {
     }
 }
 
-/// The name of the last message's subject: those of one batch are often alike.
+/// Caches the formatted subject of the last message, because the messages of a batch often share a
+/// subject.
 #[derive(Debug, Default)]
 struct SubjectCache {
     address: Option<Address>,
@@ -118,7 +119,7 @@ struct SubjectCache {
 }
 
 impl SubjectCache {
-    /// The name of the message's subject; `None` if it is not worth remembering.
+    /// Returns the formatted subject of the message, or `None` if `remember` is `false`.
     fn name(&mut self, message: &Message, remember: bool) -> Option<&[u8]> {
         if !remember {
             return None;
@@ -135,7 +136,8 @@ impl SubjectCache {
 fn write_subject(message: &Message, out: &mut BytesMut) {
     match &message.address {
         Address::Subject(_, subject) => render::nats::write(subject, out),
-        // What a subscription matches has a subject; the name keeps the line well formed.
+        // Subscriptions only match subjects. Sanitize the name anyway, so that the line is always
+        // well formed.
         Address::Queue(name) => {
             let safe = |byte: &u8| if byte.is_ascii_graphic() { *byte } else { b'_' };
             out.extend(name.iter().map(safe));
@@ -143,7 +145,7 @@ fn write_subject(message: &Message, out: &mut BytesMut) {
     }
 }
 
-/// Ends a subscription at the broker.
+/// Removes a subscription from the broker.
 pub(crate) fn unsubscribe(ids: SubscriptionIds, out: &mut Outbox) {
     for number in ids.iter() {
         out.send_oneway(Request::Unsubscribe(number));

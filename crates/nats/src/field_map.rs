@@ -1,22 +1,23 @@
-//! The NATS column of the field map: the header block, to and from the parts of a record.
+//! Converts between NATS headers and record fields (the NATS column of the field map).
 //!
-//! A block that came through NATS goes to NATS receivers byte for byte. For the others its fields
-//! are read once, at publish; a block that is none of ours to understand is carried to NATS
-//! receivers only.
+//! A header block from a NATS publisher reaches NATS subscribers unchanged. The fields for other
+//! protocols are extracted once, at publish time. A block that cannot be parsed is delivered only
+//! to NATS subscribers.
 
 use bytes::Bytes;
 use model::fields::{Field, SourceProtocol, row};
 use model::record::{Header, RawProperties, Record};
 use nats_codec::headers::{HeaderBuilder, Headers};
 
-/// The form under which the block is shared by all receivers of one message.
+/// The cache key under which all receivers of a message share its header block.
 const FORM: u32 = (SourceProtocol::Nats as u32) << 24 | 1;
 
 fn name(field: Field) -> &'static [u8] {
     row(field).nats.name.as_bytes()
 }
 
-/// Reads the header block of an HPUB into `record`; at most `headers_max` free headers.
+/// Reads the header block of an HPUB into `record`, keeping at most `headers_max` application
+/// headers.
 pub(crate) fn read(record: &mut Record, block: &Bytes, headers_max: usize, unix_ms: i64) {
     if let Ok(parsed) = Headers::parse(block) {
         for (key, value) in parsed.fields {
@@ -29,7 +30,8 @@ pub(crate) fn read(record: &mut Record, block: &Bytes, headers_max: usize, unix_
     record.properties_mut().raw = Some(native);
 }
 
-/// Whether the header is the carrier of a field that the record has not got yet.
+/// Stores a header that maps to a record field. Returns `false` if the header is not mapped, is
+/// invalid or repeats a field.
 fn read_field(record: &mut Record, key: &Bytes, value: &Bytes, unix_ms: i64) -> bool {
     let is = |field| key.eq_ignore_ascii_case(name(field));
     if is(Field::Key) {
@@ -67,8 +69,8 @@ fn text(value: &[u8]) -> Option<&str> {
     std::str::from_utf8(value).ok()
 }
 
-/// `Nats-TTL` (ADR-43): seconds, or a duration such as `1h30m` or `500ms`; anything else, `never`
-/// among it, sets no expiry.
+/// Parses `Nats-TTL` (NATS ADR-43): a number of seconds or a duration such as `1h30m` or `500ms`.
+/// Any other value, including `never`, sets no expiry.
 fn ttl_ms(text: &str) -> Option<i64> {
     if let Ok(seconds) = text.parse::<u32>() {
         return (seconds > 0).then(|| i64::from(seconds) * 1000);
@@ -93,7 +95,7 @@ fn ttl_ms(text: &str) -> Option<i64> {
     (total > 0).then_some(total)
 }
 
-/// The header block that a NATS receiver sees; empty if there is nothing to say.
+/// Returns the header block for a NATS subscriber. It is empty if the message has no headers.
 pub(crate) fn block(message: &protocol::Message, unix_ms: i64) -> Bytes {
     let record = &message.record;
     if record.headers.is_empty() && record.key.is_none() && record.properties.is_none() {
@@ -108,18 +110,18 @@ pub(crate) fn block(message: &protocol::Message, unix_ms: i64) -> Bytes {
     message.frames.get(FORM, || build(record, unix_ms))
 }
 
-/// The block of a message that came through NATS.
+/// Returns the original header block of a message from a NATS publisher.
 fn native(record: &Record) -> Option<&Bytes> {
     let native = record.properties.as_ref()?.raw.as_ref()?;
     (native.protocol == SourceProtocol::Nats).then_some(&native.block)
 }
 
-/// Whether the message came through NATS with a header block.
+/// Returns `true` if the message was published over NATS with a header block.
 pub(crate) fn is_from_nats(record: &Record) -> bool {
     native(record).is_some()
 }
 
-/// Whether the only property is a reply address, which stands in the control line.
+/// Returns `true` if the record needs no header block. A reply address is sent in the control line.
 fn is_bare(record: &Record) -> bool {
     let bare = |properties: &model::record::Properties| {
         properties.content_type.is_none()
@@ -135,7 +137,7 @@ fn is_bare(record: &Record) -> bool {
 
 fn build(record: &Record, unix_ms: i64) -> Bytes {
     let mut builder = HeaderBuilder::new();
-    // What cannot stand in a block is left out, as each row of the map says.
+    // Values that are not valid in a header block are omitted, as the field map specifies.
     let mut put = |key: &[u8], value: &[u8]| builder.field(key, value).is_ok();
     if let Some(key) = &record.key {
         put(name(Field::Key), key);
@@ -172,7 +174,7 @@ mod tests {
     use super::ttl_ms;
 
     #[test]
-    fn a_ttl_is_seconds_or_a_duration() {
+    fn ttl_header_accepts_seconds_and_durations() {
         let cases = [
             ("60", Some(60_000)),
             ("1h30m", Some(5_400_000)),

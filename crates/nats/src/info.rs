@@ -1,21 +1,21 @@
-//! What INFO tells a client about this server.
+//! Builds the INFO messages that describe the server to a client.
 
 use nats_codec::Info;
 use protocol::Peer;
 
 use crate::auth;
 
-/// The level of the NATS protocol that is spoken: clients compare it to learn what a server can
-/// do. It is that of the nats-server whose behaviour the tests hold us to, and not our version.
+/// The server version to report, which clients use for feature detection. It is the version of
+/// nats-server that the tests compare against, not the version of RobustMQ.
 const NATS_SERVER_VERSION: &str = "2.12.0";
 
-/// What the server is written in: nats.swift and the clients for Crystal take no INFO without it.
+/// The value of the `go` field. nats.swift and the Crystal clients reject an INFO without it.
 const LANGUAGE: &str = "rust";
 
-/// The name of the only account there is, as nats-server calls it.
+/// The name of nats-server's global account, which is reported to every client.
 const ACCOUNT: &str = "$G";
 
-/// The first INFO of a connection.
+/// Builds the first INFO of a connection.
 pub(crate) fn initial(peer: &Peer) -> Info {
     let node = &peer.node;
     Info {
@@ -31,19 +31,19 @@ pub(crate) fn initial(peer: &Peer) -> Info {
         tls_required: peer.encrypted,
         nonce: Some(auth::nonce(peer)),
         max_payload: node.limits.max_message_bytes as u64,
-        // Within the integers that JavaScript clients keep exactly.
+        // Keep the ID within 53 bits, which JavaScript clients can represent exactly.
         client_id: Some(peer.seed >> 11),
         client_ip: Some(peer.remote.ip().to_string()),
         ..Info::default()
     }
 }
 
-/// The INFO that follows the first PONG, for clients that take it at any time.
+/// Builds the INFO that follows the first PONG for clients that support asynchronous INFO.
 pub(crate) fn connect_info(peer: &Peer) -> Info {
     Info { connect_info: true, remote_account: Some(ACCOUNT.to_owned()), ..initial(peer) }
 }
 
-/// The INFO of a server that is about to go down.
+/// Builds the INFO that announces a shutdown (lame duck mode).
 pub(crate) fn lame_duck(peer: &Peer) -> Info {
     Info { ldm: true, ..initial(peer) }
 }

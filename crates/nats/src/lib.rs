@@ -1,17 +1,18 @@
-//! NATS sessions as pure state machines.
+//! NATS sessions as state machines without I/O.
 //!
 //! ```text
-//! session        one connection: operations in, messages out, PING and PONG, timeouts
-//! subscriptions  what the client subscribed to, by its sids
-//! publish        PUB and HPUB to a publish of the vocabulary
-//! deliver        messages to MSG and HMSG
-//! field_map      the header block, to and from the parts of a record
-//! greeting       what INFO tells
+//! session        a connection: operations, PING and PONG, timeouts
+//! subscriptions  the client's subscriptions, by sid
+//! publish        converts PUB and HPUB to publish requests
+//! deliver        encodes deliveries as MSG and HMSG
+//! field_map      converts between headers and record fields
+//! info           builds INFO
+//! auth           extracts the credentials from CONNECT
 //! ```
 //!
-//! The whole core protocol of a client connection, without accounts, JWT and JetStream. Absent:
-//! sockets, clocks, routing, who gets a message (the broker), and any storage: core NATS messages
-//! are live only, and what a stream captures of them is the broker's affair.
+//! This crate implements the core client protocol, without accounts, NATS user JWTs and JetStream.
+//! The broker does the routing. Core NATS messages are transient unless a stream captures their
+//! subject.
 
 mod auth;
 mod deliver;
@@ -28,13 +29,13 @@ use protocol::{Now, Peer, Protocol, Session, SlowReceiver};
 
 use crate::session::NatsSession;
 
-/// Clients that begin with TLS at once do so within this time; others want INFO first.
+/// The time to wait for a client that starts with TLS before INFO is sent in plaintext.
 const TLS_FIRST: Duration = Duration::from_millis(50);
 
-/// NATS, for the server's registry.
+/// The NATS protocol, for the server's registry.
 #[derive(Debug)]
 pub struct Nats {
-    /// Where `$...` subjects of NATS clients live, unreachable from other protocols.
+    /// The exchange for NATS subjects that start with `$`. Other protocols cannot reach it.
     private: Exchange,
 }
 
@@ -61,7 +62,7 @@ impl Protocol for Nats {
         SlowReceiver::Close
     }
 
-    /// As nats-server does with `handshake_first: auto`.
+    /// Behaves like nats-server with `handshake_first: auto`.
     fn tls_first_timeout(&self) -> Option<Duration> {
         Some(TLS_FIRST)
     }

@@ -1,4 +1,4 @@
-//! PUB and HPUB to a publish of the vocabulary.
+//! Converts the arguments of PUB and HPUB to addresses and records.
 
 use bytes::Bytes;
 use model::limits::Limits;
@@ -9,14 +9,14 @@ use protocol::Now;
 
 use crate::field_map;
 
-/// Reads subjects, and remembers the last one: most publishers stay with theirs.
+/// Parses subjects and caches the last one, because most publishers repeat their subject.
 #[derive(Debug, Default)]
 pub(crate) struct SubjectReader {
     last: Option<(Bytes, Subject)>,
 }
 
 impl SubjectReader {
-    /// The subject of this name; `None` if it cannot be published to.
+    /// Parses a subject. Returns `None` if it is not valid for publishing.
     pub(crate) fn read(&mut self, name: &[u8]) -> Option<Subject> {
         if let Some((last, subject)) = &self.last
             && last == name
@@ -24,7 +24,7 @@ impl SubjectReader {
             return Some(subject.clone());
         }
         let subject = render::nats::parse(name).ok()?;
-        // Requests and answers go to a subject once: only a long-lived one is worth its copy.
+        // An inbox is usually used only once, so caching it is not worth the copy.
         self.last = if subject.is_inbox() {
             None
         } else {
@@ -34,18 +34,18 @@ impl SubjectReader {
     }
 }
 
-/// Which space a subject of a NATS client means.
+/// Returns the exchange for a subject: the private NATS exchange or the shared exchange.
 pub(crate) fn exchange_of(subject: &Subject, private: &Exchange) -> Exchange {
     if subject.is_private() { private.clone() } else { Exchange::SHARED }
 }
 
-/// The address that a reply subject stands for.
+/// Parses a reply subject into an address.
 pub(crate) fn reply_address(name: &[u8], private: &Exchange) -> Option<Address> {
     let subject = render::nats::parse(name).ok()?;
     Some(Address::Subject(exchange_of(&subject, private), subject))
 }
 
-/// The record of a published message.
+/// Builds the record of a published message.
 pub(crate) fn record(
     headers: Option<&Bytes>,
     payload: Bytes,
@@ -69,7 +69,7 @@ mod tests {
     use super::{SubjectReader, render};
 
     #[test]
-    fn a_remembered_subject_is_the_one_that_reading_would_give() {
+    fn cached_subject_equals_the_parsed_subject() {
         let names =
             ["a.b", "a.b", "a/b", "a.b", "a%2Fb", "a%2Fb", "%00", "*", "a..b", "a.b.", "", "x"];
         let mut reader = SubjectReader::default();

@@ -1,13 +1,13 @@
-//! One NATS client connection.
+//! A NATS client connection.
 //!
 //! ```text
 //! Opened -> INFO     CONNECT, PUB, SUB, UNSUB -> requests     Deliveries -> MSG, HMSG
-//! PING   -> PONG once every request sent before it was answered
+//! PING   -> PONG, after all earlier requests have completed
 //! ```
 //!
-//! A PONG is a barrier: what its client sent before it was routed, and what came back because of
-//! that was written before the PONG. So a PING behind unanswered requests stops the reading of
-//! further operations until the answers are there.
+//! PONG is a barrier: all earlier operations of the client have been routed, and the deliveries
+//! that they caused on this connection have been written. A PING that follows in-flight requests
+//! therefore pauses reading until their replies arrive.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -28,41 +28,42 @@ use crate::info;
 use crate::publish::{self, SubjectReader};
 use crate::subscriptions::{SubscriptionIds, Subscriptions};
 
-/// How long a connection may take to its first operation. nats-server waits only where login is
-/// demanded; a peer that never speaks must not stay either way.
+/// The time within which a client must send its first operation. nats-server applies such a timeout
+/// only if authentication is required, but a silent peer should not hold a connection in either
+/// case.
 const FIRST_OPERATION_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long a silent connection stays unasked.
+/// The idle time after which the server sends PING.
 const PING_INTERVAL: Duration = Duration::from_secs(120);
 
-/// PINGs without an answer before the connection counts as stale.
+/// The number of unanswered PINGs after which the connection is stale.
 const PINGS_OUT_MAX: u8 = 2;
 
-/// A client connection.
+/// The state of a NATS client connection.
 #[derive(Debug)]
 pub(crate) struct NatsSession {
     peer: Peer,
-    /// The space of `$...` subjects.
+    /// The exchange for subjects that start with `$`.
     private: Exchange,
     decoder: ClientDecoder,
     options: Options,
     stage: Stage,
     subjects: SubjectReader,
     subscriptions: Subscriptions,
-    /// Requests in flight whose answers matter, in the order in which they were asked.
+    /// The in-flight requests that need a reply, in submission order.
     pending: VecDeque<(RequestId, PendingReply)>,
     next_token: u64,
-    /// A PING waits for `pending` to empty.
+    /// Whether a PONG must be sent once `pending` is empty.
     pong_due: bool,
-    /// CONNECT named somebody, and nothing is done before the answer.
+    /// Whether the broker is verifying credentials. No operation is read in the meantime.
     authenticating: bool,
     deadline: Instant,
-    /// An operation came since the last PING interval began.
+    /// Whether an operation arrived in the current ping interval.
     active: bool,
     pings_out: u8,
 }
 
-/// What CONNECT asked for, or the defaults.
+/// The options from CONNECT, or their defaults.
 #[derive(Debug)]
 struct Options {
     verbose: bool,
@@ -70,7 +71,7 @@ struct Options {
     echo: bool,
     headers: bool,
     no_responders: bool,
-    /// Takes INFO at any time.
+    /// Whether the client supports asynchronous INFO.
     async_info: bool,
 }
 
@@ -89,27 +90,28 @@ impl From<&Connect> for Options {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
-    /// Nothing was heard yet.
+    /// No operation has arrived yet.
     Initial,
-    /// Operations came, but no CONNECT.
+    /// Operations have arrived, but CONNECT has not.
     Anonymous,
-    /// CONNECT came.
+    /// CONNECT was accepted.
     Connected,
-    /// The second INFO was sent.
+    /// The first PONG after CONNECT was sent, with the second INFO if the client supports it.
     InfoSent,
 }
 
 #[derive(Debug)]
 enum PendingReply {
-    /// Only a PONG waits for it; a publish to this subject may be refused.
+    /// A request that a PONG waits for. If it is a publish, the subject is kept for a permission
+    /// error.
     Barrier(Option<Bytes>),
-    /// CONNECT named somebody.
+    /// The verification of the credentials in CONNECT.
     Authenticate,
-    /// A request of the client: it wants to know if nobody serves it.
+    /// A publish with a reply subject, which gets a 503 status if it has no responders.
     Request { subject: Bytes, reply: Bytes },
-    /// A subscription: it may be refused.
+    /// A subscription, which the broker can reject.
     Subscribe { number: u32, subject: Bytes, queue: Option<Bytes> },
-    /// The end of a subscription.
+    /// The removal of a subscription.
     Unsubscribe { number: u32 },
 }
 
@@ -154,7 +156,7 @@ impl NatsSession {
         {
             return Err(close_with_error("Authorization Violation", out));
         }
-        // Where a login is demanded, the time for it goes on.
+        // If authentication is required, the initial deadline stays in effect.
         if self.stage == Stage::Initial && !self.peer.auth_required {
             self.stage = Stage::Anonymous;
             self.deadline = now.instant + PING_INTERVAL;
@@ -179,7 +181,7 @@ impl NatsSession {
                 Ok(())
             }
             ClientOp::Ok => Ok(()),
-            // As nats-server does: the client says why it goes.
+            // As in nats-server, -ERR from a client closes the connection.
             ClientOp::Err(text) => Err(Close::Violation(format!(
                 "the client reported an error: {}",
                 String::from_utf8_lossy(&text)
@@ -194,7 +196,7 @@ impl NatsSession {
         if connect.no_responders && !connect.headers {
             return Err(close_with_error("no responders requires headers support", out));
         }
-        // A second CONNECT starts anew.
+        // A second CONNECT removes the existing subscriptions.
         for ids in self.subscriptions.clear() {
             unsubscribe(ids, out);
         }
@@ -219,7 +221,7 @@ impl NatsSession {
         self.ok(out);
     }
 
-    /// Whether what comes waits for answers.
+    /// Returns `true` while reading is paused for a broker reply.
     fn is_blocked(&self) -> bool {
         self.pong_due || self.authenticating
     }
@@ -234,8 +236,8 @@ impl NatsSession {
             return Err(close_with_error("message headers not supported", out));
         }
         let Some(subject) = self.subjects.read(&op.subject) else {
-            // DEVIATES: nats-server goes on to deliver what a lenient client publishes to a
-            // wildcard; such a subject has no address here.
+            // DEVIATES: nats-server delivers a message that a non-pedantic client publishes to a
+            // wildcard subject. Such a subject has no address here, so the message is dropped.
             if self.options.pedantic {
                 encode::err(out.buffer(), "Invalid Publish Subject");
             } else {
@@ -269,7 +271,7 @@ impl NatsSession {
             return Ok(());
         }
         let is_private = op.subject.first() == Some(&b'$');
-        // A leading wildcard reaches the private subjects too, which live in a space of their own.
+        // A leading wildcard also matches private subjects, which are on a separate exchange.
         let both = filter.scope() != WildcardScope::All;
         let Some(ids) = self.subscriptions.add(&op.sid, filter.clone(), op.queue.is_some(), both)
         else {
@@ -310,7 +312,8 @@ impl NatsSession {
         Ok(())
     }
 
-    /// Ends a subscription once the broker has; what it had matched before is still delivered.
+    /// Removes a subscription after the broker confirms it. Messages that were already routed to it
+    /// are still delivered.
     fn unsubscribe(&mut self, ids: SubscriptionIds, out: &mut Outbox) {
         if let Some(second) = ids.second() {
             out.send_oneway(Request::Unsubscribe(second));
@@ -319,7 +322,7 @@ impl NatsSession {
         self.submit(PendingReply::Unsubscribe { number }, Request::Unsubscribe(number), out);
     }
 
-    /// Owes a PONG, now or when everything before it was answered.
+    /// Handles PING. The PONG is sent after all earlier requests have completed.
     fn ping(&mut self, out: &mut Outbox) {
         if let Some((token @ None, request)) = out.requests.last_mut() {
             let barrier = RequestId(self.next_token);
@@ -366,10 +369,10 @@ impl NatsSession {
         reply: &Reply,
         out: &mut Outbox,
     ) -> Result<(), Close> {
-        // Nearly always the first one.
+        // The reply is almost always for the first entry.
         let at = self.pending.iter().position(|(of, _)| *of == token);
         let Some((_, pending)) = at.and_then(|at| self.pending.remove(at)) else {
-            debug_assert!(false, "an answer to {token:?}, which was not asked");
+            debug_assert!(false, "reply to unknown request {token:?}");
             return Ok(());
         };
         match pending {
@@ -386,7 +389,7 @@ impl NatsSession {
                         "Authorization Violation"
                     };
                     encode::err(out.buffer(), text);
-                    return Err(Close::Rejected("nobody was let in".to_owned()));
+                    return Err(Close::Rejected("authentication failed".to_owned()));
                 }
                 self.authenticating = false;
                 self.deadline = now.instant + PING_INTERVAL;
@@ -408,13 +411,13 @@ impl NatsSession {
             self.pong(out);
         }
         if self.pending.is_empty() {
-            // An idle connection keeps no buffers.
+            // Free the buffer so that idle connections use little memory.
             self.pending = VecDeque::new();
         }
         Ok(())
     }
 
-    /// A request of the client was routed or refused.
+    /// Handles the broker's reply to a publish that has a reply subject.
     fn on_request_routed(&self, subject: &Bytes, to: &Bytes, reply: &Reply, out: &mut Outbox) {
         if is_denied(reply) {
             return publish_violation(subject, out);
@@ -444,12 +447,12 @@ impl NatsSession {
             let text = format!("Permissions Violation for Subscription to \"{subject}\"{queue}");
             encode::err(out.buffer(), &text);
         } else {
-            // Nothing but a limit is left to refuse a well-formed subscription.
+            // The only other reason to reject a valid subscription is a limit.
             encode::err(out.buffer(), "maximum subscriptions exceeded");
         }
     }
 
-    /// Tells a requester that nobody serves its request, if it wants to know.
+    /// Sends a 503 status to the reply subject if the client enabled `no_responders`.
     fn no_responders(&self, subject: &Bytes, reply: Option<&Bytes>, out: &mut Outbox) {
         let Some(reply) = reply.filter(|_| self.options.no_responders) else { return };
         let Ok(inbox) = render::nats::parse(reply) else { return };
@@ -499,9 +502,9 @@ impl NatsSession {
             }
             Notice::Kicked => {
                 encode::err(out.buffer(), "User Authentication Revoked");
-                Err(Close::Rejected("sent away".to_owned()))
+                Err(Close::Rejected("disconnected by the server".to_owned()))
             }
-            // As nats-server does: without a word, behind which clients would not reconnect.
+            // Like nats-server, send no -ERR, because clients do not reconnect after one.
             Notice::SlowReceiver => Err(Close::Rejected("slow consumer".to_owned())),
             Notice::PublishDenied(address) => {
                 if let Address::Subject(_, subject) = address {
@@ -509,7 +512,8 @@ impl NatsSession {
                 }
                 Ok(())
             }
-            // It claims no session, consumes no queue, and its messages are live only.
+            // A NATS connection has no broker session and no queue consumers, and its messages are
+            // transient.
             Notice::SessionTakenOver
             | Notice::ConsumerCancelled(_)
             | Notice::PublishingBlocked(_)
@@ -553,7 +557,7 @@ fn is_denied(reply: &Reply) -> bool {
     matches!(reply, Reply::Error(RequestError::PermissionDenied))
 }
 
-/// As nats-server words it.
+/// Sends nats-server's error for a denied publish.
 fn publish_violation(subject: &[u8], out: &mut Outbox) {
     let subject = String::from_utf8_lossy(subject);
     encode::err(out.buffer(), &format!("Permissions Violation for Publish to \"{subject}\""));

@@ -1,4 +1,4 @@
-//! What one client subscribed to: its sids, our numbers, and the count to an automatic end.
+//! The subscriptions of a client: sids, broker subscription IDs and auto-unsubscribe counts.
 
 use std::hash::BuildHasher;
 
@@ -11,14 +11,14 @@ use model::subject::Subject;
 
 /// The subscriptions of one connection.
 ///
-/// Numbers only grow: a delivery that was on its way when its subscription ended finds nobody.
-/// Each subscription owns two numbers, an even one for its subjects in the shared space and the
-/// odd one behind it for those in the private space, which a leading wildcard matches too.
+/// IDs are never reused, so a delivery that was in flight when its subscription ended is dropped.
+/// Each subscription has two IDs: an even one for its subject, and the next odd one for the private
+/// exchange, which a leading wildcard also matches.
 #[derive(Debug)]
 pub(crate) struct Subscriptions {
     by_number: HashMap<u32, Subscription, RandomState>,
     by_sid: HashMap<Bytes, u32, RandomState>,
-    /// Those without a queue group, by all that they match.
+    /// The subscriptions without a queue group, indexed by filter.
     by_filter: FilterIndex<u32>,
     next: u32,
 }
@@ -38,17 +38,17 @@ impl Default for Subscriptions {
 #[derive(Debug)]
 pub(crate) struct Subscription {
     sid: Bytes,
-    /// What it matches in both spaces; `None` if it has a queue group.
+    /// The filter across both exchanges, or `None` if the subscription has a queue group.
     filter: Option<Filter>,
-    /// Has its private half in effect too.
+    /// Whether the second ID is subscribed on the private exchange.
     both: bool,
-    /// Messages sent, from the start.
+    /// The number of messages delivered since the subscription started.
     delivered: u64,
-    /// Ends after this many; 0 = never.
+    /// The auto-unsubscribe count, or 0 for none.
     max: u64,
 }
 
-/// The numbers of one subscription.
+/// The broker subscription IDs of one NATS subscription.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct SubscriptionIds {
     base: u32,
@@ -56,12 +56,12 @@ pub(crate) struct SubscriptionIds {
 }
 
 impl Subscription {
-    /// The client's name for it.
+    /// Returns the client's subscription ID.
     pub(crate) fn sid(&self) -> &[u8] {
         &self.sid
     }
 
-    /// Counts one message; tells whether it was the last one.
+    /// Counts a delivered message. Returns `true` if the auto-unsubscribe count is reached.
     pub(crate) fn count(&mut self) -> bool {
         self.delivered += 1;
         self.max != 0 && self.delivered >= self.max
@@ -69,17 +69,17 @@ impl Subscription {
 }
 
 impl SubscriptionIds {
-    /// The numbers in effect.
+    /// Iterates over the IDs that are in use.
     pub(crate) fn iter(self) -> impl Iterator<Item = u32> {
         std::iter::once(self.base).chain(self.both.then_some(self.base + 1))
     }
 
-    /// The number in the shared space, or the only one.
+    /// Returns the primary ID.
     pub(crate) fn first(self) -> u32 {
         self.base
     }
 
-    /// The number in the private space, if there are two.
+    /// Returns the additional ID for the private exchange, if there is one.
     pub(crate) fn second(self) -> Option<u32> {
         self.both.then_some(self.base + 1)
     }
@@ -90,8 +90,8 @@ impl Subscriptions {
         self.by_sid.len()
     }
 
-    /// Adds a subscription; `None` if the sid is taken, which nats-server ignores, or if a client
-    /// made two billion of them on one connection.
+    /// Adds a subscription. Returns `None` if the sid is in use, which nats-server ignores, or if
+    /// the connection has exhausted its two billion IDs.
     pub(crate) fn add(
         &mut self,
         sid: &Bytes,
@@ -104,7 +104,7 @@ impl Subscriptions {
         }
         let base = self.next;
         self.next = base.checked_add(2)?;
-        // A copy of its own: the sid from the wire holds on to the whole read buffer.
+        // Copy the sid, which would otherwise keep the whole read buffer alive.
         let sid = Bytes::copy_from_slice(sid);
         self.by_sid.insert(sid.clone(), base);
         let filter =
@@ -117,10 +117,10 @@ impl Subscriptions {
         Some(SubscriptionIds { base, both })
     }
 
-    /// Ends the subscription of this sid now, or after `max` messages counted from its start.
+    /// Handles UNSUB: ends the subscription now, or after a total of `max` messages.
     ///
-    /// Gives the numbers to end if that is now. Its sid is free again, but it takes messages
-    /// until [`Subscriptions::remove`]: what was routed before the end is still due.
+    /// Returns the IDs to unsubscribe if it ends now. The sid can then be reused, but messages that
+    /// were already routed are delivered until [`Subscriptions::remove`] is called.
     pub(crate) fn end(&mut self, sid: &Bytes, max: u64) -> Option<SubscriptionIds> {
         let base = *self.by_sid.get(sid)?;
         let subscription = self.by_number.get_mut(&base)?;
@@ -133,7 +133,7 @@ impl Subscriptions {
         Some(SubscriptionIds { base, both })
     }
 
-    /// Forgets the subscription with this number.
+    /// Removes the subscription with this ID.
     pub(crate) fn remove(&mut self, number: u32) -> Option<SubscriptionIds> {
         let base = number & !1;
         let subscription = self.by_number.remove(&base)?;
@@ -146,7 +146,7 @@ impl Subscriptions {
         Some(SubscriptionIds { base, both: subscription.both })
     }
 
-    /// Forgets all, and gives their numbers in the order in which they were made.
+    /// Removes all subscriptions and returns their IDs in creation order.
     pub(crate) fn clear(&mut self) -> Vec<SubscriptionIds> {
         let old = std::mem::take(self);
         self.next = old.next;
@@ -156,12 +156,12 @@ impl Subscriptions {
         all
     }
 
-    /// The subscription with this number; `None` if it has ended.
+    /// Returns the subscription with this ID, or `None` if it has ended.
     pub(crate) fn get_mut(&mut self, number: u32) -> Option<&mut Subscription> {
         self.by_number.get_mut(&(number & !1))
     }
 
-    /// The sid of a subscription without a queue group that matches `reply`, the oldest one.
+    /// Returns the sid of the oldest subscription without a queue group that matches `reply`.
     pub(crate) fn for_reply(&self, reply: &Subject) -> Option<Bytes> {
         let mut oldest: Option<u32> = None;
         self.by_filter.matches(reply, |number| {

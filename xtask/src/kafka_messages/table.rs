@@ -7,7 +7,7 @@ use super::snake;
 
 /// The text of `messages.rs`, not yet formatted.
 pub(crate) fn source(definitions: &[Definition]) -> String {
-    let mut out = "//! Every message that is spoken, and the table of APIs.\n//!\n\
+    let mut out = "//! All supported messages and the table of APIs.\n//!\n\
          //! Generated from Kafka's message definitions by `cargo xtask kafka-messages`; do not \
          edit.\n\n\
          #![allow(\nclippy::field_reassign_with_default,\nreason = \"which fields are set depends \
@@ -41,7 +41,7 @@ pub(crate) fn source(definitions: &[Definition]) -> String {
 
 fn keys(out: &mut String, requests: &[&Definition]) {
     out.push_str(
-        "\n/// An API that is spoken; its number on the wire is the discriminant.\n\
+        "\n/// A supported API. The discriminant is the API key.\n\
          #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]\n#[repr(i16)]\n\
          pub enum ApiKey {\n",
     );
@@ -96,7 +96,7 @@ fn sum(out: &mut String, requests: &[&Definition], suffix: &str, word: &str) {
     };
     let _ = writeln!(
         out,
-        "/// One {word}, whichever it is.\n#[derive(Clone, Debug, PartialEq, Eq)]\n\
+        "/// One {word} of any API.\n#[derive(Clone, Debug, PartialEq, Eq)]\n\
          pub enum {name} {{"
     );
     each(out, &|api| format!("/// {api}.\n{api}({api}{suffix}),"));

@@ -1,10 +1,10 @@
-//! Floating-point numbers, which only quotas have.
+//! Floating-point numbers, which only the quota APIs use.
 
 use std::fmt;
 
 use super::{DecodeError, Field, Reader, Writer};
 
-/// A 64-bit floating-point number. It is kept as its bits, so that each is equal to itself.
+/// A 64-bit floating-point number, stored as its bits so that it can implement `Eq`.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub struct Double(u64);
 

@@ -1,17 +1,18 @@
-//! Reads primitive values off the front of a frame, slices instead of copies.
+//! Reads primitive values from a frame without copying.
 
 use bytes::Bytes;
 use thiserror::Error;
 
 use super::{Field, NotUtf8, Nullable};
 
-/// What a peer may make us hold for one frame.
+/// Limits on the memory that a peer can consume with one frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Longest frame without its length prefix (Kafka's `socket.request.max.bytes`).
+    /// The maximum frame size, excluding the length prefix (Kafka's `socket.request.max.bytes`).
     pub frame_bytes: usize,
-    /// Memory that the elements of all arrays of one message may take. One byte on the wire can be
-    /// an element of a hundred bytes here, so the length of the frame alone does not bound it.
+    /// The maximum memory for the decoded array elements of one message. The frame size alone is
+    /// not a sufficient bound, because one byte on the wire can decode to an element of a hundred
+    /// bytes.
     pub element_bytes: usize,
 }
 
@@ -21,39 +22,39 @@ impl Default for Limits {
     }
 }
 
-/// The bytes are not what the protocol says; the connection cannot go on.
+/// The input violates the protocol, and the connection must be closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum DecodeError {
-    /// A value or a length runs over the end.
-    #[error("a value runs over the end of its frame")]
+    /// A value extends past the end of the frame.
+    #[error("truncated value: it extends past the end of the frame")]
     Truncated,
     /// A length below -1.
     #[error("negative length {0}")]
     NegativeLength(i32),
-    /// A null where the version allows none.
-    #[error("null where none is allowed")]
+    /// A null in a field that is not nullable in this version.
+    #[error("null in a field that is not nullable")]
     UnexpectedNull,
     /// A variable-length number of more than 32 bits.
-    #[error("a variable-length number of more than 32 bits")]
+    #[error("varint exceeds 32 bits")]
     LongVarint,
     /// A string that is not UTF-8.
-    #[error("a string is not UTF-8")]
+    #[error("string is not valid UTF-8")]
     NotUtf8,
     /// More array elements than [`Limits::element_bytes`] allows.
-    #[error("more array elements than one message may have")]
+    #[error("too many array elements in one message")]
     TooManyElements,
     /// A frame longer than [`Limits::frame_bytes`] or of negative length.
-    #[error("a frame of {0} bytes")]
+    #[error("invalid frame length {0}: it is negative or exceeds the maximum request size")]
     FrameLength(i32),
-    /// A request of an API that is not spoken.
+    /// An unsupported API key.
     #[error("unknown API key {0}")]
     UnknownApi(i16),
-    /// A version that is not spoken.
-    #[error("API key {key} has no version {version}")]
+    /// An unsupported API version.
+    #[error("unsupported version {version} of API key {key}")]
     UnsupportedVersion {
-        /// The API.
+        /// The API key.
         key: i16,
-        /// What was asked for.
+        /// The requested version.
         version: i16,
     },
 }
@@ -64,7 +65,7 @@ impl From<NotUtf8> for DecodeError {
     }
 }
 
-/// The rest of a frame, and how to read it.
+/// The unread part of a frame, with its message version and encoding.
 #[derive(Debug)]
 pub struct Reader {
     bytes: Bytes,
@@ -74,12 +75,12 @@ pub struct Reader {
 }
 
 impl Reader {
-    /// A reader of `bytes` in one version and encoding.
+    /// Creates a reader for one message version and encoding.
     pub fn new(bytes: Bytes, version: i16, flexible: bool, limits: &Limits) -> Self {
         Self { bytes, version, flexible, element_bytes_left: limits.element_bytes }
     }
 
-    /// The version that is read.
+    /// Returns the message version.
     pub const fn version(&self) -> i16 {
         self.version
     }
@@ -89,28 +90,30 @@ impl Reader {
         self.flexible
     }
 
-    /// Bytes left.
+    /// Returns the number of unread bytes.
     pub fn remaining(&self) -> usize {
         self.bytes.len()
     }
 
-    /// What is left, as it stands.
+    /// Returns the unread bytes.
     pub fn into_rest(self) -> Bytes {
         self.bytes
     }
 
-    /// Takes a value off the front.
+    /// Reads a value.
     ///
     /// # Errors
-    /// [`DecodeError`] when the bytes are no such value.
+    ///
+    /// Returns [`DecodeError`] if the value is truncated or malformed.
     pub fn read<T: Field>(&mut self) -> Result<T, DecodeError> {
         T::read(self)
     }
 
-    /// Takes a value or null off the front.
+    /// Reads a value or null.
     ///
     /// # Errors
-    /// [`DecodeError`] when the bytes are neither.
+    ///
+    /// Returns [`DecodeError`] if the value is truncated or malformed.
     pub fn read_nullable<T: Nullable>(&mut self) -> Result<Option<T>, DecodeError> {
         T::read_nullable(self)
     }
@@ -157,7 +160,7 @@ impl Reader {
         plain_length(i32::from(self.read::<i16>()?))
     }
 
-    /// The length of bytes or the count of an array; none is null.
+    /// Reads the length of a byte string or array. Returns `None` for null.
     pub(super) fn length(&mut self) -> Result<Option<usize>, DecodeError> {
         if self.flexible { self.compact_length() } else { plain_length(self.read::<i32>()?) }
     }
@@ -173,12 +176,14 @@ impl Reader {
         Ok(())
     }
 
-    /// Reads the tagged fields of a struct; `each` gets a tag and this reader cut to its value.
+    /// Reads the tagged fields of a struct, calling `each` with the tag and this reader limited to
+    /// the field's value.
     ///
-    /// What `each` leaves is skipped, so a tag that nobody knows costs nothing.
+    /// Bytes that `each` does not read are skipped, so unknown tags are ignored.
     ///
     /// # Errors
-    /// [`DecodeError`] of the fields' lengths or of `each`.
+    ///
+    /// Returns [`DecodeError`] if a field's length is invalid or `each` fails.
     pub fn read_tagged(
         &mut self,
         mut each: impl FnMut(u32, &mut Self) -> Result<(), DecodeError>,
@@ -199,10 +204,11 @@ impl Reader {
         Ok(())
     }
 
-    /// Skips the tagged fields of a struct that has none of its own.
+    /// Skips the tagged fields of a struct that defines none.
     ///
     /// # Errors
-    /// [`DecodeError`] of their lengths.
+    ///
+    /// Returns [`DecodeError`] if a field's length is invalid.
     pub fn skip_tagged(&mut self) -> Result<(), DecodeError> {
         self.read_tagged(|_, _| Ok(()))
     }
@@ -227,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn an_array_longer_than_the_frame_is_refused_before_it_is_allocated() {
+    fn array_longer_than_frame_is_rejected_before_allocation() {
         let mut plain = reader(&[0x7f, 0xff, 0xff, 0xff, 0, 0], false);
         assert_eq!(plain.read::<Vec<i32>>(), Err(DecodeError::Truncated));
         let mut compact = reader(&[0xff, 0xff, 0xff, 0xff, 0x0f, 0], true);
@@ -235,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn elements_are_bounded_by_the_memory_they_take() {
+    fn array_elements_are_limited_by_decoded_size() {
         let limits = Limits { element_bytes: 10 * size_of::<Text>(), ..Limits::default() };
         let mut bytes = vec![12];
         bytes.extend([1; 11]);
@@ -248,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn lengths_below_minus_one_and_beyond_the_end_are_refused() {
+    fn string_with_invalid_length_or_encoding_is_rejected() {
         assert_eq!(
             reader(&[0xff, 0xfe], false).read::<Text>(),
             Err(DecodeError::NegativeLength(-2))
@@ -260,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn a_varint_has_at_most_thirty_two_bits() {
+    fn varint_is_limited_to_32_bits() {
         assert_eq!(reader(&[0xff, 0xff, 0xff, 0xff, 0x0f], true).unsigned_varint(), Ok(u32::MAX));
         let long = reader(&[0xff, 0xff, 0xff, 0xff, 0x1f], true).unsigned_varint();
         assert_eq!(long, Err(DecodeError::LongVarint));
@@ -270,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_tagged_fields_are_skipped_and_known_ones_are_cut_to_their_size() {
+    fn tagged_fields_skip_unknown_tags_and_unread_bytes() {
         let mut it = reader(&[2, 7, 2, 9, 9, 0, 3, 0, 5, 9, 42], true);
         let mut seen = None;
         it.read_tagged(|tag, field| {
@@ -285,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tagged_field_does_not_run_over_its_size_or_the_frame() {
+    fn tagged_field_cannot_exceed_its_size_or_the_frame() {
         let short = reader(&[1, 0, 1, 0, 5], true).read_tagged(|_, f| f.read::<i16>().map(drop));
         assert_eq!(short, Err(DecodeError::Truncated));
         assert_eq!(reader(&[1, 0, 9, 0], true).skip_tagged(), Err(DecodeError::Truncated));

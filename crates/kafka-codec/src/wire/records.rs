@@ -1,28 +1,28 @@
-//! Record batches as they pass by: bytes in one or more pieces.
+//! Record batches as opaque bytes in one or more pieces.
 
 use bytes::{Bytes, BytesMut};
 
 use super::{DecodeError, Field, Nullable, Reader, Writer};
 
-/// Record batches behind each other, not looked at.
+/// A sequence of record batches that are not parsed.
 ///
-/// What was read off a frame is one piece. A broker puts together what it has, and no piece is
-/// copied on the way out.
+/// A decoded value has one piece. A broker can assemble a value from several pieces, which are not
+/// concatenated for encoding.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Records(Vec<Bytes>);
 
 impl Records {
-    /// Batches from pieces.
+    /// Creates a sequence from its pieces.
     pub fn new(pieces: Vec<Bytes>) -> Self {
         Self(pieces)
     }
 
-    /// The pieces.
+    /// Returns the pieces.
     pub fn pieces(&self) -> &[Bytes] {
         &self.0
     }
 
-    /// Length of all pieces.
+    /// Returns the total length in bytes.
     pub fn len(&self) -> usize {
         self.0.iter().map(Bytes::len).sum()
     }
@@ -32,7 +32,7 @@ impl Records {
         self.0.iter().all(Bytes::is_empty)
     }
 
-    /// All pieces as one; copies only if there are several.
+    /// Concatenates the pieces. The bytes are copied only if there is more than one piece.
     pub fn into_bytes(mut self) -> Bytes {
         if self.0.len() > 1 {
             let mut whole = BytesMut::with_capacity(self.len());
@@ -82,7 +82,7 @@ mod tests {
     use crate::wire::Limits;
 
     #[test]
-    fn pieces_are_written_behind_each_other_under_one_length() {
+    fn records_are_written_under_one_length_prefix() {
         let records = Records::new(vec![Bytes::from_static(b"ab"), Bytes::from_static(b"c")]);
         let mut writer = Writer::new(0, false);
         writer.put(&records);

@@ -1,4 +1,4 @@
-//! Strings that are slices of a frame, and ids.
+//! Zero-copy strings and UUIDs.
 
 use std::fmt;
 use std::ops::Deref;
@@ -6,11 +6,12 @@ use std::ops::Deref;
 use bytes::Bytes;
 use thiserror::Error;
 
-/// A UTF-8 string that shares the bytes of the frame it came with; cloning copies no text.
+/// A UTF-8 string that shares the memory of the frame from which it was read. Cloning does not copy
+/// the text.
 #[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Text(Bytes);
 
-/// The bytes are no UTF-8.
+/// The bytes are not valid UTF-8.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 #[error("not UTF-8")]
 pub struct NotUtf8;
@@ -26,12 +27,12 @@ impl Text {
         self.0
     }
 
-    /// A string of a program, without a copy.
+    /// Wraps a static string without copying it.
     pub const fn from_static(text: &'static str) -> Self {
         Self(Bytes::from_static(text.as_bytes()))
     }
 
-    /// The same string in memory of its own, so that it does not keep a frame alive.
+    /// Returns a copy that does not keep the frame's memory alive.
     #[must_use]
     pub fn detached(&self) -> Self {
         Self(Bytes::copy_from_slice(&self.0))
@@ -39,11 +40,11 @@ impl Text {
 
     /// The string.
     pub fn as_str(&self) -> &str {
-        // Checked when it was made: the other arm never runs.
+        // The bytes were validated at construction, so the fallback is unreachable.
         std::str::from_utf8(&self.0).unwrap_or_default()
     }
 
-    /// Length in bytes; unlike `as_str().len()` it does not look at the text.
+    /// Returns the length in bytes. Unlike `as_str().len()`, this does not validate the text again.
     pub fn len(&self) -> usize {
         self.0.len()
     }
@@ -114,12 +115,12 @@ impl fmt::Display for Text {
     }
 }
 
-/// A 16-byte id, of a topic for example; all zero means none.
+/// A 16-byte ID, such as a topic ID. All zeros means no ID.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Uuid(pub [u8; 16]);
 
 impl Uuid {
-    /// No id.
+    /// The null ID.
     pub const ZERO: Self = Self([0; 16]);
 }
 
@@ -134,7 +135,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_utf8_becomes_text() {
+    fn text_accepts_only_utf8() {
         assert_eq!(Text::try_from(Bytes::from_static(b"\xff")), Err(NotUtf8));
         let text = Text::try_from(Bytes::from_static("ä".as_bytes())).unwrap();
         assert_eq!((text.as_str(), text.len()), ("ä", 2));

@@ -4,10 +4,11 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use super::{Field, Nullable};
 
-/// Byte strings from here on become chunks of their own: a copy of fewer costs less than a chunk.
+/// The size from which a byte string becomes a separate chunk. Copying a smaller string is cheaper
+/// than adding a chunk.
 const SHARED_FROM: usize = 4096;
 
-/// A message being written, as chunks that follow each other on the wire.
+/// Encodes a message as a sequence of chunks.
 #[derive(Debug)]
 pub struct Writer {
     chunks: Vec<Bytes>,
@@ -18,12 +19,12 @@ pub struct Writer {
 }
 
 impl Writer {
-    /// A writer in one version and encoding.
+    /// Creates a writer for one message version and encoding.
     pub fn new(version: i16, flexible: bool) -> Self {
         Self { chunks: Vec::new(), open: BytesMut::new(), closed_bytes: 0, version, flexible }
     }
 
-    /// The version that is written.
+    /// Returns the message version.
     pub const fn version(&self) -> i16 {
         self.version
     }
@@ -33,7 +34,7 @@ impl Writer {
         self.flexible
     }
 
-    /// Changes the encoding from here on: a header may have another than its body.
+    /// Switches the encoding. A header and its body can use different encodings.
     pub fn set_flexible(&mut self, flexible: bool) {
         self.flexible = flexible;
     }
@@ -66,12 +67,12 @@ impl Writer {
         }
     }
 
-    /// Copies bytes in, without a length.
+    /// Copies raw bytes, without a length prefix.
     pub fn put_slice(&mut self, bytes: &[u8]) {
         self.open.put_slice(bytes);
     }
 
-    /// Takes bytes in, without a length; many are shared and not copied.
+    /// Appends raw bytes, without a length prefix. Large values are shared instead of copied.
     pub fn put_bytes(&mut self, bytes: Bytes) {
         if bytes.len() < SHARED_FROM {
             self.open.put_slice(&bytes);
@@ -91,14 +92,14 @@ impl Writer {
         self.open.put_u8(value.to_le_bytes()[0]);
     }
 
-    /// The end of a struct without tagged fields.
+    /// Ends a struct with an empty set of tagged fields.
     pub fn put_no_tagged(&mut self) {
         if self.flexible {
             self.open.put_u8(0);
         }
     }
 
-    /// The end of a struct with these tagged fields.
+    /// Ends a struct with these tagged fields.
     pub fn put_tagged(&mut self, tagged: TaggedFields) {
         if self.flexible {
             self.put_unsigned_varint(tagged.count);
@@ -127,13 +128,13 @@ impl Writer {
         }
     }
 
-    /// Everything written, in order.
+    /// Returns the written chunks in order.
     pub fn into_chunks(mut self) -> Vec<Bytes> {
         self.close();
         self.chunks
     }
 
-    /// Everything written in one piece.
+    /// Returns the output as one contiguous buffer.
     pub fn into_bytes(self) -> Bytes {
         let mut chunks = self.into_chunks();
         if chunks.len() == 1
@@ -156,7 +157,7 @@ impl Writer {
     }
 }
 
-/// The tagged fields of one struct, to be put in ascending order of tags.
+/// The tagged fields of one struct. They must be added in ascending order of their tags.
 #[derive(Debug)]
 pub struct TaggedFields {
     count: u32,
@@ -164,7 +165,7 @@ pub struct TaggedFields {
 }
 
 impl TaggedFields {
-    /// No fields yet, in the version and encoding of `writer`.
+    /// Creates an empty set with the version and encoding of `writer`.
     pub fn of(writer: &Writer) -> Self {
         Self { count: 0, body: Writer::new(writer.version, writer.flexible) }
     }
@@ -199,7 +200,7 @@ mod tests {
     use crate::wire::{Limits, Reader, Text};
 
     #[test]
-    fn a_large_byte_string_is_shared_and_not_copied() {
+    fn writer_shares_large_byte_strings() {
         let large = Bytes::from(vec![7; SHARED_FROM]);
         let mut writer = Writer::new(0, true);
         writer.put(&1_i16);
@@ -213,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn both_encodings_of_null_and_empty_differ() {
+    fn null_and_empty_strings_differ_in_both_encodings() {
         for flexible in [false, true] {
             for text in [None, Some(Text::default()), Some(Text::from("a"))] {
                 let mut writer = Writer::new(0, flexible);
@@ -226,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn varints_are_as_long_as_they_must_be() {
+    fn varint_uses_the_shortest_encoding() {
         for (value, bytes) in [(0, &[0][..]), (127, &[127]), (128, &[0x80, 1]), (300, &[0xac, 2])] {
             let mut writer = Writer::new(0, true);
             writer.put_unsigned_varint(value);

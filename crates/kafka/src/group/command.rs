@@ -1,11 +1,11 @@
-//! Commands as the session sends them, and what is said to a broken one.
+//! Parses the commands that sessions send to the coordinator.
 //!
 //! ```text
 //! [api key: i16][version: i16][client host: string][client id: nullable string][request body]
 //! ```
 //!
-//! Strings have a length of 16 bits. The session has decoded the body before, so a broken one is
-//! nobody's request; it is answered all the same where the version says how.
+//! Strings have a 16-bit length. The session has already decoded the body, so a malformed command
+//! indicates a bug. It still gets an error response if its API and version are known.
 
 use bytes::Bytes;
 use kafka_codec::messages::{
@@ -16,14 +16,14 @@ use kafka_codec::messages::{
 use kafka_codec::wire::Reader;
 use kafka_codec::{AnyRequest, ApiKey, DecodeError, ErrorCode, Limits, Message, Text};
 
-/// Who asks.
+/// The host and client ID of the client that sent a request.
 #[derive(Clone, Debug)]
 pub(super) struct ClientIdentity {
     pub(super) host: Text,
     pub(super) id: Text,
 }
 
-/// A command, taken apart.
+/// A parsed command.
 #[derive(Debug)]
 pub(super) enum Command {
     Valid { version: i16, client: ClientIdentity, request: Box<AnyRequest> },
@@ -58,7 +58,7 @@ impl Command {
     }
 }
 
-/// The answer to a request that cannot be read; none if it is about no group.
+/// Returns the error response to a malformed request, or `None` if `api` is not a group API.
 pub(super) fn malformed_response(api: ApiKey, version: i16) -> Option<Bytes> {
     let error_code = ErrorCode::InvalidRequest.number();
     Some(match api {
@@ -74,7 +74,7 @@ pub(super) fn malformed_response(api: ApiKey, version: i16) -> Option<Bytes> {
         ApiKey::ListGroups => {
             ListGroupsResponse { error_code, ..Default::default() }.encode(version)
         }
-        // Their errors stand beside names, and there is none.
+        // These responses have only per-resource error codes, and no resource is known.
         ApiKey::OffsetCommit => OffsetCommitResponse::default().encode(version),
         ApiKey::DescribeGroups => DescribeGroupsResponse::default().encode(version),
         ApiKey::DeleteGroups => DeleteGroupsResponse::default().encode(version),

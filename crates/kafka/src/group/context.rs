@@ -1,4 +1,4 @@
-//! What one call may use beside the group it is about, and who waits for an answer.
+//! The coordinator state that an operation on one group can access.
 
 use std::collections::BTreeSet;
 
@@ -7,17 +7,17 @@ use protocol::{ConnId, Effects, Now, Requester};
 
 use super::timers::Timers;
 
-/// Who waits for an answer, and in which version.
+/// The destination and API version of a response.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ReplyTo {
     pub(super) from: Requester,
     pub(super) version: i16,
 }
 
-/// Which members have an answer outstanding, by connection.
+/// The connection, group ID and member ID of each parked or pending member.
 pub(super) type ParkedByConnection = BTreeSet<(ConnId, Text, Text)>;
 
-/// Random numbers from a seed (SplitMix64).
+/// A seeded random number generator (SplitMix64).
 #[derive(Debug)]
 pub(super) struct Random(u64);
 
@@ -34,7 +34,7 @@ impl Random {
         bits ^ (bits >> 31)
     }
 
-    /// A random id in the form of a UUID, version 4.
+    /// Returns a random version 4 UUID.
     pub(super) fn uuid(&mut self) -> String {
         let (high, low) = (self.bits(), self.bits());
         let high = high & !0xf000 | 0x4000;
@@ -50,14 +50,14 @@ impl Random {
     }
 }
 
-/// What one call may use beside the group it is about.
+/// The clock, timers and outputs that are available to an operation on one group.
 pub(super) struct Context<'a> {
     pub(super) now: Now,
     pub(super) timers: &'a mut Timers,
     pub(super) parked: &'a mut ParkedByConnection,
     pub(super) random: &'a mut Random,
     pub(super) out: &'a mut Effects,
-    /// Bytes that the node may still hold.
+    /// The remaining memory budget of all groups, in bytes.
     pub(super) available_bytes: usize,
 }
 
@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn random_ids_are_uuids_and_follow_from_the_seed() {
+    fn random_uuids_are_valid_and_depend_only_on_the_seed() {
         let mut random = Random::new(7);
         let first = random.uuid();
         assert_eq!(first.len(), 36);

@@ -1,4 +1,4 @@
-//! What ListGroups and DescribeGroups tell about a group.
+//! The ListGroups and DescribeGroups results of a group.
 
 use kafka_codec::messages::ListGroupsRequest;
 use kafka_codec::messages::describe_groups_response::{DescribedGroup, DescribedGroupMember};
@@ -7,14 +7,14 @@ use kafka_codec::{ErrorCode, Text};
 
 use super::state::{Group, GroupState};
 
-/// The first DescribeGroups in which a group that is not there is an error (KIP-1043).
+/// The first DescribeGroups version that reports a missing group as an error (KIP-1043).
 const FIRST_WITH_NOT_FOUND: i16 = 6;
 
 const DEAD: Text = Text::from_static("Dead");
-/// The only type of group that is spoken (KIP-848 has others).
+/// The only supported group type. KIP-848 defines others.
 const CLASSIC: Text = Text::from_static("classic");
 
-/// What is told about a group that is not there.
+/// Returns the description of a group that does not exist.
 pub(super) fn unknown_group(group_id: Text, version: i16) -> DescribedGroup {
     let dead = DescribedGroup { group_id, group_state: DEAD, ..Default::default() };
     if version < FIRST_WITH_NOT_FOUND {
@@ -28,10 +28,12 @@ pub(super) fn unknown_group(group_id: Text, version: i16) -> DescribedGroup {
 }
 
 impl Group {
-    /// Whether the filters let it through; an empty filter lets all through.
+    /// Returns `true` if the group matches the state and type filters. An empty filter matches all
+    /// groups.
     pub(super) fn matches_filters(&self, request: &ListGroupsRequest) -> bool {
         let passes = |filter: &[Text], value: &Text| {
-            filter.is_empty() || filter.iter().any(|wanted| wanted.eq_ignore_ascii_case(value))
+            filter.is_empty()
+                || filter.iter().any(|requested| requested.eq_ignore_ascii_case(value))
         };
         passes(&request.states_filter, &self.state.name())
             && passes(&request.types_filter, &CLASSIC)
@@ -46,7 +48,8 @@ impl Group {
         }
     }
 
-    /// Metadata and assignments are told of a stable group only: before, they do not fit together.
+    /// Describes the group. Metadata and assignments are included only if the group is stable,
+    /// because they are inconsistent during a rebalance.
     pub(super) fn to_described(&self) -> DescribedGroup {
         let stable = self.state == GroupState::Stable;
         let protocol = self.protocol.as_ref().filter(|_| stable);

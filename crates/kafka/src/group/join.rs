@@ -1,7 +1,8 @@
-//! JoinGroup: who comes in, under which id, and whether that rebalances the group.
+//! JoinGroup: admits members, assigns member IDs and decides whether to rebalance.
 //!
-//! A member without an id gets one: at once in old versions and if it is static, else by an error
-//! that makes it join again with the id (KIP-394), so that a lost answer leaves no ghost behind.
+//! Static members and clients that use old versions join immediately with a new member ID. Other
+//! clients first receive their ID with `MEMBER_ID_REQUIRED` and must join again (KIP-394), so that
+//! a lost response does not leave an orphaned member in the group.
 
 use kafka_codec::messages::join_group_response::JoinGroupResponseMember;
 use kafka_codec::messages::{JoinGroupRequest, JoinGroupResponse};
@@ -16,12 +17,12 @@ use super::limits::{
 use super::member::{JoinCommand, Member, ParkedRequest};
 use super::state::{Group, GroupState, PENDING_BYTES};
 
-/// The first version in which a new member is told its id before it is one (KIP-394).
+/// The first version in which a new member receives its ID before it joins (KIP-394).
 const FIRST_WITH_REQUIRED_ID: i16 = 4;
-/// The first version in which a leader can be told to leave the assignment alone (KIP-814).
+/// The first version in which a leader can be told to skip the assignment (KIP-814).
 const FIRST_WITH_SKIPPED_ASSIGNMENT: i16 = 9;
 
-/// Checks what needs no group.
+/// Validates the fields of a request that do not depend on the group's state.
 pub(super) fn check(request: &JoinGroupRequest) -> Result<(), ErrorCode> {
     let session_ms = i64::from(request.session_timeout_ms);
     let allowed = SESSION_TIMEOUT_MIN.as_millis()..=SESSION_TIMEOUT_MAX.as_millis();
@@ -40,13 +41,13 @@ pub(super) fn check(request: &JoinGroupRequest) -> Result<(), ErrorCode> {
     Ok(())
 }
 
-/// The answer to a join that fails.
+/// Builds a JoinGroup error response.
 pub(super) fn error_response(code: ErrorCode, member_id: Text) -> JoinGroupResponse {
     JoinGroupResponse { error_code: code.number(), member_id, ..Default::default() }
 }
 
 impl Group {
-    /// Decides a join that passed [`check`].
+    /// Handles a JoinGroup request that passed [`check`].
     pub(super) fn join(&mut self, join: &JoinCommand, cx: &mut Context<'_>) {
         if let Err(code) = self.try_join(join, cx) {
             cx.respond(join.waiter, &error_response(code, join.request.member_id.clone()));
@@ -80,8 +81,9 @@ impl Group {
         self.join_as(&id, false, join, cx)
     }
 
-    /// Whether the protocols fit: any for the first member, else the group's type and at least one
-    /// protocol that all members speak.
+    /// Returns `true` if the request's protocols are compatible with the group. The first member
+    /// can use any protocol. Later members need the group's protocol type and at least one protocol
+    /// that all members support.
     fn supports(&self, request: &JoinGroupRequest) -> bool {
         if self.state == GroupState::Empty {
             return !request.protocol_type.is_empty() && !request.protocols.is_empty();
@@ -109,7 +111,7 @@ impl Group {
         Ok(())
     }
 
-    /// A new member under this id.
+    /// Adds a new member with the given ID.
     fn join_as(
         &mut self,
         id: &Text,
@@ -142,7 +144,7 @@ impl Group {
         Ok(())
     }
 
-    /// A member of the group joins again.
+    /// Handles a JoinGroup request of an existing member.
     fn rejoin(&mut self, join: &JoinCommand, cx: &mut Context<'_>) -> Result<(), ErrorCode> {
         let id = join.request.member_id.clone();
         let Some(member) = self.members.get(&id) else { return Err(ErrorCode::UnknownMemberId) };
@@ -150,9 +152,10 @@ impl Group {
         let rebalances = match self.state {
             GroupState::Empty => return Err(ErrorCode::UnknownMemberId),
             GroupState::Preparing => true,
-            // It may have missed the answer to its join.
+            // The member may have missed the response to its previous join.
             GroupState::Completing => !matches,
-            // A leader that joins again wants a new assignment, a follower only its place.
+            // A rejoining leader requests a new assignment. A follower only needs the current
+            // generation.
             GroupState::Stable => !matches || self.leader.as_ref() == Some(&id),
         };
         if !rebalances {
@@ -165,7 +168,7 @@ impl Group {
         self.check_capacity(updated.memory_bytes(), member.memory_bytes(), cx)?;
         self.update_member(&id, |member| {
             member.update(join);
-            // It has used its id, so it knows it.
+            // The member sent its ID, so it has received it.
             (member.is_new, member.knows_id) = (false, true);
         });
         self.park(&id, ParkedRequest::Join(join.waiter), cx);
@@ -174,8 +177,8 @@ impl Group {
         Ok(())
     }
 
-    /// A static member comes back without its member id: it gets a new one in the same place, and
-    /// whoever still uses the old one is fenced off (KIP-345).
+    /// Handles a static member that rejoins without its member ID. The member keeps its assignment
+    /// under a new ID, and the old ID is fenced (KIP-345).
     fn replace_static_member(
         &mut self,
         old: &Text,
@@ -211,8 +214,9 @@ impl Group {
         Ok(())
     }
 
-    /// The answer to a static member whose assignment stays. If it leads the group it must not
-    /// assign anew: where it cannot be told so, it is told that its old self leads.
+    /// Builds the response to a static member that keeps its assignment. A leader must not compute
+    /// a new assignment, so in versions without `skip_assignment` the response names its old member
+    /// ID as the leader.
     fn replacement_response(
         &self,
         id: &Text,
@@ -232,7 +236,8 @@ impl Group {
         }
     }
 
-    /// What the member is told about the others: everything if it leads, else nothing.
+    /// Returns the member list for a JoinGroup response: all members for the leader, and none for a
+    /// follower.
     pub(super) fn member_list(&self, id: &Text) -> Vec<JoinGroupResponseMember> {
         if self.leader.as_ref() != Some(id) {
             return Vec::new();
@@ -246,7 +251,7 @@ impl Group {
         members.collect()
     }
 
-    /// The answer to a member of this generation.
+    /// Builds a successful JoinGroup response for the current generation.
     pub(super) fn join_response(
         &self,
         id: &Text,
@@ -264,7 +269,7 @@ impl Group {
     }
 }
 
-/// A new member id: what the client calls itself, and something that nobody guesses.
+/// Generates a member ID from the instance ID or client ID and a random UUID.
 fn new_member_id(join: &JoinCommand, cx: &mut Context<'_>) -> Text {
     let prefix = join.request.group_instance_id.as_ref().unwrap_or(&join.client.id).as_str();
     let prefix = prefix.get(..prefix.floor_char_boundary(MEMBER_ID_PREFIX_BYTES_MAX));

@@ -1,4 +1,4 @@
-//! One member of a group.
+//! The state of a group member.
 
 use std::time::Duration;
 
@@ -11,12 +11,12 @@ use super::command::ClientIdentity;
 use super::context::ReplyTo;
 use super::timers::Timer;
 
-/// Bytes that a member takes beside what it brought, about.
+/// The estimated memory use of a member, excluding its variable-length fields.
 const OVERHEAD_BYTES: usize = 512;
-/// The first JoinGroup with a rebalance timeout; before, the session timeout is meant.
+/// The first JoinGroup version with a rebalance timeout. Earlier versions use the session timeout.
 const FIRST_WITH_REBALANCE_TIMEOUT: i16 = 1;
 
-/// A JoinGroup to be decided.
+/// A JoinGroup request with its sender.
 #[derive(Debug)]
 pub(super) struct JoinCommand {
     pub(super) waiter: ReplyTo,
@@ -24,14 +24,14 @@ pub(super) struct JoinCommand {
     pub(super) request: JoinGroupRequest,
 }
 
-/// The answer that a member waits for.
+/// A request of a member whose response is delayed until the rebalance advances.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum ParkedRequest {
     Join(ReplyTo),
     Sync(ReplyTo),
 }
 
-/// One member of a group.
+/// A member of a group.
 #[derive(Debug)]
 pub(super) struct Member {
     /// `group.instance.id` of a static member (KIP-345).
@@ -39,15 +39,15 @@ pub(super) struct Member {
     pub(super) client: ClientIdentity,
     pub(super) session_timeout: Duration,
     pub(super) rebalance_timeout: Duration,
-    /// What it speaks, the preferred one first, each name once.
+    /// The supported protocols and their metadata, in order of preference and without duplicates.
     pub(super) protocols: Vec<(Text, Bytes)>,
     pub(super) assignment: Bytes,
     pub(super) parked: Option<ParkedRequest>,
-    /// It has not had the answer to a join yet.
+    /// Whether the member has not yet received a JoinGroup response.
     pub(super) is_new: bool,
-    /// It knows its id, so it can come back under it.
+    /// Whether the member has received its ID and can therefore rejoin with it.
     pub(super) knows_id: bool,
-    /// It need not sync any more in this generation.
+    /// Whether no SyncGroup request is expected from the member in this generation.
     pub(super) synced: bool,
     pub(super) session: Timer,
 }
@@ -74,7 +74,7 @@ impl Member {
         member
     }
 
-    /// Takes over what a later join of the same member says.
+    /// Updates the timeouts and protocols from a later JoinGroup request of this member.
     pub(super) fn update(&mut self, join: &JoinCommand) {
         let request = &join.request;
         self.session_timeout = milliseconds(request.session_timeout_ms).unwrap_or_default();
@@ -87,7 +87,7 @@ impl Member {
             .collect();
     }
 
-    /// Whether a join says nothing new.
+    /// Returns `true` if `protocols` equals the member's current protocols and metadata.
     pub(super) fn matches(&self, protocols: &[JoinGroupRequestProtocol]) -> bool {
         let theirs = unique(protocols);
         let ours = &self.protocols;
@@ -98,13 +98,13 @@ impl Member {
                 .all(|(their, (name, metadata))| their.name == *name && their.metadata == *metadata)
     }
 
-    /// What it says for a protocol.
+    /// Returns the member's metadata for `protocol`.
     pub(super) fn metadata(&self, protocol: Option<&Text>) -> Bytes {
         let found = self.protocols.iter().find(|(name, _)| Some(name) == protocol);
         found.map(|(_, metadata)| metadata.clone()).unwrap_or_default()
     }
 
-    /// Bytes that it takes, about.
+    /// Returns the estimated memory use in bytes.
     pub(super) fn memory_bytes(&self) -> usize {
         let protocols: usize =
             self.protocols.iter().map(|(name, metadata)| 64 + name.len() + metadata.len()).sum();
@@ -121,7 +121,7 @@ fn milliseconds(number: i32) -> Option<Duration> {
     u64::try_from(number).ok().map(Duration::from_millis)
 }
 
-/// The protocols without repeated names; the first of a name counts.
+/// Removes duplicate protocols, keeping the first one of each name.
 fn unique(protocols: &[JoinGroupRequestProtocol]) -> Vec<&JoinGroupRequestProtocol> {
     let mut kept: Vec<&JoinGroupRequestProtocol> = Vec::with_capacity(protocols.len());
     for protocol in protocols {

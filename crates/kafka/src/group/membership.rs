@@ -16,21 +16,21 @@ use super::member::ParkedRequest;
 use super::state::{Group, GroupState};
 use super::timers::TimerKind;
 
-/// The first LeaveGroup of several members.
+/// The first LeaveGroup version that can list several members.
 const FIRST_BATCHED_LEAVE: i16 = 3;
 
-/// The answer to a sync that fails.
+/// Builds a SyncGroup error response.
 pub(super) fn sync_error_response(code: ErrorCode) -> SyncGroupResponse {
     SyncGroupResponse { error_code: code.number(), ..Default::default() }
 }
 
-/// The answer to a heartbeat.
+/// Builds a Heartbeat response.
 pub(super) fn heartbeat_response(result: Result<(), ErrorCode>) -> HeartbeatResponse {
     let error_code = result.err().unwrap_or_default().number();
     HeartbeatResponse { error_code, ..Default::default() }
 }
 
-/// The answer to a LeaveGroup.
+/// Builds a LeaveGroup response, calling `leave` for each member.
 pub(super) fn leave_response(
     version: i16,
     request: &LeaveGroupRequest,
@@ -51,7 +51,8 @@ pub(super) fn leave_response(
 }
 
 impl Group {
-    /// Decides a sync: the leader's ends the rebalance, the others' wait for it.
+    /// Handles SyncGroup. The leader's request completes the rebalance, and the followers' requests
+    /// wait for it.
     pub(super) fn sync(
         &mut self,
         waiter: ReplyTo,
@@ -113,7 +114,7 @@ impl Group {
         }
     }
 
-    /// The leader's assignment: members that it left out get an empty one.
+    /// Stores the leader's assignments. Members that the leader omitted get an empty assignment.
     fn take_assignments(
         &mut self,
         request: &SyncGroupRequest,
@@ -157,7 +158,7 @@ impl Group {
         }
     }
 
-    /// Decides a heartbeat.
+    /// Handles Heartbeat.
     pub(super) fn heartbeat(
         &mut self,
         request: &HeartbeatRequest,
@@ -181,14 +182,15 @@ impl Group {
         }
     }
 
-    /// A member has shown that it lives. One that waits for its first join keeps the longer wait.
+    /// Extends the session of a member. A member that is waiting for its first JoinGroup response
+    /// keeps its longer deadline.
     pub(super) fn keep_alive(&mut self, id: &Text, cx: &mut Context<'_>) {
         if self.members.get(id).is_some_and(|member| !member.is_new) {
             self.touch(id, None, cx);
         }
     }
 
-    /// Members leave; the rest rebalances once for all of them.
+    /// Handles LeaveGroup. The group rebalances once, after all listed members have left.
     pub(super) fn leave(
         &mut self,
         version: i16,
@@ -203,13 +205,14 @@ impl Group {
         if any_left {
             self.rebalance(cx);
         } else {
-            // An id that nobody waits for any longer may have been the last one missing.
+            // A removed pending member may have been the last one that the rebalance was waiting
+            // for.
             self.try_complete(cx);
         }
         response
     }
 
-    /// Whether a member left; an id that was not used yet is no member.
+    /// Removes one member. Returns `false` if the ID belonged to a pending member.
     fn leave_one(
         &mut self,
         id: &Text,

@@ -1,4 +1,4 @@
-//! OffsetCommit, OffsetFetch and the end of offsets that nobody needs any longer.
+//! OffsetCommit, OffsetFetch and offset expiry in the coordinator.
 
 use bytes::Bytes;
 use kafka_codec::messages::offset_commit_request::OffsetCommitRequestPartition;
@@ -19,10 +19,11 @@ use super::offsets::{CommittedOffset, row_key};
 use super::state::{Group, GroupState};
 use crate::metadata::LEADER_EPOCH;
 
-/// The first OffsetCommit that names topics by id: the session knows the names.
+/// The first OffsetCommit version that identifies topics by ID. The session must translate IDs to
+/// names.
 pub(super) const FIRST_BY_ID: i16 = 10;
 
-/// The answer to a commit, partition by partition.
+/// Builds an OffsetCommit response, calling `code` for each partition.
 pub(super) fn commit_response(
     request: &OffsetCommitRequest,
     mut code: impl FnMut(&Text, &OffsetCommitRequestPartition) -> ErrorCode,
@@ -42,7 +43,7 @@ pub(super) fn commit_response(
     OffsetCommitResponse { topics, ..Default::default() }
 }
 
-/// The answer about topics by name, up to version 7.
+/// Converts a group's result to the response format of OffsetFetch versions up to 7.
 pub(super) fn to_legacy_topics(groups: OffsetFetchResponseGroup) -> Vec<OffsetFetchResponseTopic> {
     let topics = groups.topics.into_iter().map(|topic| OffsetFetchResponseTopic {
         name: topic.name,
@@ -61,7 +62,8 @@ pub(super) fn to_legacy_topics(groups: OffsetFetchResponseGroup) -> Vec<OffsetFe
     topics.collect()
 }
 
-/// What a group has committed; a partition without an offset has -1, which is no error.
+/// Returns the committed offsets of a group. A partition without an offset is reported as -1,
+/// without an error.
 pub(super) fn fetch_response(
     group: Option<&Group>,
     request: &OffsetFetchRequestGroup,
@@ -104,7 +106,8 @@ fn partition_offset(
     OffsetFetchResponsePartitions {
         partition_index: partition,
         committed_offset: committed.map_or(-1, |it| it.offset),
-        // A consumer that is told of a later epoch than there is waits for its leader for ever.
+        // A consumer that receives an epoch newer than the leader's would wait for that leader
+        // forever.
         committed_leader_epoch: committed.map_or(-1, |it| it.leader_epoch.min(LEADER_EPOCH)),
         metadata: Some(committed.map(|it| it.metadata.clone()).unwrap_or_default()),
         error_code: 0,
@@ -112,12 +115,13 @@ fn partition_offset(
 }
 
 impl Group {
-    /// Whether the sender of a commit may commit now.
+    /// Checks that the sender is allowed to commit in the group's current state.
     pub(super) fn check_commit(&self, request: &OffsetCommitRequest) -> Result<(), ErrorCode> {
         let generation = request.generation_id_or_member_epoch;
         let instance = request.group_instance_id.as_ref();
         if generation < 0 && self.state == GroupState::Empty {
-            // From outside of group management, or a tool that moves a group without members.
+            // The sender is a consumer without group management or a tool that resets an empty
+            // group.
             return Ok(());
         }
         if generation < 0 && request.member_id.is_empty() && instance.is_none() {
@@ -133,7 +137,8 @@ impl Group {
         Ok(())
     }
 
-    /// Commits; the rows go with the answer.
+    /// Commits the offsets. The rows are emitted together with the response, which is sent once
+    /// they are durable.
     pub(super) fn commit(
         &mut self,
         request: &OffsetCommitRequest,
@@ -189,7 +194,7 @@ impl Group {
         Ok(())
     }
 
-    /// Removes the offsets whose time is over.
+    /// Removes expired offsets.
     pub(super) fn sweep(&mut self, cx: &mut Context<'_>) {
         let empty_since_ms = (self.state == GroupState::Empty).then_some(self.empty_since_ms);
         let now_ms = cx.now.unix_ms;
@@ -203,7 +208,7 @@ impl Group {
         self.delete_rows(removed, cx);
     }
 
-    /// Removes the offsets of a topic that is gone.
+    /// Removes the offsets of a deleted topic.
     pub(super) fn remove_topic_offsets(&mut self, topic: &Text, cx: &mut Context<'_>) {
         let removed = self.offsets.remove_topic(topic);
         self.delete_rows(removed, cx);

@@ -1,10 +1,10 @@
-//! The committed offsets of a group, and the rows that keep them.
+//! The committed offsets of a group and their storage format.
 //!
 //! ```text
-//! key    [group bytes: u16][group][topic bytes: u16][topic][partition: i32]
+//! key    [group length: u16][group][topic length: u16][topic][partition: i32]
 //! value  [format: u8 = 1][flags: u8][offset: i64][leader epoch: i32][committed at, ms: i64]
-//!        [kept until, ms: i64][metadata to the end]
-//! flags  bit 1: kept until a time that the client chose
+//!        [expires at, ms: i64][metadata: remaining bytes]
+//! flags  bit 1: the client set an expiry time
 //! ```
 
 use std::collections::BTreeMap;
@@ -16,11 +16,11 @@ use super::limits::{OFFSET_RETENTION, OFFSETS_PER_GROUP_MAX};
 
 const FORMAT: u8 = 1;
 const HAS_EXPIRY: u8 = 2;
-/// Bytes of a value without metadata.
+/// The size of a stored value, excluding the metadata.
 const FIXED_BYTES: usize = 30;
-/// Bytes of an offset in memory beside its metadata, about.
+/// The estimated memory use of an offset, excluding its metadata.
 const OFFSET_BYTES: usize = 128;
-/// Bytes of a topic in memory beside its name, about.
+/// The estimated memory use of a topic entry, excluding its name.
 const TOPIC_BYTES: usize = 128;
 
 /// One committed offset.
@@ -29,7 +29,7 @@ pub(super) struct CommittedOffset {
     pub(super) offset: i64,
     pub(super) leader_epoch: i32,
     pub(super) committed_ms: i64,
-    /// A time that the client chose (OffsetCommit 2 to 4).
+    /// The expiry time that the client requested (OffsetCommit versions 2 to 4).
     pub(super) expires_at_ms: Option<i64>,
     pub(super) metadata: Text,
 }
@@ -47,7 +47,7 @@ impl CommittedOffset {
         row.freeze()
     }
 
-    /// None if the row is of another format.
+    /// Decodes a stored value. Returns `None` if the format is unknown or the value is truncated.
     pub(super) fn from_row(mut row: &[u8]) -> Option<Self> {
         if row.len() < FIXED_BYTES || row.get_u8() != FORMAT {
             return None;
@@ -66,20 +66,22 @@ impl CommittedOffset {
         })
     }
 
-    /// Whether its time is over. `empty_since_ms` is none while the group has members.
+    /// Returns `true` if the offset has expired. `empty_since_ms` is `None` while the group has
+    /// members.
     pub(super) fn expired(&self, now_ms: i64, empty_since_ms: Option<i64>) -> bool {
         if let Some(end) = self.expires_at_ms {
             return now_ms >= end;
         }
         let Some(empty_since_ms) = empty_since_ms else { return false };
-        // Members do not commit again what has not changed, whoever committed it.
+        // Members do not recommit unchanged offsets, so retention counts from the later of the
+        // commit and the time at which the group became empty.
         let since = self.committed_ms.max(empty_since_ms);
         let retention_ms = i64::try_from(OFFSET_RETENTION.as_millis()).unwrap_or(i64::MAX);
         now_ms.saturating_sub(since) >= retention_ms
     }
 }
 
-/// The key of an offset's row. Group and topic are bounded to fewer bytes than a length can tell.
+/// Builds the storage key of an offset. The limits ensure that both names fit a 16-bit length.
 pub(super) fn row_key(group: &Text, topic: &Text, partition: i32) -> Bytes {
     let mut key = BytesMut::with_capacity(8 + group.len() + topic.len());
     for name in [group, topic] {
@@ -90,7 +92,7 @@ pub(super) fn row_key(group: &Text, topic: &Text, partition: i32) -> Bytes {
     key.freeze()
 }
 
-/// Group, topic and partition of a row's key.
+/// Parses a storage key into group, topic and partition.
 pub(super) fn parse_row_key(mut key: &[u8]) -> Option<(Text, Text, i32)> {
     let group = take_name(&mut key)?;
     let topic = take_name(&mut key)?;
@@ -117,7 +119,7 @@ impl CommittedOffsets {
         self.count == 0
     }
 
-    /// Bytes that they take, about.
+    /// Returns the estimated memory use in bytes.
     pub(super) fn bytes(&self) -> usize {
         self.bytes
     }
@@ -126,18 +128,18 @@ impl CommittedOffsets {
         self.topics.get(topic)?.get(&partition)
     }
 
-    /// Whether any is of this topic.
+    /// Returns `true` if the group has an offset for this topic.
     pub(super) fn contains_topic(&self, topic: &Text) -> bool {
         self.topics.contains_key(topic)
     }
 
-    /// Every topic with its partitions, in order.
+    /// Iterates over the topics and their partitions in sorted order.
     pub(super) fn topics(&self) -> impl Iterator<Item = (&Text, &BTreeMap<i32, CommittedOffset>)> {
         self.topics.iter()
     }
 
-    /// Whether an offset may be put when the group may grow by `room` bytes. One that takes the
-    /// place of another and is no longer always may.
+    /// Returns `true` if an offset can be stored when the group may grow by `available_bytes`.
+    /// Replacing an offset without growing its metadata is always allowed.
     pub(super) fn has_capacity(
         &self,
         topic: &Text,
@@ -166,7 +168,7 @@ impl CommittedOffsets {
         }
     }
 
-    /// Removes those of a topic; returns what was removed.
+    /// Removes the offsets of a topic and returns their topic and partition.
     pub(super) fn remove_topic(&mut self, topic: &Text) -> Vec<(Text, i32)> {
         let Some(partitions) = self.topics.remove(topic) else { return Vec::new() };
         let metadata: usize = partitions.values().map(|it| it.metadata.len()).sum();
@@ -175,7 +177,8 @@ impl CommittedOffsets {
         partitions.into_keys().map(|partition| (topic.clone(), partition)).collect()
     }
 
-    /// Removes what `is_over` says; returns what was removed.
+    /// Removes the offsets for which `should_remove` is `true` and returns their topic and
+    /// partition.
     pub(super) fn remove(
         &mut self,
         should_remove: impl Fn(&CommittedOffset) -> bool,
@@ -215,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn a_row_survives_the_way_to_disk_and_back() {
+    fn offset_row_round_trips() {
         let with_end = CommittedOffset { expires_at_ms: Some(-1), ..committed("ä") };
         for offset in [committed(""), committed("meta"), with_end] {
             assert_eq!(CommittedOffset::from_row(&offset.to_row()), Some(offset));
@@ -226,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn the_format_of_a_row_does_not_change() {
+    fn offset_row_format_is_stable() {
         let key = row_key(&Text::from("g"), &Text::from("tp"), 3);
         assert_eq!(&key[..], b"\0\x01g\0\x02tp\0\0\0\x03");
         let row = committed("m").to_row();
@@ -238,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn a_row_that_is_cut_or_of_another_format_is_none() {
+    fn offset_row_is_rejected_when_truncated_or_of_unknown_format() {
         let row = committed("").to_row();
         let key = row_key(&Text::from("group"), &Text::from("topic"), 1);
         for end in 0..row.len() {
@@ -253,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn sums_are_zero_again_when_everything_is_removed() {
+    fn offset_totals_return_to_zero_when_all_are_removed() {
         let mut offsets = CommittedOffsets::default();
         for round in 0..3 {
             for partition in 0..10 {

@@ -1,4 +1,4 @@
-//! The rebalance: waiting for members to join, choosing the protocol, the next generation.
+//! Rebalancing: waits for members to join, selects the protocol and starts the next generation.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use super::state::{Group, GroupState};
 use super::timers::TimerKind;
 
 impl Group {
-    /// The membership has changed: a rebalance begins, or the running one may be complete.
+    /// Starts a rebalance after a membership change, or completes the current one if possible.
     pub(super) fn rebalance(&mut self, cx: &mut Context<'_>) {
         match self.state {
             GroupState::Preparing => self.try_complete(cx),
@@ -18,11 +18,12 @@ impl Group {
         }
     }
 
-    /// A rebalance begins. There is no initial delay (`group.initial.rebalance.delay.ms` = 0).
+    /// Starts a rebalance. There is no initial delay (`group.initial.rebalance.delay.ms` = 0).
     fn prepare(&mut self, cx: &mut Context<'_>) {
         if self.state == GroupState::Completing {
             for id in self.ids() {
-                // Only syncs are waited for here, but for the join that began this rebalance.
+                // Fail only parked SyncGroup requests. A parked JoinGroup request belongs to the
+                // new rebalance.
                 if let Some(ParkedRequest::Sync(_)) = self.members.get(&id).and_then(|it| it.parked)
                 {
                     self.fail_parked(&id, ErrorCode::RebalanceInProgress, cx);
@@ -40,12 +41,12 @@ impl Group {
         cx.timers.set(&mut self.join_timer, at, &self.id, &TimerKind::Join);
     }
 
-    /// The longest that any member may take to rejoin.
+    /// Returns the largest rebalance timeout of all members.
     fn rebalance_timeout(&self) -> Duration {
         self.members.values().map(|member| member.rebalance_timeout).max().unwrap_or_default()
     }
 
-    /// Ends the wait if nobody is missing.
+    /// Completes the join phase if all members have joined.
     pub(super) fn try_complete(&mut self, cx: &mut Context<'_>) {
         let all = self.joining == self.members.len() && self.pending.is_empty();
         if self.state == GroupState::Preparing && (all || self.members.is_empty()) {
@@ -53,9 +54,10 @@ impl Group {
         }
     }
 
-    /// The wait is over: who has not joined is out, the others are the next generation.
+    /// Completes the join phase: removes the members that did not rejoin and starts the next
+    /// generation.
     ///
-    /// Static members may be away during a rebalance: they stay until their session times out.
+    /// Static members can be absent during a rebalance. They remain until their session times out.
     pub(super) fn complete(&mut self, cx: &mut Context<'_>) {
         cx.timers.clear(&mut self.join_timer, &self.id, &TimerKind::Join);
         let missing = self.members.iter().filter(|(_, member)| member.parked.is_none());
@@ -72,7 +74,7 @@ impl Group {
             return;
         }
         if !self.elect_leader() {
-            // Only static members, all away.
+            // Only absent static members remain.
             self.await_joins(cx);
             return;
         }
@@ -84,7 +86,7 @@ impl Group {
         cx.timers.set(&mut self.sync_timer, at, &self.id, &TimerKind::Sync);
     }
 
-    /// Makes sure that the leader is one who has joined.
+    /// Ensures that the leader is a member that has rejoined. Returns `false` if no member has.
     fn elect_leader(&mut self) -> bool {
         let leader = self.leader.as_ref().and_then(|leader| self.members.get(leader));
         if leader.is_some_and(|leader| leader.parked.is_some()) {
@@ -102,8 +104,8 @@ impl Group {
     fn respond_to_joins(&mut self, cx: &mut Context<'_>) {
         for id in self.ids() {
             let Some(ParkedRequest::Join(waiter)) = self.unpark(&id, cx) else {
-                // DEVIATES: Kafka also expects a sync of static members that are away, and so loses
-                // them after the rebalance timeout, however long their session timeout is.
+                // DEVIATES: Kafka also expects SyncGroup from absent static members, and therefore
+                // removes them after the rebalance timeout regardless of their session timeout.
                 self.set_synced(&id, true);
                 continue;
             };
@@ -120,8 +122,8 @@ impl Group {
         self.members.keys().cloned().collect()
     }
 
-    /// The protocol that most members prefer among those that all speak; with equal votes the
-    /// leader's order decides.
+    /// Selects the protocol that most members prefer among those that all members support. The
+    /// leader's order of preference breaks ties.
     pub(super) fn select_protocol(&self) -> Option<Text> {
         let members = self.members.len();
         let leader = self.leader.as_ref().and_then(|leader| self.members.get(leader));
@@ -140,12 +142,12 @@ impl Group {
                 *count += 1;
             }
         }
-        // The first of the highest, not the last.
+        // `max_by_key` would select the last maximum, but the first one must win.
         let most = votes.iter().map(|(_, count)| *count).max()?;
         votes.iter().find(|(_, count)| *count == most).map(|(name, _)| (*name).clone())
     }
 
-    /// Members that have not synced in time are out.
+    /// Removes the members that did not send SyncGroup in time.
     pub(super) fn sync_expired(&mut self, cx: &mut Context<'_>) {
         let late = self.members.iter().filter(|(_, member)| !member.synced);
         let late: Vec<Text> = late.map(|(id, _)| id.clone()).collect();
@@ -158,11 +160,11 @@ impl Group {
         self.rebalance(cx);
     }
 
-    /// A member was silent for its session timeout.
+    /// Handles the expiry of a member's session timeout.
     pub(super) fn session_expired(&mut self, id: &Text, cx: &mut Context<'_>) {
         let Some(member) = self.members.get(id) else { return };
         if member.parked.is_some() && !member.is_new {
-            // It cannot speak while it waits for us. Its connection is there.
+            // The member is connected but cannot send heartbeats while its request is parked.
             self.touch(id, None, cx);
             return;
         }

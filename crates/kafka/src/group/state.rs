@@ -1,14 +1,14 @@
-//! A group: its state, its members, and the invariants between them.
+//! A consumer group: its state, its members and their invariants.
 //!
 //! ```text
 //!          first join                  all joined                 leader's sync
 //!  Empty -------------> Preparing ------------------> Completing ---------------> Stable
 //!    ^                    |  ^ ^                           |                        |
-//!    '---- nobody left ---'  | '---- join, leave, expiry --'                        |
+//!    '---- no members ----'  | '---- join, leave, expiry --'                        |
 //!                            '------------------ join, leave, expiry ---------------'
 //! ```
 //!
-//! Kafka's fifth state, Dead, is a group that is not there.
+//! Kafka's fifth state, Dead, is represented by the absence of the group.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -24,21 +24,21 @@ use super::member::{Member, ParkedRequest};
 use super::offsets::CommittedOffsets;
 use super::timers::{Timer, TimerKind};
 
-/// Bytes of a group beside its members and offsets, about.
+/// The estimated memory use of a group, excluding its members and offsets.
 const OVERHEAD_BYTES: usize = 512;
-/// Bytes of an id that was given out, about.
+/// The estimated memory use of a pending member.
 pub(super) const PENDING_BYTES: usize = 512;
 
-/// Where a group is in its rebalance.
+/// The rebalance state of a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum GroupState {
-    /// No members; perhaps offsets.
+    /// The group has no members but can have offsets.
     Empty,
-    /// The members are waited for.
+    /// The group is waiting for its members to join.
     Preparing,
-    /// They have joined; the leader's assignment is waited for.
+    /// The members have joined, and the group is waiting for the leader's assignment.
     Completing,
-    /// Everybody can have an assignment.
+    /// The assignment is available to all members.
     Stable,
 }
 
@@ -53,48 +53,49 @@ impl GroupState {
     }
 }
 
-/// An id that was given out and not used yet.
+/// A client that received a member ID and has not joined with it yet.
 #[derive(Debug)]
 pub(super) struct PendingMember {
     conn: ConnId,
     timer: Timer,
 }
 
-/// One group.
+/// A consumer group.
 #[derive(Debug)]
 pub(super) struct Group {
     pub(super) id: Text,
     pub(super) state: GroupState,
     pub(super) generation: i32,
     pub(super) protocol_type: Option<Text>,
-    /// The chosen protocol of this generation.
+    /// The protocol selected for this generation.
     pub(super) protocol: Option<Text>,
     pub(super) leader: Option<Text>,
     pub(super) members: BTreeMap<Text, Member>,
     /// Member ids of the static members, by instance id.
     pub(super) statics: BTreeMap<Text, Text>,
-    /// Ids that were given out and not used yet (KIP-394).
+    /// The pending members, by member ID (KIP-394).
     pub(super) pending: BTreeMap<Text, PendingMember>,
-    /// How many members speak each protocol.
+    /// The number of members that support each protocol.
     supported: BTreeMap<Text, usize>,
-    /// Members that are parked in a join.
+    /// The number of members with a parked JoinGroup request.
     pub(super) joining: usize,
-    /// Members that are not synced.
+    /// The number of members that have not sent SyncGroup in this generation.
     pub(super) unsynced: usize,
     member_bytes: usize,
     pub(super) offsets: CommittedOffsets,
-    /// When the last member left; of a restored group, when this run first looked.
+    /// The time at which the last member left. For a restored group, the time of the coordinator's
+    /// first call.
     pub(super) empty_since_ms: i64,
     vacant_since: Option<Instant>,
     pub(super) join_timer: Timer,
     pub(super) sync_timer: Timer,
     sweep_timer: Timer,
-    /// The weight that the node's sum holds for this group.
+    /// The bytes that the coordinator's total currently includes for this group.
     pub(super) accounted_bytes: usize,
 }
 
 impl Group {
-    /// An empty group.
+    /// Creates an empty group.
     pub(super) fn new(id: &Text, unix_ms: i64) -> Self {
         Self {
             id: id.detached(),
@@ -120,7 +121,7 @@ impl Group {
         }
     }
 
-    /// Bytes that it holds, about.
+    /// Returns the estimated memory use in bytes.
     pub(super) fn memory_bytes(&self) -> usize {
         OVERHEAD_BYTES
             + self.member_bytes
@@ -132,7 +133,7 @@ impl Group {
         self.member_bytes
     }
 
-    /// The end of a turn: arms the sweep. False when the group need not exist any longer.
+    /// Schedules the next sweep. Returns `false` if the group is no longer needed.
     pub(super) fn schedule_sweep(&mut self, cx: &mut Context<'_>) -> bool {
         let vacant = self.state == GroupState::Empty
             && self.members.is_empty()
@@ -141,7 +142,7 @@ impl Group {
         let now = cx.now.instant;
         let wait = if vacant {
             let since = *self.vacant_since.get_or_insert(now);
-            // A group that never had a generation was never seen by anybody.
+            // Clients have never observed a group that had no generation.
             if self.generation == 0
                 || now.saturating_duration_since(since) >= VACANT_GROUP_RETENTION
             {
@@ -156,7 +157,7 @@ impl Group {
         true
     }
 
-    /// Takes back all deadlines and answers whoever waits: the group is about to be dropped.
+    /// Cancels all timers and fails all parked requests before the group is removed.
     pub(super) fn close(&mut self, cx: &mut Context<'_>) {
         while let Some((id, _)) = self.members.first_key_value() {
             let id = id.clone();
@@ -171,7 +172,7 @@ impl Group {
         cx.timers.clear(&mut self.sweep_timer, &self.id, &TimerKind::Sweep);
     }
 
-    /// A deadline was taken out of the set.
+    /// Handles a timer that was popped from the timer set.
     pub(super) fn on_timer(&mut self, due: &TimerKind, cx: &mut Context<'_>) {
         let now = cx.now.instant;
         match due {
@@ -206,7 +207,7 @@ impl Group {
         }
     }
 
-    /// Whether the request comes from who it says.
+    /// Checks that the member exists and, for a static member, that its ID is not fenced.
     pub(super) fn check_member(&self, id: &Text, instance: Option<&Text>) -> Result<(), ErrorCode> {
         if let Some(instance) = instance {
             match self.statics.get(instance) {
@@ -218,7 +219,7 @@ impl Group {
         if self.members.contains_key(id) { Ok(()) } else { Err(ErrorCode::UnknownMemberId) }
     }
 
-    /// Expects a member under an id that was just given out.
+    /// Adds a pending member that must join with `id` within `wait`.
     pub(super) fn add_pending(
         &mut self,
         id: &Text,
@@ -233,7 +234,7 @@ impl Group {
         self.pending.insert(id.clone(), PendingMember { conn, timer });
     }
 
-    /// Expects it no longer; false if it was not expected.
+    /// Removes a pending member. Returns `false` if `id` is not pending.
     pub(super) fn drop_pending(&mut self, id: &Text, cx: &mut Context<'_>) -> bool {
         let Some(mut pending) = self.pending.remove(id) else { return false };
         cx.timers.clear(&mut pending.timer, &self.id, &TimerKind::Pending(id.clone()));
@@ -241,7 +242,7 @@ impl Group {
         true
     }
 
-    /// Puts a member in. It is not in the group.
+    /// Adds a member, which must not be in the group yet.
     pub(super) fn insert(&mut self, id: &Text, member: Member) {
         if self.members.is_empty() {
             self.leader = None;
@@ -252,10 +253,11 @@ impl Group {
         self.leader.get_or_insert_with(|| id.clone());
         self.count(&member);
         let before = self.members.insert(id.clone(), member);
-        debug_assert!(before.is_none(), "a member is put in once");
+        debug_assert!(before.is_none(), "the member is already in the group");
     }
 
-    /// Takes a member out; what it waits for ends with UNKNOWN_MEMBER_ID, so that it joins anew.
+    /// Removes a member. Its parked request fails with `UNKNOWN_MEMBER_ID`, so that the client
+    /// joins as a new member.
     pub(super) fn remove(&mut self, id: &Text, cx: &mut Context<'_>) {
         if let Some(member) = self.take(id, ErrorCode::UnknownMemberId, cx) {
             if let Some(instance) = &member.instance
@@ -269,7 +271,7 @@ impl Group {
         }
     }
 
-    /// Takes a member out; its place as a leader and as an instance is left to the caller.
+    /// Removes and returns a member. The caller must update the leader and the static member map.
     pub(super) fn take(
         &mut self,
         id: &Text,
@@ -304,7 +306,7 @@ impl Group {
         }
     }
 
-    /// Changes a member, keeping the sums right.
+    /// Modifies a member and updates the group's totals.
     pub(super) fn update_member(&mut self, id: &Text, change: impl FnOnce(&mut Member)) {
         let Some((id, mut member)) = self.members.remove_entry(id) else { return };
         self.uncount(&member);
@@ -313,7 +315,7 @@ impl Group {
         self.members.insert(id, member);
     }
 
-    /// Notes that a member has synced, or has to again.
+    /// Sets whether a member has synced and updates the count.
     pub(super) fn set_synced(&mut self, id: &Text, synced: bool) {
         if let Some(member) = self.members.get_mut(id)
             && member.synced != synced
@@ -323,7 +325,7 @@ impl Group {
         }
     }
 
-    /// Changes a member's assignment, keeping the sum right.
+    /// Replaces the assignment of every member and updates the byte total.
     pub(super) fn assign(&mut self, mut assignment: impl FnMut(&Text) -> Bytes) {
         for (id, member) in &mut self.members {
             self.member_bytes -= member.assignment.len();
@@ -332,7 +334,8 @@ impl Group {
         }
     }
 
-    /// Moves a member's session timeout: it was heard of.
+    /// Restarts a member's session timer, with `wait` instead of the session timeout if it is
+    /// given.
     pub(super) fn touch(&mut self, id: &Text, wait: Option<Duration>, cx: &mut Context<'_>) {
         if let Some(member) = self.members.get_mut(id) {
             let at = cx.now.instant + wait.unwrap_or(member.session_timeout);
@@ -340,8 +343,8 @@ impl Group {
         }
     }
 
-    /// Lets a member wait. What it waited for before ends with REBALANCE_IN_PROGRESS: it has asked
-    /// again since.
+    /// Parks a member's request. A previously parked request is superseded and fails with
+    /// `REBALANCE_IN_PROGRESS`.
     pub(super) fn park(&mut self, id: &Text, parked: ParkedRequest, cx: &mut Context<'_>) {
         self.fail_parked(id, ErrorCode::RebalanceInProgress, cx);
         let Some(member) = self.members.get_mut(id) else { return };
@@ -356,7 +359,7 @@ impl Group {
         member.parked = Some(parked);
     }
 
-    /// What a member waits for, to be answered by the caller.
+    /// Removes and returns a member's parked request. The caller must respond to it.
     pub(super) fn unpark(&mut self, id: &Text, cx: &mut Context<'_>) -> Option<ParkedRequest> {
         let parked = self.members.get_mut(id)?.parked.take()?;
         let waiter = match parked {
@@ -370,7 +373,7 @@ impl Group {
         Some(parked)
     }
 
-    /// Ends what a member waits for with an error.
+    /// Fails a member's parked request, if there is one, with `code`.
     pub(super) fn fail_parked(&mut self, id: &Text, code: ErrorCode, cx: &mut Context<'_>) {
         match self.unpark(id, cx) {
             None => {}
@@ -389,11 +392,12 @@ impl Group {
         }
     }
 
-    /// The connection of a waiting member is gone.
+    /// Handles the loss of the connection of a parked or pending member.
     ///
-    /// The member stays until its session times out, but it is waited for again. One that was
-    /// never told its id cannot come back, so it goes at once; an id that was not used yet goes
-    /// too, or the others would wait for it. The caller then tries to complete the rebalance.
+    /// The member remains until its session times out, and the group waits for it again. A member
+    /// that never received its ID cannot rejoin and is removed immediately. A pending member is
+    /// removed too, so that it does not delay the rebalance. The caller must then try to complete
+    /// the rebalance.
     pub(super) fn disconnect(&mut self, id: &Text, conn: ConnId, cx: &mut Context<'_>) {
         if self.pending.get(id).is_some_and(|pending| pending.conn == conn) {
             self.drop_pending(id, cx);
@@ -418,7 +422,7 @@ impl Group {
         }
     }
 
-    /// How many members speak a protocol.
+    /// Returns the number of members that support `protocol`.
     pub(super) fn support_count(&self, protocol: &Text) -> usize {
         self.supported.get(protocol).copied().unwrap_or(0)
     }

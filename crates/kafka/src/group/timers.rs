@@ -1,49 +1,49 @@
-//! The deadlines of all groups in one ordered set.
+//! The timers of all groups in one ordered set.
 //!
-//! Most deadlines only ever move away: each heartbeat moves its member's. So moving one later is
-//! noted in the [`Timer`] alone, and the set learns of it when the old deadline rings.
+//! Most deadlines only move later, for example with each heartbeat. Postponing a deadline therefore
+//! updates only the [`Timer`], and the set is corrected when the old deadline fires.
 
 use std::collections::BTreeSet;
 use std::time::Instant;
 
 use kafka_codec::Text;
 
-/// What a deadline is about; within one group.
+/// Identifies a timer within a group.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum TimerKind {
-    /// The member was silent for its session timeout.
+    /// The session timeout of a member.
     Session(Text),
-    /// The member id that was given out was not used.
+    /// The time limit for a pending member to join.
     Pending(Text),
-    /// Members that have not joined yet are not waited for any longer.
+    /// The end of the join phase.
     Join,
-    /// Members that have not synced yet are not waited for any longer.
+    /// The time limit for members to send SyncGroup.
     Sync,
-    /// The group's offsets are looked through.
+    /// The periodic check for expired offsets.
     Sweep,
 }
 
-/// One deadline, kept by its owner.
+/// The state of one timer, stored by its owner.
 #[derive(Debug, Default)]
 pub(super) struct Timer {
     deadline: Option<Instant>,
-    /// What stands in the set: never later than `wanted`.
+    /// The time under which the timer is in the set. It is never later than `deadline`.
     armed: Option<Instant>,
 }
 
-/// The deadlines of all groups.
+/// The timers of all groups.
 #[derive(Debug, Default)]
 pub(super) struct Timers {
     set: BTreeSet<(Instant, Text, TimerKind)>,
 }
 
 impl Timers {
-    /// No deadlines.
+    /// Creates an empty set.
     pub(super) const fn new() -> Self {
         Self { set: BTreeSet::new() }
     }
 
-    /// The next deadline; it may turn out to have moved.
+    /// Returns the earliest time in the set. That timer may have been postponed since.
     pub(super) fn next(&self) -> Option<Instant> {
         self.set.first().map(|(at, _, _)| *at)
     }
@@ -58,7 +58,7 @@ impl Timers {
         }
     }
 
-    /// Sets a deadline, or moves it if it is later than `at`.
+    /// Sets the deadline to `at` unless the timer already has an earlier deadline.
     pub(super) fn set_no_later_than(
         &mut self,
         timer: &mut Timer,
@@ -71,7 +71,7 @@ impl Timers {
         }
     }
 
-    /// Takes a deadline back.
+    /// Cancels a timer.
     pub(super) fn clear(&mut self, timer: &mut Timer, group: &Text, kind: &TimerKind) {
         timer.deadline = None;
         self.disarm(timer, group, kind);
@@ -83,7 +83,7 @@ impl Timers {
         }
     }
 
-    /// Takes out the first deadline that has passed. Its owner must be asked with [`Timers::ring`].
+    /// Removes the first entry that is due. The caller must pass its timer to [`Timers::fire`].
     pub(super) fn pop(&mut self, now: Instant) -> Option<(Text, TimerKind)> {
         if self.next()? > now {
             return None;
@@ -91,7 +91,7 @@ impl Timers {
         self.set.pop_first().map(|(_, group, kind)| (group, kind))
     }
 
-    /// Whether the deadline that was taken out has really passed; else it is armed again.
+    /// Returns `true` if a popped timer has expired. A postponed timer is inserted again instead.
     pub(super) fn fire(
         &mut self,
         timer: &mut Timer,
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn a_deadline_that_moves_away_rings_at_its_last_place_only() {
+    fn postponed_timer_fires_only_at_its_last_deadline() {
         let start = Instant::now();
         let group = Text::from("g");
         let mut timers = Timers::default();
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn a_deadline_that_comes_nearer_rings_there() {
+    fn advanced_timer_fires_at_the_earlier_deadline() {
         let start = Instant::now();
         let group = Text::from("g");
         let mut timers = Timers::default();
@@ -154,7 +154,7 @@ mod tests {
         timers.set(&mut timer, at(start, 5), &group, &TimerKind::Sync);
         assert_eq!((timers.set.len(), timers.next()), (1, Some(at(start, 5))));
         timers.set_no_later_than(&mut timer, at(start, 7), &group, &TimerKind::Sync);
-        assert_eq!(timers.next(), Some(at(start, 5)), "7 is no later than wanted");
+        assert_eq!(timers.next(), Some(at(start, 5)), "the existing deadline is earlier than 7");
         timers.clear(&mut timer, &group, &TimerKind::Sync);
         assert_eq!(timers.next(), None);
     }

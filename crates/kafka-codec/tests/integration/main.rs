@@ -1,0 +1,3 @@
+//! Tests of the Kafka codec against bytes from real clients.
+
+mod golden;

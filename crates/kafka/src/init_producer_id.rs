@@ -1,0 +1,48 @@
+//! InitProducerId for idempotent producers. Transactional producers are rejected.
+
+use kafka_codec::ErrorCode;
+use kafka_codec::messages::{InitProducerIdRequest, InitProducerIdResponse};
+use protocol::{Reply, Request};
+
+use crate::error::TRANSACTION_CODE;
+use crate::handler::{HandlerResult, PendingRequest, RequestContext, RequestStatus};
+
+#[derive(Debug)]
+struct PendingInitProducerId;
+
+pub(crate) fn begin(request: &InitProducerIdRequest, cx: &mut RequestContext<'_>) -> HandlerResult {
+    if request.transactional_id.is_some() {
+        return HandlerResult::respond(error_response(TRANSACTION_CODE));
+    }
+    // A producer that already has an ID gets a new one, because no state depends on the old ID.
+    cx.submit(0, Request::InitProducerId);
+    HandlerResult::pending(PendingInitProducerId)
+}
+
+impl PendingRequest for PendingInitProducerId {
+    fn on_reply(
+        &mut self,
+        _index: u32,
+        reply: Reply,
+        _cx: &mut RequestContext<'_>,
+    ) -> RequestStatus {
+        if let Reply::ProducerId(producer_id) = reply {
+            RequestStatus::respond(InitProducerIdResponse {
+                producer_id,
+                producer_epoch: 0,
+                ..Default::default()
+            })
+        } else {
+            RequestStatus::respond(error_response(ErrorCode::CoordinatorNotAvailable))
+        }
+    }
+}
+
+fn error_response(code: ErrorCode) -> InitProducerIdResponse {
+    InitProducerIdResponse {
+        error_code: code.into(),
+        producer_id: -1,
+        producer_epoch: -1,
+        ..Default::default()
+    }
+}

@@ -1,5 +1,0 @@
-//! Scripts for NATS sessions, without sockets.
-
-mod across;
-mod client_protocol;
-mod world;
