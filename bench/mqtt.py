@@ -32,7 +32,7 @@ from section import ROOT, load, put_section
 
 sys.path.insert(0, str(ROOT / "tests/interop"))
 from harness.api import Api  # noqa: E402
-from harness.wire import packet, split, text  # noqa: E402
+from harness.mqtt_packets import packet, split, text  # noqa: E402
 
 compare = load("compare")
 say = compare.say

@@ -16,7 +16,7 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[1]
 sys.path[:0] = [str(ROOT / "bench"), str(ROOT / "tests/interop")]
 
-from harness import crowd  # noqa: E402
+from harness import idle_clients  # noqa: E402
 from harness.server import Server  # noqa: E402
 from section import put_measured  # noqa: E402
 
@@ -30,13 +30,13 @@ def main(connections=10_000, subjects=100_000):
     with tempfile.TemporaryDirectory() as folder:
         server = Server(folder)
         try:
-            sockets = crowd.connect(server.address("mqtt"), connections)
-            crowd.publish(server.address("mqtt"), subjects)
+            sockets = idle_clients.connect(server.address("mqtt"), connections)
+            idle_clients.publish(server.address("mqtt"), subjects)
             print(f"{len(sockets)} connections, {subjects} subjects")
             good = True
             table = ["| page | series | ms, median | ms, worst |", "|---|---|---|---|"]
             for page in PAGES:
-                scrapes = [crowd.scrape(server.address("http"), page) for _ in range(30)]
+                scrapes = [idle_clients.scrape(server.address("http"), page) for _ in range(30)]
                 series = scrapes[-1][0]
                 times = sorted(seconds for _, seconds in scrapes)
                 median, worst = statistics.median(times), times[-1]

@@ -143,7 +143,7 @@ def kafka_wire_clients(topic):
     from harness import kafka as k
 
     def run(address):
-        with k.Wire(address) as wire:
+        with k.RawClient(address) as wire:
             for version in (0, 3):
                 wire.call("ApiVersions", version)
             wire.call("Metadata", 12, topics=None)

@@ -18,7 +18,7 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[2]
 sys.path[:0] = [str(ROOT / "bench"), str(ROOT / "tests/interop")]
 from harness.api import Api  # noqa: E402
-from harness.rights import Mqtt, first_user, set_password, text  # noqa: E402
+from harness.probes import MqttProbe, init_admin, set_password, text  # noqa: E402
 from harness.server import Server  # noqa: E402
 from section import put_measured  # noqa: E402
 
@@ -40,7 +40,7 @@ MOST_PERCENT = 5
 class Slow(Server):
     """Under Callgrind everything takes fifty times as long."""
 
-    start_within = 300
+    start_timeout = 300
 
 
 def packet(topic):
@@ -71,7 +71,7 @@ def count(folder, binary, messages, rights):
     )
     wrapper.chmod(0o755)
     os.environ["ROBUST_SERVER_BIN"] = str(binary)
-    password = rights and first_user(folder)
+    password = rights and init_admin(folder)
     os.environ["ROBUST_SERVER_BIN"] = str(wrapper)
     server = Slow(folder)
     try:
@@ -80,8 +80,8 @@ def count(folder, binary, messages, rights):
             assert status < 300, answer
             set_password(server, password, "ada", "bench-only")
         user = "ada" if rights else None
-        sender = Mqtt(server.address("mqtt"), user, "bench-only", "sender")
-        receiver = Mqtt(server.address("mqtt"), user, "bench-only", "receiver")
+        sender = MqttProbe(server.address("mqtt"), user, "bench-only", "sender")
+        receiver = MqttProbe(server.address("mqtt"), user, "bench-only", "receiver")
         assert receiver.subscribe(TOPIC.decode(), keep=True)
         pump(sender, receiver, WARM_UP)
         control(server, "-i", "on")

@@ -12,7 +12,7 @@ import uuid
 import pytest
 
 from harness.config import PROTOCOLS
-from harness.gateway import Guarded
+from harness.auth_proxy import Guarded
 from harness.server import External, Server
 
 

@@ -9,7 +9,7 @@ import pika
 import pika.exceptions
 import pytest
 
-from harness.amqp import Bare, Consumer, connect, frame, method, short
+from harness.amqp import RawClient, Consumer, connect, frame, method, short
 from harness.kafka import cache
 from harness.waiting import let_time_pass, wait_until
 
@@ -499,37 +499,37 @@ def test_an_exclusive_consumer_keeps_others_out(connection, channel, token):
 
 
 def test_connection_errors_have_rabbitmqs_codes(address):
-    with Bare(address) as bare:
+    with RawClient(address) as bare:
         bare.handshake().open_channel().send(method(1, 20, 10, short("")))
         assert bare.closed_with() == (504, "CHANNEL_ERROR - second 'channel.open' seen")
-    with Bare(address) as bare:
+    with RawClient(address) as bare:
         bare.handshake().send(method(7, 60, 10, struct.pack(">IHB", 0, 1, 0)))
         code, text = bare.closed_with()
         assert code == 504 and text.startswith("CHANNEL_ERROR - expected 'channel.open'"), text
-    with Bare(address) as bare:
+    with RawClient(address) as bare:
         bare.handshake().open_channel().send(method(1, 60, 10, struct.pack(">IHB", 9, 1, 0)))
         code, text = bare.closed_with()
         assert (code, text) == (540, "NOT_IMPLEMENTED - prefetch_size!=0 (9)")
-    with Bare(address) as bare:
+    with RawClient(address) as bare:
         bare.handshake().open_channel().send(frame(3, 1, b"a body without a header"))
         code, text = bare.closed_with()
         assert code == 505 and text.startswith("UNEXPECTED_FRAME - "), text
-    with Bare(address) as bare:
+    with RawClient(address) as bare:
         bare.handshake().send(frame(1, 0, b"\0\x0a\0\x28")[:-1] + b"\x00")
         code, text = bare.closed_with()
         assert code == 501 and text.startswith("FRAME_ERROR - "), text
-    with Bare(address) as bare:
+    with RawClient(address) as bare:
         bare.handshake().open_channel().send(struct.pack(">BHI", 1, 1, 1 << 20))
         code, text = bare.closed_with()
         assert code == 501 and text.startswith("FRAME_ERROR - "), text
-    with Bare(address) as bare:
+    with RawClient(address) as bare:
         bare.handshake().send(frame(8, 1, b""))
         code, text = bare.closed_with()
         assert code == 505 and text.startswith("UNEXPECTED_FRAME - "), text
 
 
 def test_an_unknown_method_ends_the_connection(ours):
-    with Bare(ours.address("amqp")) as bare:
+    with RawClient(ours.address("amqp")) as bare:
         bare.handshake().open_channel().send(method(1, 999, 999, b""))
         code, text = bare.closed_with()
         assert code in (502, 503, 540), (code, text)
@@ -546,13 +546,13 @@ def test_a_missing_virtual_host_is_refused(address):
 
 def test_another_protocol_version_is_told_which_one_is_spoken(address):
     for header in (b"AMQP\x00\x00\x08\x00", b"GET / HT"):
-        with Bare(address, header) as bare:
+        with RawClient(address, header) as bare:
             assert bare.receive(8) == b"AMQP\x00\x00\x09\x01"
             assert bare.frame() is None
 
 
 def test_heartbeats_are_sent_and_missed_ones_end_the_connection(address):
-    with Bare(address) as bare:
+    with RawClient(address) as bare:
         assert bare.method()[:2] == (10, 10)
         answer = b"\0guest\0guest"
         bare.send(method(0, 10, 11, struct.pack(">I", 0) + short("PLAIN") + struct.pack(">I", len(answer)) + answer + short("en_US")))

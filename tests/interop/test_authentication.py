@@ -15,24 +15,24 @@ from harness import amqp, kafka, mqtt
 from harness.api import Api
 from harness.config import render
 from harness.server import Server, run_cli
-from harness.waiting import PATIENCE
+from harness.waiting import TIMEOUT
 
 NEVER = '[security]\nanonymous = "never"\n'
 TOPICS = "org.apache.kafka.tools.TopicCommand"
 
 
-def init(folder, *more, given=None):
+def init(directory, *more, given=None):
     """Makes the first user in the data folder that a `Server` of this folder uses."""
-    return run_cli("init", "--data", folder / "data", *more, given=given)
+    return run_cli("init", "--data", directory / "data", *more, given=given)
 
 
 @pytest.fixture(scope="module")
 def closed(tmp_path_factory):
     """A server that serves nobody who has not logged in; `password` is that of admin."""
-    folder = tmp_path_factory.mktemp("closed")
-    assert init(folder).returncode == 0
-    server = Server(folder, more=NEVER)
-    server.password = (folder / "data" / "initial-admin").read_text().strip()
+    directory = tmp_path_factory.mktemp("closed")
+    assert init(directory).returncode == 0
+    server = Server(directory, more=NEVER)
+    server.password = (directory / "data" / "initial-admin").read_text().strip()
     yield server
     assert server.process.poll() is None
     assert server.password not in server.log()
@@ -63,13 +63,13 @@ def test_init_reads_a_password_and_does_not_repeat_it(tmp_path):
 
 
 def test_init_leaves_a_folder_in_use_alone(closed):
-    done = init(closed.folder)
+    done = init(closed.directory)
     assert done.returncode == 1 and "in use by another server" in done.stderr
 
 
-def refusal_to_start(folder, **config):
-    path = folder / "robust.toml"
-    path.write_text(render(folder / "data", **config))
+def refusal_to_start(directory, **config):
+    path = directory / "robust.toml"
+    path.write_text(render(directory / "data", **config))
     done = run_cli("start", "--config", path)
     assert done.returncode == 1, done.stderr
     return done.stderr
@@ -145,7 +145,7 @@ def somebody(server, name):
 def test_kafka_with_scram(closed, mechanism):
     user = somebody(closed, f"librdkafka-{mechanism}")
 
-    def topics(password, seconds=PATIENCE):
+    def topics(password, seconds=TIMEOUT):
         login = {"security.protocol": "SASL_PLAINTEXT", "sasl.mechanism": mechanism, "sasl.username": user}
         servers = "%s:%d" % closed.address("kafka")
         client = AdminClient({"bootstrap.servers": servers, "sasl.password": password, **login})
@@ -180,7 +180,7 @@ def test_the_java_client(closed, mechanism, tmp_path):
 def nats_client(server, **options):
     async def connect():
         address = "nats://%s:%d" % server.address("nats")
-        client = await nats.connect(address, connect_timeout=PATIENCE, allow_reconnect=False, **options)
+        client = await nats.connect(address, connect_timeout=TIMEOUT, allow_reconnect=False, **options)
         await client.flush()
         await client.close()
 
@@ -198,7 +198,7 @@ def test_a_token_of_the_server_logs_in_over_nats_and_kafka(closed):
     status, given = Api(closed, "admin", closed.password).ask("POST", "tokens", {"name": "laptop"})
     assert status == 201, given
     nats_client(closed, token=given["token"])
-    with kafka.Wire(closed.address("kafka")) as wire:
+    with kafka.RawClient(closed.address("kafka")) as wire:
         assert wire.call("SaslHandshake", 1, mechanism="OAUTHBEARER").error_code == 0
         bearer = b"n,,\x01auth=Bearer " + given["token"].encode() + b"\x01\x01"
         assert wire.call("SaslAuthenticate", 1, auth_bytes=bearer).error_code == 0

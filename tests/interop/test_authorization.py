@@ -12,7 +12,7 @@ import pytest
 
 from harness import amqp
 from harness.api import Api
-from harness.rights import Amqp, Kafka, Mqtt, Nats, first_user, set_password
+from harness.probes import AmqpProbe, KafkaProbe, MqttProbe, NatsProbe, init_admin, set_password
 from harness.server import Server
 
 USER = "ada"
@@ -151,22 +151,22 @@ STREAMS = {"o": "o/#", "alias": "c/x"}
 # What has to be there again for the next cell.
 PREPARE = {"DeleteTopics": lambda root: root.create_topic("st.c", False)}
 
-MATRIX = {"mqtt": (Mqtt, MQTT), "nats": (Nats, NATS), "kafka": (Kafka, KAFKA), "amqp": (Amqp, AMQP)}
+MATRIX = {"mqtt": (MqttProbe, MQTT), "nats": (NatsProbe, NATS), "kafka": (KafkaProbe, KAFKA), "amqp": (AmqpProbe, AMQP)}
 
 
 @pytest.fixture(scope="module")
 def world(tmp_path_factory):
     """A server with an administrator, the things that the matrix is about, and the user."""
-    folder = tmp_path_factory.mktemp("rights")
-    password = first_user(folder)
-    server = Server(folder)
+    directory = tmp_path_factory.mktemp("rights")
+    password = init_admin(directory)
+    server = Server(directory)
     server.admin = Api(server, "admin", password)
     connection = amqp.connect(server.address("amqp"), "admin", password)
     channel = connection.channel()
     channel.queue_declare("qu.a")
     channel.exchange_declare("sp.a", "topic")
     connection.close()
-    server.root = Kafka(server.address("kafka"), "admin", password)
+    server.root = KafkaProbe(server.address("kafka"), "admin", password)
     assert server.root.create_topic("st.a", False)
     for name, captured in STREAMS.items():
         status, body = server.admin.ask("PUT", f"streams/{name}", {"filters": [captured]})
@@ -203,7 +203,7 @@ def test_what_is_allowed_is_done_and_nothing_else(world, protocol):
 
 
 def test_a_stream_is_not_read_as_a_whole_around_a_deny(world):
-    kafka = Kafka(world.address("kafka"), USER, world.secret)
+    kafka = KafkaProbe(world.address("kafka"), USER, world.secret)
     api = Api(world, USER, world.secret)
     reads = {
         "Fetch": kafka.fetch,
@@ -224,6 +224,6 @@ def test_a_stream_is_not_read_as_a_whole_around_a_deny(world):
 
 def test_denials_are_in_the_audit_log(world):
     give(world, [])
-    assert not Mqtt(world.address("mqtt"), USER, world.secret).publish("audited/x")
+    assert not MqttProbe(world.address("mqtt"), USER, world.secret).publish("audited/x")
     events = world.admin.all("audit")
     assert any(event["what"] == "publish subject audited/x" and event["user"] == USER for event in events)

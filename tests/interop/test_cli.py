@@ -12,12 +12,12 @@ from harness.server import HOST, Server, run_cli
 
 
 @pytest.fixture
-def folder(tmp_path):
+def directory(tmp_path):
     return tmp_path
 
 
-def write(folder, text):
-    path = folder / "robust.toml"
+def write(directory, text):
+    path = directory / "robust.toml"
     path.write_text(text)
     return path
 
@@ -40,20 +40,20 @@ def test_it_tells_its_version():
     assert re.fullmatch(r"robust-server \d+\.\d+\.\d+\S*", done.stdout.strip()), done.stdout
 
 
-def test_an_empty_configuration_is_fine(folder):
-    assert run_cli("config", "check", "--config", write(folder, "")).returncode == 0
-    done = run_cli("config", "show", cwd=folder)
+def test_an_empty_configuration_is_fine(directory):
+    assert run_cli("config", "check", "--config", write(directory, "")).returncode == 0
+    done = run_cli("config", "show", cwd=directory)
     assert done.returncode == 0, done.stderr
     shown = tomllib.loads(done.stdout)
     for protocol, port in (("mqtt", 1883), ("kafka", 9092), ("nats", 4222), ("amqp", 5672), ("http", 8088)):
         assert shown[protocol]["listen"] == [f"127.0.0.1:{port}", f"[::1]:{port}"]
     assert shown["limits"]["message_bytes"] == 1 << 20
     # What it shows is a configuration itself.
-    assert run_cli("config", "check", "--config", write(folder, done.stdout)).returncode == 0
+    assert run_cli("config", "check", "--config", write(directory, done.stdout)).returncode == 0
 
 
-def test_flags_override_the_environment_and_that_the_file(folder):
-    path = write(folder, "[kafka]\ndefault_partitions = 2\n[limits]\nmessage_bytes = 2048\n")
+def test_flags_override_the_environment_and_that_the_file(directory):
+    path = write(directory, "[kafka]\ndefault_partitions = 2\n[limits]\nmessage_bytes = 2048\n")
 
     def shown(*arguments, env=None):
         done = run_cli("config", "show", "--config", path, *arguments, env=env)
@@ -85,49 +85,49 @@ MISTAKES = {
 
 
 @pytest.mark.parametrize("what", MISTAKES)
-def test_a_mistake_is_one_line_with_file_line_and_key(folder, what):
+def test_a_mistake_is_one_line_with_file_line_and_key(directory, what):
     text, line, key = MISTAKES[what]
-    path = write(folder, text)
+    path = write(directory, text)
     for command in (("config", "check"), ("start",)):
         said = one_line(run_cli(*command, "--config", path), path.name, key)
         assert re.search(rf"\b{line}\b", said.replace(str(path), "")), said
 
 
-def test_a_mistake_in_the_environment_or_a_flag_names_its_source(folder):
-    path = write(folder, "")
+def test_a_mistake_in_the_environment_or_a_flag_names_its_source(directory):
+    path = write(directory, "")
     env = {"ROBUST_SERVER_LIMITS_MESSAGE_BYTES": "many"}
     one_line(run_cli("config", "check", "--config", path, env=env), "ROBUST_SERVER_LIMITS_MESSAGE_BYTES")
     one_line(run_cli("config", "show", "--config", path, "--set", "mqtt.lissten=[]"), "lissten")
 
 
-def test_a_secret_in_an_argument_is_refused_and_not_repeated(folder):
-    path = write(folder, render(folder / "data"))
+def test_a_secret_in_an_argument_is_refused_and_not_repeated(directory):
+    path = write(directory, render(directory / "data"))
     for key in ("jwt.secret", "http_login.token", "ldap.bind_password"):
         said = one_line(run_cli("start", "--config", path, "--set", f"{key}=tr0ub4dor"), key, "file:PATH", "env:NAME")
         assert "tr0ub4dor" not in said
 
 
-def test_a_missing_file_is_named(folder):
-    one_line(run_cli("start", "--config", folder / "nothing.toml"), "nothing.toml")
+def test_a_missing_file_is_named(directory):
+    one_line(run_cli("start", "--config", directory / "nothing.toml"), "nothing.toml")
 
 
-def test_a_busy_port_is_one_line(folder):
+def test_a_busy_port_is_one_line(directory):
     with socket.create_server((HOST, 0)) as taken:
         port = taken.getsockname()[1]
-        path = write(folder, render(folder / "data", {"nats": port}))
+        path = write(directory, render(directory / "data", {"nats": port}))
         one_line(run_cli("start", "--config", path), port, "nats")
 
 
-def test_a_data_folder_that_cannot_be_is_one_line(folder):
-    (folder / "file").write_text("in the way")
-    path = write(folder, render(folder / "file" / "data"))
-    one_line(run_cli("start", "--config", path), folder / "file")
+def test_a_data_folder_that_cannot_be_is_one_line(directory):
+    (directory / "file").write_text("in the way")
+    path = write(directory, render(directory / "file" / "data"))
+    one_line(run_cli("start", "--config", path), directory / "file")
 
 
-def test_a_second_server_on_the_same_folder_is_one_line(folder):
-    server = Server(folder)
+def test_a_second_server_on_the_same_folder_is_one_line(directory):
+    server = Server(directory)
     try:
-        path = write(folder, render(server.data))
+        path = write(directory, render(server.data))
         one_line(run_cli("start", "--config", path), server.data)
         assert server.is_ready(), "the first one goes on"
     finally:
@@ -136,10 +136,10 @@ def test_a_second_server_on_the_same_folder_is_one_line(folder):
 
 @pytest.mark.parametrize("protocol", [*PROTOCOLS, "http"])
 @pytest.mark.parametrize("address", ["0.0.0.0:0", "[::]:0"])
-def test_a_listener_for_everybody_is_refused_with_the_key_that_allows_it(folder, protocol, address):
-    text = render(folder / "data").replace(f'[{protocol}]\nlisten = ["127.0.0.1:0"]', f'[{protocol}]\nlisten = ["{address}"]')
+def test_a_listener_for_everybody_is_refused_with_the_key_that_allows_it(directory, protocol, address):
+    text = render(directory / "data").replace(f'[{protocol}]\nlisten = ["127.0.0.1:0"]', f'[{protocol}]\nlisten = ["{address}"]')
     assert address in text
-    said = one_line(run_cli("start", "--config", write(folder, text)), protocol)
+    said = one_line(run_cli("start", "--config", write(directory, text)), protocol)
     assert re.search(r"\b\w+(\.\w+)+\b", said), "it names a key"
     assert "allow" in said or "insecure" in said, said
 
@@ -159,8 +159,8 @@ lazy_sync_interval = "5s"
 """
 
 
-def test_a_small_device_is_configured_with_small_segments_and_caches(folder):
-    server = Server(folder, more=EDGE)
+def test_a_small_device_is_configured_with_small_segments_and_caches(directory):
+    server = Server(directory, more=EDGE)
     try:
         done = run_cli("config", "show", "--config", server.config)
         shown = tomllib.loads(done.stdout)["storage"]
@@ -172,8 +172,8 @@ def test_a_small_device_is_configured_with_small_segments_and_caches(folder):
         server.close()
 
 
-def test_sigterm_ends_it_cleanly_and_the_next_start_is_quick(folder):
-    server = Server(folder)
+def test_sigterm_ends_it_cleanly_and_the_next_start_is_quick(directory):
+    server = Server(directory)
     try:
         assert server.stop() == 0
         assert "panicked" not in server.log()
@@ -183,10 +183,10 @@ def test_sigterm_ends_it_cleanly_and_the_next_start_is_quick(folder):
         server.close()
 
 
-def test_sigint_ends_it_cleanly(folder):
+def test_sigint_ends_it_cleanly(directory):
     import signal
 
-    server = Server(folder)
+    server = Server(directory)
     try:
         server.process.send_signal(signal.SIGINT)
         assert server.process.wait(20) == 0
@@ -194,8 +194,8 @@ def test_sigint_ends_it_cleanly(folder):
         server.close()
 
 
-def test_http_tells_health_version_and_metrics(folder):
-    server = Server(folder)
+def test_http_tells_health_version_and_metrics(directory):
+    server = Server(directory)
     try:
         assert server.http("/health/live")[0] == 200
         assert server.http("/health/ready")[0] == 200
@@ -218,9 +218,9 @@ def test_http_tells_health_version_and_metrics(folder):
         server.close()
 
 
-def test_a_protocol_without_addresses_is_off(folder):
-    text = render(folder / "data").replace('[kafka]\nlisten = ["127.0.0.1:0"]', "[kafka]\nlisten = []")
-    done = run_cli("config", "check", "--config", write(folder, text))
+def test_a_protocol_without_addresses_is_off(directory):
+    text = render(directory / "data").replace('[kafka]\nlisten = ["127.0.0.1:0"]', "[kafka]\nlisten = []")
+    done = run_cli("config", "check", "--config", write(directory, text))
     assert done.returncode == 0, done.stderr
 
 

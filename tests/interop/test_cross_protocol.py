@@ -9,11 +9,11 @@ import pika
 import pytest
 
 from harness import kafka as wire
-from harness.across import PROTOCOLS, Kafka, Translator, field_map
+from harness.cross_protocol import PROTOCOLS, Kafka, Translator, field_map
 from harness.amqp import Consumer, connect
 from harness.mqtt import Client, properties
-from harness.nats import Bare, with_nats
-from harness.waiting import PATIENCE, wait_until
+from harness.nats import RawClient, with_nats
+from harness.waiting import TIMEOUT, wait_until
 
 PERSISTENT = pika.BasicProperties(delivery_mode=2)
 DIRECTIONS = [(source, target) for source in PROTOCOLS for target in PROTOCOLS if source != target]
@@ -91,7 +91,7 @@ def test_what_cannot_be_expressed_is_dropped_and_the_rest_kept(ours, fields, tok
     tokens = ["drop", token]
     kafka = Kafka(ours, fields)
     kafka.listen(tokens)
-    with Client(ours.address("mqtt")) as mqtt, Bare(ours.address("nats")) as nats:
+    with Client(ours.address("mqtt")) as mqtt, RawClient(ours.address("nats")) as nats:
         mqtt.subscribe("/".join(tokens), 1)
         nats.send(f"SUB {'.'.join(tokens)} 1\r\n").ping()
         connection = connect(ours.address("amqp"))
@@ -102,7 +102,7 @@ def test_what_cannot_be_expressed_is_dropped_and_the_rest_kept(ours, fields, tok
         headers = [("a", b"1"), ("bad", b"\xff\xfe"), ("null", None), ("a", b"2"), ("line", b"x\r\ny")]
         producer = confluent_kafka.Producer(kafka.config())
         producer.produce(".".join(tokens), None, headers=headers)
-        assert producer.flush(PATIENCE) == 0
+        assert producer.flush(TIMEOUT) == 0
         got = mqtt.next()
         pairs = [pair for pair in got.properties.UserProperty if pair[0] in ("a", "bad", "null", "line")]
         assert got.payload == b"", "null reads as empty"
@@ -137,16 +137,16 @@ def test_a_nats_request_is_answered_by_an_mqtt_5_client(ours, token):
 
         async def scenario(client):
             for number in range(3):
-                answer = await client.request(f"svc.{token}", b"%d" % number, timeout=PATIENCE)
+                answer = await client.request(f"svc.{token}", b"%d" % number, timeout=TIMEOUT)
                 assert answer.data == b"re: %d" % number
 
         with_nats(ours.address("nats"), scenario)
-        thread.join(PATIENCE)
+        thread.join(TIMEOUT)
 
 
 @pytest.mark.parametrize("correlation", [b"c1", bytes(range(256)), None], ids=["text", "binary", "none"])
 def test_an_mqtt_5_request_is_answered_by_a_nats_client(ours, token, correlation):
-    with Client(ours.address("mqtt")) as client, Bare(ours.address("nats")) as service:
+    with Client(ours.address("mqtt")) as client, RawClient(ours.address("nats")) as service:
         service.send(f"SUB svc.{token} 1\r\n").ping()
         client.subscribe(f"answers/{token}", 1)
         values = {"ResponseTopic": f"answers/{token}"}
@@ -167,7 +167,7 @@ def test_an_amqp_rpc_client_is_answered_by_nats_and_mqtt(ours, token):
     replies = channel.queue_declare("", exclusive=True).method.queue
     consumer = Consumer(channel, replies, auto_ack=True)
     asked = pika.BasicProperties(reply_to=replies, correlation_id="c-9")
-    with Bare(ours.address("nats")) as service:
+    with RawClient(ours.address("nats")) as service:
         service.send(f"SUB svc.{token} 1\r\n").ping()
         channel.basic_publish("amq.topic", f"svc.{token}", b"question", asked)
         _, _, reply, _, payload = service.message()
@@ -192,7 +192,7 @@ def test_a_nats_request_is_answered_by_an_amqp_worker(ours, token):
     queue = channel.queue_declare("", exclusive=True).method.queue
     channel.queue_bind(queue, "amq.topic", f"svc.{token}")
     consumer = Consumer(channel, queue, auto_ack=True)
-    with Bare(ours.address("nats")) as client:
+    with RawClient(ours.address("nats")) as client:
         client.send(f"SUB _INBOX.{token} 1\r\nPUB svc.{token} _INBOX.{token} 1\r\n?\r\n").ping()
         _, props, body = consumer.next()
         assert body == b"?"
@@ -203,9 +203,9 @@ def test_a_nats_request_is_answered_by_an_amqp_worker(ours, token):
 
 def test_subjects_that_need_escaping_have_one_form_in_each_protocol(ours, token):
     """A dot inside an MQTT level is no separator, and a slash inside a NATS token neither."""
-    with Client(ours.address("mqtt")) as mqtt, Bare(ours.address("nats")) as nats:
+    with Client(ours.address("mqtt")) as mqtt, RawClient(ours.address("nats")) as nats:
         nats.send(f"SUB {token}.> 1\r\n").ping()
-        other = Bare(ours.address("nats"))
+        other = RawClient(ours.address("nats"))
         mqtt.subscribe(f"{token}/#", 1)
         mqtt.publish(f"{token}/a.b/c", b"1", 1)
         subject = nats.message()[0].decode()
@@ -218,7 +218,7 @@ def test_subjects_that_need_escaping_have_one_form_in_each_protocol(ours, token)
 
 
 def test_private_subjects_do_not_cross(ours, token):
-    with Client(ours.address("mqtt")) as mqtt, Bare(ours.address("nats")) as nats:
+    with Client(ours.address("mqtt")) as mqtt, RawClient(ours.address("nats")) as nats:
         nats.send(f"SUB $x{token}.a 1\r\nSUB > 2\r\nSUB {token} 3\r\n").ping()
         mqtt.publish(f"$x{token}/a", b"private", 0)
         mqtt.publish(token, b"shared", 1)
@@ -239,7 +239,7 @@ def test_thousand_messages_for_many_readers_are_stored_once(own_server, token):
     for number in range(3):
         with Client(address("mqtt"), client_id=f"{token}-{number}", clean=False, expiry=600) as session:
             session.subscribe(f"one/{token}", 1)
-    with wire.Wire(address("kafka")) as kafka:
+    with wire.RawClient(address("kafka")) as kafka:
         wire.create_topic(kafka, topic)
     before = own_server.data_bytes()
     bodies = [os.urandom(10_000) for _ in range(1_000)]
@@ -248,7 +248,7 @@ def test_thousand_messages_for_many_readers_are_stored_once(own_server, token):
     publisher.paho.max_inflight_messages_set(100)
     with publisher:
         for info in [publisher.paho.publish(f"one/{token}", body, 1) for body in bodies]:
-            info.wait_for_publish(PATIENCE)
+            info.wait_for_publish(TIMEOUT)
             assert info.is_published()
     grown = own_server.data_bytes() - before
     assert grown > 10_000_000, "the messages are stored"
@@ -304,7 +304,7 @@ def mqtt_publisher(server, topic):
 
 
 def kafka_publisher(server, topic):
-    connection = wire.Wire(server.address("kafka"))
+    connection = wire.RawClient(server.address("kafka"))
 
     def publish(body):
         assert wire.produce(connection, topic, wire.batch([(None, body, [])])).error_code == 0
@@ -322,7 +322,7 @@ def amqp_publisher(server, topic):
 @pytest.mark.parametrize("publisher", [mqtt_publisher, kafka_publisher, amqp_publisher])
 def test_nothing_acknowledged_is_lost_when_the_server_is_killed_at_work(own_server, token, publisher):
     topic = f"kill.{token}"
-    with wire.Wire(own_server.address("kafka")) as kafka:
+    with wire.RawClient(own_server.address("kafka")) as kafka:
         wire.create_topic(kafka, topic)
     publish, close = publisher(own_server, topic)
     acknowledged, killed = [], threading.Event()
@@ -335,7 +335,7 @@ def test_nothing_acknowledged_is_lost_when_the_server_is_killed_at_work(own_serv
     own_server.start()
     values = [int(value) for value in read_topic(own_server.address("kafka"), topic, len(acknowledged))]
     assert values[: len(acknowledged)] == acknowledged, "all of them, once, in their order"
-    with wire.Wire(own_server.address("kafka")) as kafka:
+    with wire.RawClient(own_server.address("kafka")) as kafka:
         appended = wire.produce(kafka, topic, wire.batch([(None, b"after", [])]))
         assert appended.error_code == 0
         assert appended.base_offset >= len(acknowledged), "an offset is not given twice"
@@ -355,7 +355,7 @@ def test_a_late_kafka_consumer_reads_what_mqtt_published_before_the_topic_had_a_
 def test_a_kafka_producer_joins_a_busy_subject_and_nothing_is_hidden(ours, token):
     device = Client(ours.address("mqtt"))
     device.paho.max_inflight_messages_set(500)
-    with device as client, wire.Wire(ours.address("kafka")) as kafka:
+    with device as client, wire.RawClient(ours.address("kafka")) as kafka:
         for round in range(3):
             topic = f"busy.{token}.{round}"
             client.publish(topic.replace(".", "/"), b"0", 1)
@@ -375,13 +375,13 @@ def test_a_declared_stream_captures_what_core_nats_publishes(workers, tmp_path, 
     more = f'\n[[stream]]\nname = "orders"\nfilters = ["orders/{token}/#"]\npartitions = 1\n'
     server = Server(tmp_path, workers, more)
     try:
-        with Bare(server.address("nats")) as nats:
+        with RawClient(server.address("nats")) as nats:
             for number in range(3):
                 nats.send(f"PUB orders.{token}.{number} 1\r\n{number}\r\n")
             nats.ping()
 
         def stored():
-            with wire.Wire(server.address("kafka")) as kafka:
+            with wire.RawClient(server.address("kafka")) as kafka:
                 return b"".join([bytes(wire.fetch(kafka, "orders", wait_ms=0).records or b"")])
 
         wait_until(lambda: stored(), "the stream holds records")

@@ -16,9 +16,9 @@ from harness import mqtt
 from harness.amqp import connect
 from harness.ctl import Ctl
 from harness.mqtt import V5, V311, Client
-from harness.nats import Bare
+from harness.nats import RawClient
 from harness.server import Server
-from harness.waiting import PATIENCE, let_time_pass, wait_until
+from harness.waiting import TIMEOUT, let_time_pass, wait_until
 
 SMALL = """
 [storage]
@@ -69,7 +69,7 @@ class Filler(threading.Thread):
 
     def stop(self):
         self.stopped = True
-        self.join(PATIENCE)
+        self.join(TIMEOUT)
         self.client.disconnect()
 
 
@@ -81,7 +81,7 @@ def is_full(server):
 def topic(server, name):
     address = "{}:{}".format(*server.address("kafka"))
     admin = AdminClient({"bootstrap.servers": address})
-    admin.create_topics([NewTopic(name, 1, 1)])[name].result(PATIENCE)
+    admin.create_topics([NewTopic(name, 1, 1)])[name].result(TIMEOUT)
     return admin, address
 
 
@@ -94,7 +94,7 @@ def ends(server, kind, relieve):
     """Waits for an alarm, does what ends it, and waits for that; the metrics and robust-ctl tell the same."""
 
     def alarm():
-        (found,) = [one for one in Ctl(server.folder, server).json("alarms") if one["kind"] == kind]
+        (found,) = [one for one in Ctl(server.directory, server).json("alarms") if one["kind"] == kind]
         return found
 
     shown = f'robust_alarm{{alarm="{kind}"}}'
@@ -110,9 +110,9 @@ def ends(server, kind, relieve):
 
 def test_little_room_on_the_disk_is_alarming_until_less_is_asked_for(small):
     assert metric(small, 'robust_alarm{alarm="disk_space"}') == 0
-    with (small.folder / "other").open("wb") as other:
+    with (small.directory / "other").open("wb") as other:
         # Less than a tenth of the disk is left.
-        os.posix_fallocate(other.fileno(), 0, shutil.disk_usage(small.folder).free - (4 << 20))
+        os.posix_fallocate(other.fileno(), 0, shutil.disk_usage(small.directory).free - (4 << 20))
 
     def ask_for_less():
         with small.config.open("a") as config:
@@ -154,7 +154,7 @@ def test_each_protocol_is_refused_in_its_own_words_and_goes_on_when_there_is_roo
         {"bootstrap.servers": address, "group.id": "g", "auto.offset.reset": "earliest", "enable.auto.commit": False}
     )
     consumer.assign([confluent_kafka.TopicPartition("big.topic", 0, confluent_kafka.OFFSET_BEGINNING)])
-    message = consumer.poll(PATIENCE)
+    message = consumer.poll(TIMEOUT)
     assert message is not None and message.error() is None and message.value() == BODY
     consumer.close()
 
@@ -172,7 +172,7 @@ def test_each_protocol_is_refused_in_its_own_words_and_goes_on_when_there_is_roo
             {"bootstrap.servers": address, "acks": "all", "message.send.max.retries": 0, "delivery.timeout.ms": 5000}
         )
         producer.produce("big.topic", BODY, on_delivery=lambda error, _: outcome.append(error))
-        producer.flush(PATIENCE)
+        producer.flush(TIMEOUT)
         return outcome[0] is not None and outcome[0].code() == confluent_kafka.KafkaError.KAFKA_STORAGE_ERROR
 
     def amqp_refuses():
@@ -189,7 +189,7 @@ def test_each_protocol_is_refused_in_its_own_words_and_goes_on_when_there_is_roo
     method, _, body = channel.basic_get("q")
     assert body == b"early"
     channel.basic_ack(method.delivery_tag)
-    with Bare(small.address("nats")) as nats:
+    with RawClient(small.address("nats")) as nats:
         nats.send(b"SUB inbox 1\r\n").ping()
         nats.send(b"PUB big.topic inbox 2\r\nhi\r\n")
         assert b"503" in nats.message()[3], "nobody took the request"
@@ -197,7 +197,7 @@ def test_each_protocol_is_refused_in_its_own_words_and_goes_on_when_there_is_roo
     # The operator makes room.
     filler.stop()
     where = confluent_kafka.TopicPartition("big.topic", 0, confluent_kafka.OFFSET_END)
-    admin.delete_records([where])[where].result(PATIENCE)
+    admin.delete_records([where])[where].result(TIMEOUT)
     wait_until(small.is_ready, "it goes on by itself", 60)
     with Client(small.address("mqtt")) as late:
         assert not late.publish("held/x", b"late", 1).is_failure
@@ -229,7 +229,7 @@ def test_an_older_mqtt_client_waits_and_its_acknowledgements_are_heard(small):
     assert old.ended.empty(), "and no end"
     filler.stop()
     where = confluent_kafka.TopicPartition("big.topic", 0, confluent_kafka.OFFSET_END)
-    admin.delete_records([where])[where].result(PATIENCE)
+    admin.delete_records([where])[where].result(TIMEOUT)
     wait_until(lambda: info.mid in old.published, "it is stored and acknowledged", 60)
     wait_until(lambda: b"waits" in [old.next().payload], "and delivered", 10)
     assert metric(small, "robust_broker_parked") == 0
@@ -277,11 +277,11 @@ def test_a_folder_that_turns_read_only_is_read_on_and_written_again_when_it_may_
         {"bootstrap.servers": address, "acks": "all", "message.send.max.retries": 0, "delivery.timeout.ms": 5000}
     )
     producer.produce("some.topic", b"no", on_delivery=lambda error, _: outcome.append(error))
-    producer.flush(PATIENCE)
+    producer.flush(TIMEOUT)
     assert outcome[0].code() == confluent_kafka.KafkaError.KAFKA_STORAGE_ERROR
     with pytest.raises(pika.exceptions.NackError):
         channel.basic_publish("", "q", b"no", lasting)
-    with Bare(server.address("nats")) as nats:
+    with RawClient(server.address("nats")) as nats:
         nats.send(b"SUB inbox 1\r\n").ping()
         nats.send(b"PUB some.topic inbox 2\r\nno\r\n")
         assert b"503" in nats.message()[3], "nobody took the request"
@@ -291,7 +291,7 @@ def test_a_folder_that_turns_read_only_is_read_on_and_written_again_when_it_may_
         {"bootstrap.servers": address, "group.id": "g", "enable.auto.commit": False}
     )
     consumer.assign([confluent_kafka.TopicPartition("some.topic", 0, confluent_kafka.OFFSET_BEGINNING)])
-    message = consumer.poll(PATIENCE)
+    message = consumer.poll(TIMEOUT)
     assert message is not None and message.error() is None and message.value() == b"early"
     consumer.close()
     with Client(server.address("mqtt")) as live:
@@ -354,7 +354,7 @@ def test_messages_that_live_in_memory_stay_within_the_budget(scarce):
 
 def test_memory_that_is_used_up_is_alarming_until_it_is_free(tmp_path):
     server = Server(tmp_path, more='\n[memory]\nbudget = "1MiB"\n')
-    with contextlib.closing(server), mqtt.Bare(server.address("mqtt")).connect() as sender:
+    with contextlib.closing(server), mqtt.RawClient(server.address("mqtt")).connect() as sender:
         # The server keeps what it has of a message while the last byte is missing.
         sender.send(mqtt.publish_packet("a", BODY * 10)[:-1])
         ends(server, "memory", sender.close)

@@ -7,7 +7,7 @@ from confluent_kafka import OFFSET_BEGINNING, TopicPartition
 from harness.kafka import finish, java
 from harness.mqtt import Client
 from harness.server import Server, run_cli
-from harness.waiting import PATIENCE
+from harness.waiting import TIMEOUT
 
 MODES = ("durable", "async", "memory")
 STREAMS = "".join(
@@ -36,7 +36,7 @@ def shown(server, topic, upto):
     consumer.assign([partition])
     found = {}
     while upto not in found.values():
-        message = consumer.poll(PATIENCE)
+        message = consumer.poll(TIMEOUT)
         assert message is not None, f"{found} and no {upto}"
         assert message.error() is None, message.error()
         found[message.offset()] = message.value()

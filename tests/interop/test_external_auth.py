@@ -23,11 +23,11 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 
 from harness import mqtt
 from harness.api import Api
-from harness.certificates import Authority
+from harness.certificates import CertificateAuthority
 from harness.kafka import finish, java
-from harness.rights import first_user
+from harness.probes import init_admin
 from harness.server import Server
-from harness.waiting import PATIENCE, wait_until
+from harness.waiting import TIMEOUT, wait_until
 
 ROLE = '[security]\nanonymous = "never"\nexternal_roles = ["anonymous"]\n'
 BAD, UNAVAILABLE = "Bad user name or password", "Server busy"
@@ -45,9 +45,9 @@ def refused(server, user, password, why=BAD):
 
 
 @contextlib.contextmanager
-def running(folder, more):
-    folder.mkdir(exist_ok=True)
-    server = Server(folder, more=ROLE + more)
+def running(directory, more):
+    directory.mkdir(exist_ok=True)
+    server = Server(directory, more=ROLE + more)
     try:
         yield server
         for secret in ("sesame", "tr0ub4dor"):
@@ -76,7 +76,7 @@ def test_a_password_file_is_read_again_when_it_changes(tmp_path):
 
 
 def test_a_user_of_the_file_makes_an_administrator_where_none_is_left(tmp_path):
-    first_user(tmp_path)
+    init_admin(tmp_path)
     file = tmp_path / "passwords"
     file.write_text(mosquitto_line("rescue", "tr0ub4dor"))
     more = f'[security]\nexternal_roles = ["admin"]\n[password_file]\npath = "{file}"\n'
@@ -91,7 +91,7 @@ def test_a_token_made_here_leaves_the_password_where_it_is(tmp_path):
     """Ada has a record here for her roles, and her password elsewhere."""
     file = tmp_path / "passwords"
     file.write_text(mosquitto_line("ada", "tr0ub4dor"))
-    password = first_user(tmp_path)
+    password = init_admin(tmp_path)
     with running(tmp_path, f'[password_file]\npath = "{file}"\n') as server:
         assert Api(server, "admin", password).ask("PUT", "users/ada", {"roles": ["anonymous"]})[0] == 200
         ada = Api(server, "ada", "tr0ub4dor")
@@ -104,15 +104,15 @@ def test_a_token_made_here_leaves_the_password_where_it_is(tmp_path):
 
 
 @contextlib.contextmanager
-def certifying(folder, name):
+def certifying(directory, name):
     """A server of which certificates name user, by this name, and tenant; `device` is such a certificate."""
-    authority = Authority(folder / "certificates")
+    authority = CertificateAuthority(directory / "certificates")
     own, own_key = authority.sign("server", "localhost", "DNS:localhost", "IP:127.0.0.1")
-    password = first_user(folder)
+    password = init_admin(directory)
     more = ROLE + f'certificate_user = "{name}"\ncertificate_tenant = true\n'
     more += f'[tls]\ncertificates = ["{own}"]\nkeys = ["{own_key}"]\n'
     more += f'client_authority = "{authority.ca}"\nclient_certificates = "optional"\n'
-    server = Server(folder, more=more, tls=True)
+    server = Server(directory, more=more, tls=True)
     try:
         server.authority, server.admin = authority, Api(server, "admin", password)
         server.device = authority.sign("client", "a pump", "DNS:device-7", organization="acme")
@@ -176,7 +176,7 @@ def test_a_certificate_logs_in_over_nats(certified):
     async def come(*certificate):
         address = "tls://%s:%d" % certified.tls_address("nats")
         context = certified.authority.context(*certificate)
-        return await nats.connect(address, tls=context, connect_timeout=PATIENCE, allow_reconnect=False)
+        return await nats.connect(address, tls=context, connect_timeout=TIMEOUT, allow_reconnect=False)
 
     async def run():
         client = await come(*certified.device)
@@ -258,7 +258,7 @@ def test_a_service_that_hangs_holds_up_nobody_else(tmp_path, key, asked):
             client(server, "ada", "tr0ub4dor").disconnect()
             assert not all(one.done() for one in waiting)
             for one in waiting:
-                one.result(PATIENCE)
+                one.result(TIMEOUT)
 
 
 KEYS = {
@@ -286,9 +286,9 @@ def token(alg="ES256", key=None, kid=None, seconds=60, **claims):
 def issuer(tmp_path_factory):
     with service(lambda _: key_set()) as web:
         more = f'[jwt]\nkeys = "{web.url}/keys"\nissuer = "test"\n'
-        folder = tmp_path_factory.mktemp("jwt")
-        password = first_user(folder)
-        with running(folder, more) as server:
+        directory = tmp_path_factory.mktemp("jwt")
+        password = init_admin(directory)
+        with running(directory, more) as server:
             server.web, server.admin = web, Api(server, "admin", password)
             yield server
 
@@ -314,7 +314,7 @@ def test_a_signed_token_makes_nothing_that_lasts_longer(issuer):
 @pytest.fixture(scope="module")
 def authority(tmp_path_factory):
     """One that the system does not know; `own` is a certificate for this machine."""
-    authority = Authority(tmp_path_factory.mktemp("authority"))
+    authority = CertificateAuthority(tmp_path_factory.mktemp("authority"))
     authority.own = authority.sign("own", "localhost", "DNS:localhost", "IP:127.0.0.1")
     return authority
 
@@ -341,7 +341,7 @@ def test_keys_in_a_file_are_read_again_when_a_token_names_another(tmp_path):
 def test_a_connection_ends_with_its_token(issuer):
     came = client(issuer, "ada", token(seconds=3))
     begun = time.monotonic()
-    came.ended.get(timeout=PATIENCE)
+    came.ended.get(timeout=TIMEOUT)
     assert 1 < time.monotonic() - begun < 6
 
 
@@ -357,7 +357,7 @@ class TokenClient:
                 "sasl.mechanism": "OAUTHBEARER",
                 "oauth_cb": lambda _: (make(), time.time() + seconds),
                 "error_cb": lambda error: self.told.append(error.str()),
-                "message.timeout.ms": int(PATIENCE * 1000),
+                "message.timeout.ms": int(TIMEOUT * 1000),
             }
         )
 
@@ -376,7 +376,7 @@ class TokenClient:
 def test_a_kafka_client_brings_a_token(issuer):
     with TokenClient(issuer, token) as good:
         good.produce()
-        assert good.producer.flush(PATIENCE) == 0 and good.outcomes == [None], good.told
+        assert good.producer.flush(TIMEOUT) == 0 and good.outcomes == [None], good.told
     with TokenClient(issuer, lambda: token(seconds=-60)) as ended:
         ended.produce()
         wait_until(lambda: ended.producer.poll(0.01) or ended.told, "the client is told")
@@ -400,7 +400,7 @@ def test_a_kafka_client_stays_with_one_token_after_the_other(issuer):
         while time.monotonic() < end:
             client.produce()
             time.sleep(0.1)
-        assert client.producer.flush(PATIENCE) == 0 and not any(client.outcomes), client.told
+        assert client.producer.flush(TIMEOUT) == 0 and not any(client.outcomes), client.told
         assert client.told == []
         assert counted(issuer, "robust_connections_accepted_total") == connections
         assert counted(issuer, "robust_logins_total") >= logins + 2
@@ -453,21 +453,21 @@ member: uid=ada,dc=example,dc=org
 @pytest.fixture(scope="module")
 def directory(tmp_path_factory, authority):
     """slapd on ports of its own; its `url`, and that over TLS."""
-    folder = tmp_path_factory.mktemp("slapd")
-    (folder / "db").mkdir()
+    directory = tmp_path_factory.mktemp("slapd")
+    (directory / "db").mkdir()
     schemas = "".join(f"include /etc/ldap/schema/{name}.schema\n" for name in ("core", "cosine", "inetorgperson"))
-    (folder / "slapd.conf").write_text(
-        f"{schemas}modulepath /usr/lib/ldap\nmoduleload back_mdb\npidfile {folder}/pid\ndatabase mdb\n"
-        f'suffix "dc=example,dc=org"\nrootdn "cn=root,dc=example,dc=org"\nrootpw sesame\ndirectory {folder}/db\n'
+    (directory / "slapd.conf").write_text(
+        f"{schemas}modulepath /usr/lib/ldap\nmoduleload back_mdb\npidfile {directory}/pid\ndatabase mdb\n"
+        f'suffix "dc=example,dc=org"\nrootdn "cn=root,dc=example,dc=org"\nrootpw sesame\ndirectory {directory}/db\n'
         f"TLSCertificateFile {authority.own[0]}\nTLSCertificateKeyFile {authority.own[1]}\n"
     )
-    (folder / "people.ldif").write_text(LDIF)
-    subprocess.run(["/usr/sbin/slapadd", "-f", folder / "slapd.conf", "-l", folder / "people.ldif"], check=True, capture_output=True)
+    (directory / "people.ldif").write_text(LDIF)
+    subprocess.run(["/usr/sbin/slapadd", "-f", directory / "slapd.conf", "-l", directory / "people.ldif"], check=True, capture_output=True)
     with socket.create_server(("127.0.0.1", 0)) as free, socket.create_server(("127.0.0.1", 0)) as other:
         port, tls_port = (one.getsockname()[1] for one in (free, other))
     found = SimpleNamespace(url=f"ldap://127.0.0.1:{port}", tls_url=f"ldaps://127.0.0.1:{tls_port}")
-    with (folder / "log").open("wb") as log:
-        process = subprocess.Popen(["/usr/sbin/slapd", "-f", folder / "slapd.conf", "-h", f"{found.url} {found.tls_url}", "-d", "0"], stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+    with (directory / "log").open("wb") as log:
+        process = subprocess.Popen(["/usr/sbin/slapd", "-f", directory / "slapd.conf", "-h", f"{found.url} {found.tls_url}", "-d", "0"], stdin=subprocess.DEVNULL, stdout=log, stderr=log)
 
     def answers():
         with contextlib.suppress(OSError), socket.create_connection(("127.0.0.1", port), 1):
@@ -515,7 +515,7 @@ def test_a_directory_that_hangs_holds_up_nobody_else(tmp_path):
     file = tmp_path / "passwords"
     file.write_text(mosquitto_line("ada", "tr0ub4dor"))
     with socket.create_server(("127.0.0.1", 0)) as mute, ThreadPoolExecutor(40) as others:
-        mute.settimeout(PATIENCE)
+        mute.settimeout(TIMEOUT)
         url = "ldap://127.0.0.1:%d" % mute.getsockname()[1]
         more = f'[password_file]\npath = "{file}"\n[ldap]\nurl = "{url}"\n{TEMPLATE}'
         with running(tmp_path, more) as server:
@@ -526,4 +526,4 @@ def test_a_directory_that_hangs_holds_up_nobody_else(tmp_path):
             for connection in (mute, *(accepted for accepted, _ in asked)):
                 connection.close()
             for one in waiting:
-                one.result(PATIENCE)
+                one.result(TIMEOUT)

@@ -10,10 +10,10 @@ import pytest
 
 from harness import amqp, mqtt
 from harness.config import PROTOCOLS
-from harness.kafka import Wire
+from harness.kafka import RawClient
 from harness.mqtt import Client
-from harness.nats import Bare as NatsBare
-from harness.waiting import PATIENCE, wait_until
+from harness.nats import RawClient as RawNatsClient
+from harness.waiting import TIMEOUT, wait_until
 
 TLS_HELLO = bytes.fromhex("16030100c8010000c40303") + bytes(198)
 HELLOS = {
@@ -35,7 +35,7 @@ HUGE = {
 
 def say(address, data, half_close=False):
     """Sends bytes and reads until the peer closes; what it said, and whether it closed."""
-    with socket.create_connection(address, PATIENCE) as peer:
+    with socket.create_connection(address, TIMEOUT) as peer:
         try:
             peer.sendall(data)
             if half_close:
@@ -76,8 +76,8 @@ class Undisturbed:
         try:
             with (
                 Client(self.server.address("mqtt")) as client,
-                NatsBare(self.server.address("nats")) as nats,
-                Wire(self.server.address("kafka")) as kafka,
+                RawNatsClient(self.server.address("nats")) as nats,
+                RawClient(self.server.address("kafka")) as kafka,
             ):
                 client.subscribe(f"calm/{self.token}", 1)
                 while not self.stopping.is_set():
@@ -180,7 +180,7 @@ def test_endless_properties_end_at_a_limit(ours, token):
     topic = mqtt.text(f"flood/{token}")
     with Undisturbed(ours, token):
         for _ in range(20):
-            with mqtt.Bare(ours.address("mqtt")) as bare:
+            with mqtt.RawClient(ours.address("mqtt")) as bare:
                 bare.connect(5).send(mqtt.packet(0x30, topic + size + block)).send(b"\xc0\0")
                 answer = bare.packet()
                 assert answer is None or answer[0] in (0xE0, 0xD0), answer
@@ -204,14 +204,14 @@ def test_broken_amqp_frames_get_amqps_own_errors(ours, token):
     address = ours.address("amqp")
     with Undisturbed(ours, token):
         for _ in range(20):
-            with amqp.Bare(address) as bare:
+            with amqp.RawClient(address) as bare:
                 bare.handshake().open_channel()
                 # queue.declare whose table claims four gigabytes
                 table = struct.pack(">I", 0xFFFFFFF0)
                 bare.send(amqp.method(1, 50, 10, b"\0\0" + amqp.short("q") + b"\0" + table))
                 code, text = bare.closed_with()
                 assert code in (501, 502, 505, 541), (code, text)
-            with amqp.Bare(address) as bare:
+            with amqp.RawClient(address) as bare:
                 bare.handshake().open_channel()
                 # a header that announces more than any message may have, and no end of bodies
                 bare.send(amqp.method(1, 60, 40, b"\0\0" + amqp.short("") + amqp.short("q") + b"\0"))
@@ -225,7 +225,7 @@ def test_one_byte_per_second_holds_up_nobody_and_takes_no_memory(ours, token):
     slow = []
     for protocol in PROTOCOLS:
         for _ in range(50):
-            peer = socket.create_connection(ours.address(protocol), PATIENCE)
+            peer = socket.create_connection(ours.address(protocol), TIMEOUT)
             slow.append((peer, HELLOS[protocol]))
     with Undisturbed(ours, token):
         for second in range(5):
@@ -242,7 +242,7 @@ def test_one_byte_per_second_holds_up_nobody_and_takes_no_memory(ours, token):
 
 
 def test_a_large_packet_that_comes_byte_by_byte_is_cut(ours, token):
-    with socket.create_connection(ours.address("mqtt"), PATIENCE) as peer:
+    with socket.create_connection(ours.address("mqtt"), TIMEOUT) as peer:
         peer.sendall(mqtt.connect_packet(4, token, keepalive=1))
         assert peer.recv(4) == b"\x20\x02\0\0"
         peer.sendall(mqtt.packet(0x30, mqtt.text(token) + bytes(100_000))[:5_000])
@@ -257,7 +257,7 @@ def test_a_thousand_connections_that_say_nothing_are_let_go(ours, token):
     with Undisturbed(ours, token):
         for protocol in PROTOCOLS:
             for _ in range(250):
-                idle.append(socket.create_connection(ours.address(protocol), PATIENCE))
+                idle.append(socket.create_connection(ours.address(protocol), TIMEOUT))
     for peer in idle:
         peer.close()
     with Undisturbed(ours, token):
@@ -266,7 +266,7 @@ def test_a_thousand_connections_that_say_nothing_are_let_go(ours, token):
 
 def test_a_reader_that_does_not_read_is_bounded(ours, token):
     """A subscriber with a full socket: what it cannot take is not kept without end."""
-    with NatsBare(ours.address("nats")) as stuck, NatsBare(ours.address("nats")) as publisher:
+    with RawNatsClient(ours.address("nats")) as stuck, RawNatsClient(ours.address("nats")) as publisher:
         stuck.socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4_096)
         stuck.send(f"SUB stuck.{token} 1\r\n").ping()
         before = ours.rss_bytes()

@@ -16,7 +16,7 @@ from harness.kafka import (
     BY_KEY,
     CODECS,
     Lines,
-    Wire,
+    RawClient,
     batch,
     create_topic,
     fetch,
@@ -27,7 +27,7 @@ from harness.kafka import (
     kcat,
     produce,
 )
-from harness.waiting import PATIENCE, wait_until
+from harness.waiting import TIMEOUT, wait_until
 
 PROTOCOL = "kafka"
 CONSOLE_PRODUCER = "org.apache.kafka.tools.ConsoleProducer"
@@ -60,7 +60,7 @@ def send(address, topic, values, **more):
     for value in values:
         arguments = value if isinstance(value, dict) else {"value": value}
         client.produce(topic, on_delivery=report, **arguments)
-    assert client.flush(PATIENCE) == 0
+    assert client.flush(TIMEOUT) == 0
     assert len(delivered) == len(values)
     return delivered
 
@@ -91,7 +91,7 @@ def take(consumer, count, seconds=20):
 
 def create(address, topic, partitions=1):
     client = AdminClient({"bootstrap.servers": bootstrap(address)})
-    client.create_topics([NewTopic(topic, partitions, 1)])[topic].result(PATIENCE)
+    client.create_topics([NewTopic(topic, partitions, 1)])[topic].result(TIMEOUT)
 
 
 @pytest.mark.parametrize("codec", CODECS)
@@ -117,7 +117,7 @@ def test_kafka_python_reads_what_it_wrote_in_each_codec(address, token, codec):
         bootstrap_servers=bootstrap(address), compression_type=None if codec == "none" else codec, linger_ms=20
     )
     futures = [client.send(token, value) for value in values]
-    assert [future.get(PATIENCE).offset for future in futures] == list(range(100))
+    assert [future.get(TIMEOUT).offset for future in futures] == list(range(100))
     client.close()
     consumer = kafka.KafkaConsumer(
         token, bootstrap_servers=bootstrap(address), auto_offset_reset="earliest", consumer_timeout_ms=10_000, **LOOKS_AGAIN
@@ -157,8 +157,8 @@ def test_keys_headers_tombstones_and_timestamps_are_kept(address, token):
 def test_offsets_are_found_by_time_and_at_both_ends(address, token):
     send(address, token, [{"value": b"%d" % n, "timestamp": 1_000_000 + 1_000 * n} for n in range(10)])
     consumer = reader(address, token)
-    assert consumer.get_watermark_offsets(confluent_kafka.TopicPartition(token, 0), PATIENCE) == (0, 10)
-    found = consumer.offsets_for_times([confluent_kafka.TopicPartition(token, 0, 1_004_500)], PATIENCE)
+    assert consumer.get_watermark_offsets(confluent_kafka.TopicPartition(token, 0), TIMEOUT) == (0, 10)
+    found = consumer.offsets_for_times([confluent_kafka.TopicPartition(token, 0, 1_004_500)], TIMEOUT)
     assert found[0].offset == 5
     consumer.close()
 
@@ -238,7 +238,7 @@ def test_a_group_goes_on_where_it_committed(address, token):
     )
     consumer.close()
     consumer = reader(address, token)
-    committed = consumer.committed([confluent_kafka.TopicPartition(token, 0)], PATIENCE)
+    committed = consumer.committed([confluent_kafka.TopicPartition(token, 0)], TIMEOUT)
     assert committed[0].offset == 4
     assert committed[0].metadata == "note"
     consumer.subscribe([token])
@@ -277,7 +277,7 @@ def test_an_idempotent_producer_writes_each_record_once(address, token):
     values = [b"%d" % n for n in range(2_000)]
     delivered = send(address, token, values, **{"enable.idempotence": True, "linger.ms": 1})
     assert [m.offset() for m in delivered] == list(range(2_000))
-    with Wire(address) as wire:
+    with RawClient(address) as wire:
         identity = wire.call(
             "InitProducerId", 1, transactional_id=None, transaction_timeout_ms=60_000
         )
@@ -296,7 +296,7 @@ def test_an_idempotent_producer_writes_each_record_once(address, token):
 
 def test_a_gzip_batch_is_fetched_back_but_for_offset_and_epoch(address, token):
     data = batch([(b"k%d" % n, b"value " * 50, [("h", b"x")]) for n in range(100)], "gzip")
-    with Wire(address) as wire:
+    with RawClient(address) as wire:
         create_topic(wire, token)
         assert produce(wire, token, batch([(None, b"before", [])])).base_offset == 0
         assert produce(wire, token, data).base_offset == 1
@@ -309,7 +309,7 @@ def test_a_gzip_batch_is_fetched_back_but_for_offset_and_epoch(address, token):
 
 
 def test_a_fetch_on_two_partitions_wakes_within_100_ms(address, token):
-    with Wire(address) as waiter, Wire(address) as writer:
+    with RawClient(address) as waiter, RawClient(address) as writer:
         create_topic(writer, token, 2)
         delays = {0: [], 1: []}
         for partition in (0, 1, 1, 0):
@@ -332,7 +332,7 @@ def test_a_fetch_on_two_partitions_wakes_within_100_ms(address, token):
             assert not answered, "nothing new: the fetch waits"
             begin = time.monotonic()
             assert produce(writer, token, batch([(None, b"wake", [])]), partition=partition).error_code == 0
-            thread.join(PATIENCE)
+            thread.join(TIMEOUT)
             answer, at = answered[0]
             parts = {p.partition_index: p.records for p in answer.responses[0].partitions}
             assert parts[partition] and not parts.get(1 - partition)
@@ -342,7 +342,7 @@ def test_a_fetch_on_two_partitions_wakes_within_100_ms(address, token):
 
 
 def test_a_fetch_without_data_answers_when_its_wait_is_over(address, token):
-    with Wire(address) as wire:
+    with RawClient(address) as wire:
         create_topic(wire, token)
         begin = time.monotonic()
         answer = fetch(wire, token, 0, wait_ms=300)
@@ -354,7 +354,7 @@ def test_a_fetch_without_data_answers_when_its_wait_is_over(address, token):
 def test_an_unknown_topic_is_reported(address, token):
     consumer = reader(address, token, **{"allow.auto.create.topics": False})
     with pytest.raises(confluent_kafka.KafkaException) as caught:
-        consumer.get_watermark_offsets(confluent_kafka.TopicPartition(token, 0), PATIENCE)
+        consumer.get_watermark_offsets(confluent_kafka.TopicPartition(token, 0), TIMEOUT)
     consumer.close()
     assert caught.value.args[0].code() in (
         confluent_kafka.KafkaError.UNKNOWN_TOPIC_OR_PART,
@@ -367,9 +367,9 @@ def test_a_transactional_id_is_refused(ours, token):
     address = ours.address("kafka")
     client = producer(address, **{"transactional.id": token})
     with pytest.raises(confluent_kafka.KafkaException) as caught:
-        client.init_transactions(PATIENCE)
+        client.init_transactions(TIMEOUT)
     assert caught.value.args[0].fatal() or not caught.value.args[0].retriable()
-    with Wire(address) as wire:
+    with RawClient(address) as wire:
         answer = wire.call("InitProducerId", 1, transactional_id=token, transaction_timeout_ms=1_000)
         assert answer.error_code in (53, 42, 35, 48), answer.error_code
 
@@ -377,15 +377,15 @@ def test_a_transactional_id_is_refused(ours, token):
 def test_topics_are_created_described_and_deleted(address, token):
     client = AdminClient({"bootstrap.servers": bootstrap(address)})
     create(address, token, 3)
-    listed = client.list_topics(timeout=PATIENCE).topics[token]
+    listed = client.list_topics(timeout=TIMEOUT).topics[token]
     assert sorted(listed.partitions) == [0, 1, 2]
     futures = client.create_topics([NewTopic(token, 3, 1)])
     with pytest.raises(confluent_kafka.KafkaException) as caught:
-        futures[token].result(PATIENCE)
+        futures[token].result(TIMEOUT)
     assert caught.value.args[0].code() == confluent_kafka.KafkaError.TOPIC_ALREADY_EXISTS
     send(address, token, [b"x"])
-    client.delete_topics([token])[token].result(PATIENCE)
-    wait_until(lambda: token not in client.list_topics(timeout=PATIENCE).topics, "the topic is gone")
+    client.delete_topics([token])[token].result(TIMEOUT)
+    wait_until(lambda: token not in client.list_topics(timeout=TIMEOUT).topics, "the topic is gone")
     create(address, token, 1)
     assert [m.offset() for m in send(address, token, [b"y"])] == [0]
 
@@ -398,7 +398,7 @@ def test_committed_offsets_end_with_their_topic(address, token):
     consumer.subscribe([token])
     take(consumer, 20)
     consumer.commit(asynchronous=False)
-    client.delete_topics([token])[token].result(PATIENCE)
+    client.delete_topics([token])[token].result(TIMEOUT)
     # It still runs, and goes on committing.
     with pytest.raises(confluent_kafka.KafkaException):
         offset = confluent_kafka.TopicPartition(token, 0, 20)
@@ -418,7 +418,7 @@ def test_a_topic_id_is_stable_and_new_after_deletion(address, token):
         answer = wire.call("Metadata", 12, topics=[topic], allow_auto_topic_creation=False)
         return answer.topics[0].topic_id if answer.topics[0].error_code == 0 else None
 
-    with Wire(address) as wire:
+    with RawClient(address) as wire:
         create_topic(wire, token)
         first = wait_until(lambda: topic_id(wire), "the topic is known")
         assert topic_id(wire) == first
@@ -544,7 +544,7 @@ NEEDED_KEYS = {0, 1, 2, 3, 8, 9, 10, 11, 12, 13, 14, 15, 16, 18, 19, 20, 22}
 
 
 def test_every_advertised_key_and_version_gets_a_well_formed_answer(server, address, token):
-    with Wire(address) as wire:
+    with RawClient(address) as wire:
         ranges = {
             api.api_key: (api.min_version, api.max_version)
             for api in wire.call("ApiVersions", 2).api_keys
@@ -572,7 +572,7 @@ def test_every_advertised_key_and_version_gets_a_well_formed_answer(server, addr
                 if key == 11 and filler:
                     values |= {"session_timeout_ms": 6_000, "rebalance_timeout_ms": 100, "member_id": ""}
                 request = request_class(version=version, **values)
-                with Wire(address) as wire:
+                with RawClient(address) as wire:
                     wire.socket.settimeout(30)
                     try:
                         wire.receive(wire.send_request(request))
@@ -583,7 +583,7 @@ def test_every_advertised_key_and_version_gets_a_well_formed_answer(server, addr
 
 
 def test_an_unknown_version_of_api_versions_is_answered_in_version_0(address):
-    with Wire(address) as wire:
+    with RawClient(address) as wire:
         # [key 18][version 99][correlation 7][client id "x"][no tags][some body]
         wire.socket.sendall(struct.pack(">ihhih", 14, 18, 99, 7, 1) + b"x\0\0\0")
         (size,) = struct.unpack(">i", wire.exactly(4))
@@ -599,7 +599,7 @@ def test_an_unfetchable_or_corrupt_batch_is_refused(address, token):
     corrupt[-1] ^= 1
     old_magic = bytearray(good)
     old_magic[16] = 1
-    with Wire(address) as wire:
+    with RawClient(address) as wire:
         create_topic(wire, token)
         assert produce(wire, token, bytes(corrupt)).error_code in (2, 87)
         assert produce(wire, token, bytes(old_magic)).error_code in (2, 43, 76, 87)
@@ -611,7 +611,7 @@ def test_a_batch_over_the_limit_is_refused(address, token):
     client = producer(address, **{"message.max.bytes": 4_000_000})
     outcome = []
     client.produce(token, b"\xa5" * 1_500_000, on_delivery=lambda error, _: outcome.append(error))
-    assert client.flush(PATIENCE) == 0
+    assert client.flush(TIMEOUT) == 0
     assert outcome[0].code() == confluent_kafka.KafkaError.MSG_SIZE_TOO_LARGE
     assert send(address, token, [b"small"])[0].offset() == 1
 
@@ -631,7 +631,7 @@ def test_acknowledged_records_and_commits_survive_kill_9(own_server, token):
     consumer.close()
     own_server.start()
     consumer = reader(address, token)
-    committed = consumer.committed([confluent_kafka.TopicPartition(token, p) for p in (0, 1)], PATIENCE)
+    committed = consumer.committed([confluent_kafka.TopicPartition(token, p) for p in (0, 1)], TIMEOUT)
     assert [c.offset for c in committed] == [30, 31]
     consumer.subscribe([token])
     got = take(consumer, 20 + 19)
@@ -644,7 +644,7 @@ def test_acknowledged_records_and_commits_survive_kill_9(own_server, token):
 
 def test_an_idempotent_producer_survives_kill_9_without_duplicates(own_server, token):
     address = own_server.address("kafka")
-    with Wire(address) as wire:
+    with RawClient(address) as wire:
         create_topic(wire, token)
         identity = wire.call("InitProducerId", 1, transactional_id=None, transaction_timeout_ms=60_000)
         data = [
@@ -654,7 +654,7 @@ def test_an_idempotent_producer_survives_kill_9_without_duplicates(own_server, t
         assert produce(wire, token, data[0]).base_offset == 0
         assert produce(wire, token, data[1]).base_offset == 1
     own_server.kill_and_restart()
-    with Wire(address) as wire:
+    with RawClient(address) as wire:
         again = produce(wire, token, data[1])
         assert (again.error_code, again.base_offset) in ((0, 1), (46, -1))
         assert produce(wire, token, data[2]).base_offset == 2

@@ -5,7 +5,7 @@ from confluent_kafka.admin import AdminClient
 
 from harness.api import Api
 from harness.kafka import finish, java, kcat
-from harness.rights import Mqtt, first_user
+from harness.probes import MqttProbe, init_admin
 from harness.server import Server
 
 ACLS = "org.apache.kafka.tools.AclCommand"
@@ -14,11 +14,11 @@ CONFIGS = "kafka.admin.ConfigCommand"
 
 @pytest.fixture(scope="module")
 def world(tmp_path_factory):
-    folder = tmp_path_factory.mktemp("kafka-admin")
-    password = first_user(folder)
-    server = Server(folder)
+    directory = tmp_path_factory.mktemp("kafka-admin")
+    password = init_admin(directory)
+    server = Server(directory)
     server.admin = Api(server, "admin", password)
-    login = folder / "admin.properties"
+    login = directory / "admin.properties"
     login.write_text(
         "security.protocol=SASL_PLAINTEXT\nsasl.mechanism=PLAIN\nsasl.jaas.config="
         "org.apache.kafka.common.security.plain.PlainLoginModule required "
@@ -73,21 +73,21 @@ def test_a_user_is_made_given_a_right_and_has_it_taken_away(world):
 def test_a_user_of_kafka_is_one_of_mqtt(world):
     scram = "SCRAM-SHA-512=[iterations=4096,password=the-same-one]"
     world.run(CONFIGS, "--alter", "--add-config", scram, "--entity-type", "users", "--entity-name", "eve")
-    assert not Mqtt(world.address("mqtt"), "eve", "the-same-one").publish("a")
+    assert not MqttProbe(world.address("mqtt"), "eve", "the-same-one").publish("a")
     status, body = world.admin.ask("PUT", "users/eve", {"grants": ["allow publish subject a"]})
     assert status < 300, body
-    assert Mqtt(world.address("mqtt"), "eve", "the-same-one").publish("a")
+    assert MqttProbe(world.address("mqtt"), "eve", "the-same-one").publish("a")
 
 
 def test_a_password_that_kafka_replaces_works_nowhere_any_more(world):
     assert world.admin.ask("PUT", "users/gus", {"grants": ["allow publish subject a"]})[0] < 300
     assert world.admin.ask("PUT", "users/gus/password", {"password": "the old one"})[0] < 300
-    assert Mqtt(world.address("mqtt"), "gus", "the old one").publish("a")
+    assert MqttProbe(world.address("mqtt"), "gus", "the old one").publish("a")
     scram = "SCRAM-SHA-512=[iterations=4096,password=the-new-one]"
     world.run(CONFIGS, "--alter", "--add-config", scram, "--entity-type", "users", "--entity-name", "gus")
-    assert Mqtt(world.address("mqtt"), "gus", "the-new-one").publish("a")
+    assert MqttProbe(world.address("mqtt"), "gus", "the-new-one").publish("a")
     with pytest.raises(AssertionError):
-        Mqtt(world.address("mqtt"), "gus", "the old one")
+        MqttProbe(world.address("mqtt"), "gus", "the old one")
     assert Api(world, "gus", "the old one").ask("GET", "whoami")[0] == 401
 
 

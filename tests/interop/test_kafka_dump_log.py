@@ -6,7 +6,7 @@ import struct
 
 import pytest
 
-from harness.filled import Filled, is_another_engine
+from harness.populated import Filled, is_another_engine
 from harness.kafka import CODECS, batch, java
 
 PROTOCOL = "kafka"
@@ -57,11 +57,11 @@ def test_the_tool_says_the_same_of_a_file_that_is_not_ours(tmp_path):
     assert "isvalid: false" in lines[2], "it does look"
 
 
-def judged(path, folder):
+def judged(path, directory):
     """What Kafka's tool reads in a segment file: [(first, last, count, codec)], {offset: (key, value)}."""
     base = path.name.split(".")[0]
     assert re.fullmatch(r"\d{20}", base), path.name
-    copy = folder / f"{base}.log"
+    copy = directory / f"{base}.log"
     shutil.copyfile(path, copy)
     lines, complaints = dumped(copy)
     assert complaints == first_file_note(copy), complaints

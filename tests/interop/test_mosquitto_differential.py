@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from harness.beside import Mosquitto, compare
-from harness.sequences import VERSIONS, Random, written
+from harness.differential import Mosquitto, compare
+from harness.mqtt_sequences import VERSIONS, Random, written
 from harness.server import Server
 
 PAGE = Path(__file__).resolve().parents[2] / "docs/conformance/mosquitto.md"

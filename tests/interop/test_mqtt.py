@@ -5,13 +5,13 @@ import struct
 
 import pytest
 
-from harness.beside import Mosquitto
+from harness.differential import Mosquitto
 from harness.mqtt import (
     V5,
     V31,
     V311,
     VERSIONS,
-    Bare,
+    RawClient,
     Client,
     MosquittoSub,
     auth_packet,
@@ -25,7 +25,7 @@ from harness.mqtt import (
 )
 from harness.scram import Scram
 from harness.server import Server, run_cli
-from harness.waiting import PATIENCE, let_time_pass, wait_until
+from harness.waiting import TIMEOUT, let_time_pass, wait_until
 
 PROTOCOL = "mqtt"
 
@@ -111,7 +111,7 @@ def test_many_messages_keep_their_order_and_come_once(address, token, version):
             infos = [publisher.paho.publish(token, b"%d" % n, qos) for n in range(500)]
             assert [m.payload for m in subscriber.take(500)] == [b"%d" % n for n in range(500)]
             for info in infos:
-                info.wait_for_publish(PATIENCE)
+                info.wait_for_publish(TIMEOUT)
         publisher.publish(token, b"end", 2)
         assert subscriber.next().payload == b"end"
 
@@ -360,7 +360,7 @@ def test_a_client_without_a_name_gets_one_that_no_other_session_has(address):
 
 @pytest.mark.parametrize("version", [4, 5], ids=["3.1.1", "5"])
 def test_a_second_connection_with_the_same_id_takes_over(server, address, token, version):
-    with Bare(address) as first:
+    with RawClient(address) as first:
         first.connect(version, token, flags=0)
         first.send(subscribe_packet(token, 1, 1, version))
         assert first.packet()[0] == 0x90
@@ -473,7 +473,7 @@ def test_a_publish_without_subscribers_says_so(address, token):
 
 
 def test_a_repeated_qos_2_publish_is_delivered_once(address, token):
-    with Client(address, V311) as watcher, Bare(address) as bare:
+    with Client(address, V311) as watcher, RawClient(address) as bare:
         watcher.subscribe(token, 2)
         bare.connect(4, f"bare-{token}")
         bare.send(publish_packet(token, b"once", 2, 9, 4))
@@ -490,7 +490,7 @@ def test_a_repeated_qos_2_publish_is_delivered_once(address, token):
 
 def test_an_unacknowledged_message_comes_again_after_reconnecting(address, token):
     def bare_session():
-        return Bare(address).connect(4, token, flags=0)
+        return RawClient(address).connect(4, token, flags=0)
 
     with bare_session() as bare, Client(address) as publisher:
         bare.send(subscribe_packet(token, 1, 1, 4))
@@ -505,16 +505,16 @@ def test_an_unacknowledged_message_comes_again_after_reconnecting(address, token
 
 
 def test_a_silent_client_is_disconnected_after_one_and_a_half_keep_alives(address):
-    with Bare(address) as bare:
+    with RawClient(address) as bare:
         bare.connect(5, keepalive=1)
         assert bare.packet() == (0xE0, b"\x8d\x00") or bare.packet() is None
-    with Bare(address) as bare:
+    with RawClient(address) as bare:
         bare.connect(4, keepalive=1)
         assert bare.packet() is None
 
 
 def test_pings_are_answered(address):
-    with Bare(address) as bare:
+    with RawClient(address) as bare:
         assert bare.connect(5).send(b"\xc0\0").packet() == (0xD0, b"")
 
 
@@ -538,7 +538,7 @@ def test_a_client_proves_itself_by_scram_and_again_later(tmp_path, method):
         return bare.send(auth_packet(0x18, own("AUTH", scram.final(challenge.AuthenticationData)))).packet()
 
     try:
-        with Bare(server.address("mqtt")) as bare:
+        with RawClient(server.address("mqtt")) as bare:
             scram = Scram(method, "admin", "correct horse")
             bare.send(connect_packet(client_id="prover", own=own("CONNECT", scram.first)))
             first, body = answer(bare, scram)
@@ -561,7 +561,7 @@ def test_a_client_proves_itself_by_scram_and_again_later(tmp_path, method):
             first, body = answer(bare, scram)
             assert (first, body[0]) == (0xE0, 0x87), "DISCONNECT, not authorized"
             assert bare.packet() is None
-        with Bare(server.address("mqtt")) as bare:
+        with RawClient(server.address("mqtt")) as bare:
             scram = Scram(method, "nobody", "wrong")
             bare.send(connect_packet(own=own("CONNECT", scram.first)))
             first, body = answer(bare, scram)
@@ -590,7 +590,7 @@ MALFORMED = {
 
 @pytest.mark.parametrize("what", MALFORMED)
 def test_a_malformed_packet_ends_the_connection_with_a_reason(address, what):
-    with Bare(address) as bare:
+    with RawClient(address) as bare:
         bare.connect(5).send(MALFORMED[what])
         answer = bare.packet()
         if what == "filter with # in the middle" and answer is not None and answer[0] == 0x90:
@@ -601,21 +601,21 @@ def test_a_malformed_packet_ends_the_connection_with_a_reason(address, what):
             assert first == 0xE0, answer
             assert body[0] in (0x81, 0x82, 0x8F, 0x90, 0x94), hex(body[0])
             assert bare.packet() is None
-    with Bare(address) as bare:
+    with RawClient(address) as bare:
         bare.connect(4).send(b"\x00\x00")
         assert bare.packet() is None, "3.1.1 has no DISCONNECT from the server"
 
 
 def test_malformed_packets_of_v5_get_a_disconnect_packet(ours):
     for what, expected in (("reserved packet type", 0x81), ("second CONNECT", 0x82), ("unknown property", 0x81)):
-        with Bare(ours.address("mqtt")) as bare:
+        with RawClient(ours.address("mqtt")) as bare:
             bare.connect(5).send(MALFORMED[what])
             first, body = bare.packet()
             assert (first, body[0]) == (0xE0, expected), what
 
 
 def test_an_unknown_protocol_version_is_refused(address):
-    with Bare(address) as bare:
+    with RawClient(address) as bare:
         bare.send(connect_packet(9))
         answer = bare.packet()
         assert answer is None or answer[1][1] in (0x01, 0x84)
@@ -626,7 +626,7 @@ def test_a_message_over_the_limit_is_refused_in_v5_terms(ours, token):
     with Client(ours.address("mqtt")) as client:
         limit = client.properties.MaximumPacketSize
         assert limit >= 1024 * 1024
-    with Bare(ours.address("mqtt")) as bare:
+    with RawClient(ours.address("mqtt")) as bare:
         bare.connect(5)
         bare.send(packet(0x30, b"\0\x01a\0" + bytes(limit)))
         first, body = bare.packet()
@@ -634,7 +634,7 @@ def test_a_message_over_the_limit_is_refused_in_v5_terms(ours, token):
 
 
 def test_the_servers_receive_maximum_is_enforced(ours, token):
-    with Bare(ours.address("mqtt")) as bare:
+    with RawClient(ours.address("mqtt")) as bare:
         bare.send(connect_packet(5, token))
         first, body = bare.packet()
         assert first == 0x20
@@ -649,7 +649,7 @@ def test_the_servers_receive_maximum_is_enforced(ours, token):
 
 def test_the_clients_receive_maximum_is_respected(address, token):
     body = b"\0\x04MQTT\x05\x02\0\x3c\x03\x21\0\x02" + struct.pack("!H", len(token)) + token.encode()
-    with Bare(address) as bare, Client(address) as publisher:
+    with RawClient(address) as bare, Client(address) as publisher:
         bare.send(packet(0x10, body))
         assert bare.packet()[0] == 0x20
         bare.send(subscribe_packet(token, 1))
@@ -711,12 +711,12 @@ def test_unfinished_qos_2_exchanges_survive_kill_9(own_server, token):
     address = own_server.address("mqtt")
     with Client(address, V311, f"w-{token}", False) as watcher:
         watcher.subscribe(token, 2)
-    with Bare(address) as bare:
+    with RawClient(address) as bare:
         bare.connect(4, f"p-{token}", flags=0)
         bare.send(publish_packet(token, b"once", 2, 7, 4))
         assert bare.packet() == (0x50, b"\0\x07")
         own_server.kill_and_restart()
-    with Bare(address) as bare:
+    with RawClient(address) as bare:
         bare.connect(4, f"p-{token}", flags=0)
         bare.send(publish_packet(token, b"once", 2, 7, 4, dup=True))
         assert bare.packet() == (0x50, b"\0\x07")
@@ -733,7 +733,7 @@ def test_a_member_of_a_share_finishes_its_qos_2_messages_after_kill_9(own_server
     address = own_server.address("mqtt")
 
     def member(name):
-        return Bare(address).connect(4, f"{name}-{token}", flags=0)
+        return RawClient(address).connect(4, f"{name}-{token}", flags=0)
 
     def joins(bare):
         assert bare.send(subscribe_packet(f"$share/g/{token}", 2, 1, 4)).packet()[0] == 0x90

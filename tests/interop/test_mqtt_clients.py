@@ -10,7 +10,7 @@ import pytest
 
 from harness.kafka import cache
 from harness.mqtt import V5, Client
-from harness.waiting import PATIENCE
+from harness.waiting import TIMEOUT
 
 PROTOCOL = "mqtt"
 PROGRAMS = Path(__file__).parent / "clients"
@@ -46,7 +46,7 @@ class Echo:
         for line in self.process.stdout:
             self.lines.put(line.strip())
 
-    def says(self, *lines, seconds=PATIENCE):
+    def says(self, *lines, seconds=TIMEOUT):
         assert [self.lines.get(timeout=seconds) for _ in lines] == list(lines)
 
     def __enter__(self):
@@ -80,12 +80,12 @@ def test_a_client_gets_and_sends_each_qos_and_finds_its_session_again(server, to
             comes_back(live)
             echo.says(*["acknowledged"] * 6)
             ours.publish(f"{token}/in", "end")
-            assert echo.process.wait(PATIENCE) == 0
+            assert echo.process.wait(TIMEOUT) == 0
         missed = [each for each in live if each[0]]
         exchange(missed)
         with Echo(client, version, server, token) as echo:
             comes_back(missed)
             ours.publish(f"{token}/in", "end")
-            assert echo.process.wait(PATIENCE) == 0
+            assert echo.process.wait(TIMEOUT) == 0
             # MQTT 3.1 has no word for it.
-            assert echo.lines.get(timeout=PATIENCE) == f"session {'false' if version == 3 else 'true'}"
+            assert echo.lines.get(timeout=TIMEOUT) == f"session {'false' if version == 3 else 'true'}"

@@ -5,7 +5,7 @@ import time
 
 import pytest
 
-from harness.mqtt import V311, Bare, Client, packet, properties, subscribe_packet
+from harness.mqtt import V311, RawClient, Client, packet, properties, subscribe_packet
 from harness.server import Server
 from harness.waiting import let_time_pass, wait_until
 
@@ -144,7 +144,7 @@ def test_members_of_a_shared_subscription_take_turns_as_configured(tmp_path, str
 
 def test_what_a_member_did_not_acknowledge_goes_to_another_and_what_it_refused_to_nobody(broker, token):
     address = broker.address("mqtt")
-    with Bare(address) as member, Client(address) as publisher:
+    with RawClient(address) as member, Client(address) as publisher:
         member.connect().send(subscribe_packet(f"$share/g/{token}", 1)).packet()
         publisher.publish(token, b"refused", 1)
         assert b"refused" in member.packet()[1]

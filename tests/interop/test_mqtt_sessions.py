@@ -5,15 +5,15 @@ from contextlib import ExitStack
 
 import pytest
 
-from harness import wire
-from harness.mqtt import Bare, Client
+from harness import mqtt_packets as packets
+from harness.mqtt import RawClient, Client
 from harness.server import Server
 from harness.waiting import let_time_pass, wait_until
 
 STREAMS = '[[stream]]\nname = "spread"\npartitions = 4\n'
 LASTING = {"client_id": "s", "clean": False, "expiry": 3600}
 NO_LOCAL = 4
-make = wire.Maker(5, "")
+make = packets.Maker(5, "")
 
 
 @pytest.fixture
@@ -25,14 +25,14 @@ def broker(tmp_path):
 
 def owner(broker, expiry=3600, will=None):
     """A bare client that has the session `s`."""
-    client = Bare(broker.address("mqtt"))
+    client = RawClient(broker.address("mqtt"))
     client.send(make.connect("s", clean=False, will=will, own=[("session-expiry", expiry)]).data)
-    assert client.packet()[0] == wire.CONNACK << 4
+    assert client.packet()[0] == packets.CONNACK << 4
     return client
 
 
 def heard(client):
-    return wire.show(*client.packet(), 5, "~")
+    return packets.show(*client.packet(), 5, "~")
 
 
 def publish(broker, topic, payload, qos=1, retain=False):
@@ -61,11 +61,11 @@ def test_the_identifier_of_a_retained_qos_2_message_is_released_after_kill_9(bro
         client.send(make.subscribe(("kept", 2)).data)
         assert heard(client) == "SUBACK 1 0x02"
         _, body = client.packet()
-        identifier = body[len(wire.text("kept")) :][:2]
+        identifier = body[len(packets.text("kept")) :][:2]
         broker.kill_and_restart()
     with owner(broker) as client:
         # Without it the client would take the next message under this identifier for a repeat.
-        assert client.packet() == (wire.PUBREL << 4 | 2, identifier)
+        assert client.packet() == (packets.PUBREL << 4 | 2, identifier)
 
 
 def test_a_publisher_that_comes_again_goes_on_in_its_order(broker):
@@ -74,7 +74,7 @@ def test_a_publisher_that_comes_again_goes_on_in_its_order(broker):
         reader.subscribe("spread", 1)
     with ExitStack() as others:
         for number in range(20):
-            others.enter_context(Bare(address)).connect()  # So that each connection has another place.
+            others.enter_context(RawClient(address)).connect()  # So that each connection has another place.
             with Client(address, client_id="p") as publisher:
                 publisher.publish("spread", b"%d" % number, 1)
     with Client(address, **LASTING) as reader:
@@ -98,7 +98,7 @@ def test_what_comes_for_a_member_that_has_just_unsubscribed_stays_in_the_queue(b
         first.subscribe("$queue/jobs", 1)
     for number in range(10):
         publish(broker, "jobs", b"%d" % number)
-    with Bare(address) as fickle, Client(address) as worker:
+    with RawClient(address) as fickle, Client(address) as worker:
         fickle.connect().send(make.subscribe(("$queue/jobs", 1)).data + make.unsubscribe("$queue/jobs").data)
         wait_until(lambda: heard(fickle).startswith("UNSUBACK"), "it has left")
         fickle.close()

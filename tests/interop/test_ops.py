@@ -10,9 +10,9 @@ from pathlib import Path
 import confluent_kafka
 import pytest
 
-from harness import crowd
+from harness import idle_clients
 from harness.api import Api
-from harness.certificates import Authority
+from harness.certificates import CertificateAuthority
 from harness.config import render
 from harness.ctl import Ctl
 from harness.server import Server, binary, plain_environment, run_cli
@@ -114,11 +114,11 @@ def test_a_group_that_lags_is_named_with_its_records_and_its_age(ours, token):
 
 
 def test_the_page_does_not_grow_with_clients_and_subjects(ours):
-    crowd.publish(ours.address("mqtt"), 1)
-    before, _ = crowd.scrape(ours.address("http"))
-    sockets = crowd.connect(ours.address("mqtt"), 300)
-    crowd.publish(ours.address("mqtt"), 3_000)
-    after, _ = crowd.scrape(ours.address("http"))
+    idle_clients.publish(ours.address("mqtt"), 1)
+    before, _ = idle_clients.scrape(ours.address("http"))
+    sockets = idle_clients.connect(ours.address("mqtt"), 300)
+    idle_clients.publish(ours.address("mqtt"), 3_000)
+    after, _ = idle_clients.scrape(ours.address("http"))
     for one in sockets:
         one.close()
     assert after <= before + 5 and after <= 3_000
@@ -158,7 +158,7 @@ def test_an_alarm_is_raised_shown_everywhere_and_told_by_the_api(tmp_path):
     # Whatever a sync takes is too long, so the first message is alarming.
     server = Server(tmp_path, 1, '[alarms]\nslow_sync = "0ms"\n')
     try:
-        crowd.publish(server.address("mqtt"), 50)
+        idle_clients.publish(server.address("mqtt"), 50)
         raised = 'robust_alarm{alarm="slow_syncs"} 1'
         wait_until(lambda: raised in server.http("/metrics")[1], "the alarm is raised", 20)
         status, body = server.http("/api/v1/alarms")
@@ -174,7 +174,7 @@ def test_an_alarm_is_raised_shown_everywhere_and_told_by_the_api(tmp_path):
 
 
 def test_alarms_come_in_pages_and_by_filters(tmp_path):
-    certificate, key = Authority(tmp_path).sign("server", "localhost")
+    certificate, key = CertificateAuthority(tmp_path).sign("server", "localhost")
     tls = f'[tls]\ncertificates = ["{certificate}"]\nkeys = ["{key}"]\n'
     server = Server(tmp_path, 1, tls + '[alarms]\nslow_sync = "0ms"\ncertificate = "400d"\n', tls=True)
     api = Api(server)
@@ -183,7 +183,7 @@ def test_alarms_come_in_pages_and_by_filters(tmp_path):
         return {alarm["kind"] for alarm in api.all(f"alarms?{query}", limit=1)}
 
     try:
-        crowd.publish(server.address("mqtt"), 50)
+        idle_clients.publish(server.address("mqtt"), 50)
         wait_until(lambda: kinds("raised=false"), "one is cleared", 60)
         assert kinds("raised=true&match=cert*") == {"certificate"}
         assert kinds("raised=false") == kinds("match=slow*") == {"slow_syncs"}

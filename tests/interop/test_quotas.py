@@ -8,10 +8,10 @@ from confluent_kafka import KafkaError, KafkaException, Producer
 from confluent_kafka.admin import AdminClient, NewTopic
 
 from harness import amqp, kafka, mqtt
-from harness.nats import Bare
-from harness.rights import Amqp, Kafka, Mqtt, Nats, first_user
+from harness.nats import RawClient
+from harness.probes import AmqpProbe, KafkaProbe, MqttProbe, NatsProbe, init_admin
 from harness.server import Server
-from harness.waiting import PATIENCE, wait_until
+from harness.waiting import TIMEOUT, wait_until
 
 RATE = 100
 MESSAGES = 300
@@ -28,7 +28,7 @@ def slow(tmp_path_factory):
 
 
 def amqp_publisher(address):
-    client = Amqp(address, "guest", "guest")
+    client = AmqpProbe(address, "guest", "guest")
     channel = client.connection.channel()
     channel.queue_declare("slow")
     channel.confirm_delivery()
@@ -36,9 +36,9 @@ def amqp_publisher(address):
 
 
 PUBLISHERS = {
-    "mqtt": lambda address: Mqtt(address, "a", "b").publish,
-    "nats": lambda address: Nats(address, "a", "b").publish,
-    "kafka": lambda address: Kafka(address, "a", "b").produce,
+    "mqtt": lambda address: MqttProbe(address, "a", "b").publish,
+    "nats": lambda address: NatsProbe(address, "a", "b").publish,
+    "kafka": lambda address: KafkaProbe(address, "a", "b").produce,
     "amqp": amqp_publisher,
 }
 
@@ -55,7 +55,7 @@ def test_a_publisher_that_is_too_fast_waits(slow, protocol):
 
 def test_a_publisher_of_too_many_bytes_waits(tmp_path):
     server = Server(tmp_path, more='[quota]\nbytes_in = "100KiB"\n')
-    with mqtt.Bare(server.address("mqtt")) as bare:
+    with mqtt.RawClient(server.address("mqtt")) as bare:
         bare.connect()
         began = time.monotonic()
         bare.send(mqtt.publish_packet("slow/topic", bytes(1000)) * 300 + PINGREQ)
@@ -65,7 +65,7 @@ def test_a_publisher_of_too_many_bytes_waits(tmp_path):
 
 
 def test_a_client_that_has_to_wait_is_not_taken_for_silent(slow):
-    with mqtt.Bare(slow.address("mqtt")) as bare:
+    with mqtt.RawClient(slow.address("mqtt")) as bare:
         bare.connect(keepalive=1)
         # The first read takes some four seconds' worth, and leaves the rest and the ping for later.
         bare.send(mqtt.publish_packet("slow/topic", bytes(130)) * (6 * RATE) + PINGREQ)
@@ -73,7 +73,7 @@ def test_a_client_that_has_to_wait_is_not_taken_for_silent(slow):
 
 
 def test_kafka_clients_are_told_how_long_they_are_too_fast(slow):
-    client = Kafka(slow.address("kafka"), "a", "b")
+    client = KafkaProbe(slow.address("kafka"), "a", "b")
     assert client.throttled_ms("slow.topic") == 0
     told = (client.throttled_ms("slow.topic") for _ in range(10 * RATE))
     assert next(filter(None, told), 0) in range(1, 1000)
@@ -88,7 +88,7 @@ def test_a_port_has_rates_of_its_own(tmp_path):
     for _ in range(MESSAGES):
         publish("slow.topic")
     assert time.monotonic() - began >= LEAST_SECONDS
-    with mqtt.Bare(server.address("mqtt")) as bare:
+    with mqtt.RawClient(server.address("mqtt")) as bare:
         bare.connect()
         began = time.monotonic()
         # More than one read: with the rate the ping would wait for some three seconds.
@@ -100,9 +100,9 @@ def test_a_port_has_rates_of_its_own(tmp_path):
 
 def test_a_subscriber_is_sent_no_more_than_its_rate(tmp_path):
     server = Server(tmp_path, more=f"[quota]\nmessages_out = {RATE}\n")
-    subscriber = Nats(server.address("nats"), "a", "b")
+    subscriber = NatsProbe(server.address("nats"), "a", "b")
     assert subscriber.allowed("SUB slow.topic 1")
-    publisher = Nats(server.address("nats"), "a", "b")
+    publisher = NatsProbe(server.address("nats"), "a", "b")
     began = time.monotonic()
     publisher.wire.send(b"PUB slow.topic 1\r\nx\r\n" * MESSAGES)
     assert publisher.allowed("PUB other 1\r\nx")
@@ -118,14 +118,14 @@ def amqp_client(address):
 
 
 def kafka_client(address):
-    wire = kafka.Wire(address)
+    wire = kafka.RawClient(address)
     wire.call("Metadata", 1, topics=None)
     return wire.close
 
 
 CLIENTS = {
     "mqtt": (lambda address: mqtt.Client(address).connect().disconnect, "Quota exceeded"),
-    "nats": (lambda address: Nats(address, "a", "b").wire.close, "maximum connections exceeded"),
+    "nats": (lambda address: NatsProbe(address, "a", "b").wire.close, "maximum connections exceeded"),
     "amqp": (amqp_client, r"\(530\).*connections of this port"),
     # Kafka has no word for it.
     "kafka": (kafka_client, "closed"),
@@ -164,9 +164,9 @@ def test_a_port_that_is_full_refuses_in_its_own_words(small, protocol):
 @pytest.fixture(scope="module")
 def frugal(tmp_path_factory):
     """A server where a user makes one queue and one stream; `password` is that of admin."""
-    folder = tmp_path_factory.mktemp("frugal")
-    password = first_user(folder)
-    server = Server(folder, more="[quota]\nqueues = 1\nstreams = 1\n")
+    directory = tmp_path_factory.mktemp("frugal")
+    password = init_admin(directory)
+    server = Server(directory, more="[quota]\nqueues = 1\nstreams = 1\n")
     server.password = password
     yield server
     server.close()
@@ -193,7 +193,7 @@ def test_kafka_clients_are_told_of_a_topic_too_many(frugal):
     client = AdminClient(kafka_login(frugal, frugal.password))
 
     def create(topic):
-        client.create_topics([NewTopic(topic, 1)])[topic].result(PATIENCE)
+        client.create_topics([NewTopic(topic, 1)])[topic].result(TIMEOUT)
 
     create("first")
     with pytest.raises(KafkaException, match="the limit of streams per user is reached") as refused:
@@ -202,11 +202,11 @@ def test_kafka_clients_are_told_of_a_topic_too_many(frugal):
 
 
 def test_the_streams_of_a_user_take_no_more_than_it_may_store(tmp_path):
-    password = first_user(tmp_path)
+    password = init_admin(tmp_path)
     server = Server(tmp_path, more='[quota]\nstored_bytes = "4KiB"\n')
     login = kafka_login(server, password)
     admin = AdminClient(login)
-    admin.create_topics([NewTopic("full.topic", 1)])["full.topic"].result(PATIENCE)
+    admin.create_topics([NewTopic("full.topic", 1)])["full.topic"].result(TIMEOUT)
     client = mqtt.Client(server.address("mqtt"))
     client.paho.username_pw_set("admin", password)
     with client.connect():
@@ -216,7 +216,7 @@ def test_the_streams_of_a_user_take_no_more_than_it_may_store(tmp_path):
     outcome = []
     producer = Producer(login)
     producer.produce("full.topic", b"x", on_delivery=lambda error, _: outcome.append(error))
-    producer.flush(PATIENCE)
+    producer.flush(TIMEOUT)
     assert outcome[0].code() == KafkaError.POLICY_VIOLATION
     connection = amqp.connect(server.address("amqp"), "admin", password)
     channel = connection.channel()
@@ -224,7 +224,7 @@ def test_the_streams_of_a_user_take_no_more_than_it_may_store(tmp_path):
     with pytest.raises(pika.exceptions.NackError):
         channel.basic_publish("amq.topic", "full.topic", b"x")
     connection.close()
-    with Bare(server.address("nats"), **{"user": "admin", "pass": password}) as wire:
+    with RawClient(server.address("nats"), **{"user": "admin", "pass": password}) as wire:
         wire.send(b"SUB inbox 1\r\n").ping()
         wire.send(b"PUB full.topic inbox 1\r\nx\r\n")
         assert b"503" in wire.message()[3], "nobody took the request"

@@ -17,7 +17,7 @@ from confluent_kafka.admin import (
 from harness.kafka import finish, java
 from harness.mqtt import V5, V311, Client
 from harness.server import Server
-from harness.waiting import PATIENCE, wait_until
+from harness.waiting import TIMEOUT, wait_until
 
 PROTOCOL = "kafka"
 CONSOLE_CONSUMER = "org.apache.kafka.tools.consumer.ConsoleConsumer"
@@ -66,17 +66,17 @@ def admin(ours):
 
 def create(admin, topic, partitions=1, **settings):
     named = {name.replace("_", "."): str(value) for name, value in settings.items()}
-    admin.create_topics([NewTopic(topic, partitions, 1, config=named)])[topic].result(PATIENCE)
+    admin.create_topics([NewTopic(topic, partitions, 1, config=named)])[topic].result(TIMEOUT)
 
 
 def describe(admin, topic):
     resource = ConfigResource(ConfigResource.Type.TOPIC, topic)
-    return admin.describe_configs([resource])[resource].result(PATIENCE)
+    return admin.describe_configs([resource])[resource].result(TIMEOUT)
 
 
 def alter(admin, topic, *entries):
     resource = ConfigResource(ConfigResource.Type.TOPIC, topic, incremental_configs=list(entries))
-    return admin.incremental_alter_configs([resource])[resource].result(PATIENCE)
+    return admin.incremental_alter_configs([resource])[resource].result(TIMEOUT)
 
 
 def entry(name, value, operation=AlterConfigOpType.SET):
@@ -89,7 +89,7 @@ def send(address, topic, records):
     for key, value in records:
         outcome = []
         client.produce(topic, value, key, on_delivery=lambda error, _: outcome.append(error))
-        assert client.flush(PATIENCE) == 0
+        assert client.flush(TIMEOUT) == 0
         assert outcome == [None]
 
 
@@ -99,7 +99,7 @@ def read(address, topic, end):
         config(address, **{"group.id": "r", "enable.auto.commit": False, "enable.partition.eof": True})
     )
     consumer.assign([confluent_kafka.TopicPartition(topic, 0, confluent_kafka.OFFSET_BEGINNING)])
-    found, limit = [], time.monotonic() + PATIENCE
+    found, limit = [], time.monotonic() + TIMEOUT
     try:
         while time.monotonic() < limit:
             message = consumer.poll(0.2)
@@ -147,7 +147,7 @@ def test_a_compacted_topic_still_shows_what_devices_published_before_it_was_made
     create(admin, token, **COMPACT)
     send(address, token, [("k", "1"), ("k", "2"), ("end", "end")])
     where = confluent_kafka.TopicPartition(token, 0)
-    end = admin.list_offsets({where: OffsetSpec.latest()})[where].result(PATIENCE).offset
+    end = admin.list_offsets({where: OffsetSpec.latest()})[where].result(TIMEOUT).offset
     expected = [b"from a device", b"2", b"end"]
     wait_until(lambda: [value for *_, value in read(address, token, end)] == expected, "only k is compacted", 30)
 
@@ -179,7 +179,7 @@ def test_configs_are_described_set_and_taken_away(admin, token):
 def test_a_whole_set_of_configs_replaces_the_one_before(admin, token):
     create(admin, token, retention_ms=1_000)
     resource = ConfigResource(ConfigResource.Type.TOPIC, token, set_config={"retention.bytes": "4096"})
-    admin.alter_configs([resource])[resource].result(PATIENCE)
+    admin.alter_configs([resource])[resource].result(TIMEOUT)
     after = describe(admin, token)
     assert (after["retention.bytes"].value, after["retention.ms"].value) == ("4096", "-1")
 
@@ -200,7 +200,7 @@ def test_a_message_above_the_limit_of_its_topic_is_refused(admin, ours, token):
     outcome = []
     client = confluent_kafka.Producer(config(ours.address("kafka"), acks="all"))
     client.produce(token, b"x" * 2_000, on_delivery=lambda error, _: outcome.append(error))
-    client.flush(PATIENCE)
+    client.flush(TIMEOUT)
     assert outcome[0].code() == confluent_kafka.KafkaError.MSG_SIZE_TOO_LARGE
     send(ours.address("kafka"), token, [("k", "x" * 500)])
 
@@ -210,7 +210,7 @@ def test_records_are_removed_below_an_offset(admin, ours, token, tmp_path):
     create(admin, token)
     send(address, token, [(None, str(n)) for n in range(10)])
     where = confluent_kafka.TopicPartition(token, 0, 4)
-    assert admin.delete_records([where])[where].result(PATIENCE).low_watermark == 4
+    assert admin.delete_records([where])[where].result(TIMEOUT).low_watermark == 4
     assert [offset for offset, *_ in read(address, token, 10)] == list(range(4, 10))
     ask = tmp_path / "offsets.json"
     ask.write_text(f'{{"partitions": [{{"topic": "{token}", "partition": 0, "offset": -1}}], "version": 1}}')
@@ -218,7 +218,7 @@ def test_records_are_removed_below_an_offset(admin, ours, token, tmp_path):
     assert "low_watermark: 10" in told, told
     assert read(address, token, 10) == []
     first = confluent_kafka.TopicPartition(token, 0)
-    found = admin.list_offsets({first: OffsetSpec.earliest()})[first].result(PATIENCE)
+    found = admin.list_offsets({first: OffsetSpec.earliest()})[first].result(TIMEOUT)
     assert found.offset == 10
 
 
@@ -244,7 +244,7 @@ def test_an_older_mqtt_client_is_closed_rather_than_lied_to(kept):
         client.publish("firm/y", "2", 1)
     with Client(kept.address("mqtt"), V311) as client:
         info = client.paho.publish("firm/y", b"3", 1)
-        client.ended.get(timeout=PATIENCE)
+        client.ended.get(timeout=TIMEOUT)
         assert info.rc == paho.MQTT_ERR_SUCCESS and info.mid not in client.published
     assert V5 != V311
 

@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from harness.filled import Filled, is_another_engine
+from harness.populated import Filled, is_another_engine
 from harness.server import Server, run_cli
 
 

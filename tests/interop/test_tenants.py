@@ -7,7 +7,7 @@ import pytest
 
 from harness import amqp, mqtt
 from harness.api import Api
-from harness.rights import first_user
+from harness.probes import init_admin
 from harness.server import HOST, Server, run_cli
 
 PASSWORD = "correct horse"
@@ -99,7 +99,7 @@ def test_a_port_leads_its_clients_to_its_tenant(tmp_path):
         ports = [free.getsockname()[1] for free in (one, other)]
     listen = ", ".join(f'"{HOST}:{port}"' for port in ports)
     more = f'[security]\nport_tenants = ["{ports[0]}=acme", "{ports[1]}=umbrella"]\n'
-    password = first_user(tmp_path)
+    password = init_admin(tmp_path)
     server = Server(tmp_path, more=more, sections={"mqtt": [f"listen = [{listen}]"]})
     try:
         for tenant in ("acme", "umbrella"):

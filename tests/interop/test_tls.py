@@ -15,16 +15,16 @@ import pika
 import pytest
 
 from harness.amqp import connect as amqp_connect
-from harness.certificates import Authority
+from harness.certificates import CertificateAuthority
 from harness.kafka import cache, finish, java
 from harness.mqtt import MosquittoSub, mosquitto_pub
 from harness.server import Server
-from harness.waiting import PATIENCE, wait_until
+from harness.waiting import TIMEOUT, wait_until
 
 
 @pytest.fixture(scope="module")
 def authority(tmp_path_factory):
-    authority = Authority(tmp_path_factory.mktemp("certificates"))
+    authority = CertificateAuthority(tmp_path_factory.mktemp("certificates"))
     authority.sign("server", "localhost", "DNS:localhost", "IP:127.0.0.1")
     authority.sign("other", "other", "DNS:other.example")
     authority.sign("client", "device-7", "DNS:device-7.example")
@@ -33,8 +33,8 @@ def authority(tmp_path_factory):
 
 def section(authority, *names, **more):
     lines = ["[tls]"]
-    lines.append(f"certificates = {[str(authority.folder / name) + '.pem' for name in names]}")
-    lines.append(f"keys = {[str(authority.folder / name) + '.key' for name in names]}")
+    lines.append(f"certificates = {[str(authority.directory / name) + '.pem' for name in names]}")
+    lines.append(f"keys = {[str(authority.directory / name) + '.key' for name in names]}")
     lines += [f'{key} = "{value}"' for key, value in more.items()]
     return "\n".join(lines) + "\n"
 
@@ -73,11 +73,11 @@ def test_paho_gets_large_messages_and_many_small_ones(secure, authority, token):
     client.on_message = lambda _c, _u, message: got.put(message.payload)
     client.connect(*secure.tls_address("mqtt"))
     client.loop_start()
-    ready.get(timeout=PATIENCE)
+    ready.get(timeout=TIMEOUT)
     sent = [bytes([i % 251]) * (500_000 if i % 100 == 0 else i) for i in range(300)]
     for payload in sent:
         client.publish(token, payload, 1)
-    assert [got.get(timeout=PATIENCE) for _ in sent] == sent
+    assert [got.get(timeout=TIMEOUT) for _ in sent] == sent
     client.disconnect()
     client.loop_stop()
 
@@ -111,7 +111,7 @@ def test_nats_py_makes_requests(secure, authority, token, first):
             f"tls://{host}:{port}",
             tls=authority.context(),
             tls_handshake_first=first,
-            connect_timeout=PATIENCE,
+            connect_timeout=TIMEOUT,
             allow_reconnect=False,
         )
 
@@ -119,7 +119,7 @@ def test_nats_py_makes_requests(secure, authority, token, first):
             await message.respond(b"re: " + message.data)
 
         await client.subscribe(token, cb=answer)
-        assert (await client.request(token, b"question", timeout=PATIENCE)).data == b"re: question"
+        assert (await client.request(token, b"question", timeout=TIMEOUT)).data == b"re: question"
         await client.close()
 
     asyncio.run(asyncio.wait_for(run(), 30))
@@ -147,9 +147,9 @@ def test_pika_publishes_and_gets(secure, authority, token):
 def test_http_is_served_and_tells_of_certificates(secure, authority):
     host, port = secure.tls_address("http")
     url = f"https://{host}:{port}/metrics"
-    with urllib.request.urlopen(url, timeout=PATIENCE, context=authority.context()) as answer:
+    with urllib.request.urlopen(url, timeout=TIMEOUT, context=authority.context()) as answer:
         page = answer.read().decode()
-    name = re.escape(str(authority.folder / "server.pem"))
+    name = re.escape(str(authority.directory / "server.pem"))
     assert re.search(rf'^robust_certificate_expiry_seconds{{name="{name}"}} \d{{10}}$', page, re.M), page
 
 
@@ -165,7 +165,7 @@ def test_an_idle_connection_is_small(authority, tmp_path):
 
     def connect(count):
         for _ in range(count):
-            client = socket.create_connection(server.tls_address("mqtt"), PATIENCE)
+            client = socket.create_connection(server.tls_address("mqtt"), TIMEOUT)
             client = context.wrap_socket(client, server_hostname="localhost")
             client.sendall(b"\x10\x0c\x00\x04MQTT\x04\x02\x00\x00\x00\x00")
             assert client.recv(4) == b"\x20\x02\x00\x00"
@@ -204,7 +204,7 @@ def test_without_a_needed_certificate_nobody_comes_in(authority, tmp_path, token
         address, known = server.tls_address("mqtt"), ["--cafile", str(authority.ca)]
         with pytest.raises(subprocess.CalledProcessError):
             mosquitto_pub(address, token, "hello", qos=1, more=known)
-        certificate = ["--cert", str(authority.folder / "client.pem"), "--key", str(authority.folder / "client.key")]
+        certificate = ["--cert", str(authority.directory / "client.pem"), "--key", str(authority.directory / "client.key")]
         mosquitto_pub(address, token, "hello", qos=1, more=known + certificate)
     finally:
         server.close()

@@ -11,7 +11,7 @@ import pika
 import pytest
 
 from harness import amqp
-from harness.across import PROTOCOLS, field_map
+from harness.cross_protocol import PROTOCOLS, field_map
 from harness.mqtt import Client
 from harness.server import Server
 from harness.waiting import wait_until

@@ -8,11 +8,11 @@ import paho.mqtt.client as paho
 import pytest
 
 from harness.api import Api
-from harness.certificates import Authority
+from harness.certificates import CertificateAuthority
 from harness.kafka import cache
 from harness.mqtt import V311, V5, Client
 from harness.server import HOST, Server, run_cli
-from harness.waiting import PATIENCE, wait_until
+from harness.waiting import TIMEOUT, wait_until
 
 CONNECT = b"\x10\x0d\x00\x04MQTT\x04\x02\x00\x3c\x00\x01p"
 ACCEPTED, NOT_AUTHORIZED = b"\x20\x02\x00\x00", b"\x20\x02\x00\x05"
@@ -20,19 +20,19 @@ ACCEPTED, NOT_AUTHORIZED = b"\x20\x02\x00\x00", b"\x20\x02\x00\x05"
 
 @pytest.fixture(scope="module")
 def authority(tmp_path_factory):
-    authority = Authority(tmp_path_factory.mktemp("certificates"))
+    authority = CertificateAuthority(tmp_path_factory.mktemp("certificates"))
     authority.sign("server", "localhost", "DNS:localhost", "IP:127.0.0.1")
     return authority
 
 
 @pytest.fixture(scope="module")
 def server(authority, workers, tmp_path_factory):
-    folder = tmp_path_factory.mktemp("server")
+    directory = tmp_path_factory.mktemp("server")
     both = ['websocket_listen = ["127.0.0.1:0"]', 'websocket_tls_listen = ["127.0.0.1:0"]']
-    unix = f'listen = ["127.0.0.1:0", "unix:{folder}/mqtt.sock"]'
-    certificate = authority.folder / "server"
+    unix = f'listen = ["127.0.0.1:0", "unix:{directory}/mqtt.sock"]'
+    certificate = authority.directory / "server"
     tls = f'[tls]\ncertificates = ["{certificate}.pem"]\nkeys = ["{certificate}.key"]\n'
-    server = Server(folder, workers, tls, sections={"mqtt": [*both, unix], "nats": both})
+    server = Server(directory, workers, tls, sections={"mqtt": [*both, unix], "nats": both})
     yield server
     server.close()
 
@@ -53,7 +53,7 @@ def exchange(client, topic):
     sent = [bytes([qos]) * size for qos in range(3) for size in (0, 1, 130, 66_000, 900_000)]
     for payload in sent:
         client.publish(topic, payload, payload[0] if payload else 1)
-    assert sorted(client.messages.get(timeout=PATIENCE).payload for _ in sent) == sorted(sent)
+    assert sorted(client.messages.get(timeout=TIMEOUT).payload for _ in sent) == sorted(sent)
     client.disconnect()
 
 
@@ -88,26 +88,26 @@ def test_another_path_leads_nowhere(server):
 
 
 def test_paho_over_a_unix_socket(server, token):
-    exchange(Client((f"{server.folder}/mqtt.sock",), transport="unix"), token)
+    exchange(Client((f"{server.directory}/mqtt.sock",), transport="unix"), token)
     # What was left by a server that was killed is no hindrance.
     server.kill_and_restart()
-    exchange(Client((f"{server.folder}/mqtt.sock",), transport="unix"), token)
+    exchange(Client((f"{server.directory}/mqtt.sock",), transport="unix"), token)
 
 
 def through_proxy(server, header, source=HOST):
     """A socket to the port that expects a header, and the answer to CONNECT."""
-    client = socket.create_connection(server.address("mqtt"), PATIENCE, (source, 0))
+    client = socket.create_connection(server.address("mqtt"), TIMEOUT, (source, 0))
     client.sendall(header + CONNECT)
     return client, client.recv(4)
 
 
-def behind(folder, proxies):
+def behind(directory, proxies):
     """A server that believes these proxies at its port for MQTT."""
     with socket.socket() as free:
         free.bind((HOST, 0))
         port = free.getsockname()[1]
     node = [f'proxies = ["{proxies}"]', f'proxied_ports = ["{port}"]']
-    return Server(folder, sections={"node": node, "mqtt": [f'listen = ["{HOST}:{port}"]']})
+    return Server(directory, sections={"node": node, "mqtt": [f'listen = ["{HOST}:{port}"]']})
 
 
 def test_behind_a_proxy_a_client_is_where_it_is(tmp_path):

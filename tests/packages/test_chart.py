@@ -11,7 +11,7 @@ import kubernetes_validate
 import pytest
 import yaml
 
-from harness.rights import Mqtt
+from harness.probes import MqttProbe
 from harness.server import HOST, binary, plain_environment
 from started import started
 
@@ -131,7 +131,7 @@ def test_the_default_release_starts_and_its_first_user_logs_in(tmp_path):
         done = subprocess.run(command, env=variables, stdin=subprocess.DEVNULL, capture_output=True, text=True)
         assert done.returncode == 0 and said in done.stdout, done
     with started(*in_pod(server, tmp_path), tmp_path / "log") as (_, ports):
-        assert Mqtt((HOST, ports["mqtt"]), "admin", password).publish("a/b")
+        assert MqttProbe((HOST, ports["mqtt"]), "admin", password).publish("a/b")
 
 
 def test_a_password_and_certificates_come_from_secrets_that_are_there():

@@ -14,9 +14,9 @@ from pathlib import Path
 
 import pytest
 
-from harness.certificates import Authority
+from harness.certificates import CertificateAuthority
 from harness.mqtt import Client
-from harness.nats import Bare
+from harness.nats import RawClient
 from harness.server import HOST, plain_environment
 from started import started
 
@@ -40,7 +40,7 @@ ANY_PORT = [f"--set={name}.{way}={HOST}:0" for name in ("mqtt", "nats", "http") 
 def edge(tmp_path_factory):
     """The running server and its ports."""
     folder = tmp_path_factory.mktemp("edge")
-    certificate, key = Authority(folder).sign("server", "localhost", "DNS:localhost")
+    certificate, key = CertificateAuthority(folder).sign("server", "localhost", "DNS:localhost")
     options = ["--data", folder / "data", *ANY_PORT, f"--set=tls.certificates={certificate}", f"--set=tls.keys={key}"]
     with started([*command(), "start", "--profile", "edge", *options], plain_environment(), folder / "log") as server:
         yield server
@@ -68,7 +68,7 @@ def test_it_speaks_mqtt_and_nats_only(edge):
 
 def test_a_message_from_mqtt_reaches_nats(edge):
     _, ports = edge
-    reader = Bare((HOST, ports["nats"]))
+    reader = RawClient((HOST, ports["nats"]))
     reader.send("SUB edge.*.temp 1\r\n").ping()
     writer = Client((HOST, ports["mqtt"])).connect()
     writer.publish("edge/line1/temp", b"21.5", qos=1)

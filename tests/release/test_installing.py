@@ -12,9 +12,9 @@ from pathlib import Path
 
 import pytest
 
-from harness.certificates import Authority
-from harness.nats import Bare
-from harness.rights import Mqtt
+from harness.certificates import CertificateAuthority
+from harness.nats import RawClient
+from harness.probes import MqttProbe
 from harness.server import HOST, plain_environment
 from harness.waiting import wait_until
 from pages import DOCS, INSTALLING, blocks
@@ -76,9 +76,9 @@ def image():
 
 
 def passes_a_message_on():
-    reader = Bare((HOST, 4222))
+    reader = RawClient((HOST, 4222))
     reader.send("SUB plant.* 1\r\n").ping()
-    assert Mqtt((HOST, 1883), None, None).publish("plant/temp")
+    assert MqttProbe((HOST, 1883), None, None).publish("plant/temp")
     assert reader.answer().startswith(b"MSG plant.temp 1 ")
 
 
@@ -124,9 +124,9 @@ def test_docker_runs_the_image_for_its_first_user_only(image, serve, tmp_path):
     password = Path("/var/lib/docker/volumes/robust/_data/initial-admin").read_text().strip()
     assert password in said
     with started(start.split(), plain_environment(), tmp_path / "log"):
-        assert Mqtt((HOST, 1883), "admin", password).publish("plant/temp")
+        assert MqttProbe((HOST, 1883), "admin", password).publish("plant/temp")
         with pytest.raises(AssertionError, match="CONNACK"):
-            Mqtt((HOST, 1883), None, None)
+            MqttProbe((HOST, 1883), None, None)
 
         def state():
             return json.loads(run("docker inspect $(docker ps -q)"))[0]["State"]
@@ -171,7 +171,7 @@ def test_kubernetes_takes_the_chart_as_restricted_and_an_upgrade_keeps_the_passw
 
 
 def start_kubernetes(serve, folder):
-    certificate, key = Authority(folder).sign("kubernetes", "localhost", "DNS:localhost")
+    certificate, key = CertificateAuthority(folder).sign("kubernetes", "localhost", "DNS:localhost")
     (folder / "tokens.csv").write_text(f"{TOKEN},admin,1,system:masters\n")
     serve("etcd --log-level=error", f"curl -f http://{HOST}:2379/health")
     serve(

@@ -6,7 +6,7 @@ import time
 
 import pika
 
-from .waiting import PATIENCE
+from .waiting import TIMEOUT
 
 HEADER = b"AMQP\x00\x00\x09\x01"
 
@@ -17,7 +17,7 @@ def connect(address, user="guest", password="guest", vhost="/", **more):
             *address,
             vhost,
             pika.PlainCredentials(user, password),
-            socket_timeout=PATIENCE,
+            socket_timeout=TIMEOUT,
             blocked_connection_timeout=90,
             **more,
         )
@@ -34,7 +34,7 @@ class Consumer:
     def _on_message(self, _channel, method, properties, body):
         self.got.append((method, properties, body))
 
-    def next(self, seconds=PATIENCE):
+    def next(self, seconds=TIMEOUT):
         end = time.monotonic() + seconds
         while not self.got:
             assert time.monotonic() < end, f"no delivery within {seconds:g} s"
@@ -45,11 +45,11 @@ class Consumer:
         return [self.next() for _ in range(count)]
 
 
-class Bare:
+class RawClient:
     """A socket on which frames are written and read byte by byte."""
 
     def __init__(self, address, header=HEADER):
-        self.socket = socket.create_connection(address, PATIENCE)
+        self.socket = socket.create_connection(address, TIMEOUT)
         self.socket.sendall(header)
 
     def send(self, data):

@@ -7,13 +7,13 @@ from pathlib import Path
 KEY = ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes"]
 
 
-class Authority:
+class CertificateAuthority:
     """Files in a folder: ca.pem, and NAME.pem with NAME.key for each certificate."""
 
-    def __init__(self, folder):
-        self.folder = Path(folder)
-        self.folder.mkdir(parents=True, exist_ok=True)
-        self.ca = self.folder / "ca.pem"
+    def __init__(self, directory):
+        self.directory = Path(directory)
+        self.directory.mkdir(parents=True, exist_ok=True)
+        self.ca = self.directory / "ca.pem"
         self._make("ca", "/CN=tests", ["basicConstraints=critical,CA:TRUE", "keyUsage=keyCertSign"])
 
     def sign(self, name, common, *names, organization=None):
@@ -22,10 +22,10 @@ class Authority:
         more = ["basicConstraints=CA:FALSE"]
         if names:
             more.append("subjectAltName=" + ",".join(names))
-        return self._make(name, subject, more, "-CA", self.ca, "-CAkey", self.folder / "ca.key")
+        return self._make(name, subject, more, "-CA", self.ca, "-CAkey", self.directory / "ca.key")
 
     def _make(self, name, subject, extensions, *more):
-        certificate, key = self.folder / f"{name}.pem", self.folder / f"{name}.key"
+        certificate, key = self.directory / f"{name}.pem", self.directory / f"{name}.key"
         added = [word for extension in extensions for word in ("-addext", extension)]
         command = ["openssl", "req", "-x509", "-days", "30", "-subj", subject, *KEY, *added, *more]
         command += ["-keyout", key, "-out", certificate]

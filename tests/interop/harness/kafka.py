@@ -19,7 +19,7 @@ import kafka.protocol.sasl as sasl
 from kafka.record.default_records import DefaultRecordBatchBuilder
 from kafka.protocol.api_header import ResponseHeader
 
-from .waiting import PATIENCE, wait_until
+from .waiting import TIMEOUT, wait_until
 
 MODULES = (admin, consumer, metadata, producer, sasl)
 # Each request class by its name, from whichever module of kafka-python holds it.
@@ -38,11 +38,11 @@ def response_class(request):
     return next(getattr(module, name) for module in MODULES if hasattr(module, name))
 
 
-class Wire:
+class RawClient:
     """A connection on which each request is built and each answer checked here."""
 
     def __init__(self, address):
-        self.socket = socket.create_connection(address, PATIENCE)
+        self.socket = socket.create_connection(address, TIMEOUT)
         self.correlation = 0
 
     def send(self, name, version, **fields):

@@ -11,8 +11,8 @@ from paho.mqtt.packettypes import PacketTypes
 from paho.mqtt.properties import Properties
 from paho.mqtt.subscribeoptions import SubscribeOptions
 
-from .waiting import PATIENCE
-from .wire import packet, text
+from .waiting import TIMEOUT
+from .mqtt_packets import packet, text
 
 V31, V311, V5 = paho.MQTTv31, paho.MQTTv311, paho.MQTTv5
 VERSIONS = {"3.1": V31, "3.1.1": V311, "5": V5}
@@ -63,13 +63,13 @@ class Client:
     def connect(self):
         self.paho.connect(*self.address, keepalive=self.keepalive, **self.connect_arguments)
         self.paho.loop_start()
-        self.flags, self.code, self.properties = self.connack.get(timeout=PATIENCE)
+        self.flags, self.code, self.properties = self.connack.get(timeout=TIMEOUT)
         assert not self.code.is_failure, self.code
         return self
 
     def _await(self, answers, mid, what):
         with self.answered:
-            assert self.answered.wait_for(lambda: mid in answers, PATIENCE), f"no {what}"
+            assert self.answered.wait_for(lambda: mid in answers, TIMEOUT), f"no {what}"
             return answers[mid]
 
     def subscribe(self, topic, qos=0, **options):
@@ -93,10 +93,10 @@ class Client:
         info = self.paho.publish(topic, payload, qos, retain, props)
         return self._await(self.published, info.mid, "answer to PUBLISH")
 
-    def next(self, seconds=PATIENCE):
+    def next(self, seconds=TIMEOUT):
         return self.messages.get(timeout=seconds)
 
-    def take(self, count, seconds=PATIENCE):
+    def take(self, count, seconds=TIMEOUT):
         return [self.next(seconds) for _ in range(count)]
 
     def disconnect(self, reason=None, expiry=None):
@@ -142,7 +142,7 @@ class MosquittoSub:
         )
         self.lines = queue.Queue()
         threading.Thread(target=self._read, daemon=True).start()
-        while not self.lines.get(timeout=PATIENCE).startswith("Subscribed"):
+        while not self.lines.get(timeout=TIMEOUT).startswith("Subscribed"):
             pass
 
     def _read(self):
@@ -153,7 +153,7 @@ class MosquittoSub:
     def next(self):
         """(topic, qos, retained, payload) of the next message."""
         while True:
-            line = self.lines.get(timeout=PATIENCE)
+            line = self.lines.get(timeout=TIMEOUT)
             assert line != "END", "mosquitto_sub ended"
             if line.startswith("GOT|"):
                 _, topic, qos, retained, _, payload = line.split("|", 5)
@@ -171,16 +171,16 @@ def mosquitto_pub(address, topic, payload, version="5", qos=0, more=()):
         + ["-t", topic, "-m", payload, "-q", str(qos), *more],
         stdin=subprocess.DEVNULL,
         check=True,
-        timeout=PATIENCE,
+        timeout=TIMEOUT,
         capture_output=True,
     )
 
 
-class Bare:
+class RawClient:
     """A socket that speaks MQTT packets spelled out in bytes."""
 
     def __init__(self, address):
-        self.socket = socket.create_connection(address, PATIENCE)
+        self.socket = socket.create_connection(address, TIMEOUT)
 
     def send(self, data):
         self.socket.sendall(data)

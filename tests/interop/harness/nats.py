@@ -7,14 +7,14 @@ import socket
 
 import nats
 
-from .waiting import PATIENCE
+from .waiting import TIMEOUT
 
 
-class Bare:
+class RawClient:
     """A socket that speaks the text protocol line by line."""
 
     def __init__(self, address, **connect):
-        self.socket = socket.create_connection(address, PATIENCE)
+        self.socket = socket.create_connection(address, TIMEOUT)
         self.buffer = b""
         line = self.line()
         assert line.startswith(b"INFO "), line
@@ -109,7 +109,7 @@ def with_nats(address, scenario):
             connections.append(
                 await nats.connect(
                     f"nats://{address[0]}:{address[1]}",
-                    connect_timeout=PATIENCE,
+                    connect_timeout=TIMEOUT,
                     allow_reconnect=False,
                     error_cb=on_error,
                 )

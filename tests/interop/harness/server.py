@@ -60,13 +60,13 @@ class Server:
 
     ours = True
     # Seconds.
-    start_within = 30
+    start_timeout = 30
 
-    def __init__(self, folder, workers=1, more="", tls=False, sections=None):
-        self.folder = Path(folder)
-        self.data = self.folder / "data"
-        self.config = self.folder / "robust.toml"
-        self.log_path = self.folder / "server.log"
+    def __init__(self, directory, workers=1, more="", tls=False, sections=None):
+        self.directory = Path(directory)
+        self.data = self.directory / "data"
+        self.config = self.directory / "robust.toml"
+        self.log_path = self.directory / "server.log"
         self.workers = workers
         self.more = more
         self.tls = tls
@@ -82,14 +82,14 @@ class Server:
         with self.log_path.open("ab") as log:
             self.process = subprocess.Popen(
                 [binary(), "start", "--config", self.config],
-                cwd=self.folder,
+                cwd=self.directory,
                 env=plain_environment(),
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
             )
-        wait_until(lambda: self._listens(begin), "all listeners are up", self.start_within)
-        wait_until(self.is_ready, "/health/ready answers", self.start_within)
+        wait_until(lambda: self._listens(begin), "all listeners are up", self.start_timeout)
+        wait_until(self.is_ready, "/health/ready answers", self.start_timeout)
 
     def _listens(self, begin):
         assert self.process.poll() is None, f"the server ended with {self.process.returncode}\n{self.log()}"

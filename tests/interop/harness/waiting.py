@@ -2,10 +2,10 @@
 
 import time
 
-PATIENCE = 10.0
+TIMEOUT = 10.0
 
 
-def wait_until(condition, what, seconds=PATIENCE):
+def wait_until(condition, what, seconds=TIMEOUT):
     """The first true value of `condition()`; fails when there is none within `seconds`."""
     end = time.monotonic() + seconds
     while True:

@@ -13,9 +13,9 @@ import pika
 from . import kafka as kafka_wire
 from .amqp import Consumer, connect
 from .mqtt import Client
-from .nats import Bare
+from .nats import RawClient
 from .server import run_cli
-from .waiting import PATIENCE
+from .waiting import TIMEOUT
 
 
 def field_map():
@@ -141,18 +141,18 @@ class Kafka:
             timestamp=message.get("timestamp", 0),
             on_delivery=lambda error, _: outcome.append(error),
         )
-        producer.flush(PATIENCE)
+        producer.flush(TIMEOUT)
         assert outcome == [None], outcome
 
     def listen(self, tokens):
         topic = ".".join(tokens)
-        with kafka_wire.Wire(self.address) as wire:
+        with kafka_wire.RawClient(self.address) as wire:
             kafka_wire.create_topic(wire, topic)
 
         def receive():
             consumer = confluent_kafka.Consumer(self.config(**{"group.id": topic, "enable.auto.commit": False}))
             consumer.assign([confluent_kafka.TopicPartition(topic, 0, 0)])
-            got = consumer.poll(PATIENCE)
+            got = consumer.poll(TIMEOUT)
             consumer.close()
             assert got is not None and got.error() is None, got
             pairs = [(name, value.decode("utf-8", "surrogateescape")) for name, value in got.headers() or []]
@@ -182,12 +182,12 @@ class Nats:
         block = b"NATS/1.0\r\n" + b"".join(f"{n}: {v}\r\n".encode() for n, v in pairs) + b"\r\n"
         reply = (" " + ".".join(message["replyto"])) if "replyto" in message else ""
         total = len(block) + len(message["payload"])
-        with Bare(self.address) as bare:
+        with RawClient(self.address) as bare:
             bare.send(f"HPUB {'.'.join(tokens)}{reply} {len(block)} {total}\r\n".encode())
             bare.send(block + message["payload"] + b"\r\n").ping()
 
     def listen(self, tokens):
-        bare = Bare(self.address)
+        bare = RawClient(self.address)
         bare.send(f"SUB {'.'.join(tokens)} 1\r\n").ping()
 
         def receive():

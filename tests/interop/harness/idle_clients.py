@@ -5,7 +5,7 @@ import struct
 import time
 import urllib.request
 
-from .wire import packet, text
+from .mqtt_packets import packet, text
 
 CONNACK = 4
 

@@ -3,8 +3,8 @@
 import random
 import struct
 
-from .beside import ANSWER, CUT
-from .wire import PUBACK, PUBCOMP, PUBREC, PUBREL, Maker, Packet, packet, text
+from .differential import ANSWER, CUT
+from .mqtt_packets import PUBACK, PUBCOMP, PUBREC, PUBREL, Maker, Packet, packet, text
 
 V3, V4, V5 = VERSIONS = (3, 4, 5)
 PING = Packet("PINGREQ", b"\xc0\x00")

@@ -8,7 +8,7 @@ import confluent_kafka
 from .kafka import CODECS
 from .mqtt import Client
 from .server import HOST, Server
-from .waiting import PATIENCE, wait_until
+from .waiting import TIMEOUT, wait_until
 
 # Small segments, so that little data is enough for a drain; each busy partition gets files of its own.
 CONFIG = """
@@ -32,8 +32,8 @@ VALUE_BYTES = 2_000
 class Filled:
     """What was written, and where it is."""
 
-    def __init__(self, folder):
-        self.server = Server(folder, 1, CONFIG)
+    def __init__(self, directory):
+        self.server = Server(directory, 1, CONFIG)
         self.busy = {}
         self.sensors = []
         try:
@@ -65,7 +65,7 @@ class Filled:
                 value = f"{codec}-{number}-".ljust(VALUE_BYTES // 2, ".") + dice.randbytes(VALUE_BYTES // 4).hex()
                 client.produce("busy", key=f"k{number}", value=value, on_delivery=note)
                 client.poll(0)
-            assert client.flush(PATIENCE) == 0
+            assert client.flush(TIMEOUT) == 0
         assert sorted(self.busy) == list(range(1_000 * len(CODECS)))
 
     def _publish(self):
@@ -80,7 +80,7 @@ class Filled:
                 sent.append(client.paho.publish(f"sensors/{number % 7}/temp", value, 1))
                 self.sensors.append((f"sensors/{number % 7}/temp", value))
             for info in sent:
-                info.wait_for_publish(PATIENCE)
+                info.wait_for_publish(TIMEOUT)
                 assert info.is_published()
 
     def _rests(self):

@@ -12,18 +12,18 @@ from confluent_kafka.admin import AdminClient, ScramCredentialInfo, ScramMechani
 
 from . import amqp
 from .server import run_cli
-from .wire import packet, text
+from .mqtt_packets import packet, text
 
 TIMEOUT = 30
 DENIED = {"mqtt": 0x87, "kafka": {29, 30, 31}, "amqp": 403}
 
 
-def first_user(folder):
+def init_admin(directory):
     """Makes the administrator of a server that is started in this folder; the password."""
     if run_cli("init", "--help").returncode:
         pytest.skip("this server has no users")
-    assert run_cli("init", "--data", folder / "data").returncode == 0
-    return (folder / "data" / "initial-admin").read_text().strip()
+    assert run_cli("init", "--data", directory / "data").returncode == 0
+    return (directory / "data" / "initial-admin").read_text().strip()
 
 
 def set_password(server, password, user, secret):
@@ -37,7 +37,7 @@ def set_password(server, password, user, secret):
     client.alter_user_scram_credentials([wanted])[user].result(30)
 
 
-class Wire:
+class BufferedSocket:
     """A socket with a buffer, read by length or by line."""
 
     def __init__(self, address):
@@ -57,11 +57,11 @@ class Wire:
         self.socket.close()
 
 
-class Mqtt:
+class MqttProbe:
     """MQTT 5: every answer has a reason code. With None as its user it does not log in."""
 
     def __init__(self, address, user, password, client="rights"):
-        self.wire = Wire(address)
+        self.wire = BufferedSocket(address)
         flags, words = (0x02, [client]) if user is None else (0xC2, [client, user, password])
         self.packet(0x10, text(b"MQTT") + bytes([5, flags, 0, 0, 0]) + b"".join(text(word.encode()) for word in words))
         kind, body = self.answer()
@@ -103,11 +103,11 @@ class Mqtt:
         return allowed
 
 
-class Nats:
+class NatsProbe:
     """NATS: a violation comes before the PONG that asks for it."""
 
     def __init__(self, address, user, password):
-        self.wire = Wire(address)
+        self.wire = BufferedSocket(address)
         self.sid = 0
         options = f'{{"verbose":false,"pedantic":false,"lang":"t","user":"{user}","pass":"{password}"}}'
         assert self.allowed(f"CONNECT {options}")
@@ -137,11 +137,11 @@ class Nats:
         return allowed
 
 
-class Kafka:
+class KafkaProbe:
     """Kafka in versions without tagged fields; `allowed` is whether an error is about rights."""
 
     def __init__(self, address, user, password):
-        self.wire = Wire(address)
+        self.wire = BufferedSocket(address)
         self.retention = 1_000_000
         self.call(17, 1, text(b"PLAIN"))
         login = b"\0" + user.encode() + b"\0" + password.encode()
@@ -209,7 +209,7 @@ class Kafka:
         return self.judge(29, 1, b"\x01\xff\xff\x01\xff\xff\xff\xff\x01\x01", 4)
 
 
-class Amqp:
+class AmqpProbe:
     """AMQP: a refusal closes the channel with 403, and the connection stays."""
 
     def __init__(self, address, user, password):

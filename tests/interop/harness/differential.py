@@ -16,11 +16,11 @@ import subprocess
 import time
 from collections import namedtuple
 
-from . import wire
+from . import mqtt_packets as packets
 from .server import HOST
-from .waiting import PATIENCE, wait_until
+from .waiting import TIMEOUT, wait_until
 
-CUT, ANSWER = wire.Packet("cut", b""), wire.Packet("acknowledgements", b"")
+CUT, ANSWER = packets.Packet("cut", b""), packets.Packet("acknowledgements", b"")
 SILENCE = 1.0
 # A ping is answered, or the connection ends.
 PING_SECONDS = 5.0
@@ -34,19 +34,19 @@ Difference = namedtuple("Difference", "version action theirs ours")
 class Mosquitto:
     """The packaged mosquitto, on a port of its own and without anything that lasts."""
 
-    def __init__(self, folder, more=""):
+    def __init__(self, directory, more=""):
         program = shutil.which("mosquitto", path="/usr/sbin:/usr/local/sbin") or shutil.which("mosquitto")
         assert program, "mosquitto is missing (scripts/install-clients.sh installs it)"
         with socket.socket() as free:
             free.bind((HOST, 0))
             self.address = free.getsockname()
-        config = folder / "mosquitto.conf"
+        config = directory / "mosquitto.conf"
         # It would wait for the timer, and drop what comes in a burst.
         config.write_text(
             f"listener {self.address[1]} {HOST}\nallow_anonymous true\npersistence false\nset_tcp_nodelay true\n"
             f"max_queued_messages 0\nsys_interval 0\n{more}"
         )
-        with (folder / "mosquitto.log").open("wb") as log:
+        with (directory / "mosquitto.log").open("wb") as log:
             self.process = subprocess.Popen([program, "-c", config], stdin=subprocess.DEVNULL, stdout=log, stderr=log)
         wait_until(self.answers, "mosquitto listens")
 
@@ -72,12 +72,12 @@ class Client:
         if action is CUT:
             self.end()
         elif action is ANSWER:
-            answers = b"".join(wire.Maker(self.version, "").ack(kind, number).data for kind, number in self.owed)
+            answers = b"".join(packets.Maker(self.version, "").ack(kind, number).data for kind, number in self.owed)
             self.owed = []
             self.send(answers)
         else:
             if self.socket is None:
-                self.socket, self.buffer = socket.create_connection(self.address, PATIENCE), bytearray()
+                self.socket, self.buffer = socket.create_connection(self.address, TIMEOUT), bytearray()
                 # A ping follows at once.
                 self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             self.pings += self.is_let_in and action.data[0] >> 4 == PING[0] >> 4
@@ -119,24 +119,24 @@ class Client:
             self.heard.append(ENDED)
             return True
         self.buffer += data
-        while (found := wire.split(self.buffer)) is not None:
+        while (found := packets.split(self.buffer)) is not None:
             self.take(*found)
         return True
 
     def take(self, first, body):
         kind = first >> 4
-        if kind == wire.PINGRESP and self.pings:
+        if kind == packets.PINGRESP and self.pings:
             self.pings -= 1
             return
-        if kind == wire.CONNACK:
+        if kind == packets.CONNACK:
             self.is_let_in = body[1] == 0
         qos = first >> 1 & 3
-        if kind == wire.PUBLISH and qos:
+        if kind == packets.PUBLISH and qos:
             at = 2 + int.from_bytes(body[:2], "big")
-            self.owed.append((wire.PUBACK if qos == 1 else wire.PUBREC, int.from_bytes(body[at : at + 2], "big")))
-        elif kind == wire.PUBREL:
-            self.owed.append((wire.PUBCOMP, int.from_bytes(body[:2], "big")))
-        self.heard.append(wire.show(first, body, self.version, self.root))
+            self.owed.append((packets.PUBACK if qos == 1 else packets.PUBREC, int.from_bytes(body[at : at + 2], "big")))
+        elif kind == packets.PUBREL:
+            self.owed.append((packets.PUBCOMP, int.from_bytes(body[:2], "big")))
+        self.heard.append(packets.show(first, body, self.version, self.root))
 
     def said(self):
         """What came, in an order that says no more than MQTT does: of messages by topic, of answers by kind."""
@@ -206,7 +206,7 @@ class Witness:
     """A client that sends itself stored messages: each comes after the effects of all that came before."""
 
     def __init__(self, address, name):
-        self.client, self.make = Client(address, 5, name), wire.Maker(5, name)
+        self.client, self.make = Client(address, 5, name), packets.Maker(5, name)
         self.ask(self.make.connect(own=[("session-expiry", 1)]), "CONNACK")
         self.ask(self.make.subscribe(("witness/~", 1)), "SUBACK")
 

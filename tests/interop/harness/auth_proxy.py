@@ -9,9 +9,9 @@ import socket
 import threading
 
 from .api import Api
-from .rights import Kafka, first_user
+from .probes import KafkaProbe, init_admin
 from .server import HOST, Server
-from .wire import packet, split, text
+from .mqtt_packets import packet, split, text
 
 # Clients of AMQP say that they are `guest` with this password's length.
 USER, PASSWORD = "guest", "login"
@@ -59,7 +59,7 @@ def amqp(data):
 
 def kafka(address):
     """A new connection that is logged in."""
-    connection = Kafka(address, USER, PASSWORD).wire.socket
+    connection = KafkaProbe(address, USER, PASSWORD).wire.socket
     connection.settimeout(None)
     return connection
 
@@ -124,12 +124,12 @@ class Gateway:
 class Guarded(Server):
     """A server for users only, who are logged in on their way to it."""
 
-    def __init__(self, folder, workers=1):
+    def __init__(self, directory, workers=1):
         self.gateways = {name: Gateway(change) for name, change in (("mqtt", mqtt), ("nats", nats), ("amqp", amqp))}
         self.gateways["kafka"] = Gateway(reach=kafka)
-        password = first_user(folder)
+        password = init_admin(directory)
         advertise = 'advertise = "%s:%d"' % self.gateways["kafka"].address
-        super().__init__(folder, workers, '[security]\nanonymous = "never"\n', sections={"kafka": [advertise]})
+        super().__init__(directory, workers, '[security]\nanonymous = "never"\n', sections={"kafka": [advertise]})
         api = Api(self, "admin", password)
         for path, wanted in ((f"users/{USER}", RIGHTS), (f"users/{USER}/password", {"password": PASSWORD})):
             status, answer = api.ask("PUT", path, wanted)
