@@ -1,9 +1,10 @@
-//! mimalloc, asked for an alignment only where its blocks do not have it anyway.
+//! The global allocator: mimalloc, with an explicit alignment only where a block would lack it.
 //!
-//! The crate `mimalloc` names the alignment in every request. For most sizes mimalloc then adds it to the
-//! size and takes a slower path, though all its blocks are aligned to [`GIVEN`] bytes.
+//! The `mimalloc` crate passes the alignment with every request. For most sizes, mimalloc then adds
+//! it to the size and takes a slower path, although all blocks are already aligned to
+//! [`NATURAL_ALIGN`] bytes.
 
-#![expect(unsafe_code, reason = "an allocator hands out raw memory")]
+#![expect(unsafe_code, reason = "an allocator works with raw memory")]
 
 use std::alloc::{GlobalAlloc, Layout};
 use std::ffi::{c_int, c_long};
@@ -13,23 +14,24 @@ use libmimalloc_sys::{
     mi_realloc_aligned, mi_zalloc, mi_zalloc_aligned,
 };
 
-/// `mi_option_purge_delay`, which the crate has no name for.
+/// `mi_option_purge_delay`, which `libmimalloc-sys` does not export.
 const PURGE_DELAY: c_int = 15;
 
-/// `MI_MAX_ALIGN_SIZE`: how blocks of this size and above are aligned. Smaller ones are aligned to their
-/// size, rounded down to a power of two.
+/// `MI_MAX_ALIGN_SIZE`: the alignment of blocks of this size and larger. Smaller blocks are aligned
+/// to their size, rounded down to a power of two.
 const NATURAL_ALIGN: usize = 16;
 
 /// The allocator of the program (ADR 7).
 #[derive(Clone, Copy, Debug)]
 pub struct Allocator;
 
-/// From now on the system gets freed memory back after `ms` milliseconds. Returns how many it was until now.
+/// Sets the delay in milliseconds before freed memory is returned to the operating system, and
+/// returns the previous delay.
 ///
-/// What is freed later than that is only looked at when more is allocated: an idle server would keep
-/// what its start needed.
+/// mimalloc purges delayed memory only during later allocations, so an idle server would otherwise
+/// keep the memory that it used for startup.
 pub(crate) fn set_purge_delay(ms: c_long) -> c_long {
-    // SAFETY: the number is that of an option, and any thread may change it.
+    // SAFETY: `PURGE_DELAY` is a valid option, and any thread may change options.
     unsafe {
         let before = mi_option_get(PURGE_DELAY);
         mi_option_set(PURGE_DELAY, ms);
@@ -37,17 +39,17 @@ pub(crate) fn set_purge_delay(ms: c_long) -> c_long {
     }
 }
 
-/// Whether a block of `size` bytes is aligned as asked without asking.
+/// Returns `true` if mimalloc aligns a block of `size` bytes to `align` by default.
 const fn is_naturally_aligned(size: usize, align: usize) -> bool {
     align <= NATURAL_ALIGN && align <= size
 }
 
-// SAFETY: mimalloc's functions hold to the contract of `malloc`, and `is_given` to what it says of
-// alignment.
+// SAFETY: mimalloc's functions follow the contract of `malloc`, and `is_naturally_aligned` follows
+// its documented alignment guarantees.
 unsafe impl GlobalAlloc for Allocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         let (size, align) = (layout.size(), layout.align());
-        // SAFETY: any size may be asked for, and the alignment of a layout is a power of two.
+        // SAFETY: any size is valid, and the alignment of a layout is a power of two.
         let block = unsafe {
             if is_naturally_aligned(size, align) {
                 mi_malloc(size)
@@ -72,13 +74,14 @@ unsafe impl GlobalAlloc for Allocator {
     }
 
     unsafe fn dealloc(&self, block: *mut u8, _layout: Layout) {
-        // SAFETY: the caller has it from here.
+        // SAFETY: the caller guarantees that this allocator allocated the block.
         unsafe { mi_free(block.cast()) }
     }
 
     unsafe fn realloc(&self, block: *mut u8, layout: Layout, size: usize) -> *mut u8 {
         let align = layout.align();
-        // SAFETY: the caller has it from here, with this alignment.
+        // SAFETY: the caller guarantees that this allocator allocated the block with this
+        // alignment.
         let block = unsafe {
             if is_naturally_aligned(size, align) {
                 mi_realloc(block.cast(), size)
@@ -95,18 +98,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_option_is_the_delay() {
+    fn purge_delay_option_round_trips() {
         let one_second = set_purge_delay(0);
         assert_eq!((one_second, set_purge_delay(one_second)), (1000, 0));
     }
 
     #[test]
-    fn blocks_are_aligned_as_asked() {
+    fn blocks_have_requested_alignment() {
         let mut blocks = Vec::new();
         for size in 1..3000 {
             for align in (0..8).map(|bits| 1 << bits) {
                 let layout = Layout::from_size_align(size, align).unwrap();
-                // SAFETY: the layout has a size, and each block is used within it and freed once.
+                // SAFETY: the layout is not empty, and each block is used within its bounds and
+                // freed once.
                 unsafe {
                     let block = Allocator.alloc(layout);
                     block.write_bytes(1, size);

@@ -1,4 +1,4 @@
-//! The command line: what is asked, and the answer on standard output.
+//! The command line of `robust-server`: argument parsing and the subcommands.
 
 #[cfg(feature = "inspect")]
 mod dump;
@@ -27,7 +27,7 @@ use crate::log;
 use crate::protocols;
 use crate::start::{self, VERSION};
 
-/// The message engine: one stored copy, read and written through any of its protocols.
+/// One message broker for MQTT, Kafka, NATS and AMQP.
 #[derive(Debug, Parser)]
 #[command(name = "robust-server", version = VERSION, arg_required_else_help = true)]
 struct Cli {
@@ -39,26 +39,26 @@ struct Cli {
 enum Command {
     /// Start the server.
     Start(ConfigArgs),
-    /// Ask the server on this machine how it is: it gets on if this succeeds.
+    /// Check the health of the local server; exits with 0 if it is live.
     Healthcheck {
-        /// Ask whether clients are served instead.
+        /// Check readiness instead of liveness.
         #[arg(long)]
         ready: bool,
         #[command(flatten)]
         given: ConfigArgs,
     },
-    /// Make the first user, `admin`, who may do everything; while no server uses the data folder.
+    /// Create the first user, `admin`, with all permissions; the server must be stopped.
     Init(init::InitArgs),
     /// Check or show the configuration.
     #[command(subcommand)]
     Config(ConfigCommand),
-    /// Look at a data folder while no server uses it; nothing in it is changed.
+    /// Inspect a data directory without changing it; the server must be stopped.
     #[cfg(feature = "inspect")]
     #[command(subcommand)]
     Storage(storage::StorageCommand),
-    /// Print how the parts of a message are called in each protocol.
+    /// Print how message fields map to each protocol.
     FieldMap {
-        /// As JSON.
+        /// Print JSON.
         #[arg(long)]
         json: bool,
     },
@@ -68,9 +68,9 @@ enum Command {
 
 #[derive(Debug, Subcommand)]
 enum ConfigCommand {
-    /// Say what is wrong with the configuration, if anything.
+    /// Validate the configuration.
     Check(ConfigArgs),
-    /// Print the effective configuration and where its values are from.
+    /// Print the effective configuration and the source of each value.
     Show(ConfigArgs),
     /// Print the reference page.
     #[command(hide = true)]
@@ -79,16 +79,16 @@ enum ConfigCommand {
 
 #[derive(Debug, Args)]
 struct ConfigArgs {
-    /// Defaults for a kind of machine.
+    /// Start from the defaults of a built-in profile.
     #[arg(long, value_name = "NAME", value_parser = PossibleValuesParser::new(profiles()))]
     profile: Option<String>,
-    /// The configuration file.
+    /// Path of the configuration file.
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// The data folder.
+    /// Path of the data directory.
     #[arg(long, value_name = "DIR")]
     data_dir: Option<String>,
-    /// One value, over file and environment: --set mqtt.listen=127.0.0.1:1884
+    /// Override one key of the file and environment: --set mqtt.listen=127.0.0.1:1884
     #[arg(long, value_name = "SECTION.KEY=VALUE")]
     set: Vec<String>,
 }
@@ -129,7 +129,7 @@ fn profiles() -> impl Iterator<Item = &'static str> {
     config::PROFILES.iter().map(|(name, _)| *name)
 }
 
-/// All that the command line takes, for its man pages and completions.
+/// Returns the definition of the command line, for generating man pages and completions.
 pub fn command() -> clap::Command {
     Cli::command()
 }
@@ -186,7 +186,7 @@ fn check_config(given: ConfigArgs, sections: &[ProtocolSection]) -> Result<(), S
     for warning in &loaded.warnings {
         print_error(warning);
     }
-    print("the configuration is good\n")
+    print("the configuration is valid\n")
 }
 
 fn one_line(error: impl std::fmt::Display) -> String {
@@ -194,7 +194,7 @@ fn one_line(error: impl std::fmt::Display) -> String {
 }
 
 fn print_error(line: &str) {
-    // Nobody is left to be told when standard error is gone.
+    // A failed write to standard error cannot be reported anywhere.
     let _ = writeln!(io::stderr(), "robust-server: {line}");
 }
 

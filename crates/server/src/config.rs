@@ -1,16 +1,18 @@
-//! The configuration: one TOML file, every key optional; environment and flags go over it.
+//! The configuration: one TOML file in which every key is optional, overridden by environment
+//! variables and flags.
 //!
 //! ```text
-//!  keys     every key once: name, meaning, kind of value; a section may have its own file (security)
-//!  setting  the kinds of values and their text forms
-//!  file     the walk over the file: values, and errors with their line
-//!  profile  configurations that come with the server
-//!  load     profile, file, environment, flags, in this order; where each value came from
-//!  changes  what was changed while the server ran; goes over the file
-//!  listen   the ways in to a protocol
-//!  alarms, quota, security, shares, tls, traces   what belongs to a section or two
-//!  check    what values must be together; gives what the server starts with
-//!  show     the effective configuration, and the reference page
+//!  schema       the table of keys: name, description and value type
+//!  sections     the types and keys of the larger sections
+//!  value        value types and their text forms
+//!  secret       values that are never printed
+//!  parse        reads the file and reports errors with line numbers
+//!  profile      built-in sets of defaults
+//!  load         merges profile, file, environment and flags, and records each value's source
+//!  history      changes made through the admin API, which override the file
+//!  reload_mode  when a changed value takes effect
+//!  validate     range and consistency checks
+//!  show         the effective configuration and the reference page
 //! ```
 
 mod alarms;
@@ -62,23 +64,23 @@ pub use show::{differences, is_key, reference, show, values};
 pub use tls::{ClientCertificates, TlsConfig, TlsVersion};
 pub use traces::TracingConfig;
 
-/// A protocol of the registry, as far as the configuration knows it.
+/// The properties of a registered protocol that determine the keys of its section.
 #[derive(Clone, Copy, Debug)]
 pub struct ProtocolSection {
-    /// Its name.
+    /// The name of the protocol and of its section.
     pub name: &'static str,
-    /// The usual port.
+    /// The default port.
     pub port: u16,
-    /// Whether it is spoken over WebSocket.
+    /// Whether the protocol supports WebSocket.
     pub websocket: bool,
-    /// Whether it is spoken over QUIC.
+    /// Whether the protocol supports QUIC.
     pub quic: bool,
 }
 
-/// All values.
+/// All configuration values. `docs/reference/config.md` describes each key.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// The data folder.
+    /// The data directory.
     pub data_dir: PathBuf,
     /// `[node]`.
     pub node: NodeConfig,
@@ -88,15 +90,15 @@ pub struct Config {
     pub storage: StorageConfig,
     /// `http.listen`.
     pub http: Addresses,
-    /// Where each protocol is spoken, in the order of the registry.
+    /// The listeners of each protocol, in registry order.
     pub listen: Vec<Listeners>,
     /// `http.tls_listen`.
     pub http_tls: Addresses,
-    /// What holds for clients that come through something else.
+    /// Settings for proxies and WebSocket.
     pub transport: TransportConfig,
     /// `[tls]`.
     pub tls: TlsConfig,
-    /// What clients are told about streams and where to find them.
+    /// Advertised addresses and defaults for new streams.
     pub catalog: CatalogConfig,
     /// `[default_stream]`.
     pub default_stream: DefaultStreamConfig,
@@ -104,7 +106,7 @@ pub struct Config {
     pub memory: MemoryConfig,
     /// `[security]`.
     pub security: SecurityConfig,
-    /// Where users are known besides.
+    /// Authentication backends other than the built-in users.
     pub auth: AuthConfig,
     /// `[alarms]`.
     pub alarms: AlarmsConfig,
@@ -112,13 +114,13 @@ pub struct Config {
     pub quota: QuotaConfig,
     /// `[audit]`.
     pub audit: AuditConfig,
-    /// `[traces]`.
+    /// `[tracing]`.
     pub tracing: TracingConfig,
-    /// What clients are told, where their protocol can say so.
+    /// Client features that only some protocols support.
     pub clients: ClientConfig,
-    /// What holds for subscriptions that share.
+    /// Settings of shared subscriptions.
     pub shared_subscriptions: SharedQueueConfig,
-    /// What last values may take.
+    /// Limits of retained messages.
     pub retained: RetainedConfig,
     /// `[[stream]]`.
     pub streams: Vec<StreamConfig>,
@@ -127,58 +129,58 @@ pub struct Config {
 /// `[node]`.
 #[derive(Clone, Debug)]
 pub struct NodeConfig {
-    /// I/O threads, 0 = by cores.
+    /// Number of I/O threads; 0 derives it from the number of cores.
     pub workers: u32,
     /// Log filter.
     pub log_level: String,
-    /// How log lines look.
+    /// Format of log lines.
     pub log_format: LogFormat,
 }
 
 /// `[limits]`.
 #[derive(Clone, Debug)]
 pub struct LimitsConfig {
-    /// Largest payload.
+    /// Maximum payload size.
     pub max_message_bytes: ByteSize,
-    /// Most headers.
+    /// Maximum number of headers per message.
     pub max_headers: u32,
-    /// Most connections.
+    /// Maximum number of connections.
     pub max_connections: u32,
-    /// Most connections to certain ports.
+    /// Maximum number of connections on specific ports.
     pub max_connections_per_port: PortLimits,
-    /// Rates of connections to certain ports.
+    /// Rate limits of each connection on specific ports.
     pub rate_limits_per_port: PortRates,
-    /// Requests in flight.
+    /// Maximum number of in-flight requests per connection.
     pub max_inflight_requests: u32,
-    /// Live bytes waiting.
+    /// Maximum size of the non-persistent messages that are buffered per connection.
     pub max_pending_bytes: ByteSize,
-    /// Messages waiting in a session.
+    /// Maximum number of queued messages per non-durable session.
     pub max_queued_messages: u32,
-    /// Subscriptions of one connection.
+    /// Maximum number of subscriptions per connection.
     pub max_subscriptions: u32,
 }
 
-/// What clients are told, where their protocol can say so.
+/// Client features that only some protocols support.
 #[derive(Clone, Debug)]
 pub struct ClientConfig {
-    /// The longest keep alive.
+    /// Upper limit of the keep-alive interval.
     pub max_keep_alive: OptionalLimit<ConfigDuration>,
-    /// The server that they are to use instead.
+    /// The server to which clients are redirected, or empty.
     pub server_reference: String,
-    /// What they are subscribed to without asking.
+    /// Filters to which each client is subscribed automatically.
     pub auto_subscribe: Vec<String>,
-    /// How often they are told how the server is.
+    /// Interval at which the `$SYS` topics are published.
     pub sys_interval: OptionalLimit<ConfigDuration>,
-    /// Rules by which their topics become other ones.
+    /// Topic rewrite rules.
     pub topic_rewrite: Vec<String>,
-    /// What of them others are told.
+    /// The client events that are published.
     pub events: Vec<String>,
     /// Topic filters whose messages are counted.
     pub topic_metrics: Vec<String>,
 }
 
 impl ClientConfig {
-    /// The same as a duration.
+    /// Returns the interval of the `$SYS` topics, or `None` if they are disabled.
     pub fn sys_interval(&self) -> Option<Duration> {
         self.sys_interval.0.map(|span| Duration::from_millis(span.0))
     }
@@ -201,31 +203,31 @@ impl Default for ClientConfig {
 /// `[storage]`.
 #[derive(Clone, Debug)]
 pub struct StorageConfig {
-    /// Which engine.
+    /// The storage engine.
     pub engine: EngineKind,
-    /// Size of a segment file.
+    /// Size of a WAL segment.
     pub segment_bytes: ByteSize,
-    /// Free segments kept ready.
+    /// Number of preallocated WAL segments.
     pub preallocated_segments: u32,
-    /// Bytes waiting to be written.
+    /// Maximum size of the write queue.
     pub max_pending_bytes: ByteSize,
-    /// Newest batches in memory.
+    /// Size of the cache for the newest batches.
     pub tail_cache_bytes: ByteSize,
-    /// Indexes in memory.
+    /// Size of the cache for indexes of data files.
     pub index_cache_bytes: ByteSize,
-    /// Full segments that may wait.
+    /// Number of full WAL segments that starts a flush.
     pub flush_threshold_segments: u32,
-    /// Bytes copied in a second.
+    /// Rate limit of flushes and merges.
     pub flush_bytes_per_second: OptionalLimit<ByteSize>,
-    /// What is worth a file of its own.
+    /// Size from which a partition gets a dedicated data file.
     pub dedicated_file_min_bytes: ByteSize,
-    /// Rows that are worth a checkpoint.
+    /// Number of changed rows that starts a checkpoint.
     pub checkpoint_rows: u32,
-    /// When asynchronous appends are synced.
+    /// Maximum fsync delay of asynchronous appends.
     pub sync_interval: ConfigDuration,
-    /// When lazy writes are written.
+    /// Maximum write delay of acknowledgements and cursors.
     pub ack_write_interval: ConfigDuration,
-    /// When they are synced.
+    /// Maximum fsync delay of acknowledgements and cursors.
     pub ack_sync_interval: ConfigDuration,
 }
 
@@ -249,80 +251,80 @@ impl Default for StorageConfig {
     }
 }
 
-/// What clients are told about streams and where to find them.
+/// Advertised addresses and defaults for new streams.
 #[derive(Clone, Debug)]
 pub struct CatalogConfig {
-    /// `host:port`, or empty.
+    /// The advertised `host:port`, or empty.
     pub advertised_address: String,
-    /// The same over TLS.
+    /// The advertised `host:port` for TLS clients, or empty.
     pub tls_advertised_address: String,
-    /// Partitions by default.
+    /// Default number of partitions.
     pub default_partitions: u32,
-    /// Whether naming makes.
+    /// Whether a request for an unknown stream can create it.
     pub auto_create_topics: bool,
 }
 
 /// `[default_stream]`.
 #[derive(Clone, Debug)]
 pub struct DefaultStreamConfig {
-    /// Partitions.
+    /// Number of partitions.
     pub partitions: u32,
-    /// Age bound.
+    /// Maximum age of records.
     pub max_age: OptionalLimit<ConfigDuration>,
-    /// Size bound.
+    /// Maximum size of all partitions together.
     pub max_bytes: OptionalLimit<ByteSize>,
-    /// When it acknowledges.
+    /// When writes are acknowledged.
     pub durability: Durability,
 }
 
 /// `[memory]`.
 #[derive(Clone, Debug)]
 pub struct MemoryConfig {
-    /// Bytes that the server may use, none = half of what there is.
+    /// The memory budget in bytes; the default is half of the available memory.
     pub budget: OptionalLimit<ByteSize>,
 }
 
 /// One `[[stream]]`.
 #[derive(Clone, Debug)]
 pub struct StreamConfig {
-    /// Its name.
+    /// The name of the stream.
     pub name: String,
-    /// What it captures, as MQTT topic filters.
+    /// Filters for the subjects that the stream captures.
     pub filters: Vec<String>,
-    /// Partitions, 0 = by default.
+    /// Number of partitions; 0 selects the default.
     pub partitions: u32,
-    /// Age bound.
+    /// Maximum age of records.
     pub max_age: OptionalLimit<ConfigDuration>,
-    /// Size bound of a partition.
+    /// Maximum size of a partition.
     pub max_bytes: OptionalLimit<ByteSize>,
-    /// Bound of records of a partition.
+    /// Maximum number of records per partition.
     pub max_records: OptionalLimit<u32>,
-    /// Bound of records of one subject.
+    /// Maximum number of records per subject.
     pub max_per_subject: OptionalLimit<u32>,
-    /// Whether what is beyond the bounds is refused.
+    /// Whether old or new records are discarded at a limit.
     pub discard: bool,
-    /// Whether records go once all cursors are done with them.
+    /// Whether records are also deleted once all consumers have acknowledged them.
     pub retention_policy: bool,
     /// Whether keys are compacted.
     pub compact: bool,
-    /// How long tombstones stay.
+    /// How long compaction keeps tombstones.
     pub delete_retention: OptionalLimit<ConfigDuration>,
-    /// The largest message.
+    /// Maximum message size.
     pub max_message_bytes: OptionalLimit<ByteSize>,
-    /// Bytes that a holder may hold.
+    /// Maximum number of bytes that one session or queue can pin.
     pub max_pinned_bytes: OptionalLimit<ByteSize>,
-    /// How long it may.
+    /// Maximum time for which a record can stay pinned.
     pub max_pinned_age: OptionalLimit<ConfigDuration>,
-    /// When it acknowledges.
+    /// When writes are acknowledged.
     pub durability: Durability,
-    /// Where it is declared.
+    /// The location of the declaration.
     pub source: ValueSource,
-    /// Where each of its keys stands.
+    /// The location of each key that is set.
     pub key_sources: Vec<(&'static str, ValueSource)>,
 }
 
 impl Config {
-    /// What holds when nothing is configured.
+    /// Returns the default configuration.
     pub fn defaults(sections: &[ProtocolSection]) -> Self {
         Self {
             data_dir: PathBuf::from("./data"),
@@ -410,18 +412,18 @@ fn default_listeners(port: u16) -> Listeners {
     listeners
 }
 
-/// Where a value or an error stands.
+/// The source of a configuration value, or the location of an error.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ValueSource {
-    /// In a file, at a line.
+    /// A file name and a line number.
     File(String, usize),
-    /// In an environment variable.
+    /// An environment variable.
     Environment(String),
-    /// In a flag, as written.
+    /// A command-line flag, as written.
     Flag(String),
-    /// Changed while the server ran.
+    /// A change through the admin API.
     AdminApi,
-    /// Nowhere: it is the default.
+    /// The built-in default.
     Default,
 }
 
@@ -431,18 +433,18 @@ impl fmt::Display for ValueSource {
             Self::File(name, line) => write!(f, "{name}:{line}"),
             Self::Environment(name) => write!(f, "environment {name}"),
             Self::Flag(flag) => f.write_str(flag),
-            Self::AdminApi => f.write_str("changed over the HTTP API"),
+            Self::AdminApi => f.write_str("changed through the admin API"),
             Self::Default => f.write_str("default"),
         }
     }
 }
 
-/// What is wrong with the configuration: one line.
+/// An error in the configuration. It is displayed on one line.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{origin}: {message}")]
 pub struct ConfigError {
-    /// Where.
+    /// The location of the error.
     pub origin: ValueSource,
-    /// What, with the key and what to write instead.
+    /// The description, which names the key and the expected value.
     pub message: String,
 }

@@ -1,4 +1,4 @@
-//! The storage engines: one line for each.
+//! The registry of storage engines.
 
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
@@ -10,19 +10,19 @@ use storage_journal::{JournalEngine, Options};
 
 use crate::config::{Config, ConfigDuration, EngineKind, StorageConfig};
 
-/// Why the engine does not open: one line that names the data folder.
+/// The storage engine could not be opened. The one-line message names the data directory.
 #[derive(Debug, thiserror::Error)]
-#[error("data folder {data_dir}: {reason}")]
+#[error("data directory {data_dir}: {reason}")]
 pub struct EngineOpenError {
     data_dir: String,
     reason: String,
 }
 
-/// Opens the engine that the configuration names.
+/// Opens the configured storage engine.
 ///
 /// # Errors
 ///
-/// [`Unusable`].
+/// Returns [`EngineOpenError`] if the data directory cannot be created, locked or recovered.
 pub fn open(config: &Config) -> Result<Arc<dyn storage::Engine>, EngineOpenError> {
     match config.storage.engine {
         EngineKind::Journal => Ok(Arc::new(journal(&config.data_dir, &config.storage)?)),
@@ -30,7 +30,7 @@ pub fn open(config: &Config) -> Result<Arc<dyn storage::Engine>, EngineOpenError
     }
 }
 
-/// Wall time of the first asking, and monotonic time from there on.
+/// Returns the wall time of the first call plus the monotonic time since then, in milliseconds.
 fn clock_ms() -> i64 {
     static START: OnceLock<(i64, Instant)> = OnceLock::new();
     let (wall_ms, since) = START.get_or_init(|| (wall_ms(), Instant::now()));
@@ -47,16 +47,19 @@ fn journal(data_dir: &Path, config: &StorageConfig) -> Result<JournalEngine, Eng
     let open_error =
         |reason: String| EngineOpenError { data_dir: data_dir.display().to_string(), reason };
     let files = RealFs::open(data_dir).map_err(|error| {
-        open_error(format!("it cannot be made: {error}; set data to a folder that can be written"))
+        open_error(format!(
+            "failed to create or open it: {error}; set data_dir to a writable directory"
+        ))
     })?;
     let mut seed = [0; 16];
-    getrandom::fill(&mut seed).map_err(|error| open_error(format!("no randomness: {error}")))?;
+    getrandom::fill(&mut seed)
+        .map_err(|error| open_error(format!("failed to get random bytes: {error}")))?;
     let options =
         Options { seed: u128::from_be_bytes(seed), wall_clock: wall_ms, ..options(config) };
     JournalEngine::open(Arc::new(files), options).map_err(|error| open_error(error.to_string()))
 }
 
-/// The journal's options, as far as they are configured.
+/// Converts `[storage]` to the options of the journal engine.
 fn options(config: &StorageConfig) -> Options {
     let to_usize = |bytes: u64| usize::try_from(bytes).unwrap_or(usize::MAX);
     let time = |span: ConfigDuration| Duration::from_millis(span.0);
@@ -82,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_not_configured_is_as_the_journal_has_it() {
+    fn storage_defaults_match_journal_defaults() {
         let (configured, own) = (options(&StorageConfig::default()), Options::default());
         assert_eq!(format!("{configured:?}"), format!("{own:?}"));
     }

@@ -1,13 +1,15 @@
-//! Health, metrics and the admin API over HTTP: one thread with a small runtime of its own.
+//! The HTTP server for health checks, metrics and the admin API. It runs on one thread with its own
+//! runtime (ADR 22).
 //!
-//! It is up before anything else, so that whoever asks is told that the server is not ready yet.
+//! It starts before all other components, so that health checks can report that the server is
+//! starting.
 //!
 //! ```text
-//! api      what is under /api/v1: one module for each resource
-//! metrics  the metrics page; compat: with the names of other systems
-//! health   whether it lives, and whether it serves
-//! guarded  the listener, with limits
-//! sys      the `$SYS` topics
+//! api       the admin API under /api/v1
+//! metrics   the Prometheus endpoint
+//! health    liveness, readiness and startup probes
+//! listener  a listener that limits connections, request size and time
+//! stream    a connection with or without TLS
 //! ```
 
 mod api;
@@ -45,7 +47,7 @@ use crate::watch::HealthMonitor;
 pub use api::openapi;
 use guarded::{LimitedListener, Peer};
 
-/// Where the server is in its life.
+/// The lifecycle stage of the server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Stage {
@@ -53,28 +55,28 @@ pub enum Stage {
     Starting = 0,
     /// Clients are served.
     Ready = 1,
-    /// Clients are told to go.
+    /// The server is shutting down and disconnects its clients.
     Draining = 2,
 }
 
-/// What the pages tell of.
+/// The components that the HTTP handlers use.
 #[derive(Debug)]
 pub struct Services {
     /// The brokers of all tenants.
     pub tenants: Arc<Tenants>,
-    /// The first tenant's.
+    /// The broker of the default tenant.
     pub broker: Arc<Broker>,
-    /// Who finds out who asks.
+    /// Authenticates HTTP requests.
     pub auth: Arc<AuthService>,
     /// The storage engine.
     pub engine: Arc<dyn Engine>,
     /// The driver's counters.
     pub counters: Arc<Counters>,
-    /// The way of requests to the broker.
+    /// The in-process clients through which requests reach the broker.
     pub local_clients: Arc<LocalClients>,
-    /// Nobody is served without having logged in, not even on this machine.
+    /// Whether local clients must authenticate.
     pub local_auth_required: bool,
-    /// The same for whoever is on another machine.
+    /// Whether remote clients must authenticate.
     pub remote_auth_required: bool,
     /// The memory budget.
     pub budget: Arc<MemoryBudget>,
@@ -82,19 +84,19 @@ pub struct Services {
     pub protocols: Vec<&'static str>,
     /// The cluster's id.
     pub cluster_id: String,
-    /// Alarms, and whether everything gets on.
+    /// The health monitor and its alarms.
     pub monitor: Arc<HealthMonitor>,
-    /// Certificates and keys, if there are any.
+    /// The TLS certificates, if any are configured.
     pub certificates: Option<Arc<CertificateStore>>,
     /// The configuration.
     pub config: Arc<ConfigManager>,
-    /// How often the `$SYS` topics are published; `None` = never.
+    /// Interval of the `$SYS` topics; `None` disables them.
     pub sys_interval: Option<Duration>,
-    /// Who traces messages, if anybody does.
+    /// The OpenTelemetry tracer, if tracing is enabled.
     pub tracer: Option<Arc<Tracer>>,
 }
 
-/// The server's state as HTTP shows it.
+/// The state that the HTTP handlers share.
 #[derive(Debug)]
 pub struct ServerStatus {
     version: &'static str,
@@ -104,31 +106,31 @@ pub struct ServerStatus {
 }
 
 impl ServerStatus {
-    /// A server that is starting.
+    /// Creates the status of a server that is starting.
     pub fn new(version: &'static str) -> Arc<Self> {
         let stage = AtomicU8::new(Stage::Starting as u8);
         let (services, started) = (OnceLock::new(), Notify::new());
         Arc::new(Self { version, stage, services, started })
     }
 
-    /// Says what the pages tell of; once.
+    /// Makes the components available to the handlers. Only the first call has an effect.
     pub fn set_services(&self, services: Services) {
-        // A second filling would be a second start; there is none.
+        // The server starts only once, so the cell is always empty here.
         let _ = self.services.set(services);
         self.started.notify_one();
     }
 
-    /// Goes to another stage.
+    /// Sets the lifecycle stage.
     pub fn set_stage(&self, stage: Stage) {
         self.stage.store(stage as u8, Ordering::Release);
     }
 
-    /// Whether clients are served, if only to read and to acknowledge.
+    /// Returns `true` if clients are served, even if publishing is blocked.
     fn is_serving(&self) -> bool {
         self.stage.load(Ordering::Acquire) == Stage::Ready as u8
     }
 
-    /// Whether clients are served, and what is in the way if not.
+    /// Returns `Ok` if clients are served and can publish, and otherwise the reason.
     fn readiness(&self) -> Result<(), &'static str> {
         match self.stage.load(Ordering::Acquire) {
             stage if stage == Stage::Ready as u8 => {}
@@ -142,12 +144,12 @@ impl ServerStatus {
     }
 }
 
-/// Serves on sockets that listen already, on a thread of its own that ends with the process. Where a
-/// socket comes with a keyring, TLS is spoken.
+/// Serves HTTP on listening sockets, on a thread that runs until the process exits. A socket with a
+/// certificate store uses TLS.
 ///
 /// # Errors
 ///
-/// What the operating system says.
+/// Returns the I/O error if the runtime or the thread cannot be created.
 pub fn serve(
     status: Arc<ServerStatus>,
     sockets: Vec<(TcpListener, Option<Arc<CertificateStore>>)>,
@@ -187,7 +189,7 @@ pub fn serve(
                 }
             }
             while let Some(ended) = tasks.join_next().await {
-                tracing::error!(?ended, "HTTP ended");
+                tracing::error!(?ended, "HTTP task exited unexpectedly");
             }
         });
     })?;
@@ -206,7 +208,7 @@ fn router(status: Arc<ServerStatus>) -> Router {
         .with_state(status)
 }
 
-/// `?compat=SYSTEM` asks for the names of another system.
+/// Serves `/metrics`. `?compat=SYSTEM` selects the metric names of another system.
 async fn metrics_page(State(status): State<Arc<ServerStatus>>, request: Request) -> Response {
     let (mut parts, _) = request.into_parts();
     if let Err(error) = api::authorize_metrics(&mut parts, &status).await {

@@ -1,4 +1,5 @@
-//! Listening sockets: bound early, listened on once everything behind them stands.
+//! Listening sockets. They are bound early to detect port conflicts, and listen once the server is
+//! ready.
 
 use std::fs::{self, Permissions};
 use std::io;
@@ -10,10 +11,11 @@ use socket2::{Domain, SockAddr, Socket, Type};
 
 use crate::config::{Endpoint, Transport};
 
-/// Connections that may wait to be taken.
+/// The length of the accept queue.
 const BACKLOG: i32 = 1024;
 
-/// Everyone on this machine may connect, as to a loopback address; the folder can narrow it.
+/// All local users can connect, as on a loopback address. The directory's permissions can restrict
+/// access.
 const UNIX_MODE: u32 = 0o666;
 
 /// A bound socket.
@@ -25,14 +27,14 @@ pub struct BoundSocket {
     endpoint: Endpoint,
 }
 
-/// A place to listen on cannot be had: one line with what to do.
+/// A socket could not be bound or could not listen. The one-line message includes the remedy.
 #[derive(Debug, thiserror::Error)]
 #[error("{section}: cannot listen on {endpoint}: {reason}")]
 pub struct BindError {
     section: String,
     endpoint: Endpoint,
     reason: String,
-    /// What the system said.
+    /// The underlying error.
     #[source]
     error: io::Error,
 }
@@ -43,38 +45,38 @@ impl BindError {
         let kind = error.kind();
         let reason = match &endpoint {
             Endpoint::Unix(_) if kind == io::ErrorKind::AddrInUse => {
-                format!("another program listens there; stop that one, or correct {key}")
+                format!("another program is listening on this socket; stop it, or change {key}")
             }
             Endpoint::Ip(address) if kind == io::ErrorKind::AddrInUse => format!(
-                "port {} is in use by another program; stop that one, or set {key} to another port",
+                "port {} is in use by another program; stop it, or set {key} to another port",
                 address.port()
             ),
             Endpoint::Ip(address) if kind == io::ErrorKind::PermissionDenied => format!(
-                "this user may not use port {}; set {key} to a port above 1023",
+                "permission denied for port {}; set {key} to a port above 1023",
                 address.port()
             ),
             Endpoint::Ip(_) if kind == io::ErrorKind::AddrNotAvailable => {
-                format!("this machine has no such address; correct {key}")
+                format!("this host does not have that address; correct {key}")
             }
-            Endpoint::Ip(_) | Endpoint::Unix(_) => format!("{error}; see {key}"),
+            Endpoint::Ip(_) | Endpoint::Unix(_) => format!("{error}; check {key}"),
         };
         Self { section: section.to_owned(), endpoint, reason, error }
     }
 
-    /// Whether the machine does not have this address at all.
+    /// Returns `true` if the host does not have the address or its address family.
     pub fn is_address_unavailable(&self) -> bool {
-        // A machine without IPv6 says either.
+        // A host without IPv6 can report any of these errors.
         self.error.kind() == io::ErrorKind::AddrNotAvailable
             || self.error.kind() == io::ErrorKind::Unsupported
             || self.error.raw_os_error() == Some(rustix::io::Errno::AFNOSUPPORT.raw_os_error())
     }
 }
 
-/// Binds a place to listen on for `what`, a section of the configuration, where clients come this way.
+/// Binds an address for a section of the configuration.
 ///
 /// # Errors
 ///
-/// [`Unavailable`].
+/// Returns [`BindError`] if the address is in use, unavailable or not permitted.
 pub fn bind(
     section: &str,
     transport: Transport,
@@ -102,7 +104,7 @@ fn bind_ip(transport: Transport, address: SocketAddr) -> io::Result<Socket> {
     if address.is_ipv6() {
         socket.set_only_v6(true)?;
     }
-    // Two could have the same port of UDP.
+    // With `SO_REUSEADDR`, two servers could bind the same UDP port.
     socket.set_reuse_address(!transport.is_quic())?;
     socket.bind(&address.into())?;
     Ok(socket)
@@ -111,7 +113,7 @@ fn bind_ip(transport: Transport, address: SocketAddr) -> io::Result<Socket> {
 fn bind_unix(path: &Path) -> io::Result<Socket> {
     let address = SockAddr::unix(path)?;
     let socket = || Socket::new(Domain::UNIX, Type::STREAM.nonblocking(), None);
-    // What a server that was killed has left. A busy one takes the connection or has it wait.
+    // Remove a stale socket of a killed server. A running server accepts or queues the connection.
     let is_socket = fs::symlink_metadata(path).is_ok_and(|found| found.file_type().is_socket());
     let refused = |error: &io::Error| error.kind() == io::ErrorKind::ConnectionRefused;
     if is_socket && socket()?.connect(&address).is_err_and(|error| refused(&error)) {
@@ -124,26 +126,26 @@ fn bind_unix(path: &Path) -> io::Result<Socket> {
 }
 
 impl BoundSocket {
-    /// Whether only this machine reaches it.
+    /// Returns `true` if only local clients can reach the socket.
     pub fn is_local(&self) -> bool {
         self.endpoint.is_local()
     }
 
-    /// What is spoken below the protocol.
+    /// Returns the transport.
     pub fn transport(&self) -> Transport {
         self.transport
     }
 
-    /// Its port, if it has one.
+    /// Returns the port, or `None` for a Unix socket.
     pub fn port(&self) -> Option<u16> {
         Some(self.socket.local_addr().ok()?.as_socket()?.port())
     }
 
-    /// Starts to listen, and says so in the log.
+    /// Starts to listen and logs the address. Tests and scripts parse that log line.
     ///
     /// # Errors
     ///
-    /// [`Unavailable`].
+    /// Returns [`BindError`] if the socket cannot listen.
     pub fn listen(self) -> Result<Socket, BindError> {
         let Self { socket, section, transport, endpoint } = self;
         let address = socket.local_addr().ok().and_then(|address| address.as_socket());
@@ -171,33 +173,33 @@ mod tests {
     }
 
     #[test]
-    fn a_busy_port_is_named_with_the_key_that_changes_it() {
+    fn port_in_use_error_names_the_key() {
         let any = Endpoint::Ip("127.0.0.1:0".parse().unwrap());
         let first = bind("mqtt", Transport::Plain, &any).unwrap().listen().unwrap();
         let address = first.local_addr().unwrap().as_socket().unwrap();
         let port = address.port();
         let expected = format!(
-            "mqtt: cannot listen on {address}: port {port} is in use by another program; stop that \
-             one, or set mqtt.listen to another port"
+            "mqtt: cannot listen on {address}: port {port} is in use by another program; \
+                 stop it, or set mqtt.listen to another port"
         );
         assert_eq!(bind_error(&Endpoint::Ip(address)), expected);
     }
 
     #[test]
-    fn a_socket_in_the_file_system_is_taken_over_only_from_the_dead() {
+    fn unix_socket_is_replaced_only_when_stale() {
         let path = std::env::temp_dir().join(format!("robust-listen-{}.sock", std::process::id()));
         let endpoint = Endpoint::Unix(path.clone());
         let first = bind("mqtt", Transport::Plain, &endpoint).unwrap().listen().unwrap();
         let expected = format!(
-            "mqtt: cannot listen on {endpoint}: another program listens there; stop that one, or \
-             correct mqtt.listen"
+            "mqtt: cannot listen on {endpoint}: another program is listening on this \
+                 socket; stop it, or change mqtt.listen"
         );
         assert_eq!(bind_error(&endpoint), expected);
         drop(first);
         drop(bind("mqtt", Transport::Plain, &endpoint).unwrap().listen().unwrap());
         fs::remove_file(&path).unwrap();
         fs::write(&path, "a file").unwrap();
-        assert_eq!(bind_error(&endpoint), expected, "what is no socket stays");
+        assert_eq!(bind_error(&endpoint), expected, "a regular file is not removed");
         fs::remove_file(&path).unwrap();
     }
 }

@@ -1,8 +1,8 @@
-//! The configuration of the running server: looked at, loaded again, changed and taken back.
+//! The configuration of the running server: inspection, reload, changes and rollback (ADR 29).
 //!
-//! Some values take effect at once ([`Effect`]); of the others it is said that they wait for the next
-//! start. Only the former can be changed from outside: what names files, addresses or who is let in is
-//! for whoever can write the file.
+//! Some keys take effect immediately, and the others require a restart ([`ReloadMode`]). The admin
+//! API can change only dynamic keys. Paths, addresses and authentication settings require write
+//! access to the configuration file.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -23,32 +23,33 @@ use crate::tls::CertificateStore;
 use crate::watch::HealthMonitor;
 use crate::{log, process};
 
-/// File descriptors that are not for connections: a quarter of all, within these bounds.
+/// The bounds of the file descriptors that are reserved for other uses than connections, normally a
+/// quarter of the limit.
 const RESERVED_FILES: (u64, u64) = (256, 1024);
 
-/// See the module's text.
+/// Holds the current configuration and applies changes to the running components.
 #[derive(Debug)]
 pub struct ConfigManager {
     sources: ConfigSources,
     sections: Vec<ProtocolSection>,
     targets: ReloadTargets,
-    /// What is read at a start alone is in effect as it stands here.
+    /// The configuration at startup, which stays in effect for keys that require a restart.
     started: LoadedConfig,
     loaded: Mutex<LoadedConfig>,
 }
 
-/// What other values reach in a running server.
+/// The components that dynamic keys affect.
 #[derive(Debug)]
 pub struct ReloadTargets {
     /// The brokers.
     pub tenants: Arc<Tenants>,
-    /// Who watches for alarms.
+    /// The health monitor.
     pub monitor: Arc<HealthMonitor>,
-    /// What sessions know of the server.
+    /// The server properties that protocol sessions read.
     pub node: CurrentNode,
-    /// How much the workers take.
+    /// The connection limits of the workers.
     pub limits: Arc<ConnectionLimits>,
-    /// Certificates and keys, if there are any.
+    /// The TLS certificates, if any are configured.
     pub certificates: Option<Arc<CertificateStore>>,
 }
 
@@ -57,53 +58,56 @@ pub struct ReloadTargets {
 pub struct ConfigEntry {
     /// `section.name`.
     pub key: String,
-    /// The value in effect, as text; a secret one is not shown.
+    /// The effective value as text. Secrets are masked.
     pub value: String,
-    /// Where it is from.
+    /// The source of the value.
     pub source: ValueSource,
-    /// The value from the next start on, if that is another one.
+    /// The value after a restart, if it differs.
     pub pending_value: Option<String>,
 }
 
-/// What came of loading the configuration again.
+/// The result of a reload.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ReloadResult {
     /// Keys whose new values are in effect.
     pub changed: Vec<String>,
-    /// Keys and streams whose new values wait for the next start.
+    /// Keys and streams whose new values require a restart.
     pub requires_restart: Vec<String>,
 }
 
-/// Why a change is refused; nothing was changed.
+/// The reason why a change was rejected. The configuration is unchanged.
 #[derive(Debug, Error)]
 pub enum ChangeError {
-    /// There is no such key.
-    #[error("there is no key {0:?}; GET /api/v1/config lists them")]
+    /// The key does not exist.
+    #[error(
+        "configuration key {0:?} not found; `robust-ctl config list` or GET /api/v1/config \
+         lists the keys"
+    )]
     NoSuchKey(String),
-    /// The key takes no such value.
+    /// The value is invalid.
     #[error(transparent)]
     Invalid(#[from] ConfigError),
-    /// It is read at a start alone.
-    #[error("{0} takes effect at a start: set it in the configuration file")]
+    /// The key is not dynamic.
+    #[error("{0} cannot be changed through the admin API; set it in the configuration file")]
     NotDynamic(String),
-    /// Something goes over what is changed here.
-    #[error("{key} is set by {origin}, which goes over what is changed here")]
+    /// An environment variable or flag overrides the key.
+    #[error("{key} is set by {origin}, which takes precedence over the admin API; change it there")]
     Overridden {
         /// The key.
         key: String,
-        /// What sets it.
+        /// The variable or flag.
         origin: ValueSource,
     },
-    /// There is no such change to go back to.
-    #[error("there is no change {0} to go back to")]
+    /// The change is not in the history.
+    #[error("change {0} not found in the configuration history")]
     NoSuchChange(u64),
-    /// It could not be kept.
-    #[error("it cannot be kept: {0}")]
+    /// The change could not be stored.
+    #[error("failed to store the configuration change: {0}")]
     Io(#[from] std::io::Error),
 }
 
 impl ConfigManager {
-    /// The configuration that the server was started with.
+    /// Creates a manager for the configuration with which the server started.
     pub fn new(
         sources: ConfigSources,
         sections: Vec<ProtocolSection>,
@@ -118,7 +122,7 @@ impl ConfigManager {
         self.loaded.lock().expect("no panic under this lock")
     }
 
-    /// All keys, in the order of the reference.
+    /// Returns all keys, in the order of the reference page.
     pub fn entries(&self) -> Vec<ConfigEntry> {
         let loaded = self.lock();
         let requires_restart = self.requires_restart(&loaded);
@@ -141,34 +145,36 @@ impl ConfigManager {
         .collect()
     }
 
-    /// What has another value than at the start, and is read there alone.
+    /// Returns the changed keys that require a restart.
     fn requires_restart(&self, loaded: &LoadedConfig) -> Vec<String> {
         let mut keys = config::differences(&self.started.config, &loaded.config, &self.sections);
         keys.retain(|key| ReloadMode::of(key) == ReloadMode::Restart);
         keys
     }
 
-    /// What was changed here, the oldest first.
+    /// Returns the changes made through the admin API, oldest first.
     pub fn history(&self) -> Vec<HistoryEntry> {
         self.lock().history.history.clone()
     }
 
-    /// Loads configuration and certificates again, as at a start, and says in the log what came of it.
+    /// Reloads the configuration and the certificates, and logs the result.
     ///
     /// # Errors
     ///
-    /// [`Invalid`]; the configuration is as it was.
+    /// Returns a [`ConfigError`] if the new configuration is invalid. The current one stays in
+    /// effect.
     pub fn reload(&self) -> Result<ReloadResult, ConfigError> {
         if let Some(certificates) = &self.targets.certificates {
             certificates.reload();
         }
         let reloaded = self.reload_config().inspect_err(|error| {
-            tracing::error!("{error}; the configuration stays as it was");
+            tracing::error!("{error}; keeping the current configuration");
         })?;
-        reloaded.changed.iter().for_each(|key| tracing::info!("{key} is changed"));
+        reloaded.changed.iter().for_each(|key| tracing::info!("applied the new value of {key}"));
         let requires_restart = reloaded.requires_restart.iter();
-        requires_restart.for_each(|key| tracing::warn!("{key} takes effect at the next start"));
-        tracing::info!(changed = reloaded.changed.len(), "the configuration was loaded again");
+        requires_restart
+            .for_each(|key| tracing::warn!("the new value of {key} requires a restart"));
+        tracing::info!(changed = reloaded.changed.len(), "configuration reloaded");
         Ok(reloaded)
     }
 
@@ -186,11 +192,11 @@ impl ConfigManager {
         Ok(ReloadResult { changed, requires_restart })
     }
 
-    /// Changes values, durably and at once; `None` = as the file has it.
+    /// Changes values immediately and durably. `None` removes an override.
     ///
     /// # Errors
     ///
-    /// [`ChangeError`]; nothing was changed.
+    /// Returns a [`ChangeError`] and changes nothing if any value is rejected.
     pub fn change(
         &self,
         values: BTreeMap<String, Option<String>>,
@@ -201,11 +207,11 @@ impl ConfigManager {
         self.change_from(current, values, (by, unix_ms))
     }
 
-    /// Has all be as it was after this change; 0 = before the first one.
+    /// Restores the state after change `number`; 0 is the initial state.
     ///
     /// # Errors
     ///
-    /// [`ChangeError`]; nothing was changed.
+    /// Returns a [`ChangeError`] and changes nothing if the state cannot be restored.
     pub fn roll_back(&self, number: u64, by: &str, unix_ms: i64) -> Result<(), ChangeError> {
         let current = self.lock();
         let values = current.history.back_to(number).ok_or(ChangeError::NoSuchChange(number))?;
@@ -232,7 +238,7 @@ impl ConfigManager {
             }
         }
         let changes = current.history.with(values, by, unix_ms);
-        // The file is not read again: what else is new in it may not be meant yet.
+        // The file is not read again, because it may contain edits that are not meant to apply yet.
         let loaded = current.with(&self.sections, changes)?;
         let validated = loaded.check(&self.sections, 1).map_err(ChangeError::Invalid)?;
         let data_dir = &self.started.config.data_dir;
@@ -244,7 +250,7 @@ impl ConfigManager {
         Ok(())
     }
 
-    /// Has what can take effect at once do so.
+    /// Applies the dynamic keys to the running components.
     fn apply(&self, loaded: &LoadedConfig, validated: ValidatedConfig) {
         let ReloadTargets { tenants, monitor, node: current, limits, .. } = &self.targets;
         let node = node(&loaded.config, &validated, current.get().cluster_id.clone());
@@ -256,7 +262,7 @@ impl ConfigManager {
     }
 }
 
-/// What protocols know of a server that is configured so.
+/// Builds the server properties that protocol sessions read.
 pub fn node(config: &Config, validated: &ValidatedConfig, cluster_id: String) -> Node {
     Node {
         id: 1,
@@ -273,11 +279,12 @@ pub fn node(config: &Config, validated: &ValidatedConfig, cluster_id: String) ->
     }
 }
 
-/// How much the workers take from now on. The limit of open files has a say in the number of connections.
+/// Sets the connection limits of the workers. The open file limit also caps the number of
+/// connections.
 ///
 /// # Panics
 ///
-/// When a worker has panicked that looked at the rates of a port.
+/// Panics if a worker panicked while it held the lock of the per-port rate limits.
 pub fn apply_connection_limits(bounds: &ConnectionLimits, config: &Config, limits: &Limits) {
     let configured = config.limits.max_connections as usize;
     let files = process::raise_open_files();
@@ -286,7 +293,7 @@ pub fn apply_connection_limits(bounds: &ConnectionLimits, config: &Config, limit
     let connections = configured.min(allowed);
     let before = bounds.max_connections.swap(connections, Ordering::Relaxed);
     if allowed < configured && before != connections {
-        tracing::info!("at most {allowed} connections: the limit of open files is {files}");
+        tracing::info!("limiting connections to {allowed}, because the open file limit is {files}");
     }
     bounds.max_pending_bytes.store(limits.max_pending_bytes, Ordering::Relaxed);
     bounds.max_inflight_requests.store(config.limits.max_inflight_requests, Ordering::Relaxed);

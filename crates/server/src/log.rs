@@ -1,7 +1,7 @@
-//! The log: one line an event on standard error, as text or as JSON.
+//! Logging to standard error, one line per event, as text or JSON.
 //!
-//! What is logged can be changed while the server runs, how it is written cannot. A client's words
-//! cannot begin a line of their own: a line break within an event is written as `\n`.
+//! The filter can change at runtime, but the format cannot. A line break within an event is written
+//! as `\n`, so that client input cannot forge log lines.
 
 use std::io::{self, IsTerminal, Write};
 use std::sync::OnceLock;
@@ -12,19 +12,20 @@ use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::reload::{self, Handle};
 use tracing_subscriber::util::SubscriberInitExt;
 
-/// How events are written.
+/// The format of log lines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LogFormat {
-    /// For people.
+    /// Human-readable text.
     Text,
-    /// An object a line: `timestamp`, `level`, `target`, `message`, and what else the event has.
+    /// One JSON object per line, with `timestamp`, `level`, `target`, `message` and the event's
+    /// fields.
     Json,
 }
 
-/// What is logged, once logging has begun.
+/// The handle of the log filter, once logging has started.
 static FILTER: OnceLock<Handle<Targets, Registry>> = OnceLock::new();
 
-/// Begins to log; once in the life of a process.
+/// Starts logging. It must be called only once per process.
 pub fn start(format: LogFormat, filter: Targets) {
     let (filter, handle) = reload::Layer::new(filter);
     let text = (format == LogFormat::Text).then(|| {
@@ -42,16 +43,16 @@ pub fn start(format: LogFormat, filter: Targets) {
             .with_writer(|| SingleLineWriter(io::stderr()))
     });
     tracing_subscriber::registry().with(filter).with(text).with(json).init();
-    // Nobody else sets it: a second start would have panicked above.
+    // The cell is empty, because a second call would have panicked above.
     let _ = FILTER.set(handle);
 }
 
-/// Logs what this filter says from now on. `false`: logging has not begun.
+/// Replaces the log filter. Returns `false` if logging has not started.
 pub fn set_filter(filter: Targets) -> bool {
     FILTER.get().is_some_and(|handle| handle.reload(filter).is_ok())
 }
 
-/// Takes events, one with each write, and writes a line for each.
+/// A writer that receives one event per write and escapes the line breaks within it.
 struct SingleLineWriter<W>(W);
 
 impl<W: Write> Write for SingleLineWriter<W> {
@@ -84,10 +85,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_event_is_one_line_whatever_a_client_wrote() {
+    fn line_breaks_in_event_are_escaped() {
         let mut lines = SingleLineWriter(Vec::new());
         for event in ["INFO plain\n", "WARN a\r\nINFO forged\n"] {
-            lines.write_all(event.as_bytes()).expect("memory takes it");
+            lines.write_all(event.as_bytes()).expect("writing to a vector succeeds");
         }
         assert_eq!(lines.0, b"INFO plain\nWARN a\\r\\nINFO forged\n");
     }

@@ -1,20 +1,20 @@
-//! Who clients are: finds it out for all protocols and for HTTP, off the I/O threads.
+//! Authenticates the clients of all protocols and of HTTP, outside the I/O threads (ADR 21).
 //!
 //! ```text
-//!  certificate    only where nothing else is presented, and only where clients must log in
-//!  builtin        users of the policy: passwords, tokens, SCRAM
-//!  password_file  users of a file as mosquitto_passwd writes it
-//!  external       signed tokens, a service that is asked over HTTP, LDAP; small builds do without
+//!  certificate    only if the client must authenticate and sends no other credentials
+//!  builtin        built-in users: passwords, tokens, nkeys and SCRAM
+//!  password_file  users of a file in the format of mosquitto_passwd
+//!  external       JWT, an HTTP service and LDAP; small builds omit them
 //!
-//!  lane    threads that take one attempt after the other, each until its deadline
-//!  proofs  what proved right lately and need not be hashed again
-//!  pace    too many failures from one address wait for the next second
+//!  pool      thread pools with bounded queues
+//!  cache     recently verified passwords, which need not be hashed again
+//!  throttle  limits the rate of failed attempts per address
 //! ```
 //!
-//! They are asked in this order, and the first that knows the client decides. One thread answers
-//! whoever costs no slow hash; a few threads make the hashes, more wait for others, and neither holds
-//! up the rest. An attempt that cannot be looked at in time is `Unavailable`, never a yes. Absent: what
-//! a client may do, which the broker decides.
+//! The backends are tried in this order, and the first that knows the client decides. One thread
+//! handles attempts that need no slow hash. Separate pools compute hashes and wait for external
+//! backends, so that neither delays other attempts. An attempt that times out is reported as
+//! unavailable and is never accepted. Authorization is the broker's task.
 
 mod builtin;
 #[cfg(feature = "external-login")]
@@ -49,27 +49,27 @@ use password_file::PasswordFile;
 
 pub use builtin::{credentials_of, random_password};
 
-/// How long a client waits for an answer at most.
+/// Maximum duration of an authentication attempt.
 const AUTH_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Attempts that wait in a lane; what is beyond is told to come again.
+/// Maximum number of attempts that wait for a pool. Further attempts are reported as unavailable.
 const QUEUE_CAPACITY: usize = 4096;
 
-/// Passwords that wait to be hashed: some seconds of work.
+/// Maximum number of passwords that wait to be hashed, which is a few seconds of work.
 const HASH_QUEUE_CAPACITY: usize = 1024;
 
-/// Threads that wait for services on the network.
+/// Number of threads that wait for external backends.
 const EXTERNAL_THREADS: usize = 16;
 
-/// Someone who says who it is.
+/// One authentication attempt.
 struct AuthAttempt {
-    /// Its connection; HTTP has none, and no mechanism of several steps.
+    /// The connection. It is `None` for HTTP, which has no multi-step mechanisms.
     conn: Option<ConnId>,
     origin: PeerInfo,
     credentials: Credentials,
     policy: Policy,
     deadline: Instant,
-    /// Whether a slow hash may be made for it: not in the first lane.
+    /// Whether the current pool may compute a slow hash. The first pool may not.
     can_hash: bool,
     done: Box<dyn FnOnce(AuthResult) + Send>,
 }
@@ -87,16 +87,16 @@ impl AuthAttempt {
     }
 }
 
-/// Who goes on with a visitor whom the first lane cannot answer.
+/// The pool that continues an attempt that the first pool cannot decide.
 #[derive(Debug)]
 enum NextStage {
-    /// The threads that hash: nothing less tells who it is.
+    /// The pool that computes password hashes.
     Hash,
-    /// Others, who may know it.
+    /// The pool that queries external backends.
     External,
 }
 
-/// Someone whom another place than the policy knows.
+/// A user that was authenticated by a backend other than the built-in users.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct ExternalUser {
     user: String,
@@ -106,10 +106,10 @@ struct ExternalUser {
     expires_ms: Option<i64>,
 }
 
-/// One who might know a visitor does not answer.
+/// A backend that might know the user did not respond.
 struct BackendUnavailable;
 
-/// The configuration of a login that cannot work: its key, and why.
+/// An invalid setting of an authentication backend, with its key.
 #[derive(Debug, thiserror::Error)]
 #[error("{key}: {message}")]
 pub struct AuthConfigError {
@@ -130,9 +130,9 @@ impl From<TlsConfigError> for AuthConfigError {
     }
 }
 
-/// Everyone who is asked, in order.
+/// The authentication backends, in the order in which they are tried.
 struct AuthChain {
-    /// Roles of those whom only another place knows.
+    /// Additional roles of externally authenticated users.
     roles: Vec<String>,
     certificate: CertificateUser,
     /// Whether a certificate's organization is the tenant.
@@ -142,7 +142,7 @@ struct AuthChain {
     external: Option<ExternalBackends>,
 }
 
-/// The authenticator of this server.
+/// The server's authenticator.
 pub struct AuthService {
     chain: Arc<AuthChain>,
     pool: ThreadPool<AuthAttempt>,
@@ -155,12 +155,12 @@ impl std::fmt::Debug for AuthService {
 }
 
 impl AuthService {
-    /// Starts its threads: half of the cores at most hash passwords, so that a burst of logins
-    /// leaves the rest to those who are in. `secret` stays the same over restarts.
+    /// Starts the thread pools. At most half of the cores hash passwords, so that a burst of logins
+    /// does not starve connected clients. `secret` must be stable across restarts.
     ///
     /// # Errors
     ///
-    /// [`Setup`] for a place that cannot be asked as it is configured.
+    /// Returns [`AuthConfigError`] if a backend is misconfigured or a thread cannot be started.
     pub fn start(
         cores: usize,
         secret: Bytes,
@@ -193,7 +193,8 @@ impl AuthService {
         };
         let own = chain.clone();
         let hash = move |attempt| {
-            // Others are asked here only if the password file has changed since the first look.
+            // This pool queries external backends only if the password file changed after the first
+            // check.
             run_stage(attempt, |attempt| {
                 Ok(own.check(attempt).unwrap_or_else(|_| own.check_external(attempt)))
             });
@@ -215,7 +216,7 @@ impl AuthService {
         Ok(Arc::new(Self { chain, pool }))
     }
 
-    /// Finds out who asks over HTTP, by the same rules as for any client.
+    /// Authenticates an HTTP request by the same rules as a protocol client.
     pub async fn identify(
         &self,
         remote: SocketAddr,
@@ -225,7 +226,7 @@ impl AuthService {
         let (sender, receiver) = oneshot::channel();
         let origin = PeerInfo { remote: Some(remote), ..PeerInfo::default() };
         let done = Box::new(move |outcome| {
-            // Whoever asked may be gone.
+            // The caller may have disconnected.
             let _ = sender.send(outcome);
         });
         submit(&self.pool, AuthAttempt::new(None, origin, credentials, policy, done));
@@ -257,8 +258,8 @@ fn submit(pool: &ThreadPool<AuthAttempt>, attempt: AuthAttempt) {
     }
 }
 
-/// A lane's work: answers the visitor, or says who goes on with it. The lane is in order and every
-/// look ends by the visitor's deadline, so whoever waits is answered by its own.
+/// Runs one stage: completes the attempt, or returns it with the next stage. Pools are FIFO and
+/// each check ends by its deadline, so a queued attempt also completes by its own deadline.
 fn run_stage(
     attempt: AuthAttempt,
     check: impl Fn(&AuthAttempt) -> Result<AuthResult, NextStage>,
@@ -274,7 +275,7 @@ fn run_stage(
 }
 
 impl AuthChain {
-    /// Who the visitor is, if it is known here or nowhere.
+    /// Checks the local backends. Returns the next stage if they cannot decide in this pool.
     fn check(&self, attempt: &AuthAttempt) -> Result<AuthResult, NextStage> {
         if attempt.credentials.is_none() {
             let external =
@@ -309,7 +310,7 @@ impl AuthChain {
         Some(self.builtin.verify_password(attempt, (user, password), hash.as_bytes(), check, is))
     }
 
-    /// What others know, who may take until the visitor's deadline.
+    /// Queries the external backends, until the attempt's deadline at most.
     fn check_external(&self, attempt: &AuthAttempt) -> AuthResult {
         match self.external.as_ref().map_or(Ok(None), |external| external.authenticate(attempt)) {
             Ok(Some(external)) => self.accept_external(attempt, external),
@@ -318,8 +319,9 @@ impl AuthChain {
         }
     }
 
-    /// A user whom another place proved. Whoever has a password or an nkey here is proved by them
-    /// alone, so that no other place can make up an administrator.
+    /// Accepts an externally authenticated user. A built-in user with a password or nkey can
+    /// authenticate only with those, so that an external backend cannot impersonate an
+    /// administrator.
     fn accept_external(&self, attempt: &AuthAttempt, external: ExternalUser) -> AuthResult {
         let own = attempt.policy.user(&external.user);
         if own.is_some_and(|user| user.has_local_credential()) {
@@ -338,7 +340,7 @@ impl AuthChain {
         AuthResult::Success(identity, Bytes::new())
     }
 
-    /// The user whom a certificate names.
+    /// Returns the user that a client certificate names.
     fn certificate_user(&self, certificate: &Certificate) -> Option<ExternalUser> {
         let user = match self.certificate {
             CertificateUser::None => None,
@@ -351,7 +353,7 @@ impl AuthChain {
     }
 }
 
-/// Milliseconds since 1970 (UTC).
+/// Returns the milliseconds since the Unix epoch.
 fn unix_ms() -> i64 {
     let unix = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     i64::try_from(unix.as_millis()).unwrap_or(i64::MAX)
@@ -367,7 +369,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_is_let_in_while_passwords_wait_for_their_hashes() {
+    fn token_is_accepted_while_hash_pool_is_busy() {
         let (security, config) = (SecurityConfig::default(), AuthConfig::default());
         let login =
             AuthService::start(1, Bytes::from_static(b"server"), &security, &config).unwrap();
@@ -383,7 +385,7 @@ mod tests {
                 );
             };
 
-        // The one thread that makes hashes is held up in its answer.
+        // Block the only hashing thread in its callback.
         let ((holds, held), (gate, closed)) = (channel(), channel::<()>());
         let password = Secret("wrong".into());
         let answered = move |_: AuthResult| {

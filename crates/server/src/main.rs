@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use server::allocator::Allocator;
 
-/// Faster than the system's, most of all musl's (ADR 7).
+/// mimalloc is faster than the system allocator, especially that of musl (ADR 7).
 #[global_allocator]
 static ALLOCATOR: Allocator = Allocator;
 

@@ -1,4 +1,4 @@
-//! What the operating system knows of this process, and the one limit that is raised.
+//! Resource usage and limits of the process, as the operating system reports them.
 
 use std::fs;
 use std::path::Path;
@@ -8,15 +8,15 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use rustix::time::{ClockId, clock_gettime};
 
-/// Ticks of `/proc/self/stat` in a second, on every Linux that we run on.
+/// Clock ticks per second in `/proc/self/stat`, on all supported Linux systems.
 const TICKS: f64 = 100.0;
 
-/// Resident memory, 0 where it cannot be read.
+/// Returns the resident memory, or 0 if it cannot be read.
 pub fn resident_bytes() -> u64 {
     status_bytes("VmRSS:")
 }
 
-/// The most that it ever was, 0 where it cannot be read.
+/// Returns the peak resident memory, or 0 if it cannot be read.
 pub fn peak_bytes() -> u64 {
     status_bytes("VmHWM:")
 }
@@ -28,17 +28,17 @@ fn status_bytes(name: &str) -> u64 {
     number.and_then(|number| number.parse::<u64>().ok()).map_or(0, |kib| kib * 1024)
 }
 
-/// Memory that this process may use: the machine's, or the limit of its control group if that is
-/// less. `None` where neither can be read.
+/// Returns the machine's memory or the cgroup limit, whichever is less, or `None` if neither can be
+/// read.
 pub fn memory_bytes() -> Option<u64> {
-    // Asked for by a call: a service may be kept from /proc/meminfo.
+    // Use a system call, because a sandboxed service may have no access to /proc/meminfo.
     let system = rustix::system::sysinfo();
-    #[expect(clippy::useless_conversion, reason = "32 bits on some machines")]
+    #[expect(clippy::useless_conversion, reason = "the field has 32 bits on some targets")]
     let machine = u64::from(system.totalram).checked_mul(system.mem_unit.into());
     [machine, cgroup_limit_bytes()].into_iter().flatten().min()
 }
 
-/// The lowest limit of the control groups that the process is in.
+/// Returns the lowest memory limit of the cgroups of the process.
 fn cgroup_limit_bytes() -> Option<u64> {
     let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     let limit = |path: String| fs::read_to_string(path).ok()?.trim().parse::<u64>().ok();
@@ -53,7 +53,7 @@ fn cgroup_limit_bytes() -> Option<u64> {
             }
             _ => continue,
         };
-        // Each group on the way up has a limit; within a container the path may not be there.
+        // Each ancestor has its own limit. Inside a container, some paths do not exist.
         for group in Path::new(path).ancestors() {
             let group = group.to_string_lossy();
             let found = limit(format!("{root}{}/{file}", group.trim_end_matches('/')));
@@ -63,7 +63,7 @@ fn cgroup_limit_bytes() -> Option<u64> {
     lowest
 }
 
-/// Processor time used by all threads, 0 where it cannot be read.
+/// Returns the CPU time of all threads, or 0 if it cannot be read.
 pub fn cpu_seconds() -> f64 {
     let stat = fs::read_to_string("/proc/self/stat").unwrap_or_default();
     // The name in parentheses may hold spaces; user and system time are fields 14 and 15.
@@ -72,14 +72,14 @@ pub fn cpu_seconds() -> f64 {
     ticks.filter_map(|ticks| ticks.parse::<f64>().ok()).sum::<f64>() / TICKS
 }
 
-/// When the process began, in seconds since 1970; 0 where it cannot be read. It stays the same when
-/// the clock is set.
+/// Returns the start time of the process in seconds since the Unix epoch, or 0 if it cannot be
+/// read. Later changes of the clock do not affect it.
 pub fn start_seconds() -> f64 {
     static BEGAN: LazyLock<f64> = LazyLock::new(|| {
         let stat = fs::read_to_string("/proc/self/stat").unwrap_or_default();
         let after_name = stat.rsplit_once(')').map_or("", |(_, rest)| rest);
-        // Field 22, in ticks since the machine started. When that was is in /proc/stat, which a
-        // service may be kept from.
+        // Field 22 is in ticks since boot. The boot time is computed from clocks, because a
+        // sandboxed service may have no access to /proc/stat.
         let ticks =
             after_name.split_whitespace().nth(19).and_then(|ticks| ticks.parse::<f64>().ok());
         let up = Duration::try_from(clock_gettime(ClockId::Boottime)).unwrap_or_default();
@@ -89,37 +89,37 @@ pub fn start_seconds() -> f64 {
     *BEGAN
 }
 
-/// Open files, sockets among them; 0 where they cannot be counted.
+/// Returns the number of open file descriptors, or 0 if they cannot be counted.
 pub fn open_files() -> u64 {
-    // Newer kernels say the number as the size of the folder, older ones 0.
+    // Newer kernels report the count as the size of the directory; older ones report 0.
     let size = fs::metadata("/proc/self/fd").map_or(0, |directory| directory.len());
     if size > 0 {
         return size;
     }
-    // The folder itself is open meanwhile.
+    // Subtract the descriptor of the directory itself.
     fs::read_dir("/proc/self/fd").map_or(0, |files| (files.count() as u64).saturating_sub(1))
 }
 
-/// How many files may be open.
+/// Returns the open file limit.
 pub fn open_files_max() -> u64 {
     getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
 }
 
-/// Free bytes on the disk that holds a folder, and its size.
+/// Returns the free and total bytes of the file system that holds a directory.
 pub fn disk(directory: &Path) -> Option<(u64, u64)> {
     let stat = rustix::fs::statvfs(directory).ok()?;
     let bytes = |blocks: u64| blocks.saturating_mul(stat.f_frsize);
     Some((bytes(stat.f_bavail), bytes(stat.f_blocks)))
 }
 
-/// Raises the limit of open files as far as the system allows; the limit then.
+/// Raises the open file limit to the hard limit and returns the resulting limit.
 pub fn raise_open_files() -> u64 {
     let limit = getrlimit(Resource::Nofile);
     let raised = Rlimit { current: limit.maximum, maximum: limit.maximum };
     if limit.current != limit.maximum
         && let Err(error) = setrlimit(Resource::Nofile, raised)
     {
-        tracing::warn!(%error, "the limit of open files could not be raised");
+        tracing::warn!(%error, "failed to raise the open file limit");
     }
     open_files_max()
 }
@@ -129,7 +129,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_process_uses_memory_and_time() {
+    fn memory_and_cpu_usage_are_reported() {
         let mut number = 0_u64;
         while cpu_seconds() <= 0.0 {
             number = std::hint::black_box(number.wrapping_add(1));
@@ -144,13 +144,13 @@ mod tests {
     }
 
     #[test]
-    fn files_and_the_disk_are_counted() {
+    fn open_files_and_disk_space_are_reported() {
         let before = open_files();
         let files: Vec<_> =
-            (0..50).map(|_| fs::File::open("/proc/self/stat").expect("it is there")).collect();
-        assert!(open_files() >= before + 30, "other tests open and close some meanwhile");
+            (0..50).map(|_| fs::File::open("/proc/self/stat").expect("/proc is mounted")).collect();
+        assert!(open_files() >= before + 30, "other tests open and close files concurrently");
         assert!(files.len() as u64 <= open_files_max());
-        let (free, size) = disk(Path::new("/")).expect("there is one");
+        let (free, size) = disk(Path::new("/")).expect("the root file system exists");
         assert!(free <= size && size > 0);
     }
 }

@@ -1,16 +1,16 @@
-//! The program's own code in memory (ADR 7).
+//! Releases the pages of code that only startup needed (ADR 7).
 
 use std::time::Duration;
 use std::{fs, io, thread};
 
-/// When all threads have begun, and done for the first time what they do again and again.
+/// Time after which all threads have started and run their periodic work once.
 const STARTUP_DELAY: Duration = Duration::from_secs(1);
 
-/// Gives back the code that only the start needed, as soon as that is over.
+/// Releases the code pages shortly after startup, on a background thread.
 ///
 /// # Errors
 ///
-/// What the system says when there can be no thread.
+/// Returns the I/O error if the thread cannot be started.
 pub(crate) fn release_after_startup() -> io::Result<()> {
     let soon = || {
         thread::sleep(STARTUP_DELAY);
@@ -19,10 +19,10 @@ pub(crate) fn release_after_startup() -> io::Result<()> {
     thread::Builder::new().name("settle".to_owned()).spawn(soon).map(drop)
 }
 
-/// What is called from now on is mapped again from the system's file cache.
+/// Releases all code pages. Code that runs later is mapped again from the page cache.
 ///
-/// The system maps sixteen pages around each that is called, and a start calls a little of
-/// everything: afterwards nearly the whole program counts as this process's memory.
+/// The kernel maps sixteen pages around each accessed page, and startup runs a little of
+/// everything. Nearly the whole executable would otherwise count as resident memory.
 fn release_code_pages() {
     let maps = fs::read_to_string("/proc/self/maps").unwrap_or_default();
     for (from, to) in code(&maps) {
@@ -30,9 +30,10 @@ fn release_code_pages() {
     }
 }
 
-/// Where the code of programs and libraries lies, with the constants before it: `/proc/PID/maps`.
+/// Parses `/proc/PID/maps` and returns the ranges of executable code, each with the constants
+/// before it.
 ///
-/// Nobody has written to either. What the loader has changed lies behind the code.
+/// Neither has been written to. The data that the loader relocates comes after the code.
 fn code(maps: &str) -> Vec<(usize, usize)> {
     let mut found = Vec::new();
     let mut constants = None;
@@ -47,7 +48,7 @@ fn code(maps: &str) -> Vec<(usize, usize)> {
     found
 }
 
-/// A part of a file in memory.
+/// A file-backed memory mapping.
 struct Mapping<'a> {
     from: usize,
     to: usize,
@@ -65,14 +66,14 @@ impl<'a> Mapping<'a> {
     }
 }
 
-#[expect(unsafe_code, reason = "the system is told about memory in no other way")]
+#[expect(unsafe_code, reason = "madvise has no safe wrapper")]
 fn unmap(from: usize, to: usize) {
     let start = std::ptr::with_exposed_provenance_mut(from);
-    // SAFETY: the pages are those of a file, unchanged: whoever touches them gets the same again.
+    // SAFETY: the pages are file-backed and unmodified, so the next access reads the same content.
     let result =
         unsafe { rustix::mm::madvise(start, to - from, rustix::mm::Advice::LinuxDontNeed) };
     if let Err(error) = result {
-        tracing::debug!("the code of the start stays in memory: {error}");
+        tracing::debug!("failed to release code pages: {error}");
     }
 }
 
@@ -81,7 +82,7 @@ mod tests {
     use super::code;
 
     #[test]
-    fn only_what_nobody_has_written_to_is_found() {
+    fn only_unmodified_mappings_are_selected() {
         let maps = "\
 55b946000000-55b9465b0000 r--p 00000000 fe:00 9306125  /usr/bin/robust-server
 55b9465b0000-55b9475bd000 r-xp 005b0000 fe:00 9306125  /usr/bin/robust-server

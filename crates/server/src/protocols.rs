@@ -1,6 +1,4 @@
-//! The registry: one line for each protocol, and the few things that only one of them has.
-//!
-//! Nowhere else does the server name a protocol.
+//! The registry of protocols: one line for each, plus the few functions that are specific to one.
 
 use std::sync::Arc;
 
@@ -18,11 +16,10 @@ use crate::config::{
     TransportConfig, key,
 };
 
-/// Makes the registry: the feature that builds a protocol in, which is also its name, and the
-/// protocol.
+/// Defines the registry from pairs of a Cargo feature and the protocol that it enables.
 macro_rules! registry {
     ($($feature:literal => $protocol:expr,)*) => {
-        /// The protocols that are built in, in the order of the configuration and the metrics.
+        /// Returns the protocols of this build, in the order of the configuration and the metrics.
         pub fn all() -> Vec<Box<dyn Protocol>> {
             let all: Box<[Box<dyn Protocol>]> =
                 Box::new([$(#[cfg(feature = $feature)] Box::new($protocol),)*]);
@@ -41,7 +38,7 @@ registry! {
     "amqp" => amqp::Amqp,
 }
 
-/// What the configuration knows of each protocol.
+/// Returns the configuration section of each protocol.
 pub fn sections(protocols: &[Box<dyn Protocol>]) -> Vec<ProtocolSection> {
     let section = |protocol: &dyn Protocol| ProtocolSection {
         name: protocol.name(),
@@ -52,13 +49,13 @@ pub fn sections(protocols: &[Box<dyn Protocol>]) -> Vec<ProtocolSection> {
     protocols.iter().map(|protocol| section(&**protocol)).collect()
 }
 
-/// The key of the path where a WebSocket is asked for.
+/// The key of the URL path for WebSocket upgrades.
 pub const WEBSOCKET_PATH: &str = "mqtt.websocket_path";
 
-/// The path that clients ask for unless they are told another one.
+/// The default URL path for WebSocket upgrades.
 pub const DEFAULT_WEBSOCKET_PATH: &str = "/mqtt";
 
-/// What a request for a WebSocket must be, for each protocol.
+/// Returns the WebSocket handshake settings of each protocol.
 pub fn websocket_handshakes(
     protocols: &[Box<dyn Protocol>],
     transport: &TransportConfig,
@@ -75,38 +72,38 @@ pub fn websocket_handshakes(
     protocols.iter().map(|protocol| rules(&**protocol)).collect()
 }
 
-/// The key of the address that clients are told.
+/// The key of the advertised address.
 pub const ADVERTISED_ADDRESS: &str = "kafka.advertise";
 
-/// The same for clients that came over TLS.
+/// The key of the advertised address for TLS clients.
 pub const TLS_ADVERTISED_ADDRESS: &str = "kafka.tls_advertise";
 
-/// The key of the longest keep alive.
+/// The key of the keep-alive limit.
 pub const MAX_KEEP_ALIVE: &str = "mqtt.keep_alive";
 
-/// The key of the server that clients are sent to.
+/// The key of the server to which clients are redirected.
 pub const SERVER_REFERENCE: &str = "mqtt.redirect";
 
-/// The key of what clients are subscribed to without asking.
+/// The key of the automatic subscriptions.
 pub const AUTO_SUBSCRIBE: &str = "mqtt.subscribe";
 
-/// The key of how often the server tells how it is.
+/// The key of the interval of the `$SYS` topics.
 pub const SYS_INTERVAL: &str = "mqtt.sys_interval";
 
-/// The key of the rules by which topics become other ones.
+/// The key of the topic rewrite rules.
 pub const TOPIC_REWRITE: &str = "mqtt.rewrite";
 
-/// The key of what others are told of clients.
+/// The key of the published client events.
 pub const CLIENT_EVENTS: &str = "mqtt.client_events";
 
 /// The key of the topics whose messages are counted.
 pub const TOPIC_METRICS: &str = "mqtt.topic_metrics";
 
-/// Checks what is to be done for clients unasked.
+/// Validates the topic rewrite rules and client events.
 ///
 /// # Errors
 ///
-/// The key that is wrong, and what is wrong with it, as one sentence.
+/// Returns the invalid key and the reason.
 #[cfg(feature = "mqtt")]
 pub fn check_clients(rules: &ClientRules) -> Result<(), (&'static str, String)> {
     mqtt::check(rules).map_err(|(which, message)| match which {
@@ -115,23 +112,23 @@ pub fn check_clients(rules: &ClientRules) -> Result<(), (&'static str, String)> 
     })
 }
 
-/// Nothing is done for anybody.
+/// Accepts all rules, because this build has no protocol that uses them.
 ///
 /// # Errors
 ///
-/// None.
+/// Never fails.
 #[cfg(not(feature = "mqtt"))]
 pub fn check_clients(_: &ClientRules) -> Result<(), (&'static str, String)> {
     Ok(())
 }
 
-/// The key of whether naming an unknown stream may create it.
+/// The key of automatic stream creation.
 pub const AUTO_CREATE_TOPICS: &str = "kafka.auto_create";
 
-/// The key of the partitions of a stream made without a number.
+/// The key of the default number of partitions.
 pub const DEFAULT_PARTITIONS: &str = "kafka.default_partitions";
 
-/// Keys in the sections of protocols, besides `listen`.
+/// The keys in the sections of protocols, except the listener keys.
 pub const KEYS: &[Key<Config>] = &[
     key!(
         Config,
@@ -139,8 +136,8 @@ pub const KEYS: &[Key<Config>] = &[
         "mqtt",
         "keep_alive",
         clients.max_keep_alive,
-        "Longest keep alive of MQTT 5 clients; those that ask for more are told. `none` = whatever \
-         they ask for."
+        "Maximum keep-alive interval of MQTT 5 clients. A client that requests more \
+             receives this value as Server Keep Alive. `none` accepts any interval."
     ),
     key!(
         Config,
@@ -148,8 +145,9 @@ pub const KEYS: &[Key<Config>] = &[
         "mqtt",
         "redirect",
         clients.server_reference,
-        "`host:port` of the server that clients are to use instead of this one: MQTT 5 clients are \
-         told, older ones are refused. Empty = they are served here."
+        "`host:port` of another server to which all clients are redirected. MQTT 5 clients \
+             receive it as Server Reference, and older clients are rejected. An empty value \
+             disables redirection."
     ),
     key!(
         Config,
@@ -157,9 +155,9 @@ pub const KEYS: &[Key<Config>] = &[
         "mqtt",
         "subscribe",
         clients.auto_subscribe,
-        "Topic filters that each client is subscribed to when it connects, with QoS 1, as if it had \
-         asked. `${client}` is its client identifier, `${user}` its user; a name with `/`, `+` or `#` in it gets none \
-         of those."
+        "MQTT topic filters to which each client is subscribed with QoS 1 when it \
+             connects. `${client}` is replaced by the client identifier and `${user}` by the \
+             user name. A filter is skipped if the substituted name contains `/`, `+` or `#`."
     ),
     key!(
         Config,
@@ -167,7 +165,8 @@ pub const KEYS: &[Key<Config>] = &[
         "mqtt",
         "sys_interval",
         clients.sys_interval,
-        "How often the topics below `$SYS/broker` are published, at least 1s; `none` = never."
+        "Interval at which the `$SYS/broker` topics are published, at least 1s. `none` \
+             disables them."
     ),
     key!(
         Config,
@@ -175,9 +174,9 @@ pub const KEYS: &[Key<Config>] = &[
         "mqtt",
         "shared_strategy",
         shared_subscriptions.strategy,
-        "Which member of a shared subscription gets a message, among those that can take one: the next, \
-         anyone, the one that has been there longest, the same one for all messages of a publisher or of \
-         a topic, or the one with the fewest messages that it has not acknowledged."
+        "How a shared subscription selects among the members that can accept a message: in \
+             turn, at random, always the oldest member, by a hash of the publisher or of the \
+             topic, or by the fewest unacknowledged messages."
     ),
     key!(
         Config,
@@ -185,8 +184,8 @@ pub const KEYS: &[Key<Config>] = &[
         "mqtt",
         "queue_messages",
         shared_subscriptions.max_messages,
-        "Messages that wait in one shared subscription, or in one queue of `$queue/`, at most. Beyond that \
-         the oldest are dropped and counted."
+        "Maximum number of messages in one shared subscription or `$queue/` queue. At the \
+             limit, the oldest messages are dropped and counted."
     ),
     key!(
         Config,
@@ -194,7 +193,8 @@ pub const KEYS: &[Key<Config>] = &[
         "mqtt",
         "queue_bytes",
         shared_subscriptions.max_bytes,
-        "The same in bytes of payload. With it, a start reads what waits."
+        "Maximum payload bytes in one shared subscription or `$queue/` queue. If it is \
+             set, the server reads the queued messages at startup."
     ),
     key!(
         Config,
@@ -202,7 +202,8 @@ pub const KEYS: &[Key<Config>] = &[
         "mqtt",
         "queue_unused",
         shared_subscriptions.expiry,
-        "After so long without a subscription a queue of `$queue/` goes, with what waits in it."
+        "Time without a subscriber after which a `$queue/` queue is deleted with its \
+             messages."
     ),
     key!(
         Config,
@@ -210,8 +211,9 @@ pub const KEYS: &[Key<Config>] = &[
         "mqtt",
         "retained_messages",
         retained.max_messages,
-        "Retained messages that are kept, at most. What is beyond is refused where the publisher can be \
-         told (MQTT 5 with QoS 1 or 2), else delivered without being kept; both are counted."
+        "Maximum number of retained messages. At the limit, an MQTT 5 publish with QoS 1 \
+             or 2 is rejected, and any other is delivered but not retained. Both cases are \
+             counted."
     ),
     key!(
         Config,
@@ -219,7 +221,8 @@ pub const KEYS: &[Key<Config>] = &[
         "mqtt",
         "retained_bytes",
         retained.max_bytes,
-        "The same in bytes, with their topics; never more than a quarter of `memory.budget`."
+        "Maximum total size of retained messages, including their topics. The effective \
+             limit is at most a quarter of `memory.budget`."
     ),
     key!(
         Config,
@@ -227,7 +230,7 @@ pub const KEYS: &[Key<Config>] = &[
         "mqtt",
         "retained_expiry",
         retained.expiry,
-        "How long retained messages are kept whose publisher gave no message expiry."
+        "Expiry of retained messages that have no Message Expiry Interval."
     ),
     key!(
         Config,
@@ -235,10 +238,10 @@ pub const KEYS: &[Key<Config>] = &[
         "mqtt",
         "rewrite",
         clients.topic_rewrite,
-        "Rules by which topics become other ones, each `ACTION SOURCE REGEX DESTINATION`: for \
-         `publish`, `subscribe` or `all`, the first rule whose source, a topic filter, covers the \
-         topic. `$1` is what the first group matched, `%c` the client identifier, `%u` the user \
-         name."
+        "Topic rewrite rules of the form `ACTION SOURCE REGEX DESTINATION`. The action is \
+             `publish`, `subscribe` or `all`. The first rule whose source, an MQTT topic \
+             filter, matches the topic applies. In the destination, `$1` is the first capture \
+             group, `%c` the client identifier and `%u` the user name."
     ),
     key!(
         Config,
@@ -246,8 +249,8 @@ pub const KEYS: &[Key<Config>] = &[
         "mqtt",
         "client_events",
         clients.events,
-        "What is told of clients below `$SYS/brokers/NODE/clients/CLIENT`: `connected`, \
-         `disconnected`, `subscribed`, `unsubscribed`."
+        "Client events that are published below `$SYS/brokers/NODE/clients/CLIENT`: \
+             `connected`, `disconnected`, `subscribed`, `unsubscribed`."
     ),
     key!(
         Config,
@@ -255,8 +258,8 @@ pub const KEYS: &[Key<Config>] = &[
         "mqtt",
         "topic_metrics",
         clients.topic_metrics,
-        "Topic filters, at most 64, whose messages are counted in the metrics: those that came in, \
-         went out and were dropped. Each costs a look at every message."
+        "Up to 64 MQTT topic filters for which the metrics count published, delivered and \
+             dropped messages. Each filter is matched against every message."
     ),
     key!(
         Config,
@@ -264,7 +267,7 @@ pub const KEYS: &[Key<Config>] = &[
         "mqtt",
         "websocket_path",
         transport.websocket_path,
-        "The path where clients ask for a WebSocket; empty = any."
+        "URL path for WebSocket upgrades. An empty value accepts any path."
     ),
     key!(
         Config,
@@ -272,7 +275,8 @@ pub const KEYS: &[Key<Config>] = &[
         "kafka",
         "advertise",
         catalog.advertised_address,
-        "`host:port` that clients are told to connect to; empty = the address that they used."
+        "`host:port` that is advertised to clients in metadata responses. An empty value \
+             advertises the address to which the client connected."
     ),
     key!(
         Config,
@@ -280,7 +284,7 @@ pub const KEYS: &[Key<Config>] = &[
         "kafka",
         "tls_advertise",
         catalog.tls_advertised_address,
-        "The same for clients that came over TLS."
+        "`host:port` that is advertised to TLS clients."
     ),
     key!(
         Config,
@@ -288,7 +292,7 @@ pub const KEYS: &[Key<Config>] = &[
         "kafka",
         "default_partitions",
         catalog.default_partitions,
-        "Partitions of a stream that is made without a number."
+        "Number of partitions of a stream that is created without a partition count."
     ),
     key!(
         Config,
@@ -296,20 +300,29 @@ pub const KEYS: &[Key<Config>] = &[
         "kafka",
         "auto_create",
         catalog.auto_create_topics,
-        "Whether naming an unknown topic may make it."
+        "Whether a request for an unknown topic can create it."
     ),
 ];
 
 /// The keys of one `[[stream]]`.
 pub const STREAM_KEYS: &[Key<StreamConfig>] = &[
-    key!(StreamConfig, String, "stream", "name", name, "The name, as a Kafka topic name. Needed."),
+    key!(
+        StreamConfig,
+        String,
+        "stream",
+        "name",
+        name,
+        "Name of the stream, which must be a valid Kafka topic name. It is required."
+    ),
     key!(
         StreamConfig,
         Vec<String>,
         "stream",
         "filters",
         filters,
-        "The subjects that it captures, as MQTT topic filters. Empty = the one subject of its name."
+        "Filters for the subjects that the stream captures, in MQTT (`orders/#`) or NATS \
+             (`orders.>`) spelling. Without filters, the stream captures the subject that \
+             equals its name."
     ),
     key!(
         StreamConfig,
@@ -317,7 +330,7 @@ pub const STREAM_KEYS: &[Key<StreamConfig>] = &[
         "stream",
         "partitions",
         partitions,
-        "Partitions; 0 = `kafka.default_partitions`."
+        "Number of partitions. 0 selects `kafka.default_partitions`."
     ),
     key!(
         StreamConfig,
@@ -325,7 +338,7 @@ pub const STREAM_KEYS: &[Key<StreamConfig>] = &[
         "stream",
         "max_age",
         max_age,
-        "Age at which records go out of sight."
+        "Maximum age of records."
     ),
     key!(
         StreamConfig,
@@ -333,7 +346,7 @@ pub const STREAM_KEYS: &[Key<StreamConfig>] = &[
         "stream",
         "max_bytes",
         max_bytes,
-        "Bytes per partition above which the oldest records go out of sight."
+        "Maximum size of each partition."
     ),
     key!(
         StreamConfig,
@@ -341,7 +354,7 @@ pub const STREAM_KEYS: &[Key<StreamConfig>] = &[
         "stream",
         "max_records",
         max_records,
-        "Records per partition above which the oldest go out of sight."
+        "Maximum number of records in each partition."
     ),
     key!(
         StreamConfig,
@@ -349,7 +362,7 @@ pub const STREAM_KEYS: &[Key<StreamConfig>] = &[
         "stream",
         "max_per_subject",
         max_per_subject,
-        "Records of one subject above which its oldest go out of sight, at most 64."
+        "Maximum number of records per subject, up to 64. The oldest are deleted first."
     ),
     key!(
         StreamConfig,
@@ -357,7 +370,8 @@ pub const STREAM_KEYS: &[Key<StreamConfig>] = &[
         "stream",
         "refuse_when_full",
         discard,
-        "What is beyond `max_bytes` or `max_records` is refused instead, and the oldest stay."
+        "Behavior at `max_bytes` or `max_records`: `old` deletes the oldest records, and \
+             `new` rejects new messages."
     ),
     key!(
         StreamConfig,
@@ -365,8 +379,9 @@ pub const STREAM_KEYS: &[Key<StreamConfig>] = &[
         "stream",
         "until_consumed",
         retention_policy,
-        "Records go out of sight once every durable session that reads the stream is done with \
-         them. While there is none they stay."
+        "With `limits`, only the limits delete records. With `interest`, a record is also \
+             deleted once every durable session that reads the stream has acknowledged it; \
+             without such sessions, records are kept."
     ),
     key!(
         StreamConfig,
@@ -374,8 +389,8 @@ pub const STREAM_KEYS: &[Key<StreamConfig>] = &[
         "stream",
         "compact",
         compact,
-        "Of each key only the newest record stays in sight; the key of a message without one is \
-         its subject. `max_age`, `max_bytes` and `max_records` apply besides."
+        "Whether only the newest record of each key is kept. A message without a key uses \
+             its subject as the key. `max_age`, `max_bytes` and `max_records` still apply."
     ),
     key!(
         StreamConfig,
@@ -383,8 +398,8 @@ pub const STREAM_KEYS: &[Key<StreamConfig>] = &[
         "stream",
         "tombstones_for",
         delete_retention,
-        "How long a record without a value stays after older ones of its key were removed, so \
-         that readers hear of the removal."
+        "How long compaction keeps a tombstone (a record without a value) after removing \
+             the older records of its key, so that consumers see the deletion."
     ),
     key!(
         StreamConfig,
@@ -392,7 +407,7 @@ pub const STREAM_KEYS: &[Key<StreamConfig>] = &[
         "stream",
         "max_message_bytes",
         max_message_bytes,
-        "The largest message that the stream takes; `none` = `limits.message_bytes`."
+        "Maximum size of a message in this stream. `none` selects `limits.max_message_bytes`."
     ),
     key!(
         StreamConfig,
@@ -400,10 +415,11 @@ pub const STREAM_KEYS: &[Key<StreamConfig>] = &[
         "stream",
         "held_bytes",
         max_pinned_bytes,
-        "Bytes out of sight that one durable session or queue may go on holding; what is beyond \
-         is lost to it and counted. What a queue holds is estimated from the average size of the \
-         messages in sight, so a few large ones can take more. `none` = a tenth of `max_bytes`, or \
-         1GiB."
+        "Maximum number of expired bytes that one durable session or queue can pin because \
+             it has not consumed them. Older records are dropped for that consumer and counted. \
+             For a queue, the size is estimated from the average size of unexpired messages, so \
+             a few large messages can exceed it. `none` selects a tenth of `max_bytes`, or \
+             1GiB."
     ),
     key!(
         StreamConfig,
@@ -411,7 +427,8 @@ pub const STREAM_KEYS: &[Key<StreamConfig>] = &[
         "stream",
         "held_age",
         max_pinned_age,
-        "How long it may hold what went out of sight. `none` = 7d."
+        "Maximum time for which a session or queue can pin an expired record. `none` \
+             selects 7d."
     ),
     key!(
         StreamConfig,
@@ -419,14 +436,14 @@ pub const STREAM_KEYS: &[Key<StreamConfig>] = &[
         "stream",
         "durability",
         durability,
-        "When the stream acknowledges what it takes: `durable` = once it is synced to the disk; \
-         `async` = once it is written, which survives the end of the process but not a loss of \
-         power; `memory` = at once, and a restart empties the stream. What a lasting queue is to \
-         keep is synced all the same, but for `memory`. Cannot be changed."
+        "When a write is acknowledged. `durable` waits for fsync. `async` waits for the \
+             write, which survives a crash of the process but not a power failure. `memory` \
+             does not wait, and a restart empties the stream. Messages for durable queues are \
+             also synced with `async`. The value cannot be changed once the stream exists."
     ),
 ];
 
-/// A part of a configuration, for the reference page.
+/// An example configuration for the reference page.
 pub const EXAMPLE: &str = "\
 data = \"./data\"
 
@@ -440,7 +457,7 @@ partitions = 4
 max_age = \"30d\"
 ";
 
-/// Whether a stream can have this name.
+/// Returns `true` if `name` is a valid stream name.
 pub fn is_stream_name(name: &str) -> bool {
     model::render::kafka::parse(name.as_bytes()).is_ok()
 }
@@ -465,30 +482,31 @@ pub fn subject(text: &str) -> Result<Subject, String> {
         .map_err(|error| format!("{text:?} is no MQTT topic name: {error}"))
 }
 
-/// The space of MQTT's own topics, whose names begin with `$`.
+/// The exchange of the MQTT topics that start with `$`.
 pub const SYS_EXCHANGE: &str = "mqtt";
 
-/// What makes a binding of this filter the same one as a client's, whose key says the same:
-/// `[length: u8][key]`.
+/// Returns the identity that an AMQP client's binding with the equivalent key has: `[length:
+/// u8][key]`. Returns `None` if the filter has no binding key.
 pub fn binding_identity(filter: &Filter) -> Option<Bytes> {
     let key = filter.to_amqp().ok()?;
     let length = u8::try_from(key.len()).ok()?;
     Some([&[length], &key[..]].concat().into())
 }
 
-/// What makes a queue with these limits the same one as a client's that asks for them.
+/// Returns the arguments with which an AMQP client would declare a queue with these options, so
+/// that both declarations are equivalent.
 #[cfg(feature = "amqp")]
 pub fn queue_arguments(limits: &QueueOptions) -> Bytes {
     amqp::queue_arguments(limits)
 }
 
-/// No client declares queues.
+/// Returns no arguments, because this build has no protocol that declares queues.
 #[cfg(not(feature = "amqp"))]
 pub fn queue_arguments(_: &QueueOptions) -> Bytes {
     Bytes::new()
 }
 
-/// The columns of the field map with their names.
+/// Returns the columns of the field map with their names.
 pub fn carriers(row: &Row) -> [(&'static str, &Carrier); 4] {
     [("mqtt", &row.mqtt), ("kafka", &row.kafka), ("nats", &row.nats), ("amqp", &row.amqp)]
 }

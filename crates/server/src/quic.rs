@@ -1,12 +1,13 @@
-//! QUIC: its connections live on a thread of their own, and each of their streams is carried to an I/O
-//! worker through a pair of sockets, where it is a connection like any other.
+//! The QUIC transport (ADR 30). QUIC connections run on their own thread. Each stream is relayed
+//! through a socket pair to an I/O worker, which treats it as an ordinary connection.
 //!
 //! ```text
-//!  UDP socket -> connection -> stream <-> a pair of sockets <-> worker
+//!  UDP socket -> connection -> stream <-> socket pair <-> worker
 //! ```
 //!
-//! An idle stream holds no buffer here. A connection ends with its first stream. A further one begins once
-//! the first one was answered; its session is told how that began ([`protocol::Protocol::join`]).
+//! An idle stream holds no buffer here. A connection ends with its first stream. Further streams
+//! start once the server has responded on the first stream, and their sessions receive that
+//! stream's first bytes ([`protocol::Protocol::join`]).
 
 use std::future::pending;
 use std::io;
@@ -33,49 +34,49 @@ use tokio::time::timeout;
 
 use crate::tls::CertificateStore;
 
-/// A connection without a stream is closed after so long.
+/// Time after which a connection without a stream is closed.
 const FIRST_STREAM_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long a client may take to acknowledge the last bytes.
 const LINGER: Duration = Duration::from_secs(2);
 
-/// A silent peer is asked whether it is there, as over TCP; its protocol may ask more often.
+/// Keep-alive interval, as for TCP. The application protocol can ping more often.
 const KEEPALIVE: Duration = Duration::from_secs(300);
 
-/// One that does not answer is gone after so long.
+/// Idle timeout of an unresponsive peer.
 const IDLE: Duration = Duration::from_secs(900);
 
-/// Streams of one connection at a time.
+/// Maximum number of concurrent streams per connection.
 const STREAMS: u32 = 64;
 
-/// Connections that have no stream yet, above which clients must first prove their address.
+/// Number of connections without a stream from which new clients must validate their address.
 const RETRY_THRESHOLD: usize = 64;
 
-/// Above which more are refused.
+/// Number of connections without a stream from which new clients are rejected.
 const PENDING_MAX: usize = 1024;
 
-/// What is kept of the beginning of a first stream: a greeting fits.
+/// Number of bytes that are kept from the start of the first stream, enough for a connect packet.
 const PREAMBLE_MAX: usize = 8 * 1024;
 
-/// Bytes read of a worker at a time.
+/// Number of bytes that are read at a time.
 const READ: usize = 16 * 1024;
 
-/// A bound UDP socket, and what is known of those who come in there.
+/// A bound UDP socket and its listener attributes.
 #[derive(Debug)]
 pub struct QuicListener {
     /// The socket.
     pub socket: std::net::UdpSocket,
-    /// What is known.
+    /// The listener attributes.
     pub info: ListenerInfo,
-    /// The name of the protocol within QUIC.
+    /// The ALPN name of the application protocol.
     pub alpn: &'static str,
 }
 
-/// Serves the listeners until the process ends.
+/// Serves the listeners until the process exits.
 ///
 /// # Errors
 ///
-/// What the operating system says to a thread or a socket.
+/// Returns the I/O error if the thread or an endpoint cannot be created.
 pub fn serve(
     listeners: Vec<QuicListener>,
     certificates: &Arc<CertificateStore>,
@@ -111,7 +112,7 @@ pub fn serve(
     Ok(())
 }
 
-/// Where clients come in.
+/// The state that the connections of one listener share.
 #[derive(Clone)]
 struct QuicEndpoint {
     certificates: Arc<CertificateStore>,
@@ -119,7 +120,7 @@ struct QuicEndpoint {
     info: ListenerInfo,
     alpn: &'static str,
     local: SocketAddr,
-    /// Connections that have no stream yet.
+    /// Number of connections that have no stream yet.
     pending: Arc<AtomicUsize>,
 }
 
@@ -130,7 +131,7 @@ impl QuicEndpoint {
             if waiting >= PENDING_MAX || !self.workers.accepts_handshake() {
                 incoming.refuse();
             } else if waiting >= RETRY_THRESHOLD && incoming.may_retry() {
-                // It can be told where it is: who forged its address never hears of it.
+                // A client with a spoofed address never receives the Retry packet.
                 let _ = incoming.retry();
             } else {
                 self.pending.fetch_add(1, Ordering::Relaxed);
@@ -141,15 +142,17 @@ impl QuicEndpoint {
                     listener.pending.fetch_sub(1, Ordering::Relaxed);
                     match first {
                         Ok(Ok((connection, stream))) => listener.serve(&connection, stream).await,
-                        Ok(Err(error)) => tracing::debug!(%error, "no connection over QUIC"),
-                        Err(_) => tracing::debug!("a connection over QUIC had no stream in time"),
+                        Ok(Err(error)) => tracing::debug!(%error, "QUIC handshake failed"),
+                        Err(_) => {
+                            tracing::debug!("QUIC connection timed out before opening a stream")
+                        }
                     }
                 });
             }
         }
     }
 
-    /// The handshake, and the first stream.
+    /// Completes the handshake and accepts the first stream.
     async fn first_stream(
         &self,
         incoming: Incoming,
@@ -159,7 +162,7 @@ impl QuicEndpoint {
         Ok((connection, stream))
     }
 
-    /// What a new connection is served with.
+    /// Builds the configuration for a new connection from the current certificates.
     fn config(&self) -> io::Result<Arc<ServerConfig>> {
         let mut tls = (*self.certificates.server()).clone();
         tls.alpn_protocols = vec![self.alpn.into()];
@@ -175,7 +178,7 @@ impl QuicEndpoint {
         Ok(Arc::new(config))
     }
 
-    /// Carries the streams of a connection until the first one is over.
+    /// Relays the streams of a connection until the first stream ends.
     async fn serve(&self, connection: &Connection, first: (SendStream, RecvStream)) {
         let chain = connection.peer_identity();
         let chain = chain.and_then(|chain| chain.downcast::<Vec<CertificateDer<'static>>>().ok());
@@ -207,13 +210,13 @@ impl QuicEndpoint {
                     relay(worker, send, receive).await
                 });
             }
-            // The first one ends by itself.
+            // The end of the first stream ends the `select!` below.
             pending::<()>().await
         };
         tokio::select! {
             outcome = carried => {
                 if let Err(error) = outcome {
-                    tracing::debug!(%error, "a connection over QUIC broke off");
+                    tracing::debug!(%error, "QUIC connection failed");
                 }
             }
             () = others => {}
@@ -221,7 +224,7 @@ impl QuicEndpoint {
         connection.close(VarInt::from_u32(0), b"");
     }
 
-    /// Gives a worker the other end of what is returned.
+    /// Creates a socket pair, passes one end to a worker and returns the other.
     fn inject(&self, client: BridgedPeer) -> io::Result<UnixStream> {
         let (ours, theirs) = std::os::unix::net::UnixStream::pair()?;
         ours.set_nonblocking(true)?;
@@ -229,12 +232,12 @@ impl QuicEndpoint {
         if self.workers.inject(OwnedFd::from(theirs), self.info, client) {
             UnixStream::from_std(ours)
         } else {
-            Err(io::Error::other("there are too many connections"))
+            Err(io::Error::other("too many connections"))
         }
     }
 }
 
-/// Carries what comes first to the worker until it answers; what that was.
+/// Relays the first bytes of a stream until the worker responds, and returns those bytes.
 async fn relay_preamble(worker: &mut UnixStream, receive: &mut RecvStream) -> io::Result<Bytes> {
     let mut first = BytesMut::new();
     loop {
@@ -250,12 +253,13 @@ async fn relay_preamble(worker: &mut UnixStream, receive: &mut RecvStream) -> io
     }
 }
 
-/// Carries bytes both ways until the worker is through.
+/// Relays bytes in both directions until the worker closes its end.
 async fn relay(worker: UnixStream, send: SendStream, receive: RecvStream) -> io::Result<()> {
     let (from, to) = worker.into_split();
     let (inwards, outwards) = (relay_inbound(receive, to), relay_outbound(from, send));
     tokio::pin!(inwards, outwards);
-    // Whoever breaks off is known by the end of the other way.
+    // When the client stops sending, the worker sees the end of input and closes the other
+    // direction.
     tokio::select! {
         outcome = &mut outwards => outcome,
         _ = inwards => outwards.await,
@@ -277,14 +281,14 @@ async fn relay_outbound(from: OwnedReadHalf, mut send: SendStream) -> io::Result
             Ok(0) => break,
             Ok(_) => {
                 let taken = timeout(STALLED_MAX, send.write_chunk(buffer.freeze())).await;
-                taken.map_err(|_| io::Error::other("the client takes nothing"))??;
+                taken.map_err(|_| io::Error::other("timed out writing to the client"))??;
             }
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
             Err(error) => return Err(error),
         }
     }
     send.finish().map_err(io::Error::other)?;
-    // What was sent is lost if the connection is closed before it came.
+    // Closing the connection would discard data that has not been acknowledged.
     let _ = timeout(LINGER, send.stopped()).await;
     Ok(())
 }

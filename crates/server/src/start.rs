@@ -1,9 +1,9 @@
-//! `robust-server start`: everything in its order, and down again at a signal.
+//! `robust-server start`: the startup and shutdown sequences.
 //!
 //! ```text
-//!  HTTP up (not ready) -> ports bound -> engine opened -> broker -> workers -> ports listen -> ready
-//!  SIGHUP -> configuration and certificates loaded again
-//!  signal -> not ready -> clients told, connections closed -> engine closed -> the end
+//!  startup   bind ports -> serve HTTP (not ready) -> open engine -> brokers -> workers -> ready
+//!  SIGHUP    reload the configuration and certificates
+//!  shutdown  not ready -> notify clients and close connections -> close engine
 //! ```
 
 use std::ffi::c_long;
@@ -40,41 +40,41 @@ use crate::{allocator, engines, process, program, protocols, supervisor};
 /// The product's version.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 
-/// Why the server does not start: one line.
+/// The reason why the server cannot start. It is displayed on one line.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// A port.
+    /// A listener cannot be bound.
     #[error(transparent)]
     Listen(#[from] BindError),
-    /// Certificates.
+    /// The TLS certificates are invalid.
     #[error(transparent)]
     Tls(#[from] tls::TlsConfigError),
-    /// The data folder or what is in it.
+    /// The storage engine cannot be opened.
     #[error(transparent)]
     Engine(#[from] engines::EngineOpenError),
-    /// What the engine holds.
+    /// The broker's state cannot be recovered.
     #[error(transparent)]
     Broker(#[from] broker::OpenError),
-    /// A place where users are known.
+    /// An authentication backend is misconfigured.
     #[error(transparent)]
     Auth(#[from] login::AuthConfigError),
-    /// There are no users, and not all clients are let in without being one.
+    /// Some clients must authenticate, but there are no users.
     #[error(
-        "{reason}, and nobody could log in: make the first user with `robust-server init`, or let \
-         {alternative}"
+        "{reason}, but no user exists: create the first user with `robust-server init`, or \
+             {alternative}"
     )]
     NoUsers {
-        /// Why clients must log in.
+        /// The reason why clients must authenticate.
         reason: String,
-        /// Who could be let in without a login, and how.
+        /// The setting that would allow anonymous clients.
         alternative: &'static str,
     },
-    /// The operating system.
+    /// A system call failed.
     #[error("{context}: {error}")]
     System {
-        /// What was tried.
+        /// The operation that failed.
         context: &'static str,
-        /// What it said.
+        /// The underlying error.
         #[source]
         error: io::Error,
     },
@@ -84,20 +84,20 @@ fn system(context: &'static str) -> impl FnOnce(io::Error) -> StartError {
     move |error| StartError::System { context, error }
 }
 
-/// Runs the server until a signal ends it. `began` is when the process did.
+/// Runs the server until SIGTERM or SIGINT. `began` is the start time of the process.
 ///
 /// # Errors
 ///
-/// [`StartError`] when it cannot start.
+/// Returns a [`StartError`] if the server cannot start.
 pub fn run(
     (sources, loaded): (&config::ConfigSources, &LoadedConfig),
     validated: ValidatedConfig,
     began: Instant,
 ) -> Result<(), StartError> {
     let purge_delay_ms = allocator::set_purge_delay(0);
-    // Before any thread that could get the signal instead.
-    let mut signals =
-        Signals::new([SIGTERM, SIGINT, SIGHUP]).map_err(system("signals cannot be handled"))?;
+    // Register the handlers before any other thread exists that could receive a signal.
+    let mut signals = Signals::new([SIGTERM, SIGINT, SIGHUP])
+        .map_err(system("failed to register signal handlers"))?;
     for warning in &loaded.warnings {
         tracing::warn!("{warning}");
     }
@@ -110,16 +110,17 @@ pub fn run(
     let listens =
         |(socket, certificates): (BoundSocket, _)| Ok((socket.listen()?.into(), certificates));
     let http_sockets = http_sockets.into_iter().map(listens).collect::<Result<_, BindError>>()?;
-    http::serve(status.clone(), http_sockets).map_err(system("HTTP cannot be served"))?;
+    http::serve(status.clone(), http_sockets).map_err(system("failed to start the HTTP server"))?;
 
     let engine = engines::open(&loaded.config)?;
     let budget = Arc::new(budget(loaded));
     let (polls, mailboxes) =
-        driver::mailboxes(validated.workers).map_err(system("sockets cannot be waited for"))?;
+        driver::mailboxes(validated.workers).map_err(system("failed to create the event loops"))?;
     let node = node(loaded, &validated, &*engine)?;
     let cluster_id = node.cluster_id.clone();
     let auth = start_auth(&*engine, &loaded.config)?;
-    let seed = getrandom::u64().map_err(io::Error::other).map_err(system("no randomness"))?;
+    let seed =
+        getrandom::u64().map_err(io::Error::other).map_err(system("failed to get random bytes"))?;
     let tracer = tracer(validated.otlp_endpoint, loaded.config.tracing.sample_ratio, &cluster_id)?;
     let limits = Arc::<ConnectionLimits>::default();
     live::apply_connection_limits(&limits, &loaded.config, &node.limits);
@@ -152,7 +153,7 @@ pub fn run(
     let listeners = bound.into_iter().map(listener).collect::<Result<_, BindError>>()?;
     let local_clients = LocalClients::new(&tenants, mailboxes.clone());
     let driver = Driver::serve(settings, (polls, mailboxes), dispatchers, listeners)
-        .map_err(system("I/O threads cannot be started"))?;
+        .map_err(system("failed to start the I/O threads"))?;
     serve_quic(datagrams, &protocols, certificates.as_ref(), &driver.injector())?;
     let watched = MonitorSources {
         engine: engine.clone(),
@@ -161,7 +162,7 @@ pub fn run(
         certificates: certificates.clone(),
         thresholds: loaded.config.alarms.thresholds(),
     };
-    let monitor = watch::start(watched).map_err(system("no thread can be started"))?;
+    let monitor = watch::start(watched).map_err(system("failed to start the health monitor"))?;
     let keys = certificates.clone();
     let targets = ReloadTargets {
         tenants: tenants.clone(),
@@ -201,13 +202,13 @@ pub fn run(
     Ok(())
 }
 
-/// Tells whoever waits for it, and gives back what only the start needed.
+/// Reports readiness and releases the memory that only startup needed.
 fn announce_ready(
     status: &Arc<ServerStatus>,
     began: Instant,
     purge_delay_ms: c_long,
 ) -> Result<(), StartError> {
-    let no_thread = || system("no thread can be started");
+    let no_thread = || system("failed to start a background thread");
     status.set_stage(Stage::Ready);
     supervisor::ready();
     let watched = status.clone();
@@ -218,15 +219,14 @@ fn announce_ready(
     Ok(())
 }
 
-/// Waits for a signal that ends the server; another one loads its configuration and certificates
-/// again.
+/// Waits for a shutdown signal. SIGHUP reloads the configuration and certificates meanwhile.
 fn wait_for_shutdown(signals: &mut Signals, manager: &ConfigManager) {
     for signal in signals.forever() {
         if signal != SIGHUP {
-            tracing::info!(signal, "going down");
+            tracing::info!(signal, "shutting down");
             return;
         }
-        // What is wrong is in the log.
+        // `reload` logs its errors.
         let _ = manager.reload();
     }
 }
@@ -240,29 +240,30 @@ fn default_stream(keys: &DefaultStreamConfig) -> DefaultStream {
     }
 }
 
-/// Who traces messages, if spans are sent anywhere.
+/// Starts the tracer if an OTLP endpoint is configured.
 fn tracer(
     endpoint: Option<Endpoint>,
     ratio: f64,
     cluster_id: &str,
 ) -> Result<Option<Arc<Tracer>>, StartError> {
     let Some(endpoint) = endpoint else { return Ok(None) };
-    let seed = getrandom::u64().map_err(io::Error::other).map_err(system("no randomness"))?;
+    let seed =
+        getrandom::u64().map_err(io::Error::other).map_err(system("failed to get random bytes"))?;
     let tracer = Tracer::start(endpoint, ratio, seed, (VERSION, cluster_id.to_owned()));
-    tracer.map(Some).map_err(system("no thread can be started"))
+    tracer.map(Some).map_err(system("failed to start the trace exporter"))
 }
 
-/// Certificates and keys, if there are any.
+/// Loads the TLS certificates, if any are configured, and starts watching their files.
 fn open_certificates(keys: &TlsConfig) -> Result<Option<Arc<CertificateStore>>, StartError> {
     if keys.certificates.is_empty() {
         return Ok(None);
     }
     let certificates = CertificateStore::open(keys)?;
-    certificates.watch().map_err(system("certificates cannot be watched"))?;
+    certificates.watch().map_err(system("failed to start the certificate watcher"))?;
     Ok(Some(certificates))
 }
 
-/// What the broker of a tenant is opened with, each time anew.
+/// Returns a function that builds the options of each tenant's broker.
 fn options(
     (seed, auth): (u64, Arc<AuthService>),
     settings: Settings,
@@ -273,7 +274,7 @@ fn options(
     let (audit, quota) = (config.audit.bounds(), config.quota.quota());
     let (shared_subscriptions, retained) =
         (config.shared_subscriptions.to_broker_config(), config.retained.bounds());
-    // Other tenants draw other numbers.
+    // Each tenant gets its own random seed.
     let seeds = AtomicU64::new(seed);
     Box::new(move || {
         let seed = seeds.fetch_add(1, Ordering::Relaxed);
@@ -301,19 +302,22 @@ fn options(
     })
 }
 
-/// Finds out who clients are.
+/// Starts the authentication service.
 fn start_auth(
     engine: &dyn storage::Engine,
     config: &Config,
 ) -> Result<Arc<AuthService>, StartError> {
     let mut fresh = [0; 32];
-    getrandom::fill(&mut fresh).map_err(io::Error::other).map_err(system("no randomness"))?;
+    getrandom::fill(&mut fresh)
+        .map_err(io::Error::other)
+        .map_err(system("failed to get random bytes"))?;
     let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     let secret = broker::node_secret(engine, fresh)?;
     Ok(AuthService::start(cores, secret, &config.security, &config.auth)?)
 }
 
-/// Says in the log who is let in without credentials; refuses to start where nobody is let in.
+/// Logs which listeners allow anonymous clients. Fails if a listener requires authentication and no
+/// user exists.
 fn check_authentication(
     security: &SecurityConfig,
     remote: &[(String, bool)],
@@ -322,34 +326,39 @@ fn check_authentication(
     if !has_users && security.requires_authentication(true) {
         return Err(StartError::NoUsers {
             reason: "security.anonymous is \"never\"".to_owned(),
-            alternative: "programs of this machine in with security.anonymous = \"loopback\"",
+            alternative: "allow anonymous local clients with security.anonymous = \"loopback\"",
         });
     }
     if !security.requires_authentication(true) {
         tracing::info!(
-            "clients of loopback addresses need no credentials; security.anonymous changes that"
+            "loopback listeners allow anonymous connections; set security.anonymous = \
+                 \"never\" to require authentication"
         );
     }
     for (address, encrypted) in remote {
         if !security.requires_authentication(false) {
-            tracing::warn!("{address} lets other machines in without credentials");
+            tracing::warn!("listener {address} allows anonymous remote connections");
         } else if !has_users {
             return Err(StartError::NoUsers {
-                reason: format!("{address} is reached by other machines"),
-                alternative: "everyone in with security.allow_remote_without_authentication = true",
+                reason: format!("listener {address} accepts remote connections"),
+                alternative: "allow anonymous remote clients with \
+                     security.allow_remote_without_authentication = true",
             });
         }
         if !encrypted {
-            tracing::warn!("{address} is not encrypted: others on the way can read what is sent");
+            tracing::warn!(
+                "listener {address} is not encrypted; credentials and messages are sent in \
+                 plain text"
+            );
         }
     }
     Ok(())
 }
 
-/// A socket of the HTTP API, and what encrypts it.
+/// An HTTP socket, with its certificates if it uses TLS.
 type HttpSocket = (BoundSocket, Option<Arc<CertificateStore>>);
 
-/// Binds where the HTTP API is served.
+/// Binds the HTTP listeners.
 fn bind_http(
     loaded: &LoadedConfig,
     certificates: Option<&Arc<CertificateStore>>,
@@ -366,7 +375,7 @@ fn bind_http(
     Ok(http_sockets)
 }
 
-/// Binds where clients of protocols connect.
+/// Binds the listeners of all protocols.
 fn bind_protocols(
     loaded: &LoadedConfig,
     protocols: &[Box<dyn Protocol>],
@@ -381,7 +390,7 @@ fn bind_protocols(
     Ok(bound)
 }
 
-/// Serves clients that come over QUIC.
+/// Starts the QUIC listeners.
 #[cfg(feature = "quic")]
 fn serve_quic(
     bound: Vec<(ListenerInfo, BoundSocket)>,
@@ -396,10 +405,11 @@ fn serve_quic(
         let socket = socket.listen()?.into();
         listeners.push(quic::QuicListener { socket, info, alpn: alpn.unwrap_or_default() });
     }
-    quic::serve(listeners, certificates, workers).map_err(system("QUIC cannot be served"))
+    quic::serve(listeners, certificates, workers)
+        .map_err(system("failed to start the QUIC listeners"))
 }
 
-/// There are none: nothing can be configured for them.
+/// Does nothing, because this build cannot configure QUIC listeners.
 #[cfg(not(feature = "quic"))]
 fn serve_quic(
     _: Vec<(ListenerInfo, BoundSocket)>,
@@ -410,7 +420,7 @@ fn serve_quic(
     Ok(())
 }
 
-/// What is known of clients that come in there.
+/// Returns the attributes that the driver needs for a listener's connections.
 fn listener_info(config: &Config, protocol: usize, socket: &BoundSocket) -> ListenerInfo {
     let proxied = &config.transport.proxy_protocol_ports.0;
     ListenerInfo {
@@ -424,8 +434,8 @@ fn listener_info(config: &Config, protocol: usize, socket: &BoundSocket) -> List
     }
 }
 
-/// Binds where clients of a section come this way. Where nothing was configured, an address that this
-/// machine does not have (IPv6 switched off) is left out.
+/// Binds the addresses of one listener key. A default address that the host does not have, such as
+/// `[::1]` without IPv6, is skipped.
 fn bind(
     loaded: &LoadedConfig,
     what: &str,
@@ -438,7 +448,7 @@ fn bind(
         match listen::bind(what, transport, endpoint) {
             Ok(socket) => bound.push(socket),
             Err(error) if source == ValueSource::Default && error.is_address_unavailable() => {
-                tracing::info!("{error}; left out");
+                tracing::info!("{error}; skipping this default address");
             }
             Err(error) => return Err(error),
         }
@@ -446,7 +456,7 @@ fn bind(
     Ok(bound)
 }
 
-/// The memory that may be used: what is configured, or half of what there is.
+/// Returns the configured memory budget, or half of the available memory.
 fn budget(loaded: &LoadedConfig) -> MemoryBudget {
     let configured = loaded.config.memory.budget.0.map(|size| size.0);
     match configured.or_else(|| process::memory_bytes().map(|bytes| bytes / 2)) {
@@ -455,14 +465,16 @@ fn budget(loaded: &LoadedConfig) -> MemoryBudget {
     }
 }
 
-/// What protocols know of this server.
+/// Builds the server properties that protocol sessions read.
 fn node(
     loaded: &LoadedConfig,
     validated: &ValidatedConfig,
     engine: &dyn storage::Engine,
 ) -> Result<Node, StartError> {
     let mut fresh = [0; 16];
-    getrandom::fill(&mut fresh).map_err(io::Error::other).map_err(system("no randomness"))?;
+    getrandom::fill(&mut fresh)
+        .map_err(io::Error::other)
+        .map_err(system("failed to get random bytes"))?;
     Ok(live::node(&loaded.config, validated, broker::cluster_id(engine, fresh)?))
 }
 

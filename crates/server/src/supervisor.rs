@@ -1,25 +1,25 @@
-//! What a service manager such as systemd hears: ready, going down, alive.
+//! Notifications for systemd: ready, stopping and the watchdog.
 //!
-//! It asks by variables of the environment; without them nothing is said. Alive means that workers
-//! and storage get on, not that this process exists.
+//! Nothing is sent unless the service manager sets its environment variables. A watchdog ping means
+//! that the workers and storage make progress, not only that the process exists.
 
 use sd_notify::NotifyState;
 
-/// Tells that clients are served.
+/// Reports that the server is ready.
 pub fn ready() {
     notify(NotifyState::Ready);
 }
 
-/// Tells that the server goes down.
+/// Reports that the server is shutting down.
 pub fn stopping() {
     notify(NotifyState::Stopping);
 }
 
-/// Tells that the server is alive, as often as was asked for, while there is nothing that `hangs`.
+/// Sends watchdog pings as long as `stall_reason` returns `None`, if the watchdog is enabled.
 ///
 /// # Errors
 ///
-/// What the operating system says to a thread.
+/// Returns the I/O error if the thread cannot be started.
 pub fn start_watchdog(
     stall_reason: impl Fn() -> Option<String> + Send + 'static,
 ) -> std::io::Result<()> {
@@ -38,6 +38,6 @@ pub fn start_watchdog(
 
 fn notify(state: NotifyState<'_>) {
     if let Err(error) = sd_notify::notify(&[state]) {
-        tracing::warn!(%error, "the service manager could not be told");
+        tracing::warn!(%error, "failed to notify the service manager");
     }
 }

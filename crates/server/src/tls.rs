@@ -1,12 +1,12 @@
-//! Certificates and keys of the listeners that speak TLS, renewed while the server runs.
+//! The certificates and keys of TLS listeners, which are reloaded at runtime.
 //!
 //! ```text
-//!  files     what the configuration names, read and checked: certificates, keys, authorities
-//!  choice    which certificate a client gets
-//!  dates     until when a certificate is good
+//!  files   reads and validates certificates, keys and CA files
+//!  sni     selects the certificate for a client
+//!  expiry  reads the expiry date of a certificate
 //! ```
 //!
-//! A connection takes what holds when it comes in, and keeps it.
+//! A connection keeps the certificate that was current when it was accepted.
 
 mod choice;
 mod dates;
@@ -25,13 +25,13 @@ pub use files::TlsConfigError;
 #[cfg(feature = "external-login")]
 pub(crate) use files::load_ca_file;
 
-/// How often the files are looked at.
+/// Interval at which the files are checked for changes.
 const INTERVAL: Duration = Duration::from_secs(5);
 
-/// A certificate that is about to expire is warned of from then on.
+/// Remaining validity below which loading a certificate logs a warning.
 const SOON_SECONDS: i64 = 14 * 86_400;
 
-/// What listeners need to speak TLS.
+/// The current TLS server configuration, loaded from the configured files.
 #[derive(Debug)]
 pub struct CertificateStore {
     config: TlsConfig,
@@ -42,25 +42,25 @@ pub struct CertificateStore {
 struct LoadedCertificates {
     server: Arc<ServerConfig>,
     expiries: Vec<Expiry>,
-    /// What the files held when they were last looked at, usable or not.
+    /// The fingerprint of the files at the last check, whether they were valid or not.
     fingerprint: u64,
 }
 
-/// Until when a file with certificates is good.
+/// The expiry of a certificate file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Expiry {
-    /// The file, as configured.
+    /// The path of the file, as configured.
     pub name: String,
-    /// When the first certificate in it expires, in seconds since 1970 (UTC).
+    /// The earliest expiry of its certificates, in seconds since the Unix epoch.
     pub expires_at: i64,
 }
 
 impl CertificateStore {
-    /// Reads the files that the configuration names.
+    /// Loads the configured files.
     ///
     /// # Errors
     ///
-    /// [`Unusable`] at the first thing that is wrong.
+    /// Returns a [`TlsConfigError`] for the first unreadable or invalid file.
     pub fn open(config: &TlsConfig) -> Result<Arc<Self>, TlsConfigError> {
         let files = PemFiles::read(config)?;
         let fingerprint = files.fingerprint();
@@ -70,18 +70,18 @@ impl CertificateStore {
         Ok(Arc::new(Self { config: config.clone(), current }))
     }
 
-    /// What a new connection is served with.
+    /// Returns the TLS configuration for a new connection.
     pub fn server(&self) -> Arc<ServerConfig> {
         self.current().server.clone()
     }
 
-    /// Until when each file with certificates is good.
+    /// Returns the expiry of each certificate file.
     pub fn expiries(&self) -> Vec<Expiry> {
         self.current().expiries.clone()
     }
 
-    /// Looks whether the files have changed. What is not usable is logged, and what was good before
-    /// stays.
+    /// Reloads the files if they have changed. Invalid files are logged, and the previous
+    /// certificates stay in use.
     pub fn reload(&self) {
         let files = match PemFiles::read(&self.config) {
             Ok(files) => files,
@@ -93,7 +93,7 @@ impl CertificateStore {
         }
         match files.check(&self.config) {
             Ok((server, expiries)) => {
-                tracing::info!("new certificates are in use; open connections keep theirs");
+                tracing::info!("reloaded TLS certificates; open connections are not affected");
                 log_expiries(&expiries);
                 *self.current() = LoadedCertificates { server, expiries, fingerprint };
             }
@@ -101,19 +101,19 @@ impl CertificateStore {
         }
     }
 
-    /// Says once what is wrong with the new files.
+    /// Logs an error once per version of the files.
     fn log_reload_error(&self, fingerprint: u64, error: &TlsConfigError) {
         let mut current = self.current();
         if std::mem::replace(&mut current.fingerprint, fingerprint) != fingerprint {
-            tracing::error!("{error}; the certificates from before stay in use");
+            tracing::error!("{error}; keeping the previous certificates");
         }
     }
 
-    /// Looks at the files every few seconds, on a thread that ends with the process.
+    /// Checks the files every few seconds, on a thread that runs until the process exits.
     ///
     /// # Errors
     ///
-    /// What the operating system says.
+    /// Returns the I/O error if the thread cannot be started.
     pub fn watch(self: &Arc<Self>) -> io::Result<()> {
         let store = self.clone();
         std::thread::Builder::new().name("certificates".to_owned()).spawn(move || {
@@ -126,21 +126,21 @@ impl CertificateStore {
     }
 
     fn current(&self) -> MutexGuard<'_, LoadedCertificates> {
-        // Each change is one assignment.
+        // Each update is a single assignment, so a poisoned lock still holds a consistent value.
         self.current.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// Says until when certificates are good, and warns of those that are not for long.
+/// Logs the expiry dates, as warnings if they are near or past.
 fn log_expiries(expiries: &[Expiry]) {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
     let now = i64::try_from(now).unwrap_or(i64::MAX);
     for Expiry { name, expires_at } in expiries {
         let date = dates::date(*expires_at);
         match expires_at - now {
-            ..=0 => tracing::warn!("the certificate in {name} has expired, on {date}: renew it"),
+            ..=0 => tracing::warn!("the certificate in {name} expired on {date}; renew it"),
             1..SOON_SECONDS => tracing::warn!("the certificate in {name} expires on {date}"),
-            _ => tracing::info!("the certificate in {name} is good until {date}"),
+            _ => tracing::info!("the certificate in {name} is valid until {date}"),
         }
     }
 }

@@ -1,5 +1,5 @@
-//! Looks after the node: every other second it reads what may become alarming, and whether the
-//! lane gets on with its writes.
+//! The health monitor. Every two seconds it samples resource usage for the alarms and checks that
+//! the WAL writer makes progress.
 
 mod alarms;
 
@@ -17,42 +17,42 @@ use crate::tls::{CertificateStore, Expiry};
 
 pub use alarms::{Alarm, AlarmKind, AlarmSample, Alarms};
 
-/// How often it looks.
+/// Interval between samples.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// The part of the budget from which publishing is refused.
+/// The fraction of the memory budget at which publishing is blocked.
 const MEMORY: f64 = 0.9;
-/// The part of the files that may be open.
+/// The fraction of the open file limit that raises an alarm.
 const FILES: f64 = 0.8;
-/// The part of a small disk that is enough, whatever is asked for.
+/// The fraction of a small disk that is enough free space, regardless of the configured threshold.
 const DISK: f64 = 0.1;
 
-/// From when on something is alarming.
+/// The thresholds at which alarms are raised.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Thresholds {
-    /// Free bytes on the disk of the data folder.
+    /// Minimum free bytes on the disk of the data directory.
     pub disk_free: u64,
-    /// How long a sync takes.
+    /// Maximum average fsync latency.
     pub sync: Duration,
-    /// How long a certificate is still good.
+    /// Minimum remaining validity of a certificate.
     pub certificate: Duration,
 }
 
-/// What is looked at.
+/// The components that the monitor samples.
 #[derive(Debug)]
 pub struct MonitorSources {
     /// The storage engine.
     pub engine: Arc<dyn Engine>,
     /// The memory budget.
     pub budget: Arc<MemoryBudget>,
-    /// The data folder; `None` when nothing is kept on a disk.
+    /// The data directory, or `None` if nothing is stored on disk.
     pub data_dir: Option<PathBuf>,
-    /// Certificates and keys, if there are any.
+    /// The TLS certificates, if any are configured.
     pub certificates: Option<Arc<CertificateStore>>,
-    /// From when on it is alarming, until that is changed.
+    /// The initial alarm thresholds.
     pub thresholds: Thresholds,
 }
 
-/// What was seen last.
+/// The latest samples and the alarms.
 #[derive(Debug)]
 pub struct HealthMonitor {
     began: Instant,
@@ -61,7 +61,7 @@ pub struct HealthMonitor {
     thresholds: Mutex<Thresholds>,
     disk_free: AtomicU64,
     disk_size: AtomicU64,
-    /// For how long the lane has had writes and finished none, in milliseconds.
+    /// Milliseconds for which the WAL writer has had pending writes without committing one.
     stalled: AtomicU64,
 }
 
@@ -79,32 +79,32 @@ impl Default for HealthMonitor {
 }
 
 impl HealthMonitor {
-    /// From when on something is alarming from now on.
+    /// Replaces the alarm thresholds.
     pub(crate) fn set_thresholds(&self, thresholds: Thresholds) {
         *self.thresholds.lock().expect("no panic under this lock") = thresholds;
     }
 
-    /// For how long it looks.
+    /// Returns the time since the monitor started.
     pub fn uptime(&self) -> Duration {
         self.began.elapsed()
     }
 
-    /// Free bytes on the disk of the data folder, and its size; 0 when there is none.
+    /// Returns the free and total bytes of the data directory's disk, or zeros without a disk.
     pub fn disk(&self) -> (u64, u64) {
         (self.disk_free.load(Ordering::Relaxed), self.disk_size.load(Ordering::Relaxed))
     }
 
-    /// For how long the lane has had writes and finished none.
+    /// Returns the time for which the WAL writer has had pending writes without committing one.
     pub fn stalled(&self) -> Duration {
         Duration::from_millis(self.stalled.load(Ordering::Relaxed))
     }
 }
 
-/// Begins to look, on a thread of its own that ends with the process.
+/// Starts the monitor on a thread that runs until the process exits.
 ///
 /// # Errors
 ///
-/// What the operating system says.
+/// Returns the I/O error if the thread cannot be started.
 pub fn start(sources: MonitorSources) -> io::Result<Arc<HealthMonitor>> {
     let monitor = Arc::new(HealthMonitor::default());
     monitor.set_thresholds(sources.thresholds);
@@ -137,13 +137,12 @@ fn poll(sources: &MonitorSources, progress: &mut WriterProgress, monitor: &Healt
     samples.push(AlarmSample {
         kind: AlarmKind::SlowSyncs,
         load: took.as_secs_f64() / sync.as_secs_f64().max(1e-9),
-        message: format!("writes reach the disk in {} ms", took.as_millis()),
+        message: format!("the average fsync latency is {} ms", took.as_millis()),
     });
     samples.push(AlarmSample {
         kind: AlarmKind::StoragePoisoned,
         load: if stats.is_poisoned() { 2.0 } else { 0.0 },
-        message: "a sync has failed; nothing is stored until the server is started again"
-            .to_owned(),
+        message: "storage is read-only after an fsync failure; restart the server".to_owned(),
     });
     samples.push(open_files_sample(process::open_files(), process::open_files_max()));
     let unix = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
@@ -154,7 +153,7 @@ fn poll(sources: &MonitorSources, progress: &mut WriterProgress, monitor: &Healt
     monitor.alarms.update(i64::try_from(unix.as_millis()).unwrap_or(i64::MAX), samples);
 }
 
-#[expect(clippy::cast_precision_loss, reason = "how near a limit is does not need all digits")]
+#[expect(clippy::cast_precision_loss, reason = "a load ratio does not need full precision")]
 fn disk_sample(free: u64, size: u64, threshold: u64, health: Health) -> AlarmSample {
     let threshold = (threshold as f64).min(size as f64 * DISK);
     let load = if health == Health::Full { 2.0 } else { threshold / (free as f64).max(1.0) };
@@ -162,11 +161,11 @@ fn disk_sample(free: u64, size: u64, threshold: u64, health: Health) -> AlarmSam
     AlarmSample { kind: AlarmKind::DiskSpace, load, message }
 }
 
-#[expect(clippy::cast_precision_loss, reason = "how near a limit is does not need all digits")]
+#[expect(clippy::cast_precision_loss, reason = "a load ratio does not need full precision")]
 fn memory_sample(budget: &MemoryBudget) -> AlarmSample {
     let (used, limit) = (budget.used(), budget.limit());
     let load = used as f64 / (limit as f64 * MEMORY);
-    let message = format!("{} MiB of the budget of {} MiB are used", used >> 20, limit >> 20);
+    let message = format!("{} MiB of the {} MiB memory budget are in use", used >> 20, limit >> 20);
     AlarmSample { kind: AlarmKind::Memory, load, message }
 }
 
@@ -174,26 +173,26 @@ fn certificate_sample(now: Duration, first: &Expiry, threshold: Duration) -> Ala
     let end = Duration::from_secs(u64::try_from(first.expires_at).unwrap_or(0));
     let left = end.saturating_sub(now);
     let load = threshold.as_secs_f64() / left.as_secs_f64().max(1.0);
-    // One that has expired is alarming whatever is asked for.
+    // An expired certificate raises the alarm with any threshold.
     let load = if left.is_zero() { load.max(2.0) } else { load };
-    let message = format!("{} is good for {} more days", first.name, left.as_secs() / 86_400);
+    let message = format!("certificate {} expires in {} days", first.name, left.as_secs() / 86_400);
     AlarmSample { kind: AlarmKind::Certificate, load, message }
 }
 
-#[expect(clippy::cast_precision_loss, reason = "how near a limit is does not need all digits")]
+#[expect(clippy::cast_precision_loss, reason = "a load ratio does not need full precision")]
 fn open_files_sample(open: u64, limit: u64) -> AlarmSample {
     let load = open as f64 / (limit as f64 * FILES).max(1.0);
     let message = format!("{open} of {limit} files are open");
     AlarmSample { kind: AlarmKind::OpenFiles, load, message }
 }
 
-/// How the lane gets on between two looks.
+/// Tracks the progress of the WAL writer between samples.
 #[derive(Debug)]
 struct WriterProgress {
     commits: u64,
-    /// Syncs, and the seconds that they took.
+    /// The number of fsyncs and their total duration in seconds.
     syncs: (u64, f64),
-    /// Since when it has had writes and finished none.
+    /// The last time at which the writer was idle or had committed a write.
     since: Instant,
 }
 
@@ -202,7 +201,8 @@ impl WriterProgress {
         Self { commits: stats.commits, syncs: syncs(stats), since: now }
     }
 
-    /// How long a sync took on average since the last look, and for how long nothing was finished.
+    /// Returns the average fsync latency since the last sample, and the duration of the current
+    /// stall.
     fn update(&mut self, now: Instant, stats: &EngineStats) -> (Duration, Duration) {
         if stats.commits != self.commits || stats.pending_bytes == 0 {
             (self.commits, self.since) = (stats.commits, now);
@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lane_that_has_work_and_finishes_none_is_stalled() {
+    fn writer_with_pending_writes_and_no_commit_is_stalled() {
         let begin = Instant::now();
         let at = |seconds| begin + Duration::from_secs(seconds);
         let seconds = Duration::from_secs;
@@ -254,11 +254,15 @@ mod tests {
             (seconds(4), seconds(4)),
             "stuck"
         );
-        assert_eq!(progress.update(at(15), &stats(6, 9, (5, 13.0))).1, seconds(0), "it goes on");
+        assert_eq!(
+            progress.update(at(15), &stats(6, 9, (5, 13.0))).1,
+            seconds(0),
+            "a commit ends the stall"
+        );
     }
 
     #[test]
-    fn a_certificate_is_alarming_some_time_before_its_end_and_after_it() {
+    fn certificate_alarm_is_raised_before_and_after_expiry() {
         let day = Duration::from_secs(86_400);
         let first = Expiry { name: "a.pem".to_owned(), expires_at: 100 * 86_400 };
         let load = |days: u32, threshold| certificate_sample(day * days, &first, threshold).load;
@@ -267,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn a_small_disk_is_alarming_only_when_a_tenth_of_it_is_left() {
+    fn disk_alarm_threshold_is_a_tenth_of_a_small_disk() {
         let of =
             |free: u64, size: u64| disk_sample(free << 20, size << 20, 1 << 30, Health::Good).load;
         assert!(of(200, 1_000) < 0.9 && of(100, 1_000) >= 1.0);

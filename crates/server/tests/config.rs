@@ -1,4 +1,4 @@
-//! The configuration as a user meets it: files, environment, flags, and one line for each mistake.
+//! The configuration from a user's perspective: files, environment, flags and one-line errors.
 
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -11,7 +11,7 @@ fn sections() -> Vec<config::ProtocolSection> {
     protocols::sections(&protocols::all())
 }
 
-/// Loads and checks a file of this text.
+/// Loads and validates a file with this text.
 fn load(text: &str) -> Result<LoadedConfig, String> {
     load_with(text, ConfigSources::default())
 }
@@ -39,7 +39,7 @@ fn check_line(text: &str, line: &str) {
 }
 
 #[test]
-fn an_empty_file_is_a_whole_configuration() {
+fn empty_file_is_valid() {
     let loaded = load("").unwrap();
     assert!(loaded.origins.is_empty());
     assert_eq!(loaded.config.data_dir, PathBuf::from("./data"));
@@ -47,7 +47,7 @@ fn an_empty_file_is_a_whole_configuration() {
 }
 
 #[test]
-fn an_unknown_key_is_named_with_its_line_and_the_nearest_known_one() {
+fn unknown_key_error_has_line_and_suggestion() {
     check_line(
         "[mqtt]\n\nlisen = []\n",
         "robust.toml:3: unknown key \"lisen\" in [mqtt]; did you mean \"listen\"?",
@@ -71,7 +71,7 @@ fn an_unknown_key_is_named_with_its_line_and_the_nearest_known_one() {
 }
 
 #[test]
-fn a_bad_value_is_named_with_its_line_key_and_what_was_expected() {
+fn invalid_value_error_has_line_key_and_expectation() {
     check_line(
         "[limits]\nmessage_bytes = \"lots\"\n",
         "robust.toml:2: limits.message_bytes: expected a size such as \"64MiB\" or a number of \
@@ -83,7 +83,8 @@ fn a_bad_value_is_named_with_its_line_key_and_what_was_expected() {
     );
     check_line(
         "[default_stream]\nmax_age = 7\n",
-        "robust.toml:2: default_stream.max_age: expected a time such as \"7d\", or \"none\", found 7",
+        "robust.toml:2: default_stream.max_age: expected a duration such as \"7d\", or \
+             \"none\", found 7",
     );
     check_line(
         "[kafka]\nadvertise = \"here\"\n",
@@ -99,8 +100,7 @@ fn a_bad_value_is_named_with_its_line_key_and_what_was_expected() {
     );
     check_line(
         "[[stream]]\nname = \"a\"\n\n[[stream]]\nname = \"b\"\nfilters = [\"a/#/b\"]\n",
-        "robust.toml:6: stream.filters: \"a/#/b\" is no MQTT topic filter: misplaced \
-         wildcard",
+        "robust.toml:6: stream.filters: invalid filter \"a/#/b\": misplaced wildcard",
     );
     check_line(
         "[node]\nworkers = -1\n",
@@ -112,7 +112,7 @@ fn a_bad_value_is_named_with_its_line_key_and_what_was_expected() {
 }
 
 #[test]
-fn addresses_of_other_machines_are_told_apart() {
+fn remote_listeners_are_detected() {
     let file = "[nats]\nlisten = [\"127.0.0.1:4222\", \"0.0.0.0:4222\"]\n";
     let loaded = load(file).unwrap();
     let checked = loaded.check(&sections(), 2).unwrap();
@@ -126,7 +126,7 @@ fn addresses_of_other_machines_are_told_apart() {
 }
 
 #[test]
-fn flags_go_over_the_environment_and_that_over_the_file() {
+fn flags_override_environment_and_environment_overrides_file() {
     let variable = |name: &str, value: &str| (name.to_owned(), value.to_owned());
     let sources = ConfigSources {
         data_dir: Some("flag".to_owned()),
@@ -157,11 +157,11 @@ fn flags_go_over_the_environment_and_that_over_the_file() {
     ] {
         assert!(shown.lines().any(|shown| shown == line), "{line}\nin\n{shown}");
     }
-    assert_eq!(loaded.warnings.len(), 1, "a variable of nobody's is no error");
+    assert_eq!(loaded.warnings.len(), 1, "an unknown variable is only a warning");
 }
 
 #[test]
-fn a_bad_flag_or_variable_is_one_line_too() {
+fn invalid_flag_or_variable_error_is_one_line() {
     let set = |text: &str| {
         let sources = ConfigSources { set: vec![text.to_owned()], ..ConfigSources::default() };
         load_with("", sources).unwrap_err()
@@ -184,7 +184,7 @@ fn a_bad_flag_or_variable_is_one_line_too() {
 }
 
 #[test]
-fn what_is_shown_can_be_read_back() {
+fn shown_configuration_round_trips() {
     let text = "data = \"a\\\"b\"\n[limits]\nmessage_bytes = 4096\n[[stream]]\nname = \"orders\"\n\
                 filters = [\"orders/#\"]\npartitions = 4\nmax_age = \"30d\"\nmax_bytes = \"1GiB\"\n";
     let first = load(text).unwrap();
@@ -201,7 +201,7 @@ fn what_is_shown_can_be_read_back() {
 }
 
 #[test]
-fn the_reference_page_is_up_to_date() {
+fn config_reference_is_up_to_date() {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/config.md");
     let page = std::fs::read_to_string(path).unwrap_or_default();
     assert!(
@@ -211,7 +211,7 @@ fn the_reference_page_is_up_to_date() {
 }
 
 #[test]
-fn a_profile_is_a_set_of_defaults_that_everything_goes_over() {
+fn profile_sets_defaults_that_can_be_overridden() {
     let sources = || ConfigSources { profile: Some("edge".to_owned()), ..ConfigSources::default() };
     let loaded = load_with("[node]\nworkers = 3\n", sources()).unwrap();
     let shown = config::show(&loaded, &sections());
@@ -226,8 +226,8 @@ fn a_profile_is_a_set_of_defaults_that_everything_goes_over() {
 }
 
 #[test]
-fn an_unknown_profile_is_refused_with_the_known_ones() {
+fn unknown_profile_error_lists_profiles() {
     let sources = ConfigSources { profile: Some("egde".to_owned()), ..ConfigSources::default() };
     let line = load_with("", sources).unwrap_err();
-    assert_eq!(line, "profile egde: there is no such profile; there is edge");
+    assert_eq!(line, "profile egde: profile not found; available profiles: edge");
 }

@@ -1,4 +1,4 @@
-//! The driver over real sockets, with a toy protocol and a stand-in for the broker.
+//! The driver over real sockets, with a fake protocol and a fake broker.
 
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -53,12 +53,12 @@ impl Client {
 fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
     let end = Instant::now() + TIMEOUT;
     while !condition() {
-        assert!(Instant::now() < end, "{what} did not come true");
+        assert!(Instant::now() < end, "timed out waiting for: {what}");
         std::thread::sleep(Duration::from_millis(1));
     }
 }
 
-/// A number that looks random and is the same each time.
+/// Returns a deterministic pseudo-random number (SplitMix64).
 fn scrambled(seed: u64) -> u64 {
     let mut x = seed.wrapping_add(0x9e37_79b9_7f4a_7c15);
     x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -67,7 +67,7 @@ fn scrambled(seed: u64) -> u64 {
 }
 
 #[test]
-fn frames_of_any_size_come_back_in_order() {
+fn frames_of_any_size_are_echoed_in_order() {
     for workers in [1, 2] {
         let server = Server::start(workers, FakeProtocol::default());
         let client = Client::connect(&server);
@@ -86,7 +86,7 @@ fn frames_of_any_size_come_back_in_order() {
             for (index, size) in sent.iter().enumerate() {
                 bytes.extend(frame(b'E', &vec![index as u8; *size]));
             }
-            // In pieces that have nothing to do with frames.
+            // Write chunks that are not aligned with frames.
             let mut rest = bytes.as_slice();
             let mut round = 0;
             while !rest.is_empty() {
@@ -109,7 +109,7 @@ fn frames_of_any_size_come_back_in_order() {
 }
 
 #[test]
-fn a_frame_sent_byte_by_byte_is_one_frame() {
+fn frame_sent_byte_by_byte_is_reassembled() {
     let server = Server::start(1, FakeProtocol::default());
     let mut client = Client::connect(&server);
     for byte in frame(b'E', b"slow") {
@@ -121,7 +121,7 @@ fn a_frame_sent_byte_by_byte_is_one_frame() {
 }
 
 #[test]
-fn every_subscriber_gets_every_message_in_order_on_both_workers() {
+fn subscribers_on_both_workers_receive_all_messages_in_order() {
     let server = Server::start(2, FakeProtocol::default());
     let mut subscribers: Vec<Client> = (0..10).map(|_| Client::connect(&server)).collect();
     let mut workers = [0; 2];
@@ -156,7 +156,7 @@ fn every_subscriber_gets_every_message_in_order_on_both_workers() {
             body.extend(number.to_be_bytes());
             publisher.send(b'P', &body);
         }
-        // Live messages to a slow receiver are dropped: no faster than the receivers read.
+        // Pace the publishers, because messages for a slow consumer would be dropped.
         if number % 1000 == 999 {
             std::thread::sleep(Duration::from_millis(20));
         }
@@ -168,7 +168,7 @@ fn every_subscriber_gets_every_message_in_order_on_both_workers() {
 }
 
 #[test]
-fn a_session_that_panics_ends_its_connection_alone() {
+fn session_panic_closes_only_its_connection() {
     let server = Server::start(1, FakeProtocol::default());
     let mut bystander = Client::connect(&server);
     let mut victim = Client::connect(&server);
@@ -180,7 +180,7 @@ fn a_session_that_panics_ends_its_connection_alone() {
 }
 
 #[test]
-fn bytes_behind_a_pause_are_given_again_after_the_answer() {
+fn paused_input_is_replayed_after_reply() {
     let server = Server::start(1, FakeProtocol::default());
     let mut client = Client::connect(&server);
     let mut bytes = Vec::new();
@@ -197,7 +197,7 @@ fn bytes_behind_a_pause_are_given_again_after_the_answer() {
 }
 
 #[test]
-fn a_connection_with_too_many_open_requests_is_not_read() {
+fn reading_stops_at_inflight_request_limit() {
     let server = Server::start(1, FakeProtocol::default());
     server.hold_replies(true);
     let mut client = Client::connect(&server);
@@ -224,7 +224,7 @@ fn a_connection_with_too_many_open_requests_is_not_read() {
 }
 
 #[test]
-fn a_peer_that_does_not_read_is_not_read_and_loses_nothing() {
+fn reading_stops_without_loss_when_peer_does_not_read() {
     let server = Server::start(1, FakeProtocol::default());
     let mut client = Client::connect(&server);
     let mut writer = client.socket.try_clone().unwrap();
@@ -236,29 +236,29 @@ fn a_peer_that_does_not_read_is_not_read_and_loses_nothing() {
             writer.write_all(&frame(b'E', &body)).unwrap();
         }
     });
-    wait_until("the high mark", || server.stopped() == 1);
+    wait_until("the high-water mark", || server.stopped() == 1);
     std::thread::sleep(Duration::from_millis(100));
     let taken = server.totals().received_bytes.load(Ordering::Relaxed);
-    // What is between the two ends: socket buffers and the high mark, not all thirty megabytes.
+    // Only the socket buffers and the high-water mark are filled, not all 30 MB.
     assert!(taken < 16_000_000, "{taken} bytes read");
     for number in 0..COUNT {
         assert_eq!(client.receive().1[..4], number.to_be_bytes());
     }
     thread.join().unwrap();
-    wait_until("the low mark", || server.stopped() == 0);
+    wait_until("the low-water mark", || server.stopped() == 0);
     server.stop();
 }
 
 #[test]
-fn a_peer_that_takes_nothing_while_it_writes_is_read() {
+fn slow_consumer_can_still_publish() {
     let server = Server::start(1, FakeProtocol::default());
     let mut peer = Client::connect(&server);
     peer.send(b'S', b"").receive();
     flood(&mut Client::connect(&server), 2_000);
-    wait_until("the high mark", || server.stopped() == 1);
+    wait_until("the high-water mark", || server.stopped() == 1);
     let before = server.requests();
     peer.send(b'P', b"one more");
-    wait_until("it was read", || server.requests() > before);
+    wait_until("the publish is read", || server.requests() > before);
     server.stop();
 }
 
@@ -270,7 +270,7 @@ fn flood(publisher: &mut Client, count: u32) {
 }
 
 #[test]
-fn a_slow_receiver_loses_live_messages_and_stays() {
+fn slow_consumer_loses_transient_messages_and_stays_connected() {
     let server = Server::start(1, FakeProtocol::default());
     let mut slow = Client::connect(&server);
     slow.send(b'S', b"").receive();
@@ -278,14 +278,14 @@ fn a_slow_receiver_loses_live_messages_and_stays() {
     quick.send(b'S', b"").receive();
     let mut publisher = Client::connect(&server);
     for _ in 0..100 {
-        // Less than the limit at a time: whoever reads loses nothing.
+        // Each burst is below the limit, so the consumer that reads loses nothing.
         flood(&mut publisher, 20);
         for _ in 0..20 {
             quick.receive();
         }
     }
     let dropped = server.totals().dropped_deliveries.load(Ordering::Relaxed);
-    assert!(dropped > 0, "forty megabytes do not fit into the limit of one");
+    assert!(dropped > 0, "40 MB exceed the limit of 1 MiB");
     for _ in 0..2_000 - dropped {
         assert_eq!(slow.receive().1.len(), 20_000);
     }
@@ -294,7 +294,7 @@ fn a_slow_receiver_loses_live_messages_and_stays() {
 }
 
 #[test]
-fn a_slow_receiver_is_closed_where_the_protocol_wants_that() {
+fn slow_consumer_is_closed_when_protocol_requires_it() {
     let server = Server::start(1, FakeProtocol { slow: Slow::Close, ..FakeProtocol::default() });
     let mut slow = Client::connect(&server);
     slow.send(b'S', b"").receive();
@@ -304,7 +304,7 @@ fn a_slow_receiver_is_closed_where_the_protocol_wants_that() {
 }
 
 #[test]
-fn a_peer_that_takes_nothing_for_long_is_disconnected_and_one_that_reads_slowly_is_not() {
+fn stalled_peer_is_closed_but_slow_peer_is_not() {
     let stalled_max = Some(Duration::from_secs(2));
     let server = Server::start(1, FakeProtocol { stalled_max, ..FakeProtocol::default() });
     let mut clients = [Client::connect(&server), Client::connect(&server)];
@@ -315,34 +315,34 @@ fn a_peer_that_takes_nothing_for_long_is_disconnected_and_one_that_reads_slowly_
     let mut publisher = Client::connect(&server);
     flood(&mut publisher, 1000);
     let mut read_some = || {
-        // Less than comes, and enough for its socket to take more now and then.
+        // Read less than arrives, but enough for the socket to accept more data regularly.
         flood(&mut publisher, 15);
         slow.socket.read_exact(&mut [0; 200_000]).unwrap();
         std::thread::sleep(Duration::from_millis(50));
         server.totals().closed(CloseLabel::Slow)
     };
-    wait_until("one of them is gone", || read_some() == 1);
-    assert!((0..60).all(|_| read_some() == 1), "the other one stays");
+    wait_until("the stalled peer is closed", || read_some() == 1);
+    assert!((0..60).all(|_| read_some() == 1), "the slow peer stays connected");
     server.stop();
 }
 
 #[test]
-fn deadlines_fire_in_time_and_not_before() {
+fn deadline_fires_on_time_and_not_early() {
     let server = Server::start(2, FakeProtocol::default());
     let mut client = Client::connect(&server);
     let times = (0..3).map(|_| {
         let begin = Instant::now();
         client.send(b'T', &10_000_u32.to_be_bytes());
-        // Moves away twice, then comes nearer.
+        // The deadline moves later twice and then earlier.
         client.send(b'T', &20_000_u32.to_be_bytes());
         client.send(b'T', &150_u32.to_be_bytes());
-        assert_eq!(client.receive(), (b'T', vec![0]), "nothing is unread");
+        assert_eq!(client.receive(), (b'T', vec![0]), "no input was delayed");
         begin.elapsed()
     });
     let mut times: Vec<_> = times.collect();
     times.sort_unstable();
     assert!(times[0] >= Duration::from_millis(150), "{times:?}");
-    // The machine may stop for a moment, but hardly each time.
+    // The machine can pause briefly, but hardly in all three runs.
     assert!(
         times[0] < Duration::from_millis(450) && times[2] < Duration::from_secs(5),
         "{times:?}"
@@ -351,12 +351,12 @@ fn deadlines_fire_in_time_and_not_before() {
 }
 
 #[test]
-fn a_session_is_told_that_its_peer_was_not_read_before_its_deadline_passes() {
+fn session_is_told_of_delayed_read_before_deadline() {
     let server = Server::start(1, FakeProtocol::default());
     server.hold_replies(true);
     let mut client = Client::connect(&server);
     let mut bytes = frame(b'T', &200_u32.to_be_bytes());
-    // Far more than a connection may have waiting for answers, and than one read takes.
+    // This is far more than the in-flight limit and than one read returns.
     bytes.extend(frame(b'A', b"").repeat(20_000));
     client.socket.write_all(&bytes).unwrap();
     assert_eq!(client.receive(), (b'T', vec![1]));
@@ -365,7 +365,7 @@ fn a_session_is_told_that_its_peer_was_not_read_before_its_deadline_passes() {
 }
 
 #[test]
-fn under_overload_live_messages_are_let_go_while_everyone_is_answered() {
+fn overload_drops_transient_messages_but_answers_requests() {
     let server = Server::start(1, FakeProtocol::default());
     let waiting = || server.budget.used_by(MemoryClass::Connections);
     let mut slow = Client::connect(&server);
@@ -373,27 +373,27 @@ fn under_overload_live_messages_are_let_go_while_everyone_is_answered() {
     let mut client = Client::connect(&server);
     client.send(b'E', b"in").receive();
     server.budget.set(MemoryClass::State, toy::BUDGET / 100 * 92);
-    // After each flood an echo comes at once, as a PINGRESP does; so does the answer to a request.
+    // After each flood, an echo (like PINGRESP) and the reply to a request arrive immediately.
     for _ in 0..10 {
         flood(&mut client, 100);
         assert_eq!(client.send(b'A', b"taken").receive(), (b'A', b"taken".to_vec()));
     }
     assert!(server.totals().dropped_deliveries.load(Ordering::Relaxed) > 0);
-    assert!(waiting() < 200_000, "an eighth of the limit may wait: {}", waiting());
+    assert!(waiting() < 200_000, "at most an eighth of the limit is buffered: {}", waiting());
     server.budget.set(MemoryClass::State, 0);
     flood(&mut client, 1000);
-    wait_until("the whole limit is there again", || waiting() > 500_000);
+    wait_until("the full limit applies again", || waiting() > 500_000);
     server.stop();
 }
 
 #[test]
-fn the_last_words_arrive_though_the_peer_still_sends() {
+fn final_frame_arrives_while_peer_is_still_sending() {
     let server = Server::start(1, FakeProtocol::default());
     for _ in 0..50 {
         let mut client = Client::connect(&server);
         let mut bytes = frame(b'B', b"goodbye");
         bytes.extend(vec![0xff; 200_000]);
-        // The server may close while this is being written; what it said must be there still.
+        // The server can close during this write, but its final frame must still arrive.
         let _ = client.socket.write_all(&bytes);
         assert_eq!(client.receive(), (b'B', b"goodbye".to_vec()));
         assert_eq!(client.socket.read(&mut [0]).unwrap(), 0, "closed, not reset");
@@ -402,7 +402,7 @@ fn the_last_words_arrive_though_the_peer_still_sends() {
 }
 
 #[test]
-fn connections_above_the_limit_are_refused_and_places_become_free() {
+fn connection_limit_rejects_clients_until_a_slot_is_free() {
     let server = Server::start(2, FakeProtocol::default());
     let mut clients: Vec<Client> =
         (0..toy::CONNECTIONS).map(|_| Client::connect(&server)).collect();
@@ -412,7 +412,7 @@ fn connections_above_the_limit_are_refused_and_places_become_free() {
     let mut refused = Client::connect(&server);
     assert!(refused.ends());
     drop(clients.pop());
-    wait_until("a place is free", || {
+    wait_until("a slot is free", || {
         let mut client = Client::connect(&server);
         client.socket.write_all(&frame(b'E', b"in")).is_ok()
             && client.socket.read(&mut [0; 1]).is_ok_and(|count| count == 1)
@@ -421,7 +421,7 @@ fn connections_above_the_limit_are_refused_and_places_become_free() {
 }
 
 #[test]
-fn whoever_connects_while_publishing_is_refused_is_told() {
+fn new_connection_is_notified_when_publishing_is_blocked() {
     let server = Server::start(2, FakeProtocol::default());
     for blocked in [true, false] {
         server.set_publishing_blocked(blocked);
@@ -435,36 +435,39 @@ fn whoever_connects_while_publishing_is_refused_is_told() {
 }
 
 #[test]
-fn connections_count_for_the_budget_until_they_are_gone() {
+fn connection_memory_is_accounted_until_close() {
     let server = Server::start(1, FakeProtocol::default());
     let connections = || server.budget.used_by(MemoryClass::Connections);
     let mut slow = Client::connect(&server);
     slow.send(b'S', b"").receive();
     assert!((500..10_000).contains(&connections()), "{}", connections());
     flood(&mut Client::connect(&server), 500);
-    wait_until("what it does not read counts", || connections() > 500_000);
+    wait_until("the unread output is accounted", || connections() > 500_000);
     drop(slow);
-    wait_until("nothing is left", || connections() == 0);
+    wait_until("all memory is released", || connections() == 0);
     server.stop();
 }
 
 #[test]
-fn consumers_come_back_though_others_have_filled_the_memory() {
+fn clients_can_connect_when_queues_fill_memory() {
     let server = Server::start(1, FakeProtocol::default());
     server.budget.set(MemoryClass::Queues, toy::BUDGET / 100 * 92);
     assert!(server.accepts_handshakes());
     assert_eq!(Client::connect(&server).send(b'E', b"in").receive().0, b'E');
     server.budget.set(MemoryClass::Queues, toy::BUDGET / 100 * 97);
     assert!(!server.accepts_handshakes());
-    assert!(Client::connect(&server).ends(), "the last of it is for those who are there");
+    assert!(
+        Client::connect(&server).ends(),
+        "the remaining memory is reserved for existing connections"
+    );
     server.stop();
 }
 
 #[test]
-fn connections_that_fill_the_memory_keep_others_out_and_who_reads_slowest_is_closed() {
+fn connection_memory_pressure_rejects_new_clients_and_closes_slowest() {
     let server = Server::start(1, FakeProtocol::default());
     let connections = || server.budget.used_by(MemoryClass::Connections);
-    // As much as many more of them would take.
+    // Simulate the memory of many more connections.
     let many = toy::BUDGET / 4;
     server.budget.add(MemoryClass::Connections, many as usize);
     let mut fair = Client::connect(&server);
@@ -472,30 +475,34 @@ fn connections_that_fill_the_memory_keep_others_out_and_who_reads_slowest_is_clo
     let mut slow = Client::connect(&server);
     slow.send(b'S', b"").receive();
     flood(&mut Client::connect(&server), 500);
-    wait_until("it is far behind", || connections() > many + 500_000);
+    wait_until("the slow consumer has a large backlog", || connections() > many + 500_000);
     assert!(server.accepts_handshakes());
     server.budget.set(MemoryClass::State, toy::BUDGET / 100 * 57);
     let mut last = Client::connect(&server);
-    assert_eq!(last.send(b'E', b"in").receive().0, b'E', "handshakes are refused before others");
+    assert_eq!(
+        last.send(b'E', b"in").receive().0,
+        b'E',
+        "handshakes are rejected before plain connections"
+    );
     assert!(!server.accepts_handshakes());
     drop(last);
     server.budget.set(MemoryClass::State, toy::BUDGET / 100 * 67);
-    assert!(Client::connect(&server).ends(), "there is no memory for another one");
+    assert!(Client::connect(&server).ends(), "no memory is left for another connection");
     assert_eq!(fair.send(b'E', b"x").receive().0, b'E');
     assert_eq!(server.totals().closed(CloseLabel::Slow), 0);
-    // So full that what the slow one has not read makes the difference.
+    // Fill the budget so that the slow consumer's backlog crosses the threshold.
     server.budget.set(MemoryClass::State, toy::BUDGET / 100 * 95 + 1_000_000 - connections());
-    wait_until("the slow one is closed", || {
+    wait_until("the slow consumer is closed", || {
         fair.send(b'E', b"x").receive();
         server.totals().closed(CloseLabel::Slow) == 1
     });
-    wait_until("its bytes are free", || connections() < many + 10_000);
-    assert_eq!(fair.send(b'E', b"x").receive().0, b'E', "the others go on");
+    wait_until("its memory is released", || connections() < many + 10_000);
+    assert_eq!(fair.send(b'E', b"x").receive().0, b'E', "other connections are still served");
     server.stop();
 }
 
 #[test]
-fn going_down_says_goodbye_and_ends_every_session() {
+fn shutdown_notifies_and_closes_every_session() {
     let server = Server::start(2, FakeProtocol::default());
     let mut clients: Vec<Client> = (0..6).map(|_| Client::connect(&server)).collect();
     for client in &mut clients {
@@ -508,11 +515,11 @@ fn going_down_says_goodbye_and_ends_every_session() {
         assert_eq!(client.receive().0, b'D');
         assert!(client.ends());
     }
-    assert_eq!(ended, 6, "the broker was told of each connection that went");
+    assert_eq!(ended, 6, "the broker was notified of each closed connection");
 }
 
 #[test]
-fn garbage_is_answered_and_closed_and_others_go_on() {
+fn malformed_input_closes_only_its_connection() {
     let server = Server::start(1, FakeProtocol::default());
     let mut good = Client::connect(&server);
     for seed in 0..100 {

@@ -1,4 +1,4 @@
-//! The HTTP pages over real sockets.
+//! The HTTP endpoints over real sockets.
 
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -23,7 +23,7 @@ fn connect(address: SocketAddr) -> TcpStream {
     socket
 }
 
-/// Everything that the server says until it closes.
+/// Reads until the server closes the connection.
 fn read_to_end(socket: &mut TcpStream) -> String {
     let mut bytes = Vec::new();
     let mut piece = [0; 4096];
@@ -47,7 +47,7 @@ fn request(address: SocketAddr, method: &str, path: &str) -> (u16, String) {
 }
 
 #[test]
-fn a_server_that_starts_is_live_and_not_ready() {
+fn starting_server_is_live_but_not_ready() {
     let (address, status) = serve();
     assert_eq!(request(address, "GET", "/health/live"), (200, r#"{"status":"live"}"#.to_owned()));
     let not_ready = |reason| (503, format!(r#"{{"reason":"{reason}","status":"not ready"}}"#));
@@ -61,7 +61,7 @@ fn a_server_that_starts_is_live_and_not_ready() {
 }
 
 #[test]
-fn what_is_not_served_is_said_in_json() {
+fn unknown_path_and_method_return_json_errors() {
     let (address, _) = serve();
     let (code, body) = request(address, "GET", "/nowhere");
     assert_eq!(code, 404);
@@ -75,7 +75,7 @@ fn what_is_not_served_is_said_in_json() {
 }
 
 #[test]
-fn endless_headers_and_bodies_end_the_connection() {
+fn oversized_request_closes_connection() {
     let (address, _) = serve();
     for beginning in
         ["GET /metrics HTTP/1.1\r\n", "POST /metrics HTTP/1.1\r\nContent-Length: 999999999\r\n\r\n"]
@@ -87,20 +87,23 @@ fn endless_headers_and_bodies_end_the_connection() {
         while sent < 64 << 20 && socket.write_all(line).is_ok() {
             sent += line.len();
         }
-        assert!(sent < 64 << 20, "sixty-four megabytes were taken after {beginning:?}");
+        assert!(sent < 64 << 20, "the server accepted 64 MiB after {beginning:?}");
         assert_eq!(request(address, "GET", "/health/live").0, 200);
     }
 }
 
 #[test]
-fn silent_connections_make_room_for_whoever_asks() {
+fn idle_connection_is_evicted_for_new_request() {
     let (address, _) = serve();
     let mut silent: Vec<TcpStream> = (0..64).map(|_| connect(address)).collect();
     let mut answered = silent.remove(0);
     for _ in 0..2 {
         write!(answered, "GET /health/live HTTP/1.1\r\nHost: x\r\n\r\n").unwrap();
-        assert!(answered.read(&mut [0; 1024]).unwrap() > 0, "it was answered, and is not ended");
+        assert!(
+            answered.read(&mut [0; 1024]).unwrap() > 0,
+            "the recently used connection stays open"
+        );
         assert_eq!(request(address, "GET", "/health/live").0, 200);
     }
-    assert_eq!(read_to_end(&mut silent[0]), "", "it was silent for longest");
+    assert_eq!(read_to_end(&mut silent[0]), "", "the longest idle connection is closed");
 }

@@ -1,10 +1,10 @@
-//! The OpenAPI document in the reference is the one that is served.
+//! Checks that `docs/reference/openapi.json` equals the served document.
 #![cfg(feature = "openapi")]
 
 use std::path::Path;
 
 #[test]
-fn the_reference_is_up_to_date() {
+fn openapi_reference_is_up_to_date() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference/openapi.json");
     let served = server::http::openapi();
     if std::env::var_os("WRITE_REFERENCE").is_some() {
@@ -13,7 +13,7 @@ fn the_reference_is_up_to_date() {
     let kept = std::fs::read_to_string(&path).unwrap_or_default();
     assert!(
         kept == served,
-        "docs/reference/openapi.json is out of date: \
-         WRITE_REFERENCE=1 cargo test -p server --test openapi"
+        "docs/reference/openapi.json is out of date; run WRITE_REFERENCE=1 cargo test -p \
+             server openapi_reference"
     );
 }

@@ -1,4 +1,4 @@
-//! The PROXY protocol before the toy protocol: this machine is the proxy.
+//! The PROXY protocol in front of the fake protocol, with this host as the trusted proxy.
 
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -21,7 +21,8 @@ fn serve(proxied: bool) -> Server {
     )
 }
 
-/// Sends the bytes in these pieces; what the driver says of the client, nothing if it is not served.
+/// Sends the chunks and returns the driver's description of the client, or an empty string if it is
+/// rejected.
 fn ask(server: &Server, pieces: &[&[u8]]) -> String {
     let mut client = TcpStream::connect(server.address).unwrap();
     client.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
@@ -40,7 +41,7 @@ fn ask(server: &Server, pieces: &[&[u8]]) -> String {
 }
 
 #[test]
-fn the_header_says_where_a_client_is() {
+fn proxy_header_sets_client_address() {
     let server = serve(true);
     let question = frame(b'C', b"");
     let text = b"PROXY TCP4 203.0.113.7 192.0.2.1 400 1883\r\n";
@@ -55,7 +56,7 @@ fn the_header_says_where_a_client_is() {
 }
 
 #[test]
-fn a_proxy_must_begin_with_it() {
+fn proxy_header_is_required_on_proxy_port() {
     let server = serve(true);
     assert_eq!(ask(&server, &[&frame(b'C', b"")]), "");
     assert_eq!(server.totals().closed(CloseLabel::Violation), 1);
@@ -64,9 +65,9 @@ fn a_proxy_must_begin_with_it() {
 }
 
 #[test]
-fn elsewhere_it_means_nothing() {
+fn proxy_header_is_not_parsed_on_other_ports() {
     let server = serve(false);
-    // The toy takes it for the length of a frame.
+    // The fake protocol reads the header as a frame length.
     assert_eq!(ask(&server, &[b"PROXY TCP4 203.0.113.7 192.0.2.1 400 1883\r\n"]), "");
     assert_eq!(server.totals().closed(CloseLabel::Violation), 1);
     server.stop();

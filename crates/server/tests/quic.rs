@@ -1,4 +1,4 @@
-//! MQTT over QUIC, with a client of our own: the server as it is run, and bytes as clients send them.
+//! MQTT over QUIC, with the real server binary and a client that sends raw packets.
 
 #![cfg(feature = "quic")]
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
@@ -21,7 +21,7 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 
 const CONNACK: &[u8] = &[0x20, 2, 0, 0];
 
-/// A server whose clients must show a certificate, which is also who they are.
+/// A server that requires client certificates.
 struct Server {
     process: Child,
     address: SocketAddr,
@@ -54,7 +54,7 @@ impl Server {
         let line = lines.find(|line| line.contains("listening mqtt")).unwrap();
         let address = line.split(' ').find_map(|word| word.parse().ok()).unwrap();
         assert!(line.ends_with(" over QUIC"), "{line}");
-        // Whatever else it says must not stop it.
+        // Keep reading the log, so that a full pipe does not block the server.
         std::thread::spawn(move || lines.for_each(drop));
         Self { process, address, authority, dir }
     }
@@ -83,11 +83,11 @@ impl Drop for Server {
     }
 }
 
-/// One stream: MQTT 3.1.1 by hand.
+/// One QUIC stream that carries hand-written MQTT 3.1.1 packets.
 struct Stream(SendStream, RecvStream);
 
 impl Stream {
-    /// A stream that has said nothing yet.
+    /// Opens a stream without sending CONNECT.
     async fn silent(connection: &Connection) -> Self {
         let (send, receive) = connection.open_bi().await.unwrap();
         Self(send, receive)
@@ -113,7 +113,7 @@ impl Stream {
     }
 }
 
-/// A PUBLISH of QoS 1 to `t`, with this payload.
+/// Encodes a QoS 1 PUBLISH to the topic `t`.
 fn publish(payload: &[u8]) -> Vec<u8> {
     let mut packet = vec![0x32];
     let mut length = payload.len() + 5;
@@ -128,7 +128,7 @@ fn publish(payload: &[u8]) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn streams_are_connections_of_their_own() {
+async fn each_stream_with_connect_is_a_separate_connection() {
     let server = Server::start();
     let connection = server.connect().await;
     let mut subscriber = Stream::open(&connection, b's').await;
@@ -144,7 +144,8 @@ async fn streams_are_connections_of_their_own() {
         subscriber.expect(&packet[head + 2..]).await;
         subscriber.send(&[0x40, 2, id[0], id[1]]).await;
     }
-    // One of them says goodbye and the first one goes on; the connection ends with that.
+    // The first stream survives the DISCONNECT of another. Its own DISCONNECT closes the QUIC
+    // connection.
     publisher.send(b"\xe0\0").await;
     assert_eq!(timeout(TIMEOUT, publisher.1.read(&mut [0])).await.unwrap().unwrap(), None);
     subscriber.send(b"\xc0\0").await.expect(b"\xd0\0").await;
@@ -154,30 +155,30 @@ async fn streams_are_connections_of_their_own() {
 }
 
 #[tokio::test]
-async fn a_stream_without_a_connect_is_of_the_client_of_the_first_one() {
+async fn stream_without_connect_joins_client_of_first_stream() {
     let server = Server::start();
     let connection = server.connect().await;
     let mut first = Stream::open(&connection, b'c').await;
     let mut subscriber = Stream::silent(&connection).await;
     subscriber.send(b"\x82\x06\0\x01\0\x01t\x00").await.expect(b"\x90\x03\0\x01\0").await;
-    // The same packet identifier on two streams is not the same.
+    // Packet identifiers are scoped to their stream.
     let mut publishers = [Stream::silent(&connection).await, Stream::silent(&connection).await];
     for publisher in &mut publishers {
         publisher.send(&publish(b"x")).await.expect(b"\x40\x02\0\x01").await;
         subscriber.expect(b"\x30\x04\0\x01tx").await;
     }
-    // The first one is alive, and takes all others with it.
+    // The first stream still works, and closing it closes all others.
     first.send(b"\xc0\0").await.expect(b"\xd0\0").await;
     first.send(b"\xe0\0").await;
     timeout(TIMEOUT, connection.closed()).await.unwrap();
 }
 
 #[tokio::test]
-async fn who_speaks_another_protocol_or_is_unknown_does_not_come_in() {
+async fn wrong_alpn_or_missing_certificate_is_rejected() {
     let server = Server::start();
     let error = server.connect_with(b"h3", true).await.unwrap_err().to_string();
     assert!(error.contains("known protocol"), "{error}");
-    // A client learns only afterwards that its certificate was missed.
+    // In TLS 1.3, the client learns only after the handshake that a certificate was required.
     let unknown = server.connect_with(b"mqtt", false).await;
     if let Ok(connection) = unknown {
         let ended = timeout(TIMEOUT, connection.closed()).await.unwrap().to_string();

@@ -1,4 +1,4 @@
-//! The driver over TLS, with the toy protocol: certificates made by the tests, rustls as the client.
+//! The driver over TLS, with the fake protocol, generated certificates and rustls as the client.
 
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -24,7 +24,7 @@ use toy::{FakeProtocol, Server, frame};
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A socket that gives and takes bytes in pieces that have nothing to do with records.
+/// A socket that reads and writes chunks that are not aligned with TLS records.
 struct Pieces {
     socket: TcpStream,
     largest: usize,
@@ -83,7 +83,7 @@ impl Client {
         (head[4], body)
     }
 
-    /// What the handshake or the first frame fails with.
+    /// Returns the error of the handshake or of the first frame.
     fn fails(&mut self) -> String {
         let sent = self.0.write_all(&frame(b'E', b"")).and_then(|()| self.0.flush());
         sent.and_then(|()| self.0.read_exact(&mut [0; 5])).unwrap_err().to_string()
@@ -100,12 +100,12 @@ fn socket(server: &Server) -> TcpStream {
 fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
     let end = Instant::now() + TIMEOUT;
     while !condition() {
-        assert!(Instant::now() < end, "{what} did not come true");
+        assert!(Instant::now() < end, "timed out waiting for: {what}");
         std::thread::sleep(Duration::from_millis(1));
     }
 }
 
-/// A server with a certificate for `localhost`, and who signed it.
+/// Starts a server with a certificate for `localhost`, and returns it with its authority.
 fn serve(toy: FakeProtocol) -> (Server, Authority, TempDir) {
     let (authority, dir) = (Authority::new(), TempDir::new());
     let keys = dir.tls_config(&authority, &["localhost"]);
@@ -116,7 +116,7 @@ fn serve(toy: FakeProtocol) -> (Server, Authority, TempDir) {
 const VERSIONS: [&SupportedProtocolVersion; 2] = [&TLS12, &TLS13];
 
 #[test]
-fn frames_of_any_size_come_back_in_both_versions() {
+fn frames_of_any_size_are_echoed_in_both_versions() {
     let (server, authority, _dir) = serve(FakeProtocol::default());
     for version in VERSIONS {
         for largest in [100, 3_000, 1_000_000] {
@@ -128,7 +128,7 @@ fn frames_of_any_size_come_back_in_both_versions() {
                 assert_eq!((kind, body.len()), (b'E', size));
                 assert!(body.iter().all(|byte| *byte == size as u8));
             }
-            // Many in one flight, small and large mixed: what a turn writes is several pieces.
+            // Send small and large frames together, so that one iteration writes several buffers.
             let sizes = || (0..60).map(|i| if i % 7 == 0 { 3_000 } else { i });
             let all: Vec<u8> = sizes().flat_map(|size| frame(b'E', &vec![9; size])).collect();
             client.0.write_all(&all).unwrap();
@@ -141,7 +141,7 @@ fn frames_of_any_size_come_back_in_both_versions() {
 }
 
 #[test]
-fn a_handshake_and_a_record_that_come_byte_by_byte_are_taken() {
+fn handshake_and_record_sent_byte_by_byte_are_accepted() {
     let (server, authority, _dir) = serve(FakeProtocol::default());
     let config = authority.trusted(&TLS13);
     let mut client = Client::connect_to(socket(&server), "localhost", config, 1);
@@ -150,7 +150,7 @@ fn a_handshake_and_a_record_that_come_byte_by_byte_are_taken() {
 }
 
 #[test]
-fn a_slow_receiver_gets_what_was_kept_for_it_whole() {
+fn slow_consumer_receives_buffered_messages_intact() {
     let (server, authority, _dir) = serve(FakeProtocol::default());
     let mut slow = Client::connect(&server, authority.trusted(&TLS13));
     slow.send(b'S', b"").receive();
@@ -158,28 +158,28 @@ fn a_slow_receiver_gets_what_was_kept_for_it_whole() {
     for _ in 0..1_000 {
         publisher.send(b'P', &[9; 20_000]);
     }
-    // Another worker than the publisher's may have the receiver.
+    // The consumer can be on another worker than the publisher.
     let dropped = || server.totals().dropped_deliveries.load(Ordering::Relaxed);
     let delivered = || server.totals().deliveries.load(Ordering::Relaxed);
-    wait_until("each was taken or dropped", || delivered() + dropped() == 1_000);
-    wait_until("more waits than the high mark", || server.stopped() == 1);
+    wait_until("each message is delivered or dropped", || delivered() + dropped() == 1_000);
+    wait_until("the high-water mark", || server.stopped() == 1);
     let dropped = dropped();
-    assert!(dropped > 0, "twenty megabytes do not fit into the limit of one");
+    assert!(dropped > 0, "20 MB exceed the limit of 1 MiB");
     for _ in 0..1_000 - dropped {
         assert_eq!(slow.receive(), (b'M', vec![9; 20_000]));
     }
     assert_eq!(slow.send(b'E', b"alive").receive(), (b'E', b"alive".to_vec()));
-    wait_until("the low mark", || server.stopped() == 0);
+    wait_until("the low-water mark", || server.stopped() == 0);
     server.stop();
 }
 
 #[test]
-fn each_side_says_that_it_ends() {
+fn both_sides_send_close_notify() {
     let (server, authority, _dir) = serve(FakeProtocol::default());
     for version in VERSIONS {
         let mut client = Client::connect(&server, authority.trusted(version));
         assert_eq!(client.send(b'B', b"bye").receive(), (b'B', b"bye".to_vec()));
-        // Without a word of the server this would be an unexpected end.
+        // Without the server's close_notify, this read would fail with an unexpected EOF.
         assert_eq!(client.0.read(&mut [0]).unwrap(), 0);
 
         let mut client = Client::connect(&server, authority.trusted(version));
@@ -193,7 +193,7 @@ fn each_side_says_that_it_ends() {
 }
 
 #[test]
-fn connections_that_break_off_leave_nothing() {
+fn aborted_connections_are_cleaned_up() {
     let (server, authority, _dir) = serve(FakeProtocol::default());
     for _ in 0..20 {
         let mut client = Client::connect(&server, authority.trusted(&TLS13));
@@ -203,18 +203,18 @@ fn connections_that_break_off_leave_nothing() {
         drop(socket(&server));
     }
     let accepted = || server.totals().connections_accepted.load(Ordering::Relaxed);
-    wait_until("all are gone", || accepted() == 40 && server.totals().open() == 0);
+    wait_until("all connections are closed", || accepted() == 40 && server.totals().open() == 0);
     assert_eq!(server.stop(), 40);
 }
 
 #[test]
-fn what_is_no_handshake_is_refused_and_others_go_on() {
+fn invalid_handshake_closes_only_its_connection() {
     let (server, authority, _dir) = serve(FakeProtocol::default());
     let mut good = Client::connect(&server, authority.trusted(&TLS13));
     let garbage: [&[u8]; 4] = [
         b"GET / HTTP/1.1\r\n\r\n",
         &[0xff; 3000],
-        // A handshake record that holds no greeting, and one that is longer than any may be.
+        // A handshake record without a ClientHello, and a record above the maximum length.
         &[22, 3, 1, 0, 5, 2, 0, 0, 1, 0],
         &[22, 3, 1, 255, 255, 1, 0, 0],
     ];
@@ -224,11 +224,11 @@ fn what_is_no_handshake_is_refused_and_others_go_on() {
         let mut received = Vec::new();
         let ended = client.read_to_end(&mut received);
         assert!(!matches!(ended, Err(error) if error.kind() == ErrorKind::WouldBlock));
-        assert_eq!(received.first(), Some(&21), "an alert says why");
-        wait_until("it is counted", || server.totals().closed(CloseLabel::Tls) == count);
+        assert_eq!(received.first(), Some(&21), "the server sends an alert");
+        wait_until("the failure is counted", || server.totals().closed(CloseLabel::Tls) == count);
         assert_eq!(good.send(b'E', b"fine").receive(), (b'E', b"fine".to_vec()));
     }
-    // After the handshake, what nobody encrypted ends the connection.
+    // After the handshake, a record that does not decrypt closes the connection.
     good.0.sock.socket.write_all(&[23, 3, 3, 0, 40]).unwrap();
     good.0.sock.socket.write_all(&[7; 40]).unwrap();
     assert!(good.0.read(&mut [0]).is_err());
@@ -237,27 +237,27 @@ fn what_is_no_handshake_is_refused_and_others_go_on() {
 }
 
 #[test]
-fn new_handshakes_are_the_first_to_be_refused_and_who_is_there_is_answered() {
+fn memory_pressure_rejects_handshakes_but_serves_existing_clients() {
     let (server, authority, _dir) = serve(FakeProtocol::default());
     let mut good = Client::connect(&server, authority.trusted(&TLS13));
     good.send(b'E', b"in").receive();
-    // As much as many more connections would take.
+    // Simulate the memory of many more connections.
     let many = toy::BUDGET as usize / 100 * 82;
     server.budget.add(MemoryClass::Connections, many);
     let ended = Client::connect(&server, authority.trusted(&TLS13)).fails();
     assert_eq!(good.send(b'E', b"x").receive().0, b'E', "{ended}");
     server.budget.release(MemoryClass::Connections, many);
     let mut next = Client::connect(&server, authority.trusted(&TLS13));
-    assert_eq!(next.send(b'E', b"in").receive().0, b'E', "it is over by itself");
+    assert_eq!(next.send(b'E', b"in").receive().0, b'E', "handshakes are accepted again");
     server.stop();
 }
 
 #[test]
-fn a_handshake_has_a_limit_of_time_and_bytes() {
+fn handshake_has_time_and_size_limits() {
     let (server, _, _dir) = serve(FakeProtocol::default());
     let begin = Instant::now();
     let mut silent = socket(&server);
-    // A message of the greatest length, in records that never complete it.
+    // A message of the maximum length, in records that never complete it.
     let mut endless = socket(&server);
     let mut bytes = vec![22, 3, 1, 64, 0, 1, 0, 255, 0];
     bytes.resize(5 + 16_384, 0);
@@ -267,8 +267,10 @@ fn a_handshake_has_a_limit_of_time_and_bytes() {
         }
         bytes[5..9].fill(0);
     }
-    wait_until("the endless one", || server.totals().closed(CloseLabel::Tls) == 1);
-    assert!(begin.elapsed() < Duration::from_secs(8), "its bytes were too many, not its time");
+    wait_until("the oversized handshake is closed", || {
+        server.totals().closed(CloseLabel::Tls) == 1
+    });
+    assert!(begin.elapsed() < Duration::from_secs(8), "the size limit closed it, not the timeout");
     assert_eq!(silent.read(&mut [0]).unwrap(), 0);
     let elapsed = begin.elapsed();
     assert!(elapsed > Duration::from_secs(9), "{elapsed:?}");
@@ -277,13 +279,13 @@ fn a_handshake_has_a_limit_of_time_and_bytes() {
 }
 
 #[test]
-fn a_protocol_that_greets_does_so_before_or_behind_the_handshake() {
+fn server_greeting_precedes_or_follows_handshake() {
     let toy = FakeProtocol {
         tls_first_timeout: Some(Duration::from_millis(50)),
         ..FakeProtocol::default()
     };
     let (server, authority, _dir) = serve(toy);
-    // Waits for the greeting, as most clients do.
+    // This client waits for the greeting, as most do.
     let mut plain = socket(&server);
     let mut greeting = [0; 5];
     plain.read_exact(&mut greeting).unwrap();
@@ -291,7 +293,7 @@ fn a_protocol_that_greets_does_so_before_or_behind_the_handshake() {
     let config = authority.trusted(&TLS13);
     let mut client = Client::connect_to(plain, "localhost", config, 1_000_000);
     assert_eq!(client.send(b'E', b"in").receive(), (b'E', b"in".to_vec()), "greeted once");
-    // Begins by itself.
+    // This client starts the handshake immediately.
     let mut client = Client::connect(&server, authority.trusted(&TLS13));
     client.0.flush().unwrap();
     assert_eq!(client.receive().0, b'H');
@@ -300,12 +302,12 @@ fn a_protocol_that_greets_does_so_before_or_behind_the_handshake() {
 }
 
 #[test]
-fn going_down_waits_for_no_handshake() {
+fn shutdown_does_not_wait_for_handshakes() {
     let (server, authority, _dir) = serve(FakeProtocol::default());
     let mut client = Client::connect(&server, authority.trusted(&TLS13));
     client.send(b'E', b"in").receive();
     let _silent = socket(&server);
-    wait_until("both are in", || server.totals().open() == 2);
+    wait_until("both connections are accepted", || server.totals().open() == 2);
     let begin = Instant::now();
     assert_eq!(server.stop(), 2);
     assert!(begin.elapsed() < Duration::from_millis(1_900), "{:?}", begin.elapsed());
@@ -313,7 +315,7 @@ fn going_down_waits_for_no_handshake() {
 }
 
 #[test]
-fn the_oldest_version_is_configured() {
+fn min_version_is_enforced() {
     let (authority, dir) = (Authority::new(), TempDir::new());
     let keys =
         TlsConfig { min_version: TlsVersion::Tls13, ..dir.tls_config(&authority, &["localhost"]) };
@@ -329,7 +331,7 @@ fn the_oldest_version_is_configured() {
 }
 
 #[test]
-fn a_client_proves_who_it_is() {
+fn client_certificate_is_verified() {
     let (authority, stranger, dir) = (Authority::new(), Authority::new(), TempDir::new());
     let keys = dir.tls_config(&authority, &["localhost"]);
     let client_authority = dir.write("clients.pem", &authority.pem());
@@ -371,7 +373,7 @@ fn a_client_proves_who_it_is() {
 }
 
 #[test]
-fn the_name_that_a_client_asks_for_chooses_the_certificate() {
+fn sni_selects_certificate() {
     let (authority, dir) = (Authority::new(), TempDir::new());
     let names: [&[&str]; 3] = [&["first.example"], &["second.example"], &["*.third.example"]];
     let mut keys = TlsConfig::default();
@@ -397,14 +399,17 @@ fn the_name_that_a_client_asks_for_chooses_the_certificate() {
             client.send(b'E', b"").receive();
         } else {
             let error = client.fails();
-            assert!(error.contains("first.example"), "the first is for all others: {error}");
+            assert!(
+                error.contains("first.example"),
+                "the first certificate is the default: {error}"
+            );
         }
     }
     server.stop();
 }
 
 #[test]
-fn new_files_are_taken_and_bad_ones_are_not() {
+fn reload_applies_valid_files_and_ignores_invalid_ones() {
     let (authority, dir) = (Authority::new(), TempDir::new());
     let keys = dir.tls_config(&authority, &["old.example"]);
     let certificates = CertificateStore::open(&keys).unwrap();
@@ -421,14 +426,14 @@ fn new_files_are_taken_and_bad_ones_are_not() {
     let new = authority.server(&["new.example"]);
     std::fs::write(&keys.certificates[0], &new.0).unwrap();
     certificates.reload();
-    assert!(reaches("old.example"), "a certificate without its key is not taken");
+    assert!(reaches("old.example"), "a certificate without its key is ignored");
     std::fs::write(&keys.keys[0], &new.1).unwrap();
     certificates.reload();
     assert!(reaches("new.example"));
     assert!(!reaches("old.example"));
     std::fs::remove_file(&keys.keys[0]).unwrap();
     certificates.reload();
-    assert!(reaches("new.example"), "what is gone is not missed");
+    assert!(reaches("new.example"), "a deleted file keeps the previous certificate");
     assert_eq!(open.send(b'E', b"still").receive(), (b'E', b"still".to_vec()));
 
     let expiry = &certificates.expiries()[0];
@@ -437,7 +442,7 @@ fn new_files_are_taken_and_bad_ones_are_not() {
 }
 
 #[test]
-fn what_is_wrong_with_a_file_is_one_line_that_names_it() {
+fn file_error_is_one_line_with_key_and_path() {
     let (authority, dir) = (Authority::new(), TempDir::new());
     let keys = dir.tls_config(&authority, &["localhost"]);
     let other = dir.tls_config(&authority, &["localhost"]);
@@ -447,25 +452,28 @@ fn what_is_wrong_with_a_file_is_one_line_that_names_it() {
     let (certificate, key) = (keys.certificates[0].clone(), keys.keys[0].clone());
     check(
         TlsConfig { certificates: vec!["/nowhere/a.pem".to_owned()], ..keys.clone() },
-        "tls.certificates: /nowhere/a.pem: cannot be read: No such file or directory (os error 2)"
+        "tls.certificates: /nowhere/a.pem: failed to read: No such file or directory (os \
+             error 2)"
             .to_owned(),
     );
     check(
         TlsConfig { keys: other.keys, ..keys.clone() },
         format!(
-            "tls.keys: {}: this key does not belong to the certificate in {certificate}",
+            "tls.keys: {}: the key does not match the certificate in {certificate}",
             dir.path("2.key")
         ),
     );
     check(
         TlsConfig { certificates: vec![key.clone()], ..keys.clone() },
-        format!("tls.certificates: {key}: no \"BEGIN CERTIFICATE\" in it; it must be a PEM file"),
+        format!(
+            "tls.certificates: {key}: no \"BEGIN CERTIFICATE\" section found; expected a PEM file"
+        ),
     );
     check(
         TlsConfig { keys: vec![certificate.clone()], ..keys },
         format!(
-            "tls.keys: {certificate}: no private key in it; it must be a PEM file with \"BEGIN \
-             PRIVATE KEY\", without a password"
+            "tls.keys: {certificate}: no private key found; expected an unencrypted PEM \
+                 file with \"BEGIN PRIVATE KEY\""
         ),
     );
 }

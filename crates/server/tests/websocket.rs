@@ -1,4 +1,4 @@
-//! The driver over WebSocket, with the toy protocol and another implementation as the client.
+//! The driver over WebSocket, with the fake protocol and tungstenite as the client.
 
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 #![expect(clippy::wildcard_enum_match_arm, reason = "what else comes is wrong")]
@@ -61,7 +61,7 @@ fn connect<S: Read + Write>(socket: S, headers: &[(&'static str, &str)]) -> WebS
     }
 }
 
-/// Frames of the toy protocol out of a stream of messages that have nothing to do with them.
+/// Reassembles frames of the fake protocol from WebSocket messages with arbitrary boundaries.
 struct Client<S> {
     socket: WebSocket<S>,
     held: Vec<u8>,
@@ -104,23 +104,27 @@ impl<S: Read + Write> Client<S> {
 fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
     let end = Instant::now() + TIMEOUT;
     while !condition() {
-        assert!(Instant::now() < end, "{what} did not come true");
+        assert!(Instant::now() < end, "timed out waiting for: {what}");
         std::thread::sleep(Duration::from_millis(1));
     }
 }
 
 #[test]
-fn frames_of_any_size_come_back() {
+fn frames_of_any_size_are_echoed() {
     let server =
         serve(FakeProtocol { tls_first_timeout: Some(Duration::ZERO), ..FakeProtocol::default() });
     let mut client = Client::new(socket(&server));
-    assert_eq!(client.receive(), (b'H', vec![]), "a server that speaks first does so in a frame");
+    assert_eq!(
+        client.receive(),
+        (b'H', vec![]),
+        "the server's greeting arrives in a WebSocket frame"
+    );
     for size in [0, 1, 120, 126, 2_100, 65_530, 65_536, 700_000, 3] {
         client.send(b'E', &vec![size as u8; size]);
         assert_eq!(client.receive(), (b'E', vec![size as u8; size]));
     }
     let all: Vec<u8> = (0..60).flat_map(|size| frame(b'E', &vec![9; size * 50])).collect();
-    // Many in one message, one in many messages, and a ping between the fragments of a message.
+    // Send many frames in one message, one frame in many messages, and a ping between fragments.
     client.socket.send(Message::Binary(all.clone().into())).unwrap();
     for piece in all.chunks(777) {
         client.socket.send(Message::Binary(piece.to_vec().into())).unwrap();
@@ -140,7 +144,7 @@ fn frames_of_any_size_come_back() {
 }
 
 #[test]
-fn the_same_over_tls() {
+fn frames_are_echoed_over_tls() {
     let (authority, dir) = (Authority::new(), TempDir::new());
     let certificates = CertificateStore::open(&dir.tls_config(&authority, &["localhost"])).unwrap();
     let server = Server::start_at(LISTENER, 1, FakeProtocol::default(), Some(certificates));
@@ -159,7 +163,7 @@ fn the_same_over_tls() {
 }
 
 #[test]
-fn each_side_closes_with_a_word() {
+fn both_sides_send_close_frame() {
     let server = serve(FakeProtocol::default());
     let mut client = Client::new(socket(&server));
     assert_eq!(client.send(b'B', b"bye").receive(), (b'B', b"bye".to_vec()));
@@ -182,7 +186,7 @@ fn each_side_closes_with_a_word() {
     let mut client = Client::new(socket(&server));
     client.send(b'E', b"in").receive();
     let totals = server.totals();
-    wait_until("the others are gone", || totals.open() == 1);
+    wait_until("the other connections are closed", || totals.open() == 1);
     let ended = |ending| totals.closed(ending);
     assert_eq!(
         [CloseLabel::Done, CloseLabel::PeerClosed, CloseLabel::Violation].map(ended),
@@ -192,7 +196,7 @@ fn each_side_closes_with_a_word() {
 }
 
 #[test]
-fn who_asks_for_something_else_is_told_and_never_meets_the_session() {
+fn invalid_upgrade_gets_http_error() {
     let server = serve(FakeProtocol::default());
     let good = "GET /toy HTTP/1.1\r\nHost: x\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\
         Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n\r\n";
@@ -212,7 +216,7 @@ fn who_asks_for_something_else_is_told_and_never_meets_the_session() {
         let received = String::from_utf8(received).unwrap();
         assert!(received.starts_with(answer), "{received}");
     }
-    // Byte by byte it is a request all the same.
+    // A request that arrives byte by byte is still valid.
     let mut slow = socket(&server);
     for byte in good.bytes() {
         slow.write_all(&[byte]).unwrap();
@@ -225,7 +229,7 @@ fn who_asks_for_something_else_is_told_and_never_meets_the_session() {
 }
 
 #[test]
-fn who_never_asks_is_not_waited_for() {
+fn silent_client_times_out() {
     let server = serve(FakeProtocol::default());
     let begin = Instant::now();
     let mut silent = socket(&server);
@@ -236,7 +240,7 @@ fn who_never_asks_is_not_waited_for() {
 }
 
 #[test]
-fn a_slow_receiver_gets_what_was_kept_for_it_whole() {
+fn slow_consumer_receives_buffered_messages_intact() {
     let server = serve(FakeProtocol::default());
     let mut slow = Client::new(socket(&server));
     slow.send(b'S', b"").receive();
@@ -247,9 +251,11 @@ fn a_slow_receiver_gets_what_was_kept_for_it_whole() {
     let count = |counter: &std::sync::atomic::AtomicU64| counter.load(Ordering::Relaxed);
     let totals = server.totals();
     let dropped = || count(&totals.dropped_deliveries);
-    wait_until("each was taken or dropped", || count(&totals.deliveries) + dropped() == 1_000);
+    wait_until("each message is delivered or dropped", || {
+        count(&totals.deliveries) + dropped() == 1_000
+    });
     let dropped = dropped();
-    assert!(dropped > 0, "twenty megabytes do not fit into the limit of one");
+    assert!(dropped > 0, "20 MB exceed the limit of 1 MiB");
     for _ in 0..1_000 - dropped {
         assert_eq!(slow.receive(), (b'M', vec![9; 20_000]));
     }
@@ -258,7 +264,7 @@ fn a_slow_receiver_gets_what_was_kept_for_it_whole() {
 }
 
 #[test]
-fn a_proxy_that_is_believed_says_where_a_client_is() {
+fn trusted_proxy_sets_client_address() {
     let server = serve(FakeProtocol::default());
     let headers = [("X-Forwarded-For", "192.0.2.1, 203.0.113.7")];
     let mut client = Client::with(socket(&server), &headers);
@@ -268,7 +274,7 @@ fn a_proxy_that_is_believed_says_where_a_client_is() {
 }
 
 #[test]
-fn whoever_may_be_on_another_machine_must_log_in() {
+fn proxied_client_must_authenticate() {
     let server = serve(FakeProtocol::default());
     let must_log_in = |socket: TcpStream, headers: &[(&'static str, &str)]| {
         Client::with(socket, headers).send(b'L', b"").receive() == (b'L', vec![1])
@@ -276,12 +282,15 @@ fn whoever_may_be_on_another_machine_must_log_in() {
     assert!(!must_log_in(socket(&server), &[]));
     assert!(!must_log_in(socket(&server), &[("X-Forwarded-For", "127.0.0.1")]));
     assert!(must_log_in(socket(&server), &[("X-Forwarded-For", "203.0.113.7")]));
-    assert!(must_log_in(socket(&server), &[("Via", "1.1 proxy")]), "nobody says for whom");
+    assert!(
+        must_log_in(socket(&server), &[("Via", "the proxy reports no client address")]),
+        "nobody says for whom"
+    );
     let proxy = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
     proxy.set_read_timeout(Some(TIMEOUT)).unwrap();
     proxy.bind(&SocketAddr::from(([127, 0, 0, 2], 0)).into()).unwrap();
     proxy.connect(&server.address.into()).unwrap();
     let headers = [("X-Forwarded-For", "127.0.0.1")];
-    assert!(must_log_in(proxy.into(), &headers), "this one is not believed");
+    assert!(must_log_in(proxy.into(), &headers), "this proxy is not trusted");
     server.stop();
 }

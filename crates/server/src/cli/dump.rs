@@ -1,4 +1,5 @@
-//! `robust-server storage dump`: records of logs in the order of their offsets, or rows.
+//! `robust-server storage dump`: prints the records of logs in offset order, or the rows of a
+//! table.
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};
@@ -16,9 +17,9 @@ use super::storage::{
 };
 use super::{ConfigArgs, print_error};
 
-/// Rows that are fetched at a time.
+/// Number of rows that are fetched at a time.
 const PAGE_ROWS: usize = 1_000;
-/// What is no table of the state and is printed like one.
+/// Names that `--table` accepts besides those of the state tables.
 const CURSORS: &str = "cursors";
 const REFERENCES: &str = "references";
 
@@ -34,20 +35,20 @@ pub(super) struct DumpArgs {
 pub(super) struct DumpSelector {
     #[command(flatten)]
     format: FormatArgs,
-    /// Only this log: its number, a stream, a partition as stream/0, or a queue.
+    /// Print only this log: a log id, a stream, a partition such as orders/0, or a queue.
     #[arg(long, value_name = "LOG")]
     log: Option<String>,
-    /// Records from this offset on.
+    /// Start at this offset.
     #[arg(long, value_name = "OFFSET", default_value_t = 0)]
     from: u64,
-    /// At most so many records or rows.
+    /// Print at most this many records or rows.
     #[arg(long, value_name = "COUNT")]
     limit: Option<u64>,
     /// Print the values too.
     #[arg(long)]
     values: bool,
-    /// Print the rows of a table of the state instead, or cursors, or references (of queues);
-    /// inspect names the tables.
+    /// Print the rows of a state table, `cursors` or `references` (queue entries) instead; `storage
+    /// inspect` lists the tables.
     #[arg(long, value_name = "TABLE", conflicts_with_all = ["from", "values"])]
     table: Option<String>,
 }
@@ -65,7 +66,7 @@ pub(super) fn run(
 ) -> Result<bool, CommandError> {
     let contents = data_dir.contents()?;
     for corruption in contents.corruptions() {
-        print_error(&format!("{corruption}; what is printed ends before it"));
+        print_error(&format!("{corruption}; the output ends before the corrupt data"));
     }
     let owners = owners(&contents);
     let logs = select_logs(&contents, &owners, selector.log.as_deref())?;
@@ -81,7 +82,7 @@ pub(super) fn run(
     Ok(dump.intact)
 }
 
-/// The logs that are asked for.
+/// Returns the logs that `--log` selects, or all logs without it.
 fn select_logs(
     contents: &Contents,
     owners: &BTreeMap<LogId, LogOwner>,
@@ -101,7 +102,10 @@ fn select_logs(
     };
     let found: Vec<LogId> = all.into_iter().filter(is_selected).collect();
     if found.is_empty() {
-        let line = format!("no log {asked:?}; storage inspect lists them with their numbers");
+        let line = format!(
+            "log {asked:?} not found; `robust-server storage inspect` lists the logs and their \
+             ids"
+        );
         return Err(CommandError::Failed(line));
     }
     Ok(found)
@@ -110,9 +114,9 @@ fn select_logs(
 struct Dump<'a, W> {
     selector: &'a DumpSelector,
     owners: BTreeMap<LogId, LogOwner>,
-    /// How much may still be printed.
+    /// Number of records or rows that may still be printed.
     remaining: u64,
-    /// Nothing damaged was met.
+    /// `true` while no corruption has been found.
     intact: bool,
     out: &'a mut W,
 }
@@ -138,7 +142,7 @@ impl<W: Write> Dump<'_, W> {
             }
             if let Err(error) = read {
                 self.intact = false;
-                print_error(&format!("the rest of log {}: {error}", log.0));
+                print_error(&format!("failed to read the rest of log {}: {error}", log.0));
             }
         }
         Ok(())
@@ -152,7 +156,10 @@ impl<W: Write> Dump<'_, W> {
             Ok(records) => records,
             Err(error) => {
                 self.intact = false;
-                print_error(&format!("log {} at {}: {error}", log.0, batch.base));
+                print_error(&format!(
+                    "failed to decode the batch of log {} at offset {}: {error}",
+                    log.0, batch.base
+                ));
                 return Ok(());
             }
         };
@@ -204,14 +211,16 @@ impl<W: Write> Dump<'_, W> {
         if !tables.iter().any(|(name, _)| name == table) {
             let names: Vec<_> = tables.iter().map(|(name, _)| name.as_str()).collect();
             let known = names.join(", ");
-            let line = format!("no table {table:?}; there are {known}, {CURSORS} and {REFERENCES}");
+            let line = format!(
+                "table {table:?} not found; the tables are {known}, {CURSORS} and {REFERENCES}"
+            );
             return Err(CommandError::Failed(line));
         }
         let mut from = Vec::new();
         loop {
             let page = contents.rows(table, &from, PAGE_ROWS);
             let Some((last, _)) = page.last() else { return Ok(()) };
-            // The key that comes right behind the last one.
+            // The smallest key after the last key of this page.
             from = [last.as_ref(), &[0]].concat();
             for (key, value) in &page {
                 if self.remaining == 0 {
@@ -276,7 +285,7 @@ impl<W: Write> Dump<'_, W> {
                 match self.selector.format.output {
                     OutputFormat::Text => writeln!(
                         self.out,
-                        "{} {} place {} log {} offset {} priority {} deliveries {}",
+                        "{} {} queue offset {} log {} offset {} priority {} deliveries {}",
                         queue.0,
                         owner_text(owner),
                         reference.queue_offset,

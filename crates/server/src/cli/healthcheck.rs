@@ -1,4 +1,4 @@
-//! `robust-server healthcheck`: asks the running server how it is, for images without curl.
+//! `robust-server healthcheck`: queries the health endpoint, for container images without curl.
 
 use std::io::{Read, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream};
@@ -6,14 +6,16 @@ use std::time::Duration;
 
 use crate::config::{Addresses, LoadedConfig};
 
-/// How long each step may take.
+/// Timeout of connecting, writing and reading, each.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Asks whether the server gets on, or whether clients are served; what is wrong otherwise.
+/// Checks liveness, or readiness if `ready` is set. The error is the reason for the failure.
 pub(super) fn run(loaded: &LoadedConfig, ready: bool) -> Result<(), String> {
     let path = if ready { "/health/ready" } else { "/health/live" };
     let Addresses(addresses) = &loaded.config.http;
-    let mut failed = "http.listen is empty: nobody can be asked".to_owned();
+    let mut failed =
+        "cannot check health: http.listen is empty; set it to an address such as 127.0.0.1:8088"
+            .to_owned();
     for address in addresses {
         let address = reachable(*address);
         match http_get(address, path) {
@@ -25,7 +27,7 @@ pub(super) fn run(loaded: &LoadedConfig, ready: bool) -> Result<(), String> {
     Err(failed)
 }
 
-/// A server that listens on all addresses is asked on this machine's own.
+/// Replaces a wildcard address with the loopback address.
 fn reachable(address: SocketAddr) -> SocketAddr {
     let ip = match address.ip() {
         IpAddr::V4(ip) if ip.is_unspecified() => Ipv4Addr::LOCALHOST.into(),
@@ -44,6 +46,6 @@ fn http_get(address: SocketAddr, path: &str) -> std::io::Result<(u16, String)> {
     socket.take(64 * 1024).read_to_string(&mut response)?;
     let status = response.split(' ').nth(1).and_then(|status| status.parse().ok());
     let body = response.split_once("\r\n\r\n").map_or("", |(_, body)| body);
-    let status = status.ok_or_else(|| std::io::Error::other("this is no HTTP server"))?;
+    let status = status.ok_or_else(|| std::io::Error::other("the response is not HTTP"))?;
     Ok((status, body.trim().to_owned()))
 }

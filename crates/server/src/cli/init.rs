@@ -1,4 +1,4 @@
-//! `robust-server init`: the first user, who may do everything.
+//! `robust-server init`: creates the first user, with all permissions.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Write};
@@ -15,9 +15,9 @@ use super::{ConfigArgs, one_line, print};
 use crate::config::{EngineKind, ProtocolSection};
 use crate::{engines, login};
 
-/// The file in the data folder with the password that was made up.
+/// The file in the data directory that holds the generated password.
 const FILE: &str = "initial-admin";
-/// Longest password that is read.
+/// Maximum length of a password in bytes.
 const PASSWORD_MAX: u64 = 1024;
 
 #[derive(Debug, Args)]
@@ -26,18 +26,18 @@ pub(super) struct InitArgs {
     config: ConfigArgs,
     #[command(flatten)]
     password: PasswordSource,
-    /// Succeed, and change nothing, if there is a user already or none would be kept.
+    /// Succeed without changes if a user already exists or the storage engine is `memory`.
     #[arg(long)]
     if_needed: bool,
 }
 
-/// Where the password comes from if none is to be made up.
+/// The source of the password. Without one, a password is generated.
 #[derive(Debug, Args)]
 struct PasswordSource {
-    /// Read the password from standard input instead of making one up.
+    /// Read the password from standard input instead of generating one.
     #[arg(long, conflicts_with = "password_file")]
     password_stdin: bool,
-    /// Read the password from a file: its first line.
+    /// Read the password from the first line of a file.
     #[arg(long, value_name = "FILE")]
     password_file: Option<PathBuf>,
 }
@@ -46,7 +46,8 @@ pub(super) fn run(args: InitArgs, sections: &[ProtocolSection]) -> Result<(), St
     let (loaded, _) = args.config.load(sections).map_err(one_line)?;
     let config = &loaded.config;
     if config.storage.engine == EngineKind::Memory {
-        let message = "storage.engine is \"memory\": no user would be kept";
+        let message =
+            "storage.engine is \"memory\", which does not persist users; no user was created";
         return if args.if_needed {
             print(&format!("{message}\n"))
         } else {
@@ -61,24 +62,27 @@ pub(super) fn run(args: InitArgs, sections: &[ProtocolSection]) -> Result<(), St
     let credentials = login::credentials_of(&password).map_err(one_line)?;
     let user = User { roles: vec![ADMIN.to_owned()], credentials, ..User::new(ADMIN) };
     let data_dir = config.data_dir.display();
-    become_owner(&config.data_dir)
-        .map_err(|error| format!("data folder {data_dir}: its owner cannot be used: {error}"))?;
+    become_owner(&config.data_dir).map_err(|error| {
+        format!("data directory {data_dir}: failed to switch to its owner: {error}")
+    })?;
     let engine = engines::open(config).map_err(one_line)?;
     let first = put_first_user(&*engine, &user).map_err(one_line);
     engine.close();
     if !first? {
         let message =
-            format!("data folder {data_dir}: there is a user already; nothing was changed");
+            format!("data directory {data_dir}: a user already exists; nothing was changed");
         return if args.if_needed { print(&(message + "\n")) } else { Err(message) };
     }
     if given.is_some() {
-        return print("the user admin may do everything\n");
+        return print("created user admin with all permissions\n");
     }
     let file = config.data_dir.join(FILE);
     let written = write_password_file(&file, &password);
     let note = if written.is_ok() { format!("also in {}", file.display()) } else { String::new() };
     print(&format!("user      {ADMIN}\npassword  {password}\n{note}\n"))?;
-    written.map_err(|error| format!("{}: {error}; keep the password above", file.display()))
+    written.map_err(|error| {
+        format!("failed to write {}: {error}; save the password shown above", file.display())
+    })
 }
 
 impl PasswordSource {
@@ -91,13 +95,13 @@ impl PasswordSource {
             None if self.password_stdin => read(&mut io::stdin().lock()),
             None => return Ok(None),
         };
-        done.map_err(|error| format!("the password cannot be read: {error}"))?;
+        done.map_err(|error| format!("failed to read the password: {error}"))?;
         Ok(Some(text.lines().next().unwrap_or_default().to_owned()))
     }
 }
 
-/// As root, goes on as the owner of the data folder: the service that runs as that user could not
-/// open files of root. Threads that are started from here on do the same.
+/// Switches from root to the owner of the data directory, because the service runs as that user and
+/// could not open files that root creates. Threads that start afterwards inherit the identity.
 fn become_owner(data_dir: &Path) -> io::Result<()> {
     let Ok(owner) = fs::metadata(data_dir) else { return Ok(()) };
     if !geteuid().is_root() || owner.uid() == 0 {
@@ -110,7 +114,7 @@ fn become_owner(data_dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Writes a file that only its owner reads.
+/// Writes the password to a file that only its owner can read.
 fn write_password_file(file: &Path, password: &str) -> io::Result<()> {
     match fs::remove_file(file) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),

@@ -1,4 +1,4 @@
-//! `robust-server storage inspect`: what is in a data folder.
+//! `robust-server storage inspect`: lists the contents of a data directory.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -112,13 +112,13 @@ fn as_text(
 ) -> Result<(), CommandError> {
     writeln!(
         out,
-        "segments: proven up to group {}, last group {}",
+        "segments: durable up to group {}, last group {}",
         inventory.durable_lsn, inventory.last_lsn
     )?;
     for segment in &inventory.segments {
         writeln!(
             out,
-            "  {}  groups {}..{}  {} of {} bytes  begun {}",
+            "  {}  groups {}..{}  {} of {} bytes  created {}",
             segment.file,
             segment.first_lsn,
             segment.first_lsn + segment.groups,
@@ -130,10 +130,10 @@ fn as_text(
     let free: u64 = inventory.pool.iter().map(|(_, bytes)| bytes).sum();
     writeln!(out, "pool: {} free segments, {free} bytes", inventory.pool.len())?;
     match &inventory.manifest {
-        None => writeln!(out, "manifest: none, nothing rests yet")?,
+        None => writeln!(out, "manifest: none (nothing has been flushed yet)")?,
         Some(manifest) => writeln!(
             out,
-            "manifest: folder {}, boot {}, checkpoint at group {}, segments from {}",
+            "manifest: directory id {}, boot {}, checkpoint at group {}, segments from {}",
             hex(&manifest.dir_id),
             manifest.boot,
             manifest.lsn,
@@ -145,7 +145,7 @@ fn as_text(
         let rows = table.entries.map_or("unreadable".to_owned(), |rows| format!("{rows} rows"));
         writeln!(out, "  {}  {} bytes  {rows}", table.file, table.bytes)?;
     }
-    writeln!(out, "resting files: {}", inventory.data_files.len())?;
+    writeln!(out, "data files: {}", inventory.data_files.len())?;
     for file in &inventory.data_files {
         writeln!(
             out,
@@ -170,7 +170,7 @@ fn logs_as_text(
     for log in &inventory.logs {
         writeln!(
             out,
-            "  {}  {}  {}  {}..{}  {} records  {} bytes  {} bytes held  {} runs",
+            "  {}  {}  {}  {}..{}  {} records  {} bytes  {} bytes pinned  {} extents",
             log.log.0,
             owner_text(owners.get(&log.log)),
             mode(log),
@@ -187,7 +187,7 @@ fn logs_as_text(
         writeln!(out, "  {name}  {rows} rows")?;
     }
     for file in &inventory.leftovers {
-        writeln!(out, "left over, no start needs it: {file}")?;
+        writeln!(out, "leftover file, not needed for recovery: {file}")?;
     }
     Ok(())
 }

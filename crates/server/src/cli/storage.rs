@@ -1,6 +1,6 @@
-//! `robust-server storage`: looking at a data folder that no server uses.
+//! `robust-server storage`: offline inspection of a data directory.
 //!
-//! Exit status: 0 all is good, 1 something is damaged, 2 it cannot be looked at.
+//! The exit status is 0 if the data is intact, 1 if it is corrupt, and 2 if it cannot be inspected.
 
 use std::collections::BTreeMap;
 use std::io::{self, BufWriter, Write};
@@ -19,16 +19,16 @@ use storage_journal::vfs::RealFs;
 use super::{ConfigArgs, dump, inspect, one_line, print_error};
 use crate::config::ProtocolSection;
 
-/// Something is damaged.
+/// Exit status when corruption was found.
 const EXIT_CORRUPT: u8 = 1;
-/// It cannot be looked at.
+/// Exit status when the data directory cannot be inspected.
 const EXIT_FAILED: u8 = 2;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum StorageCommand {
-    /// Say what is in the folder: segments, resting files, tables, logs.
+    /// List the WAL segments, data files, tables and logs.
     Inspect(DataDirArgs),
-    /// Read all that is stored and say what is damaged.
+    /// Read all stored data and report corruption.
     Verify(DataDirArgs),
     /// Print records, or rows of a table.
     Dump(dump::DumpArgs),
@@ -44,25 +44,25 @@ pub(super) struct DataDirArgs {
 
 #[derive(Clone, Copy, Debug, Args)]
 pub(super) struct FormatArgs {
-    /// How to print it.
+    /// Output format.
     #[arg(short, long, value_enum, default_value_t = OutputFormat::Text)]
     pub(super) output: OutputFormat,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(super) enum OutputFormat {
-    /// For people.
+    /// Human-readable text.
     Text,
-    /// For programs.
+    /// JSON.
     Json,
 }
 
-/// Why there is no answer: one line.
+/// The reason why a storage command failed.
 #[derive(Debug)]
 pub(super) enum CommandError {
-    /// It cannot be looked at.
+    /// The data directory cannot be inspected; the text is one line.
     Failed(String),
-    /// Nobody reads the answer any more.
+    /// Writing to standard output failed.
     Output(io::Error),
 }
 
@@ -78,7 +78,7 @@ impl From<storage_journal::inspect::InspectError> for CommandError {
     }
 }
 
-/// Answers one verb.
+/// Runs a storage subcommand and returns its exit status.
 pub(super) fn run(verb: StorageCommand, sections: &[ProtocolSection]) -> ExitCode {
     let mut out = BufWriter::new(io::stdout().lock());
     let result = match verb {
@@ -108,7 +108,7 @@ pub(super) fn run(verb: StorageCommand, sections: &[ProtocolSection]) -> ExitCod
     }
 }
 
-/// The data folder that the configuration names, with its lock.
+/// Opens and locks the configured data directory. Returns its path as text too.
 fn open(
     given: ConfigArgs,
     sections: &[ProtocolSection],
@@ -117,10 +117,10 @@ fn open(
         given.load(sections).map_err(|error| CommandError::Failed(one_line(error)))?;
     let path: &Path = &loaded.config.data_dir;
     let name = path.display().to_string();
-    let unusable = |why: String| CommandError::Failed(format!("data folder {name}: {why}"));
+    let unusable = |why: String| CommandError::Failed(format!("data directory {name}: {why}"));
     let files = RealFs::read_only(path).map_err(|error| {
         unusable(if error.kind() == io::ErrorKind::NotFound {
-            "there is no such folder; name the server's with --data or --config".to_owned()
+            "not found; pass the server's data directory with --data-dir or --config".to_owned()
         } else {
             error.to_string()
         })
@@ -152,7 +152,7 @@ fn verify(
                 report.durable_lsn,
             )?;
             for file in &report.leftovers {
-                writeln!(out, "not looked at, because no start needs it: {file}")?;
+                writeln!(out, "not verified, because recovery does not need it: {file}")?;
             }
         }
     }
@@ -186,12 +186,12 @@ pub(super) fn corruptions_json(corruptions: &[Corruption]) -> Vec<Value> {
     corruptions.iter().map(object).collect()
 }
 
-/// Whose the logs are, as far as the catalogue knows.
+/// Returns the stream or queue that owns each log, according to the catalog.
 pub(super) fn owners(contents: &Contents) -> BTreeMap<LogId, LogOwner> {
     log_owners(contents.rows(broker::CATALOG_TABLE, b"", usize::MAX))
 }
 
-/// The name of a log's owner, with its partition.
+/// Formats the owner of a log, including the partition of a stream.
 pub(super) fn owner_text(owner: Option<&LogOwner>) -> String {
     match owner {
         Some(LogOwner::Stream(name, partition)) => format!("{}/{partition}", text(name)),
@@ -200,7 +200,7 @@ pub(super) fn owner_text(owner: Option<&LogOwner>) -> String {
     }
 }
 
-/// Adds whose a log is to an object.
+/// Adds the owner of a log to a JSON object.
 pub(super) fn put_owner(object: &mut Map<String, Value>, owner: Option<&LogOwner>) {
     match owner {
         Some(LogOwner::Stream(name, partition)) => {
@@ -214,7 +214,7 @@ pub(super) fn put_owner(object: &mut Map<String, Value>, owner: Option<&LogOwner
     }
 }
 
-/// Bytes for people: text where they are printable, else hexadecimal digits behind `0x`.
+/// Formats bytes as text if they are printable, and otherwise in hexadecimal with the prefix `0x`.
 pub(super) fn text(bytes: &[u8]) -> String {
     match std::str::from_utf8(bytes) {
         Ok(text) if !text.chars().any(char::is_control) => text.to_owned(),
@@ -222,7 +222,8 @@ pub(super) fn text(bytes: &[u8]) -> String {
     }
 }
 
-/// Adds bytes to an object: under their name as text, or under `<name>_hex` where they are none.
+/// Adds bytes to a JSON object: as text under `name` if they are UTF-8, and otherwise under
+/// `<name>_hex`.
 pub(super) fn put_bytes(object: &mut Map<String, Value>, name: &str, bytes: Option<&Bytes>) {
     let (name, value) = match bytes.map(|bytes| (bytes, std::str::from_utf8(bytes))) {
         None => (name.to_owned(), Value::Null),
@@ -236,7 +237,7 @@ pub(super) fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// A time in milliseconds since 1970, as RFC 3339 has it.
+/// Formats milliseconds since the Unix epoch according to RFC 3339.
 pub(super) fn time(ms: i64) -> String {
     let days = ms.div_euclid(86_400_000);
     let rest = ms.rem_euclid(86_400_000);
@@ -260,7 +261,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_are_those_of_the_calendar() {
+    fn time_is_formatted_as_rfc_3339() {
         for (ms, text) in [
             (0, "1970-01-01T00:00:00.000Z"),
             (951_782_400_000, "2000-02-29T00:00:00.000Z"),
@@ -272,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_that_cannot_be_shown_are_digits() {
+    fn unprintable_bytes_are_formatted_as_hex() {
         assert_eq!(text("grün".as_bytes()), "grün");
         assert_eq!(text(b"a\n"), "0x610a");
         assert_eq!(text(&[0xff, 0]), "0xff00");

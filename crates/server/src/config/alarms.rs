@@ -1,4 +1,4 @@
-//! `[alarms]`: from when on something is alarming.
+//! `[alarms]`: the thresholds at which alarms are raised.
 
 use std::time::Duration;
 
@@ -9,11 +9,11 @@ use crate::watch::Thresholds;
 /// `[alarms]`.
 #[derive(Clone, Debug)]
 pub struct AlarmsConfig {
-    /// Free bytes on the disk.
+    /// Minimum free disk space.
     pub min_disk_free: ByteSize,
-    /// How long a sync takes.
+    /// Maximum average fsync latency.
     pub max_fsync_latency: ConfigDuration,
-    /// How long a certificate is still good.
+    /// Minimum remaining validity of a certificate.
     pub certificate_expiry: ConfigDuration,
 }
 
@@ -28,7 +28,7 @@ impl Default for AlarmsConfig {
 }
 
 impl AlarmsConfig {
-    /// The same for whoever looks.
+    /// Converts the section to the thresholds of the health monitor.
     pub fn thresholds(&self) -> Thresholds {
         Thresholds {
             disk_free: self.min_disk_free.0,
@@ -38,7 +38,7 @@ impl AlarmsConfig {
     }
 }
 
-/// Its keys.
+/// The keys of `[alarms]`.
 pub(super) const KEYS: &[Key<Config>] = &[
     key!(
         Config,
@@ -46,7 +46,8 @@ pub(super) const KEYS: &[Key<Config>] = &[
         "alarms",
         "disk_free",
         alarms.min_disk_free,
-        "Less free space on the disk of the data folder is alarming; on a small disk a tenth of it."
+        "Free space on the disk of the data directory below which the `disk_space` alarm \
+             is raised. On a small disk, the threshold is at most a tenth of its size."
     ),
     key!(
         Config,
@@ -54,7 +55,7 @@ pub(super) const KEYS: &[Key<Config>] = &[
         "alarms",
         "slow_sync",
         alarms.max_fsync_latency,
-        "It is alarming when a sync of the disk takes so long on average."
+        "Average fsync latency at which the `slow_syncs` alarm is raised."
     ),
     key!(
         Config,
@@ -62,6 +63,6 @@ pub(super) const KEYS: &[Key<Config>] = &[
         "alarms",
         "certificate",
         alarms.certificate_expiry,
-        "It is alarming when a certificate ends within this time."
+        "Time before a certificate expires at which the `certificate` alarm is raised."
     ),
 ];

@@ -1,7 +1,8 @@
-//! What was changed while the server ran: kept in the data folder, with its history.
+//! Configuration changes made through the admin API, stored with their history in the data
+//! directory.
 //!
-//! A value that was changed so goes over the file; the environment and flags go over it. Each change
-//! says what it found, so that it can be taken back.
+//! These values override the file, and are overridden by the environment and flags. Each entry
+//! records the previous values, so that it can be rolled back. The field names are a stored format.
 
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
@@ -11,57 +12,57 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
-/// The file in the data folder.
+/// The name of the file in the data directory.
 const FILE: &str = "config-changes.json";
-/// Changes that can be taken back.
+/// Maximum number of entries in the history.
 const HISTORY_MAX: usize = 1_000;
 
-/// All of them.
+/// The current overrides and their history.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ConfigHistory {
-    /// The values that hold, by key.
+    /// The current overrides by key.
     pub values: BTreeMap<String, String>,
-    /// How they came about: the last changes, the oldest first.
+    /// The latest changes, oldest first.
     pub history: Vec<HistoryEntry>,
 }
 
-/// One change.
+/// One change of one or more keys.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct HistoryEntry {
-    /// Its number, from 1 on.
+    /// The sequence number, starting at 1.
     pub number: u64,
-    /// When, in milliseconds since 1970 (UTC).
+    /// The time of the change in milliseconds since the Unix epoch.
     pub unix_ms: i64,
-    /// Who.
+    /// The user who made the change.
     pub by: String,
-    /// What it did, by key.
+    /// The changed values by key.
     pub steps: BTreeMap<String, ValueChange>,
 }
 
-/// A value before and after; `None`: as the file has it.
+/// A value before and after a change. `None` means that the key is not overridden.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ValueChange {
-    /// Before.
+    /// The previous value.
     pub before: Option<String>,
-    /// After.
+    /// The new value.
     pub after: Option<String>,
 }
 
 impl ConfigHistory {
-    /// What an earlier run kept.
+    /// Reads the history from the data directory. A missing file is an empty history.
     ///
     /// # Errors
     ///
-    /// What is wrong with the file, as one sentence.
+    /// Returns a message that names the file if it cannot be read or parsed.
     pub fn read(data_dir: &Path) -> Result<Self, String> {
         let path = data_dir.join(FILE);
         let describe = |error: &dyn std::fmt::Display| format!("{}: {error}", path.display());
         match std::fs::read(&path) {
             Ok(text) => serde_json::from_slice(&text).map_err(|error| describe(&error)),
-            // A folder that cannot be is told by whoever needs it.
+            // The storage engine reports an unusable data directory.
             Err(error)
                 if matches!(
                     error.kind(),
@@ -74,11 +75,11 @@ impl ConfigHistory {
         }
     }
 
-    /// Keeps them; they are there after a loss of power, or what was there before is.
+    /// Replaces the file atomically and durably.
     ///
     /// # Errors
     ///
-    /// What the system says.
+    /// Returns the I/O error if the file cannot be written or synced.
     pub fn write(&self, data_dir: &Path) -> io::Result<()> {
         let temporary = data_dir.join(format!("{FILE}.new"));
         let mut options = OpenOptions::new();
@@ -90,7 +91,8 @@ impl ConfigHistory {
         File::open(data_dir)?.sync_all()
     }
 
-    /// The same with other values; `None` = as the file has it. What is so already is no change.
+    /// Returns the history with `values` applied; `None` removes an override. No entry is added if
+    /// no value changes.
     #[must_use]
     pub fn with(&self, values: BTreeMap<String, Option<String>>, by: &str, unix_ms: i64) -> Self {
         let mut changed = self.clone();
@@ -113,8 +115,8 @@ impl ConfigHistory {
         changed
     }
 
-    /// The values to set so that all is as it was after this change (0 = before the first one);
-    /// `None`: that is not known any more, or was never.
+    /// Returns the values that restore the state after change `number` (0 is the initial state), or
+    /// `None` if that change is not in the history.
     pub fn back_to(&self, number: u64) -> Option<BTreeMap<String, Option<String>>> {
         let known = self.history.first().is_some_and(|first| first.number <= number + 1);
         if !known || self.history.last().is_none_or(|last| last.number < number) {
@@ -122,7 +124,7 @@ impl ConfigHistory {
         }
         let later = self.history.iter().rev().take_while(|change| change.number > number);
         let steps = later.flat_map(|change| &change.steps);
-        // An earlier step comes later and wins.
+        // The entries are visited newest first, so the oldest previous value of a key wins.
         Some(steps.map(|(key, step)| (key.clone(), step.before.clone())).collect())
     }
 }
@@ -136,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn every_change_can_be_taken_back() {
+    fn every_change_can_be_rolled_back() {
         let first = ConfigHistory::default().with(set(&[("a", Some("1"))]), "ada", 1);
         let second = first.with(set(&[("a", Some("2")), ("b", Some("3"))]), "ada", 2);
         let third = second.with(set(&[("a", None)]), "ben", 3);
@@ -152,13 +154,13 @@ mod tests {
     }
 
     #[test]
-    fn what_changes_nothing_is_no_change() {
+    fn unchanged_values_add_no_entry() {
         let first = ConfigHistory::default().with(set(&[("a", Some("1"))]), "ada", 1);
         assert_eq!(first.with(set(&[("a", Some("1")), ("b", None)]), "ada", 2), first);
     }
 
     #[test]
-    fn the_history_is_bounded() {
+    fn history_is_bounded() {
         let mut changes = ConfigHistory::default();
         for number in 0..HISTORY_MAX as i64 + 5 {
             changes = changes.with(set(&[("a", Some(&number.to_string()))]), "ada", number);

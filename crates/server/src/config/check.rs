@@ -1,4 +1,4 @@
-//! What values must be together; gives what the server starts with.
+//! Range and consistency checks, and the conversion of values to the types that the server uses.
 
 use std::ops::RangeInclusive;
 
@@ -13,39 +13,40 @@ use super::setting::{Addresses, OptionalLimit};
 use super::{ConfigError, Endpoints, ProtocolSection, StreamConfig};
 use crate::protocols;
 
-/// Values in the form in which the server uses them.
+/// Validated values in the form in which the server uses them.
 #[derive(Clone, Debug)]
 pub struct ValidatedConfig {
-    /// What holds for all sessions.
+    /// The limits of all protocol sessions.
     pub limits: model::limits::Limits,
-    /// I/O threads.
+    /// Number of I/O threads.
     pub workers: u16,
-    /// `host:port` that clients are told.
+    /// The advertised host and port.
     pub advertised_address: Option<(String, u16)>,
-    /// The same over TLS.
+    /// The advertised host and port for TLS clients.
     pub tls_advertised_address: Option<(String, u16)>,
-    /// `host:port` of the server that clients are sent to.
+    /// The `host:port` to which clients are redirected.
     pub server_reference: Option<String>,
-    /// What is done for clients unasked.
+    /// Topic rewrite rules and client events.
     pub clients: ClientRules,
     /// Topics whose messages are counted.
     pub topics: Vec<Filter>,
     /// Declared streams.
     pub streams: Vec<StreamDeclaration>,
-    /// What is logged.
+    /// The log filter.
     pub log: tracing_subscriber::filter::Targets,
-    /// Where spans of traced messages are sent, if they are.
+    /// The OTLP endpoint, if tracing is enabled.
     pub otlp_endpoint: Option<Endpoint>,
-    /// Addresses that other machines reach, with their sections, and whether they are encrypted.
+    /// The listeners that other hosts can reach, as `section address`, and whether each is
+    /// encrypted.
     pub remote: Vec<(String, bool)>,
 }
 
 impl LoadedConfig {
-    /// Checks what no value shows alone.
+    /// Validates the configuration. `cores` determines the default number of I/O threads.
     ///
     /// # Errors
     ///
-    /// [`Invalid`] at the first thing that is wrong, with the place of its key.
+    /// Returns the first [`ConfigError`], with the source of the invalid key.
     pub fn check(
         &self,
         sections: &[ProtocolSection],
@@ -72,7 +73,7 @@ impl LoadedConfig {
                 .map_err(|message| self.invalid(protocols::AUTO_SUBSCRIBE, &message))?;
         }
         if config.clients.sys_interval.0.is_some_and(|span| span.0 < 1000) {
-            return Err(self.invalid(protocols::SYS_INTERVAL, "expected 1s at least, or \"none\""));
+            return Err(self.invalid(protocols::SYS_INTERVAL, "expected at least 1s, or \"none\""));
         }
         let redirect = &config.clients.server_reference;
         Ok(ValidatedConfig {
@@ -111,7 +112,10 @@ impl LoadedConfig {
         let texts = &self.config.clients.topic_metrics;
         let invalid = |message: String| self.invalid(protocols::TOPIC_METRICS, &message);
         if texts.len() > TOPICS_MAX {
-            return Err(invalid(format!("expected {TOPICS_MAX} at most, found {}", texts.len())));
+            return Err(invalid(format!(
+                "expected at most {TOPICS_MAX} filters, found {}",
+                texts.len()
+            )));
         }
         texts.iter().map(|text| protocols::filter(text).map_err(invalid)).collect()
     }
@@ -147,7 +151,7 @@ impl LoadedConfig {
         self.within(&[
             ("storage.segment_bytes", storage.segment_bytes.0, mib..=1024 * mib),
             ("storage.spare_segments", storage.preallocated_segments.into(), 0..=64),
-            // A message of the largest size must fit, with what its protocol adds.
+            // A message of the maximum size must fit, including protocol overhead.
             ("storage.pending_bytes", storage.max_pending_bytes.0, 16 * mib..=16_384 * mib),
             ("storage.cache_bytes", storage.tail_cache_bytes.0, 0..=65_536 * mib),
             ("storage.index_cache_bytes", storage.index_cache_bytes.0, mib / 4..=65_536 * mib),
@@ -220,10 +224,10 @@ fn declaration(stream: &StreamConfig) -> Result<StreamDeclaration, ConfigError> 
         ConfigError { origin, message: format!("stream.{key}: {message}") }
     };
     if stream.name.is_empty() {
-        return Err(invalid("name", "a stream needs a name".to_owned()));
+        return Err(invalid("name", "the name is required".to_owned()));
     }
     if !protocols::is_stream_name(&stream.name) {
-        let message = "letters, digits, '.', '_' and '-', at most 249 of them";
+        let message = "at most 249 letters, digits, '.', '_' and '-'";
         return Err(invalid("name", format!("expected {message}, found {:?}", stream.name)));
     }
     if stream.partitions > 1_000 {
@@ -242,7 +246,7 @@ fn declaration(stream: &StreamConfig) -> Result<StreamDeclaration, ConfigError> 
     })
 }
 
-/// What a stream keeps in sight; or the key that is wrong, and why.
+/// Returns the retention settings of a stream, or the invalid key and the reason.
 fn retention(stream: &StreamConfig) -> Result<Retention, (&'static str, String)> {
     let max_records = count("max_records", &stream.max_records)?;
     let max_per_subject = count("max_per_subject", &stream.max_per_subject)?;
@@ -258,7 +262,7 @@ fn retention(stream: &StreamConfig) -> Result<Retention, (&'static str, String)>
         stream.max_age.0.is_some() || stream.max_bytes.0.is_some() || max_records.is_some();
     let bounded = stream.max_bytes.0.is_some() || max_records.is_some();
     if stream.discard && !bounded {
-        let message = "it needs max_bytes or max_records, which say when the stream is full";
+        let message = "\"new\" requires max_bytes or max_records; set one of them";
         return Err(("refuse_when_full", message.to_owned()));
     }
     let max_message_bytes = stream
@@ -292,13 +296,13 @@ fn retention(stream: &StreamConfig) -> Result<Retention, (&'static str, String)>
     })
 }
 
-/// A number of records that may be `none`.
+/// Validates an optional record count, which must not be 0.
 fn count(
     key: &'static str,
     OptionalLimit(count): &OptionalLimit<u32>,
 ) -> Result<Option<u64>, (&'static str, String)> {
     match count {
-        Some(0) => Err((key, "expected a number from 1, or \"none\"".to_owned())),
+        Some(0) => Err((key, "expected a number of at least 1, or \"none\"".to_owned())),
         other => Ok(other.map(u64::from)),
     }
 }

@@ -1,24 +1,24 @@
-//! What takes effect in a running server (ADR 29).
+//! When a changed value takes effect in a running server (ADR 29).
 
 use crate::protocols::{
     ADVERTISED_ADDRESS, AUTO_CREATE_TOPICS, AUTO_SUBSCRIBE, CLIENT_EVENTS, DEFAULT_PARTITIONS,
     MAX_KEEP_ALIVE, SERVER_REFERENCE, TLS_ADVERTISED_ADDRESS, TOPIC_REWRITE,
 };
 
-/// From when on another value of a key counts.
+/// When a new value of a key takes effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReloadMode {
-    /// From the next start.
+    /// At the next start.
     Restart,
-    /// From the next time that the configuration is loaded again. Not changed over the API: it leads
-    /// clients elsewhere.
+    /// When the configuration file is reloaded. The admin API cannot change such a key, because it
+    /// redirects clients to another address.
     Reload,
-    /// At once, however it is changed.
+    /// Immediately, after a reload or a change through the admin API.
     Dynamic,
 }
 
 impl ReloadMode {
-    /// That of a key, `section.name`.
+    /// Returns the mode of the key `section.name`.
     pub fn of(key: &str) -> Self {
         match key {
             "node.log" | AUTO_CREATE_TOPICS | CLIENT_EVENTS | DEFAULT_PARTITIONS
@@ -32,12 +32,12 @@ impl ReloadMode {
         }
     }
 
-    /// What the reference says of it.
+    /// Returns the sentence that the reference page appends to the description of a key.
     pub(super) fn description(self) -> &'static str {
         match self {
             Self::Restart => "",
-            Self::Reload => " Changes when the configuration is loaded again.",
-            Self::Dynamic => " Changes while the server runs.",
+            Self::Reload => " Takes effect on reload.",
+            Self::Dynamic => " Can be changed at runtime.",
         }
     }
 }

@@ -1,4 +1,5 @@
-//! The walk over the file: every key known, every value of its kind, every error with its line.
+//! Parses the configuration file. Unknown keys and invalid values are reported with their line
+//! number.
 
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
@@ -11,7 +12,7 @@ use super::{
 };
 use crate::protocols;
 
-/// A text and its name in error lines.
+/// The text of a file and its name for error messages.
 struct SourceFile<'a> {
     name: &'a str,
     text: &'a str,
@@ -31,7 +32,7 @@ impl SourceFile<'_> {
     }
 }
 
-/// Puts the file's values into `loaded`.
+/// Parses `text` and stores its values in `loaded`.
 pub(super) fn read(
     loaded: &mut LoadedConfig,
     sections: &[ProtocolSection],
@@ -40,7 +41,7 @@ pub(super) fn read(
 ) -> Result<(), ConfigError> {
     let source = SourceFile { name, text };
     let document = DeTable::parse(text).map_err(|error| {
-        let first = error.message().lines().next().unwrap_or("not TOML").to_owned();
+        let first = error.message().lines().next().unwrap_or("invalid TOML").to_owned();
         source.invalid(error.span().map_or(0, |span| span.start), first)
     })?;
     for (key, value) in document.get_ref() {
@@ -54,7 +55,7 @@ pub(super) fn read(
                 }
             }
             DeValue::Table(_) if word == "stream" => {
-                let message = "write [[stream]], once for each stream";
+                let message = "write [[stream]] with double brackets, once for each stream";
                 return Err(source.invalid(at, message.to_owned()));
             }
             DeValue::Table(_) => {
@@ -74,7 +75,7 @@ pub(super) fn read(
     Ok(())
 }
 
-/// One key outside of streams.
+/// Parses one key that is not part of a `[[stream]]`.
 fn entry(
     loaded: &mut LoadedConfig,
     sections: &[ProtocolSection],
@@ -88,7 +89,7 @@ fn entry(
     };
     if !target.read(&mut loaded.config, value.get_ref()) {
         let found = if target.is_secret() {
-            "another kind of value".to_owned()
+            "a value of another type".to_owned()
         } else {
             found(source, value)
         };
@@ -107,7 +108,10 @@ fn streams(
     for item in value.get_ref().as_array().into_iter().flat_map(|array| array.iter()) {
         let at = item.span().start;
         let Some(table) = item.get_ref().as_table() else {
-            return Err(source.invalid(at, "write [[stream]], once for each stream".to_owned()));
+            return Err(source.invalid(
+                at,
+                "write [[stream]] with double brackets, once for each stream".to_owned(),
+            ));
         };
         let mut stream = StreamConfig::new(source.location(at));
         for (key, value) in table {
@@ -129,7 +133,7 @@ fn streams(
     Ok(())
 }
 
-/// The value as it stands in the file, shortened.
+/// Returns the beginning of a value as it is written in the file.
 fn found(source: &SourceFile<'_>, value: &Spanned<DeValue<'_>>) -> String {
     let text = source.text.get(value.span()).unwrap_or_default();
     let line = text.lines().next().unwrap_or_default();
@@ -140,10 +144,10 @@ pub(super) fn bad_value(path: &str, expected: &str, found: &str) -> String {
     format!("{path}: expected {expected}, found {found}")
 }
 
-/// Where a value goes.
+/// The field in which the value of a key is stored.
 pub(super) enum Target {
     Key(&'static Key<Config>),
-    /// Where the protocol with this place in the registry is spoken.
+    /// A listener key: the protocol's index in the registry, and the transport.
     Listen(usize, Transport),
 }
 
@@ -155,7 +159,7 @@ impl Target {
         }
     }
 
-    /// Whether its value is never shown.
+    /// Returns `true` if the value must never be printed.
     pub(super) fn is_secret(&self) -> bool {
         self.expected() == Secret::EXPECTED
     }
@@ -198,12 +202,12 @@ fn keys() -> impl Iterator<Item = &'static Key<Config>> {
     KEYS.iter().chain(protocols::KEYS).chain(SECTION_KEYS.iter().copied().flatten())
 }
 
-/// The ways in to a protocol.
+/// Returns the transports that a protocol supports.
 fn transports(section: &ProtocolSection) -> impl Iterator<Item = Transport> {
     Transport::ALL.into_iter().filter(|transport| transport.is_supported_by(section))
 }
 
-/// The key of this section and name.
+/// Looks up a key by section and name.
 pub(super) fn find(sections: &[ProtocolSection], section: &str, name: &str) -> Option<Target> {
     if let Some(key) = keys().find(|key| key.section == section && key.name == name) {
         return Some(Target::Key(key));
@@ -213,7 +217,7 @@ pub(super) fn find(sections: &[ProtocolSection], section: &str, name: &str) -> O
     Some(Target::Listen(index, transport))
 }
 
-/// All keys in the order of the reference: section, name.
+/// Returns the section and name of all keys, in the order of the reference page.
 pub(super) fn all(sections: &[ProtocolSection]) -> Vec<(&'static str, &'static str)> {
     let mut all = Vec::new();
     for section in sections_of(sections) {
@@ -224,7 +228,8 @@ pub(super) fn all(sections: &[ProtocolSection]) -> Vec<(&'static str, &'static s
     all
 }
 
-/// The sections in the order of the reference; the first one is the top of the file.
+/// Returns the sections in the order of the reference page. The first is the top level, whose name
+/// is empty.
 pub(super) fn sections_of(sections: &[ProtocolSection]) -> Vec<&'static str> {
     let mut names: Vec<&'static str> = Vec::new();
     let http = KEYS.iter().position(|key| key.section == "http").unwrap_or(0);
@@ -244,19 +249,19 @@ fn is_section(sections: &[ProtocolSection], word: &str) -> bool {
     !word.is_empty() && sections_of(sections).contains(&word)
 }
 
-/// The sections of logins that are not built in.
+/// The sections of authentication backends that this build does not include.
 #[cfg(feature = "external-login")]
 const DISABLED_AUTH_SECTIONS: &[&str] = &[];
 #[cfg(not(feature = "external-login"))]
 const LOGINS_LEFT_OUT: &[&str] = &["jwt", "http_login", "ldap"];
 
-/// The error text for the section of what was not built in.
+/// Returns the error message for a section whose feature this build does not include.
 fn not_built_error(section: &str) -> Option<String> {
     (protocols::LEFT_OUT.contains(&section) || DISABLED_AUTH_SECTIONS.contains(&section))
-        .then(|| format!("this build of the server does without {section}: remove [{section}]"))
+        .then(|| format!("this build of the server does not include {section}; remove [{section}]"))
 }
 
-/// The error text for a key that does not exist.
+/// Returns the error message for an unknown key.
 pub(super) fn unknown(sections: &[ProtocolSection], section: &str, name: &str) -> String {
     if let Some(message) = not_built_error(section) {
         return message;
@@ -267,7 +272,7 @@ pub(super) fn unknown(sections: &[ProtocolSection], section: &str, name: &str) -
     if !hint.is_empty() {
         return format!("unknown key {name:?}{location}{hint}");
     }
-    // A word that others use too, be it within a longer name, does not say which section is meant.
+    // Suggest another section only if no third section uses the word, even as part of a longer key.
     let using = all(sections).into_iter().filter(|(_, known)| known.contains(name));
     let mut others: Vec<&str> = using.map(|(other, _)| other).collect();
     others.dedup();
@@ -284,7 +289,7 @@ pub(super) fn unknown(sections: &[ProtocolSection], section: &str, name: &str) -
     }
 }
 
-/// `; did you mean X?` if a known name is near.
+/// Returns `; did you mean X?` if a known name is similar to `word`.
 fn hint(
     word: &str,
     known: impl IntoIterator<Item = &'static str>,
@@ -298,7 +303,7 @@ fn hint(
         .map_or_else(String::new, |(_, name)| format!("; did you mean {}?", show(name)))
 }
 
-/// How many letters must be put in, left out or replaced (Levenshtein).
+/// Computes the Levenshtein distance.
 fn distance(a: &str, b: &str) -> usize {
     let b: Vec<char> = b.chars().collect();
     let mut row: Vec<usize> = (0..=b.len()).collect();

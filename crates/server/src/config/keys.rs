@@ -1,7 +1,7 @@
-//! Every key of the configuration, once: its name, what it is for, and where its value lives.
+//! The table of configuration keys: the name, description and field of each.
 //!
-//! The file, the environment, `--set`, `config show` and the reference page all follow these tables.
-//! What belongs to one protocol stands in the registry instead.
+//! The file parser, environment variables, `--set`, `config show` and the reference page all use
+//! these tables. The keys of the larger sections are in `sections`.
 
 use std::path::PathBuf;
 
@@ -12,23 +12,23 @@ use super::setting::{Addresses, ByteSize, ConfigDuration, EngineKind, OptionalLi
 use super::{Config, PortLimits, PortRates, alarms, listen, login, quota, security, tls, traces};
 use crate::log::LogFormat;
 
-/// One key.
+/// The definition of one key, whose value is a field of `T`.
 pub struct Key<T> {
-    /// The table that it stands in; empty = the top of the file.
+    /// The section; empty for the top level.
     pub section: &'static str,
-    /// Its name there.
+    /// The name within the section.
     pub name: &'static str,
-    /// What it is for: sentences.
+    /// The description for the reference page.
     pub description: &'static str,
-    /// What a value looks like.
+    /// A description of the valid values.
     pub expected: &'static str,
-    /// Takes a value of the file; `false` if it is none.
+    /// Stores a TOML value. Returns `false` if the value is invalid.
     pub read: fn(&mut T, &DeValue<'_>) -> bool,
-    /// Takes a value written as text; `false` if it is none.
+    /// Stores a value from the environment or a flag. Returns `false` if the value is invalid.
     pub parse: fn(&mut T, &str) -> bool,
-    /// The present value as TOML.
+    /// Formats the current value as TOML.
     pub show: fn(&T) -> String,
-    /// Whether both have the same value, also where it is not shown.
+    /// Compares the values of two configurations, including secrets.
     pub is_same: fn(&T, &T) -> bool,
 }
 
@@ -39,13 +39,13 @@ impl<T> std::fmt::Debug for Key<T> {
 }
 
 impl<T> Key<T> {
-    /// `section.name`.
+    /// Returns `section.name`.
     pub fn path(&self) -> String {
         path(self.section, self.name)
     }
 }
 
-/// `section.name`, or the name alone at the top of the file.
+/// Returns `section.name`, or only the name for a top-level key.
 pub(super) fn path(section: &str, name: &str) -> String {
     if section.is_empty() { name.to_owned() } else { format!("{section}.{name}") }
 }
@@ -79,7 +79,7 @@ macro_rules! key {
 
 pub(crate) use key;
 
-/// The keys of the file, but for streams, what belongs to one protocol, and [`OWN_FILES`].
+/// The keys other than those of streams, protocols and [`SECTION_KEYS`].
 pub const KEYS: &[Key<Config>] = &[
     key!(
         Config,
@@ -87,7 +87,8 @@ pub const KEYS: &[Key<Config>] = &[
         "",
         "data",
         data_dir,
-        "The data folder, made if it is not there. One server at a time uses it."
+        "Data directory. It is created if it does not exist. Only one server can use it at \
+             a time."
     ),
     key!(
         Config,
@@ -95,7 +96,8 @@ pub const KEYS: &[Key<Config>] = &[
         "node",
         "workers",
         node.workers,
-        "I/O threads; 0 = one per two cores, at least one. Connections are spread over them."
+        "Number of I/O threads over which connections are distributed. 0 starts one thread \
+             per two cores, and at least one."
     ),
     key!(
         Config,
@@ -103,8 +105,8 @@ pub const KEYS: &[Key<Config>] = &[
         "node",
         "log",
         node.log_level,
-        "What is logged to standard error: `error`, `warn`, `info`, `debug` or `trace`, also by \
-         part of the server, as in `info,driver=debug`."
+        "Log level for standard error: `error`, `warn`, `info`, `debug` or `trace`. It can \
+             be set per component, as in `info,driver=debug`."
     ),
     key!(
         Config,
@@ -112,8 +114,8 @@ pub const KEYS: &[Key<Config>] = &[
         "node",
         "log_format",
         node.log_format,
-        "How log lines look: `text`, or `json` for an object each, with `timestamp`, `level`, \
-         `target`, `message` and the event's own fields."
+        "Log format. `json` writes one object per line, with `timestamp`, `level`, \
+             `target`, `message` and the fields of the event."
     ),
     key!(
         Config,
@@ -121,18 +123,25 @@ pub const KEYS: &[Key<Config>] = &[
         "limits",
         "message_bytes",
         limits.max_message_bytes,
-        "Largest payload of one message, for all protocols; each tells its clients by its own \
-         means. At most 8MiB."
+        "Maximum payload size of a message in all protocols, up to 8MiB. Protocols that \
+             can announce the limit to clients do so."
     ),
-    key!(Config, u32, "limits", "headers", limits.max_headers, "Most headers of one message."),
+    key!(
+        Config,
+        u32,
+        "limits",
+        "headers",
+        limits.max_headers,
+        "Maximum number of headers per message."
+    ),
     key!(
         Config,
         u32,
         "limits",
         "connections",
         limits.max_connections,
-        "Most connections at a time. The limit of open files of the process counts too: it is \
-         raised at start as far as the system allows."
+        "Maximum number of concurrent connections. The open file limit of the process also \
+             applies; the server raises it to the hard limit at startup."
     ),
     key!(
         Config,
@@ -140,8 +149,9 @@ pub const KEYS: &[Key<Config>] = &[
         "limits",
         "port_connections",
         limits.max_connections_per_port,
-        "Most connections at a time to certain ports of protocols, as in `[\"1883=10000\"]`. Who comes \
-         beyond that is refused in the words of its protocol, and counted."
+        "Maximum number of concurrent connections on specific protocol ports, as in \
+             `[\"1883=10000\"]`. Further clients are rejected with their protocol's error and \
+             counted."
     ),
     key!(
         Config,
@@ -149,9 +159,10 @@ pub const KEYS: &[Key<Config>] = &[
         "limits",
         "port_rates",
         limits.rate_limits_per_port,
-        "Rates of `[quota]` that each connection to certain ports has at most, as in \
-         `[\"1883 messages_in=100 bytes_in=1MiB\"]`; lower ones of its user hold instead. A change \
-         is for who connects or logs in afterwards."
+        "Rate limits per second for each connection on specific ports, as in `[\"1883 \
+             messages_in=100 bytes_in=1MiB\"]`; `messages_out` and `bytes_out` also exist. A \
+             lower quota of the user takes precedence. A change applies to clients that connect \
+             or authenticate afterwards."
     ),
     key!(
         Config,
@@ -159,7 +170,8 @@ pub const KEYS: &[Key<Config>] = &[
         "limits",
         "requests",
         limits.max_inflight_requests,
-        "Requests of one connection that may wait for their answer; more are not read meanwhile."
+        "Maximum number of unanswered requests per connection. At the limit, the server \
+             stops reading from the connection."
     ),
     key!(
         Config,
@@ -167,9 +179,9 @@ pub const KEYS: &[Key<Config>] = &[
         "limits",
         "outbound_bytes",
         limits.max_pending_bytes,
-        "Most bytes of live messages that wait for one connection. A receiver that is slower loses \
-         further live messages, or its connection, as its protocol has it. Stored messages wait in \
-         the log instead."
+        "Maximum size of the non-persistent messages that are buffered for one connection. \
+             A slower consumer loses further messages or is disconnected, depending on its \
+             protocol. Stored messages wait in the log instead."
     ),
     key!(
         Config,
@@ -177,8 +189,9 @@ pub const KEYS: &[Key<Config>] = &[
         "limits",
         "session_messages",
         limits.max_queued_messages,
-        "Most messages that wait for a receiver without durable state whose window is used up; together they \
-         take `outbound_bytes` at most. Further ones are dropped and counted."
+        "Maximum number of messages that are queued for a non-durable session whose \
+             in-flight window is full. Their total size is limited by `max_pending_bytes`. \
+             Further messages are dropped and counted."
     ),
     key!(
         Config,
@@ -186,7 +199,7 @@ pub const KEYS: &[Key<Config>] = &[
         "limits",
         "subscriptions",
         limits.max_subscriptions,
-        "Most subscriptions of one connection."
+        "Maximum number of subscriptions per connection."
     ),
     key!(
         Config,
@@ -194,7 +207,8 @@ pub const KEYS: &[Key<Config>] = &[
         "storage",
         "engine",
         storage.engine,
-        "`journal` keeps data in segment files; `memory` forgets everything with the process."
+        "Storage engine. `journal` stores data on disk; `memory` loses all data when the \
+             process exits."
     ),
     key!(
         Config,
@@ -202,8 +216,8 @@ pub const KEYS: &[Key<Config>] = &[
         "storage",
         "segment_bytes",
         storage.segment_bytes,
-        "Size at which a new segment file is begun, at most 1GiB; less on a small disk. 8MiB suits \
-         devices with little flash."
+        "Size of a write-ahead log (WAL) segment, up to 1GiB. Segments are smaller on a \
+             small disk. 8MiB suits devices with little flash storage."
     ),
     key!(
         Config,
@@ -211,8 +225,8 @@ pub const KEYS: &[Key<Config>] = &[
         "storage",
         "spare_segments",
         storage.preallocated_segments,
-        "Free segments that are kept ready, beside two that only what frees space may use. They \
-         take at most 2 % of the disk."
+        "Number of preallocated WAL segments, in addition to two that are reserved for \
+             writes that free space. They use at most 2 % of the disk."
     ),
     key!(
         Config,
@@ -220,7 +234,7 @@ pub const KEYS: &[Key<Config>] = &[
         "storage",
         "pending_bytes",
         storage.max_pending_bytes,
-        "Bytes that may wait to be written; what is beyond is refused as busy."
+        "Maximum size of the write queue. Further writes are rejected as busy."
     ),
     key!(
         Config,
@@ -228,8 +242,8 @@ pub const KEYS: &[Key<Config>] = &[
         "storage",
         "cache_bytes",
         storage.tail_cache_bytes,
-        "Memory for the newest batches, from which readers at the end of their log are served. 0 = \
-         none."
+        "Size of the cache for the newest batches, which serves consumers at the end of a \
+             log. 0 disables it."
     ),
     key!(
         Config,
@@ -237,7 +251,7 @@ pub const KEYS: &[Key<Config>] = &[
         "storage",
         "index_cache_bytes",
         storage.index_cache_bytes,
-        "Memory for indexes of resting files that were read."
+        "Size of the cache for the indexes of data files."
     ),
     key!(
         Config,
@@ -245,8 +259,8 @@ pub const KEYS: &[Key<Config>] = &[
         "storage",
         "drain_segments",
         storage.flush_threshold_segments,
-        "Full segments beyond which the oldest are copied to resting files, down to half of that. \
-         A start reads about so many."
+        "Number of full WAL segments above which the oldest are flushed to data files, \
+             until half as many remain. Recovery at startup reads about this many segments."
     ),
     key!(
         Config,
@@ -254,9 +268,9 @@ pub const KEYS: &[Key<Config>] = &[
         "storage",
         "drain_bytes_per_second",
         storage.flush_bytes_per_second,
-        "Bytes that copying to resting files and merging them move in a second, at most; half of \
-         it while clients write. Doubled with each segment that waits too long, which slows \
-         clients down as well. `none` = as fast as it goes."
+        "Rate limit of flushes and merges; it is halved while clients write. It doubles \
+             with each segment of backlog, and a backlog also throttles clients. `none` removes \
+             the limit."
     ),
     key!(
         Config,
@@ -264,8 +278,8 @@ pub const KEYS: &[Key<Config>] = &[
         "storage",
         "hot_bytes",
         storage.dedicated_file_min_bytes,
-        "A partition of which so much is copied at once gets a segment file of its own; smaller ones \
-         share a file."
+        "Size from which a partition gets a dedicated data file in a flush. Smaller \
+             partitions share a file."
     ),
     key!(
         Config,
@@ -273,7 +287,7 @@ pub const KEYS: &[Key<Config>] = &[
         "storage",
         "checkpoint_rows",
         storage.checkpoint_rows,
-        "Changed rows of the state that are worth a checkpoint of their own."
+        "Number of changed state rows that starts a checkpoint."
     ),
     key!(
         Config,
@@ -281,8 +295,8 @@ pub const KEYS: &[Key<Config>] = &[
         "storage",
         "sync_interval",
         storage.sync_interval,
-        "After this time what was appended to asynchronous logs is synced: a loss of power takes \
-         no more than that."
+        "Maximum time until appends to streams with `async` durability are synced. A power \
+             failure loses at most the writes of this interval."
     ),
     key!(
         Config,
@@ -290,8 +304,9 @@ pub const KEYS: &[Key<Config>] = &[
         "storage",
         "lazy_interval",
         storage.ack_write_interval,
-        "After this time settlements and positions that nobody waits for are written: killing the \
-         process takes no more than that, and redelivers it."
+        "Maximum time until acknowledgements and cursors are written if no client waits \
+             for them. After a crash of the process, the messages that were acknowledged in \
+             this interval are redelivered."
     ),
     key!(
         Config,
@@ -299,7 +314,8 @@ pub const KEYS: &[Key<Config>] = &[
         "storage",
         "lazy_sync_interval",
         storage.ack_sync_interval,
-        "They are synced with the next write that is, or after this time. 5s spares flash."
+        "Maximum time until acknowledgements and cursors are synced, unless another write \
+             syncs them earlier. 5s reduces flash wear."
     ),
     key!(
         Config,
@@ -307,7 +323,8 @@ pub const KEYS: &[Key<Config>] = &[
         "http",
         "listen",
         http,
-        "Where health, metrics and the HTTP API are served. Empty = nowhere."
+        "Addresses of the health endpoints, the metrics and the admin API. An empty list \
+             disables plain HTTP."
     ),
     key!(
         Config,
@@ -315,7 +332,8 @@ pub const KEYS: &[Key<Config>] = &[
         "http",
         "tls_listen",
         http_tls,
-        "Where the same is served over TLS, with the certificates of `[tls]`."
+        "Addresses at which the same endpoints are served over TLS, with the certificates \
+             of `[tls]`."
     ),
     key!(
         Config,
@@ -323,8 +341,9 @@ pub const KEYS: &[Key<Config>] = &[
         "default_stream",
         "partitions",
         default_stream.partitions,
-        "Partitions of the stream that keeps what must last and has no stream of its own. Chosen \
-         by subject; cannot be changed once there is data."
+        "Number of partitions of the default stream, which stores persistent messages that \
+             match no other stream. The subject selects the partition. The number cannot be \
+             changed once the stream exists."
     ),
     key!(
         Config,
@@ -332,7 +351,7 @@ pub const KEYS: &[Key<Config>] = &[
         "default_stream",
         "max_age",
         default_stream.max_age,
-        "Age at which its records go out of sight."
+        "Maximum age of records in the default stream."
     ),
     key!(
         Config,
@@ -340,7 +359,8 @@ pub const KEYS: &[Key<Config>] = &[
         "default_stream",
         "max_bytes",
         default_stream.max_bytes,
-        "Bytes, over all its partitions, above which the oldest records go out of sight."
+        "Maximum size of all partitions of the default stream together. The oldest records \
+             are deleted first."
     ),
     key!(
         Config,
@@ -348,8 +368,8 @@ pub const KEYS: &[Key<Config>] = &[
         "default_stream",
         "durability",
         default_stream.durability,
-        "When it acknowledges what it takes, as for `[[stream]]`; cannot be changed once there is \
-         data."
+        "When the default stream acknowledges a write; see `[[stream]]`. It cannot be \
+             changed once the stream exists."
     ),
     key!(
         Config,
@@ -357,13 +377,14 @@ pub const KEYS: &[Key<Config>] = &[
         "memory",
         "budget",
         memory.budget,
-        "Memory that connections, caches, queues and tables may use together; `none` = half of \
-         the machine's, or of the limit of the control group. Near it caches shrink, then \
-         publishing is refused, then new connections are, and the slowest readers are closed."
+        "Total memory for connections, caches, queues and tables. `none` selects half of \
+             the machine's memory or of the cgroup limit. As usage approaches the budget, the \
+             server shrinks caches, then blocks publishing, then rejects new connections and \
+             closes the slowest consumers."
     ),
 ];
 
-/// The sections that have a file of their own, in the order of the reference.
+/// The keys that are defined in `sections`, in the order of the reference page.
 pub(super) const SECTION_KEYS: &[&[Key<Config>]] = &[
     listen::KEYS,
     security::KEYS,

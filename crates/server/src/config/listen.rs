@@ -1,4 +1,4 @@
-//! The ways in to a protocol: where clients connect, and what is spoken below the protocol there.
+//! Listener settings: addresses, transports, proxies and WebSocket.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -14,10 +14,10 @@ use super::load::LoadedConfig;
 use super::{Addresses, Config, ConfigError, ConfigValue, ProtocolSection};
 use crate::protocols;
 
-/// What is spoken below a protocol.
+/// The transport that carries a protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Transport {
-    /// Nothing.
+    /// TCP or a Unix socket, without encryption.
     Plain,
     /// TLS.
     Tls,
@@ -30,11 +30,11 @@ pub enum Transport {
 }
 
 impl Transport {
-    /// All of them, in the order of the reference.
+    /// All transports, in the order of the reference page.
     pub const ALL: [Self; 5] =
         [Self::Plain, Self::Tls, Self::WebSocket, Self::WebSocketTls, Self::Quic];
 
-    /// The key of its addresses in the section of a protocol.
+    /// Returns the name of the listener key in a protocol's section.
     pub fn key(self) -> &'static str {
         match self {
             Self::Plain => "listen",
@@ -45,38 +45,36 @@ impl Transport {
         }
     }
 
-    /// What the key is for.
+    /// Returns the description of the listener key.
     pub(super) fn description(self) -> &'static str {
         match self {
             Self::Plain => {
-                "Where clients of this protocol connect. Port 0 = one that is free. Empty = the \
-                 protocol is off."
+                "Addresses at which clients of this protocol connect without encryption. \
+                     Port 0 selects a free port. An empty list disables this listener."
             }
-            Self::Tls => "Where they connect over TLS, with the certificates of `[tls]`.",
-            Self::WebSocket => "Where they connect over WebSocket.",
-            Self::WebSocketTls => "Where they connect over WebSocket and TLS.",
-            Self::Quic => {
-                "Where they connect over QUIC: ports of UDP, with the certificates of `[tls]`."
-            }
+            Self::Tls => "Addresses for TLS connections, with the certificates of `[tls]`.",
+            Self::WebSocket => "Addresses for WebSocket connections.",
+            Self::WebSocketTls => "Addresses for WebSocket connections over TLS.",
+            Self::Quic => "UDP addresses for QUIC connections, with the certificates of `[tls]`.",
         }
     }
 
-    /// Whether what is sent is encrypted.
+    /// Returns `true` if the transport is encrypted.
     pub fn is_encrypted(self) -> bool {
         matches!(self, Self::Tls | Self::WebSocketTls | Self::Quic)
     }
 
-    /// Whether clients come in datagrams.
+    /// Returns `true` for QUIC, which uses a UDP socket.
     pub fn is_quic(self) -> bool {
         matches!(self, Self::Quic)
     }
 
-    /// Whether it goes over WebSocket.
+    /// Returns `true` for WebSocket, with or without TLS.
     pub fn is_websocket(self) -> bool {
         matches!(self, Self::WebSocket | Self::WebSocketTls)
     }
 
-    /// Whether there is such a way to a protocol.
+    /// Returns `true` if the protocol supports this transport.
     pub(super) fn is_supported_by(self, section: &ProtocolSection) -> bool {
         match self {
             Self::Plain | Self::Tls => true,
@@ -86,7 +84,7 @@ impl Transport {
     }
 }
 
-/// How a line of the log says it.
+/// Formats the suffix of the `listening` log line.
 impl fmt::Display for Transport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
@@ -99,7 +97,7 @@ impl fmt::Display for Transport {
     }
 }
 
-/// Where clients of one protocol connect, by [`Way`].
+/// The listen addresses of one protocol, indexed by [`Transport`].
 #[derive(Clone, Debug, Default)]
 pub struct Listeners([Endpoints; Transport::ALL.len()]);
 
@@ -117,17 +115,17 @@ impl IndexMut<Transport> for Listeners {
     }
 }
 
-/// Somewhere to listen on.
+/// A listen address.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Endpoint {
-    /// An address with its port.
+    /// An IP address and port.
     Ip(SocketAddr),
-    /// A socket in the file system.
+    /// The path of a Unix socket.
     Unix(PathBuf),
 }
 
 impl Endpoint {
-    /// Whether only this machine reaches it.
+    /// Returns `true` if only local clients can reach the address.
     pub fn is_local(&self) -> bool {
         match self {
             Self::Ip(address) => address.ip().is_loopback(),
@@ -155,7 +153,7 @@ impl fmt::Display for Endpoint {
     }
 }
 
-/// Where to listen; none = off.
+/// A list of listen addresses. An empty list disables the listener.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Endpoints(pub Vec<Endpoint>);
 
@@ -165,7 +163,7 @@ impl From<Addresses> for Endpoints {
     }
 }
 
-/// Lists whose items are read from text and written back.
+/// Implements `ConfigValue` for a newtype around a list whose items are parsed from text.
 macro_rules! list {
     ($kind:ty, $expected:literal, $read:expr) => {
         impl ConfigValue for $kind {
@@ -193,7 +191,7 @@ list!(
     |item: &String| Endpoint::read(item)
 );
 
-/// Addresses of whom something is believed.
+/// A list of IP networks.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Networks(pub Vec<IpNet>);
 
@@ -203,32 +201,32 @@ list!(
     |item: &String| item.parse().ok()
 );
 
-/// Ports.
+/// A list of ports.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Ports(pub Vec<u16>);
 
 list!(Ports, "a list of ports such as [\"1883\", \"8883\"]", |item: &String| item.parse().ok());
 
-/// Ports that take fewer connections than there may be in all.
+/// Connection limits of specific ports.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PortLimits(pub Vec<PortLimit>);
 
 list!(
     PortLimits,
-    "a list of ports with numbers, such as [\"1883=10000\", \"8883=500\"]",
+    "a list of ports with limits such as [\"1883=10000\", \"8883=500\"]",
     |item: &String| item.parse().ok()
 );
 
-/// What holds for clients that come through something else.
+/// Settings for proxies and WebSocket.
 #[derive(Clone, Debug)]
 pub struct TransportConfig {
-    /// Proxies that are believed.
+    /// Proxies that are trusted to report the client's address.
     pub trusted_proxies: Networks,
-    /// Where they begin with a header.
+    /// Ports on which trusted proxies send a PROXY protocol header.
     pub proxy_protocol_ports: Ports,
-    /// Where a WebSocket is asked for, by the protocol that has a path for it.
+    /// The URL path for WebSocket upgrades, for protocols that use one.
     pub websocket_path: String,
-    /// Pages that may ask for one.
+    /// The origins that may open a WebSocket; empty allows all.
     pub websocket_origins: Vec<String>,
 }
 
@@ -243,7 +241,7 @@ impl Default for TransportConfig {
     }
 }
 
-/// Their keys; the path is in the registry.
+/// The keys of [`TransportConfig`], except the WebSocket path, which is in a protocol's section.
 pub(super) const KEYS: &[Key<Config>] = &[
     key!(
         Config,
@@ -251,9 +249,9 @@ pub(super) const KEYS: &[Key<Config>] = &[
         "node",
         "proxies",
         transport.trusted_proxies,
-        "Proxies and load balancers that are believed when they say where a client is: in the header \
-         of the PROXY protocol at `proxied_ports`, and in `X-Forwarded-For` over WebSocket. Bans, \
-         logins and logs go by that address then."
+        "Proxies and load balancers that are trusted to report the client's address, in \
+             the PROXY protocol header on `proxy_protocol_ports` and in `X-Forwarded-For` over \
+             WebSocket. Bans, authentication and logs then use the reported address."
     ),
     key!(
         Config,
@@ -261,8 +259,9 @@ pub(super) const KEYS: &[Key<Config>] = &[
         "node",
         "proxied_ports",
         transport.proxy_protocol_ports,
-        "Ports of protocols where each connection from `proxies` begins with a header of the PROXY \
-         protocol, version 1 or 2, before TLS. Of others none is taken."
+        "Protocol ports on which each connection from `trusted_proxies` starts with a \
+             PROXY protocol header (version 1 or 2), before TLS. The header is not accepted \
+             from other peers."
     ),
     key!(
         Config,
@@ -270,13 +269,13 @@ pub(super) const KEYS: &[Key<Config>] = &[
         "node",
         "websocket_origins",
         transport.websocket_origins,
-        "Pages whose scripts may connect over WebSocket, as browsers write their origin: \
-         `https://app.example`. Empty = all."
+        "Origins from which browsers may open a WebSocket, such as `https://app.example`. \
+             An empty list allows all origins."
     ),
 ];
 
 impl Config {
-    /// All ways in to protocols: the protocol's place in the registry, and where it listens.
+    /// Returns all listeners as the protocol's registry index, the transport and the addresses.
     pub fn listeners(&self) -> impl Iterator<Item = (usize, Transport, &Endpoints)> {
         self.listen.iter().enumerate().flat_map(|(protocol, listeners)| {
             Transport::ALL
@@ -287,11 +286,11 @@ impl Config {
 }
 
 impl LoadedConfig {
-    /// Checks that what is said of proxies can be meant.
+    /// Validates the proxy and WebSocket settings.
     pub(super) fn check_transport(&self) -> Result<(), ConfigError> {
         let transport = &self.config.transport;
         if !transport.proxy_protocol_ports.0.is_empty() && transport.trusted_proxies.0.is_empty() {
-            let message = "it needs node.proxies, from where such connections come";
+            let message = "requires node.trusted_proxies; list the addresses of the proxies there";
             return Err(self.invalid("node.proxied_ports", message));
         }
         let path = &transport.websocket_path;

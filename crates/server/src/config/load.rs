@@ -1,4 +1,5 @@
-//! Profile, file, environment, flags: the later one wins, and it is known where a value is from.
+//! Merges profile, file, environment and flags, in increasing precedence, and records the source of
+//! each value.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -10,7 +11,7 @@ use super::{
     Config, ConfigError, ConfigHistory, PROFILES, ProtocolSection, Secret, ValueSource, profile,
 };
 
-/// What every variable of ours begins with.
+/// The prefix of the server's environment variables.
 const PREFIX: &str = "ROBUST_SERVER_";
 
 /// The variable that names the file.
@@ -19,50 +20,50 @@ pub(super) const FILE_VARIABLE: &str = "ROBUST_SERVER_CONFIG";
 /// The variable that names the profile.
 pub(super) const PROFILE_VARIABLE: &str = "ROBUST_SERVER_PROFILE";
 
-/// Where the configuration comes from.
+/// The inputs from which the configuration is loaded.
 #[derive(Clone, Debug, Default)]
 pub struct ConfigSources {
-    /// `--profile`, or else the environment's.
+    /// `--profile`, which overrides the environment variable.
     pub profile: Option<String>,
-    /// `--config`, or else the environment's.
+    /// `--config`, which overrides the environment variable.
     pub file: Option<PathBuf>,
-    /// `--data`.
+    /// `--data-dir`.
     pub data_dir: Option<String>,
-    /// `--set`: `key=value` each.
+    /// The `key=value` arguments of `--set`.
     pub set: Vec<String>,
-    /// All variables of the environment.
+    /// All environment variables.
     pub environment: Vec<(String, String)>,
 }
 
-/// Where each value that is not the default came from, by `section.key`.
+/// The source of each value that is not a default, by `section.key`.
 pub type ValueSources = BTreeMap<String, ValueSource>;
 
-/// The values, and where they came from.
+/// The configuration values and their sources.
 #[derive(Clone, Debug)]
 pub struct LoadedConfig {
     /// The values.
     pub config: Config,
-    /// Their origins.
+    /// The source of each value.
     pub origins: ValueSources,
-    /// What is odd, but no reason not to start.
+    /// Problems that do not prevent startup.
     pub warnings: Vec<String>,
-    /// What was changed while the server ran.
+    /// Changes made through the admin API.
     pub history: ConfigHistory,
-    /// The values and their origins without these changes.
+    /// The values and their sources without those changes.
     unchanged: Arc<(Config, ValueSources)>,
 }
 
 impl LoadedConfig {
-    /// Where the value of a key came from.
+    /// Returns the source of a key's value.
     pub fn source(&self, path: &str) -> ValueSource {
         self.origins.get(path).cloned().unwrap_or(ValueSource::Default)
     }
 
-    /// The same with other changes; nothing is read again.
+    /// Returns the configuration with another history applied, without reading the file again.
     ///
     /// # Errors
     ///
-    /// [`Invalid`] at the first change that is none.
+    /// Returns a [`ConfigError`] for the first invalid override.
     pub fn with(
         &self,
         sections: &[ProtocolSection],
@@ -76,7 +77,8 @@ impl LoadedConfig {
         }
     }
 
-    /// Puts changes over the values; those that are none are left out and returned.
+    /// Applies the overrides of a history. Invalid overrides are skipped, and their errors are
+    /// returned.
     fn put(&mut self, sections: &[ProtocolSection], changes: ConfigHistory) -> Vec<ConfigError> {
         let put = |(key, value): (&String, &String)| change(self, sections, key, value).err();
         let errors = changes.values.iter().filter_map(put).collect();
@@ -85,11 +87,11 @@ impl LoadedConfig {
     }
 }
 
-/// Loads the configuration. Reads the file; everything else is an argument.
+/// Loads the configuration, including the stored changes from the admin API.
 ///
 /// # Errors
 ///
-/// [`Invalid`] at the first thing that is wrong.
+/// Returns the first [`ConfigError`].
 pub fn load(
     sources: &ConfigSources,
     sections: &[ProtocolSection],
@@ -104,11 +106,11 @@ pub fn load(
     }
 }
 
-/// The same for a server that runs: what was changed meanwhile stays.
+/// Loads the configuration for a running server, keeping its changes from the admin API.
 ///
 /// # Errors
 ///
-/// [`Invalid`] at the first thing that is wrong.
+/// Returns the first [`ConfigError`].
 pub fn reload(
     sources: &ConfigSources,
     sections: &[ProtocolSection],
@@ -117,7 +119,7 @@ pub fn reload(
     Ok(with_history(without_changes(sources, sections)?, sections, changes))
 }
 
-/// With changes of earlier, which are no reason not to start.
+/// Applies stored changes. An invalid one causes only a warning, so that the server still starts.
 fn with_history(
     mut loaded: LoadedConfig,
     sections: &[ProtocolSection],
@@ -128,7 +130,7 @@ fn with_history(
     loaded
 }
 
-/// Sets a value that was changed, unless something goes over it.
+/// Applies one override, unless an environment variable or flag sets the key.
 fn change(
     loaded: &mut LoadedConfig,
     sections: &[ProtocolSection],
@@ -162,7 +164,7 @@ fn without_changes(
     if let Some(name) = sources.profile.as_ref().or_else(|| variable(PROFILE_VARIABLE)) {
         let Some(text) = profile::text(name) else {
             let known: Vec<_> = PROFILES.iter().map(|(name, _)| *name).collect();
-            let message = format!("there is no such profile; there is {}", known.join(", "));
+            let message = format!("profile not found; available profiles: {}", known.join(", "));
             return Err(ConfigError {
                 origin: ValueSource::Flag(format!("profile {name}")),
                 message,
@@ -174,7 +176,7 @@ fn without_changes(
         let name = path.display().to_string();
         let text = std::fs::read_to_string(&path).map_err(|error| ConfigError {
             origin: ValueSource::Flag(name.clone()),
-            message: format!("the configuration file cannot be read: {error}"),
+            message: format!("failed to read the configuration file: {error}"),
         })?;
         file::read(&mut loaded, sections, &name, &text)?;
     }
@@ -197,7 +199,10 @@ fn without_changes(
             && !Secret::is_reference(value)
         {
             let origin = ValueSource::Flag(format!("--set {key}=***"));
-            let message = "others can read arguments; give file:PATH or env:NAME".to_owned();
+            let message =
+                "other users can see command-line arguments; pass the secret as file:PATH or \
+                 env:NAME"
+                    .to_owned();
             return Err(ConfigError { origin, message });
         }
         set(&mut loaded, sections, (section, name), value, origin)?;
@@ -223,7 +228,8 @@ fn set(
     Ok(())
 }
 
-/// The variable of a key: section and name in capitals, joined by one underscore.
+/// Returns the environment variable of a key: the prefix, section and name in upper case, joined by
+/// underscores.
 pub(super) fn variable(section: &str, name: &str) -> String {
     let separator = if section.is_empty() { "" } else { "_" };
     format!("{PREFIX}{section}{separator}{name}").to_ascii_uppercase()
@@ -248,8 +254,11 @@ fn environment(
                 let origin = ValueSource::Environment(variable.clone());
                 set(loaded, sections, *key, value, origin)?;
             }
-            // Not an error: orchestrators make variables from the names of services.
-            None => loaded.warnings.push(format!("environment {variable}: no key has this name")),
+            // This is not an error, because Kubernetes and Docker derive variables from service
+            // names.
+            None => loaded.warnings.push(format!(
+                "environment {variable}: ignored, because no configuration key has this name"
+            )),
         }
     }
     Ok(())

@@ -1,16 +1,16 @@
-//! Where users are known besides the server itself, a section for each.
+//! The sections of the authentication backends: password file, JWT, HTTP and LDAP.
 
 use super::keys::{Key, key};
 use super::{Config, ConfigDuration, Secret};
 
-/// All places.
+/// The settings of all authentication backends.
 #[derive(Clone, Debug, Default)]
 pub struct AuthConfig {
     /// `[password_file]`.
     pub password_file: PasswordFileConfig,
     /// `[jwt]`.
     pub jwt: JwtConfig,
-    /// `[http_login]`.
+    /// `[http_auth]`.
     pub http: HttpAuthConfig,
     /// `[ldap]`.
     pub ldap: LdapConfig,
@@ -19,32 +19,32 @@ pub struct AuthConfig {
 /// `[password_file]`.
 #[derive(Clone, Debug, Default)]
 pub struct PasswordFileConfig {
-    /// The file, or empty.
+    /// The path of the file, or empty.
     pub path: String,
 }
 
 /// `[jwt]`.
 #[derive(Clone, Debug)]
 pub struct JwtConfig {
-    /// File or address of a key set, or empty.
+    /// The path or URL of the key set, or empty.
     pub jwks: String,
-    /// The file with the authorities that sign the address's certificate, or empty.
+    /// The CA file for the URL of the key set, or empty.
     pub ca_file: String,
-    /// How long keys are good.
+    /// How long a fetched key set is cached.
     pub jwks_refresh_interval: ConfigDuration,
-    /// The key of HS256.
+    /// The HS256 secret.
     pub secret: Secret,
-    /// Who signs.
+    /// The required issuer, or empty.
     pub issuer: String,
-    /// For whom.
+    /// The required audience, or empty.
     pub audience: String,
-    /// Where the user stands.
+    /// The claim with the user name.
     pub user_claim: String,
     /// The claim with the tenant.
     pub tenant_claim: String,
-    /// Where roles stand.
+    /// The claim with the roles.
     pub roles_claim: String,
-    /// Where grants stand.
+    /// The claim with the grants.
     pub grants_claim: String,
 }
 
@@ -65,41 +65,41 @@ impl Default for JwtConfig {
     }
 }
 
-/// `[http_login]`.
+/// `[http_auth]`.
 #[derive(Clone, Debug, Default)]
 pub struct HttpAuthConfig {
-    /// Whom to ask, or empty.
+    /// The URL of the authentication service, or empty.
     pub url: String,
-    /// The file with the authorities that sign its certificate, or empty.
+    /// The CA file for the service's certificate, or empty.
     pub ca_file: String,
-    /// What proves this server there.
+    /// The bearer token that is sent to the service.
     pub token: Secret,
 }
 
 /// `[ldap]`.
 #[derive(Clone, Debug)]
 pub struct LdapConfig {
-    /// The directory, or empty.
+    /// The URL of the LDAP server, or empty.
     pub url: String,
-    /// The file with the authorities that sign its certificate, or empty.
+    /// The CA file for the server's certificate, or empty.
     pub ca_file: String,
-    /// Whether encryption begins after the connection.
+    /// Whether to use StartTLS.
     pub start_tls: bool,
-    /// The name of a user's entry.
+    /// The template of a user's DN.
     pub user_dn: String,
-    /// Where users are searched.
+    /// The base DN of the user search.
     pub search_base: String,
-    /// How.
+    /// The filter of the user search.
     pub search_filter: String,
-    /// Who searches.
+    /// The DN with which searches bind.
     pub bind_dn: String,
-    /// What proves that.
+    /// The password of `bind_dn`.
     pub bind_password: Secret,
-    /// Where groups are searched.
+    /// The base DN of the group search.
     pub group_base: String,
-    /// How.
+    /// The filter of the group search.
     pub group_filter: String,
-    /// What they are worth.
+    /// The mapping from groups to roles.
     pub roles: Vec<String>,
 }
 
@@ -121,21 +121,22 @@ impl Default for LdapConfig {
     }
 }
 
-/// Their keys.
+/// The keys of `[password_file]`.
 pub(super) const KEYS: &[Key<Config>] = &[key!(
     Config,
     String,
     "password_file",
     "path",
     auth.password_file.path,
-    "A file of users as `mosquitto_passwd` writes it; read again when it changes. Empty = none."
+    "Path of a password file in the format of `mosquitto_passwd`. The file is reloaded \
+         when it changes. An empty value disables this backend."
 )];
 
 #[cfg(feature = "external-login")]
-const CA_FILE_DESCRIPTION: &str = "A PEM file with the authorities that sign the certificate of who is asked there, \
-                         read at start. Empty = those of the system.";
+const CA_FILE_DESCRIPTION: &str = "PEM file with the CA certificates that verify the remote server. It is read at startup. \
+     An empty value selects the system's CA certificates.";
 
-/// Keys of places on the network, or with keys of their own.
+/// The keys of `[jwt]`, `[http_auth]` and `[ldap]`.
 #[cfg(feature = "external-login")]
 pub(super) const EXTERNAL_KEYS: &[Key<Config>] = &[
     key!(
@@ -144,8 +145,9 @@ pub(super) const EXTERNAL_KEYS: &[Key<Config>] = &[
         "jwt",
         "keys",
         auth.jwt.jwks,
-        "The keys that sign JSON Web Tokens (RS256, ES256, EdDSA): a file with a key set (JWKS), or \
-         its address, `https://..`. What a token itself says of keys is never followed. Empty = none."
+        "Path or `https://` URL of the key set (JWKS) that verifies JSON Web Tokens signed \
+             with RS256, ES256 or EdDSA. Keys and key URLs inside a token are never used. An \
+             empty value disables these algorithms."
     ),
     key!(Config, String, "jwt", "authority", auth.jwt.ca_file, CA_FILE_DESCRIPTION),
     key!(
@@ -154,8 +156,8 @@ pub(super) const EXTERNAL_KEYS: &[Key<Config>] = &[
         "jwt",
         "refresh",
         auth.jwt.jwks_refresh_interval,
-        "How long keys from a file or an address are good. They are got again before that when a token \
-         names one that is not there, and kept while they cannot be had."
+        "Interval at which the key set is fetched again. A token with an unknown key id \
+             causes an earlier fetch. The previous keys stay in use if a fetch fails."
     ),
     key!(
         Config,
@@ -163,7 +165,7 @@ pub(super) const EXTERNAL_KEYS: &[Key<Config>] = &[
         "jwt",
         "secret",
         auth.jwt.secret,
-        "The key of tokens that are signed with HS256. Empty = none are taken."
+        "Secret for tokens that are signed with HS256. An empty value disables HS256."
     ),
     key!(
         Config,
@@ -171,7 +173,7 @@ pub(super) const EXTERNAL_KEYS: &[Key<Config>] = &[
         "jwt",
         "issuer",
         auth.jwt.issuer,
-        "Who must have issued a token. Empty = anyone with the key."
+        "Required issuer (`iss`) of a token. An empty value accepts any issuer."
     ),
     key!(
         Config,
@@ -179,7 +181,7 @@ pub(super) const EXTERNAL_KEYS: &[Key<Config>] = &[
         "jwt",
         "audience",
         auth.jwt.audience,
-        "For whom a token must be. Empty = anyone."
+        "Required audience (`aud`) of a token. An empty value accepts any audience."
     ),
     key!(
         Config,
@@ -187,7 +189,7 @@ pub(super) const EXTERNAL_KEYS: &[Key<Config>] = &[
         "jwt",
         "user_claim",
         auth.jwt.user_claim,
-        "The claim with the user's name."
+        "Claim that contains the user name."
     ),
     key!(
         Config,
@@ -195,7 +197,7 @@ pub(super) const EXTERNAL_KEYS: &[Key<Config>] = &[
         "jwt",
         "tenant_claim",
         auth.jwt.tenant_claim,
-        "The claim with the tenant's name; the first tenant's users need none."
+        "Claim that contains the tenant name. Users of the default tenant do not need it."
     ),
     key!(
         Config,
@@ -203,7 +205,7 @@ pub(super) const EXTERNAL_KEYS: &[Key<Config>] = &[
         "jwt",
         "roles_claim",
         auth.jwt.roles_claim,
-        "The claim with roles: a list, or words with spaces between them."
+        "Claim that contains the roles, as a list or as a space-separated string."
     ),
     key!(
         Config,
@@ -211,7 +213,7 @@ pub(super) const EXTERNAL_KEYS: &[Key<Config>] = &[
         "jwt",
         "grants_claim",
         auth.jwt.grants_claim,
-        "The claim with grants, such as `[\"allow publish subject a/**\"]`."
+        "Claim that contains grants, such as `[\"allow publish subject a/**\"]`."
     ),
     key!(
         Config,
@@ -219,9 +221,10 @@ pub(super) const EXTERNAL_KEYS: &[Key<Config>] = &[
         "http_login",
         "url",
         auth.http.url,
-        "A service that is asked about clients: it gets a POST with JSON (`user` and `password`, or \
-         `token`; `address`, `encrypted`) and answers `{\"result\": \"allow\", \"roles\": [..]}`, \
-         `deny`, or `ignore` for users it does not know. Empty = none."
+        "URL of an HTTP authentication service. The server posts JSON (`user` and \
+             `password`, or `token`; `address`, `encrypted`). The service responds with \
+             `{\"result\": \"allow\", \"roles\": [..]}`, with the result `deny`, or with \
+             `ignore` for an unknown user. An empty value disables this backend."
     ),
     key!(Config, String, "http_login", "authority", auth.http.ca_file, CA_FILE_DESCRIPTION),
     key!(
@@ -230,7 +233,7 @@ pub(super) const EXTERNAL_KEYS: &[Key<Config>] = &[
         "http_login",
         "token",
         auth.http.token,
-        "Sent to the service as `Authorization: Bearer`."
+        "Token that is sent to the service as `Authorization: Bearer`."
     ),
     key!(
         Config,
@@ -238,8 +241,9 @@ pub(super) const EXTERNAL_KEYS: &[Key<Config>] = &[
         "ldap",
         "url",
         auth.ldap.url,
-        "An LDAP directory, `ldaps://host` or `ldap://host`. Names of its users are ASCII without \
-         spaces and count in lower case. Empty = none."
+        "URL of an LDAP server, `ldaps://host` or `ldap://host`. User names must be ASCII \
+             without spaces and are converted to lower case. An empty value disables this \
+             backend."
     ),
     key!(Config, String, "ldap", "authority", auth.ldap.ca_file, CA_FILE_DESCRIPTION),
     key!(
@@ -248,7 +252,7 @@ pub(super) const EXTERNAL_KEYS: &[Key<Config>] = &[
         "ldap",
         "start_tls",
         auth.ldap.start_tls,
-        "Whether an `ldap://` connection is encrypted once it stands."
+        "Whether an `ldap://` connection is upgraded with StartTLS."
     ),
     key!(
         Config,
@@ -256,8 +260,8 @@ pub(super) const EXTERNAL_KEYS: &[Key<Config>] = &[
         "ldap",
         "user_dn",
         auth.ldap.user_dn,
-        "The name of a user's entry, as in `uid={user},ou=people,dc=example,dc=org`. Empty = it is \
-         searched for below `search_base`."
+        "Template of a user's DN, as in `uid={user},ou=people,dc=example,dc=org`. If it is \
+             empty, the server searches for the user below `search_base`."
     ),
     key!(
         Config,
@@ -265,7 +269,7 @@ pub(super) const EXTERNAL_KEYS: &[Key<Config>] = &[
         "ldap",
         "search_base",
         auth.ldap.search_base,
-        "Where a user's entry is searched for."
+        "Base DN of the user search."
     ),
     key!(
         Config,
@@ -273,7 +277,7 @@ pub(super) const EXTERNAL_KEYS: &[Key<Config>] = &[
         "ldap",
         "search_filter",
         auth.ldap.search_filter,
-        "What the entry must match; `{user}` is the name that the client gives, escaped."
+        "Filter of the user search. `{user}` is replaced by the escaped user name."
     ),
     key!(
         Config,
@@ -281,16 +285,24 @@ pub(super) const EXTERNAL_KEYS: &[Key<Config>] = &[
         "ldap",
         "bind_dn",
         auth.ldap.bind_dn,
-        "As whom entries and groups are searched for. Empty = as nobody, or as the user."
+        "DN with which the server binds to search for users and groups. If it is empty, \
+             users are searched anonymously and groups as the user."
     ),
-    key!(Config, Secret, "ldap", "bind_password", auth.ldap.bind_password, "Its password."),
+    key!(
+        Config,
+        Secret,
+        "ldap",
+        "bind_password",
+        auth.ldap.bind_password,
+        "Password of `bind_dn`."
+    ),
     key!(
         Config,
         String,
         "ldap",
         "group_base",
         auth.ldap.group_base,
-        "Where a user's groups are searched for. Empty = nowhere."
+        "Base DN of the group search. An empty value disables the search."
     ),
     key!(
         Config,
@@ -298,7 +310,7 @@ pub(super) const EXTERNAL_KEYS: &[Key<Config>] = &[
         "ldap",
         "group_filter",
         auth.ldap.group_filter,
-        "What a group of the user matches; `{dn}` is the name of the user's entry."
+        "Filter of the group search. `{dn}` is replaced by the user's DN."
     ),
     key!(
         Config,
@@ -306,6 +318,6 @@ pub(super) const EXTERNAL_KEYS: &[Key<Config>] = &[
         "ldap",
         "roles",
         auth.ldap.roles,
-        "What groups are worth: items such as `\"operators -> admin\"`, the group's `cn` and a role."
+        "Mapping from a group's `cn` to a role, with items such as `\"operators -> admin\"`."
     ),
 ];

@@ -1,9 +1,9 @@
-//! Profiles: configurations that come with the server, read before the user's own.
+//! Profiles: built-in configuration files that are applied before the user's file.
 
-/// Name and text of each.
+/// The name and text of each profile.
 pub const PROFILES: &[(&str, &str)] = &[("edge", include_str!("profiles/edge.toml"))];
 
-/// The text of the profile of this name.
+/// Returns the text of a profile.
 pub(super) fn text(name: &str) -> Option<&'static str> {
     PROFILES.iter().find(|(known, _)| *known == name).map(|(_, text)| *text)
 }

@@ -1,5 +1,4 @@
-//! `[quota]` and `[audit]`: what everyone may take at most, also at certain ports, and how long it
-//! is known who did what.
+//! `[quota]`, per-port rate limits and `[audit]`.
 
 use broker::{AuditRetention, Quota};
 use toml::de::DeValue;
@@ -10,34 +9,34 @@ use super::{ByteSize, Config, ConfigDuration, ConfigValue, OptionalLimit};
 /// `[quota]`.
 #[derive(Clone, Debug, Default)]
 pub struct QuotaConfig {
-    /// Connections of a user at a time.
+    /// Maximum number of concurrent connections per user.
     pub connections: OptionalLimit<u32>,
-    /// Sessions that a user owns.
+    /// Maximum number of sessions per user.
     pub sessions: OptionalLimit<u32>,
-    /// Connects of a client in a minute.
+    /// Maximum number of connects per client and minute.
     pub connects_per_minute: OptionalLimit<u32>,
-    /// Streams that a user has made and that are still there.
+    /// Maximum number of streams that a user owns.
     pub streams: OptionalLimit<u32>,
-    /// Queues that a user has made and that are still there.
+    /// Maximum number of queues that a user owns.
     pub queues: OptionalLimit<u32>,
-    /// Bytes in streams that a user has made.
+    /// Maximum total size of the streams that a user owns.
     pub stored_bytes: OptionalLimit<ByteSize>,
-    /// Messages that a connection publishes in a second.
+    /// Maximum publish rate of a connection.
     pub messages_in_per_second: OptionalLimit<u32>,
-    /// Bytes that a connection sends in a second.
+    /// Maximum inbound byte rate of a connection.
     pub bytes_in_per_second: OptionalLimit<ByteSize>,
-    /// Messages that a connection is sent in a second.
+    /// Maximum delivery rate of a connection.
     pub messages_out_per_second: OptionalLimit<u32>,
-    /// Bytes that a connection is sent in a second.
+    /// Maximum outbound byte rate of a connection.
     pub bytes_out_per_second: OptionalLimit<ByteSize>,
 }
 
 /// `[audit]`.
 #[derive(Clone, Debug)]
 pub struct AuditConfig {
-    /// Events.
+    /// Maximum number of stored events.
     pub max_events: u32,
-    /// Their age.
+    /// Maximum age of stored events.
     pub max_age: ConfigDuration,
 }
 
@@ -48,14 +47,14 @@ impl Default for AuditConfig {
 }
 
 impl AuditConfig {
-    /// The same for the broker.
+    /// Converts the section to the broker's type.
     pub fn bounds(&self) -> AuditRetention {
         AuditRetention { max_events: u64::from(self.max_events), max_age_ms: self.max_age.0 }
     }
 }
 
 impl QuotaConfig {
-    /// The same for the broker.
+    /// Converts the section to the broker's type.
     pub fn quota(&self) -> Quota {
         let number = |of: &OptionalLimit<u32>| of.0.map(u64::from);
         let size = |of: &OptionalLimit<ByteSize>| of.0.map(|size| size.0);
@@ -75,11 +74,11 @@ impl QuotaConfig {
     }
 }
 
-/// Ports with the rates that each connection there has at most.
+/// The rate limits of each connection on specific ports.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PortRates(pub Vec<(u16, Quota)>);
 
-/// The name of a rate, and its place in a quota.
+/// The name of a rate and its field in a quota.
 type Rate = (&'static str, fn(&mut Quota) -> &mut Option<u64>);
 
 const RATES: [Rate; 4] = [
@@ -118,7 +117,8 @@ impl PortRates {
     }
 }
 
-/// Reads `PORT RATE=N RATE=N`.
+/// Parses `PORT RATE=N RATE=N`. A rate can have the suffix `_per_second`, like the keys of
+/// `[quota]`.
 fn rates_of_port(item: &str) -> Option<(u16, Quota)> {
     let mut words = item.split_whitespace();
     let port = words.next()?.parse().ok()?;
@@ -131,7 +131,7 @@ fn rates_of_port(item: &str) -> Option<(u16, Quota)> {
     (!quota.is_empty()).then_some((port, quota))
 }
 
-/// Their keys.
+/// The keys of `[quota]` and `[audit]`.
 pub(super) const KEYS: &[Key<Config>] = &[
     key!(
         Config,
@@ -139,8 +139,8 @@ pub(super) const KEYS: &[Key<Config>] = &[
         "quota",
         "connections",
         quota.connections,
-        "Connections of a user at a time; `none` = no limit. This and what follows holds for \
-         everyone of whom no role or user says otherwise."
+        "Maximum number of concurrent connections per user. `none` means unlimited. The \
+             keys of this section are defaults, which the quota of a user or role overrides."
     ),
     key!(
         Config,
@@ -148,7 +148,7 @@ pub(super) const KEYS: &[Key<Config>] = &[
         "quota",
         "sessions",
         quota.sessions,
-        "Sessions that a user owns."
+        "Maximum number of sessions per user."
     ),
     key!(
         Config,
@@ -156,7 +156,8 @@ pub(super) const KEYS: &[Key<Config>] = &[
         "quota",
         "connects",
         quota.connects_per_minute,
-        "Times that a client connects in a minute, by its client identifier; then it is refused."
+        "Maximum number of connects per minute for each client identifier. Further \
+             connects are rejected."
     ),
     key!(
         Config,
@@ -164,7 +165,7 @@ pub(super) const KEYS: &[Key<Config>] = &[
         "quota",
         "streams",
         quota.streams,
-        "Streams that a user has made and that are still there."
+        "Maximum number of streams that a user owns. The user who creates a stream owns it."
     ),
     key!(
         Config,
@@ -172,7 +173,7 @@ pub(super) const KEYS: &[Key<Config>] = &[
         "quota",
         "queues",
         quota.queues,
-        "Queues that a user has made and that are still there."
+        "Maximum number of queues that a user owns. The user who creates a queue owns it."
     ),
     key!(
         Config,
@@ -180,8 +181,8 @@ pub(super) const KEYS: &[Key<Config>] = &[
         "quota",
         "stored_bytes",
         quota.stored_bytes,
-        "Bytes that all streams of a user hold together, whoever publishes to them. What is beyond \
-         is refused. Queues do not count."
+        "Maximum total size of the streams that a user owns, regardless of the publisher. \
+             Further messages are rejected. Queues do not count."
     ),
     key!(
         Config,
@@ -189,7 +190,8 @@ pub(super) const KEYS: &[Key<Config>] = &[
         "quota",
         "messages_in",
         quota.messages_in_per_second,
-        "Messages that a connection publishes in a second; one that is faster is read more slowly."
+        "Maximum number of messages that a connection publishes per second. The server \
+             throttles a faster connection by reading more slowly."
     ),
     key!(
         Config,
@@ -197,7 +199,7 @@ pub(super) const KEYS: &[Key<Config>] = &[
         "quota",
         "bytes_in",
         quota.bytes_in_per_second,
-        "Bytes that a connection sends in a second."
+        "Maximum number of bytes that a connection sends per second."
     ),
     key!(
         Config,
@@ -205,8 +207,8 @@ pub(super) const KEYS: &[Key<Config>] = &[
         "quota",
         "messages_out",
         quota.messages_out_per_second,
-        "Messages that a connection is sent in a second; what waits longer is bounded as for any \
-         slow reader."
+        "Maximum number of messages that are delivered to a connection per second. The \
+             resulting backlog has the same limits as that of any slow consumer."
     ),
     key!(
         Config,
@@ -214,7 +216,7 @@ pub(super) const KEYS: &[Key<Config>] = &[
         "quota",
         "bytes_out",
         quota.bytes_out_per_second,
-        "Bytes that a connection is sent in a second."
+        "Maximum number of bytes that are sent to a connection per second."
     ),
     key!(
         Config,
@@ -222,9 +224,16 @@ pub(super) const KEYS: &[Key<Config>] = &[
         "audit",
         "events",
         audit.max_events,
-        "Events of the audit log that are kept."
+        "Maximum number of events in the audit log."
     ),
-    key!(Config, ConfigDuration, "audit", "age", audit.max_age, "How long they are kept."),
+    key!(
+        Config,
+        ConfigDuration,
+        "audit",
+        "age",
+        audit.max_age,
+        "Maximum age of events in the audit log."
+    ),
 ];
 
 #[cfg(test)]
@@ -232,7 +241,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rates_of_ports_are_read_and_written_back() {
+    fn port_rates_round_trip() {
         let text = "1883 messages_in=100 bytes_in=1KiB, 4222 bytes_out=5";
         let rates = PortRates::from_text(text).unwrap();
         let shown = rates.to_toml();

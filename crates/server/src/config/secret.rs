@@ -1,4 +1,4 @@
-//! A value that nobody sees: not in `config show`, not in an error, not in the log.
+//! Secret values, which never appear in `config show`, errors or the log.
 
 use std::fmt;
 
@@ -6,7 +6,7 @@ use toml::de::DeValue;
 
 use super::ConfigValue;
 
-/// A secret, or where it stands: `file:PATH` or `env:NAME`. Read where it is used.
+/// A secret, or a reference to one: `file:PATH` or `env:NAME`. A reference is resolved on use.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Secret(String);
 
@@ -17,30 +17,33 @@ impl fmt::Debug for Secret {
 }
 
 impl Secret {
-    /// A secret as it is configured.
+    /// Wraps the configured text.
     pub fn new(text: &str) -> Self {
         Self(text.to_owned())
     }
 
-    /// Whether only its place is configured, which anyone may know.
+    /// Returns `true` if the text is a reference, which is safe to print.
     pub fn is_reference(text: &str) -> bool {
         text.starts_with("file:") || text.starts_with("env:")
     }
 
-    /// The secret itself, `None` if there is none. The end of a file's last line is left out.
+    /// Returns the secret, or `None` if it is not configured. Trailing line breaks of a file are
+    /// removed.
     ///
     /// # Errors
     ///
-    /// Why it cannot be read, as one sentence without it.
+    /// Returns a message without the secret if the reference cannot be resolved or is empty.
     pub fn read(&self) -> Result<Option<Vec<u8>>, String> {
         let bytes = if let Some(path) = self.0.strip_prefix("file:") {
-            let mut bytes = std::fs::read(path).map_err(|error| format!("{path}: {error}"))?;
+            let mut bytes =
+                std::fs::read(path).map_err(|error| format!("failed to read {path}: {error}"))?;
             while matches!(bytes.last(), Some(b'\n' | b'\r')) {
                 bytes.pop();
             }
             bytes
         } else if let Some(name) = self.0.strip_prefix("env:") {
-            let value = std::env::var(name).map_err(|_| format!("there is no variable {name}"))?;
+            let value = std::env::var(name)
+                .map_err(|_| format!("environment variable {name} is not set"))?;
             value.into_bytes()
         } else {
             return Ok((!self.0.is_empty()).then(|| self.0.clone().into_bytes()));
@@ -71,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_is_read_from_where_it_stands_and_never_shown() {
+    fn secret_resolves_references_and_is_never_printed() {
         let secret = Secret::new("sesame");
         assert_eq!(secret.read(), Ok(Some(b"sesame".to_vec())));
         assert_eq!(

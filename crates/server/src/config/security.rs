@@ -1,4 +1,4 @@
-//! `[security]`: who must log in.
+//! `[security]`: which clients must authenticate, and how external identities are mapped.
 
 use toml::de::DeValue;
 
@@ -8,48 +8,48 @@ use super::{Config, ConfigValue};
 /// `[security]`.
 #[derive(Clone, Debug, Default)]
 pub struct SecurityConfig {
-    /// Whether other machines are let in without credentials.
+    /// Whether remote clients may connect without credentials.
     pub allow_remote: bool,
-    /// Who need not log in.
+    /// Which clients may connect without credentials.
     pub anonymous: Anonymous,
-    /// Which name in a certificate is the user's.
+    /// The certificate field that holds the user name.
     pub certificate_user: CertificateUser,
     /// Whether a certificate's organization is its user's tenant.
     pub certificate_tenant: bool,
-    /// Roles of those whom only another place knows.
+    /// Roles of externally authenticated users.
     pub external_roles: Vec<String>,
-    /// Tenants of those who come to certain ports.
+    /// The default tenant of specific ports.
     pub port_tenants: PortTenants,
 }
 
-/// Ports with the names of their tenants.
+/// A list of ports with the names of their tenants.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PortTenants(pub Vec<(u16, String)>);
 
-/// Which name in a client's certificate is the user's.
+/// The field of a client certificate that holds the user name.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum CertificateUser {
-    /// Certificates let nobody in.
+    /// Certificates do not authenticate clients.
     #[default]
     None,
     /// The common name.
     CommonName,
-    /// The first alternative name.
+    /// The first subject alternative name.
     AlternativeName,
 }
 
-/// Who is let in without credentials.
+/// Which clients may connect without credentials.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Anonymous {
-    /// Clients of this machine.
+    /// Clients that connect to a loopback address.
     #[default]
     Loopback,
-    /// Nobody.
+    /// No clients.
     Never,
 }
 
 impl SecurityConfig {
-    /// Whether nobody is served at such an address without having been let in.
+    /// Returns `true` if clients of a loopback or non-loopback listener must authenticate.
     pub fn requires_authentication(&self, loopback: bool) -> bool {
         match self.anonymous {
             Anonymous::Never => true,
@@ -124,7 +124,7 @@ impl PortTenants {
     }
 }
 
-/// Its keys.
+/// The keys of `[security]`.
 pub(super) const KEYS: &[Key<Config>] = &[
     key!(
         Config,
@@ -132,9 +132,9 @@ pub(super) const KEYS: &[Key<Config>] = &[
         "security",
         "anonymous",
         security.anonymous,
-        "Who is let in without credentials, with the rights of the role `anonymous`: `loopback` = \
-         clients that connect to a loopback address; `never` = nobody. Credentials that are given \
-         are always checked once there is a user."
+        "Which clients may connect without credentials and get the role `anonymous`. \
+             `loopback` allows clients that connect to a loopback address, and `never` allows \
+             none. Once a user exists, credentials that a client sends are always verified."
     ),
     key!(
         Config,
@@ -142,9 +142,9 @@ pub(super) const KEYS: &[Key<Config>] = &[
         "security",
         "allow_remote_without_authentication",
         security.allow_remote,
-        "Lets clients in without credentials at addresses that other machines reach, too. Without \
-         it the server does not start with such an address while nobody could log in; \
-         `robust-server init` makes the first user."
+        "Also allows clients without credentials on addresses that other hosts can reach. \
+             Otherwise the server does not start with such an address until a user or an \
+             authentication backend exists; `robust-server init` creates the first user."
     ),
     key!(
         Config,
@@ -152,8 +152,9 @@ pub(super) const KEYS: &[Key<Config>] = &[
         "security",
         "certificate_user",
         security.certificate_user,
-        "Which name in a client's certificate is that of the user, for clients that present nothing \
-         else where they must log in: `common_name`, `alternative_name` = the first one, `none`."
+        "Field of the client certificate that holds the user name: `common_name`, or \
+             `alternative_name` for the first subject alternative name. It is used when a \
+             client must authenticate and sends no other credentials."
     ),
     key!(
         Config,
@@ -161,8 +162,8 @@ pub(super) const KEYS: &[Key<Config>] = &[
         "security",
         "certificate_tenant",
         security.certificate_tenant,
-        "Whether a client whom its certificate lets in is of the tenant that the certificate's \
-         organization (`O`) names. A user of the server keeps its own."
+        "Whether the organization (`O`) of the certificate selects the tenant of a client \
+             that the certificate authenticates. A built-in user keeps its own tenant."
     ),
     key!(
         Config,
@@ -170,8 +171,8 @@ pub(super) const KEYS: &[Key<Config>] = &[
         "security",
         "port_tenants",
         security.port_tenants,
-        "Tenants of those who come to certain ports, as in `[\"1884=acme\"]`: clients without \
-         credentials, and users whom only another place knows. A user of the server keeps its own."
+        "Tenant of anonymous and externally authenticated clients on specific ports, as in \
+             `[\"1884=acme\"]`. A built-in user keeps its own tenant."
     ),
     key!(
         Config,
@@ -179,8 +180,9 @@ pub(super) const KEYS: &[Key<Config>] = &[
         "security",
         "external_roles",
         security.external_roles,
-        "Roles of users whom a certificate, file, token, service or directory proved, besides those \
-         that it names. A user of the same name without credentials here adds its roles and grants; \
-         one with credentials is proved by them alone."
+        "Additional roles of users that a certificate, password file, JWT, HTTP service or \
+             LDAP authenticates. A built-in user of the same name without credentials \
+             contributes its roles and grants. A built-in user with credentials can \
+             authenticate only with those."
     ),
 ];

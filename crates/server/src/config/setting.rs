@@ -1,4 +1,4 @@
-//! Kinds of values: how each is read from the file, from text, and written back.
+//! Value types of the configuration, with their TOML and text forms.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -9,32 +9,32 @@ use toml::de::DeValue;
 
 use crate::log::LogFormat;
 
-/// A kind of value of the configuration.
+/// A type that configuration keys can have.
 pub trait ConfigValue: Sized + PartialEq {
-    /// What a value looks like, for the error line and the reference.
+    /// A description of the valid values, for error messages and the reference page.
     const EXPECTED: &'static str;
 
-    /// Reads it as text: from the environment or a flag.
+    /// Parses the text of an environment variable or flag.
     fn from_text(text: &str) -> Option<Self>;
 
-    /// Reads it from the file. Text is tried when the value has no form of its own.
+    /// Parses a TOML value. By default, the value must be a string in the text form.
     fn from_toml(value: &DeValue<'_>) -> Option<Self> {
         value.as_str().and_then(Self::from_text)
     }
 
-    /// Writes it as TOML.
+    /// Formats the value as TOML.
     fn to_toml(&self) -> String;
 }
 
-/// Bytes, written `64MiB` or as a number.
+/// A size in bytes, written as `64MiB` or as a number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ByteSize(pub u64);
 
-/// A span of time in milliseconds, written `7d`, `90s` or `250ms`.
+/// A duration in milliseconds, written as `7d`, `90s` or `250ms`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ConfigDuration(pub u64);
 
-/// A limit that can be absent, written `none`.
+/// An optional limit; its absence is written as `none`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OptionalLimit<T>(pub Option<T>);
 
@@ -44,16 +44,16 @@ impl<T> Default for OptionalLimit<T> {
     }
 }
 
-/// Addresses to listen on; none = off.
+/// A list of IP listen addresses. An empty list disables the listener.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Addresses(pub Vec<SocketAddr>);
 
-/// Which engine keeps the data.
+/// The storage engine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum EngineKind {
-    /// Segment files under the data folder.
+    /// Files in the data directory.
     Journal,
-    /// Memory alone: everything is gone with the process.
+    /// Memory only: all data is lost when the process exits.
     Memory,
 }
 
@@ -70,7 +70,7 @@ const SIZE_UNITS: [(&str, u64); 7] = [
 const DURATION_UNITS: [(&str, u64); 5] =
     [("ms", 1), ("s", 1_000), ("m", 60_000), ("h", 3_600_000), ("d", 86_400_000)];
 
-/// Reads a whole number and its unit.
+/// Parses an integer followed by a unit.
 fn with_unit(text: &str, units: &[(&str, u64)]) -> Option<u64> {
     let text = text.trim();
     let digits = text.find(|c: char| !c.is_ascii_digit() && c != '_').unwrap_or(text.len());
@@ -81,7 +81,7 @@ fn with_unit(text: &str, units: &[(&str, u64)]) -> Option<u64> {
     number.checked_mul(*factor)
 }
 
-/// Writes a number with the largest unit that divides it.
+/// Formats a number with the largest unit that divides it.
 fn in_units(number: u64, units: &[(&str, u64)]) -> String {
     let fits = |factor: u64| number != 0 && number.is_multiple_of(factor);
     let unit = units.iter().filter(|(_, factor)| fits(*factor)).max_by_key(|(_, factor)| *factor);
@@ -96,7 +96,7 @@ fn integer(value: &DeValue<'_>) -> Option<u64> {
     u64::from_str_radix(&number.as_str().replace('_', ""), number.radix()).ok()
 }
 
-/// Text as a TOML string.
+/// Formats text as a TOML string.
 fn quoted(text: &str) -> String {
     toml::Value::String(text.to_owned()).to_string()
 }
@@ -119,7 +119,7 @@ impl ConfigValue for ByteSize {
 }
 
 impl ConfigValue for ConfigDuration {
-    const EXPECTED: &'static str = "a time such as \"7d\", \"12h\", \"90s\" or \"250ms\"";
+    const EXPECTED: &'static str = "a duration such as \"7d\", \"12h\", \"90s\" or \"250ms\"";
 
     fn from_text(text: &str) -> Option<Self> {
         with_unit(text, &DURATION_UNITS).map(Self)
@@ -152,7 +152,7 @@ impl ConfigValue for OptionalLimit<ByteSize> {
 }
 
 impl ConfigValue for OptionalLimit<ConfigDuration> {
-    const EXPECTED: &'static str = "a time such as \"7d\", or \"none\"";
+    const EXPECTED: &'static str = "a duration such as \"7d\", or \"none\"";
 
     fn from_text(text: &str) -> Option<Self> {
         if text.trim() == "none" {
@@ -232,7 +232,7 @@ impl ConfigValue for String {
 }
 
 impl ConfigValue for PathBuf {
-    const EXPECTED: &'static str = "the path of a folder";
+    const EXPECTED: &'static str = "the path of a directory";
 
     fn from_text(text: &str) -> Option<Self> {
         (!text.is_empty()).then(|| Self::from(text))
@@ -263,7 +263,7 @@ impl ConfigValue for EngineKind {
 }
 
 impl ConfigValue for f64 {
-    const EXPECTED: &'static str = "a part from 0 to 1, such as 0.01";
+    const EXPECTED: &'static str = "a fraction from 0 to 1, such as 0.01";
 
     fn from_text(text: &str) -> Option<Self> {
         text.trim().parse().ok().filter(|part| (0.0..=1.0).contains(part))
@@ -331,10 +331,10 @@ impl ConfigValue for BalanceStrategy {
     }
 }
 
-/// The items of a list written as text: `a, b` or `["a", "b"]`.
+/// Splits a list that is written as `a, b` or `["a", "b"]`.
 fn list(text: &str) -> Vec<String> {
     let text = text.trim();
-    // A lone IPv6 address is in brackets too, but nothing in it is quoted.
+    // A single IPv6 address also has brackets, but no quotes or commas inside them.
     let inner = match text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
         Some(inner) if inner.is_empty() || inner.contains(['"', '\'', ',']) => inner,
         Some(_) | None => text,
@@ -347,7 +347,7 @@ fn list(text: &str) -> Vec<String> {
 }
 
 impl ConfigValue for Vec<String> {
-    const EXPECTED: &'static str = "a list of texts";
+    const EXPECTED: &'static str = "a list of strings";
 
     fn from_text(text: &str) -> Option<Self> {
         Some(list(text))
@@ -390,7 +390,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sizes_are_read_with_and_without_units() {
+    fn size_parses_with_and_without_unit() {
         let read = |text| ByteSize::from_text(text).map(|size| size.0);
         assert_eq!(read("1048576"), Some(1_048_576));
         assert_eq!(read("1MiB"), Some(1_048_576));
@@ -399,14 +399,14 @@ mod tests {
         assert_eq!(read("5MB"), Some(5_000_000));
         assert_eq!(read("lots"), None);
         assert_eq!(read("-1"), None);
-        assert_eq!(read("99999999999TiB"), None, "larger than any number");
+        assert_eq!(read("99999999999TiB"), None, "the value overflows");
         assert_eq!(ByteSize(1024).to_toml(), "1024");
         assert_eq!(OptionalLimit(Some(ByteSize(64 << 20))).to_toml(), "\"64MiB\"");
         assert_eq!(OptionalLimit(Some(ByteSize(1500))).to_toml(), "\"1500B\"");
     }
 
     #[test]
-    fn times_need_a_unit() {
+    fn duration_requires_unit() {
         let read = |text| ConfigDuration::from_text(text).map(|span| span.0);
         assert_eq!(read("7d"), Some(604_800_000));
         assert_eq!(read("250ms"), Some(250));
@@ -416,7 +416,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_are_read_as_a_list_in_any_of_its_forms() {
+    fn address_list_parses_in_all_forms() {
         let both = Addresses(vec!["127.0.0.1:1".parse().unwrap(), "[::1]:2".parse().unwrap()]);
         for text in ["127.0.0.1:1,[::1]:2", "[\"127.0.0.1:1\", \"[::1]:2\"]"] {
             assert_eq!(Addresses::from_text(text), Some(both.clone()), "{text}");

@@ -1,20 +1,19 @@
-//! What holds for subscriptions that share, for the queues behind them, and for the last values that new
-//! subscriptions begin with.
+//! Settings of shared subscriptions and retained messages.
 
 use broker::{BalanceStrategy, RetainedLimits, SharedSubscriptionConfig};
 
 use super::{ByteSize, ConfigDuration, OptionalLimit};
 
-/// Of subscriptions that share.
+/// Settings of shared subscriptions and their queues.
 #[derive(Clone, Debug)]
 pub struct SharedQueueConfig {
-    /// Whose turn it is.
+    /// The load-balancing strategy.
     pub strategy: BalanceStrategy,
-    /// Messages that wait in one queue.
+    /// Maximum number of messages per queue.
     pub max_messages: OptionalLimit<u32>,
-    /// Their bytes.
+    /// Maximum payload bytes per queue.
     pub max_bytes: OptionalLimit<ByteSize>,
-    /// How long a queue stays that nobody uses.
+    /// Time after which an unused queue is deleted.
     pub expiry: OptionalLimit<ConfigDuration>,
 }
 
@@ -30,7 +29,7 @@ impl Default for SharedQueueConfig {
 }
 
 impl SharedQueueConfig {
-    /// The same for the broker.
+    /// Converts the settings to the broker's type.
     pub fn to_broker_config(&self) -> SharedSubscriptionConfig {
         SharedSubscriptionConfig {
             strategy: self.strategy,
@@ -41,14 +40,14 @@ impl SharedQueueConfig {
     }
 }
 
-/// Of last values.
+/// Limits of retained messages.
 #[derive(Clone, Debug)]
 pub struct RetainedConfig {
-    /// How many.
+    /// Maximum number of retained messages.
     pub max_messages: u32,
-    /// Their bytes.
+    /// Maximum total size.
     pub max_bytes: ByteSize,
-    /// How long those stay that do not say so.
+    /// Expiry of retained messages that have none of their own.
     pub expiry: OptionalLimit<ConfigDuration>,
 }
 
@@ -59,7 +58,7 @@ impl Default for RetainedConfig {
 }
 
 impl RetainedConfig {
-    /// The same for the broker.
+    /// Converts the settings to the broker's type.
     pub fn bounds(&self) -> RetainedLimits {
         RetainedLimits {
             max_messages: self.max_messages as usize,

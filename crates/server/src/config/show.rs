@@ -9,7 +9,8 @@ use super::setting::ConfigValue;
 use super::{Config, Endpoints, PROFILES, ProtocolSection, ReloadMode, StreamConfig, ValueSource};
 use crate::protocols::{EXAMPLE, STREAM_KEYS};
 
-/// The effective configuration as TOML; what is not the default says where it is from.
+/// Formats the effective configuration as TOML. A comment gives the source of each value that is
+/// not a default.
 pub fn show(loaded: &LoadedConfig, sections: &[ProtocolSection]) -> String {
     let mut text = String::new();
     let mut current = "";
@@ -54,15 +55,15 @@ fn value(config: &Config, sections: &[ProtocolSection], section: &str, name: &st
     }
 }
 
-/// All keys, `section.name`, with their values as a flag or variable takes them.
+/// Returns all keys as `section.name`, with their values in the syntax of flags and variables.
 pub fn values(config: &Config, sections: &[ProtocolSection]) -> Vec<(String, String)> {
     let text =
         |(section, name)| (path(section, name), plain(&value(config, sections, section, name)));
     all(sections).into_iter().map(text).collect()
 }
 
-/// The keys that have another value in `other`, also one that is not shown, and the `[[stream]]`s
-/// that only `other` declares so.
+/// Returns the keys whose values differ, including secrets, and the `[[stream]]` declarations that
+/// are new or changed in `other`.
 pub fn differences(config: &Config, other: &Config, sections: &[ProtocolSection]) -> Vec<String> {
     let differs = |(section, name): &(&str, &str)| match find(sections, section, name) {
         Some(Target::Key(key)) => !(key.is_same)(config, other),
@@ -79,13 +80,13 @@ pub fn differences(config: &Config, other: &Config, sections: &[ProtocolSection]
     keys.chain(streams.map(|stream| format!("[[stream]] {}", stream.name))).collect()
 }
 
-/// Whether there is a key of this name, `section.name`.
+/// Returns `true` if the key `section.name` exists.
 pub fn is_key(sections: &[ProtocolSection], key: &str) -> bool {
     let (section, name) = key.rsplit_once('.').unwrap_or(("", key));
     find(sections, section, name).is_some()
 }
 
-/// A TOML value without quotes; lists with commas between the items.
+/// Converts a TOML value to text without quotes. List items are separated by commas.
 fn plain(value: &str) -> String {
     let text = |value: &toml::Value| match value {
         toml::Value::String(text) => text.clone(),
@@ -103,15 +104,15 @@ fn plain(value: &str) -> String {
     }
 }
 
-/// The reference page, in Markdown.
+/// Generates the reference page in Markdown.
 pub fn reference(sections: &[ProtocolSection]) -> String {
     let defaults = Config::defaults(sections);
     let mut text = format!("{INTRODUCTION}```toml\n{EXAMPLE}```\n\n{FORMS}");
     let _ = writeln!(text, "The variable `{FILE_VARIABLE}` names the file, as `--config` does.");
     for section in sections_of(sections) {
-        let title = if section.is_empty() { "Top of the file" } else { section };
+        let title = if section.is_empty() { "Top-level keys" } else { section };
         let _ = writeln!(text, "\n## {title}\n");
-        text.push_str("| key | default | meaning |\n|---|---|---|\n");
+        text.push_str("| Key | Default | Description |\n|---|---|---|\n");
         for (_, name) in all(sections).into_iter().filter(|(of, _)| *of == section) {
             let (about, expected) = match find(sections, section, name) {
                 Some(Target::Key(key)) => (key.description, key.expected),
@@ -144,11 +145,11 @@ pub fn reference(sections: &[ProtocolSection]) -> String {
     text
 }
 
-const STREAMS: &str = "`[[stream]]` declares a stream, once for each; it is made at start if it is \
-                       not there.";
+const STREAMS: &str = "Each `[[stream]]` table declares one stream, which is created at startup if it does not \
+     exist.";
 
-const ABOUT_PROFILES: &str = "\
-`--profile NAME` begins with other defaults than those above. Whatever is configured goes over them.";
+const ABOUT_PROFILES: &str = "`--profile NAME` replaces some of the defaults above. The file, environment variables and \
+     flags override the profile.";
 
 const INTRODUCTION: &str = "\
 # Configuration

@@ -1,4 +1,4 @@
-//! `[tls]`: certificates and keys of the listeners that speak TLS.
+//! `[tls]`: the certificates and keys of TLS listeners.
 
 use super::keys::{Key, key};
 use super::load::LoadedConfig;
@@ -8,15 +8,15 @@ use super::{Config, ConfigError, Endpoints, ProtocolSection};
 /// `[tls]`.
 #[derive(Clone, Debug)]
 pub struct TlsConfig {
-    /// Files with chains of certificates.
+    /// Paths of the certificate chains.
     pub certificates: Vec<String>,
-    /// Files with their keys, in the same order.
+    /// Paths of the private keys, in the same order.
     pub keys: Vec<String>,
-    /// The file with the authorities that sign clients, or empty.
+    /// Path of the CA file for client certificates, or empty.
     pub client_ca_file: String,
     /// Whether clients need certificates.
     pub client_certificates: ClientCertificates,
-    /// The oldest version that is spoken.
+    /// The minimum TLS version.
     pub min_version: TlsVersion,
 }
 
@@ -35,20 +35,20 @@ impl Default for TlsConfig {
 /// Whether clients need certificates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClientCertificates {
-    /// They are not asked for one.
+    /// No certificate is requested.
     None,
-    /// They may have one.
+    /// A certificate is requested but not required.
     Optional,
-    /// Without one there is no connection.
+    /// The handshake fails without a valid certificate.
     Required,
 }
 
-/// A version of TLS.
+/// A TLS version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TlsVersion {
-    /// 1.2
+    /// TLS 1.2.
     Tls12,
-    /// 1.3
+    /// TLS 1.3.
     Tls13,
 }
 
@@ -101,10 +101,9 @@ pub(super) const KEYS: &[Key<Config>] = &[
         "tls",
         "certificates",
         tls.certificates,
-        "Files (PEM) with a certificate and what links it to its authority, for all that is \
-         spoken over TLS. \
-         The name that a client asks for chooses; the first one is for all others. Changed files \
-         are taken without a restart."
+        "PEM files with the certificate chains of all TLS listeners. The server name (SNI) \
+             that a client requests selects the certificate, and the first is the default. \
+             Changed files are reloaded without a restart."
     ),
     key!(
         Config,
@@ -112,7 +111,7 @@ pub(super) const KEYS: &[Key<Config>] = &[
         "tls",
         "keys",
         tls.keys,
-        "Files (PEM) with the keys of the certificates, in the same order."
+        "PEM files with the private keys of the certificates, in the same order."
     ),
     key!(
         Config,
@@ -120,7 +119,7 @@ pub(super) const KEYS: &[Key<Config>] = &[
         "tls",
         "client_authority",
         tls.client_ca_file,
-        "The file (PEM) with the authorities whose signature on a client's certificate counts."
+        "PEM file with the CA certificates that verify client certificates."
     ),
     key!(
         Config,
@@ -128,27 +127,21 @@ pub(super) const KEYS: &[Key<Config>] = &[
         "tls",
         "client_certificates",
         tls.client_certificates,
-        "Whether clients show a certificate: `none` are asked, `optional` = who has one may log in \
-         with it, `required` = without one there is no connection."
+        "Whether clients present a certificate (mutual TLS). With `none`, the server \
+             requests none. With `optional`, a client can authenticate with one. With \
+             `required`, the handshake fails without one."
     ),
-    key!(
-        Config,
-        TlsVersion,
-        "tls",
-        "min_version",
-        tls.min_version,
-        "The oldest version of TLS that is spoken."
-    ),
+    key!(Config, TlsVersion, "tls", "min_version", tls.min_version, "Minimum TLS version."),
 ];
 
 impl LoadedConfig {
-    /// Checks that what speaks TLS has what it needs.
+    /// Checks that certificates and keys match in number and exist for all TLS listeners.
     pub(super) fn check_tls(&self, sections: &[ProtocolSection]) -> Result<(), ConfigError> {
         let (config, tls) = (&self.config, &self.config.tls);
         if tls.keys.len() != tls.certificates.len() {
             let message = format!(
-                "each certificate has one key, in the same order; there are {} of tls.certificates \
-                 and {} of tls.keys",
+                "expected one key per certificate, in the same order; found {} in \
+                     tls.certificates and {} in tls.keys",
                 tls.certificates.len(),
                 tls.keys.len()
             );
@@ -162,13 +155,13 @@ impl LoadedConfig {
             });
             let http = (!config.http_tls.0.is_empty()).then(|| "http.tls_listen".to_owned());
             if let Some(key) = listeners.chain(http).next() {
-                let message = "it needs tls.certificates and tls.keys; `robust-ctl cert dev` makes \
-                            some to try it with";
+                let message = "requires tls.certificates and tls.keys; `robust-ctl cert dev` creates \
+                     them for testing";
                 return Err(self.invalid(&key, message));
             }
         }
         if tls.client_certificates != ClientCertificates::None && tls.client_ca_file.is_empty() {
-            let message = "it needs tls.client_authority, whose signature makes them count";
+            let message = "requires tls.client_ca_file, which verifies the client certificates";
             return Err(self.invalid("tls.client_certificates", message));
         }
         Ok(())
@@ -176,7 +169,7 @@ impl LoadedConfig {
 }
 
 impl TlsConfig {
-    /// The certificates with their keys.
+    /// Returns the path of each certificate with the path of its key.
     pub fn pairs(&self) -> impl Iterator<Item = (&str, &str)> {
         self.certificates.iter().map(String::as_str).zip(self.keys.iter().map(String::as_str))
     }

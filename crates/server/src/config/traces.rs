@@ -1,21 +1,21 @@
-//! `[traces]`: whether messages are traced, and who is told.
+//! `[tracing]`: OpenTelemetry tracing of messages.
 
 use driver::otel::Endpoint;
 
 use super::keys::{Key, key};
 use super::{Config, ConfigError, LoadedConfig};
 
-/// `[traces]`.
+/// `[tracing]`.
 #[derive(Clone, Debug, Default)]
 pub struct TracingConfig {
-    /// Where spans are sent; empty = nobody wants any.
+    /// The OTLP endpoint; empty disables tracing.
     pub endpoint: String,
-    /// The part of messages without a context that begin a trace.
+    /// The fraction of messages without a trace context that start a trace.
     pub sample_ratio: f64,
 }
 
 impl LoadedConfig {
-    /// Where spans are sent, if they are.
+    /// Returns the OTLP endpoint, or `None` if tracing is disabled.
     pub(super) fn endpoint(&self) -> Result<Option<Endpoint>, ConfigError> {
         let url = self.config.tracing.endpoint.as_str();
         if url.is_empty() {
@@ -23,8 +23,8 @@ impl LoadedConfig {
         }
         let bad = || {
             let message = format!(
-                "expected a URL such as http://127.0.0.1:4318/v1/traces, found {url:?}; a collector \
-                 on this machine can pass spans on over TLS"
+                "expected a URL such as http://127.0.0.1:4318/v1/traces, found {url:?}; \
+                     for TLS, forward the spans through a local collector"
             );
             self.invalid("traces.endpoint", &message)
         };
@@ -32,7 +32,7 @@ impl LoadedConfig {
     }
 }
 
-/// Its keys.
+/// The keys of `[tracing]`.
 pub(super) const KEYS: &[Key<Config>] = &[
     key!(
         Config,
@@ -40,8 +40,8 @@ pub(super) const KEYS: &[Key<Config>] = &[
         "traces",
         "endpoint",
         tracing.endpoint,
-        "Where spans of traced messages are sent, as OTLP over HTTP: \
-         `http://127.0.0.1:4318/v1/traces`. Empty = nothing is traced."
+        "OTLP/HTTP endpoint to which spans are exported, such as \
+             `http://127.0.0.1:4318/v1/traces`. An empty value disables tracing."
     ),
     key!(
         Config,
@@ -49,7 +49,7 @@ pub(super) const KEYS: &[Key<Config>] = &[
         "traces",
         "ratio",
         tracing.sample_ratio,
-        "The part of messages without a `traceparent` that begin a trace. Of the others their \
-         sampled flag decides."
+        "Fraction of the messages without a `traceparent` header that start a trace. For \
+             other messages, the header's sampled flag decides."
     ),
 ];

@@ -1,19 +1,20 @@
-//! The admin API under `/api/v1`: one module for each resource, whose `routes` are named here once.
-//! The OpenAPI document comes from the same lines; small builds leave it out.
+//! The admin API under `/api/v1`. The request and response types are in the crate `admin-api`.
 //!
 //! ```text
-//! caller   who asks: taken by a handler before anything else
-//! body     bodies and queries, with what is wrong with them in the documented form
-//! list     pages of lists
-//! lines    answers that go on
-//! content  bytes, subjects and headers as JSON shows them
-//! deeds    what callers do to streams, queues and groups, for the audit log
-//! problem  what is answered where something is wrong
+//! routes      the handlers, one module per resource
+//! context     authenticates a request and gives access to the broker
+//! extract     extractors for bodies and query strings
+//! pagination  pages of lists
+//! ndjson      streaming responses
+//! encoding    bytes, subjects and headers in JSON
+//! audit_hook  records changes in the audit log
+//! error       error responses
+//! openapi     the OpenAPI document, generated from the routes; small builds omit it
 //! ```
 //!
-//! A handler asks the broker in its caller's name ([`Caller::ask`]), so that the guard decides; what
-//! has no word in the vocabulary it asks itself, after [`Caller::may_look`] or
-//! [`Caller::may_change`]. The types are those of the crate `admin-api`.
+//! A handler sends broker requests on behalf of the caller with `ApiContext::request`, so that the
+//! broker authorizes them. For an operation that is not a broker request, the handler first calls
+//! `ApiContext::require_describe` or `ApiContext::require_alter`.
 
 mod alarms;
 mod audit;
@@ -72,10 +73,10 @@ use problem::{ApiResult, HttpError};
 #[cfg(not(feature = "openapi"))]
 use undocumented::{Routes, routes, serve};
 
-/// What all paths begin with.
+/// The prefix of all paths.
 const ROOT: &str = "/api/v1";
 
-/// All resources.
+/// Returns the routes of all resources.
 fn resources() -> Routes {
     let routes = Routes::new();
     #[cfg(feature = "profile")]
@@ -107,18 +108,19 @@ fn resources() -> Routes {
         .merge(storage::routes())
 }
 
-/// The API.
+/// Returns the router of the admin API.
 pub(super) fn router() -> Router<Arc<ServerStatus>> {
     serve(resources())
 }
 
-/// A request for what cannot be.
+/// Returns a 400 response with this message.
 pub(super) fn invalid(text: String) -> Response {
     HttpError::invalid(text).into_response()
 }
 
-/// Refuses to show the metrics to whoever would have to log in as a client of a protocol, and has not
-/// or may not look at them. While the server starts there is nothing in them to hide.
+/// Authorizes a request for the metrics. Wherever a protocol client would have to authenticate, the
+/// caller needs the permission to describe `metrics`. During startup, the metrics contain nothing
+/// sensitive and are open.
 pub(super) async fn authorize_metrics(
     parts: &mut Parts,
     status: &Arc<ServerStatus>,
@@ -133,14 +135,14 @@ pub(super) async fn authorize_metrics(
     ApiContext::from_request_parts(parts, status).await?.require_describe("metrics").map(|_| ())
 }
 
-/// Where nothing is.
+/// Responds to an unknown path.
 pub(super) async fn not_found(uri: Uri) -> HttpError {
-    HttpError::new(Code::NotFound, format!("there is nothing at {}", uri.path()))
+    HttpError::new(Code::NotFound, format!("path {} not found", uri.path()))
 }
 
-/// Where something is, but cannot be asked so.
+/// Responds to a known path with an unsupported method.
 pub(super) async fn method_not_allowed(uri: Uri) -> HttpError {
-    let text = format!("{} is not asked with this method", uri.path());
+    let text = format!("{} does not support this method", uri.path());
     HttpError::new(Code::MethodNotAllowed, text)
-        .hint("GET /api/v1/openapi.json lists what there is")
+        .hint("GET /api/v1/openapi.json lists all paths and methods")
 }

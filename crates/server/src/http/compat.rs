@@ -1,7 +1,8 @@
-//! The metrics under the names of other systems, so that boards made for them find their data.
+//! Metrics under the names of other systems, so that their dashboards work unchanged.
 //!
-//! One row for each name that their best known boards ask for: what it is here, or why there is
-//! nothing like it. From these rows come the pages and the reference.
+//! The tables have one row for each name that the best-known dashboards query. A row maps the name
+//! to a value, or explains why there is no equivalent. The endpoint and the reference page are both
+//! generated from the rows.
 
 use std::sync::atomic::Ordering;
 
@@ -13,28 +14,28 @@ use super::page::Page;
 use super::{ServerStatus, Services};
 use crate::process;
 
-/// Groups with their partitions that a page names.
+/// Maximum number of group and partition pairs in a response.
 const LAGS: usize = 100;
-/// Partitions that a page names.
+/// Maximum number of partitions in a response.
 const PARTITIONS: usize = 300;
 
-/// Another system.
+/// A system whose metric names are emulated.
 struct System {
-    /// What `?compat=` calls it.
+    /// The value of `?compat=`.
     name: &'static str,
-    /// The protocol whose clients its numbers are about.
+    /// The protocol whose clients are counted.
     protocol: &'static str,
-    /// The boards whose names are here.
+    /// The supported dashboards.
     dashboards: &'static str,
-    /// Labels that its boards choose by.
+    /// Constant labels by which those dashboards filter.
     common: &'static [(&'static str, &'static str)],
     rows: &'static [Row],
 }
 
-/// One name; with `*` at its end all that begin so.
+/// One metric name. A trailing `*` stands for all names with that prefix.
 struct Row {
     name: &'static str,
-    /// What it is here.
+    /// The meaning of the metric on this server, or the reason for its absence.
     description: &'static str,
     mapping: Mapping,
 }
@@ -42,9 +43,9 @@ struct Row {
 enum Mapping {
     Counter(fn(&MetricsSnapshot<'_>) -> u64),
     Gauge(fn(&MetricsSnapshot<'_>) -> u64),
-    /// Samples with labels of their own.
+    /// A gauge with several labeled samples.
     Samples(fn(&MetricsSnapshot<'_>, &str, &mut Page)),
-    /// There is nothing like it.
+    /// No equivalent exists.
     Absent,
 }
 
@@ -76,21 +77,22 @@ const fn absent(name: &'static str, description: &'static str) -> Row {
     Row { name, description, mapping: Mapping::Absent }
 }
 
-/// What the rows read, put together once for a page.
+/// The values that the rows read, collected once per request.
 struct MetricsSnapshot<'a> {
     version: &'static str,
     services: &'a Services,
-    /// Of the system's protocol.
+    /// The counters of the system's protocol.
     totals: &'a ProtocolTotals,
-    /// Of all tenants.
+    /// The totals of all tenants.
     all: TenantStats,
-    /// Of the first tenant, as are the ends: these boards know no others.
+    /// Consumer lag. Like the log bounds, it covers only the default tenant, because these
+    /// dashboards have no tenant label.
     lags: ConsumerLags,
     ends: Vec<LogBounds>,
 }
 
 impl<'a> MetricsSnapshot<'a> {
-    /// `None`: the system's protocol is not spoken here.
+    /// Returns `None` if this build does not include the system's protocol.
     fn new(status: &ServerStatus, services: &'a Services, system: &System) -> Option<Self> {
         let index = services.protocols.iter().position(|protocol| *protocol == system.protocol)?;
         Some(Self {
@@ -125,7 +127,7 @@ impl MetricsSnapshot<'_> {
         ReasonLabel::ALL.iter().map(|(ground, _)| self.totals.rejected(*ground)).sum()
     }
 
-    /// Sessions without a connection.
+    /// Returns the number of sessions without a connection.
     fn offline_sessions(&self) -> u64 {
         self.all.stats.sessions.saturating_sub(self.totals.open())
     }
@@ -161,83 +163,99 @@ const SYSTEMS: &[System] = &[
     System {
         name: "mosquitto",
         protocol: "mqtt",
-        dashboards: "boards for the Mosquitto exporter, which names metrics after `$SYS` topics",
+        dashboards: "the Mosquitto exporter, which derives metric names from `$SYS` topics",
         common: &[],
         rows: MOSQUITTO,
     },
     System {
         name: "emqx",
         protocol: "mqtt",
-        dashboards: "EMQX; its variable `cluster` is a label of the scrape configuration",
+        dashboards: "EMQX (set the label `cluster` in the scrape configuration)",
         common: &[],
         rows: EMQX,
     },
 ];
 
-const NO_CHANNELS: &str = "channels live within their session and are not counted";
-const NO_RUNTIME: &str = "there is no such runtime";
+const NO_CHANNELS: &str = "channels are not counted";
+const NO_RUNTIME: &str = "the server does not use this runtime";
 
 const RABBITMQ: &[Row] = &[
     samples(
         "rabbitmq_identity_info",
-        "1, with the labels that boards choose by",
+        "always 1, with the labels by which the dashboards filter",
         |_, name, page| {
             page.sample(name, &[("rabbitmq_cluster_permanent_id", "robust")], 1);
         },
     ),
-    samples("rabbitmq_build_info", "1, with the version", |snapshot, name, page| {
+    samples("rabbitmq_build_info", "always 1, with the server version", |snapshot, name, page| {
         page.sample(name, &[("rabbitmq_version", snapshot.version)], 1);
     }),
     gauge("rabbitmq_queue_messages_ready", "ready messages of all queues", |f| f.all.ready),
-    gauge("rabbitmq_queue_messages_unacked", "messages that were handed out", |f| f.all.pending),
+    gauge("rabbitmq_queue_messages_unacked", "unacknowledged messages of all queues", |f| {
+        f.all.pending
+    }),
     gauge("rabbitmq_queues", "queues", |f| f.all.stats.queues),
-    counter("rabbitmq_queues_declared_total", "queues made", |f| f.all.stats.queues_created),
-    counter("rabbitmq_queues_created_total", "queues made", |f| f.all.stats.queues_created),
-    counter("rabbitmq_queues_deleted_total", "queues removed", |f| f.all.stats.queues_deleted),
+    counter("rabbitmq_queues_declared_total", "queues created", |f| f.all.stats.queues_created),
+    counter("rabbitmq_queues_created_total", "queues created", |f| f.all.stats.queues_created),
+    counter("rabbitmq_queues_deleted_total", "queues deleted", |f| f.all.stats.queues_deleted),
     gauge("rabbitmq_connections", "open AMQP connections", |f| f.totals.open()),
-    counter("rabbitmq_connections_opened_total", "AMQP connections taken in", |f| {
+    counter("rabbitmq_connections_opened_total", "AMQP connections accepted", |f| {
         read(&f.totals.connections_accepted)
     }),
-    counter("rabbitmq_connections_closed_total", "AMQP connections that ended", |f| f.closed()),
+    counter("rabbitmq_connections_closed_total", "AMQP connections closed", |f| f.closed()),
     absent("rabbitmq_channels", NO_CHANNELS),
     absent("rabbitmq_channels_opened_total", NO_CHANNELS),
     absent("rabbitmq_channels_closed_total", NO_CHANNELS),
     gauge("rabbitmq_channel_consumers", "consumers of all queues", |f| f.all.consumers),
-    counter("rabbitmq_channel_messages_published_total", "messages from AMQP", |f| f.published()),
+    counter("rabbitmq_channel_messages_published_total", "messages published over AMQP", |f| {
+        f.published()
+    }),
     counter(
         "rabbitmq_channel_messages_confirmed_total",
-        "publishes from AMQP that were answered: with a confirm, or because they are persistent",
+        "AMQP publishes that were acknowledged, because they used confirms or were persistent",
         |f| read(&f.totals.publishes_acked),
     ),
-    absent("rabbitmq_channel_messages_unconfirmed", "what waits is not counted by protocol"),
-    absent("rabbitmq_channel_messages_unroutable_dropped_total", "nobody asks who was matched"),
+    absent(
+        "rabbitmq_channel_messages_unconfirmed",
+        "unconfirmed messages are not counted per protocol",
+    ),
+    absent(
+        "rabbitmq_channel_messages_unroutable_dropped_total",
+        "routing results are tracked only for mandatory messages",
+    ),
     counter(
         "rabbitmq_channel_messages_unroutable_returned_total",
-        "conditional publishes that matched nobody",
+        "mandatory publishes that matched no queue or subscriber",
         |f| f.totals.rejected(ReasonLabel::Unmatched),
     ),
-    absent("rabbitmq_queue_messages_published_total", "messages are not counted queue by queue"),
+    absent("rabbitmq_queue_messages_published_total", "messages are not counted per queue"),
     counter(
         "rabbitmq_channel_messages_delivered_total",
-        "deliveries without acknowledgement",
+        "deliveries with automatic acknowledgement",
         |f| read(&f.totals.deliveries).saturating_sub(read(&f.totals.deliveries_manual_ack)),
     ),
-    counter("rabbitmq_channel_messages_delivered_ack_total", "deliveries to acknowledge", |f| {
-        read(&f.totals.deliveries_manual_ack)
-    }),
-    counter("rabbitmq_channel_messages_redelivered_total", "deliveries again", |f| {
+    counter(
+        "rabbitmq_channel_messages_delivered_ack_total",
+        "deliveries with manual acknowledgement",
+        |f| read(&f.totals.deliveries_manual_ack),
+    ),
+    counter("rabbitmq_channel_messages_redelivered_total", "redelivered messages", |f| {
         read(&f.totals.redeliveries)
     }),
     counter("rabbitmq_channel_messages_acked_total", "deliveries acknowledged", |f| {
         f.totals.settled(OutcomeLabel::Acknowledged)
     }),
-    counter("rabbitmq_channel_get_total", "messages pulled and settled at once", |f| {
-        read(&f.totals.pulled)
-    }),
-    counter("rabbitmq_channel_get_ack_total", "messages pulled, to acknowledge", |f| {
-        read(&f.totals.pulls_manual_ack)
-    }),
-    counter("rabbitmq_channel_get_empty_total", "pulls of empty queues", |f| {
+    counter(
+        "rabbitmq_channel_get_total",
+        "basic.get deliveries with automatic acknowledgement",
+        |f| read(&f.totals.pulled),
+    ),
+    counter(
+        "rabbitmq_channel_get_ack_total",
+        "basic.get deliveries with manual acknowledgement",
+        |f| read(&f.totals.pulls_manual_ack),
+    ),
+    counter("rabbitmq_channel_get_empty_total", "basic.get requests on an empty queue", |f| {
         read(&f.totals.empty_pulls)
     }),
     gauge("rabbitmq_resident_memory_limit_bytes", "the memory budget", |f| {
@@ -248,14 +266,12 @@ const RABBITMQ: &[Row] = &[
     }),
     gauge(
         "rabbitmq_disk_space_available_bytes",
-        "free space on the disk of the data folder",
+        "free space on the disk of the data directory",
         |f| f.services.monitor.disk().0,
     ),
-    gauge("rabbitmq_process_max_fds", "how many files may be open", |_| process::open_files_max()),
+    gauge("rabbitmq_process_max_fds", "the open file limit", |_| process::open_files_max()),
     gauge("rabbitmq_process_open_fds", "open files", |_| process::open_files()),
-    gauge("rabbitmq_process_max_tcp_sockets", "the same limit as for files", |_| {
-        process::open_files_max()
-    }),
+    gauge("rabbitmq_process_max_tcp_sockets", "the open file limit", |_| process::open_files_max()),
     gauge("rabbitmq_process_open_tcp_sockets", "connections of all protocols", |f| f.connections()),
 ];
 
@@ -274,7 +290,7 @@ fn each_lag(
     }
 }
 
-/// The highest value of each group.
+/// Emits the maximum value of each group.
 fn each_group(
     snapshot: &MetricsSnapshot<'_>,
     name: &str,
@@ -301,104 +317,134 @@ fn each_end(snapshot: &MetricsSnapshot<'_>, name: &str, page: &mut Page) {
     }
 }
 
-#[expect(clippy::cast_precision_loss, reason = "a board shows no more digits")]
+#[expect(clippy::cast_precision_loss, reason = "dashboards do not need more precision")]
 fn records(lag: &ConsumerLag) -> Option<f64> {
     Some(lag.records() as f64)
 }
 
-#[expect(clippy::cast_precision_loss, reason = "a board shows no more digits")]
+#[expect(clippy::cast_precision_loss, reason = "dashboards do not need more precision")]
 fn position(lag: &ConsumerLag) -> Option<f64> {
     Some(lag.position as f64)
 }
 
 const KAFKA_LAG: &[Row] = &[
-    samples("kafka_consumergroup_lag", "records before the 100 worst groups", |f, name, page| {
-        each_lag(f, name, page, ("consumergroup", records));
-    }),
-    samples("kafka_consumergroup_current_offset", "their positions", |f, name, page| {
-        each_lag(f, name, page, ("consumergroup", position));
-    }),
-    samples("kafka_topic_partition_current_offset", "the end of 300 partitions", each_end),
-    samples("kafka_topic_partitions", "partitions of their streams", |snapshot, name, page| {
-        let mut streams = std::collections::BTreeMap::new();
-        for ends in &snapshot.ends {
-            *streams.entry(&ends.stream).or_insert(0) += 1;
-        }
-        for (stream, partitions) in streams {
-            page.sample(name, &[("topic", &String::from_utf8_lossy(stream))], partitions);
-        }
-    }),
-    samples("kafka_consumergroup_group_lag", "records before the 100 worst", |f, name, page| {
-        each_lag(f, name, page, ("group", records));
-    }),
+    samples(
+        "kafka_consumergroup_lag",
+        "lag in records of the 100 group partitions with the highest lag",
+        |f, name, page| {
+            each_lag(f, name, page, ("consumergroup", records));
+        },
+    ),
+    samples(
+        "kafka_consumergroup_current_offset",
+        "committed offsets of those group partitions",
+        |f, name, page| {
+            each_lag(f, name, page, ("consumergroup", position));
+        },
+    ),
+    samples(
+        "kafka_topic_partition_current_offset",
+        "end offsets of up to 300 partitions",
+        each_end,
+    ),
+    samples(
+        "kafka_topic_partitions",
+        "partition counts of the streams of those partitions",
+        |snapshot, name, page| {
+            let mut streams = std::collections::BTreeMap::new();
+            for ends in &snapshot.ends {
+                *streams.entry(&ends.stream).or_insert(0) += 1;
+            }
+            for (stream, partitions) in streams {
+                page.sample(name, &[("topic", &String::from_utf8_lossy(stream))], partitions);
+            }
+        },
+    ),
+    samples(
+        "kafka_consumergroup_group_lag",
+        "lag in records of the 100 group partitions with the highest lag",
+        |f, name, page| {
+            each_lag(f, name, page, ("group", records));
+        },
+    ),
     samples(
         "kafka_consumergroup_group_lag_seconds",
-        "age of what they read next",
+        "age of the next unread record of those group partitions",
         |f, name, page| {
             each_lag(f, name, page, ("group", seconds_behind));
         },
     ),
-    samples("kafka_consumergroup_group_max_lag", "the highest of each group", |f, name, page| {
-        each_group(f, name, page, records);
-    }),
-    samples("kafka_consumergroup_group_max_lag_seconds", "the same in time", |f, name, page| {
-        each_group(f, name, page, seconds_behind);
-    }),
-    samples("kafka_consumergroup_group_offset", "their positions", |f, name, page| {
-        each_lag(f, name, page, ("group", position));
-    }),
-    samples("kafka_partition_latest_offset", "the end of 300 partitions", each_end),
+    samples(
+        "kafka_consumergroup_group_max_lag",
+        "maximum lag of each group in records",
+        |f, name, page| {
+            each_group(f, name, page, records);
+        },
+    ),
+    samples(
+        "kafka_consumergroup_group_max_lag_seconds",
+        "maximum lag of each group in seconds",
+        |f, name, page| {
+            each_group(f, name, page, seconds_behind);
+        },
+    ),
+    samples(
+        "kafka_consumergroup_group_offset",
+        "committed offsets of those group partitions",
+        |f, name, page| {
+            each_lag(f, name, page, ("group", position));
+        },
+    ),
+    samples("kafka_partition_latest_offset", "end offsets of up to 300 partitions", each_end),
     absent("jvm_*", NO_RUNTIME),
 ];
 
 const MOSQUITTO: &[Row] = &[
     gauge("broker_clients_connected", "open MQTT connections", |f| f.totals.open()),
-    gauge("broker_clients_active", "the same", |f| f.totals.open()),
+    gauge("broker_clients_active", "open MQTT connections", |f| f.totals.open()),
     gauge("broker_clients_disconnected", "sessions without a connection", |f| f.offline_sessions()),
-    gauge("broker_clients_inactive", "the same", |f| f.offline_sessions()),
+    gauge("broker_clients_inactive", "sessions without a connection", |f| f.offline_sessions()),
     gauge("broker_clients_total", "sessions", |f| f.all.stats.sessions.max(f.totals.open())),
-    absent(
-        "broker_clients_maximum",
-        "the most at a time, in `$SYS` alone: `max_over_time()` says the same",
-    ),
-    counter("broker_clients_expired", "sessions that nobody came back to in time", |f| {
-        f.all.stats.sessions_expired
-    }),
-    counter("broker_connections_socket_count", "MQTT connections taken in", |f| {
+    absent("broker_clients_maximum", "it is published only under `$SYS`; use `max_over_time()`"),
+    counter("broker_clients_expired", "sessions that expired", |f| f.all.stats.sessions_expired),
+    counter("broker_connections_socket_count", "MQTT connections accepted", |f| {
         read(&f.totals.connections_accepted)
     }),
-    counter("broker_messages_received", "messages from MQTT (PUBLISH alone)", |f| f.published()),
-    counter("broker_messages_sent", "deliveries to MQTT (PUBLISH alone)", |f| {
+    counter("broker_messages_received", "PUBLISH packets received", |f| f.published()),
+    counter("broker_messages_sent", "PUBLISH packets sent", |f| read(&f.totals.deliveries)),
+    counter("broker_publish_messages_received", "messages published over MQTT", |f| f.published()),
+    counter("broker_publish_messages_sent", "deliveries to MQTT clients", |f| {
         read(&f.totals.deliveries)
     }),
-    counter("broker_publish_messages_received", "messages from MQTT", |f| f.published()),
-    counter("broker_publish_messages_sent", "deliveries to MQTT", |f| read(&f.totals.deliveries)),
-    counter("broker_publish_messages_dropped", "deliveries dropped: a client reads slowly", |f| {
+    counter("broker_publish_messages_dropped", "deliveries dropped for slow consumers", |f| {
         read(&f.totals.dropped_deliveries)
     }),
-    absent("broker_publish_bytes_received", "payload is not counted by protocol"),
-    absent("broker_publish_bytes_sent", "payload is not counted by protocol"),
+    absent("broker_publish_bytes_received", "payload bytes are not counted per protocol"),
+    absent("broker_publish_bytes_sent", "payload bytes are not counted per protocol"),
     counter("broker_bytes_received", "bytes from MQTT clients", |f| read(&f.totals.received_bytes)),
     counter("broker_bytes_sent", "bytes to MQTT clients", |f| read(&f.totals.sent_bytes)),
-    gauge("broker_messages_stored", "last values, and messages in queues", |f| {
+    gauge("broker_messages_stored", "retained messages and messages in queues", |f| {
         f.all.stats.retained_messages + f.all.ready + f.all.pending
     }),
-    gauge("broker_store_messages_count", "the same", |f| {
+    gauge("broker_store_messages_count", "retained messages and messages in queues", |f| {
         f.all.stats.retained_messages + f.all.ready + f.all.pending
     }),
     absent("broker_store_messages_bytes", "see `robust_memory_used_bytes` and `robust_storage_*`"),
-    absent("broker_messages_inflight", "what waits is not counted by protocol"),
-    gauge("broker_retained_messages_count", "last values", |f| f.all.stats.retained_messages),
+    absent("broker_messages_inflight", "in-flight messages are not counted per protocol"),
+    gauge("broker_retained_messages_count", "retained messages", |f| f.all.stats.retained_messages),
     gauge("broker_subscriptions_count", "subscriptions of all protocols, and bindings", |f| {
         f.all.stats.subscriptions
     }),
-    absent("broker_shared_subscriptions_count", "they are among the subscriptions"),
+    absent(
+        "broker_shared_subscriptions_count",
+        "shared subscriptions are included in the subscription count",
+    ),
     gauge("broker_heap_current", "resident memory", |_| process::resident_bytes()),
-    gauge("broker_heap_maximum", "the most that it ever was", |_| process::peak_bytes()),
-    counter("broker_uptime", "seconds since the start", |f| f.uptime()),
+    gauge("broker_heap_maximum", "peak resident memory", |_| process::peak_bytes()),
+    counter("broker_uptime", "seconds since startup", |f| f.uptime()),
     absent(
         "broker_load_*",
-        "moving averages, in `$SYS` alone: `rate()` of the counter says the same",
+        "the moving averages are published only under `$SYS`; use `rate()` on the counter",
     ),
 ];
 
@@ -406,21 +452,21 @@ const EMQX: &[Row] = &[
     gauge("emqx_connections_count", "open MQTT connections", |f| f.totals.open()),
     gauge("emqx_live_connections_count", "open MQTT connections", |f| f.totals.open()),
     gauge("emqx_sessions_count", "sessions", |f| f.all.stats.sessions),
-    absent("emqx_topics_count", "nothing is kept for a subject that only passes through"),
+    absent("emqx_topics_count", "the server keeps no state per topic for routing"),
     gauge("emqx_suboptions_count", "subscriptions of all protocols, and bindings", |f| {
         f.all.stats.subscriptions
     }),
     gauge("emqx_cluster_nodes_running", "1", |_| 1),
     gauge("emqx_cluster_nodes_stopped", "0", |_| 0),
-    counter("emqx_client_connected", "MQTT connections taken in", |f| {
+    counter("emqx_client_connected", "MQTT connections accepted", |f| {
         read(&f.totals.connections_accepted)
     }),
-    counter("emqx_client_disconnected", "MQTT connections that ended", |f| f.closed()),
-    counter("emqx_client_subscribe", "subscriptions asked for", |f| read(&f.totals.subscribes)),
-    counter("emqx_client_unsubscribe", "subscriptions ended", |f| read(&f.totals.unsubscribes)),
+    counter("emqx_client_disconnected", "MQTT connections closed", |f| f.closed()),
+    counter("emqx_client_subscribe", "subscribe requests", |f| read(&f.totals.subscribes)),
+    counter("emqx_client_unsubscribe", "unsubscribe requests", |f| read(&f.totals.unsubscribes)),
     counter("emqx_client_authenticate", "logins", |f| f.logins()),
-    absent("emqx_client_auth_anonymous", "they are among the logins"),
-    counter("emqx_client_authorize", "messages from MQTT, and subscriptions asked for", |f| {
+    absent("emqx_client_auth_anonymous", "anonymous clients are included in the login count"),
+    counter("emqx_client_authorize", "MQTT publishes and subscribe requests", |f| {
         f.published() + read(&f.totals.subscribes)
     }),
     counter("emqx_packets_connect", "logins", |f| f.logins()),
@@ -428,40 +474,47 @@ const EMQX: &[Row] = &[
     counter("emqx_packets_connack_error", "logins that failed", |f| {
         f.totals.logins(LoginLabel::Rejected) + f.totals.logins(LoginLabel::Unavailable)
     }),
-    counter("emqx_packets_connack_auth_error", "logins refused", |f| {
+    counter("emqx_packets_connack_auth_error", "logins rejected", |f| {
         f.totals.logins(LoginLabel::Rejected)
     }),
-    counter("emqx_packets_disconnect_received", "connections that clients ended in order", |f| {
-        f.totals.closed(CloseLabel::Done)
+    counter(
+        "emqx_packets_disconnect_received",
+        "connections that clients closed gracefully",
+        |f| f.totals.closed(CloseLabel::Done),
+    ),
+    absent("emqx_packets_disconnect_sent", "see `robust_connections_closed_total`, by reason"),
+    counter("emqx_packets_publish_sent", "deliveries to MQTT clients", |f| {
+        read(&f.totals.deliveries)
     }),
-    absent("emqx_packets_disconnect_sent", "see `robust_connections_ended_total`, by reason"),
-    counter("emqx_packets_publish_sent", "deliveries to MQTT", |f| read(&f.totals.deliveries)),
-    counter("emqx_packets_publish_received", "messages from MQTT", |f| f.published()),
+    counter("emqx_packets_publish_received", "messages published over MQTT", |f| f.published()),
     counter("emqx_packets_publish_dropped", "deliveries dropped", |f| {
         read(&f.totals.dropped_deliveries)
     }),
-    counter("emqx_packets_publish_error", "requests refused", |f| f.rejected()),
-    counter("emqx_packets_publish_auth_error", "requests refused for a missing right", |f| {
+    counter("emqx_packets_publish_error", "requests rejected", |f| f.rejected()),
+    counter("emqx_packets_publish_auth_error", "requests rejected with permission denied", |f| {
         f.totals.rejected(ReasonLabel::PermissionDenied)
     }),
     counter("emqx_packets_subscribe_received", "subscriptions", |f| read(&f.totals.subscribes)),
     counter("emqx_packets_suback_sent", "subscriptions", |f| read(&f.totals.subscribes)),
-    absent("emqx_packets_subscribe_error", "they are among the refused requests"),
-    absent("emqx_packets_subscribe_auth_error", "they are among the refused requests"),
-    counter("emqx_packets_unsubscribe_received", "subscriptions ended", |f| {
+    absent("emqx_packets_subscribe_error", "these errors are included in the rejected requests"),
+    absent(
+        "emqx_packets_subscribe_auth_error",
+        "these errors are included in the rejected requests",
+    ),
+    counter("emqx_packets_unsubscribe_received", "unsubscribe requests", |f| {
         read(&f.totals.unsubscribes)
     }),
-    absent("emqx_packets_unsubscribe_error", "they are among the refused requests"),
-    counter("emqx_messages_received", "messages from MQTT", |f| f.published()),
-    counter("emqx_messages_sent", "deliveries to MQTT", |f| read(&f.totals.deliveries)),
+    absent("emqx_packets_unsubscribe_error", "these errors are included in the rejected requests"),
+    counter("emqx_messages_received", "messages published over MQTT", |f| f.published()),
+    counter("emqx_messages_sent", "deliveries to MQTT clients", |f| read(&f.totals.deliveries)),
     counter("emqx_messages_dropped", "deliveries dropped", |f| read(&f.totals.dropped_deliveries)),
-    counter("emqx_messages_qos0_received", "messages from MQTT with QoS 0", |f| {
+    counter("emqx_messages_qos0_received", "messages published over MQTT with QoS 0", |f| {
         f.totals.published(GuaranteeLabel::AtMostOnce)
     }),
-    counter("emqx_messages_qos1_received", "the same with QoS 1", |f| {
+    counter("emqx_messages_qos1_received", "messages published over MQTT with QoS 1", |f| {
         f.totals.published(GuaranteeLabel::AtLeastOnce)
     }),
-    counter("emqx_messages_qos2_received", "the same with QoS 2", |f| {
+    counter("emqx_messages_qos2_received", "messages published over MQTT with QoS 2", |f| {
         f.totals.published(GuaranteeLabel::ExactlyOnce)
     }),
     counter("emqx_bytes_received", "bytes from MQTT clients", |f| read(&f.totals.received_bytes)),
@@ -469,8 +522,8 @@ const EMQX: &[Row] = &[
     gauge("emqx_vm_used_memory", "resident memory", |_| process::resident_bytes()),
     absent("emqx_vm_process_messages_in_queues", NO_RUNTIME),
     absent("erlang_*", NO_RUNTIME),
-    absent("node_*", "of the machine: its own exporter tells"),
-    gauge("process_max_fds", "how many files may be open", |_| process::open_files_max()),
+    absent("node_*", "use the Prometheus node exporter for host metrics"),
+    gauge("process_max_fds", "the open file limit", |_| process::open_files_max()),
     gauge("process_open_fds", "open files", |_| process::open_files()),
 ];
 
@@ -496,7 +549,7 @@ pub(super) fn page(status: &ServerStatus, system: &str) -> Option<String> {
     Some(page.into_text())
 }
 
-/// What mosquitto says of itself under `$SYS`, and its exporter under the same names.
+/// The `$SYS` topics of Mosquitto, from which its exporter derives the metric names.
 pub(super) const SYS_TOPICS: &[&str] = &[
     "$SYS/broker/clients/connected",
     "$SYS/broker/clients/active",
@@ -520,7 +573,7 @@ pub(super) const SYS_TOPICS: &[&str] = &[
     "$SYS/broker/heap/maximum",
 ];
 
-/// The number of a `$SYS` topic.
+/// Returns the function that reads the value of a `$SYS` topic.
 fn sys_row(topic: &str) -> Option<fn(&MetricsSnapshot<'_>) -> u64> {
     let name = topic.strip_prefix("$SYS/")?.replace(['/', ' '], "_");
     match MOSQUITTO.iter().find(|row| row.name == name)?.mapping {
@@ -529,7 +582,7 @@ fn sys_row(topic: &str) -> Option<fn(&MetricsSnapshot<'_>) -> u64> {
     }
 }
 
-/// The `$SYS` topics with their numbers.
+/// Returns the `$SYS` topics with their current values.
 pub(super) fn sys_topics(status: &ServerStatus, services: &Services) -> Vec<(&'static str, u64)> {
     let system = SYSTEMS.iter().find(|system| system.name == "mosquitto");
     let Some(snapshot) = system.and_then(|system| MetricsSnapshot::new(status, services, system))
@@ -539,7 +592,7 @@ pub(super) fn sys_topics(status: &ServerStatus, services: &Services) -> Vec<(&'s
     SYS_TOPICS.iter().filter_map(|topic| Some((*topic, sys_row(topic)?(&snapshot)))).collect()
 }
 
-/// What is said to someone who asks for a system that is not there.
+/// Returns the error message for an unknown `?compat=` value.
 pub(super) fn unknown(system: &str) -> String {
     let known: Vec<_> = SYSTEMS.iter().map(|system| system.name).collect();
     format!("compat={system}: expected one of {}", known.join(", "))
@@ -551,19 +604,21 @@ mod tests {
 
     use super::*;
 
-    /// The reference page.
+    /// Generates the reference page.
     fn markdown() -> String {
         let mut page = String::from(
-            "# Metrics for boards of other systems\n\n`GET /metrics?compat=SYSTEM` answers with the \
-             names that boards made for another system ask for. What has no\ncounterpart says why. \
-             Generated from `crates/server/src/http/compat.rs`.\n",
+            "# Metrics for dashboards of other systems\n\n`GET /metrics?compat=SYSTEM` \
+                 returns metrics under the names that the dashboards of another system \
+                 query.\nA counter whose name does not end in `_total` has the type \
+                 `untyped`.\n\n<!-- Generated from crates/server/src/http/metrics/compat.rs by \
+                 a test with UPDATE_DOCS=1. -->\n",
         );
         for System { name, dashboards, rows, .. } in SYSTEMS {
             // Writing to a string does not fail.
             let _ =
                 write!(page, "\n## {name}\n\nFor {dashboards}.\n\n| name | here |\n|---|---|\n");
             for Row { name, description, mapping } in *rows {
-                let missing = if let Mapping::Absent = mapping { "not there: " } else { "" };
+                let missing = if let Mapping::Absent = mapping { "not available: " } else { "" };
                 let _ = writeln!(page, "| `{name}` | {missing}{description} |");
             }
         }
@@ -571,7 +626,7 @@ mod tests {
     }
 
     #[test]
-    fn each_name_that_a_board_asks_for_is_known() {
+    fn every_dashboard_metric_has_a_row() {
         let dashboards = [
             ("rabbitmq", include_str!("../../testdata/boards/rabbitmq.txt")),
             ("kafka-lag", include_str!("../../testdata/boards/kafka-lag.txt")),
@@ -593,17 +648,17 @@ mod tests {
     }
 
     #[test]
-    fn each_sys_topic_has_its_number() {
+    fn every_sys_topic_has_a_value() {
         for topic in SYS_TOPICS {
             assert!(sys_row(topic).is_some(), "{topic}");
         }
     }
 
     #[test]
-    fn the_reference_page_is_the_table() {
+    fn compat_reference_is_up_to_date() {
         let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/metrics-compat.md");
         if std::env::var_os("UPDATE_DOCS").is_some() {
-            std::fs::write(path, markdown()).expect("the folder exists");
+            std::fs::write(path, markdown()).expect("the directory exists");
         }
         let page = std::fs::read_to_string(path).expect("the page is checked in");
         assert_eq!(page, markdown(), "run the test with UPDATE_DOCS=1");

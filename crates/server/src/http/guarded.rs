@@ -1,9 +1,9 @@
-//! A listener whose connections are few, and whose requests are small and quick.
+//! An HTTP listener that limits the number of connections and the size and duration of requests.
 //!
-//! Since its last answer a peer may send so many bytes and take so long; then the connection ends.
-//! When all places are taken, the peer that has most of them gives one up for whoever comes: nobody
-//! alone keeps the others out. A request that is being answered goes on if the newcomer is of the same
-//! peer, who would only ask again.
+//! A connection is closed if it exceeds the byte or time limit since its last response. When all
+//! slots are in use, the peer with the most connections loses one to the new connection, so that
+//! one peer cannot lock out others. A request in progress is never evicted for a connection of the
+//! same peer, which would only retry it.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -24,16 +24,17 @@ use tokio::time::{Instant, Sleep};
 use super::stream::HttpStream;
 use crate::tls::CertificateStore;
 
-/// Most connections to one address.
+/// Maximum number of connections per listen address.
 const CONNECTIONS: usize = 64;
 
-/// Most bytes of one request: line, headers and body. A message of the usual limit fits as base64.
+/// Maximum size of a request, including headers. A message of the default maximum size fits as
+/// base64.
 const REQUEST_BYTES: usize = 2 * 1024 * 1024;
 
-/// The longest time between two answers.
+/// Maximum time between two responses.
 const REQUEST_TIME: Duration = Duration::from_secs(30);
 
-/// How long to wait after the system refused to give a connection.
+/// Delay after a failed `accept`.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// A listener with limits.
@@ -44,7 +45,7 @@ pub(super) struct LimitedListener {
     slots: Arc<ConnectionSlots>,
 }
 
-/// The connections that there are.
+/// The slots of the open connections.
 #[derive(Debug, Default)]
 struct ConnectionSlots(Mutex<SlotTable>);
 
@@ -57,11 +58,11 @@ struct SlotTable {
 #[derive(Debug)]
 struct Slot<Socket = std::net::TcpStream> {
     peer: IpAddr,
-    /// When it was last answered, or came.
+    /// The time of the last response, or of the connect.
     last_response: Instant,
-    /// Something was asked since.
+    /// Whether request bytes have arrived since then.
     is_busy: bool,
-    /// The connection's socket, to end it from here.
+    /// A duplicate of the socket, with which the connection is evicted.
     socket: Socket,
 }
 
@@ -70,7 +71,8 @@ impl ConnectionSlots {
         self.0.lock().expect("no panic under this lock")
     }
 
-    /// A place for a connection, if need be another one's; an error if all are needed more.
+    /// Acquires a slot, evicting another connection if necessary. Fails if no connection can be
+    /// evicted.
     fn acquire(self: &Arc<Self>, stream: &TcpStream, peer: IpAddr) -> io::Result<SlotPermit> {
         let socket = stream.as_fd().try_clone_to_owned()?.into();
         let mut table = self.lock();
@@ -78,9 +80,9 @@ impl ConnectionSlots {
             let slot = eviction_candidate(&table.by_number, peer)
                 .and_then(|number| table.by_number.remove(&number))
                 .ok_or_else(|| {
-                    io::Error::other("all connections of this peer are being answered")
+                    io::Error::other("all connections of this peer have requests in progress")
                 })?;
-            // Where that fails the connection has ended.
+            // Shutdown fails only if the connection is already closed.
             let _ = slot.socket.shutdown(Shutdown::Both);
         }
         let number = table.next;
@@ -91,8 +93,8 @@ impl ConnectionSlots {
     }
 }
 
-/// The connection that is ended for one of `newcomer`: of the peer that has most, one that asks nothing
-/// if there is one, and the one that was not answered for longest.
+/// Selects the connection to evict for `newcomer`: one of the peer with the most connections,
+/// preferably idle, with the oldest last response.
 fn eviction_candidate<T>(slots: &BTreeMap<u64, Slot<T>>, newcomer: IpAddr) -> Option<u64> {
     let of = |peer| slots.values().filter(|slot| slot.peer == peer).count();
     let (number, candidate) = slots
@@ -101,7 +103,7 @@ fn eviction_candidate<T>(slots: &BTreeMap<u64, Slot<T>>, newcomer: IpAddr) -> Op
     (!candidate.is_busy || candidate.peer != newcomer).then_some(*number)
 }
 
-/// The place of one connection, free again when this is dropped.
+/// The slot of one connection, which is released on drop.
 struct SlotPermit {
     number: u64,
     slots: Arc<ConnectionSlots>,
@@ -146,10 +148,10 @@ impl Listener for LimitedListener {
                         let stream = HttpStream::new(stream, self.certificates.as_ref());
                         return (LimitedStream::new(stream, permit), peer);
                     }
-                    Err(error) => tracing::debug!(%error, "HTTP cannot keep a connection"),
+                    Err(error) => tracing::debug!(%error, "rejected HTTP connection"),
                 },
                 Err(error) => {
-                    tracing::debug!(%error, "HTTP cannot take a connection");
+                    tracing::debug!(%error, "failed to accept HTTP connection; retrying");
                     tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                 }
             }
@@ -161,7 +163,7 @@ impl Listener for LimitedListener {
     }
 }
 
-/// Where a request comes from.
+/// The peer of a request.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Peer {
     pub(super) address: SocketAddr,
@@ -175,7 +177,7 @@ impl Connected<IncomingStream<'_, LimitedListener>> for Peer {
     }
 }
 
-/// A connection with limits.
+/// A connection that enforces the byte and time limits.
 pub(super) struct LimitedStream {
     stream: HttpStream,
     deadline: Pin<Box<Sleep>>,
@@ -197,7 +199,7 @@ impl AsyncRead for LimitedStream {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         if self.request_bytes > REQUEST_BYTES {
-            return Poll::Ready(Err(io::Error::other("the request is too long")));
+            return Poll::Ready(Err(io::Error::other("the request is too large")));
         }
         let before = buffer.filled().len();
         let outcome = Pin::new(&mut self.stream).poll_read(context, buffer);
@@ -248,7 +250,7 @@ mod tests {
         text.parse().expect("an address")
     }
 
-    /// Peer, seconds until the last answer, whether it asks something.
+    /// Builds slots from the peer, the second of the last response and the busy flag.
     fn slots(all: &[(&str, u64, bool)]) -> BTreeMap<u64, Slot<()>> {
         let began = Instant::now();
         let slot = |&(peer, seconds, is_busy): &(&str, _, _)| Slot {
@@ -261,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn who_has_most_connections_gives_up_the_one_that_is_silent_for_longest() {
+    fn eviction_selects_longest_idle_connection_of_largest_peer() {
         let (probe, browser) = (("10.0.0.1", 0, false), "10.0.0.2");
         let newcomer = address("10.0.0.3");
         assert_eq!(eviction_candidate(&slots(&[probe, (browser, 5, false)]), newcomer), Some(0));
@@ -271,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_cuts_own_requests_short() {
+    fn eviction_spares_busy_connections_of_same_peer() {
         let (probe, proxy) = (("10.0.0.1", 0, true), "10.0.0.2");
         let busy = slots(&[probe, (proxy, 5, true), (proxy, 3, true)]);
         assert_eq!(eviction_candidate(&busy, address(proxy)), None);

@@ -1,9 +1,9 @@
-//! Health: `live` says that the server gets on, `ready` that clients are served, `startup` that it
-//! has come up.
+//! Health probes. `live` reports that the server makes progress, `ready` that it serves clients,
+//! and `startup` that it has started.
 //!
-//! Whoever restarts a server that is not live does right: a worker or the lane hangs. A full disk
-//! or memory is no reason for that, nor is a failed sync: what was stored is still read, and
-//! whether a restart helps is for a person to say. They show in `ready` and as alarms.
+//! Liveness fails only if an I/O worker or the WAL writer is stalled, which a restart fixes. A full
+//! disk, exhausted memory or a failed fsync does not fail it: stored data is still readable, and an
+//! operator should decide about a restart. Those conditions fail readiness and raise alarms.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -16,9 +16,9 @@ use serde_json::json;
 
 use super::ServerStatus;
 
-/// A worker that has not looked at its sockets for so long hangs.
+/// A worker that has not polled its sockets for this long is stalled.
 const WORKER_STALL_MAX: Duration = Duration::from_secs(30);
-/// A lane that has something to write and has finished nothing for so long hangs.
+/// Storage that has pending writes and has committed none for this long is stalled.
 const STORAGE_STALL_MAX: Duration = Duration::from_secs(120);
 
 pub(super) async fn live(State(status): State<Arc<ServerStatus>>) -> Response {
@@ -29,7 +29,7 @@ pub(super) async fn live(State(status): State<Arc<ServerStatus>>) -> Response {
 }
 
 impl ServerStatus {
-    /// What of the server does not get on, if anything.
+    /// Describes the stalled component, or returns `None` if all make progress.
     pub fn stall_reason(&self) -> Option<String> {
         let services = self.services.get()?;
         stall_reason(services.counters.longest_stall(Instant::now()), services.monitor.stalled())
@@ -38,17 +38,17 @@ impl ServerStatus {
 
 fn stall_reason(worker_stall: Duration, storage_stall: Duration) -> Option<String> {
     if worker_stall > WORKER_STALL_MAX {
-        return Some(format!("an I/O worker has hung for {} s", worker_stall.as_secs()));
+        return Some(format!("an I/O worker has been stalled for {} s", worker_stall.as_secs()));
     }
     (storage_stall > STORAGE_STALL_MAX)
-        .then(|| format!("storage has finished nothing for {} s", storage_stall.as_secs()))
+        .then(|| format!("storage has committed no write for {} s", storage_stall.as_secs()))
 }
 
 pub(super) async fn ready(State(status): State<Arc<ServerStatus>>) -> Response {
     match status.readiness() {
         Ok(()) => Json(json!({ "status": "ready" })).into_response(),
-        // Reading and acknowledging go on; only what adds to what is kept is refused.
-        Err(reason) if status.is_serving() => unavailable("publishing is refused", reason),
+        // Consumers can still read and acknowledge.
+        Err(reason) if status.is_serving() => unavailable("publishing blocked", reason),
         Err(reason) => unavailable("not ready", reason),
     }
 }
@@ -70,13 +70,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_worker_hangs_after_half_a_minute_and_storage_after_two() {
+    fn stall_is_reported_after_worker_and_storage_limits() {
         let reason = |worker_stall, storage_stall| {
             stall_reason(Duration::from_secs(worker_stall), Duration::from_secs(storage_stall))
                 .unwrap_or_default()
         };
         assert_eq!(reason(30, 120), "");
-        assert_eq!(reason(31, 0), "an I/O worker has hung for 31 s");
-        assert_eq!(reason(0, 121), "storage has finished nothing for 121 s");
+        assert_eq!(reason(31, 0), "an I/O worker has been stalled for 31 s");
+        assert_eq!(reason(0, 121), "storage has committed no write for 121 s");
     }
 }

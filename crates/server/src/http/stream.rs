@@ -1,4 +1,4 @@
-//! A connection to the HTTP port, encrypted or not.
+//! An HTTP connection with or without TLS.
 
 use std::io;
 use std::pin::Pin;
@@ -12,13 +12,13 @@ use tokio_rustls::{Accept, TlsAcceptor};
 
 use crate::tls::CertificateStore;
 
-/// The bytes of a connection. A handshake is made by the first one who reads or writes, so that no
-/// client waits for another one's.
+/// The byte stream of a connection. The TLS handshake runs on the first read or write, so that it
+/// does not block the accept loop.
 pub(super) enum HttpStream {
     Plain(TcpStream),
     Handshake(Box<Accept<TcpStream>>),
     Tls(Box<TlsStream<TcpStream>>),
-    /// There was no agreement.
+    /// The TLS handshake failed.
     Failed,
 }
 
@@ -32,12 +32,12 @@ impl HttpStream {
         }
     }
 
-    /// Whether nobody on the way can read what is sent.
+    /// Returns `true` if the connection uses TLS.
     pub(super) fn is_encrypted(&self) -> bool {
         !matches!(self, Self::Plain(_))
     }
 
-    /// Goes on with the handshake, if there is one.
+    /// Drives the TLS handshake, if one is in progress.
     fn poll_handshake(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         if let Self::Handshake(accept) = self {
             let outcome = ready!(Pin::new(accept.as_mut()).poll(context));

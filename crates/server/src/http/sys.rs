@@ -1,7 +1,7 @@
-//! The `$SYS` topics: the server's numbers as messages, as mosquitto names them.
+//! Publishes server statistics on the `$SYS` topics, with Mosquitto's names.
 //!
-//! They are live messages, sent every now and then, and new subscriptions begin with the last ones:
-//! nothing of them is stored, and while nobody listens each costs a look at the router.
+//! The messages are not stored. The latest value of each topic is kept in memory for new
+//! subscriptions. Without subscribers, each message costs one route lookup.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +15,8 @@ use security::Identity;
 use super::{ServerStatus, Services, compat};
 use crate::protocols;
 
-/// Counters whose pace is told as well: below `$SYS/broker`, and below `$SYS/broker/load`.
+/// The counters that have load averages: the topic below `$SYS/broker`, and the name below
+/// `$SYS/broker/load`.
 const LOADS: [(&str, &str); 8] = [
     ("connections/socket/count", "sockets"),
     ("messages/received", "messages/received"),
@@ -27,10 +28,10 @@ const LOADS: [(&str, &str); 8] = [
     ("bytes/sent", "bytes/sent"),
 ];
 
-/// Minutes over which it is averaged.
+/// The periods of the load averages in minutes.
 const MINUTES: [u8; 3] = [1, 5, 15];
 
-/// By how much a counter grows in a minute, on average over each of [`MINUTES`].
+/// Exponential moving averages of a counter's increase per minute, one for each of [`MINUTES`].
 #[derive(Debug, Default)]
 struct LoadAverage {
     last: u64,
@@ -38,8 +39,8 @@ struct LoadAverage {
 }
 
 impl LoadAverage {
-    /// The counter stands there, so long after the last time.
-    #[expect(clippy::cast_precision_loss, reason = "nobody counts so finely")]
+    /// Updates the averages with the counter's value, `since` after the previous update.
+    #[expect(clippy::cast_precision_loss, reason = "averages do not need more precision")]
     fn update(&mut self, count: u64, since: Duration) {
         let minutes = since.as_secs_f64() / 60.0;
         let now = count.saturating_sub(self.last) as f64 / minutes;
@@ -50,13 +51,13 @@ impl LoadAverage {
     }
 }
 
-/// Who publishes them: nobody who could be anybody else.
+/// Returns the identity that publishes the topics. No client can authenticate as it.
 fn server_identity() -> Identity {
     let grant = "allow publish subject $SYS/**".parse().expect("a valid grant");
     Identity { grants: vec![grant].into(), ..Identity::anonymous() }
 }
 
-/// Publishes them for ever.
+/// Publishes the topics at an interval until the process exits.
 pub(super) async fn publish(status: Arc<ServerStatus>, every: Duration) {
     let Some(services) = status.services.get() else { return };
     let Some(client) = services.local_clients.connect(PeerInfo::default(), server_identity())
@@ -78,7 +79,7 @@ pub(super) async fn publish(status: Arc<ServerStatus>, every: Duration) {
     }
 }
 
-/// The number of this name below `$SYS/broker`.
+/// Returns the value of the topic with this name below `$SYS/broker`.
 fn find(numbers: &[(&'static str, u64)], name: &str) -> Option<u64> {
     let is_it = |topic: &str| topic.strip_prefix("$SYS/broker/") == Some(name);
     numbers.iter().find(|(topic, _)| is_it(topic)).map(|(_, number)| *number)
@@ -120,7 +121,7 @@ async fn publish_value(client: &driver::LocalClient, topic: &str, value: String)
     let present = Message::new(to.clone(), record.clone(), None);
     client.with_handle(|handle, conn| handle.set_volatile_retained(conn, present));
     let publish = Publish::new(to, record);
-    // Where it is refused there is nobody to tell; the next one comes soon.
+    // A rejected publish is ignored, because the next interval replaces it.
     let _ = client.request(Request::Publish(publish)).await;
 }
 
@@ -129,7 +130,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_steady_pace_is_told_after_a_while_and_sooner_by_the_shorter_averages() {
+    fn shorter_load_average_converges_faster() {
         let (mut average, every) = (LoadAverage::default(), Duration::from_secs(10));
         for tick in 1..=6 {
             average.update(tick * 100, every);
@@ -140,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn each_load_has_its_counter() {
+    fn every_load_topic_has_a_counter() {
         let mut averages = Default::default();
         let numbers: Vec<_> = compat::SYS_TOPICS.iter().map(|topic| (*topic, 6)).collect();
         let loads = loads(&numbers, &mut averages, Duration::from_secs(60));

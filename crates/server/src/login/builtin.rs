@@ -1,4 +1,4 @@
-//! Users of the policy: passwords, tokens, nkeys and SCRAM.
+//! Authenticates built-in users by password, token, nkey or SCRAM.
 
 use std::collections::HashMap;
 use std::hint::black_box;
@@ -19,21 +19,21 @@ use super::pace::{FailureLimiter, network};
 use super::proofs::{CredentialCache, CredentialDigest};
 use super::{AuthAttempt, NextStage, unix_ms};
 
-/// SCRAM exchanges that wait for their client.
+/// Maximum number of SCRAM exchanges that wait for the client's final message.
 const EXCHANGES: usize = 16_384;
-/// How long they do.
+/// Time after which a waiting SCRAM exchange can be discarded.
 const EXCHANGE_TIME: Duration = Duration::from_secs(30);
 
-/// Characters of a password that the server makes up: 5 bits each, none like another.
+/// The characters of a generated password: 5 bits each, without look-alikes.
 const ALPHABET: &[u8; 32] = b"abcdefghijkmnpqrstuvwxyz23456789";
 const PASSWORD_LENGTH: usize = 24;
 
-/// Looks at the users of the policy.
+/// The authenticator for the users of the access policy.
 pub(super) struct BuiltinAuthenticator {
-    /// For SCRAM's answers to names that nobody has; the same after a restart.
+    /// Derives SCRAM challenges for unknown users. It is stable across restarts.
     secret: Bytes,
     cache: CredentialCache,
-    /// Failures by address with name, and by address.
+    /// Failure limits per address and name, and per address.
     names: FailureLimiter<CredentialDigest>,
     addresses: FailureLimiter<IpAddr>,
     exchanges: Mutex<HashMap<ConnId, (ScramServer, Instant)>>,
@@ -52,7 +52,7 @@ impl BuiltinAuthenticator {
         })
     }
 
-    /// Who the visitor is; `None` if others may know it.
+    /// Authenticates a built-in user. Returns `None` if another backend may know the user.
     pub(super) fn check(&self, attempt: &AuthAttempt) -> Option<Result<AuthResult, NextStage>> {
         match &attempt.credentials {
             Credentials::Password { user, password } => self.password(attempt, user, &password.0),
@@ -78,7 +78,7 @@ impl BuiltinAuthenticator {
         }
     }
 
-    /// The connection is gone.
+    /// Discards the SCRAM exchange of a closed connection.
     pub(super) fn on_disconnect(&self, conn: ConnId) {
         self.exchanges.lock().expect("no panic under this lock").remove(&conn);
     }
@@ -101,8 +101,8 @@ impl BuiltinAuthenticator {
         Some(self.verify_password(attempt, (name, password), &user.encode(), check, accept))
     }
 
-    /// What comes of a right password: one that was right lately while the same was `stored`, or
-    /// that the slow check finds right.
+    /// Verifies a password and returns the result of `accept` on success. The slow `check` is
+    /// skipped if the same password was recently verified against the same `stored` credentials.
     pub(super) fn verify_password(
         &self,
         attempt: &AuthAttempt,
@@ -129,7 +129,8 @@ impl BuiltinAuthenticator {
         Ok(accept())
     }
 
-    /// Nobody knows the visitor: a password takes the same way as a wrong one of a user.
+    /// Rejects an unknown user. A password takes the same path and time as the wrong password of a
+    /// known user.
     pub(super) fn reject_unknown_user(
         &self,
         attempt: &AuthAttempt,
@@ -142,17 +143,18 @@ impl BuiltinAuthenticator {
         self.verify_password(attempt, (user, &password.0), &[], check, || AuthResult::Failure(None))
     }
 
-    /// What the visitor presents is wrong.
+    /// Counts a failure and rejects the attempt.
     pub(super) fn reject(&self, attempt: &AuthAttempt) -> AuthResult {
         self.reject_as(attempt, presented(&attempt.credentials))
     }
 
-    /// Whether there were too many failures from where the visitor is.
+    /// Returns `true` if the attempt's address has failed too often.
     pub(super) fn is_throttled(&self, attempt: &AuthAttempt) -> bool {
         self.is_throttled_as(attempt, presented(&attempt.credentials))
     }
 
-    /// The user proved by something that costs no hash.
+    /// Accepts a user whose credential needs no slow hash, unless the user is disabled or
+    /// throttled.
     fn accept(
         &self,
         attempt: &AuthAttempt,
@@ -169,8 +171,8 @@ impl BuiltinAuthenticator {
         AuthResult::Success(identity_of(user, Some(proof)), Bytes::new())
     }
 
-    /// Whether this is the password of whoever has these credentials. What is wrong takes as long
-    /// for nobody's.
+    /// Returns `true` if the password matches the credentials. Missing credentials are replaced by
+    /// dummies, so that a mismatch always takes the same time.
     fn is_password(&self, own: &[Credential], password: &[u8]) -> bool {
         self.dummy_credentials().iter().any(|dummy| {
             let kind = std::mem::discriminant(dummy);
@@ -184,7 +186,7 @@ impl BuiltinAuthenticator {
         })
     }
 
-    /// What a user has who is not there: an argon2 hash and SCRAM's keys.
+    /// Returns the Argon2 hash and SCRAM keys that stand in for missing credentials.
     fn dummy_credentials(&self) -> &[Credential; 2] {
         self.dummy_credentials.get_or_init(|| {
             let salt = [0; SALT_BYTES];
@@ -255,18 +257,18 @@ impl BuiltinAuthenticator {
         AuthResult::Failure(known.map(|user| user.name.clone()))
     }
 
-    /// A name tried from an address, in few bytes.
+    /// Returns a fixed-size key for a name tried from a network.
     fn pair(&self, network: IpAddr, name: &[u8]) -> CredentialDigest {
         self.cache.digest(&[network.to_string().as_bytes(), name])
     }
 }
 
-/// The user's token that this is, if it holds.
+/// Returns the user's unexpired token credential that matches `token`.
 fn token_of<'a>(user: &'a User, token: &[u8]) -> Option<&'a Credential> {
     user.credentials.iter().find(|credential| credential.is_token(token, unix_ms()))
 }
 
-/// The user, within the scope and time of the token that it came with.
+/// Returns the user's identity, restricted to the scope and lifetime of the token, if one was used.
 fn identity_of(user: &User, proof: Option<&Credential>) -> Identity {
     let expires_ms = match proof {
         Some(Credential::Token { expires_ms, .. }) => *expires_ms,
@@ -281,7 +283,7 @@ fn identity_of(user: &User, proof: Option<&Credential>) -> Identity {
     }
 }
 
-/// What failures are counted by, besides the address.
+/// Returns the name by which failures are counted, in addition to the address.
 fn presented(credentials: &Credentials) -> &[u8] {
     match credentials {
         Credentials::Password { user, .. } => user,
@@ -291,20 +293,20 @@ fn presented(credentials: &Credentials) -> &[u8] {
     }
 }
 
-/// What is kept of a password: a hash that is slow to guess from, and the keys of SCRAM's
+/// Derives the stored credentials of a password: an Argon2 hash and the keys of both SCRAM
 /// mechanisms.
 ///
 /// # Errors
 ///
-/// [`CredentialError`] for what can be no password.
+/// Returns [`CredentialError`] if the password is invalid.
 ///
 /// # Panics
 ///
-/// When the operating system has no randomness.
+/// Panics if the operating system provides no random bytes.
 pub fn credentials_of(password: &str) -> Result<Vec<Credential>, CredentialError> {
     let salt = || {
         let mut salt = [0; SALT_BYTES];
-        getrandom::fill(&mut salt).expect("the system gives randomness");
+        getrandom::fill(&mut salt).expect("the operating system provides random bytes");
         salt
     };
     let scram = |mechanism| Credential::scram(mechanism, password, &salt(), SCRAM_ITERATIONS);
@@ -315,11 +317,11 @@ pub fn credentials_of(password: &str) -> Result<Vec<Credential>, CredentialError
     ])
 }
 
-/// A password that nobody can guess: 24 characters, 120 bits.
+/// Generates a password of 24 characters (120 bits).
 ///
 /// # Errors
 ///
-/// When the operating system has no randomness.
+/// Fails if the operating system provides no random bytes.
 pub fn random_password() -> io::Result<String> {
     let mut random = [0; PASSWORD_LENGTH];
     getrandom::fill(&mut random).map_err(io::Error::other)?;
@@ -356,7 +358,7 @@ mod tests {
         Credentials::Password { user: user.into(), password: Secret(password.into()) }
     }
 
-    /// The answer where nobody else is asked.
+    /// Returns the result when no other backend is configured.
     fn decide(builtin: &BuiltinAuthenticator, attempt: &AuthAttempt) -> AuthResult {
         let known = builtin.check(attempt);
         known.unwrap_or_else(|| builtin.reject_unknown_user(attempt)).unwrap()
@@ -380,7 +382,7 @@ mod tests {
     }
 
     #[test]
-    fn a_password_or_a_token_lets_its_user_in_and_nobody_else() {
+    fn password_or_token_authenticates_only_its_user() {
         let (builtin, policy) = (builtin(), policy());
         let check = |credentials| decide(&builtin, &attempt(credentials, &policy));
         assert_accepted(&check(password("ada", "secret")), "ada");
@@ -395,7 +397,7 @@ mod tests {
     }
 
     #[test]
-    fn who_has_only_tokens_here_may_be_known_elsewhere() {
+    fn user_with_only_tokens_falls_through_to_other_backends() {
         let mut policy = Policy::default();
         let token = Credential::token("laptop", b"token", None);
         let nkey = Credential::nkey(&KeyPair::new_user().public_key()).unwrap();
@@ -407,12 +409,12 @@ mod tests {
             known.map(Result::unwrap)
         };
         assert_accepted(&check(password("ada", "token")).unwrap(), "ada");
-        assert!(check(password("ada", "that of the directory")).is_none());
-        assert_rejected(&check(password("bob", "that of the directory")).unwrap());
+        assert!(check(password("ada", "an LDAP password")).is_none());
+        assert_rejected(&check(password("bob", "an LDAP password")).unwrap());
     }
 
     #[test]
-    fn an_nkey_lets_in_whoever_signs_with_its_seed() {
+    fn nkey_requires_signature_of_its_seed() {
         let (ada, bob) = (KeyPair::new_user(), KeyPair::new_user());
         let mut policy = Policy::default();
         let credentials = vec![Credential::nkey(&ada.public_key()).unwrap()];
@@ -430,8 +432,8 @@ mod tests {
     }
 
     #[test]
-    fn too_many_failures_of_a_name_wait_while_who_was_in_comes_back() {
-        // However slow the machine is, nothing is forgiven meanwhile.
+    fn repeated_failures_are_throttled_but_cached_password_is_accepted() {
+        // The long interval keeps failures from expiring on a slow machine.
         let names = FailureLimiter::new(10, Duration::from_secs(600));
         let (builtin, policy) = (BuiltinAuthenticator { names, ..builtin() }, policy());
         let check = |credentials| decide(&builtin, &attempt(credentials, &policy));
@@ -445,11 +447,14 @@ mod tests {
         let credentials = credentials_of("other").unwrap();
         changed.put_user(User { credentials, ..User::new("ada") }).unwrap();
         let outcome = decide(&builtin, &attempt(password("ada", "secret"), &changed));
-        assert!(matches!(outcome, AuthResult::Unavailable), "a changed password is proven anew");
+        assert!(
+            matches!(outcome, AuthResult::Unavailable),
+            "a changed password is not served from the cache"
+        );
     }
 
     #[test]
-    fn a_wrong_name_waits_for_a_hash_like_a_wrong_password() {
+    fn unknown_user_needs_hash_like_wrong_password() {
         let (builtin, policy) = (builtin(), policy());
         let check_without_hash = |credentials| {
             let attempt = AuthAttempt { can_hash: false, ..attempt(credentials, &policy) };
@@ -468,7 +473,7 @@ mod tests {
     }
 
     #[test]
-    fn scram_takes_two_messages_of_one_connection() {
+    fn scram_uses_two_messages_of_one_connection() {
         let (builtin, policy) = (builtin(), policy());
         let say = |message: &'static [u8]| {
             let message = Secret(Bytes::from_static(message));
@@ -478,10 +483,17 @@ mod tests {
             )
         };
         for user in [&b"n,,n=ada,r=abc"[..], b"n,,n=nobody,r=abc"] {
-            assert!(matches!(say(user), AuthResult::Challenge(_)), "a stranger is asked as well");
+            assert!(
+                matches!(say(user), AuthResult::Challenge(_)),
+                "an unknown user also gets a challenge"
+            );
             let outcome = say(b"c=biws,r=abc,p=AAAA");
             let AuthResult::Failure(who) = outcome else { panic!("{outcome:?}") };
-            assert_eq!(who.is_some(), user.starts_with(b"n,,n=ada"), "only users are named");
+            assert_eq!(
+                who.is_some(),
+                user.starts_with(b"n,,n=ada"),
+                "only existing users are named"
+            );
         }
         assert!(matches!(say(b"n,,n=ada,r=abc"), AuthResult::Challenge(_)));
         builtin.on_disconnect(ConnId { worker: 0, slot: 1, generation: 0 });
@@ -489,7 +501,7 @@ mod tests {
     }
 
     #[test]
-    fn passwords_that_are_made_up_differ() {
+    fn generated_passwords_differ() {
         let (one, other) = (random_password().unwrap(), random_password().unwrap());
         assert_eq!(one.len(), PASSWORD_LENGTH);
         assert_ne!(one, other);

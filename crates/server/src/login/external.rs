@@ -1,11 +1,11 @@
-//! Places on the network, or with keys of their own, that know who clients are.
+//! External authentication backends.
 //!
 //! ```text
-//!  jwt        tokens that an issuer signed
-//!  callback   a service that is asked over HTTP
-//!  directory  LDAP
+//!  jwt     JSON Web Tokens
+//!  http    an HTTP authentication service
+//!  ldap    an LDAP server
 //!
-//!  web        the one address that jwt or callback may ask
+//!  client  the HTTP client of `jwt` and `http`
 //! ```
 
 mod callback;
@@ -21,20 +21,20 @@ use callback::HttpAuthenticator;
 use directory::LdapAuthenticator;
 use jwt::{JwtAuthenticator, JwtError};
 
-/// What a service that is asked about a client comes to.
+/// The result of querying a backend.
 #[derive(Debug, PartialEq, Eq)]
 enum BackendResult {
-    /// It is this one.
+    /// The credentials are valid for this user.
     Accepted(ExternalUser),
-    /// It is not who it says.
+    /// The credentials are invalid.
     Rejected,
-    /// The service does not know it.
+    /// The backend does not know the user.
     Unknown,
-    /// The service does not answer.
+    /// The backend did not respond.
     Unavailable,
 }
 
-/// Those that are configured.
+/// The configured external backends.
 pub(super) struct ExternalBackends {
     jwt: Option<JwtAuthenticator>,
     http: Option<HttpAuthenticator>,
@@ -42,7 +42,7 @@ pub(super) struct ExternalBackends {
 }
 
 impl ExternalBackends {
-    /// `None`: none is configured.
+    /// Opens the configured backends. Returns `None` if there are none.
     pub(super) fn open(keys: &AuthConfig) -> Result<Option<Self>, AuthConfigError> {
         let all = Self {
             jwt: JwtAuthenticator::open(&keys.jwt)?,
@@ -53,11 +53,12 @@ impl ExternalBackends {
         Ok(any.then_some(all))
     }
 
-    /// Who the visitor is, if one of them knows; asked until its deadline.
+    /// Returns the authenticated user, or `None` if no backend accepts the credentials.
     ///
     /// # Errors
     ///
-    /// [`Silent`] if one that might know does not answer.
+    /// Returns [`BackendUnavailable`] if a backend that might know the user does not respond by the
+    /// deadline.
     pub(super) fn authenticate(
         &self,
         attempt: &AuthAttempt,
@@ -87,7 +88,7 @@ impl ExternalBackends {
     }
 }
 
-/// A token, which may come as a password, too.
+/// Returns the token, which a client can also send as its password.
 fn bearer(credentials: &Credentials) -> Option<&[u8]> {
     match credentials {
         Credentials::Token(token) => Some(&token.0),

@@ -1,18 +1,18 @@
-//! Threads that take jobs in the order in which they came.
+//! A thread pool with a bounded FIFO queue.
 
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
 use std::sync::{Arc, Mutex};
 
-/// A bounded queue and its threads, which end with it.
+/// A bounded queue and its threads, which exit when the pool is dropped.
 #[derive(Debug)]
 pub(super) struct ThreadPool<J> {
     jobs: SyncSender<J>,
 }
 
 impl<J: Send + 'static> ThreadPool<J> {
-    /// Starts so many threads; at most `waiting` jobs wait for them.
+    /// Starts `threads` threads with a queue for `capacity` jobs.
     pub(super) fn start(
         name: &str,
         threads: usize,
@@ -30,7 +30,7 @@ impl<J: Send + 'static> ThreadPool<J> {
         Ok(Self { jobs })
     }
 
-    /// Puts a job in the queue; gives it back if that is full.
+    /// Queues a job, or returns it if the queue is full.
     pub(super) fn try_submit(&self, job: J) -> Result<(), J> {
         self.jobs.try_send(job).map_err(|error| match error {
             TrySendError::Full(job) | TrySendError::Disconnected(job) => job,
@@ -40,12 +40,12 @@ impl<J: Send + 'static> ThreadPool<J> {
 
 fn run_worker<J>(jobs: &Mutex<Receiver<J>>, work: &impl Fn(J)) {
     loop {
-        // One thread waits for the queue, the others for the lock.
+        // One thread waits on the queue while the others wait for the lock.
         let next = jobs.lock().expect("no panic under this lock").recv();
         let Ok(job) = next else { return };
-        // A mistake in looking at one client must not shut the door for all.
+        // A panic in one attempt must not stop authentication for all clients.
         if catch_unwind(AssertUnwindSafe(|| work(job))).is_err() {
-            tracing::error!("a login ended by a panic");
+            tracing::error!("authentication attempt panicked");
         }
     }
 }
@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_does_not_fit_comes_back() {
+    fn full_queue_returns_the_job() {
         let (gate, closed) = channel::<()>();
         let (closed, (sender, done)) = (Mutex::new(closed), channel());
         let pool = ThreadPool::start("test", 1, 1, move |job: u32| {
@@ -73,13 +73,13 @@ mod tests {
             }
             Err(_) => true,
         });
-        assert!(back.unwrap() <= 2, "one is worked on and one waits");
+        assert!(back.unwrap() <= 2, "one job runs and one is queued");
         drop(gate);
         assert_eq!(done.iter().take(taken.len()).collect::<Vec<_>>(), taken);
     }
 
     #[test]
-    fn a_panic_ends_one_job() {
+    fn panic_affects_only_its_job() {
         let (sender, done) = channel();
         let pool = ThreadPool::start("test", 1, 8, move |job: u32| {
             assert_ne!(job, 0);

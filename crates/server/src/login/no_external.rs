@@ -1,13 +1,13 @@
-//! In place of `external` in a build without it: its sections are no part of the configuration there.
+//! Replaces `external` in builds without the feature `external-login`.
 
 use super::{Found, Setup, Silent, Visitor};
 use crate::config::LoginKeys;
 
-/// There is none.
+/// An uninhabited type, because this build has no external backends.
 pub(super) enum External {}
 
 impl External {
-    #[expect(clippy::unnecessary_wraps, reason = "as in external")]
+    #[expect(clippy::unnecessary_wraps, reason = "the signature matches `external`")]
     pub(super) fn open(_: &LoginKeys) -> Result<Option<Self>, Setup> {
         Ok(None)
     }

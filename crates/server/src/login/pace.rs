@@ -1,4 +1,4 @@
-//! How often one may be wrong.
+//! Limits the rate of failed authentication attempts.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -6,13 +6,13 @@ use std::net::IpAddr;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-/// Most keys that are remembered; each cost its owner a failure.
+/// Maximum number of tracked keys.
 const KEYS_MAX: usize = 16_384;
 
-/// Failures by key: some at once, then one in a while.
+/// Allows a burst of failures per key, and then one per interval.
 #[derive(Debug)]
 pub(super) struct FailureLimiter<K> {
-    /// Until when the failures of a key reach, each of them one `every` long.
+    /// For each key, the time at which its failures have expired. Each failure adds one interval.
     failed: Mutex<HashMap<K, Instant>>,
     interval: Duration,
     burst: u32,
@@ -23,19 +23,19 @@ impl<K: Eq + Hash> FailureLimiter<K> {
         Self { failed: Mutex::default(), interval, burst }
     }
 
-    /// Whether the next attempt has to wait.
+    /// Returns `true` if the next attempt must be throttled.
     pub(super) fn is_exceeded(&self, key: &K, now: Instant) -> bool {
         let failed = self.failed.lock().expect("no panic under this lock");
         failed.get(key).is_some_and(|until| *until > now + self.interval * self.burst)
     }
 
-    /// An attempt failed.
+    /// Counts a failed attempt.
     pub(super) fn failed(&self, key: K, now: Instant) {
         let mut failed = self.failed.lock().expect("no panic under this lock");
         if failed.len() >= KEYS_MAX && !failed.contains_key(&key) {
             failed.retain(|_, until| *until > now);
             if failed.len() >= KEYS_MAX {
-                return; // What so many cost together is bounded by the lane.
+                return; // The thread pool still bounds the total cost.
             }
         }
         let until = failed.entry(key).or_insert(now);
@@ -43,7 +43,7 @@ impl<K: Eq + Hash> FailureLimiter<K> {
     }
 }
 
-/// The part of an address that its owner cannot choose: of IPv6 the network.
+/// Returns the part of an address that a client cannot choose freely: the /64 network for IPv6.
 pub(super) fn network(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => IpAddr::V6((u128::from(address) >> 64 << 64).into()),
@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn some_failures_are_free_then_one_in_a_while() {
+    fn limiter_allows_burst_then_one_per_interval() {
         let limiter = FailureLimiter::new(3, Duration::from_secs(1));
         let start = Instant::now();
         let mut tried = 0;
@@ -74,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_remembered_is_bounded() {
+    fn tracked_keys_are_bounded() {
         let limiter = FailureLimiter::new(1, Duration::from_secs(1));
         let start = Instant::now();
         for key in 0..2 * KEYS_MAX {
@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn a_neighbour_in_the_same_network_is_the_same() {
+    fn ipv6_addresses_share_their_64_bit_network() {
         let network = |text: &str| network(text.parse().unwrap());
         assert_eq!(network("2001:db8::1"), network("2001:db8::ffff:2"));
         assert_ne!(network("2001:db8::1"), network("2001:db8:0:1::1"));

@@ -1,5 +1,5 @@
-//! A password file as `mosquitto_passwd` writes it: `name:hash` on each line. Read again when it
-//! changes.
+//! A password file in the format of `mosquitto_passwd`, with `name:hash` on each line. It is
+//! reloaded when it changes.
 
 use std::collections::HashMap;
 use std::fs;
@@ -10,9 +10,9 @@ use std::time::{Duration, Instant, SystemTime};
 
 use security::PasswordHash;
 
-/// How often the file is looked at.
+/// Minimum interval between two checks for changes.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Largest file that is read.
+/// Maximum size of the file.
 const BYTES_MAX: u64 = 64 << 20;
 
 /// The users of a file.
@@ -28,7 +28,7 @@ struct FileSnapshot {
 }
 
 impl PasswordFile {
-    /// Reads the file for the first time; a mistake in it is told with its line.
+    /// Loads the file. A syntax error is reported with its line number.
     pub(super) fn open(path: &Path) -> io::Result<Self> {
         let state = state(path)?;
         let users = Arc::new(users(path)?);
@@ -36,12 +36,12 @@ impl PasswordFile {
         Ok(Self { path: path.to_owned(), snapshot: Mutex::new(snapshot) })
     }
 
-    /// The hash of this user's password.
+    /// Returns the password hash of a user.
     pub(super) fn hash(&self, name: &str) -> Option<String> {
         self.users().get(name).cloned()
     }
 
-    /// The users at present. A file that became unreadable leaves those who were in it.
+    /// Returns the current users. If the file has become unreadable, the previous users stay valid.
     fn users(&self) -> Arc<HashMap<String, String>> {
         let mut snapshot = self.snapshot.lock().expect("no panic under this lock");
         if snapshot.checked_at.elapsed() >= POLL_INTERVAL {
@@ -51,7 +51,7 @@ impl PasswordFile {
                 snapshot.state = now;
                 match users(&self.path) {
                     Ok(users) => snapshot.users = Arc::new(users),
-                    Err(error) => tracing::warn!("{error}; its users are those from before"),
+                    Err(error) => tracing::warn!("{error}; keeping the previous users"),
                 }
             }
         }
@@ -70,7 +70,7 @@ fn file_error(path: &Path, message: &str) -> io::Error {
 
 fn users(path: &Path) -> io::Result<HashMap<String, String>> {
     if state(path)?.1 > BYTES_MAX {
-        return Err(file_error(path, "it has more than 64 MiB"));
+        return Err(file_error(path, "the file is larger than 64 MiB"));
     }
     let text = fs::read_to_string(path).map_err(|error| file_error(path, &error.to_string()))?;
     let mut users = HashMap::new();
@@ -79,12 +79,12 @@ fn users(path: &Path) -> io::Result<HashMap<String, String>> {
         if line.is_empty() || line.starts_with('#') {
             continue;
         }
-        // What stands there is never printed: it may be a password.
+        // The line is never printed, because it may contain a password.
         let entry = line.split_once(':').filter(|(_, hash)| PasswordHash::parse(hash).is_some());
         let (name, hash) = entry.ok_or_else(|| {
             file_error(
                 path,
-                &format!("line {number} is not name:hash; mosquitto_passwd writes such lines"),
+                &format!("line {number} is not name:hash; create the file with mosquitto_passwd"),
             )
         })?;
         users.insert(name.to_owned(), hash.to_owned());
@@ -100,7 +100,7 @@ mod tests {
                        G/jWF/X4sqSFUKpLNdm1FZjBck6HQ8knM3A==\n";
 
     #[test]
-    fn a_changed_file_is_read_again_and_a_broken_one_changes_nothing() {
+    fn changed_file_is_reloaded_and_invalid_file_is_ignored() {
         let path = std::env::temp_dir().join(format!("robust-passwords-{}", std::process::id()));
         fs::write(&path, format!("# people\n\n{ADA}")).unwrap();
         let file = PasswordFile::open(&path).unwrap();
@@ -112,7 +112,7 @@ mod tests {
         assert!(file.hash("bob").is_some());
         fs::write(&path, "bob:secret\n").unwrap();
         later();
-        assert!(file.hash("ada").is_some(), "as it was before");
+        assert!(file.hash("ada").is_some(), "the previous users stay valid");
         let error = PasswordFile::open(&path).map(|_| ()).unwrap_err().to_string();
         assert!(error.contains("line 1") && !error.contains("secret"), "{error}");
         fs::remove_file(&path).unwrap();

@@ -1,7 +1,7 @@
-//! What proved right lately, so that a client that comes back costs no slow hash.
+//! A cache of recently verified passwords, so that a reconnecting client needs no slow hash.
 //!
-//! Kept is a keyed digest of what was presented together with all that its user was then: a changed
-//! password, role or grant is another entry. The key lives as long as the process.
+//! An entry is a keyed digest of the presented credentials and the stored user. A changed password,
+//! role or grant therefore misses the cache. The key is random and lasts as long as the process.
 
 use std::collections::HashSet;
 use std::io;
@@ -11,15 +11,15 @@ use std::time::{Duration, Instant};
 use hmac::{Hmac, KeyInit, Mac};
 use sha2::Sha256;
 
-/// Most entries of a generation; there are two.
+/// Maximum number of entries in each of the two generations.
 const GENERATION: usize = 32_768;
-/// How long a generation takes in entries.
+/// Time after which the generations rotate.
 const AGE: Duration = Duration::from_secs(1800);
 
-/// A digest, cut to what nobody can find a second of.
+/// A digest, truncated to a length that still resists second preimages.
 pub(super) type CredentialDigest = [u8; 16];
 
-/// The proofs of the last hour at most.
+/// The digests of recently verified credentials.
 pub(super) struct CredentialCache {
     key: Hmac<Sha256>,
     generations: Mutex<Generations>,
@@ -44,13 +44,13 @@ impl CredentialCache {
     pub(super) fn new() -> io::Result<Self> {
         let mut key = [0; 32];
         getrandom::fill(&mut key).map_err(io::Error::other)?;
-        let key = Hmac::new_from_slice(&key).expect("a key of any length is a key");
+        let key = Hmac::new_from_slice(&key).expect("HMAC accepts keys of any length");
         let generations =
             Generations { young: HashSet::new(), old: HashSet::new(), since: Instant::now() };
         Ok(Self { key, generations: Mutex::new(generations) })
     }
 
-    /// The proof that these parts make together.
+    /// Computes the digest of a sequence of parts.
     pub(super) fn digest(&self, parts: &[&[u8]]) -> CredentialDigest {
         let mut mac = self.key.clone();
         for part in parts {
@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_proof_is_of_all_its_parts_and_is_forgotten() {
+    fn digest_covers_all_parts_and_expires() {
         let cache = CredentialCache::new().unwrap();
         let (proof, now) = (cache.digest(&[b"ada", b"secret"]), Instant::now());
         assert!(!cache.contains(&proof, now));
@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_kept_is_bounded() {
+    fn cache_is_bounded() {
         let (cache, now) = (CredentialCache::new().unwrap(), Instant::now());
         for number in 0..3 * GENERATION {
             cache.add(cache.digest(&[&number.to_be_bytes()]), now);

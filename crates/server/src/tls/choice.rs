@@ -1,4 +1,4 @@
-//! Which certificate a client gets.
+//! Selects a certificate by the server name (SNI) that the client requests.
 
 use std::sync::Arc;
 
@@ -7,7 +7,7 @@ use rustls::pki_types::ServerName;
 use rustls::server::{ClientHello, ParsedCertificate, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 
-/// All certificates; the first one is for clients that ask for no name, or for another one.
+/// All certificates. The first is the default for a missing or unknown server name.
 #[derive(Debug)]
 pub(super) struct SniResolver(pub(super) Vec<Arc<CertifiedKey>>);
 

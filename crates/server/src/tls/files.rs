@@ -1,4 +1,4 @@
-//! What the configuration names, read and checked.
+//! Reads and validates the configured certificates, keys and CA files.
 
 use std::fs;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -21,10 +21,10 @@ use super::choice::SniResolver;
 use super::{Expiry, dates};
 use crate::config::{ClientCertificates, TlsConfig, TlsVersion};
 
-/// Files of this size are no certificates.
+/// Maximum size of a PEM file.
 const FILE_BYTES: u64 = 1024 * 1024;
 
-/// Certificates cannot be used: one line with the key, the file and what to do.
+/// A TLS file is unreadable or invalid. The one-line message names the key and the file.
 #[derive(Debug, thiserror::Error)]
 #[error("{key}: {path}: {reason}")]
 pub struct TlsConfigError {
@@ -35,7 +35,7 @@ pub struct TlsConfigError {
 
 #[cfg_attr(
     not(feature = "aws-lc"),
-    expect(deprecated, reason = "small builds do without post-quantum algorithms")
+    expect(deprecated, reason = "small builds omit post-quantum algorithms")
 )]
 fn provider() -> CryptoProvider {
     arithmetic::default_provider()
@@ -49,7 +49,7 @@ const CERTIFICATES: &str = "tls.certificates";
 const KEYS: &str = "tls.keys";
 const CLIENT_CA_FILE: &str = "tls.client_authority";
 
-/// The files, read at one time.
+/// The contents of the files at one point in time.
 pub(super) struct PemFiles {
     /// Certificates and keys.
     pairs: Vec<(Vec<u8>, Vec<u8>)>,
@@ -57,7 +57,7 @@ pub(super) struct PemFiles {
 }
 
 impl PemFiles {
-    /// Reads all of them.
+    /// Reads all configured files.
     pub(super) fn read(config: &TlsConfig) -> Result<Self, TlsConfigError> {
         let mut pairs = Vec::new();
         for (certificate, key) in config.pairs() {
@@ -70,14 +70,15 @@ impl PemFiles {
         Ok(Self { pairs, client_ca })
     }
 
-    /// A number that is another one when the files are.
+    /// Returns a hash of the contents, to detect changes.
     pub(super) fn fingerprint(&self) -> u64 {
         let mut hasher = DefaultHasher::new();
         (&self.pairs, &self.client_ca).hash(&mut hasher);
         hasher.finish()
     }
 
-    /// What is served with them, and until when each is good.
+    /// Validates the files and returns the TLS configuration and the expiry of each certificate
+    /// file.
     pub(super) fn check(
         &self,
         config: &TlsConfig,
@@ -94,7 +95,7 @@ impl PemFiles {
             TlsVersion::Tls12 => &[&TLS13, &TLS12],
             TlsVersion::Tls13 => &[&TLS13],
         };
-        // Nothing but a broken build is left to go wrong here, and it says so.
+        // These errors indicate a broken build, not a bad file.
         let broken = |error: Error| config_error(CERTIFICATES, "", error.to_string());
         let server = ServerConfig::builder_with_provider(provider.clone())
             .with_protocol_versions(versions)
@@ -119,7 +120,7 @@ impl PemFiles {
             }
         };
         let mut server = server.with_cert_resolver(Arc::new(SniResolver(certified_keys)));
-        // Sessions that come back carry their own state; nothing is kept for them here.
+        // Session resumption uses tickets, so the server stores no session state.
         server.session_storage = Arc::new(NoServerSessionStorage {});
         server.ticketer = arithmetic::Ticketer::new().map_err(broken)?;
         server.send_tls13_tickets = 1;
@@ -130,7 +131,7 @@ impl PemFiles {
 fn read(key: &'static str, path: &str) -> Result<Vec<u8>, TlsConfigError> {
     let size = fs::metadata(path).map_err(|error| unreadable(key, path, &error))?.len();
     if size > FILE_BYTES {
-        return Err(config_error(key, path, "too large for a PEM file with certificates or a key"));
+        return Err(config_error(key, path, "the file is too large for a PEM certificate or key"));
     }
     fs::read(path).map_err(|error| unreadable(key, path, &error))
 }
@@ -138,11 +139,11 @@ fn read(key: &'static str, path: &str) -> Result<Vec<u8>, TlsConfigError> {
 fn unreadable(key: &'static str, path: &str, error: &std::io::Error) -> TlsConfigError {
     let from = match std::env::current_dir() {
         Ok(folder) if Path::new(path).is_relative() => {
-            format!(" (looked for in {})", folder.display())
+            format!(" (relative to {})", folder.display())
         }
         _ => String::new(),
     };
-    config_error(key, path, format!("cannot be read: {error}{from}"))
+    config_error(key, path, format!("failed to read: {error}{from}"))
 }
 
 fn certificates(
@@ -153,10 +154,12 @@ fn certificates(
     let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(text).collect();
     match found {
         Ok(chain) if !chain.is_empty() => Ok(chain),
-        Ok(_) => {
-            Err(config_error(key, path, "no \"BEGIN CERTIFICATE\" in it; it must be a PEM file"))
-        }
-        Err(error) => Err(config_error(key, path, format!("not a good PEM file: {error}"))),
+        Ok(_) => Err(config_error(
+            key,
+            path,
+            "no \"BEGIN CERTIFICATE\" section found; expected a PEM file",
+        )),
+        Err(error) => Err(config_error(key, path, format!("invalid PEM file: {error}"))),
     }
 }
 
@@ -172,11 +175,11 @@ fn roots(
     Ok(roots)
 }
 
-/// Authorities that sign servers to which this one connects, also as what verifies them.
+/// Loads a CA file for outgoing connections, as certificates and as a root store.
 ///
 /// # Errors
 ///
-/// [`Unusable`] for a file without good certificates.
+/// Returns a [`TlsConfigError`] if the file contains no valid certificates.
 #[cfg(feature = "external-login")]
 pub(crate) fn load_ca_file(
     key: &'static str,
@@ -196,7 +199,7 @@ fn expiry(
     let first = ends.collect::<Option<Vec<_>>>().and_then(|ends| ends.into_iter().min());
     match first {
         Some(expires_at) => Ok(Expiry { name: path.to_owned(), expires_at }),
-        None => Err(config_error(key, path, "a certificate in it is damaged")),
+        None => Err(config_error(key, path, "the file contains an invalid certificate")),
     }
 }
 
@@ -207,15 +210,15 @@ fn certified(
     provider: &CryptoProvider,
 ) -> Result<CertifiedKey, TlsConfigError> {
     let key = PrivateKeyDer::from_pem_slice(key).map_err(|_| {
-        let reason = "no private key in it; it must be a PEM file with \"BEGIN PRIVATE KEY\", without \
-                   a password";
+        let reason =
+            "no private key found; expected an unencrypted PEM file with \"BEGIN PRIVATE KEY\"";
         config_error(KEYS, key_path, reason)
     })?;
     CertifiedKey::from_der(chain, key, provider).map_err(|error| {
         let reason = if matches!(error, Error::InconsistentKeys(_)) {
-            format!("this key does not belong to the certificate in {certificate_path}")
+            format!("the key does not match the certificate in {certificate_path}")
         } else {
-            format!("not usable: {error}")
+            format!("invalid key: {error}")
         };
         config_error(KEYS, key_path, reason)
     })

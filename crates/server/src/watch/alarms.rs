@@ -1,39 +1,39 @@
-//! Alarms: what someone should look at, raised and cleared with hysteresis, and their history.
+//! Alarms with hysteresis, and their history.
 //!
-//! A reading says how near its limit something is. At the limit the alarm is raised; it is cleared
-//! once the reading was clearly below it several times in a row, so that what sways around its
-//! limit is one alarm and not a hundred.
+//! A sample is the ratio of a value to its threshold. An alarm is raised at the threshold, and is
+//! cleared after several consecutive samples that are clearly below it. A value that fluctuates
+//! around the threshold therefore raises only one alarm.
 
 use std::cmp::Reverse;
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// Below this part of the limit a reading is calm.
+/// The fraction of the threshold below which a sample counts towards clearing an alarm.
 const CLEAR_RATIO: f64 = 0.9;
-/// Calm readings in a row that clear an alarm.
+/// Number of consecutive low samples that clear an alarm.
 const CLEAR_SAMPLES: u32 = 3;
-/// Alarms that are remembered after they were cleared.
+/// Maximum number of cleared alarms in the history.
 const HISTORY: usize = 256;
 
-/// What can be alarming.
+/// The condition that an alarm reports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AlarmKind {
-    /// Little room on the disk of the data folder.
+    /// The disk of the data directory is nearly full.
     DiskSpace,
-    /// Little room in the memory budget.
+    /// The memory budget is nearly exhausted.
     Memory,
-    /// Syncs take long.
+    /// The fsync latency is high.
     SlowSyncs,
-    /// A sync has failed: storage takes nothing until the server is started again.
+    /// An fsync has failed, and storage is read-only until a restart.
     StoragePoisoned,
-    /// A certificate ends soon.
+    /// A certificate expires soon.
     Certificate,
-    /// Few files can be opened.
+    /// The process is close to its open file limit.
     OpenFiles,
 }
 
 impl AlarmKind {
-    /// All kinds with their names, each at its own place.
+    /// All kinds with their names, indexed by discriminant.
     pub const ALL: [(Self, &'static str); 6] = [
         (Self::DiskSpace, "disk_space"),
         (Self::Memory, "memory"),
@@ -43,35 +43,35 @@ impl AlarmKind {
         (Self::OpenFiles, "open_files"),
     ];
 
-    /// Its name, for metrics, log and API.
+    /// Returns the name that the metrics, the log and the API use.
     pub const fn name(self) -> &'static str {
         Self::ALL[self as usize].1
     }
 }
 
-/// How near its limit something is.
+/// One measurement relative to an alarm's threshold.
 #[derive(Clone, Debug)]
 pub struct AlarmSample {
-    /// What.
+    /// The alarm that the sample belongs to.
     pub kind: AlarmKind,
-    /// 1 = at the limit, more = beyond.
+    /// The ratio of the value to the threshold. The alarm is raised at 1 or more.
     pub load: f64,
-    /// The same in words, for whoever is alarmed.
+    /// A description of the measurement for operators.
     pub message: String,
 }
 
-/// An alarm that is or was raised.
+/// An active or cleared alarm.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Alarm {
-    /// Its number; it only grows.
+    /// An increasing sequence number.
     pub number: u64,
-    /// What is alarming.
+    /// The condition.
     pub kind: AlarmKind,
-    /// What was found when it was raised.
+    /// The measurement that raised the alarm.
     pub message: String,
-    /// When, in milliseconds since 1970.
+    /// The time at which it was raised, in milliseconds since the Unix epoch.
     pub raised_ms: i64,
-    /// When it was cleared, if it was.
+    /// The time at which it was cleared, or `None` while it is active.
     pub cleared_ms: Option<i64>,
 }
 
@@ -82,7 +82,7 @@ pub struct Alarms(Mutex<State>);
 #[derive(Debug, Default)]
 struct State {
     last: u64,
-    /// By the place of their kind.
+    /// The active alarms, indexed by kind.
     raised: [Option<ActiveAlarm>; AlarmKind::ALL.len()],
     history: VecDeque<Alarm>,
 }
@@ -90,7 +90,7 @@ struct State {
 #[derive(Debug)]
 struct ActiveAlarm {
     alarm: Alarm,
-    /// Calm readings since the last one that was not.
+    /// Number of consecutive samples below [`CLEAR_RATIO`].
     samples_below: u32,
 }
 
@@ -99,7 +99,7 @@ impl Alarms {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes readings in, of which each kind has one at most.
+    /// Updates the alarms with at most one sample per kind.
     pub fn update(&self, unix_ms: i64, samples: Vec<AlarmSample>) {
         let mut state = self.lock();
         for sample in samples {
@@ -107,12 +107,12 @@ impl Alarms {
         }
     }
 
-    /// Whether this alarm is raised.
+    /// Returns `true` if this alarm is active.
     pub fn is_raised(&self, kind: AlarmKind) -> bool {
         self.lock().raised[kind as usize].is_some()
     }
 
-    /// The raised ones and the last ones that were cleared, the latest first.
+    /// Returns the active and the recently cleared alarms, newest first.
     pub fn all(&self) -> Vec<Alarm> {
         let state = self.lock();
         let raised = state.raised.iter().flatten().map(|raised| &raised.alarm);
@@ -162,21 +162,21 @@ mod tests {
     }
 
     #[test]
-    fn each_kind_has_the_place_of_its_name() {
+    fn kind_table_is_indexed_by_discriminant() {
         for (slot, (kind, name)) in AlarmKind::ALL.into_iter().enumerate() {
             assert_eq!((kind as usize, kind.name()), (slot, name));
         }
     }
 
     #[test]
-    fn an_alarm_that_sways_around_its_limit_is_raised_once() {
+    fn fluctuating_value_raises_one_alarm() {
         let alarms = Alarms::default();
-        assert!(!update(&alarms, 1, 0.99), "not yet");
+        assert!(!update(&alarms, 1, 0.99), "the value is below the threshold");
         for (at, load) in (2..).zip([1.0, 0.95, 0.8, 0.8, 0.95, 0.8, 1.2, 0.8, 0.8]) {
             assert!(update(&alarms, at, load), "at {at}");
         }
         assert_eq!(alarms.all().len(), 1);
-        assert!(!update(&alarms, 11, 0.1), "calm for the third time");
+        assert!(!update(&alarms, 11, 0.1), "the third low sample clears the alarm");
         let all = alarms.all();
         assert_eq!((all[0].raised_ms, all[0].cleared_ms, &*all[0].message), (2, Some(11), "1"));
         assert!(update(&alarms, 12, 3.0));
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn the_history_is_bounded() {
+    fn history_is_bounded() {
         let alarms = Alarms::default();
         for at in 0..2_000 {
             update(&alarms, at, if at % 4 == 0 { 2.0 } else { 0.0 });

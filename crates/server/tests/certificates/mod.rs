@@ -1,4 +1,4 @@
-//! An authority for tests, and the files that a server reads.
+//! A certificate authority for tests, and temporary certificate files.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use server::config::TlsConfig;
 /// A certificate and its key, as PEM.
 type Pair = (String, String);
 
-/// Signs servers and clients.
+/// Signs server and client certificates.
 pub(crate) struct Authority(CertifiedIssuer<'static, KeyPair>);
 
 impl Authority {
@@ -43,12 +43,12 @@ impl Authority {
         (params.signed_by(&key, &self.0).unwrap().pem(), key.serialize_pem())
     }
 
-    /// A client that trusts it and speaks one version.
+    /// Returns a client configuration that trusts this authority and uses one TLS version.
     pub(crate) fn trusted(&self, version: &'static SupportedProtocolVersion) -> ClientConfig {
         self.trusting(version).with_no_client_auth()
     }
 
-    /// The same with a certificate of its own.
+    /// Like `trusted`, with a client certificate.
     pub(crate) fn trusted_with(
         &self,
         version: &'static SupportedProtocolVersion,
@@ -80,7 +80,7 @@ fn parameters(names: &[&str], common: &str) -> CertificateParams {
     params
 }
 
-/// A folder that goes with its test.
+/// A temporary directory that is deleted on drop.
 pub(crate) struct TempDir {
     path: PathBuf,
     files: AtomicU32,

@@ -1,13 +1,17 @@
-//! A protocol for tests: `[length: u32 BE][kind: u8][body]`, and a broker that knows subscribers.
+//! A fake protocol with frames of the form `[length: u32 BE][kind: u8][body]`, and a fake broker
+//! that only tracks subscribers.
 //!
 //! ```text
-//!  E  echo                        S  subscribe (answer: the worker)
-//!  P  publish to subscribers      A  a request answered by another thread
-//!  W  as A, and nothing before the answer        T  a deadline in so many milliseconds
-//!     (answer: whether something may be unread then)
-//!  B  goodbye                     X  panic
-//!  C  what the driver knows of the client: encrypted, and the names in its certificate
-//!  L  whether it must log in
+//!  E  echo
+//!  S  subscribe; the reply is the worker's index
+//!  P  publish to all subscribers
+//!  A  send a request that another thread answers
+//!  W  like A, but pause input until the reply
+//!  T  set a deadline in milliseconds; the reply says whether reading was delayed
+//!  B  close gracefully
+//!  X  panic
+//!  C  describe the client: encryption, certificate and address
+//!  L  report whether the client must authenticate
 //! ```
 
 use std::collections::BTreeSet;
@@ -34,7 +38,7 @@ use websocket::HandshakeConfig;
 
 pub(crate) const CONNECTIONS: usize = 30;
 
-/// Far above what the tests use.
+/// The memory budget, far above the needs of the tests.
 pub(crate) const BUDGET: u64 = 1 << 30;
 
 const FRAME_MAX: usize = 1 << 20;
@@ -57,9 +61,10 @@ pub(crate) enum Slow {
 #[derive(Default)]
 pub(crate) struct FakeProtocol {
     pub(crate) slow: Slow,
-    /// How long a peer may take nothing.
+    /// How long a peer can stall before it is closed.
     pub(crate) stalled_max: Option<Duration>,
-    /// Says `H` first, to clients over TLS in plain text after so long.
+    /// If set, the server sends `H` first. A TLS client that is silent for this long receives it in
+    /// plain text.
     pub(crate) tls_first_timeout: Option<Duration>,
 }
 
@@ -103,7 +108,7 @@ struct FakeSession {
     greets: bool,
     deadline: Option<Instant>,
     unread: bool,
-    /// Nothing may be done before the answer to this one.
+    /// The request whose reply must arrive before more input is processed.
     waiting: Option<RequestId>,
     next: u64,
     pending: Vec<(RequestId, u8, Bytes)>,
@@ -141,10 +146,10 @@ impl FakeSession {
             }
             b'C' => out.send_oneway(Request::Unsubscribe(1)),
             b'L' => send(out, b'L', &[u8::from(self.login)]),
-            b'X' => panic!("as asked"),
+            b'X' => panic!("the test requested a panic"),
             _ => {
                 send(out, b'!', b"");
-                return Err(Close::Violation("no such kind".to_owned()));
+                return Err(Close::Violation("unknown frame kind".to_owned()));
             }
         }
         Ok(())
@@ -257,7 +262,10 @@ struct FakeBroker {
     shared: Arc<Shared>,
 }
 
-#[expect(clippy::wildcard_enum_match_arm, reason = "the toy asks four things")]
+#[expect(
+    clippy::wildcard_enum_match_arm,
+    reason = "the fake protocol sends only four kinds of request"
+)]
 impl BrokerApi for FakeBroker {
     type Completion = (ConnId, RequestId);
 
@@ -291,7 +299,7 @@ impl BrokerApi for FakeBroker {
             Request::InitProducerId => {
                 self.shared.waiting.lock().unwrap().push((conn, token.unwrap()));
             }
-            other => panic!("the toy asks nothing else: {other:?}"),
+            other => panic!("unexpected request: {other:?}"),
         }
     }
 
@@ -328,7 +336,7 @@ impl BrokerApi for FakeBroker {
     fn timeout(&mut self, _: Now, _: &mut dyn ConnectionSink) {}
 }
 
-/// A running driver, and the thread that answers.
+/// A running driver and the thread that answers its requests.
 pub(crate) struct Server {
     pub(crate) address: SocketAddr,
     driver: Driver<(ConnId, RequestId)>,
@@ -344,7 +352,7 @@ impl Server {
         Self::start_with(workers, protocol, None)
     }
 
-    /// With a keyring, TLS is spoken.
+    /// Starts a server that uses TLS if certificates are given.
     pub(crate) fn start_with(
         workers: u16,
         protocol: FakeProtocol,
@@ -353,7 +361,7 @@ impl Server {
         Self::start_at(ListenerInfo::default(), workers, protocol, certificates)
     }
 
-    /// Clients come in as the entrance says; this machine is a proxy that is believed.
+    /// Starts a server with these listener attributes. This host is a trusted proxy.
     pub(crate) fn start_at(
         info: ListenerInfo,
         workers: u16,
@@ -416,7 +424,7 @@ impl Server {
         self.shared.stopped.load(Ordering::Relaxed)
     }
 
-    /// Whether clients may begin with a handshake, as over QUIC.
+    /// Returns `true` if the driver accepts new handshakes, as the QUIC listener asks.
     pub(crate) fn accepts_handshakes(&self) -> bool {
         self.driver.injector().accepts_handshake()
     }
@@ -429,7 +437,7 @@ impl Server {
         self.shared.replies_held.store(held, Ordering::Relaxed);
     }
 
-    /// Goes down; how many connections the broker was told to forget.
+    /// Shuts down and returns the number of disconnects that the broker saw.
     pub(crate) fn stop(self) -> usize {
         self.driver.drain();
         self.over.store(true, Ordering::Relaxed);
@@ -438,7 +446,7 @@ impl Server {
     }
 }
 
-/// Answers requests from a thread of its own, as an engine does.
+/// Answers requests from another thread, as a storage engine does.
 fn spawn_responder(
     shared: &Arc<Shared>,
     mailboxes: &Arc<Mailboxes<(ConnId, RequestId)>>,

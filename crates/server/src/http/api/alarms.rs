@@ -1,4 +1,4 @@
-//! Alarms.
+//! `/alarms`: active and recently cleared alarms.
 
 use admin_api::{Alarm, AlarmFilter, Page, PageQuery};
 use axum::Json;
@@ -11,8 +11,8 @@ pub(super) fn routes() -> Routes {
     Routes::new().routes(routes!(list))
 }
 
-/// The alarms that are raised and the last 256 that were cleared, the latest first; `match` is about
-/// their kind.
+/// Lists the active alarms and the last 256 cleared ones, newest first. `match` applies to the
+/// kind.
 #[utoipa::path(
     get,
     path = "/alarms",

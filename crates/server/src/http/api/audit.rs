@@ -1,4 +1,4 @@
-//! The audit log.
+//! `/audit`: the audit log.
 
 use admin_api::{AuditEvent, AuditFilter, Page, PageQuery};
 use axum::Json;
@@ -7,14 +7,14 @@ use super::body::ListQuery;
 use super::list::Paginator;
 use super::{ApiContext, ApiResult, Routes, routes};
 
-/// Events that are looked at in one go.
+/// Number of events that are read at a time.
 const STEP: usize = 1000;
 
 pub(super) fn routes() -> Routes {
     Routes::new().routes(routes!(list))
 }
 
-/// What was refused, and what administrators did, the oldest first; `match` is about what it was.
+/// Lists denied requests and administrative actions, oldest first. `match` applies to the action.
 #[utoipa::path(
     get,
     path = "/audit",

@@ -1,4 +1,4 @@
-//! Bans: who is kept out, whatever the grants say.
+//! `/bans`: users, clients and addresses that cannot connect, regardless of their grants.
 
 use admin_api::{Ban, Code, NewBan, Page, PageQuery};
 use axum::Json;
@@ -27,7 +27,7 @@ fn read(id: &str) -> ApiResult<BanTarget> {
     id.parse().map_err(|error: security::BanError| HttpError::invalid(error.to_string()))
 }
 
-/// Bans that hold, in the order of their ids.
+/// Lists the active bans, ordered by id.
 #[utoipa::path(
     get,
     path = "/bans",
@@ -43,12 +43,12 @@ async fn list(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Pa
     Ok(Json(Paginator::of(request.page)?.page(all.into_iter(), |ban| &ban.id)))
 }
 
-/// Keeps someone out from now on; whoever is concerned and connected is sent away.
+/// Creates or replaces a ban, and disconnects the matching clients.
 #[utoipa::path(
     put,
     path = "/bans/{id}",
     tag = "access",
-    params(("id" = String, Path, description = "`user:NAME`, `client:NAME`, `address:ADDRESS`.")),
+    params(("id" = String, Path, description = "`user:NAME`, `client:NAME` or `address:ADDRESS`.")),
     request_body = NewBan,
     responses((status = 200, body = Ban))
 )]
@@ -63,8 +63,8 @@ async fn put(
     let until_ms = span.map(|ms| now.saturating_add(ms.unwrap_or(i64::MAX)));
     let who = read(&id)?;
     if cx.is_banned_by(&who) {
-        return Err(HttpError::new(Code::Conflict, format!("{id} would ban you, too"))
-            .hint("ask as another user, or from another address"));
+        return Err(HttpError::new(Code::Conflict, format!("ban {id} would also ban the caller"))
+            .hint("send the request as another user or from another address"));
     }
     let ban = broker::Ban { who, until_ms, reason: request.reason };
     let shown = view(&ban);
@@ -72,13 +72,13 @@ async fn put(
     Ok(Json(shown))
 }
 
-/// Ends a ban.
+/// Deletes a ban.
 #[utoipa::path(
     delete,
     path = "/bans/{id}",
     tag = "access",
     params(("id" = String, Path, description = "The ban's id.")),
-    responses((status = 204, description = "It has ended."))
+    responses((status = 204, description = "The ban was deleted."))
 )]
 async fn remove(cx: ApiContext, Path(id): Path<String>) -> ApiResult<StatusCode> {
     cx.require_alter(AREA)?;

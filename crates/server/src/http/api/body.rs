@@ -1,4 +1,4 @@
-//! Bodies and queries, with what is wrong with them in the documented form.
+//! Extractors for request bodies and query strings that report errors in the API's error format.
 
 use admin_api::{Code, PageQuery};
 use axum::extract::rejection::JsonRejection;
@@ -22,24 +22,24 @@ impl<S: Send + Sync, T: DeserializeOwned + 'static> FromRequest<S> for Body<T> {
             Ok(Json(body)) => Ok(Self(body)),
             Err(JsonRejection::MissingJsonContentType(_)) => {
                 let hint = "send JSON with the header Content-Type: application/json";
-                Err(HttpError::invalid("the body is not said to be JSON").hint(hint))
+                Err(HttpError::invalid("the request body is not declared as JSON").hint(hint))
             }
             Err(other) if other.status().as_u16() == Code::TooLarge.status() => {
-                Err(HttpError::new(Code::TooLarge, "the body is too large"))
+                Err(HttpError::new(Code::TooLarge, "the request body is too large"))
             }
             Err(other) => Err(HttpError::invalid(other.body_text())),
         }
     }
 }
 
-/// What is asked of a list: a page, and filters of its own.
+/// The query of a list request: pagination and resource-specific filters.
 #[derive(Debug)]
 pub(super) struct ListQuery<F> {
     pub(super) page: PageQuery,
     pub(super) filter: F,
 }
 
-/// The query of a list without filters of its own.
+/// The filter type of a list that has no filters.
 #[derive(Clone, Copy, Debug, serde::Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct NoFilter {}
@@ -48,7 +48,7 @@ impl<S: Send + Sync, F: DeserializeOwned> FromRequestParts<S> for ListQuery<F> {
     type Rejection = HttpError;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, HttpError> {
-        // An unknown parameter is an error, which takes two structures that know all of theirs.
+        // Both structures reject unknown parameters, so each is given only its own.
         let query =
             parts.uri.query().unwrap_or_default().split('&').filter(|pair| !pair.is_empty());
         let (page, filter): (Vec<&str>, Vec<&str>) = query
@@ -57,7 +57,7 @@ impl<S: Send + Sync, F: DeserializeOwned> FromRequestParts<S> for ListQuery<F> {
     }
 }
 
-/// A query without a page.
+/// A query without pagination.
 #[derive(Debug)]
 pub(super) struct PlainQuery<T>(pub(super) T);
 
@@ -72,7 +72,7 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequestParts<S> for PlainQuery<T> 
 fn parse<T: DeserializeOwned>(pairs: &[&str]) -> Result<T, HttpError> {
     let uri: Uri = format!("/?{}", pairs.join("&"))
         .parse()
-        .map_err(|error| HttpError::invalid(format!("the query cannot be read: {error}")))?;
+        .map_err(|error| HttpError::invalid(format!("invalid query string: {error}")))?;
     match axum::extract::Query::try_from_uri(&uri) {
         Ok(axum::extract::Query(parsed)) => Ok(parsed),
         Err(error) => Err(HttpError::invalid(error.body_text())),

@@ -1,12 +1,12 @@
-//! Who asks: found out before a handler runs.
+//! The context of an API request: the authenticated caller and its access to the broker.
 //!
-//! With credentials: the user that they prove. Without, and only from this machine: whoever does not
-//! log in, who may also look at everything as long as there are no users. A browser must not be a
-//! way in for the pages of others: a foreign `Origin` is refused, and without credentials a foreign
-//! `Host`, too.
+//! A request with credentials runs as the authenticated user. A local request without credentials
+//! is anonymous, and can also read everything as long as no users exist. To prevent cross-site
+//! requests and DNS rebinding, a foreign `Origin` is always rejected, and a foreign `Host` is
+//! rejected for anonymous requests.
 //!
-//! The header `Tenant` names another tenant whose data are meant. The caller has two places then:
-//! one at the desk of that tenant, and one at the first, where it is known what it may administer.
+//! The `Tenant` header selects another tenant. The context then has two broker clients: one for
+//! that tenant's data, and one in the caller's own tenant for checking `admin` grants.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -27,17 +27,17 @@ use super::deeds::{self, AuditedAction};
 use super::{ApiResult, HttpError, ServerStatus};
 use crate::http::{Peer, Services};
 
-/// What the name of a WebSocket's protocol begins with that is a token.
+/// The prefix of a WebSocket subprotocol name that carries a bearer token.
 const BEARER: &str = "base64url.bearer.authorization.robustmq.";
 
-/// Names the tenant whose data are meant.
+/// The header that selects a tenant.
 const TENANT: HeaderName = HeaderName::from_static("tenant");
 
-/// Who asks, for as long as the request is worked on.
+/// The authenticated caller of one request.
 #[derive(Debug)]
 pub(super) struct ApiContext {
     client: driver::LocalClient,
-    /// Its place at the first tenant's desk, if `inner` is at another one.
+    /// The client that checks `admin` grants, if `client` has switched to another tenant.
     admin_client: Option<driver::LocalClient>,
     broker: Arc<Broker>,
     identity: Identity,
@@ -55,10 +55,13 @@ impl FromRequestParts<Arc<ServerStatus>> for ApiContext {
     ) -> Result<Self, HttpError> {
         let services = status.services.get().ok_or_else(HttpError::not_ready)?;
         let Some(ConnectInfo(peer)) = parts.extensions.get::<ConnectInfo<Peer>>().copied() else {
-            return Err(HttpError::new(Code::Internal, "the caller's address is not known"));
+            return Err(HttpError::new(
+                Code::Internal,
+                "the peer address of the request is unknown",
+            ));
         };
         if !services.local_clients.is_address_allowed(peer.address.ip()) {
-            return Err(HttpError::new(Code::PermissionDenied, "this address is banned"));
+            return Err(HttpError::new(Code::PermissionDenied, "the caller's address is banned"));
         }
         check_origin(&parts.headers)?;
         let given = match header(&parts.headers, &header::AUTHORIZATION)? {
@@ -70,7 +73,8 @@ impl FromRequestParts<Arc<ServerStatus>> for ApiContext {
             Some(credentials) => authenticate(services, peer, credentials).await?,
             None => anonymous_identity(services, peer, &parts.headers)?,
         };
-        // In the place of a password, too: one of ours is the proof, one that was signed elsewhere ends.
+        // A token can also be sent as a password. A built-in token sets `proof`, and a JWT sets
+        // `expires_ms`.
         let has_token =
             is_bearer || identity.credential_digest.is_some() || identity.expires_ms.is_some();
         let Peer { address, encrypted } = peer;
@@ -90,7 +94,7 @@ impl FromRequestParts<Arc<ServerStatus>> for ApiContext {
             admin_client = Some(connect()?);
             let name = Bytes::copy_from_slice(name.as_bytes());
             client.request(Request::SelectTenant(name)).await.map_err(|why| {
-                let hint = "it takes the grant `allow describe admin tenants.NAME`";
+                let hint = "this requires the grant `allow describe admin tenants.NAME`";
                 HttpError::from(why).hint(hint)
             })?;
         }
@@ -99,12 +103,13 @@ impl FromRequestParts<Arc<ServerStatus>> for ApiContext {
 }
 
 impl ApiContext {
-    /// Asks the broker. What changes something is written down for the audit log.
+    /// Sends a request to the broker. A request that changes a resource is recorded in the audit
+    /// log.
     pub(super) async fn request(&self, request: Request) -> Result<Reply, HttpError> {
         self.request_with(request, Ok).await
     }
 
-    /// The same where only whoever can `read` the answer knows whether it is a refusal.
+    /// Like [`Self::request`], for replies that `read` must decode to tell success from failure.
     pub(super) async fn request_with<T>(
         &self,
         request: Request,
@@ -124,37 +129,39 @@ impl ApiContext {
         result.map_err(|why| self.explain(why.into()))
     }
 
-    /// Looks at what there is, as the broker shows it to this caller. Others wait meanwhile.
+    /// Runs a query on the broker handle with the caller's connection id. Other requests wait
+    /// meanwhile.
     pub(super) fn with_handle<R>(&self, read: impl FnOnce(&mut BrokerHandle, ConnId) -> R) -> R {
         self.client.with_handle(read)
     }
 
-    /// What the server consists of.
+    /// Returns the server's components, or an error during startup.
     pub(super) fn services(&self) -> Result<&Services, HttpError> {
         self.status.services.get().ok_or_else(HttpError::not_ready)
     }
 
-    /// The broker of the tenant whose data are meant.
+    /// Returns the broker of the selected tenant.
     pub(super) fn broker(&self) -> &Arc<Broker> {
         &self.broker
     }
 
-    /// Whether something of this tenant is meant: of any, unless one was named.
+    /// Returns `true` if the request covers this tenant. Without a `Tenant` header, it covers all
+    /// tenants.
     pub(super) fn includes_tenant(&self, tenant: &str) -> bool {
         self.admin_client.is_none() || tenant == &**self.broker.tenant()
     }
 
-    /// Where it is known what the caller may administer.
+    /// Returns the client that checks `admin` grants.
     fn admin_client(&self) -> &driver::LocalClient {
         self.admin_client.as_ref().unwrap_or(&self.client)
     }
 
-    /// The user's name; empty without credentials.
+    /// Returns the user name, which is empty for an anonymous caller.
     pub(super) fn user(&self) -> &str {
         &self.identity.user
     }
 
-    /// Whether it is the caller, too, who would be banned.
+    /// Returns `true` if the ban would apply to the caller.
     pub(super) fn is_banned_by(&self, banned: &BanTarget) -> bool {
         match banned {
             BanTarget::User(name) => *name == *self.identity.user,
@@ -163,84 +170,84 @@ impl ApiContext {
         }
     }
 
-    /// Whether the caller came with a token and not with a password.
+    /// Returns `true` if the caller authenticated with a token instead of a password.
     pub(super) fn has_token(&self) -> bool {
         self.has_token
     }
 
-    /// Whether the caller may look at this area; nothing is written down if not.
+    /// Returns `true` if the caller can read this admin area. A denial is not audited.
     pub(super) fn can_describe(&self, area: &str) -> bool {
         self.admin_client().has_permission(Action::Describe, area)
     }
 
-    /// Refuses whoever may not look at this area.
+    /// Fails unless the caller can read this admin area.
     pub(super) fn require_describe(&self, area: &str) -> Result<&Services, HttpError> {
         self.require(Action::Describe, area)
     }
 
-    /// Refuses whoever may not change this area.
+    /// Fails unless the caller can change this admin area.
     pub(super) fn require_alter(&self, area: &str) -> Result<&Services, HttpError> {
         self.require(Action::Alter, area)
     }
 
     fn require(&self, action: Action, area: &str) -> Result<&Services, HttpError> {
         if self.admin_client().authorize(action, area).is_err() {
-            let text = format!("{} admin {area} is not allowed", action.as_str());
-            let hint = format!("it takes the grant `allow {} admin {area}`", action.as_str());
+            let text = format!("permission denied: cannot {} admin {area}", action.as_str());
+            let hint = format!("this requires the grant `allow {} admin {area}`", action.as_str());
             let error = HttpError::new(Code::PermissionDenied, text);
             return Err(self.explain(error.hint(hint)));
         }
         self.services()
     }
 
-    /// Whoever did not log in may do more after it did.
+    /// Turns 403 into 401 for an anonymous caller, because authenticating may help.
     fn explain(&self, error: HttpError) -> HttpError {
         if self.identity.is_anonymous() { error.into_unauthenticated() } else { error }
     }
 
-    /// The next message or notice for the caller.
+    /// Waits for the next delivery or notice.
     pub(super) async fn next(&self) -> driver::LocalEvent {
         self.client.next().await
     }
 
-    /// Whether the caller is told of connections that come and go, from now on.
+    /// Enables or disables events for connections that open and close.
     pub(super) fn watch_connections(&self, watches: bool) {
         self.client.watch(watches);
     }
 
-    /// Whether it is.
+    /// Returns `true` if connection events are enabled.
     pub(super) fn is_watching_connections(&self) -> bool {
         self.client.is_watching()
     }
 
-    /// The caller is told what the connections that are meant do, from now on.
+    /// Starts to receive the trace events that match the filter.
     pub(super) fn add_trace(&self, trace: Arc<driver::TraceFilter>) {
         self.client.start_trace(trace);
     }
 
-    /// Something is about to be done that is for the audit log.
+    /// Starts an action that is recorded in the audit log when it ends.
     pub(super) fn begin_audit(&self, action: String) -> Result<AuditedAction, HttpError> {
         Ok(AuditedAction::new(self.services()?.broker.clone(), self.actor(), action))
     }
 
-    /// Writes down what is done in any case, for the audit log. A full disk does not keep anyone from
-    /// finding out why it is full, or from sending away who fills it.
+    /// Records an action in the audit log. A failed write does not fail the request, so that an
+    /// operator can still diagnose a full disk and disconnect the client that fills it.
     pub(super) async fn audit(&self, action: String) -> Result<(), HttpError> {
         self.begin_audit(action)?.end(false).await;
         Ok(())
     }
 
-    /// Ends a session before its time; whether there is one.
+    /// Deletes a session. Returns `false` if it does not exist.
     pub(super) fn delete_session(&self, session: u64) -> bool {
         self.client.delete_session(session)
     }
 
-    /// Ends a subscription of a session; whether there is one.
+    /// Deletes a subscription of a session. Returns `false` if it does not exist.
     pub(super) fn delete_subscription(&self, session: u64, number: u32) -> bool {
         self.client.end_subscription(session, number)
     }
 
-    /// Who changes something.
+    /// Returns the caller's identity and address for the audit log.
     pub(super) fn actor(&self) -> Actor {
         let address = Some(self.peer.address.ip().to_canonical());
         Actor { identity: Arc::new(self.identity.clone()), address }
@@ -272,24 +279,26 @@ fn header<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Result<Option<&'a st
     match (first.map(|value| value.to_str()), second) {
         (None, _) => Ok(None),
         (Some(Ok(text)), None) => Ok(Some(text)),
-        (Some(_), _) => Err(HttpError::invalid(format!("the header {name} cannot be read"))),
+        (Some(_), _) => {
+            Err(HttpError::invalid(format!("the {name} header is repeated or is not ASCII")))
+        }
     }
 }
 
-/// A page of another site may not ask, whatever the browser knows about us.
+/// Rejects cross-origin requests, even if the browser attaches stored credentials.
 fn check_origin(headers: &HeaderMap) -> Result<(), HttpError> {
     let Some(origin) = header(headers, &header::ORIGIN)? else { return Ok(()) };
     let host = header(headers, &header::HOST)?.unwrap_or_default();
     match origin.split_once("://") {
         Some((_, from)) if !host.is_empty() && from.eq_ignore_ascii_case(host) => Ok(()),
         _ => {
-            let text = format!("pages of {origin} may not ask here");
+            let text = format!("cross-origin requests from {origin} are not allowed");
             Err(HttpError::new(Code::PermissionDenied, text))
         }
     }
 }
 
-/// Whoever is on this machine need not log in, if it says itself that it wants this machine.
+/// Returns the anonymous identity if the request is local and its `Host` is a loopback name.
 fn anonymous_identity(
     services: &Services,
     peer: Peer,
@@ -300,7 +309,8 @@ fn anonymous_identity(
     }
     let host = header(headers, &header::HOST)?.unwrap_or_default();
     if !is_loopback_host(host) {
-        let text = format!("without credentials the host is localhost, not {host:?}");
+        let text =
+            format!("a request without credentials must use the host localhost, not {host:?}");
         return Err(HttpError::new(Code::Unauthenticated, text).hint(AUTH_HINT));
     }
     let mut identity = Identity::anonymous();
@@ -310,7 +320,8 @@ fn anonymous_identity(
     Ok(identity)
 }
 
-/// Whether it was asked from this machine, and for it: a page of others is led here under their name.
+/// Returns `true` if both the peer and the `Host` header are local. The second check prevents DNS
+/// rebinding.
 pub(super) fn is_local_request(parts: &Parts) -> bool {
     let peer = parts.extensions.get::<ConnectInfo<Peer>>();
     peer.is_some_and(|ConnectInfo(peer)| is_local(*peer, &parts.headers))
@@ -318,13 +329,13 @@ pub(super) fn is_local_request(parts: &Parts) -> bool {
             .is_ok_and(|host| host.is_some_and(is_loopback_host))
 }
 
-/// Whether a program of this machine asks, for itself: behind a proxy anybody may be.
+/// Returns `true` if the peer is a local program and not a proxy, which could forward any client.
 fn is_local(peer: Peer, headers: &HeaderMap) -> bool {
     peer.address.ip().to_canonical().is_loopback()
         && !websocket::PROXY_HEADERS.iter().any(|name| headers.contains_key(*name))
 }
 
-/// Whether a `Host` names this machine and nothing else, so that no other name was led here.
+/// Returns `true` if a `Host` header is `localhost` or a loopback address.
 fn is_loopback_host(host: &str) -> bool {
     let name = match host.rsplit_once(':') {
         Some((name, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => name,
@@ -335,22 +346,24 @@ fn is_loopback_host(host: &str) -> bool {
         || address.parse().is_ok_and(|address: IpAddr| address.is_loopback())
 }
 
-const AUTH_HINT: &str = "send a user and password (Basic) or a token (Bearer) in Authorization";
+const AUTH_HINT: &str =
+    "send a user and password (Basic) or a token (Bearer) in the Authorization header";
 
 fn authentication_required() -> HttpError {
-    HttpError::new(Code::Unauthenticated, "log in first").hint(AUTH_HINT)
+    HttpError::new(Code::Unauthenticated, "authentication required").hint(AUTH_HINT)
 }
 
-/// These credentials let nobody in, which is written down; `user` is whom they name, if that is known.
+/// Audits a failed authentication and returns its error. `user` is the user name, if it is known.
 fn authentication_failed(services: &Services, peer: Peer, user: Option<&str>) -> HttpError {
     let address = peer.address.ip().to_canonical();
     services.broker.deny_login(user, address, driver::read_clocks().unix_ms);
-    HttpError::new(Code::Unauthenticated, "these credentials are not taken").hint(AUTH_HINT)
+    HttpError::new(Code::Unauthenticated, "authentication failed: invalid credentials")
+        .hint(AUTH_HINT)
 }
 
-/// The credentials of an `Authorization` header.
+/// Parses an `Authorization` header.
 fn credentials(text: &str) -> Result<Credentials, HttpError> {
-    let unknown = || HttpError::invalid("Authorization cannot be read").hint(AUTH_HINT);
+    let unknown = || HttpError::invalid("invalid Authorization header").hint(AUTH_HINT);
     let (scheme, rest) = text.split_once(' ').ok_or_else(unknown)?;
     if scheme.eq_ignore_ascii_case("bearer") {
         return Ok(Credentials::Token(Secret(Bytes::copy_from_slice(rest.trim().as_bytes()))));
@@ -364,20 +377,22 @@ fn credentials(text: &str) -> Result<Credentials, HttpError> {
     Ok(Credentials::Password { user, password })
 }
 
-/// The token of a browser's WebSocket, whose pages can set no `Authorization`: the name of a protocol
-/// that they offer, as with Kubernetes.
+/// Extracts a token from the offered WebSocket subprotocols, as Kubernetes does, because browsers
+/// cannot set `Authorization` on a WebSocket.
 fn websocket_token(headers: &HeaderMap) -> ApiResult<Option<Credentials>> {
     let offered = header(headers, &header::SEC_WEBSOCKET_PROTOCOL)?.unwrap_or_default();
     let Some(token) = offered.split(',').find_map(|name| name.trim().strip_prefix(BEARER)) else {
         return Ok(None);
     };
     let token = URL_SAFE_NO_PAD.decode(token);
-    let token =
-        token.map_err(|_| HttpError::invalid("the token is no base64url").hint(AUTH_HINT))?;
+    let token = token.map_err(|_| {
+        HttpError::invalid("the token in the WebSocket subprotocol is not valid base64url")
+            .hint(AUTH_HINT)
+    })?;
     Ok(Some(Credentials::Token(Secret(token.into()))))
 }
 
-/// Who these credentials prove: asked as for any protocol.
+/// Authenticates credentials with the same service as the protocols.
 async fn authenticate(
     services: &Services,
     peer: Peer,
@@ -390,7 +405,7 @@ async fn authenticate(
         AuthResult::Challenge(_) => Err(HttpError::unexpected_reply()),
         AuthResult::Unavailable => Err(HttpError::new(
             Code::Unavailable,
-            "logins are too many, or fail too often; try later",
+            "authentication is unavailable or throttled after repeated failures; retry later",
         )),
     }
 }
@@ -400,7 +415,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_names_of_this_machine_are_its_own() {
+    fn loopback_host_accepts_only_local_names() {
         for host in ["localhost", "LOCALHOST:8088", "127.0.0.1:1", "[::1]:80", "127.9.9.9"] {
             assert!(is_loopback_host(host), "{host}");
         }
@@ -410,7 +425,7 @@ mod tests {
     }
 
     #[test]
-    fn who_comes_through_a_proxy_of_this_machine_is_not_on_it() {
+    fn request_through_local_proxy_is_not_local() {
         let peer = |address: &str| {
             let address = address.parse().expect("an address");
             Peer { address, encrypted: false }
@@ -425,7 +440,7 @@ mod tests {
     }
 
     #[test]
-    fn a_foreign_page_may_not_ask() {
+    fn cross_origin_request_is_rejected() {
         let check = |origin: &'static str| {
             let origin = (header::ORIGIN, origin.parse().expect("a value"));
             let host = (header::HOST, "localhost:8088".parse().expect("a value"));

@@ -1,4 +1,4 @@
-//! The configuration of the running server, and its changes.
+//! `/config`: the configuration of the running server and its history.
 
 use admin_api::{
     Code, ConfigChange, ConfigKey, ConfigReload, ConfigRollback, ConfigValues, Page, PageQuery,
@@ -23,7 +23,7 @@ pub(super) fn routes() -> Routes {
         .routes(routes!(roll_back))
 }
 
-/// All keys, in the order of their names.
+/// Lists all configuration keys, ordered by name.
 #[utoipa::path(
     get,
     path = "/config",
@@ -45,7 +45,7 @@ async fn list(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Pa
     })))
 }
 
-/// Changes the configuration in the caller's name.
+/// Applies a configuration change on behalf of the caller and audits it.
 async fn alter(
     cx: &ApiContext,
     action: String,
@@ -83,8 +83,8 @@ fn view(change: HistoryEntry) -> ConfigChange {
     }
 }
 
-/// Changes values that take effect at once. They go over the configuration file, also after a
-/// restart. Answers with the last change.
+/// Changes dynamic keys. The values take effect immediately and override the configuration file,
+/// also after a restart. Returns the latest change.
 #[utoipa::path(
     patch,
     path = "/config",
@@ -101,7 +101,7 @@ async fn change(
     alter(&cx, action, move |manager, actor, now| manager.change(values, actor, now)).await
 }
 
-/// Loads the configuration file and certificates again, as SIGHUP does. A file that is wrong changes
+/// Reloads the configuration file and the certificates, like SIGHUP. An invalid file changes
 /// nothing.
 #[utoipa::path(
     post,
@@ -111,7 +111,7 @@ async fn change(
 )]
 async fn reload(cx: ApiContext) -> ApiResult<Json<ConfigReload>> {
     let manager = cx.require_alter(AREA)?.config.clone();
-    let audited = cx.begin_audit("load the configuration again".to_owned())?;
+    let audited = cx.begin_audit("reload configuration".to_owned())?;
     let reloaded = tokio::task::spawn_blocking(move || manager.reload());
     let reloaded = reloaded.await.map_err(|_| HttpError::unexpected_reply())?;
     audited.end(reloaded.is_err()).await;
@@ -120,7 +120,8 @@ async fn reload(cx: ApiContext) -> ApiResult<Json<ConfigReload>> {
     Ok(Json(ConfigReload { changed, requires_restart }))
 }
 
-/// Changes made here, the oldest first; the last 1,000 are kept. `match` is about the keys that changed.
+/// Lists the last 1,000 changes made through the API, oldest first. `match` applies to the changed
+/// keys.
 #[utoipa::path(
     get,
     path = "/config/history",
@@ -140,7 +141,7 @@ async fn history(
     Ok(Json(paginator.first(wanted.map(view), |change| change.number.to_string())))
 }
 
-/// Takes changes back, as a change of its own. Answers with the last change.
+/// Rolls the configuration back to an earlier change, as a new change. Returns the latest change.
 #[utoipa::path(
     post,
     path = "/config/rollback",
@@ -152,6 +153,6 @@ async fn roll_back(
     cx: ApiContext,
     Body(ConfigRollback { to }): Body<ConfigRollback>,
 ) -> ApiResult<Json<Vec<ConfigChange>>> {
-    let action = format!("take the configuration back to change {to}");
+    let action = format!("roll back configuration to change {to}");
     alter(&cx, action, move |manager, actor, now| manager.roll_back(to, actor, now)).await
 }

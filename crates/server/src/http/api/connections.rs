@@ -1,5 +1,7 @@
-//! Connections. Nothing is kept for these pages: the workers are asked, a few places at a time, so that
-//! none of them is held up and an idle connection costs what it costs.
+//! `/connections`: open connections.
+//!
+//! There is no central connection list. The workers are queried in small batches, so that none of
+//! them stalls and idle connections need no extra memory.
 
 use std::net::IpAddr;
 
@@ -19,19 +21,19 @@ use crate::http::Services;
 /// The area of `admin` grants.
 const AREA: &str = "connections";
 
-/// Most connections that are looked at for one page.
+/// Maximum number of connections that are scanned for one page.
 const SCAN_MAX: usize = 100_000;
 
 pub(super) fn routes() -> Routes {
     Routes::new().routes(routes!(list)).routes(routes!(remove))
 }
 
-/// The id of a connection as it is written.
+/// Formats a connection id.
 pub(super) fn id_of(conn: ConnId) -> String {
     format!("{}-{}-{}", conn.worker, conn.slot, conn.generation)
 }
 
-/// The connection of a written id.
+/// Parses a connection id.
 pub(super) fn read_id(id: &str) -> Option<ConnId> {
     let mut parts = id.split('-');
     let conn = ConnId {
@@ -42,7 +44,7 @@ pub(super) fn read_id(id: &str) -> Option<ConnId> {
     (id_of(conn) == id).then_some(conn)
 }
 
-/// All connections, some at a time, in the order of their places.
+/// A batched scan over all connections, ordered by worker and slot.
 pub(super) struct ConnectionScan<'a> {
     services: &'a Services,
     worker: u16,
@@ -54,7 +56,7 @@ impl<'a> ConnectionScan<'a> {
         Self { services, worker, slot }
     }
 
-    /// The next ones, which may be none; `None` at the end.
+    /// Returns the next batch, which can be empty, or `None` at the end.
     pub(super) async fn next(&mut self) -> Option<Vec<ConnectionSnapshot>> {
         if self.worker >= self.services.local_clients.workers() {
             return None;
@@ -68,7 +70,7 @@ impl<'a> ConnectionScan<'a> {
         Some(seen)
     }
 
-    /// An id to go on behind; `None` at the end.
+    /// Returns the id after which the scan continues, or `None` at the end.
     fn cursor(&self) -> Option<String> {
         if self.worker >= self.services.local_clients.workers() {
             return None;
@@ -82,8 +84,8 @@ impl<'a> ConnectionScan<'a> {
     }
 }
 
-/// Open connections of all tenants, or of the one that is named; `match` is about what the client
-/// calls itself.
+/// Lists the open connections of all tenants, or of the selected tenant. `match` applies to the
+/// client id.
 #[utoipa::path(
     get,
     path = "/connections",
@@ -120,20 +122,21 @@ async fn list(
             return Ok(Json(paginator.cut(items, |connection| connection.id.clone())));
         }
         if scanned >= SCAN_MAX {
-            // Whoever asks goes on behind what was looked at, whether it was wanted or not.
+            // The next page continues after the scanned range, including connections that did not
+            // match.
             return Ok(Json(Page { items, next: scan.cursor() }));
         }
     }
     Ok(Json(Page { items, next: None }))
 }
 
-/// Sends a client away. It may come again; disable its user or ban it to keep it out.
+/// Disconnects a client. To prevent it from reconnecting, disable its user or ban it.
 #[utoipa::path(
     delete,
     path = "/connections/{id}",
     tag = "connections",
     params(("id" = String, Path, description = "The connection's id.")),
-    responses((status = 204, description = "It is told to go."))
+    responses((status = 204, description = "The connection is being closed."))
 )]
 async fn remove(cx: ApiContext, Path(id): Path<String>) -> ApiResult<StatusCode> {
     let services = cx.require_alter(AREA)?;
@@ -142,12 +145,12 @@ async fn remove(cx: ApiContext, Path(id): Path<String>) -> ApiResult<StatusCode>
     let (seen, _) = services.local_clients.list_connections(conn.worker, conn.slot).await;
     let found = seen.get(..1).filter(|found| found[0].conn == conn).ok_or_else(none)?;
     let (_, info) = client_infos(services, found).pop().unwrap_or_default();
-    cx.audit(format!("end connection {id} of client {:?}", info.client)).await?;
+    cx.audit(format!("kick connection {id} of client {:?}", info.client)).await?;
     services.broker.kick(conn);
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// A filter, understood.
+/// A parsed connection filter.
 struct ConnectionMatcher {
     protocol: Option<u16>,
     address: Option<IpAddr>,
@@ -161,13 +164,18 @@ impl ConnectionMatcher {
         let protocol = protocol
             .map(|name| {
                 let known = (0..).zip(&services.protocols).find(|(_, known)| **known == name);
-                let unknown = || HttpError::invalid(format!("{name:?} is no protocol here"));
+                let unknown = || {
+                    HttpError::invalid(format!(
+                        "protocol {name:?} is unknown or not included in this build"
+                    ))
+                };
                 known.map(|(number, _)| number).ok_or_else(unknown)
             })
             .transpose()?;
         let address = address
             .map(|text| {
-                text.parse().map_err(|_| HttpError::invalid(format!("{text:?} is no IP address")))
+                text.parse()
+                    .map_err(|_| HttpError::invalid(format!("{text:?} is not a valid IP address")))
             })
             .transpose()?;
         Ok(Self { protocol, address, user, min_pending_bytes: min_pending_bytes.unwrap_or(0) })
@@ -182,7 +190,7 @@ impl ConnectionMatcher {
     }
 }
 
-/// Who is at the other end of these.
+/// Returns the tenant, user and client id of each connection.
 pub(super) fn client_infos(
     services: &Services,
     seen: &[ConnectionSnapshot],
@@ -217,7 +225,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ids_are_read_as_they_are_written() {
+    fn connection_id_round_trips() {
         let conn = ConnId { worker: 1, slot: 22, generation: 3 };
         assert_eq!(read_id("1-22-3"), Some(conn));
         for other in ["", "1", "1-2", "1-2-3-4", "01-2-3", "a-2-3", "+1-2-3", "1-2-99999999999"] {

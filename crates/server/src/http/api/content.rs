@@ -1,4 +1,4 @@
-//! Bytes, subjects and headers as JSON shows them, and back.
+//! Converts bytes, subjects and headers to and from their JSON forms.
 
 use std::sync::Arc;
 
@@ -13,15 +13,15 @@ use model::subject::Subject;
 use super::{ApiResult, HttpError};
 use crate::protocols;
 
-/// Bytes of messages after which an answer ends, however many were asked for.
+/// Total message size at which a response ends, regardless of the requested count.
 pub(super) const RESPONSE_BYTES_MAX: usize = 16 << 20;
 
-/// Names that objects have, as text.
+/// Converts a resource name to text, replacing invalid UTF-8.
 pub(super) fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
-/// Bytes as text where they are text.
+/// Encodes bytes as text if they are UTF-8, and otherwise as base64.
 pub(super) fn to_content(bytes: &Bytes) -> Content {
     match std::str::from_utf8(bytes) {
         Ok(text) => Content::Text(text.to_owned()),
@@ -29,18 +29,18 @@ pub(super) fn to_content(bytes: &Bytes) -> Content {
     }
 }
 
-/// The bytes that are meant.
+/// Decodes text or base64 content.
 pub(super) fn from_content(content: Content) -> ApiResult<Bytes> {
     match content {
         Content::Text(text) => Ok(text.into()),
         Content::Base64(text) => match STANDARD.decode(text) {
             Ok(bytes) => Ok(bytes.into()),
-            Err(error) => Err(HttpError::invalid(format!("this is no base64: {error}"))),
+            Err(error) => Err(HttpError::invalid(format!("invalid base64 content: {error}"))),
         },
     }
 }
 
-/// The headers of a record.
+/// Converts the headers of a record.
 pub(super) fn headers_of(record: &Record) -> Vec<Header> {
     let convert = |header: &model::record::Header| Header {
         name: text(&header.name),
@@ -49,17 +49,17 @@ pub(super) fn headers_of(record: &Record) -> Vec<Header> {
     record.headers.iter().map(convert).collect()
 }
 
-/// A subject from its MQTT form.
+/// Parses a subject in MQTT or NATS spelling.
 pub(super) fn subject(text: &str) -> ApiResult<Subject> {
     protocols::subject(text).map_err(HttpError::invalid)
 }
 
-/// A filter from its MQTT form.
+/// Parses a filter in MQTT or NATS spelling.
 pub(super) fn filter(text: &str) -> ApiResult<Filter> {
     protocols::filter(text).map_err(HttpError::invalid)
 }
 
-/// A message that was not yet stored, or is no record of a stream that is looked at.
+/// Converts a live or retained message, which has no offset.
 pub(super) fn message(message: &Arc<protocol::Message>, retained: bool) -> Message {
     let record = &message.record;
     Message {
@@ -78,12 +78,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bytes_are_text_where_they_can_be_and_come_back() {
+    fn content_round_trips_as_text_or_base64() {
         let kinds = [Bytes::from_static(b""), "\u{e9}\0".into(), Bytes::from_static(b"\xff\x00")];
         for bytes in kinds {
             let content = to_content(&bytes);
             assert_eq!(matches!(content, Content::Text(_)), bytes.first() != Some(&0xff));
-            assert_eq!(from_content(content).expect("just written"), bytes);
+            assert_eq!(from_content(content).expect("the content was just encoded"), bytes);
         }
         assert!(from_content(Content::Base64("*".to_owned())).is_err());
     }

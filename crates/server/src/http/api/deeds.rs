@@ -1,5 +1,6 @@
-//! What callers do to streams, queues, spaces and groups, for the audit log. It is seen in the requests
-//! to the broker, so that no handler can forget it.
+//! Records changes to streams, queues, exchanges and groups in the audit log.
+//!
+//! The events are derived from the broker requests, so that a handler cannot omit them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,32 +12,32 @@ use tokio::time::timeout;
 
 use super::content::text;
 
-/// How long an answer waits for the audit log, so that whoever looks there next finds the event. A disk
-/// that hangs holds nobody up.
+/// How long a response waits for its audit event. The wait makes the event visible to the caller's
+/// next request, and the limit keeps a stalled disk from blocking the response.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Something that a caller has asked for. It is written down when this is dropped, too: whoever hangs
-/// up before the answer may have done it nevertheless.
+/// An action in progress. It is also recorded when it is dropped, because it may take effect
+/// although the caller disconnects before the response.
 pub(super) struct AuditedAction {
     broker: Arc<Broker>,
     actor: Actor,
-    /// `None` once it is written down, or was refused.
+    /// `None` once the action has been recorded or rejected.
     action: Option<String>,
 }
 
 impl AuditedAction {
-    /// It is about to be done; `broker` has the audit log.
+    /// Starts an action. `broker` holds the audit log.
     pub(super) fn new(broker: Arc<Broker>, actor: Actor, action: String) -> Self {
         Self { broker, actor, action: Some(action) }
     }
 
-    /// Writes it down, unless it was refused.
+    /// Records the action, unless it was rejected.
     pub(super) async fn end(mut self, was_rejected: bool) {
         if was_rejected {
             self.action = None;
         }
         if let Some(writing) = self.write() {
-            // A panic there has been told.
+            // The panic hook has already logged a panic of the task.
             let _ = timeout(WRITE_TIMEOUT, writing).await;
         }
     }
@@ -47,7 +48,7 @@ impl AuditedAction {
         let now = driver::read_clocks().unix_ms;
         Some(tokio::task::spawn_blocking(move || {
             if let Err(error) = broker.record_audit(actor, now, &action) {
-                tracing::warn!(%error, "the audit log takes no events");
+                tracing::warn!(%error, "failed to write audit event");
             }
         }))
     }
@@ -59,18 +60,18 @@ impl Drop for AuditedAction {
     }
 }
 
-/// What a request does, in the words of grants, if it is for the audit log.
+/// Describes a request in the terms of grants, or returns `None` if it is not audited.
 pub(super) fn describe_request(request: &Request) -> Option<String> {
     let (action, name) = match request {
         Request::Declare(Declare::Stream(stream)) => ("create stream", text(&stream.name)),
-        Request::Declare(Declare::Exchange(space)) => ("create space", text(&space.name)),
+        Request::Declare(Declare::Exchange(space)) => ("create exchange", text(&space.name)),
         Request::Declare(Declare::Queue(queue)) => ("create queue", text(&queue.name)),
         Request::Alter(alter) => ("alter stream", stream(&alter.stream)),
         Request::Delete(Delete::Stream(name)) => ("delete stream", stream(name)),
-        Request::Delete(Delete::Exchange { name, .. }) => ("delete space", text(name)),
+        Request::Delete(Delete::Exchange { name, .. }) => ("delete exchange", text(name)),
         Request::Delete(Delete::Queue { name, .. }) => ("delete queue", text(name)),
         Request::PurgeQueue(queue) => ("purge queue", text(queue)),
-        // One event counts its partitions, of which there may be thousands.
+        // The partition is omitted, so that the requests for all partitions merge into one event.
         Request::PurgeStream(purge) => ("purge stream", stream(&purge.stream)),
         Request::Bind(binding) => ("bind", describe_binding(binding)),
         Request::Unbind(binding) => ("unbind", describe_binding(binding)),
@@ -79,7 +80,7 @@ pub(super) fn describe_request(request: &Request) -> Option<String> {
             Operation::Delete => ("delete group", text(&propose.key)),
             Operation::Describe => return None,
         },
-        // Messages and looks are no deeds; changes of users and roles come with their own events.
+        // Messages and queries are not audited. Changes of users and roles create their own events.
         Request::Authenticate(_)
         | Request::SelectTenant(_)
         | Request::Publish(_)

@@ -1,5 +1,4 @@
-//! The routes of the API with what documents them: the OpenAPI document is made of the handlers' own
-//! attributes.
+//! Routing with the OpenAPI document, which is generated from the attributes of the handlers.
 
 use std::sync::{Arc, LazyLock};
 
@@ -25,16 +24,16 @@ fn parts(resources: Routes) -> (Router<Arc<ServerStatus>>, OpenApi) {
     (router, document)
 }
 
-/// Serves these, and the document.
+/// Returns a router for the resources and for the document.
 pub(super) fn serve(resources: Routes) -> Router<Arc<ServerStatus>> {
     parts(resources).0.route("/api/v1/openapi.json", get(document))
 }
 
-/// The OpenAPI document, as it is served and kept in `docs/reference/openapi.json`.
+/// Returns the OpenAPI document, which is also stored in `docs/reference/openapi.json`.
 pub fn openapi() -> &'static str {
     static TEXT: LazyLock<String> = LazyLock::new(|| {
         let text = parts(resources()).1.to_pretty_json();
-        text.expect("a document has nothing that JSON has not") + "\n"
+        text.expect("an OpenAPI document can be serialized as JSON") + "\n"
     });
     &TEXT
 }
@@ -44,13 +43,13 @@ async fn document() -> Response {
     ([(header::CONTENT_TYPE, kind)], openapi()).into_response()
 }
 
-/// Adds to a document what holds for all its operations.
+/// Adds the metadata, security schemes and error response that all operations share.
 fn describe(document: &mut OpenApi) {
     "RobustMQ".clone_into(&mut document.info.title);
     crate::start::VERSION.clone_into(&mut document.info.version);
     document.info.description = Some(
-        "The admin API. Lists come a page at a time; what goes wrong is told as a `Problem`. The \
-         header `Tenant` names another tenant whose data are meant."
+        "The admin API. Lists are paginated, and errors have an `ErrorResponse` body. The \
+             `Tenant` header selects another tenant."
             .to_owned(),
     );
     document.info.license = None;
@@ -62,7 +61,7 @@ fn describe(document: &mut OpenApi) {
         components.add_security_scheme(name, SecurityScheme::Http(Http::new(scheme)));
     }
     let problem = ResponseBuilder::new()
-        .description("Something is wrong.")
+        .description("The request failed.")
         .content("application/json", Content::new(Some(Ref::from_schema_name("Problem"))))
         .build();
     for (path, item) in &mut document.paths.paths {
@@ -82,7 +81,7 @@ fn describe(document: &mut OpenApi) {
                 if let RefOr::T(response) = response
                     && response.description.is_empty()
                 {
-                    "What was asked for.".clone_into(&mut response.description);
+                    "The request succeeded.".clone_into(&mut response.description);
                 }
             }
             responses.insert("default".to_owned(), RefOr::T(problem.clone()));

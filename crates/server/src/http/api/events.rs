@@ -1,6 +1,7 @@
-//! What happens, as it happens, over a WebSocket: messages of a filter, figures, connections.
+//! `/events`: a WebSocket with live messages, metrics and connection events.
 //!
-//! A reader that is slow holds up nobody: what waits for it has a limit, and it is told what it missed.
+//! A slow reader does not block other clients. Its buffer is bounded, and it is told how many
+//! messages were dropped.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -24,29 +25,29 @@ use super::connections::id_of;
 use super::{ApiContext, ApiResult, HttpError, Routes, routes};
 use crate::http::Services;
 
-/// Most of a payload that is shown, in bytes.
+/// Maximum number of payload bytes in an event.
 const PAYLOAD_MAX: usize = 64 * 1024;
 
-/// Most of what a client may send: it has nothing to say.
+/// Maximum size of a frame from the client, which is not expected to send data.
 const FRAME_MAX: usize = 4096;
 
-/// The name of what is spoken, for clients that offer it.
+/// The WebSocket subprotocol, for clients that offer one.
 const PROTOCOL: &str = "robustmq.events";
 
-/// Seconds between two signs of life, so that neither side takes the other for gone.
+/// Seconds between pings, which keep both sides from timing out.
 const PING_EVERY: u64 = 10;
 
 pub(super) fn routes() -> Routes {
     Routes::new().routes(routes!(events))
 }
 
-/// What happens, as it happens: a WebSocket whose frames are JSON.
+/// Streams events over a WebSocket as JSON frames.
 #[utoipa::path(
     get,
     path = "/events",
     tag = "events",
     params(EventQuery),
-    responses((status = 101, description = "Frames follow, each an `Event`.", body = Event))
+    responses((status = 101, description = "Each frame is an `Event`.", body = Event))
 )]
 async fn events(
     cx: ApiContext,
@@ -55,7 +56,7 @@ async fn events(
 ) -> ApiResult<Response> {
     let rate = request.rate.unwrap_or(RATE);
     if !(1..=RATE_MAX).contains(&rate) {
-        return Err(HttpError::invalid(format!("rate is 1 to {RATE_MAX}")));
+        return Err(HttpError::invalid(format!("rate must be between 1 and {RATE_MAX}")));
     }
     if request.metrics {
         cx.require_describe("metrics")?;
@@ -70,14 +71,14 @@ async fn events(
     let filter = filter.transpose()?;
     let upgrade = upgrade.map_err(|error| {
         HttpError::invalid(error.body_text())
-            .hint("this is a WebSocket: connect with ws:// or wss://")
+            .hint("this path is a WebSocket; connect with ws:// or wss://")
     })?;
     if let Some(filter) = filter {
         cx.request(Request::Subscribe(tail(filter))).await?;
     }
     cx.watch_connections(request.connections);
     let feed = EventStream { cx, rate, remaining: rate, dropped: 0, metrics: request.metrics };
-    // A browser that offers protocols wants one of them.
+    // A browser that offers subprotocols requires the server to select one.
     let upgrade = upgrade.protocols([PROTOCOL]).max_message_size(FRAME_MAX);
     Ok(upgrade.on_upgrade(move |socket| feed.run(socket)))
 }
@@ -97,10 +98,10 @@ fn tail(filter: Filter) -> Subscribe {
     }
 }
 
-/// One WebSocket.
+/// The state of one WebSocket.
 struct EventStream {
     cx: ApiContext,
-    /// Messages in a second.
+    /// Maximum number of messages per second.
     rate: u32,
     /// Messages that may still be sent in this second.
     remaining: u32,
@@ -109,7 +110,7 @@ struct EventStream {
 }
 
 impl EventStream {
-    /// Sends until either side has enough.
+    /// Sends events until either side closes the WebSocket.
     async fn run(mut self, mut socket: WebSocket) {
         let mut second = tokio::time::interval(Duration::from_secs(1));
         second.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -144,11 +145,11 @@ impl EventStream {
                 }
             }
         }
-        // The other side may be gone already.
+        // The peer may already have disconnected.
         let _ = socket.send(Message::Close(None)).await;
     }
 
-    /// What to send of an event, if anything; `None` when the caller has to go.
+    /// Converts an event to an optional frame. The outer `None` closes the WebSocket.
     fn on_event(&mut self, event: driver::LocalEvent) -> Option<Option<Event>> {
         match event {
             driver::LocalEvent::Delivery(delivery) => {
@@ -180,7 +181,8 @@ impl EventStream {
         }
     }
 
-    /// A second has passed; `None` when the caller has lost its right.
+    /// Returns the frames that are due each second, or `None` if the caller has lost a required
+    /// permission.
     fn tick(&mut self) -> Option<Vec<Event>> {
         self.remaining = self.rate;
         let mut frames = Vec::new();
@@ -197,7 +199,7 @@ impl EventStream {
     }
 }
 
-/// A message as it is shown; `None` for one without a subject.
+/// Converts a delivery to an event, or returns `None` if it has no subject.
 fn message(delivery: &Delivery) -> Option<Event> {
     let record = &delivery.message.record;
     let payload = record.payload();
@@ -212,7 +214,7 @@ fn message(delivery: &Delivery) -> Option<Event> {
     })
 }
 
-#[expect(clippy::cast_precision_loss, reason = "JSON has no other numbers")]
+#[expect(clippy::cast_precision_loss, reason = "JSON numbers are floating point")]
 fn metrics(services: &Services) -> Event {
     let totals = &services.counters.protocols;
     let mut values = BTreeMap::new();

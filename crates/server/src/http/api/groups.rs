@@ -1,4 +1,4 @@
-//! Consumer groups: how far they are, and moved to another place.
+//! `/groups`: consumer groups, their lag and offset resets.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -25,14 +25,14 @@ pub(super) fn routes() -> Routes {
     Routes::new().routes(routes!(list)).routes(routes!(show, remove)).routes(routes!(reset_offsets))
 }
 
-/// Who keeps groups.
+/// Returns the group administration of the protocol that has consumer groups.
 fn group_admin() -> ApiResult<&'static dyn GroupAdmin> {
     static GROUP_ADMIN: LazyLock<Option<Box<dyn GroupAdmin>>> =
         LazyLock::new(|| protocols::all().iter().find_map(|protocol| protocol.group_admin()));
     GROUP_ADMIN.as_deref().ok_or_else(|| HttpError::not_found("protocol", "with consumer groups"))
 }
 
-/// Asks the keeper's module, and reads its answer.
+/// Sends a command to the group coordinator and decodes the response with `read`.
 async fn call_coordinator<T>(
     cx: &ApiContext,
     command: CoordinatorCommand,
@@ -51,7 +51,7 @@ async fn call_coordinator<T>(
     response?.ok_or_else(HttpError::unexpected_reply)
 }
 
-/// Consumer groups, in the order of their names.
+/// Lists the consumer groups, ordered by name.
 #[utoipa::path(
     get,
     path = "/groups",
@@ -70,7 +70,7 @@ async fn list(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Pa
     for name in names {
         match describe(&cx, admin, &name).await {
             Ok(group) => items.push(Group { offsets: Vec::new(), ..group }),
-            // It went meanwhile, or is not for the caller.
+            // The group was deleted meanwhile, or the caller cannot see it.
             Err(error) if is_hidden(&error) => {}
             Err(error) => return Err(error),
         }
@@ -84,7 +84,7 @@ fn is_hidden(error: &HttpError) -> bool {
         .any(|code| error.is(*code))
 }
 
-/// One consumer group and its positions.
+/// Returns a consumer group and its committed offsets.
 #[utoipa::path(
     get,
     path = "/groups/{name}",
@@ -123,7 +123,7 @@ async fn describe(cx: &ApiContext, admin: &dyn GroupAdmin, name: &str) -> ApiRes
     })
 }
 
-/// The ends of streams, looked up once each.
+/// Caches the partition bounds of each stream for one request.
 #[derive(Default)]
 struct BoundsCache(BTreeMap<Bytes, Vec<Bounds>>);
 
@@ -137,7 +137,7 @@ impl BoundsCache {
     }
 }
 
-/// Has a group go on at another place, or says what would change. Its consumers must have stopped.
+/// Resets the offsets of a group, or previews the reset. The group's consumers must be stopped.
 #[utoipa::path(
     post,
     path = "/groups/{name}/rewind",
@@ -160,7 +160,12 @@ async fn reset_offsets(
             && to.partition.is_none_or(|partition| partition == at.partition)
     });
     if committed.is_empty() {
-        return Err(HttpError::new(Code::NotFound, format!("group {name:?} stands nowhere there")));
+        return Err(HttpError::new(
+            Code::NotFound,
+            format!(
+                "group {name:?} has no committed offsets for the selected stream and partition"
+            ),
+        ));
     }
     let (mut cache, mut items) = (BoundsCache::default(), Vec::new());
     for at in &mut committed {
@@ -185,20 +190,22 @@ async fn reset_offsets(
         })
         .await;
         moved.map_err(|error| match error.is(Code::Conflict) {
-            true => error.hint("stop its consumers first: they would go on where they are"),
+            true => {
+                error.hint("stop the group's consumers first; they would overwrite the new offsets")
+            }
             false => error,
         })?;
     }
     Ok(Json(ResetOffsetsResult { done: !to.dry_run, items }))
 }
 
-/// Forgets a group without consumers, and where it stood.
+/// Deletes a group that has no members, with its committed offsets.
 #[utoipa::path(
     delete,
     path = "/groups/{name}",
     tag = "groups",
     params(("name" = String, Path, description = "The group's name.")),
-    responses((status = 204, description = "It is gone."))
+    responses((status = 204, description = "The group was deleted."))
 )]
 async fn remove(cx: ApiContext, Path(name): Path<String>) -> ApiResult<StatusCode> {
     let admin = group_admin()?;

@@ -1,4 +1,4 @@
-//! Pages of lists.
+//! Cursor-based pagination of lists.
 
 use admin_api::{LIMIT, LIMIT_MAX, Page, PageQuery};
 use broker::Page as BrokerPage;
@@ -7,59 +7,64 @@ use bytes::Bytes;
 use super::HttpError;
 use super::content::RESPONSE_BYTES_MAX;
 
-/// Longest pattern, in bytes.
+/// Maximum length of a `match` pattern in bytes.
 const PATTERN_MAX: usize = 1024;
 
-/// Which part of a list is wanted, in its limits.
+/// The validated pagination parameters of a list request.
 #[derive(Debug)]
 pub(super) struct Paginator {
-    /// The keys of the items come after this one; empty: from the start.
+    /// The page starts after this key. An empty key selects the first page.
     pub(super) after: String,
-    /// Most items.
+    /// Maximum number of items.
     pub(super) limit: usize,
     pattern: Option<String>,
 }
 
 impl Paginator {
-    /// Objects that are looked at under one lock.
+    /// Number of objects that are scanned while the broker's lock is held.
     const SCAN_BATCH: usize = 1_000;
-    /// Looks for one page; a page of a pattern that matches little may be short, or empty.
+    /// Maximum number of scans per page. A selective pattern can therefore yield a short or empty
+    /// page.
     pub(super) const ROUNDS: usize = 100;
 
     pub(super) fn of(query: PageQuery) -> Result<Self, HttpError> {
         let limit = query.limit.unwrap_or(LIMIT);
         if !(1..=LIMIT_MAX).contains(&limit) {
-            return Err(HttpError::invalid(format!("limit is 1 to {LIMIT_MAX}")));
+            return Err(HttpError::invalid(format!("limit must be between 1 and {LIMIT_MAX}")));
         }
         if query.pattern.as_ref().is_some_and(|pattern| pattern.len() > PATTERN_MAX) {
-            return Err(HttpError::invalid(format!("match has at most {PATTERN_MAX} bytes")));
+            return Err(HttpError::invalid(format!(
+                "match must not be longer than {PATTERN_MAX} bytes"
+            )));
         }
         let after = query.after.unwrap_or_default();
         Ok(Self { after, limit: limit as usize, pattern: query.pattern })
     }
 
-    /// Whether an item of this key is meant, but for where the page begins and ends.
+    /// Returns `true` if the key matches the pattern, regardless of the page's bounds.
     pub(super) fn matches(&self, key: &str) -> bool {
         self.pattern.as_ref().is_none_or(|pattern| is_match(pattern.as_bytes(), key.as_bytes()))
     }
 
-    /// The key that the page comes after, where keys are numbers.
+    /// Parses `after` for a list with numeric keys.
     pub(super) fn number_after(&self) -> Result<u64, HttpError> {
         if self.after.is_empty() {
             return Ok(0);
         }
-        self.after.parse().map_err(|_| HttpError::invalid("after is a number: `next` of a page"))
+        self.after.parse().map_err(|_| {
+            HttpError::invalid("after must be a number; pass the `next` value of the previous page")
+        })
     }
 
-    /// The page out of items that are wanted, one more than it may have.
+    /// Builds a page from matching items, of which there are more than the limit.
     pub(super) fn cut<T>(&self, mut items: Vec<T>, key: impl Fn(&T) -> String) -> Page<T> {
         items.truncate(self.limit);
         let next = items.last().map(key);
         Page { items, next }
     }
 
-    /// The page out of a list whose items come in the order of their keys. Items before the page
-    /// may be in it; nothing after the page is looked at.
+    /// Builds a page from items in key order. Items before the page are skipped, and the iterator
+    /// is not consumed beyond it.
     pub(super) fn page<T>(
         &self,
         items: impl Iterator<Item = T>,
@@ -70,7 +75,7 @@ impl Paginator {
         self.first(wanted, |item| key(item).to_owned())
     }
 
-    /// The page that the wanted items begin with.
+    /// Builds a page from the first items, which are already filtered.
     pub(super) fn first<T>(
         &self,
         mut wanted: impl Iterator<Item = T>,
@@ -83,8 +88,8 @@ impl Paginator {
 }
 
 impl Paginator {
-    /// The page out of a list that is looked at part by part; `look` is told behind what to begin,
-    /// and how many objects to look at. Other requests have their turn between the parts.
+    /// Builds a page from a list that is scanned in batches. `scan` receives the key to start after
+    /// and the batch size. Other requests run between batches.
     pub(super) async fn collect<T>(
         &self,
         scan: impl FnMut(&[u8], usize) -> BrokerPage<T>,
@@ -93,7 +98,7 @@ impl Paginator {
         self.collect_with_size(scan, key, |_| 0).await
     }
 
-    /// The same of items that are large: the page ends after [`ANSWER_BYTES`] of them.
+    /// Like [`Self::collect`], but also ends the page after [`RESPONSE_BYTES_MAX`] bytes.
     pub(super) async fn collect_with_size<T>(
         &self,
         mut scan: impl FnMut(&[u8], usize) -> BrokerPage<T>,
@@ -120,11 +125,11 @@ impl Paginator {
     }
 }
 
-/// `*` is any run of bytes, `\` takes the next one as it is. The time is the product of both lengths
-/// at most.
+/// Matches a glob in which `*` is any sequence of bytes and `\` escapes the next byte. The time is
+/// at most the product of both lengths.
 fn is_match(pattern: &[u8], name: &[u8]) -> bool {
     let (mut at, mut pos) = (0, 0);
-    // Where to go on if the last star is to take one byte more.
+    // The position from which to retry if the last star must match one more byte.
     let mut star = None;
     while pos < name.len() {
         let (literal, width) = match pattern.get(at..) {
@@ -160,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn pages_follow_each_other_until_the_end() {
+    fn pages_continue_after_cursor_until_end() {
         let all = ["a", "b", "c", "d"];
         let page = |after, limit| window(after, limit, None).page(all.iter(), |item| item);
         assert_eq!(page("", 2), Page { items: vec![&"a", &"b"], next: Some("b".to_owned()) });
@@ -172,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn a_star_is_any_run() {
+    fn glob_star_matches_any_sequence() {
         let cases = [
             ("", "", true),
             ("*", "", true),

@@ -1,4 +1,4 @@
-//! Messages: published, and listened to as they come.
+//! `/messages`: publishing and subscribing.
 
 use admin_api::{Code, Message, Publish, Published, SubscribeQuery};
 use axum::Json;
@@ -16,7 +16,8 @@ pub(super) fn routes() -> Routes {
     Routes::new().routes(routes!(publish, listen))
 }
 
-/// Publishes a message. The answer comes once it is kept as safely as its stream promises.
+/// Publishes a message. The response is sent once the message is stored with the durability of its
+/// stream.
 #[utoipa::path(
     post,
     path = "/messages",
@@ -28,7 +29,7 @@ async fn publish(cx: ApiContext, Body(request): Body<Publish>) -> ApiResult<Json
     let to = match (&request.subject, &request.queue) {
         (Some(text), None) => Address::shared(subject(text)?),
         (None, Some(queue)) => Address::Queue(Bytes::copy_from_slice(queue.as_bytes())),
-        _ => return Err(HttpError::invalid("a message goes to a subject or to a queue: name one")),
+        _ => return Err(HttpError::invalid("specify exactly one of subject and queue")),
     };
     let is_for_queue = request.queue.is_some();
     let headers = request.headers.into_iter().map(|header| {
@@ -62,8 +63,8 @@ async fn publish(cx: ApiContext, Body(request): Body<Publish>) -> ApiResult<Json
     Ok(Json(Published { matched: published.matched, queues: published.queues }))
 }
 
-/// Listens: one line of JSON for each message that is published from now on, until the caller hangs
-/// up. Empty lines say that the connection lives.
+/// Subscribes to a filter and streams one line of JSON per message until the caller disconnects.
+/// Empty lines are heartbeats.
 #[utoipa::path(
     get,
     path = "/messages",
@@ -96,7 +97,8 @@ async fn listen(
     Ok(lines::response(lines))
 }
 
-/// The next line, and how many messages were left out since the last one; `None` ends the answer.
+/// Returns the next line and the number of dropped messages not yet reported. `None` ends the
+/// response.
 async fn next(cx: &ApiContext, mut dropped: u64) -> Option<(Bytes, u64)> {
     loop {
         let Ok(event) = tokio::time::timeout(lines::HEARTBEAT_INTERVAL, cx.next()).await else {

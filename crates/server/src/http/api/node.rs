@@ -1,4 +1,4 @@
-//! The server itself, and who asks.
+//! `/version` and `/whoami`.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ pub(super) fn routes() -> Routes {
     Routes::new().routes(routes!(version)).routes(routes!(who_am_i))
 }
 
-/// What runs here. Anyone may ask.
+/// Returns the server's version. No authentication is required.
 #[utoipa::path(get, path = "/version", tag = "node", responses((status = 200, body = Version)))]
 async fn version(State(status): State<Arc<ServerStatus>>) -> Json<Version> {
     Json(Version {
@@ -22,7 +22,7 @@ async fn version(State(status): State<Arc<ServerStatus>>) -> Json<Version> {
     })
 }
 
-/// Who the server takes the caller for.
+/// Returns the caller's identity, roles and grants.
 #[utoipa::path(get, path = "/whoami", tag = "node", responses((status = 200, body = WhoAmI)))]
 async fn who_am_i(cx: ApiContext) -> ApiResult<Json<WhoAmI>> {
     Ok(Json(cx.describe()))

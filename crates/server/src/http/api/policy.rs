@@ -1,4 +1,4 @@
-//! Changes of users and roles, and the question what they amount to.
+//! `/access-checks`, and the functions that commit changes of users, roles, quotas and bans.
 
 use admin_api::{AccessCheck, Code, Verdict};
 use axum::Json;
@@ -13,25 +13,26 @@ pub(super) fn routes() -> Routes {
     Routes::new().routes(routes!(check))
 }
 
-/// Grants as they are written.
+/// Formats grants as text.
 pub(super) fn texts_of(grants: &[Grant]) -> Vec<String> {
     grants.iter().map(Grant::to_string).collect()
 }
 
-/// Grants from their texts.
+/// Parses grants. A subject pattern with NATS wildcards is rejected, because it would not match as
+/// intended.
 pub(super) fn grants_of(texts: &[String]) -> ApiResult<Vec<Grant>> {
     let parse = |text: &String| {
-        text.parse().map_err(|error| HttpError::invalid(format!("grant {text:?}: {error}")))
+        text.parse().map_err(|error| HttpError::invalid(format!("invalid grant {text:?}: {error}")))
     };
     texts.iter().map(parse).collect()
 }
 
-/// Changes users or roles in the caller's name, durably.
+/// Durably changes the access policy on behalf of the caller.
 pub(super) async fn change(cx: &ApiContext, change: Change) -> ApiResult<()> {
     commit_change(cx, move |broker, actor, now| broker.change_policy(change, actor, now)).await
 }
 
-/// Makes a change in the caller's name. What waits for the disk does so on a thread of its own.
+/// Commits a change on behalf of the caller, on a blocking thread because it waits for the disk.
 pub(super) async fn commit_change(
     cx: &ApiContext,
     change: impl FnOnce(&Broker, Actor, i64) -> Result<(), ChangeError> + Send + 'static,
@@ -50,7 +51,7 @@ pub(super) async fn commit_change(
     })
 }
 
-/// May this user do that, and why?
+/// Checks whether a user has a permission, and returns the deciding grant.
 #[utoipa::path(
     post,
     path = "/check",

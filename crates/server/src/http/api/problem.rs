@@ -1,4 +1,4 @@
-//! What is answered where something is wrong.
+//! Error responses of the admin API.
 
 use admin_api::{ApiError, Code, ErrorResponse};
 use axum::Json;
@@ -7,10 +7,10 @@ use axum::response::{IntoResponse, Response};
 use driver::CallError;
 use protocol::RequestError;
 
-/// What a handler gives.
+/// The result of a handler.
 pub(super) type ApiResult<T> = Result<T, HttpError>;
 
-/// Something is wrong: it is answered as a [`Problem`].
+/// A failed request. The response body is an [`ErrorResponse`].
 #[derive(Debug)]
 pub(in crate::http) struct HttpError(Box<ApiError>);
 
@@ -19,44 +19,48 @@ impl HttpError {
         Self(Box::new(ApiError { code, message: message.into(), hint: None }))
     }
 
-    /// With what to do about it.
+    /// Adds a hint on how to resolve the error.
     pub(super) fn hint(mut self, hint: impl Into<String>) -> Self {
         self.0.hint = Some(hint.into());
         self
     }
 
-    /// The request asks for what cannot be.
+    /// Creates the error for an invalid request.
     pub(super) fn invalid(message: impl Into<String>) -> Self {
         Self::new(Code::Invalid, message)
     }
 
-    /// There is no such thing: its kind and name.
+    /// Creates the error for a missing resource.
     pub(super) fn not_found(kind: &str, name: &str) -> Self {
-        Self::new(Code::NotFound, format!("there is no {kind} {name:?}"))
+        Self::new(Code::NotFound, format!("{kind} {name:?} not found"))
     }
 
-    /// The server made a mistake: an answer of another kind than the question.
+    /// Creates the error for an internal failure, such as a reply of the wrong type from the
+    /// broker.
     pub(super) fn unexpected_reply() -> Self {
-        Self::new(Code::Internal, "the server gave itself an answer that it does not understand")
+        Self::new(
+            Code::Internal,
+            "internal error: unexpected result from the broker or a background task",
+        )
     }
 
-    /// Not yet, or not any more.
+    /// Creates the error for a request that arrives during startup.
     pub(super) fn not_ready() -> Self {
-        Self::new(Code::Unavailable, "the server is starting")
+        Self::new(Code::Unavailable, "the server is starting; retry later")
     }
 
-    /// Whether it is of this kind.
+    /// Returns `true` if the error has this code.
     pub(super) fn is(&self, code: Code) -> bool {
         self.0.code == code
     }
 
-    /// Says what it is about, where the broker does not: its kind and name.
+    /// Prefixes the message with the kind and name of the resource, which the broker's errors omit.
     pub(super) fn for_resource(mut self, kind: &str, name: &str) -> Self {
         self.0.message = format!("{kind} {name:?}: {}", self.0.message);
         self
     }
 
-    /// What is not allowed may be after a login.
+    /// Turns "permission denied" into "unauthenticated", for anonymous callers.
     pub(super) fn into_unauthenticated(mut self) -> Self {
         if self.0.code == Code::PermissionDenied {
             self.0.code = Code::Unauthenticated;
@@ -69,7 +73,8 @@ impl IntoResponse for HttpError {
     fn into_response(self) -> Response {
         let Self(error) = self;
         let code = error.code;
-        let status = StatusCode::from_u16(code.status()).expect("codes have real statuses");
+        let status =
+            StatusCode::from_u16(code.status()).expect("each code has a valid HTTP status");
         let mut response = (status, Json(ErrorResponse { error: *error })).into_response();
         if code == Code::Unauthenticated {
             let how = HeaderValue::from_static("Basic realm=\"RobustMQ\", charset=\"UTF-8\"");
@@ -83,7 +88,9 @@ impl From<CallError> for HttpError {
     fn from(why: CallError) -> Self {
         match why {
             CallError::Rejected(error) => error.into(),
-            CallError::Timeout => Self::new(Code::Unavailable, "the broker did not answer in time"),
+            CallError::Timeout => {
+                Self::new(Code::Unavailable, "timed out waiting for the broker; retry later")
+            }
         }
     }
 }

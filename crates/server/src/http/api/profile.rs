@@ -1,8 +1,8 @@
-//! Where processor time goes, sampled for some seconds.
+//! `/profile`: a sampling CPU profiler.
 //!
-//! The kernel interrupts whichever thread runs, 99 times in a second of processor time, and its stack
-//! is followed along frame pointers: that takes no lock, and an address is looked at only after the
-//! kernel has said that it can be read. Builds without frame pointers show the innermost calls only.
+//! The kernel interrupts the running thread 99 times per second of CPU time, and its stack is
+//! unwound along frame pointers. Unwinding takes no lock and reads an address only after the kernel
+//! has confirmed that it is readable. Builds without frame pointers show only the innermost calls.
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -15,15 +15,14 @@ use tokio::time::{sleep, timeout};
 use super::body::PlainQuery;
 use super::{ApiContext, ApiResult, HttpError, Routes, lines, routes};
 
-/// Looks in a second of processor time; not a divisor of what else happens regularly.
+/// Samples per second of CPU time. The value avoids lockstep with periodic work.
 const RATE: i32 = 99;
 
 pub(super) fn routes() -> Routes {
     Routes::new().routes(routes!(profile))
 }
 
-/// Looks where processor time goes and tells at the end, in one line. Empty lines say that the
-/// connection lives.
+/// Samples CPU usage and returns the profile as one line of JSON. Empty lines are heartbeats.
 #[utoipa::path(
     get,
     path = "/profile",
@@ -38,16 +37,18 @@ async fn profile(
     cx.require_describe("profile")?;
     let seconds = request.seconds.unwrap_or(PROFILE_SECONDS);
     if !(1..=PROFILE_SECONDS_MAX).contains(&seconds) {
-        return Err(HttpError::invalid(format!("seconds is 1 to {PROFILE_SECONDS_MAX}")));
+        return Err(HttpError::invalid(format!(
+            "seconds must be between 1 and {PROFILE_SECONDS_MAX}"
+        )));
     }
     cx.audit("profile the server".to_owned()).await?;
     let profiler = ProfilerGuard::new(RATE).map_err(|error| {
-        let text = format!("no profile can be taken now: {error}");
-        HttpError::new(Code::Conflict, text).hint("there is one at a time")
+        let text = format!("failed to start the profiler: {error}");
+        HttpError::new(Code::Conflict, text).hint("only one profile can run at a time")
     })?;
     let profile = tokio::spawn(async move {
         sleep(Duration::from_secs(seconds.into())).await;
-        // Names of functions are read from the program's file.
+        // Building the report reads symbol names from the executable.
         let report = tokio::task::spawn_blocking(move || profiler.report().build());
         report.await.ok()?.ok().as_ref().map(stacks)
     });

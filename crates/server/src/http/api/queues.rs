@@ -1,4 +1,4 @@
-//! Queues and their messages.
+//! `/queues`: queues and their messages.
 
 use admin_api::{
     DeleteQueueQuery, Discard, Page, PageQuery, PeekQuery, Purged, Queue, QueueMessage,
@@ -20,7 +20,7 @@ use super::list::Paginator;
 use super::{ApiContext, ApiResult, HttpError, Routes, routes};
 use crate::protocols;
 
-/// Messages that are looked at where nobody says how many, and the most.
+/// The default and maximum number of messages that a peek returns.
 const PEEK_DEFAULT: u32 = 10;
 const PEEK_MAX: u32 = 1_000;
 
@@ -55,7 +55,7 @@ fn view(queue: &QueueSummary) -> Queue {
     }
 }
 
-/// Queues, in the order of their names: those that the caller may see.
+/// Lists the queues that the caller can see, ordered by name.
 #[utoipa::path(
     get,
     path = "/queues",
@@ -73,7 +73,7 @@ async fn list(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Pa
     Ok(Json(paginator.collect(look, |queue| queue.name.clone()).await))
 }
 
-/// One queue.
+/// Returns a queue.
 #[utoipa::path(
     get,
     path = "/queues/{name}",
@@ -95,7 +95,8 @@ async fn describe(cx: &ApiContext, name: &str) -> ApiResult<Queue> {
     Ok(view(&QueueSummary { status, ready_bytes, unacked }))
 }
 
-/// Makes a queue; one that is there already is left as it is, or the answer is a conflict.
+/// Creates a queue. An existing queue is left unchanged if its settings are equal, and is a
+/// conflict otherwise.
 #[utoipa::path(
     put,
     path = "/queues/{name}",
@@ -136,13 +137,13 @@ async fn put(
     describe(&cx, &name).await.map(Json)
 }
 
-/// Removes a queue and what waits in it.
+/// Deletes a queue and its messages.
 #[utoipa::path(
     delete,
     path = "/queues/{name}",
     tag = "queues",
     params(("name" = String, Path, description = "The queue's name."), DeleteQueueQuery),
-    responses((status = 204, description = "It is gone."))
+    responses((status = 204, description = "The queue was deleted."))
 )]
 async fn remove(
     cx: ApiContext,
@@ -156,7 +157,7 @@ async fn remove(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Removes the messages that wait in a queue.
+/// Removes all ready messages from a queue.
 #[utoipa::path(
     post,
     path = "/queues/{name}/purge",
@@ -172,8 +173,8 @@ async fn purge(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<Purge
     Ok(Json(Purged { removed }))
 }
 
-/// The next messages of a queue. They stay in it, at their places; consumers wait for them for the
-/// moment that this takes.
+/// Returns the next messages of a queue without removing or reordering them. Consumers cannot
+/// receive these messages while the request runs.
 #[utoipa::path(
     get,
     path = "/queues/{name}/messages",
@@ -188,10 +189,10 @@ async fn peek(
 ) -> ApiResult<Json<QueueMessages>> {
     let limit = request.limit.unwrap_or(PEEK_DEFAULT);
     if !(1..=PEEK_MAX).contains(&limit) {
-        return Err(HttpError::invalid(format!("limit is 1 to {PEEK_MAX}")));
+        return Err(HttpError::invalid(format!("limit must be between 1 and {PEEK_MAX}")));
     }
     let (mut items, mut tags, mut remaining, mut size) = (Vec::new(), Vec::new(), 0, 0);
-    // What is not given back here comes back when the caller leaves.
+    // If the handler fails before it requeues the messages, dropping the context requeues them.
     while items.len() < limit as usize && size < RESPONSE_BYTES_MAX {
         let pull = Request::Pull(Pull { queue: bytes(&name), no_ack: false });
         let pulled = cx.request(pull).await.map_err(|error| error.for_resource("queue", &name))?;

@@ -1,4 +1,4 @@
-//! Quotas: what a user, a role or a tenant may take instead of what everyone may.
+//! `/quotas`: limits of a user, role or tenant that override the configured defaults.
 
 use admin_api::{Page, PageQuery, Quota, QuotaLimits};
 use axum::Json;
@@ -20,7 +20,7 @@ pub(super) fn routes() -> Routes {
 }
 
 fn read(id: &str) -> ApiResult<Grantee> {
-    let form = || HttpError::invalid("a quota is of user:NAME, role:NAME or tenant:NAME");
+    let form = || HttpError::invalid("a quota id must be user:NAME, role:NAME or tenant:NAME");
     Grantee::parse(id).ok_or_else(form)
 }
 
@@ -60,7 +60,7 @@ fn view(holder: &Grantee, quota: security::Quota) -> Quota {
     Quota { id: holder.id(), limits: to_limits(quota) }
 }
 
-/// All that differ from what holds for everyone, in the order of their ids.
+/// Lists the quotas that override the defaults, ordered by id.
 #[utoipa::path(
     get,
     path = "/quotas",
@@ -74,7 +74,7 @@ async fn list(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Pa
     Ok(Json(Paginator::of(request.page)?.page(quotas, |quota| &quota.id)))
 }
 
-/// One quota; without limits if nothing is said.
+/// Returns a quota. Its limits are empty if none are set.
 #[utoipa::path(
     get,
     path = "/quotas/{id}",
@@ -88,7 +88,7 @@ async fn show(cx: ApiContext, Path(id): Path<String>) -> ApiResult<Json<Quota>> 
     Ok(Json(view(&holder, policy.quota_of(&holder))))
 }
 
-/// Says what someone may take; all of it. In effect at once, also for who is connected.
+/// Replaces all limits of a quota. The change also applies to connected clients.
 #[utoipa::path(
     put,
     path = "/quotas/{id}",
@@ -114,13 +114,13 @@ async fn put(
     Ok(Json(view(&holder, quota)))
 }
 
-/// Someone may take what everyone may.
+/// Deletes a quota, so that the defaults apply.
 #[utoipa::path(
     delete,
     path = "/quotas/{id}",
     tag = "access",
     params(("id" = String, Path, description = "`user:NAME`, `role:NAME` or `tenant:NAME`.")),
-    responses((status = 204, description = "Nothing is said any more."))
+    responses((status = 204, description = "The quota was deleted."))
 )]
 async fn remove(cx: ApiContext, Path(id): Path<String>) -> ApiResult<StatusCode> {
     cx.require_alter(AREA)?;

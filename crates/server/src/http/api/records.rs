@@ -1,4 +1,4 @@
-//! Records of streams, looked at by offset, by time, or from the end.
+//! `/streams/{name}/records`: reads records by offset, by time or from the end.
 
 use admin_api::{LIMIT, LIMIT_MAX, Record, RecordQuery, Records};
 use axum::Json;
@@ -10,16 +10,16 @@ use super::content::{headers_of, text, to_content};
 use super::streams::named;
 use super::{ApiContext, ApiResult, HttpError, Routes, routes};
 
-/// Records that are shown where nobody says which.
+/// Number of records that are returned by default.
 const LAST: u32 = 10;
-/// The longest wait for a record, in milliseconds: a bit less than for any answer.
+/// Maximum long-poll time in milliseconds, slightly less than the timeout of broker requests.
 const WAIT_MAX: u64 = 18_000;
 
 pub(super) fn routes() -> Routes {
     Routes::new().routes(routes!(list))
 }
 
-/// Records of one partition of a stream or view.
+/// Reads records from one partition of a stream or view.
 #[utoipa::path(
     get,
     path = "/streams/{name}/records",
@@ -39,11 +39,13 @@ async fn list(
         .count()
         > 1
     {
-        return Err(HttpError::invalid("offset, time and last exclude each other"));
+        return Err(HttpError::invalid("specify at most one of offset, time and last"));
     }
     let limit = request.last.or(request.limit).unwrap_or(LIMIT);
     if !(1..=LIMIT_MAX).contains(&limit) {
-        return Err(HttpError::invalid(format!("limit and last are 1 to {LIMIT_MAX}")));
+        return Err(HttpError::invalid(format!(
+            "limit and last must be between 1 and {LIMIT_MAX}"
+        )));
     }
     let here = |error: HttpError| error.for_resource("stream", &name);
     let from = match (request.offset, request.time) {
@@ -51,7 +53,7 @@ async fn list(
         (None, Some(time)) => locate(&cx, &name, partition, Position::Time(time)).await?,
         (None, None) => locate(&cx, &name, partition, Position::Latest).await?,
     };
-    // Whether the caller may read is for the broker to say; it also waits.
+    // This minimal read makes the broker check the permission and perform the long poll.
     let item = ReadItem { stream: stream.clone(), partition, offset: from, max_bytes: 1 };
     let wait_ms = request.wait.unwrap_or(0).min(WAIT_MAX);
     let read = Read { items: vec![item], min_bytes: 1, max_bytes: 1, wait_ms };
@@ -60,14 +62,14 @@ async fn list(
     };
     let refused = outcomes.into_iter().find_map(|outcome| outcome.error);
     match refused {
-        // Where to go on instead is in the answer.
+        // The response contains the valid offset range.
         None | Some(protocol::RequestError::OutOfRange) => {}
         Some(error) => return Err(here(error.into())),
     }
     let reader = cx.with_handle(|handle, _| handle.partition_reader(&stream, partition));
     let reader = reader.ok_or_else(|| HttpError::not_found("partition", &partition.to_string()))?;
     let is_last = request.offset.is_none() && request.time.is_none();
-    // It may have to come from the disk.
+    // The read can block on the disk.
     let read = tokio::task::spawn_blocking(move || {
         let count = if is_last { request.last.unwrap_or(LAST) } else { limit } as usize;
         let found = if is_last { reader.last(count) } else { reader.read(from, count) };
@@ -87,7 +89,7 @@ async fn list(
     Ok(Json(Records { items: items.collect(), next, start_offset, end_offset }))
 }
 
-/// The offset of a position; the end where nothing is there.
+/// Returns the offset of a position, or the end offset if no record is there.
 pub(super) async fn locate(
     cx: &ApiContext,
     name: &str,

@@ -1,4 +1,4 @@
-//! Roles.
+//! `/roles`: named sets of grants.
 
 use admin_api::{Page, PageQuery, Role, RoleSpec};
 use axum::Json;
@@ -22,7 +22,7 @@ fn view(role: &security::Role) -> Role {
     Role { name: role.name.clone(), grants: texts_of(&role.grants) }
 }
 
-/// Roles, in the order of their names.
+/// Lists the roles, ordered by name.
 #[utoipa::path(
     get,
     path = "/roles",
@@ -36,7 +36,7 @@ async fn list(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Pa
     Ok(Json(page.map(|role| view(role))))
 }
 
-/// One role.
+/// Returns a role.
 #[utoipa::path(
     get,
     path = "/roles/{name}",
@@ -50,7 +50,7 @@ async fn show(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<Role>>
     Ok(Json(view(&role)))
 }
 
-/// Adds or replaces a role. In effect at once, also for who is connected.
+/// Creates or replaces a role. The change also applies to connected clients.
 #[utoipa::path(
     put,
     path = "/roles/{name}",
@@ -71,13 +71,13 @@ async fn put(
     Ok(Json(shown))
 }
 
-/// Removes a role that no user has; a changed `anonymous` is as it was at first.
+/// Deletes a role that no user has. Deleting `anonymous` restores its default grants.
 #[utoipa::path(
     delete,
     path = "/roles/{name}",
     tag = "access",
     params(("name" = String, Path, description = "The role's name.")),
-    responses((status = 204, description = "It is gone."))
+    responses((status = 204, description = "The role was deleted."))
 )]
 async fn remove(cx: ApiContext, Path(name): Path<String>) -> ApiResult<StatusCode> {
     cx.require_alter(AREA)?;

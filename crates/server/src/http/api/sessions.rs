@@ -1,4 +1,4 @@
-//! Sessions.
+//! `/sessions`: client sessions, connected or offline.
 
 use std::cmp::Reverse;
 
@@ -14,14 +14,14 @@ use super::connections::id_of;
 use super::list::Paginator;
 use super::{ApiContext, ApiResult, HttpError, Routes, routes};
 
-/// The area of `admin` grants: sessions are what connections leave behind.
+/// The area of `admin` grants, which sessions share with connections.
 const AREA: &str = "connections";
 
 pub(super) fn routes() -> Routes {
     Routes::new().routes(routes!(list)).routes(routes!(remove))
 }
 
-/// Sessions, in the order of their numbers; `match` is about what the client calls itself.
+/// Lists the sessions, ordered by id. `match` applies to the client id.
 #[utoipa::path(
     get,
     path = "/sessions",
@@ -54,18 +54,18 @@ async fn list(cx: ApiContext, request: ListQuery<SessionFilter>) -> ApiResult<Js
         }
         let Some(next) = next else { return Ok(Json(Page { items, next: None })) };
         after = next;
-        // Others are served between two looks.
+        // Other requests run between batches.
         tokio::task::yield_now().await;
     }
 }
 
-/// Ends a session, with what waits in it. A client that owns it is sent away.
+/// Deletes a session and its pending messages, and disconnects its client.
 #[utoipa::path(
     delete,
     path = "/sessions/{id}",
     tag = "connections",
-    params(("id" = u64, Path, description = "The session's number.")),
-    responses((status = 204, description = "It is gone, or goes with its connection."))
+    params(("id" = u64, Path, description = "The session's id.")),
+    responses((status = 204, description = "The session was deleted, or is deleted when its connection has closed."))
 )]
 async fn remove(cx: ApiContext, Path(id): Path<String>) -> ApiResult<StatusCode> {
     cx.require_alter(AREA)?;
@@ -74,7 +74,7 @@ async fn remove(cx: ApiContext, Path(id): Path<String>) -> ApiResult<StatusCode>
     let (found, _) = cx.broker().sessions(number.saturating_sub(1));
     let session = found.first().filter(|session| session.id == number).ok_or_else(none)?;
     let client = String::from_utf8_lossy(&session.name);
-    cx.audit(format!("end session {number} of client {client:?}")).await?;
+    cx.audit(format!("delete session {number} of client {client:?}")).await?;
     if cx.delete_session(number) { Ok(StatusCode::NO_CONTENT) } else { Err(none()) }
 }
 

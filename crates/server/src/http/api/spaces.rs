@@ -1,4 +1,4 @@
-//! Spaces, and the bindings that lead out of them.
+//! `/exchanges` and `/bindings`.
 
 use admin_api::{Binding, BindingFilter, BindingSpec, Exchange, Page, PageQuery};
 use axum::Json;
@@ -36,7 +36,7 @@ fn view(exchange: &ExchangeDeclaration) -> Exchange {
     }
 }
 
-/// Spaces, in the order of their names: those that the caller may see.
+/// Lists the exchanges that the caller can see, ordered by name.
 #[utoipa::path(
     get,
     path = "/spaces",
@@ -54,12 +54,12 @@ async fn list(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Pa
     Ok(Json(paginator.collect(look, |exchange| exchange.name.clone()).await))
 }
 
-/// One space.
+/// Returns an exchange.
 #[utoipa::path(
     get,
     path = "/spaces/{name}",
     tag = "queues",
-    params(("name" = String, Path, description = "The space's name.")),
+    params(("name" = String, Path, description = "The exchange's name.")),
     responses((status = 200, body = Exchange))
 )]
 async fn show(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<Exchange>> {
@@ -69,13 +69,13 @@ async fn show(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<Exchan
     Ok(Json(view(&status.declaration)))
 }
 
-/// Removes a space and its bindings.
+/// Deletes an exchange and its bindings.
 #[utoipa::path(
     delete,
     path = "/spaces/{name}",
     tag = "queues",
-    params(("name" = String, Path, description = "The space's name.")),
-    responses((status = 204, description = "It is gone."))
+    params(("name" = String, Path, description = "The exchange's name.")),
+    responses((status = 204, description = "The exchange was deleted."))
 )]
 async fn remove(cx: ApiContext, Path(name): Path<String>) -> ApiResult<StatusCode> {
     let destroy =
@@ -85,7 +85,7 @@ async fn remove(cx: ApiContext, Path(name): Path<String>) -> ApiResult<StatusCod
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Bindings, those to queues first, in the order of where they lead.
+/// Lists the bindings, ordered by destination, with bindings to queues first.
 #[utoipa::path(
     get,
     path = "/bindings",
@@ -118,7 +118,7 @@ async fn bindings(
     Ok(Json(Page { items, next: after.as_ref().map(id) }))
 }
 
-/// Leads what is published to matching subjects, through any protocol, to a queue.
+/// Binds a queue to a filter. The queue then receives the matching messages of all protocols.
 #[utoipa::path(
     post,
     path = "/bindings",
@@ -132,7 +132,10 @@ async fn bind(
 ) -> ApiResult<(StatusCode, Json<Binding>)> {
     let filter = filter(&to.filter)?;
     let identity = protocols::binding_identity(&filter).ok_or_else(|| {
-        HttpError::invalid(format!("{:?} has no form as a binding key", to.filter))
+        HttpError::invalid(format!(
+            "filter {:?} cannot be expressed as an AMQP binding key",
+            to.filter
+        ))
     })?;
     let binding = protocol::Binding {
         source: model::record::Exchange::SHARED,
@@ -147,13 +150,13 @@ async fn bind(
     Ok((StatusCode::CREATED, Json(binding_view(&binding))))
 }
 
-/// Removes a binding.
+/// Deletes a binding.
 #[utoipa::path(
     delete,
     path = "/bindings/{id}",
     tag = "queues",
     params(("id" = String, Path, description = "The binding's id.")),
-    responses((status = 204, description = "It is gone."))
+    responses((status = 204, description = "The binding was deleted."))
 )]
 async fn unbind(cx: ApiContext, Path(id): Path<String>) -> ApiResult<StatusCode> {
     let key = parse_id(&id)?;
@@ -179,8 +182,8 @@ fn binding_view(binding: &protocol::Binding) -> Binding {
     }
 }
 
-/// What makes a binding the same one, as text:
-/// `[kind: u8][target length: u16][target][source length: u16][source][identity]`, no source = 65535.
+/// Encodes the identity of a binding as base64url of `[kind: u8][target length: u16][target][source
+/// length: u16][source][identity]`. The source length of the shared exchange is 65535.
 fn id(binding: &protocol::Binding) -> String {
     let (kind, target) = match &binding.target {
         BindTarget::Queue(name) => (b'q', name),
@@ -197,13 +200,13 @@ fn id(binding: &protocol::Binding) -> String {
 }
 
 fn put(bytes: &mut Vec<u8>, part: &[u8]) {
-    // Names are shorter than that.
+    // Valid names are shorter than this limit.
     let length = u16::try_from(part.len()).unwrap_or(u16::MAX - 1).min(u16::MAX - 1);
     bytes.put_u16(length);
     bytes.put_slice(&part[..usize::from(length)]);
 }
 
-/// A binding that is the same one as that with this id, and says nothing else.
+/// Decodes an id into a binding in which only the identifying fields are meaningful.
 fn parse_id(id: &str) -> ApiResult<protocol::Binding> {
     let parse = || {
         let mut bytes = Bytes::from(URL_SAFE_NO_PAD.decode(id).ok()?);
@@ -229,10 +232,11 @@ fn parse_id(id: &str) -> ApiResult<protocol::Binding> {
             durable: false,
         })
     };
-    parse().ok_or_else(|| HttpError::invalid(format!("{id:?} is no id of a binding")))
+    parse().ok_or_else(|| HttpError::invalid(format!("{id:?} is not a valid binding id")))
 }
 
-/// A part with its length in front: `None` if it is cut off, `Some(None)` for none.
+/// Reads a length-prefixed field. Returns `None` if it is truncated, and `Some(None)` if it is
+/// absent.
 fn part(bytes: &mut Bytes) -> Option<Option<Bytes>> {
     let length = bytes.try_get_u16().ok()?;
     if length == u16::MAX {
@@ -247,7 +251,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_id_names_its_binding_and_nothing_else_is_one() {
+    fn binding_id_round_trips_and_rejects_garbage() {
         for source in [model::record::Exchange::SHARED, model::record::Exchange::named("x/y")] {
             let binding = protocol::Binding {
                 source,
@@ -257,7 +261,7 @@ mod tests {
                 identity: Bytes::from_static(b"\x01k\xff"),
                 durable: false,
             };
-            assert_eq!(parse_id(&id(&binding)).expect("just written"), binding);
+            assert_eq!(parse_id(&id(&binding)).expect("the id was just encoded"), binding);
         }
         for wrong in ["", "!", "cQ", "cQAB", "cf__"] {
             assert!(parse_id(wrong).is_err(), "{wrong}");

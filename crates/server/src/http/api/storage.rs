@@ -1,4 +1,4 @@
-//! The storage engine and the memory budget in figures.
+//! `/storage`: statistics of the storage engine and the memory budget.
 
 use admin_api::Storage;
 use axum::Json;
@@ -11,7 +11,7 @@ pub(super) fn routes() -> Routes {
     Routes::new().routes(routes!(show))
 }
 
-/// What the storage engine holds and how it is.
+/// Returns the health and statistics of the storage engine.
 #[utoipa::path(get, path = "/storage", tag = "node", responses((status = 200, body = Storage)))]
 async fn show(cx: ApiContext) -> ApiResult<Json<Storage>> {
     let services = cx.require_describe("storage")?;

@@ -1,4 +1,4 @@
-//! Streams: made, changed, emptied, removed. Their records are in `records`.
+//! `/streams`: creates, changes, purges and deletes streams. Reading is in `records`.
 
 use admin_api::{
     Cleanup, Discard, Durability, Page, PageQuery, Partition, Purged, Retention, RetentionPolicy,
@@ -27,12 +27,12 @@ pub(super) fn routes() -> Routes {
         .routes(routes!(purge))
 }
 
-/// The stream of this name, for the vocabulary.
+/// Returns a reference to a stream by name.
 pub(super) fn named(name: &str) -> StreamRef {
     StreamRef::Name(Bytes::copy_from_slice(name.as_bytes()))
 }
 
-/// Streams and views, in the order of their names: those that the caller may see.
+/// Lists the streams and views that the caller can see, ordered by name.
 #[utoipa::path(
     get,
     path = "/streams",
@@ -50,7 +50,7 @@ async fn list(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Pa
     Ok(Json(paginator.collect(look, |stream| stream.name.clone()).await))
 }
 
-/// One stream or view, with its partitions.
+/// Returns a stream or view with its partitions.
 #[utoipa::path(
     get,
     path = "/streams/{name}",
@@ -68,7 +68,7 @@ fn find(cx: &ApiContext, name: &str) -> ApiResult<StreamSummary> {
     found.ok_or_else(|| HttpError::not_found("stream", name))
 }
 
-/// Makes a stream.
+/// Creates a stream.
 #[utoipa::path(
     put,
     path = "/streams/{name}",
@@ -100,7 +100,8 @@ async fn put(
     Ok((StatusCode::CREATED, Json(view(&find(&cx, &name)?, true))))
 }
 
-/// Changes what a stream keeps in sight. What is not named stays as it is; `null` is no limit.
+/// Changes the retention settings of a stream. Omitted fields are unchanged, and `null` removes a
+/// limit.
 #[utoipa::path(
     patch,
     path = "/streams/{name}",
@@ -128,13 +129,13 @@ async fn patch(
     Ok(Json(view(&find(&cx, &name)?, true)))
 }
 
-/// Removes a stream and its records.
+/// Deletes a stream and its records.
 #[utoipa::path(
     delete,
     path = "/streams/{name}",
     tag = "streams",
     params(("name" = String, Path, description = "The stream's name.")),
-    responses((status = 204, description = "It is gone."))
+    responses((status = 204, description = "The stream was deleted."))
 )]
 async fn remove(cx: ApiContext, Path(name): Path<String>) -> ApiResult<StatusCode> {
     let deleted = cx.request(Request::Delete(Delete::Stream(named(&name)))).await;
@@ -142,7 +143,7 @@ async fn remove(cx: ApiContext, Path(name): Path<String>) -> ApiResult<StatusCod
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Removes records of a stream for good.
+/// Permanently deletes records of a stream.
 #[utoipa::path(
     post,
     path = "/streams/{name}/purge",
@@ -157,10 +158,14 @@ async fn purge(
     Body(selector): Body<StreamPurge>,
 ) -> ApiResult<Json<Purged>> {
     if selector.below.is_some() && selector.partition.is_none() {
-        return Err(HttpError::invalid("below is an offset of one partition: name it, too"));
+        return Err(HttpError::invalid(
+            "below requires partition, because offsets are per partition",
+        ));
     }
     if selector.keep > 0 && selector.filter.is_none() {
-        return Err(HttpError::invalid("keep goes with a filter").hint("filter # is all subjects"));
+        return Err(
+            HttpError::invalid("keep requires filter").hint("the filter # matches all subjects")
+        );
     }
     let filter = selector.filter.as_deref().map(filter).transpose()?;
     let count = u32::try_from(find(&cx, &name)?.partitions.len()).unwrap_or(u32::MAX);

@@ -1,4 +1,4 @@
-//! Subjects that have records, and last values.
+//! `/subjects` and `/retained`: subjects with stored records, and retained messages.
 
 use std::sync::Arc;
 
@@ -19,7 +19,7 @@ pub(super) fn routes() -> Routes {
     Routes::new().routes(routes!(subjects)).routes(routes!(retained))
 }
 
-/// What is asked for; everything if nothing is.
+/// Returns the requested filter, which matches everything by default.
 fn requested_filter(request: &SubjectFilter) -> ApiResult<Filter> {
     match &request.filter {
         Some(text) => filter(text),
@@ -27,14 +27,16 @@ fn requested_filter(request: &SubjectFilter) -> ApiResult<Filter> {
     }
 }
 
-/// The subject that is named by (a part of) the key of a page.
+/// Parses the subject in a page cursor.
 fn named(text: &str) -> ApiResult<model::subject::Subject> {
     let parsed = model::subject::Subject::from_canonical(Bytes::copy_from_slice(text.as_bytes()));
-    parsed.map_err(|error| HttpError::invalid(format!("after is no subject: {error}")))
+    parsed.map_err(|error| {
+        HttpError::invalid(format!("after does not contain a valid subject: {error}"))
+    })
 }
 
-/// A subject in one partition. A page may end between two partitions of the same subject, so both
-/// are its key: `LOG:SUBJECT`.
+/// A subject in one partition. A page can end between two partitions of a subject, so the cursor is
+/// `LOG:SUBJECT`.
 struct Row {
     name: model::subject::Subject,
     stream: Bytes,
@@ -43,7 +45,7 @@ struct Row {
     span: SubjectSpan,
 }
 
-/// The row that a page begins behind.
+/// The key of the row after which a page starts.
 type PageCursor = (model::subject::Subject, LogId);
 
 fn parse_cursor(after: &str) -> ApiResult<Option<PageCursor>> {
@@ -51,11 +53,13 @@ fn parse_cursor(after: &str) -> ApiResult<Option<PageCursor>> {
         return Ok(None);
     }
     let parts = after.split_once(':').and_then(|(log, name)| Some((log.parse().ok()?, name)));
-    let (log, name) = parts.ok_or_else(|| HttpError::invalid("after is `next` of a page"))?;
+    let (log, name) = parts.ok_or_else(|| {
+        HttpError::invalid("after is invalid; pass the `next` value of the previous page")
+    })?;
     Ok(Some((named(name)?, LogId(log))))
 }
 
-/// The first rows behind a place, in the order of their keys.
+/// Returns up to `limit` rows after a cursor, in key order.
 fn rows(
     (engine, logs): &PartitionLogs,
     filter: &Filter,
@@ -68,11 +72,11 @@ fn rows(
             let (stream, partition, log) = (stream.clone(), *partition, *log);
             Row { name, stream, partition, log, span }
         };
-        // A log that is gone meanwhile has no subjects.
+        // A log that was deleted meanwhile has no subjects.
         let look = |filter: &Filter, after| {
             engine.subjects(*log, filter, after, limit).unwrap_or_default().into_iter().map(row)
         };
-        // The page before may have ended at this subject in another log.
+        // The previous page may have ended at this subject in an earlier log.
         if let Some((name, _)) = after.filter(|(_, last)| log > last) {
             found.extend(look(&Filter::literal(name), None));
         }
@@ -83,7 +87,7 @@ fn rows(
     found
 }
 
-/// Subjects with records in sight, in their order, and where these are: one item for each partition.
+/// Lists the subjects that have visible records, in order, with one item per partition.
 #[utoipa::path(
     get,
     path = "/subjects",
@@ -99,7 +103,7 @@ async fn subjects(
     let (filter, mut after) = (requested_filter(&request.filter)?, parse_cursor(&paginator.after)?);
     let logs = Arc::new(cx.with_handle(|handle, _| handle.logs_of(&filter))?);
     let mut items = Vec::new();
-    // A pattern may match few: then there is more than one round.
+    // A selective pattern can require several scans.
     for _ in 0..Paginator::ROUNDS {
         let (logs, filter) = (logs.clone(), filter.clone());
         let (behind, limit) = (after.clone(), paginator.limit);
@@ -131,7 +135,7 @@ async fn subjects(
     Ok(Json(Page { items, next }))
 }
 
-/// Last values of subjects (MQTT retained messages), in the order of these.
+/// Lists the retained messages, ordered by subject.
 #[utoipa::path(
     get,
     path = "/last-values",

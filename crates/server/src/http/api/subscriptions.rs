@@ -1,4 +1,4 @@
-//! Subscriptions: those that end with their connection first, then those that outlive it.
+//! `/subscriptions`: those of connections first, then the durable ones of sessions.
 
 use admin_api::{Page, PageQuery, Subscription, SubscriptionFilter};
 use axum::Json;
@@ -20,7 +20,7 @@ pub(super) fn routes() -> Routes {
     Routes::new().routes(routes!(list)).routes(routes!(remove))
 }
 
-/// Whose a subscription is.
+/// The owner of a subscription.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Subscriber {
     Connection(ConnId),
@@ -35,7 +35,7 @@ impl Subscriber {
         }
     }
 
-    /// The holder and the number of a subscription's id.
+    /// Parses a subscription id into its owner and number.
     fn read(id: &str) -> Option<(Self, u32)> {
         let (subscriber, number) = id.split_once('/')?;
         let subscriber = match subscriber.strip_prefix('s') {
@@ -46,7 +46,7 @@ impl Subscriber {
     }
 }
 
-/// The page as it is gathered.
+/// Collects the items of one page.
 struct PageBuilder<'a> {
     paginator: &'a Paginator,
     after: Option<(Subscriber, u32)>,
@@ -54,7 +54,7 @@ struct PageBuilder<'a> {
 }
 
 impl PageBuilder<'_> {
-    /// Adds the subscriptions of one holder, in the order of their numbers; whether that is enough.
+    /// Adds the subscriptions of one subscriber in order. Returns `true` once the page is full.
     fn add(&mut self, subscriber: Subscriber, found: Vec<SubscriptionStatus>) -> bool {
         let after = self.after.filter(|(of, _)| *of == subscriber).map(|(_, number)| number);
         for one in found {
@@ -83,7 +83,7 @@ impl PageBuilder<'_> {
     }
 }
 
-/// Subscriptions; `match` is about their filters as they are written.
+/// Lists the subscriptions. `match` applies to the text of the filter.
 #[utoipa::path(
     get,
     path = "/subscriptions",
@@ -112,7 +112,7 @@ async fn list(
             !page.add(Subscriber::Session(id), cx.broker().durable_subscriptions(id))
         }
         (Some(_), Some(_)) => {
-            return Err(HttpError::invalid("ask for a connection or for a session, not for both"));
+            return Err(HttpError::invalid("specify at most one of connection and session"));
         }
     };
     let items = page.items;
@@ -122,28 +122,32 @@ async fn list(
     Ok(Json(paginator.cut(items, |subscription| subscription.id.clone())))
 }
 
-/// Ends a subscription of a session, with what waits for it. One of a connection ends with that.
+/// Deletes a durable subscription and its pending messages. Other subscriptions end only with their
+/// connection.
 #[utoipa::path(
     delete,
     path = "/subscriptions/{id}",
     tag = "connections",
     params(("id" = String, Path, description = "The subscription's id, its `/` written as `%2F`.")),
-    responses((status = 204, description = "It is gone."))
+    responses((status = 204, description = "The subscription was deleted."))
 )]
 async fn remove(cx: ApiContext, Path(id): Path<String>) -> ApiResult<StatusCode> {
     cx.require_alter(AREA)?;
     let none = || HttpError::not_found("subscription", &id);
     let (subscriber, number) = Subscriber::read(&id).ok_or_else(none)?;
     let Subscriber::Session(session) = subscriber else {
-        return Err(HttpError::invalid("this subscription ends with its connection"));
+        return Err(HttpError::invalid(
+            "subscription is not durable and cannot be deleted; close its connection instead",
+        ));
     };
     let all = cx.broker().durable_subscriptions(session);
     let filter = all.into_iter().find(|one| one.number == number).ok_or_else(none)?.filter;
-    cx.audit(format!("end subscription {id} to {filter}")).await?;
+    cx.audit(format!("delete subscription {id} to {filter}")).await?;
     if cx.delete_subscription(session, number) { Ok(StatusCode::NO_CONTENT) } else { Err(none()) }
 }
 
-/// Goes through all holders; whether the end was reached.
+/// Scans all connections and sessions. Returns `true` if it reached the end before the page was
+/// full.
 async fn collect_all(services: &Services, broker: &Broker, page: &mut PageBuilder<'_>) -> bool {
     let mut session = 0;
     let mut scan = match page.after {

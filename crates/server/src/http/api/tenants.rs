@@ -1,4 +1,4 @@
-//! Tenants. The first one is always there, and is not in the list.
+//! `/tenants`. The default tenant always exists and is not listed.
 
 use std::time::Duration;
 
@@ -18,15 +18,15 @@ use crate::http::Services;
 /// The area of `admin` grants; a tenant is `tenants.NAME`.
 const AREA: &str = "tenants";
 
-/// How long the clients of a removed tenant have to leave. What is there after that is removed by
-/// the next removal or start.
+/// How long a deletion waits for the tenant's clients to disconnect. Any remaining data is removed
+/// by the next deletion or at the next start.
 const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) fn routes() -> Routes {
     Routes::new().routes(routes!(list)).routes(routes!(put, remove))
 }
 
-/// Tenants, in the order of their names.
+/// Lists the tenants, ordered by name.
 #[utoipa::path(
     get,
     path = "/tenants",
@@ -42,7 +42,7 @@ async fn list(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Pa
     Ok(Json(page.map(|name| Tenant { name: name.to_string() })))
 }
 
-/// Changes tenants in the caller's name.
+/// Changes the tenants on behalf of the caller and audits the change.
 async fn change(
     cx: &ApiContext,
     action: String,
@@ -53,9 +53,9 @@ async fn change(
     let (actor, now) = (cx.actor(), read_clocks().unix_ms);
     let changed = tokio::task::spawn_blocking(move || {
         change(&tenants)?;
-        // It is done; that it was is written down if there is room.
+        // The change has taken effect, so a failed audit write does not fail the request.
         if let Err(error) = broker.record_audit(actor, now, &action) {
-            tracing::warn!(%error, "the audit log takes no events");
+            tracing::warn!(%error, "failed to write audit event");
         }
         Ok(())
     });
@@ -72,7 +72,7 @@ async fn change(
     })
 }
 
-/// Makes a tenant, if it is not there.
+/// Creates a tenant if it does not exist.
 #[utoipa::path(
     put,
     path = "/tenants/{name}",
@@ -84,7 +84,7 @@ async fn put(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<Tenant>
     let holder = Grantee::Tenant(name.clone());
     let Services { tenants, broker, .. } = cx.services()?;
     if tenants.broker(&name).is_none() && !broker.policy().quota_of(&holder).is_empty() {
-        // Left by a removal that the end of the server cut short.
+        // The quota remains from a deletion that a shutdown interrupted.
         policy::change(&cx, Change::PutQuota(holder, Quota::default())).await?;
     }
     let created = name.clone();
@@ -96,13 +96,13 @@ async fn put(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<Tenant>
     Ok(Json(Tenant { name }))
 }
 
-/// Removes a tenant that no user belongs to, with all that it has; its connections end.
+/// Deletes a tenant that has no users, with all its data, and closes its connections.
 #[utoipa::path(
     delete,
     path = "/tenants/{name}",
     tag = "access",
     params(("name" = String, Path, description = "The tenant's name.")),
-    responses((status = 204, description = "It is gone."))
+    responses((status = 204, description = "The tenant was deleted."))
 )]
 async fn remove(cx: ApiContext, Path(name): Path<String>) -> ApiResult<StatusCode> {
     let holder = Grantee::Tenant(name.clone());

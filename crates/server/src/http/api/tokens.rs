@@ -1,5 +1,4 @@
-//! Tokens: what a program has instead of a password. They are credentials of their user, and good in
-//! all protocols.
+//! `/tokens`: API tokens. A token is a credential of its user and is valid in all protocols.
 
 use std::fmt::Write;
 use std::sync::Arc;
@@ -17,13 +16,13 @@ use super::list::Paginator;
 use super::policy::change;
 use super::{ApiContext, ApiResult, HttpError, Routes, routes};
 
-/// Random bytes of a token.
+/// Number of random bytes in a token.
 const TOKEN_BYTES: usize = 32;
 
-/// Bytes of a token's digest that are its id.
+/// Number of bytes of a token's digest that form its id.
 const ID_BYTES: usize = 8;
 
-/// What tokens begin with, so that a scanner of secrets knows them.
+/// The prefix of all tokens, by which secret scanners can recognize them.
 const PREFIX: &str = "rmq_";
 
 pub(super) fn routes() -> Routes {
@@ -43,7 +42,7 @@ fn id_of(digest: &[u8]) -> String {
     hex(&digest[..digest.len().min(ID_BYTES)])
 }
 
-/// A token as it is shown; `None` for other credentials.
+/// Converts a token credential. Returns `None` for other credentials.
 fn view(user: &str, credential: &Credential) -> Option<Token> {
     let Credential::Token { name, sha256, expires_ms, roles } = credential else { return None };
     Some(Token {
@@ -55,7 +54,7 @@ fn view(user: &str, credential: &Credential) -> Option<Token> {
     })
 }
 
-/// The caller's own tokens, and those of all users for whoever may look at users, by user.
+/// Lists the caller's tokens, or all tokens by user if the caller can describe users.
 #[utoipa::path(
     get,
     path = "/tokens",
@@ -85,7 +84,7 @@ async fn list(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Pa
     Ok(Json(Page { items, next: None }))
 }
 
-/// Makes a token for the caller, who has to come with a password.
+/// Creates a token for the caller, who must authenticate with a password.
 #[utoipa::path(
     post,
     path = "/tokens",
@@ -99,16 +98,22 @@ async fn create(
 ) -> ApiResult<(StatusCode, Json<CreatedToken>)> {
     let policy = cx.services()?.broker.policy();
     if cx.has_token() {
-        return Err(HttpError::new(Code::PermissionDenied, "a token makes no tokens")
-            .hint("log in with the password"));
+        return Err(HttpError::new(Code::PermissionDenied, "a token cannot create tokens")
+            .hint("authenticate with the user's password"));
     }
     let user = policy.user(cx.user()).ok_or_else(|| {
-        HttpError::new(Code::Unauthenticated, "a token stands for a user: log in with a password")
+        HttpError::new(
+            Code::Unauthenticated,
+            "only a built-in user can create tokens; authenticate with its password",
+        )
     })?;
     security::check_name(&request.name).map_err(|error| HttpError::invalid(error.to_string()))?;
     let foreign = |role: &&String| !user.roles.contains(role);
     if let Some(role) = request.roles.iter().flatten().find(foreign) {
-        return Err(HttpError::invalid(format!("{} has no role {role:?}", user.name)));
+        return Err(HttpError::invalid(format!(
+            "user {} does not have the role {role:?}",
+            user.name
+        )));
     }
     let now = read_clocks().unix_ms;
     let span = request.expires_in.map(|seconds| i64::try_from(seconds.saturating_mul(1000)));
@@ -125,13 +130,13 @@ async fn create(
     Ok((StatusCode::CREATED, Json(CreatedToken { id, token })))
 }
 
-/// Removes a token: the caller's own, or anybody's for whoever may change users.
+/// Deletes a token. Deleting another user's token requires the permission to alter users.
 #[utoipa::path(
     delete,
     path = "/tokens/{id}",
     tag = "access",
     params(("id" = String, Path, description = "The token's id.")),
-    responses((status = 204, description = "It is gone."))
+    responses((status = 204, description = "The token was deleted."))
 )]
 async fn remove(cx: ApiContext, Path(id): Path<String>) -> ApiResult<StatusCode> {
     let policy = cx.services()?.broker.policy();

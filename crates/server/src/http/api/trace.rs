@@ -1,4 +1,4 @@
-//! What a client does, or what happens at some subjects, as it happens.
+//! `/trace`: a live trace of a client or of some subjects.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,9 +23,8 @@ pub(super) fn routes() -> Routes {
     Routes::new().routes(routes!(trace))
 }
 
-/// What a client does, or what happens at some subjects: one line of JSON for each request, refusal
-/// and delivery, until the time is over or the caller hangs up. Empty lines say that the connection
-/// lives. Payloads are not shown.
+/// Traces a client or a filter. Streams one line of JSON per request, error and delivery until the
+/// time is over or the caller disconnects. Empty lines are heartbeats. Payloads are omitted.
 #[utoipa::path(
     get,
     path = "/trace",
@@ -37,11 +36,13 @@ async fn trace(cx: ApiContext, PlainQuery(request): PlainQuery<TraceQuery>) -> A
     let services = cx.require_describe(AREA)?;
     let seconds = request.seconds.unwrap_or(TRACE_SECONDS);
     if !(1..=TRACE_SECONDS_MAX).contains(&seconds) {
-        return Err(HttpError::invalid(format!("seconds is 1 to {TRACE_SECONDS_MAX}")));
+        return Err(HttpError::invalid(format!(
+            "seconds must be between 1 and {TRACE_SECONDS_MAX}"
+        )));
     }
     let subjects = request.filter.as_deref().map(filter).transpose()?;
     if request.client.is_none() && subjects.is_none() {
-        return Err(HttpError::invalid("name a client, a filter, or both"));
+        return Err(HttpError::invalid("specify client, filter or both"));
     }
     let target = [("client", &request.client), ("subject", &request.filter)];
     let target =
@@ -73,13 +74,14 @@ async fn trace(cx: ApiContext, PlainQuery(request): PlainQuery<TraceQuery>) -> A
     Ok(lines::response(futures_util::stream::iter(first).chain(events)))
 }
 
-/// A step as a line.
+/// Serializes a trace event as one line.
 fn line(event: driver::TraceEvent, dropped: u64) -> Option<Bytes> {
     let (connection, description) = (id_of(event.conn), event.description);
     lines::line(&TraceEvent { time_ms: event.time_ms, connection, description, dropped })
 }
 
-/// The next line, and how many steps were left out since the last one; `None` ends the answer.
+/// Returns the next line and the number of dropped events not yet reported. `None` ends the
+/// response.
 async fn next(cx: &ApiContext, end: Instant, mut dropped: u64) -> Option<(Bytes, u64)> {
     loop {
         let now = Instant::now();

@@ -1,4 +1,4 @@
-//! The routes of the API without what documents them.
+//! Routing for builds without the OpenAPI document.
 
 use std::sync::Arc;
 
@@ -7,7 +7,7 @@ use axum::routing::MethodRouter;
 
 use super::{ROOT, Status};
 
-/// Routes.
+/// A set of routes.
 #[derive(Debug)]
 pub(super) struct Routes(Router<Arc<Status>>);
 
@@ -16,7 +16,7 @@ impl Routes {
         Self(Router::new())
     }
 
-    /// Adds what [`routes`] has made.
+    /// Adds the routes that the `routes!` macro returns.
     pub(super) fn routes(self, (path, methods): (String, MethodRouter<Arc<Status>>)) -> Self {
         Self(self.0.route(&path, methods))
     }
@@ -26,12 +26,12 @@ impl Routes {
     }
 }
 
-/// Serves these.
+/// Returns a router for the resources.
 pub(super) fn serve(resources: Routes) -> Router<Arc<Status>> {
     Router::new().nest(ROOT, resources.0)
 }
 
-/// The path of some handlers, as their attributes say, and what answers there.
+/// Returns the path from the handlers' attributes and a method router for them.
 macro_rules! routes {
     ($first:ident $(, $more:ident)*) => {
         utoipa_axum::paste! {{

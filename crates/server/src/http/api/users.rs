@@ -1,4 +1,4 @@
-//! Users.
+//! `/users`: built-in users and their passwords.
 
 use std::sync::Arc;
 
@@ -41,7 +41,7 @@ fn nkey_of(credential: &Credential) -> Option<String> {
     if let Credential::Nkey { key } = credential { Some(key.clone()) } else { None }
 }
 
-/// Users, in the order of their names.
+/// Lists the users, ordered by name.
 #[utoipa::path(
     get,
     path = "/users",
@@ -59,7 +59,7 @@ async fn list(cx: ApiContext, request: ListQuery<UserFilter>) -> ApiResult<Json<
     Ok(Json(paginator.page(users, |user| &user.name).map(|user| view(user))))
 }
 
-/// One user.
+/// Returns a user.
 #[utoipa::path(
     get,
     path = "/users/{name}",
@@ -73,7 +73,8 @@ async fn show(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<User>>
     Ok(Json(view(user)))
 }
 
-/// Adds or replaces a user; passwords and tokens stay. In effect at once, also for who is connected.
+/// Creates or replaces a user, keeping its password and tokens. The change also applies to
+/// connected clients.
 #[utoipa::path(
     put,
     path = "/users/{name}",
@@ -89,12 +90,12 @@ async fn put(
 ) -> ApiResult<Json<User>> {
     let policy = cx.require_alter(AREA)?.broker.policy();
     if let Some(unknown) = to.roles.iter().find(|role| policy.role(role).is_none()) {
-        return Err(HttpError::invalid(format!("there is no role {unknown:?}")));
+        return Err(HttpError::invalid(format!("role {unknown:?} not found; create it first")));
     }
     let present = || policy.user(&name).map(|user| user.tenant.to_string());
     let tenant = to.tenant.or_else(present).unwrap_or_default();
     if cx.services()?.tenants.broker(&tenant).is_none() {
-        return Err(HttpError::invalid(format!("there is no tenant {tenant:?}")));
+        return Err(HttpError::invalid(format!("tenant {tenant:?} not found; create it first")));
     }
     let (enabled, grants) = (to.enabled, grants_of(&to.grants)?);
     let nkeys = to.nkeys.map(|keys| keys.iter().map(|key| Credential::nkey(key)).collect());
@@ -108,13 +109,13 @@ async fn put(
     Ok(Json(view(user)))
 }
 
-/// Removes a user; its connections end.
+/// Deletes a user and closes its connections.
 #[utoipa::path(
     delete,
     path = "/users/{name}",
     tag = "access",
     params(("name" = String, Path, description = "The user's name.")),
-    responses((status = 204, description = "It is gone."))
+    responses((status = 204, description = "The user was deleted."))
 )]
 async fn remove(cx: ApiContext, Path(name): Path<String>) -> ApiResult<StatusCode> {
     cx.require_alter(AREA)?;
@@ -122,25 +123,25 @@ async fn remove(cx: ApiContext, Path(name): Path<String>) -> ApiResult<StatusCod
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Sets a user's password, for all protocols. What was there before does not count any more.
+/// Replaces a user's password for all protocols.
 #[utoipa::path(
     put,
     path = "/users/{name}/password",
     tag = "access",
     params(("name" = String, Path, description = "The user's name.")),
     request_body = NewPassword,
-    responses((status = 204, description = "It is set."))
+    responses((status = 204, description = "The password was set."))
 )]
 async fn set_password(
     cx: ApiContext,
     Path(name): Path<String>,
     Body(NewPassword { password }): Body<NewPassword>,
 ) -> ApiResult<StatusCode> {
-    // Whoever came with a password may set another one.
+    // A user who authenticated with a password can change that password.
     if cx.user() != name || cx.has_token() {
         cx.require_alter(AREA)?;
     }
-    // Hashes take milliseconds by intent: the other requests go on meanwhile.
+    // Password hashing is deliberately slow, so it must not block other requests.
     let hashed = tokio::task::spawn_blocking(move || login::credentials_of(&password)).await;
     let credentials = hashed.map_err(|_| HttpError::unexpected_reply())?;
     let credentials = credentials.map_err(|error| HttpError::invalid(error.to_string()))?;

@@ -1,8 +1,8 @@
-//! Asks a service over HTTP. It gets JSON and answers with JSON:
+//! Authenticates clients with an HTTP service. The request and the response are JSON:
 //!
 //! ```text
 //! {"user": "ada", "password": "..", "address": "10.0.0.1:5", "encrypted": true}     or "token"
-//! {"result": "allow", "roles": ["devices"]}     or "deny", or "ignore": it does not know the user
+//! {"result": "allow", "roles": ["devices"]}     or "deny", or "ignore" for an unknown user
 //! ```
 
 use std::time::Instant;
@@ -15,7 +15,7 @@ use super::web::HttpClient;
 use super::{AuthAttempt, AuthConfigError, BackendResult, ExternalUser};
 use crate::config::HttpAuthConfig;
 
-/// A service that knows who clients are.
+/// The client of the authentication service.
 pub(super) struct HttpAuthenticator {
     client: HttpClient,
     authorization: Option<String>,
@@ -82,7 +82,7 @@ impl HttpAuthenticator {
         {
             Ok(response) => response,
             Err(reason) => {
-                tracing::warn!("http_login.url: {reason}");
+                tracing::warn!("http_auth.url: request failed: {reason}");
                 return BackendResult::Unavailable;
             }
         };
@@ -103,7 +103,10 @@ impl HttpAuthenticator {
             Ok(AuthResponse { result: AuthDecision::Deny, .. }) => BackendResult::Rejected,
             Ok(AuthResponse { result: AuthDecision::Ignore, .. }) => BackendResult::Unknown,
             Err(_) => {
-                tracing::warn!("http_login.url: the answer has no result allow, deny or ignore");
+                tracing::warn!(
+                    "http_auth.url: invalid response; expected JSON with the result allow, \
+                     deny or ignore"
+                );
                 BackendResult::Unavailable
             }
         }

@@ -1,5 +1,5 @@
-//! Asks an LDAP directory: binds as the user, whose name it makes from a template or searches for.
-//! The groups of the entry become roles.
+//! Authenticates clients with an LDAP bind. The user's DN comes from a template or a search, and
+//! the user's groups are mapped to roles.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -15,19 +15,19 @@ use super::{AuthConfigError, BackendResult, ExternalUser};
 use crate::config::LdapConfig;
 use crate::tls::load_ca_file;
 
-/// The result code of a name or password that is wrong.
+/// The LDAP result code for a wrong name or password.
 const INVALID_CREDENTIALS: u32 = 49;
-/// The result code of an entry that is not there.
+/// The LDAP result code for a missing entry.
 const NO_SUCH_OBJECT: u32 = 32;
 
-/// Most entries that a search may find.
+/// Maximum number of entries in a search result.
 const ENTRIES_MAX: i32 = 1000;
 
-/// A directory of users.
+/// The client of the LDAP server.
 pub(super) struct LdapAuthenticator {
     config: LdapConfig,
     bind_password: String,
-    /// What verifies the directory's certificate, if not the authorities of the system.
+    /// The TLS configuration, if a CA file replaces the system's certificates.
     tls: Option<Arc<ClientConfig>>,
 }
 
@@ -40,8 +40,8 @@ impl LdapAuthenticator {
             return Err(AuthConfigError::new("ldap.url", "expected ldap://host or ldaps://host"));
         }
         if keys.user_dn.is_empty() == keys.search_base.is_empty() {
-            let message = "set either this, as in uid={user},ou=people,dc=example,dc=org, or \
-                        ldap.search_base";
+            let message = "set exactly one of ldap.user_dn (such as \
+                 uid={user},ou=people,dc=example,dc=org) and ldap.search_base";
             return Err(AuthConfigError::new("ldap.user_dn", message));
         }
         for pair in &keys.roles {
@@ -61,11 +61,11 @@ impl LdapAuthenticator {
     }
 
     pub(super) fn authenticate(&self, user: &str, password: &str, until: Instant) -> BackendResult {
-        // A bind without a password succeeds for everyone (RFC 4513, section 5.1.2).
+        // A bind without a password succeeds for any name (RFC 4513, section 5.1.2).
         if password.is_empty() || user.is_empty() {
             return BackendResult::Rejected;
         }
-        // A directory takes `Ada` for `ada`; grants do not, so there is one way to write a name.
+        // LDAP treats `Ada` and `ada` as equal but grants do not, so names are normalized.
         if !user.bytes().all(|byte| byte.is_ascii_graphic()) {
             return BackendResult::Unknown;
         }
@@ -77,15 +77,15 @@ impl LdapAuthenticator {
         let result = match runtime.block_on(lookup) {
             Ok(Ok(result)) => result,
             Ok(Err(error)) => {
-                tracing::warn!("ldap.url: {error}");
+                tracing::warn!("ldap.url: request failed: {error}");
                 BackendResult::Unavailable
             }
             Err(_) => {
-                tracing::warn!("ldap.url: no answer within {} ms", left.as_millis());
+                tracing::warn!("ldap.url: timed out after {} ms", left.as_millis());
                 BackendResult::Unavailable
             }
         };
-        // It may still wait for the name of a host.
+        // A DNS lookup may still be running.
         runtime.shutdown_background();
         result
     }
@@ -105,7 +105,7 @@ impl LdapAuthenticator {
             LdapConnAsync::with_settings(settings, &self.config.url).await?;
         tokio::spawn(async move {
             if let Err(error) = connection.drive().await {
-                tracing::debug!(%error, "the connection to the directory ended");
+                tracing::debug!(%error, "LDAP connection closed");
             }
         });
         let dn = if self.config.user_dn.is_empty() {
@@ -117,7 +117,7 @@ impl LdapAuthenticator {
             let (mut entries, _) = found.success()?;
             match (entries.pop(), entries.pop()) {
                 (Some(entry), None) => SearchEntry::construct(entry).dn,
-                // Nobody, or nobody knows which.
+                // The search found no entry, or several.
                 _ => return Ok(BackendResult::Unknown),
             }
         } else {
@@ -127,7 +127,7 @@ impl LdapAuthenticator {
             0 => {}
             INVALID_CREDENTIALS | NO_SUCH_OBJECT => return Ok(BackendResult::Rejected),
             code => {
-                tracing::warn!("ldap.url: the directory answers a login with code {code}");
+                tracing::warn!("ldap.url: bind failed with result code {code}");
                 return Ok(BackendResult::Unavailable);
             }
         }
@@ -146,7 +146,7 @@ impl LdapAuthenticator {
         Ok(())
     }
 
-    /// The roles of the groups that the entry is in.
+    /// Returns the roles that the user's groups map to.
     async fn roles(&self, ldap: &mut Ldap, dn: &str) -> Result<Vec<String>, LdapError> {
         if self.config.group_base.is_empty() {
             return Ok(Vec::new());
@@ -171,7 +171,7 @@ fn limited(ldap: &mut Ldap) -> &mut Ldap {
     ldap.with_search_options(SearchOptions::new().sizelimit(ENTRIES_MAX))
 }
 
-/// Takes certificates that the authorities of a file have signed.
+/// Builds a TLS configuration that trusts the certificates of a CA file.
 fn tls_config(path: &str) -> Result<Arc<ClientConfig>, AuthConfigError> {
     let (_, roots) = load_ca_file("ldap.authority", path)?;
     let config = ClientConfig::builder_with_provider(Arc::new(default_provider()))

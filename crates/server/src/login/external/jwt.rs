@@ -1,5 +1,5 @@
-//! JSON Web Tokens: signed by an issuer that the configuration names, with keys from a file or from
-//! an address. The token names neither: no key and no address in it is looked at.
+//! Authenticates JSON Web Tokens with keys from the configured file or URL. Keys and key URLs
+//! inside a token are never used.
 
 use std::sync::{Condvar, Mutex};
 use std::time::{Duration, Instant};
@@ -14,49 +14,49 @@ use super::web::HttpClient;
 use super::{AuthConfigError, ExternalUser};
 use crate::config::JwtConfig;
 
-/// Longest token that is looked at.
+/// Maximum length of a token in bytes.
 const TOKEN_MAX: usize = 16 << 10;
-/// How long keys are not asked for again because a token names one that is not there.
+/// Minimum interval between two fetches of the key set.
 const REFETCH_INTERVAL_MIN: Duration = Duration::from_secs(10);
-/// How long a token whose key is known waits for newer keys.
+/// How long a token with a known key waits for a refresh.
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long one whose key is not known waits for those that another one has asked for.
+/// How long a token with an unknown key waits for a fetch that another attempt started.
 const FETCH_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Algorithms that are taken. Each key takes those of its own kind alone.
+/// The accepted algorithms. Each key accepts only the algorithms of its own family.
 const ALGORITHMS: [Algorithm; 4] =
     [Algorithm::RS256, Algorithm::ES256, Algorithm::EdDSA, Algorithm::HS256];
 
-/// Reads tokens.
+/// Verifies tokens.
 pub(super) struct JwtAuthenticator {
     config: JwtConfig,
     secret: Option<DecodingKey>,
     source: Option<JwksSource>,
     cache: Mutex<JwksCache>,
-    /// Told when nobody asks for keys any more.
+    /// Notified when a fetch of the key set ends.
     fetch_done: Condvar,
 }
 
-/// Where the key set is.
+/// The location of the key set.
 enum JwksSource {
     Http(HttpClient),
     File(String),
 }
 
-/// The keys that are known.
+/// The cached key set.
 #[derive(Default)]
 struct JwksCache {
     set: Option<JwkSet>,
-    /// When they were got.
+    /// The time of the last successful fetch.
     fetched_at: Option<Instant>,
-    /// When they were asked for last, whatever came of it.
+    /// The time of the last fetch, successful or not.
     attempted_at: Option<Instant>,
-    /// Somebody asks for them.
+    /// Whether a fetch is in progress.
     is_fetching: bool,
 }
 
 impl JwksCache {
-    /// The key of this id, or the only one.
+    /// Returns the key with this id, or the only key if the token names none.
     fn key(&self, kid: Option<&str>) -> Option<Jwk> {
         let set = self.set.as_ref()?;
         match kid {
@@ -67,12 +67,12 @@ impl JwksCache {
     }
 }
 
-/// Why a token says nothing.
+/// The reason why a token was not accepted.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum JwtError {
-    /// It is none of ours, or no more.
+    /// The token is invalid or has expired.
     Invalid,
-    /// The keys cannot be had.
+    /// The key set is unavailable.
     Unavailable,
 }
 
@@ -95,7 +95,7 @@ impl JwtAuthenticator {
             Some(JwksSource::Http(HttpClient::new(("jwt.keys", &keys.jwks), ca_file)?))
         } else {
             let file = JwksSource::File(keys.jwks.clone());
-            // A mistake in a file is told at the start.
+            // Read the file now, so that an error is reported at startup.
             let set = file
                 .get(Instant::now())
                 .map_err(|reason| AuthConfigError::new("jwt.keys", &reason))?;
@@ -106,7 +106,7 @@ impl JwtAuthenticator {
         Ok(Some(Self { config: keys.clone(), secret, source, cache, fetch_done }))
     }
 
-    /// Who the token says that its bearer is.
+    /// Verifies a token and returns its user.
     pub(super) fn read(&self, token: &[u8], until: Instant) -> Result<ExternalUser, JwtError> {
         if token.len() > TOKEN_MAX {
             return Err(JwtError::Invalid);
@@ -150,7 +150,7 @@ impl JwtAuthenticator {
             Ok(token) => token.claims,
             Err(error) => {
                 if *error.kind() != ErrorKind::ExpiredSignature {
-                    tracing::debug!(%error, "a JSON Web Token is refused");
+                    tracing::debug!(%error, "rejected JSON Web Token");
                 }
                 return Err(JwtError::Invalid);
             }
@@ -168,15 +168,15 @@ impl JwtAuthenticator {
             user: user.to_owned(),
             tenant: tenant.unwrap_or_default().to_owned(),
             roles: words(claims.get(&self.config.roles_claim)),
-            // One that cannot be read may take a right away.
+            // An unparsable grant could be a denial, so it invalidates the token.
             grants: grants.ok_or(JwtError::Invalid)?,
-            #[expect(clippy::cast_possible_truncation, reason = "a time beyond i64 never comes")]
+            #[expect(clippy::cast_possible_truncation, reason = "a time beyond i64 saturates")]
             expires_ms: Some((end * 1000.0) as i64),
         })
     }
 
-    /// The key of this id, or the only one. Keys are got again when they are old or one is missing, by
-    /// one login at a time; the others go on with what is known.
+    /// Returns the key with this id, or the only key. The key set is fetched again if it is stale
+    /// or lacks the key. Only one attempt fetches at a time, and the others use the cached keys.
     fn key(&self, kid: Option<&str>, until: Instant) -> Result<Option<Jwk>, JwtError> {
         const LOCKED: &str = "no panic under this lock";
         let now = Instant::now();
@@ -198,7 +198,9 @@ impl JwtAuthenticator {
             self.fetch_done.notify_all();
             match set {
                 Ok(set) => (cache.set, cache.fetched_at) = (Some(set), Some(Instant::now())),
-                Err(reason) => tracing::warn!("jwt.keys: {reason}; the keys are those from before"),
+                Err(reason) => tracing::warn!(
+                    "jwt.jwks: failed to fetch the key set: {reason}; keeping the previous keys"
+                ),
             }
         } else if found.is_none() {
             let waits = self
@@ -214,7 +216,7 @@ impl JwtAuthenticator {
     }
 }
 
-/// A list of texts, or one text with spaces between the words.
+/// Reads a claim that is a list of strings or one space-separated string.
 fn words(claim: Option<&Value>) -> Vec<String> {
     match claim {
         Some(Value::String(text)) => text.split(' ').map(str::to_owned).collect(),
@@ -228,12 +230,13 @@ fn words(claim: Option<&Value>) -> Vec<String> {
 impl JwksSource {
     fn get(&self, until: Instant) -> Result<JwkSet, String> {
         let (origin, text) = match self {
-            Self::Http(client) => ("what the address sent", client.get(until)?),
+            Self::Http(client) => ("the response", client.get(until)?),
             Self::File(path) => {
                 (&**path, std::fs::read(path).map_err(|error| format!("{path}: {error}"))?)
             }
         };
-        serde_json::from_slice(&text).map_err(|error| format!("{origin} is no key set: {error}"))
+        serde_json::from_slice(&text)
+            .map_err(|error| format!("{origin} is not a valid JWKS: {error}"))
     }
 }
 
@@ -272,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_says_who_and_until_when() {
+    fn token_yields_user_and_expiry() {
         let found = jwt().read(token(&claims(), Algorithm::HS256).as_bytes(), Instant::now());
         let expected = ExternalUser {
             user: "ada".to_owned(),
@@ -285,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_from_the_issuer_for_us_and_now_is_refused() {
+    fn token_with_invalid_claims_or_signature_is_rejected() {
         let jwt = jwt();
         let refused = |token: &str| {
             assert_eq!(
@@ -315,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_that_hangs_holds_up_no_token_whose_key_is_known() {
+    fn known_key_is_served_while_jwks_fetch_hangs() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let jwks = format!("http://{}", listener.local_addr().unwrap());
         let keys =
@@ -329,13 +332,13 @@ mod tests {
             let asked = listener.accept().unwrap();
             assert!(jwt.key(Some("known"), until).unwrap().is_some());
             assert_eq!(jwt.key(Some("unknown"), until), Err(JwtError::Unavailable));
-            assert!(!stranger.is_finished(), "it still waits for the address");
+            assert!(!stranger.is_finished(), "the fetch is still in progress");
             drop((listener, asked));
         });
     }
 
     #[test]
-    fn tokens_with_a_new_key_wait_for_the_one_that_asks_for_it() {
+    fn unknown_key_waits_for_fetch_in_progress() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let jwks = format!("http://{}", listener.local_addr().unwrap());
         let jwt =

@@ -1,4 +1,4 @@
-//! Asks one address of the configuration, and no other: redirections are not followed.
+//! An HTTP client for one configured URL. Redirects are not followed.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -10,13 +10,13 @@ use ureq::tls::{Certificate, RootCerts, TlsConfig};
 use super::AuthConfigError;
 use crate::tls::load_ca_file;
 
-/// Longest answer that is read.
+/// Maximum size of a response body.
 const RESPONSE_BYTES_MAX: u64 = 256 << 10;
 
-/// What is configured of an address: the value of a key and its name, for what is wrong with it.
+/// The name and value of a configuration key; the name is for error messages.
 pub(super) type KeyValue<'a> = (&'static str, &'a str);
 
-/// One address.
+/// A client for one URL.
 #[derive(Debug)]
 pub(super) struct HttpClient {
     url: String,
@@ -24,14 +24,14 @@ pub(super) struct HttpClient {
 }
 
 impl HttpClient {
-    /// `authority` is a file with who signs the address's certificate; empty = those of the system.
+    /// Creates a client. An empty `ca_file` selects the system's CA certificates.
     pub(super) fn new(
         (key, url): KeyValue<'_>,
         ca_file: KeyValue<'_>,
     ) -> Result<Self, AuthConfigError> {
         let rest = url.strip_prefix("https://").or_else(|| url.strip_prefix("http://"));
         if rest.is_none_or(|rest| rest.is_empty() || rest.contains('@')) {
-            return Err(AuthConfigError::new(key, "expected an address such as https://host/path"));
+            return Err(AuthConfigError::new(key, "expected a URL such as https://host/path"));
         }
         let roots = match ca_file {
             (_, "") => RootCerts::PlatformVerifier,
@@ -54,14 +54,14 @@ impl HttpClient {
         Ok(Self { url: url.to_owned(), agent: config.new_agent() })
     }
 
-    /// The body at the address.
+    /// Sends a GET request and returns the response body.
     pub(super) fn get(&self, until: Instant) -> Result<Vec<u8>, String> {
         let request =
             self.agent.get(&self.url).config().timeout_global(Some(remaining(until))).build();
         self.read_body(request.call())
     }
 
-    /// The answer to a JSON body.
+    /// Posts a JSON body and returns the response body.
     pub(super) fn post(
         &self,
         body: &[u8],
@@ -82,7 +82,7 @@ impl HttpClient {
         let with_url = |reason: String| format!("{}: {reason}", self.url);
         let mut response = response.map_err(|error| with_url(error.to_string()))?;
         if response.status().as_u16() != 200 {
-            return Err(with_url(format!("it answered {}", response.status())));
+            return Err(with_url(format!("unexpected HTTP status {}", response.status())));
         }
         let body = response.body_mut().with_config().limit(RESPONSE_BYTES_MAX).read_to_vec();
         body.map_err(|error| with_url(error.to_string()))
