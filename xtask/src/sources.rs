@@ -35,8 +35,9 @@ const NEUTRAL: &[&str] = &[
 
 /// The files of neutral crates that may name protocols, with the reason.
 const REGISTRY: &[(&str, &str)] = &[
-    ("crates/server/src/protocols.rs", "the registry: one line per protocol"),
-    ("crates/server/src/http/compat.rs", "names of metrics of other systems"),
+    ("crates/server/src/registry/protocols.rs", "the registry: one line per protocol"),
+    ("crates/server/src/config/sections/protocols.rs", "the configuration keys of protocols"),
+    ("crates/server/src/http/metrics/compat.rs", "names of metrics of other systems"),
 ];
 
 const PROTOCOLS: &[&str] = &["mqtt", "kafka", "nats", "amqp"];
@@ -177,7 +178,7 @@ mod tests {
         let expected =
             "crates/broker/src/route.rs:2: names mqtt: only the registry names protocols";
         assert_eq!(found, [expected]);
-        assert_eq!(findings("crates/server/src/protocols.rs", source), [""; 0]);
+        assert_eq!(findings("crates/server/src/registry/protocols.rs", source), [""; 0]);
         assert_eq!(findings("crates/mqtt/src/route.rs", source), [""; 0]);
     }
 

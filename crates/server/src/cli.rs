@@ -1,11 +1,7 @@
 //! The command line of `robust-server`: argument parsing and the subcommands.
 
-#[cfg(feature = "inspect")]
-mod dump;
 mod healthcheck;
 mod init;
-#[cfg(feature = "inspect")]
-mod inspect;
 #[cfg(feature = "inspect")]
 mod storage;
 
@@ -23,9 +19,9 @@ use serde_json::{Value, json};
 use crate::config::{
     self, ConfigError, ConfigSources, LoadedConfig, ProtocolSection, ValidatedConfig,
 };
-use crate::log;
-use crate::protocols;
-use crate::start::{self, VERSION};
+use crate::os::{VERSION, logging};
+use crate::registry::protocols;
+use crate::startup;
 
 /// One message broker for MQTT, Kafka, NATS and AMQP.
 #[derive(Debug, Parser)]
@@ -86,7 +82,7 @@ struct ConfigArgs {
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
     /// Path of the data directory.
-    #[arg(long, value_name = "DIR")]
+    #[arg(long, alias = "data", value_name = "DIR")]
     data_dir: Option<String>,
     /// Override one key of the file and environment: --set mqtt.listen=127.0.0.1:1884
     #[arg(long, value_name = "SECTION.KEY=VALUE")]
@@ -177,8 +173,8 @@ fn start_server(
 ) -> Result<(), String> {
     let sources = given.sources();
     let (loaded, checked) = load(&sources, sections).map_err(one_line)?;
-    log::start(loaded.config.node.log_format, checked.log.clone());
-    start::run((&sources, &loaded), checked, began).map_err(one_line)
+    logging::start(loaded.config.node.log_format, checked.log.clone());
+    startup::run((&sources, &loaded), checked, began).map_err(one_line)
 }
 
 fn check_config(given: ConfigArgs, sections: &[ProtocolSection]) -> Result<(), String> {

@@ -15,24 +15,17 @@
 //!  show         the effective configuration and the reference page
 //! ```
 
-mod alarms;
-mod changes;
-mod check;
-mod effect;
-mod file;
-mod keys;
-mod listen;
+mod history;
 mod load;
-mod login;
+mod parse;
 mod profile;
-mod quota;
+mod reload_mode;
+mod schema;
 mod secret;
-mod security;
-mod setting;
-mod shares;
+mod sections;
 mod show;
-mod tls;
-mod traces;
+mod validate;
+mod value;
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -41,28 +34,28 @@ use std::time::Duration;
 
 use protocol::Durability;
 
-use crate::log::LogFormat;
-
-pub use alarms::AlarmsConfig;
-pub use changes::{ConfigHistory, HistoryEntry, ValueChange};
-pub use check::ValidatedConfig;
-pub use effect::ReloadMode;
-pub(crate) use keys::key;
-pub use keys::{KEYS, Key};
-pub use listen::{
+pub use history::{ConfigHistory, HistoryEntry, ValueChange};
+pub use load::{ConfigSources, LoadedConfig, ValueSources, load, reload};
+pub use profile::PROFILES;
+pub use reload_mode::ReloadMode;
+pub use schema::{KEYS, Key};
+pub use secret::Secret;
+pub use sections::alarms::{AlarmsConfig, Thresholds};
+pub use sections::auth::{AuthConfig, HttpAuthConfig, JwtConfig, LdapConfig, PasswordFileConfig};
+pub use sections::listeners::{
     Endpoint, Endpoints, Listeners, Networks, PortLimits, Ports, Transport, TransportConfig,
 };
-pub use load::{ConfigSources, LoadedConfig, ValueSources, load, reload};
-pub use login::{AuthConfig, HttpAuthConfig, JwtConfig, LdapConfig, PasswordFileConfig};
-pub use profile::PROFILES;
-pub use quota::{AuditConfig, PortRates, QuotaConfig};
-pub use secret::Secret;
-pub use security::{Anonymous, CertificateUser, PortTenants, SecurityConfig};
-pub use setting::{Addresses, ByteSize, ConfigDuration, ConfigValue, EngineKind, OptionalLimit};
-pub use shares::{RetainedConfig, SharedQueueConfig};
+pub use sections::quota::{AuditConfig, PortRates, QuotaConfig};
+pub use sections::security::{Anonymous, CertificateUser, PortTenants, SecurityConfig};
+pub use sections::subscriptions::{RetainedConfig, SharedQueueConfig};
+pub use sections::tls::{ClientCertificates, TlsConfig, TlsVersion};
+pub use sections::tracing::TracingConfig;
 pub use show::{differences, is_key, reference, show, values};
-pub use tls::{ClientCertificates, TlsConfig, TlsVersion};
-pub use traces::TracingConfig;
+pub use validate::ValidatedConfig;
+pub use value::{
+    Addresses, ByteSize, ConfigDuration, ConfigValue, Discard, EngineKind, LogFormat,
+    OptionalLimit, RetentionPolicy,
+};
 
 /// The properties of a registered protocol that determine the keys of its section.
 #[derive(Clone, Copy, Debug)]
@@ -302,9 +295,9 @@ pub struct StreamConfig {
     /// Maximum number of records per subject.
     pub max_per_subject: OptionalLimit<u32>,
     /// Whether old or new records are discarded at a limit.
-    pub discard: bool,
+    pub discard: Discard,
     /// Whether records are also deleted once all consumers have acknowledged them.
-    pub retention_policy: bool,
+    pub retention_policy: RetentionPolicy,
     /// Whether keys are compacted.
     pub compact: bool,
     /// How long compaction keeps tombstones.
@@ -387,8 +380,8 @@ impl StreamConfig {
             max_bytes: OptionalLimit(None),
             max_records: OptionalLimit(None),
             max_per_subject: OptionalLimit(None),
-            discard: false,
-            retention_policy: false,
+            discard: Discard::Old,
+            retention_policy: RetentionPolicy::Limits,
             compact: false,
             delete_retention: OptionalLimit(Some(ConfigDuration(protocol::DELETE_RETENTION_MS))),
             max_message_bytes: OptionalLimit(None),

@@ -13,39 +13,40 @@
 //! ```
 
 mod api;
-mod compat;
-mod guarded;
 mod health;
+mod listener;
 mod metrics;
-mod page;
 mod stream;
-mod sys;
 
 use std::io;
 use std::net::TcpListener;
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
 
-use axum::Router;
 use axum::extract::{Request, State};
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
+use axum::{Extension, Router};
 use broker::{Broker, Tenants};
 use driver::otel::Tracer;
 use driver::{Counters, LocalClients};
 use model::budget::MemoryBudget;
 use storage::Engine;
+use tokio::runtime::Handle;
 use tokio::sync::Notify;
 
-use crate::live::ConfigManager;
-use crate::login::AuthService;
-use crate::tls::CertificateStore;
-use crate::watch::HealthMonitor;
+use crate::auth::AuthService;
+use crate::monitor::HealthMonitor;
+use crate::net::tls::CertificateStore;
+use crate::reload::ConfigManager;
 #[cfg(feature = "openapi")]
 pub use api::openapi;
-use guarded::{LimitedListener, Peer};
+use listener::{LimitedListener, Peer};
+use metrics::Registries;
+#[cfg(test)]
+pub(crate) use metrics::SYS_TOPICS;
+pub(crate) use metrics::sys_topic_values;
 
 /// The lifecycle stage of the server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -90,8 +91,6 @@ pub struct Services {
     pub certificates: Option<Arc<CertificateStore>>,
     /// The configuration.
     pub config: Arc<ConfigManager>,
-    /// Interval of the `$SYS` topics; `None` disables them.
-    pub sys_interval: Option<Duration>,
     /// The OpenTelemetry tracer, if tracing is enabled.
     pub tracer: Option<Arc<Tracer>>,
 }
@@ -120,6 +119,11 @@ impl ServerStatus {
         self.started.notify_one();
     }
 
+    /// Returns the components, or `None` while the server is starting.
+    pub(crate) fn services(&self) -> Option<&Services> {
+        self.services.get()
+    }
+
     /// Sets the lifecycle stage.
     pub fn set_stage(&self, stage: Stage) {
         self.stage.store(stage as u8, Ordering::Release);
@@ -145,7 +149,7 @@ impl ServerStatus {
 }
 
 /// Serves HTTP on listening sockets, on a thread that runs until the process exits. A socket with a
-/// certificate store uses TLS.
+/// certificate store uses TLS. Returns the thread's runtime, on which the local clients also run.
 ///
 /// # Errors
 ///
@@ -153,7 +157,7 @@ impl ServerStatus {
 pub fn serve(
     status: Arc<ServerStatus>,
     sockets: Vec<(TcpListener, Option<Arc<CertificateStore>>)>,
-) -> io::Result<()> {
+) -> io::Result<Handle> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let mut listeners = Vec::new();
     {
@@ -166,11 +170,13 @@ pub fn serve(
             ));
         }
     }
+    let handle = runtime.handle().clone();
+    let router = router(status.clone());
     std::thread::Builder::new().name("http".to_owned()).spawn(move || {
         runtime.block_on(async move {
             let mut tasks = tokio::task::JoinSet::new();
             for listener in listeners {
-                let service = router(status.clone()).into_make_service_with_connect_info::<Peer>();
+                let service = router.clone().into_make_service_with_connect_info::<Peer>();
                 tasks.spawn(async move { axum::serve(listener, service).await });
             }
             status.started.notified().await;
@@ -180,28 +186,22 @@ pub fn serve(
                     local_clients.run().await;
                     Ok(())
                 });
-                if let Some(every) = services.sys_interval {
-                    let status = status.clone();
-                    tasks.spawn(async move {
-                        sys::publish(status, every).await;
-                        Ok(())
-                    });
-                }
             }
             while let Some(ended) = tasks.join_next().await {
                 tracing::error!(?ended, "HTTP task exited unexpectedly");
             }
         });
     })?;
-    Ok(())
+    Ok(handle)
 }
 
 fn router(status: Arc<ServerStatus>) -> Router {
+    let registries = Arc::new(Registries::new(&status));
     Router::new()
         .route("/health/live", get(health::live))
         .route("/health/ready", get(health::ready))
         .route("/health/startup", get(health::startup))
-        .route("/metrics", get(metrics_page))
+        .route("/metrics", get(serve_metrics).layer(Extension(registries)))
         .merge(api::router())
         .fallback(api::not_found)
         .method_not_allowed_fallback(api::method_not_allowed)
@@ -209,19 +209,19 @@ fn router(status: Arc<ServerStatus>) -> Router {
 }
 
 /// Serves `/metrics`. `?compat=SYSTEM` selects the metric names of another system.
-async fn metrics_page(State(status): State<Arc<ServerStatus>>, request: Request) -> Response {
+async fn serve_metrics(
+    State(status): State<Arc<ServerStatus>>,
+    Extension(registries): Extension<Arc<Registries>>,
+    request: Request,
+) -> Response {
     let (mut parts, _) = request.into_parts();
     if let Err(error) = api::authorize_metrics(&mut parts, &status).await {
         return error.into_response();
     }
     let query = parts.uri.query().unwrap_or_default();
-    let page = match query.split('&').find_map(|part| part.strip_prefix("compat=")) {
-        None => metrics::page(&status),
-        Some(system) => match compat::page(&status, system) {
-            Some(page) => page,
-            None => return api::invalid(compat::unknown(system)),
-        },
-    };
-    let kind = [(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")];
-    (kind, page).into_response()
+    let system = query.split('&').find_map(|part| part.strip_prefix("compat="));
+    match registries.encode(system) {
+        Ok(text) => ([(header::CONTENT_TYPE, metrics::CONTENT_TYPE)], text).into_response(),
+        Err(message) => api::invalid(message),
+    }
 }

@@ -1,41 +1,33 @@
-//! robust-server: configuration, listening sockets, HTTP and main.
+//! `robust-server`: configuration, listeners, authentication, HTTP and startup.
+//!
+//! Each module imports only from the modules that are listed below it (`layers.txt`).
 //!
 //! ```text
-//!  cli        what is asked on the command line
-//!  config     one file, environment, flags; every error one line
-//!  start      everything up in its order, and down again
-//!  protocols  the registry of protocols: one line each
-//!  engines    the storage engines: one line each
-//!  quic       clients over QUIC, carried to the I/O threads
-//!  login      who clients are
-//!  http       health, metrics, version
-//!  live       the configuration of the running server
-//!  watch      alarms, and whether everything gets on
-//!  log        what is logged, and how
-//!  listen     listening sockets
-//!  process    what the system knows of us;  program  its own code in memory
-//!  allocator  the program's
-//!  tls        certificates and keys, renewed while the server runs
-//!  supervisor what a service manager hears
+//!  cli         the command line
+//!  startup     the startup and shutdown sequences
+//!  sys_topics  publishes statistics on the `$SYS` topics
+//!  http        health probes, metrics and the admin API
+//!  reload      changes the configuration of a running server
+//!  auth        authenticates clients
+//!  monitor     the health monitor and its alarms
+//!  net         listening sockets, TLS and QUIC
+//!  registry    the protocols and storage engines of this build
+//!  os          the allocator, logging, process statistics and systemd
+//!  config      the configuration file, environment variables and flags
+//!  spelling    parses subjects and filters in MQTT and NATS spelling
 //! ```
 //!
-//! Absent: what any protocol means, and what the broker decides.
+//! Protocol logic is in the protocol crates, and routing and authorization are in `broker`.
 
-pub mod allocator;
+pub mod auth;
 pub mod cli;
 pub mod config;
-pub mod engines;
 pub mod http;
-pub mod listen;
-pub mod live;
-pub mod log;
-pub mod login;
-pub mod process;
-mod program;
-pub mod protocols;
-#[cfg(feature = "quic")]
-pub mod quic;
-pub mod start;
-pub mod supervisor;
-pub mod tls;
-pub mod watch;
+pub mod monitor;
+pub mod net;
+pub mod os;
+pub mod registry;
+pub mod reload;
+mod spelling;
+pub mod startup;
+mod sys_topics;

@@ -12,8 +12,9 @@ use rustix::thread::{set_thread_gid, set_thread_groups, set_thread_uid};
 use security::{ADMIN, User};
 
 use super::{ConfigArgs, one_line, print};
+use crate::auth;
 use crate::config::{EngineKind, ProtocolSection};
-use crate::{engines, login};
+use crate::registry::engines;
 
 /// The file in the data directory that holds the generated password.
 const FILE: &str = "initial-admin";
@@ -57,9 +58,9 @@ pub(super) fn run(args: InitArgs, sections: &[ProtocolSection]) -> Result<(), St
     let given = args.password.read()?;
     let password = match &given {
         Some(given) => given.clone(),
-        None => login::random_password().map_err(one_line)?,
+        None => auth::random_password().map_err(one_line)?,
     };
-    let credentials = login::credentials_of(&password).map_err(one_line)?;
+    let credentials = auth::credentials_of(&password).map_err(one_line)?;
     let user = User { roles: vec![ADMIN.to_owned()], credentials, ..User::new(ADMIN) };
     let data_dir = config.data_dir.display();
     become_owner(&config.data_dir).map_err(|error| {

@@ -2,6 +2,9 @@
 //!
 //! The exit status is 0 if the data is intact, 1 if it is corrupt, and 2 if it cannot be inspected.
 
+mod dump;
+mod inspect;
+
 use std::collections::BTreeMap;
 use std::io::{self, BufWriter, Write};
 use std::path::Path;
@@ -16,7 +19,7 @@ use storage::LogId;
 use storage_journal::inspect::{Contents, Corruption, DataDir, VerifyReport};
 use storage_journal::vfs::RealFs;
 
-use super::{ConfigArgs, dump, inspect, one_line, print_error};
+use super::{ConfigArgs, one_line, print_error};
 use crate::config::ProtocolSection;
 
 /// Exit status when corruption was found.
@@ -146,9 +149,9 @@ fn verify(
             let VerifyReport { segments, groups, tables, data_files, bytes, .. } = &report;
             writeln!(
                 out,
-                "{name}: {}; {segments} segments with {groups} groups (proven up to group {}), \
-                 {data_files} resting files, {tables} state tables, {bytes} bytes read",
-                if intact { "good" } else { "DAMAGED" },
+                "{name}: {}; {segments} segments with {groups} groups (durable up to group {}), \
+                 {data_files} data files, {tables} state tables, {bytes} bytes read",
+                if intact { "ok" } else { "CORRUPT" },
                 report.durable_lsn,
             )?;
             for file in &report.leftovers {
@@ -161,13 +164,13 @@ fn verify(
 
 fn report_json(report: &VerifyReport) -> Value {
     json!({
-        "good": report.corruptions.is_empty(),
-        "damages": corruptions_json(&report.corruptions),
+        "ok": report.corruptions.is_empty(),
+        "corruptions": corruptions_json(&report.corruptions),
         "segments": report.segments,
         "groups": report.groups,
         "durable_lsn": report.durable_lsn,
         "last_lsn": report.last_lsn,
-        "resting_files": report.data_files,
+        "data_files": report.data_files,
         "state_tables": report.tables,
         "bytes_read": report.bytes,
         "leftovers": report.leftovers,

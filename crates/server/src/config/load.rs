@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use super::file::{self, all, bad_value, find, unknown};
-use super::keys::path;
+use super::parse::{self, all, bad_value, find, unknown};
+use super::schema::path;
 use super::{
     Config, ConfigError, ConfigHistory, PROFILES, ProtocolSection, Secret, ValueSource, profile,
 };
@@ -170,7 +170,7 @@ fn without_changes(
                 message,
             });
         };
-        file::read(&mut loaded, sections, &format!("profile {name}"), text)?;
+        parse::read(&mut loaded, sections, &format!("profile {name}"), text)?;
     }
     if let Some(path) = sources.file.clone().or_else(|| variable(FILE_VARIABLE).map(Into::into)) {
         let name = path.display().to_string();
@@ -178,12 +178,12 @@ fn without_changes(
             origin: ValueSource::Flag(name.clone()),
             message: format!("failed to read the configuration file: {error}"),
         })?;
-        file::read(&mut loaded, sections, &name, &text)?;
+        parse::read(&mut loaded, sections, &name, &text)?;
     }
     environment(&mut loaded, sections, &sources.environment)?;
     if let Some(data_dir) = &sources.data_dir {
-        let origin = ValueSource::Flag("--data".to_owned());
-        set(&mut loaded, sections, ("", "data"), data_dir, origin)?;
+        let origin = ValueSource::Flag("--data-dir".to_owned());
+        set(&mut loaded, sections, ("", "data_dir"), data_dir, origin)?;
     }
     for flag in &sources.set {
         let origin = ValueSource::Flag(format!("--set {flag}"));

@@ -16,43 +16,18 @@
 //! broker authorizes them. For an operation that is not a broker request, the handler first calls
 //! `ApiContext::require_describe` or `ApiContext::require_alter`.
 
-mod alarms;
-mod audit;
-mod bans;
-mod body;
-mod caller;
-mod config;
-mod connections;
-mod content;
-mod deeds;
+mod audit_hook;
+mod context;
+mod encoding;
+mod error;
+mod extract;
+mod ndjson;
 #[cfg(feature = "openapi")]
-mod documented;
-mod events;
-mod groups;
-mod lines;
-mod list;
-mod messages;
-mod node;
-mod policy;
-mod problem;
-#[cfg(feature = "profile")]
-mod profile;
-mod queues;
-mod quotas;
-mod records;
-mod roles;
-mod sessions;
-mod spaces;
-mod storage;
-mod streams;
-mod subjects;
-mod subscriptions;
-mod tenants;
-mod tokens;
-mod trace;
+mod openapi;
 #[cfg(not(feature = "openapi"))]
-mod undocumented;
-mod users;
+mod openapi_disabled;
+mod pagination;
+mod routes;
 
 use std::sync::Arc;
 
@@ -64,49 +39,18 @@ use axum::http::request::Parts;
 use axum::response::{IntoResponse, Response};
 
 use super::ServerStatus;
-use caller::ApiContext;
+use context::ApiContext;
+use error::{ApiResult, HttpError};
 #[cfg(feature = "openapi")]
-pub use documented::openapi;
+pub use openapi::openapi;
 #[cfg(feature = "openapi")]
-use documented::{Routes, routes, serve};
-use problem::{ApiResult, HttpError};
+use openapi::serve;
 #[cfg(not(feature = "openapi"))]
-use undocumented::{Routes, routes, serve};
+use openapi_disabled::serve;
+use routes::resources;
 
 /// The prefix of all paths.
 const ROOT: &str = "/api/v1";
-
-/// Returns the routes of all resources.
-fn resources() -> Routes {
-    let routes = Routes::new();
-    #[cfg(feature = "profile")]
-    let routes = routes.merge(profile::routes());
-    routes
-        .merge(node::routes())
-        .merge(alarms::routes())
-        .merge(users::routes())
-        .merge(bans::routes())
-        .merge(quotas::routes())
-        .merge(tokens::routes())
-        .merge(roles::routes())
-        .merge(policy::routes())
-        .merge(audit::routes())
-        .merge(connections::routes())
-        .merge(sessions::routes())
-        .merge(subscriptions::routes())
-        .merge(streams::routes())
-        .merge(events::routes())
-        .merge(trace::routes())
-        .merge(tenants::routes())
-        .merge(config::routes())
-        .merge(records::routes())
-        .merge(messages::routes())
-        .merge(subjects::routes())
-        .merge(queues::routes())
-        .merge(spaces::routes())
-        .merge(groups::routes())
-        .merge(storage::routes())
-}
 
 /// Returns the router of the admin API.
 pub(super) fn router() -> Router<Arc<ServerStatus>> {
@@ -125,10 +69,10 @@ pub(super) async fn authorize_metrics(
     parts: &mut Parts,
     status: &Arc<ServerStatus>,
 ) -> ApiResult<()> {
-    let Some(sources) = status.services.get() else { return Ok(()) };
-    let is_local = caller::is_local_request(parts);
+    let Some(services) = status.services.get() else { return Ok(()) };
+    let is_local = context::is_local_request(parts);
     let auth_required =
-        if is_local { sources.local_auth_required } else { sources.remote_auth_required };
+        if is_local { services.local_auth_required } else { services.remote_auth_required };
     if !auth_required {
         return Ok(());
     }

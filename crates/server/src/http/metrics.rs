@@ -1,250 +1,331 @@
-//! The metrics page: every name begins with `robust_`.
+//! The Prometheus metrics: one registry for all `robust_` metrics, and one for each system whose
+//! names are emulated.
 //!
-//! However many clients, subjects, queues and groups there are, the page has so many series: what
-//! has a name of its own is shown for the worst of them only, beside a total.
+//! The number of series does not depend on the number of clients, subjects, queues or groups.
+//! Metrics with a resource name in a label cover only the largest resources, next to a total.
 
+mod compat;
+mod encoder;
+
+use std::fmt;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::{Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use broker::{ConsumerLag, PerTenant, StatEntry, TenantStats};
 use driver::{Direction, LABELED_COUNTERS, PROTOCOL_COUNTERS};
 use model::budget::MemoryClass;
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::{DescriptorEncoder, prometheus_text};
+use prometheus_client::registry::Registry;
 use storage::Health;
 
-use super::page::Page;
 use super::{ServerStatus, Services};
-use crate::process;
-use crate::watch::AlarmKind;
+use crate::monitor::AlarmKind;
+use crate::os::process;
+#[cfg(test)]
+pub(crate) use compat::SYS_TOPICS;
+pub(crate) use compat::sys_topic_values;
+use encoder::{Family, MetricsEncoder, Value};
+pub(super) use prometheus_text::CONTENT_TYPE;
 
-/// Queues, groups and holders that the page names, each.
-const WORST: usize = 50;
+/// Maximum number of queues, group partitions or consumers that one metric names.
+const TOP_COUNT: usize = 50;
 
-/// The whole page.
-pub(super) fn page(status: &ServerStatus) -> String {
-    let mut page = Page::new("robust_", Vec::new());
-    page.family("build_info", "gauge", "The version.");
-    page.sample("build_info", &[("version", status.version)], 1);
-    let ready = u8::from(status.readiness().is_ok());
-    page.single("ready", "gauge", "1 while clients are served.", ready);
-    system(&mut page);
-    if let Some(sources) = status.services.get() {
-        certificates(&mut page, sources);
-        connections(&mut page, sources);
-        tenants(&mut page, &sources.tenants.overview(WORST));
-        memory(&mut page, sources);
-        engine(&mut page, sources);
-        watch(&mut page, sources);
-    }
-    page.into_text()
+/// Broker statistics whose names are unambiguous without the prefix `broker_`.
+const UNPREFIXED_BROKER_STATS: &[&str] = &[
+    "delayed_fetches",
+    "pinned_records_dropped",
+    "publishes_blocked",
+    "publishes_rejected",
+    "queues_created",
+    "queues_deleted",
+    "retained_messages",
+    "retained_messages_rejected",
+    "tail_reader_resets",
+];
+
+/// The registries that `/metrics` serves.
+#[derive(Debug)]
+pub(super) struct Registries {
+    native: Registry,
+    /// The registries with the names of other systems, by the value of `?compat=`.
+    compat: Vec<(&'static str, Registry)>,
 }
 
-fn system(page: &mut Page) {
+impl Registries {
+    pub(super) fn new(status: &Arc<ServerStatus>) -> Self {
+        let mut native = Registry::with_prefix("robust");
+        native.register_collector(Box::new(ServerCollector(status.clone())));
+        Self { native, compat: compat::registries(status) }
+    }
+
+    /// Encodes the native metrics, or those of `system`, in the Prometheus text format. Returns an
+    /// error message if the system is unknown.
+    pub(super) fn encode(&self, system: Option<&str>) -> Result<String, String> {
+        let registry = system.map_or(Ok(&self.native), |system| self.compat(system))?;
+        let mut text = String::with_capacity(32 * 1024);
+        prometheus_text::encode(&mut text, registry).expect("writing to a string does not fail");
+        Ok(text)
+    }
+
+    fn compat(&self, system: &str) -> Result<&Registry, String> {
+        let found = self.compat.iter().find(|(name, _)| *name == system);
+        found.map(|(_, registry)| registry).ok_or_else(|| {
+            let known: Vec<_> = self.compat.iter().map(|(name, _)| *name).collect();
+            format!("compat={system}: expected one of {}", known.join(", "))
+        })
+    }
+}
+
+/// Reads the native metrics from the server's components at each scrape.
+#[derive(Debug)]
+struct ServerCollector(Arc<ServerStatus>);
+
+impl Collector for ServerCollector {
+    fn encode(&self, encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        let (status, out) = (&self.0, &mut MetricsEncoder::new(encoder));
+        out.gauges("build_info", "Always 1, with the server version as a label.")?
+            .sample(&[("version", status.version)], 1_u64)?;
+        let help = "1 if the server serves clients and accepts publishes.";
+        out.gauge("ready", help, status.readiness().is_ok())?;
+        process_usage(out)?;
+        let Some(services) = status.services() else { return Ok(()) };
+        certificates(out, services)?;
+        protocols(out, services)?;
+        topics(out, services)?;
+        workers(out, services)?;
+        let tenants = services.tenants.overview(TOP_COUNT);
+        broker(out, &tenants)?;
+        queues(out, &tenants)?;
+        consumers(out, &tenants)?;
+        memory(out, services)?;
+        storage(out, services)?;
+        monitor(out, services)
+    }
+}
+
+fn process_usage(out: &mut MetricsEncoder<'_>) -> fmt::Result {
     let help = "Resident memory of the process.";
-    page.single("process_resident_memory_bytes", "gauge", help, process::resident_bytes());
-    let help = "Processor time used.";
-    page.single("process_cpu_seconds_total", "counter", help, process::cpu_seconds());
-    let help = "When the process began, in seconds since 1970.";
-    page.single("process_start_time_seconds", "gauge", help, process::start_seconds());
-    let help = "Open files, sockets among them.";
-    page.single("process_open_fds", "gauge", help, process::open_files());
-    let help = "How many files may be open.";
-    page.single("process_max_fds", "gauge", help, process::open_files_max());
+    out.gauge("process_resident_memory_bytes", help, process::resident_bytes())?;
+    let help = "User and system CPU time of the process.";
+    out.counter("process_cpu_seconds_total", help, process::cpu_seconds())?;
+    let help = "Start time of the process in seconds since the Unix epoch.";
+    out.gauge("process_start_time_seconds", help, process::start_seconds())?;
+    let help = "Open file descriptors, including sockets.";
+    out.gauge("process_open_fds", help, process::open_files())?;
+    out.gauge("process_max_fds", "Limit of open file descriptors.", process::open_files_max())
 }
 
-fn certificates(page: &mut Page, sources: &Services) {
-    let help = "When the first certificate in a file expires, in seconds since 1970.";
-    page.family("certificate_expiry_seconds", "gauge", help);
-    for expiry in sources.certificates.iter().flat_map(|keyring| keyring.expiries()) {
-        page.sample("certificate_expiry_seconds", &[("name", &expiry.name)], expiry.expires_at);
+fn certificates(out: &mut MetricsEncoder<'_>, services: &Services) -> fmt::Result {
+    let help = "Earliest expiry of the certificates in a file, in seconds since the Unix epoch.";
+    let mut family = out.gauges("certificate_expiry_seconds", help)?;
+    for expiry in services.certificates.iter().flat_map(|store| store.expiries()) {
+        family.sample(&[("name", &expiry.name)], u64::try_from(expiry.expires_at).unwrap_or(0))?;
     }
+    Ok(())
 }
 
-fn connections(page: &mut Page, sources: &Services) {
-    let protocols = || sources.protocols.iter().zip(&sources.counters.protocols);
-    page.family("connections", "gauge", "Open connections.");
+fn protocols(out: &mut MetricsEncoder<'_>, services: &Services) -> fmt::Result {
+    let protocols = || services.protocols.iter().zip(&services.counters.protocols);
+    let mut family = out.gauges("connections", "Open connections.")?;
     for (protocol, totals) in protocols() {
-        page.sample("connections", &[("protocol", protocol)], totals.open());
+        family.sample(&[("protocol", protocol)], totals.open())?;
     }
     for (name, help, read) in PROTOCOL_COUNTERS {
         let name = format!("{name}_total");
-        page.family(&name, "counter", help);
+        let mut family = out.counters(&name, help)?;
         for (protocol, totals) in protocols() {
-            page.sample(&name, &[("protocol", protocol)], read(totals));
+            family.sample(&[("protocol", protocol)], read(totals))?;
         }
     }
     for (name, label, help, read) in LABELED_COUNTERS {
         let name = format!("{name}_total");
-        page.family(&name, "counter", help);
+        let mut family = out.counters(&name, help)?;
         for (protocol, totals) in protocols() {
             for (text, value) in read(totals) {
-                page.sample(&name, &[("protocol", protocol), (label, text)], value);
+                family.sample(&[("protocol", protocol), (label, text)], value)?;
             }
         }
     }
-    topics(page, sources);
-    let counters = &sources.counters;
-    let help = "Connections refused because there are too many, or nobody from there is served.";
-    let refused = counters.rejected.load(Ordering::Relaxed);
-    page.single("connections_refused_total", "counter", help, refused);
-    let help = "Turns in which a worker read nothing because another one was behind.";
-    let congested = counters.backpressure.load(Ordering::Relaxed);
-    page.single("congested_turns_total", "counter", help, congested);
-    let help = "How long the worker is at it that has not looked at its sockets for longest.";
-    let longest = counters.longest_stall(Instant::now()).as_secs_f64();
-    page.single("longest_turn_seconds", "gauge", help, longest);
+    Ok(())
 }
 
-fn topics(page: &mut Page, sources: &Services) {
-    let help = "Messages of the topics that are to be counted: published by clients, given to them, \
-                and dropped because they read too slowly.";
-    page.family("topic_messages_total", "counter", help);
-    for topic in &sources.counters.topics {
+fn topics(out: &mut MetricsEncoder<'_>, services: &Services) -> fmt::Result {
+    let help = "Messages that match a configured topic filter: published (in), delivered (out), \
+                or dropped for slow consumers.";
+    let mut family = out.counters("topic_messages_total", help)?;
+    let directions =
+        [(Direction::In, "in"), (Direction::Out, "out"), (Direction::Dropped, "dropped")];
+    for topic in &services.counters.topics {
         let filter = topic.filter.to_string();
-        for (way, name) in
-            [(Direction::In, "in"), (Direction::Out, "out"), (Direction::Dropped, "dropped")]
-        {
-            for (qos, count) in ["0", "1", "2"].into_iter().zip(topic.counts(way)) {
-                let labels = [("topic", &*filter), ("way", name), ("qos", qos)];
-                page.sample("topic_messages_total", &labels, count);
+        for (direction, name) in directions {
+            for (qos, count) in ["0", "1", "2"].into_iter().zip(topic.counts(direction)) {
+                family.sample(&[("topic", &filter), ("direction", name), ("qos", qos)], count)?;
             }
         }
     }
+    Ok(())
 }
 
-fn tenants(page: &mut Page, all: &TenantStats) {
-    broker(page, all);
-    queues(page, all);
-    lags(page, all);
-    holders(page, all);
+fn workers(out: &mut MetricsEncoder<'_>, services: &Services) -> fmt::Result {
+    let counters = &services.counters;
+    let help = "Connections rejected because of a connection limit, overload or a banned address.";
+    out.counter("connections_rejected_total", help, counters.rejected.load(Ordering::Relaxed))?;
+    let help = "Event-loop iterations in which a worker paused reading because another worker's \
+                mailbox was full.";
+    out.counter("worker_backpressure_total", help, counters.backpressure.load(Ordering::Relaxed))?;
+    let help = "Duration of the longest event-loop iteration that is in progress.";
+    out.gauge("worker_stall_seconds", help, counters.longest_stall(Instant::now()).as_secs_f64())
 }
 
-fn broker(page: &mut Page, all: &TenantStats) {
-    for StatEntry { name, help, is_gauge, value } in all.stats.entries() {
-        let (full, kind) = match is_gauge {
-            true => (format!("broker_{name}"), "gauge"),
-            false => (format!("broker_{name}_total"), "counter"),
-        };
-        page.single(&full, kind, &help, value);
+/// Returns the metric name of a broker statistic, without the prefix `robust_`.
+pub(super) fn broker_metric_name(entry: &StatEntry) -> String {
+    let prefix = if UNPREFIXED_BROKER_STATS.contains(&entry.name) { "" } else { "broker_" };
+    let suffix = if entry.is_gauge { "" } else { "_total" };
+    format!("{prefix}{}{suffix}", entry.name)
+}
+
+fn broker(out: &mut MetricsEncoder<'_>, tenants: &TenantStats) -> fmt::Result {
+    for entry in tenants.stats.entries() {
+        let name = broker_metric_name(&entry);
+        if entry.is_gauge {
+            out.gauge(&name, &entry.help, entry.value)?;
+        } else {
+            out.counter(&name, &entry.help, entry.value)?;
+        }
     }
-    let help = "1 while publishing is refused for want of room on the disk or in memory.";
-    let refused = u8::from(all.publishing_blocked);
-    page.single("publishing_refused", "gauge", help, refused);
+    let help = "1 while publishing is blocked by insufficient disk space or memory.";
+    out.gauge("publishing_blocked", help, tenants.publishing_blocked)
 }
 
-fn queues(page: &mut Page, all: &TenantStats) {
-    let help = "Messages in all queues: ready to be handed out, or pending: handed out and not \
-                settled, or to come back later.";
-    page.family("queued_messages", "gauge", help);
-    page.sample("queued_messages", &[("state", "ready")], all.ready);
-    page.sample("queued_messages", &[("state", "pending")], all.pending);
-    page.single("queue_consumers", "gauge", "Consumers of all queues.", all.consumers);
-    page.family("fullest_queue_messages", "gauge", "Ready messages of the 50 fullest queues.");
-    for (tenant, (queue, ready)) in &all.deepest_queues {
-        let queue = String::from_utf8_lossy(queue);
-        let labels = [("tenant", &**tenant), ("queue", &*queue)];
-        page.sample("fullest_queue_messages", &labels, ready);
+fn queues(out: &mut MetricsEncoder<'_>, tenants: &TenantStats) -> fmt::Result {
+    let help =
+        "Messages in all queues: ready for delivery, or pending (unacknowledged or delayed).";
+    let mut family = out.gauges("queued_messages", help)?;
+    family.sample(&[("state", "ready")], tenants.ready)?;
+    family.sample(&[("state", "pending")], tenants.pending)?;
+    out.gauge("queue_consumers", "Consumers of all queues.", tenants.consumers)?;
+    let mut family =
+        out.gauges("queue_messages_ready", "Ready messages of the 50 longest queues.")?;
+    for (tenant, (queue, ready)) in &tenants.deepest_queues {
+        family.sample(&[("tenant", tenant), ("queue", &String::from_utf8_lossy(queue))], *ready)?;
     }
+    Ok(())
 }
 
-fn lags(page: &mut Page, all: &TenantStats) {
-    let help = "Records that groups of readers have before them, over all groups and partitions.";
-    page.single("lag_records", "gauge", help, all.lag_records);
-    let help = "The same for the 50 that are furthest behind.";
-    page.family("worst_lag_records", "gauge", help);
-    for lag in &all.largest_lags {
-        each_label(lag, |labels| page.sample("worst_lag_records", labels, lag.1.records()));
+fn consumers(out: &mut MetricsEncoder<'_>, tenants: &TenantStats) -> fmt::Result {
+    let help = "Total lag of all consumer groups and partitions, in records.";
+    out.gauge("consumer_lag_records", help, tenants.lag_records)?;
+    let help = "Lag in records of the 50 group partitions with the highest lag.";
+    let mut family = out.gauges("consumer_group_lag", help)?;
+    for lag in &tenants.largest_lags {
+        lag_sample(&mut family, lag, lag.1.records())?;
     }
-    let help = "How old the record is that each of them reads next.";
-    page.family("worst_lag_seconds", "gauge", help);
-    for lag in &all.largest_lags {
-        let Some(seconds) = seconds_behind(&lag.1) else { continue };
-        each_label(lag, |labels| page.sample("worst_lag_seconds", labels, seconds));
+    let help = "Age of the next unread record of the 50 group partitions with the highest lag.";
+    let mut family = out.gauges("consumer_group_lag_seconds", help)?;
+    for lag in &tenants.largest_lags {
+        let Some(seconds) = lag_seconds(&lag.1) else { continue };
+        lag_sample(&mut family, lag, seconds)?;
     }
+    let help = "Unconsumed records that a session or queue lost at max_pinned_bytes or \
+                max_pinned_age, for the 50 with the most losses.";
+    let mut family = out.counters("consumer_pinned_records_dropped_total", help)?;
+    for (tenant, dropped) in &tenants.dropped_records {
+        family.sample(&[("tenant", tenant), ("consumer", &dropped.consumer)], dropped.records)?;
+    }
+    Ok(())
 }
 
-fn each_label((tenant, lag): &PerTenant<ConsumerLag>, sample: impl FnOnce(&[(&str, &str)])) {
-    let (group, stream) =
-        (String::from_utf8_lossy(&lag.group), String::from_utf8_lossy(&lag.stream));
+fn lag_sample(
+    family: &mut Family<'_>,
+    (tenant, lag): &PerTenant<ConsumerLag>,
+    value: impl Into<Value>,
+) -> fmt::Result {
+    let group = String::from_utf8_lossy(&lag.group);
+    let stream = String::from_utf8_lossy(&lag.stream);
     let partition = lag.partition.to_string();
-    sample(&[
-        ("tenant", tenant),
-        ("group", &group),
-        ("stream", &stream),
-        ("partition", &partition),
-    ]);
+    let labels =
+        [("tenant", &**tenant), ("group", &group), ("stream", &stream), ("partition", &partition)];
+    family.sample(&labels, value)
 }
 
-/// How old the record is that a group reads next.
-pub(super) fn seconds_behind(lag: &ConsumerLag) -> Option<f64> {
+/// Returns the age of the next record that a group reads, or `None` if it is unknown.
+fn lag_seconds(lag: &ConsumerLag) -> Option<f64> {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let since = u64::try_from(lag.since_ms?).ok()?;
-    Some(now.saturating_sub(std::time::Duration::from_millis(since)).as_secs_f64())
+    Some(now.saturating_sub(Duration::from_millis(since)).as_secs_f64())
 }
 
-/// Who lost what it held for too long: the first of them by what they lost.
-fn holders(page: &mut Page, all: &TenantStats) {
-    let help = "Records that a session or queue lost because it held too much, or for too long, of \
-                what went out of sight.";
-    page.family("holder_lost_records_total", "counter", help);
-    for (tenant, loss) in &all.dropped_records {
-        let labels = [("tenant", &**tenant), ("holder", &*loss.consumer)];
-        page.sample("holder_lost_records_total", &labels, loss.records);
-    }
-}
-
-fn memory(page: &mut Page, sources: &Services) {
-    let budget = &sources.budget;
-    page.single("memory_budget_bytes", "gauge", "Memory that may be used.", budget.limit());
-    page.family("memory_used_bytes", "gauge", "Memory that is accounted for, by class.");
+fn memory(out: &mut MetricsEncoder<'_>, services: &Services) -> fmt::Result {
+    let budget = &services.budget;
+    out.gauge("memory_budget_bytes", "Size of the memory budget.", budget.limit())?;
+    let mut family = out.gauges("memory_used_bytes", "Accounted memory usage, by class.")?;
     for (class, name) in MemoryClass::ALL {
-        page.sample("memory_used_bytes", &[("class", name)], budget.used_by(class));
+        family.sample(&[("class", name)], budget.used_by(class))?;
     }
-    let help = "How full the budget is: 0 below 70 %, 1 caches shrink, 2 what was promised to \
-                nobody is not kept, 3 publishing is refused, 4 the slowest readers are closed.";
-    page.single("memory_level", "gauge", help, budget.level() as u8);
+    let help = "Memory pressure level: 0 normal (below 70 %), 1 shrinking caches, 2 dropping \
+                non-persistent messages, 3 blocking publishes, 4 closing the slowest consumers.";
+    out.gauge("memory_level", help, budget.level() as u64)
 }
 
-fn engine(page: &mut Page, sources: &Services) {
-    const RESTED: &str = "Bytes written to resting files and checkpoints.";
-    let stats = sources.engine.stats();
-    let full = stats.health == Health::Full;
-    let numbers = [
-        ("storage_commits_total", "counter", "Groups written.", stats.commits),
-        ("storage_syncs_total", "counter", "Syncs done.", stats.syncs),
-        ("storage_written_bytes_total", "counter", "Bytes written.", stats.written_bytes),
-        ("storage_padding_bytes_total", "counter", "Padding among them.", stats.padding_bytes),
-        ("storage_disk_bytes", "gauge", "Bytes of the files.", stats.disk_bytes),
-        ("storage_pending_bytes", "gauge", "Bytes waiting to be written.", stats.pending_bytes),
-        ("storage_rested_bytes_total", "counter", RESTED, stats.flushed_bytes),
-        ("storage_full", "gauge", "1 while no space is left.", u64::from(full)),
-        ("storage_poisoned", "gauge", "1 after a failed write.", u64::from(stats.is_poisoned())),
-    ];
-    for (name, kind, help, value) in numbers {
-        page.single(name, kind, help, value);
+fn storage(out: &mut MetricsEncoder<'_>, services: &Services) -> fmt::Result {
+    let stats = services.engine.stats();
+    out.counter("storage_commits_total", "Group commits written to the WAL.", stats.commits)?;
+    out.counter("storage_syncs_total", "Completed fsyncs of the WAL.", stats.syncs)?;
+    out.counter("storage_written_bytes_total", "Bytes written to the WAL.", stats.written_bytes)?;
+    let help = "Padding bytes written to the WAL.";
+    out.counter("storage_padding_bytes_total", help, stats.padding_bytes)?;
+    let help = "Bytes written to data files and checkpoints.";
+    out.counter("storage_flushed_bytes_total", help, stats.flushed_bytes)?;
+    out.gauge("storage_disk_bytes", "Total size of the storage files.", stats.disk_bytes)?;
+    out.gauge("storage_pending_bytes", "Bytes waiting to be written.", stats.pending_bytes)?;
+    out.gauge("storage_full", "1 while the disk is full.", stats.health == Health::Full)?;
+    let help = "1 if storage is read-only after a failed write or fsync.";
+    out.gauge("storage_poisoned", help, stats.is_poisoned())?;
+    for metric in &stats.metrics {
+        let name = format!("storage_{}", metric.name);
+        if name.ends_with("_total") {
+            out.counter(&name, metric.help, metric.value)?;
+        } else {
+            out.gauge(&name, metric.help, metric.value)?;
+        }
     }
-    for figure in &stats.metrics {
-        let name = format!("storage_{}", figure.name);
-        let kind = if name.ends_with("_total") { "counter" } else { "gauge" };
-        page.single(&name, kind, figure.help, figure.value);
+    for histogram in &stats.histograms {
+        out.histogram(&format!("storage_{}", histogram.name), histogram)?;
     }
-    for distribution in &stats.histograms {
-        page.histogram(&format!("storage_{}", distribution.name), distribution);
-    }
+    Ok(())
 }
 
-fn watch(page: &mut Page, sources: &Services) {
-    let (exported, dropped) = sources.tracer.as_ref().map_or((0, 0), |tracer| tracer.counts());
-    page.family("trace_spans_total", "counter", "Spans of traced messages, by what came of them.");
-    page.sample("trace_spans_total", &[("result", "exported")], exported);
-    page.sample("trace_spans_total", &[("result", "dropped")], dropped);
-    let watch = &sources.monitor;
-    let (free, size) = watch.disk();
-    page.single("disk_free_bytes", "gauge", "Free space on the disk of the data folder.", free);
-    page.single("disk_size_bytes", "gauge", "The size of that disk.", size);
-    let help = "For how long storage has had something to write and finished nothing.";
-    page.single("storage_stalled_seconds", "gauge", help, watch.stalled().as_secs_f64());
-    page.family("alarm", "gauge", "1 while this alarm is raised.");
+fn monitor(out: &mut MetricsEncoder<'_>, services: &Services) -> fmt::Result {
+    let (exported, dropped) = services.tracer.as_ref().map_or((0, 0), |tracer| tracer.counts());
+    let mut family = out.counters("trace_spans_total", "OpenTelemetry spans, by export result.")?;
+    family.sample(&[("result", "exported")], exported)?;
+    family.sample(&[("result", "dropped")], dropped)?;
+    let monitor = &services.monitor;
+    let (free, size) = monitor.disk();
+    out.gauge("disk_free_bytes", "Free space on the disk of the data directory.", free)?;
+    out.gauge("disk_size_bytes", "Size of the disk of the data directory.", size)?;
+    let help = "Time for which storage has had pending writes without committing one.";
+    out.gauge("storage_stalled_seconds", help, monitor.stalled().as_secs_f64())?;
+    let mut family = out.gauges("alarm", "1 while the alarm is active.")?;
     for (kind, name) in AlarmKind::ALL {
-        page.sample("alarm", &[("alarm", name)], u8::from(watch.alarms.is_raised(kind)));
+        family.sample(&[("alarm", name)], monitor.alarms.is_raised(kind))?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use broker::BrokerStats;
+
+    use super::*;
+
+    #[test]
+    fn unprefixed_names_are_broker_statistics() {
+        let entries = BrokerStats::default().entries();
+        for name in UNPREFIXED_BROKER_STATS {
+            assert!(entries.iter().any(|entry| entry.name == *name), "{name}");
+        }
     }
 }

@@ -10,7 +10,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::server::TlsStream;
 use tokio_rustls::{Accept, TlsAcceptor};
 
-use crate::tls::CertificateStore;
+use crate::net::tls::CertificateStore;
 
 /// The byte stream of a connection. The TLS handshake runs on the first read or write, so that it
 /// does not block the accept loop.

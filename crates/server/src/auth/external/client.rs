@@ -1,0 +1,94 @@
+//! An HTTP client for one configured URL. Redirects are not followed.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use rustls::crypto::aws_lc_rs::default_provider;
+use ureq::Agent;
+use ureq::tls::{Certificate, RootCerts, TlsConfig};
+
+use super::AuthConfigError;
+use crate::net::tls::load_ca_file;
+
+/// Maximum size of a response body.
+const RESPONSE_BYTES_MAX: u64 = 256 << 10;
+
+/// The name and value of a configuration key; the name is for error messages.
+pub(super) type KeyValue<'a> = (&'static str, &'a str);
+
+/// A client for one URL.
+#[derive(Debug)]
+pub(super) struct HttpClient {
+    url: String,
+    agent: Agent,
+}
+
+impl HttpClient {
+    /// Creates a client. An empty `ca_file` selects the system's CA certificates.
+    pub(super) fn new(
+        (key, url): KeyValue<'_>,
+        ca_file: KeyValue<'_>,
+    ) -> Result<Self, AuthConfigError> {
+        let rest = url.strip_prefix("https://").or_else(|| url.strip_prefix("http://"));
+        if rest.is_none_or(|rest| rest.is_empty() || rest.contains('@')) {
+            return Err(AuthConfigError::new(key, "expected a URL such as https://host/path"));
+        }
+        let roots = match ca_file {
+            (_, "") => RootCerts::PlatformVerifier,
+            (key, path) => {
+                let (certificates, _) = load_ca_file(key, path)?;
+                let own = |der| Certificate::from_der(der).to_owned();
+                certificates.iter().map(|der| own(der)).collect::<Vec<_>>().into()
+            }
+        };
+        let tls = TlsConfig::builder()
+            .root_certs(roots)
+            .unversioned_rustls_crypto_provider(Arc::new(default_provider()))
+            .build();
+        let config = Agent::config_builder()
+            .tls_config(tls)
+            .max_redirects(0)
+            .http_status_as_error(false)
+            .proxy(None)
+            .build();
+        Ok(Self { url: url.to_owned(), agent: config.new_agent() })
+    }
+
+    /// Sends a GET request and returns the response body.
+    pub(super) fn get(&self, until: Instant) -> Result<Vec<u8>, String> {
+        let request =
+            self.agent.get(&self.url).config().timeout_global(Some(remaining(until))).build();
+        self.read_body(request.call())
+    }
+
+    /// Posts a JSON body and returns the response body.
+    pub(super) fn post(
+        &self,
+        body: &[u8],
+        authorization: Option<&str>,
+        until: Instant,
+    ) -> Result<Vec<u8>, String> {
+        let mut request = self.agent.post(&self.url).header("content-type", "application/json");
+        if let Some(authorization) = authorization {
+            request = request.header("authorization", authorization);
+        }
+        self.read_body(request.config().timeout_global(Some(remaining(until))).build().send(body))
+    }
+
+    fn read_body(
+        &self,
+        response: Result<ureq::http::Response<ureq::Body>, ureq::Error>,
+    ) -> Result<Vec<u8>, String> {
+        let with_url = |reason: String| format!("{}: {reason}", self.url);
+        let mut response = response.map_err(|error| with_url(error.to_string()))?;
+        if response.status().as_u16() != 200 {
+            return Err(with_url(format!("unexpected HTTP status {}", response.status())));
+        }
+        let body = response.body_mut().with_config().limit(RESPONSE_BYTES_MAX).read_to_vec();
+        body.map_err(|error| with_url(error.to_string()))
+    }
+}
+
+fn remaining(until: Instant) -> Duration {
+    until.saturating_duration_since(Instant::now()).max(Duration::from_millis(1))
+}

@@ -1,0 +1,313 @@
+//! `robust-server storage dump`: prints the records of logs in offset order, or the rows of a
+//! table.
+
+use std::collections::BTreeMap;
+use std::io::{self, Write};
+use std::ops::ControlFlow;
+
+use broker::LogOwner;
+use clap::Args;
+use serde_json::{Map, Value, json};
+use storage::batch::{self, BatchHeader, RecordView};
+use storage::{LogId, StoredBatch};
+use storage_journal::inspect::{Contents, DataDir};
+
+use super::{
+    CommandError, FormatArgs, OutputFormat, owner_text, owners, put_bytes, put_owner, text, time,
+};
+use crate::cli::{ConfigArgs, print_error};
+
+/// Number of rows that are fetched at a time.
+const PAGE_ROWS: usize = 1_000;
+/// Names that `--table` accepts besides those of the state tables.
+const CURSORS: &str = "cursors";
+const REFERENCES: &str = "references";
+
+#[derive(Debug, Args)]
+pub(in crate::cli) struct DumpArgs {
+    #[command(flatten)]
+    config: ConfigArgs,
+    #[command(flatten)]
+    selector: DumpSelector,
+}
+
+#[derive(Debug, Args)]
+pub(in crate::cli) struct DumpSelector {
+    #[command(flatten)]
+    format: FormatArgs,
+    /// Print only this log: a log id, a stream, a partition such as orders/0, or a queue.
+    #[arg(long, value_name = "LOG")]
+    log: Option<String>,
+    /// Start at this offset.
+    #[arg(long, value_name = "OFFSET", default_value_t = 0)]
+    from: u64,
+    /// Print at most this many records or rows.
+    #[arg(long, value_name = "COUNT")]
+    limit: Option<u64>,
+    /// Print the values too.
+    #[arg(long)]
+    values: bool,
+    /// Print the rows of a state table, `cursors` or `references` (queue entries) instead; `storage
+    /// inspect` lists the tables.
+    #[arg(long, value_name = "TABLE", conflicts_with_all = ["from", "values"])]
+    table: Option<String>,
+}
+
+impl DumpArgs {
+    pub(in crate::cli) fn split(self) -> (ConfigArgs, DumpSelector) {
+        (self.config, self.selector)
+    }
+}
+
+pub(in crate::cli) fn run(
+    data_dir: &DataDir,
+    selector: &DumpSelector,
+    out: &mut impl Write,
+) -> Result<bool, CommandError> {
+    let contents = data_dir.contents()?;
+    for corruption in contents.corruptions() {
+        print_error(&format!("{corruption}; the output ends before the corrupt data"));
+    }
+    let owners = owners(&contents);
+    let logs = select_logs(&contents, &owners, selector.log.as_deref())?;
+    let remaining = selector.limit.unwrap_or(u64::MAX);
+    let mut dump =
+        Dump { selector, owners, remaining, intact: contents.corruptions().is_empty(), out };
+    match selector.table.as_deref() {
+        None => dump.records(&contents, &logs)?,
+        Some(CURSORS) => dump.cursors(&contents, &logs)?,
+        Some(REFERENCES) => dump.references(&contents, &logs)?,
+        Some(table) => dump.rows(&contents, table)?,
+    }
+    Ok(dump.intact)
+}
+
+/// Returns the logs that `--log` selects, or all logs without it.
+fn select_logs(
+    contents: &Contents,
+    owners: &BTreeMap<LogId, LogOwner>,
+    log: Option<&str>,
+) -> Result<Vec<LogId>, CommandError> {
+    let all: Vec<LogId> = contents.logs().iter().map(|log| log.log).collect();
+    let Some(asked) = log else { return Ok(all) };
+    let number = asked.parse::<u64>().ok().map(LogId);
+    let is_selected = |log: &LogId| {
+        let named = owners.get(log).is_some_and(|owner| match owner {
+            LogOwner::Stream(name, partition) => {
+                text(name) == asked || format!("{}/{partition}", text(name)) == asked
+            }
+            LogOwner::Queue(name) => text(name) == asked,
+        });
+        named || number == Some(*log)
+    };
+    let found: Vec<LogId> = all.into_iter().filter(is_selected).collect();
+    if found.is_empty() {
+        let line = format!(
+            "log {asked:?} not found; `robust-server storage inspect` lists the logs and their \
+             ids"
+        );
+        return Err(CommandError::Failed(line));
+    }
+    Ok(found)
+}
+
+struct Dump<'a, W> {
+    selector: &'a DumpSelector,
+    owners: BTreeMap<LogId, LogOwner>,
+    /// Number of records or rows that may still be printed.
+    remaining: u64,
+    /// `true` while no corruption has been found.
+    intact: bool,
+    out: &'a mut W,
+}
+
+impl<W: Write> Dump<'_, W> {
+    fn records(&mut self, contents: &Contents, logs: &[LogId]) -> Result<(), CommandError> {
+        let first: BTreeMap<_, _> =
+            contents.logs().iter().map(|log| (log.log, log.bounds.first)).collect();
+        for log in logs {
+            let from = self.selector.from.max(first.get(log).copied().unwrap_or_default());
+            let mut failed = None;
+            let mut take = |batch: &StoredBatch| match self.batch(*log, from, batch) {
+                Ok(()) if self.remaining > 0 => ControlFlow::Continue(()),
+                Ok(()) => ControlFlow::Break(()),
+                Err(error) => {
+                    failed = Some(error);
+                    ControlFlow::Break(())
+                }
+            };
+            let read = contents.read(*log, from, &mut take);
+            if let Some(error) = failed {
+                return Err(error.into());
+            }
+            if let Err(error) = read {
+                self.intact = false;
+                print_error(&format!("failed to read the rest of log {}: {error}", log.0));
+            }
+        }
+        Ok(())
+    }
+
+    fn batch(&mut self, log: LogId, from: u64, batch: &StoredBatch) -> io::Result<()> {
+        if BatchHeader::decode(&batch.bytes).is_ok_and(|header| header.is_control()) {
+            return Ok(());
+        }
+        let records = match batch::records(&batch.bytes) {
+            Ok(records) => records,
+            Err(error) => {
+                self.intact = false;
+                print_error(&format!(
+                    "failed to decode the batch of log {} at offset {}: {error}",
+                    log.0, batch.base
+                ));
+                return Ok(());
+            }
+        };
+        for record in records.iter().filter(|record| record.offset >= from) {
+            if self.remaining == 0 {
+                return Ok(());
+            }
+            self.remaining -= 1;
+            let index = usize::try_from(record.offset - batch.base).unwrap_or(usize::MAX);
+            let subject = batch.subjects.of(index).map(ToString::to_string).unwrap_or_default();
+            match self.selector.format.output {
+                OutputFormat::Text => self.record_text(log, &subject, record)?,
+                OutputFormat::Json => self.record_json(log, &subject, record)?,
+            }
+        }
+        Ok(())
+    }
+
+    fn record_text(&mut self, log: LogId, subject: &str, record: &RecordView) -> io::Result<()> {
+        let key = record.key.as_ref().map_or("-".to_owned(), |key| text(key));
+        let size = record.value.as_ref().map_or("null".to_owned(), |value| value.len().to_string());
+        let owner = owner_text(self.owners.get(&log));
+        let (offset, time) = (record.offset, time(record.timestamp_ms));
+        let subject = text(subject.as_bytes());
+        write!(self.out, "{} {owner} {offset} {time} {subject} {key} {size}", log.0)?;
+        match &record.value {
+            Some(value) if self.selector.values => writeln!(self.out, " {}", text(value)),
+            Some(_) | None => writeln!(self.out),
+        }
+    }
+
+    fn record_json(&mut self, log: LogId, subject: &str, record: &RecordView) -> io::Result<()> {
+        let mut object = Map::new();
+        object.insert("log".to_owned(), json!(log.0));
+        put_owner(&mut object, self.owners.get(&log));
+        object.insert("offset".to_owned(), json!(record.offset));
+        object.insert("timestamp_ms".to_owned(), json!(record.timestamp_ms));
+        object.insert("subject".to_owned(), json!(subject));
+        put_bytes(&mut object, "key", record.key.as_ref());
+        object.insert("size".to_owned(), json!(record.value.as_ref().map(|value| value.len())));
+        if self.selector.values {
+            put_bytes(&mut object, "value", record.value.as_ref());
+        }
+        writeln!(self.out, "{}", Value::Object(object))
+    }
+
+    fn rows(&mut self, contents: &Contents, table: &str) -> Result<(), CommandError> {
+        let tables = contents.tables();
+        if !tables.iter().any(|(name, _)| name == table) {
+            let names: Vec<_> = tables.iter().map(|(name, _)| name.as_str()).collect();
+            let known = names.join(", ");
+            let line = format!(
+                "table {table:?} not found; the tables are {known}, {CURSORS} and {REFERENCES}"
+            );
+            return Err(CommandError::Failed(line));
+        }
+        let mut from = Vec::new();
+        loop {
+            let page = contents.rows(table, &from, PAGE_ROWS);
+            let Some((last, _)) = page.last() else { return Ok(()) };
+            // The smallest key after the last key of this page.
+            from = [last.as_ref(), &[0]].concat();
+            for (key, value) in &page {
+                if self.remaining == 0 {
+                    return Ok(());
+                }
+                self.remaining -= 1;
+                match self.selector.format.output {
+                    OutputFormat::Text => {
+                        writeln!(self.out, "{table} {} {}", text(key), text(value))?
+                    }
+                    OutputFormat::Json => {
+                        let mut object = Map::new();
+                        object.insert("table".to_owned(), json!(table));
+                        put_bytes(&mut object, "key", Some(key));
+                        put_bytes(&mut object, "value", Some(value));
+                        writeln!(self.out, "{}", Value::Object(object))?;
+                    }
+                }
+            }
+        }
+    }
+
+    fn cursors(&mut self, contents: &Contents, logs: &[LogId]) -> Result<(), CommandError> {
+        let all = contents.cursors(b"", usize::MAX);
+        for (name, log, state) in all.iter().filter(|(_, log, _)| logs.contains(log)) {
+            if self.remaining == 0 {
+                return Ok(());
+            }
+            self.remaining -= 1;
+            let done: Vec<_> = state.acked.iter().map(|range| [range.start, range.end]).collect();
+            let in_flight = state.pending.len();
+            match self.selector.format.output {
+                OutputFormat::Text => writeln!(
+                    self.out,
+                    "{} {} {} floor {} done {done:?} in flight {in_flight}",
+                    log.0,
+                    owner_text(self.owners.get(log)),
+                    text(name),
+                    state.floor
+                )?,
+                OutputFormat::Json => {
+                    let mut object = Map::new();
+                    object.insert("log".to_owned(), json!(log.0));
+                    put_owner(&mut object, self.owners.get(log));
+                    put_bytes(&mut object, "cursor", Some(name));
+                    object.insert("floor".to_owned(), json!(state.floor));
+                    object.insert("done".to_owned(), json!(done));
+                    object.insert("in_flight".to_owned(), json!(in_flight));
+                    writeln!(self.out, "{}", Value::Object(object))?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn references(&mut self, contents: &Contents, logs: &[LogId]) -> Result<(), CommandError> {
+        for queue in logs {
+            let wanted = usize::try_from(self.remaining).unwrap_or(usize::MAX);
+            for reference in contents.references(*queue, 0, wanted) {
+                self.remaining -= 1;
+                let owner = self.owners.get(queue);
+                match self.selector.format.output {
+                    OutputFormat::Text => writeln!(
+                        self.out,
+                        "{} {} queue offset {} log {} offset {} priority {} deliveries {}",
+                        queue.0,
+                        owner_text(owner),
+                        reference.queue_offset,
+                        reference.log.0,
+                        reference.offset,
+                        reference.priority,
+                        reference.deliveries
+                    )?,
+                    OutputFormat::Json => {
+                        let mut object = Map::new();
+                        object.insert("queue_log".to_owned(), json!(queue.0));
+                        put_owner(&mut object, owner);
+                        object.insert("queue_offset".to_owned(), json!(reference.queue_offset));
+                        object.insert("log".to_owned(), json!(reference.log.0));
+                        object.insert("offset".to_owned(), json!(reference.offset));
+                        object.insert("priority".to_owned(), json!(reference.priority));
+                        object.insert("deliveries".to_owned(), json!(reference.deliveries));
+                        writeln!(self.out, "{}", Value::Object(object))?;
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+}

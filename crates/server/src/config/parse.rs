@@ -1,0 +1,323 @@
+//! Parses the configuration file. Unknown keys and invalid values are reported with their line
+//! number.
+
+use toml::Spanned;
+use toml::de::{DeTable, DeValue};
+
+use super::load::LoadedConfig;
+use super::schema::{KEYS, Key, SECTION_KEYS, path};
+use super::sections::protocols;
+use super::sections::stream::STREAM_KEYS;
+use super::value::ConfigValue;
+use super::{
+    Config, ConfigError, Endpoints, ProtocolSection, Secret, StreamConfig, Transport, ValueSource,
+};
+
+/// The text of a file and its name for error messages.
+struct SourceFile<'a> {
+    name: &'a str,
+    text: &'a str,
+}
+
+impl SourceFile<'_> {
+    fn location(&self, at: usize) -> ValueSource {
+        let before = &self.text.as_bytes()[..at.min(self.text.len())];
+        ValueSource::File(
+            self.name.to_owned(),
+            1 + before.iter().filter(|byte| **byte == b'\n').count(),
+        )
+    }
+
+    fn invalid(&self, at: usize, message: String) -> ConfigError {
+        ConfigError { origin: self.location(at), message }
+    }
+}
+
+/// Parses `text` and stores its values in `loaded`.
+pub(super) fn read(
+    loaded: &mut LoadedConfig,
+    sections: &[ProtocolSection],
+    name: &str,
+    text: &str,
+) -> Result<(), ConfigError> {
+    let source = SourceFile { name, text };
+    let document = DeTable::parse(text).map_err(|error| {
+        let first = error.message().lines().next().unwrap_or("invalid TOML").to_owned();
+        source.invalid(error.span().map_or(0, |span| span.start), first)
+    })?;
+    for (key, value) in document.get_ref() {
+        let at = key.span().start;
+        let word = key.get_ref().as_ref();
+        match value.get_ref() {
+            DeValue::Array(_) if word == "stream" => streams(loaded, &source, value)?,
+            DeValue::Table(table) if is_section(sections, word) => {
+                for (key, value) in table {
+                    entry(loaded, sections, &source, word, (key.get_ref().as_ref(), key, value))?;
+                }
+            }
+            DeValue::Table(_) if word == "stream" => {
+                let message = "write [[stream]] with double brackets, once for each stream";
+                return Err(source.invalid(at, message.to_owned()));
+            }
+            DeValue::Table(_) => {
+                let hint = hint(word, sections_of(sections), |name| format!("[{name}]"));
+                let message = not_built_error(sections, word)
+                    .unwrap_or(format!("unknown section [{word}]{hint}"));
+                return Err(source.invalid(at, message));
+            }
+            DeValue::String(_)
+            | DeValue::Integer(_)
+            | DeValue::Float(_)
+            | DeValue::Boolean(_)
+            | DeValue::Datetime(_)
+            | DeValue::Array(_) => entry(loaded, sections, &source, "", (word, key, value))?,
+        }
+    }
+    Ok(())
+}
+
+/// Parses one key that is not part of a `[[stream]]`.
+fn entry(
+    loaded: &mut LoadedConfig,
+    sections: &[ProtocolSection],
+    source: &SourceFile<'_>,
+    section: &str,
+    (name, key, value): (&str, &Spanned<std::borrow::Cow<'_, str>>, &Spanned<DeValue<'_>>),
+) -> Result<(), ConfigError> {
+    let at = key.span().start;
+    let Some(target) = find(sections, section, name) else {
+        return Err(source.invalid(at, unknown(sections, section, name)));
+    };
+    if !target.read(&mut loaded.config, value.get_ref()) {
+        let found = if target.is_secret() {
+            "a value of another type".to_owned()
+        } else {
+            found(source, value)
+        };
+        let message = bad_value(&path(section, name), target.expected(), &found);
+        return Err(source.invalid(value.span().start, message));
+    }
+    loaded.origins.insert(path(section, name), source.location(at));
+    Ok(())
+}
+
+fn streams(
+    loaded: &mut LoadedConfig,
+    source: &SourceFile<'_>,
+    value: &Spanned<DeValue<'_>>,
+) -> Result<(), ConfigError> {
+    for item in value.get_ref().as_array().into_iter().flat_map(|array| array.iter()) {
+        let at = item.span().start;
+        let Some(table) = item.get_ref().as_table() else {
+            return Err(source.invalid(
+                at,
+                "write [[stream]] with double brackets, once for each stream".to_owned(),
+            ));
+        };
+        let mut stream = StreamConfig::new(source.location(at));
+        for (key, value) in table {
+            let name = key.get_ref().as_ref();
+            let Some(row) = STREAM_KEYS.iter().find(|row| row.name == name) else {
+                let names = STREAM_KEYS.iter().map(|row| row.name);
+                let hint = hint(name, names, |name| format!("{name:?}"));
+                let message = format!("unknown key {name:?} in [[stream]]{hint}");
+                return Err(source.invalid(key.span().start, message));
+            };
+            if !(row.read)(&mut stream, value.get_ref()) {
+                let message = bad_value(&row.path(), row.expected, &found(source, value));
+                return Err(source.invalid(value.span().start, message));
+            }
+            stream.key_sources.push((row.name, source.location(key.span().start)));
+        }
+        loaded.config.streams.push(stream);
+    }
+    Ok(())
+}
+
+/// Returns the beginning of a value as it is written in the file.
+fn found(source: &SourceFile<'_>, value: &Spanned<DeValue<'_>>) -> String {
+    let text = source.text.get(value.span()).unwrap_or_default();
+    let line = text.lines().next().unwrap_or_default();
+    line.chars().take(60).collect()
+}
+
+pub(super) fn bad_value(path: &str, expected: &str, found: &str) -> String {
+    format!("{path}: expected {expected}, found {found}")
+}
+
+/// The field in which the value of a key is stored.
+pub(super) enum Target {
+    Key(&'static Key<Config>),
+    /// A listener key: the protocol's index in the registry, and the transport.
+    Listen(usize, Transport),
+}
+
+impl Target {
+    pub(super) fn expected(&self) -> &'static str {
+        match self {
+            Self::Key(key) => key.expected,
+            Self::Listen(..) => Endpoints::EXPECTED,
+        }
+    }
+
+    /// Returns `true` if the value must never be printed.
+    pub(super) fn is_secret(&self) -> bool {
+        self.expected() == Secret::EXPECTED
+    }
+
+    fn read(&self, config: &mut Config, value: &DeValue<'_>) -> bool {
+        match self {
+            Self::Key(key) => (key.read)(config, value),
+            Self::Listen(index, transport) => {
+                put(config, *index, *transport, Endpoints::from_toml(value))
+            }
+        }
+    }
+
+    pub(super) fn parse(&self, config: &mut Config, text: &str) -> bool {
+        match self {
+            Self::Key(key) => (key.parse)(config, text),
+            Self::Listen(index, transport) => {
+                put(config, *index, *transport, Endpoints::from_text(text))
+            }
+        }
+    }
+}
+
+fn put(
+    config: &mut Config,
+    index: usize,
+    transport: Transport,
+    endpoints: Option<Endpoints>,
+) -> bool {
+    match (config.listen.get_mut(index), endpoints) {
+        (Some(listeners), Some(endpoints)) => {
+            listeners[transport] = endpoints;
+            true
+        }
+        _ => false,
+    }
+}
+
+fn keys() -> impl Iterator<Item = &'static Key<Config>> {
+    KEYS.iter().chain(protocols::KEYS).chain(SECTION_KEYS.iter().copied().flatten())
+}
+
+/// Returns the transports that a protocol supports.
+fn transports(section: &ProtocolSection) -> impl Iterator<Item = Transport> {
+    Transport::ALL.into_iter().filter(|transport| transport.is_supported_by(section))
+}
+
+/// Looks up a key by section and name.
+pub(super) fn find(sections: &[ProtocolSection], section: &str, name: &str) -> Option<Target> {
+    if let Some(key) = keys().find(|key| key.section == section && key.name == name) {
+        return Some(Target::Key(key));
+    }
+    let (index, section) = sections.iter().enumerate().find(|(_, known)| known.name == section)?;
+    let transport = transports(section).find(|transport| transport.key() == name)?;
+    Some(Target::Listen(index, transport))
+}
+
+/// Returns the section and name of all keys, in the order of the reference page.
+pub(super) fn all(sections: &[ProtocolSection]) -> Vec<(&'static str, &'static str)> {
+    let mut all = Vec::new();
+    for section in sections_of(sections) {
+        let known = sections.iter().filter(|known| known.name == section);
+        all.extend(known.flat_map(transports).map(|transport| (section, transport.key())));
+        all.extend(keys().filter(|k| k.section == section).map(|k| (section, k.name)));
+    }
+    all
+}
+
+/// Returns the sections in the order of the reference page. The first is the top level, whose name
+/// is empty.
+pub(super) fn sections_of(sections: &[ProtocolSection]) -> Vec<&'static str> {
+    let mut names: Vec<&'static str> = Vec::new();
+    let http = KEYS.iter().position(|key| key.section == "http").unwrap_or(0);
+    let (before, after) = KEYS.split_at(http + 1);
+    let after = after.iter().chain(SECTION_KEYS.iter().copied().flatten());
+    let before = before.iter().map(|key| key.section);
+    let registered = sections.iter().map(|section| section.name);
+    for name in before.chain(registered).chain(after.map(|key| key.section)) {
+        if !names.contains(&name) {
+            names.push(name);
+        }
+    }
+    names
+}
+
+fn is_section(sections: &[ProtocolSection], word: &str) -> bool {
+    !word.is_empty() && sections_of(sections).contains(&word)
+}
+
+/// The sections of authentication backends that this build does not include.
+#[cfg(feature = "external-login")]
+const DISABLED_AUTH_SECTIONS: &[&str] = &[];
+#[cfg(not(feature = "external-login"))]
+const LOGINS_LEFT_OUT: &[&str] = &["jwt", "http_auth", "ldap"];
+
+/// Returns the error message for a section whose feature this build does not include.
+fn not_built_error(sections: &[ProtocolSection], section: &str) -> Option<String> {
+    let is_omitted = protocols::OPTIONAL.contains(&section)
+        && sections.iter().all(|built| built.name != section);
+    (is_omitted || DISABLED_AUTH_SECTIONS.contains(&section))
+        .then(|| format!("this build of the server does not include {section}; remove [{section}]"))
+}
+
+/// Returns the error message for an unknown key.
+pub(super) fn unknown(sections: &[ProtocolSection], section: &str, name: &str) -> String {
+    if let Some(message) = not_built_error(sections, section) {
+        return message;
+    }
+    let location = if section.is_empty() { "".to_owned() } else { format!(" in [{section}]") };
+    let here = all(sections).into_iter().filter(|(s, _)| *s == section).map(|(_, name)| name);
+    let hint = hint(name, here, |name| format!("{name:?}"));
+    if !hint.is_empty() {
+        return format!("unknown key {name:?}{location}{hint}");
+    }
+    // Suggest another section only if no third section uses the word, even as part of a longer key.
+    let using = all(sections).into_iter().filter(|(_, known)| known.contains(name));
+    let mut others: Vec<&str> = using.map(|(other, _)| other).collect();
+    others.dedup();
+    match &others[..] {
+        [other] if find(sections, other, name).is_some() => {
+            let there = if other.is_empty() {
+                "at the top of the file".to_owned()
+            } else {
+                format!("in [{other}]")
+            };
+            format!("unknown key {name:?}{location}; did you mean the one {there}?")
+        }
+        _ => format!("unknown key {name:?}{location}"),
+    }
+}
+
+/// Returns `; did you mean X?` if a known name is similar to `word`.
+fn hint(
+    word: &str,
+    known: impl IntoIterator<Item = &'static str>,
+    show: impl Fn(&str) -> String,
+) -> String {
+    known
+        .into_iter()
+        .map(|name| (distance(word, name), name))
+        .min()
+        .filter(|(distance, name)| *distance <= 1 + name.len() / 4)
+        .map_or_else(String::new, |(_, name)| format!("; did you mean {}?", show(name)))
+}
+
+/// Computes the Levenshtein distance.
+fn distance(a: &str, b: &str) -> usize {
+    let b: Vec<char> = b.chars().collect();
+    let mut row: Vec<usize> = (0..=b.len()).collect();
+    for (i, left) in a.chars().take(64).enumerate() {
+        let mut corner = row[0];
+        row[0] = i + 1;
+        for (j, right) in b.iter().enumerate() {
+            let replaced = corner + usize::from(left != *right);
+            corner = row[j + 1];
+            row[j + 1] = replaced.min(corner + 1).min(row[j] + 1);
+        }
+    }
+    row[b.len()]
+}

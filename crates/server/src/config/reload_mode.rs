@@ -1,0 +1,43 @@
+//! When a changed value takes effect in a running server (ADR 29).
+
+use super::sections::protocols::{
+    ADVERTISED_ADDRESS, AUTO_CREATE_TOPICS, AUTO_SUBSCRIBE, CLIENT_EVENTS, DEFAULT_PARTITIONS,
+    MAX_KEEP_ALIVE, SERVER_REFERENCE, TLS_ADVERTISED_ADDRESS, TOPIC_REWRITE,
+};
+
+/// When a new value of a key takes effect.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ReloadMode {
+    /// At the next start.
+    Restart,
+    /// When the configuration file is reloaded. The admin API cannot change such a key, because it
+    /// redirects clients to another address.
+    Reload,
+    /// Immediately, after a reload or a change through the admin API.
+    Dynamic,
+}
+
+impl ReloadMode {
+    /// Returns the mode of the key `section.name`.
+    pub fn of(key: &str) -> Self {
+        match key {
+            "node.log_level" | AUTO_CREATE_TOPICS | CLIENT_EVENTS | DEFAULT_PARTITIONS
+            | MAX_KEEP_ALIVE | TOPIC_REWRITE | AUTO_SUBSCRIBE => Self::Dynamic,
+            ADVERTISED_ADDRESS | TLS_ADVERTISED_ADDRESS | SERVER_REFERENCE => Self::Reload,
+            "limits.max_connections_per_port" => Self::Restart,
+            _ => match key.split('.').next() {
+                Some("alarms" | "limits" | "quota") => Self::Dynamic,
+                _ => Self::Restart,
+            },
+        }
+    }
+
+    /// Returns the sentence that the reference page appends to the description of a key.
+    pub(super) fn description(self) -> &'static str {
+        match self {
+            Self::Restart => "",
+            Self::Reload => " Takes effect on reload.",
+            Self::Dynamic => " Can be changed at runtime.",
+        }
+    }
+}

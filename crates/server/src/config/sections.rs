@@ -1,0 +1,12 @@
+//! The types and keys of the larger configuration sections.
+
+pub(super) mod alarms;
+pub(super) mod auth;
+pub(super) mod listeners;
+pub(super) mod protocols;
+pub(super) mod quota;
+pub(super) mod security;
+pub(super) mod stream;
+pub(super) mod subscriptions;
+pub(super) mod tls;
+pub(super) mod tracing;

@@ -1,0 +1,262 @@
+//! The keys of `[mqtt]` and `[kafka]`. No other part of the configuration names a protocol.
+
+use broker::BalanceStrategy;
+use protocol::ClientRules;
+
+use crate::config::schema::{Key, key};
+use crate::config::{ByteSize, Config, ConfigDuration, OptionalLimit};
+
+/// The protocols that a build can omit. Their sections get a specific error in such a build.
+pub(in crate::config) const OPTIONAL: &[&str] = &["mqtt", "kafka", "nats", "amqp"];
+
+/// The key of the URL path for WebSocket upgrades.
+pub(in crate::config) const WEBSOCKET_PATH: &str = "mqtt.websocket_path";
+
+/// The default URL path for WebSocket upgrades.
+pub(in crate::config) const DEFAULT_WEBSOCKET_PATH: &str = "/mqtt";
+
+/// The key of the advertised address.
+pub(in crate::config) const ADVERTISED_ADDRESS: &str = "kafka.advertised_address";
+
+/// The key of the advertised address for TLS clients.
+pub(in crate::config) const TLS_ADVERTISED_ADDRESS: &str = "kafka.tls_advertised_address";
+
+/// The key of the keep-alive limit.
+pub(in crate::config) const MAX_KEEP_ALIVE: &str = "mqtt.max_keep_alive";
+
+/// The key of the server to which clients are redirected.
+pub(in crate::config) const SERVER_REFERENCE: &str = "mqtt.server_reference";
+
+/// The key of the automatic subscriptions.
+pub(in crate::config) const AUTO_SUBSCRIBE: &str = "mqtt.auto_subscribe";
+
+/// The key of the interval of the `$SYS` topics.
+pub(in crate::config) const SYS_INTERVAL: &str = "mqtt.sys_interval";
+
+/// The key of the topic rewrite rules.
+pub(in crate::config) const TOPIC_REWRITE: &str = "mqtt.topic_rewrite";
+
+/// The key of the published client events.
+pub(in crate::config) const CLIENT_EVENTS: &str = "mqtt.client_events";
+
+/// The key of the topics whose messages are counted.
+pub(in crate::config) const TOPIC_METRICS: &str = "mqtt.topic_metrics";
+
+/// Validates the topic rewrite rules and client events.
+///
+/// # Errors
+///
+/// Returns the invalid key and the reason.
+#[cfg(feature = "mqtt")]
+pub(in crate::config) fn check_clients(rules: &ClientRules) -> Result<(), (&'static str, String)> {
+    mqtt::check(rules).map_err(|(which, message)| match which {
+        mqtt::RulesError::Rewrites => (TOPIC_REWRITE, message),
+        mqtt::RulesError::Events => (CLIENT_EVENTS, message),
+    })
+}
+
+/// Accepts all rules, because this build has no protocol that uses them.
+///
+/// # Errors
+///
+/// Never fails.
+#[cfg(not(feature = "mqtt"))]
+pub(in crate::config) fn check_clients(_: &ClientRules) -> Result<(), (&'static str, String)> {
+    Ok(())
+}
+
+/// The key of automatic stream creation.
+pub(in crate::config) const AUTO_CREATE_TOPICS: &str = "kafka.auto_create_topics";
+
+/// The key of the default number of partitions.
+pub(in crate::config) const DEFAULT_PARTITIONS: &str = "kafka.default_partitions";
+
+/// The keys in the sections of protocols, except the listener keys.
+pub(in crate::config) const KEYS: &[Key<Config>] = &[
+    key!(
+        Config,
+        OptionalLimit<ConfigDuration>,
+        "mqtt",
+        "max_keep_alive",
+        clients.max_keep_alive,
+        "Maximum keep-alive interval of MQTT 5 clients. A client that requests more \
+             receives this value as Server Keep Alive. `none` accepts any interval."
+    ),
+    key!(
+        Config,
+        String,
+        "mqtt",
+        "server_reference",
+        clients.server_reference,
+        "`host:port` of another server to which all clients are redirected. MQTT 5 clients \
+             receive it as Server Reference, and older clients are rejected. An empty value \
+             disables redirection."
+    ),
+    key!(
+        Config,
+        Vec<String>,
+        "mqtt",
+        "auto_subscribe",
+        clients.auto_subscribe,
+        "MQTT topic filters to which each client is subscribed with QoS 1 when it \
+             connects. `${client}` is replaced by the client identifier and `${user}` by the \
+             user name. A filter is skipped if the substituted name contains `/`, `+` or `#`."
+    ),
+    key!(
+        Config,
+        OptionalLimit<ConfigDuration>,
+        "mqtt",
+        "sys_interval",
+        clients.sys_interval,
+        "Interval at which the `$SYS/broker` topics are published, at least 1s. `none` \
+             disables them."
+    ),
+    key!(
+        Config,
+        BalanceStrategy,
+        "mqtt",
+        "shared_strategy",
+        shared_subscriptions.strategy,
+        "How a shared subscription selects among the members that can accept a message: in \
+             turn, at random, always the oldest member, by a hash of the publisher or of the \
+             topic, or by the fewest unacknowledged messages."
+    ),
+    key!(
+        Config,
+        OptionalLimit<u32>,
+        "mqtt",
+        "shared_queue_max_messages",
+        shared_subscriptions.max_messages,
+        "Maximum number of messages in one shared subscription or `$queue/` queue. At the \
+             limit, the oldest messages are dropped and counted."
+    ),
+    key!(
+        Config,
+        OptionalLimit<ByteSize>,
+        "mqtt",
+        "shared_queue_max_bytes",
+        shared_subscriptions.max_bytes,
+        "Maximum payload bytes in one shared subscription or `$queue/` queue. If it is \
+             set, the server reads the queued messages at startup."
+    ),
+    key!(
+        Config,
+        OptionalLimit<ConfigDuration>,
+        "mqtt",
+        "shared_queue_expiry",
+        shared_subscriptions.expiry,
+        "Time without a subscriber after which a `$queue/` queue is deleted with its \
+             messages."
+    ),
+    key!(
+        Config,
+        u32,
+        "mqtt",
+        "max_retained_messages",
+        retained.max_messages,
+        "Maximum number of retained messages. At the limit, an MQTT 5 publish with QoS 1 \
+             or 2 is rejected, and any other is delivered but not retained. Both cases are \
+             counted."
+    ),
+    key!(
+        Config,
+        ByteSize,
+        "mqtt",
+        "max_retained_bytes",
+        retained.max_bytes,
+        "Maximum total size of retained messages, including their topics. The effective \
+             limit is at most a quarter of `memory.budget`."
+    ),
+    key!(
+        Config,
+        OptionalLimit<ConfigDuration>,
+        "mqtt",
+        "retained_expiry",
+        retained.expiry,
+        "Expiry of retained messages that have no Message Expiry Interval."
+    ),
+    key!(
+        Config,
+        Vec<String>,
+        "mqtt",
+        "topic_rewrite",
+        clients.topic_rewrite,
+        "Topic rewrite rules of the form `ACTION SOURCE REGEX DESTINATION`. The action is \
+             `publish`, `subscribe` or `all`. The first rule whose source, an MQTT topic \
+             filter, matches the topic applies. In the destination, `$1` is the first capture \
+             group, `%c` the client identifier and `%u` the user name."
+    ),
+    key!(
+        Config,
+        Vec<String>,
+        "mqtt",
+        "client_events",
+        clients.events,
+        "Client events that are published below `$SYS/brokers/NODE/clients/CLIENT`: \
+             `connected`, `disconnected`, `subscribed`, `unsubscribed`."
+    ),
+    key!(
+        Config,
+        Vec<String>,
+        "mqtt",
+        "topic_metrics",
+        clients.topic_metrics,
+        "Up to 64 MQTT topic filters for which the metrics count published, delivered and \
+             dropped messages. Each filter is matched against every message."
+    ),
+    key!(
+        Config,
+        String,
+        "mqtt",
+        "websocket_path",
+        transport.websocket_path,
+        "URL path for WebSocket upgrades. An empty value accepts any path."
+    ),
+    key!(
+        Config,
+        String,
+        "kafka",
+        "advertised_address",
+        catalog.advertised_address,
+        "`host:port` that is advertised to clients in metadata responses. An empty value \
+             advertises the address to which the client connected."
+    ),
+    key!(
+        Config,
+        String,
+        "kafka",
+        "tls_advertised_address",
+        catalog.tls_advertised_address,
+        "`host:port` that is advertised to TLS clients."
+    ),
+    key!(
+        Config,
+        u32,
+        "kafka",
+        "default_partitions",
+        catalog.default_partitions,
+        "Number of partitions of a stream that is created without a partition count."
+    ),
+    key!(
+        Config,
+        bool,
+        "kafka",
+        "auto_create_topics",
+        catalog.auto_create_topics,
+        "Whether a request for an unknown topic can create it."
+    ),
+];
+
+/// An example configuration for the reference page.
+pub(in crate::config) const EXAMPLE: &str = "\
+data_dir = \"./data\"
+
+[mqtt]
+listen = [\"127.0.0.1:1883\", \"[::1]:1883\"]
+
+[[stream]]
+name = \"orders\"
+filters = [\"orders/#\"]
+partitions = 4
+max_age = \"30d\"
+";

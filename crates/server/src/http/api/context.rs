@@ -1,0 +1,454 @@
+//! The context of an API request: the authenticated caller and its access to the broker.
+//!
+//! A request with credentials runs as the authenticated user. A local request without credentials
+//! is anonymous, and can also read everything as long as no users exist. To prevent cross-site
+//! requests and DNS rebinding, a foreign `Origin` is always rejected, and a foreign `Host` is
+//! rejected for anonymous requests.
+//!
+//! The `Tenant` header selects another tenant. The context then has two broker clients: one for
+//! that tenant's data, and one in the caller's own tenant for checking `admin` grants.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use admin_api::{Code, WhoAmI};
+use axum::extract::{ConnectInfo, FromRequestParts};
+use axum::http::request::Parts;
+use axum::http::{HeaderMap, HeaderName, header};
+use base64::Engine as _;
+use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
+use broker::{Actor, AuthResult, BanTarget, Broker, BrokerHandle};
+use bytes::Bytes;
+use driver::CallError;
+use protocol::{ConnId, Credentials, PeerInfo, Reply, Request, RequestError, Secret};
+use security::{Action, Grant, Identity};
+
+use super::audit_hook::{self, AuditedAction};
+use super::{ApiResult, HttpError, ServerStatus};
+use crate::http::{Peer, Services};
+
+/// The prefix of a WebSocket subprotocol name that carries a bearer token.
+const BEARER: &str = "base64url.bearer.authorization.robustmq.";
+
+/// The header that selects a tenant.
+const TENANT: HeaderName = HeaderName::from_static("tenant");
+
+/// The authenticated caller of one request.
+#[derive(Debug)]
+pub(super) struct ApiContext {
+    client: driver::LocalClient,
+    /// The client that checks `admin` grants, if `client` has switched to another tenant.
+    admin_client: Option<driver::LocalClient>,
+    broker: Arc<Broker>,
+    identity: Identity,
+    has_token: bool,
+    peer: Peer,
+    status: Arc<ServerStatus>,
+}
+
+impl FromRequestParts<Arc<ServerStatus>> for ApiContext {
+    type Rejection = HttpError;
+
+    async fn from_request_parts(
+        parts: &mut Parts,
+        status: &Arc<ServerStatus>,
+    ) -> Result<Self, HttpError> {
+        let services = status.services.get().ok_or_else(HttpError::not_ready)?;
+        let Some(ConnectInfo(peer)) = parts.extensions.get::<ConnectInfo<Peer>>().copied() else {
+            return Err(HttpError::new(
+                Code::Internal,
+                "the peer address of the request is unknown",
+            ));
+        };
+        if !services.local_clients.is_address_allowed(peer.address.ip()) {
+            return Err(HttpError::new(Code::PermissionDenied, "the caller's address is banned"));
+        }
+        check_origin(&parts.headers)?;
+        let given = match header(&parts.headers, &header::AUTHORIZATION)? {
+            Some(text) => Some(credentials(text)?),
+            None => websocket_token(&parts.headers)?,
+        };
+        let is_bearer = matches!(given, Some(Credentials::Token(_)));
+        let identity = match given {
+            Some(credentials) => authenticate(services, peer, credentials).await?,
+            None => anonymous_identity(services, peer, &parts.headers)?,
+        };
+        // A token can also be sent as a password. A built-in token sets `proof`, and a JWT sets
+        // `expires_ms`.
+        let has_token =
+            is_bearer || identity.credential_digest.is_some() || identity.expires_ms.is_some();
+        let Peer { address, encrypted } = peer;
+        let connect = || {
+            let origin = PeerInfo { remote: Some(address), encrypted, certificate: None };
+            let cx = services.local_clients.connect(origin, identity.clone());
+            cx.ok_or_else(|| authentication_failed(services, peer, Some(&identity.user)))
+        };
+        let (client, mut admin_client, policy) = (connect()?, None, services.broker.policy());
+        let named = header(&parts.headers, &TENANT)?.filter(|name| !name.is_empty());
+        let tenant = named.unwrap_or_else(|| policy.tenant(&identity));
+        let broker = services
+            .tenants
+            .broker(tenant)
+            .ok_or_else(|| HttpError::not_found("tenant", tenant))?;
+        if let Some(name) = named {
+            admin_client = Some(connect()?);
+            let name = Bytes::copy_from_slice(name.as_bytes());
+            client.request(Request::SelectTenant(name)).await.map_err(|why| {
+                let hint = "this requires the grant `allow describe admin tenants.NAME`";
+                HttpError::from(why).hint(hint)
+            })?;
+        }
+        Ok(Self { client, admin_client, broker, identity, has_token, peer, status: status.clone() })
+    }
+}
+
+impl ApiContext {
+    /// Sends a request to the broker. A request that changes a resource is recorded in the audit
+    /// log.
+    pub(super) async fn request(&self, request: Request) -> Result<Reply, HttpError> {
+        self.request_with(request, Ok).await
+    }
+
+    /// Like [`Self::request`], for replies that `read` must decode to tell success from failure.
+    pub(super) async fn request_with<T>(
+        &self,
+        request: Request,
+        read: impl FnOnce(Reply) -> Result<T, RequestError>,
+    ) -> Result<T, HttpError> {
+        let audited =
+            audit_hook::describe_request(&request).map(|action| match &**self.broker.tenant() {
+                "" => self.begin_audit(action),
+                tenant => self.begin_audit(format!("{action} of tenant {tenant}")),
+            });
+        let audited = audited.transpose()?;
+        let result = self.client.request(request).await;
+        let result = result.and_then(|reply| read(reply).map_err(CallError::Rejected));
+        if let Some(audited) = audited {
+            audited.end(matches!(result, Err(CallError::Rejected(_)))).await;
+        }
+        result.map_err(|why| self.explain(why.into()))
+    }
+
+    /// Runs a query on the broker handle with the caller's connection id. Other requests wait
+    /// meanwhile.
+    pub(super) fn with_handle<R>(&self, read: impl FnOnce(&mut BrokerHandle, ConnId) -> R) -> R {
+        self.client.with_handle(read)
+    }
+
+    /// Returns the server's components, or an error during startup.
+    pub(super) fn services(&self) -> Result<&Services, HttpError> {
+        self.status.services.get().ok_or_else(HttpError::not_ready)
+    }
+
+    /// Returns the broker of the selected tenant.
+    pub(super) fn broker(&self) -> &Arc<Broker> {
+        &self.broker
+    }
+
+    /// Returns `true` if the request covers this tenant. Without a `Tenant` header, it covers all
+    /// tenants.
+    pub(super) fn includes_tenant(&self, tenant: &str) -> bool {
+        self.admin_client.is_none() || tenant == &**self.broker.tenant()
+    }
+
+    /// Returns the client that checks `admin` grants.
+    fn admin_client(&self) -> &driver::LocalClient {
+        self.admin_client.as_ref().unwrap_or(&self.client)
+    }
+
+    /// Returns the user name, which is empty for an anonymous caller.
+    pub(super) fn user(&self) -> &str {
+        &self.identity.user
+    }
+
+    /// Returns `true` if the ban would apply to the caller.
+    pub(super) fn is_banned_by(&self, banned: &BanTarget) -> bool {
+        match banned {
+            BanTarget::User(name) => *name == *self.identity.user,
+            BanTarget::Address(network) => network.contains(self.peer.address.ip()),
+            BanTarget::Client(_) => false,
+        }
+    }
+
+    /// Returns `true` if the caller authenticated with a token instead of a password.
+    pub(super) fn has_token(&self) -> bool {
+        self.has_token
+    }
+
+    /// Returns `true` if the caller can read this admin area. A denial is not audited.
+    pub(super) fn can_describe(&self, area: &str) -> bool {
+        self.admin_client().has_permission(Action::Describe, area)
+    }
+
+    /// Fails unless the caller can read this admin area.
+    pub(super) fn require_describe(&self, area: &str) -> Result<&Services, HttpError> {
+        self.require(Action::Describe, area)
+    }
+
+    /// Fails unless the caller can change this admin area.
+    pub(super) fn require_alter(&self, area: &str) -> Result<&Services, HttpError> {
+        self.require(Action::Alter, area)
+    }
+
+    fn require(&self, action: Action, area: &str) -> Result<&Services, HttpError> {
+        if self.admin_client().authorize(action, area).is_err() {
+            let text = format!("permission denied: cannot {} admin {area}", action.as_str());
+            let hint = format!("this requires the grant `allow {} admin {area}`", action.as_str());
+            let error = HttpError::new(Code::PermissionDenied, text);
+            return Err(self.explain(error.hint(hint)));
+        }
+        self.services()
+    }
+
+    /// Turns 403 into 401 for an anonymous caller, because authenticating may help.
+    fn explain(&self, error: HttpError) -> HttpError {
+        if self.identity.is_anonymous() { error.into_unauthenticated() } else { error }
+    }
+
+    /// Waits for the next delivery or notice.
+    pub(super) async fn next(&self) -> driver::LocalEvent {
+        self.client.next().await
+    }
+
+    /// Enables or disables events for connections that open and close.
+    pub(super) fn watch_connections(&self, watches: bool) {
+        self.client.watch(watches);
+    }
+
+    /// Returns `true` if connection events are enabled.
+    pub(super) fn is_watching_connections(&self) -> bool {
+        self.client.is_watching()
+    }
+
+    /// Starts to receive the trace events that match the filter.
+    pub(super) fn add_trace(&self, trace: Arc<driver::TraceFilter>) {
+        self.client.start_trace(trace);
+    }
+
+    /// Starts an action that is recorded in the audit log when it ends.
+    pub(super) fn begin_audit(&self, action: String) -> Result<AuditedAction, HttpError> {
+        Ok(AuditedAction::new(self.services()?.broker.clone(), self.actor(), action))
+    }
+
+    /// Records an action in the audit log. A failed write does not fail the request, so that an
+    /// operator can still diagnose a full disk and disconnect the client that fills it.
+    pub(super) async fn audit(&self, action: String) -> Result<(), HttpError> {
+        self.begin_audit(action)?.end(false).await;
+        Ok(())
+    }
+
+    /// Deletes a session. Returns `false` if it does not exist.
+    pub(super) fn delete_session(&self, session: u64) -> bool {
+        self.client.delete_session(session)
+    }
+
+    /// Deletes a subscription of a session. Returns `false` if it does not exist.
+    pub(super) fn delete_subscription(&self, session: u64, number: u32) -> bool {
+        self.client.end_subscription(session, number)
+    }
+
+    /// Returns the caller's identity and address for the audit log.
+    pub(super) fn actor(&self) -> Actor {
+        let address = Some(self.peer.address.ip().to_canonical());
+        Actor { identity: Arc::new(self.identity.clone()), address }
+    }
+
+    pub(super) fn describe(&self) -> WhoAmI {
+        let own = self.status.services.get().and_then(|services| {
+            let user = services.broker.policy().user(&self.identity.user).cloned();
+            user.filter(|_| self.identity.builtin)
+        });
+        let mut roles = self.identity.roles.to_vec();
+        let mut grants: Vec<String> = self.identity.grants.iter().map(Grant::to_string).collect();
+        if let Some(user) = own {
+            roles.extend(user.roles.iter().cloned());
+            grants.extend(user.grants.iter().map(Grant::to_string));
+        }
+        if let Some(scope) = &self.identity.scope {
+            roles.retain(|role| scope.contains(role));
+            grants.clear();
+        }
+        let address = self.peer.address.to_string();
+        WhoAmI { user: self.identity.user.to_string(), roles, grants, address }
+    }
+}
+
+fn header<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Result<Option<&'a str>, HttpError> {
+    let mut all = headers.get_all(name).iter();
+    let (first, second) = (all.next(), all.next());
+    match (first.map(|value| value.to_str()), second) {
+        (None, _) => Ok(None),
+        (Some(Ok(text)), None) => Ok(Some(text)),
+        (Some(_), _) => {
+            Err(HttpError::invalid(format!("the {name} header is repeated or is not ASCII")))
+        }
+    }
+}
+
+/// Rejects cross-origin requests, even if the browser attaches stored credentials.
+fn check_origin(headers: &HeaderMap) -> Result<(), HttpError> {
+    let Some(origin) = header(headers, &header::ORIGIN)? else { return Ok(()) };
+    let host = header(headers, &header::HOST)?.unwrap_or_default();
+    match origin.split_once("://") {
+        Some((_, from)) if !host.is_empty() && from.eq_ignore_ascii_case(host) => Ok(()),
+        _ => {
+            let text = format!("cross-origin requests from {origin} are not allowed");
+            Err(HttpError::new(Code::PermissionDenied, text))
+        }
+    }
+}
+
+/// Returns the anonymous identity if the request is local and its `Host` is a loopback name.
+fn anonymous_identity(
+    services: &Services,
+    peer: Peer,
+    headers: &HeaderMap,
+) -> Result<Identity, HttpError> {
+    if services.local_auth_required || !is_local(peer, headers) {
+        return Err(authentication_required());
+    }
+    let host = header(headers, &header::HOST)?.unwrap_or_default();
+    if !is_loopback_host(host) {
+        let text =
+            format!("a request without credentials must use the host localhost, not {host:?}");
+        return Err(HttpError::new(Code::Unauthenticated, text).hint(AUTH_HINT));
+    }
+    let mut identity = Identity::anonymous();
+    if !services.broker.policy().has_users() {
+        identity.grants = vec!["allow describe admin **".parse().expect("a valid grant")].into();
+    }
+    Ok(identity)
+}
+
+/// Returns `true` if both the peer and the `Host` header are local. The second check prevents DNS
+/// rebinding.
+pub(super) fn is_local_request(parts: &Parts) -> bool {
+    let peer = parts.extensions.get::<ConnectInfo<Peer>>();
+    peer.is_some_and(|ConnectInfo(peer)| is_local(*peer, &parts.headers))
+        && header(&parts.headers, &header::HOST)
+            .is_ok_and(|host| host.is_some_and(is_loopback_host))
+}
+
+/// Returns `true` if the peer is a local program and not a proxy, which could forward any client.
+fn is_local(peer: Peer, headers: &HeaderMap) -> bool {
+    peer.address.ip().to_canonical().is_loopback()
+        && !websocket::PROXY_HEADERS.iter().any(|name| headers.contains_key(*name))
+}
+
+/// Returns `true` if a `Host` header is `localhost` or a loopback address.
+fn is_loopback_host(host: &str) -> bool {
+    let name = match host.rsplit_once(':') {
+        Some((name, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => name,
+        _ => host,
+    };
+    let address = name.trim_start_matches('[').trim_end_matches(']');
+    name.eq_ignore_ascii_case("localhost")
+        || address.parse().is_ok_and(|address: IpAddr| address.is_loopback())
+}
+
+const AUTH_HINT: &str =
+    "send a user and password (Basic) or a token (Bearer) in the Authorization header";
+
+fn authentication_required() -> HttpError {
+    HttpError::new(Code::Unauthenticated, "authentication required").hint(AUTH_HINT)
+}
+
+/// Audits a failed authentication and returns its error. `user` is the user name, if it is known.
+fn authentication_failed(services: &Services, peer: Peer, user: Option<&str>) -> HttpError {
+    let address = peer.address.ip().to_canonical();
+    services.broker.deny_login(user, address, driver::read_clocks().unix_ms);
+    HttpError::new(Code::Unauthenticated, "authentication failed: invalid credentials")
+        .hint(AUTH_HINT)
+}
+
+/// Parses an `Authorization` header.
+fn credentials(text: &str) -> Result<Credentials, HttpError> {
+    let unknown = || HttpError::invalid("invalid Authorization header").hint(AUTH_HINT);
+    let (scheme, rest) = text.split_once(' ').ok_or_else(unknown)?;
+    if scheme.eq_ignore_ascii_case("bearer") {
+        return Ok(Credentials::Token(Secret(Bytes::copy_from_slice(rest.trim().as_bytes()))));
+    }
+    if !scheme.eq_ignore_ascii_case("basic") {
+        return Err(unknown());
+    }
+    let pair = Bytes::from(STANDARD.decode(rest.trim()).map_err(|_| unknown())?);
+    let colon = pair.iter().position(|byte| *byte == b':').ok_or_else(unknown)?;
+    let (user, password) = (pair.slice(..colon), Secret(pair.slice(colon + 1..)));
+    Ok(Credentials::Password { user, password })
+}
+
+/// Extracts a token from the offered WebSocket subprotocols, as Kubernetes does, because browsers
+/// cannot set `Authorization` on a WebSocket.
+fn websocket_token(headers: &HeaderMap) -> ApiResult<Option<Credentials>> {
+    let offered = header(headers, &header::SEC_WEBSOCKET_PROTOCOL)?.unwrap_or_default();
+    let Some(token) = offered.split(',').find_map(|name| name.trim().strip_prefix(BEARER)) else {
+        return Ok(None);
+    };
+    let token = URL_SAFE_NO_PAD.decode(token);
+    let token = token.map_err(|_| {
+        HttpError::invalid("the token in the WebSocket subprotocol is not valid base64url")
+            .hint(AUTH_HINT)
+    })?;
+    Ok(Some(Credentials::Token(Secret(token.into()))))
+}
+
+/// Authenticates credentials with the same service as the protocols.
+async fn authenticate(
+    services: &Services,
+    peer: Peer,
+    credentials: Credentials,
+) -> ApiResult<Identity> {
+    let policy = services.broker.policy();
+    match services.auth.identify(peer.address, credentials, policy).await {
+        AuthResult::Success(identity, _) => Ok(identity),
+        AuthResult::Failure(user) => Err(authentication_failed(services, peer, user.as_deref())),
+        AuthResult::Challenge(_) => Err(HttpError::unexpected_reply()),
+        AuthResult::Unavailable => Err(HttpError::new(
+            Code::Unavailable,
+            "authentication is unavailable or throttled after repeated failures; retry later",
+        )),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn loopback_host_accepts_only_local_names() {
+        for host in ["localhost", "LOCALHOST:8088", "127.0.0.1:1", "[::1]:80", "127.9.9.9"] {
+            assert!(is_loopback_host(host), "{host}");
+        }
+        for host in ["", "example.org", "localhost.example.org:80", "10.0.0.1", "[::2]:80"] {
+            assert!(!is_loopback_host(host), "{host}");
+        }
+    }
+
+    #[test]
+    fn request_through_local_proxy_is_not_local() {
+        let peer = |address: &str| {
+            let address = address.parse().expect("an address");
+            Peer { address, encrypted: false }
+        };
+        assert!(is_local(peer("127.0.0.1:5"), &HeaderMap::new()));
+        assert!(!is_local(peer("10.0.0.1:5"), &HeaderMap::new()));
+        for name in ["Forwarded", "Via", "X-Forwarded-For", "X-Forwarded-Host", "X-Real-IP"] {
+            let name: HeaderName = name.parse().expect("a name");
+            let headers = HeaderMap::from_iter([(name, "x".parse().expect("a value"))]);
+            assert!(!is_local(peer("127.0.0.1:5"), &headers), "{headers:?}");
+        }
+    }
+
+    #[test]
+    fn cross_origin_request_is_rejected() {
+        let check = |origin: &'static str| {
+            let origin = (header::ORIGIN, origin.parse().expect("a value"));
+            let host = (header::HOST, "localhost:8088".parse().expect("a value"));
+            check_origin(&HeaderMap::from_iter([origin, host])).is_ok()
+        };
+        assert!(check("http://localhost:8088") && check("https://localhost:8088"));
+        for foreign in ["null", "http://localhost:80", "http://evil.example", ""] {
+            assert!(!check(foreign), "{foreign}");
+        }
+    }
+}

@@ -1,0 +1,90 @@
+//! Converts bytes, subjects and headers to and from their JSON forms.
+
+use std::sync::Arc;
+
+use admin_api::{Content, Header, Message};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
+use model::filter::Filter;
+use model::record::Record;
+use model::subject::Subject;
+
+use super::{ApiResult, HttpError};
+use crate::spelling;
+
+/// Total message size at which a response ends, regardless of the requested count.
+pub(super) const RESPONSE_BYTES_MAX: usize = 16 << 20;
+
+/// Converts a resource name to text, replacing invalid UTF-8.
+pub(super) fn text(bytes: &[u8]) -> String {
+    String::from_utf8_lossy(bytes).into_owned()
+}
+
+/// Encodes bytes as text if they are UTF-8, and otherwise as base64.
+pub(super) fn to_content(bytes: &Bytes) -> Content {
+    match std::str::from_utf8(bytes) {
+        Ok(text) => Content::Text(text.to_owned()),
+        Err(_) => Content::Base64(STANDARD.encode(bytes)),
+    }
+}
+
+/// Decodes text or base64 content.
+pub(super) fn from_content(content: Content) -> ApiResult<Bytes> {
+    match content {
+        Content::Text(text) => Ok(text.into()),
+        Content::Base64(text) => match STANDARD.decode(text) {
+            Ok(bytes) => Ok(bytes.into()),
+            Err(error) => Err(HttpError::invalid(format!("invalid base64 content: {error}"))),
+        },
+    }
+}
+
+/// Converts the headers of a record.
+pub(super) fn headers_of(record: &Record) -> Vec<Header> {
+    let convert = |header: &model::record::Header| Header {
+        name: text(&header.name),
+        value: header.value.as_ref().map(to_content),
+    };
+    record.headers.iter().map(convert).collect()
+}
+
+/// Parses a subject in MQTT or NATS spelling.
+pub(super) fn subject(text: &str) -> ApiResult<Subject> {
+    spelling::subject(text).map_err(HttpError::invalid)
+}
+
+/// Parses a filter in MQTT or NATS spelling.
+pub(super) fn filter(text: &str) -> ApiResult<Filter> {
+    spelling::filter(text).map_err(HttpError::invalid)
+}
+
+/// Converts a live or retained message, which has no offset.
+pub(super) fn message(message: &Arc<protocol::Message>, retained: bool) -> Message {
+    let record = &message.record;
+    Message {
+        subject: message.subject().map(|subject| text(subject.as_bytes())),
+        time_ms: record.timestamp_ms,
+        key: record.key.as_ref().map(to_content),
+        value: record.value.as_ref().map(to_content),
+        headers: headers_of(record),
+        retained,
+        dropped: 0,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn content_round_trips_as_text_or_base64() {
+        let kinds = [Bytes::from_static(b""), "\u{e9}\0".into(), Bytes::from_static(b"\xff\x00")];
+        for bytes in kinds {
+            let content = to_content(&bytes);
+            assert_eq!(matches!(content, Content::Text(_)), bytes.first() != Some(&0xff));
+            assert_eq!(from_content(content).expect("the content was just encoded"), bytes);
+        }
+        assert!(from_content(Content::Base64("*".to_owned())).is_err());
+    }
+}

@@ -1,0 +1,67 @@
+//! The handlers of the admin API, one module per resource.
+
+mod alarms;
+mod audit;
+mod bans;
+mod config;
+mod connections;
+mod events;
+mod exchanges;
+mod groups;
+mod messages;
+mod node;
+mod policy;
+#[cfg(feature = "profile")]
+mod profile;
+mod queues;
+mod quotas;
+mod records;
+mod roles;
+mod sessions;
+mod storage;
+mod streams;
+mod subjects;
+mod subscriptions;
+mod tenants;
+mod tokens;
+mod trace;
+mod users;
+
+use super::context::ApiContext;
+use super::error::{ApiResult, HttpError};
+#[cfg(feature = "openapi")]
+use super::openapi::{Routes, routes};
+#[cfg(not(feature = "openapi"))]
+use super::openapi_disabled::{Routes, routes};
+
+/// Returns the routes of all resources.
+pub(super) fn resources() -> Routes {
+    let routes = Routes::new();
+    #[cfg(feature = "profile")]
+    let routes = routes.merge(profile::routes());
+    routes
+        .merge(node::routes())
+        .merge(alarms::routes())
+        .merge(users::routes())
+        .merge(bans::routes())
+        .merge(quotas::routes())
+        .merge(tokens::routes())
+        .merge(roles::routes())
+        .merge(policy::routes())
+        .merge(audit::routes())
+        .merge(connections::routes())
+        .merge(sessions::routes())
+        .merge(subscriptions::routes())
+        .merge(streams::routes())
+        .merge(events::routes())
+        .merge(trace::routes())
+        .merge(tenants::routes())
+        .merge(config::routes())
+        .merge(records::routes())
+        .merge(messages::routes())
+        .merge(subjects::routes())
+        .merge(queues::routes())
+        .merge(exchanges::routes())
+        .merge(groups::routes())
+        .merge(storage::routes())
+}

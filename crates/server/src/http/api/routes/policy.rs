@@ -1,0 +1,93 @@
+//! `/access-checks`, and the functions that commit changes of users, roles, quotas and bans.
+
+use admin_api::{AccessCheck, Code, Verdict};
+use axum::Json;
+use broker::{Actor, Broker, Change, ChangeError};
+use driver::read_clocks;
+use security::{Grant, Identity, ResourceKind};
+
+use super::{ApiContext, ApiResult, HttpError, Routes, routes};
+use crate::http::api::encoding::filter;
+use crate::http::api::extract::Body;
+use crate::spelling;
+
+pub(super) fn routes() -> Routes {
+    Routes::new().routes(routes!(check))
+}
+
+/// Formats grants as text.
+pub(super) fn texts_of(grants: &[Grant]) -> Vec<String> {
+    grants.iter().map(Grant::to_string).collect()
+}
+
+/// Parses grants. A subject pattern in NATS spelling is rejected, because it would not match as
+/// intended.
+pub(super) fn grants_of(texts: &[String]) -> ApiResult<Vec<Grant>> {
+    let parse = |text: &String| {
+        let invalid =
+            |reason: String| HttpError::invalid(format!("invalid grant {text:?}: {reason}"));
+        let grant = text.parse::<Grant>().map_err(|error| invalid(error.to_string()))?;
+        if grant.kind == ResourceKind::Subject {
+            spelling::check_grant_pattern(&grant.pattern.to_string()).map_err(invalid)?;
+        }
+        Ok(grant)
+    };
+    texts.iter().map(parse).collect()
+}
+
+/// Durably changes the access policy on behalf of the caller.
+pub(super) async fn change(cx: &ApiContext, change: Change) -> ApiResult<()> {
+    commit_change(cx, move |broker, actor, now| broker.change_policy(change, actor, now)).await
+}
+
+/// Commits a change on behalf of the caller, on a blocking thread because it waits for the disk.
+pub(super) async fn commit_change(
+    cx: &ApiContext,
+    change: impl FnOnce(&Broker, Actor, i64) -> Result<(), ChangeError> + Send + 'static,
+) -> ApiResult<()> {
+    let (broker, actor) = (cx.services()?.broker.clone(), cx.actor());
+    let now = read_clocks().unix_ms;
+    let changed = tokio::task::spawn_blocking(move || change(&broker, actor, now));
+    changed.await.map_err(|_| HttpError::unexpected_reply())?.map_err(|error| {
+        let code = match &error {
+            ChangeError::NotFound(..) => Code::NotFound,
+            ChangeError::Invalid(_) | ChangeError::Ban(_) => Code::Invalid,
+            ChangeError::Policy(_) => Code::Conflict,
+            ChangeError::Storage(_) => Code::Unavailable,
+        };
+        HttpError::new(code, error.to_string())
+    })
+}
+
+/// Checks whether a user has a permission, and returns the deciding grant.
+#[utoipa::path(
+    post,
+    path = "/access-checks",
+    tag = "access",
+    request_body = AccessCheck,
+    responses((status = 200, body = admin_api::AccessCheckResult))
+)]
+async fn check(
+    cx: ApiContext,
+    Body(request): Body<AccessCheck>,
+) -> ApiResult<Json<admin_api::AccessCheckResult>> {
+    let broker = &cx.require_describe("users")?.broker;
+    let wrong = |error: security::GrantError| HttpError::invalid(error.to_string());
+    let (action, kind) =
+        (request.action.parse().map_err(wrong)?, request.kind.parse().map_err(wrong)?);
+    let identity = match &*request.user {
+        "" => Identity::anonymous(),
+        user if broker.policy().user(user).is_some() => Identity::builtin(user),
+        user => return Err(HttpError::not_found("user", user)),
+    };
+    let name = match kind == ResourceKind::Subject {
+        true => filter(&request.name)?.to_string(),
+        false => request.name,
+    };
+    let explained = broker.explain(&identity, request.client.as_bytes(), (action, kind, &name));
+    let verdict = match explained.decision {
+        security::Decision::Allowed => Verdict::Allowed,
+        security::Decision::Denied | security::Decision::NoMatch => Verdict::Denied,
+    };
+    Ok(Json(admin_api::AccessCheckResult { verdict, reason: explained.reason }))
+}

@@ -1,0 +1,218 @@
+//! `/queues`: queues and their messages.
+
+use admin_api::{
+    DeleteQueueQuery, Discard, Page, PageQuery, PeekQuery, Purged, Queue, QueueMessage,
+    QueueMessages, QueueSpec,
+};
+use axum::Json;
+use axum::extract::Path;
+use axum::http::StatusCode;
+use broker::{Page as BrokerPage, QueueSummary};
+use bytes::Bytes;
+use protocol::{
+    Declare, Delete, Overflow, Pull, QueueDeclaration, QueueOptions, Reply, Request, Settle,
+    Settlement,
+};
+
+use super::{ApiContext, ApiResult, HttpError, Routes, routes};
+use crate::http::api::encoding::{RESPONSE_BYTES_MAX, headers_of, text, to_content};
+use crate::http::api::extract::{Body, ListQuery, NoFilter, PlainQuery};
+use crate::http::api::pagination::Paginator;
+use crate::registry::protocols;
+
+/// The default and maximum number of messages that a peek returns.
+const PEEK_DEFAULT: u32 = 10;
+const PEEK_MAX: u32 = 1_000;
+
+pub(super) fn routes() -> Routes {
+    Routes::new()
+        .routes(routes!(list))
+        .routes(routes!(show, put, remove))
+        .routes(routes!(purge))
+        .routes(routes!(peek))
+}
+
+fn bytes(name: &str) -> Bytes {
+    Bytes::copy_from_slice(name.as_bytes())
+}
+
+fn view(queue: &QueueSummary) -> Queue {
+    let declaration = &queue.status.declaration;
+    let options = declaration.options();
+    Queue {
+        name: text(&declaration.name),
+        ready: queue.status.ready,
+        unacked: queue.unacked,
+        ready_bytes: queue.ready_bytes,
+        consumers: queue.status.consumers,
+        durable: declaration.durable,
+        exclusive: declaration.exclusive,
+        auto_delete: declaration.auto_delete,
+        max_messages: options.max_messages,
+        max_bytes: options.max_bytes,
+        discard: if options.overflow == Overflow::DropHead { Discard::Old } else { Discard::New },
+        message_ttl_ms: options.message_ttl_ms,
+    }
+}
+
+/// Lists the queues that the caller can see, ordered by name.
+#[utoipa::path(
+    get,
+    path = "/queues",
+    tag = "queues",
+    params(PageQuery),
+    responses((status = 200, body = Page<Queue>))
+)]
+async fn list(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Page<Queue>>> {
+    let paginator = Paginator::of(request.page)?;
+    let look = |after: &[u8], limit| {
+        let BrokerPage { items, next } =
+            cx.with_handle(|handle, conn| handle.queues_after(conn, after, limit));
+        BrokerPage { items: items.iter().map(view).collect(), next }
+    };
+    Ok(Json(paginator.collect(look, |queue| queue.name.clone()).await))
+}
+
+/// Returns a queue.
+#[utoipa::path(
+    get,
+    path = "/queues/{name}",
+    tag = "queues",
+    params(("name" = String, Path, description = "The queue's name.")),
+    responses((status = 200, body = Queue))
+)]
+async fn show(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<Queue>> {
+    describe(&cx, &name).await.map(Json)
+}
+
+async fn describe(cx: &ApiContext, name: &str) -> ApiResult<Queue> {
+    let answer = cx.request(Request::DescribeQueue(bytes(name))).await;
+    let Reply::Queue(status) = answer.map_err(|error| error.for_resource("queue", name))? else {
+        return Err(HttpError::unexpected_reply());
+    };
+    let ready_bytes = cx.with_handle(|handle, _| handle.ready_bytes(&status.declaration.name));
+    let unacked = cx.with_handle(|handle, _| handle.unacked(&status.declaration.name));
+    Ok(view(&QueueSummary { status, ready_bytes, unacked }))
+}
+
+/// Creates a queue. An existing queue is left unchanged if its settings are equal, and is a
+/// conflict otherwise.
+#[utoipa::path(
+    put,
+    path = "/queues/{name}",
+    tag = "queues",
+    params(("name" = String, Path, description = "The queue's name.")),
+    request_body = QueueSpec,
+    responses((status = 200, body = Queue))
+)]
+async fn put(
+    cx: ApiContext,
+    Path(name): Path<String>,
+    Body(to): Body<QueueSpec>,
+) -> ApiResult<Json<Queue>> {
+    if to.discard == Discard::New && to.max_messages.is_none() && to.max_bytes.is_none() {
+        let why = "discard \"new\" requires max_messages or max_bytes";
+        return Err(HttpError::invalid(why));
+    }
+    let options = QueueOptions {
+        max_messages: to.max_messages,
+        max_bytes: to.max_bytes,
+        message_ttl_ms: to.message_ttl_ms,
+        overflow: match to.discard {
+            Discard::Old => Overflow::DropHead,
+            Discard::New => Overflow::RejectPublish,
+        },
+        ..QueueOptions::default()
+    };
+    let declaration = QueueDeclaration {
+        name: bytes(&name),
+        durable: to.durable,
+        exclusive: false,
+        auto_delete: to.auto_delete,
+        arguments: protocols::queue_arguments(&options),
+        options: (options != QueueOptions::default()).then(|| Box::new(options)),
+    };
+    let created = cx.request(Request::Declare(Declare::Queue(declaration))).await;
+    created.map_err(|error| error.for_resource("queue", &name))?;
+    describe(&cx, &name).await.map(Json)
+}
+
+/// Deletes a queue and its messages.
+#[utoipa::path(
+    delete,
+    path = "/queues/{name}",
+    tag = "queues",
+    params(("name" = String, Path, description = "The queue's name."), DeleteQueueQuery),
+    responses((status = 204, description = "The queue was deleted."))
+)]
+async fn remove(
+    cx: ApiContext,
+    Path(name): Path<String>,
+    PlainQuery(only): PlainQuery<DeleteQueueQuery>,
+) -> ApiResult<StatusCode> {
+    let DeleteQueueQuery { if_unused, if_empty } = only;
+    let destroy = Delete::Queue { name: bytes(&name), if_unused, if_empty };
+    let deleted = cx.request(Request::Delete(destroy)).await;
+    deleted.map_err(|error| error.for_resource("queue", &name))?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Removes all ready messages from a queue.
+#[utoipa::path(
+    post,
+    path = "/queues/{name}/purge",
+    tag = "queues",
+    params(("name" = String, Path, description = "The queue's name.")),
+    responses((status = 200, body = Purged))
+)]
+async fn purge(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<Purged>> {
+    let purged = cx.request(Request::PurgeQueue(bytes(&name))).await;
+    let Reply::Purged(removed) = purged.map_err(|error| error.for_resource("queue", &name))? else {
+        return Err(HttpError::unexpected_reply());
+    };
+    Ok(Json(Purged { removed }))
+}
+
+/// Returns the next messages of a queue without removing or reordering them. Consumers cannot
+/// receive these messages while the request runs.
+#[utoipa::path(
+    get,
+    path = "/queues/{name}/messages",
+    tag = "queues",
+    params(("name" = String, Path, description = "The queue's name."), PeekQuery),
+    responses((status = 200, body = QueueMessages))
+)]
+async fn peek(
+    cx: ApiContext,
+    Path(name): Path<String>,
+    PlainQuery(request): PlainQuery<PeekQuery>,
+) -> ApiResult<Json<QueueMessages>> {
+    let limit = request.limit.unwrap_or(PEEK_DEFAULT);
+    if !(1..=PEEK_MAX).contains(&limit) {
+        return Err(HttpError::invalid(format!("limit must be between 1 and {PEEK_MAX}")));
+    }
+    let (mut items, mut tags, mut remaining, mut size) = (Vec::new(), Vec::new(), 0, 0);
+    // If the handler fails before it requeues the messages, dropping the context requeues them.
+    while items.len() < limit as usize && size < RESPONSE_BYTES_MAX {
+        let pull = Request::Pull(Pull { queue: bytes(&name), no_ack: false });
+        let pulled = cx.request(pull).await.map_err(|error| error.for_resource("queue", &name))?;
+        let Reply::Pulled(pulled) = pulled else { return Err(HttpError::unexpected_reply()) };
+        let Some(pulled) = pulled else { break };
+        remaining = pulled.remaining;
+        let message = &pulled.delivery.message;
+        size += message.record.size();
+        tags.extend(pulled.delivery.tag);
+        items.push(QueueMessage {
+            subject: message.subject().map(|subject| text(subject.as_bytes())),
+            time_ms: message.record.timestamp_ms,
+            redelivered: pulled.delivery.redelivered,
+            value: message.record.value.as_ref().map(to_content),
+            headers: headers_of(&message.record),
+        });
+    }
+    if !tags.is_empty() {
+        cx.request(Request::Settle(Settle { tags, outcome: Settlement::RequeueUndelivered }))
+            .await?;
+    }
+    Ok(Json(QueueMessages { items, remaining }))
+}

@@ -1,0 +1,110 @@
+//! `/streams/{name}/records`: reads records by offset, by time or from the end.
+
+use admin_api::{LIMIT, LIMIT_MAX, Record, RecordQuery, Records};
+use axum::Json;
+use axum::extract::Path;
+use protocol::{Position, Read, ReadItem, Reply, Request};
+
+use super::streams::named;
+use super::{ApiContext, ApiResult, HttpError, Routes, routes};
+use crate::http::api::encoding::{headers_of, text, to_content};
+use crate::http::api::extract::PlainQuery;
+
+/// Number of records that are returned by default.
+const LAST: u32 = 10;
+/// Maximum long-poll time in milliseconds, slightly less than the timeout of broker requests.
+const WAIT_MAX: u64 = 18_000;
+
+pub(super) fn routes() -> Routes {
+    Routes::new().routes(routes!(list))
+}
+
+/// Reads records from one partition of a stream or view.
+#[utoipa::path(
+    get,
+    path = "/streams/{name}/records",
+    tag = "streams",
+    params(("name" = String, Path, description = "The stream's name."), RecordQuery),
+    responses((status = 200, body = Records))
+)]
+async fn list(
+    cx: ApiContext,
+    Path(name): Path<String>,
+    PlainQuery(request): PlainQuery<RecordQuery>,
+) -> ApiResult<Json<Records>> {
+    let (stream, partition) = (named(&name), request.partition.unwrap_or(0));
+    if [request.offset.is_some(), request.time.is_some(), request.last.is_some()]
+        .iter()
+        .filter(|given| **given)
+        .count()
+        > 1
+    {
+        return Err(HttpError::invalid("specify at most one of offset, time and last"));
+    }
+    let limit = request.last.or(request.limit).unwrap_or(LIMIT);
+    if !(1..=LIMIT_MAX).contains(&limit) {
+        return Err(HttpError::invalid(format!(
+            "limit and last must be between 1 and {LIMIT_MAX}"
+        )));
+    }
+    let here = |error: HttpError| error.for_resource("stream", &name);
+    let from = match (request.offset, request.time) {
+        (Some(offset), _) => offset,
+        (None, Some(time)) => locate(&cx, &name, partition, Position::Time(time)).await?,
+        (None, None) => locate(&cx, &name, partition, Position::Latest).await?,
+    };
+    // This minimal read makes the broker check the permission and perform the long poll.
+    let item = ReadItem { stream: stream.clone(), partition, offset: from, max_bytes: 1 };
+    let wait_ms = request.wait.unwrap_or(0).min(WAIT_MAX);
+    let read = Read { items: vec![item], min_bytes: 1, max_bytes: 1, wait_ms };
+    let Reply::Read(outcomes) = cx.request(Request::Read(read)).await.map_err(here)? else {
+        return Err(HttpError::unexpected_reply());
+    };
+    let refused = outcomes.into_iter().find_map(|outcome| outcome.error);
+    match refused {
+        // The response contains the valid offset range.
+        None | Some(protocol::RequestError::OutOfRange) => {}
+        Some(error) => return Err(here(error.into())),
+    }
+    let reader = cx.with_handle(|handle, _| handle.partition_reader(&stream, partition));
+    let reader = reader.ok_or_else(|| HttpError::not_found("partition", &partition.to_string()))?;
+    let is_last = request.offset.is_none() && request.time.is_none();
+    // The read can block on the disk.
+    let read = tokio::task::spawn_blocking(move || {
+        let count = if is_last { request.last.unwrap_or(LAST) } else { limit } as usize;
+        let found = if is_last { reader.last(count) } else { reader.read(from, count) };
+        (reader.bounds(), found)
+    });
+    let ((start_offset, end_offset), found) =
+        read.await.map_err(|_| HttpError::unexpected_reply())?;
+    let (found, next) = found.map_err(|error| here(error.into()))?;
+    let items = found.iter().map(|(offset, message)| Record {
+        offset: *offset,
+        time_ms: message.record.timestamp_ms,
+        subject: message.subject().map(|subject| text(subject.as_bytes())).unwrap_or_default(),
+        key: message.record.key.as_ref().map(to_content),
+        value: message.record.value.as_ref().map(to_content),
+        headers: headers_of(&message.record),
+    });
+    Ok(Json(Records { items: items.collect(), next, start_offset, end_offset }))
+}
+
+/// Returns the offset of a position, or the end offset if no record is there.
+pub(super) async fn locate(
+    cx: &ApiContext,
+    name: &str,
+    partition: u32,
+    position: Position,
+) -> ApiResult<u64> {
+    for position in [position, Position::Latest] {
+        let answer = cx.request(Request::ListOffset(named(name), partition, position)).await;
+        let Reply::Located(located) = answer.map_err(|error| error.for_resource("stream", name))?
+        else {
+            return Err(HttpError::unexpected_reply());
+        };
+        if let Some(located) = located {
+            return Ok(located.offset);
+        }
+    }
+    Err(HttpError::unexpected_reply())
+}

@@ -1,0 +1,274 @@
+//! `/streams`: creates, changes, purges and deletes streams. Reading is in `records`.
+
+use admin_api::{
+    Cleanup, Discard, Durability, Page, PageQuery, Partition, Purged, Retention, RetentionPolicy,
+    Stream, StreamPurge, StreamSpec,
+};
+use axum::Json;
+use axum::extract::Path;
+use axum::http::StatusCode;
+use broker::{Page as BrokerPage, StreamSummary};
+use bytes::Bytes;
+use protocol::{
+    Alter, Compaction, Declare, Delete, PurgeSelector, PurgeStream, Reply, Request,
+    StreamDeclaration, StreamRef,
+};
+use serde_json::{Map, Value};
+
+use super::{ApiContext, ApiResult, HttpError, Routes, routes};
+use crate::http::api::encoding::{filter, text};
+use crate::http::api::extract::{Body, ListQuery, NoFilter};
+use crate::http::api::pagination::Paginator;
+
+pub(super) fn routes() -> Routes {
+    Routes::new()
+        .routes(routes!(list))
+        .routes(routes!(show, put, patch, remove))
+        .routes(routes!(purge))
+}
+
+/// Returns a reference to a stream by name.
+pub(super) fn named(name: &str) -> StreamRef {
+    StreamRef::Name(Bytes::copy_from_slice(name.as_bytes()))
+}
+
+/// Lists the streams and views that the caller can see, ordered by name.
+#[utoipa::path(
+    get,
+    path = "/streams",
+    tag = "streams",
+    params(PageQuery),
+    responses((status = 200, body = Page<Stream>))
+)]
+async fn list(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Page<Stream>>> {
+    let paginator = Paginator::of(request.page)?;
+    let look = |after: &[u8], limit| {
+        let BrokerPage { items, next } =
+            cx.with_handle(|handle, conn| handle.streams_after(conn, after, limit));
+        BrokerPage { items: items.into_iter().map(|stream| view(&stream, false)).collect(), next }
+    };
+    Ok(Json(paginator.collect(look, |stream| stream.name.clone()).await))
+}
+
+/// Returns a stream or view with its partitions.
+#[utoipa::path(
+    get,
+    path = "/streams/{name}",
+    tag = "streams",
+    params(("name" = String, Path, description = "The stream's name.")),
+    responses((status = 200, body = Stream))
+)]
+async fn show(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<Stream>> {
+    find(&cx, &name).map(|stream| Json(view(&stream, true)))
+}
+
+fn find(cx: &ApiContext, name: &str) -> ApiResult<StreamSummary> {
+    let bytes = Bytes::copy_from_slice(name.as_bytes());
+    let found = cx.with_handle(|handle, conn| handle.stream(conn, &bytes));
+    found.ok_or_else(|| HttpError::not_found("stream", name))
+}
+
+/// Creates a stream.
+#[utoipa::path(
+    put,
+    path = "/streams/{name}",
+    tag = "streams",
+    params(("name" = String, Path, description = "The stream's name.")),
+    request_body = StreamSpec,
+    responses((status = 201, body = Stream))
+)]
+async fn put(
+    cx: ApiContext,
+    Path(name): Path<String>,
+    Body(to): Body<StreamSpec>,
+) -> ApiResult<(StatusCode, Json<Stream>)> {
+    let filters = to.filters.iter().map(|text| filter(text)).collect::<ApiResult<Vec<_>>>()?;
+    let declaration = StreamDeclaration {
+        name: Bytes::copy_from_slice(name.as_bytes()),
+        filters,
+        partitions: to.partitions,
+        retention: to_broker_retention(&to.retention),
+        durability: match to.durability {
+            Durability::Durable => protocol::Durability::Durable,
+            Durability::Async => protocol::Durability::Async,
+            Durability::Memory => protocol::Durability::Memory,
+        },
+        dry_run: false,
+    };
+    let created = cx.request(Request::Declare(Declare::Stream(declaration))).await;
+    created.map_err(|error| error.for_resource("stream", &name))?;
+    Ok((StatusCode::CREATED, Json(view(&find(&cx, &name)?, true))))
+}
+
+/// Changes the retention settings of a stream. Omitted fields are unchanged, and `null` removes a
+/// limit.
+#[utoipa::path(
+    patch,
+    path = "/streams/{name}",
+    tag = "streams",
+    params(("name" = String, Path, description = "The stream's name.")),
+    request_body = Retention,
+    responses((status = 200, body = Stream))
+)]
+async fn patch(
+    cx: ApiContext,
+    Path(name): Path<String>,
+    Body(change): Body<Map<String, Value>>,
+) -> ApiResult<Json<Stream>> {
+    let current = retention(&find(&cx, &name)?.retention);
+    let Ok(Value::Object(mut fields)) = serde_json::to_value(current) else {
+        return Err(HttpError::unexpected_reply());
+    };
+    fields.extend(change);
+    let changed: Retention = serde_json::from_value(Value::Object(fields))
+        .map_err(|error| HttpError::invalid(error.to_string()))?;
+    let alter =
+        Alter { stream: named(&name), retention: to_broker_retention(&changed), dry_run: false };
+    let done = cx.request(Request::Alter(alter)).await;
+    done.map_err(|error| error.for_resource("stream", &name))?;
+    Ok(Json(view(&find(&cx, &name)?, true)))
+}
+
+/// Deletes a stream and its records.
+#[utoipa::path(
+    delete,
+    path = "/streams/{name}",
+    tag = "streams",
+    params(("name" = String, Path, description = "The stream's name.")),
+    responses((status = 204, description = "The stream was deleted."))
+)]
+async fn remove(cx: ApiContext, Path(name): Path<String>) -> ApiResult<StatusCode> {
+    let deleted = cx.request(Request::Delete(Delete::Stream(named(&name)))).await;
+    deleted.map_err(|error| error.for_resource("stream", &name))?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Permanently deletes records of a stream.
+#[utoipa::path(
+    post,
+    path = "/streams/{name}/purge",
+    tag = "streams",
+    params(("name" = String, Path, description = "The stream's name.")),
+    request_body = StreamPurge,
+    responses((status = 200, body = Purged))
+)]
+async fn purge(
+    cx: ApiContext,
+    Path(name): Path<String>,
+    Body(selector): Body<StreamPurge>,
+) -> ApiResult<Json<Purged>> {
+    if selector.below.is_some() && selector.partition.is_none() {
+        return Err(HttpError::invalid(
+            "below requires partition, because offsets are per partition",
+        ));
+    }
+    if selector.keep > 0 && selector.filter.is_none() {
+        return Err(
+            HttpError::invalid("keep requires filter").hint("the filter # matches all subjects")
+        );
+    }
+    let filter = selector.filter.as_deref().map(filter).transpose()?;
+    let count = u32::try_from(find(&cx, &name)?.partitions.len()).unwrap_or(u32::MAX);
+    let mut removed = 0;
+    for partition in selector.partition.map_or(0..count, |one| one..one.saturating_add(1)) {
+        let below = selector.below;
+        let selector = match &filter {
+            None => PurgeSelector::Below(below),
+            Some(filter) => {
+                PurgeSelector::Matching { filter: filter.clone(), below, keep: selector.keep }
+            }
+        };
+        let purge = PurgeStream { stream: named(&name), partition, selector };
+        let answer = cx.request(Request::PurgeStream(purge)).await;
+        let Reply::StreamPurged(purged) =
+            answer.map_err(|error| error.for_resource("stream", &name))?
+        else {
+            return Err(HttpError::unexpected_reply());
+        };
+        removed += purged.records;
+    }
+    Ok(Json(Purged { removed }))
+}
+
+fn view(stream: &StreamSummary, with_logs: bool) -> Stream {
+    let is_view = stream.durability.is_none();
+    let sum = |read: fn(&storage::Bounds) -> u64| {
+        (!is_view).then(|| stream.partitions.iter().map(read).sum())
+    };
+    let logs =
+        stream.partitions.iter().filter(|_| with_logs).zip(0..).map(|(log, partition)| Partition {
+            partition,
+            start_offset: log.first,
+            end_offset: log.end,
+            records: log.records,
+            bytes: log.bytes,
+            pinned_bytes: log.pinned_bytes,
+        });
+    Stream {
+        name: text(&stream.name),
+        view: is_view,
+        internal: stream.internal,
+        filters: stream.filters.iter().map(ToString::to_string).collect(),
+        durability: match stream.durability.unwrap_or_default() {
+            protocol::Durability::Durable => Durability::Durable,
+            protocol::Durability::Async => Durability::Async,
+            protocol::Durability::Memory => Durability::Memory,
+        },
+        retention: retention(&stream.retention),
+        partitions: u32::try_from(stream.partitions.len()).unwrap_or(u32::MAX),
+        records: sum(|log| log.records),
+        bytes: sum(|log| log.bytes),
+        pinned_bytes: sum(|log| log.pinned_bytes),
+        partition_details: logs.collect(),
+    }
+}
+
+fn retention(of: &protocol::Retention) -> Retention {
+    Retention {
+        max_age_ms: of.max_age_ms,
+        max_bytes: of.max_bytes,
+        max_records: of.max_records,
+        max_per_subject: of.max_per_subject,
+        discard: if of.discard_new { Discard::New } else { Discard::Old },
+        retention_policy: if of.interest_based {
+            RetentionPolicy::Interest
+        } else {
+            RetentionPolicy::Limits
+        },
+        cleanup: match of.cleanup {
+            protocol::Cleanup::Delete => Cleanup::Delete,
+            protocol::Cleanup::Compact => Cleanup::Compact,
+            protocol::Cleanup::Both => Cleanup::Both,
+        },
+        delete_retention_ms: of.compaction.delete_retention_ms,
+        min_compaction_lag_ms: of.compaction.min_lag_ms,
+        min_dirty_percent: of.compaction.min_dirty_percent,
+        max_message_bytes: of.max_message_bytes,
+        max_pinned_bytes: of.max_pinned_bytes,
+        max_pinned_age_ms: of.max_pinned_age_ms,
+    }
+}
+
+fn to_broker_retention(retention: &Retention) -> protocol::Retention {
+    protocol::Retention {
+        max_age_ms: retention.max_age_ms,
+        max_bytes: retention.max_bytes,
+        max_records: retention.max_records,
+        max_per_subject: retention.max_per_subject,
+        discard_new: retention.discard == Discard::New,
+        interest_based: retention.retention_policy == RetentionPolicy::Interest,
+        cleanup: match retention.cleanup {
+            Cleanup::Delete => protocol::Cleanup::Delete,
+            Cleanup::Compact => protocol::Cleanup::Compact,
+            Cleanup::Both => protocol::Cleanup::Both,
+        },
+        compaction: Compaction {
+            delete_retention_ms: retention.delete_retention_ms,
+            min_lag_ms: retention.min_compaction_lag_ms,
+            min_dirty_percent: retention.min_dirty_percent,
+        },
+        max_message_bytes: retention.max_message_bytes,
+        max_pinned_bytes: retention.max_pinned_bytes,
+        max_pinned_age_ms: retention.max_pinned_age_ms,
+    }
+}

@@ -1,0 +1,122 @@
+//! `/tenants`. The default tenant always exists and is not listed.
+
+use std::time::Duration;
+
+use admin_api::{Code, Page, PageQuery, Tenant};
+use axum::Json;
+use axum::extract::Path;
+use axum::http::StatusCode;
+use broker::{Change, TenantError, Tenants};
+use driver::read_clocks;
+use security::{Grantee, Quota};
+
+use super::{ApiContext, ApiResult, HttpError, Routes, policy, routes};
+use crate::http::Services;
+use crate::http::api::extract::{ListQuery, NoFilter};
+use crate::http::api::pagination::Paginator;
+
+/// The area of `admin` grants; a tenant is `tenants.NAME`.
+const AREA: &str = "tenants";
+
+/// How long a deletion waits for the tenant's clients to disconnect. Any remaining data is removed
+/// by the next deletion or at the next start.
+const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+
+pub(super) fn routes() -> Routes {
+    Routes::new().routes(routes!(list)).routes(routes!(put, remove))
+}
+
+/// Lists the tenants, ordered by name.
+#[utoipa::path(
+    get,
+    path = "/tenants",
+    tag = "access",
+    params(PageQuery),
+    responses((status = 200, body = Page<Tenant>))
+)]
+async fn list(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Page<Tenant>>> {
+    let tenants = &cx.require_describe(AREA)?.tenants;
+    let paginator = Paginator::of(request.page)?;
+    let names = tenants.names(&paginator.after, usize::MAX);
+    let page = paginator.page(names.into_iter(), |name| name);
+    Ok(Json(page.map(|name| Tenant { name: name.to_string() })))
+}
+
+/// Changes the tenants on behalf of the caller and audits the change.
+async fn change(
+    cx: &ApiContext,
+    action: String,
+    change: impl FnOnce(&Tenants) -> Result<(), TenantError> + Send + 'static,
+) -> ApiResult<()> {
+    let services = cx.require_alter(AREA)?;
+    let (tenants, broker) = (services.tenants.clone(), services.broker.clone());
+    let (actor, now) = (cx.actor(), read_clocks().unix_ms);
+    let changed = tokio::task::spawn_blocking(move || {
+        change(&tenants)?;
+        // The change has taken effect, so a failed audit write does not fail the request.
+        if let Err(error) = broker.record_audit(actor, now, &action) {
+            tracing::warn!(%error, "failed to write audit event");
+        }
+        Ok(())
+    });
+    changed.await.map_err(|_| HttpError::unexpected_reply())?.map_err(|error: TenantError| {
+        let code = match &error {
+            TenantError::Name => Code::Invalid,
+            TenantError::NotFound(_) => Code::NotFound,
+            TenantError::Exists(_) | TenantError::HasUsers(..) | TenantError::TooMany => {
+                Code::Conflict
+            }
+            TenantError::Open(_) => Code::Unavailable,
+        };
+        HttpError::new(code, error.to_string())
+    })
+}
+
+/// Creates a tenant if it does not exist.
+#[utoipa::path(
+    put,
+    path = "/tenants/{name}",
+    tag = "access",
+    params(("name" = String, Path, description = "The tenant's name.")),
+    responses((status = 200, body = Tenant))
+)]
+async fn put(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<Tenant>> {
+    let holder = Grantee::Tenant(name.clone());
+    let Services { tenants, broker, .. } = cx.services()?;
+    if tenants.broker(&name).is_none() && !broker.policy().quota_of(&holder).is_empty() {
+        // The quota remains from a deletion that a shutdown interrupted.
+        policy::change(&cx, Change::PutQuota(holder, Quota::default())).await?;
+    }
+    let created = name.clone();
+    change(&cx, format!("put tenant {name}"), move |tenants| match tenants.create(&created) {
+        Err(TenantError::Exists(_)) if tenants.broker(&created).is_some() => Ok(()),
+        other => other,
+    })
+    .await?;
+    Ok(Json(Tenant { name }))
+}
+
+/// Deletes a tenant that has no users, with all its data, and closes its connections.
+#[utoipa::path(
+    delete,
+    path = "/tenants/{name}",
+    tag = "access",
+    params(("name" = String, Path, description = "The tenant's name.")),
+    responses((status = 204, description = "The tenant was deleted."))
+)]
+async fn remove(cx: ApiContext, Path(name): Path<String>) -> ApiResult<StatusCode> {
+    let holder = Grantee::Tenant(name.clone());
+    change(&cx, format!("remove tenant {name}"), move |tenants| {
+        tenants.remove(&name)?;
+        let mut waited = Duration::ZERO;
+        while !tenants.clear_removed()? && waited < DISCONNECT_TIMEOUT {
+            const POLL_INTERVAL: Duration = Duration::from_millis(10);
+            std::thread::sleep(POLL_INTERVAL);
+            waited += POLL_INTERVAL;
+        }
+        Ok(())
+    })
+    .await?;
+    policy::change(&cx, Change::PutQuota(holder, Quota::default())).await?;
+    Ok(StatusCode::NO_CONTENT)
+}

@@ -1,0 +1,150 @@
+//! `/users`: built-in users and their passwords.
+
+use std::sync::Arc;
+
+use admin_api::{NewPassword, Page, PageQuery, User, UserFilter, UserSpec};
+use axum::Json;
+use axum::extract::Path;
+use axum::http::StatusCode;
+use broker::Change;
+use security::{Credential, CredentialError, Edit};
+
+use super::policy::{change, grants_of, texts_of};
+use super::{ApiContext, ApiResult, HttpError, Routes, routes};
+use crate::auth;
+use crate::http::api::extract::{Body, ListQuery};
+use crate::http::api::pagination::Paginator;
+
+/// The area of `admin` grants.
+const AREA: &str = "users";
+
+pub(super) fn routes() -> Routes {
+    Routes::new()
+        .routes(routes!(list))
+        .routes(routes!(show, put, remove))
+        .routes(routes!(set_password))
+}
+
+fn view(user: &security::User) -> User {
+    User {
+        name: user.name.clone(),
+        tenant: user.tenant.clone(),
+        enabled: user.enabled,
+        roles: user.roles.clone(),
+        grants: texts_of(&user.grants),
+        credentials: user.credentials.iter().map(|one| one.name().to_owned()).collect(),
+        nkeys: user.credentials.iter().filter_map(nkey_of).collect(),
+    }
+}
+
+fn nkey_of(credential: &Credential) -> Option<String> {
+    if let Credential::Nkey { key } = credential { Some(key.clone()) } else { None }
+}
+
+/// Lists the users, ordered by name.
+#[utoipa::path(
+    get,
+    path = "/users",
+    tag = "access",
+    params(PageQuery, UserFilter),
+    responses((status = 200, body = Page<User>))
+)]
+async fn list(cx: ApiContext, request: ListQuery<UserFilter>) -> ApiResult<Json<Page<User>>> {
+    let policy = cx.require_describe(AREA)?.broker.policy();
+    let paginator = Paginator::of(request.page)?;
+    let role = request.filter.role;
+    let has_role =
+        |user: &&Arc<security::User>| role.as_ref().is_none_or(|role| user.roles.contains(role));
+    let users = policy.users_after(&paginator.after).filter(has_role);
+    Ok(Json(paginator.page(users, |user| &user.name).map(|user| view(user))))
+}
+
+/// Returns a user.
+#[utoipa::path(
+    get,
+    path = "/users/{name}",
+    tag = "access",
+    params(("name" = String, Path, description = "The user's name.")),
+    responses((status = 200, body = User))
+)]
+async fn show(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<User>> {
+    let policy = cx.require_describe(AREA)?.broker.policy();
+    let user = policy.user(&name).ok_or_else(|| HttpError::not_found("user", &name))?;
+    Ok(Json(view(user)))
+}
+
+/// Creates or replaces a user, keeping its password and tokens. The change also applies to
+/// connected clients.
+#[utoipa::path(
+    put,
+    path = "/users/{name}",
+    tag = "access",
+    params(("name" = String, Path, description = "The user's name.")),
+    request_body = UserSpec,
+    responses((status = 200, body = User))
+)]
+async fn put(
+    cx: ApiContext,
+    Path(name): Path<String>,
+    Body(to): Body<UserSpec>,
+) -> ApiResult<Json<User>> {
+    let policy = cx.require_alter(AREA)?.broker.policy();
+    if let Some(unknown) = to.roles.iter().find(|role| policy.role(role).is_none()) {
+        return Err(HttpError::invalid(format!("role {unknown:?} not found; create it first")));
+    }
+    let present = || policy.user(&name).map(|user| user.tenant.to_string());
+    let tenant = to.tenant.or_else(present).unwrap_or_default();
+    if cx.services()?.tenants.broker(&tenant).is_none() {
+        return Err(HttpError::invalid(format!("tenant {tenant:?} not found; create it first")));
+    }
+    let (enabled, grants) = (to.enabled, grants_of(&to.grants)?);
+    let nkeys = to.nkeys.map(|keys| keys.iter().map(|key| Credential::nkey(key)).collect());
+    let nkeys = nkeys
+        .transpose()
+        .map_err(|error: CredentialError| HttpError::invalid(error.to_string()))?;
+    let edit = Edit::Permissions { enabled, tenant, roles: to.roles, grants, nkeys };
+    change(&cx, Change::Edit(name.clone(), edit)).await?;
+    let policy = cx.services()?.broker.policy();
+    let user = policy.user(&name).ok_or_else(|| HttpError::not_found("user", &name))?;
+    Ok(Json(view(user)))
+}
+
+/// Deletes a user and closes its connections.
+#[utoipa::path(
+    delete,
+    path = "/users/{name}",
+    tag = "access",
+    params(("name" = String, Path, description = "The user's name.")),
+    responses((status = 204, description = "The user was deleted."))
+)]
+async fn remove(cx: ApiContext, Path(name): Path<String>) -> ApiResult<StatusCode> {
+    cx.require_alter(AREA)?;
+    change(&cx, Change::RemoveUser(name)).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Replaces a user's password for all protocols.
+#[utoipa::path(
+    put,
+    path = "/users/{name}/password",
+    tag = "access",
+    params(("name" = String, Path, description = "The user's name.")),
+    request_body = NewPassword,
+    responses((status = 204, description = "The password was set."))
+)]
+async fn set_password(
+    cx: ApiContext,
+    Path(name): Path<String>,
+    Body(NewPassword { password }): Body<NewPassword>,
+) -> ApiResult<StatusCode> {
+    // A user who authenticated with a password can change that password.
+    if cx.user() != name || cx.has_token() {
+        cx.require_alter(AREA)?;
+    }
+    // Password hashing is deliberately slow, so it must not block other requests.
+    let hashed = tokio::task::spawn_blocking(move || auth::credentials_of(&password)).await;
+    let credentials = hashed.map_err(|_| HttpError::unexpected_reply())?;
+    let credentials = credentials.map_err(|error| HttpError::invalid(error.to_string()))?;
+    change(&cx, Change::Edit(name, Edit::Password(credentials))).await?;
+    Ok(StatusCode::NO_CONTENT)
+}

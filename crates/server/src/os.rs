@@ -1,0 +1,10 @@
+//! The process and its environment: memory, logging, resource usage and the service manager.
+
+pub mod allocator;
+pub(crate) mod code_pages;
+pub mod logging;
+pub mod process;
+pub mod systemd;
+
+/// The version of the server.
+pub const VERSION: &str = env!("CARGO_PKG_VERSION");

@@ -1,0 +1,87 @@
+//! The registry of protocols: one line for each, plus the few functions that are specific to one.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use model::fields::{Carrier, Row};
+use model::filter::Filter;
+use protocol::{Protocol, QueueOptions};
+use websocket::HandshakeConfig;
+
+use crate::config::{ProtocolSection, TransportConfig};
+
+/// Defines the registry from pairs of a Cargo feature and the protocol that it enables.
+macro_rules! registry {
+    ($($feature:literal => $protocol:expr,)*) => {
+        /// Returns the protocols of this build, in the order of the configuration and the metrics.
+        pub fn all() -> Vec<Box<dyn Protocol>> {
+            let all: Box<[Box<dyn Protocol>]> =
+                Box::new([$(#[cfg(feature = $feature)] Box::new($protocol),)*]);
+            all.into_vec()
+        }
+    };
+}
+
+registry! {
+    "mqtt" => mqtt::Mqtt::default(),
+    "kafka" => kafka::Kafka,
+    "nats" => nats::Nats::default(),
+    "amqp" => amqp::Amqp,
+}
+
+/// Returns the configuration section of each protocol.
+pub fn sections(protocols: &[Box<dyn Protocol>]) -> Vec<ProtocolSection> {
+    let section = |protocol: &dyn Protocol| ProtocolSection {
+        name: protocol.name(),
+        port: protocol.port(),
+        websocket: protocol.subprotocols().is_some(),
+        quic: cfg!(feature = "quic") && protocol.alpn().is_some(),
+    };
+    protocols.iter().map(|protocol| section(&**protocol)).collect()
+}
+
+/// Returns the WebSocket handshake settings of each protocol.
+pub fn websocket_handshakes(
+    protocols: &[Box<dyn Protocol>],
+    transport: &TransportConfig,
+) -> Arc<[HandshakeConfig]> {
+    let rules = |protocol: &dyn Protocol| HandshakeConfig {
+        path: if protocol.name() == "mqtt" {
+            transport.websocket_path.clone()
+        } else {
+            String::new()
+        },
+        subprotocols: protocol.subprotocols().unwrap_or_default(),
+        origins: transport.websocket_origins.clone(),
+    };
+    protocols.iter().map(|protocol| rules(&**protocol)).collect()
+}
+
+/// The exchange of the MQTT topics that start with `$`.
+pub const SYS_EXCHANGE: &str = "mqtt";
+
+/// Returns the identity of an AMQP binding with the equivalent key, `[length: u8][key]`, or `None`
+/// if the filter has no binding key.
+pub fn binding_identity(filter: &Filter) -> Option<Bytes> {
+    let key = filter.to_amqp().ok()?;
+    let length = u8::try_from(key.len()).ok()?;
+    Some([&[length], &key[..]].concat().into())
+}
+
+/// Returns the arguments with which an AMQP client would declare a queue with these options, so
+/// that both declarations are equivalent.
+#[cfg(feature = "amqp")]
+pub fn queue_arguments(limits: &QueueOptions) -> Bytes {
+    amqp::queue_arguments(limits)
+}
+
+/// Returns no arguments, because this build has no protocol that declares queues.
+#[cfg(not(feature = "amqp"))]
+pub fn queue_arguments(_: &QueueOptions) -> Bytes {
+    Bytes::new()
+}
+
+/// Returns the columns of the field map with their names.
+pub fn carriers(row: &Row) -> [(&'static str, &Carrier); 4] {
+    [("mqtt", &row.mqtt), ("kafka", &row.kafka), ("nats", &row.nats), ("amqp", &row.amqp)]
+}

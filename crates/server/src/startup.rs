@@ -1,0 +1,497 @@
+//! `robust-server start`: the startup and shutdown sequences.
+//!
+//! ```text
+//!  startup   bind ports -> serve HTTP (not ready) -> open engine -> brokers -> workers -> ready
+//!  SIGHUP    reload the configuration and certificates
+//!  shutdown  not ready -> notify clients and close connections -> close engine
+//! ```
+
+use std::ffi::c_long;
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Instant, SystemTime, UNIX_EPOCH};
+
+use broker::{Authenticator, BrokerOptions, DefaultStream, OptionsFactory, Protocols, Tenants};
+use driver::otel::{Endpoint, Tracer};
+use driver::{
+    Admission, ConnectionLimits, Driver, InjectConnection, Listener, ListenerInfo, LocalClients,
+    Settings,
+};
+use model::budget::MemoryBudget;
+use protocol::{CurrentNode, Node, Now, Protocol, StreamDeclaration};
+use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
+use signal_hook::iterator::Signals;
+
+use crate::auth::{self, AuthService};
+use crate::config::{
+    self, Config, DefaultStreamConfig, Endpoints, EngineKind, LoadedConfig, SecurityConfig,
+    TlsConfig, Transport, ValidatedConfig, ValueSource,
+};
+use crate::http::{self, ServerStatus, Services, Stage};
+use crate::monitor::{self, MonitorSources};
+use crate::net::bind::{self, BindError, BoundSocket};
+#[cfg(feature = "quic")]
+use crate::net::quic;
+use crate::net::tls::{self, CertificateStore};
+use crate::os::{VERSION, allocator, code_pages, process, systemd};
+use crate::registry::{engines, protocols};
+use crate::reload::{self, ConfigManager, ReloadTargets};
+use crate::sys_topics;
+
+/// The reason why the server cannot start. It is displayed on one line.
+#[derive(Debug, thiserror::Error)]
+pub enum StartError {
+    /// A listener cannot be bound.
+    #[error(transparent)]
+    Listen(#[from] BindError),
+    /// The TLS certificates are invalid.
+    #[error(transparent)]
+    Tls(#[from] tls::TlsConfigError),
+    /// The storage engine cannot be opened.
+    #[error(transparent)]
+    Engine(#[from] engines::EngineOpenError),
+    /// The broker's state cannot be recovered.
+    #[error(transparent)]
+    Broker(#[from] broker::OpenError),
+    /// An authentication backend is misconfigured.
+    #[error(transparent)]
+    Auth(#[from] auth::AuthConfigError),
+    /// Some clients must authenticate, but there are no users.
+    #[error(
+        "{reason}, but no user exists: create the first user with `robust-server init`, or \
+             {alternative}"
+    )]
+    NoUsers {
+        /// The reason why clients must authenticate.
+        reason: String,
+        /// The setting that would allow anonymous clients.
+        alternative: &'static str,
+    },
+    /// A system call failed.
+    #[error("{context}: {error}")]
+    System {
+        /// The operation that failed.
+        context: &'static str,
+        /// The underlying error.
+        #[source]
+        error: io::Error,
+    },
+}
+
+fn system(context: &'static str) -> impl FnOnce(io::Error) -> StartError {
+    move |error| StartError::System { context, error }
+}
+
+/// Runs the server until SIGTERM or SIGINT. `began` is the start time of the process.
+///
+/// # Errors
+///
+/// Returns a [`StartError`] if the server cannot start.
+pub fn run(
+    (sources, loaded): (&config::ConfigSources, &LoadedConfig),
+    validated: ValidatedConfig,
+    began: Instant,
+) -> Result<(), StartError> {
+    let purge_delay_ms = allocator::set_purge_delay(0);
+    // Register the handlers before any other thread exists that could receive a signal.
+    let mut signals = Signals::new([SIGTERM, SIGINT, SIGHUP])
+        .map_err(system("failed to register signal handlers"))?;
+    log_startup(loaded);
+    let protocols: Arc<[Box<dyn Protocol>]> = protocols::all().into();
+    let status = ServerStatus::new(VERSION);
+    let certificates = open_certificates(&loaded.config.tls)?;
+    let config = &loaded.config;
+    let http_sockets = bind_http(loaded, certificates.as_ref())?;
+    let bound = bind_protocols(loaded, &protocols)?;
+    let listens =
+        |(socket, certificates): (BoundSocket, _)| Ok((socket.listen()?.into(), certificates));
+    let http_sockets = http_sockets.into_iter().map(listens).collect::<Result<_, BindError>>()?;
+    let http_runtime = http::serve(status.clone(), http_sockets)
+        .map_err(system("failed to start the HTTP server"))?;
+
+    let engine = engines::open(&loaded.config)?;
+    let budget = Arc::new(budget(loaded));
+    let (polls, mailboxes) =
+        driver::mailboxes(validated.workers).map_err(system("failed to create the event loops"))?;
+    let node = node(loaded, &validated, &*engine)?;
+    let cluster_id = node.cluster_id.clone();
+    let auth = start_auth(&*engine, &loaded.config)?;
+    let seed =
+        getrandom::u64().map_err(io::Error::other).map_err(system("failed to get random bytes"))?;
+    let tracer = tracer(validated.otlp_endpoint, loaded.config.tracing.sample_ratio, &cluster_id)?;
+    let limits = Arc::<ConnectionLimits>::default();
+    reload::apply_connection_limits(&limits, &loaded.config, &node.limits);
+    let node = CurrentNode::from(node);
+    let settings = Settings {
+        protocols: protocols.clone(),
+        node: node.clone(),
+        budget: budget.clone(),
+        limits: limits.clone(),
+        port_connections: loaded.config.limits.max_connections_per_port.0.clone().into(),
+        tls: certificates.clone().map(|certificates| Arc::new(move || certificates.server()) as _),
+        tracer: tracer.clone(),
+        trusted_proxies: config.transport.trusted_proxies.0.clone().into(),
+        stalled_max: driver::STALLED_MAX,
+        remote_login: config.security.requires_authentication(false),
+        websocket: protocols::websocket_handshakes(&protocols, &config.transport),
+        topics: validated.topics.clone(),
+    };
+    let make = options((seed, auth.clone()), settings.clone(), &loaded.config, validated.streams);
+    let (workers, ports) = (validated.workers, config.security.port_tenants.0.clone());
+    let tenants = Tenants::open(engine.clone(), mailboxes.clone(), workers, ports, make)?;
+    let has_users = auth.has_users(&tenants.first().policy());
+    check_authentication(&loaded.config.security, &validated.remote, has_users)?;
+    let dispatchers = (0..validated.workers).map(|worker| tenants.dispatcher(worker)).collect();
+    let (datagrams, bound): (Vec<_>, Vec<_>) = bound
+        .into_iter()
+        .partition(|(_, socket): &(ListenerInfo, BoundSocket)| socket.transport().is_quic());
+    let listener =
+        |(info, socket): (_, BoundSocket)| Ok(Listener { socket: socket.listen()?, info });
+    let listeners = bound.into_iter().map(listener).collect::<Result<_, BindError>>()?;
+    let local_clients = LocalClients::new(&tenants, mailboxes.clone());
+    let driver = Driver::serve(settings, (polls, mailboxes), dispatchers, listeners)
+        .map_err(system("failed to start the I/O threads"))?;
+    serve_quic(datagrams, &protocols, certificates.as_ref(), &driver.injector())?;
+    let watched = MonitorSources {
+        engine: engine.clone(),
+        budget: budget.clone(),
+        data_dir: loaded.config.data_dir.exists().then(|| loaded.config.data_dir.clone()),
+        certificates: certificates.clone(),
+        thresholds: loaded.config.alarms.thresholds(),
+    };
+    let monitor = monitor::start(watched).map_err(system("failed to start the health monitor"))?;
+    let keys = certificates.clone();
+    let targets = ReloadTargets {
+        tenants: tenants.clone(),
+        monitor: monitor.clone(),
+        node,
+        limits,
+        certificates: keys,
+    };
+    let sections = protocols::sections(&protocols);
+    let manager = ConfigManager::new(sources.clone(), sections, loaded.clone(), targets);
+    status.set_services(Services {
+        config: manager.clone(),
+        auth,
+        broker: tenants.first().clone(),
+        tenants: tenants.clone(),
+        engine: engine.clone(),
+        counters: driver.counters(),
+        local_clients,
+        local_auth_required: loaded.config.security.requires_authentication(true),
+        remote_auth_required: loaded.config.security.requires_authentication(false),
+        budget,
+        protocols: protocols.iter().map(|protocol| protocol.name()).collect(),
+        cluster_id,
+        monitor,
+        certificates: certificates.clone(),
+        tracer,
+    });
+    if let Some(interval) = config.clients.sys_interval() {
+        http_runtime.spawn(sys_topics::publish(status.clone(), interval));
+    }
+    announce_ready(&status, began, purge_delay_ms)?;
+    wait_for_shutdown(&mut signals, &manager);
+    status.set_stage(Stage::Draining);
+    systemd::stopping();
+    driver.drain();
+    tenants.flush(now());
+    engine.close();
+    tracing::info!("shutdown complete");
+    Ok(())
+}
+
+/// Logs the version, the data directory and the warnings about the configuration.
+fn log_startup(loaded: &LoadedConfig) {
+    let configured = &loaded.config.data_dir;
+    let data_dir = std::path::absolute(configured).unwrap_or_else(|_| configured.clone());
+    tracing::info!("starting robust-server {VERSION}, data directory {}", data_dir.display());
+    if loaded.config.storage.engine == EngineKind::Memory {
+        tracing::info!("storage.engine is \"memory\": messages and users are lost at shutdown");
+    }
+    for warning in &loaded.warnings {
+        tracing::warn!("{warning}");
+    }
+}
+
+/// Reports readiness and releases the memory that only startup needed.
+fn announce_ready(
+    status: &Arc<ServerStatus>,
+    began: Instant,
+    purge_delay_ms: c_long,
+) -> Result<(), StartError> {
+    let no_thread = || system("failed to start a background thread");
+    status.set_stage(Stage::Ready);
+    systemd::ready();
+    let watched = status.clone();
+    systemd::start_watchdog(move || watched.stall_reason()).map_err(no_thread())?;
+    tracing::info!("ready in {} ms", began.elapsed().as_millis());
+    code_pages::release_after_startup().map_err(no_thread())?;
+    allocator::set_purge_delay(purge_delay_ms);
+    Ok(())
+}
+
+/// Waits for a shutdown signal. SIGHUP reloads the configuration and certificates meanwhile.
+fn wait_for_shutdown(signals: &mut Signals, manager: &ConfigManager) {
+    for signal in signals.forever() {
+        if signal != SIGHUP {
+            tracing::info!(signal, "shutting down");
+            return;
+        }
+        // `reload` logs its errors.
+        let _ = manager.reload();
+    }
+}
+
+fn default_stream(keys: &DefaultStreamConfig) -> DefaultStream {
+    DefaultStream {
+        partitions: keys.partitions,
+        max_age_ms: keys.max_age.0.map(|span| span.0),
+        max_bytes: keys.max_bytes.0.map(|size| size.0),
+        durability: keys.durability,
+    }
+}
+
+/// Starts the tracer if an OTLP endpoint is configured.
+fn tracer(
+    endpoint: Option<Endpoint>,
+    ratio: f64,
+    cluster_id: &str,
+) -> Result<Option<Arc<Tracer>>, StartError> {
+    let Some(endpoint) = endpoint else { return Ok(None) };
+    let seed =
+        getrandom::u64().map_err(io::Error::other).map_err(system("failed to get random bytes"))?;
+    let tracer = Tracer::start(endpoint, ratio, seed, (VERSION, cluster_id.to_owned()));
+    tracer.map(Some).map_err(system("failed to start the trace exporter"))
+}
+
+/// Loads the TLS certificates, if any are configured, and starts watching their files.
+fn open_certificates(keys: &TlsConfig) -> Result<Option<Arc<CertificateStore>>, StartError> {
+    if keys.certificates.is_empty() {
+        return Ok(None);
+    }
+    let certificates = CertificateStore::open(keys)?;
+    certificates.watch().map_err(system("failed to start the certificate watcher"))?;
+    Ok(Some(certificates))
+}
+
+/// Returns a function that builds the options of each tenant's broker.
+fn options(
+    (seed, auth): (u64, Arc<AuthService>),
+    settings: Settings,
+    config: &Config,
+    streams: Vec<StreamDeclaration>,
+) -> OptionsFactory {
+    let default_stream = default_stream(&config.default_stream);
+    let (audit, quota) = (config.audit.bounds(), config.quota.quota());
+    let (shared_subscriptions, retained) =
+        (config.shared_subscriptions.to_broker_config(), config.retained.bounds());
+    // Each tenant gets its own random seed.
+    let seeds = AtomicU64::new(seed);
+    Box::new(move || {
+        let seed = seeds.fetch_add(1, Ordering::Relaxed);
+        let Settings { protocols, node, budget, .. } = &settings;
+        BrokerOptions {
+            node: node.clone(),
+            seed,
+            default_stream,
+            streams: streams.clone(),
+            protocols: Protocols(protocols.clone()),
+            builtins: protocols.iter().flat_map(|protocol| protocol.builtins()).collect(),
+            coordinators: protocols
+                .iter()
+                .flat_map(|protocol| protocol.coordinators(seed))
+                .collect(),
+            authenticator: Some(auth.clone()),
+            audit,
+            quota,
+            shared_subscriptions,
+            retained,
+            tenant: Arc::default(),
+            budget: budget.clone(),
+            now: now(),
+        }
+    })
+}
+
+/// Starts the authentication service.
+fn start_auth(
+    engine: &dyn storage::Engine,
+    config: &Config,
+) -> Result<Arc<AuthService>, StartError> {
+    let mut fresh = [0; 32];
+    getrandom::fill(&mut fresh)
+        .map_err(io::Error::other)
+        .map_err(system("failed to get random bytes"))?;
+    let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
+    let secret = broker::node_secret(engine, fresh)?;
+    Ok(AuthService::start(cores, secret, &config.security, &config.auth)?)
+}
+
+/// Logs which listeners allow anonymous clients. Fails if a listener requires authentication and no
+/// user exists.
+fn check_authentication(
+    security: &SecurityConfig,
+    remote: &[(String, bool)],
+    has_users: bool,
+) -> Result<(), StartError> {
+    if !has_users && security.requires_authentication(true) {
+        return Err(StartError::NoUsers {
+            reason: "security.anonymous is \"never\"".to_owned(),
+            alternative: "allow anonymous local clients with security.anonymous = \"loopback\"",
+        });
+    }
+    if !security.requires_authentication(true) {
+        tracing::info!(
+            "loopback listeners allow anonymous connections; set security.anonymous = \
+                 \"never\" to require authentication"
+        );
+    }
+    for (address, encrypted) in remote {
+        if !security.requires_authentication(false) {
+            tracing::warn!("listener {address} allows anonymous remote connections");
+        } else if !has_users {
+            return Err(StartError::NoUsers {
+                reason: format!("listener {address} accepts remote connections"),
+                alternative: "allow anonymous remote clients with \
+                     security.allow_remote_without_authentication = true",
+            });
+        }
+        if !encrypted {
+            tracing::warn!(
+                "listener {address} is not encrypted; credentials and messages are sent in \
+                 plain text"
+            );
+        }
+    }
+    Ok(())
+}
+
+/// An HTTP socket, with its certificates if it uses TLS.
+type HttpSocket = (BoundSocket, Option<Arc<CertificateStore>>);
+
+/// Binds the HTTP listeners.
+fn bind_http(
+    loaded: &LoadedConfig,
+    certificates: Option<&Arc<CertificateStore>>,
+) -> Result<Vec<HttpSocket>, BindError> {
+    let config = &loaded.config;
+    let mut http_sockets = Vec::new();
+    for (transport, addresses) in
+        [(Transport::Plain, &config.http), (Transport::Tls, &config.http_tls)]
+    {
+        for socket in bind(loaded, "http", transport, &addresses.clone().into())? {
+            http_sockets.push((socket, certificates.filter(|_| transport.is_encrypted()).cloned()));
+        }
+    }
+    Ok(http_sockets)
+}
+
+/// Binds the listeners of all protocols.
+fn bind_protocols(
+    loaded: &LoadedConfig,
+    protocols: &[Box<dyn Protocol>],
+) -> Result<Vec<(ListenerInfo, BoundSocket)>, BindError> {
+    let mut bound = Vec::new();
+    for (index, transport, endpoints) in loaded.config.listeners() {
+        let Some(protocol) = protocols.get(index) else { continue };
+        for socket in bind(loaded, protocol.name(), transport, endpoints)? {
+            bound.push((listener_info(&loaded.config, index, &socket), socket));
+        }
+    }
+    Ok(bound)
+}
+
+/// Starts the QUIC listeners.
+#[cfg(feature = "quic")]
+fn serve_quic(
+    bound: Vec<(ListenerInfo, BoundSocket)>,
+    protocols: &[Box<dyn Protocol>],
+    certificates: Option<&Arc<CertificateStore>>,
+    workers: &Arc<dyn InjectConnection>,
+) -> Result<(), StartError> {
+    let Some(certificates) = certificates else { return Ok(()) };
+    let mut listeners = Vec::new();
+    for (info, socket) in bound {
+        let alpn = protocols.get(info.protocol).and_then(|protocol| protocol.alpn());
+        let socket = socket.listen()?.into();
+        listeners.push(quic::QuicListener { socket, info, alpn: alpn.unwrap_or_default() });
+    }
+    quic::serve(listeners, certificates, workers)
+        .map_err(system("failed to start the QUIC listeners"))
+}
+
+/// Does nothing, because this build cannot configure QUIC listeners.
+#[cfg(not(feature = "quic"))]
+fn serve_quic(
+    _: Vec<(ListenerInfo, BoundSocket)>,
+    _: &[Box<dyn Protocol>],
+    _: Option<&Arc<CertificateStore>>,
+    _: &Arc<dyn InjectConnection>,
+) -> Result<(), StartError> {
+    Ok(())
+}
+
+/// Returns the attributes that the driver needs for a listener's connections.
+fn listener_info(config: &Config, protocol: usize, socket: &BoundSocket) -> ListenerInfo {
+    let proxied = &config.transport.proxy_protocol_ports.0;
+    ListenerInfo {
+        protocol,
+        encrypted: socket.transport().is_encrypted() && !socket.transport().is_quic(),
+        websocket: socket.transport().is_websocket(),
+        proxied: !socket.transport().is_quic()
+            && socket.port().is_some_and(|port| proxied.contains(&port)),
+        requires_auth: config.security.requires_authentication(socket.is_local()),
+        admission: Admission { port: socket.port().unwrap_or_default(), over_limit: false },
+    }
+}
+
+/// Binds the addresses of one listener key. A default address that the host does not have, such as
+/// `[::1]` without IPv6, is skipped.
+fn bind(
+    loaded: &LoadedConfig,
+    what: &str,
+    transport: Transport,
+    Endpoints(endpoints): &Endpoints,
+) -> Result<Vec<BoundSocket>, BindError> {
+    let source = loaded.source(&format!("{what}.{}", transport.key()));
+    let mut bound = Vec::new();
+    for endpoint in endpoints {
+        match bind::bind(what, transport, endpoint) {
+            Ok(socket) => bound.push(socket),
+            Err(error) if source == ValueSource::Default && error.is_address_unavailable() => {
+                tracing::info!("{error}; skipping this default address");
+            }
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(bound)
+}
+
+/// Returns the configured memory budget, or half of the available memory.
+fn budget(loaded: &LoadedConfig) -> MemoryBudget {
+    let configured = loaded.config.memory.budget.0.map(|size| size.0);
+    match configured.or_else(|| process::memory_bytes().map(|bytes| bytes / 2)) {
+        Some(bytes) => MemoryBudget::new(bytes),
+        None => MemoryBudget::default(),
+    }
+}
+
+/// Builds the server properties that protocol sessions read.
+fn node(
+    loaded: &LoadedConfig,
+    validated: &ValidatedConfig,
+    engine: &dyn storage::Engine,
+) -> Result<Node, StartError> {
+    let mut fresh = [0; 16];
+    getrandom::fill(&mut fresh)
+        .map_err(io::Error::other)
+        .map_err(system("failed to get random bytes"))?;
+    Ok(reload::node(&loaded.config, validated, broker::cluster_id(engine, fresh)?))
+}
+
+fn now() -> Now {
+    let unix = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    Now { instant: Instant::now(), unix_ms: i64::try_from(unix.as_millis()).unwrap_or(i64::MAX) }
+}
