@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
-"""Writes the Grafana boards beside it: one list of panels each, everything else is the same.
+"""Generates the Grafana dashboards in this directory, or in the directory that the first argument names.
 
-The test of the boards runs it into another folder and compares.
+Each dashboard is a list of panels. A test compares the generated files with the committed ones.
 """
 
 import json
@@ -10,7 +10,7 @@ from pathlib import Path
 
 RATE = "[$__rate_interval]"
 
-# title, unit, then (query, legend) pairs.
+# Each panel is a title, a unit and a list of (query, legend) pairs.
 OVERVIEW = [
     ("Ready", "short", [("robust_ready", "{{instance}}")]),
     ("Alarms", "short", [("robust_alarm > 0", "{{alarm}} {{instance}}")]),
@@ -37,36 +37,36 @@ OVERVIEW = [
         ],
     ),
     (
-        "Requests refused",
+        "Requests rejected",
         "cps",
-        [(f"sum by (protocol, reason) (rate(robust_refused_requests_total{RATE})) > 0", "{{protocol}} {{reason}}")],
+        [(f"sum by (protocol, reason) (rate(robust_requests_rejected_total{RATE})) > 0", "{{protocol}} {{reason}}")],
     ),
     (
         "Logins",
         "cps",
         [(f"sum by (protocol, result) (rate(robust_logins_total{RATE}))", "{{protocol}} {{result}}")],
     ),
-    ("Records before groups", "short", [("robust_worst_lag_records", "{{group}} {{stream}}/{{partition}}")]),
-    ("Time that groups are behind", "s", [("robust_worst_lag_seconds", "{{group}} {{stream}}/{{partition}}")]),
+    ("Consumer group lag", "short", [("robust_consumer_group_lag", "{{group}} {{stream}}/{{partition}}")]),
+    ("Consumer group lag (time)", "s", [("robust_consumer_group_lag_seconds", "{{group}} {{stream}}/{{partition}}")]),
     ("Messages in queues", "short", [("robust_queued_messages", "{{state}}")]),
-    ("Fullest queues", "short", [("topk(10, robust_fullest_queue_messages)", "{{queue}}")]),
+    ("Longest queues", "short", [("topk(10, robust_queue_messages_ready)", "{{queue}}")]),
     (
         "Memory",
         "bytes",
         [
             ("robust_process_resident_memory_bytes", "resident"),
             ("robust_memory_budget_bytes", "budget"),
-            ("sum(robust_memory_used_bytes)", "accounted for"),
+            ("sum(robust_memory_used_bytes)", "accounted"),
         ],
     ),
-    ("Processor", "short", [(f"rate(robust_process_cpu_seconds_total{RATE})", "cores")]),
+    ("CPU", "short", [(f"rate(robust_process_cpu_seconds_total{RATE})", "cores")]),
     ("Open files", "short", [("robust_process_open_fds", "open"), ("robust_process_max_fds", "limit")]),
-    ("Up since", "s", [("time() - robust_process_start_time_seconds", "{{instance}}")]),
+    ("Uptime", "s", [("time() - robust_process_start_time_seconds", "{{instance}}")]),
 ]
 
 STORAGE = [
     (
-        "Commit time",
+        "Commit latency",
         "s",
         [
             (f"histogram_quantile({q}, sum by (le) (rate(robust_storage_commit_seconds_bucket{RATE})))", f"p{q * 100:g}")
@@ -74,98 +74,98 @@ STORAGE = [
         ],
     ),
     (
-        "Sync time",
+        "Fsync latency",
         "s",
         [
             (f"histogram_quantile({q}, sum by (le) (rate(robust_storage_sync_seconds_bucket{RATE})))", f"p{q * 100:g}")
             for q in (0.5, 0.99)
         ],
     ),
-    ("Groups and syncs", "cps", [
-        (f"rate(robust_storage_commits_total{RATE})", "groups"),
-        (f"rate(robust_storage_syncs_total{RATE})", "syncs"),
+    ("Commits and fsyncs", "cps", [
+        (f"rate(robust_storage_commits_total{RATE})", "commits"),
+        (f"rate(robust_storage_syncs_total{RATE})", "fsyncs"),
     ]),
     ("Bytes written", "Bps", [
-        (f"rate(robust_storage_written_bytes_total{RATE})", "log"),
-        (f"rate(robust_storage_rested_bytes_total{RATE})", "resting files"),
+        (f"rate(robust_storage_written_bytes_total{RATE})", "WAL"),
+        (f"rate(robust_storage_flushed_bytes_total{RATE})", "data files"),
     ]),
     ("Disk", "bytes", [
         ("robust_disk_free_bytes", "free"),
-        ("robust_storage_disk_bytes", "ours"),
-        ("robust_storage_unit_bytes", "resting files"),
-        ("robust_storage_wal_bytes", "log"),
+        ("robust_storage_disk_bytes", "used by storage"),
+        ("robust_storage_data_file_bytes", "data files"),
+        ("robust_storage_wal_bytes", "WAL"),
     ]),
-    ("Waiting", "bytes", [
-        ("robust_storage_pending_bytes", "to be written"),
-        ("robust_storage_drain_debt_bytes", "to be copied"),
+    ("Backlog", "bytes", [
+        ("robust_storage_pending_bytes", "write queue"),
+        ("robust_storage_flush_backlog_bytes", "flush backlog"),
     ]),
-    ("Refused", "cps", [
+    ("Writes rejected", "cps", [
         (f"rate(robust_storage_refused_busy_total{RATE})", "busy"),
         (f"rate(robust_storage_refused_full_total{RATE})", "full"),
     ]),
     ("State", "short", [
         ("robust_storage_full", "full"),
         ("robust_storage_poisoned", "poisoned"),
-        ("robust_publishing_refused", "publishing refused"),
-        ("robust_storage_stalled_seconds", "stalled, s"),
+        ("robust_publishing_blocked", "publishing blocked"),
+        ("robust_storage_stalled_seconds", "stalled (seconds)"),
     ]),
-    ("Records out of sight", "cps", [
+    ("Records removed", "cps", [
         (f"rate(robust_broker_purged_total{RATE})", "purged"),
         (f"rate(robust_broker_compacted_total{RATE})", "compacted"),
-        (f"rate(robust_broker_lost_total{RATE})", "lost to holders"),
+        (f"rate(robust_pinned_records_dropped_total{RATE})", "dropped at the pin limit"),
     ]),
 ]
 
 
 def of_protocol(protocol, *more):
-    """What every protocol has, and a few panels of its own."""
+    """Returns the panels that all protocols have, followed by the protocol's own."""
     of = f'{{protocol="{protocol}"}}'
     return [
         ("Connections", "short", [(f"robust_connections{of}", "open")]),
-        ("Connections that ended", "cps", [(f"rate(robust_connections_ended_total{of}{RATE}) > 0", "{{reason}}")]),
-        ("Published", "cps", [(f"rate(robust_published_messages_total{of}{RATE})", "{{assurance}}")]),
+        ("Connections closed", "cps", [(f"rate(robust_connections_closed_total{of}{RATE}) > 0", "{{reason}}")]),
+        ("Published", "cps", [(f"rate(robust_published_messages_total{of}{RATE})", "{{guarantee}}")]),
         ("Delivered", "cps", [
             (f"rate(robust_deliveries_total{of}{RATE})", "delivered"),
-            (f"rate(robust_redeliveries_total{of}{RATE})", "again"),
-            (f"rate(robust_dropped_deliveries_total{of}{RATE})", "dropped: slow receivers"),
+            (f"rate(robust_redeliveries_total{of}{RATE})", "redelivered"),
+            (f"rate(robust_dropped_deliveries_total{of}{RATE})", "dropped: slow consumers"),
         ]),
-        ("Settled", "cps", [(f"rate(robust_settled_deliveries_total{of}{RATE})", "{{how}}")]),
+        ("Settled", "cps", [(f"rate(robust_settled_deliveries_total{of}{RATE})", "{{outcome}}")]),
         ("Traffic", "Bps", [
             (f"rate(robust_received_bytes_total{of}{RATE})", "in"),
             (f"rate(robust_sent_bytes_total{of}{RATE})", "out"),
         ]),
-        ("Refused", "cps", [(f"rate(robust_refused_requests_total{of}{RATE}) > 0", "{{reason}}")]),
+        ("Requests rejected", "cps", [(f"rate(robust_requests_rejected_total{of}{RATE}) > 0", "{{reason}}")]),
         ("Logins", "cps", [(f"rate(robust_logins_total{of}{RATE})", "{{result}}")]),
         *more,
     ]
 
 
-BOARDS = {
+DASHBOARDS = {
     "overview": ("RobustMQ", OVERVIEW),
     "storage": ("RobustMQ storage", STORAGE),
     "mqtt": ("RobustMQ MQTT", of_protocol(
         "mqtt",
-        ("Sessions and last values", "short", [
+        ("Sessions and retained messages", "short", [
             ("robust_broker_sessions", "sessions"),
-            ("robust_broker_last_values", "last values"),
+            ("robust_retained_messages", "retained messages"),
             ("robust_broker_subscriptions", "subscriptions"),
         ]),
     )),
     "kafka": ("RobustMQ Kafka", of_protocol(
         "kafka",
         ("Records read", "cps", [(f'rate(robust_read_records_total{{protocol="kafka"}}{RATE})', "read")]),
-        ("Records before all groups", "short", [("robust_lag_records", "records")]),
-        ("Furthest behind", "short", [("topk(10, robust_worst_lag_records)", "{{group}} {{stream}}/{{partition}}")]),
+        ("Total consumer lag", "short", [("robust_consumer_lag_records", "records")]),
+        ("Highest consumer group lag", "short", [("topk(10, robust_consumer_group_lag)", "{{group}} {{stream}}/{{partition}}")]),
     )),
     "nats": ("RobustMQ NATS", of_protocol("nats")),
     "amqp": ("RobustMQ AMQP", of_protocol(
         "amqp",
         ("Messages in queues", "short", [("robust_queued_messages", "{{state}}")]),
-        ("Given up by queues", "cps", [
+        ("Messages dropped or dead-lettered", "cps", [
             (f"rate(robust_broker_queue_expired_total{RATE})", "expired"),
-            (f"rate(robust_broker_queue_length_dropped_total{RATE})", "over the length"),
-            (f"rate(robust_broker_queue_delivery_limited_total{RATE})", "handed out too often"),
-            (f"rate(robust_broker_dead_letters_lost_total{RATE})", "dead letters that nobody got"),
+            (f"rate(robust_broker_queue_length_dropped_total{RATE})", "length limit"),
+            (f"rate(robust_broker_queue_delivery_limited_total{RATE})", "delivery limit"),
+            (f"rate(robust_broker_dead_letters_lost_total{RATE})", "undeliverable dead letters"),
         ]),
     )),
 }
@@ -188,7 +188,7 @@ def panel(number, title, unit, targets):
     }
 
 
-def board(name, title, panels):
+def dashboard(name, title, panels):
     variable = {"name": "source", "label": "Data source", "type": "datasource", "query": "prometheus"}
     return {
         "uid": f"robust-{name}",
@@ -203,10 +203,10 @@ def board(name, title, panels):
     }
 
 
-def main(folder):
-    for name, (title, panels) in BOARDS.items():
-        text = json.dumps(board(name, title, panels), indent=1, ensure_ascii=False)
-        (folder / f"{name}.json").write_text(text + "\n")
+def main(directory):
+    for name, (title, panels) in DASHBOARDS.items():
+        text = json.dumps(dashboard(name, title, panels), indent=1, ensure_ascii=False)
+        (directory / f"{name}.json").write_text(text + "\n")
 
 
 if __name__ == "__main__":

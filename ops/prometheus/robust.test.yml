@@ -1,4 +1,4 @@
-# `promtool test rules` over the alert rules: each kind of condition fires when it should.
+# Unit tests for `promtool test rules`: one alert for each kind of condition.
 rule_files: [robust.rules.yml]
 evaluation_interval: 1m
 tests:
@@ -6,9 +6,9 @@ tests:
     input_series:
       - series: 'robust_alarm{alarm="disk_space", instance="a"}'
         values: 0x5 1x10
-      - series: 'robust_worst_lag_seconds{instance="a", group="g", stream="s", partition="0"}'
+      - series: 'robust_consumer_group_lag_seconds{instance="a", group="g", stream="s", partition="0"}'
         values: 700x60
-      - series: 'robust_broker_lost_total{instance="a"}'
+      - series: 'robust_pinned_records_dropped_total{instance="a"}'
         values: 0x30 5x30
     alert_rule_test:
       - eval_time: 5m
@@ -20,14 +20,14 @@ tests:
           - exp_labels: { severity: critical, alarm: disk_space, instance: a }
             exp_annotations:
               summary: The disk of a is nearly full
-              runbook_url: https://github.com/robustmq/robustmq/blob/main/docs/operations/runbook.md#robustdiskspace
+              runbook_url: docs/operations/runbook.md#robustdiskspace
       - eval_time: 20m
         alertname: RobustGroupBehind
         exp_alerts:
           - exp_labels: { severity: warning, instance: a, group: g, stream: s }
             exp_annotations:
               summary: Group g is 11m 40s behind in s
-              runbook_url: https://github.com/robustmq/robustmq/blob/main/docs/operations/runbook.md#robustgroupbehind
+              runbook_url: docs/operations/runbook.md#robustgroupbehind
       - eval_time: 30m
         alertname: RobustRecordsLost
         exp_alerts: []
@@ -36,5 +36,5 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, instance: a }
             exp_annotations:
-              summary: Sessions or queues lost records that they held for too long
-              runbook_url: https://github.com/robustmq/robustmq/blob/main/docs/operations/runbook.md#robustrecordslost
+              summary: Unconsumed records were dropped at max_pinned_bytes or max_pinned_age
+              runbook_url: docs/operations/runbook.md#robustrecordslost

@@ -176,7 +176,7 @@ impl AuthService {
             tenant: security.certificate_tenant,
             builtin: BuiltinAuthenticator::new(secret).map_err(system)?,
             file: file
-                .map_err(|why| AuthConfigError::new("password_file.path", &why.to_string()))?,
+                .map_err(|error| AuthConfigError::new("password_file.path", &error.to_string()))?,
             external: ExternalBackends::open(config)?,
         });
         let external_pool = if chain.external.is_some() {

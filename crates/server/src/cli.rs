@@ -41,7 +41,7 @@ enum Command {
         #[arg(long)]
         ready: bool,
         #[command(flatten)]
-        given: ConfigArgs,
+        args: ConfigArgs,
     },
     /// Create the first user, `admin`, with all permissions; the server must be stopped.
     Init(init::InitArgs),
@@ -137,15 +137,15 @@ pub fn run() -> ExitCode {
     let outcome = match Cli::parse().command {
         #[cfg(feature = "inspect")]
         Command::Storage(verb) => return storage::run(verb, &sections),
-        Command::Start(given) => start_server(given, &sections, began),
-        Command::Healthcheck { ready, given } => given
+        Command::Start(args) => start_server(args, &sections, began),
+        Command::Healthcheck { ready, args } => args
             .load(&sections)
             .map_err(one_line)
             .and_then(|(loaded, _)| healthcheck::run(&loaded, ready)),
-        Command::Init(asked) => init::run(asked, &sections),
-        Command::Config(ConfigCommand::Check(given)) => check_config(given, &sections),
-        Command::Config(ConfigCommand::Show(given)) => {
-            given.load(&sections).map_err(one_line).and_then(|(loaded, _)| {
+        Command::Init(args) => init::run(args, &sections),
+        Command::Config(ConfigCommand::Check(args)) => check_config(args, &sections),
+        Command::Config(ConfigCommand::Show(args)) => {
+            args.load(&sections).map_err(one_line).and_then(|(loaded, _)| {
                 for warning in &loaded.warnings {
                     print_error(warning);
                 }
@@ -167,18 +167,18 @@ pub fn run() -> ExitCode {
 }
 
 fn start_server(
-    given: ConfigArgs,
+    args: ConfigArgs,
     sections: &[ProtocolSection],
     began: Instant,
 ) -> Result<(), String> {
-    let sources = given.sources();
+    let sources = args.sources();
     let (loaded, checked) = load(&sources, sections).map_err(one_line)?;
     logging::start(loaded.config.node.log_format, checked.log.clone());
     startup::run((&sources, &loaded), checked, began).map_err(one_line)
 }
 
-fn check_config(given: ConfigArgs, sections: &[ProtocolSection]) -> Result<(), String> {
-    let (loaded, _) = given.load(sections).map_err(one_line)?;
+fn check_config(args: ConfigArgs, sections: &[ProtocolSection]) -> Result<(), String> {
+    let (loaded, _) = args.load(sections).map_err(one_line)?;
     for warning in &loaded.warnings {
         print_error(warning);
     }

@@ -45,7 +45,7 @@ tls:
 # Additional server configuration, in TOML.
 config: |
   [node]
-  log = "info"
+  log_level = "info"
 
 storage:
   size: 10Gi

@@ -90,8 +90,8 @@ pub(super) fn run(verb: StorageCommand, sections: &[ProtocolSection]) -> ExitCod
         StorageCommand::Verify(DataDirArgs { config, format }) => open(config, sections)
             .and_then(|(name, data_dir)| verify(&name, &data_dir, format, &mut out)),
         StorageCommand::Dump(args) => {
-            let (given, args) = args.split();
-            open(given, sections).and_then(|(_, data_dir)| dump::run(&data_dir, &args, &mut out))
+            let (config, args) = args.split();
+            open(config, sections).and_then(|(_, data_dir)| dump::run(&data_dir, &args, &mut out))
         }
     };
     match result.and_then(|intact| Ok(out.flush().map(|()| intact)?)) {
@@ -113,14 +113,15 @@ pub(super) fn run(verb: StorageCommand, sections: &[ProtocolSection]) -> ExitCod
 
 /// Opens and locks the configured data directory. Returns its path as text too.
 fn open(
-    given: ConfigArgs,
+    config: ConfigArgs,
     sections: &[ProtocolSection],
 ) -> Result<(String, DataDir), CommandError> {
     let (loaded, _) =
-        given.load(sections).map_err(|error| CommandError::Failed(one_line(error)))?;
+        config.load(sections).map_err(|error| CommandError::Failed(one_line(error)))?;
     let path: &Path = &loaded.config.data_dir;
     let name = path.display().to_string();
-    let unusable = |why: String| CommandError::Failed(format!("data directory {name}: {why}"));
+    let unusable =
+        |reason: String| CommandError::Failed(format!("data directory {name}: {reason}"));
     let files = RealFs::read_only(path).map_err(|error| {
         unusable(if error.kind() == io::ErrorKind::NotFound {
             "not found; pass the server's data directory with --data-dir or --config".to_owned()

@@ -172,8 +172,8 @@ fn workers(out: &mut MetricsEncoder<'_>, services: &Services) -> fmt::Result {
     let counters = &services.counters;
     let help = "Connections rejected because of a connection limit, overload or a banned address.";
     out.counter("connections_rejected_total", help, counters.rejected.load(Ordering::Relaxed))?;
-    let help = "Event-loop iterations in which a worker paused reading because another worker's \
-                mailbox was full.";
+    let help = "Event-loop iterations in which a worker paused reading because another worker \
+                had a backlog.";
     out.counter("worker_backpressure_total", help, counters.backpressure.load(Ordering::Relaxed))?;
     let help = "Duration of the longest event-loop iteration that is in progress.";
     out.gauge("worker_stall_seconds", help, counters.longest_stall(Instant::now()).as_secs_f64())

@@ -28,7 +28,7 @@ pub fn start_watchdog(
         loop {
             match stall_reason() {
                 None => notify(NotifyState::Watchdog),
-                Some(why) => tracing::error!("{why}"),
+                Some(reason) => tracing::error!("{reason}"),
             }
             std::thread::sleep(limit / 3);
         }

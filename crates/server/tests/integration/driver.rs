@@ -406,8 +406,8 @@ fn connection_limit_rejects_clients_until_a_slot_is_free() {
     for client in &mut clients {
         assert_eq!(client.send(b'E', b"in").receive().0, b'E');
     }
-    let mut refused = Client::connect(&server);
-    assert!(refused.ends());
+    let mut rejected = Client::connect(&server);
+    assert!(rejected.ends());
     drop(clients.pop());
     wait_until("a slot is free", || {
         let mut client = Client::connect(&server);
@@ -425,8 +425,8 @@ fn new_connection_is_notified_when_publishing_is_blocked() {
         let mut newcomer = Client::connect(&server);
         newcomer.send(b'E', b"x");
         let first = newcomer.receive();
-        let told = first.0 == b'N' || (blocked && newcomer.receive().0 == b'N');
-        assert_eq!(told, blocked);
+        let notified = first.0 == b'N' || (blocked && newcomer.receive().0 == b'N');
+        assert_eq!(notified, blocked);
     }
     server.stop();
 }

@@ -15,14 +15,14 @@ fn serve() -> (SocketAddr, Arc<ServerStatus>) {
     (address, status)
 }
 
-fn connect(address: SocketAddr) -> TcpStream {
+pub(crate) fn connect(address: SocketAddr) -> TcpStream {
     let socket = TcpStream::connect(address).unwrap();
     socket.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
     socket
 }
 
 /// Reads until the server closes the connection.
-fn read_to_end(socket: &mut TcpStream) -> String {
+pub(crate) fn read_to_end(socket: &mut TcpStream) -> String {
     let mut bytes = Vec::new();
     let mut piece = [0; 4096];
     loop {

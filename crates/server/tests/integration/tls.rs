@@ -101,10 +101,10 @@ fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
 }
 
 /// Starts a server with a certificate for `localhost`, and returns it with its authority.
-fn serve(toy: FakeProtocol) -> (Server, Authority, TempDir) {
+fn serve(protocol: FakeProtocol) -> (Server, Authority, TempDir) {
     let (authority, dir) = (Authority::new(), TempDir::new());
     let keys = dir.tls_config(&authority, &["localhost"]);
-    let server = Server::start_with(2, toy, Some(CertificateStore::open(&keys).unwrap()));
+    let server = Server::start_with(2, protocol, Some(CertificateStore::open(&keys).unwrap()));
     (server, authority, dir)
 }
 
@@ -275,11 +275,11 @@ fn handshake_has_time_and_size_limits() {
 
 #[test]
 fn server_greeting_precedes_or_follows_handshake() {
-    let toy = FakeProtocol {
+    let protocol = FakeProtocol {
         tls_first_timeout: Some(Duration::from_millis(50)),
         ..FakeProtocol::default()
     };
-    let (server, authority, _dir) = serve(toy);
+    let (server, authority, _dir) = serve(protocol);
     // This client waits for the greeting, as most do.
     let mut plain = socket(&server);
     let mut greeting = [0; 5];
@@ -327,13 +327,13 @@ fn min_version_is_enforced() {
 
 #[test]
 fn client_certificate_is_verified() {
-    let (authority, stranger, dir) = (Authority::new(), Authority::new(), TempDir::new());
+    let (authority, untrusted, dir) = (Authority::new(), Authority::new(), TempDir::new());
     let keys = dir.tls_config(&authority, &["localhost"]);
     let client_authority = dir.write("clients.pem", &authority.pem());
-    for asked in [ClientCertificates::Optional, ClientCertificates::Required] {
+    for mode in [ClientCertificates::Optional, ClientCertificates::Required] {
         let keys = TlsConfig {
             client_ca_file: client_authority.clone(),
-            client_certificates: asked,
+            client_certificates: mode,
             ..keys.clone()
         };
         let server = Server::start_with(
@@ -349,12 +349,12 @@ fn client_certificate_is_verified() {
             assert!(reply.contains("Some(\"device-7\")"), "{reply}");
             assert!(reply.contains("[\"device-7.example\"]"), "{reply}");
 
-            let unknown = authority.trusted_with(version, &stranger.client("device-7"));
+            let unknown = authority.trusted_with(version, &untrusted.client("device-7"));
             let error = Client::connect(&server, unknown).fails();
             assert!(error.contains("UnknownCA") || error.contains("DecryptError"), "{error}");
 
             let mut anonymous = Client::connect(&server, authority.trusted(version));
-            if asked == ClientCertificates::Required {
+            if mode == ClientCertificates::Required {
                 let error = anonymous.fails();
                 let missing = ["CertificateRequired", "HandshakeFailure", "AccessDenied"];
                 assert!(missing.iter().any(|word| error.contains(word)), "{error}");

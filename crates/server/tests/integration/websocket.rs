@@ -34,8 +34,8 @@ const LISTENER: ListenerInfo = ListenerInfo {
     admission: Admission { port: 0, over_limit: false },
 };
 
-fn serve(toy: FakeProtocol) -> Server {
-    Server::start_at(LISTENER, 2, toy, None)
+fn serve(protocol: FakeProtocol) -> Server {
+    Server::start_at(LISTENER, 2, protocol, None)
 }
 
 fn socket(server: &Server) -> TcpStream {
@@ -278,8 +278,8 @@ fn proxied_client_must_authenticate() {
     assert!(!must_log_in(socket(&server), &[("X-Forwarded-For", "127.0.0.1")]));
     assert!(must_log_in(socket(&server), &[("X-Forwarded-For", "203.0.113.7")]));
     assert!(
-        must_log_in(socket(&server), &[("Via", "the proxy reports no client address")]),
-        "nobody says for whom"
+        must_log_in(socket(&server), &[("Via", "1.1 proxy")]),
+        "the proxy reports no client address"
     );
     let proxy = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
     proxy.set_read_timeout(Some(TIMEOUT)).unwrap();

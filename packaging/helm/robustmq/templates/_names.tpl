@@ -47,7 +47,7 @@ env:
     value: /etc/robust-tls/tls.key
   {{- end }}
   {{- with .Values.advertise }}
-  - name: ROBUST_SERVER_KAFKA_ADVERTISE
+  - name: ROBUST_SERVER_KAFKA_ADVERTISED_ADDRESS
     value: {{ . | quote }}
   {{- end }}
   {{- if .Values.allowRemoteWithoutAuthentication }}

@@ -187,7 +187,9 @@ impl JwtAuthenticator {
         let Some(source) = self.source.as_ref().filter(|_| found.is_none() || !is_new) else {
             return Ok(found);
         };
-        if cache.attempted_at.is_none_or(|asked| now.duration_since(asked) >= REFETCH_INTERVAL_MIN)
+        if cache
+            .attempted_at
+            .is_none_or(|attempt| now.duration_since(attempt) >= REFETCH_INTERVAL_MIN)
         {
             (cache.attempted_at, cache.is_fetching) = (Some(now), true);
             drop(cache);
@@ -290,7 +292,7 @@ mod tests {
     #[test]
     fn token_with_invalid_claims_or_signature_is_rejected() {
         let jwt = jwt();
-        let refused = |token: &str| {
+        let assert_invalid = |token: &str| {
             assert_eq!(
                 jwt.read(token.as_bytes(), Instant::now()),
                 Err(JwtError::Invalid),
@@ -308,13 +310,13 @@ mod tests {
         ] {
             let mut claims = claims();
             claims[claim] = value;
-            refused(&token(&claims, Algorithm::HS256));
+            assert_invalid(&token(&claims, Algorithm::HS256));
         }
-        refused(&token(&claims(), Algorithm::HS512));
+        assert_invalid(&token(&claims(), Algorithm::HS512));
         let good = token(&claims(), Algorithm::HS256);
         let (rest, _) = good.rsplit_once('.').unwrap();
-        refused(&format!("{rest}."));
-        refused("secret");
+        assert_invalid(&format!("{rest}."));
+        assert_invalid("secret");
     }
 
     #[test]
@@ -328,12 +330,12 @@ mod tests {
         jwt.cache.lock().unwrap().set = serde_json::from_value(set).unwrap();
         let until = Instant::now() + Duration::from_secs(5);
         std::thread::scope(|scope| {
-            let stranger = scope.spawn(|| jwt.key(Some("made up"), until));
-            let asked = listener.accept().unwrap();
+            let fetch = scope.spawn(|| jwt.key(Some("made up"), until));
+            let attempt = listener.accept().unwrap();
             assert!(jwt.key(Some("known"), until).unwrap().is_some());
             assert_eq!(jwt.key(Some("unknown"), until), Err(JwtError::Unavailable));
-            assert!(!stranger.is_finished(), "the fetch is still in progress");
-            drop((listener, asked));
+            assert!(!fetch.is_finished(), "the fetch is still in progress");
+            drop((listener, attempt));
         });
     }
 
@@ -346,10 +348,10 @@ mod tests {
         let until = Instant::now() + Duration::from_secs(5);
         std::thread::scope(|scope| {
             let logins = [(); 4].map(|()| scope.spawn(|| jwt.key(Some("new"), until)));
-            let (mut asked, _) = listener.accept().unwrap();
+            let (mut attempt, _) = listener.accept().unwrap();
             let set = r#"{"keys": [{"kty": "oct", "kid": "new", "k": "AAAA"}]}"#;
             let head = format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n", set.len());
-            asked.write_all(format!("{head}{set}").as_bytes()).unwrap();
+            attempt.write_all(format!("{head}{set}").as_bytes()).unwrap();
             for login in logins {
                 assert!(login.join().unwrap().unwrap().is_some());
             }

@@ -89,21 +89,21 @@ fn select_logs(
     log: Option<&str>,
 ) -> Result<Vec<LogId>, CommandError> {
     let all: Vec<LogId> = contents.logs().iter().map(|log| log.log).collect();
-    let Some(asked) = log else { return Ok(all) };
-    let number = asked.parse::<u64>().ok().map(LogId);
+    let Some(selector) = log else { return Ok(all) };
+    let number = selector.parse::<u64>().ok().map(LogId);
     let is_selected = |log: &LogId| {
         let named = owners.get(log).is_some_and(|owner| match owner {
             LogOwner::Stream(name, partition) => {
-                text(name) == asked || format!("{}/{partition}", text(name)) == asked
+                text(name) == selector || format!("{}/{partition}", text(name)) == selector
             }
-            LogOwner::Queue(name) => text(name) == asked,
+            LogOwner::Queue(name) => text(name) == selector,
         });
         named || number == Some(*log)
     };
     let found: Vec<LogId> = all.into_iter().filter(is_selected).collect();
     if found.is_empty() {
         let line = format!(
-            "log {asked:?} not found; `robust-server storage inspect` lists the logs and their \
+            "log {selector:?} not found; `robust-server storage inspect` lists the logs and their \
              ids"
         );
         return Err(CommandError::Failed(line));
@@ -278,8 +278,8 @@ impl<W: Write> Dump<'_, W> {
 
     fn references(&mut self, contents: &Contents, logs: &[LogId]) -> Result<(), CommandError> {
         for queue in logs {
-            let wanted = usize::try_from(self.remaining).unwrap_or(usize::MAX);
-            for reference in contents.references(*queue, 0, wanted) {
+            let limit = usize::try_from(self.remaining).unwrap_or(usize::MAX);
+            for reference in contents.references(*queue, 0, limit) {
                 self.remaining -= 1;
                 let owner = self.owners.get(queue);
                 match self.selector.format.output {

@@ -64,7 +64,7 @@ impl Drop for AuditedAction {
 pub(super) fn describe_request(request: &Request) -> Option<String> {
     let (action, name) = match request {
         Request::Declare(Declare::Stream(stream)) => ("create stream", text(&stream.name)),
-        Request::Declare(Declare::Exchange(space)) => ("create exchange", text(&space.name)),
+        Request::Declare(Declare::Exchange(exchange)) => ("create exchange", text(&exchange.name)),
         Request::Declare(Declare::Queue(queue)) => ("create queue", text(&queue.name)),
         Request::Alter(alter) => ("alter stream", stream(&alter.stream)),
         Request::Delete(Delete::Stream(name)) => ("delete stream", stream(name)),

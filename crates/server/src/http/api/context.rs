@@ -93,9 +93,9 @@ impl FromRequestParts<Arc<ServerStatus>> for ApiContext {
         if let Some(name) = named {
             admin_client = Some(connect()?);
             let name = Bytes::copy_from_slice(name.as_bytes());
-            client.request(Request::SelectTenant(name)).await.map_err(|why| {
+            client.request(Request::SelectTenant(name)).await.map_err(|error| {
                 let hint = "this requires the grant `allow describe admin tenants.NAME`";
-                HttpError::from(why).hint(hint)
+                HttpError::from(error).hint(hint)
             })?;
         }
         Ok(Self { client, admin_client, broker, identity, has_token, peer, status: status.clone() })
@@ -126,7 +126,7 @@ impl ApiContext {
         if let Some(audited) = audited {
             audited.end(matches!(result, Err(CallError::Rejected(_)))).await;
         }
-        result.map_err(|why| self.explain(why.into()))
+        result.map_err(|error| self.explain(error.into()))
     }
 
     /// Runs a query on the broker handle with the caller's connection id. Other requests wait

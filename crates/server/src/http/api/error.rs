@@ -85,8 +85,8 @@ impl IntoResponse for HttpError {
 }
 
 impl From<CallError> for HttpError {
-    fn from(why: CallError) -> Self {
-        match why {
+    fn from(error: CallError) -> Self {
+        match error {
             CallError::Rejected(error) => error.into(),
             CallError::Timeout => {
                 Self::new(Code::Unavailable, "timed out waiting for the broker; retry later")

@@ -70,19 +70,19 @@ impl Paginator {
         items: impl Iterator<Item = T>,
         key: impl Fn(&T) -> &str,
     ) -> Page<T> {
-        let wanted =
+        let matching =
             items.filter(|item| key(item) > self.after.as_str() && self.matches(key(item)));
-        self.first(wanted, |item| key(item).to_owned())
+        self.first(matching, |item| key(item).to_owned())
     }
 
     /// Builds a page from the first items, which are already filtered.
     pub(super) fn first<T>(
         &self,
-        mut wanted: impl Iterator<Item = T>,
+        mut matching: impl Iterator<Item = T>,
         key: impl Fn(&T) -> String,
     ) -> Page<T> {
-        let page: Vec<T> = wanted.by_ref().take(self.limit).collect();
-        let next = wanted.next().and(page.last()).map(key);
+        let page: Vec<T> = matching.by_ref().take(self.limit).collect();
+        let next = matching.next().and(page.last()).map(key);
         Page { items: page, next }
     }
 }

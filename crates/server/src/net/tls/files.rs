@@ -103,13 +103,13 @@ impl PemFiles {
             .map_err(broken)?;
         let server = match (&self.client_ca, config.client_certificates) {
             (None, _) | (_, ClientCertificates::None) => server.with_no_client_auth(),
-            (Some(text), asked) => {
+            (Some(text), mode) => {
                 let path = config.client_ca_file.as_str();
                 let authorities = certificates(CLIENT_CA_FILE, path, text)?;
                 expiries.push(expiry(CLIENT_CA_FILE, path, &authorities)?);
                 let roots = roots(CLIENT_CA_FILE, path, authorities)?;
                 let verifier = WebPkiClientVerifier::builder_with_provider(roots.into(), provider);
-                let verifier = if asked == ClientCertificates::Required {
+                let verifier = if mode == ClientCertificates::Required {
                     verifier
                 } else {
                     verifier.allow_unauthenticated()
@@ -139,8 +139,8 @@ fn read(key: &'static str, path: &str) -> Result<Vec<u8>, TlsConfigError> {
 
 fn unreadable(key: &'static str, path: &str, error: &std::io::Error) -> TlsConfigError {
     let from = match std::env::current_dir() {
-        Ok(folder) if Path::new(path).is_relative() => {
-            format!(" (relative to {})", folder.display())
+        Ok(directory) if Path::new(path).is_relative() => {
+            format!(" (relative to {})", directory.display())
         }
         _ => String::new(),
     };

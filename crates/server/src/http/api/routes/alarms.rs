@@ -24,12 +24,12 @@ async fn list(cx: ApiContext, request: ListQuery<AlarmFilter>) -> ApiResult<Json
     let alarms = cx.require_describe("alarms")?.monitor.alarms.all();
     let paginator = Paginator::of(request.page)?;
     let after = paginator.number_after()?;
-    let wanted = alarms.into_iter().filter(|alarm| {
+    let matching = alarms.into_iter().filter(|alarm| {
         (after == 0 || alarm.number < after)
             && request.filter.raised.is_none_or(|raised| raised == alarm.cleared_ms.is_none())
             && paginator.matches(alarm.kind.name())
     });
-    let items = wanted.map(|alarm| Alarm {
+    let items = matching.map(|alarm| Alarm {
         number: alarm.number,
         kind: alarm.kind.name().to_owned(),
         message: alarm.message,

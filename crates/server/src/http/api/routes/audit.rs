@@ -36,10 +36,10 @@ async fn list(
         let more = events.len() == STEP;
         for event in events {
             after = event.number;
-            let wanted = user.as_ref().is_none_or(|user| *user == event.user)
+            let is_match = user.as_ref().is_none_or(|user| *user == event.user)
                 && result.as_ref().is_none_or(|result| result == event.result)
                 && paginator.matches(&event.action);
-            if wanted {
+            if is_match {
                 items.push(view(event));
             }
             if items.len() > paginator.limit {

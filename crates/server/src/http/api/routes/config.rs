@@ -137,8 +137,8 @@ async fn history(
     let paginator = Paginator::of(request.page)?;
     let after = paginator.number_after()?;
     let later = manager.history().into_iter().filter(|change| change.number > after);
-    let wanted = later.filter(|change| change.steps.keys().any(|key| paginator.matches(key)));
-    Ok(Json(paginator.first(wanted.map(view), |change| change.number.to_string())))
+    let matching = later.filter(|change| change.steps.keys().any(|key| paginator.matches(key)));
+    Ok(Json(paginator.first(matching.map(view), |change| change.number.to_string())))
 }
 
 /// Rolls the configuration back to an earlier change, as a new change. Returns the latest change.

@@ -111,8 +111,8 @@ async fn put(
     Body(to): Body<QueueSpec>,
 ) -> ApiResult<Json<Queue>> {
     if to.discard == Discard::New && to.max_messages.is_none() && to.max_bytes.is_none() {
-        let why = "discard \"new\" requires max_messages or max_bytes";
-        return Err(HttpError::invalid(why));
+        let reason = "discard \"new\" requires max_messages or max_bytes";
+        return Err(HttpError::invalid(reason));
     }
     let options = QueueOptions {
         max_messages: to.max_messages,

@@ -56,8 +56,8 @@ fn to_quota(limits: &QuotaLimits) -> security::Quota {
     }
 }
 
-fn view(holder: &Grantee, quota: security::Quota) -> Quota {
-    Quota { id: holder.id(), limits: to_limits(quota) }
+fn view(grantee: &Grantee, quota: security::Quota) -> Quota {
+    Quota { id: grantee.id(), limits: to_limits(quota) }
 }
 
 /// Lists the quotas that override the defaults, ordered by id.
@@ -70,7 +70,7 @@ fn view(holder: &Grantee, quota: security::Quota) -> Quota {
 )]
 async fn list(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Page<Quota>>> {
     let policy = cx.require_describe(AREA)?.broker.policy();
-    let quotas = policy.quotas().map(|(holder, quota)| view(holder, *quota));
+    let quotas = policy.quotas().map(|(grantee, quota)| view(grantee, *quota));
     Ok(Json(Paginator::of(request.page)?.page(quotas, |quota| &quota.id)))
 }
 
@@ -84,8 +84,8 @@ async fn list(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Pa
 )]
 async fn show(cx: ApiContext, Path(id): Path<String>) -> ApiResult<Json<Quota>> {
     let policy = cx.require_describe(AREA)?.broker.policy();
-    let holder = read(&id)?;
-    Ok(Json(view(&holder, policy.quota_of(&holder))))
+    let grantee = read(&id)?;
+    Ok(Json(view(&grantee, policy.quota_of(&grantee))))
 }
 
 /// Replaces all limits of a quota. The change also applies to connected clients.
@@ -103,15 +103,15 @@ async fn put(
     Body(limits): Body<QuotaLimits>,
 ) -> ApiResult<Json<Quota>> {
     let tenants = &cx.require_alter(AREA)?.tenants;
-    let holder = read(&id)?;
-    if let Grantee::Tenant(name) = &holder
+    let grantee = read(&id)?;
+    if let Grantee::Tenant(name) = &grantee
         && tenants.broker(name).is_none()
     {
         return Err(HttpError::not_found("tenant", name));
     }
     let quota = to_quota(&limits);
-    change(&cx, Change::PutQuota(holder.clone(), quota)).await?;
-    Ok(Json(view(&holder, quota)))
+    change(&cx, Change::PutQuota(grantee.clone(), quota)).await?;
+    Ok(Json(view(&grantee, quota)))
 }
 
 /// Deletes a quota, so that the defaults apply.

@@ -60,8 +60,8 @@ async fn list(
     let Reply::Read(outcomes) = cx.request(Request::Read(read)).await.map_err(here)? else {
         return Err(HttpError::unexpected_reply());
     };
-    let refused = outcomes.into_iter().find_map(|outcome| outcome.error);
-    match refused {
+    let read_error = outcomes.into_iter().find_map(|outcome| outcome.error);
+    match read_error {
         // The response contains the valid offset range.
         None | Some(protocol::RequestError::OutOfRange) => {}
         Some(error) => return Err(here(error.into())),

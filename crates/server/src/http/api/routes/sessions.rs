@@ -39,13 +39,13 @@ async fn list(cx: ApiContext, request: ListQuery<SessionFilter>) -> ApiResult<Js
     let mut items = Vec::new();
     loop {
         let (found, next) = broker.sessions(after);
-        let wanted = |session: &Session| {
+        let is_match = |session: &Session| {
             user.as_ref().is_none_or(|user| *user == session.user)
                 && connected.is_none_or(|connected| connected == session.connection.is_some())
                 && paginator.matches(&session.client)
                 && (!slowest || session.lag > 0)
         };
-        items.extend(found.into_iter().map(view).filter(wanted));
+        items.extend(found.into_iter().map(view).filter(is_match));
         if slowest {
             items.sort_by_key(|session| Reverse(session.lag));
             items.truncate(paginator.limit);

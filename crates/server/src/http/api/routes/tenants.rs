@@ -81,11 +81,11 @@ async fn change(
     responses((status = 200, body = Tenant))
 )]
 async fn put(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<Tenant>> {
-    let holder = Grantee::Tenant(name.clone());
+    let grantee = Grantee::Tenant(name.clone());
     let Services { tenants, broker, .. } = cx.services()?;
-    if tenants.broker(&name).is_none() && !broker.policy().quota_of(&holder).is_empty() {
+    if tenants.broker(&name).is_none() && !broker.policy().quota_of(&grantee).is_empty() {
         // The quota remains from a deletion that a shutdown interrupted.
-        policy::change(&cx, Change::PutQuota(holder, Quota::default())).await?;
+        policy::change(&cx, Change::PutQuota(grantee, Quota::default())).await?;
     }
     let created = name.clone();
     change(&cx, format!("put tenant {name}"), move |tenants| match tenants.create(&created) {
@@ -105,7 +105,7 @@ async fn put(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<Tenant>
     responses((status = 204, description = "The tenant was deleted."))
 )]
 async fn remove(cx: ApiContext, Path(name): Path<String>) -> ApiResult<StatusCode> {
-    let holder = Grantee::Tenant(name.clone());
+    let grantee = Grantee::Tenant(name.clone());
     change(&cx, format!("remove tenant {name}"), move |tenants| {
         tenants.remove(&name)?;
         let mut waited = Duration::ZERO;
@@ -117,6 +117,6 @@ async fn remove(cx: ApiContext, Path(name): Path<String>) -> ApiResult<StatusCod
         Ok(())
     })
     .await?;
-    policy::change(&cx, Change::PutQuota(holder, Quota::default())).await?;
+    policy::change(&cx, Change::PutQuota(grantee, Quota::default())).await?;
     Ok(StatusCode::NO_CONTENT)
 }

@@ -84,7 +84,7 @@ async fn list(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Pa
     Ok(Json(Page { items, next: None }))
 }
 
-/// Creates a token for the caller, who must authenticate with a password.
+/// Creates a token for the caller. The request must be authenticated with a password.
 #[utoipa::path(
     post,
     path = "/tokens",
