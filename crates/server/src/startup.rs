@@ -22,6 +22,7 @@ use model::budget::MemoryBudget;
 use protocol::{CurrentNode, Node, Now, Protocol, StreamDeclaration};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
+use tokio::runtime::Handle;
 
 use crate::auth::{self, AuthService};
 use crate::config::{
@@ -29,7 +30,7 @@ use crate::config::{
     TlsConfig, Transport, ValidatedConfig, ValueSource,
 };
 use crate::http::{self, ServerStatus, Services, Stage};
-use crate::monitor::{self, MonitorSources};
+use crate::monitor::{self, HealthMonitor, MonitorSources};
 use crate::net::bind::{self, BindError, BoundSocket};
 #[cfg(feature = "quic")]
 use crate::net::quic;
@@ -104,11 +105,7 @@ pub fn run(
     let config = &loaded.config;
     let http_sockets = bind_http(loaded, certificates.as_ref())?;
     let bound = bind_protocols(loaded, &protocols)?;
-    let listens =
-        |(socket, certificates): (BoundSocket, _)| Ok((socket.listen()?.into(), certificates));
-    let http_sockets = http_sockets.into_iter().map(listens).collect::<Result<_, BindError>>()?;
-    let http_runtime = http::serve(status.clone(), http_sockets)
-        .map_err(system("failed to start the HTTP server"))?;
+    let http_runtime = serve_http(&status, http_sockets)?;
 
     let engine = engines::open(&loaded.config)?;
     let budget = Arc::new(budget(loaded));
@@ -137,9 +134,10 @@ pub fn run(
         websocket: protocols::websocket_handshakes(&protocols, &config.transport),
         topics: validated.topics.clone(),
     };
-    let make = options((seed, auth.clone()), settings.clone(), &loaded.config, validated.streams);
+    let factory =
+        options((seed, auth.clone()), settings.clone(), &loaded.config, validated.streams);
     let (workers, ports) = (validated.workers, config.security.port_tenants.0.clone());
-    let tenants = Tenants::open(engine.clone(), mailboxes.clone(), workers, ports, make)?;
+    let tenants = Tenants::open(engine.clone(), mailboxes.clone(), workers, ports, factory)?;
     let has_users = auth.has_users(&tenants.first().policy());
     check_authentication(&loaded.config.security, &validated.remote, has_users)?;
     let dispatchers = (0..validated.workers).map(|worker| tenants.dispatcher(worker)).collect();
@@ -153,21 +151,13 @@ pub fn run(
     let driver = Driver::serve(settings, (polls, mailboxes), dispatchers, listeners)
         .map_err(system("failed to start the I/O threads"))?;
     serve_quic(datagrams, &protocols, certificates.as_ref(), &driver.injector())?;
-    let watched = MonitorSources {
-        engine: engine.clone(),
-        budget: budget.clone(),
-        data_dir: loaded.config.data_dir.exists().then(|| loaded.config.data_dir.clone()),
-        certificates: certificates.clone(),
-        thresholds: loaded.config.alarms.thresholds(),
-    };
-    let monitor = monitor::start(watched).map_err(system("failed to start the health monitor"))?;
-    let keys = certificates.clone();
+    let monitor = start_monitor(config, &engine, &budget, certificates.clone())?;
     let targets = ReloadTargets {
         tenants: tenants.clone(),
         monitor: monitor.clone(),
         node,
         limits,
-        certificates: keys,
+        certificates: certificates.clone(),
     };
     let sections = protocols::sections(&protocols);
     let manager = ConfigManager::new(sources.clone(), sections, loaded.clone(), targets);
@@ -251,6 +241,23 @@ fn default_stream(keys: &DefaultStreamConfig) -> DefaultStream {
         max_bytes: keys.max_bytes.0.map(|size| size.0),
         durability: keys.durability,
     }
+}
+
+/// Starts the health monitor.
+fn start_monitor(
+    config: &Config,
+    engine: &Arc<dyn storage::Engine>,
+    budget: &Arc<MemoryBudget>,
+    certificates: Option<Arc<CertificateStore>>,
+) -> Result<Arc<HealthMonitor>, StartError> {
+    let sources = MonitorSources {
+        engine: engine.clone(),
+        budget: budget.clone(),
+        data_dir: config.data_dir.exists().then(|| config.data_dir.clone()),
+        certificates,
+        thresholds: config.alarms.thresholds(),
+    };
+    monitor::start(sources).map_err(system("failed to start the health monitor"))
 }
 
 /// Starts the tracer if an OTLP endpoint is configured.
@@ -386,6 +393,13 @@ fn bind_http(
         }
     }
     Ok(http_sockets)
+}
+
+/// Starts the HTTP server and returns its runtime.
+fn serve_http(status: &Arc<ServerStatus>, sockets: Vec<HttpSocket>) -> Result<Handle, StartError> {
+    let listen = |(socket, certificates): HttpSocket| Ok((socket.listen()?.into(), certificates));
+    let sockets = sockets.into_iter().map(listen).collect::<Result<_, BindError>>()?;
+    http::serve(status.clone(), sockets).map_err(system("failed to start the HTTP server"))
 }
 
 /// Binds the listeners of all protocols.

@@ -33,6 +33,7 @@ struct System {
     /// The protocol whose clients are counted.
     protocol: &'static str,
     /// The supported dashboards.
+    #[cfg_attr(not(test), expect(dead_code, reason = "a test writes it to the reference page"))]
     dashboards: &'static str,
     /// Constant labels by which those dashboards filter.
     common: &'static [(&'static str, &'static str)],
