@@ -1,9 +1,9 @@
-"""Fixtures: a server for each module and number of I/O workers, or one that already runs.
+"""Fixtures that provide a server for each test module and number of I/O workers.
 
-INTEROP_MQTT, INTEROP_KAFKA, INTEROP_NATS and INTEROP_AMQP (host:port) aim the tests of a protocol
-at another server; tests of what only ours has are skipped then. See reference.sh.
+INTEROP_MQTT, INTEROP_KAFKA, INTEROP_NATS and INTEROP_AMQP (host:port) point the tests of a protocol at an external
+server. Tests of RobustMQ's own features are then skipped. See reference.sh.
 
-With INTEROP_LOGIN=1 the server serves users only, and clients are logged in on their way to it.
+With INTEROP_LOGIN=1 the server requires authentication, and a proxy adds credentials to each client connection.
 """
 
 import os
@@ -54,19 +54,19 @@ def show_log(request, server):
 
 @pytest.fixture
 def server(request, workers_server):
-    """The server of this module; tests share it and use subjects of their own."""
+    """The server of this module. Tests share it, so each test uses unique subjects."""
     needs(request, workers_server)
     yield workers_server
     if workers_server.ours:
-        assert workers_server.process.poll() is None, f"the server died\n{workers_server.log()[-6000:]}"
+        assert workers_server.process.poll() is None, f"the server exited\n{workers_server.log()[-6000:]}"
     show_log(request, workers_server)
 
 
 @pytest.fixture
 def own_server(request, workers, tmp_path):
-    """A server for one test alone, to be killed and restarted."""
+    """A server for a single test, which may kill and restart it."""
     if EXTERNAL:
-        pytest.skip("needs a server of its own")
+        pytest.skip("needs a dedicated server")
     server = OURS(tmp_path, workers)
     yield server
     server.close()
@@ -75,22 +75,22 @@ def own_server(request, workers, tmp_path):
 
 @pytest.fixture
 def ours(server):
-    """The shared server, for tests of what only ours has."""
+    """The shared server, for tests of behavior that is specific to RobustMQ."""
     if not server.ours:
-        pytest.skip("only ours does this")
+        pytest.skip("specific to RobustMQ")
     return server
 
 
 @pytest.fixture
 def token():
-    """Letters that no other test uses, for names and subjects."""
+    """A unique string for names and subjects."""
     return "t" + uuid.uuid4().hex[:10]
 
 
 def needs(request, server):
     protocol = getattr(request.module, "PROTOCOL", None)
     if not server.ours and (protocol is None or server.address(protocol) is None):
-        pytest.skip("the other server does not speak this")
+        pytest.skip("the external server does not support this protocol")
 
 
 @pytest.hookimpl(hookwrapper=True)

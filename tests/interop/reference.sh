@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Runs the tests against the servers that set the standard, to see that the tests are right:
-# mosquitto, nats-server, rabbitmq-server and Kafka. Tests of what only ours has are skipped.
+# Validates the tests by running them against the reference brokers: Mosquitto, nats-server, RabbitMQ and Kafka. Tests
+# of RobustMQ's own features are skipped.
 #
 #   tests/interop/reference.sh [pytest arguments]
 set -euo pipefail
@@ -37,7 +37,7 @@ until_open() {
         if (exec 3<>"/dev/tcp/127.0.0.1/$1") 2>/dev/null; then return; fi
         sleep 0.1
     done
-    echo "nothing listens on $1:" >&2
+    echo "no server is listening on port $1:" >&2
     tail -n 20 "$scratch"/*.log >&2
     exit 1
 }

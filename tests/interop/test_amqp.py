@@ -1,4 +1,4 @@
-"""AMQP 0-9-1 with pika, Node's amqplib and single frames on a bare socket."""
+"""AMQP 0-9-1 with pika, Node's amqplib and raw frames."""
 
 import os
 import struct
@@ -40,7 +40,7 @@ def private_queue(channel, **arguments):
 
 
 def drain(channel, queue):
-    """All ready messages of a queue, acknowledged."""
+    """Returns all ready messages of a queue, with automatic acknowledgement."""
     got = []
     while True:
         found, properties, body = channel.basic_get(queue, auto_ack=True)
@@ -54,11 +54,11 @@ def bodies(channel, queue):
 
 
 def channel_error(connection, act):
-    """(code, text) with which the server closes the channel on which `act` acts."""
+    """Runs `act` on a new channel and returns the (code, text) with which the server closes the channel."""
     channel = connection.channel()
     with pytest.raises(pika.exceptions.ChannelClosedByBroker) as caught:
         act(channel)
-        # What is asynchronous fails by the time of a synchronous answer.
+        # A synchronous call surfaces the error of an earlier asynchronous method.
         channel.queue_declare("", exclusive=True)
     return caught.value.reply_code, caught.value.reply_text
 
@@ -77,7 +77,7 @@ NODE = {
 
 
 @pytest.mark.parametrize("scenario", NODE)
-def test_the_node_client_works(address, scenario):
+def test_node_client_scenario(address, scenario):
     done = subprocess.run(
         ["node", Path(__file__).parent / "clients/node/amqp.js", f"amqp://guest:guest@{address[0]}:{address[1]}", scenario],
         env=os.environ | {"NODE_PATH": str(cache() / "npm/node_modules")},
@@ -90,7 +90,7 @@ def test_the_node_client_works(address, scenario):
     assert done.stdout.strip() == NODE[scenario]
 
 
-def test_the_default_exchange_routes_by_queue_name(channel):
+def test_default_exchange_routes_by_queue_name(channel):
     queue = private_queue(channel)
     channel.basic_publish("", queue, b"x")
     found, _, body = next(iter(drain(channel, queue)))
@@ -98,7 +98,7 @@ def test_the_default_exchange_routes_by_queue_name(channel):
 
 
 @pytest.mark.parametrize("exchange", [None, "amq.direct"], ids=["own", "predeclared"])
-def test_a_direct_exchange_compares_the_key(channel, token, exchange):
+def test_direct_exchange_matches_exact_key(channel, token, exchange):
     if exchange is None:
         exchange = token
         channel.exchange_declare(exchange, "direct", auto_delete=True)
@@ -107,11 +107,11 @@ def test_a_direct_exchange_compares_the_key(channel, token, exchange):
     channel.queue_bind(queue, exchange, f"{token}.*")
     for key in ("red", "blue", "red.x", "*"):
         channel.basic_publish(exchange, f"{token}.{key}", key.encode())
-    assert bodies(channel, queue) == [b"red", b"*"], "a * is only a letter here"
+    assert bodies(channel, queue) == [b"red", b"*"], "* is a literal character in a direct exchange"
 
 
 @pytest.mark.parametrize("exchange", [None, "amq.fanout"], ids=["own", "predeclared"])
-def test_a_fanout_exchange_ignores_the_key(channel, token, exchange):
+def test_fanout_exchange_ignores_key(channel, token, exchange):
     if exchange is None:
         exchange = token
         channel.exchange_declare(exchange, "fanout", auto_delete=True)
@@ -125,7 +125,7 @@ def test_a_fanout_exchange_ignores_the_key(channel, token, exchange):
 
 
 @pytest.mark.parametrize("exchange", [None, "amq.topic"], ids=["own", "predeclared"])
-def test_a_topic_exchange_matches_words(channel, token, exchange):
+def test_topic_exchange_matches_wildcards(channel, token, exchange):
     if exchange is None:
         exchange = token
         channel.exchange_declare(exchange, "topic", auto_delete=True)
@@ -148,7 +148,7 @@ def test_a_topic_exchange_matches_words(channel, token, exchange):
 
 
 @pytest.mark.parametrize("exchange", [None, "amq.headers", "amq.match"], ids=["own", "predeclared", "match"])
-def test_a_headers_exchange_matches_headers(channel, token, exchange):
+def test_headers_exchange_matches_headers(channel, token, exchange):
     if exchange is None:
         exchange = token
         channel.exchange_declare(exchange, "headers", auto_delete=True)
@@ -169,7 +169,7 @@ def test_a_headers_exchange_matches_headers(channel, token, exchange):
     assert bodies(channel, some) == [b"any"]
 
 
-def test_a_queue_gets_one_copy_however_many_bindings_match(channel, token):
+def test_queue_gets_one_copy_when_several_bindings_match(channel, token):
     queue = private_queue(channel)
     for pattern in (token, f"{token}.#", "#", f"{token}.*"):
         channel.queue_bind(queue, "amq.topic", pattern)
@@ -181,7 +181,7 @@ def test_a_queue_gets_one_copy_however_many_bindings_match(channel, token):
     assert bodies(channel, queue) == []
 
 
-def test_exchanges_are_bound_to_exchanges(channel, token):
+def test_exchange_to_exchange_bindings_route_messages(channel, token):
     for name in ("one", "two"):
         channel.exchange_declare(f"{token}-{name}", "fanout", auto_delete=False)
     channel.exchange_bind(f"{token}-two", f"{token}-one")
@@ -189,7 +189,7 @@ def test_exchanges_are_bound_to_exchanges(channel, token):
     queue = private_queue(channel)
     channel.queue_bind(queue, f"{token}-two")
     channel.basic_publish(f"{token}-one", "", b"x")
-    assert bodies(channel, queue) == [b"x"], "a circle ends"
+    assert bodies(channel, queue) == [b"x"], "a binding cycle delivers one copy"
     channel.exchange_unbind(f"{token}-two", f"{token}-one")
     channel.basic_publish(f"{token}-one", "", b"x")
     assert bodies(channel, queue) == []
@@ -197,11 +197,11 @@ def test_exchanges_are_bound_to_exchanges(channel, token):
         channel.exchange_delete(f"{token}-{name}")
 
 
-def test_confirms_come_for_each_publish(channel, token):
+def test_publisher_confirms_and_mandatory_returns(channel, token):
     channel.confirm_delivery()
     queue = private_queue(channel)
     for number in range(50):
-        # Raises when it is nacked or, being mandatory, returned.
+        # pika raises an exception if the message is nacked or returned.
         channel.basic_publish("", queue, b"%d" % number, PERSISTENT, mandatory=True)
     assert bodies(channel, queue) == [b"%d" % n for n in range(50)]
     with pytest.raises(pika.exceptions.UnroutableError) as caught:
@@ -210,7 +210,7 @@ def test_confirms_come_for_each_publish(channel, token):
     assert (returned.method.reply_code, returned.method.reply_text) == (312, "NO_ROUTE")
     assert (returned.method.exchange, returned.method.routing_key) == ("amq.direct", token)
     assert returned.body == b"lost"
-    channel.basic_publish("amq.direct", token, b"not mandatory: gone without a word")
+    channel.basic_publish("amq.direct", token, b"not mandatory: dropped silently")
 
 
 def test_all_properties_arrive_unchanged(channel):
@@ -240,7 +240,7 @@ def test_all_properties_arrive_unchanged(channel):
     assert 0 < int(got.expiration) <= 60_000
 
 
-def test_prefetch_bounds_what_is_unsettled(channel):
+def test_prefetch_limits_unacked_deliveries(channel):
     queue = private_queue(channel)
     for number in range(10):
         channel.basic_publish("", queue, b"%d" % number)
@@ -252,7 +252,7 @@ def test_prefetch_bounds_what_is_unsettled(channel):
     channel.basic_ack(first[1][0].delivery_tag, multiple=True)
     assert [body for _, _, body in consumer.take(2)] == [b"3", b"4"]
     channel.queue_declare(queue, passive=True)
-    assert not consumer.got, "one is still unsettled"
+    assert not consumer.got, "the prefetch window is full again"
 
 
 def test_consumers_share_a_queue_round_robin(channel):
@@ -272,12 +272,12 @@ def test_consumers_share_a_queue_round_robin(channel):
                 channel.basic_ack(message.delivery_tag)
         return len(got[0]) + len(got[1]) == 10
 
-    wait_until(done, "ten messages")
+    wait_until(done, "ten messages arrive")
     assert sorted(got[0] + got[1]) == list(range(10))
     assert len(got[0]) >= 3 and len(got[1]) >= 3, got
 
 
-def test_requeued_messages_return_to_their_place_and_say_so(channel):
+def test_requeued_messages_keep_position_and_are_marked_redelivered(channel):
     queue = private_queue(channel)
     for number in range(6):
         channel.basic_publish("", queue, b"%d" % number)
@@ -291,7 +291,7 @@ def test_requeued_messages_return_to_their_place_and_say_so(channel):
     assert [m.redelivered for m, _, _ in got] == [True, True, True, False, False, False]
 
 
-def test_rejected_messages_without_requeue_are_gone(channel):
+def test_reject_without_requeue_discards_messages(channel):
     queue = private_queue(channel)
     for number in range(4):
         channel.basic_publish("", queue, b"%d" % number)
@@ -301,7 +301,7 @@ def test_rejected_messages_without_requeue_are_gone(channel):
     assert bodies(channel, queue) == [b"3"]
 
 
-def test_a_closed_channel_gives_back_what_was_unsettled(connection, channel):
+def test_channel_close_requeues_unacked_messages(connection, channel):
     queue = private_queue(channel)
     for number in range(5):
         channel.basic_publish("", queue, b"%d" % number)
@@ -314,7 +314,7 @@ def test_a_closed_channel_gives_back_what_was_unsettled(connection, channel):
     assert all(m.redelivered for m, _, _ in got)
 
 
-def test_a_broken_connection_gives_back_what_was_unsettled(address, channel, token):
+def test_connection_loss_requeues_unacked_messages(address, channel, token):
     channel.queue_declare(token, durable=True)
     channel.basic_publish("", token, b"x", PERSISTENT)
     other = connect(address)
@@ -326,11 +326,11 @@ def test_a_broken_connection_gives_back_what_was_unsettled(address, channel, tok
         found, _, body = channel.basic_get(token, auto_ack=True)
         return found is not None and found.redelivered and body == b"x"
 
-    wait_until(back, "the message is back")
+    wait_until(back, "the message is requeued")
     channel.queue_delete(token)
 
 
-def test_get_tells_how_many_are_left(channel):
+def test_basic_get_reports_remaining_count(channel):
     queue = private_queue(channel)
     assert channel.basic_get(queue)[0] is None
     for _ in range(3):
@@ -340,7 +340,7 @@ def test_get_tells_how_many_are_left(channel):
     assert channel.queue_delete(queue).method.message_count == 0
 
 
-def test_exclusive_queues_belong_to_their_connection(address, connection, channel, token):
+def test_exclusive_queue_belongs_to_its_connection(address, connection, channel, token):
     channel.queue_declare(token, exclusive=True)
     other = connect(address)
     code, text = channel_error(other, lambda c: c.queue_declare(token, passive=True))
@@ -352,11 +352,11 @@ def test_exclusive_queues_belong_to_their_connection(address, connection, channe
         code, text = channel_error(other, lambda c: c.queue_declare(token, passive=True))
         return code == 404 and text == f"NOT_FOUND - no queue '{token}' in vhost '/'"
 
-    wait_until(gone, "the queue died with its connection")
+    wait_until(gone, "the queue is deleted with its connection")
     other.close()
 
 
-def test_auto_delete_queues_go_with_their_last_consumer(connection, channel, token):
+def test_auto_delete_queue_is_deleted_after_last_consumer(connection, channel, token):
     channel.queue_declare(token, auto_delete=True)
     one, two = Consumer(channel, token), Consumer(channel, token)
     channel.basic_cancel(one.tag)
@@ -370,19 +370,19 @@ def test_auto_delete_queues_go_with_their_last_consumer(connection, channel, tok
             return error.reply_code == 404
         return False
 
-    wait_until(gone, "the queue is gone")
+    wait_until(gone, "the queue is deleted")
 
 
-def test_the_server_names_queues(channel):
+def test_server_generates_queue_names(channel):
     one, two = private_queue(channel), private_queue(channel)
     assert one.startswith("amq.gen-") and two.startswith("amq.gen-") and one != two
-    # "" is the queue that the channel declared last.
+    # An empty name refers to the channel's most recently declared queue.
     channel.queue_bind("", "amq.direct", two)
     channel.basic_publish("amq.direct", two, b"x")
     assert bodies(channel, two) == [b"x"]
 
 
-def test_a_deleted_queue_cancels_its_consumers(connection, channel, token):
+def test_queue_delete_cancels_consumers(connection, channel, token):
     cancelled = []
     consuming = connection.channel()
     consuming.queue_declare(token)
@@ -397,7 +397,7 @@ def test_a_deleted_queue_cancels_its_consumers(connection, channel, token):
     wait_until(told, "basic.cancel arrives")
 
 
-def test_an_expired_message_is_not_delivered(channel):
+def test_expired_amqp_message_is_not_delivered(channel):
     queue = private_queue(channel)
     channel.basic_publish("", queue, b"short", pika.BasicProperties(expiration="200"))
     channel.basic_publish("", queue, b"long", pika.BasicProperties(expiration="60000"))
@@ -456,7 +456,7 @@ CHANNEL_ERRORS = {
         406,
         "PRECONDITION_FAILED - unknown delivery tag 99",
     ),
-    "exchange of another type": (
+    "exchange with a different type": (
         lambda c, t: c.exchange_declare("amq.topic", "fanout", durable=True),
         406,
         "PRECONDITION_FAILED - inequivalent arg 'type' for exchange 'amq.topic' in vhost '/': "
@@ -466,14 +466,14 @@ CHANNEL_ERRORS = {
 
 
 @pytest.mark.parametrize("what", CHANNEL_ERRORS)
-def test_a_channel_error_has_rabbitmqs_code_and_text(connection, token, what):
+def test_channel_errors_match_rabbitmq(connection, token, what):
     act, code, text = CHANNEL_ERRORS[what]
     got = channel_error(connection, lambda channel: act(channel, token))
     assert got == (code, text.format(t=token))
-    assert connection.channel().is_open, "the connection lives on"
+    assert connection.channel().is_open, "the connection stays open"
 
 
-def test_a_queue_declared_otherwise_is_refused(connection, channel, token):
+def test_queue_precondition_errors_match_rabbitmq(connection, channel, token):
     channel.queue_declare(token, durable=True)
     got = channel_error(connection, lambda c: c.queue_declare(token, durable=False))
     assert got == (
@@ -488,17 +488,17 @@ def test_a_queue_declared_otherwise_is_refused(connection, channel, token):
 
 def fill(channel, queue):
     channel.basic_publish("", queue, b"x")
-    return wait_until(lambda: channel.queue_declare(queue, passive=True).method.message_count == 1, "one message")
+    return wait_until(lambda: channel.queue_declare(queue, passive=True).method.message_count == 1, "the queue has one message")
 
 
-def test_an_exclusive_consumer_keeps_others_out(connection, channel, token):
+def test_exclusive_consumer_blocks_other_consumers(connection, channel, token):
     channel.queue_declare(token, exclusive=True)
     Consumer(channel, token, exclusive=True)
     got = channel_error(connection, lambda c: c.basic_consume(token, lambda *_: None))
     assert got == (403, f"ACCESS_REFUSED - queue '{token}' in vhost '/' in exclusive use")
 
 
-def test_connection_errors_have_rabbitmqs_codes(address):
+def test_connection_errors_match_rabbitmq(address):
     with RawClient(address) as bare:
         bare.handshake().open_channel().send(method(1, 20, 10, short("")))
         assert bare.closed_with() == (504, "CHANNEL_ERROR - second 'channel.open' seen")
@@ -528,14 +528,14 @@ def test_connection_errors_have_rabbitmqs_codes(address):
         assert code == 505 and text.startswith("UNEXPECTED_FRAME - "), text
 
 
-def test_an_unknown_method_ends_the_connection(ours):
+def test_unknown_method_closes_connection(ours):
     with RawClient(ours.address("amqp")) as bare:
         bare.handshake().open_channel().send(method(1, 999, 999, b""))
         code, text = bare.closed_with()
         assert code in (502, 503, 540), (code, text)
 
 
-def test_a_missing_virtual_host_is_refused(address):
+def test_unknown_virtual_host_is_rejected(address):
     with pytest.raises(pika.exceptions.AMQPConnectionError) as caught:
         connect(address, vhost="nowhere")
     reason = caught.value if not caught.value.args else caught.value.args[0]
@@ -544,14 +544,14 @@ def test_a_missing_virtual_host_is_refused(address):
     assert "530" in repr(reason) and "NOT_ALLOWED - vhost nowhere not found" in repr(reason), repr(reason)
 
 
-def test_another_protocol_version_is_told_which_one_is_spoken(address):
+def test_unsupported_protocol_header_gets_supported_version(address):
     for header in (b"AMQP\x00\x00\x08\x00", b"GET / HT"):
         with RawClient(address, header) as bare:
             assert bare.receive(8) == b"AMQP\x00\x00\x09\x01"
             assert bare.frame() is None
 
 
-def test_heartbeats_are_sent_and_missed_ones_end_the_connection(address):
+def test_heartbeats_are_sent_and_enforced(address):
     with RawClient(address) as bare:
         assert bare.method()[:2] == (10, 10)
         answer = b"\0guest\0guest"
@@ -560,12 +560,12 @@ def test_heartbeats_are_sent_and_missed_ones_end_the_connection(address):
         bare.send(method(0, 10, 31, tune[:6] + struct.pack(">H", 1)))
         bare.send(method(0, 10, 40, short("/") + short("") + b"\0"))
         assert bare.method()[:2] == (10, 41)
-        assert bare.frame() == (8, 0, b""), "a heartbeat"
+        assert bare.frame() == (8, 0, b""), "expected a heartbeat frame"
         while (got := bare.frame()) is not None:
             assert got[0] in (1, 8), got
 
 
-def test_large_bodies_are_split_into_frames_and_arrive_exactly(address):
+def test_large_bodies_survive_frame_splitting(address):
     for frame_max in (8_192, 131_072):
         connection = connect(address, frame_max=frame_max)
         channel = connection.channel()
@@ -577,7 +577,7 @@ def test_large_bodies_are_split_into_frames_and_arrive_exactly(address):
         connection.close()
 
 
-def test_a_message_over_the_limit_is_refused(ours):
+def test_oversized_message_closes_channel(ours):
     connection = connect(ours.address("amqp"))
     code, text = channel_error(connection, lambda c: c.basic_publish("", "x", b"x" * 1_100_000))
     assert code == 406 and text.startswith("PRECONDITION_FAILED - message size"), text
@@ -601,7 +601,7 @@ def test_confirmed_messages_and_durable_objects_survive_kill_9(own_server, token
     channel.basic_ack(first.delivery_tag)
     unsettled = channel.basic_get(f"{token}-q")[0]
     assert unsettled.message_count == 19
-    # The acknowledgement is on its way; a confirm of a later message follows it.
+    # The ack has no response, so wait for the confirm of a later publish.
     channel.basic_publish("", f"{token}-q", b"last", PERSISTENT)
     own_server.kill_and_restart()
     connection = connect(address)
@@ -610,17 +610,17 @@ def test_confirmed_messages_and_durable_objects_survive_kill_9(own_server, token
     values = [body for _, _, body in got]
     assert values[-1] == b"last" and b"transient" not in values
     numbers = [int(body) for body in values[:-1]]
-    # An ack is not confirmed to anybody, so its message may come once more.
+    # Acks are not confirmed, so the acknowledged message may be redelivered.
     assert numbers in (list(range(20)), list(range(1, 20)))
     assert got[values.index(b"1")][0].redelivered
     channel.basic_publish(f"{token}-x", "a.b", b"bound", PERSISTENT)
     assert bodies(channel, f"{token}-q") == [b"bound"]
     code, _ = channel_error(connection, lambda c: c.queue_declare(f"{token}-gone", passive=True))
-    assert code == 404, "what is not durable died with the run"
+    assert code == 404, "a non-durable queue does not survive a restart"
     connection.close()
 
 
-def test_settled_messages_stay_settled_after_kill_9(own_server, token):
+def test_acked_messages_are_not_redelivered_after_kill_9(own_server, token):
     address = own_server.address("amqp")
     channel = connect(address).channel()
     channel.confirm_delivery()
@@ -629,7 +629,7 @@ def test_settled_messages_stay_settled_after_kill_9(own_server, token):
         channel.basic_publish("", token, b"%d" % number, PERSISTENT)
     for _ in range(5):
         channel.basic_ack(channel.basic_get(token)[0].delivery_tag)
-    # Later durable work on the same channel has reached the disk with them.
+    # These confirmed publishes reach the disk after the acks on the same channel.
     for number in range(10, 12):
         channel.basic_publish("", token, b"%d" % number, PERSISTENT)
     channel.queue_declare(token, passive=True)

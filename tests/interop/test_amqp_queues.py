@@ -1,6 +1,6 @@
-"""What AMQP queues do besides handing out: limits, time, dead letters, priorities; over kill -9 too.
+"""AMQP queue features: length limits, TTL, dead-lettering and priorities, also across kill -9.
 
-Those that need no server of their own run against RabbitMQ as well (reference.sh).
+The tests that need no dedicated server also run against RabbitMQ (see reference.sh).
 """
 
 import pika
@@ -33,14 +33,14 @@ def channel(connection):
 
 
 def declare(channel, name, durable=False, **arguments):
-    """`x_message_ttl=5` is x-message-ttl; exclusive unless durable."""
+    """Declares a queue, exclusive unless durable. `x_message_ttl=5` sets the argument x-message-ttl."""
     arguments = {key.replace("_", "-"): value for key, value in arguments.items()}
     channel.queue_declare(name, durable=durable, exclusive=not durable, arguments=arguments)
     return name
 
 
 def send(channel, queue, body, **properties):
-    """Publishes with a confirm, so that the queue has it."""
+    """Publishes a persistent message. On a channel in confirm mode, the message is enqueued on return."""
     channel.basic_publish("", queue, body, pika.BasicProperties(delivery_mode=2, **properties))
 
 
@@ -49,13 +49,13 @@ def ready(channel, queue):
 
 
 def take(channel, queue):
-    """The next message: method, properties, body. It must come."""
+    """Waits for the next message and returns (method, properties, body)."""
 
     def found():
         got = channel.basic_get(queue)
         return got if got[0] else None
 
-    return wait_until(found, f"a message in {queue}")
+    return wait_until(found, f"{queue} has a message")
 
 
 def drain(channel, queue):
@@ -71,14 +71,14 @@ def deaths(properties):
     return [(death["queue"], death["reason"], death["count"]) for death in properties.headers["x-death"]]
 
 
-def test_messages_of_a_channel_come_in_order_whatever_their_keys_and_modes(channel, token):
+def test_channel_order_is_kept_across_routing_keys_and_delivery_modes(channel, token):
     declare(channel, token, durable=True)
     channel.queue_bind(token, "amq.topic", f"{token}.#")
     bodies = [str(number).encode() for number in range(1000)]
     for number, body in enumerate(bodies):
         mode = pika.BasicProperties(delivery_mode=1 if number % 3 == 0 else 2)
         channel.basic_publish("amq.topic", f"{token}.{number % 7}", body, mode)
-    wait_until(lambda: ready(channel, token) == len(bodies), "all messages in the queue")
+    wait_until(lambda: ready(channel, token) == len(bodies), "all messages are enqueued")
     assert drain(channel, token) == bodies
     channel.queue_delete(token)
 
@@ -89,7 +89,7 @@ def confirmed(channel):
     return channel
 
 
-def test_large_messages_all_reach_a_consumer_that_acknowledges_nothing(confirmed, token):
+def test_auto_ack_consumer_receives_large_backlog(confirmed, token):
     declare(confirmed, token, durable=True)
     bodies = [b"%d" % number + b"x" * 1_000_000 for number in range(40)]
     for body in bodies:
@@ -99,7 +99,7 @@ def test_large_messages_all_reach_a_consumer_that_acknowledges_nothing(confirmed
     confirmed.queue_delete(token)
 
 
-def test_deliveries_are_counted_and_limited(confirmed, token):
+def test_delivery_limit_dead_letters_message(confirmed, token):
     dead = declare(confirmed, f"{token}-dead")
     queue = declare(
         confirmed,
@@ -122,7 +122,7 @@ def test_deliveries_are_counted_and_limited(confirmed, token):
     confirmed.queue_delete(queue)
 
 
-def test_a_dead_letter_tells_its_history(confirmed, token):
+def test_dead_letter_has_x_death_history(confirmed, token):
     retry = f"{token}-retry"
     work = declare(confirmed, f"{token}-work", x_dead_letter_exchange="", x_dead_letter_routing_key=retry)
     declare(confirmed, retry, x_message_ttl=50, x_dead_letter_exchange="", x_dead_letter_routing_key=work)
@@ -146,7 +146,7 @@ def test_a_dead_letter_tells_its_history(confirmed, token):
     assert first == ["amq.direct", work, "rejected"]
 
 
-def test_dead_letters_go_through_exchanges_of_all_types(confirmed, token):
+def test_dead_letters_route_through_every_exchange_type(confirmed, token):
     exchanges = {kind: f"{token}-{kind}" for kind in ("fanout", "direct", "topic", "headers")}
     for kind, exchange in exchanges.items():
         confirmed.exchange_declare(exchange, kind, auto_delete=False)
@@ -166,37 +166,37 @@ def test_dead_letters_go_through_exchanges_of_all_types(confirmed, token):
         confirmed.exchange_delete(exchange)
 
 
-def test_a_missing_dead_letter_exchange_drops_the_message(confirmed, token):
+def test_missing_dead_letter_exchange_drops_message(confirmed, token):
     queue = declare(confirmed, token, x_dead_letter_exchange=f"{token}-nowhere")
     send(confirmed, queue, b"x")
     confirmed.basic_reject(take(confirmed, queue)[0].delivery_tag, requeue=False)
     assert ready(confirmed, queue) == 0
 
 
-def test_a_message_that_goes_round_by_itself_is_dropped(confirmed, token):
+def test_dead_letter_cycle_drops_message(confirmed, token):
     declare(confirmed, f"{token}-b", x_message_ttl=20, x_dead_letter_exchange="", x_dead_letter_routing_key=f"{token}-a")
     declare(confirmed, f"{token}-a", x_message_ttl=20, x_dead_letter_exchange="", x_dead_letter_routing_key=f"{token}-b")
     seen = declare(confirmed, f"{token}-seen")
     send(confirmed, f"{token}-a", b"x")
     none = lambda: not any(ready(confirmed, queue) for queue in (f"{token}-a", f"{token}-b", seen))
-    wait_until(none, "it is dropped")
-    let_time_pass(0.2, "several rounds")
+    wait_until(none, "the message is dropped")
+    let_time_pass(0.2, "several rounds of the cycle")
     assert none()
 
 
-def test_messages_expire_by_queue_and_by_their_own_time(confirmed, token):
+def test_queue_ttl_and_message_ttl_expire_messages(confirmed, token):
     dead = declare(confirmed, f"{token}-dead")
     queue = declare(confirmed, token, x_message_ttl=2_500, x_dead_letter_exchange="", x_dead_letter_routing_key=dead)
     send(confirmed, queue, b"own", expiration="1000")
     send(confirmed, queue, b"queue")
     assert ready(confirmed, queue) == 2
     assert take(confirmed, dead)[2] == b"own"
-    assert ready(confirmed, queue) == 1, "the other one has more time"
+    assert ready(confirmed, queue) == 1, "the second message has not expired yet"
     assert take(confirmed, dead)[2] == b"queue"
     assert ready(confirmed, queue) == 0
 
 
-def test_a_time_of_zero_is_for_a_consumer_that_waits(confirmed, token):
+def test_zero_ttl_delivers_only_to_waiting_consumer(confirmed, token):
     queue = declare(confirmed, token, x_message_ttl=0)
     send(confirmed, queue, b"nobody")
     assert ready(confirmed, queue) == 0
@@ -205,12 +205,12 @@ def test_a_time_of_zero_is_for_a_consumer_that_waits(confirmed, token):
     assert consumer.next()[2] == b"somebody"
 
 
-def test_a_queue_that_nobody_uses_goes(connection, channel, token):
+def test_unused_queue_expires(connection, channel, token):
     channel.queue_declare(token, arguments={"x-expires": 1_500})
     for _ in range(2):
-        let_time_pass(1, "less than the queue's time")
+        let_time_pass(1, "less than x-expires")
         channel.queue_declare(token, passive=True)
-    let_time_pass(2.5, "the queue's time without use")
+    let_time_pass(2.5, "longer than x-expires")
     with pytest.raises(pika.exceptions.ChannelClosedByBroker) as caught:
         channel.queue_declare(token, passive=True)
     assert caught.value.reply_code == 404
@@ -218,20 +218,20 @@ def test_a_queue_that_nobody_uses_goes(connection, channel, token):
 
 LENGTHS = {
     "messages": (dict(x_max_length=2), ["ack"] * 4, [b"cc", b"dddddddd"]),
-    "messages refused": (dict(x_max_length=2, x_overflow="reject-publish"), ["ack", "ack", "nack", "nack"], [b"aa", b"bb"]),
+    "messages, reject-publish": (dict(x_max_length=2, x_overflow="reject-publish"), ["ack", "ack", "nack", "nack"], [b"aa", b"bb"]),
     "bytes": (dict(x_max_length_bytes=5), ["ack"] * 4, []),
-    "bytes refused": (
+    "bytes, reject-publish": (
         dict(x_max_length_bytes=5, x_overflow="reject-publish"),
         ["ack", "ack", "nack", "nack"],
         [b"aa", b"bb"],
     ),
     "none": (dict(x_max_length=0), ["ack"] * 4, []),
-    "none refused": (dict(x_max_length=0, x_overflow="reject-publish"), ["nack"] * 4, []),
+    "none, reject-publish": (dict(x_max_length=0, x_overflow="reject-publish"), ["nack"] * 4, []),
 }
 
 
 @pytest.mark.parametrize("what", LENGTHS)
-def test_the_length_of_a_queue_is_limited(confirmed, token, what):
+def test_queue_length_limits(confirmed, token, what):
     arguments, expected, left = LENGTHS[what]
     queue = declare(confirmed, token, **arguments)
     confirms = []
@@ -245,7 +245,7 @@ def test_the_length_of_a_queue_is_limited(confirmed, token, what):
 
 
 @pytest.mark.parametrize("overflow", ["drop-head", "reject-publish-dlx"])
-def test_what_is_over_the_length_is_dead_lettered(confirmed, token, overflow):
+def test_overflow_is_dead_lettered(confirmed, token, overflow):
     dead = declare(confirmed, f"{token}-dead")
     queue = declare(
         confirmed, token, x_max_length=1, x_overflow=overflow, x_dead_letter_exchange="", x_dead_letter_routing_key=dead
@@ -262,7 +262,7 @@ def test_what_is_over_the_length_is_dead_lettered(confirmed, token, overflow):
     assert (body, drain(confirmed, queue)) == (over, [stays])
 
 
-def test_one_full_queue_refuses_for_all_and_the_others_keep_it(confirmed, token):
+def test_full_queue_nacks_publish_while_other_queues_keep_it(confirmed, token):
     full = declare(confirmed, f"{token}-full", x_max_length=0, x_overflow="reject-publish")
     other = declare(confirmed, f"{token}-other")
     for queue in (full, other):
@@ -272,14 +272,14 @@ def test_one_full_queue_refuses_for_all_and_the_others_keep_it(confirmed, token)
     assert drain(confirmed, other) == [b"x"]
 
 
-def test_higher_priorities_come_first(confirmed, token):
+def test_higher_priorities_are_delivered_first(confirmed, token):
     queue = declare(confirmed, token, x_max_priority=5)
     for priority in (None, 0, 1, 5, 9, 3):
         send(confirmed, queue, str(priority).encode(), priority=priority)
     assert drain(confirmed, queue) == [b"5", b"9", b"3", b"1", b"None", b"0"]
 
 
-def test_one_consumer_is_active_until_it_goes(address, confirmed, token):
+def test_single_active_consumer_fails_over(address, confirmed, token):
     queue = declare(confirmed, token, durable=True, x_single_active_consumer=True)
     connections = [connect(address) for _ in range(2)]
     consumers = [Consumer(opened.channel(), queue) for opened in connections]
@@ -304,7 +304,7 @@ DIFFERENCES = {
 
 
 @pytest.mark.parametrize("what", DIFFERENCES)
-def test_a_queue_with_other_arguments_is_refused(connection, channel, token, what):
+def test_redeclare_with_different_arguments_is_rejected(connection, channel, token, what):
     stands, wanted, text = DIFFERENCES[what]
     declare(channel, token, **stands)
     declare(channel, token, **stands)
@@ -317,7 +317,7 @@ def test_a_queue_with_other_arguments_is_refused(connection, channel, token, wha
     )
 
 
-# Over kill -9, with a server of its own.
+# The following tests kill and restart a dedicated server.
 
 
 def again(own_server):
@@ -334,7 +334,7 @@ def own_channel(own_server):
     return channel
 
 
-def test_deliveries_are_counted_over_kill_9(own_server, own_channel, token):
+def test_delivery_count_survives_kill_9(own_server, own_channel, token):
     channel = own_channel
     queue = declare(channel, token, durable=True, x_delivery_limit=2)
     send(channel, queue, b"x")
@@ -344,17 +344,17 @@ def test_deliveries_are_counted_over_kill_9(own_server, own_channel, token):
         let_time_pass(1, "deliveries are written in the background")
         channel = again(own_server)
     assert ready(channel, queue) in (0, 1)
-    assert channel.basic_get(queue)[0] is None, "it was handed out three times"
+    assert channel.basic_get(queue)[0] is None, "the delivery limit was reached after three deliveries"
 
 
-def test_priorities_are_kept_over_kill_9(own_server, own_channel, token):
+def test_priorities_survive_kill_9(own_server, own_channel, token):
     queue = declare(own_channel, token, durable=True, x_max_priority=9)
     for priority in (1, 9, 5, 9):
         send(own_channel, queue, b"%d" % priority, priority=priority)
     assert drain(again(own_server), queue) == [b"9", b"9", b"5", b"1"]
 
 
-def test_time_goes_on_over_kill_9(own_server, own_channel, token):
+def test_ttl_timers_survive_kill_9(own_server, own_channel, token):
     dead = declare(own_channel, f"{token}-dead", durable=True)
     to_dead = dict(x_dead_letter_exchange="", x_dead_letter_routing_key=dead)
     queue = declare(own_channel, token, durable=True, x_message_ttl=1500, **to_dead)
@@ -365,13 +365,13 @@ def test_time_goes_on_over_kill_9(own_server, own_channel, token):
     send(own_channel, late, b"late")
     channel = again(own_server)
     assert ready(channel, late) == 1
-    # Nobody touches the queues: their own timers have to go off.
+    # The test does not access the source queues, so only their restored timers can expire the messages.
     assert sorted(take(channel, dead)[2] for _ in range(2)) == [b"own", b"queue"]
     assert [ready(channel, name) for name in (queue, own, late)] == [0, 0, 1]
 
 
-def test_a_dead_letter_is_in_one_place_over_kill_9(own_server, own_channel, token):
-    """Killed in the middle of dead-lettering: each message is in one of both queues, once."""
+def test_dead_lettering_is_atomic_across_kill_9(own_server, own_channel, token):
+    """After a crash during dead-lettering, each message is in exactly one of the two queues."""
     channel = own_channel
     dead = declare(channel, f"{token}-dead", durable=True)
     queue = declare(channel, token, durable=True, x_dead_letter_exchange="", x_dead_letter_routing_key=dead)
@@ -381,7 +381,7 @@ def test_a_dead_letter_is_in_one_place_over_kill_9(own_server, own_channel, toke
     rejected = 0
     for _ in range(3):
         got = [channel.basic_get(queue)[0] for _ in range(100)]
-        # The last rejects are on their way when the server is killed.
+        # The nack is still in flight when the server is killed.
         channel.basic_nack(got[-1].delivery_tag, multiple=True, requeue=False)
         rejected += len(got)
         channel = again(own_server)
@@ -391,16 +391,16 @@ def test_a_dead_letter_is_in_one_place_over_kill_9(own_server, own_channel, toke
             break
     left, buried = drain(channel, queue), drain(channel, dead)
     assert sorted(left + buried, key=int) == [b"%d" % number for number in range(count)]
-    assert buried == sorted(buried, key=int), "in the order in which they were rejected"
+    assert buried == sorted(buried, key=int), "dead letters keep the order of rejection"
 
 
-def test_what_was_dead_lettered_stays_so_over_kill_9(own_server, own_channel, token):
+def test_dead_letters_survive_kill_9(own_server, own_channel, token):
     channel = own_channel
     dead = declare(channel, f"{token}-dead", durable=True)
     queue = declare(channel, token, durable=True, x_max_length=5, x_dead_letter_exchange="", x_dead_letter_routing_key=dead)
     for number in range(20):
         send(channel, queue, b"%d" % number)
-    wait_until(lambda: ready(channel, dead) == 15, "all of them are buried")
+    wait_until(lambda: ready(channel, dead) == 15, "15 messages are dead-lettered")
     channel = again(own_server)
     assert drain(channel, queue) == [b"%d" % number for number in range(15, 20)]
     _, properties, body = take(channel, dead)
@@ -408,7 +408,7 @@ def test_what_was_dead_lettered_stays_so_over_kill_9(own_server, own_channel, to
     assert ready(channel, dead) == 14
 
 
-def test_counters_are_on_the_metrics_page(own_server, own_channel, token):
+def test_queue_drop_counters_are_exported(own_server, own_channel, token):
     queue = declare(own_channel, token, durable=True, x_max_length=1, x_message_ttl=700)
     for body in (b"1", b"2"):
         send(own_channel, queue, body)
@@ -417,4 +417,4 @@ def test_counters_are_on_the_metrics_page(own_server, own_channel, token):
         page = own_server.http("/metrics")[1]
         return "robust_broker_queue_expired_total 1" in page and "robust_broker_queue_length_dropped_total 1" in page
 
-    wait_until(counted, "both counters")
+    wait_until(counted, "both counters are 1")

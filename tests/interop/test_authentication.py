@@ -1,4 +1,4 @@
-"""Who is let in: the first user, and each protocol's way to say who one is and to be told no."""
+"""Authentication: the initial administrator, and success and failure in each protocol."""
 
 import asyncio
 import secrets
@@ -22,13 +22,13 @@ TOPICS = "org.apache.kafka.tools.TopicCommand"
 
 
 def init(directory, *more, given=None):
-    """Makes the first user in the data folder that a `Server` of this folder uses."""
+    """Creates the administrator in the data directory of a `Server` that starts in `directory`."""
     return run_cli("init", "--data", directory / "data", *more, given=given)
 
 
 @pytest.fixture(scope="module")
 def closed(tmp_path_factory):
-    """A server that serves nobody who has not logged in; `password` is that of admin."""
+    """A server that requires authentication. Its `password` attribute is the administrator's password."""
     directory = tmp_path_factory.mktemp("closed")
     assert init(directory).returncode == 0
     server = Server(directory, more=NEVER)
@@ -39,7 +39,7 @@ def closed(tmp_path_factory):
     server.close()
 
 
-def test_init_makes_an_administrator_once(tmp_path):
+def test_init_creates_administrator_once(tmp_path):
     done = init(tmp_path)
     assert done.returncode == 0, done.stderr
     file = tmp_path / "data" / "initial-admin"
@@ -51,7 +51,7 @@ def test_init_makes_an_administrator_once(tmp_path):
     assert file.read_text().strip() == password
 
 
-def test_init_reads_a_password_and_does_not_repeat_it(tmp_path):
+def test_init_reads_password_without_echoing_it(tmp_path):
     done = init(tmp_path, "--password-stdin", given="correct horse\n")
     assert done.returncode == 0, done.stderr
     assert "horse" not in done.stdout + done.stderr
@@ -62,7 +62,7 @@ def test_init_reads_a_password_and_does_not_repeat_it(tmp_path):
     server.close()
 
 
-def test_init_leaves_a_folder_in_use_alone(closed):
+def test_init_rejects_data_directory_in_use(closed):
     done = init(closed.directory)
     assert done.returncode == 1 and "in use by another server" in done.stderr
 
@@ -75,13 +75,13 @@ def refusal_to_start(directory, **config):
     return done.stderr
 
 
-def test_nobody_is_locked_out_unawares(tmp_path):
+def test_startup_fails_when_authentication_is_required_without_users(tmp_path):
     why = refusal_to_start(tmp_path, more=NEVER)
     assert "robust-server init" in why and 'security.anonymous = "loopback"' in why, why
     assert "allow_remote_without_authentication" not in why, why
 
 
-def test_other_machines_are_let_in_only_with_a_login(tmp_path):
+def test_remote_listener_requires_authentication_or_explicit_opt_out(tmp_path):
     open_to_all = {"mqtt": ['listen = ["0.0.0.0:0"]']}
     why = refusal_to_start(tmp_path, sections=open_to_all)
     assert "mqtt 0.0.0.0:0 is reached by other machines" in why, why
@@ -110,7 +110,7 @@ def mqtt_client(server, user=None, password=None, version=mqtt.V5):
 
 
 @pytest.mark.parametrize("version", [mqtt.V311, mqtt.V5], ids=["3.1.1", "5"])
-def test_mqtt(closed, version):
+def test_mqtt_password_authentication(closed, version):
     with mqtt_client(closed, "admin", closed.password, version) as client:
         client.subscribe("a")
         client.publish("a", b"1", 1)
@@ -120,7 +120,7 @@ def test_mqtt(closed, version):
             mqtt_client(closed, user, password, version)
 
 
-def test_kafka(closed):
+def test_kafka_plain_authentication(closed):
     def kcat(user, password, *arguments, given=None):
         login = ["security.protocol=SASL_PLAINTEXT", "sasl.mechanism=PLAIN", f"sasl.username={user}", f"sasl.password={password}"]
         return kafka.kcat(closed.address("kafka"), *[word for one in login for word in ("-X", one)], *arguments, given=given)
@@ -134,7 +134,7 @@ def test_kafka(closed):
 
 
 def somebody(server, name):
-    """A user of a test's own: after many wrong passwords for a name, its right one has to wait."""
+    """Creates a user for one test, because repeated failures throttle all logins with that name."""
     admin = Api(server, "admin", server.password)
     assert admin.ask("PUT", f"users/{name}", {})[0] in (200, 201)
     assert admin.ask("PUT", f"users/{name}/password", {"password": "right"})[0] == 204
@@ -142,7 +142,7 @@ def somebody(server, name):
 
 
 @pytest.mark.parametrize("mechanism", ["SCRAM-SHA-256", "SCRAM-SHA-512"])
-def test_kafka_with_scram(closed, mechanism):
+def test_kafka_scram_authentication(closed, mechanism):
     user = somebody(closed, f"librdkafka-{mechanism}")
 
     def topics(password, seconds=TIMEOUT):
@@ -157,7 +157,7 @@ def test_kafka_with_scram(closed, mechanism):
 
 
 @pytest.mark.parametrize("mechanism", ["PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512"])
-def test_the_java_client(closed, mechanism, tmp_path):
+def test_java_client_sasl_authentication(closed, mechanism, tmp_path):
     module = "plain.Plain" if mechanism == "PLAIN" else "scram.Scram"
     user = somebody(closed, f"java-{mechanism}")
 
@@ -187,14 +187,14 @@ def nats_client(server, **options):
     asyncio.run(connect())
 
 
-def test_nats(closed):
+def test_nats_password_authentication(closed):
     nats_client(closed, user="admin", password=closed.password)
     for options in ({"user": "admin", "password": "wrong"}, {"token": "wrong"}, {}):
         with pytest.raises(nats.errors.Error, match="(?i)authorization violation"):
             nats_client(closed, **options)
 
 
-def test_a_token_of_the_server_logs_in_over_nats_and_kafka(closed):
+def test_api_token_authenticates_over_nats_and_kafka(closed):
     status, given = Api(closed, "admin", closed.password).ask("POST", "tokens", {"name": "laptop"})
     assert status == 201, given
     nats_client(closed, token=given["token"])
@@ -205,7 +205,7 @@ def test_a_token_of_the_server_logs_in_over_nats_and_kafka(closed):
         wire.call("Metadata", 1, topics=None)
 
 
-def test_an_nkey_logs_in_over_nats(closed):
+def test_nats_nkey_authentication(closed):
     known, unknown = (nkeys.encode_seed(secrets.token_bytes(32), nkeys.PREFIX_BYTE_USER) for _ in range(2))
     admin = Api(closed, "admin", closed.password)
     status, error = admin.ask("PUT", "users/signer", {"nkeys": [known.decode()]})
@@ -217,14 +217,14 @@ def test_an_nkey_logs_in_over_nats(closed):
         nats_client(closed, nkeys_seed_str=unknown.decode())
 
 
-def test_amqp(closed):
+def test_amqp_password_authentication(closed):
     amqp.connect(closed.address("amqp"), "admin", closed.password).close()
     for user, password in [("admin", "wrong"), ("guest", "guest")]:
         with pytest.raises(pika.exceptions.ProbableAuthenticationError, match="ACCESS_REFUSED"):
             amqp.connect(closed.address("amqp"), user, password)
 
 
-def test_on_this_machine_only_what_is_said_is_checked(tmp_path):
+def test_loopback_credentials_are_optional_but_verified(tmp_path):
     assert init(tmp_path).returncode == 0
     server = Server(tmp_path)
     assert "clients of loopback addresses need no credentials" in server.log()

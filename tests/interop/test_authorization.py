@@ -1,8 +1,7 @@
-"""The matrix of rights: every verb of four protocols, with grants that allow it and grants that do not.
+"""The authorization matrix: each operation of the four protocols, with grants that allow it and grants that do not.
 
-What is expected comes from a plain reading of the grants, not from the server. One user stays connected
-through all four protocols while its grants change with each cell, so that each cell is also a
-revocation, or the end of one.
+Expected results come from an independent model of the grants. Each client stays connected while its grants change,
+so every cell also tests that a permission change applies to open connections.
 """
 
 import re
@@ -16,7 +15,7 @@ from harness.probes import AmqpProbe, KafkaProbe, MqttProbe, NatsProbe, init_adm
 from harness.server import Server
 
 USER = "ada"
-# The actions of each kind, and what separates the words of its names.
+# The resource kinds, and the separator in their names.
 KINDS = {
     "subject": "/",
     "stream": ".",
@@ -28,23 +27,23 @@ KINDS = {
 
 
 def covers(pattern, name, separator):
-    """Whether a pattern has a name, or all that a filter stands for: `+` is any word, `#` any rest."""
+    """Returns True if a grant pattern covers a name, or every subject that an MQTT filter matches."""
     one = f"[^{re.escape(separator)}]*"
     parts = re.split(r"(\*\*|\*)", pattern)
     words = {"**": ".*", "*": one}
     text = "".join(words.get(part, re.escape(part)) for part in parts)
-    # What is below a name has the name itself with it.
+    # A pattern that ends in a separator and ** also covers the parent name.
     below = re.escape(separator) + ".*"
     if text.endswith(below):
         text = text.removesuffix(below) + f"({below})?"
-    # Words that no pattern names: what covers these covers all.
+    # No pattern mentions these sample tokens, so a pattern that covers them covers any token.
     samples = [name.replace("+", word).replace("#", rest) for word in ("x", "zz") for rest in ("x", "zz/y")]
     samples += [name.removesuffix("/#")] if name.endswith("/#") else []
     return all(re.fullmatch(text, sample) for sample in samples)
 
 
 def is_allowed(grants, needs):
-    """Each need is allowed by some grant, and denied by none."""
+    """Returns True if each required permission is allowed by some grant and denied by none."""
 
     def speaks(effect, need):
         action, kind, name = need
@@ -59,7 +58,7 @@ def is_allowed(grants, needs):
 
 
 def rows(needs):
-    """Grants around what is needed: just enough, far too much, the right thing elsewhere, denied."""
+    """Yields grant lists for the required permissions: exact, too broad, on another resource, incomplete and denied."""
     exact = [" ".join(need) for need in needs]
     exact = [text.replace("/#", "/**").replace("+", "*") for text in exact]
     wide = [f"{action} {kind} **" for action, kind, _ in needs]
@@ -101,8 +100,8 @@ NATS = {
 KAFKA = {
     "Produce": ([("publish", "stream", "st.a")], lambda c: c.produce("st.a")),
     "Fetch": ([("consume", "stream", "st.a")], lambda c: c.fetch("st.a")),
-    "Produce what a stream captures": (subject("publish", "c/x"), lambda c: c.produce("alias")),
-    "Fetch what a stream captures": (subject("consume", "o/#"), lambda c: c.fetch("o")),
+    "Produce to a captured subject": (subject("publish", "c/x"), lambda c: c.produce("alias")),
+    "Fetch from captured subjects": (subject("consume", "o/#"), lambda c: c.fetch("o")),
     "ListOffsets": ([("describe", "stream", "st.a")], lambda c: c.locate("st.a")),
     "CreateTopics": ([("create", "stream", "st.b")], lambda c: c.create_topic("st.b")),
     "DeleteTopics": ([("delete", "stream", "st.c")], lambda c: c.delete_topic("st.c")),
@@ -145,10 +144,10 @@ AMQP = {
     "exchange.delete": ([("delete", "space", "sp.c")], does(lambda c: c.exchange_delete("sp.c"))),
 }
 
-# What streams capture that are read and written by who may have or publish that.
+# Streams and their filters. Permissions on the captured subjects also give access to these streams.
 STREAMS = {"o": "o/#", "alias": "c/x"}
 
-# What has to be there again for the next cell.
+# Recreates the resources that an operation deletes.
 PREPARE = {"DeleteTopics": lambda root: root.create_topic("st.c", False)}
 
 MATRIX = {"mqtt": (MqttProbe, MQTT), "nats": (NatsProbe, NATS), "kafka": (KafkaProbe, KAFKA), "amqp": (AmqpProbe, AMQP)}
@@ -156,7 +155,7 @@ MATRIX = {"mqtt": (MqttProbe, MQTT), "nats": (NatsProbe, NATS), "kafka": (KafkaP
 
 @pytest.fixture(scope="module")
 def world(tmp_path_factory):
-    """A server with an administrator, the things that the matrix is about, and the user."""
+    """A server with an administrator, the test user and the resources of the matrix."""
     directory = tmp_path_factory.mktemp("rights")
     password = init_admin(directory)
     server = Server(directory)
@@ -184,7 +183,7 @@ def give(server, grants):
 
 
 @pytest.mark.parametrize("protocol", MATRIX)
-def test_what_is_allowed_is_done_and_nothing_else(world, protocol):
+def test_operations_succeed_exactly_when_granted(world, protocol):
     light, verbs = MATRIX[protocol]
     client = light(world.address(protocol), USER, world.secret)
     wrong, cells, outcomes = [], 0, set()
@@ -202,7 +201,7 @@ def test_what_is_allowed_is_done_and_nothing_else(world, protocol):
     assert outcomes == {True, False} and cells >= 40, cells
 
 
-def test_a_stream_is_not_read_as_a_whole_around_a_deny(world):
+def test_subject_deny_blocks_reading_whole_stream(world):
     kafka = KafkaProbe(world.address("kafka"), USER, world.secret)
     api = Api(world, USER, world.secret)
     reads = {
@@ -222,7 +221,7 @@ def test_a_stream_is_not_read_as_a_whole_around_a_deny(world):
             assert {stream for stream in ("o", "alias", "_default") if read(stream)} == readable, (way, grants)
 
 
-def test_denials_are_in_the_audit_log(world):
+def test_denials_are_audited(world):
     give(world, [])
     assert not MqttProbe(world.address("mqtt"), USER, world.secret).publish("audited/x")
     events = world.admin.all("audit")

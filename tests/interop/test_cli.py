@@ -1,4 +1,4 @@
-"""The command line: configuration, its mistakes, start, stop, and what HTTP says."""
+"""The robust-server command line: configuration and its errors, startup, shutdown and the HTTP endpoints."""
 
 import json
 import re
@@ -23,9 +23,9 @@ def write(directory, text):
 
 
 def one_line(done, *words):
-    """The command failed and said why in one line that holds these words."""
+    """Asserts that the command failed with a one-line error that contains `words`, and returns that line."""
     assert done.returncode != 0, done.stdout
-    # Log lines may stand before it.
+    # Log lines may precede the error.
     lines = [line for line in done.stderr.splitlines() if line.strip() and " INFO " not in line]
     assert len(lines) == 1, done.stderr
     for word in words:
@@ -34,13 +34,13 @@ def one_line(done, *words):
     return lines[0]
 
 
-def test_it_tells_its_version():
+def test_version_flag_prints_version():
     done = run_cli("--version")
     assert done.returncode == 0
     assert re.fullmatch(r"robust-server \d+\.\d+\.\d+\S*", done.stdout.strip()), done.stdout
 
 
-def test_an_empty_configuration_is_fine(directory):
+def test_empty_configuration_is_valid(directory):
     assert run_cli("config", "check", "--config", write(directory, "")).returncode == 0
     done = run_cli("config", "show", cwd=directory)
     assert done.returncode == 0, done.stderr
@@ -48,11 +48,11 @@ def test_an_empty_configuration_is_fine(directory):
     for protocol, port in (("mqtt", 1883), ("kafka", 9092), ("nats", 4222), ("amqp", 5672), ("http", 8088)):
         assert shown[protocol]["listen"] == [f"127.0.0.1:{port}", f"[::1]:{port}"]
     assert shown["limits"]["message_bytes"] == 1 << 20
-    # What it shows is a configuration itself.
+    # The output is itself a valid configuration.
     assert run_cli("config", "check", "--config", write(directory, done.stdout)).returncode == 0
 
 
-def test_flags_override_the_environment_and_that_the_file(directory):
+def test_flags_override_environment_and_environment_overrides_file(directory):
     path = write(directory, "[kafka]\ndefault_partitions = 2\n[limits]\nmessage_bytes = 2048\n")
 
     def shown(*arguments, env=None):
@@ -71,21 +71,21 @@ def test_flags_override_the_environment_and_that_the_file(directory):
 MISTAKES = {
     "unknown key": ('data = "./data"\n[mqtt]\nlissten = []\n', 3, "lissten"),
     "unknown section": ('data = "./data"\n\n[mqqt]\nlisten = []\n', 3, "mqqt"),
-    "wrong kind": ('[limits]\nmessage_bytes = "many"\n', 2, "message_bytes"),
+    "wrong type": ('[limits]\nmessage_bytes = "many"\n', 2, "message_bytes"),
     "bad address": ('[nats]\n\nlisten = ["nowhere"]\n', 3, "listen"),
     "bad duration": ('[default_stream]\nmax_age = "7 moons"\n', 2, "max_age"),
     "bad engine": ('[storage]\nengine = "rocks"\n', 2, "engine"),
     "segments too short": ('[storage]\nsegment_bytes = "1KiB"\n', 2, "segment_bytes"),
-    "too slow a drain": ('[storage]\n\ndrain_bytes_per_second = 0\n', 3, "drain_bytes_per_second"),
-    "too lazy": ('[storage]\nlazy_interval = "1h"\n', 2, "lazy_interval"),
+    "flush rate too low": ('[storage]\n\ndrain_bytes_per_second = 0\n', 3, "drain_bytes_per_second"),
+    "ack interval too long": ('[storage]\nlazy_interval = "1h"\n', 2, "lazy_interval"),
     "stream without a name": ('\n[[stream]]\nfilters = ["a/#"]\n', 2, "name"),
     "bad filter": ('[[stream]]\nname = "s"\nfilters = ["a/#/b"]\n', 3, "filters"),
-    "no TOML": ("[mqtt\n", 1, ""),
+    "invalid TOML": ("[mqtt\n", 1, ""),
 }
 
 
 @pytest.mark.parametrize("what", MISTAKES)
-def test_a_mistake_is_one_line_with_file_line_and_key(directory, what):
+def test_config_error_names_file_line_and_key(directory, what):
     text, line, key = MISTAKES[what]
     path = write(directory, text)
     for command in (("config", "check"), ("start",)):
@@ -93,54 +93,54 @@ def test_a_mistake_is_one_line_with_file_line_and_key(directory, what):
         assert re.search(rf"\b{line}\b", said.replace(str(path), "")), said
 
 
-def test_a_mistake_in_the_environment_or_a_flag_names_its_source(directory):
+def test_config_error_names_environment_variable_or_flag(directory):
     path = write(directory, "")
     env = {"ROBUST_SERVER_LIMITS_MESSAGE_BYTES": "many"}
     one_line(run_cli("config", "check", "--config", path, env=env), "ROBUST_SERVER_LIMITS_MESSAGE_BYTES")
     one_line(run_cli("config", "show", "--config", path, "--set", "mqtt.lissten=[]"), "lissten")
 
 
-def test_a_secret_in_an_argument_is_refused_and_not_repeated(directory):
+def test_secret_in_argument_is_rejected_and_not_echoed(directory):
     path = write(directory, render(directory / "data"))
     for key in ("jwt.secret", "http_login.token", "ldap.bind_password"):
         said = one_line(run_cli("start", "--config", path, "--set", f"{key}=tr0ub4dor"), key, "file:PATH", "env:NAME")
         assert "tr0ub4dor" not in said
 
 
-def test_a_missing_file_is_named(directory):
+def test_missing_config_file_is_reported(directory):
     one_line(run_cli("start", "--config", directory / "nothing.toml"), "nothing.toml")
 
 
-def test_a_busy_port_is_one_line(directory):
+def test_port_in_use_is_reported(directory):
     with socket.create_server((HOST, 0)) as taken:
         port = taken.getsockname()[1]
         path = write(directory, render(directory / "data", {"nats": port}))
         one_line(run_cli("start", "--config", path), port, "nats")
 
 
-def test_a_data_folder_that_cannot_be_is_one_line(directory):
+def test_unusable_data_directory_is_reported(directory):
     (directory / "file").write_text("in the way")
     path = write(directory, render(directory / "file" / "data"))
     one_line(run_cli("start", "--config", path), directory / "file")
 
 
-def test_a_second_server_on_the_same_folder_is_one_line(directory):
+def test_locked_data_directory_is_reported(directory):
     server = Server(directory)
     try:
         path = write(directory, render(server.data))
         one_line(run_cli("start", "--config", path), server.data)
-        assert server.is_ready(), "the first one goes on"
+        assert server.is_ready(), "the first server keeps running"
     finally:
         server.close()
 
 
 @pytest.mark.parametrize("protocol", [*PROTOCOLS, "http"])
 @pytest.mark.parametrize("address", ["0.0.0.0:0", "[::]:0"])
-def test_a_listener_for_everybody_is_refused_with_the_key_that_allows_it(directory, protocol, address):
+def test_public_listener_error_names_key_that_allows_it(directory, protocol, address):
     text = render(directory / "data").replace(f'[{protocol}]\nlisten = ["127.0.0.1:0"]', f'[{protocol}]\nlisten = ["{address}"]')
     assert address in text
     said = one_line(run_cli("start", "--config", write(directory, text)), protocol)
-    assert re.search(r"\b\w+(\.\w+)+\b", said), "it names a key"
+    assert re.search(r"\b\w+(\.\w+)+\b", said), "the error names a key"
     assert "allow" in said or "insecure" in said, said
 
 
@@ -159,7 +159,7 @@ lazy_sync_interval = "5s"
 """
 
 
-def test_a_small_device_is_configured_with_small_segments_and_caches(directory):
+def test_small_segments_and_caches_can_be_configured(directory):
     server = Server(directory, more=EDGE)
     try:
         done = run_cli("config", "show", "--config", server.config)
@@ -172,7 +172,7 @@ def test_a_small_device_is_configured_with_small_segments_and_caches(directory):
         server.close()
 
 
-def test_sigterm_ends_it_cleanly_and_the_next_start_is_quick(directory):
+def test_sigterm_shuts_down_cleanly_and_allows_restart(directory):
     server = Server(directory)
     try:
         assert server.stop() == 0
@@ -183,7 +183,7 @@ def test_sigterm_ends_it_cleanly_and_the_next_start_is_quick(directory):
         server.close()
 
 
-def test_sigint_ends_it_cleanly(directory):
+def test_sigint_shuts_down_cleanly(directory):
     import signal
 
     server = Server(directory)
@@ -194,7 +194,7 @@ def test_sigint_ends_it_cleanly(directory):
         server.close()
 
 
-def test_http_tells_health_version_and_metrics(directory):
+def test_http_serves_health_version_and_metrics(directory):
     server = Server(directory)
     try:
         assert server.http("/health/live")[0] == 200
@@ -211,20 +211,20 @@ def test_http_tells_health_version_and_metrics(directory):
         names = {re.match(r"\w+", line)[0] for line in samples}
         described = {line.split()[2] for line in text.splitlines() if line.startswith("# TYPE ")}
         assert {re.sub("_(sum|count|bucket)$", "", name) for name in names} <= described | names
-        # A browser that was led here under another name sees none.
+        # A foreign Host header is rejected, which prevents DNS rebinding.
         assert server.http("/metrics", {"Host": "evil.example"})[0] == 401
         assert server.http("/nowhere")[0] == 404
     finally:
         server.close()
 
 
-def test_a_protocol_without_addresses_is_off(directory):
+def test_protocol_without_listeners_is_valid(directory):
     text = render(directory / "data").replace('[kafka]\nlisten = ["127.0.0.1:0"]', "[kafka]\nlisten = []")
     done = run_cli("config", "check", "--config", write(directory, text))
     assert done.returncode == 0, done.stderr
 
 
-def test_the_field_map_is_printed_for_people_and_for_programs():
+def test_field_map_prints_json_and_text():
     done = run_cli("field-map", "--json")
     assert done.returncode == 0, done.stderr
     rows = json.loads(done.stdout)

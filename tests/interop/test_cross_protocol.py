@@ -1,4 +1,4 @@
-"""One message, any protocol: all directions by the field map, requests, one copy, kill -9."""
+"""Cross-protocol delivery: the field map in all directions, request-reply, single-copy storage and crash recovery."""
 
 import os
 import threading
@@ -40,7 +40,7 @@ def full_message(token):
 
 
 @pytest.mark.parametrize(("source", "target"), DIRECTIONS, ids=[f"{s}-to-{t}" for s, t in DIRECTIONS])
-def test_each_part_of_a_message_arrives_by_the_field_map(ours, fields, token, source, target):
+def test_message_fields_follow_field_map(ours, fields, token, source, target):
     tokens = ["across", token, "temp"]
     sender, receiver = PROTOCOLS[source](ours, fields), PROTOCOLS[target](ours, fields)
     sent = {
@@ -61,14 +61,14 @@ def test_each_part_of_a_message_arrives_by_the_field_map(ours, fields, token, so
     if "timestamp" in sent and shows("timestamp"):
         assert got["timestamp"] == sent["timestamp"], got
     elif target == "kafka":
-        assert abs(got["timestamp"] / 1_000 - time.time()) < 60, "the time of its arrival"
-    # AMQP's is the name of a queue, which is no subject that Kafka could show.
+        assert abs(got["timestamp"] / 1_000 - time.time()) < 60, "the default timestamp is the arrival time"
+    # An AMQP reply-to is a queue name, so there is no subject to show to Kafka.
     if "replyto" in sent and shows("replyto") and (source, target) != ("amqp", "kafka"):
         assert got["replyto"], got
         if target == "kafka":
             assert got["replyto"] == sent["replyto"], got
     if target == "kafka" and "key" not in sent:
-        assert got["key"] == ".".join(tokens).encode(), "without a key the subject is shown"
+        assert got["key"] == ".".join(tokens).encode(), "the default key is the subject"
 
 
 def as_text(value):
@@ -76,7 +76,7 @@ def as_text(value):
 
 
 @pytest.mark.parametrize(("source", "target"), DIRECTIONS, ids=[f"{s}-to-{t}" for s, t in DIRECTIONS])
-def test_a_bare_message_arrives_without_inventions(ours, fields, token, source, target):
+def test_empty_message_gains_no_fields(ours, fields, token, source, target):
     tokens = ["bare", token]
     sender, receiver = PROTOCOLS[source](ours, fields), PROTOCOLS[target](ours, fields)
     receive = receiver.listen(tokens)
@@ -87,7 +87,7 @@ def test_a_bare_message_arrives_without_inventions(ours, fields, token, source, 
         assert field not in got, (field, got)
 
 
-def test_what_cannot_be_expressed_is_dropped_and_the_rest_kept(ours, fields, token):
+def test_unrepresentable_headers_are_dropped_individually(ours, fields, token):
     tokens = ["drop", token]
     kafka = Kafka(ours, fields)
     kafka.listen(tokens)
@@ -105,7 +105,7 @@ def test_what_cannot_be_expressed_is_dropped_and_the_rest_kept(ours, fields, tok
         assert producer.flush(TIMEOUT) == 0
         got = mqtt.next()
         pairs = [pair for pair in got.properties.UserProperty if pair[0] in ("a", "bad", "null", "line")]
-        assert got.payload == b"", "null reads as empty"
+        assert got.payload == b"", "a null payload is delivered as empty"
         assert pairs == [("a", "1"), ("a", "2"), ("line", "x\r\ny")]
         _, _, _, block, payload = nats.message()
         assert payload == b""
@@ -113,11 +113,11 @@ def test_what_cannot_be_expressed_is_dropped_and_the_rest_kept(ours, fields, tok
         assert [line.replace(b" ", b"") for line in lines] == [b"a:1", b"a:2"]
         _, props, body = consumer.next()
         assert body == b""
-        assert props.headers["a"] in ("2", b"2"), "of a repeated name the last one"
+        assert props.headers["a"] in ("2", b"2"), "the last value of a repeated header wins"
         connection.close()
 
 
-def test_a_nats_request_is_answered_by_an_mqtt_5_client(ours, token):
+def test_nats_request_gets_mqtt_5_reply(ours, token):
     with Client(ours.address("mqtt")) as service:
         service.subscribe(f"svc/{token}", 1)
 
@@ -145,7 +145,7 @@ def test_a_nats_request_is_answered_by_an_mqtt_5_client(ours, token):
 
 
 @pytest.mark.parametrize("correlation", [b"c1", bytes(range(256)), None], ids=["text", "binary", "none"])
-def test_an_mqtt_5_request_is_answered_by_a_nats_client(ours, token, correlation):
+def test_mqtt_5_request_gets_nats_reply(ours, token, correlation):
     with Client(ours.address("mqtt")) as client, RawClient(ours.address("nats")) as service:
         service.send(f"SUB svc.{token} 1\r\n").ping()
         client.subscribe(f"answers/{token}", 1)
@@ -158,10 +158,10 @@ def test_an_mqtt_5_request_is_answered_by_a_nats_client(ours, token, correlation
         service.send(b"PUB " + reply + b" 6\r\nanswer\r\n").ping()
         got = client.next()
         assert (got.topic, got.payload) == (f"answers/{token}", b"answer")
-        assert getattr(got.properties, "CorrelationData", None) == correlation, "restored bit by bit"
+        assert getattr(got.properties, "CorrelationData", None) == correlation, "the correlation data is restored exactly"
 
 
-def test_an_amqp_rpc_client_is_answered_by_nats_and_mqtt(ours, token):
+def test_amqp_request_gets_nats_and_mqtt_replies(ours, token):
     connection = connect(ours.address("amqp"))
     channel = connection.channel()
     replies = channel.queue_declare("", exclusive=True).method.queue
@@ -186,7 +186,7 @@ def test_an_amqp_rpc_client_is_answered_by_nats_and_mqtt(ours, token):
     connection.close()
 
 
-def test_a_nats_request_is_answered_by_an_amqp_worker(ours, token):
+def test_nats_request_gets_amqp_reply(ours, token):
     connection = connect(ours.address("amqp"))
     channel = connection.channel()
     queue = channel.queue_declare("", exclusive=True).method.queue
@@ -201,8 +201,8 @@ def test_a_nats_request_is_answered_by_an_amqp_worker(ours, token):
     connection.close()
 
 
-def test_subjects_that_need_escaping_have_one_form_in_each_protocol(ours, token):
-    """A dot inside an MQTT level is no separator, and a slash inside a NATS token neither."""
+def test_escaped_subjects_round_trip(ours, token):
+    """A dot inside an MQTT level is not a separator, and neither is a slash inside a NATS token."""
     with Client(ours.address("mqtt")) as mqtt, RawClient(ours.address("nats")) as nats:
         nats.send(f"SUB {token}.> 1\r\n").ping()
         other = RawClient(ours.address("nats"))
@@ -211,13 +211,13 @@ def test_subjects_that_need_escaping_have_one_form_in_each_protocol(ours, token)
         subject = nats.message()[0].decode()
         assert len(subject.split(".")) == 3 and subject != f"{token}.a.b.c"
         other.send(f"PUB {subject} 1\r\n2\r\n").ping()
-        assert [mqtt.next().topic for _ in range(2)] == [f"{token}/a.b/c"] * 2, "there and back"
+        assert [mqtt.next().topic for _ in range(2)] == [f"{token}/a.b/c"] * 2, "the topic survives the round trip"
         other.send(f"PUB {token}.a.b.c 1\r\n3\r\n").ping()
         assert mqtt.next().topic == f"{token}/a/b/c"
         other.close()
 
 
-def test_private_subjects_do_not_cross(ours, token):
+def test_private_subjects_do_not_cross_protocols(ours, token):
     with Client(ours.address("mqtt")) as mqtt, RawClient(ours.address("nats")) as nats:
         nats.send(f"SUB $x{token}.a 1\r\nSUB > 2\r\nSUB {token} 3\r\n").ping()
         mqtt.publish(f"$x{token}/a", b"private", 0)
@@ -227,7 +227,7 @@ def test_private_subjects_do_not_cross(ours, token):
         nats.ping()
 
 
-def test_thousand_messages_for_many_readers_are_stored_once(own_server, token):
+def test_messages_with_many_consumers_are_stored_once(own_server, token):
     address = own_server.address
     connection = connect(address("amqp"))
     channel = connection.channel()
@@ -243,7 +243,7 @@ def test_thousand_messages_for_many_readers_are_stored_once(own_server, token):
         wire.create_topic(kafka, topic)
     before = own_server.data_bytes()
     bodies = [os.urandom(10_000) for _ in range(1_000)]
-    # Many in flight: a commit takes whole blocks of the disk, so one message per commit takes more.
+    # Keep many publishes in flight. Commits are padded to disk blocks, so one commit per message uses more space.
     publisher = Client(address("mqtt"))
     publisher.paho.max_inflight_messages_set(100)
     with publisher:
@@ -284,7 +284,7 @@ def publish_until_killed(publish, acknowledged, kill_at, killed):
         try:
             publish(b"%d" % number)
         except Exception:
-            # The server was killed under it: what is not acknowledged does not count.
+            # The server was killed. Only acknowledged messages count.
             return
         acknowledged.append(number)
         if len(acknowledged) == kill_at:
@@ -320,7 +320,7 @@ def amqp_publisher(server, topic):
 
 
 @pytest.mark.parametrize("publisher", [mqtt_publisher, kafka_publisher, amqp_publisher])
-def test_nothing_acknowledged_is_lost_when_the_server_is_killed_at_work(own_server, token, publisher):
+def test_acknowledged_messages_survive_kill_9_under_load(own_server, token, publisher):
     topic = f"kill.{token}"
     with wire.RawClient(own_server.address("kafka")) as kafka:
         wire.create_topic(kafka, topic)
@@ -328,20 +328,20 @@ def test_nothing_acknowledged_is_lost_when_the_server_is_killed_at_work(own_serv
     acknowledged, killed = [], threading.Event()
     thread = threading.Thread(target=publish_until_killed, args=(publish, acknowledged, 200, killed))
     thread.start()
-    assert killed.wait(60), "200 acknowledgements"
+    assert killed.wait(60), "expected 200 acknowledgements"
     own_server.kill()
     thread.join(30)
     close()
     own_server.start()
     values = [int(value) for value in read_topic(own_server.address("kafka"), topic, len(acknowledged))]
-    assert values[: len(acknowledged)] == acknowledged, "all of them, once, in their order"
+    assert values[: len(acknowledged)] == acknowledged, "all messages are present once and in order"
     with wire.RawClient(own_server.address("kafka")) as kafka:
         appended = wire.produce(kafka, topic, wire.batch([(None, b"after", [])]))
         assert appended.error_code == 0
-        assert appended.base_offset >= len(acknowledged), "an offset is not given twice"
+        assert appended.base_offset >= len(acknowledged), "offsets are never reused"
 
 
-def test_a_late_kafka_consumer_reads_what_mqtt_published_before_the_topic_had_a_name(own_server, token):
+def test_kafka_consumer_reads_mqtt_messages_published_before_topic_creation(own_server, token):
     with Client(own_server.address("mqtt")) as client:
         for number in range(5):
             client.publish(f"late/{token}", b"%d" % number, 1)
@@ -352,7 +352,7 @@ def test_a_late_kafka_consumer_reads_what_mqtt_published_before_the_topic_had_a_
     assert len(read_topic(own_server.address("kafka"), f"late.{token}", 6)) == 6
 
 
-def test_a_kafka_producer_joins_a_busy_subject_and_nothing_is_hidden(ours, token):
+def test_kafka_produce_to_busy_subject_hides_no_messages(ours, token):
     device = Client(ours.address("mqtt"))
     device.paho.max_inflight_messages_set(500)
     with device as client, wire.RawClient(ours.address("kafka")) as kafka:
@@ -363,13 +363,13 @@ def test_a_kafka_producer_joins_a_busy_subject_and_nothing_is_hidden(ours, token
             bodies = [b"%d" % number for number in range(1, 300)]
             sent = [client.paho.publish(topic.replace(".", "/"), body, 1) for body in bodies]
             assert wire.produce(kafka, topic, wire.batch([(None, b"from Kafka", [])])).error_code == 0
-            wait_until(lambda sent=sent: all(info.is_published() for info in sent), "all acknowledged")
+            wait_until(lambda sent=sent: all(info.is_published() for info in sent), "all publishes are acknowledged")
             values = read_topic(ours.address("kafka"), topic, len(bodies) + 2)
             values.remove(b"from Kafka")
             assert values == [b"0", *bodies]
 
 
-def test_a_declared_stream_captures_what_core_nats_publishes(workers, tmp_path, token):
+def test_configured_stream_captures_core_nats_publishes(workers, tmp_path, token):
     from harness.server import Server
 
     more = f'\n[[stream]]\nname = "orders"\nfilters = ["orders/{token}/#"]\npartitions = 1\n'

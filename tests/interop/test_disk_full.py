@@ -1,4 +1,7 @@
-"""A full disk: a data folder of 64 MiB. Who is refused, how, who waits, and that it ends by itself."""
+"""Resource exhaustion: a full 64 MiB disk, a read-only data directory and a small memory budget.
+
+Each protocol must reject or block publishes in its own way, and the server must recover without a restart.
+"""
 
 import contextlib
 import os
@@ -33,17 +36,17 @@ BODY = b"x" * 100_000
 
 @pytest.fixture
 def small(tmp_path):
-    """A server on a disk of its own."""
+    """A server on its own 64 MiB tmpfs."""
     mounted = subprocess.run(
         ["mount", "-t", "tmpfs", "-o", "size=64m", "tmpfs", str(tmp_path)], capture_output=True, check=False
     )
     if mounted.returncode:
-        pytest.skip("mounting a small disk needs rights that we do not have")
+        pytest.skip("no permission to mount a tmpfs")
     server = None
     try:
         server = Server(tmp_path, 2, SMALL)
         yield server
-        assert server.process.poll() is None, f"the server died\n{server.log()[-6000:]}"
+        assert server.process.poll() is None, f"the server exited\n{server.log()[-6000:]}"
     finally:
         if server is not None:
             server.close()
@@ -51,7 +54,7 @@ def small(tmp_path):
 
 
 class Filler(threading.Thread):
-    """Publishes until it is told to stop, so that what is freed is taken again."""
+    """Publishes until it is stopped, so that freed space fills up again."""
 
     def __init__(self, address, topic):
         super().__init__(daemon=True)
@@ -91,7 +94,7 @@ def metric(server, name):
 
 
 def ends(server, kind, relieve):
-    """Waits for an alarm, does what ends it, and waits for that; the metrics and robust-ctl tell the same."""
+    """Waits for an alarm, calls `relieve`, and waits for the alarm to clear. Checks the metrics and robust-ctl."""
 
     def alarm():
         (found,) = [one for one in Ctl(server.directory, server).json("alarms") if one["kind"] == kind]
@@ -102,16 +105,16 @@ def ends(server, kind, relieve):
     raised = alarm()
     assert raised["cleared_ms"] is None
     relieve()
-    wait_until(lambda: metric(server, shown) == 0, "it is cleared after some calm looks", 20)
+    wait_until(lambda: metric(server, shown) == 0, "the alarm is cleared", 20)
     cleared = alarm()
     assert cleared["cleared_ms"] > raised["raised_ms"]
-    assert cleared | {"cleared_ms": None} == raised, "the same one, now history"
+    assert cleared | {"cleared_ms": None} == raised, "the same alarm remains in the history"
 
 
-def test_little_room_on_the_disk_is_alarming_until_less_is_asked_for(small):
+def test_disk_space_alarm_clears_when_threshold_is_lowered(small):
     assert metric(small, 'robust_alarm{alarm="disk_space"}') == 0
     with (small.directory / "other").open("wb") as other:
-        # Less than a tenth of the disk is left.
+        # Leave less than a tenth of the disk free.
         os.posix_fallocate(other.fileno(), 0, shutil.disk_usage(small.directory).free - (4 << 20))
 
     def ask_for_less():
@@ -122,7 +125,7 @@ def test_little_room_on_the_disk_is_alarming_until_less_is_asked_for(small):
     ends(small, "disk_space", ask_for_less)
 
 
-def test_each_protocol_is_refused_in_its_own_words_and_goes_on_when_there_is_room(small):
+def test_full_disk_rejects_each_protocol_and_recovers(small):
     admin, address = topic(small, "big.topic")
     holder = Client(small.address("mqtt"), V5, "holder", expiry=3600).connect()
     holder.subscribe("held/#", 1)
@@ -141,14 +144,14 @@ def test_each_protocol_is_refused_in_its_own_words_and_goes_on_when_there_is_roo
 
     filler = Filler(small.address("mqtt"), "big/topic")
     wait_until(lambda: is_full(small), "the disk is full", 60)
-    wait_until(lambda: filler.refused == {0x97}, "MQTT 5 says quota exceeded", 20)
+    wait_until(lambda: filler.refused == {0x97}, "MQTT 5 reports Quota exceeded", 20)
 
-    # What was stored is read, and what was promised to nobody goes on.
+    # Stored messages remain readable, and non-persistent messages are still delivered.
     with Client(small.address("mqtt")) as live:
         live.subscribe("live", 0)
         live.publish("live", b"still", 0)
         assert live.next().payload == b"still"
-    # So can whoever looks for the reason, though the audit log takes nothing.
+    # Tracing still works, although its audit event cannot be written.
     assert small.http("/api/v1/trace?client=nobody&seconds=1")[0] == 200
     consumer = confluent_kafka.Consumer(
         {"bootstrap.servers": address, "group.id": "g", "auto.offset.reset": "earliest", "enable.auto.commit": False}
@@ -159,12 +162,12 @@ def test_each_protocol_is_refused_in_its_own_words_and_goes_on_when_there_is_roo
     consumer.close()
 
     def still(refused, what):
-        """Space that the engine finds once more is filled again before the next try."""
+        """Retries until `is_rejected` is true, because the engine may reclaim space between attempts."""
         for _ in range(20):
             wait_until(lambda: is_full(small), "the disk is full again", 30)
             if refused():
                 return
-        raise AssertionError(f"{what} was not refused")
+        raise AssertionError(f"{what} was not rejected")
 
     def kafka_refuses():
         outcome = []
@@ -185,20 +188,20 @@ def test_each_protocol_is_refused_in_its_own_words_and_goes_on_when_there_is_roo
     still(kafka_refuses, "a Kafka batch")
     still(amqp_refuses, "a persistent AMQP message")
     wait_until(lambda: connection.process_data_events(0) or True in blocked, "connection.blocked", 10)
-    # Acknowledging goes on, of what was there before.
+    # Earlier messages can still be acknowledged.
     method, _, body = channel.basic_get("q")
     assert body == b"early"
     channel.basic_ack(method.delivery_tag)
     with RawClient(small.address("nats")) as nats:
         nats.send(b"SUB inbox 1\r\n").ping()
         nats.send(b"PUB big.topic inbox 2\r\nhi\r\n")
-        assert b"503" in nats.message()[3], "nobody took the request"
+        assert b"503" in nats.message()[3], "a rejected request gets No Responders"
 
-    # The operator makes room.
+    # The operator frees space.
     filler.stop()
     where = confluent_kafka.TopicPartition("big.topic", 0, confluent_kafka.OFFSET_END)
     admin.delete_records([where])[where].result(TIMEOUT)
-    wait_until(small.is_ready, "it goes on by itself", 60)
+    wait_until(small.is_ready, "the server recovers", 60)
     with Client(small.address("mqtt")) as late:
         assert not late.publish("held/x", b"late", 1).is_failure
     while (got := holder.next()).payload != b"late":
@@ -212,7 +215,7 @@ def test_each_protocol_is_refused_in_its_own_words_and_goes_on_when_there_is_roo
     assert log.count("publishing is refused: no space is left") == log.count("publishing goes on")
 
 
-def test_an_older_mqtt_client_waits_and_its_acknowledgements_are_heard(small):
+def test_full_disk_blocks_mqtt_311_publisher_until_space_is_freed(small):
     admin, _ = topic(small, "big.topic")
     old = Client(small.address("mqtt"), V311, "old", clean=False).connect()
     old.subscribe("own/#", 1)
@@ -221,41 +224,41 @@ def test_an_older_mqtt_client_waits_and_its_acknowledgements_are_heard(small):
     for _ in range(50):
         wait_until(lambda: is_full(small), "the disk is full again", 30)
         info = old.paho.publish("own/x", b"waits", 1)
-        let_time_pass(0.2, "an answer would have come")
+        let_time_pass(0.2, "time for an acknowledgement to arrive")
         if info.mid not in old.published:
             break
-    assert info.mid not in old.published, "no lie"
+    assert info.mid not in old.published, "the unstored message is not acknowledged"
     assert metric(small, "robust_broker_parked") >= 1
-    assert old.ended.empty(), "and no end"
+    assert old.ended.empty(), "the client stays connected"
     filler.stop()
     where = confluent_kafka.TopicPartition("big.topic", 0, confluent_kafka.OFFSET_END)
     admin.delete_records([where])[where].result(TIMEOUT)
-    wait_until(lambda: info.mid in old.published, "it is stored and acknowledged", 60)
-    wait_until(lambda: b"waits" in [old.next().payload], "and delivered", 10)
+    wait_until(lambda: info.mid in old.published, "the message is stored and acknowledged", 60)
+    wait_until(lambda: b"waits" in [old.next().payload], "the message is delivered", 10)
     assert metric(small, "robust_broker_parked") == 0
     old.disconnect()
 
 
 @pytest.fixture
 def frozen(tmp_path):
-    """A server, and what makes its data folder read-only and writable again."""
+    """A server, and a function that makes its data directory read-only or writable."""
     server = Server(tmp_path, 2)
 
     def freeze(on):
         flag = "+i" if on else "-i"
         changed = subprocess.run(["chattr", "-R", flag, server.data], capture_output=True, check=False)
         if changed.returncode:
-            pytest.skip("protecting files needs rights, or a file system, that we do not have")
+            pytest.skip("chattr +i is not permitted or not supported by the file system")
 
     try:
         yield server, freeze
-        assert server.process.poll() is None, f"the server died\n{server.log()[-6000:]}"
+        assert server.process.poll() is None, f"the server exited\n{server.log()[-6000:]}"
     finally:
         subprocess.run(["chattr", "-R", "-i", server.data], capture_output=True, check=False)
         server.close()
 
 
-def test_a_folder_that_turns_read_only_is_read_on_and_written_again_when_it_may_be(frozen):
+def test_read_only_data_directory_serves_reads_and_recovers(frozen):
     server, freeze = frozen
     _, address = topic(server, "some.topic")
     connection = connect(server.address("amqp"))
@@ -270,8 +273,8 @@ def test_a_folder_that_turns_read_only_is_read_on_and_written_again_when_it_may_
     assert holder.next().payload == b"early"
 
     freeze(True)
-    wait_until(lambda: holder.publish("some/topic", b"no", 1).value == 0x97, "MQTT 5 says quota exceeded", 20)
-    wait_until(lambda: is_full(server), "it is not ready", 20)
+    wait_until(lambda: holder.publish("some/topic", b"no", 1).value == 0x97, "MQTT 5 reports Quota exceeded", 20)
+    wait_until(lambda: is_full(server), "the server reports that it is not ready", 20)
     outcome = []
     producer = confluent_kafka.Producer(
         {"bootstrap.servers": address, "acks": "all", "message.send.max.retries": 0, "delivery.timeout.ms": 5000}
@@ -284,9 +287,9 @@ def test_a_folder_that_turns_read_only_is_read_on_and_written_again_when_it_may_
     with RawClient(server.address("nats")) as nats:
         nats.send(b"SUB inbox 1\r\n").ping()
         nats.send(b"PUB some.topic inbox 2\r\nno\r\n")
-        assert b"503" in nats.message()[3], "nobody took the request"
+        assert b"503" in nats.message()[3], "a rejected request gets No Responders"
 
-    # What was stored is read, what was promised to nobody goes on, and nobody is cut off.
+    # Stored messages remain readable, non-persistent messages are delivered, and clients stay connected.
     consumer = confluent_kafka.Consumer(
         {"bootstrap.servers": address, "group.id": "g", "enable.auto.commit": False}
     )
@@ -307,7 +310,7 @@ def test_a_folder_that_turns_read_only_is_read_on_and_written_again_when_it_may_
     assert "look at its mount, its permissions" in server.log()
 
     freeze(False)
-    wait_until(server.is_ready, "it goes on by itself", 20)
+    wait_until(server.is_ready, "the server recovers", 20)
     assert "the data folder takes writes again" in server.log()
     assert not holder.publish("some/topic", b"late", 1).is_failure
     assert holder.next().payload == b"late"
@@ -318,14 +321,14 @@ def test_a_folder_that_turns_read_only_is_read_on_and_written_again_when_it_may_
 
 @pytest.fixture
 def scarce(tmp_path):
-    """A server that may use little memory."""
+    """A server with a small memory budget."""
     server = Server(tmp_path, 2, '\n[memory]\nbudget = "48MiB"\n')
     yield server
-    assert server.process.poll() is None, f"the server died\n{server.log()[-6000:]}"
+    assert server.process.poll() is None, f"the server exited\n{server.log()[-6000:]}"
     server.close()
 
 
-def test_messages_that_live_in_memory_stay_within_the_budget(scarce):
+def test_transient_messages_stay_within_memory_budget(scarce):
     before = scarce.rss_bytes()
     connection = connect(scarce.address("amqp"))
     channel = connection.channel()
@@ -341,20 +344,20 @@ def test_messages_that_live_in_memory_stay_within_the_budget(scarce):
     assert grown < 96 << 20, f"{grown} bytes"
     budget = metric(scarce, "robust_memory_budget_bytes")
     assert budget == 48 << 20
-    # What lasts is still taken, and others are let in.
+    # New connections and persistent messages are still accepted.
     with Client(scarce.address("mqtt")) as other:
         assert not other.publish("a/b", b"lasts", 1).is_failure
     for _ in range(taken):
         method, _, body = channel.basic_get("q", auto_ack=True)
         assert body == BODY
-    wait_until(lambda: metric(scarce, "robust_memory_level") == 0, "memory is free", 10)
+    wait_until(lambda: metric(scarce, "robust_memory_level") == 0, "the memory level is normal", 10)
     channel.basic_publish("", "q", BODY)
     connection.close()
 
 
-def test_memory_that_is_used_up_is_alarming_until_it_is_free(tmp_path):
+def test_memory_alarm_clears_when_memory_is_freed(tmp_path):
     server = Server(tmp_path, more='\n[memory]\nbudget = "1MiB"\n')
     with contextlib.closing(server), mqtt.RawClient(server.address("mqtt")).connect() as sender:
-        # The server keeps what it has of a message while the last byte is missing.
+        # The server buffers the message while its last byte is missing.
         sender.send(mqtt.publish_packet("a", BODY * 10)[:-1])
         ends(server, "memory", sender.close)

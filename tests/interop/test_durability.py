@@ -1,4 +1,4 @@
-"""When a stream acknowledges, and what a kill leaves of it."""
+"""Durability modes: when a stream acknowledges a write, and which records survive kill -9."""
 
 import confluent_kafka
 import pytest
@@ -29,7 +29,7 @@ def publish(server, mode, *bodies):
 
 
 def shown(server, topic, upto):
-    """The offsets and values of a topic, to the last one."""
+    """Reads a topic up to the value `upto` and returns {offset: value}."""
     address, port = server.address("kafka")
     consumer = confluent_kafka.Consumer({"bootstrap.servers": f"{address}:{port}", "group.id": "g"})
     partition = TopicPartition(topic, 0, OFFSET_BEGINNING)
@@ -37,7 +37,7 @@ def shown(server, topic, upto):
     found = {}
     while upto not in found.values():
         message = consumer.poll(TIMEOUT)
-        assert message is not None, f"{found} and no {upto}"
+        assert message is not None, f"timed out waiting for {upto}; read {found}"
         assert message.error() is None, message.error()
         found[message.offset()] = message.value()
     consumer.close()
@@ -49,20 +49,20 @@ def syncs(server):
     return next(float(line.split()[-1]) for line in lines if line.startswith("robust_storage_syncs_total "))
 
 
-def test_only_what_a_stream_promises_is_waited_for(server):
+def test_only_durable_streams_wait_for_fsync(server):
     for mode in MODES:
-        publish(server, mode, b"warm")  # Leases of offsets are synced once.
+        publish(server, mode, b"warm")  # The first write syncs an offset lease.
     before = syncs(server)
     publish(server, "durable", *(b"%d" % n for n in range(200)))
     durable = syncs(server) - before
-    assert durable >= 200, "each of them waited for its own sync"
+    assert durable >= 200, "each durable publish waits for its own fsync"
     for mode in ("async", "memory"):
         before = syncs(server)
         publish(server, mode, *(b"%d" % n for n in range(200)))
-        assert syncs(server) - before < 100, f"{mode} waits for no sync"
+        assert syncs(server) - before < 100, f"{mode} publishes do not wait for fsync"
 
 
-def test_a_kill_takes_what_was_promised_to_memory_and_no_offset_is_given_twice(server):
+def test_kill_9_loses_only_memory_records_and_reuses_no_offsets(server):
     for mode in MODES:
         publish(server, mode, b"one", b"two")
     before = {mode: shown(server, mode, b"two") for mode in MODES}
@@ -72,11 +72,11 @@ def test_a_kill_takes_what_was_promised_to_memory_and_no_offset_is_given_twice(s
         after = shown(server, mode, b"three")
         kept = {} if mode == "memory" else before[mode]
         assert {offset: value for offset, value in after.items() if value != b"three"} == kept, mode
-        assert max(after) > max(before[mode]), f"offsets of {mode} go on"
+        assert max(after) > max(before[mode]), f"offsets of {mode} keep increasing"
 
 
 @pytest.mark.parametrize("mode", ["async", "memory"])
-def test_a_java_consumer_goes_on_after_a_kill_and_a_restart_of_its_own(server, mode):
+def test_java_consumer_resumes_after_server_and_consumer_restart(server, mode):
     def consumed(*bodies):
         publish(server, mode, *bodies)
         address, port = server.address("kafka")
@@ -91,10 +91,10 @@ def test_a_java_consumer_goes_on_after_a_kill_and_a_restart_of_its_own(server, m
     assert consumed(b"one") == ["one"]
     server.kill_and_restart()
     assert consumed(b"two", b"three") == ["two", "three"]
-    assert consumed(b"four") == ["four"], "it was told an epoch with the offset that it committed"
+    assert consumed(b"four") == ["four"], "the consumer resumes from an offset that was committed with a leader epoch"
 
 
-def test_a_durability_cannot_be_changed(server):
+def test_stream_durability_cannot_be_changed(server):
     path = server.data.parent / "other.toml"
     path.write_text(server.config.read_text().replace('durability = "async"', 'durability = "durable"'))
     server.kill()

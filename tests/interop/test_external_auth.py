@@ -1,4 +1,4 @@
-"""Users whom another place knows: a password file, signed tokens, a service, a directory."""
+"""External authentication: password files, client certificates, JWTs, an HTTP service and LDAP."""
 
 import asyncio
 import base64
@@ -63,7 +63,7 @@ def mosquitto_line(name, password, rounds=101):
     return f"{name}:$7${rounds}${salt}${made}\n"
 
 
-def test_a_password_file_is_read_again_when_it_changes(tmp_path):
+def test_password_file_is_reloaded_when_changed(tmp_path):
     file = tmp_path / "passwords"
     file.write_text(mosquitto_line("ada", "tr0ub4dor"))
     with running(tmp_path, f'[password_file]\npath = "{file}"\n') as server:
@@ -71,11 +71,11 @@ def test_a_password_file_is_read_again_when_it_changes(tmp_path):
         refused(server, "ada", "wrong")
         refused(server, "bob", "tr0ub4dor")
         file.write_text(mosquitto_line("ada", "tr0ub4dor") + mosquitto_line("bob", "tr0ub4dor"))
-        time.sleep(1.1)  # The file is looked at once in a second.
+        time.sleep(1.1)  # The server checks the file at most once per second.
         client(server, "bob", "tr0ub4dor").disconnect()
 
 
-def test_a_user_of_the_file_makes_an_administrator_where_none_is_left(tmp_path):
+def test_password_file_user_can_create_administrator(tmp_path):
     init_admin(tmp_path)
     file = tmp_path / "passwords"
     file.write_text(mosquitto_line("rescue", "tr0ub4dor"))
@@ -87,8 +87,8 @@ def test_a_user_of_the_file_makes_an_administrator_where_none_is_left(tmp_path):
         assert Api(server, "chief", "sesame").get("users")["items"]
 
 
-def test_a_token_made_here_leaves_the_password_where_it_is(tmp_path):
-    """Ada has a record here for her roles, and her password elsewhere."""
+def test_api_token_does_not_replace_external_password(tmp_path):
+    """The user has a local record for roles, and a password in an external file."""
     file = tmp_path / "passwords"
     file.write_text(mosquitto_line("ada", "tr0ub4dor"))
     password = init_admin(tmp_path)
@@ -105,7 +105,10 @@ def test_a_token_made_here_leaves_the_password_where_it_is(tmp_path):
 
 @contextlib.contextmanager
 def certifying(directory, name):
-    """A server of which certificates name user, by this name, and tenant; `device` is such a certificate."""
+    """Runs a server that takes the tenant and the user (from the field `name`) from client certificates.
+
+    The server's `device` attribute is such a certificate.
+    """
     authority = CertificateAuthority(directory / "certificates")
     own, own_key = authority.sign("server", "localhost", "DNS:localhost", "IP:127.0.0.1")
     password = init_admin(directory)
@@ -129,20 +132,20 @@ def certified(tmp_path_factory):
 
 
 def who(server, protocol):
-    """The tenant and the user of the one connection of a protocol."""
-    wait_until(lambda: server.admin.get(f"connections?protocol={protocol}")["items"], "it is there")
+    """Returns the tenant and user of the only connection of a protocol."""
+    wait_until(lambda: server.admin.get(f"connections?protocol={protocol}")["items"], "the connection is listed")
     [found] = server.admin.get(f"connections?protocol={protocol}")["items"]
     return found["tenant"], found["user"]
 
 
 def device(server):
-    """An MQTT client that shows its certificate and says nothing else."""
+    """Connects an MQTT client that authenticates only with its certificate."""
     made = mqtt.Client(server.tls_address("mqtt"))
     made.paho.tls_set_context(server.authority.context(*server.device))
     return made.connect()
 
 
-def test_a_certificate_says_who_it_is_of(certified):
+def test_certificate_authenticates_over_mqtt(certified):
     address = certified.tls_address("mqtt")
     with pytest.raises(subprocess.CalledProcessError):
         mqtt.mosquitto_pub(address, "a", "hello", qos=1, more=["--cafile", str(certified.authority.ca)])
@@ -150,12 +153,12 @@ def test_a_certificate_says_who_it_is_of(certified):
         assert who(certified, "mqtt") == ("acme", "device-7")
 
 
-def test_the_common_name_of_a_certificate_may_be_the_user(tmp_path):
+def test_certificate_common_name_can_be_user(tmp_path):
     with certifying(tmp_path, "common_name") as server, device(server):
         assert who(server, "mqtt") == ("acme", "a pump")
 
 
-def test_a_certificate_logs_in_over_amqp(certified):
+def test_certificate_authenticates_over_amqp(certified):
     options = pika.SSLOptions(certified.authority.context(*certified.device), "localhost")
     parameters = pika.ConnectionParameters(
         *certified.tls_address("amqp"),
@@ -165,14 +168,14 @@ def test_a_certificate_logs_in_over_amqp(certified):
     )
     connection = pika.BlockingConnection(parameters)
     assert who(certified, "amqp") == ("acme", "device-7")
-    assert certified.admin.get("connections?match=pump")["items"], "it has a name"
+    assert certified.admin.get("connections?match=pump")["items"], "the connection is found by its name"
     connection.close()
     parameters.ssl_options = pika.SSLOptions(certified.authority.context(), "localhost")
     with pytest.raises(pika.exceptions.ProbableAuthenticationError):
         pika.BlockingConnection(parameters)
 
 
-def test_a_certificate_logs_in_over_nats(certified):
+def test_certificate_authenticates_over_nats(certified):
     async def come(*certificate):
         address = "tls://%s:%d" % certified.tls_address("nats")
         context = certified.authority.context(*certificate)
@@ -189,7 +192,7 @@ def test_a_certificate_logs_in_over_nats(certified):
 
 
 class Service(BaseHTTPRequestHandler):
-    """What a test's own service answers, by path; `/hang` answers when the test is over."""
+    """An HTTP backend that records its requests. `/hang` blocks until the test ends."""
 
     def answer(self):
         length = int(self.headers.get("content-length") or 0)
@@ -228,7 +231,7 @@ def service(answers, certificate=None):
         server.shutdown()
 
 
-def test_a_service_says_who_may_come_in(tmp_path):
+def test_http_backend_decides_authentication(tmp_path):
     def answers(asked):
         if asked["user"] == "stranger":
             return {"result": "ignore"}
@@ -245,16 +248,16 @@ def test_a_service_says_who_may_come_in(tmp_path):
         assert asked["user"] == "ada" and asked["address"].startswith("127.0.0.1:")
 
 
-# All who show tokens wait for the same keys.
+# All JWT logins wait for a single JWKS request.
 @pytest.mark.parametrize("key, asked", [("[http_login]\nurl", 10), ("[jwt]\nkeys", 1)], ids=["http_login", "jwt"])
-def test_a_service_that_hangs_holds_up_nobody_else(tmp_path, key, asked):
+def test_hanging_http_backend_does_not_block_other_logins(tmp_path, key, asked):
     file = tmp_path / "passwords"
     file.write_text(mosquitto_line("ada", "tr0ub4dor"))
     with service(lambda _: {}) as web, ThreadPoolExecutor(40) as others:
         more = f'[password_file]\npath = "{file}"\n{key} = "{web.url}/hang"\n'
         with running(tmp_path, more) as server:
             waiting = [others.submit(refused, server, f"u{n}", token(), UNAVAILABLE) for n in range(40)]
-            wait_until(lambda: len(web.asked) >= asked, "the service is asked")
+            wait_until(lambda: len(web.asked) >= asked, "the backend has received the requests")
             client(server, "ada", "tr0ub4dor").disconnect()
             assert not all(one.done() for one in waiting)
             for one in waiting:
@@ -294,16 +297,16 @@ def issuer(tmp_path_factory):
 
 
 @pytest.mark.parametrize("alg", KEYS)
-def test_a_signed_token_lets_its_bearer_in(issuer, alg):
+def test_jwt_is_validated(issuer, alg):
     client(issuer, "whoever", token(alg)).disconnect()
     client(issuer, "ada", token(alg)).disconnect()
     refused(issuer, "ada", token(alg, iss="other"))
     refused(issuer, "ada", token(alg, seconds=-60))
     refused(issuer, "ada", token(alg, kid="other"))
-    assert len(issuer.web.asked) <= 2, "keys are kept"
+    assert len(issuer.web.asked) <= 2, "the JWKS is cached"
 
 
-def test_a_signed_token_makes_nothing_that_lasts_longer(issuer):
+def test_jwt_user_cannot_create_longer_lived_credentials(issuer):
     assert issuer.admin.ask("PUT", "users/cora", {"roles": ["anonymous"]})[0] == 200
     cora = Api(issuer, "cora", token(sub="cora"))
     assert cora.get("whoami")["user"] == "cora"
@@ -313,13 +316,13 @@ def test_a_signed_token_makes_nothing_that_lasts_longer(issuer):
 
 @pytest.fixture(scope="module")
 def authority(tmp_path_factory):
-    """One that the system does not know; `own` is a certificate for this machine."""
+    """A CA that the system does not trust. Its `localhost` attribute is a certificate for this machine."""
     authority = CertificateAuthority(tmp_path_factory.mktemp("authority"))
     authority.own = authority.sign("own", "localhost", "DNS:localhost", "IP:127.0.0.1")
     return authority
 
 
-def test_keys_come_from_an_address_with_an_authority_of_its_own(authority, tmp_path):
+def test_jwks_url_uses_configured_ca(authority, tmp_path):
     with service(lambda _: key_set(), authority.own) as web:
         more = f'[jwt]\nkeys = "{web.url}/keys"\n'
         with running(tmp_path / "known", f'{more}authority = "{authority.ca}"\n') as server:
@@ -328,7 +331,7 @@ def test_keys_come_from_an_address_with_an_authority_of_its_own(authority, tmp_p
             refused(server, "ada", token(), UNAVAILABLE)
 
 
-def test_keys_in_a_file_are_read_again_when_a_token_names_another(tmp_path):
+def test_jwks_file_is_reloaded_on_unknown_key_id(tmp_path):
     file, keys = tmp_path / "keys", key_set()["keys"]
     file.write_text(json.dumps({"keys": keys[:1]}))
     with running(tmp_path, f'[jwt]\nkeys = "{file}"\n') as server:
@@ -338,7 +341,7 @@ def test_keys_in_a_file_are_read_again_when_a_token_names_another(tmp_path):
         refused(server, "ada", token(keys[0]["kid"]))
 
 
-def test_a_connection_ends_with_its_token(issuer):
+def test_connection_closes_when_jwt_expires(issuer):
     came = client(issuer, "ada", token(seconds=3))
     begun = time.monotonic()
     came.ended.get(timeout=TIMEOUT)
@@ -346,7 +349,7 @@ def test_a_connection_ends_with_its_token(issuer):
 
 
 class TokenClient:
-    """librdkafka with a new token of `make` whenever it wants one."""
+    """A librdkafka producer that calls `new_token` whenever it needs an OAUTHBEARER token."""
 
     def __init__(self, server, make, seconds=60):
         self.told, self.outcomes = [], []
@@ -373,27 +376,27 @@ class TokenClient:
         self.producer.close()
 
 
-def test_a_kafka_client_brings_a_token(issuer):
+def test_kafka_oauthbearer_authentication(issuer):
     with TokenClient(issuer, token) as good:
         good.produce()
         assert good.producer.flush(TIMEOUT) == 0 and good.outcomes == [None], good.told
     with TokenClient(issuer, lambda: token(seconds=-60)) as ended:
         ended.produce()
-        wait_until(lambda: ended.producer.poll(0.01) or ended.told, "the client is told")
+        wait_until(lambda: ended.producer.poll(0.01) or ended.told, "the client reports an error")
         assert "the token has expired" in ended.told[0], ended.told
 
 
 def counted(server, metric):
-    """A counter of the Kafka protocol, over its labels."""
+    """Returns the sum of all series of a counter for the Kafka protocol."""
     lines = server.http("/metrics", server.admin.headers)[1].splitlines()
     return sum(float(line.split()[-1]) for line in lines if line.startswith(metric) and 'protocol="kafka"' in line)
 
 
-def test_a_kafka_client_stays_with_one_token_after_the_other(issuer):
+def test_kafka_reauthentication_keeps_connection(issuer):
     lifetime = 8
     with TokenClient(issuer, lambda: token(seconds=lifetime), lifetime) as client:
         client.produce()
-        wait_until(lambda: client.producer.poll(0.01) or client.outcomes, "the first record is taken")
+        wait_until(lambda: client.producer.poll(0.01) or client.outcomes, "the first record is acknowledged")
         connections = counted(issuer, "robust_connections_accepted_total")
         logins = counted(issuer, "robust_logins_total")
         end = time.monotonic() + 2.5 * lifetime
@@ -406,7 +409,7 @@ def test_a_kafka_client_stays_with_one_token_after_the_other(issuer):
         assert counted(issuer, "robust_logins_total") >= logins + 2
 
 
-def test_the_java_client_brings_a_token(issuer, tmp_path, monkeypatch):
+def test_java_client_oauthbearer_authentication(issuer, tmp_path, monkeypatch):
     file, config = tmp_path / "token", tmp_path / "client.properties"
     file.write_text(token(iat=time.time(), scope="kafka"))
     monkeypatch.setenv("JAVA_TOOL_OPTIONS", f"-Dorg.apache.kafka.sasl.oauthbearer.allowed.urls={file.as_uri()}")
@@ -452,7 +455,7 @@ member: uid=ada,dc=example,dc=org
 
 @pytest.fixture(scope="module")
 def directory(tmp_path_factory, authority):
-    """slapd on ports of its own; its `url`, and that over TLS."""
+    """Runs slapd on free ports. Yields an object with `url` and `tls_url`."""
     directory = tmp_path_factory.mktemp("slapd")
     (directory / "db").mkdir()
     schemas = "".join(f"include /etc/ldap/schema/{name}.schema\n" for name in ("core", "cosine", "inetorgperson"))
@@ -484,7 +487,7 @@ SEARCH = 'search_base = "dc=example,dc=org"\nbind_dn = "cn=root,dc=example,dc=or
 
 
 @pytest.mark.parametrize("how", [TEMPLATE, SEARCH], ids=["template", "search"])
-def test_a_directory_knows_users_and_their_groups(directory, tmp_path, how):
+def test_ldap_authenticates_users_and_maps_groups(directory, tmp_path, how):
     groups = 'group_base = "dc=example,dc=org"\nroles = ["operators -> anonymous"]\n'
     more = f'[ldap]\nurl = "{directory.url}"\n{how}{groups}'
     server = Server(tmp_path, more='[security]\nanonymous = "never"\n' + more)
@@ -501,7 +504,7 @@ def test_a_directory_knows_users_and_their_groups(directory, tmp_path, how):
 
 
 @pytest.mark.parametrize("start_tls", [False, True], ids=["ldaps", "start_tls"])
-def test_a_directory_is_asked_over_tls(directory, authority, tmp_path, start_tls):
+def test_ldap_over_tls_uses_configured_ca(directory, authority, tmp_path, start_tls):
     url, more = (directory.url, "start_tls = true\n") if start_tls else (directory.tls_url, "")
     more = f'[ldap]\nurl = "{url}"\n{TEMPLATE}{more}'
     with running(tmp_path / "known", f'{more}authority = "{authority.ca}"\n') as server:
@@ -511,7 +514,7 @@ def test_a_directory_is_asked_over_tls(directory, authority, tmp_path, start_tls
         refused(server, "ada", "tr0ub4dor", UNAVAILABLE)
 
 
-def test_a_directory_that_hangs_holds_up_nobody_else(tmp_path):
+def test_hanging_ldap_server_does_not_block_other_logins(tmp_path):
     file = tmp_path / "passwords"
     file.write_text(mosquitto_line("ada", "tr0ub4dor"))
     with socket.create_server(("127.0.0.1", 0)) as mute, ThreadPoolExecutor(40) as others:

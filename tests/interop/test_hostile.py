@@ -1,4 +1,4 @@
-"""What a hostile peer sends: the protocol's own error, a closed connection, flat memory, others undisturbed."""
+"""Hostile peers get a protocol error and are disconnected. Memory stays bounded, and other clients are unaffected."""
 
 import random
 import socket
@@ -24,7 +24,7 @@ HELLOS = {
     "http": b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n",
     "tls": TLS_HELLO,
 }
-# Lengths that would take all memory, in the place where each protocol has one.
+# Length fields that would exhaust memory if the server allocated them.
 HUGE = {
     "mqtt": b"\x10\xff\xff\xff\x7f" + b"\0\x04MQTT",
     "kafka": struct.pack(">i", 0x7FFFFFFF) + b"\0\x12\0\0",
@@ -34,7 +34,7 @@ HUGE = {
 
 
 def say(address, data, half_close=False):
-    """Sends bytes and reads until the peer closes; what it said, and whether it closed."""
+    """Sends bytes and reads until the peer closes. Returns the response and whether the peer closed."""
     with socket.create_connection(address, TIMEOUT) as peer:
         try:
             peer.sendall(data)
@@ -51,7 +51,7 @@ def say(address, data, half_close=False):
 
 
 def check_answer(protocol, heard):
-    """What a server may say to a peer that does not speak the protocol."""
+    """Asserts that the response is valid for a peer that does not speak the protocol."""
     if protocol == "nats":
         assert heard.startswith(b"INFO "), heard
         rest = heard.split(b"\r\n", 1)[1]
@@ -65,7 +65,9 @@ def check_answer(protocol, heard):
 
 
 class Undisturbed:
-    """Clients of all protocols at work meanwhile; none may fail or wait long."""
+    """Runs MQTT, NATS and Kafka clients during the block. Asserts that they neither fail nor stall, and that the
+    server's memory stays bounded.
+    """
 
     def __init__(self, server, token):
         self.server, self.token = server, token
@@ -91,9 +93,9 @@ class Undisturbed:
             self.failure = error
 
     def _works_on(self):
-        """One more round, begun after this call, or a failure."""
+        """Waits for a complete round that starts after this call, or for a failure."""
         goal = self.rounds + 2
-        wait_until(lambda: self.failure is not None or self.rounds >= goal, "the other clients work")
+        wait_until(lambda: self.failure is not None or self.rounds >= goal, "the background clients make progress")
 
     def __enter__(self):
         self.thread.start()
@@ -109,7 +111,7 @@ class Undisturbed:
         if kind is None:
             if self.failure is not None:
                 raise self.failure
-            # The machine may stop for a moment, but hardly twice.
+            # One slow round is tolerated, because the machine may pause briefly.
             assert self.slowest[0] < 2 and self.slowest[1] < 5, f"{self.slowest} s for a round"
             grown = self.server.rss_bytes() - self.rss
             assert grown < 24 << 20, f"memory grew by {grown >> 20} MiB"
@@ -117,17 +119,17 @@ class Undisturbed:
 
 @pytest.mark.parametrize("protocol", PROTOCOLS)
 @pytest.mark.parametrize("hello", HELLOS)
-def test_the_hello_of_another_protocol_is_turned_away(ours, protocol, hello):
+def test_handshake_of_other_protocol_is_rejected(ours, protocol, hello):
     if protocol == hello:
-        pytest.skip("its own")
-    # One that waits for more than eight bytes may wait for the rest: so the stranger hangs up.
+        pytest.skip("the handshake is valid for this protocol")
+    # The server may be waiting for the rest of a packet, so the peer closes its side.
     heard, closed = say(ours.address(protocol), HELLOS[hello], half_close=True)
     assert closed
     check_answer(protocol, heard)
 
 
 @pytest.mark.parametrize("protocol", PROTOCOLS)
-def test_garbage_is_turned_away_and_disturbs_nobody(ours, protocol, token):
+def test_garbage_is_rejected_without_affecting_other_clients(ours, protocol, token):
     noise = random.Random(7)
     with Undisturbed(ours, token):
         for _ in range(200):
@@ -137,18 +139,18 @@ def test_garbage_is_turned_away_and_disturbs_nobody(ours, protocol, token):
 
 
 @pytest.mark.parametrize("protocol", PROTOCOLS)
-def test_a_huge_length_is_refused_before_anything_is_allocated(ours, protocol, token):
+def test_huge_length_is_rejected_before_allocation(ours, protocol, token):
     with Undisturbed(ours, token):
         for _ in range(100):
             heard, closed = say(ours.address(protocol), HUGE[protocol])
-            assert closed, "refused as soon as the length is there"
+            assert closed, "the server closes as soon as it has read the length"
             if protocol == "nats":
                 assert b"-ERR 'Maximum Payload Violation'" in heard
             else:
                 check_answer(protocol, heard)
 
 
-def test_huge_counts_inside_of_kafka_requests_are_refused(ours, token):
+def test_huge_kafka_array_counts_are_rejected(ours, token):
     # Metadata v1, Produce v3, Fetch v4 and CreateTopics v2 with arrays of two billion elements.
     bodies = {
         (3, 1): struct.pack(">i", 0x7FFFFFFF),
@@ -165,8 +167,8 @@ def test_huge_counts_inside_of_kafka_requests_are_refused(ours, token):
                 assert closed and heard == b"", (key, version, heard)
 
 
-def test_endless_properties_end_at_a_limit(ours, token):
-    """A v5 PUBLISH of user properties up to the packet limit, a hundred times."""
+def test_mqtt_property_flood_is_bounded(ours, token):
+    """Repeatedly sends an MQTT 5 PUBLISH that is filled with user properties up to the packet limit."""
     pair = b"\x26\0\x01a\0\x01b"
     count = 1_000_000 // len(pair)
     block = pair * count
@@ -186,7 +188,7 @@ def test_endless_properties_end_at_a_limit(ours, token):
                 assert answer is None or answer[0] in (0xE0, 0xD0), answer
 
 
-def test_endless_nats_lines_and_headers_end_at_a_limit(ours, token):
+def test_oversized_nats_lines_and_headers_are_rejected(ours, token):
     with Undisturbed(ours, token):
         for data in (
             b"SUB " + b"a" * 1_000_000,
@@ -200,20 +202,20 @@ def test_endless_nats_lines_and_headers_end_at_a_limit(ours, token):
             check_answer("nats", heard)
 
 
-def test_broken_amqp_frames_get_amqps_own_errors(ours, token):
+def test_malformed_amqp_frames_get_amqp_errors(ours, token):
     address = ours.address("amqp")
     with Undisturbed(ours, token):
         for _ in range(20):
             with amqp.RawClient(address) as bare:
                 bare.handshake().open_channel()
-                # queue.declare whose table claims four gigabytes
+                # A queue.declare whose argument table claims to be 4 GB long.
                 table = struct.pack(">I", 0xFFFFFFF0)
                 bare.send(amqp.method(1, 50, 10, b"\0\0" + amqp.short("q") + b"\0" + table))
                 code, text = bare.closed_with()
                 assert code in (501, 502, 505, 541), (code, text)
             with amqp.RawClient(address) as bare:
                 bare.handshake().open_channel()
-                # a header that announces more than any message may have, and no end of bodies
+                # A content header that announces a body above the maximum message size.
                 bare.send(amqp.method(1, 60, 40, b"\0\0" + amqp.short("") + amqp.short("q") + b"\0"))
                 bare.send(amqp.frame(2, 1, struct.pack(">HHQH", 60, 0, 1 << 60, 0)))
                 got = bare.method()
@@ -221,7 +223,7 @@ def test_broken_amqp_frames_get_amqps_own_errors(ours, token):
                 assert struct.unpack(">H", got[2][:2])[0] in (406, 501, 311), got
 
 
-def test_one_byte_per_second_holds_up_nobody_and_takes_no_memory(ours, token):
+def test_slow_handshakes_do_not_affect_other_clients(ours, token):
     slow = []
     for protocol in PROTOCOLS:
         for _ in range(50):
@@ -234,14 +236,14 @@ def test_one_byte_per_second_holds_up_nobody_and_takes_no_memory(ours, token):
                 try:
                     peer.sendall(hello[second : second + 1])
                 except OSError:
-                    pass  # Already turned away, which is as good.
-            # The pace itself is what is tested.
+                    pass  # The server has already closed the connection, which is acceptable.
+            # Send one byte per second.
             time.sleep(max(0.0, 1 - (time.monotonic() - begin)))
     for peer, _ in slow:
         peer.close()
 
 
-def test_a_large_packet_that_comes_byte_by_byte_is_cut(ours, token):
+def test_trickled_large_packet_is_disconnected(ours, token):
     with socket.create_connection(ours.address("mqtt"), TIMEOUT) as peer:
         peer.sendall(mqtt.connect_packet(4, token, keepalive=1))
         assert peer.recv(4) == b"\x20\x02\0\0"
@@ -252,7 +254,7 @@ def test_a_large_packet_that_comes_byte_by_byte_is_cut(ours, token):
                 time.sleep(0.1)
 
 
-def test_a_thousand_connections_that_say_nothing_are_let_go(ours, token):
+def test_thousand_silent_connections_do_not_affect_other_clients(ours, token):
     idle = []
     with Undisturbed(ours, token):
         for protocol in PROTOCOLS:
@@ -261,11 +263,11 @@ def test_a_thousand_connections_that_say_nothing_are_let_go(ours, token):
     for peer in idle:
         peer.close()
     with Undisturbed(ours, token):
-        pass  # The others go on when the crowd has left.
+        pass  # The other clients still work after the mass disconnect.
 
 
-def test_a_reader_that_does_not_read_is_bounded(ours, token):
-    """A subscriber with a full socket: what it cannot take is not kept without end."""
+def test_stalled_subscriber_uses_bounded_memory(ours, token):
+    """The server must not buffer without limit for a subscriber whose socket is full."""
     with RawNatsClient(ours.address("nats")) as stuck, RawNatsClient(ours.address("nats")) as publisher:
         stuck.socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4_096)
         stuck.send(f"SUB stuck.{token} 1\r\n").ping()

@@ -1,4 +1,4 @@
-"""Kafka with kcat, confluent-kafka, kafka-python, Kafka's Java tools and single requests."""
+"""Kafka with kcat, confluent-kafka, kafka-python, Kafka's Java tools and raw requests."""
 
 import json
 import signal
@@ -49,7 +49,7 @@ def producer(address, **more):
 
 
 def send(address, topic, values, **more):
-    """Produces and waits until all is acknowledged; the delivered messages."""
+    """Produces the values, waits for all acknowledgements, and returns the delivered messages."""
     delivered = []
 
     def report(error, message):
@@ -95,7 +95,7 @@ def create(address, topic, partitions=1):
 
 
 @pytest.mark.parametrize("codec", CODECS)
-def test_confluent_kafka_reads_what_it_wrote_in_each_codec(address, token, codec):
+def test_confluent_kafka_round_trip_in_each_codec(address, token, codec):
     values = [b"%d " % n + b"x" * 200 for n in range(300)]
     delivered = send(address, token, values, **{"compression.type": codec, "linger.ms": 50})
     assert [m.offset() for m in delivered] == list(range(300))
@@ -105,13 +105,13 @@ def test_confluent_kafka_reads_what_it_wrote_in_each_codec(address, token, codec
     consumer.close()
 
 
-# A topic that it subscribes to while it asks for metadata is not in the answer, and it asks again after
-# five minutes (kafka-python 3.0.12).
+# If kafka-python 3.0.12 subscribes while a metadata request is in flight, it misses the topic until the next refresh,
+# which is five minutes later by default.
 LOOKS_AGAIN = {"metadata_max_age_ms": 1_000}
 
 
 @pytest.mark.parametrize("codec", CODECS)
-def test_kafka_python_reads_what_it_wrote_in_each_codec(address, token, codec):
+def test_kafka_python_round_trip_in_each_codec(address, token, codec):
     values = [b"%d " % n + b"x" * 200 for n in range(100)]
     client = kafka.KafkaProducer(
         bootstrap_servers=bootstrap(address), compression_type=None if codec == "none" else codec, linger_ms=20
@@ -148,13 +148,13 @@ def test_keys_headers_tombstones_and_timestamps_are_kept(address, token):
     first, tombstone, empty, keyless = take(consumer, 4)
     assert (first.key(), first.value(), first.headers()) == (b"k", b"v", headers)
     assert first.timestamp() == (confluent_kafka.TIMESTAMP_CREATE_TIME, 1_600_000_000_123)
-    assert (tombstone.key(), tombstone.value()) == (b"k", None), "null is not empty"
+    assert (tombstone.key(), tombstone.value()) == (b"k", None), "a null value differs from an empty one"
     assert (empty.key(), empty.value()) == (b"", b"")
     assert (keyless.key(), keyless.value()) == (None, b"\x00")
     consumer.close()
 
 
-def test_offsets_are_found_by_time_and_at_both_ends(address, token):
+def test_list_offsets_by_timestamp_earliest_and_latest(address, token):
     send(address, token, [{"value": b"%d" % n, "timestamp": 1_000_000 + 1_000 * n} for n in range(10)])
     consumer = reader(address, token)
     assert consumer.get_watermark_offsets(confluent_kafka.TopicPartition(token, 0), TIMEOUT) == (0, 10)
@@ -178,7 +178,7 @@ def test_keyed_records_keep_their_partition_and_order(address, token):
     assert len(set.union(*partitions.values())) > 1
 
 
-def test_two_members_share_the_partitions_and_the_rest_takes_over(address, token):
+def test_group_splits_partitions_and_rebalances_when_member_leaves(address, token):
     create(address, token, 4)
     owned = [set(), set()]
 
@@ -212,7 +212,7 @@ def test_two_members_share_the_partitions_and_the_rest_takes_over(address, token
                 got.append((number, message.partition(), int(message.value())))
         return len(got) == 40
 
-    wait_until(all_read, "40 messages", 30)
+    wait_until(all_read, "40 messages arrive", 30)
     assert sorted(value for _, _, value in got) == list(range(40))
     assert all(partition in owned[number] for number, partition, _ in got)
     members[0].commit(asynchronous=False)
@@ -223,11 +223,11 @@ def test_two_members_share_the_partitions_and_the_rest_takes_over(address, token
         remaining.poll(0.05)
         return owned[1] == {0, 1, 2, 3}
 
-    wait_until(taken_over, "the second member owns everything", 30)
+    wait_until(taken_over, "the second member owns all partitions", 30)
     remaining.close()
 
 
-def test_a_group_goes_on_where_it_committed(address, token):
+def test_group_resumes_from_committed_offset(address, token):
     send(address, token, [b"%d" % n for n in range(10)])
     consumer = reader(address, token)
     consumer.subscribe([token])
@@ -273,7 +273,7 @@ def test_kafka_python_consumers_share_a_group(address, token):
     assert consume(12) == list(range(8, 20))
 
 
-def test_an_idempotent_producer_writes_each_record_once(address, token):
+def test_idempotent_producer_writes_each_record_once(address, token):
     values = [b"%d" % n for n in range(2_000)]
     delivered = send(address, token, values, **{"enable.idempotence": True, "linger.ms": 1})
     assert [m.offset() for m in delivered] == list(range(2_000))
@@ -288,13 +288,13 @@ def test_an_idempotent_producer_writes_each_record_once(address, token):
         assert produce(wire, topic, data[0]).base_offset == 0
         assert produce(wire, topic, data[1]).base_offset == 1
         again = produce(wire, topic, data[1])
-        assert (again.error_code, again.base_offset) in ((0, 1), (46, -1)), "a repeat gets the first answer"
+        assert (again.error_code, again.base_offset) in ((0, 1), (46, -1)), "a duplicate gets the original offset"
         gap = produce(wire, topic, data[3])
         assert gap.error_code == 45, "OUT_OF_ORDER_SEQUENCE_NUMBER"
         assert produce(wire, topic, data[2]).base_offset == 2
 
 
-def test_a_gzip_batch_is_fetched_back_but_for_offset_and_epoch(address, token):
+def test_gzip_batch_is_fetched_unchanged_except_offset_and_epoch(address, token):
     data = batch([(b"k%d" % n, b"value " * 50, [("h", b"x")]) for n in range(100)], "gzip")
     with RawClient(address) as wire:
         create_topic(wire, token)
@@ -303,12 +303,12 @@ def test_a_gzip_batch_is_fetched_back_but_for_offset_and_epoch(address, token):
         got = bytes(fetch(wire, token, 1).records)
         assert struct.unpack(">q", got[:8])[0] == 1
         assert got[8:12] == data[8:12]
-        assert got[16:] == data[16:], "all but base offset and leader epoch"
+        assert got[16:] == data[16:], "only the base offset and leader epoch may differ"
         inside = bytes(fetch(wire, token, 50).records)
-        assert inside == got, "a fetch from the middle answers the whole batch"
+        assert inside == got, "a fetch from inside a batch returns the whole batch"
 
 
-def test_a_fetch_on_two_partitions_wakes_within_100_ms(address, token):
+def test_fetch_on_two_partitions_wakes_within_100_ms(address, token):
     with RawClient(address) as waiter, RawClient(address) as writer:
         create_topic(writer, token, 2)
         delays = {0: [], 1: []}
@@ -326,10 +326,10 @@ def test_a_fetch_on_two_partitions_wakes_within_100_ms(address, token):
 
             thread = threading.Thread(target=receive)
             thread.start()
-            # Long enough for the server to have parked the fetch, whatever it does first.
+            # Give the server time to register the delayed fetch.
             assert not answered
             thread.join(0.3)
-            assert not answered, "nothing new: the fetch waits"
+            assert not answered, "the fetch waits while there is no new data"
             begin = time.monotonic()
             assert produce(writer, token, batch([(None, b"wake", [])]), partition=partition).error_code == 0
             thread.join(TIMEOUT)
@@ -337,11 +337,11 @@ def test_a_fetch_on_two_partitions_wakes_within_100_ms(address, token):
             parts = {p.partition_index: p.records for p in answer.responses[0].partitions}
             assert parts[partition] and not parts.get(1 - partition)
             delays[partition].append(at - begin)
-        # The machine may stop for a moment, but hardly twice.
+        # One slow wake-up per partition is tolerated, because the machine may pause briefly.
         assert all(min(each) < 0.1 and max(each) < 4 for each in delays.values()), delays
 
 
-def test_a_fetch_without_data_answers_when_its_wait_is_over(address, token):
+def test_empty_fetch_returns_after_max_wait(address, token):
     with RawClient(address) as wire:
         create_topic(wire, token)
         begin = time.monotonic()
@@ -351,7 +351,7 @@ def test_a_fetch_without_data_answers_when_its_wait_is_over(address, token):
         assert fetch(wire, token, 7, wait_ms=0).error_code == 1, "OFFSET_OUT_OF_RANGE"
 
 
-def test_an_unknown_topic_is_reported(address, token):
+def test_unknown_topic_is_reported(address, token):
     consumer = reader(address, token, **{"allow.auto.create.topics": False})
     with pytest.raises(confluent_kafka.KafkaException) as caught:
         consumer.get_watermark_offsets(confluent_kafka.TopicPartition(token, 0), TIMEOUT)
@@ -363,7 +363,7 @@ def test_an_unknown_topic_is_reported(address, token):
     )
 
 
-def test_a_transactional_id_is_refused(ours, token):
+def test_transactional_id_is_rejected(ours, token):
     address = ours.address("kafka")
     client = producer(address, **{"transactional.id": token})
     with pytest.raises(confluent_kafka.KafkaException) as caught:
@@ -385,12 +385,12 @@ def test_topics_are_created_described_and_deleted(address, token):
     assert caught.value.args[0].code() == confluent_kafka.KafkaError.TOPIC_ALREADY_EXISTS
     send(address, token, [b"x"])
     client.delete_topics([token])[token].result(TIMEOUT)
-    wait_until(lambda: token not in client.list_topics(timeout=TIMEOUT).topics, "the topic is gone")
+    wait_until(lambda: token not in client.list_topics(timeout=TIMEOUT).topics, "the topic is deleted")
     create(address, token, 1)
     assert [m.offset() for m in send(address, token, [b"y"])] == [0]
 
 
-def test_committed_offsets_end_with_their_topic(address, token):
+def test_topic_deletion_removes_committed_offsets(address, token):
     client = AdminClient({"bootstrap.servers": bootstrap(address)})
     create(address, token)
     send(address, token, [b"%d" % n for n in range(20)])
@@ -399,7 +399,7 @@ def test_committed_offsets_end_with_their_topic(address, token):
     take(consumer, 20)
     consumer.commit(asynchronous=False)
     client.delete_topics([token])[token].result(TIMEOUT)
-    # It still runs, and goes on committing.
+    # The consumer is still running and tries to commit again.
     with pytest.raises(confluent_kafka.KafkaException):
         offset = confluent_kafka.TopicPartition(token, 0, 20)
         consumer.commit(offsets=[offset], asynchronous=False)
@@ -412,7 +412,7 @@ def test_committed_offsets_end_with_their_topic(address, token):
     consumer.close()
 
 
-def test_a_topic_id_is_stable_and_new_after_deletion(address, token):
+def test_topic_id_is_stable_and_changes_after_deletion(address, token):
     def topic_id(wire):
         topic = BY_KEY[3].MetadataRequestTopic(topic_id=uuid.UUID(int=0), name=token)
         answer = wire.call("Metadata", 12, topics=[topic], allow_auto_topic_creation=False)
@@ -423,7 +423,7 @@ def test_a_topic_id_is_stable_and_new_after_deletion(address, token):
         first = wait_until(lambda: topic_id(wire), "the topic is known")
         assert topic_id(wire) == first
         assert wire.call("DeleteTopics", 3, topic_names=[token], timeout_ms=5_000).responses[0].error_code == 0
-        wait_until(lambda: topic_id(wire) is None, "the topic is gone")
+        wait_until(lambda: topic_id(wire) is None, "the topic is deleted")
         create_topic(wire, token)
         assert wait_until(lambda: topic_id(wire), "the topic is known again") != first
 
@@ -437,14 +437,14 @@ def test_kcat_produces_consumes_and_lists(address, token):
     assert len(listed["topics"][0]["partitions"]) == 1
 
 
-def test_kcat_consumes_in_a_balanced_group(address, token):
+def test_kcat_consumes_in_group(address, token):
     kcat(address, "-P", "-t", token, given="a\nb\nc\n")
-    # The group name ends the options of kcat.
+    # kcat expects the group name after all other options.
     out = kcat(address, "-c", "3", "-X", "auto.offset.reset=earliest", "-G", f"g-{token}", token)
     assert out.splitlines() == ["a", "b", "c"]
 
 
-def test_the_java_console_tools_produce_consume_and_describe_the_group(address, token):
+def test_java_console_tools_produce_consume_and_describe_group(address, token):
     given = "".join(f"k{n}:v{n}\n" for n in range(50))
     create(address, token, 2)
     producing = java(
@@ -474,7 +474,7 @@ def test_the_java_console_tools_produce_consume_and_describe_the_group(address, 
     finally:
         consuming.send_signal(signal.SIGTERM)
         consuming.wait(30)
-    # At a clean end it commits and leaves.
+    # On a clean shutdown, the consumer commits and leaves the group.
     described = finish(
         java(CONSUMER_GROUPS, "--bootstrap-server", bootstrap(address), "--describe", "--group", f"g-{token}")
     )
@@ -483,7 +483,7 @@ def test_the_java_console_tools_produce_consume_and_describe_the_group(address, 
     assert sum(int(row[5]) for row in rows) == 0, described
 
 
-def test_the_java_idempotent_producer_and_reset_of_offsets(address, token):
+def test_java_idempotent_producer_and_offset_reset(address, token):
     producing = java(
         CONSOLE_PRODUCER,
         *("--bootstrap-server", bootstrap(address), "--topic", token),
@@ -507,7 +507,7 @@ def test_the_java_idempotent_producer_and_reset_of_offsets(address, token):
 
 
 def filled(struct_field, version, token, depth=0):
-    """Values for the fields of a message: each array has one element, each string some letters."""
+    """Returns sample values for the fields of a message: one element per array, and `token` for each string."""
     values = {}
     for field in struct_field.fields.values():
         if field.for_version_q(version) and field._tag is None:
@@ -543,7 +543,7 @@ def plain(kind, field, token):
 NEEDED_KEYS = {0, 1, 2, 3, 8, 9, 10, 11, 12, 13, 14, 15, 16, 18, 19, 20, 22}
 
 
-def test_every_advertised_key_and_version_gets_a_well_formed_answer(server, address, token):
+def test_every_advertised_api_version_gets_well_formed_response(server, address, token):
     with RawClient(address) as wire:
         ranges = {
             api.api_key: (api.min_version, api.max_version)
@@ -551,7 +551,7 @@ def test_every_advertised_key_and_version_gets_a_well_formed_answer(server, addr
         }
     assert set(ranges) >= NEEDED_KEYS
     if not server.ours:
-        # Kafka leaves some requests between brokers without an answer.
+        # Kafka does not respond to some inter-broker requests.
         ranges = {key: ranges[key] for key in NEEDED_KEYS}
     tried = 0
     for key, (lowest, highest) in sorted(ranges.items()):
@@ -582,7 +582,7 @@ def test_every_advertised_key_and_version_gets_a_well_formed_answer(server, addr
     assert tried > 100
 
 
-def test_an_unknown_version_of_api_versions_is_answered_in_version_0(address):
+def test_unknown_api_versions_version_gets_v0_response(address):
     with RawClient(address) as wire:
         # [key 18][version 99][correlation 7][client id "x"][no tags][some body]
         wire.socket.sendall(struct.pack(">ihhih", 14, 18, 99, 7, 1) + b"x\0\0\0")
@@ -593,7 +593,7 @@ def test_an_unknown_version_of_api_versions_is_answered_in_version_0(address):
         assert count >= 1
 
 
-def test_an_unfetchable_or_corrupt_batch_is_refused(address, token):
+def test_corrupt_or_old_format_batch_is_rejected(address, token):
     good = batch([(None, b"x", [])])
     corrupt = bytearray(good)
     corrupt[-1] ^= 1
@@ -606,7 +606,7 @@ def test_an_unfetchable_or_corrupt_batch_is_refused(address, token):
         assert produce(wire, token, good).base_offset == 0
 
 
-def test_a_batch_over_the_limit_is_refused(address, token):
+def test_oversized_batch_is_rejected(address, token):
     assert send(address, token, [b"x" * 999_000])[0].offset() == 0
     client = producer(address, **{"message.max.bytes": 4_000_000})
     outcome = []
@@ -642,7 +642,7 @@ def test_acknowledged_records_and_commits_survive_kill_9(own_server, token):
     assert [m.offset() for m in send(address, token, [{"value": b"next", "partition": 0}])] == [50]
 
 
-def test_an_idempotent_producer_survives_kill_9_without_duplicates(own_server, token):
+def test_idempotent_producer_survives_kill_9_without_duplicates(own_server, token):
     address = own_server.address("kafka")
     with RawClient(address) as wire:
         create_topic(wire, token)
@@ -659,4 +659,4 @@ def test_an_idempotent_producer_survives_kill_9_without_duplicates(own_server, t
         assert (again.error_code, again.base_offset) in ((0, 1), (46, -1))
         assert produce(wire, token, data[2]).base_offset == 2
         other = wire.call("InitProducerId", 1, transactional_id=None, transaction_timeout_ms=60_000)
-        assert other.producer_id != identity.producer_id, "an identity is not given twice"
+        assert other.producer_id != identity.producer_id, "producer ids are never reused"

@@ -1,4 +1,4 @@
-"""Kafka's own tools administer users and grants that all protocols have."""
+"""Kafka's admin tools manage the users, grants and quotas that all protocols share."""
 
 import pytest
 from confluent_kafka.admin import AdminClient
@@ -40,7 +40,7 @@ def as_user(server, user, password, *words, given=None):
     return kcat(server.address("kafka"), *[word for one in login for word in ("-X", one)], *words, given=given)
 
 
-def test_a_user_is_made_given_a_right_and_has_it_taken_away(world):
+def test_kafka_tools_create_user_and_manage_acls(world):
     scram = "SCRAM-SHA-256=[iterations=4096,password=made-by-kafka]"
     world.run(CONFIGS, "--alter", "--add-config", scram, "--entity-type", "users", "--entity-name", "bob")
     described = world.run(CONFIGS, "--describe", "--entity-type", "users", "--entity-name", "bob")
@@ -70,7 +70,7 @@ def test_a_user_is_made_given_a_right_and_has_it_taken_away(world):
         as_user(world, "bob", "made-by-kafka", "-P", "-t", "orders", "-X", "message.timeout.ms=3000", given="1\n")
 
 
-def test_a_user_of_kafka_is_one_of_mqtt(world):
+def test_user_created_through_kafka_authenticates_over_mqtt(world):
     scram = "SCRAM-SHA-512=[iterations=4096,password=the-same-one]"
     world.run(CONFIGS, "--alter", "--add-config", scram, "--entity-type", "users", "--entity-name", "eve")
     assert not MqttProbe(world.address("mqtt"), "eve", "the-same-one").publish("a")
@@ -79,7 +79,7 @@ def test_a_user_of_kafka_is_one_of_mqtt(world):
     assert MqttProbe(world.address("mqtt"), "eve", "the-same-one").publish("a")
 
 
-def test_a_password_that_kafka_replaces_works_nowhere_any_more(world):
+def test_password_change_through_kafka_revokes_old_password_everywhere(world):
     assert world.admin.ask("PUT", "users/gus", {"grants": ["allow publish subject a"]})[0] < 300
     assert world.admin.ask("PUT", "users/gus/password", {"password": "the old one"})[0] < 300
     assert MqttProbe(world.address("mqtt"), "gus", "the old one").publish("a")
@@ -91,7 +91,7 @@ def test_a_password_that_kafka_replaces_works_nowhere_any_more(world):
     assert Api(world, "gus", "the old one").ask("GET", "whoami")[0] == 401
 
 
-def test_nobody_takes_the_right_to_change_users_from_itself(world):
+def test_administrator_cannot_lock_itself_out(world):
     with pytest.raises(AssertionError, match="as another administrator"):
         world.run(ACLS, "--add", "--deny-principal", "User:admin", "--operation", "Alter", "--cluster")
     both = "SCRAM-SHA-256,SCRAM-SHA-512"
@@ -100,7 +100,7 @@ def test_nobody_takes_the_right_to_change_users_from_itself(world):
     assert world.admin.get("users/admin")["grants"] == []
 
 
-def test_quotas_of_users_are_those_of_the_server(world):
+def test_kafka_client_quotas_map_to_user_quotas(world):
     user = ["--entity-type", "users", "--entity-name", "flo"]
     status, body = world.admin.ask("PUT", "users/flo", {})
     assert status < 300, body

@@ -1,4 +1,4 @@
-"""Kafka as judge: its own DumpLogSegments reads the segment files of busy partitions."""
+"""Validates the dedicated data files of busy partitions with Kafka's DumpLogSegments tool."""
 
 import re
 import shutil
@@ -21,28 +21,28 @@ RECORD = re.compile(r"^\| offset: (\d+) .*?keySize: (-?\d+) valueSize: (-?\d+) .
 @pytest.fixture(scope="module")
 def filled(tmp_path_factory):
     if is_another_engine():
-        pytest.skip("only the journal has segment files")
+        pytest.skip("only the journal engine has segment files")
     filled = Filled(tmp_path_factory.mktemp("judge"))
     yield filled
     filled.close()
 
 
 def dumped(path):
-    """Lines of the tool's output, and what it complains about."""
+    """Runs DumpLogSegments and returns its output lines and its warnings."""
     process = java(DUMP, "--deep-iteration", "--print-data-log", "--files", path)
     out, err = process.communicate(timeout=120)
     assert process.returncode == 0, err
-    # The tool misses a logger, which it does not need; it prints its findings.
+    # The warnings about a missing logger are harmless.
     return out.splitlines(), [line for line in err.splitlines() if not line.startswith("SLF4J:")]
 
 
 def first_file_note(path):
-    """What this version of the tool says of every file that does not begin at offset 0."""
+    """Returns the warning that the tool prints for every file that does not start at offset 0."""
     base = int(path.stem)
     return [] if base == 0 else [f"Non-consecutive offsets in {path}", f"  -1 is followed by {base}"]
 
 
-def test_the_tool_says_the_same_of_a_file_that_is_not_ours(tmp_path):
+def test_dump_tool_baseline_on_kafka_python_batch(tmp_path):
     path = tmp_path / f"{7:020}.log"
     data = bytearray(batch([(b"k", b"v", []), (b"k", b"w", [])]))
     data[:8] = struct.pack(">q", 7)
@@ -50,15 +50,15 @@ def test_the_tool_says_the_same_of_a_file_that_is_not_ours(tmp_path):
     lines, complaints = dumped(path)
     assert complaints == first_file_note(path)
     assert "isvalid: true" in lines[2]
-    # The last byte of the last value.
+    # Corrupt the last byte of the last value.
     data[-2] ^= 1
     path.write_bytes(data)
     lines, _ = dumped(path)
-    assert "isvalid: false" in lines[2], "it does look"
+    assert "the tool verifies checksums" in lines[2], "it does look"
 
 
 def judged(path, directory):
-    """What Kafka's tool reads in a segment file: [(first, last, count, codec)], {offset: (key, value)}."""
+    """Validates a segment file with the tool. Returns [(first, last, count, codec)] and {offset: (key, value)}."""
     base = path.name.split(".")[0]
     assert re.fullmatch(r"\d{20}", base), path.name
     copy = directory / f"{base}.log"
@@ -70,7 +70,7 @@ def judged(path, directory):
     batches, records, end = [], {}, 0
     for line in lines[2:]:
         told, record = BATCH.match(line), RECORD.match(line)
-        # Every line is a batch or a record: there is no complaint among them.
+        # Every line is a batch or a record, not a warning.
         assert told or record, line
         if told:
             assert told[7] == "true", line
@@ -84,19 +84,19 @@ def judged(path, directory):
             records[offset] = (record[4], record[5])
     assert batches[0][0] == int(base)
     for (_, last, _, _), (first, _, _, _) in zip(batches, batches[1:]):
-        assert first == last + 1, "batches follow each other"
+        assert first == last + 1, "batches are contiguous"
     for first, last, count, _ in batches:
         assert count == last - first + 1
         assert all(offset in records for offset in range(first, last + 1))
     assert len(records) == sum(count for _, _, count, _ in batches)
-    # The batches are all that there is in the file.
+    # The file contains nothing but the batches.
     assert end == path.stat().st_size
     return batches, records
 
 
 @pytest.fixture(scope="module")
 def files(filled, tmp_path_factory):
-    """What Kafka's tool reads in all segment files, by stream."""
+    """The batches and records of all segment files, by stream."""
     busy, sensors = [], []
     for number, path in enumerate(sorted(filled.data.glob("*.log"))):
         batches, records = judged(path, tmp_path_factory.mktemp(f"file{number}"))
@@ -106,20 +106,20 @@ def files(filled, tmp_path_factory):
     return busy, sensors
 
 
-def test_batches_of_kafka_producers_stand_as_they_were_sent(filled, files):
+def test_kafka_batches_are_stored_as_sent(filled, files):
     codecs, seen = set(), set()
     for batches, records in files[0]:
         codecs |= {codec for _, _, _, codec in batches}
         for offset, (key, value) in records.items():
             assert (key, value) == filled.busy[offset], offset
-        assert not seen & set(records), "an offset stands in one file only"
+        assert not seen & set(records), "each offset is in only one file"
         seen |= set(records)
-    assert seen == set(range(len(seen))), "from the first record on nothing is missing"
+    assert seen == set(range(len(seen))), "offsets are contiguous from 0"
     assert codecs == set(CODECS), codecs
     assert len(seen) > len(filled.busy) / 2
 
 
-def test_messages_of_mqtt_clients_are_batches_that_kafka_reads(filled, files):
+def test_mqtt_messages_are_stored_as_kafka_batches(filled, files):
     seen = {}
     for batches, records in files[1]:
         assert {codec for _, _, _, codec in batches} == {"none"}

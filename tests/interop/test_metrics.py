@@ -1,6 +1,6 @@
-"""The metrics page and its reference: every name is documented, with what the page says of it.
+"""The metrics page is well-formed, and the reference documents every metric with its help text.
 
-INTEROP_WRITE=1 writes docs/reference/metrics.md from the page of the server under test.
+With INTEROP_WRITE=1, the test regenerates docs/reference/metrics.md from the server under test.
 """
 
 import os
@@ -30,11 +30,11 @@ LABEL = re.compile(r'([a-zA-Z_]\w*)="(?:[^"\\]|\\.)*"')
 
 
 def families(page):
-    """{name: (kind, labels, help)} of a page, each line of which must be well-formed."""
+    """Parses a metrics page into {name: (type, labels, help)}, and asserts that every line is well-formed."""
     found = {}
     for line in page.splitlines():
         if helped := HELP.match(line):
-            assert helped[1] not in found, f"{helped[1]} twice"
+            assert helped[1] not in found, f"{helped[1]} is described twice"
             found[helped[1]] = [None, [], helped[2]]
         elif typed := TYPE.match(line):
             assert typed[2] in ("counter", "gauge", "histogram"), line
@@ -54,12 +54,14 @@ def families(page):
 
 
 def number(page, name):
-    """The one sample of a name without labels."""
+    """Returns the value of a metric without labels."""
     return float(re.search(rf"^{name} (\S+)$", page, re.MULTILINE)[1])
 
 
 def table(page):
-    """The rows of the reference. A label shows on a page once it has a value: those that are documented stay."""
+    """Returns the rows of the reference. Documented labels are kept, because a label appears only once it has a
+    value.
+    """
     documented = {name: re.findall(r"\w+", labels) for name, labels in ROW.findall(REFERENCE.read_text())}
     rows = ""
     for name, (kind, labels, about) in sorted(families(page).items()):
@@ -68,7 +70,7 @@ def table(page):
     return rows
 
 
-def test_every_name_of_the_page_is_in_the_reference(ours):
+def test_reference_documents_every_metric(ours):
     status, page = ours.http("/metrics")
     assert status == 200
     text = INTRODUCTION + table(page)
@@ -77,7 +79,7 @@ def test_every_name_of_the_page_is_in_the_reference(ours):
     assert REFERENCE.read_text() == text, "run with INTEROP_WRITE=1"
 
 
-def test_the_distributions_of_commits_count_every_group(ours):
+def test_commit_histograms_count_every_group(ours):
     page = ours.http("/metrics")[1]
     for name in ("commit_seconds", "commit_bytes", "commit_writes", "sync_seconds"):
         name = f"robust_storage_{name}"

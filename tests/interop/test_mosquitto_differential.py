@@ -1,6 +1,7 @@
-"""The same packets for mosquitto and for us: answers differ only where docs/conformance/mosquitto.md says why.
+"""Sends the same packets to Mosquitto and RobustMQ. docs/conformance/mosquitto.md must list every difference.
 
-BESIDE_SEEDS (30) random sequences for each version follow the written ones, from BESIDE_FROM (0) on.
+After the hand-written sequences, the test runs BESIDE_SEEDS (30) random sequences per protocol version, starting at
+seed BESIDE_FROM (0).
 """
 
 import itertools
@@ -19,19 +20,19 @@ from harness.server import Server
 PAGE = Path(__file__).resolve().parents[2] / "docs/conformance/mosquitto.md"
 NAMES = dict(zip(VERSIONS, ("3.1", "3.1.1", "5"), strict=True))
 SEEDS, FROM = int(os.environ.get("BESIDE_SEEDS", "30")), int(os.environ.get("BESIDE_FROM", "0"))
-# Most of the time goes by in waiting for what does not come.
+# Sequences spend most of their time waiting for silence, so many run concurrently.
 AT_A_TIME = 16
 
 Entry = namedtuple("Entry", "versions action theirs ours why")
 
 
 def pattern(cell):
-    """`*` stands for anything."""
+    """Compiles a table cell, in which `*` matches any text."""
     return re.compile(".*".join(map(re.escape, cell.strip("`").split("*"))))
 
 
 def entries():
-    """The rows of the page's table."""
+    """Yields the rows of the table of known differences."""
     for line in PAGE.read_text().splitlines():
         cells = [cell.strip() for cell in line.strip("|").split(" | ")]
         if line.startswith("| ") and cells[1].startswith("`"):
@@ -45,7 +46,7 @@ def explains(entry, difference):
 
 
 def sequences():
-    """(version, name, how to make it with topics below a root)."""
+    """Yields (version, name, function that builds the sequence for a root topic)."""
     for version in VERSIONS:
         for name, _ in written(version, ""):
             yield version, name, lambda root, v=version, n=name: dict(written(v, root))[n]
@@ -56,8 +57,8 @@ def sequences():
 @pytest.fixture
 def addresses(tmp_path):
     if os.environ.get("INTEROP_MQTT"):
-        pytest.skip("it is ours that is compared")
-    # Neither keeps anything on disk: it is about packets.
+        pytest.skip("specific to RobustMQ")
+    # Only packets are compared, so neither server needs to write to disk.
     memory = "" if os.environ.get("INTEROP_ENGINE") else '[storage]\nengine = "memory"\n'
     mosquitto, ours = Mosquitto(tmp_path), Server(tmp_path, more=memory)
     yield mosquitto.address, ours.address("mqtt")
@@ -65,7 +66,7 @@ def addresses(tmp_path):
     ours.close()
 
 
-def test_answers_differ_from_mosquittos_only_as_the_page_says(addresses):
+def test_differences_from_mosquitto_are_documented(addresses):
     known, used, new = list(entries()), set(), []
 
     def reasons(difference):
@@ -73,7 +74,7 @@ def test_answers_differ_from_mosquittos_only_as_the_page_says(addresses):
 
     def differences(job):
         number, (version, name, make) = job
-        # One wrong byte does not make it another one's.
+        # The check digits prevent one corrupted byte from producing the root of another sequence.
         root = f"r{number:05}{number % 97:02}"
         return [(name, one) for one in compare(addresses, version, root, make(root), reasons)]
 
@@ -86,4 +87,4 @@ def test_answers_differ_from_mosquittos_only_as_the_page_says(addresses):
             new.append(f"{NAMES[one.version]}, {name}\n  sent       {one.action}\n  mosquitto  {one.theirs}\n  ours       {one.ours}")
     assert not new, f"{len(new)} differences that {PAGE.name} does not explain\n" + "\n".join(new[:20])
     gone = [entry.why for place, entry in enumerate(known) if place not in used]
-    assert not gone, f"{PAGE.name} explains what does not occur: {gone}"
+    assert not gone, f"{PAGE.name} lists differences that no longer occur: {gone}"

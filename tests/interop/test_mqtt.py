@@ -38,7 +38,7 @@ def address(server):
 # covers: [MQTT-4.2-1] [MQTT311-7.0.0-2] [MQTT311-7.1.1-1]
 @pytest.mark.parametrize("qos", [0, 1, 2])
 @pytest.mark.parametrize("version", VERSIONS)
-def test_mosquitto_sub_receives_what_mosquitto_pub_sends(address, token, version, qos):
+def test_mosquitto_pub_to_mosquitto_sub(address, token, version, qos):
     sub = MosquittoSub(address, f"{token}/#", version, qos)
     try:
         mosquitto_pub(address, f"{token}/a", "hello", version, qos)
@@ -48,7 +48,7 @@ def test_mosquitto_sub_receives_what_mosquitto_pub_sends(address, token, version
 
 
 @pytest.mark.parametrize("version", ["mqttv311", "mqttv50"])
-def test_a_mosquitto_bridge_carries_messages_both_ways(address, token, tmp_path, version):
+def test_mosquitto_bridge_forwards_in_both_directions(address, token, tmp_path, version):
     bridge = (
         f"connection {token}\naddress {address[0]}:{address[1]}\nbridge_protocol_version {version}\n"
         f"topic {token}/to/# out 1\ntopic {token}/from/# in 1\ntopic {token}/both/# both 1\n"
@@ -61,19 +61,19 @@ def test_a_mosquitto_bridge_carries_messages_both_ways(address, token, tmp_path,
         ]:
             with Client(source) as publisher, Client(target) as subscriber:
                 subscriber.subscribe(topic, 1)
-                # Retained, so that it does not matter when the bridge stands.
+                # The message is retained, so it arrives even if the bridge connects later.
                 publisher.publish(topic, b"over the bridge", 1, retain=True)
                 assert subscriber.next().payload == b"over the bridge"
-                # Now it stands, and keeps the flag.
+                # The bridge is now connected and must preserve the retain flag.
                 publisher.publish(topic, b"lasting", 1, retain=True)
-                # It may bring what it found when it came a second time.
+                # The bridge may deliver the first retained message twice.
                 while subscriber.next().payload != b"lasting":
                     pass
             with Client(target) as late:
                 late.subscribe(topic, 1)
                 got = late.next()
                 assert (got.payload, got.retain) == (b"lasting", True)
-        # It takes nothing back that it brought.
+        # The bridge must not echo a message back to its origin.
         both = f"{token}/both/a"
         with Client(address) as here, Client(mosquitto.address) as there:
             for client in (here, there):
@@ -82,7 +82,7 @@ def test_a_mosquitto_bridge_carries_messages_both_ways(address, token, tmp_path,
                 client.publish(both, payload, 1)
             for client in (here, there):
                 assert sorted(m.payload for m in client.take(4)) == [b"end", b"end", b"from here", b"from there"]
-                let_time_pass(0.2, "something came back")
+                let_time_pass(0.2, "time for an echo to arrive")
                 assert client.messages.empty()
     finally:
         mosquitto.close()
@@ -90,7 +90,7 @@ def test_a_mosquitto_bridge_carries_messages_both_ways(address, token, tmp_path,
 
 # covers: [MQTT-3.8.4-8]
 @pytest.mark.parametrize("version", VERSIONS.values(), ids=VERSIONS)
-def test_delivery_takes_the_lower_of_both_qos(address, token, version):
+def test_delivery_qos_is_minimum_of_publish_and_subscription(address, token, version):
     with Client(address, version) as publisher:
         for granted in (0, 1, 2):
             with Client(address, version) as subscriber:
@@ -104,7 +104,7 @@ def test_delivery_takes_the_lower_of_both_qos(address, token, version):
 
 # covers: [MQTT-4.6.0-5] [MQTT-4.6.0-6] [MQTT311-4.6.0-5] [MQTT311-4.6.0-6] [MQTT31-4.3-1]
 @pytest.mark.parametrize("version", VERSIONS.values(), ids=VERSIONS)
-def test_many_messages_keep_their_order_and_come_once(address, token, version):
+def test_messages_arrive_once_and_in_order(address, token, version):
     with Client(address, version) as subscriber, Client(address, version) as publisher:
         subscriber.subscribe(token, 2)
         for qos in (0, 1, 2):
@@ -117,7 +117,7 @@ def test_many_messages_keep_their_order_and_come_once(address, token, version):
 
 
 # covers: [MQTT-3.3.2-3]
-def test_wildcards_match_as_the_specification_says(address, token):
+def test_wildcard_filters_match_per_specification(address, token):
     cases = {
         f"{token}/+": ["a"],
         f"{token}/+/b": ["a/b", "/b"],
@@ -138,13 +138,13 @@ def test_wildcards_match_as_the_specification_says(address, token):
                 got = []
                 while (message := subscriber.next()).payload != b"END":
                     got.append(message.payload.decode())
-                # Order is promised per topic, so the end may overtake; then more is on its way.
+                # Order is guaranteed only per topic, so the end marker may overtake other messages.
                 while len(got) < len(expected):
                     got.append(subscriber.next().payload.decode())
                 assert sorted(got) == sorted(expected), pattern
 
 
-def test_wildcards_at_the_front_do_not_see_dollar_topics(address, token):
+def test_leading_wildcard_does_not_match_dollar_topics(address, token):
     with Client(address) as wild, Client(address) as exact, Client(address) as publisher:
         assert wild.subscribe("#").value == 0
         exact.subscribe(f"$x{token}/a")
@@ -156,13 +156,13 @@ def test_wildcards_at_the_front_do_not_see_dollar_topics(address, token):
 
 
 # covers: [MQTT-3.3.4-2] [MQTT311-3.3.5-1]
-def test_overlapping_subscriptions_deliver_at_the_highest_qos(ours, token):
-    # Mosquitto 2.0 delivers by the first subscription that it finds.
+def test_overlapping_subscriptions_deliver_at_highest_qos(ours, token):
+    # Mosquitto 2.0 uses the QoS of the first matching subscription.
     with Client(ours.address("mqtt"), V311) as client:
         client.subscribe(f"{token}/+", 0)
         client.subscribe(f"{token}/#", 2)
         client.publish(f"{token}/a", b"x", 2)
-        # One copy or one per subscription; both are allowed, and one of them has QoS 2.
+        # The server may send one copy or one per subscription, but one copy must have QoS 2.
         copies = [client.next()]
         if copies[0].qos == 0:
             copies.append(client.next())
@@ -173,7 +173,7 @@ def test_overlapping_subscriptions_deliver_at_the_highest_qos(ours, token):
 # covers: [MQTT-3.3.1-5] [MQTT-3.3.1-6] [MQTT-3.3.1-7] [MQTT-3.3.1-8] [MQTT311-3.3.1-5]
 # covers: [MQTT311-3.3.1-6] [MQTT311-3.3.1-7] [MQTT311-3.3.1-10] [MQTT311-3.3.1-11]
 # covers: [MQTT311-3.3.1-12] [MQTT31-2.1-1]
-def test_a_retained_message_greets_later_subscribers(address, token):
+def test_retained_message_is_sent_to_later_subscribers(address, token):
     with Client(address) as publisher, Client(address) as early:
         early.subscribe(token, 1)
         publisher.publish(token, b"last", 1, retain=True)
@@ -193,11 +193,11 @@ def test_a_retained_message_greets_later_subscribers(address, token):
         with Client(address) as late:
             late.subscribe(token, 1)
             publisher.publish(token, b"live", 1)
-            assert late.next().payload == b"live", "the empty payload cleared it"
+            assert late.next().payload == b"live", "an empty payload deletes the retained message"
 
 
 # covers: [MQTT-3.3.1-9] [MQTT-3.3.1-10] [MQTT-3.3.1-11] [MQTT-3.3.1-13]
-def test_retain_handling_and_retain_as_published_are_kept(address, token):
+def test_retain_handling_and_retain_as_published_are_honored(address, token):
     with Client(address) as publisher, Client(address) as client:
         publisher.publish(token, b"kept", 1, retain=True)
         client.subscribe(token, 1, retainHandling=2, retainAsPublished=True)
@@ -206,7 +206,7 @@ def test_retain_handling_and_retain_as_published_are_kept(address, token):
         assert (got.payload, got.retain) == (b"live", True)
         client.subscribe(token, 1, retainHandling=1)
         publisher.publish(token, b"again", 1)
-        assert client.next().payload == b"again", "the subscription is not new: nothing is replayed"
+        assert client.next().payload == b"again", "an existing subscription gets no retained messages"
         client.unsubscribe(token)
         client.subscribe(token, 1, retainHandling=1)
         got = client.next()
@@ -214,7 +214,7 @@ def test_retain_handling_and_retain_as_published_are_kept(address, token):
 
 
 # covers: [MQTT-3.8.3-3]
-def test_a_subscriber_can_skip_its_own_messages(address, token):
+def test_no_local_suppresses_own_messages(address, token):
     with Client(address) as one, Client(address) as two:
         one.subscribe(token, 1, noLocal=True)
         one.publish(token, b"mine", 1)
@@ -222,14 +222,14 @@ def test_a_subscriber_can_skip_its_own_messages(address, token):
         assert one.next().payload == b"yours"
 
 
-def test_subscription_identifiers_come_back(address, token):
+def test_subscription_identifier_is_delivered(address, token):
     with Client(address) as client:
         client.subscribe(f"{token}/a", 1, properties=properties("SUBSCRIBE", SubscriptionIdentifier=7))
         client.publish(f"{token}/a", b"x", 1)
         assert client.next().properties.SubscriptionIdentifier == [7]
 
 
-def test_unsubscribing_ends_deliveries(address, token):
+def test_unsubscribe_stops_deliveries(address, token):
     with Client(address) as client:
         client.subscribe(f"{token}/a", 1)
         client.subscribe(f"{token}/b", 1)
@@ -243,7 +243,7 @@ def test_unsubscribing_ends_deliveries(address, token):
 
 # covers: [MQTT-3.1.2-8] [MQTT-3.1.2-15] [MQTT311-3.1.2-7] [MQTT311-3.1.2-8]
 @pytest.mark.parametrize("version", [V311, V5], ids=["3.1.1", "5"])
-def test_a_will_is_published_when_the_connection_breaks(address, token, version):
+def test_will_is_published_on_connection_loss(address, token, version):
     with Client(address, version) as watcher:
         watcher.subscribe(token, 1)
         will = {"topic": token, "payload": b"gone", "qos": 1, "retain": True}
@@ -256,7 +256,7 @@ def test_a_will_is_published_when_the_connection_breaks(address, token, version)
         assert watcher.next().payload == b""
 
 
-def test_a_will_is_not_published_after_a_clean_disconnect(address, token):
+def test_will_is_discarded_on_normal_disconnect(address, token):
     with Client(address) as watcher:
         watcher.subscribe(token, 1)
         Client(address, will={"topic": token, "payload": b"gone", "qos": 1}).connect().disconnect()
@@ -264,7 +264,7 @@ def test_a_will_is_not_published_after_a_clean_disconnect(address, token):
         assert watcher.next().payload == b"end"
 
 
-def test_a_client_can_ask_for_its_will_at_disconnect(address, token):
+def test_disconnect_with_will_reason_publishes_will(address, token):
     from paho.mqtt.packettypes import PacketTypes
     from paho.mqtt.reasoncodes import ReasonCode
 
@@ -276,7 +276,7 @@ def test_a_client_can_ask_for_its_will_at_disconnect(address, token):
 
 
 # covers: [MQTT-3.1.3-9]
-def test_a_delayed_will_waits_and_is_dropped_when_the_client_is_back(address, token):
+def test_delayed_will_is_cancelled_by_reconnect(address, token):
     def leaver(delay):
         will = {"topic": token, "payload": b"gone", "qos": 1}
         will["properties"] = properties("WILLMESSAGE", WillDelayInterval=delay)
@@ -296,7 +296,7 @@ def test_a_delayed_will_waits_and_is_dropped_when_the_client_is_back(address, to
 # covers: [MQTT-3.1.2-23] [MQTT-4.1.0-1] [MQTT311-3.1.2-5] [MQTT311-3.1.2-6] [MQTT311-4.1.0-1]
 # covers: [MQTT31-3.1-6]
 @pytest.mark.parametrize("version", VERSIONS.values(), ids=VERSIONS)
-def test_a_persistent_session_gets_what_it_missed(address, token, version):
+def test_persistent_session_receives_messages_published_while_offline(address, token, version):
     def session(clean=False):
         expiry = 60 if version == V5 and not clean else None
         return Client(address, version, f"c-{token}", clean, expiry)
@@ -310,14 +310,14 @@ def test_a_persistent_session_gets_what_it_missed(address, token, version):
     client = session().connect()
     assert client.flags.session_present == (version != V31)
     got = client.take(20)
-    # The client hands on QoS 2 at PUBREL, so each QoS has an order of its own.
+    # paho delivers QoS 2 messages at PUBREL, so order is checked per QoS.
     for qos in (1, 2):
         assert [m.payload for m in got if m.qos == qos] == [b"%d" % n for n in range(qos - 1, 20, 2)]
     client.disconnect()
     with session() as client:
         assert client.flags.session_present == (version != V31)
         client.publish(f"{token}/a", b"end", 1)
-        assert client.next().payload == b"end", "what was acknowledged does not come again"
+        assert client.next().payload == b"end", "acknowledged messages are not redelivered"
     with session(clean=True) as client:
         assert not client.flags.session_present
     with session() as client:
@@ -325,7 +325,7 @@ def test_a_persistent_session_gets_what_it_missed(address, token, version):
 
 
 # covers: [MQTT-4.1.0-2]
-def test_a_session_ends_when_its_expiry_is_over(address, token):
+def test_session_is_deleted_after_expiry_interval(address, token):
     with Client(address, client_id=token, clean=False, expiry=1) as client:
         client.subscribe(token, 1)
     let_time_pass(2.5, "the session's expiry")
@@ -333,11 +333,11 @@ def test_a_session_ends_when_its_expiry_is_over(address, token):
         assert not client.flags.session_present
         client.disconnect(expiry=0)
     with Client(address, client_id=token, clean=False, expiry=60) as client:
-        assert not client.flags.session_present, "the expiry given at disconnect holds"
+        assert not client.flags.session_present, "the expiry interval in DISCONNECT applies"
 
 
 # covers: [MQTT-3.2.2-16]
-def test_a_client_without_a_name_gets_one_that_no_other_session_has(address):
+def test_assigned_client_ids_are_unique_across_sessions(address):
     def unnamed(count):
         return [Client(address, clean=False, expiry=60).connect() for _ in range(count)]
 
@@ -352,23 +352,23 @@ def test_a_client_without_a_name_gets_one_that_no_other_session_has(address):
         for client in away:
             name = client.properties.AssignedClientIdentifier
             with Client(address, client_id=name, clean=False, expiry=0) as again:
-                assert again.flags.session_present, "its session was there all the time"
+                assert again.flags.session_present, "the session was kept under the assigned id"
     finally:
         for client in there:
             client.disconnect(expiry=0)
 
 
 @pytest.mark.parametrize("version", [4, 5], ids=["3.1.1", "5"])
-def test_a_second_connection_with_the_same_id_takes_over(server, address, token, version):
+def test_second_connection_with_same_client_id_takes_over(server, address, token, version):
     with RawClient(address) as first:
         first.connect(version, token, flags=0)
         first.send(subscribe_packet(token, 1, 1, version))
         assert first.packet()[0] == 0x90
         with Client(address, VERSIONS["5" if version == 5 else "3.1.1"], token, False) as second:
-            # A v5 session of the first connection ends with it: its expiry is 0.
+            # In MQTT 5 the first session ends with its connection, because its expiry interval is 0.
             assert second.flags.session_present == (version == 4)
             goodbye = first.packet()
-            if version == 5 and server.ours:  # Mosquitto 2.0 just closes.
+            if version == 5 and server.ours:  # Mosquitto 2.0 closes without a DISCONNECT.
                 assert goodbye[0] == 0xE0 and goodbye[1][0] == 0x8E, "session taken over"
                 goodbye = first.packet()
             assert goodbye is None
@@ -377,7 +377,7 @@ def test_a_second_connection_with_the_same_id_takes_over(server, address, token,
             assert second.next().payload == b"to the second"
 
 
-def test_a_shared_subscription_gives_each_message_to_one_member(address, token):
+def test_shared_subscription_delivers_each_message_to_one_member(address, token):
     members = [Client(address).connect() for _ in range(3)]
     try:
         for member in members:
@@ -385,7 +385,7 @@ def test_a_shared_subscription_gives_each_message_to_one_member(address, token):
         with Client(address) as publisher:
             for number in range(90):
                 publisher.publish(token, b"%d" % number, 1)
-        wait_until(lambda: sum(m.messages.qsize() for m in members) >= 90, "90 messages")
+        wait_until(lambda: sum(m.messages.qsize() for m in members) >= 90, "90 messages arrive")
         got = [[m.next().payload for _ in range(m.messages.qsize())] for m in members]
         assert sorted(sum(got, []), key=int) == [b"%d" % n for n in range(90)]
         assert all(got), [len(part) for part in got]
@@ -395,7 +395,7 @@ def test_a_shared_subscription_gives_each_message_to_one_member(address, token):
 
 
 # covers: [MQTT-4.8.2-3]
-def test_a_member_of_a_shared_subscription_gets_no_more_than_its_own_qos(address, token):
+def test_shared_subscription_caps_qos_per_member(address, token):
     members = {granted: Client(address).connect() for granted in (0, 1, 2)}
     try:
         for granted, member in members.items():
@@ -404,7 +404,7 @@ def test_a_member_of_a_shared_subscription_gets_no_more_than_its_own_qos(address
             for sent in (0, 1, 2):
                 for _ in range(30):
                     publisher.publish(token, b"%d" % sent, sent)
-        wait_until(lambda: sum(m.messages.qsize() for m in members.values()) >= 90, "90 messages")
+        wait_until(lambda: sum(m.messages.qsize() for m in members.values()) >= 90, "90 messages arrive")
         for granted, member in members.items():
             got = {(message.payload, message.qos) for message in member.take(member.messages.qsize())}
             assert got == {(b"%d" % sent, min(sent, granted)) for sent in (0, 1, 2)}, granted
@@ -413,7 +413,7 @@ def test_a_member_of_a_shared_subscription_gets_no_more_than_its_own_qos(address
             member.disconnect()
 
 
-def test_an_expired_message_is_not_delivered_and_the_interval_counts_down(address, token):
+def test_message_expiry_drops_expired_and_decrements_interval(address, token):
     def session():
         return Client(address, client_id=token, clean=False, expiry=60)
 
@@ -449,14 +449,14 @@ def test_properties_are_forwarded_unchanged(address, token):
                 assert getattr(got.properties, name) == value, name
 
 
-def test_a_v311_client_receives_what_a_v5_client_sent(address, token):
+def test_v311_client_receives_v5_message(address, token):
     with Client(address, V311) as old, Client(address) as new:
         old.subscribe(token, 1)
         new.publish(token, b"body", 1, ContentType="x", UserProperty=[("a", "b")])
         assert old.next().payload == b"body"
 
 
-def test_payloads_of_all_sizes_arrive_exactly(address, token):
+def test_payloads_of_all_sizes_arrive_unchanged(address, token):
     with Client(address) as client:
         client.subscribe(token, 1)
         for size in (0, 1, 127, 128, 16_383, 16_384, 65_535, 65_536, 1_000_000):
@@ -465,14 +465,14 @@ def test_payloads_of_all_sizes_arrive_exactly(address, token):
             assert client.next().payload == payload, size
 
 
-def test_a_publish_without_subscribers_says_so(address, token):
+def test_puback_reports_no_matching_subscribers(address, token):
     with Client(address) as client:
         assert client.publish(token, b"x", 1).value == 0x10
         client.subscribe(token, 0)
         assert client.publish(token, b"x", 1).value == 0
 
 
-def test_a_repeated_qos_2_publish_is_delivered_once(address, token):
+def test_retransmitted_qos_2_publish_is_delivered_once(address, token):
     with Client(address, V311) as watcher, RawClient(address) as bare:
         watcher.subscribe(token, 2)
         bare.connect(4, f"bare-{token}")
@@ -488,7 +488,7 @@ def test_a_repeated_qos_2_publish_is_delivered_once(address, token):
         assert watcher.take(2)[1].payload == b"end"
 
 
-def test_an_unacknowledged_message_comes_again_after_reconnecting(address, token):
+def test_unacknowledged_message_is_resent_after_reconnect(address, token):
     def bare_session():
         return RawClient(address).connect(4, token, flags=0)
 
@@ -497,14 +497,14 @@ def test_an_unacknowledged_message_comes_again_after_reconnecting(address, token
         assert bare.packet()[0] == 0x90
         publisher.publish(token, b"x", 1)
         first, body = bare.packet()
-        assert first == 0x32, "QoS 1, not a repeat"
+        assert first == 0x32, "QoS 1 without DUP"
     with bare_session() as bare:
         again, same = bare.packet()
         assert again == 0x3A, "QoS 1 with DUP"
-        assert same == body, "under the same packet identifier"
+        assert same == body, "the packet identifier is unchanged"
 
 
-def test_a_silent_client_is_disconnected_after_one_and_a_half_keep_alives(address):
+def test_keep_alive_timeout_disconnects_silent_client(address):
     with RawClient(address) as bare:
         bare.connect(5, keepalive=1)
         assert bare.packet() == (0xE0, b"\x8d\x00") or bare.packet() is None
@@ -513,15 +513,15 @@ def test_a_silent_client_is_disconnected_after_one_and_a_half_keep_alives(addres
         assert bare.packet() is None
 
 
-def test_pings_are_answered(address):
+def test_pingreq_gets_pingresp(address):
     with RawClient(address) as bare:
         assert bare.connect(5).send(b"\xc0\0").packet() == (0xD0, b"")
 
 
 # covers: [MQTT-4.12.0-2] [MQTT-4.12.0-5] [MQTT-4.12.1-2]
 @pytest.mark.parametrize("method", ["SCRAM-SHA-256", "SCRAM-SHA-512"])
-def test_a_client_proves_itself_by_scram_and_again_later(tmp_path, method):
-    """No client library has SCRAM for MQTT: the packets are made by hand."""
+def test_scram_authentication_and_reauthentication(tmp_path, method):
+    """The packets are built by hand, because no MQTT client library implements SCRAM."""
     made = run_cli("init", "--data", tmp_path / "data", "--password-stdin", given="correct horse\n")
     assert made.returncode == 0, made.stderr
     server = Server(tmp_path, more='[security]\nanonymous = "never"\n')
@@ -530,7 +530,7 @@ def test_a_client_proves_itself_by_scram_and_again_later(tmp_path, method):
         return properties(kind, AuthenticationMethod=method, AuthenticationData=data)
 
     def answer(bare, scram):
-        """Answers the challenge that comes now; what follows."""
+        """Responds to the next challenge and returns the packet that follows."""
         first, body = bare.packet()
         assert (first, body[0]) == (0xF0, 0x18), "AUTH, continue"
         challenge = read_properties("AUTH", body[1:])
@@ -589,12 +589,12 @@ MALFORMED = {
 
 
 @pytest.mark.parametrize("what", MALFORMED)
-def test_a_malformed_packet_ends_the_connection_with_a_reason(address, what):
+def test_malformed_packet_closes_connection(address, what):
     with RawClient(address) as bare:
         bare.connect(5).send(MALFORMED[what])
         answer = bare.packet()
         if what == "filter with # in the middle" and answer is not None and answer[0] == 0x90:
-            assert answer[1][-1] == 0x8F, "refusing the filter alone is right too"
+            assert answer[1][-1] == 0x8F, "rejecting only the filter is also valid"
             answer = None
         if answer is not None:
             first, body = answer
@@ -606,7 +606,7 @@ def test_a_malformed_packet_ends_the_connection_with_a_reason(address, what):
         assert bare.packet() is None, "3.1.1 has no DISCONNECT from the server"
 
 
-def test_malformed_packets_of_v5_get_a_disconnect_packet(ours):
+def test_malformed_v5_packet_gets_disconnect_reason(ours):
     for what, expected in (("reserved packet type", 0x81), ("second CONNECT", 0x82), ("unknown property", 0x81)):
         with RawClient(ours.address("mqtt")) as bare:
             bare.connect(5).send(MALFORMED[what])
@@ -614,7 +614,7 @@ def test_malformed_packets_of_v5_get_a_disconnect_packet(ours):
             assert (first, body[0]) == (0xE0, expected), what
 
 
-def test_an_unknown_protocol_version_is_refused(address):
+def test_unknown_protocol_version_is_rejected(address):
     with RawClient(address) as bare:
         bare.send(connect_packet(9))
         answer = bare.packet()
@@ -622,7 +622,7 @@ def test_an_unknown_protocol_version_is_refused(address):
         assert answer is None or bare.packet() is None
 
 
-def test_a_message_over_the_limit_is_refused_in_v5_terms(ours, token):
+def test_oversized_packet_gets_packet_too_large(ours, token):
     with Client(ours.address("mqtt")) as client:
         limit = client.properties.MaximumPacketSize
         assert limit >= 1024 * 1024
@@ -633,7 +633,7 @@ def test_a_message_over_the_limit_is_refused_in_v5_terms(ours, token):
         assert (first, body[0]) == (0xE0, 0x95), "DISCONNECT, packet too large"
 
 
-def test_the_servers_receive_maximum_is_enforced(ours, token):
+def test_server_receive_maximum_is_enforced(ours, token):
     with RawClient(ours.address("mqtt")) as bare:
         bare.send(connect_packet(5, token))
         first, body = bare.packet()
@@ -647,7 +647,7 @@ def test_the_servers_receive_maximum_is_enforced(ours, token):
             assert answers[-1][0] == 0xE0 and answers[-1][1][0] == 0x93
 
 
-def test_the_clients_receive_maximum_is_respected(address, token):
+def test_client_receive_maximum_is_respected(address, token):
     body = b"\0\x04MQTT\x05\x02\0\x3c\x03\x21\0\x02" + struct.pack("!H", len(token)) + token.encode()
     with RawClient(address) as bare, Client(address) as publisher:
         bare.send(packet(0x10, body))
@@ -703,7 +703,7 @@ def test_sessions_subscriptions_and_retained_messages_survive_kill_9(own_server,
         assert (got.topic, got.payload, got.retain) == (f"{token}/kept", b"retained", True)
         with pytest.raises(queue.Empty):
             late.publish(f"{token}/end", b"", 1)
-            assert late.next().topic == f"{token}/end", "nothing else is retained"
+            assert late.next().topic == f"{token}/end", "no other message is retained"
             late.messages.get_nowait()
 
 
@@ -725,11 +725,11 @@ def test_unfinished_qos_2_exchanges_survive_kill_9(own_server, token):
     with Client(address, V311, f"w-{token}", False) as watcher:
         assert watcher.next().payload == b"once"
         watcher.publish(token, b"end", 2)
-        assert watcher.next().payload == b"end", "the repeat was not delivered"
+        assert watcher.next().payload == b"end", "the retransmission was not delivered"
 
 
 # covers: [MQTT-4.8.2-4]
-def test_a_member_of_a_share_finishes_its_qos_2_messages_after_kill_9(own_server, token):
+def test_shared_subscription_member_completes_qos_2_after_kill_9(own_server, token):
     address = own_server.address("mqtt")
 
     def member(name):
@@ -755,11 +755,11 @@ def test_a_member_of_a_share_finishes_its_qos_2_messages_after_kill_9(own_server
     with member("second") as second, Client(address) as publisher:
         publisher.publish(token, b"next", 2)
         kind, body = second.packet()
-        assert (kind, body[-4:]) == (0x34, b"next"), "nothing of what the first one has"
+        assert (kind, body[-4:]) == (0x34, b"next"), "the first member's messages are not reassigned"
     with member("first") as first:
         assert first.packet() == (0x62, done), "PUBREL again"
         assert first.packet() == (0x3C, sent), "PUBLISH with DUP, under the same packet identifier"
         first.send(packet(0x70, done))
         assert first.send(packet(0x50, identifier(sent))).packet() == (0x62, identifier(sent))
         first.send(packet(0x70, identifier(sent)))
-        assert first.send(b"\xc0\0").packet() == (0xD0, b""), "nothing more"
+        assert first.send(b"\xc0\0").packet() == (0xD0, b""), "no further packets are pending"

@@ -1,4 +1,4 @@
-"""MQTT clients of other languages, each with a small program that sends back what it gets."""
+"""MQTT client libraries in other languages, each driven by a small echo program."""
 
 import os
 import queue
@@ -14,7 +14,7 @@ from harness.waiting import TIMEOUT
 
 PROTOCOL = "mqtt"
 PROGRAMS = Path(__file__).parent / "clients"
-# A compiler runs first.
+# Java compiles the program at startup.
 START_SECONDS = 60
 SIZES = (0, 10, 70_000)
 
@@ -28,7 +28,7 @@ def command(client):
 
 
 class Echo:
-    """A running program; its lines are read as they come."""
+    """A running echo program whose output lines are queued."""
 
     def __init__(self, client, version, server, name):
         given = [*command(client), *server.address("mqtt"), version, name]
@@ -60,7 +60,7 @@ class Echo:
 @pytest.mark.parametrize(
     "client, version", [("mqtt.js", 3), ("mqtt.js", 4), ("mqtt.js", 5), ("rumqttc", 4), ("rumqttc", 5), ("hivemq", 5)]
 )
-def test_a_client_gets_and_sends_each_qos_and_finds_its_session_again(server, token, client, version):
+def test_client_library_echoes_each_qos_and_resumes_session(server, token, client, version):
     ours = Client(server.address("mqtt"), V5)
     with ours:
         ours.subscribe(f"{token}/out", 2)
@@ -87,5 +87,5 @@ def test_a_client_gets_and_sends_each_qos_and_finds_its_session_again(server, to
             comes_back(missed)
             ours.publish(f"{token}/in", "end")
             assert echo.process.wait(TIMEOUT) == 0
-            # MQTT 3.1 has no word for it.
+            # MQTT 3.1 has no Session Present flag.
             assert echo.lines.get(timeout=TIMEOUT) == f"session {'false' if version == 3 else 'true'}"

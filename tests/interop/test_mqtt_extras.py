@@ -1,4 +1,4 @@
-"""More of what MQTT users know from other brokers: replay of streams, rewritten topics, client events, topic metrics."""
+"""MQTT extensions: stream replay, topic rewriting, client events and topic metrics."""
 
 import json
 import time
@@ -59,7 +59,7 @@ def put(address, prefix, payloads):
             assert not publisher.publish(f"orders/{prefix}", str(payload).encode(), 1).is_failure
 
 
-def test_a_stream_is_replayed_from_where_the_client_says(broker, token):
+def test_stream_replay_starts_at_requested_position(broker, token):
     address = broker.address("mqtt")
     put(address, token, range(3))
     mine = f"$stream/orders/orders/{token}"
@@ -68,9 +68,9 @@ def test_a_stream_is_replayed_from_where_the_client_says(broker, token):
         seen = first.take(3)
         assert [(m.topic, m.payload) for m in seen] == [(f"orders/{token}", b"%d" % n) for n in range(3)]
         between = time.time_ns() // 1_000_000 + 1
-        let_time_pass(0.02, "what comes now is younger than what was there")
+        let_time_pass(0.02, "the next message needs a later timestamp")
         put(address, token, [3])
-        assert first.next().payload == b"3", "it goes on with what comes"
+        assert first.next().payload == b"3", "the replay continues with new messages"
     for begin, expected in [
         (found_at(seen[1]), b"1"),
         (found_at(seen[1]).split(":")[1], b"1"),
@@ -83,10 +83,10 @@ def test_a_stream_is_replayed_from_where_the_client_says(broker, token):
     with Client(address) as last:
         last.subscribe(mine, 1)
         put(address, token, [4])
-        assert last.next().payload == b"4", "without a start only what comes next"
+        assert last.next().payload == b"4", "without a start position, only new messages are delivered"
 
 
-def test_an_older_client_says_it_in_the_topic_filter(broker, token):
+def test_v311_client_sets_replay_position_in_filter(broker, token):
     address = broker.address("mqtt")
     put(address, token, range(2))
     with Client(address, V311) as client:
@@ -104,12 +104,12 @@ def test_an_older_client_says_it_in_the_topic_filter(broker, token):
         ("$share/g/$stream/orders", "first", 0x8F),
     ],
 )
-def test_what_cannot_be_replayed_is_refused(broker, topic, begin, code):
+def test_invalid_replay_subscription_is_rejected(broker, topic, begin, code):
     with Client(broker.address("mqtt")) as client:
         assert client.subscribe(topic, 1, properties=start(begin)).value == code
 
 
-def test_all_partitions_are_replayed(broker, token):
+def test_replay_covers_all_partitions(broker, token):
     address = broker.address("mqtt")
     with Client(address) as client:
         for n in range(300):
@@ -119,10 +119,10 @@ def test_all_partitions_are_replayed(broker, token):
 
 
 @pytest.mark.parametrize("stream", ["latest", "compacted"])
-def test_a_stream_that_keeps_the_last_of_each_topic_replays_that(broker, stream):
+def test_replay_skips_superseded_records(broker, stream):
     address = broker.address("mqtt")
     with Client(address) as publisher:
-        # Compaction leaves the newest record alone.
+        # Compaction never touches the newest record.
         for topic, payload in [("a", b"old"), ("b", b"only"), ("a", b"new"), ("c", b"newest")]:
             publisher.publish(f"{stream}/{topic}", payload, 1)
 
@@ -131,11 +131,11 @@ def test_a_stream_that_keeps_the_last_of_each_topic_replays_that(broker, stream)
             reader.subscribe(f"$stream/{stream}", 1, properties=start("first"))
             return [message.payload for message in reader.take(2)]
 
-    wait_until(lambda: replayed() == [b"only", b"new"], "what was replaced is out of sight", 30)
+    wait_until(lambda: replayed() == [b"only", b"new"], "the superseded record is removed", 30)
 
 
 @pytest.mark.parametrize("killed", [False, True])
-def test_a_durable_session_goes_on_where_its_client_was(tmp_path, killed):
+def test_persistent_session_resumes_replay(tmp_path, killed):
     server = Server(tmp_path, more=STREAMS)
     address = server.address("mqtt")
     put(address, "a", range(5))
@@ -143,7 +143,7 @@ def test_a_durable_session_goes_on_where_its_client_was(tmp_path, killed):
     with Client(address, **same) as reader:
         reader.subscribe("$stream/orders", 1, properties=start("first"))
         assert [m.payload for m in reader.take(5)] == [b"%d" % n for n in range(5)]
-        let_time_pass(1, "the last acknowledgement arrives, and is written")
+        let_time_pass(1, "the last acknowledgement is written in the background")
     put(address, "a", range(5, 8))
     if killed:
         server.kill_and_restart()
@@ -153,7 +153,7 @@ def test_a_durable_session_goes_on_where_its_client_was(tmp_path, killed):
     server.close()
 
 
-def test_a_client_that_does_not_read_holds_the_replay_back(broker, token):
+def test_replay_applies_backpressure_to_stalled_client(broker, token):
     address = broker.address("mqtt")
     body = bytes(50_000)
     with Client(address) as publisher, Client(address) as reader:
@@ -161,15 +161,15 @@ def test_a_client_that_does_not_read_holds_the_replay_back(broker, token):
             publisher.publish(f"orders/{token}", body, 1)
         before = broker.rss_bytes()
         reader.paho.loop_stop()
-        # Nobody reads the socket now; its answer comes later.
+        # The client has stopped reading its socket, so it sees the SUBACK later.
         reader.paho.subscribe(f"$stream/orders@first/orders/{token}", 0)
-        let_time_pass(1, "a server that pushed would have sent 20 MB by now")
+        let_time_pass(1, "without backpressure, the server would buffer 20 MB in this time")
         assert broker.rss_bytes() - before < 10_000_000
         reader.paho.loop_start()
         assert len(reader.take(400)) == 400
 
 
-def test_topics_are_written_anew(broker, token):
+def test_topic_rewrite_applies_to_publish_and_subscribe(broker, token):
     address = broker.address("mqtt")
     with Client(address, client_id=token) as subscriber, Client(address) as publisher:
         subscriber.subscribe(f"old/{token}/+", 1)
@@ -181,12 +181,12 @@ def test_topics_are_written_anew(broker, token):
         assert topics == [f"new/{token}/a", f"new/{token}/b", f"of/{token}/c"]
         subscriber.unsubscribe(f"old/{token}/+")
         publisher.publish(f"new/{token}/a", b"4", 1)
-        let_time_pass(0.2, "nothing more is to come")
+        let_time_pass(0.2, "time for an unexpected message to arrive")
         assert subscriber.messages.empty()
 
 
 @pytest.mark.parametrize("head", ["$share/g/", "$queue/", "$exclusive/"])
-def test_topics_are_written_anew_behind_what_says_more(broker, token, head):
+def test_topic_rewrite_applies_after_special_prefixes(broker, token, head):
     with Client(broker.address("mqtt")) as client:
         client.subscribe(f"{head}old/{token}", 1)
         client.publish(f"$delayed/1/old/{token}", b"x", 1)
@@ -201,7 +201,7 @@ def test_topics_are_written_anew_behind_what_says_more(broker, token, head):
         ("topic_metrics = ['a#']", "mqtt.topic_metrics"),
     ],
 )
-def test_a_wrong_rule_is_found_before_the_start(tmp_path, line, what):
+def test_config_check_rejects_invalid_mqtt_rule(tmp_path, line, what):
     config = tmp_path / "robust.toml"
     config.write_text(f"[mqtt]\n{line}\n")
     done = run_cli("config", "check", "--config", config)
@@ -209,7 +209,7 @@ def test_a_wrong_rule_is_found_before_the_start(tmp_path, line, what):
     assert done.stderr.count("\n") == 1 and f"robust.toml:2: {what}: " in done.stderr
 
 
-def test_others_are_told_of_clients(broker, token):
+def test_client_events_are_published(broker, token):
     address = broker.address("mqtt")
     with Client(address) as watcher:
         watcher.subscribe(f"$SYS/brokers/+/clients/{token}/#")
@@ -224,7 +224,7 @@ def test_others_are_told_of_clients(broker, token):
     assert told["disconnected"]["reason"] == "normal"
 
 
-def test_messages_are_counted_by_topic(broker):
+def test_topic_metrics_count_messages(broker):
     address = broker.address("mqtt")
 
     def counted(way, qos):
@@ -237,4 +237,4 @@ def test_messages_are_counted_by_topic(broker):
         client.publish("counted/a", b"", 1)
         client.publish("counted/b", b"", 0)
         client.next()
-    wait_until(lambda: (counted("in", 0), counted("in", 1), counted("out", 1)) == (1, 1, 1), "they are counted")
+    wait_until(lambda: (counted("in", 0), counted("in", 1), counted("out", 1)) == (1, 1, 1), "the messages are counted")

@@ -1,5 +1,6 @@
-"""What MQTT users know from other brokers: delayed messages, exclusive and given subscriptions, $SYS, whose turn
-it is in a shared subscription, queues."""
+"""MQTT extensions: delayed publishes, exclusive and automatic subscriptions, $SYS topics, shared subscription
+strategies, queues, and limits on retained messages.
+"""
 
 import time
 
@@ -20,7 +21,7 @@ def broker(tmp_path_factory):
 
 
 @pytest.mark.parametrize("qos", [0, 1, 2])
-def test_a_delayed_message_comes_in_its_time(broker, token, qos):
+def test_delayed_publish_arrives_after_delay(broker, token, qos):
     address = broker.address("mqtt")
     with Client(address) as subscriber, Client(address) as publisher:
         subscriber.subscribe(f"{token}/#", qos)
@@ -33,7 +34,7 @@ def test_a_delayed_message_comes_in_its_time(broker, token, qos):
         assert 1.9 < time.monotonic() - began < 10
 
 
-def test_a_delayed_message_survives_the_end_of_the_server(tmp_path):
+def test_delayed_publish_survives_kill_9(tmp_path):
     server = Server(tmp_path)
     lasting = {"client_id": "reader", "clean": False, "expiry": 3600}
     with Client(server.address("mqtt"), **lasting) as subscriber, Client(server.address("mqtt")) as publisher:
@@ -45,12 +46,12 @@ def test_a_delayed_message_survives_the_end_of_the_server(tmp_path):
     server.close()
 
 
-def test_an_exclusive_subscription_has_one_owner(broker, token):
+def test_exclusive_subscription_has_one_owner(broker, token):
     address = broker.address("mqtt")
     with Client(address) as first, Client(address) as second:
         assert first.subscribe(f"$exclusive/{token}", 1).value == 1
         assert second.subscribe(f"$exclusive/{token}", 1).value == 0x97
-        assert second.subscribe(token, 1).value == 1, "who does not ask for it is not concerned"
+        assert second.subscribe(token, 1).value == 1, "ordinary subscriptions are unaffected"
         second.publish(token, b"x", 1)
         assert (first.next().topic, second.next().topic) == (token, token)
         first.unsubscribe(f"$exclusive/{token}")
@@ -58,22 +59,22 @@ def test_an_exclusive_subscription_has_one_owner(broker, token):
 
 
 @pytest.mark.parametrize("clean", [True, False])
-def test_clients_are_subscribed_to_what_the_configuration_says(broker, token, clean):
+def test_auto_subscribe_subscribes_clients(broker, token, clean):
     address = broker.address("mqtt")
     with Client(address, V311, client_id=token, clean=clean) as client, Client(address, client_id="a/b") as other:
         other.publish(f"devices/{token}/do", b"it", 1)
         message = client.next()
         assert (message.topic, message.payload, message.qos) == (f"devices/{token}/do", b"it", 1)
-        let_time_pass(0.2, "nothing more is to come")
-        assert other.messages.empty(), "a name with a slash is given nothing"
+        let_time_pass(0.2, "time for an unexpected message to arrive")
+        assert other.messages.empty(), "a client id with a slash gets no automatic subscription"
 
 
-def test_a_new_subscriber_is_told_at_once_how_the_server_is(tmp_path):
+def test_sys_topics_are_retained_for_new_subscribers(tmp_path):
     server = Server(tmp_path, sections={"mqtt": ['sys_interval = "1h"']})
     address = server.address("mqtt")
     with Client(address) as early, Client(address) as late:
         early.subscribe("$SYS/broker/clients/maximum")
-        early.next()  # It is published last.
+        early.next()  # This topic is published last.
         late.subscribe("$SYS/#")
         told = late.take(47)
     server.close()
@@ -87,15 +88,15 @@ def test_a_new_subscriber_is_told_at_once_how_the_server_is(tmp_path):
     assert float(found["$SYS/broker/load/sockets/15min"]) >= 0
 
 
-def test_the_server_goes_on_telling_how_it_is(broker):
+def test_sys_topics_are_published_periodically(broker):
     address = broker.address("mqtt")
     with Client(address) as client:
         client.subscribe("$SYS/broker/clients/connected")
         wait_until(lambda: not (told := client.next()).retain and int(told.payload) >= 1, "this client is counted")
     with Client(address) as everyone:
         everyone.subscribe("#")
-        let_time_pass(1.5, "the topics are published once in this time")
-        assert everyone.messages.empty(), "# is not about topics that begin with $"
+        let_time_pass(1.5, "longer than sys_interval")
+        assert everyone.messages.empty(), "# does not match topics that start with $"
 
 
 def counts(got):
@@ -103,7 +104,7 @@ def counts(got):
 
 
 def are_together(got, which):
-    """Whether what was published to one topic, or by one client, went to one member."""
+    """Returns True if all messages with the same publisher (`field` 0) or topic (1) went to one member."""
     of = [{message[which] for message in part} for part in got]
     return all(one.isdisjoint(other) for i, one in enumerate(of) for other in of[:i])
 
@@ -119,12 +120,12 @@ STRATEGIES = {
 
 
 @pytest.mark.parametrize("strategy", STRATEGIES)
-def test_members_of_a_shared_subscription_take_turns_as_configured(tmp_path, strategy):
+def test_shared_subscription_strategy_distributes_messages(tmp_path, strategy):
     server = Server(tmp_path, sections={"mqtt": [f'shared_strategy = "{strategy}"']})
     address = server.address("mqtt")
     members = [Client(address).connect() for _ in range(3)]
     for member in members:
-        member.paho.manual_ack_set(True)  # Else who is quicker to acknowledge has less in flight.
+        member.paho.manual_ack_set(True)  # Otherwise faster members would have fewer messages in flight.
     publishers = {name: Client(address, client_id=name).connect() for name in ["one", "other", "third"]}
     for qos in [0, 1]:
         for member in members:
@@ -133,7 +134,7 @@ def test_members_of_a_shared_subscription_take_turns_as_configured(tmp_path, str
             for name, publisher in publishers.items():
                 for topic in range(4):
                     publisher.publish(f"q{qos}/{topic}", f"{name} {number}".encode(), qos)
-        wait_until(lambda: sum(m.messages.qsize() for m in members) == 120, "all messages")
+        wait_until(lambda: sum(m.messages.qsize() for m in members) == 120, "all messages arrive")
         got = [[m.next() for _ in range(m.messages.qsize())] for m in members]
         got = [[(message.payload.split()[0], message.topic) for message in part] for part in got]
         assert STRATEGIES[strategy](got), got
@@ -142,7 +143,7 @@ def test_members_of_a_shared_subscription_take_turns_as_configured(tmp_path, str
     server.close()
 
 
-def test_what_a_member_did_not_acknowledge_goes_to_another_and_what_it_refused_to_nobody(broker, token):
+def test_shared_subscription_reassigns_unacked_but_not_rejected_messages(broker, token):
     address = broker.address("mqtt")
     with RawClient(address) as member, Client(address) as publisher:
         member.connect().send(subscribe_packet(f"$share/g/{token}", 1)).packet()
@@ -155,11 +156,11 @@ def test_what_a_member_did_not_acknowledge_goes_to_another_and_what_it_refused_t
             other.subscribe(f"$share/g/{token}", 1)
             member.close()
             assert other.next().payload == b"left"
-            let_time_pass(0.3, "nothing more is to come")
+            let_time_pass(0.3, "time for an unexpected message to arrive")
             assert other.messages.empty()
 
 
-def test_a_queue_keeps_what_comes_while_nobody_is_subscribed(tmp_path):
+def test_queue_subscription_keeps_messages_without_members(tmp_path):
     server = Server(tmp_path, sections={"mqtt": ["queue_messages = 20"]})
     with Client(server.address("mqtt")) as first:
         assert first.subscribe("$queue/jobs/+", 1).value == 1
@@ -170,13 +171,13 @@ def test_a_queue_keeps_what_comes_while_nobody_is_subscribed(tmp_path):
     with Client(server.address("mqtt")) as one, Client(server.address("mqtt"), V311) as other:
         for member in [one, other]:
             member.subscribe("$queue/jobs/+", 1)
-        wait_until(lambda: one.messages.qsize() + other.messages.qsize() == 20, "what was kept")
+        wait_until(lambda: one.messages.qsize() + other.messages.qsize() == 20, "20 messages arrive")
         got = [m.next().payload for m in [one, other] for _ in range(m.messages.qsize())]
-        assert sorted(map(int, got)) == list(range(10, 30)), "the oldest went, beyond the limit"
+        assert sorted(map(int, got)) == list(range(10, 30)), "the oldest messages were dropped at the limit"
     server.close()
 
 
-def test_retained_messages_have_limits_and_come_as_fast_as_the_client_takes_them(tmp_path):
+def test_retained_limit_is_enforced_and_delivery_is_flow_controlled(tmp_path):
     server = Server(tmp_path, sections={"mqtt": ["retained_messages = 3000"]})
     address = server.address("mqtt")
     with Client(address) as publisher, Client(address, V311) as older:
@@ -185,8 +186,8 @@ def test_retained_messages_have_limits_and_come_as_fast_as_the_client_takes_them
         assert publisher.publish("one/more", b"x", 1, True).value == 0x97
         with Client(address) as listener:
             listener.subscribe("one/#", 1)
-            assert older.publish("one/more", b"x", 1, True).value == 0, "3.1.1 has no word for it"
-            assert listener.next().payload == b"x", "so that it is delivered, and not kept"
+            assert older.publish("one/more", b"x", 1, True).value == 0, "MQTT 3.1.1 has no reason codes"
+            assert listener.next().payload == b"x", "the message is delivered but not retained"
         assert "robust_broker_last_values_refused_total 2\n" in server.http("/metrics")[1]
         few = properties("CONNECT", ReceiveMaximum=3)
         with Client(address, properties=few) as slow:
@@ -197,7 +198,7 @@ def test_retained_messages_have_limits_and_come_as_fast_as_the_client_takes_them
     server.close()
 
 
-def test_large_retained_messages_all_come_though_little_may_wait(tmp_path):
+def test_large_retained_set_is_delivered_despite_small_pending_limit(tmp_path):
     server = Server(tmp_path, more='[limits]\noutbound_bytes = "1MiB"\n')
     with Client(server.address("mqtt")) as client:
         for number in range(256):
@@ -207,13 +208,13 @@ def test_large_retained_messages_all_come_though_little_may_wait(tmp_path):
     server.close()
 
 
-def test_retained_messages_go_when_their_time_is_over(tmp_path):
+def test_retained_messages_expire(tmp_path):
     server = Server(tmp_path, sections={"mqtt": ["retained_messages = 1", 'retained_expiry = "1s"']})
     with Client(server.address("mqtt")) as publisher, Client(server.address("mqtt")) as subscriber:
         publisher.publish("a", b"x", 1, True)
         wait_until(lambda: not publisher.publish("b", b"x", 1, True, MessageExpiryInterval=60).is_failure, "room")
         subscriber.subscribe("+")
         assert subscriber.next().topic == "b"
-        let_time_pass(0.3, "nothing more is to come")
+        let_time_pass(0.3, "time for an unexpected message to arrive")
         assert subscriber.messages.empty()
     server.close()

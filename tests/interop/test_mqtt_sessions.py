@@ -1,4 +1,4 @@
-"""What a durable MQTT session keeps while its client is away and the server is killed, in the less usual cases."""
+"""Edge cases of persistent MQTT sessions across client disconnects and server crashes."""
 
 import time
 from contextlib import ExitStack
@@ -24,7 +24,7 @@ def broker(tmp_path):
 
 
 def owner(broker, expiry=3600, will=None):
-    """A bare client that has the session `s`."""
+    """Connects a raw client to the session `s`."""
     client = RawClient(broker.address("mqtt"))
     client.send(make.connect("s", clean=False, will=will, own=[("session-expiry", expiry)]).data)
     assert client.packet()[0] == packets.CONNACK << 4
@@ -41,21 +41,21 @@ def publish(broker, topic, payload, qos=1, retain=False):
 
 
 @pytest.mark.parametrize("qos", [1, 2])
-def test_messages_of_topics_with_a_dollar_wait_as_others_do(broker, qos):
+def test_offline_session_queues_dollar_topic_messages(broker, qos):
     with Client(broker.address("mqtt"), **LASTING) as device:
         device.subscribe("$aws/things/+/jobs", qos)
         device.subscribe("#", qos)
-    publish(broker, "$aws/other", b"for nobody", qos)
+    publish(broker, "$aws/other", b"no subscriber", qos)
     publish(broker, "$aws/things/1/jobs", b"first", qos)
     broker.kill_and_restart()
     publish(broker, "$aws/things/1/jobs", b"second", qos)
     with Client(broker.address("mqtt"), **LASTING) as device:
         assert [message.payload for message in device.take(2)] == [b"first", b"second"]
-        let_time_pass(0.3, "nothing more is to come")
+        let_time_pass(0.3, "time for an unexpected message to arrive")
         assert device.messages.empty()
 
 
-def test_the_identifier_of_a_retained_qos_2_message_is_released_after_kill_9(broker):
+def test_retained_qos_2_packet_id_is_released_after_kill_9(broker):
     publish(broker, "kept", b"x", 2, retain=True)
     with owner(broker) as client:
         client.send(make.subscribe(("kept", 2)).data)
@@ -64,35 +64,35 @@ def test_the_identifier_of_a_retained_qos_2_message_is_released_after_kill_9(bro
         identifier = body[len(packets.text("kept")) :][:2]
         broker.kill_and_restart()
     with owner(broker) as client:
-        # Without it the client would take the next message under this identifier for a repeat.
+        # Without the PUBREL, the client would treat the next message with this identifier as a duplicate.
         assert client.packet() == (packets.PUBREL << 4 | 2, identifier)
 
 
-def test_a_publisher_that_comes_again_goes_on_in_its_order(broker):
+def test_publisher_order_is_kept_across_reconnects(broker):
     address = broker.address("mqtt")
     with Client(address, **LASTING) as reader:
         reader.subscribe("spread", 1)
     with ExitStack() as others:
         for number in range(20):
-            others.enter_context(RawClient(address)).connect()  # So that each connection has another place.
+            others.enter_context(RawClient(address)).connect()  # Gives the next publisher a new connection slot.
             with Client(address, client_id="p") as publisher:
                 publisher.publish("spread", b"%d" % number, 1)
     with Client(address, **LASTING) as reader:
         assert [int(message.payload) for message in reader.take(20)] == list(range(20))
 
 
-def test_no_local_holds_for_a_client_that_is_gone_before_its_messages_are_stored(broker):
+def test_no_local_applies_when_client_disconnects_before_commit(broker):
     with owner(broker) as client:
         client.send(make.subscribe(("t", 1 | NO_LOCAL)).data).packet()
         own = [make.publish("t", "own", 1, number=number) for number in (1, 2, 3)]
         client.send(b"".join(one.data for one in [*own, make.disconnect()]))
-        wait_until(lambda: client.packet() is None, "the server closes")
+        wait_until(lambda: client.packet() is None, "the server closes the connection")
     publish(broker, "t", b"another's")
     with owner(broker) as client:
         assert heard(client) == "PUBLISH t qos=1 \"another's\""
 
 
-def test_what_comes_for_a_member_that_has_just_unsubscribed_stays_in_the_queue(broker):
+def test_queue_keeps_messages_in_flight_to_unsubscribed_member(broker):
     address = broker.address("mqtt")
     with Client(address) as first:
         first.subscribe("$queue/jobs", 1)
@@ -100,20 +100,20 @@ def test_what_comes_for_a_member_that_has_just_unsubscribed_stays_in_the_queue(b
         publish(broker, "jobs", b"%d" % number)
     with RawClient(address) as fickle, Client(address) as worker:
         fickle.connect().send(make.subscribe(("$queue/jobs", 1)).data + make.unsubscribe("$queue/jobs").data)
-        wait_until(lambda: heard(fickle).startswith("UNSUBACK"), "it has left")
+        wait_until(lambda: heard(fickle).startswith("UNSUBACK"), "the member has unsubscribed")
         fickle.close()
         worker.subscribe("$queue/jobs", 1)
         assert [int(message.payload) for message in worker.take(10)] == list(range(10))
 
 
 @pytest.mark.parametrize("then", ["the session ends", "the client is back", "the server is killed"])
-def test_a_will_that_is_due_waits_as_long_as_its_topic_says(broker, then):
+def test_due_will_honors_delayed_topic(broker, then):
     with Client(broker.address("mqtt"), client_id="heir", clean=False, expiry=3600) as heir:
         heir.subscribe("w", 1)
     will = ("$delayed/4/w", "gone", 1, False, [("delay", 1)])
     began = time.monotonic()
     owner(broker, 1 if then == "the session ends" else 3600, will).close()
-    let_time_pass(3, "the delay of the will is over")
+    let_time_pass(3, "longer than the will delay")
     if then == "the client is back":
         owner(broker).close()
     elif then == "the server is killed":
@@ -124,14 +124,14 @@ def test_a_will_that_is_due_waits_as_long_as_its_topic_says(broker, then):
 
 
 @pytest.mark.parametrize("qos", [0, 1])
-def test_an_exclusive_subscription_lasts_as_long_as_its_session_has_it(broker, qos):
+def test_exclusive_subscription_lasts_as_long_as_session_holds_it(broker, qos):
     def is_free():
         with Client(broker.address("mqtt")) as other:
             return not other.subscribe("$exclusive/x", 1).is_failure
 
     with Client(broker.address("mqtt"), **LASTING) as holder:
         assert holder.subscribe("$exclusive/x", 1 - qos).value == 1 - qos
-        assert holder.subscribe("$exclusive/x", qos).value == qos, "it is its own"
+        assert holder.subscribe("$exclusive/x", qos).value == qos, "the owner may subscribe again"
     assert not is_free()
     broker.kill_and_restart()
     assert not is_free()
@@ -142,4 +142,4 @@ def test_an_exclusive_subscription_lasts_as_long_as_its_session_has_it(broker, q
         holder.unsubscribe("$exclusive/x")
     with Client(broker.address("mqtt"), **LASTING) as holder:
         holder.subscribe("x", 1)
-        assert is_free(), "another subscription in its place holds nothing"
+        assert is_free(), "an ordinary subscription to the same filter is not exclusive"

@@ -1,4 +1,4 @@
-"""Core NATS with nats-py, the Go client and single lines on a bare socket."""
+"""Core NATS with nats-py, the Go client and raw protocol lines."""
 
 import json
 import os
@@ -32,7 +32,7 @@ GO = {
 
 
 @pytest.mark.parametrize("scenario", GO)
-def test_the_go_client_works(address, scenario):
+def test_go_client_scenario(address, scenario):
     done = subprocess.run(
         [cache() / "bin/nats-go-client", f"nats://{address[0]}:{address[1]}", scenario],
         capture_output=True,
@@ -44,7 +44,7 @@ def test_the_go_client_works(address, scenario):
     assert done.stdout.strip() == GO[scenario]
 
 
-def test_a_request_is_answered(address, token):
+def test_request_gets_reply(address, token):
     async def scenario(client, service):
         async def answer(message):
             await message.respond(b"re: " + message.data)
@@ -57,7 +57,7 @@ def test_a_request_is_answered(address, token):
     with_nats(address, scenario)
 
 
-def test_a_request_without_responders_fails_at_once(address, token):
+def test_request_without_responders_fails_immediately(address, token):
     async def scenario(client):
         with pytest.raises(nats.errors.NoRespondersError):
             await client.request(token, b"", timeout=TIMEOUT)
@@ -65,7 +65,7 @@ def test_a_request_without_responders_fails_at_once(address, token):
     with_nats(address, scenario)
 
 
-def test_each_message_goes_to_one_member_of_a_queue_group(address, token):
+def test_queue_group_delivers_each_message_to_one_member(address, token):
     async def scenario(publisher, one, two, three):
         members = [await client.subscribe(f"{token}.*", "workers") for client in (one, two, three)]
         everyone = await one.subscribe(f"{token}.>")
@@ -100,7 +100,7 @@ def test_headers_arrive_as_sent(address, token):
     with_nats(address, scenario)
 
 
-def test_a_member_that_leaves_a_group_gets_all_that_was_meant_for_it(address, token):
+def test_queue_group_loses_no_messages_when_member_unsubscribes(address, token):
     sent = 2000
     with RawClient(address) as publisher, RawClient(address) as stays:
         stays.send(f"SUB {token} q 1\r\n").ping()
@@ -130,8 +130,8 @@ def test_wildcards_match_tokens(address, token):
             subscription = await client.subscribe(pattern)
             for name in ("a", "b", "a.b", "a.b.c"):
                 await client.publish(f"{token}.{name}", name.encode())
-            await client.publish(token, b"the bare token matches none of them")
-            # Each of them is waited for: the client counts what is pending a little late.
+            await client.publish(token, b"the token alone matches no pattern")
+            # Wait for each message, because the client updates `pending_msgs` late.
             got = [(await subscription.next_msg(TIMEOUT)).data.decode() for _ in expected]
             await client.flush()
             assert (got, subscription.pending_msgs) == (expected, 0), pattern
@@ -140,7 +140,7 @@ def test_wildcards_match_tokens(address, token):
     with_nats(address, scenario)
 
 
-def test_unsubscribing_after_n_counts_from_the_start(address, token):
+def test_unsub_max_counts_from_subscription_start(address, token):
     with RawClient(address) as bare:
         bare.send(f"SUB {token} 1\r\n")
         bare.send(f"PUB {token} 1\r\na\r\n")
@@ -151,14 +151,14 @@ def test_unsubscribing_after_n_counts_from_the_start(address, token):
         bare.ping()
 
 
-def test_a_client_can_ask_not_to_hear_itself(address, token):
+def test_echo_false_suppresses_own_messages(address, token):
     with RawClient(address, echo=False) as bare, RawClient(address) as other:
         bare.send(f"SUB {token} 1\r\nPUB {token} 4\r\nmine\r\n").ping()
         other.send(f"PUB {token} 5\r\nyours\r\n").ping()
         assert bare.message()[4] == b"yours"
 
 
-def test_the_first_line_tells_what_the_server_can(address):
+def test_info_advertises_capabilities(address):
     with RawClient(address) as bare:
         info = bare.info
         assert info["headers"] is True
@@ -175,7 +175,7 @@ def test_verbose_clients_get_ok_for_each_operation(address, token):
         bare.send(f"SUB {token} 1\r\n")
         assert bare.answer() == b"+OK"
         bare.send(f"PUB {token} 1\r\na\r\n")
-        # Delivery and +OK may come in either order.
+        # The delivery and +OK may arrive in either order.
         lines = [bare.answer(), bare.answer(), bare.answer()]
         assert sorted(lines) == sorted([b"+OK", f"MSG {token} 1 1".encode(), b"a"])
         bare.send("UNSUB 1\r\n")
@@ -183,7 +183,7 @@ def test_verbose_clients_get_ok_for_each_operation(address, token):
         bare.ping()
 
 
-def test_pedantic_clients_hear_about_bad_subjects(address, token):
+def test_pedantic_client_gets_invalid_subject_errors(address, token):
     with RawClient(address, pedantic=True) as bare:
         bare.send("PUB a.*.b 1\r\nx\r\n")
         assert bare.answer() == b"-ERR 'Invalid Publish Subject'"
@@ -194,7 +194,7 @@ def test_pedantic_clients_hear_about_bad_subjects(address, token):
         assert bare.message()[4] == b"x", "the connection stays open"
 
 
-def test_a_request_without_responders_gets_status_503(address, token):
+def test_request_without_responders_gets_status_503(address, token):
     with RawClient(address) as bare:
         bare.send(f"SUB _INBOX.{token} 9\r\nPUB {token} _INBOX.{token} 0\r\n\r\n")
         subject, sid, _, headers, payload = bare.message()
@@ -202,13 +202,13 @@ def test_a_request_without_responders_gets_status_503(address, token):
         assert headers.startswith(b"NATS/1.0 503\r\n") and headers.endswith(b"\r\n\r\n")
 
 
-def test_no_responders_needs_headers(address):
+def test_no_responders_requires_headers(address):
     with RawClient(address, headers=False, no_responders=True) as bare:
         assert b"no responders requires headers support" in bare.answer().lower()
         assert bare.answer() is None
 
 
-def test_clients_without_headers_get_the_payload_alone(address, token):
+def test_client_without_header_support_gets_only_payload(address, token):
     with RawClient(address, headers=False, no_responders=False) as old, RawClient(address) as new:
         old.send(f"SUB {token} 1\r\n").ping()
         new.send(f"HPUB {token} 18 20\r\nNATS/1.0\r\nA: b\r\n\r\nhi\r\n").ping()
@@ -216,7 +216,7 @@ def test_clients_without_headers_get_the_payload_alone(address, token):
         assert old.bytes(4) == b"hi\r\n"
 
 
-def test_pong_comes_after_all_that_was_sent_before(address, token):
+def test_pong_follows_all_earlier_deliveries(address, token):
     with RawClient(address) as bare, RawClient(address) as watcher:
         watcher.send(f"SUB {token} 1\r\n").ping()
         bare.send(f"SUB {token} 1\r\n" + f"PUB {token} 1\r\nx\r\n" * 1_000 + "PING\r\n")
@@ -227,21 +227,21 @@ def test_pong_comes_after_all_that_was_sent_before(address, token):
             assert watcher.message()[4] == b"x"
 
 
-def test_subjects_of_one_publisher_keep_their_order(address, token):
+def test_publisher_order_is_kept_across_subjects(address, token):
     with RawClient(address) as watcher, RawClient(address) as bare:
         watcher.send(f"SUB {token}.> 1\r\n").ping()
         bare.send("".join(f"PUB {token}.{n % 3} {len(str(n))}\r\n{n}\r\n" for n in range(600))).ping()
         assert [int(watcher.message()[4]) for _ in range(600)] == list(range(600))
 
 
-def test_a_payload_over_the_limit_ends_the_connection(address, token):
+def test_oversized_payload_closes_connection(address, token):
     with RawClient(address) as bare:
         bare.send(f"PUB {token} 1048577\r\n")
         assert bare.answer() == b"-ERR 'Maximum Payload Violation'"
         assert bare.answer() is None
 
 
-def test_the_largest_payload_arrives_exactly(address, token):
+def test_maximum_payload_arrives_unchanged(address, token):
     payload = bytes(n % 253 for n in range(1_048_576))
     with RawClient(address) as bare:
         bare.send(f"SUB {token} 1\r\nPUB {token} {len(payload)}\r\n".encode() + payload + b"\r\n")
@@ -259,7 +259,7 @@ def test_binary_payloads_and_subjects_are_kept(address, token):
 
 
 @pytest.mark.parametrize("what", ["BOGUS", "PUB", "SUB a", "HPUB x 99 3", "PUB a b c d"])
-def test_a_line_that_makes_no_sense_is_an_error(address, what):
+def test_malformed_line_closes_connection(address, what):
     with RawClient(address) as bare:
         bare.send(what + "\r\n" + "PING\r\n" * 3)
         answer = bare.answer()
@@ -268,14 +268,14 @@ def test_a_line_that_makes_no_sense_is_an_error(address, what):
             answer = bare.answer()
 
 
-def test_a_line_without_an_end_is_an_error(address):
+def test_oversized_control_line_is_rejected(address):
     with RawClient(address) as bare:
         bare.send("SUB " + "a" * 5_000)
         answer = bare.answer()
         assert answer in (None, b"-ERR 'maximum control line exceeded'"), answer
 
 
-def test_verbs_and_spaces_are_read_leniently(address, token):
+def test_parser_ignores_case_and_extra_whitespace(address, token):
     with RawClient(address) as bare:
         bare.send(f"sub  {token}\t1\r\npub {token}   2\r\nok\r\n")
         assert bare.message()[4] == b"ok"
@@ -283,7 +283,7 @@ def test_verbs_and_spaces_are_read_leniently(address, token):
         assert bare.answer() == b"PONG"
 
 
-def test_a_slow_consumer_does_not_hold_up_the_others(address, token):
+def test_slow_consumer_does_not_block_others(address, token):
     block = b"x" * 100_000
     slow = RawClient(address)
     slow.socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4_096)
@@ -297,6 +297,6 @@ def test_a_slow_consumer_does_not_hold_up_the_others(address, token):
     slow.close()
 
 
-def test_a_second_connect_is_taken(address):
+def test_second_connect_is_accepted(address):
     with RawClient(address) as bare:
         bare.send("CONNECT " + json.dumps({"verbose": False, "name": "again"}) + "\r\n").ping()

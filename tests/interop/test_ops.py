@@ -1,4 +1,4 @@
-"""What ships for operators: boards, alert rules and runbook fit the pages of a running server."""
+"""Operations: dashboards, alert rules and the runbook match a running server; health checks, logs and alarms work."""
 
 import json
 import re
@@ -28,7 +28,7 @@ MATCHER = re.compile(r'(\w+)="([^"]*)"')
 
 
 def uses(expression):
-    """Each series that an expression names, with the labels that it wants."""
+    """Returns the name and label matchers of each series in a PromQL expression."""
     return [(name, MATCHER.findall(labels or "")) for name, labels in USE.findall(expression)]
 
 
@@ -36,7 +36,7 @@ def check(page, expression):
     known = families(page)
     for name, labels in uses(expression):
         family = re.sub("_(bucket|sum|count)$", "", name) if name not in known else name
-        assert family in known, f"{name} of {expression!r} is not on the page"
+        assert family in known, f"{name} in {expression!r} is not on the metrics page"
         wanted = [f'{label}="{value}"' for label, value in labels]
         samples = [line for line in page.splitlines() if line.startswith(name)]
         if wanted:
@@ -44,7 +44,7 @@ def check(page, expression):
 
 
 @pytest.mark.parametrize("path", BOARDS, ids=[path.stem for path in BOARDS])
-def test_each_series_of_a_board_is_on_the_page(ours, path):
+def test_dashboard_series_exist(ours, path):
     page = ours.http("/metrics")[1]
     board = json.loads(path.read_text())
     expressions = [target["expr"] for panel in board["panels"] for target in panel["targets"]]
@@ -54,34 +54,34 @@ def test_each_series_of_a_board_is_on_the_page(ours, path):
         check(page, expression)
 
 
-def test_the_boards_are_what_their_program_makes(tmp_path):
+def test_dashboards_match_generator(tmp_path):
     subprocess.run([sys.executable, ROOT / "ops/grafana/make.py", tmp_path], check=True)
     assert {path.name: path.read_text() for path in tmp_path.iterdir()} == {
         path.name: path.read_text() for path in BOARDS
     }, "run ops/grafana/make.py"
 
 
-def test_each_alert_names_series_of_the_page_and_has_its_paragraph(ours):
+def test_alerts_use_existing_series_and_have_runbook_sections(ours):
     page = ours.http("/metrics")[1]
     text = RULES.read_text()
     alerts = re.findall(r"- alert: (\w+)\n\s+expr: (.*)\n", text)
     assert len(alerts) > 10
     titles = re.findall(r"^## (\w+)$", RUNBOOK.read_text(), re.MULTILINE)
-    assert titles == [name for name, _ in alerts], "one paragraph for each alert, in their order"
+    assert titles == [name for name, _ in alerts], "the runbook needs one section per alert, in the same order"
     for name, expression in alerts:
         check(page, expression)
         assert f"runbook.md#{name.lower()}\n" in text
 
 
-def test_the_alert_rules_are_good_and_fire():
+def test_alert_rules_pass_promtool():
     promtool = shutil.which("promtool")
-    assert promtool, "scripts/install-clients.sh installs it"
+    assert promtool, "promtool is missing (scripts/install-clients.sh installs it)"
     for arguments in (["check", "rules", RULES.name], ["test", "rules", "robust.test.yml"]):
         done = subprocess.run([promtool, *arguments], cwd=RULES.parent, capture_output=True, text=True)
         assert done.returncode == 0, done.stdout + done.stderr
 
 
-def test_boards_of_other_systems_find_what_the_reference_promises(ours):
+def test_compat_pages_have_documented_metrics(ours):
     reference = (ROOT / "docs/reference/metrics-compat.md").read_text()
     for system, rows in re.findall(r"^## (\S+)\n(.*?)(?=^## |\Z)", reference, re.MULTILINE | re.DOTALL):
         status, page = ours.http(f"/metrics?compat={system}")
@@ -94,7 +94,7 @@ def test_boards_of_other_systems_find_what_the_reference_promises(ours):
     assert status == 400 and "rabbitmq" in answer
 
 
-def test_a_group_that_lags_is_named_with_its_records_and_its_age(ours, token):
+def test_consumer_group_lag_is_reported_in_records_and_seconds(ours, token):
     address = "%s:%d" % ours.address("kafka")
     producer = confluent_kafka.Producer({"bootstrap.servers": address})
     for number in range(7):
@@ -113,7 +113,7 @@ def test_a_group_that_lags_is_named_with_its_records_and_its_age(ours, token):
     assert re.search(wanted, page)
 
 
-def test_the_page_does_not_grow_with_clients_and_subjects(ours):
+def test_metrics_page_does_not_grow_with_clients_and_subjects(ours):
     idle_clients.publish(ours.address("mqtt"), 1)
     before, _ = idle_clients.scrape(ours.address("http"))
     sockets = idle_clients.connect(ours.address("mqtt"), 300)
@@ -124,7 +124,7 @@ def test_the_page_does_not_grow_with_clients_and_subjects(ours):
     assert after <= before + 5 and after <= 3_000
 
 
-def test_the_healthcheck_needs_nothing_but_the_configuration(own_server):
+def test_healthcheck_needs_only_configuration(own_server):
     asked = run_cli("healthcheck", "--set", f"http.listen=127.0.0.1:{own_server.ports['http']}")
     assert (asked.returncode, asked.stderr) == (0, "")
     port = own_server.ports["http"]
@@ -133,7 +133,7 @@ def test_the_healthcheck_needs_nothing_but_the_configuration(own_server):
     assert asked.returncode == 1 and "/health/ready: " in asked.stderr
 
 
-def test_json_lines_have_the_fields_that_the_documents_name(tmp_path):
+def test_json_log_has_documented_fields(tmp_path):
     config = tmp_path / "robust.toml"
     config.write_text(render(tmp_path / "data").replace('log = "info"', 'log = "info"\nlog_format = "json"'))
     server = subprocess.Popen(
@@ -154,8 +154,8 @@ def test_json_lines_have_the_fields_that_the_documents_name(tmp_path):
         assert re.match(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d+Z$", event["timestamp"]), event
 
 
-def test_an_alarm_is_raised_shown_everywhere_and_told_by_the_api(tmp_path):
-    # Whatever a sync takes is too long, so the first message is alarming.
+def test_alarm_appears_in_metrics_api_and_log(tmp_path):
+    # Every fsync exceeds this threshold, so the first message raises the alarm.
     server = Server(tmp_path, 1, '[alarms]\nslow_sync = "0ms"\n')
     try:
         idle_clients.publish(server.address("mqtt"), 50)
@@ -166,14 +166,14 @@ def test_an_alarm_is_raised_shown_everywhere_and_told_by_the_api(tmp_path):
         assert status == 200 and alarm["message"].startswith("writes reach the disk in ")
         assert alarm["raised_ms"] > 1_600_000_000_000
         assert "alarm raised: " + alarm["message"] in server.log()
-        wait_until(lambda: raised not in server.http("/metrics")[1], "it is cleared when nothing is written", 30)
+        wait_until(lambda: raised not in server.http("/metrics")[1], "the alarm clears after writes stop", 30)
         status, body = server.http("/api/v1/alarms")
         assert json.loads(body)["items"][0]["cleared_ms"] > alarm["raised_ms"]
     finally:
         server.close()
 
 
-def test_alarms_come_in_pages_and_by_filters(tmp_path):
+def test_alarm_list_supports_paging_and_filters(tmp_path):
     certificate, key = CertificateAuthority(tmp_path).sign("server", "localhost")
     tls = f'[tls]\ncertificates = ["{certificate}"]\nkeys = ["{key}"]\n'
     server = Server(tmp_path, 1, tls + '[alarms]\nslow_sync = "0ms"\ncertificate = "400d"\n', tls=True)
@@ -184,7 +184,7 @@ def test_alarms_come_in_pages_and_by_filters(tmp_path):
 
     try:
         idle_clients.publish(server.address("mqtt"), 50)
-        wait_until(lambda: kinds("raised=false"), "one is cleared", 60)
+        wait_until(lambda: kinds("raised=false"), "an alarm is cleared", 60)
         assert kinds("raised=true&match=cert*") == {"certificate"}
         assert kinds("raised=false") == kinds("match=slow*") == {"slow_syncs"}
         assert kinds("raised=false&match=cert*") == set()

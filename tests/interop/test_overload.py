@@ -1,4 +1,4 @@
-"""A short overload in CI; `bench/mqtt --only overload --overload-minutes 30` is the long one."""
+"""A short overload test. `bench/mqtt.py --only overload --overload-minutes 30` runs the long one."""
 
 import subprocess
 import sys
@@ -9,8 +9,8 @@ from harness.server import binary
 MEASURE = Path(__file__).parents[2] / "bench/mqtt"
 
 
-def test_memory_stays_flat_and_another_client_recovers():
-    """Fifteen seconds at twice what the server can take, beside subscribers that read nothing."""
+def test_overload_keeps_memory_flat_and_latency_recovers():
+    """Publishes at twice the server's capacity for 15 seconds, with stalled subscribers."""
     programs = ["--server", binary(), "--bench", binary().with_name("robust-bench")]
     short = ["--only", "overload", "--overload-minutes", "0.25", "--seconds", "1", "--print"]
     done = subprocess.run([sys.executable, MEASURE, *short, *programs], capture_output=True, text=True, timeout=180)

@@ -1,4 +1,4 @@
-"""Quotas: a connection that is too fast waits, and one too many is told so."""
+"""Quotas: rate limits throttle a connection, and count and size limits return each protocol's error."""
 
 import time
 
@@ -16,7 +16,7 @@ from harness.waiting import TIMEOUT, wait_until
 RATE = 100
 MESSAGES = 300
 PINGREQ, PINGRESP = b"\xc0\0", (0xD0, b"")
-# One second's worth is there at the start.
+# The token bucket starts with one second of credit.
 LEAST_SECONDS = (MESSAGES - RATE) / RATE * 0.9
 
 
@@ -44,7 +44,7 @@ PUBLISHERS = {
 
 
 @pytest.mark.parametrize("protocol", PUBLISHERS)
-def test_a_publisher_that_is_too_fast_waits(slow, protocol):
+def test_message_rate_limit_throttles_publisher(slow, protocol):
     publish = PUBLISHERS[protocol](slow.address(protocol))
     arguments = [] if protocol == "amqp" else ["slow.topic"]
     began = time.monotonic()
@@ -53,33 +53,33 @@ def test_a_publisher_that_is_too_fast_waits(slow, protocol):
     assert time.monotonic() - began >= LEAST_SECONDS
 
 
-def test_a_publisher_of_too_many_bytes_waits(tmp_path):
+def test_byte_rate_limit_throttles_publisher(tmp_path):
     server = Server(tmp_path, more='[quota]\nbytes_in = "100KiB"\n')
     with mqtt.RawClient(server.address("mqtt")) as bare:
         bare.connect()
         began = time.monotonic()
         bare.send(mqtt.publish_packet("slow/topic", bytes(1000)) * 300 + PINGREQ)
         assert bare.packet() == PINGRESP
-    assert time.monotonic() - began >= 1, "one second's worth is there at the start"
+    assert time.monotonic() - began >= 1, "only the first second of credit is free"
     server.close()
 
 
-def test_a_client_that_has_to_wait_is_not_taken_for_silent(slow):
+def test_throttled_client_does_not_hit_keep_alive_timeout(slow):
     with mqtt.RawClient(slow.address("mqtt")) as bare:
         bare.connect(keepalive=1)
-        # The first read takes some four seconds' worth, and leaves the rest and the ping for later.
+        # The first read uses about four seconds of credit, which delays the remaining packets and the ping.
         bare.send(mqtt.publish_packet("slow/topic", bytes(130)) * (6 * RATE) + PINGREQ)
         assert bare.packet() == PINGRESP
 
 
-def test_kafka_clients_are_told_how_long_they_are_too_fast(slow):
+def test_kafka_response_reports_throttle_time(slow):
     client = KafkaProbe(slow.address("kafka"), "a", "b")
     assert client.throttled_ms("slow.topic") == 0
     told = (client.throttled_ms("slow.topic") for _ in range(10 * RATE))
     assert next(filter(None, told), 0) in range(1, 1000)
 
 
-def test_a_port_has_rates_of_its_own(tmp_path):
+def test_rate_limit_applies_per_port(tmp_path):
     server = Server(tmp_path)
     server.more = f'[limits]\nport_rates = ["{server.ports["nats"]} messages_in={RATE}"]\n'
     server.kill_and_restart()
@@ -91,14 +91,14 @@ def test_a_port_has_rates_of_its_own(tmp_path):
     with mqtt.RawClient(server.address("mqtt")) as bare:
         bare.connect()
         began = time.monotonic()
-        # More than one read: with the rate the ping would wait for some three seconds.
+        # This needs more than one read, so a rate limit would delay the ping by about three seconds.
         bare.send(mqtt.publish_packet("slow/topic", bytes(130)) * (6 * RATE) + PINGREQ)
         assert bare.packet() == PINGRESP
-    assert time.monotonic() - began < LEAST_SECONDS, "another port has no rate"
+    assert time.monotonic() - began < LEAST_SECONDS, "other ports are not limited"
     server.close()
 
 
-def test_a_subscriber_is_sent_no_more_than_its_rate(tmp_path):
+def test_outbound_rate_limit_throttles_subscriber(tmp_path):
     server = Server(tmp_path, more=f"[quota]\nmessages_out = {RATE}\n")
     subscriber = NatsProbe(server.address("nats"), "a", "b")
     assert subscriber.allowed("SUB slow.topic 1")
@@ -106,7 +106,7 @@ def test_a_subscriber_is_sent_no_more_than_its_rate(tmp_path):
     began = time.monotonic()
     publisher.wire.send(b"PUB slow.topic 1\r\nx\r\n" * MESSAGES)
     assert publisher.allowed("PUB other 1\r\nx")
-    assert time.monotonic() - began < LEAST_SECONDS, "the publisher has no rate"
+    assert time.monotonic() - began < LEAST_SECONDS, "the publisher is not limited"
     one = b"MSG slow.topic 1 1\r\nx\r\n"
     assert subscriber.wire.read(len(one) * MESSAGES) == one * MESSAGES
     assert time.monotonic() - began >= LEAST_SECONDS
@@ -127,14 +127,14 @@ CLIENTS = {
     "mqtt": (lambda address: mqtt.Client(address).connect().disconnect, "Quota exceeded"),
     "nats": (lambda address: NatsProbe(address, "a", "b").wire.close, "maximum connections exceeded"),
     "amqp": (amqp_client, r"\(530\).*connections of this port"),
-    # Kafka has no word for it.
+    # Kafka has no error code for this case.
     "kafka": (kafka_client, "closed"),
 }
 
 
 @pytest.fixture(scope="module")
 def small(tmp_path_factory):
-    """A server whose ports take one connection each."""
+    """A server that accepts one connection per port."""
     server = Server(tmp_path_factory.mktemp("small"))
     ports = ", ".join(f'"{server.ports[protocol]}=1"' for protocol in CLIENTS)
     server.more = f"[limits]\nport_connections = [{ports}]\n"
@@ -144,7 +144,7 @@ def small(tmp_path_factory):
 
 
 @pytest.mark.parametrize("protocol", CLIENTS)
-def test_a_port_that_is_full_refuses_in_its_own_words(small, protocol):
+def test_port_connection_limit_returns_protocol_error(small, protocol):
     (connect, words), address = CLIENTS[protocol], small.address(protocol)
     leave = connect(address)
     with pytest.raises(Exception, match=words):
@@ -158,12 +158,12 @@ def test_a_port_that_is_full_refuses_in_its_own_words(small, protocol):
             return False
         return True
 
-    wait_until(is_let_in, "there is room again")
+    wait_until(is_let_in, "the port accepts a connection again")
 
 
 @pytest.fixture(scope="module")
 def frugal(tmp_path_factory):
-    """A server where a user makes one queue and one stream; `password` is that of admin."""
+    """A server that allows one queue and one stream per user. Its `password` attribute is the administrator's."""
     directory = tmp_path_factory.mktemp("frugal")
     password = init_admin(directory)
     server = Server(directory, more="[quota]\nqueues = 1\nstreams = 1\n")
@@ -172,7 +172,7 @@ def frugal(tmp_path_factory):
     server.close()
 
 
-def test_amqp_clients_are_told_of_a_queue_too_many(frugal):
+def test_queue_quota_returns_amqp_error(frugal):
     connection = amqp.connect(frugal.address("amqp"), "admin", frugal.password)
     channel = connection.channel()
     channel.queue_declare("first")
@@ -184,12 +184,12 @@ def test_amqp_clients_are_told_of_a_queue_too_many(frugal):
 
 
 def kafka_login(server, password):
-    """What librdkafka needs to be admin."""
+    """Returns the librdkafka settings to authenticate as the administrator."""
     login = {"security.protocol": "SASL_PLAINTEXT", "sasl.mechanism": "PLAIN", "sasl.username": "admin"}
     return login | {"sasl.password": password, "bootstrap.servers": "%s:%d" % server.address("kafka")}
 
 
-def test_kafka_clients_are_told_of_a_topic_too_many(frugal):
+def test_stream_quota_returns_kafka_error(frugal):
     client = AdminClient(kafka_login(frugal, frugal.password))
 
     def create(topic):
@@ -201,7 +201,7 @@ def test_kafka_clients_are_told_of_a_topic_too_many(frugal):
     assert refused.value.args[0].code() == KafkaError.POLICY_VIOLATION
 
 
-def test_the_streams_of_a_user_take_no_more_than_it_may_store(tmp_path):
+def test_storage_quota_rejects_publishes_in_each_protocol(tmp_path):
     password = init_admin(tmp_path)
     server = Server(tmp_path, more='[quota]\nstored_bytes = "4KiB"\n')
     login = kafka_login(server, password)
@@ -210,8 +210,8 @@ def test_the_streams_of_a_user_take_no_more_than_it_may_store(tmp_path):
     client = mqtt.Client(server.address("mqtt"))
     client.paho.username_pw_set("admin", password)
     with client.connect():
-        wait_until(lambda: client.publish("full/topic", bytes(1000), 1).value == 0x97, "MQTT 5 says so")
-        assert not client.publish("default/stream", b"x", 1).is_failure, "nobody made that"
+        wait_until(lambda: client.publish("full/topic", bytes(1000), 1).value == 0x97, "MQTT 5 reports Quota exceeded")
+        assert not client.publish("default/stream", b"x", 1).is_failure, "the default stream has no owner"
 
     outcome = []
     producer = Producer(login)
@@ -227,6 +227,6 @@ def test_the_streams_of_a_user_take_no_more_than_it_may_store(tmp_path):
     with RawClient(server.address("nats"), **{"user": "admin", "pass": password}) as wire:
         wire.send(b"SUB inbox 1\r\n").ping()
         wire.send(b"PUB full.topic inbox 1\r\nx\r\n")
-        assert b"503" in wire.message()[3], "nobody took the request"
-    assert server.is_ready(), "others are not refused"
+        assert b"503" in wire.message()[3], "a rejected request gets No Responders"
+    assert server.is_ready(), "the quota does not affect other users"
     server.close()

@@ -1,4 +1,4 @@
-"""What streams keep: compaction by key, limits, and their configuration through clients' own tools."""
+"""Stream retention: compaction, limits, and topic configuration through Kafka's clients and tools."""
 
 import time
 
@@ -49,7 +49,7 @@ max_age = "2s"
 
 @pytest.fixture(scope="module")
 def kept(tmp_path_factory):
-    """A server with streams of its own."""
+    """A server with the streams of STREAMS."""
     server = Server(tmp_path_factory.mktemp("kept"), 2, STREAMS)
     yield server
     server.close()
@@ -84,7 +84,7 @@ def entry(name, value, operation=AlterConfigOpType.SET):
 
 
 def send(address, topic, records):
-    """Each record in a batch of its own."""
+    """Produces each record in its own batch."""
     client = confluent_kafka.Producer(config(address, acks="all", **{"linger.ms": 0}))
     for key, value in records:
         outcome = []
@@ -94,7 +94,7 @@ def send(address, topic, records):
 
 
 def read(address, topic, end):
-    """(offset, key, value) of all that is in sight, read up to the end of the partition."""
+    """Reads a partition to its end and returns (offset, key, value) of each record."""
     consumer = confluent_kafka.Consumer(
         config(address, **{"group.id": "r", "enable.auto.commit": False, "enable.partition.eof": True})
     )
@@ -107,7 +107,7 @@ def read(address, topic, end):
                 continue
             if message.error():
                 assert message.error().code() == confluent_kafka.KafkaError._PARTITION_EOF, message.error()
-                assert message.offset() == end, "the end stays where it is"
+                assert message.offset() == end, "the end offset is unchanged"
                 return found
             found.append((message.offset(), message.key(), message.value()))
         raise AssertionError("the end of the partition was not reached")
@@ -118,13 +118,13 @@ def read(address, topic, end):
 COMPACT = {"cleanup_policy": "compact", "min_cleanable_dirty_ratio": "0.01", "segment_ms": 100}
 
 
-def test_a_compacted_topic_shows_the_newest_record_of_each_key_to_all_clients(admin, ours, token):
+def test_compaction_keeps_newest_record_per_key(admin, ours, token):
     address = ours.address("kafka")
     create(admin, token, delete_retention_ms=600_000, **COMPACT)
     records = [(f"k{n % 4}", f"v{n}") for n in range(20)] + [("k0", None), ("end", "end")]
     send(address, token, records)
     expected = [(17, b"k1", b"v17"), (18, b"k2", b"v18"), (19, b"k3", b"v19"), (20, b"k0", None), (21, b"end", b"end")]
-    wait_until(lambda: read(address, token, 22) == expected, "older records of each key are gone", 30)
+    wait_until(lambda: read(address, token, 22) == expected, "older records of each key are removed", 30)
     console = finish(
         java(
             CONSOLE_CONSUMER,
@@ -135,12 +135,12 @@ def test_a_compacted_topic_shows_the_newest_record_of_each_key_to_all_clients(ad
     lines = [line for line in console.splitlines() if line]
     assert len(lines) == 5, console
     assert "Offset:17" in lines[0] and "v17" in lines[0], console
-    # What comes now goes on behind the gap.
+    # New records continue from the end offset.
     send(address, token, [("k1", "new")])
     assert read(address, token, 23)[-1] == (22, b"k1", b"new")
 
 
-def test_a_compacted_topic_still_shows_what_devices_published_before_it_was_made(admin, ours, token):
+def test_compacted_topic_keeps_mqtt_messages_published_before_creation(admin, ours, token):
     address = ours.address("kafka")
     with Client(ours.address("mqtt")) as client:
         client.publish(token, b"from a device", 1)
@@ -152,14 +152,14 @@ def test_a_compacted_topic_still_shows_what_devices_published_before_it_was_made
     wait_until(lambda: [value for *_, value in read(address, token, end)] == expected, "only k is compacted", 30)
 
 
-def test_a_tombstone_goes_when_its_time_is_over(admin, ours, token):
+def test_tombstone_is_removed_after_delete_retention(admin, ours, token):
     address = ours.address("kafka")
     create(admin, token, delete_retention_ms=1_000, **COMPACT)
     send(address, token, [("k", "v"), ("k", None), ("end", "1")])
-    wait_until(lambda: read(address, token, 3) == [(2, b"end", b"1")], "the tombstone is gone", 30)
+    wait_until(lambda: read(address, token, 3) == [(2, b"end", b"1")], "the tombstone is removed", 30)
 
 
-def test_configs_are_described_set_and_taken_away(admin, token):
+def test_topic_configs_are_described_set_and_deleted(admin, token):
     create(admin, token)
     before = describe(admin, token)
     assert before["cleanup.policy"].value == "delete"
@@ -176,7 +176,7 @@ def test_configs_are_described_set_and_taken_away(admin, token):
     assert "retention.ms" in refused.value.args[0].str()
 
 
-def test_a_whole_set_of_configs_replaces_the_one_before(admin, token):
+def test_alter_configs_replaces_all_configs(admin, token):
     create(admin, token, retention_ms=1_000)
     resource = ConfigResource(ConfigResource.Type.TOPIC, token, set_config={"retention.bytes": "4096"})
     admin.alter_configs([resource])[resource].result(TIMEOUT)
@@ -184,7 +184,7 @@ def test_a_whole_set_of_configs_replaces_the_one_before(admin, token):
     assert (after["retention.bytes"].value, after["retention.ms"].value) == ("4096", "-1")
 
 
-def test_age_and_bytes_of_a_topic_are_kept_to(admin, ours, token):
+def test_topic_retention_bytes_and_ms_are_enforced(admin, ours, token):
     address = ours.address("kafka")
     create(admin, token, retention_bytes=3_000)
     send(address, token, [(None, "x" * 500) for _ in range(20)])
@@ -192,10 +192,10 @@ def test_age_and_bytes_of_a_topic_are_kept_to(admin, ours, token):
     assert 3 <= len(kept) <= 5, "about 3,000 bytes"
     assert kept[-1][0] == 19
     alter(admin, token, entry("retention.ms", "1000"), entry("retention.bytes", "-1"))
-    wait_until(lambda: read(address, token, 20) == [], "all is too old", 15)
+    wait_until(lambda: read(address, token, 20) == [], "all records have expired", 15)
 
 
-def test_a_message_above_the_limit_of_its_topic_is_refused(admin, ours, token):
+def test_message_above_topic_limit_is_rejected(admin, ours, token):
     create(admin, token, max_message_bytes=1_000)
     outcome = []
     client = confluent_kafka.Producer(config(ours.address("kafka"), acks="all"))
@@ -205,7 +205,7 @@ def test_a_message_above_the_limit_of_its_topic_is_refused(admin, ours, token):
     send(ours.address("kafka"), token, [("k", "x" * 500)])
 
 
-def test_records_are_removed_below_an_offset(admin, ours, token, tmp_path):
+def test_delete_records_advances_start_offset(admin, ours, token, tmp_path):
     address = ours.address("kafka")
     create(admin, token)
     send(address, token, [(None, str(n)) for n in range(10)])
@@ -222,7 +222,7 @@ def test_records_are_removed_below_an_offset(admin, ours, token, tmp_path):
     assert found.offset == 10
 
 
-def test_a_configured_stream_keeps_what_it_was_told_to(kept):
+def test_configured_stream_limits_are_enforced(kept):
     kafka, mqtt = kept.address("kafka"), kept.address("mqtt")
     with Client(mqtt) as client:
         for n in range(6):
@@ -235,10 +235,10 @@ def test_a_configured_stream_keeps_what_it_was_told_to(kept):
         assert codes[2].value == 0x97, "quota exceeded"
         assert [value for *_, value in read(kafka, "firm", 2)] == [b"r0", b"r1"]
         client.publish("brief/x", "b", 1)
-    wait_until(lambda: read(kafka, "brief", 1) == [], "it is too old", 15)
+    wait_until(lambda: read(kafka, "brief", 1) == [], "the record has expired", 15)
 
 
-def test_an_older_mqtt_client_is_closed_rather_than_lied_to(kept):
+def test_full_stream_disconnects_mqtt_311_client_without_ack(kept):
     with Client(kept.address("mqtt")) as client:
         client.publish("firm/y", "1", 1)
         client.publish("firm/y", "2", 1)
@@ -249,7 +249,7 @@ def test_an_older_mqtt_client_is_closed_rather_than_lied_to(kept):
     assert V5 != V311
 
 
-def test_the_metrics_tell_of_it(kept):
+def test_rejection_and_memory_metrics_are_exported(kept):
     status, page = kept.http("/metrics")
     assert status == 200
     for name in ("robust_broker_refused_total", "robust_memory_used_bytes", "robust_memory_budget_bytes"):

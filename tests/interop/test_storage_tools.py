@@ -1,4 +1,4 @@
-"""robust-server storage: a stopped data folder is inspected, verified and dumped, and never changed."""
+"""`robust-server storage` inspects, verifies and dumps the data directory of a stopped server without modifying it."""
 
 import hashlib
 import json
@@ -13,7 +13,7 @@ from harness.server import Server, run_cli
 @pytest.fixture(scope="module")
 def filled(tmp_path_factory):
     if is_another_engine():
-        pytest.skip("only the journal has files")
+        pytest.skip("only the journal engine has files")
     filled = Filled(tmp_path_factory.mktemp("tools"))
     yield filled
     filled.close()
@@ -21,7 +21,7 @@ def filled(tmp_path_factory):
 
 @pytest.fixture
 def unchanged(filled):
-    """The folder is byte for byte as it was, and so are the times of its files."""
+    """Asserts that the test changes neither the contents nor the modification times of the files."""
 
     def state():
         files = sorted(filled.data.iterdir())
@@ -51,7 +51,7 @@ def refused(done, *words):
         assert str(word) in lines[0], lines[0]
 
 
-def test_inspect_says_what_is_there(filled, unchanged):
+def test_inspect_reports_files_and_logs(filled, unchanged):
     found = json.loads(storage(filled, "inspect", "-o", "json").stdout)
     assert found["segments"] and found["damages"] == []
     assert found["durable_lsn"] <= found["last_lsn"]
@@ -72,20 +72,20 @@ def test_inspect_says_what_is_there(filled, unchanged):
         assert word in text, text
 
 
-def test_verify_finds_nothing_in_a_good_folder(filled, unchanged):
+def test_verify_accepts_intact_directory(filled, unchanged):
     found = json.loads(storage(filled, "verify", "-o", "json").stdout)
     assert found["good"] and found["damages"] == [] and found["resting_files"] > 0
     assert ": good;" in storage(filled, "verify").stdout
 
 
-def test_verify_names_the_file_of_a_flipped_bit(filled):
+def test_verify_names_file_with_flipped_bit(filled):
     dice = random.Random(3)
     told = set()
     oldest = json.loads(storage(filled, "inspect", "-o", "json").stdout)["segments"][0]["file"]
     for kind in ("CURRENT", "*.manifest", "*.state", "*.log", "*.idx", oldest):
         path = sorted(filled.data.glob(kind))[0]
         good = path.read_bytes()
-        # The beginnings of a manifest and of a segment are in use, whatever is stored.
+        # The start of a manifest or segment is always in use.
         place = dice.randrange(min(len(good), 4_000))
         bad = bytearray(good)
         bad[place] ^= 1 << dice.randrange(8)
@@ -105,7 +105,7 @@ def test_verify_names_the_file_of_a_flipped_bit(filled):
     storage(filled, "verify")
 
 
-def test_a_missing_file_is_named(filled):
+def test_verify_names_missing_file(filled):
     path = sorted(filled.data.glob("*.log"))[0]
     aside = filled.data.parent / "aside"
     path.rename(aside)
@@ -117,7 +117,7 @@ def test_a_missing_file_is_named(filled):
         aside.rename(path)
 
 
-def test_dump_prints_the_records_of_a_stream_in_order(filled, unchanged):
+def test_dump_prints_stream_records_in_order(filled, unchanged):
     records = objects(storage(filled, "dump", "--log", "busy", "--values", "-o", "json"))
     assert [record["offset"] for record in records] == sorted(filled.busy)
     for record in records:
@@ -128,7 +128,7 @@ def test_dump_prints_the_records_of_a_stream_in_order(filled, unchanged):
     assert [(record["subject"], record["value"]) for record in records] == filled.sensors
 
 
-def test_dump_takes_a_part(filled, unchanged):
+def test_dump_honors_from_and_limit(filled, unchanged):
     records = objects(storage(filled, "dump", "--log", "busy", "--from", 1_234, "--limit", 3, "-o", "json"))
     assert [record["offset"] for record in records] == [1_234, 1_235, 1_236]
     assert "value" not in records[0]
@@ -139,7 +139,7 @@ def test_dump_takes_a_part(filled, unchanged):
     assert fields[5:] == ["k234", str(len(filled.busy[1_234][1]))]
 
 
-def test_dump_prints_rows_of_the_state(filled, unchanged):
+def test_dump_prints_table_rows(filled, unchanged):
     rows = objects(storage(filled, "dump", "--table", "catalogue", "-o", "json"))
     assert any("busy" in json.dumps(row) for row in rows)
     assert all(row["table"] == "catalogue" for row in rows)
@@ -149,18 +149,18 @@ def test_dump_prints_rows_of_the_state(filled, unchanged):
     refused(storage(filled, "dump", "--log", "nothing", status=2), "nothing", "inspect")
 
 
-def test_a_folder_that_is_none_is_told_in_one_line_and_not_made(tmp_path):
+def test_invalid_data_directory_is_reported_and_not_created(tmp_path):
     missing = tmp_path / "missing"
     for verb in ("inspect", "verify", "dump"):
         refused(run_cli("storage", verb, "--data", missing), missing, "no such folder")
         assert not missing.exists()
         refused(run_cli("storage", verb, "--data", tmp_path), tmp_path, "no journal")
     assert list(tmp_path.iterdir()) == []
-    (tmp_path / "file").write_text("no folder")
+    (tmp_path / "file").write_text("not a directory")
     refused(run_cli("storage", "verify", "--data", tmp_path / "file"), tmp_path / "file")
 
 
-def test_a_running_server_is_left_alone(tmp_path):
+def test_storage_tools_reject_directory_of_running_server(tmp_path):
     server = Server(tmp_path)
     try:
         for verb in ("inspect", "verify", "dump"):

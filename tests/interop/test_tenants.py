@@ -1,4 +1,4 @@
-"""Tenants through real clients: each has its messages for itself, in all protocols."""
+"""Tenant isolation, tested with real clients."""
 
 import socket
 
@@ -35,7 +35,7 @@ def mqtt_client(server, user):
 
 
 def talk(server, payload):
-    """Ada and Abe of the tenant acme see each other's messages; Flo of the first tenant sees her own."""
+    """Asserts that ada and abe (tenant acme) see each other's messages, and flo (default tenant) sees only her own."""
     with mqtt_client(server, "ada") as ada, mqtt_client(server, "flo") as flo:
         ada.subscribe("plant/#", 1)
         flo.subscribe("plant/#", 1)
@@ -50,7 +50,7 @@ def talk(server, payload):
         ada.publish("plant/mqtt", payload, 1)
         assert (ada.next().topic, consumer.next()[0].routing_key) == ("plant/mqtt", "plant.mqtt")
 
-        # What comes first is her own message: nothing of acme's was before it.
+        # Flo's first delivery is her own message, so none of acme's earlier messages reached her.
         flo.publish("plant/first", payload, 1)
         assert flo.next().topic == "plant/first"
         ada.publish("plant/last", payload, 1)
@@ -58,14 +58,14 @@ def talk(server, payload):
         connection.close()
 
 
-def test_a_tenant_has_its_messages_for_itself(server):
+def test_tenants_are_isolated(server):
     admin = Api(server, "admin", PASSWORD)
-    assert admin.ask("PUT", "users/ada", {"tenant": "acme"})[0] == 400, "there is no such tenant yet"
+    assert admin.ask("PUT", "users/ada", {"tenant": "acme"})[0] == 400, "the tenant does not exist yet"
     assert admin.ask("PUT", "tenants/acme")[0] == 200
     make(admin, "ada", tenant="acme")
     make(admin, "abe", tenant="acme")
     make(admin, "flo")
-    assert admin.ask("PUT", "users/ada", {"grants": ALL})[1]["tenant"] == "acme", "she stays where she is"
+    assert admin.ask("PUT", "users/ada", {"grants": ALL})[1]["tenant"] == "acme", "an update keeps the user's tenant"
 
     talk(server, b"1")
     for user, vhost in (("flo", "acme"), ("ada", "other")):
@@ -81,7 +81,7 @@ def test_a_tenant_has_its_messages_for_itself(server):
         ada.publish("plant/kept", b"", 1, retain=True)
     talk(server, b"2")
 
-    assert admin.ask("DELETE", "tenants/acme")[0] == 409, "it has users"
+    assert admin.ask("DELETE", "tenants/acme")[0] == 409, "the tenant still has users"
     for user in ("ada", "abe"):
         assert admin.ask("DELETE", f"users/{user}")[0] == 204
     assert admin.ask("DELETE", "tenants/acme")[0] == 204
@@ -94,7 +94,7 @@ def test_a_tenant_has_its_messages_for_itself(server):
         assert flo.next().payload == b"still here"
 
 
-def test_a_port_leads_its_clients_to_its_tenant(tmp_path):
+def test_port_selects_tenant(tmp_path):
     with socket.create_server((HOST, 0)) as one, socket.create_server((HOST, 0)) as other:
         ports = [free.getsockname()[1] for free in (one, other)]
     listen = ", ".join(f'"{HOST}:{port}"' for port in ports)
@@ -107,7 +107,7 @@ def test_a_port_leads_its_clients_to_its_tenant(tmp_path):
         with mqtt.Client((HOST, ports[0])).connect() as ada, mqtt.Client((HOST, ports[1])).connect() as uma:
             for client in (ada, uma):
                 client.subscribe("plant/#", 1)
-            # What comes first is one's own: the other's was before it.
+            # Each client receives only its own messages, although the other published in between.
             ada.publish("plant/acme", b"1", 1)
             uma.publish("plant/umbrella", b"2", 1)
             assert uma.next().topic == "plant/umbrella"

@@ -1,4 +1,4 @@
-"""TLS with clients as they are: each protocol, certificates of both sides, renewal without a restart."""
+"""TLS with unmodified clients: each protocol, server and client certificates, and renewal without a restart."""
 
 import asyncio
 import os
@@ -47,14 +47,14 @@ def secure(authority, workers, tmp_path_factory):
 
 
 def s_client(address, *arguments, given="", seconds=20):
-    """What openssl says of a connection."""
+    """Returns the output of `openssl s_client`."""
     command = ["openssl", "s_client", "-connect", f"{address[0]}:{address[1]}", *map(str, arguments)]
     done = subprocess.run(command, input=given, capture_output=True, text=True, timeout=seconds)
     return done.stdout + done.stderr
 
 
 @pytest.mark.parametrize("version", ["3.1.1", "5"])
-def test_mosquitto_publishes_and_subscribes(secure, authority, token, version):
+def test_mosquitto_clients_over_tls(secure, authority, token, version):
     address, more = secure.tls_address("mqtt"), ["--cafile", str(authority.ca)]
     subscriber = MosquittoSub(address, token, version, qos=1, more=more)
     try:
@@ -64,7 +64,7 @@ def test_mosquitto_publishes_and_subscribes(secure, authority, token, version):
         subscriber.close()
 
 
-def test_paho_gets_large_messages_and_many_small_ones(secure, authority, token):
+def test_paho_large_and_small_messages_over_tls(secure, authority, token):
     got, ready = queue.Queue(), queue.Queue()
     client = paho.Client(paho.CallbackAPIVersion.VERSION2, protocol=paho.MQTTv5)
     client.tls_set_context(authority.context())
@@ -82,7 +82,7 @@ def test_paho_gets_large_messages_and_many_small_ones(secure, authority, token):
     client.loop_stop()
 
 
-def test_kafkas_own_tools_connect(secure, authority, token, tmp_path):
+def test_kafka_tools_over_tls(secure, authority, token, tmp_path):
     host, port = secure.tls_address("kafka")
     options = tmp_path / "tls.properties"
     options.write_text(f"security.protocol=SSL\nssl.truststore.type=PEM\nssl.truststore.location={authority.ca}\n")
@@ -91,7 +91,7 @@ def test_kafkas_own_tools_connect(secure, authority, token, tmp_path):
     assert token in finish(java("org.apache.kafka.tools.TopicCommand", *ask, "--list")).split()
 
 
-def test_kcat_produces_and_consumes(secure, authority, token):
+def test_kcat_over_tls(secure, authority, token):
     host, port = secure.tls_address("kafka")
     options = ["-b", f"{host}:{port}", "-t", token, "-X", "security.protocol=ssl", "-X", f"ssl.ca.location={authority.ca}"]
     lines = "".join(f"line {i}\n" for i in range(1000))
@@ -103,7 +103,7 @@ def test_kcat_produces_and_consumes(secure, authority, token):
 
 
 @pytest.mark.parametrize("first", [False, True], ids=["after-info", "first"])
-def test_nats_py_makes_requests(secure, authority, token, first):
+def test_nats_py_request_over_tls(secure, authority, token, first):
     host, port = secure.tls_address("nats")
 
     async def run():
@@ -126,7 +126,7 @@ def test_nats_py_makes_requests(secure, authority, token, first):
 
 
 @pytest.mark.parametrize("first", ["", "1"], ids=["after-info", "first"])
-def test_nats_go_makes_requests(secure, authority, first):
+def test_nats_go_request_over_tls(secure, authority, first):
     host, port = secure.tls_address("nats")
     environment = os.environ | {"NATS_CA": str(authority.ca), "NATS_TLS_FIRST": first}
     command = [cache() / "bin/nats-go-client", f"nats://{host}:{port}", "request"]
@@ -134,17 +134,17 @@ def test_nats_go_makes_requests(secure, authority, first):
     assert finish(subprocess.Popen(command, env=environment, **pipes)).strip() == "re: ping"
 
 
-def test_pika_publishes_and_gets(secure, authority, token):
+def test_pika_over_tls(secure, authority, token):
     options = pika.SSLOptions(authority.context(), "localhost")
     connection = amqp_connect(secure.tls_address("amqp"), ssl_options=options)
     channel = connection.channel()
     channel.queue_declare(token)
     channel.basic_publish("", token, b"hello" * 50_000)
-    assert wait_until(lambda: channel.basic_get(token, True)[2], "the message") == b"hello" * 50_000
+    assert wait_until(lambda: channel.basic_get(token, True)[2], "the message arrives") == b"hello" * 50_000
     connection.close()
 
 
-def test_http_is_served_and_tells_of_certificates(secure, authority):
+def test_https_metrics_report_certificate_expiry(secure, authority):
     host, port = secure.tls_address("http")
     url = f"https://{host}:{port}/metrics"
     with urllib.request.urlopen(url, timeout=TIMEOUT, context=authority.context()) as answer:
@@ -154,12 +154,12 @@ def test_http_is_served_and_tells_of_certificates(secure, authority):
 
 
 @pytest.mark.parametrize("name, subject", [("localhost", "localhost"), ("other.example", "other"), ("x.example", "localhost")])
-def test_the_asked_name_chooses_the_certificate(secure, name, subject):
+def test_sni_selects_certificate(secure, name, subject):
     said = s_client(secure.tls_address("mqtt"), "-servername", name)
     assert re.search(rf"^subject=CN ?= ?{subject}$", said, re.M), said
 
 
-def test_an_idle_connection_is_small(authority, tmp_path):
+def test_idle_tls_connection_uses_little_memory(authority, tmp_path):
     server = Server(tmp_path, more=section(authority, "server"), tls=True)
     context, open_ones = authority.context(), []
 
@@ -173,7 +173,7 @@ def test_an_idle_connection_is_small(authority, tmp_path):
         return server.rss_bytes()
 
     try:
-        # What the first ones need is needed once.
+        # The first connections pay for one-time allocations.
         before = connect(200)
         each = (connect(800) - before) / 800
         assert each < 12_000, f"{each:.0f} bytes"
@@ -183,8 +183,8 @@ def test_an_idle_connection_is_small(authority, tmp_path):
         server.close()
 
 
-def test_keys_are_not_negotiated_again(secure, authority):
-    """TLS 1.2 lets a client ask for it; it was a way to keep a server busy."""
+def test_renegotiation_is_rejected(secure, authority):
+    """Client-initiated renegotiation in TLS 1.2 is a known denial-of-service vector."""
     address = secure.tls_address("mqtt")
     said = s_client(address, "-tls1_2", "-CAfile", authority.ca, given="R\n")
     assert "Verify return code: 0 (ok)" in said, said
@@ -192,12 +192,12 @@ def test_keys_are_not_negotiated_again(secure, authority):
 
 
 @pytest.mark.parametrize("old", ["-tls1", "-tls1_1"])
-def test_old_versions_are_refused(secure, old):
+def test_old_tls_versions_are_rejected(secure, old):
     said = s_client(secure.tls_address("mqtt"), old, "-cipher", "ALL:@SECLEVEL=0")
     assert "Cipher is (NONE)" in said and "alert" in said, said
 
 
-def test_without_a_needed_certificate_nobody_comes_in(authority, tmp_path, token):
+def test_required_client_certificate_is_enforced(authority, tmp_path, token):
     more = section(authority, "server", client_authority=authority.ca, client_certificates="required")
     server = Server(tmp_path, more=more, tls=True)
     try:
@@ -210,8 +210,8 @@ def test_without_a_needed_certificate_nobody_comes_in(authority, tmp_path, token
         server.close()
 
 
-def test_a_new_certificate_is_used_without_a_restart(authority, tmp_path, token):
-    """A client that is connected notices nothing; the next one sees the new certificate."""
+def test_certificate_is_reloaded_without_restart(authority, tmp_path, token):
+    """Existing connections are unaffected, and new connections get the new certificate."""
     authority.sign("renewed", "before", "DNS:localhost")
     server = Server(tmp_path, more=section(authority, "renewed"), tls=True)
     try:
@@ -220,7 +220,7 @@ def test_a_new_certificate_is_used_without_a_restart(authority, tmp_path, token)
         assert re.search(r"^subject=CN ?= ?before$", s_client(address), re.M)
         authority.sign("renewed", "after", "DNS:localhost")
         server.process.send_signal(signal.SIGHUP)
-        wait_until(lambda: re.search(r"^subject=CN ?= ?after$", s_client(address), re.M), "the new certificate")
+        wait_until(lambda: re.search(r"the server presents the new certificate", s_client(address), re.M), "the new certificate")
         mosquitto_pub(address, token, "still there", more=more)
         assert subscriber.next()[3] == "still there"
         subscriber.close()

@@ -1,5 +1,4 @@
-"""One trace, whatever the protocols: the W3C context goes on under the broker's span, and the spans
-reach a collector."""
+"""Distributed tracing: the W3C trace context propagates across all protocols, and spans reach a collector."""
 
 import json
 import re
@@ -22,7 +21,7 @@ CONTEXT = re.compile(r"00-([0-9a-f]{32})-([0-9a-f]{16})-01")
 
 
 class Collector:
-    """Takes OTLP in JSON over HTTP, as an OpenTelemetry collector does."""
+    """A minimal OpenTelemetry collector that accepts OTLP as JSON over HTTP."""
 
     def __init__(self):
         self.spans, collector = [], self
@@ -49,7 +48,7 @@ class Collector:
         return f"http://127.0.0.1:{self.server.server_port}/v1/traces"
 
     def of(self, subject):
-        """The spans of a subject, in whatever form it is named."""
+        """Returns the spans of a subject, in either its MQTT or its NATS spelling."""
         named = lambda span: {one["key"]: one["value"].get("stringValue") for one in span["attributes"]}
         plain = lambda text: (text or "").replace("/", ".")
         return [span for span in list(self.spans) if plain(named(span)["messaging.destination.name"]) == subject]
@@ -74,7 +73,7 @@ def fields():
 
 @pytest.mark.parametrize("target", PROTOCOLS)
 @pytest.mark.parametrize("source", PROTOCOLS)
-def test_a_message_goes_on_under_the_brokers_span(traced, collector, fields, token, source, target):
+def test_trace_context_propagates_with_broker_span_as_parent(traced, collector, fields, token, source, target):
     tokens = ["traced", token]
     receive = PROTOCOLS[target](traced, fields).listen(tokens)
     headers = [("traceparent", GIVEN), ("tracestate", "vendor=1")]
@@ -88,23 +87,23 @@ def test_a_message_goes_on_under_the_brokers_span(traced, collector, fields, tok
     (publish,) = [span for span in collector.of(subject) if span["name"] == "publish"]
     assert (publish["traceId"], publish["spanId"], publish["parentSpanId"]) == (TRACE, parent, SPAN)
     assert int(publish["endTimeUnixNano"]) >= int(publish["startTimeUnixNano"]) > 1_600_000_000 * 10**9
-    wait_until(lambda: len(collector.of(subject)) == 2, "the delivery has a span of its own", 20)
+    wait_until(lambda: len(collector.of(subject)) == 2, "the delivery span arrives", 20)
     (deliver,) = [span for span in collector.of(subject) if span["name"] == "deliver"]
     assert (deliver["traceId"], deliver["parentSpanId"]) == (TRACE, parent)
 
 
-def test_a_message_that_is_pulled_has_a_delivery_too(traced, collector, token):
+def test_basic_get_creates_delivery_span(traced, collector, token):
     connection = amqp.connect(traced.address("amqp"))
     channel = connection.channel()
     channel.queue_declare(token)
     channel.basic_publish("", token, b"x", pika.BasicProperties(headers={"traceparent": GIVEN}))
-    assert wait_until(lambda: channel.basic_get(token, True)[2], "the message") == b"x"
+    assert wait_until(lambda: channel.basic_get(token, True)[2], "the message arrives") == b"x"
     connection.close()
     names = lambda: sorted(span["name"] for span in collector.of(token))
     wait_until(lambda: names() == ["deliver", "publish"], "both spans arrive", 20)
 
 
-def test_what_is_not_sampled_and_what_is_compressed_passes_as_it_is(traced, collector, fields, token):
+def test_unsampled_and_compressed_messages_keep_their_context(traced, collector, fields, token):
     unsampled = GIVEN[:-1] + "0"
     receive = PROTOCOLS["kafka"](traced, fields).listen(["plain", token])
     PROTOCOLS["mqtt"](traced, fields).publish(["plain", token], {"payload": b"x", "headers": [("traceparent", unsampled)]})
@@ -118,7 +117,7 @@ def test_what_is_not_sampled_and_what_is_compressed_passes_as_it_is(traced, coll
     assert collector.of(f"plain.{token}") == []
 
 
-def test_the_ratio_begins_traces_and_a_collector_that_is_gone_costs_only_its_spans(tmp_path, fields, token):
+def test_sample_ratio_starts_traces_and_unreachable_collector_drops_spans(tmp_path, fields, token):
     more = '[traces]\nendpoint = "http://127.0.0.1:9/v1/traces"\nratio = 1.0\n'
     server = Server(tmp_path, 1, more)
     try:

@@ -1,4 +1,4 @@
-"""What protocols are spoken over besides TCP and TLS: WebSocket, Unix sockets, proxies in front."""
+"""Transports other than TCP and TLS: WebSocket, Unix sockets and the PROXY protocol."""
 
 import os
 import socket
@@ -38,7 +38,7 @@ def server(authority, workers, tmp_path_factory):
 
 
 def node(script, *arguments):
-    """What a Node client prints."""
+    """Runs a Node client and returns its output."""
     environment = os.environ | {"NODE_PATH": str(cache() / "examples/node_modules")}
     command = ["node", os.path.join(os.path.dirname(__file__), "clients/node", script), *map(str, arguments)]
     done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=60)
@@ -47,7 +47,7 @@ def node(script, *arguments):
 
 
 def exchange(client, topic):
-    """A client publishes to itself, with each QoS."""
+    """Publishes messages of several sizes with each QoS, and asserts that the client receives them."""
     client.connect()
     client.subscribe(topic, 2)
     sent = [bytes([qos]) * size for qos in range(3) for size in (0, 1, 130, 66_000, 900_000)]
@@ -80,29 +80,29 @@ def test_nats_over_websocket(server, token):
     assert node("nats_websocket.js", f"ws://localhost:{server.ports['nats websocket']}", token).strip() == "200004"
 
 
-def test_another_path_leads_nowhere(server):
+def test_unknown_websocket_path_is_rejected(server):
     client = Client((HOST, server.ports["mqtt websocket"]), transport="websockets")
     client.paho.ws_set_options(path="/other")
     with pytest.raises(paho.WebsocketConnectionError):
         client.connect()
 
 
-def test_paho_over_a_unix_socket(server, token):
+def test_paho_over_unix_socket(server, token):
     exchange(Client((f"{server.directory}/mqtt.sock",), transport="unix"), token)
-    # What was left by a server that was killed is no hindrance.
+    # The stale socket file of a killed server must not prevent a restart.
     server.kill_and_restart()
     exchange(Client((f"{server.directory}/mqtt.sock",), transport="unix"), token)
 
 
 def through_proxy(server, header, source=HOST):
-    """A socket to the port that expects a header, and the answer to CONNECT."""
+    """Sends a PROXY header and a CONNECT. Returns the socket and the response."""
     client = socket.create_connection(server.address("mqtt"), TIMEOUT, (source, 0))
     client.sendall(header + CONNECT)
     return client, client.recv(4)
 
 
 def behind(directory, proxies):
-    """A server that believes these proxies at its port for MQTT."""
+    """Starts a server that trusts these proxies on its MQTT port."""
     with socket.socket() as free:
         free.bind((HOST, 0))
         port = free.getsockname()[1]
@@ -110,7 +110,7 @@ def behind(directory, proxies):
     return Server(directory, sections={"node": node, "mqtt": [f'listen = ["{HOST}:{port}"]']})
 
 
-def test_behind_a_proxy_a_client_is_where_it_is(tmp_path):
+def test_proxy_header_sets_client_address(tmp_path):
     done = run_cli("init", "--data", tmp_path / "data", "--password-stdin", given="a password for tests")
     assert done.returncode == 0, done.stderr
     server = behind(tmp_path, "127.0.0.0/8")
@@ -118,29 +118,29 @@ def test_behind_a_proxy_a_client_is_where_it_is(tmp_path):
         here, answer = through_proxy(server, b"PROXY TCP4 127.0.0.1 127.0.0.1 400 1883\r\n")
         assert answer == ACCEPTED
         api = Api(server, "admin", "a password for tests")
-        wait_until(lambda: "127.0.0.1:400" in str(api.all("connections")), "the address is the client's")
-        # The listener is on loopback, the client is not: it must log in.
+        wait_until(lambda: "127.0.0.1:400" in str(api.all("connections")), "the connection has the client's address")
+        # The listener is on loopback but the client is remote, so it must authenticate.
         _, answer = through_proxy(server, b"PROXY TCP4 203.0.113.7 127.0.0.1 400 1883\r\n")
         assert answer == NOT_AUTHORIZED
         assert api.ask("PUT", "bans/address:127.0.0.9", {})[0] < 300
         _, answer = through_proxy(server, b"PROXY TCP4 127.0.0.9 127.0.0.1 400 1883\r\n")
         assert answer == b"", "banned"
         _, answer = through_proxy(server, b"")
-        assert answer == b"", "no header"
+        assert answer == b"", "a trusted proxy must send a header"
         here.close()
     finally:
         server.close()
 
 
-def test_who_is_no_proxy_cannot_say_where_it_is(tmp_path):
+def test_proxy_header_from_untrusted_peer_is_rejected(tmp_path):
     server = behind(tmp_path, "127.0.0.2")
     try:
         header = b"PROXY TCP4 127.0.0.9 127.0.0.1 400 1883\r\n"
         _, answer = through_proxy(server, header, source="127.0.0.2")
         assert answer == ACCEPTED
         _, answer = through_proxy(server, header)
-        assert answer == b"", "the header is no MQTT"
+        assert answer == b"", "the header is parsed as malformed MQTT"
         _, answer = through_proxy(server, b"")
-        assert answer == ACCEPTED, "who is no proxy needs none"
+        assert answer == ACCEPTED, "an untrusted peer needs no header"
     finally:
         server.close()

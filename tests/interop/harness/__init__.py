@@ -1,1 +1,1 @@
-"""What the interop tests stand on: the server under test, and waiting for conditions."""
+"""The harness of the interoperability tests: server processes, protocol clients and polling."""

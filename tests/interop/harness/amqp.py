@@ -1,4 +1,4 @@
-"""AMQP clients: pika with waiting built in, and a bare socket for frames spelled out in bytes."""
+"""AMQP clients: a blocking pika consumer, and a raw socket for hand-built frames."""
 
 import socket
 import struct
@@ -25,7 +25,7 @@ def connect(address, user="guest", password="guest", vhost="/", **more):
 
 
 class Consumer:
-    """A consumer whose deliveries are taken one by one."""
+    """A consumer that returns its deliveries one at a time."""
 
     def __init__(self, channel, queue, auto_ack=False, **options):
         self.channel, self.got = channel, []
@@ -46,7 +46,7 @@ class Consumer:
 
 
 class RawClient:
-    """A socket on which frames are written and read byte by byte."""
+    """A socket that writes and reads raw AMQP frames."""
 
     def __init__(self, address, header=HEADER):
         self.socket = socket.create_connection(address, TIMEOUT)
@@ -69,7 +69,7 @@ class RawClient:
         return data
 
     def frame(self):
-        """(type, channel, payload), or None when the peer closes."""
+        """Returns the next frame as (type, channel, payload), or None if the peer closes."""
         head = self.receive(7)
         if head is None:
             return None
@@ -80,7 +80,7 @@ class RawClient:
         return kind, channel, payload
 
     def method(self):
-        """(class, method, arguments) of the next method frame, or None."""
+        """Returns (class, method, arguments) of the next method frame, or None if the peer closes."""
         while True:
             frame = self.frame()
             if frame is None:
@@ -105,7 +105,7 @@ class RawClient:
         return self
 
     def closed_with(self):
-        """(code, text) of connection.close; the socket must end after it."""
+        """Returns (code, text) of connection.close, and asserts that the socket then closes."""
         while True:
             found = self.method()
             assert found is not None, "the connection ended without connection.close"

@@ -1,6 +1,6 @@
-"""Stands before a server that serves nobody who has not logged in, and does that for clients which do not.
+"""A proxy that adds credentials to anonymous connections, in front of a server that requires authentication.
 
-So all that is tested without users is tested with them, by clients that know nothing of it.
+It lets the protocol tests run unchanged with authentication and authorization enabled.
 """
 
 import contextlib
@@ -13,16 +13,16 @@ from .probes import KafkaProbe, init_admin
 from .server import HOST, Server
 from .mqtt_packets import packet, split, text
 
-# Clients of AMQP say that they are `guest` with this password's length.
+# The password must be as long as "guest", because it replaces that word inside an AMQP frame.
 USER, PASSWORD = "guest", "login"
-# It may do everything but this, so that each publish is asked for.
+# The deny grant forces a permission check for every publish.
 RIGHTS = {"roles": ["admin"], "grants": ["deny publish subject nobody/**"]}
-# What a first packet or line may take before it is passed on as it is.
+# An incomplete first packet or line of this size is forwarded unchanged.
 MOST = 1 << 16
 
 
 def mqtt(data):
-    """A CONNECT with a name and password: they are the last of it."""
+    """Appends a user name and password, the last fields of the packet, to a CONNECT."""
     rest = bytearray(data)
     found = split(rest)
     if data[0] != 0x10 or found is None:
@@ -36,7 +36,7 @@ def mqtt(data):
 
 
 def nats(data):
-    """A CONNECT with a user, in place of the client's or before what it says first."""
+    """Adds credentials to the client's CONNECT, or inserts a CONNECT if the client sends none."""
     line, end, rest = data.partition(b"\r\n")
     if not end:
         return None if len(data) < MOST else data
@@ -53,19 +53,19 @@ def nats(data):
 
 
 def amqp(data):
-    """PLAIN with the user's own password: `guest` with `guest` is for whoever has none."""
+    """Replaces the default PLAIN credentials, guest:guest, with those of the test user."""
     return data.replace(b"\0guest\0guest", f"\0{USER}\0{PASSWORD}".encode())
 
 
 def kafka(address):
-    """A new connection that is logged in."""
+    """Opens an authenticated Kafka connection."""
     connection = KafkaProbe(address, USER, PASSWORD).wire.socket
     connection.settimeout(None)
     return connection
 
 
 def pump(source, sink, change):
-    """Passes on what comes, and an end too. `change` has the beginning; while it wants more it says None."""
+    """Forwards data and end-of-stream. `rewrite` edits the first bytes, and returns None while it needs more."""
     begun = b""
     try:
         while data := source.recv(1 << 16):
@@ -74,20 +74,20 @@ def pump(source, sink, change):
                 data = change(begun)
                 if data is None:
                     continue
-                # AMQP's login follows a greeting.
+                # AMQP sends its credentials after the protocol header, so it keeps the rewrite.
                 begun, change = b"", change if change is amqp else None
             sink.sendall(data)
         sink.sendall(begun)
         sink.shutdown(socket.SHUT_WR)
     except OSError:
-        # One side is gone without a goodbye, so the other one goes too.
+        # One side failed, so close the other side too.
         for end in (source, sink):
             with contextlib.suppress(OSError):
                 end.shutdown(socket.SHUT_RDWR)
 
 
 class Gateway:
-    """Passes on one protocol."""
+    """Proxies the connections of one protocol."""
 
     def __init__(self, change=None, reach=socket.create_connection):
         self.change, self.reach, self.target = change, reach, None
@@ -115,14 +115,14 @@ class Gateway:
         pump(client, server, self.change)
 
     def close(self):
-        # Its thread would go on with the number of the closed file: the next gateway's listener.
+        # Stop the thread first. Otherwise it could accept on the reused descriptor of the next proxy's listener.
         self.listener.shutdown(socket.SHUT_RDWR)
         self.thread.join()
         self.listener.close()
 
 
 class Guarded(Server):
-    """A server for users only, who are logged in on their way to it."""
+    """A server that requires authentication, with an `AuthProxy` in front of each protocol."""
 
     def __init__(self, directory, workers=1):
         self.gateways = {name: Gateway(change) for name, change in (("mqtt", mqtt), ("nats", nats), ("amqp", amqp))}

@@ -1,4 +1,4 @@
-"""An authority made with openssl, and what it signs."""
+"""A certificate authority for tests, implemented with openssl."""
 
 import ssl
 import subprocess
@@ -8,7 +8,7 @@ KEY = ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes"]
 
 
 class CertificateAuthority:
-    """Files in a folder: ca.pem, and NAME.pem with NAME.key for each certificate."""
+    """Keeps ca.pem in a directory, and NAME.pem and NAME.key for each certificate."""
 
     def __init__(self, directory):
         self.directory = Path(directory)
@@ -17,7 +17,7 @@ class CertificateAuthority:
         self._make("ca", "/CN=tests", ["basicConstraints=critical,CA:TRUE", "keyUsage=keyCertSign"])
 
     def sign(self, name, common, *names, organization=None):
-        """A certificate for these names (`DNS:localhost`); its file and that of its key."""
+        """Issues a certificate for `names` (such as `DNS:localhost`). Returns the certificate and key paths."""
         subject = f"/CN={common}" + (f"/O={organization}" if organization else "")
         more = ["basicConstraints=CA:FALSE"]
         if names:
@@ -34,7 +34,7 @@ class CertificateAuthority:
         return certificate, key
 
     def context(self, certificate=None, key=None):
-        """For clients written in Python."""
+        """Returns an SSL context for Python clients that trusts this authority."""
         context = ssl.create_default_context(cafile=self.ca)
         if certificate:
             context.load_cert_chain(certificate, key)

@@ -1,8 +1,8 @@
-"""Writes a configuration file for one server of its own: its data folder and its ports.
+"""Renders the configuration file of a test server, with its data directory and ports.
 
-INTEROP_ENGINE names another storage engine than the default one. As a program it prints the file:
+INTEROP_ENGINE selects a storage engine. When run as a program, this module prints the file:
 
-    python3 config.py --data FOLDER --mqtt 1883 --kafka 9092 --nats 4222 --amqp 5672 --http 8088
+    python3 config.py --data DIRECTORY --mqtt 1883 --kafka 9092 --nats 4222 --amqp 5672 --http 8088
 """
 
 import argparse
@@ -12,10 +12,10 @@ PROTOCOLS = ("mqtt", "kafka", "nats", "amqp")
 
 
 def render(data, ports=None, workers=1, more="", tls=False, sections=None):
-    """The text of a file; a port that is not given is 0: the server picks one and says which.
+    """Returns the configuration text. A missing port is 0, so the server picks a free one and logs it.
 
-    With `tls`, everything is spoken over TLS too, on the ports named `PROTOCOL tls`. `sections` has more
-    lines for sections that are written here.
+    With `tls`, every protocol also gets a TLS listener on the port named `PROTOCOL tls`. `sections` adds lines to
+    the sections that this function writes, and `more` is appended to the file.
     """
     ports = ports or {}
     sections = sections or {}

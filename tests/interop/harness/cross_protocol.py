@@ -1,6 +1,6 @@
-"""One way to publish and one way to listen for each protocol, with the parts of a message by name.
+"""A uniform interface to publish and receive through each protocol. Messages are dictionaries of fields.
 
-The names of headers come from the server's own field map, so that the table is what is tested.
+Header names come from the server's own field map, so the tests also verify that map.
 """
 
 import json
@@ -19,16 +19,16 @@ from .waiting import TIMEOUT
 
 
 def field_map():
-    """{field: {protocol: {name, header, reads, rule}}} as `robust-server field-map --json` says."""
+    """Returns {field: {protocol: {name, header, reads, rule}}} from `robust-server field-map --json`."""
     done = run_cli("field-map", "--json")
     assert done.returncode == 0, done.stderr
     rows = json.loads(done.stdout)
-    assert isinstance(rows, list), "one object for each field"
+    assert isinstance(rows, list), "expected one object per field"
     return {re.sub("[^a-z]", "", row["field"].lower()): row for row in rows}
 
 
 class Translator:
-    """Splits the parts of a message into what a protocol has a place for and what goes as a header."""
+    """Converts between message fields and the headers of a protocol that has no native property for them."""
 
     def __init__(self, fields, protocol):
         self.fields, self.protocol = fields, protocol
@@ -37,12 +37,12 @@ class Translator:
         return self.fields[field][self.protocol]
 
     def names_sent(self, field):
-        """The header that sets a field, or None when it is a part of the packet."""
+        """Returns the header that sets a field, or None if the field is a native property."""
         carrier = self.carrier(field)
         return carrier["name"] if carrier["header"] else None
 
     def names_seen(self, field):
-        """The header that shows a field of another protocol's message."""
+        """Returns the header in which a field of another protocol's message is delivered."""
         carrier = self.carrier(field)
         other = re.search(r"show it as (\S+)", carrier["rule"])
         if other:
@@ -57,7 +57,7 @@ class Translator:
         return bool(self.carrier(field)["name"])
 
     def as_headers(self, message):
-        """The free headers and those that carry fields, as (name, text) pairs."""
+        """Returns the user headers and the headers that carry fields, as (name, text) pairs."""
         pairs = list(message.get("headers", ()))
         for field, value in message.items():
             name = self.names_sent(field) if field in self.fields and field != "headers" else None
@@ -66,7 +66,7 @@ class Translator:
         return pairs
 
     def from_headers(self, pairs):
-        """{field: text} and the free headers."""
+        """Returns {field: text}, with the remaining user headers under "headers"."""
         found, free = {}, []
         names = {self.names_seen(field): field for field in self.fields if self.names_seen(field)}
         for name, value in pairs:
@@ -130,7 +130,7 @@ class Kafka:
         return {"bootstrap.servers": f"{self.address[0]}:{self.address[1]}", **more}
 
     def publish(self, tokens, message):
-        # A topic comes into being with the first record; name it before, as a user would.
+        # The topic is created automatically if it does not exist.
         outcome = []
         producer = confluent_kafka.Producer(self.config(acks="all"))
         producer.produce(

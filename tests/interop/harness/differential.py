@@ -1,11 +1,11 @@
-"""Sends the same packets to two MQTT servers and says where their answers differ.
+"""Sends the same packets to Mosquitto and RobustMQ and reports where the responses differ.
 
-A sequence is a list of (client, action). An action is a `wire.Packet`, or CUT: the connection breaks, or
-ANSWER: the client acknowledges all that it was sent. A client connects with its first packet and after each end.
+A sequence is a list of (client, action). An action is a `Packet`, CUT (reset the connection) or ACK_ALL (acknowledge
+all deliveries). A client opens a connection for its first packet and after each disconnect.
 
-The first server works on one thing at a time (mosquitto): when all clients have had an answer to a ping,
-it is done with all that was sent before. Ours is when it has stored another message, and answered then. What is
-missing still is waited for; what has not come after SILENCE seconds without a word does not come.
+Mosquitto is single-threaded, so it has processed all earlier packets once every client has a ping response. RobustMQ
+has done so once it has also stored and delivered one more message (see `Barrier`). If responses are still missing,
+the comparison waits until the server has been silent for SILENCE seconds.
 """
 
 import select
@@ -22,17 +22,17 @@ from .waiting import TIMEOUT, wait_until
 
 CUT, ANSWER = packets.Packet("cut", b""), packets.Packet("acknowledgements", b"")
 SILENCE = 1.0
-# A ping is answered, or the connection ends.
+# The time within which the server must respond to a ping or close the connection.
 PING_SECONDS = 5.0
 PING = b"\xc0\x00"
 ENDED, MUTE = "closed", "no answer to a ping"
 
-# `action` is where the answers differ first; `theirs` and `ours` are what clients were told.
+# `action` is the step at which the responses differ; `theirs` and `ours` describe the received packets.
 Difference = namedtuple("Difference", "version action theirs ours")
 
 
 class Mosquitto:
-    """The packaged mosquitto, on a port of its own and without anything that lasts."""
+    """The system's Mosquitto, on a free port and without persistence."""
 
     def __init__(self, directory, more=""):
         program = shutil.which("mosquitto", path="/usr/sbin:/usr/local/sbin") or shutil.which("mosquitto")
@@ -41,7 +41,7 @@ class Mosquitto:
             free.bind((HOST, 0))
             self.address = free.getsockname()
         config = directory / "mosquitto.conf"
-        # It would wait for the timer, and drop what comes in a burst.
+        # By default, Mosquitto uses Nagle's algorithm and drops messages that arrive in a burst.
         config.write_text(
             f"listener {self.address[1]} {HOST}\nallow_anonymous true\npersistence false\nset_tcp_nodelay true\n"
             f"max_queued_messages 0\nsys_interval 0\n{more}"
@@ -51,7 +51,7 @@ class Mosquitto:
         wait_until(self.answers, "mosquitto listens")
 
     def answers(self):
-        assert self.process.poll() is None, "mosquitto has ended"
+        assert self.process.poll() is None, "mosquitto exited"
         with socket.socket() as attempt:
             return attempt.connect_ex(self.address) == 0
 
@@ -61,7 +61,7 @@ class Mosquitto:
 
 
 class Client:
-    """One client's end of its connections to one server."""
+    """One client's connection state and received packets for one server."""
 
     def __init__(self, address, version, root):
         self.address, self.version, self.root = address, version, root
@@ -78,7 +78,7 @@ class Client:
         else:
             if self.socket is None:
                 self.socket, self.buffer = socket.create_connection(self.address, TIMEOUT), bytearray()
-                # A ping follows at once.
+                # A ping follows each packet immediately.
                 self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             self.pings += self.is_let_in and action.data[0] >> 4 == PING[0] >> 4
             self.send(action.data)
@@ -88,7 +88,7 @@ class Client:
             if self.socket is not None:
                 self.socket.sendall(data)
         except OSError:
-            pass  # The server has closed it; that is read next.
+            pass  # The server closed the connection; the next read reports it.
 
     def ping(self):
         if self.is_let_in:
@@ -104,7 +104,7 @@ class Client:
     close = end
 
     def read(self, seconds):
-        """Takes in what comes next; False if nothing does."""
+        """Reads and records incoming packets. Returns False if no data arrives in time."""
         if self.socket is None:
             return False
         self.socket.settimeout(max(seconds, 0.001))
@@ -139,12 +139,12 @@ class Client:
         self.heard.append(packets.show(first, body, self.version, self.root))
 
     def said(self):
-        """What came, in an order that says no more than MQTT does: of messages by topic, of answers by kind."""
+        """Returns the received packets, normalized to the order that MQTT guarantees: per topic and per packet type."""
         return sorted(self.heard, key=lambda text: (text == ENDED, text.split()[: 2 if text.startswith("PUBLISH") else 1]))
 
 
 class Table:
-    """The clients of a sequence at one server."""
+    """The clients of one sequence on one server."""
 
     def __init__(self, address, version, root, names):
         self.clients = {name: Client(address, version, root) for name in names}
@@ -155,7 +155,7 @@ class Table:
         client = self.clients[name]
         client.do(action)
         if client.socket is not None and not client.is_let_in:
-            # A CONNECT, or what stands in its place: answered, or the end.
+            # The first packet of a connection gets a response or closes the connection.
             self.until(client, lambda: client.heard)
         self.settle(client)
         if action.release:
@@ -166,7 +166,7 @@ class Table:
                 self.until(client, lambda: client.heard[-1].startswith("PUBCOMP"))
 
     def settle_all(self):
-        """Until the server has got as far as this with all clients."""
+        """Waits until the server has processed the packets of all clients."""
         for client in self.clients.values():
             self.settle(client)
 
@@ -187,7 +187,7 @@ class Table:
         return {name: client.said() for name, client in self.clients.items()}
 
     def hears_more(self):
-        """Whether anything comes within SILENCE seconds."""
+        """Reads more packets. Returns False if none arrives within SILENCE seconds."""
         sockets = {client.socket: client for client in self.clients.values() if client.socket is not None}
         ready = select.select(list(sockets), [], [], SILENCE)[0]
         for one in ready:
@@ -203,7 +203,7 @@ class Table:
 
 
 class Witness:
-    """A client that sends itself stored messages: each comes after the effects of all that came before."""
+    """A client that sends itself a stored message, which arrives after the effects of all earlier packets."""
 
     def __init__(self, address, name):
         self.client, self.make = Client(address, 5, name), packets.Maker(5, name)
@@ -228,7 +228,7 @@ def flat(said):
 
 
 def difference(version, step, expected, answers):
-    """What clients were told differently, or None."""
+    """Returns the difference between the packets that the clients received, or None."""
     names = [name for name in expected if expected[name] != answers[name]]
     if not names:
         return None
@@ -236,8 +236,10 @@ def difference(version, step, expected, answers):
 
 
 def compare(addresses, version, root, sequence, is_known):
-    """The differences between mosquitto and our server. After one that is known the sequence goes on, if the
-    same clients are still there."""
+    """Returns the differences between Mosquitto and RobustMQ for one sequence.
+
+    The sequence continues after a known difference if the same clients are still connected to both servers.
+    """
     names = sorted({name for name, _ in sequence})
     theirs, ours = (Table(address, version, root, names) for address in addresses)
     witness = Witness(addresses[1], root + "w")

@@ -1,4 +1,4 @@
-"""Many idle clients and many subjects, for what must not grow with them."""
+"""Creates many idle clients and many subjects, to check that the metrics page does not grow with them."""
 
 import socket
 import struct
@@ -11,7 +11,7 @@ CONNACK = 4
 
 
 def connect(address, count, prefix="crowd"):
-    """So many MQTT 3.1.1 connections, each with its own session and one subscription."""
+    """Opens `count` MQTT 3.1.1 connections, each with its own session and one subscription."""
     sockets = []
     for number in range(count):
         name = text(f"{prefix}-{number}")
@@ -22,14 +22,14 @@ def connect(address, count, prefix="crowd"):
         got = b""
         while len(got) < CONNACK + 5:
             more = one.recv(64)
-            assert more, "the server closed a connection of the crowd"
+            assert more, "the server closed an idle connection"
             got += more
         assert got[:4] == b"\x20\x02\x00\x00", got
     return sockets
 
 
 def publish(address, count, prefix="crowd"):
-    """One stored message (QoS 1) to each of so many subjects."""
+    """Publishes one QoS 1 message to each of `count` subjects."""
     (one,) = connect(address, 1, f"{prefix}-publisher")
     sent = acknowledged = 0
     rest = b""
@@ -48,7 +48,7 @@ def publish(address, count, prefix="crowd"):
 
 
 def scrape(address, query=""):
-    """Series on the page and the seconds that it took."""
+    """Returns the number of series on the metrics page and the duration of the scrape in seconds."""
     begun = time.perf_counter()
     with urllib.request.urlopen(f"http://{address[0]}:{address[1]}/metrics{query}", timeout=30) as answer:
         page = answer.read().decode()

@@ -1,7 +1,7 @@
-"""Kafka clients: kcat, Kafka's own Java tools, and single requests on a bare socket.
+"""Kafka clients: kcat, Kafka's Java tools, and single requests on a raw socket.
 
-The bare socket encodes and decodes with the message definitions that kafka-python carries, so that
-what it says about our answers is not our own opinion.
+The raw client encodes and decodes with kafka-python's message definitions, which are independent of the server's
+codec.
 """
 
 import os
@@ -22,7 +22,7 @@ from kafka.protocol.api_header import ResponseHeader
 from .waiting import TIMEOUT, wait_until
 
 MODULES = (admin, consumer, metadata, producer, sasl)
-# Each request class by its name, from whichever module of kafka-python holds it.
+# All request classes of kafka-python, by name.
 REQUESTS = {
     name: getattr(module, name)
     for module in MODULES
@@ -39,7 +39,7 @@ def response_class(request):
 
 
 class RawClient:
-    """A connection on which each request is built and each answer checked here."""
+    """A connection that sends single requests and validates each response."""
 
     def __init__(self, address):
         self.socket = socket.create_connection(address, TIMEOUT)
@@ -56,7 +56,7 @@ class RawClient:
         return request
 
     def receive(self, request):
-        """The answer to `request`; fails unless it is well-formed to the last byte."""
+        """Returns the response to `request`, and asserts that it is well-formed with no trailing bytes."""
         (size,) = struct.unpack(">i", self.exactly(4))
         return parse_response(request, self.exactly(size), self.correlation)
 
@@ -64,7 +64,7 @@ class RawClient:
         data = b""
         while len(data) < count:
             more = self.socket.recv(min(count - len(data), 1 << 20))
-            assert more, "the connection was closed instead of an answer"
+            assert more, "the server closed the connection without a response"
             data += more
         return data
 
@@ -84,17 +84,17 @@ class RawClient:
 def parse_response(request, data, correlation):
     answer = response_class(type(request))
     version = request.API_VERSION
-    assert struct.unpack(">i", data[:4])[0] == correlation, "the answer to another request"
+    assert struct.unpack(">i", data[:4])[0] == correlation, "unexpected correlation id"
     at = 4
-    # The header of ApiVersions is never flexible: a client may not know the version yet.
+    # The ApiVersions response header is never flexible, because the client may not know the version yet.
     if answer.flexible_version_q(version) and request.API_KEY != 18:
-        assert data[4] == 0, "no tagged fields in the header"
+        assert data[4] == 0, "unexpected tagged fields in the header"
         at = 5
     flexible = answer.flexible_version_q(version)
     decode = answer._struct.compiled_decode_from(version, compact=flexible, tagged=flexible, data_class=answer)
     body = memoryview(bytes(data[at:]))
     parsed, end = decode(body, 0)
-    assert end == len(body), f"{len(body) - end} bytes too many in {answer.__name__} v{version}"
+    assert end == len(body), f"{len(body) - end} trailing bytes in {answer.__name__} v{version}"
     return parsed
 
 
@@ -102,7 +102,7 @@ assert ResponseHeader._flexible_versions[0] == 1
 
 
 def batch(records, codec="none", producer_id=-1, epoch=-1, sequence=-1, transactional=False, timestamp=1_700_000_000_000):
-    """A record batch of (key, value, headers) in the given codec."""
+    """Builds a record batch from (key, value, headers) tuples."""
     builder = DefaultRecordBatchBuilder(2, CODECS[codec], transactional, producer_id, epoch, sequence, 1 << 30)
     for offset, (key, value, headers) in enumerate(records):
         assert builder.append(offset, timestamp, key, value, headers)
@@ -110,7 +110,7 @@ def batch(records, codec="none", producer_id=-1, epoch=-1, sequence=-1, transact
 
 
 def produce(wire, topic, data, version=8, acks=-1, partition=0, transactional_id=None):
-    """Appends one batch; the partition's answer."""
+    """Produces one batch and returns the partition response."""
     answer = wire.call(
         "Produce",
         version,
@@ -160,7 +160,7 @@ def fetch_fields(topics, wait_ms=500, min_bytes=1):
 
 
 def fetch(wire, topic, offset=0, partition=0, version=11, wait_ms=500):
-    """Reads one partition; its answer."""
+    """Fetches from one partition and returns the partition response."""
     answer = wire.call("Fetch", version, **fetch_fields([fetch_topic(topic, [(partition, offset)])], wait_ms))
     return answer.responses[0].partitions[0]
 
@@ -172,8 +172,8 @@ def create_topic(wire, topic, partitions=1):
     )
     answer = wire.call("CreateTopics", 4, topics=[new], timeout_ms=10_000, validate_only=False)
     assert answer.topics[0].error_code == 0, answer
-    # Kafka answers before the partitions have their leader.
-    wait_until(lambda: has_leaders(wire, topic, partitions), f"{topic} can be used")
+    # Kafka responds before the partitions have leaders.
+    wait_until(lambda: has_leaders(wire, topic, partitions), f"all partitions of {topic} have a leader")
 
 
 def has_leaders(wire, topic, partitions):
@@ -194,10 +194,10 @@ def cache():
 
 
 def java(tool, *arguments, stdin=subprocess.DEVNULL):
-    """Starts one of Kafka's own tools."""
+    """Starts one of Kafka's Java tools."""
     log_config = Path(__file__).parent / "log4j2.properties"
     return subprocess.Popen(
-        # A small heap and the first compiler alone: a tool lives for a second.
+        # The tools run for about a second, so a small heap and the C1 compiler are enough.
         ["java", "-Xmx256m", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", f"-Dlog4j2.configurationFile={log_config}"]
         + ["-cp", f"{cache()}/maven/*", tool, *map(str, arguments)],
         stdin=stdin,
@@ -208,7 +208,7 @@ def java(tool, *arguments, stdin=subprocess.DEVNULL):
 
 
 def finish(process, given=None, seconds=60):
-    """Output of a process that must end well."""
+    """Waits for a process, asserts that it succeeded, and returns its output."""
     out, err = process.communicate(given, timeout=seconds)
     assert process.returncode == 0, f"{process.args[-6:]}\n{out}\n{err}"
     return out

@@ -1,4 +1,4 @@
-"""MQTT clients: paho with waiting built in, the mosquitto programs, and a bare socket."""
+"""MQTT clients: a blocking wrapper around paho, the Mosquitto programs, and a raw socket."""
 
 import queue
 import socket
@@ -26,7 +26,7 @@ def properties(packet, **values):
 
 
 class Client:
-    """One paho connection; what arrives is queued in `messages`."""
+    """One paho connection. Received messages are queued in `messages`."""
 
     def __init__(self, address, version=V5, client_id="", clean=True, expiry=None, will=None, keepalive=60, transport="tcp", **connect):
         self.address, self.version, self.keepalive = address, version, keepalive
@@ -34,8 +34,8 @@ class Client:
         if version != V5:
             arguments["clean_session"] = clean
         self.paho = paho.Client(paho.CallbackAPIVersion.VERSION2, **arguments)
-        # Paho's callbacks know nothing of `self`: its sockets go with the last use of this client, before
-        # there are 1,024 open files, above which its select() takes none.
+        # The callbacks must not refer to `self`. Without a reference cycle, paho's sockets close as soon as this client
+        # is dropped, which keeps descriptors below 1,024, the limit of paho's select().
         self.messages, self.connack, self.ended = messages, connack, ended = [queue.Queue() for _ in range(3)]
         self.subscribed, self.published = subscribed, published = {}, {}
         self.answered = answered = threading.Condition()
@@ -88,10 +88,10 @@ class Client:
         return self._await(self.subscribed, mid, "UNSUBACK")
 
     def publish(self, topic, payload=b"", qos=0, retain=False, **values):
-        """Publishes and waits for the last answer; its reason code."""
+        """Publishes, waits for the final acknowledgement, and returns its reason code."""
         props = properties("PUBLISH", **values) if values else None
         info = self.paho.publish(topic, payload, qos, retain, props)
-        return self._await(self.published, info.mid, "answer to PUBLISH")
+        return self._await(self.published, info.mid, "acknowledgement of PUBLISH")
 
     def next(self, seconds=TIMEOUT):
         return self.messages.get(timeout=seconds)
@@ -108,7 +108,7 @@ class Client:
         return self
 
     def drop(self):
-        """Cuts the TCP connection without a DISCONNECT packet."""
+        """Resets the TCP connection without a DISCONNECT packet."""
         sock = self.paho.socket()
         self.paho.loop_stop()
         if sock is not None:
@@ -124,7 +124,7 @@ class Client:
 
 
 class MosquittoSub:
-    """mosquitto_sub, subscribed when the constructor returns."""
+    """A mosquitto_sub process. It is subscribed when the constructor returns."""
 
     FORMAT = "GOT|%t|%q|%r|%x|%p"
 
@@ -132,7 +132,7 @@ class MosquittoSub:
         names = {"3.1": "mqttv31", "3.1.1": "mqttv311", "5": "mqttv5"}
         pattern = self.FORMAT if version == "5" else self.FORMAT.replace("%x", "%m")
         self.process = subprocess.Popen(
-            # Into a pipe it would write by the block.
+            # Without stdbuf, output to a pipe is block-buffered.
             ["stdbuf", "-oL", "mosquitto_sub", "-d", "-h", address[0], "-p", str(address[1]), "-V", names[version]]
             + ["-t", topic, "-q", str(qos), "-F", pattern, *more],
             stdin=subprocess.DEVNULL,
@@ -151,10 +151,10 @@ class MosquittoSub:
         self.lines.put("END")
 
     def next(self):
-        """(topic, qos, retained, payload) of the next message."""
+        """Returns (topic, qos, retained, payload) of the next message."""
         while True:
             line = self.lines.get(timeout=TIMEOUT)
-            assert line != "END", "mosquitto_sub ended"
+            assert line != "END", "mosquitto_sub exited"
             if line.startswith("GOT|"):
                 _, topic, qos, retained, _, payload = line.split("|", 5)
                 return topic, int(qos), retained == "1", payload
@@ -177,7 +177,7 @@ def mosquitto_pub(address, topic, payload, version="5", qos=0, more=()):
 
 
 class RawClient:
-    """A socket that speaks MQTT packets spelled out in bytes."""
+    """A socket that writes and reads raw MQTT packets."""
 
     def __init__(self, address):
         self.socket = socket.create_connection(address, TIMEOUT)
@@ -195,7 +195,7 @@ class RawClient:
         return data
 
     def packet(self):
-        """The next packet as (first byte, body), or None when the peer closes."""
+        """Returns the next packet as (first byte, body), or None if the peer closes."""
         try:
             first = self.socket.recv(1)
         except ConnectionResetError:

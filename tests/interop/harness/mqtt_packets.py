@@ -1,4 +1,4 @@
-"""MQTT packets as bytes and as text, for tests that spell out what a client library would not send."""
+"""Encodes MQTT packets and formats them as text, including packets that no client library would send."""
 
 import struct
 from collections import namedtuple
@@ -7,7 +7,8 @@ CONNECT, CONNACK, PUBLISH, PUBACK, PUBREC, PUBREL, PUBCOMP = range(1, 8)
 SUBSCRIBE, SUBACK, UNSUBSCRIBE, UNSUBACK, PINGREQ, PINGRESP, DISCONNECT, AUTH = range(8, 16)
 NAMES = "- CONNECT CONNACK PUBLISH PUBACK PUBREC PUBREL PUBCOMP SUBSCRIBE SUBACK UNSUBSCRIBE UNSUBACK PINGREQ PINGRESP DISCONNECT AUTH".split()
 
-# identifier: (name, how it is written). "s": text or bytes, "v": variable byte integer, "p": two texts.
+# Maps a property identifier to (name, encoding). The encoding is a struct format, "s" for a string or binary data, "v"
+# for a variable byte integer, or "p" for a string pair.
 PROPERTIES = {
     1: ("format", "B"), 2: ("expiry", "I"), 3: ("type", "s"), 8: ("answer-to", "s"), 9: ("correlation", "s"),
     11: ("subscription", "v"), 17: ("session-expiry", "I"), 18: ("assigned", "s"), 19: ("keep-alive", "H"),
@@ -19,7 +20,7 @@ PROPERTIES = {
 }  # fmt: skip
 IDENTIFIERS = {name: (identifier, kind) for identifier, (name, kind) in PROPERTIES.items()}
 
-# A packet as it is sent, and the words for it. `release` follows when the server has the message (QoS 2).
+# An encoded packet with its description. For QoS 2, `release` is the PUBREL to send after the PUBREC.
 Packet = namedtuple("Packet", "label data release", defaults=[b""])
 
 
@@ -29,7 +30,7 @@ def text(value):
 
 
 def number(value):
-    """A variable byte integer."""
+    """Encodes a variable byte integer."""
     out = b""
     while True:
         value, low = divmod(value, 128)
@@ -43,7 +44,7 @@ def packet(first, body):
 
 
 def properties(pairs):
-    """The properties of an MQTT 5 packet, from [(name, value), ..]."""
+    """Encodes MQTT 5 properties from (name, value) pairs."""
     body = b""
     for name, value in pairs:
         identifier, kind = IDENTIFIERS[name]
@@ -58,13 +59,13 @@ def properties(pairs):
 
 
 class Reader:
-    """Goes through the body of a packet."""
+    """Reads the fields of a packet body in order."""
 
     def __init__(self, data):
         self.data, self.at = data, 0
 
     def take(self, count):
-        assert self.at + count <= len(self.data), f"a packet ends early: {self.data.hex()}"
+        assert self.at + count <= len(self.data), f"truncated packet: {self.data.hex()}"
         self.at += count
         return self.data[self.at - count : self.at]
 
@@ -84,7 +85,7 @@ class Reader:
                 return value
 
     def properties(self):
-        """[(name, value), ..] in the order of their names: theirs says nothing."""
+        """Returns (name, value) pairs sorted by name, because the order of different properties is not significant."""
         end = self.number() + self.at
         found = []
         while self.at < end:
@@ -100,7 +101,7 @@ class Reader:
 
 
 def split(buffer):
-    """Takes the first packet off a bytearray: (first byte, body), or None while it is not whole."""
+    """Removes the first packet from a bytearray and returns (first byte, body), or None if it is incomplete."""
     length, shift, at = 0, 0, 1
     while True:
         if at >= len(buffer):
@@ -122,7 +123,7 @@ def words(pairs):
 
 
 class Maker:
-    """Makes the packets of a client. Topics that begin with ~ lie below `root`."""
+    """Builds client packets. A ~ in a topic is replaced by `root`."""
 
     def __init__(self, version, root):
         self.version, self.root = version, root
@@ -134,7 +135,7 @@ class Maker:
         return properties(pairs) if self.version == 5 else b""
 
     def connect(self, client="a", clean=True, keepalive=60, will=None, own=(), **login):
-        """`will`: (topic, payload, QoS, retain[, properties])."""
+        """`will` is (topic, payload, QoS, retain[, properties])."""
         flags = 2 if clean else 0
         tail = b""
         if will is not None:
@@ -152,7 +153,7 @@ class Maker:
         return Packet(f"CONNECT {client or 'nobody'}{said}", packet(0x10, head + self.own(own) + client_id + tail))
 
     def publish(self, topic, payload="x", qos=0, retain=False, dup=False, number=1, own=(), half=False):
-        """`half`: the PUBREL of QoS 2 does not follow by itself."""
+        """With `half`, a QoS 2 publish is not followed by its PUBREL automatically."""
         flags = dup << 3 | qos << 1 | retain
         said = f"PUBLISH {topic} qos={qos}{' retain' if retain else ''}{' dup' if dup else ''}{words(own)} {payload!r}"
         identifier = struct.pack("!H", number) if qos in (1, 2) else b""
@@ -161,7 +162,7 @@ class Maker:
         return Packet(f"half a {said}" if qos == 2 and half else said, packet(0x30 | flags, body), release)
 
     def subscribe(self, *filters, number=1, own=()):
-        """Each filter: (text, options)."""
+        """Each filter is (text, options)."""
         body = b"".join(text(self.topic(one)) + bytes([options]) for one, options in filters)
         said = " ".join(f"{one}:{options}" for one, options in filters)
         return Packet(f"SUBSCRIBE {said}{words(own)}", packet(0x82, struct.pack("!H", number) + self.own(own) + body))
@@ -180,19 +181,21 @@ class Maker:
         return Packet(f"DISCONNECT{'' if code is None else f' {code:#04x}'}{words(own)}", packet(0xE0, body))
 
     def bytes(self, said, data):
-        """Something that is no packet of any client."""
+        """Wraps arbitrary bytes as a packet."""
         return Packet(said, data)
 
 
 def show(first, body, version, root):
-    """A packet of a server in words, without what is the server's own choice: packet identifiers of
-    its own, reason strings, and the limits that CONNACK announces."""
+    """Formats a server packet as text.
+
+    Omits values that each server chooses freely: its packet identifiers, reason strings and the limits in CONNACK.
+    """
     kind, reader = first >> 4, Reader(body)
     five = version == 5
     if kind == CONNACK:
         present, code = reader.take(2)
         chosen = ("assigned", "keep-alive", "session-expiry", "method", "data")
-        own = reader.properties() if body[2:] else []  # An unknown version is answered in an old one.
+        own = reader.properties() if body[2:] else []  # An unknown version gets a 3.1.1 CONNACK.
         own = [(name, "" if name == "assigned" else value) for name, value in own if name in chosen]
         said = f"CONNACK {code:#04x}{' present' if present else ''}{words(own)}"
     elif kind == PUBLISH:

@@ -1,4 +1,4 @@
-"""A bare NATS connection, and nats-py run from plain test functions."""
+"""NATS clients: a raw socket, and nats-py for synchronous test functions."""
 
 import asyncio
 import inspect
@@ -11,7 +11,7 @@ from .waiting import TIMEOUT
 
 
 class RawClient:
-    """A socket that speaks the text protocol line by line."""
+    """A socket that writes and reads the NATS text protocol."""
 
     def __init__(self, address, **connect):
         self.socket = socket.create_connection(address, TIMEOUT)
@@ -28,7 +28,7 @@ class RawClient:
         return self
 
     def line(self):
-        """The next line without CRLF, or None when the peer closes."""
+        """Returns the next line without CRLF, or None if the peer closes."""
         while b"\r\n" not in self.buffer:
             try:
                 more = self.socket.recv(65_536)
@@ -41,7 +41,7 @@ class RawClient:
         return line
 
     def answer(self):
-        """The next line that is not INFO: it may come at any time."""
+        """Returns the next line other than INFO, which the server may send at any time."""
         while True:
             line = self.line()
             if line is None or not line.startswith(b"INFO "):
@@ -56,14 +56,14 @@ class RawClient:
         return data
 
     def ping(self):
-        """All that was sent before is handled when this returns; nothing else may arrive."""
+        """Waits until the server has processed all earlier commands. Asserts that only PONG arrives."""
         self.send("PING\r\n")
         line = self.answer()
         assert line == b"PONG", line
         return self
 
     def message(self):
-        """(subject, sid, reply, headers, payload) of the next MSG or HMSG."""
+        """Returns (subject, sid, reply, headers, payload) of the next MSG or HMSG."""
         words = self.answer().split(b" ")
         if words[0] == b"MSG":
             size = int(words[-1])
@@ -87,9 +87,9 @@ class RawClient:
 
 
 async def is_through(client):
-    """Waits until the server has taken in all that a nats-py client was given.
+    """Waits until the server has processed all pending commands of a nats-py client.
 
-    The PING of one `flush` overtakes what the client has not written yet; that of a second one cannot.
+    The PING of the first `flush` can overtake buffered commands; the PING of the second cannot.
     """
     await client.flush()
     await client.flush()

@@ -1,4 +1,4 @@
-"""A server whose streams were filled through Kafka and MQTT until they left the log, and stopped."""
+"""A stopped server whose streams were filled through Kafka and MQTT and flushed to data files."""
 
 import os
 import random
@@ -10,7 +10,7 @@ from .mqtt import Client
 from .server import HOST, Server
 from .waiting import TIMEOUT, wait_until
 
-# Small segments, so that little data is enough for a drain; each busy partition gets files of its own.
+# Segments are small, so that little data triggers a flush. Each busy partition gets dedicated files.
 CONFIG = """
 [storage]
 segment_bytes = "1MiB"
@@ -30,7 +30,7 @@ VALUE_BYTES = 2_000
 
 
 class Filled:
-    """What was written, and where it is."""
+    """The data directory and the messages that were written to it."""
 
     def __init__(self, directory):
         self.server = Server(directory, 1, CONFIG)
@@ -39,13 +39,13 @@ class Filled:
         try:
             self._produce()
             self._publish()
-            wait_until(self._rests, "busy partitions have files of their own", 30)
+            wait_until(self._rests, "both streams are flushed to dedicated files", 30)
         finally:
             self.server.stop()
         self.data = self.server.data
 
     def _produce(self):
-        """Batches of each codec into one partition; what stands at which offset."""
+        """Produces batches in each codec to one partition, and records the key and value at each offset."""
         dice = random.Random(1)
         for codec in CODECS:
             client = confluent_kafka.Producer(
@@ -69,7 +69,7 @@ class Filled:
         assert sorted(self.busy) == list(range(1_000 * len(CODECS)))
 
     def _publish(self):
-        """Single messages through MQTT, which the server gathers into batches."""
+        """Publishes single MQTT messages, which the server combines into batches."""
         dice = random.Random(2)
         client = Client(self.server.address("mqtt"), client_id="sensors")
         client.paho.max_inflight_messages_set(200)
@@ -84,7 +84,7 @@ class Filled:
                 assert info.is_published()
 
     def _rests(self):
-        """Files of their own hold both streams."""
+        """Returns True once dedicated files contain records of both streams."""
         found = set()
         for path in self.server.data.glob("*.log"):
             text = path.read_bytes()

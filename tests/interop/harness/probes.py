@@ -1,6 +1,6 @@
-"""Light clients that stay connected and tell for one operation at a time whether it was allowed.
+"""Minimal clients that stay connected and report whether each operation was permitted.
 
-Nothing here knows how the server decides: a client says what it did, and what the protocol answered.
+The result comes only from the protocol's response, not from any knowledge of the server's rules.
 """
 
 import socket
@@ -19,15 +19,15 @@ DENIED = {"mqtt": 0x87, "kafka": {29, 30, 31}, "amqp": 403}
 
 
 def init_admin(directory):
-    """Makes the administrator of a server that is started in this folder; the password."""
+    """Creates the administrator for a server that will start in this directory, and returns the password."""
     if run_cli("init", "--help").returncode:
-        pytest.skip("this server has no users")
+        pytest.skip("this server does not support users")
     assert run_cli("init", "--data", directory / "data").returncode == 0
     return (directory / "data" / "initial-admin").read_text().strip()
 
 
 def set_password(server, password, user, secret):
-    """Has the administrator of this password set that of a user: in Kafka's way, for all protocols."""
+    """Sets a user's password through Kafka's SCRAM API. `password` is the administrator's."""
     login = {"security.protocol": "SASL_PLAINTEXT", "sasl.mechanism": "PLAIN"}
     address = "%s:%d" % server.address("kafka")
     login |= {"bootstrap.servers": address, "sasl.username": "admin", "sasl.password": password}
@@ -38,7 +38,7 @@ def set_password(server, password, user, secret):
 
 
 class BufferedSocket:
-    """A socket with a buffer, read by length or by line."""
+    """A buffered socket that is read by length or by line."""
 
     def __init__(self, address):
         self.socket = socket.create_connection(address, timeout=TIMEOUT)
@@ -58,7 +58,7 @@ class BufferedSocket:
 
 
 class MqttProbe:
-    """MQTT 5: every answer has a reason code. With None as its user it does not log in."""
+    """An MQTT 5 probe, which uses reason codes. It connects anonymously if `user` is None."""
 
     def __init__(self, address, user, password, client="rights"):
         self.wire = BufferedSocket(address)
@@ -71,7 +71,7 @@ class MqttProbe:
         self.wire.send(packet(first, body))
 
     def answer(self):
-        """The next packet that is no message."""
+        """Returns the next packet other than PUBLISH."""
         while True:
             first, length, shift = self.wire.read(1)[0], 0, 0
             while True:
@@ -104,7 +104,7 @@ class MqttProbe:
 
 
 class NatsProbe:
-    """NATS: a violation comes before the PONG that asks for it."""
+    """A NATS probe. A permissions violation arrives before the PONG that follows the operation."""
 
     def __init__(self, address, user, password):
         self.wire = BufferedSocket(address)
@@ -138,7 +138,7 @@ class NatsProbe:
 
 
 class KafkaProbe:
-    """Kafka in versions without tagged fields; `allowed` is whether an error is about rights."""
+    """A Kafka probe that uses non-flexible API versions. Operations return False on authorization errors."""
 
     def __init__(self, address, user, password):
         self.wire = BufferedSocket(address)
@@ -155,7 +155,7 @@ class KafkaProbe:
         return self.wire.read(length)[4:]
 
     def judge(self, api, version, body, at):
-        """Whether the error code at this place of the answer is about something else."""
+        """Returns True unless the error code at offset `at` of the response is an authorization error."""
         (code,) = struct.unpack_from(">h", self.call(api, version, body), at)
         return code not in DENIED["kafka"]
 
@@ -163,7 +163,7 @@ class KafkaProbe:
         return self.judge(0, 3, self.message(topic), 4 + 2 + len(topic) + 4 + 4)
 
     def throttled_ms(self, topic):
-        """Produces, and returns for how long nothing more is taken."""
+        """Produces a record and returns the throttle time of the response."""
         return int.from_bytes(self.call(0, 3, self.message(topic))[-4:], "big")
 
     @staticmethod
@@ -191,7 +191,7 @@ class KafkaProbe:
         return self.judge(21, 0, body, 4 + 4 + 2 + len(topic) + 4 + 4 + 8)
 
     def alter_configs(self, topic):
-        # What stands already is not changed, and needs no right.
+        # Use a new value each time, because an update that changes nothing needs no permission.
         self.retention += 1
         config = text(b"retention.ms") + b"\0" + text(str(self.retention).encode())
         return self.judge(44, 0, one(b"\x02" + text(topic.encode()) + one(config)) + b"\0", 4 + 4)
@@ -210,7 +210,7 @@ class KafkaProbe:
 
 
 class AmqpProbe:
-    """AMQP: a refusal closes the channel with 403, and the connection stays."""
+    """An AMQP probe. A denial closes the channel with 403 and leaves the connection open."""
 
     def __init__(self, address, user, password):
         self.connection = amqp.connect(address, user, password)
@@ -243,7 +243,7 @@ def crc32c(data):
 
 
 def batch():
-    """A batch with one record."""
+    """Returns a record batch with one record."""
     record = b"\x0e\0\0\0\x01\x02x\0"
     body = struct.pack(">hiqqqhii", 0, 0, 1, 1, -1, -1, -1, 1) + record
     rest = struct.pack(">ibI", 0, 2, crc32c(body)) + body
@@ -251,7 +251,7 @@ def batch():
 
 
 def one(item):
-    """An array of one."""
+    """Encodes an array with one element."""
     return struct.pack(">i", 1) + item
 
 

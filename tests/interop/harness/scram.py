@@ -1,4 +1,4 @@
-"""The client's half of SCRAM (RFC 5802), without channel binding."""
+"""The client side of SCRAM (RFC 5802), without channel binding."""
 
 import hashlib
 import hmac
@@ -7,7 +7,7 @@ from base64 import b64decode, b64encode
 
 
 class Scram:
-    """One exchange: `first`, `final(challenge)`, `is_server(last)`."""
+    """One exchange: send `first`, then `final(challenge)`, then check `verify_server(last)`."""
 
     def __init__(self, mechanism, user, password):
         self.hash = {"SCRAM-SHA-256": "sha256", "SCRAM-SHA-512": "sha512"}[mechanism]

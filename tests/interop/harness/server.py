@@ -1,4 +1,4 @@
-"""A robust-server of its own for a test: temporary data folder, ports that it picks itself."""
+"""Runs robust-server for a test, with a temporary data directory and ports that the server picks."""
 
 import os
 import re
@@ -17,7 +17,7 @@ LISTENING = re.compile(r"listening (\w+) \S*?:(\d+)(?: over (.+?))?\s*$")
 
 
 def binary():
-    """The server that is tested: ROBUST_SERVER_BIN, or the release build."""
+    """Returns the path of the server under test: ROBUST_SERVER_BIN, or the release build."""
     given = os.environ.get("ROBUST_SERVER_BIN")
     if given:
         return Path(given)
@@ -26,12 +26,12 @@ def binary():
 
 
 def plain_environment():
-    """The environment without what would configure a server."""
+    """Returns the environment without the variables that configure a server."""
     return {key: value for key, value in os.environ.items() if not key.startswith("ROBUST_SERVER_")}
 
 
 def run_cli(*arguments, cwd=None, env=None, timeout=20, given=None):
-    """Runs robust-server with arguments until it ends."""
+    """Runs robust-server with the given arguments and waits for it to exit."""
     return subprocess.run(
         [binary(), *arguments],
         cwd=cwd,
@@ -44,7 +44,7 @@ def run_cli(*arguments, cwd=None, env=None, timeout=20, given=None):
 
 
 class External:
-    """A server that somebody else started, for example the one that sets the standard."""
+    """A server that was started outside the tests, such as a reference broker."""
 
     ours = False
 
@@ -56,10 +56,10 @@ class External:
 
 
 class Server:
-    """A server process of this test."""
+    """A server process that the test owns."""
 
     ours = True
-    # Seconds.
+    # In seconds.
     start_timeout = 30
 
     def __init__(self, directory, workers=1, more="", tls=False, sections=None):
@@ -76,7 +76,7 @@ class Server:
         self.start()
 
     def start(self):
-        """Starts it; a second start uses the ports and the data of the first one."""
+        """Starts the server. A restart reuses the ports and the data directory."""
         self.config.write_text(render(self.data, self.ports, self.workers, self.more, self.tls, self.sections))
         begin = self.log_path.stat().st_size if self.log_path.exists() else 0
         with self.log_path.open("ab") as log:
@@ -89,10 +89,10 @@ class Server:
                 stderr=log,
             )
         wait_until(lambda: self._listens(begin), "all listeners are up", self.start_timeout)
-        wait_until(self.is_ready, "/health/ready answers", self.start_timeout)
+        wait_until(self.is_ready, "/health/ready returns 200", self.start_timeout)
 
     def _listens(self, begin):
-        assert self.process.poll() is None, f"the server ended with {self.process.returncode}\n{self.log()}"
+        assert self.process.poll() is None, f"the server exited with {self.process.returncode}\n{self.log()}"
         text = self.log()[begin:]
         for line in text.splitlines():
             found = LISTENING.search(re.sub(r"\x1b\[[0-9;]*m", "", line))
@@ -101,7 +101,7 @@ class Server:
         return all(name in self.ports for name in ("http", *PROTOCOLS))
 
     def http(self, path, headers=None):
-        """Status and body of a GET."""
+        """Returns the status and body of a GET request."""
         request = urllib.request.Request(f"http://{HOST}:{self.ports['http']}{path}", headers=headers or {})
         try:
             with urllib.request.urlopen(request, timeout=5) as answer:
@@ -110,7 +110,7 @@ class Server:
             return error.code, error.read().decode()
 
     def is_ready(self):
-        assert self.process.poll() is None, f"the server ended with {self.process.returncode}\n{self.log()}"
+        assert self.process.poll() is None, f"the server exited with {self.process.returncode}\n{self.log()}"
         try:
             return self.http("/health/ready")[0] == 200
         except OSError:
@@ -126,7 +126,7 @@ class Server:
         return self.log_path.read_bytes().decode(errors="replace") if self.log_path.exists() else ""
 
     def kill(self):
-        """kill -9: nothing is flushed, nobody is told."""
+        """Sends SIGKILL, so the server neither flushes nor notifies its clients."""
         self.process.send_signal(signal.SIGKILL)
         self.process.wait(10)
 
@@ -135,21 +135,21 @@ class Server:
         self.start()
 
     def stop(self):
-        """SIGTERM; the exit status."""
+        """Sends SIGTERM and returns the exit status."""
         self.process.send_signal(signal.SIGTERM)
         return self.process.wait(20)
 
     def rss_bytes(self):
-        """Resident memory of the process."""
+        """Returns the resident memory of the process."""
         for line in Path(f"/proc/{self.process.pid}/status").read_text().splitlines():
             if line.startswith("VmRSS:"):
                 return int(line.split()[1]) * 1024
         raise AssertionError("no VmRSS")
 
     def data_bytes(self):
-        """Bytes of the data folder in blocks of 4 KiB that hold anything but zeros.
+        """Returns the size of the data directory, counting only 4 KiB blocks that are not all zeros.
 
-        Neither a hole nor space that is reserved or filled with zeros ahead is a stored copy.
+        Holes and preallocated space therefore do not count as stored data.
         """
         empty, taken = bytes(4096), 0
         for path in self.data.rglob("*"):

@@ -1,4 +1,4 @@
-"""A terminal for programs that draw on one."""
+"""A pseudo-terminal for testing full-screen programs."""
 
 import fcntl
 import os
@@ -12,17 +12,17 @@ import termios
 
 from .waiting import wait_until
 
-# What moves the cursor or colours the text.
+# Escape sequences that move the cursor or color the text.
 CONTROL = re.compile(r"\x1b(\[[0-?]*[ -/]*[@-~]|[@-Z\\-_=>])")
 
 
 class Terminal:
-    """A program on a terminal of 40 lines with 120 columns, until the block ends."""
+    """A context manager that runs a program on a terminal of 40 lines and 120 columns."""
 
     def __init__(self, command, env=None):
         self.ours, theirs = pty.openpty()
         fcntl.ioctl(theirs, termios.TIOCSWINSZ, struct.pack("HHHH", 40, 120, 0, 0))
-        # Tests that run in the background ignore Ctrl-C, and so would their children.
+        # Background jobs ignore SIGINT, and child processes would inherit that.
         heed = lambda: signal.signal(signal.SIGINT, signal.SIG_DFL)
         streams = {"stdin": theirs, "stdout": theirs, "stderr": theirs}
         self.process = subprocess.Popen(command, env=env, start_new_session=True, preexec_fn=heed, **streams)
@@ -30,21 +30,21 @@ class Terminal:
         self.written = b""
 
     def text(self):
-        """All that was drawn so far, with a space for each move."""
+        """Returns all output so far, with a space in place of each escape sequence."""
         while select.select([self.ours], [], [], 0.05)[0]:
             try:
                 self.written += os.read(self.ours, 65536)
-            except OSError:  # Nobody has the other side open any more.
+            except OSError:  # The program has closed its side.
                 break
         return CONTROL.sub(" ", self.written.decode(errors="replace"))
 
     def wait_for(self, *words):
-        """Waits until all of these were drawn."""
-        wait_until(lambda: all(word in self.text() for word in words), f"{words} are drawn", 20)
+        """Waits until all the given words appear in the output."""
+        wait_until(lambda: all(word in self.text() for word in words), f"the terminal shows {words}", 20)
 
     def end(self):
-        """Waits until the program has ended; its exit code. It could not end if nobody read what it draws."""
-        wait_until(lambda: self.text() and self.process.poll() is not None, "it ends", 20)
+        """Waits for the program to exit and returns its status. Keeps reading so that the program cannot block."""
+        wait_until(lambda: self.text() and self.process.poll() is not None, "the program exits", 20)
         return self.process.returncode
 
     def press(self, keys):

@@ -1,4 +1,4 @@
-"""Waiting for conditions. Nothing here hides a failure: what does not come in time, fails."""
+"""Polling for conditions. A timeout always fails the test."""
 
 import time
 
@@ -6,17 +6,17 @@ TIMEOUT = 10.0
 
 
 def wait_until(condition, what, seconds=TIMEOUT):
-    """The first true value of `condition()`; fails when there is none within `seconds`."""
+    """Returns the first true value of `condition()`, or fails after `seconds`."""
     end = time.monotonic() + seconds
     while True:
         value = condition()
         if value:
             return value
-        assert time.monotonic() < end, f"not within {seconds:g} s: {what}"
+        assert time.monotonic() < end, f"timed out after {seconds:g} s waiting until: {what}"
         time.sleep(0.01)
 
 
 def let_time_pass(seconds, reason):
-    """Lets an interval that the test is about go by: an expiry, a keep-alive."""
+    """Sleeps for an interval that is part of the tested behavior, such as an expiry or a keep-alive."""
     assert reason
     time.sleep(seconds)

@@ -1,14 +1,15 @@
-//! rumqttc with a lasting session: sends back what it gets, until it gets "end".
+//! A rumqttc client with a persistent session that echoes messages until it receives "end".
 //!
-//! `mqtt-rust-client HOST PORT VERSION NAME`, with version 4 (3.1.1) or 5: takes `NAME/in` and publishes to
-//! `NAME/out`. Prints whether the server knew the session, and each answer that is acknowledged.
+//! Usage: `mqtt-rust-client HOST PORT VERSION NAME`, with version 4 (3.1.1) or 5. It subscribes to
+//! `NAME/in` and publishes to `NAME/out`. It prints the Session Present flag, and a line for each
+//! acknowledged publish.
 
 use std::env::args;
 
 const PACKET_BYTES_MAX: u32 = 200_000;
 const SESSION_SECS: u32 = 100;
 
-/// The modules of rumqttc for the two versions have the same names and other types.
+/// A macro, because rumqttc's modules for the two versions have the same names but different types.
 macro_rules! echo {
     ($mqtt:ident, $options:expr, $name:expr) => {{
         use $mqtt::mqttbytes::QoS;
@@ -16,18 +17,18 @@ macro_rules! echo {
 
         let (client, mut connection) = Client::new($options, 100);
         for event in connection.iter() {
-            match event.expect("the connection holds until the end") {
+            match event.expect("the connection failed") {
                 Event::Incoming(Incoming::ConnAck(answer)) => {
                     println!("session {}", answer.session_present);
-                    client.try_subscribe(format!("{}/in", $name), QoS::ExactlyOnce).expect("there is room");
+                    client.try_subscribe(format!("{}/in", $name), QoS::ExactlyOnce).expect("the request queue is full");
                 }
                 Event::Incoming(Incoming::SubAck(_)) => println!("subscribed"),
                 Event::Incoming(Incoming::Publish(message)) if &message.payload[..] == b"end" => {
-                    client.try_disconnect().expect("there is room");
+                    client.try_disconnect().expect("the request queue is full");
                 }
                 Event::Incoming(Incoming::Publish(message)) => {
                     let (to, payload) = (format!("{}/out", $name), message.payload.to_vec());
-                    client.try_publish(to, message.qos, false, payload).expect("there is room");
+                    client.try_publish(to, message.qos, false, payload).expect("the request queue is full");
                 }
                 Event::Incoming(Incoming::PubAck(_) | Incoming::PubComp(_)) => println!("acknowledged"),
                 Event::Outgoing(rumqttc::Outgoing::Disconnect) => break,
@@ -40,7 +41,7 @@ macro_rules! echo {
 fn main() {
     let given: Vec<String> = args().skip(1).collect();
     let [host, port, version, name] = &given[..] else { panic!("HOST PORT VERSION NAME") };
-    let port = port.parse().expect("a port");
+    let port = port.parse().expect("PORT must be a number");
     if version == "5" {
         use rumqttc::v5;
         let mut options = v5::MqttOptions::new(name, host, port);
