@@ -12,22 +12,22 @@ import uuid
 import pytest
 
 from harness.config import PROTOCOLS
-from harness.auth_proxy import Guarded
+from harness.auth_proxy import AuthenticatedServer
 from harness.server import External, Server
 
 
 def external_addresses():
     addresses = {}
     for name in PROTOCOLS:
-        given = os.environ.get(f"INTEROP_{name.upper()}")
-        if given:
-            host, port = given.rsplit(":", 1)
+        value = os.environ.get(f"INTEROP_{name.upper()}")
+        if value:
+            host, port = value.rsplit(":", 1)
             addresses[name] = (host, int(port))
     return addresses
 
 
 EXTERNAL = external_addresses()
-OURS = Guarded if os.environ.get("INTEROP_LOGIN") else Server
+SERVER_CLASS = AuthenticatedServer if os.environ.get("INTEROP_LOGIN") else Server
 
 
 def pytest_generate_tests(metafunc):
@@ -41,23 +41,23 @@ def workers_server(workers, tmp_path_factory):
     if EXTERNAL:
         yield External(EXTERNAL)
         return
-    server = OURS(tmp_path_factory.mktemp("server"), workers)
+    server = SERVER_CLASS(tmp_path_factory.mktemp("server"), workers)
     yield server
     server.close()
 
 
 def show_log(request, server):
     report = getattr(request.node, "call_report", None)
-    if server.ours and report is not None and report.failed:
+    if server.is_robustmq and report is not None and report.failed:
         print(f"--- end of the server's log ---\n{server.log()[-6000:]}")
 
 
 @pytest.fixture
 def server(request, workers_server):
     """The server of this module. Tests share it, so each test uses unique subjects."""
-    needs(request, workers_server)
+    skip_if_unsupported(request, workers_server)
     yield workers_server
-    if workers_server.ours:
+    if workers_server.is_robustmq:
         assert workers_server.process.poll() is None, f"the server exited\n{workers_server.log()[-6000:]}"
     show_log(request, workers_server)
 
@@ -67,16 +67,16 @@ def own_server(request, workers, tmp_path):
     """A server for a single test, which may kill and restart it."""
     if EXTERNAL:
         pytest.skip("needs a dedicated server")
-    server = OURS(tmp_path, workers)
+    server = SERVER_CLASS(tmp_path, workers)
     yield server
     server.close()
     show_log(request, server)
 
 
 @pytest.fixture
-def ours(server):
+def robustmq(server):
     """The shared server, for tests of behavior that is specific to RobustMQ."""
-    if not server.ours:
+    if not server.is_robustmq:
         pytest.skip("specific to RobustMQ")
     return server
 
@@ -87,9 +87,9 @@ def token():
     return "t" + uuid.uuid4().hex[:10]
 
 
-def needs(request, server):
+def skip_if_unsupported(request, server):
     protocol = getattr(request.module, "PROTOCOL", None)
-    if not server.ours and (protocol is None or server.address(protocol) is None):
+    if not server.is_robustmq and (protocol is None or server.address(protocol) is None):
         pytest.skip("the external server does not support this protocol")
 
 

@@ -152,9 +152,9 @@ def test_headers_exchange_matches_headers(channel, token, exchange):
     if exchange is None:
         exchange = token
         channel.exchange_declare(exchange, "headers", auto_delete=True)
-    every, some = private_queue(channel), private_queue(channel)
-    channel.queue_bind(every, exchange, arguments={"x-match": "all", "run": token, "n": 1})
-    channel.queue_bind(some, exchange, arguments={"x-match": "any", f"a-{token}": "1", f"b-{token}": "2"})
+    match_all, match_any = private_queue(channel), private_queue(channel)
+    channel.queue_bind(match_all, exchange, arguments={"x-match": "all", "run": token, "n": 1})
+    channel.queue_bind(match_any, exchange, arguments={"x-match": "any", f"a-{token}": "1", f"b-{token}": "2"})
     messages = {
         b"all": {"run": token, "n": 1, "more": "x"},
         b"half": {"run": token},
@@ -165,8 +165,8 @@ def test_headers_exchange_matches_headers(channel, token, exchange):
     }
     for body, headers in messages.items():
         channel.basic_publish(exchange, "ignored", body, pika.BasicProperties(headers=headers))
-    assert bodies(channel, every) == [b"all"]
-    assert bodies(channel, some) == [b"any"]
+    assert bodies(channel, match_all) == [b"all"]
+    assert bodies(channel, match_any) == [b"any"]
 
 
 def test_queue_gets_one_copy_when_several_bindings_match(channel, token):
@@ -281,11 +281,11 @@ def test_requeued_messages_keep_position_and_are_marked_redelivered(channel):
     queue = private_queue(channel)
     for number in range(6):
         channel.basic_publish("", queue, b"%d" % number)
-    held = [channel.basic_get(queue)[0] for _ in range(3)]
-    assert [m.redelivered for m in held] == [False] * 3
-    channel.basic_nack(held[1].delivery_tag, requeue=True)
-    channel.basic_reject(held[0].delivery_tag, requeue=True)
-    channel.basic_nack(held[2].delivery_tag, requeue=True)
+    unacked_methods = [channel.basic_get(queue)[0] for _ in range(3)]
+    assert [m.redelivered for m in unacked_methods] == [False] * 3
+    channel.basic_nack(unacked_methods[1].delivery_tag, requeue=True)
+    channel.basic_reject(unacked_methods[0].delivery_tag, requeue=True)
+    channel.basic_nack(unacked_methods[2].delivery_tag, requeue=True)
     got = drain(channel, queue)
     assert [int(body) for _, _, body in got] == [0, 1, 2, 3, 4, 5]
     assert [m.redelivered for m, _, _ in got] == [True, True, True, False, False, False]
@@ -295,9 +295,9 @@ def test_reject_without_requeue_discards_messages(channel):
     queue = private_queue(channel)
     for number in range(4):
         channel.basic_publish("", queue, b"%d" % number)
-    held = [channel.basic_get(queue)[0] for _ in range(3)]
-    channel.basic_reject(held[0].delivery_tag, requeue=False)
-    channel.basic_nack(held[2].delivery_tag, multiple=True, requeue=False)
+    unacked_methods = [channel.basic_get(queue)[0] for _ in range(3)]
+    channel.basic_reject(unacked_methods[0].delivery_tag, requeue=False)
+    channel.basic_nack(unacked_methods[2].delivery_tag, multiple=True, requeue=False)
     assert bodies(channel, queue) == [b"3"]
 
 
@@ -322,11 +322,11 @@ def test_connection_loss_requeues_unacked_messages(address, channel, token):
     consumer.next()
     other._impl._transport._sock.close() if hasattr(other._impl, "_transport") else other.close()
 
-    def back():
+    def is_requeued():
         found, _, body = channel.basic_get(token, auto_ack=True)
         return found is not None and found.redelivered and body == b"x"
 
-    wait_until(back, "the message is requeued")
+    wait_until(is_requeued, "the message is requeued")
     channel.queue_delete(token)
 
 
@@ -348,11 +348,11 @@ def test_exclusive_queue_belongs_to_its_connection(address, connection, channel,
     assert text.startswith(f"RESOURCE_LOCKED - cannot obtain exclusive access to locked queue '{token}' in vhost '/'")
     connection.close()
 
-    def gone():
+    def is_deleted():
         code, text = channel_error(other, lambda c: c.queue_declare(token, passive=True))
         return code == 404 and text == f"NOT_FOUND - no queue '{token}' in vhost '/'"
 
-    wait_until(gone, "the queue is deleted with its connection")
+    wait_until(is_deleted, "the queue is deleted with its connection")
     other.close()
 
 
@@ -363,14 +363,14 @@ def test_auto_delete_queue_is_deleted_after_last_consumer(connection, channel, t
     assert channel.queue_declare(token, passive=True).method.consumer_count == 1
     channel.basic_cancel(two.tag)
 
-    def gone():
+    def is_deleted():
         try:
             connection.channel().queue_declare(token, passive=True)
         except pika.exceptions.ChannelClosedByBroker as error:
             return error.reply_code == 404
         return False
 
-    wait_until(gone, "the queue is deleted")
+    wait_until(is_deleted, "the queue is deleted")
 
 
 def test_server_generates_queue_names(channel):
@@ -390,11 +390,11 @@ def test_queue_delete_cancels_consumers(connection, channel, token):
     consumer = Consumer(consuming, token)
     channel.queue_delete(token)
 
-    def told():
+    def is_cancelled():
         connection.process_data_events(0.01)
         return cancelled == [consumer.tag]
 
-    wait_until(told, "basic.cancel arrives")
+    wait_until(is_cancelled, "basic.cancel arrives")
 
 
 def test_expired_amqp_message_is_not_delivered(channel):
@@ -466,8 +466,8 @@ CHANNEL_ERRORS = {
 
 
 @pytest.mark.parametrize("what", CHANNEL_ERRORS)
-def test_channel_errors_match_rabbitmq(connection, token, what):
-    act, code, text = CHANNEL_ERRORS[what]
+def test_channel_errors_match_rabbitmq(connection, token, case):
+    act, code, text = CHANNEL_ERRORS[case]
     got = channel_error(connection, lambda channel: act(channel, token))
     assert got == (code, text.format(t=token))
     assert connection.channel().is_open, "the connection stays open"
@@ -499,39 +499,39 @@ def test_exclusive_consumer_blocks_other_consumers(connection, channel, token):
 
 
 def test_connection_errors_match_rabbitmq(address):
-    with RawClient(address) as bare:
-        bare.handshake().open_channel().send(method(1, 20, 10, short("")))
-        assert bare.closed_with() == (504, "CHANNEL_ERROR - second 'channel.open' seen")
-    with RawClient(address) as bare:
-        bare.handshake().send(method(7, 60, 10, struct.pack(">IHB", 0, 1, 0)))
-        code, text = bare.closed_with()
+    with RawClient(address) as raw:
+        raw.handshake().open_channel().send(method(1, 20, 10, short("")))
+        assert raw.closed_with() == (504, "CHANNEL_ERROR - second 'channel.open' seen")
+    with RawClient(address) as raw:
+        raw.handshake().send(method(7, 60, 10, struct.pack(">IHB", 0, 1, 0)))
+        code, text = raw.closed_with()
         assert code == 504 and text.startswith("CHANNEL_ERROR - expected 'channel.open'"), text
-    with RawClient(address) as bare:
-        bare.handshake().open_channel().send(method(1, 60, 10, struct.pack(">IHB", 9, 1, 0)))
-        code, text = bare.closed_with()
+    with RawClient(address) as raw:
+        raw.handshake().open_channel().send(method(1, 60, 10, struct.pack(">IHB", 9, 1, 0)))
+        code, text = raw.closed_with()
         assert (code, text) == (540, "NOT_IMPLEMENTED - prefetch_size!=0 (9)")
-    with RawClient(address) as bare:
-        bare.handshake().open_channel().send(frame(3, 1, b"a body without a header"))
-        code, text = bare.closed_with()
+    with RawClient(address) as raw:
+        raw.handshake().open_channel().send(frame(3, 1, b"a body without a header"))
+        code, text = raw.closed_with()
         assert code == 505 and text.startswith("UNEXPECTED_FRAME - "), text
-    with RawClient(address) as bare:
-        bare.handshake().send(frame(1, 0, b"\0\x0a\0\x28")[:-1] + b"\x00")
-        code, text = bare.closed_with()
+    with RawClient(address) as raw:
+        raw.handshake().send(frame(1, 0, b"\0\x0a\0\x28")[:-1] + b"\x00")
+        code, text = raw.closed_with()
         assert code == 501 and text.startswith("FRAME_ERROR - "), text
-    with RawClient(address) as bare:
-        bare.handshake().open_channel().send(struct.pack(">BHI", 1, 1, 1 << 20))
-        code, text = bare.closed_with()
+    with RawClient(address) as raw:
+        raw.handshake().open_channel().send(struct.pack(">BHI", 1, 1, 1 << 20))
+        code, text = raw.closed_with()
         assert code == 501 and text.startswith("FRAME_ERROR - "), text
-    with RawClient(address) as bare:
-        bare.handshake().send(frame(8, 1, b""))
-        code, text = bare.closed_with()
+    with RawClient(address) as raw:
+        raw.handshake().send(frame(8, 1, b""))
+        code, text = raw.closed_with()
         assert code == 505 and text.startswith("UNEXPECTED_FRAME - "), text
 
 
-def test_unknown_method_closes_connection(ours):
-    with RawClient(ours.address("amqp")) as bare:
-        bare.handshake().open_channel().send(method(1, 999, 999, b""))
-        code, text = bare.closed_with()
+def test_unknown_method_closes_connection(robustmq):
+    with RawClient(robustmq.address("amqp")) as raw:
+        raw.handshake().open_channel().send(method(1, 999, 999, b""))
+        code, text = raw.closed_with()
         assert code in (502, 503, 540), (code, text)
 
 
@@ -546,22 +546,22 @@ def test_unknown_virtual_host_is_rejected(address):
 
 def test_unsupported_protocol_header_gets_supported_version(address):
     for header in (b"AMQP\x00\x00\x08\x00", b"GET / HT"):
-        with RawClient(address, header) as bare:
-            assert bare.receive(8) == b"AMQP\x00\x00\x09\x01"
-            assert bare.frame() is None
+        with RawClient(address, header) as raw:
+            assert raw.receive(8) == b"AMQP\x00\x00\x09\x01"
+            assert raw.frame() is None
 
 
 def test_heartbeats_are_sent_and_enforced(address):
-    with RawClient(address) as bare:
-        assert bare.method()[:2] == (10, 10)
-        answer = b"\0guest\0guest"
-        bare.send(method(0, 10, 11, struct.pack(">I", 0) + short("PLAIN") + struct.pack(">I", len(answer)) + answer + short("en_US")))
-        tune = bare.method()[2]
-        bare.send(method(0, 10, 31, tune[:6] + struct.pack(">H", 1)))
-        bare.send(method(0, 10, 40, short("/") + short("") + b"\0"))
-        assert bare.method()[:2] == (10, 41)
-        assert bare.frame() == (8, 0, b""), "expected a heartbeat frame"
-        while (got := bare.frame()) is not None:
+    with RawClient(address) as raw:
+        assert raw.method()[:2] == (10, 10)
+        response = b"\0guest\0guest"
+        raw.send(method(0, 10, 11, struct.pack(">I", 0) + short("PLAIN") + struct.pack(">I", len(response)) + response + short("en_US")))
+        tune = raw.method()[2]
+        raw.send(method(0, 10, 31, tune[:6] + struct.pack(">H", 1)))
+        raw.send(method(0, 10, 40, short("/") + short("") + b"\0"))
+        assert raw.method()[:2] == (10, 41)
+        assert raw.frame() == (8, 0, b""), "expected a heartbeat frame"
+        while (got := raw.frame()) is not None:
             assert got[0] in (1, 8), got
 
 
@@ -577,8 +577,8 @@ def test_large_bodies_survive_frame_splitting(address):
         connection.close()
 
 
-def test_oversized_message_closes_channel(ours):
-    connection = connect(ours.address("amqp"))
+def test_oversized_message_closes_channel(robustmq):
+    connection = connect(robustmq.address("amqp"))
     code, text = channel_error(connection, lambda c: c.basic_publish("", "x", b"x" * 1_100_000))
     assert code == 406 and text.startswith("PRECONDITION_FAILED - message size"), text
     assert connection.channel().is_open
@@ -599,8 +599,8 @@ def test_confirmed_messages_and_durable_objects_survive_kill_9(own_server, token
     channel.basic_publish("", f"{token}-q", b"transient", pika.BasicProperties(delivery_mode=1))
     first = channel.basic_get(f"{token}-q")[0]
     channel.basic_ack(first.delivery_tag)
-    unsettled = channel.basic_get(f"{token}-q")[0]
-    assert unsettled.message_count == 19
+    unacked = channel.basic_get(f"{token}-q")[0]
+    assert unacked.message_count == 19
     # The ack has no response, so wait for the confirm of a later publish.
     channel.basic_publish("", f"{token}-q", b"last", PERSISTENT)
     own_server.kill_and_restart()

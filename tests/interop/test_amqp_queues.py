@@ -11,7 +11,6 @@ from harness.amqp import Consumer, connect
 from harness.waiting import let_time_pass, wait_until
 
 PROTOCOL = "amqp"
-LASTING = pika.BasicProperties(delivery_mode=2)
 
 
 @pytest.fixture
@@ -129,7 +128,7 @@ def test_dead_letter_has_x_death_history(confirmed, token):
     confirmed.queue_bind(work, "amq.direct", f"{token}-key")
     properties = pika.BasicProperties(expiration="60000", message_id="m", headers={"mine": 1})
     confirmed.basic_publish("amq.direct", f"{token}-key", b"x", properties)
-    for count in (1, 2):
+    for _ in range(2):
         method, _, _ = take(confirmed, work)
         confirmed.basic_reject(method.delivery_tag, requeue=False)
     method, properties, _ = take(confirmed, work)
@@ -142,7 +141,7 @@ def test_dead_letter_has_x_death_history(confirmed, token):
     assert (oldest["exchange"], oldest["routing-keys"]) == ("amq.direct", [f"{token}-key"])
     assert oldest["original-expiration"] == "60000" and "original-expiration" not in newest
     assert oldest["time"] <= newest["time"]
-    first = [headers[f"x-first-death-{what}"] for what in ("exchange", "queue", "reason")]
+    first = [headers[f"x-first-death-{case}"] for case in ("exchange", "queue", "reason")]
     assert first == ["amq.direct", work, "rejected"]
 
 
@@ -178,10 +177,12 @@ def test_dead_letter_cycle_drops_message(confirmed, token):
     declare(confirmed, f"{token}-a", x_message_ttl=20, x_dead_letter_exchange="", x_dead_letter_routing_key=f"{token}-b")
     seen = declare(confirmed, f"{token}-seen")
     send(confirmed, f"{token}-a", b"x")
-    none = lambda: not any(ready(confirmed, queue) for queue in (f"{token}-a", f"{token}-b", seen))
-    wait_until(none, "the message is dropped")
+    def all_empty():
+        return not any(ready(confirmed, queue) for queue in (f"{token}-a", f"{token}-b", seen))
+
+    wait_until(all_empty, "the message is dropped")
     let_time_pass(0.2, "several rounds of the cycle")
-    assert none()
+    assert all_empty()
 
 
 def test_queue_ttl_and_message_ttl_expire_messages(confirmed, token):
@@ -198,11 +199,11 @@ def test_queue_ttl_and_message_ttl_expire_messages(confirmed, token):
 
 def test_zero_ttl_delivers_only_to_waiting_consumer(confirmed, token):
     queue = declare(confirmed, token, x_message_ttl=0)
-    send(confirmed, queue, b"nobody")
+    send(confirmed, queue, b"expired")
     assert ready(confirmed, queue) == 0
     consumer = Consumer(confirmed, queue, auto_ack=True)
-    send(confirmed, queue, b"somebody", expiration="0")
-    assert consumer.next()[2] == b"somebody"
+    send(confirmed, queue, b"delivered", expiration="0")
+    assert consumer.next()[2] == b"delivered"
 
 
 def test_unused_queue_expires(connection, channel, token):
@@ -231,8 +232,8 @@ LENGTHS = {
 
 
 @pytest.mark.parametrize("what", LENGTHS)
-def test_queue_length_limits(confirmed, token, what):
-    arguments, expected, left = LENGTHS[what]
+def test_queue_length_limits(confirmed, token, case):
+    arguments, expected, left = LENGTHS[case]
     queue = declare(confirmed, token, **arguments)
     confirms = []
     for body in (b"aa", b"bb", b"cc", b"dddddddd"):
@@ -258,8 +259,8 @@ def test_overflow_is_dead_lettered(confirmed, token, overflow):
             send(confirmed, queue, b"second")
     _, properties, body = take(confirmed, dead)
     assert deaths(properties) == [(queue, "maxlen", 1)]
-    over, stays = (b"first", b"second") if overflow == "drop-head" else (b"second", b"first")
-    assert (body, drain(confirmed, queue)) == (over, [stays])
+    overflowed, kept = (b"first", b"second") if overflow == "drop-head" else (b"second", b"first")
+    assert (body, drain(confirmed, queue)) == (overflowed, [kept])
 
 
 def test_full_queue_nacks_publish_while_other_queues_keep_it(confirmed, token):
@@ -304,13 +305,13 @@ DIFFERENCES = {
 
 
 @pytest.mark.parametrize("what", DIFFERENCES)
-def test_redeclare_with_different_arguments_is_rejected(connection, channel, token, what):
-    stands, wanted, text = DIFFERENCES[what]
-    declare(channel, token, **stands)
-    declare(channel, token, **stands)
+def test_redeclare_with_different_arguments_is_rejected(connection, channel, token, case):
+    existing, requested, text = DIFFERENCES[case]
+    declare(channel, token, **existing)
+    declare(channel, token, **existing)
     with pytest.raises(pika.exceptions.ChannelClosedByBroker) as caught:
-        declare(connection.channel(), token, **wanted)
-    argument = next(iter(wanted or stands)).replace("_", "-")
+        declare(connection.channel(), token, **requested)
+    argument = next(iter(requested or existing)).replace("_", "-")
     assert (caught.value.reply_code, caught.value.reply_text) == (
         406,
         f"PRECONDITION_FAILED - inequivalent arg '{argument}' for queue '{token}' in vhost '/': {text}",
@@ -320,7 +321,7 @@ def test_redeclare_with_different_arguments_is_rejected(connection, channel, tok
 # The following tests kill and restart a dedicated server.
 
 
-def again(own_server):
+def restart(own_server):
     own_server.kill_and_restart()
     channel = connect(own_server.address("amqp")).channel()
     channel.confirm_delivery()
@@ -342,7 +343,7 @@ def test_delivery_count_survives_kill_9(own_server, own_channel, token):
         method, properties, _ = take(channel, queue)
         assert (method.redelivered, properties.headers["x-delivery-count"]) == (count > 0, count)
         let_time_pass(1, "deliveries are written in the background")
-        channel = again(own_server)
+        channel = restart(own_server)
     assert ready(channel, queue) in (0, 1)
     assert channel.basic_get(queue)[0] is None, "the delivery limit was reached after three deliveries"
 
@@ -351,7 +352,7 @@ def test_priorities_survive_kill_9(own_server, own_channel, token):
     queue = declare(own_channel, token, durable=True, x_max_priority=9)
     for priority in (1, 9, 5, 9):
         send(own_channel, queue, b"%d" % priority, priority=priority)
-    assert drain(again(own_server), queue) == [b"9", b"9", b"5", b"1"]
+    assert drain(restart(own_server), queue) == [b"9", b"9", b"5", b"1"]
 
 
 def test_ttl_timers_survive_kill_9(own_server, own_channel, token):
@@ -363,7 +364,7 @@ def test_ttl_timers_survive_kill_9(own_server, own_channel, token):
     send(own_channel, queue, b"queue")
     send(own_channel, own, b"own", expiration="1000")
     send(own_channel, late, b"late")
-    channel = again(own_server)
+    channel = restart(own_server)
     assert ready(channel, late) == 1
     # The test does not access the source queues, so only their restored timers can expire the messages.
     assert sorted(take(channel, dead)[2] for _ in range(2)) == [b"own", b"queue"]
@@ -384,14 +385,14 @@ def test_dead_lettering_is_atomic_across_kill_9(own_server, own_channel, token):
         # The nack is still in flight when the server is killed.
         channel.basic_nack(got[-1].delivery_tag, multiple=True, requeue=False)
         rejected += len(got)
-        channel = again(own_server)
+        channel = restart(own_server)
         counts = ready(channel, queue), ready(channel, dead)
         assert sum(counts) == count, counts
         if counts[0] < 100:
             break
-    left, buried = drain(channel, queue), drain(channel, dead)
-    assert sorted(left + buried, key=int) == [b"%d" % number for number in range(count)]
-    assert buried == sorted(buried, key=int), "dead letters keep the order of rejection"
+    left, dead_letters = drain(channel, queue), drain(channel, dead)
+    assert sorted(left + dead_letters, key=int) == [b"%d" % number for number in range(count)]
+    assert dead_letters == sorted(dead_letters, key=int), "dead letters keep the order of rejection"
 
 
 def test_dead_letters_survive_kill_9(own_server, own_channel, token):
@@ -401,7 +402,7 @@ def test_dead_letters_survive_kill_9(own_server, own_channel, token):
     for number in range(20):
         send(channel, queue, b"%d" % number)
     wait_until(lambda: ready(channel, dead) == 15, "15 messages are dead-lettered")
-    channel = again(own_server)
+    channel = restart(own_server)
     assert drain(channel, queue) == [b"%d" % number for number in range(15, 20)]
     _, properties, body = take(channel, dead)
     assert (body, deaths(properties)) == (b"0", [(queue, "maxlen", 1)])
@@ -413,8 +414,8 @@ def test_queue_drop_counters_are_exported(own_server, own_channel, token):
     for body in (b"1", b"2"):
         send(own_channel, queue, body)
 
-    def counted():
+    def is_counted():
         page = own_server.http("/metrics")[1]
         return "robust_broker_queue_expired_total 1" in page and "robust_broker_queue_length_dropped_total 1" in page
 
-    wait_until(counted, "both counters are 1")
+    wait_until(is_counted, "both counters are 1")

@@ -23,11 +23,11 @@ TOPICS = "org.apache.kafka.tools.TopicCommand"
 
 def init(directory, *more, given=None):
     """Creates the administrator in the data directory of a `Server` that starts in `directory`."""
-    return run_cli("init", "--data", directory / "data", *more, given=given)
+    return run_cli("init", "--data-dir", directory / "data", *more, given=given)
 
 
 @pytest.fixture(scope="module")
-def closed(tmp_path_factory):
+def secured(tmp_path_factory):
     """A server that requires authentication. Its `password` attribute is the administrator's password."""
     directory = tmp_path_factory.mktemp("closed")
     assert init(directory).returncode == 0
@@ -47,7 +47,7 @@ def test_init_creates_administrator_once(tmp_path):
     password = file.read_text().strip()
     assert len(password) == 24 and password in done.stdout
     again = init(tmp_path)
-    assert again.returncode == 1 and "there is a user already" in again.stderr
+    assert again.returncode == 1 and "a user already exists" in again.stderr
     assert file.read_text().strip() == password
 
 
@@ -62,12 +62,12 @@ def test_init_reads_password_without_echoing_it(tmp_path):
     server.close()
 
 
-def test_init_rejects_data_directory_in_use(closed):
-    done = init(closed.directory)
+def test_init_rejects_data_directory_in_use(secured):
+    done = init(secured.directory)
     assert done.returncode == 1 and "in use by another server" in done.stderr
 
 
-def refusal_to_start(directory, **config):
+def startup_error(directory, **config):
     path = directory / "robust.toml"
     path.write_text(render(directory / "data", **config))
     done = run_cli("start", "--config", path)
@@ -76,20 +76,20 @@ def refusal_to_start(directory, **config):
 
 
 def test_startup_fails_when_authentication_is_required_without_users(tmp_path):
-    why = refusal_to_start(tmp_path, more=NEVER)
-    assert "robust-server init" in why and 'security.anonymous = "loopback"' in why, why
-    assert "allow_remote_without_authentication" not in why, why
+    error = startup_error(tmp_path, more=NEVER)
+    assert "robust-server init" in error and 'security.anonymous = "loopback"' in error, error
+    assert "allow_remote_without_authentication" not in error, error
 
 
 def test_remote_listener_requires_authentication_or_explicit_opt_out(tmp_path):
     open_to_all = {"mqtt": ['listen = ["0.0.0.0:0"]']}
-    why = refusal_to_start(tmp_path, sections=open_to_all)
-    assert "mqtt 0.0.0.0:0 is reached by other machines" in why, why
-    assert "security.allow_remote_without_authentication" in why, why
+    error = startup_error(tmp_path, sections=open_to_all)
+    assert "mqtt 0.0.0.0:0 accepts remote connections" in error, error
+    assert "security.allow_remote_without_authentication" in error, error
 
     allowed = "[security]\nallow_remote_without_authentication = true\n"
     server = Server(tmp_path, more=allowed, sections=open_to_all)
-    assert "lets other machines in without credentials" in server.log()
+    assert "allows anonymous remote connections" in server.log()
     mqtt_client(server).disconnect()
     server.close()
 
@@ -110,30 +110,30 @@ def mqtt_client(server, user=None, password=None, version=mqtt.V5):
 
 
 @pytest.mark.parametrize("version", [mqtt.V311, mqtt.V5], ids=["3.1.1", "5"])
-def test_mqtt_password_authentication(closed, version):
-    with mqtt_client(closed, "admin", closed.password, version) as client:
+def test_mqtt_password_authentication(secured, version):
+    with mqtt_client(secured, "admin", secured.password, version) as client:
         client.subscribe("a")
         client.publish("a", b"1", 1)
         assert client.next().payload == b"1"
-    for user, password in [("admin", "wrong"), ("nobody", closed.password), (None, None)]:
+    for user, password in [("admin", "wrong"), ("unknown", secured.password), (None, None)]:
         with pytest.raises(AssertionError, match="Bad user name or password|Not authorized"):
-            mqtt_client(closed, user, password, version)
+            mqtt_client(secured, user, password, version)
 
 
-def test_kafka_plain_authentication(closed):
+def test_kafka_plain_authentication(secured):
     def kcat(user, password, *arguments, given=None):
         login = ["security.protocol=SASL_PLAINTEXT", "sasl.mechanism=PLAIN", f"sasl.username={user}", f"sasl.password={password}"]
-        return kafka.kcat(closed.address("kafka"), *[word for one in login for word in ("-X", one)], *arguments, given=given)
+        return kafka.kcat(secured.address("kafka"), *[word for one in login for word in ("-X", one)], *arguments, given=given)
 
-    kcat("admin", closed.password, "-P", "-t", "login", given="1\n")
-    assert kcat("admin", closed.password, "-C", "-t", "login", "-e", "-q") == "1\n"
-    with pytest.raises(AssertionError, match="name or what proves it is wrong"):
+    kcat("admin", secured.password, "-P", "-t", "login", given="1\n")
+    assert kcat("admin", secured.password, "-C", "-t", "login", "-e", "-q") == "1\n"
+    with pytest.raises(AssertionError, match="invalid username or password"):
         kcat("admin", "wrong", "-L", "-m", "3")
     with pytest.raises(AssertionError):
-        kafka.kcat(closed.address("kafka"), "-L", "-m", "3")
+        kafka.kcat(secured.address("kafka"), "-L", "-m", "3")
 
 
-def somebody(server, name):
+def create_user(server, name):
     """Creates a user for one test, because repeated failures throttle all logins with that name."""
     admin = Api(server, "admin", server.password)
     assert admin.ask("PUT", f"users/{name}", {})[0] in (200, 201)
@@ -142,12 +142,12 @@ def somebody(server, name):
 
 
 @pytest.mark.parametrize("mechanism", ["SCRAM-SHA-256", "SCRAM-SHA-512"])
-def test_kafka_scram_authentication(closed, mechanism):
-    user = somebody(closed, f"librdkafka-{mechanism}")
+def test_kafka_scram_authentication(secured, mechanism):
+    user = create_user(secured, f"librdkafka-{mechanism}")
 
     def topics(password, seconds=TIMEOUT):
         login = {"security.protocol": "SASL_PLAINTEXT", "sasl.mechanism": mechanism, "sasl.username": user}
-        servers = "%s:%d" % closed.address("kafka")
+        servers = "{}:{}".format(*secured.address("kafka"))
         client = AdminClient({"bootstrap.servers": servers, "sasl.password": password, **login})
         return client.list_topics(timeout=seconds)
 
@@ -157,9 +157,9 @@ def test_kafka_scram_authentication(closed, mechanism):
 
 
 @pytest.mark.parametrize("mechanism", ["PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512"])
-def test_java_client_sasl_authentication(closed, mechanism, tmp_path):
+def test_java_client_sasl_authentication(secured, mechanism, tmp_path):
     module = "plain.Plain" if mechanism == "PLAIN" else "scram.Scram"
-    user = somebody(closed, f"java-{mechanism}")
+    user = create_user(secured, f"java-{mechanism}")
 
     def listing(password):
         config = tmp_path / password
@@ -168,18 +168,18 @@ def test_java_client_sasl_authentication(closed, mechanism, tmp_path):
             f"sasl.jaas.config=org.apache.kafka.common.security.{module}LoginModule required "
             f'username="{user}" password="{password}";\n'
         )
-        address = "%s:%d" % closed.address("kafka")
+        address = "{}:{}".format(*secured.address("kafka"))
         return kafka.java(TOPICS, "--bootstrap-server", address, "--command-config", config, "--list")
 
     kafka.finish(listing("right"))
     wrong = listing("wrong")
     out, err = wrong.communicate(timeout=60)
-    assert wrong.returncode != 0 and "what proves it is wrong" in out, out + err
+    assert wrong.returncode != 0 and "invalid username or password" in out, out + err
 
 
 def nats_client(server, **options):
     async def connect():
-        address = "nats://%s:%d" % server.address("nats")
+        address = "nats://{}:{}".format(*server.address("nats"))
         client = await nats.connect(address, connect_timeout=TIMEOUT, allow_reconnect=False, **options)
         await client.flush()
         await client.close()
@@ -187,47 +187,47 @@ def nats_client(server, **options):
     asyncio.run(connect())
 
 
-def test_nats_password_authentication(closed):
-    nats_client(closed, user="admin", password=closed.password)
+def test_nats_password_authentication(secured):
+    nats_client(secured, user="admin", password=secured.password)
     for options in ({"user": "admin", "password": "wrong"}, {"token": "wrong"}, {}):
         with pytest.raises(nats.errors.Error, match="(?i)authorization violation"):
-            nats_client(closed, **options)
+            nats_client(secured, **options)
 
 
-def test_api_token_authenticates_over_nats_and_kafka(closed):
-    status, given = Api(closed, "admin", closed.password).ask("POST", "tokens", {"name": "laptop"})
-    assert status == 201, given
-    nats_client(closed, token=given["token"])
-    with kafka.RawClient(closed.address("kafka")) as wire:
+def test_api_token_authenticates_over_nats_and_kafka(secured):
+    status, created = Api(secured, "admin", secured.password).ask("POST", "tokens", {"name": "laptop"})
+    assert status == 201, created
+    nats_client(secured, token=created["token"])
+    with kafka.RawClient(secured.address("kafka")) as wire:
         assert wire.call("SaslHandshake", 1, mechanism="OAUTHBEARER").error_code == 0
-        bearer = b"n,,\x01auth=Bearer " + given["token"].encode() + b"\x01\x01"
+        bearer = b"n,,\x01auth=Bearer " + created["token"].encode() + b"\x01\x01"
         assert wire.call("SaslAuthenticate", 1, auth_bytes=bearer).error_code == 0
         wire.call("Metadata", 1, topics=None)
 
 
-def test_nats_nkey_authentication(closed):
+def test_nats_nkey_authentication(secured):
     known, unknown = (nkeys.encode_seed(secrets.token_bytes(32), nkeys.PREFIX_BYTE_USER) for _ in range(2))
-    admin = Api(closed, "admin", closed.password)
+    admin = Api(secured, "admin", secured.password)
     status, error = admin.ask("PUT", "users/signer", {"nkeys": [known.decode()]})
-    assert status == 400 and "begins with U" in error["error"]["message"]
+    assert status == 400 and "starting with U" in error["error"]["message"]
     key = nkeys.from_seed(bytearray(known)).public_key.decode()
     assert admin.ask("PUT", "users/signer", {"nkeys": [key]})[1]["nkeys"] == [key]
-    nats_client(closed, nkeys_seed_str=known.decode())
+    nats_client(secured, nkeys_seed_str=known.decode())
     with pytest.raises(nats.errors.Error, match="(?i)authorization violation"):
-        nats_client(closed, nkeys_seed_str=unknown.decode())
+        nats_client(secured, nkeys_seed_str=unknown.decode())
 
 
-def test_amqp_password_authentication(closed):
-    amqp.connect(closed.address("amqp"), "admin", closed.password).close()
+def test_amqp_password_authentication(secured):
+    amqp.connect(secured.address("amqp"), "admin", secured.password).close()
     for user, password in [("admin", "wrong"), ("guest", "guest")]:
         with pytest.raises(pika.exceptions.ProbableAuthenticationError, match="ACCESS_REFUSED"):
-            amqp.connect(closed.address("amqp"), user, password)
+            amqp.connect(secured.address("amqp"), user, password)
 
 
 def test_loopback_credentials_are_optional_but_verified(tmp_path):
     assert init(tmp_path).returncode == 0
     server = Server(tmp_path)
-    assert "clients of loopback addresses need no credentials" in server.log()
+    assert "loopback listeners allow anonymous connections" in server.log()
     mqtt_client(server).disconnect()
     amqp.connect(server.address("amqp")).close()
     with pytest.raises(AssertionError, match="Bad user name"):

@@ -20,7 +20,7 @@ KINDS = {
     "subject": "/",
     "stream": ".",
     "queue": ".",
-    "space": ".",
+    "exchange": ".",
     "group": ".",
     "admin": ".",
 }
@@ -45,19 +45,19 @@ def covers(pattern, name, separator):
 def is_allowed(grants, needs):
     """Returns True if each required permission is allowed by some grant and denied by none."""
 
-    def speaks(effect, need):
+    def matches(effect, need):
         action, kind, name = need
         for grant in grants:
-            its_effect, actions, its_kind, pattern = grant.split(" ", 3)
-            if (its_effect, its_kind) == (effect, kind) and (actions == "all" or action in actions.split(",")):
+            grant_effect, actions, grant_kind, pattern = grant.split(" ", 3)
+            if (grant_effect, grant_kind) == (effect, kind) and (actions == "all" or action in actions.split(",")):
                 if covers(pattern, name, KINDS[kind]):
                     return True
         return False
 
-    return all(speaks("allow", need) and not speaks("deny", need) for need in needs)
+    return all(matches("allow", need) and not matches("deny", need) for need in needs)
 
 
-def rows(needs):
+def grant_lists(needs):
     """Yields grant lists for the required permissions: exact, too broad, on another resource, incomplete and denied."""
     exact = [" ".join(need) for need in needs]
     exact = [text.replace("/#", "/**").replace("+", "*") for text in exact]
@@ -71,10 +71,10 @@ def rows(needs):
     yield []
     for grants in (exact, wide, kinds, elsewhere):
         yield allow(grants)
-    for at, right in enumerate(exact):
+    for at, permission in enumerate(exact):
         yield allow(exact[:at] + exact[at + 1 :])
-        yield allow(exact) + [f"deny {right}"]
-        yield [f"deny {right}"] + allow(kinds)
+        yield allow(exact) + [f"deny {permission}"]
+        yield [f"deny {permission}"] + allow(kinds)
         yield allow(kinds) + [f"deny {elsewhere[at]}"]
         yield allow(kinds) + [f"deny {kinds[at]}"]
 
@@ -114,7 +114,7 @@ KAFKA = {
 }
 
 
-def does(act):
+def checked(act):
     return lambda client: client.allowed(act)
 
 
@@ -124,24 +124,24 @@ def publish(exchange, key, confirm=True):
             channel.confirm_delivery()
         channel.basic_publish(exchange, key, b"x")
 
-    return does(act)
+    return checked(act)
 
 
 AMQP = {
     "publish to the shared exchange": (subject("publish", "s/x"), publish("amq.topic", "s.x")),
-    "publish to an exchange": ([("publish", "space", "sp.a")], publish("sp.a", "s.x")),
+    "publish to an exchange": ([("publish", "exchange", "sp.a")], publish("sp.a", "s.x")),
     "publish to a queue": ([("publish", "queue", "qu.a")], publish("", "qu.a")),
-    "queue.declare": ([("create", "queue", "qu.b")], does(lambda c: c.queue_declare("qu.b", auto_delete=True))),
-    "queue.delete": ([("delete", "queue", "qu.c")], does(lambda c: c.queue_delete("qu.c"))),
-    "queue.purge": ([("purge", "queue", "qu.a")], does(lambda c: c.queue_purge("qu.a"))),
+    "queue.declare": ([("create", "queue", "qu.b")], checked(lambda c: c.queue_declare("qu.b", auto_delete=True))),
+    "queue.delete": ([("delete", "queue", "qu.c")], checked(lambda c: c.queue_delete("qu.c"))),
+    "queue.purge": ([("purge", "queue", "qu.a")], checked(lambda c: c.queue_purge("qu.a"))),
     "queue.bind": (
         [("publish", "queue", "qu.a"), ("consume", "subject", "s/x")],
-        does(lambda c: c.queue_bind("qu.a", "amq.topic", "s.x")),
+        checked(lambda c: c.queue_bind("qu.a", "amq.topic", "s.x")),
     ),
-    "basic.get": ([("consume", "queue", "qu.a")], does(lambda c: c.basic_get("qu.a", auto_ack=True))),
-    "basic.consume": ([("consume", "queue", "qu.a")], does(lambda c: c.basic_consume("qu.a", lambda *_: None))),
-    "exchange.declare": ([("create", "space", "sp.b")], does(lambda c: c.exchange_declare("sp.b", "topic"))),
-    "exchange.delete": ([("delete", "space", "sp.c")], does(lambda c: c.exchange_delete("sp.c"))),
+    "basic.get": ([("consume", "queue", "qu.a")], checked(lambda c: c.basic_get("qu.a", auto_ack=True))),
+    "basic.consume": ([("consume", "queue", "qu.a")], checked(lambda c: c.basic_consume("qu.a", lambda *_: None))),
+    "exchange.declare": ([("create", "exchange", "sp.b")], checked(lambda c: c.exchange_declare("sp.b", "topic"))),
+    "exchange.delete": ([("delete", "exchange", "sp.c")], checked(lambda c: c.exchange_delete("sp.c"))),
 }
 
 # Streams and their filters. Permissions on the captured subjects also give access to these streams.
@@ -154,9 +154,9 @@ MATRIX = {"mqtt": (MqttProbe, MQTT), "nats": (NatsProbe, NATS), "kafka": (KafkaP
 
 
 @pytest.fixture(scope="module")
-def world(tmp_path_factory):
+def broker(tmp_path_factory):
     """A server with an administrator, the test user and the resources of the matrix."""
-    directory = tmp_path_factory.mktemp("rights")
+    directory = tmp_path_factory.mktemp("authorization")
     password = init_admin(directory)
     server = Server(directory)
     server.admin = Api(server, "admin", password)
@@ -171,39 +171,39 @@ def world(tmp_path_factory):
         status, body = server.admin.ask("PUT", f"streams/{name}", {"filters": [captured]})
         assert status == 201, body
     server.secret = secrets.token_hex(8)
-    give(server, [])
+    set_grants(server, [])
     set_password(server, password, USER, server.secret)
     yield server
     server.close()
 
 
-def give(server, grants):
+def set_grants(server, grants):
     status, body = server.admin.ask("PUT", f"users/{USER}", {"grants": grants})
     assert status < 300, body
 
 
 @pytest.mark.parametrize("protocol", MATRIX)
-def test_operations_succeed_exactly_when_granted(world, protocol):
-    light, verbs = MATRIX[protocol]
-    client = light(world.address(protocol), USER, world.secret)
+def test_operations_succeed_exactly_when_granted(broker, protocol):
+    probe, operations = MATRIX[protocol]
+    client = probe(broker.address(protocol), USER, broker.secret)
     wrong, cells, outcomes = [], 0, set()
-    for verb, (needs, act) in verbs.items():
-        for grants in rows(needs):
-            if verb in PREPARE:
-                PREPARE[verb](world.root)
-            give(world, grants)
-            expected, was = is_allowed(grants, needs), act(client)
+    for operation, (needs, act) in operations.items():
+        for grants in grant_lists(needs):
+            if operation in PREPARE:
+                PREPARE[operation](broker.root)
+            set_grants(broker, grants)
+            expected, actual = is_allowed(grants, needs), act(client)
             cells += 1
-            outcomes.add(was)
-            if was != expected:
-                wrong.append(f"{verb} with {grants}: {'allowed' if was else 'denied'}")
+            outcomes.add(actual)
+            if actual != expected:
+                wrong.append(f"{operation} with {grants}: {'allowed' if actual else 'denied'}")
     assert not wrong, f"{len(wrong)} of {cells} cells:\n" + "\n".join(wrong)
     assert outcomes == {True, False} and cells >= 40, cells
 
 
-def test_subject_deny_blocks_reading_whole_stream(world):
-    kafka = KafkaProbe(world.address("kafka"), USER, world.secret)
-    api = Api(world, USER, world.secret)
+def test_subject_deny_blocks_reading_whole_stream(broker):
+    kafka = KafkaProbe(broker.address("kafka"), USER, broker.secret)
+    api = Api(broker, USER, broker.secret)
     reads = {
         "Fetch": kafka.fetch,
         "records": lambda stream: api.ask("GET", f"streams/{stream}/records")[0] != 403,
@@ -216,13 +216,13 @@ def test_subject_deny_blocks_reading_whole_stream(world):
         (["allow consume subject o"], set()),
         (["allow consume stream o", "deny consume subject o/secret/**"], {"o"}),
     ):
-        give(world, grants)
-        for way, read in reads.items():
-            assert {stream for stream in ("o", "alias", "_default") if read(stream)} == readable, (way, grants)
+        set_grants(broker, grants)
+        for method, read in reads.items():
+            assert {stream for stream in ("o", "alias", "_default") if read(stream)} == readable, (method, grants)
 
 
-def test_denials_are_audited(world):
-    give(world, [])
-    assert not MqttProbe(world.address("mqtt"), USER, world.secret).publish("audited/x")
-    events = world.admin.all("audit")
-    assert any(event["what"] == "publish subject audited/x" and event["user"] == USER for event in events)
+def test_denials_are_audited(broker):
+    set_grants(broker, [])
+    assert not MqttProbe(broker.address("mqtt"), USER, broker.secret).publish("audited/x")
+    events = broker.admin.all("audit")
+    assert any(event["action"] == "publish subject audited/x" and event["user"] == USER for event in events)

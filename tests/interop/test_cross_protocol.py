@@ -8,11 +8,12 @@ import confluent_kafka
 import pika
 import pytest
 
-from harness import kafka as wire
-from harness.cross_protocol import PROTOCOLS, Kafka, Translator, field_map
+from harness import kafka as raw_kafka
+from harness.cross_protocol import PROTOCOLS, KafkaAdapter, FieldTranslator, field_map
 from harness.amqp import Consumer, connect
 from harness.mqtt import Client, properties
 from harness.nats import RawClient, with_nats
+from harness.server import Server
 from harness.waiting import TIMEOUT, wait_until
 
 PERSISTENT = pika.BasicProperties(delivery_mode=2)
@@ -40,11 +41,11 @@ def full_message(token):
 
 
 @pytest.mark.parametrize(("source", "target"), DIRECTIONS, ids=[f"{s}-to-{t}" for s, t in DIRECTIONS])
-def test_message_fields_follow_field_map(ours, fields, token, source, target):
+def test_message_fields_follow_field_map(robustmq, fields, token, source, target):
     tokens = ["across", token, "temp"]
-    sender, receiver = PROTOCOLS[source](ours, fields), PROTOCOLS[target](ours, fields)
+    sender, receiver = PROTOCOLS[source](robustmq, fields), PROTOCOLS[target](robustmq, fields)
     sent = {
-        field: value for field, value in full_message(token).items() if Translator(fields, source).can_send(field)
+        field: value for field, value in full_message(token).items() if FieldTranslator(fields, source).can_send(field)
     }
     receive = receiver.listen(tokens)
     sender.publish(tokens, sent)
@@ -52,18 +53,18 @@ def test_message_fields_follow_field_map(ours, fields, token, source, target):
     assert got["payload"] == sent["payload"]
     assert got["subject"] == tokens
     assert [pair for pair in got["headers"] if pair in sent["headers"]] == sent["headers"], got
-    shows = Translator(fields, target).shows
+    can_receive = FieldTranslator(fields, target).can_receive
     for field in ("contenttype", "correlation", "messageid", "priority", "key"):
-        if field in sent and shows(field):
+        if field in sent and can_receive(field):
             assert as_text(got.get(field)) == as_text(sent[field]), (field, got)
-    if "expiry" in sent and shows("expiry"):
+    if "expiry" in sent and can_receive("expiry"):
         assert 50 <= float(got["expiry"]) <= 61, got
-    if "timestamp" in sent and shows("timestamp"):
+    if "timestamp" in sent and can_receive("timestamp"):
         assert got["timestamp"] == sent["timestamp"], got
     elif target == "kafka":
         assert abs(got["timestamp"] / 1_000 - time.time()) < 60, "the default timestamp is the arrival time"
     # An AMQP reply-to is a queue name, so there is no subject to show to Kafka.
-    if "replyto" in sent and shows("replyto") and (source, target) != ("amqp", "kafka"):
+    if "replyto" in sent and can_receive("replyto") and (source, target) != ("amqp", "kafka"):
         assert got["replyto"], got
         if target == "kafka":
             assert got["replyto"] == sent["replyto"], got
@@ -76,9 +77,9 @@ def as_text(value):
 
 
 @pytest.mark.parametrize(("source", "target"), DIRECTIONS, ids=[f"{s}-to-{t}" for s, t in DIRECTIONS])
-def test_empty_message_gains_no_fields(ours, fields, token, source, target):
+def test_empty_message_gains_no_fields(robustmq, fields, token, source, target):
     tokens = ["bare", token]
-    sender, receiver = PROTOCOLS[source](ours, fields), PROTOCOLS[target](ours, fields)
+    sender, receiver = PROTOCOLS[source](robustmq, fields), PROTOCOLS[target](robustmq, fields)
     receive = receiver.listen(tokens)
     sender.publish(tokens, {"payload": b""})
     got = receive()
@@ -87,14 +88,14 @@ def test_empty_message_gains_no_fields(ours, fields, token, source, target):
         assert field not in got, (field, got)
 
 
-def test_unrepresentable_headers_are_dropped_individually(ours, fields, token):
+def test_unrepresentable_headers_are_dropped_individually(robustmq, fields, token):
     tokens = ["drop", token]
-    kafka = Kafka(ours, fields)
+    kafka = KafkaAdapter(robustmq, fields)
     kafka.listen(tokens)
-    with Client(ours.address("mqtt")) as mqtt, RawClient(ours.address("nats")) as nats:
+    with Client(robustmq.address("mqtt")) as mqtt, RawClient(robustmq.address("nats")) as nats:
         mqtt.subscribe("/".join(tokens), 1)
         nats.send(f"SUB {'.'.join(tokens)} 1\r\n").ping()
-        connection = connect(ours.address("amqp"))
+        connection = connect(robustmq.address("amqp"))
         channel = connection.channel()
         queue = channel.queue_declare("", exclusive=True).method.queue
         channel.queue_bind(queue, "amq.topic", ".".join(tokens))
@@ -117,18 +118,18 @@ def test_unrepresentable_headers_are_dropped_individually(ours, fields, token):
         connection.close()
 
 
-def test_nats_request_gets_mqtt_5_reply(ours, token):
-    with Client(ours.address("mqtt")) as service:
+def test_nats_request_gets_mqtt_5_reply(robustmq, token):
+    with Client(robustmq.address("mqtt")) as service:
         service.subscribe(f"svc/{token}", 1)
 
         def serve():
             for _ in range(3):
-                asked = service.next()
+                request = service.next()
                 values = {}
-                if hasattr(asked.properties, "CorrelationData"):
-                    values["CorrelationData"] = asked.properties.CorrelationData
+                if hasattr(request.properties, "CorrelationData"):
+                    values["CorrelationData"] = request.properties.CorrelationData
                 service.paho.publish(
-                    asked.properties.ResponseTopic, b"re: " + asked.payload, 0, False,
+                    request.properties.ResponseTopic, b"re: " + request.payload, 0, False,
                     properties("PUBLISH", **values),
                 )
 
@@ -140,13 +141,13 @@ def test_nats_request_gets_mqtt_5_reply(ours, token):
                 answer = await client.request(f"svc.{token}", b"%d" % number, timeout=TIMEOUT)
                 assert answer.data == b"re: %d" % number
 
-        with_nats(ours.address("nats"), scenario)
+        with_nats(robustmq.address("nats"), scenario)
         thread.join(TIMEOUT)
 
 
 @pytest.mark.parametrize("correlation", [b"c1", bytes(range(256)), None], ids=["text", "binary", "none"])
-def test_mqtt_5_request_gets_nats_reply(ours, token, correlation):
-    with Client(ours.address("mqtt")) as client, RawClient(ours.address("nats")) as service:
+def test_mqtt_5_request_gets_nats_reply(robustmq, token, correlation):
+    with Client(robustmq.address("mqtt")) as client, RawClient(robustmq.address("nats")) as service:
         service.send(f"SUB svc.{token} 1\r\n").ping()
         client.subscribe(f"answers/{token}", 1)
         values = {"ResponseTopic": f"answers/{token}"}
@@ -161,23 +162,23 @@ def test_mqtt_5_request_gets_nats_reply(ours, token, correlation):
         assert getattr(got.properties, "CorrelationData", None) == correlation, "the correlation data is restored exactly"
 
 
-def test_amqp_request_gets_nats_and_mqtt_replies(ours, token):
-    connection = connect(ours.address("amqp"))
+def test_amqp_request_gets_nats_and_mqtt_replies(robustmq, token):
+    connection = connect(robustmq.address("amqp"))
     channel = connection.channel()
     replies = channel.queue_declare("", exclusive=True).method.queue
     consumer = Consumer(channel, replies, auto_ack=True)
-    asked = pika.BasicProperties(reply_to=replies, correlation_id="c-9")
-    with RawClient(ours.address("nats")) as service:
+    request = pika.BasicProperties(reply_to=replies, correlation_id="c-9")
+    with RawClient(robustmq.address("nats")) as service:
         service.send(f"SUB svc.{token} 1\r\n").ping()
-        channel.basic_publish("amq.topic", f"svc.{token}", b"question", asked)
+        channel.basic_publish("amq.topic", f"svc.{token}", b"question", request)
         _, _, reply, _, payload = service.message()
         assert payload == b"question"
         service.send(b"PUB " + reply + b" 4\r\nnats\r\n").ping()
         _, props, body = consumer.next()
         assert (body, props.correlation_id) == (b"nats", "c-9")
-    with Client(ours.address("mqtt")) as service:
+    with Client(robustmq.address("mqtt")) as service:
         service.subscribe(f"svc/{token}", 0)
-        channel.basic_publish("amq.topic", f"svc.{token}", b"question", asked)
+        channel.basic_publish("amq.topic", f"svc.{token}", b"question", request)
         got = service.next()
         values = {"CorrelationData": got.properties.CorrelationData} if hasattr(got.properties, "CorrelationData") else {}
         service.publish(got.properties.ResponseTopic, b"mqtt", 0, **values)
@@ -186,13 +187,13 @@ def test_amqp_request_gets_nats_and_mqtt_replies(ours, token):
     connection.close()
 
 
-def test_nats_request_gets_amqp_reply(ours, token):
-    connection = connect(ours.address("amqp"))
+def test_nats_request_gets_amqp_reply(robustmq, token):
+    connection = connect(robustmq.address("amqp"))
     channel = connection.channel()
     queue = channel.queue_declare("", exclusive=True).method.queue
     channel.queue_bind(queue, "amq.topic", f"svc.{token}")
     consumer = Consumer(channel, queue, auto_ack=True)
-    with RawClient(ours.address("nats")) as client:
+    with RawClient(robustmq.address("nats")) as client:
         client.send(f"SUB _INBOX.{token} 1\r\nPUB svc.{token} _INBOX.{token} 1\r\n?\r\n").ping()
         _, props, body = consumer.next()
         assert body == b"?"
@@ -201,11 +202,11 @@ def test_nats_request_gets_amqp_reply(ours, token):
     connection.close()
 
 
-def test_escaped_subjects_round_trip(ours, token):
+def test_escaped_subjects_round_trip(robustmq, token):
     """A dot inside an MQTT level is not a separator, and neither is a slash inside a NATS token."""
-    with Client(ours.address("mqtt")) as mqtt, RawClient(ours.address("nats")) as nats:
+    with Client(robustmq.address("mqtt")) as mqtt, RawClient(robustmq.address("nats")) as nats:
         nats.send(f"SUB {token}.> 1\r\n").ping()
-        other = RawClient(ours.address("nats"))
+        other = RawClient(robustmq.address("nats"))
         mqtt.subscribe(f"{token}/#", 1)
         mqtt.publish(f"{token}/a.b/c", b"1", 1)
         subject = nats.message()[0].decode()
@@ -217,8 +218,8 @@ def test_escaped_subjects_round_trip(ours, token):
         other.close()
 
 
-def test_private_subjects_do_not_cross_protocols(ours, token):
-    with Client(ours.address("mqtt")) as mqtt, RawClient(ours.address("nats")) as nats:
+def test_private_subjects_do_not_cross_protocols(robustmq, token):
+    with Client(robustmq.address("mqtt")) as mqtt, RawClient(robustmq.address("nats")) as nats:
         nats.send(f"SUB $x{token}.a 1\r\nSUB > 2\r\nSUB {token} 3\r\n").ping()
         mqtt.publish(f"$x{token}/a", b"private", 0)
         mqtt.publish(token, b"shared", 1)
@@ -239,8 +240,8 @@ def test_messages_with_many_consumers_are_stored_once(own_server, token):
     for number in range(3):
         with Client(address("mqtt"), client_id=f"{token}-{number}", clean=False, expiry=600) as session:
             session.subscribe(f"one/{token}", 1)
-    with wire.RawClient(address("kafka")) as kafka:
-        wire.create_topic(kafka, topic)
+    with raw_kafka.RawClient(address("kafka")) as kafka:
+        raw_kafka.create_topic(kafka, topic)
     before = own_server.data_bytes()
     bodies = [os.urandom(10_000) for _ in range(1_000)]
     # Keep many publishes in flight. Commits are padded to disk blocks, so one commit per message uses more space.
@@ -304,10 +305,10 @@ def mqtt_publisher(server, topic):
 
 
 def kafka_publisher(server, topic):
-    connection = wire.RawClient(server.address("kafka"))
+    connection = raw_kafka.RawClient(server.address("kafka"))
 
     def publish(body):
-        assert wire.produce(connection, topic, wire.batch([(None, body, [])])).error_code == 0
+        assert raw_kafka.produce(connection, topic, raw_kafka.batch([(None, body, [])])).error_code == 0
 
     return publish, connection.close
 
@@ -322,8 +323,8 @@ def amqp_publisher(server, topic):
 @pytest.mark.parametrize("publisher", [mqtt_publisher, kafka_publisher, amqp_publisher])
 def test_acknowledged_messages_survive_kill_9_under_load(own_server, token, publisher):
     topic = f"kill.{token}"
-    with wire.RawClient(own_server.address("kafka")) as kafka:
-        wire.create_topic(kafka, topic)
+    with raw_kafka.RawClient(own_server.address("kafka")) as kafka:
+        raw_kafka.create_topic(kafka, topic)
     publish, close = publisher(own_server, topic)
     acknowledged, killed = [], threading.Event()
     thread = threading.Thread(target=publish_until_killed, args=(publish, acknowledged, 200, killed))
@@ -335,8 +336,8 @@ def test_acknowledged_messages_survive_kill_9_under_load(own_server, token, publ
     own_server.start()
     values = [int(value) for value in read_topic(own_server.address("kafka"), topic, len(acknowledged))]
     assert values[: len(acknowledged)] == acknowledged, "all messages are present once and in order"
-    with wire.RawClient(own_server.address("kafka")) as kafka:
-        appended = wire.produce(kafka, topic, wire.batch([(None, b"after", [])]))
+    with raw_kafka.RawClient(own_server.address("kafka")) as kafka:
+        appended = raw_kafka.produce(kafka, topic, raw_kafka.batch([(None, b"after", [])]))
         assert appended.error_code == 0
         assert appended.base_offset >= len(acknowledged), "offsets are never reused"
 
@@ -352,26 +353,24 @@ def test_kafka_consumer_reads_mqtt_messages_published_before_topic_creation(own_
     assert len(read_topic(own_server.address("kafka"), f"late.{token}", 6)) == 6
 
 
-def test_kafka_produce_to_busy_subject_hides_no_messages(ours, token):
-    device = Client(ours.address("mqtt"))
+def test_kafka_produce_to_busy_subject_hides_no_messages(robustmq, token):
+    device = Client(robustmq.address("mqtt"))
     device.paho.max_inflight_messages_set(500)
-    with device as client, wire.RawClient(ours.address("kafka")) as kafka:
-        for round in range(3):
-            topic = f"busy.{token}.{round}"
+    with device as client, raw_kafka.RawClient(robustmq.address("kafka")) as kafka:
+        for attempt in range(3):
+            topic = f"busy.{token}.{attempt}"
             client.publish(topic.replace(".", "/"), b"0", 1)
-            assert read_topic(ours.address("kafka"), topic, 1) == [b"0"]
+            assert read_topic(robustmq.address("kafka"), topic, 1) == [b"0"]
             bodies = [b"%d" % number for number in range(1, 300)]
             sent = [client.paho.publish(topic.replace(".", "/"), body, 1) for body in bodies]
-            assert wire.produce(kafka, topic, wire.batch([(None, b"from Kafka", [])])).error_code == 0
+            assert raw_kafka.produce(kafka, topic, raw_kafka.batch([(None, b"from Kafka", [])])).error_code == 0
             wait_until(lambda sent=sent: all(info.is_published() for info in sent), "all publishes are acknowledged")
-            values = read_topic(ours.address("kafka"), topic, len(bodies) + 2)
+            values = read_topic(robustmq.address("kafka"), topic, len(bodies) + 2)
             values.remove(b"from Kafka")
             assert values == [b"0", *bodies]
 
 
 def test_configured_stream_captures_core_nats_publishes(workers, tmp_path, token):
-    from harness.server import Server
-
     more = f'\n[[stream]]\nname = "orders"\nfilters = ["orders/{token}/#"]\npartitions = 1\n'
     server = Server(tmp_path, workers, more)
     try:
@@ -381,8 +380,8 @@ def test_configured_stream_captures_core_nats_publishes(workers, tmp_path, token
             nats.ping()
 
         def stored():
-            with wire.RawClient(server.address("kafka")) as kafka:
-                return b"".join([bytes(wire.fetch(kafka, "orders", wait_ms=0).records or b"")])
+            with raw_kafka.RawClient(server.address("kafka")) as kafka:
+                return b"".join([bytes(raw_kafka.fetch(kafka, "orders", wait_ms=0).records or b"")])
 
         wait_until(lambda: stored(), "the stream holds records")
         assert read_topic(server.address("kafka"), "orders", 3) == [b"0", b"1", b"2"]

@@ -35,7 +35,7 @@ BODY = b"x" * 100_000
 
 
 @pytest.fixture
-def small(tmp_path):
+def small_disk(tmp_path):
     """A server on its own 64 MiB tmpfs."""
     mounted = subprocess.run(
         ["mount", "-t", "tmpfs", "-o", "size=64m", "tmpfs", str(tmp_path)], capture_output=True, check=False
@@ -59,14 +59,14 @@ class Filler(threading.Thread):
     def __init__(self, address, topic):
         super().__init__(daemon=True)
         self.client = Client(address, V5).connect()
-        self.topic, self.stopped, self.stored, self.refused = topic, False, 0, set()
+        self.topic, self.stopped, self.stored, self.error_codes = topic, False, 0, set()
         self.start()
 
     def run(self):
         while not self.stopped:
             code = self.client.publish(self.topic, BODY, 1)
             if code.is_failure:
-                self.refused.add(code.value)
+                self.error_codes.add(code.value)
             else:
                 self.stored += 1
 
@@ -78,7 +78,7 @@ class Filler(threading.Thread):
 
 def is_full(server):
     status, body = server.http("/health/ready")
-    return status == 503 and "publishing is refused" in body and "disk" in body
+    return status == 503 and "publishing blocked" in body and "disk" in body
 
 
 def topic(server, name):
@@ -93,66 +93,66 @@ def metric(server, name):
     return next(float(line.split()[-1]) for line in lines if line.startswith(name + " "))
 
 
-def ends(server, kind, relieve):
+def assert_alarm_clears(server, kind, relieve):
     """Waits for an alarm, calls `relieve`, and waits for the alarm to clear. Checks the metrics and robust-ctl."""
 
     def alarm():
         (found,) = [one for one in Ctl(server.directory, server).json("alarms") if one["kind"] == kind]
         return found
 
-    shown = f'robust_alarm{{alarm="{kind}"}}'
-    wait_until(lambda: metric(server, shown) == 1, "the alarm is raised")
+    series = f'robust_alarm{{alarm="{kind}"}}'
+    wait_until(lambda: metric(server, series) == 1, "the alarm is raised")
     raised = alarm()
     assert raised["cleared_ms"] is None
     relieve()
-    wait_until(lambda: metric(server, shown) == 0, "the alarm is cleared", 20)
+    wait_until(lambda: metric(server, series) == 0, "the alarm is cleared", 20)
     cleared = alarm()
     assert cleared["cleared_ms"] > raised["raised_ms"]
     assert cleared | {"cleared_ms": None} == raised, "the same alarm remains in the history"
 
 
-def test_disk_space_alarm_clears_when_threshold_is_lowered(small):
-    assert metric(small, 'robust_alarm{alarm="disk_space"}') == 0
-    with (small.directory / "other").open("wb") as other:
+def test_disk_space_alarm_clears_when_threshold_is_lowered(small_disk):
+    assert metric(small_disk, 'robust_alarm{alarm="disk_space"}') == 0
+    with (small_disk.directory / "other").open("wb") as other:
         # Leave less than a tenth of the disk free.
-        os.posix_fallocate(other.fileno(), 0, shutil.disk_usage(small.directory).free - (4 << 20))
+        os.posix_fallocate(other.fileno(), 0, shutil.disk_usage(small_disk.directory).free - (4 << 20))
 
-    def ask_for_less():
-        with small.config.open("a") as config:
-            config.write('\n[alarms]\ndisk_free = "1MiB"\n')
-        small.process.send_signal(signal.SIGHUP)
+    def lower_threshold():
+        with small_disk.config.open("a") as config:
+            config.write('\n[alarms]\nmin_disk_free = "1MiB"\n')
+        small_disk.process.send_signal(signal.SIGHUP)
 
-    ends(small, "disk_space", ask_for_less)
+    assert_alarm_clears(small_disk, "disk_space", lower_threshold)
 
 
-def test_full_disk_rejects_each_protocol_and_recovers(small):
-    admin, address = topic(small, "big.topic")
-    holder = Client(small.address("mqtt"), V5, "holder", expiry=3600).connect()
-    holder.subscribe("held/#", 1)
-    with Client(small.address("mqtt")) as early:
+def test_full_disk_rejects_each_protocol_and_recovers(small_disk):
+    admin, address = topic(small_disk, "big.topic")
+    subscriber = Client(small_disk.address("mqtt"), V5, "holder", expiry=3600).connect()
+    subscriber.subscribe("held/#", 1)
+    with Client(small_disk.address("mqtt")) as early:
         early.publish("held/x", b"early", 1)
-    assert holder.next().payload == b"early"
-    connection = connect(small.address("amqp"))
+    assert subscriber.next().payload == b"early"
+    connection = connect(small_disk.address("amqp"))
     blocked = []
     connection.add_on_connection_blocked_callback(lambda *_: blocked.append(True))
     connection.add_on_connection_unblocked_callback(lambda *_: blocked.append(False))
     channel = connection.channel()
     channel.confirm_delivery()
     channel.queue_declare("q", durable=True)
-    lasting = pika.BasicProperties(delivery_mode=2)
-    channel.basic_publish("", "q", b"early", lasting)
+    persistent = pika.BasicProperties(delivery_mode=2)
+    channel.basic_publish("", "q", b"early", persistent)
 
-    filler = Filler(small.address("mqtt"), "big/topic")
-    wait_until(lambda: is_full(small), "the disk is full", 60)
-    wait_until(lambda: filler.refused == {0x97}, "MQTT 5 reports Quota exceeded", 20)
+    filler = Filler(small_disk.address("mqtt"), "big/topic")
+    wait_until(lambda: is_full(small_disk), "the disk is full", 60)
+    wait_until(lambda: filler.error_codes == {0x97}, "MQTT 5 reports Quota exceeded", 20)
 
     # Stored messages remain readable, and non-persistent messages are still delivered.
-    with Client(small.address("mqtt")) as live:
+    with Client(small_disk.address("mqtt")) as live:
         live.subscribe("live", 0)
         live.publish("live", b"still", 0)
         assert live.next().payload == b"still"
     # Tracing still works, although its audit event cannot be written.
-    assert small.http("/api/v1/trace?client=nobody&seconds=1")[0] == 200
+    assert small_disk.http("/api/v1/trace?client=unknown&seconds=1")[0] == 200
     consumer = confluent_kafka.Consumer(
         {"bootstrap.servers": address, "group.id": "g", "auto.offset.reset": "earliest", "enable.auto.commit": False}
     )
@@ -161,15 +161,15 @@ def test_full_disk_rejects_each_protocol_and_recovers(small):
     assert message is not None and message.error() is None and message.value() == BODY
     consumer.close()
 
-    def still(refused, what):
+    def assert_rejected_while_full(is_rejected, what):
         """Retries until `is_rejected` is true, because the engine may reclaim space between attempts."""
         for _ in range(20):
-            wait_until(lambda: is_full(small), "the disk is full again", 30)
-            if refused():
+            wait_until(lambda: is_full(small_disk), "the disk is full again", 30)
+            if is_rejected():
                 return
         raise AssertionError(f"{what} was not rejected")
 
-    def kafka_refuses():
+    def kafka_rejects():
         outcome = []
         producer = confluent_kafka.Producer(
             {"bootstrap.servers": address, "acks": "all", "message.send.max.retries": 0, "delivery.timeout.ms": 5000}
@@ -178,69 +178,69 @@ def test_full_disk_rejects_each_protocol_and_recovers(small):
         producer.flush(TIMEOUT)
         return outcome[0] is not None and outcome[0].code() == confluent_kafka.KafkaError.KAFKA_STORAGE_ERROR
 
-    def amqp_refuses():
+    def amqp_rejects():
         try:
-            channel.basic_publish("", "q", BODY, lasting)
+            channel.basic_publish("", "q", BODY, persistent)
         except pika.exceptions.NackError:
             return True
         return False
 
-    still(kafka_refuses, "a Kafka batch")
-    still(amqp_refuses, "a persistent AMQP message")
+    assert_rejected_while_full(kafka_rejects, "a Kafka batch")
+    assert_rejected_while_full(amqp_rejects, "a persistent AMQP message")
     wait_until(lambda: connection.process_data_events(0) or True in blocked, "connection.blocked", 10)
     # Earlier messages can still be acknowledged.
     method, _, body = channel.basic_get("q")
     assert body == b"early"
     channel.basic_ack(method.delivery_tag)
-    with RawClient(small.address("nats")) as nats:
+    with RawClient(small_disk.address("nats")) as nats:
         nats.send(b"SUB inbox 1\r\n").ping()
         nats.send(b"PUB big.topic inbox 2\r\nhi\r\n")
         assert b"503" in nats.message()[3], "a rejected request gets No Responders"
 
     # The operator frees space.
     filler.stop()
-    where = confluent_kafka.TopicPartition("big.topic", 0, confluent_kafka.OFFSET_END)
-    admin.delete_records([where])[where].result(TIMEOUT)
-    wait_until(small.is_ready, "the server recovers", 60)
-    with Client(small.address("mqtt")) as late:
+    partition = confluent_kafka.TopicPartition("big.topic", 0, confluent_kafka.OFFSET_END)
+    admin.delete_records([partition])[partition].result(TIMEOUT)
+    wait_until(small_disk.is_ready, "the server recovers", 60)
+    with Client(small_disk.address("mqtt")) as late:
         assert not late.publish("held/x", b"late", 1).is_failure
-    while (got := holder.next()).payload != b"late":
+    while (got := subscriber.next()).payload != b"late":
         pass
     assert got.payload == b"late"
     wait_until(lambda: connection.process_data_events(0) or blocked[-1] is False, "connection.unblocked", 10)
-    channel.basic_publish("", "q", b"late", lasting)
-    holder.disconnect()
+    channel.basic_publish("", "q", b"late", persistent)
+    subscriber.disconnect()
     connection.close()
-    log = small.log()
-    assert log.count("publishing is refused: no space is left") == log.count("publishing goes on")
+    log = small_disk.log()
+    assert log.count("publishing blocked: the disk of the data directory is full") == log.count("publishing resumed")
 
 
-def test_full_disk_blocks_mqtt_311_publisher_until_space_is_freed(small):
-    admin, _ = topic(small, "big.topic")
-    old = Client(small.address("mqtt"), V311, "old", clean=False).connect()
+def test_full_disk_blocks_mqtt_311_publisher_until_space_is_freed(small_disk):
+    admin, _ = topic(small_disk, "big.topic")
+    old = Client(small_disk.address("mqtt"), V311, "old", clean=False).connect()
     old.subscribe("own/#", 1)
-    filler = Filler(small.address("mqtt"), "big/topic")
-    wait_until(lambda: is_full(small), "the disk is full", 60)
+    filler = Filler(small_disk.address("mqtt"), "big/topic")
+    wait_until(lambda: is_full(small_disk), "the disk is full", 60)
     for _ in range(50):
-        wait_until(lambda: is_full(small), "the disk is full again", 30)
+        wait_until(lambda: is_full(small_disk), "the disk is full again", 30)
         info = old.paho.publish("own/x", b"waits", 1)
         let_time_pass(0.2, "time for an acknowledgement to arrive")
         if info.mid not in old.published:
             break
     assert info.mid not in old.published, "the unstored message is not acknowledged"
-    assert metric(small, "robust_broker_parked") >= 1
+    assert metric(small_disk, "robust_publishes_blocked") >= 1
     assert old.ended.empty(), "the client stays connected"
     filler.stop()
-    where = confluent_kafka.TopicPartition("big.topic", 0, confluent_kafka.OFFSET_END)
-    admin.delete_records([where])[where].result(TIMEOUT)
+    partition = confluent_kafka.TopicPartition("big.topic", 0, confluent_kafka.OFFSET_END)
+    admin.delete_records([partition])[partition].result(TIMEOUT)
     wait_until(lambda: info.mid in old.published, "the message is stored and acknowledged", 60)
     wait_until(lambda: b"waits" in [old.next().payload], "the message is delivered", 10)
-    assert metric(small, "robust_broker_parked") == 0
+    assert metric(small_disk, "robust_publishes_blocked") == 0
     old.disconnect()
 
 
 @pytest.fixture
-def frozen(tmp_path):
+def freezable(tmp_path):
     """A server, and a function that makes its data directory read-only or writable."""
     server = Server(tmp_path, 2)
 
@@ -258,22 +258,22 @@ def frozen(tmp_path):
         server.close()
 
 
-def test_read_only_data_directory_serves_reads_and_recovers(frozen):
-    server, freeze = frozen
+def test_read_only_data_directory_serves_reads_and_recovers(freezable):
+    server, freeze = freezable
     _, address = topic(server, "some.topic")
     connection = connect(server.address("amqp"))
     channel = connection.channel()
     channel.confirm_delivery()
     channel.queue_declare("q", durable=True)
-    lasting = pika.BasicProperties(delivery_mode=2)
-    channel.basic_publish("", "q", b"early", lasting)
-    holder = Client(server.address("mqtt"), V5, "holder", expiry=3600).connect()
-    holder.subscribe("some/topic", 1)
-    assert not holder.publish("some/topic", b"early", 1).is_failure
-    assert holder.next().payload == b"early"
+    persistent = pika.BasicProperties(delivery_mode=2)
+    channel.basic_publish("", "q", b"early", persistent)
+    subscriber = Client(server.address("mqtt"), V5, "holder", expiry=3600).connect()
+    subscriber.subscribe("some/topic", 1)
+    assert not subscriber.publish("some/topic", b"early", 1).is_failure
+    assert subscriber.next().payload == b"early"
 
     freeze(True)
-    wait_until(lambda: holder.publish("some/topic", b"no", 1).value == 0x97, "MQTT 5 reports Quota exceeded", 20)
+    wait_until(lambda: subscriber.publish("some/topic", b"no", 1).value == 0x97, "MQTT 5 reports Quota exceeded", 20)
     wait_until(lambda: is_full(server), "the server reports that it is not ready", 20)
     outcome = []
     producer = confluent_kafka.Producer(
@@ -283,7 +283,7 @@ def test_read_only_data_directory_serves_reads_and_recovers(frozen):
     producer.flush(TIMEOUT)
     assert outcome[0].code() == confluent_kafka.KafkaError.KAFKA_STORAGE_ERROR
     with pytest.raises(pika.exceptions.NackError):
-        channel.basic_publish("", "q", b"no", lasting)
+        channel.basic_publish("", "q", b"no", persistent)
     with RawClient(server.address("nats")) as nats:
         nats.send(b"SUB inbox 1\r\n").ping()
         nats.send(b"PUB some.topic inbox 2\r\nno\r\n")
@@ -306,21 +306,21 @@ def test_read_only_data_directory_serves_reads_and_recovers(frozen):
     channel.basic_ack(method.delivery_tag)
     connection.process_data_events(0)
     assert channel.is_open
-    assert "the data folder takes no writes" in server.log()
-    assert "look at its mount, its permissions" in server.log()
+    assert "failed to write to the data directory" in server.log()
+    assert "check the mount, the permissions" in server.log()
 
     freeze(False)
     wait_until(server.is_ready, "the server recovers", 20)
-    assert "the data folder takes writes again" in server.log()
-    assert not holder.publish("some/topic", b"late", 1).is_failure
-    assert holder.next().payload == b"late"
-    channel.basic_publish("", "q", b"late", lasting)
-    holder.disconnect()
+    assert "the data directory is writable again" in server.log()
+    assert not subscriber.publish("some/topic", b"late", 1).is_failure
+    assert subscriber.next().payload == b"late"
+    channel.basic_publish("", "q", b"late", persistent)
+    subscriber.disconnect()
     connection.close()
 
 
 @pytest.fixture
-def scarce(tmp_path):
+def low_memory(tmp_path):
     """A server with a small memory budget."""
     server = Server(tmp_path, 2, '\n[memory]\nbudget = "48MiB"\n')
     yield server
@@ -328,29 +328,29 @@ def scarce(tmp_path):
     server.close()
 
 
-def test_transient_messages_stay_within_memory_budget(scarce):
-    before = scarce.rss_bytes()
-    connection = connect(scarce.address("amqp"))
+def test_transient_messages_stay_within_memory_budget(low_memory):
+    before = low_memory.rss_bytes()
+    connection = connect(low_memory.address("amqp"))
     channel = connection.channel()
     channel.confirm_delivery()
     channel.queue_declare("q", durable=False)
-    taken = 0
+    accepted = 0
     with pytest.raises(pika.exceptions.NackError):
-        while taken < 2_000:
+        while accepted < 2_000:
             channel.basic_publish("", "q", BODY)
-            taken += 1
-    assert 50 <= taken <= 500, taken
-    grown = scarce.rss_bytes() - before
+            accepted += 1
+    assert 50 <= accepted <= 500, accepted
+    grown = low_memory.rss_bytes() - before
     assert grown < 96 << 20, f"{grown} bytes"
-    budget = metric(scarce, "robust_memory_budget_bytes")
+    budget = metric(low_memory, "robust_memory_budget_bytes")
     assert budget == 48 << 20
     # New connections and persistent messages are still accepted.
-    with Client(scarce.address("mqtt")) as other:
+    with Client(low_memory.address("mqtt")) as other:
         assert not other.publish("a/b", b"lasts", 1).is_failure
-    for _ in range(taken):
+    for _ in range(accepted):
         method, _, body = channel.basic_get("q", auto_ack=True)
         assert body == BODY
-    wait_until(lambda: metric(scarce, "robust_memory_level") == 0, "the memory level is normal", 10)
+    wait_until(lambda: metric(low_memory, "robust_memory_level") == 0, "the memory level is normal", 10)
     channel.basic_publish("", "q", BODY)
     connection.close()
 
@@ -360,4 +360,4 @@ def test_memory_alarm_clears_when_memory_is_freed(tmp_path):
     with contextlib.closing(server), mqtt.RawClient(server.address("mqtt")).connect() as sender:
         # The server buffers the message while its last byte is missing.
         sender.send(mqtt.publish_packet("a", BODY * 10)[:-1])
-        ends(server, "memory", sender.close)
+        assert_alarm_clears(server, "memory", sender.close)

@@ -28,16 +28,16 @@ def publish(server, mode, *bodies):
             client.publish(f"{mode}/x", body, 1)
 
 
-def shown(server, topic, upto):
-    """Reads a topic up to the value `upto` and returns {offset: value}."""
+def read_topic(server, topic, last_value):
+    """Reads a topic up to the value `last_value` and returns {offset: value}."""
     address, port = server.address("kafka")
     consumer = confluent_kafka.Consumer({"bootstrap.servers": f"{address}:{port}", "group.id": "g"})
     partition = TopicPartition(topic, 0, OFFSET_BEGINNING)
     consumer.assign([partition])
     found = {}
-    while upto not in found.values():
+    while last_value not in found.values():
         message = consumer.poll(TIMEOUT)
-        assert message is not None, f"timed out waiting for {upto}; read {found}"
+        assert message is not None, f"timed out waiting for {last_value}; read {found}"
         assert message.error() is None, message.error()
         found[message.offset()] = message.value()
     consumer.close()
@@ -65,11 +65,11 @@ def test_only_durable_streams_wait_for_fsync(server):
 def test_kill_9_loses_only_memory_records_and_reuses_no_offsets(server):
     for mode in MODES:
         publish(server, mode, b"one", b"two")
-    before = {mode: shown(server, mode, b"two") for mode in MODES}
+    before = {mode: read_topic(server, mode, b"two") for mode in MODES}
     server.kill_and_restart()
     for mode in MODES:
         publish(server, mode, b"three")
-        after = shown(server, mode, b"three")
+        after = read_topic(server, mode, b"three")
         kept = {} if mode == "memory" else before[mode]
         assert {offset: value for offset, value in after.items() if value != b"three"} == kept, mode
         assert max(after) > max(before[mode]), f"offsets of {mode} keep increasing"
@@ -98,6 +98,6 @@ def test_stream_durability_cannot_be_changed(server):
     path = server.data.parent / "other.toml"
     path.write_text(server.config.read_text().replace('durability = "async"', 'durability = "durable"'))
     server.kill()
-    said = run_cli("start", "--config", path)
-    assert said.returncode != 0
-    assert 'stream "async"' in said.stderr and "cannot be changed" in said.stderr, said.stderr
+    result = run_cli("start", "--config", path)
+    assert result.returncode != 0
+    assert 'stream "async"' in result.stderr and "cannot be changed" in result.stderr, result.stderr

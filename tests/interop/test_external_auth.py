@@ -26,7 +26,7 @@ from harness.api import Api
 from harness.certificates import CertificateAuthority
 from harness.kafka import finish, java
 from harness.probes import init_admin
-from harness.server import Server
+from harness.server import Server, reserve_port
 from harness.waiting import TIMEOUT, wait_until
 
 ROLE = '[security]\nanonymous = "never"\nexternal_roles = ["anonymous"]\n'
@@ -34,13 +34,13 @@ BAD, UNAVAILABLE = "Bad user name or password", "Server busy"
 
 
 def client(server, user, password):
-    made = mqtt.Client(server.address("mqtt"))
-    made.paho.username_pw_set(user, password)
-    return made.connect()
+    result = mqtt.Client(server.address("mqtt"))
+    result.paho.username_pw_set(user, password)
+    return result.connect()
 
 
-def refused(server, user, password, why=BAD):
-    with pytest.raises(AssertionError, match=why):
+def assert_rejected(server, user, password, reason=BAD):
+    with pytest.raises(AssertionError, match=reason):
         client(server, user, password)
 
 
@@ -58,9 +58,9 @@ def running(directory, more):
 
 def mosquitto_line(name, password, rounds=101):
     salt = b"saltsaltsalt"
-    made = hashlib.pbkdf2_hmac("sha512", password.encode(), salt, rounds, 64)
-    salt, made = (base64.b64encode(part).decode() for part in (salt, made))
-    return f"{name}:$7${rounds}${salt}${made}\n"
+    result = hashlib.pbkdf2_hmac("sha512", password.encode(), salt, rounds, 64)
+    salt, result = (base64.b64encode(part).decode() for part in (salt, result))
+    return f"{name}:$7${rounds}${salt}${result}\n"
 
 
 def test_password_file_is_reloaded_when_changed(tmp_path):
@@ -68,8 +68,8 @@ def test_password_file_is_reloaded_when_changed(tmp_path):
     file.write_text(mosquitto_line("ada", "tr0ub4dor"))
     with running(tmp_path, f'[password_file]\npath = "{file}"\n') as server:
         client(server, "ada", "tr0ub4dor").disconnect()
-        refused(server, "ada", "wrong")
-        refused(server, "bob", "tr0ub4dor")
+        assert_rejected(server, "ada", "wrong")
+        assert_rejected(server, "bob", "tr0ub4dor")
         file.write_text(mosquitto_line("ada", "tr0ub4dor") + mosquitto_line("bob", "tr0ub4dor"))
         time.sleep(1.1)  # The server checks the file at most once per second.
         client(server, "bob", "tr0ub4dor").disconnect()
@@ -96,25 +96,25 @@ def test_api_token_does_not_replace_external_password(tmp_path):
         assert Api(server, "admin", password).ask("PUT", "users/ada", {"roles": ["anonymous"]})[0] == 200
         ada = Api(server, "ada", "tr0ub4dor")
         assert ada.ask("POST", "tokens", {"name": "brief", "expires_in": 1})[0] == 201
-        status, given = ada.ask("POST", "tokens", {"name": "laptop"})
-        assert status == 201, given
+        status, created = ada.ask("POST", "tokens", {"name": "laptop"})
+        assert status == 201, created
         client(server, "ada", "tr0ub4dor").disconnect()
-        client(server, "ada", given["token"]).disconnect()
-        refused(server, "ada", "wrong")
+        client(server, "ada", created["token"]).disconnect()
+        assert_rejected(server, "ada", "wrong")
 
 
 @contextlib.contextmanager
-def certifying(directory, name):
+def certificate_server(directory, name):
     """Runs a server that takes the tenant and the user (from the field `name`) from client certificates.
 
     The server's `device` attribute is such a certificate.
     """
     authority = CertificateAuthority(directory / "certificates")
-    own, own_key = authority.sign("server", "localhost", "DNS:localhost", "IP:127.0.0.1")
+    localhost, localhost_key = authority.sign("server", "localhost", "DNS:localhost", "IP:127.0.0.1")
     password = init_admin(directory)
     more = ROLE + f'certificate_user = "{name}"\ncertificate_tenant = true\n'
-    more += f'[tls]\ncertificates = ["{own}"]\nkeys = ["{own_key}"]\n'
-    more += f'client_authority = "{authority.ca}"\nclient_certificates = "optional"\n'
+    more += f'[tls]\ncertificates = ["{localhost}"]\nkeys = ["{localhost_key}"]\n'
+    more += f'client_ca_file = "{authority.ca}"\nclient_certificates = "optional"\n'
     server = Server(directory, more=more, tls=True)
     try:
         server.authority, server.admin = authority, Api(server, "admin", password)
@@ -127,11 +127,11 @@ def certifying(directory, name):
 
 @pytest.fixture(scope="module")
 def certified(tmp_path_factory):
-    with certifying(tmp_path_factory.mktemp("certified"), "alternative_name") as server:
+    with certificate_server(tmp_path_factory.mktemp("certified"), "alternative_name") as server:
         yield server
 
 
-def who(server, protocol):
+def identity(server, protocol):
     """Returns the tenant and user of the only connection of a protocol."""
     wait_until(lambda: server.admin.get(f"connections?protocol={protocol}")["items"], "the connection is listed")
     [found] = server.admin.get(f"connections?protocol={protocol}")["items"]
@@ -140,9 +140,9 @@ def who(server, protocol):
 
 def device(server):
     """Connects an MQTT client that authenticates only with its certificate."""
-    made = mqtt.Client(server.tls_address("mqtt"))
-    made.paho.tls_set_context(server.authority.context(*server.device))
-    return made.connect()
+    result = mqtt.Client(server.tls_address("mqtt"))
+    result.paho.tls_set_context(server.authority.context(*server.device))
+    return result.connect()
 
 
 def test_certificate_authenticates_over_mqtt(certified):
@@ -150,12 +150,12 @@ def test_certificate_authenticates_over_mqtt(certified):
     with pytest.raises(subprocess.CalledProcessError):
         mqtt.mosquitto_pub(address, "a", "hello", qos=1, more=["--cafile", str(certified.authority.ca)])
     with device(certified):
-        assert who(certified, "mqtt") == ("acme", "device-7")
+        assert identity(certified, "mqtt") == ("acme", "device-7")
 
 
 def test_certificate_common_name_can_be_user(tmp_path):
-    with certifying(tmp_path, "common_name") as server, device(server):
-        assert who(server, "mqtt") == ("acme", "a pump")
+    with certificate_server(tmp_path, "common_name") as server, device(server):
+        assert identity(server, "mqtt") == ("acme", "a pump")
 
 
 def test_certificate_authenticates_over_amqp(certified):
@@ -167,7 +167,7 @@ def test_certificate_authenticates_over_amqp(certified):
         client_properties={"connection_name": "pump"},
     )
     connection = pika.BlockingConnection(parameters)
-    assert who(certified, "amqp") == ("acme", "device-7")
+    assert identity(certified, "amqp") == ("acme", "device-7")
     assert certified.admin.get("connections?match=pump")["items"], "the connection is found by its name"
     connection.close()
     parameters.ssl_options = pika.SSLOptions(certified.authority.context(), "localhost")
@@ -176,17 +176,17 @@ def test_certificate_authenticates_over_amqp(certified):
 
 
 def test_certificate_authenticates_over_nats(certified):
-    async def come(*certificate):
-        address = "tls://%s:%d" % certified.tls_address("nats")
+    async def connect(*certificate):
+        address = "tls://{}:{}".format(*certified.tls_address("nats"))
         context = certified.authority.context(*certificate)
         return await nats.connect(address, tls=context, connect_timeout=TIMEOUT, allow_reconnect=False)
 
     async def run():
-        client = await come(*certified.device)
-        assert await asyncio.to_thread(who, certified, "nats") == ("acme", "device-7")
+        client = await connect(*certified.device)
+        assert await asyncio.to_thread(identity, certified, "nats") == ("acme", "device-7")
         await client.close()
         with pytest.raises(nats.errors.Error, match="(?i)authorization violation"):
-            await come()
+            await connect()
 
     asyncio.run(asyncio.wait_for(run(), 30))
 
@@ -194,30 +194,30 @@ def test_certificate_authenticates_over_nats(certified):
 class Service(BaseHTTPRequestHandler):
     """An HTTP backend that records its requests. `/hang` blocks until the test ends."""
 
-    def answer(self):
+    def serve(self):
         length = int(self.headers.get("content-length") or 0)
-        asked = json.loads(self.rfile.read(length)) if length else None
-        self.server.asked.append((self.path, self.headers.get("authorization"), asked))
+        request = json.loads(self.rfile.read(length)) if length else None
+        self.server.requests.append((self.path, self.headers.get("authorization"), request))
         if self.path == "/hang":
-            self.server.over.wait(60)
+            self.server.finished.wait(60)
             return
-        body = json.dumps(self.server.answers(asked)).encode()
+        body = json.dumps(self.server.respond(request)).encode()
         self.send_response(200)
         self.send_header("content-length", str(len(body)))
         self.end_headers()
         self.wfile.write(body)
 
-    do_GET = do_POST = answer
+    do_GET = do_POST = serve
 
     def log_message(self, *_):
         pass
 
 
 @contextlib.contextmanager
-def service(answers, certificate=None):
+def service(respond, certificate=None):
     server = ThreadingHTTPServer(("127.0.0.1", 0), Service)
     server.daemon_threads = True
-    server.answers, server.asked, server.over = answers, [], threading.Event()
+    server.respond, server.requests, server.finished = respond, [], threading.Event()
     server.url = f"{'https' if certificate else 'http'}://127.0.0.1:{server.server_port}"
     if certificate:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -227,37 +227,37 @@ def service(answers, certificate=None):
     try:
         yield server
     finally:
-        server.over.set()
+        server.finished.set()
         server.shutdown()
 
 
 def test_http_backend_decides_authentication(tmp_path):
-    def answers(asked):
-        if asked["user"] == "stranger":
+    def respond(request):
+        if request["user"] == "unknown":
             return {"result": "ignore"}
-        return {"result": "allow" if asked["password"] == "tr0ub4dor" else "deny"}
+        return {"result": "allow" if request["password"] == "tr0ub4dor" else "deny"}
 
-    with service(answers) as web:
-        more = f'[http_login]\nurl = "{web.url}/login"\ntoken = "sesame"\n'
+    with service(respond) as backend:
+        more = f'[http_auth]\nurl = "{backend.url}/login"\ntoken = "sesame"\n'
         with running(tmp_path, more) as server:
             client(server, "ada", "tr0ub4dor").disconnect()
-            refused(server, "ada", "wrong")
-            refused(server, "stranger", "tr0ub4dor")
-        path, authorization, asked = web.asked[0]
+            assert_rejected(server, "ada", "wrong")
+            assert_rejected(server, "unknown", "tr0ub4dor")
+        path, authorization, request = backend.requests[0]
         assert (path, authorization) == ("/login", "Bearer sesame")
-        assert asked["user"] == "ada" and asked["address"].startswith("127.0.0.1:")
+        assert request["user"] == "ada" and request["address"].startswith("127.0.0.1:")
 
 
 # All JWT logins wait for a single JWKS request.
-@pytest.mark.parametrize("key, asked", [("[http_login]\nurl", 10), ("[jwt]\nkeys", 1)], ids=["http_login", "jwt"])
-def test_hanging_http_backend_does_not_block_other_logins(tmp_path, key, asked):
+@pytest.mark.parametrize("key, request_count", [("[http_auth]\nurl", 10), ("[jwt]\njwks", 1)], ids=["http_auth", "jwt"])
+def test_hanging_http_backend_does_not_block_other_logins(tmp_path, key, request_count):
     file = tmp_path / "passwords"
     file.write_text(mosquitto_line("ada", "tr0ub4dor"))
-    with service(lambda _: {}) as web, ThreadPoolExecutor(40) as others:
-        more = f'[password_file]\npath = "{file}"\n{key} = "{web.url}/hang"\n'
+    with service(lambda _: {}) as backend, ThreadPoolExecutor(40) as others:
+        more = f'[password_file]\npath = "{file}"\n{key} = "{backend.url}/hang"\n'
         with running(tmp_path, more) as server:
-            waiting = [others.submit(refused, server, f"u{n}", token(), UNAVAILABLE) for n in range(40)]
-            wait_until(lambda: len(web.asked) >= asked, "the backend has received the requests")
+            waiting = [others.submit(assert_rejected, server, f"u{n}", token(), UNAVAILABLE) for n in range(40)]
+            wait_until(lambda: len(backend.requests) >= request_count, "the backend has received the requests")
             client(server, "ada", "tr0ub4dor").disconnect()
             assert not all(one.done() for one in waiting)
             for one in waiting:
@@ -275,8 +275,8 @@ def key_set():
     forms = {"RS256": jwt.algorithms.RSAAlgorithm, "ES256": jwt.algorithms.ECAlgorithm, "EdDSA": jwt.algorithms.OKPAlgorithm}
     keys = []
     for name, key in KEYS.items():
-        made = forms[name].to_jwk(key.public_key())
-        keys.append({**(json.loads(made) if isinstance(made, str) else made), "kid": name, "alg": name, "use": "sig"})
+        result = forms[name].to_jwk(key.public_key())
+        keys.append({**(json.loads(result) if isinstance(result, str) else result), "kid": name, "alg": name, "use": "sig"})
     return {"keys": keys}
 
 
@@ -287,23 +287,23 @@ def token(alg="ES256", key=None, kid=None, seconds=60, **claims):
 
 @pytest.fixture(scope="module")
 def issuer(tmp_path_factory):
-    with service(lambda _: key_set()) as web:
-        more = f'[jwt]\nkeys = "{web.url}/keys"\nissuer = "test"\n'
+    with service(lambda _: key_set()) as backend:
+        more = f'[jwt]\njwks = "{backend.url}/keys"\nissuer = "test"\n'
         directory = tmp_path_factory.mktemp("jwt")
         password = init_admin(directory)
         with running(directory, more) as server:
-            server.web, server.admin = web, Api(server, "admin", password)
+            server.backend, server.admin = backend, Api(server, "admin", password)
             yield server
 
 
 @pytest.mark.parametrize("alg", KEYS)
 def test_jwt_is_validated(issuer, alg):
-    client(issuer, "whoever", token(alg)).disconnect()
+    client(issuer, "ignored", token(alg)).disconnect()
     client(issuer, "ada", token(alg)).disconnect()
-    refused(issuer, "ada", token(alg, iss="other"))
-    refused(issuer, "ada", token(alg, seconds=-60))
-    refused(issuer, "ada", token(alg, kid="other"))
-    assert len(issuer.web.asked) <= 2, "the JWKS is cached"
+    assert_rejected(issuer, "ada", token(alg, iss="other"))
+    assert_rejected(issuer, "ada", token(alg, seconds=-60))
+    assert_rejected(issuer, "ada", token(alg, kid="other"))
+    assert len(issuer.backend.requests) <= 2, "the JWKS is cached"
 
 
 def test_jwt_user_cannot_create_longer_lived_credentials(issuer):
@@ -318,48 +318,48 @@ def test_jwt_user_cannot_create_longer_lived_credentials(issuer):
 def authority(tmp_path_factory):
     """A CA that the system does not trust. Its `localhost` attribute is a certificate for this machine."""
     authority = CertificateAuthority(tmp_path_factory.mktemp("authority"))
-    authority.own = authority.sign("own", "localhost", "DNS:localhost", "IP:127.0.0.1")
+    authority.localhost = authority.sign("own", "localhost", "DNS:localhost", "IP:127.0.0.1")
     return authority
 
 
 def test_jwks_url_uses_configured_ca(authority, tmp_path):
-    with service(lambda _: key_set(), authority.own) as web:
-        more = f'[jwt]\nkeys = "{web.url}/keys"\n'
-        with running(tmp_path / "known", f'{more}authority = "{authority.ca}"\n') as server:
+    with service(lambda _: key_set(), authority.localhost) as backend:
+        more = f'[jwt]\njwks = "{backend.url}/keys"\n'
+        with running(tmp_path / "known", f'{more}ca_file = "{authority.ca}"\n') as server:
             client(server, "ada", token()).disconnect()
         with running(tmp_path / "unknown", more) as server:
-            refused(server, "ada", token(), UNAVAILABLE)
+            assert_rejected(server, "ada", token(), UNAVAILABLE)
 
 
 def test_jwks_file_is_reloaded_on_unknown_key_id(tmp_path):
     file, keys = tmp_path / "keys", key_set()["keys"]
     file.write_text(json.dumps({"keys": keys[:1]}))
-    with running(tmp_path, f'[jwt]\nkeys = "{file}"\n') as server:
+    with running(tmp_path, f'[jwt]\njwks = "{file}"\n') as server:
         client(server, "ada", token(keys[0]["kid"])).disconnect()
         file.write_text(json.dumps({"keys": keys[1:]}))
         client(server, "ada", token(keys[1]["kid"])).disconnect()
-        refused(server, "ada", token(keys[0]["kid"]))
+        assert_rejected(server, "ada", token(keys[0]["kid"]))
 
 
 def test_connection_closes_when_jwt_expires(issuer):
-    came = client(issuer, "ada", token(seconds=3))
-    begun = time.monotonic()
-    came.ended.get(timeout=TIMEOUT)
-    assert 1 < time.monotonic() - begun < 6
+    connected = client(issuer, "ada", token(seconds=3))
+    start = time.monotonic()
+    connected.ended.get(timeout=TIMEOUT)
+    assert 1 < time.monotonic() - start < 6
 
 
 class TokenClient:
     """A librdkafka producer that calls `new_token` whenever it needs an OAUTHBEARER token."""
 
-    def __init__(self, server, make, seconds=60):
-        self.told, self.outcomes = [], []
+    def __init__(self, server, new_token, seconds=60):
+        self.errors, self.outcomes = [], []
         self.producer = Producer(
             {
-                "bootstrap.servers": "%s:%d" % server.address("kafka"),
+                "bootstrap.servers": "{}:{}".format(*server.address("kafka")),
                 "security.protocol": "SASL_PLAINTEXT",
                 "sasl.mechanism": "OAUTHBEARER",
-                "oauth_cb": lambda _: (make(), time.time() + seconds),
-                "error_cb": lambda error: self.told.append(error.str()),
+                "oauth_cb": lambda _: (new_token(), time.time() + seconds),
+                "error_cb": lambda error: self.errors.append(error.str()),
                 "message.timeout.ms": int(TIMEOUT * 1000),
             }
         )
@@ -379,14 +379,14 @@ class TokenClient:
 def test_kafka_oauthbearer_authentication(issuer):
     with TokenClient(issuer, token) as good:
         good.produce()
-        assert good.producer.flush(TIMEOUT) == 0 and good.outcomes == [None], good.told
+        assert good.producer.flush(TIMEOUT) == 0 and good.outcomes == [None], good.errors
     with TokenClient(issuer, lambda: token(seconds=-60)) as ended:
         ended.produce()
-        wait_until(lambda: ended.producer.poll(0.01) or ended.told, "the client reports an error")
-        assert "the token has expired" in ended.told[0], ended.told
+        wait_until(lambda: ended.producer.poll(0.01) or ended.errors, "the client reports an error")
+        assert "the token has expired" in ended.errors[0], ended.errors
 
 
-def counted(server, metric):
+def counter_total(server, metric):
     """Returns the sum of all series of a counter for the Kafka protocol."""
     lines = server.http("/metrics", server.admin.headers)[1].splitlines()
     return sum(float(line.split()[-1]) for line in lines if line.startswith(metric) and 'protocol="kafka"' in line)
@@ -397,16 +397,16 @@ def test_kafka_reauthentication_keeps_connection(issuer):
     with TokenClient(issuer, lambda: token(seconds=lifetime), lifetime) as client:
         client.produce()
         wait_until(lambda: client.producer.poll(0.01) or client.outcomes, "the first record is acknowledged")
-        connections = counted(issuer, "robust_connections_accepted_total")
-        logins = counted(issuer, "robust_logins_total")
+        connections = counter_total(issuer, "robust_connections_accepted_total")
+        logins = counter_total(issuer, "robust_logins_total")
         end = time.monotonic() + 2.5 * lifetime
         while time.monotonic() < end:
             client.produce()
             time.sleep(0.1)
-        assert client.producer.flush(TIMEOUT) == 0 and not any(client.outcomes), client.told
-        assert client.told == []
-        assert counted(issuer, "robust_connections_accepted_total") == connections
-        assert counted(issuer, "robust_logins_total") >= logins + 2
+        assert client.producer.flush(TIMEOUT) == 0 and not any(client.outcomes), client.errors
+        assert client.errors == []
+        assert counter_total(issuer, "robust_connections_accepted_total") == connections
+        assert counter_total(issuer, "robust_logins_total") >= logins + 2
 
 
 def test_java_client_oauthbearer_authentication(issuer, tmp_path, monkeypatch):
@@ -420,7 +420,7 @@ def test_java_client_oauthbearer_authentication(issuer, tmp_path, monkeypatch):
         f"sasl.login.callback.handler.class={package}.OAuthBearerLoginCallbackHandler\n"
         f"sasl.oauthbearer.token.endpoint.url={file.as_uri()}\n"
     )
-    address = "%s:%d" % issuer.address("kafka")
+    address = "{}:{}".format(*issuer.address("kafka"))
     words = ["--bootstrap-server", address, "--command-config", config]
     finish(java("org.apache.kafka.tools.TopicCommand", *words, "--create", "--topic", "by-java"))
 
@@ -454,7 +454,7 @@ member: uid=ada,dc=example,dc=org
 
 
 @pytest.fixture(scope="module")
-def directory(tmp_path_factory, authority):
+def ldap_server(tmp_path_factory, authority):
     """Runs slapd on free ports. Yields an object with `url` and `tls_url`."""
     directory = tmp_path_factory.mktemp("slapd")
     (directory / "db").mkdir()
@@ -462,21 +462,20 @@ def directory(tmp_path_factory, authority):
     (directory / "slapd.conf").write_text(
         f"{schemas}modulepath /usr/lib/ldap\nmoduleload back_mdb\npidfile {directory}/pid\ndatabase mdb\n"
         f'suffix "dc=example,dc=org"\nrootdn "cn=root,dc=example,dc=org"\nrootpw sesame\ndirectory {directory}/db\n'
-        f"TLSCertificateFile {authority.own[0]}\nTLSCertificateKeyFile {authority.own[1]}\n"
+        f"TLSCertificateFile {authority.localhost[0]}\nTLSCertificateKeyFile {authority.localhost[1]}\n"
     )
     (directory / "people.ldif").write_text(LDIF)
     subprocess.run(["/usr/sbin/slapadd", "-f", directory / "slapd.conf", "-l", directory / "people.ldif"], check=True, capture_output=True)
-    with socket.create_server(("127.0.0.1", 0)) as free, socket.create_server(("127.0.0.1", 0)) as other:
-        port, tls_port = (one.getsockname()[1] for one in (free, other))
+    port, tls_port = reserve_port(), reserve_port()
     found = SimpleNamespace(url=f"ldap://127.0.0.1:{port}", tls_url=f"ldaps://127.0.0.1:{tls_port}")
     with (directory / "log").open("wb") as log:
         process = subprocess.Popen(["/usr/sbin/slapd", "-f", directory / "slapd.conf", "-h", f"{found.url} {found.tls_url}", "-d", "0"], stdin=subprocess.DEVNULL, stdout=log, stderr=log)
 
-    def answers():
+    def is_listening():
         with contextlib.suppress(OSError), socket.create_connection(("127.0.0.1", port), 1):
             return True
 
-    wait_until(answers, "slapd listens")
+    wait_until(is_listening, "slapd listens")
     yield found
     process.terminate()
     process.wait(10)
@@ -486,10 +485,10 @@ TEMPLATE = 'user_dn = "uid={user},dc=example,dc=org"\n'
 SEARCH = 'search_base = "dc=example,dc=org"\nbind_dn = "cn=root,dc=example,dc=org"\nbind_password = "sesame"\n'
 
 
-@pytest.mark.parametrize("how", [TEMPLATE, SEARCH], ids=["template", "search"])
-def test_ldap_authenticates_users_and_maps_groups(directory, tmp_path, how):
+@pytest.mark.parametrize("lookup", [TEMPLATE, SEARCH], ids=["template", "search"])
+def test_ldap_authenticates_users_and_maps_groups(ldap_server, tmp_path, lookup):
     groups = 'group_base = "dc=example,dc=org"\nroles = ["operators -> anonymous"]\n'
-    more = f'[ldap]\nurl = "{directory.url}"\n{how}{groups}'
+    more = f'[ldap]\nurl = "{ldap_server.url}"\n{lookup}{groups}'
     server = Server(tmp_path, more='[security]\nanonymous = "never"\n' + more)
     try:
         with client(server, "ada", "tr0ub4dor") as ada:
@@ -497,36 +496,36 @@ def test_ldap_authenticates_users_and_maps_groups(directory, tmp_path, how):
         with client(server, "bob", "tr0ub4dor") as bob:
             assert bob.subscribe("a").is_failure, "bob is in no group"
         for user, password in [("ada", "wrong"), ("ada", ""), ("*", "tr0ub4dor"), ("ada)(uid=*", "tr0ub4dor"), ("eve", "tr0ub4dor")]:
-            refused(server, user, password)
+            assert_rejected(server, user, password)
         assert "sesame" not in server.log() and "tr0ub4dor" not in server.log()
     finally:
         server.close()
 
 
 @pytest.mark.parametrize("start_tls", [False, True], ids=["ldaps", "start_tls"])
-def test_ldap_over_tls_uses_configured_ca(directory, authority, tmp_path, start_tls):
-    url, more = (directory.url, "start_tls = true\n") if start_tls else (directory.tls_url, "")
+def test_ldap_over_tls_uses_configured_ca(ldap_server, authority, tmp_path, start_tls):
+    url, more = (ldap_server.url, "start_tls = true\n") if start_tls else (ldap_server.tls_url, "")
     more = f'[ldap]\nurl = "{url}"\n{TEMPLATE}{more}'
-    with running(tmp_path / "known", f'{more}authority = "{authority.ca}"\n') as server:
+    with running(tmp_path / "known", f'{more}ca_file = "{authority.ca}"\n') as server:
         client(server, "ada", "tr0ub4dor").disconnect()
-        refused(server, "ada", "wrong")
+        assert_rejected(server, "ada", "wrong")
     with running(tmp_path / "unknown", more) as server:
-        refused(server, "ada", "tr0ub4dor", UNAVAILABLE)
+        assert_rejected(server, "ada", "tr0ub4dor", UNAVAILABLE)
 
 
 def test_hanging_ldap_server_does_not_block_other_logins(tmp_path):
     file = tmp_path / "passwords"
     file.write_text(mosquitto_line("ada", "tr0ub4dor"))
-    with socket.create_server(("127.0.0.1", 0)) as mute, ThreadPoolExecutor(40) as others:
-        mute.settimeout(TIMEOUT)
-        url = "ldap://127.0.0.1:%d" % mute.getsockname()[1]
+    with socket.create_server(("127.0.0.1", 0)) as silent, ThreadPoolExecutor(40) as others:
+        silent.settimeout(TIMEOUT)
+        url = f"ldap://127.0.0.1:{silent.getsockname()[1]}"
         more = f'[password_file]\npath = "{file}"\n[ldap]\nurl = "{url}"\n{TEMPLATE}'
         with running(tmp_path, more) as server:
-            waiting = [others.submit(refused, server, f"u{n}", "x", UNAVAILABLE) for n in range(40)]
-            asked = [mute.accept() for _ in range(10)]
+            waiting = [others.submit(assert_rejected, server, f"u{n}", "x", UNAVAILABLE) for n in range(40)]
+            connections = [silent.accept() for _ in range(10)]
             client(server, "ada", "tr0ub4dor").disconnect()
             assert not any(one.done() for one in waiting)
-            for connection in (mute, *(accepted for accepted, _ in asked)):
+            for connection in (silent, *(accepted for accepted, _ in connections)):
                 connection.close()
             for one in waiting:
                 one.result(TIMEOUT)

@@ -16,7 +16,7 @@ from harness.nats import RawClient as RawNatsClient
 from harness.waiting import TIMEOUT, wait_until
 
 TLS_HELLO = bytes.fromhex("16030100c8010000c40303") + bytes(198)
-HELLOS = {
+HANDSHAKES = {
     "mqtt": mqtt.connect_packet(5, "stranger"),
     "kafka": struct.pack(">ihhih", 17, 18, 0, 1, 7) + b"unknown",
     "nats": b'CONNECT {"verbose":false}\r\nPING\r\n',
@@ -33,38 +33,38 @@ HUGE = {
 }
 
 
-def say(address, data, half_close=False):
+def send_raw(address, data, half_close=False):
     """Sends bytes and reads until the peer closes. Returns the response and whether the peer closed."""
     with socket.create_connection(address, TIMEOUT) as peer:
         try:
             peer.sendall(data)
             if half_close:
                 peer.shutdown(socket.SHUT_WR)
-            heard = b""
+            response = b""
             while more := peer.recv(65_536):
-                heard += more
+                response += more
         except TimeoutError:
-            return heard, False
+            return response, False
         except OSError:
-            return heard if "heard" in locals() else b"", True
-    return heard, True
+            return response if "heard" in locals() else b"", True
+    return response, True
 
 
-def check_answer(protocol, heard):
+def check_response(protocol, response):
     """Asserts that the response is valid for a peer that does not speak the protocol."""
     if protocol == "nats":
-        assert heard.startswith(b"INFO "), heard
-        rest = heard.split(b"\r\n", 1)[1]
+        assert response.startswith(b"INFO "), response
+        rest = response.split(b"\r\n", 1)[1]
         assert rest == b"" or rest.startswith((b"-ERR '", b"+OK", b"INFO ")), rest
     elif protocol == "amqp":
-        assert heard == b"" or heard == amqp.HEADER or heard.startswith(b"\x01\x00\x00"), heard
+        assert response == b"" or response == amqp.HEADER or response.startswith(b"\x01\x00\x00"), response
     elif protocol == "mqtt":
-        assert heard == b"" or heard[0] in (0x20, 0xE0), heard
+        assert response == b"" or response[0] in (0x20, 0xE0), response
     else:
-        assert heard == b"", heard
+        assert response == b"", response
 
 
-class Undisturbed:
+class BackgroundClients:
     """Runs MQTT, NATS and Kafka clients during the block. Asserts that they neither fail nor stall, and that the
     server's memory stays bounded.
     """
@@ -92,20 +92,20 @@ class Undisturbed:
         except BaseException as error:
             self.failure = error
 
-    def _works_on(self):
+    def _wait_for_round(self):
         """Waits for a complete round that starts after this call, or for a failure."""
         goal = self.rounds + 2
         wait_until(lambda: self.failure is not None or self.rounds >= goal, "the background clients make progress")
 
     def __enter__(self):
         self.thread.start()
-        self._works_on()
+        self._wait_for_round()
         self.rss = self.server.rss_bytes()
         return self
 
     def __exit__(self, kind, *_):
         if kind is None:
-            self._works_on()
+            self._wait_for_round()
         self.stopping.set()
         self.thread.join(30)
         if kind is None:
@@ -118,39 +118,39 @@ class Undisturbed:
 
 
 @pytest.mark.parametrize("protocol", PROTOCOLS)
-@pytest.mark.parametrize("hello", HELLOS)
-def test_handshake_of_other_protocol_is_rejected(ours, protocol, hello):
-    if protocol == hello:
+@pytest.mark.parametrize("hello", HANDSHAKES)
+def test_handshake_of_other_protocol_is_rejected(robustmq, protocol, handshake):
+    if protocol == handshake:
         pytest.skip("the handshake is valid for this protocol")
     # The server may be waiting for the rest of a packet, so the peer closes its side.
-    heard, closed = say(ours.address(protocol), HELLOS[hello], half_close=True)
+    response, closed = send_raw(robustmq.address(protocol), HANDSHAKES[handshake], half_close=True)
     assert closed
-    check_answer(protocol, heard)
+    check_response(protocol, response)
 
 
 @pytest.mark.parametrize("protocol", PROTOCOLS)
-def test_garbage_is_rejected_without_affecting_other_clients(ours, protocol, token):
+def test_garbage_is_rejected_without_affecting_other_clients(robustmq, protocol, token):
     noise = random.Random(7)
-    with Undisturbed(ours, token):
+    with BackgroundClients(robustmq, token):
         for _ in range(200):
-            heard, closed = say(ours.address(protocol), noise.randbytes(noise.randrange(1, 4_000)), half_close=True)
+            response, closed = send_raw(robustmq.address(protocol), noise.randbytes(noise.randrange(1, 4_000)), half_close=True)
             assert closed
-            check_answer(protocol, heard)
+            check_response(protocol, response)
 
 
 @pytest.mark.parametrize("protocol", PROTOCOLS)
-def test_huge_length_is_rejected_before_allocation(ours, protocol, token):
-    with Undisturbed(ours, token):
+def test_huge_length_is_rejected_before_allocation(robustmq, protocol, token):
+    with BackgroundClients(robustmq, token):
         for _ in range(100):
-            heard, closed = say(ours.address(protocol), HUGE[protocol])
+            response, closed = send_raw(robustmq.address(protocol), HUGE[protocol])
             assert closed, "the server closes as soon as it has read the length"
             if protocol == "nats":
-                assert b"-ERR 'Maximum Payload Violation'" in heard
+                assert b"-ERR 'Maximum Payload Violation'" in response
             else:
-                check_answer(protocol, heard)
+                check_response(protocol, response)
 
 
-def test_huge_kafka_array_counts_are_rejected(ours, token):
+def test_huge_kafka_array_counts_are_rejected(robustmq, token):
     # Metadata v1, Produce v3, Fetch v4 and CreateTopics v2 with arrays of two billion elements.
     bodies = {
         (3, 1): struct.pack(">i", 0x7FFFFFFF),
@@ -159,15 +159,15 @@ def test_huge_kafka_array_counts_are_rejected(ours, token):
         (19, 2): struct.pack(">i", 0x7FFFFFFF),
         (3, 12): b"\0" + b"\xff\xff\xff\xff\x0f",
     }
-    with Undisturbed(ours, token):
+    with BackgroundClients(robustmq, token):
         for (key, version), body in bodies.items():
             for _ in range(20):
                 data = struct.pack(">hhih", key, version, 1, 1) + b"x" + body
-                heard, closed = say(ours.address("kafka"), struct.pack(">i", len(data)) + data)
-                assert closed and heard == b"", (key, version, heard)
+                response, closed = send_raw(robustmq.address("kafka"), struct.pack(">i", len(data)) + data)
+                assert closed and response == b"", (key, version, response)
 
 
-def test_mqtt_property_flood_is_bounded(ours, token):
+def test_mqtt_property_flood_is_bounded(robustmq, token):
     """Repeatedly sends an MQTT 5 PUBLISH that is filled with user properties up to the packet limit."""
     pair = b"\x26\0\x01a\0\x01b"
     count = 1_000_000 // len(pair)
@@ -180,16 +180,16 @@ def test_mqtt_property_flood_is_bounded(ours, token):
         if not remaining:
             break
     topic = mqtt.text(f"flood/{token}")
-    with Undisturbed(ours, token):
+    with BackgroundClients(robustmq, token):
         for _ in range(20):
-            with mqtt.RawClient(ours.address("mqtt")) as bare:
-                bare.connect(5).send(mqtt.packet(0x30, topic + size + block)).send(b"\xc0\0")
-                answer = bare.packet()
-                assert answer is None or answer[0] in (0xE0, 0xD0), answer
+            with mqtt.RawClient(robustmq.address("mqtt")) as raw:
+                raw.connect(5).send(mqtt.packet(0x30, topic + size + block)).send(b"\xc0\0")
+                reply = raw.packet()
+                assert reply is None or reply[0] in (0xE0, 0xD0), reply
 
 
-def test_oversized_nats_lines_and_headers_are_rejected(ours, token):
-    with Undisturbed(ours, token):
+def test_oversized_nats_lines_and_headers_are_rejected(robustmq, token):
+    with BackgroundClients(robustmq, token):
         for data in (
             b"SUB " + b"a" * 1_000_000,
             b"CONNECT {" + b'"a":[' * 200_000,
@@ -197,44 +197,44 @@ def test_oversized_nats_lines_and_headers_are_rejected(ours, token):
             b"CONNECT {}\r\nHPUB a 12 5\r\n",
             b"\r\n" * 500_000 + b"BOGUS\r\n",
         ):
-            heard, closed = say(ours.address("nats"), data)
+            response, closed = send_raw(robustmq.address("nats"), data)
             assert closed
-            check_answer("nats", heard)
+            check_response("nats", response)
 
 
-def test_malformed_amqp_frames_get_amqp_errors(ours, token):
-    address = ours.address("amqp")
-    with Undisturbed(ours, token):
+def test_malformed_amqp_frames_get_amqp_errors(robustmq, token):
+    address = robustmq.address("amqp")
+    with BackgroundClients(robustmq, token):
         for _ in range(20):
-            with amqp.RawClient(address) as bare:
-                bare.handshake().open_channel()
+            with amqp.RawClient(address) as raw:
+                raw.handshake().open_channel()
                 # A queue.declare whose argument table claims to be 4 GB long.
                 table = struct.pack(">I", 0xFFFFFFF0)
-                bare.send(amqp.method(1, 50, 10, b"\0\0" + amqp.short("q") + b"\0" + table))
-                code, text = bare.closed_with()
+                raw.send(amqp.method(1, 50, 10, b"\0\0" + amqp.short("q") + b"\0" + table))
+                code, text = raw.closed_with()
                 assert code in (501, 502, 505, 541), (code, text)
-            with amqp.RawClient(address) as bare:
-                bare.handshake().open_channel()
+            with amqp.RawClient(address) as raw:
+                raw.handshake().open_channel()
                 # A content header that announces a body above the maximum message size.
-                bare.send(amqp.method(1, 60, 40, b"\0\0" + amqp.short("") + amqp.short("q") + b"\0"))
-                bare.send(amqp.frame(2, 1, struct.pack(">HHQH", 60, 0, 1 << 60, 0)))
-                got = bare.method()
+                raw.send(amqp.method(1, 60, 40, b"\0\0" + amqp.short("") + amqp.short("q") + b"\0"))
+                raw.send(amqp.frame(2, 1, struct.pack(">HHQH", 60, 0, 1 << 60, 0)))
+                got = raw.method()
                 assert got is not None and got[:2] in ((20, 40), (10, 50)), got
                 assert struct.unpack(">H", got[2][:2])[0] in (406, 501, 311), got
 
 
-def test_slow_handshakes_do_not_affect_other_clients(ours, token):
+def test_slow_handshakes_do_not_affect_other_clients(robustmq, token):
     slow = []
     for protocol in PROTOCOLS:
         for _ in range(50):
-            peer = socket.create_connection(ours.address(protocol), TIMEOUT)
-            slow.append((peer, HELLOS[protocol]))
-    with Undisturbed(ours, token):
+            peer = socket.create_connection(robustmq.address(protocol), TIMEOUT)
+            slow.append((peer, HANDSHAKES[protocol]))
+    with BackgroundClients(robustmq, token):
         for second in range(5):
             begin = time.monotonic()
-            for peer, hello in slow:
+            for peer, handshake in slow:
                 try:
-                    peer.sendall(hello[second : second + 1])
+                    peer.sendall(handshake[second : second + 1])
                 except OSError:
                     pass  # The server has already closed the connection, which is acceptable.
             # Send one byte per second.
@@ -243,8 +243,8 @@ def test_slow_handshakes_do_not_affect_other_clients(ours, token):
         peer.close()
 
 
-def test_trickled_large_packet_is_disconnected(ours, token):
-    with socket.create_connection(ours.address("mqtt"), TIMEOUT) as peer:
+def test_trickled_large_packet_is_disconnected(robustmq, token):
+    with socket.create_connection(robustmq.address("mqtt"), TIMEOUT) as peer:
         peer.sendall(mqtt.connect_packet(4, token, keepalive=1))
         assert peer.recv(4) == b"\x20\x02\0\0"
         peer.sendall(mqtt.packet(0x30, mqtt.text(token) + bytes(100_000))[:5_000])
@@ -254,27 +254,27 @@ def test_trickled_large_packet_is_disconnected(ours, token):
                 time.sleep(0.1)
 
 
-def test_thousand_silent_connections_do_not_affect_other_clients(ours, token):
+def test_thousand_silent_connections_do_not_affect_other_clients(robustmq, token):
     idle = []
-    with Undisturbed(ours, token):
+    with BackgroundClients(robustmq, token):
         for protocol in PROTOCOLS:
             for _ in range(250):
-                idle.append(socket.create_connection(ours.address(protocol), TIMEOUT))
+                idle.append(socket.create_connection(robustmq.address(protocol), TIMEOUT))
     for peer in idle:
         peer.close()
-    with Undisturbed(ours, token):
+    with BackgroundClients(robustmq, token):
         pass  # The other clients still work after the mass disconnect.
 
 
-def test_stalled_subscriber_uses_bounded_memory(ours, token):
+def test_stalled_subscriber_uses_bounded_memory(robustmq, token):
     """The server must not buffer without limit for a subscriber whose socket is full."""
-    with RawNatsClient(ours.address("nats")) as stuck, RawNatsClient(ours.address("nats")) as publisher:
-        stuck.socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4_096)
-        stuck.send(f"SUB stuck.{token} 1\r\n").ping()
-        before = ours.rss_bytes()
+    with RawNatsClient(robustmq.address("nats")) as stalled, RawNatsClient(robustmq.address("nats")) as publisher:
+        stalled.socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4_096)
+        stalled.send(f"SUB stuck.{token} 1\r\n").ping()
+        before = robustmq.rss_bytes()
         block = b"x" * 500_000
         for _ in range(600):
             publisher.send(b"PUB stuck.%s %d\r\n" % (token.encode(), len(block)) + block + b"\r\n")
         publisher.ping()
-        grown = ours.rss_bytes() - before
+        grown = robustmq.rss_bytes() - before
         assert grown < 128 << 20, f"{grown >> 20} MiB for one slow reader of 300 MB"

@@ -107,7 +107,7 @@ def test_confluent_kafka_round_trip_in_each_codec(address, token, codec):
 
 # If kafka-python 3.0.12 subscribes while a metadata request is in flight, it misses the topic until the next refresh,
 # which is five minutes later by default.
-LOOKS_AGAIN = {"metadata_max_age_ms": 1_000}
+FAST_METADATA_REFRESH = {"metadata_max_age_ms": 1_000}
 
 
 @pytest.mark.parametrize("codec", CODECS)
@@ -120,7 +120,7 @@ def test_kafka_python_round_trip_in_each_codec(address, token, codec):
     assert [future.get(TIMEOUT).offset for future in futures] == list(range(100))
     client.close()
     consumer = kafka.KafkaConsumer(
-        token, bootstrap_servers=bootstrap(address), auto_offset_reset="earliest", consumer_timeout_ms=10_000, **LOOKS_AGAIN
+        token, bootstrap_servers=bootstrap(address), auto_offset_reset="earliest", consumer_timeout_ms=10_000, **FAST_METADATA_REFRESH
     )
     got = []
     for record in consumer:
@@ -196,12 +196,12 @@ def test_group_splits_partitions_and_rebalances_when_member_leaves(address, toke
 
     members = [member(0), member(1)]
 
-    def settled():
+    def is_balanced():
         for consumer in members:
             consumer.poll(0.05)
         return len(owned[0]) == len(owned[1]) == 2 and owned[0] | owned[1] == {0, 1, 2, 3}
 
-    wait_until(settled, "each member owns two partitions", 30)
+    wait_until(is_balanced, "each member owns two partitions", 30)
     send(address, token, [{"value": b"%d" % n, "partition": n % 4} for n in range(40)])
     got = []
 
@@ -258,7 +258,7 @@ def test_kafka_python_consumers_share_a_group(address, token):
             enable_auto_commit=False,
             consumer_timeout_ms=15_000,
             max_poll_records=count,
-            **LOOKS_AGAIN,
+            **FAST_METADATA_REFRESH,
         )
         got = []
         for record in consumer:
@@ -277,37 +277,38 @@ def test_idempotent_producer_writes_each_record_once(address, token):
     values = [b"%d" % n for n in range(2_000)]
     delivered = send(address, token, values, **{"enable.idempotence": True, "linger.ms": 1})
     assert [m.offset() for m in delivered] == list(range(2_000))
-    with RawClient(address) as wire:
-        identity = wire.call(
+    with RawClient(address) as raw:
+        identity = raw.call(
             "InitProducerId", 1, transactional_id=None, transaction_timeout_ms=60_000
         )
         assert identity.error_code == 0
         data = [batch([(None, b"%d" % n, [])], "none", identity.producer_id, 0, n) for n in range(4)]
         topic = f"{token}-raw"
-        create_topic(wire, topic)
-        assert produce(wire, topic, data[0]).base_offset == 0
-        assert produce(wire, topic, data[1]).base_offset == 1
-        again = produce(wire, topic, data[1])
+        create_topic(raw, topic)
+        assert produce(raw, topic, data[0]).base_offset == 0
+        assert produce(raw, topic, data[1]).base_offset == 1
+        again = produce(raw, topic, data[1])
         assert (again.error_code, again.base_offset) in ((0, 1), (46, -1)), "a duplicate gets the original offset"
-        gap = produce(wire, topic, data[3])
+        gap = produce(raw, topic, data[3])
         assert gap.error_code == 45, "OUT_OF_ORDER_SEQUENCE_NUMBER"
-        assert produce(wire, topic, data[2]).base_offset == 2
+        assert produce(raw, topic, data[2]).base_offset == 2
 
 
 def test_gzip_batch_is_fetched_unchanged_except_offset_and_epoch(address, token):
     data = batch([(b"k%d" % n, b"value " * 50, [("h", b"x")]) for n in range(100)], "gzip")
-    with RawClient(address) as wire:
-        create_topic(wire, token)
-        assert produce(wire, token, batch([(None, b"before", [])])).base_offset == 0
-        assert produce(wire, token, data).base_offset == 1
-        got = bytes(fetch(wire, token, 1).records)
+    with RawClient(address) as raw:
+        create_topic(raw, token)
+        assert produce(raw, token, batch([(None, b"before", [])])).base_offset == 0
+        assert produce(raw, token, data).base_offset == 1
+        got = bytes(fetch(raw, token, 1).records)
         assert struct.unpack(">q", got[:8])[0] == 1
         assert got[8:12] == data[8:12]
         assert got[16:] == data[16:], "only the base offset and leader epoch may differ"
-        inside = bytes(fetch(wire, token, 50).records)
+        inside = bytes(fetch(raw, token, 50).records)
         assert inside == got, "a fetch from inside a batch returns the whole batch"
 
 
+@pytest.mark.performance
 def test_fetch_on_two_partitions_wakes_within_100_ms(address, token):
     with RawClient(address) as waiter, RawClient(address) as writer:
         create_topic(writer, token, 2)
@@ -317,24 +318,24 @@ def test_fetch_on_two_partitions_wakes_within_100_ms(address, token):
                 (number, produce(writer, token, batch([(None, b"mark", [])]), partition=number).base_offset + 1)
                 for number in (0, 1)
             ]
-            answered = []
+            responses = []
             fields = fetch_fields([fetch_topic(token, offsets)], wait_ms=8_000)
             request = waiter.send("Fetch", 11, **fields)
 
-            def receive():
-                answered.append((waiter.receive(request), time.monotonic()))
+            def receive(responses=responses, request=request):
+                responses.append((waiter.receive(request), time.monotonic()))
 
             thread = threading.Thread(target=receive)
             thread.start()
             # Give the server time to register the delayed fetch.
-            assert not answered
+            assert not responses
             thread.join(0.3)
-            assert not answered, "the fetch waits while there is no new data"
+            assert not responses, "the fetch waits while there is no new data"
             begin = time.monotonic()
             assert produce(writer, token, batch([(None, b"wake", [])]), partition=partition).error_code == 0
             thread.join(TIMEOUT)
-            answer, at = answered[0]
-            parts = {p.partition_index: p.records for p in answer.responses[0].partitions}
+            response, at = responses[0]
+            parts = {p.partition_index: p.records for p in response.responses[0].partitions}
             assert parts[partition] and not parts.get(1 - partition)
             delays[partition].append(at - begin)
         # One slow wake-up per partition is tolerated, because the machine may pause briefly.
@@ -342,13 +343,13 @@ def test_fetch_on_two_partitions_wakes_within_100_ms(address, token):
 
 
 def test_empty_fetch_returns_after_max_wait(address, token):
-    with RawClient(address) as wire:
-        create_topic(wire, token)
+    with RawClient(address) as raw:
+        create_topic(raw, token)
         begin = time.monotonic()
-        answer = fetch(wire, token, 0, wait_ms=300)
-        assert answer.error_code == 0 and not answer.records
+        response = fetch(raw, token, 0, wait_ms=300)
+        assert response.error_code == 0 and not response.records
         assert 0.25 < time.monotonic() - begin < 2
-        assert fetch(wire, token, 7, wait_ms=0).error_code == 1, "OFFSET_OUT_OF_RANGE"
+        assert fetch(raw, token, 7, wait_ms=0).error_code == 1, "OFFSET_OUT_OF_RANGE"
 
 
 def test_unknown_topic_is_reported(address, token):
@@ -363,15 +364,15 @@ def test_unknown_topic_is_reported(address, token):
     )
 
 
-def test_transactional_id_is_rejected(ours, token):
-    address = ours.address("kafka")
+def test_transactional_id_is_rejected(robustmq, token):
+    address = robustmq.address("kafka")
     client = producer(address, **{"transactional.id": token})
     with pytest.raises(confluent_kafka.KafkaException) as caught:
         client.init_transactions(TIMEOUT)
     assert caught.value.args[0].fatal() or not caught.value.args[0].retriable()
-    with RawClient(address) as wire:
-        answer = wire.call("InitProducerId", 1, transactional_id=token, transaction_timeout_ms=1_000)
-        assert answer.error_code in (53, 42, 35, 48), answer.error_code
+    with RawClient(address) as raw:
+        response = raw.call("InitProducerId", 1, transactional_id=token, transaction_timeout_ms=1_000)
+        assert response.error_code in (53, 42, 35, 48), response.error_code
 
 
 def test_topics_are_created_described_and_deleted(address, token):
@@ -413,19 +414,19 @@ def test_topic_deletion_removes_committed_offsets(address, token):
 
 
 def test_topic_id_is_stable_and_changes_after_deletion(address, token):
-    def topic_id(wire):
+    def topic_id(raw):
         topic = BY_KEY[3].MetadataRequestTopic(topic_id=uuid.UUID(int=0), name=token)
-        answer = wire.call("Metadata", 12, topics=[topic], allow_auto_topic_creation=False)
-        return answer.topics[0].topic_id if answer.topics[0].error_code == 0 else None
+        response = raw.call("Metadata", 12, topics=[topic], allow_auto_topic_creation=False)
+        return response.topics[0].topic_id if response.topics[0].error_code == 0 else None
 
-    with RawClient(address) as wire:
-        create_topic(wire, token)
-        first = wait_until(lambda: topic_id(wire), "the topic is known")
-        assert topic_id(wire) == first
-        assert wire.call("DeleteTopics", 3, topic_names=[token], timeout_ms=5_000).responses[0].error_code == 0
-        wait_until(lambda: topic_id(wire) is None, "the topic is deleted")
-        create_topic(wire, token)
-        assert wait_until(lambda: topic_id(wire), "the topic is known again") != first
+    with RawClient(address) as raw:
+        create_topic(raw, token)
+        first = wait_until(lambda: topic_id(raw), "the topic is known")
+        assert topic_id(raw) == first
+        assert raw.call("DeleteTopics", 3, topic_names=[token], timeout_ms=5_000).responses[0].error_code == 0
+        wait_until(lambda: topic_id(raw) is None, "the topic is deleted")
+        create_topic(raw, token)
+        assert wait_until(lambda: topic_id(raw), "the topic is known again") != first
 
 
 def test_kcat_produces_consumes_and_lists(address, token):
@@ -506,26 +507,26 @@ def test_java_idempotent_producer_and_offset_reset(address, token):
     assert finish(java(*consume[:-1], 5)).split() == ["15", "16", "17", "18", "19"]
 
 
-def filled(struct_field, version, token, depth=0):
+def sample_fields(struct_field, version, token, depth=0):
     """Returns sample values for the fields of a message: one element per array, and `token` for each string."""
     values = {}
     for field in struct_field.fields.values():
         if field.for_version_q(version) and field._tag is None:
-            values[field.name] = filled_field(field, version, token, depth)
+            values[field.name] = sample_field(field, version, token, depth)
     return values
 
 
-def filled_field(field, version, token, depth):
+def sample_field(field, version, token, depth):
     if field.is_struct_array():
-        return [field.data_class(**filled(field, version, token, depth + 1))]
+        return [field.data_class(**sample_fields(field, version, token, depth + 1))]
     if field.is_struct():
-        return field.data_class(**filled(field, version, token, depth + 1))
+        return field.data_class(**sample_fields(field, version, token, depth + 1))
     if field.is_array():
-        return [plain(field._type_str.removeprefix("[]"), field, token)]
-    return plain(field._type_str, field, token)
+        return [sample_value(field._type_str.removeprefix("[]"), field, token)]
+    return sample_value(field._type_str, field, token)
 
 
-def plain(kind, field, token):
+def sample_value(kind, field, token):
     if kind == "string":
         return token
     if kind == "uuid":
@@ -544,13 +545,13 @@ NEEDED_KEYS = {0, 1, 2, 3, 8, 9, 10, 11, 12, 13, 14, 15, 16, 18, 19, 20, 22}
 
 
 def test_every_advertised_api_version_gets_well_formed_response(server, address, token):
-    with RawClient(address) as wire:
+    with RawClient(address) as raw:
         ranges = {
             api.api_key: (api.min_version, api.max_version)
-            for api in wire.call("ApiVersions", 2).api_keys
+            for api in raw.call("ApiVersions", 2).api_keys
         }
     assert set(ranges) >= NEEDED_KEYS
-    if not server.ours:
+    if not server.is_robustmq:
         # Kafka does not respond to some inter-broker requests.
         ranges = {key: ranges[key] for key in NEEDED_KEYS}
     tried = 0
@@ -560,8 +561,8 @@ def test_every_advertised_api_version_gets_well_formed_response(server, address,
             continue
         # Produce is advertised from 0 for old librdkafka, but served from 3; see KAFKA-18659.
         for version in range(max(lowest, 3) if key == 0 else lowest, min(highest, request_class.max_version) + 1):
-            for filler in (False, True):
-                values = filled(request_class._struct, version, token) if filler else {}
+            for with_samples in (False, True):
+                values = sample_fields(request_class._struct, version, token) if with_samples else {}
                 if key == 0:
                     values["acks"] = -1
                 # A fetch session or a long wait would change what the next request means.
@@ -569,25 +570,25 @@ def test_every_advertised_api_version_gets_well_formed_response(server, address,
                     values |= {"session_id": 0, "session_epoch": -1, "max_wait_ms": 0}
                 if key in (11, 14):
                     values |= {"group_id": f"{token}-{version}"}
-                if key == 11 and filler:
+                if key == 11 and with_samples:
                     values |= {"session_timeout_ms": 6_000, "rebalance_timeout_ms": 100, "member_id": ""}
                 request = request_class(version=version, **values)
-                with RawClient(address) as wire:
-                    wire.socket.settimeout(30)
+                with RawClient(address) as raw:
+                    raw.socket.settimeout(30)
                     try:
-                        wire.receive(wire.send_request(request))
+                        raw.receive(raw.send_request(request))
                     except (AssertionError, OSError) as error:
-                        raise AssertionError(f"{request_class.__name__} v{version} filled={filler}: {error}") from error
+                        raise AssertionError(f"{request_class.__name__} v{version} filled={with_samples}: {error}") from error
                 tried += 1
     assert tried > 100
 
 
 def test_unknown_api_versions_version_gets_v0_response(address):
-    with RawClient(address) as wire:
+    with RawClient(address) as raw:
         # [key 18][version 99][correlation 7][client id "x"][no tags][some body]
-        wire.socket.sendall(struct.pack(">ihhih", 14, 18, 99, 7, 1) + b"x\0\0\0")
-        (size,) = struct.unpack(">i", wire.exactly(4))
-        body = wire.exactly(size)
+        raw.socket.sendall(struct.pack(">ihhih", 14, 18, 99, 7, 1) + b"x\0\0\0")
+        (size,) = struct.unpack(">i", raw.exactly(4))
+        body = raw.exactly(size)
         correlation, error, count = struct.unpack(">ihi", body[:10])
         assert (correlation, error) == (7, 35), "UNSUPPORTED_VERSION"
         assert count >= 1
@@ -599,11 +600,11 @@ def test_corrupt_or_old_format_batch_is_rejected(address, token):
     corrupt[-1] ^= 1
     old_magic = bytearray(good)
     old_magic[16] = 1
-    with RawClient(address) as wire:
-        create_topic(wire, token)
-        assert produce(wire, token, bytes(corrupt)).error_code in (2, 87)
-        assert produce(wire, token, bytes(old_magic)).error_code in (2, 43, 76, 87)
-        assert produce(wire, token, good).base_offset == 0
+    with RawClient(address) as raw:
+        create_topic(raw, token)
+        assert produce(raw, token, bytes(corrupt)).error_code in (2, 87)
+        assert produce(raw, token, bytes(old_magic)).error_code in (2, 43, 76, 87)
+        assert produce(raw, token, good).base_offset == 0
 
 
 def test_oversized_batch_is_rejected(address, token):
@@ -644,19 +645,19 @@ def test_acknowledged_records_and_commits_survive_kill_9(own_server, token):
 
 def test_idempotent_producer_survives_kill_9_without_duplicates(own_server, token):
     address = own_server.address("kafka")
-    with RawClient(address) as wire:
-        create_topic(wire, token)
-        identity = wire.call("InitProducerId", 1, transactional_id=None, transaction_timeout_ms=60_000)
+    with RawClient(address) as raw:
+        create_topic(raw, token)
+        identity = raw.call("InitProducerId", 1, transactional_id=None, transaction_timeout_ms=60_000)
         data = [
             batch([(None, b"%d" % n, [])], "none", identity.producer_id, identity.producer_epoch, n)
             for n in range(3)
         ]
-        assert produce(wire, token, data[0]).base_offset == 0
-        assert produce(wire, token, data[1]).base_offset == 1
+        assert produce(raw, token, data[0]).base_offset == 0
+        assert produce(raw, token, data[1]).base_offset == 1
     own_server.kill_and_restart()
-    with RawClient(address) as wire:
-        again = produce(wire, token, data[1])
+    with RawClient(address) as raw:
+        again = produce(raw, token, data[1])
         assert (again.error_code, again.base_offset) in ((0, 1), (46, -1))
-        assert produce(wire, token, data[2]).base_offset == 2
-        other = wire.call("InitProducerId", 1, transactional_id=None, transaction_timeout_ms=60_000)
+        assert produce(raw, token, data[2]).base_offset == 2
+        other = raw.call("InitProducerId", 1, transactional_id=None, transaction_timeout_ms=60_000)
         assert other.producer_id != identity.producer_id, "producer ids are never reused"

@@ -13,7 +13,7 @@ CONFIGS = "kafka.admin.ConfigCommand"
 
 
 @pytest.fixture(scope="module")
-def world(tmp_path_factory):
+def broker(tmp_path_factory):
     directory = tmp_path_factory.mktemp("kafka-admin")
     password = init_admin(directory)
     server = Server(directory)
@@ -24,90 +24,90 @@ def world(tmp_path_factory):
         "org.apache.kafka.common.security.plain.PlainLoginModule required "
         f'username="admin" password="{password}";\n'
     )
-    address = "%s:%d" % server.address("kafka")
-    server.run = lambda tool, *words: finish(
-        java(tool, "--bootstrap-server", address, "--command-config", login, *words)
+    address = "{}:{}".format(*server.address("kafka"))
+    server.run = lambda tool, *arguments: finish(
+        java(tool, "--bootstrap-server", address, "--command-config", login, *arguments)
     )
-    words = {"security.protocol": "SASL_PLAINTEXT", "sasl.mechanism": "PLAIN", "bootstrap.servers": address}
-    server.client = AdminClient(words | {"sasl.username": "admin", "sasl.password": password})
+    arguments = {"security.protocol": "SASL_PLAINTEXT", "sasl.mechanism": "PLAIN", "bootstrap.servers": address}
+    server.client = AdminClient(arguments | {"sasl.username": "admin", "sasl.password": password})
     yield server
     server.close()
 
 
-def as_user(server, user, password, *words, given=None):
+def as_user(server, user, password, *arguments, given=None):
     login = ["security.protocol=SASL_PLAINTEXT", "sasl.mechanism=PLAIN"]
     login += [f"sasl.username={user}", f"sasl.password={password}"]
-    return kcat(server.address("kafka"), *[word for one in login for word in ("-X", one)], *words, given=given)
+    return kcat(server.address("kafka"), *[word for one in login for word in ("-X", one)], *arguments, given=given)
 
 
-def test_kafka_tools_create_user_and_manage_acls(world):
+def test_kafka_tools_create_user_and_manage_acls(broker):
     scram = "SCRAM-SHA-256=[iterations=4096,password=made-by-kafka]"
-    world.run(CONFIGS, "--alter", "--add-config", scram, "--entity-type", "users", "--entity-name", "bob")
-    described = world.run(CONFIGS, "--describe", "--entity-type", "users", "--entity-name", "bob")
+    broker.run(CONFIGS, "--alter", "--add-config", scram, "--entity-type", "users", "--entity-name", "bob")
+    described = broker.run(CONFIGS, "--describe", "--entity-type", "users", "--entity-name", "bob")
     assert "SCRAM-SHA-256=iterations=4096" in described, described
 
-    world.run(ACLS, "--add", "--allow-principal", "User:bob", "--producer", "--topic", "orders")
-    world.run(
+    broker.run(ACLS, "--add", "--allow-principal", "User:bob", "--producer", "--topic", "orders")
+    broker.run(
         ACLS, "--add", "--allow-principal", "User:bob", "--operation", "Read", "--topic", "orders.",
         "--resource-pattern-type", "prefixed",
     )  # fmt: skip
-    grants = world.admin.get("users/bob")["grants"]
+    grants = broker.admin.get("users/bob")["grants"]
     assert sorted(grants) == [
         "allow consume stream orders\\.**",
         "allow create stream orders",
         "allow describe stream orders",
         "allow publish stream orders",
     ]
-    as_user(world, "bob", "made-by-kafka", "-P", "-t", "orders", given="1\n")
+    as_user(broker, "bob", "made-by-kafka", "-P", "-t", "orders", given="1\n")
     with pytest.raises(AssertionError, match="(?i)authoriz"):
-        as_user(world, "bob", "made-by-kafka", "-P", "-t", "others", "-X", "message.timeout.ms=3000", given="1\n")
+        as_user(broker, "bob", "made-by-kafka", "-P", "-t", "others", "-X", "message.timeout.ms=3000", given="1\n")
 
-    listed = world.run(ACLS, "--list", "--topic", "orders")
+    listed = broker.run(ACLS, "--list", "--topic", "orders")
     assert "operation=WRITE, permissionType=ALLOW" in listed, listed
-    world.run(ACLS, "--remove", "--force", "--allow-principal", "User:bob", "--operation", "Write", "--topic", "orders")
-    assert "allow publish stream orders" not in world.admin.get("users/bob")["grants"]
+    broker.run(ACLS, "--remove", "--force", "--allow-principal", "User:bob", "--operation", "Write", "--topic", "orders")
+    assert "allow publish stream orders" not in broker.admin.get("users/bob")["grants"]
     with pytest.raises(AssertionError, match="(?i)authoriz"):
-        as_user(world, "bob", "made-by-kafka", "-P", "-t", "orders", "-X", "message.timeout.ms=3000", given="1\n")
+        as_user(broker, "bob", "made-by-kafka", "-P", "-t", "orders", "-X", "message.timeout.ms=3000", given="1\n")
 
 
-def test_user_created_through_kafka_authenticates_over_mqtt(world):
+def test_user_created_through_kafka_authenticates_over_mqtt(broker):
     scram = "SCRAM-SHA-512=[iterations=4096,password=the-same-one]"
-    world.run(CONFIGS, "--alter", "--add-config", scram, "--entity-type", "users", "--entity-name", "eve")
-    assert not MqttProbe(world.address("mqtt"), "eve", "the-same-one").publish("a")
-    status, body = world.admin.ask("PUT", "users/eve", {"grants": ["allow publish subject a"]})
+    broker.run(CONFIGS, "--alter", "--add-config", scram, "--entity-type", "users", "--entity-name", "eve")
+    assert not MqttProbe(broker.address("mqtt"), "eve", "the-same-one").publish("a")
+    status, body = broker.admin.ask("PUT", "users/eve", {"grants": ["allow publish subject a"]})
     assert status < 300, body
-    assert MqttProbe(world.address("mqtt"), "eve", "the-same-one").publish("a")
+    assert MqttProbe(broker.address("mqtt"), "eve", "the-same-one").publish("a")
 
 
-def test_password_change_through_kafka_revokes_old_password_everywhere(world):
-    assert world.admin.ask("PUT", "users/gus", {"grants": ["allow publish subject a"]})[0] < 300
-    assert world.admin.ask("PUT", "users/gus/password", {"password": "the old one"})[0] < 300
-    assert MqttProbe(world.address("mqtt"), "gus", "the old one").publish("a")
+def test_password_change_through_kafka_revokes_old_password_everywhere(broker):
+    assert broker.admin.ask("PUT", "users/gus", {"grants": ["allow publish subject a"]})[0] < 300
+    assert broker.admin.ask("PUT", "users/gus/password", {"password": "the old one"})[0] < 300
+    assert MqttProbe(broker.address("mqtt"), "gus", "the old one").publish("a")
     scram = "SCRAM-SHA-512=[iterations=4096,password=the-new-one]"
-    world.run(CONFIGS, "--alter", "--add-config", scram, "--entity-type", "users", "--entity-name", "gus")
-    assert MqttProbe(world.address("mqtt"), "gus", "the-new-one").publish("a")
+    broker.run(CONFIGS, "--alter", "--add-config", scram, "--entity-type", "users", "--entity-name", "gus")
+    assert MqttProbe(broker.address("mqtt"), "gus", "the-new-one").publish("a")
     with pytest.raises(AssertionError):
-        MqttProbe(world.address("mqtt"), "gus", "the old one")
-    assert Api(world, "gus", "the old one").ask("GET", "whoami")[0] == 401
+        MqttProbe(broker.address("mqtt"), "gus", "the old one")
+    assert Api(broker, "gus", "the old one").ask("GET", "whoami")[0] == 401
 
 
-def test_administrator_cannot_lock_itself_out(world):
+def test_administrator_cannot_lock_itself_out(broker):
     with pytest.raises(AssertionError, match="as another administrator"):
-        world.run(ACLS, "--add", "--deny-principal", "User:admin", "--operation", "Alter", "--cluster")
+        broker.run(ACLS, "--add", "--deny-principal", "User:admin", "--operation", "Alter", "--cluster")
     both = "SCRAM-SHA-256,SCRAM-SHA-512"
     with pytest.raises(AssertionError, match="as another administrator"):
-        world.run(CONFIGS, "--alter", "--delete-config", both, "--entity-type", "users", "--entity-name", "admin")
-    assert world.admin.get("users/admin")["grants"] == []
+        broker.run(CONFIGS, "--alter", "--delete-config", both, "--entity-type", "users", "--entity-name", "admin")
+    assert broker.admin.get("users/admin")["grants"] == []
 
 
-def test_kafka_client_quotas_map_to_user_quotas(world):
+def test_kafka_client_quotas_map_to_user_quotas(broker):
     user = ["--entity-type", "users", "--entity-name", "flo"]
-    status, body = world.admin.ask("PUT", "users/flo", {})
+    status, body = broker.admin.ask("PUT", "users/flo", {})
     assert status < 300, body
-    assert world.admin.ask("PUT", "quotas/user:flo", {"connections": 5, "bytes_in": 1000})[0] < 300
-    everyone = world.run(CONFIGS, "--describe", "--entity-type", "users")
-    assert "user-principal 'flo' are producer_byte_rate=1000.0" in everyone, everyone
+    assert broker.admin.ask("PUT", "quotas/user:flo", {"connections": 5, "bytes_in_per_second": 1000})[0] < 300
+    all_users = broker.run(CONFIGS, "--describe", "--entity-type", "users")
+    assert "user-principal 'flo' are producer_byte_rate=1000.0" in all_users, all_users
 
-    world.run(CONFIGS, "--alter", "--add-config", "consumer_byte_rate=2000", "--delete-config", "producer_byte_rate", *user)
-    assert world.admin.get("quotas/user:flo")["limits"] == {"connections": 5, "bytes_out": 2000}
-    assert "consumer_byte_rate=2000.0" in world.run(CONFIGS, "--describe", *user)
+    broker.run(CONFIGS, "--alter", "--add-config", "consumer_byte_rate=2000", "--delete-config", "producer_byte_rate", *user)
+    assert broker.admin.get("quotas/user:flo")["limits"] == {"connections": 5, "bytes_out_per_second": 2000}
+    assert "consumer_byte_rate=2000.0" in broker.run(CONFIGS, "--describe", *user)

@@ -6,7 +6,7 @@ import struct
 
 import pytest
 
-from harness.populated import Filled, is_another_engine
+from harness.populated import PopulatedServer, uses_other_engine
 from harness.kafka import CODECS, batch, java
 
 PROTOCOL = "kafka"
@@ -19,15 +19,15 @@ RECORD = re.compile(r"^\| offset: (\d+) .*?keySize: (-?\d+) valueSize: (-?\d+) .
 
 
 @pytest.fixture(scope="module")
-def filled(tmp_path_factory):
-    if is_another_engine():
+def populated(tmp_path_factory):
+    if uses_other_engine():
         pytest.skip("only the journal engine has segment files")
-    filled = Filled(tmp_path_factory.mktemp("judge"))
-    yield filled
-    filled.close()
+    populated = PopulatedServer(tmp_path_factory.mktemp("dump-log"))
+    yield populated
+    populated.close()
 
 
-def dumped(path):
+def dump_log(path):
     """Runs DumpLogSegments and returns its output lines and its warnings."""
     process = java(DUMP, "--deep-iteration", "--print-data-log", "--files", path)
     out, err = process.communicate(timeout=120)
@@ -36,7 +36,7 @@ def dumped(path):
     return out.splitlines(), [line for line in err.splitlines() if not line.startswith("SLF4J:")]
 
 
-def first_file_note(path):
+def expected_warnings(path):
     """Returns the warning that the tool prints for every file that does not start at offset 0."""
     base = int(path.stem)
     return [] if base == 0 else [f"Non-consecutive offsets in {path}", f"  -1 is followed by {base}"]
@@ -47,36 +47,36 @@ def test_dump_tool_baseline_on_kafka_python_batch(tmp_path):
     data = bytearray(batch([(b"k", b"v", []), (b"k", b"w", [])]))
     data[:8] = struct.pack(">q", 7)
     path.write_bytes(data)
-    lines, complaints = dumped(path)
-    assert complaints == first_file_note(path)
+    lines, warnings = dump_log(path)
+    assert warnings == expected_warnings(path)
     assert "isvalid: true" in lines[2]
     # Corrupt the last byte of the last value.
     data[-2] ^= 1
     path.write_bytes(data)
-    lines, _ = dumped(path)
+    lines, _ = dump_log(path)
     assert "the tool verifies checksums" in lines[2], "it does look"
 
 
-def judged(path, directory):
+def validate_segment(path, directory):
     """Validates a segment file with the tool. Returns [(first, last, count, codec)] and {offset: (key, value)}."""
     base = path.name.split(".")[0]
     assert re.fullmatch(r"\d{20}", base), path.name
     copy = directory / f"{base}.log"
     shutil.copyfile(path, copy)
-    lines, complaints = dumped(copy)
-    assert complaints == first_file_note(copy), complaints
+    lines, warnings = dump_log(copy)
+    assert warnings == expected_warnings(copy), warnings
     assert lines[0] == f"Dumping {copy}", lines[0]
     assert lines[1] == f"Log starting offset: {int(base)}", lines[1]
     batches, records, end = [], {}, 0
     for line in lines[2:]:
-        told, record = BATCH.match(line), RECORD.match(line)
+        header, record = BATCH.match(line), RECORD.match(line)
         # Every line is a batch or a record, not a warning.
-        assert told or record, line
-        if told:
-            assert told[7] == "true", line
-            assert int(told[4]) == end, line
-            end += int(told[5])
-            batches.append((int(told[1]), int(told[2]), int(told[3]), told[6].lower()))
+        assert header or record, line
+        if header:
+            assert header[7] == "true", line
+            assert int(header[4]) == end, line
+            end += int(header[5])
+            batches.append((int(header[1]), int(header[2]), int(header[3]), header[6].lower()))
         else:
             offset = int(record[1])
             assert offset not in records, line
@@ -95,31 +95,31 @@ def judged(path, directory):
 
 
 @pytest.fixture(scope="module")
-def files(filled, tmp_path_factory):
+def files(populated, tmp_path_factory):
     """The batches and records of all segment files, by stream."""
     busy, sensors = [], []
-    for number, path in enumerate(sorted(filled.data.glob("*.log"))):
-        batches, records = judged(path, tmp_path_factory.mktemp(f"file{number}"))
+    for number, path in enumerate(sorted(populated.data.glob("*.log"))):
+        batches, records = validate_segment(path, tmp_path_factory.mktemp(f"file{number}"))
         (_, first), *_ = records.values()
         (sensors if first.startswith("mqtt-") else busy).append((batches, records))
     assert busy and sensors
     return busy, sensors
 
 
-def test_kafka_batches_are_stored_as_sent(filled, files):
+def test_kafka_batches_are_stored_as_sent(populated, files):
     codecs, seen = set(), set()
     for batches, records in files[0]:
         codecs |= {codec for _, _, _, codec in batches}
         for offset, (key, value) in records.items():
-            assert (key, value) == filled.busy[offset], offset
+            assert (key, value) == populated.busy[offset], offset
         assert not seen & set(records), "each offset is in only one file"
         seen |= set(records)
     assert seen == set(range(len(seen))), "offsets are contiguous from 0"
     assert codecs == set(CODECS), codecs
-    assert len(seen) > len(filled.busy) / 2
+    assert len(seen) > len(populated.busy) / 2
 
 
-def test_mqtt_messages_are_stored_as_kafka_batches(filled, files):
+def test_mqtt_messages_are_stored_as_kafka_batches(populated, files):
     seen = {}
     for batches, records in files[1]:
         assert {codec for _, _, _, codec in batches} == {"none"}
@@ -127,6 +127,6 @@ def test_mqtt_messages_are_stored_as_kafka_batches(filled, files):
         seen |= records
     assert sorted(seen) == list(range(len(seen)))
     for offset, (key, value) in seen.items():
-        topic, sent = filled.sensors[offset]
+        topic, sent = populated.sensors[offset]
         assert (key, value) == (topic.replace("/", "."), sent)
     assert len(seen) > 500

@@ -14,16 +14,16 @@ from pathlib import Path
 import pytest
 
 from harness.differential import Mosquitto, compare
-from harness.mqtt_sequences import VERSIONS, Random, written
+from harness.mqtt_sequences import VERSIONS, RandomSequence, handwritten
 from harness.server import Server
 
 PAGE = Path(__file__).resolve().parents[2] / "docs/conformance/mosquitto.md"
 NAMES = dict(zip(VERSIONS, ("3.1", "3.1.1", "5"), strict=True))
 SEEDS, FROM = int(os.environ.get("BESIDE_SEEDS", "30")), int(os.environ.get("BESIDE_FROM", "0"))
 # Sequences spend most of their time waiting for silence, so many run concurrently.
-AT_A_TIME = 16
+CONCURRENCY = 16
 
-Entry = namedtuple("Entry", "versions action theirs ours why")
+Entry = namedtuple("Entry", "versions action mosquitto robustmq why")
 
 
 def pattern(cell):
@@ -48,10 +48,10 @@ def explains(entry, difference):
 def sequences():
     """Yields (version, name, function that builds the sequence for a root topic)."""
     for version in VERSIONS:
-        for name, _ in written(version, ""):
-            yield version, name, lambda root, v=version, n=name: dict(written(v, root))[n]
+        for name, _ in handwritten(version, ""):
+            yield version, name, lambda root, v=version, n=name: dict(handwritten(v, root))[n]
         for seed in range(FROM, FROM + SEEDS):
-            yield version, f"seed {seed}", lambda root, v=version, s=seed: Random(s, v, root).sequence()
+            yield version, f"seed {seed}", lambda root, v=version, s=seed: RandomSequence(s, v, root).sequence()
 
 
 @pytest.fixture
@@ -60,31 +60,31 @@ def addresses(tmp_path):
         pytest.skip("specific to RobustMQ")
     # Only packets are compared, so neither server needs to write to disk.
     memory = "" if os.environ.get("INTEROP_ENGINE") else '[storage]\nengine = "memory"\n'
-    mosquitto, ours = Mosquitto(tmp_path), Server(tmp_path, more=memory)
-    yield mosquitto.address, ours.address("mqtt")
+    mosquitto, robustmq = Mosquitto(tmp_path), Server(tmp_path, more=memory)
+    yield mosquitto.address, robustmq.address("mqtt")
     mosquitto.close()
-    ours.close()
+    robustmq.close()
 
 
 def test_differences_from_mosquitto_are_documented(addresses):
-    known, used, new = list(entries()), set(), []
+    known, used, unexplained = list(entries()), set(), []
 
     def reasons(difference):
-        return [place for place, entry in enumerate(known) if explains(entry, difference)]
+        return [index for index, entry in enumerate(known) if explains(entry, difference)]
 
     def differences(job):
-        number, (version, name, make) = job
+        number, (version, name, build) = job
         # The check digits prevent one corrupted byte from producing the root of another sequence.
         root = f"r{number:05}{number % 97:02}"
-        return [(name, one) for one in compare(addresses, version, root, make(root), reasons)]
+        return [(name, one) for one in compare(addresses, version, root, build(root), reasons)]
 
-    with ThreadPoolExecutor(AT_A_TIME) as pool:
+    with ThreadPoolExecutor(CONCURRENCY) as pool:
         found = itertools.chain.from_iterable(pool.map(differences, enumerate(sequences())))
         for name, one in found:
             used.update(reasons(one))
             if reasons(one):
                 continue
-            new.append(f"{NAMES[one.version]}, {name}\n  sent       {one.action}\n  mosquitto  {one.theirs}\n  ours       {one.ours}")
-    assert not new, f"{len(new)} differences that {PAGE.name} does not explain\n" + "\n".join(new[:20])
-    gone = [entry.why for place, entry in enumerate(known) if place not in used]
-    assert not gone, f"{PAGE.name} lists differences that no longer occur: {gone}"
+            unexplained.append(f"{NAMES[one.version]}, {name}\n  sent       {one.action}\n  mosquitto  {one.mosquitto}\n  robustmq   {one.robustmq}")
+    assert not unexplained, f"{len(unexplained)} differences that {PAGE.name} does not explain\n" + "\n".join(unexplained[:20])
+    stale = [entry.why for index, entry in enumerate(known) if index not in used]
+    assert not stale, f"{PAGE.name} lists differences that no longer occur: {stale}"

@@ -4,6 +4,8 @@ import queue
 import struct
 
 import pytest
+from paho.mqtt.packettypes import PacketTypes
+from paho.mqtt.reasoncodes import ReasonCode
 
 from harness.differential import Mosquitto
 from harness.mqtt import (
@@ -65,22 +67,22 @@ def test_mosquitto_bridge_forwards_in_both_directions(address, token, tmp_path, 
                 publisher.publish(topic, b"over the bridge", 1, retain=True)
                 assert subscriber.next().payload == b"over the bridge"
                 # The bridge is now connected and must preserve the retain flag.
-                publisher.publish(topic, b"lasting", 1, retain=True)
+                publisher.publish(topic, b"retained", 1, retain=True)
                 # The bridge may deliver the first retained message twice.
-                while subscriber.next().payload != b"lasting":
+                while subscriber.next().payload != b"retained":
                     pass
             with Client(target) as late:
                 late.subscribe(topic, 1)
                 got = late.next()
-                assert (got.payload, got.retain) == (b"lasting", True)
+                assert (got.payload, got.retain) == (b"retained", True)
         # The bridge must not echo a message back to its origin.
         both = f"{token}/both/a"
-        with Client(address) as here, Client(mosquitto.address) as there:
-            for client in (here, there):
+        with Client(address) as local, Client(mosquitto.address) as remote:
+            for client in (local, remote):
                 client.subscribe(both, 1)
-            for client, payload in [(here, b"from here"), (there, b"from there"), (here, b"end"), (there, b"end")]:
+            for client, payload in [(local, b"from here"), (remote, b"from there"), (local, b"end"), (remote, b"end")]:
                 client.publish(both, payload, 1)
-            for client in (here, there):
+            for client in (local, remote):
                 assert sorted(m.payload for m in client.take(4)) == [b"end", b"end", b"from here", b"from there"]
                 let_time_pass(0.2, "time for an echo to arrive")
                 assert client.messages.empty()
@@ -124,7 +126,7 @@ def test_wildcard_filters_match_per_specification(address, token):
         f"{token}/#": ["", "a", "a/b", "/b", "a/"],
         f"{token}/+/+": ["a/b", "/b", "a/"],
         f"{token}": [""],
-        f"+/a": ["a"],
+        "+/a": ["a"],
     }
     topics = {"": token, "a": f"{token}/a", "a/b": f"{token}/a/b", "/b": f"{token}//b", "a/": f"{token}/a/"}
     with Client(address) as publisher:
@@ -156,9 +158,9 @@ def test_leading_wildcard_does_not_match_dollar_topics(address, token):
 
 
 # covers: [MQTT-3.3.4-2] [MQTT311-3.3.5-1]
-def test_overlapping_subscriptions_deliver_at_highest_qos(ours, token):
+def test_overlapping_subscriptions_deliver_at_highest_qos(robustmq, token):
     # Mosquitto 2.0 uses the QoS of the first matching subscription.
-    with Client(ours.address("mqtt"), V311) as client:
+    with Client(robustmq.address("mqtt"), V311) as client:
         client.subscribe(f"{token}/+", 0)
         client.subscribe(f"{token}/#", 2)
         client.publish(f"{token}/a", b"x", 2)
@@ -265,9 +267,6 @@ def test_will_is_discarded_on_normal_disconnect(address, token):
 
 
 def test_disconnect_with_will_reason_publishes_will(address, token):
-    from paho.mqtt.packettypes import PacketTypes
-    from paho.mqtt.reasoncodes import ReasonCode
-
     with Client(address) as watcher:
         watcher.subscribe(token, 1)
         leaving = Client(address, will={"topic": token, "payload": b"gone", "qos": 1}).connect()
@@ -277,15 +276,15 @@ def test_disconnect_with_will_reason_publishes_will(address, token):
 
 # covers: [MQTT-3.1.3-9]
 def test_delayed_will_is_cancelled_by_reconnect(address, token):
-    def leaver(delay):
+    def client_with_will(delay):
         will = {"topic": token, "payload": b"gone", "qos": 1}
         will["properties"] = properties("WILLMESSAGE", WillDelayInterval=delay)
         return Client(address, client_id=f"will-{token}", clean=False, expiry=60, will=will)
 
     with Client(address) as watcher:
         watcher.subscribe(token, 1)
-        leaver(1).connect().drop()
-        back = leaver(1).connect()
+        client_with_will(1).connect().drop()
+        back = client_with_will(1).connect()
         let_time_pass(1.5, "the delay of the first will")
         watcher.publish(token, b"nothing yet", 1)
         assert watcher.next().payload == b"nothing yet"
@@ -341,20 +340,20 @@ def test_assigned_client_ids_are_unique_across_sessions(address):
     def unnamed(count):
         return [Client(address, clean=False, expiry=60).connect() for _ in range(count)]
 
-    away = unnamed(10)
-    for client in away:
+    offline = unnamed(10)
+    for client in offline:
         client.disconnect()
-    there = unnamed(10)
+    online = unnamed(10)
     try:
-        assert not any(client.flags.session_present for client in away + there)
-        names = {client.properties.AssignedClientIdentifier for client in away + there}
+        assert not any(client.flags.session_present for client in offline + online)
+        names = {client.properties.AssignedClientIdentifier for client in offline + online}
         assert len(names) == 20
-        for client in away:
+        for client in offline:
             name = client.properties.AssignedClientIdentifier
             with Client(address, client_id=name, clean=False, expiry=0) as again:
                 assert again.flags.session_present, "the session was kept under the assigned id"
     finally:
-        for client in there:
+        for client in online:
             client.disconnect(expiry=0)
 
 
@@ -367,11 +366,11 @@ def test_second_connection_with_same_client_id_takes_over(server, address, token
         with Client(address, VERSIONS["5" if version == 5 else "3.1.1"], token, False) as second:
             # In MQTT 5 the first session ends with its connection, because its expiry interval is 0.
             assert second.flags.session_present == (version == 4)
-            goodbye = first.packet()
-            if version == 5 and server.ours:  # Mosquitto 2.0 closes without a DISCONNECT.
-                assert goodbye[0] == 0xE0 and goodbye[1][0] == 0x8E, "session taken over"
-                goodbye = first.packet()
-            assert goodbye is None
+            disconnect = first.packet()
+            if version == 5 and server.is_robustmq:  # Mosquitto 2.0 closes without a DISCONNECT.
+                assert disconnect[0] == 0xE0 and disconnect[1][0] == 0x8E, "session taken over"
+                disconnect = first.packet()
+            assert disconnect is None
             second.subscribe(token, 1)
             second.publish(token, b"to the second", 1)
             assert second.next().payload == b"to the second"
@@ -473,98 +472,98 @@ def test_puback_reports_no_matching_subscribers(address, token):
 
 
 def test_retransmitted_qos_2_publish_is_delivered_once(address, token):
-    with Client(address, V311) as watcher, RawClient(address) as bare:
+    with Client(address, V311) as watcher, RawClient(address) as raw:
         watcher.subscribe(token, 2)
-        bare.connect(4, f"bare-{token}")
-        bare.send(publish_packet(token, b"once", 2, 9, 4))
-        assert bare.packet() == (0x50, b"\0\x09")
-        bare.send(publish_packet(token, b"once", 2, 9, 4, dup=True))
-        assert bare.packet() == (0x50, b"\0\x09")
-        bare.send(packet(0x62, b"\0\x09"))
-        assert bare.packet() == (0x70, b"\0\x09")
-        bare.send(publish_packet(token, b"end", 2, 9, 4))
-        assert bare.packet() == (0x50, b"\0\x09")
-        bare.send(packet(0x62, b"\0\x09"))
+        raw.connect(4, f"bare-{token}")
+        raw.send(publish_packet(token, b"once", 2, 9, 4))
+        assert raw.packet() == (0x50, b"\0\x09")
+        raw.send(publish_packet(token, b"once", 2, 9, 4, dup=True))
+        assert raw.packet() == (0x50, b"\0\x09")
+        raw.send(packet(0x62, b"\0\x09"))
+        assert raw.packet() == (0x70, b"\0\x09")
+        raw.send(publish_packet(token, b"end", 2, 9, 4))
+        assert raw.packet() == (0x50, b"\0\x09")
+        raw.send(packet(0x62, b"\0\x09"))
         assert watcher.take(2)[1].payload == b"end"
 
 
 def test_unacknowledged_message_is_resent_after_reconnect(address, token):
-    def bare_session():
+    def raw_session():
         return RawClient(address).connect(4, token, flags=0)
 
-    with bare_session() as bare, Client(address) as publisher:
-        bare.send(subscribe_packet(token, 1, 1, 4))
-        assert bare.packet()[0] == 0x90
+    with raw_session() as raw, Client(address) as publisher:
+        raw.send(subscribe_packet(token, 1, 1, 4))
+        assert raw.packet()[0] == 0x90
         publisher.publish(token, b"x", 1)
-        first, body = bare.packet()
+        first, body = raw.packet()
         assert first == 0x32, "QoS 1 without DUP"
-    with bare_session() as bare:
-        again, same = bare.packet()
+    with raw_session() as raw:
+        again, same = raw.packet()
         assert again == 0x3A, "QoS 1 with DUP"
         assert same == body, "the packet identifier is unchanged"
 
 
 def test_keep_alive_timeout_disconnects_silent_client(address):
-    with RawClient(address) as bare:
-        bare.connect(5, keepalive=1)
-        assert bare.packet() == (0xE0, b"\x8d\x00") or bare.packet() is None
-    with RawClient(address) as bare:
-        bare.connect(4, keepalive=1)
-        assert bare.packet() is None
+    with RawClient(address) as raw:
+        raw.connect(5, keepalive=1)
+        assert raw.packet() == (0xE0, b"\x8d\x00") or raw.packet() is None
+    with RawClient(address) as raw:
+        raw.connect(4, keepalive=1)
+        assert raw.packet() is None
 
 
 def test_pingreq_gets_pingresp(address):
-    with RawClient(address) as bare:
-        assert bare.connect(5).send(b"\xc0\0").packet() == (0xD0, b"")
+    with RawClient(address) as raw:
+        assert raw.connect(5).send(b"\xc0\0").packet() == (0xD0, b"")
 
 
 # covers: [MQTT-4.12.0-2] [MQTT-4.12.0-5] [MQTT-4.12.1-2]
 @pytest.mark.parametrize("method", ["SCRAM-SHA-256", "SCRAM-SHA-512"])
 def test_scram_authentication_and_reauthentication(tmp_path, method):
     """The packets are built by hand, because no MQTT client library implements SCRAM."""
-    made = run_cli("init", "--data", tmp_path / "data", "--password-stdin", given="correct horse\n")
-    assert made.returncode == 0, made.stderr
+    result = run_cli("init", "--data-dir", tmp_path / "data", "--password-stdin", given="correct horse\n")
+    assert result.returncode == 0, result.stderr
     server = Server(tmp_path, more='[security]\nanonymous = "never"\n')
 
-    def own(kind, data):
+    def auth_properties(kind, data):
         return properties(kind, AuthenticationMethod=method, AuthenticationData=data)
 
-    def answer(bare, scram):
+    def respond(raw, scram):
         """Responds to the next challenge and returns the packet that follows."""
-        first, body = bare.packet()
+        first, body = raw.packet()
         assert (first, body[0]) == (0xF0, 0x18), "AUTH, continue"
         challenge = read_properties("AUTH", body[1:])
         assert challenge.AuthenticationMethod == method
-        return bare.send(auth_packet(0x18, own("AUTH", scram.final(challenge.AuthenticationData)))).packet()
+        return raw.send(auth_packet(0x18, auth_properties("AUTH", scram.final(challenge.AuthenticationData)))).packet()
 
     try:
-        with RawClient(server.address("mqtt")) as bare:
+        with RawClient(server.address("mqtt")) as raw:
             scram = Scram(method, "admin", "correct horse")
-            bare.send(connect_packet(client_id="prover", own=own("CONNECT", scram.first)))
-            first, body = answer(bare, scram)
+            raw.send(connect_packet(client_id="prover", props=auth_properties("CONNECT", scram.first)))
+            first, body = respond(raw, scram)
             assert (first, body[1]) == (0x20, 0), "CONNACK"
             connack = read_properties("CONNACK", body[2:])
             assert connack.AuthenticationMethod == method
-            assert scram.is_server(connack.AuthenticationData)
-            assert bare.send(subscribe_packet("a")).packet()[0] == 0x90
+            assert scram.verify_server(connack.AuthenticationData)
+            assert raw.send(subscribe_packet("a")).packet()[0] == 0x90
 
             scram = Scram(method, "admin", "correct horse")
-            bare.send(auth_packet(0x19, own("AUTH", scram.first)))
-            first, body = answer(bare, scram)
+            raw.send(auth_packet(0x19, auth_properties("AUTH", scram.first)))
+            first, body = respond(raw, scram)
             assert (first, body[0]) == (0xF0, 0), "AUTH, success"
-            assert scram.is_server(read_properties("AUTH", body[1:]).AuthenticationData)
-            bare.send(publish_packet("a", b"still here"))
-            assert bare.packet()[0] == 0x30
+            assert scram.verify_server(read_properties("AUTH", body[1:]).AuthenticationData)
+            raw.send(publish_packet("a", b"still here"))
+            assert raw.packet()[0] == 0x30
 
             scram = Scram(method, "admin", "wrong")
-            bare.send(auth_packet(0x19, own("AUTH", scram.first)))
-            first, body = answer(bare, scram)
+            raw.send(auth_packet(0x19, auth_properties("AUTH", scram.first)))
+            first, body = respond(raw, scram)
             assert (first, body[0]) == (0xE0, 0x87), "DISCONNECT, not authorized"
-            assert bare.packet() is None
-        with RawClient(server.address("mqtt")) as bare:
-            scram = Scram(method, "nobody", "wrong")
-            bare.send(connect_packet(own=own("CONNECT", scram.first)))
-            first, body = answer(bare, scram)
+            assert raw.packet() is None
+        with RawClient(server.address("mqtt")) as raw:
+            scram = Scram(method, "unknown", "wrong")
+            raw.send(connect_packet(props=auth_properties("CONNECT", scram.first)))
+            first, body = respond(raw, scram)
             assert (first, body[1]) == (0x20, 0x87), "CONNACK, not authorized"
     finally:
         server.close()
@@ -589,82 +588,82 @@ MALFORMED = {
 
 
 @pytest.mark.parametrize("what", MALFORMED)
-def test_malformed_packet_closes_connection(address, what):
-    with RawClient(address) as bare:
-        bare.connect(5).send(MALFORMED[what])
-        answer = bare.packet()
-        if what == "filter with # in the middle" and answer is not None and answer[0] == 0x90:
-            assert answer[1][-1] == 0x8F, "rejecting only the filter is also valid"
-            answer = None
-        if answer is not None:
-            first, body = answer
-            assert first == 0xE0, answer
+def test_malformed_packet_closes_connection(address, case):
+    with RawClient(address) as raw:
+        raw.connect(5).send(MALFORMED[case])
+        response = raw.packet()
+        if case == "filter with # in the middle" and response is not None and response[0] == 0x90:
+            assert response[1][-1] == 0x8F, "rejecting only the filter is also valid"
+            response = None
+        if response is not None:
+            first, body = response
+            assert first == 0xE0, response
             assert body[0] in (0x81, 0x82, 0x8F, 0x90, 0x94), hex(body[0])
-            assert bare.packet() is None
-    with RawClient(address) as bare:
-        bare.connect(4).send(b"\x00\x00")
-        assert bare.packet() is None, "3.1.1 has no DISCONNECT from the server"
+            assert raw.packet() is None
+    with RawClient(address) as raw:
+        raw.connect(4).send(b"\x00\x00")
+        assert raw.packet() is None, "3.1.1 has no DISCONNECT from the server"
 
 
-def test_malformed_v5_packet_gets_disconnect_reason(ours):
-    for what, expected in (("reserved packet type", 0x81), ("second CONNECT", 0x82), ("unknown property", 0x81)):
-        with RawClient(ours.address("mqtt")) as bare:
-            bare.connect(5).send(MALFORMED[what])
-            first, body = bare.packet()
-            assert (first, body[0]) == (0xE0, expected), what
+def test_malformed_v5_packet_gets_disconnect_reason(robustmq):
+    for case, expected in (("reserved packet type", 0x81), ("second CONNECT", 0x82), ("unknown property", 0x81)):
+        with RawClient(robustmq.address("mqtt")) as raw:
+            raw.connect(5).send(MALFORMED[case])
+            first, body = raw.packet()
+            assert (first, body[0]) == (0xE0, expected), case
 
 
 def test_unknown_protocol_version_is_rejected(address):
-    with RawClient(address) as bare:
-        bare.send(connect_packet(9))
-        answer = bare.packet()
-        assert answer is None or answer[1][1] in (0x01, 0x84)
-        assert answer is None or bare.packet() is None
+    with RawClient(address) as raw:
+        raw.send(connect_packet(9))
+        response = raw.packet()
+        assert response is None or response[1][1] in (0x01, 0x84)
+        assert response is None or raw.packet() is None
 
 
-def test_oversized_packet_gets_packet_too_large(ours, token):
-    with Client(ours.address("mqtt")) as client:
+def test_oversized_packet_gets_packet_too_large(robustmq, token):
+    with Client(robustmq.address("mqtt")) as client:
         limit = client.properties.MaximumPacketSize
         assert limit >= 1024 * 1024
-    with RawClient(ours.address("mqtt")) as bare:
-        bare.connect(5)
-        bare.send(packet(0x30, b"\0\x01a\0" + bytes(limit)))
-        first, body = bare.packet()
+    with RawClient(robustmq.address("mqtt")) as raw:
+        raw.connect(5)
+        raw.send(packet(0x30, b"\0\x01a\0" + bytes(limit)))
+        first, body = raw.packet()
         assert (first, body[0]) == (0xE0, 0x95), "DISCONNECT, packet too large"
 
 
-def test_server_receive_maximum_is_enforced(ours, token):
-    with RawClient(ours.address("mqtt")) as bare:
-        bare.send(connect_packet(5, token))
-        first, body = bare.packet()
+def test_server_receive_maximum_is_enforced(robustmq, token):
+    with RawClient(robustmq.address("mqtt")) as raw:
+        raw.send(connect_packet(5, token))
+        first, body = raw.packet()
         assert first == 0x20
         maximum = struct.unpack("!H", body.split(b"\x21", 1)[1][:2])[0] if b"\x21" in body else 65535
         if maximum < 2000:
-            bare.send(b"".join(publish_packet(token, b"", 2, n + 1) for n in range(maximum + 1)))
-            answers = []
-            while (answer := bare.packet()) is not None:
-                answers.append(answer)
-            assert answers[-1][0] == 0xE0 and answers[-1][1][0] == 0x93
+            raw.send(b"".join(publish_packet(token, b"", 2, n + 1) for n in range(maximum + 1)))
+            responses = []
+            while (response := raw.packet()) is not None:
+                responses.append(response)
+            assert responses[-1][0] == 0xE0 and responses[-1][1][0] == 0x93
 
 
 def test_client_receive_maximum_is_respected(address, token):
     body = b"\0\x04MQTT\x05\x02\0\x3c\x03\x21\0\x02" + struct.pack("!H", len(token)) + token.encode()
-    with RawClient(address) as bare, Client(address) as publisher:
-        bare.send(packet(0x10, body))
-        assert bare.packet()[0] == 0x20
-        bare.send(subscribe_packet(token, 1))
-        assert bare.packet()[0] == 0x90
+    with RawClient(address) as raw, Client(address) as publisher:
+        raw.send(packet(0x10, body))
+        assert raw.packet()[0] == 0x20
+        raw.send(subscribe_packet(token, 1))
+        assert raw.packet()[0] == 0x90
         for number in range(5):
             publisher.publish(token, b"%d" % number, 1)
         ids = []
         for _ in range(2):
-            _, got = bare.packet()
+            _, got = raw.packet()
             at = 2 + len(token)
             ids.append(got[at : at + 2])
-        bare.send(b"\xc0\0")
-        assert bare.packet() == (0xD0, b""), "a third message waits for an acknowledgement"
-        bare.send(packet(0x40, ids[0]))
-        assert bare.packet()[0] == 0x32
+        raw.send(b"\xc0\0")
+        assert raw.packet() == (0xD0, b""), "a third message waits for an acknowledgement"
+        raw.send(packet(0x40, ids[0]))
+        assert raw.packet()[0] == 0x32
 
 
 @pytest.mark.parametrize("version", [V311, V5], ids=["3.1.1", "5"])
@@ -675,10 +674,10 @@ def test_sessions_subscriptions_and_retained_messages_survive_kill_9(own_server,
     def session():
         return Client(address, version, f"keeper-{token}", False, expiry)
 
-    keeper = session().connect()
-    keeper.subscribe(f"{token}/+", 1)
-    keeper.subscribe(f"{token}/deep/#", 2)
-    keeper.disconnect()
+    subscriber = session().connect()
+    subscriber.subscribe(f"{token}/+", 1)
+    subscriber.subscribe(f"{token}/deep/#", 2)
+    subscriber.disconnect()
     with Client(address, version) as publisher:
         for number in range(10):
             publisher.publish(f"{token}/a", b"%d" % number, 1)
@@ -688,15 +687,15 @@ def test_sessions_subscriptions_and_retained_messages_survive_kill_9(own_server,
         publisher.publish(f"{token}/cleared", b"", 1, retain=True)
         own_server.kill_and_restart()
         publisher.paho.loop_stop()
-    keeper = session().connect()
-    assert keeper.flags.session_present
-    got = keeper.take(14)
+    subscriber = session().connect()
+    assert subscriber.flags.session_present
+    got = subscriber.take(14)
     assert [m.payload for m in got if m.topic == f"{token}/a"] == [b"%d" % n for n in range(10)]
     assert [(m.payload, m.qos) for m in got if m.topic == f"{token}/deep/x"] == [(b"deep", 2)]
     with Client(address, version) as publisher:
         publisher.publish(f"{token}/b", b"live again", 1)
-    assert keeper.next().payload == b"live again", "the subscription survived"
-    keeper.disconnect()
+    assert subscriber.next().payload == b"live again", "the subscription survived"
+    subscriber.disconnect()
     with Client(address, version) as late:
         late.subscribe(f"{token}/#", 1)
         got = late.next()
@@ -711,17 +710,17 @@ def test_unfinished_qos_2_exchanges_survive_kill_9(own_server, token):
     address = own_server.address("mqtt")
     with Client(address, V311, f"w-{token}", False) as watcher:
         watcher.subscribe(token, 2)
-    with RawClient(address) as bare:
-        bare.connect(4, f"p-{token}", flags=0)
-        bare.send(publish_packet(token, b"once", 2, 7, 4))
-        assert bare.packet() == (0x50, b"\0\x07")
+    with RawClient(address) as raw:
+        raw.connect(4, f"p-{token}", flags=0)
+        raw.send(publish_packet(token, b"once", 2, 7, 4))
+        assert raw.packet() == (0x50, b"\0\x07")
         own_server.kill_and_restart()
-    with RawClient(address) as bare:
-        bare.connect(4, f"p-{token}", flags=0)
-        bare.send(publish_packet(token, b"once", 2, 7, 4, dup=True))
-        assert bare.packet() == (0x50, b"\0\x07")
-        bare.send(packet(0x62, b"\0\x07"))
-        assert bare.packet() == (0x70, b"\0\x07")
+    with RawClient(address) as raw:
+        raw.connect(4, f"p-{token}", flags=0)
+        raw.send(publish_packet(token, b"once", 2, 7, 4, dup=True))
+        assert raw.packet() == (0x50, b"\0\x07")
+        raw.send(packet(0x62, b"\0\x07"))
+        assert raw.packet() == (0x70, b"\0\x07")
     with Client(address, V311, f"w-{token}", False) as watcher:
         assert watcher.next().payload == b"once"
         watcher.publish(token, b"end", 2)
@@ -735,14 +734,14 @@ def test_shared_subscription_member_completes_qos_2_after_kill_9(own_server, tok
     def member(name):
         return RawClient(address).connect(4, f"{name}-{token}", flags=0)
 
-    def joins(bare):
-        assert bare.send(subscribe_packet(f"$share/g/{token}", 2, 1, 4)).packet()[0] == 0x90
+    def join(raw):
+        assert raw.send(subscribe_packet(f"$share/g/{token}", 2, 1, 4)).packet()[0] == 0x90
 
     def identifier(body):
         return body[2 + len(token) : 4 + len(token)]
 
     with member("first") as first, member("second") as second:
-        joins(first)
+        join(first)
         with Client(address) as publisher:
             publisher.publish(token, b"sent", 2)
             publisher.publish(token, b"received", 2)
@@ -750,7 +749,7 @@ def test_shared_subscription_member_completes_qos_2_after_kill_9(own_server, tok
         assert (kind, sent[-4:]) == (0x34, b"sent")
         done = identifier(received)
         assert first.send(packet(0x50, done)).packet() == (0x62, done), "PUBREC, PUBREL"
-        joins(second)
+        join(second)
         own_server.kill_and_restart()
     with member("second") as second, Client(address) as publisher:
         publisher.publish(token, b"next", 2)

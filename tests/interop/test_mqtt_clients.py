@@ -31,9 +31,9 @@ class Echo:
     """A running echo program whose output lines are queued."""
 
     def __init__(self, client, version, server, name):
-        given = [*command(client), *server.address("mqtt"), version, name]
+        arguments = [*command(client), *server.address("mqtt"), version, name]
         self.process = subprocess.Popen(
-            [str(one) for one in given],
+            [str(one) for one in arguments],
             env=os.environ | {"NODE_PATH": str(cache() / "examples/node_modules")},
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
@@ -46,7 +46,7 @@ class Echo:
         for line in self.process.stdout:
             self.lines.put(line.strip())
 
-    def says(self, *lines, seconds=TIMEOUT):
+    def expect_lines(self, *lines, seconds=TIMEOUT):
         assert [self.lines.get(timeout=seconds) for _ in lines] == list(lines)
 
     def __enter__(self):
@@ -61,31 +61,31 @@ class Echo:
     "client, version", [("mqtt.js", 3), ("mqtt.js", 4), ("mqtt.js", 5), ("rumqttc", 4), ("rumqttc", 5), ("hivemq", 5)]
 )
 def test_client_library_echoes_each_qos_and_resumes_session(server, token, client, version):
-    ours = Client(server.address("mqtt"), V5)
-    with ours:
-        ours.subscribe(f"{token}/out", 2)
+    peer = Client(server.address("mqtt"), V5)
+    with peer:
+        peer.subscribe(f"{token}/out", 2)
 
         def exchange(messages):
             for qos, size in messages:
-                ours.publish(f"{token}/in", bytes([qos + 65]) * size, qos)
+                peer.publish(f"{token}/in", bytes([qos + 65]) * size, qos)
 
-        def comes_back(messages):
-            got = [(message.qos, len(message.payload)) for message in ours.take(len(messages), START_SECONDS)]
+        def expect_echoes(messages):
+            got = [(message.qos, len(message.payload)) for message in peer.take(len(messages), START_SECONDS)]
             assert sorted(got) == sorted(messages)
 
         live = [(qos, size) for qos in range(3) for size in SIZES]
         with Echo(client, version, server, token) as echo:
-            echo.says("session false", "subscribed", seconds=START_SECONDS)
+            echo.expect_lines("session false", "subscribed", seconds=START_SECONDS)
             exchange(live)
-            comes_back(live)
-            echo.says(*["acknowledged"] * 6)
-            ours.publish(f"{token}/in", "end")
+            expect_echoes(live)
+            echo.expect_lines(*["acknowledged"] * 6)
+            peer.publish(f"{token}/in", "end")
             assert echo.process.wait(TIMEOUT) == 0
         missed = [each for each in live if each[0]]
         exchange(missed)
         with Echo(client, version, server, token) as echo:
-            comes_back(missed)
-            ours.publish(f"{token}/in", "end")
+            expect_echoes(missed)
+            peer.publish(f"{token}/in", "end")
             assert echo.process.wait(TIMEOUT) == 0
             # MQTT 3.1 has no Session Present flag.
             assert echo.lines.get(timeout=TIMEOUT) == f"session {'false' if version == 3 else 'true'}"

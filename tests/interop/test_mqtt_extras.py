@@ -11,7 +11,7 @@ from harness.waiting import let_time_pass, wait_until
 
 SECTIONS = {
     "mqtt": [
-        "rewrite = ['all old/# ^old/(.+)$ new/$1', 'subscribe mine/# ^mine/(.+)$ of/%c/$1']",
+        "topic_rewrite = ['all old/# ^old/(.+)$ new/$1', 'subscribe mine/# ^mine/(.+)$ of/%c/$1']",
         'client_events = ["connected", "disconnected", "subscribed", "unsubscribed"]',
         'topic_metrics = ["counted/#"]',
     ]
@@ -49,11 +49,11 @@ def start(value):
     return properties("SUBSCRIBE", UserProperty=("stream-offset", str(value)))
 
 
-def found_at(message):
+def stream_offset(message):
     return dict(message.properties.UserProperty)["stream-offset"]
 
 
-def put(address, prefix, payloads):
+def publish_orders(address, prefix, payloads):
     with Client(address) as publisher:
         for payload in payloads:
             assert not publisher.publish(f"orders/{prefix}", str(payload).encode(), 1).is_failure
@@ -61,34 +61,34 @@ def put(address, prefix, payloads):
 
 def test_stream_replay_starts_at_requested_position(broker, token):
     address = broker.address("mqtt")
-    put(address, token, range(3))
-    mine = f"$stream/orders/orders/{token}"
+    publish_orders(address, token, range(3))
+    replay_filter = f"$stream/orders/orders/{token}"
     with Client(address) as first:
-        assert first.subscribe(mine, 1, properties=start("first")).value == 1
+        assert first.subscribe(replay_filter, 1, properties=start("first")).value == 1
         seen = first.take(3)
         assert [(m.topic, m.payload) for m in seen] == [(f"orders/{token}", b"%d" % n) for n in range(3)]
         between = time.time_ns() // 1_000_000 + 1
         let_time_pass(0.02, "the next message needs a later timestamp")
-        put(address, token, [3])
+        publish_orders(address, token, [3])
         assert first.next().payload == b"3", "the replay continues with new messages"
     for begin, expected in [
-        (found_at(seen[1]), b"1"),
-        (found_at(seen[1]).split(":")[1], b"1"),
+        (stream_offset(seen[1]), b"1"),
+        (stream_offset(seen[1]).split(":")[1], b"1"),
         ("last", b"3"),
         (f"time:{between}", b"3"),
     ]:
         with Client(address) as client:
-            client.subscribe(mine, 1, properties=start(begin))
+            client.subscribe(replay_filter, 1, properties=start(begin))
             assert client.next().payload == expected, begin
     with Client(address) as last:
-        last.subscribe(mine, 1)
-        put(address, token, [4])
+        last.subscribe(replay_filter, 1)
+        publish_orders(address, token, [4])
         assert last.next().payload == b"4", "without a start position, only new messages are delivered"
 
 
 def test_v311_client_sets_replay_position_in_filter(broker, token):
     address = broker.address("mqtt")
-    put(address, token, range(2))
+    publish_orders(address, token, range(2))
     with Client(address, V311) as client:
         client.subscribe(f"$stream/orders@first/orders/{token}")
         assert [m.payload for m in client.take(2)] == [b"0", b"1"]
@@ -138,13 +138,13 @@ def test_replay_skips_superseded_records(broker, stream):
 def test_persistent_session_resumes_replay(tmp_path, killed):
     server = Server(tmp_path, more=STREAMS)
     address = server.address("mqtt")
-    put(address, "a", range(5))
+    publish_orders(address, "a", range(5))
     same = {"client_id": "reader", "clean": False, "expiry": 3600}
     with Client(address, **same) as reader:
         reader.subscribe("$stream/orders", 1, properties=start("first"))
         assert [m.payload for m in reader.take(5)] == [b"%d" % n for n in range(5)]
         let_time_pass(1, "the last acknowledgement is written in the background")
-    put(address, "a", range(5, 8))
+    publish_orders(address, "a", range(5, 8))
     if killed:
         server.kill_and_restart()
     with Client(server.address("mqtt"), **same) as reader:
@@ -194,19 +194,19 @@ def test_topic_rewrite_applies_after_special_prefixes(broker, token, head):
 
 
 @pytest.mark.parametrize(
-    ("line", "what"),
+    ("line", "key"),
     [
-        ("rewrite = ['all a ^(a$ b']", "mqtt.rewrite"),
+        ("topic_rewrite = ['all a ^(a$ b']", "mqtt.topic_rewrite"),
         ("client_events = ['born']", "mqtt.client_events"),
         ("topic_metrics = ['a#']", "mqtt.topic_metrics"),
     ],
 )
-def test_config_check_rejects_invalid_mqtt_rule(tmp_path, line, what):
+def test_config_check_rejects_invalid_mqtt_rule(tmp_path, line, key):
     config = tmp_path / "robust.toml"
     config.write_text(f"[mqtt]\n{line}\n")
     done = run_cli("config", "check", "--config", config)
     assert done.returncode != 0
-    assert done.stderr.count("\n") == 1 and f"robust.toml:2: {what}: " in done.stderr
+    assert done.stderr.count("\n") == 1 and f"robust.toml:2: {key}: " in done.stderr
 
 
 def test_client_events_are_published(broker, token):
@@ -216,20 +216,20 @@ def test_client_events_are_published(broker, token):
         with Client(address, client_id=token) as client:
             client.subscribe("a/+", 1)
             client.unsubscribe("a/+")
-        told = {m.topic.rsplit("/", 1)[1]: json.loads(m.payload) for m in watcher.take(4)}
-    assert list(told) == ["connected", "subscribed", "unsubscribed", "disconnected"]
-    assert {one["clientid"] for one in told.values()} == {token}
-    assert (told["connected"]["proto_ver"], told["connected"]["ipaddress"]) == (5, "127.0.0.1")
-    assert (told["subscribed"]["topic"], told["subscribed"]["subopts"]["qos"]) == ("a/+", 1)
-    assert told["disconnected"]["reason"] == "normal"
+        events = {m.topic.rsplit("/", 1)[1]: json.loads(m.payload) for m in watcher.take(4)}
+    assert list(events) == ["connected", "subscribed", "unsubscribed", "disconnected"]
+    assert {one["clientid"] for one in events.values()} == {token}
+    assert (events["connected"]["proto_ver"], events["connected"]["ipaddress"]) == (5, "127.0.0.1")
+    assert (events["subscribed"]["topic"], events["subscribed"]["subopts"]["qos"]) == ("a/+", 1)
+    assert events["disconnected"]["reason"] == "normal"
 
 
 def test_topic_metrics_count_messages(broker):
     address = broker.address("mqtt")
 
-    def counted(way, qos):
+    def counted(direction, qos):
         page = broker.http("/metrics")[1]
-        name = f'robust_topic_messages_total{{topic="counted/#",way="{way}",qos="{qos}"}} '
+        name = f'robust_topic_messages_total{{topic="counted/#",direction="{direction}",qos="{qos}"}} '
         return int(next(line for line in page.splitlines() if line.startswith(name)).rsplit(" ", 1)[1])
 
     with Client(address) as client:

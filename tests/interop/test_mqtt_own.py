@@ -10,7 +10,7 @@ from harness.mqtt import V311, RawClient, Client, packet, properties, subscribe_
 from harness.server import Server
 from harness.waiting import let_time_pass, wait_until
 
-SECTIONS = {"mqtt": ['subscribe = ["devices/${client}/#"]', 'sys_interval = "1s"']}
+SECTIONS = {"mqtt": ['auto_subscribe = ["devices/${client}/#"]', 'sys_interval = "1s"']}
 
 
 @pytest.fixture(scope="module")
@@ -25,23 +25,23 @@ def test_delayed_publish_arrives_after_delay(broker, token, qos):
     address = broker.address("mqtt")
     with Client(address) as subscriber, Client(address) as publisher:
         subscriber.subscribe(f"{token}/#", qos)
-        began = time.monotonic()
+        start = time.monotonic()
         assert not publisher.publish(f"$delayed/2/{token}/late", b"late", qos).is_failure
         publisher.publish(f"{token}/now", b"now", qos)
         assert subscriber.next().topic == f"{token}/now"
         late = subscriber.next()
         assert (late.topic, late.payload, late.qos) == (f"{token}/late", b"late", qos)
-        assert 1.9 < time.monotonic() - began < 10
+        assert 1.9 < time.monotonic() - start < 10
 
 
 def test_delayed_publish_survives_kill_9(tmp_path):
     server = Server(tmp_path)
-    lasting = {"client_id": "reader", "clean": False, "expiry": 3600}
-    with Client(server.address("mqtt"), **lasting) as subscriber, Client(server.address("mqtt")) as publisher:
+    session = {"client_id": "reader", "clean": False, "expiry": 3600}
+    with Client(server.address("mqtt"), **session) as subscriber, Client(server.address("mqtt")) as publisher:
         subscriber.subscribe("a", 1)
         publisher.publish("$delayed/3/a", b"still", 1)
     server.kill_and_restart()
-    with Client(server.address("mqtt"), **lasting) as subscriber:
+    with Client(server.address("mqtt"), **session) as subscriber:
         assert subscriber.next().payload == b"still"
     server.close()
 
@@ -76,10 +76,10 @@ def test_sys_topics_are_retained_for_new_subscribers(tmp_path):
         early.subscribe("$SYS/broker/clients/maximum")
         early.next()  # This topic is published last.
         late.subscribe("$SYS/#")
-        told = late.take(47)
+        received = late.take(47)
     server.close()
-    assert all(message.retain for message in told)
-    found = {message.topic: message.payload.decode() for message in told}
+    assert all(message.retain for message in received)
+    found = {message.topic: message.payload.decode() for message in received}
     assert len(found) == 47
     assert found["$SYS/broker/version"].startswith("robustmq version ")
     assert found["$SYS/broker/uptime"].endswith(" seconds")
@@ -92,21 +92,21 @@ def test_sys_topics_are_published_periodically(broker):
     address = broker.address("mqtt")
     with Client(address) as client:
         client.subscribe("$SYS/broker/clients/connected")
-        wait_until(lambda: not (told := client.next()).retain and int(told.payload) >= 1, "this client is counted")
-    with Client(address) as everyone:
-        everyone.subscribe("#")
+        wait_until(lambda: not (received := client.next()).retain and int(received.payload) >= 1, "this client is counted")
+    with Client(address) as wildcard:
+        wildcard.subscribe("#")
         let_time_pass(1.5, "longer than sys_interval")
-        assert everyone.messages.empty(), "# does not match topics that start with $"
+        assert wildcard.messages.empty(), "# does not match topics that start with $"
 
 
 def counts(got):
     return sorted(len(part) for part in got)
 
 
-def are_together(got, which):
+def are_together(got, field):
     """Returns True if all messages with the same publisher (`field` 0) or topic (1) went to one member."""
-    of = [{message[which] for message in part} for part in got]
-    return all(one.isdisjoint(other) for i, one in enumerate(of) for other in of[:i])
+    keys = [{message[field] for message in part} for part in got]
+    return all(one.isdisjoint(other) for i, one in enumerate(keys) for other in keys[:i])
 
 
 STRATEGIES = {
@@ -147,8 +147,8 @@ def test_shared_subscription_reassigns_unacked_but_not_rejected_messages(broker,
     address = broker.address("mqtt")
     with RawClient(address) as member, Client(address) as publisher:
         member.connect().send(subscribe_packet(f"$share/g/{token}", 1)).packet()
-        publisher.publish(token, b"refused", 1)
-        assert b"refused" in member.packet()[1]
+        publisher.publish(token, b"rejected", 1)
+        assert b"rejected" in member.packet()[1]
         member.send(packet(0x40, b"\0\1\x97\0"))
         publisher.publish(token, b"left", 1)
         assert b"left" in member.packet()[1]
@@ -161,7 +161,7 @@ def test_shared_subscription_reassigns_unacked_but_not_rejected_messages(broker,
 
 
 def test_queue_subscription_keeps_messages_without_members(tmp_path):
-    server = Server(tmp_path, sections={"mqtt": ["queue_messages = 20"]})
+    server = Server(tmp_path, sections={"mqtt": ["shared_queue_max_messages = 20"]})
     with Client(server.address("mqtt")) as first:
         assert first.subscribe("$queue/jobs/+", 1).value == 1
     with Client(server.address("mqtt")) as publisher:
@@ -178,7 +178,7 @@ def test_queue_subscription_keeps_messages_without_members(tmp_path):
 
 
 def test_retained_limit_is_enforced_and_delivery_is_flow_controlled(tmp_path):
-    server = Server(tmp_path, sections={"mqtt": ["retained_messages = 3000"]})
+    server = Server(tmp_path, sections={"mqtt": ["max_retained_messages = 3000"]})
     address = server.address("mqtt")
     with Client(address) as publisher, Client(address, V311) as older:
         for number in range(3000):
@@ -188,7 +188,7 @@ def test_retained_limit_is_enforced_and_delivery_is_flow_controlled(tmp_path):
             listener.subscribe("one/#", 1)
             assert older.publish("one/more", b"x", 1, True).value == 0, "MQTT 3.1.1 has no reason codes"
             assert listener.next().payload == b"x", "the message is delivered but not retained"
-        assert "robust_broker_last_values_refused_total 2\n" in server.http("/metrics")[1]
+        assert "robust_retained_messages_rejected_total 2\n" in server.http("/metrics")[1]
         few = properties("CONNECT", ReceiveMaximum=3)
         with Client(address, properties=few) as slow:
             slow.subscribe("many/+", 1)
@@ -199,7 +199,7 @@ def test_retained_limit_is_enforced_and_delivery_is_flow_controlled(tmp_path):
 
 
 def test_large_retained_set_is_delivered_despite_small_pending_limit(tmp_path):
-    server = Server(tmp_path, more='[limits]\noutbound_bytes = "1MiB"\n')
+    server = Server(tmp_path, more='[limits]\nmax_pending_bytes = "1MiB"\n')
     with Client(server.address("mqtt")) as client:
         for number in range(256):
             client.publish(f"large/{number}", bytes(100_000), 1, True)
@@ -209,10 +209,10 @@ def test_large_retained_set_is_delivered_despite_small_pending_limit(tmp_path):
 
 
 def test_retained_messages_expire(tmp_path):
-    server = Server(tmp_path, sections={"mqtt": ["retained_messages = 1", 'retained_expiry = "1s"']})
+    server = Server(tmp_path, sections={"mqtt": ["max_retained_messages = 1", 'retained_expiry = "1s"']})
     with Client(server.address("mqtt")) as publisher, Client(server.address("mqtt")) as subscriber:
         publisher.publish("a", b"x", 1, True)
-        wait_until(lambda: not publisher.publish("b", b"x", 1, True, MessageExpiryInterval=60).is_failure, "room")
+        wait_until(lambda: not publisher.publish("b", b"x", 1, True, MessageExpiryInterval=60).is_failure, "the expired message frees its slot")
         subscriber.subscribe("+")
         assert subscriber.next().topic == "b"
         let_time_pass(0.3, "time for an unexpected message to arrive")

@@ -22,47 +22,47 @@ from test_metrics import families
 ROOT = Path(__file__).resolve().parents[2]
 RULES = ROOT / "ops/prometheus/robust.rules.yml"
 RUNBOOK = ROOT / "docs/operations/runbook.md"
-BOARDS = sorted((ROOT / "ops/grafana").glob("*.json"))
-USE = re.compile(r"\b(robust_[a-z0-9_]+)(?:\{([^}]*)\})?")
+DASHBOARDS = sorted((ROOT / "ops/grafana").glob("*.json"))
+SERIES = re.compile(r"\b(robust_[a-z0-9_]+)(?:\{([^}]*)\})?")
 MATCHER = re.compile(r'(\w+)="([^"]*)"')
 
 
-def uses(expression):
+def series_of(expression):
     """Returns the name and label matchers of each series in a PromQL expression."""
-    return [(name, MATCHER.findall(labels or "")) for name, labels in USE.findall(expression)]
+    return [(name, MATCHER.findall(labels or "")) for name, labels in SERIES.findall(expression)]
 
 
 def check(page, expression):
     known = families(page)
-    for name, labels in uses(expression):
+    for name, labels in series_of(expression):
         family = re.sub("_(bucket|sum|count)$", "", name) if name not in known else name
         assert family in known, f"{name} in {expression!r} is not on the metrics page"
-        wanted = [f'{label}="{value}"' for label, value in labels]
+        expected = [f'{label}="{value}"' for label, value in labels]
         samples = [line for line in page.splitlines() if line.startswith(name)]
-        if wanted:
-            assert any(all(one in line for one in wanted) for line in samples), f"{name} {wanted}"
+        if expected:
+            assert any(all(one in line for one in expected) for line in samples), f"{name} {expected}"
 
 
-@pytest.mark.parametrize("path", BOARDS, ids=[path.stem for path in BOARDS])
-def test_dashboard_series_exist(ours, path):
-    page = ours.http("/metrics")[1]
-    board = json.loads(path.read_text())
-    expressions = [target["expr"] for panel in board["panels"] for target in panel["targets"]]
+@pytest.mark.parametrize("path", DASHBOARDS, ids=[path.stem for path in DASHBOARDS])
+def test_dashboard_series_exist(robustmq, path):
+    page = robustmq.http("/metrics")[1]
+    dashboard = json.loads(path.read_text())
+    expressions = [target["expr"] for panel in dashboard["panels"] for target in panel["targets"]]
     assert len(expressions) > 5
     for expression in expressions:
-        assert uses(expression), expression
+        assert series_of(expression), expression
         check(page, expression)
 
 
 def test_dashboards_match_generator(tmp_path):
     subprocess.run([sys.executable, ROOT / "ops/grafana/make.py", tmp_path], check=True)
     assert {path.name: path.read_text() for path in tmp_path.iterdir()} == {
-        path.name: path.read_text() for path in BOARDS
+        path.name: path.read_text() for path in DASHBOARDS
     }, "run ops/grafana/make.py"
 
 
-def test_alerts_use_existing_series_and_have_runbook_sections(ours):
-    page = ours.http("/metrics")[1]
+def test_alerts_use_existing_series_and_have_runbook_sections(robustmq):
+    page = robustmq.http("/metrics")[1]
     text = RULES.read_text()
     alerts = re.findall(r"- alert: (\w+)\n\s+expr: (.*)\n", text)
     assert len(alerts) > 10
@@ -81,21 +81,21 @@ def test_alert_rules_pass_promtool():
         assert done.returncode == 0, done.stdout + done.stderr
 
 
-def test_compat_pages_have_documented_metrics(ours):
+def test_compat_pages_have_documented_metrics(robustmq):
     reference = (ROOT / "docs/reference/metrics-compat.md").read_text()
     for system, rows in re.findall(r"^## (\S+)\n(.*?)(?=^## |\Z)", reference, re.MULTILINE | re.DOTALL):
-        status, page = ours.http(f"/metrics?compat={system}")
+        status, page = robustmq.http(f"/metrics?compat={system}")
         assert status == 200
-        promised = re.findall(r"^\| `(\w+)` \| (?!not there)", rows, re.MULTILINE)
-        assert len(promised) > 5
-        missing = [name for name in promised if f"# TYPE {name} " not in page]
+        documented = re.findall(r"^\| `(\w+)` \| (?!not available)", rows, re.MULTILINE)
+        assert len(documented) > 5
+        missing = [name for name in documented if f"# TYPE {name} " not in page]
         assert not missing, missing
-    status, answer = ours.http("/metrics?compat=none")
-    assert status == 400 and "rabbitmq" in answer
+    status, response = robustmq.http("/metrics?compat=none")
+    assert status == 400 and "rabbitmq" in response
 
 
-def test_consumer_group_lag_is_reported_in_records_and_seconds(ours, token):
-    address = "%s:%d" % ours.address("kafka")
+def test_consumer_group_lag_is_reported_in_records_and_seconds(robustmq, token):
+    address = "{}:{}".format(*robustmq.address("kafka"))
     producer = confluent_kafka.Producer({"bootstrap.servers": address})
     for number in range(7):
         producer.produce(token, str(number))
@@ -104,38 +104,38 @@ def test_consumer_group_lag_is_reported_in_records_and_seconds(ours, token):
     consumer = confluent_kafka.Consumer({"bootstrap.servers": address, "group.id": group})
     consumer.commit(offsets=[confluent_kafka.TopicPartition(token, 0, 2)], asynchronous=False)
     consumer.close()
-    page = ours.http("/metrics")[1]
+    page = robustmq.http("/metrics")[1]
     labels = f'{{group="{group}",stream="{token}",partition="0"}}'
-    assert f"robust_worst_lag_records{labels} 5\n" in page
-    assert re.search(re.escape(f"robust_worst_lag_seconds{labels}") + r" \d", page)
-    page = ours.http("/metrics?compat=kafka-lag")[1]
-    wanted = rf'kafka_consumergroup_lag\{{[^}}]*consumergroup="{group}",topic="{token}",partition="0"\}} 5\n'
-    assert re.search(wanted, page)
+    assert f"robust_consumer_group_lag{labels} 5\n" in page
+    assert re.search(re.escape(f"robust_consumer_group_lag_seconds{labels}") + r" \d", page)
+    page = robustmq.http("/metrics?compat=kafka-lag")[1]
+    expected = rf'kafka_consumergroup_lag\{{[^}}]*consumergroup="{group}",topic="{token}",partition="0"\}} 5\n'
+    assert re.search(expected, page)
 
 
-def test_metrics_page_does_not_grow_with_clients_and_subjects(ours):
-    idle_clients.publish(ours.address("mqtt"), 1)
-    before, _ = idle_clients.scrape(ours.address("http"))
-    sockets = idle_clients.connect(ours.address("mqtt"), 300)
-    idle_clients.publish(ours.address("mqtt"), 3_000)
-    after, _ = idle_clients.scrape(ours.address("http"))
+def test_metrics_page_does_not_grow_with_clients_and_subjects(robustmq):
+    idle_clients.publish(robustmq.address("mqtt"), 1)
+    before, _ = idle_clients.scrape(robustmq.address("http"))
+    sockets = idle_clients.connect(robustmq.address("mqtt"), 300)
+    idle_clients.publish(robustmq.address("mqtt"), 3_000)
+    after, _ = idle_clients.scrape(robustmq.address("http"))
     for one in sockets:
         one.close()
     assert after <= before + 5 and after <= 3_000
 
 
 def test_healthcheck_needs_only_configuration(own_server):
-    asked = run_cli("healthcheck", "--set", f"http.listen=127.0.0.1:{own_server.ports['http']}")
-    assert (asked.returncode, asked.stderr) == (0, "")
+    result = run_cli("healthcheck", "--set", f"http.listen=127.0.0.1:{own_server.ports['http']}")
+    assert (result.returncode, result.stderr) == (0, "")
     port = own_server.ports["http"]
     own_server.kill()
-    asked = run_cli("healthcheck", "--ready", "--set", f"http.listen=127.0.0.1:{port}")
-    assert asked.returncode == 1 and "/health/ready: " in asked.stderr
+    result = run_cli("healthcheck", "--ready", "--set", f"http.listen=127.0.0.1:{port}")
+    assert result.returncode == 1 and "/health/ready: " in result.stderr
 
 
 def test_json_log_has_documented_fields(tmp_path):
     config = tmp_path / "robust.toml"
-    config.write_text(render(tmp_path / "data").replace('log = "info"', 'log = "info"\nlog_format = "json"'))
+    config.write_text(render(tmp_path / "data").replace('log_level = "info"', 'log_level = "info"\nlog_format = "json"'))
     server = subprocess.Popen(
         [binary(), "start", "--config", config], env=plain_environment(), stderr=subprocess.PIPE, text=True
     )
@@ -156,14 +156,14 @@ def test_json_log_has_documented_fields(tmp_path):
 
 def test_alarm_appears_in_metrics_api_and_log(tmp_path):
     # Every fsync exceeds this threshold, so the first message raises the alarm.
-    server = Server(tmp_path, 1, '[alarms]\nslow_sync = "0ms"\n')
+    server = Server(tmp_path, 1, '[alarms]\nmax_fsync_latency = "0ms"\n')
     try:
         idle_clients.publish(server.address("mqtt"), 50)
         raised = 'robust_alarm{alarm="slow_syncs"} 1'
         wait_until(lambda: raised in server.http("/metrics")[1], "the alarm is raised", 20)
         status, body = server.http("/api/v1/alarms")
         (alarm,) = [one for one in json.loads(body)["items"] if one["kind"] == "slow_syncs"]
-        assert status == 200 and alarm["message"].startswith("writes reach the disk in ")
+        assert status == 200 and alarm["message"].startswith("the average fsync latency is ")
         assert alarm["raised_ms"] > 1_600_000_000_000
         assert "alarm raised: " + alarm["message"] in server.log()
         wait_until(lambda: raised not in server.http("/metrics")[1], "the alarm clears after writes stop", 30)
@@ -176,7 +176,7 @@ def test_alarm_appears_in_metrics_api_and_log(tmp_path):
 def test_alarm_list_supports_paging_and_filters(tmp_path):
     certificate, key = CertificateAuthority(tmp_path).sign("server", "localhost")
     tls = f'[tls]\ncertificates = ["{certificate}"]\nkeys = ["{key}"]\n'
-    server = Server(tmp_path, 1, tls + '[alarms]\nslow_sync = "0ms"\ncertificate = "400d"\n', tls=True)
+    server = Server(tmp_path, 1, tls + '[alarms]\nmax_fsync_latency = "0ms"\ncertificate_expiry = "400d"\n', tls=True)
     api = Api(server)
 
     def kinds(query):

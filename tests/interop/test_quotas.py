@@ -17,12 +17,12 @@ RATE = 100
 MESSAGES = 300
 PINGREQ, PINGRESP = b"\xc0\0", (0xD0, b"")
 # The token bucket starts with one second of credit.
-LEAST_SECONDS = (MESSAGES - RATE) / RATE * 0.9
+MIN_SECONDS = (MESSAGES - RATE) / RATE * 0.9
 
 
 @pytest.fixture(scope="module")
-def slow(tmp_path_factory):
-    server = Server(tmp_path_factory.mktemp("slow"), more=f"[quota]\nmessages_in = {RATE}\n")
+def rate_limited(tmp_path_factory):
+    server = Server(tmp_path_factory.mktemp("slow"), more=f"[quota]\nmessages_in_per_second = {RATE}\n")
     yield server
     server.close()
 
@@ -44,72 +44,72 @@ PUBLISHERS = {
 
 
 @pytest.mark.parametrize("protocol", PUBLISHERS)
-def test_message_rate_limit_throttles_publisher(slow, protocol):
-    publish = PUBLISHERS[protocol](slow.address(protocol))
+def test_message_rate_limit_throttles_publisher(rate_limited, protocol):
+    publish = PUBLISHERS[protocol](rate_limited.address(protocol))
     arguments = [] if protocol == "amqp" else ["slow.topic"]
-    began = time.monotonic()
+    start = time.monotonic()
     for _ in range(MESSAGES):
         assert publish(*arguments) is not False
-    assert time.monotonic() - began >= LEAST_SECONDS
+    assert time.monotonic() - start >= MIN_SECONDS
 
 
 def test_byte_rate_limit_throttles_publisher(tmp_path):
-    server = Server(tmp_path, more='[quota]\nbytes_in = "100KiB"\n')
-    with mqtt.RawClient(server.address("mqtt")) as bare:
-        bare.connect()
-        began = time.monotonic()
-        bare.send(mqtt.publish_packet("slow/topic", bytes(1000)) * 300 + PINGREQ)
-        assert bare.packet() == PINGRESP
-    assert time.monotonic() - began >= 1, "only the first second of credit is free"
+    server = Server(tmp_path, more='[quota]\nbytes_in_per_second = "100KiB"\n')
+    with mqtt.RawClient(server.address("mqtt")) as raw:
+        raw.connect()
+        start = time.monotonic()
+        raw.send(mqtt.publish_packet("slow/topic", bytes(1000)) * 300 + PINGREQ)
+        assert raw.packet() == PINGRESP
+    assert time.monotonic() - start >= 1, "only the first second of credit is free"
     server.close()
 
 
-def test_throttled_client_does_not_hit_keep_alive_timeout(slow):
-    with mqtt.RawClient(slow.address("mqtt")) as bare:
-        bare.connect(keepalive=1)
+def test_throttled_client_does_not_hit_keep_alive_timeout(rate_limited):
+    with mqtt.RawClient(rate_limited.address("mqtt")) as raw:
+        raw.connect(keepalive=1)
         # The first read uses about four seconds of credit, which delays the remaining packets and the ping.
-        bare.send(mqtt.publish_packet("slow/topic", bytes(130)) * (6 * RATE) + PINGREQ)
-        assert bare.packet() == PINGRESP
+        raw.send(mqtt.publish_packet("slow/topic", bytes(130)) * (6 * RATE) + PINGREQ)
+        assert raw.packet() == PINGRESP
 
 
-def test_kafka_response_reports_throttle_time(slow):
-    client = KafkaProbe(slow.address("kafka"), "a", "b")
+def test_kafka_response_reports_throttle_time(rate_limited):
+    client = KafkaProbe(rate_limited.address("kafka"), "a", "b")
     assert client.throttled_ms("slow.topic") == 0
-    told = (client.throttled_ms("slow.topic") for _ in range(10 * RATE))
-    assert next(filter(None, told), 0) in range(1, 1000)
+    throttle_times = (client.throttled_ms("slow.topic") for _ in range(10 * RATE))
+    assert next(filter(None, throttle_times), 0) in range(1, 1000)
 
 
 def test_rate_limit_applies_per_port(tmp_path):
     server = Server(tmp_path)
-    server.more = f'[limits]\nport_rates = ["{server.ports["nats"]} messages_in={RATE}"]\n'
+    server.more = f'[limits]\nrate_limits_per_port = ["{server.ports["nats"]} messages_in={RATE}"]\n'
     server.kill_and_restart()
     publish = PUBLISHERS["nats"](server.address("nats"))
-    began = time.monotonic()
+    start = time.monotonic()
     for _ in range(MESSAGES):
         publish("slow.topic")
-    assert time.monotonic() - began >= LEAST_SECONDS
-    with mqtt.RawClient(server.address("mqtt")) as bare:
-        bare.connect()
-        began = time.monotonic()
+    assert time.monotonic() - start >= MIN_SECONDS
+    with mqtt.RawClient(server.address("mqtt")) as raw:
+        raw.connect()
+        start = time.monotonic()
         # This needs more than one read, so a rate limit would delay the ping by about three seconds.
-        bare.send(mqtt.publish_packet("slow/topic", bytes(130)) * (6 * RATE) + PINGREQ)
-        assert bare.packet() == PINGRESP
-    assert time.monotonic() - began < LEAST_SECONDS, "other ports are not limited"
+        raw.send(mqtt.publish_packet("slow/topic", bytes(130)) * (6 * RATE) + PINGREQ)
+        assert raw.packet() == PINGRESP
+    assert time.monotonic() - start < MIN_SECONDS, "other ports are not limited"
     server.close()
 
 
 def test_outbound_rate_limit_throttles_subscriber(tmp_path):
-    server = Server(tmp_path, more=f"[quota]\nmessages_out = {RATE}\n")
+    server = Server(tmp_path, more=f"[quota]\nmessages_out_per_second = {RATE}\n")
     subscriber = NatsProbe(server.address("nats"), "a", "b")
     assert subscriber.allowed("SUB slow.topic 1")
     publisher = NatsProbe(server.address("nats"), "a", "b")
-    began = time.monotonic()
+    start = time.monotonic()
     publisher.wire.send(b"PUB slow.topic 1\r\nx\r\n" * MESSAGES)
     assert publisher.allowed("PUB other 1\r\nx")
-    assert time.monotonic() - began < LEAST_SECONDS, "the publisher is not limited"
+    assert time.monotonic() - start < MIN_SECONDS, "the publisher is not limited"
     one = b"MSG slow.topic 1 1\r\nx\r\n"
     assert subscriber.wire.read(len(one) * MESSAGES) == one * MESSAGES
-    assert time.monotonic() - began >= LEAST_SECONDS
+    assert time.monotonic() - start >= MIN_SECONDS
     server.close()
 
 
@@ -126,43 +126,43 @@ def kafka_client(address):
 CLIENTS = {
     "mqtt": (lambda address: mqtt.Client(address).connect().disconnect, "Quota exceeded"),
     "nats": (lambda address: NatsProbe(address, "a", "b").wire.close, "maximum connections exceeded"),
-    "amqp": (amqp_client, r"\(530\).*connections of this port"),
+    "amqp": (amqp_client, r"\(530\).*connections per port"),
     # Kafka has no error code for this case.
     "kafka": (kafka_client, "closed"),
 }
 
 
 @pytest.fixture(scope="module")
-def small(tmp_path_factory):
+def connection_limited(tmp_path_factory):
     """A server that accepts one connection per port."""
     server = Server(tmp_path_factory.mktemp("small"))
     ports = ", ".join(f'"{server.ports[protocol]}=1"' for protocol in CLIENTS)
-    server.more = f"[limits]\nport_connections = [{ports}]\n"
+    server.more = f"[limits]\nmax_connections_per_port = [{ports}]\n"
     server.kill_and_restart()
     yield server
     server.close()
 
 
 @pytest.mark.parametrize("protocol", CLIENTS)
-def test_port_connection_limit_returns_protocol_error(small, protocol):
-    (connect, words), address = CLIENTS[protocol], small.address(protocol)
-    leave = connect(address)
-    with pytest.raises(Exception, match=words):
+def test_port_connection_limit_returns_protocol_error(connection_limited, protocol):
+    (connect, message), address = CLIENTS[protocol], connection_limited.address(protocol)
+    disconnect = connect(address)
+    with pytest.raises(Exception, match=message):
         connect(address)
-    leave()
+    disconnect()
 
-    def is_let_in():
+    def can_connect():
         try:
             connect(address)()
         except Exception:
             return False
         return True
 
-    wait_until(is_let_in, "the port accepts a connection again")
+    wait_until(can_connect, "the port accepts a connection again")
 
 
 @pytest.fixture(scope="module")
-def frugal(tmp_path_factory):
+def resource_limited(tmp_path_factory):
     """A server that allows one queue and one stream per user. Its `password` attribute is the administrator's."""
     directory = tmp_path_factory.mktemp("frugal")
     password = init_admin(directory)
@@ -172,13 +172,13 @@ def frugal(tmp_path_factory):
     server.close()
 
 
-def test_queue_quota_returns_amqp_error(frugal):
-    connection = amqp.connect(frugal.address("amqp"), "admin", frugal.password)
+def test_queue_quota_returns_amqp_error(resource_limited):
+    connection = amqp.connect(resource_limited.address("amqp"), "admin", resource_limited.password)
     channel = connection.channel()
     channel.queue_declare("first")
-    with pytest.raises(pika.exceptions.ChannelClosedByBroker, match="limit of queues per user is reached") as refused:
+    with pytest.raises(pika.exceptions.ChannelClosedByBroker, match="limit of queues per user is reached") as rejected:
         channel.queue_declare("second")
-    assert refused.value.reply_code == 406
+    assert rejected.value.reply_code == 406
     connection.channel().queue_declare("first", passive=True)
     connection.close()
 
@@ -186,19 +186,19 @@ def test_queue_quota_returns_amqp_error(frugal):
 def kafka_login(server, password):
     """Returns the librdkafka settings to authenticate as the administrator."""
     login = {"security.protocol": "SASL_PLAINTEXT", "sasl.mechanism": "PLAIN", "sasl.username": "admin"}
-    return login | {"sasl.password": password, "bootstrap.servers": "%s:%d" % server.address("kafka")}
+    return login | {"sasl.password": password, "bootstrap.servers": "{}:{}".format(*server.address("kafka"))}
 
 
-def test_stream_quota_returns_kafka_error(frugal):
-    client = AdminClient(kafka_login(frugal, frugal.password))
+def test_stream_quota_returns_kafka_error(resource_limited):
+    client = AdminClient(kafka_login(resource_limited, resource_limited.password))
 
     def create(topic):
         client.create_topics([NewTopic(topic, 1)])[topic].result(TIMEOUT)
 
     create("first")
-    with pytest.raises(KafkaException, match="the limit of streams per user is reached") as refused:
+    with pytest.raises(KafkaException, match="the limit of streams per user is reached") as rejected:
         create("second")
-    assert refused.value.args[0].code() == KafkaError.POLICY_VIOLATION
+    assert rejected.value.args[0].code() == KafkaError.POLICY_VIOLATION
 
 
 def test_storage_quota_rejects_publishes_in_each_protocol(tmp_path):

@@ -33,7 +33,7 @@ max_records = 3
 name = "firm"
 filters = ["firm/#"]
 max_records = 2
-refuse_when_full = true
+discard = "new"
 
 [[stream]]
 name = "last"
@@ -48,9 +48,9 @@ max_age = "2s"
 
 
 @pytest.fixture(scope="module")
-def kept(tmp_path_factory):
+def configured(tmp_path_factory):
     """A server with the streams of STREAMS."""
-    server = Server(tmp_path_factory.mktemp("kept"), 2, STREAMS)
+    server = Server(tmp_path_factory.mktemp("retention"), 2, STREAMS)
     yield server
     server.close()
 
@@ -60,8 +60,8 @@ def config(address, **more):
 
 
 @pytest.fixture
-def admin(ours):
-    return AdminClient(config(ours.address("kafka")))
+def admin(robustmq):
+    return AdminClient(config(robustmq.address("kafka")))
 
 
 def create(admin, topic, partitions=1, **settings):
@@ -88,7 +88,7 @@ def send(address, topic, records):
     client = confluent_kafka.Producer(config(address, acks="all", **{"linger.ms": 0}))
     for key, value in records:
         outcome = []
-        client.produce(topic, value, key, on_delivery=lambda error, _: outcome.append(error))
+        client.produce(topic, value, key, on_delivery=lambda error, _, outcome=outcome: outcome.append(error))
         assert client.flush(TIMEOUT) == 0
         assert outcome == [None]
 
@@ -118,8 +118,8 @@ def read(address, topic, end):
 COMPACT = {"cleanup_policy": "compact", "min_cleanable_dirty_ratio": "0.01", "segment_ms": 100}
 
 
-def test_compaction_keeps_newest_record_per_key(admin, ours, token):
-    address = ours.address("kafka")
+def test_compaction_keeps_newest_record_per_key(admin, robustmq, token):
+    address = robustmq.address("kafka")
     create(admin, token, delete_retention_ms=600_000, **COMPACT)
     records = [(f"k{n % 4}", f"v{n}") for n in range(20)] + [("k0", None), ("end", "end")]
     send(address, token, records)
@@ -140,20 +140,20 @@ def test_compaction_keeps_newest_record_per_key(admin, ours, token):
     assert read(address, token, 23)[-1] == (22, b"k1", b"new")
 
 
-def test_compacted_topic_keeps_mqtt_messages_published_before_creation(admin, ours, token):
-    address = ours.address("kafka")
-    with Client(ours.address("mqtt")) as client:
+def test_compacted_topic_keeps_mqtt_messages_published_before_creation(admin, robustmq, token):
+    address = robustmq.address("kafka")
+    with Client(robustmq.address("mqtt")) as client:
         client.publish(token, b"from a device", 1)
     create(admin, token, **COMPACT)
     send(address, token, [("k", "1"), ("k", "2"), ("end", "end")])
-    where = confluent_kafka.TopicPartition(token, 0)
-    end = admin.list_offsets({where: OffsetSpec.latest()})[where].result(TIMEOUT).offset
+    partition = confluent_kafka.TopicPartition(token, 0)
+    end = admin.list_offsets({partition: OffsetSpec.latest()})[partition].result(TIMEOUT).offset
     expected = [b"from a device", b"2", b"end"]
     wait_until(lambda: [value for *_, value in read(address, token, end)] == expected, "only k is compacted", 30)
 
 
-def test_tombstone_is_removed_after_delete_retention(admin, ours, token):
-    address = ours.address("kafka")
+def test_tombstone_is_removed_after_delete_retention(admin, robustmq, token):
+    address = robustmq.address("kafka")
     create(admin, token, delete_retention_ms=1_000, **COMPACT)
     send(address, token, [("k", "v"), ("k", None), ("end", "1")])
     wait_until(lambda: read(address, token, 3) == [(2, b"end", b"1")], "the tombstone is removed", 30)
@@ -170,10 +170,10 @@ def test_topic_configs_are_described_set_and_deleted(admin, token):
     assert after["cleanup.policy"].value == "compact,delete"
     alter(admin, token, entry("retention.ms", None, AlterConfigOpType.DELETE))
     assert describe(admin, token)["retention.ms"].value == "-1"
-    with pytest.raises(confluent_kafka.KafkaException) as refused:
+    with pytest.raises(confluent_kafka.KafkaException) as rejected:
         alter(admin, token, entry("retention.ms", "soon"))
-    assert refused.value.args[0].code() == confluent_kafka.KafkaError.INVALID_CONFIG
-    assert "retention.ms" in refused.value.args[0].str()
+    assert rejected.value.args[0].code() == confluent_kafka.KafkaError.INVALID_CONFIG
+    assert "retention.ms" in rejected.value.args[0].str()
 
 
 def test_alter_configs_replaces_all_configs(admin, token):
@@ -184,46 +184,46 @@ def test_alter_configs_replaces_all_configs(admin, token):
     assert (after["retention.bytes"].value, after["retention.ms"].value) == ("4096", "-1")
 
 
-def test_topic_retention_bytes_and_ms_are_enforced(admin, ours, token):
-    address = ours.address("kafka")
+def test_topic_retention_bytes_and_ms_are_enforced(admin, robustmq, token):
+    address = robustmq.address("kafka")
     create(admin, token, retention_bytes=3_000)
     send(address, token, [(None, "x" * 500) for _ in range(20)])
-    kept = read(address, token, 20)
-    assert 3 <= len(kept) <= 5, "about 3,000 bytes"
-    assert kept[-1][0] == 19
+    remaining = read(address, token, 20)
+    assert 3 <= len(remaining) <= 5, "about 3,000 bytes"
+    assert remaining[-1][0] == 19
     alter(admin, token, entry("retention.ms", "1000"), entry("retention.bytes", "-1"))
     wait_until(lambda: read(address, token, 20) == [], "all records have expired", 15)
 
 
-def test_message_above_topic_limit_is_rejected(admin, ours, token):
+def test_message_above_topic_limit_is_rejected(admin, robustmq, token):
     create(admin, token, max_message_bytes=1_000)
     outcome = []
-    client = confluent_kafka.Producer(config(ours.address("kafka"), acks="all"))
+    client = confluent_kafka.Producer(config(robustmq.address("kafka"), acks="all"))
     client.produce(token, b"x" * 2_000, on_delivery=lambda error, _: outcome.append(error))
     client.flush(TIMEOUT)
     assert outcome[0].code() == confluent_kafka.KafkaError.MSG_SIZE_TOO_LARGE
-    send(ours.address("kafka"), token, [("k", "x" * 500)])
+    send(robustmq.address("kafka"), token, [("k", "x" * 500)])
 
 
-def test_delete_records_advances_start_offset(admin, ours, token, tmp_path):
-    address = ours.address("kafka")
+def test_delete_records_advances_start_offset(admin, robustmq, token, tmp_path):
+    address = robustmq.address("kafka")
     create(admin, token)
     send(address, token, [(None, str(n)) for n in range(10)])
-    where = confluent_kafka.TopicPartition(token, 0, 4)
-    assert admin.delete_records([where])[where].result(TIMEOUT).low_watermark == 4
+    partition = confluent_kafka.TopicPartition(token, 0, 4)
+    assert admin.delete_records([partition])[partition].result(TIMEOUT).low_watermark == 4
     assert [offset for offset, *_ in read(address, token, 10)] == list(range(4, 10))
-    ask = tmp_path / "offsets.json"
-    ask.write_text(f'{{"partitions": [{{"topic": "{token}", "partition": 0, "offset": -1}}], "version": 1}}')
-    told = finish(java(DELETE_RECORDS, "--bootstrap-server", f"{address[0]}:{address[1]}", "--offset-json-file", ask))
-    assert "low_watermark: 10" in told, told
+    offsets_file = tmp_path / "offsets.json"
+    offsets_file.write_text(f'{{"partitions": [{{"topic": "{token}", "partition": 0, "offset": -1}}], "version": 1}}')
+    output = finish(java(DELETE_RECORDS, "--bootstrap-server", f"{address[0]}:{address[1]}", "--offset-json-file", offsets_file))
+    assert "low_watermark: 10" in output, output
     assert read(address, token, 10) == []
     first = confluent_kafka.TopicPartition(token, 0)
     found = admin.list_offsets({first: OffsetSpec.earliest()})[first].result(TIMEOUT)
     assert found.offset == 10
 
 
-def test_configured_stream_limits_are_enforced(kept):
-    kafka, mqtt = kept.address("kafka"), kept.address("mqtt")
+def test_configured_stream_limits_are_enforced(configured):
+    kafka, mqtt = configured.address("kafka"), configured.address("mqtt")
     with Client(mqtt) as client:
         for n in range(6):
             client.publish("few/x", f"f{n}", 1)
@@ -238,19 +238,19 @@ def test_configured_stream_limits_are_enforced(kept):
     wait_until(lambda: read(kafka, "brief", 1) == [], "the record has expired", 15)
 
 
-def test_full_stream_disconnects_mqtt_311_client_without_ack(kept):
-    with Client(kept.address("mqtt")) as client:
+def test_full_stream_disconnects_mqtt_311_client_without_ack(configured):
+    with Client(configured.address("mqtt")) as client:
         client.publish("firm/y", "1", 1)
         client.publish("firm/y", "2", 1)
-    with Client(kept.address("mqtt"), V311) as client:
+    with Client(configured.address("mqtt"), V311) as client:
         info = client.paho.publish("firm/y", b"3", 1)
         client.ended.get(timeout=TIMEOUT)
         assert info.rc == paho.MQTT_ERR_SUCCESS and info.mid not in client.published
     assert V5 != V311
 
 
-def test_rejection_and_memory_metrics_are_exported(kept):
-    status, page = kept.http("/metrics")
+def test_rejection_and_memory_metrics_are_exported(configured):
+    status, page = configured.http("/metrics")
     assert status == 200
-    for name in ("robust_broker_refused_total", "robust_memory_used_bytes", "robust_memory_budget_bytes"):
+    for name in ("robust_publishes_rejected_total", "robust_memory_used_bytes", "robust_memory_budget_bytes"):
         assert name in page, name

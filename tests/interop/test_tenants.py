@@ -1,30 +1,28 @@
 """Tenant isolation, tested with real clients."""
 
-import socket
-
 import pika
 import pytest
 
 from harness import amqp, mqtt
 from harness.api import Api
 from harness.probes import init_admin
-from harness.server import HOST, Server, run_cli
+from harness.server import HOST, Server, reserve_port, run_cli
 
 PASSWORD = "correct horse"
-ALL = [f"allow all {kind} **" for kind in ("subject", "stream", "queue", "space", "group", "session")]
+ALL = [f"allow all {kind} **" for kind in ("subject", "stream", "queue", "exchange", "group", "session")]
 
 
 @pytest.fixture
 def server(tmp_path):
-    done = run_cli("init", "--data", tmp_path / "data", "--password-stdin", given=PASSWORD)
+    done = run_cli("init", "--data-dir", tmp_path / "data", "--password-stdin", given=PASSWORD)
     assert done.returncode == 0, done.stderr
     server = Server(tmp_path, workers=2, more='[security]\nanonymous = "never"\n')
     yield server
     server.close()
 
 
-def make(admin, name, **change):
-    assert admin.ask("PUT", f"users/{name}", {"grants": ALL} | change)[0] == 200
+def create_user(admin, name, **spec):
+    assert admin.ask("PUT", f"users/{name}", {"grants": ALL} | spec)[0] == 200
     assert admin.ask("PUT", f"users/{name}/password", {"password": "secret"})[0] == 204
 
 
@@ -34,7 +32,7 @@ def mqtt_client(server, user):
     return client.connect()
 
 
-def talk(server, payload):
+def assert_isolated(server, payload):
     """Asserts that ada and abe (tenant acme) see each other's messages, and flo (default tenant) sees only her own."""
     with mqtt_client(server, "ada") as ada, mqtt_client(server, "flo") as flo:
         ada.subscribe("plant/#", 1)
@@ -62,12 +60,12 @@ def test_tenants_are_isolated(server):
     admin = Api(server, "admin", PASSWORD)
     assert admin.ask("PUT", "users/ada", {"tenant": "acme"})[0] == 400, "the tenant does not exist yet"
     assert admin.ask("PUT", "tenants/acme")[0] == 200
-    make(admin, "ada", tenant="acme")
-    make(admin, "abe", tenant="acme")
-    make(admin, "flo")
+    create_user(admin, "ada", tenant="acme")
+    create_user(admin, "abe", tenant="acme")
+    create_user(admin, "flo")
     assert admin.ask("PUT", "users/ada", {"grants": ALL})[1]["tenant"] == "acme", "an update keeps the user's tenant"
 
-    talk(server, b"1")
+    assert_isolated(server, b"1")
     for user, vhost in (("flo", "acme"), ("ada", "other")):
         with pytest.raises(pika.exceptions.ProbableAccessDeniedError, match=r"\(530\)"):
             amqp.connect(server.address("amqp"), user, "secret", vhost=vhost)
@@ -79,7 +77,7 @@ def test_tenants_are_isolated(server):
         ada.subscribe("plant/kept")
         assert ada.next().payload == b"of acme"
         ada.publish("plant/kept", b"", 1, retain=True)
-    talk(server, b"2")
+    assert_isolated(server, b"2")
 
     assert admin.ask("DELETE", "tenants/acme")[0] == 409, "the tenant still has users"
     for user in ("ada", "abe"):
@@ -95,8 +93,7 @@ def test_tenants_are_isolated(server):
 
 
 def test_port_selects_tenant(tmp_path):
-    with socket.create_server((HOST, 0)) as one, socket.create_server((HOST, 0)) as other:
-        ports = [free.getsockname()[1] for free in (one, other)]
+    ports = [reserve_port(), reserve_port()]
     listen = ", ".join(f'"{HOST}:{port}"' for port in ports)
     more = f'[security]\nport_tenants = ["{ports[0]}=acme", "{ports[1]}=umbrella"]\n'
     password = init_admin(tmp_path)

@@ -86,9 +86,9 @@ def test_kafka_tools_over_tls(secure, authority, token, tmp_path):
     host, port = secure.tls_address("kafka")
     options = tmp_path / "tls.properties"
     options.write_text(f"security.protocol=SSL\nssl.truststore.type=PEM\nssl.truststore.location={authority.ca}\n")
-    ask = ["--bootstrap-server", f"{host}:{port}", "--command-config", options]
-    finish(java("org.apache.kafka.tools.TopicCommand", *ask, "--create", "--topic", token))
-    assert token in finish(java("org.apache.kafka.tools.TopicCommand", *ask, "--list")).split()
+    connection_options = ["--bootstrap-server", f"{host}:{port}", "--command-config", options]
+    finish(java("org.apache.kafka.tools.TopicCommand", *connection_options, "--create", "--topic", token))
+    assert token in finish(java("org.apache.kafka.tools.TopicCommand", *connection_options, "--list")).split()
 
 
 def test_kcat_over_tls(secure, authority, token):
@@ -115,10 +115,10 @@ def test_nats_py_request_over_tls(secure, authority, token, first):
             allow_reconnect=False,
         )
 
-        async def answer(message):
+        async def reply(message):
             await message.respond(b"re: " + message.data)
 
-        await client.subscribe(token, cb=answer)
+        await client.subscribe(token, cb=reply)
         assert (await client.request(token, b"question", timeout=TIMEOUT)).data == b"re: question"
         await client.close()
 
@@ -147,21 +147,22 @@ def test_pika_over_tls(secure, authority, token):
 def test_https_metrics_report_certificate_expiry(secure, authority):
     host, port = secure.tls_address("http")
     url = f"https://{host}:{port}/metrics"
-    with urllib.request.urlopen(url, timeout=TIMEOUT, context=authority.context()) as answer:
-        page = answer.read().decode()
+    with urllib.request.urlopen(url, timeout=TIMEOUT, context=authority.context()) as response:
+        page = response.read().decode()
     name = re.escape(str(authority.directory / "server.pem"))
     assert re.search(rf'^robust_certificate_expiry_seconds{{name="{name}"}} \d{{10}}$', page, re.M), page
 
 
 @pytest.mark.parametrize("name, subject", [("localhost", "localhost"), ("other.example", "other"), ("x.example", "localhost")])
 def test_sni_selects_certificate(secure, name, subject):
-    said = s_client(secure.tls_address("mqtt"), "-servername", name)
-    assert re.search(rf"^subject=CN ?= ?{subject}$", said, re.M), said
+    output = s_client(secure.tls_address("mqtt"), "-servername", name)
+    assert re.search(rf"^subject=CN ?= ?{subject}$", output, re.M), output
 
 
+@pytest.mark.performance
 def test_idle_tls_connection_uses_little_memory(authority, tmp_path):
     server = Server(tmp_path, more=section(authority, "server"), tls=True)
-    context, open_ones = authority.context(), []
+    context, connections = authority.context(), []
 
     def connect(count):
         for _ in range(count):
@@ -169,7 +170,7 @@ def test_idle_tls_connection_uses_little_memory(authority, tmp_path):
             client = context.wrap_socket(client, server_hostname="localhost")
             client.sendall(b"\x10\x0c\x00\x04MQTT\x04\x02\x00\x00\x00\x00")
             assert client.recv(4) == b"\x20\x02\x00\x00"
-            open_ones.append(client)
+            connections.append(client)
         return server.rss_bytes()
 
     try:
@@ -178,7 +179,7 @@ def test_idle_tls_connection_uses_little_memory(authority, tmp_path):
         each = (connect(800) - before) / 800
         assert each < 12_000, f"{each:.0f} bytes"
     finally:
-        for client in open_ones:
+        for client in connections:
             client.close()
         server.close()
 
@@ -186,19 +187,19 @@ def test_idle_tls_connection_uses_little_memory(authority, tmp_path):
 def test_renegotiation_is_rejected(secure, authority):
     """Client-initiated renegotiation in TLS 1.2 is a known denial-of-service vector."""
     address = secure.tls_address("mqtt")
-    said = s_client(address, "-tls1_2", "-CAfile", authority.ca, given="R\n")
-    assert "Verify return code: 0 (ok)" in said, said
-    assert "RENEGOTIATING" in said and "no renegotiation" in said, said
+    output = s_client(address, "-tls1_2", "-CAfile", authority.ca, given="R\n")
+    assert "Verify return code: 0 (ok)" in output, output
+    assert "RENEGOTIATING" in output and "no renegotiation" in output, output
 
 
 @pytest.mark.parametrize("old", ["-tls1", "-tls1_1"])
 def test_old_tls_versions_are_rejected(secure, old):
-    said = s_client(secure.tls_address("mqtt"), old, "-cipher", "ALL:@SECLEVEL=0")
-    assert "Cipher is (NONE)" in said and "alert" in said, said
+    output = s_client(secure.tls_address("mqtt"), old, "-cipher", "ALL:@SECLEVEL=0")
+    assert "Cipher is (NONE)" in output and "alert" in output, output
 
 
 def test_required_client_certificate_is_enforced(authority, tmp_path, token):
-    more = section(authority, "server", client_authority=authority.ca, client_certificates="required")
+    more = section(authority, "server", client_ca_file=authority.ca, client_certificates="required")
     server = Server(tmp_path, more=more, tls=True)
     try:
         address, known = server.tls_address("mqtt"), ["--cafile", str(authority.ca)]

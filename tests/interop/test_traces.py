@@ -16,7 +16,7 @@ from harness.server import Server
 from harness.waiting import wait_until
 
 TRACE, SPAN = "4bf92f3577b34da6a3ce929d0e0e4736", "00f067aa0ba902b7"
-GIVEN = f"00-{TRACE}-{SPAN}-01"
+TRACEPARENT = f"00-{TRACE}-{SPAN}-01"
 CONTEXT = re.compile(r"00-([0-9a-f]{32})-([0-9a-f]{16})-01")
 
 
@@ -26,7 +26,7 @@ class Collector:
     def __init__(self):
         self.spans, collector = [], self
 
-        class Taker(BaseHTTPRequestHandler):
+        class Handler(BaseHTTPRequestHandler):
             def do_POST(self):
                 body = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
                 assert self.path == "/v1/traces" and self.headers["Content-Type"] == "application/json"
@@ -41,17 +41,20 @@ class Collector:
             def log_message(self, *_):
                 pass
 
-        self.server = ThreadingHTTPServer(("127.0.0.1", 0), Taker)
+        self.server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
         threading.Thread(target=self.server.serve_forever, daemon=True).start()
 
     def url(self):
         return f"http://127.0.0.1:{self.server.server_port}/v1/traces"
 
-    def of(self, subject):
+    def spans_of(self, subject):
         """Returns the spans of a subject, in either its MQTT or its NATS spelling."""
-        named = lambda span: {one["key"]: one["value"].get("stringValue") for one in span["attributes"]}
-        plain = lambda text: (text or "").replace("/", ".")
-        return [span for span in list(self.spans) if plain(named(span)["messaging.destination.name"]) == subject]
+
+        def destination(span):
+            attributes = {one["key"]: one["value"].get("stringValue") for one in span["attributes"]}
+            return (attributes["messaging.destination.name"] or "").replace("/", ".")
+
+        return [span for span in list(self.spans) if destination(span) == subject]
 
 
 @pytest.fixture(scope="module")
@@ -61,7 +64,7 @@ def collector():
 
 @pytest.fixture(scope="module")
 def traced(collector, tmp_path_factory):
-    server = Server(tmp_path_factory.mktemp("traced"), 2, f'[traces]\nendpoint = "{collector.url()}"\n')
+    server = Server(tmp_path_factory.mktemp("traced"), 2, f'[tracing]\nendpoint = "{collector.url()}"\n')
     yield server
     server.close()
 
@@ -76,19 +79,19 @@ def fields():
 def test_trace_context_propagates_with_broker_span_as_parent(traced, collector, fields, token, source, target):
     tokens = ["traced", token]
     receive = PROTOCOLS[target](traced, fields).listen(tokens)
-    headers = [("traceparent", GIVEN), ("tracestate", "vendor=1")]
+    headers = [("traceparent", TRACEPARENT), ("tracestate", "vendor=1")]
     PROTOCOLS[source](traced, fields).publish(tokens, {"payload": b"x", "headers": headers})
     got = dict(receive()["headers"])
     assert got["tracestate"] == "vendor=1"
     trace, parent = CONTEXT.fullmatch(got["traceparent"]).groups()
     assert trace == TRACE and parent != SPAN
     subject = f"traced.{token}"
-    wait_until(lambda: any(span["name"] == "publish" for span in collector.of(subject)), "the span arrives", 20)
-    (publish,) = [span for span in collector.of(subject) if span["name"] == "publish"]
+    wait_until(lambda: any(span["name"] == "publish" for span in collector.spans_of(subject)), "the span arrives", 20)
+    (publish,) = [span for span in collector.spans_of(subject) if span["name"] == "publish"]
     assert (publish["traceId"], publish["spanId"], publish["parentSpanId"]) == (TRACE, parent, SPAN)
     assert int(publish["endTimeUnixNano"]) >= int(publish["startTimeUnixNano"]) > 1_600_000_000 * 10**9
-    wait_until(lambda: len(collector.of(subject)) == 2, "the delivery span arrives", 20)
-    (deliver,) = [span for span in collector.of(subject) if span["name"] == "deliver"]
+    wait_until(lambda: len(collector.spans_of(subject)) == 2, "the delivery span arrives", 20)
+    (deliver,) = [span for span in collector.spans_of(subject) if span["name"] == "deliver"]
     assert (deliver["traceId"], deliver["parentSpanId"]) == (TRACE, parent)
 
 
@@ -96,29 +99,32 @@ def test_basic_get_creates_delivery_span(traced, collector, token):
     connection = amqp.connect(traced.address("amqp"))
     channel = connection.channel()
     channel.queue_declare(token)
-    channel.basic_publish("", token, b"x", pika.BasicProperties(headers={"traceparent": GIVEN}))
+    channel.basic_publish("", token, b"x", pika.BasicProperties(headers={"traceparent": TRACEPARENT}))
     assert wait_until(lambda: channel.basic_get(token, True)[2], "the message arrives") == b"x"
     connection.close()
-    names = lambda: sorted(span["name"] for span in collector.of(token))
+
+    def names():
+        return sorted(span["name"] for span in collector.spans_of(token))
+
     wait_until(lambda: names() == ["deliver", "publish"], "both spans arrive", 20)
 
 
 def test_unsampled_and_compressed_messages_keep_their_context(traced, collector, fields, token):
-    unsampled = GIVEN[:-1] + "0"
+    unsampled = TRACEPARENT[:-1] + "0"
     receive = PROTOCOLS["kafka"](traced, fields).listen(["plain", token])
     PROTOCOLS["mqtt"](traced, fields).publish(["plain", token], {"payload": b"x", "headers": [("traceparent", unsampled)]})
     assert dict(receive()["headers"])["traceparent"] == unsampled
     kafka = PROTOCOLS["kafka"](traced, fields)
     producer = confluent_kafka.Producer(kafka.config(**{"compression.type": "gzip"}))
     receive = kafka.listen(["packed", token])
-    producer.produce(f"packed.{token}", b"x" * 1_000, headers=[("traceparent", GIVEN)])
+    producer.produce(f"packed.{token}", b"x" * 1_000, headers=[("traceparent", TRACEPARENT)])
     assert producer.flush(20) == 0
-    assert dict(receive()["headers"])["traceparent"] == GIVEN
-    assert collector.of(f"plain.{token}") == []
+    assert dict(receive()["headers"])["traceparent"] == TRACEPARENT
+    assert collector.spans_of(f"plain.{token}") == []
 
 
 def test_sample_ratio_starts_traces_and_unreachable_collector_drops_spans(tmp_path, fields, token):
-    more = '[traces]\nendpoint = "http://127.0.0.1:9/v1/traces"\nratio = 1.0\n'
+    more = '[tracing]\nendpoint = "http://127.0.0.1:9/v1/traces"\nsample_ratio = 1.0\n'
     server = Server(tmp_path, 1, more)
     try:
         receive = PROTOCOLS["kafka"](server, fields).listen(["begun", token])

@@ -11,7 +11,7 @@ from harness.api import Api
 from harness.certificates import CertificateAuthority
 from harness.kafka import cache
 from harness.mqtt import V311, V5, Client
-from harness.server import HOST, Server, run_cli
+from harness.server import HOST, Server, reserve_port, run_cli
 from harness.waiting import TIMEOUT, wait_until
 
 CONNECT = b"\x10\x0d\x00\x04MQTT\x04\x02\x00\x3c\x00\x01p"
@@ -72,8 +72,8 @@ def test_paho_over_websocket_and_tls(server, authority, token):
 @pytest.mark.parametrize("scheme", ["ws", "wss"])
 def test_mqtt_js_over_websocket(server, authority, token, scheme):
     port = server.ports["mqtt websocket" + (" and tls" if scheme == "wss" else "")]
-    said = node("mqtt_websocket.js", f"{scheme}://localhost:{port}/mqtt", token, authority.ca)
-    assert sorted(said.split("\n")[:-1]) == sorted(f"{qos} {n}" for qos in range(3) for n in (0, 10, 3000, 70000, 900000))
+    output = node("mqtt_websocket.js", f"{scheme}://localhost:{port}/mqtt", token, authority.ca)
+    assert sorted(output.split("\n")[:-1]) == sorted(f"{qos} {n}" for qos in range(3) for n in (0, 10, 3000, 70000, 900000))
 
 
 def test_nats_over_websocket(server, token):
@@ -101,46 +101,44 @@ def through_proxy(server, header, source=HOST):
     return client, client.recv(4)
 
 
-def behind(directory, proxies):
+def behind_proxy(directory, proxies):
     """Starts a server that trusts these proxies on its MQTT port."""
-    with socket.socket() as free:
-        free.bind((HOST, 0))
-        port = free.getsockname()[1]
-    node = [f'proxies = ["{proxies}"]', f'proxied_ports = ["{port}"]']
+    port = reserve_port()
+    node = [f'trusted_proxies = ["{proxies}"]', f'proxy_protocol_ports = ["{port}"]']
     return Server(directory, sections={"node": node, "mqtt": [f'listen = ["{HOST}:{port}"]']})
 
 
 def test_proxy_header_sets_client_address(tmp_path):
-    done = run_cli("init", "--data", tmp_path / "data", "--password-stdin", given="a password for tests")
+    done = run_cli("init", "--data-dir", tmp_path / "data", "--password-stdin", given="a password for tests")
     assert done.returncode == 0, done.stderr
-    server = behind(tmp_path, "127.0.0.0/8")
+    server = behind_proxy(tmp_path, "127.0.0.0/8")
     try:
-        here, answer = through_proxy(server, b"PROXY TCP4 127.0.0.1 127.0.0.1 400 1883\r\n")
-        assert answer == ACCEPTED
+        local, response = through_proxy(server, b"PROXY TCP4 127.0.0.1 127.0.0.1 400 1883\r\n")
+        assert response == ACCEPTED
         api = Api(server, "admin", "a password for tests")
         wait_until(lambda: "127.0.0.1:400" in str(api.all("connections")), "the connection has the client's address")
         # The listener is on loopback but the client is remote, so it must authenticate.
-        _, answer = through_proxy(server, b"PROXY TCP4 203.0.113.7 127.0.0.1 400 1883\r\n")
-        assert answer == NOT_AUTHORIZED
+        _, response = through_proxy(server, b"PROXY TCP4 203.0.113.7 127.0.0.1 400 1883\r\n")
+        assert response == NOT_AUTHORIZED
         assert api.ask("PUT", "bans/address:127.0.0.9", {})[0] < 300
-        _, answer = through_proxy(server, b"PROXY TCP4 127.0.0.9 127.0.0.1 400 1883\r\n")
-        assert answer == b"", "banned"
-        _, answer = through_proxy(server, b"")
-        assert answer == b"", "a trusted proxy must send a header"
-        here.close()
+        _, response = through_proxy(server, b"PROXY TCP4 127.0.0.9 127.0.0.1 400 1883\r\n")
+        assert response == b"", "banned"
+        _, response = through_proxy(server, b"")
+        assert response == b"", "a trusted proxy must send a header"
+        local.close()
     finally:
         server.close()
 
 
 def test_proxy_header_from_untrusted_peer_is_rejected(tmp_path):
-    server = behind(tmp_path, "127.0.0.2")
+    server = behind_proxy(tmp_path, "127.0.0.2")
     try:
         header = b"PROXY TCP4 127.0.0.9 127.0.0.1 400 1883\r\n"
-        _, answer = through_proxy(server, header, source="127.0.0.2")
-        assert answer == ACCEPTED
-        _, answer = through_proxy(server, header)
-        assert answer == b"", "the header is parsed as malformed MQTT"
-        _, answer = through_proxy(server, b"")
-        assert answer == ACCEPTED, "an untrusted peer needs no header"
+        _, response = through_proxy(server, header, source="127.0.0.2")
+        assert response == ACCEPTED
+        _, response = through_proxy(server, header)
+        assert response == b"", "the header is parsed as malformed MQTT"
+        _, response = through_proxy(server, b"")
+        assert response == ACCEPTED, "an untrusted peer needs no header"
     finally:
         server.close()

@@ -16,9 +16,9 @@ from .mqtt_packets import packet, split, text
 # The password must be as long as "guest", because it replaces that word inside an AMQP frame.
 USER, PASSWORD = "guest", "login"
 # The deny grant forces a permission check for every publish.
-RIGHTS = {"roles": ["admin"], "grants": ["deny publish subject nobody/**"]}
+USER_SPEC = {"roles": ["admin"], "grants": ["deny publish subject forbidden/**"]}
 # An incomplete first packet or line of this size is forwarded unchanged.
-MOST = 1 << 16
+MAX_HANDSHAKE_BYTES = 1 << 16
 
 
 def mqtt(data):
@@ -26,7 +26,7 @@ def mqtt(data):
     rest = bytearray(data)
     found = split(rest)
     if data[0] != 0x10 or found is None:
-        return None if data[0] == 0x10 and len(data) < MOST else data
+        return None if data[0] == 0x10 and len(data) < MAX_HANDSHAKE_BYTES else data
     first, body = found[0], bytearray(found[1])
     flags = 3 + body[1] if len(body) > 1 else len(body)
     if flags >= len(body) or body[flags] & 0xC0:
@@ -39,17 +39,17 @@ def nats(data):
     """Adds credentials to the client's CONNECT, or inserts a CONNECT if the client sends none."""
     line, end, rest = data.partition(b"\r\n")
     if not end:
-        return None if len(data) < MOST else data
-    said = {"verbose": False}
+        return None if len(data) < MAX_HANDSHAKE_BYTES else data
+    options = {"verbose": False}
     if line[:8].upper() == b"CONNECT ":
         try:
-            said = json.loads(line[8:])
+            options = json.loads(line[8:])
         except ValueError:
             return data
     else:
         rest = data
-    said |= {"user": USER, "pass": PASSWORD}
-    return b"CONNECT " + json.dumps(said).encode() + end + rest
+    options |= {"user": USER, "pass": PASSWORD}
+    return b"CONNECT " + json.dumps(options).encode() + end + rest
 
 
 def amqp(data):
@@ -64,20 +64,20 @@ def kafka(address):
     return connection
 
 
-def pump(source, sink, change):
+def pump(source, sink, rewrite):
     """Forwards data and end-of-stream. `rewrite` edits the first bytes, and returns None while it needs more."""
-    begun = b""
+    buffered = b""
     try:
         while data := source.recv(1 << 16):
-            if change:
-                begun += data
-                data = change(begun)
+            if rewrite:
+                buffered += data
+                data = rewrite(buffered)
                 if data is None:
                     continue
                 # AMQP sends its credentials after the protocol header, so it keeps the rewrite.
-                begun, change = b"", change if change is amqp else None
+                buffered, rewrite = b"", rewrite if rewrite is amqp else None
             sink.sendall(data)
-        sink.sendall(begun)
+        sink.sendall(buffered)
         sink.shutdown(socket.SHUT_WR)
     except OSError:
         # One side failed, so close the other side too.
@@ -86,11 +86,11 @@ def pump(source, sink, change):
                 end.shutdown(socket.SHUT_RDWR)
 
 
-class Gateway:
+class AuthProxy:
     """Proxies the connections of one protocol."""
 
-    def __init__(self, change=None, reach=socket.create_connection):
-        self.change, self.reach, self.target = change, reach, None
+    def __init__(self, rewrite=None, open_upstream=socket.create_connection):
+        self.rewrite, self.open_upstream, self.target = rewrite, open_upstream, None
         self.listener = socket.create_server((HOST, 0), backlog=1000)
         self.address = self.listener.getsockname()
         self.thread = threading.Thread(target=self.serve, daemon=True)
@@ -106,13 +106,13 @@ class Gateway:
 
     def connect(self, client):
         try:
-            server = self.reach(self.target)
+            server = self.open_upstream(self.target)
         except OSError:
             return client.close()
         for end in (client, server):
             end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         threading.Thread(target=pump, args=(server, client, None), daemon=True).start()
-        pump(client, server, self.change)
+        pump(client, server, self.rewrite)
 
     def close(self):
         # Stop the thread first. Otherwise it could accept on the reused descriptor of the next proxy's listener.
@@ -121,29 +121,29 @@ class Gateway:
         self.listener.close()
 
 
-class Guarded(Server):
+class AuthenticatedServer(Server):
     """A server that requires authentication, with an `AuthProxy` in front of each protocol."""
 
     def __init__(self, directory, workers=1):
-        self.gateways = {name: Gateway(change) for name, change in (("mqtt", mqtt), ("nats", nats), ("amqp", amqp))}
-        self.gateways["kafka"] = Gateway(reach=kafka)
+        self.proxies = {name: AuthProxy(rewrite) for name, rewrite in (("mqtt", mqtt), ("nats", nats), ("amqp", amqp))}
+        self.proxies["kafka"] = AuthProxy(open_upstream=kafka)
         password = init_admin(directory)
-        advertise = 'advertise = "%s:%d"' % self.gateways["kafka"].address
+        advertise = 'advertised_address = "{}:{}"'.format(*self.proxies["kafka"].address)
         super().__init__(directory, workers, '[security]\nanonymous = "never"\n', sections={"kafka": [advertise]})
         api = Api(self, "admin", password)
-        for path, wanted in ((f"users/{USER}", RIGHTS), (f"users/{USER}/password", {"password": PASSWORD})):
-            status, answer = api.ask("PUT", path, wanted)
-            assert status < 300, answer
-        for name, gateway in self.gateways.items():
-            gateway.target = super().address(name)
+        for path, body in ((f"users/{USER}", USER_SPEC), (f"users/{USER}/password", {"password": PASSWORD})):
+            status, response = api.ask("PUT", path, body)
+            assert status < 300, response
+        for name, proxy in self.proxies.items():
+            proxy.target = super().address(name)
 
     def http(self, path, headers=None):
         return super().http(path, headers or Api(self, USER, PASSWORD).headers)
 
     def address(self, protocol):
-        return self.gateways[protocol].address if protocol in self.gateways else super().address(protocol)
+        return self.proxies[protocol].address if protocol in self.proxies else super().address(protocol)
 
     def close(self):
-        for gateway in self.gateways.values():
-            gateway.close()
+        for proxy in self.proxies.values():
+            proxy.close()
         super().close()

@@ -20,14 +20,14 @@ from .waiting import TIMEOUT
 
 def field_map():
     """Returns {field: {protocol: {name, header, reads, rule}}} from `robust-server field-map --json`."""
-    done = run_cli("field-map", "--json")
-    assert done.returncode == 0, done.stderr
-    rows = json.loads(done.stdout)
+    result = run_cli("field-map", "--json")
+    assert result.returncode == 0, result.stderr
+    rows = json.loads(result.stdout)
     assert isinstance(rows, list), "expected one object per field"
     return {re.sub("[^a-z]", "", row["field"].lower()): row for row in rows}
 
 
-class Translator:
+class FieldTranslator:
     """Converts between message fields and the headers of a protocol that has no native property for them."""
 
     def __init__(self, fields, protocol):
@@ -36,15 +36,15 @@ class Translator:
     def carrier(self, field):
         return self.fields[field][self.protocol]
 
-    def names_sent(self, field):
+    def publish_header(self, field):
         """Returns the header that sets a field, or None if the field is a native property."""
         carrier = self.carrier(field)
         return carrier["name"] if carrier["header"] else None
 
-    def names_seen(self, field):
+    def delivery_header(self, field):
         """Returns the header in which a field of another protocol's message is delivered."""
         carrier = self.carrier(field)
-        other = re.search(r"show it as (\S+)", carrier["rule"])
+        other = re.search(r"carry it as (\S+)", carrier["rule"])
         if other:
             return other[1].rstrip(".;,")
         return carrier["name"] if carrier["header"] else None
@@ -53,38 +53,38 @@ class Translator:
         carrier = self.carrier(field)
         return bool(carrier["name"]) and carrier["reads"]
 
-    def shows(self, field):
+    def can_receive(self, field):
         return bool(self.carrier(field)["name"])
 
     def as_headers(self, message):
         """Returns the user headers and the headers that carry fields, as (name, text) pairs."""
         pairs = list(message.get("headers", ()))
         for field, value in message.items():
-            name = self.names_sent(field) if field in self.fields and field != "headers" else None
+            name = self.publish_header(field) if field in self.fields and field != "headers" else None
             if name:
                 pairs.append((name, value if isinstance(value, str) else value.decode()))
         return pairs
 
     def from_headers(self, pairs):
         """Returns {field: text}, with the remaining user headers under "headers"."""
-        found, free = {}, []
-        names = {self.names_seen(field): field for field in self.fields if self.names_seen(field)}
+        found, user_headers = {}, []
+        names = {self.delivery_header(field): field for field in self.fields if self.delivery_header(field)}
         for name, value in pairs:
             if name in names:
                 found[names[name]] = value
             else:
-                free.append((name, value))
-        return found | {"headers": free}
+                user_headers.append((name, value))
+        return found | {"headers": user_headers}
 
 
-class Mqtt:
+class MqttAdapter:
     name = "mqtt"
 
     def __init__(self, server, fields):
-        self.address, self.words = server.address("mqtt"), Translator(fields, "mqtt")
+        self.address, self.translator = server.address("mqtt"), FieldTranslator(fields, "mqtt")
 
     def publish(self, tokens, message, qos=1):
-        values = {"UserProperty": self.words.as_headers(message)}
+        values = {"UserProperty": self.translator.as_headers(message)}
         if "contenttype" in message:
             values["ContentType"] = message["contenttype"]
         if "replyto" in message:
@@ -104,7 +104,7 @@ class Mqtt:
             got = client.next()
             client.disconnect()
             props = got.properties
-            message = self.words.from_headers(getattr(props, "UserProperty", []))
+            message = self.translator.from_headers(getattr(props, "UserProperty", []))
             message |= {"payload": got.payload, "subject": got.topic.split("/")}
             for field, attribute in (
                 ("contenttype", "ContentType"),
@@ -120,11 +120,11 @@ class Mqtt:
         return receive
 
 
-class Kafka:
+class KafkaAdapter:
     name = "kafka"
 
     def __init__(self, server, fields):
-        self.address, self.words = server.address("kafka"), Translator(fields, "kafka")
+        self.address, self.translator = server.address("kafka"), FieldTranslator(fields, "kafka")
 
     def config(self, **more):
         return {"bootstrap.servers": f"{self.address[0]}:{self.address[1]}", **more}
@@ -137,7 +137,7 @@ class Kafka:
             ".".join(tokens),
             message["payload"],
             message.get("key"),
-            headers=[(name, value) for name, value in self.words.as_headers(message)],
+            headers=[(name, value) for name, value in self.translator.as_headers(message)],
             timestamp=message.get("timestamp", 0),
             on_delivery=lambda error, _: outcome.append(error),
         )
@@ -156,7 +156,7 @@ class Kafka:
             consumer.close()
             assert got is not None and got.error() is None, got
             pairs = [(name, value.decode("utf-8", "surrogateescape")) for name, value in got.headers() or []]
-            message = self.words.from_headers(pairs)
+            message = self.translator.from_headers(pairs)
             message |= {"payload": got.value(), "subject": topic.split("."), "timestamp": got.timestamp()[1]}
             if got.key() is not None:
                 message["key"] = got.key()
@@ -171,31 +171,31 @@ class Kafka:
         return receive
 
 
-class Nats:
+class NatsAdapter:
     name = "nats"
 
     def __init__(self, server, fields):
-        self.address, self.words = server.address("nats"), Translator(fields, "nats")
+        self.address, self.translator = server.address("nats"), FieldTranslator(fields, "nats")
 
     def publish(self, tokens, message):
-        pairs = self.words.as_headers(message)
+        pairs = self.translator.as_headers(message)
         block = b"NATS/1.0\r\n" + b"".join(f"{n}: {v}\r\n".encode() for n, v in pairs) + b"\r\n"
         reply = (" " + ".".join(message["replyto"])) if "replyto" in message else ""
         total = len(block) + len(message["payload"])
-        with RawClient(self.address) as bare:
-            bare.send(f"HPUB {'.'.join(tokens)}{reply} {len(block)} {total}\r\n".encode())
-            bare.send(block + message["payload"] + b"\r\n").ping()
+        with RawClient(self.address) as client:
+            client.send(f"HPUB {'.'.join(tokens)}{reply} {len(block)} {total}\r\n".encode())
+            client.send(block + message["payload"] + b"\r\n").ping()
 
     def listen(self, tokens):
-        bare = RawClient(self.address)
-        bare.send(f"SUB {'.'.join(tokens)} 1\r\n").ping()
+        client = RawClient(self.address)
+        client.send(f"SUB {'.'.join(tokens)} 1\r\n").ping()
 
         def receive():
-            subject, _, reply, block, payload = bare.message()
-            bare.close()
+            subject, _, reply, block, payload = client.message()
+            client.close()
             lines = block.decode("utf-8", "surrogateescape").split("\r\n")[1:-2] if block else []
             pairs = [(name, value.strip()) for name, _, value in (line.partition(":") for line in lines)]
-            message = self.words.from_headers(pairs)
+            message = self.translator.from_headers(pairs)
             message |= {"payload": payload, "subject": subject.decode().split(".")}
             if reply:
                 message["replyto"] = reply.decode().split(".")
@@ -207,14 +207,14 @@ class Nats:
         return receive
 
 
-class Amqp:
+class AmqpAdapter:
     name = "amqp"
 
     def __init__(self, server, fields):
-        self.address, self.words = server.address("amqp"), Translator(fields, "amqp")
+        self.address, self.translator = server.address("amqp"), FieldTranslator(fields, "amqp")
 
     def publish(self, tokens, message):
-        parts = {"delivery_mode": 2, "headers": dict(self.words.as_headers(message)) or None}
+        parts = {"delivery_mode": 2, "headers": dict(self.translator.as_headers(message)) or None}
         if "contenttype" in message:
             parts["content_type"] = message["contenttype"]
         if "replyto" in message:
@@ -245,7 +245,7 @@ class Amqp:
         def receive():
             method, props, body = consumer.next()
             connection.close()
-            message = self.words.from_headers(list((props.headers or {}).items()))
+            message = self.translator.from_headers(list((props.headers or {}).items()))
             message |= {"payload": body, "subject": method.routing_key.split(".")}
             for field, attribute in (
                 ("contenttype", "content_type"),
@@ -269,4 +269,4 @@ class Amqp:
         return receive
 
 
-PROTOCOLS = {each.name: each for each in (Mqtt, Kafka, Nats, Amqp)}
+PROTOCOLS = {each.name: each for each in (MqttAdapter, KafkaAdapter, NatsAdapter, AmqpAdapter)}

@@ -17,18 +17,18 @@ import time
 from collections import namedtuple
 
 from . import mqtt_packets as packets
-from .server import HOST
+from .server import HOST, reserve_port
 from .waiting import TIMEOUT, wait_until
 
-CUT, ANSWER = packets.Packet("cut", b""), packets.Packet("acknowledgements", b"")
+CUT, ACK_ALL = packets.Packet("cut", b""), packets.Packet("acknowledgements", b"")
 SILENCE = 1.0
 # The time within which the server must respond to a ping or close the connection.
 PING_SECONDS = 5.0
 PING = b"\xc0\x00"
-ENDED, MUTE = "closed", "no answer to a ping"
+CLOSED, NO_RESPONSE = "closed", "no response to a ping"
 
-# `action` is the step at which the responses differ; `theirs` and `ours` describe the received packets.
-Difference = namedtuple("Difference", "version action theirs ours")
+# `action` is the step at which the responses differ; `mosquitto` and `robustmq` describe the received packets.
+Difference = namedtuple("Difference", "version action mosquitto robustmq")
 
 
 class Mosquitto:
@@ -37,9 +37,7 @@ class Mosquitto:
     def __init__(self, directory, more=""):
         program = shutil.which("mosquitto", path="/usr/sbin:/usr/local/sbin") or shutil.which("mosquitto")
         assert program, "mosquitto is missing (scripts/install-clients.sh installs it)"
-        with socket.socket() as free:
-            free.bind((HOST, 0))
-            self.address = free.getsockname()
+        self.address = HOST, reserve_port()
         config = directory / "mosquitto.conf"
         # By default, Mosquitto uses Nagle's algorithm and drops messages that arrive in a burst.
         config.write_text(
@@ -48,9 +46,9 @@ class Mosquitto:
         )
         with (directory / "mosquitto.log").open("wb") as log:
             self.process = subprocess.Popen([program, "-c", config], stdin=subprocess.DEVNULL, stdout=log, stderr=log)
-        wait_until(self.answers, "mosquitto listens")
+        wait_until(self.is_listening, "mosquitto listens")
 
-    def answers(self):
+    def is_listening(self):
         assert self.process.poll() is None, "mosquitto exited"
         with socket.socket() as attempt:
             return attempt.connect_ex(self.address) == 0
@@ -65,22 +63,22 @@ class Client:
 
     def __init__(self, address, version, root):
         self.address, self.version, self.root = address, version, root
-        self.socket, self.is_let_in = None, False
-        self.heard, self.owed, self.pings = [], [], 0
+        self.socket, self.is_connected = None, False
+        self.received, self.pending_acks, self.pings = [], [], 0
 
-    def do(self, action):
+    def perform(self, action):
         if action is CUT:
             self.end()
-        elif action is ANSWER:
-            answers = b"".join(packets.Maker(self.version, "").ack(kind, number).data for kind, number in self.owed)
-            self.owed = []
-            self.send(answers)
+        elif action is ACK_ALL:
+            acks = b"".join(packets.PacketBuilder(self.version, "").ack(kind, number).data for kind, number in self.pending_acks)
+            self.pending_acks = []
+            self.send(acks)
         else:
             if self.socket is None:
                 self.socket, self.buffer = socket.create_connection(self.address, TIMEOUT), bytearray()
                 # A ping follows each packet immediately.
                 self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            self.pings += self.is_let_in and action.data[0] >> 4 == PING[0] >> 4
+            self.pings += self.is_connected and action.data[0] >> 4 == PING[0] >> 4
             self.send(action.data)
 
     def send(self, data):
@@ -91,7 +89,7 @@ class Client:
             pass  # The server closed the connection; the next read reports it.
 
     def ping(self):
-        if self.is_let_in:
+        if self.is_connected:
             self.pings += 1
             self.send(PING)
 
@@ -99,7 +97,7 @@ class Client:
         if self.socket is not None:
             self.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
             self.socket.close()
-        self.socket, self.is_let_in, self.pings, self.owed = None, False, 0, []
+        self.socket, self.is_connected, self.pings, self.pending_acks = None, False, 0, []
 
     close = end
 
@@ -116,34 +114,34 @@ class Client:
             data = b""
         if not data:
             self.end()
-            self.heard.append(ENDED)
+            self.received.append(CLOSED)
             return True
         self.buffer += data
         while (found := packets.split(self.buffer)) is not None:
-            self.take(*found)
+            self.on_packet(*found)
         return True
 
-    def take(self, first, body):
+    def on_packet(self, first, body):
         kind = first >> 4
         if kind == packets.PINGRESP and self.pings:
             self.pings -= 1
             return
         if kind == packets.CONNACK:
-            self.is_let_in = body[1] == 0
+            self.is_connected = body[1] == 0
         qos = first >> 1 & 3
         if kind == packets.PUBLISH and qos:
             at = 2 + int.from_bytes(body[:2], "big")
-            self.owed.append((packets.PUBACK if qos == 1 else packets.PUBREC, int.from_bytes(body[at : at + 2], "big")))
+            self.pending_acks.append((packets.PUBACK if qos == 1 else packets.PUBREC, int.from_bytes(body[at : at + 2], "big")))
         elif kind == packets.PUBREL:
-            self.owed.append((packets.PUBCOMP, int.from_bytes(body[:2], "big")))
-        self.heard.append(packets.show(first, body, self.version, self.root))
+            self.pending_acks.append((packets.PUBCOMP, int.from_bytes(body[:2], "big")))
+        self.received.append(packets.format_packet(first, body, self.version, self.root))
 
-    def said(self):
+    def responses(self):
         """Returns the received packets, normalized to the order that MQTT guarantees: per topic and per packet type."""
-        return sorted(self.heard, key=lambda text: (text == ENDED, text.split()[: 2 if text.startswith("PUBLISH") else 1]))
+        return sorted(self.received, key=lambda text: (text == CLOSED, text.split()[: 2 if text.startswith("PUBLISH") else 1]))
 
 
-class Table:
+class ClientGroup:
     """The clients of one sequence on one server."""
 
     def __init__(self, address, version, root, names):
@@ -151,30 +149,32 @@ class Table:
 
     def act(self, name, action):
         for client in self.clients.values():
-            client.heard = []
+            client.received = []
         client = self.clients[name]
-        client.do(action)
-        if client.socket is not None and not client.is_let_in:
+        client.perform(action)
+        if client.socket is not None and not client.is_connected:
             # The first packet of a connection gets a response or closes the connection.
-            self.until(client, lambda: client.heard)
-        self.settle(client)
+            self.until(client, lambda: client.received)
+        self.sync(client)
         if action.release:
-            received = lambda: any(text.startswith("PUBREC") for text in client.heard)
-            self.until(client, received)
-            if received():
-                client.send(action.release)
-                self.until(client, lambda: client.heard[-1].startswith("PUBCOMP"))
+            def has_pubrec():
+                return any(text.startswith("PUBREC") for text in client.received)
 
-    def settle_all(self):
+            self.until(client, has_pubrec)
+            if has_pubrec():
+                client.send(action.release)
+                self.until(client, lambda: client.received[-1].startswith("PUBCOMP"))
+
+    def sync_all(self):
         """Waits until the server has processed the packets of all clients."""
         for client in self.clients.values():
-            self.settle(client)
+            self.sync(client)
 
-    def settle(self, client):
+    def sync(self, client):
         client.ping()
         self.until(client, lambda: not client.pings)
         if client.pings:
-            client.heard.append(MUTE)
+            client.received.append(NO_RESPONSE)
             client.pings = 0
 
     @staticmethod
@@ -183,10 +183,10 @@ class Table:
         while client.socket is not None and not condition() and time.monotonic() < end:
             client.read(end - time.monotonic())
 
-    def said(self):
-        return {name: client.said() for name, client in self.clients.items()}
+    def responses(self):
+        return {name: client.responses() for name, client in self.clients.items()}
 
-    def hears_more(self):
+    def read_more(self):
         """Reads more packets. Returns False if none arrives within SILENCE seconds."""
         sockets = {client.socket: client for client in self.clients.values() if client.socket is not None}
         ready = select.select(list(sockets), [], [], SILENCE)[0]
@@ -194,45 +194,45 @@ class Table:
             sockets[one].read(0)
         return bool(ready)
 
-    def present(self):
-        return [client.is_let_in for client in self.clients.values()]
+    def connected(self):
+        return [client.is_connected for client in self.clients.values()]
 
     def close(self):
         for client in self.clients.values():
             client.close()
 
 
-class Witness:
+class Barrier:
     """A client that sends itself a stored message, which arrives after the effects of all earlier packets."""
 
     def __init__(self, address, name):
-        self.client, self.make = Client(address, 5, name), packets.Maker(5, name)
-        self.ask(self.make.connect(own=[("session-expiry", 1)]), "CONNACK")
-        self.ask(self.make.subscribe(("witness/~", 1)), "SUBACK")
+        self.client, self.builder = Client(address, 5, name), packets.PacketBuilder(5, name)
+        self.exchange(self.builder.connect(own=[("session-expiry", 1)]), "CONNACK")
+        self.exchange(self.builder.subscribe(("witness/~", 1)), "SUBACK")
 
-    def ask(self, action, answer):
-        self.client.heard = []
-        self.client.do(action)
-        Table.until(self.client, lambda: any(text.startswith(answer) for text in self.client.heard))
+    def exchange(self, action, response):
+        self.client.received = []
+        self.client.perform(action)
+        ClientGroup.until(self.client, lambda: any(text.startswith(response) for text in self.client.received))
 
-    def say(self):
+    def wait(self):
         self.client.ping()
-        Table.until(self.client, lambda: not self.client.pings)
-        self.ask(self.make.publish("witness/~", qos=1), "PUBLISH")
-        self.client.do(ANSWER)
+        ClientGroup.until(self.client, lambda: not self.client.pings)
+        self.exchange(self.builder.publish("witness/~", qos=1), "PUBLISH")
+        self.client.perform(ACK_ALL)
 
 
-def flat(said):
-    text = "; ".join(f"{name}: {', '.join(heard)}" for name, heard in said.items() if heard)
+def describe(responses):
+    text = "; ".join(f"{name}: {', '.join(received)}" for name, received in responses.items() if received)
     return text or "nothing"
 
 
-def difference(version, step, expected, answers):
+def difference(version, step, expected, actual):
     """Returns the difference between the packets that the clients received, or None."""
-    names = [name for name in expected if expected[name] != answers[name]]
+    names = [name for name in expected if expected[name] != actual[name]]
     if not names:
         return None
-    return Difference(version, step, *(flat({name: said[name] for name in names}) for said in (expected, answers)))
+    return Difference(version, step, *(describe({name: responses[name] for name in names}) for responses in (expected, actual)))
 
 
 def compare(addresses, version, root, sequence, is_known):
@@ -241,25 +241,25 @@ def compare(addresses, version, root, sequence, is_known):
     The sequence continues after a known difference if the same clients are still connected to both servers.
     """
     names = sorted({name for name, _ in sequence})
-    theirs, ours = (Table(address, version, root, names) for address in addresses)
-    witness = Witness(addresses[1], root + "w")
+    mosquitto, robustmq = (ClientGroup(address, version, root, names) for address in addresses)
+    barrier = Barrier(addresses[1], root + "w")
     differences = []
     try:
         for name, action in sequence:
-            theirs.act(name, action)
-            theirs.settle_all()
-            ours.act(name, action)
-            witness.say()
-            ours.settle_all()
-            step = version, f"{name}: {action.label}", theirs.said()
-            while (found := difference(*step, ours.said())) and not is_known(found) and ours.hears_more():
+            mosquitto.act(name, action)
+            mosquitto.sync_all()
+            robustmq.act(name, action)
+            barrier.wait()
+            robustmq.sync_all()
+            step = version, f"{name}: {action.label}", mosquitto.responses()
+            while (found := difference(*step, robustmq.responses())) and not is_known(found) and robustmq.read_more():
                 pass
             if found is None:
                 continue
             differences.append(found)
-            if not is_known(found) or theirs.present() != ours.present():
+            if not is_known(found) or mosquitto.connected() != robustmq.connected():
                 break
         return differences
     finally:
-        for each in (theirs, ours, witness.client):
+        for each in (mosquitto, robustmq, barrier.client):
             each.close()

@@ -82,19 +82,19 @@ class RawClient:
 
 
 def parse_response(request, data, correlation):
-    answer = response_class(type(request))
+    response_type = response_class(type(request))
     version = request.API_VERSION
     assert struct.unpack(">i", data[:4])[0] == correlation, "unexpected correlation id"
     at = 4
     # The ApiVersions response header is never flexible, because the client may not know the version yet.
-    if answer.flexible_version_q(version) and request.API_KEY != 18:
+    if response_type.flexible_version_q(version) and request.API_KEY != 18:
         assert data[4] == 0, "unexpected tagged fields in the header"
         at = 5
-    flexible = answer.flexible_version_q(version)
-    decode = answer._struct.compiled_decode_from(version, compact=flexible, tagged=flexible, data_class=answer)
+    flexible = response_type.flexible_version_q(version)
+    decode = response_type._struct.compiled_decode_from(version, compact=flexible, tagged=flexible, data_class=response_type)
     body = memoryview(bytes(data[at:]))
     parsed, end = decode(body, 0)
-    assert end == len(body), f"{len(body) - end} trailing bytes in {answer.__name__} v{version}"
+    assert end == len(body), f"{len(body) - end} trailing bytes in {response_type.__name__} v{version}"
     return parsed
 
 
@@ -111,7 +111,7 @@ def batch(records, codec="none", producer_id=-1, epoch=-1, sequence=-1, transact
 
 def produce(wire, topic, data, version=8, acks=-1, partition=0, transactional_id=None):
     """Produces one batch and returns the partition response."""
-    answer = wire.call(
+    response = wire.call(
         "Produce",
         version,
         transactional_id=transactional_id,
@@ -119,7 +119,7 @@ def produce(wire, topic, data, version=8, acks=-1, partition=0, transactional_id
         timeout_ms=10_000,
         topic_data=[produce_topic(topic, data, partition)],
     )
-    return answer.responses[0].partition_responses[0]
+    return response.responses[0].partition_responses[0]
 
 
 def produce_topic(topic, data, partition=0):
@@ -161,8 +161,8 @@ def fetch_fields(topics, wait_ms=500, min_bytes=1):
 
 def fetch(wire, topic, offset=0, partition=0, version=11, wait_ms=500):
     """Fetches from one partition and returns the partition response."""
-    answer = wire.call("Fetch", version, **fetch_fields([fetch_topic(topic, [(partition, offset)])], wait_ms))
-    return answer.responses[0].partitions[0]
+    response = wire.call("Fetch", version, **fetch_fields([fetch_topic(topic, [(partition, offset)])], wait_ms))
+    return response.responses[0].partitions[0]
 
 
 def create_topic(wire, topic, partitions=1):
@@ -170,8 +170,8 @@ def create_topic(wire, topic, partitions=1):
     new = request.CreatableTopic(
         name=topic, num_partitions=partitions, replication_factor=1, assignments=[], configs=[]
     )
-    answer = wire.call("CreateTopics", 4, topics=[new], timeout_ms=10_000, validate_only=False)
-    assert answer.topics[0].error_code == 0, answer
+    response = wire.call("CreateTopics", 4, topics=[new], timeout_ms=10_000, validate_only=False)
+    assert response.topics[0].error_code == 0, response
     # Kafka responds before the partitions have leaders.
     wait_until(lambda: has_leaders(wire, topic, partitions), f"all partitions of {topic} have a leader")
 
@@ -183,8 +183,8 @@ def has_leaders(wire, topic, partitions):
         for n in range(partitions)
     ]
     topics = [request.ListOffsetsTopic(name=topic, partitions=parts)]
-    answer = wire.call("ListOffsets", 4, replica_id=-1, isolation_level=0, topics=topics)
-    errors = {part.error_code for part in answer.topics[0].partitions}
+    response = wire.call("ListOffsets", 4, replica_id=-1, isolation_level=0, topics=topics)
+    errors = {part.error_code for part in response.topics[0].partitions}
     assert errors <= {0, 3, 5, 6}, errors
     return errors == {0}
 

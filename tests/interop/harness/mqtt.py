@@ -19,10 +19,10 @@ VERSIONS = {"3.1": V31, "3.1.1": V311, "5": V5}
 
 
 def properties(packet, **values):
-    made = Properties(getattr(PacketTypes, packet))
+    props = Properties(getattr(PacketTypes, packet))
     for name, value in values.items():
-        setattr(made, name, value)
-    return made
+        setattr(props, name, value)
+    return props
 
 
 class Client:
@@ -38,19 +38,19 @@ class Client:
         # is dropped, which keeps descriptors below 1,024, the limit of paho's select().
         self.messages, self.connack, self.ended = messages, connack, ended = [queue.Queue() for _ in range(3)]
         self.subscribed, self.published = subscribed, published = {}, {}
-        self.answered = answered = threading.Condition()
+        self.acked = acked = threading.Condition()
 
-        def answer(answers, mid, value):
-            with answered:
-                answers[mid] = value
-                answered.notify_all()
+        def record(results, mid, value):
+            with acked:
+                results[mid] = value
+                acked.notify_all()
 
         self.paho.on_message = lambda _c, _u, message: messages.put(message)
         self.paho.on_connect = lambda _c, _u, flags, code, props: connack.put((flags, code, props))
         self.paho.on_disconnect = lambda _c, _u, _f, code, _p: ended.put(code)
-        self.paho.on_subscribe = lambda _c, _u, mid, codes, _p: answer(subscribed, mid, codes)
-        self.paho.on_unsubscribe = lambda _c, _u, mid, codes, _p: answer(subscribed, mid, codes)
-        self.paho.on_publish = lambda _c, _u, mid, code, _p: answer(published, mid, code)
+        self.paho.on_subscribe = lambda _c, _u, mid, codes, _p: record(subscribed, mid, codes)
+        self.paho.on_unsubscribe = lambda _c, _u, mid, codes, _p: record(subscribed, mid, codes)
+        self.paho.on_publish = lambda _c, _u, mid, code, _p: record(published, mid, code)
         self.paho.reconnect_delay_set(3600, 3600)
         if will is not None:
             self.paho.will_set(**will)
@@ -67,10 +67,10 @@ class Client:
         assert not self.code.is_failure, self.code
         return self
 
-    def _await(self, answers, mid, what):
-        with self.answered:
-            assert self.answered.wait_for(lambda: mid in answers, TIMEOUT), f"no {what}"
-            return answers[mid]
+    def _await(self, results, mid, what):
+        with self.acked:
+            assert self.acked.wait_for(lambda: mid in results, TIMEOUT), f"no {what}"
+            return results[mid]
 
     def subscribe(self, topic, qos=0, **options):
         if self.version == V5:
@@ -227,15 +227,15 @@ class RawClient:
         self.close()
 
 
-def connect_packet(version=5, client_id="", keepalive=60, flags=2, own=None):
+def connect_packet(version=5, client_id="", keepalive=60, flags=2, props=None):
     name = "MQIsdp" if version == 3 else "MQTT"
     body = text(name) + bytes([version, flags]) + struct.pack("!H", keepalive)
-    own = own.pack() if own else b"\0"
-    return packet(0x10, body + (own if version == 5 else b"") + text(client_id))
+    props = props.pack() if props else b"\0"
+    return packet(0x10, body + (props if version == 5 else b"") + text(client_id))
 
 
-def auth_packet(code, own):
-    return packet(0xF0, bytes([code]) + own.pack())
+def auth_packet(code, props):
+    return packet(0xF0, bytes([code]) + props.pack())
 
 
 def read_properties(kind, data):

@@ -118,11 +118,11 @@ def split(buffer):
     return first, body
 
 
-def words(pairs):
+def format_pairs(pairs):
     return "".join(f" {name}={value}" for name, value in pairs)
 
 
-class Maker:
+class PacketBuilder:
     """Builds client packets. A ~ in a topic is replaced by `root`."""
 
     def __init__(self, version, root):
@@ -131,93 +131,93 @@ class Maker:
     def topic(self, topic):
         return topic.replace("~", self.root) if isinstance(topic, str) else topic
 
-    def own(self, pairs):
+    def encode_properties(self, pairs):
         return properties(pairs) if self.version == 5 else b""
 
-    def connect(self, client="a", clean=True, keepalive=60, will=None, own=(), **login):
+    def connect(self, client="a", clean=True, keepalive=60, will=None, props=(), **login):
         """`will` is (topic, payload, QoS, retain[, properties])."""
         flags = 2 if clean else 0
         tail = b""
         if will is not None:
             topic, payload, qos, retain, *more = will
             flags |= 4 | qos << 3 | retain << 5
-            tail = self.own(more[0] if more else ()) + text(self.topic(topic)) + text(payload)
+            tail = self.encode_properties(more[0] if more else ()) + text(self.topic(topic)) + text(payload)
         for name, bit in (("user", 128), ("password", 64)):
             if name in login:
                 flags |= bit
                 tail += text(login[name])
         name = "MQIsdp" if self.version == 3 else "MQTT"
         head = text(name) + bytes([self.version, flags]) + struct.pack("!H", keepalive)
-        said = f"{' clean' if clean else ''}{f' will={will}' if will else ''}{words(own)}{words(login.items())}"
+        label = f"{' clean' if clean else ''}{f' will={will}' if will else ''}{format_pairs(props)}{format_pairs(login.items())}"
         client_id = text(self.root + client if client else "")
-        return Packet(f"CONNECT {client or 'nobody'}{said}", packet(0x10, head + self.own(own) + client_id + tail))
+        return Packet(f"CONNECT {client or '(empty id)'}{label}", packet(0x10, head + self.encode_properties(props) + client_id + tail))
 
-    def publish(self, topic, payload="x", qos=0, retain=False, dup=False, number=1, own=(), half=False):
+    def publish(self, topic, payload="x", qos=0, retain=False, dup=False, number=1, props=(), half=False):
         """With `half`, a QoS 2 publish is not followed by its PUBREL automatically."""
         flags = dup << 3 | qos << 1 | retain
-        said = f"PUBLISH {topic} qos={qos}{' retain' if retain else ''}{' dup' if dup else ''}{words(own)} {payload!r}"
+        label = f"PUBLISH {topic} qos={qos}{' retain' if retain else ''}{' dup' if dup else ''}{format_pairs(props)} {payload!r}"
         identifier = struct.pack("!H", number) if qos in (1, 2) else b""
         release = self.ack(PUBREL, number).data if qos == 2 and not half else b""
-        body = text(self.topic(topic)) + identifier + self.own(own) + payload.encode()
-        return Packet(f"half a {said}" if qos == 2 and half else said, packet(0x30 | flags, body), release)
+        body = text(self.topic(topic)) + identifier + self.encode_properties(props) + payload.encode()
+        return Packet(f"half a {label}" if qos == 2 and half else label, packet(0x30 | flags, body), release)
 
-    def subscribe(self, *filters, number=1, own=()):
+    def subscribe(self, *filters, number=1, props=()):
         """Each filter is (text, options)."""
         body = b"".join(text(self.topic(one)) + bytes([options]) for one, options in filters)
-        said = " ".join(f"{one}:{options}" for one, options in filters)
-        return Packet(f"SUBSCRIBE {said}{words(own)}", packet(0x82, struct.pack("!H", number) + self.own(own) + body))
+        label = " ".join(f"{one}:{options}" for one, options in filters)
+        return Packet(f"SUBSCRIBE {label}{format_pairs(props)}", packet(0x82, struct.pack("!H", number) + self.encode_properties(props) + body))
 
     def unsubscribe(self, *filters, number=1):
         body = b"".join(text(self.topic(one)) for one in filters)
-        return Packet(f"UNSUBSCRIBE {' '.join(filters)}", packet(0xA2, struct.pack("!H", number) + self.own(()) + body))
+        return Packet(f"UNSUBSCRIBE {' '.join(filters)}", packet(0xA2, struct.pack("!H", number) + self.encode_properties(()) + body))
 
     def ack(self, kind, number=1, code=None):
         body = struct.pack("!H", number) + (b"" if code is None else bytes([code]))
-        said = f"{NAMES[kind]} {number}{'' if code is None else f' {code:#04x}'}"
-        return Packet(said, packet(kind << 4 | (2 if kind == PUBREL else 0), body))
+        label = f"{NAMES[kind]} {number}{'' if code is None else f' {code:#04x}'}"
+        return Packet(label, packet(kind << 4 | (2 if kind == PUBREL else 0), body))
 
-    def disconnect(self, code=None, own=()):
-        body = b"" if code is None else bytes([code]) + self.own(own)
-        return Packet(f"DISCONNECT{'' if code is None else f' {code:#04x}'}{words(own)}", packet(0xE0, body))
+    def disconnect(self, code=None, props=()):
+        body = b"" if code is None else bytes([code]) + self.encode_properties(props)
+        return Packet(f"DISCONNECT{'' if code is None else f' {code:#04x}'}{format_pairs(props)}", packet(0xE0, body))
 
-    def bytes(self, said, data):
+    def bytes(self, label, data):
         """Wraps arbitrary bytes as a packet."""
-        return Packet(said, data)
+        return Packet(label, data)
 
 
-def show(first, body, version, root):
+def format_packet(first, body, version, root):
     """Formats a server packet as text.
 
     Omits values that each server chooses freely: its packet identifiers, reason strings and the limits in CONNACK.
     """
     kind, reader = first >> 4, Reader(body)
-    five = version == 5
+    is_v5 = version == 5
     if kind == CONNACK:
         present, code = reader.take(2)
-        chosen = ("assigned", "keep-alive", "session-expiry", "method", "data")
-        own = reader.properties() if body[2:] else []  # An unknown version gets a 3.1.1 CONNACK.
-        own = [(name, "" if name == "assigned" else value) for name, value in own if name in chosen]
-        said = f"CONNACK {code:#04x}{' present' if present else ''}{words(own)}"
+        compared = ("assigned", "keep-alive", "session-expiry", "method", "data")
+        found = reader.properties() if body[2:] else []  # An unknown version gets a 3.1.1 CONNACK.
+        props = [(name, "" if name == "assigned" else value) for name, value in found if name in compared]
+        label = f"CONNACK {code:#04x}{' present' if present else ''}{format_pairs(props)}"
     elif kind == PUBLISH:
         qos = first >> 1 & 3
         topic = reader.text()
         if qos:
             reader.unpack("H")
-        own = reader.properties() if five else []
-        flags = f"{' retain' if first & 1 else ''}{' dup' if first & 8 else ''}{words(own)}"
-        said = f"PUBLISH {topic} qos={qos}{flags} {reader.rest().decode('utf-8', 'backslashreplace')!r}"
+        props = reader.properties() if is_v5 else []
+        flags = f"{' retain' if first & 1 else ''}{' dup' if first & 8 else ''}{format_pairs(props)}"
+        label = f"PUBLISH {topic} qos={qos}{flags} {reader.rest().decode('utf-8', 'backslashreplace')!r}"
     elif kind in (SUBACK, UNSUBACK):
         number = reader.unpack("H")
-        if five:
+        if is_v5:
             reader.properties()
-        said = f"{NAMES[kind]} {number} {' '.join(f'{code:#04x}' for code in reader.rest())}".rstrip()
+        label = f"{NAMES[kind]} {number} {' '.join(f'{code:#04x}' for code in reader.rest())}".rstrip()
     elif kind == PUBREL:
-        said = "PUBREL"
+        label = "PUBREL"
     elif kind in (PUBACK, PUBREC, PUBCOMP):
         number, rest = reader.unpack("H"), reader.rest()
-        said = f"{NAMES[kind]} {number}{f' {rest[0]:#04x}' if rest and rest[0] else ''}"
+        label = f"{NAMES[kind]} {number}{f' {rest[0]:#04x}' if rest and rest[0] else ''}"
     elif kind == DISCONNECT:
-        said = f"DISCONNECT {body[0] if body else 0:#04x}"
+        label = f"DISCONNECT {body[0] if body else 0:#04x}"
     else:
-        said = NAMES[kind]
-    return said.replace(root, "~")
+        label = NAMES[kind]
+    return label.replace(root, "~")

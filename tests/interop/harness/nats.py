@@ -40,7 +40,7 @@ class RawClient:
         line, self.buffer = self.buffer.split(b"\r\n", 1)
         return line
 
-    def answer(self):
+    def next_line(self):
         """Returns the next line other than INFO, which the server may send at any time."""
         while True:
             line = self.line()
@@ -58,13 +58,13 @@ class RawClient:
     def ping(self):
         """Waits until the server has processed all earlier commands. Asserts that only PONG arrives."""
         self.send("PING\r\n")
-        line = self.answer()
+        line = self.next_line()
         assert line == b"PONG", line
         return self
 
     def message(self):
         """Returns (subject, sid, reply, headers, payload) of the next MSG or HMSG."""
-        words = self.answer().split(b" ")
+        words = self.next_line().split(b" ")
         if words[0] == b"MSG":
             size = int(words[-1])
             reply = words[3] if len(words) == 5 else None
@@ -86,7 +86,7 @@ class RawClient:
         self.close()
 
 
-async def is_through(client):
+async def flush_fully(client):
     """Waits until the server has processed all pending commands of a nats-py client.
 
     The PING of the first `flush` can overtake buffered commands; the PING of the second cannot.

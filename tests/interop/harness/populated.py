@@ -14,8 +14,8 @@ from .waiting import TIMEOUT, wait_until
 CONFIG = """
 [storage]
 segment_bytes = "1MiB"
-drain_segments = 2
-hot_bytes = "64KiB"
+flush_threshold_segments = 2
+dedicated_file_min_bytes = "64KiB"
 checkpoint_rows = 1000
 
 [[stream]]
@@ -29,7 +29,7 @@ filters = ["sensors/#"]
 VALUE_BYTES = 2_000
 
 
-class Filled:
+class PopulatedServer:
     """The data directory and the messages that were written to it."""
 
     def __init__(self, directory):
@@ -39,14 +39,14 @@ class Filled:
         try:
             self._produce()
             self._publish()
-            wait_until(self._rests, "both streams are flushed to dedicated files", 30)
+            wait_until(self._is_flushed, "both streams are flushed to dedicated files", 30)
         finally:
             self.server.stop()
         self.data = self.server.data
 
     def _produce(self):
         """Produces batches in each codec to one partition, and records the key and value at each offset."""
-        dice = random.Random(1)
+        rng = random.Random(1)
         for codec in CODECS:
             client = confluent_kafka.Producer(
                 {
@@ -57,33 +57,33 @@ class Filled:
                 }
             )
 
-            def note(error, message):
+            def on_delivered(error, message):
                 assert error is None, error
                 self.busy[message.offset()] = (message.key().decode(), message.value().decode())
 
             for number in range(1_000):
-                value = f"{codec}-{number}-".ljust(VALUE_BYTES // 2, ".") + dice.randbytes(VALUE_BYTES // 4).hex()
-                client.produce("busy", key=f"k{number}", value=value, on_delivery=note)
+                value = f"{codec}-{number}-".ljust(VALUE_BYTES // 2, ".") + rng.randbytes(VALUE_BYTES // 4).hex()
+                client.produce("busy", key=f"k{number}", value=value, on_delivery=on_delivered)
                 client.poll(0)
             assert client.flush(TIMEOUT) == 0
         assert sorted(self.busy) == list(range(1_000 * len(CODECS)))
 
     def _publish(self):
         """Publishes single MQTT messages, which the server combines into batches."""
-        dice = random.Random(2)
+        rng = random.Random(2)
         client = Client(self.server.address("mqtt"), client_id="sensors")
         client.paho.max_inflight_messages_set(200)
         with client.connect():
             sent = []
             for number in range(3_000):
-                value = f"mqtt-{number}-" + dice.randbytes(VALUE_BYTES // 2).hex()
+                value = f"mqtt-{number}-" + rng.randbytes(VALUE_BYTES // 2).hex()
                 sent.append(client.paho.publish(f"sensors/{number % 7}/temp", value, 1))
                 self.sensors.append((f"sensors/{number % 7}/temp", value))
             for info in sent:
                 info.wait_for_publish(TIMEOUT)
                 assert info.is_published()
 
-    def _rests(self):
+    def _is_flushed(self):
         """Returns True once dedicated files contain records of both streams."""
         found = set()
         for path in self.server.data.glob("*.log"):
@@ -95,5 +95,5 @@ class Filled:
         self.server.close()
 
 
-def is_another_engine():
+def uses_other_engine():
     return bool(os.environ.get("INTEROP_ENGINE"))

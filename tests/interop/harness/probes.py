@@ -22,19 +22,19 @@ def init_admin(directory):
     """Creates the administrator for a server that will start in this directory, and returns the password."""
     if run_cli("init", "--help").returncode:
         pytest.skip("this server does not support users")
-    assert run_cli("init", "--data", directory / "data").returncode == 0
+    assert run_cli("init", "--data-dir", directory / "data").returncode == 0
     return (directory / "data" / "initial-admin").read_text().strip()
 
 
 def set_password(server, password, user, secret):
     """Sets a user's password through Kafka's SCRAM API. `password` is the administrator's."""
     login = {"security.protocol": "SASL_PLAINTEXT", "sasl.mechanism": "PLAIN"}
-    address = "%s:%d" % server.address("kafka")
+    address = "{}:{}".format(*server.address("kafka"))
     login |= {"bootstrap.servers": address, "sasl.username": "admin", "sasl.password": password}
-    form = ScramCredentialInfo(ScramMechanism.SCRAM_SHA_256, 4096)
+    credential = ScramCredentialInfo(ScramMechanism.SCRAM_SHA_256, 4096)
     client = AdminClient(login)
-    wanted = UserScramCredentialUpsertion(user, form, secret.encode())
-    client.alter_user_scram_credentials([wanted])[user].result(30)
+    upsertion = UserScramCredentialUpsertion(user, credential, secret.encode())
+    client.alter_user_scram_credentials([upsertion])[user].result(30)
 
 
 class BufferedSocket:
@@ -60,17 +60,17 @@ class BufferedSocket:
 class MqttProbe:
     """An MQTT 5 probe, which uses reason codes. It connects anonymously if `user` is None."""
 
-    def __init__(self, address, user, password, client="rights"):
+    def __init__(self, address, user, password, client="probe"):
         self.wire = BufferedSocket(address)
-        flags, words = (0x02, [client]) if user is None else (0xC2, [client, user, password])
-        self.packet(0x10, text(b"MQTT") + bytes([5, flags, 0, 0, 0]) + b"".join(text(word.encode()) for word in words))
-        kind, body = self.answer()
+        flags, fields = (0x02, [client]) if user is None else (0xC2, [client, user, password])
+        self.packet(0x10, text(b"MQTT") + bytes([5, flags, 0, 0, 0]) + b"".join(text(word.encode()) for word in fields))
+        kind, body = self.next_packet()
         assert kind == 0x20 and body[1] == 0, f"CONNACK {body}"
 
     def packet(self, first, body):
         self.wire.send(packet(first, body))
 
-    def answer(self):
+    def next_packet(self):
         """Returns the next packet other than PUBLISH."""
         while True:
             first, length, shift = self.wire.read(1)[0], 0, 0
@@ -86,20 +86,20 @@ class MqttProbe:
 
     def publish(self, topic):
         self.packet(0x32, text(topic.encode()) + b"\x00\x01\x00x")
-        kind, body = self.answer()
+        kind, body = self.next_packet()
         assert kind == 0x40
         return (body[2] if len(body) > 2 else 0) != DENIED["mqtt"]
 
     def subscribe(self, topic, keep=False):
         self.packet(0x82, b"\x00\x02\x00" + text(topic.encode()) + b"\x00")
-        kind, body = self.answer()
+        kind, body = self.next_packet()
         assert kind == 0x90
         allowed = body[-1] != DENIED["mqtt"]
         assert allowed == (body[-1] < 0x80), f"SUBACK {body[-1]:#x}"
         if keep:
             return allowed
         self.packet(0xA2, b"\x00\x03\x00" + text(topic.encode()))
-        assert self.answer()[0] == 0xB0
+        assert self.next_packet()[0] == 0xB0
         return allowed
 
 
@@ -116,14 +116,14 @@ class NatsProbe:
         self.wire.send(f"{line}\r\nPING\r\n".encode())
         violated = False
         while True:
-            answer = self.wire.file.readline()
-            assert answer, "the server closed the connection"
-            if answer.startswith(b"-ERR"):
-                assert b"Permissions Violation" in answer, answer
+            response = self.wire.file.readline()
+            assert response, "the server closed the connection"
+            if response.startswith(b"-ERR"):
+                assert b"Permissions Violation" in response, response
                 violated = True
-            elif answer.startswith(b"MSG"):
-                self.wire.read(int(answer.split()[-1]) + 2)
-            elif answer == b"PONG\r\n":
+            elif response.startswith(b"MSG"):
+                self.wire.read(int(response.split()[-1]) + 2)
+            elif response == b"PONG\r\n":
                 return not violated
 
     def publish(self, subject):
@@ -145,22 +145,22 @@ class KafkaProbe:
         self.retention = 1_000_000
         self.call(17, 1, text(b"PLAIN"))
         login = b"\0" + user.encode() + b"\0" + password.encode()
-        answer = self.call(36, 0, struct.pack(">i", len(login)) + login)
-        assert answer[:2] == b"\0\0", f"SaslAuthenticate {answer}"
+        response = self.call(36, 0, struct.pack(">i", len(login)) + login)
+        assert response[:2] == b"\0\0", f"SaslAuthenticate {response}"
 
     def call(self, api, version, body):
-        request = struct.pack(">hhi", api, version, 7) + text(b"rights") + body
+        request = struct.pack(">hhi", api, version, 7) + text(b"probe") + body
         self.wire.send(struct.pack(">i", len(request)) + request)
         (length,) = struct.unpack(">i", self.wire.read(4))
         return self.wire.read(length)[4:]
 
-    def judge(self, api, version, body, at):
+    def is_authorized(self, api, version, body, at):
         """Returns True unless the error code at offset `at` of the response is an authorization error."""
         (code,) = struct.unpack_from(">h", self.call(api, version, body), at)
         return code not in DENIED["kafka"]
 
     def produce(self, topic):
-        return self.judge(0, 3, self.message(topic), 4 + 2 + len(topic) + 4 + 4)
+        return self.is_authorized(0, 3, self.message(topic), 4 + 2 + len(topic) + 4 + 4)
 
     def throttled_ms(self, topic):
         """Produces a record and returns the throttle time of the response."""
@@ -168,45 +168,45 @@ class KafkaProbe:
 
     @staticmethod
     def message(topic):
-        return struct.pack(">hhi", -1, 1, 1000) + one(text(topic.encode()) + one(struct.pack(">ii", 0, len(BATCH)) + BATCH))
+        return struct.pack(">hhi", -1, 1, 1000) + array_of_one(text(topic.encode()) + array_of_one(struct.pack(">ii", 0, len(BATCH)) + BATCH))
 
     def fetch(self, topic):
         part = struct.pack(">iqi", 0, 0, 1000)
-        body = struct.pack(">iiiib", -1, 0, 0, 1000, 0) + one(text(topic.encode()) + one(part))
-        return self.judge(1, 4, body, 4 + 4 + 2 + len(topic) + 4 + 4)
+        body = struct.pack(">iiiib", -1, 0, 0, 1000, 0) + array_of_one(text(topic.encode()) + array_of_one(part))
+        return self.is_authorized(1, 4, body, 4 + 4 + 2 + len(topic) + 4 + 4)
 
-    def locate(self, topic):
-        body = struct.pack(">i", -1) + one(text(topic.encode()) + one(struct.pack(">iq", 0, -1)))
-        return self.judge(2, 1, body, 4 + 2 + len(topic) + 4 + 4)
+    def list_offsets(self, topic):
+        body = struct.pack(">i", -1) + array_of_one(text(topic.encode()) + array_of_one(struct.pack(">iq", 0, -1)))
+        return self.is_authorized(2, 1, body, 4 + 2 + len(topic) + 4 + 4)
 
-    def create_topic(self, topic, only_ask=True):
-        body = one(text(topic.encode()) + struct.pack(">ihii", 1, 1, 0, 0)) + struct.pack(">ib", 1000, only_ask)
-        return self.judge(19, 2, body, 4 + 4 + 2 + len(topic))
+    def create_topic(self, topic, validate_only=True):
+        body = array_of_one(text(topic.encode()) + struct.pack(">ihii", 1, 1, 0, 0)) + struct.pack(">ib", 1000, validate_only)
+        return self.is_authorized(19, 2, body, 4 + 4 + 2 + len(topic))
 
     def delete_topic(self, topic):
-        return self.judge(20, 1, one(text(topic.encode())) + struct.pack(">i", 1000), 4 + 4 + 2 + len(topic))
+        return self.is_authorized(20, 1, array_of_one(text(topic.encode())) + struct.pack(">i", 1000), 4 + 4 + 2 + len(topic))
 
     def delete_records(self, topic):
-        body = one(text(topic.encode()) + one(struct.pack(">iq", 0, 0))) + struct.pack(">i", 1000)
-        return self.judge(21, 0, body, 4 + 4 + 2 + len(topic) + 4 + 4 + 8)
+        body = array_of_one(text(topic.encode()) + array_of_one(struct.pack(">iq", 0, 0))) + struct.pack(">i", 1000)
+        return self.is_authorized(21, 0, body, 4 + 4 + 2 + len(topic) + 4 + 4 + 8)
 
     def alter_configs(self, topic):
         # Use a new value each time, because an update that changes nothing needs no permission.
         self.retention += 1
         config = text(b"retention.ms") + b"\0" + text(str(self.retention).encode())
-        return self.judge(44, 0, one(b"\x02" + text(topic.encode()) + one(config)) + b"\0", 4 + 4)
+        return self.is_authorized(44, 0, array_of_one(b"\x02" + text(topic.encode()) + array_of_one(config)) + b"\0", 4 + 4)
 
     def describe_group(self, group):
-        return self.judge(15, 0, one(text(group.encode())), 4)
+        return self.is_authorized(15, 0, array_of_one(text(group.encode())), 4)
 
     def heartbeat(self, group):
-        return self.judge(12, 0, text(group.encode()) + struct.pack(">i", 1) + text(b"nobody"), 0)
+        return self.is_authorized(12, 0, text(group.encode()) + struct.pack(">i", 1) + text(b"unknown"), 0)
 
     def delete_group(self, group):
-        return self.judge(42, 0, one(text(group.encode())), 4 + 4 + 2 + len(group))
+        return self.is_authorized(42, 0, array_of_one(text(group.encode())), 4 + 4 + 2 + len(group))
 
     def list_acls(self):
-        return self.judge(29, 1, b"\x01\xff\xff\x01\xff\xff\xff\xff\x01\x01", 4)
+        return self.is_authorized(29, 1, b"\x01\xff\xff\x01\xff\xff\xff\xff\x01\x01", 4)
 
 
 class AmqpProbe:
@@ -250,7 +250,7 @@ def batch():
     return struct.pack(">qi", 0, len(rest)) + rest
 
 
-def one(item):
+def array_of_one(item):
     """Encodes an array with one element."""
     return struct.pack(">i", 1) + item
 

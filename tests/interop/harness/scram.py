@@ -30,5 +30,5 @@ class Scram:
         proof = bytes(one ^ other for one, other in zip(key, signature))
         return f"{without_proof},p={b64encode(proof).decode()}".encode()
 
-    def is_server(self, last):
+    def verify_server(self, last):
         return last == b"v=" + b64encode(self.server)

@@ -1,9 +1,11 @@
 """Runs robust-server for a test, with a temporary data directory and ports that the server picks."""
 
+import contextlib
 import os
 import re
 import shutil
 import signal
+import socket
 import subprocess
 import urllib.error
 import urllib.request
@@ -14,15 +16,34 @@ from .waiting import wait_until
 
 HOST = "127.0.0.1"
 LISTENING = re.compile(r"listening (\w+) \S*?:(\d+)(?: over (.+?))?\s*$")
+RESERVED = []
 
 
 def binary():
     """Returns the path of the server under test: ROBUST_SERVER_BIN, or the release build."""
-    given = os.environ.get("ROBUST_SERVER_BIN")
-    if given:
-        return Path(given)
+    path = os.environ.get("ROBUST_SERVER_BIN")
+    if path:
+        return Path(path)
     target = os.environ.get("CARGO_TARGET_DIR") or Path.home() / ".cache/robustmq/target"
     return Path(target) / "release/robust-server"
+
+
+def hold_port(port=0):
+    """Returns a socket that is bound to a port without listening on it.
+
+    While the socket is open, the kernel does not assign the port to tests that run in parallel, but a server that
+    sets SO_REUSEADDR can still listen on it.
+    """
+    holder = socket.socket()
+    holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    holder.bind((HOST, port))
+    return holder
+
+
+def reserve_port():
+    """Returns a free port that stays reserved for this process, for servers that cannot listen on port 0."""
+    RESERVED.append(hold_port())
+    return RESERVED[-1].getsockname()[1]
 
 
 def plain_environment():
@@ -46,7 +67,7 @@ def run_cli(*arguments, cwd=None, env=None, timeout=20, given=None):
 class External:
     """A server that was started outside the tests, such as a reference broker."""
 
-    ours = False
+    is_robustmq = False
 
     def __init__(self, addresses):
         self.addresses = addresses
@@ -58,7 +79,7 @@ class External:
 class Server:
     """A server process that the test owns."""
 
-    ours = True
+    is_robustmq = True
     # In seconds.
     start_timeout = 30
 
@@ -73,6 +94,7 @@ class Server:
         self.sections = sections
         self.ports = {}
         self.process = None
+        self._held_ports = []
         self.start()
 
     def start(self):
@@ -88,10 +110,21 @@ class Server:
                 stdout=log,
                 stderr=log,
             )
-        wait_until(lambda: self._listens(begin), "all listeners are up", self.start_timeout)
+        wait_until(lambda: self._is_listening(begin), "all listeners are up", self.start_timeout)
         wait_until(self.is_ready, "/health/ready returns 200", self.start_timeout)
+        self._release_ports()
 
-    def _listens(self, begin):
+    def _hold_ports(self):
+        """Keeps the ports of the stopped server free for its restart."""
+        for port in self.ports.values():
+            with contextlib.suppress(OSError):
+                self._held_ports.append(hold_port(port))
+
+    def _release_ports(self):
+        while self._held_ports:
+            self._held_ports.pop().close()
+
+    def _is_listening(self, begin):
         assert self.process.poll() is None, f"the server exited with {self.process.returncode}\n{self.log()}"
         text = self.log()[begin:]
         for line in text.splitlines():
@@ -104,8 +137,8 @@ class Server:
         """Returns the status and body of a GET request."""
         request = urllib.request.Request(f"http://{HOST}:{self.ports['http']}{path}", headers=headers or {})
         try:
-            with urllib.request.urlopen(request, timeout=5) as answer:
-                return answer.status, answer.read().decode()
+            with urllib.request.urlopen(request, timeout=5) as response:
+                return response.status, response.read().decode()
         except urllib.error.HTTPError as error:
             return error.code, error.read().decode()
 
@@ -129,6 +162,7 @@ class Server:
         """Sends SIGKILL, so the server neither flushes nor notifies its clients."""
         self.process.send_signal(signal.SIGKILL)
         self.process.wait(10)
+        self._hold_ports()
 
     def kill_and_restart(self):
         self.kill()
@@ -137,7 +171,9 @@ class Server:
     def stop(self):
         """Sends SIGTERM and returns the exit status."""
         self.process.send_signal(signal.SIGTERM)
-        return self.process.wait(20)
+        status = self.process.wait(20)
+        self._hold_ports()
+        return status
 
     def rss_bytes(self):
         """Returns the resident memory of the process."""
@@ -163,4 +199,5 @@ class Server:
         if self.process.poll() is None:
             self.process.kill()
             self.process.wait(10)
+        self._release_ports()
         shutil.rmtree(self.data, ignore_errors=True)

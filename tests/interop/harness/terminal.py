@@ -20,20 +20,22 @@ class Terminal:
     """A context manager that runs a program on a terminal of 40 lines and 120 columns."""
 
     def __init__(self, command, env=None):
-        self.ours, theirs = pty.openpty()
-        fcntl.ioctl(theirs, termios.TIOCSWINSZ, struct.pack("HHHH", 40, 120, 0, 0))
+        self.master, slave = pty.openpty()
+        fcntl.ioctl(slave, termios.TIOCSWINSZ, struct.pack("HHHH", 40, 120, 0, 0))
         # Background jobs ignore SIGINT, and child processes would inherit that.
-        heed = lambda: signal.signal(signal.SIGINT, signal.SIG_DFL)
-        streams = {"stdin": theirs, "stdout": theirs, "stderr": theirs}
-        self.process = subprocess.Popen(command, env=env, start_new_session=True, preexec_fn=heed, **streams)
-        os.close(theirs)
+        def restore_sigint():
+            signal.signal(signal.SIGINT, signal.SIG_DFL)
+
+        streams = {"stdin": slave, "stdout": slave, "stderr": slave}
+        self.process = subprocess.Popen(command, env=env, start_new_session=True, preexec_fn=restore_sigint, **streams)
+        os.close(slave)
         self.written = b""
 
     def text(self):
         """Returns all output so far, with a space in place of each escape sequence."""
-        while select.select([self.ours], [], [], 0.05)[0]:
+        while select.select([self.master], [], [], 0.05)[0]:
             try:
-                self.written += os.read(self.ours, 65536)
+                self.written += os.read(self.master, 65536)
             except OSError:  # The program has closed its side.
                 break
         return CONTROL.sub(" ", self.written.decode(errors="replace"))
@@ -48,7 +50,7 @@ class Terminal:
         return self.process.returncode
 
     def press(self, keys):
-        os.write(self.ours, keys.encode())
+        os.write(self.master, keys.encode())
 
     def __enter__(self):
         return self
@@ -57,4 +59,4 @@ class Terminal:
         if self.process.poll() is None:
             self.process.kill()
         self.process.wait(10)
-        os.close(self.ours)
+        os.close(self.master)

@@ -1,7 +1,7 @@
 // Drives nats.go, the Go client of NATS, for the interop tests.
 //
 // Usage: nats-go-client URL SCENARIO. Prints one line per observation; the tests compare them.
-// NATS_CA names the file with the authority to trust; with NATS_TLS_FIRST the client does not wait
+// NATS_CA is the CA certificate file to trust; with NATS_TLS_FIRST the client does not wait
 // for INFO.
 package main
 
@@ -16,7 +16,7 @@ import (
 	"github.com/nats-io/nats.go"
 )
 
-const patience = 10 * time.Second
+const timeout = 10 * time.Second
 
 func main() {
 	if len(os.Args) != 3 {
@@ -35,7 +35,7 @@ func main() {
 	if !known {
 		fail("unknown scenario " + os.Args[2])
 	}
-	options := []nats.Option{nats.Timeout(patience), nats.NoReconnect()}
+	options := []nats.Option{nats.Timeout(timeout), nats.NoReconnect()}
 	if authority := os.Getenv("NATS_CA"); authority != "" {
 		options = append(options, nats.RootCAs(authority))
 	}
@@ -57,7 +57,7 @@ func fail(text string) {
 	os.Exit(1)
 }
 
-// fresh gives a subject that no other run uses.
+// fresh returns a subject that no other run uses.
 func fresh() string {
 	return "go." + strings.TrimPrefix(nats.NewInbox(), nats.InboxPrefix)
 }
@@ -70,7 +70,7 @@ func request(connection *nats.Conn) error {
 	if err != nil {
 		return err
 	}
-	answer, err := connection.Request(subject, []byte("ping"), patience)
+	answer, err := connection.Request(subject, []byte("ping"), timeout)
 	if err != nil {
 		return err
 	}
@@ -102,8 +102,8 @@ func queue(connection *nats.Conn) error {
 		}
 	}
 	wait.Wait()
-	// A second copy would arrive before the answer to this.
-	if err := connection.FlushTimeout(patience); err != nil {
+	// A second copy would arrive before the response to this call.
+	if err := connection.FlushTimeout(timeout); err != nil {
 		return err
 	}
 	lock.Lock()
@@ -117,7 +117,7 @@ func queue(connection *nats.Conn) error {
 }
 
 func noResponders(connection *nats.Conn) error {
-	_, err := connection.Request(fresh(), nil, patience)
+	_, err := connection.Request(fresh(), nil, timeout)
 	if !errors.Is(err, nats.ErrNoResponders) {
 		return fmt.Errorf("expected no responders, got %v", err)
 	}
@@ -138,7 +138,7 @@ func headers(connection *nats.Conn) error {
 	if err := connection.PublishMsg(message); err != nil {
 		return err
 	}
-	got, err := subscription.NextMsg(patience)
+	got, err := subscription.NextMsg(timeout)
 	if err != nil {
 		return err
 	}
@@ -160,12 +160,12 @@ func unsubAfter(connection *nats.Conn) error {
 			return err
 		}
 	}
-	if err := connection.FlushTimeout(patience); err != nil {
+	if err := connection.FlushTimeout(timeout); err != nil {
 		return err
 	}
 	received := 0
 	for {
-		if _, err := subscription.NextMsg(patience); err != nil {
+		if _, err := subscription.NextMsg(timeout); err != nil {
 			if !errors.Is(err, nats.ErrMaxMessages) && !errors.Is(err, nats.ErrBadSubscription) {
 				return err
 			}
@@ -186,7 +186,7 @@ func maxPayload(connection *nats.Conn) error {
 	if err := connection.Publish(subject, make([]byte, connection.MaxPayload())); err != nil {
 		return err
 	}
-	got, err := subscription.NextMsg(patience)
+	got, err := subscription.NextMsg(timeout)
 	if err != nil {
 		return err
 	}
@@ -218,7 +218,7 @@ func drain(connection *nats.Conn) error {
 	}
 	select {
 	case <-closed:
-	case <-time.After(patience):
+	case <-time.After(timeout):
 		return errors.New("the connection did not drain")
 	}
 	fmt.Println("received", len(received))

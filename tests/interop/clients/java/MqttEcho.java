@@ -1,7 +1,7 @@
-// HiveMQ's client with a lasting session: sends back what it gets, until it gets "end".
+// HiveMQ's client with a persistent session: echoes messages until it receives "end".
 //
-// MqttEcho.java HOST PORT 5 NAME: takes NAME/in and publishes to NAME/out. Prints whether the server knew the
-// session, and each answer that is acknowledged.
+// MqttEcho.java HOST PORT 5 NAME: subscribes to NAME/in and publishes to NAME/out. Prints the Session Present
+// flag, and a line for each acknowledged publish.
 
 import com.hivemq.client.mqtt.MqttClient;
 import com.hivemq.client.mqtt.MqttGlobalPublishFilter;
@@ -12,7 +12,7 @@ public class MqttEcho {
         String name = given[3];
         var client = MqttClient.builder().useMqttVersion5().identifier(name)
             .serverHost(given[0]).serverPort(Integer.parseInt(given[1])).buildBlocking();
-        // What the server has kept may come before the first line below is done.
+        // Queued messages may arrive before the connect call below returns.
         try (var messages = client.publishes(MqttGlobalPublishFilter.ALL)) {
             var answer = client.connectWith().cleanStart(false).sessionExpiryInterval(100).send();
             System.out.println("session " + answer.isSessionPresent());

@@ -1,6 +1,6 @@
 // Drives amqplib, the Node client of AMQP 0-9-1, for the interop tests.
 //
-// Usage: node amqp.js URL SCENARIO. Prints what it saw; the tests compare it. amqplib is found
+// Usage: node amqp.js URL SCENARIO. Prints the result for the tests to compare. amqplib is found
 // through NODE_PATH.
 'use strict';
 
@@ -78,7 +78,7 @@ const scenarios = {
     const seen = [];
     await channel.consume(queue, (message) => seen.push(message));
     while (seen.length < 3) await new Promise(setImmediate);
-    // A fourth would arrive before the answer to this.
+    // A fourth would arrive before the response to this call.
     await channel.checkQueue(queue);
     const before = seen.length;
     channel.ackAll();

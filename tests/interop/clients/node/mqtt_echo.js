@@ -1,7 +1,7 @@
-// MQTT.js with a lasting session: sends back what it gets, until it gets "end".
+// MQTT.js with a persistent session: echoes messages until it receives "end".
 //
-// mqtt_echo.js HOST PORT VERSION NAME, with version 3, 4 or 5: takes NAME/in and publishes to NAME/out. Prints
-// whether the server knew the session, and each answer that is acknowledged.
+// mqtt_echo.js HOST PORT VERSION NAME, with version 3, 4 or 5: subscribes to NAME/in and publishes to NAME/out.
+// Prints the Session Present flag, and a line for each acknowledged publish.
 const mqtt = require('mqtt');
 
 const [host, port, version, name] = process.argv.slice(2);

@@ -1,4 +1,4 @@
-// MQTT.js over WebSocket: publishes messages of several sizes with each QoS and prints what comes back.
+// MQTT.js over WebSocket: publishes messages of several sizes with each QoS and prints the deliveries.
 //
 // mqtt_websocket.js URL TOPIC [CA]; MQTT.js and ws are found through NODE_PATH.
 const fs = require('fs');

@@ -1,4 +1,4 @@
-// NATS's own client over WebSocket, as it runs in a browser: a request and its answer.
+// NATS's own client over WebSocket, as it runs in a browser: a request and its reply.
 //
 // nats_websocket.js URL SUBJECT; @nats-io/nats-core and ws are found through NODE_PATH.
 globalThis.WebSocket = require('ws');
