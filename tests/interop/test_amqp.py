@@ -79,7 +79,12 @@ NODE = {
 @pytest.mark.parametrize("scenario", NODE)
 def test_node_client_scenario(address, scenario):
     done = subprocess.run(
-        ["node", Path(__file__).parent / "clients/node/amqp.js", f"amqp://guest:guest@{address[0]}:{address[1]}", scenario],
+        [
+            "node",
+            Path(__file__).parent / "clients/node/amqp.js",
+            f"amqp://guest:guest@{address[0]}:{address[1]}",
+            scenario,
+        ],
         env=os.environ | {"NODE_PATH": str(cache() / "npm/node_modules")},
         stdin=subprocess.DEVNULL,
         capture_output=True,
@@ -488,7 +493,9 @@ def test_queue_precondition_errors_match_rabbitmq(connection, channel, token):
 
 def fill(channel, queue):
     channel.basic_publish("", queue, b"x")
-    return wait_until(lambda: channel.queue_declare(queue, passive=True).method.message_count == 1, "the queue has one message")
+    return wait_until(
+        lambda: channel.queue_declare(queue, passive=True).method.message_count == 1, "the queue has one message"
+    )
 
 
 def test_exclusive_consumer_blocks_other_consumers(connection, channel, token):
@@ -555,7 +562,14 @@ def test_heartbeats_are_sent_and_enforced(address):
     with RawClient(address) as raw:
         assert raw.method()[:2] == (10, 10)
         response = b"\0guest\0guest"
-        raw.send(method(0, 10, 11, struct.pack(">I", 0) + short("PLAIN") + struct.pack(">I", len(response)) + response + short("en_US")))
+        raw.send(
+            method(
+                0,
+                10,
+                11,
+                struct.pack(">I", 0) + short("PLAIN") + struct.pack(">I", len(response)) + response + short("en_US"),
+            )
+        )
         tune = raw.method()[2]
         raw.send(method(0, 10, 31, tune[:6] + struct.pack(">H", 1)))
         raw.send(method(0, 10, 40, short("/") + short("") + b"\0"))

@@ -173,10 +173,15 @@ def test_missing_dead_letter_exchange_drops_message(confirmed, token):
 
 
 def test_dead_letter_cycle_drops_message(confirmed, token):
-    declare(confirmed, f"{token}-b", x_message_ttl=20, x_dead_letter_exchange="", x_dead_letter_routing_key=f"{token}-a")
-    declare(confirmed, f"{token}-a", x_message_ttl=20, x_dead_letter_exchange="", x_dead_letter_routing_key=f"{token}-b")
+    declare(
+        confirmed, f"{token}-b", x_message_ttl=20, x_dead_letter_exchange="", x_dead_letter_routing_key=f"{token}-a"
+    )
+    declare(
+        confirmed, f"{token}-a", x_message_ttl=20, x_dead_letter_exchange="", x_dead_letter_routing_key=f"{token}-b"
+    )
     seen = declare(confirmed, f"{token}-seen")
     send(confirmed, f"{token}-a", b"x")
+
     def all_empty():
         return not any(ready(confirmed, queue) for queue in (f"{token}-a", f"{token}-b", seen))
 
@@ -219,7 +224,11 @@ def test_unused_queue_expires(connection, channel, token):
 
 LENGTHS = {
     "messages": (dict(x_max_length=2), ["ack"] * 4, [b"cc", b"dddddddd"]),
-    "messages, reject-publish": (dict(x_max_length=2, x_overflow="reject-publish"), ["ack", "ack", "nack", "nack"], [b"aa", b"bb"]),
+    "messages, reject-publish": (
+        dict(x_max_length=2, x_overflow="reject-publish"),
+        ["ack", "ack", "nack", "nack"],
+        [b"aa", b"bb"],
+    ),
     "bytes": (dict(x_max_length_bytes=5), ["ack"] * 4, []),
     "bytes, reject-publish": (
         dict(x_max_length_bytes=5, x_overflow="reject-publish"),
@@ -398,7 +407,9 @@ def test_dead_lettering_is_atomic_across_kill_9(own_server, own_channel, token):
 def test_dead_letters_survive_kill_9(own_server, own_channel, token):
     channel = own_channel
     dead = declare(channel, f"{token}-dead", durable=True)
-    queue = declare(channel, token, durable=True, x_max_length=5, x_dead_letter_exchange="", x_dead_letter_routing_key=dead)
+    queue = declare(
+        channel, token, durable=True, x_max_length=5, x_dead_letter_exchange="", x_dead_letter_routing_key=dead
+    )
     for number in range(20):
         send(channel, queue, b"%d" % number)
     wait_until(lambda: ready(channel, dead) == 15, "15 messages are dead-lettered")

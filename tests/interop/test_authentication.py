@@ -122,8 +122,15 @@ def test_mqtt_password_authentication(secured, version):
 
 def test_kafka_plain_authentication(secured):
     def kcat(user, password, *arguments, given=None):
-        login = ["security.protocol=SASL_PLAINTEXT", "sasl.mechanism=PLAIN", f"sasl.username={user}", f"sasl.password={password}"]
-        return kafka.kcat(secured.address("kafka"), *[word for one in login for word in ("-X", one)], *arguments, given=given)
+        login = [
+            "security.protocol=SASL_PLAINTEXT",
+            "sasl.mechanism=PLAIN",
+            f"sasl.username={user}",
+            f"sasl.password={password}",
+        ]
+        return kafka.kcat(
+            secured.address("kafka"), *[word for one in login for word in ("-X", one)], *arguments, given=given
+        )
 
     kcat("admin", secured.password, "-P", "-t", "login", given="1\n")
     assert kcat("admin", secured.password, "-C", "-t", "login", "-e", "-q") == "1\n"

@@ -72,7 +72,7 @@ CONFIG_ERRORS = {
     "bad duration": ('[default_stream]\nmax_age = "7 moons"\n', 2, "max_age"),
     "bad engine": ('[storage]\nengine = "rocks"\n', 2, "engine"),
     "segments too short": ('[storage]\nsegment_bytes = "1KiB"\n', 2, "segment_bytes"),
-    "flush rate too low": ('[storage]\n\nflush_bytes_per_second = 0\n', 3, "flush_bytes_per_second"),
+    "flush rate too low": ("[storage]\n\nflush_bytes_per_second = 0\n", 3, "flush_bytes_per_second"),
     "ack interval too long": ('[storage]\nack_write_interval = "1h"\n', 2, "ack_write_interval"),
     "stream without a name": ('\n[[stream]]\nfilters = ["a/#"]\n', 2, "name"),
     "bad filter": ('[[stream]]\nname = "s"\nfilters = ["a/#/b"]\n', 3, "filters"),
@@ -92,14 +92,18 @@ def test_config_error_names_file_line_and_key(tmp_path, case):
 def test_config_error_names_environment_variable_or_flag(tmp_path):
     path = write(tmp_path, "")
     env = {"ROBUST_SERVER_LIMITS_MAX_MESSAGE_BYTES": "many"}
-    assert_one_line_error(run_cli("config", "check", "--config", path, env=env), "ROBUST_SERVER_LIMITS_MAX_MESSAGE_BYTES")
+    assert_one_line_error(
+        run_cli("config", "check", "--config", path, env=env), "ROBUST_SERVER_LIMITS_MAX_MESSAGE_BYTES"
+    )
     assert_one_line_error(run_cli("config", "show", "--config", path, "--set", "mqtt.lissten=[]"), "lissten")
 
 
 def test_secret_in_argument_is_rejected_and_not_echoed(tmp_path):
     path = write(tmp_path, render(tmp_path / "data"))
     for key in ("jwt.secret", "http_auth.token", "ldap.bind_password"):
-        error = assert_one_line_error(run_cli("start", "--config", path, "--set", f"{key}=tr0ub4dor"), key, "file:PATH", "env:NAME")
+        error = assert_one_line_error(
+            run_cli("start", "--config", path, "--set", f"{key}=tr0ub4dor"), key, "file:PATH", "env:NAME"
+        )
         assert "tr0ub4dor" not in error
 
 
@@ -133,7 +137,9 @@ def test_locked_data_directory_is_reported(tmp_path):
 @pytest.mark.parametrize("protocol", [*PROTOCOLS, "http"])
 @pytest.mark.parametrize("address", ["0.0.0.0:0", "[::]:0"])
 def test_public_listener_error_names_key_that_allows_it(tmp_path, protocol, address):
-    text = render(tmp_path / "data").replace(f'[{protocol}]\nlisten = ["127.0.0.1:0"]', f'[{protocol}]\nlisten = ["{address}"]')
+    text = render(tmp_path / "data").replace(
+        f'[{protocol}]\nlisten = ["127.0.0.1:0"]', f'[{protocol}]\nlisten = ["{address}"]'
+    )
     assert address in text
     error = assert_one_line_error(run_cli("start", "--config", write(tmp_path, text)), protocol)
     assert re.search(r"\b\w+(\.\w+)+\b", error), "the error names a key"
@@ -160,7 +166,11 @@ def test_small_segments_and_caches_can_be_configured(tmp_path):
     try:
         done = run_cli("config", "show", "--config", server.config)
         effective = tomllib.loads(done.stdout)["storage"]
-        assert (effective["segment_bytes"], effective["tail_cache_bytes"], effective["ack_sync_interval"]) == (8 << 20, 2 << 20, "5s")
+        assert (effective["segment_bytes"], effective["tail_cache_bytes"], effective["ack_sync_interval"]) == (
+            8 << 20,
+            2 << 20,
+            "5s",
+        )
         assert effective["flush_bytes_per_second"] == "8MiB" and effective["preallocated_segments"] == 0
         assert server.data_bytes() < 9 << 20
         assert server.stop() == 0

@@ -129,7 +129,10 @@ def test_nats_request_gets_mqtt_5_reply(robustmq, token):
                 if hasattr(request.properties, "CorrelationData"):
                     values["CorrelationData"] = request.properties.CorrelationData
                 service.paho.publish(
-                    request.properties.ResponseTopic, b"re: " + request.payload, 0, False,
+                    request.properties.ResponseTopic,
+                    b"re: " + request.payload,
+                    0,
+                    False,
                     properties("PUBLISH", **values),
                 )
 
@@ -159,7 +162,9 @@ def test_mqtt_5_request_gets_nats_reply(robustmq, token, correlation):
         service.send(b"PUB " + reply + b" 6\r\nanswer\r\n").ping()
         got = client.next()
         assert (got.topic, got.payload) == (f"answers/{token}", b"answer")
-        assert getattr(got.properties, "CorrelationData", None) == correlation, "the correlation data is restored exactly"
+        assert getattr(got.properties, "CorrelationData", None) == correlation, (
+            "the correlation data is restored exactly"
+        )
 
 
 def test_amqp_request_gets_nats_and_mqtt_replies(robustmq, token):
@@ -180,7 +185,9 @@ def test_amqp_request_gets_nats_and_mqtt_replies(robustmq, token):
         service.subscribe(f"svc/{token}", 0)
         channel.basic_publish("amq.topic", f"svc.{token}", b"question", request)
         got = service.next()
-        values = {"CorrelationData": got.properties.CorrelationData} if hasattr(got.properties, "CorrelationData") else {}
+        values = (
+            {"CorrelationData": got.properties.CorrelationData} if hasattr(got.properties, "CorrelationData") else {}
+        )
         service.publish(got.properties.ResponseTopic, b"mqtt", 0, **values)
         _, props, body = consumer.next()
         assert (body, props.correlation_id) == (b"mqtt", "c-9")

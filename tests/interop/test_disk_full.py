@@ -290,9 +290,7 @@ def test_read_only_data_directory_serves_reads_and_recovers(freezable):
         assert b"503" in nats.message()[3], "a rejected request gets No Responders"
 
     # Stored messages remain readable, non-persistent messages are delivered, and clients stay connected.
-    consumer = confluent_kafka.Consumer(
-        {"bootstrap.servers": address, "group.id": "g", "enable.auto.commit": False}
-    )
+    consumer = confluent_kafka.Consumer({"bootstrap.servers": address, "group.id": "g", "enable.auto.commit": False})
     consumer.assign([confluent_kafka.TopicPartition("some.topic", 0, confluent_kafka.OFFSET_BEGINNING)])
     message = consumer.poll(TIMEOUT)
     assert message is not None and message.error() is None and message.value() == b"early"

@@ -10,9 +10,7 @@ from harness.server import Server, run_cli
 from harness.waiting import TIMEOUT
 
 MODES = ("durable", "async", "memory")
-STREAMS = "".join(
-    f'[[stream]]\nname = "{mode}"\nfilters = ["{mode}/#"]\ndurability = "{mode}"\n\n' for mode in MODES
-)
+STREAMS = "".join(f'[[stream]]\nname = "{mode}"\nfilters = ["{mode}/#"]\ndurability = "{mode}"\n\n' for mode in MODES)
 
 
 @pytest.fixture

@@ -272,11 +272,17 @@ KEYS = {
 
 
 def key_set():
-    forms = {"RS256": jwt.algorithms.RSAAlgorithm, "ES256": jwt.algorithms.ECAlgorithm, "EdDSA": jwt.algorithms.OKPAlgorithm}
+    forms = {
+        "RS256": jwt.algorithms.RSAAlgorithm,
+        "ES256": jwt.algorithms.ECAlgorithm,
+        "EdDSA": jwt.algorithms.OKPAlgorithm,
+    }
     keys = []
     for name, key in KEYS.items():
         result = forms[name].to_jwk(key.public_key())
-        keys.append({**(json.loads(result) if isinstance(result, str) else result), "kid": name, "alg": name, "use": "sig"})
+        keys.append(
+            {**(json.loads(result) if isinstance(result, str) else result), "kid": name, "alg": name, "use": "sig"}
+        )
     return {"keys": keys}
 
 
@@ -465,11 +471,20 @@ def ldap_server(tmp_path_factory, authority):
         f"TLSCertificateFile {authority.localhost[0]}\nTLSCertificateKeyFile {authority.localhost[1]}\n"
     )
     (directory / "people.ldif").write_text(LDIF)
-    subprocess.run(["/usr/sbin/slapadd", "-f", directory / "slapd.conf", "-l", directory / "people.ldif"], check=True, capture_output=True)
+    subprocess.run(
+        ["/usr/sbin/slapadd", "-f", directory / "slapd.conf", "-l", directory / "people.ldif"],
+        check=True,
+        capture_output=True,
+    )
     port, tls_port = reserve_port(), reserve_port()
     found = SimpleNamespace(url=f"ldap://127.0.0.1:{port}", tls_url=f"ldaps://127.0.0.1:{tls_port}")
     with (directory / "log").open("wb") as log:
-        process = subprocess.Popen(["/usr/sbin/slapd", "-f", directory / "slapd.conf", "-h", f"{found.url} {found.tls_url}", "-d", "0"], stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+        process = subprocess.Popen(
+            ["/usr/sbin/slapd", "-f", directory / "slapd.conf", "-h", f"{found.url} {found.tls_url}", "-d", "0"],
+            stdin=subprocess.DEVNULL,
+            stdout=log,
+            stderr=log,
+        )
 
     def is_listening():
         with contextlib.suppress(OSError), socket.create_connection(("127.0.0.1", port), 1):
@@ -495,7 +510,13 @@ def test_ldap_authenticates_users_and_maps_groups(ldap_server, tmp_path, lookup)
             assert not ada.subscribe("a").is_failure
         with client(server, "bob", "tr0ub4dor") as bob:
             assert bob.subscribe("a").is_failure, "bob is in no group"
-        for user, password in [("ada", "wrong"), ("ada", ""), ("*", "tr0ub4dor"), ("ada)(uid=*", "tr0ub4dor"), ("eve", "tr0ub4dor")]:
+        for user, password in [
+            ("ada", "wrong"),
+            ("ada", ""),
+            ("*", "tr0ub4dor"),
+            ("ada)(uid=*", "tr0ub4dor"),
+            ("eve", "tr0ub4dor"),
+        ]:
             assert_rejected(server, user, password)
         assert "sesame" not in server.log() and "tr0ub4dor" not in server.log()
     finally:

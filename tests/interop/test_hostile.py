@@ -133,7 +133,9 @@ def test_garbage_is_rejected_without_affecting_other_clients(robustmq, protocol,
     noise = random.Random(7)
     with BackgroundClients(robustmq, token):
         for _ in range(200):
-            response, closed = send_raw(robustmq.address(protocol), noise.randbytes(noise.randrange(1, 4_000)), half_close=True)
+            response, closed = send_raw(
+                robustmq.address(protocol), noise.randbytes(noise.randrange(1, 4_000)), half_close=True
+            )
             assert closed
             check_response(protocol, response)
 

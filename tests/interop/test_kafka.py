@@ -120,7 +120,11 @@ def test_kafka_python_round_trip_in_each_codec(address, token, codec):
     assert [future.get(TIMEOUT).offset for future in futures] == list(range(100))
     client.close()
     consumer = kafka.KafkaConsumer(
-        token, bootstrap_servers=bootstrap(address), auto_offset_reset="earliest", consumer_timeout_ms=10_000, **FAST_METADATA_REFRESH
+        token,
+        bootstrap_servers=bootstrap(address),
+        auto_offset_reset="earliest",
+        consumer_timeout_ms=10_000,
+        **FAST_METADATA_REFRESH,
     )
     got = []
     for record in consumer:
@@ -233,9 +237,7 @@ def test_group_resumes_from_committed_offset(address, token):
     consumer.subscribe([token])
     messages = take(consumer, 10)
     assert len(messages) == 10
-    consumer.commit(
-        offsets=[confluent_kafka.TopicPartition(token, 0, 4, metadata="note")], asynchronous=False
-    )
+    consumer.commit(offsets=[confluent_kafka.TopicPartition(token, 0, 4, metadata="note")], asynchronous=False)
     consumer.close()
     consumer = reader(address, token)
     committed = consumer.committed([confluent_kafka.TopicPartition(token, 0)], TIMEOUT)
@@ -278,9 +280,7 @@ def test_idempotent_producer_writes_each_record_once(address, token):
     delivered = send(address, token, values, **{"enable.idempotence": True, "linger.ms": 1})
     assert [m.offset() for m in delivered] == list(range(2_000))
     with RawClient(address) as raw:
-        identity = raw.call(
-            "InitProducerId", 1, transactional_id=None, transaction_timeout_ms=60_000
-        )
+        identity = raw.call("InitProducerId", 1, transactional_id=None, transaction_timeout_ms=60_000)
         assert identity.error_code == 0
         data = [batch([(None, b"%d" % n, [])], "none", identity.producer_id, 0, n) for n in range(4)]
         topic = f"{token}-raw"
@@ -546,10 +546,7 @@ NEEDED_KEYS = {0, 1, 2, 3, 8, 9, 10, 11, 12, 13, 14, 15, 16, 18, 19, 20, 22}
 
 def test_every_advertised_api_version_gets_well_formed_response(server, address, token):
     with RawClient(address) as raw:
-        ranges = {
-            api.api_key: (api.min_version, api.max_version)
-            for api in raw.call("ApiVersions", 2).api_keys
-        }
+        ranges = {api.api_key: (api.min_version, api.max_version) for api in raw.call("ApiVersions", 2).api_keys}
     assert set(ranges) >= NEEDED_KEYS
     if not server.is_robustmq:
         # Kafka does not respond to some inter-broker requests.
@@ -578,7 +575,9 @@ def test_every_advertised_api_version_gets_well_formed_response(server, address,
                     try:
                         raw.receive(raw.send_request(request))
                     except (AssertionError, OSError) as error:
-                        raise AssertionError(f"{request_class.__name__} v{version} filled={with_samples}: {error}") from error
+                        raise AssertionError(
+                            f"{request_class.__name__} v{version} filled={with_samples}: {error}"
+                        ) from error
                 tried += 1
     assert tried > 100
 
@@ -625,9 +624,7 @@ def test_acknowledged_records_and_commits_survive_kill_9(own_server, token):
     consumer = reader(address, token)
     consumer.subscribe([token])
     take(consumer, 100)
-    consumer.commit(
-        offsets=[confluent_kafka.TopicPartition(token, p, 30 + p) for p in (0, 1)], asynchronous=False
-    )
+    consumer.commit(offsets=[confluent_kafka.TopicPartition(token, p, 30 + p) for p in (0, 1)], asynchronous=False)
     own_server.kill()
     consumer.close()
     own_server.start()
@@ -649,8 +646,7 @@ def test_idempotent_producer_survives_kill_9_without_duplicates(own_server, toke
         create_topic(raw, token)
         identity = raw.call("InitProducerId", 1, transactional_id=None, transaction_timeout_ms=60_000)
         data = [
-            batch([(None, b"%d" % n, [])], "none", identity.producer_id, identity.producer_epoch, n)
-            for n in range(3)
+            batch([(None, b"%d" % n, [])], "none", identity.producer_id, identity.producer_epoch, n) for n in range(3)
         ]
         assert produce(raw, token, data[0]).base_offset == 0
         assert produce(raw, token, data[1]).base_offset == 1

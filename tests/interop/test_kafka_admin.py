@@ -64,7 +64,9 @@ def test_kafka_tools_create_user_and_manage_acls(broker):
 
     listed = broker.run(ACLS, "--list", "--topic", "orders")
     assert "operation=WRITE, permissionType=ALLOW" in listed, listed
-    broker.run(ACLS, "--remove", "--force", "--allow-principal", "User:bob", "--operation", "Write", "--topic", "orders")
+    broker.run(
+        ACLS, "--remove", "--force", "--allow-principal", "User:bob", "--operation", "Write", "--topic", "orders"
+    )
     assert "allow publish stream orders" not in broker.admin.get("users/bob")["grants"]
     with pytest.raises(AssertionError, match="(?i)authoriz"):
         as_user(broker, "bob", "made-by-kafka", "-P", "-t", "orders", "-X", "message.timeout.ms=3000", given="1\n")
@@ -108,6 +110,8 @@ def test_kafka_client_quotas_map_to_user_quotas(broker):
     all_users = broker.run(CONFIGS, "--describe", "--entity-type", "users")
     assert "user-principal 'flo' are producer_byte_rate=1000.0" in all_users, all_users
 
-    broker.run(CONFIGS, "--alter", "--add-config", "consumer_byte_rate=2000", "--delete-config", "producer_byte_rate", *user)
+    broker.run(
+        CONFIGS, "--alter", "--add-config", "consumer_byte_rate=2000", "--delete-config", "producer_byte_rate", *user
+    )
     assert broker.admin.get("quotas/user:flo")["limits"] == {"connections": 5, "bytes_out_per_second": 2000}
     assert "consumer_byte_rate=2000.0" in broker.run(CONFIGS, "--describe", *user)

@@ -84,7 +84,11 @@ def test_differences_from_mosquitto_are_documented(addresses):
             used.update(reasons(one))
             if reasons(one):
                 continue
-            unexplained.append(f"{NAMES[one.version]}, {name}\n  sent       {one.action}\n  mosquitto  {one.mosquitto}\n  robustmq   {one.robustmq}")
-    assert not unexplained, f"{len(unexplained)} differences that {PAGE.name} does not explain\n" + "\n".join(unexplained[:20])
+            unexplained.append(
+                f"{NAMES[one.version]}, {name}\n  sent       {one.action}\n  mosquitto  {one.mosquitto}\n  robustmq   {one.robustmq}"
+            )
+    assert not unexplained, f"{len(unexplained)} differences that {PAGE.name} does not explain\n" + "\n".join(
+        unexplained[:20]
+    )
     stale = [entry.why for index, entry in enumerate(known) if index not in used]
     assert not stale, f"{PAGE.name} lists differences that no longer occur: {stale}"

@@ -92,7 +92,9 @@ def test_sys_topics_are_published_periodically(broker):
     address = broker.address("mqtt")
     with Client(address) as client:
         client.subscribe("$SYS/broker/clients/connected")
-        wait_until(lambda: not (received := client.next()).retain and int(received.payload) >= 1, "this client is counted")
+        wait_until(
+            lambda: not (received := client.next()).retain and int(received.payload) >= 1, "this client is counted"
+        )
     with Client(address) as wildcard:
         wildcard.subscribe("#")
         let_time_pass(1.5, "longer than sys_interval")
@@ -212,7 +214,10 @@ def test_retained_messages_expire(tmp_path):
     server = Server(tmp_path, sections={"mqtt": ["max_retained_messages = 1", 'retained_expiry = "1s"']})
     with Client(server.address("mqtt")) as publisher, Client(server.address("mqtt")) as subscriber:
         publisher.publish("a", b"x", 1, True)
-        wait_until(lambda: not publisher.publish("b", b"x", 1, True, MessageExpiryInterval=60).is_failure, "the expired message frees its slot")
+        wait_until(
+            lambda: not publisher.publish("b", b"x", 1, True, MessageExpiryInterval=60).is_failure,
+            "the expired message frees its slot",
+        )
         subscriber.subscribe("+")
         assert subscriber.next().topic == "b"
         let_time_pass(0.3, "time for an unexpected message to arrive")

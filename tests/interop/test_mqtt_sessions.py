@@ -89,7 +89,7 @@ def test_no_local_applies_when_client_disconnects_before_commit(broker):
         wait_until(lambda: client.packet() is None, "the server closes the connection")
     publish(broker, "t", b"another's")
     with owner(broker) as client:
-        assert next_packet(client) == "PUBLISH t qos=1 \"another's\""
+        assert next_packet(client) == 'PUBLISH t qos=1 "another\'s"'
 
 
 def test_queue_keeps_messages_in_flight_to_unsubscribed_member(broker):

@@ -135,7 +135,9 @@ def test_healthcheck_needs_only_configuration(own_server):
 
 def test_json_log_has_documented_fields(tmp_path):
     config = tmp_path / "robust.toml"
-    config.write_text(render(tmp_path / "data").replace('log_level = "info"', 'log_level = "info"\nlog_format = "json"'))
+    config.write_text(
+        render(tmp_path / "data").replace('log_level = "info"', 'log_level = "info"\nlog_format = "json"')
+    )
     server = subprocess.Popen(
         [binary(), "start", "--config", config], env=plain_environment(), stderr=subprocess.PIPE, text=True
     )

@@ -129,7 +129,14 @@ def test_compaction_keeps_newest_record_per_key(admin, robustmq, token):
         java(
             CONSOLE_CONSUMER,
             *("--bootstrap-server", f"{address[0]}:{address[1]}", "--topic", token, "--from-beginning"),
-            *("--max-messages", 5, "--formatter-property", "print.key=true", "--formatter-property", "print.offset=true"),
+            *(
+                "--max-messages",
+                5,
+                "--formatter-property",
+                "print.key=true",
+                "--formatter-property",
+                "print.offset=true",
+            ),
         )
     )
     lines = [line for line in console.splitlines() if line]
@@ -214,7 +221,9 @@ def test_delete_records_advances_start_offset(admin, robustmq, token, tmp_path):
     assert [offset for offset, *_ in read(address, token, 10)] == list(range(4, 10))
     offsets_file = tmp_path / "offsets.json"
     offsets_file.write_text(f'{{"partitions": [{{"topic": "{token}", "partition": 0, "offset": -1}}], "version": 1}}')
-    output = finish(java(DELETE_RECORDS, "--bootstrap-server", f"{address[0]}:{address[1]}", "--offset-json-file", offsets_file))
+    output = finish(
+        java(DELETE_RECORDS, "--bootstrap-server", f"{address[0]}:{address[1]}", "--offset-json-file", offsets_file)
+    )
     assert "low_watermark: 10" in output, output
     assert read(address, token, 10) == []
     first = confluent_kafka.TopicPartition(token, 0)

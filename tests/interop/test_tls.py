@@ -93,7 +93,16 @@ def test_kafka_tools_over_tls(secure, authority, token, tmp_path):
 
 def test_kcat_over_tls(secure, authority, token):
     host, port = secure.tls_address("kafka")
-    options = ["-b", f"{host}:{port}", "-t", token, "-X", "security.protocol=ssl", "-X", f"ssl.ca.location={authority.ca}"]
+    options = [
+        "-b",
+        f"{host}:{port}",
+        "-t",
+        token,
+        "-X",
+        "security.protocol=ssl",
+        "-X",
+        f"ssl.ca.location={authority.ca}",
+    ]
     lines = "".join(f"line {i}\n" for i in range(1000))
     run = {"capture_output": True, "text": True, "timeout": 30}
     done = subprocess.run(["kcat", "-P", *options], input=lines, **run)
@@ -153,7 +162,9 @@ def test_https_metrics_report_certificate_expiry(secure, authority):
     assert re.search(rf'^robust_certificate_expiry_seconds{{name="{name}"}} \d{{10}}$', page, re.M), page
 
 
-@pytest.mark.parametrize("name, subject", [("localhost", "localhost"), ("other.example", "other"), ("x.example", "localhost")])
+@pytest.mark.parametrize(
+    "name, subject", [("localhost", "localhost"), ("other.example", "other"), ("x.example", "localhost")]
+)
 def test_sni_selects_certificate(secure, name, subject):
     output = s_client(secure.tls_address("mqtt"), "-servername", name)
     assert re.search(rf"^subject=CN ?= ?{subject}$", output, re.M), output
@@ -205,7 +216,12 @@ def test_required_client_certificate_is_enforced(authority, tmp_path, token):
         address, known = server.tls_address("mqtt"), ["--cafile", str(authority.ca)]
         with pytest.raises(subprocess.CalledProcessError):
             mosquitto_pub(address, token, "hello", qos=1, more=known)
-        certificate = ["--cert", str(authority.directory / "client.pem"), "--key", str(authority.directory / "client.key")]
+        certificate = [
+            "--cert",
+            str(authority.directory / "client.pem"),
+            "--key",
+            str(authority.directory / "client.key"),
+        ]
         mosquitto_pub(address, token, "hello", qos=1, more=known + certificate)
     finally:
         server.close()
@@ -221,7 +237,10 @@ def test_certificate_is_reloaded_without_restart(authority, tmp_path, token):
         assert re.search(r"^subject=CN ?= ?before$", s_client(address), re.M)
         authority.sign("renewed", "after", "DNS:localhost")
         server.process.send_signal(signal.SIGHUP)
-        wait_until(lambda: re.search(r"the server presents the new certificate", s_client(address), re.M), "the new certificate")
+        wait_until(
+            lambda: re.search(r"the server presents the new certificate", s_client(address), re.M),
+            "the new certificate",
+        )
         mosquitto_pub(address, token, "still there", more=more)
         assert subscriber.next()[3] == "still there"
         subscriber.close()

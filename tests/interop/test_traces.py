@@ -112,7 +112,9 @@ def test_basic_get_creates_delivery_span(traced, collector, token):
 def test_unsampled_and_compressed_messages_keep_their_context(traced, collector, fields, token):
     unsampled = TRACEPARENT[:-1] + "0"
     receive = PROTOCOLS["kafka"](traced, fields).listen(["plain", token])
-    PROTOCOLS["mqtt"](traced, fields).publish(["plain", token], {"payload": b"x", "headers": [("traceparent", unsampled)]})
+    PROTOCOLS["mqtt"](traced, fields).publish(
+        ["plain", token], {"payload": b"x", "headers": [("traceparent", unsampled)]}
+    )
     assert dict(receive()["headers"])["traceparent"] == unsampled
     kafka = PROTOCOLS["kafka"](traced, fields)
     producer = confluent_kafka.Producer(kafka.config(**{"compression.type": "gzip"}))

@@ -73,7 +73,9 @@ def test_paho_over_websocket_and_tls(server, authority, token):
 def test_mqtt_js_over_websocket(server, authority, token, scheme):
     port = server.ports["mqtt websocket" + (" and tls" if scheme == "wss" else "")]
     output = node("mqtt_websocket.js", f"{scheme}://localhost:{port}/mqtt", token, authority.ca)
-    assert sorted(output.split("\n")[:-1]) == sorted(f"{qos} {n}" for qos in range(3) for n in (0, 10, 3000, 70000, 900000))
+    assert sorted(output.split("\n")[:-1]) == sorted(
+        f"{qos} {n}" for qos in range(3) for n in (0, 10, 3000, 70000, 900000)
+    )
 
 
 def test_nats_over_websocket(server, token):

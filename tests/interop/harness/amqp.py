@@ -91,7 +91,14 @@ class RawClient:
     def handshake(self):
         assert self.method()[:2] == (10, 10), "connection.start"
         response = b"\0guest\0guest"
-        self.send(method(0, 10, 11, struct.pack(">I", 0) + short("PLAIN") + struct.pack(">I", len(response)) + response + short("en_US")))
+        self.send(
+            method(
+                0,
+                10,
+                11,
+                struct.pack(">I", 0) + short("PLAIN") + struct.pack(">I", len(response)) + response + short("en_US"),
+            )
+        )
         name, number, tune = self.method()
         assert (name, number) == (10, 30), "connection.tune"
         self.send(method(0, 10, 31, tune))

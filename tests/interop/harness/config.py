@@ -19,7 +19,15 @@ def render(data, ports=None, workers=1, more="", tls=False, sections=None):
     """
     ports = ports or {}
     sections = sections or {}
-    lines = [f'data_dir = "{data}"', "", "[node]", f"workers = {workers}", 'log_level = "info"', *sections.get("node", []), ""]
+    lines = [
+        f'data_dir = "{data}"',
+        "",
+        "[node]",
+        f"workers = {workers}",
+        'log_level = "info"',
+        *sections.get("node", []),
+        "",
+    ]
     engine = os.environ.get("INTEROP_ENGINE")
     if engine:
         lines += ["[storage]", f'engine = "{engine}"', ""]

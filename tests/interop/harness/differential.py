@@ -70,7 +70,9 @@ class Client:
         if action is CUT:
             self.end()
         elif action is ACK_ALL:
-            acks = b"".join(packets.PacketBuilder(self.version, "").ack(kind, number).data for kind, number in self.pending_acks)
+            acks = b"".join(
+                packets.PacketBuilder(self.version, "").ack(kind, number).data for kind, number in self.pending_acks
+            )
             self.pending_acks = []
             self.send(acks)
         else:
@@ -131,14 +133,18 @@ class Client:
         qos = first >> 1 & 3
         if kind == packets.PUBLISH and qos:
             at = 2 + int.from_bytes(body[:2], "big")
-            self.pending_acks.append((packets.PUBACK if qos == 1 else packets.PUBREC, int.from_bytes(body[at : at + 2], "big")))
+            self.pending_acks.append(
+                (packets.PUBACK if qos == 1 else packets.PUBREC, int.from_bytes(body[at : at + 2], "big"))
+            )
         elif kind == packets.PUBREL:
             self.pending_acks.append((packets.PUBCOMP, int.from_bytes(body[:2], "big")))
         self.received.append(packets.format_packet(first, body, self.version, self.root))
 
     def responses(self):
         """Returns the received packets, normalized to the order that MQTT guarantees: per topic and per packet type."""
-        return sorted(self.received, key=lambda text: (text == CLOSED, text.split()[: 2 if text.startswith("PUBLISH") else 1]))
+        return sorted(
+            self.received, key=lambda text: (text == CLOSED, text.split()[: 2 if text.startswith("PUBLISH") else 1])
+        )
 
 
 class ClientGroup:
@@ -157,6 +163,7 @@ class ClientGroup:
             self.until(client, lambda: client.received)
         self.sync(client)
         if action.release:
+
             def has_pubrec():
                 return any(text.startswith("PUBREC") for text in client.received)
 
@@ -207,8 +214,8 @@ class Barrier:
 
     def __init__(self, address, name):
         self.client, self.builder = Client(address, 5, name), packets.PacketBuilder(5, name)
-        self.exchange(self.builder.connect(own=[("session-expiry", 1)]), "CONNACK")
-        self.exchange(self.builder.subscribe(("witness/~", 1)), "SUBACK")
+        self.exchange(self.builder.connect(props=[("session-expiry", 1)]), "CONNACK")
+        self.exchange(self.builder.subscribe(("barrier/~", 1)), "SUBACK")
 
     def exchange(self, action, response):
         self.client.received = []
@@ -218,7 +225,7 @@ class Barrier:
     def wait(self):
         self.client.ping()
         ClientGroup.until(self.client, lambda: not self.client.pings)
-        self.exchange(self.builder.publish("witness/~", qos=1), "PUBLISH")
+        self.exchange(self.builder.publish("barrier/~", qos=1), "PUBLISH")
         self.client.perform(ACK_ALL)
 
 
@@ -232,7 +239,9 @@ def difference(version, step, expected, actual):
     names = [name for name in expected if expected[name] != actual[name]]
     if not names:
         return None
-    return Difference(version, step, *(describe({name: responses[name] for name in names}) for responses in (expected, actual)))
+    return Difference(
+        version, step, *(describe({name: responses[name] for name in names}) for responses in (expected, actual))
+    )
 
 
 def compare(addresses, version, root, sequence, is_known):

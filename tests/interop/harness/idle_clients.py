@@ -16,7 +16,9 @@ def connect(address, count, prefix="idle"):
     for number in range(count):
         name = text(f"{prefix}-{number}")
         client = socket.create_connection(address, 30)
-        client.sendall(packet(0x10, text("MQTT") + b"\x04\x02\x00\x00" + name) + packet(0x82, b"\x00\x01" + name + b"\x00"))
+        client.sendall(
+            packet(0x10, text("MQTT") + b"\x04\x02\x00\x00" + name) + packet(0x82, b"\x00\x01" + name + b"\x00")
+        )
         sockets.append(client)
     for client in sockets:
         got = b""

@@ -91,7 +91,9 @@ def parse_response(request, data, correlation):
         assert data[4] == 0, "unexpected tagged fields in the header"
         at = 5
     flexible = response_type.flexible_version_q(version)
-    decode = response_type._struct.compiled_decode_from(version, compact=flexible, tagged=flexible, data_class=response_type)
+    decode = response_type._struct.compiled_decode_from(
+        version, compact=flexible, tagged=flexible, data_class=response_type
+    )
     body = memoryview(bytes(data[at:]))
     parsed, end = decode(body, 0)
     assert end == len(body), f"{len(body) - end} trailing bytes in {response_type.__name__} v{version}"
@@ -101,7 +103,9 @@ def parse_response(request, data, correlation):
 assert ResponseHeader._flexible_versions[0] == 1
 
 
-def batch(records, codec="none", producer_id=-1, epoch=-1, sequence=-1, transactional=False, timestamp=1_700_000_000_000):
+def batch(
+    records, codec="none", producer_id=-1, epoch=-1, sequence=-1, transactional=False, timestamp=1_700_000_000_000
+):
     """Builds a record batch from (key, value, headers) tuples."""
     builder = DefaultRecordBatchBuilder(2, CODECS[codec], transactional, producer_id, epoch, sequence, 1 << 30)
     for offset, (key, value, headers) in enumerate(records):

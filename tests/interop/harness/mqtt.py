@@ -28,7 +28,18 @@ def properties(packet, **values):
 class Client:
     """One paho connection. Received messages are queued in `messages`."""
 
-    def __init__(self, address, version=V5, client_id="", clean=True, expiry=None, will=None, keepalive=60, transport="tcp", **connect):
+    def __init__(
+        self,
+        address,
+        version=V5,
+        client_id="",
+        clean=True,
+        expiry=None,
+        will=None,
+        keepalive=60,
+        transport="tcp",
+        **connect,
+    ):
         self.address, self.version, self.keepalive = address, version, keepalive
         arguments = {"protocol": version, "client_id": client_id, "transport": transport}
         if version != V5:
@@ -75,9 +86,7 @@ class Client:
     def subscribe(self, topic, qos=0, **options):
         if self.version == V5:
             props = options.pop("properties", None)
-            result, mid = self.paho.subscribe(
-                topic, options=SubscribeOptions(qos=qos, **options), properties=props
-            )
+            result, mid = self.paho.subscribe(topic, options=SubscribeOptions(qos=qos, **options), properties=props)
         else:
             result, mid = self.paho.subscribe(topic, qos)
         assert result == paho.MQTT_ERR_SUCCESS, result
@@ -252,5 +261,3 @@ def publish_packet(topic, payload, qos=0, mid=1, version=5, dup=False):
 def subscribe_packet(topic, qos=0, mid=1, version=5):
     body = struct.pack("!H", mid) + (b"\0" if version == 5 else b"") + text(topic) + bytes([qos])
     return packet(0x82, body)
-
-

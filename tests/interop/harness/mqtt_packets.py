@@ -93,7 +93,9 @@ class Reader:
             if kind == "p":
                 found.append((name, f"{self.text()}:{self.text()}"))
             else:
-                found.append((name, {"s": self.text, "v": self.number}.get(kind, lambda kind=kind: self.unpack(kind))()))
+                found.append(
+                    (name, {"s": self.text, "v": self.number}.get(kind, lambda kind=kind: self.unpack(kind))())
+                )
         return sorted(found, key=lambda pair: pair[0])
 
     def rest(self):
@@ -150,7 +152,10 @@ class PacketBuilder:
         head = text(name) + bytes([self.version, flags]) + struct.pack("!H", keepalive)
         label = f"{' clean' if clean else ''}{f' will={will}' if will else ''}{format_pairs(props)}{format_pairs(login.items())}"
         client_id = text(self.root + client if client else "")
-        return Packet(f"CONNECT {client or '(empty id)'}{label}", packet(0x10, head + self.encode_properties(props) + client_id + tail))
+        return Packet(
+            f"CONNECT {client or '(empty id)'}{label}",
+            packet(0x10, head + self.encode_properties(props) + client_id + tail),
+        )
 
     def publish(self, topic, payload="x", qos=0, retain=False, dup=False, number=1, props=(), half=False):
         """With `half`, a QoS 2 publish is not followed by its PUBREL automatically."""
@@ -165,11 +170,17 @@ class PacketBuilder:
         """Each filter is (text, options)."""
         body = b"".join(text(self.topic(one)) + bytes([options]) for one, options in filters)
         label = " ".join(f"{one}:{options}" for one, options in filters)
-        return Packet(f"SUBSCRIBE {label}{format_pairs(props)}", packet(0x82, struct.pack("!H", number) + self.encode_properties(props) + body))
+        return Packet(
+            f"SUBSCRIBE {label}{format_pairs(props)}",
+            packet(0x82, struct.pack("!H", number) + self.encode_properties(props) + body),
+        )
 
     def unsubscribe(self, *filters, number=1):
         body = b"".join(text(self.topic(one)) for one in filters)
-        return Packet(f"UNSUBSCRIBE {' '.join(filters)}", packet(0xA2, struct.pack("!H", number) + self.encode_properties(()) + body))
+        return Packet(
+            f"UNSUBSCRIBE {' '.join(filters)}",
+            packet(0xA2, struct.pack("!H", number) + self.encode_properties(()) + body),
+        )
 
     def ack(self, kind, number=1, code=None):
         body = struct.pack("!H", number) + (b"" if code is None else bytes([code]))

@@ -168,7 +168,9 @@ class KafkaProbe:
 
     @staticmethod
     def message(topic):
-        return struct.pack(">hhi", -1, 1, 1000) + array_of_one(text(topic.encode()) + array_of_one(struct.pack(">ii", 0, len(BATCH)) + BATCH))
+        return struct.pack(">hhi", -1, 1, 1000) + array_of_one(
+            text(topic.encode()) + array_of_one(struct.pack(">ii", 0, len(BATCH)) + BATCH)
+        )
 
     def fetch(self, topic):
         part = struct.pack(">iqi", 0, 0, 1000)
@@ -180,11 +182,15 @@ class KafkaProbe:
         return self.is_authorized(2, 1, body, 4 + 2 + len(topic) + 4 + 4)
 
     def create_topic(self, topic, validate_only=True):
-        body = array_of_one(text(topic.encode()) + struct.pack(">ihii", 1, 1, 0, 0)) + struct.pack(">ib", 1000, validate_only)
+        body = array_of_one(text(topic.encode()) + struct.pack(">ihii", 1, 1, 0, 0)) + struct.pack(
+            ">ib", 1000, validate_only
+        )
         return self.is_authorized(19, 2, body, 4 + 4 + 2 + len(topic))
 
     def delete_topic(self, topic):
-        return self.is_authorized(20, 1, array_of_one(text(topic.encode())) + struct.pack(">i", 1000), 4 + 4 + 2 + len(topic))
+        return self.is_authorized(
+            20, 1, array_of_one(text(topic.encode())) + struct.pack(">i", 1000), 4 + 4 + 2 + len(topic)
+        )
 
     def delete_records(self, topic):
         body = array_of_one(text(topic.encode()) + array_of_one(struct.pack(">iq", 0, 0))) + struct.pack(">i", 1000)
@@ -194,7 +200,9 @@ class KafkaProbe:
         # Use a new value each time, because an update that changes nothing needs no permission.
         self.retention += 1
         config = text(b"retention.ms") + b"\0" + text(str(self.retention).encode())
-        return self.is_authorized(44, 0, array_of_one(b"\x02" + text(topic.encode()) + array_of_one(config)) + b"\0", 4 + 4)
+        return self.is_authorized(
+            44, 0, array_of_one(b"\x02" + text(topic.encode()) + array_of_one(config)) + b"\0", 4 + 4
+        )
 
     def describe_group(self, group):
         return self.is_authorized(15, 0, array_of_one(text(group.encode())), 4)

@@ -22,6 +22,7 @@ class Terminal:
     def __init__(self, command, env=None):
         self.master, slave = pty.openpty()
         fcntl.ioctl(slave, termios.TIOCSWINSZ, struct.pack("HHHH", 40, 120, 0, 0))
+
         # Background jobs ignore SIGINT, and child processes would inherit that.
         def restore_sigint():
             signal.signal(signal.SIGINT, signal.SIG_DFL)
