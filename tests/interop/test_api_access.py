@@ -1,4 +1,4 @@
-"""Users, roles and tokens over the admin API, with a first user from `robust-server init`."""
+"""Tests users, roles, tokens, bans and the audit log through the admin API, starting from `robust-server init`."""
 
 import base64
 import contextlib
@@ -20,11 +20,11 @@ PASSWORD = "correct horse"
 
 @pytest.fixture(scope="module")
 def closed(tmp_path_factory):
-    """A server that serves nobody who has not logged in."""
-    folder = tmp_path_factory.mktemp("closed")
-    done = run_cli("init", "--data", folder / "data", "--password-stdin", given=PASSWORD)
+    """Returns a server that rejects anonymous clients."""
+    directory = tmp_path_factory.mktemp("closed")
+    done = run_cli("init", "--data-dir", directory / "data", "--password-stdin", given=PASSWORD)
     assert done.returncode == 0, done.stderr
-    server = Server(folder, more='[security]\nanonymous = "never"\n')
+    server = Server(directory, more='[security]\nanonymous = "never"\n')
     yield server
     assert server.process.poll() is None
     assert PASSWORD not in server.log()
@@ -36,45 +36,45 @@ def admin(closed):
     return Api(closed, "admin", PASSWORD)
 
 
-def make(admin, name, **change):
-    """A user with the password `secret`."""
+def create_user(admin, name, **change):
+    """Creates a user with the password `secret`."""
     status, user = admin.ask("PUT", f"users/{name}", change)
     assert status == 200, user
     assert admin.ask("PUT", f"users/{name}/password", {"password": "secret"})[0] == 204
     return user
 
 
-def test_nobody_asks_without_credentials(closed):
+def test_anonymous_requests_are_rejected(closed):
     for path in ("whoami", "users", "streams", "connections", "events"):
         status, body = Api(closed).ask("GET", path)
-        assert (status, body["error"]["code"]) == (401, "not_logged_in"), path
+        assert (status, body["error"]["code"]) == (401, "unauthenticated"), path
 
 
-def test_a_user_has_what_it_is_given(closed, admin):
-    user = make(admin, "ada", grants=["allow publish subject ada/**"])
+def test_user_permissions_follow_grants_and_roles(closed, admin):
+    user = create_user(admin, "ada", grants=["allow publish subject ada/**"])
     assert user["grants"] == ["allow publish subject ada/**"] and user["credentials"] == []
     ada = Api(closed, "ada", "secret")
     assert ada.get("whoami")["user"] == "ada"
     status, body = ada.ask("GET", "users")
-    assert (status, body["error"]["code"]) == (403, "not_allowed")
-    ask = {"user": "ada", "action": "publish", "kind": "subject"}
-    assert admin.ask("POST", "check", ask | {"name": "ada/x"})[1] == {
+    assert (status, body["error"]["code"]) == (403, "permission_denied")
+    check = {"user": "ada", "action": "publish", "kind": "subject"}
+    assert admin.ask("POST", "access-checks", check | {"name": "ada/x"})[1] == {
         "verdict": "allowed",
-        "because": "allow publish subject ada/** (user ada)",
+        "reason": "allow publish subject ada/** (user ada)",
     }
-    assert admin.ask("POST", "check", ask | {"name": "bob/x"})[1]["verdict"] == "denied"
+    assert admin.ask("POST", "access-checks", check | {"name": "bob/x"})[1]["verdict"] == "denied"
     assert admin.ask("PUT", "roles/reader", {"grants": ["allow describe admin users"]})[0] == 200
     assert admin.ask("PUT", "users/ada", {"roles": ["reader"]})[0] == 200
     assert [user["name"] for user in ada.get("users?role=reader")["items"]] == ["ada"]
     assert admin.ask("PUT", "users/ada", {"roles": ["none"]})[0] == 400
-    assert admin.ask("DELETE", "roles/reader")[0] == 409, "ada has it"
+    assert admin.ask("DELETE", "roles/reader")[0] == 409, "ada still has the role"
     assert admin.ask("DELETE", "users/ada")[0] == 204
     assert ada.ask("GET", "whoami")[0] == 401
     assert admin.ask("DELETE", "users/ada")[0] == 404
 
 
-def test_nobody_takes_the_right_to_change_users_from_itself(closed, admin):
-    make(admin, "oscar", roles=["admin"])
+def test_administrator_cannot_lock_itself_out(closed, admin):
+    create_user(admin, "oscar", roles=["admin"])
     oscar = Api(closed, "oscar", "secret")
     for method, body in (("PUT", {}), ("PUT", {"roles": ["admin"], "enabled": False}), ("DELETE", None)):
         status, answer = oscar.ask(method, "users/oscar", body)
@@ -82,7 +82,7 @@ def test_nobody_takes_the_right_to_change_users_from_itself(closed, admin):
     assert admin.ask("DELETE", "users/oscar")[0] == 204
 
 
-def test_users_come_a_page_at_a_time(admin):
+def test_user_list_is_paginated(admin):
     for number in range(5):
         assert admin.ask("PUT", f"users/page{number}", {})[0] == 200
     names = [user["name"] for user in admin.all("users", limit=2)]
@@ -90,36 +90,36 @@ def test_users_come_a_page_at_a_time(admin):
     assert [user["name"] for user in admin.get("users?match=page*&limit=3")["items"]] == ["page0", "page1", "page2"]
 
 
-def test_a_token_stands_for_its_user_within_its_roles_and_its_time(closed, admin):
+def test_token_is_limited_by_roles_and_expiry(closed, admin):
     admin.ask("PUT", "roles/look", {"grants": ["allow describe admin **"]})
     admin.ask("PUT", "roles/change", {"grants": ["allow alter admin **"]})
-    make(admin, "eve", roles=["look", "change"])
+    create_user(admin, "eve", roles=["look", "change"])
     eve = Api(closed, "eve", "secret")
-    status, given = eve.ask("POST", "tokens", {"name": "laptop", "expires_in": 3600, "roles": ["look"]})
-    assert status == 201, given
-    token = Api(closed, token=given["token"])
+    status, created = eve.ask("POST", "tokens", {"name": "laptop", "expires_in": 3600, "roles": ["look"]})
+    assert status == 201, created
+    token = Api(closed, token=created["token"])
     assert token.get("whoami") | {"address": ""} == {"user": "eve", "roles": ["look"], "grants": [], "address": ""}
     assert token.get("users")["items"]
     assert token.ask("PUT", "users/x", {})[0] == 403
-    assert token.ask("POST", "tokens", {"name": "more"})[0] == 403, "a token makes no tokens"
+    assert token.ask("POST", "tokens", {"name": "more"})[0] == 403, "a token cannot create tokens"
     assert eve.ask("POST", "tokens", {"name": "x", "roles": ["admin"]})[0] == 400
     [listed] = eve.get("tokens")["items"]
-    assert (listed["id"], listed["name"], listed["user"]) == (given["id"], "laptop", "eve")
-    assert given["token"] not in str(listed) and given["token"] not in closed.log()
-    # The token is a password, too, with the same scope.
+    assert (listed["id"], listed["name"], listed["user"]) == (created["id"], "laptop", "eve")
+    assert created["token"] not in str(listed) and created["token"] not in closed.log()
+    # The token also works as a password, with the same scope.
     client = mqtt.Client(closed.address("mqtt"))
-    client.paho.username_pw_set("eve", given["token"])
+    client.paho.username_pw_set("eve", created["token"])
     client.connect()
     status, brief = eve.ask("POST", "tokens", {"name": "brief", "expires_in": 1})
     assert status == 201
-    wait_until(lambda: Api(closed, token=brief["token"]).ask("GET", "whoami")[0] == 401, "it has expired")
+    wait_until(lambda: Api(closed, token=brief["token"]).ask("GET", "whoami")[0] == 401, "the token has expired")
     assert client.ended.empty()
-    assert eve.ask("DELETE", f"tokens/{given['id']}")[0] == 204
+    assert eve.ask("DELETE", f"tokens/{created['id']}")[0] == 204
     client.ended.get(timeout=20)
     assert token.ask("GET", "whoami")[0] == 401
 
 
-def test_a_browser_brings_its_token_as_a_protocol(closed, admin):
+def test_websocket_accepts_token_as_subprotocol(closed, admin):
     token = admin.ask("POST", "tokens", {"name": "console"})[1]["token"]
     name = base64.urlsafe_b64encode(token.encode()).decode().rstrip("=")
     url = f"ws://{HOST}:{closed.ports['http']}/api/v1/events?metrics=true"
@@ -129,30 +129,30 @@ def test_a_browser_brings_its_token_as_a_protocol(closed, admin):
         assert json.loads(peer.recv())["event"] == "metrics"
 
 
-def test_a_client_is_sent_away(closed, admin):
+def test_deleting_connection_kicks_client(closed, admin):
     client = mqtt.Client(closed.address("mqtt"), client_id="guest-1")
     client.paho.username_pw_set("admin", PASSWORD)
     with client.connect():
         [connection] = admin.get("connections?match=guest-1&user=admin")["items"]
         assert admin.ask("DELETE", f"connections/{connection['id']}")[0] == 204
         client.ended.get(timeout=20)
-    wait_until(lambda: admin.get("connections?match=guest-1")["items"] == [], "it has gone")
+    wait_until(lambda: admin.get("connections?match=guest-1")["items"] == [], "the connection is gone")
     assert admin.ask("DELETE", f"connections/{connection['id']}")[0] == 404
 
 
-def test_the_audit_log_tells_who_did_what_from_where(closed, admin):
-    make(admin, "mallory")
+def test_audit_event_has_user_action_and_address(closed, admin):
+    create_user(admin, "mallory")
     Api(closed, "mallory", "secret").ask("DELETE", "users/admin")
     admin.ask("DELETE", "users/mallory")
     events = admin.all("audit")
-    done = next(event for event in events if event["what"] == "remove user mallory")
+    done = next(event for event in events if event["action"] == "remove user mallory")
     assert (done["user"], done["result"], done["address"]) == ("admin", "done", "127.0.0.1")
     assert abs(done["time_ms"] / 1000 - time.time()) < 60
     [denied] = admin.get("audit?user=mallory&result=denied&match=alter*")["items"]
-    assert denied["what"] == "alter admin users"
+    assert denied["action"] == "alter admin users"
 
 
-def test_each_change_of_what_there_is_is_in_the_audit_log(closed, admin):
+def test_audit_log_records_each_administrative_change(closed, admin):
     begun = admin.all("audit")[-1]["number"]
     retention = {"max_records": 5}
     for method, path, body in (
@@ -166,7 +166,7 @@ def test_each_change_of_what_there_is_is_in_the_audit_log(closed, admin):
         ("DELETE", "queues/seen", None),
         ("DELETE", "streams/seen", None),
         ("DELETE", "groups/none", None),
-        ("PATCH", "config", {"node.log": "info"}),
+        ("PATCH", "config", {"node.log_level": "info"}),
         ("POST", "config/reload", None),
         ("PUT", "bans/user:seen", {}),
         ("DELETE", "bans/user:seen", None),
@@ -178,7 +178,7 @@ def test_each_change_of_what_there_is_is_in_the_audit_log(closed, admin):
     assert closed.http("/api/v1/trace?client=seen&seconds=1", admin.headers)[0] == 200
     Api(closed).ask("DELETE", "queues/other")
     events = admin.get(f"audit?after={begun}&limit=100")["items"]
-    assert [event["what"] for event in events] == [
+    assert [event["action"] for event in events] == [
         "create stream seen",
         "alter stream seen",
         "purge stream seen",
@@ -187,8 +187,8 @@ def test_each_change_of_what_there_is_is_in_the_audit_log(closed, admin):
         "purge queue seen",
         "delete queue seen",
         "delete stream seen",
-        "set node.log",
-        "load the configuration again",
+        "set node.log_level",
+        "reload configuration",
         "ban user:seen",
         "end the ban of user:seen",
         "put tenant watched",
@@ -198,17 +198,17 @@ def test_each_change_of_what_there_is_is_in_the_audit_log(closed, admin):
     assert {(event["user"], event["result"]) for event in events} == {("admin", "done")}
 
 
-def test_a_deed_of_a_tenants_user_names_the_tenant(closed, admin):
+def test_audit_event_names_tenant_of_user(closed, admin):
     assert admin.ask("PUT", "tenants/orchard")[0] == 200
-    make(admin, "pip", tenant="orchard", grants=["allow all queue **"])
+    create_user(admin, "pip", tenant="orchard", grants=["allow all queue **"])
     assert Api(closed, "pip", "secret").ask("PUT", "queues/crates", {})[0] == 200
     [event] = admin.get("audit?user=pip")["items"]
-    assert event["what"] == "create queue crates of tenant orchard"
+    assert event["action"] == "create queue crates of tenant orchard"
 
 
-def test_metrics_are_for_those_who_may_look_at_them(closed, admin):
-    make(admin, "prometheus", grants=["allow describe admin metrics"])
-    make(admin, "nosy", grants=["allow all subject **"])
+def test_metrics_require_describe_permission(closed, admin):
+    create_user(admin, "prometheus", grants=["allow describe admin metrics"])
+    create_user(admin, "nosy", grants=["allow all subject **"])
     assert closed.http("/health/live")[0] == 200
     assert closed.http("/metrics")[0] == 401
     assert closed.http("/metrics", Api(closed, "nosy", "secret").headers)[0] == 403
@@ -216,15 +216,15 @@ def test_metrics_are_for_those_who_may_look_at_them(closed, admin):
     assert status == 200 and "robust_ready 1\n" in page
 
 
-def test_a_failed_login_over_http_is_in_the_audit_log(closed, admin):
-    make(admin, "peggy")
+def test_failed_http_authentication_is_audited(closed, admin):
+    create_user(admin, "peggy")
     assert Api(closed, "peggy", "wrong").ask("GET", "whoami")[0] == 401
     [denied] = admin.get("audit?match=log in as peggy".replace(" ", "%20"))["items"]
     assert (denied["result"], denied["address"]) == ("denied", "127.0.0.1")
 
 
-def test_who_has_all_its_connections_can_still_ask(closed, admin):
-    make(admin, "victor", roles=["admin"])
+def test_api_is_available_when_connection_quota_is_used_up(closed, admin):
+    create_user(admin, "victor", roles=["admin"])
     assert admin.ask("PUT", "quotas/user:victor", {"connections": 1})[0] < 300
     assert admin.ask("PUT", "tenants/victors")[0] < 300
     victor = Api(closed, "victor", "secret")
@@ -239,15 +239,15 @@ def test_who_has_all_its_connections_can_still_ask(closed, admin):
             more.connect()
 
 
-def test_who_is_banned_is_kept_out_until_the_ban_ends(closed, admin):
-    make(admin, "trent", grants=["allow consume subject **"])
+def test_banned_user_is_rejected_until_ban_is_removed(closed, admin):
+    create_user(admin, "trent", grants=["allow consume subject **"])
     trent = Api(closed, "trent", "secret")
     assert trent.get("whoami")["user"] == "trent"
     url = f"ws://127.0.0.1:{closed.ports['http']}/api/v1/events?tail=%23"
     tail = websocket.create_connection(url, timeout=20, header=trent.headers, suppress_origin=True)
     status, ban = admin.ask("PUT", "bans/user:trent", {"reason": "a test", "expires_in": 600})
     assert (status, ban["id"]) == (200, "user:trent")
-    assert tail.recv() == "", "what was open is closed"
+    assert tail.recv() == "", "the open WebSocket is closed"
     assert trent.ask("GET", "whoami")[0] == 401
     assert [one["reason"] for one in admin.get("bans")["items"]] == ["a test"]
     assert admin.ask("PUT", "bans/planet:mars", {})[0] == 400
@@ -256,7 +256,7 @@ def test_who_is_banned_is_kept_out_until_the_ban_ends(closed, admin):
     assert trent.get("whoami")["user"] == "trent"
 
 
-def test_nobody_asks_from_a_banned_address_nor_bans_itself(closed, admin):
+def test_address_ban_is_enforced_and_self_ban_is_rejected(closed, admin):
     def status(source):
         connection = http.client.HTTPConnection("127.0.0.1", closed.ports["http"], 20, (source, 0))
         connection.request("GET", "/api/v1/whoami", headers=admin.headers)
@@ -274,13 +274,13 @@ def test_nobody_asks_from_a_banned_address_nor_bans_itself(closed, admin):
 
 
 @pytest.mark.parametrize("connected", [True, False])
-def test_a_subscription_of_a_session_is_ended(closed, admin, connected):
-    def come():
+def test_session_subscription_can_be_deleted(closed, admin, connected):
+    def connect():
         client = mqtt.Client(closed.address("mqtt"), client_id=f"sleeper-{connected}", clean=False, expiry=600)
         client.paho.username_pw_set("admin", PASSWORD)
         return client.connect()
 
-    client = come()
+    client = connect()
     for topic in ("gone/#", "$share/g/gone/#", "kept/#"):
         client.subscribe(topic, 1)
     if not connected:
@@ -295,16 +295,16 @@ def test_a_subscription_of_a_session_is_ended(closed, admin, connected):
         other.publish("gone/a", b"", 1)
         other.publish("kept/a", b"", 1)
     if not connected:
-        client = come()
+        client = connect()
     assert client.next().topic == "kept/a"
     client.subscribe("gone/#", 1)
     client.publish("gone/b", b"", 1)
-    assert client.next().topic == "gone/b", "it can be subscribed to again"
+    assert client.next().topic == "gone/b", "the client can subscribe again"
     client.disconnect()
 
 
-def test_a_queue_is_made_with_limits_that_amqp_clients_know(closed, admin):
-    limits = {"max_messages": 1, "refuse_when_full": True, "message_ttl_ms": 60_000}
+def test_queue_limits_match_amqp_arguments(closed, admin):
+    limits = {"max_messages": 1, "discard": "new", "message_ttl_ms": 60_000}
     status, queue = admin.ask("PUT", "queues/bounded", limits)
     assert status == 200 and limits.items() <= queue.items()
     connection = amqp.connect(closed.address("amqp"), "admin", PASSWORD)
@@ -318,7 +318,7 @@ def test_a_queue_is_made_with_limits_that_amqp_clients_know(closed, admin):
     with pytest.raises(pika.exceptions.ChannelClosedByBroker, match="inequivalent arg 'x-max-length'"):
         channel.queue_declare("bounded", durable=True, arguments=arguments | {"x-max-length": 2})
     connection.close()
-    assert admin.ask("PUT", "queues/bounded", limits)[0] == 200, "it is the same"
+    assert admin.ask("PUT", "queues/bounded", limits)[0] == 200, "an identical request is idempotent"
     assert admin.ask("PUT", "queues/bounded", {"max_messages": 2})[0] == 409
-    status, body = admin.ask("PUT", "queues/odd", {"refuse_when_full": True})
+    status, body = admin.ask("PUT", "queues/odd", {"discard": "new"})
     assert status == 400 and "max_messages" in body["error"]["message"]

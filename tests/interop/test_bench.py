@@ -1,4 +1,4 @@
-"""robust-bench: each scenario that comes with it runs and finds nothing wrong, in every protocol."""
+"""Tests robust-bench: each bundled scenario and each protocol runs without lost or corrupt messages."""
 
 import json
 import subprocess
@@ -12,7 +12,7 @@ from harness.server import HOST, Server, binary
 from harness.terminal import Terminal
 
 SCENARIOS = Path(__file__).parents[2] / "bench/scenarios"
-# Short runs with little load: here it is judged what arrives, not how fast.
+# Short, light runs: these tests check correctness, not speed.
 SHORT = ["--duration", "0.5", "--warmup", "0.2", "--drain", "20"]
 
 
@@ -30,12 +30,12 @@ def bench(*arguments, env=None):
 def result(*arguments):
     done = bench(*arguments, "--json")
     assert done.returncode == 0, done.stderr
-    assert done.stderr == "", "a program reads on"
+    assert done.stderr == "", "--json must not print progress"
     return json.loads(done.stdout)
 
 
-def to(server, protocol, consume=None):
-    """The options that lead to a server."""
+def target(server, protocol, consume=None):
+    """Returns the options that point robust-bench at the server."""
     host, port = server.address(protocol)
     found = ["--protocol", protocol, "--address", f"{host}:{port}"]
     if consume:
@@ -44,60 +44,60 @@ def to(server, protocol, consume=None):
     return found
 
 
-def is_flawless(traffic):
+def assert_no_errors(traffic):
     assert traffic["published"] > 0
     assert [traffic[key] for key in ("lost", "duplicates", "reordered", "corrupt", "foreign")] == [0] * 5, traffic
 
 
 def protocols_of(scenario):
-    said = dict(line.split(" = ") for line in scenario.read_text().splitlines() if " = " in line)
-    return [json.loads(said[key]) if key in said else None for key in ("protocol", "consume")]
+    settings = dict(line.split(" = ") for line in scenario.read_text().splitlines() if " = " in line)
+    return [json.loads(settings[key]) if key in settings else None for key in ("protocol", "consume")]
 
 
 @pytest.mark.parametrize("name", sorted(path.stem for path in SCENARIOS.glob("*.toml")))
-def test_a_scenario_runs_and_nothing_is_wrong(ours, name):
+def test_bundled_scenario_runs_without_errors(ours, name):
     scenario = SCENARIOS / f"{name}.toml"
     protocol, consume = protocols_of(scenario)
     if name == "connect-storm":
-        found = result("run", scenario, *to(ours, "mqtt"), *SHORT, "--connections", 1500)
+        found = result("run", scenario, *target(ours, "mqtt"), *SHORT, "--connections", 1500)
         assert found["ready"]["count"] == 1500
         return
     load = [] if "rate = " not in scenario.read_text() else ["--rate", 500]
-    found = result("run", scenario, *to(ours, protocol or "mqtt", consume), *SHORT, *load)
-    is_flawless(found["traffic"])
+    found = result("run", scenario, *target(ours, protocol or "mqtt", consume), *SHORT, *load)
+    assert_no_errors(found["traffic"])
     assert found["machine"]["cores"] > 0 and found["version"]
 
 
 @pytest.mark.parametrize("consume", PROTOCOLS)
 @pytest.mark.parametrize("publish", PROTOCOLS)
-def test_what_one_protocol_publishes_arrives_through_each(ours, publish, consume):
+def test_messages_arrive_across_protocols(ours, publish, consume):
     load = ["--publishers", 2, "--messages", 200, "--window", 50]
-    for shape in ("pairs", "fan-in"):
-        found = result(shape, *to(ours, publish, consume), *load)
-        is_flawless(found["traffic"])
+    for workload in ("pairs", "fan-in"):
+        found = result(workload, *target(ours, publish, consume), *load)
+        assert_no_errors(found["traffic"])
         assert found["traffic"]["published"] == found["traffic"]["latency"]["count"] == 200
 
 
 @pytest.mark.parametrize("protocol", ["mqtt", "nats", "amqp"])
-def test_subscribers_share_a_queue(ours, protocol):
+def test_queue_workload_load_balances(ours, protocol):
     load = ["--publishers", 2, "--subscribers", 3, "--messages", 300, "--window", 50]
-    found = result("queue", *to(ours, protocol), *load)
-    is_flawless(found["traffic"])
-    assert found["traffic"]["latency"]["count"] == 300, "each went to one"
+    found = result("queue", *target(ours, protocol), *load)
+    assert_no_errors(found["traffic"])
+    assert found["traffic"]["latency"]["count"] == 300, "each message is delivered once"
 
 
-def test_the_server_tells_what_it_used(ours):
+def test_server_usage_is_read_from_metrics_and_proc(ours):
     metrics = f"{HOST}:{ours.ports['http']}"
     load = ["--publishers", 4, "--duration", 1, "--warmup", 0]
-    told = result("pairs", *to(ours, "mqtt"), *load, "--server-metrics", metrics)["server"]
-    seen = result("pairs", *to(ours, "mqtt"), *load, "--server-pid", ours.process.pid)["server"]
-    for one in (told, seen):
+    from_metrics = result("pairs", *target(ours, "mqtt"), *load, "--server-metrics", metrics)["server"]
+    from_proc = result("pairs", *target(ours, "mqtt"), *load, "--server-pid", ours.process.pid)["server"]
+    for one in (from_metrics, from_proc):
         assert one["cpu_seconds_per_million"] > 0 and one["rss_bytes"] > 1 << 20
-    assert 0.5 < told["rss_bytes"] / seen["rss_bytes"] < 2
+    assert 0.5 < from_metrics["rss_bytes"] / from_proc["rss_bytes"] < 2
 
 
-def test_a_condition_that_holds_ends_it_with_8(ours, tmp_path):
-    load = ["pairs", *to(ours, "nats"), "--messages", 100]
+def test_fail_if_exits_with_code_8(ours, tmp_path):
+    load = ["pairs", *target(ours, "nats"), "--messages", 100]
     done = bench(*load, "--fail-if", "p50>0.1us", "--fail-if", "lost>0")
     assert done.returncode == 8
     assert "p50>0.1us" in done.stderr and "lost>0" not in done.stderr
@@ -112,10 +112,10 @@ def test_a_condition_that_holds_ends_it_with_8(ours, tmp_path):
     assert done.returncode == 8 and "+20.0%" in done.stdout
 
 
-def test_each_second_is_a_line_and_goes_to_the_latency_log(ours, tmp_path):
+def test_progress_lines_and_latency_log_are_written_each_second(ours, tmp_path):
     log = tmp_path / "run.hlog"
     load = ["--rate", 1000, "--duration", 3, "--warmup", 0, "--hlog", log]
-    done = bench("pairs", *to(ours, "mqtt"), *load)
+    done = bench("pairs", *target(ours, "mqtt"), *load)
     assert done.returncode == 0, done.stderr
     assert len([line for line in done.stderr.splitlines() if "arrived" in line and "p99" in line]) >= 2
     intervals = [line for line in log.read_text().splitlines() if line[:1].isdigit()]
@@ -123,16 +123,16 @@ def test_each_second_is_a_line_and_goes_to_the_latency_log(ours, tmp_path):
     assert all(line.split(",")[-1].startswith("HIST") for line in intervals)
 
 
-def test_a_terminal_shows_how_the_run_goes(ours):
-    load = ["pairs", *to(ours, "mqtt"), "--rate", 1000, "--duration", 3, "--warmup", 0]
+def test_progress_bar_is_shown_on_terminal(ours):
+    load = ["pairs", *target(ours, "mqtt"), "--rate", 1000, "--duration", 3, "--warmup", 0]
     with Terminal([binary().with_name("robust-bench"), *map(str, load)]) as terminal:
         terminal.wait_for("measuring", "of 3 s", "arrived", "p99")
         assert terminal.end() == 0
-        assert "lost" in terminal.text(), "the result follows"
+        assert "lost" in terminal.text(), "the report follows the progress bar"
 
 
-def test_a_password_is_read_from_a_file_or_the_environment_only(ours, tmp_path):
-    load = ["pairs", *to(ours, "nats"), "--messages", 1, "--user", "ann"]
+def test_password_comes_only_from_file_or_environment(ours, tmp_path):
+    load = ["pairs", *target(ours, "nats"), "--messages", 1, "--user", "ann"]
     done = bench(*load, env={})
     assert done.returncode == 1 and "--password-file" in done.stderr
     (tmp_path / "password").write_text("secret\n")
@@ -141,7 +141,7 @@ def test_a_password_is_read_from_a_file_or_the_environment_only(ours, tmp_path):
     assert "secret" not in done.stdout + done.stderr
 
 
-def test_it_speaks_tls_in_each_protocol(tmp_path):
+def test_tls_works_with_each_protocol(tmp_path):
     authority = Authority(tmp_path / "certificates")
     certificate, key = authority.sign("server", "localhost", "DNS:localhost")
     server = Server(tmp_path, more=f'[tls]\ncertificates = ["{certificate}"]\nkeys = ["{key}"]\n', tls=True)
@@ -149,6 +149,6 @@ def test_it_speaks_tls_in_each_protocol(tmp_path):
         for protocol in PROTOCOLS:
             address = "%s:%d" % server.tls_address(protocol)
             load = ["--protocol", protocol, "--address", address, "--publishers", 3, "--messages", 500]
-            is_flawless(result("pairs", *load, "--tls-ca", authority.ca)["traffic"])
+            assert_no_errors(result("pairs", *load, "--tls-ca", authority.ca)["traffic"])
     finally:
         server.close()

@@ -1,4 +1,4 @@
-"""robust-ctl against the real server: every command that asks it, exit codes, mistakes of new users."""
+"""Tests robust-ctl against the real server: each remote command, exit codes and common usage errors."""
 
 import csv
 import io
@@ -28,11 +28,11 @@ def ctl(ours, tmp_path):
     return Ctl(tmp_path, ours)
 
 
-def test_a_stream_from_its_making_to_its_end(ctl, token):
+def test_stream_create_alter_purge_and_delete(ctl, token):
     ctl.run("stream", "create", token, "--filter", f"{token}/#", "--partitions", 2, "--max-age", "7d")
-    assert "there is" not in ctl.run("stream", "create", token, "--filter", f"{token}/x", code=6).splitlines()[0]
+    assert "not found" not in ctl.run("stream", "create", token, "--filter", f"{token}/x", code=6).splitlines()[0]
     shown = ctl.json("stream", "show", token)
-    assert (shown["filters"], shown["partitions"], len(shown["logs"])) == ([f"{token}/#"], 2, 2)
+    assert (shown["filters"], shown["partitions"], len(shown["partition_details"])) == ([f"{token}/#"], 2, 2)
     assert shown["retention"]["max_age_ms"] == 7 * 86_400_000
 
     ctl.run("stream", "alter", token, "--max-bytes", "1GiB", "--max-age", "none")
@@ -55,7 +55,7 @@ def test_a_stream_from_its_making_to_its_end(ctl, token):
     assert token in ctl.run("stream", "show", token, code=5)
 
 
-def test_lists_come_in_pages(ctl, token):
+def test_list_is_paginated(ctl, token):
     for number in range(3):
         ctl.run("stream", "create", f"{token}-{number}")
     names = ctl.run("stream", "list", "--match", f"{token}*", "--limit", 2, "-o", "name").split()
@@ -64,7 +64,7 @@ def test_lists_come_in_pages(ctl, token):
     assert rest == [f"{token}-2"]
 
 
-def test_records_are_found_by_offset_by_time_and_from_the_end(ctl, token):
+def test_records_are_selected_by_offset_time_and_count(ctl, token):
     ctl.run("stream", "create", token, "--filter", f"{token}/#", "--partitions", 1)
     for number in range(12):
         ctl.run("publish", f"{token}/a", json.dumps({"n": number}), "--key", "k", "--header", "unit=C")
@@ -84,7 +84,7 @@ def test_records_are_found_by_offset_by_time_and_from_the_end(ctl, token):
     ctl.run("records", token, "--last", 1, "--offset", 1, code=2)
 
 
-def test_records_can_be_followed(ctl, token):
+def test_records_follow_prints_new_records(ctl, token):
     ctl.run("stream", "create", token, "--partitions", 1)
     ctl.run("publish", token, "one")
     following = ctl.start("records", token, "--follow", "-o", "json")
@@ -104,94 +104,94 @@ def test_binary_payloads_pass_unchanged(ctl, token, tmp_path):
 
 
 def tail(ctl, *arguments):
-    """A tail that listens already."""
-    listening = ctl.start("tail", *arguments, "--last-values", "--count", 2, "-o", "json")
-    assert json.loads(listening.stdout.readline())["last_value"]
+    """Starts `tail` and waits for the retained message, which shows that it has subscribed."""
+    listening = ctl.start("tail", *arguments, "--retained", "--count", 2, "-o", "json")
+    assert json.loads(listening.stdout.readline())["retained"]
     return listening
 
 
-def test_what_is_published_is_seen_at_once(ctl, token):
+def test_tail_prints_published_message(ctl, token):
     ctl.run("publish", f"{token}/last", "begin", "--retain")
     listening = tail(ctl, f"{token}/#")
-    ctl.run("publish", f"{token}/a/b", "hello", "--live")
+    ctl.run("publish", f"{token}/a/b", "hello", "--transient")
     seen = json.loads(listening.stdout.readline())
-    assert (seen["subject"], seen["value"], seen["last_value"]) == (f"{token}/a/b", {"text": "hello"}, False)
-    assert listening.wait(10) == 0, "it ends after so many"
+    assert (seen["subject"], seen["value"], seen["retained"]) == (f"{token}/a/b", {"text": "hello"}, False)
+    assert listening.wait(10) == 0, "tail exits after --count messages"
 
 
-def test_a_client_is_looked_at_step_by_step(ctl, token):
-    def steps(*arguments):
+def test_trace_reports_client_activity(ctl, token):
+    def start_trace(*arguments):
         return ctl.start("trace", *arguments, "--for", "20s", "-o", "json")
 
-    def what(looking):
-        return json.loads(looking.stdout.readline())["what"]
+    def next_event(trace):
+        return json.loads(trace.stdout.readline())["description"]
 
     client = mqtt.Client(ctl.server.address("mqtt"), client_id=token)
-    with client.connect(), steps(token) as looking:
-        assert what(looking) == "is connected"
+    with client.connect(), start_trace(token) as trace:
+        assert next_event(trace) == "is connected"
         client.subscribe(f"{token}/in")
-        assert what(looking) == f"subscribe {token}/in"
+        assert next_event(trace) == f"subscribe {token}/in"
         ctl.run("publish", f"{token}/in", "hello")
-        assert what(looking) == f"receive {token}/in, 5 bytes"
+        assert next_event(trace) == f"receive {token}/in, 5 bytes"
         client.publish(f"{token}/out", b"secret")
-        assert what(looking) == f"publish {token}/out, 6 bytes"
+        assert next_event(trace) == f"publish {token}/out, 6 bytes"
         client.disconnect()
-        while (last := what(looking)) != "closed":
+        while (last := next_event(trace)) != "closed":
             assert "session" in last
-        with mqtt.Client(ctl.server.address("mqtt"), client_id=token).connect() as back, steps("--filter", f"{token}/+") as other:
-            assert what(looking) == f"claim session {token}"
-            def is_seen():
+        with mqtt.Client(ctl.server.address("mqtt"), client_id=token).connect() as back, start_trace("--filter", f"{token}/+") as other:
+            assert next_event(trace) == f"claim session {token}"
+            def is_traced():
                 back.publish(f"{token}/x", b"12")
                 return select.select([other.stdout], [], [], 0)[0]
 
-            wait_until(is_seen, "it is seen")
-            assert what(other) == f"publish {token}/x, 2 bytes"
+            wait_until(is_traced, "the trace reports the publish")
+            assert next_event(other) == f"publish {token}/x, 2 bytes"
             other.kill()
-        looking.kill()
+        trace.kill()
     ctl.run("trace", code=2)
 
 
-def test_a_connection_is_looked_at_by_its_id(ctl, token):
+def test_trace_accepts_connection_id(ctl, token):
     with mqtt.Client(ctl.server.address("mqtt"), client_id=token).connect():
         (connection,) = ctl.json("connection", "list", "--match", token)
-        looking = ctl.start("trace", connection["id"], "--for", "20s", "-o", "json")
-        step = json.loads(looking.stdout.readline())
-        assert (step["connection"], step["what"]) == (connection["id"], "is connected")
-        looking.kill()
-        looking.wait(10)
+        trace = ctl.start("trace", connection["id"], "--for", "20s", "-o", "json")
+        event = json.loads(trace.stdout.readline())
+        assert (event["connection"], event["description"]) == (connection["id"], "is connected")
+        trace.kill()
+        trace.wait(10)
 
 
-def test_what_is_pulled_from_a_queue_is_seen_at_its_subject(ctl, token):
+def test_trace_filter_matches_message_pulled_from_queue(ctl, token):
     connection = amqp.connect(ctl.server.address("amqp"))
     channel = connection.channel()
     channel.queue_declare(token)
     channel.queue_bind(token, "amq.topic", token)
-    looking = ctl.start("trace", "--filter", token, "--for", "20s", "-o", "json")
+    trace = ctl.start("trace", "--filter", token, "--for", "20s", "-o", "json")
 
-    def is_seen():
+    def is_traced():
         ctl.run("publish", token, "hello")
         channel.basic_get(token, True)
-        return select.select([looking.stdout], [], [], 0)[0]
+        return select.select([trace.stdout], [], [], 0)[0]
 
-    wait_until(is_seen, "it is seen")
-    assert json.loads(looking.stdout.readline())["what"] == f"receive {token}, 5 bytes"
-    looking.kill()
-    looking.wait(10)
+    wait_until(is_traced, "the trace reports the delivery")
+    assert json.loads(trace.stdout.readline())["description"] == f"receive {token}, 5 bytes"
+    trace.kill()
+    trace.wait(10)
     connection.close()
 
 
 @pytest.mark.parametrize("protocol", PROTOCOLS)
-def test_a_protocol_is_really_spoken(ctl, token, protocol):
+def test_publish_and_tail_use_selected_protocol(ctl, token, protocol):
     ctl.run("stream", "create", token, "--filter", token, "--partitions", 1)
     host, port = ctl.server.address(protocol)
     address = f"{host}:{port}"
     ctl.run("publish", token, "hello", "--protocol", protocol, "--address", address)
-    # What a NATS client is told does not wait for the disk.
+    # A core NATS publish is confirmed before it reaches the disk.
     wait_until(lambda: ctl.json("records", token), "the message is stored")
     assert [record["value"] for record in ctl.json("records", token)] == [{"text": "hello"}]
 
     listening = ctl.start("tail", token, "--protocol", protocol, "--address", address, "--count", 1)
-    # It says nothing before the first message: one of these comes after it listens.
+    # tail prints nothing before its first message, so publish until it has subscribed and exited.
     for _ in range(100):
         ctl.run("publish", token, "there")
         if listening.poll() is not None:
@@ -200,34 +200,34 @@ def test_a_protocol_is_really_spoken(ctl, token, protocol):
     assert listening.stdout.read() == "there\n"
 
 
-def test_a_kafka_client_reads_one_topic_that_is_there(ctl, token):
-    there = ["--protocol", "kafka", "--address", "%s:%d" % ctl.server.address("kafka")]
-    assert "one topic" in ctl.run("tail", f"{token}/#", *there, code=2)
-    assert f"no topic {token}" in ctl.run("tail", token, *there, code=1)
-    assert token not in ctl.run("stream", "list", "-o", "name").splitlines(), "looking makes nothing"
+def test_kafka_tail_requires_one_existing_topic(ctl, token):
+    kafka = ["--protocol", "kafka", "--address", "%s:%d" % ctl.server.address("kafka")]
+    assert "one topic" in ctl.run("tail", f"{token}/#", *kafka, code=2)
+    assert f"topic {token} not found" in ctl.run("tail", token, *kafka, code=1)
+    assert token not in ctl.run("stream", "list", "-o", "name").splitlines(), "tail must not create the topic"
 
 
-def test_a_protocol_is_spoken_over_tls_where_the_server_is_asked_so(tmp_path):
+def test_protocol_connection_uses_tls_when_api_url_does(tmp_path):
     authority = Authority(tmp_path / "certificates")
     certificate, key = authority.sign("server", "localhost", "DNS:localhost")
     server = Server(tmp_path, more=f'[tls]\ncertificates = ["{certificate}"]\nkeys = ["{key}"]\n', tls=True)
     try:
         ctl = Ctl(tmp_path, server)
-        trusting = ["--ca", authority.ca, "--url", "https://%s:%d" % server.tls_address("http")]
+        https = ["--ca", authority.ca, "--url", "https://%s:%d" % server.tls_address("http")]
         for protocol in PROTOCOLS:
             address = "%s:%d" % server.tls_address(protocol)
-            speaking = ["publish", "a", "hello", "--protocol", protocol, "--address"]
-            ctl.run(*speaking, address, *trusting)
-            ctl.run(*speaking, f"tls://{address}", "--ca", authority.ca)
-            assert "--ca" in ctl.run(*speaking, f"tls://{address}", code=7)
-            ctl.run(*speaking, "tcp://%s:%d" % server.address(protocol), *trusting)
-            said = ctl.run(*speaking, "%s:%d" % server.address(protocol), *trusting, code=7)
-            assert "tcp://" in said, "nothing goes in the clear unasked"
+            publish = ["publish", "a", "hello", "--protocol", protocol, "--address"]
+            ctl.run(*publish, address, *https)
+            ctl.run(*publish, f"tls://{address}", "--ca", authority.ca)
+            assert "--ca" in ctl.run(*publish, f"tls://{address}", code=7)
+            ctl.run(*publish, "tcp://%s:%d" % server.address(protocol), *https)
+            output = ctl.run(*publish, "%s:%d" % server.address(protocol), *https, code=7)
+            assert "tcp://" in output, "plain TCP must be requested explicitly"
     finally:
         server.close()
 
 
-def test_slow_subscribers_are_listed_the_slowest_first(ctl, token):
+def test_session_list_slowest_orders_by_lag(ctl, token):
     def slow(name, count):
         client = mqtt.Client(ctl.server.address("mqtt"), client_id=name, clean=False, expiry=60)
         client.paho.manual_ack_set(True)
@@ -240,22 +240,22 @@ def test_slow_subscribers_are_listed_the_slowest_first(ctl, token):
         def slowest():
             return ctl.json("session", "list", "--slowest", "--match", f"{token}-*")
 
-        wait_until(lambda: len(slowest()) == 2, "those that are behind are listed")
+        wait_until(lambda: len(slowest()) == 2, "both lagging sessions are listed")
         first, second = slowest()
         assert (first["client"], second["client"]) == (f"{token}-2", f"{token}-1")
-        assert first["behind"] >= 300 > first["unsettled"] and second["behind"] >= second["unsettled"] == 3
+        assert first["lag"] >= 300 > first["unacked"] and second["lag"] >= second["unacked"] == 3
 
 
-def test_last_values_are_listed_and_forgotten(ctl, token):
+def test_retained_list_and_delete(ctl, token):
     ctl.run("publish", f"{token}/a", "21", "--retain")
     ctl.run("publish", f"{token}/b", "22", "--retain")
-    found = ctl.json("last-value", "list", f"{token}/+")
+    found = ctl.json("retained", "list", f"{token}/+")
     assert [(value["subject"], value["value"]["text"]) for value in found] == [(f"{token}/a", "21"), (f"{token}/b", "22")]
-    ctl.run("last-value", "delete", f"{token}/a", "--yes")
-    assert ctl.run("last-value", "list", f"{token}/+", "-o", "name").split() == [f"{token}/b"]
+    ctl.run("retained", "delete", f"{token}/a", "--yes")
+    assert ctl.run("retained", "list", f"{token}/+", "-o", "name").split() == [f"{token}/b"]
 
 
-def test_subjects_are_listed_with_their_place(ctl, token):
+def test_subject_list_shows_stream(ctl, token):
     for name in ("b", "a", "c"):
         ctl.run("publish", f"{token}/{name}", "x")
     found = ctl.json("subject", "list", f"{token}/#")
@@ -264,7 +264,7 @@ def test_subjects_are_listed_with_their_place(ctl, token):
     assert len(ctl.json("subject", "list", f"{token}/#", "--limit", 2)) == 2
 
 
-def test_a_queue_is_filled_looked_at_and_emptied(ctl, token):
+def test_queue_bind_peek_purge_and_delete(ctl, token):
     ctl.run("queue", "create", token)
     ctl.run("binding", "create", token, f"{token}/#")
     for number in range(3):
@@ -273,7 +273,7 @@ def test_a_queue_is_filled_looked_at_and_emptied(ctl, token):
     ctl.run("publish", token + "x", "nowhere", "--queue", code=5)
     for _ in range(2):
         messages = ctl.json("queue", "peek", token)
-        assert [message["value"]["text"] for message in messages] == ["m0", "m1", "m2", "direct"], "they stay"
+        assert [message["value"]["text"] for message in messages] == ["m0", "m1", "m2", "direct"], "peek must not remove messages"
         assert not any(message["redelivered"] for message in messages)
     assert ctl.json("queue", "show", token)["ready"] == 4
     assert [(queue["name"], queue["ready"]) for queue in ctl.json("queue", "list", "--match", token)] == [(token, 4)]
@@ -289,14 +289,14 @@ def test_a_queue_is_filled_looked_at_and_emptied(ctl, token):
     assert ctl.json("queue", "list", "--match", token) == []
 
 
-def test_spaces_are_listed(ctl):
-    names = ctl.run("space", "list", "-o", "name").split()
+def test_exchange_list_show_and_builtin_protection(ctl):
+    names = ctl.run("exchange", "list", "-o", "name").split()
     assert "amq.topic" in names and "amq.direct" in names
-    assert ctl.json("space", "show", "amq.topic")["kind"] == "topic"
-    ctl.run("space", "delete", "amq.topic", "--yes", code=6)
+    assert ctl.json("exchange", "show", "amq.topic")["kind"] == "topic"
+    ctl.run("exchange", "delete", "amq.topic", "--yes", code=6)
 
 
-def test_a_group_is_moved_after_a_look_at_what_changes(ctl, token):
+def test_group_reset_offsets_and_dry_run(ctl, token):
     ctl.run("stream", "create", token, "--partitions", 1)
     for number in range(10):
         ctl.run("publish", token, f"m{number}")
@@ -309,25 +309,25 @@ def test_a_group_is_moved_after_a_look_at_what_changes(ctl, token):
         message = consumer.poll(20)
         assert message is not None and not message.error()
     consumer.commit(message, asynchronous=False)
-    assert "stop" in ctl.run("group", "rewind", token, "--earliest", "--yes", code=6), "it is in use"
+    assert "stop" in ctl.run("group", "reset-offsets", token, "--earliest", "--yes", code=6), "the group has an active consumer"
     consumer.close()
 
     (group,) = ctl.json("group", "list", "--match", token)
     assert (group["lag"], group["members"]) == (6, 0)
-    (position,) = ctl.json("group", "show", token)["positions"]
-    assert (position["offset"], position["end"]) == (4, 10)
-    dry = ctl.json("group", "rewind", token, "--by=-3", "--dry-run")
+    (position,) = ctl.json("group", "show", token)["offsets"]
+    assert (position["offset"], position["end_offset"]) == (4, 10)
+    dry = ctl.json("group", "reset-offsets", token, "--by=-3", "--dry-run")
     assert not dry["done"] and dry["items"][0]["to"] == 1
     assert ctl.json("group", "show", token)["lag"] == 6, "a dry run changes nothing"
-    ctl.run("group", "rewind", token, "--offset", 99, "--yes")
-    assert ctl.json("group", "show", token)["lag"] == 0, "the nearest offset that there is"
-    ctl.run("group", "rewind", token, "--time", "1h", "--yes")
+    ctl.run("group", "reset-offsets", token, "--offset", 99, "--yes")
+    assert ctl.json("group", "show", token)["lag"] == 0, "the offset is clamped to the log end"
+    ctl.run("group", "reset-offsets", token, "--time", "1h", "--yes")
     assert ctl.json("group", "show", token)["lag"] == 10
     ctl.run("group", "delete", token, "--yes")
     ctl.run("group", "show", token, code=5)
 
 
-def test_the_server_tells_of_itself(ctl):
+def test_server_information_commands(ctl):
     assert ctl.json("status")["status"] == "ready"
     assert ctl.json("storage")["health"] == "good"
     assert "robust_connections{" in ctl.run("metrics", "connections")
@@ -335,16 +335,16 @@ def test_the_server_tells_of_itself(ctl):
     assert ctl.json("whoami")["user"] == ""
 
 
-def test_the_doctor_finds_something_or_nothing_and_says_which(ctl):
+def test_doctor_exit_code_matches_its_findings(ctl):
     done = subprocess.run(ctl.command(["doctor", "-o", "json"]), env=ctl.environment(), capture_output=True, text=True)
     found = json.loads(done.stdout)
-    problems = [look for look in found if look["result"] == "problem"]
+    problems = [finding for finding in found if finding["result"] == "problem"]
     assert done.returncode == (8 if problems else 0), done.stderr
-    assert all(look["advice"] for look in problems)
-    assert {"version", "ready", "clock", "open files", "storage", "sync", "users"} <= {look["check"] for look in found}
+    assert all(finding["advice"] and finding["target"] for finding in problems)
+    assert {"version", "ready", "clock", "open files", "storage", "fsync", "users"} <= {finding["check"] for finding in found}
 
 
-def test_a_bundle_holds_what_helpers_need_and_no_secrets(ctl, tmp_path):
+def test_debug_bundle_has_diagnostics_without_secrets(ctl, tmp_path):
     log = tmp_path / "server.log"
     log.write_text("INFO up\nINFO password=geheim\n")
     bundle = tmp_path / "bundle.tar.gz"
@@ -355,45 +355,45 @@ def test_a_bundle_holds_what_helpers_need_and_no_secrets(ctl, tmp_path):
         everything = b"".join(archive.extractfile(name).read() for name in names)
     assert {"robust-debug/version.json", "robust-debug/metrics.txt", "robust-debug/log/server.log"} <= set(names)
     assert b"INFO up" in everything and b"geheim" not in everything
-    assert "exists" in ctl.run("debug", "bundle", bundle, code=1), "nothing is written over"
+    assert "exists" in ctl.run("debug", "bundle", bundle, code=1), "an existing file must not be overwritten"
 
 
-def test_who_may_do_what_is_answered_with_the_reason(ctl):
-    answer = ctl.json("check", "", "publish", "subject", "a/b")
-    assert answer["verdict"] == "allowed" and answer["because"]
-    assert "user" in ctl.run("check", "nobody-of-this-name", "publish", "subject", "a", code=5)
+def test_can_i_reports_verdict_and_reason(ctl):
+    answer = ctl.json("can-i", "", "publish", "subject", "a/b")
+    assert answer["verdict"] == "allowed" and answer["reason"]
+    assert "user" in ctl.run("can-i", "unknown-user", "publish", "subject", "a", code=5)
     assert "login" in ctl.run("user", "set", "alice", code=4).lower()
 
 
-def test_top_says_that_it_needs_a_terminal(ctl):
+def test_top_requires_terminal(ctl):
     assert "terminal" in ctl.run("top", code=2)
 
 
-def test_top_draws_what_goes_on_until_a_key_ends_it(ctl, token):
+def test_top_draws_dashboard_until_quit(ctl, token):
     ctl.run("queue", "create", token)
     ctl.run("publish", token, "waits", "--queue")
     with Terminal(ctl.command(["top", "--watch=200ms"]), ctl.environment()) as terminal:
-        terminal.wait_for("ready", "PROTOCOL", *PROTOCOLS, "fullest queues", token, "furthest behind")
+        terminal.wait_for("ready", "PROTOCOL", *PROTOCOLS, "longest queues", token, "highest consumer lag")
         terminal.press("q")
         assert terminal.end() == 0
 
 
-def test_a_watched_list_is_shown_again_and_again_until_it_is_interrupted(ctl, token):
+def test_watch_repeats_list_until_interrupted(ctl, token):
     ctl.run("queue", "create", f"{token}-0")
     watching = ctl.command(["queue", "list", "--match", f"{token}-*", "-o", "name", "--watch=100ms"])
     with Terminal(watching, ctl.environment()) as terminal:
-        wait_until(lambda: terminal.text().count(f"{token}-0") > 1, "it is shown again")
+        wait_until(lambda: terminal.text().count(f"{token}-0") > 1, "the list is printed again")
         ctl.run("queue", "create", f"{token}-1")
         terminal.wait_for(f"{token}-1")
         terminal.process.send_signal(signal.SIGINT)
         assert terminal.end() == -signal.SIGINT
-        assert set(terminal.text().split()) == {f"{token}-0", f"{token}-1"}, "it says nothing else"
+        assert set(terminal.text().split()) == {f"{token}-0", f"{token}-1"}, "only the names are printed"
 
 
 @pytest.fixture
 def admin(tmp_path, monkeypatch):
-    """The program in the hands of an administrator, on a server of its own."""
-    done = run_cli("init", "--data", tmp_path / "data", "--password-stdin", given="correct horse")
+    """Returns robust-ctl authenticated as the administrator of a dedicated server."""
+    done = run_cli("init", "--data-dir", tmp_path / "data", "--password-stdin", given="correct horse")
     assert done.returncode == 0, done.stderr
     monkeypatch.setenv("ROBUST_USER", "admin")
     monkeypatch.setenv("ROBUST_PASSWORD", "correct horse")
@@ -402,29 +402,29 @@ def admin(tmp_path, monkeypatch):
     server.close()
 
 
-def test_the_configuration_is_changed_and_taken_back(admin):
+def test_config_set_unset_and_rollback(admin):
     def log():
-        (key,) = admin.json("config", "list", "--match", "node.log")
+        (key,) = admin.json("config", "list", "--match", "node.log_level")
         return key["value"]
 
-    admin.run("config", "set", "node.log=debug")
-    admin.run("config", "set", "node.log=warn")
+    admin.run("config", "set", "node.log_level=debug")
+    admin.run("config", "set", "node.log_level=warn")
     assert log() == "warn"
     admin.run("config", "rollback", 1)
     assert log() == "debug"
-    admin.run("config", "unset", "node.log")
+    admin.run("config", "unset", "node.log_level")
     assert log() == "info"
     assert [change["number"] for change in admin.json("config", "history")] == [1, 2, 3, 4]
     assert [change["number"] for change in admin.json("config", "history", "--match", "node.*", "--after", "2")] == [3, 4]
     assert admin.json("config", "history", "--match", "mqtt.*") == []
     lines = admin.run("config", "history").splitlines()
-    assert lines[1].endswith("node.log=debug") and lines[4].endswith(" node.log")
-    assert "form KEY=VALUE" in admin.run("config", "set", "node.log", code=2)
+    assert lines[1].endswith("node.log_level=debug") and lines[4].endswith(" node.log_level")
+    assert "form KEY=VALUE" in admin.run("config", "set", "node.log_level", code=2)
     assert "mqtt.listen" in admin.run("config", "set", "mqtt.listen=0.0.0.0:1", code=6)
-    admin.run("config", "set", "node.lag=debug", code=2)
+    admin.run("config", "set", "node.log_lvl=debug", code=2)
 
 
-def test_the_file_is_loaded_again_when_that_is_asked_for(admin):
+def test_config_reload_applies_dynamic_keys_only(admin):
     def edit(before, after):
         text = admin.server.config.read_text()
         assert before in text
@@ -432,56 +432,56 @@ def test_the_file_is_loaded_again_when_that_is_asked_for(admin):
 
     def shown(key):
         (found,) = admin.json("config", "list", "--match", key)
-        return found["value"], found["next"]
+        return found["value"], found["pending_value"]
 
     log = admin.server.log
-    edit('log = "info"', 'log = "debug"\nlog_format = "json"')
-    admin.run("config", "set", "limits.headers=99")
-    assert shown("node.log") == ("info", None), "another change does not read the file"
+    edit('log_level = "info"', 'log_level = "debug"\nlog_format = "json"')
+    admin.run("config", "set", "limits.max_headers=99")
+    assert shown("node.log_level") == ("info", None), "config set must not reload the file"
     admin.server.process.send_signal(signal.SIGHUP)
-    wait_until(lambda: shown("node.log") == ("debug", None), "the new value is in effect")
-    assert shown("node.log_format") == ("text", "json"), "that one waits for the next start"
-    assert shown("limits.headers") == ("99", None)
-    edit('log = "debug"', 'log = "info"')
+    wait_until(lambda: shown("node.log_level") == ("debug", None), "the new value is in effect")
+    assert shown("node.log_format") == ("text", "json"), "this key requires a restart"
+    assert shown("limits.max_headers") == ("99", None)
+    edit('log_level = "debug"', 'log_level = "info"')
     edit("[http]", '[jwt]\nsecret = "tr0ub4dor and more than 32 bytes of it"\n\n[http]')
     with admin.server.config.open("a") as file:
         file.write('\n[[stream]]\nname = "orders"\nfilters = ["orders/#"]\n')
-    waiting = ["node.log_format", "jwt.secret", "[[stream]] orders"]
+    pending = ["node.log_format", "jwt.secret", "[[stream]] orders"]
     reloaded = admin.json("config", "reload")
-    assert (reloaded["changed"], sorted(reloaded["waiting"])) == (["node.log"], sorted(waiting))
+    assert (reloaded["changed"], sorted(reloaded["requires_restart"])) == (["node.log_level"], sorted(pending))
     again = admin.json("config", "reload")
-    assert (again["changed"], sorted(again["waiting"])) == ([], sorted(waiting)), "they still wait"
+    assert (again["changed"], sorted(again["requires_restart"])) == ([], sorted(pending)), "the restart is still pending"
     assert "[[stream]] orders takes effect at the next start" in log() and "tr0ub4dor" not in log()
     edit("[http]", "[htpp]")
     assert "did you mean [http]" in admin.run("config", "reload", code=2)
 
 
-def test_fewer_connections_are_taken_at_once(admin):
+def test_connection_limit_applies_without_restart(admin):
     address = admin.server.address("mqtt")
     first = mqtt.Client(address).connect()
-    admin.run("config", "set", "limits.connections=1")
+    admin.run("config", "set", "limits.max_connections=1")
     with socket.create_connection(address, timeout=5) as one_too_many:
-        assert one_too_many.recv(1) == b"", "it is closed"
-    admin.run("config", "unset", "limits.connections")
+        assert one_too_many.recv(1) == b"", "the connection is closed"
+    admin.run("config", "unset", "limits.max_connections")
     mqtt.Client(address).connect().disconnect()
     first.disconnect()
 
 
-def test_what_clients_are_told_changes_while_the_server_runs(admin):
+def test_client_limits_apply_without_restart(admin):
     address = admin.server.address("mqtt")
     before = mqtt.Client(address).connect()
-    admin.run("config", "set", "mqtt.keep_alive=30s", "limits.subscriptions=1")
+    admin.run("config", "set", "mqtt.max_keep_alive=30s", "limits.max_subscriptions=1")
     assert not before.subscribe("a").is_failure
-    assert before.subscribe("b").value == 0x97, "the limit holds for all"
+    assert before.subscribe("b").value == 0x97, "the limit applies to existing connections"
     with mqtt.Client(address, keepalive=60) as client:
         assert client.properties.ServerKeepAlive == 30
-    admin.run("config", "unset", "mqtt.keep_alive", "limits.subscriptions")
+    admin.run("config", "unset", "mqtt.max_keep_alive", "limits.max_subscriptions")
     assert not before.subscribe("b").is_failure
     before.disconnect()
-    assert "mqtt.redirect" in admin.run("config", "set", "mqtt.redirect=elsewhere:1883", code=6)
+    assert "mqtt.server_reference" in admin.run("config", "set", "mqtt.server_reference=elsewhere:1883", code=6)
 
 
-def test_who_is_banned_does_not_come_in(admin):
+def test_ban_add_list_and_remove(admin):
     admin.run("ban", "add", "user:eve", "--for", "1h", "--reason", "noise")
     admin.run("ban", "add", "address:10.0.0.0/8")
     bans = {ban["id"]: (ban["until_ms"] is None, ban["reason"]) for ban in admin.json("ban", "list")}
@@ -491,7 +491,7 @@ def test_who_is_banned_does_not_come_in(admin):
     admin.run("ban", "add", "eve", code=2)
 
 
-def test_a_user_has_the_quota_that_it_is_given(admin):
+def test_user_quota_is_enforced(admin):
     def eve():
         client = mqtt.Client(admin.server.address("mqtt"))
         client.paho.username_pw_set("eve", "secret")
@@ -499,8 +499,8 @@ def test_a_user_has_the_quota_that_it_is_given(admin):
 
     admin.run("user", "set", "eve")
     admin.run("user", "password", "eve", "--password-stdin", text="secret\n")
-    admin.run("quota", "set", "user:eve", "--connections", 1, "--bytes-in", "1MiB")
-    admin.run("quota", "set", "user:eve", "--queues", 3, "--bytes-in", "none")
+    admin.run("quota", "set", "user:eve", "--connections", 1, "--bytes-in-per-second", "1MiB")
+    admin.run("quota", "set", "user:eve", "--queues", 3, "--bytes-in-per-second", "none")
     assert admin.json("quota", "show", "user:eve")["limits"] == {"connections": 1, "queues": 3}
     with eve():
         with pytest.raises(AssertionError, match="(?i)quota"):
@@ -512,7 +512,7 @@ def test_a_user_has_the_quota_that_it_is_given(admin):
     admin.run("quota", "set", "eve", "--streams", 1, code=2)
 
 
-def test_a_kicked_client_is_disconnected_and_others_stay(admin):
+def test_kick_disconnects_only_selected_client(admin):
     address = admin.server.address("mqtt")
     with mqtt.Client(address, client_id="kicked") as kicked, mqtt.Client(address, client_id="other"):
         (connection,) = admin.json("connection", "list", "--match", "kicked")
@@ -522,7 +522,7 @@ def test_a_kicked_client_is_disconnected_and_others_stay(admin):
         assert [left["client"] for left in admin.json("connection", "list")] == ["other"]
 
 
-def test_a_deleted_subscription_brings_nothing_more(admin):
+def test_deleted_subscription_stops_deliveries(admin):
     with mqtt.Client(admin.server.address("mqtt"), client_id="meter", expiry=60) as client:
         client.subscribe("a", 1)
         client.subscribe("b", 1)
@@ -534,14 +534,14 @@ def test_a_deleted_subscription_brings_nothing_more(admin):
         assert client.next().payload == b"left"
 
 
-def log_in(admin, user, *rights):
-    """Adds a user with these rights; its connection."""
-    admin.run("user", "set", user, *rights)
+def log_in(admin, user, *options):
+    """Creates a user with these options and returns an MQTT connection authenticated as that user."""
+    admin.run("user", "set", user, *options)
     admin.run("user", "password", user, "--password-stdin", text="secret\n")
     return Mqtt(admin.server.address("mqtt"), user, "secret")
 
 
-def test_a_role_gives_what_it_holds_until_it_is_taken_away(admin):
+def test_role_changes_apply_to_connected_user(admin):
     grants = [f"allow publish subject {name}" for name in "ab"]
     admin.run("role", "set", "writer", "--grant", grants[0])
     eve = log_in(admin, "eve", "--role", "writer")
@@ -552,7 +552,7 @@ def test_a_role_gives_what_it_holds_until_it_is_taken_away(admin):
     assert admin.json("role", "show", "writer")["grants"] == grants
     admin.run("role", "revoke", "writer", grants[0])
     assert eve.publish("b") and not eve.publish("a")
-    assert "eve" in admin.run("role", "delete", "writer", "--yes", code=6), "it is in use"
+    assert "eve" in admin.run("role", "delete", "writer", "--yes", code=6), "the role is in use"
     admin.run("user", "set", "eve", "--role", "")
     assert not eve.publish("b")
     admin.run("role", "delete", "writer", "--yes")
@@ -560,7 +560,7 @@ def test_a_role_gives_what_it_holds_until_it_is_taken_away(admin):
     eve.wire.close()
 
 
-def test_a_user_loses_a_grant_and_then_its_login(admin):
+def test_user_revoke_and_delete_apply_to_connected_user(admin):
     grants = [f"allow publish subject {name}" for name in "ab"]
     eve = log_in(admin, "eve", *(f"--grant={grant}" for grant in grants))
     assert eve.publish("a")
@@ -569,15 +569,15 @@ def test_a_user_loses_a_grant_and_then_its_login(admin):
     assert sorted(admin.run("user", "list", "-o", "name").split()) == ["admin", "eve"]
     admin.run("user", "delete", "eve", "--yes")
     assert admin.run("user", "list", "-o", "name").split() == ["admin"]
-    wait_until(lambda: admin.json("connection", "list") == [], "its connection ends")
+    wait_until(lambda: admin.json("connection", "list") == [], "the user's connection is closed")
     with pytest.raises(AssertionError, match="CONNACK"):
         Mqtt(admin.server.address("mqtt"), "eve", "secret")
     eve.wire.close()
 
 
-def test_nobody_logs_in_with_a_deleted_token(admin, monkeypatch):
+def test_deleted_token_is_rejected(admin, monkeypatch):
     admin.run("login", "admin", "--password-stdin", text="correct horse\n")
-    # From here on there is only the token that the login has kept.
+    # From here on, the saved token is the only credential.
     monkeypatch.delenv("ROBUST_USER")
     monkeypatch.delenv("ROBUST_PASSWORD")
     assert admin.json("whoami")["user"] == "admin"
@@ -586,7 +586,7 @@ def test_nobody_logs_in_with_a_deleted_token(admin, monkeypatch):
     admin.run("whoami", code=4)
 
 
-def test_a_user_stays_in_its_tenant_until_it_is_moved(admin):
+def test_user_keeps_tenant_across_updates(admin):
     def tenant():
         return admin.json("user", "show", "ada")["tenant"]
 
@@ -603,7 +603,7 @@ def test_a_user_stays_in_its_tenant_until_it_is_moved(admin):
     assert admin.json("tenant", "list") == []
 
 
-def test_an_administrator_looks_into_a_tenant(admin):
+def test_in_option_selects_tenant(admin):
     admin.run("tenant", "create", "acme")
     admin.run("user", "set", "ada", "--tenant", "acme", *(f"--grant=allow all {kind} **" for kind in ("subject", "session")))
     admin.run("user", "password", "ada", "--password-stdin", text="secret\n")
@@ -618,8 +618,8 @@ def test_an_administrator_looks_into_a_tenant(admin):
         assert [(one["tenant"], one["user"], one["client"]) for one in admin.json("connection", "list")] == [
             ("acme", "ada", "meter")
         ]
-        for noun in ("session", "subscription"):
-            assert admin.json(noun, "list") == []
+        for command in ("session", "subscription"):
+            assert admin.json(command, "list") == []
         (session,) = admin.json("--in", "acme", "session", "list")
         assert session["client"] == "meter"
         admin.run("--in", "acme", "session", "delete", session["id"], "--yes")
@@ -627,7 +627,7 @@ def test_an_administrator_looks_into_a_tenant(admin):
     assert "no tenant" in admin.run("--in", "other", "stream", "list", code=5)
 
 
-def test_a_profile_names_what_the_server_does(ctl, tmp_path):
+def test_profile_reports_function_names(ctl, tmp_path):
     profile = ctl.start("debug", "profile", "--for", "2s", "--file", tmp_path / "stacks")
     while profile.poll() is None:
         ctl.server.http("/metrics")

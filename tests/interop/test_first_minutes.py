@@ -1,4 +1,4 @@
-"""The first minutes of a new administrator, with the programs alone: from an empty folder to a log-out."""
+"""Follows a new administrator from an empty data directory to logout, using only the command-line tools."""
 
 import secrets
 import signal
@@ -20,7 +20,7 @@ CONFIGURED = secrets.token_hex(32)
 
 @pytest.fixture
 def home(tmp_path, monkeypatch):
-    """The administrator's home: robust-ctl and the mosquitto programs keep their logins there."""
+    """Returns a home directory, where robust-ctl and the Mosquitto clients keep their credentials."""
     home = tmp_path / "home"
     (home / ".config").mkdir(parents=True)
     monkeypatch.setenv("HOME", str(home))
@@ -28,15 +28,15 @@ def home(tmp_path, monkeypatch):
     return home
 
 
-def shown_certificate(address, ca):
-    """What the server shows to whoever connects now."""
+def server_certificate(address, ca):
+    """Returns the certificate that the server presents to a new connection."""
     with socket.create_connection(address, PATIENCE) as plain:
         with ssl.create_default_context(cafile=ca).wrap_socket(plain, server_hostname="localhost") as secure:
             return secure.getpeercert(binary_form=True)
 
 
-def test_from_an_empty_folder_to_a_log_out(tmp_path, home):
-    done = run_cli("init", "--data", tmp_path / "data")
+def test_first_run_from_init_to_logout(tmp_path, home):
+    done = run_cli("init", "--data-dir", tmp_path / "data")
     assert done.returncode == 0, done.stderr
     kept = tmp_path / "data" / "initial-admin"
     password = kept.read_text().strip()
@@ -44,25 +44,25 @@ def test_from_an_empty_folder_to_a_log_out(tmp_path, home):
     assert stat.S_IMODE(kept.stat().st_mode) == 0o600
 
     ctl, certificates = Ctl(home), tmp_path / "certificates"
-    told = ctl.run("cert", "dev", "--out", certificates)
+    instructions = ctl.run("cert", "dev", "--out", certificates)
     ca = certificates / "ca.pem"
-    tls = told[: told.index("[mqtt]")]
+    tls = instructions[: instructions.index("[mqtt]")]
     more = f'{tls}\n[security]\nanonymous = "never"\n\n[jwt]\nsecret = "{CONFIGURED}"\n'
     server = Server(tmp_path, more=more, tls=True)
     try:
-        use(server, ctl, ca, password, lambda: ctl.run("cert", "dev", "--out", certificates))
+        administer(server, ctl, ca, password, lambda: ctl.run("cert", "dev", "--out", certificates))
         assert server.stop() == 0
-        shown = [path for path in (server.data, *server.data.rglob("*")) if path.stat().st_mode & 0o077]
-        assert not shown, "what lies in the data folder is for nobody else"
+        exposed = [path for path in (server.data, *server.data.rglob("*")) if path.stat().st_mode & 0o077]
+        assert not exposed, "the data directory must be private to its owner"
     finally:
         server.close()
 
 
-def use(server, ctl, ca, password, renew):
+def administer(server, ctl, ca, password, renew):
     host, port = server.tls_address("http")
-    there = ["--url", f"https://{host}:{port}", "--ca", ca]
-    ctl.run("login", "admin", "--password-stdin", *there, text="wrong\n", code=4)
-    ctl.run("login", "admin", "--password-stdin", *there, text=f"{password}\n")
+    connection = ["--url", f"https://{host}:{port}", "--ca", ca]
+    ctl.run("login", "admin", "--password-stdin", *connection, text="wrong\n", code=4)
+    ctl.run("login", "admin", "--password-stdin", *connection, text=f"{password}\n")
     assert ctl.json("whoami")["user"] == "admin"
 
     secret = secrets.token_hex(12)
@@ -82,49 +82,49 @@ def use(server, ctl, ca, password, renew):
         done = subprocess.run([*denied, *more], stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=PATIENCE)
         assert "Not authorized" in done.stdout + done.stderr, done
 
-        def noted():
+        def is_audited():
             events = ctl.json("audit", "--result", "denied", "--user", "sensor")
-            return any("publish" in event["what"] and "plant/8/heat" in event["what"] for event in events)
+            return any("publish" in event["action"] and "plant/8/heat" in event["action"] for event in events)
 
-        wait_until(noted, "the audit log tells of it")
-        assert "no grant" in ctl.run("check", "sensor", "publish", "subject", "plant/8/heat", code=8)
-        assert grants[0] in ctl.run("check", "sensor", "publish", "subject", "plant/7/heat")
+        wait_until(is_audited, "the audit log records the denial")
+        assert "no grant" in ctl.run("can-i", "sensor", "publish", "subject", "plant/8/heat", code=8)
+        assert grants[0] in ctl.run("can-i", "sensor", "publish", "subject", "plant/7/heat")
 
-        before = shown_certificate(address, ca)
+        before = server_certificate(address, ca)
         renew()
         renewed = ssl.PEM_cert_to_DER_cert(ca.with_name("server.pem").read_text())
         assert renewed != before
         server.process.send_signal(signal.SIGHUP)
-        wait_until(lambda: shown_certificate(address, ca) == renewed, "the new certificate is shown")
+        wait_until(lambda: server_certificate(address, ca) == renewed, "the server presents the new certificate")
         mosquitto_pub(address, "plant/7/heat", "22", qos=1, more=more)
-        assert subscriber.next()[3] == "22", "who was connected still is"
+        assert subscriber.next()[3] == "22", "the existing connection survives the reload"
     finally:
         subscriber.close()
 
-    def alarming():
+    def has_certificate_alarm():
         return "certificate" in [alarm["kind"] for alarm in ctl.json("alarms")]
 
-    # Certificates for development are good for a year.
-    assert not alarming()
-    ctl.run("config", "set", "alarms.certificate=400d")
-    wait_until(alarming, "the certificate is alarming")
+    # Development certificates are valid for one year.
+    assert not has_certificate_alarm()
+    ctl.run("config", "set", "alarms.certificate_expiry=400d")
+    wait_until(has_certificate_alarm, "the certificate alarm is raised")
 
     (token,) = ctl.json("token", "list")
     kept = (ctl.home / ".config/robust/config.toml").read_text()
     key = next(line.split('"')[1] for line in kept.splitlines() if line.startswith("token ="))
-    places = {
+    outputs = {
         "log": server.log(),
         "config show": run_cli("config", "show", "--config", server.config).stdout,
         "config list": ctl.run("config", "list", "-o", "json"),
         "audit": ctl.run("audit", "-o", "json"),
         "metrics": ctl.run("metrics"),
     }
-    for place, text in places.items():
-        assert text, place
-        assert not any(word in text for word in (password, secret, key, CONFIGURED)), f"a secret is in {place}"
+    for source, text in outputs.items():
+        assert text, source
+        assert not any(word in text for word in (password, secret, key, CONFIGURED)), f"a secret is in {source}"
 
     ctl.run("logout")
     ctl.run("whoami", code=4)
-    ctl.run("login", "admin", "--password-stdin", *there, text=f"{password}\n")
-    assert token["id"] not in [other["id"] for other in ctl.json("token", "list")], "nobody can use it any more"
+    ctl.run("login", "admin", "--password-stdin", *connection, text=f"{password}\n")
+    assert token["id"] not in [other["id"] for other in ctl.json("token", "list")], "logout revokes the token"
     ctl.run("logout")

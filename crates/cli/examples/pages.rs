@@ -1,4 +1,4 @@
-//! Writes the man pages and shell completions of `robust-ctl` and `robust-bench` into a folder.
+//! Writes the man pages and shell completions of `robust-ctl` and `robust-bench` to a directory.
 
 use std::path::PathBuf;
 
@@ -6,13 +6,13 @@ use clap::CommandFactory;
 use clap_complete::Shell;
 
 fn main() -> std::io::Result<()> {
-    let folder = PathBuf::from(std::env::args_os().nth(1).unwrap_or_else(|| ".".into()));
-    std::fs::create_dir_all(&folder)?;
+    let directory = PathBuf::from(std::env::args_os().nth(1).unwrap_or_else(|| ".".into()));
+    std::fs::create_dir_all(&directory)?;
     for mut command in [cli::ctl::command(), cli::bench::Cli::command()] {
-        clap_mangen::generate_to(command.clone(), &folder)?;
+        clap_mangen::generate_to(command.clone(), &directory)?;
         let program = command.get_name().to_owned();
         for shell in [Shell::Bash, Shell::Zsh, Shell::Fish] {
-            clap_complete::generate_to(shell, &mut command, &program, &folder)?;
+            clap_complete::generate_to(shell, &mut command, &program, &directory)?;
         }
     }
     Ok(())

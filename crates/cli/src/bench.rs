@@ -1,79 +1,77 @@
 //! The load generator behind `robust-bench`.
 //!
 //! ```text
-//! options   what to do               scenario the same, from a file
-//! plan      which connection does what
-//! dialect   one protocol as a client, without sockets (mqtt, nats, kafka, amqp)
-//! worker    one thread, one poll, many connections; counts and measures
-//! stream    a socket, plain or with TLS
-//! pacing    when a publisher may send: by the clock, or by what came back
-//! stamp     what a payload says about itself; loss, duplicates and damage
-//! watch     the latency log and the view on the terminal
-//! server    CPU time and memory of the server, from /proc or from its metrics
-//! report    the result as text and JSON
-//! judge     conditions on a result, and on the change between two
+//! run           one run: phases, threads and totals
+//! progress      the latency log and the terminal display
+//! worker        one thread that polls many connections
+//! plan          the role of each connection
+//! scenario      scenario files
+//! report        the result as text and JSON
+//! server_usage  CPU time and memory of the server, from /proc or /metrics
+//! options       the command line
+//! pacing        open-loop and closed-loop rate control
+//! payload       the payload header, and detection of loss, duplicates and corruption
+//! thresholds    `--fail-if` conditions and the comparison of two results
 //! ```
 //!
-//! Two modes. With `--rate` it is an open loop: each message has an intended time of sending, and
-//! its latency counts from then, however late it was really sent, so that a server that stalls is
-//! not spared (no coordinated omission). Without, it is a closed loop: as fast as the server takes
-//! it, with at most `--window` messages of each publisher on their way; latency counts from the
-//! sending, and says more about the window than about the server.
+//! With `--rate`, the load is an open loop. Each message has a scheduled send time and its latency
+//! is measured from that time, so a server stall shows up in the results (no coordinated omission).
+//! Without `--rate`, the load is a closed loop with at most `--window` messages in flight per
+//! publisher. Latency is then measured from the actual send time, and depends more on the window
+//! than on the server.
 
-mod amqp;
-pub(crate) mod dialect;
-mod judge;
-mod kafka;
-pub(crate) mod login;
+mod error;
 mod machine;
-mod mqtt;
-mod nats;
-pub(crate) mod options;
+mod options;
 mod pacing;
+mod payload;
 mod plan;
+mod progress;
 mod report;
 mod run;
 mod scenario;
-mod server;
-mod stamp;
-pub(crate) mod stream;
-mod watch;
+mod server_usage;
+mod thresholds;
 mod worker;
 
 use std::path::Path;
 
-pub use judge::Threshold;
+pub use error::BenchError;
 pub use machine::Machine;
 pub use options::{
-    Cli, Command, Comparison, MqttVersion, Options, Protocol, Scenario, ScenarioFile, Workload,
+    Cli, Command, Comparison, MqttVersion, Options, Scenario, ScenarioFile, Workload,
 };
 pub use report::{Connections, Latency, Report, ServerUsage, Traffic};
 pub use run::run;
+pub use thresholds::Threshold;
 
-/// What a command has to say.
+pub use crate::clients::error::ClientError;
+pub use crate::clients::target::Protocol;
+
+/// The output of a command.
 #[derive(Clone, Debug, Default)]
 pub struct CommandOutput {
     /// The result, for standard output.
     pub text: String,
-    /// The conditions that hold.
+    /// A description of each `--fail-if` condition that was met.
     pub violations: Vec<String>,
 }
 
-/// Carries out a command.
+/// Executes a command.
 ///
 /// # Errors
 ///
-/// [`Failure`]: as [`run`], or a file cannot be read or understood.
+/// Fails like [`run`], or if a file cannot be read or parsed.
 pub fn execute(command: Command) -> Result<CommandOutput, BenchError> {
     let options = match command {
-        Command::Load(shape) => shape.options(),
+        Command::Load(workload) => workload.options(),
         Command::Run(file) => scenario::read(&file)?,
         Command::Compare(comparison) => return compare(&comparison),
     };
     let report = run(&options)?;
     let json = serde_json::to_value(&report)
-        .map_err(|error| BenchError::io("cannot write the result")(error.into()))?;
-    let violations = judge::violations(&options.fail_if, None, &json);
+        .map_err(|error| BenchError::io("failed to serialize the result")(error.into()))?;
+    let violations = thresholds::violations(&options.fail_if, None, &json);
     let text = if options.json { json.to_string() } else { report.to_text() };
     Ok(CommandOutput { text, violations })
 }
@@ -81,45 +79,12 @@ pub fn execute(command: Command) -> Result<CommandOutput, BenchError> {
 fn compare(comparison: &Comparison) -> Result<CommandOutput, BenchError> {
     let read = |path: &Path| {
         let name = path.display();
-        let text = std::fs::read(path).map_err(BenchError::io(format!("cannot read {name}")))?;
-        serde_json::from_slice(&text)
-            .map_err(|error| BenchError::Options(format!("{name} is no result: {error}")))
+        let text = std::fs::read(path).map_err(BenchError::io(format!("failed to read {name}")))?;
+        serde_json::from_slice(&text).map_err(|error| {
+            BenchError::Options(format!("{name} is not a robust-bench JSON result: {error}"))
+        })
     };
     let (before, after) = (read(&comparison.before)?, read(&comparison.after)?);
-    let violations = judge::violations(&comparison.fail_if, Some(&before), &after);
-    Ok(CommandOutput { text: judge::table(&before, &after), violations })
-}
-
-/// Why a run could not be completed, in one line for the user.
-#[derive(Debug, thiserror::Error)]
-pub enum BenchError {
-    /// The server said or did something that ends the run.
-    #[error("{0}")]
-    Peer(String),
-    /// A socket, a thread or a limit of this machine.
-    #[error("{context}: {source}")]
-    Io {
-        /// What was being done.
-        context: String,
-        /// The system's answer.
-        #[source]
-        source: std::io::Error,
-    },
-    /// The options make no sense together.
-    #[error("{0}")]
-    Options(String),
-    /// A mistake of the load generator itself.
-    #[error("a thread of the load generator panicked")]
-    Panicked,
-}
-
-impl BenchError {
-    fn io(context: impl Into<String>) -> impl FnOnce(std::io::Error) -> Self {
-        let context = context.into();
-        move |source| Self::Io { context, source }
-    }
-
-    fn peer(context: impl Into<String>) -> Self {
-        Self::Peer(context.into())
-    }
+    let violations = thresholds::violations(&comparison.fail_if, Some(&before), &after);
+    Ok(CommandOutput { text: thresholds::table(&before, &after), violations })
 }

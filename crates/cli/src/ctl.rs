@@ -1,72 +1,54 @@
-//! The program `robust-ctl`: asks a running server through its HTTP API.
+//! `robust-ctl`, the administration tool. It is a client of the admin API (ADR 23).
 //!
 //! ```text
-//! options     what goes with every command: whom to ask, how to show the answer
-//! contexts    servers and logins that are kept between calls
-//! secret      passwords and tokens, from a terminal, a pipe or a file
-//! client      one request over HTTP, with deadlines: an answer or a failure
-//! failure     what went wrong, what to do about it, and the exit code
-//! table       columns of a table, made of the fields that the server sends
-//! printer     tables for people; JSON, YAML, CSV and names for programs
-//! units       sizes and times as people write them; payload: bytes of messages
-//! figures     the metrics page, taken apart
-//! wire        a real connection of one protocol, for `publish` and `tail`
-//! call        what a command works with: the client and the printer
-//! pages       completions, man pages and the reference, made of the commands themselves
+//! commands         one module per command or group of related commands
+//! command_context  the HTTP client and the printer that a command uses
+//! direct           protocol connections for `publish --protocol` and `tail --protocol`
+//! prometheus       parses the `/metrics` page
+//! options          global options
+//! output           tables, JSON, YAML, CSV and payload formats
+//! http             HTTP requests with timeouts, and their errors
+//! context_store    saved servers and logins
+//! secret           passwords and tokens
+//! error            errors, hints and exit codes
+//! units            parses sizes, durations and timestamps
 //! ```
 //!
-//! Every other module is a noun: its verbs, and what they ask. A new noun is a module with an enum of
-//! verbs and a function `run`, a line in [`Asking`] (or in [`Alone`], if no server is asked) and one in
-//! its `run`.
+//! To add a command, create a module in `commands` with a `run` function. Then add a variant to
+//! `RemoteCommand`, or to `LocalCommand` if `--watch` does not apply, and call it from that type's
+//! `run`.
 
-mod access;
-mod ban;
-mod call;
-mod client;
-mod config;
-mod connection;
-mod context;
-mod contexts;
-mod debug;
-mod doctor;
-mod failure;
-mod figures;
-mod group;
-mod login;
-mod message;
+mod command_context;
+mod commands;
+mod context_store;
+mod direct;
+mod error;
+mod http;
 mod options;
-mod pages;
-mod payload;
-mod printer;
-mod profile;
-mod queue;
-mod quota;
-mod record;
+mod output;
+mod prometheus;
 mod secret;
-mod server;
-mod stream;
-mod subject;
-mod table;
-mod tenant;
-mod top;
 mod units;
-mod wire;
 
 use std::io::Write;
 use std::process::ExitCode;
 
 use clap::{CommandFactory, Parser, Subcommand};
 
-use call::CommandContext;
-use client::Resource;
-use failure::CliError;
+use command_context::CommandContext;
+use commands::{
+    access, ban, cert, config, connection, context, debug, docs, doctor, group, login, message,
+    queue, quota, record, server, stream, subject, tenant, top,
+};
+use error::CliError;
+use http::Resource;
 use options::Options;
-use printer::Printer;
+use output::printer::Printer;
 
-/// Looks after a running server: what it holds, who uses it, and how it is.
+/// Administer a RobustMQ server: inspect and manage streams, queues, clients and users.
 #[derive(Debug, Parser)]
 #[command(name = "robust-ctl", version, arg_required_else_help = true)]
-#[command(after_help = failure::EXIT_CODES)]
+#[command(after_help = error::EXIT_CODES)]
 struct Cli {
     #[command(flatten)]
     options: Options,
@@ -82,118 +64,119 @@ enum Command {
     Remote(RemoteCommand),
 }
 
-/// What is done without a look at the server, or once.
+/// Commands that run once and need no connection to the current server.
 #[derive(Debug, Subcommand)]
 enum LocalCommand {
-    /// Log in to a server and keep a token for the calls that follow.
+    /// Log in to a server and save a token for later commands.
     Login(login::LoginArgs),
-    /// Forget the login that is kept for a server; its token ends.
+    /// Log out and revoke the saved token.
     Logout(login::LogoutArgs),
-    /// Servers and logins that are kept between calls.
+    /// Manage saved servers and logins.
     #[command(subcommand)]
     Context(context::ContextCommand),
-    /// Certificates.
+    /// Generate TLS certificates.
     #[command(subcommand)]
-    Cert(crate::cert::CertCommand),
-    /// Print the completions of a shell.
-    Completion(pages::CompletionArgs),
-    /// Print the manual page, or write one page for each command to a folder.
-    Man(pages::ManArgs),
-    /// Print the reference page.
+    Cert(cert::CertCommand),
+    /// Print a shell completion script.
+    Completion(docs::CompletionArgs),
+    /// Print the man page, or write one page per command to a directory.
+    Man(docs::ManArgs),
+    /// Print the Markdown reference page.
     #[command(hide = true)]
     Reference,
 }
 
-/// What asks the server; with `--watch` again and again.
+/// Commands that call the admin API. `--watch` repeats them.
 #[derive(Debug, Subcommand)]
 enum RemoteCommand {
-    /// Print the versions of this program and of the server.
+    /// Print the client and server versions.
     Version,
-    /// Show whether the server serves its clients, and how busy it is.
+    /// Show whether the server is ready, with a summary of its load.
+    #[command(visible_alias = "info")]
     Status,
-    /// Show who the server takes us for, and what we may do.
+    /// Show the current user with its roles and grants.
     Whoami,
-    /// Show how busy the server is, live.
+    /// Show live server statistics.
     Top,
-    /// Look for what makes a server fail later.
+    /// Check the server for common configuration and capacity problems.
     Doctor,
     /// Print the server's metrics.
     Metrics(server::MetricsArgs),
-    /// Show what someone should look at, or should have: the latest first.
+    /// List active and cleared alarms, newest first.
     #[command(alias = "alarm")]
     Alarms(server::AlarmsArgs),
-    /// The configuration of the running server.
+    /// Show and change the configuration of the running server.
     #[command(subcommand)]
     Config(config::ConfigCommand),
-    /// Show the storage engine and the memory in figures.
+    /// Show storage and memory statistics.
     Storage,
-    /// Streams.
-    #[command(subcommand, visible_alias = "streams")]
+    /// Manage streams (Kafka topics).
+    #[command(subcommand, visible_aliases = ["streams", "topic", "topics"])]
     Stream(stream::StreamCommand),
-    /// Show records of a stream.
+    /// Show the records of a stream.
     #[command(alias = "record")]
     Records(record::RecordsArgs),
-    /// Subjects that have records.
+    /// List subjects that have stored records.
     #[command(subcommand, visible_alias = "subjects")]
     Subject(subject::SubjectCommand),
-    /// Last values of subjects (MQTT retained messages).
-    #[command(subcommand, visible_alias = "last-values")]
+    /// Manage MQTT retained messages.
+    #[command(subcommand)]
     Retained(subject::RetainedCommand),
     /// Publish a message.
     Publish(message::PublishArgs),
     /// Show messages as they are published.
     Tail(message::TailArgs),
-    /// Queues.
+    /// Manage queues.
     #[command(subcommand, visible_alias = "queues")]
     Queue(queue::QueueCommand),
-    /// Spaces: AMQP's exchanges.
-    #[command(subcommand, visible_alias = "spaces")]
+    /// Manage AMQP exchanges.
+    #[command(subcommand, visible_alias = "exchanges")]
     Exchange(queue::ExchangeCommand),
-    /// Bindings: what leads messages to queues.
+    /// Manage bindings, which route messages to queues.
     #[command(subcommand, visible_alias = "bindings")]
     Binding(queue::BindingCommand),
-    /// Consumer groups: how far they are, and moved to another place.
+    /// Manage consumer groups and their offsets.
     #[command(subcommand, visible_alias = "groups")]
     Group(group::GroupCommand),
-    /// Users.
+    /// Manage users.
     #[command(subcommand, visible_alias = "users")]
     User(access::UserCommand),
-    /// Roles: named lists of grants.
+    /// Manage roles, which are named lists of grants.
     #[command(subcommand, visible_alias = "roles")]
     Role(access::RoleCommand),
-    /// May this user do that, and why?
+    /// Check whether a user is permitted to perform an action, and show the deciding grant.
     CanI(access::CanIArgs),
-    /// Tokens: they log in instead of a password.
+    /// Manage API tokens.
     #[command(subcommand, visible_alias = "tokens")]
     Token(access::TokenCommand),
-    /// Bans: who is kept out, whatever the grants say.
+    /// Ban users, client ids and IP addresses.
     #[command(subcommand, visible_alias = "bans")]
     Ban(ban::BanCommand),
-    /// Quotas: what a user, a role or a tenant may take at most.
+    /// Manage the quotas of users, roles and tenants.
     #[command(subcommand, visible_alias = "quotas")]
     Quota(quota::QuotaCommand),
-    /// Tenants: the data of each is apart from all others.
+    /// Manage tenants.
     #[command(subcommand, visible_alias = "tenants")]
     Tenant(tenant::TenantCommand),
-    /// Connections of clients.
+    /// List and kick client connections.
     #[command(subcommand, visible_alias = "connections")]
     Connection(connection::ConnectionCommand),
-    /// Sessions: what outlives connections.
+    /// List and delete client sessions.
     #[command(subcommand, visible_alias = "sessions")]
     Session(connection::SessionCommand),
-    /// Subscriptions.
+    /// List and delete subscriptions.
     #[command(subcommand, visible_alias = "subscriptions")]
     Subscription(connection::SubscriptionCommand),
-    /// Show what a client does, step by step, or what happens at some subjects.
+    /// Trace the activity of a client, or the messages on matching subjects.
     Trace(connection::TraceArgs),
-    /// Show what was denied, and what administrators did.
+    /// Show the audit log of denied requests and administrative actions.
     Audit(connection::AuditArgs),
-    /// For those who are to help.
+    /// Collect diagnostics.
     #[command(subcommand)]
     Debug(debug::DebugCommand),
 }
 
-/// All that the command line takes, for its man pages and completions.
+/// Returns the command-line definition, for man pages and completions.
 pub fn command() -> clap::Command {
     Cli::command()
 }
@@ -203,7 +186,7 @@ pub fn main() -> ExitCode {
     let Cli { options, command } = Cli::parse();
     let outcome = match command {
         Command::Local(local) => local.run(&options),
-        // It looks again by itself, until a key ends it.
+        // `top` has its own refresh loop.
         Command::Remote(top @ RemoteCommand::Top) => {
             CommandContext::new(&options).and_then(|cx| top.run(&cx))
         }
@@ -214,7 +197,7 @@ pub fn main() -> ExitCode {
     let Err(error) = outcome else { return ExitCode::SUCCESS };
     let text = if options.prints_json() { error.to_json() } else { error.to_text() };
     if !text.is_empty() {
-        // Nobody is left to be told when standard error is gone.
+        // A closed standard error cannot be reported; the exit code remains.
         let _ = writeln!(anstream::stderr(), "{text}");
     }
     error.exit_code()
@@ -227,14 +210,14 @@ impl LocalCommand {
             Self::Logout(logout) => logout.run(options),
             Self::Context(command) => context::run(command, options),
             Self::Cert(command) => {
-                let result = crate::cert::run(&command);
-                let instructions =
-                    result.map_err(|error| CliError::local("no certificates", error))?;
+                let result = cert::run(&command);
+                let instructions = result
+                    .map_err(|error| CliError::local("failed to generate certificates", error))?;
                 Printer::new(options.output, false).text(&format!("{}\n", instructions.trim_end()))
             }
-            Self::Completion(completion) => completion.run(),
-            Self::Man(man) => man.run(),
-            Self::Reference => pages::reference(),
+            Self::Completion(completion) => completion.run(command()),
+            Self::Man(man) => man.run(command()),
+            Self::Reference => docs::reference(command()),
         }
     }
 }

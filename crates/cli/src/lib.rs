@@ -1,5 +1,5 @@
-//! The programs `robust-bench` and `robust-ctl`.
+//! The administration tool `robust-ctl` and the load generator `robust-bench`.
 
 pub mod bench;
-pub mod cert;
+mod clients;
 pub mod ctl;

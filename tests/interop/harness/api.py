@@ -1,4 +1,4 @@
-"""The admin API as a client sees it: JSON in and out, nothing hidden."""
+"""A thin JSON client for the admin API."""
 
 import base64
 import http.client
@@ -10,7 +10,7 @@ TIMEOUT = 30
 
 
 class Api:
-    """Asks one server, as one user or without credentials."""
+    """Sends requests to one server, with a password, a token or no credentials."""
 
     def __init__(self, server, user=None, password=None, token=None):
         self.port = server.ports["http"]
@@ -22,7 +22,7 @@ class Api:
             self.headers["Authorization"] = f"Basic {pair}"
 
     def ask(self, method, path, body=None, headers=None):
-        """Status and body of a request; the body is JSON or nothing."""
+        """Sends a request and returns the status and the JSON body, which is None if the response is empty."""
         connection = http.client.HTTPConnection(HOST, self.port, timeout=TIMEOUT)
         headers = self.headers | (headers or {})
         if body is not None and not isinstance(body, bytes):
@@ -37,13 +37,13 @@ class Api:
         return answer.status, json.loads(text) if text else None
 
     def get(self, path):
-        """The body of a GET that must succeed."""
+        """Returns the body of a GET request and asserts that it succeeded."""
         status, body = self.ask("GET", path)
         assert status == 200, f"GET {path}: {status} {body}"
         return body
 
     def all(self, path, limit=100):
-        """All items of a list, page by page."""
+        """Returns all items of a paginated list."""
         items, after = [], ""
         while after is not None:
             joint = "&" if "?" in path else "?"

@@ -1,4 +1,4 @@
-"""robust-ctl as people call it."""
+"""Runs robust-ctl as a subprocess."""
 
 import json
 import os
@@ -8,7 +8,7 @@ from .server import binary, plain_environment
 
 
 class Ctl:
-    """The program with a home of its own, aimed at a server or at where it logs in."""
+    """Runs robust-ctl with its own home directory, against `server` or the server of its saved context."""
 
     def __init__(self, home, server=None):
         self.home = home
@@ -25,7 +25,7 @@ class Ctl:
         return environment
 
     def run(self, *arguments, code=0, text=None):
-        """Runs it until it ends, with this exit code; what it said."""
+        """Runs a command and asserts its exit code. Returns stdout, plus stderr if `code` is not 0."""
         done = subprocess.run(
             self.command(arguments), env=self.environment(), input=text or "", capture_output=True, text=True, timeout=30
         )
@@ -37,7 +37,7 @@ class Ctl:
         return json.loads(self.run(*arguments, "-o", "json"))
 
     def start(self, *arguments):
-        """Starts it to go on by itself."""
+        """Starts a long-running command and returns its process."""
         return subprocess.Popen(
             self.command(arguments), env=self.environment(), stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, text=True
         )

@@ -1,4 +1,5 @@
-//! Where a result is from: numbers of two machines are not alike.
+//! Describes the machine that produced a result, because results from different machines are not
+//! comparable.
 
 use std::fs;
 
@@ -7,18 +8,18 @@ use serde::Serialize;
 /// The machine that the load generator ran on.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Machine {
-    /// Its processor.
+    /// The CPU model.
     pub cpu: String,
-    /// Processors that this process may use.
+    /// Number of cores available to the process.
     pub cores: usize,
-    /// Its memory.
+    /// Total memory in bytes.
     pub memory_bytes: u64,
-    /// Its kernel.
+    /// Kernel name, release and architecture.
     pub system: String,
 }
 
 impl Machine {
-    /// This machine; what the system does not tell stays empty.
+    /// Describes this machine. Unavailable values are left empty.
     pub(super) fn current() -> Self {
         let field = |file: &str, key: &str| {
             let text = fs::read_to_string(file).unwrap_or_default();
@@ -47,7 +48,7 @@ mod tests {
     use super::Machine;
 
     #[test]
-    fn this_machine_has_cores_memory_and_a_kernel() {
+    fn current_machine_reports_cores_memory_and_kernel() {
         let machine = Machine::current();
         assert!(machine.cores > 0 && machine.memory_bytes > 1 << 20, "{machine:?}");
         assert!(machine.system.starts_with("Linux "), "{machine:?}");

@@ -1,61 +1,67 @@
-//! The command line: one subcommand for each shape of load, one for scenario files, one to compare.
+//! The command line: one subcommand per workload, plus `run` and `compare`.
 
-use std::fmt;
-use std::net::{SocketAddr, ToSocketAddrs};
+use std::fs;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
 
-use super::judge::Threshold;
-use super::{BenchError, stamp};
+use super::error::BenchError;
+use super::payload;
+use super::thresholds::Threshold;
+use crate::clients::credentials::Credentials;
+use crate::clients::target::{Protocol, Target};
+use crate::clients::transport::{Encryption, load_tls_config};
 
-/// Measures a message server: rates, latency, what it lost, repeated or damaged, and what it cost.
+/// The environment variable that can hold the password.
+const PASSWORD_VARIABLE: &str = "ROBUST_PASSWORD";
+
+/// Benchmark a message broker: throughput, latency, lost, duplicated or corrupt messages, and
+/// resource usage.
 ///
-/// Ends with 0 when all is well, 1 when the run failed, 2 when the command makes no sense, and 8
-/// when a `--fail-if` holds.
+/// Exit codes: 0 on success, 1 if the run failed, 2 for invalid usage, and 8 if a `--fail-if`
+/// condition is met.
 #[derive(Clone, Debug, Parser)]
 #[command(name = "robust-bench", version, args_override_self = true)]
 pub struct Cli {
-    /// What to do.
+    /// The subcommand.
     #[command(subcommand)]
     pub command: Command,
 }
 
-/// What can be done.
+/// The subcommands of `robust-bench`.
 #[derive(Clone, Debug, Subcommand)]
 pub enum Command {
-    /// Puts a load on the server.
+    /// Run a workload.
     #[command(flatten)]
     Load(Workload),
-    /// Runs the scenario of a file.
+    /// Run a scenario file.
     Run(ScenarioFile),
-    /// Compares two results that `--json` has written.
+    /// Compare two results written by `--json`.
     Compare(Comparison),
 }
 
-/// The shapes of load.
+/// The built-in workloads.
 #[derive(Clone, Debug, Subcommand)]
 pub enum Workload {
-    /// Publishers alone, until the server has taken the messages.
+    /// Publish without subscribers and measure acknowledgements.
     Publish(Options),
-    /// Subscribers alone, of what others publish below `bench/`.
+    /// Subscribe to messages that other clients publish under `bench/`.
     Subscribe(Options),
-    /// Each message goes to all subscribers.
+    /// Deliver each message to all subscribers.
     FanOut(Options),
-    /// All messages go to one subscriber.
+    /// Deliver all messages to one subscriber.
     FanIn(Options),
-    /// Each publisher has a subscriber of its own.
+    /// Give each publisher its own subscriber.
     Pairs(Options),
-    /// Subscribers share the messages: each goes to one of them.
+    /// Load-balance messages across subscribers.
     Queue(Options),
-    /// Idle connections: how fast they are made, and the server's memory for each.
+    /// Open idle connections and measure the connect rate and memory per connection.
     Connections(Options),
 }
 
 impl Workload {
-    /// The options, which know their shape from then on.
+    /// Returns the options, with `scenario` set to this workload.
     #[must_use]
     pub fn options(self) -> Options {
         let (scenario, options) = match self {
@@ -71,121 +77,123 @@ impl Workload {
     }
 }
 
-/// A file that holds a shape of load and its options.
+/// Arguments of `robust-bench run`.
 #[derive(Clone, Debug, Args)]
 pub struct ScenarioFile {
-    /// A TOML file: `scenario = "fan-in"` and options by their names.
+    /// A TOML file with `scenario = "fan-in"` and options under their flag names.
     pub file: PathBuf,
-    /// Options that go over those of the file.
+    /// Options that override those in the file.
     #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "OPTIONS")]
     pub options: Vec<String>,
 }
 
-/// Two results.
+/// Arguments of `robust-bench compare`.
 #[derive(Clone, Debug, Args)]
 pub struct Comparison {
-    /// The result before.
+    /// The baseline result.
     pub before: PathBuf,
-    /// The result after.
+    /// The new result.
     pub after: PathBuf,
-    /// Ends with 8 when this holds: a measure, `<` or `>`, and a value, or a change with its sign,
-    /// as in `p99>+10%`, `rate<-5%` or `lost>0`. May be repeated.
+    /// Exit with code 8 if this condition is met: a metric, `<` or `>`, and a value or a signed
+    /// change, such as `p99>+10%`, `rate<-5%` or `lost>0`. Can be repeated.
     #[arg(long, value_name = "CONDITION")]
     pub fail_if: Vec<Threshold>,
 }
 
-/// The options of a load.
+/// The options of a workload.
 #[derive(Clone, Debug, Args)]
 pub struct Options {
-    /// The shape of the load.
+    /// The workload, which the subcommand selects.
     #[arg(skip = Scenario::Publish)]
     pub scenario: Scenario,
-    /// The protocol of publishers.
+    /// Protocol of the publishers.
     #[arg(long, value_enum, default_value = "mqtt")]
     pub protocol: Protocol,
-    /// The protocol of subscribers [default: that of publishers].
+    /// Protocol of the subscribers [default: same as --protocol].
     #[arg(long, value_enum)]
     pub consume: Option<Protocol>,
-    /// Where the server listens for publishers [default: 127.0.0.1 and the protocol's own port].
+    /// Server address for publishers [default: 127.0.0.1 and the protocol's default port].
     #[arg(long)]
     pub address: Option<String>,
-    /// Where it listens for subscribers of another protocol [default: as above].
+    /// Server address for subscribers [default: same as --address for the same protocol, otherwise
+    /// 127.0.0.1].
     #[arg(long)]
     pub consume_address: Option<String>,
-    /// Publishers; in pairs, of one publisher and one subscriber each.
+    /// Number of publishers; for `pairs`, the number of pairs.
     #[arg(long, default_value_t = 1)]
     pub publishers: usize,
-    /// Subscribers (subscribe, fan-out, queue).
+    /// Number of subscribers (subscribe, fan-out, queue).
     #[arg(long, default_value_t = 10)]
     pub subscribers: usize,
-    /// Idle connections, each with one subscription (connections).
+    /// Number of idle connections, each with one subscription (connections).
     #[arg(long, default_value_t = 10_000)]
     pub connections: usize,
-    /// Connections that are being made at a time, by each thread.
+    /// Maximum number of concurrent connection attempts per thread.
     #[arg(long, default_value_t = 128)]
     pub connecting: usize,
-    /// Bytes of payload, at least 28.
+    /// Payload size in bytes, at least 28.
     #[arg(long, default_value_t = 64)]
     pub size: usize,
-    /// Messages per second of all publishers together: open loop. Without it, as fast as it goes.
+    /// Total messages per second (open loop) [default: as fast as possible].
     #[arg(long)]
     pub rate: Option<f64>,
-    /// Messages of one publisher that may be on their way in the closed loop.
+    /// Maximum number of messages in flight per publisher in the closed loop.
     #[arg(long, default_value_t = 1000)]
     pub window: u64,
-    /// Messages to publish in all; the run ends when they have arrived, and has no warm-up.
+    /// Total number of messages to publish. The run has no warm-up and ends when all have arrived.
     #[arg(long)]
     pub messages: Option<u64>,
-    /// Seconds to measure, at most.
+    /// Maximum measurement time in seconds.
     #[arg(long, default_value_t = 10.0)]
     pub duration: f64,
-    /// Seconds of the same load before that.
+    /// Warm-up time in seconds.
     #[arg(long, default_value_t = 1.0)]
     pub warmup: f64,
-    /// Most seconds to wait for what is still on its way afterwards.
+    /// Maximum time in seconds to wait for messages in flight after the measurement.
     #[arg(long, default_value_t = 5.0)]
     pub drain: f64,
-    /// Threads of the load generator.
+    /// Number of load generator threads.
     #[arg(long, default_value_t = 1)]
     pub threads: usize,
-    /// MQTT quality of service, of publishers and subscribers.
+    /// MQTT QoS level for publishers and subscribers.
     #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(u8).range(0..=2))]
     pub qos: u8,
     /// MQTT version.
     #[arg(long, value_enum, default_value = "3.1.1")]
     pub mqtt_version: MqttVersion,
-    /// AMQP: durable queues and persistent messages.
+    /// AMQP: use durable queues and persistent messages.
     #[arg(long)]
     pub persistent: bool,
-    /// Kafka: records in one batch.
+    /// Kafka: number of records per batch.
     #[arg(long, default_value_t = 100)]
     pub batch: usize,
-    /// The user to log in as; the password is read from a file or from ROBUST_PASSWORD.
+    /// User name. The password is read from --password-file or ROBUST_PASSWORD.
     #[arg(long)]
     pub user: Option<String>,
-    /// A file with the password on its first line.
+    /// File with the password on its first line.
     #[arg(long, requires = "user", value_name = "FILE")]
     pub password_file: Option<PathBuf>,
-    /// Speak TLS, with a server whose certificate an authority of this file (PEM) has signed.
+    /// Use TLS and verify the server against the CA certificates in this PEM file.
     #[arg(long, value_name = "FILE")]
     pub tls_ca: Option<PathBuf>,
-    /// The certificate (PEM) that this client shows.
+    /// Client certificate (PEM).
     #[arg(long, requires_all = ["tls_ca", "tls_key"], value_name = "FILE")]
     pub tls_certificate: Option<PathBuf>,
-    /// Its key (PEM).
+    /// Private key of the client certificate (PEM).
     #[arg(long, requires = "tls_certificate", value_name = "FILE")]
     pub tls_key: Option<PathBuf>,
-    /// Process id of the server: its CPU time and memory are reported. May be repeated.
+    /// Process id of the server, to report its CPU time and memory. Can be repeated.
     #[arg(long)]
     pub server_pid: Vec<u32>,
-    /// Where the server tells its metrics, as `127.0.0.1:8088`: the same for one that runs elsewhere.
+    /// Read CPU time and memory from the server's /metrics endpoint instead, such as
+    /// `127.0.0.1:8088`.
     #[arg(long, conflicts_with = "server_pid", value_name = "HOST:PORT")]
     pub server_metrics: Option<String>,
-    /// Writes the latency of each second to this file, as an HdrHistogram log.
+    /// Write per-second latency histograms to this file in HdrHistogram log format.
     #[arg(long, value_name = "FILE")]
     pub hlog: Option<PathBuf>,
-    /// Ends with 8 when this holds: a measure, `<` or `>`, and a value, as in `lost>0` or `p99>5ms`.
-    /// May be repeated.
+    /// Exit with code 8 if this condition is met: a metric, `<` or `>`, and a value, such as
+    /// `lost>0` or `p99>5ms`. Can be repeated.
     #[arg(long, value_name = "CONDITION")]
     pub fail_if: Vec<Threshold>,
     /// Print one JSON object instead of text.
@@ -193,12 +201,12 @@ pub struct Options {
     pub json: bool,
 }
 
-/// What is measured.
+/// The kind of workload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scenario {
-    /// Publishers alone.
+    /// Publishers only.
     Publish,
-    /// Subscribers alone.
+    /// Subscribers only.
     Subscribe,
     /// Each message goes to all subscribers.
     FanOut,
@@ -213,7 +221,7 @@ pub enum Scenario {
 }
 
 impl Scenario {
-    /// The scenario as the command line writes it.
+    /// Returns the subcommand name.
     pub(super) fn name(self) -> &'static str {
         match self {
             Self::Publish => "publish",
@@ -223,45 +231,6 @@ impl Scenario {
             Self::Pairs => "pairs",
             Self::Queue => "queue",
             Self::Connections => "connections",
-        }
-    }
-}
-
-/// The protocol that is spoken.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum Protocol {
-    /// MQTT.
-    Mqtt,
-    /// Core NATS.
-    Nats,
-    /// Kafka.
-    Kafka,
-    /// AMQP 0-9-1.
-    Amqp,
-}
-
-impl Protocol {
-    /// The protocol as the command line writes it.
-    pub(super) fn name(self) -> &'static str {
-        match self {
-            Self::Mqtt => "mqtt",
-            Self::Nats => "nats",
-            Self::Kafka => "kafka",
-            Self::Amqp => "amqp",
-        }
-    }
-
-    /// The usual port; that of NATS over TLS is this server's own.
-    fn port(self, is_encrypted: bool) -> u16 {
-        match (self, is_encrypted) {
-            (Self::Mqtt, false) => 1883,
-            (Self::Mqtt, true) => 8883,
-            (Self::Nats, false) => 4222,
-            (Self::Nats, true) => 4223,
-            (Self::Kafka, false) => 9092,
-            (Self::Kafka, true) => 9093,
-            (Self::Amqp, false) => 5672,
-            (Self::Amqp, true) => 5671,
         }
     }
 }
@@ -277,48 +246,13 @@ pub enum MqttVersion {
     V5,
 }
 
-/// Where some connections go, and what they speak.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Target {
-    pub(super) protocol: Protocol,
-    pub(crate) address: SocketAddr,
-    /// The host as it was given, which the server's certificate has to name.
-    pub(super) host: Arc<str>,
-}
-
-impl fmt::Display for Target {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} ({})", self.host, self.address)
-    }
-}
-
-impl Target {
-    /// Looks up `host:port`; without a port it is the usual one.
-    pub(crate) fn resolve(
-        protocol: Protocol,
-        address: &str,
-        is_encrypted: bool,
-    ) -> Result<Self, BenchError> {
-        let given =
-            address.rsplit_once(':').and_then(|(host, port)| Some((host, port.parse().ok()?)));
-        let (host, port) = given.unwrap_or_else(|| (address, protocol.port(is_encrypted)));
-        let host = host.trim_matches(['[', ']']);
-        let found = (host, port).to_socket_addrs();
-        let found = found.map_err(BenchError::io(format!("cannot resolve {address}")))?;
-        // Most servers listen on IPv4, some on IPv6 only.
-        let first = found.min_by_key(SocketAddr::is_ipv6);
-        let no_address = || BenchError::Options(format!("{address} has no address"));
-        Ok(Self { protocol, address: first.ok_or_else(no_address)?, host: host.into() })
-    }
-}
-
 impl Options {
-    /// The protocol of subscribers.
+    /// Returns the protocol of the subscribers.
     pub(super) fn consume(&self) -> Protocol {
         self.consume.unwrap_or(self.protocol)
     }
 
-    /// Where publishers go, and where subscribers do.
+    /// Resolves the targets of the publishers and of the subscribers.
     pub(super) fn targets(&self) -> Result<(Target, Target), BenchError> {
         let resolve = |protocol, address: &Option<String>| {
             let address = address.as_deref().unwrap_or("127.0.0.1");
@@ -332,12 +266,39 @@ impl Options {
         Ok((publish, consume))
     }
 
-    /// Refuses what cannot be run.
+    /// Returns the credentials, or `None` without `--user`. The password is read from a file or
+    /// the environment, because other users of the machine can see the arguments.
+    pub(super) fn credentials(&self) -> Result<Option<Credentials>, BenchError> {
+        let Some(user) = self.user.clone() else { return Ok(None) };
+        let password = match &self.password_file {
+            Some(file) => {
+                let text = fs::read_to_string(file)
+                    .map_err(BenchError::io(format!("failed to read {}", file.display())))?;
+                text.lines().next().unwrap_or_default().to_owned()
+            }
+            None => std::env::var(PASSWORD_VARIABLE).map_err(|_| {
+                BenchError::Options(format!(
+                    "--user requires --password-file or {PASSWORD_VARIABLE}"
+                ))
+            })?,
+        };
+        Ok(Some(Credentials { user, password }))
+    }
+
+    /// Loads the TLS configuration, or returns `None` without `--tls-ca`.
+    pub(super) fn encryption(&self) -> Result<Encryption, BenchError> {
+        let Some(ca_file) = &self.tls_ca else { return Ok(None) };
+        let identity = self.tls_certificate.as_deref().zip(self.tls_key.as_deref());
+        Ok(Some(load_tls_config(ca_file, identity)?))
+    }
+
+    /// Rejects invalid values and combinations of options.
     pub(super) fn validate(&self) -> Result<(), BenchError> {
         let invalid = |text: &str| Err(BenchError::Options(text.to_owned()));
-        if self.size < stamp::HEADER_BYTES {
+        if self.size < payload::HEADER_BYTES {
             return invalid(
-                "--size must be at least 28: a payload carries its number, time and checksum",
+                "--size must be at least 28: each payload carries a sequence number, a \
+                     timestamp and a checksum",
             );
         }
         let counts = [self.publishers, self.subscribers, self.connections, self.connecting];
@@ -346,17 +307,19 @@ impl Options {
             || self.window == 0
             || self.messages == Some(0)
         {
-            return invalid("counts must be at least 1");
+            return invalid(
+                "counts such as --publishers, --threads and --window must be at least 1",
+            );
         }
         if self.rate.is_some_and(|rate| !(rate > 0.0 && rate.is_finite())) {
-            return invalid("--rate must be above 0");
+            return invalid("--rate must be greater than 0");
         }
         if ![self.duration, self.warmup, self.drain].iter().all(|s| (0.0..=86_400.0).contains(s)) {
-            return invalid("times must be between 0 seconds and a day");
+            return invalid("--duration, --warmup and --drain must be between 0 and 86400 seconds");
         }
         if self.consume() == Protocol::Kafka {
             if self.scenario == Scenario::Subscribe {
-                return invalid("a Kafka client cannot subscribe to all below bench/");
+                return invalid("Kafka has no wildcard subscriptions: use pairs or fan-out");
             }
             if self.scenario == Scenario::Queue {
                 return invalid("Kafka has partitions instead of queues: use pairs or fan-out");

@@ -1,45 +1,45 @@
-//! When a publisher may send its next message.
+//! Rate control: decides when a publisher can send its next message.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::stamp::SequenceTracker;
+use super::payload::SequenceTracker;
 
-/// What is on its way from one publisher; shared by its worker and those of its receivers.
+/// The counters of one publisher, shared between its worker and the workers of its subscribers.
 #[derive(Debug, Default)]
 pub(super) struct PublisherProgress {
     /// Messages sent.
     pub(super) sent: AtomicU64,
-    /// Messages received, over all receivers; or acknowledged, if there are none.
+    /// Messages received by all subscribers, or acknowledged if there are no subscribers.
     pub(super) arrived: AtomicU64,
-    /// What arrived at receivers that share the messages.
+    /// Sequence numbers received by the members of a shared subscription.
     pub(super) shared: Mutex<SequenceTracker>,
 }
 
-/// How long a full window may see no progress before its messages count as lost.
+/// Time without progress after which the messages of a full window count as lost.
 const STALL_NS: u64 = 1_000_000_000;
 
-/// The pace of one publisher.
+/// The rate controller of one publisher.
 #[derive(Clone, Debug)]
 pub(super) enum Pacer {
-    /// By the clock: message i is due at `start + i * interval`.
+    /// Open loop: message `i` is due at `start + i * interval`.
     Open {
-        /// When the first is due.
+        /// Due time of the first message.
         start_ns: f64,
-        /// Between two.
+        /// Time between two messages.
         interval_ns: f64,
     },
-    /// By what came back: at most `window` on their way.
+    /// Closed loop: the number of messages in flight is limited.
     Closed(Window),
 }
 
-/// A bounded number of messages on their way.
+/// A limit on the number of messages in flight.
 #[derive(Clone, Debug)]
 pub(super) struct Window {
     size: u64,
-    /// How often each message arrives.
+    /// Number of deliveries expected per message.
     copies: u64,
-    /// Messages that were waited for in vain, so that a loss does not stop the run.
+    /// Messages that no longer count as in flight, so that a loss does not stall the run.
     written_off: u64,
     seen: u64,
     seen_ns: u64,
@@ -50,7 +50,7 @@ impl Window {
         Self { size, copies: copies.max(1), written_off: 0, seen: 0, seen_ns: 0 }
     }
 
-    /// How many more may be sent now.
+    /// Returns the number of messages that can be sent now.
     fn available(&mut self, progress: &PublisherProgress, now_ns: u64) -> u64 {
         let arrived = progress.arrived.load(Ordering::Relaxed);
         if arrived != self.seen {
@@ -68,19 +68,19 @@ impl Window {
     }
 }
 
-/// What a publisher may do now.
+/// The next action of a publisher.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Permit {
-    /// Send this many; the intended time of message i is asked for with [`Pace::intended_ns`].
+    /// Send this many messages. [`Pacer::intended_ns`] gives the scheduled time of each.
     Send(u64),
-    /// The next message is due then.
+    /// Wait until this time.
     At(u64),
-    /// Something must arrive first.
+    /// Wait until a message arrives, because the window is full.
     Blocked,
 }
 
 impl Pacer {
-    /// What may be sent at `now_ns`.
+    /// Returns the action at time `now_ns`.
     pub(super) fn permit(&mut self, progress: &PublisherProgress, now_ns: u64) -> Permit {
         match self {
             Self::Open { start_ns, interval_ns } => {
@@ -100,7 +100,7 @@ impl Pacer {
         }
     }
 
-    /// When message `number` was to be sent; `now_ns` in the closed loop.
+    /// Returns the scheduled send time of message `number`, or `now_ns` in the closed loop.
     pub(super) fn intended_ns(&self, number: u64, now_ns: u64) -> u64 {
         match self {
             Self::Open { start_ns, interval_ns } => {
@@ -116,7 +116,7 @@ mod tests {
     use super::{Ordering, Pacer, Permit, PublisherProgress, STALL_NS, Window};
 
     #[test]
-    fn an_open_loop_owes_what_it_is_late_with() {
+    fn open_loop_catches_up_after_delay() {
         let mut pacer = Pacer::Open { start_ns: 1000.0, interval_ns: 100.0 };
         let progress = PublisherProgress::default();
         assert_eq!(pacer.permit(&progress, 500), Permit::At(1000));
@@ -124,11 +124,11 @@ mod tests {
         assert_eq!(pacer.permit(&progress, 1950), Permit::Send(10));
         progress.sent.store(10, Ordering::Relaxed);
         assert_eq!(pacer.permit(&progress, 1950), Permit::At(2000));
-        assert_eq!(pacer.intended_ns(3, 99_999), 1300, "however late it is sent");
+        assert_eq!(pacer.intended_ns(3, 99_999), 1300, "the scheduled time ignores the delay");
     }
 
     #[test]
-    fn a_closed_loop_counts_each_copy_and_writes_off_what_stalls() {
+    fn closed_loop_counts_copies_and_recovers_from_stall() {
         let mut pacer = Pacer::Closed(Window::new(10, 2));
         let progress = PublisherProgress::default();
         assert_eq!(pacer.permit(&progress, 0), Permit::Send(10));

@@ -1,22 +1,23 @@
-//! Which connection does what.
+//! Assigns a role and a topic to each connection of a workload.
 
-use super::dialect::{Role, SubscriptionScope};
-use super::options::Target;
-use super::{Options, Protocol, Scenario};
+use super::options::{MqttVersion, Options, Scenario};
+use crate::clients::credentials::Credentials;
+use crate::clients::target::{Protocol, Target};
+use crate::clients::{BenchClient, Role, SubscriptionScope, amqp, kafka, mqtt, nats};
 
-/// One connection to make.
+/// One connection to open.
 #[derive(Clone, Debug)]
 pub(super) struct ConnectionSpec {
     pub(super) role: Role,
-    /// What it speaks, and to whom.
+    /// The server address and protocol.
     pub(super) target: Target,
-    /// A publisher's number, which is that of its flow.
+    /// The publisher's index into the progress counters; `None` for a subscriber.
     pub(super) publisher: Option<u32>,
-    /// The publishers that a subscriber hears: the first, and how many.
+    /// The publishers that a subscriber receives from, as the first index and the count.
     pub(super) sources: (u32, u32),
 }
 
-/// All connections, and how often each message arrives.
+/// All connections of a run, and the number of deliveries expected per message.
 #[derive(Debug)]
 pub(super) struct Plan {
     pub(super) specs: Vec<ConnectionSpec>,
@@ -24,7 +25,7 @@ pub(super) struct Plan {
     pub(super) copies: u64,
 }
 
-/// Makes the plan; `prefix` is the topic that all others are below.
+/// Builds the plan. All topics start with `prefix`.
 pub(super) fn build(options: &Options, (publish, consume): (Target, Target), prefix: &str) -> Plan {
     let publishers = match options.scenario {
         Scenario::Publish
@@ -34,10 +35,10 @@ pub(super) fn build(options: &Options, (publish, consume): (Target, Target), pre
         | Scenario::Queue => options.publishers,
         Scenario::Subscribe | Scenario::Connections => 0,
     };
-    // Kafka knows no wildcards: there one topic stands for all below it.
+    // Kafka has no wildcards, so a single topic replaces the topic tree.
     let flat = [publish.protocol, consume.protocol].contains(&Protocol::Kafka);
     let subscriber = |topic: String, scope, sources| ConnectionSpec {
-        role: Role::Subscriber { topic, reach: scope },
+        role: Role::Subscriber { topic, scope },
         target: consume.clone(),
         publisher: None,
         sources,
@@ -90,6 +91,29 @@ pub(super) fn build(options: &Options, (publish, consume): (Target, Target), pre
     }));
     let copies = if options.scenario == Scenario::FanOut { options.subscribers as u64 } else { 1 };
     Plan { specs, publishers: number(publishers), copies }
+}
+
+/// Creates the client for one planned connection. `run` and `number` make its client id unique.
+pub(super) fn new_client(
+    options: &Options,
+    credentials: Option<&Credentials>,
+    spec: &ConnectionSpec,
+    (run, number): (u32, usize),
+) -> Box<dyn BenchClient> {
+    let role = &spec.role;
+    match spec.target.protocol {
+        Protocol::Mqtt => {
+            let version = match options.mqtt_version {
+                MqttVersion::V311 => mqtt_codec::Version::V311,
+                MqttVersion::V5 => mqtt_codec::Version::V5,
+            };
+            let id = format!("bench-{run:08x}-{number}");
+            Box::new(mqtt::Client::new(version, options.qos, id, credentials, role))
+        }
+        Protocol::Nats => Box::new(nats::Client::new(credentials, role)),
+        Protocol::Kafka => Box::new(kafka::Client::new(credentials, role, options.batch)),
+        Protocol::Amqp => Box::new(amqp::Client::new(credentials, role, options.persistent)),
+    }
 }
 
 fn number(count: usize) -> u32 {

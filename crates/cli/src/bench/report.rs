@@ -7,19 +7,20 @@ use hdrhistogram::Histogram;
 use serde::Serialize;
 
 use super::machine::Machine;
-use super::{Options, Protocol};
+use super::options::Options;
+use crate::clients::target::Protocol;
 
-/// What a run found.
+/// The result of a run.
 #[derive(Clone, Debug, Serialize)]
 pub struct Report {
     /// Version of the tool.
     pub version: &'static str,
-    /// The commit that the tool was built from, if the build told it.
+    /// The commit that the tool was built from, if it was set at build time.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub commit: Option<&'static str>,
-    /// Where it ran.
+    /// The machine that ran the load generator.
     pub machine: Machine,
-    /// When the run began, in seconds since 1970.
+    /// Start time in seconds since the Unix epoch.
     pub began: u64,
     /// The scenario's name.
     pub scenario: &'static str,
@@ -29,7 +30,7 @@ pub struct Report {
     pub consume: &'static str,
     /// `open` or `closed`.
     pub load: &'static str,
-    /// The rate asked for in the open loop.
+    /// The requested rate of the open loop.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rate: Option<f64>,
     /// The window of the closed loop.
@@ -38,77 +39,78 @@ pub struct Report {
     /// Quality of service, for MQTT.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub qos: Option<u8>,
-    /// Bytes of payload.
+    /// Payload size in bytes.
     pub size: usize,
-    /// Publishers.
+    /// Number of publishers.
     pub publishers: u32,
-    /// Subscribers.
+    /// Number of subscribers.
     pub subscribers: usize,
-    /// Seconds measured.
+    /// Measurement time in seconds.
     pub seconds: f64,
-    /// From the first packet of a connection until it was ready.
+    /// Time from the start of a connection attempt until the client was ready.
     pub ready: Latency,
-    /// Messages, unless the scenario has none.
+    /// Message statistics; absent for the `connections` scenario.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub traffic: Option<Traffic>,
-    /// Memory for connections, in the scenario `connections`.
+    /// Connection statistics; present only for the `connections` scenario.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub connections: Option<Connections>,
-    /// What the server used, if its process is known.
+    /// The server's resource usage, if `--server-pid` or `--server-metrics` was given.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub server: Option<ServerUsage>,
-    /// CPU time of the load generator itself: near the seconds times the threads, it was the limit.
+    /// CPU time of the load generator. A value near `seconds` times the thread count means that the
+    /// generator was the bottleneck.
     pub bench_cpu_seconds: f64,
 }
 
-/// Messages of a run.
+/// The message statistics of a run.
 #[derive(Clone, Debug, Serialize)]
 pub struct Traffic {
-    /// Messages per second that the publishers sent while it was measured.
+    /// Messages sent per second during the measurement.
     pub published_per_second: f64,
-    /// Messages per second that arrived: at subscribers, or acknowledged if there are none.
+    /// Messages received per second, or acknowledged if there are no subscribers.
     pub arrived_per_second: f64,
-    /// Messages sent in all, warm-up included.
+    /// Total messages sent, including the warm-up.
     pub published: u64,
-    /// Deliveries that should have come of them.
+    /// Number of expected deliveries.
     pub expected: u64,
-    /// Deliveries that did not come.
+    /// Expected deliveries that never arrived.
     pub lost: u64,
-    /// Deliveries that came again.
+    /// Deliveries that arrived more than once.
     pub duplicates: u64,
-    /// Deliveries that came after a later message of the same publisher.
+    /// Deliveries that arrived after a later message from the same publisher.
     pub reordered: u64,
     /// Messages of this run whose checksum is wrong.
     pub corrupt: u64,
     /// Messages that this run did not publish.
     pub foreign: u64,
-    /// From sending to arrival, or to the acknowledgement.
+    /// Time from sending to delivery, or to the acknowledgement.
     pub latency: Latency,
 }
 
 /// A latency distribution, in microseconds.
 #[derive(Clone, Copy, Debug, Default, Serialize)]
 pub struct Latency {
-    /// Samples.
+    /// Number of samples.
     pub count: u64,
     /// Mean.
     pub mean_us: f64,
     /// Median.
     pub p50_us: f64,
-    /// 90 % are faster.
+    /// 90th percentile.
     pub p90_us: f64,
-    /// 99 % are faster.
+    /// 99th percentile.
     pub p99_us: f64,
-    /// 99.9 % are faster.
+    /// 99.9th percentile.
     pub p999_us: f64,
-    /// 99.99 % are faster.
+    /// 99.99th percentile.
     pub p9999_us: f64,
-    /// The slowest.
+    /// Maximum.
     pub max_us: f64,
 }
 
 impl Latency {
-    /// The distribution of a histogram of nanoseconds.
+    /// Summarizes a histogram of nanosecond values.
     pub(super) fn of(histogram: &Histogram<u64>) -> Self {
         let at = |quantile| histogram.value_at_quantile(quantile) as f64 / 1000.0;
         Self {
@@ -124,45 +126,45 @@ impl Latency {
     }
 }
 
-/// What idle connections cost.
+/// The cost of idle connections.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct Connections {
-    /// Connections of the first measurement.
+    /// Number of connections at the first measurement.
     pub base: usize,
-    /// Connections of the second.
+    /// Number of connections at the second measurement.
     pub full: usize,
-    /// Resident bytes of the server with `base`.
+    /// The server's resident memory with `base` connections.
     pub rss_base_bytes: u64,
-    /// Resident bytes of the server with `full`.
+    /// The server's resident memory with `full` connections.
     pub rss_full_bytes: u64,
-    /// The difference for each connection.
+    /// Memory growth per additional connection.
     pub bytes_per_connection: f64,
-    /// Connections made per second.
+    /// Connections opened per second.
     pub connects_per_second: f64,
 }
 
-/// What the server used while it was measured.
+/// The server's resource usage during the measurement.
 #[derive(Clone, Debug, Serialize)]
 pub struct ServerUsage {
-    /// Its processes, if it was asked through them.
+    /// The measured process ids; empty with `--server-metrics`.
     pub pids: Vec<u32>,
     /// CPU seconds.
     pub cpu_seconds: f64,
-    /// CPU seconds for a million arrived messages.
+    /// CPU seconds per million delivered messages.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cpu_seconds_per_million: Option<f64>,
-    /// Arrived messages for each CPU second.
+    /// Delivered messages per CPU second.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub messages_per_cpu_second: Option<f64>,
-    /// Resident bytes at the end.
+    /// Resident memory at the end, in bytes.
     pub rss_bytes: u64,
-    /// Most resident bytes since it started.
+    /// Peak resident memory since the server started, in bytes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rss_peak_bytes: Option<u64>,
 }
 
 impl Report {
-    /// A report without results.
+    /// Creates a report with the settings filled in and no results yet.
     pub(super) fn new(options: &Options, publishers: u32, subscribers: usize) -> Self {
         let closed = options.rate.is_none();
         let mqtt = [options.protocol, options.consume()].contains(&Protocol::Mqtt);
@@ -191,7 +193,7 @@ impl Report {
         }
     }
 
-    /// A few lines for people.
+    /// Formats a short human-readable summary.
     #[must_use]
     pub fn to_text(&self) -> String {
         let across = if self.consume == self.protocol {
@@ -209,7 +211,7 @@ impl Report {
             self.load,
             self.seconds
         );
-        // Writing to a string does not fail.
+        // Writing to a `String` cannot fail.
         if let Some(traffic) = &self.traffic {
             let _ = writeln!(
                 text,

@@ -1,4 +1,4 @@
-//! One run from start to end: the clock, the phases, the sum.
+//! Runs one benchmark: starts the workers, steps through the phases and totals the results.
 
 use std::fs::File;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicUsize, Ordering};
@@ -9,35 +9,34 @@ use std::time::{Duration, Instant, SystemTime};
 use hdrhistogram::Histogram;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-use super::login::Credentials;
+use super::error::BenchError;
+use super::options::{Options, Scenario};
 use super::pacing::PublisherProgress;
 use super::plan::{self, Plan};
+use super::progress::collect_latencies;
 use super::report::{Connections, Latency, Report, ServerUsage, Traffic};
-use super::server::{self, Usage};
-use super::stream;
-use super::watch::collect_latencies;
+use super::server_usage::{self, Usage};
 use super::worker::{Counts, Phase, Shared, Worker, add, histogram};
-use super::{BenchError, Options, Scenario};
 
-/// Longest time for a thousand connections to be made.
+/// Timeout for opening one thousand connections.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
-/// Connections of the first memory measurement.
+/// Number of connections at the first memory measurement.
 const BASE_CONNECTIONS: usize = 1000;
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Runs one scenario and reports.
+/// Runs one scenario and returns its report.
 ///
 /// # Errors
 ///
-/// [`Failure`]: the options make no sense, the server cannot be reached, or it ends a connection.
+/// Fails if the options are invalid, the server is unreachable, or the server closes a connection.
 pub fn run(options: &Options) -> Result<Report, BenchError> {
     options.validate()?;
     let targets = options.targets()?;
-    let login = Credentials::read(options)?;
-    let encryption = stream::encryption(options)?;
-    server::usage(options)?;
+    let credentials = options.credentials()?;
+    let encryption = options.encryption()?;
+    server_usage::usage(options)?;
     let log = options.hlog.as_ref().map(|path| {
-        File::create(path).map_err(BenchError::io(format!("cannot write {}", path.display())))
+        File::create(path).map_err(BenchError::io(format!("failed to create {}", path.display())))
     });
     let log = log.transpose()?;
     raise_file_limit();
@@ -49,7 +48,7 @@ pub fn run(options: &Options) -> Result<Report, BenchError> {
     let total = specs.len();
     let shared = Arc::new(Shared {
         options: options.clone(),
-        login,
+        credentials,
         encryption,
         run,
         epoch: Instant::now(),
@@ -68,12 +67,12 @@ pub fn run(options: &Options) -> Result<Report, BenchError> {
         }
     }
     let (latencies, measured) = mpsc::channel();
-    let watcher = {
+    let collector = {
         let shared = Arc::clone(&shared);
         thread::Builder::new()
-            .name("watch".to_owned())
+            .name("progress".to_owned())
             .spawn(move || collect_latencies(&shared, total, log, &measured))
-            .map_err(BenchError::io("cannot start a thread"))?
+            .map_err(BenchError::io("failed to spawn the progress thread"))?
     };
     let workers = shares
         .into_iter()
@@ -82,10 +81,10 @@ pub fn run(options: &Options) -> Result<Report, BenchError> {
             thread::Builder::new()
                 .name("bench".to_owned())
                 .spawn(move || worker.run())
-                .map_err(BenchError::io("cannot start a thread"))
+                .map_err(BenchError::io("failed to spawn a worker thread"))
         })
         .collect::<Result<Vec<_>, _>>()?;
-    // The watcher ends with the last worker.
+    // The progress thread ends when the last worker drops its sender.
     drop(latencies);
 
     let mut report = Report::new(options, publishers, subscribers);
@@ -109,8 +108,8 @@ pub fn run(options: &Options) -> Result<Report, BenchError> {
             Err(_) => failure = Some(BenchError::Panicked),
         }
     }
-    let latency = watcher.join().unwrap_or(Err(BenchError::Panicked));
-    // What a worker saw is the reason; that the run did not go on is its consequence.
+    let latency = collector.join().unwrap_or(Err(BenchError::Panicked));
+    // Report a worker's error first, because it is the cause of the aborted run.
     if let Some(failure) = failure {
         return Err(failure);
     }
@@ -121,7 +120,7 @@ pub fn run(options: &Options) -> Result<Report, BenchError> {
     if options.scenario != Scenario::Connections {
         summarize(&mut report, &shared, &all, &latency?);
     }
-    report.bench_cpu_seconds = server::of_processes(&[std::process::id()])?.cpu_seconds;
+    report.bench_cpu_seconds = server_usage::of_processes(&[std::process::id()])?.cpu_seconds;
     Ok(report)
 }
 
@@ -135,12 +134,12 @@ impl Runner<'_> {
         self.shared.phase.store(phase as u8, Ordering::Release);
     }
 
-    /// Sleeps, but not on after a failure.
+    /// Sleeps for `time`, or returns an error as soon as a worker fails.
     fn sleep(&self, time: Duration) -> Result<(), BenchError> {
         let end = Instant::now() + time;
         loop {
             if self.shared.failed.load(Ordering::Acquire) {
-                return Err(BenchError::peer("the run was given up"));
+                return Err(BenchError::peer("the run was aborted"));
             }
             let left = end.saturating_duration_since(Instant::now());
             if left.is_zero() {
@@ -150,7 +149,7 @@ impl Runner<'_> {
         }
     }
 
-    /// Makes connections until there are `target` and all are ready.
+    /// Opens connections until `target` of them are ready.
     fn connect(&self, target: usize) -> Result<(), BenchError> {
         self.shared.target.store(target, Ordering::Release);
         let thousands = u32::try_from(target / 1000 + 1).unwrap_or(u32::MAX);
@@ -158,7 +157,9 @@ impl Runner<'_> {
         while self.shared.ready.load(Ordering::Acquire) < target {
             if Instant::now() > end {
                 let ready = self.shared.ready.load(Ordering::Acquire);
-                return Err(BenchError::peer(format!("{ready} of {target} connections are ready")));
+                return Err(BenchError::peer(format!(
+                    "timed out with {ready} of {target} connections ready"
+                )));
             }
             self.sleep(POLL_INTERVAL)?;
         }
@@ -166,7 +167,7 @@ impl Runner<'_> {
     }
 
     fn usage(&self) -> Result<Option<Usage>, BenchError> {
-        server::usage(self.options)
+        server_usage::usage(self.options)
     }
 
     fn traffic(&self, total: usize, report: &mut Report) -> Result<(), BenchError> {
@@ -185,7 +186,7 @@ impl Runner<'_> {
         self.enter(Phase::Drain);
         report.seconds = start.elapsed().as_secs_f64();
         let after = self.usage()?;
-        // A worker may be about to publish still, of which nobody would wait for the arrival.
+        // Wait until all workers have stopped publishing, or late messages would count as lost.
         while self.shared.finished_publishing.load(Ordering::Acquire) < self.options.threads {
             self.sleep(POLL_INTERVAL)?;
         }
@@ -194,7 +195,8 @@ impl Runner<'_> {
         Ok(())
     }
 
-    /// Waits until `messages` are sent and all that was sent has arrived, but not for longer than said.
+    /// Waits until `messages` have been sent and all sent messages have arrived, or until
+    /// `timeout`.
     fn await_delivery(&self, messages: u64, timeout: Duration) -> Result<(), BenchError> {
         let end = Instant::now() + timeout;
         loop {
@@ -257,7 +259,7 @@ fn summarize(report: &mut Report, shared: &Shared, all: &[Counts], latency: &His
     let (published, arrived) = (sum(|one| one.published), sum(|one| one.arrived));
     let (mut lost, mut duplicates) = (sum(|one| one.lost), sum(|one| one.duplicates));
     if shared.options.scenario == Scenario::Publish {
-        // Nobody received: what was never acknowledged is missing.
+        // Without subscribers, unacknowledged messages count as lost.
         lost = sent.saturating_sub(acknowledged);
     }
     if shared.options.scenario == Scenario::Queue {
@@ -289,7 +291,7 @@ fn summarize(report: &mut Report, shared: &Shared, all: &[Counts], latency: &His
     }
 }
 
-/// As many open files as the system allows; if not, the connections tell.
+/// Raises the open file limit to its maximum. A failure surfaces later as a connection error.
 fn raise_file_limit() {
     let limit = getrlimit(Resource::Nofile);
     let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, maximum: limit.maximum });

@@ -13,17 +13,18 @@ use std::fs;
 use clap::Parser;
 use toml::{Table, Value};
 
-use super::BenchError;
+use super::error::BenchError;
 use super::options::{Cli, Command, Options, ScenarioFile};
 
-/// What the file and the options after it say.
+/// Reads a scenario file and applies the command-line overrides.
 ///
 /// # Errors
-/// [`Failure::Options`]: the file cannot be read, or is no sensible command.
+///
+/// Fails if the file cannot be read or does not describe a valid workload.
 pub(super) fn read(from: &ScenarioFile) -> Result<Options, BenchError> {
     let name = from.file.display();
     let text =
-        fs::read_to_string(&from.file).map_err(BenchError::io(format!("cannot read {name}")))?;
+        fs::read_to_string(&from.file).map_err(BenchError::io(format!("failed to read {name}")))?;
     let table: Table = text.parse().map_err(|error: toml::de::Error| {
         BenchError::Options(format!("{name}: {}", error.message()))
     })?;
@@ -31,22 +32,23 @@ pub(super) fn read(from: &ScenarioFile) -> Result<Options, BenchError> {
         arguments(&table).map_err(|error| BenchError::Options(format!("{name}: {error}")))?;
     words.extend(from.options.iter().map(OsString::from));
     let command = Cli::try_parse_from(words).map_err(|error| {
-        // The rest is a usage text for people who type.
+        // Keep only the first line; the rest is command-line usage text.
         let text = error.render().to_string();
         let line = text.lines().next().unwrap_or_default().trim_start_matches("error: ");
         BenchError::Options(format!("{name}: {line}"))
     })?;
     match command.command {
         Command::Load(workload) => Ok(workload.options()),
-        Command::Run(_) | Command::Compare(_) => {
-            Err(BenchError::Options(format!("{name}: scenario must be a shape of load")))
-        }
+        Command::Run(_) | Command::Compare(_) => Err(BenchError::Options(format!(
+            "{name}: scenario must be a workload, such as \"pairs\""
+        ))),
     }
 }
 
 fn arguments(table: &Table) -> Result<Vec<OsString>, String> {
     let scenario = table.get("scenario").and_then(Value::as_str);
-    let scenario = scenario.ok_or("a scenario is missing, as in scenario = \"pairs\"")?;
+    let scenario =
+        scenario.ok_or("the scenario key is missing; add a line such as scenario = \"pairs\"")?;
     let mut words = vec![OsString::from("robust-bench"), OsString::from(scenario)];
     for (key, value) in table.iter().filter(|(key, _)| *key != "scenario") {
         let flag = format!("--{}", key.replace('_', "-"));
@@ -58,7 +60,9 @@ fn arguments(table: &Table) -> Result<Vec<OsString>, String> {
                 Value::String(text) => words.push(format!("{flag}={text}").into()),
                 Value::Integer(_) | Value::Float(_) => words.push(format!("{flag}={value}").into()),
                 Value::Datetime(_) | Value::Array(_) | Value::Table(_) => {
-                    return Err(format!("{key}: a text, a number, true or a list of them"));
+                    return Err(format!(
+                        "{key}: expected a string, a number, a boolean or a list of them"
+                    ));
                 }
             }
         }
@@ -66,7 +70,7 @@ fn arguments(table: &Table) -> Result<Vec<OsString>, String> {
     Ok(words)
 }
 
-/// The folder of the scenarios that come with the source.
+/// Returns the directory of the scenarios in the repository.
 #[cfg(test)]
 fn bundled_scenarios_dir() -> std::path::PathBuf {
     std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../../bench/scenarios")
@@ -79,33 +83,33 @@ mod tests {
 
     fn file(name: &str, text: &str) -> ScenarioFile {
         let path = std::env::temp_dir().join(format!("{}-{name}.toml", std::process::id()));
-        std::fs::write(&path, text).expect("it can be written");
+        std::fs::write(&path, text).expect("the temporary directory is writable");
         ScenarioFile { file: path, options: Vec::new() }
     }
 
     fn error_of(name: &str, text: &str) -> String {
         let from = file(name, text);
         let message = read(&from).expect_err(text).to_string();
-        std::fs::remove_file(from.file).expect("it is there");
+        std::fs::remove_file(from.file).expect("the file exists");
         message
     }
 
     #[test]
-    fn options_after_the_file_go_over_those_in_it() {
+    fn command_line_overrides_scenario_file() {
         let mut from = file(
             "over",
             "scenario = \"fan-in\"\npublishers = 7\nrate = 2.5\npersistent = true\nfail_if = [\"lost>0\"]\n",
         );
         from.options = ["--publishers", "9"].map(str::to_owned).to_vec();
-        let options = read(&from).expect("a good file");
-        std::fs::remove_file(from.file).expect("it is there");
+        let options = read(&from).expect("the scenario is valid");
+        std::fs::remove_file(from.file).expect("the file exists");
         assert_eq!(options.scenario, Scenario::FanIn);
         assert_eq!((options.publishers, options.rate, options.persistent), (9, Some(2.5), true));
         assert_eq!(options.fail_if.len(), 1);
     }
 
     #[test]
-    fn a_mistake_names_the_file_and_the_key() {
+    fn scenario_error_names_file_and_key() {
         assert!(error_of("none", "rate = 1").contains("scenario = "));
         let message = error_of("unknown", "scenario = \"pairs\"\npublisher = 1\n");
         assert!(message.contains("unknown.toml") && message.contains("--publisher"), "{message}");
@@ -116,13 +120,13 @@ mod tests {
     }
 
     #[test]
-    fn every_scenario_of_the_source_is_understood() {
+    fn bundled_scenarios_parse() {
         let mut count = 0;
         for entry in
-            std::fs::read_dir(bundled_scenarios_dir()).expect("the folder is there").flatten()
+            std::fs::read_dir(bundled_scenarios_dir()).expect("the directory exists").flatten()
         {
             let from = ScenarioFile { file: entry.path(), options: Vec::new() };
-            read(&from).expect("a good scenario");
+            read(&from).expect("the scenario is valid");
             count += 1;
         }
         assert!(count >= 8, "{count} scenarios");

@@ -1,4 +1,4 @@
-//! One thread of the load generator: one poll, many connections.
+//! A load generator thread, which polls many connections.
 
 use std::collections::VecDeque;
 use std::io::{ErrorKind, Read, Write};
@@ -14,58 +14,59 @@ use mio::net::TcpStream;
 use mio::{Events, Interest, Poll, Token};
 use socket2::{Domain, Protocol as SocketProtocol, Socket, Type};
 
-use super::dialect::{self, BenchClient, Event};
-use super::login::Credentials;
+use super::error::BenchError;
+use super::options::{Options, Scenario};
 use super::pacing::{Pacer, Permit, PublisherProgress, Window};
-use super::plan::ConnectionSpec;
-use super::stamp::{HEADER_BYTES, PayloadCheck, PayloadHeader, SequenceTracker};
-use super::stream::{Encryption, Stream};
-use super::{BenchError, Options, Scenario};
+use super::payload::{HEADER_BYTES, PayloadCheck, PayloadHeader, SequenceTracker};
+use super::plan::{self, ConnectionSpec};
+use crate::clients::credentials::Credentials;
+use crate::clients::transport::{Encryption, Stream};
+use crate::clients::{BenchClient, Event};
 
-/// Bytes read from one connection before another has its turn.
+/// Maximum bytes read from one connection before the next one is served.
 const READ_BYTES: usize = 128 * 1024;
-/// Unsent bytes of a connection above which nothing is published on it.
+/// Output backlog in bytes above which a connection stops publishing.
 const OUTPUT_MAX: usize = 256 * 1024;
-/// Connections from one source address; the loopback network has many addresses.
+/// Maximum connections per loopback source address, which is limited by the ephemeral port range.
 const PER_SOURCE: usize = 20_000;
-/// Latency in a histogram is at most this long.
+/// Largest latency that a histogram can record.
 const LATENCY_MAX_NS: u64 = 3_600_000_000_000;
-/// How often the latencies are handed over.
+/// Interval at which a worker reports its latencies.
 const REPORT_INTERVAL_NS: u64 = 1_000_000_000;
 
-/// Where a run stands. Only forward.
+/// The phase of a run. Phases only advance.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
 pub(super) enum Phase {
-    /// Connections are being made.
+    /// Connections are being opened.
     Connect = 0,
-    /// Load, not measured.
+    /// Publishing without measuring.
     WarmUp = 1,
-    /// Load, measured.
+    /// Publishing and measuring.
     Measure = 2,
-    /// Nothing more is published.
+    /// Waiting for messages in flight.
     Drain = 3,
-    /// The end.
+    /// The run is over.
     Stop = 4,
 }
 
-/// What the threads of a run share.
+/// State shared by all threads of a run.
 #[derive(Debug)]
 pub(super) struct Shared {
     pub(super) options: Options,
-    pub(super) login: Option<Credentials>,
+    pub(super) credentials: Option<Credentials>,
     pub(super) encryption: Encryption,
     pub(super) run: u32,
-    /// Times are nanoseconds since then.
+    /// The origin of all nanosecond timestamps.
     pub(super) epoch: Instant,
     pub(super) phase: AtomicU8,
-    /// Each worker makes its share of this many connections.
+    /// Total number of connections to open; each worker opens its share.
     pub(super) target: AtomicUsize,
-    /// Connections that are ready.
+    /// Number of connections that are ready.
     pub(super) ready: AtomicUsize,
-    /// Workers that publish nothing more.
+    /// Number of workers that have stopped publishing.
     pub(super) finished_publishing: AtomicUsize,
-    /// Some worker failed.
+    /// Set when any worker fails.
     pub(super) failed: AtomicBool,
     pub(super) flows: Vec<PublisherProgress>,
     pub(super) copies: u64,
@@ -76,7 +77,7 @@ impl Shared {
         u64::try_from(self.epoch.elapsed().as_nanos()).unwrap_or(u64::MAX)
     }
 
-    /// How many messages a publisher may send.
+    /// Returns the number of messages that a publisher must send.
     fn quota(&self, publisher: u32) -> u64 {
         let publishers = self.flows.len().max(1) as u64;
         self.options.messages.map_or(u64::MAX, |all| {
@@ -84,7 +85,7 @@ impl Shared {
         })
     }
 
-    /// Messages sent so far, and how many of their copies have arrived.
+    /// Returns the number of messages sent and the number of deliveries received.
     pub(super) fn progress(&self) -> (u64, u64) {
         let sum = |count: fn(&PublisherProgress) -> u64| self.flows.iter().map(count).sum();
         (
@@ -104,29 +105,29 @@ impl Shared {
     }
 }
 
-/// An empty histogram of nanoseconds.
+/// Creates an empty histogram for nanosecond values.
 pub(super) fn histogram() -> Histogram<u64> {
-    Histogram::new_with_bounds(1, LATENCY_MAX_NS, 3).expect("the bounds are sound")
+    Histogram::new_with_bounds(1, LATENCY_MAX_NS, 3).expect("the bounds are valid")
 }
 
-/// Adds a histogram that [`histogram`] made to another one.
+/// Merges two histograms created by [`histogram`].
 pub(super) fn add(sum: &mut Histogram<u64>, more: &Histogram<u64>) {
     sum.add(more).expect("all histograms have the same bounds");
 }
 
-/// What one worker counted.
+/// The counters of one worker.
 #[derive(Debug)]
 pub(super) struct Counts {
-    /// Sent while it was measured.
+    /// Messages sent during the measurement.
     pub(super) published: u64,
-    /// Arrived while it was measured.
+    /// Messages received during the measurement.
     pub(super) arrived: u64,
     pub(super) lost: u64,
     pub(super) duplicates: u64,
     pub(super) reordered: u64,
     pub(super) corrupt: u64,
     pub(super) foreign: u64,
-    /// From the first packet of a connection until it is ready.
+    /// Time from the start of a connection attempt until the client is ready.
     pub(super) connects: Histogram<u64>,
 }
 
@@ -143,7 +144,7 @@ struct Connection {
     readable: bool,
     first_source: u32,
     trackers: Vec<SequenceTracker>,
-    /// Number of the publisher, and the times of what is not acknowledged yet.
+    /// The publisher's index and the send times of its unacknowledged messages.
     publisher: Option<(u32, VecDeque<u64>)>,
 }
 
@@ -161,10 +162,10 @@ pub(super) struct Worker {
     connections: Vec<Connection>,
     connecting: usize,
     publishers: Vec<Publisher>,
-    /// Connections with something to read.
+    /// Connections that have data to read.
     readable: VecDeque<usize>,
     counts: Counts,
-    /// Latencies since they were last handed over.
+    /// Latencies since the last report.
     latency: Histogram<u64>,
     latencies: Sender<Histogram<u64>>,
     next_report_ns: u64,
@@ -174,13 +175,14 @@ pub(super) struct Worker {
 }
 
 impl Worker {
-    /// A worker for these connections; `latencies` gets what it measures, once a second.
+    /// Creates a worker for these connections. It sends its latencies to `latencies` once per
+    /// second.
     pub(super) fn new(
         shared: Arc<Shared>,
         specs: Vec<(usize, ConnectionSpec)>,
         latencies: Sender<Histogram<u64>>,
     ) -> Result<Self, BenchError> {
-        let poll = Poll::new().map_err(BenchError::io("cannot poll"))?;
+        let poll = Poll::new().map_err(BenchError::io("failed to create a poller"))?;
         let payload = vec![b'x'; shared.options.size.max(HEADER_BYTES)];
         Ok(Self {
             shared,
@@ -209,7 +211,7 @@ impl Worker {
         })
     }
 
-    /// Runs until the end of the run, and gives what was counted.
+    /// Runs until the run stops, and returns the counters.
     pub(super) fn run(mut self) -> Result<Counts, BenchError> {
         let result = self.run_until_stop();
         if result.is_err() {
@@ -217,7 +219,7 @@ impl Worker {
         }
         result?;
         self.report_latencies();
-        // What subscribers share is judged for all of them together.
+        // Loss and duplicates of a shared subscription are counted over all its members together.
         let shares = self.shared.options.scenario == Scenario::Queue;
         for connection in &self.connections {
             for (at, tracker) in connection.trackers.iter().enumerate() {
@@ -236,7 +238,7 @@ impl Worker {
     fn report_latencies(&mut self) {
         if !self.latency.is_empty() {
             let latency = std::mem::replace(&mut self.latency, histogram());
-            // Whoever no longer listens has given up the run.
+            // The receiver is gone only if the run was aborted.
             let _ = self.latencies.send(latency);
         }
     }
@@ -266,12 +268,12 @@ impl Worker {
             match self.poll.poll(&mut events, Some(timeout)) {
                 Ok(()) => {}
                 Err(error) if error.kind() == ErrorKind::Interrupted => continue,
-                Err(source) => return Err(BenchError::io("cannot poll")(source)),
+                Err(source) => return Err(BenchError::io("failed to poll sockets")(source)),
             }
             for event in &events {
                 let Token(at) = event.token();
                 let Some(connection) = self.connections.get_mut(at) else { continue };
-                // A handshake reads while it writes, and may have taken in more than its own.
+                // The TLS handshake reads during a write, and may have buffered application data.
                 let read_along = event.is_writable() && connection.stream.is_encrypted();
                 let readable = event.is_readable() || event.is_read_closed() || read_along;
                 if readable && !connection.readable {
@@ -296,18 +298,18 @@ impl Worker {
     }
 
     fn connected(connection: &mut Connection) -> Result<(), BenchError> {
-        let context = || format!("cannot connect to {}", connection.address);
+        let context = || format!("failed to connect to {}", connection.address);
         match connection.stream.socket().take_error().map_err(BenchError::io(context()))? {
             None => {}
             Some(error) => return Err(BenchError::io(context())(error)),
         }
         connection.connected = true;
-        // Small writes go out at once; without it a rate below saturation measures the timer.
+        // Disable Nagle's algorithm, or its delay would dominate the latency at low rates.
         connection
             .stream
             .socket()
             .set_nodelay(true)
-            .map_err(BenchError::io("cannot set TCP_NODELAY"))?;
+            .map_err(BenchError::io("failed to set TCP_NODELAY"))?;
         connection.client.open(&mut connection.output);
         Ok(())
     }
@@ -324,9 +326,9 @@ impl Worker {
             self.poll
                 .registry()
                 .register(&mut socket, Token(at), interest)
-                .map_err(BenchError::io("cannot poll"))?;
-            let Shared { options, login, run, .. } = &*self.shared;
-            let client = dialect::new_client(options, login.as_ref(), spec, (*run, *number));
+                .map_err(BenchError::io("failed to register a socket"))?;
+            let Shared { options, credentials, run, .. } = &*self.shared;
+            let client = plan::new_client(options, credentials.as_ref(), spec, (*run, *number));
             let (first_source, source_count) = spec.sources;
             if let Some(number) = spec.publisher {
                 self.publishers.push(Publisher { connection: at, number, pacer: None });
@@ -351,7 +353,7 @@ impl Worker {
         Ok(())
     }
 
-    /// Publishes what is due, and tells how long nothing else will be.
+    /// Publishes the messages that are due, and returns the time until the next one.
     fn publish(&mut self, phase: Phase) -> Result<Duration, BenchError> {
         let mut wake = Duration::from_millis(if phase == Phase::Connect { 5 } else { 50 });
         if phase < Phase::WarmUp {
@@ -376,7 +378,7 @@ impl Worker {
                             self.counts.published += sent;
                         }
                         if sent == count && count > 0 {
-                            // More may be due by the time this one is on its way.
+                            // More messages may have become due in the meantime.
                             wake = Duration::ZERO;
                         }
                     }
@@ -403,7 +405,7 @@ impl Worker {
             Ok(length) => length,
             Err(error) if error.kind() == ErrorKind::WouldBlock => {
                 connection.readable = false;
-                // A handshake may have gone on, which is what writing waited for.
+                // The TLS handshake may have progressed, which unblocks writing.
                 connection.writable |= connection.stream.is_encrypted();
                 return write(connection);
             }
@@ -411,10 +413,10 @@ impl Worker {
                 self.readable.push_back(at);
                 return Ok(());
             }
-            Err(error) => return Err(BenchError::io("reading failed")(error)),
+            Err(error) => return Err(BenchError::io("failed to read from the server")(error)),
         };
         if length < self.scratch.len() && !connection.stream.is_encrypted() {
-            // A short read has emptied the socket; the next edge tells of more.
+            // A short read has drained the socket; the next readiness event signals more data.
             connection.readable = false;
         } else {
             self.readable.push_back(at);
@@ -432,7 +434,7 @@ impl Worker {
             started_ns,
             ..
         } = connection;
-        // An idle connection keeps no buffer: whole packets are taken from the common one.
+        // Decode from a shared buffer, so that idle connections keep no buffer of their own.
         self.buffer.clear();
         self.buffer.extend_from_slice(input);
         self.buffer.extend_from_slice(fresh);
@@ -467,7 +469,7 @@ impl Worker {
     }
 }
 
-/// Takes in what came.
+/// Records received messages and acknowledgements.
 struct Receiver<'a> {
     shared: &'a Shared,
     counts: &'a mut Counts,
@@ -511,7 +513,7 @@ impl Receiver<'_> {
 
     fn acked(&mut self, count: u64, number: u32, times: &mut VecDeque<u64>) {
         if times.is_empty() {
-            // Acknowledged, but somebody receives: that is what counts.
+            // The workload has subscribers, so deliveries are measured instead of acknowledgements.
             return;
         }
         if let Some(progress) = self.shared.flows.get(number as usize) {
@@ -534,18 +536,19 @@ impl Receiver<'_> {
     }
 }
 
-/// The pace of a publisher whose load begins at `now_ns`.
+/// Creates the pacer of a publisher that starts at `now_ns`.
 fn new_pacer(shared: &Shared, number: u32, now_ns: u64) -> Pacer {
     let Some(rate) = shared.options.rate else {
         return Pacer::Closed(Window::new(shared.options.window, shared.copies));
     };
-    // The publishers take turns instead of all sending at once.
+    // Stagger the publishers so that they do not all send at once.
     let interval_ns = 1e9 * shared.flows.len() as f64 / rate;
     let stagger = f64::from(number) / shared.flows.len() as f64;
     Pacer::Open { start_ns: now_ns as f64 + stagger * interval_ns, interval_ns }
 }
 
-/// Writes up to `count` messages; fewer if the connection has enough to send already.
+/// Buffers up to `count` messages, stopping when the output backlog is full. Returns the number
+/// buffered.
 fn fill(
     shared: &Shared,
     connection: &mut Connection,
@@ -572,7 +575,8 @@ fn fill(
     number - first
 }
 
-/// How long to sleep: the poll rounds up to milliseconds, so the last one is spent awake.
+/// Returns the poll timeout. Polling rounds up to milliseconds, so the last millisecond is spent
+/// spinning.
 fn until(left_ns: u64) -> Duration {
     Duration::from_millis((left_ns / 1_000_000).saturating_sub(1))
 }
@@ -583,14 +587,14 @@ fn write(connection: &mut Connection) -> Result<(), BenchError> {
             Ok(length) => connection.output.advance(length),
             Err(error) if error.kind() == ErrorKind::WouldBlock => connection.writable = false,
             Err(error) if error.kind() == ErrorKind::Interrupted => {}
-            Err(error) => return Err(BenchError::io("writing failed")(error)),
+            Err(error) => return Err(BenchError::io("failed to write to the server")(error)),
         }
     }
     if connection.writable && connection.connected {
         match connection.stream.flush() {
             Ok(()) => {}
             Err(error) if error.kind() == ErrorKind::WouldBlock => connection.writable = false,
-            Err(error) => return Err(BenchError::io("writing failed")(error)),
+            Err(error) => return Err(BenchError::io("failed to write to the server")(error)),
         }
     }
     if connection.output.is_empty() && connection.publisher.is_none() {
@@ -599,14 +603,14 @@ fn write(connection: &mut Connection) -> Result<(), BenchError> {
     Ok(())
 }
 
-/// Starts a connection. Beyond what one source address has ports for, another one of the loopback
-/// network is used.
+/// Starts a non-blocking connect. On loopback, further source addresses are used when one runs out
+/// of ports.
 fn connect(address: SocketAddr, number: usize) -> Result<TcpStream, BenchError> {
-    let context = || format!("cannot connect to {address}");
+    let context = || format!("failed to connect to {address}");
     let domain = Domain::for_address(address);
     let socket = Socket::new(domain, Type::STREAM, Some(SocketProtocol::TCP))
-        .map_err(BenchError::io("cannot make a socket"))?;
-    socket.set_nonblocking(true).map_err(BenchError::io("cannot make a socket"))?;
+        .map_err(BenchError::io("failed to create a socket"))?;
+    socket.set_nonblocking(true).map_err(BenchError::io("failed to make a socket non-blocking"))?;
     let source = number / PER_SOURCE;
     if source > 0
         && let IpAddr::V4(ip) = address.ip()
@@ -614,11 +618,11 @@ fn connect(address: SocketAddr, number: usize) -> Result<TcpStream, BenchError> 
     {
         let last = u8::try_from(source + 1).unwrap_or(u8::MAX);
         let source = SocketAddr::from((Ipv4Addr::new(127, 0, 1, last), 0));
-        socket.bind(&source.into()).map_err(BenchError::io("cannot bind a source address"))?;
+        socket.bind(&source.into()).map_err(BenchError::io("failed to bind a source address"))?;
     }
     match socket.connect(&address.into()) {
         Ok(()) => {}
-        // EINPROGRESS has no name in the standard library.
+        // `std::io::ErrorKind` has no stable variant for EINPROGRESS.
         Err(error)
             if error.raw_os_error() == Some(rustix::io::Errno::INPROGRESS.raw_os_error()) => {}
         Err(error) => return Err(BenchError::io(context())(error)),

@@ -6,13 +6,13 @@ use std::process::ExitCode;
 use clap::Parser;
 use cli::bench::{Cli, execute};
 
-/// The command was carried out, and a condition holds that may not.
+/// Exit code when a `--fail-if` condition is met.
 const EXIT_THRESHOLD_VIOLATED: u8 = 8;
 
 fn main() -> ExitCode {
     match execute(Cli::parse().command) {
         Ok(output) => {
-            // Nobody reads on: nothing is left to be done about it.
+            // Ignore a closed standard output; the exit code still reports the result.
             let _ = writeln!(std::io::stdout(), "{}", output.text);
             for violation in &output.violations {
                 let _ = writeln!(std::io::stderr(), "robust-bench: {violation}");

@@ -1,4 +1,4 @@
-//! The administrator's command line: see [`cli::ctl`].
+//! The administration tool: see [`cli::ctl`].
 
 use std::process::ExitCode;
 

@@ -1,80 +1,64 @@
-//! What goes with every command: whom to ask, as whom, and how to show the answer.
+//! Global options: the server, the credentials and the output format.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::{Args, ValueEnum};
+use clap::Args;
 
-use super::client::{Client, Credentials, Server};
-use super::contexts::{Context, ContextStore};
-use super::failure::CliError;
+use super::context_store::{Context, ContextStore};
+use super::error::CliError;
+use super::http::{Client, Credentials, Server};
+use super::output::printer::OutputFormat;
 use super::secret::Secret;
 use super::units::time;
 
-/// The server that is asked where nobody names one.
+/// The server URL if no option or context gives one.
 const DEFAULT_URL: &str = "http://127.0.0.1:8088";
 
-/// What goes with every command.
+/// Options that every command accepts.
 #[derive(Clone, Debug, Args)]
-#[command(next_help_heading = "Options of all commands")]
-pub(super) struct Options {
-    /// Ask the server of this context [default: the current one, else this machine's].
+#[command(next_help_heading = "Global options")]
+pub(crate) struct Options {
+    /// Use this saved context [default: the current context, or the local server].
     #[arg(long, global = true, env = "ROBUST_CONTEXT", value_name = "NAME")]
-    pub(super) context: Option<String>,
-    /// Ask the server at this address instead, such as https://broker:8088.
+    pub(crate) context: Option<String>,
+    /// Server URL, such as https://broker:8088. Overrides the context.
     #[arg(long, global = true, env = "ROBUST_URL", value_name = "URL")]
-    pub(super) url: Option<String>,
-    /// Trust the certificates in this PEM file, and no others.
+    pub(crate) url: Option<String>,
+    /// Trust only the CA certificates in this PEM file.
     #[arg(long, global = true, env = "ROBUST_CA", value_name = "FILE")]
-    pub(super) ca: Option<PathBuf>,
-    /// Look at the data of this tenant instead of your own.
+    pub(crate) ca: Option<PathBuf>,
+    /// Operate on this tenant instead of your own.
     #[arg(long = "in", global = true, env = "ROBUST_TENANT", value_name = "TENANT")]
-    pub(super) tenant_in: Option<String>,
-    /// How to show the answer.
-    #[arg(short, long, global = true, value_enum, default_value = "table", value_name = "FORM")]
-    pub(super) output: OutputFormat,
-    /// Ask again and again, every 2 s or as often as said: --watch=500ms.
+    pub(crate) tenant_in: Option<String>,
+    /// Output format.
+    #[arg(short, long, global = true, value_enum, default_value = "table", value_name = "FORMAT")]
+    pub(crate) output: OutputFormat,
+    /// Repeat the command every 2 s, or at a given interval: --watch=500ms.
     #[arg(
         short, long, global = true, value_name = "TIME", value_parser = time,
         num_args = 0..=1, require_equals = true, default_missing_value = "2s"
     )]
-    pub(super) watch: Option<Duration>,
-    /// Give up when the server has not answered for so long.
+    pub(crate) watch: Option<Duration>,
+    /// Request timeout.
     #[arg(long, global = true, value_name = "TIME", value_parser = time, default_value = "10s")]
-    pub(super) timeout: Duration,
-    /// Do not ask before something is deleted.
+    pub(crate) timeout: Duration,
+    /// Do not ask for confirmation.
     #[arg(short, long, global = true)]
-    pub(super) yes: bool,
-}
-
-/// How an answer is shown.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(super) enum OutputFormat {
-    /// Columns for people.
-    Table,
-    /// More columns.
-    Wide,
-    /// What the server said.
-    Json,
-    /// The same as YAML.
-    Yaml,
-    /// All columns, as numbers and text without units.
-    Csv,
-    /// Names only, one a line.
-    Name,
+    pub(crate) yes: bool,
 }
 
 impl Options {
-    /// Whether failures are written for programs.
-    pub(super) fn prints_json(&self) -> bool {
+    /// Returns `true` if errors are printed as JSON.
+    pub(crate) fn prints_json(&self) -> bool {
         matches!(self.output, OutputFormat::Json)
     }
 
-    /// The server and the login that the options, the environment and the context name.
+    /// Creates a client from the options, the environment and the selected context.
     ///
-    /// A token goes to the server that gave it and to no other: of an address that is given only a
-    /// context of the same address counts.
-    pub(super) fn client(&self) -> Result<Client, CliError> {
+    /// A saved token is sent only to the server that issued it: with `--url`, only a context with
+    /// the same URL is used.
+    pub(crate) fn client(&self) -> Result<Client, CliError> {
         let contexts = ContextStore::load();
         let contexts = if self.url.is_some() { contexts.unwrap_or_default() } else { contexts? };
         let context = match &self.url {
@@ -86,8 +70,8 @@ impl Options {
         self.client_of(context, credentials)
     }
 
-    /// A client of the server that the options or `context` name, with these credentials.
-    pub(super) fn client_of(
+    /// Creates a client with these credentials for `--url`, or else for the server of `context`.
+    pub(crate) fn client_of(
         &self,
         context: Option<&Context>,
         credentials: Option<Credentials>,
@@ -104,7 +88,7 @@ impl Options {
     }
 }
 
-/// ROBUST_TOKEN, or ROBUST_USER with ROBUST_PASSWORD.
+/// Reads `ROBUST_TOKEN`, or else `ROBUST_USER` and `ROBUST_PASSWORD`.
 fn from_environment() -> Result<Option<Credentials>, CliError> {
     if let Some(token) = Secret::from_environment("ROBUST_TOKEN") {
         return Ok(Some(Credentials::Token { token }));
@@ -113,7 +97,7 @@ fn from_environment() -> Result<Option<Credentials>, CliError> {
     match (user, Secret::from_environment("ROBUST_PASSWORD")) {
         (Some(user), Some(password)) => Ok(Some(Credentials::Password { user, password })),
         (Some(_), None) => Err(CliError::usage("ROBUST_USER is set without ROBUST_PASSWORD")
-            .hint("`robust-ctl login` asks for the password and keeps a token")),
+            .hint("set ROBUST_PASSWORD, or use `robust-ctl login`")),
         (None, _) => Ok(None),
     }
 }

@@ -1,5 +1,5 @@
-//! Passwords and tokens: taken from a terminal, a pipe, a file or the environment, never from
-//! arguments, which every user of a machine can read.
+//! Reads passwords and tokens from a terminal, a pipe, a file or the environment. They are never
+//! taken from arguments, which all users of a machine can see.
 
 use std::fmt;
 use std::io::{self, BufRead, IsTerminal};
@@ -8,12 +8,12 @@ use std::path::PathBuf;
 use clap::Args;
 use serde::{Deserialize, Serialize};
 
-use super::failure::{CliError, ErrorClass};
+use super::error::{CliError, ErrorClass};
 
-/// Text that is not shown.
+/// A string that `Debug` does not reveal.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
-pub(super) struct Secret(String);
+pub(crate) struct Secret(String);
 
 impl fmt::Debug for Secret {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -22,58 +22,59 @@ impl fmt::Debug for Secret {
 }
 
 impl Secret {
-    /// Hides a text.
-    pub(super) fn new(text: String) -> Self {
+    /// Wraps a secret.
+    pub(crate) fn new(text: String) -> Self {
         Self(text)
     }
 
-    /// The text, for where it has to go.
-    pub(super) fn expose(&self) -> &str {
+    /// Returns the secret in plain text.
+    pub(crate) fn expose(&self) -> &str {
         &self.0
     }
 
-    /// The value of an environment variable, if it is set and not empty.
-    pub(super) fn from_environment(name: &str) -> Option<Self> {
+    /// Reads an environment variable. Returns `None` if it is unset or empty.
+    pub(crate) fn from_environment(name: &str) -> Option<Self> {
         std::env::var(name).ok().filter(|value| !value.is_empty()).map(Self)
     }
 }
 
-/// Where a password comes from when nobody is to be asked.
+/// Non-interactive sources of a password.
 #[derive(Clone, Debug, Default, Args)]
-pub(super) struct PasswordSource {
-    /// Read the password from standard input: its first line.
+pub(crate) struct PasswordSource {
+    /// Read the password from the first line of standard input.
     #[arg(long, conflicts_with = "password_file")]
     password_stdin: bool,
-    /// Read the password from a file: its first line.
+    /// Read the password from the first line of a file.
     #[arg(long, value_name = "FILE")]
     password_file: Option<PathBuf>,
 }
 
 impl PasswordSource {
-    /// The password for `user`: as the options say, else ROBUST_PASSWORD, else asked for.
-    pub(super) fn read_existing(&self, user: &str) -> Result<Secret, CliError> {
+    /// Reads the password of `user` from the options, from `ROBUST_PASSWORD`, or from a prompt.
+    pub(crate) fn read_existing(&self, user: &str) -> Result<Secret, CliError> {
         match self.read_from_options()? {
             Some(password) => Ok(password),
             None => match Secret::from_environment("ROBUST_PASSWORD") {
                 Some(password) => Ok(password),
-                None => prompt(&format!("Password of {user}: ")),
+                None => prompt(&format!("Password for {user}: ")),
             },
         }
     }
 
-    /// A new password for `user`: as the options say, else asked for twice.
-    pub(super) fn read_new(&self, user: &str) -> Result<Secret, CliError> {
+    /// Reads a new password for `user` from the options, or prompts for it twice.
+    pub(crate) fn read_new(&self, user: &str) -> Result<Secret, CliError> {
         if let Some(password) = self.read_from_options()? {
             return Ok(password);
         }
-        let password = prompt(&format!("New password of {user}: "))?;
-        if prompt("Once more: ")? != password {
-            return Err(CliError::usage("the two passwords are not the same"));
+        let password = prompt(&format!("New password for {user}: "))?;
+        if prompt("Repeat the password: ")? != password {
+            return Err(CliError::usage("the passwords do not match"));
         }
         Ok(password)
     }
 
-    fn read_from_options(&self) -> Result<Option<Secret>, CliError> {
+    /// Reads the password from standard input or a file. Returns `None` if neither option is set.
+    pub(crate) fn read_from_options(&self) -> Result<Option<Secret>, CliError> {
         if self.password_stdin {
             return first_line(io::stdin().lock(), "standard input").map(Some);
         }
@@ -84,7 +85,7 @@ impl PasswordSource {
     }
 }
 
-/// Longest password that is read.
+/// Maximum length of a password in bytes.
 const BYTES_MAX: u64 = 4096;
 
 fn first_line(source: impl BufRead, name: &str) -> Result<Secret, CliError> {
@@ -94,7 +95,9 @@ fn first_line(source: impl BufRead, name: &str) -> Result<Secret, CliError> {
         .map_err(|error| CliError::local(name, error))?;
     let password = line.trim_end_matches(['\r', '\n']);
     if password.is_empty() {
-        return Err(CliError::usage(format!("{name} holds no password in its first line")));
+        return Err(CliError::usage(format!(
+            "the first line of {name} is empty; expected a password"
+        )));
     }
     Ok(Secret(password.to_owned()))
 }
@@ -103,12 +106,12 @@ fn prompt(question: &str) -> Result<Secret, CliError> {
     if !io::stdin().is_terminal() {
         return Err(CliError::new(
             ErrorClass::Usage,
-            "a password is needed, and nobody can be asked",
+            "cannot prompt for a password: stdin is not a terminal",
         )
         .hint("pass it with --password-stdin or --password-file"));
     }
     let password = rpassword::prompt_password(question)
-        .map_err(|error| CliError::local("the terminal", error))?;
+        .map_err(|error| CliError::local("failed to read the password", error))?;
     if password.is_empty() {
         return Err(CliError::usage("the password is empty"));
     }
@@ -120,7 +123,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_password_is_the_first_line_and_is_not_shown() {
+    fn password_is_first_line_and_hidden_from_debug() {
         let secret = first_line("se cret \r\nmore".as_bytes(), "x").unwrap();
         assert_eq!(secret.expose(), "se cret ");
         assert_eq!(format!("{secret:?}"), "(secret)");

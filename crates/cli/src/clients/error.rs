@@ -1,0 +1,32 @@
+//! Errors of the protocol clients.
+
+/// The reason why a client connection could not be set up or failed.
+#[derive(Debug, thiserror::Error)]
+pub enum ClientError {
+    /// The server rejected a request, closed the connection or violated the protocol.
+    #[error("{0}")]
+    Peer(String),
+    /// A file could not be read, or a host name could not be resolved.
+    #[error("{context}: {source}")]
+    Io {
+        /// The operation that failed.
+        context: String,
+        /// The operating system's error.
+        #[source]
+        source: std::io::Error,
+    },
+    /// An address, certificate or key is invalid.
+    #[error("{0}")]
+    Config(String),
+}
+
+impl ClientError {
+    pub(super) fn io(context: impl Into<String>) -> impl FnOnce(std::io::Error) -> Self {
+        let context = context.into();
+        move |source| Self::Io { context, source }
+    }
+
+    pub(super) fn peer(message: impl Into<String>) -> Self {
+        Self::Peer(message.into())
+    }
+}

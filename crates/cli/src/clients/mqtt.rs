@@ -1,0 +1,202 @@
+//! An MQTT 3.1.1 and 5.0 client that supports QoS 0, 1 and 2.
+
+use std::num::NonZeroU16;
+
+use bytes::BytesMut;
+use mqtt_codec::publish::PublishQos;
+use mqtt_codec::{
+    Ack, Binary, Connect, Limits, MqttString, Packet, PublishParts, Qos, ReasonCode, Subscribe,
+    Subscription, SubscriptionOptions, Version, decode,
+};
+
+use super::credentials::Credentials;
+use super::error::ClientError;
+use super::{BenchClient, Event, Role, SHARE_GROUP, SubscriptionScope};
+
+#[derive(Debug)]
+pub(crate) struct Client {
+    version: Version,
+    qos: Qos,
+    id: String,
+    credentials: Option<Credentials>,
+    topic: String,
+    subscriber: bool,
+    acknowledged: bool,
+    limits: Limits,
+    next_id: NonZeroU16,
+    sent: u64,
+    sent_before_ping: Option<u64>,
+    acked: u64,
+}
+
+impl Client {
+    pub(crate) fn new(
+        version: Version,
+        qos: u8,
+        id: String,
+        credentials: Option<&Credentials>,
+        role: &Role,
+    ) -> Self {
+        let (topic, subscriber, acknowledged) = match role {
+            Role::Publisher { topic, acknowledged } => (topic.clone(), false, *acknowledged),
+            Role::Subscriber { topic, scope } => {
+                let filter = match scope {
+                    SubscriptionScope::Exact => topic.clone(),
+                    SubscriptionScope::Subtree => format!("{topic}/#"),
+                    SubscriptionScope::Shared => format!("$share/{SHARE_GROUP}/{topic}"),
+                };
+                (filter, true, false)
+            }
+        };
+        let limits = Limits { packet_bytes_max: 256 * 1024 * 1024, ..Limits::default() };
+        Self {
+            version,
+            qos: Qos::from_u8(qos).unwrap_or_default(),
+            id,
+            credentials: credentials.cloned(),
+            topic,
+            subscriber,
+            acknowledged,
+            limits,
+            next_id: NonZeroU16::MIN,
+            sent: 0,
+            sent_before_ping: None,
+            acked: 0,
+        }
+    }
+
+    fn write(&self, packet: &Packet, out: &mut BytesMut) {
+        packet.encode(self.version, out).expect("the client's own packets are small");
+    }
+
+    fn text(text: &str) -> MqttString {
+        MqttString::new(text.to_owned()).expect("topics and client ids are valid MQTT strings")
+    }
+
+    fn connected(&self, code: ReasonCode, out: &mut BytesMut) -> Result<bool, ClientError> {
+        if code != ReasonCode::Success {
+            return Err(ClientError::peer(format!("the server rejected the connection: {code:?}")));
+        }
+        if !self.subscriber {
+            return Ok(true);
+        }
+        let options = SubscriptionOptions { qos: self.qos, ..SubscriptionOptions::default() };
+        let subscription = Subscription { filter: Self::text(&self.topic), options };
+        let subscribe = Subscribe {
+            packet_id: NonZeroU16::MIN,
+            subscriptions: vec![subscription],
+            properties: None,
+        };
+        self.write(&Packet::Subscribe(subscribe), out);
+        Ok(false)
+    }
+
+    fn packet(
+        &mut self,
+        packet: Packet,
+        out: &mut BytesMut,
+        sink: &mut dyn FnMut(Event<'_>),
+    ) -> Result<(), ClientError> {
+        let ack = |id| Ack::new(id, ReasonCode::Success);
+        match packet {
+            Packet::Publish(publish) => {
+                sink(Event::Message(&publish.payload));
+                match publish.qos {
+                    PublishQos::AtMostOnce => {}
+                    PublishQos::AtLeastOnce(id) => self.write(&Packet::PubAck(ack(id)), out),
+                    PublishQos::ExactlyOnce(id) => self.write(&Packet::PubRec(ack(id)), out),
+                }
+            }
+            Packet::PubRel(release) => self.write(&Packet::PubComp(ack(release.packet_id)), out),
+            Packet::PubRec(received) => self.write(&Packet::PubRel(ack(received.packet_id)), out),
+            Packet::PubAck(_) | Packet::PubComp(_) => {
+                self.acked += 1;
+                sink(Event::Acked(1));
+            }
+            Packet::ConnAck(connack) => {
+                if self.connected(connack.code, out)? {
+                    sink(Event::Ready);
+                }
+            }
+            Packet::SubAck(suback) => {
+                if suback.codes.iter().any(|code| (*code as u8) >= 0x80) {
+                    return Err(ClientError::peer("the server rejected the subscription"));
+                }
+                sink(Event::Ready);
+            }
+            Packet::PingResp => {
+                if let Some(sent) = self.sent_before_ping.take() {
+                    sink(Event::Acked(sent - self.acked));
+                    self.acked = sent;
+                }
+            }
+            Packet::Disconnect(disconnect) => {
+                return Err(ClientError::peer(format!(
+                    "the server sent DISCONNECT: {disconnect:?}"
+                )));
+            }
+            Packet::Connect(_)
+            | Packet::Subscribe(_)
+            | Packet::Unsubscribe(_)
+            | Packet::UnsubAck(_)
+            | Packet::PingReq
+            | Packet::Auth(_) => {
+                return Err(ClientError::peer("the server sent a packet that only clients send"));
+            }
+        }
+        Ok(())
+    }
+}
+
+impl BenchClient for Client {
+    fn open(&mut self, out: &mut BytesMut) {
+        let mut connect = Connect::new(self.version, Self::text(&self.id), 0);
+        connect.clean_start = true;
+        if let Some(credentials) = &self.credentials {
+            connect.user_name = MqttString::new(credentials.user.clone()).ok();
+            connect.password = Binary::new(credentials.password.clone().into_bytes()).ok();
+        }
+        self.write(&Packet::Connect(Box::new(connect)), out);
+    }
+
+    fn receive(
+        &mut self,
+        input: &mut BytesMut,
+        out: &mut BytesMut,
+        sink: &mut dyn FnMut(Event<'_>),
+    ) -> Result<(), ClientError> {
+        loop {
+            let packet = decode(input, self.version, &self.limits);
+            match packet
+                .map_err(|error| ClientError::peer(format!("invalid MQTT packet: {error}")))?
+            {
+                None => return Ok(()),
+                Some(packet) => self.packet(packet, out, sink)?,
+            }
+        }
+    }
+
+    fn publish(&mut self, payload: &[u8], out: &mut BytesMut) {
+        let id = self.next_id;
+        let qos = match self.qos {
+            Qos::AtMostOnce => PublishQos::AtMostOnce,
+            Qos::AtLeastOnce => PublishQos::AtLeastOnce(id),
+            Qos::ExactlyOnce => PublishQos::ExactlyOnce(id),
+        };
+        let parts = PublishParts::new(self.topic.as_bytes(), payload.len());
+        let parts = PublishParts { qos, ..parts };
+        parts.encode(self.version, payload, out).expect("payloads are below the packet limit");
+        self.next_id = id.checked_add(1).unwrap_or(NonZeroU16::MIN);
+        self.sent += 1;
+    }
+
+    fn flush(&mut self, out: &mut BytesMut) {
+        // QoS 0 has no acknowledgement. The server handles packets in order, so PINGRESP serves as
+        // one.
+        let needs_ping = self.acknowledged && self.qos == Qos::AtMostOnce;
+        if needs_ping && self.sent_before_ping.is_none() && self.sent > self.acked {
+            self.sent_before_ping = Some(self.sent);
+            self.write(&Packet::PingReq, out);
+        }
+    }
+}

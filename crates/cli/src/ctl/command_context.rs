@@ -1,0 +1,225 @@
+//! The context of a command, with the request and output steps that commands share.
+
+use std::io::{self, IsTerminal, Write};
+use std::time::Duration;
+
+use clap::Args;
+use serde::Serialize;
+use serde_json::Value;
+use ureq::http::Method;
+
+use super::error::{CliError, ErrorClass};
+use super::http::{Client, Resource};
+use super::options::Options;
+use super::output::printer::Printer;
+use super::output::table::Column;
+
+/// The HTTP client and the printer of one invocation.
+#[derive(Debug)]
+pub(crate) struct CommandContext {
+    /// The admin API client.
+    pub(crate) api: Client,
+    /// The output.
+    pub(crate) printer: Printer,
+    watch: Option<Duration>,
+    assume_yes: bool,
+}
+
+/// Pagination options of list commands.
+#[derive(Clone, Debug, Args)]
+pub(crate) struct ListArgs {
+    /// Show only items whose name matches this glob; `*` matches any characters.
+    #[arg(long = "match", value_name = "GLOB")]
+    pattern: Option<String>,
+    /// Start after this name.
+    #[arg(long, value_name = "NAME")]
+    after: Option<String>,
+    /// Maximum number of items.
+    #[arg(long, value_name = "N", default_value_t = 1000)]
+    limit: usize,
+}
+
+/// Maximum number of items per request.
+const PAGE_SIZE: usize = 1000;
+
+impl CommandContext {
+    /// Creates the context from the global options.
+    pub(crate) fn new(options: &Options) -> Result<Self, CliError> {
+        Ok(Self {
+            api: options.client()?,
+            printer: Printer::new(options.output, options.watch.is_some()),
+            watch: options.watch,
+            assume_yes: options.yes,
+        })
+    }
+
+    /// Calls `run` once, or repeatedly with `--watch` until it fails or the process is interrupted.
+    pub(crate) fn repeat(
+        &self,
+        run: impl Fn(&Self) -> Result<(), CliError>,
+    ) -> Result<(), CliError> {
+        let Some(interval) = self.watch else { return run(self) };
+        loop {
+            self.printer.clear_before_next_write();
+            run(self)?;
+            std::thread::sleep(interval);
+        }
+    }
+
+    /// Fetches a list page by page and prints it.
+    pub(crate) fn list(
+        &self,
+        resource: &Resource,
+        part: &ListArgs,
+        columns: &[Column],
+    ) -> Result<(), CliError> {
+        self.list_formatted(resource, part, columns, |_| ())
+    }
+
+    /// Like [`Self::list`], but applies `show` to each item unless the output is JSON or YAML.
+    pub(crate) fn list_formatted(
+        &self,
+        resource: &Resource,
+        part: &ListArgs,
+        columns: &[Column],
+        show: impl FnMut(&mut Value),
+    ) -> Result<(), CliError> {
+        let (mut items, next) = self.items(resource, part)?;
+        if !self.printer.is_structured() {
+            items.iter_mut().for_each(show);
+        }
+        self.printer.list(&items, columns)?;
+        match next {
+            Some(next) => {
+                self.printer.note(&format!("more items are available: use --after '{next}'"))
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// Fetches up to `--limit` items. Also returns the cursor of the next page, if there is one.
+    pub(crate) fn items(
+        &self,
+        resource: &Resource,
+        part: &ListArgs,
+    ) -> Result<(Vec<Value>, Option<String>), CliError> {
+        let mut items = Vec::new();
+        let mut next = part.after.clone();
+        loop {
+            let limit = (part.limit - items.len()).min(PAGE_SIZE);
+            let page = resource
+                .clone()
+                .with("match", part.pattern.as_ref())
+                .with("after", next.as_ref())
+                .with("limit", Some(limit));
+            let mut page = self.api.get(&page)?;
+            let Some(Value::Array(more)) = page.get_mut("items").map(Value::take) else {
+                return Err(CliError::local("invalid response", "the items field is missing"));
+            };
+            // A page can be short because of its size in bytes, or empty because of a filter.
+            items.extend(more);
+            next = page.get("next").and_then(Value::as_str).map(str::to_owned);
+            if next.is_none() || items.len() >= part.limit {
+                return Ok((items, next));
+            }
+        }
+    }
+
+    /// Fetches one object and prints it.
+    pub(crate) fn show(&self, resource: &Resource) -> Result<(), CliError> {
+        self.printer.one(&self.api.get(resource)?)
+    }
+
+    /// Like [`Self::show`], but prints the list in `field` as a separate table.
+    pub(crate) fn show_with(
+        &self,
+        resource: &Resource,
+        field: &str,
+        columns: &[Column],
+    ) -> Result<(), CliError> {
+        let mut item = self.api.get(resource)?;
+        if !self.printer.is_table() {
+            return self.printer.one(&item);
+        }
+        let list = item.as_object_mut().and_then(|fields| fields.remove(field));
+        self.printer.one(&item)?;
+        match list {
+            Some(Value::Array(list)) if !list.is_empty() => {
+                self.printer.text("\n")?;
+                self.printer.list(&list, columns)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Sends a purge request and prints the number of removed items.
+    pub(crate) fn purge(
+        &self,
+        resource: &Resource,
+        body: &Value,
+        object: &str,
+    ) -> Result<(), CliError> {
+        let response = self.api.send(Method::POST, resource, Some(body))?;
+        if self.printer.is_structured() {
+            return self.printer.one(&response);
+        }
+        let removed = response.get("removed").and_then(Value::as_u64).unwrap_or(0);
+        self.printer.done(&format!("removed {removed} {object}"))
+    }
+
+    /// Returns the `--watch` interval, if one was given.
+    pub(crate) fn watch_interval(&self) -> Option<Duration> {
+        self.watch
+    }
+
+    /// Sends a modifying request and prints the confirmation `done`.
+    pub(crate) fn change(
+        &self,
+        method: Method,
+        resource: &Resource,
+        body: Option<&impl Serialize>,
+        done: &str,
+    ) -> Result<(), CliError> {
+        self.api.send(method, resource, body)?;
+        self.printer.done(done)
+    }
+
+    /// Fails with a conflict if the resource exists, so that a `create` command overwrites nothing.
+    pub(crate) fn ensure_absent(&self, resource: &Resource, object: &str) -> Result<(), CliError> {
+        match self.api.get(resource) {
+            Ok(_) => Err(CliError::new(ErrorClass::Conflict, format!("{object} already exists"))
+                .hint("use `set` instead of `create` to change it")),
+            Err(error) if error.kind == ErrorClass::NotFound => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Asks for confirmation, deletes a resource and reports it.
+    pub(crate) fn delete(&self, resource: &Resource, object: &str) -> Result<(), CliError> {
+        self.confirm(&format!("delete {object}"))?;
+        self.change(Method::DELETE, resource, None::<&()>, &format!("deleted {object}"))
+    }
+
+    /// Asks for confirmation on a terminal. Without a terminal, `--yes` is required.
+    pub(crate) fn confirm(&self, object: &str) -> Result<(), CliError> {
+        if self.assume_yes {
+            return Ok(());
+        }
+        if !io::stdin().is_terminal() {
+            return Err(CliError::usage(format!(
+                "cannot ask for confirmation to {object}: stdin is not a terminal"
+            ))
+            .hint("pass --yes to confirm"));
+        }
+        let mut response = String::new();
+        let question = format!("{object} on {}? [y/N] ", self.api.url());
+        let result = io::stderr()
+            .write_all(super::output::table::escape(&question).as_bytes())
+            .and_then(|()| io::stdin().read_line(&mut response));
+        result.map_err(|error| CliError::local("failed to read the confirmation", error))?;
+        match response.trim() {
+            "y" | "Y" | "yes" => Ok(()),
+            _ => Err(CliError::local("not confirmed", "nothing was changed")),
+        }
+    }
+}

@@ -1,0 +1,339 @@
+//! `robust-ctl user`, `role`, `token` and `can-i`.
+
+use clap::{Args, Subcommand};
+use serde_json::{Value, json};
+use ureq::http::Method;
+
+use crate::ctl::command_context::{CommandContext, ListArgs};
+use crate::ctl::error::{CliError, ErrorClass};
+use crate::ctl::http::Resource;
+use crate::ctl::output::table::{Column, text, time};
+use crate::ctl::secret::PasswordSource;
+
+/// Subcommands of `user`.
+#[derive(Clone, Debug, Subcommand)]
+pub(crate) enum UserCommand {
+    /// List users.
+    #[command(visible_alias = "ls")]
+    List(ListArgs),
+    /// Show a user.
+    #[command(visible_aliases = ["describe", "info"])]
+    Show {
+        /// The user name.
+        name: String,
+    },
+    /// Create a user, optionally with a password. Fails if the user already exists.
+    #[command(visible_alias = "add")]
+    Create {
+        /// The user name.
+        name: String,
+        #[command(flatten)]
+        settings: UserSettings,
+        #[command(flatten)]
+        password: PasswordSource,
+    },
+    /// Create a user or update an existing one. Omitted settings are unchanged.
+    Set {
+        /// The user name.
+        name: String,
+        #[command(flatten)]
+        settings: UserSettings,
+    },
+    /// Add a grant to a user.
+    Grant(GrantArgs),
+    /// Remove a grant from a user.
+    Revoke(GrantArgs),
+    /// Set a user's password for all protocols.
+    Password {
+        /// The user name.
+        name: String,
+        #[command(flatten)]
+        password: PasswordSource,
+    },
+    /// Delete a user and close its connections.
+    #[command(visible_alias = "rm")]
+    Delete {
+        /// The user name.
+        name: String,
+    },
+}
+
+/// Settings of a user. Omitted settings are unchanged.
+#[derive(Clone, Debug, Args)]
+pub(crate) struct UserSettings {
+    /// The user's tenant; '' for the default tenant.
+    #[arg(long, value_name = "TENANT")]
+    tenant: Option<String>,
+    /// Replace the user's roles. Can be repeated; '' removes all roles.
+    #[arg(long = "role", value_name = "ROLE")]
+    roles: Option<Vec<String>>,
+    /// Replace the user's grants, such as 'allow publish subject a/**'. Can be repeated; '' removes
+    /// all grants.
+    #[arg(long = "grant", value_name = "GRANT")]
+    grants: Option<Vec<String>>,
+    /// Replace the user's public nkeys for NATS authentication. Can be repeated; '' removes all
+    /// nkeys.
+    #[arg(long = "nkey", value_name = "KEY")]
+    nkeys: Option<Vec<String>>,
+    /// Enable the user.
+    #[arg(long, conflicts_with = "disabled")]
+    enabled: bool,
+    /// Disable the user, so that it cannot authenticate.
+    #[arg(long)]
+    disabled: bool,
+}
+
+/// Subcommands of `role`.
+#[derive(Clone, Debug, Subcommand)]
+pub(crate) enum RoleCommand {
+    /// List roles.
+    #[command(visible_alias = "ls")]
+    List(ListArgs),
+    /// Show a role.
+    #[command(visible_aliases = ["describe", "info"])]
+    Show {
+        /// The role name.
+        name: String,
+    },
+    /// Create a role. Fails if the role already exists.
+    #[command(visible_alias = "add")]
+    Create {
+        /// The role name.
+        name: String,
+        /// A grant, such as 'allow publish subject a/**'. Can be repeated.
+        #[arg(long = "grant", value_name = "GRANT")]
+        grants: Vec<String>,
+    },
+    /// Create a role, or replace the grants of an existing one.
+    Set {
+        /// The role name.
+        name: String,
+        /// A grant, such as 'allow publish subject a/**'. Can be repeated.
+        #[arg(long = "grant", value_name = "GRANT")]
+        grants: Vec<String>,
+    },
+    /// Add a grant to a role.
+    Grant(GrantArgs),
+    /// Remove a grant from a role.
+    Revoke(GrantArgs),
+    /// Delete a role.
+    #[command(visible_alias = "rm")]
+    Delete {
+        /// The role name.
+        name: String,
+    },
+}
+
+/// Subcommands of `token`. `robust-ctl login` creates tokens.
+#[derive(Clone, Debug, Subcommand)]
+pub(crate) enum TokenCommand {
+    /// List tokens.
+    #[command(visible_alias = "ls")]
+    List(ListArgs),
+    /// Revoke a token.
+    #[command(visible_alias = "rm")]
+    Delete {
+        /// The token id, from `token list`.
+        id: String,
+    },
+}
+
+/// Arguments of `grant` and `revoke`.
+#[derive(Clone, Debug, Args)]
+pub(crate) struct GrantArgs {
+    /// The user or role name.
+    name: String,
+    /// The grant, such as: allow publish subject 'a/**'.
+    #[arg(required = true, num_args = 1..)]
+    grant: Vec<String>,
+}
+
+/// Arguments of `can-i`.
+#[derive(Clone, Debug, Args)]
+pub(crate) struct CanIArgs {
+    /// The user name; '' for an anonymous client.
+    user: String,
+    /// The action: publish, consume, create, delete, alter, describe or purge.
+    action: String,
+    /// The resource kind: subject, stream, queue, exchange, group, session or admin.
+    kind: String,
+    /// The resource name.
+    name: String,
+    /// The client id, for grants that contain ${client}.
+    #[arg(long, value_name = "ID", default_value = "")]
+    client: String,
+}
+
+const USERS: &[Column] = &[
+    text("name"),
+    text("tenant"),
+    text("enabled"),
+    text("roles"),
+    text("grants"),
+    text("credentials").wide(),
+];
+const ROLES: &[Column] = &[text("name"), text("grants")];
+
+const TOKENS: &[Column] =
+    &[text("id"), text("name"), text("user"), time("expires_ms"), text("roles").wide()];
+
+impl TokenCommand {
+    /// Runs the subcommand.
+    pub(crate) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
+        match self {
+            Self::List(part) => cx.list(&Resource::new(["tokens"]), part, TOKENS),
+            Self::Delete { id } => {
+                cx.delete(&Resource::new(["tokens", id]), &format!("token {id}"))
+            }
+        }
+    }
+}
+
+impl UserCommand {
+    /// Runs the subcommand.
+    pub(crate) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
+        let at = |name: &str| Resource::new(["users", name]);
+        match self {
+            Self::List(part) => cx.list(&Resource::new(["users"]), part, USERS),
+            Self::Show { name } => cx.show(&at(name)),
+            Self::Create { name, settings, password } => create_user(cx, name, settings, password),
+            Self::Set { name, settings } => {
+                let current = match cx.api.get(&at(name)) {
+                    Ok(user) => fields_of(&user, &["enabled", "roles", "grants"]),
+                    Err(error) if error.kind == ErrorClass::NotFound => json!({}),
+                    Err(error) => return Err(error),
+                };
+                let body = settings.apply_to(current);
+                cx.change(Method::PUT, &at(name), Some(&body), &format!("saved user {name}"))
+            }
+            Self::Grant(grant) => grant.change(cx, "users", &["enabled", "roles"], true),
+            Self::Revoke(grant) => grant.change(cx, "users", &["enabled", "roles"], false),
+            Self::Password { name, password } => {
+                let body = json!({ "password": password.read_new(name)?.expose() });
+                let resource = Resource::new(["users", name, "password"]);
+                let done = format!("changed the password of user {name}");
+                cx.change(Method::PUT, &resource, Some(&body), &done)
+            }
+            Self::Delete { name } => cx.delete(&at(name), &format!("user {name}")),
+        }
+    }
+}
+
+/// Creates a user, and sets its password if an option supplies one.
+fn create_user(
+    cx: &CommandContext,
+    name: &str,
+    settings: &UserSettings,
+    password: &PasswordSource,
+) -> Result<(), CliError> {
+    let user = Resource::new(["users", name]);
+    cx.ensure_absent(&user, &format!("user {name}"))?;
+    // Read the password first, so that an unreadable one leaves no user behind.
+    let password = password.read_from_options()?;
+    cx.api.send(Method::PUT, &user, Some(&settings.apply_to(json!({}))))?;
+    let Some(password) = password else {
+        let next_step = format!("set its password with `robust-ctl user password {name}`");
+        return cx.printer.done(&format!("created user {name}; {next_step}"));
+    };
+    let body = json!({ "password": password.expose() });
+    let resource = Resource::new(["users", name, "password"]);
+    cx.change(Method::PUT, &resource, Some(&body), &format!("created user {name}"))
+}
+
+impl RoleCommand {
+    /// Runs the subcommand.
+    pub(crate) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
+        let at = |name: &str| Resource::new(["roles", name]);
+        match self {
+            Self::List(part) => cx.list(&Resource::new(["roles"]), part, ROLES),
+            Self::Show { name } => cx.show(&at(name)),
+            Self::Create { name, grants } => {
+                cx.ensure_absent(&at(name), &format!("role {name}"))?;
+                let body = json!({ "grants": grants });
+                cx.change(Method::PUT, &at(name), Some(&body), &format!("created role {name}"))
+            }
+            Self::Set { name, grants } => {
+                let body = json!({ "grants": grants });
+                cx.change(Method::PUT, &at(name), Some(&body), &format!("saved role {name}"))
+            }
+            Self::Grant(grant) => grant.change(cx, "roles", &[], true),
+            Self::Revoke(grant) => grant.change(cx, "roles", &[], false),
+            Self::Delete { name } => cx.delete(&at(name), &format!("role {name}")),
+        }
+    }
+}
+
+impl UserSettings {
+    /// Applies these settings to the JSON object `user` and returns it as a request body.
+    fn apply_to(&self, mut user: Value) -> Value {
+        if let Some(tenant) = &self.tenant {
+            user["tenant"] = json!(tenant);
+        }
+        if self.enabled || self.disabled {
+            user["enabled"] = json!(self.enabled);
+        }
+        let lists = [("roles", &self.roles), ("grants", &self.grants), ("nkeys", &self.nkeys)];
+        for (field, list) in lists {
+            if let Some(list) = list {
+                user[field] = list.iter().filter(|one| !one.is_empty()).cloned().collect();
+            }
+        }
+        user
+    }
+}
+
+/// Copies the named fields, so that a PUT request leaves them unchanged.
+fn fields_of(current: &Value, names: &[&str]) -> Value {
+    names.iter().map(|name| (*name, current[name].clone())).collect()
+}
+
+impl GrantArgs {
+    /// Adds or removes the grant. The fields in `kept` are sent back unchanged.
+    fn change(
+        &self,
+        cx: &CommandContext,
+        collection: &str,
+        kept: &[&str],
+        adds: bool,
+    ) -> Result<(), CliError> {
+        let grant = self.grant.join(" ");
+        let resource = Resource::new([collection, &self.name]);
+        let current = cx.api.get(&resource)?;
+        let mut grants: Vec<Value> =
+            current.get("grants").and_then(Value::as_array).cloned().unwrap_or_default();
+        let before = grants.len();
+        grants.retain(|current| *current != json!(grant));
+        if adds {
+            grants.push(json!(grant));
+        } else if grants.len() == before {
+            return Err(CliError::new(
+                ErrorClass::NotFound,
+                format!("{} does not have the grant '{grant}'", self.name),
+            )
+            .hint(format!("current grants: {}", Value::Array(grants))));
+        }
+        let mut body = fields_of(&current, kept);
+        body["grants"] = json!(grants);
+        let done = if adds { "now has the grant" } else { "no longer has the grant" };
+        cx.change(Method::PUT, &resource, Some(&body), &format!("{} {done} {grant}", self.name))
+    }
+}
+
+impl CanIArgs {
+    /// Runs the check. A denial exits with the code of a failed check.
+    pub(crate) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
+        let Self { user, action, kind, name, client } = self;
+        let body =
+            json!({ "user": user, "client": client, "action": action, "kind": kind, "name": name });
+        let response = cx.api.send(Method::POST, &Resource::new(["access-checks"]), Some(&body))?;
+        cx.printer.one(&response)?;
+        if response.get("verdict") == Some(&json!("allowed")) {
+            return Ok(());
+        }
+        let principal = if user.is_empty() { "an anonymous client" } else { user };
+        Err(CliError::new(
+            ErrorClass::CheckFailed,
+            format!("permission denied: {principal} cannot {action} {kind} {name}"),
+        ))
+    }
+}

@@ -1,0 +1,171 @@
+//! `robust-ctl debug`: collects diagnostics with secrets redacted.
+
+use std::fs::File;
+use std::io::{self, Write};
+use std::path::PathBuf;
+
+use clap::Subcommand;
+use flate2::Compression;
+use flate2::write::GzEncoder;
+use serde_json::{Value, json};
+
+use super::profile::ProfileArgs;
+use crate::ctl::command_context::CommandContext;
+use crate::ctl::error::{CliError, ErrorClass};
+use crate::ctl::http::Resource;
+
+/// Subcommands of `debug`.
+#[derive(Clone, Debug, Subcommand)]
+pub(crate) enum DebugCommand {
+    /// Write versions, configuration, metrics and resource lists to an archive. Review it before
+    /// sharing: it contains the names of streams, queues and clients.
+    Bundle {
+        /// The output file, a gzipped tar archive.
+        #[arg(default_value = "robust-debug.tar.gz")]
+        file: PathBuf,
+        /// Include this log file. Can be repeated.
+        #[arg(long = "log", value_name = "FILE")]
+        logs: Vec<PathBuf>,
+    },
+    /// Record a CPU profile of the server.
+    Profile(ProfileArgs),
+}
+
+/// The API resources in a bundle. If a request fails, its error is stored instead.
+const RESOURCES: &[&str] = &[
+    "version",
+    "whoami",
+    "config",
+    "alarms",
+    "storage",
+    "streams",
+    "queues",
+    "exchanges",
+    "bindings",
+    "groups",
+    "connections",
+    "audit",
+];
+
+/// A field whose name contains one of these words is redacted.
+const SECRETS: &[&str] = &["password", "secret", "token", "credential", "key", "hash"];
+
+/// Maximum bytes taken from the end of each log file.
+const LOG_BYTES: usize = 16 << 20;
+
+type Archive = tar::Builder<GzEncoder<File>>;
+
+impl DebugCommand {
+    /// Runs the subcommand.
+    pub(crate) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
+        let (file, logs) = match self {
+            Self::Profile(profile) => return profile.run(cx),
+            Self::Bundle { file, logs } => (file, logs),
+        };
+        let failed = |error: io::Error| CliError::local(file.display(), error);
+        let mut logs = logs.iter().map(|path| {
+            let bytes =
+                std::fs::read(path).map_err(|error| CliError::local(path.display(), error))?;
+            Ok((path, bytes))
+        });
+        let logs = logs.by_ref().collect::<Result<Vec<_>, CliError>>()?;
+        let archive = File::create_new(file).map_err(failed)?;
+        let mut archive = tar::Builder::new(GzEncoder::new(archive, Compression::default()));
+        let mut missing = 0;
+        for collection in RESOURCES {
+            let response = cx.api.get(&Resource::new([*collection]));
+            missing += usize::from(response.is_err());
+            let response = response.unwrap_or_else(|failure| json!({ "error": failure.to_text() }));
+            let text = format!("{:#}\n", without_secrets(response));
+            put(&mut archive, &format!("{collection}.json"), text.as_bytes()).map_err(failed)?;
+        }
+        for (name, page) in [("metrics.txt", "/metrics"), ("ready.json", "/health/ready")] {
+            let (_, text) = cx.api.page(&Resource::page(page))?;
+            put(&mut archive, name, text.as_bytes()).map_err(failed)?;
+        }
+        for (path, bytes) in &logs {
+            let name = path.file_name().unwrap_or_default().to_string_lossy();
+            let end = &bytes[bytes.len().saturating_sub(LOG_BYTES)..];
+            let text = log_without_secrets(&String::from_utf8_lossy(end));
+            put(&mut archive, &format!("log/{name}"), text.as_bytes()).map_err(failed)?;
+        }
+        let finished = archive.into_inner().and_then(GzEncoder::finish);
+        finished.and_then(|mut file| file.flush()).map_err(failed)?;
+        cx.printer.done(&format!("wrote {}", file.display()))?;
+        if missing == 0 {
+            return Ok(());
+        }
+        let text = format!("{missing} of {} resources could not be fetched", RESOURCES.len());
+        Err(CliError::new(ErrorClass::Partial, text)
+            .hint("their files in the bundle contain the errors"))
+    }
+}
+
+fn put(archive: &mut Archive, name: &str, bytes: &[u8]) -> io::Result<()> {
+    let mut header = tar::Header::new_gnu();
+    header.set_size(bytes.len() as u64);
+    header.set_mode(0o600);
+    header.set_cksum();
+    archive.append_data(&mut header, format!("robust-debug/{name}"), bytes)
+}
+
+fn is_secret(name: &str) -> bool {
+    let name = name.to_lowercase();
+    SECRETS.iter().any(|part| name.contains(part))
+}
+
+/// Redacts every field whose name suggests a secret.
+fn without_secrets(mut value: Value) -> Value {
+    match &mut value {
+        Value::Object(fields) => {
+            for (name, field) in fields.iter_mut() {
+                let taken = field.take();
+                *field = match is_secret(name) && !taken.is_null() {
+                    true => json!("(redacted)"),
+                    false => without_secrets(taken),
+                };
+            }
+        }
+        Value::Array(items) => {
+            for item in items.iter_mut() {
+                *item = without_secrets(item.take());
+            }
+        }
+        Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => {}
+    }
+    value
+}
+
+/// Redacts the rest of each log line after a secret's `name=` or `"name":`.
+fn log_without_secrets(log: &str) -> String {
+    let mut text = String::with_capacity(log.len());
+    for line in log.lines() {
+        let lower = line.to_ascii_lowercase();
+        let secret = SECRETS.iter().filter_map(|part| {
+            let at = lower.find(part)? + part.len();
+            lower[at..].trim_start_matches(['"', ' ']).starts_with(['=', ':']).then_some(at)
+        });
+        match secret.min() {
+            Some(at) => text.extend([&line[..at], " (redacted)"]),
+            None => text.push_str(line),
+        }
+        text.push('\n');
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn secrets_are_redacted_from_json_and_logs() {
+        let value =
+            json!({ "a": [{ "Password": "x", "user": "u" }], "token": null, "api_key": [1] });
+        let expected = json!({ "a": [{ "Password": "(redacted)", "user": "u" }], "token": null, "api_key": "(redacted)" });
+        assert_eq!(without_secrets(value), expected);
+        let log = "up\nuser=a password=b more\n{\"token\": \"t\"}\nthe key of a map\n";
+        let expected = "up\nuser=a password (redacted)\n{\"token (redacted)\nthe key of a map\n";
+        assert_eq!(log_without_secrets(log), expected);
+    }
+}

@@ -1,0 +1,117 @@
+//! `robust-ctl group`: consumer groups and their offsets.
+
+use clap::{ArgGroup, Args, Subcommand};
+use serde_json::{Value, json};
+use ureq::http::Method;
+
+use crate::ctl::command_context::{CommandContext, ListArgs};
+use crate::ctl::error::CliError;
+use crate::ctl::http::Resource;
+use crate::ctl::output::table::{Column, count, text};
+use crate::ctl::units;
+
+/// Subcommands of `group`.
+#[derive(Clone, Debug, Subcommand)]
+pub(crate) enum GroupCommand {
+    /// List consumer groups with their lag.
+    #[command(visible_alias = "ls")]
+    List(ListArgs),
+    /// Show a group's committed offsets and lag.
+    #[command(visible_aliases = ["describe", "info"])]
+    Show {
+        /// The group name.
+        name: String,
+    },
+    /// Reset a group's offsets. The group must have no active consumers.
+    ResetOffsets(ResetOffsetsArgs),
+    /// Delete a group and its committed offsets.
+    #[command(visible_alias = "rm")]
+    Delete {
+        /// The group name.
+        name: String,
+    },
+}
+
+/// Arguments of `group reset-offsets`.
+#[derive(Clone, Debug, Args)]
+#[command(group = ArgGroup::new("position").required(true))]
+pub(crate) struct ResetOffsetsArgs {
+    /// The group name.
+    name: String,
+    /// Reset to the log start offset.
+    #[arg(long, group = "position")]
+    earliest: bool,
+    /// Reset to the log end offset.
+    #[arg(long, group = "position")]
+    latest: bool,
+    /// Reset to this offset, clamped to the partition's range.
+    #[arg(long, value_name = "N", group = "position")]
+    offset: Option<u64>,
+    /// Reset to a time, such as 2026-01-31T10:00:00Z, or 10m for ten minutes ago.
+    #[arg(long, value_name = "TIME", value_parser = units::instant, group = "position")]
+    time: Option<i64>,
+    /// Shift by this many records, such as --by=-100.
+    #[arg(long, value_name = "N", allow_negative_numbers = true, group = "position")]
+    by: Option<i64>,
+    /// Reset only the offsets in this stream.
+    #[arg(long, value_name = "STREAM")]
+    stream: Option<String>,
+    /// Reset only the offsets in this partition.
+    #[arg(long, value_name = "N")]
+    partition: Option<u32>,
+    /// Show the changes without applying them.
+    #[arg(long)]
+    dry_run: bool,
+}
+
+const GROUPS: &[Column] = &[text("name"), text("state"), count("members"), count("lag")];
+const OFFSETS: &[Column] =
+    &[text("stream"), text("partition"), count("offset"), count("end_offset"), count("lag")];
+const CHANGES: &[Column] = &[text("stream"), text("partition"), count("from"), count("to")];
+
+impl GroupCommand {
+    /// Runs the subcommand.
+    pub(crate) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
+        let at = |name: &str| Resource::new(["groups", name]);
+        match self {
+            Self::List(part) => cx.list(&Resource::new(["groups"]), part, GROUPS),
+            Self::Show { name } => cx.show_with(&at(name), "offsets", OFFSETS),
+            Self::ResetOffsets(args) => args.run(cx),
+            Self::Delete { name } => cx.delete(&at(name), &format!("group {name}")),
+        }
+    }
+}
+
+impl ResetOffsetsArgs {
+    fn offset_spec(&self) -> Value {
+        match (self.offset, self.time, self.by) {
+            (Some(offset), ..) => json!({ "offset": offset }),
+            (_, Some(time), _) => json!({ "time": time }),
+            (.., Some(by)) => json!({ "by": by }),
+            _ if self.latest => json!("latest"),
+            _ => json!("earliest"),
+        }
+    }
+
+    fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
+        let resource = Resource::new(["groups", &self.name, "reset-offsets"]);
+        let send = |dry_run| {
+            let (stream, partition) = (&self.stream, self.partition);
+            let to = self.offset_spec();
+            let body =
+                json!({ "to": to, "stream": stream, "partition": partition, "dry_run": dry_run });
+            cx.api.send(Method::POST, &resource, Some(&body))
+        };
+        if !self.dry_run {
+            cx.confirm(&format!("reset the offsets of group {}", self.name))?;
+        }
+        let response = send(self.dry_run)?;
+        if cx.printer.is_structured() {
+            return cx.printer.one(&response);
+        }
+        let changes =
+            response.get("items").and_then(Value::as_array).map_or(&[][..], Vec::as_slice);
+        cx.printer.list(changes, CHANGES)?;
+        if self.dry_run { cx.printer.note("dry run: nothing was changed") } else { Ok(()) }
+    }
+}

@@ -1,0 +1,102 @@
+//! `robust-ctl login` and `logout`. A login saves a token, never the password.
+
+use clap::Args;
+use serde_json::{Value, json};
+use ureq::http::Method;
+
+use crate::ctl::context_store::{Context, ContextStore, context_not_found};
+use crate::ctl::error::{CliError, ErrorClass};
+use crate::ctl::http::{Credentials, Resource};
+use crate::ctl::options::Options;
+use crate::ctl::output::printer::Printer;
+use crate::ctl::secret::{PasswordSource, Secret};
+
+/// Arguments of `login`.
+#[derive(Clone, Debug, Args)]
+pub(crate) struct LoginArgs {
+    /// The user name.
+    user: String,
+    /// Save the login in this context [default: the current context].
+    #[arg(long = "as", value_name = "NAME")]
+    name: Option<String>,
+    /// Lifetime of the token.
+    #[arg(long, value_name = "TIME", value_parser = crate::ctl::units::time, default_value = "30d")]
+    expires_in: std::time::Duration,
+    #[command(flatten)]
+    password: PasswordSource,
+}
+
+/// Arguments of `logout`.
+#[derive(Clone, Debug, Args)]
+pub(crate) struct LogoutArgs {
+    /// The context [default: the current context].
+    name: Option<String>,
+}
+
+/// The context name to use if none was ever selected.
+const DEFAULT: &str = "default";
+
+impl LoginArgs {
+    /// Requests a token from the server and saves it.
+    pub(crate) fn run(self, options: &Options) -> Result<(), CliError> {
+        let mut contexts = ContextStore::load()?;
+        let name = self
+            .name
+            .or_else(|| options.context.clone())
+            .or_else(|| contexts.current.clone())
+            .unwrap_or_else(|| DEFAULT.to_owned());
+        let known = contexts.by_name.get(&name);
+        let password = self.password.read_existing(&self.user)?;
+        let credentials = Credentials::Password { user: self.user.clone(), password };
+        let client = options.client_of(known, Some(credentials))?;
+        let body = json!({ "name": "robust-ctl", "expires_in": self.expires_in.as_secs() });
+        let response = client.send(Method::POST, &Resource::new(["tokens"]), Some(&body))?;
+        let token = response.get("token").and_then(Value::as_str);
+        let token = token
+            .ok_or_else(|| CliError::local("invalid response", "the token field is missing"))?;
+        let context = Context {
+            url: client.url().to_owned(),
+            user: Some(self.user.clone()),
+            token: Some(Secret::new(token.to_owned())),
+            token_id: response.get("id").and_then(Value::as_str).map(str::to_owned),
+            ca: options.ca.clone().or_else(|| known?.ca.clone()),
+        };
+        let done = format!("logged in as {} to {}", self.user, context.url);
+        contexts.by_name.insert(name.clone(), context);
+        contexts.current = Some(name);
+        contexts.save()?;
+        Printer::new(options.output, false).done(&done)
+    }
+}
+
+impl LogoutArgs {
+    /// Removes the saved token and revokes it on the server.
+    pub(crate) fn run(self, options: &Options) -> Result<(), CliError> {
+        let mut contexts = ContextStore::load()?;
+        let name = self.name.or_else(|| options.context.clone()).or(contexts.current.clone());
+        let name =
+            name.ok_or_else(|| CliError::usage("not logged in: there is no current context"))?;
+        let context = contexts.by_name.get_mut(&name).ok_or_else(|| context_not_found(&name))?;
+        context.user = None;
+        let given = context.token.take().zip(context.token_id.take());
+        let deleted = given.map_or(Ok(()), |(token, id)| delete(options, context, token, &id));
+        contexts.save()?;
+        deleted?;
+        Printer::new(options.output, false).done(&format!("logged out of context {name}"))
+    }
+}
+
+/// Revokes a token on the server that issued it, ignoring `--url`.
+fn delete(options: &Options, of: &Context, token: Secret, id: &str) -> Result<(), CliError> {
+    let options = Options { url: None, ..options.clone() };
+    let client = options.client_of(Some(of), Some(Credentials::Token { token }))?;
+    match client.send(Method::DELETE, &Resource::new(["tokens", id]), None::<&()>) {
+        // The token has already expired or been revoked.
+        Err(failure) if failure.kind == ErrorClass::PermissionDenied => Ok(()),
+        Err(failure) => Err(failure.hint(format!(
+            "the token was removed locally but is still valid; revoke it with `robust-ctl \
+                 token delete {id}`"
+        ))),
+        Ok(_) => Ok(()),
+    }
+}

@@ -1,0 +1,123 @@
+//! `robust-ctl quota`: overrides the default limits for a user, role or tenant.
+
+use clap::{Args, Subcommand};
+use serde_json::{Map, Value};
+use ureq::http::Method;
+
+use crate::ctl::command_context::{CommandContext, ListArgs};
+use crate::ctl::error::CliError;
+use crate::ctl::http::Resource;
+use crate::ctl::output::table::{Column, text};
+use crate::ctl::units::{count_limit, size_limit};
+
+/// Subcommands of `quota`.
+#[derive(Clone, Debug, Subcommand)]
+pub(crate) enum QuotaCommand {
+    /// List quotas that override the defaults.
+    #[command(visible_alias = "ls")]
+    List(ListArgs),
+    /// Show a quota.
+    #[command(visible_aliases = ["describe", "info"])]
+    Show {
+        /// The owner: user:NAME, role:NAME or tenant:NAME.
+        id: String,
+    },
+    /// Set limits. Omitted limits are unchanged, and `none` restores the default.
+    Set {
+        /// The owner: user:NAME, role:NAME or tenant:NAME (all of the tenant's users together).
+        id: String,
+        #[command(flatten)]
+        limits: QuotaLimits,
+    },
+    /// Delete a quota, so that the defaults apply.
+    #[command(visible_alias = "rm")]
+    Delete {
+        /// The owner: user:NAME, role:NAME or tenant:NAME.
+        id: String,
+    },
+}
+
+/// The limits of a quota. `none` removes a limit.
+#[derive(Clone, Debug, Args)]
+pub(crate) struct QuotaLimits {
+    /// Maximum number of concurrent connections.
+    #[arg(long, value_name = "N", value_parser = count_limit)]
+    connections: Option<Value>,
+    /// Maximum number of sessions.
+    #[arg(long, value_name = "N", value_parser = count_limit)]
+    sessions: Option<Value>,
+    /// Maximum number of owned streams.
+    #[arg(long, value_name = "N", value_parser = count_limit)]
+    streams: Option<Value>,
+    /// Maximum number of owned queues.
+    #[arg(long, value_name = "N", value_parser = count_limit)]
+    queues: Option<Value>,
+    /// Maximum size of owned streams. For a tenant, all stored data counts.
+    #[arg(long, value_name = "SIZE", value_parser = size_limit)]
+    stored_bytes: Option<Value>,
+    /// Maximum number of connects per client and minute.
+    #[arg(long, value_name = "N", value_parser = count_limit)]
+    connects_per_minute: Option<Value>,
+    /// Maximum number of subscriptions per connection.
+    #[arg(long, value_name = "N", value_parser = count_limit)]
+    subscriptions: Option<Value>,
+    /// Maximum number of messages that a connection can publish per second.
+    #[arg(long, value_name = "N", value_parser = count_limit)]
+    messages_in_per_second: Option<Value>,
+    /// Maximum bytes that a connection can send per second.
+    #[arg(long, value_name = "SIZE", value_parser = size_limit)]
+    bytes_in_per_second: Option<Value>,
+    /// Maximum number of messages delivered to a connection per second.
+    #[arg(long, value_name = "N", value_parser = count_limit)]
+    messages_out_per_second: Option<Value>,
+    /// Maximum bytes sent to a connection per second.
+    #[arg(long, value_name = "SIZE", value_parser = size_limit)]
+    bytes_out_per_second: Option<Value>,
+}
+
+const QUOTAS: &[Column] = &[text("id"), text("limits")];
+
+impl QuotaLimits {
+    /// Applies the given limits to `current` and leaves the others unchanged.
+    fn apply_to(&self, current: &mut Map<String, Value>) {
+        let named = [
+            ("connections", &self.connections),
+            ("sessions", &self.sessions),
+            ("streams", &self.streams),
+            ("queues", &self.queues),
+            ("stored_bytes", &self.stored_bytes),
+            ("connects_per_minute", &self.connects_per_minute),
+            ("subscriptions", &self.subscriptions),
+            ("messages_in_per_second", &self.messages_in_per_second),
+            ("bytes_in_per_second", &self.bytes_in_per_second),
+            ("messages_out_per_second", &self.messages_out_per_second),
+            ("bytes_out_per_second", &self.bytes_out_per_second),
+        ];
+        for (name, limit) in named {
+            match limit {
+                Some(Value::Null) => drop(current.remove(name)),
+                Some(limit) => drop(current.insert(name.to_owned(), limit.clone())),
+                None => {}
+            }
+        }
+    }
+}
+
+impl QuotaCommand {
+    /// Runs the subcommand.
+    pub(crate) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
+        let at = |id: &str| Resource::new(["quotas", id]);
+        match self {
+            Self::List(part) => cx.list(&Resource::new(["quotas"]), part, QUOTAS),
+            Self::Show { id } => cx.show(&at(id)),
+            Self::Set { id, limits } => {
+                let quota = cx.api.get(&at(id))?;
+                let mut current = quota["limits"].as_object().cloned().unwrap_or_default();
+                limits.apply_to(&mut current);
+                let done = format!("saved the quota of {id}");
+                cx.change(Method::PUT, &at(id), Some(&current), &done)
+            }
+            Self::Delete { id } => cx.delete(&at(id), &format!("the quota of {id}")),
+        }
+    }
+}

@@ -1,0 +1,94 @@
+//! `robust-ctl records`: reads the records of a stream.
+
+use std::time::Duration;
+
+use clap::Args;
+use serde_json::{Value, json};
+
+use crate::ctl::command_context::CommandContext;
+use crate::ctl::error::CliError;
+use crate::ctl::http::Resource;
+use crate::ctl::output::payload::PayloadFormat;
+use crate::ctl::output::table::{Column, text, time};
+use crate::ctl::units;
+
+/// Arguments of `records`.
+#[derive(Clone, Debug, Args)]
+pub(crate) struct RecordsArgs {
+    /// The stream name.
+    stream: String,
+    /// The partition.
+    #[arg(long, value_name = "N", default_value_t = 0)]
+    partition: u32,
+    /// Start at this offset.
+    #[arg(long, value_name = "N", conflicts_with_all = ["time", "last"])]
+    offset: Option<u64>,
+    /// Start at a time, such as 2026-01-31T10:00:00Z, or 10m for ten minutes ago.
+    #[arg(long, value_name = "TIME", value_parser = units::instant, conflicts_with = "last")]
+    time: Option<i64>,
+    /// Show this many records from the end [default: 10]
+    #[arg(long, value_name = "N")]
+    last: Option<u32>,
+    /// Maximum number of records.
+    #[arg(long, value_name = "N", default_value_t = 100)]
+    limit: u32,
+    /// Payload format.
+    #[arg(long = "as", value_enum, default_value_t, value_name = "FORMAT")]
+    format: PayloadFormat,
+    /// Keep showing new records as they arrive.
+    #[arg(short, long)]
+    follow: bool,
+}
+
+const COLUMNS: &[Column] =
+    &[text("offset"), time("time_ms"), text("subject"), text("value"), text("key").wide()];
+
+/// Maximum long-poll time of one request.
+const WAIT: Duration = Duration::from_secs(15);
+
+impl RecordsArgs {
+    /// Prints the records.
+    pub(crate) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
+        let at = |offset| {
+            Resource::new(["streams", &self.stream, "records"])
+                .with("partition", Some(self.partition))
+                .with("offset", offset)
+        };
+        let first = at(self.offset).with("time", self.time).with("last", self.last);
+        let first = if self.last.is_none() { first.with("limit", Some(self.limit)) } else { first };
+        let mut page = cx.api.get(&first)?;
+        if !self.follow {
+            return self.show(cx, &items(&mut page));
+        }
+        loop {
+            for record in items(&mut page) {
+                cx.printer.event(&record, || self.format.line(&record))?;
+            }
+            let next = page.get("next").and_then(Value::as_u64);
+            // The long poll must return before the request times out.
+            let wait = WAIT.min(cx.api.timeout() / 2).as_millis();
+            page = cx.api.get(&at(next).with("wait", Some(wait)))?;
+        }
+    }
+
+    fn show(&self, cx: &CommandContext, items: &[Value]) -> Result<(), CliError> {
+        if cx.printer.is_structured() {
+            return cx.printer.list(items, COLUMNS);
+        }
+        let shown = items.iter().map(|record| {
+            let mut shown = record.clone();
+            for name in ["key", "value"] {
+                shown[name] = json!(self.format.show(&record[name]));
+            }
+            shown
+        });
+        cx.printer.list(&shown.collect::<Vec<_>>(), COLUMNS)
+    }
+}
+
+fn items(page: &mut Value) -> Vec<Value> {
+    match page.get_mut("items").map(Value::take) {
+        Some(Value::Array(items)) => items,
+        _ => Vec::new(),
+    }
+}

@@ -1,0 +1,91 @@
+//! `robust-ctl version`, `status`, `alarms` and `metrics`.
+
+use clap::Args;
+use serde_json::{Value, json};
+
+use crate::ctl::command_context::{CommandContext, ListArgs};
+use crate::ctl::error::{CliError, ErrorClass};
+use crate::ctl::http::Resource;
+use crate::ctl::output::table::{Column, text, time};
+use crate::ctl::prometheus::MetricsSnapshot;
+
+const ALARMS: &[Column] =
+    &[text("number").wide(), text("kind"), time("raised_ms"), time("cleared_ms"), text("message")];
+
+/// Arguments of `alarms`.
+#[derive(Clone, Debug, Args)]
+pub(crate) struct AlarmsArgs {
+    /// Show only active (true) or only cleared (false) alarms.
+    #[arg(long, value_name = "BOOL")]
+    raised: Option<bool>,
+    #[command(flatten)]
+    part: ListArgs,
+}
+
+/// Arguments of `metrics`.
+#[derive(Clone, Debug, Args)]
+pub(crate) struct MetricsArgs {
+    /// Show only samples whose name or labels contain this text.
+    pattern: Option<String>,
+}
+
+/// Prints the client and server versions.
+pub(crate) fn version(cx: &CommandContext) -> Result<(), CliError> {
+    let server = cx.api.get(&Resource::new(["version"]))?;
+    let own = json!({ "name": "robust-ctl", "version": env!("CARGO_PKG_VERSION") });
+    if cx.printer.is_structured() {
+        return cx.printer.one(&json!({ "client": own, "server": server }));
+    }
+    let line = |program: &Value| {
+        let text = |field| program.get(field).and_then(Value::as_str).unwrap_or("?").to_owned();
+        format!("{} {}", text("name"), text("version"))
+    };
+    cx.printer.text(&format!("{}\n{}\n", line(&own), line(&server)))
+}
+
+/// Prints the server's status, and fails if the server is not ready.
+pub(crate) fn status(cx: &CommandContext) -> Result<(), CliError> {
+    let (code, health) = cx.api.page(&Resource::page("/health/ready"))?;
+    let health: Value = serde_json::from_str(&health).unwrap_or_default();
+    let version = cx.api.get(&Resource::new(["version"]))?;
+    let metrics = MetricsSnapshot::fetch(cx)?;
+    let summary = json!({
+        "server": cx.api.url(),
+        "version": version.get("version"),
+        "status": health.get("status"),
+        "reason": health.get("reason"),
+        "connections": metrics.count("connections"),
+        "streams": metrics.count("broker_streams"),
+        "queues": metrics.count("broker_queues"),
+        "sessions": metrics.count("broker_sessions"),
+        "memory_bytes": metrics.count("process_resident_memory_bytes"),
+        "disk_bytes": metrics.count("storage_disk_bytes"),
+    });
+    cx.printer.one_ordered(&summary, &["status", "reason", "server", "version"])?;
+    if code == 200 {
+        return Ok(());
+    }
+    let reason = health.get("reason").and_then(Value::as_str).unwrap_or("no reason given");
+    Err(CliError::new(ErrorClass::CheckFailed, format!("the server is not ready: {reason}")))
+}
+
+impl AlarmsArgs {
+    /// Prints the matching alarms.
+    pub(crate) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
+        cx.list(&Resource::new(["alarms"]).with("raised", self.raised), &self.part, ALARMS)
+    }
+}
+
+impl MetricsArgs {
+    /// Prints the matching samples.
+    pub(crate) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
+        let metrics = MetricsSnapshot::fetch(cx)?;
+        let pattern = self.pattern.as_deref().unwrap_or_default();
+        let matching = metrics.samples().filter(|sample| sample.line.contains(pattern));
+        if cx.printer.is_structured() {
+            let object = matching.map(|sample| (sample.series.to_owned(), json!(sample.value)));
+            return cx.printer.one(&Value::Object(object.collect()));
+        }
+        cx.printer.text(&matching.map(|sample| sample.line.to_owned() + "\n").collect::<String>())
+    }
+}

@@ -1,0 +1,45 @@
+//! `robust-ctl tenant`.
+
+use clap::Subcommand;
+use ureq::http::Method;
+
+use crate::ctl::command_context::{CommandContext, ListArgs};
+use crate::ctl::error::CliError;
+use crate::ctl::http::Resource;
+use crate::ctl::output::table::{Column, text};
+
+/// Subcommands of `tenant`. `robust-ctl user set --tenant` assigns users to tenants.
+#[derive(Clone, Debug, Subcommand)]
+pub(crate) enum TenantCommand {
+    /// List tenants, except for the unnamed default tenant.
+    #[command(visible_alias = "ls")]
+    List(ListArgs),
+    /// Create a tenant if it does not exist.
+    #[command(visible_alias = "add")]
+    Create {
+        /// The tenant name: 1 to 64 characters from a-z, 0-9, '-' and '_'.
+        name: String,
+    },
+    /// Delete a tenant and all its data. The tenant must have no users.
+    #[command(visible_alias = "rm")]
+    Delete {
+        /// The tenant name.
+        name: String,
+    },
+}
+
+const TENANTS: &[Column] = &[text("name")];
+
+impl TenantCommand {
+    /// Runs the subcommand.
+    pub(crate) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
+        let at = |name: &str| Resource::new(["tenants", name]);
+        match self {
+            Self::List(part) => cx.list(&Resource::new(["tenants"]), part, TENANTS),
+            Self::Create { name } => {
+                cx.change(Method::PUT, &at(name), None::<&()>, &format!("created tenant {name}"))
+            }
+            Self::Delete { name } => cx.delete(&at(name), &format!("tenant {name}")),
+        }
+    }
+}

@@ -1,0 +1,398 @@
+//! The HTTP client for the admin API. It applies timeouts and turns failures into errors with
+//! hints.
+
+use std::io::{self, BufRead, BufReader, Read};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use serde::Serialize;
+use serde_json::Value;
+use ureq::http::{Method, Request, Uri, header, request};
+use ureq::tls::{PemItem, RootCerts, TlsConfig};
+
+use super::error::{CliError, ErrorClass};
+use super::secret::Secret;
+
+/// Maximum size of a response body.
+const MAX_RESPONSE_BYTES: u64 = 256 << 20;
+
+/// Read timeout of a streaming response. The server sends empty keep-alive lines more often than
+/// this.
+const STREAM_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Percent-encodes everything except unreserved characters (RFC 3986 §2.3).
+const UNRESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+
+/// Connection settings for one server.
+#[derive(Clone, Debug)]
+pub(crate) struct Server {
+    /// The base URL.
+    pub(crate) url: String,
+    /// CA certificates to trust instead of the system's trust store.
+    pub(crate) ca: Option<PathBuf>,
+    /// The request timeout.
+    pub(crate) timeout: Duration,
+    /// The tenant to operate on, if it is not the user's own.
+    pub(crate) tenant: Option<String>,
+    /// Whether to reject requests other than GET, as `--watch` requires.
+    pub(crate) read_only: bool,
+}
+
+/// Credentials for the admin API.
+#[derive(Clone, Debug)]
+pub(crate) enum Credentials {
+    /// An API token.
+    Token {
+        /// The token.
+        token: Secret,
+    },
+    /// A user name and a password.
+    Password {
+        /// The user.
+        user: String,
+        /// The password.
+        password: Secret,
+    },
+}
+
+/// The path and query of a request.
+#[derive(Clone, Debug)]
+pub(crate) struct Resource(String);
+
+impl Resource {
+    /// Builds an API path: `["streams", name]` becomes `/api/v1/streams/NAME`.
+    pub(crate) fn new<'a>(segments: impl IntoIterator<Item = &'a str>) -> Self {
+        let mut path = "/api/v1".to_owned();
+        for segment in segments {
+            path.push('/');
+            path.extend(utf8_percent_encode(segment, UNRESERVED));
+        }
+        Self(path)
+    }
+
+    /// Builds a path outside the API, such as `/metrics`.
+    pub(crate) fn page(path: &str) -> Self {
+        Self(path.to_owned())
+    }
+
+    /// Adds a query parameter unless `value` is `None`.
+    pub(crate) fn with(mut self, name: &str, value: Option<impl ToString>) -> Self {
+        if let Some(value) = value {
+            self.0.push(if self.0.contains('?') { '&' } else { '?' });
+            self.0.push_str(name);
+            self.0.push('=');
+            self.0.extend(utf8_percent_encode(&value.to_string(), UNRESERVED));
+        }
+        self
+    }
+}
+
+/// An HTTP client for one server.
+#[derive(Debug)]
+pub(crate) struct Client {
+    agent: ureq::Agent,
+    server: Server,
+    authorization: Option<Secret>,
+}
+
+impl Client {
+    /// Creates a client without connecting.
+    pub(crate) fn new(
+        mut server: Server,
+        credentials: Option<Credentials>,
+    ) -> Result<Self, CliError> {
+        server.url.truncate(server.url.trim_end_matches('/').len());
+        check_address(&server.url)?;
+        let agent = ureq::Agent::config_builder()
+            .timeout_global(Some(server.timeout))
+            .http_status_as_error(false)
+            // A redirect would send the credentials to a server that the user did not choose.
+            .max_redirects(0)
+            .proxy(None)
+            .user_agent(concat!("robust-ctl/", env!("CARGO_PKG_VERSION")))
+            .tls_config(tls(server.ca.as_deref())?)
+            .build()
+            .into();
+        let authorization = credentials.map(|credentials| match credentials {
+            Credentials::Token { token } => Secret::new(format!("Bearer {}", token.expose())),
+            Credentials::Password { user, password } => {
+                let both = BASE64_STANDARD.encode(format!("{user}:{}", password.expose()));
+                Secret::new(format!("Basic {both}"))
+            }
+        });
+        Ok(Self { agent, server, authorization })
+    }
+
+    /// Returns the server's base URL.
+    pub(crate) fn url(&self) -> &str {
+        &self.server.url
+    }
+
+    /// Returns the CA file that replaces the system's trust store, if any.
+    pub(crate) fn ca(&self) -> Option<&Path> {
+        self.server.ca.as_deref()
+    }
+
+    /// Returns the request timeout.
+    pub(crate) fn timeout(&self) -> Duration {
+        self.server.timeout
+    }
+
+    /// Returns the server's time from the `Date` header, or `None` if the header is missing.
+    pub(crate) fn server_time(&self) -> Result<Option<SystemTime>, CliError> {
+        let request = self.request(Method::GET, &Resource::page("/health/live"));
+        let request = request.body(()).map_err(invalid_request)?;
+        let response = self.agent.run(request).map_err(|error| self.unreachable(&error))?;
+        let date = response.headers().get(header::DATE).and_then(|date| date.to_str().ok());
+        Ok(date.and_then(|date| httpdate::parse_http_date(date).ok()))
+    }
+
+    /// Sends a GET request and returns the JSON response.
+    pub(crate) fn get(&self, resource: &Resource) -> Result<Value, CliError> {
+        self.send(Method::GET, resource, None::<&()>)
+    }
+
+    /// Sends a GET request and returns the status and body, even for an error status.
+    pub(crate) fn page(&self, resource: &Resource) -> Result<(u16, String), CliError> {
+        self.exchange(Method::GET, resource, Vec::new())
+    }
+
+    /// Sends a request with an optional JSON body. An empty response is returned as `null`.
+    pub(crate) fn send(
+        &self,
+        method: Method,
+        resource: &Resource,
+        body: Option<&impl Serialize>,
+    ) -> Result<Value, CliError> {
+        if self.server.read_only && method != Method::GET {
+            return Err(CliError::usage("--watch cannot be used with commands that make changes"));
+        }
+        let body = match body {
+            Some(body) => serde_json::to_vec(body)
+                .map_err(|error| CliError::local("failed to serialize the request", error))?,
+            None => Vec::new(),
+        };
+        let (status, text) = self.exchange(method, resource, body)?;
+        if !(200..300).contains(&status) {
+            return Err(error_from_response(status, &text));
+        }
+        if text.is_empty() {
+            return Ok(Value::Null);
+        }
+        serde_json::from_str(&text).map_err(|_| {
+            CliError::new(
+                ErrorClass::Failed,
+                format!("the response from {} is not JSON", self.server.url),
+            )
+            .hint("check that --url points to the HTTP port of robust-server")
+        })
+    }
+
+    /// Passes each line of a streaming JSON response to `on_line`, until it returns `false`.
+    pub(crate) fn lines(
+        &self,
+        resource: &Resource,
+        on_line: &mut dyn FnMut(Value) -> Result<bool, CliError>,
+    ) -> Result<(), CliError> {
+        let request = self.request(Method::GET, resource).body(()).map_err(invalid_request)?;
+        let request = self
+            .agent
+            .configure_request(request)
+            .timeout_global(None)
+            .timeout_connect(Some(self.server.timeout))
+            .timeout_recv_response(Some(self.server.timeout))
+            .timeout_per_read(Some(STREAM_IDLE_TIMEOUT))
+            .build();
+        let response = self.agent.run(request).map_err(|error| self.unreachable(&error))?;
+        let status = response.status().as_u16();
+        let mut body = response.into_body().into_with_config().limit(u64::MAX).reader();
+        if status != 200 {
+            let mut text = String::new();
+            let read = body.read_to_string(&mut text);
+            read.map_err(|error| CliError::local(&self.server.url, error))?;
+            return Err(error_from_response(status, &text));
+        }
+        for line in BufReader::new(body).lines() {
+            let line = line.map_err(|error| self.unreachable(&error.into()))?;
+            // An empty line is a keep-alive.
+            if !line.is_empty() {
+                let value = serde_json::from_str(&line)
+                    .map_err(|error| CliError::local("the response is not JSON", error))?;
+                if !on_line(value)? {
+                    return Ok(());
+                }
+            }
+        }
+        Err(CliError::new(
+            ErrorClass::Unreachable,
+            format!("{} closed the response stream", self.server.url),
+        ))
+    }
+
+    /// Starts a request with the tenant and authorization headers.
+    fn request(&self, method: Method, resource: &Resource) -> request::Builder {
+        let address = format!("{}{}", self.server.url, resource.0);
+        let mut request = Request::builder().method(method).uri(address);
+        if let Some(tenant) = &self.server.tenant {
+            request = request.header("Tenant", tenant);
+        }
+        match &self.authorization {
+            Some(authorization) => request.header(header::AUTHORIZATION, authorization.expose()),
+            None => request,
+        }
+    }
+
+    fn exchange(
+        &self,
+        method: Method,
+        resource: &Resource,
+        body: Vec<u8>,
+    ) -> Result<(u16, String), CliError> {
+        let request = self.request(method, resource);
+        let response = if body.is_empty() {
+            self.agent.run(request.body(()).map_err(invalid_request)?)
+        } else {
+            let request = request.header(header::CONTENT_TYPE, "application/json");
+            self.agent.run(request.body(body).map_err(invalid_request)?)
+        };
+        let mut response = response.map_err(|error| self.unreachable(&error))?;
+        let text = response.body_mut().with_config().limit(MAX_RESPONSE_BYTES).read_to_string();
+        Ok((response.status().as_u16(), text.map_err(|error| self.unreachable(&error))?))
+    }
+
+    fn unreachable(&self, error: &ureq::Error) -> CliError {
+        let url = &self.server.url;
+        if let ureq::Error::Timeout(_) = error {
+            let timeout = humantime::format_duration(self.server.timeout);
+            let text = format!("request to {url} timed out after {timeout}");
+            return CliError::new(ErrorClass::Unreachable, text)
+                .hint("use --timeout to wait longer");
+        }
+        let failure =
+            CliError::new(ErrorClass::Unreachable, format!("failed to connect to {url}: {error}"));
+        if is_untrusted(error) {
+            return failure.hint("use --ca to trust the server's CA certificate");
+        }
+        failure.hint(
+            "start the server with `robust-server start`, or use --url to select another \
+                 server",
+        )
+    }
+}
+
+/// Returns `true` if the request failed because the server's certificate was rejected.
+fn is_untrusted(error: &ureq::Error) -> bool {
+    if let ureq::Error::Io(error) = error {
+        is_certificate_error(error)
+    } else {
+        matches!(error, ureq::Error::Rustls(rustls::Error::InvalidCertificate(_)))
+    }
+}
+
+/// Returns `true` if the I/O error wraps a certificate verification failure.
+pub(crate) fn is_certificate_error(error: &io::Error) -> bool {
+    let tls = error.get_ref().and_then(|inner| inner.downcast_ref());
+    matches!(tls, Some(rustls::Error::InvalidCertificate(_)))
+}
+
+fn invalid_request(error: ureq::http::Error) -> CliError {
+    CliError::local("failed to build the request", error)
+}
+
+/// Converts an error response, using the server's message and hint if there are any.
+fn error_from_response(status: u16, text: &str) -> CliError {
+    let kind = match status {
+        400 | 405 | 413 | 422 => ErrorClass::Usage,
+        401 | 403 => ErrorClass::PermissionDenied,
+        404 => ErrorClass::NotFound,
+        409 | 412 => ErrorClass::Conflict,
+        408 | 503 | 504 => ErrorClass::Unreachable,
+        _ => ErrorClass::Failed,
+    };
+    let response: Value = serde_json::from_str(text).unwrap_or_default();
+    let field_text =
+        |field: &str| response.pointer(field).and_then(Value::as_str).map(str::to_owned);
+    let message = field_text("/error/message")
+        .unwrap_or_else(|| format!("the server returned HTTP {status}"));
+    let failure = CliError::new(kind, message);
+    match field_text("/error/hint").filter(|_| status != 401) {
+        Some(hint) => failure.hint(hint),
+        None if status == 401 => failure.hint("log in with `robust-ctl login`"),
+        None => failure,
+    }
+}
+
+fn check_address(url: &str) -> Result<(), CliError> {
+    let wrong = |why: &str| {
+        Err(CliError::usage(format!("invalid server URL: {why}"))
+            .hint("use a URL such as http://127.0.0.1:8088"))
+    };
+    let Ok(uri) = url.parse::<Uri>() else { return wrong("syntax error") };
+    match (uri.scheme_str(), uri.authority()) {
+        (Some("http" | "https"), Some(authority)) if authority.as_str().contains('@') => {
+            wrong("it must not contain a user name or password")
+        }
+        (Some("http" | "https"), Some(_)) => Ok(()),
+        _ => wrong("it must start with http:// or https://"),
+    }
+}
+
+fn tls(ca: Option<&Path>) -> Result<TlsConfig, CliError> {
+    let roots = match ca {
+        None => RootCerts::PlatformVerifier,
+        Some(path) => {
+            let name = path.display();
+            let pem = std::fs::read(path).map_err(|error| CliError::local(&name, error))?;
+            let mut certificates = Vec::new();
+            for item in ureq::tls::parse_pem(&pem) {
+                if let PemItem::Certificate(found) =
+                    item.map_err(|error| CliError::local(&name, error))?
+                {
+                    certificates.push(found);
+                }
+            }
+            if certificates.is_empty() {
+                return Err(CliError::local(&name, "no PEM certificate found"));
+            }
+            RootCerts::new_with_certs(&certificates)
+        }
+    };
+    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+    Ok(TlsConfig::builder().root_certs(roots).unversioned_rustls_crypto_provider(provider).build())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn resource_percent_encodes_names_and_parameters() {
+        let resource = Resource::new(["streams", "a/b c"]).with("after", Some("x&y"));
+        let resource = resource.with("limit", None::<u32>).with("match", Some("*"));
+        assert_eq!(resource.0, "/api/v1/streams/a%2Fb%20c?after=x%26y&match=%2A");
+    }
+
+    #[test]
+    fn error_response_keeps_server_message_and_hint() {
+        let text = r#"{"error":{"code":"not_found","message":"no stream a","hint":"look"}}"#;
+        let expected = CliError::new(ErrorClass::NotFound, "no stream a").hint("look");
+        assert_eq!(error_from_response(404, text), expected);
+        assert_eq!(
+            error_from_response(502, "<html>").to_text(),
+            "robust-ctl: the server returned HTTP 502"
+        );
+        assert!(error_from_response(401, "").to_text().contains("login"));
+    }
+
+    #[test]
+    fn url_is_rejected_without_scheme_or_with_password() {
+        assert_eq!(check_address("https://a:1"), Ok(()));
+        for wrong in ["127.0.0.1:8088", "ftp://a", "http://u:p@a", "http://", ""] {
+            assert_eq!(check_address(wrong).unwrap_err().kind, ErrorClass::Usage, "{wrong}");
+        }
+    }
+}

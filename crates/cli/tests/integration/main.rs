@@ -1,0 +1,5 @@
+//! Integration tests of `robust-ctl` and `robust-bench`.
+
+mod ctl;
+mod reference;
+mod verification;
