@@ -52,7 +52,12 @@ def test_anonymous_loopback_access_is_read_only(api):
 
 @pytest.mark.parametrize(
     "headers",
-    [{"Host": "example.org"}, {"Host": "localhost.example.org:80"}, {"Origin": "http://example.org"}, {"Origin": "null"}],
+    [
+        {"Host": "example.org"},
+        {"Host": "localhost.example.org:80"},
+        {"Origin": "http://example.org"},
+        {"Origin": "null"},
+    ],
 )
 def test_foreign_host_and_origin_are_rejected(api, headers):
     status, body = api.ask("GET", "whoami", headers=headers)
@@ -76,7 +81,10 @@ def test_wrong_credentials_are_rejected(ours):
 
 def test_malformed_requests_get_documented_error_body(api):
     check = {"action": "publish", "kind": "subject", "name": "a"}
-    assert api.ask("POST", "access-checks", check) == (200, {"verdict": "allowed", "reason": "allow all subject ** (role anonymous)"})
+    assert api.ask("POST", "access-checks", check) == (
+        200,
+        {"verdict": "allowed", "reason": "allow all subject ** (role anonymous)"},
+    )
     is_json = {"Content-Type": "application/json"}
     for body, headers in [
         (check | {"name": 1}, {}),
@@ -166,7 +174,9 @@ def test_listing_ten_thousand_connections_does_not_block_clients(own_server):
     api, most = Api(own_server), 10_000
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
-    file_limit = min(hard, int(re.search(r"limit of open files is (\d+)", own_server.log() + "limit of open files is 1000000")[1]))
+    file_limit = min(
+        hard, int(re.search(r"open file limit is (\d+)", own_server.log() + "open file limit is 1000000")[1])
+    )
     if file_limit < most + 1_100:  # The server keeps up to 1,024 for its own files.
         pytest.skip(f"the open file limit is only {file_limit}")
     connect = b"\x10\x0c\x00\x04MQTT\x04\x02\x00\x00\x00\x00"
@@ -209,7 +219,9 @@ def test_listing_ten_thousand_connections_does_not_block_clients(own_server):
 @contextlib.contextmanager
 def events(server, query):
     """Opens the events WebSocket and yields an iterator over its decoded frames."""
-    peer = websocket.create_connection(f"ws://{HOST}:{server.ports['http']}/api/v1/events?{query}", timeout=30, suppress_origin=True)
+    peer = websocket.create_connection(
+        f"ws://{HOST}:{server.ports['http']}/api/v1/events?{query}", timeout=30, suppress_origin=True
+    )
     try:
         yield (json.loads(frame) for frame in iter(peer.recv, ""))
     finally:

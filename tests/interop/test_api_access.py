@@ -269,7 +269,7 @@ def test_address_ban_is_enforced_and_self_ban_is_rejected(closed, admin):
     assert (status("127.0.0.2"), status("127.0.0.3")) == (403, 200)
     for own in ("user:admin", "address:127.0.0.0%2F8"):
         code, body = admin.ask("PUT", f"bans/{own}", {})
-        assert code == 409 and "would ban you" in body["error"]["message"], body
+        assert code == 409 and "would also ban the caller" in body["error"]["message"], body
     assert admin.ask("DELETE", "bans/address:127.0.0.2")[0] == 204
 
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from harness.certificates import Authority
+from harness.certificates import CertificateAuthority
 from harness.config import PROTOCOLS
 from harness.server import HOST, Server, binary
 from harness.terminal import Terminal
@@ -142,7 +142,7 @@ def test_password_comes_only_from_file_or_environment(ours, tmp_path):
 
 
 def test_tls_works_with_each_protocol(tmp_path):
-    authority = Authority(tmp_path / "certificates")
+    authority = CertificateAuthority(tmp_path / "certificates")
     certificate, key = authority.sign("server", "localhost", "DNS:localhost")
     server = Server(tmp_path, more=f'[tls]\ncertificates = ["{certificate}"]\nkeys = ["{key}"]\n', tls=True)
     try:

@@ -14,13 +14,13 @@ import pytest
 from confluent_kafka import Consumer
 
 from harness import amqp, mqtt
-from harness.certificates import Authority
+from harness.certificates import CertificateAuthority
 from harness.config import PROTOCOLS
 from harness.ctl import Ctl
-from harness.rights import Mqtt
+from harness.probes import MqttProbe
 from harness.server import Server, run_cli
 from harness.terminal import Terminal
-from harness.waiting import PATIENCE, wait_until
+from harness.waiting import TIMEOUT, wait_until
 
 
 @pytest.fixture
@@ -138,8 +138,12 @@ def test_trace_reports_client_activity(ctl, token):
         client.disconnect()
         while (last := next_event(trace)) != "closed":
             assert "session" in last
-        with mqtt.Client(ctl.server.address("mqtt"), client_id=token).connect() as back, start_trace("--filter", f"{token}/+") as other:
-            assert next_event(trace) == f"claim session {token}"
+        with (
+            mqtt.Client(ctl.server.address("mqtt"), client_id=token).connect() as back,
+            start_trace("--filter", f"{token}/+") as other,
+        ):
+            assert next_event(trace) == f"attach session {token}"
+
             def is_traced():
                 back.publish(f"{token}/x", b"12")
                 return select.select([other.stdout], [], [], 0)[0]
@@ -208,7 +212,7 @@ def test_kafka_tail_requires_one_existing_topic(ctl, token):
 
 
 def test_protocol_connection_uses_tls_when_api_url_does(tmp_path):
-    authority = Authority(tmp_path / "certificates")
+    authority = CertificateAuthority(tmp_path / "certificates")
     certificate, key = authority.sign("server", "localhost", "DNS:localhost")
     server = Server(tmp_path, more=f'[tls]\ncertificates = ["{certificate}"]\nkeys = ["{key}"]\n', tls=True)
     try:
@@ -237,6 +241,7 @@ def test_session_list_slowest_orders_by_lag(ctl, token):
         return client
 
     with slow(f"{token}-1", 3), slow(f"{token}-2", 300), slow(f"{token}-0", 0):
+
         def slowest():
             return ctl.json("session", "list", "--slowest", "--match", f"{token}-*")
 
@@ -250,7 +255,10 @@ def test_retained_list_and_delete(ctl, token):
     ctl.run("publish", f"{token}/a", "21", "--retain")
     ctl.run("publish", f"{token}/b", "22", "--retain")
     found = ctl.json("retained", "list", f"{token}/+")
-    assert [(value["subject"], value["value"]["text"]) for value in found] == [(f"{token}/a", "21"), (f"{token}/b", "22")]
+    assert [(value["subject"], value["value"]["text"]) for value in found] == [
+        (f"{token}/a", "21"),
+        (f"{token}/b", "22"),
+    ]
     ctl.run("retained", "delete", f"{token}/a", "--yes")
     assert ctl.run("retained", "list", f"{token}/+", "-o", "name").split() == [f"{token}/b"]
 
@@ -273,7 +281,9 @@ def test_queue_bind_peek_purge_and_delete(ctl, token):
     ctl.run("publish", token + "x", "nowhere", "--queue", code=5)
     for _ in range(2):
         messages = ctl.json("queue", "peek", token)
-        assert [message["value"]["text"] for message in messages] == ["m0", "m1", "m2", "direct"], "peek must not remove messages"
+        assert [message["value"]["text"] for message in messages] == ["m0", "m1", "m2", "direct"], (
+            "peek must not remove messages"
+        )
         assert not any(message["redelivered"] for message in messages)
     assert ctl.json("queue", "show", token)["ready"] == 4
     assert [(queue["name"], queue["ready"]) for queue in ctl.json("queue", "list", "--match", token)] == [(token, 4)]
@@ -302,14 +312,21 @@ def test_group_reset_offsets_and_dry_run(ctl, token):
         ctl.run("publish", token, f"m{number}")
     host, port = ctl.server.address("kafka")
     consumer = Consumer(
-        {"bootstrap.servers": f"{host}:{port}", "group.id": token, "auto.offset.reset": "earliest", "enable.auto.commit": False}
+        {
+            "bootstrap.servers": f"{host}:{port}",
+            "group.id": token,
+            "auto.offset.reset": "earliest",
+            "enable.auto.commit": False,
+        }
     )
     consumer.subscribe([token])
     for _ in range(4):
         message = consumer.poll(20)
         assert message is not None and not message.error()
     consumer.commit(message, asynchronous=False)
-    assert "stop" in ctl.run("group", "reset-offsets", token, "--earliest", "--yes", code=6), "the group has an active consumer"
+    assert "stop" in ctl.run("group", "reset-offsets", token, "--earliest", "--yes", code=6), (
+        "the group has an active consumer"
+    )
     consumer.close()
 
     (group,) = ctl.json("group", "list", "--match", token)
@@ -341,14 +358,18 @@ def test_doctor_exit_code_matches_its_findings(ctl):
     problems = [finding for finding in found if finding["result"] == "problem"]
     assert done.returncode == (8 if problems else 0), done.stderr
     assert all(finding["advice"] and finding["target"] for finding in problems)
-    assert {"version", "ready", "clock", "open files", "storage", "fsync", "users"} <= {finding["check"] for finding in found}
+    assert {"version", "ready", "clock", "open files", "storage", "fsync", "users"} <= {
+        finding["check"] for finding in found
+    }
 
 
 def test_debug_bundle_has_diagnostics_without_secrets(ctl, tmp_path):
     log = tmp_path / "server.log"
     log.write_text("INFO up\nINFO password=geheim\n")
     bundle = tmp_path / "bundle.tar.gz"
-    done = subprocess.run(ctl.command(["debug", "bundle", bundle, "--log", log]), env=ctl.environment(), capture_output=True, text=True)
+    done = subprocess.run(
+        ctl.command(["debug", "bundle", bundle, "--log", log]), env=ctl.environment(), capture_output=True, text=True
+    )
     assert done.returncode in (0, 3), done.stderr
     with tarfile.open(bundle) as archive:
         names = archive.getnames()
@@ -415,7 +436,10 @@ def test_config_set_unset_and_rollback(admin):
     admin.run("config", "unset", "node.log_level")
     assert log() == "info"
     assert [change["number"] for change in admin.json("config", "history")] == [1, 2, 3, 4]
-    assert [change["number"] for change in admin.json("config", "history", "--match", "node.*", "--after", "2")] == [3, 4]
+    assert [change["number"] for change in admin.json("config", "history", "--match", "node.*", "--after", "2")] == [
+        3,
+        4,
+    ]
     assert admin.json("config", "history", "--match", "mqtt.*") == []
     lines = admin.run("config", "history").splitlines()
     assert lines[1].endswith("node.log_level=debug") and lines[4].endswith(" node.log_level")
@@ -450,8 +474,10 @@ def test_config_reload_applies_dynamic_keys_only(admin):
     reloaded = admin.json("config", "reload")
     assert (reloaded["changed"], sorted(reloaded["requires_restart"])) == (["node.log_level"], sorted(pending))
     again = admin.json("config", "reload")
-    assert (again["changed"], sorted(again["requires_restart"])) == ([], sorted(pending)), "the restart is still pending"
-    assert "[[stream]] orders takes effect at the next start" in log() and "tr0ub4dor" not in log()
+    assert (again["changed"], sorted(again["requires_restart"])) == ([], sorted(pending)), (
+        "the restart is still pending"
+    )
+    assert "[[stream]] orders requires a restart" in log() and "tr0ub4dor" not in log()
     edit("[http]", "[htpp]")
     assert "did you mean [http]" in admin.run("config", "reload", code=2)
 
@@ -517,7 +543,7 @@ def test_kick_disconnects_only_selected_client(admin):
     with mqtt.Client(address, client_id="kicked") as kicked, mqtt.Client(address, client_id="other"):
         (connection,) = admin.json("connection", "list", "--match", "kicked")
         admin.run("connection", "kick", connection["id"], "--yes")
-        kicked.ended.get(timeout=PATIENCE)
+        kicked.ended.get(timeout=TIMEOUT)
         wait_until(lambda: admin.json("connection", "list", "--match", "kicked") == [], "the connection is gone")
         assert [left["client"] for left in admin.json("connection", "list")] == ["other"]
 
@@ -538,7 +564,7 @@ def log_in(admin, user, *options):
     """Creates a user with these options and returns an MQTT connection authenticated as that user."""
     admin.run("user", "set", user, *options)
     admin.run("user", "password", user, "--password-stdin", text="secret\n")
-    return Mqtt(admin.server.address("mqtt"), user, "secret")
+    return MqttProbe(admin.server.address("mqtt"), user, "secret")
 
 
 def test_role_changes_apply_to_connected_user(admin):
@@ -571,7 +597,7 @@ def test_user_revoke_and_delete_apply_to_connected_user(admin):
     assert admin.run("user", "list", "-o", "name").split() == ["admin"]
     wait_until(lambda: admin.json("connection", "list") == [], "the user's connection is closed")
     with pytest.raises(AssertionError, match="CONNACK"):
-        Mqtt(admin.server.address("mqtt"), "eve", "secret")
+        MqttProbe(admin.server.address("mqtt"), "eve", "secret")
     eve.wire.close()
 
 
@@ -605,7 +631,9 @@ def test_user_keeps_tenant_across_updates(admin):
 
 def test_in_option_selects_tenant(admin):
     admin.run("tenant", "create", "acme")
-    admin.run("user", "set", "ada", "--tenant", "acme", *(f"--grant=allow all {kind} **" for kind in ("subject", "session")))
+    admin.run(
+        "user", "set", "ada", "--tenant", "acme", *(f"--grant=allow all {kind} **" for kind in ("subject", "session"))
+    )
     admin.run("user", "password", "ada", "--password-stdin", text="secret\n")
     admin.run("--in", "acme", "stream", "create", "plant", "--filter", "plant/#")
     assert admin.run("stream", "list", "--match", "plant", "-o", "name") == ""
@@ -624,7 +652,7 @@ def test_in_option_selects_tenant(admin):
         assert session["client"] == "meter"
         admin.run("--in", "acme", "session", "delete", session["id"], "--yes")
     assert admin.json("--in", "acme", "records", "plant")[0]["value"] == {"text": "21"}
-    assert "no tenant" in admin.run("--in", "other", "stream", "list", code=5)
+    assert 'tenant "other" not found' in admin.run("--in", "other", "stream", "list", code=5)
 
 
 def test_profile_reports_function_names(ctl, tmp_path):

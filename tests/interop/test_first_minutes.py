@@ -12,7 +12,7 @@ import pytest
 from harness.ctl import Ctl
 from harness.mqtt import MosquittoSub, mosquitto_pub
 from harness.server import Server, run_cli
-from harness.waiting import PATIENCE, wait_until
+from harness.waiting import TIMEOUT, wait_until
 
 # A secret in the configuration file.
 CONFIGURED = secrets.token_hex(32)
@@ -30,7 +30,7 @@ def home(tmp_path, monkeypatch):
 
 def server_certificate(address, ca):
     """Returns the certificate that the server presents to a new connection."""
-    with socket.create_connection(address, PATIENCE) as plain:
+    with socket.create_connection(address, TIMEOUT) as plain:
         with ssl.create_default_context(cafile=ca).wrap_socket(plain, server_hostname="localhost") as secure:
             return secure.getpeercert(binary_form=True)
 
@@ -78,8 +78,24 @@ def administer(server, ctl, ca, password, renew):
         mosquitto_pub(address, "plant/7/heat", "21", qos=1, more=more)
         assert subscriber.next()[3] == "21"
 
-        denied = ["mosquitto_pub", "-h", host, "-p", str(address[1]), "-V", "mqttv5", "-q", "1", "-t", "plant/8/heat", "-m", "0"]
-        done = subprocess.run([*denied, *more], stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=PATIENCE)
+        denied = [
+            "mosquitto_pub",
+            "-h",
+            host,
+            "-p",
+            str(address[1]),
+            "-V",
+            "mqttv5",
+            "-q",
+            "1",
+            "-t",
+            "plant/8/heat",
+            "-m",
+            "0",
+        ]
+        done = subprocess.run(
+            [*denied, *more], stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=TIMEOUT
+        )
         assert "Not authorized" in done.stdout + done.stderr, done
 
         def is_audited():

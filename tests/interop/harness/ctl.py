@@ -27,7 +27,12 @@ class Ctl:
     def run(self, *arguments, code=0, text=None):
         """Runs a command and asserts its exit code. Returns stdout, plus stderr if `code` is not 0."""
         done = subprocess.run(
-            self.command(arguments), env=self.environment(), input=text or "", capture_output=True, text=True, timeout=30
+            self.command(arguments),
+            env=self.environment(),
+            input=text or "",
+            capture_output=True,
+            text=True,
+            timeout=30,
         )
         assert done.returncode == code, (arguments, done.returncode, done.stdout, done.stderr)
         assert "panicked" not in done.stderr
