@@ -223,7 +223,7 @@ def for_a_user(options, folder):
     with both(options, folder, ours, [f"password_file {folder}/passwords"]) as servers:
         admin = Api(types.SimpleNamespace(ports={"http": servers[0].admin}), "admin", password)
         for path, wanted in (("users/ada", {"grants": GRANTS}), ("users/ada/password", {"password": password})):
-            status, answer = admin.ask("PUT", path, wanted)
+            status, answer = admin.request("PUT", path, wanted)
             if status >= 300:
                 raise RuntimeError(f"{path}: {answer}")
         yield servers, f"--user ada --password-file {secret}"

@@ -76,7 +76,7 @@ def count(folder, binary, messages, rights):
     server = Slow(folder)
     try:
         if rights:
-            status, answer = Api(server, "admin", password).ask("PUT", "users/ada", rights)
+            status, answer = Api(server, "admin", password).request("PUT", "users/ada", rights)
             assert status < 300, answer
             set_password(server, password, "ada", "bench-only")
         user = "ada" if rights else None

@@ -11,8 +11,8 @@ import uuid
 
 import pytest
 
-from harness.config import PROTOCOLS
 from harness.auth_proxy import AuthenticatedServer
+from harness.config import PROTOCOLS
 from harness.server import External, Server
 
 

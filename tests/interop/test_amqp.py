@@ -9,7 +9,7 @@ import pika
 import pika.exceptions
 import pytest
 
-from harness.amqp import RawClient, Consumer, connect, frame, method, short
+from harness.amqp import Consumer, RawClient, connect, frame, method, short
 from harness.kafka import cache
 from harness.waiting import let_time_pass, wait_until
 

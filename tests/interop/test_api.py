@@ -12,16 +12,17 @@ import uuid
 import pytest
 import websocket
 from confluent_kafka import Producer
+from openapi_spec_validator import validate
+
 from harness import mqtt
 from harness.api import Api
 from harness.server import HOST
 from harness.waiting import wait_until
-from openapi_spec_validator import validate
 
 
 @pytest.fixture
-def api(ours):
-    return Api(ours)
+def api(robustmq):
+    return Api(robustmq)
 
 
 def test_openapi_document_is_valid_and_all_paths_respond(api):
@@ -33,7 +34,7 @@ def test_openapi_document_is_valid_and_all_paths_respond(api):
         for name, value in known.items():
             path = path.replace(name, value)
         for method in operations:
-            status, body = api.ask(method.upper(), path)
+            status, body = api.request(method.upper(), path)
             assert status < 500, (method, path, body)
             if status >= 400:
                 assert body["error"]["code"] and body["error"]["message"], (method, path, body)
@@ -44,7 +45,7 @@ def test_anonymous_loopback_access_is_read_only(api):
     assert api.get("whoami")["user"] == ""
     assert [role["name"] for role in api.get("roles")["items"]] == ["admin", "anonymous"]
     assert api.all("users") == []
-    status, body = api.ask("PUT", "users/ada", {"roles": ["admin"]})
+    status, body = api.request("PUT", "users/ada", {"roles": ["admin"]})
     assert (status, body["error"]["code"]) == (401, "unauthenticated")
     assert "allow alter admin users" in body["error"]["hint"]
     assert api.all("users") == []
@@ -60,28 +61,28 @@ def test_anonymous_loopback_access_is_read_only(api):
     ],
 )
 def test_foreign_host_and_origin_are_rejected(api, headers):
-    status, body = api.ask("GET", "whoami", headers=headers)
+    status, body = api.request("GET", "whoami", headers=headers)
     assert status in (401, 403), body
     assert body["error"]["message"]
 
 
-def test_request_through_local_proxy_requires_authentication(api, ours):
+def test_request_through_local_proxy_requires_authentication(api, robustmq):
     proxied = {"X-Forwarded-For": "127.0.0.1"}
-    assert api.ask("GET", "whoami", headers=proxied)[0] == 401
-    assert ours.http("/metrics", proxied)[0] == 401
+    assert api.request("GET", "whoami", headers=proxied)[0] == 401
+    assert robustmq.http("/metrics", proxied)[0] == 401
 
 
-def test_wrong_credentials_are_rejected(ours):
-    for api in (Api(ours, "ada", "secret"), Api(ours, token="x")):
-        status, body = api.ask("GET", "whoami")
+def test_wrong_credentials_are_rejected(robustmq):
+    for api in (Api(robustmq, "ada", "secret"), Api(robustmq, token="x")):
+        status, body = api.request("GET", "whoami")
         assert (status, body["error"]["code"]) == (401, "unauthenticated")
     for text in ("Basic", "Basic !", "Digest abc", "Basic " + "a" * 10_000):
-        assert Api(ours).ask("GET", "whoami", headers={"Authorization": text})[0] == 400
+        assert Api(robustmq).request("GET", "whoami", headers={"Authorization": text})[0] == 400
 
 
 def test_malformed_requests_get_documented_error_body(api):
     check = {"action": "publish", "kind": "subject", "name": "a"}
-    assert api.ask("POST", "access-checks", check) == (
+    assert api.request("POST", "access-checks", check) == (
         200,
         {"verdict": "allowed", "reason": "allow all subject ** (role anonymous)"},
     )
@@ -96,15 +97,15 @@ def test_malformed_requests_get_documented_error_body(api):
         (b"\xff", is_json),
         (b"{}", {"Content-Type": "text/plain"}),
     ]:
-        status, answer = api.ask("POST", "access-checks", body, headers)
-        assert (status, answer["error"]["code"]) == (400, "invalid"), (body[:50], answer)
+        status, response = api.request("POST", "access-checks", body, headers)
+        assert (status, response["error"]["code"]) == (400, "invalid"), (body[:50], response)
     for query in ("limit=0", "limit=10001", "limit=x", "colour=red", "limit=1&limit=2", "match=" + "a" * 2000):
-        status, answer = api.ask("GET", f"users?{query}")
-        assert (status, answer["error"]["code"]) == (400, "invalid"), query
+        status, response = api.request("GET", f"users?{query}")
+        assert (status, response["error"]["code"]) == (400, "invalid"), query
 
 
-def test_oversized_body_closes_connection_only(ours):
-    with socket.create_connection((HOST, ours.ports["http"]), timeout=30) as peer:
+def test_oversized_body_closes_connection_only(robustmq):
+    with socket.create_connection((HOST, robustmq.ports["http"]), timeout=30) as peer:
         head = "POST /api/v1/access-checks HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n"
         peer.sendall(f"{head}Content-Length: 999999999\r\n\r\n".encode())
         try:
@@ -113,7 +114,7 @@ def test_oversized_body_closes_connection_only(ours):
             pytest.fail("the server accepted 64 MiB")
         except OSError:
             pass
-    assert Api(ours).get("version")["name"] == "robust-server"
+    assert Api(robustmq).get("version")["name"] == "robust-server"
 
 
 def test_stream_list_is_paginated(api):
@@ -122,23 +123,25 @@ def test_stream_list_is_paginated(api):
     assert [stream["name"] for stream in api.get("streams?match=_def*")["items"]] == ["_default"]
 
 
-def test_subject_pagination_returns_every_partition(api, ours, token):
-    assert api.ask("PUT", f"streams/{token}", {"filters": [], "partitions": 3})[0] == 201
-    producer = Producer({"bootstrap.servers": "%s:%d" % ours.address("kafka")})
+def test_subject_pagination_returns_every_partition(api, robustmq, token):
+    assert api.request("PUT", f"streams/{token}", {"filters": [], "partitions": 3})[0] == 201
+    producer = Producer({"bootstrap.servers": "{}:{}".format(*robustmq.address("kafka"))})
     for partition in range(3):
         producer.produce(token, b"x", partition=partition)
     assert producer.flush(20) == 0
     found = api.all(f"subjects?filter={token}", limit=1)
     assert [(subject["name"], subject["partition"]) for subject in found] == [(token, 0), (token, 1), (token, 2)]
-    assert api.ask("GET", f"subjects?after={token}")[0] == 400
+    assert api.request("GET", f"subjects?after={token}")[0] == 400
 
 
 def test_response_size_is_limited(api, token):
-    assert api.ask("PUT", f"queues/{token}", {})[0] == 200
+    assert api.request("PUT", f"queues/{token}", {})[0] == 200
     for number in range(20):
         value = {"text": "x" * 1_000_000}
-        assert api.ask("POST", "messages", {"subject": f"{token}/{number}", "value": value, "retain": True})[0] == 200
-        assert api.ask("POST", "messages", {"queue": token, "value": value})[0] == 200
+        assert (
+            api.request("POST", "messages", {"subject": f"{token}/{number}", "value": value, "retain": True})[0] == 200
+        )
+        assert api.request("POST", "messages", {"queue": token, "value": value})[0] == 200
     page = api.get(f"retained?filter={token}/%23&limit=10000")
     assert 10 < len(page["items"]) < 20 and page["next"]
     assert len(api.all(f"retained?filter={token}/%23", limit=10000)) == 20
@@ -147,10 +150,10 @@ def test_response_size_is_limited(api, token):
     assert peeked["remaining"] == 20 - len(peeked["items"])
 
 
-def test_connections_sessions_and_subscriptions(ours):
-    api = Api(ours)
+def test_connections_sessions_and_subscriptions(robustmq):
+    api = Api(robustmq)
     name = f"api-{uuid.uuid4().hex[:8]}"
-    with mqtt.Client(ours.address("mqtt"), client_id=name, clean=False, expiry=600).connect() as client:
+    with mqtt.Client(robustmq.address("mqtt"), client_id=name, clean=False, expiry=600).connect() as client:
         client.subscribe(f"{name}/#", 1)
         [connection] = api.get(f"connections?match={name}&protocol=mqtt")["items"]
         assert connection["client"] == name and connection["address"].startswith("127.0.0.1:")
@@ -165,32 +168,33 @@ def test_connections_sessions_and_subscriptions(ours):
         assert api.get(f"subscriptions?session={session['id']}")["items"] == [subscription]
     wait_until(lambda: api.get(f"connections?match={name}")["items"] == [], "the connection is gone")
     assert api.get(f"sessions?match={name}&connected=false")["items"][0]["connection"] is None
-    status, body = api.ask("DELETE", f"sessions/{session['id']}")
+    status, body = api.request("DELETE", f"sessions/{session['id']}")
     assert (status, body["error"]["code"]) == (401, "unauthenticated")
 
 
+@pytest.mark.performance
 def test_listing_ten_thousand_connections_does_not_block_clients(own_server):
     """Listing 10,000 connections takes bounded time, and an MQTT client is served meanwhile."""
-    api, most = Api(own_server), 10_000
+    api, count = Api(own_server), 10_000
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
     file_limit = min(
         hard, int(re.search(r"open file limit is (\d+)", own_server.log() + "open file limit is 1000000")[1])
     )
-    if file_limit < most + 1_100:  # The server keeps up to 1,024 for its own files.
+    if file_limit < count + 1_100:  # The server keeps up to 1,024 for its own files.
         pytest.skip(f"the open file limit is only {file_limit}")
     connect = b"\x10\x0c\x00\x04MQTT\x04\x02\x00\x00\x00\x00"
     with contextlib.ExitStack() as stack:
-        for _ in range(most):
+        for _ in range(count):
             peer = stack.enter_context(socket.create_connection(own_server.address("mqtt"), timeout=30))
             peer.sendall(connect)
-        wait_until(lambda: len(api.all("connections", limit=10_000)) == most, "all connections are accepted", 60)
+        wait_until(lambda: len(api.all("connections", limit=10_000)) == count, "all connections are accepted", 60)
 
         def one_page():
-            waits, over = [], threading.Event()
+            waits, stop = [], threading.Event()
 
             def ping():
-                while not over.is_set():
+                while not stop.is_set():
                     begin = time.monotonic()
                     peer.sendall(b"\xc0\x00")
                     while not peer.recv(64).endswith(b"\xd0\x00"):
@@ -201,18 +205,18 @@ def test_listing_ten_thousand_connections_does_not_block_clients(own_server):
             pinging.start()
             begin = time.monotonic()
             page = api.get("connections?limit=10000")
-            whole = time.monotonic() - begin
-            over.set()
+            elapsed = time.monotonic() - begin
+            stop.set()
             pinging.join()
-            return max(waits), whole, page
+            return max(waits), elapsed, page
 
         # Take the best of three attempts, because the machine can stall briefly.
-        slowest, whole, page = min((one_page() for _ in range(3)), key=lambda one: one[0])
-        assert len(page["items"]) == most and page["next"] is None
+        slowest, elapsed, page = min((one_page() for _ in range(3)), key=lambda one: one[0])
+        assert len(page["items"]) == count and page["next"] is None
         ids = [one["id"] for one in api.all("connections", limit=999)]
-        assert ids == [one["id"] for one in page["items"]] and len(set(ids)) == most
-        print(f"10,000 connections in {whole * 1000:.0f} ms; the slowest ping took {slowest * 1000:.1f} ms")
-        assert whole < 5 and slowest < 1
+        assert ids == [one["id"] for one in page["items"]] and len(set(ids)) == count
+        print(f"10,000 connections in {elapsed * 1000:.0f} ms; the slowest ping took {slowest * 1000:.1f} ms")
+        assert elapsed < 5 and slowest < 1
     resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 
 
@@ -228,8 +232,8 @@ def events(server, query):
         peer.close()
 
 
-def test_events_tail_streams_messages_and_counts_drops(ours):
-    with events(ours, "tail=tail/%23&rate=3") as frames, mqtt.Client(ours.address("mqtt")).connect() as client:
+def test_events_tail_streams_messages_and_counts_drops(robustmq):
+    with events(robustmq, "tail=tail/%23&rate=3") as frames, mqtt.Client(robustmq.address("mqtt")).connect() as client:
         client.publish("tail/a", b"text", 1)
         first = next(frames)
         assert first["event"] == "message" and first["subject"] == "tail/a"
@@ -246,10 +250,10 @@ def test_events_tail_streams_messages_and_counts_drops(ours):
         assert shown + dropped == 500 and dropped > 400
 
 
-def test_events_stream_metrics_and_connections(ours):
-    with events(ours, "metrics=true&connections=true") as frames:
+def test_events_stream_metrics_and_connections(robustmq):
+    with events(robustmq, "metrics=true&connections=true") as frames:
         assert next(frames)["values"]["connections"] >= 0
-        with mqtt.Client(ours.address("mqtt")).connect():
+        with mqtt.Client(robustmq.address("mqtt")).connect():
             connected = next(frame for frame in frames if frame["event"] == "connected")
             assert connected["protocol"] == "mqtt" and connected["address"].startswith(HOST)
         gone = next(frame for frame in frames if frame["event"] == "disconnected")
@@ -257,8 +261,8 @@ def test_events_stream_metrics_and_connections(ours):
 
 
 @pytest.mark.parametrize("query", ["tail=a/%23/b", "rate=0", "colour=red", "metrics=maybe"])
-def test_invalid_events_query_is_rejected_before_upgrade(ours, query):
-    with pytest.raises(websocket.WebSocketBadStatusException) as rejected, events(ours, query):
+def test_invalid_events_query_is_rejected_before_upgrade(robustmq, query):
+    with pytest.raises(websocket.WebSocketBadStatusException) as rejected, events(robustmq, query):
         pass
     assert rejected.value.status_code == 400
-    assert Api(ours).ask("GET", "events")[0] == 400
+    assert Api(robustmq).request("GET", "events")[0] == 400

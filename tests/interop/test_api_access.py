@@ -10,6 +10,7 @@ from urllib.parse import quote
 import pika
 import pytest
 import websocket
+
 from harness import amqp, mqtt
 from harness.api import Api
 from harness.server import HOST, Server, run_cli
@@ -19,7 +20,7 @@ PASSWORD = "correct horse"
 
 
 @pytest.fixture(scope="module")
-def closed(tmp_path_factory):
+def secured(tmp_path_factory):
     """Returns a server that rejects anonymous clients."""
     directory = tmp_path_factory.mktemp("closed")
     done = run_cli("init", "--data-dir", directory / "data", "--password-stdin", given=PASSWORD)
@@ -32,118 +33,118 @@ def closed(tmp_path_factory):
 
 
 @pytest.fixture
-def admin(closed):
-    return Api(closed, "admin", PASSWORD)
+def admin(secured):
+    return Api(secured, "admin", PASSWORD)
 
 
-def create_user(admin, name, **change):
+def create_user(admin, name, **spec):
     """Creates a user with the password `secret`."""
-    status, user = admin.ask("PUT", f"users/{name}", change)
+    status, user = admin.request("PUT", f"users/{name}", spec)
     assert status == 200, user
-    assert admin.ask("PUT", f"users/{name}/password", {"password": "secret"})[0] == 204
+    assert admin.request("PUT", f"users/{name}/password", {"password": "secret"})[0] == 204
     return user
 
 
-def test_anonymous_requests_are_rejected(closed):
+def test_anonymous_requests_are_rejected(secured):
     for path in ("whoami", "users", "streams", "connections", "events"):
-        status, body = Api(closed).ask("GET", path)
+        status, body = Api(secured).request("GET", path)
         assert (status, body["error"]["code"]) == (401, "unauthenticated"), path
 
 
-def test_user_permissions_follow_grants_and_roles(closed, admin):
+def test_user_permissions_follow_grants_and_roles(secured, admin):
     user = create_user(admin, "ada", grants=["allow publish subject ada/**"])
     assert user["grants"] == ["allow publish subject ada/**"] and user["credentials"] == []
-    ada = Api(closed, "ada", "secret")
+    ada = Api(secured, "ada", "secret")
     assert ada.get("whoami")["user"] == "ada"
-    status, body = ada.ask("GET", "users")
+    status, body = ada.request("GET", "users")
     assert (status, body["error"]["code"]) == (403, "permission_denied")
     check = {"user": "ada", "action": "publish", "kind": "subject"}
-    assert admin.ask("POST", "access-checks", check | {"name": "ada/x"})[1] == {
+    assert admin.request("POST", "access-checks", check | {"name": "ada/x"})[1] == {
         "verdict": "allowed",
         "reason": "allow publish subject ada/** (user ada)",
     }
-    assert admin.ask("POST", "access-checks", check | {"name": "bob/x"})[1]["verdict"] == "denied"
-    assert admin.ask("PUT", "roles/reader", {"grants": ["allow describe admin users"]})[0] == 200
-    assert admin.ask("PUT", "users/ada", {"roles": ["reader"]})[0] == 200
+    assert admin.request("POST", "access-checks", check | {"name": "bob/x"})[1]["verdict"] == "denied"
+    assert admin.request("PUT", "roles/reader", {"grants": ["allow describe admin users"]})[0] == 200
+    assert admin.request("PUT", "users/ada", {"roles": ["reader"]})[0] == 200
     assert [user["name"] for user in ada.get("users?role=reader")["items"]] == ["ada"]
-    assert admin.ask("PUT", "users/ada", {"roles": ["none"]})[0] == 400
-    assert admin.ask("DELETE", "roles/reader")[0] == 409, "ada still has the role"
-    assert admin.ask("DELETE", "users/ada")[0] == 204
-    assert ada.ask("GET", "whoami")[0] == 401
-    assert admin.ask("DELETE", "users/ada")[0] == 404
+    assert admin.request("PUT", "users/ada", {"roles": ["none"]})[0] == 400
+    assert admin.request("DELETE", "roles/reader")[0] == 409, "ada still has the role"
+    assert admin.request("DELETE", "users/ada")[0] == 204
+    assert ada.request("GET", "whoami")[0] == 401
+    assert admin.request("DELETE", "users/ada")[0] == 404
 
 
-def test_administrator_cannot_lock_itself_out(closed, admin):
+def test_administrator_cannot_lock_itself_out(secured, admin):
     create_user(admin, "oscar", roles=["admin"])
-    oscar = Api(closed, "oscar", "secret")
+    oscar = Api(secured, "oscar", "secret")
     for method, body in (("PUT", {}), ("PUT", {"roles": ["admin"], "enabled": False}), ("DELETE", None)):
-        status, answer = oscar.ask(method, "users/oscar", body)
-        assert status == 409 and "as another administrator" in answer["error"]["message"], answer
-    assert admin.ask("DELETE", "users/oscar")[0] == 204
+        status, response = oscar.request(method, "users/oscar", body)
+        assert status == 409 and "as another administrator" in response["error"]["message"], response
+    assert admin.request("DELETE", "users/oscar")[0] == 204
 
 
 def test_user_list_is_paginated(admin):
     for number in range(5):
-        assert admin.ask("PUT", f"users/page{number}", {})[0] == 200
+        assert admin.request("PUT", f"users/page{number}", {})[0] == 200
     names = [user["name"] for user in admin.all("users", limit=2)]
     assert names == sorted(names) and len(names) >= 6
     assert [user["name"] for user in admin.get("users?match=page*&limit=3")["items"]] == ["page0", "page1", "page2"]
 
 
-def test_token_is_limited_by_roles_and_expiry(closed, admin):
-    admin.ask("PUT", "roles/look", {"grants": ["allow describe admin **"]})
-    admin.ask("PUT", "roles/change", {"grants": ["allow alter admin **"]})
+def test_token_is_limited_by_roles_and_expiry(secured, admin):
+    admin.request("PUT", "roles/look", {"grants": ["allow describe admin **"]})
+    admin.request("PUT", "roles/change", {"grants": ["allow alter admin **"]})
     create_user(admin, "eve", roles=["look", "change"])
-    eve = Api(closed, "eve", "secret")
-    status, created = eve.ask("POST", "tokens", {"name": "laptop", "expires_in": 3600, "roles": ["look"]})
+    eve = Api(secured, "eve", "secret")
+    status, created = eve.request("POST", "tokens", {"name": "laptop", "expires_in": 3600, "roles": ["look"]})
     assert status == 201, created
-    token = Api(closed, token=created["token"])
+    token = Api(secured, token=created["token"])
     assert token.get("whoami") | {"address": ""} == {"user": "eve", "roles": ["look"], "grants": [], "address": ""}
     assert token.get("users")["items"]
-    assert token.ask("PUT", "users/x", {})[0] == 403
-    assert token.ask("POST", "tokens", {"name": "more"})[0] == 403, "a token cannot create tokens"
-    assert eve.ask("POST", "tokens", {"name": "x", "roles": ["admin"]})[0] == 400
+    assert token.request("PUT", "users/x", {})[0] == 403
+    assert token.request("POST", "tokens", {"name": "more"})[0] == 403, "a token cannot create tokens"
+    assert eve.request("POST", "tokens", {"name": "x", "roles": ["admin"]})[0] == 400
     [listed] = eve.get("tokens")["items"]
     assert (listed["id"], listed["name"], listed["user"]) == (created["id"], "laptop", "eve")
-    assert created["token"] not in str(listed) and created["token"] not in closed.log()
+    assert created["token"] not in str(listed) and created["token"] not in secured.log()
     # The token also works as a password, with the same scope.
-    client = mqtt.Client(closed.address("mqtt"))
+    client = mqtt.Client(secured.address("mqtt"))
     client.paho.username_pw_set("eve", created["token"])
     client.connect()
-    status, brief = eve.ask("POST", "tokens", {"name": "brief", "expires_in": 1})
+    status, brief = eve.request("POST", "tokens", {"name": "brief", "expires_in": 1})
     assert status == 201
-    wait_until(lambda: Api(closed, token=brief["token"]).ask("GET", "whoami")[0] == 401, "the token has expired")
+    wait_until(lambda: Api(secured, token=brief["token"]).request("GET", "whoami")[0] == 401, "the token has expired")
     assert client.ended.empty()
-    assert eve.ask("DELETE", f"tokens/{created['id']}")[0] == 204
+    assert eve.request("DELETE", f"tokens/{created['id']}")[0] == 204
     client.ended.get(timeout=20)
-    assert token.ask("GET", "whoami")[0] == 401
+    assert token.request("GET", "whoami")[0] == 401
 
 
-def test_websocket_accepts_token_as_subprotocol(closed, admin):
-    token = admin.ask("POST", "tokens", {"name": "console"})[1]["token"]
+def test_websocket_accepts_token_as_subprotocol(secured, admin):
+    token = admin.request("POST", "tokens", {"name": "console"})[1]["token"]
     name = base64.urlsafe_b64encode(token.encode()).decode().rstrip("=")
-    url = f"ws://{HOST}:{closed.ports['http']}/api/v1/events?metrics=true"
+    url = f"ws://{HOST}:{secured.ports['http']}/api/v1/events?metrics=true"
     offered = ["robustmq.events", f"base64url.bearer.authorization.robustmq.{name}"]
     with contextlib.closing(websocket.create_connection(url, subprotocols=offered, suppress_origin=True)) as peer:
         assert peer.getsubprotocol() == "robustmq.events"
         assert json.loads(peer.recv())["event"] == "metrics"
 
 
-def test_deleting_connection_kicks_client(closed, admin):
-    client = mqtt.Client(closed.address("mqtt"), client_id="guest-1")
+def test_deleting_connection_kicks_client(secured, admin):
+    client = mqtt.Client(secured.address("mqtt"), client_id="guest-1")
     client.paho.username_pw_set("admin", PASSWORD)
     with client.connect():
         [connection] = admin.get("connections?match=guest-1&user=admin")["items"]
-        assert admin.ask("DELETE", f"connections/{connection['id']}")[0] == 204
+        assert admin.request("DELETE", f"connections/{connection['id']}")[0] == 204
         client.ended.get(timeout=20)
     wait_until(lambda: admin.get("connections?match=guest-1")["items"] == [], "the connection is gone")
-    assert admin.ask("DELETE", f"connections/{connection['id']}")[0] == 404
+    assert admin.request("DELETE", f"connections/{connection['id']}")[0] == 404
 
 
-def test_audit_event_has_user_action_and_address(closed, admin):
+def test_audit_event_has_user_action_and_address(secured, admin):
     create_user(admin, "mallory")
-    Api(closed, "mallory", "secret").ask("DELETE", "users/admin")
-    admin.ask("DELETE", "users/mallory")
+    Api(secured, "mallory", "secret").request("DELETE", "users/admin")
+    admin.request("DELETE", "users/mallory")
     events = admin.all("audit")
     done = next(event for event in events if event["action"] == "remove user mallory")
     assert (done["user"], done["result"], done["address"]) == ("admin", "done", "127.0.0.1")
@@ -152,8 +153,8 @@ def test_audit_event_has_user_action_and_address(closed, admin):
     assert denied["action"] == "alter admin users"
 
 
-def test_audit_log_records_each_administrative_change(closed, admin):
-    begun = admin.all("audit")[-1]["number"]
+def test_audit_log_records_each_administrative_change(secured, admin):
+    last_number = admin.all("audit")[-1]["number"]
     retention = {"max_records": 5}
     for method, path, body in (
         ("PUT", "streams/seen", {"filters": ["seen/#"]}),
@@ -171,13 +172,13 @@ def test_audit_log_records_each_administrative_change(closed, admin):
         ("PUT", "bans/user:seen", {}),
         ("DELETE", "bans/user:seen", None),
     ):
-        status, answer = admin.ask(method, path, body)
-        assert status < 300 or status == 404, (path, answer)
-    assert admin.ask("PUT", "tenants/watched")[0] == 200
-    assert admin.ask("PUT", "queues/theirs", {}, {"Tenant": "watched"})[0] == 200
-    assert closed.http("/api/v1/trace?client=seen&seconds=1", admin.headers)[0] == 200
-    Api(closed).ask("DELETE", "queues/other")
-    events = admin.get(f"audit?after={begun}&limit=100")["items"]
+        status, response = admin.request(method, path, body)
+        assert status < 300 or status == 404, (path, response)
+    assert admin.request("PUT", "tenants/watched")[0] == 200
+    assert admin.request("PUT", "queues/theirs", {}, {"Tenant": "watched"})[0] == 200
+    assert secured.http("/api/v1/trace?client=seen&seconds=1", admin.headers)[0] == 200
+    Api(secured).request("DELETE", "queues/other")
+    events = admin.get(f"audit?after={last_number}&limit=100")["items"]
     assert [event["action"] for event in events] == [
         "create stream seen",
         "alter stream seen",
@@ -198,85 +199,85 @@ def test_audit_log_records_each_administrative_change(closed, admin):
     assert {(event["user"], event["result"]) for event in events} == {("admin", "done")}
 
 
-def test_audit_event_names_tenant_of_user(closed, admin):
-    assert admin.ask("PUT", "tenants/orchard")[0] == 200
+def test_audit_event_names_tenant_of_user(secured, admin):
+    assert admin.request("PUT", "tenants/orchard")[0] == 200
     create_user(admin, "pip", tenant="orchard", grants=["allow all queue **"])
-    assert Api(closed, "pip", "secret").ask("PUT", "queues/crates", {})[0] == 200
+    assert Api(secured, "pip", "secret").request("PUT", "queues/crates", {})[0] == 200
     [event] = admin.get("audit?user=pip")["items"]
     assert event["action"] == "create queue crates of tenant orchard"
 
 
-def test_metrics_require_describe_permission(closed, admin):
+def test_metrics_require_describe_permission(secured, admin):
     create_user(admin, "prometheus", grants=["allow describe admin metrics"])
     create_user(admin, "nosy", grants=["allow all subject **"])
-    assert closed.http("/health/live")[0] == 200
-    assert closed.http("/metrics")[0] == 401
-    assert closed.http("/metrics", Api(closed, "nosy", "secret").headers)[0] == 403
-    status, page = closed.http("/metrics", Api(closed, "prometheus", "secret").headers)
+    assert secured.http("/health/live")[0] == 200
+    assert secured.http("/metrics")[0] == 401
+    assert secured.http("/metrics", Api(secured, "nosy", "secret").headers)[0] == 403
+    status, page = secured.http("/metrics", Api(secured, "prometheus", "secret").headers)
     assert status == 200 and "robust_ready 1\n" in page
 
 
-def test_failed_http_authentication_is_audited(closed, admin):
+def test_failed_http_authentication_is_audited(secured, admin):
     create_user(admin, "peggy")
-    assert Api(closed, "peggy", "wrong").ask("GET", "whoami")[0] == 401
+    assert Api(secured, "peggy", "wrong").request("GET", "whoami")[0] == 401
     [denied] = admin.get("audit?match=log in as peggy".replace(" ", "%20"))["items"]
     assert (denied["result"], denied["address"]) == ("denied", "127.0.0.1")
 
 
-def test_api_is_available_when_connection_quota_is_used_up(closed, admin):
+def test_api_is_available_when_connection_quota_is_used_up(secured, admin):
     create_user(admin, "victor", roles=["admin"])
-    assert admin.ask("PUT", "quotas/user:victor", {"connections": 1})[0] < 300
-    assert admin.ask("PUT", "tenants/victors")[0] < 300
-    victor = Api(closed, "victor", "secret")
-    client = mqtt.Client(closed.address("mqtt"))
+    assert admin.request("PUT", "quotas/user:victor", {"connections": 1})[0] < 300
+    assert admin.request("PUT", "tenants/victors")[0] < 300
+    victor = Api(secured, "victor", "secret")
+    client = mqtt.Client(secured.address("mqtt"))
     client.paho.username_pw_set("victor", "secret")
     with client.connect():
         assert len(victor.get("connections?user=victor")["items"]) == 1
-        assert victor.ask("GET", "streams", headers={"Tenant": "victors"})[0] == 200
-        more = mqtt.Client(closed.address("mqtt"))
+        assert victor.request("GET", "streams", headers={"Tenant": "victors"})[0] == 200
+        more = mqtt.Client(secured.address("mqtt"))
         more.paho.username_pw_set("victor", "secret")
         with pytest.raises(AssertionError, match="Quota exceeded"):
             more.connect()
 
 
-def test_banned_user_is_rejected_until_ban_is_removed(closed, admin):
+def test_banned_user_is_rejected_until_ban_is_removed(secured, admin):
     create_user(admin, "trent", grants=["allow consume subject **"])
-    trent = Api(closed, "trent", "secret")
+    trent = Api(secured, "trent", "secret")
     assert trent.get("whoami")["user"] == "trent"
-    url = f"ws://127.0.0.1:{closed.ports['http']}/api/v1/events?tail=%23"
+    url = f"ws://127.0.0.1:{secured.ports['http']}/api/v1/events?tail=%23"
     tail = websocket.create_connection(url, timeout=20, header=trent.headers, suppress_origin=True)
-    status, ban = admin.ask("PUT", "bans/user:trent", {"reason": "a test", "expires_in": 600})
+    status, ban = admin.request("PUT", "bans/user:trent", {"reason": "a test", "expires_in": 600})
     assert (status, ban["id"]) == (200, "user:trent")
     assert tail.recv() == "", "the open WebSocket is closed"
-    assert trent.ask("GET", "whoami")[0] == 401
+    assert trent.request("GET", "whoami")[0] == 401
     assert [one["reason"] for one in admin.get("bans")["items"]] == ["a test"]
-    assert admin.ask("PUT", "bans/planet:mars", {})[0] == 400
-    assert admin.ask("DELETE", "bans/user:trent")[0] == 204
-    assert admin.ask("DELETE", "bans/user:trent")[0] == 404
+    assert admin.request("PUT", "bans/planet:mars", {})[0] == 400
+    assert admin.request("DELETE", "bans/user:trent")[0] == 204
+    assert admin.request("DELETE", "bans/user:trent")[0] == 404
     assert trent.get("whoami")["user"] == "trent"
 
 
-def test_address_ban_is_enforced_and_self_ban_is_rejected(closed, admin):
+def test_address_ban_is_enforced_and_self_ban_is_rejected(secured, admin):
     def status(source):
-        connection = http.client.HTTPConnection("127.0.0.1", closed.ports["http"], 20, (source, 0))
+        connection = http.client.HTTPConnection("127.0.0.1", secured.ports["http"], 20, (source, 0))
         connection.request("GET", "/api/v1/whoami", headers=admin.headers)
-        answer = connection.getresponse().status
+        response = connection.getresponse().status
         connection.close()
-        return answer
+        return response
 
     assert status("127.0.0.2") == 200
-    assert admin.ask("PUT", "bans/address:127.0.0.2", {})[0] == 200
+    assert admin.request("PUT", "bans/address:127.0.0.2", {})[0] == 200
     assert (status("127.0.0.2"), status("127.0.0.3")) == (403, 200)
     for own in ("user:admin", "address:127.0.0.0%2F8"):
-        code, body = admin.ask("PUT", f"bans/{own}", {})
+        code, body = admin.request("PUT", f"bans/{own}", {})
         assert code == 409 and "would also ban the caller" in body["error"]["message"], body
-    assert admin.ask("DELETE", "bans/address:127.0.0.2")[0] == 204
+    assert admin.request("DELETE", "bans/address:127.0.0.2")[0] == 204
 
 
 @pytest.mark.parametrize("connected", [True, False])
-def test_session_subscription_can_be_deleted(closed, admin, connected):
+def test_session_subscription_can_be_deleted(secured, admin, connected):
     def connect():
-        client = mqtt.Client(closed.address("mqtt"), client_id=f"sleeper-{connected}", clean=False, expiry=600)
+        client = mqtt.Client(secured.address("mqtt"), client_id=f"sleeper-{connected}", clean=False, expiry=600)
         client.paho.username_pw_set("admin", PASSWORD)
         return client.connect()
 
@@ -288,8 +289,8 @@ def test_session_subscription_can_be_deleted(closed, admin, connected):
     [session] = admin.get(f"sessions?match=sleeper-{connected}")["items"]
     for subscription in admin.get(f"subscriptions?session={session['id']}&match=gone/*")["items"]:
         path = f"subscriptions/{quote(subscription['id'], safe='')}"
-        assert [admin.ask("DELETE", path)[0] for _ in range(2)] == [204, 404]
-    other = mqtt.Client(closed.address("mqtt"))
+        assert [admin.request("DELETE", path)[0] for _ in range(2)] == [204, 404]
+    other = mqtt.Client(secured.address("mqtt"))
     other.paho.username_pw_set("admin", PASSWORD)
     with other:
         other.publish("gone/a", b"", 1)
@@ -303,11 +304,11 @@ def test_session_subscription_can_be_deleted(closed, admin, connected):
     client.disconnect()
 
 
-def test_queue_limits_match_amqp_arguments(closed, admin):
+def test_queue_limits_match_amqp_arguments(secured, admin):
     limits = {"max_messages": 1, "discard": "new", "message_ttl_ms": 60_000}
-    status, queue = admin.ask("PUT", "queues/bounded", limits)
+    status, queue = admin.request("PUT", "queues/bounded", limits)
     assert status == 200 and limits.items() <= queue.items()
-    connection = amqp.connect(closed.address("amqp"), "admin", PASSWORD)
+    connection = amqp.connect(secured.address("amqp"), "admin", PASSWORD)
     channel = connection.channel()
     arguments = {"x-max-length": 1, "x-overflow": "reject-publish", "x-message-ttl": 60_000}
     channel.queue_declare("bounded", durable=True, arguments=arguments)
@@ -318,7 +319,7 @@ def test_queue_limits_match_amqp_arguments(closed, admin):
     with pytest.raises(pika.exceptions.ChannelClosedByBroker, match="inequivalent arg 'x-max-length'"):
         channel.queue_declare("bounded", durable=True, arguments=arguments | {"x-max-length": 2})
     connection.close()
-    assert admin.ask("PUT", "queues/bounded", limits)[0] == 200, "an identical request is idempotent"
-    assert admin.ask("PUT", "queues/bounded", {"max_messages": 2})[0] == 409
-    status, body = admin.ask("PUT", "queues/odd", {"discard": "new"})
+    assert admin.request("PUT", "queues/bounded", limits)[0] == 200, "an identical request is idempotent"
+    assert admin.request("PUT", "queues/bounded", {"max_messages": 2})[0] == 409
+    status, body = admin.request("PUT", "queues/odd", {"discard": "new"})
     assert status == 400 and "max_messages" in body["error"]["message"]

@@ -143,8 +143,8 @@ def test_kafka_plain_authentication(secured):
 def create_user(server, name):
     """Creates a user for one test, because repeated failures throttle all logins with that name."""
     admin = Api(server, "admin", server.password)
-    assert admin.ask("PUT", f"users/{name}", {})[0] in (200, 201)
-    assert admin.ask("PUT", f"users/{name}/password", {"password": "right"})[0] == 204
+    assert admin.request("PUT", f"users/{name}", {})[0] in (200, 201)
+    assert admin.request("PUT", f"users/{name}/password", {"password": "right"})[0] == 204
     return name
 
 
@@ -202,7 +202,7 @@ def test_nats_password_authentication(secured):
 
 
 def test_api_token_authenticates_over_nats_and_kafka(secured):
-    status, created = Api(secured, "admin", secured.password).ask("POST", "tokens", {"name": "laptop"})
+    status, created = Api(secured, "admin", secured.password).request("POST", "tokens", {"name": "laptop"})
     assert status == 201, created
     nats_client(secured, token=created["token"])
     with kafka.RawClient(secured.address("kafka")) as wire:
@@ -215,10 +215,10 @@ def test_api_token_authenticates_over_nats_and_kafka(secured):
 def test_nats_nkey_authentication(secured):
     known, unknown = (nkeys.encode_seed(secrets.token_bytes(32), nkeys.PREFIX_BYTE_USER) for _ in range(2))
     admin = Api(secured, "admin", secured.password)
-    status, error = admin.ask("PUT", "users/signer", {"nkeys": [known.decode()]})
+    status, error = admin.request("PUT", "users/signer", {"nkeys": [known.decode()]})
     assert status == 400 and "starting with U" in error["error"]["message"]
     key = nkeys.from_seed(bytearray(known)).public_key.decode()
-    assert admin.ask("PUT", "users/signer", {"nkeys": [key]})[1]["nkeys"] == [key]
+    assert admin.request("PUT", "users/signer", {"nkeys": [key]})[1]["nkeys"] == [key]
     nats_client(secured, nkeys_seed_str=known.decode())
     with pytest.raises(nats.errors.Error, match="(?i)authorization violation"):
         nats_client(secured, nkeys_seed_str=unknown.decode())

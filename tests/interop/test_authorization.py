@@ -168,7 +168,7 @@ def broker(tmp_path_factory):
     server.root = KafkaProbe(server.address("kafka"), "admin", password)
     assert server.root.create_topic("st.a", False)
     for name, captured in STREAMS.items():
-        status, body = server.admin.ask("PUT", f"streams/{name}", {"filters": [captured]})
+        status, body = server.admin.request("PUT", f"streams/{name}", {"filters": [captured]})
         assert status == 201, body
     server.secret = secrets.token_hex(8)
     set_grants(server, [])
@@ -178,7 +178,7 @@ def broker(tmp_path_factory):
 
 
 def set_grants(server, grants):
-    status, body = server.admin.ask("PUT", f"users/{USER}", {"grants": grants})
+    status, body = server.admin.request("PUT", f"users/{USER}", {"grants": grants})
     assert status < 300, body
 
 
@@ -206,7 +206,7 @@ def test_subject_deny_blocks_reading_whole_stream(broker):
     api = Api(broker, USER, broker.secret)
     reads = {
         "Fetch": kafka.fetch,
-        "records": lambda stream: api.ask("GET", f"streams/{stream}/records")[0] != 403,
+        "records": lambda stream: api.request("GET", f"streams/{stream}/records")[0] != 403,
     }
     everything = "allow consume subject **"
     for grants, readable in (

@@ -55,49 +55,49 @@ def protocols_of(scenario):
 
 
 @pytest.mark.parametrize("name", sorted(path.stem for path in SCENARIOS.glob("*.toml")))
-def test_bundled_scenario_runs_without_errors(ours, name):
+def test_bundled_scenario_runs_without_errors(robustmq, name):
     scenario = SCENARIOS / f"{name}.toml"
     protocol, consume = protocols_of(scenario)
     if name == "connect-storm":
-        found = result("run", scenario, *target(ours, "mqtt"), *SHORT, "--connections", 1500)
+        found = result("run", scenario, *target(robustmq, "mqtt"), *SHORT, "--connections", 1500)
         assert found["ready"]["count"] == 1500
         return
     load = [] if "rate = " not in scenario.read_text() else ["--rate", 500]
-    found = result("run", scenario, *target(ours, protocol or "mqtt", consume), *SHORT, *load)
+    found = result("run", scenario, *target(robustmq, protocol or "mqtt", consume), *SHORT, *load)
     assert_no_errors(found["traffic"])
     assert found["machine"]["cores"] > 0 and found["version"]
 
 
 @pytest.mark.parametrize("consume", PROTOCOLS)
 @pytest.mark.parametrize("publish", PROTOCOLS)
-def test_messages_arrive_across_protocols(ours, publish, consume):
+def test_messages_arrive_across_protocols(robustmq, publish, consume):
     load = ["--publishers", 2, "--messages", 200, "--window", 50]
     for workload in ("pairs", "fan-in"):
-        found = result(workload, *target(ours, publish, consume), *load)
+        found = result(workload, *target(robustmq, publish, consume), *load)
         assert_no_errors(found["traffic"])
         assert found["traffic"]["published"] == found["traffic"]["latency"]["count"] == 200
 
 
 @pytest.mark.parametrize("protocol", ["mqtt", "nats", "amqp"])
-def test_queue_workload_load_balances(ours, protocol):
+def test_queue_workload_load_balances(robustmq, protocol):
     load = ["--publishers", 2, "--subscribers", 3, "--messages", 300, "--window", 50]
-    found = result("queue", *target(ours, protocol), *load)
+    found = result("queue", *target(robustmq, protocol), *load)
     assert_no_errors(found["traffic"])
     assert found["traffic"]["latency"]["count"] == 300, "each message is delivered once"
 
 
-def test_server_usage_is_read_from_metrics_and_proc(ours):
-    metrics = f"{HOST}:{ours.ports['http']}"
+def test_server_usage_is_read_from_metrics_and_proc(robustmq):
+    metrics = f"{HOST}:{robustmq.ports['http']}"
     load = ["--publishers", 4, "--duration", 1, "--warmup", 0]
-    from_metrics = result("pairs", *target(ours, "mqtt"), *load, "--server-metrics", metrics)["server"]
-    from_proc = result("pairs", *target(ours, "mqtt"), *load, "--server-pid", ours.process.pid)["server"]
+    from_metrics = result("pairs", *target(robustmq, "mqtt"), *load, "--server-metrics", metrics)["server"]
+    from_proc = result("pairs", *target(robustmq, "mqtt"), *load, "--server-pid", robustmq.process.pid)["server"]
     for one in (from_metrics, from_proc):
         assert one["cpu_seconds_per_million"] > 0 and one["rss_bytes"] > 1 << 20
     assert 0.5 < from_metrics["rss_bytes"] / from_proc["rss_bytes"] < 2
 
 
-def test_fail_if_exits_with_code_8(ours, tmp_path):
-    load = ["pairs", *target(ours, "nats"), "--messages", 100]
+def test_fail_if_exits_with_code_8(robustmq, tmp_path):
+    load = ["pairs", *target(robustmq, "nats"), "--messages", 100]
     done = bench(*load, "--fail-if", "p50>0.1us", "--fail-if", "lost>0")
     assert done.returncode == 8
     assert "p50>0.1us" in done.stderr and "lost>0" not in done.stderr
@@ -112,10 +112,10 @@ def test_fail_if_exits_with_code_8(ours, tmp_path):
     assert done.returncode == 8 and "+20.0%" in done.stdout
 
 
-def test_progress_lines_and_latency_log_are_written_each_second(ours, tmp_path):
+def test_progress_lines_and_latency_log_are_written_each_second(robustmq, tmp_path):
     log = tmp_path / "run.hlog"
     load = ["--rate", 1000, "--duration", 3, "--warmup", 0, "--hlog", log]
-    done = bench("pairs", *target(ours, "mqtt"), *load)
+    done = bench("pairs", *target(robustmq, "mqtt"), *load)
     assert done.returncode == 0, done.stderr
     assert len([line for line in done.stderr.splitlines() if "arrived" in line and "p99" in line]) >= 2
     intervals = [line for line in log.read_text().splitlines() if line[:1].isdigit()]
@@ -123,16 +123,16 @@ def test_progress_lines_and_latency_log_are_written_each_second(ours, tmp_path):
     assert all(line.split(",")[-1].startswith("HIST") for line in intervals)
 
 
-def test_progress_bar_is_shown_on_terminal(ours):
-    load = ["pairs", *target(ours, "mqtt"), "--rate", 1000, "--duration", 3, "--warmup", 0]
+def test_progress_bar_is_shown_on_terminal(robustmq):
+    load = ["pairs", *target(robustmq, "mqtt"), "--rate", 1000, "--duration", 3, "--warmup", 0]
     with Terminal([binary().with_name("robust-bench"), *map(str, load)]) as terminal:
         terminal.wait_for("measuring", "of 3 s", "arrived", "p99")
         assert terminal.end() == 0
         assert "lost" in terminal.text(), "the report follows the progress bar"
 
 
-def test_password_comes_only_from_file_or_environment(ours, tmp_path):
-    load = ["pairs", *target(ours, "nats"), "--messages", 1, "--user", "ann"]
+def test_password_comes_only_from_file_or_environment(robustmq, tmp_path):
+    load = ["pairs", *target(robustmq, "nats"), "--messages", 1, "--user", "ann"]
     done = bench(*load, env={})
     assert done.returncode == 1 and "--password-file" in done.stderr
     (tmp_path / "password").write_text("secret\n")
@@ -147,7 +147,7 @@ def test_tls_works_with_each_protocol(tmp_path):
     server = Server(tmp_path, more=f'[tls]\ncertificates = ["{certificate}"]\nkeys = ["{key}"]\n', tls=True)
     try:
         for protocol in PROTOCOLS:
-            address = "%s:%d" % server.tls_address(protocol)
+            address = "{}:{}".format(*server.tls_address(protocol))
             load = ["--protocol", protocol, "--address", address, "--publishers", 3, "--messages", 500]
             assert_no_errors(result("pairs", *load, "--tls-ca", authority.ca)["traffic"])
     finally:

@@ -9,8 +9,8 @@ import pika
 import pytest
 
 from harness import kafka as raw_kafka
-from harness.cross_protocol import PROTOCOLS, KafkaAdapter, FieldTranslator, field_map
 from harness.amqp import Consumer, connect
+from harness.cross_protocol import PROTOCOLS, FieldTranslator, KafkaAdapter, field_map
 from harness.mqtt import Client, properties
 from harness.nats import RawClient, with_nats
 from harness.server import Server

@@ -24,8 +24,8 @@ from harness.waiting import TIMEOUT, wait_until
 
 
 @pytest.fixture
-def ctl(ours, tmp_path):
-    return Ctl(tmp_path, ours)
+def ctl(robustmq, tmp_path):
+    return Ctl(tmp_path, robustmq)
 
 
 def test_stream_create_alter_purge_and_delete(ctl, token):
@@ -205,7 +205,7 @@ def test_publish_and_tail_use_selected_protocol(ctl, token, protocol):
 
 
 def test_kafka_tail_requires_one_existing_topic(ctl, token):
-    kafka = ["--protocol", "kafka", "--address", "%s:%d" % ctl.server.address("kafka")]
+    kafka = ["--protocol", "kafka", "--address", "{}:{}".format(*ctl.server.address("kafka"))]
     assert "one topic" in ctl.run("tail", f"{token}/#", *kafka, code=2)
     assert f"topic {token} not found" in ctl.run("tail", token, *kafka, code=1)
     assert token not in ctl.run("stream", "list", "-o", "name").splitlines(), "tail must not create the topic"
@@ -217,15 +217,15 @@ def test_protocol_connection_uses_tls_when_api_url_does(tmp_path):
     server = Server(tmp_path, more=f'[tls]\ncertificates = ["{certificate}"]\nkeys = ["{key}"]\n', tls=True)
     try:
         ctl = Ctl(tmp_path, server)
-        https = ["--ca", authority.ca, "--url", "https://%s:%d" % server.tls_address("http")]
+        https = ["--ca", authority.ca, "--url", "https://{}:{}".format(*server.tls_address("http"))]
         for protocol in PROTOCOLS:
-            address = "%s:%d" % server.tls_address(protocol)
+            address = "{}:{}".format(*server.tls_address(protocol))
             publish = ["publish", "a", "hello", "--protocol", protocol, "--address"]
             ctl.run(*publish, address, *https)
             ctl.run(*publish, f"tls://{address}", "--ca", authority.ca)
             assert "--ca" in ctl.run(*publish, f"tls://{address}", code=7)
-            ctl.run(*publish, "tcp://%s:%d" % server.address(protocol), *https)
-            output = ctl.run(*publish, "%s:%d" % server.address(protocol), *https, code=7)
+            ctl.run(*publish, "tcp://{}:{}".format(*server.address(protocol)), *https)
+            output = ctl.run(*publish, "{}:{}".format(*server.address(protocol)), *https, code=7)
             assert "tcp://" in output, "plain TCP must be requested explicitly"
     finally:
         server.close()

@@ -82,8 +82,8 @@ def test_password_file_user_can_create_administrator(tmp_path):
     more = f'[security]\nexternal_roles = ["admin"]\n[password_file]\npath = "{file}"\n'
     with contextlib.closing(Server(tmp_path, more=more)) as server:
         rescue = Api(server, "rescue", "tr0ub4dor")
-        assert rescue.ask("PUT", "users/chief", {"roles": ["admin"]})[0] == 200
-        assert rescue.ask("PUT", "users/chief/password", {"password": "sesame"})[0] == 204
+        assert rescue.request("PUT", "users/chief", {"roles": ["admin"]})[0] == 200
+        assert rescue.request("PUT", "users/chief/password", {"password": "sesame"})[0] == 204
         assert Api(server, "chief", "sesame").get("users")["items"]
 
 
@@ -93,10 +93,10 @@ def test_api_token_does_not_replace_external_password(tmp_path):
     file.write_text(mosquitto_line("ada", "tr0ub4dor"))
     password = init_admin(tmp_path)
     with running(tmp_path, f'[password_file]\npath = "{file}"\n') as server:
-        assert Api(server, "admin", password).ask("PUT", "users/ada", {"roles": ["anonymous"]})[0] == 200
+        assert Api(server, "admin", password).request("PUT", "users/ada", {"roles": ["anonymous"]})[0] == 200
         ada = Api(server, "ada", "tr0ub4dor")
-        assert ada.ask("POST", "tokens", {"name": "brief", "expires_in": 1})[0] == 201
-        status, created = ada.ask("POST", "tokens", {"name": "laptop"})
+        assert ada.request("POST", "tokens", {"name": "brief", "expires_in": 1})[0] == 201
+        status, created = ada.request("POST", "tokens", {"name": "laptop"})
         assert status == 201, created
         client(server, "ada", "tr0ub4dor").disconnect()
         client(server, "ada", created["token"]).disconnect()
@@ -119,7 +119,7 @@ def certificate_server(directory, name):
     try:
         server.authority, server.admin = authority, Api(server, "admin", password)
         server.device = authority.sign("client", "a pump", "DNS:device-7", organization="acme")
-        assert server.admin.ask("PUT", "tenants/acme")[0] == 200
+        assert server.admin.request("PUT", "tenants/acme")[0] == 200
         yield server
     finally:
         server.close()
@@ -313,11 +313,11 @@ def test_jwt_is_validated(issuer, alg):
 
 
 def test_jwt_user_cannot_create_longer_lived_credentials(issuer):
-    assert issuer.admin.ask("PUT", "users/cora", {"roles": ["anonymous"]})[0] == 200
+    assert issuer.admin.request("PUT", "users/cora", {"roles": ["anonymous"]})[0] == 200
     cora = Api(issuer, "cora", token(sub="cora"))
     assert cora.get("whoami")["user"] == "cora"
-    assert cora.ask("POST", "tokens", {"name": "for ever"})[0] == 403
-    assert cora.ask("PUT", "users/cora/password", {"password": "correct horse"})[0] == 403
+    assert cora.request("POST", "tokens", {"name": "for ever"})[0] == 403
+    assert cora.request("PUT", "users/cora/password", {"password": "correct horse"})[0] == 403
 
 
 @pytest.fixture(scope="module")

@@ -5,6 +5,7 @@ import re
 import subprocess
 
 import pytest
+
 from harness import amqp, mqtt
 from harness.ctl import Ctl
 from harness.server import Server, run_cli
@@ -12,8 +13,8 @@ from harness.waiting import wait_until
 
 
 @pytest.fixture
-def ctl(ours, tmp_path):
-    return Ctl(tmp_path, ours)
+def ctl(robustmq, tmp_path):
+    return Ctl(tmp_path, robustmq)
 
 
 def table(text):

@@ -78,21 +78,8 @@ def administer(server, ctl, ca, password, renew):
         mosquitto_pub(address, "plant/7/heat", "21", qos=1, more=more)
         assert subscriber.next()[3] == "21"
 
-        denied = [
-            "mosquitto_pub",
-            "-h",
-            host,
-            "-p",
-            str(address[1]),
-            "-V",
-            "mqttv5",
-            "-q",
-            "1",
-            "-t",
-            "plant/8/heat",
-            "-m",
-            "0",
-        ]
+        denied = ["mosquitto_pub", "-h", host, "-p", str(address[1]), "-V", "mqttv5"]
+        denied += ["-q", "1", "-t", "plant/8/heat", "-m", "0"]
         done = subprocess.run(
             [*denied, *more], stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=TIMEOUT
         )

@@ -76,21 +76,21 @@ def test_user_created_through_kafka_authenticates_over_mqtt(broker):
     scram = "SCRAM-SHA-512=[iterations=4096,password=the-same-one]"
     broker.run(CONFIGS, "--alter", "--add-config", scram, "--entity-type", "users", "--entity-name", "eve")
     assert not MqttProbe(broker.address("mqtt"), "eve", "the-same-one").publish("a")
-    status, body = broker.admin.ask("PUT", "users/eve", {"grants": ["allow publish subject a"]})
+    status, body = broker.admin.request("PUT", "users/eve", {"grants": ["allow publish subject a"]})
     assert status < 300, body
     assert MqttProbe(broker.address("mqtt"), "eve", "the-same-one").publish("a")
 
 
 def test_password_change_through_kafka_revokes_old_password_everywhere(broker):
-    assert broker.admin.ask("PUT", "users/gus", {"grants": ["allow publish subject a"]})[0] < 300
-    assert broker.admin.ask("PUT", "users/gus/password", {"password": "the old one"})[0] < 300
+    assert broker.admin.request("PUT", "users/gus", {"grants": ["allow publish subject a"]})[0] < 300
+    assert broker.admin.request("PUT", "users/gus/password", {"password": "the old one"})[0] < 300
     assert MqttProbe(broker.address("mqtt"), "gus", "the old one").publish("a")
     scram = "SCRAM-SHA-512=[iterations=4096,password=the-new-one]"
     broker.run(CONFIGS, "--alter", "--add-config", scram, "--entity-type", "users", "--entity-name", "gus")
     assert MqttProbe(broker.address("mqtt"), "gus", "the-new-one").publish("a")
     with pytest.raises(AssertionError):
         MqttProbe(broker.address("mqtt"), "gus", "the old one")
-    assert Api(broker, "gus", "the old one").ask("GET", "whoami")[0] == 401
+    assert Api(broker, "gus", "the old one").request("GET", "whoami")[0] == 401
 
 
 def test_administrator_cannot_lock_itself_out(broker):
@@ -104,9 +104,9 @@ def test_administrator_cannot_lock_itself_out(broker):
 
 def test_kafka_client_quotas_map_to_user_quotas(broker):
     user = ["--entity-type", "users", "--entity-name", "flo"]
-    status, body = broker.admin.ask("PUT", "users/flo", {})
+    status, body = broker.admin.request("PUT", "users/flo", {})
     assert status < 300, body
-    assert broker.admin.ask("PUT", "quotas/user:flo", {"connections": 5, "bytes_in_per_second": 1000})[0] < 300
+    assert broker.admin.request("PUT", "quotas/user:flo", {"connections": 5, "bytes_in_per_second": 1000})[0] < 300
     all_users = broker.run(CONFIGS, "--describe", "--entity-type", "users")
     assert "user-principal 'flo' are producer_byte_rate=1000.0" in all_users, all_users
 

@@ -6,8 +6,8 @@ import struct
 
 import pytest
 
-from harness.populated import PopulatedServer, uses_other_engine
 from harness.kafka import CODECS, batch, java
+from harness.populated import PopulatedServer, uses_other_engine
 
 PROTOCOL = "kafka"
 DUMP = "org.apache.kafka.tools.DumpLogSegments"

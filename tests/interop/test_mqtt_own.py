@@ -6,7 +6,7 @@ import time
 
 import pytest
 
-from harness.mqtt import V311, RawClient, Client, packet, properties, subscribe_packet
+from harness.mqtt import V311, Client, RawClient, packet, properties, subscribe_packet
 from harness.server import Server
 from harness.waiting import let_time_pass, wait_until
 

@@ -6,7 +6,7 @@ from contextlib import ExitStack
 import pytest
 
 from harness import mqtt_packets as packets
-from harness.mqtt import RawClient, Client
+from harness.mqtt import Client, RawClient
 from harness.server import Server
 from harness.waiting import let_time_pass, wait_until
 

@@ -193,6 +193,6 @@ def test_alarm_list_supports_paging_and_filters(tmp_path):
         numbers = [alarm["number"] for alarm in api.all("alarms", limit=1)]
         assert len(numbers) >= 2 and numbers == list(range(len(numbers), 0, -1))
         assert {alarm["kind"] for alarm in Ctl(tmp_path, server).json("alarms", "--raised", "false")} == {"slow_syncs"}
-        assert api.ask("GET", "alarms?after=x")[0] == 400
+        assert api.request("GET", "alarms?after=x")[0] == 400
     finally:
         server.close()

@@ -22,8 +22,8 @@ def server(tmp_path):
 
 
 def create_user(admin, name, **spec):
-    assert admin.ask("PUT", f"users/{name}", {"grants": ALL} | spec)[0] == 200
-    assert admin.ask("PUT", f"users/{name}/password", {"password": "secret"})[0] == 204
+    assert admin.request("PUT", f"users/{name}", {"grants": ALL} | spec)[0] == 200
+    assert admin.request("PUT", f"users/{name}/password", {"password": "secret"})[0] == 204
 
 
 def mqtt_client(server, user):
@@ -58,12 +58,14 @@ def assert_isolated(server, payload):
 
 def test_tenants_are_isolated(server):
     admin = Api(server, "admin", PASSWORD)
-    assert admin.ask("PUT", "users/ada", {"tenant": "acme"})[0] == 400, "the tenant does not exist yet"
-    assert admin.ask("PUT", "tenants/acme")[0] == 200
+    assert admin.request("PUT", "users/ada", {"tenant": "acme"})[0] == 400, "the tenant does not exist yet"
+    assert admin.request("PUT", "tenants/acme")[0] == 200
     create_user(admin, "ada", tenant="acme")
     create_user(admin, "abe", tenant="acme")
     create_user(admin, "flo")
-    assert admin.ask("PUT", "users/ada", {"grants": ALL})[1]["tenant"] == "acme", "an update keeps the user's tenant"
+    assert admin.request("PUT", "users/ada", {"grants": ALL})[1]["tenant"] == "acme", (
+        "an update keeps the user's tenant"
+    )
 
     assert_isolated(server, b"1")
     for user, vhost in (("flo", "acme"), ("ada", "other")):
@@ -79,10 +81,10 @@ def test_tenants_are_isolated(server):
         ada.publish("plant/kept", b"", 1, retain=True)
     assert_isolated(server, b"2")
 
-    assert admin.ask("DELETE", "tenants/acme")[0] == 409, "the tenant still has users"
+    assert admin.request("DELETE", "tenants/acme")[0] == 409, "the tenant still has users"
     for user in ("ada", "abe"):
-        assert admin.ask("DELETE", f"users/{user}")[0] == 204
-    assert admin.ask("DELETE", "tenants/acme")[0] == 204
+        assert admin.request("DELETE", f"users/{user}")[0] == 204
+    assert admin.request("DELETE", "tenants/acme")[0] == 204
     assert admin.get("tenants")["items"] == []
     with pytest.raises(pika.exceptions.ProbableAccessDeniedError, match=r"\(530\)"):
         amqp.connect(server.address("amqp"), "admin", PASSWORD, vhost="acme")
@@ -100,7 +102,7 @@ def test_port_selects_tenant(tmp_path):
     server = Server(tmp_path, more=more, sections={"mqtt": [f"listen = [{listen}]"]})
     try:
         for tenant in ("acme", "umbrella"):
-            assert Api(server, "admin", password).ask("PUT", f"tenants/{tenant}")[0] == 200
+            assert Api(server, "admin", password).request("PUT", f"tenants/{tenant}")[0] == 200
         with mqtt.Client((HOST, ports[0])).connect() as ada, mqtt.Client((HOST, ports[1])).connect() as uma:
             for client in (ada, uma):
                 client.subscribe("plant/#", 1)

@@ -10,7 +10,7 @@ import pytest
 from harness.api import Api
 from harness.certificates import CertificateAuthority
 from harness.kafka import cache
-from harness.mqtt import V311, V5, Client
+from harness.mqtt import V5, V311, Client
 from harness.server import HOST, Server, reserve_port, run_cli
 from harness.waiting import TIMEOUT, wait_until
 
@@ -122,7 +122,7 @@ def test_proxy_header_sets_client_address(tmp_path):
         # The listener is on loopback but the client is remote, so it must authenticate.
         _, response = through_proxy(server, b"PROXY TCP4 203.0.113.7 127.0.0.1 400 1883\r\n")
         assert response == NOT_AUTHORIZED
-        assert api.ask("PUT", "bans/address:127.0.0.9", {})[0] < 300
+        assert api.request("PUT", "bans/address:127.0.0.9", {})[0] < 300
         _, response = through_proxy(server, b"PROXY TCP4 127.0.0.9 127.0.0.1 400 1883\r\n")
         assert response == b"", "banned"
         _, response = through_proxy(server, b"")

@@ -107,7 +107,7 @@ class MqttLoad(Load):
             with contextlib.suppress(OSError):
                 rival = socket.create_connection(self.address, CONNACK_SECONDS)
                 self.abandoned.append(rival)
-                rival.sendall(connect_packet(self.version, self.name, flags=0, own=own))
+                rival.sendall(connect_packet(self.version, self.name, flags=0, props=own))
 
     def got_on(self):
         """The connection has brought something: from now on it may be lost again."""

@@ -21,7 +21,7 @@ class Api:
             pair = base64.b64encode(f"{user}:{password}".encode()).decode()
             self.headers["Authorization"] = f"Basic {pair}"
 
-    def ask(self, method, path, body=None, headers=None):
+    def request(self, method, path, body=None, headers=None):
         """Sends a request and returns the status and the JSON body, which is None if the response is empty."""
         connection = http.client.HTTPConnection(HOST, self.port, timeout=TIMEOUT)
         headers = self.headers | (headers or {})
@@ -30,15 +30,15 @@ class Api:
             headers = {"Content-Type": "application/json"} | headers
         try:
             connection.request(method, f"/api/v1/{path}", body, headers)
-            answer = connection.getresponse()
-            text = answer.read()
+            response = connection.getresponse()
+            text = response.read()
         finally:
             connection.close()
-        return answer.status, json.loads(text) if text else None
+        return response.status, json.loads(text) if text else None
 
     def get(self, path):
         """Returns the body of a GET request and asserts that it succeeded."""
-        status, body = self.ask("GET", path)
+        status, body = self.request("GET", path)
         assert status == 200, f"GET {path}: {status} {body}"
         return body
 
@@ -46,8 +46,8 @@ class Api:
         """Returns all items of a paginated list."""
         items, after = [], ""
         while after is not None:
-            joint = "&" if "?" in path else "?"
-            page = self.get(f"{path}{joint}limit={limit}" + (f"&after={after}" if after else ""))
+            separator = "&" if "?" in path else "?"
+            page = self.get(f"{path}{separator}limit={limit}" + (f"&after={after}" if after else ""))
             assert len(page["items"]) <= limit
             items += page["items"]
             after = page["next"]

@@ -9,9 +9,9 @@ import socket
 import threading
 
 from .api import Api
+from .mqtt_packets import packet, split, text
 from .probes import KafkaProbe, init_admin
 from .server import HOST, Server
-from .mqtt_packets import packet, split, text
 
 # The password must be as long as "guest", because it replaces that word inside an AMQP frame.
 USER, PASSWORD = "guest", "login"
@@ -132,7 +132,7 @@ class AuthenticatedServer(Server):
         super().__init__(directory, workers, '[security]\nanonymous = "never"\n', sections={"kafka": [advertise]})
         api = Api(self, "admin", password)
         for path, body in ((f"users/{USER}", USER_SPEC), (f"users/{USER}/password", {"password": PASSWORD})):
-            status, response = api.ask("PUT", path, body)
+            status, response = api.request("PUT", path, body)
             assert status < 300, response
         for name, proxy in self.proxies.items():
             proxy.target = super().address(name)

@@ -16,8 +16,8 @@ import kafka.protocol.consumer as consumer
 import kafka.protocol.metadata as metadata
 import kafka.protocol.producer as producer
 import kafka.protocol.sasl as sasl
-from kafka.record.default_records import DefaultRecordBatchBuilder
 from kafka.protocol.api_header import ResponseHeader
+from kafka.record.default_records import DefaultRecordBatchBuilder
 
 from .waiting import TIMEOUT, wait_until
 

@@ -11,8 +11,8 @@ from paho.mqtt.packettypes import PacketTypes
 from paho.mqtt.properties import Properties
 from paho.mqtt.subscribeoptions import SubscribeOptions
 
-from .waiting import TIMEOUT
 from .mqtt_packets import packet, text
+from .waiting import TIMEOUT
 
 V31, V311, V5 = paho.MQTTv31, paho.MQTTv311, paho.MQTTv5
 VERSIONS = {"3.1": V31, "3.1.1": V311, "5": V5}

@@ -4,7 +4,7 @@ import random
 import struct
 
 from .differential import ACK_ALL, CUT
-from .mqtt_packets import PUBACK, PUBCOMP, PUBREC, PUBREL, PacketBuilder, Packet, packet, text
+from .mqtt_packets import PUBACK, PUBCOMP, PUBREC, PUBREL, Packet, PacketBuilder, packet, text
 
 V3, V4, V5 = VERSIONS = (3, 4, 5)
 PING = Packet("PINGREQ", b"\xc0\x00")

@@ -11,8 +11,8 @@ import pytest
 from confluent_kafka.admin import AdminClient, ScramCredentialInfo, ScramMechanism, UserScramCredentialUpsertion
 
 from . import amqp
-from .server import run_cli
 from .mqtt_packets import packet, text
+from .server import run_cli
 
 TIMEOUT = 30
 DENIED = {"mqtt": 0x87, "kafka": {29, 30, 31}, "amqp": 403}
