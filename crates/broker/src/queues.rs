@@ -1,38 +1,25 @@
-//! Queues: references to records, handed to consumers one by one, settled one by one.
+//! Queues. A queue holds references to records, which are delivered to consumers and settled
+//! individually.
 //!
 //! ```text
-//! push -> ready ------> consumer's window -> unsettled --ack----> gone
-//!   |       ^   |                                |  |
-//!   |       |   +-- expired, over a limit        |  +-- rejected, too often
-//!   |       |            |                       |           |
-//!   |       +-- returned, at its own place <-----+ requeue   |
-//!   +-- refused          +------> given up <-----------------+
-//!                                 (burial: dead letters)
+//! push -> ready ------> prefetch window -> unacknowledged --ack--> removed
+//!   |       ^   |                              |  |
+//!   |       |   +-- expired, over a limit      |  +-- rejected, delivery limit
+//!   |       |            |                     |           |
+//!   |       +-- back in its position <---------+ requeue   |
+//!   +-- rejected         +------> dead-lettered <----------+
 //! ```
-//!
-//! | part | what it does |
-//! |---|---|
-//! | `item` | one message |
-//! | `backlog` | what waits, by priority and place |
-//! | `consumers` | consumers come and go; whose turn it is |
-//! | `lines` | the messages of a publisher, in order |
-//! | `handing` | messages in, out to consumers, and pulled |
-//! | `settling` | acknowledged, rejected, returned, purged |
-//! | `aside` | messages that are put off for long are not in memory |
-//! | `timing` | expiry, delays, queues that nobody uses; one timer for each queue |
-//! | `graves` | what was given up and waits for its burial |
-//! | `declaring` | made, restored, removed |
 
-mod aside;
-mod backlog;
-mod consumers;
-mod declaring;
-mod graves;
-mod handing;
-mod item;
-mod lines;
-mod settling;
-mod timing;
+pub(crate) mod ack;
+pub(crate) mod backlog;
+pub(crate) mod clients;
+pub(crate) mod consumers;
+pub(crate) mod dead_letters;
+pub(crate) mod declare;
+pub(crate) mod delayed;
+pub(crate) mod dispatch;
+pub(crate) mod entry;
+pub(crate) mod expiry;
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -44,55 +31,26 @@ use model::budget::{MemoryAccount, MemoryClass};
 use protocol::{ConnId, DeliveryTag, Overflow, QueueDeclaration, QueueStatus};
 use storage::{LogId, Op, RefState, Reference};
 
-use crate::conns::UnackedDelivery;
-use crate::shares::{SHARE_WINDOW, SharedSubscriptionConfig, is_shared_queue};
-use crate::timers::TimerId;
-use crate::turns::BalanceStrategy;
-pub(crate) use aside::PageOutWrite;
-use aside::{PageOutBatch, PagedDelays};
-use backlog::Backlog;
-use consumers::QueueConsumers;
-use graves::DeadLetterBuffer;
-pub(crate) use graves::PendingDeadLetter;
-pub(crate) use handing::{
-    LoadResult, PushResult, QueueTarget, QueueTargets, load_at, load_entry, start_queue_ttl,
-};
-pub(crate) use item::QueueEntry;
-use lines::ReorderBuffers;
+use self::backlog::Backlog;
+use self::clients::{QueueClients, UnackedDelivery};
+use self::consumers::QueueConsumers;
+use self::dead_letters::DeadLetterBuffer;
+use self::delayed::{PageOutBatch, PageOutWrite, PagedDelays};
+use self::entry::QueueEntry;
+use crate::context::timers::TimerId;
+use crate::routing::balance::BalanceStrategy;
+use crate::routing::groups::{SHARE_WINDOW, SharedSubscriptionConfig, is_shared_queue};
 
-/// Queues that live in memory alone have this bit in their number; no log does.
+/// The id bit that marks an in-memory queue. Log ids never have it.
 const TRANSIENT: u64 = 1 << 63;
-/// Most messages in all queues of a node.
+/// Maximum number of messages over all queues.
 const ENTRIES_MAX: usize = 100_000_000;
-/// Memory of messages that live in queues alone, over all queues; beyond it they are refused.
+/// Maximum memory of transient messages over all queues. Further ones are rejected.
 const TRANSIENT_BYTES_MAX: usize = 1 << 30;
-/// The part of the memory budget that they may take, in percent.
+/// Maximum share of the memory budget for transient messages, in percent.
 const TRANSIENT_SHARE: u64 = 50;
-/// Most places that one operation settles or releases.
-const OFFSETS_PER_OP: usize = 65_536;
-
-/// Whether a queue of this number survives a restart.
-pub(crate) fn is_durable(queue: u64) -> bool {
-    queue & TRANSIENT == 0
-}
-
-/// The operation that settles a delivery of a queue that lasts, for a write that is not to go
-/// without it. The next flush settles it once more, which changes nothing.
-///
-/// A queue that was removed needs it too: the write may overtake the one that removes the queue.
-pub(crate) fn settle_op(tag: DeliveryTag) -> Option<Op> {
-    is_durable(tag.source)
-        .then(|| Op::Settle { queue: LogId(tag.source), queue_offsets: vec![tag.offset] })
-}
-
-fn push_settles(queue: u64, mut offsets: Vec<u64>, ops: &mut Vec<Op>) {
-    while offsets.len() > OFFSETS_PER_OP {
-        let rest = offsets.split_off(OFFSETS_PER_OP);
-        ops.push(Op::Settle { queue: LogId(queue), queue_offsets: offsets });
-        offsets = rest;
-    }
-    ops.push(Op::Settle { queue: LogId(queue), queue_offsets: offsets });
-}
+/// Maximum number of references that one operation settles or updates.
+pub(crate) const OFFSETS_PER_OP: usize = 65_536;
 
 /// One queue.
 #[derive(Debug)]
@@ -102,21 +60,22 @@ pub(crate) struct Queue {
     backlog: Backlog,
     paged: PagedDelays,
     consumers: QueueConsumers,
-    /// Whose turn it is among its consumers.
+    /// The strategy that chooses the next consumer.
     strategy: BalanceStrategy,
-    /// Memory of its messages that live in queues alone.
+    /// The memory of the queue's transient messages in bytes.
     transient_bytes: usize,
-    /// A message that expires was in it.
+    /// The queue can contain messages that expire.
     timed: bool,
     /// Number of deliveries that have not been settled yet.
     unacked: u64,
-    /// When it was last used, on the engine's clock.
+    /// The engine time of the last use.
     used_ms: i64,
     timer: Option<TimerId>,
 }
 
 impl Queue {
-    /// One that subscriptions share has the limits and turns that are configured now.
+    /// Creates a queue. The queue of a shared subscription gets the currently configured limits and
+    /// strategy.
     fn new(
         mut declaration: QueueDeclaration,
         owner: Option<ConnId>,
@@ -146,7 +105,7 @@ impl Queue {
         self.backlog.ready()
     }
 
-    /// Whether no message is in it, delayed ones included.
+    /// Returns `true` if the queue has no ready or delayed messages.
     pub(crate) fn is_empty(&self) -> bool {
         self.backlog.is_empty() && self.paged.is_empty()
     }
@@ -155,7 +114,7 @@ impl Queue {
         self.consumers.len()
     }
 
-    /// Bytes of payload of what is ready, as far as they are known.
+    /// Returns the payload bytes of the ready messages whose size is known.
     pub(crate) fn ready_bytes(&self) -> u64 {
         self.backlog.bytes()
     }
@@ -173,19 +132,19 @@ impl Queue {
         }
     }
 
-    /// The lane of a message of this priority.
+    /// Returns the priority level for a message priority.
     pub(crate) fn priority_level(&self, priority: Option<u8>) -> u8 {
         let max = self.declaration.options().max_priority.unwrap_or(0);
         priority.unwrap_or(0).min(max)
     }
 
-    /// Whether another message of this size is not taken.
+    /// Returns `true` if the queue rejects another message of this size.
     pub(crate) fn would_reject(&self, bytes: u64) -> bool {
         self.declaration.options().overflow != Overflow::DropHead
             && self.is_over(self.backlog.ready() as u64 + 1, self.backlog.bytes() + bytes)
     }
 
-    /// Whether it holds more than it may and drops what is next.
+    /// Returns `true` if the queue is over a length limit and must drop messages from its head.
     fn must_drop_head(&self) -> bool {
         self.declaration.options().overflow == Overflow::DropHead
             && self.is_over(self.backlog.ready() as u64, self.backlog.bytes())
@@ -201,57 +160,64 @@ impl Queue {
 /// All queues.
 #[derive(Debug, Default)]
 pub(crate) struct Queues {
-    /// In order, for lists.
+    /// Ordered by name, for listings.
     by_name: BTreeMap<Bytes, u64>,
     map: HashMap<u64, Queue>,
-    /// References that were settled and not yet written so.
+    /// Settled references that are not yet written, per queue.
     settled: HashMap<u64, Vec<u64>>,
-    /// References that were handed out or delayed, and not yet written so, by their places.
+    /// Changes of delivery count or delay that are not yet written, per queue and queue offset.
     released: HashMap<u64, HashMap<u64, RefState>>,
-    /// Messages that are to be put aside.
+    /// Delayed messages that are waiting to be paged out.
     page_out: PageOutBatch,
     next_transient: u64,
     transient_bytes: usize,
-    /// Messages in all queues, delivered ones included.
+    /// The number of messages in all queues, including unacknowledged ones.
     entries: usize,
-    /// Bytes of messages that durable queues keep besides, when that was last added up.
+    /// The bytes of messages that durable queues cache, as of the last update.
     resident: usize,
     budget: Arc<MemoryAccount>,
     dead_letters: DeadLetterBuffer,
-    pub(crate) lines: ReorderBuffers,
+    /// Consumers, prefetch windows and unacknowledged deliveries, by connection.
+    clients: QueueClients,
+    /// Unacknowledged deliveries that are reserved for the next connection of a session.
+    held: HashMap<u64, Vec<(DeliveryTag, UnackedDelivery)>>,
+    /// Bytes in the reorder buffers, which count towards the memory of queues.
+    reorder_bytes: usize,
+    /// State of the random number generator for the `random` balance strategy.
+    random: u64,
 }
 
 impl Queues {
-    /// No queues yet; what their messages take is accounted for here.
-    pub(crate) fn new(budget: Arc<MemoryAccount>) -> Self {
-        Self { budget, ..Self::default() }
+    /// Creates an empty set of queues that accounts its memory to `budget`.
+    pub(crate) fn new(budget: Arc<MemoryAccount>, seed: u64) -> Self {
+        Self { budget, random: seed, ..Self::default() }
     }
 
-    /// Memory that messages may take that live in queues alone.
+    /// Returns the memory limit for transient messages.
     fn transient_max(&self) -> usize {
         self.budget.share(TRANSIENT_SHARE, TRANSIENT_BYTES_MAX)
     }
 
-    /// Adds up what durable queues keep in memory.
+    /// Recomputes the bytes that durable queues cache.
     pub(crate) fn measure_memory(&mut self) {
         let durable = self.map.iter().filter(|(id, _)| is_durable(**id));
         self.resident = durable.map(|(_, queue)| queue.backlog.resident()).sum();
         self.account();
     }
 
-    /// Tells the budget what messages take at present.
+    /// Reports the current memory usage to the budget.
     fn account(&self) {
         self.budget.set_usage(MemoryClass::Queues, self.memory() as u64);
     }
 
-    /// Whether queues take more messages.
+    /// Returns `true` if the limits over all queues allow more messages.
     pub(crate) fn has_capacity(&self) -> bool {
         self.entries < ENTRIES_MAX && self.transient_bytes < self.transient_max()
     }
 
-    /// Bytes that messages in queues take in memory, about.
+    /// Estimates the memory of all queued messages in bytes.
     pub(crate) fn memory(&self) -> usize {
-        let kept = self.transient_bytes + self.resident + self.lines.bytes();
+        let kept = self.transient_bytes + self.resident + self.reorder_bytes;
         kept + self.entries * size_of::<QueueEntry>()
     }
 
@@ -259,7 +225,7 @@ impl Queues {
         self.by_name.get(name).copied()
     }
 
-    /// Queues with names behind `after`, in their order.
+    /// Returns the queues whose names sort after `after`, in name order.
     pub(crate) fn after(&self, after: &[u8]) -> impl Iterator<Item = &Queue> {
         let names = self.by_name.range::<[u8], _>((Bound::Excluded(after), Bound::Unbounded));
         names.filter_map(|(_, id)| self.map.get(id))
@@ -269,7 +235,7 @@ impl Queues {
         self.map.get(&id)
     }
 
-    pub(crate) fn get_mut(&mut self, id: u64) -> Option<&mut Queue> {
+    fn get_mut(&mut self, id: u64) -> Option<&mut Queue> {
         self.map.get_mut(&id)
     }
 
@@ -281,7 +247,7 @@ impl Queues {
         self.map.values()
     }
 
-    /// Messages in all of them, delivered ones included.
+    /// Returns the number of messages in all queues, including unacknowledged ones.
     pub(crate) fn entries(&self) -> usize {
         self.entries
     }
@@ -303,13 +269,13 @@ impl Queues {
         Some(queue)
     }
 
-    /// A number for a queue that lives in memory.
-    fn take_transient(&mut self) -> u64 {
+    /// Allocates the id of an in-memory queue.
+    pub(crate) fn take_transient(&mut self) -> u64 {
         self.next_transient += 1;
         TRANSIENT | self.next_transient
     }
 
-    /// What was settled and handed out since the last time, as operations.
+    /// Takes the settlements and delivery-state changes since the last call, as operations.
     pub(crate) fn take_changes(&mut self) -> Vec<Op> {
         let mut ops = Vec::new();
         for (queue, offsets) in self.settled.drain() {
@@ -324,7 +290,7 @@ impl Queues {
         ops
     }
 
-    /// Changes that storage did not take are to be taken again, unless there are newer ones.
+    /// Restores changes after their write failed, unless newer ones have replaced them.
     pub(crate) fn restore_changes(&mut self, ops: Vec<Op>) {
         for op in ops {
             if let Op::Settle { queue: LogId(id), queue_offsets: offsets } = op {
@@ -342,8 +308,9 @@ impl Queues {
         }
     }
 
-    /// Drops the messages that wait in a queue and whose record is lost to it; how many there were. Of
-    /// those that these references are for the engine knows.
+    /// Drops the waiting messages whose records the pin limit has released, and returns the number
+    /// of in-memory entries dropped. `refs` are the stored references, which also cover paged-out
+    /// messages.
     pub(crate) fn drop_unpinned(
         &mut self,
         id: u64,
@@ -363,9 +330,9 @@ impl Queues {
         removed.len()
     }
 
-    /// Takes messages out of queues that were just restored: clients may have got them before the
-    /// start, as these deliveries.
-    pub(crate) fn take_restored(
+    /// Takes the messages with the given delivery tags out of the restored queues, because clients
+    /// may have received them before the restart.
+    fn take_restored(
         &mut self,
         sent: &HashMap<DeliveryTag, u64>,
     ) -> Vec<(DeliveryTag, UnackedDelivery)> {
@@ -373,7 +340,7 @@ impl Queues {
         let sources: HashSet<u64> = sent.keys().map(|tag| tag.source).collect();
         for id in sources {
             let Some(queue) = self.map.get_mut(&id) else { continue };
-            // All of them at once: it may be long.
+            // Take them in one pass, because the queue may be long.
             for entry in queue.backlog.take_if(&|entry| sent.contains_key(&entry.tag(id))) {
                 queue.unacked += 1;
                 let windows = vec![SHARE_WINDOW];
@@ -383,10 +350,11 @@ impl Queues {
         taken
     }
 
-    /// Room for a message that is about to be put into a queue; `false` when there is none.
+    /// Reserves memory for a message that is about to enter a queue. Returns `false` if there is
+    /// none.
     ///
-    /// A queue takes no more than what is left for all others: one that nobody reads leaves half of
-    /// the memory free, two of them a third.
+    /// A queue cannot use more than the memory that is still free. One queue without consumers
+    /// therefore leaves half of the memory free, and two leave a third.
     fn reserve(&mut self, id: u64, entry: &QueueEntry) -> bool {
         if entry.queue_offset().is_none() {
             let free = self.transient_max().saturating_sub(self.transient_bytes);
@@ -402,7 +370,7 @@ impl Queues {
         true
     }
 
-    /// A message has left its queue, and the engine knows.
+    /// Accounts for a message that has left its queue, without scheduling a settlement.
     pub(crate) fn release(&mut self, queue: u64, entry: &QueueEntry) {
         self.entries = self.entries.saturating_sub(1);
         match entry.queue_offset() {
@@ -421,16 +389,17 @@ impl Queues {
         self.account();
     }
 
-    /// A message has left its queue, and the engine is to be told soon.
-    pub(crate) fn acknowledge(&mut self, queue: u64, entry: &QueueEntry) {
+    /// Accounts for a message that has left its queue, and schedules its settlement for the next
+    /// flush.
+    fn acknowledge(&mut self, queue: u64, entry: &QueueEntry) {
         self.release(queue, entry);
-        // The references of a queue that was removed went with it.
+        // The references of a deleted queue were deleted with it.
         if let Some(place) = entry.queue_offset().filter(|_| self.map.contains_key(&queue)) {
             self.settled.entry(queue).or_default().push(place);
         }
     }
 
-    /// A message was handed out, or comes back later: the engine is to be told soon.
+    /// Schedules a message's delivery count and delay for the next flush.
     fn record_state(&mut self, queue: u64, entry: &QueueEntry, not_before_ms: i64) {
         let Some(queue_offset) = entry.queue_offset().filter(|_| self.map.contains_key(&queue))
         else {
@@ -439,4 +408,59 @@ impl Queues {
         let state = RefState { queue_offset, deliveries: entry.deliveries, not_before_ms };
         self.released.entry(queue).or_default().insert(queue_offset, state);
     }
+
+    /// Records how many bytes the reorder buffers hold.
+    pub(crate) fn set_reorder_bytes(&mut self, bytes: usize) {
+        self.reorder_bytes = bytes;
+    }
+}
+
+/// Events that continue work on queues. Queues are identified by id.
+#[derive(Debug)]
+pub(crate) enum QueueEvent {
+    /// The queue continues to dispatch messages.
+    Dispatch(u64),
+    /// A message has entered an empty queue, and a consumer on this worker is ready for it.
+    DispatchNew(u64),
+    /// The queue continues to expire messages.
+    Expire(u64),
+    /// This worker has dead letters to publish.
+    PublishDeadLetters,
+    /// The write that pages out delayed entries has completed.
+    PagedOut(Box<PageOutWrite>),
+    /// A page-in continues. The fields are the queue and the number of the page-in.
+    PageIn(u64, u64),
+}
+
+/// Timers of queues.
+#[derive(Debug)]
+pub(crate) enum QueueTimer {
+    /// A message of this queue expires or ends its delay, or the queue has been unused for too long.
+    Queue(u64),
+    /// Dead letters that storage rejected are tried again.
+    RetryDeadLetters,
+}
+
+/// Returns `true` if the queue with this id survives a restart.
+pub(crate) fn is_durable(queue: u64) -> bool {
+    queue & TRANSIENT == 0
+}
+
+/// Returns the operation that settles a delivery of a durable queue, for a write that must include
+/// it atomically. The next flush settles it again, which has no effect.
+///
+/// It is needed for a deleted queue too, because the write can overtake the one that deletes the
+/// queue.
+pub(crate) fn settle_op(tag: DeliveryTag) -> Option<Op> {
+    is_durable(tag.source)
+        .then(|| Op::Settle { queue: LogId(tag.source), queue_offsets: vec![tag.offset] })
+}
+
+fn push_settles(queue: u64, mut offsets: Vec<u64>, ops: &mut Vec<Op>) {
+    while offsets.len() > OFFSETS_PER_OP {
+        let rest = offsets.split_off(OFFSETS_PER_OP);
+        ops.push(Op::Settle { queue: LogId(queue), queue_offsets: offsets });
+        offsets = rest;
+    }
+    ops.push(Op::Settle { queue: LogId(queue), queue_offsets: offsets });
 }

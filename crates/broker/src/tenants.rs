@@ -1,52 +1,50 @@
-//! Tenants: each has a broker of its own on its part of the one engine, so that nothing of one can
-//! be named, counted or reached by another. The one that is there from the start has no name.
+//! Tenants. Each has its own broker on its own namespace of the shared engine, so it cannot name,
+//! count or reach the resources of another. The default tenant always exists and has an empty name.
 //!
-//! ```text
-//! Tenants   all brokers; tenants made and removed
-//! Desks     what a worker asks: each connection stands at the desk of its tenant
-//! ```
-//!
-//! A connection stands at the desk of the tenant whose port it came to, by default the first one's, until
-//! its client is let in as someone of another one. Users, roles and what else is asked at the door are kept by the first tenant for all.
+//! A connection starts in the tenant of its listener port, or else in the default tenant. It moves
+//! when its client authenticates as a user of another tenant. The default tenant stores the users,
+//! roles and bans of all tenants.
 
-use std::collections::{BTreeMap, BTreeSet};
+pub(crate) mod dispatcher;
+pub(crate) mod overview;
+
+use std::collections::BTreeMap;
 use std::fmt;
-use std::net::IpAddr;
 use std::sync::{Arc, Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard, Weak};
-use std::time::Instant;
 
 use bytes::Bytes;
 use hashbrown::HashMap;
-use protocol::{ConnId, Notice, Now, Reply, Request, RequestError, RequestId, StreamRef};
-use security::{Action, Identity, Quota};
+use protocol::Now;
+use security::Identity;
 use storage::{Engine, Op, SubmitError, TenantEngine};
 use thiserror::Error;
 
-use crate::completion::{BrokerEvent, EventKind};
-use crate::desk::BrokerHandle;
-use crate::open::{Broker, BrokerOptions, OpenError, each_row, write_blocking};
-use crate::port::{ConnectionSink, EventSender};
-use crate::state::table;
+use crate::broker::Broker;
+use crate::broker::options::BrokerOptions;
+use crate::context::tables::{OpenError, each_row, table, write_blocking};
+use crate::event::{BrokerEvent, EventKind, EventSender};
+use crate::log_owners::next_log;
 
-/// The number of a tenant's part; 0 = the first tenant.
-pub type TenantId = u32;
-
-/// Most tenants besides the first.
+/// Maximum number of tenants besides the default tenant.
 const TENANTS_MAX: usize = 10_000;
-/// Rows and logs of a removed tenant that go in one write.
+/// Maximum number of a removed tenant's rows and logs that are deleted per write.
 const CLEAR_BATCH: usize = 4_096;
-/// The key that holds the next number; no tenant has an empty name.
+/// The key of the next tenant id. It cannot collide with a tenant's row, because stored names are
+/// not empty.
 const NEXT: &[u8] = b"";
-/// Set in the number of a tenant that is being removed.
+/// The bit in a stored tenant id that marks the tenant as being removed.
 const DELETING: u32 = 1 << 31;
 
-/// Carries completions to the desk of their tenant, as [`Mail`] does to one.
+/// The id of a tenant's storage namespace. The default tenant has id 0.
+pub type TenantId = u32;
+
+/// Sends the events of all tenants to workers, each tagged with its tenant id.
 pub trait TenantEventSender: Send + Sync {
-    /// Posts a completion to a worker and wakes it. Must not block.
+    /// Posts an event to a worker and wakes it. Must not block.
     fn post(&self, worker: u16, tenant: TenantId, event: BrokerEvent);
 }
 
-/// The mail of one tenant's broker.
+/// The event sender of one tenant's broker.
 struct TenantSender(Arc<dyn TenantEventSender>, TenantId);
 
 impl EventSender for TenantSender {
@@ -55,31 +53,31 @@ impl EventSender for TenantSender {
     }
 }
 
-/// What a broker is started with, for each tenant anew.
+/// Creates the broker options. It is called once per tenant.
 pub type OptionsFactory = Box<dyn Fn() -> BrokerOptions + Send + Sync>;
 
-/// Ports whose clients are of a tenant, unless their user or certificate is of another.
+/// Maps listener ports to tenants. A client's user or certificate can override the port's tenant.
 pub type TenantPorts = Vec<(u16, String)>;
 
-/// Why a tenant is not made or removed.
+/// An error from creating or removing a tenant.
 #[derive(Debug, Error)]
 pub enum TenantError {
-    /// The name.
-    #[error("a tenant's name has 1 to 64 of a-z, 0-9, '-' and '_'")]
+    /// The name is invalid.
+    #[error("invalid tenant name: use 1 to 64 characters from a-z, 0-9, '-' and '_'")]
     Name,
-    /// There is one of this name.
-    #[error("there is a tenant {0:?} already")]
+    /// A tenant with this name exists or is still being removed.
+    #[error("tenant {0:?} already exists")]
     Exists(String),
-    /// There is none.
-    #[error("there is no tenant {0:?}")]
+    /// The tenant does not exist.
+    #[error("tenant {0:?} not found")]
     NotFound(String),
-    /// Users belong to it.
-    #[error("tenant {0:?} has users, such as {1:?}; remove them first")]
+    /// The tenant still has users. The fields are the tenant and one of them.
+    #[error("tenant {0:?} still has users, such as {1:?}; remove them first")]
     HasUsers(String, String),
-    /// There are too many.
-    #[error("at most {TENANTS_MAX} tenants")]
+    /// The limit on the number of tenants is reached.
+    #[error("too many tenants: the limit is {TENANTS_MAX}")]
     TooMany,
-    /// Its data could not be written or read.
+    /// The tenant's data could not be read or written.
     #[error(transparent)]
     Open(#[from] OpenError),
 }
@@ -102,51 +100,13 @@ pub struct Tenants {
     change_lock: Mutex<()>,
 }
 
-#[derive(Debug, Default)]
-pub(crate) struct OtherTenants {
-    names: BTreeMap<Arc<str>, TenantId>,
-    pub(crate) brokers: HashMap<TenantId, Arc<Broker>>,
-    /// Removed, but their data is still there.
-    removed: Vec<RemovedTenant>,
-}
-
-#[derive(Debug)]
-struct RemovedTenant {
-    name: Arc<str>,
-    number: TenantId,
-    /// Desks hold it until their last connection has gone.
-    broker: Weak<Broker>,
-}
-
-impl fmt::Debug for Tenants {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Tenants")
-    }
-}
-
-fn tenant_row(name: &[u8], number: Option<u32>) -> Op {
-    let (table, key) = (table::TENANTS, Bytes::copy_from_slice(name));
-    match number {
-        Some(number) => {
-            Op::Put { table, key, value: Bytes::copy_from_slice(&number.to_be_bytes()) }
-        }
-        None => Op::Remove { table, key },
-    }
-}
-
-fn check_name(name: &str) -> Result<(), TenantError> {
-    let fits = |byte: u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'_');
-    let possible = (1..=64).contains(&name.len()) && name.bytes().all(fits);
-    if possible { Ok(()) } else { Err(TenantError::Name) }
-}
-
 impl Tenants {
-    /// Opens the brokers of all tenants, for so many workers, and removes what is left of tenants
-    /// that were being removed. Blocks: called before anything is served.
+    /// Opens the brokers of all tenants, and finishes any interrupted removals. It blocks, so call
+    /// it before serving clients.
     ///
     /// # Errors
     ///
-    /// [`OpenError`].
+    /// Returns [`OpenError`] if a tenant's broker cannot be opened.
     pub fn open(
         engine: Arc<dyn Engine>,
         events: Arc<dyn TenantEventSender>,
@@ -183,19 +143,19 @@ impl Tenants {
     }
 
     pub(crate) fn read_others(&self) -> RwLockReadGuard<'_, OtherTenants> {
-        self.others.read().expect("no panic under this lock")
+        self.others.read().expect("lock is not poisoned")
     }
 
     fn write_others(&self) -> RwLockWriteGuard<'_, OtherTenants> {
-        self.others.write().expect("no panic under this lock")
+        self.others.write().expect("lock is not poisoned")
     }
 
-    /// The broker of the first tenant, which also keeps users and roles.
+    /// Returns the broker of the default tenant, which also stores the users and roles.
     pub fn first(&self) -> &Arc<Broker> {
         &self.first
     }
 
-    /// The broker of a tenant; the empty name is the first one's.
+    /// Returns the broker of a tenant. The empty name is the default tenant.
     pub fn broker(&self, name: &str) -> Option<Arc<Broker>> {
         if name.is_empty() {
             return Some(self.first.clone());
@@ -204,7 +164,7 @@ impl Tenants {
         others.brokers.get(others.names.get(name)?).cloned()
     }
 
-    /// The names behind this one, in order, at most so many; the first tenant has none.
+    /// Returns up to `most` tenant names that sort after `after`. The default tenant is not listed.
     pub fn names(&self, after: &str, limit: usize) -> Vec<Arc<str>> {
         use std::ops::Bound::{Excluded, Unbounded};
         let others = self.read_others();
@@ -212,7 +172,7 @@ impl Tenants {
         behind.take(limit).map(|(name, _)| name.clone()).collect()
     }
 
-    /// The tenant of an identity; `None`: there is no such tenant.
+    /// Returns the tenant of an identity, or `None` if that tenant does not exist.
     fn tenant_of(&self, identity: &Identity) -> Option<TenantId> {
         match self.first.policy().tenant(identity) {
             "" => Some(0),
@@ -220,21 +180,22 @@ impl Tenants {
         }
     }
 
-    /// Makes a tenant. Blocks for writes.
+    /// Creates a tenant. Blocks for its writes.
     ///
     /// # Errors
     ///
-    /// [`TenantError`]; there is no such tenant then.
+    /// Returns [`TenantError`] if the name is invalid or taken, the limit is reached or a write
+    /// fails.
     ///
     /// # Panics
     ///
-    /// When another change has panicked.
+    /// Panics if an earlier tenant change panicked.
     pub fn create(&self, name: &str) -> Result<(), TenantError> {
         check_name(name)?;
-        let _change_lock = self.change_lock.lock().expect("no panic under this lock");
+        let _change_lock = self.change_lock.lock().expect("lock is not poisoned");
         {
             let others = self.read_others();
-            // One that is being removed keeps its name until it is.
+            // A tenant that is being removed keeps its name until its data is deleted.
             if self.engine.get(table::TENANTS, name.as_bytes()).is_some() {
                 return Err(TenantError::Exists(name.to_owned()));
             }
@@ -258,7 +219,7 @@ impl Tenants {
     fn open_tenant(&self, name: Arc<str>, number: TenantId) -> Result<(), OpenError> {
         let engine = Arc::new(TenantEngine::new(self.engine.clone(), number));
         let events = Arc::new(TenantSender(self.events.clone(), number));
-        // What the configuration declares is the first tenant's.
+        // Streams from the configuration belong to the default tenant only.
         let options =
             BrokerOptions { streams: Vec::new(), tenant: name.clone(), ..(self.options)() };
         let broker = Broker::open(engine, events, options)?;
@@ -268,23 +229,24 @@ impl Tenants {
         others.names.insert(name, number);
         others.brokers.insert(number, broker);
         drop(others);
-        // Its timers are kept by the first worker, which does not know it yet.
+        // Worker 0 runs the tenant's timers and must learn that it exists.
         self.events.post(0, number, BrokerEvent(EventKind::Tick));
         Ok(())
     }
 
-    /// Removes a tenant: it is not there any more and its clients are sent away. What it has goes
-    /// with [`Tenants::clear_removed`]. Blocks for a write.
+    /// Removes a tenant and kicks its clients. [`Tenants::clear_removed`] deletes its data
+    /// afterwards. Blocks for one write.
     ///
     /// # Errors
     ///
-    /// [`TenantError`]; it is as it was.
+    /// Returns [`TenantError`] if the tenant does not exist or has users, or if the write fails.
+    /// Nothing changes then.
     ///
     /// # Panics
     ///
-    /// When another change has panicked.
+    /// Panics if an earlier tenant change panicked.
     pub fn remove(&self, name: &str) -> Result<(), TenantError> {
-        let _change_lock = self.change_lock.lock().expect("no panic under this lock");
+        let _change_lock = self.change_lock.lock().expect("lock is not poisoned");
         if let Some(user) = self.first.policy().user_of_tenant(name) {
             return Err(TenantError::HasUsers(name.to_owned(), user.name.clone()));
         }
@@ -299,19 +261,19 @@ impl Tenants {
             others.removed.push(RemovedTenant { name, number, broker: Arc::downgrade(&broker) });
         }
         drop(others);
-        // Behind the workers' desks is that of callers without a socket.
+        // The index after the last I/O worker belongs to the in-process clients.
         for worker in 0..=self.workers {
             self.events.post(worker, number, BrokerEvent(EventKind::Tick));
         }
         Ok(())
     }
 
-    /// Removes the data of removed tenants whose last client has gone; whether none is left. What is
-    /// left when the server ends is removed by the next start. Blocks for writes.
+    /// Deletes the data of removed tenants whose last client has disconnected. Returns `true` if no
+    /// removed tenant is left. The next start deletes any remainder. Blocks for its writes.
     ///
     /// # Errors
     ///
-    /// [`OpenError`].
+    /// Returns [`OpenError`] if a read or write fails.
     pub fn clear_removed(&self) -> Result<bool, OpenError> {
         loop {
             let unused = |removed: &RemovedTenant| removed.broker.strong_count() == 0;
@@ -325,467 +287,66 @@ impl Tenants {
         }
     }
 
-    /// Removes all data of a tenant, then its name.
+    /// Deletes all data of a tenant, and then its row.
     fn clear(&self, name: &str, number: TenantId) -> Result<(), OpenError> {
         let engine = TenantEngine::new(self.engine.clone(), number);
-        let logs = crate::names::next_log(&engine)?;
+        let logs = next_log(&engine)?;
         loop {
             let (sender, receiver) = std::sync::mpsc::channel();
-            // The receiver waits below until this has been sent.
+            // The send cannot fail, because the receiver waits below.
             let whole =
                 engine.clear(logs, CLEAR_BATCH, Box::new(move |result| drop(sender.send(result))));
-            receiver.recv().expect("an engine completes each write")?;
+            receiver.recv().expect("the engine completes every write")?;
             if whole {
                 return write_blocking(&*self.engine, vec![tenant_row(name.as_bytes(), None)]);
             }
         }
     }
 
-    /// Writes what was acknowledged last, which waits for others to be written with. For the end: nobody
-    /// asks any more.
+    /// Submits the buffered acknowledgements of all tenants. Call it at shutdown, after the last
+    /// request.
     pub fn flush(&self, now: Now) {
         let others = self.read_others();
         for broker in std::iter::once(&self.first).chain(others.brokers.values()) {
             broker.flush(now);
         }
     }
+}
 
-    /// What a worker asks.
-    pub fn dispatcher(self: &Arc<Self>, worker: u16) -> TenantDispatcher {
-        self.new_dispatcher(worker, Broker::handle)
-    }
-
-    /// The same for callers without a socket; see [`Broker::side_desk`].
-    pub fn admin_dispatcher(self: &Arc<Self>, worker: u16) -> TenantDispatcher {
-        self.new_dispatcher(worker, Broker::admin_handle)
-    }
-
-    fn new_dispatcher(self: &Arc<Self>, worker: u16, open: HandleFactory) -> TenantDispatcher {
-        TenantDispatcher {
-            first: open(&self.first, worker),
-            tenants: self.clone(),
-            worker,
-            open,
-            others: HashMap::new(),
-            tenant_by_conn: HashMap::new(),
-            due: BTreeSet::new(),
-        }
+impl fmt::Debug for Tenants {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Tenants")
     }
 }
 
-type HandleFactory = fn(&Arc<Broker>, u16) -> BrokerHandle;
-
-/// All tenants as one worker sees them.
-#[derive(Debug)]
-pub struct TenantDispatcher {
-    tenants: Arc<Tenants>,
-    worker: u16,
-    open: HandleFactory,
-    first: BrokerHandle,
-    others: HashMap<TenantId, TenantHandle>,
-    /// The connections that stand at another desk than the first.
-    tenant_by_conn: HashMap<ConnId, TenantId>,
-    /// When the others' timers are due.
-    due: BTreeSet<(Instant, TenantId)>,
+#[derive(Debug, Default)]
+pub(crate) struct OtherTenants {
+    names: BTreeMap<Arc<str>, TenantId>,
+    pub(crate) brokers: HashMap<TenantId, Arc<Broker>>,
+    /// Removed tenants whose data is not yet deleted.
+    removed: Vec<RemovedTenant>,
 }
 
 #[derive(Debug)]
-struct TenantHandle {
-    handle: BrokerHandle,
-    connections: usize,
-    /// Its entry in `due`.
-    due: Option<Instant>,
+struct RemovedTenant {
+    name: Arc<str>,
+    number: TenantId,
+    /// Workers keep the broker alive until their last connection to it has closed.
+    broker: Weak<Broker>,
 }
 
-impl TenantDispatcher {
-    /// Has the desk of a connection's tenant do something.
-    fn with_connection<R>(&mut self, conn: ConnId, act: impl FnOnce(&mut BrokerHandle) -> R) -> R {
-        match self.tenant_by_conn.get(&conn) {
-            // What stands somewhere has a desk there.
-            Some(&tenant) if self.others.contains_key(&tenant) => {
-                self.with_tenant(tenant, act).expect("a desk that is there")
-            }
-            Some(_) | None => act(&mut self.first),
+fn tenant_row(name: &[u8], number: Option<u32>) -> Op {
+    let (table, key) = (table::TENANTS, Bytes::copy_from_slice(name));
+    match number {
+        Some(number) => {
+            Op::Put { table, key, value: Bytes::copy_from_slice(&number.to_be_bytes()) }
         }
+        None => Op::Remove { table, key },
     }
+}
 
-    /// The desk of a connection's tenant.
-    fn handle(&self, conn: ConnId) -> &BrokerHandle {
-        let tenant = self.tenant_by_conn.get(&conn).and_then(|tenant| self.others.get(tenant));
-        tenant.map_or(&self.first, |other| &other.handle)
-    }
-
-    /// The connections of this worker that stand at the desk of a tenant.
-    fn clients(&self, tenant: TenantId, sink: &mut dyn ConnectionSink) -> Vec<ConnId> {
-        if tenant == 0 {
-            let all = sink.connections_from(&|_| true).into_iter();
-            return all.filter(|conn| !self.tenant_by_conn.contains_key(conn)).collect();
-        }
-        self.tenant_by_conn.iter().filter(|(_, of)| **of == tenant).map(|(conn, _)| *conn).collect()
-    }
-
-    /// Has the desk of another tenant than the first do something; `None`: there is no such tenant.
-    fn with_tenant<R>(
-        &mut self,
-        tenant: TenantId,
-        act: impl FnOnce(&mut BrokerHandle) -> R,
-    ) -> Option<R> {
-        if !self.others.contains_key(&tenant) {
-            let others = self.tenants.read_others();
-            let handle = (self.open)(others.brokers.get(&tenant)?, self.worker);
-            self.others.insert(tenant, TenantHandle { handle, connections: 0, due: None });
-        }
-        let other = self.others.get_mut(&tenant)?;
-        let result = act(&mut other.handle);
-        let due = other.handle.deadline();
-        if due != other.due {
-            self.due.extend(due.map(|due| (due, tenant)));
-            if let Some(before) = std::mem::replace(&mut other.due, due) {
-                self.due.remove(&(before, tenant));
-            }
-        }
-        Some(result)
-    }
-
-    /// See [`Desk::request`].
-    pub fn request(
-        &mut self,
-        now: Now,
-        conn: ConnId,
-        request_id: Option<RequestId>,
-        request: Request,
-        sink: &mut dyn ConnectionSink,
-    ) {
-        if let Request::SelectTenant(name) = &request {
-            let reply = match self.select_tenant(now, conn, name, sink) {
-                Ok(()) => Reply::Done,
-                Err(error) => Reply::Error(error),
-            };
-            if let Some(request_id) = request_id {
-                sink.reply(conn, request_id, reply);
-            }
-            return;
-        }
-        if self.tenant_by_conn.is_empty() {
-            return self.first.request(now, conn, request_id, request, sink);
-        }
-        let administers = matches!(request, Request::DescribePolicy | Request::ChangePolicy(_));
-        if administers && self.tenant_by_conn.contains_key(&conn) {
-            if let Some(request_id) = request_id {
-                sink.reply(conn, request_id, Reply::Error(RequestError::PermissionDenied));
-            }
-            return;
-        }
-        self.with_connection(conn, |handle| handle.request(now, conn, request_id, request, sink));
-    }
-
-    /// A client chooses its tenant: its own, or if it is the first one's user and may look at
-    /// `admin tenants.NAME`, that one.
-    fn select_tenant(
-        &mut self,
-        now: Now,
-        conn: ConnId,
-        name: &[u8],
-        sink: &mut dyn ConnectionSink,
-    ) -> Result<(), RequestError> {
-        let name = std::str::from_utf8(name).map_err(|_| RequestError::NotFound)?;
-        let there = self.tenants.read_others().names.get(name).copied();
-        let tenant = there.ok_or(RequestError::NotFound)?;
-        match self.tenant_by_conn.get(&conn) {
-            Some(own) if *own == tenant => return Ok(()),
-            Some(_) => return Err(RequestError::PermissionDenied),
-            None => {}
-        }
-        let area = format!("tenants.{name}");
-        self.first.authorize_admin(now, conn, (Action::Describe, &area), sink)?;
-        let principal = self
-            .tenants
-            .first
-            .shared
-            .authorizer
-            .principal(conn)
-            .ok_or(RequestError::PermissionDenied)?;
-        self.on_disconnect(now, conn, sink);
-        let (identity, client) = (Identity::clone(&principal.identity), principal.client.clone());
-        let entered = self
-            .assign(conn, tenant, |handle| handle.set_authenticated(now, conn, identity, client));
-        self.notify_publishing_blocked(conn, sink);
-        if entered == Some(true) { Ok(()) } else { Err(RequestError::PermissionDenied) }
-    }
-
-    /// See [`Desk::complete`].
-    pub fn on_event(
-        &mut self,
-        now: Now,
-        (tenant, event): (TenantId, BrokerEvent),
-        sink: &mut dyn ConnectionSink,
-    ) {
-        if let Some((conn, identity)) = event.authenticated_identity() {
-            let own = self.tenants.tenant_of(identity);
-            // Who is known elsewhere, and to no tenant, is of the port it came to.
-            let destination = if own == Some(0) && !identity.builtin { Some(tenant) } else { own };
-            // Who has entered another tenant and proves again who they are stays there.
-            if destination != Some(tenant)
-                && !self.with_connection(conn, |handle| {
-                    handle.is_authenticated_as(conn, &identity.user)
-                })
-            {
-                return self.switch_tenant(now, (conn, tenant, destination), event, sink);
-            }
-        }
-        if matches!(event.0, EventKind::PublishingBlocked) {
-            for conn in self.clients(tenant, sink) {
-                self.notify_publishing_blocked(conn, sink);
-            }
-            return;
-        }
-        if tenant == 0 {
-            return self.first.on_event(now, event, sink);
-        }
-        let ticks = matches!(event.0, EventKind::Tick);
-        self.with_tenant(tenant, |handle| handle.on_event(now, event, sink));
-        if ticks {
-            self.kick_removed_tenant(tenant, sink);
-        }
-    }
-
-    /// A client turned out to belong to another tenant than the one whose desk it stands at.
-    fn switch_tenant(
-        &mut self,
-        now: Now,
-        (conn, from, to): (ConnId, TenantId, Option<TenantId>),
-        login: BrokerEvent,
-        sink: &mut dyn ConnectionSink,
-    ) {
-        // It may have gone meanwhile.
-        if !self.with_connection(conn, |handle| handle.is_authenticating(conn)) {
-            return;
-        }
-        let Some(to) = to else {
-            let failure = login.into_auth_failure();
-            return self.on_event(now, (from, failure), sink);
-        };
-        self.on_disconnect(now, conn, sink);
-        self.assign(conn, to, |handle| {
-            handle.mark_authenticating(conn);
-            handle.on_event(now, login, sink);
-        });
-        self.notify_publishing_blocked(conn, sink);
-    }
-
-    /// Puts a connection that stands nowhere at the desk of a tenant; `None`: there is none.
-    fn assign<R>(
-        &mut self,
-        conn: ConnId,
-        tenant: TenantId,
-        enter: impl FnOnce(&mut BrokerHandle) -> R,
-    ) -> Option<R> {
-        if tenant == 0 {
-            return Some(enter(&mut self.first));
-        }
-        let entered = self.with_tenant(tenant, enter)?;
-        self.others.get_mut(&tenant)?.connections += 1;
-        self.tenant_by_conn.insert(conn, tenant);
-        Some(entered)
-    }
-
-    /// See [`Desk::let_in`]; the connection is a new one.
-    pub fn set_authenticated(
-        &mut self,
-        now: Now,
-        conn: ConnId,
-        identity: Identity,
-        client: Bytes,
-    ) -> bool {
-        let Some(tenant) = self.tenants.tenant_of(&identity) else { return false };
-        let entered = self
-            .assign(conn, tenant, |handle| handle.set_authenticated(now, conn, identity, client));
-        if entered != Some(true) {
-            self.remove_connection(conn);
-        }
-        entered == Some(true)
-    }
-
-    /// See [`Desk::may_administer`]. The server is administered by the first tenant's users alone.
-    ///
-    /// # Errors
-    ///
-    /// [`Refusal::NotAllowed`].
-    pub fn authorize_admin(
-        &mut self,
-        now: Now,
-        conn: ConnId,
-        required: (Action, &str),
-        sink: &mut dyn ConnectionSink,
-    ) -> Result<(), RequestError> {
-        if self.tenant_by_conn.contains_key(&conn) {
-            return Err(RequestError::PermissionDenied);
-        }
-        self.first.authorize_admin(now, conn, required, sink)
-    }
-
-    /// Sends the clients of a tenant away that was removed, and forgets it after the last one.
-    fn kick_removed_tenant(&mut self, tenant: TenantId, sink: &mut dyn ConnectionSink) {
-        let there = self.tenants.read_others();
-        if there.brokers.contains_key(&tenant) {
-            return;
-        }
-        drop(there);
-        for conn in self.clients(tenant, sink) {
-            sink.notice(conn, Notice::Kicked);
-        }
-        self.drop_removed_tenant(tenant);
-    }
-
-    /// Forgets a tenant that was removed once nobody stands at its desk.
-    fn drop_removed_tenant(&mut self, tenant: TenantId) {
-        let there = self.tenants.read_others();
-        let unused = self.others.get(&tenant).is_some_and(|other| other.connections == 0);
-        if unused
-            && !there.brokers.contains_key(&tenant)
-            && let Some(TenantHandle { due: Some(due), .. }) = self.others.remove(&tenant)
-        {
-            self.due.remove(&(due, tenant));
-        }
-    }
-
-    /// See [`Desk::gone`].
-    pub fn on_disconnect(&mut self, now: Now, conn: ConnId, sink: &mut dyn ConnectionSink) {
-        self.with_connection(conn, |handle| handle.on_disconnect(now, conn, sink));
-        self.remove_connection(conn);
-    }
-
-    /// A connection stands nowhere any more.
-    fn remove_connection(&mut self, conn: ConnId) {
-        if let Some(tenant) = self.tenant_by_conn.remove(&conn) {
-            if let Some(other) = self.others.get_mut(&tenant) {
-                other.connections -= 1;
-            }
-            self.drop_removed_tenant(tenant);
-        }
-    }
-
-    /// See [`Desk::flow`].
-    pub fn set_paused(
-        &mut self,
-        now: Now,
-        conn: ConnId,
-        paused: bool,
-        sink: &mut dyn ConnectionSink,
-    ) {
-        self.with_connection(conn, |handle| handle.set_paused(now, conn, paused, sink));
-    }
-
-    /// A new connection came to this port of ours, where nobody is served without having been let in
-    /// if it is to `login`. `false`: the tenant of the port is not there.
-    pub fn on_connect(&mut self, conn: ConnId, sink: u16, login: bool) -> bool {
-        let tenant = match self.tenants.ports.iter().find(|(own, _)| *own == sink) {
-            None => Some(0),
-            Some((_, name)) => self.tenants.read_others().names.get(&**name).copied(),
-        };
-        let register = |handle: &mut BrokerHandle| {
-            if login {
-                handle.require_authentication(conn);
-            }
-        };
-        tenant.and_then(|tenant| self.assign(conn, tenant, register)).is_some()
-    }
-
-    /// See [`Desk::turns_away`].
-    pub fn mark_over_limit(&mut self, conn: ConnId) {
-        self.with_connection(conn, |handle| handle.mark_over_limit(conn));
-    }
-
-    /// Looks at what there is, at the desk where a connection stands.
-    pub fn with_handle<R>(
-        &mut self,
-        conn: ConnId,
-        query: impl FnOnce(&mut BrokerHandle) -> R,
-    ) -> R {
-        self.with_connection(conn, query)
-    }
-
-    /// See [`Desk::could_administer`].
-    pub fn can_administer(&mut self, conn: ConnId, action: Action, area: &str) -> bool {
-        !self.tenant_by_conn.contains_key(&conn) && self.first.can_administer(conn, action, area)
-    }
-
-    /// See [`Desk::dismiss`]; a session of the tenant at whose desk `conn` stands.
-    pub fn delete_session(
-        &mut self,
-        now: Now,
-        conn: ConnId,
-        session: u64,
-        sink: &mut dyn ConnectionSink,
-    ) -> bool {
-        self.with_connection(conn, |handle| handle.delete_session(now, session, sink))
-    }
-
-    /// See [`Desk::end_subscription`]; one of the tenant at whose desk `conn` stands.
-    pub fn delete_subscription(
-        &mut self,
-        now: Now,
-        conn: ConnId,
-        subscription: (u64, u32),
-        sink: &mut dyn ConnectionSink,
-    ) -> bool {
-        self.with_connection(conn, |handle| handle.delete_subscription(now, subscription, sink))
-    }
-
-    /// At whose desk a connection stands.
-    pub fn tenant_of(&self, conn: ConnId) -> TenantId {
-        self.tenant_by_conn.get(&conn).copied().unwrap_or_default()
-    }
-
-    /// See [`Desk::name_of`]; a stream of the tenant at whose desk `conn` stands.
-    pub fn stream_name(&self, conn: ConnId, stream: &StreamRef) -> Option<Bytes> {
-        self.handle(conn).stream_name(stream)
-    }
-
-    /// See [`Desk::admits`]; bans hold for all tenants.
-    pub fn is_address_allowed(&self, address: IpAddr, unix_ms: i64) -> bool {
-        self.first.is_address_allowed(address, unix_ms)
-    }
-
-    /// See [`Desk::quota`].
-    pub fn quota(&self, conn: ConnId) -> Quota {
-        self.handle(conn).quota(conn)
-    }
-
-    /// See [`Desk::is_congested`]; there is one engine.
-    pub fn is_congested(&self) -> bool {
-        self.first.is_congested()
-    }
-
-    /// See [`Desk::falls_behind`].
-    pub fn set_overloaded(&self, behind: bool) {
-        self.first.set_overloaded(behind);
-        self.others.values().for_each(|other| other.handle.set_overloaded(behind));
-    }
-
-    /// See [`Desk::is_pressed`].
-    pub fn is_publishing_blocked(&self, conn: ConnId) -> bool {
-        self.handle(conn).is_publishing_blocked()
-    }
-
-    /// Tells a client whether publishing is refused for want of room where it stands.
-    fn notify_publishing_blocked(&self, conn: ConnId, sink: &mut dyn ConnectionSink) {
-        sink.notice(conn, Notice::PublishingBlocked(self.is_publishing_blocked(conn)));
-    }
-
-    /// See [`Desk::deadline`].
-    pub fn deadline(&self) -> Option<Instant> {
-        let other = self.due.first().map(|(due, _)| *due);
-        [self.first.deadline(), other].into_iter().flatten().min()
-    }
-
-    /// See [`Desk::timeout`].
-    pub fn on_timeout(&mut self, now: Now, sink: &mut dyn ConnectionSink) {
-        self.first.on_timeout(now, sink);
-        while let Some((due, tenant)) = self.due.first().copied()
-            && due <= now.instant
-        {
-            self.with_tenant(tenant, |handle| handle.on_timeout(now, sink));
-        }
-    }
+fn check_name(name: &str) -> Result<(), TenantError> {
+    let fits = |byte: u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'_');
+    let possible = (1..=64).contains(&name.len()) && name.bytes().all(fits);
+    if possible { Ok(()) } else { Err(TenantError::Name) }
 }

@@ -1,10 +1,11 @@
-//! What waits in a queue: by priority, in the order in which it came, returned ones at their place.
+//! The waiting messages of a queue, ordered by priority and then by arrival. Requeued messages
+//! return to their original position.
 //!
 //! ```text
-//! raised:  priority 9   returned | ready          taken from the top
-//!          priority 4   returned | ready
-//! base:    priority 0   returned | ready
-//! delayed: not before a time, then returned
+//! raised:  priority 9   requeued | ready          taken from the top
+//!          priority 4   requeued | ready
+//! base:    priority 0   requeued | ready
+//! delayed: requeued when the delay ends
 //! ```
 
 use std::collections::{BTreeMap, VecDeque};
@@ -13,19 +14,20 @@ use std::sync::Arc;
 use protocol::Message;
 use storage::{LogId, RefState};
 
-use super::item::QueueEntry;
-use crate::turns::BalanceKey;
+use super::entry::QueueEntry;
+use crate::context::message::detached;
+use crate::routing::balance::BalanceKey;
 
-/// Messages that a queue keeps in memory besides their place in the log, in bytes.
+/// Maximum bytes of stored messages that a queue also caches in memory.
 const RESIDENT_BYTES: usize = 1 << 20;
-/// Items that one batch read from a log is spread over.
+/// Maximum number of entries that one batch read from a log fills.
 const FILL_MAX: usize = 1024;
 
 /// The messages of one priority.
 #[derive(Debug, Default)]
 struct PriorityLevel {
     ready: VecDeque<QueueEntry>,
-    /// Before those that are ready.
+    /// Requeued messages, which are delivered before the ready ones.
     returned: BTreeMap<u64, QueueEntry>,
 }
 
@@ -57,45 +59,45 @@ impl PriorityLevel {
     }
 }
 
-/// The messages that wait in one queue.
+/// The waiting messages of one queue.
 #[derive(Debug, Default)]
 pub(crate) struct Backlog {
     /// Priority 0.
     base: PriorityLevel,
-    /// Higher ones; none of these is empty.
+    /// Higher priorities. None of these levels is empty.
     raised: BTreeMap<u8, PriorityLevel>,
-    /// By time and order.
+    /// Delayed messages, keyed by due time and queue order.
     delayed: BTreeMap<(i64, u64), QueueEntry>,
     next_order: u64,
-    /// Ready and returned ones.
+    /// The number of ready and requeued messages.
     count: usize,
-    /// Their payload.
+    /// The payload bytes of those messages.
     bytes: u64,
     resident: usize,
 }
 
 impl Backlog {
-    /// How many may be handed out.
+    /// Returns the number of messages that are ready for delivery.
     pub(crate) fn ready(&self) -> usize {
         self.count
     }
 
-    /// Payload bytes of those.
+    /// Returns the payload bytes of the ready messages.
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// Bytes of messages that are in memory.
+    /// Returns the bytes of the messages that are in memory.
     pub(crate) fn resident(&self) -> usize {
         self.resident
     }
 
-    /// Whether nothing is left, delayed ones included.
+    /// Returns `true` if there are no ready or delayed messages.
     pub(crate) fn is_empty(&self) -> bool {
         self.count == 0 && self.delayed.is_empty()
     }
 
-    /// A new one, at the end of its priority.
+    /// Appends a new message to its priority level.
     pub(super) fn push(&mut self, mut entry: QueueEntry) {
         entry.order = self.next_order;
         self.next_order += 1;
@@ -103,19 +105,19 @@ impl Backlog {
         self.level(entry.priority).ready.push_back(entry);
     }
 
-    /// One that was taken out, at the place that it had.
+    /// Requeues a message at its original position.
     pub(super) fn put_back(&mut self, mut entry: QueueEntry) {
         self.admit(&mut entry);
         self.level(entry.priority).returned.insert(entry.order, entry);
     }
 
-    /// One that was taken out and comes back at its place after `not_before_ms`.
+    /// Requeues a message at its original position after `not_before_ms`.
     pub(super) fn delay(&mut self, mut entry: QueueEntry, not_before_ms: i64) {
         entry.evict();
         self.delayed.insert((not_before_ms, entry.order), entry);
     }
 
-    /// A new one that may be handed out after `not_before_ms`.
+    /// Adds a new message that becomes ready after `not_before_ms`.
     pub(super) fn push_delayed(&mut self, mut entry: QueueEntry, not_before_ms: i64) {
         entry.order = self.next_order;
         self.next_order += 1;
@@ -142,12 +144,12 @@ impl Backlog {
         self.raised.values().rev().chain(std::iter::once(&self.base))
     }
 
-    /// What a consumer is chosen by for the next one, if that is about its message.
+    /// Returns the balancing key of the next message, if the strategy uses one.
     pub(super) fn key(&self) -> Option<BalanceKey> {
         self.levels().find_map(PriorityLevel::head)?.key
     }
 
-    /// The next one of the highest priority.
+    /// Takes the next message of the highest priority.
     pub(super) fn take(&mut self) -> Option<QueueEntry> {
         let priority = self.raised.last_key_value().map_or(0, |(priority, _)| *priority);
         self.take_of(priority)
@@ -163,21 +165,21 @@ impl Backlog {
         Some(entry)
     }
 
-    /// One that was ready is so no more.
+    /// Accounts for a message that is no longer ready.
     fn on_taken(&mut self, entry: &QueueEntry) {
         self.count -= 1;
         self.bytes -= entry.bytes();
         self.resident = self.resident.saturating_sub(entry.resident());
     }
 
-    /// Everything, delayed ones too.
+    /// Takes all messages, including delayed ones.
     pub(super) fn take_all(&mut self) -> Vec<QueueEntry> {
         let mut all: Vec<QueueEntry> = std::iter::from_fn(|| self.take()).collect();
         all.extend(std::mem::take(&mut self.delayed).into_values());
         all
     }
 
-    /// Those that are meant, wherever they stand.
+    /// Takes all messages that satisfy a predicate, including delayed ones.
     pub(super) fn take_if(&mut self, matches: &dyn Fn(&QueueEntry) -> bool) -> Vec<QueueEntry> {
         let mut removed = Vec::new();
         for level in self.raised.values_mut().chain(std::iter::once(&mut self.base)) {
@@ -200,7 +202,7 @@ impl Backlog {
         removed
     }
 
-    /// One that is the next of its priority and whose time is over.
+    /// Takes an expired message from the head of a priority level.
     pub(super) fn take_expired(&mut self, clock_ms: i64) -> Option<QueueEntry> {
         let expired = |level: &PriorityLevel| {
             let expires = level.head().and_then(QueueEntry::expires_ms);
@@ -215,17 +217,17 @@ impl Backlog {
         self.take_of(priority)
     }
 
-    /// When the first of those that are next of their priority expires, as far as that is known.
+    /// Returns the earliest known expiry among the heads of the priority levels.
     pub(super) fn next_expiry(&self) -> Option<i64> {
         self.levels().filter_map(|level| level.head()?.expires_ms()).min()
     }
 
-    /// Whether one that is next of its priority may expire, and when is not known.
+    /// Returns `true` if the expiry of a head message is not known yet.
     pub(super) fn has_unknown(&self) -> bool {
         self.levels().any(|level| level.head().is_some_and(|entry| !entry.is_expiry_known()))
     }
 
-    /// Asks `know` about each of those.
+    /// Calls the closure for each head message whose expiry is not known yet.
     pub(super) fn each_unknown(&mut self, mut resolve: impl FnMut(&mut QueueEntry)) {
         let levels = self.raised.values_mut().chain(std::iter::once(&mut self.base));
         for entry in
@@ -237,23 +239,23 @@ impl Backlog {
         }
     }
 
-    /// Those that are delayed, by time and order.
+    /// Returns the delayed messages, keyed by due time and queue order.
     pub(super) fn delayed(&self) -> &BTreeMap<(i64, u64), QueueEntry> {
         &self.delayed
     }
 
-    /// Takes out one of those.
+    /// Takes one delayed message.
     pub(super) fn take_delayed(&mut self, key: (i64, u64)) -> Option<QueueEntry> {
         self.delayed.remove(&key)
     }
 
-    /// When the first delayed one comes back.
+    /// Returns the earliest due time of a delayed message.
     pub(super) fn next_wake(&self) -> Option<i64> {
         self.delayed.first_key_value().map(|((at, _), _)| *at)
     }
 
-    /// Brings delayed ones back whose time has come. The states of those that were put off until
-    /// `near_ms` or later: their references are to say so.
+    /// Requeues the delayed messages that are due. Returns reference updates that clear the delay
+    /// of those that were due at `near_ms` or later, so that they are not paged in again.
     pub(super) fn wake(&mut self, clock_ms: i64, near_ms: i64) -> Vec<RefState> {
         let mut woken = Vec::new();
         while let Some(first) = self.delayed.first_entry()
@@ -272,7 +274,7 @@ impl Backlog {
         woken
     }
 
-    /// Keeps messages of a batch that was read for one item for those that come right after it.
+    /// Caches the messages of a batch in the next entries that reference them.
     pub(super) fn fill(&mut self, priority: u8, log: LogId, batch: &[(u64, Arc<Message>)]) {
         let (Some((first, _)), Some((last, _))) = (batch.first(), batch.last()) else { return };
         let mut resident = self.resident;
@@ -293,8 +295,8 @@ impl Backlog {
             if resident + message.record.size() > RESIDENT_BYTES {
                 break;
             }
-            // A slice of the batch would keep all of it.
-            entry.cache(crate::message::detached(message));
+            // Copy the message, because a slice would keep the whole batch in memory.
+            entry.cache(detached(message));
             resident += entry.resident();
         }
         self.resident = resident;

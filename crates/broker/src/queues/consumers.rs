@@ -1,20 +1,22 @@
-//! Consumers of queues: they come, take turns, and go.
+//! Adds and removes queue consumers, and chooses the consumer for each message.
 
-use bytes::Bytes;
+use hashbrown::HashMap;
 use protocol::{
     ConnId, Consume, Delivery, DeliveryTag, Matched, Notice, Reply, RequestError, RequestId,
     Settlement,
 };
+use storage::Op;
 
-use super::{LoadResult, Queue, load_entry};
-use crate::completion::{BrokerEvent, EventKind};
-use crate::conns::{ConnectionStates, UnackedDelivery};
-use crate::shares::is_deleted_when_unused;
-use crate::state::BrokerState;
-use crate::turn::RequestContext;
-use crate::turns::{BalanceKey, BalanceStrategy};
+use super::clients::QueueClients;
+use super::entry::load_entry;
+use super::{Queue, QueueEvent, QueueTimer, Queues, settle_op};
+use crate::connections::ConnectionStates;
+use crate::context::timers::Timers;
+use crate::context::{Context, EventContext};
+use crate::routing::balance::{BalanceKey, BalanceStrategy};
+use crate::streams::reader::LoadResult;
 
-/// Most consumers of one connection.
+/// Maximum number of consumers per connection.
 const CONSUMERS_MAX: usize = 65_536;
 
 #[derive(Debug)]
@@ -29,11 +31,11 @@ pub(super) struct QueueConsumer {
 /// The consumers of one queue.
 #[derive(Debug, Default)]
 pub(super) struct QueueConsumers {
-    /// Higher priorities first, then in the order in which they came.
+    /// Sorted by descending priority, then by arrival.
     all: Vec<QueueConsumer>,
-    /// Whose turn it is, among the consumers of the highest priority that have room.
+    /// The round-robin index, applied to the highest-priority consumers that have capacity.
     round_robin: usize,
-    /// The only one that gets messages, in a queue with a single active consumer.
+    /// The active consumer of a single-active-consumer queue.
     active: Option<(ConnId, u32)>,
     exclusive: bool,
     had_one: bool,
@@ -55,72 +57,57 @@ impl QueueConsumers {
         self.all.sort_by_key(|c| std::cmp::Reverse(c.priority));
     }
 
-    /// The next consumer with room for a message of this key, among those of the highest priority that
-    /// have some. It stays the next one until [`Consumers::advance`].
+    /// Returns the next consumer for a message, among the highest-priority consumers that have
+    /// capacity. The choice does not change until `advance` is called.
     pub(super) fn next(
         &self,
         strategy: BalanceStrategy,
         key: Option<BalanceKey>,
         connections: &ConnectionStates,
+        clients: &QueueClients,
     ) -> Option<usize> {
-        let best = self.all.iter().find(|c| in_flight(c, connections).is_some())?.priority;
+        let best = self.all.iter().find(|c| in_flight(c, connections, clients).is_some())?.priority;
         let of_best = |consumer: &&QueueConsumer| consumer.priority == best;
         strategy.choose(self.all.len(), (self.round_robin, key), |at| {
-            in_flight(self.all.get(at).filter(of_best)?, connections)
+            in_flight(self.all.get(at).filter(of_best)?, connections, clients)
         })
     }
 
-    /// This one had its turn.
+    /// Moves the round-robin index past a consumer.
     pub(super) fn advance(&mut self, at: usize) {
         self.round_robin = (at + 1) % self.all.len().max(1);
     }
 
-    /// The one that is active, if it has room; when it has gone, the next one becomes it.
-    pub(super) fn next_active(&mut self, connections: &ConnectionStates) -> Option<usize> {
+    /// Returns the active consumer if it has capacity. If it has left, the next one becomes active.
+    pub(super) fn next_active(
+        &mut self,
+        connections: &ConnectionStates,
+        clients: &QueueClients,
+    ) -> Option<usize> {
         let known = self
             .active
             .and_then(|active| self.all.iter().position(|c| (c.conn, c.number) == active));
         let at = known.unwrap_or(0);
         let consumer = self.all.get(at)?;
         self.active = Some((consumer.conn, consumer.number));
-        in_flight(consumer, connections).map(|_| at)
+        in_flight(consumer, connections, clients).map(|_| at)
     }
 }
 
-/// How much a consumer has in flight; `None`: it takes no more at present.
-fn in_flight(consumer: &QueueConsumer, connections: &ConnectionStates) -> Option<u32> {
-    if !connections.is_ready(consumer.conn) {
-        return None;
-    }
-    let Some(rare) = connections.get(consumer.conn).and_then(|c| c.rare.as_ref()) else {
-        return Some(0);
-    };
-    let mut windows = consumer.windows.iter().filter_map(|window| rare.windows.get(window));
-    windows.try_fold(0, |limit, window| window.is_open().then_some(window.used.max(limit)))
-}
-
-impl BrokerState {
-    /// Consumers of some connections: connection, number, name of the queue.
-    pub(crate) fn consumers_of(&self, of: impl Fn(ConnId) -> bool) -> Vec<(ConnId, u32, Bytes)> {
-        let consuming = self.connections.consuming().filter(|(conn, ..)| of(*conn));
-        let named = |(conn, number, queue)| {
-            let queue = self.queues.get(queue)?;
-            Some((conn, number, queue.declaration.name.clone()))
-        };
-        consuming.filter_map(named).collect()
-    }
-
-    pub(crate) fn consume(
+impl Queues {
+    pub(crate) fn add_consumer(
         &mut self,
-        cx: &mut RequestContext<'_>,
+        cx: &mut impl EventContext<QueueEvent>,
+        timers: &mut Timers<impl From<QueueTimer>>,
+        connections: &ConnectionStates,
         conn: ConnId,
         request_id: Option<RequestId>,
         consume: Consume,
     ) {
-        let Some(id) = self.queues.id(&consume.queue) else {
+        let Some(id) = self.id(&consume.queue) else {
             return cx.reject(conn, request_id, RequestError::NotFound);
         };
-        let queue = self.queues.get_mut(id).expect("an id of the index");
+        let queue = self.get_mut(id).expect("the name index has only live ids");
         if queue.owner.is_some_and(|owner| owner != conn) {
             return cx.reject(conn, request_id, RequestError::Locked);
         }
@@ -128,10 +115,10 @@ impl BrokerState {
         if queue.consumers.exclusive || (consume.exclusive && conflicts) {
             return cx.reject(conn, request_id, RequestError::InUse);
         }
-        if self.connections.rare(conn).consumers.len() >= CONSUMERS_MAX {
-            return cx.reject(conn, request_id, RequestError::Limit("consumers of a connection"));
+        if self.clients.entry(conn).consumers.len() >= CONSUMERS_MAX {
+            return cx.reject(conn, request_id, RequestError::Limit("consumers per connection"));
         }
-        let queue = self.queues.get_mut(id).expect("an id of the index");
+        let queue = self.get_mut(id).expect("the name index has only live ids");
         let consumer = QueueConsumer {
             conn,
             number: consume.number,
@@ -140,104 +127,51 @@ impl BrokerState {
             windows: consume.prefetch_ids,
         };
         queue.consumers.add(consumer, consume.exclusive);
-        self.connections.rare(conn).consumers.insert(consume.number, id);
+        self.clients.entry(conn).consumers.insert(consume.number, id);
         cx.reply(conn, request_id, Reply::Subscribed);
-        self.dispatch(cx, id);
+        self.dispatch(cx, timers, connections, id);
     }
 
-    /// Ends a consumer; an auto-delete queue goes with its last one.
-    pub(crate) fn cancel(&mut self, cx: &mut RequestContext<'_>, conn: ConnId, number: u32) {
-        let Some(id) =
-            self.connections.rare_of(conn).and_then(|rare| rare.consumers.remove(&number))
-        else {
-            return;
-        };
-        self.drop_consumers(cx, id, |c| c.conn == conn && c.number == number);
-        if self.queues.get(id).is_some_and(|q| q.declaration.options().single_active) {
-            // The next one begins, after what this one may give back in the same turn.
-            cx.shared.events.post(cx.worker, BrokerEvent(EventKind::Dispatch(id)));
-        }
-    }
-
-    pub(super) fn drop_consumers(
-        &mut self,
-        cx: &mut RequestContext<'_>,
-        id: u64,
-        is_leaving: impl Fn(&QueueConsumer) -> bool,
-    ) {
-        let Some(queue) = self.queues.get_mut(id) else { return };
-        queue.consumers.all.retain(|consumer| !is_leaving(consumer));
-        if queue.consumers.len() > 0 {
-            return;
-        }
-        queue.consumers.exclusive = false;
-        self.on_consumer_left(cx, id);
-    }
-
-    /// A consumer or a subscription left a queue; some go with the last one.
-    pub(crate) fn on_consumer_left(&mut self, cx: &mut RequestContext<'_>, id: u64) {
-        let Some(queue) = self.queues.get(id).filter(|queue| queue.consumers.len() == 0) else {
-            return;
-        };
-        let name = queue.declaration.name.clone();
-        let unused = is_deleted_when_unused(&name) && !self.sessions.is_shared(&name);
-        if unused || (queue.declaration.auto_delete && queue.consumers.had_one) {
-            self.remove_queue(cx, &name);
-        } else {
-            self.mark_used(cx, id);
-        }
-    }
-
-    /// Who consumes a queue: connection, number.
+    /// Returns the consumers of a queue as connection and consumer number.
     pub(crate) fn members_of(&self, queue: u64) -> Vec<(ConnId, u32)> {
-        let consumers = self.queues.get(queue).into_iter().flat_map(|queue| &queue.consumers.all);
+        let consumers = self.get(queue).into_iter().flat_map(|queue| &queue.consumers.all);
         consumers.map(|consumer| (consumer.conn, consumer.number)).collect()
     }
 
-    /// Tells the consumers of a queue that it is gone.
-    pub(super) fn cancel_all_consumers(&mut self, cx: &mut RequestContext<'_>, queue: &Queue) {
+    /// Tells the consumers of a deleted queue that they are cancelled.
+    pub(super) fn cancel_all_consumers(&mut self, cx: &mut impl Context, queue: &Queue) {
         for consumer in &queue.consumers.all {
-            if let Some(rare) = self.connections.rare_of(consumer.conn) {
-                rare.consumers.remove(&consumer.number);
+            if let Some(client) = self.clients.get_mut(consumer.conn) {
+                client.consumers.remove(&consumer.number);
             }
-            cx.sink.notice(consumer.conn, Notice::ConsumerCancelled(consumer.number));
+            cx.sink().notice(consumer.conn, Notice::ConsumerCancelled(consumer.number));
         }
     }
 
-    /// Takes deliveries from a connection that goes, which nobody else is to get. Those that were held
-    /// back before are among them, though it may have gone before it knew of any.
-    pub(crate) fn take_unacked(
+    /// Redelivers to a connection the deliveries that its session kept, even from queues that it no
+    /// longer consumes.
+    pub(crate) fn redeliver_held(
         &mut self,
+        cx: &mut impl EventContext<QueueEvent>,
+        timers: &mut Timers<impl From<QueueTimer>>,
         conn: ConnId,
-        tags: &[DeliveryTag],
-    ) -> Vec<(DeliveryTag, UnackedDelivery)> {
-        let Some(rare) = self.connections.rare_of(conn) else { return Vec::new() };
-        let inherited = std::mem::take(&mut rare.inherited);
-        let tags = tags.iter().chain(&inherited);
-        tags.filter_map(|tag| Some((*tag, rare.unsettled.remove(tag)?))).collect()
-    }
-
-    /// Hands a connection what was held back for it, also what it does not consume any more.
-    pub(crate) fn redeliver_unacked(
-        &mut self,
-        cx: &mut RequestContext<'_>,
-        conn: ConnId,
-        held: Vec<(DeliveryTag, UnackedDelivery)>,
+        session: u64,
     ) {
-        for (tag, delivery_state) in held {
+        for (tag, delivery_state) in self.held.remove(&session).unwrap_or_default() {
             let LoadResult::Found(message, _) = load_entry(cx, &delivery_state.entry) else {
-                self.settle_one(cx, delivery_state, Settlement::Requeue);
+                self.settle_one(cx, timers, delivery_state, Settlement::Requeue);
                 continue;
             };
-            let rare = self.connections.rare(conn);
-            let consumer = rare.consumers.iter().find(|(_, queue)| **queue == delivery_state.queue);
+            let client = self.clients.entry(conn);
+            let consumer =
+                client.consumers.iter().find(|(_, queue)| **queue == delivery_state.queue);
             let no_consumer = || Matched::Many(Box::default());
             let matched = consumer.map_or_else(no_consumer, |(number, _)| Matched::One(*number));
             for window in &delivery_state.windows {
-                rare.windows.entry(*window).or_default().used += 1;
+                client.windows.entry(*window).or_default().used += 1;
             }
-            rare.unsettled.insert(tag, delivery_state);
-            rare.inherited.push(tag);
+            client.unsettled.insert(tag, delivery_state);
+            client.inherited.push(tag);
             let delivery = Delivery {
                 message,
                 matched,
@@ -247,31 +181,112 @@ impl BrokerState {
                 retained: false,
                 settled: false,
             };
-            cx.sink.deliver(conn, delivery);
+            cx.sink().deliver(conn, delivery);
         }
     }
 
-    /// Forgets the consumers of a connection, and requeues what it had.
-    pub(crate) fn remove_consumers(&mut self, cx: &mut RequestContext<'_>, conn: ConnId) {
-        let Some(rare) = self.connections.rare_of(conn) else { return };
-        let mut unacked: Vec<_> = rare.unsettled.drain().collect();
-        let mut queues: Vec<u64> = rare.consumers.drain().map(|(_, queue)| queue).collect();
-        queues.extend(unacked.iter().map(|(_, delivery_state)| delivery_state.queue));
+    /// Requeues all unacknowledged deliveries of a connection. Returns the queues that it consumed or
+    /// had deliveries from; the caller must drop its consumers from them.
+    pub(crate) fn requeue_connection(
+        &mut self,
+        cx: &mut impl EventContext<QueueEvent>,
+        timers: &mut Timers<impl From<QueueTimer>>,
+        conn: ConnId,
+    ) -> Vec<u64> {
+        let Some(client) = self.clients.get_mut(conn) else { return Vec::new() };
+        let mut unacked: Vec<_> = client.unsettled.drain().map(|(_, delivery)| delivery).collect();
+        let mut queues: Vec<u64> = client.consumers.drain().map(|(_, queue)| queue).collect();
+        queues.extend(unacked.iter().map(|delivery| delivery.queue));
         queues.sort_unstable();
         queues.dedup();
-        // What dies on its way back does so in the order in which it was handed out.
-        unacked.sort_unstable_by_key(|(_, delivery_state)| {
-            (delivery_state.queue, delivery_state.entry.order)
-        });
-        for (_, delivery_state) in unacked {
-            self.settle_one(cx, delivery_state, Settlement::Requeue);
+        // Messages that exceed their delivery limit are dead-lettered in queue order.
+        unacked.sort_unstable_by_key(|delivery| (delivery.queue, delivery.entry.order));
+        for delivery in unacked {
+            self.settle_one(cx, timers, delivery, Settlement::Requeue);
         }
-        for queue in &queues {
-            self.drop_consumers(cx, *queue, |consumer| consumer.conn == conn);
-        }
-        self.remove_exclusive_queues(cx, conn);
-        for queue in queues {
-            self.after_requeue(cx, queue);
+        queues
+    }
+
+    /// Acknowledges the deliveries that were reserved for a session that has ended.
+    ///
+    /// The operations belong in the write that ends the session. Otherwise a crash between two writes
+    /// would give these messages to other consumers.
+    pub(crate) fn ack_held(
+        &mut self,
+        cx: &mut impl EventContext<QueueEvent>,
+        timers: &mut Timers<impl From<QueueTimer>>,
+        session: u64,
+        ops: &mut Vec<Op>,
+    ) {
+        for (tag, delivery) in self.held.remove(&session).unwrap_or_default() {
+            self.settle_one(cx, timers, delivery, Settlement::Ack);
+            ops.extend(settle_op(tag));
         }
     }
+
+    /// Removes a consumer and returns the id of its queue.
+    pub(crate) fn remove_consumer(&mut self, conn: ConnId, number: u32) -> Option<u64> {
+        let id = self.clients.get_mut(conn)?.consumers.remove(&number)?;
+        self.drop_consumers(id, |of, its| (of, its) == (conn, number));
+        Some(id)
+    }
+
+    /// Removes the consumers that `is_leaving` selects, by connection and number, from a queue.
+    pub(crate) fn drop_consumers(&mut self, id: u64, is_leaving: impl Fn(ConnId, u32) -> bool) {
+        let Some(queue) = self.get_mut(id) else { return };
+        queue.consumers.all.retain(|consumer| !is_leaving(consumer.conn, consumer.number));
+        if queue.consumers.all.is_empty() {
+            queue.consumers.exclusive = false;
+        }
+    }
+
+    /// Reserves deliveries of a departing connection for the next connection of its session.
+    ///
+    /// Deliveries inherited from an earlier connection are included, because the client may have
+    /// disconnected before it learned of them.
+    pub(crate) fn hold_for_session(&mut self, conn: ConnId, session: u64, tags: &[DeliveryTag]) {
+        let Some(client) = self.clients.get_mut(conn) else { return };
+        let inherited = std::mem::take(&mut client.inherited);
+        let tags = tags.iter().chain(&inherited);
+        let held: Vec<_> =
+            tags.filter_map(|tag| Some((*tag, client.unsettled.remove(tag)?))).collect();
+        if !held.is_empty() {
+            self.held.insert(session, held);
+        }
+    }
+
+    /// Reserves restored messages for the sessions that may have received them before the restart.
+    pub(crate) fn hold_restored(&mut self, sent: &HashMap<DeliveryTag, u64>) {
+        for (tag, unacked) in self.take_restored(sent) {
+            self.held.entry(sent[&tag]).or_default().push((tag, unacked));
+        }
+        // Redeliver in the original order, which can differ from the order of the rows.
+        for held in self.held.values_mut() {
+            held.sort_unstable_by_key(|(tag, _)| *tag);
+        }
+    }
+}
+
+impl Queue {
+    /// Returns whether this is an auto-delete queue that has had a consumer.
+    pub(crate) fn should_auto_delete(&self) -> bool {
+        self.declaration.auto_delete && self.consumers.had_one
+    }
+}
+
+/// Returns the number of a consumer's unacknowledged messages, or `None` if it is paused or its
+/// prefetch limit is reached.
+fn in_flight(
+    consumer: &QueueConsumer,
+    connections: &ConnectionStates,
+    clients: &QueueClients,
+) -> Option<u32> {
+    if !connections.is_ready(consumer.conn) {
+        return None;
+    }
+    let Some(client) = clients.get(consumer.conn) else {
+        return Some(0);
+    };
+    let mut windows = consumer.windows.iter().filter_map(|window| client.windows.get(window));
+    windows.try_fold(0, |limit, window| window.is_open().then_some(window.used.max(limit)))
 }

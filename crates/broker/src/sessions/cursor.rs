@@ -1,4 +1,4 @@
-//! Where a session stands in one log.
+//! A session's position in one log.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
@@ -7,31 +7,33 @@ use std::sync::Arc;
 use protocol::{Matched, Message};
 use storage::{CursorState, ranges};
 
-/// Ranges above the floor that the engine keeps; what is beyond is delivered again after a crash.
+/// Maximum number of acknowledged ranges above the ack floor that the engine stores. Records in
+/// further ranges are redelivered after a crash.
 const DONE_RANGES_MAX: usize = 4096;
-/// More records than an owner is handed before it settles one.
+/// An upper bound of the records that a connection receives before it acknowledges one.
 const BEGUN_MAX: u64 = 1024;
 
-/// Where a session stands in one log.
+/// A session's position in one log.
 ///
-/// It is done with what is below `next`, but for what is in flight, pending or returned; so what it
-/// takes does not grow with what was settled behind a message that never is.
+/// Every record below `next` is acknowledged unless it is in flight, buffered or awaiting
+/// redelivery. The cursor therefore does not grow when records are acknowledged after one that
+/// never is.
 #[derive(Debug, Default)]
 pub(crate) struct SessionCursor {
     pub(super) next: u64,
     pub(super) caught_up: bool,
-    /// Nothing was for the session where it last looked, or it has yet to look.
+    /// The last read found no matching record, or there has been no read yet.
     pub(super) is_sparse: bool,
     pub(super) pending: VecDeque<(u64, Arc<Message>, Matched)>,
     pub(super) pending_bytes: usize,
-    /// As it was last kept.
+    /// The state that was last written.
     pub(super) persisted: Option<CursorState>,
-    /// The flush that is under way with that, or 0.
+    /// The number of the flush that is writing that state, or 0 if none is in flight.
     pub(super) flush: u64,
     pub(super) inflight: BTreeSet<u64>,
-    /// What it is done with from `next` on, and comes to again.
+    /// Acknowledged ranges at or above `next`, which are skipped when the log is read again.
     pub(super) done: Vec<Range<u64>>,
-    /// Delivered to an earlier owner and not settled.
+    /// Records that were delivered earlier, are not acknowledged, and await redelivery.
     pub(super) returned: BTreeSet<u64>,
 }
 
@@ -44,7 +46,7 @@ impl SessionCursor {
         Self { next: state.floor, is_sparse: true, done: state.acked.clone(), ..Self::default() }
     }
 
-    /// The after-image that is kept.
+    /// Returns the state to store.
     pub(crate) fn state(&mut self, processed: u64) -> CursorState {
         let next = self.next;
         self.done.retain(|range| range.end > next);
@@ -54,34 +56,36 @@ impl SessionCursor {
         CursorState { floor, acked, pending: Vec::new() }
     }
 
-    /// The first record that it has not come to.
+    /// Returns the first offset that the session has not reached.
     fn position(&self, processed: u64) -> u64 {
         if self.caught_up { self.next.max(processed) } else { self.next }
     }
 
-    /// The first record that it holds.
+    /// Returns the ack floor: the first offset that the session pins.
     pub(crate) fn floor(&self, processed: u64) -> u64 {
         self.open().fold(self.position(processed), u64::min)
     }
 
-    /// What it has passed and is not done with, and the first record that it has yet to look at.
+    /// Returns the unacknowledged ranges that the session has already passed, and the first offset
+    /// that it has yet to read.
     pub(crate) fn needed_ranges(&self, processed: u64) -> (Vec<Range<u64>>, u64) {
         let next = self.position(processed);
         let done = self.done.last().map_or(next, |last| last.end);
         let passed = next..self.open().fold(done.max(next), |end, offset| end.max(offset + 1));
         let gaps = ranges::gaps(&passed, &self.done);
         let begun: u64 = gaps.iter().map(|gap| gap.end - gap.start).sum();
-        // Where there are many it was told of its own messages, far ahead.
+        // Large gaps are not started deliveries. They arise when No Local skips the session's own
+        // messages far ahead.
         if begun <= BEGUN_MAX { (gaps, passed.end) } else { (Vec::new(), next) }
     }
 
-    /// What was or will be handed over, and is not settled.
+    /// Returns the offsets that are in flight, buffered or awaiting redelivery.
     pub(crate) fn open(&self) -> impl Iterator<Item = u64> {
         let pending = self.pending.iter().map(|(offset, ..)| *offset);
         self.inflight.iter().chain(&self.returned).copied().chain(pending)
     }
 
-    /// What it is done with from an offset on.
+    /// Returns the acknowledged ranges at or above `from`.
     fn settled(&self, from: u64, processed: u64) -> Vec<Range<u64>> {
         let mut open: Vec<u64> = self.open().filter(|offset| *offset >= from).collect();
         open.sort_unstable();
@@ -95,14 +99,14 @@ impl SessionCursor {
         ranges::subtract(&done, &open)
     }
 
-    /// A record is settled.
+    /// Marks a record as acknowledged.
     pub(super) fn settle(&mut self, offset: u64) {
         if offset >= self.next {
             ranges::add(&mut self.done, offset..offset + 1);
         }
     }
 
-    /// Reads again from the first record that nobody has and that is not settled.
+    /// Moves the cursor back to the first record that is neither in flight nor acknowledged.
     pub(super) fn rewind_to_unsettled(&mut self, processed: u64) {
         let returned = self.returned.first().copied();
         let pending = self.pending.front().map(|(offset, ..)| *offset);
@@ -114,8 +118,8 @@ impl SessionCursor {
         self.caught_up = false;
     }
 
-    /// Lets go of everything below an offset; how many records it was not done with, and how many
-    /// of these were with the owner.
+    /// Skips all records below `to`. Returns the number that were unacknowledged, and how many of
+    /// those were in flight.
     pub(super) fn drop_below(&mut self, to: u64, processed: u64) -> (u64, u32) {
         let floor = self.floor(processed);
         if to <= floor {
@@ -133,12 +137,12 @@ impl SessionCursor {
         (lost, with_owner)
     }
 
-    /// Whether the session has yet to come to an offset.
+    /// Returns `true` if the session has yet to read this offset.
     pub(super) fn is_ahead(&self, offset: u64) -> bool {
         !self.caught_up && self.next <= offset
     }
 
-    /// Whether it goes on by reading its log.
+    /// Returns `true` if the session must read the log to continue.
     pub(super) fn is_behind(&self) -> bool {
         !self.caught_up && self.pending.is_empty()
     }
@@ -154,7 +158,7 @@ impl SessionCursor {
         Some(first)
     }
 
-    /// The owner is gone: the next one begins at the oldest that is not settled.
+    /// Rewinds to the oldest unacknowledged record after the connection detaches.
     pub(super) fn rewind(&mut self, processed: u64) {
         self.returned.append(&mut self.inflight);
         self.rewind_to_unsettled(processed);
@@ -167,13 +171,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_cursor_awaits_what_it_is_not_done_with_and_all_behind() {
+    fn cursor_reports_unacked_ranges_and_first_unread_offset() {
         let of = |next, done: &[Range<u64>]| {
             let cursor = SessionCursor { next, done: done.to_vec(), ..SessionCursor::default() };
             cursor.needed_ranges(0)
         };
         assert_eq!(of(5, &[]), (vec![], 5));
         assert_eq!(of(5, &[6..8, 9..100]), (vec![5..6, 8..9], 100));
-        assert_eq!(of(5, &[90_000..90_001, 90_002..90_003]), (vec![], 5), "its own, far ahead");
+        assert_eq!(
+            of(5, &[90_000..90_001, 90_002..90_003]),
+            (vec![], 5),
+            "own messages far ahead are ignored"
+        );
     }
 }

@@ -1,23 +1,57 @@
-//! Sessions as administrators see them, and their end before its time.
+//! Lists and deletes sessions and their subscriptions for the admin API.
+
+use std::sync::Arc;
 
 use bytes::Bytes;
-use protocol::Notice;
-use storage::{LogId, WriteMode};
+use protocol::{ConnId, Expiry};
+use storage::LogId;
 
-use super::{Session, SessionCursor, Sessions};
-use crate::admin::{SessionStatus, SubscriptionStatus};
-use crate::completion::EventKind;
-use crate::objects::remove_subscription_op;
-use crate::shares::group_label;
-use crate::state::BrokerState;
-use crate::turn::RequestContext;
+use super::cursor::SessionCursor;
+use super::subscription::StoredSubscription;
+use super::{Session, Sessions};
+use crate::routing::groups::group_label;
 
-/// Numbers that are looked at in one go.
+/// Number of session ids examined per page.
 const STEP: u64 = 1024;
 
+/// A snapshot of a session.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SessionStatus {
+    /// The session id.
+    pub id: u64,
+    /// The session name, which is the client id.
+    pub name: Bytes,
+    /// The user that created the session, or `None` if the client was anonymous.
+    pub user: Option<Arc<str>>,
+    /// The connection that is attached to the session, if any.
+    pub owner: Option<ConnId>,
+    /// How long the session survives without a connection.
+    pub expiry: Expiry,
+    /// The number of durable subscriptions.
+    pub subscriptions: usize,
+    /// The number of messages that were delivered and are not yet acknowledged.
+    pub unacked: u32,
+    /// The number of records between the session's ack floors and the ends of its logs, including
+    /// records that do not match its filters.
+    pub lag: u64,
+}
+
+/// A snapshot of a subscription.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SubscriptionStatus {
+    /// The subscription number, unique within its connection or session.
+    pub number: u32,
+    /// The exchange, or `None` for the shared exchange.
+    pub exchange: Option<String>,
+    /// The filter, in MQTT syntax.
+    pub filter: String,
+    /// The name of the group, for a shared subscription.
+    pub group: Option<Bytes>,
+}
+
 impl Sessions {
-    /// The sessions of the next numbers behind this one, and the number to go on behind; `None` at
-    /// the end. `before` tells how many records of a log are before a cursor.
+    /// Returns one page of sessions with ids greater than `after`, and the id to continue after
+    /// (`None` on the last page). The closure returns the lag of a cursor.
     pub(crate) fn statuses_after(
         &self,
         after: u64,
@@ -29,10 +63,10 @@ impl Sessions {
         (found.collect(), (end < self.next).then_some(end))
     }
 
-    /// The durable subscriptions of a session.
+    /// Returns the durable subscriptions of a session.
     pub(crate) fn subscriptions_of(&self, id: u64) -> Vec<SubscriptionStatus> {
         let Some(session) = self.map.get(&id) else { return Vec::new() };
-        let status = |(number, durable): (&u32, &super::StoredSubscription)| SubscriptionStatus {
+        let status = |(number, durable): (&u32, &StoredSubscription)| SubscriptionStatus {
             number: *number,
             exchange: durable.exchange.name().map(str::to_owned),
             filter: durable.filter.to_string(),
@@ -41,7 +75,7 @@ impl Sessions {
         session.subscriptions.iter().map(status).collect()
     }
 
-    /// The name of a session.
+    /// Returns the name of a session.
     pub(crate) fn name_of(&self, id: u64) -> Option<&[u8]> {
         Some(&self.map.get(&id)?.name)
     }
@@ -63,42 +97,5 @@ impl Session {
             unacked: self.outstanding,
             lag: self.cursors.iter().map(|(log, cursor)| before(*log, cursor)).sum(),
         }
-    }
-}
-
-impl BrokerState {
-    /// Ends a session: at once if nobody owns it, and with its owner, who is sent away, otherwise.
-    /// `false`: there is none.
-    pub(crate) fn delete_session(&mut self, cx: &mut RequestContext<'_>, id: u64) -> bool {
-        let Some(session) = self.sessions.get_mut(id) else { return false };
-        match session.owner {
-            Some(owner) => {
-                session.deleted = true;
-                cx.sink.notice(owner, Notice::Kicked);
-            }
-            None => self.end_session(cx, id),
-        }
-        true
-    }
-
-    /// Ends a durable subscription of a session; its owner, if there is one, just gets no more of it.
-    /// `false`: there is none.
-    pub(crate) fn delete_subscription(
-        &mut self,
-        cx: &mut RequestContext<'_>,
-        id: u64,
-        number: u32,
-    ) -> bool {
-        let Some(session) = self.sessions.get_mut(id) else { return false };
-        let owner = session.owner;
-        let Some(ended) = session.subscriptions.remove(&number) else { return false };
-        if let Some(owner) = owner {
-            self.cancel(cx, owner, number);
-        }
-        let route = self.drop_durable(cx, id, number, &ended);
-        self.unroute(cx, route.as_slice());
-        let ops = vec![remove_subscription_op(id, number)];
-        cx.shared.submit(ops, WriteMode::Durable, cx.worker, |_| EventKind::Noop);
-        true
     }
 }

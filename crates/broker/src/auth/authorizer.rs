@@ -1,0 +1,665 @@
+//! The authorizer. It is consulted before a request runs and before a message is delivered (ADR
+//! 19).
+//!
+//! - The policy and the identity of each connection are behind a separate lock, which is taken
+//!   after the broker's other locks. Bans have their own lock.
+//! - Each worker caches the permissions of its connections until the policy changes.
+//! - Subscribers without permission for a subject are removed from its route when the route is
+//!   computed.
+//! - Retained messages and wills are checked again on delivery, because their publisher may have
+//!   lost its permission.
+
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, RwLock};
+
+use bytes::Bytes;
+use hashbrown::{HashMap, HashSet};
+use model::record::Address;
+use model::subject::Subject;
+use protocol::{Authenticated, ConnId, RequestError};
+use security::{Action, Bans, Grantee, Identity, Permissions, Policy, Quota, ResourceKind};
+
+use super::permissions::{can_receive, resource_of};
+use super::principal::{By, Principal};
+use crate::routing::router::Route;
+
+/// The authentication state of a connection.
+#[derive(Clone, Debug)]
+struct ConnectionAuth {
+    /// `None` until the client authenticates. Unauthenticated connections are not served.
+    principal: By,
+    permissions: Arc<Permissions>,
+    /// The connection's quota.
+    quota: Arc<Quota>,
+    /// The attached session.
+    session: Option<u64>,
+    /// The connection counts towards its user's connection quota. HTTP requests do not, so that an
+    /// administrator whose quota is used up can still use the admin API.
+    counts: bool,
+}
+
+impl ConnectionAuth {
+    /// Returns the user name, or `None` for an anonymous or unauthenticated client.
+    fn user(&self) -> Option<Arc<str>> {
+        let identity = &self.principal.as_ref()?.identity;
+        (!identity.is_anonymous()).then(|| identity.user.clone())
+    }
+
+    /// Returns the user whose connection quota this connection counts towards.
+    fn counted_user(&self) -> Option<Arc<str>> {
+        self.user().filter(|_| self.counts)
+    }
+
+    fn is_restricted(&self) -> bool {
+        is_restricted(&self.permissions)
+    }
+}
+
+/// A user with at least one connection.
+#[derive(Debug)]
+struct ConnectedUser {
+    connections: u64,
+    /// The identity, permissions and quota of one of the user's connections. Most connections of a
+    /// user have equal values and share these allocations.
+    identity: Arc<Identity>,
+    permissions: Arc<Permissions>,
+    quota: Arc<Quota>,
+}
+
+#[derive(Debug, Default)]
+struct AuthState {
+    policy: Policy,
+    anonymous: Arc<Permissions>,
+    connections: HashMap<ConnId, ConnectionAuth>,
+    /// The server-wide default quota, and the quota of anonymous connections.
+    default_quota: Quota,
+    anonymous_quota: Quota,
+    /// The default quota of this tenant's connections, unless a role or user overrides it.
+    connection_quota: Quota,
+    /// The key of this tenant's quota in the policy.
+    tenant: Option<Grantee>,
+    users: HashMap<Arc<str>, ConnectedUser>,
+    /// The number of counted connections over all users.
+    authenticated: u64,
+    /// Maps sessions to their connections, for connections with an authentication state.
+    owners: HashMap<u64, ConnId>,
+    /// The number of connections that need per-subject checks, plus one if anonymous clients do.
+    restricted: usize,
+}
+
+impl AuthState {
+    fn permissions(&self, conn: ConnId) -> &Arc<Permissions> {
+        self.connections.get(&conn).map_or(&self.anonymous, |auth| &auth.permissions)
+    }
+
+    fn insert(&mut self, conn: ConnId, auth: ConnectionAuth) {
+        self.restricted += usize::from(auth.is_restricted());
+        if let (Some(name), Some(principal)) = (auth.counted_user(), &auth.principal) {
+            let (permissions, quota) = (auth.permissions.clone(), auth.quota.clone());
+            let first = || ConnectedUser {
+                connections: 0,
+                identity: principal.identity.clone(),
+                permissions,
+                quota,
+            };
+            let user = self.users.entry(name).or_insert_with(first);
+            user.connections += 1;
+            self.authenticated += 1;
+        }
+        if let Some(before) = self.connections.insert(conn, auth) {
+            self.uncount(&before);
+        }
+    }
+
+    /// Removes a connection from the counters.
+    fn uncount(&mut self, auth: &ConnectionAuth) {
+        self.restricted -= usize::from(auth.is_restricted());
+        let Some(user) = auth.counted_user() else { return };
+        self.authenticated -= 1;
+        if let Some(known) = self.users.get_mut(&user) {
+            known.connections -= 1;
+            if known.connections == 0 {
+                self.users.remove(&user);
+            }
+        }
+    }
+
+    /// Returns this tenant's quota.
+    fn tenant_quota(&self, policy: &Policy) -> Quota {
+        self.tenant.as_ref().map(|tenant| policy.quota_of(tenant)).unwrap_or_default()
+    }
+
+    /// Returns the storage quota for the streams that a user owns. Roles from an external
+    /// authentication backend apply only while the user is connected.
+    fn stored_bytes(&self, user: &Arc<str>) -> Option<u64> {
+        if let Some(known) = self.users.get(user) {
+            return known.quota.stored_bytes;
+        }
+        self.policy.quota(&Identity::builtin(user)).or(self.connection_quota).stored_bytes
+    }
+
+    fn remove(&mut self, conn: ConnId) {
+        let Some(auth) = self.connections.remove(&conn) else { return };
+        self.uncount(&auth);
+        if let Some(session) = auth.session
+            && self.owners.get(&session) == Some(&conn)
+        {
+            self.owners.remove(&session);
+        }
+    }
+
+    /// Applies a new policy and returns the affected connections.
+    fn set_policy(&mut self, policy: Policy) -> AffectedConnections {
+        let mut affected = AffectedConnections::default();
+        let connection_quota = self.tenant_quota(&policy).per_connection().or(self.default_quota);
+        for (conn, auth) in &mut self.connections {
+            let Some(principal) = &auth.principal else { continue };
+            // Skip unaffected users quickly: most changes affect few, and all workers wait for this
+            // lock.
+            if connection_quota == self.connection_quota
+                && policy.is_unchanged_for(&principal.identity, &self.policy)
+            {
+                continue;
+            }
+            // Kick a user who was moved to another tenant. An administrator who selected this
+            // tenant stays.
+            let is_moved =
+                policy.tenant(&principal.identity) != self.policy.tenant(&principal.identity);
+            if is_moved || !policy.is_active(&principal.identity) {
+                affected.to_kick.push(*conn);
+            }
+            let permissions = policy.permissions(&principal.identity, &principal.client);
+            let quota = policy.quota(&principal.identity).or(connection_quota);
+            if permissions != *auth.permissions || quota != *auth.quota {
+                let known = self.users.get_mut(&principal.identity.user);
+                auth.permissions =
+                    intern(known.as_ref().map(|user| &user.permissions), permissions);
+                auth.quota = intern(known.as_ref().map(|user| &user.quota), quota);
+                if let Some(known) = known {
+                    known.permissions = auth.permissions.clone();
+                    known.quota = auth.quota.clone();
+                }
+                affected.conns.insert(*conn);
+            }
+        }
+        let anonymous = policy.permissions(&Identity::anonymous(), b"");
+        if anonymous != *self.anonymous {
+            self.anonymous = Arc::new(anonymous);
+            affected.anonymous = true;
+        }
+        self.anonymous_quota = policy.quota(&Identity::anonymous()).or(connection_quota);
+        self.connection_quota = connection_quota;
+        self.policy = policy;
+        self.restricted = self.connections.values().filter(|auth| auth.is_restricted()).count()
+            + usize::from(is_restricted(&self.anonymous));
+        affected
+    }
+
+    /// Returns the current permissions of a principal, ignoring the scope of its original
+    /// credential.
+    fn permissions_of(&self, principal: &By) -> Arc<Permissions> {
+        match principal {
+            Some(principal) => {
+                let user = Identity {
+                    scope: None,
+                    credential_digest: None,
+                    ..(*principal.identity).clone()
+                };
+                Arc::new(self.policy.permissions(&user, &principal.client))
+            }
+            None => self.anonymous.clone(),
+        }
+    }
+}
+
+/// The connections that a policy change affects.
+#[derive(Debug, Default)]
+pub(crate) struct AffectedConnections {
+    conns: HashSet<ConnId>,
+    /// The permissions of anonymous connections changed.
+    anonymous: bool,
+    /// Connections whose users were deleted or moved to another tenant.
+    pub(crate) to_kick: Vec<ConnId>,
+}
+
+#[derive(Debug)]
+pub(crate) struct Authorizer {
+    state: RwLock<AuthState>,
+    /// Incremented on every policy change.
+    epoch: AtomicU64,
+    /// A copy of the number of restricted connections, readable without the lock.
+    restricted: AtomicUsize,
+    /// The earliest credential expiry, readable without the lock.
+    next_expiry: AtomicI64,
+    bans: RwLock<Bans>,
+    /// Whether any ban exists, readable without the lock.
+    any_bans: AtomicBool,
+}
+
+impl Authorizer {
+    /// Creates the authorizer of a tenant. The default tenant has an empty name.
+    pub(crate) fn new(policy: Policy, bans: Bans, default_quota: Quota, tenant: &str) -> Self {
+        let tenant = (!tenant.is_empty()).then(|| Grantee::Tenant(tenant.to_owned()));
+        let authorizer = Self {
+            state: RwLock::new(AuthState { default_quota, tenant, ..AuthState::default() }),
+            epoch: AtomicU64::new(0),
+            restricted: AtomicUsize::new(0),
+            next_expiry: AtomicI64::new(i64::MAX),
+            bans: RwLock::default(),
+            any_bans: AtomicBool::new(false),
+        };
+        authorizer.set_policy(policy);
+        authorizer.set_bans(bans);
+        authorizer
+    }
+
+    /// Returns the server-wide default quota.
+    pub(crate) fn default_quota(&self) -> Quota {
+        self.read(|state| state.default_quota)
+    }
+
+    /// Sets the server-wide default quota. It takes effect when the policy is next applied.
+    pub(crate) fn set_default_quota(&self, quota: Quota) {
+        self.write(|state| state.default_quota = quota);
+    }
+
+    pub(crate) fn bans(&self) -> Bans {
+        self.bans.read().expect("lock is not poisoned").clone()
+    }
+
+    pub(crate) fn set_bans(&self, bans: Bans) {
+        self.any_bans.store(!bans.is_empty(), Ordering::Release);
+        *self.bans.write().expect("lock is not poisoned") = bans;
+    }
+
+    /// Evaluates a predicate on the bans. Returns `false` without locking if there are none.
+    pub(crate) fn is_banned(&self, is_of: impl FnOnce(&Bans) -> bool) -> bool {
+        self.any_bans.load(Ordering::Acquire)
+            && is_of(&self.bans.read().expect("lock is not poisoned"))
+    }
+
+    /// Returns the connections whose principal satisfies a predicate.
+    pub(crate) fn connections_of(&self, matches: impl Fn(&Principal) -> bool) -> Vec<ConnId> {
+        self.read(|state| {
+            let is_match = |auth: &ConnectionAuth| {
+                auth.principal.as_ref().is_some_and(|principal| matches(principal))
+            };
+            state
+                .connections
+                .iter()
+                .filter(|(_, auth)| is_match(auth))
+                .map(|(conn, _)| *conn)
+                .collect()
+        })
+    }
+
+    fn read<R>(&self, ask: impl FnOnce(&AuthState) -> R) -> R {
+        ask(&self.state.read().expect("lock is not poisoned"))
+    }
+
+    fn write<R>(&self, change: impl FnOnce(&mut AuthState) -> R) -> R {
+        let mut state = self.state.write().expect("lock is not poisoned");
+        let result = change(&mut state);
+        self.restricted.store(state.restricted, Ordering::Release);
+        result
+    }
+
+    pub(crate) fn policy(&self) -> Policy {
+        self.read(|state| state.policy.clone())
+    }
+
+    /// Applies a new policy and returns the affected connections.
+    pub(crate) fn set_policy(&self, policy: Policy) -> AffectedConnections {
+        let affected = self.write(|state| state.set_policy(policy));
+        self.epoch.fetch_add(1, Ordering::Release);
+        affected
+    }
+
+    /// Returns `true` if a policy change affected this connection.
+    pub(crate) fn is_affected(&self, affected: &AffectedConnections, conn: ConnId) -> bool {
+        affected.conns.contains(&conn)
+            || (affected.anonymous && self.read(|state| !state.connections.contains_key(&conn)))
+    }
+
+    /// Returns the quota of a connection.
+    pub(crate) fn quota(&self, conn: ConnId) -> Quota {
+        self.read(|state| {
+            state.connections.get(&conn).map_or(state.anonymous_quota, |auth| *auth.quota)
+        })
+    }
+
+    /// Returns the quota that all users of the tenant share.
+    pub(crate) fn tenant_quota(&self) -> Quota {
+        self.read(|state| state.tenant_quota(&state.policy))
+    }
+
+    /// Returns the storage quota of each of these users that has one.
+    pub(crate) fn stored_bytes<'a>(
+        &self,
+        users: impl Iterator<Item = &'a Arc<str>>,
+    ) -> HashMap<Arc<str>, u64> {
+        self.read(|state| {
+            let limited = state.policy.quotas().any(|(_, quota)| quota.stored_bytes.is_some());
+            if !limited && state.connection_quota.stored_bytes.is_none() {
+                return HashMap::new();
+            }
+            users.filter_map(|user| Some((user.clone(), state.stored_bytes(user)?))).collect()
+        })
+    }
+
+    /// Returns the user of a connection, or `None` if it is anonymous.
+    pub(crate) fn user(&self, conn: ConnId) -> Option<Arc<str>> {
+        self.read(|state| state.connections.get(&conn)?.user())
+    }
+
+    /// Returns the permissions of a connection.
+    pub(crate) fn permissions(&self, conn: ConnId) -> Arc<Permissions> {
+        self.read(|state| state.permissions(conn).clone())
+    }
+
+    /// Returns `true` if deliveries to a connection must be authorized per subject.
+    pub(crate) fn is_restricted(&self, conn: ConnId) -> bool {
+        self.read(|state| is_restricted(state.permissions(conn)))
+    }
+
+    /// Returns the number of policy changes so far.
+    pub(crate) fn epoch(&self) -> u64 {
+        self.epoch.load(Ordering::Acquire)
+    }
+
+    /// Marks a new connection as requiring authentication. `quota` applies until then.
+    pub(crate) fn require_authentication(&self, conn: ConnId, quota: Quota) {
+        let (permissions, quota) = (Arc::new(Permissions::default()), Arc::new(quota));
+        let auth =
+            ConnectionAuth { principal: None, permissions, quota, session: None, counts: true };
+        self.write(|state| state.insert(conn, auth));
+    }
+
+    /// Returns `true` if a connection exceeds its listener's connection limit and must not
+    /// authenticate.
+    pub(crate) fn is_over_limit(&self, conn: ConnId) -> bool {
+        let is_none =
+            |auth: &ConnectionAuth| auth.principal.is_none() && auth.quota.connections == Some(0);
+        self.read(|state| state.connections.get(&conn).is_some_and(is_none))
+    }
+
+    /// Returns `true` if a connection has authenticated or does not need to.
+    pub(crate) fn is_authenticated(&self, conn: ConnId) -> bool {
+        self.read(|state| state.connections.get(&conn).is_none_or(|auth| auth.principal.is_some()))
+    }
+
+    /// Marks a connection as authenticated and returns its quota.
+    ///
+    /// `counts` says whether it counts towards the user's connection quota. `former` is the
+    /// connection whose session it is about to take over, which is not counted if it has the same
+    /// user.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the identity is banned or no longer valid, or if a connection quota is reached.
+    pub(crate) fn set_authenticated(
+        &self,
+        (conn, former): (ConnId, Option<ConnId>),
+        identity: Identity,
+        client: Bytes,
+        unix_ms: i64,
+        counts: bool,
+    ) -> Result<Quota, RequestError> {
+        let client = Bytes::copy_from_slice(&client);
+        let is_of = |bans: &Bans| {
+            bans.has_user(&identity.user, unix_ms) || bans.has_client(&client, unix_ms)
+        };
+        if self.is_banned(is_of) {
+            return Err(RequestError::PermissionDenied);
+        }
+        self.write(|state| {
+            if !state.policy.is_active(&identity) {
+                return Err(RequestError::PermissionDenied);
+            }
+            // A connection that authenticates again does not count against itself.
+            let counted =
+                |conn: ConnId| state.connections.get(&conn).and_then(ConnectionAuth::counted_user);
+            let own = counted(conn);
+            let former = former.filter(|former| *former != conn).and_then(counted);
+            let leaving = u64::from(former.as_ref() == Some(&identity.user));
+            let all = state.authenticated - u64::from(own.is_some()) - leaving;
+            let is_full =
+                |limit: Option<u64>, there| counts && limit.is_some_and(|limit| there >= limit);
+            if is_full(state.tenant_quota(&state.policy).connections, all) {
+                return Err(RequestError::Limit("connections per tenant"));
+            }
+            let quota = state.policy.quota(&identity).or(state.connection_quota);
+            let known = state.users.get(&identity.user);
+            let others = known.map_or(0, |user| user.connections)
+                - u64::from(own.as_ref() == Some(&identity.user))
+                - leaving;
+            if is_full(quota.connections, others) {
+                return Err(RequestError::Limit("connections per user"));
+            }
+            let permissions = state.policy.permissions(&identity, &client);
+            let permissions = intern(known.map(|user| &user.permissions), permissions);
+            let shared_quota = intern(known.map(|user| &user.quota), quota);
+            let session = state.connections.get(&conn).and_then(|auth| auth.session);
+            self.next_expiry.fetch_min(identity.expires_ms.unwrap_or(i64::MAX), Ordering::AcqRel);
+            let identity = intern(known.map(|user| &user.identity), identity);
+            let principal = Some(Arc::new(Principal { identity, client }));
+            state.insert(
+                conn,
+                ConnectionAuth { principal, permissions, quota: shared_quota, session, counts },
+            );
+            Ok(quota)
+        })
+    }
+
+    /// Returns the connections whose credentials have expired.
+    pub(crate) fn take_expired(&self, unix_ms: i64) -> Vec<ConnId> {
+        if self.next_expiry.load(Ordering::Acquire) > unix_ms {
+            return Vec::new();
+        }
+        // The write lock keeps connections from authenticating while the next expiry is recomputed.
+        self.write(|state| {
+            let (mut expired, mut next_end) = (Vec::new(), i64::MAX);
+            for (conn, auth) in &state.connections {
+                match auth.principal.as_ref().and_then(|principal| principal.identity.expires_ms) {
+                    Some(end) if end <= unix_ms => expired.push(*conn),
+                    Some(end) => next_end = next_end.min(end),
+                    None => {}
+                }
+            }
+            self.next_expiry.store(next_end, Ordering::Release);
+            expired
+        })
+    }
+
+    /// Removes a closed connection.
+    pub(crate) fn on_disconnect(&self, conn: ConnId) {
+        let known = self.read(|state| state.connections.contains_key(&conn));
+        if known {
+            self.write(|state| state.remove(conn));
+        }
+    }
+
+    /// Records the connection that is attached to a session. Returns `true` if cached routes must
+    /// be invalidated.
+    pub(crate) fn set_session_owner(&self, session: u64, conn: ConnId) -> bool {
+        let affected = |state: &AuthState| {
+            state.connections.contains_key(&conn) || state.owners.contains_key(&session)
+        };
+        if !self.read(affected) {
+            return false;
+        }
+        self.write(|state| match state.connections.get_mut(&conn) {
+            Some(auth) => {
+                auth.session = Some(session);
+                state.owners.insert(session, conn)
+            }
+            None => state.owners.remove(&session),
+        });
+        true
+    }
+
+    /// Returns `true` if a message with this subject can be delivered to a connection.
+    pub(crate) fn can_receive(&self, conn: ConnId, subject: &Subject) -> bool {
+        if self.restricted.load(Ordering::Acquire) == 0 {
+            return true;
+        }
+        can_receive(&self.permissions(conn), subject)
+    }
+
+    /// Removes the subscribers from a route that have no permission for the subject.
+    pub(crate) fn filter_route(&self, subject: &Subject, route: &mut Route) {
+        if self.restricted.load(Ordering::Acquire) == 0 {
+            return;
+        }
+        self.read(|state| filter_route(state, subject, route));
+    }
+
+    /// Returns the principal of a connection, or `None` if it has not authenticated.
+    pub(crate) fn principal(&self, conn: ConnId) -> By {
+        self.read(|state| state.connections.get(&conn)?.principal.clone())
+    }
+
+    /// Encodes a principal for storage.
+    pub(crate) fn encode_principal(&self, by: &By) -> Bytes {
+        let Some(principal) = by else { return Bytes::new() };
+        principal.encode(&self.permissions_of(by))
+    }
+
+    /// Returns the current permissions of a principal.
+    pub(crate) fn permissions_of(&self, principal: &By) -> Arc<Permissions> {
+        self.read(|state| state.permissions_of(principal))
+    }
+
+    /// Returns `true` if a principal can currently publish to an address.
+    pub(crate) fn can_publish(&self, principal: &By, address: &Address) -> bool {
+        PublisherAuthCache::default().can_publish(self, principal, address)
+    }
+}
+
+/// Authorizes the publishers of a sequence of stored messages. It caches the permissions of the
+/// last publisher.
+#[derive(Debug, Default)]
+pub(crate) struct PublisherAuthCache(Option<(By, Arc<Permissions>)>);
+
+impl PublisherAuthCache {
+    /// Returns `true` if a principal can currently publish to an address.
+    pub(crate) fn can_publish(
+        &mut self,
+        authorizer: &Authorizer,
+        principal: &By,
+        address: &Address,
+    ) -> bool {
+        let Some((kind, name)) = resource_of(address) else { return true };
+        let same = |known: &By| match (known, principal) {
+            (Some(known), Some(principal)) => Arc::ptr_eq(known, principal),
+            (None, None) => true,
+            (Some(_), None) | (None, Some(_)) => false,
+        };
+        let permissions = match self.0.take().filter(|(known, _)| same(known)) {
+            Some((_, permissions)) => permissions,
+            None => authorizer.permissions_of(principal),
+        };
+        let allowed = permissions.allows(Action::Publish, kind, name);
+        self.0 = Some((principal.clone(), permissions));
+        allowed
+    }
+}
+
+/// A worker's cache of the permissions of its connections.
+#[derive(Debug, Default)]
+pub(crate) struct PermissionCache {
+    epoch: u64,
+    slots: Vec<Option<(u32, Arc<Permissions>)>>,
+}
+
+impl PermissionCache {
+    /// Returns the permissions of a connection of this worker.
+    pub(crate) fn get(&mut self, authorizer: &Authorizer, conn: ConnId) -> Arc<Permissions> {
+        let epoch = authorizer.epoch.load(Ordering::Acquire);
+        if epoch != self.epoch {
+            self.slots.clear();
+            self.epoch = epoch;
+        }
+        let slot = conn.slot as usize;
+        if let Some(Some((generation, permissions))) = self.slots.get(slot)
+            && *generation == conn.generation
+        {
+            return permissions.clone();
+        }
+        let permissions = authorizer.permissions(conn);
+        if slot >= self.slots.len() {
+            self.slots.resize(slot + 1, None);
+        }
+        self.slots[slot] = Some((conn.generation, permissions.clone()));
+        permissions
+    }
+
+    /// Evicts a connection whose identity has changed or that has closed.
+    pub(crate) fn invalidate(&mut self, conn: ConnId) {
+        if let Some(slot) = self.slots.get_mut(conn.slot as usize) {
+            *slot = None;
+        }
+    }
+}
+
+/// Returns `known` if it equals `value`, and otherwise allocates `value`.
+fn intern<T: PartialEq>(known: Option<&Arc<T>>, value: T) -> Arc<T> {
+    known.filter(|known| ***known == value).cloned().unwrap_or_else(|| Arc::new(value))
+}
+
+/// Returns `true` if deliveries must be authorized per subject.
+fn is_restricted(permissions: &Permissions) -> bool {
+    !permissions.allows_all(Action::Consume, ResourceKind::Subject)
+}
+
+fn filter_route(state: &AuthState, subject: &Subject, route: &mut Route) {
+    let allowed = |conn| can_receive(state.permissions(conn), subject);
+    route.live.retain(|target| allowed(target.conn));
+    for group in &mut route.groups {
+        group.members.retain(|member| allowed(member.conn));
+    }
+    route.groups.retain(|group| !group.members.is_empty());
+    route.sessions.retain(|(id, _)| state.owners.get(id).is_none_or(|conn| allowed(*conn)));
+    for chained in route.chained.values_mut().filter_map(Arc::get_mut) {
+        filter_route(state, subject, chained);
+    }
+}
+
+/// Builds the reply that tells a protocol session the authenticated user.
+pub(crate) fn authenticated_reply(
+    identity: &Identity,
+    final_message: Bytes,
+    unix_ms: i64,
+) -> Authenticated {
+    let user = Bytes::copy_from_slice(identity.user.as_bytes());
+    let lifetime_ms = identity.expires_ms.map_or(0, |end| end.saturating_sub(unix_ms).max(1));
+    Authenticated { user, final_message, lifetime_ms }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn connections_of_one_user_share_permission_allocations() {
+        let authorizer = Authorizer::new(Policy::default(), Bans::default(), Quota::default(), "");
+        let auth = |slot, user: &str| {
+            let conn = ConnId { worker: 0, slot, generation: 0 };
+            let identity = Identity { builtin: false, ..Identity::builtin(user) };
+            let client = Bytes::from(format!("client-{slot}"));
+            authorizer.set_authenticated((conn, None), identity, client, 0, true).expect("room");
+            (
+                authorizer.permissions(conn),
+                authorizer
+                    .principal(conn)
+                    .expect("the connection is authenticated")
+                    .identity
+                    .clone(),
+            )
+        };
+        let (permissions, identity) = auth(1, "ada");
+        let (same, also_same) = auth(2, "ada");
+        assert!(Arc::ptr_eq(&permissions, &same) && Arc::ptr_eq(&identity, &also_same));
+        assert!(!Arc::ptr_eq(&identity, &auth(3, "bob").1));
+    }
+}

@@ -1,0 +1,119 @@
+//! The identity that is stored with retained messages and wills. These messages are authorized
+//! again on delivery, which can be long after the publisher disconnected, or after a restart.
+//!
+//! ```text
+//! [user][flags: built-in][client id, if a grant refers to it]
+//! then, for externally authenticated users: ["r" role name]* ["g" grant]*
+//! ```
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use meta::row::{Reader, Writer};
+use security::{Identity, Permissions};
+
+/// An authenticated client.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Principal {
+    pub(crate) identity: Arc<Identity>,
+    /// The client id.
+    pub(crate) client: Bytes,
+}
+
+impl Principal {
+    /// Encodes the principal for storage with a message. The client id is omitted unless a grant
+    /// refers to it, so an anonymous client usually encodes as an empty row.
+    pub(crate) fn encode(&self, permissions: &Permissions) -> Bytes {
+        let client = if permissions.depends_on_client_id() { &self.client[..] } else { b"" };
+        // The tenant is implied by where the row is stored. The credential's scope and validity
+        // were checked at publish time; later checks use only the user's permissions.
+        let Identity { user, roles, grants, builtin, .. } = &*self.identity;
+        if self.identity.is_anonymous() && client.is_empty() {
+            return Bytes::new();
+        }
+        let mut row = Writer::default().bytes(user.as_bytes()).flags(&[*builtin]).bytes(client);
+        if !self.identity.is_anonymous() {
+            let roles = roles.iter().map(|role| format!("r{role}"));
+            for text in roles.chain(grants.iter().map(|grant| format!("g{grant}"))) {
+                row = row.bytes(text.as_bytes());
+            }
+        }
+        row.finish()
+    }
+
+    /// Decodes a non-empty row. Returns `None` if the row is malformed.
+    pub(crate) fn decode(row: Bytes) -> Option<Self> {
+        let mut row = Reader::new(row).ok()?;
+        let user = String::from_utf8(row.bytes().ok()?.to_vec()).ok()?;
+        let [builtin] = row.flags().ok()?;
+        let client = Bytes::copy_from_slice(&row.bytes().ok()?);
+        if user.is_empty() {
+            return Some(Self { identity: Identity::anonymous().into(), client });
+        }
+        let (mut roles, mut grants) = (Vec::new(), Vec::new());
+        while !row.is_done() {
+            let text = String::from_utf8(row.bytes().ok()?.to_vec()).ok()?;
+            match text.split_at_checked(1)? {
+                ("r", role) => roles.push(role.to_owned()),
+                ("g", grant) => grants.push(grant.parse().ok()?),
+                _ => return None,
+            }
+        }
+        let (user, roles, grants) = (user.into(), roles.into(), grants.into());
+        let identity = Identity { user, roles, grants, builtin, ..Identity::anonymous() };
+        Some(Self { identity: identity.into(), client })
+    }
+}
+
+/// A shared principal; `None` is an anonymous client.
+pub(crate) type By = Option<Arc<Principal>>;
+
+#[cfg(test)]
+mod tests {
+    use security::{Policy, Role};
+
+    use super::*;
+
+    fn round_trip(principal: &Principal, permissions: &Permissions) -> Principal {
+        Principal::decode(principal.encode(permissions)).expect("an encoded principal decodes")
+    }
+
+    #[test]
+    fn principal_round_trips() {
+        let mut policy = Policy::default();
+        let known = Identity {
+            roles: vec!["r".to_owned()].into(),
+            grants: vec!["allow publish subject a/**".parse().expect("a grant")].into(),
+            ..Identity { builtin: false, ..Identity::builtin("ada") }
+        };
+        for identity in [known, Identity::builtin("ada"), Identity::anonymous()] {
+            let principal =
+                Principal { identity: identity.into(), client: Bytes::from_static(b"pump-7") };
+            let permissions = policy.permissions(&principal.identity, &principal.client);
+            if !principal.identity.is_anonymous() {
+                let without = Principal { client: Bytes::new(), ..principal.clone() };
+                assert_eq!(
+                    round_trip(&principal, &permissions),
+                    without,
+                    "no grant refers to the client id"
+                );
+            }
+            for name in ["r", "anonymous"] {
+                let grants = vec!["allow publish subject c/${client}".parse().expect("a grant")];
+                policy.put_role(Role { name: name.to_owned(), grants }).expect("room");
+            }
+            let permissions = policy.permissions(&principal.identity, &principal.client);
+            if permissions.depends_on_client_id() {
+                assert_eq!(round_trip(&principal, &permissions), principal);
+            }
+        }
+    }
+
+    #[test]
+    fn anonymous_principal_encodes_as_empty_row() {
+        let identity = Identity::anonymous().into();
+        let principal = Principal { identity, client: Bytes::from_static(b"x") };
+        let permissions = Policy::default().permissions(&principal.identity, &principal.client);
+        assert!(principal.encode(&permissions).is_empty());
+    }
+}

@@ -1,0 +1,227 @@
+//! The broker of one tenant: opens it, and creates a handle for each worker.
+//!
+//! [`dispatch`] is where requests, events and timers enter. It calls [`handlers`], which coordinate the
+//! components in [`state`].
+
+pub(crate) mod admin;
+pub(crate) mod dispatch;
+pub(crate) mod handle;
+pub(crate) mod handlers;
+pub(crate) mod options;
+pub(crate) mod recovery;
+pub(crate) mod state;
+
+use std::fmt;
+use std::sync::atomic::{AtomicU16, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
+
+use hashbrown::HashSet;
+use meta::Catalog;
+use model::budget::MemoryAccount;
+use protocol::{Durability, Now, Retention};
+use storage::{Engine, LogId};
+
+use self::handle::BrokerHandle;
+use self::options::BrokerOptions;
+use self::recovery::{SystemStream, reconcile_log_policies, system_stream};
+use self::state::BrokerState;
+use crate::auth::audit::AuditLog;
+use crate::auth::authorizer::{Authorizer, PermissionCache};
+use crate::auth::bans::restore_bans;
+use crate::auth::policy_store::restore_policy;
+use crate::connections::PausedConnections;
+use crate::context::metrics::{BrokerStats, Counters, set};
+use crate::context::random::next_random;
+use crate::context::sink::NullSink;
+use crate::context::tables::{
+    DEFAULT_STREAM, OpenError, SCAN_PAGE_ROWS, SPOOL, each_row, table, write_blocking,
+};
+use crate::coordinators::Coordinators;
+use crate::event::EventSender;
+use crate::limits::owners::ResourceOwners;
+use crate::limits::resources::ResourceMonitor;
+use crate::pins::DroppedRecords;
+use crate::queues::Queues;
+use crate::request_context::RequestContext;
+use crate::retained::store::RetainedStore;
+use crate::routing::cache::RouteCache;
+use crate::routing::reply_alias::ReplyAliases;
+use crate::routing::router::SharedRouter;
+use crate::routing::target::{TargetStream, target_stream_of};
+use crate::shared::SharedState;
+
+const SPOOL_LOGS: u32 = 4;
+
+/// The broker of one tenant, shared by all workers.
+pub struct Broker {
+    pub(crate) shared: Arc<SharedState>,
+    state: Mutex<BrokerState>,
+    /// Serializes policy and ban changes.
+    pub(crate) change_lock: Mutex<()>,
+    /// The brokers of the other tenants, which share this broker's policy.
+    pub(crate) tenant_brokers: Mutex<Vec<Weak<Self>>>,
+}
+
+impl Broker {
+    /// Opens a broker and recovers its state from the engine. It blocks, so call it before serving
+    /// clients.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`OpenError`] if a row cannot be decoded, a write fails or a configured stream is
+    /// invalid.
+    pub fn open(
+        engine: Arc<dyn Engine>,
+        events: Arc<dyn EventSender>,
+        options: BrokerOptions,
+    ) -> Result<Arc<Self>, OpenError> {
+        let mut catalog = Catalog::new();
+        each_row(&*engine, table::CATALOG, |key, value| catalog.restore(&key, value).is_ok())?;
+        let policy = restore_policy(&*engine)?;
+        let bans = restore_bans(&*engine)?;
+        let audit = AuditLog::open(&*engine, options.audit)?;
+        let mut random = options.seed;
+        let budget = Arc::new(MemoryAccount::new(options.budget));
+        let default = options.default_stream;
+        let default_row = system_stream(
+            &engine,
+            &mut catalog,
+            &mut random,
+            SystemStream {
+                name: DEFAULT_STREAM,
+                partitions: default.partitions.max(1),
+                retention: default.retention(),
+                durability: default.durability,
+            },
+        )?;
+        let spool_row = system_stream(
+            &engine,
+            &mut catalog,
+            &mut random,
+            SystemStream {
+                name: SPOOL,
+                partitions: SPOOL_LOGS,
+                retention: Retention::default(),
+                durability: Durability::Durable,
+            },
+        )?;
+        let default_stream =
+            Arc::new(TargetStream { single_subject: false, ..target_stream_of(&default_row) });
+        let shared = Arc::new(SharedState {
+            events,
+            node: options.node,
+            router: SharedRouter::new(),
+
+            retained: RetainedStore::new(budget.clone(), options.retained),
+            aliases: ReplyAliases::new(next_random(&mut random)),
+            counters: Counters::default(),
+            resources: Arc::new(ResourceMonitor::new(budget.clone())),
+            workers: AtomicU16::new(1),
+            handles: AtomicU16::new(1),
+
+            default_stream,
+            protocols: options.protocols,
+            shared_subscriptions: options.shared_subscriptions,
+            paused: PausedConnections::default(),
+            spools: spool_row.logs.iter().map(|log| LogId(*log)).collect(),
+            authorizer: Authorizer::new(policy, bans, options.quota, &options.tenant),
+            tenant: options.tenant,
+            audit,
+            authenticator: options.authenticator,
+            engine,
+        });
+        let owners = ResourceOwners::restore(&*shared.engine)?;
+        let coordinators = Coordinators::new(options.coordinators);
+        let queues = Queues::new(budget, !options.seed);
+        let mut state = BrokerState::new(catalog, queues, coordinators, owners, random);
+        state.restore(&shared, options.builtins, options.now)?;
+        let mut sink = NullSink;
+        let cx = RequestContext::new(options.now, &mut sink, &shared, 0);
+        for declaration in &options.streams {
+            state.configure_stream(&cx, declaration)?;
+        }
+        let mut ops = Vec::new();
+        for stream in state.catalog.streams() {
+            reconcile_log_policies(&*shared.engine, stream, &mut ops);
+        }
+        for ops in ops.chunks(SCAN_PAGE_ROWS) {
+            write_blocking(&*shared.engine, ops.to_vec())?;
+        }
+        Ok(Arc::new(Self {
+            shared,
+            state: Mutex::new(state),
+            change_lock: Mutex::default(),
+            tenant_brokers: Mutex::default(),
+        }))
+    }
+
+    /// Sets the number of workers. Call it before any worker has a handle.
+    pub(crate) fn set_workers(&self, workers: u16) {
+        self.shared.workers.fetch_max(workers, Ordering::Relaxed);
+    }
+
+    /// Returns the handle of an I/O worker.
+    pub fn handle(self: &Arc<Self>, worker: u16) -> BrokerHandle {
+        self.shared.workers.fetch_max(worker + 1, Ordering::Relaxed);
+        self.shared.handles.fetch_max(worker + 1, Ordering::Relaxed);
+        self.new_handle(worker)
+    }
+
+    pub(crate) fn new_handle(self: &Arc<Self>, worker: u16) -> BrokerHandle {
+        let (routes, permissions) = (RouteCache::default(), PermissionCache::default());
+        BrokerHandle {
+            broker: self.clone(),
+            worker,
+            routes,
+            permissions,
+            authenticating: HashSet::new(),
+        }
+    }
+
+    /// Submits the buffered cursors, settlements and audit events immediately.
+    pub(crate) fn flush(&self, now: Now) {
+        let mut sink = NullSink;
+        let cx = RequestContext::new(now, &mut sink, &self.shared, 0);
+        self.lock().flush(&cx);
+        self.shared.audit.flush(&cx);
+    }
+
+    /// Returns the tenant name, which is empty for the default tenant.
+    pub fn tenant(&self) -> &Arc<str> {
+        &self.shared.tenant
+    }
+
+    /// Returns the current counters and gauges.
+    pub fn stats(&self) -> BrokerStats {
+        let counters = &self.shared.counters;
+        set(&counters.retained_messages, self.shared.retained.len());
+        set(&counters.subscriptions, self.shared.router.read().len());
+        let state = self.lock();
+        set(&counters.streams, state.catalog.stream_count());
+        set(&counters.queues, state.queues.len());
+        set(&counters.sessions, state.sessions.len());
+        set(&counters.timers, state.timers.len());
+        set(&counters.delayed_fetches, state.fetches.len());
+        counters.read()
+    }
+
+    /// Returns the `most` sessions and queues that have lost the most records to the pin limit.
+    pub fn dropped_records(&self, limit: usize) -> Vec<DroppedRecords> {
+        self.lock().pins.dropped_records(limit)
+    }
+
+    /// Returns the reason why publishing is blocked, or `None` if it is not.
+    pub fn blocked_reason(&self) -> Option<&'static str> {
+        self.shared.resources.blocked_reason()
+    }
+
+    pub(crate) fn lock(&self) -> MutexGuard<'_, BrokerState> {
+        self.state.lock().expect("the broker lock is poisoned by an earlier panic")
+    }
+}
+
+impl fmt::Debug for Broker {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Broker")
+    }
+}

@@ -1,0 +1,421 @@
+//! Dispatches each request, event and timer to its handler. All work of the broker starts here.
+
+use std::time::Instant;
+
+use protocol::{
+    ConnId, ExchangeStatus, Notice, Now, Published, Reply, Request, RequestError, RequestId,
+};
+
+use super::handle::BrokerHandle;
+use super::state::BrokerState;
+use crate::auth::AuthEvent;
+use crate::consumers::{ConsumerEvent, ConsumerTimer};
+use crate::context::Context;
+use crate::context::durable_timers::{DeadlineEvent, DeadlineTimer};
+use crate::context::message::detached_address;
+use crate::context::sink::ConnectionSink;
+use crate::coordinators::CoordinatorTimer;
+use crate::event::{BrokerEvent, EventKind, TimerEvent};
+use crate::limits::LimitEvent;
+use crate::pins::PinTimer;
+use crate::queues::{QueueEvent, QueueTimer};
+use crate::request_context::RequestContext;
+use crate::retained::RetainedEvent;
+use crate::sessions::SessionEvent;
+use crate::streams::{StreamEvent, StreamTimer};
+
+/// Pending write bytes above which workers stop reading sockets. Engines accept at least twice as
+/// much, so that requests that were already read are not rejected.
+const CONGESTED_BYTES: u64 = 16 << 20;
+
+impl BrokerHandle {
+    /// Executes a request. Replies and deliveries go to the sink, now or while handling a later
+    /// event.
+    pub fn request(
+        &mut self,
+        now: Now,
+        conn: ConnId,
+        request_id: Option<RequestId>,
+        request: Request,
+        sink: &mut dyn ConnectionSink,
+    ) {
+        let broker = self.broker.clone();
+        let mut cx = RequestContext::new(now, sink, &broker.shared, self.worker);
+        let cx = &mut cx;
+        cx.requester = Some(conn);
+        if let Err(error) = self.authorize(cx, conn, &request) {
+            if request_id.is_none()
+                && let Request::Publish(publish) = &request
+            {
+                let to = detached_address(&publish.to);
+                return cx.sink.notice(conn, Notice::PublishDenied(to));
+            }
+            return cx.reject(conn, request_id, error);
+        }
+        match request {
+            Request::Publish(publish) => {
+                self.publish(cx, Some(conn), request_id, publish);
+                return self.publish_dead_letters(cx);
+            }
+            Request::PublishSystem(publish) => {
+                self.publish(cx, None, None, publish);
+                return self.publish_dead_letters(cx);
+            }
+            Request::Authenticate(asked) => return self.authenticate(cx, conn, request_id, asked),
+            Request::DescribePolicy => {
+                let policy = cx.shared.authorizer.policy();
+                return cx.reply(conn, request_id, Reply::Policy(policy));
+            }
+            Request::ChangePolicy(changes) => {
+                return self.change_policy(cx, conn, request_id, changes);
+            }
+            // Tenant selection is handled by the tenant dispatcher.
+            Request::SelectTenant(_) => return cx.reject(conn, request_id, RequestError::NotFound),
+            Request::Append(append) => return self.append(cx, conn, request_id, append),
+            Request::Read(read) => return self.read(cx, conn, request_id, read),
+            Request::Tail(follow) => return self.tail(cx, conn, request_id, follow),
+            Request::PurgeStream(purge) => return self.purge_stream(cx, conn, request_id, purge),
+            Request::ListOffset(stream, partition, position) => {
+                return self.list_offset(cx, conn, request_id, &stream, partition, position);
+            }
+            other @ (Request::Subscribe(_)
+            | Request::Unsubscribe(_)
+            | Request::AttachSession(_)
+            | Request::DetachSession(_)
+            | Request::PutSessionState(_)
+            | Request::Settle(_)
+            | Request::Declare(_)
+            | Request::Alter(_)
+            | Request::Delete(_)
+            | Request::Bind(_)
+            | Request::Unbind(_)
+            | Request::DescribeStreams { .. }
+            | Request::DescribeQueue(_)
+            | Request::DescribeExchange(_)
+            | Request::PurgeQueue(_)
+            | Request::Consume(_)
+            | Request::Cancel(_)
+            | Request::SetPrefetch { .. }
+            | Request::Pull(_)
+            | Request::OpenCursor(_)
+            | Request::PullCursor(_)
+            | Request::CloseCursor(_)
+            | Request::Coordinator(_)
+            | Request::InitProducerId) => {
+                let mut state = broker.lock();
+                state.request(cx, conn, request_id, other);
+            }
+        }
+        self.run_deferred(cx);
+    }
+
+    /// Handles an event from the storage engine or from another worker.
+    pub fn on_event(&mut self, now: Now, event: BrokerEvent, sink: &mut dyn ConnectionSink) {
+        let broker = self.broker.clone();
+        let mut cx = RequestContext::new(now, sink, &broker.shared, self.worker);
+        let cx = &mut cx;
+        match event.0 {
+            EventKind::Published(pending) => self.on_publish_committed(cx, pending),
+            EventKind::Appended(pending) => self.on_append_committed(cx, *pending),
+            EventKind::ResumeOrdered(conn) => broker.lock().release_in_order(cx, conn),
+            EventKind::DelayedStored { conn, request_id, at_ms } => {
+                let state = &mut *broker.lock();
+                state.deadlines.arm_timer(cx, &mut state.timers, at_ms);
+                cx.reply(conn, request_id, Reply::Published(Published { matched: 1, queues: 0 }));
+            }
+            EventKind::Subscribed { conn, request_id, retained } => {
+                cx.reply(conn, request_id, Reply::Subscribed);
+                if let Some(retained) = retained {
+                    broker.lock().deliver_retained(cx, *retained);
+                }
+            }
+            EventKind::Reply { conn, request_id, reply } => cx.reply(conn, request_id, reply),
+            EventKind::LeaveBarrier { conn, request_id, hops } => {
+                cx.reply_after_barrier(conn, request_id, hops)
+            }
+            EventKind::CreateFailed(create, error) => {
+                broker.lock().on_create_failed(cx, create, error)
+            }
+            EventKind::RollbackCreate(create, error) => {
+                broker.lock().rollback_create(cx, &create, error)
+            }
+            EventKind::CursorsPersisted(flush, error) => {
+                broker.lock().on_flushed(cx, *flush, error.as_ref())
+            }
+            EventKind::Auth(event) => self.on_auth_event(cx, event),
+            EventKind::Stream(event) => self.on_stream_event(cx, event),
+            EventKind::Queue(event) => broker.lock().on_queue_event(cx, event),
+            EventKind::Session(event) => broker.lock().on_session_event(cx, event),
+            EventKind::Consumer(ConsumerEvent::Dispatch(id)) => {
+                let state = &mut *broker.lock();
+                state.consumers.redeliver_due(cx, &mut state.timers, &state.connections, id);
+            }
+            EventKind::Consumer(ConsumerEvent::DeadLetter(id)) => self.dead_letter_record(cx, id),
+            EventKind::Retained(RetainedEvent::Deliver(conn)) => {
+                broker.lock().resume_retained(cx, conn)
+            }
+            EventKind::Coordinator(event) => event.send_replies(cx),
+            EventKind::Pin(event) => {
+                let state = &mut *broker.lock();
+                state.pins.on_event(
+                    cx,
+                    &mut state.timers,
+                    &state.commits,
+                    &mut state.sessions,
+                    event,
+                );
+            }
+            EventKind::Deadline(DeadlineEvent::Written { stored, failed }) => {
+                let state = &mut *broker.lock();
+                state.deadlines.on_written(cx, &mut state.timers, &stored, failed);
+            }
+            EventKind::Deadline(DeadlineEvent::Removed { removed }) => {
+                broker.lock().on_deadlines_removed(cx, removed);
+                self.publish_wills(cx);
+            }
+            EventKind::Limit(LimitEvent::CheckStorageHealth) => broker.lock().check_resources(cx),
+            EventKind::Limit(LimitEvent::RetryBlocked) => self.retry_blocked(cx),
+            EventKind::Limit(LimitEvent::PublishingBlocked) | EventKind::Tick | EventKind::Noop => {
+            }
+        }
+        self.catch_up(cx);
+        self.publish_dead_letters(cx);
+    }
+
+    /// Cleans up after a closed connection: requeues its unacknowledged messages and deletes its
+    /// exclusive resources.
+    pub fn on_disconnect(&mut self, now: Now, conn: ConnId, sink: &mut dyn ConnectionSink) {
+        let broker = self.broker.clone();
+        let mut cx = RequestContext::new(now, sink, &broker.shared, self.worker);
+        broker.lock().on_disconnect(&mut cx, conn);
+        self.clear_auth(conn);
+        self.run_deferred(&mut cx);
+    }
+
+    /// Runs the work that was deferred until the broker lock is released.
+    pub(crate) fn run_deferred(&mut self, cx: &mut RequestContext<'_>) {
+        self.publish_wills(cx);
+        self.catch_up(cx);
+        self.publish_dead_letters(cx);
+    }
+
+    /// Pauses or resumes the deliveries to a connection that can wait (flow control).
+    pub fn set_paused(
+        &mut self,
+        now: Now,
+        conn: ConnId,
+        paused: bool,
+        sink: &mut dyn ConnectionSink,
+    ) {
+        let broker = self.broker.clone();
+        let mut cx = RequestContext::new(now, sink, &broker.shared, self.worker);
+        let tail_readers = {
+            let mut state = broker.lock();
+            state.set_paused(&mut cx, conn, paused);
+            state.tail_readers.of_connection(conn)
+        };
+        for key in tail_readers {
+            self.poll_tail_reader(&mut cx, key);
+        }
+        self.catch_up(&mut cx);
+        self.publish_dead_letters(&mut cx);
+    }
+
+    /// Returns `true` if the write backlog is so large that the engine would soon reject writes.
+    pub fn is_congested(&self) -> bool {
+        self.broker.shared.engine.pending_bytes() > CONGESTED_BYTES
+    }
+
+    /// Reports whether this worker is overloaded.
+    pub fn set_overloaded(&self, overloaded: bool) {
+        self.broker.shared.resources.set_overloaded(self.worker, overloaded);
+    }
+
+    /// Returns `true` if publishing is blocked and clients should be told so.
+    pub fn is_publishing_blocked(&self) -> bool {
+        self.broker.shared.resources.is_publishing_blocked()
+    }
+
+    /// Returns when `timeout` must be called next. Worker 0 runs all timers.
+    pub fn deadline(&self) -> Option<Instant> {
+        if self.worker == 0 { self.broker.lock().timers.deadline() } else { None }
+    }
+
+    /// Fires the timers that are due.
+    pub fn on_timeout(&mut self, now: Now, sink: &mut dyn ConnectionSink) {
+        let broker = self.broker.clone();
+        let mut cx = RequestContext::new(now, sink, &broker.shared, self.worker);
+        let cx = &mut cx;
+        loop {
+            let Some(due) = broker.lock().timers.take(now.instant) else { break };
+            match due {
+                TimerEvent::Stream(StreamTimer::Fetch(fetch)) => self.on_fetch_timeout(cx, fetch),
+                TimerEvent::Stream(StreamTimer::Compact) => self.compaction_step(cx),
+                TimerEvent::Deadline(DeadlineTimer::Due) => broker.lock().fire_due_deadlines(cx),
+                TimerEvent::Deadline(DeadlineTimer::Unstored(deadline)) => {
+                    broker.lock().fire_deadline(cx, deadline)
+                }
+                TimerEvent::Queue(QueueTimer::Queue(id)) => broker.lock().on_queue_timer(cx, id),
+                TimerEvent::Queue(QueueTimer::RetryDeadLetters) => {
+                    broker.lock().queues.retry_dead_letters(cx)
+                }
+                TimerEvent::Consumer(ConsumerTimer(id)) => {
+                    let state = &mut *broker.lock();
+                    state.consumers.redeliver_due(cx, &mut state.timers, &state.connections, id);
+                }
+                TimerEvent::Coordinator(CoordinatorTimer(index)) => {
+                    let state = &mut *broker.lock();
+                    state.coordinators.on_timer(cx, &mut state.timers, index);
+                }
+                TimerEvent::Pin(PinTimer) => self.unpin_scan_step(cx),
+                TimerEvent::Flush => broker.lock().flush(cx),
+                TimerEvent::Sweep => broker.lock().sweep(cx),
+            }
+        }
+        self.run_deferred(cx);
+    }
+
+    fn on_auth_event(&mut self, cx: &mut RequestContext<'_>, event: AuthEvent) {
+        match event {
+            AuthEvent::Authenticated(completion) => self.on_auth_result(cx, *completion),
+            AuthEvent::Reauthorize(affected) => self.reauthorize(cx, &affected),
+            AuthEvent::Banned(target) => self.kick_banned(cx, &target),
+            AuthEvent::Kick(conn) => cx.sink.notice(conn, Notice::Kicked),
+        }
+    }
+
+    fn on_stream_event(&mut self, cx: &mut RequestContext<'_>, event: StreamEvent) {
+        match event {
+            StreamEvent::Promoted(stream) => self.broker.lock().redirect_tail_readers(cx, &stream),
+            StreamEvent::PollTailReader(key) => self.poll_tail_reader(cx, key),
+            StreamEvent::ProducerIdsReserved { upto, failed } => {
+                self.broker.lock().producers.on_reserved(cx, upto, failed)
+            }
+            StreamEvent::Compacted { log, written } => {
+                let state = &mut *self.broker.lock();
+                state.compactor.on_written(cx, &mut state.timers, log, written);
+            }
+            StreamEvent::ResumeOffsetLookup(lookup) => self.resume_offset_lookup(cx, lookup),
+            StreamEvent::Purge(purge) => self.continue_purge(cx, *purge),
+        }
+    }
+}
+
+impl BrokerState {
+    /// Executes a request that needs the broker lock.
+    pub(crate) fn request(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        conn: ConnId,
+        request_id: Option<RequestId>,
+        request: Request,
+    ) {
+        match request {
+            Request::Subscribe(subscribe) => self.subscribe(cx, conn, request_id, subscribe),
+            Request::Unsubscribe(number) => self.unsubscribe(cx, conn, request_id, number),
+            Request::AttachSession(attach) => self.attach_session(cx, conn, request_id, attach),
+            Request::DetachSession(detach) => self.detach_session(cx, conn, request_id, detach),
+            Request::PutSessionState(put) => self.put_session_state(cx, conn, request_id, &put),
+            Request::Settle(settle) => self.settle(cx, conn, request_id, settle),
+            Request::Declare(declare) => self.declare(cx, conn, request_id, declare),
+            Request::Alter(alter) => self.alter_stream(cx, conn, request_id, alter),
+            Request::Delete(delete) => self.delete(cx, conn, request_id, delete),
+            Request::Bind(binding) => self.bind(cx, conn, request_id, binding),
+            Request::Unbind(binding) => {
+                let changes = self.unbind(cx, &[binding]);
+                cx.reply_when_stored(conn, request_id, changes, Reply::Done);
+            }
+            Request::DescribeStreams { streams, create } => {
+                self.describe_streams(cx, conn, request_id, streams, create);
+            }
+            Request::DescribeQueue(name) => {
+                let reply = self.queues.describe(cx, &mut self.timers, conn, &name);
+                cx.reply(conn, request_id, reply);
+            }
+            Request::DescribeExchange(name) => {
+                let reply = match self.catalog.exchange(&name) {
+                    Some(exchange) => {
+                        Reply::Exchange(ExchangeStatus { declaration: exchange.clone() })
+                    }
+                    None => Reply::Error(RequestError::NotFound),
+                };
+                cx.reply(conn, request_id, reply);
+            }
+            Request::PurgeQueue(name) => {
+                let reply = match self.queues.usable(conn, &name) {
+                    Ok(id) => Reply::Purged(self.queues.purge(cx, &mut self.timers, id)),
+                    Err(error) => Reply::Error(error),
+                };
+                cx.reply(conn, request_id, reply);
+            }
+            Request::Consume(consume) => self.consume(cx, conn, request_id, consume),
+            Request::Cancel(number) => {
+                self.cancel(cx, conn, number);
+                cx.reply(conn, request_id, Reply::Done);
+            }
+            Request::SetPrefetch { prefetch_id, size } => {
+                self.connections.register(conn);
+                self.queues.set_prefetch(conn, prefetch_id, size);
+                self.resume_if_ready(cx, conn);
+                cx.reply(conn, request_id, Reply::Done);
+            }
+            Request::Pull(pull) => self.pull(cx, conn, request_id, &pull),
+            Request::OpenCursor(open) => self.open_cursor(cx, conn, request_id, open),
+            Request::PullCursor(pull) => {
+                self.consumers.pull(cx, &mut self.timers, &self.connections, conn, request_id, pull)
+            }
+            Request::CloseCursor(close) => self.close_cursor(cx, conn, request_id, close),
+            Request::Coordinator(command) => {
+                self.coordinators.on_command(cx, &mut self.timers, conn, request_id, command)
+            }
+            Request::InitProducerId => self.producers.allocate(cx, conn, request_id),
+            Request::Authenticate(_)
+            | Request::SelectTenant(_)
+            | Request::Publish(_)
+            | Request::PublishSystem(_)
+            | Request::Append(_)
+            | Request::Read(_)
+            | Request::Tail(_)
+            | Request::ListOffset(..)
+            | Request::PurgeStream(_)
+            | Request::DescribePolicy
+            | Request::ChangePolicy(_) => {
+                unreachable!("these requests are handled without the broker lock")
+            }
+        }
+    }
+
+    fn on_queue_event(&mut self, cx: &mut RequestContext<'_>, event: QueueEvent) {
+        match event {
+            QueueEvent::Dispatch(id) => {
+                self.queues.dispatch(cx, &mut self.timers, &self.connections, id)
+            }
+            QueueEvent::DispatchNew(id) => {
+                self.queues.dispatch_new(cx, &mut self.timers, &self.connections, id)
+            }
+            QueueEvent::Expire(id) => self.on_queue_timer(cx, id),
+            QueueEvent::PublishDeadLetters => cx.deferred.dead_letters = true,
+            QueueEvent::PagedOut(write) => {
+                let stored = self.queues.page_out(*write);
+                self.deadlines.on_written(cx, &mut self.timers, &stored, Vec::new());
+            }
+            QueueEvent::PageIn(id, number) => {
+                // The write that started the page-in stored a deadline that is already due.
+                self.deadlines.arm_timer(cx, &mut self.timers, 0);
+                if self.queues.continue_page_in(cx, &mut self.timers, id, number) {
+                    self.begin_page_in(cx, id);
+                }
+            }
+        }
+    }
+
+    fn on_session_event(&mut self, cx: &mut RequestContext<'_>, event: SessionEvent) {
+        match event {
+            SessionEvent::Attached { conn, request_id, attached, session } => {
+                self.on_session_attached(cx, session, (conn, request_id), attached)
+            }
+            SessionEvent::GenerationEnded(id) => self.delete_session_state(cx, id),
+            SessionEvent::Resume(id) => self.sessions.resume(cx, &self.connections, id),
+        }
+    }
+}

@@ -1,0 +1,21 @@
+//! The entry point of one worker into the broker, with its route and permission caches.
+
+use std::sync::Arc;
+
+use hashbrown::HashSet;
+use protocol::ConnId;
+
+use super::Broker;
+use crate::auth::authorizer::PermissionCache;
+use crate::routing::cache::RouteCache;
+
+/// One worker's handle to the broker, with its route and permission caches.
+#[derive(Debug)]
+pub struct BrokerHandle {
+    pub(crate) broker: Arc<Broker>,
+    pub(crate) worker: u16,
+    pub(crate) routes: RouteCache,
+    pub(crate) permissions: PermissionCache,
+    /// Connections whose authentication is in progress.
+    pub(crate) authenticating: HashSet<ConnId>,
+}

@@ -1,0 +1,28 @@
+//! Handlers coordinate components. They have no state of their own.
+//!
+//! A method of `BrokerState` runs under the state lock and calls several components. A method of
+//! `BrokerHandle` runs on one worker, takes the lock as briefly as it can, and reads storage without
+//! holding it.
+
+pub(crate) mod authenticate;
+pub(crate) mod authorize;
+pub(crate) mod connection;
+pub(crate) mod dead_letter;
+pub(crate) mod deadline;
+pub(crate) mod fetch;
+pub(crate) mod list_offset;
+pub(crate) mod maintenance;
+pub(crate) mod produce;
+pub(crate) mod publish;
+pub(crate) mod queue;
+pub(crate) mod reauthorize;
+pub(crate) mod retained;
+pub(crate) mod rollback;
+pub(crate) mod session;
+pub(crate) mod settle;
+pub(crate) mod shared_consumer;
+pub(crate) mod shared_subscription;
+pub(crate) mod stream;
+pub(crate) mod subscribe;
+pub(crate) mod tail;
+pub(crate) mod topology;

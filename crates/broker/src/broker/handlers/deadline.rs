@@ -1,0 +1,39 @@
+//! Fires durable timers: session expiry, wills, delayed messages and the page-in of delayed queue
+//! entries.
+
+use crate::broker::state::BrokerState;
+use crate::context::durable_timers::{Deadline, DeadlineKind};
+use crate::request_context::RequestContext;
+
+impl BrokerState {
+    /// Fires the due timers and schedules the next one.
+    pub(crate) fn fire_due_deadlines(&mut self, cx: &mut RequestContext<'_>) {
+        let Some(due) = self.deadlines.take_due(cx, &mut self.timers) else { return };
+        for deadline in due.deadlines {
+            self.fire_deadline(cx, deadline);
+        }
+        self.deadlines.remove_fired(cx, due.removals);
+    }
+
+    /// Handles the result of removing fired rows. If it failed, the rows fire again later.
+    pub(crate) fn on_deadlines_removed(&mut self, cx: &mut RequestContext<'_>, removed: bool) {
+        self.deadlines.end_removal(cx, &mut self.timers, removed);
+        if removed {
+            self.delayed.clear_fired();
+            self.fire_due_deadlines(cx);
+        }
+    }
+
+    /// Fires one timer.
+    pub(crate) fn fire_deadline(&mut self, cx: &mut RequestContext<'_>, deadline: Deadline) {
+        match deadline.kind {
+            DeadlineKind::SessionEnd => self.on_session_expiry(cx, deadline),
+            DeadlineKind::Will => self.on_will_due(&*cx.shared.engine, deadline),
+            DeadlineKind::PageIn => {
+                if self.queues.on_page_in_due(deadline) {
+                    self.begin_page_in(cx, deadline.object);
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,344 @@
+//! The fetch path: reads batches from streams and views, immediately or as a long poll on several
+//! partitions.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use protocol::{ConnId, Read, ReadItem, ReadOutcome, Reply, RequestError, RequestId, StreamRef};
+use security::{Action, ResourceKind};
+use storage::batch::BatchHeader;
+use storage::{LogId, ReadError, batch};
+
+use super::stream::renew_capture_lease;
+use crate::auth::permissions::{PermissionChecks, describe_permission};
+use crate::broker::Broker;
+use crate::broker::handle::BrokerHandle;
+use crate::broker::state::BrokerState;
+use crate::context::Context;
+use crate::request_context::RequestContext;
+use crate::shared::SharedState;
+use crate::streams::reader::PartitionReader;
+use crate::streams::registry::{StreamOrView, find_stream, is_compacted, stream_name};
+use crate::streams::source::{PartitionSource, predecessor_expired, read_error};
+
+/// Maximum number of partitions per fetch.
+const ITEMS_MAX: usize = 100_000;
+/// Maximum size of one reply in bytes, regardless of the request.
+const READ_BYTES_MAX: usize = 16 << 20;
+/// An upper bound of a stored record's size without its key, value and headers.
+const RECORD_BYTES: usize = 100;
+
+struct FetchResult {
+    outcomes: Vec<ReadOutcome>,
+    bytes: usize,
+    /// A partition failed or has more data than fits in the reply, so waiting is pointless.
+    is_final: bool,
+}
+
+impl FetchResult {
+    fn is_enough(&self, min_bytes: usize) -> bool {
+        self.is_final || self.bytes >= min_bytes.max(1)
+    }
+}
+
+impl BrokerHandle {
+    /// Returns a reader for a partition. It checks no permissions: the caller must first authorize
+    /// the access with a [`protocol::Request::Read`].
+    pub fn partition_reader(&self, stream: &StreamRef, partition: u32) -> Option<PartitionReader> {
+        let source = self.broker.lock().partition_source(&self.broker.shared, stream, partition)?;
+        Some(PartitionReader::new(self.broker.shared.engine.clone(), source))
+    }
+
+    /// Returns the name of a stream or view, or `None` if the id is unknown.
+    pub fn stream_name(&self, stream: &StreamRef) -> Option<Bytes> {
+        stream_name(&self.broker.lock().catalog, stream).cloned()
+    }
+
+    pub(crate) fn read(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        conn: ConnId,
+        request_id: Option<RequestId>,
+        read: Read,
+    ) {
+        let Some(request_id) = request_id else { return };
+        if read.items.len() > ITEMS_MAX {
+            return cx.reject(conn, Some(request_id), RequestError::Limit("partitions per fetch"));
+        }
+        let items = self.sources(cx, conn, read.items);
+        for (_, source) in &items {
+            if let Ok(PartitionSource::View { subject, .. }) = source {
+                renew_capture_lease(cx, subject);
+            }
+        }
+        let max_bytes = read.max_bytes.min(READ_BYTES_MAX);
+        let first = read_partitions(&self.broker, &items, max_bytes);
+        if read.wait_ms == 0 || first.is_enough(read.min_bytes) {
+            return cx.sink.reply(conn, request_id, Reply::Read(first.outcomes));
+        }
+        let id = {
+            let state = &mut *self.broker.lock();
+            let at = cx.now.instant + Duration::from_millis(read.wait_ms.min(3_600_000));
+            let bytes = (read.min_bytes.max(1), max_bytes);
+            state.fetches.delay(cx, &mut state.timers, (conn, request_id), items, bytes, at)
+        };
+        // A commit between the first read and the registration woke no fetch, so read again.
+        self.try_complete_fetch(cx, id);
+    }
+
+    /// Wakes the fetches, tail readers and shared consumers of a log after a commit of `bytes`
+    /// bytes.
+    pub(crate) fn wake_readers(&mut self, cx: &mut RequestContext<'_>, log: LogId, bytes: usize) {
+        let (tail_readers, fetches) = {
+            let state = &mut *self.broker.lock();
+            state.consumers.on_log_grown(cx, &mut state.timers, &state.connections, log);
+            (state.tail_readers.on_log(log), state.fetches.on_log_grown(log, bytes + RECORD_BYTES))
+        };
+        for key in tail_readers {
+            self.poll_tail_reader(cx, key);
+        }
+        for id in fetches {
+            self.try_complete_fetch(cx, id);
+        }
+    }
+
+    fn try_complete_fetch(&mut self, cx: &mut RequestContext<'_>, id: u64) {
+        loop {
+            let (items, min_bytes, max_bytes) = {
+                let mut state = self.broker.lock();
+                let Some(fetch) = state.fetches.begin_attempt(id) else { return };
+
+                (fetch.items.clone(), fetch.min_bytes, fetch.max_bytes)
+            };
+            let result = read_partitions(&self.broker, &items, max_bytes);
+            if result.is_enough(min_bytes) {
+                return self.complete_fetch(cx, id, result);
+            }
+            // Other workers may have committed records that this read did not see.
+            if !self.broker.lock().fetches.end_attempt(id, result.bytes) {
+                return;
+            }
+        }
+    }
+
+    /// Completes the delayed fetches that have lost the permission for one of their partitions.
+    pub(crate) fn reauthorize_fetches(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        is_affected: impl Fn(ConnId) -> bool,
+    ) {
+        let broker = self.broker.clone();
+        let waiting: Vec<(u64, ConnId)> = {
+            let state = broker.lock();
+            state.fetches.connections().filter(|(_, conn)| is_affected(*conn)).collect()
+        };
+        for (id, conn) in waiting {
+            cx.permissions = Some(self.permissions.get(&cx.shared.authorizer, conn));
+            let mut state = broker.lock();
+            let Some(fetch) = state.fetches.get(id) else { continue };
+            let allowed = |item: &ReadItem| state.can_read(cx, item);
+            if fetch.items.iter().all(|(item, _)| allowed(item)) {
+                continue;
+            }
+            let BrokerState { fetches, timers, .. } = &mut *state;
+            let Some(fetch) = fetches.take(id, timers) else { continue };
+            drop(state);
+            let items = fetch.items.into_iter().map(|(item, _)| item).collect();
+            let items = self.sources(cx, conn, items);
+            let result = read_partitions(&broker, &items, fetch.max_bytes);
+            cx.sink.reply(conn, fetch.request_id, Reply::Read(result.outcomes));
+        }
+        cx.permissions = None;
+    }
+
+    /// Authorizes and resolves each requested partition. Denials are recorded in the audit log.
+    fn sources(
+        &self,
+        cx: &mut RequestContext<'_>,
+        conn: ConnId,
+        items: Vec<ReadItem>,
+    ) -> Vec<(ReadItem, Result<PartitionSource, RequestError>)> {
+        let state = self.broker.lock();
+        let mut sources = Vec::with_capacity(items.len());
+        for item in items {
+            let source = match state.can_read(cx, &item) {
+                true => state
+                    .partition_source(cx.shared, &item.stream, item.partition)
+                    .ok_or(RequestError::NotFound),
+                false => {
+                    let name =
+                        stream_name(&state.catalog, &item.stream).map_or(&b""[..], |name| name);
+                    cx.deny(
+                        conn,
+                        describe_permission((Action::Consume, ResourceKind::Stream, name)),
+                    );
+                    Err(RequestError::PermissionDenied)
+                }
+            };
+            sources.push((item, source));
+        }
+        sources
+    }
+
+    /// Completes a delayed fetch whose maximum wait has elapsed.
+    pub(crate) fn on_fetch_timeout(&mut self, cx: &mut RequestContext<'_>, id: u64) {
+        let Some((items, max_bytes)) =
+            self.broker.lock().fetches.get(id).map(|w| (w.items.clone(), w.max_bytes))
+        else {
+            return;
+        };
+        let result = read_partitions(&self.broker, &items, max_bytes);
+        self.complete_fetch(cx, id, result);
+    }
+
+    fn complete_fetch(&mut self, cx: &mut RequestContext<'_>, id: u64, result: FetchResult) {
+        let fetch = {
+            let mut state = self.broker.lock();
+            let BrokerState { fetches, timers, .. } = &mut *state;
+            fetches.take(id, timers)
+        };
+        if let Some(fetch) = fetch {
+            cx.sink.reply(fetch.conn, fetch.request_id, Reply::Read(result.outcomes));
+        }
+    }
+}
+
+impl BrokerState {
+    /// Returns `true` if the requester can read a partition. An unknown stream id passes, and is
+    /// then reported as not found.
+    fn can_read(&self, cx: &RequestContext<'_>, item: &ReadItem) -> bool {
+        let name = stream_name(&self.catalog, &item.stream);
+        name.is_none_or(|name| cx.can_access_stream(&self.catalog, Action::Consume, name))
+    }
+
+    pub(crate) fn partition_source(
+        &self,
+        shared: &SharedState,
+        stream: &StreamRef,
+        partition: u32,
+    ) -> Option<PartitionSource> {
+        Some(match find_stream(&self.catalog, stream)? {
+            StreamOrView::View(view) if partition == 0 => {
+                PartitionSource::of_view(&shared.router, view)
+            }
+            StreamOrView::View(_) => return None,
+            StreamOrView::Stream(stream) => {
+                let log = LogId(*stream.logs.get(partition as usize)?);
+                let older =
+                    stream.predecessor.filter(|_| partition == 0).zip(stream.single_subject());
+                match older
+                    .filter(|older| !predecessor_expired(&*shared.engine, &stream, log, older))
+                {
+                    Some((older, subject)) => PartitionSource::Promoted {
+                        log,
+                        old: LogId(older.log),
+                        until: older.end_offset,
+                        subject,
+                    },
+                    None => PartitionSource::Log(log),
+                }
+            }
+        })
+    }
+}
+
+fn read_partitions(
+    broker: &Broker,
+    items: &[(ReadItem, Result<PartitionSource, RequestError>)],
+    max_bytes: usize,
+) -> FetchResult {
+    let mut result = FetchResult { outcomes: Vec::new(), bytes: 0, is_final: false };
+    for (item, source) in items {
+        let max_len = if result.bytes == 0 {
+            max_bytes.min(item.max_bytes).max(1)
+        } else {
+            max_bytes.saturating_sub(result.bytes).min(item.max_bytes)
+        };
+        let outcome = read_item(broker, item, source, max_len, result.bytes == 0);
+        result.is_final |= outcome.error.is_some() || has_more(item.offset, &outcome);
+        result.bytes += outcome.batches.iter().map(Bytes::len).sum::<usize>();
+        result.outcomes.push(outcome);
+    }
+    result
+}
+
+/// Returns `true` if a partition has records after the ones that were read.
+fn has_more(from: u64, outcome: &ReadOutcome) -> bool {
+    let last = outcome.batches.last().and_then(|batch| BatchHeader::decode(batch).ok());
+    last.map_or(from.max(outcome.start), |last| last.last() + 1) < outcome.end
+}
+
+fn read_item(
+    broker: &Broker,
+    item: &ReadItem,
+    source: &Result<PartitionSource, RequestError>,
+    max_len: usize,
+    first: bool,
+) -> ReadOutcome {
+    let engine = &*broker.shared.engine;
+    let mut outcome = ReadOutcome {
+        stream: item.stream.clone(),
+        partition: item.partition,
+        error: None,
+        end: 0,
+        start: 0,
+        batches: Vec::new(),
+    };
+    let source = match source {
+        Ok(source) => source,
+        Err(rejection) => {
+            outcome.error = Some(rejection.clone());
+            return outcome;
+        }
+    };
+    let Some((start, end)) = source.bounds(engine) else {
+        outcome.error = Some(RequestError::NotFound);
+        return outcome;
+    };
+    // A reader whose offset is past the last record of a view is treated as being at its end.
+    let end = end.max(item.offset.min(source.max_read_offset(engine)));
+    let in_gap = item.offset < start
+        && (source.begins_in_gap(start) || is_compacted(&broker.lock().catalog, &item.stream));
+    let from = if in_gap { start } else { item.offset };
+    outcome.start = start;
+    outcome.end = end;
+    if from < start || item.offset > end {
+        outcome.error = Some(RequestError::OutOfRange);
+        return outcome;
+    }
+    if from == end || max_len == 0 {
+        return outcome;
+    }
+    match source.read(engine, from, max_len) {
+        // All records from here to the end were deleted. An empty control batch moves the reader
+        // on.
+        Ok(batches) if batches.is_empty() => {
+            outcome.batches.push(batch::control_filler(from..=end - 1));
+        }
+        Ok(batches) => {
+            let mut bytes = 0;
+            for batch in batches {
+                if (bytes > 0 || !first) && bytes + batch.len() > max_len {
+                    break;
+                }
+                let batch = if in_gap { trim_batch_start(batch, start) } else { batch };
+                bytes += batch.len();
+                outcome.batches.push(batch);
+            }
+        }
+        // The records expired after the start offset was read. The next fetch reports it if needed.
+        Err(ReadError::OutOfRange { first, .. }) if first > from => {}
+        Err(error) => outcome.error = Some(read_error(&error)),
+    }
+    outcome
+}
+
+/// Removes the records below `start` from a batch. A reader that asked for a lower offset would
+/// otherwise accept these deleted records.
+fn trim_batch_start(batch: Bytes, start: u64) -> Bytes {
+    if BatchHeader::decode(&batch).is_ok_and(|header| header.base >= start) {
+        return batch;
+    }
+    let rest = batch::without(&batch, |offset| offset < start).ok().flatten();
+    rest.unwrap_or(batch)
+}

@@ -1,0 +1,52 @@
+//! Handles `ListOffset` requests, one search step per iteration of the event loop.
+
+use std::ops::ControlFlow::{Break, Continue};
+
+use protocol::{ConnId, Position, Reply, RequestError, RequestId, StreamRef};
+
+use crate::broker::handle::BrokerHandle;
+use crate::context::{Context, EventContext};
+use crate::request_context::RequestContext;
+use crate::streams::StreamEvent;
+use crate::streams::offset_lookup::{OffsetLookup, OffsetSearch};
+use crate::streams::source::read_error;
+
+impl BrokerHandle {
+    pub(crate) fn list_offset(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        conn: ConnId,
+        request_id: Option<RequestId>,
+        stream: &StreamRef,
+        partition: u32,
+        position: Position,
+    ) {
+        let Some(source) = self.broker.lock().partition_source(cx.shared, stream, partition) else {
+            return cx.reject(conn, request_id, RequestError::NotFound);
+        };
+        match OffsetSearch::new(&*cx.shared.engine, source, position) {
+            Ok(search) => self.step_offset_lookup(cx, OffsetLookup { conn, request_id, search }),
+            Err(error) => cx.reject(conn, request_id, read_error(&error)),
+        }
+    }
+
+    /// Executes one step, then replies or schedules the next step.
+    fn step_offset_lookup(&self, cx: &mut RequestContext<'_>, mut lookup: OffsetLookup) {
+        match lookup.search.step(&*cx.shared.engine) {
+            Ok(Break(located)) => cx.reply(lookup.conn, lookup.request_id, Reply::Located(located)),
+            Ok(Continue(())) => {
+                let id = self.broker.lock().fetches.suspend_lookup(lookup);
+                cx.post(cx.worker, StreamEvent::ResumeOffsetLookup(id));
+            }
+            Err(error) => cx.reject(lookup.conn, lookup.request_id, read_error(&error)),
+        }
+    }
+
+    /// Continues a lookup, unless its client has disconnected.
+    pub(crate) fn resume_offset_lookup(&self, cx: &mut RequestContext<'_>, id: u64) {
+        let lookup = self.broker.lock().fetches.take_lookup(id);
+        if let Some(lookup) = lookup {
+            self.step_offset_lookup(cx, lookup);
+        }
+    }
+}

@@ -1,0 +1,269 @@
+//! Periodic work: the sweep, resource checks, cursor flushes, compaction and unpin scans.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use model::budget::MemoryClass;
+use storage::{EngineStats, Op, SubmitError, WriteMode};
+
+use crate::auth::AuthEvent;
+use crate::broker::handle::BrokerHandle;
+use crate::broker::state::BrokerState;
+use crate::consumers::consumer_id_of;
+use crate::context::metrics::set;
+use crate::context::tables::table;
+use crate::context::{Context, EventContext};
+use crate::event::{EventKind, TimerEvent};
+use crate::limits::LimitEvent;
+use crate::limits::resources::{MemoryUsage, log_blocked_change, stored_bytes};
+use crate::pending::PendingFlush;
+use crate::request_context::RequestContext;
+
+/// Interval of the maintenance tick.
+pub(crate) const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
+/// Number of ticks between runs of the less urgent maintenance tasks.
+const SLOW_SWEEP_TICKS: u64 = 10;
+/// Approximate maximum size of one background write.
+const FLUSH_BYTES: usize = 1 << 20;
+
+impl BrokerHandle {
+    /// Executes one step of the active run.
+    pub(crate) fn compaction_step(&self, cx: &RequestContext<'_>) {
+        let Some(mut run) = self.broker.lock().compactor.take_run() else { return };
+        let result = run.step(cx);
+        let state = &mut *self.broker.lock();
+        state.compactor.end_step(cx, &mut state.timers, run, result);
+    }
+
+    /// Executes one step of the active scan.
+    pub(crate) fn unpin_scan_step(&self, cx: &RequestContext<'_>) {
+        let Some(mut scan) = self.broker.lock().pins.take_scan() else { return };
+        let step = scan.advance(cx, &cx.shared.router);
+        let state = &mut *self.broker.lock();
+        state.pins.end_scan_step(
+            cx,
+            &mut state.timers,
+            &state.commits,
+            &mut state.sessions,
+            scan,
+            step,
+        );
+    }
+}
+
+impl BrokerState {
+    /// Checks storage health, memory and quotas, and notifies clients of changes.
+    pub(crate) fn check_resources(&mut self, cx: &RequestContext<'_>) {
+        let stats = cx.shared.engine.stats();
+        self.update_memory_budget(cx, &stats);
+        let resources = &cx.shared.resources;
+        resources.update_health(stats.health);
+        let limit = cx.shared.authorizer.tenant_quota().stored_bytes;
+        let over_quota = limit.is_some_and(|limit| self.stored_bytes(cx) >= limit);
+
+        let owner_over_quota = self.owners.update_usage(cx, &cx.shared.authorizer, &self.catalog);
+        resources.set_over_quota(over_quota, owner_over_quota);
+        let reason = resources.blocked_reason();
+        if reason != self.blocked_reason {
+            log_blocked_change(self.blocked_reason, reason, resources.budget());
+            self.blocked_reason = reason;
+            resources.set_publishing_blocked(reason.is_some());
+            // Each worker notifies its own connections.
+            self.post_all(cx, LimitEvent::PublishingBlocked);
+        }
+        if !resources.should_postpone_retained() {
+            for conn in self.retained.take_postponed() {
+                self.retained.schedule(cx, conn);
+            }
+        }
+        if reason.is_none() && !self.blocked.is_empty() {
+            // Each worker retries the publishes of its own connections, so that new ones cannot
+            // overtake them.
+            self.post_all(cx, LimitEvent::RetryBlocked);
+        }
+    }
+
+    /// Returns the total size of all streams and retained messages.
+    fn stored_bytes(&self, cx: &RequestContext<'_>) -> u64 {
+        let streams: u64 = self.catalog.streams().map(|stream| stored_bytes(cx, stream)).sum();
+        streams + cx.shared.retained.bytes() as u64
+    }
+
+    fn post_all(&self, cx: &RequestContext<'_>, event: LimitEvent) {
+        for worker in 0..cx.shared.workers.load(Ordering::Relaxed) {
+            cx.post(worker, event);
+        }
+    }
+
+    /// Reports the estimated memory usage of the broker and the engine to the budget.
+    fn update_memory_budget(&self, cx: &RequestContext<'_>, stats: &EngineStats) {
+        /// Estimated sizes of a timer, a delayed fetch, a stream and a route, including their
+        /// names.
+        const TIMER: usize = 64;
+        const READ: usize = 1_000;
+        const STREAM: usize = 1_000;
+        const ROUTE: u64 = 500;
+        let metric = |name: &str| {
+            let found = stats.metrics.iter().find(|metric| metric.name == name);
+            #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "bytes")]
+            found.map_or(0, |metric| metric.value as u64)
+        };
+        let counters = &cx.shared.counters;
+        let budget = cx.shared.resources.budget();
+        let (timers, reads) = (self.timers.len() * TIMER, self.fetches.len() * READ);
+        let cursors = self.memory_usage.sessions + timers + reads;
+        let names = (self.catalog.stream_count() + self.catalog.view_count()) * STREAM;
+        let routes = cx.shared.router.cached_routes() * ROUTE;
+        // All tenants share one engine, so these values are set and not added up.
+        budget.set(MemoryClass::WriteQueue, stats.pending_bytes);
+        budget.set(MemoryClass::TailCache, metric("tail_cache_bytes"));
+        budget.set(MemoryClass::IndexCache, metric("index_cache_bytes"));
+        budget.set(MemoryClass::State, metric("state_memory_bytes"));
+        budget.set_usage(
+            MemoryClass::Routing,
+            (names + self.memory_usage.subscriptions) as u64 + routes,
+        );
+        budget.set_usage(MemoryClass::Cursors, cursors as u64);
+        budget.set_usage(MemoryClass::Inbound, self.blocked.bytes() as u64);
+        set(&counters.publishes_blocked, self.blocked.len());
+    }
+
+    /// Recomputes the memory estimates of queues, sessions, shared consumers and connections.
+    pub(crate) fn measure_memory(&mut self) {
+        self.queues.measure_memory();
+        let sessions: usize = self.sessions.iter().map(|(_, session)| session.memory()).sum();
+        self.memory_usage = MemoryUsage {
+            sessions: sessions + self.consumers.memory(),
+            subscriptions: self.connections.memory() + self.queues.client_memory(),
+        };
+    }
+
+    /// Runs one maintenance tick.
+    pub(crate) fn sweep(&mut self, cx: &mut RequestContext<'_>) {
+        self.timers.schedule(cx, cx.now.instant + SWEEP_INTERVAL, TimerEvent::Sweep);
+        self.check_resources(cx);
+        cx.shared.audit.flush(cx);
+        for conn in cx.shared.authorizer.take_expired(cx.now.unix_ms) {
+            cx.post(conn.worker, AuthEvent::Kick(conn));
+        }
+        self.retention.expire(cx, &self.catalog);
+        cx.shared.retained.expire(cx.now.unix_ms, |keys| {
+            let remove = |key| Op::Remove { table: table::RETAINED, key };
+            let ops = keys.into_iter().map(remove).collect();
+            cx.submit_detached(ops, WriteMode::Async);
+        });
+        self.compactor.start(cx, &mut self.timers, &self.catalog, &mut self.random);
+        if cx.shared.resources.storage_error().is_none() {
+            self.sessions.retry_wills();
+        }
+        self.ticks += 1;
+        if !self.ticks.is_multiple_of(SLOW_SWEEP_TICKS) {
+            return;
+        }
+        let router = &cx.shared.router;
+        let ended = router.read().has_expired_leases(cx.now.unix_ms);
+        if ended {
+            cx.shared.router.update(|router| router.sweep_leases(cx.now.unix_ms));
+        }
+        cx.shared.retained.sweep();
+        self.pins.enforce(
+            cx,
+            &mut self.timers,
+            &self.catalog,
+            &self.commits,
+            &mut self.sessions,
+            &mut self.queues,
+        );
+        self.measure_memory();
+        self.consumers.trim(cx);
+        self.sessions.mark_connected_dirty();
+        self.flush(cx);
+    }
+
+    /// Writes the buffered cursors and settlements. If a crash loses them, messages are only
+    /// redelivered.
+    pub(crate) fn flush(&mut self, cx: &RequestContext<'_>) {
+        self.timers.on_flush();
+        let mut ops = self.queues.take_changes();
+        self.sessions.take_cursors(&self.commits, &mut ops);
+        self.consumers.take_changes(&mut ops);
+        self.queues.write_page_outs(cx);
+        // The operations are independent, so a large flush can be split into several writes.
+        let mut bytes = 0;
+        let mut write = Vec::new();
+        for op in ops {
+            bytes += estimated_size(&op);
+            write.push(op);
+            if bytes > FLUSH_BYTES {
+                bytes = 0;
+                self.write_flush(cx, std::mem::take(&mut write));
+            }
+        }
+        if !write.is_empty() {
+            self.write_flush(cx, write);
+        }
+    }
+
+    fn write_flush(&self, cx: &RequestContext<'_>, ops: Vec<Op>) {
+        let flushed = Box::new(self.pending_flush(&ops));
+        cx.submit(ops, WriteMode::Async, cx.worker, move |result| {
+            EventKind::CursorsPersisted(flushed, result.err())
+        });
+    }
+
+    /// Records the contents of a flush, so that they can be retried if it fails.
+    pub(crate) fn pending_flush(&self, ops: &[Op]) -> PendingFlush {
+        let (mut sessions, mut consumers, mut queues) = (Vec::new(), Vec::new(), Vec::new());
+        for op in ops {
+            if let Op::Cursor { name, .. } = op {
+                match name[..].try_into() {
+                    Ok(id) => sessions.push(u64::from_be_bytes(id)),
+                    Err(_) => consumers.extend(consumer_id_of(name)),
+                }
+            } else {
+                queues.push(op.clone());
+            }
+        }
+        sessions.dedup();
+        PendingFlush { flush: self.sessions.last_flush(), sessions, consumers, queues }
+    }
+
+    /// Handles the result of a flush. After a failure, its contents join a later flush.
+    pub(crate) fn on_flushed(
+        &mut self,
+        cx: &RequestContext<'_>,
+        flush: PendingFlush,
+        error: Option<&SubmitError>,
+    ) {
+        self.sessions.on_flushed(flush.flush, &flush.sessions, error.is_none());
+        let Some(error) = error else { return };
+        self.consumers.mark_dirty(flush.consumers);
+        self.queues.restore_changes(flush.queues);
+        // Retry soon only if storage was busy. Otherwise the maintenance tick retries, to avoid a
+        // busy loop.
+        if *error == SubmitError::Busy {
+            self.timers.flush_soon(cx);
+        }
+    }
+}
+
+/// Estimates the encoded size of a background operation in bytes.
+fn estimated_size(op: &Op) -> usize {
+    match op {
+        Op::Settle { queue_offsets, .. } => 64 + 8 * queue_offsets.len(),
+        Op::Unpin { ranges, .. } => 64 + 16 * ranges.len(),
+        Op::UpdateRefs { states, .. } => 64 + 24 * states.len(),
+        Op::Cursor { state: Some(state), .. } => {
+            128 + 16 * state.acked.len() + 24 * state.pending.len()
+        }
+        Op::Cursor { state: None, .. }
+        | Op::CreateLog { .. }
+        | Op::SetRetention { .. }
+        | Op::DropLog(_)
+        | Op::Append(_)
+        | Op::Trim { .. }
+        | Op::Delete { .. }
+        | Op::Put { .. }
+        | Op::Remove { .. } => 128,
+    }
+}

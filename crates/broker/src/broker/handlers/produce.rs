@@ -1,0 +1,332 @@
+//! The produce path: validates a client's record batch, appends it unchanged, and delivers its
+//! records to the subscribers and queues of its subject.
+
+use bytes::Bytes;
+use meta::Stream;
+use model::record::Exchange;
+use model::subject::Subject;
+use protocol::{
+    Append, Appended, ConnId, Durability, Reply, RequestError, RequestId, Retention,
+    StreamDeclaration,
+};
+use storage::batch::{BatchError, CheckLimits, CheckedBatch};
+use storage::{
+    Append as AppendOp, Body, Committed, LogId, Op, RefTarget, StoredBatch, Subjects, WriteMode,
+    batch,
+};
+
+use crate::broker::handle::BrokerHandle;
+use crate::broker::state::BrokerState;
+use crate::context::message::{detached, messages_of_batch};
+use crate::context::metrics::add;
+use crate::context::tables::write_error;
+use crate::context::{Context, EventContext};
+use crate::event::EventKind;
+use crate::pending::PendingAppend;
+use crate::queues::entry::QueueEntry;
+use crate::queues::is_durable;
+use crate::request_context::RequestContext;
+use crate::routing::target::{LOG_DEFAULT_MODE, hash, subject_of_stream};
+use crate::streams::registry::{StreamOrView, find_stream};
+
+/// Maximum number of queue references that one batch can create.
+const TARGETS_MAX: usize = 200_000;
+
+struct AppendRequest {
+    conn: ConnId,
+    request_id: Option<RequestId>,
+    log: LogId,
+    subject: Subject,
+}
+
+/// The log that a batch is appended to, and the limits that apply.
+struct PartitionTarget {
+    log: LogId,
+    subject: Subject,
+    /// The log is shared with other topic names.
+    is_view: bool,
+    /// Maximum size of a batch in bytes.
+    max_batch_bytes: Option<usize>,
+    /// Records without a key are rejected.
+    requires_key: bool,
+}
+
+impl PartitionTarget {
+    /// Creates a target in a log of a stream with the given retention settings.
+    fn new(log: LogId, subject: Subject, retention: &Retention) -> Self {
+        Self {
+            log,
+            subject,
+            is_view: false,
+            max_batch_bytes: retention.max_message_bytes.map(|bytes| bytes as usize),
+            requires_key: retention.cleanup.compacts(),
+        }
+    }
+}
+
+impl BrokerHandle {
+    pub(crate) fn append(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        conn: ConnId,
+        request_id: Option<RequestId>,
+        append: Append,
+    ) {
+        match self.validate_append(cx, conn, &append) {
+            Ok((checked, partition)) => {
+                let target = AppendRequest {
+                    conn,
+                    request_id,
+                    log: partition.log,
+                    subject: partition.subject,
+                };
+                self.append_checked(cx, target, append.batch, &checked);
+            }
+            Err(error) => {
+                add(&cx.shared.counters.publishes_rejected, 1);
+                cx.reject(conn, request_id, error);
+            }
+        }
+    }
+
+    /// Validates a batch and resolves the log that it is appended to.
+    fn validate_append(
+        &self,
+        cx: &RequestContext<'_>,
+        conn: ConnId,
+        append: &Append,
+    ) -> Result<(CheckedBatch, PartitionTarget), RequestError> {
+        if let Some(error) = cx.shared.resources.storage_error() {
+            return Err(error);
+        }
+        let limits = cx.shared.node.get().limits;
+        let limits = CheckLimits {
+            message_bytes: limits.max_message_bytes,
+            headers: limits.max_headers,
+            ..CheckLimits::default()
+        };
+        let mut checked = batch::check(&append.batch, &limits)
+            .map_err(|error| batch_error(&error, limits.message_bytes))?;
+        let partition = self.broker.lock().partition_to_write(cx, conn, append)?;
+        if let Some(limit) = partition.max_batch_bytes
+            && append.batch.len() > limit
+        {
+            return Err(RequestError::TooLarge(limit));
+        }
+        if partition.requires_key {
+            let records = batch::records(&append.batch);
+            if records.is_ok_and(|records| records.iter().any(|record| record.key.is_none())) {
+                return Err(RequestError::InvalidRecord(
+                    "a record for a compacted stream must have a key",
+                ));
+            }
+        }
+        if partition.is_view
+            && let Some(producer) = &mut checked.producer
+        {
+            // Producers number their batches per topic name, but a log tracks one sequence per
+            // producer id. Mix the subject into the id so that views of one log do not collide.
+            producer.id ^= hash(partition.subject.as_bytes()).cast_signed();
+        }
+        Ok((checked, partition))
+    }
+
+    fn append_checked(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        placed: AppendRequest,
+        batch: Bytes,
+        checked: &CheckedBatch,
+    ) {
+        let AppendRequest { conn, request_id, log, subject } = placed;
+        let route = self.subject_route(cx, &Exchange::SHARED, &subject);
+        let durable = match &route.queues[..] {
+            [] => Vec::new(),
+            queues => self.broker.lock().queues.durable_targets(queues),
+        };
+        if durable.len() * checked.count as usize > TARGETS_MAX {
+            return cx.reject(conn, request_id, RequestError::Limit("queue references per batch"));
+        }
+        let mode = if durable.is_empty() { LOG_DEFAULT_MODE } else { WriteMode::Durable };
+        let targets = (0..checked.count)
+            .flat_map(|record| {
+                let target =
+                    move |queue: &u64| RefTarget { record, queue: LogId(*queue), priority: 0 };
+                durable.iter().map(target)
+            })
+            .collect();
+        let append = Op::Append(AppendOp {
+            log,
+            body: Body::Batch {
+                bytes: batch.clone(),
+                subject: subject.clone(),
+                producer: checked.producer,
+            },
+            targets,
+            dedup_id: None,
+        });
+        add(&cx.shared.counters.messages_in, checked.count as usize);
+        add(&cx.shared.counters.stored, checked.count as usize);
+        add(&cx.shared.counters.bytes_in, batch.len());
+        let worker = cx.shared.worker_of(log);
+        let mut pending = Box::new(PendingAppend {
+            conn,
+            request_id,
+            log,
+            subject,
+            batch,
+            route,
+            durable,
+            result: Ok(Committed::default()),
+        });
+        cx.submit(vec![append], mode, worker, move |result| {
+            pending.result = result;
+            EventKind::Appended(pending)
+        });
+    }
+
+    /// Handles the result of an append: replies to the producer and delivers the records.
+    pub(crate) fn on_append_committed(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        pending: PendingAppend,
+    ) {
+        let committed = match &pending.result {
+            Ok(committed) => committed,
+            Err(error) => {
+                add(&cx.shared.counters.publishes_rejected, 1);
+                return cx.reject(pending.conn, pending.request_id, write_error(error));
+            }
+        };
+        let Some(appended) = committed.appended.first() else { return };
+        let log_start = cx.shared.engine.bounds(pending.log).map_or(0, |bounds| bounds.first);
+        cx.reply(
+            pending.conn,
+            pending.request_id,
+            Reply::Appended(Appended {
+                base_offset: appended.base,
+                log_start,
+                duplicate: appended.duplicate,
+            }),
+        );
+        if appended.duplicate {
+            return;
+        }
+        self.fan_out_batch(cx, &pending, appended);
+        self.broker.lock().on_committed(cx, pending.log, appended.last);
+        self.wake_readers(cx, pending.log, pending.batch.len());
+    }
+
+    fn fan_out_batch(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        pending: &PendingAppend,
+        appended: &storage::Appended,
+    ) {
+        let route = self.subject_route(cx, &Exchange::SHARED, &pending.subject);
+        let no_receivers = route.live.is_empty()
+            && route.groups.is_empty()
+            && route.sessions.is_empty()
+            && route.queues.is_empty()
+            && pending.durable.is_empty();
+        if no_receivers {
+            return;
+        }
+        let stored = StoredBatch {
+            base: appended.base,
+            last: appended.last,
+            max_timestamp_ms: 0,
+            bytes: batch::patched(&pending.batch, appended.base),
+            subjects: Subjects::One(pending.subject.clone()),
+        };
+        let transient: Vec<u64> =
+            pending.route.queues.iter().copied().filter(|queue| !is_durable(*queue)).collect();
+        for (index, (offset, message)) in messages_of_batch(&stored, 0).into_iter().enumerate() {
+            self.deliver(cx, &message, &route, Some((pending.log, offset)));
+            if pending.durable.is_empty() && transient.is_empty() {
+                continue;
+            }
+            let mut state = self.broker.lock();
+            for (n, queue) in pending.durable.iter().enumerate() {
+                let partition = appended
+                    .queue_offsets
+                    .get(index * pending.durable.len() + n)
+                    .copied()
+                    .flatten();
+                let item = QueueEntry::stored(&message, Some((pending.log, offset)), partition, 0);
+                state.push(cx, *queue, item);
+            }
+            if !transient.is_empty() {
+                let copy = detached(&message);
+                for queue in &transient {
+                    state.push(cx, *queue, QueueEntry::transient(copy.clone(), 0));
+                }
+            }
+        }
+    }
+}
+
+impl BrokerState {
+    /// Resolves the log of the partition that a batch is written to.
+    ///
+    /// Writing to a view of the default stream promotes the view to a stream. The stream is kept
+    /// even if the batch fails, because other publishers are already routed to it.
+    fn partition_to_write(
+        &mut self,
+        cx: &RequestContext<'_>,
+        conn: ConnId,
+        append: &Append,
+    ) -> Result<PartitionTarget, RequestError> {
+        let stream: Stream = match find_stream(&self.catalog, &append.stream)
+            .ok_or(RequestError::NotFound)?
+        {
+            StreamOrView::Stream(stream) if stream.internal => {
+                return Err(RequestError::PermissionDenied);
+            }
+            StreamOrView::Stream(stream) => stream,
+            StreamOrView::View(_) if append.partition != 0 => return Err(RequestError::NotFound),
+            StreamOrView::View(view) => {
+                if let Some(home) = cx.shared.router.target_stream(&view.subject) {
+                    // Another stream captures the subject, so the records go to that stream.
+                    let log = home.log(&view.subject, None, None);
+                    let stream = self.catalog.stream(&home.name).ok_or(RequestError::NotFound)?;
+                    self.owners.check_bytes(&stream.name)?;
+                    let partition = PartitionTarget::new(log, view.subject, &stream.retention);
+                    return Ok(PartitionTarget { is_view: true, ..partition });
+                }
+                let declaration = StreamDeclaration {
+                    name: view.name.clone(),
+                    filters: Vec::new(),
+                    partitions: 1,
+                    retention: Retention::default(),
+                    durability: Durability::default(),
+                    dry_run: false,
+                };
+                let mut ops = Vec::new();
+                let stream = self.create_stream(cx, &declaration, &mut ops)?;
+                cx.reply_after(ops, conn, None, Reply::Done);
+                stream
+            }
+        };
+        let log = stream.logs.get(append.partition as usize).ok_or(RequestError::NotFound)?;
+        let subject =
+            subject_of_stream(&stream.name, Some(&stream)).ok_or(RequestError::InvalidName)?;
+        self.owners.check_bytes(&stream.name)?;
+        Ok(PartitionTarget::new(LogId(*log), subject, &stream.retention))
+    }
+}
+
+fn batch_error(error: &BatchError, message_bytes: usize) -> RequestError {
+    match error {
+        BatchError::Length | BatchError::Checksum => RequestError::Corrupt,
+        BatchError::Magic(_) | BatchError::Codec => RequestError::UnsupportedFormat,
+        BatchError::Attributes(_) => {
+            RequestError::InvalidRecord("the batch has attributes that clients must not set")
+        }
+        BatchError::Count => RequestError::InvalidRecord("record counts do not match"),
+        BatchError::Record => RequestError::InvalidRecord("malformed record"),
+        BatchError::Producer => RequestError::InvalidRecord("malformed producer fields"),
+        BatchError::Compression(_) => RequestError::InvalidRecord("records cannot be decompressed"),
+        BatchError::TooLarge(_) => RequestError::TooLarge(message_bytes),
+    }
+}

@@ -1,0 +1,137 @@
+//! The publish path. A message passes through three steps:
+//!
+//! 1. [`route`] finds its subscribers, its queues and the stream that captures its subject.
+//! 2. [`persist`] builds one atomic write for the record, queue references and retained message.
+//! 3. [`deliver`] sends it to subscribers, sessions and queues, and replies to the publisher.
+//!
+//! ```text
+//! no stream, no queue   route -> deliver                      QoS 0, core NATS, transient
+//! stream                route -> persist -> commit -> deliver
+//! queues only           route -> persist (spool) -> deliver   non-durable queues keep it in memory
+//! ```
+//!
+//! [`reject`] handles messages that cannot be stored, and [`reorder`] keeps each publisher's order on
+//! the way into queues. Wills, delayed messages and dead letters join the same path.
+
+pub(crate) mod delayed;
+pub(crate) mod deliver;
+pub(crate) mod persist;
+pub(crate) mod reject;
+pub(crate) mod reorder;
+pub(crate) mod reply;
+pub(crate) mod route;
+pub(crate) mod will;
+
+use bytes::Bytes;
+use model::record::Address;
+use protocol::{ConnId, Publish, Published, Reply, RequestError, RequestId};
+
+use self::reply::{reject_publish, reply_to_publisher};
+use self::route::RouteOutcome;
+use crate::broker::handle::BrokerHandle;
+use crate::context::Context;
+use crate::context::metrics::add;
+use crate::pending::{PendingPublish, PublishOptions};
+use crate::request_context::RequestContext;
+use crate::routing::reply_alias::ReplyTarget;
+
+impl BrokerHandle {
+    /// Publishes a message. `conn` is `None` for a message that the server originates.
+    pub(crate) fn publish(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        conn: Option<ConnId>,
+        request_id: Option<RequestId>,
+        mut publish: Publish,
+    ) {
+        if let Some(ReplyTarget { address, correlation, .. }) = cx.reply_target.take() {
+            publish.to = address;
+            if correlation.is_some() {
+                publish.record.properties_mut().correlation = correlation;
+            }
+        }
+        if let Err(rejection) = admit(cx, &mut publish) {
+            return reject_publish(cx, conn, request_id, rejection);
+        }
+        if let Some(conn) = conn.filter(|_| publish.delay_ms > 0) {
+            return self.publish_delayed(cx, (conn, request_id), publish);
+        }
+        let sequence =
+            if publish.block_when_full { cx.shared.resources.take_sequence() } else { 0 };
+        let options = PublishOptions { sequence, ..PublishOptions::default() };
+        self.publish_admitted(cx, (conn, request_id), options, publish);
+    }
+
+    /// Routes a message that has passed the limit checks, then persists or delivers it.
+    pub(crate) fn publish_admitted(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        (conn, request_id): (Option<ConnId>, Option<RequestId>),
+        options: PublishOptions,
+        publish: Publish,
+    ) {
+        match self.route_publish(cx, (conn, request_id), options, publish) {
+            RouteOutcome::Live { message, route, chained_routes } => {
+                let matched = self.deliver_unstored(cx, &message, (&route, &chained_routes));
+                if let Some(conn) = conn {
+                    cx.reply(conn, request_id, Reply::Published(Published { matched, queues: 0 }));
+                }
+            }
+            RouteOutcome::Persist(routed, options) => self.persist(cx, routed, options),
+            RouteOutcome::Stopped => {}
+        }
+    }
+
+    /// Handles the result of a publish's write.
+    pub(crate) fn on_publish_committed(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        pending: Box<PendingPublish>,
+    ) {
+        let sets =
+            (pending.retained_order > 0).then(|| (pending.message.clone(), !pending.delivered));
+        if pending.result.is_err() {
+            self.on_publish_failed(cx, pending);
+        } else {
+            let delivered = if pending.delivered {
+                if let Some(appended) = pending.appended() {
+                    self.broker.lock().on_committed(cx, pending.log, appended.last);
+                    self.wake_readers(cx, pending.log, pending.message.record.size());
+                }
+                match pending.reorder_slot {
+                    Some(_) => self.broker.lock().enqueue(cx, pending),
+                    None => Some(pending),
+                }
+            } else {
+                self.deliver_committed(cx, pending)
+            };
+            if let Some(mut pending) = delivered {
+                reply_to_publisher(cx, &pending, pending.request_id);
+                self.on_dead_letter_written(cx, &mut pending, Ok(()));
+            }
+        }
+        if let Some((message, was_hidden)) = sets
+            && let Address::Subject(exchange, subject) = &message.address
+        {
+            cx.shared.retained.end_write(exchange, subject, was_hidden);
+        }
+    }
+}
+
+/// Checks the size limits and sets the timestamp.
+fn admit(cx: &RequestContext<'_>, publish: &mut Publish) -> Result<(), RequestError> {
+    let limits = cx.shared.node.get().limits;
+    let payload = publish.record.value.as_ref().map_or(0, Bytes::len);
+    if payload > limits.max_message_bytes {
+        return Err(RequestError::TooLarge(limits.max_message_bytes));
+    }
+    if publish.record.headers.len() > limits.max_headers {
+        return Err(RequestError::Limit("headers per message"));
+    }
+    add(&cx.shared.counters.messages_in, 1);
+    add(&cx.shared.counters.bytes_in, payload);
+    if publish.record.timestamp_ms == 0 {
+        publish.record.timestamp_ms = cx.now.unix_ms;
+    }
+    Ok(())
+}

@@ -1,0 +1,201 @@
+//! Step 3 of the publish path: delivers a message to subscribers, sessions, queues and log readers.
+
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, MutexGuard};
+
+use model::record::Address;
+use protocol::{Delivery, Matched, Message};
+use storage::LogId;
+
+use crate::broker::handle::BrokerHandle;
+use crate::broker::state::BrokerState;
+use crate::context::metrics::add;
+use crate::context::random::next_random;
+use crate::pending::PendingPublish;
+use crate::request_context::RequestContext;
+use crate::routing::balance::BalanceStrategy;
+use crate::routing::router::{GroupMember, GroupTarget, LiveTarget, Route};
+
+impl BrokerHandle {
+    /// Delivers a message to all receivers at the moment it becomes visible. Returns `None` if it
+    /// is waiting in the reorder buffer; the publisher then gets its reply when the message enters
+    /// its queues.
+    pub(super) fn deliver_committed(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        pending: Box<PendingPublish>,
+    ) -> Option<Box<PendingPublish>> {
+        let (log, last) = (pending.log, pending.appended().map(|appended| appended.last));
+        let bytes = pending.message.record.size();
+        let mut state = self.deliver_to_subscribers(cx, &pending);
+        let pending = state.enqueue(cx, pending);
+        if let Some(last) = last {
+            state.on_committed(cx, log, last);
+        }
+        drop(state);
+        if last.is_some() {
+            self.wake_readers(cx, log, bytes);
+        }
+        pending
+    }
+
+    /// Delivers a message to subscriptions and sessions. Returns the broker lock, under which the
+    /// caller must update the queues and the log's position.
+    pub(super) fn deliver_to_subscribers(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        pending: &PendingPublish,
+    ) -> MutexGuard<'_, BrokerState> {
+        let message = &pending.message;
+        let route = self.visible_route(cx, pending);
+        self.deliver_live(cx, message, &route);
+        for route in &pending.chained_routes {
+            self.deliver_live(cx, message, route);
+        }
+        let stored = pending.appended().map(|appended| (pending.log, appended.base));
+        let mut guard = self.broker.lock();
+        let state = &mut *guard;
+        for route in std::iter::once(&route).chain(&pending.chained_routes) {
+            state.sessions.deliver(
+                cx,
+                &state.connections,
+                message,
+                route,
+                (stored, pending.session),
+            );
+        }
+        guard
+    }
+
+    /// Returns the route at the moment the message becomes visible. A retained message is set under
+    /// the same router lock, so that a new subscription receives it either live or as retained.
+    fn visible_route(&mut self, cx: &RequestContext<'_>, pending: &PendingPublish) -> Arc<Route> {
+        let message = &pending.message;
+        let Address::Subject(exchange, subject) = &message.address else {
+            return pending.route.clone();
+        };
+        if pending.retained_order == 0 {
+            let is_current = pending.route.epoch == cx.shared.router.epoch();
+            return if is_current {
+                pending.route.clone()
+            } else {
+                self.subject_route(cx, exchange, subject)
+            };
+        }
+        let value = (!message.record.payload().is_empty())
+            .then(|| (message.clone(), pending.principal.clone()));
+        let router = cx.shared.router.read();
+        cx.shared.retained.set(exchange, subject, pending.retained_order, value);
+        let mut route = router.route(exchange, subject);
+        cx.shared.authorizer.filter_route(subject, &mut route);
+        Arc::new(route)
+    }
+
+    /// Delivers an unstored message on its route and its chained routes. Returns the number of
+    /// receivers.
+    pub(super) fn deliver_unstored(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        message: &Arc<Message>,
+        (route, chained_routes): (&Arc<Route>, &[Arc<Route>]),
+    ) -> u32 {
+        let routes = std::iter::once(route).chain(chained_routes);
+        routes.map(|route| self.deliver(cx, message, route, None)).sum()
+    }
+
+    /// Delivers a message to the subscriptions and sessions of a route, but not to its queues.
+    /// Returns the number of receivers.
+    pub(crate) fn deliver(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        message: &Arc<Message>,
+        route: &Route,
+        stored: Option<(LogId, u64)>,
+    ) -> u32 {
+        let mut matched = self.deliver_live(cx, message, route);
+        if !route.sessions.is_empty() {
+            let state = &mut *self.broker.lock();
+            matched +=
+                state.sessions.deliver(cx, &state.connections, message, route, (stored, None));
+        }
+        matched
+    }
+
+    /// Delivers a message to non-durable subscriptions and groups.
+    fn deliver_live(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        message: &Arc<Message>,
+        route: &Route,
+    ) -> u32 {
+        let mut matched = 0;
+        for LiveTarget { conn, matched: all, own } in &route.live {
+            let numbers = if message.publisher == Some(*conn) {
+                match own {
+                    Some(own) => own.clone(),
+                    None => continue,
+                }
+            } else {
+                all.clone()
+            };
+            cx.sink.deliver(*conn, live_delivery(message, numbers));
+            matched += 1;
+        }
+        for group in &route.groups {
+            if let Some(member) = self.next_member(cx, group, message) {
+                cx.sink.deliver(member.conn, live_delivery(message, Matched::One(member.number)));
+                matched += 1;
+            }
+        }
+        add(&cx.shared.counters.deliveries, matched as usize);
+        matched
+    }
+
+    /// Chooses the group member that receives a message, preferring members that are not paused.
+    fn next_member<'a>(
+        &self,
+        cx: &RequestContext<'_>,
+        group: &'a GroupTarget,
+        message: &Message,
+    ) -> Option<&'a GroupMember> {
+        let nth = group.round_robin.fetch_add(1, Ordering::Relaxed);
+        let strategy = if group.is_share {
+            cx.shared.shared_subscriptions.strategy
+        } else {
+            BalanceStrategy::RoundRobin
+        };
+        let random = next_random(&mut (nth as u64));
+        let key = strategy.key(random, message, |conn| self.broker.lock().client_hash(conn));
+        let paused = &cx.shared.paused;
+        let choose = |include_paused: bool| {
+            strategy.choose(group.members.len(), (nth, key), |at| {
+                let member = group.members.get(at)?;
+                let is_own = member.no_local && message.publisher == Some(member.conn);
+                (!is_own && (include_paused || !paused.contains(member.conn))).then_some(0)
+            })
+        };
+        group.members.get(choose(false).or_else(|| choose(true))?)
+    }
+}
+
+impl BrokerState {
+    /// Records that the commits of a log were handled up to offset `last`.
+    pub(crate) fn on_committed(&mut self, cx: &RequestContext<'_>, log: LogId, last: u64) {
+        self.commits.advance(log, last);
+        if self.sessions.has_dirty_cursors() {
+            self.timers.flush_soon(cx);
+        }
+    }
+}
+
+fn live_delivery(message: &Arc<Message>, matched: Matched) -> Delivery {
+    Delivery {
+        message: message.clone(),
+        matched,
+        tag: None,
+        redelivered: false,
+        deliveries: None,
+        retained: false,
+        settled: false,
+    }
+}

@@ -1,0 +1,281 @@
+//! Step 2 of the publish path: builds and submits the write for a message.
+//!
+//! The record, its queue references, the retained message and the publisher's session state are one
+//! atomic write. For a dead letter, the same write settles the original.
+
+use std::sync::atomic::Ordering;
+
+use model::record::{Address, DeliveryGuarantee, Exchange};
+use model::subject::Subject;
+use protocol::{AckLevel, ConnId, Message, RequestError};
+use security::ResourceKind;
+use storage::{Append, Body, Committed, LogId, Op, RefTarget, StoredRecord, WriteMode};
+
+use super::reply::{reject_publish, reply_to_publisher};
+use super::route::{RoutedPublish, shared_route};
+use crate::auth::permissions::resource_of;
+use crate::broker::handle::BrokerHandle;
+use crate::context::EventContext;
+use crate::context::metrics::add;
+use crate::context::tables::{session_key, table};
+use crate::event::EventKind;
+use crate::pending::{DeadLetterSource, PendingPublish, PublishOptions};
+use crate::queues::dispatch::QueueTarget;
+use crate::queues::is_durable;
+use crate::request_context::RequestContext;
+use crate::retained::store::retained_op;
+use crate::routing::router::Route;
+use crate::routing::target::{LOG_DEFAULT_MODE, connection_hash, hash};
+use crate::will::remove_will_op;
+
+/// The limits on retained messages are reached.
+struct RetainedStoreFull;
+
+impl BrokerHandle {
+    /// Submits the write that a message needs, and delivers the message now or on commit.
+    pub(crate) fn persist(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        routed: RoutedPublish,
+        options: PublishOptions,
+    ) {
+        // Dead letters skip admission control, because they replace a message that is already
+        // stored.
+        if routed.dead_letter.is_none()
+            && let Some(rejection) = self.capacity_error(cx, &routed, &options)
+        {
+            return self.handle_no_capacity(cx, routed, options, rejection);
+        }
+        let Ok(place) = self.retained_subject(cx, &routed, &options) else {
+            let rejection = RequestError::Limit("retained messages");
+            return reject_publish(cx, routed.conn, routed.request_id, rejection);
+        };
+        let retry_options = options.block_when_full || options.will_of.is_some();
+        let retry_options = retry_options.then(|| options.clone());
+        let PublishOptions { ack_level, session_state, will_of, mut principal, .. } = options;
+        let RoutedPublish {
+            conn,
+            mut request_id,
+            message,
+            route,
+            targets,
+            chained_routes,
+            dead_letter,
+        } = routed;
+        let persistent = message.record.guarantee > DeliveryGuarantee::AtMostOnce;
+        let shared = shared_route(&route, &chained_routes);
+        let (log, mut mode) = target_log(cx, &message, shared, || Some(self.publisher_hash(conn?)));
+        let captured = shared.stream.is_some() && log.is_some();
+        let is_durable_target =
+            |target: &QueueTarget| is_durable(target.queue) && (persistent || captured);
+        let mut durable = targets.accepted;
+        let transient: Vec<QueueTarget> =
+            durable.extract_if(.., |target| !is_durable_target(target)).collect();
+        let log = log.or_else(|| (!durable.is_empty()).then(|| spool_log(cx, &message)));
+        if persistent && !durable.is_empty() {
+            mode = WriteMode::Durable;
+        }
+        let mut ops = Vec::with_capacity(1);
+        if let Some(log) = log {
+            ops.push(append_op(log, &message, &durable));
+        }
+        if let Some((exchange, subject)) = &place {
+            principal = principal.or_else(|| cx.shared.authorizer.principal(conn?));
+            ops.push(retained_op(&cx.shared.authorizer, (exchange, subject), &message, &principal));
+        }
+        if let Some((key, value)) = session_state {
+            // The session was detached while the publish was blocked. The client sends it again.
+            let Some(session) = self.session_of(conn) else {
+                return reject_publish(cx, conn, request_id, RequestError::NotFound);
+            };
+            ops.push(Op::Put {
+                table: table::SESSION_STATE,
+                key: session_key(session, &key),
+                value,
+            });
+        }
+        if !ops.is_empty() {
+            ops.extend(dead_letter.as_deref().and_then(DeadLetterSource::settle_op));
+        }
+        ops.extend(will_of.map(remove_will_op));
+        // A non-persistent message is delivered without waiting for the disk, with two exceptions.
+        // If a stream captures it, its offset must not be visible before the commit. A retained
+        // message must not overtake an earlier one with the same subject.
+        let worker = cx.shared.worker_of(log.unwrap_or(LogId(0)));
+        let delivering_worker = (persistent || captured).then_some(worker);
+        let (retained_order, delivering_worker) = match &place {
+            Some((exchange, subject)) => {
+                cx.shared.retained.begin_write((exchange, subject), delivering_worker)
+            }
+            None => (0, delivering_worker),
+        };
+        let delivered = delivering_worker.is_none();
+        let worker = delivering_worker.filter(|_| log.is_none()).unwrap_or(worker);
+        let is_queued = !(durable.is_empty() && transient.is_empty());
+        let needs_ordering = targets.must_wait || (is_queued && !delivered && !ops.is_empty());
+        let slot =
+            conn.filter(|_| needs_ordering).map(|conn| self.broker.lock().reorder.reserve(conn));
+        if !persistent && !captured && (slot.is_some() || !delivered) {
+            // Other messages wait for this write, so it must not be a lazy one.
+            mode = WriteMode::Durable;
+        }
+        let is_held = needs_ordering && ops.is_empty();
+        let early =
+            if ack_level == AckLevel::Routed && !is_held { request_id.take() } else { None };
+        let pending = Box::new(PendingPublish {
+            conn,
+            session: self.session_of(conn.filter(|_| !route.sessions.is_empty())),
+            request_id,
+            message,
+            route,
+            chained_routes,
+            durable,
+            transient,
+            dead_lettered: targets.dead_lettered,
+            rejected: targets.rejected,
+            dead_letter,
+            log: log.unwrap_or(LogId(0)),
+            retained_order,
+            principal,
+            reorder_slot: slot,
+            delivered,
+            options: retry_options,
+            result: Ok(Committed::default()),
+        });
+        self.submit_publish(cx, pending, (ops, mode, worker), needs_ordering, early);
+    }
+
+    /// Submits the write of a publish, if it needs one. A message that need not wait for the commit is
+    /// delivered first. `early` is the request to answer without waiting for the commit.
+    fn submit_publish(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        mut pending: Box<PendingPublish>,
+        (ops, mode, worker): (Vec<Op>, WriteMode, u16),
+        needs_ordering: bool,
+        early: Option<RequestId>,
+    ) {
+        if pending.delivered && needs_ordering && !ops.is_empty() {
+            // The message enters its queues after it is stored and all earlier ones have entered.
+            drop(self.deliver_to_subscribers(cx, &pending));
+        } else if pending.delivered || ops.is_empty() {
+            let Some(delivered) = self.deliver_committed(cx, pending) else { return };
+            pending = delivered;
+        }
+        reply_to_publisher(cx, &pending, early);
+        if ops.is_empty() {
+            reply_to_publisher(cx, &pending, pending.request_id);
+            return self.on_dead_letter_unstored(cx, &mut pending);
+        }
+        add(&cx.shared.counters.stored, usize::from(pending.log != LogId(0)));
+        self.on_dead_letter_submitted(&pending);
+        cx.submit(ops, mode, worker, move |result| {
+            pending.result = result;
+            EventKind::Published(pending)
+        });
+    }
+
+    /// Returns the exchange and subject under which a message is retained, if it is. At the
+    /// retained limits the publish is rejected, or is delivered without being retained if the
+    /// publisher cannot be told.
+    fn retained_subject(
+        &self,
+        cx: &RequestContext<'_>,
+        routed: &RoutedPublish,
+        options: &PublishOptions,
+    ) -> Result<Option<(Exchange, Subject)>, RetainedStoreFull> {
+        let record = &routed.message.record;
+        let Address::Subject(exchange, subject) = &routed.message.address else { return Ok(None) };
+        if !record.retain {
+            return Ok(None);
+        }
+        if cx.shared.retained.has_capacity(exchange, subject, record) {
+            return Ok(Some((exchange.clone(), subject.clone())));
+        }
+        add(&cx.shared.counters.retained_messages_rejected, 1);
+        let can_reject = routed.request_id.is_some() && !options.block_when_full;
+        if can_reject { Err(RetainedStoreFull) } else { Ok(None) }
+    }
+
+    /// Returns the session of a publisher.
+    fn session_of(&self, conn: Option<ConnId>) -> Option<u64> {
+        conn.and_then(|conn| self.broker.lock().session_of(conn))
+    }
+
+    /// Returns a hash that identifies a publisher. For a client with a session it is stable across
+    /// reconnects.
+    fn publisher_hash(&self, conn: ConnId) -> u64 {
+        self.broker.lock().client_hash(conn).unwrap_or_else(|| connection_hash(conn))
+    }
+}
+
+/// Returns the log that stores a message, if any, and the durability of the write.
+pub(crate) fn target_log(
+    cx: &RequestContext<'_>,
+    message: &Message,
+    route: &Route,
+    publisher: impl FnOnce() -> Option<u64>,
+) -> (Option<LogId>, WriteMode) {
+    let Address::Subject(_, subject) = &message.address else { return (None, WriteMode::Durable) };
+    let can_be_stored = match subject.is_private() {
+        // Streams cannot capture protocol-private subjects, but persistent messages on them go to
+        // the default stream.
+        true => {
+            !route.shared
+                && matches!(resource_of(&message.address), Some((ResourceKind::Subject, _)))
+        }
+        false => route.shared && !subject.is_inbox() && !subject.is_none(),
+    };
+    if !can_be_stored {
+        return (None, WriteMode::Durable);
+    }
+    let key = message.record.key.as_ref();
+    if let Some(target) = &route.stream {
+        let publisher = target.partitions_by_publisher(key).then(publisher).flatten();
+        return (Some(target.log(subject, key, publisher)), LOG_DEFAULT_MODE);
+    }
+    let default = cx.shared.default_stream.log(subject, None, None);
+    if message.record.guarantee > DeliveryGuarantee::AtMostOnce {
+        return (Some(default), LOG_DEFAULT_MODE);
+    }
+    let leased = route
+        .capture_lease
+        .as_ref()
+        .is_some_and(|lease| lease.load(Ordering::Relaxed) > cx.now.unix_ms);
+    (leased.then_some(default), WriteMode::Async)
+}
+
+/// Returns the spool log for a message that only queues reference.
+pub(crate) fn spool_log(cx: &RequestContext<'_>, message: &Message) -> LogId {
+    let spools = &cx.shared.spools;
+    let seed = match &message.address {
+        Address::Subject(_, subject) => hash(subject.as_bytes()),
+        Address::Queue(name) => hash(name),
+    };
+    #[expect(clippy::cast_possible_truncation, reason = "the remainder is below the count")]
+    spools[(seed % spools.len() as u64) as usize]
+}
+
+fn append_op(log: LogId, message: &Message, queues: &[QueueTarget]) -> Op {
+    let subject = match &message.address {
+        Address::Subject(_, subject) => subject.clone(),
+        Address::Queue(_) => Subject::default(),
+    };
+    Op::Append(Append {
+        log,
+        body: Body::Record(StoredRecord {
+            subject,
+            timestamp_ms: message.record.timestamp_ms,
+            tail: storage::record::encode(&message.address, &message.record),
+        }),
+        targets: queues
+            .iter()
+            .map(|target| RefTarget {
+                record: 0,
+                queue: LogId(target.queue),
+                priority: target.priority,
+            })
+            .collect(),
+        dedup_id: None,
+    })
+}

@@ -1,0 +1,100 @@
+//! Puts messages into their queues in the order in which each publisher sent them.
+
+use protocol::ConnId;
+
+use super::reply::reply_to_publisher;
+use crate::broker::state::BrokerState;
+use crate::context::EventContext;
+use crate::event::EventKind;
+use crate::pending::PendingPublish;
+use crate::queues::dispatch::PushResult;
+use crate::queues::entry::QueueEntry;
+use crate::request_context::RequestContext;
+use crate::routing::router::count_receivers;
+
+/// Maximum number of reordered messages that enter their queues per event-loop iteration.
+const REORDER_RELEASE_MAX: usize = 256;
+
+impl BrokerState {
+    /// Puts a message into its queues. Returns `None` if it goes through the reorder buffer
+    /// instead.
+    pub(super) fn enqueue(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        mut pending: Box<PendingPublish>,
+    ) -> Option<Box<PendingPublish>> {
+        if let (Some(conn), Some(slot)) = (pending.conn, pending.reorder_slot) {
+            self.complete_reorder_slot(cx, conn, (slot, Some(pending)));
+            return None;
+        }
+        self.fill_queues(cx, &mut pending);
+        Some(pending)
+    }
+
+    /// Fills a slot of a publisher's reorder buffer (`None` if the write failed) and releases the
+    /// messages that are now in order.
+    pub(super) fn complete_reorder_slot(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        conn: ConnId,
+        (slot, pending): (u64, Option<Box<PendingPublish>>),
+    ) {
+        let pending = pending.map(|pending| {
+            let bytes = pending.size();
+            (pending, bytes)
+        });
+        self.reorder.complete(conn, slot, pending);
+        self.queues.set_reorder_bytes(self.reorder.bytes());
+        self.release_in_order(cx, conn);
+    }
+
+    /// Moves a publisher's in-order messages into their queues, up to the limit per iteration.
+    pub(crate) fn release_in_order(&mut self, cx: &mut RequestContext<'_>, conn: ConnId) {
+        for _ in 0..REORDER_RELEASE_MAX {
+            let Some(mut pending) = self.reorder.next(conn) else { return };
+            self.queues.set_reorder_bytes(self.reorder.bytes());
+            self.fill_queues(cx, &mut pending);
+            reply_to_publisher(cx, &pending, pending.request_id);
+        }
+        cx.post(cx.worker, EventKind::ResumeOrdered(conn));
+    }
+
+    fn fill_queues(&mut self, cx: &mut RequestContext<'_>, pending: &mut PendingPublish) {
+        let message = pending.message.clone();
+        let stored = pending.appended().map(|appended| (pending.log, appended.base));
+        let (mut taken, mut rejected, mut full) = (false, false, false);
+        let mut note = |pushed| match pushed {
+            PushResult::Accepted => taken = true,
+            PushResult::Rejected => rejected = true,
+            PushResult::NoMemory => full = true,
+        };
+        for (index, target) in pending.durable.iter().enumerate() {
+            let place = pending.appended().and_then(|a| a.queue_offsets.get(index).copied()?);
+            note(self.push(
+                cx,
+                target.queue,
+                QueueEntry::stored(&message, stored, place, target.priority),
+            ));
+        }
+        for target in &pending.transient {
+            note(self.push(
+                cx,
+                target.queue,
+                QueueEntry::transient(message.clone(), target.priority),
+            ));
+        }
+        for queue in &pending.dead_lettered {
+            self.queues.dead_letter_rejected(
+                cx,
+                &mut self.timers,
+                *queue,
+                QueueEntry::transient(message.clone(), 0),
+            );
+        }
+        // One full queue must not make the publisher resend a message that other receivers have.
+        let elsewhere = taken
+            || stored.is_some()
+            || count_receivers(&pending.route, &pending.chained_routes, 0) > 0;
+        pending.rejected |= rejected || (full && !elsewhere);
+    }
+}

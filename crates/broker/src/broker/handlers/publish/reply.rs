@@ -1,0 +1,43 @@
+//! Replies to publishers.
+
+use protocol::{ConnId, Published, Reply, RequestError, RequestId};
+
+use crate::context::Context;
+use crate::context::metrics::add;
+use crate::pending::PendingPublish;
+use crate::request_context::RequestContext;
+use crate::routing::router::count_receivers;
+
+/// Sends the result of a publish to the publisher.
+pub(super) fn reply_to_publisher(
+    cx: &mut RequestContext<'_>,
+    pending: &PendingPublish,
+    request_id: Option<RequestId>,
+) {
+    let (Some(conn), Some(request_id)) = (pending.conn, request_id) else { return };
+    if pending.rejected {
+        return reject_publish(
+            cx,
+            Some(conn),
+            Some(request_id),
+            RequestError::Limit("messages per queue"),
+        );
+    }
+    let queues = pending.durable.len() + pending.transient.len();
+    let matched = count_receivers(&pending.route, &pending.chained_routes, queues);
+    let queues = u32::try_from(queues).unwrap_or(u32::MAX);
+    cx.sink.reply(conn, request_id, Reply::Published(Published { matched, queues }));
+}
+
+/// Counts a rejected publish, and replies if the publisher expects a reply.
+pub(super) fn reject_publish(
+    cx: &mut RequestContext<'_>,
+    conn: Option<ConnId>,
+    request_id: Option<RequestId>,
+    rejection: RequestError,
+) {
+    add(&cx.shared.counters.publishes_rejected, 1);
+    if let Some(conn) = conn {
+        cx.reject(conn, request_id, rejection);
+    }
+}

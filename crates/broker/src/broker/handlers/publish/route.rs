@@ -1,0 +1,213 @@
+//! Step 1 of the publish path: finds the subscribers, queues and target stream of a message.
+
+use std::borrow::Cow;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use hashbrown::HashSet;
+use model::record::{Address, DeliveryGuarantee, Exchange, Record};
+use model::subject::Subject;
+use protocol::{ConnId, Message, Publish, RequestError, RequestId};
+
+use crate::auth::permissions::is_inbox;
+use crate::auth::principal::By;
+use crate::broker::handle::BrokerHandle;
+use crate::context::Context;
+use crate::context::message::{detach, detached_address};
+use crate::pending::{DeadLetterSource, PublishOptions};
+use crate::queues::dispatch::{QueueTargets, start_queue_ttl};
+use crate::request_context::RequestContext;
+use crate::routing::reply_alias::ReplyTarget;
+use crate::routing::router::{BindingDestination, Route, count_receivers, headers_match};
+
+/// The next step for a message that has been routed.
+pub(crate) enum RouteOutcome {
+    /// Nothing needs to be stored or queued: the message goes to its subscribers at once.
+    Live { message: Arc<Message>, route: Arc<Route>, chained_routes: Vec<Arc<Route>> },
+    /// The message must be stored or queued.
+    Persist(RoutedPublish, PublishOptions),
+    /// The message was rejected, or is blocked until there is capacity.
+    Stopped,
+}
+
+/// A routed message that is ready to be stored.
+pub(crate) struct RoutedPublish {
+    pub(crate) conn: Option<ConnId>,
+    pub(crate) request_id: Option<RequestId>,
+    /// The message does not reference a read buffer if it waits for the disk, is queued or is
+    /// retained.
+    pub(crate) message: Arc<Message>,
+    pub(crate) route: Arc<Route>,
+    pub(crate) targets: QueueTargets,
+    pub(crate) chained_routes: Vec<Arc<Route>>,
+    pub(crate) dead_letter: Option<Box<DeadLetterSource>>,
+}
+
+impl BrokerHandle {
+    /// Finds the receivers of a message and decides whether it must be stored.
+    pub(crate) fn route_publish(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        (conn, request_id): (Option<ConnId>, Option<RequestId>),
+        options: PublishOptions,
+        publish: Publish,
+    ) -> RouteOutcome {
+        let mut message = Message::new(publish.to, publish.record, conn);
+        self.create_reply_alias(cx, &message, &options.principal);
+        let route = self.route(cx, &message.address);
+        let (queues, chained_routes) = resolve_header_bindings(&route, &publish.routing_headers);
+        let shared = shared_route(&route, &chained_routes);
+        if let Some(limit) = shared.stream.as_ref().and_then(|stream| stream.max_message_bytes)
+            && message.record.value.as_ref().map_or(0, Bytes::len) > limit
+        {
+            let rejection = RequestError::TooLarge(limit);
+            self.block_or_reject(cx, (conn, request_id), (&message, options), rejection);
+            return RouteOutcome::Stopped;
+        }
+        let live_only = queues.is_empty()
+            && shared.stream.is_none()
+            && !message.record.retain
+            && publish.session_state.is_none()
+            && options.will_of.is_none()
+            && message.record.guarantee == DeliveryGuarantee::AtMostOnce
+            && shared.capture_lease.is_none();
+        if live_only {
+            return RouteOutcome::Live { message: Arc::new(message), route, chained_routes };
+        }
+        if publish.mandatory && count_receivers(&route, &chained_routes, queues.len()) == 0 {
+            if let Some(conn) = conn {
+                cx.reject(conn, request_id, RequestError::Unmatched);
+            }
+            return RouteOutcome::Stopped;
+        }
+        let targets = match queues.is_empty() {
+            true => Ok(QueueTargets::default()),
+            false => self.broker.lock().select_queues(cx, &queues, &message),
+        };
+        let targets = match targets {
+            Ok(targets) => targets,
+            Err(rejection) => {
+                self.block_or_reject(cx, (conn, request_id), (&message, options), rejection);
+                return RouteOutcome::Stopped;
+            }
+        };
+        if targets.has_ttl {
+            start_queue_ttl(cx, &mut message.record);
+        }
+        let Record { guarantee, retain, .. } = message.record;
+        let persistent = guarantee > DeliveryGuarantee::AtMostOnce;
+        if persistent || retain || shared.stream.is_some() || !queues.is_empty() {
+            // The message outlives this call: it waits for the disk, is queued or is retained.
+            detach(&mut message);
+        }
+        let message = Arc::new(message);
+        let routed = RoutedPublish {
+            conn,
+            request_id,
+            message,
+            route,
+            targets,
+            chained_routes,
+            dead_letter: None,
+        };
+        let Publish { routing_headers, ack_level, session_state, block_when_full, .. } = publish;
+        RouteOutcome::Persist(
+            routed,
+            PublishOptions {
+                routing_headers,
+                ack_level,
+                session_state,
+                block_when_full,
+                ..options
+            },
+        )
+    }
+
+    /// Returns the route of an address.
+    pub(crate) fn route(&mut self, cx: &RequestContext<'_>, address: &Address) -> Arc<Route> {
+        match address {
+            Address::Subject(exchange, subject) => self.subject_route(cx, exchange, subject),
+            Address::Queue(name) => {
+                self.routes.of_queue(&cx.shared.router, cx.shared.resources.budget(), name, || {
+                    self.broker.lock().queues.id(name)
+                })
+            }
+        }
+    }
+
+    /// Returns the route of a subject from this worker's cache, computing it if necessary.
+    pub(crate) fn subject_route(
+        &mut self,
+        cx: &RequestContext<'_>,
+        exchange: &Exchange,
+        subject: &Subject,
+    ) -> Arc<Route> {
+        let shared = cx.shared;
+        let compute = || shared.fresh_route(exchange, subject);
+        self.routes.get(&shared.router, shared.resources.budget(), exchange, subject, compute)
+    }
+
+    /// Creates a reply alias for responders whose protocol cannot carry the reply address and
+    /// correlation data. The principal supplies the permissions if the message has no connection.
+    fn create_reply_alias(&mut self, cx: &RequestContext<'_>, message: &Message, principal: &By) {
+        let Some(properties) = &message.record.properties else { return };
+        let Some(reply_to) = &properties.reply_to else { return };
+        if is_inbox(reply_to) && properties.correlation.is_none() {
+            return;
+        }
+        let authorizer = &cx.shared.authorizer;
+        let target = ReplyTarget {
+            address: detached_address(reply_to),
+            correlation: properties.correlation.as_ref().map(|c| Bytes::copy_from_slice(c)),
+            requester: message.publisher,
+            permissions: match message.publisher {
+                Some(conn) => self.permissions.get(authorizer, conn),
+                None => authorizer.permissions_of(principal),
+            },
+        };
+        message.reply_alias.get_or_init(|| cx.shared.aliases.create(cx.now.unix_ms, target));
+    }
+}
+
+/// Evaluates the header bindings of a route. Returns all target queues and the routes of the
+/// exchanges reached through matching bindings.
+pub(crate) fn resolve_header_bindings<'a>(
+    route: &'a Route,
+    routing_headers: &[(Bytes, Bytes)],
+) -> (Cow<'a, [u64]>, Vec<Arc<Route>>) {
+    if route.conditional.is_empty() {
+        return (Cow::Borrowed(&route.queues), Vec::new());
+    }
+    let mut queues = route.queues.clone();
+    let mut chained_routes = Vec::new();
+    let mut reached = HashSet::new();
+    let mut next = vec![route];
+    while let Some(part) = next.pop() {
+        let met = part
+            .conditional
+            .iter()
+            .filter(|(condition, _)| headers_match(condition, routing_headers));
+        for (_, next_hop) in met {
+            match next_hop {
+                BindingDestination::Queue(queue) => queues.push(*queue),
+                BindingDestination::Exchange(exchange) if !reached.insert(exchange) => {}
+                BindingDestination::Exchange(exchange) => {
+                    // An exchange without a chained route is already part of the main route.
+                    let Some(next_hop) = route.chained.get(exchange) else { continue };
+                    queues.extend(&next_hop.queues);
+                    chained_routes.push(next_hop.clone());
+                    next.push(next_hop);
+                }
+            }
+        }
+    }
+    queues.sort_unstable();
+    queues.dedup();
+    (Cow::Owned(queues), chained_routes)
+}
+
+/// Returns the route that passes through the shared exchange, where streams capture messages.
+pub(super) fn shared_route<'a>(route: &'a Route, chained_routes: &'a [Arc<Route>]) -> &'a Route {
+    let next_hop = || chained_routes.iter().map(|route| &**route).find(|route| route.shared);
+    if route.shared { route } else { next_hop().unwrap_or(route) }
+}

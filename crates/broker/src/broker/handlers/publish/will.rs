@@ -1,0 +1,80 @@
+//! Publishes wills and delayed messages that are due.
+
+use protocol::RequestError;
+use security::Action;
+use storage::WriteMode;
+
+use super::admit;
+use super::reply::reject_publish;
+use crate::auth::permissions::{describe_permission, resource_of};
+use crate::broker::handle::BrokerHandle;
+use crate::context::Context;
+use crate::context::metrics::add;
+use crate::pending::PublishOptions;
+use crate::request_context::RequestContext;
+use crate::will::{DueWill, remove_will_op};
+
+impl BrokerHandle {
+    /// Publishes the wills that became due while the broker lock was held.
+    pub(crate) fn publish_wills(&mut self, cx: &mut RequestContext<'_>) {
+        let wills = self.broker.lock().sessions.take_wills();
+        for will in wills {
+            self.publish_will(cx, will);
+        }
+    }
+
+    /// Publishes a will, subject to the current permissions of its principal.
+    pub(crate) fn publish_will(&mut self, cx: &mut RequestContext<'_>, will: DueWill) {
+        if will.publish.delay_ms > 0 {
+            return self.postpone_will(cx, will);
+        }
+        let DueWill { mut publish, principal, session } = will;
+        let admitted = match cx.shared.authorizer.can_publish(&principal, &publish.to) {
+            true => admit(cx, &mut publish),
+            false => {
+                if let Some((kind, name)) = resource_of(&publish.to) {
+                    cx.deny_principal(
+                        &principal,
+                        None,
+                        describe_permission((Action::Publish, kind, name)),
+                    );
+                }
+                Err(RequestError::PermissionDenied)
+            }
+        };
+        match (admitted, session) {
+            (Ok(()), will_of) => {
+                let options = PublishOptions { will_of, principal, ..PublishOptions::default() };
+                self.publish_admitted(cx, (None, None), options, publish);
+            }
+            (Err(rejection), Some(_)) => {
+                self.reject_will(cx, DueWill { publish, principal, session }, &rejection);
+            }
+            (Err(rejection), None) => reject_publish(cx, None, None, rejection),
+        }
+    }
+
+    /// Handles a rejected will, which has no client to report to. It is retried later if capacity
+    /// was lacking. If it can never succeed, it is dropped and its row is removed.
+    pub(crate) fn reject_will(
+        &self,
+        cx: &mut RequestContext<'_>,
+        will: DueWill,
+        rejection: &RequestError,
+    ) {
+        add(&cx.shared.counters.publishes_rejected, 1);
+        let Some(session) = will.session else { return };
+        if *rejection == RequestError::ResourceExhausted {
+            self.broker.lock().sessions.put_back_will(will);
+        } else if *rejection != RequestError::StorageUnavailable {
+            tracing::warn!(?rejection, "dropping will message: publish rejected");
+            self.remove_will(cx, session);
+        }
+    }
+
+    /// Removes the row of a will whose message was not stored.
+    pub(super) fn remove_will(&self, cx: &RequestContext<'_>, session: u64) {
+        let row = remove_will_op(session);
+        cx.submit_detached(vec![row], WriteMode::Memory);
+    }
+}

@@ -1,0 +1,290 @@
+//! Declares and deletes queues, and coordinates queues with connections, bindings and ownership.
+
+use bytes::Bytes;
+use meta::Queue as QueueRow;
+use protocol::{
+    BindTarget, Binding, ConnId, Consume, Declared, Message, Pull, QueueDeclaration, Reply,
+    RequestError, RequestId,
+};
+use storage::{LogId, Op, WriteMode};
+
+use crate::broker::state::BrokerState;
+use crate::connections::ConnectionStates;
+use crate::context::tables::catalog_ops;
+use crate::context::{Context, EventContext};
+use crate::limits::owners::OwnedKind;
+use crate::queues::delayed::submit_page_in;
+use crate::queues::dispatch::{PushResult, QueueTargets};
+use crate::queues::entry::QueueEntry;
+use crate::queues::{OFFSETS_PER_OP, QueueEvent, is_durable};
+use crate::request_context::RequestContext;
+use crate::routing::groups::is_deleted_when_unused;
+use crate::routing::target::hash;
+use crate::sessions::Sessions;
+
+/// Maximum number of queues.
+const QUEUES_MAX: usize = 1_000_000;
+
+impl BrokerState {
+    /// Cancels a consumer. An auto-delete queue is deleted with its last consumer.
+    pub(crate) fn cancel(&mut self, cx: &mut RequestContext<'_>, conn: ConnId, number: u32) {
+        let Some(id) = self.queues.remove_consumer(conn, number) else { return };
+        self.on_consumer_left(cx, id);
+        if self.queues.get(id).is_some_and(|q| q.declaration.options().single_active) {
+            // The next consumer starts in a later iteration, after this one has requeued its deliveries.
+            cx.post(cx.worker, QueueEvent::Dispatch(id));
+        }
+    }
+
+    /// Handles the departure of a consumer or subscription, and deletes the queue if it ends with
+    /// its last one.
+    pub(crate) fn on_consumer_left(&mut self, cx: &mut RequestContext<'_>, id: u64) {
+        let Some(queue) = self.queues.get(id).filter(|queue| queue.consumers() == 0) else {
+            return;
+        };
+        let name = queue.declaration.name.clone();
+        let unused = is_deleted_when_unused(&name) && !self.groups.has_durable(&name);
+        if unused || queue.should_auto_delete() {
+            self.remove_queue(cx, &name);
+        } else {
+            self.queues.mark_used(cx, &mut self.timers, id);
+        }
+    }
+
+    /// Removes the consumers of a connection and requeues its unacknowledged messages.
+    pub(crate) fn remove_consumers(&mut self, cx: &mut RequestContext<'_>, conn: ConnId) {
+        let queues = self.queues.requeue_connection(cx, &mut self.timers, conn);
+        for queue in &queues {
+            self.queues.drop_consumers(*queue, |consumer, _| consumer == conn);
+            self.on_consumer_left(cx, *queue);
+        }
+        self.remove_exclusive_queues(cx, conn);
+        for queue in queues {
+            self.queues.after_requeue(cx, &mut self.timers, &self.connections, queue);
+        }
+    }
+
+    pub(crate) fn declare_queue(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        conn: ConnId,
+        request_id: Option<RequestId>,
+        declaration: QueueDeclaration,
+    ) {
+        if let Some(id) = self.queues.id(&declaration.name) {
+            let reply = match self.queues.usable(conn, &declaration.name) {
+                Err(error) => Reply::Error(error),
+                Ok(_) => self.queues.redeclare(cx, &mut self.timers, id, &declaration),
+            };
+            return cx.reply(conn, request_id, reply);
+        }
+        if let Err(error) = self.check_queue_limits(cx, true) {
+            return cx.reject(conn, request_id, error);
+        }
+        let mut ops = Vec::new();
+        let id = self.create_queue(cx, declaration.clone(), Some(conn), &mut ops);
+        self.owners.record(
+            &cx.shared.authorizer,
+            cx.requester,
+            (OwnedKind::Queue, &declaration.name),
+            is_durable(id),
+            &mut ops,
+        );
+        if declaration.exclusive {
+            self.connections.register(conn);
+        }
+        let status = self.queues.get(id).expect("the queue was just created").status();
+        cx.reply_when_stored(conn, request_id, ops, Reply::Declared(Declared::Queue(status)));
+    }
+
+    /// Checks that one more queue can be created. `counted` says whether it counts towards the
+    /// requester's quota.
+    pub(crate) fn check_queue_limits(
+        &self,
+        cx: &RequestContext<'_>,
+        counted: bool,
+    ) -> Result<(), RequestError> {
+        if self.queues.len() >= QUEUES_MAX {
+            return Err(RequestError::Limit("queues"));
+        }
+        if counted {
+            self.owners.check(&cx.shared.authorizer, cx.requester, OwnedKind::Queue)
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Creates a queue and returns its id. The operations that store a durable queue are added to
+    /// `ops`.
+    pub(crate) fn create_queue(
+        &mut self,
+        cx: &RequestContext<'_>,
+        declaration: QueueDeclaration,
+        conn: Option<ConnId>,
+        ops: &mut Vec<Op>,
+    ) -> u64 {
+        let durable = declaration.durable && !declaration.exclusive;
+        let id = if durable {
+            let log = self.allocate_log(ops);
+            ops.push(Op::CreateLog { log, mode: WriteMode::Durable, first: 0 });
+            let mut changes = Vec::new();
+            let row = QueueRow { declaration: declaration.clone(), log: log.0 };
+            self.catalog.add_queue(row, &mut changes);
+            ops.extend(catalog_ops(changes));
+            log.0
+        } else {
+            self.queues.take_transient()
+        };
+        let owner = if declaration.exclusive { conn } else { None };
+        self.queues.add(
+            cx,
+            &mut self.timers,
+            id,
+            declaration,
+            owner,
+            &cx.shared.shared_subscriptions,
+        );
+        id
+    }
+
+    /// Deletes a queue with its bindings and messages. Returns the number of ready messages
+    /// deleted.
+    pub(crate) fn remove_queue(&mut self, cx: &mut RequestContext<'_>, name: &Bytes) -> u64 {
+        let (count, ops) = self.take_queue(cx, name);
+        if !ops.is_empty() {
+            cx.submit_detached(ops, WriteMode::Async);
+        }
+        count
+    }
+
+    /// Deletes the exclusive queues of a connection.
+    pub(crate) fn remove_exclusive_queues(&mut self, cx: &mut RequestContext<'_>, conn: ConnId) {
+        for id in self.queues.take_exclusive(conn) {
+            if let Some(name) = self.queues.get(id).map(|queue| queue.declaration.name.clone()) {
+                self.remove_queue(cx, &name);
+            }
+        }
+    }
+
+    pub(crate) fn take_queue(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        name: &Bytes,
+    ) -> (u64, Vec<Op>) {
+        let Some(id) = self.queues.id(name) else { return (0, Vec::new()) };
+        let target = BindTarget::Queue(name.clone());
+        let bindings: Vec<Binding> = self.catalog.bindings_to(&target).cloned().collect();
+        let mut ops = self.unbind(cx, &bindings);
+        let mut changes = Vec::new();
+        self.catalog.remove_queue(name, &mut changes);
+        ops.extend(catalog_ops(changes));
+        self.owners.remove(OwnedKind::Queue, name, &mut ops);
+        if is_durable(id) {
+            // Dropping the log deletes its references.
+            ops.push(Op::DropLog(LogId(id)));
+        }
+        let count = self.queues.get(id).map_or(0, |queue| queue.len());
+        if is_durable(id) && count > OFFSETS_PER_OP {
+            // Settle a large queue in several writes first, so that one large write does not delay
+            // others.
+            self.queues.purge(cx, &mut self.timers, id);
+            self.flush(cx);
+        }
+        // No cached route may lead to the queue by the time its consumers learn that it is gone.
+        cx.shared.router.invalidate();
+        self.queues.delete(cx, &mut self.timers, id);
+        (count as u64, ops)
+    }
+
+    /// Returns the hash of a connection's client id, if it has a session.
+    pub(crate) fn client_hash(&self, conn: ConnId) -> Option<u64> {
+        client_hash(&self.connections, &self.sessions, conn)
+    }
+
+    /// Handles a queue's timer.
+    pub(crate) fn on_queue_timer(&mut self, cx: &mut RequestContext<'_>, id: u64) {
+        let Some(unused) = self.queues.wake_delayed(cx, &mut self.timers, id) else { return };
+        if unused && let Some(queue) = self.queues.get(id) {
+            let name = queue.declaration.name.clone();
+            if !self.groups.has_durable(&name) {
+                self.remove_queue(cx, &name);
+                return;
+            }
+            self.queues.mark_used(cx, &mut self.timers, id);
+        }
+        self.queues.after_requeue(cx, &mut self.timers, &self.connections, id);
+    }
+
+    pub(crate) fn consume(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        conn: ConnId,
+        request_id: Option<RequestId>,
+        consume: Consume,
+    ) {
+        self.queues.add_consumer(
+            cx,
+            &mut self.timers,
+            &self.connections,
+            conn,
+            request_id,
+            consume,
+        );
+        self.register_queue_client(conn);
+    }
+
+    pub(crate) fn pull(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        conn: ConnId,
+        request_id: Option<RequestId>,
+        pull: &Pull,
+    ) {
+        self.queues.pull(cx, &mut self.timers, conn, request_id, pull);
+        self.register_queue_client(conn);
+    }
+
+    /// Tracks the flow control state of a connection once it uses a queue.
+    fn register_queue_client(&mut self, conn: ConnId) {
+        if self.queues.has_client(conn) {
+            self.connections.register(conn);
+        }
+    }
+
+    /// Returns the queues among `queues` that accept a message.
+    pub(crate) fn select_queues(
+        &self,
+        cx: &RequestContext<'_>,
+        queues: &[u64],
+        message: &Message,
+    ) -> Result<QueueTargets, RequestError> {
+        let budget = cx.shared.resources.budget();
+        let must_wait = message.publisher.is_some_and(|conn| self.reorder.must_wait(conn, budget));
+        Ok(QueueTargets { must_wait, ..self.queues.select_targets(queues, message)? })
+    }
+
+    /// Appends an entry to a queue, and dispatches it if a consumer is ready.
+    pub(crate) fn push(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        id: u64,
+        entry: QueueEntry,
+    ) -> PushResult {
+        let client = |conn| client_hash(&self.connections, &self.sessions, conn);
+        self.queues.push(cx, &mut self.timers, &self.connections, id, entry, client)
+    }
+
+    /// Starts to page in the delayed entries of a queue.
+    ///
+    /// Acknowledgements are written first, so that the scan does not bring back settled references.
+    pub(crate) fn begin_page_in(&mut self, cx: &RequestContext<'_>, id: u64) {
+        let Some(number) = self.queues.start_page_in(id) else { return };
+        self.flush(cx);
+        submit_page_in(cx, id, number);
+    }
+}
+
+/// Returns the hash of a connection's client id, if it has a session.
+fn client_hash(connections: &ConnectionStates, sessions: &Sessions, conn: ConnId) -> Option<u64> {
+    sessions.name_of(connections.get(conn)?.session()?).map(hash)
+}

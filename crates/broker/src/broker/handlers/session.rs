@@ -1,0 +1,464 @@
+//! Attaches, detaches and ends sessions, which involves connections, queues, routing and wills.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use model::record::DeliveryGuarantee;
+use protocol::{
+    AttachSession, ConnId, DeliveryTag, DetachSession, Notice, Publish, PutSessionState, Reply,
+    RequestError, RequestId, SessionAttached,
+};
+use security::{Action, ResourceKind};
+use storage::{Engine, LogId, Op, WriteMode};
+
+use crate::auth::permissions::{can_consume, describe_permission};
+use crate::broker::handle::BrokerHandle;
+use crate::broker::state::BrokerState;
+use crate::connections::ActiveSubscription;
+use crate::context::durable_timers::Deadline;
+use crate::context::metrics::add;
+use crate::context::tables::{session_cursor_name, session_key, table, write_error};
+use crate::context::timers::add_ms;
+use crate::context::{Context, EventContext};
+use crate::event::EventKind;
+use crate::pending::PendingCreate;
+use crate::queues::settle_op;
+use crate::request_context::RequestContext;
+use crate::routing::router::RouteTarget;
+use crate::sessions::SessionEvent;
+use crate::sessions::lifecycle::{read_session_state, schedule_state_removal};
+use crate::sessions::subscription::{StoredSubscription, remove_subscription_op};
+use crate::will::Will;
+
+/// Maximum number of sessions.
+pub(crate) const SESSIONS_MAX: usize = 5_000_000;
+/// Approximate maximum bytes that one session reads per event-loop iteration.
+const ITERATION_BYTES: usize = 1 << 20;
+
+impl BrokerState {
+    pub(crate) fn put_session_state(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        conn: ConnId,
+        request_id: Option<RequestId>,
+        put: &PutSessionState,
+    ) {
+        let Some(id) = self.session_of(conn) else {
+            return cx.reject(conn, request_id, RequestError::NotFound);
+        };
+        let mut ops = Vec::new();
+        // A row that records an in-flight delivery must be removed in a write that also settles the
+        // delivery, even if another such write is in flight. Otherwise a crash between the two
+        // writes would deliver the message again as a new one.
+        if put.rows.iter().any(|(_, value)| value.is_none()) {
+            self.sessions.take_cursors_of(id, &self.commits, &mut ops);
+        }
+        let cursors = self.sessions.get(id).map(|session| &session.cursors);
+        let of_queue =
+            |tag: &DeliveryTag| cursors.and_then(|all| all.get(&LogId(tag.source))).is_none();
+        ops.extend(put.settled.iter().copied().filter(of_queue).filter_map(settle_op));
+        ops.extend(put.rows.iter().map(|(key, value)| {
+            let key = session_key(id, key);
+            match value {
+                Some(value) => {
+                    let value = Bytes::copy_from_slice(value);
+                    Op::Put { table: table::SESSION_STATE, key, value }
+                }
+                None => Op::Remove { table: table::SESSION_STATE, key },
+            }
+        }));
+        cx.reply_after(ops, conn, request_id, Reply::Done);
+    }
+
+    pub(crate) fn attach_session(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        conn: ConnId,
+        request_id: Option<RequestId>,
+        mut attach: AttachSession,
+    ) {
+        let known = self.sessions.id_of(&attach.name);
+        let user = user_of(cx, conn);
+        let mut is_more = known.is_none();
+        // Any client can take over a session that an anonymous client created.
+        if let Some(id) = known
+            && let Some(session) = self.sessions.get(id)
+            && let Some(creator) = &session.user
+            && session.user != user
+        {
+            let required = (Action::Consume, ResourceKind::Session, &attach.name[..]);
+            let can_replace = session.owner.is_none()
+                && user.is_some()
+                && cx
+                    .shared
+                    .authorizer
+                    .permissions(conn)
+                    .allows(required.0, required.1, required.2);
+            if !can_replace {
+                let remedy = format!("robust-ctl session delete {id} ends it");
+                cx.deny(
+                    conn,
+                    format!("{} of user {creator}; {remedy}", describe_permission(required)),
+                );
+                return cx.reject(conn, request_id, RequestError::PermissionDenied);
+            }
+            // The session's contents belong to the other user, so start clean.
+            attach.clean = true;
+            is_more = true;
+        }
+        if let Some(limit) = cx.shared.authorizer.quota(conn).connects
+            && !self.connect_rate.try_connect(&attach.name, limit, cx.now.instant)
+        {
+            return cx.reject(
+                conn,
+                request_id,
+                RequestError::Limit("connects per minute of a client"),
+            );
+        }
+        if self.sessions.len() >= SESSIONS_MAX && known.is_none() {
+            return cx.reject(conn, request_id, RequestError::Limit("sessions"));
+        }
+        let limit = cx.shared.authorizer.quota(conn).sessions;
+        let owned = user.and_then(|user| self.sessions.count_of_user(&user));
+        if is_more && limit.zip(owned).is_some_and(|(limit, owned)| owned >= limit) {
+            return cx.reject(conn, request_id, RequestError::Limit("sessions per user"));
+        }
+        let all = cx.shared.authorizer.tenant_quota().sessions;
+        if known.is_none() && all.is_some_and(|limit| self.sessions.len() as u64 >= limit) {
+            return cx.reject(conn, request_id, RequestError::Limit("sessions per tenant"));
+        }
+        if let Some(id) = known
+            && self.sessions.get(id).is_some_and(|session| session.owner.is_some())
+        {
+            self.sessions.begin_takeover(cx, id, (conn, request_id), attach);
+            self.connections.entry(conn).attach(id, true);
+            return;
+        }
+        self.grant_session(cx, conn, request_id, &attach);
+    }
+
+    fn grant_session(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        conn: ConnId,
+        request_id: Option<RequestId>,
+        attach: &AttachSession,
+    ) {
+        let mut ops = Vec::new();
+        let known = self.sessions.id_of(&attach.name);
+        let is_durable = |id: &u64| self.sessions.get(*id).is_some_and(|s| s.expiry.is_durable());
+        let resumed = known.filter(|id| !attach.clean && is_durable(id));
+        let ended = match (known, resumed) {
+            (Some(id), None) => self.end_generation(cx, id, &mut ops),
+            (Some(_) | None, _) => None,
+        };
+        let id =
+            resumed.unwrap_or_else(|| self.sessions.begin_generation(&attach.name, attach.expiry));
+        self.sessions.set_user(id, user_of(cx, conn));
+        // While storage rejects writes, a resumed session keeps its existing row, so that the client can
+        // connect and free space by consuming.
+        let keeps_row = resumed.is_some()
+            && cx.shared.resources.storage_error().is_some()
+            && cx.shared.engine.get(table::SESSIONS, &session_cursor_name(id)).is_some();
+        let Some((persisted, subscriptions)) =
+            self.sessions.attach(id, conn, attach, keeps_row, &mut ops)
+        else {
+            return;
+        };
+        let present = resumed.is_some();
+        let attached =
+            Box::new(SessionAttached { present, subscriptions, state: Vec::new(), handover: None });
+        if cx.shared.authorizer.set_session_owner(id, conn) {
+            cx.shared.router.invalidate();
+        }
+        self.connections.entry(conn).attach(id, false);
+        // The connection's own worker sends the reply. Messages go through that worker and would
+        // overtake a reply from another one.
+        if persisted || !ops.is_empty() {
+            // Submit even an empty write, so that the previous connection's writes complete first.
+            cx.submit(ops, WriteMode::Durable, conn.worker, move |result| match result {
+                Ok(_) => SessionEvent::Attached { conn, request_id, attached, session: id }.into(),
+                Err(error) => {
+                    EventKind::Reply { conn, request_id, reply: Reply::Error(write_error(&error)) }
+                }
+            });
+        } else if conn.worker == cx.worker {
+            self.on_session_attached(cx, id, (conn, request_id), attached);
+        } else {
+            let event = SessionEvent::Attached { conn, request_id, attached, session: id };
+            cx.post(conn.worker, event);
+        }
+        if let Some(ended) = ended {
+            schedule_state_removal(cx, ended);
+        }
+    }
+
+    /// Completes an attach after its write. All writes of earlier connections have completed too,
+    /// so the session state is up to date.
+    pub(crate) fn on_session_attached(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        id: u64,
+        (conn, request_id): (ConnId, Option<RequestId>),
+        mut attached: Box<SessionAttached>,
+    ) {
+        if !self.sessions.confirm_attach(&cx.shared.authorizer, id, conn, &mut attached) {
+            return;
+        }
+        if attached.present {
+            attached.state = read_session_state(cx, id);
+        }
+        cx.reply(conn, request_id, Reply::SessionAttached(attached));
+        self.resume_deliveries(cx, id);
+    }
+
+    /// Resumes a session's shared subscriptions and pending deliveries after the attach reply.
+    fn resume_deliveries(&mut self, cx: &mut RequestContext<'_>, id: u64) {
+        let Some(session) = self.sessions.get(id) else { return };
+        let Some(conn) = session.owner else { return };
+        let shared = |(number, durable): (&u32, &StoredSubscription)| {
+            let binding = (durable.exchange.clone(), durable.filter.clone());
+            Some((*number, durable.queue()?, binding))
+        };
+        let shares: Vec<_> = session.subscriptions.iter().filter_map(shared).collect();
+        let permissions = cx.shared.authorizer.permissions(conn);
+        let mut ops = Vec::new();
+        for (number, queue, (exchange, filter)) in shares {
+            // Create the queue again if it was deleted.
+            if can_consume(&permissions, &queue)
+                && self.create_shared_queue(cx, &queue, (&exchange, &filter), &mut ops).is_ok()
+            {
+                self.join_share(cx, conn, number, queue);
+            }
+        }
+        if !ops.is_empty() {
+            let create = PendingCreate::new(conn, None, &ops);
+            cx.submit(ops, WriteMode::Durable, cx.worker, move |result| match result {
+                Ok(_) => EventKind::Noop,
+                Err(error) => EventKind::create_failed(create, &error),
+            });
+        }
+
+        self.queues.redeliver_held(cx, &mut self.timers, conn, id);
+        self.sessions.resume(cx, &self.connections, id);
+    }
+
+    pub(crate) fn detach_session(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        conn: ConnId,
+        request_id: Option<RequestId>,
+        detach: DetachSession,
+    ) {
+        let Some(id) = self.connections.get_mut(conn).and_then(|c| c.detach()) else {
+            return cx.reply(conn, request_id, Reply::Done);
+        };
+        self.queues.hold_for_session(conn, id, &detach.keep);
+        self.remove_consumers(cx, conn);
+        // The client sends blocked publishes again on its next connection.
+        self.drop_blocked(cx, conn);
+        let handover =
+            detach.handover.map(|handover| Box::new((cx.shared.authorizer.epoch(), handover)));
+        if !self.sessions.detach(&self.commits, id, conn, handover, detach.expiry) {
+            return;
+        }
+        let will = detach.will.filter(|will| {
+            let Publish { to, record, .. } = &will.publish;
+            let is_stored = record.retain || record.guarantee > DeliveryGuarantee::AtMostOnce;
+            let within_quota = !is_stored || self.check_quotas(cx, to).is_ok();
+            add(&cx.shared.counters.publishes_rejected, usize::from(!within_quota));
+            within_quota
+        });
+
+        let clock = cx.shared.engine.clock_ms();
+        let principal = cx.shared.authorizer.principal(conn);
+        let will = will.map(|will| {
+            let at_ms = add_ms(clock, will.delay_ms);
+            Box::new(Will { publish: will.publish, principal, at_ms })
+        });
+        self.sessions.set_will(id, will);
+        let waiting = self.sessions.take_waiting(id);
+        if waiting.is_none() {
+            self.go_offline(cx, id, clock);
+        }
+        cx.reply(conn, request_id, Reply::Done);
+        if let Some(waiting) = waiting {
+            let (conn, request_id, attach) = *waiting;
+            self.grant_session(cx, conn, request_id, &attach);
+        } else {
+            self.timers.flush_soon(cx);
+        }
+    }
+
+    /// Takes a session offline: it ends now, or its expiry and will timers start.
+    fn go_offline(&mut self, cx: &mut RequestContext<'_>, id: u64, clock_ms: i64) {
+        if self.sessions.get(id).is_some_and(|session| session.expiry.is_durable()) {
+            self.sessions.store_offline(cx, &cx.shared.authorizer, id, clock_ms);
+        } else {
+            self.end_session(cx, id);
+        }
+    }
+
+    /// Handles a will timer. It is ignored if a client has attached since.
+    pub(crate) fn on_will_due(&mut self, engine: &dyn Engine, due: Deadline) {
+        if self.sessions.get(due.object).is_some() {
+            self.sessions.on_will_due(due);
+        } else if let Some(will) = self.delayed.take_due(engine, due) {
+            self.sessions.push_due_will(will, due.object);
+        }
+    }
+
+    /// Handles a session's expiry timer. It is ignored if a client has attached since.
+    pub(crate) fn on_session_expiry(&mut self, cx: &mut RequestContext<'_>, due: Deadline) {
+        let session = self.sessions.get(due.object);
+        if session.is_some_and(|session| session.expires_ms() == Some(due.at_ms)) {
+            add(&cx.shared.counters.sessions_expired, 1);
+            self.end_session(cx, due.object);
+        }
+    }
+
+    /// Ends a session and deletes its stored state.
+    pub(super) fn end_session(&mut self, cx: &mut RequestContext<'_>, id: u64) {
+        let mut ops = Vec::new();
+        let ended = self.end_generation(cx, id, &mut ops);
+        if !ops.is_empty() {
+            cx.submit_detached(ops, WriteMode::Async);
+        }
+        if let Some(ended) = ended {
+            schedule_state_removal(cx, ended);
+        }
+    }
+
+    /// Ends a session generation: its will becomes due, and its subscriptions and cursors are
+    /// deleted. Returns its id if state rows may remain.
+    fn end_generation(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        id: u64,
+        ops: &mut Vec<Op>,
+    ) -> Option<u64> {
+        self.queues.ack_held(cx, &mut self.timers, id, ops);
+        let session = self.sessions.end_generation(id, ops)?;
+        let mut routes = Vec::new();
+        for (number, subscription) in session.subscriptions.iter() {
+            ops.push(remove_subscription_op(id, *number));
+            routes.extend(self.drop_durable(cx, id, *number, subscription));
+        }
+        self.unroute(cx, &routes);
+        if !session.is_persisted() {
+            return None;
+        }
+        ops.push(Op::Remove { table: table::SESSIONS, key: session_cursor_name(id) });
+        Some(id)
+    }
+
+    /// Deletes the state rows of an ended generation, after all of its writes have completed.
+    pub(crate) fn delete_session_state(&mut self, cx: &RequestContext<'_>, id: u64) {
+        let rows = read_session_state(cx, id).into_iter();
+        let ops: Vec<Op> = rows
+            .map(|(key, _)| Op::Remove { table: table::SESSION_STATE, key: session_key(id, &key) })
+            .collect();
+        if !ops.is_empty() {
+            cx.submit_detached(ops, WriteMode::Async);
+        }
+    }
+
+    /// Cleans up after a removed durable subscription. Returns its router entry, or `None` if it
+    /// was shared.
+    pub(crate) fn drop_durable(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        id: u64,
+        number: u32,
+        subscription: &StoredSubscription,
+    ) -> Option<ActiveSubscription> {
+        if let Some(queue) = subscription.queue() {
+            self.leave_share(cx, &queue);
+            return None;
+        }
+        self.pins.keep_in_flight_pinned(&self.sessions, id);
+        let (exchange, filter) = (subscription.exchange.clone(), subscription.filter.clone());
+        Some(ActiveSubscription {
+            number,
+            exchange,
+            filter,
+            target: RouteTarget::Durable { session: id, number },
+        })
+    }
+
+    /// Deletes a session. A connected client is kicked, and the session ends when it detaches.
+    /// Returns `false` if the session does not exist.
+    pub(crate) fn delete_session(&mut self, cx: &mut RequestContext<'_>, id: u64) -> bool {
+        let Some(session) = self.sessions.get(id) else { return false };
+        match session.owner {
+            Some(owner) => {
+                self.sessions.mark_deleted(id);
+                cx.sink.notice(owner, Notice::Kicked);
+            }
+            None => self.end_session(cx, id),
+        }
+        true
+    }
+
+    /// Deletes a durable subscription without notifying the client. Returns `false` if it does not
+    /// exist.
+    pub(crate) fn delete_subscription(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        id: u64,
+        number: u32,
+    ) -> bool {
+        let Some(session) = self.sessions.get(id) else { return false };
+        let owner = session.owner;
+        let Some(ended) = self.sessions.remove_subscription(id, number) else { return false };
+        if let Some(owner) = owner {
+            self.cancel(cx, owner, number);
+        }
+        let route = self.drop_durable(cx, id, number, &ended);
+        self.unroute(cx, route.as_slice());
+        let ops = vec![remove_subscription_op(id, number)];
+        cx.submit_detached(ops, WriteMode::Durable);
+        true
+    }
+}
+
+impl BrokerHandle {
+    /// Runs the catch-up reads that were deferred until the broker lock is released.
+    pub(crate) fn catch_up(&self, cx: &mut RequestContext<'_>) {
+        for id in std::mem::take(&mut cx.deferred.lagging_sessions) {
+            if self.catch_up_session(cx, id) {
+                cx.post(cx.worker, SessionEvent::Resume(id));
+            }
+        }
+    }
+
+    /// Reads the logs in which a session lags. Returns `true` if there is more to read.
+    fn catch_up_session(&self, cx: &mut RequestContext<'_>, id: u64) -> bool {
+        let (mut reads, mut bytes, mut more) = (0, 0, false);
+        while bytes < ITERATION_BYTES {
+            let plan = {
+                let state = &mut *self.broker.lock();
+                state.sessions.plan_catch_up(cx, &state.connections, &state.commits, id, reads)
+            };
+            let Some(plan) = plan else { return more };
+            reads += 1;
+            let Some(batch) = plan.read(cx) else { continue };
+            bytes += batch.bytes;
+            let state = &mut *self.broker.lock();
+            more |= state.sessions.apply_catch_up(
+                cx,
+                &state.connections,
+                &cx.shared.authorizer,
+                &cx.shared.router,
+                plan,
+                batch,
+            );
+        }
+        true
+    }
+}
+
+/// Returns the user that owns the sessions that a connection creates.
+fn user_of(cx: &RequestContext<'_>, conn: ConnId) -> Option<Arc<str>> {
+    cx.shared.authorizer.user(conn)
+}

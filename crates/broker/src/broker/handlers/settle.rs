@@ -1,0 +1,84 @@
+//! Routes each settled delivery tag to the queue, session or shared consumer that issued it.
+
+use protocol::{ConnId, DeliveryTag, Reply, RequestError, RequestId, Settle, Settlement};
+
+use crate::broker::state::BrokerState;
+use crate::context::Context;
+use crate::request_context::RequestContext;
+
+impl BrokerState {
+    /// Settles deliveries of queues, shared consumers and the attached session.
+    pub(crate) fn settle(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        conn: ConnId,
+        request_id: Option<RequestId>,
+        settle: Settle,
+    ) {
+        let mut touched = Vec::new();
+        let mut unknown = false;
+        let mut session_tags = Vec::new();
+        let (records, tags): (Vec<DeliveryTag>, Vec<DeliveryTag>) =
+            settle.tags.into_iter().partition(|tag| self.consumers.contains(tag.source));
+        if !records.is_empty() {
+            unknown = !self.consumers.settle(
+                cx,
+                &mut self.timers,
+                &self.connections,
+                conn,
+                &records,
+                settle.outcome,
+            );
+        }
+        if let Settlement::Extend(_) = settle.outcome {
+            unknown |= !tags.is_empty();
+            return match unknown {
+                true => cx.reject(conn, request_id, RequestError::NotFound),
+                false => cx.reply(conn, request_id, Reply::Done),
+            };
+        }
+        for tag in tags {
+            match self.queues.take_delivery(conn, tag) {
+                Some(unacked) => {
+                    touched.push(unacked.queue);
+                    self.queues.settle_one(cx, &mut self.timers, unacked, settle.outcome);
+                }
+                None => session_tags.push(tag),
+            }
+        }
+        if !session_tags.is_empty() {
+            let (session, outcome) = (self.session_of(conn), settle.outcome);
+            let Self { sessions, timers, connections, commits, .. } = self;
+            unknown |= !session.is_some_and(|id| {
+                let all = sessions.settle(cx, timers, commits, id, &session_tags, outcome);
+                sessions.resume(cx, connections, id);
+                all
+            });
+        }
+        if settle.outcome != Settlement::Ack {
+            touched.sort_unstable();
+            touched.dedup();
+            for queue in std::mem::take(&mut touched) {
+                self.queues.after_requeue(cx, &mut self.timers, &self.connections, queue);
+            }
+        }
+        // Freed prefetch capacity can be used by any queue that this connection consumes.
+        touched.extend(self.queues.consumers_of(conn).map(|(_, queue)| queue));
+        touched.sort_unstable();
+        touched.dedup();
+        if touched.len() > 1 {
+            // The queues may share one prefetch window, which the first would fill. Start at a
+            // random one.
+            let first = self.random() % touched.len() as u64;
+            touched.rotate_left(usize::try_from(first).unwrap_or(0));
+        }
+        for queue in touched {
+            self.queues.dispatch(cx, &mut self.timers, &self.connections, queue);
+        }
+        if unknown {
+            cx.reject(conn, request_id, RequestError::NotFound);
+        } else {
+            cx.reply(conn, request_id, Reply::Done);
+        }
+    }
+}

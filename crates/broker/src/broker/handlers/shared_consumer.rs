@@ -1,0 +1,92 @@
+//! Opens and closes shared consumers, which need a stream lookup and a catalog id.
+
+use protocol::{CloseCursor, ConnId, OpenCursor, Reply, RequestError, RequestId};
+use storage::Op;
+
+use crate::broker::state::BrokerState;
+use crate::consumers::PENDING_MAX;
+use crate::context::Context;
+use crate::request_context::RequestContext;
+use crate::streams::offset_lookup::find_position;
+use crate::streams::source::{PartitionSource, read_error};
+
+impl BrokerState {
+    /// Adds the connection as a member of a shared consumer, creating the consumer if needed.
+    pub(crate) fn open_cursor(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        conn: ConnId,
+        request_id: Option<RequestId>,
+        mut open: OpenCursor,
+    ) {
+        open.policy.max_pending =
+            open.policy.max_pending.clamp(1, u32::try_from(PENDING_MAX).unwrap_or(u32::MAX));
+        self.connections.register(conn);
+        if self.consumers.joined_as(conn, open.number).is_some()
+            || self.queues.has_consumer(conn, open.number)
+        {
+            return cx.reject(conn, request_id, RequestError::InUse);
+        }
+        let mut ops = Vec::new();
+        let number = match self.consumers.id(&open.name) {
+            Some(number) => number,
+            None => match self.create_cursor(cx, &open, &mut ops) {
+                Ok(number) => number,
+                Err(error) => return cx.reject(conn, request_id, error),
+            },
+        };
+        if let Err(error) = self.consumers.join(number, conn, open.number) {
+            return cx.reject(conn, request_id, error);
+        }
+        cx.reply_when_stored(conn, request_id, ops, Reply::Subscribed);
+    }
+
+    fn create_cursor(
+        &mut self,
+        cx: &RequestContext<'_>,
+        open: &OpenCursor,
+        ops: &mut Vec<Op>,
+    ) -> Result<u64, RequestError> {
+        if self.consumers.is_full() {
+            return Err(RequestError::Limit("cursors"));
+        }
+        if let Some(error) = cx.shared.resources.storage_error() {
+            return Err(error);
+        }
+        let source = self.partition_source(cx.shared, &open.stream, open.partition);
+        let source = source.ok_or(RequestError::NotFound)?;
+        let engine = &*cx.shared.engine;
+        let start = find_position(engine, &source, open.start).map_err(|e| read_error(&e))?;
+        let mut policy = open.policy.clone();
+        let log = match source {
+            PartitionSource::Log(log) | PartitionSource::Promoted { log, .. } => log,
+            PartitionSource::View { log, subject, .. } => {
+                policy.filter = Some(model::filter::Filter::literal(&subject));
+                log
+            }
+        };
+        let next = match start {
+            Some(found) => found.offset,
+            None => engine.bounds(log).map_or(0, |bounds| bounds.end),
+        };
+        let number = self.allocate_log(ops).0;
+        self.consumers.create(number, &open.name, (log, next), policy, ops);
+        Ok(number)
+    }
+
+    /// Removes a member from a shared consumer, and deletes the consumer if requested.
+    pub(crate) fn close_cursor(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        conn: ConnId,
+        request_id: Option<RequestId>,
+        close: CloseCursor,
+    ) {
+        let mut ops = Vec::new();
+        if self.consumers.close(cx, &mut self.timers, &self.connections, conn, close, &mut ops) {
+            cx.reply_when_stored(conn, request_id, ops, Reply::Done);
+        } else {
+            cx.reject(conn, request_id, RequestError::NotFound);
+        }
+    }
+}

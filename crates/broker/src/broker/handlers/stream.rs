@@ -1,0 +1,518 @@
+//! Creates, describes, alters, purges and deletes streams and views.
+
+use std::collections::BTreeSet;
+use std::sync::atomic::Ordering;
+
+use bytes::Bytes;
+use meta::catalog::PredecessorLog;
+use meta::{Stream, View};
+use model::filter::Filter;
+use model::render;
+use model::subject::Subject;
+use protocol::{
+    Alter, ConnId, Declared, Durability, PurgeStream, Reply, RequestError, RequestId, Retention,
+    StreamDeclaration, StreamRef, StreamStatus,
+};
+use security::{Action, ResourceKind};
+use storage::{LogId, Op, WriteMode};
+
+use crate::auth::permissions::{PermissionChecks, describe_permission};
+use crate::broker::handle::BrokerHandle;
+use crate::broker::state::BrokerState;
+use crate::context::tables::{SPOOL, catalog_ops};
+use crate::context::{Context, EventContext};
+use crate::event::EventKind;
+use crate::limits::owners::OwnedKind;
+use crate::request_context::RequestContext;
+use crate::routing::target::target_stream_of;
+use crate::shared::SharedState;
+use crate::streams::compaction::remove_checkpoint_op;
+use crate::streams::purge::{PendingPurge, PurgedStream};
+use crate::streams::registry::{
+    StreamOrView, all_streams, durability_of, find_stream, store_stream, stream_name, views_within,
+};
+use crate::streams::source::PartitionSource;
+use crate::streams::{StreamEvent, views};
+
+/// Duration of a capture lease: how long non-persistent messages are stored after a view was last
+/// read.
+const LEASE_MS: i64 = 30_000;
+/// Maximum number of named views.
+const VIEWS_MAX: usize = 1_000_000;
+/// The offset gap that a promoted stream leaves for writes to its predecessor log that are still in
+/// flight. Backpressure stops reading sockets long before this many writes are pending.
+const IN_FLIGHT_OFFSETS_MAX: u64 = 1 << 18;
+/// Maximum number of operations in the write that creates streams. Further session cursors are
+/// written by the next flush.
+const CURSORS_MAX: usize = 10_000;
+/// Maximum number of streams per describe request.
+const DESCRIBE_MAX: usize = 10_000;
+
+impl BrokerHandle {
+    pub(crate) fn purge_stream(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        conn: ConnId,
+        request_id: Option<RequestId>,
+        purge: PurgeStream,
+    ) {
+        let source = self.broker.lock().source_to_purge(cx.shared, &purge);
+        let engine = &*cx.shared.engine;
+        match source.and_then(|source| {
+            PendingPurge::new(engine, (conn, request_id), source, purge.selector)
+        }) {
+            Ok(purge) => self.continue_purge(cx, purge),
+            Err(rejection) => cx.reject(conn, request_id, rejection),
+        }
+    }
+
+    /// Submits the next page, or finishes the purge.
+    pub(crate) fn continue_purge(&mut self, cx: &mut RequestContext<'_>, purge: PendingPurge) {
+        if let Some(PurgedStream { conn, request_id, stream }) = purge.advance(cx) {
+            self.broker.lock().remove_stream(cx, conn, request_id, &stream);
+        }
+    }
+}
+
+impl BrokerState {
+    /// Resolves the partition to purge. Internal streams cannot be purged.
+    fn source_to_purge(
+        &self,
+        shared: &SharedState,
+        purge: &PurgeStream,
+    ) -> Result<PartitionSource, RequestError> {
+        let internal = |found| match found {
+            StreamOrView::Stream(stream) => stream.internal,
+            StreamOrView::View(_) => false,
+        };
+        if find_stream(&self.catalog, &purge.stream).is_some_and(internal) {
+            return Err(RequestError::Reserved);
+        }
+        self.partition_source(shared, &purge.stream, purge.partition).ok_or(RequestError::NotFound)
+    }
+
+    pub(crate) fn describe_streams(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        conn: ConnId,
+        request_id: Option<RequestId>,
+        streams: Option<Vec<StreamRef>>,
+        create: bool,
+    ) {
+        let mut ops = Vec::new();
+        let statuses = match streams {
+            None => all_streams(&self.catalog)
+                .into_iter()
+                .filter(|status| {
+                    cx.can_access_stream(&self.catalog, Action::Describe, &status.name)
+                })
+                .collect(),
+            Some(streams) if streams.len() > DESCRIBE_MAX => {
+                return cx.reject(conn, request_id, RequestError::Limit("streams per request"));
+            }
+            Some(streams) => streams
+                .into_iter()
+                .map(|stream| match self.find_allowed(cx, &stream, create, &mut ops) {
+                    Ok(found) => found.status(stream),
+                    Err(error) => {
+                        if error == RequestError::PermissionDenied {
+                            let name =
+                                stream_name(&self.catalog, &stream).map_or(&b""[..], |name| name);
+                            cx.deny(
+                                conn,
+                                describe_permission((Action::Describe, ResourceKind::Stream, name)),
+                            );
+                        }
+                        error_status(stream, error)
+                    }
+                })
+                .collect(),
+        };
+        let reply = Reply::Streams(statuses);
+        if ops.is_empty() {
+            cx.reply(conn, request_id, reply);
+        } else {
+            cx.reply_after(ops, conn, request_id, reply);
+        }
+    }
+
+    /// Looks up or creates a stream or view, subject to the requester's describe and create
+    /// permissions.
+    fn find_allowed(
+        &mut self,
+        cx: &RequestContext<'_>,
+        stream: &StreamRef,
+        create: bool,
+        ops: &mut Vec<Op>,
+    ) -> Result<StreamOrView, RequestError> {
+        let name = stream_name(&self.catalog, stream);
+        let allowed =
+            |action| name.is_none_or(|name| cx.can_access_stream(&self.catalog, action, name));
+        if !allowed(Action::Describe) && !allowed(Action::Create) {
+            return Err(RequestError::PermissionDenied);
+        }
+        let can_create = create && allowed(Action::Create);
+        self.find_or_create(cx, stream, can_create, ops)
+    }
+
+    fn find_or_create(
+        &mut self,
+        cx: &RequestContext<'_>,
+        stream: &StreamRef,
+        create: bool,
+        ops: &mut Vec<Op>,
+    ) -> Result<StreamOrView, RequestError> {
+        if let Some(found) = find_stream(&self.catalog, stream) {
+            if let StreamOrView::View(view) = &found {
+                renew_capture_lease(cx, &view.subject);
+            }
+            return Ok(found);
+        }
+        let StreamRef::Name(name) = stream else { return Err(RequestError::NotFound) };
+        if name == SPOOL {
+            return Err(RequestError::InvalidName);
+        }
+        let subject =
+            render::stream_name::parse(name).map_err(|_| RequestError::InvalidName)?.detached();
+        let target = cx.shared.router.target_stream(&subject);
+        let captured = target.is_some();
+        let log = match &target {
+            Some(target) => target.log(&subject, None, None),
+            None => cx.shared.default_stream.log(&subject, None, None),
+        };
+        let holds = views::has_records(cx.shared.engine.as_ref(), log, &subject);
+        // A subject that is spread over several partitions has no view, which would miss most of
+        // it.
+        let spread = target.is_some_and(|target| target.single_subject && target.logs.len() > 1);
+        if !spread && (holds || (captured && create)) {
+            if self.catalog.view_count() >= VIEWS_MAX {
+                return Err(RequestError::Limit("named views"));
+            }
+            let view = View {
+                name: Bytes::copy_from_slice(name),
+                id: self.random_id(),
+                subject: subject.clone(),
+                log: log.0,
+            };
+            let mut changes = Vec::new();
+            self.catalog.add_view(view.clone(), &mut changes);
+            ops.extend(catalog_ops(changes));
+            renew_capture_lease(cx, &subject);
+            return Ok(StreamOrView::View(view));
+        }
+        if !create {
+            // A client is waiting for this name. Store its messages now, so that they exist when it
+            // asks again.
+            renew_capture_lease(cx, &subject);
+            return Err(RequestError::NotFound);
+        }
+        let declaration = StreamDeclaration {
+            name: Bytes::copy_from_slice(name),
+            filters: Vec::new(),
+            partitions: 0,
+            retention: Retention::default(),
+            durability: Durability::default(),
+            dry_run: false,
+        };
+        self.create_stream(cx, &declaration, ops).map(StreamOrView::Stream)
+    }
+
+    pub(crate) fn declare_stream(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        conn: ConnId,
+        request_id: Option<RequestId>,
+        declaration: &StreamDeclaration,
+    ) {
+        let mut ops = Vec::new();
+        let requested = StreamRef::Name(declaration.name.clone());
+        if declaration.dry_run {
+            let reply = match self.catalog.check_stream(declaration) {
+                Ok(_) => {
+                    let mut status = error_status(requested, RequestError::NotFound);
+                    status.error = None;
+                    status.partitions = self.partitions(cx, declaration);
+                    status.retention = declaration.retention.clone();
+                    Reply::Declared(Declared::Stream(Box::new(status)))
+                }
+                Err(error) => Reply::Error(error),
+            };
+            return cx.reply(conn, request_id, reply);
+        }
+        match self.create_stream(cx, declaration, &mut ops) {
+            Ok(stream) => {
+                let status = StreamOrView::Stream(stream).status(requested);
+                cx.reply_after(
+                    ops,
+                    conn,
+                    request_id,
+                    Reply::Declared(Declared::Stream(Box::new(status))),
+                );
+            }
+            Err(error) => cx.reject(conn, request_id, error),
+        }
+    }
+
+    fn partitions(&self, cx: &RequestContext<'_>, declaration: &StreamDeclaration) -> u32 {
+        match declaration.partitions {
+            0 => cx.shared.node.get().default_partitions,
+            given => given,
+        }
+    }
+
+    /// Creates a stream and its logs. Records of its subjects that were read through views stay
+    /// readable below its first offset.
+    pub(crate) fn create_stream(
+        &mut self,
+        cx: &RequestContext<'_>,
+        declaration: &StreamDeclaration,
+        ops: &mut Vec<Op>,
+    ) -> Result<Stream, RequestError> {
+        let filters = self.catalog.check_stream(declaration)?;
+        self.owners.check(&cx.shared.authorizer, cx.requester, OwnedKind::Stream)?;
+        let filters: Vec<_> = filters.iter().map(Filter::detached).collect();
+        let predecessor = self.predecessor_log(cx.shared, &filters);
+        let first = predecessor.map_or(0, |promoted| promoted.end_offset);
+        let (mut logs, mut create_ops) = (Vec::new(), Vec::new());
+        for _ in 0..self.partitions(cx, declaration) {
+            let log = self.allocate_log(&mut create_ops);
+            create_ops.push(Op::CreateLog {
+                log,
+                mode: durability_of(declaration.durability),
+                first,
+            });
+            logs.push(log.0);
+        }
+        let stream = Stream {
+            name: Bytes::copy_from_slice(&declaration.name),
+            id: self.random_id(),
+            filters,
+            logs,
+            internal: false,
+            retention: declaration.retention.clone(),
+            durability: declaration.durability,
+            predecessor,
+        };
+        store_stream(&mut self.catalog, &stream, &mut create_ops);
+        self.owners.record(
+            &cx.shared.authorizer,
+            cx.requester,
+            (OwnedKind::Stream, &stream.name),
+            true,
+            &mut create_ops,
+        );
+        self.sessions.open_cursors(
+            &stream,
+            first,
+            CURSORS_MAX.saturating_sub(ops.len()),
+            &mut create_ops,
+        );
+        let promoted_name = predecessor.map(|_| stream.name.clone());
+        // Other clients can publish to the stream as soon as it is in the router, and their
+        // acknowledged messages must survive even if this request fails. Submit everything that
+        // recovery needs first.
+        cx.submit(create_ops.clone(), WriteMode::Async, cx.worker, |result| match promoted_name {
+            Some(name) if result.is_ok() => StreamEvent::Promoted(name).into(),
+            Some(_) | None => EventKind::Noop,
+        });
+        ops.extend(create_ops);
+        Self::register_capture(cx, &stream);
+        let name = &stream.name;
+        Ok(self.catalog.stream(name).expect("the stream was just added").clone())
+    }
+
+    /// Returns the predecessor log of a new stream: the log that has stored its subjects so far,
+    /// and a first offset that no existing reader has reached.
+    fn predecessor_log(&self, shared: &SharedState, filters: &[Filter]) -> Option<PredecessorLog> {
+        let mut logs: BTreeSet<LogId> =
+            views_within(&self.catalog, filters).map(|view| LogId(view.log)).collect();
+        if let [one] = filters
+            && let Some(subject) = one.as_literal()
+        {
+            let log = shared.default_stream.log(&subject, None, None);
+            logs.extend(views::has_records(&*shared.engine, log, &subject).then_some(log));
+        }
+        let promoted = logs.into_iter().map(|log| {
+            let end = shared.engine.bounds(log).map_or(0, |bounds| bounds.end);
+            PredecessorLog { log: log.0, end_offset: end + IN_FLIGHT_OFFSETS_MAX }
+        });
+        promoted.max_by_key(|promoted| promoted.end_offset)
+    }
+
+    /// Starts deleting a stream or view, including its records in other logs.
+    pub(crate) fn delete_stream(
+        &self,
+        cx: &mut RequestContext<'_>,
+        conn: ConnId,
+        request_id: Option<RequestId>,
+        stream: &StreamRef,
+    ) {
+        match find_stream(&self.catalog, stream) {
+            None => cx.reject(conn, request_id, RequestError::NotFound),
+            Some(StreamOrView::Stream(s)) if s.internal => {
+                cx.reject(conn, request_id, RequestError::Reserved)
+            }
+            Some(found) => {
+                let job = PendingPurge::before_removal(
+                    &*cx.shared.engine,
+                    &cx.shared.router,
+                    (conn, request_id),
+                    &found,
+                );
+                let step = StreamEvent::Purge(Box::new(job));
+                cx.post(cx.worker, step);
+            }
+        }
+    }
+
+    /// Finishes the deletion of a stream or view after its records in other logs were purged.
+    pub(crate) fn remove_stream(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        conn: ConnId,
+        request_id: Option<RequestId>,
+        stream: &StreamRef,
+    ) {
+        let Some(found) = find_stream(&self.catalog, stream) else {
+            return cx.reject(conn, request_id, RequestError::NotFound);
+        };
+        let mut ops = Vec::new();
+        let mut names = Vec::new();
+        if let StreamOrView::Stream(stream) = &found {
+            // Also delete the views that predate the stream, because their readers have offsets in
+            // its logs.
+            let views: Vec<View> = views_within(&self.catalog, &stream.filters).cloned().collect();
+            for view in views {
+                names.extend(self.take_stream(cx, &StreamOrView::View(view), &mut ops));
+            }
+        }
+        names.extend(self.take_stream(cx, &found, &mut ops));
+        self.coordinators.on_streams_deleted(cx, &mut self.timers, &names, &mut ops);
+        cx.reply_after(ops, conn, request_id, Reply::Deleted(0));
+    }
+
+    /// Removes a stream or view and all state on its logs. Returns the deleted names.
+    pub(crate) fn take_stream(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        found: &StreamOrView,
+        ops: &mut Vec<Op>,
+    ) -> Vec<Bytes> {
+        let mut names = vec![found.name().clone()];
+        if let StreamOrView::Stream(stream) = found {
+            // The stream's views are deleted with it.
+            let views = self.catalog.views().filter(|view| stream.logs.contains(&view.log));
+            names.extend(views.map(|view| view.name.clone()));
+        }
+        let mut changes = Vec::new();
+        for name in &names {
+            self.catalog.remove_stream(name, &mut changes);
+        }
+        ops.extend(catalog_ops(changes));
+        if let StreamOrView::Stream(stream) = found {
+            self.owners.remove(OwnedKind::Stream, &stream.name, ops);
+            cx.shared.router.update(|router| router.clear_capture(stream.logs[0]));
+            for log in &stream.logs {
+                self.sessions.forget_log(LogId(*log));
+            }
+            self.consumers.delete_on_logs(cx, &mut self.timers, &stream.logs, ops);
+            self.tail_readers.end_on_logs(cx, &stream.logs);
+            ops.extend(stream.logs.iter().map(|log| Op::DropLog(LogId(*log))));
+            if stream.retention.cleanup.compacts() {
+                ops.extend(stream.logs.iter().map(|log| remove_checkpoint_op(LogId(*log))));
+            }
+            for log in &stream.logs {
+                self.compactor.forget_log(LogId(*log));
+                self.pins.forget_log(LogId(*log));
+            }
+        }
+        names
+    }
+
+    /// Changes the retention settings of a stream.
+    pub(crate) fn alter_stream(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        conn: ConnId,
+        request_id: Option<RequestId>,
+        alter: Alter,
+    ) {
+        let mut stream = match find_stream(&self.catalog, &alter.stream) {
+            None => return cx.reject(conn, request_id, RequestError::NotFound),
+            Some(StreamOrView::View(_)) => {
+                return cx.reject(conn, request_id, RequestError::Reserved);
+            }
+            Some(StreamOrView::Stream(s)) if s.internal => {
+                return cx.reject(conn, request_id, RequestError::Reserved);
+            }
+            Some(StreamOrView::Stream(stream)) => stream,
+        };
+        if !alter.retention.is_valid() {
+            return cx.reject(conn, request_id, RequestError::InvalidNumber);
+        }
+        // Reject early, so that settings that the engine cannot store do not take effect in memory.
+        let error = cx.shared.resources.storage_error();
+        if let Some(error) = error.filter(|_| !alter.dry_run) {
+            return cx.reject(conn, request_id, error);
+        }
+        stream.retention = alter.retention;
+        let mut ops = Vec::new();
+        if !alter.dry_run {
+            store_stream(&mut self.catalog, &stream, &mut ops);
+            Self::register_capture(cx, &stream);
+        }
+        let requested = StreamRef::Name(stream.name.clone());
+        let reply = Reply::Declared(Declared::Stream(Box::new(
+            StreamOrView::Stream(stream).status(requested),
+        )));
+        if ops.is_empty() {
+            cx.reply(conn, request_id, reply);
+        } else {
+            cx.reply_after(ops, conn, request_id, reply);
+        }
+    }
+
+    /// Registers the current definition of a stream in the router, so that it captures its
+    /// subjects.
+    pub(crate) fn register_capture(cx: &RequestContext<'_>, stream: &Stream) {
+        if !stream.internal
+            && let Some(first) = stream.logs.first()
+        {
+            let target = std::sync::Arc::new(target_stream_of(stream));
+            cx.shared.router.update(|router| {
+                router.clear_capture(*first);
+                router.set_capture(*first, target);
+            });
+        }
+    }
+}
+
+/// Starts or renews the capture lease of a subject. While it lasts, non-persistent messages are
+/// stored too.
+pub(crate) fn renew_capture_lease(cx: &RequestContext<'_>, subject: &Subject) {
+    let until = cx.now.unix_ms + LEASE_MS;
+    let known = {
+        let router = cx.shared.router.read();
+        router.lease_of(subject)
+    };
+    let lease = known.or_else(|| cx.shared.router.update(|router| router.lease(subject)));
+    if let Some(lease) = lease {
+        lease.store(until, Ordering::Relaxed);
+    }
+}
+
+fn error_status(requested: StreamRef, error: RequestError) -> StreamStatus {
+    let name = match &requested {
+        StreamRef::Name(name) => name.clone(),
+        StreamRef::Id(_) => Bytes::new(),
+    };
+    StreamStatus {
+        requested,
+        name,
+        id: [0; 16],
+        partitions: 0,
+        internal: false,
+        retention: Retention::default(),
+        error: Some(error),
+    }
+}

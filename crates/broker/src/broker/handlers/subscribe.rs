@@ -1,0 +1,336 @@
+//! Adds, replaces and removes live and durable subscriptions.
+
+use bytes::Bytes;
+use model::filter::Filter;
+use model::record::Exchange;
+use protocol::{ConnId, Reply, RequestError, RequestId, SendRetained, Subscribe};
+use storage::{LogId, Op, WriteMode};
+
+use crate::broker::state::BrokerState;
+use crate::connections::ActiveSubscription;
+use crate::context::tables::table;
+use crate::context::{Context, EventContext};
+use crate::event::EventKind;
+use crate::pending::PendingCreate;
+use crate::request_context::RequestContext;
+use crate::retained::delivery::RetainedDelivery;
+use crate::routing::exclusive::{SubscriptionKey, SubscriptionOwner};
+use crate::routing::groups::group_key;
+use crate::routing::router::{GroupMember, RouteTarget};
+use crate::sessions::subscription::{StoredSubscription, remove_subscription_op, subscription_row};
+
+/// The subscription that a new one with the same number replaces.
+#[derive(Default)]
+pub(crate) struct ReplacedSubscription {
+    /// Its router entries. They are removed atomically with adding the new ones, so that no message
+    /// is missed in between.
+    pub(crate) routes: Vec<ActiveSubscription>,
+    durable: Option<StoredSubscription>,
+}
+
+impl BrokerState {
+    /// Reserves a filter for a subscription. Returns `false` if another subscription has it.
+    fn reserve_exclusive(
+        &mut self,
+        exchange: &Exchange,
+        filter: &Filter,
+        subscription: SubscriptionKey,
+    ) -> bool {
+        let Self { exclusive, connections, sessions, .. } = self;
+        // A session's next owner reuses subscription numbers, so the filter is compared as well.
+        exclusive.reserve(exchange, filter, subscription, |(exchange, filter), (owner, number)| {
+            match owner {
+                SubscriptionOwner::Connection(conn) => {
+                    connections.get(conn).is_some_and(|conn| conn.has_subscription(number))
+                }
+                SubscriptionOwner::Session(id) => {
+                    let found =
+                        sessions.get(id).and_then(|session| session.subscriptions.get(&number));
+                    found.is_some_and(|s| {
+                        s.exclusive && s.exchange == *exchange && s.filter == *filter
+                    })
+                }
+            }
+        })
+    }
+
+    pub(crate) fn subscribe(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        conn: ConnId,
+        request_id: Option<RequestId>,
+        subscribe: Subscribe,
+    ) {
+        let limit = cx.shared.node.get().limits.max_subscriptions;
+        let quota = cx.shared.authorizer.quota(conn).subscriptions;
+        let limit = quota.and_then(|quota| quota.try_into().ok()).unwrap_or(limit);
+        let active = self.connections.get(conn).map_or(0, |c| c.subscriptions().len());
+        let owned = self.session_of(conn);
+        let durable = owned.map_or(0, |id| self.sessions.subscriptions(id));
+        let number = subscribe.number;
+        let kept = owned.filter(|id| self.sessions.has_subscription(*id, number));
+        let is_new = kept.is_none()
+            && !self.connections.get(conn).is_some_and(|c| c.has_subscription(number));
+        if is_new && active + durable >= limit {
+            return cx.reject(
+                conn,
+                request_id,
+                RequestError::Limit("subscriptions per connection"),
+            );
+        }
+        // A replaced durable subscription stays durable and keeps its pending messages, even if the
+        // session now ends with its connection.
+        let session = owned.filter(|_| subscribe.durable).or(kept);
+        let filter = subscribe.filter.detached();
+        let exchange = subscribe.exchange.clone();
+        let owner = session.map_or(SubscriptionOwner::Connection(conn), SubscriptionOwner::Session);
+        if subscribe.exclusive && !self.reserve_exclusive(&exchange, &filter, (owner, number)) {
+            return cx.reject(conn, request_id, RequestError::InUse);
+        }
+        let mut ops = Vec::new();
+        let queue = self.queue_for(&subscribe, &filter);
+        if let Some(queue) = &queue {
+            if let Err(error) = self.create_shared_queue(cx, queue, (&exchange, &filter), &mut ops)
+            {
+                return cx.reject(conn, request_id, error);
+            }
+            // Keep the queue and its messages while the subscription is replaced [MQTT-3.8.4-4].
+            self.groups.add_durable(queue);
+        }
+        let replaced = self.take_subscription(cx, conn, number);
+        let wants_retained = match subscribe.send_retained {
+            SendRetained::Never => false,
+            SendRetained::Always => true,
+            SendRetained::IfNew => replaced.is_none(),
+        };
+        let replaced = replaced.unwrap_or_default();
+        let mark = match (session, queue) {
+            (Some(id), None) => {
+                self.subscribe_durable(cx, id, subscribe, &filter, replaced, &mut ops)
+            }
+            (None, None) => self.subscribe_live(cx, conn, &subscribe, &filter, &replaced.routes),
+            (session, Some(queue)) => {
+                if let Some(id) = session {
+                    self.subscribe_durable(cx, id, subscribe, &filter, replaced, &mut ops);
+                } else {
+                    self.unroute(cx, &replaced.routes);
+                }
+                self.join_share(cx, conn, number, queue.clone());
+                if session.is_none() {
+                    self.leave_share(cx, &queue);
+                }
+                0
+            }
+        };
+        let retained = wants_retained.then(|| RetainedDelivery {
+            conn,
+            number,
+            exchange,
+            filter,
+            mark,
+            after: None,
+        });
+        // A durable subscription waits for a write even without operations, because an earlier
+        // identical request may still be in flight.
+        if ops.is_empty() && session.is_none() {
+            cx.reply(conn, request_id, Reply::Subscribed);
+            if let Some(retained) = retained {
+                self.deliver_retained(cx, retained);
+            }
+            return;
+        }
+        let create =
+            PendingCreate::new(conn, request_id, &ops).with_subscription(is_new.then_some(number));
+        cx.submit(ops, WriteMode::Durable, cx.worker, move |result| match result {
+            Ok(_) => EventKind::Subscribed { conn, request_id, retained: retained.map(Box::new) },
+            Err(error) => EventKind::create_failed(create, &error),
+        });
+    }
+
+    pub(crate) fn subscribe_live(
+        &mut self,
+        cx: &RequestContext<'_>,
+        conn: ConnId,
+        subscribe: &Subscribe,
+        filter: &Filter,
+        replaced: &[ActiveSubscription],
+    ) -> u64 {
+        let Subscribe { number, no_local, .. } = *subscribe;
+        self.leave_groups(replaced);
+        let target = match &subscribe.group {
+            None => RouteTarget::Live { conn, number, no_local },
+            Some(group) => {
+                let group = group_key(group, filter);
+                let sequence = self.groups.add_live(&group, conn, number);
+                RouteTarget::Member {
+                    group: Box::new(group),
+                    member: GroupMember { sequence, conn, number, no_local },
+                }
+            }
+        };
+        let mark = cx.shared.router.update(|router| {
+            replaced.iter().for_each(|active| active.remove_from(router));
+            router.insert(&subscribe.exchange, filter, target.clone());
+            cx.shared.retained.mark()
+        });
+        // Copy the filter: a shared `Bytes` clone would cost more memory than these few bytes.
+        let (exchange, filter) = (subscribe.exchange.clone(), filter.detached());
+        self.connections.entry(conn).add_subscription(ActiveSubscription {
+            number,
+            exchange,
+            filter,
+            target,
+        });
+        mark
+    }
+
+    fn subscribe_durable(
+        &mut self,
+        cx: &RequestContext<'_>,
+        id: u64,
+        subscribe: Subscribe,
+        filter: &Filter,
+        replaced: ReplacedSubscription,
+        ops: &mut Vec<Op>,
+    ) -> u64 {
+        let Subscribe { number, exchange, group, options_blob, no_local, exclusive, .. } =
+            subscribe;
+        let is_same = |old: &StoredSubscription| {
+            old.group == group && old.exchange == exchange && old.filter == *filter
+        };
+        let old = replaced.durable.filter(is_same);
+        let is_new = old.is_none();
+        let changes =
+            old.as_ref().is_none_or(|o| o.options_blob != options_blob || o.no_local != no_local);
+        let since = match old {
+            // Message flow is not interrupted, and undelivered messages are kept [MQTT-3.8.4-4].
+            Some(old) => old.since,
+            None if group.is_none() => self.start_offsets(cx, filter),
+            None => Vec::new(),
+        };
+        let subscription = StoredSubscription {
+            exchange: exchange.clone(),
+            filter: filter.clone(),
+            group,
+            options_blob: Bytes::copy_from_slice(&options_blob),
+            no_local,
+            exclusive,
+            since,
+        };
+        let (key, value) = subscription_row(id, number, &subscription);
+        // The in-memory subscription may have no row if its earlier write failed.
+        let has_row = || cx.shared.engine.get(table::SUBSCRIPTIONS, &key).as_ref() == Some(&value);
+        if changes || !has_row() {
+            ops.push(Op::Put { table: table::SUBSCRIPTIONS, key, value });
+        }
+        let is_shared = subscription.group.is_some();
+        self.sessions.add_subscription(&self.commits, (id, number), subscription, is_new, ops);
+        if is_shared {
+            self.unroute(cx, &replaced.routes);
+            return 0; // Messages are routed to the shared subscription's queue instead.
+        }
+        cx.shared.router.update(|router| {
+            replaced.routes.iter().for_each(|active| active.remove_from(router));
+            router.insert(&exchange, filter, RouteTarget::Durable { session: id, number });
+            cx.shared.retained.mark()
+        })
+    }
+
+    /// Returns the logs that can store messages matching a filter, each with the offset up to which
+    /// its commits were delivered. Later commits reach the new subscription.
+    fn start_offsets(&self, cx: &RequestContext<'_>, filter: &Filter) -> Vec<(LogId, u64)> {
+        let logs = self.logs_for_filter(cx, filter).into_iter();
+        logs.map(|log| (log, self.commits.handled(&*cx.shared.engine, log))).collect()
+    }
+
+    /// Returns the logs that can store messages matching a filter.
+    pub(crate) fn logs_for_filter(&self, cx: &RequestContext<'_>, filter: &Filter) -> Vec<LogId> {
+        let literal = filter.as_literal();
+        let mut logs: Vec<LogId> = Vec::new();
+        let default = &cx.shared.default_stream;
+        match &literal {
+            Some(subject) => logs.push(default.log(subject, None, None)),
+            None => logs.extend(&default.logs),
+        }
+        for stream in self.catalog.streams() {
+            if stream.filters.iter().any(|f| f.overlaps(filter)) {
+                logs.extend(stream.logs.iter().map(|log| LogId(*log)));
+            }
+        }
+        logs
+    }
+
+    /// Removes and returns the subscription with this number. The caller must remove its router
+    /// entries and its row.
+    pub(crate) fn take_subscription(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        conn: ConnId,
+        number: u32,
+    ) -> Option<ReplacedSubscription> {
+        let active = self.connections.get_mut(conn).and_then(|c| c.remove_subscription(number));
+        let consumes = self.queues.has_consumer(conn, number);
+        if consumes {
+            self.cancel(cx, conn, number);
+        }
+
+        let durable = self
+            .session_of(conn)
+            .and_then(|id| Some((id, self.sessions.remove_subscription(id, number)?)));
+        let found = active.is_some() || consumes || durable.is_some();
+        let mut routes = Vec::from_iter(active);
+        if let Some((id, old)) = &durable {
+            routes.extend(self.drop_durable(cx, *id, number, old));
+        }
+        found.then_some(ReplacedSubscription { routes, durable: durable.map(|(_, old)| old) })
+    }
+
+    pub(crate) fn unsubscribe(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        conn: ConnId,
+        request_id: Option<RequestId>,
+        number: u32,
+    ) {
+        let mut ops = Vec::new();
+        let was_tailing = self.tail_readers.end(cx, (conn, number), Reply::Done);
+        let removed_ones = self.take_subscription(cx, conn, number);
+        self.retained.remove(conn, number);
+        if let Some(removed_ones) = &removed_ones {
+            self.unroute(cx, &removed_ones.routes);
+            let session = self.session_of(conn).filter(|_| removed_ones.durable.is_some());
+            ops.extend(session.map(|id| remove_subscription_op(id, number)));
+        }
+        let is_member =
+            |active: &ActiveSubscription| matches!(active.target, RouteTarget::Member { .. });
+        let left = removed_ones
+            .as_ref()
+            .is_some_and(|removed_ones| removed_ones.routes.iter().any(is_member));
+        match request_id {
+            Some(request_id) if left && ops.is_empty() => {
+                cx.reply_after_barrier(conn, request_id, 0)
+            }
+            _ if removed_ones.is_some() || was_tailing => {
+                cx.reply_when_stored(conn, request_id, ops, Reply::Done);
+            }
+            _ => cx.reject(conn, request_id, RequestError::NotFound),
+        }
+    }
+
+    /// Removes subscriptions from the router.
+    pub(crate) fn unroute(&mut self, cx: &RequestContext<'_>, all: &[ActiveSubscription]) {
+        if all.is_empty() {
+            return;
+        }
+        self.leave_groups(all);
+        cx.shared.router.update(|router| all.iter().for_each(|active| active.remove_from(router)));
+    }
+
+    fn leave_groups(&mut self, all: &[ActiveSubscription]) {
+        for active in all {
+            if let RouteTarget::Member { group, member } = &active.target {
+                self.groups.remove_live(group, member.conn, member.number);
+            }
+        }
+    }
+}

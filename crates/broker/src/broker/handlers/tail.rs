@@ -1,0 +1,203 @@
+//! Handles `Tail` requests: resolves start positions and replies when records are available.
+
+use std::sync::Arc;
+
+use model::filter::Filter;
+use protocol::{
+    ConnId, PartitionOffset, Position, Reply, RequestError, RequestId, StartPosition, StreamRef,
+    Tail, TailBatch,
+};
+
+use crate::broker::handle::BrokerHandle;
+use crate::broker::state::BrokerState;
+use crate::context::{Context, EventContext};
+use crate::request_context::RequestContext;
+use crate::streams::StreamEvent;
+use crate::streams::reader::PartitionReader;
+use crate::streams::registry::stream_name;
+use crate::streams::tail::{TailKey, TailReader};
+
+impl BrokerState {
+    /// Makes the tail readers of subjects that a new stream captures repeat their requests, which
+    /// then resolve to that stream.
+    pub(crate) fn redirect_tail_readers(&mut self, cx: &mut RequestContext<'_>, stream: &[u8]) {
+        let Some(stream) = self.catalog.stream(stream) else { return };
+        let shared = cx.shared;
+        for log in &shared.default_stream.logs {
+            self.tail_readers.reply_with_positions(cx, *log, &stream.filters);
+        }
+    }
+
+    /// Adds the other partitions for a reader that still has an offset from before the view was
+    /// promoted to a stream.
+    fn expand_promoted_positions(&self, stream: &StreamRef, positions: &mut Vec<PartitionOffset>) {
+        if let [PartitionOffset { partition: 0, offset }] = positions[..]
+            && let Some(stream) =
+                stream_name(&self.catalog, stream).and_then(|name| self.catalog.stream(name))
+            && let Some(older) = stream.predecessor
+            && offset < older.end_offset
+        {
+            let further = (1..).zip(stream.logs.iter().skip(1));
+            positions.extend(
+                further
+                    .map(|(partition, _)| PartitionOffset { partition, offset: older.end_offset }),
+            );
+        }
+    }
+}
+
+impl BrokerHandle {
+    /// Handles a tail request: resolves a start position to offsets, or waits for messages at the
+    /// given offsets.
+    pub(crate) fn tail(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        conn: ConnId,
+        request_id: Option<RequestId>,
+        tail: Tail,
+    ) {
+        let Some(request_id) = request_id else { return };
+        let Tail { number, stream, filter, mut from } = tail;
+        let key = (conn, number);
+        {
+            let mut state = self.broker.lock();
+            state.tail_readers.end(cx, key, Reply::Done);
+            if let StartPosition::Offsets(positions) = &mut from {
+                state.expand_promoted_positions(&stream, positions);
+            }
+        }
+        let StartPosition::Offsets(positions) = from else {
+            let reply = match self.start_positions(&stream, &filter, &from) {
+                Ok(positions) => Reply::TailBatch(TailBatch {
+                    number,
+                    messages: Vec::new(),
+                    next_offsets: positions,
+                }),
+                Err(error) => Reply::Error(error),
+            };
+            return cx.sink.reply(conn, request_id, reply);
+        };
+        let log_reader = |position: PartitionOffset| {
+            Some((self.partition_reader(&stream, position.partition)?, position))
+        };
+        let Some(partitions) = positions.into_iter().map(log_reader).collect::<Option<Vec<_>>>()
+        else {
+            return cx.reject(conn, Some(request_id), RequestError::NotFound);
+        };
+        let filter = filter.detached();
+        let mut state = self.broker.lock();
+        // Create the connection's state, so that flow control is recorded for it.
+        state.connections.register(conn);
+        state.tail_readers.insert(key, TailReader { request_id, stream, filter, partitions });
+        drop(state);
+        // Poll in a later iteration, when earlier output has been sent or has paused the
+        // connection.
+        cx.post(cx.worker, StreamEvent::PollTailReader(key));
+    }
+
+    /// Resolves a start position to an offset in each partition.
+    fn start_positions(
+        &self,
+        stream: &StreamRef,
+        filter: &Filter,
+        from: &StartPosition,
+    ) -> Result<Vec<PartitionOffset>, RequestError> {
+        let log_readers: Vec<PartitionReader> =
+            (0..).map_while(|number| self.partition_reader(stream, number)).collect();
+        if log_readers.is_empty() {
+            return Err(RequestError::NotFound);
+        }
+        let one = match from {
+            StartPosition::Offset(None, _) if log_readers.len() > 1 => {
+                return Err(RequestError::InvalidNumber);
+            }
+            StartPosition::Offset(partition, _) => Some(partition.unwrap_or(0)),
+            StartPosition::First
+            | StartPosition::Last
+            | StartPosition::Next
+            | StartPosition::Time(_)
+            | StartPosition::Offsets(_) => None,
+        };
+        let mut positions = Vec::new();
+        for (partition, log_reader) in (0..).zip(&log_readers) {
+            if one.is_some_and(|one| one != partition) {
+                continue;
+            }
+            let (_, end) = log_reader.bounds();
+            let offset = match from {
+                StartPosition::First | StartPosition::Offsets(_) => {
+                    log_reader.find(Position::Earliest)?
+                }
+                StartPosition::Next => end,
+                StartPosition::Last => log_reader.last_matching(filter)?.unwrap_or(end),
+                StartPosition::Time(time) => log_reader.find(Position::Time(*time))?,
+                StartPosition::Offset(_, offset) if *offset > end => {
+                    return Err(RequestError::OutOfRange);
+                }
+                StartPosition::Offset(_, offset) => *offset,
+            };
+            positions.push(PartitionOffset { partition, offset });
+        }
+        if positions.is_empty() { Err(RequestError::OutOfRange) } else { Ok(positions) }
+    }
+
+    /// Replies to a tail reader if it has new messages and its connection is not paused.
+    pub(crate) fn poll_tail_reader(&mut self, cx: &mut RequestContext<'_>, key: TailKey) {
+        let (conn, number) = key;
+        let reader = {
+            let state = self.broker.lock();
+            match state.tail_readers.get(key) {
+                Some(reader) if state.connections.is_ready(conn) => reader.clone(),
+                Some(_) | None => return,
+            }
+        };
+        let permissions = cx.shared.authorizer.permissions(conn);
+        let read = match reader.read(cx, &permissions) {
+            Ok(None) => return,
+            Ok(Some(batch)) => Ok(batch),
+            Err(error) => Err(error),
+        };
+        let readers = &mut self.broker.lock().tail_readers;
+        let Some(still) = readers.get(key) else { return };
+        if !Arc::ptr_eq(still, &reader) {
+            return; // Another worker has replied, and the client has sent a new request.
+        }
+        match read {
+            Ok(TailBatch { messages, next_offsets: positions, .. }) if messages.is_empty() => {
+                // Only non-matching records were read. Save the new offsets and poll again.
+                readers.advance(key, positions);
+                cx.post(cx.worker, StreamEvent::PollTailReader(key));
+            }
+            Ok(batch) => {
+                let reply = Reply::TailBatch(TailBatch { number, ..batch });
+                readers.end(cx, key, reply);
+            }
+            Err(error) => {
+                readers.end(cx, key, Reply::Error(error));
+            }
+        }
+    }
+
+    /// Fails the tail readers that have lost their permission.
+    pub(crate) fn reauthorize_tail_readers(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        is_affected: impl Fn(ConnId) -> bool,
+    ) {
+        let waiting: Vec<(TailKey, Arc<TailReader>)> = {
+            let state = self.broker.lock();
+            let affected = state.tail_readers.iter().filter(|((conn, _), _)| is_affected(*conn));
+            affected.map(|(key, reader)| (key, reader.clone())).collect()
+        };
+        for (key, reader) in waiting {
+            let permissions = self.permissions.get(&cx.shared.authorizer, key.0);
+            if let Err(denied_action) =
+                self.check_tail(&permissions, &reader.stream, &reader.filter)
+            {
+                cx.deny(key.0, denied_action);
+                let refused = Reply::Error(RequestError::PermissionDenied);
+                self.broker.lock().tail_readers.end(cx, key, refused);
+            }
+        }
+    }
+}

@@ -1,0 +1,247 @@
+//! Declares and deletes exchanges and bindings, and dispatches `Declare` and `Delete` requests.
+
+use protocol::{
+    BindTarget, Binding, ConnId, Declare, Declared, Delete, ExchangeDeclaration, Reply,
+    RequestError, RequestId,
+};
+use storage::Op;
+
+use crate::broker::state::BrokerState;
+use crate::context::Context;
+use crate::context::tables::{catalog_ops, table};
+use crate::queues::is_durable;
+use crate::request_context::RequestContext;
+use crate::routing::bindings::exchange_named;
+use crate::routing::router::{RouteTarget, Router};
+
+/// Maximum number of exchanges.
+const EXCHANGES_MAX: usize = 100_000;
+/// Maximum number of bindings.
+const BINDINGS_MAX: usize = 10_000_000;
+
+impl BrokerState {
+    pub(crate) fn declare(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        conn: ConnId,
+        request_id: Option<RequestId>,
+        declare: Declare,
+    ) {
+        match declare {
+            Declare::Stream(stream) => self.declare_stream(cx, conn, request_id, &stream),
+            Declare::Exchange(exchange) => self.declare_exchange(cx, conn, request_id, exchange),
+            Declare::Queue(queue) => self.declare_queue(cx, conn, request_id, queue),
+        }
+    }
+
+    fn declare_exchange(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        conn: ConnId,
+        request_id: Option<RequestId>,
+        exchange: ExchangeDeclaration,
+    ) {
+        let existing = self.catalog.exchange(&exchange.name).cloned();
+        let is_new = existing.is_none();
+        if is_new && self.catalog.exchange_count() >= EXCHANGES_MAX {
+            return cx.reject(conn, request_id, RequestError::Limit("spaces"));
+        }
+        let mut changes = Vec::new();
+        match existing {
+            Some(existing) if !is_same_exchange(&existing, &exchange) => {
+                return cx.reject(
+                    conn,
+                    request_id,
+                    RequestError::DifferentExchange(Box::new(existing)),
+                );
+            }
+            existing => self.catalog.add_exchange(existing.unwrap_or(exchange), &mut changes),
+        }
+        let ops = missing_rows(cx, is_new, changes);
+        cx.reply_when_stored(conn, request_id, ops, Reply::Declared(Declared::Exchange));
+    }
+
+    pub(crate) fn bind(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        conn: ConnId,
+        request_id: Option<RequestId>,
+        mut binding: Binding,
+    ) {
+        binding.filter = binding.filter.detached();
+        let source =
+            binding.source.name().map(|name| name.strip_prefix("exchange/").unwrap_or(name));
+        let source = source.and_then(|name| self.catalog.exchange(name.as_bytes()));
+        if !binding.source.is_shared() && source.is_none() {
+            return cx.reject(conn, request_id, RequestError::NotFound);
+        }
+        let source_durable = source.is_none_or(|s| s.durable || s.builtin);
+        let target_durable = match &binding.target {
+            BindTarget::Queue(name) => match self.queues.usable(conn, name) {
+                Ok(id) => is_durable(id),
+                Err(error) => return cx.reject(conn, request_id, error),
+            },
+            // The shared exchange has an empty name and always exists.
+            BindTarget::Exchange(name) if name.is_empty() => true,
+            BindTarget::Exchange(name) => match self.catalog.exchange(name) {
+                Some(exchange) => exchange.durable || exchange.builtin,
+                None => return cx.reject(conn, request_id, RequestError::NotFound),
+            },
+        };
+        if self.catalog.binding_count() >= BINDINGS_MAX {
+            return cx.reject(conn, request_id, RequestError::Limit("bindings"));
+        }
+        binding.durable = binding.durable && source_durable && target_durable;
+        let mut changes = Vec::new();
+        let is_new = self.add_binding(cx, binding, &mut changes);
+        let ops = missing_rows(cx, is_new, changes);
+        cx.reply_when_stored(conn, request_id, ops, Reply::Done);
+    }
+
+    /// Adds a binding to the catalog and the router. Returns `false` if it already existed.
+    pub(crate) fn add_binding(
+        &mut self,
+        cx: &RequestContext<'_>,
+        binding: Binding,
+        changes: &mut Vec<meta::RowChange>,
+    ) -> bool {
+        let is_new = self.catalog.bind(binding.clone(), changes);
+        if is_new {
+            cx.shared.router.update(|router| self.route_binding(router, &binding));
+        }
+        is_new
+    }
+
+    /// Adds a binding from the catalog to the router.
+    pub(crate) fn route_binding(&mut self, router: &mut Router, binding: &Binding) {
+        let number = self.bindings.insert(binding);
+        let Some(target) = self.binding_target(binding, number) else { return };
+
+        if let Some(condition) = &binding.headers {
+            router.set_condition(number, condition.clone());
+        }
+        router.insert(&binding.source, &binding.filter, target);
+    }
+
+    fn binding_target(&self, binding: &Binding, number: u64) -> Option<RouteTarget> {
+        Some(match &binding.target {
+            BindTarget::Queue(name) => {
+                RouteTarget::Queue { queue: self.queues.id(name)?, binding: number }
+            }
+            BindTarget::Exchange(name) => {
+                RouteTarget::Exchange { exchange: exchange_named(name), binding: number }
+            }
+        })
+    }
+
+    /// Removes bindings, and the auto-delete exchanges that lose their last binding. Returns the
+    /// operations to write.
+    pub(crate) fn unbind(&mut self, cx: &RequestContext<'_>, removed_ones: &[Binding]) -> Vec<Op> {
+        let mut changes = Vec::new();
+        let removed = self.catalog.unbind(removed_ones, &mut changes);
+        for binding in &removed {
+            let Some(number) = self.bindings.remove(binding) else { continue };
+            let Some(target) = self.binding_target(binding, number) else { continue };
+            cx.shared.router.update(|router| {
+                router.remove(&binding.source, &binding.filter, &target);
+                router.clear_condition(number);
+            });
+        }
+        let mut ops = catalog_ops(changes);
+        for binding in &removed {
+            let Some(name) = binding.source.name().and_then(|n| n.strip_prefix("exchange/")) else {
+                continue;
+            };
+            let auto = self.catalog.exchange(name.as_bytes()).is_some_and(|s| s.auto_delete);
+            if auto && !self.catalog.bindings().any(|b| b.source == binding.source) {
+                ops.extend(self.remove_exchange(cx, name.as_bytes()));
+            }
+        }
+        ops
+    }
+
+    fn remove_exchange(&mut self, cx: &RequestContext<'_>, name: &[u8]) -> Vec<Op> {
+        let mut changes = Vec::new();
+        self.catalog.remove_exchange(name, &mut changes);
+        let mut ops = catalog_ops(changes);
+        let exchange = exchange_named(name);
+        let removed_ones: Vec<Binding> = self
+            .catalog
+            .bindings()
+            .filter(|b| {
+                b.source == exchange || matches!(&b.target, BindTarget::Exchange(n) if n == name)
+            })
+            .cloned()
+            .collect();
+        ops.extend(self.unbind(cx, &removed_ones));
+        ops
+    }
+
+    pub(crate) fn delete(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        conn: ConnId,
+        request_id: Option<RequestId>,
+        delete: Delete,
+    ) {
+        match delete {
+            Delete::Stream(stream) => self.delete_stream(cx, conn, request_id, &stream),
+            Delete::Exchange { name, if_unused } => {
+                let Some(exchange) = self.catalog.exchange(&name) else {
+                    return cx.reject(conn, request_id, RequestError::NotFound);
+                };
+                if exchange.builtin {
+                    return cx.reject(conn, request_id, RequestError::Reserved);
+                }
+                let source = exchange_named(&name);
+                if if_unused && self.catalog.bindings().any(|b| b.source == source) {
+                    return cx.reject(conn, request_id, RequestError::InUse);
+                }
+                let ops = self.remove_exchange(cx, &name);
+                cx.reply_when_stored(conn, request_id, ops, Reply::Deleted(0));
+            }
+            Delete::Queue { name, if_unused, if_empty } => {
+                let id = match self.queues.usable(conn, &name) {
+                    Ok(id) => id,
+                    Err(error) => return cx.reject(conn, request_id, error),
+                };
+                let queue = self.queues.get(id).expect("usable");
+                if if_unused && queue.consumers() > 0 {
+                    return cx.reject(conn, request_id, RequestError::InUse);
+                }
+                if if_empty && !queue.is_empty() {
+                    return cx.reject(conn, request_id, RequestError::NotEmpty);
+                }
+                let (count, ops) = self.take_queue(cx, &name);
+                cx.reply_when_stored(conn, request_id, ops, Reply::Deleted(count));
+            }
+            Delete::ExclusiveQueues => {
+                self.remove_exclusive_queues(cx, conn);
+                cx.reply(conn, request_id, Reply::Deleted(0));
+            }
+        }
+    }
+}
+
+/// Returns the operations that store a declared resource. For an existing resource, only the rows
+/// that the engine lacks are written, because their earlier write may have failed.
+fn missing_rows(
+    cx: &RequestContext<'_>,
+    is_new: bool,
+    mut changes: Vec<meta::RowChange>,
+) -> Vec<Op> {
+    let lacks = |(key, row): &meta::RowChange| cx.shared.engine.get(table::CATALOG, key) != *row;
+    changes.retain(|change| is_new || lacks(change));
+    catalog_ops(changes)
+}
+
+fn is_same_exchange(existing: &ExchangeDeclaration, new: &ExchangeDeclaration) -> bool {
+    let ExchangeDeclaration { name, kind, durable, auto_delete, internal, arguments, builtin: _ } =
+        new;
+    existing.name == *name
+        && existing.kind == *kind
+        && existing.durable == *durable
+        && existing.auto_delete == *auto_delete
+        && existing.internal == *internal
+        && existing.arguments == *arguments
+}

@@ -1,0 +1,261 @@
+//! Restores the state of every component from storage when the broker opens.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use meta::{Catalog, Stream};
+use protocol::{Declare, Durability, ExchangeDeclaration, Now, Retention, StreamDeclaration};
+use storage::{Engine, LogId, Op};
+
+use super::handlers::maintenance::SWEEP_INTERVAL;
+use super::state::BrokerState;
+use crate::context::durable_timers::store_deadlines;
+use crate::context::random::next_random;
+use crate::context::sink::NullSink;
+use crate::context::tables::{
+    OpenError, SCAN_PAGE_ROWS, catalog_ops, each_row, table, write_blocking,
+};
+use crate::event::TimerEvent;
+use crate::request_context::RequestContext;
+use crate::retained::restore::restore_retained;
+use crate::routing::groups::is_deleted_when_unused;
+use crate::routing::router::Router;
+use crate::routing::target::target_stream_of;
+use crate::shared::SharedState;
+use crate::streams::producer_ids::{PRODUCER_KEY, ProducerIds};
+use crate::streams::registry::{durability_of, store_stream};
+use crate::streams::retention::log_policy;
+
+pub(super) struct SystemStream {
+    pub(super) name: &'static [u8],
+    pub(super) partitions: u32,
+    pub(super) retention: Retention,
+    pub(super) durability: Durability,
+}
+
+impl BrokerState {
+    pub(super) fn restore(
+        &mut self,
+        shared: &Arc<SharedState>,
+        builtins: Vec<Declare>,
+        now: Now,
+    ) -> Result<(), OpenError> {
+        let engine = &shared.engine;
+        let mut sink = NullSink;
+        let cx = &RequestContext::new(now, &mut sink, shared, 0);
+        for builtin in builtins {
+            if let Declare::Exchange(exchange) = builtin {
+                self.catalog.add_exchange(
+                    ExchangeDeclaration { builtin: true, ..exchange },
+                    &mut Vec::new(),
+                );
+            }
+        }
+        let queues: Vec<_> =
+            self.catalog.queues().map(|q| (q.log, q.declaration.clone())).collect();
+        for (log, declaration) in queues {
+            self.queues.restore(
+                cx,
+                &mut self.timers,
+                &mut self.deadlines,
+                &shared.shared_subscriptions,
+                (log, declaration),
+            );
+        }
+        let mut orphans = Vec::new();
+        shared.router.update(|router| {
+            self.restore_routes(router);
+            self.restore_sessions_and_consumers(shared, router, &mut orphans)
+        })?;
+        for ops in orphans.chunks(SCAN_PAGE_ROWS) {
+            write_blocking(&**engine, ops.to_vec())?;
+        }
+        self.delete_unused_shared_queues(shared, now);
+        self.restore_deadlines(cx);
+        restore_retained(&**engine, &shared.retained)?;
+        self.coordinators.restore(&**engine);
+        if let Some(next) = engine.get(table::NODE, PRODUCER_KEY) {
+            let next = next[..].try_into().map_err(|_| OpenError::Row(table::NODE))?;
+            self.producers = ProducerIds::from(i64::from_be_bytes(next));
+        }
+        self.timers.add(now.instant + SWEEP_INTERVAL, TimerEvent::Sweep);
+        Ok(())
+    }
+
+    /// Deletes the queues of shared subscriptions that had only non-durable members before the
+    /// restart.
+    fn delete_unused_shared_queues(&mut self, shared: &Arc<SharedState>, now: Now) {
+        let unused: Vec<Bytes> = self
+            .catalog
+            .queues()
+            .map(|queue| queue.declaration.name.clone())
+            .filter(|name| is_deleted_when_unused(name) && !self.groups.has_durable(name))
+            .collect();
+        let mut sink = NullSink;
+        let mut cx = RequestContext::new(now, &mut sink, shared, 0);
+        for name in unused {
+            self.remove_queue(&mut cx, &name);
+        }
+    }
+
+    /// Starts the expiry of sessions that were connected when the server stopped, and schedules all
+    /// recovered timers.
+    fn restore_deadlines(&mut self, cx: &RequestContext<'_>) {
+        let clock = cx.shared.engine.clock_ms();
+
+        let mut deadlines = self.deadlines.take_missing();
+        let mut rows = self.sessions.start_missing_expiries(clock, &mut deadlines);
+        while !rows.is_empty() || !deadlines.is_empty() {
+            let rest = rows.split_off(rows.len().min(SCAN_PAGE_ROWS));
+            let page = std::mem::replace(&mut rows, rest);
+            let rest = deadlines.split_off(deadlines.len().min(SCAN_PAGE_ROWS));
+            let due = std::mem::replace(&mut deadlines, rest);
+            store_deadlines(cx, page, due);
+        }
+        self.deadlines.arm_timer(cx, &mut self.timers, clock);
+        self.consumers.arm_timers(cx, &mut self.timers);
+    }
+
+    /// Creates a stream from the configuration, or updates its retention if it exists.
+    pub(super) fn configure_stream(
+        &mut self,
+        cx: &RequestContext<'_>,
+        declaration: &StreamDeclaration,
+    ) -> Result<(), OpenError> {
+        let fail = |reason: String| OpenError::Stream {
+            name: String::from_utf8_lossy(&declaration.name).into_owned(),
+            reason,
+        };
+        let mut ops = Vec::new();
+        if let Some(mut stream) = self.catalog.stream(&declaration.name).cloned() {
+            if !declaration.filters.is_empty() && stream.filters != declaration.filters {
+                return Err(fail(
+                    "the stream exists with different filters, which cannot be changed; \
+                         restore the old filters or use a new name"
+                        .to_owned(),
+                ));
+            }
+            if !declaration.retention.is_valid() {
+                return Err(fail("a retention limit is out of range".to_owned()));
+            }
+            check_durability(&stream, declaration.durability)?;
+            if stream.retention != declaration.retention {
+                stream.retention = declaration.retention.clone();
+                store_stream(&mut self.catalog, &stream, &mut ops);
+                Self::register_capture(cx, &stream);
+            }
+        } else {
+            self.create_stream(cx, declaration, &mut ops)
+                .map_err(|reason| fail(reason.to_string()))?;
+        }
+        if ops.is_empty() { Ok(()) } else { write_blocking(&*cx.shared.engine, ops) }
+    }
+
+    /// Adds the captures of streams and all bindings to the router.
+    fn restore_routes(&mut self, router: &mut Router) {
+        for stream in self.catalog.streams().filter(|s| !s.internal) {
+            router.set_capture(stream.logs[0], Arc::new(target_stream_of(stream)));
+        }
+        let bindings: Vec<_> = self.catalog.bindings().cloned().collect();
+        for binding in bindings {
+            self.route_binding(router, &binding);
+        }
+    }
+
+    /// Restores sessions with their wills, subscriptions and cursors, and the shared consumers.
+    ///
+    /// `orphans` receives the removal of rows that belong to no session.
+    fn restore_sessions_and_consumers(
+        &mut self,
+        shared: &SharedState,
+        router: &mut Router,
+        orphans: &mut Vec<Op>,
+    ) -> Result<(), OpenError> {
+        let engine = &*shared.engine;
+        let Self { sessions, consumers, queues, deadlines, delayed, exclusive, groups, .. } = self;
+        sessions.restore_rows(engine, orphans)?;
+        sessions.restore_wills(engine, deadlines, |row| delayed.restore(row))?;
+        sessions.restore_subscriptions(engine, router, exclusive, groups, orphans)?;
+        each_row(engine, table::CURSORS, |name, row| consumers.restore(name, row))?;
+        sessions
+            .restore_cursors(engine, orphans, |name, state| consumers.restore_state(name, state));
+        let sent = sessions.restore_session_state(engine, &shared.protocols.0, orphans)?;
+        queues.hold_restored(&sent);
+        Ok(())
+    }
+}
+
+/// Adds operations that set the retention policy of each log that differs from its stream's,
+/// because the log is new or was created by a version without policies.
+pub(super) fn reconcile_log_policies(engine: &dyn Engine, stream: &Stream, ops: &mut Vec<Op>) {
+    let policy = log_policy(stream);
+    for log in stream.logs.iter().map(|log| LogId(*log)) {
+        let present = engine.retention(log).unwrap_or_default();
+        if present != policy {
+            ops.push(Op::SetRetention { log, policy: policy.clone() });
+        }
+    }
+}
+
+/// Checks that an existing stream has the configured durability, which cannot change.
+fn check_durability(stream: &Stream, wanted: Durability) -> Result<(), OpenError> {
+    if stream.durability == wanted {
+        return Ok(());
+    }
+    Err(OpenError::Stream {
+        name: String::from_utf8_lossy(&stream.name).into_owned(),
+        reason: format!(
+            "the stream exists with durability {:?}, which cannot be changed to {:?}; \
+                 restore the old setting",
+            stream.durability.as_str(),
+            wanted.as_str()
+        ),
+    })
+}
+
+/// Returns an internal stream, creating it or updating its retention as needed.
+pub(super) fn system_stream(
+    engine: &Arc<dyn Engine>,
+    catalog: &mut Catalog,
+    random: &mut u64,
+    wanted: SystemStream,
+) -> Result<Stream, OpenError> {
+    let mut ops = Vec::new();
+    let mut changes = Vec::new();
+    let known = catalog.stream(wanted.name).cloned();
+    let mut stream = known.clone().unwrap_or_else(|| {
+        let logs = (0..wanted.partitions)
+            .map(|_| {
+                let (log, change) = catalog.allocate_log_id();
+                changes.push(change);
+                let mode = durability_of(wanted.durability);
+                ops.push(Op::CreateLog { log: LogId(log), mode, first: 0 });
+                log
+            })
+            .collect();
+        let mut id = [0; 16];
+        id[..8].copy_from_slice(&next_random(random).to_be_bytes());
+        id[8..].copy_from_slice(&next_random(random).to_be_bytes());
+        Stream {
+            name: Bytes::from_static(wanted.name),
+            id,
+            filters: Vec::new(),
+            logs,
+            internal: true,
+            retention: Retention::default(),
+            durability: wanted.durability,
+            predecessor: None,
+        }
+    });
+    check_durability(&stream, wanted.durability)?;
+    stream.retention = wanted.retention;
+    if known.as_ref() != Some(&stream) {
+        catalog.add_stream(stream.clone(), &mut changes);
+        ops.extend(catalog_ops(changes));
+    }
+    reconcile_log_policies(&**engine, &stream, &mut ops);
+    if !ops.is_empty() {
+        write_blocking(&**engine, ops)?;
+    }
+    Ok(stream)
+}

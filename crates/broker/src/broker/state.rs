@@ -1,0 +1,143 @@
+//! The components behind the broker's state lock.
+//!
+//! Each component keeps its own fields private. Handlers borrow the components that they need and pass
+//! them to each other as arguments.
+//!
+//! Locks are taken in this order: state, router, retained store, authorizer, audit log. A publish that
+//! stores nothing takes only the router's read lock, and only if its route is not cached.
+
+use meta::Catalog;
+use protocol::ConnId;
+use storage::{LogId, Op};
+
+use crate::connections::ConnectionStates;
+use crate::consumers::SharedConsumers;
+use crate::context::durable_timers::DurableTimers;
+use crate::context::random::next_random;
+use crate::context::tables::catalog_ops;
+use crate::context::timers::Timers;
+use crate::coordinators::Coordinators;
+use crate::delayed::DelayedMessages;
+use crate::event::TimerEvent;
+use crate::limits::blocked::BlockedPublishes;
+use crate::limits::connect_rate::ConnectRateLimiter;
+use crate::limits::owners::ResourceOwners;
+use crate::limits::resources::MemoryUsage;
+use crate::pending::PendingPublish;
+use crate::pins::PinLimiter;
+use crate::queues::Queues;
+use crate::reorder::ReorderBuffers;
+use crate::retained::delivery::RetainedDeliveries;
+use crate::routing::bindings::BindingIds;
+use crate::routing::exclusive::ExclusiveFilters;
+use crate::routing::groups::SubscriptionGroups;
+use crate::sessions::Sessions;
+use crate::streams::commits::CommitOffsets;
+use crate::streams::compaction::Compactor;
+use crate::streams::delayed_fetch::DelayedFetches;
+use crate::streams::producer_ids::ProducerIds;
+use crate::streams::retention::AgeRetention;
+use crate::streams::tail::TailReaders;
+
+/// The mutable state of a broker, protected by one lock.
+pub(crate) struct BrokerState {
+    pub(super) catalog: Catalog,
+    pub(super) connections: ConnectionStates,
+    pub(super) sessions: Sessions,
+    pub(super) queues: Queues,
+    pub(super) consumers: SharedConsumers,
+    pub(super) retained: RetainedDeliveries,
+    pub(super) delayed: DelayedMessages,
+    pub(super) coordinators: Coordinators,
+    pub(super) reorder: ReorderBuffers<Box<PendingPublish>>,
+    pub(super) groups: SubscriptionGroups,
+    pub(super) bindings: BindingIds,
+    pub(super) exclusive: ExclusiveFilters,
+    pub(super) commits: CommitOffsets,
+    pub(super) fetches: DelayedFetches,
+    pub(super) tail_readers: TailReaders,
+    pub(super) producers: ProducerIds,
+    pub(super) retention: AgeRetention,
+    pub(super) compactor: Compactor,
+    pub(super) pins: PinLimiter,
+    pub(super) owners: ResourceOwners,
+    pub(super) connect_rate: ConnectRateLimiter,
+    pub(super) blocked: BlockedPublishes,
+    pub(super) timers: Timers<TimerEvent>,
+    pub(super) deadlines: DurableTimers,
+    /// State of the random number generator.
+    pub(super) random: u64,
+    /// Number of sweeps since startup.
+    pub(super) ticks: u64,
+    /// Memory of sessions and connections at the last measurement.
+    pub(super) memory_usage: MemoryUsage,
+    /// The reason why publishing was blocked at the last resource check.
+    pub(super) blocked_reason: Option<&'static str>,
+}
+
+impl BrokerState {
+    /// Creates a state with the given components and no connections or sessions.
+    pub(crate) fn new(
+        catalog: Catalog,
+        queues: Queues,
+        coordinators: Coordinators,
+        owners: ResourceOwners,
+        random: u64,
+    ) -> Self {
+        Self {
+            catalog,
+            connections: ConnectionStates::default(),
+            sessions: Sessions::default(),
+            queues,
+            consumers: SharedConsumers::default(),
+            retained: RetainedDeliveries::default(),
+            delayed: DelayedMessages::default(),
+            coordinators,
+            reorder: ReorderBuffers::default(),
+            groups: SubscriptionGroups::default(),
+            bindings: BindingIds::default(),
+            exclusive: ExclusiveFilters::default(),
+            commits: CommitOffsets::default(),
+            fetches: DelayedFetches::default(),
+            tail_readers: TailReaders::default(),
+            producers: ProducerIds::default(),
+            retention: AgeRetention::default(),
+            compactor: Compactor::default(),
+            pins: PinLimiter::default(),
+            owners,
+            connect_rate: ConnectRateLimiter::default(),
+            blocked: BlockedPublishes::default(),
+            timers: Timers::new(|| TimerEvent::Flush),
+            deadlines: DurableTimers::default(),
+            random,
+            ticks: 0,
+            memory_usage: MemoryUsage::default(),
+            blocked_reason: None,
+        }
+    }
+
+    /// Returns a random number from the generator that the I/O layer seeded.
+    pub(crate) fn random(&mut self) -> u64 {
+        next_random(&mut self.random)
+    }
+
+    /// Returns a random 128-bit id.
+    pub(crate) fn random_id(&mut self) -> [u8; 16] {
+        let mut id = [0; 16];
+        id[..8].copy_from_slice(&self.random().to_be_bytes());
+        id[8..].copy_from_slice(&self.random().to_be_bytes());
+        id
+    }
+
+    /// Allocates a log id, and adds the operation that stores the id counter.
+    pub(crate) fn allocate_log(&mut self, ops: &mut Vec<Op>) -> LogId {
+        let (log, change) = self.catalog.allocate_log_id();
+        ops.extend(catalog_ops([change]));
+        LogId(log)
+    }
+
+    /// Returns the session that a connection is attached to.
+    pub(crate) fn session_of(&self, conn: ConnId) -> Option<u64> {
+        self.connections.get(conn)?.session()
+    }
+}

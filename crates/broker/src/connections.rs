@@ -1,0 +1,209 @@
+//! The state of each connection: live subscriptions, session and flow control.
+
+use std::hash::BuildHasher;
+use std::num::NonZero;
+use std::sync::RwLock;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use hashbrown::hash_table::Entry;
+use hashbrown::{DefaultHashBuilder, HashSet, HashTable};
+use model::filter::Filter;
+use model::record::Exchange;
+use protocol::ConnId;
+
+use crate::routing::router::{RouteTarget, Router};
+
+/// The state of one connection.
+#[derive(Debug)]
+pub(crate) struct ConnectionState {
+    id: ConnId,
+    /// Sorted by subscription number. A vector is used because most connections have only one.
+    subscriptions: Vec<ActiveSubscription>,
+    /// The session that the connection is attached to or is waiting for.
+    session: Option<NonZero<u64>>,
+    /// The session's previous connection has not detached yet.
+    attaching: bool,
+    /// The connection is paused by flow control. Queues, cursors and retained deliveries send
+    /// nothing to it.
+    paused: bool,
+}
+
+impl ConnectionState {
+    fn new(id: ConnId) -> Self {
+        let subscriptions = Vec::new();
+        Self { id, subscriptions, session: None, attaching: false, paused: false }
+    }
+
+    /// Returns the attached session.
+    pub(crate) fn session(&self) -> Option<u64> {
+        self.session.filter(|_| !self.attaching).map(NonZero::get)
+    }
+
+    /// Returns the session that the connection is waiting to take over.
+    pub(crate) fn pending_session(&self) -> Option<u64> {
+        self.session.filter(|_| self.attaching).map(NonZero::get)
+    }
+
+    /// Records that the connection is attached to a session, or is waiting for it.
+    pub(crate) fn attach(&mut self, session: u64, attaching: bool) {
+        (self.session, self.attaching) = (NonZero::new(session), attaching);
+    }
+
+    /// Detaches the connection from its session and returns the session id.
+    pub(crate) fn detach(&mut self) -> Option<u64> {
+        let owned = self.session();
+        if owned.is_some() {
+            self.session = None;
+        }
+        owned
+    }
+
+    /// Adds a subscription and returns the one that it replaces.
+    pub(crate) fn add_subscription(
+        &mut self,
+        subscription: ActiveSubscription,
+    ) -> Option<ActiveSubscription> {
+        match self.subscriptions.binary_search_by_key(&subscription.number, |h| h.number) {
+            Ok(at) => Some(std::mem::replace(&mut self.subscriptions[at], subscription)),
+            Err(at) => {
+                if self.subscriptions.is_empty() {
+                    self.subscriptions.reserve_exact(1);
+                }
+                self.subscriptions.insert(at, subscription);
+                None
+            }
+        }
+    }
+
+    /// Returns `true` if a subscription has this number.
+    pub(crate) fn has_subscription(&self, number: u32) -> bool {
+        self.subscriptions.binary_search_by_key(&number, |subscription| subscription.number).is_ok()
+    }
+
+    /// Removes a subscription and returns it.
+    pub(crate) fn remove_subscription(&mut self, number: u32) -> Option<ActiveSubscription> {
+        let at = self.subscriptions.binary_search_by_key(&number, |h| h.number).ok()?;
+        Some(self.subscriptions.remove(at))
+    }
+
+    pub(crate) fn subscriptions(&self) -> &[ActiveSubscription] {
+        &self.subscriptions
+    }
+
+    pub(crate) fn is_paused(&self) -> bool {
+        self.paused
+    }
+
+    pub(crate) fn set_paused(&mut self, paused: bool) {
+        self.paused = paused;
+    }
+}
+
+/// A subscription as it is registered in the router.
+#[derive(Debug)]
+pub(crate) struct ActiveSubscription {
+    pub(crate) number: u32,
+    pub(crate) exchange: Exchange,
+    pub(crate) filter: Filter,
+    pub(crate) target: RouteTarget,
+}
+
+impl ActiveSubscription {
+    pub(crate) fn remove_from(&self, router: &mut Router) {
+        router.remove(&self.exchange, &self.filter, &self.target);
+    }
+}
+
+/// The set of paused connections, readable without the broker lock.
+#[derive(Debug, Default)]
+pub(crate) struct PausedConnections {
+    count: AtomicUsize,
+    conns: RwLock<HashSet<ConnId>>,
+}
+
+impl PausedConnections {
+    pub(crate) fn set(&self, conn: ConnId, paused: bool) {
+        let mut conns = self.conns.write().expect("lock is not poisoned");
+        if paused {
+            conns.insert(conn);
+        } else {
+            conns.remove(&conn);
+        }
+        self.count.store(conns.len(), Ordering::Relaxed);
+    }
+
+    pub(crate) fn contains(&self, conn: ConnId) -> bool {
+        self.count.load(Ordering::Relaxed) > 0
+            && self.conns.read().expect("lock is not poisoned").contains(&conn)
+    }
+}
+
+/// The states of all connections that have any.
+///
+/// Each state contains its own id, so a table slot is only one pointer. This matters because almost
+/// half of the slots can be empty.
+#[derive(Debug, Default)]
+pub(crate) struct ConnectionStates {
+    table: HashTable<Box<ConnectionState>>,
+    hasher: DefaultHashBuilder,
+}
+
+impl ConnectionStates {
+    pub(crate) fn get(&self, conn: ConnId) -> Option<&ConnectionState> {
+        self.table.find(self.hasher.hash_one(conn), |c| c.id == conn).map(Box::as_ref)
+    }
+
+    pub(crate) fn get_mut(&mut self, conn: ConnId) -> Option<&mut ConnectionState> {
+        self.table.find_mut(self.hasher.hash_one(conn), |c| c.id == conn).map(Box::as_mut)
+    }
+
+    pub(crate) fn entry(&mut self, conn: ConnId) -> &mut ConnectionState {
+        let Self { table, hasher } = self;
+        let entry = table.entry(hasher.hash_one(conn), |c| c.id == conn, |c| hasher.hash_one(c.id));
+        match entry {
+            Entry::Occupied(found) => found.into_mut(),
+            Entry::Vacant(place) => place.insert(Box::new(ConnectionState::new(conn))).into_mut(),
+        }
+    }
+
+    pub(crate) fn remove(&mut self, conn: ConnId) -> Option<ConnectionState> {
+        let found = self.table.find_entry(self.hasher.hash_one(conn), |c| c.id == conn).ok()?;
+        Some(*found.remove().0)
+    }
+
+    /// Returns the connections that `of` selects, each with its session.
+    pub(crate) fn with_sessions(&self, of: impl Fn(ConnId) -> bool) -> Vec<(ConnId, Option<u64>)> {
+        let subscription = self.table.iter().filter(|conn| of(conn.id));
+        subscription.map(|conn| (conn.id, conn.session())).collect()
+    }
+
+    /// Estimates the memory that connections and their subscriptions use, in bytes.
+    pub(crate) fn memory(&self) -> usize {
+        /// Size of a subscription, here and in the router.
+        const SUBSCRIPTION: usize = 400;
+        const CONNECTION: usize =
+            size_of::<ConnectionState>() + 2 * size_of::<Box<ConnectionState>>();
+        self.table.iter().map(|conn| CONNECTION + conn.subscriptions.len() * SUBSCRIPTION).sum()
+    }
+
+    /// Returns `true` unless the connection is paused.
+    pub(crate) fn is_ready(&self, conn: ConnId) -> bool {
+        self.get(conn).is_none_or(|c| !c.paused)
+    }
+
+    /// Starts to track a connection, so that its flow control state is recorded.
+    pub(crate) fn register(&mut self, conn: ConnId) {
+        self.entry(conn);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn connection_state_is_small() {
+        let size = size_of::<ConnectionState>();
+        assert!(size <= 56, "{size} bytes for each connection with a subscription");
+    }
+}

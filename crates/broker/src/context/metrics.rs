@@ -1,0 +1,128 @@
+//! The broker's counters and gauges.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+macro_rules! counters {
+    ($($(#[doc = $help:literal])+ $name:ident),* $(,)?) => {
+        /// A snapshot of the gauges, and of the counters since the server started.
+        #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+        pub struct BrokerStats {
+            $($(#[doc = $help])+ pub $name: u64,)*
+        }
+
+        #[derive(Debug, Default)]
+        pub(crate) struct Counters {
+            $(pub(crate) $name: AtomicU64,)*
+        }
+
+        impl Counters {
+            pub(crate) fn read(&self) -> BrokerStats {
+                BrokerStats { $($name: self.$name.load(Ordering::Relaxed),)* }
+            }
+        }
+
+        impl BrokerStats {
+            /// Returns the field-wise sum of two snapshots.
+            #[must_use]
+            pub fn plus(self, other: Self) -> Self {
+                Self { $($name: self.$name + other.$name,)* }
+            }
+
+            /// Returns the name, help text and value of every metric.
+            pub fn entries(&self) -> Vec<StatEntry> {
+                vec![$(StatEntry::new(stringify!($name), concat!($($help),+), self.$name),)*]
+            }
+        }
+    };
+}
+
+/// One metric of the broker.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StatEntry {
+    /// The metric name, without a prefix.
+    pub name: &'static str,
+    /// The help text.
+    pub help: String,
+    /// The metric is a gauge and not a counter.
+    pub is_gauge: bool,
+    /// The current value.
+    pub value: u64,
+}
+
+impl StatEntry {
+    fn new(name: &'static str, help: &str, value: u64) -> Self {
+        let help = help.trim().trim_end_matches('.');
+        let (description, is_gauge) = match help.strip_suffix(", gauge") {
+            Some(description) => (description, true),
+            None => (help, false),
+        };
+        Self { name, help: format!("{description}."), is_gauge, value }
+    }
+}
+
+counters! {
+    /// Messages received, including the records of produced batches.
+    messages_in,
+    /// Payload bytes received.
+    bytes_in,
+    /// Messages delivered to connections.
+    deliveries,
+    /// Messages written to storage.
+    stored,
+    /// Publishes rejected.
+    publishes_rejected,
+    /// Messages not retained because a limit on retained messages was reached.
+    retained_messages_rejected,
+    /// Messages dropped because a queue had no memory left.
+    dropped,
+    /// Records deleted by purge requests.
+    purged,
+    /// Records deleted by compaction.
+    compacted,
+    /// Unconsumed records dropped because a session or queue exceeded the pin limit.
+    pinned_records_dropped,
+    /// Times that records expired before a tail reader reached them.
+    tail_reader_resets,
+    /// Stored batches and queue messages that could not be decoded.
+    undecodable,
+    /// Queues created.
+    queues_created,
+    /// Queues deleted.
+    queues_deleted,
+    /// Messages that expired in queues.
+    queue_expired,
+    /// Messages dropped or rejected because of a queue length limit.
+    queue_length_dropped,
+    /// Messages that exceeded a delivery limit.
+    queue_delivery_limited,
+    /// Messages dead-lettered.
+    dead_lettered,
+    /// Dead letters dropped because they had no destination.
+    dead_letters_lost,
+    /// Offline sessions that expired.
+    sessions_expired,
+    /// Number of streams, gauge.
+    streams,
+    /// Number of queues, gauge.
+    queues,
+    /// Number of sessions, gauge.
+    sessions,
+    /// Number of subscriptions and bindings, gauge.
+    subscriptions,
+    /// Number of retained messages, gauge.
+    retained_messages,
+    /// Number of in-memory timers, gauge.
+    timers,
+    /// Number of fetches waiting for data, gauge.
+    delayed_fetches,
+    /// Number of publishes waiting for disk space or memory, gauge.
+    publishes_blocked,
+}
+
+pub(crate) fn add(counter: &AtomicU64, n: usize) {
+    counter.fetch_add(n as u64, Ordering::Relaxed);
+}
+
+pub(crate) fn set(counter: &AtomicU64, n: usize) {
+    counter.store(n as u64, Ordering::Relaxed);
+}

@@ -1,0 +1,39 @@
+//! The output from the broker towards connections.
+
+use std::net::IpAddr;
+
+use protocol::{ConnId, Delivery, Notice, PeerInfo, Reply, RequestId};
+use security::Quota;
+
+/// The broker's output on one I/O worker. Output reaches each connection in order, on whichever
+/// worker it lives. Output to a closed connection is discarded.
+pub trait ConnectionSink {
+    /// Delivers a message to a connection.
+    fn deliver(&mut self, conn: ConnId, delivery: Delivery);
+    /// Sends a reply to a connection.
+    fn reply(&mut self, conn: ConnId, request_id: RequestId, reply: Reply);
+    /// Sends a server-initiated notice to a connection.
+    fn notice(&mut self, conn: ConnId, notice: Notice);
+    /// Returns the peer address and TLS details of a connection of this worker.
+    fn peer_info(&mut self, conn: ConnId) -> PeerInfo;
+    /// Sets the rate limits of a connection of this worker.
+    fn set_rate_limit(&mut self, conn: ConnId, quota: &Quota);
+    /// Returns the connections of this worker whose peer address satisfies a predicate.
+    fn connections_from(&mut self, matches: &dyn Fn(IpAddr) -> bool) -> Vec<ConnId>;
+}
+
+/// A sink that discards its output, for startup and shutdown when no client is connected.
+pub(crate) struct NullSink;
+
+impl ConnectionSink for NullSink {
+    fn deliver(&mut self, _: ConnId, _: Delivery) {}
+    fn reply(&mut self, _: ConnId, _: RequestId, _: Reply) {}
+    fn notice(&mut self, _: ConnId, _: Notice) {}
+    fn peer_info(&mut self, _: ConnId) -> PeerInfo {
+        PeerInfo::default()
+    }
+    fn set_rate_limit(&mut self, _: ConnId, _: &Quota) {}
+    fn connections_from(&mut self, _: &dyn Fn(IpAddr) -> bool) -> Vec<ConnId> {
+        Vec::new()
+    }
+}

@@ -1,0 +1,174 @@
+//! Events and timers that continue work on a worker.
+//!
+//! Each component defines its own enums and schedules only those. The enums here wrap them, and add the
+//! events of handlers.
+
+use protocol::{ConnId, Reply, RequestError, RequestId};
+use security::Identity;
+use storage::SubmitError;
+
+use crate::auth::AuthEvent;
+use crate::auth::authenticator::AuthResult;
+use crate::consumers::{ConsumerEvent, ConsumerTimer};
+use crate::context::durable_timers::{DeadlineEvent, DeadlineTimer};
+use crate::context::tables::write_error;
+use crate::coordinators::{CoordinatorEvent, CoordinatorTimer};
+use crate::limits::LimitEvent;
+use crate::pending::{PendingAppend, PendingCreate, PendingFlush, PendingPublish};
+use crate::pins::{PinEvent, PinTimer};
+use crate::queues::{QueueEvent, QueueTimer};
+use crate::retained::RetainedEvent;
+use crate::retained::delivery::RetainedDelivery;
+use crate::sessions::SessionEvent;
+use crate::streams::{StreamEvent, StreamTimer};
+
+/// Sends events from any thread to a worker, which passes them to its broker handle in the order in
+/// which they were posted.
+pub trait EventSender: Send + Sync {
+    /// Posts an event to a worker and wakes it. Must not block.
+    fn post(&self, worker: u16, event: BrokerEvent);
+}
+
+impl std::fmt::Debug for dyn EventSender {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("EventSender")
+    }
+}
+
+/// An event for a worker: a write has completed, or deferred work is due. It is opaque to the
+/// driver.
+#[derive(Debug)]
+pub struct BrokerEvent(pub(crate) EventKind);
+
+impl BrokerEvent {
+    /// Returns the connection and identity if this event is a successful authentication.
+    pub(crate) fn authenticated_identity(&self) -> Option<(ConnId, &Identity)> {
+        let EventKind::Auth(AuthEvent::Authenticated(completion)) = &self.0 else { return None };
+        match &completion.result {
+            AuthResult::Success(identity, _) => Some((completion.conn, identity)),
+            AuthResult::Challenge(_) | AuthResult::Failure(_) | AuthResult::Unavailable => None,
+        }
+    }
+
+    /// Turns a successful authentication into a failed one.
+    pub(crate) fn into_auth_failure(mut self) -> Self {
+        if let EventKind::Auth(AuthEvent::Authenticated(completion)) = &mut self.0
+            && let AuthResult::Success(identity, _) = &completion.result
+        {
+            completion.result = AuthResult::Failure(Some(identity.user.to_string()));
+        }
+        self
+    }
+}
+
+/// The content of a [`BrokerEvent`].
+#[derive(Debug)]
+pub(crate) enum EventKind {
+    Auth(AuthEvent),
+    Limit(LimitEvent),
+    Deadline(DeadlineEvent),
+    Stream(StreamEvent),
+    Queue(QueueEvent),
+    Session(SessionEvent),
+    Consumer(ConsumerEvent),
+    Retained(RetainedEvent),
+    Coordinator(CoordinatorEvent),
+    Pin(PinEvent),
+    /// The write of a publish has completed.
+    Published(Box<PendingPublish>),
+    /// The append of a record batch has completed.
+    Appended(Box<PendingAppend>),
+    /// More messages of this publisher are ready to enter their queues.
+    ResumeOrdered(ConnId),
+    /// A delayed message that is due at `at_ms` is durable.
+    DelayedStored {
+        conn: ConnId,
+        request_id: Option<RequestId>,
+        at_ms: i64,
+    },
+    /// A durable subscription is stored: the reply can be sent, followed by retained messages.
+    Subscribed {
+        conn: ConnId,
+        request_id: Option<RequestId>,
+        retained: Option<Box<RetainedDelivery>>,
+    },
+    /// A write has completed, so this reply can be sent.
+    Reply {
+        conn: ConnId,
+        request_id: Option<RequestId>,
+        reply: Reply,
+    },
+    /// A member has left a live group. The reply is sent after this event has visited each worker twice.
+    LeaveBarrier {
+        conn: ConnId,
+        request_id: RequestId,
+        hops: u16,
+    },
+    /// The write that creates a resource has failed.
+    CreateFailed(Box<PendingCreate>, RequestError),
+    /// All writes before a failed create have completed, so it can be rolled back.
+    RollbackCreate(Box<PendingCreate>, RequestError),
+    /// A write of cursors and acknowledgements has completed, or has failed with this error.
+    CursorsPersisted(Box<PendingFlush>, Option<SubmitError>),
+    /// The next timer has changed, or a tenant was added or removed.
+    Tick,
+    /// A write whose result is not needed has completed.
+    Noop,
+}
+
+impl EventKind {
+    /// Returns the event for a create whose write has failed.
+    pub(crate) fn create_failed(create: PendingCreate, error: &SubmitError) -> Self {
+        Self::CreateFailed(Box::new(create), write_error(error))
+    }
+}
+
+/// A timer of a component, or of periodic maintenance.
+#[derive(Debug)]
+pub(crate) enum TimerEvent {
+    Deadline(DeadlineTimer),
+    Stream(StreamTimer),
+    Queue(QueueTimer),
+    Consumer(ConsumerTimer),
+    Coordinator(CoordinatorTimer),
+    Pin(PinTimer),
+    /// Changed cursors and acknowledgements are written.
+    Flush,
+    /// The periodic sweep runs.
+    Sweep,
+}
+
+/// Implements `From` for each type that a variant of `$outer` wraps.
+macro_rules! wrap {
+    ($outer:ident: $($variant:ident($inner:ident)),* $(,)?) => {$(
+        impl From<$inner> for $outer {
+            fn from(inner: $inner) -> Self {
+                Self::$variant(inner)
+            }
+        }
+    )*};
+}
+
+wrap! {
+    EventKind:
+    Auth(AuthEvent),
+    Limit(LimitEvent),
+    Deadline(DeadlineEvent),
+    Stream(StreamEvent),
+    Queue(QueueEvent),
+    Session(SessionEvent),
+    Consumer(ConsumerEvent),
+    Retained(RetainedEvent),
+    Coordinator(CoordinatorEvent),
+    Pin(PinEvent),
+}
+
+wrap! {
+    TimerEvent:
+    Deadline(DeadlineTimer),
+    Stream(StreamTimer),
+    Queue(QueueTimer),
+    Consumer(ConsumerTimer),
+    Coordinator(CoordinatorTimer),
+    Pin(PinTimer),
+}

@@ -1,0 +1,17 @@
+//! Admission control: disk and memory capacity, ownership quotas and the connect rate.
+
+pub(crate) mod blocked;
+pub(crate) mod connect_rate;
+pub(crate) mod owners;
+pub(crate) mod resources;
+
+/// Events that follow a change in the available capacity.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum LimitEvent {
+    /// Publishing was blocked or has resumed: the worker must notify its clients.
+    PublishingBlocked,
+    /// A write failed because the disk is full or the engine is poisoned.
+    CheckStorageHealth,
+    /// Capacity is available again for blocked publishes.
+    RetryBlocked,
+}

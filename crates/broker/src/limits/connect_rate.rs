@@ -1,0 +1,63 @@
+//! Limits how often each client id can connect (generic cell rate algorithm).
+
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use hashbrown::HashMap;
+
+/// The period that the limit applies to.
+const WINDOW: Duration = Duration::from_secs(60);
+/// Maximum number of tracked clients. Further clients are not limited.
+const CLIENTS_MAX: usize = 16_384;
+
+/// The theoretical arrival time of each client: every connect advances it by the period divided by
+/// the limit.
+#[derive(Debug, Default)]
+pub(crate) struct ConnectRateLimiter(HashMap<Bytes, Instant>);
+
+impl ConnectRateLimiter {
+    /// Counts a connect. Returns `false`, without counting it, if the client has already used its
+    /// `most` connects for the period.
+    pub(crate) fn try_connect(&mut self, client: &Bytes, limit: u64, now: Instant) -> bool {
+        let each = WINDOW / u32::try_from(limit.max(1)).unwrap_or(u32::MAX);
+        let until = self.0.get(client).map_or(now, |until| now.max(*until)) + each;
+        if until > now + WINDOW {
+            return false;
+        }
+        if self.0.len() >= CLIENTS_MAX {
+            self.0.retain(|_, until| *until > now);
+        }
+        if self.0.len() < CLIENTS_MAX {
+            self.0.insert(Bytes::copy_from_slice(client), until);
+        }
+        true
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn connect_rate_allows_burst_then_steady_rate() {
+        let (mut limiter, now) = (ConnectRateLimiter::default(), Instant::now());
+        let [a, b] = [Bytes::from_static(b"a"), Bytes::from_static(b"b")];
+        let taken = (0..10).filter(|_| limiter.try_connect(&a, 3, now)).count();
+        assert_eq!(taken, 3);
+        assert!(limiter.try_connect(&b, 3, now), "other clients are not affected");
+        assert!(!limiter.try_connect(&a, 3, now + WINDOW / 4));
+        assert!(limiter.try_connect(&a, 3, now + WINDOW / 3));
+        assert!(!limiter.try_connect(&a, 3, now + WINDOW / 3));
+    }
+
+    #[test]
+    fn connect_rate_table_is_bounded() {
+        let (mut limiter, now) = (ConnectRateLimiter::default(), Instant::now());
+        for client in 0..2 * CLIENTS_MAX {
+            assert!(limiter.try_connect(&Bytes::from(client.to_string()), 1, now));
+        }
+        assert_eq!(limiter.0.len(), CLIENTS_MAX);
+        assert!(limiter.try_connect(&Bytes::from_static(b"later"), 1, now + WINDOW));
+        assert_eq!(limiter.0.len(), 1);
+    }
+}

@@ -1,0 +1,46 @@
+//! Maps logs to their streams and queues, for tools that inspect a data directory without a broker.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use meta::Catalog;
+use storage::{Engine, LogId, Table};
+
+use crate::context::tables::{OpenError, each_row, table};
+
+/// The table whose rows [`log_owners`] takes.
+pub const CATALOG_TABLE: Table = table::CATALOG;
+
+/// The resource that a log belongs to.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum LogOwner {
+    /// A partition of a stream.
+    Stream(Bytes, usize),
+    /// A queue.
+    Queue(Bytes),
+}
+
+/// Returns a log id that is greater than that of every log in the engine.
+pub(crate) fn next_log(engine: &dyn Engine) -> Result<u64, OpenError> {
+    let mut catalog = Catalog::new();
+    each_row(engine, table::CATALOG, |key, value| catalog.restore(&key, value).is_ok())?;
+    Ok(catalog.allocate_log_id().0)
+}
+
+/// Returns the owner of each log, given the rows of the catalog table. Rows that this version
+/// cannot decode are ignored.
+pub fn log_owners(rows: impl IntoIterator<Item = (Bytes, Bytes)>) -> BTreeMap<LogId, LogOwner> {
+    let mut catalog = Catalog::new();
+    for (key, value) in rows {
+        let _ = catalog.restore(&key, value);
+    }
+    let streams = catalog.streams().flat_map(|stream| {
+        let logs = stream.logs.iter().enumerate();
+        logs.map(|(index, log)| (LogId(*log), LogOwner::Stream(stream.name.clone(), index)))
+    });
+    let queues = catalog.queues().map(|queue| {
+        let name = queue.declaration.name.clone();
+        (LogId(queue.log), LogOwner::Queue(name))
+    });
+    streams.chain(queues).collect()
+}

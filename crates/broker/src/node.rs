@@ -1,0 +1,43 @@
+//! Values that identify a data directory: the cluster id and the node secret.
+
+use bytes::Bytes;
+use storage::{Engine, Op};
+
+use crate::context::tables::{OpenError, table, write_blocking};
+
+/// Returns the cluster id, generating it from `fresh` and storing it on first use. Blocks.
+///
+/// # Errors
+///
+/// Returns [`OpenError`] if the stored id is malformed or the write fails.
+pub fn cluster_id(engine: &dyn Engine, fresh: [u8; 16]) -> Result<String, OpenError> {
+    const KEY: &[u8] = b"cluster-id";
+    if let Some(id) = engine.get(table::NODE, KEY) {
+        return String::from_utf8(id.to_vec()).map_err(|_| OpenError::Row(table::NODE));
+    }
+    const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
+    let number = u128::from_be_bytes(fresh);
+    let id: String = (0..22)
+        .map(|i| char::from(ALPHABET[usize::try_from((number >> (6 * i)) & 63).unwrap_or(0)]))
+        .collect();
+    let key = Bytes::from_static(KEY);
+    let op = Op::Put { table: table::NODE, key, value: Bytes::from(id.clone()) };
+    write_blocking(engine, vec![op])?;
+    Ok(id)
+}
+
+/// Returns the secret of this data directory, storing `fresh` on first use. Values that must be
+/// unguessable and stable across restarts are derived from it.
+///
+/// # Errors
+///
+/// Returns [`OpenError`] if the write fails.
+pub fn node_secret(engine: &dyn Engine, fresh: [u8; 32]) -> Result<Bytes, OpenError> {
+    const KEY: Bytes = Bytes::from_static(b"secret");
+    if let Some(secret) = engine.get(table::NODE, &KEY) {
+        return Ok(secret);
+    }
+    let value = Bytes::copy_from_slice(&fresh);
+    write_blocking(engine, vec![Op::Put { table: table::NODE, key: KEY, value: value.clone() }])?;
+    Ok(value)
+}

@@ -1,0 +1,188 @@
+//! Operations that wait for a storage write and involve several components.
+//!
+//! A handler creates one of these values, submits the write, and receives the value back in an event.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use model::record::DeadLetterReason;
+use model::subject::Subject;
+use protocol::{AckLevel, ConnId, Message, Publish, RequestId};
+use storage::{Committed, LogId, Op, SubmitError};
+
+use crate::auth::principal::By;
+use crate::consumers::dead_letters::DeadLetterWrite;
+use crate::context::message::detached;
+use crate::queues::dead_letters::PendingDeadLetter;
+use crate::queues::dispatch::QueueTarget;
+use crate::routing::router::{Route, count_receivers};
+
+/// A write of cursors and settlements that is in flight.
+#[derive(Debug)]
+pub(crate) struct PendingFlush {
+    pub(crate) flush: u64,
+    pub(crate) sessions: Vec<u64>,
+    /// The ids of shared consumers.
+    pub(crate) consumers: Vec<u64>,
+    /// The operations on queue references.
+    pub(crate) queues: Vec<Op>,
+}
+
+/// A publish whose write is in flight.
+#[derive(Debug)]
+pub(crate) struct PendingPublish {
+    pub(crate) conn: Option<ConnId>,
+    /// The publisher's session, if the route includes sessions.
+    pub(crate) session: Option<u64>,
+    pub(crate) request_id: Option<RequestId>,
+    pub(crate) message: Arc<Message>,
+    pub(crate) route: Arc<Route>,
+    pub(crate) chained_routes: Vec<Arc<Route>>,
+    /// The queues that get a durable reference, in the order of the write's queue offsets.
+    pub(crate) durable: Vec<QueueTarget>,
+    /// The queues that keep the message in memory.
+    pub(crate) transient: Vec<QueueTarget>,
+    /// The full queues that reject the message and dead-letter it.
+    pub(crate) dead_lettered: Vec<u64>,
+    /// At least one full queue rejected the message.
+    pub(crate) rejected: bool,
+    /// The original, if this message is a dead letter.
+    pub(crate) dead_letter: Option<Box<DeadLetterSource>>,
+    pub(crate) log: LogId,
+    /// The publish order among retained messages (0 if it is not retained), and the publisher.
+    pub(crate) retained_order: u64,
+    pub(crate) principal: By,
+    /// The slot in the publisher's reorder buffer, if the message must keep its order on the way
+    /// into queues.
+    pub(crate) reorder_slot: Option<u64>,
+    /// The message was delivered before the commit, so only the log's readers remain to be woken.
+    pub(crate) delivered: bool,
+    /// The publish options, kept if the publish can be retried after a failed write.
+    pub(crate) options: Option<PublishOptions>,
+    pub(crate) result: Result<Committed, SubmitError>,
+}
+
+impl PendingPublish {
+    pub(crate) fn appended(&self) -> Option<&storage::Appended> {
+        self.result.as_ref().ok()?.appended.first()
+    }
+
+    /// Returns the memory size in bytes, including the message.
+    pub(crate) fn size(&self) -> usize {
+        size_of::<Self>() + self.message.record.size()
+    }
+
+    /// Returns `true` if the message reaches no subscriber, queue or stream.
+    pub(crate) fn is_unrouted(&self) -> bool {
+        let queues = self.durable.len() + self.transient.len();
+        self.log == LogId(0) && count_receivers(&self.route, &self.chained_routes, queues) == 0
+    }
+}
+
+/// The options of a publish.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct PublishOptions {
+    pub(crate) routing_headers: Vec<(Bytes, Bytes)>,
+    pub(crate) ack_level: AckLevel,
+    pub(crate) session_state: Option<(Bytes, Bytes)>,
+    pub(crate) block_when_full: bool,
+    /// The sequence number among publishes that can block.
+    pub(crate) sequence: u64,
+    /// The publish was blocked and is being retried.
+    pub(crate) was_blocked: bool,
+    /// The session whose will this is. The will's row is removed in the same write.
+    pub(crate) will_of: Option<u64>,
+    /// The principal of a will.
+    pub(crate) principal: By,
+}
+
+impl PublishOptions {
+    /// Returns options that only wait for the message to be stored.
+    pub(crate) fn stored() -> Self {
+        Self { ack_level: AckLevel::Stored, ..Self::default() }
+    }
+
+    /// Rebuilds the original publish, without references to a read buffer.
+    pub(crate) fn into_publish(self, message: &Message) -> Publish {
+        let message = detached(message);
+        let copied = |bytes: &Bytes| Bytes::copy_from_slice(bytes);
+        let record = message.record.clone();
+        Publish {
+            routing_headers: self
+                .routing_headers
+                .iter()
+                .map(|(n, v)| (copied(n), copied(v)))
+                .collect(),
+            ack_level: self.ack_level,
+            session_state: self.session_state,
+            block_when_full: self.block_when_full,
+            ..Publish::new(message.address.clone(), record)
+        }
+    }
+}
+
+/// A batch whose append is in flight.
+#[derive(Debug)]
+pub(crate) struct PendingAppend {
+    pub(crate) conn: ConnId,
+    pub(crate) request_id: Option<RequestId>,
+    pub(crate) log: LogId,
+    pub(crate) subject: Subject,
+    pub(crate) batch: Bytes,
+    pub(crate) route: Arc<Route>,
+    pub(crate) durable: Vec<u64>,
+    pub(crate) result: Result<Committed, SubmitError>,
+}
+
+/// The origin of a dead letter: a queue message or a record of a shared consumer.
+#[derive(Debug)]
+pub(crate) enum DeadLetterSource {
+    Queue(PendingDeadLetter),
+    Consumer(DeadLetterWrite),
+}
+
+impl DeadLetterSource {
+    /// Returns the operation that settles the original in the same write as the copy.
+    pub(crate) fn settle_op(&self) -> Option<Op> {
+        match self {
+            Self::Queue(dead) => {
+                let queue_offsets = vec![dead.entry.queue_offset()?];
+                Some(Op::Settle { queue: LogId(dead.queue), queue_offsets })
+            }
+            Self::Consumer(write) => Some(write.settle_op()),
+        }
+    }
+
+    pub(crate) fn reason(&self) -> DeadLetterReason {
+        match self {
+            Self::Queue(dead) => dead.reason,
+            Self::Consumer(write) => write.reason,
+        }
+    }
+}
+
+/// A request whose write is in flight, with the resources to roll back if it fails.
+#[derive(Debug)]
+pub(crate) struct PendingCreate {
+    pub(crate) conn: ConnId,
+    pub(crate) request_id: Option<RequestId>,
+    pub(crate) logs: Vec<LogId>,
+    /// The number of a new subscription.
+    pub(crate) subscription: Option<u32>,
+}
+
+impl PendingCreate {
+    pub(crate) fn new(conn: ConnId, request_id: Option<RequestId>, ops: &[Op]) -> Self {
+        let created = |op: &Op| if let Op::CreateLog { log, .. } = op { Some(*log) } else { None };
+        Self {
+            conn,
+            request_id,
+            logs: ops.iter().filter_map(created).collect(),
+            subscription: None,
+        }
+    }
+
+    pub(crate) fn with_subscription(self, subscription: Option<u32>) -> Self {
+        Self { subscription, ..self }
+    }
+}

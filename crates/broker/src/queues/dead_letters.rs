@@ -1,0 +1,279 @@
+//! The buffer of queue messages that are waiting to be dead-lettered.
+//!
+//! One worker publishes the dead letters of a queue, in order. The original is settled in the write
+//! that stores the copy. Until then its reference remains, so after a crash the message is back in
+//! its queue.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use meta::Catalog;
+use model::record::DeadLetterReason;
+use protocol::DeadLetter;
+use storage::{LogId, SubmitError};
+
+use super::entry::{QueueEntry, load_entry};
+use super::{QueueEvent, QueueTimer, Queues};
+use crate::context::metrics::add;
+use crate::context::timers::Timers;
+use crate::context::{Context, EventContext};
+use crate::routing::bindings::destination_exists;
+use crate::streams::reader::LoadResult;
+
+/// Number of buffered dead letters at which queues pause expiring messages.
+const WAITING_MAX: usize = 4096;
+/// Number of buffered dead letters up to which those of auto-delete queues are loaded into memory.
+/// Deleting such a queue releases its records in storage.
+const RESIDENT_MAX: usize = 64;
+/// Maximum number and total size of dead-letter writes in flight.
+const IN_FLIGHT_MAX: usize = 1024;
+const IN_FLIGHT_BYTES: usize = 4 << 20;
+/// Retry delays after storage was busy, and after it was full or failed.
+const BUSY_RETRY_INTERVAL: Duration = Duration::from_millis(20);
+const FAILURE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A queue message that is waiting to be dead-lettered.
+#[derive(Debug)]
+pub(crate) struct PendingDeadLetter {
+    pub(crate) queue: u64,
+    /// The queue's name and dead-letter destination. They are copied because the queue may be
+    /// deleted first.
+    pub(crate) name: Bytes,
+    pub(crate) to: DeadLetter,
+    pub(crate) entry: QueueEntry,
+    pub(crate) reason: DeadLetterReason,
+    /// The sequence number that orders dead letters.
+    number: u64,
+}
+
+/// The dead letters of all queues.
+#[derive(Debug, Default)]
+pub(crate) struct DeadLetterBuffer {
+    /// Indexed by the worker that publishes them.
+    waiting: Vec<BTreeMap<u64, PendingDeadLetter>>,
+    count: usize,
+    /// The last sequence number assigned.
+    last: u64,
+    in_flight: usize,
+    in_flight_bytes: usize,
+    /// No dead letter is published before this time, because a write failed.
+    paused_until: Option<Instant>,
+}
+
+impl DeadLetterBuffer {
+    fn of_worker(&mut self, worker: u16) -> &mut BTreeMap<u64, PendingDeadLetter> {
+        let worker = usize::from(worker);
+        if self.waiting.len() <= worker {
+            self.waiting.resize_with(worker + 1, BTreeMap::new);
+        }
+        &mut self.waiting[worker]
+    }
+
+    /// Returns `true` if queues should pause expiring messages.
+    pub(super) fn is_full(&self) -> bool {
+        self.count >= WAITING_MAX
+    }
+
+    fn take(&mut self, worker: u16, now: Instant) -> Option<PendingDeadLetter> {
+        let paused = self.paused_until.is_some_and(|until| now < until);
+        if paused || self.in_flight >= IN_FLIGHT_MAX || self.in_flight_bytes >= IN_FLIGHT_BYTES {
+            return None;
+        }
+        let (_, dead) = self.of_worker(worker).pop_first()?;
+        self.count -= 1;
+        Some(dead)
+    }
+
+    /// Adds a new or retried dead letter, and returns the number that now wait for the worker.
+    fn put(&mut self, worker: u16, dead: PendingDeadLetter) -> usize {
+        self.count += 1;
+        let pending = self.of_worker(worker);
+        pending.insert(dead.number, dead);
+        pending.len()
+    }
+
+    fn workers(&self) -> impl Iterator<Item = u16> {
+        let waiting = self.waiting.iter().enumerate().filter(|(_, pending)| !pending.is_empty());
+        waiting.filter_map(|(worker, _)| u16::try_from(worker).ok())
+    }
+}
+
+impl Queues {
+    /// Removes an unconsumed message from its queue, and dead-letters it if the queue has a
+    /// dead-letter destination.
+    pub(crate) fn dead_letter(
+        &mut self,
+        cx: &mut impl EventContext<QueueEvent>,
+        timers: &mut Timers<impl From<QueueTimer>>,
+        id: u64,
+        mut entry: QueueEntry,
+        reason: DeadLetterReason,
+    ) {
+        let counters = cx.counters();
+        match reason {
+            DeadLetterReason::Rejected => {}
+            DeadLetterReason::Expired => add(&counters.queue_expired, 1),
+            DeadLetterReason::MaxLength => add(&counters.queue_length_dropped, 1),
+            DeadLetterReason::DeliveryLimit => add(&counters.queue_delivery_limited, 1),
+        }
+        let declaration = self.get(id).map(|queue| &queue.declaration);
+        let auto_delete = declaration.is_some_and(|declaration| declaration.auto_delete);
+        let destination =
+            declaration.and_then(|d| Some((d.name.clone(), d.options().dead_letter.clone()?)));
+        let Some((name, to)) = destination else {
+            self.acknowledge(id, &entry);
+            return timers.flush_soon(cx);
+        };
+        if auto_delete
+            && self.dead_letters.count < RESIDENT_MAX
+            && let LoadResult::Found(message, _) = load_entry(cx, &entry)
+        {
+            entry.cache(message);
+        }
+        let worker = cx.worker_of(LogId(id));
+        let buffer = &mut self.dead_letters;
+        buffer.last += 1;
+        let number = buffer.last;
+        let dead = PendingDeadLetter { queue: id, name, to, entry, reason, number };
+        let waiting = buffer.put(worker, dead);
+        if worker == cx.worker() {
+            cx.deferred().dead_letters = true;
+        } else if waiting == 1 {
+            cx.post(worker, QueueEvent::PublishDeadLetters);
+        }
+    }
+
+    /// Dead-letters a message that a full queue rejected on publish.
+    pub(crate) fn dead_letter_rejected(
+        &mut self,
+        cx: &mut impl EventContext<QueueEvent>,
+        timers: &mut Timers<impl From<QueueTimer>>,
+        id: u64,
+        entry: QueueEntry,
+    ) {
+        if self.reserve(id, &entry) {
+            self.dead_letter(cx, timers, id, entry, DeadLetterReason::MaxLength);
+        } else {
+            add(&cx.counters().dropped, 1);
+        }
+    }
+
+    /// Takes the next dead letter that this worker must publish.
+    pub(crate) fn next_dead_letter(
+        &mut self,
+        cx: &mut impl Context,
+        timers: &mut Timers<impl From<QueueTimer>>,
+        catalog: &Catalog,
+    ) -> Option<PendingDeadLetter> {
+        loop {
+            let dead = self.dead_letters.take(cx.worker(), cx.now().instant)?;
+            if destination_exists(catalog, &dead.to) {
+                return Some(dead);
+            }
+            self.discard_dead_letter(cx, timers, &dead);
+        }
+    }
+
+    /// Settles a dead letter that has no destination, and counts it as lost.
+    pub(crate) fn discard_dead_letter(
+        &mut self,
+        cx: &impl Context,
+        timers: &mut Timers<impl From<QueueTimer>>,
+        dead: &PendingDeadLetter,
+    ) {
+        add(&cx.counters().dead_letters_lost, 1);
+        self.acknowledge(dead.queue, &dead.entry);
+        timers.flush_soon(cx);
+    }
+
+    /// Accounts for a dead-letter write that was submitted.
+    pub(crate) fn begin_dead_letter_write(&mut self, bytes: usize) {
+        self.dead_letters.in_flight += 1;
+        self.dead_letters.in_flight_bytes += bytes;
+    }
+
+    /// Accounts for a dead-letter write that has completed.
+    pub(crate) fn end_dead_letter_write(
+        &mut self,
+        cx: &mut impl EventContext<QueueEvent>,
+        bytes: usize,
+    ) {
+        self.dead_letters.in_flight -= 1;
+        self.dead_letters.in_flight_bytes -= bytes;
+        self.retry_dead_letters(cx);
+    }
+
+    /// Settles a dead letter that was delivered without a stored copy.
+    pub(crate) fn on_dead_letter_delivered(
+        &mut self,
+        cx: &impl Context,
+        timers: &mut Timers<impl From<QueueTimer>>,
+        dead: &PendingDeadLetter,
+    ) {
+        add(&cx.counters().dead_lettered, 1);
+        self.acknowledge(dead.queue, &dead.entry);
+        timers.flush_soon(cx);
+    }
+
+    /// Schedules a retry for a dead letter whose record cannot be read.
+    pub(crate) fn on_dead_letter_unreadable(
+        &mut self,
+        cx: &mut impl Context,
+        timers: &mut Timers<impl From<QueueTimer>>,
+        dead: PendingDeadLetter,
+    ) {
+        self.delay_dead_letter(cx, timers, dead, FAILURE_RETRY_INTERVAL);
+    }
+
+    /// Handles a failed dead-letter write: retries it later, or drops the message if the error is
+    /// permanent.
+    pub(crate) fn on_dead_letter_failed(
+        &mut self,
+        cx: &mut impl Context,
+        timers: &mut Timers<impl From<QueueTimer>>,
+        dead: PendingDeadLetter,
+        error: &SubmitError,
+    ) {
+        match error {
+            SubmitError::Busy => self.delay_dead_letter(cx, timers, dead, BUSY_RETRY_INTERVAL),
+            SubmitError::Full | SubmitError::Poisoned => {
+                self.delay_dead_letter(cx, timers, dead, FAILURE_RETRY_INTERVAL)
+            }
+            // The target stream was deleted meanwhile, so route the message again.
+            SubmitError::NoLog(_) => self.delay_dead_letter(cx, timers, dead, BUSY_RETRY_INTERVAL),
+            SubmitError::OutOfOrder
+            | SubmitError::Fenced
+            | SubmitError::Limit(_)
+            | SubmitError::Bound(_) => self.discard_dead_letter(cx, timers, &dead),
+        }
+    }
+
+    /// Puts a dead letter back in its position, and pauses dead-lettering for `wait`.
+    fn delay_dead_letter(
+        &mut self,
+        cx: &mut impl Context,
+        timers: &mut Timers<impl From<QueueTimer>>,
+        dead: PendingDeadLetter,
+        wait: Duration,
+    ) {
+        let worker = cx.worker_of(LogId(dead.queue));
+        self.dead_letters.put(worker, dead);
+        let until = cx.now().instant + wait;
+        if self.dead_letters.paused_until.is_none_or(|paused| paused < until) {
+            self.dead_letters.paused_until = Some(until);
+            timers.schedule(cx, until, QueueTimer::RetryDeadLetters);
+        }
+    }
+
+    /// Wakes the workers that have dead letters to publish.
+    pub(crate) fn retry_dead_letters(&mut self, cx: &mut impl EventContext<QueueEvent>) {
+        for worker in self.dead_letters.workers() {
+            if worker == cx.worker() {
+                cx.deferred().dead_letters = true;
+            } else {
+                cx.post(worker, QueueEvent::PublishDeadLetters);
+            }
+        }
+    }
+}

@@ -1,0 +1,410 @@
+//! Enqueues messages, dispatches them to consumers, and serves pull requests.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use model::budget::PressureLevel;
+use model::record::DeadLetterReason;
+use protocol::{
+    ConnId, Delivery, DeliveryTag, Matched, Message, Pull, Pulled, Reply, RequestError, RequestId,
+};
+
+use super::backlog::Backlog;
+use super::clients::UnackedDelivery;
+use super::entry::{QueueEntry, load_entry};
+use super::{Queue, QueueEvent, QueueTimer, Queues, is_durable};
+use crate::connections::ConnectionStates;
+use crate::context::metrics::add;
+use crate::context::random::next_random;
+use crate::context::timers::Timers;
+use crate::context::{Context, EventContext};
+use crate::streams::reader::LoadResult;
+
+/// Maximum number and size of one queue's deliveries per event-loop iteration. Between iterations,
+/// a connection with a full socket can be paused.
+const DISPATCH_MAX: usize = 256;
+const DISPATCH_BYTES: usize = 256 * 1024;
+/// Delay before an unreadable log is read again.
+const READ_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A queue that accepts a message.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct QueueTarget {
+    pub(crate) queue: u64,
+    /// The message's priority level in that queue.
+    pub(crate) priority: u8,
+}
+
+/// The decisions of all target queues about a message that is being published.
+#[derive(Debug, Default)]
+pub(crate) struct QueueTargets {
+    pub(crate) accepted: Vec<QueueTarget>,
+    /// The full queues that reject the message and dead-letter it.
+    pub(crate) dead_lettered: Vec<u64>,
+    /// At least one full queue rejects the message.
+    pub(crate) rejected: bool,
+    /// The message or one of the queues has a TTL.
+    pub(crate) has_ttl: bool,
+    /// Earlier messages of the same publisher have not entered their queues yet.
+    pub(crate) must_wait: bool,
+}
+
+/// The result of enqueuing a message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum PushResult {
+    Accepted,
+    /// The queue's own length limit rejected the message.
+    Rejected,
+    /// The queue has used up its share of the memory for transient messages.
+    NoMemory,
+}
+
+impl Backlog {
+    /// Loads the message of an entry that was just taken, and caches the following messages of its
+    /// batch.
+    fn load(&mut self, cx: &impl Context, entry: &QueueEntry) -> LoadResult {
+        let loaded = load_entry(cx, entry);
+        if let (LoadResult::Found(_, batch), Some((log, _))) = (&loaded, entry.stored_at()) {
+            self.fill(entry.priority, log, batch);
+        }
+        loaded
+    }
+}
+
+impl Queues {
+    /// Determines which of the queues accept a message, and its priority level in each.
+    pub(crate) fn select_targets(
+        &self,
+        queues: &[u64],
+        message: &Message,
+    ) -> Result<QueueTargets, RequestError> {
+        if !self.has_capacity() {
+            return Err(RequestError::Limit("messages in all queues"));
+        }
+        let properties = message.record.properties.as_deref();
+        let priority = properties.and_then(|p| p.priority);
+        let bytes = message.record.value.as_ref().map_or(0, Bytes::len) as u64;
+        let has_ttl = properties.is_some_and(|p| p.expires_at_ms.is_some());
+
+        let mut targets = QueueTargets { has_ttl, ..QueueTargets::default() };
+        for id in queues {
+            let Some(queue) = self.get(*id) else { continue };
+            let options = queue.declaration.options();
+            if queue.would_reject(bytes) {
+                targets.rejected = true;
+                if options.overflow == protocol::Overflow::RejectPublishDlx {
+                    targets.dead_lettered.push(*id);
+                }
+                continue;
+            }
+            targets.has_ttl |= options.message_ttl_ms.is_some();
+            targets
+                .accepted
+                .push(QueueTarget { queue: *id, priority: queue.priority_level(priority) });
+        }
+        Ok(targets)
+    }
+
+    /// Returns the durable queues that accept a batch. Full queues that reject publishes are left
+    /// out.
+    pub(crate) fn durable_targets(&self, queues: &[u64]) -> Vec<u64> {
+        let takes = |id: &u64| self.get(*id).is_some_and(|queue| !queue.would_reject(0));
+        queues.iter().copied().filter(|id| is_durable(*id) && takes(id)).collect()
+    }
+
+    /// Appends a message to a queue and dispatches it.
+    pub(crate) fn push(
+        &mut self,
+        cx: &mut impl EventContext<QueueEvent>,
+        timers: &mut Timers<impl From<QueueTimer>>,
+        connections: &ConnectionStates,
+        id: u64,
+        mut entry: QueueEntry,
+        client_hash: impl FnOnce(ConnId) -> Option<u64>,
+    ) -> PushResult {
+        let Some(queue) = self.map.get(&id) else { return PushResult::Accepted };
+        let options = queue.declaration.options();
+        let rejected = queue.would_reject(entry.bytes());
+        let dead_letters = rejected && options.overflow == protocol::Overflow::RejectPublishDlx;
+        let ttl = options.message_ttl_ms;
+        if !self.reserve(id, &entry) {
+            add(&cx.counters().dropped, 1);
+            return PushResult::NoMemory;
+        }
+        if rejected {
+            // The queue became full while the message was being stored.
+            if dead_letters {
+                self.dead_letter(cx, timers, id, entry, DeadLetterReason::MaxLength);
+            } else {
+                self.acknowledge(id, &entry);
+                timers.flush_soon(cx);
+            }
+            return PushResult::Rejected;
+        }
+        let random = next_random(&mut self.random);
+        let Some(queue) = self.map.get_mut(&id) else { return PushResult::Accepted };
+        if let Some(message) = entry.message().cloned() {
+            entry.key = queue.strategy.key(random, &message, client_hash);
+            let clocked = ttl.is_some() || has_queue_ttl(&message);
+            let clock = if clocked { cx.engine().clock_ms() } else { 0 };
+            entry.set_expiry(&message, ttl, clock);
+        }
+        if cx.budget().level() >= PressureLevel::ShrinkCaches {
+            entry.evict();
+        }
+        let timed = entry.expires_ms().is_some();
+        queue.timed |= timed;
+        let alone = queue.backlog.ready() == 0;
+        queue.backlog.push(entry);
+        let elsewhere = self.dispatch_ready(cx, timers, connections, id, alone);
+        // If a consumer on another worker is waiting for this message, that worker enforces the
+        // limits.
+        if (timed || self.is_over(id)) && !(alone && elsewhere) {
+            self.enforce_limits(cx, timers, id);
+        }
+        PushResult::Accepted
+    }
+
+    fn is_over(&self, id: u64) -> bool {
+        self.get(id).is_some_and(Queue::must_drop_head)
+    }
+
+    /// Delivers ready messages to the consumers that have capacity.
+    pub(crate) fn dispatch(
+        &mut self,
+        cx: &mut impl EventContext<QueueEvent>,
+        timers: &mut Timers<impl From<QueueTimer>>,
+        connections: &ConnectionStates,
+        id: u64,
+    ) {
+        self.dispatch_ready(cx, timers, connections, id, false);
+    }
+
+    /// Offers a newly arrived message to a waiting consumer, then enforces the queue's limits.
+    pub(crate) fn dispatch_new(
+        &mut self,
+        cx: &mut impl EventContext<QueueEvent>,
+        timers: &mut Timers<impl From<QueueTimer>>,
+        connections: &ConnectionStates,
+        id: u64,
+    ) {
+        if !self.dispatch_ready(cx, timers, connections, id, true) {
+            self.enforce_limits(cx, timers, id);
+        }
+    }
+
+    /// Delivers ready messages. `fresh` means that the only message has just arrived, so it is
+    /// delivered even with a TTL of zero. Returns `true` if dispatch continues on another worker.
+    fn dispatch_ready(
+        &mut self,
+        cx: &mut impl EventContext<QueueEvent>,
+        timers: &mut Timers<impl From<QueueTimer>>,
+        connections: &ConnectionStates,
+        id: u64,
+        fresh: bool,
+    ) -> bool {
+        let mut bytes = 0;
+        for round in 0..DISPATCH_MAX {
+            if bytes >= DISPATCH_BYTES {
+                break;
+            }
+            let Some(queue) = self.map.get_mut(&id) else { return false };
+            if queue.consumers.len() == 0 || queue.backlog.ready() == 0 {
+                return false;
+            }
+            let options = queue.declaration.options();
+            let (single_active, report_count) =
+                (options.single_active, options.report_delivery_count);
+            let next = match single_active {
+                true => queue.consumers.next_active(connections, &self.clients),
+                false => queue.consumers.next(
+                    queue.strategy,
+                    queue.backlog.key(),
+                    connections,
+                    &self.clients,
+                ),
+            };
+            let Some(at) = next else { return false };
+            let consumer = queue.consumers.get(at);
+            let is_fresh = fresh && round == 0;
+            let worker = consumer.conn.worker;
+            if worker != cx.worker() {
+                // Only the connection's own worker delivers, because two paths could reorder
+                // deliveries.
+                let event =
+                    if is_fresh { QueueEvent::DispatchNew(id) } else { QueueEvent::Dispatch(id) };
+                cx.post(worker, event);
+                return true;
+            }
+            let (conn, number, no_ack) = (consumer.conn, consumer.number, consumer.no_ack);
+            let windows = consumer.windows.clone();
+            queue.consumers.advance(at);
+            let Some((entry, message)) = self.next_entry(cx, timers, id, is_fresh) else {
+                return false;
+            };
+            bytes += message.record.size();
+            let tag = entry.tag(id);
+            cx.sink().deliver(
+                conn,
+                Delivery {
+                    message,
+                    matched: Matched::One(number),
+                    tag: (!no_ack).then_some(tag),
+                    redelivered: entry.redelivered,
+                    deliveries: report_count.then_some(entry.deliveries),
+                    retained: false,
+                    settled: no_ack,
+                },
+            );
+            add(&cx.counters().deliveries, 1);
+            if no_ack {
+                self.acknowledge(id, &entry);
+                timers.flush_soon(cx);
+            } else {
+                let client = self.clients.entry(conn);
+                for window in &windows {
+                    client.windows.entry(*window).or_default().used += 1;
+                }
+                self.track_unacked(cx, timers, conn, tag, entry, windows);
+            }
+        }
+        // Continue in the next iteration, after slow connections have been paused.
+        cx.post(cx.worker(), QueueEvent::Dispatch(id));
+        false
+    }
+
+    /// Records a delivery that needs an acknowledgement.
+    fn track_unacked(
+        &mut self,
+        cx: &impl Context,
+        timers: &mut Timers<impl From<QueueTimer>>,
+        conn: ConnId,
+        tag: DeliveryTag,
+        mut entry: QueueEntry,
+        windows: Vec<u32>,
+    ) {
+        entry.deliveries = entry.deliveries.saturating_add(1);
+        entry.evict();
+        if entry.queue_offset().is_some() {
+            self.record_state(tag.source, &entry, 0);
+            timers.flush_soon(cx);
+        }
+        if let Some(queue) = self.get_mut(tag.source) {
+            queue.unacked += 1;
+        }
+        let unacked = UnackedDelivery { queue: tag.source, entry, windows };
+        self.clients.entry(conn).unsettled.insert(tag, unacked);
+    }
+
+    /// Takes the next deliverable message. Messages that have expired or exceeded the delivery
+    /// limit are dead-lettered on the way.
+    fn next_entry(
+        &mut self,
+        cx: &mut impl EventContext<QueueEvent>,
+        timers: &mut Timers<impl From<QueueTimer>>,
+        id: u64,
+        fresh: bool,
+    ) -> Option<(QueueEntry, Arc<Message>)> {
+        let mut fresh = fresh;
+        loop {
+            let queue = self.map.get_mut(&id)?;
+            let options = queue.declaration.options();
+            let (ttl, limit) = (options.message_ttl_ms, options.delivery_limit);
+            let mut entry = queue.backlog.take()?;
+            let message = match queue.backlog.load(cx, &entry) {
+                LoadResult::Found(message, _) => message,
+                LoadResult::Missing => {
+                    self.acknowledge(id, &entry);
+                    timers.flush_soon(cx);
+                    add(&cx.counters().undecodable, 1);
+                    continue;
+                }
+                LoadResult::Unreadable => {
+                    queue.backlog.put_back(entry);
+                    timers.schedule(
+                        cx,
+                        cx.now().instant + READ_RETRY_INTERVAL,
+                        QueueTimer::Queue(id),
+                    );
+                    return None;
+                }
+            };
+            if !entry.is_expiry_known() {
+                entry.set_expiry(&message, ttl, cx.engine().clock_ms());
+            }
+            let is_fresh = std::mem::take(&mut fresh);
+            let expired = entry.expires_ms().filter(|_| !is_fresh);
+            if expired.is_some_and(|at| at <= cx.engine().clock_ms()) {
+                self.dead_letter(cx, timers, id, entry, DeadLetterReason::Expired);
+                continue;
+            }
+            if limit.is_some_and(|limit| entry.deliveries > limit) {
+                self.dead_letter(cx, timers, id, entry, DeadLetterReason::DeliveryLimit);
+                continue;
+            }
+            return Some((entry, message));
+        }
+    }
+
+    pub(crate) fn pull(
+        &mut self,
+        cx: &mut impl EventContext<QueueEvent>,
+        timers: &mut Timers<impl From<QueueTimer>>,
+        conn: ConnId,
+        request_id: Option<RequestId>,
+        pull: &Pull,
+    ) {
+        let Some(id) = self.id(&pull.queue) else {
+            return cx.reject(conn, request_id, RequestError::NotFound);
+        };
+        let queue = self.get_mut(id).expect("the name index has only live ids");
+        if queue.owner.is_some_and(|owner| owner != conn) {
+            return cx.reject(conn, request_id, RequestError::Locked);
+        }
+        let options = queue.declaration.options();
+        if options.no_pull {
+            return cx.reject(conn, request_id, RequestError::InUse);
+        }
+        let report_count = options.report_delivery_count;
+        self.mark_used(cx, timers, id);
+        let Some((entry, message)) = self.next_entry(cx, timers, id, false) else {
+            return cx.reply(conn, request_id, Reply::Pulled(None));
+        };
+        self.enforce_limits(cx, timers, id);
+        let remaining = self.get(id).map_or(0, |queue| queue.len() as u64);
+        let tag = entry.tag(id);
+        let delivery = Delivery {
+            message,
+            matched: Matched::Many(Box::default()),
+            tag: (!pull.no_ack).then_some(tag),
+            redelivered: entry.redelivered,
+            deliveries: report_count.then_some(entry.deliveries),
+            retained: false,
+            settled: pull.no_ack,
+        };
+        if pull.no_ack {
+            self.acknowledge(id, &entry);
+            timers.flush_soon(cx);
+        } else {
+            self.track_unacked(cx, timers, conn, tag, entry, Vec::new());
+        }
+        let pulled = Pulled { delivery, remaining };
+        cx.reply(conn, request_id, Reply::Pulled(Some(Box::new(pulled))));
+    }
+}
+
+fn has_queue_ttl(message: &Message) -> bool {
+    message.record.properties.as_ref().is_some_and(|p| p.queue_ttl.is_some())
+}
+
+/// Stamps a record with its enqueue time and TTL, so that expiry uses the engine's clock instead of
+/// the wall clock.
+pub(crate) fn start_queue_ttl(cx: &impl Context, record: &mut model::record::Record) {
+    let properties = record.properties_mut();
+    let left = properties.expires_at_ms.map(|at| at.saturating_sub(cx.now().unix_ms));
+    properties.queue_ttl = Some(model::record::QueueTtl {
+        since_ms: cx.engine().clock_ms(),
+        ttl_ms: left.map(|left| u64::try_from(left).unwrap_or(0)),
+    });
+}

@@ -1,0 +1,184 @@
+//! The entry that represents one message in a queue.
+
+use std::sync::Arc;
+
+use protocol::{DeliveryTag, Message};
+use storage::{LogId, Reference};
+
+use crate::context::Context;
+use crate::routing::balance::BalanceKey;
+use crate::streams::reader::{LoadResult, load_at};
+
+/// Marks an absent queue offset or log id.
+const NONE: u64 = u64::MAX;
+/// The expiry is unknown, because the record has not been read since startup.
+const UNKNOWN: i64 = i64::MIN;
+/// The message does not expire.
+const NEVER: i64 = i64::MAX;
+/// Estimated size of a message without its data.
+const MESSAGE_OVERHEAD: usize = 512;
+
+/// One message in a queue.
+#[derive(Clone, Debug)]
+pub(crate) struct QueueEntry {
+    /// The position in the queue, which is kept on requeue.
+    pub(super) order: u64,
+    /// The queue offset of the durable reference, if there is one.
+    queue_offset: u64,
+    /// The log and offset of the stored record.
+    log: u64,
+    offset: u64,
+    /// The expiry time on the engine's clock.
+    expires_ms: i64,
+    /// The message, if it is in memory.
+    message: Option<Arc<Message>>,
+    /// The payload size.
+    bytes: u32,
+    /// The delivery count.
+    pub(super) deliveries: u32,
+    /// The balancing key, if the strategy uses one.
+    pub(super) key: Option<BalanceKey>,
+    pub(super) priority: u8,
+    pub(super) redelivered: bool,
+}
+
+impl QueueEntry {
+    fn new(message: Arc<Message>, priority: u8) -> Self {
+        let bytes = message.record.value.as_ref().map_or(0, bytes::Bytes::len);
+        Self {
+            order: 0,
+            queue_offset: NONE,
+            log: NONE,
+            offset: 0,
+            expires_ms: NEVER,
+            message: Some(message),
+            bytes: u32::try_from(bytes).unwrap_or(u32::MAX),
+            deliveries: 0,
+            key: None,
+            priority,
+            redelivered: false,
+        }
+    }
+
+    /// Creates an entry for a message with a durable reference.
+    pub(crate) fn stored(
+        message: &Arc<Message>,
+        stored: Option<(LogId, u64)>,
+        queue_offset: Option<u64>,
+        priority: u8,
+    ) -> Self {
+        let (log, offset) = stored.map_or((NONE, 0), |(log, offset)| (log.0, offset));
+        let queue_offset = queue_offset.unwrap_or(NONE);
+        Self { queue_offset, log, offset, ..Self::new(message.clone(), priority) }
+    }
+
+    /// Creates an entry for an in-memory message, which must not reference a read buffer.
+    pub(crate) fn transient(message: Arc<Message>, priority: u8) -> Self {
+        Self::new(message, priority)
+    }
+
+    /// Creates an entry for a reference found at startup. It is marked as redelivered, because a
+    /// delivery may not have been written.
+    pub(crate) fn restored(reference: &Reference) -> Self {
+        Self {
+            order: 0,
+            queue_offset: reference.queue_offset,
+            log: reference.log.0,
+            offset: reference.offset,
+            expires_ms: UNKNOWN,
+            message: None,
+            bytes: 0,
+            deliveries: reference.deliveries,
+            key: None,
+            priority: reference.priority,
+            redelivered: true,
+        }
+    }
+
+    pub(crate) fn queue_offset(&self) -> Option<u64> {
+        (self.queue_offset != NONE).then_some(self.queue_offset)
+    }
+
+    /// Returns the delivery tag. Sessions store tags, so a durable message uses its queue offset,
+    /// which is stable across restarts. Transient messages count down from the top of the range.
+    pub(super) fn tag(&self, queue: u64) -> DeliveryTag {
+        DeliveryTag { source: queue, offset: self.queue_offset().unwrap_or(!self.order) }
+    }
+
+    pub(crate) fn stored_at(&self) -> Option<(LogId, u64)> {
+        (self.log != NONE).then_some((LogId(self.log), self.offset))
+    }
+
+    pub(crate) fn message(&self) -> Option<&Arc<Message>> {
+        self.message.as_ref()
+    }
+
+    /// Returns the payload size, or 0 if it is unknown.
+    pub(crate) fn bytes(&self) -> u64 {
+        u64::from(self.bytes)
+    }
+
+    pub(super) fn set_bytes(&mut self, bytes: usize) {
+        self.bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
+    }
+
+    /// Returns the size of the in-memory message, or 0 if there is none.
+    pub(super) fn resident(&self) -> usize {
+        self.message.as_ref().map_or(0, |m| m.record.size())
+    }
+
+    /// Returns the bytes that the entry counts towards the limit for transient messages.
+    pub(super) fn cost(&self) -> usize {
+        self.resident() + MESSAGE_OVERHEAD
+    }
+
+    pub(super) fn cache(&mut self, message: Arc<Message>) {
+        self.message = Some(message);
+    }
+
+    /// Drops the in-memory message if it can be read from a log.
+    pub(super) fn evict(&mut self) {
+        if self.log != NONE {
+            self.message = None;
+        }
+    }
+
+    pub(super) fn is_expiry_known(&self) -> bool {
+        self.expires_ms != UNKNOWN
+    }
+
+    /// Returns the expiry time, or `None` if there is none or it is unknown.
+    pub(super) fn expires_ms(&self) -> Option<i64> {
+        (self.expires_ms != NEVER && self.is_expiry_known()).then_some(self.expires_ms)
+    }
+
+    /// Sets the expiry from the shorter of the message's TTL and the queue's. A message without an
+    /// enqueue time counts from `clock_ms`.
+    pub(super) fn set_expiry(&mut self, message: &Message, ttl_ms: Option<u64>, clock_ms: i64) {
+        let lifetime = message.record.properties.as_ref().and_then(|p| p.queue_ttl);
+        let since = lifetime.map_or(clock_ms, |lifetime| lifetime.since_ms);
+        let own = lifetime.and_then(|lifetime| lifetime.ttl_ms);
+        let ttl = own.into_iter().chain(ttl_ms).min();
+        let ttl = ttl.map(|ttl| i64::try_from(ttl).unwrap_or(i64::MAX));
+        self.expires_ms = ttl.map_or(NEVER, |ttl| since.saturating_add(ttl));
+    }
+}
+
+/// Returns the message of an entry, reading it from its log if it is not in memory.
+pub(crate) fn load_entry(cx: &impl Context, entry: &QueueEntry) -> LoadResult {
+    if let Some(message) = entry.message() {
+        return LoadResult::Found(message.clone(), Vec::new());
+    }
+    let Some((log, offset)) = entry.stored_at() else { return LoadResult::Missing };
+    load_at(cx, log, offset, true)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn queue_entry_is_64_bytes() {
+        assert_eq!(size_of::<QueueEntry>(), 64);
+    }
+}

@@ -1,0 +1,166 @@
+//! Queue timers: message expiry, delayed redelivery and the deletion of unused queues.
+//!
+//! All times use the engine's clock. Each queue has one timer, set to its earliest event. A message
+//! expires only at the head of its priority level, so only the heads are checked.
+
+use std::time::Duration;
+
+use model::record::DeadLetterReason;
+
+use super::entry::load_entry;
+use super::{QueueEvent, QueueTimer, Queues};
+use crate::context::message::detached;
+use crate::context::timers::{Timers, add_ms};
+use crate::context::{Context, EventContext};
+use crate::streams::reader::LoadResult;
+
+/// Maximum number of one queue's messages that expire per event-loop iteration.
+const EXPIRE_MAX: usize = 256;
+/// Delay before expiry resumes when the dead-letter buffer is full.
+const DEAD_LETTER_BACKOFF: Duration = Duration::from_millis(5);
+/// Maximum duration of one timer.
+const WAIT_MAX_MS: i64 = 3_600_000;
+
+/// The outcome of one round of expiring messages.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum ExpiryProgress {
+    All,
+    /// The limit per iteration was reached, so more messages may have expired.
+    Some,
+    /// The dead-letter buffer is full, so more messages may have expired.
+    Blocked,
+}
+
+impl Queues {
+    /// Dead-letters the messages that have expired or exceed a length limit, and sets the timer.
+    pub(super) fn enforce_limits(
+        &mut self,
+        cx: &mut impl EventContext<QueueEvent>,
+        timers: &mut Timers<impl From<QueueTimer>>,
+        id: u64,
+    ) {
+        let expired = self.expire_in_queue(cx, timers, id);
+        while let Some(queue) = self.get_mut(id)
+            && queue.must_drop_head()
+            && let Some(entry) = queue.backlog.take()
+        {
+            self.dead_letter(cx, timers, id, entry, DeadLetterReason::MaxLength);
+        }
+        if expired == ExpiryProgress::Some {
+            cx.post(cx.worker(), QueueEvent::Expire(id));
+        } else {
+            self.arm_timer(cx, timers, id);
+        }
+    }
+
+    /// Dead-letters the expired messages of a queue.
+    fn expire_in_queue(
+        &mut self,
+        cx: &mut impl EventContext<QueueEvent>,
+        timers: &mut Timers<impl From<QueueTimer>>,
+        id: u64,
+    ) -> ExpiryProgress {
+        for _ in 0..EXPIRE_MAX {
+            if self.dead_letters.is_full() {
+                return ExpiryProgress::Blocked;
+            }
+            let Some(queue) = self.map.get_mut(&id).filter(|q| q.timed) else {
+                return ExpiryProgress::All;
+            };
+            let clock = cx.engine().clock_ms();
+            if queue.backlog.has_unknown() {
+                let ttl = queue.declaration.options().message_ttl_ms;
+                queue.backlog.each_unknown(|entry| match load_entry(cx, entry) {
+                    LoadResult::Found(message, _) => {
+                        entry.set_expiry(&message, ttl, clock);
+                        entry.cache(detached(&message));
+                    }
+                    // Dispatch handles the error when it takes this entry.
+                    LoadResult::Missing | LoadResult::Unreadable => {}
+                });
+            }
+            match queue.backlog.take_expired(clock) {
+                Some(entry) => self.dead_letter(cx, timers, id, entry, DeadLetterReason::Expired),
+                None => return ExpiryProgress::All,
+            }
+        }
+        ExpiryProgress::Some
+    }
+
+    /// Restarts the idle expiry of a queue that was declared or pulled from, or that lost its last
+    /// consumer.
+    pub(crate) fn mark_used(
+        &mut self,
+        cx: &impl Context,
+        timers: &mut Timers<impl From<QueueTimer>>,
+        id: u64,
+    ) {
+        let Some(queue) = self.get_mut(id) else { return };
+        if queue.declaration.options().unused_ms.is_some() {
+            queue.used_ms = cx.engine().clock_ms();
+            self.arm_timer(cx, timers, id);
+        }
+    }
+
+    /// Sets the queue's timer to its earliest event. An earlier timer is left alone, because it is
+    /// set again when it fires.
+    pub(super) fn arm_timer(
+        &mut self,
+        cx: &impl Context,
+        timers: &mut Timers<impl From<QueueTimer>>,
+        id: u64,
+    ) {
+        let full = self.dead_letters.is_full();
+        let Some(queue) = self.map.get_mut(&id) else { return };
+        let expiry = if queue.timed { queue.backlog.next_expiry() } else { None };
+        let unused = queue.declaration.options().unused_ms.filter(|_| queue.consumers.len() == 0);
+        let unused = unused.map(|after| add_ms(queue.used_ms, after));
+        let Some(due) = [expiry, queue.backlog.next_wake(), unused].into_iter().flatten().min()
+        else {
+            return;
+        };
+        let wait = due.saturating_sub(cx.engine().clock_ms()).clamp(0, WAIT_MAX_MS);
+        let mut wait = Duration::from_millis(u64::try_from(wait).unwrap_or(0));
+        if full {
+            wait = wait.max(DEAD_LETTER_BACKOFF);
+        }
+        let at = cx.now().instant + wait;
+        let armed = queue.timer;
+        if armed.is_some_and(|(armed, _)| armed <= at) {
+            return;
+        }
+        if let Some(armed) = armed {
+            timers.cancel(armed);
+        }
+        let timer = timers.schedule(cx, at, QueueTimer::Queue(id));
+        if let Some(queue) = self.get_mut(id) {
+            queue.timer = Some(timer);
+        }
+    }
+
+    /// Makes the entries whose delay has ended ready again.
+    ///
+    /// Returns whether the queue has been unused for longer than it allows, or `None` if it is gone.
+    pub(crate) fn wake_delayed(
+        &mut self,
+        cx: &impl Context,
+        timers: &mut Timers<impl From<QueueTimer>>,
+        id: u64,
+    ) -> Option<bool> {
+        let queue = self.get_mut(id)?;
+        if queue.timer.is_some_and(|(at, _)| at <= cx.now().instant) {
+            queue.timer = None;
+        }
+        let clock = cx.engine().clock_ms();
+        queue.paged.advance(clock);
+        let woken = queue.backlog.wake(clock, queue.paged.near_ms());
+        let unused = queue.declaration.options().unused_ms.filter(|_| queue.consumers.len() == 0);
+        let unused = unused.is_some_and(|after| add_ms(queue.used_ms, after) <= clock);
+        if !woken.is_empty() {
+            let states = woken.into_iter().map(|state| (state.queue_offset, state));
+            self.released.entry(id).or_default().extend(states);
+            timers.flush_soon(cx);
+        }
+        Some(unused)
+    }
+}

@@ -1,0 +1,196 @@
+//! The context of one request, event or timer, and its implementation of the component interfaces.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use meta::Catalog;
+use model::budget::MemoryAccount;
+use protocol::{ConnId, Now, Reply, RequestId};
+use security::{Action, Identity, Permissions};
+use storage::{Committed, Engine, LogId, Op, SubmitError, WriteMode};
+
+use crate::auth::audit::{Actor, AuditEvent};
+use crate::auth::principal::By;
+use crate::context::metrics::Counters;
+use crate::context::sink::ConnectionSink;
+use crate::context::{Context, DeferredWork, EventContext};
+use crate::event::{BrokerEvent, EventKind};
+use crate::pending::PendingCreate;
+use crate::routing::reply_alias::ReplyTarget;
+use crate::shared::SharedState;
+use crate::streams::registry::can_access_stream;
+
+/// The context of one request, event or timer, including the work that it defers.
+pub(crate) struct RequestContext<'a> {
+    pub(crate) now: Now,
+    pub(crate) sink: &'a mut dyn ConnectionSink,
+    pub(crate) shared: &'a Arc<SharedState>,
+    pub(crate) worker: u16,
+    /// The requesting connection, or `None` for internal work.
+    pub(crate) requester: Option<ConnId>,
+    /// The requester's permissions, or `None` for internal work.
+    pub(crate) permissions: Option<Arc<Permissions>>,
+    /// The resolved destination, if the request publishes to a reply alias.
+    pub(crate) reply_target: Option<ReplyTarget>,
+    pub(crate) deferred: DeferredWork,
+}
+
+impl<'a> RequestContext<'a> {
+    pub(crate) fn new(
+        now: Now,
+        sink: &'a mut dyn ConnectionSink,
+        shared: &'a Arc<SharedState>,
+        worker: u16,
+    ) -> Self {
+        Self {
+            now,
+            sink,
+            shared,
+            worker,
+            requester: None,
+            permissions: None,
+            reply_target: None,
+            deferred: DeferredWork::default(),
+        }
+    }
+}
+
+impl RequestContext<'_> {
+    /// Returns the identity and address of a connection, for an administrative action.
+    pub(crate) fn actor(&mut self, conn: ConnId) -> Actor {
+        let address = self.sink.peer_info(conn).remote.map(|remote| remote.ip());
+        let principal = self.shared.authorizer.principal(conn);
+        let anonymous = || Arc::new(Identity::anonymous());
+        let identity = principal.map_or_else(anonymous, |principal| principal.identity.clone());
+        Actor { identity, address }
+    }
+
+    /// Records a denied request in the audit log.
+    pub(crate) fn deny(&mut self, conn: ConnId, action: String) {
+        let address = self.sink.peer_info(conn).remote.map(|remote| remote.ip());
+        self.deny_principal(&self.shared.authorizer.principal(conn), address, action);
+    }
+
+    /// Records a denial for a principal that may no longer be connected.
+    pub(crate) fn deny_principal(&self, principal: &By, address: Option<IpAddr>, action: String) {
+        let user = principal
+            .as_ref()
+            .map_or_else(String::new, |principal| principal.identity.user.to_string());
+        let client = principal.as_ref().map_or(&b""[..], |principal| &principal.client);
+        let client = String::from_utf8_lossy(client).into_owned();
+        let event = AuditEvent::denied(user, address, client, self.now.unix_ms, action);
+        self.shared.audit.deny(event);
+    }
+
+    /// Replies to a member that has left a non-durable group, after all messages that other workers
+    /// have already routed to it. No other member would receive those messages.
+    pub(crate) fn reply_after_barrier(&mut self, conn: ConnId, request_id: RequestId, hops: u16) {
+        let workers = self.shared.workers.load(Ordering::Relaxed).max(1);
+        // A worker forwards its output at the end of an iteration, so it has done so by the second
+        // visit.
+        if hops >= 2 * workers {
+            return self.sink.reply(conn, request_id, Reply::Done);
+        }
+        let next = (self.worker + 1) % workers;
+        self.shared
+            .events
+            .post(next, BrokerEvent(EventKind::LeaveBarrier { conn, request_id, hops: hops + 1 }));
+    }
+
+    /// Writes `ops` durably and then replies. If the write fails, the resources that it creates are
+    /// rolled back.
+    pub(crate) fn reply_after(
+        &self,
+        ops: Vec<Op>,
+        conn: ConnId,
+        request_id: Option<RequestId>,
+        reply: Reply,
+    ) {
+        let create = PendingCreate::new(conn, request_id, &ops);
+        self.shared.submit(ops, WriteMode::Durable, self.worker, move |result| match result {
+            Ok(_) => EventKind::Reply { conn, request_id, reply },
+            Err(error) => EventKind::create_failed(create, &error),
+        });
+    }
+
+    /// Returns whether the requester may perform `action` on the stream or view called `name`.
+    pub(crate) fn can_access_stream(&self, catalog: &Catalog, action: Action, name: &[u8]) -> bool {
+        self.permissions
+            .as_ref()
+            .is_none_or(|permissions| can_access_stream(catalog, permissions, action, name))
+    }
+
+    /// Replies once `ops` are durable, or immediately if there are none.
+    pub(crate) fn reply_when_stored(
+        &mut self,
+        conn: ConnId,
+        request_id: Option<RequestId>,
+        ops: Vec<Op>,
+        reply: Reply,
+    ) {
+        if ops.is_empty() {
+            self.reply(conn, request_id, reply);
+        } else {
+            self.reply_after(ops, conn, request_id, reply);
+        }
+    }
+}
+
+impl Context for RequestContext<'_> {
+    fn now(&self) -> Now {
+        self.now
+    }
+
+    fn worker(&self) -> u16 {
+        self.worker
+    }
+
+    fn worker_of(&self, log: LogId) -> u16 {
+        self.shared.worker_of(log)
+    }
+
+    fn sink(&mut self) -> &mut dyn ConnectionSink {
+        self.sink
+    }
+
+    fn engine(&self) -> &dyn Engine {
+        &*self.shared.engine
+    }
+
+    fn counters(&self) -> &Counters {
+        &self.shared.counters
+    }
+
+    fn budget(&self) -> &MemoryAccount {
+        self.shared.resources.budget()
+    }
+
+    fn deferred(&mut self) -> &mut DeferredWork {
+        &mut self.deferred
+    }
+
+    fn wake_timer_worker(&self) {
+        self.post(0, EventKind::Tick);
+    }
+
+    fn submit_detached(&self, ops: Vec<Op>, mode: WriteMode) {
+        self.submit(ops, mode, self.worker, |_| EventKind::Noop);
+    }
+}
+
+impl<E: Into<EventKind>> EventContext<E> for RequestContext<'_> {
+    fn post(&self, worker: u16, event: E) {
+        self.shared.post(worker, event);
+    }
+
+    fn submit(
+        &self,
+        ops: Vec<Op>,
+        mode: WriteMode,
+        worker: u16,
+        then: impl FnOnce(Result<Committed, SubmitError>) -> E + Send + 'static,
+    ) {
+        self.shared.submit(ops, mode, worker, move |result| then(result).into());
+    }
+}

@@ -1,0 +1,14 @@
+//! Retained messages: the store, its recovery and the delivery to new subscriptions.
+
+pub(crate) mod delivery;
+pub(crate) mod restore;
+pub(crate) mod store;
+
+use protocol::ConnId;
+
+/// Events of retained message delivery.
+#[derive(Debug)]
+pub(crate) enum RetainedEvent {
+    /// A connection is ready for its next page of retained messages.
+    Deliver(ConnId),
+}

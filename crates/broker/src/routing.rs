@@ -1,0 +1,10 @@
+//! Decides which subscriptions, queues and streams receive a message.
+
+pub(crate) mod balance;
+pub(crate) mod bindings;
+pub(crate) mod cache;
+pub(crate) mod exclusive;
+pub(crate) mod groups;
+pub(crate) mod reply_alias;
+pub(crate) mod router;
+pub(crate) mod target;

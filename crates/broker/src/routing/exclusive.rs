@@ -1,0 +1,63 @@
+//! Exclusive subscriptions: a filter can have only one exclusive subscriber at a time. Ordinary
+//! subscriptions to the same filter are not affected.
+
+use hashbrown::HashMap;
+use model::filter::Filter;
+use model::record::Exchange;
+use protocol::ConnId;
+
+/// Minimum number of entries at which stale entries are swept.
+const SWEEP_AT: usize = 1_000;
+
+/// The owner of a subscription.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum SubscriptionOwner {
+    Connection(ConnId),
+    Session(u64),
+}
+
+/// Identifies a subscription by its owner and number.
+pub(crate) type SubscriptionKey = (SubscriptionOwner, u32);
+
+/// The exclusive subscription of each filter. Entries can be stale and are validated on use.
+#[derive(Debug, Default)]
+pub(crate) struct ExclusiveFilters {
+    owners: HashMap<(Exchange, Filter), SubscriptionKey>,
+    /// The number of entries after the last sweep.
+    swept: usize,
+}
+
+impl ExclusiveFilters {
+    /// Registers an exclusive durable subscription at startup.
+    pub(crate) fn restore(
+        &mut self,
+        exchange: &Exchange,
+        filter: &Filter,
+        subscription: SubscriptionKey,
+    ) {
+        self.owners.insert((exchange.clone(), filter.clone()), subscription);
+    }
+
+    /// Reserves a filter for a subscription. Returns `false` if another subscription has it.
+    ///
+    /// `is_subscribed` tells whether the subscription of an existing entry still exists.
+    pub(crate) fn reserve(
+        &mut self,
+        exchange: &Exchange,
+        filter: &Filter,
+        subscription: SubscriptionKey,
+        is_subscribed: impl Fn(&(Exchange, Filter), SubscriptionKey) -> bool,
+    ) -> bool {
+        let key = (exchange.clone(), filter.clone());
+        let present = self.owners.get(&key).copied();
+        if present.is_some_and(|present| present != subscription && is_subscribed(&key, present)) {
+            return false;
+        }
+        if self.owners.len() >= SWEEP_AT.max(2 * self.swept) {
+            self.owners.retain(|key, owner| is_subscribed(key, *owner));
+            self.swept = self.owners.len();
+        }
+        self.owners.insert(key, subscription);
+        true
+    }
+}

@@ -1,0 +1,87 @@
+//! Reply aliases: short-lived subjects that stand for a reply address and correlation data.
+//!
+//! A responder whose protocol cannot carry both publishes its reply to the alias. The broker then
+//! delivers the reply to the requester's address with the original correlation data. The table is
+//! bounded and evicts the oldest aliases.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex};
+
+use bytes::{Bytes, BytesMut};
+use hashbrown::HashMap;
+use model::record::Address;
+use model::subject::Subject;
+use protocol::ConnId;
+use security::Permissions;
+
+use crate::context::random::next_random;
+
+/// Maximum number of aliases.
+const ALIASES_MAX: usize = 65_536;
+/// Lifetime of an alias, which limits how long a reply can take.
+const ALIAS_TTL_MS: i64 = 300_000;
+const PREFIX: &[u8] = b"_INBOX/reply/";
+
+/// The destination of a reply that is published to an alias.
+#[derive(Clone, Debug)]
+pub(crate) struct ReplyTarget {
+    pub(crate) address: Address,
+    pub(crate) correlation: Option<Bytes>,
+    /// The requester and its permissions at the time of the request. A reply is allowed to any
+    /// address that the requester could publish to.
+    pub(crate) requester: Option<ConnId>,
+    pub(crate) permissions: Arc<Permissions>,
+}
+
+#[derive(Debug)]
+pub(crate) struct ReplyAliases(Mutex<AliasTable>);
+
+impl ReplyAliases {
+    pub(crate) fn new(seed: u64) -> Self {
+        Self(Mutex::new(AliasTable {
+            random: seed,
+            by_name: HashMap::new(),
+            by_age: VecDeque::new(),
+        }))
+    }
+
+    /// Creates an alias and returns its subject.
+    pub(crate) fn create(&self, unix_ms: i64, target: ReplyTarget) -> Subject {
+        let mut table = self.0.lock().expect("lock is not poisoned");
+        let mut name = BytesMut::from(PREFIX);
+        for _ in 0..2 {
+            let word = next_random(&mut table.random);
+            name.extend_from_slice(format!("{word:016x}").as_bytes());
+        }
+        let name = name.freeze();
+        table.by_name.insert(name.clone(), target);
+        table.by_age.push_back((unix_ms, name.clone()));
+        while table.by_age.len() > ALIASES_MAX
+            || table
+                .by_age
+                .front()
+                .is_some_and(|(created_ms, _)| *created_ms + ALIAS_TTL_MS < unix_ms)
+        {
+            if let Some((_, old)) = table.by_age.pop_front() {
+                table.by_name.remove(&old);
+            }
+        }
+        Subject::from_canonical(name).expect("an alias is a fixed prefix and hexadecimal digits")
+    }
+
+    /// Returns the destination of an alias, or `None` if the address is not a known alias.
+    pub(crate) fn resolve(&self, address: &Address) -> Option<ReplyTarget> {
+        let Address::Subject(exchange, subject) = address else { return None };
+        if !exchange.is_shared() || !subject.as_bytes().starts_with(PREFIX) {
+            return None;
+        }
+        self.0.lock().expect("lock is not poisoned").by_name.get(subject.as_bytes()).cloned()
+    }
+}
+
+#[derive(Debug)]
+struct AliasTable {
+    random: u64,
+    by_name: HashMap<Bytes, ReplyTarget>,
+    by_age: VecDeque<(i64, Bytes)>,
+}

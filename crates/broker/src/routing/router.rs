@@ -1,0 +1,472 @@
+//! The router finds the receivers of a message. Each exchange has one filter index, which holds
+//! subscriptions, durable sessions, bindings and stream captures.
+
+use std::sync::atomic::{AtomicI64, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, RwLock, RwLockReadGuard};
+
+use bytes::Bytes;
+use hashbrown::{HashMap, HashSet};
+use model::filter::Filter;
+use model::index::FilterIndex;
+use model::record::Exchange;
+use model::subject::Subject;
+use protocol::{ConnId, HeaderMatch, HeaderMatchMode, Matched};
+
+use super::groups::is_deleted_when_unused;
+use super::target::TargetStream;
+use crate::context::random::next_random;
+
+/// Maximum number of capture leases. Views without a lease contain only persistent messages.
+const LEASES_MAX: usize = 100_000;
+
+/// An entry of the filter index.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(crate) enum RouteTarget {
+    /// A non-durable subscription.
+    Live { conn: ConnId, number: u32, no_local: bool },
+    /// A member of the non-durable group with this key. One member receives each message.
+    Member { group: Box<Bytes>, member: GroupMember },
+    /// A subscription of a durable session.
+    Durable { session: u64, number: u32 },
+    /// A binding to a queue.
+    Queue { queue: u64, binding: u64 },
+    /// A binding to another exchange.
+    Exchange { exchange: Exchange, binding: u64 },
+    /// A stream that captures the subject.
+    Capture(u64),
+}
+
+/// A member of a non-durable group. Members sort in the order in which they joined.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) struct GroupMember {
+    /// The join sequence number.
+    pub(crate) sequence: u32,
+    pub(crate) conn: ConnId,
+    pub(crate) number: u32,
+    pub(crate) no_local: bool,
+}
+
+/// The receivers of one subject. A route is computed once and shared until the router changes.
+#[derive(Debug, Default)]
+pub(crate) struct Route {
+    pub(crate) live: Vec<LiveTarget>,
+    pub(crate) groups: Vec<GroupTarget>,
+    pub(crate) sessions: Vec<(u64, Matched)>,
+    pub(crate) queues: Vec<u64>,
+    /// Bindings that also depend on the message's headers.
+    pub(crate) conditional: Vec<(Arc<HeaderMatch>, BindingDestination)>,
+    /// The routes of the exchanges that header bindings can lead to. They are separate because the
+    /// path depends on each message.
+    pub(crate) chained: HashMap<Exchange, Arc<Self>>,
+    /// The route passes through the shared exchange, where streams capture messages.
+    pub(crate) shared: bool,
+    pub(crate) stream: Option<Arc<TargetStream>>,
+    /// The end of the subject's capture lease in Unix milliseconds. It is renewed while a view of
+    /// the subject is read.
+    pub(crate) capture_lease: Option<Arc<AtomicI64>>,
+    /// The router epoch in which the route was computed.
+    pub(crate) epoch: u64,
+}
+
+impl Route {
+    fn exchanges_by_headers(&self) -> impl Iterator<Item = Exchange> {
+        self.conditional.iter().filter_map(|(_, next_hop)| match next_hop {
+            BindingDestination::Exchange(exchange) => Some(exchange.clone()),
+            BindingDestination::Queue(_) => None,
+        })
+    }
+}
+
+/// A connection with its matching subscriptions.
+#[derive(Clone, Debug)]
+pub(crate) struct LiveTarget {
+    pub(crate) conn: ConnId,
+    pub(crate) matched: Matched,
+    /// The subscriptions that remain if the connection is the publisher (No Local).
+    pub(crate) own: Option<Matched>,
+}
+
+/// A group: each message goes to one member.
+#[derive(Debug)]
+pub(crate) struct GroupTarget {
+    /// The group is a shared subscription and uses the configured balancing strategy.
+    pub(crate) is_share: bool,
+    pub(crate) members: Vec<GroupMember>,
+    pub(crate) round_robin: AtomicUsize,
+}
+
+/// The destination of a header binding.
+#[derive(Debug)]
+pub(crate) enum BindingDestination {
+    Queue(u64),
+    Exchange(Exchange),
+}
+
+/// The filter indexes of all exchanges. The router is behind one lock, and every change increments
+/// the route epoch.
+#[derive(Debug, Default)]
+pub(crate) struct Router {
+    exchanges: HashMap<Exchange, FilterIndex<RouteTarget>>,
+    conditions: HashMap<u64, Arc<HeaderMatch>>,
+    streams: HashMap<u64, Arc<TargetStream>>,
+    leases: HashMap<Subject, Arc<AtomicI64>>,
+    /// The source of random round-robin start positions. Many routes carry only one message, so a
+    /// fixed start would always choose the same member.
+    random: AtomicU64,
+}
+
+impl Router {
+    pub(crate) fn insert(
+        &mut self,
+        exchange: &Exchange,
+        filter: &Filter,
+        target: RouteTarget,
+    ) -> bool {
+        self.exchanges.entry_ref(exchange).or_default().insert(filter, target)
+    }
+
+    pub(crate) fn remove(
+        &mut self,
+        exchange: &Exchange,
+        filter: &Filter,
+        target: &RouteTarget,
+    ) -> bool {
+        let Some(index) = self.exchanges.get_mut(exchange) else { return false };
+        let removed = index.remove(filter, target);
+        if index.is_empty() {
+            self.exchanges.remove(exchange);
+        }
+        removed
+    }
+
+    /// Returns the number of entries over all exchanges.
+    pub(crate) fn len(&self) -> usize {
+        self.exchanges.values().map(FilterIndex::len).sum()
+    }
+
+    pub(crate) fn set_condition(&mut self, binding: u64, condition: HeaderMatch) {
+        self.conditions.insert(binding, Arc::new(condition));
+    }
+
+    pub(crate) fn clear_condition(&mut self, binding: u64) {
+        self.conditions.remove(&binding);
+    }
+
+    pub(crate) fn set_capture(&mut self, id: u64, stream: Arc<TargetStream>) {
+        for filter in &stream.filters {
+            self.insert(&Exchange::SHARED, filter, RouteTarget::Capture(id));
+        }
+        self.streams.insert(id, stream);
+    }
+
+    pub(crate) fn clear_capture(&mut self, id: u64) {
+        if let Some(stream) = self.streams.remove(&id) {
+            for filter in &stream.filters {
+                self.remove(&Exchange::SHARED, filter, &RouteTarget::Capture(id));
+            }
+        }
+    }
+
+    /// Returns the capture lease of a subject, creating it if needed. Returns `None` if there are
+    /// too many leases.
+    pub(crate) fn lease(&mut self, subject: &Subject) -> Option<Arc<AtomicI64>> {
+        if let Some(lease) = self.leases.get(subject) {
+            return Some(lease.clone());
+        }
+        if self.leases.len() >= LEASES_MAX {
+            return None;
+        }
+        let lease = Arc::new(AtomicI64::new(0));
+        self.leases.insert(subject.detached(), lease.clone());
+        Some(lease)
+    }
+
+    pub(crate) fn lease_of(&self, subject: &Subject) -> Option<Arc<AtomicI64>> {
+        self.leases.get(subject).cloned()
+    }
+
+    pub(crate) fn has_expired_leases(&self, unix_ms: i64) -> bool {
+        self.leases.values().any(|until| until.load(Ordering::Relaxed) <= unix_ms)
+    }
+
+    /// Removes the leases that have ended by `unix_ms`. Returns `true` if there were any.
+    pub(crate) fn sweep_leases(&mut self, unix_ms: i64) -> bool {
+        let before = self.leases.len();
+        self.leases.retain(|_, until| until.load(Ordering::Relaxed) > unix_ms);
+        before != self.leases.len()
+    }
+
+    pub(crate) fn route(&self, exchange: &Exchange, subject: &Subject) -> Route {
+        let mut builder = RouteBuilder::default();
+        let mut visited = HashSet::new();
+        let mut next = vec![exchange.clone()];
+        while let Some(exchange) = next.pop() {
+            if !visited.contains(&exchange) {
+                next.extend(self.collect(&exchange, subject, &mut builder));
+                visited.insert(exchange);
+            }
+        }
+        let mut route = builder.into_route(&self.random);
+        if visited.contains(&Exchange::SHARED) {
+            self.capture(subject, &mut route);
+        }
+        next.extend(route.exchanges_by_headers());
+        while let Some(exchange) = next.pop() {
+            if !visited.contains(&exchange) {
+                let next_hop = self.route_single(&exchange, subject);
+                next.extend(next_hop.exchanges_by_headers());
+                route.chained.insert(exchange.clone(), Arc::new(next_hop));
+                visited.insert(exchange);
+            }
+        }
+        route
+    }
+
+    /// Returns the numbers of a durable session's subscriptions that match a subject.
+    pub(crate) fn subscriptions_of(
+        &self,
+        session: u64,
+        exchange: &Exchange,
+        subject: &Subject,
+    ) -> Vec<u32> {
+        let mut numbers = Vec::new();
+        self.each_durable(exchange, subject, |of, number| {
+            numbers.extend((of == session).then_some(number));
+        });
+        numbers.sort_unstable();
+        numbers
+    }
+
+    /// Returns the durable sessions that have a subscription matching a subject.
+    pub(crate) fn sessions_of(&self, exchange: &Exchange, subject: &Subject) -> Vec<u64> {
+        let mut sessions = Vec::new();
+        self.each_durable(exchange, subject, |session, _| sessions.push(session));
+        sessions.sort_unstable();
+        sessions.dedup();
+        sessions
+    }
+
+    /// Calls the closure with the session id and number of each matching durable subscription.
+    fn each_durable(&self, exchange: &Exchange, subject: &Subject, mut take: impl FnMut(u64, u32)) {
+        let Some(index) = self.exchanges.get(exchange) else { return };
+        index.matches(subject, |target| {
+            if let RouteTarget::Durable { session, number } = target {
+                take(*session, *number);
+            }
+        });
+    }
+
+    /// Computes the route of a single exchange. Its unconditional exchange bindings become header
+    /// bindings that always match.
+    fn route_single(&self, exchange: &Exchange, subject: &Subject) -> Route {
+        let mut builder = RouteBuilder::default();
+        let next_hop = self.collect(exchange, subject, &mut builder);
+        let always = Arc::new(HeaderMatch { mode: HeaderMatchMode::All, headers: Vec::new() });
+        let next_hop = next_hop
+            .into_iter()
+            .map(|exchange| (always.clone(), BindingDestination::Exchange(exchange)));
+        builder.conditional.extend(next_hop);
+        let mut route = builder.into_route(&self.random);
+        if exchange.is_shared() {
+            self.capture(subject, &mut route);
+        }
+        route
+    }
+
+    /// Collects the matching entries of one exchange, and returns the exchanges that it is bound to
+    /// unconditionally.
+    fn collect(
+        &self,
+        exchange: &Exchange,
+        subject: &Subject,
+        builder: &mut RouteBuilder,
+    ) -> Vec<Exchange> {
+        let mut next_hop = Vec::new();
+        let Some(index) = self.exchanges.get(exchange) else { return next_hop };
+        index.matches(subject, |target| match target {
+            RouteTarget::Live { conn, number, no_local } => {
+                builder.live.push((*conn, *number, *no_local))
+            }
+            RouteTarget::Member { group, member } => {
+                builder.members.entry_ref(&**group).or_default().push(*member);
+            }
+            RouteTarget::Durable { session, number } => builder.sessions.push((*session, *number)),
+            RouteTarget::Queue { queue, binding } => match self.conditions.get(binding) {
+                None => builder.queues.push(*queue),
+                Some(condition) => {
+                    builder
+                        .conditional
+                        .push((condition.clone(), BindingDestination::Queue(*queue)));
+                }
+            },
+            RouteTarget::Exchange { exchange, binding } => match self.conditions.get(binding) {
+                None => next_hop.push(exchange.clone()),
+                Some(condition) => {
+                    builder
+                        .conditional
+                        .push((condition.clone(), BindingDestination::Exchange(exchange.clone())));
+                }
+            },
+            RouteTarget::Capture(_) => {}
+        });
+        next_hop
+    }
+
+    /// Adds the target stream and capture lease to a route that passes through the shared exchange.
+    fn capture(&self, subject: &Subject, route: &mut Route) {
+        route.shared = true;
+        route.stream = self.target_stream(&Exchange::SHARED, subject);
+        route.capture_lease = self.leases.get(subject).cloned();
+    }
+
+    pub(crate) fn target_stream(
+        &self,
+        exchange: &Exchange,
+        subject: &Subject,
+    ) -> Option<Arc<TargetStream>> {
+        let mut stream = None;
+        self.exchanges.get(exchange)?.matches(subject, |target| {
+            if let RouteTarget::Capture(id) = target {
+                stream = self.streams.get(id).cloned();
+            }
+        });
+        stream
+    }
+}
+
+#[derive(Default)]
+struct RouteBuilder {
+    live: Vec<(ConnId, u32, bool)>,
+    members: HashMap<Bytes, Vec<GroupMember>>,
+    sessions: Vec<(u64, u32)>,
+    queues: Vec<u64>,
+    conditional: Vec<(Arc<HeaderMatch>, BindingDestination)>,
+}
+
+impl RouteBuilder {
+    fn into_route(mut self, random: &AtomicU64) -> Route {
+        self.live.sort_unstable();
+        self.sessions.sort_unstable();
+        self.queues.sort_unstable();
+        self.queues.dedup();
+        let live = self
+            .live
+            .chunk_by(|a, b| a.0 == b.0)
+            .map(|subscriptions| {
+                let numbers: Vec<u32> = subscriptions.iter().map(|s| s.1).collect();
+                let own: Vec<u32> = subscriptions.iter().filter(|s| !s.2).map(|s| s.1).collect();
+                LiveTarget {
+                    conn: subscriptions[0].0,
+                    own: matched(own),
+                    matched: matched(numbers).expect("a chunk is not empty"),
+                }
+            })
+            .collect();
+        let sessions = self
+            .sessions
+            .chunk_by(|a, b| a.0 == b.0)
+            .filter_map(|s| Some((s[0].0, matched(s.iter().map(|s| s.1).collect())?)))
+            .collect();
+        let groups = self
+            .members
+            .into_iter()
+            .map(|(group, mut members)| {
+                members.sort_unstable();
+                let is_share = is_deleted_when_unused(&group);
+                let random = next_random(&mut random.fetch_add(1, Ordering::Relaxed));
+                let round_robin = AtomicUsize::new(usize::from((random >> 48) as u16));
+                GroupTarget { is_share, members, round_robin }
+            })
+            .collect();
+        let Self { queues, conditional, .. } = self;
+        Route { live, groups, sessions, queues, conditional, ..Route::default() }
+    }
+}
+
+/// The router of a tenant behind its lock, with the epoch that tells cached routes when to expire.
+#[derive(Debug)]
+pub(crate) struct SharedRouter {
+    router: RwLock<Router>,
+    /// Incremented when the router changes or a queue is deleted. Routes of other epochs are stale.
+    epoch: AtomicU64,
+    /// Number of routes in the caches of all workers, for memory accounting.
+    pub(super) cached_routes: AtomicU64,
+}
+
+impl SharedRouter {
+    pub(crate) fn new() -> Self {
+        Self {
+            router: RwLock::default(),
+            epoch: AtomicU64::new(1),
+            cached_routes: AtomicU64::new(0),
+        }
+    }
+
+    pub(crate) fn read(&self) -> RwLockReadGuard<'_, Router> {
+        self.router.read().expect("the router lock is not poisoned")
+    }
+
+    /// Changes the router and invalidates all cached routes.
+    pub(crate) fn update<R>(&self, change: impl FnOnce(&mut Router) -> R) -> R {
+        let mut router = self.router.write().expect("the router lock is not poisoned");
+        let result = change(&mut router);
+        self.invalidate();
+        result
+    }
+
+    /// Invalidates all cached routes.
+    pub(crate) fn invalidate(&self) {
+        self.epoch.fetch_add(1, Ordering::Release);
+    }
+
+    pub(crate) fn epoch(&self) -> u64 {
+        self.epoch.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn cached_routes(&self) -> u64 {
+        self.cached_routes.load(Ordering::Relaxed)
+    }
+
+    /// Returns the stream that currently captures `subject`.
+    pub(crate) fn target_stream(&self, subject: &Subject) -> Option<Arc<TargetStream>> {
+        self.read().target_stream(&Exchange::SHARED, subject)
+    }
+}
+
+/// Returns `true` if a message's routing headers satisfy a header binding.
+pub(crate) fn headers_match(condition: &HeaderMatch, headers: &[(Bytes, Bytes)]) -> bool {
+    let has = |(name, value): &(Bytes, Option<Bytes>)| {
+        headers.iter().any(|(n, v)| n == name && value.as_ref().is_none_or(|want| want == v))
+    };
+    match condition.mode {
+        HeaderMatchMode::All => condition.headers.iter().all(has),
+        HeaderMatchMode::Any => condition.headers.iter().any(has),
+    }
+}
+
+/// Converts subscription numbers to the form that a delivery carries. Returns `None` if there are
+/// none.
+pub(crate) fn matched(numbers: Vec<u32>) -> Option<Matched> {
+    match numbers[..] {
+        [] => None,
+        [one] => Some(Matched::One(one)),
+        [..] => Some(Matched::Many(numbers.into_boxed_slice())),
+    }
+}
+
+pub(crate) fn count_receivers(route: &Route, chained_routes: &[Arc<Route>], queues: usize) -> u32 {
+    let of = |route: &Route| route.live.len() + route.groups.len() + route.sessions.len();
+    let all = of(route) + chained_routes.iter().map(|r| of(r)).sum::<usize>() + queues;
+    u32::try_from(all).unwrap_or(u32::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn filter_index_entry_is_small() {
+        let size = size_of::<RouteTarget>();
+        assert!(size <= 32, "{size} bytes, stored twice per subscription");
+    }
+}

@@ -1,0 +1,89 @@
+//! Chooses the stream and partition that store a message.
+
+use bytes::Bytes;
+use meta::Stream;
+use meta::catalog::PredecessorLog;
+use model::filter::Filter;
+use model::render;
+use model::subject::Subject;
+use protocol::ConnId;
+use storage::{LogId, WriteMode};
+
+/// The durability that adds nothing to the log's own, so that an append waits only as the log
+/// requires.
+pub(crate) const LOG_DEFAULT_MODE: WriteMode = WriteMode::Memory;
+
+/// The parts of a stream's definition that the publish path needs.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct TargetStream {
+    pub(crate) name: Bytes,
+    pub(crate) filters: Vec<Filter>,
+    pub(crate) logs: Vec<LogId>,
+    /// The stream captures a single subject, so it is partitioned by key or publisher. Other
+    /// streams are partitioned by subject, so that each view reads one log.
+    pub(crate) single_subject: bool,
+    /// The stream's maximum message size, if it sets one.
+    pub(crate) max_message_bytes: Option<usize>,
+    /// The predecessor log, if some of the subjects were stored elsewhere before the stream was
+    /// created.
+    pub(crate) promoted: Option<PredecessorLog>,
+}
+
+impl TargetStream {
+    /// Returns `true` if a message with this key is partitioned by its publisher.
+    pub(crate) fn partitions_by_publisher(&self, key: Option<&Bytes>) -> bool {
+        self.single_subject && key.is_none() && self.logs.len() > 1
+    }
+
+    /// Returns the log for a message. Messages of one publisher with the same subject and key go to
+    /// the same log. `publisher` is a hash of the publisher's identity.
+    pub(crate) fn log(
+        &self,
+        subject: &Subject,
+        key: Option<&Bytes>,
+        publisher: Option<u64>,
+    ) -> LogId {
+        let count = self.logs.len();
+        if count == 1 {
+            return self.logs[0];
+        }
+        let hash = match (self.single_subject, key, publisher) {
+            (false, ..) => hash(subject.as_bytes()),
+            (true, Some(key), _) => hash(key),
+            (true, None, publisher) => publisher.unwrap_or(0),
+        };
+        #[expect(clippy::cast_possible_truncation, reason = "the remainder is below the count")]
+        self.logs[(hash % count as u64) as usize]
+    }
+}
+
+/// Returns a hash of a connection id.
+pub(crate) fn connection_hash(conn: ConnId) -> u64 {
+    u64::from(conn.slot) ^ (u64::from(conn.worker) << 20) ^ (u64::from(conn.generation) << 32)
+}
+
+/// Computes FNV-1a. The hash determines the partitions of stored messages, so it must never change.
+pub(crate) fn hash(bytes: &[u8]) -> u64 {
+    bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
+        (hash ^ u64::from(*byte)).wrapping_mul(0x0000_0100_0000_01b3)
+    })
+}
+
+/// Returns the subject of records that are written to a stream or view by name, as Kafka producers
+/// do.
+pub(crate) fn subject_of_stream(name: &[u8], stream: Option<&Stream>) -> Option<Subject> {
+    let single = stream.and_then(Stream::single_subject);
+    single.or_else(|| render::stream_name::parse(name).ok())
+}
+
+/// Extracts the parts of a stream's definition that the publish path needs.
+pub(crate) fn target_stream_of(stream: &Stream) -> TargetStream {
+    TargetStream {
+        name: stream.name.clone(),
+        filters: stream.filters.clone(),
+        logs: stream.logs.iter().map(|log| LogId(*log)).collect(),
+        single_subject: stream.single_subject().is_some(),
+        max_message_bytes: stream.retention.max_message_bytes.map(|bytes| bytes as usize),
+        promoted: stream.predecessor,
+    }
+}

@@ -1,0 +1,104 @@
+//! State that all workers of a tenant use without taking the state lock.
+
+use std::fmt;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU16, Ordering};
+
+use model::record::Exchange;
+use model::subject::Subject;
+use protocol::{CurrentNode, Protocol};
+use storage::{Committed, Engine, LogId, Op, SubmitError, WriteBatch, WriteMode};
+
+use crate::auth::audit::AuditLog;
+use crate::auth::authenticator::Authenticator;
+use crate::auth::authorizer::Authorizer;
+use crate::connections::PausedConnections;
+use crate::context::metrics::Counters;
+use crate::event::{BrokerEvent, EventKind, EventSender};
+use crate::limits::LimitEvent;
+use crate::limits::resources::ResourceMonitor;
+use crate::retained::store::RetainedStore;
+use crate::routing::groups::SharedSubscriptionConfig;
+use crate::routing::reply_alias::ReplyAliases;
+use crate::routing::router::{Route, SharedRouter};
+use crate::routing::target::TargetStream;
+
+/// The state that all workers share outside the broker lock.
+#[derive(Debug)]
+pub(crate) struct SharedState {
+    pub(crate) engine: Arc<dyn Engine>,
+    pub(crate) events: Arc<dyn EventSender>,
+    pub(crate) node: CurrentNode,
+    pub(crate) router: SharedRouter,
+    pub(crate) retained: RetainedStore,
+    pub(crate) aliases: ReplyAliases,
+    pub(crate) counters: Counters,
+    pub(crate) resources: Arc<ResourceMonitor>,
+    /// The number of I/O workers, which divide the logs among them.
+    pub(crate) workers: AtomicU16,
+    /// The number of handles. Those of the I/O workers come first.
+    pub(crate) handles: AtomicU16,
+    pub(crate) default_stream: Arc<TargetStream>,
+    pub(crate) protocols: Protocols,
+    pub(crate) shared_subscriptions: SharedSubscriptionConfig,
+    pub(crate) paused: PausedConnections,
+    pub(crate) spools: Vec<LogId>,
+    /// The tenant name, which is empty for the default tenant.
+    pub(crate) tenant: Arc<str>,
+    pub(crate) authorizer: Authorizer,
+    pub(crate) audit: AuditLog,
+    pub(crate) authenticator: Option<Arc<dyn Authenticator>>,
+}
+
+impl SharedState {
+    /// Returns the worker that handles the commits of a log, so that they are handled in order.
+    pub(crate) fn worker_of(&self, log: LogId) -> u16 {
+        let workers = u64::from(self.workers.load(Ordering::Relaxed).max(1));
+        u16::try_from(log.0 % workers).expect("the remainder is below a u16 divisor")
+    }
+
+    /// Submits a write. The closure converts its result to an event, which is posted to `worker`.
+    pub(crate) fn submit(
+        &self,
+        ops: Vec<Op>,
+        mode: WriteMode,
+        worker: u16,
+        then: impl FnOnce(Result<Committed, SubmitError>) -> EventKind + Send + 'static,
+    ) {
+        let (events, resources) = (self.events.clone(), self.resources.clone());
+        self.engine.submit(
+            WriteBatch { ops, mode },
+            Box::new(move |result| {
+                if let Err(error) = &result
+                    && resources.on_write_error(error)
+                {
+                    events.post(0, BrokerEvent(LimitEvent::CheckStorageHealth.into()));
+                }
+                events.post(worker, BrokerEvent(then(result)));
+            }),
+        );
+    }
+
+    /// Computes the route of a subject without using a cache.
+    pub(crate) fn fresh_route(&self, exchange: &Exchange, subject: &Subject) -> Route {
+        let router = self.router.read();
+        let mut route = router.route(exchange, subject);
+        self.authorizer.filter_route(subject, &mut route);
+        route
+    }
+
+    /// Queues an event for `worker`.
+    pub(crate) fn post(&self, worker: u16, event: impl Into<EventKind>) {
+        self.events.post(worker, BrokerEvent(event.into()));
+    }
+}
+
+/// The protocols that the server runs.
+#[derive(Clone, Default)]
+pub struct Protocols(pub Arc<[Box<dyn Protocol>]>);
+
+impl fmt::Debug for Protocols {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_list().entries(self.0.iter().map(|protocol| protocol.name())).finish()
+    }
+}

@@ -1,0 +1,188 @@
+//! Long-polling fetches that wait for records, and offset lookups that wait for their next step.
+
+use std::collections::BTreeSet;
+use std::time::Instant;
+
+use hashbrown::HashMap;
+use protocol::{ConnId, ReadItem, RequestError, RequestId};
+use storage::LogId;
+
+use super::StreamTimer;
+use super::offset_lookup::OffsetLookup;
+use super::source::PartitionSource;
+use crate::context::Context;
+use crate::context::timers::{TimerId, Timers};
+
+/// A fetch that is waiting for data.
+#[derive(Debug)]
+pub(crate) struct DelayedFetch {
+    pub(crate) conn: ConnId,
+    pub(crate) request_id: RequestId,
+    pub(crate) items: Vec<(ReadItem, Result<PartitionSource, RequestError>)>,
+    pub(crate) min_bytes: usize,
+    /// The bytes that must still be appended before the fetch is retried. For a view, records of
+    /// other subjects count too.
+    missing: usize,
+    pub(crate) max_bytes: usize,
+    timer: TimerId,
+}
+
+impl DelayedFetch {
+    /// Returns the distinct logs that can wake the fetch.
+    fn logs(&self) -> BTreeSet<LogId> {
+        let sources = self.items.iter().filter_map(|(_, source)| source.as_ref().ok());
+        sources.map(PartitionSource::log).collect()
+    }
+
+    fn is_due_after(&mut self, bytes: usize) -> bool {
+        self.missing = self.missing.saturating_sub(bytes);
+        self.missing == 0
+    }
+}
+
+/// The delayed fetches, indexed by log, and the offset lookups that continue in a later iteration.
+#[derive(Debug, Default)]
+pub(crate) struct DelayedFetches {
+    next: u64,
+    map: HashMap<u64, DelayedFetch>,
+    by_log: HashMap<LogId, Vec<u64>>,
+    lookups: HashMap<u64, OffsetLookup>,
+}
+
+impl DelayedFetches {
+    fn insert(&mut self, id: u64, fetch: DelayedFetch) {
+        for log in fetch.logs() {
+            self.by_log.entry(log).or_default().push(id);
+        }
+        self.map.insert(id, fetch);
+    }
+
+    pub(crate) fn take(
+        &mut self,
+        id: u64,
+        timers: &mut Timers<impl From<StreamTimer>>,
+    ) -> Option<DelayedFetch> {
+        let fetch = self.map.remove(&id)?;
+        timers.cancel(fetch.timer);
+        for log in fetch.logs() {
+            if let Some(ids) = self.by_log.get_mut(&log) {
+                ids.retain(|other| *other != id);
+                if ids.is_empty() {
+                    self.by_log.remove(&log);
+                }
+            }
+        }
+        Some(fetch)
+    }
+
+    /// Accounts for bytes appended to a log, and returns the fetches that may now have enough data.
+    pub(crate) fn on_log_grown(&mut self, log: LogId, bytes: usize) -> Vec<u64> {
+        let Self { map, by_log, .. } = self;
+        let mut due = by_log.get(&log).cloned().unwrap_or_default();
+        due.retain(|id| map.get_mut(id).is_some_and(|fetch| fetch.is_due_after(bytes)));
+        due
+    }
+
+    /// Saves an offset lookup for a later iteration and returns its id.
+    pub(crate) fn suspend_lookup(&mut self, search: OffsetLookup) -> u64 {
+        self.next += 1;
+        self.lookups.insert(self.next, search);
+        self.next
+    }
+
+    /// Takes a saved offset lookup.
+    pub(crate) fn take_lookup(&mut self, search: u64) -> Option<OffsetLookup> {
+        self.lookups.remove(&search)
+    }
+
+    /// Returns the number of delayed fetches.
+    pub(crate) fn len(&self) -> usize {
+        self.map.len()
+    }
+
+    /// Removes the fetches and lookups of a closed connection.
+    pub(crate) fn remove_connection(
+        &mut self,
+        conn: ConnId,
+        timers: &mut Timers<impl From<StreamTimer>>,
+    ) {
+        self.lookups.retain(|_, search| search.conn != conn);
+        let ids: Vec<u64> =
+            self.map.iter().filter(|(_, w)| w.conn == conn).map(|(id, _)| *id).collect();
+        for id in ids {
+            self.take(id, timers);
+        }
+    }
+
+    /// Registers a fetch that waits until `min_bytes` are available or the time `until`, and returns
+    /// its id.
+    pub(crate) fn delay(
+        &mut self,
+        cx: &impl Context,
+        timers: &mut Timers<impl From<StreamTimer>>,
+        (conn, request_id): (ConnId, RequestId),
+        items: Vec<(ReadItem, Result<PartitionSource, RequestError>)>,
+        (min_bytes, max_bytes): (usize, usize),
+        until: Instant,
+    ) -> u64 {
+        let id = self.next;
+        self.next += 1;
+        let timer = timers.schedule(cx, until, StreamTimer::Fetch(id));
+        let missing = min_bytes;
+        self.insert(
+            id,
+            DelayedFetch { conn, request_id, items, min_bytes, missing, max_bytes, timer },
+        );
+        id
+    }
+
+    pub(crate) fn get(&self, id: u64) -> Option<&DelayedFetch> {
+        self.map.get(&id)
+    }
+
+    /// Returns the id and connection of every delayed fetch.
+    pub(crate) fn connections(&self) -> impl Iterator<Item = (u64, ConnId)> {
+        self.map.iter().map(|(id, fetch)| (*id, fetch.conn))
+    }
+
+    /// Starts an attempt to complete a fetch. Bytes that are committed from now on are counted anew.
+    pub(crate) fn begin_attempt(&mut self, id: u64) -> Option<&DelayedFetch> {
+        let fetch = self.map.get_mut(&id)?;
+        fetch.missing = fetch.min_bytes;
+        Some(fetch)
+    }
+
+    /// Ends an attempt that found only `bytes`. Returns `true` if enough was committed in the meantime
+    /// to justify another attempt.
+    pub(crate) fn end_attempt(&mut self, id: u64, bytes: usize) -> bool {
+        self.map.get_mut(&id).is_some_and(|fetch| fetch.is_due_after(bytes))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Instant;
+
+    use super::*;
+    use protocol::StreamRef;
+
+    #[test]
+    fn delayed_fetch_counts_each_log_once_for_several_subjects() {
+        let log = LogId(1);
+        let stream = StreamRef::Id([0; 16]);
+        let item = ReadItem { stream, partition: 0, offset: 0, max_bytes: 1 };
+        let fetch = DelayedFetch {
+            conn: ConnId { worker: 0, slot: 0, generation: 0 },
+            request_id: RequestId(0),
+            items: vec![(item, Ok(PartitionSource::Log(log))); 3],
+            min_bytes: 5,
+            missing: 5,
+            max_bytes: 5,
+            timer: (Instant::now(), 0),
+        };
+        let mut fetches = DelayedFetches::default();
+        fetches.insert(7, fetch);
+        assert!(fetches.on_log_grown(log, 4).is_empty(), "each byte counts once");
+        assert_eq!(fetches.on_log_grown(log, 4), [7]);
+    }
+}

@@ -1,0 +1,149 @@
+//! Offset lookup: resolves a position (earliest, latest or a timestamp) to an offset.
+//!
+//! The engine indexes the timestamps of a log. For a view the index gives only a starting point.
+//! Records are scanned from there, one page per event-loop iteration, so that other requests are
+//! not delayed.
+
+use std::ops::ControlFlow;
+use std::ops::ControlFlow::{Break, Continue};
+
+use bytes::Bytes;
+use protocol::{ConnId, Located, Position, RequestId};
+use storage::{Engine, LogId, ReadError, batch};
+
+use super::source::PartitionSource;
+use crate::streams::views;
+
+/// The result of a step: `Break` with the answer, or `Continue`.
+type SearchStep = ControlFlow<Option<Located>>;
+
+/// A lookup in progress for a client request.
+#[derive(Debug)]
+pub(crate) struct OffsetLookup {
+    pub(crate) conn: ConnId,
+    pub(crate) request_id: Option<RequestId>,
+    pub(crate) search: OffsetSearch,
+}
+
+/// The state of an incremental search.
+#[derive(Debug)]
+pub(crate) struct OffsetSearch {
+    source: PartitionSource,
+    position: Position,
+    /// Records of a view below this offset were examined or are too old.
+    from: u64,
+    best: Option<Located>,
+    /// All records of the log have timestamps below this time.
+    before_ms: i64,
+}
+
+impl OffsetSearch {
+    pub(crate) fn new(
+        engine: &dyn Engine,
+        source: PartitionSource,
+        position: Position,
+    ) -> Result<Self, ReadError> {
+        let from = match (position, &source) {
+            (
+                Position::Time(time_ms),
+                PartitionSource::View { log, .. } | PartitionSource::Promoted { log, .. },
+            ) => {
+                // The first such record of the whole log is a lower bound for any one subject.
+                let log = source.older().map_or(*log, |(old, ..)| old);
+                seek(engine, log, time_ms)?.map_or(u64::MAX, |found| found.offset)
+            }
+            (Position::Time(_), PartitionSource::Log(_))
+            | (Position::Earliest | Position::Latest | Position::MaxTimestamp, _) => 0,
+        };
+        Ok(Self { source, position, from, best: None, before_ms: i64::MAX })
+    }
+
+    pub(crate) fn step(&mut self, engine: &dyn Engine) -> Result<SearchStep, ReadError> {
+        if let (Position::Time(_) | Position::MaxTimestamp, Some((old, until, subject))) =
+            (self.position, self.source.older())
+        {
+            if let Some(page) = views::step(engine, old, subject, self.from..until)? {
+                return Ok(self.scan_records(page));
+            }
+            self.from = until;
+            self.source = self.source.clone().newer();
+            return Ok(Continue(()));
+        }
+        let end = |pick: fn((u64, u64)) -> u64| {
+            let offset = pick(self.source.bounds(engine).ok_or(ReadError::NoLog)?);
+            Ok(Break(Some(Located { offset, timestamp_ms: -1 })))
+        };
+        match (self.position, &self.source) {
+            (Position::Earliest, _) => end(|(start, _)| start),
+            (Position::Latest, _) => end(|(_, end)| end),
+            (
+                Position::Time(time_ms),
+                PartitionSource::Log(log) | PartitionSource::Promoted { log, .. },
+            ) => Ok(Break(seek(engine, *log, time_ms)?)),
+            (
+                Position::MaxTimestamp,
+                PartitionSource::Log(log) | PartitionSource::Promoted { log, .. },
+            ) => self.bisect(engine, *log),
+            (
+                Position::Time(_) | Position::MaxTimestamp,
+                PartitionSource::View { log, subject, .. },
+            ) => {
+                let page = views::step(engine, *log, subject, self.from..u64::MAX)?;
+                Ok(page.map_or(Break(self.best), |page| self.scan_records(page)))
+            }
+        }
+    }
+
+    /// Examines a page of records of a view.
+    fn scan_records(&mut self, (batches, next): (Vec<Bytes>, u64)) -> SearchStep {
+        self.from = next;
+        for record in batches.iter().flat_map(|batch| batch::records(batch).unwrap_or_default()) {
+            let found = Located { offset: record.offset, timestamp_ms: record.timestamp_ms };
+            if let Position::Time(time_ms) = self.position {
+                if found.timestamp_ms >= time_ms {
+                    return Break(Some(found));
+                }
+            } else if self.best.is_none_or(|best| found.timestamp_ms > best.timestamp_ms) {
+                self.best = Some(found);
+            }
+        }
+        Continue(())
+    }
+
+    /// Executes one step of the binary search for the highest timestamp of a log.
+    fn bisect(&mut self, engine: &dyn Engine, log: LogId) -> Result<SearchStep, ReadError> {
+        let time_ms = match self.best {
+            None => i64::MIN,
+            Some(best) if best.timestamp_ms.saturating_add(1) >= self.before_ms => {
+                return Ok(Break(Some(best)));
+            }
+            Some(best) => best.timestamp_ms.midpoint(self.before_ms),
+        };
+        match seek(engine, log, time_ms)? {
+            None if self.best.is_none() => return Ok(Break(None)),
+            None => self.before_ms = time_ms,
+            later => self.best = later,
+        }
+        Ok(Continue(()))
+    }
+}
+
+/// Resolves a position synchronously, for callers that can block.
+pub(crate) fn find_position(
+    engine: &dyn Engine,
+    source: &PartitionSource,
+    position: Position,
+) -> Result<Option<Located>, ReadError> {
+    let mut search = OffsetSearch::new(engine, source.clone(), position)?;
+    loop {
+        if let Break(located) = search.step(engine)? {
+            return Ok(located);
+        }
+    }
+}
+
+/// Returns the first record of a log whose timestamp is at least `time_ms`.
+fn seek(engine: &dyn Engine, log: LogId, time_ms: i64) -> Result<Option<Located>, ReadError> {
+    let found = engine.seek(log, time_ms)?;
+    Ok(found.map(|(offset, timestamp_ms)| Located { offset, timestamp_ms }))
+}

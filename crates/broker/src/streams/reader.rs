@@ -1,0 +1,221 @@
+//! Reads the records of a partition together with their subjects. Reads run on the caller's thread,
+//! without the broker lock.
+
+use std::sync::Arc;
+
+use model::filter::Filter;
+use protocol::{Message, Position, RequestError};
+use storage::batch::BatchHeader;
+use storage::{Engine, LogId, ReadError, ReadLimits, StoredBatch, Subjects};
+
+use super::offset_lookup::find_position;
+use super::source::{PartitionSource, read_available, read_error};
+use crate::context::Context;
+use crate::context::message::messages_of_batch;
+
+/// Bytes per storage read.
+const STEP_BYTES: usize = 256 * 1024;
+/// Maximum number of bytes that one call scans, however few records it finds.
+const SCAN_BYTES_MAX: usize = 16 << 20;
+
+/// A reader of one stream partition or view.
+#[derive(Clone, Debug)]
+pub struct PartitionReader {
+    engine: Arc<dyn Engine>,
+    source: PartitionSource,
+}
+
+impl PartitionReader {
+    pub(crate) fn new(engine: Arc<dyn Engine>, source: PartitionSource) -> Self {
+        Self { engine, source }
+    }
+
+    /// Returns the start offset and the end offset.
+    pub fn bounds(&self) -> (u64, u64) {
+        self.source.bounds(&*self.engine).unwrap_or_default()
+    }
+
+    /// Returns up to `most` records starting at `from`, and the offset to continue from.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the log was deleted or cannot be read.
+    pub fn read(&self, from: u64, limit: usize) -> Result<(OffsetMessages, u64), RequestError> {
+        self.read_some(from, (limit, SCAN_BYTES_MAX))
+    }
+
+    fn read_some(
+        &self,
+        from: u64,
+        (limit, bytes_max): (usize, usize),
+    ) -> Result<(OffsetMessages, u64), RequestError> {
+        let (first, end) = self.bounds();
+        let (mut from, mut found, mut bytes) = (from.max(first), Vec::new(), 0);
+        while from < end && found.len() < limit && bytes < bytes_max {
+            let batches = self.batches(from)?;
+            let Some(last) = batches.last().map(|batch| batch.last) else {
+                return Ok((found, end));
+            };
+            for batch in &batches {
+                bytes += batch.bytes.len();
+                found.extend(messages_of_batch(batch, from));
+            }
+            from = last + 1;
+        }
+        if found.len() > limit {
+            from = found[limit].0;
+            found.truncate(limit);
+        }
+        Ok((found, from))
+    }
+
+    /// Returns the last `most` records. It returns fewer if they are large, but at least one if the
+    /// partition is not empty.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the log was deleted or cannot be read.
+    pub fn last(&self, limit: usize) -> Result<(OffsetMessages, u64), RequestError> {
+        let (first, end) = self.bounds();
+        let (mut newest, mut covered, mut reach) = ((Vec::new(), end), 0, 1_u64);
+        loop {
+            let from = end.saturating_sub(reach).max(first);
+            let (found, next) = self.read(from, usize::MAX)?;
+            if next >= end {
+                let is_enough = found.len() >= limit || from == first;
+                (newest, covered) = ((found, next), reach);
+                if is_enough {
+                    break;
+                }
+                reach = reach.saturating_mul(2);
+            } else if newest.0.is_empty() && reach - covered > 1 {
+                // Views and logs with deleted records have offset gaps. This range was too large to
+                // read to its end, so bisect towards the last range that was empty.
+                reach = covered + (reach - covered) / 2;
+            } else {
+                break;
+            }
+        }
+        let (mut found, next) = newest;
+        found.drain(..found.len().saturating_sub(limit));
+        Ok((found, next))
+    }
+
+    /// Like [`Self::read`], but skips the records that do not match `filter`.
+    pub(crate) fn matching(
+        &self,
+        filter: &Filter,
+        from: u64,
+        limit: (usize, usize),
+    ) -> Result<(OffsetMessages, u64), RequestError> {
+        let from = match &self.source {
+            PartitionSource::Log(log) => {
+                let (first, end) = self.bounds();
+                let next = self.engine.next(*log, filter, from.max(first));
+                match next.map_err(|error| read_error(&error))? {
+                    Some(next) => next,
+                    None => return Ok((Vec::new(), end.max(from))),
+                }
+            }
+            PartitionSource::View { .. } | PartitionSource::Promoted { .. } => from,
+        };
+        let (mut found, next) = self.read_some(from, limit)?;
+        let matches = |message: &Message| message.subject().is_some_and(|s| filter.matches(s));
+        found.retain(|(_, message)| matches(message));
+        Ok((found, next))
+    }
+
+    /// Returns the offset of the last record that matches `filter`.
+    pub(crate) fn last_matching(&self, filter: &Filter) -> Result<Option<u64>, RequestError> {
+        match &self.source {
+            PartitionSource::Log(log) => {
+                self.engine.last(*log, filter).map_err(|error| read_error(&error))
+            }
+            PartitionSource::View { .. } | PartitionSource::Promoted { .. } => {
+                Ok(self.last(1)?.0.first().map(|(offset, _)| *offset))
+            }
+        }
+    }
+
+    /// Returns the offset at a position, or the end offset if no record is there.
+    pub(crate) fn find(&self, position: Position) -> Result<u64, RequestError> {
+        let found = find_position(&*self.engine, &self.source, position);
+        let found = found.map_err(|error| read_error(&error))?;
+        Ok(found.map_or_else(|| self.bounds().1, |found| found.offset))
+    }
+
+    /// Returns `true` if retention has moved the start offset past `from`.
+    pub(crate) fn is_trimmed(&self, from: u64) -> bool {
+        let PartitionSource::Log(log) = &self.source else { return false };
+        self.engine.bounds(*log).is_some_and(|bounds| bounds.first > from)
+    }
+
+    /// Returns `true` if this is a view of a subject that one of the filters matches.
+    pub(crate) fn is_within(&self, filters: &[Filter]) -> bool {
+        self.source.is_within(filters)
+    }
+
+    /// Returns the log that new records are appended to.
+    pub(crate) fn log(&self) -> LogId {
+        self.source.log()
+    }
+
+    fn batches(&self, from: u64) -> Result<Vec<StoredBatch>, RequestError> {
+        let to_error = |error| read_error(&error);
+        let subject = match &self.source {
+            PartitionSource::Log(log) => {
+                let limits = ReadLimits { max_bytes: STEP_BYTES, include_pinned: false };
+                return read_available(&*self.engine, *log, from, limits).map_err(to_error);
+            }
+            PartitionSource::View { subject, .. } | PartitionSource::Promoted { subject, .. } => {
+                subject
+            }
+        };
+        let batches = self.source.read(&*self.engine, from, STEP_BYTES).map_err(to_error)?;
+        let stored = batches.into_iter().filter_map(|bytes| {
+            let header = BatchHeader::decode(&bytes).ok()?;
+            Some(StoredBatch {
+                base: header.base,
+                last: header.last(),
+                max_timestamp_ms: header.max_timestamp_ms,
+                bytes,
+                subjects: Subjects::One(subject.clone()),
+            })
+        });
+        Ok(stored.collect())
+    }
+}
+
+/// Messages with their offsets.
+pub type OffsetMessages = Vec<(u64, Arc<Message>)>;
+
+/// The result of loading the message of a queue entry.
+pub(crate) enum LoadResult {
+    /// The message, and the messages of its batch if one was read.
+    Found(Arc<Message>, Vec<(u64, Arc<Message>)>),
+    /// The record no longer exists or cannot be decoded.
+    Missing,
+    /// The log cannot be read at present.
+    Unreadable,
+}
+
+/// Reads the message at an offset. The flag selects whether pinned records are read too.
+pub(crate) fn load_at(
+    cx: &impl Context,
+    log: LogId,
+    offset: u64,
+    include_pinned: bool,
+) -> LoadResult {
+    let limits = ReadLimits { max_bytes: 1, include_pinned };
+    let batches = match cx.engine().read(log, offset, limits) {
+        Ok(batches) => batches,
+        Err(ReadError::NoLog | ReadError::OutOfRange { .. }) => return LoadResult::Missing,
+        Err(ReadError::Unreadable(_)) => return LoadResult::Unreadable,
+    };
+    let batch = batches.iter().find(|batch| batch.base <= offset && offset <= batch.last);
+    let batch = batch.map(|batch| messages_of_batch(batch, offset)).unwrap_or_default();
+    match batch.first() {
+        Some((at, message)) if *at == offset => LoadResult::Found(message.clone(), batch),
+        Some(_) | None => LoadResult::Missing,
+    }
+}

@@ -1,0 +1,126 @@
+//! Looks up streams and views in the catalog, by name or id.
+
+use bytes::Bytes;
+use meta::{Catalog, Stream, View};
+use model::filter::Filter;
+use protocol::{Durability, Retention, StreamRef, StreamStatus};
+use security::{Action, Permissions, ResourceKind};
+use storage::{LogId, Op, WriteMode};
+
+use super::retention::log_policy;
+use crate::auth::permissions::PermissionChecks;
+use crate::context::tables::{SPOOL, catalog_ops};
+
+/// The stream or view that a name or id resolves to.
+#[derive(Clone, Debug)]
+pub(crate) enum StreamOrView {
+    /// A stream.
+    Stream(Stream),
+    /// A view: one subject of a stream.
+    View(View),
+}
+
+impl StreamOrView {
+    pub(crate) fn name(&self) -> &Bytes {
+        match self {
+            Self::Stream(stream) => &stream.name,
+            Self::View(view) => &view.name,
+        }
+    }
+
+    pub(crate) fn status(&self, requested: StreamRef) -> StreamStatus {
+        let (name, id, partitions, internal, retention) = match self {
+            Self::Stream(s) => (&s.name, s.id, s.logs.len(), s.internal, s.retention.clone()),
+            Self::View(v) => (&v.name, v.id, 1, false, Retention::default()),
+        };
+        StreamStatus {
+            requested,
+            name: name.clone(),
+            id,
+            partitions: u32::try_from(partitions).unwrap_or(u32::MAX),
+            internal,
+            retention,
+            error: None,
+        }
+    }
+}
+
+/// Returns `true` if newer records of a stream supersede older ones, so that a reader below the
+/// start offset has missed nothing. Records that expired in such a stream cannot be told apart.
+pub(crate) fn is_compacted(catalog: &Catalog, stream: &StreamRef) -> bool {
+    let stream = stream_name(catalog, stream).and_then(|name| catalog.stream(name));
+    stream.is_some_and(|stream| {
+        stream.retention.max_per_subject.is_some() || stream.retention.cleanup.compacts()
+    })
+}
+
+/// Updates a stream in the catalog, and adds the operations that store its row and its logs'
+/// policies.
+pub(crate) fn store_stream(catalog: &mut Catalog, stream: &Stream, ops: &mut Vec<Op>) {
+    let mut changes = Vec::new();
+    catalog.add_stream(stream.clone(), &mut changes);
+    ops.extend(catalog_ops(changes));
+    let policy = log_policy(stream);
+    ops.extend(
+        stream.logs.iter().map(|log| Op::SetRetention { log: LogId(*log), policy: policy.clone() }),
+    );
+}
+
+/// Returns the name that a reference stands for, or `None` if the id is unknown.
+pub(crate) fn stream_name<'a>(catalog: &'a Catalog, stream: &'a StreamRef) -> Option<&'a Bytes> {
+    match stream {
+        StreamRef::Name(name) => Some(name),
+        StreamRef::Id(id) => catalog.name_of(id),
+    }
+}
+
+/// Returns `true` if the permissions allow an action on the named stream or view.
+pub(crate) fn can_access_stream(
+    catalog: &Catalog,
+    permissions: &Permissions,
+    action: Action,
+    name: &[u8],
+) -> bool {
+    permissions.allows_all(action, ResourceKind::Stream)
+        || permissions.can_access_stream(action, name, catalog.stream(name))
+}
+
+/// Looks up a stream or view. The spool is hidden from all clients.
+pub(crate) fn find_stream(catalog: &Catalog, stream: &StreamRef) -> Option<StreamOrView> {
+    let name = stream_name(catalog, stream)?;
+    if name == SPOOL {
+        return None;
+    }
+    if let Some(stream) = catalog.stream(name) {
+        return Some(StreamOrView::Stream(stream.clone()));
+    }
+    catalog.view(name).map(|view| StreamOrView::View(view.clone()))
+}
+
+pub(crate) fn all_streams(catalog: &Catalog) -> Vec<StreamStatus> {
+    let streams = catalog
+        .streams()
+        .filter(|s| s.name != SPOOL)
+        .map(|s| StreamOrView::Stream(s.clone()).status(StreamRef::Name(s.name.clone())));
+    let views = catalog
+        .views()
+        .map(|v| StreamOrView::View(v.clone()).status(StreamRef::Name(v.name.clone())));
+    streams.chain(views).collect()
+}
+
+/// Returns the views whose subject one of the filters matches.
+pub(crate) fn views_within<'a>(
+    catalog: &'a Catalog,
+    filters: &[Filter],
+) -> impl Iterator<Item = &'a View> {
+    catalog.views().filter(|view| filters.iter().any(|f| f.matches(&view.subject)))
+}
+
+/// Converts a stream's durability to the durability of its logs.
+pub(crate) fn durability_of(durability: Durability) -> WriteMode {
+    match durability {
+        Durability::Memory => WriteMode::Memory,
+        Durability::Async => WriteMode::Async,
+        Durability::Durable => WriteMode::Durable,
+    }
+}

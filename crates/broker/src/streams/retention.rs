@@ -1,0 +1,85 @@
+//! Stream retention and the periodic maintenance tick.
+//!
+//! The engine enforces the limits on bytes, records and records per subject on append, through each
+//! log's policy. The age limit is applied here, to a limited number of logs per tick. It uses the
+//! engine's clock, so records never expire early.
+
+use bytes::Bytes;
+use meta::{Catalog, Stream};
+use protocol::Retention;
+use storage::{DiscardPolicy, LogId, Op, RetentionPolicy, WriteMode};
+
+use crate::context::Context;
+use crate::context::tables::SPOOL;
+
+/// Maximum number of logs checked for age per tick.
+const LOGS_PER_TICK: usize = 2_000;
+
+/// Applies the age limits of streams, a bounded number of logs per sweep.
+#[derive(Debug, Default)]
+pub(crate) struct AgeRetention {
+    /// The last stream that the current round has visited.
+    last_stream: Option<Bytes>,
+}
+
+impl AgeRetention {
+    /// Applies the age limit to the next logs.
+    pub(crate) fn expire(&mut self, cx: &impl Context, catalog: &Catalog) {
+        let engine = cx.engine();
+        let now = engine.clock_ms();
+        let mut ops = Vec::new();
+        let mut looked_at = 0;
+        let from = self.last_stream.take();
+        for stream in catalog.streams_after(from.as_deref()) {
+            if looked_at >= LOGS_PER_TICK {
+                break;
+            }
+            let age = max_age(&stream.retention);
+            self.last_stream = Some(stream.name.clone());
+            looked_at += 1;
+            let Some(age) = age else { continue };
+            for log in stream.logs.iter().map(|log| LogId(*log)) {
+                looked_at += 1;
+                let oldest = now.saturating_sub_unsigned(age);
+                let Some(bounds) = engine.bounds(log).filter(|b| b.first < b.end) else { continue };
+                // Skip an unreadable log. Its readers get the error.
+                let Ok(first) = engine.appended_since(log, oldest) else { continue };
+                if first > bounds.first {
+                    ops.push(Op::Trim { log, first });
+                }
+            }
+        }
+        if looked_at < LOGS_PER_TICK {
+            self.last_stream = None;
+        }
+        if !ops.is_empty() {
+            cx.submit_detached(ops, WriteMode::Async);
+        }
+    }
+}
+
+/// Returns the engine's retention policy for the logs of a stream.
+pub(crate) fn log_policy(stream: &Stream) -> RetentionPolicy {
+    if stream.name == SPOOL {
+        // The spool has no visible records. It keeps only the records that queues pin.
+        return RetentionPolicy { max_records: Some(0), ..RetentionPolicy::default() };
+    }
+    let retention = &stream.retention;
+    let expires = retention.cleanup.expires();
+    RetentionPolicy {
+        max_records: retention.max_records.filter(|_| expires),
+        max_bytes: retention.max_bytes.filter(|_| expires),
+        max_per_subject: retention.max_per_subject,
+        discard: match retention.discard_new {
+            true => DiscardPolicy::New,
+            false => DiscardPolicy::Old,
+        },
+        interest_based: retention.interest_based,
+        dedup_window_ms: 0,
+    }
+}
+
+/// Returns the age at which a stream's records expire, if they do.
+pub(crate) fn max_age(retention: &Retention) -> Option<u64> {
+    retention.max_age_ms.filter(|_| retention.cleanup.expires())
+}

@@ -1,0 +1,173 @@
+//! Tail readers: read a stream continuously from a position, one batch of messages per request.
+//!
+//! A request waits here and is polled after it arrives, when one of its logs has new records, and
+//! when its connection is no longer paused. A slow reader therefore costs only one offset per
+//! partition. No state is kept between two requests.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use model::filter::Filter;
+use protocol::{
+    ConnId, Message, PartitionOffset, Reply, RequestError, RequestId, StreamRef, TailBatch,
+};
+use security::{Action, Decision, Permissions};
+use storage::LogId;
+
+use super::reader::PartitionReader;
+use crate::auth::permissions::resource_of;
+use crate::context::Context;
+use crate::context::metrics::add;
+
+/// Maximum number of messages, and approximate maximum bytes, in one reply.
+const MESSAGES_MAX: usize = 256;
+const REPLY_BYTES: usize = 256 * 1024;
+
+/// Identifies a tail reader by its connection and the number that the connection chose.
+pub(crate) type TailKey = (ConnId, u32);
+
+/// A tail request that is waiting for messages.
+#[derive(Clone, Debug)]
+pub(crate) struct TailReader {
+    pub(crate) request_id: RequestId,
+    pub(crate) stream: StreamRef,
+    pub(crate) filter: Filter,
+    pub(crate) partitions: Vec<(PartitionReader, PartitionOffset)>,
+}
+
+impl TailReader {
+    fn logs(&self) -> impl Iterator<Item = LogId> {
+        self.partitions.iter().map(|(log_reader, _)| log_reader.log())
+    }
+
+    /// Reads the next messages. Returns `None` if no offset has advanced.
+    pub(crate) fn read(
+        &self,
+        cx: &impl Context,
+        permissions: &Permissions,
+    ) -> Result<Option<TailBatch>, RequestError> {
+        let allowed = |message: &Message| {
+            resource_of(&message.address).is_none_or(|(kind, name)| {
+                permissions.decide(Action::Consume, kind, name) != Decision::Denied
+            })
+        };
+        let (mut messages, mut bytes, mut read) = (Vec::new(), 0, 0);
+        let mut positions: Vec<PartitionOffset> =
+            self.partitions.iter().map(|(_, position)| *position).collect();
+        for ((log_reader, _), position) in self.partitions.iter().zip(&mut positions) {
+            if messages.len() >= MESSAGES_MAX || bytes >= REPLY_BYTES {
+                break;
+            }
+            read += 1;
+            if log_reader.is_trimmed(position.offset) {
+                add(&cx.counters().tail_reader_resets, 1);
+            }
+            let limit = MESSAGES_MAX - messages.len();
+            let (found, next) =
+                log_reader.matching(&self.filter, position.offset, (limit, REPLY_BYTES))?;
+            let partition = position.partition;
+            position.offset = next;
+            for (offset, message) in found.into_iter().filter(|(_, message)| allowed(message)) {
+                bytes += message.record.size();
+                messages.push((PartitionOffset { partition, offset }, message));
+            }
+        }
+        let moved = positions.iter().zip(&self.partitions).any(|(now, (_, before))| now != before);
+        if !messages.is_empty() {
+            // Rotate the partitions, so that the ones not read for this reply are read first next
+            // time.
+            let all = positions.len();
+            positions.rotate_left(read % all);
+        }
+        Ok(moved.then_some(TailBatch { number: 0, messages, next_offsets: positions }))
+    }
+}
+
+/// All waiting tail readers.
+#[derive(Debug, Default)]
+pub(crate) struct TailReaders {
+    map: BTreeMap<TailKey, Arc<TailReader>>,
+    by_log: BTreeSet<(LogId, TailKey)>,
+}
+
+impl TailReaders {
+    pub(crate) fn insert(&mut self, key: TailKey, reader: TailReader) {
+        self.by_log.extend(reader.logs().map(|log| (log, key)));
+        self.map.insert(key, Arc::new(reader));
+    }
+
+    fn take(&mut self, key: TailKey) -> Option<Arc<TailReader>> {
+        let reader = self.map.remove(&key)?;
+        for log in reader.logs() {
+            self.by_log.remove(&(log, key));
+        }
+        Some(reader)
+    }
+
+    /// Returns the tail readers of a connection.
+    pub(crate) fn of_connection(&self, conn: ConnId) -> Vec<TailKey> {
+        self.map.range((conn, 0)..=(conn, u32::MAX)).map(|(key, _)| *key).collect()
+    }
+
+    /// Returns the tail readers that wait on a log.
+    pub(crate) fn on_log(&self, log: LogId) -> Vec<TailKey> {
+        let first = ConnId { worker: 0, slot: 0, generation: 0 };
+        let from = self.by_log.range((log, (first, 0))..);
+        from.take_while(|(of, _)| *of == log).map(|(_, key)| *key).collect()
+    }
+
+    /// Removes the tail readers of a closed connection.
+    pub(crate) fn remove_connection(&mut self, conn: ConnId) {
+        for key in self.of_connection(conn) {
+            self.take(key);
+        }
+    }
+
+    /// Removes a tail reader and sends it `reply`. Returns `false` if it does not exist.
+    pub(crate) fn end(&mut self, cx: &mut impl Context, key: TailKey, reply: Reply) -> bool {
+        let reader = self.take(key);
+        reader.map(|reader| cx.sink().reply(key.0, reader.request_id, reply)).is_some()
+    }
+
+    /// Sends an empty reply with their current offsets to the readers of views that match one of
+    /// the filters, so that they repeat their requests.
+    pub(crate) fn reply_with_positions(
+        &mut self,
+        cx: &mut impl Context,
+        log: LogId,
+        filters: &[Filter],
+    ) {
+        for key in self.on_log(log) {
+            let Some(reader) = self.map.get(&key) else { continue };
+            if reader.partitions.iter().any(|(log_reader, _)| log_reader.is_within(filters)) {
+                let positions = reader.partitions.iter().map(|(_, position)| *position).collect();
+                let batch =
+                    TailBatch { number: key.1, messages: Vec::new(), next_offsets: positions };
+                self.end(cx, key, Reply::TailBatch(batch));
+            }
+        }
+    }
+
+    /// Fails the tail readers of a deleted stream.
+    pub(crate) fn end_on_logs(&mut self, cx: &mut impl Context, logs: &[u64]) {
+        for key in logs.iter().flat_map(|log| self.on_log(LogId(*log))).collect::<Vec<_>>() {
+            self.end(cx, key, Reply::Error(RequestError::NotFound));
+        }
+    }
+
+    pub(crate) fn get(&self, key: TailKey) -> Option<&Arc<TailReader>> {
+        self.map.get(&key)
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (TailKey, &Arc<TailReader>)> {
+        self.map.iter().map(|(key, reader)| (*key, reader))
+    }
+
+    /// Moves a waiting reader to `positions`, which has one entry for each of its partitions.
+    pub(crate) fn advance(&mut self, key: TailKey, positions: Vec<PartitionOffset>) {
+        let Some(reader) = self.map.get_mut(&key) else { return };
+        let log_readers = reader.partitions.iter().map(|(log_reader, _)| log_reader.clone());
+        let partitions = log_readers.zip(positions).collect();
+        *reader = Arc::new(TailReader { partitions, ..(**reader).clone() });
+    }
+}

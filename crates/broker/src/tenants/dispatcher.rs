@@ -1,0 +1,471 @@
+//! Directs each connection's requests and events to the broker handle of its tenant.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Instant;
+
+use bytes::Bytes;
+use hashbrown::HashMap;
+use protocol::{ConnId, Notice, Now, Reply, Request, RequestError, RequestId, StreamRef};
+use security::{Action, Identity, Quota};
+
+use super::{TenantId, Tenants};
+use crate::broker::Broker;
+use crate::broker::handle::BrokerHandle;
+use crate::context::sink::ConnectionSink;
+use crate::event::{BrokerEvent, EventKind};
+use crate::limits::LimitEvent;
+
+/// One worker's entry point to all tenants. It forwards each connection's requests to the handle of
+/// its tenant.
+#[derive(Debug)]
+pub struct TenantDispatcher {
+    tenants: Arc<Tenants>,
+    worker: u16,
+    open: HandleFactory,
+    first: BrokerHandle,
+    others: HashMap<TenantId, TenantHandle>,
+    /// The tenant of each connection that is not in the default tenant.
+    tenant_by_conn: HashMap<ConnId, TenantId>,
+    /// The next timer of each non-default tenant.
+    due: BTreeSet<(Instant, TenantId)>,
+}
+
+impl TenantDispatcher {
+    /// Runs a closure on the handle of a connection's tenant.
+    fn with_connection<R>(&mut self, conn: ConnId, act: impl FnOnce(&mut BrokerHandle) -> R) -> R {
+        match self.tenant_by_conn.get(&conn) {
+            // A tenant with connections on this worker always has a handle here.
+            Some(&tenant) if self.others.contains_key(&tenant) => {
+                self.with_tenant(tenant, act).expect("the handle was found above")
+            }
+            Some(_) | None => act(&mut self.first),
+        }
+    }
+
+    /// Returns the handle of a connection's tenant.
+    fn handle(&self, conn: ConnId) -> &BrokerHandle {
+        let tenant = self.tenant_by_conn.get(&conn).and_then(|tenant| self.others.get(tenant));
+        tenant.map_or(&self.first, |other| &other.handle)
+    }
+
+    /// Returns this worker's connections that are in a tenant.
+    fn clients(&self, tenant: TenantId, sink: &mut dyn ConnectionSink) -> Vec<ConnId> {
+        if tenant == 0 {
+            let all = sink.connections_from(&|_| true).into_iter();
+            return all.filter(|conn| !self.tenant_by_conn.contains_key(conn)).collect();
+        }
+        self.tenant_by_conn.iter().filter(|(_, of)| **of == tenant).map(|(conn, _)| *conn).collect()
+    }
+
+    /// Runs a closure on the handle of a non-default tenant. Returns `None` if the tenant does not
+    /// exist.
+    fn with_tenant<R>(
+        &mut self,
+        tenant: TenantId,
+        act: impl FnOnce(&mut BrokerHandle) -> R,
+    ) -> Option<R> {
+        if !self.others.contains_key(&tenant) {
+            let others = self.tenants.read_others();
+            let handle = (self.open)(others.brokers.get(&tenant)?, self.worker);
+            self.others.insert(tenant, TenantHandle { handle, connections: 0, due: None });
+        }
+        let other = self.others.get_mut(&tenant)?;
+        let result = act(&mut other.handle);
+        let due = other.handle.deadline();
+        if due != other.due {
+            self.due.extend(due.map(|due| (due, tenant)));
+            if let Some(before) = std::mem::replace(&mut other.due, due) {
+                self.due.remove(&(before, tenant));
+            }
+        }
+        Some(result)
+    }
+
+    /// Executes a request in the connection's tenant. Only the default tenant can read or change
+    /// the policy.
+    pub fn request(
+        &mut self,
+        now: Now,
+        conn: ConnId,
+        request_id: Option<RequestId>,
+        request: Request,
+        sink: &mut dyn ConnectionSink,
+    ) {
+        if let Request::SelectTenant(name) = &request {
+            let reply = match self.select_tenant(now, conn, name, sink) {
+                Ok(()) => Reply::Done,
+                Err(error) => Reply::Error(error),
+            };
+            if let Some(request_id) = request_id {
+                sink.reply(conn, request_id, reply);
+            }
+            return;
+        }
+        if self.tenant_by_conn.is_empty() {
+            return self.first.request(now, conn, request_id, request, sink);
+        }
+        let administers = matches!(request, Request::DescribePolicy | Request::ChangePolicy(_));
+        if administers && self.tenant_by_conn.contains_key(&conn) {
+            if let Some(request_id) = request_id {
+                sink.reply(conn, request_id, Reply::Error(RequestError::PermissionDenied));
+            }
+            return;
+        }
+        self.with_connection(conn, |handle| handle.request(now, conn, request_id, request, sink));
+    }
+
+    /// Moves a connection to the named tenant. A client can select its own tenant. A user of the
+    /// default tenant can select any tenant for which it has `describe admin tenants.NAME`.
+    fn select_tenant(
+        &mut self,
+        now: Now,
+        conn: ConnId,
+        name: &[u8],
+        sink: &mut dyn ConnectionSink,
+    ) -> Result<(), RequestError> {
+        let name = std::str::from_utf8(name).map_err(|_| RequestError::NotFound)?;
+        let there = self.tenants.read_others().names.get(name).copied();
+        let tenant = there.ok_or(RequestError::NotFound)?;
+        match self.tenant_by_conn.get(&conn) {
+            Some(own) if *own == tenant => return Ok(()),
+            Some(_) => return Err(RequestError::PermissionDenied),
+            None => {}
+        }
+        let area = format!("tenants.{name}");
+        self.first.authorize_admin(now, conn, (Action::Describe, &area), sink)?;
+        let principal = self
+            .tenants
+            .first
+            .shared
+            .authorizer
+            .principal(conn)
+            .ok_or(RequestError::PermissionDenied)?;
+        self.on_disconnect(now, conn, sink);
+        let (identity, client) = (Identity::clone(&principal.identity), principal.client.clone());
+        let entered = self
+            .assign(conn, tenant, |handle| handle.set_authenticated(now, conn, identity, client));
+        self.notify_publishing_blocked(conn, sink);
+        if entered == Some(true) { Ok(()) } else { Err(RequestError::PermissionDenied) }
+    }
+
+    /// Passes an event to the handle of its tenant. A successful authentication can move the
+    /// connection to another tenant.
+    pub fn on_event(
+        &mut self,
+        now: Now,
+        (tenant, event): (TenantId, BrokerEvent),
+        sink: &mut dyn ConnectionSink,
+    ) {
+        if let Some((conn, identity)) = event.authenticated_identity() {
+            let own = self.tenants.tenant_of(identity);
+            // An external user without a tenant stays in the tenant of its port.
+            let destination = if own == Some(0) && !identity.builtin { Some(tenant) } else { own };
+            // A user who has selected another tenant stays there when authenticating again.
+            if destination != Some(tenant)
+                && !self.with_connection(conn, |handle| {
+                    handle.is_authenticated_as(conn, &identity.user)
+                })
+            {
+                return self.switch_tenant(now, (conn, tenant, destination), event, sink);
+            }
+        }
+        if matches!(event.0, EventKind::Limit(LimitEvent::PublishingBlocked)) {
+            for conn in self.clients(tenant, sink) {
+                self.notify_publishing_blocked(conn, sink);
+            }
+            return;
+        }
+        if tenant == 0 {
+            return self.first.on_event(now, event, sink);
+        }
+        let ticks = matches!(event.0, EventKind::Tick);
+        self.with_tenant(tenant, |handle| handle.on_event(now, event, sink));
+        if ticks {
+            self.kick_removed_tenant(tenant, sink);
+        }
+    }
+
+    /// Moves a connection to the tenant of the user that it has just authenticated as.
+    fn switch_tenant(
+        &mut self,
+        now: Now,
+        (conn, from, to): (ConnId, TenantId, Option<TenantId>),
+        login: BrokerEvent,
+        sink: &mut dyn ConnectionSink,
+    ) {
+        // The connection may have closed meanwhile.
+        if !self.with_connection(conn, |handle| handle.is_authenticating(conn)) {
+            return;
+        }
+        let Some(to) = to else {
+            let failure = login.into_auth_failure();
+            return self.on_event(now, (from, failure), sink);
+        };
+        self.on_disconnect(now, conn, sink);
+        self.assign(conn, to, |handle| {
+            handle.mark_authenticating(conn);
+            handle.on_event(now, login, sink);
+        });
+        self.notify_publishing_blocked(conn, sink);
+    }
+
+    /// Adds a connection to a tenant and runs a closure on its handle. Returns `None` if the tenant
+    /// does not exist.
+    fn assign<R>(
+        &mut self,
+        conn: ConnId,
+        tenant: TenantId,
+        enter: impl FnOnce(&mut BrokerHandle) -> R,
+    ) -> Option<R> {
+        if tenant == 0 {
+            return Some(enter(&mut self.first));
+        }
+        let entered = self.with_tenant(tenant, enter)?;
+        self.others.get_mut(&tenant)?.connections += 1;
+        self.tenant_by_conn.insert(conn, tenant);
+        Some(entered)
+    }
+
+    /// Adds a new connection whose identity the I/O layer has verified to that identity's tenant.
+    /// Returns `false` if the tenant does not exist or the identity is not accepted.
+    pub fn set_authenticated(
+        &mut self,
+        now: Now,
+        conn: ConnId,
+        identity: Identity,
+        client: Bytes,
+    ) -> bool {
+        let Some(tenant) = self.tenants.tenant_of(&identity) else { return false };
+        let entered = self
+            .assign(conn, tenant, |handle| handle.set_authenticated(now, conn, identity, client));
+        if entered != Some(true) {
+            self.remove_connection(conn);
+        }
+        entered == Some(true)
+    }
+
+    /// Checks a permission on the admin API and records a denial in the audit log. Only connections
+    /// in the default tenant can administer the server.
+    ///
+    /// # Errors
+    ///
+    /// Returns a permission error if the action is not allowed.
+    pub fn authorize_admin(
+        &mut self,
+        now: Now,
+        conn: ConnId,
+        required: (Action, &str),
+        sink: &mut dyn ConnectionSink,
+    ) -> Result<(), RequestError> {
+        if self.tenant_by_conn.contains_key(&conn) {
+            return Err(RequestError::PermissionDenied);
+        }
+        self.first.authorize_admin(now, conn, required, sink)
+    }
+
+    /// Kicks the clients of a removed tenant, and drops its handle if it has none.
+    fn kick_removed_tenant(&mut self, tenant: TenantId, sink: &mut dyn ConnectionSink) {
+        let there = self.tenants.read_others();
+        if there.brokers.contains_key(&tenant) {
+            return;
+        }
+        drop(there);
+        for conn in self.clients(tenant, sink) {
+            sink.notice(conn, Notice::Kicked);
+        }
+        self.drop_removed_tenant(tenant);
+    }
+
+    /// Drops the handle of a removed tenant that has no connections on this worker.
+    fn drop_removed_tenant(&mut self, tenant: TenantId) {
+        let there = self.tenants.read_others();
+        let unused = self.others.get(&tenant).is_some_and(|other| other.connections == 0);
+        if unused
+            && !there.brokers.contains_key(&tenant)
+            && let Some(TenantHandle { due: Some(due), .. }) = self.others.remove(&tenant)
+        {
+            self.due.remove(&(due, tenant));
+        }
+    }
+
+    /// Cleans up after a closed connection.
+    pub fn on_disconnect(&mut self, now: Now, conn: ConnId, sink: &mut dyn ConnectionSink) {
+        self.with_connection(conn, |handle| handle.on_disconnect(now, conn, sink));
+        self.remove_connection(conn);
+    }
+
+    /// Removes a connection from its tenant's count.
+    fn remove_connection(&mut self, conn: ConnId) {
+        if let Some(tenant) = self.tenant_by_conn.remove(&conn) {
+            if let Some(other) = self.others.get_mut(&tenant) {
+                other.connections -= 1;
+            }
+            self.drop_removed_tenant(tenant);
+        }
+    }
+
+    /// Pauses or resumes the deliveries to a connection (flow control).
+    pub fn set_paused(
+        &mut self,
+        now: Now,
+        conn: ConnId,
+        paused: bool,
+        sink: &mut dyn ConnectionSink,
+    ) {
+        self.with_connection(conn, |handle| handle.set_paused(now, conn, paused, sink));
+    }
+
+    /// Registers a new connection on a listener port. If `login` is set, it must authenticate
+    /// before it is served. Returns `false` if the port's tenant does not exist.
+    pub fn on_connect(&mut self, conn: ConnId, sink: u16, login: bool) -> bool {
+        let tenant = match self.tenants.ports.iter().find(|(own, _)| *own == sink) {
+            None => Some(0),
+            Some((_, name)) => self.tenants.read_others().names.get(&**name).copied(),
+        };
+        let register = |handle: &mut BrokerHandle| {
+            if login {
+                handle.require_authentication(conn);
+            }
+        };
+        tenant.and_then(|tenant| self.assign(conn, tenant, register)).is_some()
+    }
+
+    /// Marks a connection as exceeding its listener's connection limit, so that its authentication
+    /// fails.
+    pub fn mark_over_limit(&mut self, conn: ConnId) {
+        self.with_connection(conn, |handle| handle.mark_over_limit(conn));
+    }
+
+    /// Runs a query on the handle of a connection's tenant.
+    pub fn with_handle<R>(
+        &mut self,
+        conn: ConnId,
+        query: impl FnOnce(&mut BrokerHandle) -> R,
+    ) -> R {
+        self.with_connection(conn, query)
+    }
+
+    /// Returns `true` if a connection can perform an administrative action. Nothing is recorded in
+    /// the audit log.
+    pub fn can_administer(&mut self, conn: ConnId, action: Action, area: &str) -> bool {
+        !self.tenant_by_conn.contains_key(&conn) && self.first.can_administer(conn, action, area)
+    }
+
+    /// Deletes a session in the tenant of `conn`. Returns `false` if it does not exist.
+    pub fn delete_session(
+        &mut self,
+        now: Now,
+        conn: ConnId,
+        session: u64,
+        sink: &mut dyn ConnectionSink,
+    ) -> bool {
+        self.with_connection(conn, |handle| handle.delete_session(now, session, sink))
+    }
+
+    /// Deletes a durable subscription in the tenant of `conn`. Returns `false` if it does not
+    /// exist.
+    pub fn delete_subscription(
+        &mut self,
+        now: Now,
+        conn: ConnId,
+        subscription: (u64, u32),
+        sink: &mut dyn ConnectionSink,
+    ) -> bool {
+        self.with_connection(conn, |handle| handle.delete_subscription(now, subscription, sink))
+    }
+
+    /// Returns the tenant of a connection.
+    pub fn tenant_of(&self, conn: ConnId) -> TenantId {
+        self.tenant_by_conn.get(&conn).copied().unwrap_or_default()
+    }
+
+    /// Returns the name of a stream or view in the tenant of `conn`.
+    pub fn stream_name(&self, conn: ConnId, stream: &StreamRef) -> Option<Bytes> {
+        self.handle(conn).stream_name(stream)
+    }
+
+    /// Returns `true` unless the address is banned. Bans apply to all tenants.
+    pub fn is_address_allowed(&self, address: IpAddr, unix_ms: i64) -> bool {
+        self.first.is_address_allowed(address, unix_ms)
+    }
+
+    /// Returns the quota of a connection.
+    pub fn quota(&self, conn: ConnId) -> Quota {
+        self.handle(conn).quota(conn)
+    }
+
+    /// Returns `true` if the shared engine's write backlog is so large that sockets should not be
+    /// read.
+    pub fn is_congested(&self) -> bool {
+        self.first.is_congested()
+    }
+
+    /// Reports to all tenants whether this worker is overloaded.
+    pub fn set_overloaded(&self, behind: bool) {
+        self.first.set_overloaded(behind);
+        self.others.values().for_each(|other| other.handle.set_overloaded(behind));
+    }
+
+    /// Returns `true` if publishing is blocked in a connection's tenant.
+    pub fn is_publishing_blocked(&self, conn: ConnId) -> bool {
+        self.handle(conn).is_publishing_blocked()
+    }
+
+    /// Tells a client whether publishing is blocked in its tenant.
+    fn notify_publishing_blocked(&self, conn: ConnId, sink: &mut dyn ConnectionSink) {
+        sink.notice(conn, Notice::PublishingBlocked(self.is_publishing_blocked(conn)));
+    }
+
+    /// Returns when `timeout` must be called next.
+    pub fn deadline(&self) -> Option<Instant> {
+        let other = self.due.first().map(|(due, _)| *due);
+        [self.first.deadline(), other].into_iter().flatten().min()
+    }
+
+    /// Fires the due timers of all tenants.
+    pub fn on_timeout(&mut self, now: Now, sink: &mut dyn ConnectionSink) {
+        self.first.on_timeout(now, sink);
+        while let Some((due, tenant)) = self.due.first().copied()
+            && due <= now.instant
+        {
+            self.with_tenant(tenant, |handle| handle.on_timeout(now, sink));
+        }
+    }
+}
+
+#[derive(Debug)]
+struct TenantHandle {
+    handle: BrokerHandle,
+    connections: usize,
+    /// The tenant's entry in the timer set.
+    due: Option<Instant>,
+}
+
+type HandleFactory = fn(&Arc<Broker>, u16) -> BrokerHandle;
+
+impl Tenants {
+    /// Returns the dispatcher of an I/O worker.
+    pub fn dispatcher(self: &Arc<Self>, worker: u16) -> TenantDispatcher {
+        self.new_dispatcher(worker, Broker::handle)
+    }
+
+    /// Returns a dispatcher for in-process clients, whose thread handles no log commits and no
+    /// timers.
+    pub fn admin_dispatcher(self: &Arc<Self>, worker: u16) -> TenantDispatcher {
+        self.new_dispatcher(worker, Broker::admin_handle)
+    }
+
+    fn new_dispatcher(self: &Arc<Self>, worker: u16, open: HandleFactory) -> TenantDispatcher {
+        TenantDispatcher {
+            first: open(&self.first, worker),
+            tenants: self.clone(),
+            worker,
+            open,
+            others: HashMap::new(),
+            tenant_by_conn: HashMap::new(),
+            due: BTreeSet::new(),
+        }
+    }
+}

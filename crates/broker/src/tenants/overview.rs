@@ -1,0 +1,100 @@
+//! Monitoring statistics over all tenants: totals, and the largest entries by name.
+
+use std::cmp::Reverse;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use protocol::ConnId;
+
+use super::{TenantId, Tenants};
+use crate::broker::Broker;
+use crate::broker::admin::clients::ClientInfo;
+use crate::broker::admin::lag::ConsumerLag;
+use crate::context::metrics::BrokerStats;
+use crate::pins::DroppedRecords;
+
+/// A value with the name of its tenant, which is empty for the default tenant.
+pub type PerTenant<T> = (Arc<str>, T);
+
+/// Statistics of all tenants together.
+#[derive(Clone, Debug, Default)]
+pub struct TenantStats {
+    /// The sums of the counters and gauges.
+    pub stats: BrokerStats,
+    /// Publishing is blocked because of the shared storage engine or the memory budget.
+    pub publishing_blocked: bool,
+    /// The number of queue messages that are ready for delivery.
+    pub ready: u64,
+    /// The number of queue messages that are unacknowledged or delayed.
+    pub pending: u64,
+    /// The number of queue consumers.
+    pub consumers: u64,
+    /// The queues with the most ready messages, and their counts.
+    pub deepest_queues: Vec<PerTenant<(Bytes, u64)>>,
+    /// The total lag of all consumer groups in records.
+    pub lag_records: u64,
+    /// The partitions with the largest consumer lag.
+    pub largest_lags: Vec<PerTenant<ConsumerLag>>,
+    /// The sessions and queues that have lost the most records to the pin limit.
+    pub dropped_records: Vec<PerTenant<DroppedRecords>>,
+}
+
+impl Tenants {
+    /// Returns the statistics of all tenants. Each ranked list has at most `most` entries.
+    pub fn overview(&self, limit: usize) -> TenantStats {
+        let publishing_blocked = self.first().blocked_reason().is_some();
+        let mut all = TenantStats { publishing_blocked, ..TenantStats::default() };
+        for broker in self.all() {
+            let name = || broker.tenant().clone();
+            all.stats = all.stats.plus(broker.stats());
+            let depths = broker.queue_depths(limit);
+            all.ready += depths.ready;
+            all.pending += depths.pending;
+            all.consumers += depths.consumers;
+            all.deepest_queues.extend(depths.deepest.into_iter().map(|queue| (name(), queue)));
+            let lags = broker.consumer_lags(limit);
+            all.lag_records += lags.records;
+            all.largest_lags.extend(lags.largest.into_iter().map(|lag| (name(), lag)));
+            all.dropped_records
+                .extend(broker.dropped_records(limit).into_iter().map(|loss| (name(), loss)));
+        }
+        keep_largest(&mut all.deepest_queues, limit, |(_, ready)| *ready);
+        keep_largest(&mut all.largest_lags, limit, ConsumerLag::records);
+        keep_largest(&mut all.dropped_records, limit, |loss| loss.records);
+        all
+    }
+
+    /// Returns the brokers of all tenants, the default tenant's first.
+    fn all(&self) -> Vec<Arc<Broker>> {
+        let others = self.read_others();
+        std::iter::once(self.first()).chain(others.brokers.values()).cloned().collect()
+    }
+
+    /// Returns the tenant, user and client id of each of the given connections.
+    pub fn client_infos(&self, conns: &[(TenantId, ConnId)]) -> Vec<PerTenant<ClientInfo>> {
+        let mut clients = Vec::with_capacity(conns.len());
+        for of_one in conns.chunk_by(|(a, _), (b, _)| a == b) {
+            let Some(broker) = of_one.first().and_then(|(tenant, _)| self.by_id(*tenant)) else {
+                clients.resize_with(clients.len() + of_one.len(), Default::default);
+                continue;
+            };
+            let conns: Vec<_> = of_one.iter().map(|(_, conn)| *conn).collect();
+            let found = broker.client_infos(&conns).into_iter();
+            clients.extend(found.map(|client| (broker.tenant().clone(), client)));
+        }
+        clients
+    }
+
+    fn by_id(&self, tenant: TenantId) -> Option<Arc<Broker>> {
+        if tenant == 0 {
+            return Some(self.first().clone());
+        }
+        self.read_others().brokers.get(&tenant).cloned()
+    }
+}
+
+/// Keeps the `most` entries with the highest values.
+fn keep_largest<T>(all: &mut Vec<PerTenant<T>>, limit: usize, has: impl Fn(&T) -> u64) {
+    all.sort_by_key(|(_, one)| Reverse(has(one)));
+    all.truncate(limit);
+}
