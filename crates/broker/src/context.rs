@@ -15,11 +15,12 @@ pub(crate) mod tables;
 pub(crate) mod timers;
 
 use model::budget::MemoryAccount;
-use protocol::{ConnId, Now, Reply, RequestError, RequestId};
+use protocol::{Now, Reply, RequestError};
 use storage::{Committed, Engine, LogId, Op, SubmitError, WriteMode};
 
 use self::metrics::Counters;
 use self::sink::ConnectionSink;
+use crate::context::sink::ReplyTo;
 
 /// The services that are available to a component while a worker handles a request, event or timer.
 pub(crate) trait Context {
@@ -54,15 +55,15 @@ pub(crate) trait Context {
     fn submit_detached(&self, ops: Vec<Op>, mode: WriteMode);
 
     /// Sends a reply, unless the request was sent without a request id.
-    fn reply(&mut self, conn: ConnId, request_id: Option<RequestId>, reply: Reply) {
-        if let Some(request_id) = request_id {
-            self.sink().reply(conn, request_id, reply);
+    fn reply(&mut self, reply_to: ReplyTo, reply: Reply) {
+        if let Some(request_id) = reply_to.request_id {
+            self.sink().reply(reply_to.conn, request_id, reply);
         }
     }
 
     /// Sends an error reply, unless the request was sent without a request id.
-    fn reject(&mut self, conn: ConnId, request_id: Option<RequestId>, error: RequestError) {
-        self.reply(conn, request_id, Reply::Error(error));
+    fn reject(&mut self, reply_to: ReplyTo, error: RequestError) {
+        self.reply(reply_to, Reply::Error(error));
     }
 }
 

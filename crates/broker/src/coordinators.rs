@@ -3,11 +3,11 @@
 
 use bytes::Bytes;
 use protocol::{
-    ConnId, Coordinator, CoordinatorCommand, Effects, GroupOffset, Reply, RequestError, RequestId,
-    Requester,
+    ConnId, Coordinator, CoordinatorCommand, Effects, GroupOffset, Reply, RequestError, Requester,
 };
 use storage::{Op, WriteMode};
 
+use crate::context::sink::ReplyTo;
 use crate::context::timers::{TimerId, Timers};
 use crate::context::{Context, EventContext};
 
@@ -33,17 +33,17 @@ impl Coordinators {
         &mut self,
         cx: &mut impl EventContext<CoordinatorEvent>,
         timers: &mut Timers<impl From<CoordinatorTimer>>,
-        conn: ConnId,
-        request_id: Option<RequestId>,
+        reply_to: ReplyTo,
         command: CoordinatorCommand,
     ) {
+        let ReplyTo { conn, request_id } = reply_to;
         let Some(request_id) = request_id else { return };
         let Some(index) = self.0.iter().position(|m| m.coordinator.name() == command.coordinator)
         else {
-            return cx.reject(conn, Some(request_id), RequestError::NotFound);
+            return cx.reject(reply_to, RequestError::NotFound);
         };
         let mut effects = Effects::default();
-        let from = Requester { conn, request_id };
+        let from = Requester { conn: reply_to.conn, request_id };
         let coordinator = &mut self.0[index].coordinator;
         coordinator.on_command(cx.now(), from, command.key, command.command, &mut effects);
         self.apply_effects(cx, timers, index, effects);
@@ -168,7 +168,8 @@ impl CoordinatorEvent {
             }
             Self::WriteFailed(requesters) => {
                 for to in requesters {
-                    cx.reject(to.conn, Some(to.request_id), RequestError::StorageUnavailable);
+                    let reply = Reply::Error(RequestError::StorageUnavailable);
+                    cx.sink().reply(to.conn, to.request_id, reply);
                 }
             }
         }

@@ -11,6 +11,7 @@ use crate::auth::AuthEvent;
 use crate::auth::authenticator::AuthResult;
 use crate::consumers::{ConsumerEvent, ConsumerTimer};
 use crate::context::durable_timers::{DeadlineEvent, DeadlineTimer};
+use crate::context::sink::ReplyTo;
 use crate::context::tables::write_error;
 use crate::coordinators::{CoordinatorEvent, CoordinatorTimer};
 use crate::limits::LimitEvent;
@@ -45,7 +46,7 @@ impl BrokerEvent {
     pub(crate) fn authenticated_identity(&self) -> Option<(ConnId, &Identity)> {
         let EventKind::Auth(AuthEvent::Authenticated(completion)) = &self.0 else { return None };
         match &completion.result {
-            AuthResult::Success(identity, _) => Some((completion.conn, identity)),
+            AuthResult::Success(identity, _) => Some((completion.reply_to.conn, identity)),
             AuthResult::Challenge(_) | AuthResult::Failure(_) | AuthResult::Unavailable => None,
         }
     }
@@ -82,20 +83,17 @@ pub(crate) enum EventKind {
     ResumeOrdered(ConnId),
     /// A delayed message that is due at `at_ms` is durable.
     DelayedStored {
-        conn: ConnId,
-        request_id: Option<RequestId>,
+        reply_to: ReplyTo,
         at_ms: i64,
     },
     /// A durable subscription is stored: the reply can be sent, followed by retained messages.
     Subscribed {
-        conn: ConnId,
-        request_id: Option<RequestId>,
+        reply_to: ReplyTo,
         retained: Option<Box<RetainedDelivery>>,
     },
     /// A write has completed, so this reply can be sent.
     Reply {
-        conn: ConnId,
-        request_id: Option<RequestId>,
+        reply_to: ReplyTo,
         reply: Reply,
     },
     /// A member has left a live group. The reply is sent after this event has visited each worker twice.

@@ -10,9 +10,10 @@ use model::subject::Subject;
 use protocol::{AckLevel, ConnId, Message, Publish, RequestId};
 use storage::{Committed, LogId, Op, SubmitError};
 
-use crate::auth::principal::By;
+use crate::auth::principal::Principal;
 use crate::consumers::dead_letters::DeadLetterWrite;
 use crate::context::message::detached;
+use crate::context::sink::ReplyTo;
 use crate::queues::dead_letters::PendingDeadLetter;
 use crate::queues::dispatch::QueueTarget;
 use crate::routing::router::{Route, count_receivers};
@@ -31,10 +32,11 @@ pub(crate) struct PendingFlush {
 /// A publish whose write is in flight.
 #[derive(Debug)]
 pub(crate) struct PendingPublish {
-    pub(crate) conn: Option<ConnId>,
+    /// `None` for a message that the server originates.
+    pub(crate) reply_to: Option<ReplyTo>,
     /// The publisher's session, if the route includes sessions.
     pub(crate) session: Option<u64>,
-    pub(crate) request_id: Option<RequestId>,
+
     pub(crate) message: Arc<Message>,
     pub(crate) route: Arc<Route>,
     pub(crate) chained_routes: Vec<Arc<Route>>,
@@ -51,7 +53,7 @@ pub(crate) struct PendingPublish {
     pub(crate) log: LogId,
     /// The publish order among retained messages (0 if it is not retained), and the publisher.
     pub(crate) retained_order: u64,
-    pub(crate) principal: By,
+    pub(crate) principal: Option<Arc<Principal>>,
     /// The slot in the publisher's reorder buffer, if the message must keep its order on the way
     /// into queues.
     pub(crate) reorder_slot: Option<u64>,
@@ -63,6 +65,16 @@ pub(crate) struct PendingPublish {
 }
 
 impl PendingPublish {
+    /// Returns the connection of the publisher.
+    pub(crate) fn conn(&self) -> Option<ConnId> {
+        self.reply_to.map(|to| to.conn)
+    }
+
+    /// Returns the request that still waits for its reply.
+    pub(crate) fn request_id(&self) -> Option<RequestId> {
+        self.reply_to?.request_id
+    }
+
     pub(crate) fn appended(&self) -> Option<&storage::Appended> {
         self.result.as_ref().ok()?.appended.first()
     }
@@ -93,7 +105,7 @@ pub(crate) struct PublishOptions {
     /// The session whose will this is. The will's row is removed in the same write.
     pub(crate) will_of: Option<u64>,
     /// The principal of a will.
-    pub(crate) principal: By,
+    pub(crate) principal: Option<Arc<Principal>>,
 }
 
 impl PublishOptions {
@@ -124,8 +136,7 @@ impl PublishOptions {
 /// A batch whose append is in flight.
 #[derive(Debug)]
 pub(crate) struct PendingAppend {
-    pub(crate) conn: ConnId,
-    pub(crate) request_id: Option<RequestId>,
+    pub(crate) reply_to: ReplyTo,
     pub(crate) log: LogId,
     pub(crate) subject: Subject,
     pub(crate) batch: Bytes,
@@ -164,22 +175,16 @@ impl DeadLetterSource {
 /// A request whose write is in flight, with the resources to roll back if it fails.
 #[derive(Debug)]
 pub(crate) struct PendingCreate {
-    pub(crate) conn: ConnId,
-    pub(crate) request_id: Option<RequestId>,
+    pub(crate) reply_to: ReplyTo,
     pub(crate) logs: Vec<LogId>,
     /// The number of a new subscription.
     pub(crate) subscription: Option<u32>,
 }
 
 impl PendingCreate {
-    pub(crate) fn new(conn: ConnId, request_id: Option<RequestId>, ops: &[Op]) -> Self {
+    pub(crate) fn new(reply_to: ReplyTo, ops: &[Op]) -> Self {
         let created = |op: &Op| if let Op::CreateLog { log, .. } = op { Some(*log) } else { None };
-        Self {
-            conn,
-            request_id,
-            logs: ops.iter().filter_map(created).collect(),
-            subscription: None,
-        }
+        Self { reply_to, logs: ops.iter().filter_map(created).collect(), subscription: None }
     }
 
     pub(crate) fn with_subscription(self, subscription: Option<u32>) -> Self {

@@ -11,9 +11,10 @@ use security::{Action, Identity, Permissions};
 use storage::{Committed, Engine, LogId, Op, SubmitError, WriteMode};
 
 use crate::auth::audit::{Actor, AuditEvent};
-use crate::auth::principal::By;
+use crate::auth::principal::Principal;
 use crate::context::metrics::Counters;
 use crate::context::sink::ConnectionSink;
+use crate::context::sink::ReplyTo;
 use crate::context::{Context, DeferredWork, EventContext};
 use crate::event::{BrokerEvent, EventKind};
 use crate::pending::PendingCreate;
@@ -73,7 +74,12 @@ impl RequestContext<'_> {
     }
 
     /// Records a denial for a principal that may no longer be connected.
-    pub(crate) fn deny_principal(&self, principal: &By, address: Option<IpAddr>, action: String) {
+    pub(crate) fn deny_principal(
+        &self,
+        principal: &Option<Arc<Principal>>,
+        address: Option<IpAddr>,
+        action: String,
+    ) {
         let user = principal
             .as_ref()
             .map_or_else(String::new, |principal| principal.identity.user.to_string());
@@ -100,16 +106,10 @@ impl RequestContext<'_> {
 
     /// Writes `ops` durably and then replies. If the write fails, the resources that it creates are
     /// rolled back.
-    pub(crate) fn reply_after(
-        &self,
-        ops: Vec<Op>,
-        conn: ConnId,
-        request_id: Option<RequestId>,
-        reply: Reply,
-    ) {
-        let create = PendingCreate::new(conn, request_id, &ops);
+    pub(crate) fn reply_after(&self, ops: Vec<Op>, reply_to: ReplyTo, reply: Reply) {
+        let create = PendingCreate::new(reply_to, &ops);
         self.shared.submit(ops, WriteMode::Durable, self.worker, move |result| match result {
-            Ok(_) => EventKind::Reply { conn, request_id, reply },
+            Ok(_) => EventKind::Reply { reply_to, reply },
             Err(error) => EventKind::create_failed(create, &error),
         });
     }
@@ -122,17 +122,11 @@ impl RequestContext<'_> {
     }
 
     /// Replies once `ops` are durable, or immediately if there are none.
-    pub(crate) fn reply_when_stored(
-        &mut self,
-        conn: ConnId,
-        request_id: Option<RequestId>,
-        ops: Vec<Op>,
-        reply: Reply,
-    ) {
+    pub(crate) fn reply_when_stored(&mut self, reply_to: ReplyTo, ops: Vec<Op>, reply: Reply) {
         if ops.is_empty() {
-            self.reply(conn, request_id, reply);
+            self.reply(reply_to, reply);
         } else {
-            self.reply_after(ops, conn, request_id, reply);
+            self.reply_after(ops, reply_to, reply);
         }
     }
 }

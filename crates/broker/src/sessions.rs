@@ -25,7 +25,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use hashbrown::{DefaultHashBuilder, HashMap, HashSet, HashTable};
-use protocol::{AttachSession, ConnId, Expiry, Handover, Matched, RequestId, SessionAttached};
+use protocol::{AttachSession, ConnId, Expiry, Handover, Matched, SessionAttached};
 use storage::{LogId, Op};
 
 use self::cursor::SessionCursor;
@@ -35,6 +35,7 @@ use self::restore::StoredSession;
 use self::subscription::StoredSubscription;
 use crate::context::durable_timers::{Deadline, DeadlineKind};
 use crate::context::lazy_map::LazyMap;
+use crate::context::sink::ReplyTo;
 use crate::context::tables::session_cursor_name;
 use crate::context::timers::add_ms;
 use crate::routing::router::matched;
@@ -50,7 +51,7 @@ pub(crate) struct Session {
     pub(crate) owner: Option<ConnId>,
     /// The connection has received its attach reply. Nothing is delivered before that.
     attached: bool,
-    waiting: Option<Box<(ConnId, Option<RequestId>, AttachSession)>>,
+    waiting: Option<Box<(ReplyTo, AttachSession)>>,
     window: u32,
     outstanding: u32,
     pub(crate) subscriptions: LazyMap<u32, StoredSubscription>,
@@ -248,7 +249,7 @@ impl Sessions {
     /// Cancels the pending takeover of a connection that has closed.
     pub(crate) fn forget_waiting(&mut self, id: u64, conn: ConnId) {
         if let Some(session) = self.map.get_mut(&id)
-            && session.waiting.as_ref().is_some_and(|waiting| waiting.0 == conn)
+            && session.waiting.as_ref().is_some_and(|waiting| waiting.0.conn == conn)
         {
             session.waiting = None;
         }
@@ -458,12 +459,7 @@ impl Sessions {
 #[derive(Debug)]
 pub(crate) enum SessionEvent {
     /// The attachment is durable: the reply can be sent, followed by the waiting messages.
-    Attached {
-        conn: ConnId,
-        request_id: Option<RequestId>,
-        attached: Box<SessionAttached>,
-        session: u64,
-    },
+    Attached { reply_to: ReplyTo, attached: Box<SessionAttached>, session: u64 },
     /// A session generation has ended and has no more writes in flight.
     GenerationEnded(u64),
     /// The session continues to deliver from its logs.

@@ -20,7 +20,7 @@ use protocol::Publish;
 use storage::{Engine, Op};
 
 use crate::auth::authorizer::Authorizer;
-use crate::auth::principal::{By, Principal};
+use crate::auth::principal::Principal;
 use crate::context::message::record_of;
 use crate::context::tables::{session_cursor_name, table};
 
@@ -29,7 +29,7 @@ use crate::context::tables::{session_cursor_name, table};
 pub(crate) struct DueWill {
     pub(crate) publish: Publish,
     /// The principal of the client that set the will.
-    pub(crate) principal: By,
+    pub(crate) principal: Option<Arc<Principal>>,
     /// The session id of the will's row, which is removed when the will is published.
     pub(crate) session: Option<u64>,
 }
@@ -38,7 +38,7 @@ pub(crate) struct DueWill {
 #[derive(Debug)]
 pub(crate) struct Will {
     pub(crate) publish: Publish,
-    pub(crate) principal: By,
+    pub(crate) principal: Option<Arc<Principal>>,
     /// The due time on the engine's clock.
     pub(crate) at_ms: i64,
 }

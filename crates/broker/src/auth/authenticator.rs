@@ -1,8 +1,10 @@
 //! The interface to the service that verifies credentials.
 
 use bytes::Bytes;
-use protocol::{Authenticate, ConnId, PeerInfo, RequestId};
+use protocol::{Authenticate, ConnId, PeerInfo};
 use security::{Identity, Policy};
+
+use crate::context::sink::ReplyTo;
 
 /// A request to authenticate a client.
 #[derive(Debug)]
@@ -54,8 +56,7 @@ impl std::fmt::Debug for dyn Authenticator {
 /// The result of an authentication request.
 #[derive(Debug)]
 pub(crate) struct AuthCompletion {
-    pub(crate) conn: ConnId,
-    pub(crate) request_id: Option<RequestId>,
+    pub(crate) reply_to: ReplyTo,
     pub(crate) client: Bytes,
     pub(crate) result: AuthResult,
 }

@@ -20,14 +20,14 @@ use protocol::{Authenticated, ConnId, RequestError};
 use security::{Action, Bans, Grantee, Identity, Permissions, Policy, Quota, ResourceKind};
 
 use super::permissions::{can_receive, resource_of};
-use super::principal::{By, Principal};
+use super::principal::Principal;
 use crate::routing::router::Route;
 
 /// The authentication state of a connection.
 #[derive(Clone, Debug)]
 struct ConnectionAuth {
     /// `None` until the client authenticates. Unauthenticated connections are not served.
-    principal: By,
+    principal: Option<Arc<Principal>>,
     permissions: Arc<Permissions>,
     /// The connection's quota.
     quota: Arc<Quota>,
@@ -197,7 +197,7 @@ impl AuthState {
 
     /// Returns the current permissions of a principal, ignoring the scope of its original
     /// credential.
-    fn permissions_of(&self, principal: &By) -> Arc<Permissions> {
+    fn permissions_of(&self, principal: &Option<Arc<Principal>>) -> Arc<Permissions> {
         match principal {
             Some(principal) => {
                 let user = Identity {
@@ -515,23 +515,27 @@ impl Authorizer {
     }
 
     /// Returns the principal of a connection, or `None` if it has not authenticated.
-    pub(crate) fn principal(&self, conn: ConnId) -> By {
+    pub(crate) fn principal(&self, conn: ConnId) -> Option<Arc<Principal>> {
         self.read(|state| state.connections.get(&conn)?.principal.clone())
     }
 
     /// Encodes a principal for storage.
-    pub(crate) fn encode_principal(&self, by: &By) -> Bytes {
+    pub(crate) fn encode_principal(&self, by: &Option<Arc<Principal>>) -> Bytes {
         let Some(principal) = by else { return Bytes::new() };
         principal.encode(&self.permissions_of(by))
     }
 
     /// Returns the current permissions of a principal.
-    pub(crate) fn permissions_of(&self, principal: &By) -> Arc<Permissions> {
+    pub(crate) fn permissions_of(&self, principal: &Option<Arc<Principal>>) -> Arc<Permissions> {
         self.read(|state| state.permissions_of(principal))
     }
 
     /// Returns `true` if a principal can currently publish to an address.
-    pub(crate) fn can_publish(&self, principal: &By, address: &Address) -> bool {
+    pub(crate) fn can_publish(
+        &self,
+        principal: &Option<Arc<Principal>>,
+        address: &Address,
+    ) -> bool {
         PublisherAuthCache::default().can_publish(self, principal, address)
     }
 }
@@ -539,18 +543,18 @@ impl Authorizer {
 /// Authorizes the publishers of a sequence of stored messages. It caches the permissions of the
 /// last publisher.
 #[derive(Debug, Default)]
-pub(crate) struct PublisherAuthCache(Option<(By, Arc<Permissions>)>);
+pub(crate) struct PublisherAuthCache(Option<(Option<Arc<Principal>>, Arc<Permissions>)>);
 
 impl PublisherAuthCache {
     /// Returns `true` if a principal can currently publish to an address.
     pub(crate) fn can_publish(
         &mut self,
         authorizer: &Authorizer,
-        principal: &By,
+        principal: &Option<Arc<Principal>>,
         address: &Address,
     ) -> bool {
         let Some((kind, name)) = resource_of(address) else { return true };
-        let same = |known: &By| match (known, principal) {
+        let same = |known: &Option<Arc<Principal>>| match (known, principal) {
             (Some(known), Some(principal)) => Arc::ptr_eq(known, principal),
             (None, None) => true,
             (Some(_), None) | (None, Some(_)) => false,

@@ -65,9 +65,6 @@ impl Principal {
     }
 }
 
-/// A shared principal; `None` is an anonymous client.
-pub(crate) type By = Option<Arc<Principal>>;
-
 #[cfg(test)]
 mod tests {
     use security::{Policy, Role};

@@ -14,6 +14,7 @@ use crate::context::Context;
 use crate::context::durable_timers::{DeadlineEvent, DeadlineTimer};
 use crate::context::message::detached_address;
 use crate::context::sink::ConnectionSink;
+use crate::context::sink::ReplyTo;
 use crate::coordinators::CoordinatorTimer;
 use crate::event::{BrokerEvent, EventKind, TimerEvent};
 use crate::limits::LimitEvent;
@@ -42,6 +43,7 @@ impl BrokerHandle {
         let broker = self.broker.clone();
         let mut cx = RequestContext::new(now, sink, &broker.shared, self.worker);
         let cx = &mut cx;
+        let reply_to = ReplyTo { conn, request_id };
         cx.requester = Some(conn);
         if let Err(error) = self.authorize(cx, conn, &request) {
             if request_id.is_none()
@@ -50,33 +52,33 @@ impl BrokerHandle {
                 let to = detached_address(&publish.to);
                 return cx.sink.notice(conn, Notice::PublishDenied(to));
             }
-            return cx.reject(conn, request_id, error);
+            return cx.reject(reply_to, error);
         }
         match request {
             Request::Publish(publish) => {
-                self.publish(cx, Some(conn), request_id, publish);
+                self.publish(cx, Some(reply_to), publish);
                 return self.publish_dead_letters(cx);
             }
             Request::PublishSystem(publish) => {
-                self.publish(cx, None, None, publish);
+                self.publish(cx, None, publish);
                 return self.publish_dead_letters(cx);
             }
-            Request::Authenticate(asked) => return self.authenticate(cx, conn, request_id, asked),
+            Request::Authenticate(request) => return self.authenticate(cx, reply_to, request),
             Request::DescribePolicy => {
                 let policy = cx.shared.authorizer.policy();
-                return cx.reply(conn, request_id, Reply::Policy(policy));
+                return cx.reply(reply_to, Reply::Policy(policy));
             }
             Request::ChangePolicy(changes) => {
-                return self.change_policy(cx, conn, request_id, changes);
+                return self.change_policy(cx, reply_to, changes);
             }
             // Tenant selection is handled by the tenant dispatcher.
-            Request::SelectTenant(_) => return cx.reject(conn, request_id, RequestError::NotFound),
-            Request::Append(append) => return self.append(cx, conn, request_id, append),
-            Request::Read(read) => return self.read(cx, conn, request_id, read),
-            Request::Tail(follow) => return self.tail(cx, conn, request_id, follow),
-            Request::PurgeStream(purge) => return self.purge_stream(cx, conn, request_id, purge),
+            Request::SelectTenant(_) => return cx.reject(reply_to, RequestError::NotFound),
+            Request::Append(append) => return self.append(cx, reply_to, append),
+            Request::Read(read) => return self.read(cx, reply_to, read),
+            Request::Tail(tail) => return self.tail(cx, reply_to, tail),
+            Request::PurgeStream(purge) => return self.purge_stream(cx, reply_to, purge),
             Request::ListOffset(stream, partition, position) => {
-                return self.list_offset(cx, conn, request_id, &stream, partition, position);
+                return self.list_offset(cx, reply_to, &stream, partition, position);
             }
             other @ (Request::Subscribe(_)
             | Request::Unsubscribe(_)
@@ -103,7 +105,7 @@ impl BrokerHandle {
             | Request::Coordinator(_)
             | Request::InitProducerId) => {
                 let mut state = broker.lock();
-                state.request(cx, conn, request_id, other);
+                state.request(cx, reply_to, other);
             }
         }
         self.run_deferred(cx);
@@ -118,18 +120,18 @@ impl BrokerHandle {
             EventKind::Published(pending) => self.on_publish_committed(cx, pending),
             EventKind::Appended(pending) => self.on_append_committed(cx, *pending),
             EventKind::ResumeOrdered(conn) => broker.lock().release_in_order(cx, conn),
-            EventKind::DelayedStored { conn, request_id, at_ms } => {
+            EventKind::DelayedStored { reply_to, at_ms } => {
                 let state = &mut *broker.lock();
                 state.deadlines.arm_timer(cx, &mut state.timers, at_ms);
-                cx.reply(conn, request_id, Reply::Published(Published { matched: 1, queues: 0 }));
+                cx.reply(reply_to, Reply::Published(Published { matched: 1, queues: 0 }));
             }
-            EventKind::Subscribed { conn, request_id, retained } => {
-                cx.reply(conn, request_id, Reply::Subscribed);
+            EventKind::Subscribed { reply_to, retained } => {
+                cx.reply(reply_to, Reply::Subscribed);
                 if let Some(retained) = retained {
                     broker.lock().deliver_retained(cx, *retained);
                 }
             }
-            EventKind::Reply { conn, request_id, reply } => cx.reply(conn, request_id, reply),
+            EventKind::Reply { reply_to, reply } => cx.reply(reply_to, reply),
             EventKind::LeaveBarrier { conn, request_id, hops } => {
                 cx.reply_after_barrier(conn, request_id, hops)
             }
@@ -306,31 +308,31 @@ impl BrokerState {
     pub(crate) fn request(
         &mut self,
         cx: &mut RequestContext<'_>,
-        conn: ConnId,
-        request_id: Option<RequestId>,
+        reply_to: ReplyTo,
         request: Request,
     ) {
+        let conn = reply_to.conn;
         match request {
-            Request::Subscribe(subscribe) => self.subscribe(cx, conn, request_id, subscribe),
-            Request::Unsubscribe(number) => self.unsubscribe(cx, conn, request_id, number),
-            Request::AttachSession(attach) => self.attach_session(cx, conn, request_id, attach),
-            Request::DetachSession(detach) => self.detach_session(cx, conn, request_id, detach),
-            Request::PutSessionState(put) => self.put_session_state(cx, conn, request_id, &put),
-            Request::Settle(settle) => self.settle(cx, conn, request_id, settle),
-            Request::Declare(declare) => self.declare(cx, conn, request_id, declare),
-            Request::Alter(alter) => self.alter_stream(cx, conn, request_id, alter),
-            Request::Delete(delete) => self.delete(cx, conn, request_id, delete),
-            Request::Bind(binding) => self.bind(cx, conn, request_id, binding),
+            Request::Subscribe(subscribe) => self.subscribe(cx, reply_to, subscribe),
+            Request::Unsubscribe(number) => self.unsubscribe(cx, reply_to, number),
+            Request::AttachSession(attach) => self.attach_session(cx, reply_to, attach),
+            Request::DetachSession(detach) => self.detach_session(cx, reply_to, detach),
+            Request::PutSessionState(put) => self.put_session_state(cx, reply_to, &put),
+            Request::Settle(settle) => self.settle(cx, reply_to, settle),
+            Request::Declare(declare) => self.declare(cx, reply_to, declare),
+            Request::Alter(alter) => self.alter_stream(cx, reply_to, alter),
+            Request::Delete(delete) => self.delete(cx, reply_to, delete),
+            Request::Bind(binding) => self.bind(cx, reply_to, binding),
             Request::Unbind(binding) => {
                 let changes = self.unbind(cx, &[binding]);
-                cx.reply_when_stored(conn, request_id, changes, Reply::Done);
+                cx.reply_when_stored(reply_to, changes, Reply::Done);
             }
             Request::DescribeStreams { streams, create } => {
-                self.describe_streams(cx, conn, request_id, streams, create);
+                self.describe_streams(cx, reply_to, streams, create);
             }
             Request::DescribeQueue(name) => {
                 let reply = self.queues.describe(cx, &mut self.timers, conn, &name);
-                cx.reply(conn, request_id, reply);
+                cx.reply(reply_to, reply);
             }
             Request::DescribeExchange(name) => {
                 let reply = match self.catalog.exchange(&name) {
@@ -339,36 +341,36 @@ impl BrokerState {
                     }
                     None => Reply::Error(RequestError::NotFound),
                 };
-                cx.reply(conn, request_id, reply);
+                cx.reply(reply_to, reply);
             }
             Request::PurgeQueue(name) => {
                 let reply = match self.queues.usable(conn, &name) {
                     Ok(id) => Reply::Purged(self.queues.purge(cx, &mut self.timers, id)),
                     Err(error) => Reply::Error(error),
                 };
-                cx.reply(conn, request_id, reply);
+                cx.reply(reply_to, reply);
             }
-            Request::Consume(consume) => self.consume(cx, conn, request_id, consume),
+            Request::Consume(consume) => self.consume(cx, reply_to, consume),
             Request::Cancel(number) => {
                 self.cancel(cx, conn, number);
-                cx.reply(conn, request_id, Reply::Done);
+                cx.reply(reply_to, Reply::Done);
             }
             Request::SetPrefetch { prefetch_id, size } => {
                 self.connections.register(conn);
                 self.queues.set_prefetch(conn, prefetch_id, size);
                 self.resume_if_ready(cx, conn);
-                cx.reply(conn, request_id, Reply::Done);
+                cx.reply(reply_to, Reply::Done);
             }
-            Request::Pull(pull) => self.pull(cx, conn, request_id, &pull),
-            Request::OpenCursor(open) => self.open_cursor(cx, conn, request_id, open),
+            Request::Pull(pull) => self.pull(cx, reply_to, &pull),
+            Request::OpenCursor(open) => self.open_cursor(cx, reply_to, open),
             Request::PullCursor(pull) => {
-                self.consumers.pull(cx, &mut self.timers, &self.connections, conn, request_id, pull)
+                self.consumers.pull(cx, &mut self.timers, &self.connections, reply_to, pull)
             }
-            Request::CloseCursor(close) => self.close_cursor(cx, conn, request_id, close),
+            Request::CloseCursor(close) => self.close_cursor(cx, reply_to, close),
             Request::Coordinator(command) => {
-                self.coordinators.on_command(cx, &mut self.timers, conn, request_id, command)
+                self.coordinators.on_command(cx, &mut self.timers, reply_to, command)
             }
-            Request::InitProducerId => self.producers.allocate(cx, conn, request_id),
+            Request::InitProducerId => self.producers.allocate(cx, reply_to),
             Request::Authenticate(_)
             | Request::SelectTenant(_)
             | Request::Publish(_)
@@ -411,8 +413,8 @@ impl BrokerState {
 
     fn on_session_event(&mut self, cx: &mut RequestContext<'_>, event: SessionEvent) {
         match event {
-            SessionEvent::Attached { conn, request_id, attached, session } => {
-                self.on_session_attached(cx, session, (conn, request_id), attached)
+            SessionEvent::Attached { reply_to, attached, session } => {
+                self.on_session_attached(cx, session, reply_to, attached)
             }
             SessionEvent::GenerationEnded(id) => self.delete_session_state(cx, id),
             SessionEvent::Resume(id) => self.sessions.resume(cx, &self.connections, id),

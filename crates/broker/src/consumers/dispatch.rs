@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use protocol::{
     CloseCursor, ConnId, Delivery, DeliveryTag, Matched, Notice, PullCursor, Reply, RequestError,
-    RequestId, Settlement,
+    Settlement,
 };
 use storage::{LogId, Op, ReadError, ReadLimits};
 
@@ -15,6 +15,7 @@ use super::{
 use crate::connections::ConnectionStates;
 use crate::context::message::messages_of_batch;
 use crate::context::metrics::add;
+use crate::context::sink::ReplyTo;
 use crate::context::tables::table;
 use crate::context::timers::{Timers, add_ms};
 use crate::context::{Context, EventContext};
@@ -48,10 +49,10 @@ impl SharedConsumers {
         cx: &mut impl EventContext<ConsumerEvent>,
         timers: &mut Timers<impl From<ConsumerTimer>>,
         connections: &ConnectionStates,
-        conn: ConnId,
-        request_id: Option<RequestId>,
+        reply_to: ReplyTo,
         pull: PullCursor,
     ) {
+        let conn = reply_to.conn;
         let number = self.joined_as(conn, pull.number);
         let consumer = number.and_then(|number| self.map.get_mut(&number));
         let member = consumer.and_then(|consumer| {
@@ -60,14 +61,14 @@ impl SharedConsumers {
             consumer.members.iter_mut().find(own)
         });
         let (Some(number), Some(member)) = (number, member) else {
-            return cx.reject(conn, request_id, RequestError::NotFound);
+            return cx.reject(reply_to, RequestError::NotFound);
         };
         member.credit = match pull.records {
             0 => 0,
             more => member.credit.saturating_add(more),
         };
         self.dispatch(cx, timers, connections, number);
-        cx.reply(conn, request_id, Reply::Done);
+        cx.reply(reply_to, Reply::Done);
     }
 
     /// Deletes a shared consumer and notifies its members. The log is not affected.

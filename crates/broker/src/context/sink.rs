@@ -37,3 +37,18 @@ impl ConnectionSink for NullSink {
         Vec::new()
     }
 }
+
+/// The destination of the reply to a request.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ReplyTo {
+    pub(crate) conn: ConnId,
+    /// `None` if the client does not want a reply.
+    pub(crate) request_id: Option<RequestId>,
+}
+
+impl ReplyTo {
+    /// Returns the destination for work on behalf of `conn` that sends no reply.
+    pub(crate) fn silent(conn: ConnId) -> Self {
+        Self { conn, request_id: None }
+    }
+}

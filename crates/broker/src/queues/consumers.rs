@@ -2,8 +2,7 @@
 
 use hashbrown::HashMap;
 use protocol::{
-    ConnId, Consume, Delivery, DeliveryTag, Matched, Notice, Reply, RequestError, RequestId,
-    Settlement,
+    ConnId, Consume, Delivery, DeliveryTag, Matched, Notice, Reply, RequestError, Settlement,
 };
 use storage::Op;
 
@@ -11,6 +10,7 @@ use super::clients::QueueClients;
 use super::entry::load_entry;
 use super::{Queue, QueueEvent, QueueTimer, Queues, settle_op};
 use crate::connections::ConnectionStates;
+use crate::context::sink::ReplyTo;
 use crate::context::timers::Timers;
 use crate::context::{Context, EventContext};
 use crate::routing::balance::{BalanceKey, BalanceStrategy};
@@ -100,23 +100,23 @@ impl Queues {
         cx: &mut impl EventContext<QueueEvent>,
         timers: &mut Timers<impl From<QueueTimer>>,
         connections: &ConnectionStates,
-        conn: ConnId,
-        request_id: Option<RequestId>,
+        reply_to: ReplyTo,
         consume: Consume,
     ) {
+        let conn = reply_to.conn;
         let Some(id) = self.id(&consume.queue) else {
-            return cx.reject(conn, request_id, RequestError::NotFound);
+            return cx.reject(reply_to, RequestError::NotFound);
         };
         let queue = self.get_mut(id).expect("the name index has only live ids");
         if queue.owner.is_some_and(|owner| owner != conn) {
-            return cx.reject(conn, request_id, RequestError::Locked);
+            return cx.reject(reply_to, RequestError::Locked);
         }
         let conflicts = queue.consumers.len() > 0 || queue.declaration.options().single_active;
         if queue.consumers.exclusive || (consume.exclusive && conflicts) {
-            return cx.reject(conn, request_id, RequestError::InUse);
+            return cx.reject(reply_to, RequestError::InUse);
         }
         if self.clients.entry(conn).consumers.len() >= CONSUMERS_MAX {
-            return cx.reject(conn, request_id, RequestError::Limit("consumers per connection"));
+            return cx.reject(reply_to, RequestError::Limit("consumers per connection"));
         }
         let queue = self.get_mut(id).expect("the name index has only live ids");
         let consumer = QueueConsumer {
@@ -128,7 +128,7 @@ impl Queues {
         };
         queue.consumers.add(consumer, consume.exclusive);
         self.clients.entry(conn).consumers.insert(consume.number, id);
-        cx.reply(conn, request_id, Reply::Subscribed);
+        cx.reply(reply_to, Reply::Subscribed);
         self.dispatch(cx, timers, connections, id);
     }
 

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use model::budget::PressureLevel;
 use model::record::DeadLetterReason;
 use protocol::{
-    ConnId, Delivery, DeliveryTag, Matched, Message, Pull, Pulled, Reply, RequestError, RequestId,
+    ConnId, Delivery, DeliveryTag, Matched, Message, Pull, Pulled, Reply, RequestError,
 };
 
 use super::backlog::Backlog;
@@ -17,6 +17,7 @@ use super::{Queue, QueueEvent, QueueTimer, Queues, is_durable};
 use crate::connections::ConnectionStates;
 use crate::context::metrics::add;
 use crate::context::random::next_random;
+use crate::context::sink::ReplyTo;
 use crate::context::timers::Timers;
 use crate::context::{Context, EventContext};
 use crate::streams::reader::LoadResult;
@@ -351,25 +352,25 @@ impl Queues {
         &mut self,
         cx: &mut impl EventContext<QueueEvent>,
         timers: &mut Timers<impl From<QueueTimer>>,
-        conn: ConnId,
-        request_id: Option<RequestId>,
+        reply_to: ReplyTo,
         pull: &Pull,
     ) {
+        let conn = reply_to.conn;
         let Some(id) = self.id(&pull.queue) else {
-            return cx.reject(conn, request_id, RequestError::NotFound);
+            return cx.reject(reply_to, RequestError::NotFound);
         };
         let queue = self.get_mut(id).expect("the name index has only live ids");
         if queue.owner.is_some_and(|owner| owner != conn) {
-            return cx.reject(conn, request_id, RequestError::Locked);
+            return cx.reject(reply_to, RequestError::Locked);
         }
         let options = queue.declaration.options();
         if options.no_pull {
-            return cx.reject(conn, request_id, RequestError::InUse);
+            return cx.reject(reply_to, RequestError::InUse);
         }
         let report_count = options.report_delivery_count;
         self.mark_used(cx, timers, id);
         let Some((entry, message)) = self.next_entry(cx, timers, id, false) else {
-            return cx.reply(conn, request_id, Reply::Pulled(None));
+            return cx.reply(reply_to, Reply::Pulled(None));
         };
         self.enforce_limits(cx, timers, id);
         let remaining = self.get(id).map_or(0, |queue| queue.len() as u64);
@@ -390,7 +391,7 @@ impl Queues {
             self.track_unacked(cx, timers, conn, tag, entry, Vec::new());
         }
         let pulled = Pulled { delivery, remaining };
-        cx.reply(conn, request_id, Reply::Pulled(Some(Box::new(pulled))));
+        cx.reply(reply_to, Reply::Pulled(Some(Box::new(pulled))));
     }
 }
 

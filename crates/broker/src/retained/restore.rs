@@ -12,12 +12,12 @@ use protocol::Message;
 use storage::Engine;
 
 use super::store::RetainedStore;
-use crate::auth::principal::{By, Principal};
+use crate::auth::principal::Principal;
 use crate::context::message::record_of;
 use crate::context::tables::{OpenError, SCAN_PAGE_ROWS, TableScanner, table};
 
 /// A decoded retained message with its exchange, subject and publisher.
-type RestoredValue = (Exchange, (Subject, Arc<Message>, By));
+type RestoredValue = (Exchange, (Subject, Arc<Message>, Option<Arc<Principal>>));
 
 /// Loads all retained messages.
 pub(crate) fn restore_retained(
@@ -71,7 +71,7 @@ fn read(
 fn read_row(
     key: &Bytes,
     mut row: Bytes,
-    principals: &mut HashMap<Bytes, By>,
+    principals: &mut HashMap<Bytes, Option<Arc<Principal>>>,
 ) -> Option<RestoredValue> {
     let end = key.iter().position(|byte| *byte == 0)?;
     let exchange = match std::str::from_utf8(&key[..end]).ok()? {

@@ -19,7 +19,7 @@ use protocol::Message;
 use storage::Op;
 
 use crate::auth::authorizer::Authorizer;
-use crate::auth::principal::By;
+use crate::auth::principal::Principal;
 use crate::context::tables::table;
 use crate::routing::target::hash;
 
@@ -139,7 +139,11 @@ impl RetainedStore {
     }
 
     /// Loads the stored messages of an exchange. It must be called before any message is set there.
-    pub(crate) fn restore(&self, exchange: Exchange, stored: Vec<(Subject, Arc<Message>, By)>) {
+    pub(crate) fn restore(
+        &self,
+        exchange: Exchange,
+        stored: Vec<(Subject, Arc<Message>, Option<Arc<Principal>>)>,
+    ) {
         let mut values = self.values.write().expect("lock is not poisoned");
         let values = &mut *values;
         let tree = stored.into_iter().map(|(subject, message, principal)| {
@@ -160,7 +164,7 @@ impl RetainedStore {
         exchange: &Exchange,
         subject: &Subject,
         order: u64,
-        value: Option<(Arc<Message>, By)>,
+        value: Option<(Arc<Message>, Option<Arc<Principal>>)>,
     ) {
         let (message, principal) = match value {
             Some((message, principal)) => (Some(message), principal),
@@ -323,7 +327,7 @@ struct RetainedValue {
     sequence: u64,
     message: Option<Arc<Message>>,
     /// The publisher.
-    principal: By,
+    principal: Option<Arc<Principal>>,
 }
 
 impl RetainedValue {
@@ -336,7 +340,7 @@ impl RetainedValue {
 /// One page of retained messages, in subject order.
 #[derive(Debug, Default)]
 pub(crate) struct RetainedPage {
-    pub(crate) messages: Vec<(Arc<Message>, By)>,
+    pub(crate) messages: Vec<(Arc<Message>, Option<Arc<Principal>>)>,
     /// The subject after which the next page starts, or `None` on the last page.
     pub(crate) more_after: Option<Subject>,
 }
@@ -367,7 +371,7 @@ pub(crate) fn retained_op(
     authorizer: &Authorizer,
     at: (&Exchange, &Subject),
     message: &Message,
-    principal: &By,
+    principal: &Option<Arc<Principal>>,
 ) -> Op {
     let (exchange, subject) = at;
     let key = retained_key(exchange, subject);

@@ -8,7 +8,7 @@ use storage::LogId;
 
 use super::cursor::SessionCursor;
 use super::{Session, SessionEvent, Sessions};
-use crate::connections::{ConnectionState, ConnectionStates};
+use crate::connections::ConnectionStates;
 use crate::context::metrics::add;
 use crate::context::timers::Timers;
 use crate::context::{Context, EventContext};

@@ -2,14 +2,14 @@
 
 use bytes::Bytes;
 use protocol::{
-    AttachSession, ConnId, DurableSubscription, Expiry, Handover, Notice, RequestId,
-    SessionAttached,
+    AttachSession, ConnId, DurableSubscription, Expiry, Handover, Notice, SessionAttached,
 };
 use storage::{Op, WriteMode};
 
 use super::{Session, SessionEvent, Sessions};
 use crate::auth::authorizer::Authorizer;
 use crate::context::durable_timers::{DeadlineEvent, store_deadlines};
+use crate::context::sink::ReplyTo;
 use crate::context::tables::{session_cursor_name, table};
 use crate::context::{Context, EventContext};
 use crate::streams::commits::CommitOffsets;
@@ -32,22 +32,19 @@ impl Sessions {
         &mut self,
         cx: &mut impl Context,
         id: u64,
-        (conn, request_id): (ConnId, Option<RequestId>),
+        reply_to: ReplyTo,
         attach: AttachSession,
     ) {
         let Some(session) = self.get_mut(id) else { return };
         let Some(owner) = session.owner else { return };
         cx.sink().notice(owner, Notice::SessionTakenOver);
-        if let Some(waiting) = session.waiting.replace(Box::new((conn, request_id, attach))) {
-            cx.sink().notice(waiting.0, Notice::SessionTakenOver);
+        if let Some(waiting) = session.waiting.replace(Box::new((reply_to, attach))) {
+            cx.sink().notice(waiting.0.conn, Notice::SessionTakenOver);
         }
     }
 
     /// Removes and returns the request of the connection that waits to take the session over.
-    pub(crate) fn take_waiting(
-        &mut self,
-        id: u64,
-    ) -> Option<Box<(ConnId, Option<RequestId>, AttachSession)>> {
+    pub(crate) fn take_waiting(&mut self, id: u64) -> Option<Box<(ReplyTo, AttachSession)>> {
         self.get_mut(id)?.waiting.take()
     }
 

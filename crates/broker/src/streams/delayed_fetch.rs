@@ -106,7 +106,7 @@ impl DelayedFetches {
         conn: ConnId,
         timers: &mut Timers<impl From<StreamTimer>>,
     ) {
-        self.lookups.retain(|_, search| search.conn != conn);
+        self.lookups.retain(|_, search| search.reply_to.conn != conn);
         let ids: Vec<u64> =
             self.map.iter().filter(|(_, w)| w.conn == conn).map(|(id, _)| *id).collect();
         for id in ids {

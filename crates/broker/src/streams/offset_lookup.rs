@@ -8,10 +8,11 @@ use std::ops::ControlFlow;
 use std::ops::ControlFlow::{Break, Continue};
 
 use bytes::Bytes;
-use protocol::{ConnId, Located, Position, RequestId};
+use protocol::{Located, Position};
 use storage::{Engine, LogId, ReadError, batch};
 
 use super::source::PartitionSource;
+use crate::context::sink::ReplyTo;
 use crate::streams::views;
 
 /// The result of a step: `Break` with the answer, or `Continue`.
@@ -20,8 +21,7 @@ type SearchStep = ControlFlow<Option<Located>>;
 /// A lookup in progress for a client request.
 #[derive(Debug)]
 pub(crate) struct OffsetLookup {
-    pub(crate) conn: ConnId,
-    pub(crate) request_id: Option<RequestId>,
+    pub(crate) reply_to: ReplyTo,
     pub(crate) search: OffsetSearch,
 }
 

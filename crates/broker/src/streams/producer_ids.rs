@@ -1,11 +1,12 @@
 //! Allocates ids for idempotent producers.
 
 use bytes::Bytes;
-use protocol::{ConnId, Reply, RequestError, RequestId};
+use protocol::{Reply, RequestError};
 use storage::{Op, WriteMode};
 
 use super::StreamEvent;
 use crate::context::EventContext;
+use crate::context::sink::ReplyTo;
 use crate::context::tables::{table, write_error};
 
 /// Number of producer ids reserved per write.
@@ -19,22 +20,17 @@ pub(crate) struct ProducerIds {
     next: i64,
     upto: i64,
     reserving: bool,
-    waiting: Vec<(ConnId, Option<RequestId>)>,
+    waiting: Vec<ReplyTo>,
 }
 
 impl ProducerIds {
-    pub(crate) fn allocate(
-        &mut self,
-        cx: &mut impl EventContext<StreamEvent>,
-        conn: ConnId,
-        request_id: Option<RequestId>,
-    ) {
+    pub(crate) fn allocate(&mut self, cx: &mut impl EventContext<StreamEvent>, reply_to: ReplyTo) {
         if self.next < self.upto {
             let id = self.next;
             self.next += 1;
-            return cx.reply(conn, request_id, Reply::ProducerId(id));
+            return cx.reply(reply_to, Reply::ProducerId(id));
         }
-        self.waiting.push((conn, request_id));
+        self.waiting.push(reply_to);
         if self.reserving {
             return;
         }
@@ -62,14 +58,14 @@ impl ProducerIds {
         self.reserving = false;
         let waiting = std::mem::take(&mut self.waiting);
         if failed {
-            for (conn, request_id) in waiting {
-                cx.reject(conn, request_id, RequestError::StorageUnavailable);
+            for reply_to in waiting {
+                cx.reject(reply_to, RequestError::StorageUnavailable);
             }
             return;
         }
         self.upto = upto;
-        for (conn, request_id) in waiting {
-            self.allocate(cx, conn, request_id);
+        for reply_to in waiting {
+            self.allocate(cx, reply_to);
         }
     }
 

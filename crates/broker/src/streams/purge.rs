@@ -8,9 +8,7 @@ use std::collections::VecDeque;
 use std::ops::Range;
 
 use model::filter::{Filter, WildcardScope};
-use protocol::{
-    ConnId, OFFSETS_MAX, PurgeSelector, Reply, RequestError, RequestId, StreamPurged, StreamRef,
-};
+use protocol::{OFFSETS_MAX, PurgeSelector, Reply, RequestError, StreamPurged, StreamRef};
 use storage::{Engine, LogId, Op, SubmitError, WriteMode, ranges};
 
 use super::StreamEvent;
@@ -18,6 +16,7 @@ use super::registry::StreamOrView;
 use super::source::{PartitionSource, read_error};
 use crate::context::EventContext;
 use crate::context::metrics::add;
+use crate::context::sink::ReplyTo;
 use crate::context::tables::write_error;
 use crate::routing::router::SharedRouter;
 
@@ -27,8 +26,7 @@ const PAGE: usize = 4_096;
 /// A purge in progress.
 #[derive(Debug)]
 pub(crate) struct PendingPurge {
-    conn: ConnId,
-    request_id: Option<RequestId>,
+    reply_to: ReplyTo,
     then: AfterPurge,
     steps: VecDeque<PurgeStep>,
     removed: u64,
@@ -41,7 +39,7 @@ impl PendingPurge {
     pub(crate) fn before_removal(
         engine: &dyn Engine,
         router: &SharedRouter,
-        (conn, request_id): (ConnId, Option<RequestId>),
+        reply_to: ReplyTo,
         found: &StreamOrView,
     ) -> Self {
         let (id, elsewhere): (_, Vec<_>) = match found {
@@ -66,7 +64,7 @@ impl PendingPurge {
             })
         });
         let steps = steps.collect();
-        Self { conn, request_id, then: AfterPurge::Delete(id), steps, removed: 0, failed: None }
+        Self { reply_to, then: AfterPurge::Delete(id), steps, removed: 0, failed: None }
     }
 
     /// Returns the next operation and the number of records that it deletes.
@@ -119,19 +117,12 @@ impl PendingPurge {
     /// Plans the purge of the records that `selector` chooses in a partition.
     pub(crate) fn new(
         engine: &dyn Engine,
-        (conn, request_id): (ConnId, Option<RequestId>),
+        reply_to: ReplyTo,
         source: PartitionSource,
         selector: PurgeSelector,
     ) -> Result<Self, RequestError> {
         let steps = plan_purge(engine, &source, selector)?;
-        Ok(Self {
-            conn,
-            request_id,
-            then: AfterPurge::Reply(source),
-            steps,
-            removed: 0,
-            failed: None,
-        })
+        Ok(Self { reply_to, then: AfterPurge::Reply(source), steps, removed: 0, failed: None })
     }
 
     /// Submits the next page, or replies if the purge is complete or has failed.
@@ -141,13 +132,13 @@ impl PendingPurge {
         mut self,
         cx: &mut impl EventContext<StreamEvent>,
     ) -> Option<PurgedStream> {
-        let (conn, request_id) = (self.conn, self.request_id);
+        let reply_to = self.reply_to;
         let next = match &self.failed {
             Some(error) => Err(write_error(error)),
             None => self.next(cx.engine()),
         };
         match next {
-            Err(error) => cx.reject(conn, request_id, error),
+            Err(error) => cx.reject(reply_to, error),
             Ok(Some((op, records))) => {
                 self.removed += records;
                 add(&cx.counters().purged, usize::try_from(records).unwrap_or(usize::MAX));
@@ -158,12 +149,12 @@ impl PendingPurge {
             }
             Ok(None) => match self.then {
                 AfterPurge::Delete(id) => {
-                    return Some(PurgedStream { conn, request_id, stream: StreamRef::Id(id) });
+                    return Some(PurgedStream { reply_to, stream: StreamRef::Id(id) });
                 }
                 AfterPurge::Reply(source) => {
                     let first = source.bounds(cx.engine()).map_or(0, |(first, _)| first);
                     let purged = StreamPurged { records: self.removed, first };
-                    cx.reply(conn, request_id, Reply::StreamPurged(purged));
+                    cx.reply(reply_to, Reply::StreamPurged(purged));
                 }
             },
         }
@@ -193,8 +184,7 @@ enum PurgeStep {
 
 /// A stream or view whose records were purged and that is now to be deleted.
 pub(crate) struct PurgedStream {
-    pub(crate) conn: ConnId,
-    pub(crate) request_id: Option<RequestId>,
+    pub(crate) reply_to: ReplyTo,
     pub(crate) stream: StreamRef,
 }
 

@@ -3,9 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use protocol::{
-    Authenticate, Authenticated, ConnId, Credentials, Notice, Reply, RequestError, RequestId,
-};
+use protocol::{Authenticate, Authenticated, ConnId, Credentials, Notice, Reply, RequestError};
 use security::{BanTarget, Change, Identity, Quota};
 
 use crate::auth::AuthEvent;
@@ -14,6 +12,7 @@ use crate::auth::authorizer::authenticated_reply;
 use crate::auth::principal::Principal;
 use crate::broker::handle::BrokerHandle;
 use crate::context::Context;
+use crate::context::sink::ReplyTo;
 use crate::event::BrokerEvent;
 use crate::request_context::RequestContext;
 
@@ -28,13 +27,12 @@ impl BrokerHandle {
     pub(crate) fn change_policy(
         &self,
         cx: &mut RequestContext<'_>,
-        conn: ConnId,
-        request_id: Option<RequestId>,
+        reply_to: ReplyTo,
         changes: Vec<Change>,
     ) {
-        let actor = cx.actor(conn);
+        let actor = cx.actor(reply_to.conn);
         let results = self.broker.change_policies(changes, &actor, cx.now.unix_ms);
-        cx.reply(conn, request_id, Reply::PolicyChanged(results));
+        cx.reply(reply_to, Reply::PolicyChanged(results));
     }
 
     /// Returns `true` if a connection is authenticated as this user.
@@ -71,12 +69,12 @@ impl BrokerHandle {
     pub(crate) fn authenticate(
         &mut self,
         cx: &mut RequestContext<'_>,
-        conn: ConnId,
-        request_id: Option<RequestId>,
+        reply_to: ReplyTo,
         request: Authenticate,
     ) {
+        let conn = reply_to.conn;
         if cx.shared.authorizer.is_over_limit(conn) {
-            return cx.reject(conn, request_id, RequestError::Limit("connections per port"));
+            return cx.reject(reply_to, RequestError::Limit("connections per port"));
         }
         let policy = cx.shared.authorizer.policy();
         let known = |authenticator: &&Arc<dyn Authenticator>| authenticator.has_users(&policy);
@@ -98,10 +96,10 @@ impl BrokerHandle {
             && cx.shared.authorizer.is_authenticated(conn)
         {
             let authenticated = Authenticated { user, ..Authenticated::default() };
-            return cx.reply(conn, request_id, Reply::Authenticated(authenticated));
+            return cx.reply(reply_to, Reply::Authenticated(authenticated));
         }
         let Some(authenticator) = authenticator else {
-            return cx.reject(conn, request_id, RequestError::PermissionDenied);
+            return cx.reject(reply_to, RequestError::PermissionDenied);
         };
         self.authenticating.insert(conn);
         let (events, worker) = (cx.shared.events.clone(), cx.worker);
@@ -111,7 +109,7 @@ impl BrokerHandle {
         authenticator.authenticate(
             auth_request,
             Box::new(move |result| {
-                let completion = AuthCompletion { conn, request_id, client, result };
+                let completion = AuthCompletion { reply_to, client, result };
                 events.post(
                     worker,
                     BrokerEvent(AuthEvent::Authenticated(Box::new(completion)).into()),
@@ -126,7 +124,8 @@ impl BrokerHandle {
         cx: &mut RequestContext<'_>,
         completion: AuthCompletion,
     ) {
-        let AuthCompletion { conn, request_id, client, result } = completion;
+        let AuthCompletion { reply_to, client, result } = completion;
+        let conn = reply_to.conn;
         if !self.authenticating.remove(&conn) {
             return; // The connection has closed, so state created now would never be removed.
         }
@@ -141,22 +140,20 @@ impl BrokerHandle {
                 match authorizer.set_authenticated(conns, identity, client.clone(), now, true) {
                     Ok(quota) => {
                         cx.sink.set_rate_limit(conn, &quota);
-                        cx.reply(conn, request_id, Reply::Authenticated(authenticated));
+                        cx.reply(reply_to, Reply::Authenticated(authenticated));
                     }
                     Err(error) => {
                         deny_login(cx, conn, client, Some(&user));
-                        cx.reject(conn, request_id, error);
+                        cx.reject(reply_to, error);
                     }
                 }
             }
-            AuthResult::Challenge(bytes) => cx.reply(conn, request_id, Reply::Challenge(bytes)),
+            AuthResult::Challenge(bytes) => cx.reply(reply_to, Reply::Challenge(bytes)),
             AuthResult::Failure(user) => {
                 deny_login(cx, conn, client, user.as_deref());
-                cx.reject(conn, request_id, RequestError::PermissionDenied);
+                cx.reject(reply_to, RequestError::PermissionDenied);
             }
-            AuthResult::Unavailable => {
-                cx.reject(conn, request_id, RequestError::StorageUnavailable)
-            }
+            AuthResult::Unavailable => cx.reject(reply_to, RequestError::StorageUnavailable),
         }
     }
 

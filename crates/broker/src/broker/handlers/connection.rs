@@ -5,11 +5,13 @@ use protocol::{ConnId, DetachSession};
 use crate::broker::state::BrokerState;
 use crate::request_context::RequestContext;
 
+use crate::context::sink::ReplyTo;
+
 impl BrokerState {
     /// Removes all state of a closed connection.
     pub(crate) fn on_disconnect(&mut self, cx: &mut RequestContext<'_>, conn: ConnId) {
         // Detach the session first, so that it keeps the deliveries that must not be requeued.
-        self.detach_session(cx, conn, None, DetachSession::default());
+        self.detach_session(cx, ReplyTo::silent(conn), DetachSession::default());
         self.remove_consumers(cx, conn);
         self.consumers.remove_members(cx, &mut self.timers, &self.connections, conn);
         self.coordinators.on_disconnect(cx, &mut self.timers, conn);

@@ -121,8 +121,7 @@ impl BrokerHandle {
         }
         detach(&mut copy);
         let routed = RoutedPublish {
-            conn: None,
-            request_id: None,
+            reply_to: None,
             message: Arc::new(copy),
             route,
             targets,

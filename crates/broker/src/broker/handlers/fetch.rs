@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use protocol::{ConnId, Read, ReadItem, ReadOutcome, Reply, RequestError, RequestId, StreamRef};
+use protocol::{ConnId, Read, ReadItem, ReadOutcome, Reply, RequestError, StreamRef};
 use security::{Action, ResourceKind};
 use storage::batch::BatchHeader;
 use storage::{LogId, ReadError, batch};
@@ -15,6 +15,7 @@ use crate::broker::Broker;
 use crate::broker::handle::BrokerHandle;
 use crate::broker::state::BrokerState;
 use crate::context::Context;
+use crate::context::sink::ReplyTo;
 use crate::request_context::RequestContext;
 use crate::shared::SharedState;
 use crate::streams::reader::PartitionReader;
@@ -54,16 +55,11 @@ impl BrokerHandle {
         stream_name(&self.broker.lock().catalog, stream).cloned()
     }
 
-    pub(crate) fn read(
-        &mut self,
-        cx: &mut RequestContext<'_>,
-        conn: ConnId,
-        request_id: Option<RequestId>,
-        read: Read,
-    ) {
+    pub(crate) fn read(&mut self, cx: &mut RequestContext<'_>, reply_to: ReplyTo, read: Read) {
+        let ReplyTo { conn, request_id } = reply_to;
         let Some(request_id) = request_id else { return };
         if read.items.len() > ITEMS_MAX {
-            return cx.reject(conn, Some(request_id), RequestError::Limit("partitions per fetch"));
+            return cx.reject(reply_to, RequestError::Limit("partitions per fetch"));
         }
         let items = self.sources(cx, conn, read.items);
         for (_, source) in &items {
@@ -74,7 +70,7 @@ impl BrokerHandle {
         let max_bytes = read.max_bytes.min(READ_BYTES_MAX);
         let first = read_partitions(&self.broker, &items, max_bytes);
         if read.wait_ms == 0 || first.is_enough(read.min_bytes) {
-            return cx.sink.reply(conn, request_id, Reply::Read(first.outcomes));
+            return cx.reply(reply_to, Reply::Read(first.outcomes));
         }
         let id = {
             let state = &mut *self.broker.lock();

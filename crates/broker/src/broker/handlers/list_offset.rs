@@ -2,9 +2,10 @@
 
 use std::ops::ControlFlow::{Break, Continue};
 
-use protocol::{ConnId, Position, Reply, RequestError, RequestId, StreamRef};
+use protocol::{Position, Reply, RequestError, StreamRef};
 
 use crate::broker::handle::BrokerHandle;
+use crate::context::sink::ReplyTo;
 use crate::context::{Context, EventContext};
 use crate::request_context::RequestContext;
 use crate::streams::StreamEvent;
@@ -15,30 +16,29 @@ impl BrokerHandle {
     pub(crate) fn list_offset(
         &mut self,
         cx: &mut RequestContext<'_>,
-        conn: ConnId,
-        request_id: Option<RequestId>,
+        reply_to: ReplyTo,
         stream: &StreamRef,
         partition: u32,
         position: Position,
     ) {
         let Some(source) = self.broker.lock().partition_source(cx.shared, stream, partition) else {
-            return cx.reject(conn, request_id, RequestError::NotFound);
+            return cx.reject(reply_to, RequestError::NotFound);
         };
         match OffsetSearch::new(&*cx.shared.engine, source, position) {
-            Ok(search) => self.step_offset_lookup(cx, OffsetLookup { conn, request_id, search }),
-            Err(error) => cx.reject(conn, request_id, read_error(&error)),
+            Ok(search) => self.step_offset_lookup(cx, OffsetLookup { reply_to, search }),
+            Err(error) => cx.reject(reply_to, read_error(&error)),
         }
     }
 
     /// Executes one step, then replies or schedules the next step.
     fn step_offset_lookup(&self, cx: &mut RequestContext<'_>, mut lookup: OffsetLookup) {
         match lookup.search.step(&*cx.shared.engine) {
-            Ok(Break(located)) => cx.reply(lookup.conn, lookup.request_id, Reply::Located(located)),
+            Ok(Break(located)) => cx.reply(lookup.reply_to, Reply::Located(located)),
             Ok(Continue(())) => {
                 let id = self.broker.lock().fetches.suspend_lookup(lookup);
                 cx.post(cx.worker, StreamEvent::ResumeOffsetLookup(id));
             }
-            Err(error) => cx.reject(lookup.conn, lookup.request_id, read_error(&error)),
+            Err(error) => cx.reject(lookup.reply_to, read_error(&error)),
         }
     }
 

@@ -6,8 +6,7 @@ use meta::Stream;
 use model::record::Exchange;
 use model::subject::Subject;
 use protocol::{
-    Append, Appended, ConnId, Durability, Reply, RequestError, RequestId, Retention,
-    StreamDeclaration,
+    Append, Appended, ConnId, Durability, Reply, RequestError, Retention, StreamDeclaration,
 };
 use storage::batch::{BatchError, CheckLimits, CheckedBatch};
 use storage::{
@@ -19,6 +18,7 @@ use crate::broker::handle::BrokerHandle;
 use crate::broker::state::BrokerState;
 use crate::context::message::{detached, messages_of_batch};
 use crate::context::metrics::add;
+use crate::context::sink::ReplyTo;
 use crate::context::tables::write_error;
 use crate::context::{Context, EventContext};
 use crate::event::EventKind;
@@ -33,8 +33,7 @@ use crate::streams::registry::{StreamOrView, find_stream};
 const TARGETS_MAX: usize = 200_000;
 
 struct AppendRequest {
-    conn: ConnId,
-    request_id: Option<RequestId>,
+    reply_to: ReplyTo,
     log: LogId,
     subject: Subject,
 }
@@ -68,23 +67,18 @@ impl BrokerHandle {
     pub(crate) fn append(
         &mut self,
         cx: &mut RequestContext<'_>,
-        conn: ConnId,
-        request_id: Option<RequestId>,
+        reply_to: ReplyTo,
         append: Append,
     ) {
-        match self.validate_append(cx, conn, &append) {
+        match self.validate_append(cx, reply_to.conn, &append) {
             Ok((checked, partition)) => {
-                let target = AppendRequest {
-                    conn,
-                    request_id,
-                    log: partition.log,
-                    subject: partition.subject,
-                };
+                let target =
+                    AppendRequest { reply_to, log: partition.log, subject: partition.subject };
                 self.append_checked(cx, target, append.batch, &checked);
             }
             Err(error) => {
                 add(&cx.shared.counters.publishes_rejected, 1);
-                cx.reject(conn, request_id, error);
+                cx.reject(reply_to, error);
             }
         }
     }
@@ -138,14 +132,14 @@ impl BrokerHandle {
         batch: Bytes,
         checked: &CheckedBatch,
     ) {
-        let AppendRequest { conn, request_id, log, subject } = placed;
+        let AppendRequest { reply_to, log, subject } = placed;
         let route = self.subject_route(cx, &Exchange::SHARED, &subject);
         let durable = match &route.queues[..] {
             [] => Vec::new(),
             queues => self.broker.lock().queues.durable_targets(queues),
         };
         if durable.len() * checked.count as usize > TARGETS_MAX {
-            return cx.reject(conn, request_id, RequestError::Limit("queue references per batch"));
+            return cx.reject(reply_to, RequestError::Limit("queue references per batch"));
         }
         let mode = if durable.is_empty() { LOG_DEFAULT_MODE } else { WriteMode::Durable };
         let targets = (0..checked.count)
@@ -170,8 +164,7 @@ impl BrokerHandle {
         add(&cx.shared.counters.bytes_in, batch.len());
         let worker = cx.shared.worker_of(log);
         let mut pending = Box::new(PendingAppend {
-            conn,
-            request_id,
+            reply_to,
             log,
             subject,
             batch,
@@ -195,14 +188,13 @@ impl BrokerHandle {
             Ok(committed) => committed,
             Err(error) => {
                 add(&cx.shared.counters.publishes_rejected, 1);
-                return cx.reject(pending.conn, pending.request_id, write_error(error));
+                return cx.reject(pending.reply_to, write_error(error));
             }
         };
         let Some(appended) = committed.appended.first() else { return };
         let log_start = cx.shared.engine.bounds(pending.log).map_or(0, |bounds| bounds.first);
         cx.reply(
-            pending.conn,
-            pending.request_id,
+            pending.reply_to,
             Reply::Appended(Appended {
                 base_offset: appended.base,
                 log_start,
@@ -304,7 +296,7 @@ impl BrokerState {
                 };
                 let mut ops = Vec::new();
                 let stream = self.create_stream(cx, &declaration, &mut ops)?;
-                cx.reply_after(ops, conn, None, Reply::Done);
+                cx.reply_after(ops, ReplyTo::silent(conn), Reply::Done);
                 stream
             }
         };

@@ -24,13 +24,14 @@ pub(crate) mod will;
 
 use bytes::Bytes;
 use model::record::Address;
-use protocol::{ConnId, Publish, Published, Reply, RequestError, RequestId};
+use protocol::{Publish, Published, Reply, RequestError};
 
 use self::reply::{reject_publish, reply_to_publisher};
 use self::route::RouteOutcome;
 use crate::broker::handle::BrokerHandle;
 use crate::context::Context;
 use crate::context::metrics::add;
+use crate::context::sink::ReplyTo;
 use crate::pending::{PendingPublish, PublishOptions};
 use crate::request_context::RequestContext;
 use crate::routing::reply_alias::ReplyTarget;
@@ -40,8 +41,7 @@ impl BrokerHandle {
     pub(crate) fn publish(
         &mut self,
         cx: &mut RequestContext<'_>,
-        conn: Option<ConnId>,
-        request_id: Option<RequestId>,
+        reply_to: Option<ReplyTo>,
         mut publish: Publish,
     ) {
         if let Some(ReplyTarget { address, correlation, .. }) = cx.reply_target.take() {
@@ -51,30 +51,30 @@ impl BrokerHandle {
             }
         }
         if let Err(rejection) = admit(cx, &mut publish) {
-            return reject_publish(cx, conn, request_id, rejection);
+            return reject_publish(cx, reply_to, rejection);
         }
-        if let Some(conn) = conn.filter(|_| publish.delay_ms > 0) {
-            return self.publish_delayed(cx, (conn, request_id), publish);
+        if let Some(reply_to) = reply_to.filter(|_| publish.delay_ms > 0) {
+            return self.publish_delayed(cx, reply_to, publish);
         }
         let sequence =
             if publish.block_when_full { cx.shared.resources.take_sequence() } else { 0 };
         let options = PublishOptions { sequence, ..PublishOptions::default() };
-        self.publish_admitted(cx, (conn, request_id), options, publish);
+        self.publish_admitted(cx, reply_to, options, publish);
     }
 
     /// Routes a message that has passed the limit checks, then persists or delivers it.
     pub(crate) fn publish_admitted(
         &mut self,
         cx: &mut RequestContext<'_>,
-        (conn, request_id): (Option<ConnId>, Option<RequestId>),
+        reply_to: Option<ReplyTo>,
         options: PublishOptions,
         publish: Publish,
     ) {
-        match self.route_publish(cx, (conn, request_id), options, publish) {
+        match self.route_publish(cx, reply_to, options, publish) {
             RouteOutcome::Live { message, route, chained_routes } => {
                 let matched = self.deliver_unstored(cx, &message, (&route, &chained_routes));
-                if let Some(conn) = conn {
-                    cx.reply(conn, request_id, Reply::Published(Published { matched, queues: 0 }));
+                if let Some(reply_to) = reply_to {
+                    cx.reply(reply_to, Reply::Published(Published { matched, queues: 0 }));
                 }
             }
             RouteOutcome::Persist(routed, options) => self.persist(cx, routed, options),
@@ -106,7 +106,7 @@ impl BrokerHandle {
                 self.deliver_committed(cx, pending)
             };
             if let Some(mut pending) = delivered {
-                reply_to_publisher(cx, &pending, pending.request_id);
+                reply_to_publisher(cx, &pending, pending.request_id());
                 self.on_dead_letter_written(cx, &mut pending, Ok(()));
             }
         }

@@ -4,12 +4,13 @@ use bytes::Bytes;
 use meta::Queue as QueueRow;
 use protocol::{
     BindTarget, Binding, ConnId, Consume, Declared, Message, Pull, QueueDeclaration, Reply,
-    RequestError, RequestId,
+    RequestError,
 };
 use storage::{LogId, Op, WriteMode};
 
 use crate::broker::state::BrokerState;
 use crate::connections::ConnectionStates;
+use crate::context::sink::ReplyTo;
 use crate::context::tables::catalog_ops;
 use crate::context::{Context, EventContext};
 use crate::limits::owners::OwnedKind;
@@ -67,19 +68,19 @@ impl BrokerState {
     pub(crate) fn declare_queue(
         &mut self,
         cx: &mut RequestContext<'_>,
-        conn: ConnId,
-        request_id: Option<RequestId>,
+        reply_to: ReplyTo,
         declaration: QueueDeclaration,
     ) {
+        let conn = reply_to.conn;
         if let Some(id) = self.queues.id(&declaration.name) {
             let reply = match self.queues.usable(conn, &declaration.name) {
                 Err(error) => Reply::Error(error),
                 Ok(_) => self.queues.redeclare(cx, &mut self.timers, id, &declaration),
             };
-            return cx.reply(conn, request_id, reply);
+            return cx.reply(reply_to, reply);
         }
         if let Err(error) = self.check_queue_limits(cx, true) {
-            return cx.reject(conn, request_id, error);
+            return cx.reject(reply_to, error);
         }
         let mut ops = Vec::new();
         let id = self.create_queue(cx, declaration.clone(), Some(conn), &mut ops);
@@ -94,7 +95,7 @@ impl BrokerState {
             self.connections.register(conn);
         }
         let status = self.queues.get(id).expect("the queue was just created").status();
-        cx.reply_when_stored(conn, request_id, ops, Reply::Declared(Declared::Queue(status)));
+        cx.reply_when_stored(reply_to, ops, Reply::Declared(Declared::Queue(status)));
     }
 
     /// Checks that one more queue can be created. `counted` says whether it counts towards the
@@ -218,30 +219,16 @@ impl BrokerState {
     pub(crate) fn consume(
         &mut self,
         cx: &mut RequestContext<'_>,
-        conn: ConnId,
-        request_id: Option<RequestId>,
+        reply_to: ReplyTo,
         consume: Consume,
     ) {
-        self.queues.add_consumer(
-            cx,
-            &mut self.timers,
-            &self.connections,
-            conn,
-            request_id,
-            consume,
-        );
-        self.register_queue_client(conn);
+        self.queues.add_consumer(cx, &mut self.timers, &self.connections, reply_to, consume);
+        self.register_queue_client(reply_to.conn);
     }
 
-    pub(crate) fn pull(
-        &mut self,
-        cx: &mut RequestContext<'_>,
-        conn: ConnId,
-        request_id: Option<RequestId>,
-        pull: &Pull,
-    ) {
-        self.queues.pull(cx, &mut self.timers, conn, request_id, pull);
-        self.register_queue_client(conn);
+    pub(crate) fn pull(&mut self, cx: &mut RequestContext<'_>, reply_to: ReplyTo, pull: &Pull) {
+        self.queues.pull(cx, &mut self.timers, reply_to, pull);
+        self.register_queue_client(reply_to.conn);
     }
 
     /// Tracks the flow control state of a connection once it uses a queue.

@@ -21,6 +21,8 @@ use crate::broker::handle::BrokerHandle;
 use crate::broker::state::BrokerState;
 use crate::request_context::RequestContext;
 
+use crate::context::sink::ReplyTo;
+
 impl BrokerHandle {
     /// Authorizes this worker's affected connections again after a policy change.
     pub(crate) fn reauthorize(
@@ -48,7 +50,7 @@ impl BrokerHandle {
             let denied = broker.lock().denied_member(&permissions, conn, number);
             if let Some(denied_action) = denied {
                 let close = CloseCursor { number, delete: false };
-                broker.lock().close_cursor(cx, conn, None, close);
+                broker.lock().close_cursor(cx, ReplyTo::silent(conn), close);
                 cx.sink.notice(conn, Notice::ConsumerCancelled(number));
                 cx.deny(conn, denied_action);
             }

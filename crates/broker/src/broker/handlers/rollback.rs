@@ -39,7 +39,7 @@ impl BrokerState {
     ) {
         let mut ops = Vec::new();
         if let Some(number) = create.subscription
-            && let Some(removed) = self.take_subscription(cx, create.conn, number)
+            && let Some(removed) = self.take_subscription(cx, create.reply_to.conn, number)
         {
             self.unroute(cx, &removed.routes);
         }
@@ -66,6 +66,6 @@ impl BrokerState {
             // Most of these rows were never written, but some of a stream's logs may exist.
             cx.submit_detached(ops, WriteMode::Async);
         }
-        cx.reject(create.conn, create.request_id, error);
+        cx.reject(create.reply_to, error);
     }
 }

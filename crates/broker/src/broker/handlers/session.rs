@@ -6,7 +6,7 @@ use bytes::Bytes;
 use model::record::DeliveryGuarantee;
 use protocol::{
     AttachSession, ConnId, DeliveryTag, DetachSession, Notice, Publish, PutSessionState, Reply,
-    RequestError, RequestId, SessionAttached,
+    RequestError, SessionAttached,
 };
 use security::{Action, ResourceKind};
 use storage::{Engine, LogId, Op, WriteMode};
@@ -17,6 +17,7 @@ use crate::broker::state::BrokerState;
 use crate::connections::ActiveSubscription;
 use crate::context::durable_timers::Deadline;
 use crate::context::metrics::add;
+use crate::context::sink::ReplyTo;
 use crate::context::tables::{session_cursor_name, session_key, table, write_error};
 use crate::context::timers::add_ms;
 use crate::context::{Context, EventContext};
@@ -39,12 +40,11 @@ impl BrokerState {
     pub(crate) fn put_session_state(
         &mut self,
         cx: &mut RequestContext<'_>,
-        conn: ConnId,
-        request_id: Option<RequestId>,
+        reply_to: ReplyTo,
         put: &PutSessionState,
     ) {
-        let Some(id) = self.session_of(conn) else {
-            return cx.reject(conn, request_id, RequestError::NotFound);
+        let Some(id) = self.session_of(reply_to.conn) else {
+            return cx.reject(reply_to, RequestError::NotFound);
         };
         let mut ops = Vec::new();
         // A row that records an in-flight delivery must be removed in a write that also settles the
@@ -67,16 +67,16 @@ impl BrokerState {
                 None => Op::Remove { table: table::SESSION_STATE, key },
             }
         }));
-        cx.reply_after(ops, conn, request_id, Reply::Done);
+        cx.reply_after(ops, reply_to, Reply::Done);
     }
 
     pub(crate) fn attach_session(
         &mut self,
         cx: &mut RequestContext<'_>,
-        conn: ConnId,
-        request_id: Option<RequestId>,
+        reply_to: ReplyTo,
         mut attach: AttachSession,
     ) {
+        let conn = reply_to.conn;
         let known = self.sessions.id_of(&attach.name);
         let user = user_of(cx, conn);
         let mut is_more = known.is_none();
@@ -100,7 +100,7 @@ impl BrokerState {
                     conn,
                     format!("{} of user {creator}; {remedy}", describe_permission(required)),
                 );
-                return cx.reject(conn, request_id, RequestError::PermissionDenied);
+                return cx.reject(reply_to, RequestError::PermissionDenied);
             }
             // The session's contents belong to the other user, so start clean.
             attach.clean = true;
@@ -109,41 +109,37 @@ impl BrokerState {
         if let Some(limit) = cx.shared.authorizer.quota(conn).connects
             && !self.connect_rate.try_connect(&attach.name, limit, cx.now.instant)
         {
-            return cx.reject(
-                conn,
-                request_id,
-                RequestError::Limit("connects per minute of a client"),
-            );
+            return cx.reject(reply_to, RequestError::Limit("connects per minute of a client"));
         }
         if self.sessions.len() >= SESSIONS_MAX && known.is_none() {
-            return cx.reject(conn, request_id, RequestError::Limit("sessions"));
+            return cx.reject(reply_to, RequestError::Limit("sessions"));
         }
         let limit = cx.shared.authorizer.quota(conn).sessions;
         let owned = user.and_then(|user| self.sessions.count_of_user(&user));
         if is_more && limit.zip(owned).is_some_and(|(limit, owned)| owned >= limit) {
-            return cx.reject(conn, request_id, RequestError::Limit("sessions per user"));
+            return cx.reject(reply_to, RequestError::Limit("sessions per user"));
         }
         let all = cx.shared.authorizer.tenant_quota().sessions;
         if known.is_none() && all.is_some_and(|limit| self.sessions.len() as u64 >= limit) {
-            return cx.reject(conn, request_id, RequestError::Limit("sessions per tenant"));
+            return cx.reject(reply_to, RequestError::Limit("sessions per tenant"));
         }
         if let Some(id) = known
             && self.sessions.get(id).is_some_and(|session| session.owner.is_some())
         {
-            self.sessions.begin_takeover(cx, id, (conn, request_id), attach);
+            self.sessions.begin_takeover(cx, id, reply_to, attach);
             self.connections.entry(conn).attach(id, true);
             return;
         }
-        self.grant_session(cx, conn, request_id, &attach);
+        self.grant_session(cx, reply_to, &attach);
     }
 
     fn grant_session(
         &mut self,
         cx: &mut RequestContext<'_>,
-        conn: ConnId,
-        request_id: Option<RequestId>,
+        reply_to: ReplyTo,
         attach: &AttachSession,
     ) {
+        let conn = reply_to.conn;
         let mut ops = Vec::new();
         let known = self.sessions.id_of(&attach.name);
         let is_durable = |id: &u64| self.sessions.get(*id).is_some_and(|s| s.expiry.is_durable());
@@ -177,15 +173,15 @@ impl BrokerState {
         if persisted || !ops.is_empty() {
             // Submit even an empty write, so that the previous connection's writes complete first.
             cx.submit(ops, WriteMode::Durable, conn.worker, move |result| match result {
-                Ok(_) => SessionEvent::Attached { conn, request_id, attached, session: id }.into(),
+                Ok(_) => SessionEvent::Attached { reply_to, attached, session: id }.into(),
                 Err(error) => {
-                    EventKind::Reply { conn, request_id, reply: Reply::Error(write_error(&error)) }
+                    EventKind::Reply { reply_to, reply: Reply::Error(write_error(&error)) }
                 }
             });
         } else if conn.worker == cx.worker {
-            self.on_session_attached(cx, id, (conn, request_id), attached);
+            self.on_session_attached(cx, id, reply_to, attached);
         } else {
-            let event = SessionEvent::Attached { conn, request_id, attached, session: id };
+            let event = SessionEvent::Attached { reply_to, attached, session: id };
             cx.post(conn.worker, event);
         }
         if let Some(ended) = ended {
@@ -199,16 +195,16 @@ impl BrokerState {
         &mut self,
         cx: &mut RequestContext<'_>,
         id: u64,
-        (conn, request_id): (ConnId, Option<RequestId>),
+        reply_to: ReplyTo,
         mut attached: Box<SessionAttached>,
     ) {
-        if !self.sessions.confirm_attach(&cx.shared.authorizer, id, conn, &mut attached) {
+        if !self.sessions.confirm_attach(&cx.shared.authorizer, id, reply_to.conn, &mut attached) {
             return;
         }
         if attached.present {
             attached.state = read_session_state(cx, id);
         }
-        cx.reply(conn, request_id, Reply::SessionAttached(attached));
+        cx.reply(reply_to, Reply::SessionAttached(attached));
         self.resume_deliveries(cx, id);
     }
 
@@ -232,7 +228,7 @@ impl BrokerState {
             }
         }
         if !ops.is_empty() {
-            let create = PendingCreate::new(conn, None, &ops);
+            let create = PendingCreate::new(ReplyTo::silent(conn), &ops);
             cx.submit(ops, WriteMode::Durable, cx.worker, move |result| match result {
                 Ok(_) => EventKind::Noop,
                 Err(error) => EventKind::create_failed(create, &error),
@@ -246,12 +242,12 @@ impl BrokerState {
     pub(crate) fn detach_session(
         &mut self,
         cx: &mut RequestContext<'_>,
-        conn: ConnId,
-        request_id: Option<RequestId>,
+        reply_to: ReplyTo,
         detach: DetachSession,
     ) {
+        let conn = reply_to.conn;
         let Some(id) = self.connections.get_mut(conn).and_then(|c| c.detach()) else {
-            return cx.reply(conn, request_id, Reply::Done);
+            return cx.reply(reply_to, Reply::Done);
         };
         self.queues.hold_for_session(conn, id, &detach.keep);
         self.remove_consumers(cx, conn);
@@ -281,10 +277,10 @@ impl BrokerState {
         if waiting.is_none() {
             self.go_offline(cx, id, clock);
         }
-        cx.reply(conn, request_id, Reply::Done);
+        cx.reply(reply_to, Reply::Done);
         if let Some(waiting) = waiting {
-            let (conn, request_id, attach) = *waiting;
-            self.grant_session(cx, conn, request_id, &attach);
+            let (reply_to, attach) = *waiting;
+            self.grant_session(cx, reply_to, &attach);
         } else {
             self.timers.flush_soon(cx);
         }

@@ -1,9 +1,10 @@
 //! Routes each settled delivery tag to the queue, session or shared consumer that issued it.
 
-use protocol::{ConnId, DeliveryTag, Reply, RequestError, RequestId, Settle, Settlement};
+use protocol::{DeliveryTag, Reply, RequestError, Settle, Settlement};
 
 use crate::broker::state::BrokerState;
 use crate::context::Context;
+use crate::context::sink::ReplyTo;
 use crate::request_context::RequestContext;
 
 impl BrokerState {
@@ -11,10 +12,10 @@ impl BrokerState {
     pub(crate) fn settle(
         &mut self,
         cx: &mut RequestContext<'_>,
-        conn: ConnId,
-        request_id: Option<RequestId>,
+        reply_to: ReplyTo,
         settle: Settle,
     ) {
+        let conn = reply_to.conn;
         let mut touched = Vec::new();
         let mut unknown = false;
         let mut session_tags = Vec::new();
@@ -33,8 +34,8 @@ impl BrokerState {
         if let Settlement::Extend(_) = settle.outcome {
             unknown |= !tags.is_empty();
             return match unknown {
-                true => cx.reject(conn, request_id, RequestError::NotFound),
-                false => cx.reply(conn, request_id, Reply::Done),
+                true => cx.reject(reply_to, RequestError::NotFound),
+                false => cx.reply(reply_to, Reply::Done),
             };
         }
         for tag in tags {
@@ -76,9 +77,9 @@ impl BrokerState {
             self.queues.dispatch(cx, &mut self.timers, &self.connections, queue);
         }
         if unknown {
-            cx.reject(conn, request_id, RequestError::NotFound);
+            cx.reject(reply_to, RequestError::NotFound);
         } else {
-            cx.reply(conn, request_id, Reply::Done);
+            cx.reply(reply_to, Reply::Done);
         }
     }
 }

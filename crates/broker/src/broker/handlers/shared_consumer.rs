@@ -1,11 +1,12 @@
 //! Opens and closes shared consumers, which need a stream lookup and a catalog id.
 
-use protocol::{CloseCursor, ConnId, OpenCursor, Reply, RequestError, RequestId};
+use protocol::{CloseCursor, OpenCursor, Reply, RequestError};
 use storage::Op;
 
 use crate::broker::state::BrokerState;
 use crate::consumers::PENDING_MAX;
 use crate::context::Context;
+use crate::context::sink::ReplyTo;
 use crate::request_context::RequestContext;
 use crate::streams::offset_lookup::find_position;
 use crate::streams::source::{PartitionSource, read_error};
@@ -15,30 +16,30 @@ impl BrokerState {
     pub(crate) fn open_cursor(
         &mut self,
         cx: &mut RequestContext<'_>,
-        conn: ConnId,
-        request_id: Option<RequestId>,
+        reply_to: ReplyTo,
         mut open: OpenCursor,
     ) {
+        let conn = reply_to.conn;
         open.policy.max_pending =
             open.policy.max_pending.clamp(1, u32::try_from(PENDING_MAX).unwrap_or(u32::MAX));
         self.connections.register(conn);
         if self.consumers.joined_as(conn, open.number).is_some()
             || self.queues.has_consumer(conn, open.number)
         {
-            return cx.reject(conn, request_id, RequestError::InUse);
+            return cx.reject(reply_to, RequestError::InUse);
         }
         let mut ops = Vec::new();
         let number = match self.consumers.id(&open.name) {
             Some(number) => number,
             None => match self.create_cursor(cx, &open, &mut ops) {
                 Ok(number) => number,
-                Err(error) => return cx.reject(conn, request_id, error),
+                Err(error) => return cx.reject(reply_to, error),
             },
         };
         if let Err(error) = self.consumers.join(number, conn, open.number) {
-            return cx.reject(conn, request_id, error);
+            return cx.reject(reply_to, error);
         }
-        cx.reply_when_stored(conn, request_id, ops, Reply::Subscribed);
+        cx.reply_when_stored(reply_to, ops, Reply::Subscribed);
     }
 
     fn create_cursor(
@@ -78,15 +79,21 @@ impl BrokerState {
     pub(crate) fn close_cursor(
         &mut self,
         cx: &mut RequestContext<'_>,
-        conn: ConnId,
-        request_id: Option<RequestId>,
+        reply_to: ReplyTo,
         close: CloseCursor,
     ) {
         let mut ops = Vec::new();
-        if self.consumers.close(cx, &mut self.timers, &self.connections, conn, close, &mut ops) {
-            cx.reply_when_stored(conn, request_id, ops, Reply::Done);
+        if self.consumers.close(
+            cx,
+            &mut self.timers,
+            &self.connections,
+            reply_to.conn,
+            close,
+            &mut ops,
+        ) {
+            cx.reply_when_stored(reply_to, ops, Reply::Done);
         } else {
-            cx.reject(conn, request_id, RequestError::NotFound);
+            cx.reject(reply_to, RequestError::NotFound);
         }
     }
 }

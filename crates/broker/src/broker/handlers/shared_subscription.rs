@@ -17,6 +17,8 @@ use crate::routing::groups::{
     SHARE_WINDOW, group_key, group_label, is_deleted_when_unused, shared_queue_filter,
 };
 
+use crate::context::sink::ReplyTo;
+
 impl BrokerState {
     /// Returns the name of the queue that a subscription consumes from, if it needs one.
     pub(crate) fn queue_for(&self, subscribe: &Subscribe, filter: &Filter) -> Option<Bytes> {
@@ -108,7 +110,7 @@ impl BrokerState {
             priority: 0,
             prefetch_ids: vec![SHARE_WINDOW],
         };
-        self.consume(cx, conn, None, consume);
+        self.consume(cx, ReplyTo::silent(conn), consume);
     }
 
     /// Turns the members of a shared subscription back into live members after its queue could not

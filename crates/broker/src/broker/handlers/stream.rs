@@ -10,8 +10,8 @@ use model::filter::Filter;
 use model::render;
 use model::subject::Subject;
 use protocol::{
-    Alter, ConnId, Declared, Durability, PurgeStream, Reply, RequestError, RequestId, Retention,
-    StreamDeclaration, StreamRef, StreamStatus,
+    Alter, Declared, Durability, PurgeStream, Reply, RequestError, Retention, StreamDeclaration,
+    StreamRef, StreamStatus,
 };
 use security::{Action, ResourceKind};
 use storage::{LogId, Op, WriteMode};
@@ -19,6 +19,7 @@ use storage::{LogId, Op, WriteMode};
 use crate::auth::permissions::{PermissionChecks, describe_permission};
 use crate::broker::handle::BrokerHandle;
 use crate::broker::state::BrokerState;
+use crate::context::sink::ReplyTo;
 use crate::context::tables::{SPOOL, catalog_ops};
 use crate::context::{Context, EventContext};
 use crate::event::EventKind;
@@ -52,24 +53,22 @@ impl BrokerHandle {
     pub(crate) fn purge_stream(
         &mut self,
         cx: &mut RequestContext<'_>,
-        conn: ConnId,
-        request_id: Option<RequestId>,
+        reply_to: ReplyTo,
         purge: PurgeStream,
     ) {
         let source = self.broker.lock().source_to_purge(cx.shared, &purge);
         let engine = &*cx.shared.engine;
-        match source.and_then(|source| {
-            PendingPurge::new(engine, (conn, request_id), source, purge.selector)
-        }) {
+        match source.and_then(|source| PendingPurge::new(engine, reply_to, source, purge.selector))
+        {
             Ok(purge) => self.continue_purge(cx, purge),
-            Err(rejection) => cx.reject(conn, request_id, rejection),
+            Err(rejection) => cx.reject(reply_to, rejection),
         }
     }
 
     /// Submits the next page, or finishes the purge.
     pub(crate) fn continue_purge(&mut self, cx: &mut RequestContext<'_>, purge: PendingPurge) {
-        if let Some(PurgedStream { conn, request_id, stream }) = purge.advance(cx) {
-            self.broker.lock().remove_stream(cx, conn, request_id, &stream);
+        if let Some(PurgedStream { reply_to, stream }) = purge.advance(cx) {
+            self.broker.lock().remove_stream(cx, reply_to, &stream);
         }
     }
 }
@@ -94,8 +93,7 @@ impl BrokerState {
     pub(crate) fn describe_streams(
         &mut self,
         cx: &mut RequestContext<'_>,
-        conn: ConnId,
-        request_id: Option<RequestId>,
+        reply_to: ReplyTo,
         streams: Option<Vec<StreamRef>>,
         create: bool,
     ) {
@@ -108,7 +106,7 @@ impl BrokerState {
                 })
                 .collect(),
             Some(streams) if streams.len() > DESCRIBE_MAX => {
-                return cx.reject(conn, request_id, RequestError::Limit("streams per request"));
+                return cx.reject(reply_to, RequestError::Limit("streams per request"));
             }
             Some(streams) => streams
                 .into_iter()
@@ -119,7 +117,7 @@ impl BrokerState {
                             let name =
                                 stream_name(&self.catalog, &stream).map_or(&b""[..], |name| name);
                             cx.deny(
-                                conn,
+                                reply_to.conn,
                                 describe_permission((Action::Describe, ResourceKind::Stream, name)),
                             );
                         }
@@ -130,9 +128,9 @@ impl BrokerState {
         };
         let reply = Reply::Streams(statuses);
         if ops.is_empty() {
-            cx.reply(conn, request_id, reply);
+            cx.reply(reply_to, reply);
         } else {
-            cx.reply_after(ops, conn, request_id, reply);
+            cx.reply_after(ops, reply_to, reply);
         }
     }
 
@@ -220,8 +218,7 @@ impl BrokerState {
     pub(crate) fn declare_stream(
         &mut self,
         cx: &mut RequestContext<'_>,
-        conn: ConnId,
-        request_id: Option<RequestId>,
+        reply_to: ReplyTo,
         declaration: &StreamDeclaration,
     ) {
         let mut ops = Vec::new();
@@ -237,19 +234,14 @@ impl BrokerState {
                 }
                 Err(error) => Reply::Error(error),
             };
-            return cx.reply(conn, request_id, reply);
+            return cx.reply(reply_to, reply);
         }
         match self.create_stream(cx, declaration, &mut ops) {
             Ok(stream) => {
                 let status = StreamOrView::Stream(stream).status(requested);
-                cx.reply_after(
-                    ops,
-                    conn,
-                    request_id,
-                    Reply::Declared(Declared::Stream(Box::new(status))),
-                );
+                cx.reply_after(ops, reply_to, Reply::Declared(Declared::Stream(Box::new(status))));
             }
-            Err(error) => cx.reject(conn, request_id, error),
+            Err(error) => cx.reject(reply_to, error),
         }
     }
 
@@ -343,20 +335,19 @@ impl BrokerState {
     pub(crate) fn delete_stream(
         &self,
         cx: &mut RequestContext<'_>,
-        conn: ConnId,
-        request_id: Option<RequestId>,
+        reply_to: ReplyTo,
         stream: &StreamRef,
     ) {
         match find_stream(&self.catalog, stream) {
-            None => cx.reject(conn, request_id, RequestError::NotFound),
+            None => cx.reject(reply_to, RequestError::NotFound),
             Some(StreamOrView::Stream(s)) if s.internal => {
-                cx.reject(conn, request_id, RequestError::Reserved)
+                cx.reject(reply_to, RequestError::Reserved)
             }
             Some(found) => {
                 let job = PendingPurge::before_removal(
                     &*cx.shared.engine,
                     &cx.shared.router,
-                    (conn, request_id),
+                    reply_to,
                     &found,
                 );
                 let step = StreamEvent::Purge(Box::new(job));
@@ -369,12 +360,11 @@ impl BrokerState {
     pub(crate) fn remove_stream(
         &mut self,
         cx: &mut RequestContext<'_>,
-        conn: ConnId,
-        request_id: Option<RequestId>,
+        reply_to: ReplyTo,
         stream: &StreamRef,
     ) {
         let Some(found) = find_stream(&self.catalog, stream) else {
-            return cx.reject(conn, request_id, RequestError::NotFound);
+            return cx.reject(reply_to, RequestError::NotFound);
         };
         let mut ops = Vec::new();
         let mut names = Vec::new();
@@ -388,7 +378,7 @@ impl BrokerState {
         }
         names.extend(self.take_stream(cx, &found, &mut ops));
         self.coordinators.on_streams_deleted(cx, &mut self.timers, &names, &mut ops);
-        cx.reply_after(ops, conn, request_id, Reply::Deleted(0));
+        cx.reply_after(ops, reply_to, Reply::Deleted(0));
     }
 
     /// Removes a stream or view and all state on its logs. Returns the deleted names.
@@ -433,27 +423,26 @@ impl BrokerState {
     pub(crate) fn alter_stream(
         &mut self,
         cx: &mut RequestContext<'_>,
-        conn: ConnId,
-        request_id: Option<RequestId>,
+        reply_to: ReplyTo,
         alter: Alter,
     ) {
         let mut stream = match find_stream(&self.catalog, &alter.stream) {
-            None => return cx.reject(conn, request_id, RequestError::NotFound),
+            None => return cx.reject(reply_to, RequestError::NotFound),
             Some(StreamOrView::View(_)) => {
-                return cx.reject(conn, request_id, RequestError::Reserved);
+                return cx.reject(reply_to, RequestError::Reserved);
             }
             Some(StreamOrView::Stream(s)) if s.internal => {
-                return cx.reject(conn, request_id, RequestError::Reserved);
+                return cx.reject(reply_to, RequestError::Reserved);
             }
             Some(StreamOrView::Stream(stream)) => stream,
         };
         if !alter.retention.is_valid() {
-            return cx.reject(conn, request_id, RequestError::InvalidNumber);
+            return cx.reject(reply_to, RequestError::InvalidNumber);
         }
         // Reject early, so that settings that the engine cannot store do not take effect in memory.
         let error = cx.shared.resources.storage_error();
         if let Some(error) = error.filter(|_| !alter.dry_run) {
-            return cx.reject(conn, request_id, error);
+            return cx.reject(reply_to, error);
         }
         stream.retention = alter.retention;
         let mut ops = Vec::new();
@@ -466,9 +455,9 @@ impl BrokerState {
             StreamOrView::Stream(stream).status(requested),
         )));
         if ops.is_empty() {
-            cx.reply(conn, request_id, reply);
+            cx.reply(reply_to, reply);
         } else {
-            cx.reply_after(ops, conn, request_id, reply);
+            cx.reply_after(ops, reply_to, reply);
         }
     }
 

@@ -3,11 +3,12 @@
 use bytes::Bytes;
 use model::filter::Filter;
 use model::record::Exchange;
-use protocol::{ConnId, Reply, RequestError, RequestId, SendRetained, Subscribe};
+use protocol::{ConnId, Reply, RequestError, SendRetained, Subscribe};
 use storage::{LogId, Op, WriteMode};
 
 use crate::broker::state::BrokerState;
 use crate::connections::ActiveSubscription;
+use crate::context::sink::ReplyTo;
 use crate::context::tables::table;
 use crate::context::{Context, EventContext};
 use crate::event::EventKind;
@@ -57,10 +58,10 @@ impl BrokerState {
     pub(crate) fn subscribe(
         &mut self,
         cx: &mut RequestContext<'_>,
-        conn: ConnId,
-        request_id: Option<RequestId>,
+        reply_to: ReplyTo,
         subscribe: Subscribe,
     ) {
+        let conn = reply_to.conn;
         let limit = cx.shared.node.get().limits.max_subscriptions;
         let quota = cx.shared.authorizer.quota(conn).subscriptions;
         let limit = quota.and_then(|quota| quota.try_into().ok()).unwrap_or(limit);
@@ -72,11 +73,7 @@ impl BrokerState {
         let is_new = kept.is_none()
             && !self.connections.get(conn).is_some_and(|c| c.has_subscription(number));
         if is_new && active + durable >= limit {
-            return cx.reject(
-                conn,
-                request_id,
-                RequestError::Limit("subscriptions per connection"),
-            );
+            return cx.reject(reply_to, RequestError::Limit("subscriptions per connection"));
         }
         // A replaced durable subscription stays durable and keeps its pending messages, even if the
         // session now ends with its connection.
@@ -85,14 +82,14 @@ impl BrokerState {
         let exchange = subscribe.exchange.clone();
         let owner = session.map_or(SubscriptionOwner::Connection(conn), SubscriptionOwner::Session);
         if subscribe.exclusive && !self.reserve_exclusive(&exchange, &filter, (owner, number)) {
-            return cx.reject(conn, request_id, RequestError::InUse);
+            return cx.reject(reply_to, RequestError::InUse);
         }
         let mut ops = Vec::new();
         let queue = self.queue_for(&subscribe, &filter);
         if let Some(queue) = &queue {
             if let Err(error) = self.create_shared_queue(cx, queue, (&exchange, &filter), &mut ops)
             {
-                return cx.reject(conn, request_id, error);
+                return cx.reject(reply_to, error);
             }
             // Keep the queue and its messages while the subscription is replaced [MQTT-3.8.4-4].
             self.groups.add_durable(queue);
@@ -133,16 +130,15 @@ impl BrokerState {
         // A durable subscription waits for a write even without operations, because an earlier
         // identical request may still be in flight.
         if ops.is_empty() && session.is_none() {
-            cx.reply(conn, request_id, Reply::Subscribed);
+            cx.reply(reply_to, Reply::Subscribed);
             if let Some(retained) = retained {
                 self.deliver_retained(cx, retained);
             }
             return;
         }
-        let create =
-            PendingCreate::new(conn, request_id, &ops).with_subscription(is_new.then_some(number));
+        let create = PendingCreate::new(reply_to, &ops).with_subscription(is_new.then_some(number));
         cx.submit(ops, WriteMode::Durable, cx.worker, move |result| match result {
-            Ok(_) => EventKind::Subscribed { conn, request_id, retained: retained.map(Box::new) },
+            Ok(_) => EventKind::Subscribed { reply_to, retained: retained.map(Box::new) },
             Err(error) => EventKind::create_failed(create, &error),
         });
     }
@@ -288,10 +284,10 @@ impl BrokerState {
     pub(crate) fn unsubscribe(
         &mut self,
         cx: &mut RequestContext<'_>,
-        conn: ConnId,
-        request_id: Option<RequestId>,
+        reply_to: ReplyTo,
         number: u32,
     ) {
+        let ReplyTo { conn, request_id } = reply_to;
         let mut ops = Vec::new();
         let was_tailing = self.tail_readers.end(cx, (conn, number), Reply::Done);
         let removed_ones = self.take_subscription(cx, conn, number);
@@ -307,13 +303,11 @@ impl BrokerState {
             .as_ref()
             .is_some_and(|removed_ones| removed_ones.routes.iter().any(is_member));
         match request_id {
-            Some(request_id) if left && ops.is_empty() => {
-                cx.reply_after_barrier(conn, request_id, 0)
-            }
+            Some(request_id) if left && ops.is_empty() => cx.reply_after_barrier(reply_to, 0),
             _ if removed_ones.is_some() || was_tailing => {
-                cx.reply_when_stored(conn, request_id, ops, Reply::Done);
+                cx.reply_when_stored(reply_to, ops, Reply::Done);
             }
-            _ => cx.reject(conn, request_id, RequestError::NotFound),
+            _ => cx.reject(reply_to, RequestError::NotFound),
         }
     }
 

@@ -4,12 +4,13 @@ use std::sync::Arc;
 
 use model::filter::Filter;
 use protocol::{
-    ConnId, PartitionOffset, Position, Reply, RequestError, RequestId, StartPosition, StreamRef,
-    Tail, TailBatch,
+    ConnId, PartitionOffset, Position, Reply, RequestError, StartPosition, StreamRef, Tail,
+    TailBatch,
 };
 
 use crate::broker::handle::BrokerHandle;
 use crate::broker::state::BrokerState;
+use crate::context::sink::ReplyTo;
 use crate::context::{Context, EventContext};
 use crate::request_context::RequestContext;
 use crate::streams::StreamEvent;
@@ -49,13 +50,8 @@ impl BrokerState {
 impl BrokerHandle {
     /// Handles a tail request: resolves a start position to offsets, or waits for messages at the
     /// given offsets.
-    pub(crate) fn tail(
-        &mut self,
-        cx: &mut RequestContext<'_>,
-        conn: ConnId,
-        request_id: Option<RequestId>,
-        tail: Tail,
-    ) {
+    pub(crate) fn tail(&mut self, cx: &mut RequestContext<'_>, reply_to: ReplyTo, tail: Tail) {
+        let ReplyTo { conn, request_id } = reply_to;
         let Some(request_id) = request_id else { return };
         let Tail { number, stream, filter, mut from } = tail;
         let key = (conn, number);
@@ -75,14 +71,14 @@ impl BrokerHandle {
                 }),
                 Err(error) => Reply::Error(error),
             };
-            return cx.sink.reply(conn, request_id, reply);
+            return cx.reply(reply_to, reply);
         };
         let log_reader = |position: PartitionOffset| {
             Some((self.partition_reader(&stream, position.partition)?, position))
         };
         let Some(partitions) = positions.into_iter().map(log_reader).collect::<Option<Vec<_>>>()
         else {
-            return cx.reject(conn, Some(request_id), RequestError::NotFound);
+            return cx.reject(reply_to, RequestError::NotFound);
         };
         let filter = filter.detached();
         let mut state = self.broker.lock();

@@ -1,13 +1,13 @@
 //! Declares and deletes exchanges and bindings, and dispatches `Declare` and `Delete` requests.
 
 use protocol::{
-    BindTarget, Binding, ConnId, Declare, Declared, Delete, ExchangeDeclaration, Reply,
-    RequestError, RequestId,
+    BindTarget, Binding, Declare, Declared, Delete, ExchangeDeclaration, Reply, RequestError,
 };
 use storage::Op;
 
 use crate::broker::state::BrokerState;
 use crate::context::Context;
+use crate::context::sink::ReplyTo;
 use crate::context::tables::{catalog_ops, table};
 use crate::queues::is_durable;
 use crate::request_context::RequestContext;
@@ -23,49 +23,42 @@ impl BrokerState {
     pub(crate) fn declare(
         &mut self,
         cx: &mut RequestContext<'_>,
-        conn: ConnId,
-        request_id: Option<RequestId>,
+        reply_to: ReplyTo,
         declare: Declare,
     ) {
         match declare {
-            Declare::Stream(stream) => self.declare_stream(cx, conn, request_id, &stream),
-            Declare::Exchange(exchange) => self.declare_exchange(cx, conn, request_id, exchange),
-            Declare::Queue(queue) => self.declare_queue(cx, conn, request_id, queue),
+            Declare::Stream(stream) => self.declare_stream(cx, reply_to, &stream),
+            Declare::Exchange(exchange) => self.declare_exchange(cx, reply_to, exchange),
+            Declare::Queue(queue) => self.declare_queue(cx, reply_to, queue),
         }
     }
 
     fn declare_exchange(
         &mut self,
         cx: &mut RequestContext<'_>,
-        conn: ConnId,
-        request_id: Option<RequestId>,
+        reply_to: ReplyTo,
         exchange: ExchangeDeclaration,
     ) {
         let existing = self.catalog.exchange(&exchange.name).cloned();
         let is_new = existing.is_none();
         if is_new && self.catalog.exchange_count() >= EXCHANGES_MAX {
-            return cx.reject(conn, request_id, RequestError::Limit("spaces"));
+            return cx.reject(reply_to, RequestError::Limit("spaces"));
         }
         let mut changes = Vec::new();
         match existing {
             Some(existing) if !is_same_exchange(&existing, &exchange) => {
-                return cx.reject(
-                    conn,
-                    request_id,
-                    RequestError::DifferentExchange(Box::new(existing)),
-                );
+                return cx.reject(reply_to, RequestError::DifferentExchange(Box::new(existing)));
             }
             existing => self.catalog.add_exchange(existing.unwrap_or(exchange), &mut changes),
         }
         let ops = missing_rows(cx, is_new, changes);
-        cx.reply_when_stored(conn, request_id, ops, Reply::Declared(Declared::Exchange));
+        cx.reply_when_stored(reply_to, ops, Reply::Declared(Declared::Exchange));
     }
 
     pub(crate) fn bind(
         &mut self,
         cx: &mut RequestContext<'_>,
-        conn: ConnId,
-        request_id: Option<RequestId>,
+        reply_to: ReplyTo,
         mut binding: Binding,
     ) {
         binding.filter = binding.filter.detached();
@@ -73,29 +66,29 @@ impl BrokerState {
             binding.source.name().map(|name| name.strip_prefix("exchange/").unwrap_or(name));
         let source = source.and_then(|name| self.catalog.exchange(name.as_bytes()));
         if !binding.source.is_shared() && source.is_none() {
-            return cx.reject(conn, request_id, RequestError::NotFound);
+            return cx.reject(reply_to, RequestError::NotFound);
         }
         let source_durable = source.is_none_or(|s| s.durable || s.builtin);
         let target_durable = match &binding.target {
-            BindTarget::Queue(name) => match self.queues.usable(conn, name) {
+            BindTarget::Queue(name) => match self.queues.usable(reply_to.conn, name) {
                 Ok(id) => is_durable(id),
-                Err(error) => return cx.reject(conn, request_id, error),
+                Err(error) => return cx.reject(reply_to, error),
             },
             // The shared exchange has an empty name and always exists.
             BindTarget::Exchange(name) if name.is_empty() => true,
             BindTarget::Exchange(name) => match self.catalog.exchange(name) {
                 Some(exchange) => exchange.durable || exchange.builtin,
-                None => return cx.reject(conn, request_id, RequestError::NotFound),
+                None => return cx.reject(reply_to, RequestError::NotFound),
             },
         };
         if self.catalog.binding_count() >= BINDINGS_MAX {
-            return cx.reject(conn, request_id, RequestError::Limit("bindings"));
+            return cx.reject(reply_to, RequestError::Limit("bindings"));
         }
         binding.durable = binding.durable && source_durable && target_durable;
         let mut changes = Vec::new();
         let is_new = self.add_binding(cx, binding, &mut changes);
         let ops = missing_rows(cx, is_new, changes);
-        cx.reply_when_stored(conn, request_id, ops, Reply::Done);
+        cx.reply_when_stored(reply_to, ops, Reply::Done);
     }
 
     /// Adds a binding to the catalog and the router. Returns `false` if it already existed.
@@ -180,44 +173,44 @@ impl BrokerState {
     pub(crate) fn delete(
         &mut self,
         cx: &mut RequestContext<'_>,
-        conn: ConnId,
-        request_id: Option<RequestId>,
+        reply_to: ReplyTo,
         delete: Delete,
     ) {
+        let conn = reply_to.conn;
         match delete {
-            Delete::Stream(stream) => self.delete_stream(cx, conn, request_id, &stream),
+            Delete::Stream(stream) => self.delete_stream(cx, reply_to, &stream),
             Delete::Exchange { name, if_unused } => {
                 let Some(exchange) = self.catalog.exchange(&name) else {
-                    return cx.reject(conn, request_id, RequestError::NotFound);
+                    return cx.reject(reply_to, RequestError::NotFound);
                 };
                 if exchange.builtin {
-                    return cx.reject(conn, request_id, RequestError::Reserved);
+                    return cx.reject(reply_to, RequestError::Reserved);
                 }
                 let source = exchange_named(&name);
                 if if_unused && self.catalog.bindings().any(|b| b.source == source) {
-                    return cx.reject(conn, request_id, RequestError::InUse);
+                    return cx.reject(reply_to, RequestError::InUse);
                 }
                 let ops = self.remove_exchange(cx, &name);
-                cx.reply_when_stored(conn, request_id, ops, Reply::Deleted(0));
+                cx.reply_when_stored(reply_to, ops, Reply::Deleted(0));
             }
             Delete::Queue { name, if_unused, if_empty } => {
                 let id = match self.queues.usable(conn, &name) {
                     Ok(id) => id,
-                    Err(error) => return cx.reject(conn, request_id, error),
+                    Err(error) => return cx.reject(reply_to, error),
                 };
                 let queue = self.queues.get(id).expect("usable");
                 if if_unused && queue.consumers() > 0 {
-                    return cx.reject(conn, request_id, RequestError::InUse);
+                    return cx.reject(reply_to, RequestError::InUse);
                 }
                 if if_empty && !queue.is_empty() {
-                    return cx.reject(conn, request_id, RequestError::NotEmpty);
+                    return cx.reject(reply_to, RequestError::NotEmpty);
                 }
                 let (count, ops) = self.take_queue(cx, &name);
-                cx.reply_when_stored(conn, request_id, ops, Reply::Deleted(count));
+                cx.reply_when_stored(reply_to, ops, Reply::Deleted(count));
             }
             Delete::ExclusiveQueues => {
                 self.remove_exclusive_queues(cx, conn);
-                cx.reply(conn, request_id, Reply::Deleted(0));
+                cx.reply(reply_to, Reply::Deleted(0));
             }
         }
     }

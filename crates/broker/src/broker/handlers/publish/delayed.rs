@@ -1,12 +1,13 @@
 //! Stores messages that are to be published after a delay.
 
 use model::record::Address;
-use protocol::{ConnId, Publish, RequestError, RequestId};
+use protocol::{ConnId, Publish, RequestError};
 use storage::{Op, WriteMode};
 
 use crate::broker::handle::BrokerHandle;
 use crate::broker::state::BrokerState;
 use crate::context::durable_timers::{Deadline, store_deadlines};
+use crate::context::sink::ReplyTo;
 use crate::context::tables::{session_key, table, write_error};
 use crate::context::timers::add_ms;
 use crate::context::{Context, EventContext};
@@ -19,18 +20,18 @@ impl BrokerHandle {
     pub(crate) fn publish_delayed(
         &self,
         cx: &mut RequestContext<'_>,
-        (conn, request_id): (ConnId, Option<RequestId>),
+        reply_to: ReplyTo,
         publish: Publish,
     ) {
         let mut state = self.broker.lock();
-        match state.accept_delayed(cx, conn, publish) {
-            Err(error) => cx.reject(conn, request_id, error),
+        match state.accept_delayed(cx, reply_to.conn, publish) {
+            Err(error) => cx.reject(reply_to, error),
             Ok((ops, at_ms)) => {
                 cx.submit(ops, WriteMode::Durable, self.worker, move |result| match result {
-                    Ok(_) => EventKind::DelayedStored { conn, request_id, at_ms },
+                    Ok(_) => EventKind::DelayedStored { reply_to, at_ms },
                     Err(error) => {
                         let reply = protocol::Reply::Error(write_error(&error));
-                        EventKind::Reply { conn, request_id, reply }
+                        EventKind::Reply { reply_to, reply }
                     }
                 });
             }

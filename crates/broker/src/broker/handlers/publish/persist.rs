@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 
 use model::record::{Address, DeliveryGuarantee, Exchange};
 use model::subject::Subject;
-use protocol::{AckLevel, ConnId, Message, RequestError};
+use protocol::{AckLevel, ConnId, Message, RequestError, RequestId};
 use security::ResourceKind;
 use storage::{Append, Body, Committed, LogId, Op, RefTarget, StoredRecord, WriteMode};
 
@@ -48,20 +48,14 @@ impl BrokerHandle {
         }
         let Ok(place) = self.retained_subject(cx, &routed, &options) else {
             let rejection = RequestError::Limit("retained messages");
-            return reject_publish(cx, routed.conn, routed.request_id, rejection);
+            return reject_publish(cx, routed.reply_to, rejection);
         };
         let retry_options = options.block_when_full || options.will_of.is_some();
         let retry_options = retry_options.then(|| options.clone());
         let PublishOptions { ack_level, session_state, will_of, mut principal, .. } = options;
-        let RoutedPublish {
-            conn,
-            mut request_id,
-            message,
-            route,
-            targets,
-            chained_routes,
-            dead_letter,
-        } = routed;
+        let RoutedPublish { mut reply_to, message, route, targets, chained_routes, dead_letter } =
+            routed;
+        let conn = reply_to.map(|to| to.conn);
         let persistent = message.record.guarantee > DeliveryGuarantee::AtMostOnce;
         let shared = shared_route(&route, &chained_routes);
         let (log, mut mode) = target_log(cx, &message, shared, || Some(self.publisher_hash(conn?)));
@@ -86,7 +80,7 @@ impl BrokerHandle {
         if let Some((key, value)) = session_state {
             // The session was detached while the publish was blocked. The client sends it again.
             let Some(session) = self.session_of(conn) else {
-                return reject_publish(cx, conn, request_id, RequestError::NotFound);
+                return reject_publish(cx, reply_to, RequestError::NotFound);
             };
             ops.push(Op::Put {
                 table: table::SESSION_STATE,
@@ -120,12 +114,11 @@ impl BrokerHandle {
             mode = WriteMode::Durable;
         }
         let is_held = needs_ordering && ops.is_empty();
-        let early =
-            if ack_level == AckLevel::Routed && !is_held { request_id.take() } else { None };
+        let replies_early = ack_level == AckLevel::Routed && !is_held;
+        let early = reply_to.as_mut().filter(|_| replies_early).and_then(|to| to.request_id.take());
         let pending = Box::new(PendingPublish {
-            conn,
+            reply_to,
             session: self.session_of(conn.filter(|_| !route.sessions.is_empty())),
-            request_id,
             message,
             route,
             chained_routes,
@@ -164,7 +157,7 @@ impl BrokerHandle {
         }
         reply_to_publisher(cx, &pending, early);
         if ops.is_empty() {
-            reply_to_publisher(cx, &pending, pending.request_id);
+            reply_to_publisher(cx, &pending, pending.request_id());
             return self.on_dead_letter_unstored(cx, &mut pending);
         }
         add(&cx.shared.counters.stored, usize::from(pending.log != LogId(0)));
@@ -193,7 +186,8 @@ impl BrokerHandle {
             return Ok(Some((exchange.clone(), subject.clone())));
         }
         add(&cx.shared.counters.retained_messages_rejected, 1);
-        let can_reject = routed.request_id.is_some() && !options.block_when_full;
+        let can_reject =
+            routed.reply_to.is_some_and(|to| to.request_id.is_some()) && !options.block_when_full;
         if can_reject { Err(RetainedStoreFull) } else { Ok(None) }
     }
 

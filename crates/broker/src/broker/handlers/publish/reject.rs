@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use model::record::DeliveryGuarantee;
-use protocol::{ConnId, Message, Publish, Published, Reply, RequestError, RequestId};
+use protocol::{ConnId, Message, Publish, Published, Reply, RequestError};
 use storage::Committed;
 
 use super::reply::reject_publish;
@@ -11,6 +11,7 @@ use super::route::{RoutedPublish, shared_route};
 use crate::broker::handle::BrokerHandle;
 use crate::broker::state::BrokerState;
 use crate::context::metrics::{add, set};
+use crate::context::sink::ReplyTo;
 use crate::context::tables::write_error;
 use crate::context::{Context, EventContext};
 use crate::limits::LimitEvent;
@@ -40,11 +41,14 @@ impl BrokerHandle {
     pub(crate) fn block_publish(
         &self,
         cx: &RequestContext<'_>,
-        conn: Option<ConnId>,
-        (sequence, request_id): (u64, Option<RequestId>),
+        reply_to: Option<ReplyTo>,
+        sequence: u64,
         publish: Publish,
     ) -> bool {
-        let Some(conn) = conn.filter(|_| publish.block_when_full) else { return false };
+        let Some(ReplyTo { conn, request_id }) = reply_to.filter(|_| publish.block_when_full)
+        else {
+            return false;
+        };
         let limit = cx.shared.resources.budget().share(SHARE, BYTES_MAX);
         let blocked = &mut self.broker.lock().blocked;
         let waits = blocked.push(conn, (sequence, request_id), publish, limit);
@@ -65,7 +69,8 @@ impl BrokerHandle {
                 taken
             };
             let Some((conn, sequence, waiting)) = taken else { return };
-            self.publish_blocked(cx, conn, (sequence, waiting.request_id), waiting.publish);
+            let reply_to = ReplyTo { conn, request_id: waiting.request_id };
+            self.publish_blocked(cx, reply_to, sequence, waiting.publish);
         }
         cx.post(cx.worker, LimitEvent::RetryBlocked);
     }
@@ -104,7 +109,7 @@ impl BrokerHandle {
         let chained_routes = options.block_when_full
             && !options.was_blocked
             && cx.shared.counters.publishes_blocked.load(Ordering::Relaxed) > 0
-            && routed.conn.is_some_and(|conn| self.broker.lock().blocked.contains(conn));
+            && routed.reply_to.is_some_and(|to| self.broker.lock().blocked.contains(to.conn));
         chained_routes.then_some(RequestError::ResourceExhausted)
     }
 
@@ -117,7 +122,7 @@ impl BrokerHandle {
         options: PublishOptions,
         rejection: RequestError,
     ) {
-        let (conn, request_id) = (routed.conn, routed.request_id);
+        let reply_to = routed.reply_to;
         let persistent = routed.message.record.guarantee > DeliveryGuarantee::AtMostOnce;
         if !persistent && shared_route(&routed.route, &routed.chained_routes).stream.is_none() {
             let routes = (&routed.route, &routed.chained_routes[..]);
@@ -127,23 +132,23 @@ impl BrokerHandle {
                 return self.remove_will(cx, session);
             }
             if matched == 0 {
-                return if let Some(conn) = conn {
-                    cx.reject(conn, request_id, rejection)
+                return if let Some(reply_to) = reply_to {
+                    cx.reject(reply_to, rejection)
                 };
             }
-            if let Some(conn) = conn {
-                cx.reply(conn, request_id, Reply::Published(Published { matched, queues: 0 }));
+            if let Some(reply_to) = reply_to {
+                cx.reply(reply_to, Reply::Published(Published { matched, queues: 0 }));
             }
             return;
         }
-        self.block_or_reject(cx, (conn, request_id), (&routed.message, options), rejection);
+        self.block_or_reject(cx, reply_to, (&routed.message, options), rejection);
     }
 
     /// Blocks a publish if it is allowed to wait for capacity, and otherwise rejects it.
     pub(super) fn block_or_reject(
         &mut self,
         cx: &mut RequestContext<'_>,
-        (conn, request_id): (Option<ConnId>, Option<RequestId>),
+        reply_to: Option<ReplyTo>,
         (message, options): (&Message, PublishOptions),
         rejection: RequestError,
     ) {
@@ -152,12 +157,12 @@ impl BrokerHandle {
             let publish = options.into_publish(message);
             return self.reject_will(cx, DueWill { publish, principal, session }, &rejection);
         }
-        let place = options.sequence;
+        let sequence = options.sequence;
         let is_blocked = options.block_when_full
             && rejection == RequestError::ResourceExhausted
-            && self.block_publish(cx, conn, (place, request_id), options.into_publish(message));
+            && self.block_publish(cx, reply_to, sequence, options.into_publish(message));
         if !is_blocked {
-            reject_publish(cx, conn, request_id, rejection);
+            reject_publish(cx, reply_to, rejection);
         }
     }
 
@@ -170,17 +175,16 @@ impl BrokerHandle {
         let Err(error) = std::mem::replace(&mut pending.result, Ok(Committed::default())) else {
             return;
         };
-        let (to, rejection) = ((pending.conn, pending.request_id), write_error(&error));
+        let (reply_to, rejection) = (pending.reply_to, write_error(&error));
         if pending.dead_letter.is_some() {
             self.on_dead_letter_written(cx, &mut pending, Err(&error));
         } else {
             let options = pending.options.take().unwrap_or_default();
             if pending.delivered {
-                self.block_or_reject(cx, to, (&pending.message, options), rejection);
+                self.block_or_reject(cx, reply_to, (&pending.message, options), rejection);
             } else {
                 let routed = RoutedPublish {
-                    conn: to.0,
-                    request_id: to.1,
+                    reply_to,
                     message: pending.message.clone(),
                     route: pending.route.clone(),
                     targets: QueueTargets::default(),
@@ -190,7 +194,7 @@ impl BrokerHandle {
                 self.handle_no_capacity(cx, routed, options, rejection);
             }
         }
-        if let (Some(conn), Some(slot)) = (pending.conn, pending.reorder_slot) {
+        if let (Some(conn), Some(slot)) = (pending.conn(), pending.reorder_slot) {
             self.broker.lock().complete_reorder_slot(cx, conn, (slot, None));
         }
     }
@@ -199,11 +203,11 @@ impl BrokerHandle {
     pub(crate) fn publish_blocked(
         &mut self,
         cx: &mut RequestContext<'_>,
-        conn: ConnId,
-        (sequence, request_id): (u64, Option<RequestId>),
+        reply_to: ReplyTo,
+        sequence: u64,
         publish: Publish,
     ) {
         let options = PublishOptions { sequence, was_blocked: true, ..PublishOptions::default() };
-        self.publish_admitted(cx, (Some(conn), request_id), options, publish);
+        self.publish_admitted(cx, Some(reply_to), options, publish);
     }
 }

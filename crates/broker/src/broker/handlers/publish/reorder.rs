@@ -23,7 +23,7 @@ impl BrokerState {
         cx: &mut RequestContext<'_>,
         mut pending: Box<PendingPublish>,
     ) -> Option<Box<PendingPublish>> {
-        if let (Some(conn), Some(slot)) = (pending.conn, pending.reorder_slot) {
+        if let (Some(conn), Some(slot)) = (pending.conn(), pending.reorder_slot) {
             self.complete_reorder_slot(cx, conn, (slot, Some(pending)));
             return None;
         }
@@ -54,7 +54,7 @@ impl BrokerState {
             let Some(mut pending) = self.reorder.next(conn) else { return };
             self.queues.set_reorder_bytes(self.reorder.bytes());
             self.fill_queues(cx, &mut pending);
-            reply_to_publisher(cx, &pending, pending.request_id);
+            reply_to_publisher(cx, &pending, pending.request_id());
         }
         cx.post(cx.worker, EventKind::ResumeOrdered(conn));
     }

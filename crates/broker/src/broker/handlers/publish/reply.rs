@@ -1,9 +1,10 @@
 //! Replies to publishers.
 
-use protocol::{ConnId, Published, Reply, RequestError, RequestId};
+use protocol::{Published, Reply, RequestError, RequestId};
 
 use crate::context::Context;
 use crate::context::metrics::add;
+use crate::context::sink::ReplyTo;
 use crate::pending::PendingPublish;
 use crate::request_context::RequestContext;
 use crate::routing::router::count_receivers;
@@ -14,12 +15,11 @@ pub(super) fn reply_to_publisher(
     pending: &PendingPublish,
     request_id: Option<RequestId>,
 ) {
-    let (Some(conn), Some(request_id)) = (pending.conn, request_id) else { return };
+    let (Some(conn), Some(request_id)) = (pending.conn(), request_id) else { return };
     if pending.rejected {
         return reject_publish(
             cx,
-            Some(conn),
-            Some(request_id),
+            Some(ReplyTo { conn, request_id: Some(request_id) }),
             RequestError::Limit("messages per queue"),
         );
     }
@@ -32,12 +32,11 @@ pub(super) fn reply_to_publisher(
 /// Counts a rejected publish, and replies if the publisher expects a reply.
 pub(super) fn reject_publish(
     cx: &mut RequestContext<'_>,
-    conn: Option<ConnId>,
-    request_id: Option<RequestId>,
+    reply_to: Option<ReplyTo>,
     rejection: RequestError,
 ) {
     add(&cx.shared.counters.publishes_rejected, 1);
-    if let Some(conn) = conn {
-        cx.reject(conn, request_id, rejection);
+    if let Some(reply_to) = reply_to {
+        cx.reject(reply_to, rejection);
     }
 }

@@ -7,13 +7,14 @@ use bytes::Bytes;
 use hashbrown::HashSet;
 use model::record::{Address, DeliveryGuarantee, Exchange, Record};
 use model::subject::Subject;
-use protocol::{ConnId, Message, Publish, RequestError, RequestId};
+use protocol::{Message, Publish, RequestError};
 
 use crate::auth::permissions::is_inbox;
-use crate::auth::principal::By;
+use crate::auth::principal::Principal;
 use crate::broker::handle::BrokerHandle;
 use crate::context::Context;
 use crate::context::message::{detach, detached_address};
+use crate::context::sink::ReplyTo;
 use crate::pending::{DeadLetterSource, PublishOptions};
 use crate::queues::dispatch::{QueueTargets, start_queue_ttl};
 use crate::request_context::RequestContext;
@@ -32,8 +33,7 @@ pub(crate) enum RouteOutcome {
 
 /// A routed message that is ready to be stored.
 pub(crate) struct RoutedPublish {
-    pub(crate) conn: Option<ConnId>,
-    pub(crate) request_id: Option<RequestId>,
+    pub(crate) reply_to: Option<ReplyTo>,
     /// The message does not reference a read buffer if it waits for the disk, is queued or is
     /// retained.
     pub(crate) message: Arc<Message>,
@@ -48,10 +48,11 @@ impl BrokerHandle {
     pub(crate) fn route_publish(
         &mut self,
         cx: &mut RequestContext<'_>,
-        (conn, request_id): (Option<ConnId>, Option<RequestId>),
+        reply_to: Option<ReplyTo>,
         options: PublishOptions,
         publish: Publish,
     ) -> RouteOutcome {
+        let conn = reply_to.map(|to| to.conn);
         let mut message = Message::new(publish.to, publish.record, conn);
         self.create_reply_alias(cx, &message, &options.principal);
         let route = self.route(cx, &message.address);
@@ -61,7 +62,7 @@ impl BrokerHandle {
             && message.record.value.as_ref().map_or(0, Bytes::len) > limit
         {
             let rejection = RequestError::TooLarge(limit);
-            self.block_or_reject(cx, (conn, request_id), (&message, options), rejection);
+            self.block_or_reject(cx, reply_to, (&message, options), rejection);
             return RouteOutcome::Stopped;
         }
         let live_only = queues.is_empty()
@@ -75,8 +76,8 @@ impl BrokerHandle {
             return RouteOutcome::Live { message: Arc::new(message), route, chained_routes };
         }
         if publish.mandatory && count_receivers(&route, &chained_routes, queues.len()) == 0 {
-            if let Some(conn) = conn {
-                cx.reject(conn, request_id, RequestError::Unmatched);
+            if let Some(reply_to) = reply_to {
+                cx.reject(reply_to, RequestError::Unmatched);
             }
             return RouteOutcome::Stopped;
         }
@@ -87,7 +88,7 @@ impl BrokerHandle {
         let targets = match targets {
             Ok(targets) => targets,
             Err(rejection) => {
-                self.block_or_reject(cx, (conn, request_id), (&message, options), rejection);
+                self.block_or_reject(cx, reply_to, (&message, options), rejection);
                 return RouteOutcome::Stopped;
             }
         };
@@ -101,15 +102,8 @@ impl BrokerHandle {
             detach(&mut message);
         }
         let message = Arc::new(message);
-        let routed = RoutedPublish {
-            conn,
-            request_id,
-            message,
-            route,
-            targets,
-            chained_routes,
-            dead_letter: None,
-        };
+        let routed =
+            RoutedPublish { reply_to, message, route, targets, chained_routes, dead_letter: None };
         let Publish { routing_headers, ack_level, session_state, block_when_full, .. } = publish;
         RouteOutcome::Persist(
             routed,
@@ -149,7 +143,12 @@ impl BrokerHandle {
 
     /// Creates a reply alias for responders whose protocol cannot carry the reply address and
     /// correlation data. The principal supplies the permissions if the message has no connection.
-    fn create_reply_alias(&mut self, cx: &RequestContext<'_>, message: &Message, principal: &By) {
+    fn create_reply_alias(
+        &mut self,
+        cx: &RequestContext<'_>,
+        message: &Message,
+        principal: &Option<Arc<Principal>>,
+    ) {
         let Some(properties) = &message.record.properties else { return };
         let Some(reply_to) = &properties.reply_to else { return };
         if is_inbox(reply_to) && properties.correlation.is_none() {

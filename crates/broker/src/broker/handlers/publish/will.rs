@@ -45,12 +45,12 @@ impl BrokerHandle {
         match (admitted, session) {
             (Ok(()), will_of) => {
                 let options = PublishOptions { will_of, principal, ..PublishOptions::default() };
-                self.publish_admitted(cx, (None, None), options, publish);
+                self.publish_admitted(cx, None, options, publish);
             }
             (Err(rejection), Some(_)) => {
                 self.reject_will(cx, DueWill { publish, principal, session }, &rejection);
             }
-            (Err(rejection), None) => reject_publish(cx, None, None, rejection),
+            (Err(rejection), None) => reject_publish(cx, None, rejection),
         }
     }
 
